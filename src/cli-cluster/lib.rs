@@ -6,6 +6,7 @@
 //! [`config`] and [`service`] turn the flags of `server` and `agent` into a configuration file and systemd units.
 #![forbid(unsafe_code)]
 
+pub mod actors;
 pub mod addresses;
 pub mod agent;
 pub mod authority;

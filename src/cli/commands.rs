@@ -11,8 +11,8 @@ use phalanx_cli_check as check;
 use phalanx_cli_cluster::image;
 use phalanx_cli_cluster::traces;
 use phalanx_cli_cluster::{
-    agent, authority, backup, chaos, down, encryption, kubeconfig, node, server, shutdown, simulate, status, token,
-    tree, up,
+    actors, agent, authority, backup, chaos, down, encryption, kubeconfig, node, server, shutdown, simulate, status,
+    token, tree, up,
 };
 #[cfg(feature = "demo")]
 use phalanx_cli_demo::{bench, demo, demo_server};
@@ -82,6 +82,8 @@ pub enum Command {
     Status(status::StatusArgs),
     /// Show the live supervision tree of the cluster
     Tree(tree::TreeArgs),
+    /// Show the actors of an embedding program; list, show and delete their saved state
+    Actors(actors::ActorsArgs),
     /// Open the web console: nodes, pods, logs, objects and recovery times
     #[cfg(feature = "ui")]
     Console(console::ConsoleArgs),
@@ -436,6 +438,7 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
         Command::Cluster(args) => provision::run(args, global).await,
         Command::Status(args) => status::run(args, global).await,
         Command::Tree(args) => tree::run(args, global).await,
+        Command::Actors(args) => actors::run(args, global).await,
         #[cfg(feature = "ui")]
         Command::Console(args) => console::run(args, global).await,
         #[cfg(feature = "ui")]

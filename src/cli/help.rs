@@ -7,7 +7,10 @@ pub const GROUPS: [(&str, &[&str]); 10] = [
     ("Getting started", &["demo", "up", "down", "status", "console", "watch"]),
     ("Basic commands", &["get", "describe", "apply", "create", "delete", "run", "expose", "edit", "explain"]),
     ("Deploying", &["rollout", "scale", "autoscale", "set", "image", "wait", "diff", "history", "rollback"]),
-    ("Troubleshooting", &["why", "logs", "events", "top", "exec", "attach", "debug", "port-forward", "cp", "tree"]),
+    (
+        "Troubleshooting",
+        &["why", "logs", "events", "top", "exec", "attach", "debug", "port-forward", "cp", "tree", "actors"],
+    ),
     ("Setting up machines", &["cluster", "doctor", "install", "uninstall", "server", "agent", "token"]),
     ("Maintenance", &["cordon", "uncordon", "drain", "taint", "shutdown", "node"]),
     (

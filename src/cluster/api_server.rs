@@ -2,6 +2,7 @@
 //!
 //! Also defines the status, tree and usage requests that every member answers about itself.
 
+mod actors;
 pub(crate) mod fail_fast;
 pub(crate) mod kubelet_port;
 pub mod logs;
@@ -36,6 +37,7 @@ use super::failover::fencing;
 use super::member::images;
 use super::member::metrics::MetricsRequest;
 use super::member::server::Server;
+use super::member::sharding::program_tree;
 use super::member::supervision::{Fatal, Supervision};
 use super::member::tree::{escalating, retrying, subtree, task};
 use super::member::{MemberError, Shared};
@@ -48,8 +50,8 @@ use phalanx_api::Status;
 use phalanx_controllers::autoscaler::Meter;
 use phalanx_failover::endpoint::LeaseEndpoint;
 use phalanx_gateway::{
-    Audit, ByteStream, ClusterView, Extras, Gateway, GatewayConfig, GatewayHandle, ImageRequest, Issuers, JoinHandler,
-    Listen, LogRequest, NodeAccess, SharedAddress, Streams, Way,
+    ActorsRequest, Audit, ByteStream, ClusterView, Extras, Gateway, GatewayConfig, GatewayHandle, ImageRequest,
+    Issuers, JoinHandler, Listen, LogRequest, NodeAccess, SharedAddress, Streams, Way,
 };
 use phalanx_node::Agent;
 use phalanx_node::usage::{NodeUsage, PastUsage};
@@ -123,10 +125,16 @@ pub(super) fn serve_status(member: &Shared, system: &System) {
         let of = of.clone();
         async move { Ok(of.status_as_written().await.to_string()) }
     });
+    let host = member.host.clone();
     member.transport.serve(MEMBERSHIP_PATH, move |peer, TreeRequest| {
-        let tree = || serde_json::to_string(&system.tree()).map_err(|e| e.to_string());
-        let answer = for_servers(&servers, &peer.node).and_then(|()| tree());
-        async move { answer }
+        let allowed = for_servers(&servers, &peer.node);
+        let system = system.clone();
+        let host = host.clone();
+        async move {
+            allowed?;
+            let rows = program_tree::rows(&system, host.get()).await.map_err(|e| e.to_string())?;
+            serde_json::to_string(&rows).map_err(|e| e.to_string())
+        }
     });
     security::serve(member);
 }
@@ -440,6 +448,10 @@ impl ClusterView for View {
             })
             .collect();
         Ok(json!({"nodes": nodes}))
+    }
+
+    async fn actors(&self, request: ActorsRequest) -> Result<Value, Status> {
+        actors::answer(self, request).await
     }
 
     async fn security(&self) -> Result<Value, Status> {

@@ -170,6 +170,8 @@ pub struct Shared {
     pub(super) pods_wait: Arc<OnceLock<String>>,
     /// The agent, once it has started.
     pub(super) agent: Arc<OnceLock<std::sync::Weak<Agent>>>,
+    /// The host of an embedding program's actors, once it has started.
+    pub(super) host: Arc<OnceLock<std::sync::Weak<phalanx_sharding::Host>>>,
     /// On a server, the nodes that run twice.
     pub(super) clones: Arc<Mutex<clones::Clones>>,
     /// Why pods run as plain processes, if they should be isolated.

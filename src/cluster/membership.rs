@@ -119,6 +119,10 @@ impl Membership {
         Self { store }
     }
 
+    pub(crate) fn store(&self) -> Arc<dyn Store> {
+        self.store.clone()
+    }
+
     /// Writes the first records of a new cluster. Does nothing if they exist.
     pub async fn found(&self, cluster: &ClusterRecord, first: &MemberRecord) -> Result<(), MembershipError> {
         let txn = Txn {

@@ -12,7 +12,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 
 /// All files, with the entry page first.
-const PAGES: [&str; 37] = [
+const PAGES: [&str; 38] = [
     "index.html",
     "style.css",
     "icon.svg",
@@ -41,6 +41,7 @@ const PAGES: [&str; 37] = [
     "rollout.js",
     "rows.js",
     "screen.js",
+    "shards.js",
     "stopwatch.js",
     "tasks.js",
     "terminal.js",

@@ -14,7 +14,7 @@
 //!     ├── object.js       one object; uses rollout.js, logs.js, exec.js, edit.js, versions.js and tasks.js
 //!     │                   screen.js: the terminal; terminal.js: its emulator; keys.js: its key sequences
 //!     ├── apply.js        applies manifests
-//!     ├── tree.js         the supervision tree
+//!     ├── tree.js         the supervision tree; shards.js: the actors of embedding programs
 //!     └── usage.js        resource usage of nodes and pods, and their processes
 //!   live.js        list and watch; cells.js: interprets table columns
 //!   api.js         requests and streams, with the user's token; tunnel.js: requests to one of several clusters

@@ -90,6 +90,9 @@ const OBJECTS = {
       type_name: 'Pods', last_exit: { Panic: { message: EVIL, location: 'a.rs:1' } } },
     { path: 'agent', state: 'Running', uptime_ms: 5000, restarts: 0, queue_len: 0, queue_max: 0, messages: 0, type_name: 'RestForOne',
       last_exit: null }] }] },
+  '/phalanx/v1/actors': {
+    names: [{ name: 'wallet', placement: 'sharded', shards: 4, unassigned: 1, instances: 70, unanswered: 2, nodes: { n1: [0, 2], n2: [1] } }],
+    nodes: [{ node: 'n1', stuck: [{ description: 'an actor of wallet is waiting', forMs: 7000 }] }, { node: 'n2', error: EVIL }] },
   '/readyz': 'ok',
 };
 const YAML = 'kind: ConfigMap\nmetadata:\n  managedFields:\n  - manager: x\n  name: a\ndata:\n  a: "1"\n';
@@ -386,7 +389,8 @@ const tests = {
       ['#/pods', EVIL], ['#/object/core/pods/shop/web-1', `note=${EVIL}`], ['#/object/core/pods/shop/web-1', `red ${EVIL}`],
       ['#/object/core/pods/shop/web-1', 'OOMKilled, exit code 137'], ['#/object/core/pods/shop/web-1', '2 times'],
       ['#/object/core/pods/shop/web-1', `${EVIL} is in its way.event E: ${EVIL}`], ['#/object/core/pods/shop/web-1', `ago: left ${EVIL}`],
-        ['#/tree', `Panic: ${EVIL}: a.rs:1`],
+        ['#/tree', `Panic: ${EVIL}: a.rs:1`], ['#/tree', `n2: ${EVIL}`],
+      ['#/tree', 'walletsharded4, 1 without a node702n1: 2, n2: 1'], ['#/tree', 'n1: an actor of wallet is waiting'],
     ]) {
       go(hash);
       await has(words);

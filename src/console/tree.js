@@ -4,6 +4,7 @@
 import { get } from "./api.js";
 import { duration, fill, h, text } from "./dom.js";
 import { poll } from "./live.js";
+import { shards } from "./shards.js";
 
 const REFRESH_MS = 2_000;
 /** After a response, wait this many times its duration. With 1,000 machines the response is very large. */
@@ -34,7 +35,8 @@ export async function tree(place, signal) {
   const board = h('div', { class: 'stack' });
   fill(place, h('div', { class: 'row' }, h('h1', null, 'Supervision'), filter,
     h('label', null, troubled, ' only actors that restarted, have queued messages or are not running')),
-  h('p', { class: 'hint' }, 'The components of each machine are actors. When an actor fails, its supervisor restarts it.'), board);
+  h('p', { class: 'hint' }, 'The components of each machine are actors. When an actor fails, its supervisor restarts it.'),
+  shards(signal), board);
 
   const isTroubled = (actor) => actor.restarts > 0 || actor.queue_len > 0 || actor.state !== 'Running';
 

@@ -22,6 +22,7 @@
 //!     ├── history       past states of objects
 //!     ├── why           explains what blocks an object
 //!     ├── images        loads images into the cluster
+//!     ├── actors        the actors of embedding programs, and their saved state
 //!     ├── logs          container logs, from the node
 //!     ├── proxy         HTTP to pods, services and nodes; kubelet, cadvisor: the kubelet's endpoints;
 //!     │                 kubelets: the same on each node's port
@@ -58,6 +59,7 @@ use phalanx_objects::Registry;
 use phalanx_runtime::{ExecRequest, Input, Output};
 use phalanx_security::renewal::{Clock, system_clock};
 
+mod actors;
 mod aggregation;
 mod audit;
 mod authorize;
@@ -113,6 +115,7 @@ mod user;
 mod watch;
 mod why;
 
+pub use actors::ActorsRequest;
 pub use aggregation::FRONT_PROXY_KEY;
 pub use aggregation::reader::MetricsReader;
 pub use audit::{Audit, AuditError};
@@ -230,6 +233,12 @@ pub trait ClusterView: Send + Sync + 'static {
     async fn images(&self, request: ImageRequest) -> Result<serde_json::Value, Status> {
         let _ = request;
         Err(Status::method_not_allowed())
+    }
+
+    /// `/phalanx/v1/actors` and `/phalanx/v1/actor-state`: the actors of embedding programs.
+    async fn actors(&self, request: ActorsRequest) -> Result<serde_json::Value, Status> {
+        let _ = request;
+        Err(Status::unknown_resource())
     }
 
     /// `/phalanx/v1/security`: the settings of each member that `phalanx check` judges.

@@ -35,8 +35,8 @@ use super::request::{self, Query, ResourceRequest, Target, Verb};
 use super::requests::{Counted, Requests};
 use super::user::User;
 use super::{
-    ClusterView, JoinHandler, NodeAccess, Patience, bearer, health, history, images, openid, origin, pretty, process,
-    protobuf, proxy, respond, state, why,
+    ClusterView, JoinHandler, NodeAccess, Patience, actors, bearer, health, history, images, openid, origin, pretty,
+    process, protobuf, proxy, respond, state, why,
 };
 use phalanx_api::Status;
 use phalanx_api::rbac::Ask;
@@ -192,6 +192,9 @@ pub fn router(gate: Arc<Gate>) -> Router {
         .route("/phalanx/v1/tree", get(cluster_tree))
         .route("/phalanx/v1/members/{name}", delete(remove_member))
         .route(images::PATH, any(images::answer))
+        .route(actors::PATH, get(actors::overview))
+        .route(actors::STATE_PATH, get(actors::overview_with_keys))
+        .route("/phalanx/v1/actor-state/{name}", get(actors::read).delete(actors::delete))
         .route("/phalanx/v1/security", get(cluster_security))
         .route("/phalanx/v1/tokens/{id}", delete(delete_token))
         .route("/phalanx/v1/why/{*path}", get(why::answer))
@@ -302,10 +305,23 @@ async fn delete_token(
 /// Authorizes a Phalanx-specific path and acquires a permit. Allowed for administrators, and by roles that name the
 /// path.
 pub async fn allowed(gate: &Gate, peer: &Peer, headers: &HeaderMap, verb: &str, path: &str) -> Result<Place, Status> {
+    allowed_with_query(gate, peer, headers, verb, path, None).await
+}
+
+/// Like [`allowed`], and records `query` in the audit log.
+pub async fn allowed_with_query(
+    gate: &Gate,
+    peer: &Peer,
+    headers: &HeaderMap,
+    verb: &str,
+    path: &str,
+    query: Option<&str>,
+) -> Result<Place, Status> {
     let by = shown(gate, peer, headers).await?;
     let user = gate.authorizer.effective_user(by.clone(), headers).await?;
     let allowed = gate.authorizer.path(&user, verb, path).await;
-    if let (Some(audit), Ok(uri)) = (&gate.audit, path.parse::<Uri>()) {
+    let whole = query.and_then(|query| format!("{path}?{query}").parse::<Uri>().ok());
+    if let (Some(audit), Some(uri)) = (&gate.audit, whole.or_else(|| path.parse().ok())) {
         let (id, ask) = (audit::id_of(headers), Ask::Path { verb, path });
         let came = Came { id: &id, by: &by, user: &user, ask, version: "", uri: &uri, headers, client: peer.address };
         if let Some(record) = Record::begin(audit, &came) {

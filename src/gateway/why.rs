@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::negotiate::Encoding;
 use super::routes::{self, Gate, Peer};
-use super::{flow, respond};
+use super::{actors, flow, respond};
 
 /// The prefix of the object's path.
 const PATH: &str = "/phalanx/v1/why";
@@ -84,6 +84,8 @@ impl Own {
         let (gate, peer) = (State(Arc::clone(&self.gate)), Extension(self.peer.clone()));
         let answer = match path {
             phalanx_why::STATUS_PATH => routes::cluster_status(gate, peer, self.headers.clone()).await,
+            actors::PATH => actors::overview(gate, peer, self.headers.clone()).await,
+            actors::STATE_PATH => actors::overview_with_keys(gate, peer, self.headers.clone()).await,
             _ => routes::anything(gate, peer, request).await,
         };
         let code = answer.status();

@@ -162,7 +162,7 @@ impl Inspector {
     pub async fn overview(&self) -> Result<Overview, InspectError> {
         let table = self.table().await?;
         let reports = table.hosts.keys().map(|node| async move {
-            let report = self.ask(node, &Report, REPORT_TIMEOUT).await;
+            let report = self.report(node).await;
             (node.clone(), report.map_err(|error| error.to_string()))
         });
 
@@ -178,6 +178,11 @@ impl Inspector {
             shards: shards.collect(),
             nodes: join_all(reports).await.into_iter().collect(),
         })
+    }
+
+    /// Asks one node for its report. Unlike [`Inspector::overview`], it also reaches a node that has no session.
+    pub async fn report(&self, node: &str) -> Result<HostReport, InspectError> {
+        self.ask(node, &Report, REPORT_TIMEOUT).await
     }
 
     /// Returns up to `limit` keys that have saved state, beginning after the key `after`.

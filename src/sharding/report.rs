@@ -29,6 +29,8 @@ const LAPSE_TOLERATED: Duration = Duration::from_secs(3);
 pub struct HostReport {
     /// The text of the node's [`HostProblem`].
     pub problem: Option<String>,
+    /// Whether that problem is [`HostProblem::NoLease`].
+    pub lacks_lease: bool,
     /// One entry for each registration.
     pub actors: Vec<ActorReport>,
     /// The actors that make no progress, the oldest first.
@@ -197,8 +199,10 @@ impl Shared {
         stuck.sort_by_key(|actor| std::cmp::Reverse((actor.blocks_thread, actor.for_ms)));
         stuck.truncate(STUCK_LISTED_MAX);
 
+        let problem = self.problem();
         HostReport {
-            problem: self.problem().map(|problem| problem.to_string()),
+            lacks_lease: problem == Some(HostProblem::NoLease),
+            problem: problem.map(|problem| problem.to_string()),
             actors: actors.into_values().collect(),
             stuck,
             subscribers: self.actors.topics().subscriber_count() as u64,

@@ -9,8 +9,8 @@ use serde_json::Value;
 use crate::facts::{Facts, Finding, Told, condition, named};
 use crate::text::{counted, str_at};
 use crate::{
-    autoscaler, conditions, disk_space, ending, history, ingress, limits, node, pod, schedule, service, storage,
-    webhook, workload,
+    actors, autoscaler, conditions, disk_space, ending, history, ingress, limits, node, pod, schedule, service,
+    storage, webhook, workload,
 };
 
 /// Returns all findings, the object's own first. The result is empty for a healthy object.
@@ -74,7 +74,7 @@ fn own(facts: &Facts) -> Vec<Finding> {
     }
     match kind {
         "Pod" => pod::findings(object, facts),
-        "Node" => node::findings(object),
+        "Node" => [node::findings(object), actors::findings(facts)].concat(),
         "PersistentVolumeClaim" => storage::claim(object, facts).into_iter().collect(),
         "PersistentVolume" if str_at(object, "/status/phase") == "Released" => vec![storage::released(object, facts)],
         "CertificateSigningRequest" => unsigned(object).into_iter().collect(),

@@ -15,8 +15,8 @@ use serde_json::{Value, json};
 use crate::facts::Facts;
 use crate::text::{self, query, selector_text, str_at};
 use crate::{
-    container, daemonset, deadlock, disk_space, ending, events, history, ingress, placement, pod, service, storage,
-    webhook, workload,
+    actors, container, daemonset, deadlock, disk_space, ending, events, history, ingress, placement, pod, service,
+    storage, webhook, workload,
 };
 
 /// The API path of the cluster status that `phalanx status` shows.
@@ -214,6 +214,10 @@ impl<A: Api> Seen<'_, A> {
                 if let Some((set, pods)) = self.workload_of(object).await {
                     facts.others.extend([(deadlock::WORKLOAD, vec![set]), (deadlock::SIBLINGS, pods)]);
                 }
+                return Ok(());
+            }
+            "Node" => {
+                actors::gather(self.api, text::name(object), facts, &mut self.unseen).await;
                 return Ok(());
             }
             "Ingress" => return self.behind_ingress(object, facts).await,

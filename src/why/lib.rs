@@ -6,7 +6,7 @@
 //!                              ├── pod, placement, container
 //!                              ├── workload, daemonset, deadlock, schedule, autoscaler
 //!                              ├── service, ingress, webhook
-//!                              └── storage, node, limits, disk_space, ending, conditions, symptoms
+//!                              └── storage, node, actors, limits, disk_space, ending, conditions, symptoms
 //! ```
 //! [`Facts`] holds the object with its pods, events, nodes, policies, log tails and history. A [`Told`] is one finding.
 //!
@@ -15,6 +15,7 @@
 //! anything, and never report something as missing only because the caller could not read it.
 #![forbid(unsafe_code)]
 
+mod actors;
 mod autoscaler;
 mod conditions;
 mod container;
@@ -40,6 +41,7 @@ pub mod text;
 mod webhook;
 mod workload;
 
+pub use actors::{ACTOR_STATE_PATH, ACTORS_PATH};
 pub use explain::{explain, well};
 pub use facts::{Facts, Finding, Told, named};
 pub use gather::{Api, STATUS_PATH, ask};

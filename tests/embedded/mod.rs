@@ -12,6 +12,7 @@ use phalanx::runtime::shim::files::SHIM_ERROR_FILE;
 use phalanx::{Cluster, ClusterError, LogOptions, TaskContext, WatchEvent};
 use phalanx_test_support::Poller;
 
+mod actors_admin;
 mod dependent;
 mod helm;
 mod member;

@@ -16,6 +16,7 @@ use super::status::links;
 use super::{ANSWER_DEADLINE, AdminRequest, AdminResponse};
 use crate::api_server::StatusRequest;
 use crate::member::Shared;
+use crate::member::sharding::program_tree;
 use crate::membership::roster::MEMBERSHIP_PATH;
 use crate::pki::{ca_rotation, token_key};
 use crate::{backup, encryption};
@@ -49,7 +50,9 @@ impl Administration {
         Ok(match request {
             AdminRequest::Status => member.status_as_written().await,
             AdminRequest::Leader => member.status_of_leader().await?,
-            AdminRequest::Tree => serde_json::to_value(self.system.tree()).map_err(|e| e.to_string())?,
+            AdminRequest::Tree => {
+                json!(program_tree::rows(&self.system, member.host.get()).await.map_err(|e| e.to_string())?)
+            }
             AdminRequest::Stop { pods, returns } => {
                 if returns {
                     // Announce the return first: the leader may outlive this node for long enough to declare it lost.

@@ -19,6 +19,7 @@ use super::controller::{self, ControllerActor};
 use super::deployment::TaskDeployment;
 use super::health;
 use crate::member::{Member as NodeMember, MemberError as NodeError};
+use crate::membership::roster::is_among;
 
 /// How often a starting node checks whether it has been given the right to take part in actors.
 const ACCESS_POLL: Duration = Duration::from_millis(20);
@@ -260,7 +261,12 @@ impl App {
         member.roster.connect_all();
         let mut config = HostConfig::new(member.transport.clone(), leader, registrations, actors);
         config.lease = lease;
-        Host::start(config).await.map(Arc::new).map_err(|error| NodeError::Actors(error.into()))
+        let servers = member.roster.servers();
+        config.is_server = Arc::new(move |node: &str| is_among(&servers, node));
+
+        let host = Arc::new(Host::start(config).await.map_err(|error| NodeError::Actors(error.into()))?);
+        member.host.get_or_init(|| Arc::downgrade(&host));
+        Ok(host)
     }
 }
 

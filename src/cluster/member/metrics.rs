@@ -4,7 +4,7 @@
 //! store, connections) is copied at each scrape, under the Kubernetes and etcd metric names where those exist. Members
 //! accept scrapes only from servers, which authorize the client.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use metrics::{counter, gauge, histogram};
@@ -18,7 +18,7 @@ use phalanx_sys::metrics::Metrics;
 use phalanx_transport::{PeerInfo, PeerState, Remote};
 use serde::{Deserialize, Serialize};
 
-use super::Shared;
+use super::{Shared, sharding};
 use crate::membership::roster::{MEMBERSHIP_PATH, for_servers};
 
 /// Metrics that only the leader exports.
@@ -59,6 +59,9 @@ fn text(member: &Shared, system: &System, agent: &Agent) -> String {
         agent.record_metrics();
         leases(&member.figures, &own, &member.leases.leases());
         links(&member.transport.peers());
+        if let Some(host) = member.host.get().and_then(Weak::upgrade) {
+            sharding::metrics::record(&host.report());
+        }
         if let Some(server) = &member.server {
             store(&server.store.status(), !*member.leases.in_touch().borrow());
         }

@@ -2,6 +2,9 @@
 //!
 //! Every server runs it, also those of the `phalanx` binary, because any of them can be the leader.
 
+pub(super) mod metrics;
+pub(crate) mod program_tree;
+
 use std::sync::Arc;
 
 use futures::FutureExt;

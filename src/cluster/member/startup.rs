@@ -73,6 +73,7 @@ impl Startup {
             leases,
             figures: metrics,
             agent: Arc::default(),
+            host: Arc::default(),
             clones: Arc::default(),
             pods_wait: Arc::default(),
             pods_plain: Arc::default(),
