@@ -135,7 +135,7 @@ pub enum StateError {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum TopicError {
-    /// The subscriber was too slow, or a node has come or gone. Read the current state again.
+    /// The subscriber was too slow, a node has come or gone, or the leader has changed. Read the current state again.
     #[error("events may have been missed")]
     Missed,
     /// The topic's name is longer than [`TOPIC_BYTES_MAX`].

@@ -300,6 +300,14 @@ async fn follow(host: Arc<Shared>) {
         match host.link.ask(&Follow { known }, FOLLOW_WAIT * 2).await {
             Ok(None) => {}
             Ok(Some((version, table))) => {
+                // Without a pipe to a node that is gone, nothing else would report the loss of its events. A new
+                // coordinator does not know which sessions have ended before.
+                let may_have_lost_node =
+                    version.0 != known.0 || table.ended_sessions != host.actors.table().ended_sessions;
+                if may_have_lost_node && host.actors.topics().subscriber_count() > 0 {
+                    host.actors.topics().receive_loss(None);
+                }
+
                 known = version;
                 host.actors.set_table(table);
             }

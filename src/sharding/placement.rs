@@ -35,6 +35,7 @@ pub(crate) struct Placement {
     shards: BTreeMap<String, Vec<Option<Assignment>>>,
     /// The nodes that wait for a session.
     applicants: BTreeMap<String, HostRecord>,
+    ended_sessions: u64,
 }
 
 #[derive(Debug)]
@@ -160,9 +161,9 @@ impl Placement {
                     is_cordoned: false,
                     has_ended: false,
                 };
-                self.hosts.insert(node, host);
+                self.ended_sessions += u64::from(self.hosts.insert(node, host).is_some());
             }
-            Change::Close(node) => drop(self.hosts.remove(&node)),
+            Change::Close(node) => self.ended_sessions += u64::from(self.hosts.remove(&node).is_some()),
             Change::AddKind(spec) => drop(self.shards.insert(spec.kind, vec![None; usize::from(spec.shards)])),
             Change::Assign(ShardRecord { kind, number, node, session }) => {
                 if let Some(shard) = self.shards.get_mut(&kind).and_then(|all| all.get_mut(usize::from(number))) {
@@ -177,7 +178,7 @@ impl Placement {
             let kinds = host.record.kinds.iter().map(|spec| spec.kind.clone()).collect();
             (node.clone(), TableHost { session: host.session, kinds, is_leaving: host.is_leaving })
         });
-        Table { hosts: hosts.collect(), shards: self.shards.clone() }
+        Table { hosts: hosts.collect(), shards: self.shards.clone(), ended_sessions: self.ended_sessions }
     }
 }
 

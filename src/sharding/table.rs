@@ -57,6 +57,9 @@ pub(crate) struct Table {
     pub hosts: BTreeMap<String, TableHost>,
     /// The shards of each kind. `None` means that a shard waits for a host.
     pub shards: BTreeMap<String, Vec<Option<Assignment>>>,
+    /// How many sessions have ended under this coordinator. A host may never have seen some of them in a table.
+    #[serde(default)]
+    pub ended_sessions: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -245,19 +245,15 @@ impl Loaded {
     async fn save(&mut self, is_forced: bool) -> Result<(), Refusal> {
         let events = std::mem::take(&mut self.ctx.events);
         let has_changed = self.note_changes()?;
+        let mut unpublished = Unpublished { site: self.ctx.site.clone(), events };
 
         let must_write = has_changed || is_forced || self.ledger.lacks_wake(&self.ctx.alarms, self.storage().retention);
-        let saved = if must_write { self.write().await } else { Ok(()) };
-
-        let actors = &self.ctx.site.actors;
-        for (topic, event) in events {
-            match event.filter(|_| saved.is_ok()) {
-                Some(event) => actors.publish_encoded(&topic, event),
-                // A write that has failed may still have been applied.
-                None => actors.topics().report_loss(Some(&topic)),
-            }
+        if must_write {
+            self.write().await?;
         }
-        saved
+
+        unpublished.publish();
+        Ok(())
     }
 
     /// Moves what the handler has done into the ledger. Returns whether that is anything.
@@ -308,6 +304,32 @@ impl Loaded {
         }
         site.counters.count_save();
         Ok(())
+    }
+}
+
+/// The events of a turn that is being saved. Dropping them reports their loss, since a write that has failed or was
+/// interrupted may still be applied.
+struct Unpublished {
+    site: Arc<Site>,
+    events: Vec<(String, Option<Bytes>)>,
+}
+
+impl Unpublished {
+    fn publish(&mut self) {
+        for (topic, event) in self.events.drain(..) {
+            match event {
+                Some(event) => self.site.actors.publish_encoded(&topic, event),
+                None => self.site.actors.topics().report_loss(Some(&topic)),
+            }
+        }
+    }
+}
+
+impl Drop for Unpublished {
+    fn drop(&mut self) {
+        for (topic, _) in &self.events {
+            self.site.actors.topics().report_loss(Some(topic));
+        }
     }
 }
 
