@@ -4,6 +4,7 @@
 //! slow or flip a bit in the log. Leadership is transferred, and servers are replaced. With nodes, processes also crash
 //! or restart gracefully while their containers keep running, machines are proven dead, and zones are partitioned.
 //! With actors, a graceful stop drains them first, and the machine or the leader may crash during that handover.
+//! Programs are also paused and suspended, and after each storm machines crash one at a time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +13,9 @@ use phalanx_store::{ReplicatedStore, ServerId};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::chance::Chance;
+use crate::invariants::converges::{run_pods, take_writes};
+use crate::invariants::events::every_event_arrives;
+use crate::invariants::instances::every_key_answers;
 use crate::members::{End, zone};
 use crate::nodes::{NODE_IDS, is_node};
 use crate::packets::addr;
@@ -24,6 +28,12 @@ const PAUSE_MS: std::ops::RangeInclusive<u64> = 50..=800;
 const REPLACEMENT_MS: std::ops::RangeInclusive<u64> = 1_000..=8_000;
 /// From the start of a drain to the crash that interrupts it. A handover takes a few round trips.
 const DRAIN_MS: std::ops::RangeInclusive<u64> = 1..=30;
+/// The length of a pause or a suspend. The actors' lease is 500 ms.
+const FREEZE_MS: std::ops::RangeInclusive<u64> = 50..=1_500;
+/// How long a machine is without a network after a suspend.
+const RECONNECT_MS: std::ops::RangeInclusive<u64> = 50..=600;
+/// How long a machine stays down after a single crash.
+const DOWN_MS: std::ops::RangeInclusive<u64> = 1..=1_500;
 /// The timeouts of a whole membership change and of one attempt.
 const CHANGE_MAX: Duration = Duration::from_secs(60);
 const TRY_MAX: Duration = Duration::from_secs(2);
@@ -43,12 +53,57 @@ pub async fn storm(world: &World, chance: &mut Chance, end: Duration) -> Result<
         strike(world, chance).await?;
         sleep(chance.ms(PAUSE_MS)).await;
     }
-    world.log("all faults are healed");
     clear(world);
+    if let Some(program) = world.program() {
+        program.resumed().await;
+        world.servers.weather.thawed().await;
+    }
+    world.log("all faults are healed");
     for id in world.down() {
         world.start_again(id).await?;
     }
     Ok(())
+}
+
+/// Crashes `count` machines of a healthy cluster, one at a time. No idempotent call may fail meanwhile. Does nothing
+/// without actors.
+pub async fn single_crashes(world: &World, chance: &mut Chance, count: u64) -> Result<(), String> {
+    let Some(program) = world.program() else { return Ok(()) };
+
+    world.invariants.lock().idempotent.shelter(true);
+    for _ in 0..count {
+        sleep(chance.ms(PAUSE_MS)).await;
+        let leader = world.servers.running().into_iter().find(|(_, store)| store.is_heard()).map(|(id, _)| id);
+        let Some(victim) = leader.filter(|_| chance.below(2) == 0).or(chance.pick(&world.up())) else { break };
+        world.strike("single crashes", format_args!("{} crashes, and no other fault occurs", called(victim)));
+        world.crash(victim).await;
+
+        sleep(chance.ms(DOWN_MS)).await;
+        // Before the restart, which would report a loss to every subscriber.
+        every_event_arrives(world).await?;
+
+        world.log(format_args!("{} restarts", called(victim)));
+        world.start_again(victim).await?;
+        take_writes(world, "calm").await?;
+        run_pods(world).await?;
+        every_key_answers(world).await?;
+    }
+
+    // A call that is stuck must not be excused by the next storm.
+    program.answered().await;
+    world.invariants.lock().idempotent.shelter(false);
+    Ok(())
+}
+
+/// Wakes a machine from a suspend of `length`, and leaves it without a network for `offline`.
+pub fn suspend(world: &World, id: ServerId, length: Duration, offline: Duration) {
+    world.strike("suspends", format_args!("{} wakes up after {length:?}, and is offline for {offline:?}", called(id)));
+    world.servers.weather.freeze(id, offline);
+
+    if world.program().is_some_and(|program| program.suspend(&name(id), length)) {
+        let until = world.elapsed() + offline;
+        world.invariants.lock().callbacks.overslept(&name(id), until.as_millis());
+    }
 }
 
 /// Describes a machine for the log.
@@ -72,7 +127,7 @@ async fn strike(world: &World, chance: &mut Chance) -> Result<(), String> {
     let kinds = match (&world.nodes, world.program()) {
         (None, _) => 15,
         (Some(_), None) => 21,
-        (Some(_), Some(_)) => 24,
+        (Some(_), Some(_)) => 30,
     };
     match chance.below(kinds) {
         0..=2 => {
@@ -160,6 +215,20 @@ async fn strike(world: &World, chance: &mut Chance) -> Result<(), String> {
             // A drained machine takes no shards until it restarts.
             world.stop(one, End::Orderly).await;
         }
+        24..=27 => {
+            let Some(program) = world.program() else { return Ok(()) };
+            let length = chance.ms(FREEZE_MS);
+            program.pause(&name(one), length);
+
+            // With its network still running, calls queue up for the paused actors.
+            if chance.below(3) == 0 {
+                world.strike("pauses", format_args!("the actors of {} pause for {length:?}", called(one)));
+            } else {
+                world.strike("pauses", format_args!("{} pauses for {length:?}", called(one)));
+                weather.freeze(one, length);
+            }
+        }
+        28 | 29 => suspend(world, one, chance.ms(FREEZE_MS), chance.ms(RECONNECT_MS)),
         _ => {
             let Some((heir, _)) = chance.pick(&running) else { return Ok(()) };
             world.strike("handovers", format_args!("server {other} requests a leadership transfer to {heir}"));

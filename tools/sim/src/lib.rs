@@ -28,14 +28,16 @@
 //!
 //! With `--actors` as well, every machine hosts counters on the real `phalanx_sharding`, as entities and as a
 //! singleton, with the shortest lease. Clients increment them through all machines (see `program`). No key may have two
-//! live instances, and no acknowledged increment may be lost or applied twice (see `invariants::instances`).
+//! live instances, and no acknowledged increment may be lost or applied twice. Durable entities get idempotent calls,
+//! set alarms and publish events, each of which must take effect as promised. Programs are also paused and suspended,
+//! and an instance that was replaced meanwhile must do nothing more.
 //!
 //! # Limits
 //!
 //! Not simulated: the gateway, the registry, the control plane's actors, real containers, threads, clock skew, and
-//! process pauses (a stalled server is silent, but its own clock keeps running). `phalanx_failover` tests the last two
-//! against the lease cores. Snapshots are real files, and so is the log in one run of eight; otherwise the log is in
-//! memory and survives crashes.
+//! pauses of whole processes (a stalled server is silent, but its own clock keeps running). `phalanx_failover` tests the
+//! last two against the lease cores. Only a program's actors pause; see `program::pauses`. Snapshots are real files, and
+//! so is the log in one run of eight; otherwise the log is in memory and survives crashes.
 //!
 //! Tokio picks among ready tasks at random, so runs with one seed can differ. `RUSTFLAGS="--cfg tokio_unstable"` seeds
 //! that choice too. A report's fingerprint shows whether two runs were identical.
@@ -95,12 +97,14 @@ use phalanx_store::{ServerId, StoreError};
 pub use plan::Plan;
 pub use progress::Progress;
 pub use report::Report;
-use tokio::runtime::{LocalOptions, LocalRuntime};
-use tokio::task::JoinHandle;
+use tokio::runtime::Runtime;
+use tokio::task::{JoinHandle, LocalSet};
 use tokio::time::{sleep, timeout};
 
 use chance::Chance;
+use invariants::alarms::every_alarm_has_its_effect;
 use invariants::converges::{agree, lose_leader, run_pods, take_writes};
+use invariants::events::every_event_arrives;
 use invariants::instances::every_key_answers;
 use nodes::NODE_IDS;
 use pods::workloads::KINDS;
@@ -118,6 +122,8 @@ const MACHINES_PER_KIND: usize = 6;
 const CALM: Duration = Duration::from_millis(300);
 /// The length of a storm in runs with calm periods.
 const STORM_MS: RangeInclusive<u64> = 500..=5_000;
+/// With actors, each storm is followed by a single crash, and by another for each this many of its seconds.
+const STORM_SECONDS_PER_CRASH: u64 = 10;
 /// The timeout for a task to exit, in virtual time. Longer than any request timeout.
 const END_MAX: Duration = Duration::from_secs(70);
 
@@ -132,19 +138,24 @@ pub fn run(plan: Plan) -> io::Result<Report> {
 fn run_here(plan: Plan, watched: &Watched) -> io::Result<Report> {
     let on_others = watched.clone();
     let runtime = runtime(plan.seed, move || on_others.enter())?;
-    runtime.spawn_local(watched.clone().count_seconds());
-    runtime.block_on(simulate(plan))
+    runtime.spawn(watched.clone().count_seconds());
+    runtime.block_on(locally(simulate(plan)))
 }
 
-/// Returns a runtime with virtual time, and seeds the current thread. It is local, so that any task can start a machine
-/// with an actor system.
-fn runtime(seed: u64, on_thread_start: impl Fn() + Send + Sync + 'static) -> io::Result<LocalRuntime> {
+/// Runs a future that may start machines with actors. Their tasks are dropped while the runtime still exists.
+async fn locally<T>(future: impl Future<Output = T>) -> T {
+    LocalSet::new().run_until(future).await
+}
+
+/// Returns a runtime with virtual time, and seeds the current thread. It is no `LocalRuntime`, which would take the
+/// tasks of each machine's `LocalSet`.
+fn runtime(seed: u64, on_thread_start: impl Fn() + Send + Sync + 'static) -> io::Result<Runtime> {
     phalanx_store::chance_from(seed);
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder.enable_time().start_paused(true).on_thread_start(on_thread_start);
     #[cfg(tokio_unstable)]
     builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
-    builder.build_local(LocalOptions::default())
+    builder.build()
 }
 
 async fn simulate(plan: Plan) -> io::Result<Report> {
@@ -167,7 +178,9 @@ async fn play(world: &Arc<World>, plan: Plan) -> Result<(), String> {
         found(world, if part(0).below(ONE_SERVER_ONE_IN) == 0 { 1 } else { 3 }).await?;
         populate(world, plan.nodes).await?;
         outages::recover(world, plan.times()).await?;
-        return outages::live_through(world, plan.seed, plan.times(), world.elapsed() + plan.faults).await;
+        outages::live_through(world, plan.seed, plan.times(), world.elapsed() + plan.faults).await?;
+        world.end_clients();
+        return settle_entities(world).await;
     }
     let servers = if plan.with_witness { 2 } else { part(0).within(3..=5) };
     found(world, servers).await?;
@@ -196,7 +209,16 @@ async fn play(world: &Arc<World>, plan: Plan) -> Result<(), String> {
         world.invariants.lock().acknowledged.check(server, &found);
     }
     lose_leader(world).await?;
-    every_key_answers(world).await
+    every_key_answers(world).await?;
+    settle_entities(world).await
+}
+
+/// Waits for the last calls, alarms and events, after the clients were told to end.
+async fn settle_entities(world: &World) -> Result<(), String> {
+    let Some(program) = world.program() else { return Ok(()) };
+    program.answered().await;
+    every_alarm_has_its_effect(world).await;
+    every_event_arrives(world).await
 }
 
 /// Alternates storms and calm periods until `end`. `next` is the first unused server ID.
@@ -207,13 +229,17 @@ async fn live_through(world: &Arc<World>, plan: Plan, mut next: ServerId, end: D
         let until = if plan.calm.is_zero() { end } else { end.min(begun + chance.ms(STORM_MS)) };
         // Each storm has its own random sequence.
         let replacing = faults::replace(world.clone(), Chance::of(plan.seed, 1 + (storm << 32)), next, until);
-        let replacing = tokio::spawn(replacing);
+        let replacing = tokio::task::spawn_local(replacing);
         faults::storm(world, &mut chance, until).await?;
         world.storms.lock().add(Storms { count: 1, time: world.elapsed().saturating_sub(begun) });
         next = ended("a membership change", replacing).await??;
         take_writes(world, "calm").await?;
         run_pods(world).await?;
         every_key_answers(world).await?;
+        every_event_arrives(world).await?;
+
+        let crashes = 1 + until.saturating_sub(begun).as_secs() / STORM_SECONDS_PER_CRASH;
+        faults::single_crashes(world, &mut chance, crashes).await?;
         sleep(CALM).await;
         let left = end.saturating_sub(world.elapsed());
         if left.is_zero() {

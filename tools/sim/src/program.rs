@@ -1,30 +1,39 @@
-//! A program of counters on the real `phalanx_sharding`: a coordinator on every server, a host on every machine, and
-//! clients that call through any of them.
+//! A program on the real `phalanx_sharding`: a coordinator on every server, a host on every machine, and clients that
+//! call through any of them.
 //!
-//! Counters report only their own creation and drop, and clients only their calls (see `invariants::instances`). The
-//! actor systems are local, so this needs tokio's `LocalRuntime`.
+//! It has counters, which are actors that save through an `Instance`, and durable entities (`journal`). Instances report
+//! only their own lives and callbacks, and clients only what they are told (see `invariants`). The actor systems are
+//! local, so this must run in a `LocalSet`.
+
+mod callers;
+mod journal;
+mod life;
+mod pauses;
 
 use std::collections::BTreeMap;
 use std::future::ready;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use futures::FutureExt;
 use parking_lot::Mutex;
 use phalanx_actors::{Actor, Ctx, Exit, Handler, Reply, System, TreeEvent};
 use phalanx_failover::endpoint::LeaseStatus;
 use phalanx_sharding::{
-    Access, Actors, CallError, Clock, Coordinator, Host, HostConfig, Instance, LEASE_MIN, Registrations, ShardOptions,
+    Access, Actors, CallError, Coordinator, Host, HostConfig, Instance, LEASE_MIN, Registrations, ShardOptions,
 };
 use phalanx_store::ReplicatedStore;
 use phalanx_transport::Transport;
 use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast::error::RecvError;
-use tokio::sync::{broadcast, watch};
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::sync::{RwLock, broadcast, watch};
+use tokio::task::{JoinSet, LocalSet};
+use tokio::time::{Instant, sleep, sleep_until};
 
+use self::journal::Journal;
+use self::life::Life;
+use self::pauses::{Pause, VirtualClock};
 use crate::chance::Chance;
 use crate::clients::{CALM_PAUSE_MS, PAUSE_MS};
 use crate::members::Boot;
@@ -43,8 +52,11 @@ const SHARDS: u16 = 8;
 const BRIEF: &str = "brief";
 const BRIEF_IDLE: Duration = Duration::from_millis(100);
 const SINGLETON: &str = "singleton";
+/// The period of the singleton's timer.
+const TICK: Duration = Duration::from_millis(25);
 
 const CLIENTS: u64 = 6;
+const JOURNAL_CLIENTS: u64 = 4;
 /// The timeout of a client's call: some end during a failover, and some outlast it.
 const TIMEOUT_MS: RangeInclusive<u64> = 50..=1_500;
 
@@ -52,38 +64,46 @@ const TIMEOUT_MS: RangeInclusive<u64> = 50..=1_500;
 pub struct Program {
     /// The lease of the hosts that start from now on.
     pub lease: Mutex<Duration>,
+    /// The idempotency window on those hosts.
+    window: Mutex<Duration>,
     notes: Arc<Notes>,
     seed: u64,
     started: Instant,
     /// By the name of the machine.
     running: Mutex<BTreeMap<String, Arc<Process>>>,
+    /// Each idempotent call holds it for reading.
+    calling: RwLock<()>,
 }
 
 /// The program in one boot of a machine.
-#[derive(Default)]
 struct Process {
     actors: Actors,
     /// `None` before the host has started, and once it stops.
     host: Mutex<Option<Arc<Host>>>,
+    lease: Duration,
+    clock: Arc<VirtualClock>,
+    pause: Arc<Pause>,
+    has_ended: watch::Sender<bool>,
 }
 
-/// The simulation's time since a start.
-#[derive(Debug)]
-struct VirtualClock(Instant);
-
-impl Clock for VirtualClock {
-    fn now(&self) -> SystemTime {
-        SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000) + self.uptime()
-    }
-
-    fn uptime(&self) -> Duration {
-        self.0.elapsed()
+impl Process {
+    async fn ended(&self) {
+        // `self` keeps the sender alive.
+        let _ = self.has_ended.subscribe().wait_for(|has_ended| *has_ended).await;
     }
 }
 
 impl Program {
     pub fn new(notes: Arc<Notes>, seed: u64) -> Program {
-        Program { lease: Mutex::new(LEASE_MIN), notes, seed, started: Instant::now(), running: Mutex::default() }
+        Program {
+            lease: Mutex::new(LEASE_MIN),
+            window: Mutex::new(callers::WINDOW),
+            notes,
+            seed,
+            started: Instant::now(),
+            running: Mutex::default(),
+            calling: RwLock::default(),
+        }
     }
 
     /// Starts a machine's host and, with a store, its coordinator. `tasks` must be aborted when the process ends.
@@ -92,17 +112,31 @@ impl Program {
             let coordinator = Coordinator::serve(&boot.transport, Arc::new(store), |_| ready(Access::Allowed).boxed());
             tasks.spawn_local(coordinator.run());
         }
-        let (node, process) = (boot.transport.node().to_string(), Arc::new(Process::default()));
+        let node = boot.transport.node().to_string();
+        let process = Arc::new(Process {
+            actors: Actors::default(),
+            host: Mutex::default(),
+            lease: *self.lease.lock(),
+            clock: Arc::new(VirtualClock::new(self.started)),
+            pause: Arc::default(),
+            has_ended: watch::Sender::default(),
+        });
         self.running.lock().insert(node.clone(), process.clone());
 
         // The seed also determines the order in which the machine's actors take turns.
         let turns = Chance::of(self.seed, 5 + (self.notes.moment() << 32)).below(u64::MAX);
-        let system = System::builder(node).seed(turns).build().expect("the runtime is local");
+        let actor_tasks = LocalSet::new();
+        let entered = actor_tasks.enter();
+        let system = System::builder(node.clone()).seed(turns).build().expect("it is in a `LocalSet`");
+        drop(entered);
+        tasks.spawn_local(process.pause.clone().run(actor_tasks));
+
         tasks.spawn_local(report_panics(self.notes.clone(), system.subscribe()));
         let (leader, leaders) = watch::channel(None);
         tasks.spawn_local(follow_leader(boot.leases.status(), leader));
+        tasks.spawn_local(callers::subscribe(self.notes.clone(), node, process.actors.clone()));
 
-        let config = self.config(boot.transport.clone(), leaders, process.actors.clone(), system);
+        let config = self.config(boot.transport.clone(), leaders, &process, system);
         tasks.spawn_local(async move {
             let host = Host::start(config).await.expect("a host starts without the cluster");
             *process.host.lock() = Some(Arc::new(host));
@@ -113,7 +147,7 @@ impl Program {
         &self,
         transport: Transport,
         leader: watch::Receiver<Option<String>>,
-        actors: Actors,
+        process: &Process,
         system: System,
     ) -> HostConfig {
         let notes = self.notes.clone();
@@ -122,11 +156,37 @@ impl Program {
         registrations.sharded(COUNTER, ShardOptions::default().shards(SHARDS), make.clone());
         registrations.sharded(BRIEF, ShardOptions::default().shards(1).idle_timeout(BRIEF_IDLE), make.clone());
         registrations.singleton(SINGLETON, make);
-        let mut config = HostConfig::new(transport, leader, registrations, actors);
-        config.lease = *self.lease.lock();
+        registrations.entity::<Journal>(Journal::options(self.notes.clone(), *self.window.lock()));
+
+        let mut config = HostConfig::new(transport, leader, registrations, process.actors.clone());
+        config.lease = process.lease;
         config.system = Some(system);
-        config.clock = Arc::new(VirtualClock(self.started));
+        config.clock = process.clock.clone();
         config
+    }
+
+    /// Freezes a machine's actors, and with them its lease.
+    pub fn pause(&self, node: &str, length: Duration) {
+        let Some(process) = self.process(node) else { return };
+        let end = process.pause.extend(Instant::now() + length);
+
+        let until = self.notes.elapsed() + end.duration_since(Instant::now());
+        self.notes.invariants.lock().instances.paused(node, until.as_millis());
+    }
+
+    /// Waits until no machine is paused.
+    pub async fn resumed(&self) {
+        let end = self.running.lock().values().map(|process| process.pause.end()).max();
+        if let Some(end) = end {
+            sleep_until(end).await;
+        }
+    }
+
+    /// Makes a machine's uptime jump. Returns whether that exceeds its lease.
+    pub fn suspend(&self, node: &str, length: Duration) -> bool {
+        let Some(process) = self.process(node) else { return false };
+        process.clock.jump(length);
+        length >= process.lease
     }
 
     /// Hands a machine's actors over. The handover continues if the future is dropped.
@@ -150,8 +210,11 @@ impl Program {
 
     /// Ends the program on a machine whose process ends.
     pub fn kill(&self, node: &str) {
-        let process = self.running.lock().remove(node);
-        let host = process.and_then(|process| process.host.lock().take());
+        let Some(process) = self.running.lock().remove(node) else { return };
+        process.has_ended.send_replace(true);
+        self.notes.invariants.lock().events.unsubscribed(node);
+
+        let host = process.host.lock().take();
         if let Some(host) = host {
             // A drain may still hold the host, so dropping it is not enough.
             host.system().kill();
@@ -199,6 +262,9 @@ pub fn start_clients(world: &Arc<World>) {
     for n in 0..CLIENTS {
         tokio::task::spawn_local(call(world.clone(), Chance::of(program.seed, 400 + n)));
     }
+    for n in 0..JOURNAL_CLIENTS {
+        tokio::task::spawn_local(callers::call(world.clone(), Chance::of(program.seed, 500 + n)));
+    }
 }
 
 /// Increments random counters through random machines.
@@ -244,44 +310,38 @@ struct Increment;
 struct Counter {
     instance: Instance,
     count: u64,
-    notes: Arc<Notes>,
+    life: Life,
 }
 
 phalanx_sharding::remote_actor!(Counter { Increment => u64 });
 
 impl Counter {
     fn new(instance: Instance, notes: Arc<Notes>) -> Counter {
-        let (at_ms, node, token) = (notes.elapsed().as_millis(), instance.node(), instance.token());
-        let has_moved = notes.invariants.lock().instances.created(at_ms, key_of(&instance), node, token);
-        notes.count("activations");
-        if has_moved {
-            notes.count("actor moves");
-        }
-        Counter { instance, count: 0, notes }
+        let key = if instance.key().is_empty() { SINGLETON } else { instance.key() };
+        let life = Life::begin(notes, key, instance.node(), instance.token());
+        Counter { instance, count: 0, life }
     }
 }
 
 impl Actor for Counter {
     fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
+        self.life.callback("its start");
         self.instance.restore(ctx, |counter: &mut Self, count: u64| counter.count = count);
+
+        if self.instance.key().is_empty() {
+            ctx.interval(TICK, |counter, _| counter.life.callback("a timer"));
+        }
         Ok(())
     }
 }
 
 impl Handler<Increment> for Counter {
     fn handle(&mut self, _: Increment, ctx: &mut Ctx<Self>) -> Reply<u64> {
+        self.life.callback("a message");
         self.count += 1;
         self.instance.persist(ctx, &self.count, self.count)
     }
 }
 
-impl Drop for Counter {
-    fn drop(&mut self) {
-        self.notes.invariants.lock().instances.dropped(key_of(&self.instance), self.instance.node());
-    }
-}
-
-/// Returns an instance's entry in [`KEYS`].
-fn key_of(instance: &Instance) -> &str {
-    if instance.key().is_empty() { SINGLETON } else { instance.key() }
-}
+#[cfg(test)]
+mod tests;

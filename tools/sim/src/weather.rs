@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use phalanx_store::{Peer, RaftService, RaftTransport, ServerId, SnapshotBody, TransportError};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
 use crate::chance::Chance;
 use crate::plan::Plan;
@@ -51,6 +51,8 @@ struct State {
     links: BTreeMap<(ServerId, ServerId), Chance>,
     cut: BTreeSet<(ServerId, ServerId)>,
     still: BTreeSet<ServerId>,
+    /// Until when the messages of these machines are held, whatever is healed.
+    frozen: BTreeMap<ServerId, Instant>,
     /// How much longer messages of these servers take at most, in milliseconds.
     slow: BTreeMap<ServerId, u64>,
     lost_percent: u64,
@@ -67,6 +69,7 @@ impl Weather {
             links: BTreeMap::new(),
             cut: BTreeSet::new(),
             still: BTreeSet::new(),
+            frozen: BTreeMap::new(),
             slow: BTreeMap::new(),
             lost_percent: 0,
         };
@@ -110,6 +113,7 @@ impl Weather {
     pub fn is_open(&self, a: ServerId, b: ServerId) -> bool {
         let state = self.state.lock();
         [(a, b), (b, a)].iter().all(|way| !state.cut.contains(way) && !state.still.contains(&way.0))
+            && state.frozen_until(a, b).is_none()
     }
 
     pub fn is_lossy(&self) -> bool {
@@ -119,6 +123,20 @@ impl Weather {
     /// Holds all messages from and to a server until [`Weather::clear`], so that it appears frozen.
     pub fn hold(&self, server: ServerId) {
         self.state.lock().still.insert(server);
+    }
+
+    /// Holds all messages from and to a machine for `length`. [`Weather::clear`] does not end that.
+    pub fn freeze(&self, id: ServerId, length: Duration) {
+        let until = Instant::now() + length;
+        self.state.lock().frozen.entry(id).and_modify(|end| *end = until.max(*end)).or_insert(until);
+    }
+
+    /// Waits until no machine is frozen.
+    pub async fn thawed(&self) {
+        let end = self.state.lock().frozen.values().copied().max();
+        if let Some(end) = end {
+            sleep_until(end).await;
+        }
     }
 
     pub fn slow(&self, server: ServerId, ms: u64) {
@@ -146,6 +164,12 @@ impl Weather {
         let Some(way) = self.state.lock().depart(from, to) else { return false };
         tokio::time::sleep(way).await;
         loop {
+            let frozen_until = self.state.lock().frozen_until(from, to);
+            if let Some(end) = frozen_until {
+                sleep_until(end).await;
+                continue;
+            }
+
             // Register before checking, so that a release in between is not missed.
             let released = self.released.notified();
             {
@@ -160,6 +184,10 @@ impl Weather {
 }
 
 impl State {
+    fn frozen_until(&self, a: ServerId, b: ServerId) -> Option<Instant> {
+        self.frozen.get(&a).max(self.frozen.get(&b)).copied().filter(|end| *end > Instant::now())
+    }
+
     /// Returns a message's latency, or `None` if it is lost.
     fn depart(&mut self, from: ServerId, to: ServerId) -> Option<Duration> {
         let slower = self.slow.get(&from).max(self.slow.get(&to)).copied().unwrap_or(0);

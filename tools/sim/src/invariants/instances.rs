@@ -7,8 +7,9 @@
 //! - After the faults it answers through every machine. A run ends with such calls, so the greatest acknowledged value
 //!   is the final one.
 //!
-//! No machine is exempt from the first rule, because process pauses are not simulated. A stalled machine's clock keeps
-//! running, so it must drop its instances in time. A crash drops them in the same instant of virtual time.
+//! The first two rules also apply to durable entities, which are live from their first handler. Only an instance that is
+//! paused is exempt from the first rule, and only until its pause ends; `callbacks` checks that it does nothing. A stalled
+//! machine must drop its instances in time, and a crash drops them in the same instant of virtual time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -37,14 +38,20 @@ pub struct Instances {
 
 #[derive(Default)]
 struct History {
-    /// The machine of each live instance.
-    live: Vec<String>,
+    live: Vec<Live>,
     /// The machine and the token of the latest instance.
     latest: Option<(String, u64)>,
     values: BTreeSet<u64>,
     acknowledged: u64,
     /// The calls that are in flight, or failed but may have been handled.
     unknown: u64,
+}
+
+struct Live {
+    node: String,
+    /// When its latest pause ends, or 0.
+    paused_until_ms: u128,
+    has_successor: bool,
 }
 
 impl History {
@@ -58,10 +65,15 @@ impl Instances {
     pub fn created(&mut self, at_ms: u128, key: &str, node: &str, token: u64) -> bool {
         self.mix((at_ms, key, node, token));
         let history = self.keys.entry(key.to_owned()).or_default();
-        for other in &history.live {
-            self.broken.push(format!("after {at_ms} ms {key} has two live instances, on {other} and on {node}"));
+        for other in &mut history.live {
+            if at_ms <= other.paused_until_ms {
+                other.has_successor = true;
+            } else {
+                let other = &other.node;
+                self.broken.push(format!("after {at_ms} ms {key} has two live instances, on {other} and on {node}"));
+            }
         }
-        history.live.push(node.to_owned());
+        history.live.push(Live { node: node.to_owned(), paused_until_ms: 0, has_successor: false });
         let Some((there, earlier)) = history.latest.replace((node.to_owned(), token)) else { return false };
         let has_moved = there != node;
         if token < earlier || (has_moved && token == earlier) {
@@ -71,11 +83,21 @@ impl Instances {
         has_moved
     }
 
-    pub fn dropped(&mut self, key: &str, node: &str) {
+    pub fn dropped(&mut self, at_ms: u128, key: &str, node: &str) {
         let live = &mut self.keys.entry(key.to_owned()).or_default().live;
-        if let Some(at) = live.iter().position(|other| other == node) {
-            live.remove(at);
+        let Some(at) = live.iter().position(|other| other.node == node) else { return };
+
+        let Live { paused_until_ms, has_successor, .. } = live.remove(at);
+        if has_successor && at_ms > paused_until_ms {
+            let what = format!("{key} had two live instances, although the pause of {node} ended");
+            self.broken.push(format!("until {at_ms} ms {what} after {paused_until_ms} ms"));
         }
+    }
+
+    /// Records that the instances on a machine are frozen.
+    pub fn paused(&mut self, node: &str, until_ms: u128) {
+        let live = self.keys.values_mut().flat_map(|history| &mut history.live);
+        live.filter(|live| live.node == node).for_each(|live| live.paused_until_ms = until_ms);
     }
 
     /// Records the start of an increment, whose outcome is unknown for now. Returns the greatest acknowledged value.
@@ -115,7 +137,8 @@ impl Instances {
         broken
     }
 
-    fn mix(&mut self, event: impl Hash) {
+    /// Adds an event to the fingerprint.
+    pub fn mix(&mut self, event: impl Hash) {
         let mut hasher = DefaultHasher::new();
         (self.fingerprint, event).hash(&mut hasher);
         self.fingerprint = hasher.finish();
@@ -159,14 +182,14 @@ mod tests {
     fn invariants_hold_for_actors_under_faults() {
         let report = crate::run(Plan { nodes: 2, actors: true, ..Plan::new(1, Duration::from_secs(2)) }).unwrap();
         assert!(report.broken.is_empty(), "{report}");
-        for what in ["activations", "actor moves", "actor calls"] {
+        for what in ["activations", "actor moves", "actor calls", "repeated idempotent calls", "alarms", "events"] {
             assert!(report.counts.contains_key(what), "no {what}: {report}");
         }
     }
 
     #[test]
     fn store_that_forgets_leases_and_state_is_detected() {
-        let broken = crate::runtime(1, || ()).unwrap().block_on(async {
+        let broken = crate::runtime(1, || ()).unwrap().block_on(crate::locally(async {
             let world = Arc::new(World::new(&Plan { nodes: 1, actors: true, ..Plan::new(1, Duration::ZERO) }).unwrap());
             let program = world.program().unwrap();
             // The node's instances must outlive the restart of the server.
@@ -191,7 +214,7 @@ mod tests {
             world.end().await;
             let invariants = world.invariants.lock();
             invariants.instances.check().join("\n")
-        });
+        }));
         for what in ["two live instances, on n1 and on s1", "an increment is lost", "ends at 2, after 3 acknowledged"] {
             assert!(broken.contains(what), "{what:?} is not in {broken:?}");
         }
@@ -202,7 +225,21 @@ mod tests {
         let mut all = Instances::default();
         for (node, token, broken) in [("n1", 5, 0), ("n1", 5, 0), ("n2", 6, 0), ("n1", 6, 1), ("n1", 4, 2)] {
             all.created(1, "a", node, token);
-            all.dropped("a", node);
+            all.dropped(1, "a", node);
+            assert_eq!(all.check().len(), broken, "{:?}", all.check());
+        }
+    }
+
+    #[test]
+    fn second_instance_is_allowed_only_while_the_first_is_paused() {
+        for (paused, created_ms, dropped_ms, broken) in
+            [("n1", 10, 10, 0), ("n1", 5, 11, 1), ("n1", 11, 11, 1), ("n3", 5, 5, 1)]
+        {
+            let mut all = Instances::default();
+            all.created(1, "a", "n1", 1);
+            all.paused(paused, 10);
+            all.created(created_ms, "a", "n2", 2);
+            all.dropped(dropped_ms, "a", "n1");
             assert_eq!(all.check().len(), broken, "{:?}", all.check());
         }
     }

@@ -1,12 +1,16 @@
 //! The invariants, one per module. Each records what clients observed, and describes any violation.
 //!
-//! Only `converges` and `instances::every_key_answers` send requests; the rest is pure.
+//! Only the async functions, which run after the faults, wait or send requests; the rest is pure.
 
 pub mod acknowledged;
+pub mod alarms;
 pub mod answered;
+pub mod callbacks;
 pub mod converges;
+pub mod events;
 pub mod exclusive;
 pub mod harm;
+pub mod idempotent;
 pub mod instances;
 pub mod leader;
 pub mod linearizable;
@@ -14,9 +18,13 @@ pub mod revisions;
 pub mod watches;
 
 use acknowledged::Acknowledged;
+use alarms::Alarms;
 use answered::Answered;
+use callbacks::Callbacks;
+use events::Events;
 use exclusive::Exclusive;
 use harm::Harm;
+use idempotent::Idempotent;
 use instances::Instances;
 use leader::Leader;
 use linearizable::Linearizable;
@@ -26,9 +34,13 @@ use watches::Watches;
 #[derive(Default)]
 pub struct Invariants {
     pub acknowledged: Acknowledged,
+    pub alarms: Alarms,
     pub answered: Answered,
+    pub callbacks: Callbacks,
+    pub events: Events,
     pub exclusive: Exclusive,
     pub harm: Harm,
+    pub idempotent: Idempotent,
     pub instances: Instances,
     pub leader: Leader,
     pub linearizable: Linearizable,
@@ -47,6 +59,10 @@ impl Invariants {
             .chain(of("exclusive pods run at most once", self.exclusive.broken.clone()))
             .chain(of("no container is stopped that Kubernetes would leave running", self.harm.broken.clone()))
             .chain(of("each actor key behaves as one counter", self.instances.check()))
+            .chain(of("a replaced instance does nothing", self.callbacks.broken.clone()))
+            .chain(of("idempotent calls take effect once", self.idempotent.check()))
+            .chain(of("alarms take effect once", self.alarms.broken.clone()))
+            .chain(of("no event is lost silently", self.events.broken.clone()))
             .chain(of("at most one server leads", self.leader.broken.clone()))
             .chain(of("histories are linearizable", unordered))
             .chain(of("revisions increase and are unique", self.revisions.broken.clone()))
