@@ -5,6 +5,7 @@ mod addresses;
 mod agent_faults;
 mod api;
 mod api_connections;
+mod auction;
 mod bad_weather;
 mod callers;
 mod debug;

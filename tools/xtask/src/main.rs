@@ -26,6 +26,7 @@ Tasks:
     --arch ARCH    Build only for this architecture
     --binary FILE  Package this binary instead of building one; can be given for each architecture";
 
+/// Those that end by themselves. `auction` serves until it is stopped, so `tests/hosts/auction.rs` runs it.
 const EXAMPLES: [&str; 7] = ["embedded", "task_pods", "operator", "shop", "pool", "pipeline", "connections"];
 
 type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;

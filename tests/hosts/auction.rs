@@ -1,0 +1,392 @@
+//! `examples/auction` on three machines, under load, through two kills, a freeze and a rolling upgrade.
+//!
+//! The nodes are this test binary, started again, because the example's own binary would link all of Phalanx once more.
+//! A client repeats a request only if the machine that it was sent to has been hit. Any other failure fails the test.
+
+#[path = "../../examples/auction.rs"]
+mod example;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::process::Child;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use futures::future::{join, join_all};
+use futures::{StreamExt, stream};
+use nix::sys::signal::Signal;
+use parking_lot::Mutex;
+use phalanx::actors::LEASE_DEFAULT;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
+
+use super::faults;
+use super::world::{TIMEOUT, World};
+
+const MACHINES: [usize; 3] = [0, 1, 2];
+const USERS: [&str; 6] = ["ada", "bob", "cyd", "dan", "eve", "fay"];
+/// The example's address. It is set only for a node.
+const HTTP: &str = "AUCTION_HTTP";
+const HTTP_PORT: u16 = 8080;
+/// The longest pause between two requests of one user.
+const PAUSE_MS_MAX: u64 = 300;
+/// The pause between two new auctions, and for how long each is open.
+const OPEN_EVERY: Duration = Duration::from_millis(500);
+const OPEN_SECONDS: u32 = 3;
+/// Users bid in this many of the latest auctions, of which the oldest have closed.
+const LATEST: usize = 7;
+/// What each bid adds to the previous one. Deposits are so small that some bids are not covered.
+const RAISE_CENTS: u64 = 10;
+const DEPOSIT_CENTS: u64 = 50;
+/// How long a user waits for a machine that has been hit.
+const GIVE_UP_AFTER: Duration = Duration::from_millis(500);
+
+#[test]
+fn auctions_close_and_the_money_adds_up_through_kills_a_freeze_and_an_upgrade() {
+    let Some(mut house) = House::open() else { return };
+
+    let follower = (faults::leader(&house.world) + 1) % MACHINES.len();
+    house.kill(follower);
+    let leader = faults::leader(&house.world);
+    house.kill(leader);
+
+    // This one has had its shards all along.
+    let spared = MACHINES.into_iter().find(|machine| ![follower, leader].contains(machine)).expect("three machines");
+    house.freeze(spared);
+
+    for machine in MACHINES {
+        house.upgrade(machine);
+    }
+    house.verify();
+}
+
+/// Runs the example if [`launch`] started this process, and otherwise does nothing.
+#[test]
+fn node_process() {
+    if std::env::var_os(HTTP).is_some() {
+        example::main().expect("a clean shutdown");
+    }
+}
+
+/// The cluster and its clients.
+struct House {
+    world: World,
+    load: Arc<Load>,
+    clients: Option<JoinHandle<()>>,
+}
+
+impl House {
+    /// Starts the nodes and the load. Returns `None` if the test is skipped.
+    fn open() -> Option<Self> {
+        let mut world = World::of(MACHINES.len())?;
+        world.running = MACHINES.map(|machine| launch(&world, machine)).into();
+
+        let addresses = world.machines.iter().map(|machine| format!("{}:{HTTP_PORT}", machine.address)).collect();
+        let load = Arc::new(Load { addresses, ..Load::default() });
+        let mut house = Self { world, load: load.clone(), clients: None };
+        MACHINES.into_iter().for_each(|machine| house.until_up(machine));
+
+        // Only the nodes are hit, so the clients can share a machine with one.
+        let enter = house.world.machines[0].network();
+        house.clients = Some(std::thread::spawn(move || {
+            enter();
+            block_on(load.run());
+        }));
+        house.until_served(Instant::now() + 2 * OPEN_EVERY);
+        Some(house)
+    }
+
+    fn kill(&mut self, machine: usize) {
+        self.mark_hit(machine);
+        faults::stop(&mut self.world, &[machine], Signal::SIGKILL);
+        self.until_served(Instant::now() + LEASE_DEFAULT);
+
+        self.restart(machine);
+    }
+
+    /// The node wakes up to requests that have meanwhile been repeated elsewhere.
+    fn freeze(&self, machine: usize) {
+        self.mark_hit(machine);
+        let frozen = faults::freeze(&self.world, machine);
+        self.until_served(Instant::now() + LEASE_DEFAULT);
+
+        drop(frozen);
+        self.until_up(machine);
+        self.until_served(Instant::now());
+    }
+
+    /// Replaces a node as an upgrade does, although with the same program.
+    fn upgrade(&mut self, machine: usize) {
+        self.mark_hit(machine);
+        faults::signal(&self.world, machine, Signal::SIGTERM);
+        let status = self.world.running[machine].wait().expect("it exits");
+        assert!(status.success(), "{status}: {}", self.world.log(machine));
+
+        self.restart(machine);
+    }
+
+    fn restart(&mut self, machine: usize) {
+        self.world.running[machine] = launch(&self.world, machine);
+        self.until_up(machine);
+        self.until_served(Instant::now());
+    }
+
+    fn mark_hit(&self, machine: usize) {
+        self.load.up_since.lock()[machine] = None;
+    }
+
+    fn until_up(&self, machine: usize) {
+        self.world.wait_for("the node serving", |_| self.wallet(machine, USERS[0]).is_some());
+        self.load.up_since.lock()[machine] = Some(Instant::now());
+    }
+
+    /// Waits until each user has an answer to a request that began after `since`.
+    fn until_served(&self, since: Instant) {
+        self.world.wait_for("an answer for every user", |_| {
+            let answered = self.load.answered.lock();
+            let is_served = USERS.iter().all(|user| answered.get(user).is_some_and(|begun| *begun >= since));
+            is_served || self.clients.as_ref().is_some_and(JoinHandle::is_finished)
+        });
+        assert!(!self.clients.as_ref().is_some_and(JoinHandle::is_finished), "a client failed\n{}", self.logs());
+    }
+
+    fn wallet(&self, machine: usize, user: &str) -> Option<Value> {
+        let enter = self.world.machines[0].network();
+        let path = format!("/wallets/{user}");
+        let ask = || {
+            enter();
+            block_on(self.load.send(machine, "GET", &path, Uuid::nil()))
+        };
+
+        let (_, body) = std::thread::scope(|scope| scope.spawn(ask).join()).expect("the client ran").ok()?;
+        serde_json::from_str(&body).ok()
+    }
+
+    fn logs(&self) -> String {
+        MACHINES.map(|machine| format!("machine {machine}:\n{}", self.world.log(machine))).join("\n")
+    }
+
+    /// Stops the load, and compares the auctions and the wallets with what the clients were told.
+    fn verify(mut self) {
+        self.load.stop.cancel();
+        let clients = self.clients.take().expect("they were started");
+        assert!(clients.join().is_ok(), "a client failed\n{}", self.logs());
+
+        let mut balances = self.load.deposits.lock().clone();
+        let lots = self.load.lots.lock();
+        for (number, lot) in lots.iter().enumerate() {
+            let highest = lot.accepted.iter().max();
+            let expected = State {
+                is_closed: true,
+                bids: lot.accepted.len(),
+                price: highest.map_or(0, |(cents, _)| *cents),
+                leader: highest.map(|(_, user)| user.to_string()),
+            };
+            assert_eq!(lot.last_states, MACHINES.map(|_| expected.clone()), "auction {number}: {:?}", lot.accepted);
+
+            if let Some((cents, user)) = highest {
+                let balance = balances.entry(*user).or_default();
+                *balance = balance.checked_sub(*cents).expect("no user wins more than was deposited");
+            }
+        }
+        let sold = lots.iter().filter(|lot| !lot.accepted.is_empty()).count();
+        assert!(sold > LATEST, "only {sold} of {} auctions had a bid", lots.len());
+
+        for user in USERS {
+            let expected = json!({"cents": balances.get(user).unwrap_or(&0), "holds": {}});
+            self.world.wait_until_gone("the wallet settled", |_| match self.wallet(0, user) {
+                Some(wallet) if wallet == expected => String::new(),
+                other => format!("{user} has {other:?}, not {expected}"),
+            });
+        }
+    }
+}
+
+/// The clients, and what they were told.
+#[derive(Default)]
+struct Load {
+    addresses: Vec<String>,
+    /// `None` from just before a machine is hit until it serves again.
+    up_since: Mutex<[Option<Instant>; MACHINES.len()]>,
+    /// When each user's latest answered request began.
+    answered: Mutex<BTreeMap<&'static str, Instant>>,
+    deposits: Mutex<BTreeMap<&'static str, u64>>,
+    lots: Mutex<Vec<Lot>>,
+    stop: CancellationToken,
+}
+
+/// What the clients know of one auction. Its name is its index.
+#[derive(Default)]
+struct Lot {
+    offered_cents: u64,
+    accepted: Vec<(u64, &'static str)>,
+    /// The last event of each viewer.
+    last_states: Vec<State>,
+}
+
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+struct State {
+    is_closed: bool,
+    bids: usize,
+    price: u64,
+    leader: Option<String>,
+}
+
+impl Load {
+    /// Runs until it is stopped, and all requests and streams have ended.
+    async fn run(&self) {
+        let users = USERS.into_iter().enumerate().map(|(at, user)| self.user(user, at % MACHINES.len()));
+        let opened = stream::unfold(0, |number| async move { self.open(number).await.map(|()| (number, number + 1)) });
+        let viewers = opened.for_each_concurrent(None, |number| async move {
+            let last_states = join_all(MACHINES.map(|machine| self.view(machine, number))).await;
+            self.lots.lock()[number].last_states = last_states;
+        });
+        join(join_all(users), viewers).await;
+    }
+
+    /// Opens the next auction after a pause. Returns `None` if the load has been stopped.
+    async fn open(&self, number: usize) -> Option<()> {
+        self.stop.run_until_cancelled(sleep(OPEN_EVERY)).await?;
+
+        let path = format!("/auctions/{number}/open/{OPEN_SECONDS}");
+        assert!(self.post(number % MACHINES.len(), &path).await, "{path} was rejected");
+        self.lots.lock().push(Lot::default());
+        Some(())
+    }
+
+    async fn user(&self, user: &'static str, machine: usize) {
+        while !self.stop.is_cancelled() {
+            sleep(Duration::from_millis(rand::random_range(0..PAUSE_MS_MAX))).await;
+            let begun = Instant::now();
+            let lots = self.lots.lock().len();
+
+            if lots == 0 || rand::random_ratio(1, 4) {
+                let path = format!("/wallets/{user}/deposit/{DEPOSIT_CENTS}");
+                assert!(self.post(machine, &path).await, "{path} was rejected");
+                *self.deposits.lock().entry(user).or_default() += DEPOSIT_CENTS;
+            } else {
+                self.bid(user, machine, rand::random_range(lots.saturating_sub(LATEST)..lots)).await;
+            }
+            self.answered.lock().insert(user, begun);
+        }
+    }
+
+    async fn bid(&self, user: &'static str, machine: usize, number: usize) {
+        let cents = {
+            let lot = &mut self.lots.lock()[number];
+            lot.offered_cents += RAISE_CENTS;
+            lot.offered_cents
+        };
+
+        if self.post(machine, &format!("/auctions/{number}/bid/{user}/{cents}")).await {
+            self.lots.lock()[number].accepted.push((cents, user));
+        }
+    }
+
+    /// Returns whether a request was accepted. Some are sent twice, as if their response had been lost.
+    async fn post(&self, machine: usize, path: &str) -> bool {
+        let key = Uuid::new_v4();
+        let response = self.post_with(machine, path, key).await;
+
+        if rand::random_ratio(1, 8) {
+            assert_eq!(self.post_with(next(machine), path, key).await, response, "{path} was repeated");
+        }
+        response.0 == 200
+    }
+
+    async fn post_with(&self, mut machine: usize, path: &str, key: Uuid) -> (u16, String) {
+        loop {
+            let begun = Instant::now();
+            let give_up = async {
+                sleep(GIVE_UP_AFTER).await;
+                while self.has_stayed_up(machine, begun) {
+                    sleep(GIVE_UP_AFTER).await;
+                }
+            };
+
+            tokio::select! {
+                response = self.send(machine, "POST", path, key) => match response {
+                    Ok(response @ (200 | 409, _)) => return response,
+                    failed => assert!(!self.has_stayed_up(machine, begun), "{path} on machine {machine}: {failed:?}"),
+                },
+                () = give_up => {}
+            }
+            machine = next(machine);
+        }
+    }
+
+    /// Follows an auction until it closes, and returns the last event. It stays with a frozen machine.
+    async fn view(&self, mut machine: usize, number: usize) -> State {
+        let path = format!("/auctions/{number}");
+        loop {
+            let begun = Instant::now();
+            let response = self.send(machine, "GET", &path, Uuid::nil()).await;
+
+            let lines = response.iter().flat_map(|(_, body)| body.lines());
+            let mut states: Vec<State> =
+                lines.filter_map(|line| serde_json::from_str(line.strip_prefix("data: ")?).ok()).collect();
+            assert!(states.is_sorted_by_key(|state| state.price), "{path} went backward: {states:?}");
+
+            if let Some(last) = states.pop().filter(|last| last.is_closed) {
+                return last;
+            }
+            assert!(!self.has_stayed_up(machine, begun), "{path} on machine {machine} ended early: {response:?}");
+            machine = next(machine);
+        }
+    }
+
+    fn has_stayed_up(&self, machine: usize, since: Instant) -> bool {
+        self.up_since.lock()[machine].is_some_and(|up_since| up_since <= since)
+    }
+
+    /// Returns the status and the body of a response. With HTTP/1.0, even a stream has no chunks to decode.
+    async fn send(&self, machine: usize, method: &str, path: &str, key: Uuid) -> io::Result<(u16, String)> {
+        let mut stream = TcpStream::connect(&self.addresses[machine]).await?;
+        stream.write_all(format!("{method} {path} HTTP/1.0\r\nidempotency-key: {key}\r\n\r\n").as_bytes()).await?;
+
+        let mut response = String::new();
+        let ended = timeout(TIMEOUT, stream.read_to_string(&mut response)).await;
+        ended.unwrap_or_else(|_| panic!("{path} on machine {machine} never ended"))?;
+
+        let (head, body) = response.split_once("\r\n\r\n").ok_or(io::ErrorKind::UnexpectedEof)?;
+        let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).ok_or(io::ErrorKind::InvalidData)?;
+        Ok((status, body.to_owned()))
+    }
+}
+
+/// Starts a node, and returns its `nsenter` process without waiting for it.
+fn launch(world: &World, machine: usize) -> Child {
+    let peers: Vec<String> = world.machines.iter().map(|peer| format!("{}:7443", peer.address)).collect();
+    let host = &world.machines[machine];
+    let log = world.dir().join(format!("{}.log", host.name));
+    let log = || File::options().create(true).append(true).open(&log).expect("a writable file");
+
+    host.command(std::env::current_exe().expect("this binary"))
+        .args(["--exact", "hosts::auction::node_process", "--nocapture"])
+        .env(HTTP, format!("{}:{HTTP_PORT}", host.address))
+        .env("AUCTION_NAME", &host.name)
+        .env("AUCTION_DIR", world.node_dir(machine))
+        .env("AUCTION_PEERS", peers.join(","))
+        .env("AUCTION_SECRET", "0123456789abcdef")
+        .env("NO_COLOR", "1")
+        .stdout(log())
+        .stderr(log())
+        .spawn()
+        .expect("nsenter of util-linux")
+}
+
+fn next(machine: usize) -> usize {
+    (machine + 1) % MACHINES.len()
+}
+
+/// Runs a future on the calling thread, so that its sockets are in that thread's network namespace.
+fn block_on<T>(future: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(future)
+}
