@@ -78,7 +78,7 @@ async fn overview(view: &View, inspector: &Inspector) -> Result<Overview, Inspec
 
     let mut others: Vec<String> = view.roster.members().borrow().iter().map(|member| member.name.clone()).collect();
     others.retain(|node| !overview.nodes.contains_key(node));
-    others.retain(|node| node == view.transport.node() || view.transport.is_connected(node));
+    others.retain(|node| **node == **view.transport.node() || view.transport.is_connected(node));
 
     // A node that embeds no program fails the request.
     let reports = join_all(others.iter().map(|node| inspector.report(node))).await;
