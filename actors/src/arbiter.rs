@@ -105,6 +105,16 @@ pub(crate) fn abandoned() -> bool {
     CURRENT.with(|current| current.borrow().as_ref().is_some_and(|(_, heartbeat)| heartbeat.abandoned()))
 }
 
+/// Tells the watchdog that a callback begins, so that a turn of many short ones does not count as stuck.
+pub(crate) fn note_progress() {
+    CURRENT.with(|current| {
+        if let Some((_, heartbeat)) = &*current.borrow() {
+            // The count stays odd.
+            heartbeat.turn.fetch_add(2, AcqRel);
+        }
+    });
+}
+
 /// Returns the id of the current arbiter, or 0 if there is none, as in local mode.
 pub(crate) fn current() -> u32 {
     CURRENT.with(|current| current.borrow().as_ref().map_or(0, |(id, _)| *id))

@@ -513,6 +513,9 @@ impl<A: Actor> Ctx<A> {
                 return;
             }
             let Some(tasks) = &mut self.tasks else { return };
+            if self.pid.watched() {
+                crate::arbiter::note_progress();
+            }
             match tasks.poll_next_unpin(cx) {
                 Poll::Ready(Some(Effect::None)) => {}
                 Poll::Ready(Some(Effect::Apply(apply))) => {

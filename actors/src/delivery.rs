@@ -2,8 +2,8 @@
 
 use std::future::poll_fn;
 use std::sync::OnceLock;
-use std::sync::atomic::AtomicU8;
-use std::sync::atomic::Ordering::{AcqRel, Acquire};
+use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
+use std::sync::atomic::{AtomicBool, AtomicU8};
 use std::task::Poll;
 
 use futures::task::AtomicWaker;
@@ -18,6 +18,7 @@ const WITHDRAWN: u8 = 2;
 #[derive(Debug, Default)]
 pub struct Delivery {
     state: AtomicU8,
+    has_waited: AtomicBool,
     waker: AtomicWaker,
     span: OnceLock<Span>,
 }
@@ -47,6 +48,15 @@ impl Delivery {
     /// Returns whether the handler has begun.
     pub fn has_begun(&self) -> bool {
         self.state.load(Acquire) == BEGUN
+    }
+
+    pub(crate) fn note_wait(&self) {
+        self.has_waited.store(true, Release);
+    }
+
+    /// Returns whether the handler has called [`Ctx::wait`](crate::Ctx::wait).
+    pub fn has_waited(&self) -> bool {
+        self.has_waited.load(Acquire)
     }
 
     /// Waits until the handler has begun. Only one task may wait at a time.

@@ -99,17 +99,20 @@ mod watchdog;
 
 pub mod docs;
 
+/// For Phalanx's own crates. A module keeps these names out of programs' glob imports.
+#[doc(hidden)]
+pub mod __private {
+    pub use crate::delivery::Delivery;
+    pub use crate::fence::Fence;
+}
+
 pub use actor::{Actor, Down, Handler, Later, Message, MessageTo, Replier, Reply};
 pub use any::{ActorType, AnyRef};
 pub use ctx::{Ctx, TaskRef, TimerRef};
 #[doc(hidden)]
-pub use delivery::Delivery;
-#[doc(hidden)]
 pub use erased::Erased;
 pub use error::{AskError, BuildError, ChildError, JoinError, SendError, StartError};
 pub use exit::Exit;
-#[doc(hidden)]
-pub use fence::Fence;
 pub use groups::{GROUP_EVENTS, Group, GroupEvent, GroupInfo, GroupWatch, Member, Membership};
 pub use inspect::{
     ActorInfo, ArbiterInfo, Current, Kind, LAST_EXITS, MessageInfo, PastExit, State, TREE_EVENTS, TreeEvent,

@@ -59,6 +59,7 @@ pub(crate) struct Instrumented {
     _span: Option<EnteredSpan>,
     _callers_span: Option<EnteredSpan>,
     _scope: Scope,
+    delivery: Option<Arc<Delivery>>,
 }
 
 impl Instrumented {
@@ -73,8 +74,8 @@ impl Instrumented {
     pub(crate) fn enter(pid: &Pid, note: Option<Box<Note>>, message: &'static str) -> Box<Instrumented> {
         let sender = note.as_ref().and_then(|note| note.trace);
         let waited = note.as_ref().and_then(|note| note.stamp.as_ref()).map_or(Duration::ZERO, Stamp::waited);
-        let delivery = note.as_ref().and_then(|note| note.delivery.as_ref());
-        let callers_span = delivery.and_then(|delivery| delivery.span()).map(|span| span.clone().entered());
+        let delivery = note.as_ref().and_then(|note| note.delivery.clone());
+        let callers_span = delivery.as_ref().and_then(|delivery| delivery.span()).map(|span| span.clone().entered());
         // The message is no longer queued.
         drop(note);
         let spans = spans_wanted();
@@ -97,7 +98,14 @@ impl Instrumented {
         });
         let scope = Scope::enter(trace);
         let measure = pid.observed().then(|| Measure::new(pid, message, waited));
-        Box::new(Instrumented { _measure: measure, _span: span, _callers_span: callers_span, _scope: scope })
+        Box::new(Instrumented { _measure: measure, _span: span, _callers_span: callers_span, _scope: scope, delivery })
+    }
+
+    /// Ends the handler, which may have begun a [`Ctx::wait`](crate::Ctx::wait).
+    pub(crate) fn leave(self, is_waiting: bool) {
+        if let Some(delivery) = self.delivery.as_ref().filter(|_| is_waiting) {
+            delivery.note_wait();
+        }
     }
 }
 

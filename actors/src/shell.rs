@@ -300,6 +300,9 @@ impl<A: Actor> Engine<A> {
         }
         let (Some(message), asker) = question.take() else { return };
         pid.count_handled();
+        if pid.watched() {
+            arbiter::note_progress();
+        }
         pid.doing(std::any::type_name::<M>);
         let instrumented = match Instrumented::wanted(pid, &note) {
             false => None,
@@ -310,7 +313,9 @@ impl<A: Actor> Engine<A> {
             // Handle no further messages.
             ctx.left = 0;
         }
-        drop(instrumented);
+        if let Some(instrumented) = instrumented {
+            instrumented.leave(ctx.waits());
+        }
     }
 }
 

@@ -558,3 +558,33 @@ async fn the_watchdog_detects_a_stuck_actor_automatically() {
     house.again("s/slow", &slow).await;
     house.system.shutdown().await;
 }
+
+/// Records the turn count, and sends itself the next message of the same turn.
+struct Count(Vec<u64>, mpsc::UnboundedSender<Vec<u64>>);
+impl Message for Count {
+    type Reply = ();
+}
+impl Handler<Count> for Worker {
+    fn handle(&mut self, Count(mut turns, done): Count, ctx: &mut Ctx<Self>) -> Reply<()> {
+        turns.push(ctx.system().arbiters()[0].turns);
+        if turns.len() < 3 {
+            ctx.self_ref().tell(Count(turns, done)).expect("queued");
+        } else {
+            done.send(turns).expect("the test is waiting");
+        }
+        ().into()
+    }
+}
+
+#[tokio::test]
+async fn each_message_of_one_turn_counts_as_progress() {
+    let system = System::builder("t").watchdog(LIMIT).watched_by_hand().build().expect("a system");
+    let make = || Worker { tally: Arc::default(), told: mpsc::unbounded_channel().0 };
+    system.start(top().child(ChildSpec::actor("worker", make))).await.expect("started");
+
+    let (done, mut turns) = mpsc::unbounded_channel();
+    system.named::<Worker>("top/worker").tell(Count(Vec::new(), done)).expect("queued");
+    let turns = turns.recv().await.expect("the counts");
+    assert!(turns.is_sorted_by(|before, after| before < after) && turns.iter().all(|turn| turn % 2 == 1), "{turns:?}");
+    system.shutdown().await;
+}

@@ -3,6 +3,8 @@
 use std::sync::Mutex;
 use std::task::Waker;
 
+use phalanx_actors::__private::{Delivery, Fence};
+
 use super::*;
 
 #[derive(Debug, Default)]
