@@ -302,7 +302,7 @@ impl<A: RemoteActor> ActorRef<A> {
     }
 
     /// Sends a message, and returns when it is in the actor's queue. It is handled at most once, and after the messages
-    /// that were queued before it. It is lost if the node fails before then.
+    /// that were queued before it. It is lost if the node fails or the shard stops before then.
     pub async fn tell<M>(&self, message: M) -> Result<(), CallError>
     where
         A: Handler<M>,

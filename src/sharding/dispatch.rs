@@ -10,6 +10,7 @@ use std::sync::Arc;
 use futures::future::LocalBoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
+use phalanx_actors::__private::Delivery;
 use phalanx_actors::{Actor, AnyRef, Ctx, Exit, Handler, Reply};
 use phalanx_transport::AskError;
 use serde::de::IgnoredAny;
@@ -20,7 +21,6 @@ use crate::gate::Call;
 use crate::instance::Instance;
 use crate::link::RETRY;
 use crate::shard::Shard;
-use crate::table::Mode;
 use crate::ticket::{Envelope, Work};
 use crate::wire::{Outcome, Refusal};
 use crate::{cycles, entity};
@@ -109,8 +109,8 @@ impl Queue<'_> {
         while !call.ticket.is_over() {
             let actor = match self.shard.actor(self.key).await {
                 Ok(actor) => actor,
-                // Its supervisor is restarting it, and nobody would send a one-way message again.
-                Err(Refusal::Retry(_)) if site.kind.mode != Mode::Replicated && call.ticket.is_one_way() => {
+                // It is restarting or not ready, and nobody would send a one-way message again.
+                Err(Refusal::Retry(_)) if call.ticket.is_one_way() => {
                     sleep(RETRY).await;
                     continue;
                 }
@@ -166,7 +166,7 @@ impl Queue<'_> {
         self,
         actor: AnyRef,
         envelope: &Envelope,
-        delivery: Arc<phalanx_actors::Delivery>,
+        delivery: Arc<Delivery>,
     ) -> impl Future<Output = Outcome> + use<> {
         let transport = self.shard.site.link.transport.clone();
         let message = envelope.message.clone();

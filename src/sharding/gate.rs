@@ -237,6 +237,14 @@ impl Gate {
         calls.into_values().collect()
     }
 
+    /// Returns the keys that have unanswered calls, in order.
+    pub fn busy_keys(&self) -> Vec<Arc<str>> {
+        let busy = self.slots.iter().filter(|(_, slot)| slot.activity.is_some());
+        let mut keys: Vec<_> = busy.map(|(key, _)| key.clone()).collect();
+        keys.sort_unstable();
+        keys
+    }
+
     pub fn is_drained(&self) -> bool {
         self.phase != Phase::Open && self.in_flight == 0
     }
@@ -255,13 +263,14 @@ impl Gate {
     }
 
     /// Returns the ticket of a blocking call whose answer depends on what the actor is waiting for: it has not begun,
-    /// or is the latest that has. An earlier one has a deferred reply, which the actor can send while it waits.
+    /// or it is the latest that has, and began a wait. Any other has a deferred reply, which the actor can send meanwhile.
     pub fn held_up(&self, key: &str, id: &CallId) -> Option<Arc<Ticket>> {
         let activity = self.activity(key)?;
         let (number, entry) = activity.calls.iter().find(|(_, entry)| entry.ticket.blocking.as_ref() == Some(id))?;
 
         let is_latest = activity.latest.is_some_and(|(latest, _)| latest == *number);
-        let is_held_up = !entry.ticket.is_over() && (is_latest || !entry.ticket.delivery.has_begun());
+        let delivery = &entry.ticket.delivery;
+        let is_held_up = !entry.ticket.is_over() && (!delivery.has_begun() || (is_latest && delivery.has_waited()));
         is_held_up.then(|| entry.ticket.clone())
     }
 

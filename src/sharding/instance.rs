@@ -10,7 +10,8 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use phalanx_actors::{Actor, Ctx, Fence, Reply};
+use phalanx_actors::__private::Fence;
+use phalanx_actors::{Actor, Ctx, Reply};
 use phalanx_transport::Remote;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -6,7 +6,7 @@ use std::task::Waker;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use phalanx_actors::Fence;
+use phalanx_actors::__private::Fence;
 
 use crate::clock::{Clock, duration_ms};
 

@@ -12,8 +12,9 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use parking_lot::RwLock;
+use phalanx_actors::__private::Fence;
 use phalanx_actors::{
-    ChildSpec, Fence, Grant, Lease, LeaseError, Singleton, SingletonSettings, Strategy, SupervisorRef, SupervisorSpec,
+    ChildSpec, Grant, Lease, LeaseError, Singleton, SingletonSettings, Strategy, SupervisorRef, SupervisorSpec,
 };
 use tokio::runtime::Handle;
 use tokio::time::sleep;

@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
+use phalanx_actors::__private::Fence;
 use phalanx_actors::{
-    AnyRef, Backoff, ChildError, ChildSpec, Exit, ExitWatch, Fence, MAILBOX_MAX_MESSAGES, Placement, Ref, Restart,
-    Strategy, SupervisorRef, SupervisorSpec, System,
+    AnyRef, Backoff, ChildError, ChildSpec, Exit, ExitWatch, MAILBOX_MAX_MESSAGES, Placement, Ref, Restart, Strategy,
+    SupervisorRef, SupervisorSpec, System,
 };
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
@@ -32,6 +33,8 @@ use crate::wire::{Refusal, ShardToken};
 
 /// How long a handover waits for calls in flight. Those that take longer fail.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long it then waits for the calls of the stopped actors to end.
+const LAST_REPLIES_TIMEOUT: Duration = Duration::from_millis(250);
 /// The id of the dispatcher among the shard's actors. No key has it.
 const DISPATCHER: &str = "@calls";
 /// An actor that has this many stuck threads is not started again until one of them ends.
@@ -81,6 +84,8 @@ pub(crate) struct Shard {
     dispatcher: Ref<Dispatcher>,
     dispatcher_exit: OnceLock<Option<ExitWatch>>,
     is_closed: AtomicBool,
+    /// The drain is over, and no actor is started any more.
+    is_stopping: AtomicBool,
     /// Notified when the last call leaves a closed gate.
     drained: Notify,
 }
@@ -118,6 +123,7 @@ impl Shard {
             dispatcher,
             dispatcher_exit: OnceLock::new(),
             is_closed: false.into(),
+            is_stopping: false.into(),
             drained: Notify::new(),
         });
         // The watch holds the shard until the dispatcher has exited.
@@ -140,12 +146,21 @@ impl Shard {
 
     /// Queues a call, unless the shard or that entity is stopping or has too many.
     pub fn submit(self: &Arc<Self>, key: &str, is_nested: bool, call: (Arc<Ticket>, Work)) -> Result<(), Refusal> {
+        // Its caller can still choose another replica, which that of a queued one-way message cannot.
+        if self.site.kind.mode == Mode::Replicated && call.0.is_one_way() && !self.is_replica_ready() {
+            return Err(Refusal::Retry("no replica is ready".into()));
+        }
+
         let undispatched = self.gate.lock().admit(key, is_nested, call, Instant::now())?;
         if let Some(key) = undispatched {
             // If it fails, the dispatcher is exiting, which answers the call.
             let _ = self.dispatcher.tell(Dispatch(self.clone(), key));
         }
         Ok(())
+    }
+
+    fn is_replica_ready(&self) -> bool {
+        self.site.is_ready.load(Ordering::Relaxed) && self.system.whereis(&self.path_of("")).is_some()
     }
 
     /// Removes a call from the gate.
@@ -183,6 +198,9 @@ impl Shard {
     }
 
     async fn start_actor(&self, key: &Arc<str>) -> Result<(), Refusal> {
+        if self.is_stopping.load(Ordering::Relaxed) {
+            return Err(Refusal::Retry("it is moving to another node".into()));
+        }
         if self.stuck_instances(key) >= STUCK_INSTANCES_MAX {
             let node = self.site.link.transport.node();
             return Err(Refusal::Unavailable(format!(
@@ -238,16 +256,23 @@ impl Shard {
     /// Closes the gate, waits for the calls in flight, and stops all actors.
     pub async fn stop(&self) {
         self.close();
-        let drained = async {
-            while !self.gate.lock().is_drained() {
-                self.drained.notified().await;
-            }
-        };
-        let _ = timeout(DRAIN_TIMEOUT, drained).await;
+        if timeout(DRAIN_TIMEOUT, self.until_drained()).await.is_err() {
+            // An actor may reply in `stopping`, and the dispatcher must still run to pass that on.
+            self.is_stopping.store(true, Ordering::Relaxed);
+            let busy: Vec<String> = self.gate.lock().busy_keys().iter().map(|key| child_id(key)).collect();
+            join_all(busy.iter().map(|id| self.supervisor.terminate_child(id))).await;
+            let _ = timeout(LAST_REPLIES_TIMEOUT, self.until_drained()).await;
+        }
 
         self.supervisor.stop().await;
         // In case the dispatcher exited before it was watched.
         self.end(&Exit::Shutdown);
+    }
+
+    async fn until_drained(&self) {
+        while !self.gate.lock().is_drained() {
+            self.drained.notified().await;
+        }
     }
 
     /// Answers all calls after the dispatcher has exited. Those that have not begun can be sent again.
@@ -256,6 +281,11 @@ impl Shard {
 
         let calls = self.gate.lock().end();
         self.drained.notify_one();
+        let lost = calls.iter().filter(|(_, ticket)| ticket.is_one_way()).count();
+        if lost > 0 {
+            tracing::warn!(actor = self.site.kind.name, lost, %exit, "a shard has stopped with one-way messages unhandled");
+        }
+
         let mut has_interrupted = false;
         for (key, ticket) in calls {
             let is_withdrawn = ticket.delivery.withdraw();

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use phalanx_store::{Compare, Consistency, Op, Store, StoreError, Txn};
 
 use crate::client::KEY_BYTES_MAX;
+use crate::entity::Meta;
 use crate::instance::STATE_BYTES_MAX;
 use crate::records::{self, RecordError, ShardRecord, StateRecord, host_key, shard_key, state_key};
 use crate::wire::{Denial, Load, Save, ShardToken};
@@ -32,7 +33,12 @@ pub(crate) async fn load(store: &dyn Store, node: &str, load: Load) -> Result<Op
     let (state, _) = store.get(&state_key(&load.shard, &load.key), Consistency::Linearizable).await?;
     check_owner(store, node, &load.shard).await?;
     let Some(state) = state else { return Ok(None) };
-    let value = records::decode::<StateRecord>(&state)?.value;
+    let StateRecord { value, meta, .. } = records::decode(&state)?;
+
+    // The next save of an `Instance` would drop the version and the alarms.
+    if Meta::decode(&meta).is_ok_and(|meta| meta.version > 1 || !meta.alarms.is_empty()) && !value.is_empty() {
+        return Err(Denial::Failed("an `Entity` has saved this state with alarms or a later version".into()));
+    }
     Ok((!value.is_empty()).then_some((state.mod_revision, value)))
 }
 

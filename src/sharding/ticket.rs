@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
-use phalanx_actors::{Delivery, Trace};
+use phalanx_actors::__private::Delivery;
+use phalanx_actors::Trace;
 use phalanx_transport::Packed;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
@@ -20,8 +21,11 @@ type ReplyTo = Box<dyn FnOnce(Outcome) + Send>;
 /// What an actor is asked to do.
 pub(crate) enum Work {
     Message(Box<Envelope>),
-    /// Runs an entity's due alarm, or removes what has expired. The number counts the failed attempts.
-    Wake(u32),
+    /// Runs an entity's due alarm, or removes what has expired.
+    Wake {
+        /// Whether the previous attempt has failed.
+        has_failed: bool,
+    },
     /// Deletes the saved state for an administrator.
     Erase,
 }
@@ -39,14 +43,14 @@ impl Work {
     pub fn bytes(&self) -> usize {
         match self {
             Self::Message(envelope) => OVERHEAD_BYTES + envelope.message.body().len(),
-            Self::Wake(_) | Self::Erase => OVERHEAD_BYTES,
+            Self::Wake { .. } | Self::Erase => OVERHEAD_BYTES,
         }
     }
 
     pub fn name(&self) -> &str {
         match self {
             Self::Message(envelope) => envelope.message.name(),
-            Self::Wake(_) => "an alarm",
+            Self::Wake { .. } => "an alarm",
             Self::Erase => "a deletion",
         }
     }

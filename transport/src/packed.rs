@@ -3,7 +3,8 @@
 use std::{borrow::Cow, sync::Arc};
 
 use bytes::Bytes;
-use phalanx_actors::{AnyRef, Delivery};
+use phalanx_actors::__private::Delivery;
+use phalanx_actors::AnyRef;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::time::Instant;
 

@@ -6,7 +6,8 @@ use std::{collections::HashMap, marker::PhantomData, sync::Arc};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::RwLock;
-use phalanx_actors::{Actor, ActorType, AnyRef, Delivery, Handler, Message, System};
+use phalanx_actors::__private::Delivery;
+use phalanx_actors::{Actor, ActorType, AnyRef, Handler, Message, System};
 use serde::Serialize;
 use tokio::time::Instant;
 

@@ -23,14 +23,14 @@ use crate::wire::Refusal;
 
 /// The delays before an alarm that has failed fires again.
 pub(super) const ALARM_RETRY: Backoff = Backoff::doubling(Duration::from_secs(1), Duration::from_secs(300));
+/// The delays before an entity is woken again that could not save, or could not be loaded.
+const WAKE_RETRY: Backoff = Backoff::doubling(Duration::from_millis(100), Duration::from_secs(30));
 /// How many wakes are read at a time. Twice as many are kept in memory.
 const PAGE_WAKES: usize = 512;
 /// How many entities of a shard are woken at a time.
 const WAKING_MAX: usize = 256;
 /// The time of day can jump, also by a suspend, so a sleep ends after this long.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
-/// The longest delay before a page is read again.
-const READ_RETRY_MAX: Duration = Duration::from_secs(10);
 /// The delay before an entity is woken again that was stopping.
 const REFUSED_DELAY: Duration = Duration::from_millis(20);
 
@@ -83,7 +83,7 @@ pub(crate) async fn run(shard: Arc<Shard>) {
         schedule.trim();
         if let Err(error) = schedule.read_page().await {
             tracing::warn!(actor = shard.site.kind.name, %error, "cannot read the alarms of a shard; retrying");
-            sleep(ALARM_RETRY.delay(failed_reads, 0.0).min(READ_RETRY_MAX)).await;
+            sleep(WAKE_RETRY.delay(failed_reads, 0.0)).await;
             failed_reads += 1;
             continue;
         }
@@ -114,7 +114,7 @@ async fn wake(shard: &Arc<Shard>, key: String, failures: u32) -> (String, u32, O
         }
 
         let (ticket, answer) = Ticket::awaited(None);
-        shard.submit(&key, false, (ticket, Work::Wake(failures)))?;
+        shard.submit(&key, false, (ticket, Work::Wake { has_failed: failures > 0 }))?;
         answer.await
     };
     let refusal = waking.await.err();
@@ -195,7 +195,8 @@ impl Schedule<'_> {
             Some(Refusal::Retry(_)) => (REFUSED_DELAY, failures),
             Some(refusal) => {
                 tracing::warn!(actor = shard.site.kind.name, key, %refusal, "an alarm failed; retrying");
-                (ALARM_RETRY.delay(failures, 0.0), failures.saturating_add(1))
+                // The next attempt only saves the alarm's postponement, so it need not wait.
+                (WAKE_RETRY.delay(failures, 0.0), failures.saturating_add(1))
             }
         };
 

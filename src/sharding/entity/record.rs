@@ -26,6 +26,9 @@ pub(crate) struct Meta {
     pub version: u32,
     /// When the state or the alarms last changed; 0 if that is not known.
     pub changed_ms: u64,
+    /// Whether it was saved with the option `expire_after`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub expires: bool,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub alarms: BTreeMap<String, Alarm>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -61,6 +64,7 @@ pub(super) struct Ledger {
     /// Empty if the entity has no state.
     pub state: Bytes,
     pub version: u32,
+    /// See [`Meta::changed_ms`]. It is 0 until the state is first saved with an expiry.
     pub changed_ms: u64,
     pub receipts: Receipts,
     /// The wake that the storage has.
@@ -82,10 +86,9 @@ impl Ledger {
         self.state.len() + alarms.keys().map(|name| name.len() + ALARM_BYTES).sum::<usize>()
     }
 
-    /// Returns whether the record must be written, although nothing has changed, for the entity to be woken in time.
-    pub fn lacks_wake(&self, alarms: &BTreeMap<String, Alarm>, retention: Retention) -> bool {
-        let needs_expiry = retention.expire_after_ms.is_some() && !self.state.is_empty() && alarms.is_empty();
-        needs_expiry && self.wake_ms.is_none()
+    /// Returns whether the record must be written, although nothing has changed, to start the time until its expiry.
+    pub fn lacks_expiry(&self, retention: Retention) -> bool {
+        retention.expire_after_ms.is_some() && !self.state.is_empty() && self.changed_ms == 0
     }
 
     /// Returns the write that saves the entity, and from then on assumes that it has succeeded.
@@ -107,6 +110,7 @@ impl Ledger {
             let meta = Meta {
                 version: self.version,
                 changed_ms: self.changed_ms,
+                expires: retention.expire_after_ms.is_some(),
                 alarms: alarms.clone(),
                 receipts: self.receipts.latest().to_vec(),
                 parts: (parts.start, parts.end),

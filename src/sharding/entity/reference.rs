@@ -46,7 +46,7 @@ impl<E: Entity> EntityRef<E> {
     }
 
     /// Sends a message, and returns when it is in the entity's queue. It is handled at most once, and after the messages
-    /// that were queued before it. It is lost if the node fails before then.
+    /// that were queued before it. It is lost if the node fails or the shard stops before then.
     pub fn tell<M: Serialize>(&self, message: M) -> impl Future<Output = Result<(), CallError>> + Send + use<E, M>
     where
         E: Handle<M> + HasMessage<M>,

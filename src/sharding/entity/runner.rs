@@ -6,21 +6,23 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use phalanx_actors::{Actor, AnyRef, AskError, ChildSpec, Ctx, Delivery, Exit, Handler, Reply};
+use phalanx_actors::__private::Delivery;
+use phalanx_actors::{Actor, AnyRef, AskError, ChildSpec, Ctx, Exit, Handler, Reply};
 use phalanx_transport::Packed;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tracing::{Instrument, Span};
 
 use super::alarms::ALARM_RETRY;
 use super::erased::AnyEntity;
 use super::receipts::Receipt;
 use super::record::{Alarm, Ledger, Meta};
+use super::shard_storage::READ_TIMEOUT;
 use super::{Context, SavedState, ShardStorage};
 use crate::clock::duration_ms;
 use crate::error::StateError;
 use crate::shard::Site;
 use crate::storage::StorageError;
-use crate::ticket::Work;
+use crate::ticket::{Envelope, Work};
 use crate::wire::{Outcome, Refusal};
 
 /// Returns the specification of an entity's actor.
@@ -37,9 +39,10 @@ pub(crate) fn ask(
 ) -> impl Future<Output = Outcome> + use<> {
     let (task, deadline) = match work {
         Work::Message(envelope) => {
-            (Task::Message(envelope.message.clone(), envelope.idempotency_key.clone()), Some(envelope.deadline))
+            let Envelope { message, idempotency_key, deadline, .. } = &**envelope;
+            (Task::Message(message.clone(), idempotency_key.clone()), Some(*deadline))
         }
-        Work::Wake(failures) => (Task::Wake(*failures), None),
+        &Work::Wake { has_failed } => (Task::Wake { has_failed }, None),
         Work::Erase => (Task::Erase, None),
     };
 
@@ -66,7 +69,9 @@ struct Job(Task, Span);
 enum Task {
     /// With its idempotency key.
     Message(Packed, Option<String>),
-    Wake(u32),
+    Wake {
+        has_failed: bool,
+    },
     Erase,
 }
 
@@ -77,7 +82,7 @@ impl Actor for Runner {}
 impl Handler<Job> for Runner {
     fn handle(&mut self, Job(task, span): Job, ctx: &mut Ctx<Self>) -> Reply<Outcome> {
         let (reply, replier) = ctx.defer();
-        let turn = turn(self.site.clone(), self.key.clone(), self.loaded.take(), task);
+        let turn = turn(self.site.clone(), self.key.clone(), self.loaded.take(), task, ctx.deadline());
 
         ctx.wait(turn.instrument(span), |runner, turned, _| match turned {
             Ok((loaded, outcome)) => {
@@ -96,11 +101,12 @@ async fn turn(
     key: Arc<str>,
     loaded: Option<Box<Loaded>>,
     task: Task,
+    deadline: Option<Instant>,
 ) -> Result<(Box<Loaded>, Outcome), Refusal> {
     let mut loaded = match loaded {
         Some(loaded) => loaded,
         // State that cannot be decoded can still be deleted.
-        None => Box::new(Loaded::load(site, key, !matches!(task, Task::Erase)).await?),
+        None => Box::new(Loaded::load(site, key, !matches!(task, Task::Erase), deadline).await?),
     };
 
     let storage = ShardStorage::of(&loaded.ctx.site);
@@ -111,7 +117,7 @@ async fn turn(
 
     let outcome = match task {
         Task::Message(message, idempotency_key) => loaded.handle(&message, idempotency_key).await?,
-        Task::Wake(failures) => Ok(loaded.wake(failures).await.map(|()| Bytes::new())?),
+        Task::Wake { has_failed } => Ok(loaded.wake(has_failed).await.map(|()| Bytes::new())?),
         Task::Erase => {
             loaded.ctx.delete();
             Ok(loaded.save(false).await.map(|()| Bytes::new())?)
@@ -129,7 +135,12 @@ struct Loaded {
 }
 
 impl Loaded {
-    async fn load(site: Arc<Site>, key: Arc<str>, is_decoded: bool) -> Result<Self, Refusal> {
+    async fn load(
+        site: Arc<Site>,
+        key: Arc<str>,
+        is_decoded: bool,
+        deadline: Option<Instant>,
+    ) -> Result<Self, Refusal> {
         let storage = ShardStorage::of(&site);
         let unloadable = |error: StorageError| match error {
             // The next owner can load it, or has begun to.
@@ -137,7 +148,14 @@ impl Loaded {
             _ => Refusal::Unavailable(format!("cannot load its state: {error}")),
         };
 
-        let record = storage.load(&key).await.map_err(unloadable)?.unwrap_or_default();
+        // A one-way message has a distant deadline, and nobody who would send it again.
+        let has_time = || deadline.is_some_and(|deadline| Instant::now() + READ_TIMEOUT < deadline);
+        let record = loop {
+            match storage.load(&key).await {
+                Err(StorageError::Unavailable(_)) if has_time() => {}
+                loaded => break loaded.map_err(unloadable)?.unwrap_or_default(),
+            }
+        };
         let mut meta = match Meta::decode(&record.meta) {
             Err(error) if is_decoded => return Err(undecodable(&error)),
             meta => meta.unwrap_or_default(),
@@ -147,9 +165,10 @@ impl Loaded {
         let saved = SavedState { version: meta.version, state: record.state.clone() };
         let (entity, encoded) = create(storage, Some(saved).filter(|saved| is_decoded && !saved.state.is_empty()))?;
         let ledger = Ledger {
-            state: record.state,
+            state: record.state.clone(),
             version: meta.version,
-            changed_ms: meta.changed_ms,
+            // Turning the expiry on must not delete an entity in the very call that wants it.
+            changed_ms: if meta.expires || record.state.is_empty() { meta.changed_ms } else { 0 },
             receipts,
             wake_ms: record.wake_ms,
         };
@@ -207,15 +226,17 @@ impl Loaded {
     }
 
     /// Runs one alarm that is due, and removes what has expired.
-    async fn wake(&mut self, failures: u32) -> Result<(), Refusal> {
+    async fn wake(&mut self, has_failed: bool) -> Result<(), Refusal> {
         let now_ms = self.storage().now_ms();
-        let mut due: Vec<_> = self.ctx.alarms.iter().filter(|(_, alarm)| alarm.at_ms <= now_ms).collect();
-        due.sort_by_key(|(_, alarm)| alarm.at_ms);
-
-        // An alarm that panics must not keep the entity's others from firing.
-        let chosen = (failures as usize).checked_rem(due.len()).map(|at| (due[at].0.clone(), *due[at].1));
-        if let Some((name, alarm)) = chosen {
-            self.fire(name, alarm).await?;
+        let due = self.ctx.alarms.iter().filter(|(_, alarm)| alarm.at_ms <= now_ms);
+        match due.min_by_key(|(_, alarm)| alarm.at_ms).map(|(name, alarm)| (name.clone(), *alarm)) {
+            // Its last run could save nothing, as after a panic. It must not keep the entity's other alarms from firing.
+            Some((name, alarm)) if has_failed => {
+                self.ctx.cancel_alarm(&name);
+                self.repeat(name, alarm);
+            }
+            Some((name, alarm)) => self.fire(name, alarm).await?,
+            None => {}
         }
         self.save(self.ledger.wake_ms.is_some_and(|wake_ms| wake_ms <= now_ms)).await?;
 
@@ -236,9 +257,15 @@ impl Loaded {
 
         let actor = &self.ctx.site.kind.name;
         tracing::warn!(actor, key = self.ctx.key(), alarm = name, %error, "an alarm failed; retrying");
-        let at_ms = self.storage().now_ms() + duration_ms(ALARM_RETRY.delay(alarm.failures, 0.0));
-        self.ctx.alarms.entry(name).or_insert(Alarm { at_ms, failures: alarm.failures.saturating_add(1) });
+        self.repeat(name, alarm);
         Ok(())
+    }
+
+    /// Sets an alarm that has failed again, also if its handler has already set it for its next period.
+    fn repeat(&mut self, name: String, failed: Alarm) {
+        let retry_ms = self.storage().now_ms() + duration_ms(ALARM_RETRY.delay(failed.failures, 0.0));
+        let at_ms = self.ctx.alarms.get(&name).map_or(retry_ms, |next| next.at_ms.min(retry_ms));
+        self.ctx.alarms.insert(name, Alarm { at_ms, failures: failed.failures.saturating_add(1) });
     }
 
     /// Saves the entity if it has changed or `is_forced` is set, and then publishes its events.
@@ -247,7 +274,7 @@ impl Loaded {
         let has_changed = self.note_changes()?;
         let mut unpublished = Unpublished { site: self.ctx.site.clone(), events };
 
-        let must_write = has_changed || is_forced || self.ledger.lacks_wake(&self.ctx.alarms, self.storage().retention);
+        let must_write = has_changed || is_forced || self.ledger.lacks_expiry(self.storage().retention);
         if must_write {
             self.write().await?;
         }

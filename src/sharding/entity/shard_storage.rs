@@ -22,7 +22,7 @@ use crate::wire::ShardToken;
 
 const RETRY: Backoff = Backoff::doubling(Duration::from_millis(5), Duration::from_millis(250));
 /// How long a read is repeated. It is less than a call's timeout, so that the caller learns the cause.
-const READ_TIMEOUT: Duration = Duration::from_secs(8);
+pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(8);
 /// The timeout of one attempt.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// For how long after a shard's start no receipt expires, unless the window is shorter.

@@ -223,8 +223,9 @@ impl Server {
             Some(Ordering::Greater) => return Err(StorageError::Fenced),
             Some(Ordering::Less) | None => {}
         }
-        let bytes_before = before.as_ref().map_or(0, |before| before.value.len());
-        if record.as_ref().is_some_and(|record| record.state.len() > bytes_before) {
+        let bytes = record.as_ref().map(|record| record.state.len());
+        let bytes_before = before.as_ref().map(|before| before.value.len());
+        if bytes > bytes_before || (bytes == bytes_before && put_part.is_some()) {
             self.quota.check(&*self.store, quota).await?;
         }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
-use phalanx_actors::{Actor, Ctx, Exit, Handler, Reply};
+use phalanx_actors::{Actor, Ctx, Exit, Handler, Replier, Reply};
 use phalanx_transport::Packed;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -53,6 +53,7 @@ enum Do {
     /// Holds if the flag is set, then calls the first key with the rest of the chain.
     Chain(bool, Vec<String>),
     Log,
+    Park,
 }
 
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -80,7 +81,7 @@ impl Handle<Do> for Worker {
         let stage = ctx.resource::<Stage>().expect("the stage").clone();
         let mut done = Done::default();
         match message {
-            Do::Nothing | Do::Carry(_) => {}
+            Do::Nothing | Do::Carry(_) | Do::Park => {}
             Do::Hold => stage.hold().await,
             Do::Note(note) => self.notes.push(note),
             Do::Panic => {
@@ -108,6 +109,8 @@ impl Handle<Do> for Worker {
 struct Plain {
     instance: Instance,
     stage: Stage,
+    /// It is answered in `stopping`.
+    parked: Option<Replier<Done>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -124,6 +127,10 @@ impl Actor for Plain {
     fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
         ctx.interval(Duration::from_millis(1), |plain, _| _ = plain.stage.ticks.fetch_add(1, Ordering::SeqCst));
         Ok(())
+    }
+
+    fn stopping(&mut self, _: &Exit, _: &mut Ctx<Self>) {
+        self.parked.take().into_iter().for_each(|replier| replier.reply(Done::default()));
     }
 }
 
@@ -146,6 +153,8 @@ impl Handler<Do> for Plain {
                     async move { actors.entity::<Plain>("plain", &keys[0]).ask_timeout(Do::Nothing, TIMEOUT).await };
                 ctx.wait(call, |_, reply, _| replier.reply(Done { error: reply.err(), ..Done::default() }));
             }
+            Do::Park => self.parked = Some(replier),
+            Do::Note(_) => stage.held.send_modify(|(notes, _)| *notes += 1),
             _ => replier.reply(Done::default()),
         }
         reply
@@ -156,7 +165,7 @@ fn register(stage: &Stage, options: EntityOptions) -> impl FnOnce(&mut Registrat
     let stage = stage.clone();
     move |registrations| {
         registrations.entity::<Worker>(options.resource(stage.clone()));
-        let make = move |instance| Plain { instance, stage: stage.clone() };
+        let make = move |instance| Plain { instance, stage: stage.clone(), parked: None };
         registrations.sharded("plain", ShardOptions::default().shards(1), make);
     }
 }
@@ -382,6 +391,42 @@ async fn sizes_have_the_same_limits_on_every_node() {
         let reply = worker.ask(Do::Reply(MESSAGE_BYTES_MAX)).await.expect_err("too large");
         assert!(reply.to_string().ends_with("bytes, and the limit is 4194304"), "{reply}");
     }
+    world.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reply_from_stopping_reaches_its_caller_after_a_handover() {
+    let mut world = World::new().await;
+    let host = world.node("a", register(&Stage::default(), one_shard())).await;
+    let caller = world.node("caller", |_| ()).await;
+    let plain = caller.actors.entity::<Plain>("plain", "k");
+
+    let handover = async {
+        until(|| host.unanswered() == 1).await;
+        host.host.drain().await;
+    };
+    assert_eq!(tokio::join!(plain.ask_timeout(Do::Park, TIMEOUT), handover).0, Ok(Done::default()));
+    world.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_way_messages_go_only_to_ready_replicas() {
+    let mut world = World::new().await;
+    let stage = Stage::default();
+    let mut nodes = Vec::new();
+    for name in ["ready", "unready"] {
+        let stage = stage.clone();
+        let make = move |instance: Instance| {
+            instance.set_ready(name == "ready");
+            Plain { instance, stage: stage.clone(), parked: None }
+        };
+        nodes.push(world.node(name, |registrations| registrations.replicated("plain", make)).await);
+    }
+
+    for note in 0..6 {
+        nodes[1].actors.replicated::<Plain>("plain").tell(Do::Note(note)).await.expect("queued");
+    }
+    stage.until_held(6).await;
     world.end().await;
 }
 

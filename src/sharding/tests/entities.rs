@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::world::{Node, TIMEOUT, World, until};
 use crate::storage::Batch;
-use crate::wire::{COORDINATOR_PATH, Denial};
+use crate::wire::{COORDINATOR_PATH, Denial, Load, ShardToken};
 use crate::*;
 
 /// The key and name of each alarm that has fired.
@@ -59,7 +59,10 @@ impl Entity for Account {
         let fired = ctx.resource::<Fired>().expect("registered");
         fired.0.lock().push((ctx.key().into(), name.into()));
         match name {
-            "fails once" if fired.count(name) == 1 => return Err("planned".into()),
+            "fails once" if fired.count(name) == 1 => {
+                ctx.set_alarm(name, ctx.now() + Duration::from_secs(86_400));
+                return Err("planned".into());
+            }
             "always panics" => panic!("planned"),
             _ => self.balance += 100,
         }
@@ -290,6 +293,21 @@ async fn unchanged_entities_expire_unless_they_have_an_alarm() {
     world.end().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_entity_from_before_the_expiry_counts_from_its_next_call() {
+    let mut world = World::new().await;
+    let node = world.node("a", register(options(&Fired::default()))).await;
+    assert_eq!(node.account("k").ask(Add(1)).await, Ok(1));
+    node.leave().await;
+
+    skip(&world, 5_000);
+    let node = world.node("b", register(options(&Fired::default()).expire_after(Duration::from_secs(1_000)))).await;
+    assert_eq!(node.balance("k").await, 1);
+    skip(&world, 1_001);
+    until(|| world.stored("state") == 0).await;
+    world.end().await;
+}
+
 /// The account as an earlier program had it.
 struct Earlier(Instance);
 remote_actor!(Earlier { Add => u64 });
@@ -355,6 +373,9 @@ async fn state_is_migrated_forward_and_never_misread_by_earlier_code() {
     assert_eq!(node.balance("read").await, 1);
     let refused = node.account("k").ask(Add(1)).await.expect_err("a later version");
     assert!(!refused.may_have_been_handled() && refused.to_string().contains("it has version 2"), "{refused}");
+    let shard = ShardToken { kind: "sharded.account".into(), number: 0, token: node.actors.shards()[0].token };
+    let by_instance = state::load(&world.store, "d", Load { shard, key: "k".into() }).await;
+    assert!(matches!(by_instance, Err(Denial::Failed(_))), "{by_instance:?}");
     assert_eq!(world.inspector().delete("account", "k").await, Ok(()));
     assert_eq!(node.balance("k").await, 0);
     world.end().await;
