@@ -24,7 +24,9 @@ use std::{
 
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
-use tokio::runtime::Handle;
+use tokio::{runtime::Handle, task::JoinHandle};
+
+use crate::Transport;
 
 const IDLE: u8 = 0;
 const RUNNING: u8 = 1;
@@ -61,7 +63,7 @@ thread_local! {
 
 impl Driven {
     /// Spawns the task on a runtime, which polls it unless another thread does.
-    pub(crate) fn spawn(runtime: &Handle, future: Task) {
+    pub(crate) fn spawn(runtime: &Handle, future: Task) -> JoinHandle<()> {
         let driven = Arc::new(Driven {
             future: Mutex::new(Some(future)),
             state: AtomicU8::new(IDLE),
@@ -75,7 +77,7 @@ impl Driven {
             driven.task.register(cx.waker());
             driven.poll();
             if driven.ended.load(Ordering::Acquire) { Poll::Ready(()) } else { Poll::Pending }
-        }));
+        }))
     }
 
     /// Polls the task, or asks the thread that is currently polling it to poll again.
@@ -169,6 +171,21 @@ fn at_once<R>(f: impl FnOnce() -> R) -> R {
 pub(crate) async fn sending_at_once<F: Future>(future: F) -> F::Output {
     let mut future = pin!(future);
     poll_fn(|cx| at_once(|| future.as_mut().poll(cx))).await
+}
+
+impl Transport {
+    /// Spawns a task that writes to a stream. If it is woken inside [`Transport::write_inline`], the waking thread polls
+    /// it and sends the packets. It must not use timers.
+    #[doc(hidden)]
+    pub fn spawn_writer(&self, writer: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
+        Driven::spawn(&self.node.driver, Box::pin(sending_at_once(writer)))
+    }
+
+    /// Runs `wake`, and then the [writers](Transport::spawn_writer) that it has woken.
+    #[doc(hidden)]
+    pub fn write_inline(wake: impl FnOnce()) {
+        at_once(wake);
+    }
 }
 
 #[cfg(test)]

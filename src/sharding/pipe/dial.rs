@@ -33,7 +33,7 @@ const WELCOME_TIMEOUT: Duration = Duration::from_secs(2);
 const UPGRADE_CHECK: Duration = Duration::from_secs(10);
 
 pub(crate) struct Pipe {
-    outbox: Outbox,
+    outbox: Arc<Outbox>,
     /// The callers that wait for answers. `None` once the pipe is lost.
     callers: Mutex<Option<BTreeMap<u64, oneshot::Sender<Outcome>>>>,
     small_calls: Arc<Semaphore>,
@@ -50,7 +50,7 @@ pub(crate) struct Sent {
 impl Pipe {
     fn new() -> Self {
         Self {
-            outbox: Outbox::default(),
+            outbox: Arc::default(),
             callers: Mutex::new(Some(BTreeMap::new())),
             small_calls: Arc::new(Semaphore::new(UNWRITTEN_BYTES_MAX)),
             large_calls: Arc::new(Semaphore::new(UNWRITTEN_BYTES_MAX)),
@@ -67,9 +67,12 @@ impl Pipe {
     /// Sends a frame that is answered. Returns `None`, and sends nothing, if the pipe is lost.
     pub fn request(self: &Arc<Self>, number: u64, frame: Bytes, room: Option<OwnedSemaphorePermit>) -> Option<Sent> {
         let (sender, answer) = oneshot::channel();
-        self.callers.lock().as_mut()?.insert(number, sender);
+        let mut callers = self.callers.lock();
+        let is_alone = callers.as_ref()?.is_empty();
+        callers.as_mut()?.insert(number, sender);
+        drop(callers);
 
-        self.outbox.push(frame, room);
+        self.outbox.push_call(frame, room, is_alone);
         Some(Sent { pipe: self.clone(), number, answer })
     }
 
@@ -170,7 +173,7 @@ async fn connect(actors: &Actors, transport: &Transport, node: &str, session: Se
     tokio::select! {
         biased;
         () = open.read(frames) => {}
-        () = open.pipe.outbox.write_to(send) => {}
+        () = open.pipe.outbox.write_to(send, transport) => {}
     }
     Some(())
 }

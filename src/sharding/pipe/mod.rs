@@ -4,7 +4,7 @@
 //! slow actor holds nothing of a pipe, so any number can. The stream has a lower priority than Raft's requests, and its
 //! end tells both sides exactly which calls and events may be lost.
 //!
-//! Both ends run on the transport's thread, which saves each call two thread switches. They only move bytes there, and
+//! Both ends run on the transport's thread, which saves each call thread switches. They only move bytes there, and
 //! run none of the program's code.
 //!
 //! A frame is its length in four bytes, then MessagePack. New fields go at the end, with defaults. New variants need a

@@ -1,12 +1,14 @@
 //! The frames that one end of a pipe has yet to write.
 
 use std::io;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use phalanx_transport::SendStream;
+use phalanx_transport::{SendStream, Transport};
 use tokio::io::{AsyncWriteExt, BufWriter};
 use tokio::sync::{Notify, OwnedSemaphorePermit};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::{ToCaller, encode};
 
@@ -55,6 +57,16 @@ impl Outbox {
         self.filled.notify_one();
     }
 
+    /// Queues the frame of a call or an answer. If no other call is under way, this thread sends it, which saves a
+    /// thread switch. Otherwise the transport's thread sends several together.
+    pub fn push_call(&self, frame: Bytes, permit: Option<OwnedSemaphorePermit>, is_alone: bool) {
+        if is_alone && frame.len() <= WRITE_BUFFER_BYTES {
+            Transport::write_inline(|| self.push(frame, permit));
+        } else {
+            self.push(frame, permit);
+        }
+    }
+
     /// Queues an event, unless too much is unwritten.
     pub fn push_event(&self, frame: Bytes) {
         let mut state = self.state.lock();
@@ -76,12 +88,16 @@ impl Outbox {
     }
 
     /// Writes frames until the outbox is closed, or the stream fails.
-    pub async fn write_to(&self, stream: SendStream) {
+    pub async fn write_to(self: &Arc<Self>, stream: SendStream, transport: &Transport) {
+        let outbox = self.clone();
+        let stream = BufWriter::with_capacity(WRITE_BUFFER_BYTES, stream);
+        // The reader of the stream sees its failure too.
+        let writer = transport.spawn_writer(async move { drop(outbox.write(stream).await) });
+
         tokio::select! {
             biased;
             () = self.overflowed.notified() => {}
-            // The reader of the stream sees its failure too.
-            _ = self.write(BufWriter::with_capacity(WRITE_BUFFER_BYTES, stream)) => {}
+            _ = AbortOnDropHandle::new(writer) => {}
         }
     }
 

@@ -43,7 +43,7 @@ pub(crate) async fn run(host: Arc<Shared>, node: NodeName, send: SendStream, rec
     };
     tokio::select! {
         biased;
-        () = answers.outbox.write_to(send) => {}
+        () = answers.outbox.write_to(send, &host.link.transport) => {}
         () = served.read(frames) => {}
         () = stopped => {}
     }
@@ -58,12 +58,14 @@ struct Answers {
 
 impl Answers {
     fn send(&self, number: u64, mut outcome: Outcome) {
-        self.tickets.lock().remove(&number);
+        let mut tickets = self.tickets.lock();
+        let is_alone = tickets.remove(&number).is_some() && tickets.is_empty();
+        drop(tickets);
 
         if outcome.as_ref().is_ok_and(|reply| reply.len() > SMALL_REPLY_BYTES) && self.outbox.is_congested() {
             outcome = Err(Refusal::BadReply("the calling node does not receive large replies fast enough".into()));
         }
-        self.outbox.push(encode(&ToCaller::Answer(number, outcome)), None);
+        self.outbox.push_call(encode(&ToCaller::Answer(number, outcome)), None, is_alone);
     }
 }
 
