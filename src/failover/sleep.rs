@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use nix::time::{ClockId, clock_gettime};
 use parking_lot::Mutex;
+use phalanx_sys::clock::{AWAKE, WITH_SUSPEND};
 
 use super::lease::Millis;
 
@@ -48,7 +49,7 @@ impl Sleep {
     /// suspends do not count.
     pub fn clock(&self) -> (Millis, bool) {
         let stands_still = self.is_shared.load(Ordering::SeqCst);
-        let clock = if stands_still { ClockId::CLOCK_MONOTONIC } else { ClockId::CLOCK_BOOTTIME };
+        let clock = if stands_still { AWAKE } else { WITH_SUSPEND };
         (u64::try_from(time_of(clock).as_millis()).unwrap_or(u64::MAX), stands_still)
     }
 
@@ -91,7 +92,7 @@ fn time_of(clock: ClockId) -> Duration {
 
 fn all_sleep_ms() -> Millis {
     // In this order, a delay in between makes the result smaller.
-    let [with_sleep, awake] = [ClockId::CLOCK_BOOTTIME, ClockId::CLOCK_MONOTONIC].map(time_of);
+    let [with_sleep, awake] = [WITH_SUSPEND, AWAKE].map(time_of);
     u64::try_from(with_sleep.saturating_sub(awake).as_millis()).unwrap_or_default()
 }
 

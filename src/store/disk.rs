@@ -8,7 +8,6 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
-use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use serde::{Deserialize, Serialize};
 
 use super::Op;
@@ -59,8 +58,8 @@ impl Room {
 /// The bytes available to this user on a directory's file system. `None` if the query fails or the file system reports
 /// no size, as an unlimited tmpfs does.
 pub fn free_bytes(dir: &Path) -> Option<u64> {
-    let disk = nix::sys::statvfs::statvfs(dir).ok()?;
-    (disk.blocks() > 0).then(|| disk.blocks_available() * disk.fragment_size())
+    let disk = rustix::fs::statvfs(dir).ok()?;
+    (disk.f_blocks > 0).then(|| disk.f_bavail * disk.f_frsize)
 }
 
 /// Whether the error means that the disk is full or a quota is exceeded.
@@ -69,6 +68,7 @@ pub fn is_full(error: &io::Error) -> bool {
 }
 
 /// Drops a file from the page cache. After a failed fsync, Linux may keep serving pages that never reached the disk.
+/// macOS has no such call, so the file is only flushed there.
 pub fn forget_cached(path: &Path) {
     // A missing file has no cached pages.
     let Ok(file) = File::open(path) else { return };
@@ -76,7 +76,8 @@ pub fn forget_cached(path: &Path) {
     if let Err(error) = file.sync_all() {
         tracing::warn!(path = %path.display(), %error, "cannot flush the file to disk");
     }
-    if let Err(error) = posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED) {
+    #[cfg(target_os = "linux")]
+    if let Err(error) = nix::fcntl::posix_fadvise(&file, 0, 0, nix::fcntl::PosixFadviseAdvice::POSIX_FADV_DONTNEED) {
         tracing::warn!(path = %path.display(), %error, "cannot drop the file from the page cache");
     }
 }

@@ -1,5 +1,5 @@
 //! Operating system helpers and small utilities for every layer: atomic file replacement, user IDs, the boot ID,
-//! Landlock rules, error formatting, percent-encoding, bounded durations, allocator tuning, file descriptors, process
+//! clocks, Landlock rules, error formatting, percent-encoding, bounded durations, allocator tuning, file descriptors, process
 //! priorities, the metrics recorder, and the syntax of quantities and DNS names.
 //!
 //! This is the lowest crate. It must never refer to nodes, pods or clusters, nor add a dependency that is slow to
@@ -7,6 +7,7 @@
 #![deny(unsafe_code)]
 
 mod boot;
+pub mod clock;
 pub mod dns_names;
 pub mod errors;
 pub mod files;
@@ -20,6 +21,8 @@ pub mod percent;
 pub mod priority;
 pub mod quantity;
 mod seconds;
+#[cfg(target_os = "macos")]
+pub mod sysctl;
 mod users;
 
 pub use boot::boot_id;

@@ -11,7 +11,7 @@ use std::os::fd::{AsFd, AsRawFd};
 use std::sync::OnceLock;
 
 use rustix::io::Errno;
-use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
+use rustix::process::{Pid, Resource, Rlimit, getrlimit};
 
 /// Carries the original soft limit from a node to a shim.
 pub const POD_LIMIT_ENV: &str = "PHALANX_POD_OPEN_FILES";
@@ -71,11 +71,28 @@ pub fn lower() {
     restore_for(rustix::process::getpid());
 }
 
+#[cfg(target_os = "linux")]
 fn set_soft(process: Option<Pid>, wanted: u64) {
     let maximum = getrlimit(Resource::Nofile).maximum;
     let current = Some(wanted.min(maximum.unwrap_or(u64::MAX)));
     // Where a sandbox forbids it, the inherited limit still works.
-    let _ = prlimit(process, Resource::Nofile, Rlimit { current, maximum });
+    let _ = rustix::process::prlimit(process, Resource::Nofile, Rlimit { current, maximum });
+}
+
+/// macOS cannot change the limit of another process, but no pod is a process there.
+#[cfg(target_os = "macos")]
+fn set_soft(process: Option<Pid>, wanted: u64) {
+    /// `OPEN_MAX` of `syslimits.h`, which setrlimit(2) always accepts.
+    const OPEN_MAX: u64 = 10_240;
+
+    if process.is_some_and(|process| process != rustix::process::getpid()) {
+        return;
+    }
+
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    let allowed = crate::sysctl::OPEN_FILES_MAX.unwrap_or(OPEN_MAX).min(maximum.unwrap_or(u64::MAX));
+    // Where a sandbox forbids it, the inherited limit still works.
+    let _ = rustix::process::setrlimit(Resource::Nofile, Rlimit { current: Some(wanted.min(allowed)), maximum });
 }
 
 /// Checks a socket that was just accepted or created on behalf of a client.

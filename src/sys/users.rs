@@ -15,6 +15,11 @@ const IDS_OF_A_MACHINE: u64 = u32::MAX as u64;
 
 /// The number of user IDs that are mapped in this process's user namespace.
 pub fn ids() -> u64 {
+    // Only Linux has user namespaces.
+    if !cfg!(target_os = "linux") {
+        return IDS_OF_A_MACHINE;
+    }
+
     let count = |map: &str| -> u64 {
         let text = fs::read_to_string(map).unwrap_or_default();
         text.lines().filter_map(|line| line.split_ascii_whitespace().nth(2)?.parse::<u64>().ok()).sum()
