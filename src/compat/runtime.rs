@@ -2,7 +2,6 @@
 
 #[cfg(feature = "containers")]
 pub use phalanx_runtime::Images;
-#[cfg(target_os = "linux")]
 pub use phalanx_runtime::seen_end;
 pub use phalanx_runtime::task;
 pub use phalanx_runtime::{
@@ -124,9 +123,10 @@ pub mod rfc3339 {
 }
 
 /// The code that all shims share. A shim is a small parent process that lets containers outlive the agent.
-#[cfg(target_os = "linux")]
 pub mod shim {
-    pub use phalanx_runtime::shim::{has_missed_call, prepare};
+    pub use phalanx_runtime::shim::has_missed_call;
+    #[cfg(target_os = "linux")]
+    pub use phalanx_runtime::shim::prepare;
 
     /// Runs a shim and never returns if this process was started as one. A program that uses the `process`, `oci` or
     /// `containerd` runtime must call this first in `main`, before it starts any thread.
@@ -157,7 +157,9 @@ pub mod shim {
 
 /// Parses signal names and sends signals.
 pub mod signal {
-    pub use phalanx_runtime::signal::{SIGTERM, hear_all, number, send};
+    #[cfg(target_os = "linux")]
+    pub use phalanx_runtime::signal::hear_all;
+    pub use phalanx_runtime::signal::{SIGTERM, number, send};
 }
 
 /// The runtime `sim`: containers that only exist in memory, for scale tests and simulated time.

@@ -253,7 +253,10 @@ pub fn open(path: &Path) -> io::Result<File> {
     if path.extension().is_none_or(|end| end != "gz") {
         return Ok(file);
     }
+    #[cfg(target_os = "linux")]
     let mut plain = File::from(rustix::fs::memfd_create("log", rustix::fs::MemfdFlags::CLOEXEC)?);
+    #[cfg(not(target_os = "linux"))]
+    let mut plain = tempfile::tempfile()?;
     io::copy(&mut GzDecoder::new(file), &mut plain)?;
     plain.rewind()?;
     Ok(plain)

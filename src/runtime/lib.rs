@@ -32,21 +32,21 @@ pub mod fuzzing;
 #[cfg(target_os = "linux")]
 mod huge_pages;
 mod isolation;
-#[cfg(target_os = "linux")]
+#[cfg_attr(not(target_os = "linux"), path = "mount_source/other.rs")]
 mod mount_source;
 #[cfg(all(target_os = "linux", feature = "containers"))]
 pub mod oci;
 #[doc(hidden)]
 pub mod privileges;
-#[cfg(target_os = "linux")]
+#[cfg_attr(not(target_os = "linux"), path = "proc/other.rs")]
 #[doc(hidden)]
 pub mod proc;
-#[cfg(target_os = "linux")]
+#[cfg_attr(not(target_os = "linux"), path = "process/other.rs")]
 pub mod process;
 #[cfg(target_os = "linux")]
 mod reap;
 mod session;
-#[cfg(target_os = "linux")]
+#[cfg_attr(not(target_os = "linux"), path = "shim/other.rs")]
 pub mod shim;
 pub mod signal;
 pub mod sim;
@@ -401,7 +401,6 @@ fn watch_exit(exited: impl Future<Output = ExitStatus> + Send + 'static) -> watc
 }
 
 /// Resolves when the container's watcher task has published an exit status.
-#[cfg(target_os = "linux")]
 #[doc(hidden)]
 pub async fn seen_end(exit: &watch::Receiver<Option<ExitStatus>>) -> ExitStatus {
     let mut exit = exit.clone();

@@ -3,6 +3,8 @@
 //! The `procfs` crate does the parsing, and this module decodes what it leaves raw. A process that exits while it is
 //! being read is skipped and never causes an error. PIDs are reused, so callers must compare the start time before they
 //! signal a process.
+mod fields;
+
 use std::io::{BufRead, BufReader, Read};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
@@ -12,32 +14,8 @@ pub use phalanx_sys::boot_id;
 use procfs::process::{MountInfo, Process, all_processes};
 use procfs::{CurrentSI, KernelStats, ProcResult};
 
+pub use self::fields::{NS_PER_TICK, Stat};
 use crate::Stats;
-
-/// `/proc` reports CPU time in hundredths of a second (`USER_HZ`), regardless of the kernel's tick rate.
-pub const NS_PER_TICK: u64 = 10_000_000;
-
-/// Some fields of `/proc/<pid>/stat`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Stat {
-    pub pid: i32,
-    pub state: char,
-    pub parent: i32,
-    pub session: i32,
-    /// The process's own CPU time, in clock ticks.
-    pub cpu_ticks: u64,
-    /// The CPU time of its reaped descendants, in clock ticks.
-    pub waited_ticks: u64,
-    /// In clock ticks since boot.
-    pub start_ticks: u64,
-}
-
-impl Stat {
-    /// Whether the process is alive. A zombie is not.
-    pub fn lives(&self) -> bool {
-        !matches!(self.state, 'Z' | 'X')
-    }
-}
 
 /// The resource usage of live processes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -58,6 +58,7 @@ pub fn send(pid: i32, signal: i32) -> io::Result<()> {
 /// Resets all signals to their default disposition, in a process that will become a container or start one. An agent
 /// started with `nohup` or `&` ignores some signals. Children inherit that, and a shell in a container could never trap
 /// them.
+#[cfg(target_os = "linux")]
 pub fn hear_all() {
     // Rust programs ignore SIGPIPE, and already restore it for their children.
     for signal in (1..=*REAL_TIME.end()).filter(|signal| *signal != libc::SIGPIPE) {
@@ -75,6 +76,7 @@ pub(crate) fn hear_broken_pipes() {
 /// Sets a signal's disposition to `SIG_IGN` or `SIG_DFL`, if it can be changed. Uses the raw system call, because C
 /// libraries reserve signals 32 and 33 for threads and refuse to change them, so a program could inherit them as
 /// ignored.
+#[cfg(target_os = "linux")]
 fn set_disposition(signal: i32, disposition: libc::sighandler_t) {
     // The kernel's `sigaction` with no flags and an empty mask. Its size depends on the architecture.
     let action = [disposition, 0, 0, 0, 0];

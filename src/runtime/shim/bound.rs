@@ -22,6 +22,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use nix::time::{ClockId, clock_gettime};
+use phalanx_sys::clock::{AWAKE, WITH_SUSPEND};
 use tokio::sync::Notify;
 
 use crate::ContainerSpec;
@@ -51,7 +52,7 @@ impl Deadline {
     pub const NEVER: Self = Self(!MONOTONIC_FLAG);
 
     pub fn now() -> Self {
-        Self(now_ms(ClockId::CLOCK_BOOTTIME))
+        Self(now_ms(WITH_SUSPEND))
     }
 
     #[must_use]
@@ -258,7 +259,7 @@ fn left_ms(lease: &Path) -> Option<u64> {
 }
 
 fn left_of(until_ms: u64) -> u64 {
-    let clock = if until_ms & MONOTONIC_FLAG == 0 { ClockId::CLOCK_BOOTTIME } else { ClockId::CLOCK_MONOTONIC };
+    let clock = if until_ms & MONOTONIC_FLAG == 0 { WITH_SUSPEND } else { AWAKE };
     (until_ms & !MONOTONIC_FLAG).saturating_sub(now_ms(clock))
 }
 

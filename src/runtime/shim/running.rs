@@ -4,17 +4,16 @@
 //! other files.
 use std::path::{Path, PathBuf};
 
-use procfs::process::Process;
 use serde::Deserialize;
 
 use super::files::{SANDBOX_FILE, SPEC_FILE, read_json};
-use crate::proc;
-use crate::process::shim::SHIM_COMMAND;
 
 /// The environment variable that names the node that started a shim. Unlike a file, it lasts exactly as long as the
 /// shim.
+#[cfg(target_os = "linux")]
 pub(super) const OWNER_ENV: &str = "PHALANX_SHIM_OWNER";
 /// The subcommand of the shim of an `oci` pod.
+#[cfg(target_os = "linux")]
 pub(crate) const POD_SHIM_COMMAND: &str = "pod-shim";
 
 /// A running shim.
@@ -41,7 +40,13 @@ impl RunningShim {
 }
 
 /// The shims of the `process` and `oci` runtimes. Blocks.
+#[cfg(target_os = "linux")]
 pub fn shims() -> Vec<RunningShim> {
+    use procfs::process::Process;
+
+    use crate::proc;
+    use crate::process::shim::SHIM_COMMAND;
+
     let namespace = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/pid")).ok();
     let (own_namespace, own_user) = (namespace("self"), nix::unistd::getuid().as_raw());
     let shim = |stat: proc::Stat| {
@@ -57,4 +62,10 @@ pub fn shims() -> Vec<RunningShim> {
         Some(RunningShim { pid: stat.pid, start_ticks: stat.start_ticks, dir, owner: owner.map(str::to_owned) })
     };
     proc::processes().filter(proc::Stat::lives).filter_map(shim).collect()
+}
+
+/// Shims run only on Linux.
+#[cfg(not(target_os = "linux"))]
+pub fn shims() -> Vec<RunningShim> {
+    Vec::new()
 }
