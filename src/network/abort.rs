@@ -6,8 +6,8 @@ use std::net::{SocketAddr, SocketAddrV4};
 use std::time::Duration;
 
 use nix::errno::Errno;
-use nix::sys::socket::SockProtocol;
 
+use crate::kernel::SockProtocol;
 use crate::nft::{ACKNOWLEDGE, Attributes, Connection, Message, NftError, Socket, Writer};
 
 /// The IP protocol number of TCP.

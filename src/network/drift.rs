@@ -17,11 +17,11 @@ use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
-use nix::sys::socket::SockProtocol;
 use phalanx_sys::errors::in_one_line;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use super::kernel::SockProtocol;
 use super::nft::{Deletions, NftError, Socket, Table};
 use super::notifications::Notices;
 use super::pods::PodInterfaces;

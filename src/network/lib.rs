@@ -14,6 +14,7 @@
 //! policies         enforces NetworkPolicies; `nft` is the nftables client
 //! drift            repairs kernel state that other programs remove, driven by `notifications`
 //! dns              the cluster's DNS server
+//! kernel           the system calls that only Linux has
 //! link             reports the panics of listeners to a supervisor
 //! any_certificate  TLS to pods without certificate verification
 //! ```
@@ -32,6 +33,8 @@ pub mod drift;
 pub mod encryption;
 pub mod health;
 pub mod ingress;
+#[cfg_attr(not(target_os = "linux"), path = "kernel/other.rs")]
+mod kernel;
 mod link;
 pub mod load_balancer;
 pub mod nft;

@@ -5,11 +5,10 @@ use std::io;
 use std::os::fd::OwnedFd;
 
 use nix::errno::Errno;
-use nix::sys::socket::{
-    AddressFamily, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, setsockopt, socket, sockopt,
-};
 use rustix::net::{RecvFlags, recv};
 use tokio::io::unix::AsyncFd;
+
+use crate::kernel::{self, SockProtocol};
 
 /// The receive buffer. On overflow, notifications are lost and the reader is informed.
 const UNREAD_BYTES_MAX: usize = 1024 * 1024;
@@ -28,12 +27,8 @@ impl Notices {
     /// # Errors
     /// This process may not subscribe to them.
     pub fn of(protocol: SockProtocol, groups: &[u32]) -> io::Result<Self> {
-        let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
-        let fd = socket(AddressFamily::Netlink, SockType::Raw, flags, protocol)?;
-        // Without the privilege for this, the default buffer is used.
-        let _ = setsockopt(&fd, sockopt::RcvBufForce, &UNREAD_BYTES_MAX);
         let groups = groups.iter().fold(0, |all, group| all | 1 << (group - 1));
-        bind(std::os::fd::AsRawFd::as_raw_fd(&fd), &NetlinkAddr::new(0, groups))?;
+        let fd = kernel::subscribe(protocol, UNREAD_BYTES_MAX, groups)?;
         Ok(Self { socket: readable(fd)?, buffer: vec![0; DATAGRAM_BYTES_MAX] })
     }
 

@@ -3,11 +3,10 @@
 //! Frames are built and parsed by pure functions; [`Arp`] does the I/O. Used only by the parent module.
 use std::io;
 use std::net::Ipv4Addr;
-use std::num::NonZeroU32;
 use std::os::fd::{AsRawFd, OwnedFd};
 
 use nix::sys::socket::{LinkAddr, MsgFlags, sendto};
-use rustix::net::{AddressFamily, Protocol, RecvFlags, SocketFlags, SocketType, recv, socket_with};
+use rustix::net::{RecvFlags, recv};
 use tokio::io::unix::AsyncFd;
 
 /// The EtherType of ARP.
@@ -25,9 +24,7 @@ impl Arp {
     /// # Errors
     /// The user lacks the privilege to open a packet socket.
     pub fn open() -> io::Result<Self> {
-        let protocol = NonZeroU32::new(u32::from(ETHERNET_ARP.to_be())).map(Protocol::from_raw);
-        let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
-        Ok(Self(readable(socket_with(AddressFamily::PACKET, SocketType::RAW, flags, protocol)?)?))
+        Ok(Self(readable(crate::kernel::packet_socket(ETHERNET_ARP)?)?))
     }
 
     /// Announces an address on an interface, so that neighbors send its traffic there.
@@ -54,7 +51,7 @@ impl Arp {
         let mut frame = [0; FRAME_BYTES];
         loop {
             let mut ready = self.0.readable().await?;
-            let received = ready.try_io(|socket| Ok(recv(socket.get_ref(), &mut frame[..], RecvFlags::TRUNC)?.1));
+            let received = ready.try_io(|socket| Ok(recv(socket.get_ref(), &mut frame[..], RecvFlags::empty())?.0));
             match received {
                 Ok(received) => {
                     received?;

@@ -8,14 +8,13 @@ use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 
 use nix::errno::Errno;
-use nix::sys::socket::{
-    AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, setsockopt, socket, sockopt,
-};
+use nix::sys::socket::{MsgFlags, recv, send};
 
 use super::batch::{Batch, Family, NFTABLES, REQUEST, Table, describe, is_of_batch};
 use super::rule::Listed;
 use super::set::{Element, Verdict};
 use super::wire::{Attributes, Message, Writer, messages, u32_at};
+use crate::kernel::{self, SockProtocol};
 
 /// The largest datagram that the kernel sends.
 const DATAGRAM_MAX: usize = 64 * 1024;
@@ -88,11 +87,8 @@ impl Socket {
     }
 
     /// Opens a socket for another netlink protocol.
-    pub(crate) fn to(part: SockProtocol) -> Result<Self, Errno> {
-        let fd = socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, part)?;
-        // Without the privilege for this, the default buffer is used, which is usually enough.
-        let _ = setsockopt(&fd, sockopt::RcvBufForce, &ANSWERS_MAX);
-        Ok(Self { fd, seq: 0 })
+    pub(crate) fn to(part: SockProtocol) -> io::Result<Self> {
+        Ok(Self { fd: kernel::netlink(part, ANSWERS_MAX)?, seq: 0 })
     }
 
     /// Applies a batch atomically.
@@ -364,10 +360,7 @@ impl Socket {
                 Ok(_) => return Ok(()),
                 Err(Errno::EINTR) => {}
                 Err(Errno::EMSGSIZE) => {
-                    // Without the privilege to exceed the system limit, grow up to that limit.
-                    let room = bytes.len() + ROOM;
-                    setsockopt(&self.fd, sockopt::SndBufForce, &room)
-                        .or_else(|_| setsockopt(&self.fd, sockopt::SndBuf, &room))?;
+                    kernel::grow_send_buffer(&self.fd, bytes.len() + ROOM)?;
                     return send(self.fd.as_raw_fd(), bytes, MsgFlags::empty()).map(drop);
                 }
                 Err(errno) => return Err(errno),

@@ -2,13 +2,13 @@
 //! them. These names are per network namespace, can be listed by any user, and disappear with their process, so a crash
 //! needs no cleanup.
 use std::io;
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::os::unix::net::UnixDatagram;
 
 use ipnet::IpNet;
 
 use super::{Doing, NetworkError};
 use crate::ClusterNetwork;
+use crate::kernel::abstract_address;
 use crate::plan::overlap;
 
 const SOCKETS: &str = "/proc/thread-self/net/unix";
@@ -30,7 +30,7 @@ impl Claim {
         let doing = || "claim this cluster's address ranges".to_owned();
         let mut sockets = Vec::new();
         for range in plan.pods().chain(plan.services()) {
-            let name = SocketAddr::from_abstract_name(format!("{PREFIX}{range}/{cluster}/{node}")).doing(doing)?;
+            let name = abstract_address(format!("{PREFIX}{range}/{cluster}/{node}")).doing(doing)?;
             match UnixDatagram::bind_addr(&name) {
                 // An earlier start of this node in the same process is still shutting down.
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}

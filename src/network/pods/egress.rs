@@ -10,13 +10,12 @@
 //! Must never forward to the host's loopback interface, except to Service endpoints there. Created by `cluster`
 //! together with the agent.
 use std::collections::HashMap;
-use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
-use nix::sys::socket::{SockaddrIn, getsockopt, sockopt::OriginalDst};
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::runtime::Handle;
@@ -207,7 +206,7 @@ async fn serve(listener: Arc<TcpListener>, own: Ipv4Addr, stand_ins: Arc<Mutex<S
             tokio::time::sleep(ACCEPT_PAUSE).await;
             continue;
         };
-        let to = getsockopt(&pod, OriginalDst).ok().map(|to| SocketAddrV4::from(SockaddrIn::from(to)));
+        let to = crate::kernel::original_destination(&pod).ok();
         let to = to.and_then(|to| stand_ins.lock().meant(to.into(), own));
         connections.spawn(async move {
             let _permit = permit;

@@ -8,11 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
-use nix::sched::{CloneFlags, setns, unshare};
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
+
+use crate::kernel;
 
 /// A loopback connection succeeds or fails at once, unless the listener's queue is full.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -37,7 +38,7 @@ pub(super) async fn within<T: Send + 'static>(
 
 /// Moves the calling thread into a namespace. Use it only on dedicated threads.
 pub(super) fn enter(namespace: &File) -> io::Result<()> {
-    Ok(setns(namespace, CloneFlags::CLONE_NEWNET)?)
+    kernel::enter_namespace(namespace)
 }
 
 /// The network namespace of a node's pod network, if that is not the host's. See `rootless`.
@@ -51,10 +52,7 @@ impl PodSide {
 
     /// Creates an empty network namespace, which lasts as long as this value or anything in it.
     pub(crate) fn empty() -> io::Result<Self> {
-        let made = std::thread::spawn(|| {
-            unshare(CloneFlags::CLONE_NEWNET)?;
-            File::open("/proc/thread-self/ns/net")
-        });
+        let made = std::thread::spawn(kernel::enter_new_namespace);
         Ok(Self::new(made.join().unwrap_or_else(|_| Err(io::Error::other("the thread in the namespace died")))?))
     }
 

@@ -36,7 +36,7 @@ impl PodInterfaces {
                 let key = KeyPair { private: rand::random(), public: [0; 32] };
                 net.change_wireguard(name, &[DeviceChange::Key(key.clone())]).await.doing(doing)?;
                 let public = net.wireguard(name).await.doing(doing)?.key;
-                Ok(KeyPair { public: public.ok_or(Errno::ENOKEY.into()).doing(doing)?, ..key })
+                Ok(KeyPair { public: public.ok_or(crate::kernel::NO_KEY.into()).doing(doing)?, ..key })
             };
             PodSide::empty().doing(doing)?.run(move || on_this_thread(derive)).doing(doing)?
         })

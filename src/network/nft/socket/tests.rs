@@ -1,5 +1,5 @@
 //! Tests against a fake kernel whose replies are queued before the request is sent.
-use nix::sys::socket::socketpair;
+use nix::sys::socket::{AddressFamily, SockFlag, SockType, socketpair};
 
 use super::*;
 
