@@ -4,6 +4,8 @@
 //! range), which lets two pods use the same port. Nodes on one machine have disjoint ranges. Isolated pods get an
 //! address from the node's part of the cluster range, unless CNI plugins choose it. [`Addresses`] is pure;
 //! [`PodAddresses`] also persists addresses in the assignments, for the next agent.
+//!
+//! macOS binds only 127.0.0.1, so there all pods have that address and share its ports.
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -98,6 +100,7 @@ impl PodAddresses {
         }
         match isolates {
             true => self.isolated.lock().as_mut()?.assign(uid),
+            false if cfg!(target_os = "macos") => Some(Ipv4Addr::LOCALHOST.into()),
             false => self.shared.lock().assign(uid),
         }
     }

@@ -47,6 +47,8 @@ mod housekeeping;
 mod images;
 mod ingress;
 mod isolation;
+#[cfg_attr(not(target_os = "linux"), path = "kernel/other.rs")]
+mod kernel;
 mod leftovers;
 mod limits;
 mod log_links;

@@ -98,11 +98,11 @@ fn operating_system() -> &'static str {
 pub(super) fn machine_capacity(disk: &Path) -> BTreeMap<String, Quantity> {
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
     let mut capacity = BTreeMap::from([("cpu".to_owned(), Quantity(cpus.to_string()))]);
-    if let Some(bytes) = meminfo_bytes("MemTotal") {
+    if let Some(bytes) = crate::kernel::memory_bytes() {
         capacity.insert("memory".to_owned(), Quantity(format!("{}Ki", bytes / 1024)));
     }
-    if let Ok(disk) = nix::sys::statvfs::statvfs(disk) {
-        let bytes = disk.blocks() * disk.fragment_size();
+    if let Ok(disk) = rustix::fs::statvfs(disk) {
+        let bytes = disk.f_blocks * disk.f_frsize;
         capacity.insert("ephemeral-storage".to_owned(), Quantity(format!("{}Ki", bytes / 1024)));
     }
     capacity

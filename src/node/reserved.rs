@@ -15,8 +15,9 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use phalanx_api::quantity;
 use phalanx_pods::requests::{milli, whole};
 
+use crate::eviction::Settings;
 use crate::eviction::thresholds::Signal;
-use crate::eviction::{Settings, processes};
+use crate::kernel::processes;
 use crate::node_info::machine_capacity;
 
 const CPU: &str = "cpu";

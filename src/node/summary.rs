@@ -8,16 +8,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use jiff::Timestamp;
 use parking_lot::Mutex;
-use procfs::{CurrentSI, KernelStats, parse_pressure_record};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::disk::{Assignment, Assignments};
 use super::eviction::measure::PodDisk;
-use super::eviction::processes;
 use super::images::Images;
+use super::kernel::{booted_at, processes, psi};
 use super::manifests::Mirrors;
 use super::node_info::meminfo_bytes;
 use super::usage::{Meter, NodeUsage, Run, Sample, Usage};
@@ -214,31 +212,26 @@ fn container_summary(name: &str, run: &Run, rate: Option<Usage>) -> Value {
     })
 }
 
-fn booted_at() -> Option<Timestamp> {
-    let second = KernelStats::current().ok()?.btime;
-    Timestamp::from_second(i64::try_from(second).ok()?).ok()
-}
-
 fn cpu(at: &str, nanocores: Option<u64>, total_ns: Option<u64>, pressure: &Option<String>) -> Value {
     json!({"time": at, "usageNanoCores": nanocores, "usageCoreNanoSeconds": total_ns, "psi": psi(pressure)})
 }
 
 /// The statistics of a file system. The usage is `used` if given, otherwise that of the whole file system.
 fn file_system(at: &str, path: &Path, used: Option<DiskUse>) -> Value {
-    let Ok(disk) = nix::sys::statvfs::statvfs(path) else { return Value::Null };
-    let size = disk.fragment_size();
+    let Ok(disk) = rustix::fs::statvfs(path) else { return Value::Null };
+    let size = disk.f_frsize;
     let all = DiskUse {
-        bytes: disk.blocks().saturating_sub(disk.blocks_free()) * size,
-        inodes: disk.files().saturating_sub(disk.files_free()),
+        bytes: disk.f_blocks.saturating_sub(disk.f_bfree) * size,
+        inodes: disk.f_files.saturating_sub(disk.f_ffree),
     };
     let used = used.unwrap_or(all);
     json!({
         "time": at,
-        "availableBytes": disk.blocks_available() * size,
-        "capacityBytes": disk.blocks() * size,
+        "availableBytes": disk.f_bavail * size,
+        "capacityBytes": disk.f_blocks * size,
         "usedBytes": used.bytes,
-        "inodesFree": disk.files_free(),
-        "inodes": disk.files(),
+        "inodesFree": disk.f_ffree,
+        "inodes": disk.f_files,
         "inodesUsed": used.inodes,
     })
 }
@@ -269,24 +262,6 @@ fn interfaces(text: &str) -> Vec<Value> {
         })
     };
     text.lines().filter_map(interface).collect()
-}
-
-/// Pressure stall information under the kernel's names, except that `total` is in nanoseconds.
-fn psi(text: &Option<String>) -> Option<Value> {
-    let record = |line: &str| {
-        let of = parse_pressure_record(line).ok()?;
-        // The kernel writes two decimals.
-        let [avg10, avg60, avg300] =
-            [of.avg10, of.avg60, of.avg300].map(|percent| (f64::from(percent) * 100.0).round() / 100.0);
-        let record = json!({"avg10": avg10, "avg60": avg60, "avg300": avg300, "total": of.total * 1_000});
-        Some((line.split(' ').next()?.to_owned(), record))
-    };
-    let mut psi = Map::new();
-    for line in text.as_ref()?.lines() {
-        let (name, record) = record(line)?;
-        psi.insert(name, record);
-    }
-    Some(psi.into())
 }
 
 /// Removes unknown values.

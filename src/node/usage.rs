@@ -11,14 +11,13 @@ use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use procfs::{CurrentSI, KernelStats};
 use tokio::time::Instant;
 
+use super::kernel;
 use super::manifests::Mirrors;
 use super::node_info::meminfo_bytes;
 use super::streams::RunningContainers;
 pub use phalanx_agent_api::usage::{ContainerUsage, NodeUsage, PastUsage, Usage};
-use phalanx_runtime::process::procfs::NS_PER_TICK;
 use phalanx_runtime::{CgroupCounters, Container, Stats};
 
 /// How long a result is cached. A rate over a shorter time is not meaningful.
@@ -149,16 +148,10 @@ fn between(before: &Sample, now: &Sample) -> NodeUsage {
     }
 }
 
-/// The total busy time of all CPUs.
-fn busy_ns(stat: &KernelStats) -> Option<u64> {
-    let of = &stat.total;
-    Some((of.user + of.nice + of.system + of.irq? + of.softirq?) * NS_PER_TICK)
-}
-
 fn machine() -> Counters {
     let free = meminfo_bytes("MemAvailable").unwrap_or(0);
     Counters {
-        cpu_ns: KernelStats::current().ok().as_ref().and_then(busy_ns).unwrap_or(0),
+        cpu_ns: kernel::cpu_ns().unwrap_or(0),
         memory_bytes: meminfo_bytes("MemTotal").unwrap_or(0).saturating_sub(free),
     }
 }
@@ -236,9 +229,11 @@ impl Meter {
 
 #[cfg(test)]
 mod tests {
-    use procfs::{FromReadSI, LocalSystemInfo};
+    use phalanx_runtime::proc::NS_PER_TICK;
+    use procfs::{FromReadSI, KernelStats, LocalSystemInfo};
 
     use super::*;
+    use crate::kernel::busy_ns;
 
     const MIB: u64 = 1 << 20;
 

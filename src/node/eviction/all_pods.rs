@@ -8,8 +8,8 @@ use phalanx_runtime::Resources;
 use phalanx_runtime::oci::cgroup::Cgroup;
 
 use super::core::{Observations, Observed};
-use super::observe::processes;
 use super::thresholds::Signal;
+use crate::kernel::processes;
 use crate::node_info::meminfo_bytes;
 use crate::reserved::{MEMORY, PID, Reserved};
 

@@ -21,7 +21,6 @@ use k8s_openapi::api::core::v1::Pod;
 pub use self::actor::EvictionActor;
 #[cfg(feature = "containers")]
 pub(super) use self::all_pods::AllPods;
-pub(super) use self::observe::processes;
 pub use self::thresholds::{Pressure, Settings};
 use super::manifests::core::{MIRROR, SOURCE};
 

@@ -2,11 +2,9 @@
 //! microseconds.
 use std::path::Path;
 
-use procfs::sys::kernel::{pid_max, threads_max};
-use procfs::{Current, LoadAverage};
-
 use super::core::{Observations, Observed};
 use super::thresholds::Signal;
+use crate::kernel::processes;
 use crate::node_info::{bytes_in, meminfo};
 
 /// `nodefs` is a path on the disk with volumes, logs and writable layers; `imagefs` is one on the disk with images.
@@ -23,24 +21,17 @@ pub fn observe(nodefs: &Path, imagefs: Option<&Path>) -> Observations {
         (imagefs, Signal::ImagefsAvailable, Signal::ImagefsInodesFree),
     ];
     for (path, bytes, inodes) in disks {
-        let Some(disk) = path.and_then(|path| nix::sys::statvfs::statvfs(path).ok()) else { continue };
-        let size = disk.fragment_size();
-        let (available, capacity) = (disk.blocks_available() * size, disk.blocks() * size);
+        let Some(disk) = path.and_then(|path| rustix::fs::statvfs(path).ok()) else { continue };
+        let size = disk.f_frsize;
+        let (available, capacity) = (disk.f_bavail * size, disk.f_blocks * size);
         seen.insert(bytes, Observed { available, capacity });
         // File systems that allocate inodes dynamically report a total of zero.
-        if disk.files() > 0 {
-            seen.insert(inodes, Observed { available: disk.files_available(), capacity: disk.files() });
+        if disk.f_files > 0 {
+            seen.insert(inodes, Observed { available: disk.f_favail, capacity: disk.f_files });
         }
     }
     if let Some((used, capacity)) = processes() {
         seen.insert(Signal::PidAvailable, Observed { available: capacity.saturating_sub(used), capacity });
     }
     seen
-}
-
-/// The current and the maximum number of processes and threads.
-pub fn processes() -> Option<(u64, u64)> {
-    let pids = pid_max().ok().and_then(|most| u64::try_from(most).ok());
-    let most = pids.into_iter().chain(threads_max().ok().map(u64::from)).min()?;
-    Some((LoadAverage::current().ok()?.max.into(), most))
 }

@@ -1,30 +1,21 @@
 //! Reads a directory of manifests and watches it for changes.
 use std::collections::BTreeMap;
 use std::io;
-use std::mem::MaybeUninit;
-use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use jiff::Timestamp;
-use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
 
 use super::core::{self, Files};
+use super::inotify::Watch;
 
 /// Files with other extensions, such as editor backups, are ignored.
 const EXTENSIONS: [&str; 3] = ["json", "yaml", "yml"];
 /// Larger than any object that the API takes.
 const FILE_BYTES_MAX: u64 = 4 << 20;
-/// Files are read after this long without a write, so that a writer can finish.
-const QUIET: Duration = Duration::from_millis(100);
-/// The buffer size for inotify events.
-const EVENTS_BYTES: usize = 4_096;
 
 pub(super) struct Directory {
     path: PathBuf,
-    watch: AsyncFd<OwnedFd>,
+    watch: Watch,
 }
 
 impl Directory {
@@ -37,21 +28,7 @@ impl Directory {
                 tracing::warn!(dir = %path.display(), %error, "other users may be able to read the static pods");
             }
         }
-        let watch = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?;
-        let changes = WatchFlags::CREATE
-            | WatchFlags::MODIFY
-            | WatchFlags::CLOSE_WRITE
-            | WatchFlags::MOVE
-            | WatchFlags::DELETE
-            | WatchFlags::DELETE_SELF
-            | WatchFlags::MOVE_SELF;
-        inotify::add_watch(&watch, path, changes | WatchFlags::ONLYDIR)?;
-        #[expect(
-            deprecated,
-            reason = "the replacement is unsafe because some types can close their descriptor; this one cannot"
-        )]
-        let watch = AsyncFd::with_interest(watch, Interest::READABLE)?;
-        Ok(Self { path: path.to_owned(), watch })
+        Ok(Self { path: path.to_owned(), watch: Watch::open(path)? })
     }
 
     /// Reads all manifests. Also returns the problems found, by path.
@@ -79,38 +56,9 @@ impl Directory {
         read.await.map_err(io::Error::other)?
     }
 
-    /// Resolves after a change, once the directory is quiet again.
+    /// Resolves when the manifests should be read again.
     pub(super) async fn changed(&mut self) -> io::Result<()> {
-        self.events().await?;
-        while let Ok(more) = tokio::time::timeout(QUIET, self.events()).await {
-            more?;
-        }
-        Ok(())
-    }
-
-    /// Waits for inotify events and consumes them.
-    async fn events(&mut self) -> io::Result<()> {
-        loop {
-            let mut ready = self.watch.readable().await?;
-            let taken = ready.try_io(|watch| {
-                let mut buffer = [MaybeUninit::uninit(); EVENTS_BYTES];
-                let mut events = inotify::Reader::new(watch.get_ref(), &mut buffer);
-                let mut event = events.next()?.events();
-                while !events.is_buffer_empty() {
-                    event |= events.next()?.events();
-                }
-                Ok(event)
-            });
-            match taken {
-                Ok(Ok(events))
-                    if events.intersects(ReadFlags::DELETE_SELF | ReadFlags::MOVE_SELF | ReadFlags::IGNORED) =>
-                {
-                    return Err(io::Error::new(io::ErrorKind::NotFound, "the directory was removed"));
-                }
-                Ok(taken) => return taken.map(drop),
-                Err(_) => {}
-            }
-        }
+        self.watch.changed().await
     }
 }
 

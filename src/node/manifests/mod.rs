@@ -9,6 +9,8 @@
 //! cannot be read.
 pub mod core;
 mod directory;
+#[cfg_attr(not(target_os = "linux"), path = "inotify/other.rs")]
+mod inotify;
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;

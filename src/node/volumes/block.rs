@@ -5,7 +5,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{Container, PersistentVolumeSpec};
-use nix::sys::stat::{major, minor};
+use rustix::fs::{Dev, major, minor};
 
 use super::{Cause, host_path, is_root};
 
@@ -46,7 +46,8 @@ pub(super) fn find(spec: &PersistentVolumeSpec) -> Result<PathBuf, Cause> {
 /// The size of a block device: `None` if `path` is not one, 0 if the kernel does not know the size.
 pub fn capacity_bytes(path: &Path) -> Option<u64> {
     let about = path.metadata().ok().filter(|about| about.file_type().is_block_device())?;
-    let file = format!("/sys/dev/block/{}:{}/size", major(about.rdev()), minor(about.rdev()));
+    let device = about.rdev() as Dev;
+    let file = format!("/sys/dev/block/{}:{}/size", major(device), minor(device));
     let sectors = std::fs::read_to_string(file).ok().and_then(|text| text.trim().parse::<u64>().ok());
     Some(sectors.unwrap_or(0).saturating_mul(SECTOR_BYTES))
 }

@@ -7,8 +7,9 @@ use std::os::unix::fs::{FileTypeExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 use nix::fcntl::{OFlag, open, openat};
-use nix::sys::stat::{Mode, mkdirat};
+use nix::sys::stat::{Mode, mkdirat, mode_t};
 
+use super::kernel::FOR_LOOKUP;
 use super::{Cause, csi};
 use crate::devices::{DEVICE_PLUGINS, PLUGINS};
 
@@ -36,8 +37,8 @@ fn make_directory(path: &Path) -> io::Result<()> {
         let (Some(parent), Some(name)) = (directory.parent(), directory.file_name()) else { continue };
         // Hold the parent open. Otherwise a user with write access to the path could redirect the mode change to
         // another directory.
-        let parent = open(parent, OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
-        match mkdirat(&parent, name, Mode::from_bits_truncate(DIRECTORY_MODE)) {
+        let parent = open(parent, FOR_LOOKUP | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
+        match mkdirat(&parent, name, Mode::from_bits_truncate(DIRECTORY_MODE as mode_t)) {
             Ok(()) => {
                 let flags = OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
                 let made = openat(&parent, name, flags, Mode::empty()).map_err(io::Error::from);

@@ -9,24 +9,21 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
-use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
-use super::{csi, tree};
+use super::{csi, kernel, tree};
 use crate::Layout;
-use phalanx_runtime::proc;
 
 /// Unmounts the leftovers of an agent whose processes have all ended. Blocks.
 ///
 /// # Errors
 /// The first unmount that failed. The others are still attempted.
 pub fn unmount(agent: &Path) -> Result<(), String> {
-    let mounted: Vec<PathBuf> = proc::mounts().map(|mount| mount.mount_point).collect();
-    detach_mounts(agent, Path::new(csi::KUBELET), &mounted)
+    detach_mounts(agent, Path::new(csi::KUBELET), &kernel::mount_points())
 }
 
 /// Removes the directory of a pod whose containers have ended. What is mounted inside is detached and keeps its files.
 pub(super) fn remove(pod: &Path) -> io::Result<()> {
-    remove_with(pod, || proc::mounts().map(|mount| mount.mount_point).collect())
+    remove_with(pod, kernel::mount_points)
 }
 
 /// The mounts are listed only after a failure, since few pods leave any.
@@ -39,8 +36,8 @@ fn remove_with(pod: &Path, mounted: impl FnOnce() -> Vec<PathBuf>) -> io::Result
         inside.sort();
         for place in &inside {
             // Otherwise unmounting the copy of a host's directory would also unmount the original's submounts.
-            if mount(None::<&str>, place, None::<&str>, MsFlags::MS_PRIVATE | MsFlags::MS_REC, None::<&str>).is_ok() {
-                let _ = umount2(place, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW);
+            if kernel::make_private(place).is_ok() {
+                let _ = kernel::detach(place);
             }
         }
         tree::remove(pod)
@@ -59,8 +56,7 @@ fn detach_mounts(agent: &Path, kubelet: &Path, mounted: &[PathBuf]) -> Result<()
     };
     let mut done = Ok(());
     for place in mounted.iter().rev().filter(|place| is_left(place)) {
-        // A lazy unmount: open files stay usable.
-        match umount2(place, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
+        match kernel::detach(place) {
             // It was unmounted together with another one.
             Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => {}
             Err(errno) => done = done.and(Err(format!("cannot unmount {}: {}", place.display(), errno.desc()))),
@@ -73,6 +69,7 @@ fn detach_mounts(agent: &Path, kubelet: &Path, mounted: &[PathBuf]) -> Result<()
 mod tests {
     use std::os::unix::fs::symlink;
 
+    use nix::mount::{MsFlags, mount};
     use nix::sched::{CloneFlags, unshare};
     use phalanx_test_support::skip;
     use serde_json::json;

@@ -10,10 +10,10 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
-use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use phalanx_runtime::{MEMORY_BASES, MEMORY_PREFIX};
 
 use super::atomic::Files;
+use super::kernel::{self, is_memory};
 use super::{is_root, tree};
 
 /// A symlink in the directory that points to its agent's directory.
@@ -45,16 +45,6 @@ fn bases() -> impl Iterator<Item = PathBuf> {
         is_memory(base) && nix::unistd::access(base, access).is_ok()
     };
     MEMORY_BASES.into_iter().map(PathBuf::from).filter(usable)
-}
-
-#[cfg(target_os = "linux")]
-fn is_memory(path: &Path) -> bool {
-    nix::sys::statfs::statfs(path).is_ok_and(|of| of.filesystem_type() == nix::sys::statfs::TMPFS_MAGIC)
-}
-
-#[cfg(not(target_os = "linux"))]
-fn is_memory(_: &Path) -> bool {
-    false
 }
 
 /// Creates and returns the directory, or returns `None` if it would be on disk.
@@ -100,8 +90,7 @@ pub(crate) fn mount_own(agent: &Path) -> io::Result<()> {
         return Ok(());
     }
 
-    let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-    let with = |options: &str| mount(Some("tmpfs"), &directory, Some("tmpfs"), flags, Some(options));
+    let with = |options: &str| kernel::mount_tmpfs(&directory, options);
     // `noswap` needs Linux 6.4.
     with(&format!("{OPTIONS},noswap")).or_else(|_| with(OPTIONS))?;
     make(&directory, agent)
@@ -127,7 +116,7 @@ pub(super) fn check_space(pod: &Path, volume: &Path, files: &Files) -> io::Resul
 
 fn remove(directory: &Path) -> io::Result<()> {
     // This fails if the directory has no tmpfs of its own.
-    let _ = umount2(directory, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW);
+    let _ = kernel::detach(directory);
     tree::remove(directory)
 }
 

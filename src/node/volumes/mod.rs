@@ -20,6 +20,8 @@ mod atomic;
 mod block;
 pub mod csi;
 mod host_path;
+#[cfg_attr(not(target_os = "linux"), path = "kernel/other.rs")]
+mod kernel;
 mod leftovers;
 pub mod memory;
 mod memory_size;

@@ -112,16 +112,8 @@ fn directory() -> OFlag {
 }
 
 /// Opens a directory, but not a symlink or a mount point (`EXDEV`).
-#[cfg(target_os = "linux")]
 fn descend(at: &OwnedFd, name: &CString) -> nix::Result<OwnedFd> {
-    use nix::fcntl::{OpenHow, ResolveFlag, openat2};
-    let resolve = ResolveFlag::RESOLVE_NO_XDEV | ResolveFlag::RESOLVE_NO_SYMLINKS;
-    openat2(at, name.as_c_str(), OpenHow::new().flags(directory()).resolve(resolve))
-}
-
-#[cfg(not(target_os = "linux"))]
-fn descend(at: &OwnedFd, name: &CString) -> nix::Result<OwnedFd> {
-    openat(at, name.as_c_str(), directory(), Mode::empty())
+    super::kernel::open_unmounted(at, name, directory())
 }
 
 /// The first `max` names in a directory.

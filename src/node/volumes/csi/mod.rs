@@ -26,12 +26,12 @@ use std::time::{Duration, Instant, SystemTime};
 
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::{Pod, Volume};
-use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use tokio::sync::{Mutex, Notify, watch};
 
 use self::calls::Capabilities;
 use self::order::{Order, hash, order};
 use super::Cause;
+use super::kernel::is_mount;
 use crate::ControlPlane;
 use crate::devices::{driver, sockets_in};
 use crate::disk::{Assignments, is_name_safe, replace};
@@ -593,11 +593,4 @@ fn clear(mount: &Path) {
             return;
         }
     }
-}
-
-fn is_mount(path: &Path) -> bool {
-    // Do not wait for an unresponsive file server.
-    let how = AtFlags::SYMLINK_NOFOLLOW | AtFlags::STATX_DONT_SYNC;
-    let about = statx(CWD, path, how, StatxFlags::empty());
-    about.is_ok_and(|about| about.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
 }

@@ -7,6 +7,7 @@
 //! The project ID is stored on the directory and derived from its inode number, which is unique while it exists, so
 //! there is no list that a crash could corrupt. A project without files is free. ext4 exempts processes with
 //! `CAP_SYS_RESOURCE`, which containers have only on request. Must never touch other programs' projects.
+#[cfg_attr(not(target_os = "linux"), path = "kernel/other.rs")]
 mod kernel;
 
 use std::fs::File;
