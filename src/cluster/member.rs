@@ -231,6 +231,11 @@ impl Member {
                 "the open file limit is low, which limits connections; raise LimitNOFILE or ulimit -Hn"
             );
         }
+        if !cfg!(target_os = "linux") {
+            tracing::warn!(
+                "only Linux nodes measure memory: this one refuses no write and evicts no pod when it is low"
+            );
+        }
         let (me, entry, transport) = appear(&config, advertised, settings.cluster_domain.as_deref(), clock).await?;
         let unfinished = Unfinished::new(&transport);
         let outcome = Self::assemble(config, &settings, me, entry, transport).await;

@@ -4,11 +4,11 @@
 //! `phalanx bench api` can read them from other API servers too. The metrics of other members are at
 //! `nodes/NAME/proxy/metrics`.
 
+#[cfg(target_os = "linux")]
 use std::fmt::Write;
 
 use axum::response::Response;
 use phalanx_api::{Status, discovery};
-use phalanx_runtime::proc;
 use phalanx_sys::metrics::{MEDIA_TYPE, quoted};
 
 use super::respond;
@@ -32,12 +32,21 @@ pub async fn answer(gate: &Gate, user: &User, path: &str) -> Result<Option<Respo
 }
 
 /// The resource usage of this process, in the Prometheus text format.
+#[cfg(target_os = "linux")]
 pub fn process_metrics() -> String {
+    use phalanx_runtime::proc;
+
     let pid = std::process::id().cast_signed();
     let stat = proc::stat(pid);
     let cpu_ns = stat.as_ref().map_or(0, |stat| stat.cpu_ticks * proc::NS_PER_TICK);
     let began_s = stat.as_ref().and_then(proc::began_s);
     text(cpu_ns, proc::resident_bytes(pid), proc::open_files(pid), began_s) + &build()
+}
+
+/// Only Linux reports the resource usage.
+#[cfg(not(target_os = "linux"))]
+pub fn process_metrics() -> String {
+    build()
 }
 
 /// The version metric, under the name that all Kubernetes components use.
@@ -50,6 +59,7 @@ fn build() -> String {
 }
 
 /// Unknown values are omitted.
+#[cfg(target_os = "linux")]
 fn text(cpu_ns: u64, resident_bytes: u64, open_files: Option<usize>, began_s: Option<f64>) -> String {
     let metrics = [
         ("cpu_seconds_total", "counter", "Total user and system CPU time spent in seconds.", Some(cpu_ns as f64 / 1e9)),

@@ -56,12 +56,9 @@ const HEAD_DEADLINE: Duration = Duration::from_secs(120);
 const KEEP_ALIVE: Duration = Duration::from_secs(30);
 const KEEP_ALIVE_DEADLINE: Duration = Duration::from_secs(15);
 /// The idle time before the first TCP keepalive probe, in seconds.
-#[cfg(target_os = "linux")]
 const TCP_KEEPALIVE_IDLE_S: u32 = 60;
-#[cfg(target_os = "linux")]
 const TCP_KEEPALIVE_INTERVAL_S: u32 = 10;
 /// This many unanswered probes close the connection.
-#[cfg(target_os = "linux")]
 const TCP_KEEPALIVE_PROBES: u32 = 6;
 /// The listen backlog of a shared address.
 const SHARED_BACKLOG: u32 = 1_024;
@@ -478,17 +475,13 @@ fn waiting(listener: TcpListener) -> Vec<(TcpStream, SocketAddr)> {
 /// Enables TCP keepalive, so that a command does not run forever for a client whose machine is gone. A client that
 /// merely stops reading still answers the probes.
 fn enable_keepalive(tcp: &TcpStream) {
-    #[cfg(target_os = "linux")]
-    {
-        use nix::sys::socket::{setsockopt, sockopt};
-        // The connection also works without it.
-        let _ = setsockopt(tcp, sockopt::KeepAlive, &true);
-        let _ = setsockopt(tcp, sockopt::TcpKeepIdle, &TCP_KEEPALIVE_IDLE_S);
-        let _ = setsockopt(tcp, sockopt::TcpKeepInterval, &TCP_KEEPALIVE_INTERVAL_S);
-        let _ = setsockopt(tcp, sockopt::TcpKeepCount, &TCP_KEEPALIVE_PROBES);
-    }
-    #[cfg(not(target_os = "linux"))]
-    let _ = tcp;
+    use nix::sys::socket::{setsockopt, sockopt};
+
+    // The connection also works without it.
+    let _ = setsockopt(tcp, sockopt::KeepAlive, &true);
+    let _ = setsockopt(tcp, floating::TcpKeepIdle, &TCP_KEEPALIVE_IDLE_S);
+    let _ = setsockopt(tcp, sockopt::TcpKeepInterval, &TCP_KEEPALIVE_INTERVAL_S);
+    let _ = setsockopt(tcp, sockopt::TcpKeepCount, &TCP_KEEPALIVE_PROBES);
 }
 
 async fn serve(tcp: TcpStream, address: SocketAddr, tls: Certificates, router: Router, end: End) {

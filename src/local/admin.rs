@@ -6,9 +6,11 @@
 //! The socket works without the network, so it can heal a partition. Only its owner may read and write it. Requests
 //! never block the member.
 
+#[cfg_attr(not(target_os = "linux"), path = "admin/socket/other.rs")]
+mod socket;
+
 use std::future::Future;
 use std::io;
-use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,8 +19,6 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use phalanx_sys::{AS_ITS_USER, seconds};
-use rustix::fs::{Mode, fchmod};
-use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -26,6 +26,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
+pub use self::socket::short_path;
 use super::layout::NodeDir;
 use phalanx_agent_api::ShutdownGrace;
 use phalanx_security::TokenRole;
@@ -34,8 +35,6 @@ use phalanx_security::TokenRole;
 const LINE_BYTES_MAX: u64 = 1024 * 1024;
 /// The maximum number of concurrent clients. Others wait in the listen backlog.
 const CALLERS_MAX: usize = 32;
-/// The listen backlog, which the kernel caps at `net.core.somaxconn`.
-const BACKLOG: i32 = i32::MAX;
 /// The timeout for a client to send its request.
 const IDLE: Duration = Duration::from_secs(30);
 /// The timeout for quick requests. A member that exceeds it counts as frozen or hung.
@@ -222,14 +221,7 @@ pub fn listen_at(path: &Path) -> io::Result<UnixListener> {
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
         _ => {}
     }
-    let (_open, short) = short_path(path)?;
-    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    let socket = net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
-    // Linux creates the file with the socket's mode, so other users never have access.
-    fchmod(&socket, Mode::RUSR | Mode::WUSR)?;
-    net::bind(&socket, &SocketAddrUnix::new(&short)?)?;
-    net::listen(&socket, BACKLOG)?;
-    UnixListener::from_std(socket.into())
+    socket::listen(path)
 }
 
 /// Serves the socket until the future is dropped.
@@ -412,15 +404,6 @@ async fn exchange(dir: &NodeDir, request: &AdminRequest, deadline: Duration) -> 
         Err(_) if line.is_empty() => Err(no_answer("it closed the connection".into())),
         Err(error) => Err(no_answer(error.to_string())),
     }
-}
-
-/// Returns a path through `/proc/self/fd`, because socket paths are limited to 107 bytes (unix(7)). The path is valid
-/// until the returned file is dropped.
-pub fn short_path(path: &Path) -> io::Result<(std::fs::File, PathBuf)> {
-    let dir = std::fs::File::open(path.parent().unwrap_or(Path::new(".")))?;
-    let name = path.file_name().unwrap_or_default();
-    let short = PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd())).join(name);
-    Ok((dir, short))
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! The record of the process that runs a member. Process IDs are reused, so it includes the start time.
 
+#[cfg(target_os = "linux")]
 use phalanx_runtime::proc::{self, Stat};
 use phalanx_sys::boot_id;
 
@@ -19,8 +20,16 @@ pub fn record_running(dir: &NodeDir) -> Result<(), LayoutError> {
 }
 
 /// Returns the start time of a process, if it is alive.
+#[cfg(target_os = "linux")]
 fn start_ticks(pid: i32) -> Option<u64> {
     proc::stat(pid).filter(Stat::lives).map(|stat| stat.start_ticks)
+}
+
+/// The start time is unknown here, so a process that has reused the pid counts as the member.
+#[cfg(not(target_os = "linux"))]
+fn start_ticks(pid: i32) -> Option<u64> {
+    let pid = rustix::process::Pid::from_raw(pid.max(0))?;
+    (rustix::process::test_kill_process(pid) != Err(rustix::io::Errno::SRCH)).then_some(0)
 }
 
 #[cfg(test)]

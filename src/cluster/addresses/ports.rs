@@ -158,6 +158,11 @@ pub(crate) fn reached_at_founding(bound: SocketAddr) -> Option<IpAddr> {
 
 /// Returns the address of the default route's interface, which is how Kubernetes chooses a node address.
 fn default_route_address() -> Option<IpAddr> {
+    if !cfg!(target_os = "linux") {
+        // Only the default route leads to an address that is reserved for documentation. No packet is sent.
+        return source_for((Ipv4Addr::new(192, 0, 2, 1), TRANSPORT_PORT).into());
+    }
+
     let routes = std::fs::read_to_string("/proc/self/net/route").ok()?;
     let interface = default_interface(&routes)?;
     let all = nix::ifaddrs::getifaddrs().ok()?.filter(|of| of.interface_name == interface);

@@ -38,6 +38,13 @@ const SOCKETS_MAX: usize = 16;
 /// The timeout for another server to pass its sockets.
 const HANDOVER_TIMEOUT: Duration = Duration::from_millis(200);
 
+/// Close-on-exec, so that no container inherits a socket.
+#[cfg(target_os = "linux")]
+const FLAGS: (SendFlags, RecvFlags) = (SendFlags::NOSIGNAL, RecvFlags::CMSG_CLOEXEC);
+/// macOS has neither flag, and no container is a process there.
+#[cfg(not(target_os = "linux"))]
+const FLAGS: (SendFlags, RecvFlags) = (SendFlags::empty(), RecvFlags::empty());
+
 /// The shared sockets that one server holds.
 pub(crate) struct Sockets {
     dir: NodeDir,
@@ -107,7 +114,7 @@ impl Sockets {
         if !sockets.is_empty() && !control.push(SendAncillaryMessage::ScmRights(&sockets)) {
             return Err(io::Error::other("too many sockets"));
         }
-        sendmsg(stream, &[IoSlice::new(b"s")], &mut control, SendFlags::NOSIGNAL)?;
+        sendmsg(stream, &[IoSlice::new(b"s")], &mut control, FLAGS.0)?;
         Ok(())
     }
 }
@@ -152,8 +159,7 @@ fn receive(stream: &UnixStream) -> io::Result<Vec<TcpListener>> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(SOCKETS_MAX))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let mut byte = [0];
-    // Close-on-exec, so that no container inherits a socket.
-    recvmsg(stream, &mut [IoSliceMut::new(&mut byte)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
+    recvmsg(stream, &mut [IoSliceMut::new(&mut byte)], &mut control, FLAGS.1)?;
     let mut came = Vec::new();
     for message in control.drain() {
         if let RecvAncillaryMessage::ScmRights(sockets) = message {

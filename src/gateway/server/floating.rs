@@ -8,6 +8,10 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd;
 
+#[cfg(not(target_os = "linux"))]
+pub(super) use nix::sys::socket::sockopt::TcpKeepAlive as TcpKeepIdle;
+#[cfg(target_os = "linux")]
+pub(super) use nix::sys::socket::sockopt::TcpKeepIdle;
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::watch;
@@ -36,6 +40,8 @@ impl FloatingAddress {
         let listener = (!is_covered).then(|| {
             let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
             socket.set_reuseaddr(true)?;
+            // Elsewhere, `bind` fails unless the machine has the address.
+            #[cfg(target_os = "linux")]
             setsockopt(&socket, sockopt::IpFreebind, &true)?;
             socket.bind(address)?;
             socket.listen(SHARED_BACKLOG)
@@ -60,7 +66,7 @@ impl FloatingAddress {
 pub(super) fn probe_often(socket: &impl AsFd) {
     // The connection also works without it.
     let _ = setsockopt(socket, sockopt::KeepAlive, &true);
-    let _ = setsockopt(socket, sockopt::TcpKeepIdle, &KEEPALIVE_IDLE_S);
+    let _ = setsockopt(socket, TcpKeepIdle, &KEEPALIVE_IDLE_S);
 }
 
 /// Returns a future that resolves when the machine releases the address of `tcp`; never, if that does not float.
