@@ -1,12 +1,14 @@
-//! The development tasks of this repository. `.ci/run` runs all of them except `demo`, `doc` and `dist`.
+//! The development tasks of this repository. `.ci/run` runs all of them except `demo`, `doc`, `macos` and `dist`.
 #![forbid(unsafe_code)]
 
 mod dist;
 mod licenses;
+mod macos;
 mod package;
 mod scripts;
 
 use std::env;
+use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
@@ -22,6 +24,7 @@ Tasks:
   lint           Check formatting, clippy and the licenses of dependencies
   package        Build and run a crate that depends on the packaged crates, with a new lock file
   doc            Document the packaged crates, and fail on a warning
+  macos          Type-check the library without its default features for macOS
   dist           Build the release files in target/dist, for x86_64 and aarch64
     --arch ARCH    Build only for this architecture
     --binary FILE  Package this binary instead of building one; can be given for each architecture";
@@ -41,6 +44,7 @@ fn main() -> ExitCode {
         ["lint"] => lint(),
         ["package"] => package::check(),
         ["doc"] => package::document(),
+        ["macos"] => macos::check(),
         ["dist", options @ ..] if !options.contains(&"--help") => dist::build(options),
         _ => {
             eprintln!("{USAGE}");
@@ -106,7 +110,11 @@ fn workspace(args: &str) -> Command {
 }
 
 fn cargo(args: &str) -> Command {
-    let mut command = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    cargo_from(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()), args)
+}
+
+fn cargo_from(program: OsString, args: &str) -> Command {
+    let mut command = Command::new(program);
     command.args(args.split(' ')).current_dir(root());
     // `cargo run` sets these for this program. Some build scripts (ring) run again whenever they change.
     for (name, _) in env::vars_os() {
