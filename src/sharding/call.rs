@@ -1,7 +1,7 @@
 //! The caller's side of a call: it finds the actor's node in the table, sends the message, and repeats it.
 //!
 //! A plain call is repeated only after a refusal that proves that it was not delivered, so delivery is at most once. A
-//! call with an idempotency key is also repeated after its node or its shard was lost.
+//! call that is repeatable or has an idempotency key is also repeated after its node or its shard was lost.
 
 use std::fmt;
 use std::sync::{Arc, Weak};
@@ -43,6 +43,8 @@ pub(crate) struct Target {
 
 pub(crate) enum Style {
     Ask,
+    /// An ask that may be handled more than once.
+    Repeatable,
     /// An ask with this idempotency key.
     Idempotent(String),
     Tell,
@@ -110,9 +112,9 @@ impl Target {
         limit: Duration,
     ) -> BoxFuture<'_, Result<Replied<'_>, CallError>> {
         Box::pin(async move {
+            let is_idempotent = matches!(style, Style::Repeatable | Style::Idempotent(_));
             let request = self.request(message, style)?;
             let deadline = Instant::now() + limit.min(TIMEOUT_MAX);
-            let is_idempotent = request.idempotency_key.is_some();
 
             let attempt = |route| self.send(route, request.clone(), deadline);
             let (reply, transport) = self.repeat(attempt, deadline, is_idempotent).await?;
@@ -150,7 +152,7 @@ impl Target {
         let is_one_way = matches!(style, Style::Tell);
         let idempotency_key = match style {
             Style::Idempotent(key) => Some(check_length(&key).map(|()| key)?),
-            Style::Ask | Style::Tell => None,
+            Style::Ask | Style::Repeatable | Style::Tell => None,
         };
         Ok(Request {
             kind: self.kind.clone(),

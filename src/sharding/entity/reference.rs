@@ -89,6 +89,12 @@ impl<R> Ask<R> {
         Self { style: Style::Idempotent(key.to_string()), ..self }
     }
 
+    /// Repeats the call if the entity's node fails, even if it may have been handled. Unlike an idempotency key, which
+    /// takes precedence, this costs no save. Use it for reads, and for messages that change nothing the second time.
+    pub fn repeatable(self) -> Self {
+        if matches!(self.style, Style::Ask) { Self { style: Style::Repeatable, ..self } } else { self }
+    }
+
     /// Sets how long the call may take in total. Defaults to [`CALL_TIMEOUT`].
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }

@@ -241,7 +241,10 @@ async fn idempotent_calls_survive_a_crash_and_count_once() {
         until(|| world.stored("parts") > 0).await;
         first.kill();
     };
-    let (replies, ()) = tokio::join!(join_all((0..CALLS).map(add)), crash);
+    let read = async {
+        while account.ask(Add(0)).repeatable().timeout(TIMEOUT).await.expect("no read fails") < CALLS {}
+    };
+    let (replies, (), ()) = tokio::join!(join_all((0..CALLS).map(add)), crash, read);
     let mut balances: Vec<u64> = replies.iter().map(|reply| reply.clone().expect("no call fails")).collect();
     balances.sort_unstable();
     assert_eq!(balances, Vec::from_iter(1..=CALLS));
