@@ -182,8 +182,9 @@ fn subscriber_learns_of_the_events_of_a_save_that_outlasts_a_handover() {
     assert_eq!(broken, "");
 }
 
+/// Otherwise tokio draws its own random numbers.
+#[cfg(tokio_unstable)]
 #[test]
-#[cfg_attr(not(tokio_unstable), ignore = "tokio follows the seed only with `--cfg tokio_unstable`")]
 fn seed_reproduces_calls_alarms_and_a_pause() {
     let run = || {
         crate::runtime(1, || ()).unwrap().block_on(crate::locally(async {
