@@ -297,7 +297,10 @@ async fn watch(State(service): State<Service>, Path(name): Path<String>) -> Resu
     first.ends_at.ok_or(Error::Unknown)?;
 
     let later = stream::unfold((first.clone(), events, auction), |(shown, mut events, auction)| async move {
-        while !shown.is_closed {
+        if shown.is_closed {
+            return None;
+        }
+        loop {
             let state = match events.recv().await {
                 Ok(state) => state,
                 Err(_missed) => read(&auction).await.ok()?,
@@ -307,7 +310,6 @@ async fn watch(State(service): State<Service>, Path(name): Path<String>) -> Resu
                 return Some((state.clone(), (state, events, auction)));
             }
         }
-        None
     });
 
     let states = stream::iter([first]).chain(later).take_until(service.closing.cancelled_owned());
