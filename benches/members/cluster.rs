@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
+use phalanx::actors::LEASE_DEFAULT;
 use tempfile::TempDir;
 use tokio::process::Command;
 use tokio::time::sleep;
@@ -13,6 +14,8 @@ use crate::{Result, member};
 
 const BALANCE_TIMEOUT: Duration = Duration::from_secs(60);
 const BALANCE_POLL: Duration = Duration::from_millis(20);
+/// The unit of the CPU times in `/proc`.
+const TICKS_PER_SECOND: f64 = 100.0;
 
 pub struct Cluster {
     /// Declared before `dir`, so that the processes exit before it is removed.
@@ -21,6 +24,8 @@ pub struct Cluster {
     peers: Vec<String>,
     secret: String,
     lease: Duration,
+    /// The idle timeout of the app's `Entity`, if it has one.
+    durable_idle: Option<Duration>,
 }
 
 /// What all members agree on.
@@ -33,9 +38,18 @@ pub struct View {
 impl Cluster {
     /// Spawns all members at once, and returns when each one has started.
     pub async fn start(nodes: usize, lease: Duration) -> Result<Self> {
+        Self::start_with(nodes, lease, None).await
+    }
+
+    /// Like [`Cluster::start`] with the default lease, and adds an `Entity` to the app.
+    pub async fn start_durable(nodes: usize, idle_timeout: Duration) -> Result<Self> {
+        Self::start_with(nodes, LEASE_DEFAULT, Some(idle_timeout)).await
+    }
+
+    async fn start_with(nodes: usize, lease: Duration, durable_idle: Option<Duration>) -> Result<Self> {
         let peers = free_addresses(nodes)?.iter().map(SocketAddr::to_string).collect();
         let secret = format!("{:032x}", rand::random::<u128>());
-        let mut cluster = Self { members: Vec::new(), dir: tempfile::tempdir()?, peers, secret, lease };
+        let mut cluster = Self { members: Vec::new(), dir: tempfile::tempdir()?, peers, secret, lease, durable_idle };
         for at in 0..nodes {
             let process = cluster.spawn(at)?;
             cluster.members.push(process);
@@ -69,6 +83,28 @@ impl Cluster {
         }
     }
 
+    /// Sends each member its command at once, and returns the replies.
+    pub async fn ask_each<const N: usize>(&mut self, command: impl Fn(usize) -> String) -> Result<Vec<[f64; N]>> {
+        let commands: Vec<String> = (0..self.members.len()).map(command).collect();
+        try_join_all(self.members.iter_mut().zip(&commands).map(|(member, command)| member.numbers(command))).await
+    }
+
+    /// Returns the CPU time that all members have used.
+    pub fn cpu_seconds(&self) -> Result<f64> {
+        let mut ticks = 0.0;
+        for member in &self.members {
+            let path = format!("/proc/{}/stat", member.id()?);
+            let stat = std::fs::read_to_string(&path).map_err(|error| format!("cannot read {path}: {error}"))?;
+
+            // `utime` and `stime` are the twelfth and thirteenth fields after the program's name.
+            let (_, fields) = stat.rsplit_once(')').ok_or_else(|| format!("{path} has no name"))?;
+            for field in fields.split_whitespace().skip(11).take(2) {
+                ticks += field.parse::<f64>()?;
+            }
+        }
+        Ok(ticks / TICKS_PER_SECOND)
+    }
+
     /// Returns a field of each member's `/proc/PID/status`, in bytes.
     pub fn memory(&self, field: &str) -> Result<Vec<f64>> {
         let read = |member: &Process| -> Result<f64> {
@@ -91,7 +127,8 @@ impl Cluster {
                 .env(variable("API"), "127.0.0.1:0")
                 .env(variable("PEERS"), self.peers.join(","))
                 .env(variable("SECRET"), &self.secret)
-                .env(variable("ACTOR_LEASE_MS"), self.lease.as_millis().to_string()),
+                .env(variable("ACTOR_LEASE_MS"), self.lease.as_millis().to_string())
+                .envs(self.durable_idle.map(|idle| (member::DURABLE_IDLE_MS, idle.as_millis().to_string()))),
         )
     }
 }

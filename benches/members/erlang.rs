@@ -1,6 +1,7 @@
 //! Two Erlang nodes on loopback that run `bench_members.erl`, with a private epmd and a private cookie.
 
 use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
@@ -16,6 +17,19 @@ const EPMD: &str = "epmd -address 127.0.0.1 -port $1 2>/dev/null & pid=$!; \
                     trap 'kill $pid; exit' INT TERM HUP; cat >/dev/null; kill $pid; wait";
 const EPMD_TIMEOUT: Duration = Duration::from_secs(10);
 const EPMD_POLL: Duration = Duration::from_millis(10);
+/// Exits with status 1 if distribution over TLS is not installed.
+const HAS_TLS: &str = "halt(case code:which(inet_tls_dist) of non_existing -> 1; _ -> 0 end).";
+/// The cookie authenticates the nodes. Verifying certificates would only affect the handshake.
+const TLS_OPTIONS: &str = r#"[{server, [{certfile, "cert.pem"}, {keyfile, "key.pem"}, {verify, verify_none}]},
+                              {client, [{verify, verify_none}]}].
+                          "#;
+
+/// What the nodes communicate over.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Carrier {
+    Tcp,
+    Tls,
+}
 
 /// The fields are dropped in this order.
 pub struct Erlang {
@@ -27,8 +41,8 @@ pub struct Erlang {
 }
 
 impl Erlang {
-    /// Returns `None` if Erlang is not installed.
-    pub async fn start() -> Result<Option<Self>> {
+    /// Returns `None` if Erlang, or the part of it that the carrier needs, is not installed.
+    pub async fn start(carrier: Carrier) -> Result<Option<Self>> {
         let dir = tempfile::tempdir()?;
         std::fs::write(dir.path().join("bench_members.erl"), include_str!("bench_members.erl"))?;
         let command = |program: &str| {
@@ -48,6 +62,15 @@ impl Erlang {
             return Err(format!("erlc: {}", String::from_utf8_lossy(&compiled.stdout)).into());
         }
 
+        let mut tls_flags = Vec::new();
+        if carrier == Carrier::Tls {
+            if !command("erl").args(["-noshell", "-eval", HAS_TLS]).output().await?.status.success() {
+                return Ok(None);
+            }
+            tls_flags.extend(["-proto_dist", "inet_tls", "-ssl_dist_optfile"].map(PathBuf::from));
+            tls_flags.push(write_tls_options(dir.path())?);
+        }
+
         let address = free_addresses(1)?[0];
         let port = address.port().to_string();
         let epmd = Process::spawn(command("sh").args(["-c", EPMD, "epmd", port.as_str()]))?;
@@ -64,6 +87,7 @@ impl Erlang {
                     .args(["+Bd", "-noshell", "-start_epmd", "false", "-name"])
                     .arg(format!("{role}@127.0.0.1"))
                     .args(["-kernel", "inet_dist_use_interface", "{127,0,0,1}", "-s", "bench_members", "main", role])
+                    .args(&tls_flags)
                     .env("ERL_EPMD_PORT", &port),
             )
         };
@@ -73,4 +97,15 @@ impl Erlang {
         let [release] = client.numbers::<1>("release").await?;
         Ok(Some(Self { release, client, _server: server, _epmd: epmd, _dir: dir }))
     }
+}
+
+/// Writes a new certificate and the options that use it. Returns their path, which must be absolute.
+fn write_tls_options(dir: &Path) -> Result<PathBuf> {
+    let certified = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
+    std::fs::write(dir.join("cert.pem"), certified.cert.pem())?;
+    std::fs::write(dir.join("key.pem"), certified.signing_key.serialize_pem())?;
+
+    let path = dir.join("tls.conf");
+    std::fs::write(&path, TLS_OPTIONS)?;
+    Ok(path)
 }

@@ -1,8 +1,8 @@
-//! Measures a cluster of embedded members: calls, failover, and the cost of an entity and of a server.
+//! Measures a cluster of embedded members: calls, failover, saves, alarms, topics, and memory.
 //!
-//! Run with `cargo bench --bench members` on an idle Linux machine. It takes about three minutes. Arguments after `--`
+//! Run with `cargo bench --bench members` on an idle Linux machine. It takes about seven minutes. Arguments after `--`
 //! select rows by name, and `--smoke` runs them at a tiny size. Add `--no-default-features` to measure the lean
-//! library.
+//! library. `--alarms ENTITIESxEACH`, such as `1000000x1`, sets the pending alarms.
 //!
 //! # Method
 //! The program starts copies of itself as `Member` processes on loopback, with peers and a secret, and commands them
@@ -11,8 +11,9 @@
 //! closes.
 //!
 //! - `ask`: a follower sends 64 bytes to an entity on the other follower, which returns them. The *bare* ask goes to
-//!   the same actor through its `RemoteRef`. Between two Erlang nodes, each `gen_server:call` finds its process by a
-//!   `global` name, or picks it from a `pg` group. Phalanx encrypts its traffic, and Erlang does not. All take
+//!   the same actor through its `RemoteRef`. A durable `Entity` returns them too, and has nothing to save.
+//!   Between two Erlang nodes, each `gen_server:call` finds its process by a `global` name, or picks it from a `pg`
+//!   group. Phalanx encrypts its traffic. One pair of Erlang nodes does not, and another uses TLS. All take
 //!   turns in rotating order, after one turn to warm up. Each caller waits for its reply before it sends again, and all
 //!   callers call one actor. Figures are medians over the turns, and ratios are those of the medians.
 //!   With `--ractor PATH`, two `ractor_cluster` nodes also take turns: each `call` picks its actor from a `pg` group,
@@ -29,10 +30,27 @@
 //! - `idle`: `VmRSS` and `RssAnon` of a server alone, and of the largest of three, after some seconds without requests.
 //!   The app's shards and singletons are running.
 //! - `start`: from spawning three processes with empty directories until `start()` has returned in all of them.
+//! - `hot`: one caller on a follower asks an idle `Entity` on the other follower, as in `ask`. In every other turn, 300
+//!   callers of the same member keep calling another key of that node, whose handler awaits 20 ms. Then 200 chains
+//!   A → B → C start at once. All their keys are distinct and on that node, and each handler awaits 100 ms first.
+//! - `saves`: 256 callers, a third on each member, each replace 200 bytes in an `Entity` of their own and wait until it
+//!   is saved. They take turns with pgbench, whose clients each update a row of their own with a prepared statement.
+//!   PostgreSQL has a primary and two standbys in quorum commit (`ANY 1`), also in `TMPDIR`, and uses Unix sockets
+//!   without encryption. The first two seconds of each pgbench do not count. Figures are medians over the turns, after
+//!   one to warm up.
+//! - `alarms`: 100,000 entities get 10 alarms each, which are due from the next day on, and stop after 2 s without
+//!   a call. Only an entity's earliest alarm is in the store's index. Idle CPU time and memory are summed over the
+//!   members, before and afterwards. Then 1,000 more entities, stopped too, have alarms that are due within one second.
+//!   Lateness ends when the handler begins. That is repeated, and a follower gets SIGKILL when the first is due.
+//! - `topics`: 10,000 tasks, a third on each member, subscribe to one topic. The members take turns to publish the time
+//!   of day, and each subscriber compares it with its own.
 
 mod cluster;
+mod durable;
+mod durable_rows;
 mod erlang;
 mod member;
+mod postgres;
 mod process;
 mod ractor;
 
@@ -46,14 +64,14 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 
 use cluster::Cluster;
-use erlang::Erlang;
+use erlang::{Carrier, Erlang};
 use ractor::Ractor;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 /// The measurements of one row of the table, each with its result.
 type Lines = Vec<(String, String)>;
 
-const ROWS: [&str; 5] = ["ask", "failover", "entities", "idle", "start"];
+const ROWS: [&str; 9] = ["ask", "failover", "entities", "idle", "start", "hot", "saves", "alarms", "topics"];
 const NODES: usize = 3;
 /// The number of callers when throughput is measured.
 const CALLERS: usize = 64;
@@ -72,6 +90,14 @@ struct Sizes {
     rest: Duration,
     /// The idle period is as long as the start of the entities took, up to this.
     idle_max: Duration,
+    chains: usize,
+    save_turns: usize,
+    save_seconds: usize,
+    /// The entities with pending alarms, and the alarms of each.
+    alarms: [usize; 2],
+    /// The alarms whose lateness is measured.
+    due: usize,
+    subscribers: usize,
 }
 
 const FULL: Sizes = Sizes {
@@ -82,6 +108,12 @@ const FULL: Sizes = Sizes {
     starts: 5,
     rest: Duration::from_secs(5),
     idle_max: Duration::from_secs(15),
+    chains: 200,
+    save_turns: 3,
+    save_seconds: 3,
+    alarms: [100_000, 10],
+    due: 1_000,
+    subscribers: 10_000,
 };
 const SMOKE: Sizes = Sizes {
     turns: 1,
@@ -91,12 +123,19 @@ const SMOKE: Sizes = Sizes {
     starts: 1,
     rest: Duration::from_millis(200),
     idle_max: Duration::from_millis(200),
+    chains: 5,
+    save_turns: 1,
+    save_seconds: 1,
+    alarms: [300, 10],
+    due: 20,
+    subscribers: 100,
 };
 
 #[tokio::main]
 async fn main() -> Result<ExitCode> {
     let mut args: Vec<String> = std::env::args().skip(1).collect();
     let ractor = take_ractor(&mut args)?;
+    let alarms = take_alarms(&mut args)?;
     let has = |word: &str| args.iter().any(|arg| arg == word);
     if has(member::FLAG) {
         return member::run().await.map(|()| ExitCode::SUCCESS);
@@ -104,11 +143,13 @@ async fn main() -> Result<ExitCode> {
     let is_known = |arg: &str| ROWS.contains(&arg) || ["--bench", "--smoke"].contains(&arg);
     if let Some(unknown) = args.iter().find(|arg| !is_known(arg)) {
         let rows = ROWS.join(", ");
-        return Err(format!("unknown argument {unknown}; use --smoke, --ractor PATH, or any of {rows}").into());
+        let flags = "--smoke, --ractor PATH, --alarms ENTITIESxEACH";
+        return Err(format!("unknown argument {unknown}; use {flags}, or any of {rows}").into());
     }
     let named: Vec<&str> = ROWS.into_iter().filter(|row| has(row)).collect();
     let rows = if named.is_empty() { ROWS.to_vec() } else { named };
     let sizes = if has("--smoke") { SMOKE } else { FULL };
+    let sizes = Sizes { alarms: alarms.unwrap_or(sizes.alarms), ..sizes };
 
     // Dropping the measurement stops its processes and removes their directories.
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
@@ -132,6 +173,19 @@ fn take_ractor(args: &mut Vec<String>) -> Result<Option<PathBuf>> {
     Ok(Some(std::fs::canonicalize(&path).map_err(|error| format!("--ractor {path}: {error}"))?))
 }
 
+/// Removes `--alarms ENTITIESxEACH` from the arguments, and returns the two numbers.
+fn take_alarms(args: &mut Vec<String>) -> Result<Option<[usize; 2]>> {
+    let Some(at) = args.iter().position(|arg| arg == "--alarms") else { return Ok(None) };
+    let parse = |size: &String| {
+        let (entities, each) = size.split_once('x')?;
+        Some([entities.parse().ok()?, each.parse().ok()?])
+    };
+    let size = args.get(at + 1).and_then(parse).ok_or("--alarms needs ENTITIESxEACH, such as 1000000x1")?;
+
+    args.drain(at..=at + 1);
+    Ok(Some(size))
+}
+
 /// Prints each row when it is complete. A row that fails keeps what it has measured, and the others still run.
 async fn table(rows: &[&str], sizes: &Sizes, ractor: Option<&Path>) -> ExitCode {
     let cpus = std::thread::available_parallelism().map_or(0, usize::from);
@@ -148,7 +202,11 @@ async fn table(rows: &[&str], sizes: &Sizes, ractor: Option<&Path>) -> ExitCode 
             "failover" => failover(sizes, &mut lines).await,
             "entities" => entities(sizes, &mut lines).await,
             "idle" => idle(sizes, &mut lines).await,
-            _ => start(sizes, &mut lines).await,
+            "start" => start(sizes, &mut lines).await,
+            "hot" => durable_rows::hot(sizes, &mut lines).await,
+            "saves" => durable_rows::saves(sizes, &mut lines).await,
+            "alarms" => durable_rows::alarms(sizes, &mut lines).await,
+            _ => durable_rows::topics(sizes, &mut lines).await,
         };
         if let Err(error) = outcome {
             lines.push(("FAILED".into(), error.to_string()));
@@ -162,40 +220,43 @@ async fn table(rows: &[&str], sizes: &Sizes, ractor: Option<&Path>) -> ExitCode 
 }
 
 async fn ask(sizes: &Sizes, ractor: Option<&Path>, lines: &mut Lines) -> Result<()> {
-    let mut cluster = Cluster::start(NODES, LEASE_DEFAULT).await?;
+    let mut cluster = Cluster::start_durable(NODES, member::IDLE_TIMEOUT).await?;
     let leader = cluster.balanced().await?.leader;
     let (caller, host) = ((leader + 1) % NODES, (leader + 2) % NODES);
-    let mut contestants =
-        vec![("entity".to_owned(), format!("entity {host}")), ("bare `RemoteRef`".to_owned(), format!("bare {host}"))];
-    let ours = contestants.len();
-    let mut erlang = Erlang::start().await?;
-    match &erlang {
-        Some(Erlang { release, .. }) => {
-            contestants.extend(["global", "pg"].map(|way| (format!("Erlang/OTP {release} `{way}`"), way.to_owned())));
-        }
-        None => lines.push(("Erlang/OTP".into(), "skipped: `erlc` is not on the PATH".into())),
-    }
-    let ractor_at = contestants.len();
+    let mut erlangs = [Erlang::start(Carrier::Tcp).await?, Erlang::start(Carrier::Tls).await?];
     let mut ractor = match ractor {
-        Some(program) => {
-            contestants.push(("ractor `pg`".to_owned(), "pg".to_owned()));
-            Some(Ractor::start(program).await?)
-        }
-        None => {
-            lines.push(("ractor".into(), "skipped: `--ractor PATH` is not given".into()));
-            None
-        }
+        Some(program) => Some(Ractor::start(program).await?),
+        None => None,
     };
+
+    // Each contestant has a title, the end of its command, and the index of its process.
+    let mut processes = vec![&mut cluster.members[caller]];
+    let ours = [("durable `Entity`", "durable"), ("entity", "entity"), ("bare `RemoteRef`", "bare")];
+    let mut contestants = Vec::from(ours.map(|(title, way)| (title.to_owned(), format!("{way} {host}"), 0)));
+    for (erlang, over) in erlangs.iter_mut().zip(["", " over TLS"]) {
+        let Some(Erlang { release, client, .. }) = erlang else {
+            lines.push((format!("Erlang/OTP{over}"), "skipped: it is not installed".into()));
+            continue;
+        };
+        for way in ["global", "pg"] {
+            contestants.push((format!("Erlang/OTP {release} `{way}`{over}"), way.to_owned(), processes.len()));
+        }
+        processes.push(client);
+    }
+    match &mut ractor {
+        Some(ractor) => {
+            contestants.push(("ractor `pg`".to_owned(), "pg".to_owned(), processes.len()));
+            processes.push(&mut ractor.client);
+        }
+        None => lines.push(("ractor".into(), "skipped: `--ractor PATH` is not given".into())),
+    }
+
     for (callers, asks) in [1, CALLERS].into_iter().zip(sizes.asks) {
         let mut samples: Vec<Vec<[f64; 3]>> = vec![Vec::new(); contestants.len()];
         for turn in 0..=sizes.turns {
             for at in (0..contestants.len()).map(|step| (turn + step) % contestants.len()) {
-                let process = match (&mut erlang, &mut ractor) {
-                    (_, Some(ractor)) if at == ractor_at => &mut ractor.client,
-                    (Some(erlang), _) if at >= ours => &mut erlang.client,
-                    _ => &mut cluster.members[caller],
-                };
-                let sample = process.numbers::<3>(&format!("ask {callers} {asks} {}", contestants[at].1)).await?;
+                let (_, way, process) = &contestants[at];
+                let sample = processes[*process].numbers::<3>(&format!("ask {callers} {asks} {way}")).await?;
                 if turn > 0 {
                     samples[at].push(sample);
                 }
@@ -204,15 +265,17 @@ async fn ask(sizes: &Sizes, ractor: Option<&Path>, lines: &mut Lines) -> Result<
         let medians = |turns: &Vec<[f64; 3]>| [0, 1, 2].map(|at| quantile(turns.iter().map(|turn| turn[at]), 0.5));
         let results: Vec<[f64; 3]> = samples.iter().map(medians).collect();
         let who = if callers == 1 { "1 caller".to_owned() } else { format!("{callers} callers") };
-        for ((title, _), [p50_ns, p99_ns, rate]) in contestants.iter().zip(&results) {
+        for ((title, ..), [p50_ns, p99_ns, rate]) in contestants.iter().zip(&results) {
             let result = format!("p50 {:.0} µs, p99 {:.0} µs, {rate:.0} asks/s", p50_ns / 1e3, p99_ns / 1e3);
             lines.push((format!("{who}: {title}"), result));
         }
-        let entity = results[0];
-        for ((title, _), other) in contestants.iter().zip(&results).skip(1) {
-            let (p50, p99, time) = (entity[0] / other[0], entity[1] / other[1], other[2] / entity[2]);
-            let result = format!("p50 {p50:.2}×, p99 {p99:.2}×, time for all asks {time:.2}×");
-            lines.push((format!("{who}: entity ÷ {title}"), result));
+        // Both kinds of entity are compared with all that follow them.
+        for (at, entity) in results.iter().enumerate().take(2) {
+            for ((title, ..), other) in contestants.iter().zip(&results).skip(at + 1) {
+                let (p50, p99, time) = (entity[0] / other[0], entity[1] / other[1], other[2] / entity[2]);
+                let result = format!("p50 {p50:.2}×, p99 {p99:.2}×, time for all asks {time:.2}×");
+                lines.push((format!("{who}: {} ÷ {title}", contestants[at].0), result));
+            }
         }
     }
     Ok(())

@@ -4,11 +4,13 @@
 //! | Command | Reply |
 //! |---|---|
 //! | `view NODES` | the leader, the sum of all tokens, and each node's number of singletons; nothing while unbalanced |
-//! | `ask CALLERS ASKS entity NODE`, or `bare` for `entity` | p50 and p99 in nanoseconds, and asks per second |
+//! | `ask CALLERS ASKS entity NODE`, or `bare` or `durable` | p50 and p99 in nanoseconds, and asks per second |
 //! | `kill NODE PID` | the seconds until its entity answers, and until its singleton does if it had one |
 //! | `activate FROM TO` | the number of calls that had to be repeated to start these keys |
 //! | `live` | the number of entities in this process |
 //! | `revision` | the store's revision |
+//!
+//! `durable.rs` has further commands.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -16,7 +18,9 @@ use std::time::{Duration, Instant};
 use futures::future::{join_all, try_join_all};
 use nix::sys::signal::{self, Signal};
 use nix::unistd::Pid;
-use phalanx::actors::{Actor, ActorRef, Actors, Ctx, Handler, Instance, RemoteRef, Reply, ShardOptions};
+use phalanx::actors::{
+    Actor, ActorRef, Actors, Ctx, Entity, EntityOptions, EntityRef, Handler, Instance, RemoteRef, Reply, ShardOptions,
+};
 use phalanx::k8s_openapi::api::core::v1::Namespace;
 use phalanx::kube::Api;
 use phalanx::kube::api::ListParams;
@@ -25,31 +29,35 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
+use crate::durable::{self, Durable};
 use crate::{Result, quantile};
 
 /// The argument that makes this program a member.
 pub const FLAG: &str = "--member";
 /// The prefix of the environment variables with its settings.
 pub const PREFIX: &str = "PHALANX_BENCH";
+/// If this variable is set, the app also has an `Entity`, with this idle timeout in milliseconds.
+pub const DURABLE_IDLE_MS: &str = "PHALANX_BENCH_DURABLE_IDLE_MS";
 
 const ENTITY: &str = "entity";
 const SHARDS: u16 = 64;
 /// Enough for both survivors of a kill to have some.
 const SINGLETONS: usize = 4;
+const SINGLETON_PREFIX: &str = "singleton-";
 /// Longer than a run, so that no entity stops.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(3_600);
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(3_600);
 const PAYLOAD_BYTES: usize = 64;
 /// The concurrent calls of one member that start entities. Fewer than may be in flight to one node, so none waits.
-const ACTIVATORS: usize = 128;
+pub const ACTIVATORS: usize = 128;
 /// How many keys are tried to find an entity on a given node.
 const KEYS_TRIED_MAX: usize = 1_000;
 /// The delay before a failed call is repeated, and for how long it is repeated.
-const RETRY: Duration = Duration::from_millis(1);
-const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+pub const RETRY: Duration = Duration::from_millis(1);
+pub const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The entities that exist in this process.
-static LIVE: AtomicUsize = AtomicUsize::new(0);
+pub static LIVE: AtomicUsize = AtomicUsize::new(0);
 
 pub fn name(at: usize) -> String {
     format!("m{at}")
@@ -67,7 +75,11 @@ pub async fn run() -> Result<()> {
     });
     let options = ShardOptions::default().shards(SHARDS).idle_timeout(IDLE_TIMEOUT);
     let app = App::new().sharded_with(ENTITY, options, Probe::new);
-    let app = (0..SINGLETONS).fold(app, |app, at| app.singleton(format!("singleton-{at}"), Probe::new));
+    let mut app = (0..SINGLETONS).fold(app, |app, at| app.singleton(format!("{SINGLETON_PREFIX}{at}"), Probe::new));
+    if let Ok(idle_ms) = std::env::var(DURABLE_IDLE_MS) {
+        let options = EntityOptions::default().shards(SHARDS).idle_timeout(Duration::from_millis(idle_ms.parse()?));
+        app = app.entity_with::<Durable>(options);
+    }
     let builder = Member::builder().settings(MemberSettings::from_env(PREFIX)?);
     let member = builder.start_timeout(START_TIMEOUT).app(app).start().await?;
     println!();
@@ -85,6 +97,10 @@ async fn execute(member: &Member, command: &str) -> Result<Vec<f64>> {
     let words: Vec<&str> = command.split_whitespace().collect();
     match words[..] {
         ["view", nodes] => Ok(view(member, nodes.parse()?).unwrap_or_default()),
+        ["ask", callers, asks, "durable", node] => {
+            let entity = durable::entities_on(&actors, &name(node.parse()?), 1).await?.remove(0);
+            ask(Target::Durable(entity), callers.parse()?, asks.parse()?).await
+        }
         ["ask", callers, asks, way, node] => {
             let entity = entity_on(&actors, &name(node.parse()?)).await?;
             let target = if way == "bare" { Target::Bare(entity.resolve().await?) } else { Target::Entity(entity) };
@@ -97,27 +113,28 @@ async fn execute(member: &Member, command: &str) -> Result<Vec<f64>> {
             let list = Api::<Namespace>::all(member.client().await?).list(&ListParams::default()).await?;
             Ok(vec![list.metadata.resource_version.ok_or("the list has no resourceVersion")?.parse::<f64>()?])
         }
-        _ => Err("unknown command".into()),
+        _ => durable::execute(&actors, &words).await,
     }
 }
 
 fn view(member: &Member, nodes: usize) -> Option<Vec<f64>> {
     let (members, shards) = (member.members().borrow().clone(), member.actors().shards());
     let leader = (0..nodes).find(|at| members.iter().any(|one| one.leader && one.name == name(*at)))?;
-    let count = |at: usize, is_entity: bool| {
-        shards.iter().filter(|shard| shard.node == name(at) && (shard.name == ENTITY) == is_entity).count()
+    let count = |at: usize, prefix: &str| {
+        shards.iter().filter(|shard| shard.node == name(at) && shard.name.starts_with(prefix)).count()
     };
+    let kinds: &[&str] = if std::env::var_os(DURABLE_IDLE_MS).is_some() { &[ENTITY, Durable::NAME] } else { &[ENTITY] };
     let share = usize::from(SHARDS) / nodes;
     let is_balanced = *member.health().borrow() == Health::Healthy
         && members.iter().filter(|one| one.connected).count() == nodes
-        && shards.len() == usize::from(SHARDS) + SINGLETONS
-        && (0..nodes).all(|at| (share..=share + 1).contains(&count(at, true)));
+        && shards.len() == kinds.len() * usize::from(SHARDS) + SINGLETONS
+        && (0..nodes).all(|at| kinds.iter().all(|kind| (share..=share + 1).contains(&count(at, kind))));
     let mut view = vec![leader as f64, shards.iter().map(|shard| shard.token).sum::<u64>() as f64];
-    view.extend((0..nodes).map(|at| count(at, false) as f64));
+    view.extend((0..nodes).map(|at| count(at, SINGLETON_PREFIX) as f64));
     is_balanced.then_some(view)
 }
 
-async fn ask(target: Target, callers: usize, asks: usize) -> Result<Vec<f64>> {
+pub async fn ask(target: Target, callers: usize, asks: usize) -> Result<Vec<f64>> {
     let begun = Instant::now();
     let tasks = (0..callers).map(|_| tokio::spawn(target.clone().latencies_ns(asks)));
     let finished = try_join_all(tasks).await?;
@@ -184,11 +201,12 @@ async fn until_answered(actor: &ActorRef<Probe>, killed: Option<&str>) -> Result
     }
 }
 
-/// The two ways to reach one actor.
+/// The two ways to reach a sharded actor, or an `Entity`.
 #[derive(Clone)]
-enum Target {
+pub enum Target {
     Entity(ActorRef<Probe>),
     Bare(RemoteRef<Probe>),
+    Durable(EntityRef<Durable>),
 }
 
 impl Target {
@@ -199,6 +217,7 @@ impl Target {
             payload = match &self {
                 Self::Entity(actor) => actor.ask(Echo(payload)).await?,
                 Self::Bare(actor) => actor.ask(Echo(payload)).await?,
+                Self::Durable(entity) => entity.ask(Echo(payload)).await?,
             };
             latencies.push(begun.elapsed().as_nanos() as f64);
         }
@@ -207,7 +226,7 @@ impl Target {
 }
 
 /// The actor of both the entities and the singletons.
-struct Probe(Instance);
+pub struct Probe(Instance);
 
 impl Probe {
     fn new(instance: Instance) -> Self {
@@ -227,7 +246,7 @@ impl Actor for Probe {}
 phalanx::remote_actor!(Probe { Echo => String, Locate => String });
 
 #[derive(Serialize, Deserialize)]
-struct Echo(String);
+pub struct Echo(pub String);
 
 impl Handler<Echo> for Probe {
     fn handle(&mut self, Echo(payload): Echo, _: &mut Ctx<Self>) -> Reply<String> {
@@ -237,7 +256,7 @@ impl Handler<Echo> for Probe {
 
 /// Returns the name of the actor's node.
 #[derive(Serialize, Deserialize)]
-struct Locate;
+pub struct Locate;
 
 impl Handler<Locate> for Probe {
     fn handle(&mut self, _: Locate, _: &mut Ctx<Self>) -> Reply<String> {
