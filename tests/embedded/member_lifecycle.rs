@@ -1,16 +1,18 @@
-//! Tests how members come and go: their own threads, canceled starts, new addresses, and scaling without the CLI.
+//! Tests how members come and go: their own threads, canceled starts, blocked handlers, new addresses, and scaling.
 
+use std::cell::Cell;
 use std::fs::File;
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, RwLock, mpsc};
 use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
+use phalanx::actors::{Actor, Ctx, Handler, Reply};
 use phalanx::cluster::admin::{self, AdminRequest};
 use phalanx::cluster::layout::NodeDir;
 use phalanx::k8s_openapi::api::core::v1::Node;
 use phalanx::kube::api::ListParams;
 use phalanx::kube::{Api, ResourceExt};
-use phalanx::{Health, LeaveError, Member, MemberBuilder, MemberError, Role};
+use phalanx::{App, Health, LeaveError, Member, MemberBuilder, MemberError, Role};
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
 use tracing::Dispatch;
@@ -97,6 +99,57 @@ async fn a_canceled_start_releases_its_directory_and_ports() {
     std::net::TcpListener::bind(&peers.addresses[0]).expect("the port is free at once");
     let metrics = tokio::runtime::Handle::current().metrics();
     eventually("all tasks have ended", async || metrics.num_alive_tasks() == 0).await;
+}
+
+/// Blocks its thread for as long as the test holds the lock.
+struct Parser(Arc<RwLock<()>>);
+
+#[derive(serde::Serialize, serde::Deserialize)]
+struct Parse;
+
+phalanx::remote_actor!(Parser { Parse => () });
+
+impl Actor for Parser {}
+
+impl Handler<Parse> for Parser {
+    fn handle(&mut self, _: Parse, _: &mut Ctx<Self>) -> Reply<()> {
+        drop(self.0.read());
+        ().into()
+    }
+}
+
+#[test]
+fn a_blocked_handler_degrades_its_member_and_too_many_stop_it() {
+    let lock = Arc::new(RwLock::new(()));
+    let shared = lock.clone();
+    let app = App::new().sharded("parser", move |_| Parser(shared.clone()));
+    let peers = Peers::new(1);
+    let test = one_thread();
+    let starting = peers.listed(0).app(app).actor_block_limit(Duration::from_millis(300)).start();
+    let member = test.block_on(starting).expect("started");
+
+    let block = |key: String| {
+        let parser = member.actors().entity::<Parser>("parser", key);
+        test.spawn(async move { parser.ask(Parse).await.is_ok() });
+    };
+    let until = |what: &str, check: &dyn Fn(&Health) -> bool| {
+        test.block_on(eventually(what, async || check(&member.health().borrow())));
+    };
+
+    let held = lock.write().expect("not poisoned");
+    block("slow".into());
+    until("it names the actor", &|health| matches!(health, Health::Degraded(why) if why.contains("slow")));
+    drop(held);
+    until("it recovers", &|health| *health == Health::Healthy);
+
+    let held = lock.write().expect("not poisoned");
+    let calls = Cell::new(0);
+    until("it fails", &|health| {
+        block(calls.replace(calls.get() + 1).to_string());
+        matches!(health, Health::Failed(why) if why.contains("threads are blocked"))
+    });
+    drop(held);
+    assert!(matches!(test.block_on(member.shutdown()), Err(MemberError::Failed(_))));
 }
 
 /// Starts the peers on 127.0.`network`.1 and the following addresses.

@@ -9,7 +9,10 @@ use kube::{Client, Resource};
 use phalanx_api::{Kinds, Status};
 use phalanx_objects::Registry;
 use phalanx_runtime::task::{TaskContext, TaskRegistry, TaskRuntime};
-use phalanx_sharding::{Actors, Entity, EntityOptions, Host, HostConfig, Instance, Registrations, ShardOptions};
+use phalanx_sharding::{
+    Actors, BLOCK_LIMIT_DEFAULT, Entity, EntityOptions, Host, HostConfig, Instance, LEASE_DEFAULT, Registrations,
+    STATE_QUOTA_DEFAULT, ShardOptions,
+};
 use phalanx_transport::RemoteActor;
 use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
@@ -38,6 +41,20 @@ pub struct App {
     declarations: Vec<Declaration>,
     actors: Registrations,
     controllers: Vec<(String, controller::Run)>,
+}
+
+/// The limits of a node's actors. Each is documented in [`HostConfig`].
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ActorLimits {
+    pub lease: Duration,
+    pub block_limit: Duration,
+    pub state_quota: u64,
+}
+
+impl Default for ActorLimits {
+    fn default() -> Self {
+        Self { lease: LEASE_DEFAULT, block_limit: BLOCK_LIMIT_DEFAULT, state_quota: STATE_QUOTA_DEFAULT }
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -241,7 +258,8 @@ impl App {
         &self,
         node: &NodeMember,
         leader: health::Leader,
-        (actors, lease): (Actors, Duration),
+        actors: Actors,
+        limits: ActorLimits,
         runtime: Handle,
     ) -> Result<Arc<Host>, NodeError> {
         let (member, mut registrations) = (node.shared(), self.actors.clone());
@@ -254,13 +272,15 @@ impl App {
                     actors: actors.clone(),
                     runtime: runtime.clone(),
                 };
-                registrations.singleton(name.clone(), move |_: Instance| ControllerActor::new(setup.clone()));
+                registrations.singleton(name.clone(), move |instance| ControllerActor::new(setup.clone(), instance));
             }
         }
         // Any member may call any other.
         member.roster.connect_all();
         let mut config = HostConfig::new(member.transport.clone(), leader, registrations, actors);
-        config.lease = lease;
+        config.lease = limits.lease;
+        config.block_limit = limits.block_limit;
+        config.state_quota = limits.state_quota;
         let servers = member.roster.servers();
         config.is_server = Arc::new(move |node: &str| is_among(&servers, node));
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 use phalanx_sys::errors::in_one_line;
 use tempfile::TempDir;
 
+use super::app::ActorLimits;
 use super::{App, Cluster, ClusterError};
 use crate::launcher::node_set::{self, Impossible, NODES_MAX, Turn};
 use crate::layout::{ClusterDir, ClusterFile, FORMAT, LayoutError};
@@ -22,7 +23,7 @@ use phalanx_runtime::process::ProcessRuntime;
 use phalanx_runtime::shim::has_missed_call;
 use phalanx_runtime::task::{TaskContext, TaskRegistry, TaskRuntime};
 use phalanx_runtime::{Runtime, Runtimes};
-use phalanx_sharding::{Actors, LEASE_DEFAULT};
+use phalanx_sharding::Actors;
 
 /// Clusters of at least this size default to three servers, the fewest that tolerate a failure.
 const NODES_FOR_THREE_SERVERS: u32 = 3;
@@ -50,7 +51,7 @@ pub(super) struct Settings {
     default_runtime: String,
     profiles: Vec<Profile>,
     pub app: App,
-    pub actor_lease: Duration,
+    pub actor_limits: ActorLimits,
 }
 
 /// The directory of a running cluster.
@@ -73,7 +74,7 @@ impl Default for ClusterBuilder {
             default_runtime: DEFAULT_RUNTIME.into(),
             profiles: Vec::new(),
             app: App::new(),
-            actor_lease: LEASE_DEFAULT,
+            actor_limits: ActorLimits::default(),
         };
         Self { name: "phalanx".into(), nodes: None, servers: None, dir: None, service_cidr: None, settings }
     }
@@ -139,7 +140,21 @@ impl ClusterBuilder {
 
     /// Sets the lease of every node's actors, like [`MemberBuilder::actor_lease`](super::MemberBuilder::actor_lease).
     pub fn actor_lease(mut self, lease: Duration) -> Self {
-        self.settings.actor_lease = lease;
+        self.settings.actor_limits.lease = lease;
+        self
+    }
+
+    /// Sets how long a handler may block its thread, like
+    /// [`MemberBuilder::actor_block_limit`](super::MemberBuilder::actor_block_limit).
+    pub fn actor_block_limit(mut self, limit: Duration) -> Self {
+        self.settings.actor_limits.block_limit = limit;
+        self
+    }
+
+    /// Sets the quota for saved state, like
+    /// [`MemberBuilder::actor_state_quota`](super::MemberBuilder::actor_state_quota).
+    pub fn actor_state_quota(mut self, bytes: u64) -> Self {
+        self.settings.actor_limits.state_quota = bytes;
         self
     }
 

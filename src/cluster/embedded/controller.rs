@@ -13,7 +13,7 @@ use kube::runtime::watcher;
 use kube::{Api, Client, Resource, ResourceExt};
 use parking_lot::Mutex;
 use phalanx_actors::{Actor, Backoff, Ctx, Exit, Retry, spawn_linked};
-use phalanx_sharding::Actors;
+use phalanx_sharding::{Actors, Instance};
 use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
@@ -25,8 +25,8 @@ const BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(50), Duration::
 /// The delay before a controller that has ended is restarted.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
-/// Runs a controller with a client.
-pub(super) type Run = Arc<dyn Fn(Client, Actors) -> BoxFuture<'static, ()> + Send + Sync>;
+/// Runs a controller with a client, under the lease of its singleton.
+pub(super) type Run = Arc<dyn Fn(Client, Actors, Instance) -> BoxFuture<'static, ()> + Send + Sync>;
 
 /// The retry state of each object whose last reconcile has failed, by namespace and name.
 type Delays = Mutex<HashMap<(Option<String>, String), Retry>>;
@@ -43,23 +43,25 @@ pub(super) struct Setup {
 /// The singleton that owns a controller. The controller and its reconciles are canceled when it stops or is killed.
 pub(super) struct ControllerActor {
     setup: Setup,
+    instance: Instance,
     running: Option<AbortOnDropHandle<()>>,
 }
 
 impl ControllerActor {
-    pub fn new(setup: Setup) -> Self {
-        Self { setup, running: None }
+    pub fn new(setup: Setup, instance: Instance) -> Self {
+        Self { setup, instance, running: None }
     }
 }
 
 impl Actor for ControllerActor {
     fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
         let Setup { run, member, actors, runtime } = self.setup.clone();
+        let instance = self.instance.clone();
         let pid = ctx.pid();
         let running = spawn_linked(&runtime, async move {
             let why = match super::client::administrator(&member).await {
                 Ok(client) => {
-                    run(client, actors).await;
+                    run(client, actors, instance).await;
                     "the controller has ended".to_owned()
                 }
                 Err(why) => why,
@@ -89,7 +91,7 @@ where
     E: Display + 'static,
 {
     let reconcile = Arc::new(reconcile);
-    Arc::new(move |client: Client, actors: Actors| {
+    Arc::new(move |client: Client, actors: Actors, instance: Instance| {
         let controller = Controller::new(Api::<K>::all(client.clone()), watcher::Config::default());
         let (controller, reconcile) = (configure(controller, client.clone()), reconcile.clone());
         let guarded = move |object: Arc<K>, _: Arc<Delays>| {
@@ -97,6 +99,8 @@ where
             let actors = actors.clone();
             let attempt =
                 async move { reconcile(object, client, actors).await.map_err(|error| Failed(error.to_string())) };
+            // After a freeze, another node may run the controller before this one is canceled.
+            let attempt = instance.while_leased(attempt);
             // One object that causes a panic must not keep the others from being reconciled.
             let caught = AssertUnwindSafe(attempt).catch_unwind();
             caught.map(|caught| caught.unwrap_or_else(|_| Err(Failed("it panicked".into())))).boxed()

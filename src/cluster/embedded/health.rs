@@ -1,4 +1,5 @@
-//! What an embedded member reports about itself and its cluster, derived from its lease, roster and connections.
+//! What an embedded member reports about itself and its cluster, derived from its lease, roster, connections and
+//! actors.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -7,6 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use phalanx_actors::ChildSpec;
 use phalanx_runtime::task::TaskRuntime;
+use phalanx_sharding::{Host, HostProblem};
 use phalanx_store::{Stale, Store};
 use tokio::sync::watch;
 
@@ -30,8 +32,8 @@ pub(super) type Leader = watch::Receiver<Option<String>>;
 pub enum Health {
     /// The member is in contact with a leader that has a quorum.
     Healthy,
-    /// The member has a leader, but its tasks cannot start or its store does not keep up. The text has the cause and the
-    /// remedy.
+    /// The member has a leader, but its tasks cannot start, its store does not keep up, a handler blocks a thread, or
+    /// its actors get no lease. The text has the cause and the remedy.
     Degraded(String),
     /// The member is partitioned, or too many servers are down. It recovers by itself.
     NoQuorum,
@@ -67,6 +69,7 @@ pub struct MemberInfo {
 /// Keeps `health` and `members` current.
 pub(super) async fn publish(
     member: &Shared,
+    host: &Host,
     health: &watch::Sender<Health>,
     members: &watch::Sender<Vec<MemberInfo>>,
 ) -> Infallible {
@@ -74,7 +77,8 @@ pub(super) async fn publish(
     let with_leader = Mutex::new(Health::NoQuorum);
     let refresh = || {
         update(members, list(member));
-        let led = || store_health(member).unwrap_or_else(|| with_leader.lock().clone());
+        let of_actors = || host.problem().map(|problem| Health::Degraded(problem.to_string()));
+        let led = || store_health(member).or_else(of_actors).unwrap_or_else(|| with_leader.lock().clone());
         update(health, working_leader(member).map_or(Health::NoQuorum, |_| led()));
     };
     let checked = |result| {
@@ -85,6 +89,16 @@ pub(super) async fn publish(
     tokio::select! {
         never = on_change(member, &refresh) => never,
         never = check_tokens(member, checked) => never,
+    }
+}
+
+/// Resolves when the actors have a problem that only a restart of the program repairs.
+pub(super) async fn fatal_problem(host: &Host) -> HostProblem {
+    loop {
+        if let Some(problem) = host.problem().filter(HostProblem::is_fatal) {
+            return problem;
+        }
+        tokio::time::sleep(RECHECK_EVERY).await;
     }
 }
 

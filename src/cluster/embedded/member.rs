@@ -412,7 +412,8 @@ impl Parts {
             address = node.moved() => {
                 Health::Failed(format!("the machine's address has changed to {address}; start the member again"))
             }
-            never = health::publish(&self.shared, &health, &members) => match never {},
+            problem = health::fatal_problem(&self.host) => Health::Failed(problem.to_string()),
+            never = health::publish(&self.shared, &self.host, &health, &members) => match never {},
         };
         if last != Health::Stopped {
             tracing::error!(health = ?last, "the member is stopping");

@@ -160,6 +160,20 @@ impl MemberBuilder {
         self
     }
 
+    /// Sets how long a handler may block its thread. The actors of that thread then start again on another, and the
+    /// member is [`Health::Degraded`] until the handler returns. Defaults to 5 seconds.
+    pub fn actor_block_limit(mut self, limit: Duration) -> Self {
+        self.settings.actor_block_limit_ms = Some(millis(limit));
+        self
+    }
+
+    /// Sets how many bytes all actors of the cluster may keep in the built-in store. Beyond that, the state of this
+    /// member's actors cannot grow, so give all members the same quota. Defaults to 2 GiB.
+    pub fn actor_state_quota(mut self, bytes: u64) -> Self {
+        self.settings.actor_state_quota = Some(bytes);
+        self
+    }
+
     /// Sets how long [`start`](Self::start) waits for peers and a quorum. Defaults to 5 minutes.
     pub fn start_timeout(mut self, timeout: Duration) -> Self {
         self.settings.start_timeout_ms = Some(millis(timeout));
@@ -310,7 +324,7 @@ async fn start(
         }
         node.supervise(children).await?;
         let leader = app::connect(&node, &tasks).await?;
-        app.start_host(&node, leader, (actors.clone(), settings.actor_lease), placement.program.clone()).await
+        app.start_host(&node, leader, actors.clone(), settings.actor_limits, placement.program.clone()).await
     };
     let installed = unfinished.over(installed.await).await;
     match installed {

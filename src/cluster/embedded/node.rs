@@ -257,7 +257,7 @@ impl Node {
                 if !settings.app.has_actors() {
                     return Ok(None);
                 }
-                settings.app.start_host(&member, leader, (actors, settings.actor_lease), tasks_on).await.map(Some)
+                settings.app.start_host(&member, leader, actors, settings.actor_limits, tasks_on).await.map(Some)
             };
             let host: Result<_, MemberError> = host.await;
             match host {

@@ -7,9 +7,10 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use phalanx_security::JoinToken;
-use phalanx_sharding::{LEASE_DEFAULT, LEASE_MAX, LEASE_MIN};
+use phalanx_sharding::{LEASE_MAX, LEASE_MIN};
 use serde::Deserialize;
 
+use super::app::ActorLimits;
 use super::member::Role;
 use super::member_error::MemberError;
 use crate::addresses::{TRANSPORT_PORT, is_of_another_machine};
@@ -61,6 +62,10 @@ pub struct MemberSettings {
     pub cluster: Option<String>,
     /// The lease of this member's actors, in milliseconds.
     pub actor_lease_ms: Option<u64>,
+    /// How long a handler may block its thread, in milliseconds.
+    pub actor_block_limit_ms: Option<u64>,
+    /// How much state all actors may keep in the built-in store, in bytes.
+    pub actor_state_quota: Option<u64>,
     /// The timeout of the start, in milliseconds.
     pub start_timeout_ms: Option<u64>,
     /// The time that tasks have to stop at a shutdown, in milliseconds.
@@ -81,7 +86,7 @@ pub(super) struct Checked {
     /// Set if and only if there are peers. `listen` is then set too.
     pub secret: Option<String>,
     pub cluster: String,
-    pub actor_lease: Duration,
+    pub actor_limits: ActorLimits,
     pub start_timeout: Duration,
     pub shutdown_grace: Duration,
 }
@@ -129,6 +134,8 @@ impl MemberSettings {
             secret_file: text("SECRET_FILE").map(PathBuf::from),
             cluster: text("CLUSTER"),
             actor_lease_ms: number("ACTOR_LEASE_MS")?,
+            actor_block_limit_ms: number("ACTOR_BLOCK_LIMIT_MS")?,
+            actor_state_quota: parse(&name("ACTOR_STATE_QUOTA"), text("ACTOR_STATE_QUOTA"), "a number of bytes")?,
             start_timeout_ms: number("START_TIMEOUT_MS")?,
             shutdown_grace_ms: number("SHUTDOWN_GRACE_MS")?,
         })
@@ -153,6 +160,8 @@ impl MemberSettings {
             secret_file,
             cluster: self.cluster.or(earlier.cluster),
             actor_lease_ms: self.actor_lease_ms.or(earlier.actor_lease_ms),
+            actor_block_limit_ms: self.actor_block_limit_ms.or(earlier.actor_block_limit_ms),
+            actor_state_quota: self.actor_state_quota.or(earlier.actor_state_quota),
             start_timeout_ms: self.start_timeout_ms.or(earlier.start_timeout_ms),
             shutdown_grace_ms: self.shutdown_grace_ms.or(earlier.shutdown_grace_ms),
         }
@@ -208,12 +217,18 @@ impl MemberSettings {
                 "the peer {peer} has an IPv6 address; set `listen` to one, such as [::]:7443"
             )));
         }
-        let actor_lease = self.actor_lease_ms.map_or(LEASE_DEFAULT, Duration::from_millis);
-        if !(LEASE_MIN..=LEASE_MAX).contains(&actor_lease) {
-            return Err(invalid(format!(
-                "the actors' lease must be {LEASE_MIN:?} to {LEASE_MAX:?}, not {actor_lease:?}"
-            )));
+
+        let defaults = ActorLimits::default();
+        let lease = self.actor_lease_ms.map_or(defaults.lease, Duration::from_millis);
+        if !(LEASE_MIN..=LEASE_MAX).contains(&lease) {
+            return Err(invalid(format!("the actors' lease must be {LEASE_MIN:?} to {LEASE_MAX:?}, not {lease:?}")));
         }
+        let block_limit = self.actor_block_limit_ms.map_or(defaults.block_limit, Duration::from_millis);
+        if block_limit.is_zero() {
+            return Err(invalid("`actor_block_limit_ms` must be greater than zero"));
+        }
+        let state_quota = self.actor_state_quota.unwrap_or(defaults.state_quota);
+
         Ok(Checked {
             name,
             dir,
@@ -225,7 +240,7 @@ impl MemberSettings {
             peers,
             secret,
             cluster,
-            actor_lease,
+            actor_limits: ActorLimits { lease, block_limit, state_quota },
             start_timeout: self.start_timeout_ms.map_or(START_TIMEOUT, Duration::from_millis),
             shutdown_grace: self.shutdown_grace_ms.map_or(SHUTDOWN_GRACE, Duration::from_millis),
         })
@@ -247,6 +262,8 @@ impl fmt::Debug for MemberSettings {
             .field("secret_file", &self.secret_file)
             .field("cluster", &self.cluster)
             .field("actor_lease_ms", &self.actor_lease_ms)
+            .field("actor_block_limit_ms", &self.actor_block_limit_ms)
+            .field("actor_state_quota", &self.actor_state_quota)
             .field("start_timeout_ms", &self.start_timeout_ms)
             .field("shutdown_grace_ms", &self.shutdown_grace_ms)
             .finish()
@@ -326,6 +343,7 @@ mod tests {
             ("peers: ['a:1']", "set together"),
             ("peers: [a], secret: abcdefghijklmnop", "HOST:PORT"),
             ("peers: ['[fd00::1]:1'], secret: abcdefghijklmnop", "set `listen`"),
+            ("actor_block_limit_ms: 0", "greater than zero"),
             ("role: agent", "cannot found"),
             ("listen: nowhere", "`listen` must be"),
         ] {
