@@ -351,6 +351,10 @@ impl Settings {
     }
 
     fn check(&self) -> Result<(), ClusterError> {
+        if self.has_processes() && !cfg!(target_os = "linux") {
+            return Err(ClusterError::Invalid("`processes` requires Linux; run the pods as tasks".into()));
+        }
+
         let names = self.runtime_names();
         match names.contains(&self.default_runtime.as_str()) {
             true => Ok(()),
