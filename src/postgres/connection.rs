@@ -54,9 +54,26 @@ impl Connection {
     }
 
     pub async fn claim(&self, claim: &Claim) -> Result<(), StorageError> {
+        let name = &claim.name;
         let token = bigint(claim.token);
-        let row = self.write(&self.statements.claim, &[&claim.name, &i32::from(claim.shard), &token]).await?;
-        if row.get::<_, i64>("token") > token { Err(StorageError::Fenced) } else { Ok(()) }
+        let shards = i32::from(claim.shards);
+        let cluster = bigint(claim.cluster);
+        let row =
+            self.write(&self.statements.claim, &[name, &i32::from(claim.shard), &token, &shards, &cluster]).await?;
+
+        let saved_shards: i32 = row.get("shards");
+        match row.get::<_, Option<i64>>("token") {
+            Some(recorded) if recorded > token => Err(StorageError::Fenced),
+            Some(_) => Ok(()),
+            None if saved_shards != shards => Err(StorageError::Failed(format!(
+                "{name} has {saved_shards} shards in PostgreSQL, and {shards} in this cluster; give this cluster its own \
+                 database or schema, or found it again with that number of shards"
+            ))),
+            None => Err(StorageError::Failed(format!(
+                "another cluster has claimed {name} in PostgreSQL; give this cluster its own database or schema, or stop \
+                 both and follow \"Move the data to a new cluster\" in docs/postgres.md"
+            ))),
+        }
     }
 
     pub async fn save(&self, claim: &Claim, write: &Write) -> Result<(), StorageError> {

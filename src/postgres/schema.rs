@@ -12,6 +12,12 @@ const CREATE: &str = "
     CREATE TABLE phalanx_format (version integer NOT NULL);
     INSERT INTO phalanx_format VALUES (1);
 
+    CREATE TABLE phalanx_names (
+        name text PRIMARY KEY,
+        shards integer NOT NULL,
+        cluster bigint
+    );
+
     CREATE TABLE phalanx_shards (
         name text NOT NULL,
         shard integer NOT NULL,

@@ -11,10 +11,19 @@ use tokio_postgres::{Client, Error, Statement};
 const DURABLE: &str = "
     CASE WHEN current_setting('synchronous_commit') = 'off' THEN set_config('synchronous_commit', 'on', true) END";
 
+/// The first claim binds the name to its cluster and its number of shards.
 const CLAIM: &str = "
-    INSERT INTO phalanx_shards AS old (name, shard, token) VALUES ($1, $2, $3)
-    ON CONFLICT (name, shard) DO UPDATE SET token = greatest(old.token, excluded.token)
-    RETURNING token";
+    WITH owner AS (
+        INSERT INTO phalanx_names AS old (name, shards, cluster) VALUES ($1, $4, $5)
+        ON CONFLICT (name) DO UPDATE SET cluster = coalesce(old.cluster, CASE WHEN old.shards = $4 THEN $5 END)
+        RETURNING shards, cluster
+    ), claimed AS (
+        INSERT INTO phalanx_shards AS old (name, shard, token)
+        SELECT $1, $2::integer, $3::bigint FROM owner WHERE shards = $4 AND cluster = $5
+        ON CONFLICT (name, shard) DO UPDATE SET token = greatest(old.token, excluded.token)
+        RETURNING token
+    )
+    SELECT (SELECT shards FROM owner) AS shards, (TABLE claimed) AS token";
 
 /// `old` is the record in the statement's snapshot, while `put` and `deleted` compare with its latest version.
 const SAVE: &str = "

@@ -1,12 +1,10 @@
 //! [`Postgres`]: the handle that entities use as their storage.
 
-use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use parking_lot::Mutex;
 use phalanx_sharding::{Claim, Record, Storage, StorageError, Wake, Write};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -40,8 +38,6 @@ pub struct Postgres(Arc<Shared>);
 struct Shared {
     hosts: String,
     pool: Pool,
-    /// The last token that was refused, for each name and shard.
-    refused: Mutex<HashMap<(String, u16), u64>>,
 }
 
 impl Postgres {
@@ -61,21 +57,7 @@ impl Postgres {
         };
         timeout(ANSWER_TIMEOUT, set_up).await.map_err(|_| unreachable("it does not answer".into()))??;
 
-        Ok(Self(Arc::new(Shared { hosts, pool: Pool::new(Arc::new(settings)), refused: Mutex::default() })))
-    }
-
-    /// The cluster confirms that a node has the shard before each claim. So a claim that is refused a second time is not
-    /// merely late: the higher token is not from this cluster.
-    fn refusal(&self, claim: &Claim) -> StorageError {
-        let Claim { name, shard, token } = claim;
-        if self.0.refused.lock().insert((name.clone(), *shard), *token) != Some(*token) {
-            return StorageError::Fenced;
-        }
-
-        StorageError::Failed(format!(
-            "another cluster has claimed {name} in PostgreSQL, with a higher fencing token; give this cluster its own \
-             database or schema, or stop both and follow \"Move the data to a new cluster\" in docs/postgres.md"
-        ))
+        Ok(Self(Arc::new(Shared { hosts, pool: Pool::new(Arc::new(settings)) })))
     }
 }
 
@@ -89,13 +71,8 @@ impl Storage for Postgres {
     }
 
     fn claim<'a>(&'a self, claim: &'a Claim) -> BoxFuture<'a, Result<(), StorageError>> {
-        let sent = claim.clone();
-        Box::pin(async move {
-            match self.0.pool.run(move |connection| Box::pin(async move { connection.claim(&sent).await })).await {
-                Err(StorageError::Fenced) => Err(self.refusal(claim)),
-                result => result,
-            }
-        })
+        let claim = claim.clone();
+        Box::pin(self.0.pool.run(move |connection| Box::pin(async move { connection.claim(&claim).await })))
     }
 
     fn load<'a>(&'a self, claim: &'a Claim, key: &'a str) -> BoxFuture<'a, Result<Option<Record>, StorageError>> {

@@ -1,6 +1,7 @@
 //! The keys of this crate in the store. Values are MessagePack maps.
 //!
 //! ```text
+//! /phalanx/actors/cluster                     a random number that identifies the cluster to a storage
 //! /phalanx/actors/epoch                       empty; its revision identifies the current coordinator
 //! /phalanx/actors/hosts/<node>                HostRecord; its revision is the id of the session
 //! /phalanx/actors/kinds/<kind>                KindSpec; never changes
@@ -23,6 +24,7 @@ use crate::table::{KindSpec, SessionId};
 use crate::wire::ShardToken;
 
 pub(crate) const PREFIX: &str = "/phalanx/actors/";
+pub(crate) const CLUSTER_KEY: &str = "/phalanx/actors/cluster";
 pub(crate) const EPOCH_KEY: &str = "/phalanx/actors/epoch";
 const HOSTS: &str = "/phalanx/actors/hosts/";
 const KINDS: &str = "/phalanx/actors/kinds/";

@@ -38,6 +38,14 @@ async fn saves_are_ordered_and_repeatable(storage: &Postgres) {
     assert_eq!(storage.load(&owner, "a").await, Ok(record("two")));
     assert_eq!([part(0).await, part(1).await, part(2).await], [Some("part".into()), Some("part".into()), None]);
 
+    // Even with a higher token, neither of these takes the shard.
+    for (other, why) in
+        [(Claim { cluster: 8, ..claim(99) }, "another cluster"), (Claim { shards: 9, ..claim(99) }, "8 shards")]
+    {
+        let refused = storage.claim(&other).await;
+        assert!(matches!(&refused, Err(StorageError::Failed(reason)) if reason.contains(why)), "{refused:?}");
+    }
+
     let next = claim(11);
     storage.claim(&next).await.expect("claimed");
     assert_eq!(storage.claim(&owner).await, Err(StorageError::Fenced));

@@ -15,7 +15,7 @@ const WITHIN: Duration = Duration::from_secs(60);
 const POLLER: Poller = Poller::new(WITHIN, 20);
 
 fn claim(token: u64) -> Claim {
-    Claim { name: "cart".into(), shard: 3, token }
+    Claim { name: "cart".into(), shard: 3, token, shards: 8, cluster: 7 }
 }
 
 fn record(state: &'static str) -> Option<Record> {

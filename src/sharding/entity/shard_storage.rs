@@ -36,8 +36,9 @@ pub(crate) struct ShardStorage {
     pub(super) wakes: Wakes,
     storage: Arc<dyn Storage>,
     built_in: Arc<BuiltIn>,
+    /// Without the cluster's number, which only `claimed` has.
     claim: Claim,
-    claimed: OnceCell<()>,
+    claimed: OnceCell<Claim>,
     /// A shard never runs twice under one token, so it can number its writes from the start.
     sequence: AtomicU64,
 }
@@ -49,6 +50,7 @@ impl ShardStorage {
             expire_after_ms: options.expire_after.map(duration_ms),
             receipts_from_ms: now_ms(&*host.clock) + duration_ms(options.idempotency_window.min(RECEIPTS_GRACE)),
         };
+        let shards = host.actors.table().shards.get(&shard.kind).map_or(0, Vec::len);
 
         Self {
             storage: options.storage.clone().unwrap_or_else(|| host.built_in.clone()),
@@ -57,7 +59,13 @@ impl ShardStorage {
             retention,
             wakes: Wakes::default(),
             built_in: host.built_in.clone(),
-            claim: Claim { name: name_of(&shard.kind).to_owned(), shard: shard.number, token: shard.token },
+            claim: Claim {
+                name: name_of(&shard.kind).to_owned(),
+                shard: shard.number,
+                token: shard.token,
+                shards: shards as u16,
+                cluster: 0,
+            },
             claimed: OnceCell::new(),
             sequence: 1.into(),
         }
@@ -83,10 +91,7 @@ impl ShardStorage {
         let deadline = Instant::now() + READ_TIMEOUT;
         let mut retry = Retry::new(&RETRY);
         loop {
-            let reading = async {
-                self.claimed.get_or_try_init(|| self.claim_shard()).await?;
-                read(&*self.storage, &self.claim).await
-            };
+            let reading = async { read(&*self.storage, self.claimed().await?).await };
             match attempt(reading, deadline.saturating_duration_since(Instant::now())).await {
                 Err(StorageError::Unavailable(_)) if Instant::now() + 2 * RETRY.max < deadline => {}
                 result => return result,
@@ -95,9 +100,13 @@ impl ShardStorage {
         }
     }
 
-    async fn claim_shard(&self) -> Result<(), StorageError> {
-        self.built_in.choose(&self.claim, self.storage.name()).await?;
-        self.storage.claim(&self.claim).await
+    async fn claimed(&self) -> Result<&Claim, StorageError> {
+        let claim = || async {
+            let cluster = self.built_in.choose(&self.claim, self.storage.name()).await?;
+            let claim = Claim { cluster, ..self.claim.clone() };
+            self.storage.claim(&claim).await.map(|()| claim)
+        };
+        self.claimed.get_or_try_init(claim).await
     }
 
     pub async fn load(&self, key: &str) -> Result<Option<Record>, StorageError> {
@@ -121,12 +130,13 @@ impl ShardStorage {
     /// Repeats a write until it is answered. To give up would leave it open whether the write arrives after the next
     /// load. If the node loses its lease meanwhile, the entity is killed, and its shard gets a new token.
     pub(super) async fn save(&self, mut write: Write) -> Result<(), StorageError> {
+        let claim = self.claimed().await?;
         write.sequence = self.sequence.fetch_add(1, Ordering::Relaxed);
 
         let mut retry = Retry::new(&RETRY);
         let mut is_in_doubt = false;
         loop {
-            match attempt(self.storage.save(&self.claim, &write), ATTEMPT_TIMEOUT).await {
+            match attempt(self.storage.save(claim, &write), ATTEMPT_TIMEOUT).await {
                 Err(StorageError::Unavailable(reason)) => {
                     tracing::debug!(actor = self.claim.name, key = write.key, reason, "cannot save; retrying");
                     is_in_doubt = true;

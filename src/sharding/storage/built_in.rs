@@ -109,9 +109,12 @@ impl BuiltIn {
         self.writes.send_batches(&self.link).await;
     }
 
-    /// Succeeds if the entities have only ever run on a storage with this name.
-    pub async fn choose(&self, claim: &Claim, storage: &str) -> Result<(), StorageError> {
-        self.reads.request(claim, Operation::Choose(storage.to_owned())).await.map(drop)
+    /// Succeeds if the entities have only ever run on a storage with this name. Returns [`Claim::cluster`].
+    pub async fn choose(&self, claim: &Claim, storage: &str) -> Result<u64, StorageError> {
+        match self.reads.request(claim, Operation::Choose(storage.to_owned())).await? {
+            Answer::Cluster(cluster) => Ok(cluster),
+            other => unexpected(other),
+        }
     }
 }
 

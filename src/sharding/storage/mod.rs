@@ -36,7 +36,8 @@ pub trait Storage: Send + Sync + 'static {
     /// save with a lower token may succeed, not even one that has already begun.
     ///
     /// # Errors
-    /// [`StorageError::Fenced`] if a higher token was recorded.
+    /// [`StorageError::Fenced`] if a higher token was recorded. [`StorageError::Failed`] if the name was claimed by
+    /// another cluster or with another number of shards, because their tokens and wakes would not match.
     fn claim<'a>(&'a self, claim: &'a Claim) -> BoxFuture<'a, Result<(), StorageError>>;
 
     /// Reads the record of a key.
@@ -87,6 +88,10 @@ pub struct Claim {
     pub shard: u16,
     /// The fencing token, which is greater after every move of the shard. It fits an `i64`.
     pub token: u64,
+    /// How many shards the entity has in this cluster.
+    pub shards: u16,
+    /// A random number that identifies the cluster, also after a restore. It fits an `i64`.
+    pub cluster: u64,
 }
 
 /// What is saved for one key.

@@ -1,6 +1,7 @@
 //! The server's side of the built-in storage. Only the node that has a shard may read or write its keys.
 
 use std::cmp::Ordering;
+use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -11,7 +12,7 @@ use super::{BUILT_IN, Claim, Quota, Record, StorageError, Wake, Write};
 use crate::client::KEY_BYTES_MAX;
 use crate::entity::PARTS_DELETED_MAX;
 use crate::instance::STATE_BYTES_MAX;
-use crate::records::{self, EPOCH_KEY, RecordError, StateRecord};
+use crate::records::{self, CLUSTER_KEY, EPOCH_KEY, RecordError, StateRecord};
 use crate::state::check_owner;
 use crate::table::Mode;
 use crate::wire::{Denial, Save, ShardToken, requests};
@@ -34,7 +35,7 @@ requests!(Batch => Result<Vec<Result<Answer, StorageError>>, Denial>);
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum Operation {
-    /// Records the name of the entities' storage, unless they have another.
+    /// Records the name of the entities' storage, unless they have another. Returns the cluster's number.
     Choose(String),
     Load(String),
     LoadPart(String, u64),
@@ -45,6 +46,7 @@ pub(super) enum Operation {
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum Answer {
     Done,
+    Cluster(u64),
     Record(Option<Record>),
     Part(Option<Bytes>),
     Wakes(Vec<Wake>),
@@ -64,7 +66,7 @@ impl Answer {
             Self::Record(Some(record)) => record.state.len() + record.meta.len(),
             Self::Part(Some(part)) => part.len(),
             Self::Wakes(wakes) => wakes.iter().map(|wake| wake.key.len() + 16).sum(),
-            Self::Done | Self::Record(None) | Self::Part(None) => 0,
+            Self::Done | Self::Cluster(_) | Self::Record(None) | Self::Part(None) => 0,
         }
     }
 }
@@ -151,7 +153,10 @@ impl Server {
         check_owner(&*self.store, node, &shard).await?;
 
         let answer = match operation {
-            Operation::Choose(storage) => self.choose(&shard, &claim.name, &storage).await.map(|()| Answer::Done)?,
+            Operation::Choose(storage) => {
+                self.choose(&shard, &claim.name, &storage).await?;
+                Answer::Cluster(self.cluster().await?)
+            }
             Operation::Load(key) => Answer::Record(self.state(&shard, &key).await?.map(|(_, found)| found.into())),
             Operation::LoadPart(key, part) => {
                 let (found, _) = self.store.get(&records::part_key(&shard, &key, part), Consistency::Local).await?;
@@ -184,6 +189,18 @@ impl Server {
         Err(StorageError::Failed(format!(
             "{name} keeps its state in the storage {chosen}, not in {wanted}; to change that, give the entity a new name"
         )))
+    }
+
+    async fn cluster(&self) -> Result<u64, StorageError> {
+        let (mut found, _) = self.store.get(CLUSTER_KEY, Consistency::Local).await?;
+        if found.is_none() {
+            // Always of the same length, so that simulations stay reproducible.
+            let number = (RandomState::new().hash_one(()) >> 2) | (1 << 62);
+            found = self.store.txn(Txn::create(CLUSTER_KEY, records::encode(&number))).await?.first().cloned();
+        }
+
+        let found = found.ok_or_else(|| StorageError::Unavailable("the cluster has no number yet".into()))?;
+        Ok(records::decode(&found)?)
     }
 
     async fn state(&self, shard: &ShardToken, key: &str) -> Result<Option<(u64, StateRecord)>, StorageError> {

@@ -241,9 +241,8 @@ async fn idempotent_calls_survive_a_crash_and_count_once() {
         until(|| world.stored("parts") > 0).await;
         first.kill();
     };
-    let read = async {
-        while account.ask(Add(0)).repeatable().timeout(TIMEOUT).await.expect("no read fails") < CALLS {}
-    };
+    let read =
+        async { while account.ask(Add(0)).repeatable().timeout(TIMEOUT).await.expect("no read fails") < CALLS {} };
     let (replies, (), ()) = tokio::join!(join_all((0..CALLS).map(add)), crash, read);
     let mut balances: Vec<u64> = replies.iter().map(|reply| reply.clone().expect("no call fails")).collect();
     balances.sort_unstable();
@@ -441,7 +440,7 @@ async fn only_a_server_lists_shows_and_deletes_state() {
     assert!(intruder.overview().await.expect("read here").nodes["a"].is_err());
     assert!(intruder.delete("account", "3").await.expect_err("refused").to_string().contains("only servers"));
     let shard = node.actors.shards().remove(0);
-    let load = (("account", shard.shard, shard.token), BTreeMap::from([("Load", "3")]));
+    let load = (("account", shard.shard, shard.token, 4, 0), BTreeMap::from([("Load", "3")]));
     let batch: Batch = rmp_serde::from_slice(&rmp_serde::to_vec(&([load], 0)).expect("encoded")).expect("a batch");
     let answers: Result<_, Denial> =
         other.transport.ask("server", COORDINATOR_PATH, &batch, TIMEOUT).await.expect("sent");
