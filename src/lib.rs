@@ -6,7 +6,7 @@
 //! - [`Member`] makes a service one node: the same binary on three machines is a self-healing cluster.
 //! - [`Cluster`] runs all nodes in one process, where a test can kill and partition them.
 //! - [`App`] lists what either of them runs: [tasks](TaskContext), [Deployments](TaskDeployment),
-//!   [controllers](App::controller), durable [entities](actors::Entity), and other [`actors`].
+//!   [controllers](App::controller), durable [`entities`], and other [`actors`].
 //!
 //! A task is an async function that pods run as a container:
 //!
@@ -89,10 +89,11 @@ pub use compat::{
 pub use compat::{image, rootless};
 pub use k8s_openapi;
 pub use kube;
-pub use phalanx_cluster::embedded::actors::{handles, remote_actor};
+pub use phalanx_cluster::embedded::actors::remote_actor;
+pub use phalanx_cluster::embedded::entities::handles;
 pub use phalanx_cluster::embedded::{
     App, Cluster, ClusterBuilder, ClusterError, Health, LeaveError, LogOptions, Member, MemberBuilder, MemberError,
-    MemberInfo, MemberSettings, NodeFailure, NodeInfo, Role, TaskDeployment, Watch, WatchEvent, actors,
+    MemberInfo, MemberSettings, NodeFailure, NodeInfo, Role, TaskDeployment, Watch, WatchEvent, actors, entities,
 };
 #[cfg(feature = "postgres")]
 pub use phalanx_postgres::{Postgres, PostgresError};

@@ -3,7 +3,7 @@
 use std::net::TcpListener;
 
 use futures::future::join_all;
-use phalanx::actors::storage::{Storage, StorageError};
+use phalanx::entities::storage::{Storage, StorageError};
 use phalanx::{Postgres, PostgresError};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use futures::poll;
 use phalanx::Postgres;
-use phalanx::actors::storage::{Claim, Record, Storage, StorageError, Wake, Write};
+use phalanx::entities::storage::{Claim, Record, Storage, StorageError, Wake, Write};
 
 use super::server::Server;
 use super::{POLLER, claim, record, write};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
-use phalanx::actors::{BoxError, Context, Entity, EntityOptions, Handle};
+use phalanx::entities::{BoxError, Context, Entity, EntityOptions, Handle};
 use phalanx::{App, Cluster, Postgres};
 use serde::{Deserialize, Serialize};
 

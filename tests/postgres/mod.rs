@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use phalanx::actors::storage::{Claim, Record, Write};
+use phalanx::entities::storage::{Claim, Record, Write};
 use phalanx_test_support::Poller;
 
 mod connecting;

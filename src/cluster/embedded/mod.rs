@@ -19,6 +19,7 @@ mod controller;
 mod departure;
 mod deployment;
 mod discovery;
+pub mod entities;
 mod error;
 mod health;
 mod member;
