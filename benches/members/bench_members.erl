@@ -6,6 +6,8 @@
 -define(PAYLOAD_BYTES, 64).
 %% How often the client checks, 10 ms apart, whether it knows the server's group.
 -define(GROUP_POLLS, 1000).
+%% On a busy machine, the first attempt can fail.
+-define(CONNECT_ATTEMPTS, 10).
 
 main([Role]) ->
     logger:set_primary_config(level, none),
@@ -25,9 +27,15 @@ start(server) ->
     ok = pg:join(echo, Pid),
     io:format("~n");
 start(client) ->
-    true = net_kernel:connect_node('server@127.0.0.1'),
+    connect(?CONNECT_ATTEMPTS),
     ok = global:sync(),
     await_group(?GROUP_POLLS).
+
+connect(Attempts) when Attempts > 0 ->
+    case net_kernel:connect_node('server@127.0.0.1') of
+        true -> ok;
+        false -> timer:sleep(500), connect(Attempts - 1)
+    end.
 
 await_group(Polls) when Polls > 0 ->
     case pg:get_members(echo) =/= [] andalso is_pid(global:whereis_name(echo)) of
