@@ -27,14 +27,13 @@ use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use futures::{StreamExt, stream};
-use phalanx::actors::{Actors, BoxError, CallError, Context, Entity, EntityRef, Handle, TopicError};
+use phalanx::entities::{Actors, BoxError, CallError, Context, Entity, Handle, TopicError};
 use phalanx::{App, Member, MemberSettings};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
-use uuid::Uuid;
 
 #[tokio::main]
 pub async fn main() -> Result<(), BoxError> {
@@ -178,7 +177,7 @@ impl Entity for Wallet {
 
     /// Settles the hold for one auction. After an error or a crash, the alarm fires again.
     async fn alarm(&mut self, name: &str, ctx: &mut Context) -> Result<(), BoxError> {
-        let auction = read(&ctx.get(name)).await?;
+        let auction = ctx.get::<Auction>(name).ask(Read).repeatable().await?;
         if !auction.is_closed {
             ctx.set_alarm(name, ctx.now() + Duration::from_secs(1));
             return Ok(());
@@ -205,7 +204,7 @@ impl Handle<Hold> for Wallet {
 
     async fn handle(&mut self, Hold { auction: name, cents }: Hold, ctx: &mut Context) -> Self::Reply {
         // A new hold for a closed auction would make its winner pay twice.
-        let auction = read(&ctx.get(&name)).await?;
+        let auction = ctx.get::<Auction>(&name).ask(Read).repeatable().await?;
         let Some(ends_at) = auction.ends_at.filter(|_| !auction.is_closed) else { return Ok(false) };
 
         let held = self.holds.get(&name).copied().unwrap_or(0);
@@ -228,17 +227,6 @@ impl Handle<Read> for Wallet {
     }
 }
 
-/// Reads an auction, also across a failover. An idempotency key would do that too, but would cost a write.
-async fn read(auction: &EntityRef<Auction>) -> Result<Auction, CallError> {
-    let mut repeats = 0;
-    loop {
-        match auction.ask(Read).await {
-            Err(CallError::Interrupted { .. } | CallError::Exited { .. }) if repeats < 3 => repeats += 1,
-            result => return result,
-        }
-    }
-}
-
 fn topic(auction: &str) -> String {
     format!("auctions/{auction}")
 }
@@ -251,7 +239,7 @@ struct Service {
 }
 
 async fn balance(State(service): State<Service>, Path(user): Path<String>) -> Result<String, Error> {
-    let wallet = service.actors.get::<Wallet>(user).ask(Read).await?;
+    let wallet = service.actors.get::<Wallet>(user).ask(Read).repeatable().await?;
     Ok(json!(wallet).to_string())
 }
 
@@ -280,9 +268,9 @@ async fn bid(
     // Two users may choose the same key.
     let key = format!("{user}/{}", key(&headers)?);
 
-    // With the client's key, a repeated request would get a remembered error, or the answer for another amount.
+    // A hold is harmless to repeat. With a key, a repeated request would get a remembered error.
     let hold = Hold { auction: name.clone(), cents };
-    let is_covered = service.actors.get::<Wallet>(&user).ask(hold).idempotency_key(Uuid::new_v4()).await??;
+    let is_covered = service.actors.get::<Wallet>(&user).ask(hold).repeatable().await??;
 
     // The auction decides even if the bid is not covered, so that all requests with this key get the same answer.
     service.actors.get::<Auction>(name).ask(Bid { user, cents, is_covered }).idempotency_key(key).await?
@@ -293,7 +281,7 @@ async fn watch(State(service): State<Service>, Path(name): Path<String>) -> Resu
     // Subscribe before reading, or a change in between would be lost.
     let events = service.actors.subscribe::<Auction>(topic(&name)).await?;
     let auction = service.actors.get::<Auction>(name);
-    let first = read(&auction).await?;
+    let first = auction.ask(Read).repeatable().await?;
     first.ends_at.ok_or(Error::Unknown)?;
 
     let later = stream::unfold((first.clone(), events, auction), |(shown, mut events, auction)| async move {
@@ -303,7 +291,7 @@ async fn watch(State(service): State<Service>, Path(name): Path<String>) -> Resu
         loop {
             let state = match events.recv().await {
                 Ok(state) => state,
-                Err(_missed) => read(&auction).await.ok()?,
+                Err(_missed) => auction.ask(Read).repeatable().await.ok()?,
             };
             // An event can be older than what was read.
             if state.bids > shown.bids || state.is_closed {

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant, SystemTime};
 use futures::future::{join_all, try_join_all};
 use nix::sys::signal::{self, Signal};
 use nix::unistd::Pid;
-use phalanx::actors::{Actors, BoxError, CallError, Context, Entity, EntityRef, Handle};
+use phalanx::entities::{Actors, BoxError, CallError, Context, Entity, EntityRef, Handle};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use tokio::time::sleep;

@@ -18,9 +18,8 @@ use std::time::{Duration, Instant};
 use futures::future::{join_all, try_join_all};
 use nix::sys::signal::{self, Signal};
 use nix::unistd::Pid;
-use phalanx::actors::{
-    Actor, ActorRef, Actors, Ctx, Entity, EntityOptions, EntityRef, Handler, Instance, RemoteRef, Reply, ShardOptions,
-};
+use phalanx::actors::{Actor, ActorRef, Actors, Ctx, Handler, Instance, RemoteRef, Reply, ShardOptions};
+use phalanx::entities::{Entity, EntityOptions, EntityRef};
 use phalanx::k8s_openapi::api::core::v1::Namespace;
 use phalanx::kube::Api;
 use phalanx::kube::api::ListParams;
