@@ -14,9 +14,11 @@ use crate::wire::{Denial, Load, Save, ShardToken};
 impl From<StoreError> for Denial {
     fn from(error: StoreError) -> Self {
         match error {
-            StoreError::Unavailable { .. } | StoreError::Unknown { .. } | StoreError::Closed => {
-                Denial::Retry(error.to_string())
-            }
+            // A leader that lacks the encryption key soon hands over to a server that has it.
+            StoreError::Unavailable { .. }
+            | StoreError::Unknown { .. }
+            | StoreError::Closed
+            | StoreError::Encrypted { .. } => Denial::Retry(error.to_string()),
             _ => Denial::Failed(error.to_string()),
         }
     }

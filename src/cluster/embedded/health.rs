@@ -78,7 +78,12 @@ pub(super) async fn publish(
     let refresh = || {
         update(members, list(member));
         let of_actors = || host.problem().map(|problem| Health::Degraded(problem.to_string()));
-        let led = || store_health(member).or_else(of_actors).unwrap_or_else(|| with_leader.lock().clone());
+        let led = || {
+            store_health(member)
+                .or_else(of_actors)
+                .or_else(|| key_health(member))
+                .unwrap_or_else(|| with_leader.lock().clone())
+        };
         update(health, working_leader(member).map_or(Health::NoQuorum, |_| led()));
     };
     let checked = |result| {
@@ -109,6 +114,13 @@ fn store_health(member: &Shared) -> Option<Health> {
         Stale::Leaderless => Health::NoQuorum,
         _ => Health::Degraded(format!("this member's store is outdated: {stale}; check its disk and its network")),
     })
+}
+
+/// The health of a server that could not read Secrets or the actors' state if it were the leader.
+fn key_health(member: &Shared) -> Option<Health> {
+    let key = member.server.as_ref()?.store.lacking_key()?;
+    let remedy = "copy encryption.yaml and the key that it refers to from another server";
+    Some(Health::Degraded(format!("this server lacks the encryption key {key}; {remedy}")))
 }
 
 /// Checks periodically that the member's tasks can get tokens.
