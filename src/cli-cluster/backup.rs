@@ -258,6 +258,7 @@ fn print_result(begun: &Begun, what: &str, next: &str, global: &Global) -> Resul
     }
     let mut lines = vec![what.trim_end().to_owned(), format!("Start it: {next}")];
     lines.push("Add the other flags that it ran with, such as --runtime.".to_owned());
+    lines.push("If a program embeds this server, start that program with this directory instead.".to_owned());
     lines.push(format!("The other nodes expect it at {}.", begun.transport));
     if !begun.gone.is_empty() {
         let names = begun.gone.join(", ");

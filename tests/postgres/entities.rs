@@ -48,7 +48,7 @@ impl Entity for Cart {
     }
 }
 
-phalanx::actors::handles!(Cart { Add, Remind });
+phalanx::handles!(Cart { Add, Remind });
 
 impl Handle<Add> for Cart {
     type Reply = u64;

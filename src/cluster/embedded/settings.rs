@@ -114,7 +114,13 @@ impl MemberSettings {
     fn from_variables(prefix: &str, variable: impl Fn(&str) -> Option<String>) -> Result<Self, MemberError> {
         let name = |field: &str| format!("{}_{field}", prefix.trim_end_matches('_'));
         let text = |field: &str| variable(&name(field)).filter(|value| !value.is_empty());
-        let number = |field: &str| parse::<u64>(&name(field), text(field), "a number of milliseconds");
+        let number = |field: &str| {
+            let without_unit = field.trim_end_matches("_MS");
+            if text(field).is_none() && text(without_unit).is_some() {
+                tracing::warn!("{} is not a setting of the member; did you mean {}?", name(without_unit), name(field));
+            }
+            parse::<u64>(&name(field), text(field), "a number of milliseconds")
+        };
         let peers = text("PEERS").unwrap_or_default();
         Ok(Self {
             name: text("NAME"),
