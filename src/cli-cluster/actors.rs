@@ -161,6 +161,10 @@ fn problems(report: &Value) -> Vec<String> {
         let age = human_duration(int_at(actor, "/forMs") / 1_000);
         lines.push(format!("stuck for {age}: {}", str_at(actor, "/description")));
     }
+    for failure in list_at(report, "/failures") {
+        let age = human_duration(int_at(failure, "/agoMs") / 1_000);
+        lines.push(format!("{age} ago: {}", str_at(failure, "/description")));
+    }
 
     let node = str_at(report, "/node");
     lines.iter().map(|line| escape::line(&format!("{node}: {line}")) + "\n").collect()

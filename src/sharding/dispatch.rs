@@ -223,6 +223,9 @@ impl Queue<'_> {
         });
         if matches!(call.work, Work::Message(_)) {
             site.counters.count_call(outcome.is_ok(), call.arrived.elapsed());
+            if let Err(refusal @ (Refusal::Unavailable(_) | Refusal::NotSaved(_))) = &outcome {
+                site.counters.note_failure(&site.shard.kind, self.key, format_args!("has failed a call: {refusal}"));
+            }
         }
 
         let is_one_way = call.ticket.is_one_way();

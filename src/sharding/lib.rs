@@ -75,7 +75,7 @@ pub use inspect::{InspectError, Inspector, Overview, PAGE_KEYS_MAX, Saved, Saved
 pub use instance::{Instance, STATE_BYTES_MAX};
 pub use records::DATA_PREFIXES;
 pub use registry::{Registrations, SHARDS_MAX, ShardOptions};
-pub use report::{ActorReport, HostProblem, HostReport, StuckActor};
+pub use report::{ActorReport, EntityFailure, HostProblem, HostReport, StuckActor};
 pub use storage::{BUILT_IN, Claim, Record, Storage, StorageError, Wake, Write};
 pub use topics::{EVENT_BYTES_MAX, Subscription, TOPIC_BYTES_MAX};
 

@@ -1,12 +1,14 @@
 //! What a host reports about its actors, for its health, its metrics and `phalanx why`.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use phalanx_actors::STUCK_THREADS;
+use parking_lot::Mutex;
+use phalanx_actors::{Current, STUCK_THREADS};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -20,6 +22,10 @@ use crate::table::{describe, name_of};
 const STALL_LIMIT: Duration = Duration::from_secs(5);
 /// A report lists at most this many stuck actors, the oldest first.
 const STUCK_LISTED_MAX: usize = 20;
+/// A failure is reported for this long, which exceeds the longest delay before an alarm is repeated.
+const FAILURE_REPORTED_FOR: Duration = Duration::from_secs(330);
+/// The failures of one name are logged at most this often.
+const FAILURE_LOGGED_EVERY: Duration = Duration::from_secs(1);
 /// A lease may lapse for this long before that is a problem, because an election takes less.
 const LAPSE_TOLERATED: Duration = Duration::from_secs(3);
 
@@ -35,6 +41,8 @@ pub struct HostReport {
     pub actors: Vec<ActorReport>,
     /// The actors that make no progress, the oldest first.
     pub stuck: Vec<StuckActor>,
+    /// For each name, the latest recent failure to load or save an entity, or to run its alarm.
+    pub failures: Vec<EntityFailure>,
     /// The node's subscriptions to topics.
     pub subscribers: u64,
 }
@@ -65,6 +73,20 @@ pub struct ActorReport {
     pub saves_total: u64,
     /// The alarms that have fired, including repetitions.
     pub alarms_total: u64,
+    /// The failed attempts to run an alarm.
+    pub alarm_failures_total: u64,
+}
+
+/// A failure that needs an operator, because it repeats or no caller sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct EntityFailure {
+    /// The registered name.
+    pub name: String,
+    /// How long ago it happened.
+    pub ago_ms: u64,
+    /// What has failed, as a sentence that names the entity and its key.
+    pub description: String,
 }
 
 /// An actor that makes no progress.
@@ -122,6 +144,9 @@ pub(crate) struct Counters {
     rejections: AtomicU64,
     saves: AtomicU64,
     alarms: AtomicU64,
+    alarm_failures: AtomicU64,
+    /// The latest failure with its time, and when one was last logged.
+    failure: Mutex<Option<(String, Instant, Instant)>>,
 }
 
 impl Counters {
@@ -143,6 +168,31 @@ impl Counters {
         self.alarms.fetch_add(1, Relaxed);
     }
 
+    pub fn count_alarm_failure(&self) {
+        self.alarm_failures.fetch_add(1, Relaxed);
+    }
+
+    /// Records a failure for reports, and logs it.
+    pub fn note_failure(&self, kind: &str, key: &str, what: impl Display) {
+        let description = format!("{} {what}", describe(kind, key));
+        let now = Instant::now();
+
+        let mut failure = self.failure.lock();
+        let logged = failure.as_ref().map(|(.., logged)| *logged).filter(|logged| now - *logged < FAILURE_LOGGED_EVERY);
+        *failure = Some((description.clone(), now, logged.unwrap_or(now)));
+        drop(failure);
+
+        if logged.is_none() {
+            tracing::warn!("{description}");
+        }
+    }
+
+    fn recent_failure(&self, kind: &str) -> Option<EntityFailure> {
+        let (description, at, _) =
+            self.failure.lock().clone().filter(|(_, at, _)| at.elapsed() < FAILURE_REPORTED_FOR)?;
+        Some(EntityFailure { name: name_of(kind).to_owned(), ago_ms: duration_ms(at.elapsed()), description })
+    }
+
     fn report(&self, kind: &str) -> ActorReport {
         ActorReport {
             name: name_of(kind).to_owned(),
@@ -153,6 +203,7 @@ impl Counters {
             rejections_total: self.rejections.load(Relaxed),
             saves_total: self.saves.load(Relaxed),
             alarms_total: self.alarms.load(Relaxed),
+            alarm_failures_total: self.alarm_failures.load(Relaxed),
             ..ActorReport::default()
         }
     }
@@ -160,7 +211,7 @@ impl Counters {
 
 impl Shared {
     pub fn problem(&self) -> Option<HostProblem> {
-        let stuck = self.system.stuck();
+        let stuck = self.stuck();
         if let Some((path, current)) = stuck.last() {
             let actor = actor_at(path).map_or_else(|| path.clone(), |(kind, key)| describe(kind, &key));
             if stuck.len() >= STUCK_THREADS {
@@ -205,12 +256,25 @@ impl Shared {
             problem: problem.map(|problem| problem.to_string()),
             actors: actors.into_values().collect(),
             stuck,
+            failures: self.counters.iter().filter_map(|(kind, counters)| counters.recent_failure(kind)).collect(),
             subscribers: self.actors.topics().subscriber_count() as u64,
         }
     }
 
+    /// Returns the path and the activity of each actor that blocks a thread.
+    fn stuck(&self) -> Vec<(String, Current)> {
+        let mut stuck = self.system.stuck();
+        for (path, current) in &mut stuck {
+            // To the actor system, every handler of an entity is a task.
+            if actor_at(path).and_then(|(kind, _)| self.kinds.get(kind)).is_some_and(|kind| kind.entity.is_some()) {
+                current.doing = "a handler or an alarm".into();
+            }
+        }
+        stuck
+    }
+
     fn blocking_actors(&self) -> Vec<StuckActor> {
-        let blocking = self.system.stuck().into_iter().filter_map(|(path, current)| {
+        let blocking = self.stuck().into_iter().filter_map(|(path, current)| {
             let (kind, key) = actor_at(&path)?;
             Some(StuckActor {
                 name: name_of(kind).to_owned(),

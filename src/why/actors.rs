@@ -36,7 +36,7 @@ pub(crate) async fn gather<A: Api>(api: &A, node: &str, facts: &mut Facts, unsee
     }
 
     // Few users may see keys, and the others still learn the name.
-    if !list_at(&report, "/stuck").is_empty()
+    if ["/stuck", "/failures"].iter().any(|list| !list_at(&report, list).is_empty())
         && let Ok(overview) = api.get(ACTOR_STATE_PATH).await
         && let Some(with_keys) = report_of(&overview, node).filter(|report| report["error"].is_null())
     {
@@ -65,6 +65,10 @@ pub(crate) fn findings(facts: &Facts) -> Vec<Finding> {
 
     found.extend(stuck_finding(&blocking, "fix the handler, and restart the program to free the thread"));
     found.extend(stuck_finding(&waiting, "check what it is waiting for, and give that a timeout in the handler"));
+    found.extend(list_at(report, "/failures").iter().map(|failure| {
+        let finding = Finding::new(format!("{} ago, {}.", age(&failure["agoMs"]), description(failure)));
+        finding.helped_by("read the program's log on this node; `phalanx actors show` prints an entity's state")
+    }));
     found
 }
 
@@ -72,8 +76,9 @@ pub(crate) fn findings(facts: &Facts) -> Vec<Finding> {
 fn stuck_finding(actors: &[&Value], help: &str) -> Option<Finding> {
     let (first, others) = actors.split_first()?;
 
-    let finding = Finding::new(format!("An actor has been stuck for {}: {}.", age(first), description(first)));
-    let others = others.iter().map(|actor| format!("also stuck for {}: {}", age(actor), description(actor)));
+    let finding =
+        Finding::new(format!("An actor has been stuck for {}: {}.", age(&first["forMs"]), description(first)));
+    let others = others.iter().map(|actor| format!("also stuck for {}: {}", age(&actor["forMs"]), description(actor)));
     Some(finding.helped_by(help).by(others))
 }
 
@@ -81,8 +86,8 @@ fn description(actor: &Value) -> &str {
     str_at(actor, "/description")
 }
 
-fn age(actor: &Value) -> String {
-    let age = Duration::from_millis(actor["forMs"].as_u64().unwrap_or_default());
+fn age(ms: &Value) -> String {
+    let age = Duration::from_millis(ms.as_u64().unwrap_or_default());
     human_duration(i64::try_from(age.as_secs()).unwrap_or(i64::MAX))
 }
 
@@ -146,6 +151,12 @@ mod tests {
     fn what_cannot_be_read_is_reported_as_unchecked() {
         assert_eq!(lines(Err(503)), ["Actors were not checked: 503"]);
         assert_eq!(lines_for(json!({"node": "n1", "error": "timeout"})), ["Actors were not checked: timeout"]);
+    }
+
+    #[test]
+    fn a_recent_failure_of_an_entity_is_a_finding() {
+        let found = lines_for(json!({"node": "n1", "failures": [{"agoMs": 3_000, "description": "it failed"}]}));
+        assert!(matches!(&found[..], [line] if line.starts_with("3s ago, it failed.")), "{found:?}");
     }
 
     #[test]

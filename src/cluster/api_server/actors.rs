@@ -8,7 +8,9 @@ use futures::future::join_all;
 use jiff::Timestamp;
 use phalanx_api::{Reason, Status};
 use phalanx_gateway::ActorsRequest;
-use phalanx_sharding::{HostProblem, HostReport, InspectError, Inspector, Overview, PAGE_KEYS_MAX, StuckActor};
+use phalanx_sharding::{
+    EntityFailure, HostProblem, HostReport, InspectError, Inspector, Overview, PAGE_KEYS_MAX, StuckActor,
+};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -126,12 +128,21 @@ fn node_json(node: &str, report: &Result<HostReport, String>, with_keys: bool) -
         (false, false) => "a handler blocks a thread; fix it, and restart the program".to_owned(),
     });
     let stuck = report.stuck.iter().map(|actor| if with_keys { json!(actor) } else { without_key(actor) });
+    let failures = report.failures.iter().map(|failure| {
+        // An error's text can contain a key, or part of a state.
+        let private = || format!("an entity of {} has failed a call or an alarm", failure.name);
+        json!(EntityFailure {
+            description: if with_keys { failure.description.clone() } else { private() },
+            ..failure.clone()
+        })
+    });
     json!({
         "node": node,
         "problem": problem,
         "lacksLease": report.lacks_lease,
         "actors": report.actors,
         "stuck": stuck.collect::<Vec<_>>(),
+        "failures": failures.collect::<Vec<_>>(),
         "subscribers": report.subscribers,
     })
 }
@@ -156,10 +167,15 @@ mod tests {
     fn the_overview_without_keys_has_none_in_any_field() {
         let key = "ada@example.org";
         let stuck = StuckActor { key: key.into(), description: format!("{key} waits"), ..StuckActor::default() };
-        let report =
-            Ok(HostReport { problem: Some(format!("{key} blocks")), stuck: vec![stuck], ..HostReport::default() });
+        let failures = vec![EntityFailure { description: format!("{key} fails"), ..EntityFailure::default() }];
+        let report = Ok(HostReport {
+            problem: Some(format!("{key} blocks")),
+            failures,
+            stuck: vec![stuck],
+            ..HostReport::default()
+        });
 
-        assert_eq!(node_json("n1", &report, true).to_string().matches(key).count(), 3);
+        assert_eq!(node_json("n1", &report, true).to_string().matches(key).count(), 4);
         let public = node_json("n1", &report, false);
         assert!(!public.to_string().contains(key) && public["problem"].is_string(), "{public}");
     }

@@ -4,6 +4,7 @@
 //! alarms cost a node one timer and one page for each shard, and a move need not read them all.
 
 use std::collections::{BTreeSet, HashSet};
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use tokio::time::sleep;
 
 use super::ShardStorage;
 use crate::clock::duration_ms;
-use crate::shard::Shard;
+use crate::shard::{Shard, Site};
 use crate::storage::Wake;
 use crate::ticket::{Ticket, Work};
 use crate::wire::Refusal;
@@ -103,6 +104,16 @@ pub(crate) async fn run(shard: Arc<Shard>) {
             () = sleep(delay.unwrap_or_default()), if delay.is_some() => {}
         }
     }
+}
+
+/// Counts and reports an alarm that has failed.
+pub(super) fn note_failure(site: &Site, key: &str, error: impl Display) {
+    site.counters.count_alarm_failure();
+    site.counters.note_failure(
+        &site.shard.kind,
+        key,
+        format_args!("has an alarm that failed, and is repeated: {error}"),
+    );
 }
 
 /// Returns its arguments, and why the wake has failed.
@@ -194,7 +205,7 @@ impl Schedule<'_> {
             None => return,
             Some(Refusal::Retry(_)) => (REFUSED_DELAY, failures),
             Some(refusal) => {
-                tracing::warn!(actor = shard.site.kind.name, key, %refusal, "an alarm failed; retrying");
+                note_failure(&shard.site, &key, &refusal);
                 // The next attempt only saves the alarm's postponement, so it need not wait.
                 (WAKE_RETRY.delay(failures, 0.0), failures.saturating_add(1))
             }

@@ -12,7 +12,7 @@ use phalanx_transport::Packed;
 use tokio::time::{Instant, timeout};
 use tracing::{Instrument, Span};
 
-use super::alarms::ALARM_RETRY;
+use super::alarms::{ALARM_RETRY, note_failure};
 use super::erased::AnyEntity;
 use super::receipts::Receipt;
 use super::record::{Alarm, Ledger, Meta};
@@ -210,10 +210,14 @@ impl Loaded {
             }
         }
 
-        let outcome = match self.entity.handle(message, &mut self.ctx) {
-            Ok(handling) => timeout(limit, handling).await.map_err(|_| overdue(message.name(), limit))?,
+        let handled = match self.entity.handle(message, &mut self.ctx) {
+            Ok(handling) => timeout(limit, handling).await,
             Err(unreadable) => return Ok(Err(unreadable)),
         };
+        let outcome = handled.map_err(|_| overdue(message.name(), limit)).inspect_err(|refusal| {
+            let site = &self.ctx.site;
+            site.counters.note_failure(&site.shard.kind, self.ctx.key(), format_args!("has failed a call: {refusal}"));
+        })?;
 
         // Also without a change, or a late copy of this call could succeed after its caller has seen it rejected.
         let has_receipt = id.is_some();
@@ -255,8 +259,7 @@ impl Loaded {
         let fired = timeout(limit, self.entity.alarm(&name, &mut self.ctx)).await;
         let Err(error) = fired.map_err(|_| overdue(&format!("the alarm {name:?}"), limit))? else { return Ok(()) };
 
-        let actor = &self.ctx.site.kind.name;
-        tracing::warn!(actor, key = self.ctx.key(), alarm = name, %error, "an alarm failed; retrying");
+        note_failure(&self.ctx.site, self.ctx.key(), format_args!("{name:?}: {error}"));
         self.repeat(name, alarm);
         Ok(())
     }
@@ -372,7 +375,5 @@ fn undecodable(error: &dyn std::fmt::Display) -> Refusal {
 }
 
 fn overdue(what: &str, limit: std::time::Duration) -> Refusal {
-    let reason = format!("its handler of {what} was canceled after {limit:?}");
-    tracing::warn!("{reason}");
-    Refusal::Exited(Exit::Error(reason))
+    Refusal::Exited(Exit::Error(format!("its handler of {what} was canceled after {limit:?}")))
 }

@@ -208,6 +208,11 @@ async fn a_failing_alarm_is_repeated_and_holds_up_no_other() {
 
     until(|| fired.count("fails once") == 2 && fired.count("later") == 1 && fired.count("always panics") >= 2).await;
     assert_eq!([node.balance("error").await, node.balance("panic").await], [100, 100]);
+
+    let report = node.host.report();
+    assert!(report.actors[0].alarm_failures_total >= 2);
+    let failure = &report.failures[0].description;
+    assert!(failure.starts_with("the entity account ") && failure.contains("has an alarm that failed"), "{failure}");
     world.end().await;
 }
 
@@ -375,6 +380,7 @@ async fn state_is_migrated_forward_and_never_misread_by_earlier_code() {
     assert_eq!(node.balance("read").await, 1);
     let refused = node.account("k").ask(Add(1)).await.expect_err("a later version");
     assert!(!refused.may_have_been_handled() && refused.to_string().contains("it has version 2"), "{refused}");
+    assert!(node.host.report().failures[0].description.contains("\"k\" has failed a call: cannot decode"));
     let shard = ShardToken { kind: "sharded.account".into(), number: 0, token: node.actors.shards()[0].token };
     let by_instance = state::load(&world.store, "d", Load { shard, key: "k".into() }).await;
     assert!(matches!(by_instance, Err(Denial::Failed(_))), "{by_instance:?}");

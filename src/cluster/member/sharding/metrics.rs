@@ -33,4 +33,6 @@ fn record_name(actor: &ActorReport, stuck: usize) {
         .set(actor.call_seconds_total);
     counter!(description: "Saves of entities", "phalanx_app_saves_total", &labels).absolute(actor.saves_total);
     counter!(description: "Alarms that have fired", "phalanx_app_alarms_total", &labels).absolute(actor.alarms_total);
+    counter!(description: "Failed attempts to run an alarm", "phalanx_app_alarm_failures_total", &labels)
+        .absolute(actor.alarm_failures_total);
 }
