@@ -49,6 +49,15 @@ fn cluster_tolerates_lossy_network_and_detects_one_way_links() {
     let service = services.iter().find(|service| service["metadata"]["name"] == "web").expect("a service");
     let page = Page::at(service["spec"]["clusterIP"].as_str().expect("an address"));
 
+    // A pod is Ready before the other machines have heard of it.
+    world.wait_for("the Service's rules", |world| {
+        let rules = world.machines[1].must("nft list ruleset");
+        let addresses: Vec<_> = ready(world).iter().map(|pod| pod["status"]["podIP"].clone()).collect();
+        addresses
+            .iter()
+            .all(|address| address.as_str().is_some_and(|address| rules.contains(&format!("{address} . 8080"))))
+    });
+
     // Delayed and lost frames slow things down, but must not lose a response, a node or a pod.
     let before = uids(&world);
     let (asked, failed) = Callers::start(&world, 1, &page).finish(&world, 200);

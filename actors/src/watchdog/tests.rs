@@ -583,7 +583,7 @@ async fn each_message_of_one_turn_counts_as_progress() {
     system.start(top().child(ChildSpec::actor("worker", make))).await.expect("started");
 
     let (done, mut turns) = mpsc::unbounded_channel();
-    system.named::<Worker>("top/worker").tell(Count(Vec::new(), done)).expect("queued");
+    system.named::<Worker>("s/worker").tell(Count(Vec::new(), done)).expect("queued");
     let turns = turns.recv().await.expect("the counts");
     assert!(turns.is_sorted_by(|before, after| before < after) && turns.iter().all(|turn| turn % 2 == 1), "{turns:?}");
     system.shutdown().await;
