@@ -25,7 +25,7 @@ use parking_lot::RwLock;
 use phalanx_actors::{Backoff, ChildError, ChildSpec, Strategy, SupervisorRef, SupervisorSpec, System};
 use phalanx_transport::Transport;
 use tokio::runtime::Handle;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -140,6 +140,7 @@ pub(crate) struct Shared {
     /// The bytes of all unanswered calls.
     pub queued_bytes: Arc<AtomicUsize>,
     pub stopped: CancellationToken,
+    pub thread_abandoned: Arc<Notify>,
     /// The number of threads in `system`.
     arbiters: usize,
     pub started: Instant,
@@ -181,6 +182,7 @@ impl Host {
             counters: registrations.0.iter().map(|kind| (kind.spec.kind.clone(), Arc::default())).collect(),
             queued_bytes: Arc::default(),
             stopped: CancellationToken::new(),
+            thread_abandoned: Arc::default(),
             system: system.guest_handle(),
             kinds: registrations.0.iter().map(|kind| (kind.spec.kind.clone(), kind.clone())).collect(),
             actors: actors.clone(),
@@ -245,6 +247,11 @@ impl Host {
     /// Returns what keeps this node from running or calling actors, if anything does.
     pub fn problem(&self) -> Option<HostProblem> {
         self.shared.problem()
+    }
+
+    /// Waits until a blocked thread is abandoned, which changes [`Host::problem`]. Only one task may wait at a time.
+    pub async fn thread_abandoned(&self) {
+        self.shared.thread_abandoned.notified().await;
     }
 
     /// Returns the state of this node's actors. It visits every live entity.

@@ -88,6 +88,7 @@ pub(crate) struct Shard {
     is_stopping: AtomicBool,
     /// Notified when the last call leaves a closed gate.
     drained: Notify,
+    thread_abandoned: Arc<Notify>,
 }
 
 impl Shard {
@@ -125,6 +126,7 @@ impl Shard {
             is_closed: false.into(),
             is_stopping: false.into(),
             drained: Notify::new(),
+            thread_abandoned: host.thread_abandoned.clone(),
         });
         // The watch holds the shard until the dispatcher has exited.
         let watching = shard.clone();
@@ -278,6 +280,9 @@ impl Shard {
     /// Answers all calls after the dispatcher has exited. Those that have not begun can be sent again.
     fn end(&self, exit: &Exit) {
         self.supervisor.pid().stop(Exit::Shutdown);
+        if matches!(exit, Exit::ArbiterStuck { .. }) {
+            self.thread_abandoned.notify_one();
+        }
 
         let calls = self.gate.lock().end();
         self.drained.notify_one();

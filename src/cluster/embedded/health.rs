@@ -91,8 +91,16 @@ pub(super) async fn publish(
         refresh();
     };
 
+    let on_blocked_thread = async {
+        loop {
+            host.thread_abandoned().await;
+            refresh();
+        }
+    };
+
     tokio::select! {
         never = on_change(member, &refresh) => never,
+        never = on_blocked_thread => never,
         never = check_tokens(member, checked) => never,
     }
 }
