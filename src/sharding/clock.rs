@@ -3,7 +3,8 @@
 use std::fmt::Debug;
 use std::time::{Duration, SystemTime};
 
-use nix::time::{ClockId, clock_gettime};
+use nix::time::clock_gettime;
+use phalanx_sys::clock::WITH_SUSPEND;
 
 /// The clocks of a host. A simulation supplies its own.
 pub trait Clock: Debug + Send + Sync + 'static {
@@ -14,13 +15,6 @@ pub trait Clock: Debug + Send + Sync + 'static {
     fn uptime(&self) -> Duration;
 }
 
-/// `Instant` stops during a suspend, while the leader's clock goes on.
-#[cfg(target_os = "linux")]
-const UPTIME: ClockId = ClockId::CLOCK_BOOTTIME;
-/// On macOS this clock includes sleep.
-#[cfg(not(target_os = "linux"))]
-const UPTIME: ClockId = ClockId::CLOCK_MONOTONIC;
-
 #[derive(Debug)]
 pub(crate) struct SystemClock;
 
@@ -30,7 +24,8 @@ impl Clock for SystemClock {
     }
 
     fn uptime(&self) -> Duration {
-        clock_gettime(UPTIME).expect("every supported kernel has this clock").into()
+        // `Instant` stops during a suspend, while the leader's clock goes on.
+        clock_gettime(WITH_SUSPEND).expect("every supported kernel has this clock").into()
     }
 }
 
