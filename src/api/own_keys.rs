@@ -66,6 +66,14 @@ const KEYS: &[Key] = &[
     key("phalanx.dev/compose-directory", Annotation, ANY_KIND, Users),
     key("phalanx.dev/compose-revision", Annotation, ANY_KIND, Users),
     key("phalanx.dev/compose-depends-on", Annotation, ANY_KIND, Users),
+    key("phalanx.dev/public-address", Annotation, "IngressClass", Users),
+    key("phalanx.dev/trusted-proxies", Annotation, "IngressClass", Users),
+    key("phalanx.dev/proxy-protocol", Annotation, "IngressClass", Users),
+    key("phalanx.dev/max-connections", Annotation, "IngressClass", Users),
+    key("phalanx.dev/max-connections-per-client", Annotation, "IngressClass", Users),
+    key("phalanx.dev/memory-limit", Annotation, "IngressClass", Users),
+    key("phalanx.dev/drain-timeout", Annotation, "IngressClass", Users),
+    key("phalanx.dev/access-log", Annotation, "IngressClass", Users),
     key("phalanx.dev/load-balancer", Class, "Service", Users),
     key("phalanx.dev/nodes", Class, "Service", Users),
     key("phalanx.dev/ingress", Class, "IngressClass", Users),
@@ -110,6 +118,11 @@ pub fn enforce(kind: &Kind, writer: Writer, old: &Object, new: &mut Object) -> V
         }
     }
     warnings
+}
+
+/// Whether objects of every kind may have this key.
+pub(crate) fn is_for_any_kind(name: &str) -> bool {
+    KEYS.iter().any(|key| key.kind == ANY_KIND && key.matches(name))
 }
 
 #[derive(Clone, Copy, Debug)]

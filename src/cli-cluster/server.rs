@@ -400,10 +400,12 @@ async fn run_to_its_end(
     if role == TokenRole::Witness {
         return run_witness(config, advertised, &program).await;
     }
+    let mut settings = args.settings;
+    settings.has_data_plane = cfg!(target_os = "linux");
     let reaping = addresses::reap_earlier_children();
     let mut interrupts = Interrupts::listen()?;
     let started = tokio::select! {
-        started = Member::start_with_settings(config, advertised, args.settings, system_clock()) => started,
+        started = Member::start_with_settings(config, advertised, settings, system_clock()) => started,
         code = interrupts.next_exit_code() => {
             *restarts = None;
             return Err(CliError::interrupted(code));

@@ -366,6 +366,9 @@ impl Command {
 
 /// Parses the command line, runs the command and reports any error.
 pub fn main() -> ExitCode {
+    #[cfg(target_os = "linux")]
+    phalanx_data_plane::run_if_invoked();
+
     let cli = match line::parse(std::env::args_os().collect()) {
         Ok(cli) => cli,
         Err(error) => {

@@ -13,6 +13,8 @@ mod api_connections;
 pub(crate) mod clones;
 pub mod containers;
 mod contexts;
+#[cfg(feature = "containers")]
+mod data_plane;
 mod error;
 pub mod identity;
 pub mod images;

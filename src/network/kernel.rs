@@ -55,6 +55,11 @@ pub(crate) fn original_destination(connection: &impl AsFd) -> io::Result<SocketA
     Ok(SockaddrIn::from(getsockopt(connection, sockopt::OriginalDst)?).into())
 }
 
+/// Lets a socket bind an IPv4 address that the machine does not have.
+pub(crate) fn bind_freely(socket: &impl AsFd) -> io::Result<()> {
+    Ok(setsockopt(socket, sockopt::IpFreebind, &true)?)
+}
+
 /// The address of a Unix socket that has no file.
 pub(crate) fn abstract_address(name: String) -> io::Result<SocketAddr> {
     SocketAddr::from_abstract_name(name)

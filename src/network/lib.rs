@@ -14,6 +14,7 @@
 //! policies         enforces NetworkPolicies; `nft` is the nftables client
 //! drift            repairs kernel state that other programs remove, driven by `notifications`
 //! dns              the cluster's DNS server
+//! data_plane       the interface to a separate process that runs `ingress` and `dns`
 //! kernel           the system calls that only Linux has
 //! link             reports the panics of listeners to a supervisor
 //! any_certificate  TLS to pods without certificate verification
@@ -28,6 +29,7 @@ pub mod any_certificate;
 mod both_sides;
 pub mod catalog;
 pub mod cni;
+pub mod data_plane;
 pub mod dns;
 pub mod drift;
 pub mod encryption;

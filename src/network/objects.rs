@@ -69,7 +69,7 @@ pub const FOLLOWED: &[Followed] = &[
         group: "networking.k8s.io",
         version: "v1",
         kind: "IngressClass",
-        fields: &["spec"],
+        fields: &["spec", "metadata.annotations"],
         only_with: Some("Ingress"),
     },
     Followed {

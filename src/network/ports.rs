@@ -295,6 +295,17 @@ pub(super) fn endpoints_of(
     leading(key, spec, port, slices, Place { node, zone: None, unreachable }).map(|(port, _)| port)
 }
 
+/// The endpoints of a port that can still answer requests, including terminating ones.
+pub(super) fn serving_endpoints(
+    port: &PortV1,
+    slices: &[&EndpointSlice],
+    node: &str,
+    unreachable: &BTreeSet<IpNet>,
+) -> BTreeSet<SocketAddr> {
+    let backends = Backends::of(port, Protocol::Tcp, slices, Place { node, zone: None, unreachable }, None);
+    backends.0.iter().map(|backend| backend.address).collect()
+}
+
 /// Returns the port, and the endpoints that local clients should prefer if those are a subset.
 fn leading(
     key: &ServiceKey,

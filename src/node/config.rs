@@ -13,6 +13,7 @@ use super::eviction;
 use super::pod_setup::Isolated;
 use super::reserved::Reserved;
 use phalanx_network::cni::PluginNetworks;
+use phalanx_network::data_plane::DataPlane;
 use phalanx_network::dns::{CLUSTER_DOMAIN, ClusterDns};
 use phalanx_network::ingress::IngressPorts;
 use phalanx_network::pods::PodReach;
@@ -88,6 +89,8 @@ pub struct AgentOptions {
     pub withholds_process: bool,
     /// The path of the image policy. While that file exists, only containers from images start.
     pub image_policy: Option<PathBuf>,
+    /// The separate process for Ingress and DNS. Without it, they run in this one.
+    pub data_plane: Option<Arc<dyn DataPlane>>,
 }
 
 impl AgentOptions {

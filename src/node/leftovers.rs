@@ -129,12 +129,20 @@ pub fn cgroup_of(agent: &Path) -> PathBuf {
     Path::new(&base).join("phalanx").join(format!("{hash:016x}"))
 }
 
+/// The cgroup for the data plane processes of an agent. It is beside that of its pods, whose limits are not theirs.
+pub fn data_plane_cgroup(agent: &Path) -> PathBuf {
+    cgroup_of(agent).with_extension("data-plane")
+}
+
 /// Removes the kernel state of an agent's isolated pods, after all their processes were killed. Blocks.
 pub fn forget_pods(agent: &Path) {
     let Ok(agent) = std::path::absolute(agent) else { return };
     if let Some(added) = phalanx_runtime::added::runtime() {
         added.kill_pods(&cgroup_of(&agent), &agent);
     }
+    // This fails while a data plane is still running.
+    #[cfg(feature = "containers")]
+    let _ = phalanx_runtime::oci::cgroup::Cgroup::at(&data_plane_cgroup(&agent)).remove();
     #[cfg(feature = "containers")]
     phalanx_runtime::oci::remove_leftovers(&cgroup_of(&agent), &super::Layout::new(agent.clone()).containers());
 }

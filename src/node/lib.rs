@@ -15,7 +15,8 @@
 //! ├── manifests                    static pods from files on this machine
 //! ├── services                     Services, DNS and network policies for the node's network
 //! ├── ingress                      the node's ports for Ingresses, and their certificates
-//! └── listeners                    restarts a Service, egress, Ingress, health check or DNS listener after a panic
+//! ├── listeners                    restarts a Service, egress, Ingress, health check or DNS listener after a panic
+//! └── data-plane                   the process that serves Ingress and DNS, if the node has one
 //! ```
 //! Data flows one way: `sync` receives assignments and saves them, Pod actors realize them, and `reporter` sends
 //! statuses and events. The agent must never stop a container because the control plane is unreachable, because one of
@@ -33,6 +34,7 @@ mod config;
 mod container;
 mod container_id;
 pub mod crash_loop;
+mod data_plane;
 mod devices;
 mod disk;
 pub mod env;
@@ -98,7 +100,7 @@ pub use container::ContainerActor;
 pub use crash_loop::CrashLoopTimes;
 pub use disk::{Assignment, Layout};
 pub use halt::Ending;
-pub use leftovers::{cgroup_of, forget_pods, has_isolated, keep_cgroups_in};
+pub use leftovers::{cgroup_of, data_plane_cgroup, forget_pods, has_isolated, keep_cgroups_in};
 pub use node_info::{KUBELET_VERSION, NodeActor};
 pub use phalanx_agent_api::{
     AssignmentEvent, ControlPlane, ControlPlaneError, EventRecord, EventType, Feed, FeedEvent, IssuedToken, PodId,
@@ -113,12 +115,14 @@ pub use shutdown::ShutdownGrace;
 pub use sync::{Fence, SyncActor, Unfence, is_exclusive};
 
 use self::addresses::PodAddresses;
+use self::data_plane::DataPlaneActor;
 use self::disk::Assignments;
 use self::env::NodeFacts;
 use self::eviction::EvictionActor;
 use self::halt::Halt;
 use self::images::Images;
 use self::ingress::IngressActor;
+pub use self::ingress::PublicAddress;
 use self::logs::{LogError, LogRequest};
 use self::manifests::{ManifestsActor, Mirrors};
 use self::metrics::Counts;
@@ -237,6 +241,7 @@ impl Agent {
             disks: Disks::default(),
         };
         let device_plugins = Arc::new(devices::Plugins::new(layout.root(), devices::DEVICE_PLUGINS.into()));
+        let plane = options.data_plane.clone();
         let node = NodeInfo::new(
             config.clone(),
             options,
@@ -249,7 +254,7 @@ impl Agent {
         let addresses = Arc::new(PodAddresses::new(&config, assignments.clone()));
         let recorder = Arc::new(Recorder::new(config.node.clone()));
         Ok(Arc::new(Self {
-            services: Arc::new(Services::new(config.clone(), addresses.clone(), recorder.clone(), &layout)?),
+            services: Arc::new(Services::new(config.clone(), addresses.clone(), recorder.clone(), &layout, plane)?),
             addresses,
             board: Arc::default(),
             recorder,
@@ -289,7 +294,7 @@ impl Agent {
             past: self.summaries.meter.past.clone(),
             storage: self.config.isolated.is_some().then(|| self.volumes.drivers.clone()),
         };
-        SupervisorSpec::new("agent", Strategy::RestForOne)
+        let tree = SupervisorSpec::new("agent", Strategy::RestForOne)
             .unlimited()
             .child(child(
                 "reporter",
@@ -357,7 +362,12 @@ impl Agent {
                     control: self.control.clone(),
                 },
             ))
-            .child(urgent("listeners", ListenersActor(self.services.clone())))
+            .child(urgent("listeners", ListenersActor(self.services.clone())));
+
+        let Some(plane) = self.services.plane.clone() else { return tree };
+        let actor = DataPlaneActor { plane, runtime: self.services.runtime.clone() };
+        // Without the process, pods resolve no names, so it is restarted sooner than other actors.
+        tree.child(urgent("data-plane", actor).backoff(Backoff { max: Duration::from_secs(2), ..Backoff::default() }))
     }
 
     pub(crate) fn refresher(&self) -> Refresher {
@@ -502,6 +512,10 @@ impl Agent {
     /// start.
     pub async fn stop_containers(&self, grace: Duration) {
         leftovers::stop_containers(&self.assignments, &self.runtimes, self.plugins(), grace).await;
+        // After the containers, which may resolve names until they end.
+        if let Some(plane) = &self.services.plane {
+            plane.stop().await;
+        }
         self.remove_leftovers();
         self.volumes.drivers.release_all().await;
         if let Some(added) = phalanx_runtime::added::runtime() {

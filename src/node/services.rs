@@ -5,6 +5,7 @@
 //!   feed ──▶ Catalog ─┬─▶ GuardedPorts ──▶ ServiceTable (packet filter or userspace proxy) ──▶ "applied" back to the feed
 //!                     ├─▶ Zone ──▶ DnsServer
 //!                     ├─▶ IngressProxy, which the actor `ingress` opens
+//!                     ├─▶ DataPlane, a separate process that takes the place of these two
 //!                     ├─▶ Health, for load balancers
 //!                     └─▶ PolicyFilter, where pods have a network of their own
 //! ```
@@ -18,6 +19,7 @@ mod balancers;
 #[cfg(feature = "networking")]
 mod dns;
 mod guard;
+mod relay;
 mod reserved;
 mod ssh;
 mod unenforced;
@@ -30,6 +32,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use k8s_openapi::api::core::v1::{Pod, PodIP, PodStatus, Service};
 use parking_lot::{Mutex, RwLock};
 use phalanx_actors::{Actor, Ctx, Erased, Exit, Retry};
@@ -40,11 +43,14 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use self::guard::GuardedPorts;
+use self::relay::Relayed;
 use super::addresses::PodAddresses;
 use super::disk::{Layout, UNWRITTEN_RETRY};
+use super::ingress::PublicAddress;
 use super::report::Recorder;
 use super::{Agent, AgentConfig, AgentError, ControlPlane, Feed, FeedEvent, RETRY_BACKOFF};
 use phalanx_network::catalog::{Catalog, ServiceKey, Touched};
+use phalanx_network::data_plane::DataPlane;
 use phalanx_network::dns::settings::is_replaced;
 use phalanx_network::health::Health;
 use phalanx_network::ingress::IngressProxy;
@@ -96,7 +102,13 @@ pub struct Services {
     files: [PathBuf; 2],
     table: Arc<dyn ServiceTable>,
     catalog: RwLock<Catalog>,
+    /// Serves nothing if there is a `plane`, and then only shows what the Ingresses need.
     ingress: Erased<IngressProxy>,
+    pub(super) plane: Option<Arc<dyn DataPlane>>,
+    pub(super) public_address: watch::Sender<PublicAddress>,
+    /// Whether the catalog has come from the control plane, and not only from disk.
+    pub(super) is_fresh: watch::Sender<bool>,
+    pub(super) runtime: Handle,
     health: Erased<Health>,
     /// The load balancer addresses that this node announces, by Service.
     balanced: watch::Sender<BTreeMap<ServiceKey, Ipv4Addr>>,
@@ -130,6 +142,7 @@ impl Services {
         addresses: Arc<PodAddresses>,
         recorder: Arc<Recorder>,
         layout: &Layout,
+        plane: Option<Arc<dyn DataPlane>>,
     ) -> Result<Self, AgentError> {
         let runtime = Handle::current();
         let table = match &config.service_table {
@@ -148,10 +161,17 @@ impl Services {
         let ingress = IngressProxy::new(config.node.clone(), runtime.clone(), config.pod_reach.clone());
         // No request is in flight yet, so there is nothing to drain.
         drop(ingress.update(&catalog, &touched));
-        let health = Health::new(config.node.clone(), config.host_ip, runtime);
+        if let Some(plane) = &plane {
+            plane.replace(&catalog.objects());
+        }
+        let health = Health::new(config.node.clone(), config.host_ip, runtime.clone());
         let services = Self {
             table,
             ingress: Erased::new(ingress),
+            plane,
+            public_address: watch::Sender::default(),
+            is_fresh: watch::Sender::default(),
+            runtime,
             health: Erased::new(health),
             balanced: watch::Sender::default(),
             paths: watch::Sender::default(),
@@ -191,6 +211,11 @@ impl Services {
     /// The proxy for Ingresses.
     pub fn ingress(&self) -> &IngressProxy {
         &self.ingress
+    }
+
+    /// Watches whether this node can serve the cluster's public address.
+    pub fn public_address(&self) -> watch::Receiver<PublicAddress> {
+        self.public_address.subscribe()
     }
 
     /// The load balancer addresses that this node must announce.
@@ -467,6 +492,8 @@ impl<'a> Follower<'a> {
     async fn take(&mut self, events: impl Iterator<Item = FeedEvent>) -> u64 {
         let services = self.services;
         let (mut touched, mut upto, mut whole) = (Touched::default(), 0, false);
+        let events: Vec<FeedEvent> = events.collect();
+        let relayed = self.services.plane.as_ref().map(|plane| Relayed::new(&**plane, &events));
         {
             let mut catalog = services.catalog.write();
             for event in events {
@@ -495,10 +522,14 @@ impl<'a> Follower<'a> {
         } else {
             self.apply(change).await;
         }
+        // After the rules, so that no name resolves to an address that does not work yet.
+        let relayed = relayed.map(Relayed::send);
+        services.is_fresh.send_if_modified(|is_fresh| !std::mem::replace(is_fresh, true));
         if touched.nodes {
             self.sever().await;
         }
         proxied.settled().await;
+        OptionFuture::from(relayed).await;
         // Announce addresses only after the data plane forwards their traffic.
         services.balance(&touched.services);
         services.health.update(&services.catalog.read(), &touched.services, self.replace_at.is_none());
@@ -519,6 +550,9 @@ impl<'a> Follower<'a> {
     async fn avoid_unreachable(&mut self) {
         let services = self.services;
         let unreachable = self.paths.borrow_and_update().unreachable.clone();
+        if let Some(plane) = &services.plane {
+            plane.set_unreachable(unreachable.clone());
+        }
         let touched = services.catalog.write().set_unreachable(unreachable);
         let change = self.ports.update(&touched.services).await;
         // No pod is about to stop, so requests in flight need not be awaited.
@@ -606,147 +640,4 @@ async fn at(time: Option<Instant>) {
 }
 
 #[cfg(test)]
-mod tests {
-    use jiff::Timestamp;
-    use nix::sched::{CloneFlags, unshare};
-    use phalanx_api::service::{ANNOUNCED, BALANCED, BALANCED_BY};
-    use phalanx_network::nft::Socket;
-    use phalanx_network::objects::Change;
-    use phalanx_network::policies::PolicyFilter;
-    use phalanx_runtime::Runtimes;
-    use phalanx_runtime::sim::SimRuntime;
-    use phalanx_test_support::skip;
-    use serde_json::json;
-
-    use super::*;
-    use crate::disk::Assignment;
-    use crate::volumes::tests::Objects;
-
-    pub(super) fn applied(kind: &str, object: Value) -> Change {
-        let key = ObjectKey::of(kind, &object).unwrap();
-        Change::Applied(key, Object::parse(kind, object).unwrap().unwrap())
-    }
-
-    #[tokio::test]
-    async fn policies_apply_before_pod_address_is_known_and_after_it_is_removed() {
-        if !nix::unistd::geteuid().is_root() {
-            return skip("root");
-        }
-        // The network namespace ends with the last of these sockets.
-        let open = || {
-            unshare(CloneFlags::CLONE_NEWNET).unwrap();
-            (PolicyFilter::open("10.244.1.0/24".parse().unwrap()).unwrap(), Socket::open().unwrap())
-        };
-        let (policies, mut socket) = std::thread::spawn(open).join().unwrap();
-        let mut holds = || socket.tables().unwrap().iter().any(|table| table.name == "phalanx-policies-10.244.1.0");
-        let dir = tempfile::tempdir().unwrap();
-        let config = AgentConfig { policies: Some(policies), ..AgentConfig::new("n1", dir.path()) };
-        let runtimes = Runtimes::new(Arc::new(SimRuntime::default()));
-        let agent = Agent::new(config, runtimes, Arc::new(Objects::default())).unwrap();
-        let (services, metadata) = (&agent.services, json!({"name": "web", "namespace": "shop", "uid": "u1"}));
-        let spec = json!({"nodeName": "n1", "containers": []});
-        let pod = json!({"metadata": metadata, "spec": spec});
-        agent.assignments.put(Assignment {
-            pod: Arc::new(serde_json::from_value(pod.clone()).unwrap()),
-            ip: Some("10.244.1.2".parse().unwrap()),
-            plugin_ips: Vec::new(),
-            accepted_at: Timestamp::UNIX_EPOCH,
-            stop: None,
-            resize: None,
-            manifest: None,
-        });
-        let closed = json!({"podSelector": {}, "policyTypes": ["Egress"]});
-        let policy = applied("NetworkPolicy", json!({"metadata": metadata, "spec": closed}));
-        let gone = Change::Removed(ObjectKey::of("Pod", &pod).unwrap());
-        for change in [policy, applied("Pod", pod), gone] {
-            services.catalog.write().apply([change]);
-            services.enforce().await.unwrap();
-            assert!(holds());
-        }
-        let over = PodStatus { phase: Some("Succeeded".to_owned()), ..PodStatus::default() };
-        agent.layout.write_status("u1", &over);
-        services.enforce().await.unwrap();
-        assert!(!holds(), "it has ended, and its address may be another's");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn policies_and_services_are_restored_after_power_loss_without_server() {
-        let dir = tempfile::tempdir().unwrap();
-        let agent = || {
-            let runtimes = Runtimes::new(Arc::new(SimRuntime::default()));
-            Agent::new(AgentConfig::new("n1", dir.path()), runtimes, Arc::new(Objects::default())).unwrap()
-        };
-        let before = agent();
-        let (services, files) = (before.services.clone(), &before.services.files);
-        let kept = [false, true].map(|is_synced| save(services.clone(), services.changed.subscribe(), is_synced));
-        for kind in ["NetworkPolicy", "Service"] {
-            let object = json!({"metadata": {"name": "web", "namespace": "shop"}, "spec": {}});
-            services.catalog.write().apply([applied(kind, object)]);
-        }
-        services.changed.send_replace(());
-        let are_written = async {
-            while !files.iter().all(|file| file.exists()) {
-                tokio::time::sleep(Duration::from_millis(SAVE_MS_MIN)).await;
-            }
-        };
-        tokio::select! {
-            _ = futures::future::join_all(kept) => {}
-            () = are_written => {}
-        }
-        // A power failure can leave an unsynced file empty.
-        std::fs::write(&files[0], "").unwrap();
-        let known = agent().services.look(|of| (of.policies.len(), of.services().count()));
-        assert_eq!(known, (1, 1));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn write_is_retried_after_disk_full() {
-        let dir = tempfile::tempdir().unwrap();
-        let runtimes = Runtimes::new(Arc::new(SimRuntime::default()));
-        let agent = Agent::new(AgentConfig::new("n1", dir.path()), runtimes, Arc::new(Objects::default())).unwrap();
-        let (services, [file, later]) = (agent.services.clone(), &agent.services.files);
-        // Make the write fail.
-        std::fs::create_dir_all(file.join("full")).unwrap();
-        let kept = [false, true].map(|is_synced| save(services.clone(), services.changed.subscribe(), is_synced));
-        services.changed.send_replace(());
-        let is_written = async |file: &PathBuf| {
-            while !file.is_file() {
-                tokio::time::sleep(Duration::from_millis(SAVE_MS_MIN)).await;
-            }
-        };
-        let are_written = async {
-            // By then the first write has been attempted.
-            is_written(later).await;
-            std::fs::remove_dir_all(file).unwrap();
-            is_written(file).await;
-        };
-        tokio::select! {
-            _ = futures::future::join_all(kept) => {}
-            written = timeout(Duration::from_secs(3_600), are_written) => written.unwrap(),
-        }
-    }
-
-    #[test]
-    fn a_node_learns_its_load_balancer_addresses_from_the_condition_or_else_from_annotations() {
-        let feed = phalanx_network::objects::FOLLOWED.iter().find(|row| row.kind == "Service").unwrap();
-        let held = |annotations: Value| {
-            let condition = json!({"type": ANNOUNCED, "status": "True", "reason": "NodeChosen", "message": "n1",
-                "lastTransitionTime": "2026-01-01T00:00:00Z"});
-            let conditions = json!([{"type": "Incomplete"}, condition]);
-            let status = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}, "conditions": conditions});
-            let service =
-                json!({"metadata": {"annotations": annotations}, "spec": {"type": "LoadBalancer"}, "status": status});
-            let Ok(Some(Object::Service(service))) = Object::parse("Service", feed.reduce(&service)) else { panic!() };
-            ["n1", "n2"].map(|node| held_here(&service, node).map(|address| address.octets()[3]))
-        };
-        assert_eq!(held(json!({})), [Some(1), None]);
-        assert_eq!(held(json!({BALANCED: "192.0.2.1", BALANCED_BY: "n2"})), [None, Some(1)]);
-        assert_eq!(held(json!({BALANCED: "192.0.2.2", BALANCED_BY: "n2"})), [Some(1), None], "it is not in the status");
-    }
-
-    #[test]
-    fn changes_are_persisted_promptly_unless_writes_are_slow() {
-        let pause_ms = |write_ms| pause_after(Duration::from_millis(write_ms)).as_millis();
-        assert_eq!([0, 5, 20, 100, 60_000].map(pause_ms), [100, 100, 400, 2_000, 2_000]);
-    }
-}
+mod tests;

@@ -27,7 +27,7 @@ const LINES_OF_NAME_MAX: usize = 4_500;
 /// The counter of dropped series.
 const REFUSED: &str = "phalanx_metrics_series_refused_total";
 /// Bucket bounds for durations in seconds. Kubernetes dashboards rely on 1, 5 and 30.
-const SECONDS: &[f64] = &[0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0];
+pub const SECONDS: &[f64] = &[0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0];
 /// Bucket bounds for counts.
 const NUMBERS: &[f64] = &[0.0, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 256.0, 1_024.0];
 
@@ -247,10 +247,14 @@ impl Buckets {
 
 impl HistogramFn for Buckets {
     fn record(&self, value: f64) {
+        self.record_many(value, 1);
+    }
+
+    fn record_many(&self, value: f64, count: usize) {
         // A bucket includes its upper bound.
         let at = self.bounds.partition_point(|bound| *bound < value);
-        self.counts[at].fetch_add(1, Ordering::Relaxed);
-        GaugeFn::increment(&self.sum, value);
+        self.counts[at].fetch_add(count as u64, Ordering::Relaxed);
+        GaugeFn::increment(&self.sum, value * count as f64);
     }
 }
 

@@ -39,6 +39,8 @@ fn defaults(class: &mut Object) {
 }
 
 fn validate(obj: &Object, causes: &mut Causes) {
+    crate::ingress::settings::validate(obj, causes);
+
     let controller = text(&obj["spec"], "controller");
     if controller.len() > CONTROLLER_LEN_MAX {
         causes.too_long("spec.controller", CONTROLLER_LEN_MAX);

@@ -45,7 +45,7 @@ fn living(stat: Stat) -> Option<Process> {
     stat.lives().then(|| Process { pid, parent, start_ticks, args: proc::arguments(pid) })
 }
 
-/// Returns the processes of a node: its own, the shims that use its directory, and all their descendants.
+/// Returns the processes of a node: its own, the shims and data planes that use its directory, and all their descendants.
 pub fn of_node(table: &BTreeMap<i32, Process>, node: Option<(i32, u64)>, dir: &Path) -> BTreeSet<i32> {
     // Command lines have the absolute path.
     let whole = std::path::absolute(dir);
@@ -55,7 +55,7 @@ pub fn of_node(table: &BTreeMap<i32, Process>, node: Option<(i32, u64)>, dir: &P
     with_descendants(table, |p| {
         node == Some((p.pid, p.start_ticks))
             || match p.args.get(1).map(String::as_str) {
-                Some("shim" | "pod-shim") => p.args.iter().any(|a| Path::new(a).starts_with(&agent)),
+                Some("shim" | "pod-shim" | "data-plane") => p.args.iter().any(|a| Path::new(a).starts_with(&agent)),
                 // A member that has not written `run.json` yet.
                 Some("server" | "agent") => p.args.iter().any(|a| Path::new(a) == dir),
                 _ => false,

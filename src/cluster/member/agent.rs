@@ -89,8 +89,23 @@ pub(crate) async fn start(
     let mut options = settings.agent_options();
     options.withholds_process = !allows_process && runtimes.default_name() != PROCESS;
     options.image_policy = Some(images(&dir.0).join("policy.yaml"));
+    #[cfg_attr(not(feature = "containers"), expect(unused_mut, reason = "there is no separate data plane"))]
+    let mut inherited_dns = None;
+    #[cfg(feature = "containers")]
+    if settings.has_data_plane {
+        let keeper = super::data_plane::keeper(&node.cluster_id, &agent_config).await;
+        let (plane, dns) = keeper.map_err(|error| MemberError::Agent(error.into()))?;
+        options.data_plane = Some(plane);
+        inherited_dns = dns;
+    }
     let agent = Agent::with_options(agent_config, options, runtimes, control)
         .map_err(|error| MemberError::Agent(error.into()))?;
+    // Otherwise the agent's first Service rules would lack the redirect that the pods are using.
+    if let (Some(filter), Some(dns)) = (&filter, inherited_dns.filter(|_| !agent.is_dns_replaced()))
+        && let Err(error) = filter.answer_dns(Some(dns)).await
+    {
+        tracing::warn!(%error, "cannot keep redirecting the pods' DNS queries to the data plane");
+    }
     member.agent.get_or_init(|| Arc::downgrade(&agent));
     reserve_listeners(member, &agent);
     let lease = agent.lease();

@@ -67,6 +67,12 @@ pub struct NodeSettings {
     /// Sets the cluster's virtual IP, or clears it with `Some(None)`. Servers only.
     #[cfg_attr(any(test, feature = "clap"), arg(skip))]
     pub virtual_ip: Option<Option<Ipv4Addr>>,
+
+    /// Serves Ingress and DNS from a separate process of this program, which must call
+    /// `phalanx_data_plane::run_if_invoked`.
+    #[doc(hidden)]
+    #[cfg_attr(any(test, feature = "clap"), arg(skip))]
+    pub has_data_plane: bool,
 }
 
 impl NodeSettings {

@@ -128,10 +128,12 @@ impl PodNetwork {
         self.adopt().await;
         let mut known = None;
         loop {
-            let resolver = self.agent.resolver().filter(|_| !self.agent.is_dns_replaced());
-            if resolver != known {
+            // Until the resolver has started, the redirect to that of the previous agent stays.
+            let started = self.agent.resolver();
+            let resolver = started.filter(|_| !self.agent.is_dns_replaced());
+            if started.is_some() && known != Some(resolver) {
                 match self.filter.answer_dns(resolver).await {
-                    Ok(()) => known = resolver,
+                    Ok(()) => known = Some(resolver),
                     Err(error) => tracing::warn!(%error, "cannot redirect the pods' DNS queries to this node"),
                 }
             }

@@ -58,6 +58,13 @@ impl Default for Upstreams {
     }
 }
 
+impl Upstreams {
+    /// The current servers, except for those at the addresses `never`. Blocks.
+    pub fn servers(&self, never: &[IpAddr]) -> Vec<SocketAddr> {
+        read(self, never)
+    }
+}
+
 /// An upstream response.
 pub(super) struct Forwarded {
     pub code: ResponseCode,
@@ -73,7 +80,7 @@ impl Forwarded {
 }
 
 pub(super) struct Forwarder {
-    upstreams: Upstreams,
+    upstreams: Mutex<Upstreams>,
     /// This server's own addresses.
     never: Vec<IpAddr>,
     present: Mutex<Present>,
@@ -104,12 +111,16 @@ impl Forwarder {
         // Each query holds its own sockets, so leave enough file descriptors for the node.
         let permits = usize::try_from(phalanx_sys::open_files::limit() / 16).unwrap_or(usize::MAX).min(FORWARDED_MAX);
         Self {
-            upstreams,
+            upstreams: Mutex::new(upstreams),
             never,
             present: Mutex::new(present),
             permits: Semaphore::new(permits),
             has_warned: AtomicBool::new(false),
         }
+    }
+
+    pub fn set_upstreams(&self, upstreams: Upstreams) {
+        *self.upstreams.lock() = upstreams;
     }
 
     pub async fn ask(&self, name: &Name, kind: RecordType, settings: &Arc<Settings>) -> Forwarded {
@@ -150,7 +161,7 @@ impl Forwarder {
         if is_changed || present.checked_at.elapsed() >= Duration::from_millis(FILE_POLL_MS) {
             present.checked_at = Instant::now();
             let servers = match settings.upstreams.as_slice() {
-                [] => read(&self.upstreams, &self.never),
+                [] => read(&self.upstreams.lock(), &self.never),
                 these => these.to_vec(),
             };
             if servers != present.servers {

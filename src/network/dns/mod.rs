@@ -22,7 +22,7 @@ pub use files::{ClusterDns, ResolvConf, hostname, hosts};
 #[cfg(feature = "networking")]
 pub use forward::Upstreams;
 #[cfg(feature = "networking")]
-pub use server::{DnsError, DnsServer};
+pub use server::{DnsError, DnsServer, DnsSockets};
 #[cfg(feature = "networking")]
 pub use zone::Zone;
 

@@ -46,6 +46,23 @@ pub struct DnsError {
 pub struct DnsServer {
     addr: SocketAddr,
     listeners: [JoinHandle<()>; 2],
+    forwarder: Arc<Forwarder>,
+}
+
+/// The non-blocking sockets of a server, on one address.
+pub struct DnsSockets {
+    pub udp: std::net::UdpSocket,
+    pub tcp: std::net::TcpListener,
+}
+
+impl DnsSockets {
+    /// Binds `addr`; port 0 picks a free port.
+    ///
+    /// # Errors
+    /// The address cannot be bound.
+    pub fn bind(addr: SocketAddr) -> Result<Self, DnsError> {
+        bind(addr).map_err(|source| DnsError { addr, source })
+    }
 }
 
 impl Drop for DnsServer {
@@ -77,18 +94,46 @@ impl DnsServer {
         addr: SocketAddr,
         zone: Arc<RwLock<Zone>>,
         upstreams: Upstreams,
-        mut never: Vec<IpAddr>,
+        never: Vec<IpAddr>,
         link: ListenerLink,
     ) -> Result<Self, DnsError> {
-        let failed = |source| DnsError { addr, source };
-        let (udp, tcp) = bind(addr).await.map_err(failed)?;
-        let addr = tcp.local_addr().map_err(failed)?;
+        let sockets = DnsSockets::bind(addr)?;
+        Self::serve(sockets, zone, upstreams, never, &link).map_err(|source| DnsError { addr, source })
+    }
+
+    /// Like [`DnsServer::start_linked`], on sockets that another process may share. Runs on the current runtime.
+    ///
+    /// # Errors
+    /// The sockets are unusable.
+    pub fn serve(
+        sockets: DnsSockets,
+        zone: Arc<RwLock<Zone>>,
+        upstreams: Upstreams,
+        mut never: Vec<IpAddr>,
+        link: &ListenerLink,
+    ) -> io::Result<Self> {
+        let tcp = TcpListener::from_std(sockets.tcp)?;
+        let addr = tcp.local_addr()?;
         if addr.port() == 53 {
             never.push(addr.ip());
         }
 
-        let handler = Handler { zone, forwarder: Arc::new(Forwarder::new(upstreams, never)) };
-        Ok(Self { addr, listeners: Self::listen(udp, tcp, handler, &link) })
+        let forwarder = Arc::new(Forwarder::new(upstreams, never));
+        let handler = Handler { zone, forwarder: forwarder.clone() };
+        Ok(Self { addr, listeners: Self::listen(sockets.udp, tcp, handler, link), forwarder })
+    }
+
+    /// Replaces the upstream servers that the server was started with.
+    pub fn set_upstreams(&self, upstreams: Upstreams) {
+        self.forwarder.set_upstreams(upstreams);
+    }
+
+    /// Stops receiving queries, and leaves the sockets to another process.
+    pub async fn finish(mut self) {
+        for listener in &mut self.listeners {
+            listener.abort();
+            let _ = listener.await;
+        }
     }
 
     /// Not async, so that the server is compiled here and not in each calling crate.
@@ -147,14 +192,14 @@ fn socket(addr: SocketAddr, kind: Type) -> io::Result<Socket> {
     Ok(socket)
 }
 
-async fn bind(addr: SocketAddr) -> io::Result<(std::net::UdpSocket, TcpListener)> {
+fn bind(addr: SocketAddr) -> io::Result<DnsSockets> {
     let mut tries = 0;
     loop {
         let tcp = socket(addr, Type::STREAM)?;
         tcp.listen(BACKLOG)?;
-        let tcp = TcpListener::from_std(tcp.into())?;
+        let tcp = std::net::TcpListener::from(tcp);
         match socket(tcp.local_addr()?, Type::DGRAM) {
-            Ok(udp) => return Ok((udp.into(), tcp)),
+            Ok(udp) => return Ok(DnsSockets { udp: udp.into(), tcp }),
             Err(error) if addr.port() == 0 && tries < PORT_TRIES && error.kind() == io::ErrorKind::AddrInUse => {
                 tries += 1
             }

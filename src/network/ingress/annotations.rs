@@ -37,6 +37,8 @@ const ANSWER_S_MAX: u64 = 86_400;
 /// The options that an Ingress sets with annotations.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Options {
+    /// The position of the Ingress in `Routes::names`.
+    pub(super) ingress: Option<usize>,
     /// The protections that the proxy does not apply. Any of them closes the routes.
     pub(super) unmet: Vec<Unmet>,
     /// The allowed client ranges. `None` allows all.
@@ -114,6 +116,7 @@ impl Options {
         };
         let (rewrite, use_regex) = (parser.read("rewrite-target", template), parser.take("use-regex", flag));
         let options = Self {
+            ingress: None,
             unmet,
             clients: clients.into_iter().flatten().next().map(Option::unwrap_or_default),
             app_root: parser.take("app-root", app_root).flatten(),

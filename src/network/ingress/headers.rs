@@ -12,7 +12,7 @@ use phalanx_sys::percent;
 use super::paths::{DOT_SEGMENTS, has_dot_segments};
 
 /// The hop-by-hop headers, in addition to those that `Connection` names (RFC 9110, 7.6.1).
-const OF_THE_CONNECTION: [HeaderName; 8] = [
+static OF_THE_CONNECTION: [HeaderName; 8] = [
     header::CONNECTION,
     header::PROXY_AUTHENTICATE,
     header::PROXY_AUTHORIZATION,
@@ -22,10 +22,10 @@ const OF_THE_CONNECTION: [HeaderName; 8] = [
     HeaderName::from_static("keep-alive"),
     HeaderName::from_static("proxy-connection"),
 ];
-const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+pub(super) const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
-const FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
-const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+pub(super) const FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
+pub(super) const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 const REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 /// The headers that applications trust as a proxy's word on the client, the scheme or the path. CGI turns `Proxy` into
 /// the variable `HTTP_PROXY`.
@@ -160,8 +160,33 @@ pub fn upgrade_of(version: Version, headers: &HeaderMap) -> Option<HeaderValue> 
     (!hides_requests).then(|| protocol.clone())
 }
 
+/// What pods are told about a client, as header values.
+#[derive(Clone, Debug)]
+pub(super) struct Visitor {
+    pub origin: Origin,
+    address: HeaderValue,
+    port: HeaderValue,
+}
+
+impl From<Origin> for Visitor {
+    fn from(origin: Origin) -> Self {
+        // An IP address is always a valid header value.
+        let address = HeaderValue::try_from(origin.client.ip().to_canonical().to_string());
+        Self { origin, address: address.unwrap_or(HeaderValue::from_static("")), port: origin.port.into() }
+    }
+}
+
 /// Rewrites a request's headers for the pod.
 pub fn to_pod(head: &mut Parts, host: &Host, origin: Origin, upgrade: Option<HeaderValue>) {
+    introduce(head, host, &origin.into(), upgrade);
+
+    let path = head.uri.path_and_query().cloned();
+    head.uri = Uri::from(path.unwrap_or_else(|| PathAndQuery::from_static("/")));
+    head.version = Version::HTTP_11;
+}
+
+/// The part of [`to_pod`] that [`speak`] does not repeat.
+pub(super) fn introduce(head: &mut Parts, host: &Host, visitor: &Visitor, upgrade: Option<HeaderValue>) {
     let headers = &mut head.headers;
     end_with_connection(headers, upgrade);
     join_cookies(headers);
@@ -169,29 +194,31 @@ pub fn to_pod(head: &mut Parts, host: &Host, origin: Origin, upgrade: Option<Hea
     for name in forged {
         headers.remove(name);
     }
-    let client = HeaderValue::from_str(&origin.client.ip().to_canonical().to_string());
-    for name in [FORWARDED_FOR, REAL_IP] {
-        // An IP address is always a valid header value.
-        if let Ok(client) = &client {
-            headers.insert(name, client.clone());
-        }
-    }
-    headers.insert(FORWARDED_PROTO, HeaderValue::from_static(if origin.tls { "https" } else { "http" }));
-    headers.insert(FORWARDED_PORT, HeaderValue::from(origin.port));
-    headers.remove(header::HOST);
-    // HTTP/1.1 requires the header, even if it is empty.
+
+    // HTTP/1.1 requires a host, even if it is empty.
     let authority = host.authority.clone().unwrap_or_else(|| HeaderValue::from_static(""));
-    headers.insert(FORWARDED_HOST, authority.clone());
-    headers.insert(header::HOST, authority);
-    let path = head.uri.path_and_query().cloned();
-    head.uri = Uri::from(path.unwrap_or_else(|| PathAndQuery::from_static("/")));
-    head.version = Version::HTTP_11;
+    let added = [
+        (FORWARDED_FOR, visitor.address.clone()),
+        (REAL_IP, visitor.address.clone()),
+        (FORWARDED_PROTO, HeaderValue::from_static(if visitor.origin.tls { "https" } else { "http" })),
+        (FORWARDED_PORT, visitor.port.clone()),
+        (FORWARDED_HOST, authority.clone()),
+        (header::HOST, authority),
+    ];
+    headers.reserve(added.len());
+    for (name, value) in added {
+        headers.insert(name, value);
+    }
 }
 
 /// CGI-style servers do not distinguish `-` from `_` and other punctuation.
 fn is_of_proxies(name: &HeaderName) -> bool {
-    let name = name.as_str().replace(|character: char| !character.is_ascii_alphanumeric(), "-");
-    OF_PROXIES.contains(&name.as_str()) || PREFIXES_OF_PROXIES.iter().any(|prefix| name.starts_with(prefix))
+    let name = name.as_str().as_bytes();
+    let starts_with = |known: &&str| {
+        let is_same = |(known, sent): (u8, &u8)| known == *sent || known == b'-' && !sent.is_ascii_alphanumeric();
+        name.len() >= known.len() && known.bytes().zip(name).all(is_same)
+    };
+    OF_PROXIES.iter().filter(|known| known.len() == name.len()).chain(&PREFIXES_OF_PROXIES).any(starts_with)
 }
 
 /// Whether the client accepts trailers, which gRPC requires.
@@ -228,14 +255,19 @@ pub fn speak<B>(request: &mut Request<B>, host: &Host, asked: PathAndQuery, spee
 
 /// Removes the hop-by-hop headers. `upgrade` is the protocol that both sides switch to.
 pub fn end_with_connection(headers: &mut HeaderMap, upgrade: Option<HeaderValue>) {
-    let named: Vec<HeaderName> = named_by_connection(headers).filter_map(|name| name.parse().ok()).collect();
-    for name in OF_THE_CONNECTION.iter().chain(&named) {
+    let named = named_by_connection(headers).filter(|name| *name != "keep-alive").filter_map(|name| name.parse().ok());
+    let found: Vec<HeaderName> = headers.keys().filter(|name| is_hop_by_hop(name)).cloned().chain(named).collect();
+    for name in found {
         headers.remove(name);
     }
     if let Some(protocol) = upgrade {
         headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
         headers.insert(header::UPGRADE, protocol);
     }
+}
+
+fn is_hop_by_hop(name: &HeaderName) -> bool {
+    OF_THE_CONNECTION.contains(name)
 }
 
 fn named_by_connection(headers: &HeaderMap) -> impl Iterator<Item = &str> {
@@ -245,10 +277,13 @@ fn named_by_connection(headers: &HeaderMap) -> impl Iterator<Item = &str> {
 
 /// HTTP/2 may send each cookie separately, but HTTP/1.1 needs one header (RFC 9113, 8.2.3).
 fn join_cookies(headers: &mut HeaderMap) {
-    let all: Vec<&[u8]> = headers.get_all(header::COOKIE).iter().map(HeaderValue::as_bytes).collect();
-    if all.len() > 1
-        && let Ok(joined) = HeaderValue::from_bytes(&all.join(&b"; "[..]))
-    {
+    let cookies = headers.get_all(header::COOKIE);
+    if cookies.iter().nth(1).is_none() {
+        return;
+    }
+
+    let all: Vec<&[u8]> = cookies.iter().map(HeaderValue::as_bytes).collect();
+    if let Ok(joined) = HeaderValue::from_bytes(&all.join(&b"; "[..])) {
         headers.insert(header::COOKIE, joined);
     }
 }

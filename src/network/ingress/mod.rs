@@ -1,55 +1,71 @@
 //! Ingress: each node's HTTP proxy, which routes external requests to pods by host and path.
 //!
 //! ```text
-//!   Catalog ─▶ annotations, routes, table: backends and their endpoints ─────┐
-//!   Secrets ─▶ certificates, selected by SNI ───────────────┐                │ read by each request
-//!                                                           ▼                ▼
-//!   client ─▶ listener: connection limits and TLS ─── ─▶ forward, headers ─▶ pool ─▶ pod
+//!   Catalog ─▶ annotations, routes, table ─▶ upstream: the endpoints of a backend ─┐
+//!   Secrets ─▶ certificates, selected by SNI ─┐                                    │ read by each request
+//!                                             ▼                                    ▼
+//!   client ─▶ listener, places ─▶ connection, stream ─▶ forward, headers ─▶ exchange, pool ─▶ pod
+//!                                     └─▶ proxies: the real client  └─▶ traffic: metrics and the access log
 //! ```
 //! Every node that runs pods is an entry point, and sends requests directly to pods rather than through a cluster IP.
 //! As with Services, an endpoint leaves the table before its pod is stopped: a request selects its endpoint and is sent
 //! under a guard that the update waits for.
 //!
-//! An update affects only new requests. This module must never fetch anything: `node` owns the proxy, provides the
-//! certificates and decides when to listen. Dropping the proxy closes all its connections.
+//! A client connection stays on one worker, which has its own connections to pods. So with one thread for each worker,
+//! no request wakes another thread.
+//!
+//! An update affects only new requests. This module must never fetch anything, and never opens a file: it runs in the
+//! data plane's sandbox, or else in the node. Dropping the proxy closes all its connections.
 mod annotations;
+mod bodies;
 mod certificates;
 mod clearance;
+mod client;
+mod connection;
+mod exchange;
 mod forward;
 pub mod headers;
 mod listener;
 mod paths;
+mod places;
 mod pool;
-mod progress;
+mod ports;
+mod proxies;
 pub mod routes;
+mod stream;
 mod table;
+mod traffic;
+mod upstream;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::str::FromStr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::mpsc::SyncSender;
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
+use phalanx_api::ingress::settings::Settings;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
-use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::{CancellationToken, DropGuard};
-use tokio_util::task::TaskTracker;
+use tokio_util::task::AbortOnDropHandle;
 
 use self::certificates::Certificates;
 pub use self::certificates::{CertificateError, certified};
 pub use self::clearance::Clearance;
-use self::listener::Places;
-use self::pool::Pool;
+pub use self::listener::Entrance;
+use self::listener::{Door, Worker};
+use self::places::Places;
+pub use self::ports::IngressPorts;
 use self::routes::SecretRef;
 use self::table::Table;
+pub use self::table::settings_of;
+use self::traffic::AccessLog;
+pub use self::traffic::Traffic;
 use super::ListenerLink;
 use super::catalog::{Catalog, Touched};
 use super::pods::PodReach;
@@ -61,63 +77,11 @@ pub const INGRESS_LABEL: &str = "phalanx.dev/ingress";
 pub const INGRESS_READY: &str = "IngressReady";
 /// The size limit of request and response headers.
 const HEADER_BYTES_MAX: usize = 64 << 10;
-/// The idle timeout of an upgraded connection, such as a WebSocket.
-const UPGRADED_IDLE_MS: u64 = 3_600_000;
 /// How long requests in flight have to finish when the node stops.
-const DRAIN_MS: u64 = 2_000;
+const DRAIN: Duration = Duration::from_secs(2);
 
-/// The ports that a node opens once an Ingress exists.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
-pub enum IngressPorts {
-    /// This node serves no Ingress.
-    Off,
-    /// Port 0 picks a free port.
-    On { http: u16, https: u16 },
-}
-
-impl Default for IngressPorts {
-    fn default() -> Self {
-        Self::On { http: 80, https: 443 }
-    }
-}
-
-impl FromStr for IngressPorts {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        if text == "off" {
-            return Ok(Self::Off);
-        }
-        let ports = text.split_once(',').and_then(|(http, https)| Some((http.parse().ok()?, https.parse().ok()?)));
-        let ports = ports.filter(|(http, https)| http != https || *http == 0);
-        let (http, https) = ports.ok_or_else(|| format!("{text:?} must be two ports, such as 80,443, or off"))?;
-        Ok(Self::On { http, https })
-    }
-}
-
-impl TryFrom<String> for IngressPorts {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Self, String> {
-        text.parse()
-    }
-}
-
-impl From<IngressPorts> for String {
-    fn from(ports: IngressPorts) -> Self {
-        ports.to_string()
-    }
-}
-
-impl fmt::Display for IngressPorts {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Off => f.write_str("off"),
-            Self::On { http, https } => write!(f, "{http},{https}"),
-        }
-    }
-}
+/// The keys and values of a Secret.
+pub type SecretData = BTreeMap<String, Vec<u8>>;
 
 /// What the current Ingresses require of the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -128,7 +92,7 @@ pub struct Needs {
 }
 
 /// The protocol of a listener.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Scheme {
     Http,
     Https,
@@ -137,10 +101,12 @@ pub enum Scheme {
 /// A node's Ingress proxy.
 pub struct IngressProxy {
     node: String,
+    /// Accepts the connections.
     runtime: Handle,
     link: ListenerLink,
     shared: Arc<Shared>,
-    acceptors: Mutex<BTreeMap<Scheme, Acceptor>>,
+    /// By their bound addresses.
+    acceptors: Mutex<BTreeMap<SocketAddr, Acceptor>>,
     needs: watch::Sender<Needs>,
     _end: DropGuard,
 }
@@ -153,23 +119,21 @@ struct Shared {
     /// The HTTPS port, or 0 until it is open.
     https_port: AtomicU16,
     pods: PodReach,
-    pool: Arc<Pool>,
+    /// Never empty.
+    workers: Vec<Worker>,
     places: Arc<Places>,
-    connections: TaskTracker,
+    access_log: AccessLog,
+    /// Closes the connections that have no request. A child of `end`.
     stopping: CancellationToken,
+    /// Closes all connections.
     end: CancellationToken,
 }
 
-/// Accepts connections until it is dropped.
+/// Accepts connections until it is dropped. Each of them then closes after its next response.
 struct Acceptor {
-    at: SocketAddr,
-    accepting: JoinHandle<()>,
-}
-
-impl Drop for Acceptor {
-    fn drop(&mut self) {
-        self.accepting.abort();
-    }
+    scheme: Scheme,
+    accepting: AbortOnDropHandle<()>,
+    _retire: DropGuard,
 }
 
 impl Shared {
@@ -182,21 +146,33 @@ impl IngressProxy {
     /// Creates the proxy for the node with this name. Connections run on `runtime`. It listens only after
     /// [`IngressProxy::open`].
     pub fn new(node: impl Into<String>, runtime: Handle, pods: PodReach) -> Self {
+        Self::with_workers(node, runtime, Vec::new(), pods)
+    }
+
+    /// Like [`IngressProxy::new`], with the connections spread over `runtime` and the `others`.
+    pub fn with_workers(node: impl Into<String>, runtime: Handle, others: Vec<Handle>, pods: PodReach) -> Self {
         let end = CancellationToken::new();
         let shared = Arc::new(Shared {
             table: RwLock::default(),
             certificates: Certificates::default(),
             https_port: AtomicU16::default(),
             pods,
-            pool: Arc::default(),
+            workers: [runtime.clone()].into_iter().chain(others).map(Worker::new).collect(),
             places: Arc::default(),
-            connections: TaskTracker::new(),
-            stopping: CancellationToken::new(),
+            access_log: AccessLog::default(),
+            stopping: end.child_token(),
             end: end.clone(),
         });
-        let (acceptors, needs) = (Mutex::default(), watch::Sender::default());
-        let link = ListenerLink::default();
-        Self { node: node.into(), runtime, link, shared, acceptors, needs, _end: end.drop_guard() }
+
+        Self {
+            node: node.into(),
+            runtime,
+            link: ListenerLink::default(),
+            shared,
+            acceptors: Mutex::default(),
+            needs: watch::Sender::default(),
+            _end: end.drop_guard(),
+        }
     }
 
     /// The link that reports the panics of this proxy's listeners.
@@ -208,21 +184,31 @@ impl IngressProxy {
     /// sent to their endpoints.
     pub fn update(&self, catalog: &Catalog, touched: &Touched) -> Update {
         if touched.ingresses {
-            let table = Arc::new(Table::new(catalog, &self.node, &self.shared.table()));
+            let before = self.shared.table();
+            let table = Arc::new(Table::new(catalog, &self.node, &before));
             let needs = Needs { open: table.routes.ingresses > 0, secrets: table.routes.secrets() };
+            let has_new_settings = table.settings != before.settings;
+
+            self.shared.places.configure(&table.settings);
             *self.shared.table.write() = table;
-            self.needs.send_if_modified(|old| std::mem::replace(old, needs.clone()) != needs);
+            self.needs.send_if_modified(|old| std::mem::replace(old, needs.clone()) != needs || has_new_settings);
         }
+
         let table = self.shared.table();
         Update(touched.services.iter().flat_map(|service| table.update(catalog, service, &self.node)).collect())
     }
 
-    /// Watches what the Ingresses require.
+    /// Watches what the Ingresses require. Also notifies when the settings change.
     pub fn needs(&self) -> watch::Receiver<Needs> {
         self.needs.subscribe()
     }
 
-    /// Removes the certificates of all other Secrets.
+    /// The cluster's current Ingress settings.
+    pub fn settings(&self) -> Settings {
+        self.shared.table.read().settings.clone()
+    }
+
+    /// Removes the contents of all other Secrets.
     pub fn keep_certificates(&self, of: &BTreeSet<SecretRef>) {
         self.shared.certificates.retain(of);
     }
@@ -232,40 +218,79 @@ impl IngressProxy {
         self.shared.certificates.set(secret, key);
     }
 
+    /// Uses the content of a Secret that [`Needs`] names, or stops using one that no longer exists.
+    ///
+    /// # Errors
+    /// Its certificate is invalid. The previous one stays in use, because it may still be valid.
+    pub fn set_secret(&self, secret: SecretRef, data: Option<&SecretData>) -> Result<(), CertificateError> {
+        let key = data.map(|data| {
+            let of = |field: &str| data.get(field).map(Vec::as_slice).unwrap_or_default();
+            certified(of("tls.crt"), of("tls.key"))
+        });
+        self.set_certificate(secret, key.transpose()?);
+        Ok(())
+    }
+
     /// Listens on an address, unless it already does, and returns the bound address.
     ///
     /// # Errors
     /// The address cannot be bound.
     pub fn open(&self, scheme: Scheme, ip: IpAddr, port: u16) -> io::Result<SocketAddr> {
         let mut acceptors = self.acceptors.lock();
+        acceptors.retain(|_, acceptor| !acceptor.accepting.is_finished());
+        if let Some((at, _)) = acceptors.iter().find(|(_, acceptor)| acceptor.scheme == scheme) {
+            return Ok(*at);
+        }
+
+        let entrance = Entrance { scheme, address: (ip, port).into(), is_floating: false };
+        self.accept(&mut acceptors, scheme, entrance.bind()?)
+    }
+
+    /// Accepts the connections of a non-blocking listener, which another process may share. Returns its address.
+    ///
+    /// # Errors
+    /// The listener is unusable.
+    pub fn serve(&self, scheme: Scheme, listener: std::net::TcpListener) -> io::Result<SocketAddr> {
+        self.accept(&mut self.acceptors.lock(), scheme, listener)
+    }
+
+    fn accept(
+        &self,
+        acceptors: &mut BTreeMap<SocketAddr, Acceptor>,
+        scheme: Scheme,
+        listener: std::net::TcpListener,
+    ) -> io::Result<SocketAddr> {
         if self.shared.stopping.is_cancelled() {
             return Err(io::Error::other("the node is stopping"));
         }
-        if let Some(acceptor) = acceptors.get(&scheme).filter(|acceptor| !acceptor.accepting.is_finished()) {
-            return Ok(acceptor.at);
-        }
         let tls = match scheme {
             Scheme::Http => None,
-            Scheme::Https => Some(self.acceptor().map_err(io::Error::other)?),
+            Scheme::Https => Some(certificates::acceptor(&self.shared).map_err(io::Error::other)?),
         };
+
         let _entered = self.runtime.enter();
-        let listener = std::net::TcpListener::bind((ip, port))?;
-        listener.set_nonblocking(true)?;
         let listener = Arc::new(TcpListener::from_std(listener)?);
         let at = listener.local_addr()?;
-        let shared = self.shared.clone();
-        let accept = move || listener::accept(listener.clone(), at.port(), tls.clone(), shared.clone());
-        let accepting = self.link.start(&self.runtime, "Ingress", accept);
+        let retiring = self.shared.stopping.child_token();
+        let door = Arc::new(Door { port: at.port(), tls, retiring: retiring.clone(), shared: self.shared.clone() });
+        let accepting = self.link.start(&self.runtime, "Ingress", move || door.clone().accept(listener.clone()));
+
         if scheme == Scheme::Https {
             self.shared.https_port.store(at.port(), Ordering::Relaxed);
         }
-        acceptors.insert(scheme, Acceptor { at, accepting });
+        let accepting = AbortOnDropHandle::new(accepting);
+        acceptors.insert(at, Acceptor { scheme, accepting, _retire: retiring.drop_guard() });
         Ok(at)
     }
 
-    /// Stops accepting connections. Existing ones stay open.
+    /// Stops accepting connections. Existing ones close after their next response, so no request is lost.
     pub fn close(&self) {
         self.acceptors.lock().clear();
+    }
+
+    /// Like [`IngressProxy::close`], for one bound address.
+    pub fn close_at(&self, address: SocketAddr) {
+        self.acceptors.lock().remove(&address);
     }
 
     /// Stops accepting connections, and closes existing ones after their current request. Returns when all are closed,
@@ -273,16 +298,28 @@ impl IngressProxy {
     pub async fn drain(&self) {
         self.close();
         self.shared.stopping.cancel();
-        self.shared.connections.close();
-        let _ = tokio::time::timeout(Duration::from_millis(DRAIN_MS), self.shared.connections.wait()).await;
+        let _ = tokio::time::timeout(DRAIN, self.shared.places.emptied()).await;
     }
 
-    fn acceptor(&self) -> Result<TlsAcceptor, rustls::Error> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let config = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
-        let mut config = config.with_no_client_auth().with_cert_resolver(self.shared.clone());
-        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        Ok(TlsAcceptor::from(Arc::new(config)))
+    /// The number of client connections.
+    pub fn connections(&self) -> usize {
+        self.shared.places.taken()
+    }
+
+    /// While memory is short, the number of connections does not grow: a new one replaces one that is idle.
+    pub fn set_short_of_memory(&self, is_short: bool) {
+        self.shared.places.hold(is_short);
+    }
+
+    /// Sends a line of JSON to `lines` for each request, or stops that. A line is dropped if the channel is full.
+    pub fn log_to(&self, lines: Option<SyncSender<Vec<u8>>>) {
+        self.shared.access_log.set(lines);
+    }
+
+    /// Returns what each Ingress has served since the last call, if anything.
+    pub fn take_traffic(&self) -> Vec<Traffic> {
+        let table = self.shared.table();
+        table.sites.iter().chain([&table.nowhere]).filter_map(|site| site.take()).collect()
     }
 }
 

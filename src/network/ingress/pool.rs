@@ -2,12 +2,13 @@
 //! none is reused just as its server closes it.
 //!
 //! Must hand out a connection only for an endpoint that was just selected. A withdrawn endpoint is no longer selected,
-//! so its connections expire. Used by `forward`.
+//! so its connections expire. Used by `exchange`.
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures::FutureExt;
 use hyper::body::Incoming;
 use hyper::client::conn::{TrySendError, http1, http2};
 use hyper::{Request, Response};
@@ -20,8 +21,8 @@ use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 
 use super::HEADER_BYTES_MAX;
+use super::bodies::Upload;
 use super::headers::Speech;
-use super::progress::Upload;
 use crate::any_certificate;
 use crate::pods::PodReach;
 
@@ -29,7 +30,9 @@ use crate::pods::PodReach;
 /// the connection while it is being sent.
 const IDLE_MS: u64 = 1_000;
 /// The limit of idle connections per endpoint.
-const IDLE_MAX: usize = 64;
+const IDLE_MAX: usize = 512;
+/// The limit of header fields per response.
+const HEADERS_MAX: usize = 512;
 /// The number of requests per HTTP/2 connection, after which a new one is opened. They may all be concurrent, so it is
 /// below any server's stream limit.
 const STREAMS_MAX: usize = 64;
@@ -41,28 +44,62 @@ const HANDSHAKE_MS: u64 = 5_000;
 /// An endpoint and its protocol.
 pub type Destination = (SocketAddr, Speech);
 
-/// A connection that is ready for a request.
-pub enum Sender {
+/// A connection to a pod that one request uses.
+pub struct Lease {
+    sender: Sender,
+    destination: Destination,
+    is_reused: bool,
+    pool: Arc<Pool>,
+}
+
+enum Sender {
     Http1(http1::SendRequest<Upload>),
-    /// Includes the number of requests so far. It is ready again as soon as a response begins.
+    /// Includes the number of requests so far.
     Http2(http2::SendRequest<Upload>, usize),
 }
 
-impl Sender {
+impl Lease {
+    pub fn endpoint(&self) -> SocketAddr {
+        self.destination.0
+    }
+
+    /// Whether the connection has carried an earlier request.
+    pub fn is_reused(&self) -> bool {
+        self.is_reused
+    }
+
     /// Sends a request. If nothing was sent, the error contains the request.
-    pub async fn try_send(
+    pub fn try_send(
         &mut self,
         request: Request<Upload>,
-    ) -> Result<Response<Incoming>, TrySendError<Request<Upload>>> {
-        match self {
-            Self::Http1(sender) => sender.try_send_request(request).await,
-            Self::Http2(sender, sent) => {
+    ) -> impl Future<Output = Result<Response<Incoming>, TrySendError<Request<Upload>>>> {
+        match &mut self.sender {
+            Sender::Http1(sender) => sender.try_send_request(request).left_future(),
+            Sender::Http2(sender, sent) => {
                 *sent += 1;
-                sender.try_send_request(request).await
+                sender.try_send_request(request).right_future()
             }
         }
     }
 
+    /// Returns the connection to its pool. With HTTP/1, the response must have been read completely.
+    pub fn give_back(self) {
+        if matches!(self.sender, Sender::Http2(_, sent) if sent >= STREAMS_MAX) {
+            return;
+        }
+
+        let mut state = self.pool.0.lock();
+        let waiting = state.idle.entry(self.destination).or_default();
+        if waiting.len() < IDLE_MAX {
+            waiting.push((self.sender, Instant::now()));
+        }
+        if !std::mem::replace(&mut state.swept, true) {
+            tokio::spawn(sweep(Arc::downgrade(&self.pool)));
+        }
+    }
+}
+
+impl Sender {
     fn is_ready(&self) -> bool {
         match self {
             Self::Http1(sender) => sender.is_ready(),
@@ -74,14 +111,6 @@ impl Sender {
         match self {
             Self::Http1(sender) => sender.is_closed(),
             Self::Http2(sender, _) => sender.is_closed(),
-        }
-    }
-
-    /// Waits until the connection can take another request. Returns `false` if it never will.
-    async fn is_free(&mut self) -> bool {
-        match self {
-            Self::Http1(sender) => sender.ready().await.is_ok(),
-            Self::Http2(sender, sent) => *sent < STREAMS_MAX && sender.ready().await.is_ok(),
         }
     }
 }
@@ -112,21 +141,26 @@ pub enum ConnectError {
 }
 
 impl Pool {
-    pub fn take(&self, pod_endpoint: Destination) -> Option<Sender> {
+    pub fn take(self: &Arc<Self>, destination: Destination) -> Option<Lease> {
         let mut state = self.0.lock();
-        let waiting = state.idle.get_mut(&pod_endpoint)?;
+        let waiting = state.idle.get_mut(&destination)?;
         while let Some((sender, since)) = waiting.pop() {
             // The newest connection is last. If it has expired, all have.
             if since.elapsed() >= Duration::from_millis(IDLE_MS) {
                 waiting.clear();
             } else if sender.is_ready() {
-                return Some(sender);
+                return Some(Lease { sender, destination, is_reused: true, pool: self.clone() });
             }
         }
         None
     }
 
-    pub async fn connect(pods: &PodReach, (endpoint, speech): Destination) -> Result<Sender, ConnectError> {
+    pub async fn connect(self: &Arc<Self>, pods: &PodReach, destination: Destination) -> Result<Lease, ConnectError> {
+        let sender = Self::open(pods, destination).await?;
+        Ok(Lease { sender, destination, is_reused: false, pool: self.clone() })
+    }
+
+    async fn open(pods: &PodReach, (endpoint, speech): Destination) -> Result<Sender, ConnectError> {
         let connected = timeout(Duration::from_millis(CONNECT_MS), pods.forward_to(endpoint)).await;
         let stream = connected.map_err(|_| ConnectError::Silent)?.map_err(ConnectError::Refused)?;
         let _ = stream.set_nodelay(true);
@@ -146,34 +180,11 @@ impl Pool {
             tokio::spawn(async move { ended(connection.await) });
             return Ok(Sender::Http2(sender, 0));
         }
-        let made = http1::Builder::new().max_buf_size(HEADER_BYTES_MAX).handshake(stream).await;
+        let made =
+            http1::Builder::new().max_buf_size(HEADER_BYTES_MAX).max_headers(HEADERS_MAX).handshake(stream).await;
         let (sender, connection) = made.map_err(ConnectError::Http)?;
         tokio::spawn(async move { ended(connection.with_upgrades().await) });
         Ok(Sender::Http1(sender))
-    }
-
-    /// Returns a connection to the pool once its response has been read completely.
-    pub fn give_back(self: &Arc<Self>, pod_endpoint: Destination, mut sender: Sender) {
-        let pool = Arc::downgrade(self);
-        tokio::spawn(async move {
-            if !sender.is_free().await {
-                return;
-            }
-            let first = pool.upgrade().is_some_and(|pool| pool.keep(pod_endpoint, sender));
-            if first {
-                sweep(pool).await;
-            }
-        });
-    }
-
-    /// Stores an idle connection. Returns whether the caller must start the sweep task.
-    fn keep(&self, pod_endpoint: Destination, sender: Sender) -> bool {
-        let mut state = self.0.lock();
-        let waiting = state.idle.entry(pod_endpoint).or_default();
-        if waiting.len() < IDLE_MAX {
-            waiting.push((sender, Instant::now()));
-        }
-        !std::mem::replace(&mut state.swept, true)
     }
 }
 

@@ -71,6 +71,8 @@ pub struct Routes {
     any_certificate: Option<SecretRef>,
     /// The expressions of all paths. Many Ingresses share the same ones.
     expressions: Expressions,
+    /// The namespace and name of each Ingress.
+    pub(super) names: Vec<(String, String)>,
     /// How many Ingresses this cluster serves.
     pub ingresses: usize,
 }
@@ -226,7 +228,11 @@ impl Routes {
     fn add(&mut self, ingress: &Ingress, class: &IngressClass, before: &Expressions) -> Option<Route> {
         let spec = ingress.spec.as_ref()?;
         let namespace = ingress.metadata.namespace.as_deref().unwrap_or_default();
-        let options = Arc::new(options_of(ingress, class));
+        let mut options = options_of(ingress, class);
+        options.ingress = Some(self.names.len());
+        self.names.push((namespace.to_owned(), ingress.metadata.name.clone().unwrap_or_default()));
+
+        let options = Arc::new(options);
         let route = |to: &IngressBackend| Route { backend: backend(namespace, to), options: options.clone() };
         let default = spec.default_backend.as_ref().map(route);
         let mut expressions = 0;

@@ -2,20 +2,22 @@
 //!
 //! An Ingress change builds a new table that reuses the existing backends. An endpoint change updates a backend in
 //! place. Does no I/O. `forward` reads it for each request, and only the proxy changes it.
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use parking_lot::Mutex;
+use k8s_openapi::api::networking::v1::IngressClass;
+use phalanx_api::ingress::settings::{CLASS, Settings};
 use phalanx_api::ingress::unmet_by_service;
 
 use super::annotations::{Options, annotations_of};
-use super::routes::{Backend, BackendPort, Routes};
+use super::routes::{Backend, BackendPort, Routes, is_ours};
+use super::traffic::Site;
+use super::upstream::{Lead, Upstream};
+use crate::Protocol;
 use crate::catalog::{Catalog, ServiceKey};
-use crate::ports::endpoints_of;
-use crate::proxy::balancer::{Balancer, Older};
-use crate::{Protocol, ServicePort};
+use crate::ports::{endpoints_of, serving_endpoints};
+use crate::proxy::balancer::Older;
 
 /// The `appProtocol` for HTTP/2 without TLS, as gRPC uses it.
 const HTTP2: &str = "kubernetes.io/h2c";
@@ -25,61 +27,28 @@ pub const CLOSED: &str = "this route is closed, because it asks for a protection
 #[derive(Default)]
 pub struct Table {
     pub routes: Routes,
+    pub settings: Settings,
+    /// In the order of `Routes::names`.
+    pub sites: Vec<Arc<Site>>,
+    /// For the requests that belong to no Ingress.
+    pub nowhere: Arc<Site>,
     upstreams: BTreeMap<Backend, Arc<Upstream>>,
 }
 
 /// The result of routing a request.
 pub struct Found {
     pub upstream: Arc<Upstream>,
+    pub site: Arc<Site>,
     /// The options of the matching Ingress.
     pub options: Arc<Options>,
     /// The rewritten path, if any.
     pub rewritten: Option<String>,
-    /// The options of all Ingresses whose protections apply, or why the path is refused.
+    /// The options of the other Ingresses whose protections apply, or why the path is refused.
     pub guards: Result<Vec<Arc<Options>>, &'static str>,
 }
 
-/// The pods behind a backend.
-pub struct Upstream {
-    pub balancer: Balancer,
-    /// Why the backend is unusable regardless of its endpoints.
-    broken: Mutex<Option<String>>,
-    http2: AtomicBool,
-}
-
-/// A resolved backend.
-struct Lead {
-    port: ServicePort,
-    http2: bool,
-}
-
-impl Upstream {
-    fn new(of: Result<Lead, String>) -> Self {
-        let (lead, broken) = split(of);
-        Self { balancer: Balancer::new(lead.port), broken: Mutex::new(broken), http2: AtomicBool::new(lead.http2) }
-    }
-
-    fn set(&self, of: Result<Lead, String>) -> Older {
-        let (lead, broken) = split(of);
-        *self.broken.lock() = broken;
-        self.http2.store(lead.http2, Ordering::Relaxed);
-        self.balancer.set(lead.port)
-    }
-
-    /// Whether the pods speak HTTP/2 without negotiation.
-    pub fn http2(&self) -> bool {
-        self.http2.load(Ordering::Relaxed)
-    }
-
-    /// Why there is no endpoint.
-    pub fn explain(&self) -> String {
-        let broken = self.broken.lock().clone();
-        broken.unwrap_or_else(|| format!("no pod behind the service {} is ready", self.balancer.port().name))
-    }
-}
-
 impl Table {
-    /// Builds the table from the catalog, reusing the backends of `before`.
+    /// Builds the table from the catalog, reusing the backends and counters of `before`.
     pub fn new(catalog: &Catalog, node: &str, before: &Table) -> Self {
         let routes = Routes::of(catalog, &before.routes);
         let upstream = |backend: &Backend| match before.upstreams.get(backend) {
@@ -87,7 +56,16 @@ impl Table {
             None => Arc::new(Upstream::new(lead(catalog, backend, node))),
         };
         let upstreams = routes.backends().into_iter().map(|backend| (backend.clone(), upstream(backend))).collect();
-        Self { routes, upstreams }
+
+        let known: HashMap<_, _> = before.sites.iter().map(|site| (&site.name, site)).collect();
+        let site = |name: &(String, String)| match known.get(name) {
+            Some(site) => Arc::clone(site),
+            None => Arc::new(Site::new(name.clone())),
+        };
+        let sites = routes.names.iter().map(site).collect();
+
+        let settings = settings_of(catalog.ingress_classes.get(CLASS).map(|class| &**class));
+        Self { routes, settings, sites, nowhere: before.nowhere.clone(), upstreams }
     }
 
     /// Applies the current state of a Service to new requests.
@@ -101,35 +79,18 @@ impl Table {
     pub fn find(&self, host: &str, path: &str) -> Option<Found> {
         let (route, rewritten) = self.routes.find(host, path)?;
         let upstream = self.upstreams.get(&route.backend)?.clone();
+        let site = route.options.ingress.and_then(|at| self.sites.get(at)).unwrap_or(&self.nowhere).clone();
+
         let guards = self.routes.guards(host, path, route, rewritten.as_deref());
-        let guards = guards.map(|others| others.into_iter().chain([route]).map(|of| of.options.clone()).collect());
-        Some(Found { upstream, options: route.options.clone(), rewritten, guards })
+        let guards = guards.map(|others| others.into_iter().map(|of| of.options.clone()).collect());
+        Some(Found { upstream, site, options: route.options.clone(), rewritten, guards })
     }
 }
 
-fn split(of: Result<Lead, String>) -> (Lead, Option<String>) {
-    match of {
-        Ok(lead) => (lead, None),
-        Err(why) => (Lead { port: empty_port(), http2: false }, Some(why)),
-    }
-}
-
-/// A port without endpoints.
-fn empty_port() -> ServicePort {
-    ServicePort {
-        name: String::new(),
-        protocol: Protocol::Tcp,
-        port: 0,
-        cluster_ips: Vec::new(),
-        external_ips: Vec::new(),
-        node_port: None,
-        endpoints: Vec::new(),
-        local_endpoints: Vec::new(),
-        internal_local: false,
-        external_local: false,
-        affinity_s: None,
-        source_ranges: Vec::new(),
-    }
+/// The settings on the class [`CLASS`], or the defaults without it.
+pub fn settings_of(class: Option<&IngressClass>) -> Settings {
+    let class = class.filter(|class| is_ours(class));
+    class.map(|class| Settings::parse(&annotations_of(&class.metadata)).0).unwrap_or_default()
 }
 
 /// Resolves a backend to its Service port, or returns why that fails.
@@ -158,7 +119,8 @@ fn lead(catalog: &Catalog, backend: &Backend, node: &str) -> Result<Lead, String
     let slices: Vec<&EndpointSlice> = catalog.slices(key).collect();
     let leading = port.and_then(|port| endpoints_of(key, spec, port, &slices, node, &catalog.unreachable));
     let http2 = port.and_then(|port| port.app_protocol.as_deref()) == Some(HTTP2);
-    leading.filter(|port| port.protocol == Protocol::Tcp).map(|port| Lead { port, http2 }).ok_or_else(|| {
+    let serving = port.map(|port| serving_endpoints(port, &slices, node, &catalog.unreachable)).unwrap_or_default();
+    leading.filter(|port| port.protocol == Protocol::Tcp).map(|port| Lead { port, serving, http2 }).ok_or_else(|| {
         let port = match wanted {
             BackendPort::Name(name) => name.clone(),
             BackendPort::Number(number) => number.to_string(),

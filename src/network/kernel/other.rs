@@ -36,6 +36,10 @@ pub(crate) fn original_destination(_: &impl AsFd) -> io::Result<SocketAddrV4> {
     unsupported()
 }
 
+pub(crate) fn bind_freely(_: &impl AsFd) -> io::Result<()> {
+    unsupported()
+}
+
 pub(crate) fn abstract_address(_: String) -> io::Result<SocketAddr> {
     unsupported()
 }

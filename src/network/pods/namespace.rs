@@ -11,12 +11,17 @@ use ipnet::Ipv4Net;
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio::runtime::Handle;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 
 use crate::kernel;
 
 /// A loopback connection succeeds or fails at once, unless the listener's queue is full.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The number of sockets that may be ordered from a resident thread. Further callers wait.
+const ORDERS_MAX: usize = 1_024;
+
+/// Asks a resident thread for a TCP socket.
+type Order = (Domain, oneshot::Sender<io::Result<Socket>>);
 
 /// Runs `work` on a new thread in a network namespace. Sockets that it opens stay in that namespace, whichever thread
 /// uses them. Dropping the future does not stop the work.
@@ -83,12 +88,39 @@ impl PodSide {
 
 /// How the agent connects to pods: directly, or from inside the pod network's namespace.
 #[derive(Clone, Debug, Default)]
-pub struct PodReach(Option<(PodSide, Ipv4Net)>);
+pub struct PodReach(Option<(PodSide, Ipv4Net)>, Option<mpsc::Sender<Order>>);
 
 impl PodReach {
     /// Connects to addresses in `pods` from inside `network`, and to all others from the host's network.
     pub fn from_inside(network: PodSide, pods: Ipv4Net) -> Self {
-        Self(Some((network, pods)))
+        Self(Some((network, pods)), None)
+    }
+
+    /// The namespace and the range of a separate pod network.
+    pub fn apart(&self) -> Option<(&File, Ipv4Net)> {
+        self.0.as_ref().map(|(network, pods)| (network.file(), *pods))
+    }
+
+    /// Keeps a thread in a separate pod network, so that TCP connections still work after this process has given up
+    /// the privilege to enter it. The thread calls `confine` once it is inside. Blocks.
+    ///
+    /// # Errors
+    /// The namespace cannot be entered, or `confine` fails.
+    pub fn resident(self, confine: impl FnOnce() -> io::Result<()> + Send + 'static) -> io::Result<Self> {
+        let Some((network, _)) = self.0.clone() else { return Ok(self) };
+        let (orders, mut received) = mpsc::channel::<Order>(ORDERS_MAX);
+        let (entered, has_entered) = std::sync::mpsc::sync_channel(1);
+
+        std::thread::Builder::new().name("netns".into()).spawn(move || {
+            let _ = entered.send(enter(network.file()).and_then(|()| confine()));
+            while let Some((domain, reply)) = received.blocking_recv() {
+                // The caller may have been canceled.
+                let _ = reply.send(Socket::new(domain, Type::STREAM, None));
+            }
+        })?;
+
+        has_entered.recv().map_err(io::Error::other)??;
+        Ok(Self(self.0, Some(orders)))
     }
 
     /// Whether the pod network is separate from the host's.
@@ -127,7 +159,15 @@ impl PodReach {
 
     async fn socket(&self, to: SocketAddr) -> io::Result<TcpSocket> {
         let Some(network) = self.inside(to.ip()) else { return crate::sockets::for_address(to) };
-        let socket = within(&network.0, move || Socket::new(Domain::for_address(to), Type::STREAM, None)).await??;
+        let domain = Domain::for_address(to);
+        let socket = match &self.1 {
+            Some(orders) => {
+                let (reply, socket) = oneshot::channel();
+                orders.send((domain, reply)).await.map_err(io::Error::other)?;
+                socket.await.map_err(io::Error::other)??
+            }
+            None => within(&network.0, move || Socket::new(domain, Type::STREAM, None)).await??,
+        };
         socket.set_nonblocking(true)?;
         Ok(TcpSocket::from_std_stream(socket.into()))
     }

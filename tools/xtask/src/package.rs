@@ -25,6 +25,7 @@ const NOT_IN_LIBRARY: &[&str] = &[
     "landlock",
     "libcontainer",
     "oci-spec",
+    "phalanx-data-plane",
     "phalanx-image",
     "phalanx-rootless",
     "seccompiler",

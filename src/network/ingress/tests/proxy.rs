@@ -1,4 +1,6 @@
 //! The proxy on loopback, between real connections.
+mod connections;
+mod failures;
 mod guards;
 
 use std::convert::Infallible;
@@ -14,6 +16,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
+use tokio_rustls::TlsAcceptor;
 
 use crate::catalog::testing::{applied, removed, service};
 use crate::ingress::routes::CONTROLLER;
@@ -107,8 +110,12 @@ async fn sent(at: SocketAddr, host: &str, path: &str) -> (String, String) {
 
 /// Head and body.
 async fn ask(at: SocketAddr, host: &str, path: &str) -> (String, String) {
+    send(at, &format!("GET {path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n")).await
+}
+
+/// Head and body of the only response on a new connection.
+async fn send(at: SocketAddr, request: &str) -> (String, String) {
     let mut stream = TcpStream::connect(at).await.expect("it accepts");
-    let request = format!("GET {path} HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.expect("sent");
     let mut answer = String::new();
     stream.read_to_string(&mut answer).await.expect("an answer");
@@ -520,7 +527,7 @@ async fn no_request_fails_while_endpoints_come_and_go() {
 }
 
 #[tokio::test]
-async fn dead_endpoint_is_skipped_and_nothing_is_sent_twice() {
+async fn dead_endpoint_is_skipped_and_no_post_is_sent_twice() {
     let pod = Pod::start("alive").await;
     let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("a port").local_addr().expect("an address");
     let rules = ingress(&[("a.example", "/", "web")], json!([]));
@@ -539,7 +546,7 @@ async fn dead_endpoint_is_skipped_and_nothing_is_sent_twice() {
     let before = pod.asked.load(Ordering::SeqCst);
     let mut broken = 0;
     for _ in 0..4 {
-        let (status, body) = scene.get("a.example", "/").await;
+        let (status, body) = send(scene.http, "POST / HTTP/1.1\r\nhost: a.example\r\nconnection: close\r\n\r\n").await;
         if status.contains("502") {
             assert!(body.contains("the connection to the pod failed"), "{body}");
             broken += 1;

@@ -1,0 +1,168 @@
+//! The state of one client connection: who it is, and whether anything happens on it.
+//!
+//! Activity is counted, not timed, so that reads and writes need no clock. `connection` samples the counters.
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+use super::Shared;
+use super::headers::Visitor;
+use super::places::Place;
+use super::pool::Pool;
+
+/// How often [`Activity::stalled`] samples a connection.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A client connection. Its place is freed when it is dropped.
+pub struct Client {
+    pub visitor: Visitor,
+    /// Whether it is a trusted proxy, whose requests name their own clients.
+    pub is_proxy: bool,
+    pub activity: Activity,
+    /// Canceled when its listener is closed, which includes all that [`Shared`] signals.
+    pub retiring: CancellationToken,
+    pub shared: Arc<Shared>,
+    /// The pool of the worker that serves it.
+    pub pool: Arc<Pool>,
+    pub _place: Place,
+}
+
+#[derive(Default)]
+pub struct Activity {
+    /// The number of completed reads and writes. Wraps.
+    transfers: AtomicU32,
+    /// The number of requests so far. Wraps.
+    requests: AtomicU32,
+    /// The number of [`Busy`] guards.
+    busy: AtomicU32,
+    /// The number of request bodies that were not read to their end.
+    open_bodies: AtomicU32,
+    /// Whether the client has yet to take data that was written.
+    is_blocked: AtomicBool,
+    /// The longest response timeout of any request so far.
+    patience_s: AtomicU32,
+}
+
+/// The counters of [`Activity`] at one moment.
+#[derive(Clone, Copy)]
+pub struct Sample {
+    pub transfers: u32,
+    pub requests: u32,
+    pub is_busy: bool,
+}
+
+/// Marks a connection as in use, for as long as a request or one of its bodies exists.
+pub struct Busy(Arc<Client>);
+
+impl Client {
+    /// Resolves when a connection without a request must close.
+    pub async fn stopping(&self) {
+        // All connections share the second token, so they wait for it only when it is near.
+        self.retiring.cancelled().await;
+        self.shared.stopping.cancelled().await;
+    }
+
+    /// Resolves when the connection must close at once.
+    pub async fn ended(&self) {
+        self.retiring.cancelled().await;
+        self.shared.end.cancelled().await;
+    }
+}
+
+impl Activity {
+    pub fn transferred(&self) {
+        self.transfers.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub fn begin_body(&self) {
+        self.open_bodies.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub fn end_body(&self) {
+        self.open_bodies.fetch_sub(1, Ordering::Relaxed);
+    }
+
+    /// Whether the next bytes from the client may belong to a body, and so must not be taken for a request.
+    pub fn has_open_body(&self) -> bool {
+        self.open_bodies.load(Ordering::Relaxed) > 0
+    }
+
+    pub fn set_blocked(&self, is_blocked: bool) {
+        self.is_blocked.store(is_blocked, Ordering::Relaxed);
+    }
+
+    /// Tolerates at least this much silence from now on.
+    pub fn extend_timeout(&self, silence: Duration) {
+        self.patience_s.fetch_max(u32::try_from(silence.as_secs()).unwrap_or(u32::MAX), Ordering::Relaxed);
+    }
+
+    /// The longer of `usual` and the extended timeout.
+    pub fn timeout(&self, usual: Duration) -> Duration {
+        usual.max(Duration::from_secs(self.patience_s.load(Ordering::Relaxed).into()))
+    }
+
+    pub fn sample(&self) -> Sample {
+        Sample {
+            transfers: self.transfers.load(Ordering::Relaxed),
+            requests: self.requests.load(Ordering::Relaxed),
+            is_busy: self.busy.load(Ordering::Acquire) > 0 || self.is_blocked.load(Ordering::Relaxed),
+        }
+    }
+
+    /// Resolves after no transfer for [`Activity::timeout`].
+    pub async fn stalled(&self, usual: Duration) {
+        let mut transfers = self.sample().transfers;
+        let mut since = Instant::now();
+        while since.elapsed() <= self.timeout(usual) {
+            sleep(SAMPLE_INTERVAL).await;
+            let now = self.sample().transfers;
+            if std::mem::replace(&mut transfers, now) != now {
+                since = Instant::now();
+            }
+        }
+    }
+}
+
+impl Busy {
+    /// Begins a request.
+    pub fn begin(client: &Arc<Client>) -> Self {
+        client.activity.requests.fetch_add(1, Ordering::Relaxed);
+        Self::more(client)
+    }
+
+    /// Returns another guard for a request that has begun.
+    pub fn more(client: &Arc<Client>) -> Self {
+        client.activity.busy.fetch_add(1, Ordering::Relaxed);
+        Self(client.clone())
+    }
+
+    pub fn client(&self) -> &Arc<Client> {
+        &self.0
+    }
+}
+
+impl Drop for Busy {
+    fn drop(&mut self) {
+        self.0.activity.busy.fetch_sub(1, Ordering::Release);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn extended_idle_timeout_delays_stall_detection() {
+        let activity = Activity::default();
+        let begun = Instant::now();
+        activity.stalled(Duration::from_secs(4)).await;
+        assert!(begun.elapsed() < Duration::from_secs(6));
+
+        activity.extend_timeout(Duration::from_secs(60));
+        activity.stalled(Duration::from_secs(4)).await;
+        assert!(begun.elapsed() >= Duration::from_secs(60));
+    }
+}

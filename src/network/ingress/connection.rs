@@ -1,0 +1,291 @@
+//! Serves one client connection: the PROXY protocol, TLS, HTTP/1 or HTTP/2, and the timeouts.
+//!
+//! Most connections of a public site are idle, and hyper holds about 20 KiB for each. So an HTTP/1 connection that was
+//! quiet for a second is *parked*: hyper gives the socket back, and gets it again with the next request.
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::io;
+use std::net::SocketAddr;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::Poll;
+use std::time::Duration;
+
+use futures::FutureExt;
+use hyper::Request;
+use hyper::body::Incoming;
+use hyper::server::conn::{http1, http2};
+use hyper::service::{Service, service_fn};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use phalanx_sys::errors::in_one_line;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::client::{Busy, Client};
+use super::forward::{self, Answer};
+use super::headers::Origin;
+use super::listener::Door;
+use super::places::Place;
+use super::pool::Pool;
+use super::stream::{Socket, Stream};
+use super::{HEADER_BYTES_MAX, proxies};
+
+/// The timeout for the PROXY header and the TLS handshake.
+const HANDSHAKE: Duration = Duration::from_secs(10);
+/// The timeout for the first request on a connection.
+const FIRST_REQUEST: Duration = Duration::from_secs(10);
+/// The timeout for each further request. It exceeds the usual idle timeout of load balancers (60 s).
+const NEXT_REQUEST: Duration = Duration::from_secs(75);
+/// The timeout of a connection without traffic, on which one side has stopped reading or writing.
+const SILENCE: Duration = Duration::from_secs(300);
+/// How often an HTTP/1 connection is sampled. It is parked after one such interval without activity.
+const QUIET: Duration = Duration::from_secs(1);
+/// The limit of concurrent HTTP/2 streams per connection.
+const STREAMS_MAX: u32 = 128;
+/// The limit of header fields per request.
+const HEADERS_MAX: usize = 128;
+/// The start of an HTTP/2 connection (RFC 9113, 3.4).
+const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n";
+
+/// A connection on its way from the listener to a worker.
+pub struct Accepted {
+    pub socket: std::net::TcpStream,
+    pub peer: SocketAddr,
+    pub place: Place,
+    pub door: Arc<Door>,
+    pub pool: Arc<Pool>,
+}
+
+/// What sampling an HTTP/1 connection has found.
+enum Verdict {
+    Quiet,
+    Expired(&'static str),
+}
+
+pub async fn serve(accepted: Accepted) {
+    // Each phase is boxed, so that a parked connection does not hold the memory of the others.
+    let peer = accepted.peer;
+    let (client, stream) = match Box::pin(timeout(HANDSHAKE, introduce(accepted))).await {
+        Ok(Ok(introduced)) => introduced,
+        Ok(Err(error)) => return tracing::debug!(%peer, %error, "a client connection was not established"),
+        Err(_) => return tracing::debug!(%peer, "a handshake timed out"),
+    };
+
+    let mut deadline = Instant::now() + FIRST_REQUEST;
+    let Some(mut stream) = Box::pin(first_bytes(&client, stream, deadline)).await else { return };
+    if stream.unread().starts_with(HTTP2_PREFACE) {
+        return Box::pin(serve_http2(&client, stream, deadline)).await;
+    }
+
+    while let Some(parked) = Box::pin(serve_http1(&client, stream, &mut deadline)).await {
+        stream = parked;
+        if !stream.unread().is_empty() {
+            continue;
+        }
+
+        let has_request = tokio::select! {
+            biased;
+            has_request = stream.read_ahead() => has_request,
+            () = sleep_until(deadline) => false,
+            () = client.stopping() => false,
+            () = client.shared.places.wanted() => false,
+        };
+        if !has_request {
+            // This sends TLS's closing alert if there is room for it.
+            let _ = stream.shutdown().now_or_never();
+            return;
+        }
+    }
+}
+
+/// Finds out who the client is, and completes the TLS handshake.
+async fn introduce(accepted: Accepted) -> io::Result<(Arc<Client>, Stream)> {
+    let Accepted { socket, peer, mut place, door, pool } = accepted;
+    let mut socket = TcpStream::from_std(socket)?;
+    let _ = socket.set_nodelay(true);
+
+    let trusts = |origin: Origin| door.shared.table.read().settings.trusts(origin.client.ip());
+    let mut origin = Origin { client: peer, port: door.port, tls: door.tls.is_some() };
+    if trusts(origin) && door.shared.table.read().settings.proxy_protocol {
+        origin = proxies::read_header(&mut socket, origin).await?;
+    }
+
+    let is_proxy = trusts(origin);
+    if !is_proxy && !place.assign(origin.client.ip()) {
+        return Err(io::Error::other("the client has too many connections"));
+    }
+
+    let socket = match &door.tls {
+        Some(tls) => Socket::Tls(Box::new(tls.accept(socket).await?)),
+        None => Socket::Plain(socket),
+    };
+    let client = Arc::new(Client {
+        visitor: origin.into(),
+        is_proxy,
+        activity: Default::default(),
+        retiring: door.retiring.child_token(),
+        shared: door.shared.clone(),
+        pool,
+        _place: place,
+    });
+    Ok((client.clone(), Stream::new(socket, client)))
+}
+
+/// Reads until the HTTP version is clear. Returns `None` if the client sends nothing in time.
+async fn first_bytes(client: &Client, mut stream: Stream, deadline: Instant) -> Option<Stream> {
+    while stream.unread().len() < HTTP2_PREFACE.len() && HTTP2_PREFACE.starts_with(stream.unread()) {
+        tokio::select! {
+            biased;
+            has_more = stream.read_ahead() => has_more.then_some(())?,
+            () = sleep_until(deadline) => return None,
+            () = client.stopping() => return None,
+        }
+    }
+    Some(stream)
+}
+
+fn service(
+    client: &Arc<Client>,
+) -> impl Service<Request<Incoming>, Response = Answer, Error = Infallible, Future: Send + 'static> + Unpin + use<> {
+    let client = client.clone();
+    service_fn(move |request| forward::answer(Busy::begin(&client), request))
+}
+
+/// Serves requests until the connection ends, or returns it for parking. `deadline` is that of the next request's head.
+async fn serve_http1(client: &Arc<Client>, stream: Stream, deadline: &mut Instant) -> Option<Stream> {
+    let peer = client.visitor.origin.client;
+    let is_kept = stream.keeper();
+    let mut server = http1::Builder::new();
+    server.header_read_timeout(None).max_buf_size(HEADER_BYTES_MAX).max_headers(HEADERS_MAX);
+    let mut serving = server.serve_connection(TokioIo::new(stream), service(client)).with_upgrades();
+
+    let mut is_closing = false;
+    loop {
+        let sampling = sample(client, deadline, !is_closing);
+        let verdict = tokio::select! {
+            biased;
+            ended = &mut serving => break ended.unwrap_or_else(|error| log_failure(peer, &error)),
+            verdict = sampling => verdict,
+        };
+        if let Verdict::Expired(why) = verdict {
+            break tracing::debug!(%peer, why, "a client connection is closed");
+        }
+
+        // hyper finishes at once only between two requests. Otherwise it closes the connection after this one.
+        let is_parked = !client.shared.stopping.is_cancelled();
+        is_kept.store(is_parked, Ordering::Relaxed);
+        Pin::new(&mut serving).graceful_shutdown();
+        let finished = poll_fn(|cx| Poll::Ready(serving.poll_unpin(cx))).await;
+        is_kept.store(false, Ordering::Relaxed);
+
+        match finished {
+            Poll::Ready(Ok(())) if is_parked => {
+                let parts = serving.into_parts()?;
+                let mut stream = parts.io.into_inner();
+                stream.put_back(&parts.read_buf);
+                return Some(stream);
+            }
+            Poll::Ready(_) => break,
+            Poll::Pending => is_closing = true,
+        }
+    }
+    None
+}
+
+/// Samples an HTTP/1 connection until it has expired, or else, if `may_park`, until it is quiet or the proxy stops.
+fn sample<'a>(client: &'a Client, deadline: &'a mut Instant, may_park: bool) -> impl Future<Output = Verdict> + 'a {
+    // Taken now, because the first request may be answered before the future is polled.
+    let mut before = client.activity.sample();
+    async move {
+        let mut last_transfer = Instant::now();
+        loop {
+            tokio::select! {
+                biased;
+                () = sleep(QUIET) => {}
+                () = client.retiring.cancelled(), if !client.retiring.is_cancelled() => continue,
+                () = client.shared.stopping.cancelled(), if may_park && client.retiring.is_cancelled() => {
+                    return Verdict::Quiet;
+                }
+            }
+
+            let now = client.activity.sample();
+            let has_transferred = now.transfers != before.transfers;
+            let has_worked = now.is_busy || before.is_busy || now.requests != before.requests;
+            before = now;
+            if has_transferred {
+                last_transfer = Instant::now();
+            }
+
+            if client.retiring.is_cancelled() && client.shared.end.is_cancelled() {
+                return Verdict::Expired("the proxy has ended");
+            } else if last_transfer.elapsed() > client.activity.timeout(SILENCE) {
+                return Verdict::Expired("it is stalled");
+            } else if has_worked {
+                *deadline = Instant::now() + NEXT_REQUEST;
+            } else if Instant::now() >= *deadline {
+                return Verdict::Expired("it sent no complete request in time");
+            } else if may_park && !has_transferred && !client.activity.has_open_body() {
+                return Verdict::Quiet;
+            }
+        }
+    }
+}
+
+async fn serve_http2(client: &Arc<Client>, stream: Stream, deadline: Instant) {
+    let peer = client.visitor.origin.client;
+    let mut server = http2::Builder::new(TokioExecutor::new());
+    server.timer(TokioTimer::new()).max_concurrent_streams(STREAMS_MAX).max_header_list_size(HEADER_BYTES_MAX as u32);
+    let mut serving = pin!(server.serve_connection(TokioIo::new(stream), service(client)));
+
+    let mut expired = pin!(async {
+        sleep_until(deadline).await;
+        if client.activity.sample().requests > 0 {
+            client.activity.stalled(SILENCE).await;
+        }
+    });
+    let mut is_closing = false;
+    loop {
+        let dismissed = async {
+            tokio::select! {
+                () = client.retiring.cancelled() => {}
+                () = idle_and_unwanted(client) => {}
+            }
+        };
+        tokio::select! {
+            biased;
+            ended = serving.as_mut() => return ended.unwrap_or_else(|error| log_failure(peer, &error)),
+            () = expired.as_mut() => return tracing::debug!(%peer, "a client connection is stalled"),
+            () = client.ended(), if is_closing => return,
+            () = dismissed, if !is_closing => {
+                // GOAWAY tells the client which requests to send again, so none is lost.
+                serving.as_mut().graceful_shutdown();
+                is_closing = true;
+            }
+        }
+    }
+}
+
+/// Resolves when an HTTP/2 connection has had no request for a while, and another connection needs its place.
+async fn idle_and_unwanted(client: &Client) {
+    loop {
+        let before = client.activity.sample();
+        sleep(FIRST_REQUEST).await;
+
+        let is_idle = || {
+            let now = client.activity.sample();
+            !now.is_busy && now.requests == before.requests
+        };
+        if is_idle() {
+            client.shared.places.wanted().await;
+            if is_idle() {
+                return;
+            }
+        }
+    }
+}
+
+fn log_failure(peer: SocketAddr, error: &hyper::Error) {
+    tracing::debug!(%peer, error = in_one_line(error), "a client connection failed");
+}

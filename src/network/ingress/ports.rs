@@ -1,0 +1,58 @@
+//! The value of `--ingress-ports`.
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+/// The ports that a node opens once an Ingress exists.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub enum IngressPorts {
+    /// This node serves no Ingress.
+    Off,
+    /// Port 0 picks a free port.
+    On { http: u16, https: u16 },
+}
+
+impl Default for IngressPorts {
+    fn default() -> Self {
+        Self::On { http: 80, https: 443 }
+    }
+}
+
+impl FromStr for IngressPorts {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if text == "off" {
+            return Ok(Self::Off);
+        }
+        let ports = text.split_once(',').and_then(|(http, https)| Some((http.parse().ok()?, https.parse().ok()?)));
+        let ports = ports.filter(|(http, https)| http != https || *http == 0);
+        let (http, https) = ports.ok_or_else(|| format!("{text:?} must be two ports, such as 80,443, or off"))?;
+        Ok(Self::On { http, https })
+    }
+}
+
+impl TryFrom<String> for IngressPorts {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        text.parse()
+    }
+}
+
+impl From<IngressPorts> for String {
+    fn from(ports: IngressPorts) -> Self {
+        ports.to_string()
+    }
+}
+
+impl fmt::Display for IngressPorts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Off => f.write_str("off"),
+            Self::On { http, https } => write!(f, "{http},{https}"),
+        }
+    }
+}

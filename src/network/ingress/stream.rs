@@ -1,0 +1,138 @@
+//! A client's socket, with or without TLS. It records activity, and can put back bytes that were read ahead.
+use std::future::poll_fn;
+use std::io;
+use std::mem::MaybeUninit;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf, Bytes};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio_rustls::server::TlsStream;
+
+use super::client::Client;
+
+/// The size of a read ahead, which covers the head of most requests.
+const AHEAD_BYTES: usize = 4_096;
+
+pub enum Socket {
+    Plain(TcpStream),
+    Tls(Box<TlsStream<TcpStream>>),
+}
+
+pub struct Stream {
+    socket: Socket,
+    /// Read from the socket, and not yet from this stream.
+    unread: Bytes,
+    client: Arc<Client>,
+    /// While it is set, a shutdown leaves the socket open.
+    is_kept: Arc<AtomicBool>,
+}
+
+impl Stream {
+    pub fn new(socket: Socket, client: Arc<Client>) -> Self {
+        Self { socket, unread: Bytes::new(), client, is_kept: Arc::default() }
+    }
+
+    /// The switch that keeps the socket open when its reader shuts it down.
+    pub fn keeper(&self) -> Arc<AtomicBool> {
+        self.is_kept.clone()
+    }
+
+    pub fn unread(&self) -> &[u8] {
+        &self.unread
+    }
+
+    /// Makes the next reads return these bytes first.
+    pub fn put_back(&mut self, bytes: &[u8]) {
+        self.unread = [bytes, &self.unread].concat().into();
+    }
+
+    /// Waits for more bytes, without holding a buffer meanwhile. Returns `false` if the connection has ended.
+    pub async fn read_ahead(&mut self) -> bool {
+        poll_fn(|cx| {
+            let mut space = [MaybeUninit::uninit(); AHEAD_BYTES];
+            let mut buffer = ReadBuf::uninit(&mut space);
+            let read = ready!(self.poll_socket(cx, &mut buffer));
+
+            self.unread = [&self.unread, buffer.filled()].concat().into();
+            Poll::Ready(read.is_ok() && !buffer.filled().is_empty())
+        })
+        .await
+    }
+
+    fn poll_socket(&mut self, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let read = ready!(match &mut self.socket {
+            Socket::Plain(socket) => Pin::new(socket).poll_read(cx, buffer),
+            Socket::Tls(socket) => Pin::new(socket).poll_read(cx, buffer),
+        });
+        self.client.activity.transferred();
+        Poll::Ready(read)
+    }
+
+    fn writer(&mut self) -> Pin<&mut dyn AsyncWrite> {
+        match &mut self.socket {
+            Socket::Plain(socket) => Pin::new(socket),
+            Socket::Tls(socket) => Pin::new(&mut **socket),
+        }
+    }
+
+    fn wrote(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        match written {
+            Poll::Ready(_) => self.client.activity.transferred(),
+            Poll::Pending => self.client.activity.set_blocked(true),
+        }
+        written
+    }
+}
+
+impl AsyncRead for Stream {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if self.unread.is_empty() {
+            return self.poll_socket(cx, buffer);
+        }
+
+        let count = self.unread.len().min(buffer.remaining());
+        buffer.put_slice(&self.unread[..count]);
+        self.unread.advance(count);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Stream {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let written = self.writer().poll_write(cx, bytes);
+        self.wrote(written)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let written = self.writer().poll_write_vectored(cx, parts);
+        self.wrote(written)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let flushed = self.writer().poll_flush(cx);
+        self.client.activity.set_blocked(flushed.is_pending());
+        flushed
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.is_kept.load(Ordering::Relaxed) {
+            return Poll::Ready(Ok(()));
+        }
+
+        let closed = self.writer().poll_shutdown(cx);
+        self.client.activity.set_blocked(closed.is_pending());
+        closed
+    }
+}
