@@ -72,7 +72,7 @@ impl Stream {
         Poll::Ready(read)
     }
 
-    fn writer(&mut self) -> Pin<&mut dyn AsyncWrite> {
+    fn writer(&mut self) -> Pin<&mut (dyn AsyncWrite + Unpin)> {
         match &mut self.socket {
             Socket::Plain(socket) => Pin::new(socket),
             Socket::Tls(socket) => Pin::new(&mut **socket),

@@ -1,0 +1,169 @@
+//! Starts the backend and the programs to compare with, each with its usual settings for a reverse proxy.
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, kill_process};
+use tempfile::TempDir;
+
+use crate::Result;
+use crate::site::HOST;
+
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+const START_POLL: Duration = Duration::from_millis(50);
+
+/// A temporary directory, and the certificate that all proxies serve.
+pub struct Workspace {
+    directory: TempDir,
+    pub certificate: String,
+    pub key: String,
+}
+
+/// A running program. Dropping it ends the program.
+pub struct Peer {
+    pub name: &'static str,
+    pub http: SocketAddr,
+    pub https: SocketAddr,
+    child: Child,
+}
+
+impl Drop for Peer {
+    fn drop(&mut self) {
+        // SIGKILL would leave nginx's workers behind.
+        let _ = kill_process(Pid::from_child(&self.child), Signal::TERM);
+        let _ = self.child.wait();
+    }
+}
+
+impl Workspace {
+    pub fn new() -> Result<Self> {
+        let made = rcgen::generate_simple_self_signed(vec![HOST.to_owned()])?;
+        Ok(Self {
+            directory: tempfile::tempdir()?,
+            certificate: made.cert.pem(),
+            key: made.signing_key.serialize_pem(),
+        })
+    }
+
+    pub fn path(&self) -> &Path {
+        self.directory.path()
+    }
+
+    pub fn write(&self, name: &str, text: &str) -> Result<PathBuf> {
+        let path = self.path().join(name);
+        std::fs::write(&path, text)?;
+        Ok(path)
+    }
+
+    /// The file with the certificate and its key.
+    fn pem(&self) -> Result<String> {
+        Ok(self.write("shop.pem", &format!("{}{}", self.certificate, self.key))?.display().to_string())
+    }
+
+    pub fn backend(&self) -> Result<Peer> {
+        self.start("backend", |http, _| {
+            let server = format!("server {{ listen {http}; location / {{ return 200 hello; }} }}");
+            self.nginx_command("backend", "1", &server)
+        })
+    }
+
+    pub fn nginx(&self, backend: SocketAddr) -> Result<Peer> {
+        let pem = self.pem()?;
+        self.start("nginx", |http, https| {
+            let server = format!(
+                "upstream pod {{ server {backend}; keepalive 128; keepalive_requests 1000000; }}
+                server {{
+                    listen {http}; listen {https} ssl;
+                    ssl_protocols TLSv1.3; ssl_certificate {pem}; ssl_certificate_key {pem};
+                    location / {{
+                        proxy_pass http://pod; proxy_http_version 1.1;
+                        proxy_set_header Connection \"\"; proxy_set_header X-Forwarded-For $remote_addr;
+                    }}
+                }}"
+            );
+            self.nginx_command("nginx", "auto", &server)
+        })
+    }
+
+    fn nginx_command(&self, name: &str, workers: &str, server: &str) -> Result<Command> {
+        let kinds = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
+        let temporary = kinds.map(|kind| format!("{kind}_temp_path {kind};")).join(" ");
+        let text = format!(
+            "daemon off; worker_processes {workers}; pid {name}.pid; events {{ worker_connections 4096; }}
+            http {{ access_log off; keepalive_requests 1000000; {temporary} {server} }}"
+        );
+
+        let mut command = Command::new("nginx");
+        command.args(["-e", "stderr", "-p"]).arg(self.path()).arg("-c").arg(self.write(name, &text)?);
+        Ok(command)
+    }
+
+    pub fn haproxy(&self, backend: SocketAddr) -> Result<Peer> {
+        let pem = self.pem()?;
+        self.start("haproxy", |http, https| {
+            let text = format!(
+                "global\n maxconn 2000\nlisten web\n mode http\n option forwardfor\n bind {http}\n \
+                 bind {https} ssl crt {pem}\n server pod {backend}\n"
+            );
+            let mut command = Command::new("haproxy");
+            command.args(["-q", "-f"]).arg(self.write("haproxy", &text)?);
+            Ok(command)
+        })
+    }
+
+    pub fn traefik(&self, backend: SocketAddr) -> Result<Peer> {
+        let pem = self.pem()?;
+        let routes = serde_json::json!({
+            "http": {
+                "routers": {
+                    "a": {"rule": "PathPrefix(`/`)", "service": "pod", "entryPoints": ["a"]},
+                    "b": {"rule": "PathPrefix(`/`)", "service": "pod", "entryPoints": ["b"], "tls": {}},
+                },
+                "services": {"pod": {"loadBalancer": {"servers": [{"url": format!("http://{backend}")}]}}},
+            },
+            "tls": {"stores": {"default": {"defaultCertificate": {"certFile": pem, "keyFile": pem}}}},
+        });
+        let routes = self.write("routes.yaml", &routes.to_string())?;
+
+        self.start("traefik", |http, https| {
+            let mut command = Command::new("traefik");
+            command
+                .arg("--global.checknewversion=false")
+                .arg(format!("--providers.file.filename={}", routes.display()));
+            command.arg(format!("--entrypoints.a.address={http}")).arg(format!("--entrypoints.b.address={https}"));
+            Ok(command)
+        })
+    }
+
+    /// Serves DNS at [`Peer::http`].
+    pub fn coredns(&self) -> Result<Peer> {
+        self.start("coredns", |address, _| {
+            let hosts = "hosts {\n 10.96.0.7 web.default.svc.cluster.local\n }";
+            let text =
+                format!("cluster.local:{} {{\n bind {}\n {hosts}\n cache 30\n}}\n", address.port(), address.ip());
+            let mut command = Command::new("coredns");
+            command.args(["-quiet", "-conf"]).arg(self.write("Corefile", &text)?);
+            Ok(command)
+        })
+    }
+
+    /// Starts the command for two free addresses, and waits until it listens on the first.
+    fn start(&self, name: &'static str, command: impl Fn(SocketAddr, SocketAddr) -> Result<Command>) -> Result<Peer> {
+        let first = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+        let https = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
+        let http = first.local_addr()?;
+        drop(first);
+
+        let started = command(http, https)?.stdout(Stdio::null()).spawn();
+        let peer = Peer { name, http, https, child: started.map_err(|error| format!("cannot start {name}: {error}"))? };
+        let deadline = Instant::now() + START_TIMEOUT;
+        while TcpStream::connect(http).is_err() {
+            if Instant::now() > deadline {
+                return Err(format!("{name} does not listen on {http}").into());
+            }
+            std::thread::sleep(START_POLL);
+        }
+        Ok(peer)
+    }
+}
