@@ -8,13 +8,13 @@
 
 use std::collections::BTreeMap;
 
-use super::Unmet;
+use super::{Protections, Unmet};
 
 /// The prefix of the annotations that the proxy applies.
 pub const NGINX_PREFIX: &str = "nginx.ingress.kubernetes.io/";
 pub(super) const UNKNOWN: &str = "a setting that may restrict access";
 
-/// What the proxy applies below [`NGINX_PREFIX`].
+/// What the proxy applies below [`NGINX_PREFIX`], besides [`Protections`].
 const APPLIED: &str = "allowlist-source-range app-root backend-protocol force-ssl-redirect permanent-redirect \
     permanent-redirect-code proxy-body-size proxy-read-timeout rewrite-target ssl-redirect temporal-redirect \
     temporal-redirect-code upstream-vhost use-regex whitelist-source-range";
@@ -32,7 +32,8 @@ const WELL_KNOWN: &str = "*auth-type *auth-url *auth-secret *auth-signin *auth-t
 const HARMLESS: [&str; 7] = [
     // Timeouts, retries and connections.
     "*timeout* *keepalive* *keep-alive* *retries retry-on proxy-next-upstream* proxy-http-version *websocket* \
-     connection-proxy-header connection-draining use-http2 http2-push-preload grpc-services abortonclose",
+     connection-proxy-header connection-draining use-http2 http2-push-preload grpc-services abortonclose \
+     auth-cache-key auth-cache-duration",
     // Buffers and sizes. Ingresses set them to raise limits that the proxy does not have.
     "*buffer* *body-size proxy-max-temp-file-size limit-rate limit-rate-after *gzip* *brotli*",
     // Balancing and health checks.
@@ -151,13 +152,12 @@ fn is_settled(name: &str, value: &str, annotations: &Annotations<'_>) -> bool {
     let nginx = |name: &str| annotations.get(format!("{NGINX_PREFIX}{name}").as_str()).copied();
     match name {
         "secure-backends" => nginx("backend-protocol") == Some("HTTPS"),
-        "auth-tls-secret" => nginx("auth-tls-verify-client") == Some("off") && nginx(name) == Some(value),
         // The proxy cannot follow these, and would serve the paths that they hide.
         "rewrite-target" if value.contains("://") && !value.starts_with('/') || has_variable(value) => false,
         "permanent-redirect" | "temporal-redirect" if value.trim().trim_end_matches("$request_uri").contains('$') => {
             false
         }
-        _ => is_among(name, APPLIED) && nginx(name) == Some(value),
+        _ => (is_among(name, APPLIED) || Protections::reads(name)) && nginx(name) == Some(value),
     }
 }
 

@@ -4,7 +4,9 @@
 //! admission warnings, events, `why` and `check` all take that decision from here.
 
 mod annotations;
+mod protections;
 pub mod settings;
+mod urls;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -12,6 +14,8 @@ use std::fmt;
 use serde_json::Value;
 
 pub use self::annotations::{Annotations, Demands, NGINX_PREFIX, unmet_by_service};
+pub use self::protections::{BasicAuth, ClientCertificate, ExternalAuth, Limits, Protections, Requirement, Subject};
+pub use self::urls::{AuthUrl, Pattern, Target, Variable};
 use crate::fields::items;
 use crate::{Object, meta};
 
@@ -22,8 +26,12 @@ pub const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 /// An IngressClass with this label gives its TLS keys only to nodes on which it is `true`. No node can set it.
 pub const APPROVAL_LABEL: &str = "node-restriction.kubernetes.io/phalanx-ingress";
 /// What to do about a closed Ingress.
-pub const REMEDY: &str = "correct the name if it is misspelled; otherwise set ingressClassName to a controller that \
-                          applies this protection, or move the protection into the application or a proxy in front of it";
+pub const REMEDY: &str = "correct the annotation if it is misspelled or invalid; otherwise set ingressClassName to a \
+    controller that applies this protection, or move the protection into the application or a proxy in front of it";
+/// The event reasons for a protection that lacks a [`Requirement`], and for the end of that.
+pub const INCOMPLETE: [&str; 2] = ["IncompleteProtection", "CompleteProtection"];
+/// What to do about it.
+pub const COMPLETION: &str = "create or correct that object, or name another in the annotation";
 
 /// A protection that is asked for and not applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,6 +41,7 @@ pub struct Unmet {
     pub source: String,
     /// Whether other controllers apply it to all Ingresses of the same host.
     pub is_host_wide: bool,
+    /// What it is, or why it is invalid.
     protection: &'static str,
 }
 
@@ -73,11 +82,22 @@ pub fn backends(ingress: &Object) -> BTreeSet<&str> {
 pub fn unmet(ingress: &Object, classes: &[Object], services: &[Object]) -> Vec<Unmet> {
     let Some(class) = own_class(ingress, classes) else { return Vec::new() };
     let mut unmet = Demands::of(&annotations_of(ingress)).unmet;
+    unmet.extend(protections(ingress).1);
     if class["spec"]["parameters"].is_object() {
         unmet.push(Unmet::class_parameters(meta::name(class)));
     }
     unmet.extend(unmet_by_backends(ingress, services));
     unmet
+}
+
+/// [`Protections::of`] for an Ingress.
+pub fn protections(ingress: &Object) -> (Protections, Vec<Unmet>) {
+    Protections::of(meta::namespace(ingress), &annotations_of(ingress))
+}
+
+/// Whether an Ingress has a rule for exactly this host.
+pub fn has_host(ingress: &Object, host: &str) -> bool {
+    items(&ingress["spec"]["rules"]).iter().any(|rule| rule["host"] == host)
 }
 
 /// The part of [`unmet`] that comes from Services, whichever controller serves the Ingress.

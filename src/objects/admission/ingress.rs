@@ -1,10 +1,12 @@
-//! Warns about an Ingress that the built-in controller closes, and about a class that closes its Ingresses.
+//! Warns about an Ingress that the built-in controller closes or whose protections lack an object, and about a class
+//! that closes its Ingresses.
 //!
 //! The object is stored anyway. If it were rejected, its requests would go to an open route of the same host.
 
 use crate::Registry;
-use phalanx_api::ingress::{self, CONTROLLER, REMEDY, Unmet};
+use phalanx_api::ingress::{self, CONTROLLER, REMEDY, Requirement, Unmet};
 use phalanx_api::{Kind, Object, Status, meta};
+use phalanx_store::Consistency;
 
 pub(super) const GROUP: &str = "networking.k8s.io";
 
@@ -30,10 +32,34 @@ async fn unmet(registry: &Registry, namespace: &str, object: &Object) -> Result<
     let Some(service_kind) = registry.kinds.by_kind("", "v1", "Service") else { return Ok(Vec::new()) };
     let classes = registry.consult_all(class_kind, None).await?;
 
+    if ingress::own_class(object, &classes).is_some() {
+        for requirement in ingress::protections(object).0.requirements() {
+            if !exists(registry, namespace, object, requirement).await? {
+                let name = meta::name(object);
+                registry.warn(format!("Ingress {name} refuses requests for now: {}", requirement.missing()));
+            }
+        }
+    }
+
     let mut services = Vec::new();
     for name in ingress::backends(object) {
         let service = registry.consult(service_kind, Some(namespace), name).await?;
         services.extend(service.as_deref().cloned());
     }
     Ok(ingress::unmet(object, &classes, &services))
+}
+
+async fn exists(registry: &Registry, own: &str, object: &Object, requirement: Requirement<'_>) -> Result<bool, Status> {
+    let (kind, namespace, name) = match requirement {
+        Requirement::Secret(name) => ("Secret", own, name),
+        Requirement::Service { namespace, name } => ("Service", namespace, name),
+        Requirement::Host(host) => {
+            let Some(kind) = registry.kinds.by_kind(GROUP, "v1", "Ingress") else { return Ok(true) };
+            let others = registry.consult_all(kind, None).await?;
+            return Ok(others.iter().chain([object]).any(|other| ingress::has_host(other, host)));
+        }
+    };
+
+    let Some(kind) = registry.kinds.by_kind("", "v1", kind) else { return Ok(true) };
+    Ok(registry.key_value(kind, Some(namespace), name, Consistency::Local).await?.is_some())
 }
