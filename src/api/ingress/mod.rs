@@ -4,6 +4,7 @@
 //! admission warnings, events, `why` and `check` all take that decision from here.
 
 mod annotations;
+pub mod peer;
 mod protections;
 pub mod settings;
 mod urls;
