@@ -62,6 +62,7 @@
 //! | `networking` | yes | The DNS server and the network of isolated pods; Services and Ingress work without it |
 //! | `console` | yes | The web console, which the API server serves at `/console/` |
 //! | `s3` | yes | Backups to S3; backups to files work without it |
+//! | `acme` | yes | Automatic HTTPS: certificates for Ingresses from an ACME server |
 //! | `cli` | yes | The `phalanx` binary, with the commands that run and administer a cluster; implies those above |
 //! | `kubectl` | yes | The kubectl-compatible commands |
 //! | `ui` | yes | The terminal UI and the `console` command |

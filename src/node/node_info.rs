@@ -40,7 +40,7 @@ use phalanx_api::meta::NODE_LABEL_FLAGS;
 use phalanx_api::runtime_class;
 use phalanx_api::service::ANNOUNCED_FEATURE;
 use phalanx_network::encryption::POD_TRAFFIC_ENCRYPTED;
-use phalanx_network::ingress::{INGRESS_LABEL, INGRESS_READY, IngressPorts};
+use phalanx_network::ingress::{CHALLENGES_FEATURE, INGRESS_LABEL, INGRESS_READY, IngressPorts};
 use phalanx_network::load_balancer::{Networks, ON_NETWORKS};
 use phalanx_network::paths::{self, POD_NETWORK_READY};
 use phalanx_pods::needs::Need;
@@ -263,7 +263,7 @@ impl NodeInfo {
             allocatable: Some(self.allocatable()),
             capacity: Some(self.capacity()),
             conditions: Some(self.conditions()),
-            declared_features: Some(vec![ANNOUNCED_FEATURE.to_owned()]),
+            declared_features: Some(vec![CHALLENGES_FEATURE.to_owned(), ANNOUNCED_FEATURE.to_owned()]),
             node_info: Some(NodeSystemInfo {
                 architecture: go_arch().to_owned(),
                 boot_id: phalanx_sys::boot_id(),

@@ -17,6 +17,7 @@ use phalanx::cluster::layout::NodeDir;
 use phalanx::security::{ClientIdentity, Kubeconfig, render_kubeconfig};
 use serde_json::{Value, json};
 
+mod acme;
 mod check;
 mod embedded_member;
 mod formats;

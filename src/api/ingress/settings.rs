@@ -25,6 +25,13 @@ pub const MAX_CONNECTIONS_PER_CLIENT: &str = "phalanx.dev/max-connections-per-cl
 pub const MEMORY_LIMIT: &str = "phalanx.dev/memory-limit";
 pub const DRAIN_TIMEOUT: &str = "phalanx.dev/drain-timeout";
 pub const ACCESS_LOG: &str = "phalanx.dev/access-log";
+pub const ACME_SERVER: &str = "phalanx.dev/acme-server";
+pub const ACME_EMAIL: &str = "phalanx.dev/acme-email";
+pub const ACME_CA: &str = "phalanx.dev/acme-ca";
+
+/// Not a setting: the answers to the pending HTTP-01 challenges, as `TOKEN.THUMBPRINT`, separated by spaces. Only the
+/// control plane writes it.
+pub const ACME_CHALLENGES: &str = "phalanx.dev/acme-challenges";
 
 /// The names of all settings.
 pub const ALL: &[&str] = &[
@@ -36,6 +43,9 @@ pub const ALL: &[&str] = &[
     MEMORY_LIMIT,
     DRAIN_TIMEOUT,
     ACCESS_LOG,
+    ACME_SERVER,
+    ACME_EMAIL,
+    ACME_CA,
 ];
 
 /// The domain of the settings' names. Similar ones are mistakes.
@@ -61,6 +71,12 @@ pub struct Settings {
     /// How long a replaced process may finish its connections.
     pub drain_timeout: Duration,
     pub access_log: bool,
+    /// The directory URL of the CA from which certificates are ordered. `None` orders none.
+    pub acme_server: Option<String>,
+    /// The contact of the account at that CA.
+    pub acme_email: Option<String>,
+    /// Further roots with which to verify that server, as PEM.
+    pub acme_ca: Option<String>,
 }
 
 /// Why an annotation is not a valid setting.
@@ -86,6 +102,9 @@ impl Default for Settings {
             memory_limit: None,
             drain_timeout: Duration::from_secs(3_600),
             access_log: false,
+            acme_server: None,
+            acme_email: None,
+            acme_ca: None,
         }
     }
 }
@@ -127,6 +146,10 @@ impl Settings {
             MEMORY_LIMIT => self.memory_limit = Some(memory(value)?),
             DRAIN_TIMEOUT => self.drain_timeout = duration(value)?,
             ACCESS_LOG => self.access_log = flag(value)?,
+            ACME_SERVER => self.acme_server = Some(directory(value)?),
+            ACME_EMAIL => self.acme_email = Some(email(value)?),
+            ACME_CA => self.acme_ca = Some(certificates(value)?),
+            ACME_CHALLENGES => {}
             _ => return Err(SettingError::Unknown),
         }
         Ok(())
@@ -184,6 +207,32 @@ fn duration(text: &str) -> Result<Duration, SettingError> {
     duration.ok_or(SettingError::Expected("a duration, such as 10m"))
 }
 
+fn directory(text: &str) -> Result<String, SettingError> {
+    let is_url = text.strip_prefix("https://").is_some_and(|rest| !rest.is_empty() && is_one_word(rest));
+    match text {
+        "letsencrypt" => Ok("https://acme-v02.api.letsencrypt.org/directory".to_owned()),
+        "letsencrypt-staging" => Ok("https://acme-staging-v02.api.letsencrypt.org/directory".to_owned()),
+        _ if is_url => Ok(text.to_owned()),
+        _ => Err(SettingError::Expected("letsencrypt, letsencrypt-staging, or the https URL of an ACME directory")),
+    }
+}
+
+fn email(text: &str) -> Result<String, SettingError> {
+    let has_parts = text.split_once('@').is_some_and(|(user, domain)| !user.is_empty() && !domain.is_empty());
+    let is_valid = has_parts && is_one_word(text) && !text.contains([',', ':']);
+    is_valid.then(|| text.to_owned()).ok_or(SettingError::Expected("one email address, such as ops@example.org"))
+}
+
+fn certificates(text: &str) -> Result<String, SettingError> {
+    // Many users may read the class, so a key must not get there by mistake.
+    let is_valid = text.contains("-----BEGIN CERTIFICATE-----") && !text.contains("PRIVATE KEY-----");
+    is_valid.then(|| text.to_owned()).ok_or(SettingError::Expected("the text of PEM certificates, without a key"))
+}
+
+fn is_one_word(text: &str) -> bool {
+    text.bytes().all(|byte| byte.is_ascii_graphic())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -209,6 +258,17 @@ mod tests {
 
         let invalid: Vec<&str> = errors.iter().map(|(name, _)| *name).collect();
         assert_eq!(invalid, ["phalanx.dev/acess-log", MAX_CONNECTIONS, PUBLIC_ADDRESS, "phalanx.io/access-log"]);
+    }
+
+    #[test]
+    fn acme_requires_https_and_accepts_its_own_annotation() {
+        let valid = [(ACME_SERVER, "letsencrypt-staging"), (ACME_EMAIL, "ops@example.org"), (ACME_CHALLENGES, "a.b")];
+        let (settings, errors) = Settings::parse(&Annotations::from(valid));
+        assert!(errors.is_empty() && settings.acme_server.unwrap().starts_with("https://acme-staging"));
+
+        let invalid = [(ACME_SERVER, "http://ca.test/dir"), (ACME_EMAIL, "ops"), (ACME_CA, "ca.pem")];
+        let (settings, errors) = Settings::parse(&Annotations::from(invalid));
+        assert_eq!((settings, errors.len()), (Settings::default(), 3));
     }
 
     #[test]

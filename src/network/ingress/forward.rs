@@ -108,6 +108,12 @@ async fn forward(
 
     let host = Host::of(&head).map_err(Refusal::bad)?;
     let path = headers::path_of(&head.uri).map_err(Refusal::bad)?;
+    if path.starts_with(CHALLENGES)
+        && let Some(answer) = shared.table.read().challenges.answer(path)
+    {
+        return Ok(answer);
+    }
+
     let found = shared.table.read().find(&host.name, path);
     let Some(Found { upstream, site, options, rewritten, guards }) = found else {
         return Err(Refusal(StatusCode::NOT_FOUND, unknown(shared, &host.name, path)));

@@ -19,6 +19,7 @@
 mod annotations;
 mod bodies;
 mod certificates;
+mod challenges;
 mod clearance;
 mod client;
 mod connection;
@@ -56,6 +57,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use self::certificates::Certificates;
 pub use self::certificates::{CertificateError, certified};
+pub use self::challenges::CHALLENGES_FEATURE;
 pub use self::clearance::Clearance;
 pub use self::listener::Entrance;
 use self::listener::{Door, Worker};

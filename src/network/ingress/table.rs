@@ -11,6 +11,7 @@ use phalanx_api::ingress::settings::{CLASS, Settings};
 use phalanx_api::ingress::unmet_by_service;
 
 use super::annotations::{Options, annotations_of};
+use super::challenges::Challenges;
 use super::routes::{Backend, BackendPort, Routes, is_ours};
 use super::traffic::Site;
 use super::upstream::{Lead, Upstream};
@@ -28,6 +29,7 @@ pub const CLOSED: &str = "this route is closed, because it asks for a protection
 pub struct Table {
     pub routes: Routes,
     pub settings: Settings,
+    pub challenges: Challenges,
     /// In the order of `Routes::names`.
     pub sites: Vec<Arc<Site>>,
     /// For the requests that belong to no Ingress.
@@ -64,8 +66,10 @@ impl Table {
         };
         let sites = routes.names.iter().map(site).collect();
 
-        let settings = settings_of(catalog.ingress_classes.get(CLASS).map(|class| &**class));
-        Self { routes, settings, sites, nowhere: before.nowhere.clone(), upstreams }
+        let class = catalog.ingress_classes.get(CLASS).map(|class| &**class);
+        let settings = settings_of(class);
+        let challenges = Challenges::of(class);
+        Self { routes, settings, challenges, sites, nowhere: before.nowhere.clone(), upstreams }
     }
 
     /// Applies the current state of a Service to new requests.

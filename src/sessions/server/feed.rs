@@ -91,6 +91,11 @@ impl FeedServer {
         server
     }
 
+    /// The nodes that have applied a revision. Waits a few seconds for those that hold their lease.
+    pub async fn applied_by(&self, revision: u64) -> BTreeSet<String> {
+        self.applied(revision, deadline(QUESTION_MS_MAX)).await
+    }
+
     async fn withdrawn(&self, uid: &str, deadline: Instant) -> bool {
         let Some(revision) = self.hub.unready(uid, deadline).await else { return false };
         loop {
