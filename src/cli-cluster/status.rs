@@ -199,6 +199,12 @@ fn render(status: &Value) -> String {
         let names = hidden.join(", ");
         remarks.push(format!("permission denied for {names}, which another user runs; {AS_ITS_USER}"));
     }
+    if let Some(address) = status["publicAddress"]["address"].as_str() {
+        let is_unused = status["publicAddress"]["isUnused"] == true;
+        let nobody = if is_unused { "no server until an Ingress exists" } else { "no server that responds" };
+        let holder = status["publicAddress"]["holder"].as_str().unwrap_or(nobody);
+        remarks.insert(0, format!("the public address {address} is held by {holder}"));
+    }
     if let Some(address) = status["virtualIp"]["address"].as_str() {
         let holder = status["virtualIp"]["holder"].as_str().unwrap_or("no server that responds");
         remarks.insert(0, format!("the virtual IP {address} is held by {holder}"));

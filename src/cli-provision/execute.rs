@@ -76,11 +76,17 @@ impl<'a> Executor<'a> {
         Ok(())
     }
 
-    /// Checks that all nodes are healthy, writes the kubeconfig, and applies the manifests.
+    /// Checks that all nodes are healthy, writes the kubeconfig, and applies the Ingress settings and the manifests.
     pub async fn finish(&mut self, manifests: &[Manifest]) -> Result<(), CliError> {
         self.healthy = self.fleet.file.hosts.iter().map(|host| host.name.clone()).collect();
         let (server, _) = self.healthy_cluster().await?;
         self.write_kubeconfig(&server).await?;
+        if let Some(section) = &self.fleet.file.ingress {
+            let changes = section.changes(self.fleet, Some(&server)).await?;
+            if let Some(step) = changes.step() {
+                self.shown(&step, changes.apply(self.fleet, &server)).await?;
+            }
+        }
         for manifest in manifests {
             self.shown(&format!("apply {}", manifest.source), manifest.apply(self.fleet, &server, self.options.wait()))
                 .await?;

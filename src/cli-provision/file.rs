@@ -10,6 +10,7 @@ use phalanx_cluster::membership::check_name;
 use phalanx_security::TokenRole as Role;
 use serde::Deserialize;
 
+use crate::ingress::IngressSection;
 use crate::node_files;
 
 /// Settings that the file must not have, each with the reason.
@@ -37,6 +38,8 @@ pub struct ClusterFile {
     #[serde(default)]
     files: BTreeMap<String, PathBuf>,
     pub hosts: Vec<Host>,
+    /// Without it, the cluster's Ingress settings are left alone.
+    pub ingress: Option<IngressSection>,
     #[serde(default)]
     pub manifests: Vec<String>,
     /// The file's directory.
@@ -117,6 +120,8 @@ impl ClusterFile {
         file.ssh.user.iter().try_for_each(|user| check_word("ssh.user", user))?;
         check_settings(&file.settings).map_err(|why| format!("settings: {why}"))?;
         file.files.keys().try_for_each(|name| node_files::check(name))?;
+        let public_address = file.ingress.as_ref().map(IngressSection::check).transpose();
+        let public_address = public_address.map_err(|error| format!("ingress: {error}"))?.flatten();
         let mut seen = BTreeSet::new();
         for host in &file.hosts {
             check_name(&host.name).map_err(|error| format!("hosts: {error}"))?;
@@ -130,6 +135,14 @@ impl ClusterFile {
             }
             if host.address.is_unspecified() || (host.address.is_loopback() && file.hosts.len() > 1) {
                 return Err(refused(format!("other machines cannot reach the address {}", host.address)));
+            }
+            if let Some(public) = public_address {
+                if host.address == public {
+                    return Err(refused(format!("{public} is also ingress.publicAddress, which must be unused")));
+                }
+                if file.settings_of(host).text("virtual-ip") == Some(public.to_string().as_str()) {
+                    return Err(format!("ingress: publicAddress: {public} is the virtual-ip; choose another address"));
+                }
             }
             check_word("ssh", &host.destination()).map_err(refused)?;
             check_settings(&host.settings).map_err(refused)?;
@@ -238,6 +251,17 @@ mod tests {
             ("settings: {join: phx1.secret}", "", "a token does not belong"),
             ("", ", settings: {join: phx1.secret}", "host s1: join"),
             ("settings: {runtim: oci}", "", "did you mean runtime"),
+            (
+                "ingress: {public-address: 192.0.2.80}",
+                "",
+                "ingress: public-address: unknown setting; did you mean publicAddress?",
+            ),
+            ("ingress: {zzz: 1}", "", "the settings are publicAddress, trustedProxies"),
+            ("ingress: {memoryLimit: 1Mi}", "", "memoryLimit: must be at least 64Mi"),
+            ("ingress: {accessLog: {a: b}}", "", "accessLog: must be a value"),
+            ("ingress: {proxyProtocol: true}", "", "proxyProtocol: requires trustedProxies"),
+            ("ingress: {publicAddress: 192.0.2.1}", "", "must be unused"),
+            ("ingress: {publicAddress: 192.0.2.9}", ", settings: {virtual-ip: 192.0.2.9}", "is the virtual-ip"),
             ("settings: {dir: data}", "", "absolute"),
             ("files: {../a: a}", "", "relative name"),
             ("files: {/etc/a: a}", "", "relative name"),

@@ -14,6 +14,7 @@
 mod execute;
 mod file;
 mod fleet;
+mod ingress;
 mod machine;
 mod manifests;
 mod node_files;
@@ -35,6 +36,7 @@ use phalanx_cli_base::{CliError, Global, Output, text};
 use crate::execute::Executor;
 use crate::file::ClusterFile;
 use crate::fleet::Fleet;
+use crate::ingress::Changes;
 use crate::manifests::Manifest;
 use crate::plan::{Plan, Step};
 
@@ -168,14 +170,20 @@ async fn show_plan(fleet: &mut Fleet<'_>, manifests: &[Manifest], global: &Globa
             changed.push(manifest.source.as_str());
         }
     }
+    let ingress = match file.ingress.as_ref().filter(|_| !plan.is_partial) {
+        Some(section) => section.changes(fleet, server).await?,
+        None => Changes::default(),
+    };
     drop(progress);
     if matches!(global.output(), Output::Json | Output::Yaml) {
         let mut shown = serde_json::to_value(&plan)?;
         shown["manifests"] = changed.into();
+        shown["ingress"] = ingress.to_json();
         print(&if global.json() { text::json(&shown)? } else { text::yaml(&shown)? })?;
         return Ok(plan);
     }
     let mut steps: Vec<String> = plan.steps.iter().map(ToString::to_string).collect();
+    steps.extend(ingress.step());
     steps.extend(changed.iter().map(|source| format!("apply {source}")));
     steps.extend(plan.is_partial.then(|| "plan again, once the cluster has a leader".to_owned()));
     let title = if steps.is_empty() { "matches the file." } else { "needs these steps:" };

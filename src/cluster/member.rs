@@ -26,6 +26,7 @@ mod pod_encryption;
 mod pod_network;
 pub mod pod_paths;
 pub(crate) mod predecessors;
+pub(crate) mod public_address;
 pub mod roles;
 pub mod server;
 pub(crate) mod settings;
@@ -37,7 +38,7 @@ pub mod witness;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -297,7 +298,8 @@ impl Member {
         settings.note_taints(&shared.me.dir, entry, shared.name(), &agent);
         if let (Some(server), Some(gateway)) = (&shared.server, &gateway) {
             let child = virtual_ip::child(&shared, server, gateway.floating(), settings.virtual_ip);
-            supervision.add(MEMBER, vec![child]).await?;
+            let ports = if settings.has_data_plane { config.ingress } else { IngressPorts::Off };
+            supervision.add(MEMBER, vec![child, public_address::child(&shared, server, &agent, ports)]).await?;
         }
 
         // The remaining children need the agent.
@@ -433,6 +435,11 @@ impl Member {
         }
         self.agent.services().ingress().drain().await;
         self.supervision.stop_actors().await;
+        if pods || self.shared.shut_down.load(Ordering::Relaxed) {
+            let agent = self.shared.me.dir.agent();
+            // This fails only on a panic, which has been logged.
+            let _ = tokio::task::spawn_blocking(move || public_address::release(&agent)).await;
+        }
         agent::flush(&self.shared, &self.agent).await;
         if pods {
             self.agent.stop_containers(CONTAINER_GRACE).await;

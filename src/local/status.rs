@@ -57,6 +57,7 @@ impl NodeAnswer {
 /// - `replacingAuthority`: whether a CA replacement is unfinished.
 /// - `inheritsFencing`: whether the cluster still has the fencing default of an earlier version.
 /// - `virtualIp`: its `address`, its `holder` and the servers' `problems` with it; null if there is none.
+/// - `publicAddress`: the same for the public address of the Ingress, with `isUnused` while no Ingress exists.
 /// - `clones`: the nodes that run on two machines, one line each.
 /// - `advice`: see [`advice`].
 ///
@@ -172,7 +173,8 @@ pub fn merge(cluster: &str, nodes: &[NodeAnswer], is_elsewhere: impl Fn(&str) ->
     if nodes.iter().filter_map(|node| node.answer.as_ref()).any(|answer| answer["controlPaused"] == true) {
         merged["servers"]["paused"] = true.into();
     }
-    merged["virtualIp"] = network::virtual_ip(nodes);
+    merged["virtualIp"] = network::floating_address(nodes, "virtualIp", "virtual IP");
+    merged["publicAddress"] = network::floating_address(nodes, "publicAddress", "public address");
     merged["advice"] = json!(advice(&merged));
     merged
 }
@@ -320,8 +322,8 @@ pub fn advice(status: &Value) -> Vec<String> {
         Some(format!("{name} has only {copies} of {most} loaded images; if that does not change, its log says why"))
     }));
     lines.extend(status["neverConnected"].as_str().map(str::to_owned));
-    let virtual_ip = status["virtualIp"]["problems"].as_array().into_iter().flatten();
-    lines.extend(virtual_ip.filter_map(Value::as_str).map(str::to_owned));
+    let problems = ["virtualIp", "publicAddress"].map(|key| status[key]["problems"].as_array());
+    lines.extend(problems.into_iter().flatten().flatten().filter_map(Value::as_str).map(str::to_owned));
     lines.extend(unisolated(status));
     let unable = status["podEncryption"].as_array().into_iter().flatten();
     lines.extend(unable.filter_map(Value::as_str).map(str::to_owned));

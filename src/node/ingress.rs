@@ -14,13 +14,15 @@ use phalanx_network::ingress::IngressPorts;
 use tokio::sync::Notify;
 
 pub use self::ports::PublicAddress;
-use super::ControlPlane;
 use super::services::Services;
+use super::{Agent, ControlPlane};
 
 /// The state of the node's Ingress ports, for its condition.
 #[derive(Default)]
 pub(super) struct Openings {
     state: Mutex<Option<Result<String, String>>>,
+    /// See [`Agent::set_public_address_ready`].
+    public: Mutex<Option<Result<(), String>>>,
     changed: Notify,
 }
 
@@ -28,6 +30,10 @@ impl Openings {
     /// The listening addresses, or the reason why the node is not listening. `None` if there is no Ingress.
     pub fn state(&self) -> Option<Result<String, String>> {
         self.state.lock().clone()
+    }
+
+    pub fn public(&self) -> Option<Result<(), String>> {
+        self.public.lock().clone()
     }
 
     pub async fn changed(&self) {
@@ -45,6 +51,15 @@ impl Openings {
             None => tracing::info!("no Ingress is left to serve"),
         }
         self.changed.notify_one();
+    }
+}
+
+impl Agent {
+    /// Reports in a condition whether this server can hold the public address, or why not. `None` if none is in use.
+    pub fn set_public_address_ready(&self, state: Option<Result<(), String>>) {
+        let openings = &self.node.openings;
+        *openings.public.lock() = state;
+        openings.changed.notify_one();
     }
 }
 

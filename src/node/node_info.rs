@@ -41,7 +41,7 @@ use phalanx_api::runtime_class;
 use phalanx_api::service::ANNOUNCED_FEATURE;
 use phalanx_network::encryption::POD_TRAFFIC_ENCRYPTED;
 use phalanx_network::ingress::{CHALLENGES_FEATURE, INGRESS_LABEL, INGRESS_READY, IngressPorts};
-use phalanx_network::load_balancer::{Networks, ON_NETWORKS};
+use phalanx_network::load_balancer::{Networks, ON_NETWORKS, PUBLIC_ADDRESS_READY};
 use phalanx_network::paths::{self, POD_NETWORK_READY};
 use phalanx_pods::needs::Need;
 use phalanx_runtime::Runtimes;
@@ -354,6 +354,10 @@ impl NodeInfo {
         if let Some(state) = &*self.pod_encryption.borrow() {
             conditions.push(condition(POD_TRAFFIC_ENCRYPTED, state.is_ready, state.reason, &state.message));
         }
+        conditions.extend(self.openings.public().map(|state| match state {
+            Ok(()) => condition(PUBLIC_ADDRESS_READY, true, "CanHold", "the server can hold the public address"),
+            Err(why) => condition(PUBLIC_ADDRESS_READY, false, "CannotHold", &why),
+        }));
         // A node that can announce load balancer addresses reports its networks.
         let can_answer = self.config.isolated.is_some() && !self.config.pod_reach.is_apart();
         if let Some(networks) = can_answer.then(Networks::here).and_then(Result::ok) {

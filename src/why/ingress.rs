@@ -19,13 +19,19 @@ const NOT_SERVED: &str = "NotServed";
 
 /// The built-in controller's events: the reason for a problem, the reason for its resolution, the finding, and the
 /// advice.
-const COMPLAINTS: [(&str, &str, &str, &str); 3] = [
+const COMPLAINTS: [(&str, &str, &str, &str); 4] = [
     (NOT_SERVED, "Served", "No node serves it", "free these ports on the nodes, or choose others (`--ingress-ports`)"),
     (
         "BadCertificate",
         "GoodCertificate",
         "It has no usable certificate",
         "put the certificate and key in that Secret, or use another Secret",
+    ),
+    (
+        "BadPublicAddress",
+        "GoodPublicAddress",
+        "No server can hold the public address, so it has only the addresses of the nodes",
+        "correct the annotation phalanx.dev/public-address of the IngressClass phalanx; `phalanx status` lists all servers",
     ),
     (
         "BadAnnotation",

@@ -28,6 +28,7 @@ mod plugins;
 mod postgres;
 mod process_runtime;
 mod protections;
+mod public_address;
 mod resize;
 mod restore;
 mod secrets;

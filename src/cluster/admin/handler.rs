@@ -156,6 +156,7 @@ impl Shared {
         let mut status = self.status();
         let Some(server) = &self.server else { return status };
         status["virtualIp"] = server.virtual_ip.status();
+        status["publicAddress"] = crate::member::public_address::status(server).await;
         let membership = server.membership();
         // Only on the leader: a lagging server would mistake any cluster for an old one.
         if !self.leases.leases().is_empty() {

@@ -258,7 +258,7 @@ impl Holder {
 }
 
 /// Checks that the cluster does not use `ip` otherwise.
-fn check_unused(me: &NodeIdentity, members: &[MemberRecord], ip: Ipv4Addr) -> Result<(), String> {
+pub(crate) fn check_unused(me: &NodeIdentity, members: &[MemberRecord], ip: Ipv4Addr) -> Result<(), String> {
     if ip.is_loopback() || me.node.network.contains(ip.into()) {
         return Err(format!(
             "{ip} is a loopback, pod or Service address; choose an unused address of the servers' network"

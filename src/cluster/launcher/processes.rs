@@ -83,8 +83,9 @@ pub fn kill_node(node: Option<(i32, u64)>, dir: &Path) -> usize {
     killed
 }
 
-/// Removes the secrets and cgroups of an agent whose containers were killed.
+/// Removes the public address, the secrets and the cgroups of an agent whose containers were killed.
 pub(crate) fn forget_pods(agent: &Path) {
+    crate::member::public_address::release(agent);
     phalanx_node::volumes::memory::forget(agent);
     phalanx_node::forget_pods(agent);
 }

@@ -64,6 +64,7 @@ pub struct Server {
     /// `host:port` of a load balancer or a DNS name, for kubeconfigs and join tokens.
     endpoint: Option<String>,
     pub(crate) virtual_ip: virtual_ip::State,
+    pub(crate) public_address: super::public_address::State,
     network: ClusterNetwork,
     /// The admission webhooks for writes through this server.
     webhooks: Arc<Webhooks>,
@@ -180,6 +181,7 @@ impl Server {
             shared_api,
             endpoint,
             virtual_ip: virtual_ip::State::default(),
+            public_address: super::public_address::State::default(),
             network,
             webhooks,
             metrics_reader,

@@ -19,6 +19,7 @@
 //! ├── sharding (S)          on the leader: places the actors of embedding programs
 //! ├── leadership (S)        on the leader: node actors, scheduler, controllers; see `roles`
 //! ├── virtual-ip (S)        follows the setting, and holds the address on the leader
+//! ├── public-address (S)    holds the address of the Ingress, or stands by to take it over
 //! ├── images (P)            the catalog of loaded images, their copies, and warm images
 //! ├── tasks                 revocations, encryption keys, backups, kubeconfig, kubelet port ...
 //! └── endpoints, discovery, peers, actors-access     only in embedding programs; see `embedded`

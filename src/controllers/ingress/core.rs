@@ -1,8 +1,9 @@
 //! Computes the addresses of the Ingresses of this cluster's class from the status of the nodes.
 //!
 //! Pure. A node is listed while it is ready and listens on the ingress ports, with the address that other nodes use for
-//! it.
+//! it. The public address replaces these, unless no server can hold it.
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 
 use k8s_openapi::api::core::v1::{Node, Secret};
 use k8s_openapi::api::networking::v1::{IngressLoadBalancerIngress, IngressLoadBalancerStatus, IngressStatus};
@@ -10,6 +11,7 @@ use k8s_openapi::api::networking::v1::{IngressLoadBalancerIngress, IngressLoadBa
 use phalanx_api::Object;
 use phalanx_api::ingress::APPROVAL_LABEL;
 use phalanx_network::ingress::{Clearance, INGRESS_LABEL, INGRESS_READY, certified};
+use phalanx_network::load_balancer::PUBLIC_ADDRESS_READY;
 
 const LOOPBACK: &str = "127.0.0.1";
 
@@ -31,6 +33,26 @@ pub fn front(node: &Node) -> Option<Front> {
     let range = node.spec.as_ref().and_then(|spec| spec.pod_cidr.as_deref()).unwrap_or_default();
     let is_inner = range.split_once('/').is_some_and(|(first, _)| first == address.as_str());
     Some(Ok(if is_inner { LOOPBACK.to_owned() } else { address.clone() }))
+}
+
+/// Whether a server can hold the public address, or why not.
+pub type Candidate = Result<(), String>;
+
+/// A node's [`Candidate`]; `None` if it has not reported that, or is unreachable.
+pub fn candidate(node: &Node) -> Option<Candidate> {
+    let conditions = node.status.as_ref()?.conditions.as_ref()?;
+    let ready = conditions.iter().find(|condition| condition.type_ == PUBLIC_ADDRESS_READY)?;
+    let candidate = if ready.status == "True" { Ok(()) } else { Err(ready.message.clone().unwrap_or_default()) };
+    (!phalanx_failover::taints::is_silent(node)).then_some(candidate)
+}
+
+/// Why no server can hold the public address, if all say so. A restart or a takeover must not change the status,
+/// from which DNS records are made.
+pub fn why_unheld(candidates: &BTreeMap<String, Candidate>) -> Option<String> {
+    if candidates.values().any(Result::is_ok) {
+        return None;
+    }
+    candidates.iter().find_map(|(node, candidate)| Some(format!("{node}: {}", candidate.as_ref().err()?)))
 }
 
 /// The fronts for one Ingress. `required` is the clearance for its TLS keys, if it has any.
@@ -56,6 +78,14 @@ pub fn status(fronts: &BTreeMap<String, Front>) -> IngressStatus {
     let ingress: Vec<_> = addresses.into_iter().map(ingress).collect();
     let balancer = IngressLoadBalancerStatus { ingress: (!ingress.is_empty()).then_some(ingress) };
     IngressStatus { load_balancer: Some(balancer) }
+}
+
+/// Replaces the addresses of the nodes by the public one.
+pub fn behind(mut fronts: BTreeMap<String, Front>, public: Option<Ipv4Addr>) -> BTreeMap<String, Front> {
+    if let Some(public) = public {
+        fronts.values_mut().flatten().for_each(|address| *address = public.to_string());
+    }
+    fronts
 }
 
 /// Why no node serves Ingresses, if none does although one is configured to.

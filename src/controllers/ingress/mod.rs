@@ -12,14 +12,15 @@ use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use self::core::Front;
+use self::core::{Candidate, Front};
 use super::index::Index;
 use super::ownership::key_of;
 use super::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use super::watches::{Synced, Watches, feed};
 use super::writer::Writer;
-use phalanx_network::ingress::Clearance;
+use phalanx_api::ingress::settings::CLASS;
 use phalanx_network::ingress::routes::{class_of, faults_of, is_ours, secrets_of, why_closed};
+use phalanx_network::ingress::{Clearance, settings_of};
 use phalanx_objects::{EventType, InformerEvent};
 
 /// How long a problem must last before it is reported. Nodes need time to settle which has the ports, and a certificate
@@ -39,7 +40,8 @@ const SERVED: Reasons = ["NotServed", "Served"];
 const CERTIFICATE: Reasons = ["BadCertificate", "GoodCertificate"];
 const ANNOTATION: Reasons = ["BadAnnotation", "GoodAnnotation"];
 const CLOSED: Reasons = ["UnsupportedProtection", "Reopened"];
-const ALL: [Reasons; 4] = [CLOSED, SERVED, CERTIFICATE, ANNOTATION];
+const PUBLIC: Reasons = ["BadPublicAddress", "GoodPublicAddress"];
+const ALL: [Reasons; 5] = [CLOSED, SERVED, CERTIFICATE, ANNOTATION, PUBLIC];
 
 /// A problem with an Ingress.
 struct Complaint {
@@ -56,6 +58,7 @@ pub struct Ingresses {
     ingresses: Mutex<Index<Ingress>>,
     classes: Mutex<Index<IngressClass>>,
     fronts: Mutex<BTreeMap<String, (Front, Clearance)>>,
+    candidates: Mutex<BTreeMap<String, Candidate>>,
     /// The current problems by Ingress and reason, used to rate-limit events.
     complaints: Mutex<HashMap<(Key, &'static str), Complaint>>,
     /// The Ingresses whose events from earlier leaders have been loaded.
@@ -67,7 +70,18 @@ impl Ingresses {
     pub fn new(writer: Writer, watches: Watches) -> Ingresses {
         let (ingresses, classes, fronts) = (Mutex::default(), Mutex::default(), Mutex::default());
         let (complaints, recalled) = (Mutex::default(), Mutex::default());
-        Ingresses { writer, watches, ingresses, classes, fronts, complaints, recalled, synced: Synced::of(3) }
+        let candidates = Mutex::default();
+        Ingresses {
+            writer,
+            watches,
+            ingresses,
+            classes,
+            fronts,
+            candidates,
+            complaints,
+            recalled,
+            synced: Synced::of(3),
+        }
     }
 
     /// Loads the problems that earlier leaders reported and did not resolve, so that a fix in the meantime is reported
@@ -175,13 +189,19 @@ impl Ingresses {
             InformerEvent::Resynced => return self.synced.mark(2),
         };
         let name = node.metadata.name.clone().unwrap_or_default();
+        let candidate = core::candidate(node).filter(|_| matches!(event, InformerEvent::Applied { .. }));
+        let earlier_candidate = match candidate.clone() {
+            Some(candidate) => self.candidates.lock().insert(name.clone(), candidate),
+            None => self.candidates.lock().remove(&name),
+        };
+
         let mut fronts = self.fronts.lock();
         let before = match front.clone() {
             Some(front) => fronts.insert(name, front),
             None => fronts.remove(&name),
         };
         drop(fronts);
-        if before != front {
+        if before != front || earlier_candidate != candidate {
             self.all(keys);
         }
     }
@@ -219,8 +239,11 @@ impl Reconciler for Ingresses {
             return Ok(Next::Settled);
         };
         let required = secrets_of(&ingress).next().map(|_| Clearance::required_by(&class));
+        let public = settings_of(self.classes.lock().get(CLASS).map(|class| &**class)).public_address;
+        let why_unheld = public.and_then(|_| core::why_unheld(&self.candidates.lock()));
         let (wanted, complaint) = {
             let fronts = core::cleared(&self.fronts.lock(), required);
+            let fronts = core::behind(fronts, public.filter(|_| why_unheld.is_none()));
             (core::status(&fronts), core::complaint(&fronts))
         };
         let balancer = |status: Option<&k8s_openapi::api::networking::v1::IngressStatus>| {
@@ -240,6 +263,7 @@ impl Reconciler for Ingresses {
             check_after,
             self.complain(&ingress, CLOSED, why_closed(&ingress, &class)),
             self.complain(&ingress, SERVED, complaint),
+            self.complain(&ingress, PUBLIC, why_unheld),
             self.complain(&ingress, CERTIFICATE, certificate),
             self.complain(&ingress, ANNOTATION, (!faults.is_empty()).then(|| faults.join("; "))),
         ];

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, Node, Service, ServiceStatus};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::networking::v1::IngressClass;
 use parking_lot::Mutex;
 
 use self::core::{Nodes, Plan, View};
@@ -23,7 +24,9 @@ use super::reconcile::{Feed, Key, Next, REMIND, ReconcileError, Reconciler};
 use super::watches::{Synced, Watches, feed};
 use super::writer::Writer;
 use phalanx_api::Status;
+use phalanx_api::ingress::settings::CLASS;
 use phalanx_network::catalog::endpoints;
+use phalanx_network::ingress::settings_of;
 use phalanx_network::load_balancer::AddressPool;
 use phalanx_network::objects::SERVICE_NAME_LABEL;
 use phalanx_network::ports::is_ready;
@@ -55,6 +58,7 @@ pub struct LoadBalancers {
     earlier: Mutex<BTreeSet<String>>,
     pool: Mutex<Option<AddressPool>>,
     virtual_ip: Mutex<Option<Ipv4Addr>>,
+    public_address: Mutex<Option<Ipv4Addr>>,
     synced: Synced,
 }
 
@@ -62,7 +66,9 @@ impl LoadBalancers {
     pub fn new(writer: Writer, watches: Watches) -> LoadBalancers {
         let (services, slices, nodes) = (Mutex::default(), Mutex::default(), Mutex::default());
         let (earlier, pool, virtual_ip) = (Mutex::default(), Mutex::default(), Mutex::default());
-        LoadBalancers { writer, watches, services, slices, nodes, earlier, pool, virtual_ip, synced: Synced::of(5) }
+        let public_address = Mutex::default();
+        let synced = Synced::of(6);
+        LoadBalancers { writer, watches, services, slices, nodes, earlier, pool, virtual_ip, public_address, synced }
     }
 
     /// Adds the keys of all Services that have or need an address.
@@ -159,10 +165,24 @@ impl LoadBalancers {
         self.all(keys);
     }
 
+    fn on_class(&self, event: &InformerEvent<IngressClass>, keys: &mut Vec<Key>) {
+        let (class, address) = match event {
+            InformerEvent::Applied { new, .. } => (new, settings_of(Some(&**new)).public_address),
+            InformerEvent::Deleted(old) => (old, None),
+            InformerEvent::Resynced => return self.synced.mark(5),
+        };
+
+        let has_settings = class.metadata.name.as_deref() == Some(CLASS);
+        if has_settings && std::mem::replace(&mut *self.public_address.lock(), address) != address {
+            self.all(keys);
+        }
+    }
+
     fn plan(&self, key: &str, service: &Service) -> Plan {
         let services = self.services.lock();
         let others = services.all().filter(|other| core::is_ours(other) && key_of(&other.metadata) != key);
-        let taken = others.filter_map(|other| core::taken_by(other, service)).chain(*self.virtual_ip.lock()).collect();
+        let reserved = [*self.virtual_ip.lock(), *self.public_address.lock()].into_iter().flatten();
+        let taken = others.filter_map(|other| core::taken_by(other, service)).chain(reserved).collect();
         let namespace = service.metadata.namespace.as_deref().unwrap_or_default();
         let slices = self.slices.lock().in_namespace(namespace);
         let own = slices.iter().filter(|slice| service_of(slice) == service.metadata.name.as_deref());
@@ -211,12 +231,14 @@ impl Reconciler for LoadBalancers {
     fn feeds(self: &Arc<Self>) -> Vec<Feed> {
         let (services, slices, nodes, pool) = (Arc::clone(self), Arc::clone(self), Arc::clone(self), Arc::clone(self));
         let virtual_ip = Arc::clone(self);
+        let classes = Arc::clone(self);
         vec![
             feed(self.watches.services.subscribe(), move |event, keys| services.on_service(event, keys)),
             feed(self.watches.endpoint_slices.subscribe(), move |event, keys| slices.on_slice(event, keys)),
             feed(self.watches.nodes.subscribe(), move |event, keys| nodes.on_node(event, keys)),
             feed(self.watches.balancer_pools.subscribe(), move |event, keys| pool.on_pool(event, keys)),
             feed(self.watches.virtual_ip.subscribe(), move |event, keys| virtual_ip.on_virtual_ip(event, keys)),
+            feed(self.watches.ingress_classes.subscribe(), move |event, keys| classes.on_class(event, keys)),
         ]
     }
 

@@ -36,18 +36,24 @@ pub(super) fn clones(nodes: &[NodeAnswer]) -> Value {
     warnings.flatten().collect::<BTreeMap<_, _>>().into_values().cloned().collect()
 }
 
-/// Merges the servers' reports into `{address, holder, problems}`. Null without a virtual IP.
-pub(super) fn virtual_ip(nodes: &[NodeAnswer]) -> Value {
+/// Merges the servers' reports on the address `key` into `{address, holder, problems}`. Null if none is set.
+pub(super) fn floating_address(nodes: &[NodeAnswer], key: &str, what: &str) -> Value {
     let reports = nodes.iter().filter_map(|node| Some((&node.name, node.answer.as_ref()?)));
-    let reports: Vec<_> = reports.filter(|(_, answer)| !answer["virtualIp"].is_null()).collect();
+    let reports: Vec<_> = reports.filter(|(_, answer)| !answer[key].is_null()).collect();
     // A server that is cut off from the others may believe that it holds the address too.
-    let best = reports.iter().max_by_key(|(_, of)| (of["virtualIp"]["holds"] == true, of["fenced"] == false));
+    let best = reports.iter().max_by_key(|(_, of)| (of[key]["holds"] == true, of["fenced"] == false));
     let Some((name, answer)) = best else { return Value::Null };
-    let problems = reports.iter().filter_map(|(name, of)| {
-        Some(format!("{name} cannot hold the virtual IP: {}", of["virtualIp"]["problem"].as_str()?))
-    });
-    let holder = (answer["virtualIp"]["holds"] == true).then_some(name);
-    json!({"address": answer["virtualIp"]["address"], "holder": holder, "problems": problems.collect::<Vec<_>>()})
+
+    let problems = reports
+        .iter()
+        .filter_map(|(name, of)| Some(format!("{name} cannot hold the {what}: {}", of[key]["problem"].as_str()?)));
+    let holder = (answer[key]["holds"] == true).then_some(name);
+    let mut merged =
+        json!({"address": answer[key]["address"], "holder": holder, "problems": problems.collect::<Vec<_>>()});
+    if reports.iter().all(|(_, of)| of[key]["isUsed"] == false) {
+        merged["isUnused"] = true.into();
+    }
+    merged
 }
 
 /// The lines of `status` for the nodes that cannot carry pod traffic.

@@ -8,11 +8,14 @@
 //! kernel removes it if the agent is killed. A node that has lost contact with the control plane may be the only one
 //! left, so it keeps the address until another node announces it. The Services' packet filter forwards the traffic, as
 //! on every node. Started by `cluster` if the node may change the host's network. [`VirtualIp`] moves the
-//! servers' API address in the same way.
+//! servers' API address in the same way, and [`PublicIp`] the public address of the Ingress.
 mod arp;
 mod election;
 mod networks;
 mod pool;
+mod public_address;
+mod public_filter;
+mod sticky;
 mod virtual_ip;
 
 use std::collections::btree_map::Entry;
@@ -29,6 +32,8 @@ use self::arp::{Arp, Mac};
 use self::networks::interface_for;
 pub use self::networks::{Networks, ON_NETWORKS};
 pub use self::pool::AddressPool;
+pub use self::public_address::{PUBLIC_ADDRESS_READY, PublicIp, PublicIpError};
+pub use self::sticky::Holder as PublicHolder;
 pub use self::virtual_ip::VirtualIp;
 use super::catalog::ServiceKey;
 use super::pods::netlink::Netlink;

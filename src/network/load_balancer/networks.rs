@@ -107,6 +107,16 @@ pub(super) fn vacant_on(address: Ipv4Addr) -> io::Result<LinkAddr> {
     ethernet(&all, name).ok_or_else(|| refused(&format!("is on {name}, which does not use ARP")))
 }
 
+/// The interface that has `address` as a /32.
+pub(super) fn lent_on(address: Ipv4Addr) -> io::Result<Option<LinkAddr>> {
+    let all: Vec<InterfaceAddress> = getifaddrs()?.collect();
+    let is_lent = |of: &&InterfaceAddress| {
+        let [ip, mask] = [&of.address, &of.netmask].map(|at| Some(at.as_ref()?.as_sockaddr_in()?.ip()));
+        ip == Some(address) && mask == Some(Ipv4Addr::BROADCAST)
+    };
+    Ok(all.iter().filter(is_lent).find_map(|of| ethernet(&all, &of.interface_name)))
+}
+
 /// The MACs of this machine.
 pub(super) fn macs() -> io::Result<Vec<[u8; 6]>> {
     Ok(getifaddrs()?.filter_map(|of| of.address?.as_link_addr()?.addr()).collect())

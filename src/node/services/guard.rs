@@ -97,7 +97,7 @@ impl<'a> GuardedPorts<'a> {
         // A released address stays filtered until it has left the interface. A pool may contain a machine's own address.
         self.dedicated.retain(|ip| reserved.machines.single.contains(ip));
         self.dedicated.extend(reserved.balancers.keys());
-        self.dedicated.retain(|ip| !reserved.machines.has(*ip));
+        self.dedicated.retain(|ip| !reserved.machines.has(*ip) && reserved.public_address != Some(*ip));
 
         let external = catalog.services().filter(|(_, service)| is_external(service));
         let external: Vec<ServiceKey> = external.map(|(key, _)| key.clone()).collect();

@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use k8s_openapi::api::core::v1::{Namespace, Service};
+use phalanx_api::ingress::settings::CLASS;
 use phalanx_network::catalog::{Catalog, ServiceKey};
-use phalanx_network::ingress::IngressPorts;
+use phalanx_network::ingress::{IngressPorts, settings_of};
 use phalanx_network::{ClusterNetwork, Protocol, ServicePort};
 
 use super::balancers::{assigned, is_on_nodes};
@@ -63,6 +64,8 @@ enum Conflict {
     NodePort,
     #[error("the address belongs to a load balancer in another namespace; choose another address")]
     Balancer,
+    #[error("it is the public address of the Ingress; use an Ingress, or choose another address")]
+    Public,
     #[error("the address is link-local or in the pod or Service range; choose another address")]
     Internal,
 }
@@ -73,6 +76,7 @@ pub(super) struct Reserved {
     pub machines: Machines,
     /// The namespace of each address from the load balancer pool.
     pub balancers: BTreeMap<IpAddr, String>,
+    pub public_address: Option<IpAddr>,
     network: Option<ClusterNetwork>,
     kubelet_port: Option<u16>,
     /// Empty while no Ingress exists.
@@ -92,6 +96,10 @@ impl Reserved {
             node_ports.extend(ports.filter_map(|port| Some((port.node_port?, key.clone()))));
         }
 
+        let class = catalog.ingress_classes.get(CLASS).map(|class| &**class);
+        let public_address = settings_of(class).public_address.map(IpAddr::V4);
+        balancers.retain(|address, _| Some(*address) != public_address);
+
         let ingress_ports = match config.ingress {
             IngressPorts::On { http, https } if !catalog.ingresses.is_empty() => vec![http, https],
             _ => Vec::new(),
@@ -101,6 +109,7 @@ impl Reserved {
         Self {
             machines,
             balancers,
+            public_address,
             network: config.isolated.as_ref().map(|isolated| isolated.network.cluster),
             kubelet_port: config.kubelet_port,
             ingress_ports,
@@ -137,6 +146,9 @@ impl Reserved {
         }
         if self.machines.has(ip) {
             return self.conflict_on_node(key, ip, port);
+        }
+        if self.public_address == Some(ip) {
+            return Some(Conflict::Public);
         }
         if let Some(namespace) = self.balancers.get(&ip) {
             return (*namespace != key.namespace).then_some(Conflict::Balancer);
@@ -195,6 +207,7 @@ mod tests {
         let reserved = Reserved {
             machines,
             balancers: [(ip("192.0.2.240"), "team".into()), (ip("192.0.2.241"), "other".into())].into(),
+            public_address: Some(ip("192.0.2.80")),
             network: Some(ClusterNetwork::default()),
             kubelet_port: Some(11_250),
             ingress_ports: vec![80, 443],
@@ -214,6 +227,7 @@ mod tests {
             ("192.0.2.2", (Tcp, 443), Some(Conflict::Ingress)),
             ("192.0.2.2", (Tcp, 30_080), Some(Conflict::NodePort)),
             ("192.0.2.241", (Tcp, 80), Some(Conflict::Balancer)),
+            ("192.0.2.80", (Tcp, 443), Some(Conflict::Public)),
             ("10.244.3.7", (Tcp, 80), Some(Conflict::Internal)),
             ("10.96.0.10", (Tcp, 53), Some(Conflict::Internal)),
             ("169.254.1.1", (Udp, 53), Some(Conflict::Internal)),

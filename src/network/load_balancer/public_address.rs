@@ -1,0 +1,218 @@
+//! The public address of the Ingress, which one of the servers holds. `sticky` decides, and this module executes.
+//!
+//! The address outlives the node's process for its lifetime on the interface, because the data plane keeps serving it.
+//! Any machine on its network can disturb it with ARP. Pods cannot, because only that interface is heard.
+use std::convert::Infallible;
+use std::io;
+use std::net::Ipv4Addr;
+
+use futures::FutureExt;
+use nix::sys::socket::LinkAddr;
+use parking_lot::Mutex;
+use tokio::task::spawn_blocking;
+use tokio::time::MissedTickBehavior;
+
+use super::arp::{Arp, Heard, Mac};
+use super::networks::{lent_on, macs, vacant_on};
+use super::public_filter;
+use super::sticky::{Candidate, Frame, Holder, LIFETIME_S, Mark, SECOND, TICK};
+use crate::nft::NftError;
+use crate::pods::netlink::Netlink;
+
+/// The Node condition that shows whether a server can hold the public address. It exists only while one is in use.
+pub const PUBLIC_ADDRESS_READY: &str = "PublicAddressReady";
+/// The limit of frames that are read ahead of a tick. A full socket has fewer.
+const BACKLOG_MAX: usize = 1_024;
+
+/// Keeps a renewal whose task was canceled from undoing a release.
+static CHANGING: Mutex<()> = Mutex::new(());
+
+/// Why this machine cannot hold the public address.
+#[derive(Debug, thiserror::Error)]
+pub enum PublicIpError {
+    #[error(transparent)]
+    Network(#[from] io::Error),
+    #[error("cannot send ARP ({0}); run the server as root")]
+    Arp(io::Error),
+    #[error("cannot close the machine's own ports at the address")]
+    Filter(#[from] NftError),
+    #[error("its network interface has changed")]
+    Replaced,
+}
+
+/// An address that this machine is able to hold. It stays on the interface when this is dropped.
+pub struct PublicIp {
+    place: Place,
+    arp: Arp,
+    /// The MACs of this machine. With two interfaces on one network, it answers its own probes.
+    own: Vec<Mac>,
+}
+
+#[derive(Clone, Copy)]
+struct Place {
+    address: Ipv4Addr,
+    link: LinkAddr,
+    ports: [u16; 2],
+}
+
+impl PublicIp {
+    /// Prepares to hold `address`, at which only the TCP `ports` will answer. Blocks, and needs a tokio runtime.
+    ///
+    /// # Errors
+    /// The address is the machine's own or on none of its networks, or the user may not change the network.
+    pub fn open(address: Ipv4Addr, ports: [u16; 2]) -> Result<Self, PublicIpError> {
+        let link = vacant_on(address)?;
+        let arp = Arp::open().map_err(PublicIpError::Arp)?;
+        arp.restrict_to(&link)?;
+        public_filter::install(address, ports)?;
+        Ok(Self { place: Place { address, link, ports }, arp, own: macs()? })
+    }
+
+    /// Returns whether `address` is on an interface in the way that a holder adds it. Blocks.
+    ///
+    /// # Errors
+    /// The interfaces cannot be listed.
+    pub fn is_here(address: Ipv4Addr) -> io::Result<bool> {
+        Ok(lent_on(address)?.is_some())
+    }
+
+    /// Removes the address and its packet filter, as far as they exist. Blocks.
+    ///
+    /// # Errors
+    /// The kernel refuses.
+    pub fn release(address: Ipv4Addr) -> Result<(), PublicIpError> {
+        let _changing = CHANGING.lock();
+        remove(address)?;
+        Ok(public_filter::remove(address)?)
+    }
+
+    /// Takes and releases the address, or keeps one that an earlier process has left. Reports each change to `changed`.
+    /// `rank` returns the server's position among the servers, and `is_in_touch` whether it has contact with a leader.
+    ///
+    /// # Errors
+    /// The interface is down or gone. The address may still be on it.
+    pub async fn hold(
+        self,
+        rank: impl Fn() -> u64,
+        is_in_touch: impl Fn() -> bool,
+        changed: impl Fn(Holder),
+    ) -> Result<Infallible, PublicIpError> {
+        let place = self.place;
+        let mut is_added = blocking(move || place.renew()).await?;
+        let mut candidate = Candidate::new(place.link.addr().unwrap_or_default(), is_added);
+        let mut holder = Holder::Unknown;
+        let mut count = 0;
+        let mut ticks = tokio::time::interval(TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
+        loop {
+            tokio::select! {
+                heard = self.arp.next() => {
+                    self.hear(heard?, &mut candidate);
+                    continue;
+                }
+                _ = ticks.tick() => count += 1,
+            }
+
+            // It has expired if this process was frozen, and may have moved.
+            if count % SECOND == 0 && !blocking(move || place.renew()).await? && std::mem::take(&mut is_added) {
+                candidate.stand_by();
+            }
+            for heard in std::iter::from_fn(|| self.arp.try_next().ok()).take(BACKLOG_MAX) {
+                self.hear(heard, &mut candidate);
+            }
+
+            let frame = candidate.tick(rank(), is_in_touch());
+            if candidate.holds() != is_added {
+                is_added = candidate.holds();
+                blocking(move || place.set(is_added)).await?;
+            }
+            // A full queue is no reason to move the address, and a probe that was not sent proves nothing.
+            if self.send(frame).is_err() && !is_added {
+                candidate.stand_by();
+            }
+
+            if candidate.holder() != holder {
+                holder = candidate.holder();
+                changed(holder);
+            }
+        }
+    }
+
+    fn hear(&self, heard: Heard, candidate: &mut Candidate) {
+        match heard {
+            Heard::Claim(address, mac) if self.is_rival(address, mac) => candidate.claimed(mac),
+            Heard::Probe(address, mac, note) if self.is_rival(address, mac) => {
+                if let Some(mark) = Mark::decode(note) {
+                    candidate.probed(mac, mark);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn is_rival(&self, address: Ipv4Addr, mac: Mac) -> bool {
+        address == self.place.address && !self.own.contains(&mac)
+    }
+
+    fn send(&self, frame: Option<Frame>) -> io::Result<()> {
+        let Place { address, link, .. } = &self.place;
+        match frame {
+            Some(Frame::Announcement) => self.arp.announce(*address, link),
+            Some(Frame::Probe(to, mark)) => self.arp.probe_with(*address, link, to, mark.encode()),
+            None => Ok(()),
+        }
+    }
+}
+
+impl Place {
+    /// Checks the interface and the filter, and renews the address if it is there. Returns whether it is.
+    fn renew(self) -> Result<bool, PublicIpError> {
+        let _changing = CHANGING.lock();
+        let link = vacant_on(self.address)?;
+        if link.ifindex() != self.link.ifindex() || link.addr() != self.link.addr() {
+            return Err(PublicIpError::Replaced);
+        }
+
+        // The reload of a firewall deletes it.
+        if !public_filter::exists(self.address)? {
+            public_filter::install(self.address, self.ports)?;
+        }
+
+        let is_here = lent_on(self.address)?.is_some();
+        if is_here {
+            self.lend()?;
+        }
+        Ok(is_here)
+    }
+
+    fn set(self, is_held: bool) -> Result<(), PublicIpError> {
+        let _changing = CHANGING.lock();
+        if is_held {
+            self.lend()?
+        } else {
+            remove(self.address)?
+        }
+        Ok(())
+    }
+
+    fn lend(self) -> io::Result<()> {
+        at_once(Netlink::open()?.lend_address(self.link.ifindex() as u32, self.address.into(), LIFETIME_S))
+    }
+}
+
+fn remove(address: Ipv4Addr) -> io::Result<()> {
+    let Some(link) = lent_on(address)? else { return Ok(()) };
+    at_once(Netlink::open()?.remove_address(link.ifindex() as u32, address.into()))
+}
+
+/// Netlink calls block instead of waiting, so their futures are ready at once.
+fn at_once(call: impl Future<Output = io::Result<()>>) -> io::Result<()> {
+    call.now_or_never().unwrap_or_else(|| Err(io::ErrorKind::WouldBlock.into()))
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, PublicIpError> + Send + 'static,
+) -> Result<T, PublicIpError> {
+    spawn_blocking(work).await.map_err(io::Error::from)?
+}
