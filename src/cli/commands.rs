@@ -573,10 +573,8 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
 /// command and `-v`. An invalid filter is reported and ignored. Spans go to `recorder`, if there is one.
 fn trace(setting: &Setting, verbose: u8, recorder: Option<traces::Recorder>) {
     let default = match (setting, verbose) {
-        (Setting::Member, 0) => "info,openraft=error,hickory_server=warn",
-        (Setting::Member, 1) => {
-            "info,openraft=warn,hickory_server=warn,phalanx=debug,phalanx_actors=debug,phalanx_transport=debug"
-        }
+        (Setting::Member, 0) => "info,openraft=error",
+        (Setting::Member, 1) => "info,openraft=warn,phalanx=debug,phalanx_actors=debug,phalanx_transport=debug",
         (Setting::Client | Setting::Small, 0) => "off",
         (Setting::Client | Setting::Small, 1) => "warn,phalanx=info",
         _ => "debug",

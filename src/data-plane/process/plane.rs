@@ -15,6 +15,7 @@ use phalanx_network::ingress::{self, IngressProxy};
 use phalanx_network::objects::{Change, Object, ObjectKey};
 use phalanx_network::pods::PodReach;
 use tokio::net::UnixListener;
+use tokio::task::JoinHandle;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::log::Log;
@@ -44,6 +45,8 @@ struct State {
     is_configured: bool,
     sockets: BTreeMap<Role, Socket>,
     dns: Option<DnsServer>,
+    /// Answers the queries that the last DNS server received before it gave up its sockets.
+    finishing_dns: Option<JoinHandle<()>>,
     name_servers: Vec<SocketAddr>,
     yielded: Vec<Role>,
     /// When the node was last heard from, unless it has disconnected since.
@@ -196,7 +199,7 @@ impl Plane {
         }
 
         if let Some(dns) = state.dns.take_if(|_| roles.iter().any(Role::is_dns)) {
-            self.threads.dns.spawn(dns.finish());
+            state.finishing_dns = Some(self.threads.dns.spawn(dns.finish()));
         }
         roles
     }
@@ -239,6 +242,10 @@ impl Plane {
     pub fn is_needed(&self) -> bool {
         let has_connections = self.proxy.connections() > 0;
         let state = self.state.lock();
+        if state.finishing_dns.as_ref().is_some_and(|finishing| !finishing.is_finished()) {
+            return true;
+        }
+
         match state.draining_since {
             Some(since) => has_connections && since.elapsed() < self.proxy.settings().drain_timeout,
             None => has_connections || !state.sockets.is_empty() || state.heard_at.is_some(),

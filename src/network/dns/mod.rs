@@ -16,6 +16,8 @@ mod scoped;
 mod server;
 pub mod settings;
 #[cfg(feature = "networking")]
+mod wire;
+#[cfg(feature = "networking")]
 pub mod zone;
 
 pub use files::{ClusterDns, ResolvConf, hostname, hosts};

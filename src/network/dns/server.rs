@@ -1,36 +1,29 @@
 //! The DNS server. It serves UDP and TCP on one address, answers from the zone, and forwards all other queries.
 //!
-//! Must never forward a query for the cluster domain: a name that is not in the zone does not exist. Started by the
-//! agent's `services` actor, and stopped when it is dropped.
+//! Started by the data plane or by the agent's `services` actor, and stopped when it is dropped.
+mod handler;
 mod tcp;
+mod udp;
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
-use async_trait::async_trait;
-use hickory_proto::op::{Edns, MessageType, Metadata, OpCode, ResponseCode};
-use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
-use hickory_proto::serialize::binary::BinEncoder;
-use hickory_server::Server;
-use hickory_server::net::runtime::Time;
-use hickory_server::net::xfer::Protocol;
-use hickory_server::server::{Request, RequestHandler, ResponseHandler, ResponseInfo};
-use hickory_server::zone_handler::MessageResponseBuilder;
 use parking_lot::RwLock;
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
 
-use super::forward::{Forwarder, Upstreams};
-use super::zone::{Answer, Zone};
+use self::handler::Handler;
+use super::forward::{Forwarder, QUERY_TIMEOUT, Upstreams};
+use super::zone::Zone;
 use crate::ListenerLink;
 
-/// The largest UDP response that avoids fragmentation. Clients retry longer ones over TCP.
-const UDP_ANSWER_BYTES_MAX: u16 = 1_232;
-/// The maximum length of a CNAME chain.
-const ALIASES_MAX: usize = 8;
+/// How long [`DnsServer::finish`] waits at most. Clients have given up by then.
+const FINISH_TIMEOUT: Duration = QUERY_TIMEOUT.saturating_add(Duration::from_secs(1));
 /// The number of attempts to find a port that is free for both UDP and TCP.
 const PORT_TRIES: usize = 16;
 
@@ -46,7 +39,8 @@ pub struct DnsError {
 pub struct DnsServer {
     addr: SocketAddr,
     listeners: [JoinHandle<()>; 2],
-    forwarder: Arc<Forwarder>,
+    handler: Arc<Handler>,
+    finishing: CancellationToken,
 }
 
 /// The non-blocking sockets of a server, on one address.
@@ -112,66 +106,46 @@ impl DnsServer {
         mut never: Vec<IpAddr>,
         link: &ListenerLink,
     ) -> io::Result<Self> {
-        let tcp = TcpListener::from_std(sockets.tcp)?;
+        let udp = Arc::new(UdpSocket::from_std(sockets.udp)?);
+        let tcp = Arc::new(TcpListener::from_std(sockets.tcp)?);
         let addr = tcp.local_addr()?;
         if addr.port() == 53 {
             never.push(addr.ip());
         }
 
-        let forwarder = Arc::new(Forwarder::new(upstreams, never));
-        let handler = Handler { zone, forwarder: forwarder.clone() };
-        Ok(Self { addr, listeners: Self::listen(sockets.udp, tcp, handler, link), forwarder })
-    }
-
-    /// Replaces the upstream servers that the server was started with.
-    pub fn set_upstreams(&self, upstreams: Upstreams) {
-        self.forwarder.set_upstreams(upstreams);
-    }
-
-    /// Stops receiving queries, and leaves the sockets to another process.
-    pub async fn finish(mut self) {
-        for listener in &mut self.listeners {
-            listener.abort();
-            let _ = listener.await;
-        }
-    }
-
-    /// Not async, so that the server is compiled here and not in each calling crate.
-    fn listen(
-        udp: std::net::UdpSocket,
-        tcp: TcpListener,
-        handler: Handler,
-        link: &ListenerLink,
-    ) -> [JoinHandle<()>; 2] {
-        let socket = Arc::new(udp);
-        let udp_handler = handler.clone();
-        let receive = move || serve_udp(socket.clone(), udp_handler.clone());
-
-        let listener = Arc::new(tcp);
-        let accept = move || tcp::accept(listener.clone(), handler.clone(), tcp::CONNECTIONS_MAX);
+        let handler = Arc::new(Handler { zone, forwarder: Forwarder::new(upstreams, never) });
+        let finishing = CancellationToken::new();
+        let receive = {
+            let handler = handler.clone();
+            let finishing = finishing.clone();
+            move || udp::receive(udp.clone(), handler.clone(), finishing.clone())
+        };
+        let accept = {
+            let handler = handler.clone();
+            let finishing = finishing.clone();
+            move || tcp::accept(tcp.clone(), handler.clone(), tcp::CONNECTIONS_MAX, finishing.clone())
+        };
 
         let runtime = Handle::current();
-        [link.start(&runtime, "UDP DNS", receive), link.start(&runtime, "TCP DNS", accept)]
+        let listeners = [link.start(&runtime, "UDP DNS", receive), link.start(&runtime, "TCP DNS", accept)];
+        Ok(Self { addr, listeners, handler, finishing })
+    }
+
+    /// Replaces the upstream servers that the server was started with, for all further queries.
+    pub fn set_upstreams(&self, upstreams: Upstreams) {
+        self.handler.forwarder.set_upstreams(upstreams);
+    }
+
+    /// Stops receiving at once, which leaves the sockets to another process. Returns when the queries that were already
+    /// received are answered.
+    pub async fn finish(mut self) {
+        self.finishing.cancel();
+        let _ = tokio::time::timeout(FINISH_TIMEOUT, futures::future::join_all(&mut self.listeners)).await;
     }
 
     /// The UDP and TCP address of the server.
     pub fn addr(&self) -> SocketAddr {
         self.addr
-    }
-}
-
-/// Runs hickory's receive loop on a duplicate of the socket, so that the port stays bound if the loop fails.
-///
-/// # Panics
-/// If the loop cannot start, fails or panics, so that the supervisor restarts it.
-async fn serve_udp(socket: Arc<std::net::UdpSocket>, handler: Handler) {
-    let mut server = Server::new(handler);
-    match socket.try_clone().and_then(UdpSocket::from_std) {
-        Ok(socket) => server.register_socket(socket),
-        Err(error) => panic!("cannot duplicate the socket: {error}"),
-    }
-    if let Err(error) = server.block_until_done().await {
-        panic!("cannot receive queries: {error}");
     }
 }
 
@@ -206,139 +180,6 @@ fn bind(addr: SocketAddr) -> io::Result<DnsSockets> {
             Err(error) => return Err(error),
         }
     }
-}
-
-#[derive(Clone)]
-struct Handler {
-    zone: Arc<RwLock<Zone>>,
-    forwarder: Arc<Forwarder>,
-}
-
-struct Reply {
-    code: ResponseCode,
-    /// Whether the queried name is in the zone.
-    ours: bool,
-    answers: Vec<Record>,
-    authority: Vec<Record>,
-}
-
-impl Handler {
-    async fn resolve(&self, name: &Name, kind: RecordType) -> Reply {
-        let mut reply = Reply { code: ResponseCode::NoError, ours: false, answers: Vec::new(), authority: Vec::new() };
-        let mut name = name.clone();
-        for step in 0..ALIASES_MAX {
-            let (answer, authority, settings) = {
-                let zone = self.zone.read();
-                (zone.answer(&name, kind), zone.authority(), zone.settings.clone())
-            };
-            reply.ours |= step == 0 && answer != Answer::Foreign;
-            match answer {
-                Answer::Records(records) => {
-                    let alias = records.iter().find_map(|record| match &record.data {
-                        RData::CNAME(target) => Some(target.0.clone()),
-                        _ => None,
-                    });
-                    reply.answers.extend(records);
-                    match alias.filter(|_| !matches!(kind, RecordType::CNAME | RecordType::ANY)) {
-                        Some(target) => name = target,
-                        None => return reply,
-                    }
-                }
-                Answer::NoData => {
-                    // A host entry is outside the zone that the SOA record describes.
-                    reply.authority.extend(authority.name.zone_of(&name).then_some(authority));
-                    return reply;
-                }
-                Answer::NoName => {
-                    (reply.code, reply.authority) = (ResponseCode::NXDomain, vec![authority]);
-                    return reply;
-                }
-                Answer::Foreign => {
-                    let forwarded = self.forwarder.ask(&name, kind, &settings).await;
-                    reply.answers.extend(forwarded.answers);
-                    (reply.code, reply.authority) = (forwarded.code, forwarded.authority);
-                    return reply;
-                }
-            }
-        }
-        // A CNAME loop.
-        Reply { code: ResponseCode::ServFail, ours: true, answers: Vec::new(), authority: Vec::new() }
-    }
-}
-
-/// Rotates the addresses, so that clients that take the first one are spread out.
-fn rotate(answers: &mut [Record]) {
-    let many = answers.len() > 1 && answers.iter().all(|record| record.record_type() == answers[0].record_type());
-    if many && answers[0].record_type() != RecordType::CNAME {
-        answers.rotate_left(rand::random_range(0..answers.len()));
-    }
-}
-
-#[async_trait]
-impl RequestHandler for Handler {
-    async fn handle_request<R: ResponseHandler, T: Time>(&self, request: &Request, mut to: R) -> ResponseInfo {
-        let mut metadata = Metadata::response_from_request(&request.metadata);
-        metadata.recursion_available = true;
-        let question = request.request_info().ok().map(|info| info.query.original().clone());
-        let mut reply = match question {
-            _ if request.metadata.message_type != MessageType::Query => return refused(metadata),
-            _ if request.metadata.op_code != OpCode::Query => error_reply(ResponseCode::NotImp),
-            None => error_reply(ResponseCode::FormErr),
-            Some(question) if question.query_class() != DNSClass::IN => error_reply(ResponseCode::Refused),
-            Some(question) => self.resolve(question.name(), question.query_type()).await,
-        };
-        rotate(&mut reply.answers);
-        metadata.response_code = reply.code;
-        metadata.authoritative = reply.ours;
-        let mut builder = MessageResponseBuilder::from_message_request(request);
-        let edns = request.edns.as_ref().map(|asked| {
-            let mut edns = Edns::new();
-            edns.set_max_payload(asked.max_payload().min(UDP_ANSWER_BYTES_MAX));
-            edns
-        });
-        if let Some(edns) = &edns {
-            builder.edns(edns);
-        }
-        // Some clients of SRV records take their targets' addresses only from the additional section. It is optional,
-        // so it must not cause a retry over TCP.
-        let has_targets = reply.answers.iter().any(|record| record.record_type() == RecordType::SRV);
-        let mut targets = if has_targets { self.zone.read().targets(&reply.answers) } else { Vec::new() };
-        if !targets.is_empty() && !fits(request, edns.as_ref(), &reply.answers, &targets) {
-            targets.clear();
-        }
-        let response = builder.build(metadata, &reply.answers, &[], &reply.authority, &targets);
-        match to.send_response(response).await {
-            Ok(info) => info,
-            Err(error) => {
-                tracing::debug!(%error, to = %request.src(), "cannot send a DNS response");
-                refused(metadata)
-            }
-        }
-    }
-}
-
-/// Whether the response with these records would be sent without truncation.
-fn fits(request: &Request, edns: Option<&Edns>, answers: &[Record], additionals: &[Record]) -> bool {
-    let mut builder = MessageResponseBuilder::from_message_request(request);
-    if let Some(edns) = edns {
-        builder.edns(edns);
-    }
-    let mut bytes = Vec::new();
-    let mut encoder = BinEncoder::new(&mut bytes);
-    let is_udp = request.protocol() == Protocol::Udp;
-    encoder.set_max_size(if is_udp { request.max_payload().min(UDP_ANSWER_BYTES_MAX) } else { u16::MAX });
-    let response = builder.build(Metadata::response_from_request(&request.metadata), answers, &[], &[], additionals);
-    response.destructive_emit(&mut encoder).is_ok_and(|info| !info.truncation)
-}
-
-fn error_reply(code: ResponseCode) -> Reply {
-    Reply { code, ours: false, answers: Vec::new(), authority: Vec::new() }
-}
-
-/// A result for the server's own bookkeeping. Nothing is sent.
-fn refused(mut metadata: Metadata) -> ResponseInfo {
-    metadata.response_code = ResponseCode::ServFail;
-    hickory_proto::op::Header { metadata, counts: hickory_proto::op::HeaderCounts::default() }.into()
 }
 
 #[cfg(test)]

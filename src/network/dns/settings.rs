@@ -24,7 +24,7 @@ pub const ANNOTATION: &str = "phalanx.dev/dns-settings";
 const PORT: u16 = 53;
 /// Well below the limit for all annotations of an object.
 const BYTES_MAX: usize = 128 * 1024;
-/// Each stub domain has its own resolvers and caches on every node.
+/// Every node keeps the state of each stub domain's servers.
 const STUB_DOMAINS_MAX: usize = 64;
 
 /// A key of the ConfigMap is invalid.

@@ -60,7 +60,7 @@ pub struct Zone {
     services: BTreeMap<Arc<ServiceKey>, Held>,
     /// The Services that each address belongs to, as a cluster IP or as an endpoint.
     holders: BTreeSet<(IpAddr, Arc<ServiceKey>)>,
-    /// Replaced only when its content changes, because the forwarder then drops its caches.
+    /// Replaced only when its content changes, because the forwarder then checks its servers.
     pub(super) settings: Arc<Settings>,
 }
 

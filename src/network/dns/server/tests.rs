@@ -1,11 +1,13 @@
-//! Tests of the server on loopback, with hickory's resolver and with raw packets.
+//! Tests of the server on loopback.
+mod forwarding;
+
 use super::*;
 use crate::catalog::Catalog;
 use crate::catalog::testing::{applied, removed, service};
 use crate::objects::Change;
-use hickory_proto::op::{Message, Query};
+use hickory_proto::op::{Edns, Message, Query, ResponseCode};
+use hickory_proto::rr::RecordType;
 use serde_json::json;
-use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
@@ -189,8 +191,9 @@ async fn tcp_connections_beyond_the_limit_wait_until_one_closes() {
     let listener = Arc::new(TcpListener::bind("127.0.0.1:0").await.unwrap());
     let addr = listener.local_addr().unwrap();
     let zone = Arc::new(RwLock::new(Zone::new("cluster.local").unwrap()));
-    let forwarder = Arc::new(Forwarder::new(Upstreams::These(Vec::new()), Vec::new()));
-    let _server = tokio::spawn(tcp::accept(listener, Handler { zone, forwarder }, 2));
+    let forwarder = Forwarder::new(Upstreams::These(Vec::new()), Vec::new());
+    let _server =
+        tokio::spawn(tcp::accept(listener, Arc::new(Handler { zone, forwarder }), 2, CancellationToken::new()));
 
     let query = question("nope.shop.svc.cluster.local", RecordType::A, None);
     let mut first = connect_and_send(addr, &query).await;
