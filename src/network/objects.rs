@@ -40,7 +40,7 @@ pub const FOLLOWED: &[Followed] = &[
         group: "",
         version: "v1",
         kind: "Node",
-        fields: &["spec.podCIDR", "spec.podCIDRs", "spec.taints"],
+        fields: &["spec.podCIDR", "spec.podCIDRs", "spec.taints", "status.addresses"],
         only_with: None,
     },
     Followed {

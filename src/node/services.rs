@@ -57,7 +57,7 @@ use phalanx_network::ingress::IngressProxy;
 use phalanx_network::nft::NftError;
 use phalanx_network::objects::{Object, ObjectKey};
 use phalanx_network::paths::Report;
-use phalanx_network::policies::{Objects, is_at};
+use phalanx_network::policies::{Objects, is_at, node_addresses};
 use phalanx_network::ports::TableChange;
 use phalanx_network::proxy::Proxy;
 use phalanx_network::{ListenerLink, Protocol, ServiceTable, service_links};
@@ -264,11 +264,12 @@ impl Services {
             );
             (policies, pods, namespaces)
         });
+        let nodes = self.look(|catalog| node_addresses(catalog.nodes.values().map(Arc::as_ref)));
         let work = tokio::task::spawn_blocking(move || {
             let policies: Vec<_> = policies.iter().map(|of| &**of).collect();
             let (pods, namespaces): (Vec<_>, Vec<_>) =
                 (pods.iter().map(|of| &**of).collect(), namespaces.iter().map(|of| &**of).collect());
-            let done = filter.enforce(&node, &Objects { policies, pods, namespaces });
+            let done = filter.enforce_among(&node, &Objects { policies, pods, namespaces }, &nodes);
             if done.is_ok() {
                 *enforced = upto;
             }
@@ -533,7 +534,7 @@ impl<'a> Follower<'a> {
         // Announce addresses only after the data plane forwards their traffic.
         services.balance(&touched.services);
         services.health.update(&services.catalog.read(), &touched.services, self.replace_at.is_none());
-        if touched.policies {
+        if touched.policies || touched.nodes {
             self.enforce().await;
         }
         // Update DNS after the data plane, which may have assigned addresses to these Services.

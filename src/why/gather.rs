@@ -300,12 +300,25 @@ impl<A: Api> Seen<'_, A> {
         }
         let neighbors = self.search(&format!("/apis/networking.k8s.io/v1{within}/ingresses"), "Ingress").await;
         facts.others.extend(neighbors.map(|all| ("Ingress", all)));
+        self.policies(&within, facts).await;
         for (kind, path) in wanted {
             if let Some(all) = self.seen(&path, kind).await? {
                 facts.others.insert(kind, all);
             }
         }
         Ok(())
+    }
+
+    /// Fetches a namespace's NetworkPolicies, if it has any, and what decides whether they admit the Ingress.
+    async fn policies(&self, within: &str, facts: &mut Facts) {
+        let path = format!("/apis/networking.k8s.io/v1{within}/networkpolicies");
+        let policies = self.search(&path, "NetworkPolicy").await;
+        let Some(policies) = policies.filter(|all| !all.is_empty()) else { return };
+        facts.others.insert("NetworkPolicy", policies);
+
+        facts.others.extend(self.search(&format!("/api/v1{within}/pods"), "Pod").await.map(|all| ("Pod", all)));
+        let system = self.api.get(&format!("/api/v1/namespaces/{}", phalanx_api::ingress::peer::NAMESPACE)).await.ok();
+        facts.others.extend(system.map(|system| ("Namespace", vec![system])));
     }
 
     /// Fetches a claim's volume and the nodes that may hold its data. Few users may read volumes, so this is skipped if

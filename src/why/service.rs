@@ -3,6 +3,8 @@
 //! Pure. As in Kubernetes, a pod selected by any ingress NetworkPolicy accepts only connections that one of those
 //! policies allows.
 
+pub mod from_ingress;
+
 use std::net::Ipv4Addr;
 
 use phalanx_api::{LabelSelector, meta};

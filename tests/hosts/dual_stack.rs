@@ -106,9 +106,18 @@ fn pods_and_services_are_dual_stack() {
     // conflict.
     world.machines[1].must("pkill -KILL -f '[a]gent --name h2'");
     let _ = world.running[1].wait();
+    // Meanwhile the data plane answers the machine's own queries, such as those of host-network pods.
+    world.wait_for("the end of the node's own DNS rules", |world| {
+        !world.machines[1].must("nft list tables").contains("phalanx-names")
+    });
+    let found = world.machines[1].must("busybox nslookup -type=a web.default.svc.cluster.local 10.61.0.10");
+    assert!(found.contains(four.as_str()), "{found}");
     world.start(1, "agent", None);
     let log = world.log(1);
     assert!(!log.contains("plain processes"), "{log}");
+
+    let checked = String::from_utf8_lossy(&world.run(0, &["check"]).stdout).into_owned();
+    let suggested = checked.split('\'').find(|text| text.contains("same-namespace")).expect(&checked);
 
     // A NetworkPolicy blocks both address families.
     let policy = json!({
@@ -119,5 +128,36 @@ fn pods_and_services_are_dual_stack() {
     let ips = texts(&pods[1]["status"]["podIPs"], "ip");
     for host in [format!("{}:8080", ips[0]), format!("[{}]:8080", ips[1])] {
         world.wait_for(&format!("silence of {host}"), |world| get(world, "h1", &host).is_empty());
+    }
+
+    // It also blocks the Ingress of the other node, until the policy that `check` suggests admits it.
+    let rule = |service: &str| {
+        let backend = json!({"service": {"name": service, "port": {"number": 80}}});
+        json!({"host": format!("{service}.test"), "http": {"paths": [{"path": "/", "pathType": "Prefix", "backend": backend}]}})
+    };
+    let ingress = json!({
+        "apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "metadata": {"name": "shop"},
+        "spec": {"rules": [rule("web"), rule("six")]},
+    });
+    world.apply(&ingress.to_string());
+    let why = |world: &World| String::from_utf8_lossy(&world.run(0, &["why", "ingress/shop"]).stdout).into_owned();
+    world.wait_for("the policy as the cause", |world| why(world).contains("the NetworkPolicy alone allows no traffic"));
+    world.apply(suggested);
+    assert!(!why(&world).contains("NetworkPolicy"), "{}", why(&world));
+
+    // IPv4 takes a plain route, and IPv6 the tunnel.
+    for pod in &pods {
+        let name = pod["metadata"]["name"].as_str().expect("a name");
+        let other = &world.machines[usize::from(pod["spec"]["nodeName"] == "h1")];
+        for (host, ip) in ["web.test", "six.test"].into_iter().zip(texts(&pod["status"]["podIPs"], "ip")) {
+            let ask = format!("curl -s -m 3 -H 'Host: {host}' http://{}/", other.address);
+            world.wait_for(&format!("{name} at {host}"), |_| {
+                String::from_utf8_lossy(&other.sh(&ask).stdout).contains(name)
+            });
+
+            let direct = std::net::SocketAddr::new(ip.parse().expect("an address"), 8080);
+            let answer = other.sh(&format!("curl -s -m 0.3 'http://{direct}/'"));
+            assert!(!answer.status.success(), "another process of the machine passes as the Ingress at {direct}");
+        }
     }
 }

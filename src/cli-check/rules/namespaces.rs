@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use phalanx_api::ingress::peer;
 use phalanx_cli_base::text::{list_at, name, str_at};
 use serde_json::{Value, json};
 
@@ -64,11 +65,11 @@ pub fn network_policies(facts: &Facts, found: &mut Found) {
         let Some(policies) = for_all_pods.get(namespace) else {
             let policy = json!({
                 "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "same-namespace"},
-                "spec": {"podSelector": {}, "ingress": [{"from": [{"podSelector": {}}]}]},
+                "spec": {"podSelector": {}, "ingress": [{"from": [{"podSelector": {}}, peer::selector()]}]},
             });
             let fix = format!(
-                "add policies for the traffic that must come from outside {namespace}, then block the rest: \
-                 `echo '{policy}' | phalanx apply -n {namespace} -f -`"
+                "add policies for the traffic that must come from outside {namespace}, then block the rest, except for \
+                 the Ingress: `echo '{policy}' | phalanx apply -n {namespace} -f -`"
             );
             found.add(Medium, namespace, format!("no policy restricts the traffic to all pods in {namespace}"), fix);
             continue;

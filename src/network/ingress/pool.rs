@@ -161,7 +161,7 @@ impl Pool {
     }
 
     async fn open(pods: &PodReach, (endpoint, speech): Destination) -> Result<Sender, ConnectError> {
-        let connected = timeout(Duration::from_millis(CONNECT_MS), pods.forward_to(endpoint)).await;
+        let connected = timeout(Duration::from_millis(CONNECT_MS), pods.forward_from_ingress(endpoint)).await;
         let stream = connected.map_err(|_| ConnectError::Silent)?.map_err(ConnectError::Refused)?;
         let _ = stream.set_nodelay(true);
         // Boxed, or every request's future would include the memory for a handshake that few need.

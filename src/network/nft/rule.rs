@@ -172,6 +172,19 @@ impl Rule {
         self
     }
 
+    /// The packet's TTL or hop limit has this value.
+    #[must_use]
+    pub(crate) fn has_hop_limit(mut self, limit: u8) -> Self {
+        const NETWORK: u32 = 1;
+        let offset = match self.ip {
+            Ip::V4 => 8,
+            Ip::V6 => 7,
+        };
+        self.payload(KEY, NETWORK, offset, 1);
+        self.cmp(EQUAL, &[limit]);
+        self
+    }
+
     /// The route to the source address does not use the input interface (`fib saddr . iif oif missing`).
     #[must_use]
     pub(crate) fn lacks_reverse_path(mut self) -> Self {

@@ -157,6 +157,13 @@ impl PodReach {
         crate::sockets::admitted(self.socket(to).await?)?.connect(to).await
     }
 
+    /// As [`PodReach::forward_to`], for the Ingress, which NetworkPolicies can select.
+    pub(crate) async fn forward_from_ingress(&self, to: SocketAddr) -> io::Result<TcpStream> {
+        let socket = crate::sockets::admitted(self.socket(to).await?)?;
+        crate::policies::identify_ingress(&socket, to)?;
+        socket.connect(to).await
+    }
+
     async fn socket(&self, to: SocketAddr) -> io::Result<TcpSocket> {
         let Some(network) = self.inside(to.ip()) else { return crate::sockets::for_address(to) };
         let domain = Domain::for_address(to);

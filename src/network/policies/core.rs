@@ -9,7 +9,7 @@
 //!
 //! As in Kubernetes, a pod is unrestricted in a direction unless a policy selects it, the rules of several policies add
 //! up, and a pod can always reach itself. Traffic between a pod and its own node is never filtered, so probes and
-//! queries to the node's DNS server work.
+//! queries to the node's DNS server work. The built-in Ingress of the other nodes counts as a pod; see `ingress`.
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::{IpAddr, SocketAddr};
@@ -19,7 +19,9 @@ use k8s_openapi::api::core::v1::{Namespace, Pod};
 use k8s_openapi::api::networking::v1::{IPBlock, NetworkPolicy, NetworkPolicyPeer, NetworkPolicyPort};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use phalanx_api::ingress::peer as ingress_pod;
 
+use super::ingress;
 use crate::nft::{Element, Field, Ip, Rule, Type, Value, Verdict};
 use crate::objects::Object;
 
@@ -103,6 +105,8 @@ enum Peer {
     /// The pods in this set.
     Pods(String),
     Block(IpNet, Vec<IpNet>),
+    /// The built-in Ingress of any node.
+    Ingress,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -149,6 +153,8 @@ impl Plan {
                 self.sets.get(set).is_some_and(|(_, elements)| elements.contains(&Element::new(key)))
             }
             Peer::Block(net, except) => net.contains(&peer) && !except.iter().any(|except| except.contains(&peer)),
+            // An open connection does not show whether its node has masqueraded it.
+            Peer::Ingress => false,
         };
         is_peer
             && match allowed.ports {
@@ -159,13 +165,20 @@ impl Plan {
     }
 }
 
-/// Computes the plan for the node with this name.
-pub fn plan(node: &str, objects: &Objects<'_>, ip: Ip) -> Plan {
+/// Computes the plan for the node with this name. `nodes` are the addresses of all nodes.
+pub fn plan(node: &str, objects: &Objects<'_>, nodes: &BTreeSet<IpAddr>, ip: Ip) -> Plan {
     let labels = |namespace: &Namespace| namespace.metadata.labels.clone().unwrap_or_default();
     let name = |namespace: &Namespace| namespace.metadata.name.clone().unwrap_or_default();
     let namespaces = objects.namespaces.iter().map(|namespace| (name(namespace), labels(namespace))).collect();
-    let pods = objects.pods.iter().filter_map(|pod| Candidate::new(pod, ip)).collect();
-    let mut planner = Planner { ip, namespaces, pods, plan: Plan::default() };
+    let pods: Vec<Candidate<'_>> = objects.pods.iter().filter_map(|pod| Candidate::new(pod, ip)).collect();
+
+    // A CNI plugin may give a pod the first address of a range.
+    let mut nodes: BTreeSet<IpAddr> = nodes.iter().copied().filter(|address| Ip::of(*address) == ip).collect();
+    for address in pods.iter().flat_map(|pod| &pod.addresses) {
+        nodes.remove(address);
+    }
+
+    let mut planner = Planner { ip, namespaces, pods, nodes, plan: Plan::default() };
     for pod in
         objects.pods.iter().filter(|pod| pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()) == Some(node))
     {
@@ -232,6 +245,7 @@ struct Planner<'a> {
     ip: Ip,
     namespaces: BTreeMap<String, BTreeMap<String, String>>,
     pods: Vec<Candidate<'a>>,
+    nodes: BTreeSet<IpAddr>,
     plan: Plan,
 }
 
@@ -312,6 +326,9 @@ impl Planner<'_> {
                     }
                 };
                 let Some((peer, ports)) = one else { continue };
+                if direction == Direction::Ingress && peer.is_some_and(|peer| self.is_ingress(namespace, peer)) {
+                    allowed.extend(self.ingress().map(|peer| Allowed { peer, ports }));
+                }
                 let peer = match peer {
                     None => Some(Peer::Anyone),
                     Some(NetworkPolicyPeer { ip_block: Some(block), .. }) => self.block(block),
@@ -320,6 +337,30 @@ impl Planner<'_> {
                 allowed.extend(peer.map(|peer| Allowed { peer, ports }));
             }
         }
+    }
+
+    /// Whether a peer would select a pod with the namespace and the label of the built-in Ingress.
+    fn is_ingress(&self, namespace: &str, peer: &NetworkPolicyPeer) -> bool {
+        let is_near = match &peer.namespace_selector {
+            None => namespace == ingress_pod::NAMESPACE,
+            Some(selector) => {
+                self.namespaces.get(ingress_pod::NAMESPACE).is_some_and(|labels| selects(selector, labels))
+            }
+        };
+        let (key, value) = ingress_pod::LABEL;
+        let has_label = |selector| selects(selector, &BTreeMap::from([(key.to_owned(), value.to_owned())]));
+        peer.ip_block.is_none() && is_near && peer.pod_selector.as_ref().is_none_or(has_label)
+    }
+
+    /// Returns `None` if no node has an address of this IP version.
+    fn ingress(&mut self) -> Option<Peer> {
+        if self.nodes.is_empty() {
+            return None;
+        }
+
+        let elements = || self.nodes.iter().map(|address| Element::new(&[Value::Ip(*address)])).collect();
+        self.plan.sets.entry(ingress::SOURCES.to_owned()).or_insert_with(|| (Keys::Addresses, elements()));
+        Some(Peer::Ingress)
     }
 
     /// Returns `None` if the CIDR is invalid or of the other IP version.
@@ -443,6 +484,7 @@ impl Allowed {
         let (rule, peer) = (Rule::new(ip), direction.peer());
         let rule = match (&self.peer, self.ports) {
             (Peer::Anyone, _) => rule,
+            (Peer::Ingress, _) => ingress::recognize(rule),
             (Peer::Pods(set), Ports::OfPeer) => {
                 return rule.in_set(&[peer, Field::Protocol, Field::DestinationPort], set);
             }

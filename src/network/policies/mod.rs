@@ -15,9 +15,11 @@
 //! An error must never leave a selected pod unprotected: a failed change changes nothing. Called by the agent's
 //! `services` actor, and before any container of a pod starts.
 mod core;
+mod ingress;
 mod shield;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,6 +28,8 @@ use parking_lot::Mutex;
 
 use self::core::{Direction, Plan, plan, rules};
 pub use self::core::{Objects, applies_to, is_at};
+pub(crate) use self::ingress::identify as identify_ingress;
+pub use self::ingress::node_addresses;
 use self::shield::Shield;
 use super::drift::Found;
 use super::nft::{
@@ -84,7 +88,15 @@ impl PolicyFilter {
     /// # Errors
     /// The kernel rejected the change, and nothing has changed.
     pub fn enforce(&self, node: &str, objects: &Objects<'_>) -> Result<(), NftError> {
-        let plans = [Ip::V4, Ip::V6].map(|ip| (ip, plan(node, objects, ip)));
+        self.enforce_among(node, objects, &BTreeSet::new())
+    }
+
+    /// Like [`Self::enforce`], and policies can also select the Ingress of the nodes with these [`node_addresses`].
+    ///
+    /// # Errors
+    /// The kernel rejected the change, and nothing has changed.
+    pub fn enforce_among(&self, node: &str, objects: &Objects<'_>, nodes: &BTreeSet<IpAddr>) -> Result<(), NftError> {
+        let plans = [Ip::V4, Ip::V6].map(|ip| (ip, plan(node, objects, nodes, ip)));
         self.0.lock().enforce(plans.into_iter().collect())
     }
 

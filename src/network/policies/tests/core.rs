@@ -1,4 +1,6 @@
 //! Tests of Kubernetes' NetworkPolicy rules, on plans.
+use std::collections::BTreeSet;
+
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use serde_json::{Value, json};
@@ -36,7 +38,7 @@ fn planned(policies: &[Value]) -> Plan {
         pods: pods.iter().collect(),
         namespaces: namespaces.iter().collect(),
     };
-    plan("n1", &objects, Ip::V4)
+    plan("n1", &objects, &BTreeSet::new(), Ip::V4)
 }
 
 /// The isolated pods, by direction and the last byte of their address.
@@ -126,4 +128,30 @@ fn policies_are_additive_and_remote_pods_change_no_chain() {
     assert_eq!(sizes, [1, 2]);
     let alone = planned(&[all]);
     assert!(alone.chains.keys().all(|chain| both.chains.contains_key(chain)));
+}
+
+#[test]
+fn the_ingress_is_selected_like_a_pod_in_kube_system() {
+    let pods = [pod("a", "web", "n1", "10.0.0.1")];
+    let namespaces = ["a", "kube-system"].map(namespace);
+    let nodes = ["192.0.2.2", "10.0.0.1", "fd00::"].map(|address| address.parse().unwrap()).into();
+    let sources = |spec: Value| {
+        let policy = policy(spec);
+        let objects =
+            Objects { policies: vec![&policy], pods: pods.iter().collect(), namespaces: namespaces.iter().collect() };
+        plan("n1", &objects, &nodes, Ip::V4).sets.get("nodes").map(|(_, elements)| elements.len())
+    };
+
+    let ingress = phalanx_api::ingress::peer::selector();
+    for (peer, expected) in [
+        (ingress.clone(), Some(1)),
+        (json!({"namespaceSelector": {}}), Some(1)),
+        (json!({"podSelector": {}}), None),
+        (json!({"podSelector": ingress["podSelector"]}), None),
+        (json!({"namespaceSelector": {}, "podSelector": {"matchLabels": {"app": "web"}}}), None),
+        (json!({"ipBlock": {"cidr": "10.0.0.0/8"}}), None),
+    ] {
+        assert_eq!(sources(json!({"podSelector": {}, "ingress": [{"from": [peer]}]})), expected, "{peer}");
+    }
+    assert_eq!(sources(json!({"podSelector": {}, "egress": [{"to": [ingress]}]})), None);
 }
