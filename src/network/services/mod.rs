@@ -486,9 +486,11 @@ impl Tables {
         if let (Some(own), Some(to), Ip::V4) = (self.ranges(ip).own, self.dns, ip) {
             let dns = Value::Ip(self.config.cluster.dns_service().into());
             for protocol in [Protocol::Udp, Protocol::Tcp] {
-                let question = rule().within(Field::Source, own).is(Field::Destination, dns.clone());
+                let question = rule().is(Field::Destination, dns.clone());
                 let question = question.is(Field::Protocol, Value::Protocol(number(protocol)));
-                rules.push((PREROUTING, question.is(Field::DestinationPort, Value::Port(DNS_PORT)).dnat_to(to)));
+                let question = question.is(Field::DestinationPort, Value::Port(DNS_PORT));
+                rules.push((PREROUTING, question.clone().within(Field::Source, own).dnat_to(to)));
+                rules.push((LAST_RESOLVER, question.dnat_to(to)));
             }
         }
         for chain in [PREROUTING, OUTPUT] {
@@ -698,6 +700,8 @@ const LOOPBACK: Ipv4Net = Ipv4Net::new_assert(std::net::Ipv4Addr::new(127, 0, 0,
 
 const PREROUTING: &str = "prerouting";
 const OUTPUT: &str = "output";
+/// Takes the host's DNS queries while no node of the machine runs (see `names`). The data plane still answers them.
+const LAST_RESOLVER: &str = "last-resolver";
 const POSTROUTING: &str = "postrouting";
 const GUARD: &str = "guard";
 const UNPUBLISHED: &str = "unpublished";
@@ -710,11 +714,12 @@ const fn base(kind: Kind, hook: Hook, priority: i32) -> Option<Base> {
 
 /// The permanent chains. Source restrictions are checked before DNAT (-100), and rejections happen after all tables on
 /// this machine have had their turn.
-const CHAINS: [(&str, Option<Base>); 8] = [
+const CHAINS: [(&str, Option<Base>); 9] = [
     (REJECT, None),
     (UNPUBLISHED, None),
     (PREROUTING, base(Kind::Nat, Hook::Prerouting, -100)),
     (OUTPUT, base(Kind::Nat, Hook::Output, -100)),
+    (LAST_RESOLVER, base(Kind::Nat, Hook::Output, -98)),
     (POSTROUTING, base(Kind::Nat, Hook::Postrouting, 100)),
     (GUARD, base(Kind::Filter, Hook::Prerouting, -110)),
     (REFUSE, base(Kind::Filter, Hook::Prerouting, -90)),

@@ -1,9 +1,10 @@
 //! Redirects the host's own queries to the cluster DNS address, as sent by pods with `ClusterFirstWithHostNet`, to the
 //! DNS server of one of its nodes.
 //!
-//! Every node on a machine redirects to itself, so the rule of a dead node must disappear. The table is therefore owned
+//! Every node on a machine redirects to itself, and a running node must take precedence. The table is therefore owned
 //! by its process and deleted with it (Linux 5.12; on older kernels it stays until the node is started or stopped). It
-//! runs before the Service rules.
+//! runs before the Service rules. A copy of the rule in the node's Service table runs after them and stays, so that the
+//! node's data plane gets the queries while no node is running.
 use std::net::SocketAddr;
 
 use ipnet::Ipv4Net;

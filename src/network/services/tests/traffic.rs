@@ -366,14 +366,22 @@ fn cluster_dns_queries_reach_the_node_local_server() {
         assert_eq!(Asker::new(from, "10.96.0.10:53").ask().unwrap().0, "dns");
         assert_eq!(from.ask("10.96.0.10:53").unwrap().0, "dns");
     }
-    // The host's own queries never go to a dead node.
-    let Node { host, filter, .. } = node;
+    // Without its node, the server gets the host's queries only while no other node runs.
+    let Node { host, filter, runtime, .. } = node;
     let is_led = || host.command("nft", "list tables").contains("phalanx-names-10.244.1.0");
     assert!(is_led());
     drop(filter);
     while is_led() {
         std::thread::yield_now();
     }
+    assert_eq!(Asker::new(&host, "10.96.0.10:53").ask().unwrap().0, "dns");
+    assert_eq!(host.ask("10.96.0.10:53").unwrap().0, "dns");
+
+    let _other_dns = Server::start_at(&host, "other", "169.254.1.1", 5354);
+    let range = config().cluster.node(2).unwrap();
+    let other = host.run(|| ServiceFilter::open(ServiceFilterConfig { range, ..config() })).unwrap();
+    runtime.block_on(other.answer_dns(Some("169.254.1.1:5354".parse().unwrap()))).unwrap();
+    assert_eq!(host.ask("10.96.0.10:53").unwrap().0, "other");
 }
 
 #[test]
