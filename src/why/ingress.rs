@@ -9,10 +9,9 @@ use phalanx_api::ingress::{
 };
 use serde_json::Value;
 
-use crate::events;
 use crate::facts::{Facts, Finding};
 use crate::text::{because, list_at, listed, name, namespace, scalar, str_at};
-use crate::webhook;
+use crate::{acme, events, webhook};
 
 /// The event reason when no node serves the Ingress.
 const NOT_SERVED: &str = "NotServed";
@@ -45,6 +44,7 @@ pub fn findings(object: &Value, facts: &Facts) -> Vec<Finding> {
     let mut found: Vec<Finding> = closed(object, facts).into_iter().collect();
     found.extend(closed_by_neighbor(object, facts));
     found.extend(unserved(object, facts));
+    found.extend(acme::findings(object, facts));
     found.extend(COMPLAINTS.iter().filter_map(|complaint| complained(object, facts, complaint)));
     let rules = list_at(object, "/spec/rules").iter();
     let paths = rules.flat_map(|rule| list_at(rule, "/http/paths").iter().map(move |path| (rule, path)));
@@ -144,6 +144,9 @@ fn complained(object: &Value, facts: &Facts, complaint: &(&str, &str, &str, &str
     }
     let is_about = |event: &&Value| [wrong, over].contains(&str_at(event, "/reason"));
     let last = facts.events_of(object).filter(is_about).last().filter(|last| last["reason"] == wrong)?;
+    if acme::explains(object, str_at(last, "/message"), facts) {
+        return None;
+    }
     let finding = Finding::new(because(what, str_at(last, "/message"))).helped_by(help);
     Some(finding.by([events::describe(last, facts.now)]))
 }

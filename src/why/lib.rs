@@ -15,6 +15,7 @@
 //! anything, and never report something as missing only because the caller could not read it.
 #![forbid(unsafe_code)]
 
+mod acme;
 mod actors;
 mod autoscaler;
 mod conditions;

@@ -59,7 +59,8 @@ const CONTROL_PERIOD: Duration = Duration::from_secs(10);
 ///     ├── nodes                  one Node actor a member
 ///     ├── scheduler
 ///     ├── controllers
-///     └── detector               timeouts and proofs of death, for the lease table
+///     ├── detector               timeouts and proofs of death, for the lease table
+///     └── acme                   certificates for Ingresses; last, so that it restarts no other
 /// ```
 pub struct Leadership {
     server: Arc<Server>,
@@ -380,6 +381,8 @@ impl Leadership {
         let (leases, dir) = (self.leases.clone(), self.dir.clone());
         let detector = Detector { registry: registry.clone(), watches: watches.clone(), leases, dir };
         let children = [nodes].into_iter().chain(children).chain([detector.child()]);
+        #[cfg(feature = "acme")]
+        let children = children.chain([self.acme(&registry, &recorder, &watches)]);
         let control =
             ctx.supervise(children.fold(control, |control, child| control.child(child.shutdown(Shutdown::Brutal))));
         let (servers, voters) = (self.roster.servers(), self.roster.voters());
@@ -411,6 +414,24 @@ impl Leadership {
             _watches: watches,
             _registering: registering,
         }
+    }
+
+    /// The controller of automatic HTTPS.
+    #[cfg(feature = "acme")]
+    fn acme(&self, registry: &phalanx_objects::Registry, recorder: &Recorder, watches: &Watches) -> ChildSpec {
+        let feed = self.server.feed.clone();
+        let applied: phalanx_acme::Applied = Arc::new(move |revision| {
+            let feed = feed.clone();
+            Box::pin(async move { feed.applied_by(revision).await })
+        });
+
+        let registry = registry.clone();
+        phalanx_acme::child(phalanx_acme::Deps {
+            registry,
+            recorder: recorder.clone(),
+            watches: watches.clone(),
+            applied,
+        })
     }
 
     fn publish_apis(&self, members: &[MemberRecord]) {

@@ -82,7 +82,7 @@ pub struct Server {
     /// The sensitive resources whose use its audit policy does not record.
     pub(crate) audit_omissions: std::sync::OnceLock<Vec<&'static str>>,
     /// Publishes Services and endpoints to all agents.
-    feed: FeedServer,
+    pub(super) feed: FeedServer,
 }
 
 /// A server's or witness's request to join Raft.

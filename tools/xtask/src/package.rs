@@ -40,6 +40,8 @@ const NOT_IN_LIBRARY: &[&str] = &[
     // s3
     "object_store",
     "reqwest",
+    // acme
+    "instant-acme",
     // postgres
     "tokio-postgres",
 ];
