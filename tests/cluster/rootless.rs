@@ -202,7 +202,10 @@ fn pod(name: &str, context: &Value) -> Value {
 #[test]
 fn rootless_pods_have_addresses_services_and_dns() {
     let Some(cluster) = Cluster::new() else { return };
-    cluster.must(&["up", "--detach", "--nodes", "3", "--servers", "1"]);
+    // Below those of `free_port`.
+    let ingress_port = (19_000..20_000).find(|port| std::net::TcpListener::bind(("0.0.0.0", *port)).is_ok()).unwrap();
+    let ingress_ports = format!("{ingress_port},0");
+    cluster.must(&["up", "--detach", "--nodes", "3", "--servers", "1", "--ingress-ports", &ingress_ports]);
     let layout = cluster.home().join("busybox");
     cluster.must(&["image", "build-layout", layout.to_str().unwrap()]);
     cluster.must(&["image", "load", layout.to_str().unwrap()]);
@@ -253,6 +256,13 @@ fn rootless_pods_have_addresses_services_and_dns() {
     let service = services.iter().find(|service| service["metadata"]["name"] == "web").expect("it was made");
     let node_port = u16::try_from(service["spec"]["ports"][0]["nodePort"].as_u64().unwrap()).unwrap();
     cluster.wait_for("the node port answers", || get(node_port).is_ok_and(|said| said.contains("web-")));
+
+    // The data plane has given up the privilege to enter the pod network, and still reaches it.
+    cluster.apply(&json!({
+        "apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "metadata": {"name": "web"},
+        "spec": {"defaultBackend": {"service": {"name": "web", "port": {"number": 80}}}},
+    }));
+    cluster.wait_for("the Ingress answers", || get(ingress_port).is_ok_and(|said| said.contains("web-")));
 
     cluster.wait_for("what a pod uses", || {
         String::from_utf8_lossy(&cluster.run(&["top", "pods"]).stdout).contains(&pods[0].0)

@@ -8,6 +8,7 @@ mod api_connections;
 mod auction;
 mod bad_weather;
 mod callers;
+mod data_plane;
 mod debug;
 mod dual_stack;
 mod ends;
