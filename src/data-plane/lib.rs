@@ -4,7 +4,7 @@
 //!   node ──▶ Keeper ── binds the sockets, starts or adopts the process ──▶ process: no root, no files
 //!              │ ◀── protocol: objects, Secrets and sockets; reports ──▶     ├─ ingress-N   one thread for each CPU
 //!              │                                                             ├─ dns
-//!              └─ <agent>/data-plane/<pid>-<start time>.sock                 └─ main        control, and `handover`
+//!              └─ <agent>/data-plane/<pid>-<start>-<boot>.sock               └─ main        control, and `handover`
 //! ```
 //! - **It parses the internet's bytes, so the node does not trust it.** It runs as a user of its own, under a seccomp
 //!   filter that opens no file and no Unix socket. It has only the Secrets that Ingresses name. Its reports are bounded,

@@ -17,8 +17,10 @@ use phalanx_network::ingress::{Entrance, SecretData, Traffic};
 use phalanx_network::objects::ObjectKey;
 use serde::{Deserialize, Serialize};
 
-/// The size limit of a message from the data plane, which the node does not trust.
-pub const REPORT_BYTES_MAX: usize = 16 << 20;
+/// The size limit of a message from the data plane, which the node does not trust. Decoded, it can be ten times larger.
+pub const REPORT_BYTES_MAX: usize = 4 << 20;
+/// The number of Ingresses whose traffic fits into one report.
+pub const TRAFFIC_MAX: usize = 4_096;
 /// The size limit of a message from the node.
 pub const UPDATE_BYTES_MAX: usize = u32::MAX as usize;
 

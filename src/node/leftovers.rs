@@ -140,9 +140,8 @@ pub fn forget_pods(agent: &Path) {
     if let Some(added) = phalanx_runtime::added::runtime() {
         added.kill_pods(&cgroup_of(&agent), &agent);
     }
-    // This fails while a data plane is still running.
     #[cfg(feature = "containers")]
-    let _ = phalanx_runtime::oci::cgroup::Cgroup::at(&data_plane_cgroup(&agent)).remove();
+    let _ = phalanx_runtime::oci::cgroup::Cgroup::at(&data_plane_cgroup(&agent)).destroy(Duration::from_secs(1));
     #[cfg(feature = "containers")]
     phalanx_runtime::oci::remove_leftovers(&cgroup_of(&agent), &super::Layout::new(agent.clone()).containers());
 }

@@ -20,6 +20,7 @@ use crate::protocol::{Greeting, REPORT_BYTES_MAX, Start};
 
 /// The running program, even if its file has been replaced since.
 const PROGRAM: &str = "/proc/self/exe";
+const EXTENSION: &str = ".sock";
 /// The control socket of a process whose id is not known yet.
 const NEW_SOCKET: &str = "new";
 /// The standard error of the processes.
@@ -66,16 +67,19 @@ pub fn start_of(config: &Config) -> io::Result<Start> {
 /// Lists the running processes, oldest first, and removes the sockets of the others. Blocks.
 pub fn find(directory: &Path) -> Vec<Process> {
     let parse = |name: &str| {
-        let (pid, start_ticks) = name.strip_suffix(".sock")?.split_once('-')?;
+        let (pid, start_ticks) = name.strip_suffix(&suffix())?.split_once('-')?;
         let directory = directory.to_owned();
         Some(Process { pid: pid.parse().ok()?, start_ticks: start_ticks.parse().ok()?, directory, child: None })
     };
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    let all = entries.filter_map(|entry| parse(entry.file_name().to_str()?));
 
-    let (mut running, ended): (Vec<Process>, Vec<Process>) = all.partition(Process::is_running);
-    for process in ended {
-        let _ = fs::remove_file(directory.join(process.socket_name()));
+    let mut running = Vec::new();
+    for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        match parse(&name).filter(Process::is_running) {
+            Some(process) => running.push(process),
+            None if name.ends_with(EXTENSION) => drop(fs::remove_file(entry.path())),
+            None => {}
+        }
     }
     running.sort_by_key(|process| process.start_ticks);
     running
@@ -115,24 +119,33 @@ fn short_path(directory: &File, name: &str) -> String {
     format!("/proc/self/fd/{}/{name}", directory.as_raw_fd())
 }
 
+/// The end of the socket names of this boot. After a reboot, another process may have the same id and start time.
+fn suffix() -> String {
+    let boot: String = phalanx_sys::boot_id().chars().take(8).collect();
+    format!("-{boot}{EXTENSION}")
+}
+
 fn status(pid: u32) -> Option<procfs::process::Stat> {
     procfs::process::Process::new(pid.try_into().ok()?).ok()?.stat().ok()
 }
 
 impl Process {
+    /// The name identifies the process by what it cannot change, unlike its arguments.
     fn socket_name(&self) -> String {
-        format!("{}-{}.sock", self.pid, self.start_ticks)
+        format!("{}-{}{}", self.pid, self.start_ticks, suffix())
     }
 
-    /// Checks the arguments too: after a reboot, another process may have the same id and start time.
+    fn status(&self) -> Option<procfs::process::Stat> {
+        status(self.pid).filter(|status| status.starttime == self.start_ticks)
+    }
+
     pub fn is_running(&self) -> bool {
-        let is_same = status(self.pid).is_some_and(|status| status.starttime == self.start_ticks);
-        let arguments = fs::read(format!("/proc/{}/cmdline", self.pid)).unwrap_or_default();
-        is_same && arguments.split(|byte| *byte == 0).nth(1) == Some(COMMAND.as_bytes())
+        // A process whose first thread has exited looks like a zombie.
+        self.status().is_some_and(|status| status.state != 'Z' || status.num_threads > 1)
     }
 
     pub fn kill(&self) {
-        if let Some(pid) = self.pid.try_into().ok().and_then(Pid::from_raw).filter(|_| self.is_running()) {
+        if let Some(pid) = self.status().and_then(|status| Pid::from_raw(status.pid)) {
             // It may have exited just now.
             let _ = kill_process(pid, Signal::KILL);
         }

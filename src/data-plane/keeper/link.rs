@@ -18,17 +18,28 @@ const INSPECTION_INTERVAL: Duration = Duration::from_secs(1);
 const SILENT_SECONDS_MAX: u32 = 20;
 /// The limit of messages that are logged from one report.
 const MESSAGES_MAX: usize = 256;
+const MESSAGE_CHARACTERS_MAX: usize = 1_024;
+/// How long a process may outlast the drain timeout. It normally ends itself, but the node does not rely on that.
+const DRAIN_MARGIN: Duration = Duration::from_secs(10);
 
 impl Inner {
     /// Runs until the connection fails.
     pub(super) async fn follow(self: &Arc<Self>, pid: u32, mut channel: Channel) -> io::Result<Infallible> {
         let mut wishes = self.wishes.subscribe();
         let mut inspect_at = Instant::now();
+        let mut serving_at = Instant::now();
         loop {
             wishes.mark_unchanged();
             let is_inspection = Instant::now() >= inspect_at;
             if is_inspection {
                 inspect_at = Instant::now() + INSPECTION_INTERVAL;
+                match self.state.lock().drain_timeout(pid) {
+                    None => serving_at = Instant::now(),
+                    Some(timeout) if serving_at.elapsed() > timeout.saturating_add(DRAIN_MARGIN) => {
+                        return Err(io::Error::other("it has outlasted the drain timeout"));
+                    }
+                    Some(_) => {}
+                }
             }
 
             let parcel = self.state.lock().parcel(pid, is_inspection);
@@ -114,5 +125,8 @@ async fn silence() -> io::Error {
 
 /// Keeps a process's text from forging lines of the node's log.
 pub fn printable(text: &str) -> String {
-    text.replace(char::is_control, " ")
+    text.chars()
+        .take(MESSAGE_CHARACTERS_MAX)
+        .map(|character| if character.is_control() { ' ' } else { character })
+        .collect()
 }

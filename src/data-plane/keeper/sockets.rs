@@ -6,6 +6,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use phalanx_network::data_plane::Freshness;
 use phalanx_network::dns::DnsSockets;
 use phalanx_network::ingress::{Entrance, Scheme};
 use rustix::net::{getsockname, sockopt};
@@ -143,6 +144,11 @@ impl Inner {
                 }
             }),
             Err(error) if error.kind() == io::ErrorKind::AddrInUse && is_shared => {
+                // Outdated routes are better than missing certificates.
+                if self.state.lock().freshness < Freshness::Everything {
+                    return Err(error);
+                }
+
                 let user = rustix::process::geteuid().as_raw();
                 let Ok(mut sockets) = handover::ask(&name, user).await else { return Err(error) };
                 sockets.retain(|(role, _)| role.entrance_ip() == Some(ip));

@@ -6,6 +6,7 @@ use std::fs::File;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
+use std::time::Duration;
 
 use ipnet::IpNet;
 use phalanx_api::ingress::settings::{CLASS, Settings};
@@ -159,6 +160,13 @@ impl State {
 
     pub fn is_served(&self, role: Role) -> bool {
         self.peers.values().any(|peer| peer.served.contains(&role))
+    }
+
+    /// Returns `None` unless the process is draining. The setting counts only if it is fresh.
+    pub fn drain_timeout(&self, pid: u32) -> Option<Duration> {
+        let is_draining = self.peers.get(&pid)?.is_draining;
+        is_draining
+            .then(|| if self.freshness >= Freshness::Objects { self.settings().drain_timeout } else { Duration::MAX })
     }
 
     /// Whether a process is no longer needed for the sockets.

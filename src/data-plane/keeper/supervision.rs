@@ -18,6 +18,8 @@ const DRAINING_MAX: usize = 4;
 const FILES_INTERVAL: Duration = Duration::from_secs(1);
 /// How long requests in flight have when the node stops for good.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+/// The delay after a process of this build could not be started beside an older one.
+const REPLACE_RETRY: Duration = Duration::from_secs(10);
 const STOP_POLL: Duration = Duration::from_millis(20);
 
 /// Why the node has no data plane.
@@ -104,15 +106,24 @@ impl Inner {
         let wanted = launch::start_of(&self.config)?;
         let mut links = Links::new();
         let mut is_outdated = self.adopt(&wanted, &mut links).await;
+        let mut replace_at = Instant::now();
 
         let mut wishes = self.wishes.subscribe();
         let mut ticks = tokio::time::interval(FILES_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            if self.needs_process(is_outdated) {
-                let process = self.start(&wanted).await?;
-                self.link(process, true, &mut links);
-                is_outdated = false;
+            if self.needs_process(is_outdated && Instant::now() >= replace_at) {
+                match self.start(&wanted).await {
+                    Ok(process) => {
+                        self.link(process, true, &mut links);
+                        is_outdated = false;
+                    }
+                    Err(error) if self.state.lock().current.is_some() => {
+                        tracing::warn!(%error, "the data plane of the previous build keeps serving; retrying");
+                        replace_at = Instant::now() + REPLACE_RETRY;
+                    }
+                    Err(error) => return Err(error),
+                }
             }
 
             tokio::select! {
@@ -133,13 +144,14 @@ impl Inner {
     /// Links the running processes. Returns whether the one that serves differs from what this agent would start.
     async fn adopt(self: &Arc<Self>, wanted: &Start, links: &mut Links) -> bool {
         let all = self.connect_all().await;
-        let current = all.iter().rfind(|process| !process.greeting.is_draining);
+        // An agent that died during a replacement leaves a newer process that has nothing to serve.
+        let candidates = all.iter().filter(|process| !process.greeting.is_draining);
+        let current = candidates.max_by_key(|process| process.greeting.is_configured);
         let is_outdated = current.is_some_and(|process| process.greeting.start != *wanted);
         let current = current.map(|connected| connected.process.pid);
 
         let surplus = all.len().saturating_sub(DRAINING_MAX);
-        // Newest first, so that no other is told to drain before the current one is known.
-        for (age, connected) in all.into_iter().enumerate().rev() {
+        for (age, connected) in all.into_iter().enumerate() {
             let pid = connected.process.pid;
             if age < surplus && Some(pid) != current {
                 tracing::warn!(pid, "too many replaced data planes still have connections; killing the oldest");

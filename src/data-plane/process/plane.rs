@@ -21,7 +21,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::log::Log;
 use super::threads::Threads;
 use super::{access_log, control};
-use crate::protocol::{Greeting, Report, Role, Start, Update};
+use crate::protocol::{Greeting, Report, Role, Start, TRAFFIC_MAX, Update};
 
 /// A node sends an update every second, so one that is silent for this long is frozen.
 const NODE_SILENCE: Duration = Duration::from_secs(3);
@@ -218,12 +218,15 @@ impl Plane {
 
     pub fn report(&self, has_traffic: bool) -> Report {
         let mut state = self.state.lock();
+        let mut traffic = if has_traffic { self.proxy.take_traffic() } else { Vec::new() };
+        traffic.truncate(TRAFFIC_MAX);
+
         Report {
             sockets: state.sockets.keys().copied().collect(),
             yielded: std::mem::take(&mut state.yielded),
             connections: self.proxy.connections() as u64,
             memory_bytes: state.memory_bytes,
-            traffic: if has_traffic { self.proxy.take_traffic() } else { Vec::new() },
+            traffic,
             log: self.log.take(),
         }
     }

@@ -98,7 +98,7 @@ impl Sandbox {
     pub fn enter(&self) -> io::Result<()> {
         // In a user namespace that user may not exist, and root is an ordinary user of the machine anyway.
         let has_own_user = geteuid().is_root() && become_user().is_ok();
-        if geteuid().is_root() && !phalanx_sys::users::is_rootless() {
+        if geteuid().is_root() && !phalanx_sys::is_rootless() {
             return Err(io::Error::other(format!("cannot become the user {USER}")));
         }
 
@@ -136,7 +136,7 @@ fn filter() -> Result<BpfProgram, BackendError> {
     let mut rules: BTreeMap<i64, Vec<SeccompRule>> = ALLOWED.iter().map(|call| (*call, Vec::new())).collect();
     rules.extend([
         (libc::SYS_clone, vec![SeccompRule::new(vec![is_thread])?]),
-        (libc::SYS_fcntl, one_of(1, &[libc::F_DUPFD_CLOEXEC, libc::F_GETFD, libc::F_GETFL])?),
+        (libc::SYS_fcntl, one_of(1, &[libc::F_DUPFD_CLOEXEC, libc::F_GETFD, libc::F_GETFL, libc::F_SETFL])?),
         (libc::SYS_ioctl, one_of(1, &[libc::FIONBIO as libc::c_int])?),
         (libc::SYS_prctl, one_of(0, &[libc::PR_SET_NAME])?),
         (libc::SYS_prlimit64, vec![SeccompRule::new(vec![only_reads])?]),

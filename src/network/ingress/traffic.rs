@@ -36,7 +36,6 @@ pub struct Site {
 
 /// What one Ingress has served in some interval.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct Traffic {
     /// Empty for requests that match no Ingress.
     pub namespace: String,
