@@ -16,6 +16,8 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use phalanx_cli_base::error::{println, warn};
 use phalanx_cli_base::interrupts::Interrupts;
 use phalanx_cli_base::progress::Progress;
@@ -110,6 +112,7 @@ pub async fn run(args: InstallArgs, global: &Global) -> Result<(), CliError> {
 
     let was_ready = status.as_ref().is_some_and(node::is_ready);
     let had_dir = node.dir.0.exists();
+    let had_data_plane = !node::data_planes(&node.dir).is_empty();
     let mut interrupts = Interrupts::listen()?.or_hang_up()?;
     let (began, mut changes) = (Timestamp::now(), Changes::default());
     let progress = Progress::start(format!("installing the {}", node::role_name(node.member_role())));
@@ -152,7 +155,15 @@ pub async fn run(args: InstallArgs, global: &Global) -> Result<(), CliError> {
             Err(error)
         }
         Err(Failure::Late(error) | Failure::Broken(error)) => {
-            match undo(changes, installed.is_some(), pid.is_some()).await {
+            let undone = undo(changes, installed.is_some(), pid.is_some()).await;
+            if !had_data_plane {
+                // A version before 0.1.5 cannot adopt it, and it would keep the Ingress ports.
+                for pid in node::data_planes(&node.dir) {
+                    let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+                }
+            }
+
+            match undone {
                 Ok(()) if installed.is_some() => warn("restored the previous installation"),
                 Ok(()) if is_member => warn(&format!(
                     "removed the service, and kept {}. The node is still a member of its cluster: fix the cause and repeat this command, or run `phalanx node remove` on another server",

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use phalanx_cli_base::{CliError, input};
 use phalanx_cluster::admin::{self, AdminRequest};
+use phalanx_cluster::launcher::processes;
 use phalanx_cluster::layout::{NodeDir, NodeFile};
 use phalanx_security::{JoinToken, TokenRole, certificates, fingerprint};
 use serde_json::Value;
@@ -159,4 +160,11 @@ fn read_token(file: &Path) -> Result<String, CliError> {
         true => input::limited(std::io::stdin().take(TOKEN_BYTES_MAX), "standard input"),
         false => input::read(file),
     }
+}
+
+/// The process ids of the node's data planes, which outlive its own process.
+pub(crate) fn data_planes(dir: &NodeDir) -> Vec<i32> {
+    let all = processes::table();
+    let is_data_plane = |pid: &i32| all[pid].args.get(1).is_some_and(|command| command == "data-plane");
+    processes::of_node(&all, None, &dir.0).into_iter().filter(is_data_plane).collect()
 }

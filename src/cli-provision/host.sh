@@ -318,9 +318,20 @@ switch() {
     fail "the node did not come back, and $restored. The cause: $problem"
 }
 
+# Versions before 0.1.5 cannot adopt a data plane, which would keep their Ingress ports.
+end_orphaned_data_plane() {
+    case $(timeout 10 "$BINARY" --version) in *" 0.1."[0-4] | *" 0.1."[0-4]" "*) ;; *) return 0 ;; esac
+    for socket in "$dir"/agent/data-plane/*.sock; do
+        name=${socket##*/}
+        grep -qsaF "$dir/agent/data-plane" "/proc/${name%%-*}/cmdline" && kill -9 "${name%%-*}"
+    done
+    return 0
+}
+
 restore() {
     stop 1
     put previous
+    end_orphaned_data_plane
     restored="runs with its previous binary and settings again"
     start 60 || restored="does not start with its previous binary and settings either ($why)"
     flush

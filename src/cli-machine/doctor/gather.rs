@@ -12,7 +12,6 @@ use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use nix::sys::statvfs::{FsFlags, statvfs};
 use nix::unistd::{AccessFlags, access, geteuid};
 use phalanx_cluster::addresses::{API_PORT, TRANSPORT_PORT};
-use phalanx_cluster::launcher::processes;
 use phalanx_cluster::member::roles::api_address;
 use phalanx_network::dns::ResolvConf;
 use phalanx_network::ingress::IngressPorts;
@@ -201,9 +200,7 @@ fn ports(node: &Node, is_running: bool) -> Vec<Port> {
     let tcp = tcp.filter(|socket| socket.state == TcpState::Listen).map(|socket| (socket.local_address, "tcp"));
     let udp = [procfs::net::udp(), procfs::net::udp6()].into_iter().flatten().flatten();
     let used: Vec<(SocketAddr, &str)> = tcp.chain(udp.map(|socket| (socket.local_address, "udp"))).collect();
-    let all = processes::table();
-    let is_data_plane = |pid: &i32| all[pid].args.get(1).is_some_and(|command| command == "data-plane");
-    let has_data_plane = processes::of_node(&all, None, &node.dir.0).iter().any(is_data_plane);
+    let has_data_plane = !crate::node::data_planes(&node.dir).is_empty();
     let port = |(at, protocol, purpose): (SocketAddr, &'static str, Purpose)| {
         // The tunnel and the data plane outlive the node's process.
         let may_be_own = match purpose {
