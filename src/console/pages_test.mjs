@@ -132,6 +132,7 @@ function cluster(method, url, body, headers) {
     const node = (name, state, pid) => ({ name, state, pid, leaseAgeMs: 9, answers: true, links: pid && links, delayMs: name === 'n1' ? 20 : 0 });
     const nodes = [node('n1', 'Ready', 1), dead ? node('n2', 'Lost', null) : node('n2', 'Ready', 2)];
     const status = { leader: 'n1', faults: ['kill', 'start', 'crash'], nodes, advice: dead ? ['start n2 again'] : [] };
+    if (dead) status.requests = { sent: 900, failed: 2, repeated: 0, slowestMs: 41.3 };
     return Promise.resolve(duringStatus?.()).then(() => status);
   }
   // The Service responds while n2 is alive.
@@ -285,12 +286,15 @@ const tests = {
     const service = page.querySelectorAll('select').find((element) => element.textContent.includes('shop/web:80'));
     service.value = '/api/v1/namespaces/shop/services/web:80/proxy/';
     await service.dispatch('change');
+    const visits = page.all().find((element) => element.className === 'stats visits');
+    assert.ok(visits.hidden, 'only the demo counts requests');
     await press('Kill n2');
     assert.equal(notice.textContent, 'n2 killed');
     assert.ok(atKill.includes('1/2pods Ready') && atKill.includes('killed, not detected yet'), atKill);
     await has('n2 was killed with 1 pod.');
     await has('0 of 1 links, none to n2');
     await has('start n2 again');
+    assert.deepEqual([visits.hidden, visits.textContent], [false, '900requests sent2failed41 msslowest request']);
     const liveRegion = page.all().find((element) => element.getAttribute('role') === 'status');
     assert.equal(liveRegion.textContent, 'n2 was killed with 1 pod.');
     const emit = (type, row) => streams['/api/v1/pods'].push({ type, object: table(POD_COLUMNS, [row]) });

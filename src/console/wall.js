@@ -90,6 +90,11 @@ export async function wall(place, signal) {
 
   const stats = Object.fromEntries(['ready', 'machines', 'leader'].map((name) => [name, h('strong', null, '–')]));
   stats.links = h('span');
+  const visits = Object.fromEntries(['sent', 'failed', 'slowest'].map((name) => [name, h('strong')]));
+  visits.element = h('section', { class: 'stats visits', 'aria-label': 'The requests of the demo', hidden: true },
+    h('div', null, visits.sent, h('span', null, 'requests sent')),
+    h('div', null, visits.failed, h('span', null, 'failed')),
+    h('div', null, visits.slowest, h('span', null, 'slowest request')));
   const board = h('div', { class: 'machines', role: 'list', 'aria-label': 'Machines' });
   const arm = h('label', { class: 'arm', hidden: true },
     h('input', { type: 'checkbox', onchange: (event) => {
@@ -116,6 +121,7 @@ export async function wall(place, signal) {
       h('div', null, stats.leader, h('span', null, 'leader')),
       ring,
       failureView.stopwatch),
+    visits.element,
     // Nothing in this row may wrap when its text grows, or a click could hit the wrong control.
     h('div', { class: 'row' }, arm, killLeader, requests.element, aim),
     board,
@@ -316,6 +322,7 @@ export async function wall(place, signal) {
     hasLeases = true;
     faults = status.faults ?? [];
     arm.hidden = faults.length === 0;
+    paintVisits(status.requests);
     const lines = status.advice ?? [];
     text(advice, lines.join('\n'));
     advice.hidden = lines.length === 0;
@@ -455,6 +462,16 @@ export async function wall(place, signal) {
     text(stats.machines, `${order.filter(isUp).length}/${order.length}`);
     stats.machines.classList.toggle('long', order.length >= 1_000);
     paintQueue();
+  }
+
+  /** Draws the counts of the requests that `phalanx demo` sends. Other clusters have none. */
+  function paintVisits(counts) {
+    visits.element.hidden = !counts;
+    if (!counts) return;
+    text(visits.sent, String(counts.sent));
+    text(visits.failed, String(counts.failed));
+    visits.failed.classList.toggle('trouble', counts.failed > 0);
+    text(visits.slowest, duration(counts.slowestMs));
   }
 
   /** Draws the list of unscheduled pods. */

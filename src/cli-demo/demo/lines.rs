@@ -5,6 +5,8 @@ use std::time::Duration;
 use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
 
 use super::core::{Show, ms};
+use super::tally::Tally;
+use super::visitor::{PERIOD, TIMEOUT};
 
 /// `[  1.234 s] text`.
 pub fn line(at: Duration, text: &str) -> String {
@@ -30,6 +32,19 @@ pub fn table(show: &Show, columns: Option<u16>) -> String {
         }
     }
     table.to_string()
+}
+
+/// Formats the visitor's counts, and explains them.
+pub(super) fn requests(tally: Tally) -> String {
+    format!(
+        "{tally}\n\n\
+         A visitor sent a GET every {}, to each node's Ingress in turn. It failed\n\
+         without a pod's 200 response within {} s. Like a browser, the visitor tried the\n\
+         next node if a connection was refused, and repeated a request once if its\n\
+         connection closed before the response.",
+        ms(PERIOD),
+        TIMEOUT.as_secs()
+    )
 }
 
 /// Explains what the measurements do and do not show.
@@ -59,7 +74,8 @@ mod tests {
         show.apply(Event::Kill { node: "n1".into(), leader: true }, Duration::ZERO);
         show.apply(Event::Restart(vec!["n4".into(), "n1".into()]), Duration::ZERO);
         let text = table(&show, Some(80));
-        let widest = text.lines().chain(HONESTY.lines()).map(|line| line.chars().count()).max();
+        let requests = requests(Tally::default());
+        let widest = text.lines().chain(HONESTY.lines()).chain(requests.lines()).map(|line| line.chars().count()).max();
         assert!(widest <= Some(80), "{text}");
         assert!(text.contains("n4 and n1 started again") && text.contains("no extra pods"), "{text}");
         assert!(table(&show, None).lines().any(|line| line.chars().count() > 80));

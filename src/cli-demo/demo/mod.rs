@@ -1,23 +1,29 @@
 //! `phalanx demo`: shows a cluster recovering from failures, in one command, without root or kubectl.
 //!
-//! `core` holds the state, `view` and `lines` display it, and `run` performs the steps.
+//! `core` holds the state, `view` and `lines` display it, and `run` performs the steps. Meanwhile, `visitor`
+//! sends requests to the application that `site` serves, and `tally` counts them.
 
 pub mod core;
 pub mod lines;
 pub mod run;
+mod site;
+mod tally;
 pub mod view;
+mod visitor;
 
 use clap::Args;
 use phalanx_cli_base::{CliError, Global};
 
 /// Arguments of `phalanx demo`.
 #[derive(Args, Clone, Debug)]
-#[command(after_help = "The demo uses a temporary directory, and removes it and stops all its processes at the end.
+#[command(after_help = "A visitor sends 100 requests a second through the Ingress, and counts those that fail.
+The demo uses a temporary directory, and removes it and stops all its processes at the end.
 The exit code is 0 only if all replicas became Ready again after each failure.
 
 Examples:
   phalanx demo              Show a live view on a terminal, plain lines otherwise
   phalanx demo --plain      Print plain lines, even on a terminal
+  phalanx demo --stay       Keep running, so that you can kill nodes in the web console
   phalanx demo -o json      Print the measurements as JSON")]
 pub struct DemoArgs {
     /// Number of nodes
@@ -35,6 +41,10 @@ pub struct DemoArgs {
     /// Print plain lines even on a terminal
     #[arg(long)]
     pub plain: bool,
+
+    /// Keep the cluster and the visitor running after the last step, until you quit
+    #[arg(long)]
+    pub stay: bool,
 }
 
 /// Runs the command.

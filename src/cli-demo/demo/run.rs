@@ -1,4 +1,4 @@
-//! Performs the demo: starts a cluster and a Deployment, kills two nodes, restarts them, and cleans up.
+//! Performs the demo: starts a cluster and a Deployment, kills and restarts two nodes under requests, and cleans up.
 //!
 //! No process or file is left behind, even after a failure, Ctrl-C, `q` or a panic.
 
@@ -23,7 +23,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::DemoArgs;
 use super::core::{Event, Node, Show};
-use super::{lines, view};
+use super::visitor::Visitor;
+use super::{lines, site, view};
 
 /// Timeout for all pods to become Ready at the start.
 const START_LIMIT: Duration = Duration::from_secs(60);
@@ -37,6 +38,7 @@ const STEADY: Duration = Duration::from_secs(1);
 /// The demo's state, clock and output.
 struct Stage {
     show: Mutex<Show>,
+    visitor: Arc<Visitor>,
     begun: Instant,
     changed: watch::Sender<()>,
     quit: CancellationToken,
@@ -109,9 +111,11 @@ impl Stage {
 
     async fn breathe(&self) -> Result<(), CliError> {
         tokio::select! {
-            () = tokio::time::sleep(PAUSE) => Ok(()),
-            () = self.quit.cancelled() => Err(self.interrupted()),
+            () = tokio::time::sleep(PAUSE) => {}
+            () = self.quit.cancelled() => return Err(self.interrupted()),
         }
+        self.note(self.visitor.tally().to_string());
+        Ok(())
     }
 }
 
@@ -125,6 +129,7 @@ pub async fn run(args: DemoArgs, global: &Global) -> Result<(), CliError> {
     let (changed, _) = watch::channel(());
     let stage = Arc::new(Stage {
         show: Mutex::new(Show::new(args.replicas as usize)),
+        visitor: Arc::default(),
         begun: Instant::now(),
         changed,
         quit: CancellationToken::new(),
@@ -135,7 +140,9 @@ pub async fn run(args: DemoArgs, global: &Global) -> Result<(), CliError> {
     let done = CancellationToken::new();
     let viewer = (out == Out::View).then(|| {
         let (stage, done) = (stage.clone(), done.clone());
-        tokio::task::spawn_blocking(move || view::run(&stage.show, stage.begun, &stage.quit, &done))
+        tokio::task::spawn_blocking(move || {
+            view::run_with_requests(&stage.show, || stage.visitor.tally(), stage.begun, &stage.quit, &done)
+        })
     });
     let signals = {
         let stage = stage.clone();
@@ -158,15 +165,17 @@ pub async fn run(args: DemoArgs, global: &Global) -> Result<(), CliError> {
         warn(&format!("cannot draw on the terminal: {error}"));
     }
     let show = stage.show.lock().clone();
+    let tally = stage.visitor.tally();
     if global.json() {
         let mut document = show.json();
+        document["requests"] = tally.json();
         document["ok"] = result.is_ok().into();
         print(&text::json(&document)?)?;
     } else if !show.stopwatches.is_empty() {
         let terminal = std::io::stdout().is_terminal().then(crossterm::terminal::size);
         // Some terminals report a width of 0.
         let columns = terminal.and_then(Result::ok).map(|(columns, _)| columns).filter(|columns| *columns > 0);
-        print(&format!("\n{}\n{}\n", lines::table(&show, columns), lines::HONESTY))?;
+        print(&format!("\n{}\n{}\n\n{}\n", lines::table(&show, columns), lines::requests(tally), lines::HONESTY))?;
     }
     result
 }
@@ -179,7 +188,8 @@ async fn in_directory(stage: &Arc<Stage>, args: &DemoArgs) -> Result<(), CliErro
         .map_err(|e| CliError::new(format!("cannot create a temporary directory: {e}")))?;
     let (nodes, servers) = (text::counted(args.nodes, "node"), text::counted(args.servers, "server"));
     stage.emit(Event::Act(format!("Starting {nodes}, including {servers}")));
-    let options = UpOptions::of_processes(dir.path().join("cluster"), "demo", args.nodes, args.servers);
+    let mut options = UpOptions::of_processes(dir.path().join("cluster"), "demo", args.nodes, args.servers);
+    options.ingress = site::FREE_PORTS;
     let progress = |progress| match progress {
         UpProgress::Ready { node } => stage.note(format!("{node} is up")),
         UpProgress::Starting { .. } | UpProgress::Resuming { .. } => {}
@@ -192,7 +202,7 @@ async fn in_directory(stage: &Arc<Stage>, args: &DemoArgs) -> Result<(), CliErro
             return Err(stage.interrupted());
         }
     };
-    let played = AssertUnwindSafe(play(stage, &cluster)).catch_unwind().await;
+    let played = AssertUnwindSafe(play(stage, &cluster, args.stay)).catch_unwind().await;
     stage.emit(Event::Act("Stopping everything".into()));
     let stopped = stop(&cluster).await;
     let removed = dir.close().map_err(|e| CliError::new(format!("cannot remove the temporary directory: {e}")));
@@ -217,7 +227,7 @@ async fn stop(cluster: &LocalCluster) -> Result<(), CliError> {
     stopped.map_err(CliError::new)
 }
 
-async fn play(stage: &Arc<Stage>, cluster: &LocalCluster) -> Result<(), CliError> {
+async fn play(stage: &Arc<Stage>, cluster: &LocalCluster, stays: bool) -> Result<(), CliError> {
     let nodes: Vec<Node> = cluster.nodes().into_iter().map(|n| Node { name: n.name, server: n.server }).collect();
     stage.emit(Event::Nodes(nodes.clone()));
     stage.emit(Event::Leader(Some(leader(&cluster.view(), None).await?)));
@@ -226,13 +236,50 @@ async fn play(stage: &Arc<Stage>, cluster: &LocalCluster) -> Result<(), CliError
     let _observers = observe(&clients, sender);
     let _listener = listen(stage.clone(), receiver);
 
+    deploy(stage, &clients, &nodes).await?;
+
+    stage.emit(Event::Act("Sending requests through the Ingress".into()));
+    let dir = cluster.place();
+    stage.note(format!("web console: phalanx console --dir {}", dir.display()));
+    let finished = CancellationToken::new();
+    let steps = async {
+        let _finish = finished.drop_guard_ref();
+        fail_and_recover(stage, cluster, &clients, &nodes).await?;
+        if stays {
+            stay(stage, cluster).await;
+        }
+        Ok(())
+    };
+    let requests = stage.visitor.run(&finished, |failure| stage.note(format!("a request failed: {failure}")));
+    let updates = finished.run_until_cancelled(async {
+        tokio::join!(site::keep_resolving(&clients, &stage.visitor), site::keep_publishing(&dir, &stage.visitor))
+    });
+    tokio::join!(steps, requests, updates).0
+}
+
+/// Starts the application, and waits until every node serves it.
+async fn deploy(stage: &Stage, clients: &[(String, ApiClient)], nodes: &[Node]) -> Result<(), CliError> {
     let replicas = stage.show.lock().replicas;
     stage.emit(Event::Act(format!("Applying a Deployment of {}", text::counted(replicas, "replica"))));
+    site::create(clients).await?;
     let deployment = workload(replicas);
     let path = format!("/apis/apps/v1/namespaces/{NAMESPACE}/deployments");
-    any(&clients, async |c: &ApiClient| c.post(&path, &deployment).await).await?;
+    any(clients, async |c: &ApiClient| c.post(&path, &deployment).await).await?;
     stage.until("all pods Ready", START_LIMIT, |s| s.board.settled(s.replicas)).await?;
     stage.note(format!("{replicas}/{replicas} pods Ready"));
+
+    let names: Vec<String> = nodes.iter().map(|node| node.name.clone()).collect();
+    let served = site::until_served(clients, &stage.visitor, &names, START_LIMIT);
+    stage.quit.run_until_cancelled(served).await.unwrap_or_else(|| Err(stage.interrupted()))
+}
+
+/// Kills an agent and then the leader, and starts both again.
+async fn fail_and_recover(
+    stage: &Stage,
+    cluster: &LocalCluster,
+    clients: &[(String, ApiClient)],
+    nodes: &[Node],
+) -> Result<(), CliError> {
     stage.breathe().await?;
 
     // Pick an agent, so that the control plane keeps its quorum after the second kill.
@@ -266,12 +313,26 @@ async fn play(stage: &Arc<Stage>, cluster: &LocalCluster) -> Result<(), CliError
     futures::future::try_join_all(starts).await.map_err(CliError::new)?;
     stage.until("recovery after both nodes restarted", RECOVERY_LIMIT, Show::all_stopped).await?;
     steady(stage).await?;
-    let there = any(&clients, async |c: &ApiClient| is_there(c, &accepted.name).await).await?;
+    let there = any(clients, async |c: &ApiClient| is_there(c, &accepted.name).await).await?;
     if !there {
         return Err(CliError::new("a write that was acknowledged during the failover is missing"));
     }
     stage.note("the write acknowledged during the failover is still there");
     Ok(())
+}
+
+/// Lets the user inject faults, until the demo is quit.
+async fn stay(stage: &Stage, cluster: &LocalCluster) {
+    stage.emit(Event::Act("Running until you quit".into()));
+    stage.note(format!("now kill a node: phalanx console --dir {}", cluster.place().display()));
+
+    let follow_leader = async {
+        loop {
+            stage.emit(Event::Leader(leader(&cluster.view(), None).await.ok()));
+            tokio::time::sleep(PAUSE).await;
+        }
+    };
+    stage.quit.run_until_cancelled(follow_leader).await;
 }
 
 /// Checks that the state remains stable for a while.

@@ -1,6 +1,6 @@
-//! The demo's live view: nodes with their pods, stopwatches and events.
+//! The demo's live view: nodes with their pods, requests, stopwatches and events.
 //!
-//! Only draws a [`Show`]. Always restores the terminal on exit.
+//! Only draws a [`Show`] and the visitor's counts. Always restores the terminal on exit.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -15,6 +15,7 @@ use ratatui::widgets::{Block, Borders, Paragraph};
 use tokio_util::sync::CancellationToken;
 
 use super::core::{Node, Show, ms};
+use super::tally::Tally;
 
 /// Time between two frames.
 const FRAME: Duration = Duration::from_millis(40);
@@ -23,12 +24,23 @@ const TITLE_SPACES: usize = 3;
 
 /// Draws until `done`; `q`, Esc and Ctrl-C cancel `quit`. Blocks: needs a thread of its own.
 pub fn run(show: &Mutex<Show>, begun: Instant, quit: &CancellationToken, done: &CancellationToken) -> io::Result<()> {
+    run_with_requests(show, Tally::default, begun, quit, done)
+}
+
+/// Like [`run`], and also draws the counts that `tally` returns.
+pub(super) fn run_with_requests(
+    show: &Mutex<Show>,
+    tally: impl Fn() -> Tally,
+    begun: Instant,
+    quit: &CancellationToken,
+    done: &CancellationToken,
+) -> io::Result<()> {
     let mut terminal = ratatui::try_init()?;
     let result: io::Result<()> = (|| {
         while !done.is_cancelled() {
             // Draw from a copy, so that the lock is not held meanwhile.
             let picture = show.lock().clone();
-            terminal.draw(|frame| draw(frame, &picture, begun.elapsed(), quit.is_cancelled()))?;
+            terminal.draw(|frame| draw(frame, &picture, tally(), begun.elapsed(), quit.is_cancelled()))?;
             if event::poll(FRAME)?
                 && let Input::Key(key) = event::read()?
                 && key.kind == KeyEventKind::Press
@@ -45,9 +57,10 @@ pub fn run(show: &Mutex<Show>, begun: Instant, quit: &CancellationToken, done: &
     result.and(ratatui::try_restore())
 }
 
-fn draw(frame: &mut Frame<'_>, show: &Show, now: Duration, quitting: bool) {
+fn draw(frame: &mut Frame<'_>, show: &Show, tally: Tally, now: Duration, quitting: bool) {
     let watches = u16::try_from(show.stopwatches.len()).unwrap_or(u16::MAX).clamp(1, 6);
-    let [head, nodes, clocks, feed, foot] = Layout::vertical([
+    let [head, requests, nodes, clocks, feed, foot] = Layout::vertical([
+        Constraint::Length(1),
         Constraint::Length(1),
         Constraint::Min(8),
         Constraint::Length(watches + 2),
@@ -65,6 +78,7 @@ fn draw(frame: &mut Frame<'_>, show: &Show, now: Duration, quitting: bool) {
         Span::raw(format!("  {}", show.act)),
     ]);
     frame.render_widget(Paragraph::new(title), head);
+    draw_requests(frame, tally, requests);
 
     let columns = Layout::horizontal(show.nodes.iter().map(|_| Constraint::Fill(1))).split(nodes);
     for (node, area) in show.nodes.iter().zip(columns.iter()) {
@@ -76,11 +90,22 @@ fn draw(frame: &mut Frame<'_>, show: &Show, now: Duration, quitting: bool) {
     frame.render_widget(Paragraph::new(Line::styled(help, Style::new().fg(Color::DarkGray))), foot);
 }
 
+fn draw_requests(frame: &mut Frame<'_>, tally: Tally, area: Rect) {
+    if tally.sent == 0 {
+        return;
+    }
+
+    let color = if tally.failed == 0 { Color::Green } else { Color::Red };
+    let line = Line::styled(format!(" {tally}"), Style::new().fg(color).add_modifier(Modifier::BOLD));
+    frame.render_widget(Paragraph::new(line), area);
+}
+
 fn draw_node(frame: &mut Frame<'_>, show: &Show, node: &Node, area: Rect) {
     let killed = show.board.is_killed(&node.name);
     let (state, color) = match (killed, show.board.node_ready(&node.name)) {
         (true, _) => ("KILLED", Color::Red),
         (false, true) => ("Ready", Color::Green),
+        (false, false) if !show.board.on(&node.name).is_empty() => ("not Ready", Color::Yellow),
         (false, false) => ("starting", Color::Yellow),
     };
     let star = if show.leader.as_deref() == Some(node.name.as_str()) { "★ " } else { "" };
@@ -160,7 +185,8 @@ mod tests {
 
     fn picture(show: &Show, width: u16, height: u16) -> String {
         let mut terminal = Terminal::new(TestBackend::new(width, height)).expect("backend");
-        terminal.draw(|frame| draw(frame, show, Duration::from_millis(1500), false)).expect("drawn");
+        let tally = Tally { sent: 150, ..Tally::default() };
+        terminal.draw(|frame| draw(frame, show, tally, Duration::from_millis(1500), false)).expect("drawn");
         terminal.backend().to_string()
     }
 
@@ -185,7 +211,7 @@ mod tests {
         }
         show.apply(Event::Kill { node: "n2".into(), leader: false }, Duration::from_millis(500));
         let text = picture(&show, 80, 24);
-        for part in ["n2 agent KILLED", "✗ x7f2k", "0/1 Ready", "1.000 s"] {
+        for part in ["n2 agent KILLED", "✗ x7f2k", "0/1 Ready", "1.000 s", "150 requests sent, 0 failed"] {
             assert!(text.contains(part), "missing {part}:\n{text}");
         }
     }

@@ -11,6 +11,8 @@ use phalanx_local::ClusterView;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
+use crate::failover::REQUESTS_FILE;
+
 /// The `phalanx chaos` subcommands that apply to a node.
 const FAULTS: [&str; 6] = ["kill", "stop", "start", "partition", "delay", "heal"];
 /// The subcommand that applies to a pod.
@@ -48,14 +50,20 @@ impl Machines {
         })
     }
 
-    /// Returns the result of `phalanx status` and the available faults.
+    /// Returns the result of `phalanx status`, the available faults, and the counts of the demo's requests.
     ///
     /// # Errors
     /// 404 if the cluster is not local.
     pub async fn status(&self) -> Result<Value, Status> {
-        let mut status = self.cluster()?.status().await;
+        let cluster = self.cluster()?;
+        let mut status = cluster.status().await;
         let faults: Vec<&str> = FAULTS.into_iter().chain([CRASH]).collect();
         status["faults"] = json!(faults);
+
+        // Only the demo's cluster has this file.
+        if let Ok(counts) = tokio::fs::read(cluster.dir.0.join(REQUESTS_FILE)).await {
+            status["requests"] = serde_json::from_slice(&counts).unwrap_or_default();
+        }
         Ok(status)
     }
 

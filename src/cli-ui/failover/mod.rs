@@ -25,6 +25,8 @@ pub const NAMESPACE: &str = "default";
 pub const APP: &str = "phalanx-demo";
 /// Port of the workload, on each pod's own address.
 pub const PORT: u16 = 8080;
+/// The file in the demo's cluster directory with the counts of its requests, as JSON.
+pub const REQUESTS_FILE: &str = "requests.json";
 /// Timeout for a request to a healthy cluster.
 pub const ANSWER_DEADLINE: Duration = Duration::from_secs(10);
 

@@ -87,7 +87,15 @@ fn examples() -> Result {
     for example in EXAMPLES {
         run(&mut Command::new(programs.join("examples").join(example)))?;
     }
-    run(Command::new(programs.join("phalanx")).arg("demo"))
+
+    // The demo's exit code covers its pods, but not its requests.
+    let summary = output(Command::new(programs.join("phalanx")).args(["demo", "--output", "json"]))?;
+    eprintln!("{summary}");
+    let requests = &serde_json::from_str::<serde_json::Value>(&summary)?["requests"];
+    if requests["sent"] == 0 || requests["failed"] != 0 {
+        return Err(format!("the demo must send requests, and none may fail: {requests}").into());
+    }
+    Ok(())
 }
 
 fn lint() -> Result {

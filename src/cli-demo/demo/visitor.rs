@@ -1,0 +1,288 @@
+//! The demo's visitor: sends GET requests to the nodes' Ingress in turn, on a schedule that ignores slow responses.
+//!
+//! It recovers only as a browser does from a site with several addresses. If a connection is refused, it tries the next
+//! address. If a connection closes before the response, it repeats the request once, as Firefox does. It never repeats
+//! after a response or a timeout, and it keeps trying the addresses of dead nodes.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, Empty};
+use hyper::body::Incoming;
+use hyper::client::conn::http1::{self, SendRequest};
+use hyper::{Request, Response, StatusCode, header};
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use phalanx_cli_ui::failover::APP;
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
+use tokio_util::sync::CancellationToken;
+
+use super::tally::Tally;
+
+/// The time between two requests.
+pub(super) const PERIOD: Duration = Duration::from_millis(10);
+/// A request has failed if its response is not complete this long after it was due.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
+/// Further requests wait, and are still timed from when they were due. Only a stalled demo has that many.
+const IN_FLIGHT_MAX: usize = 600;
+/// The number of failures that are reported one by one. The others are only counted.
+const REPORTED_MAX: u64 = 20;
+
+/// Why a request has failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Failure {
+    #[error("no node serves the Ingress")]
+    NoEntrance,
+    #[error("cannot connect to {0}: {1}")]
+    Connect(SocketAddr, io::Error),
+    #[error("the connection to {0} failed: {1}")]
+    Broken(SocketAddr, hyper::Error),
+    #[error("{0} returned {1} with the text {2:?}")]
+    Wrong(SocketAddr, StatusCode, String),
+    #[error("no response within {} s", TIMEOUT.as_secs())]
+    TimedOut,
+}
+
+#[derive(Default)]
+pub(super) struct Visitor {
+    /// By the name of the node.
+    entrances: Mutex<BTreeMap<String, Arc<Entrance>>>,
+    tally: Mutex<Tally>,
+}
+
+/// One node's Ingress.
+struct Entrance {
+    address: SocketAddr,
+    /// The connections that are kept alive.
+    idle: Mutex<Vec<SendRequest<Empty<Bytes>>>>,
+}
+
+impl Visitor {
+    pub fn tally(&self) -> Tally {
+        *self.tally.lock()
+    }
+
+    /// Records the address of a node's Ingress, which changes when the node restarts.
+    pub fn set_address(&self, node: &str, address: SocketAddr) {
+        let mut entrances = self.entrances.lock();
+        if entrances.get(node).is_none_or(|known| known.address != address) {
+            entrances.insert(node.to_owned(), Arc::new(Entrance { address, idle: Mutex::default() }));
+        }
+    }
+
+    /// Checks that a node serves the application. This request is not counted.
+    pub async fn check(&self, node: &str) -> Result<(), Failure> {
+        let entrance = self.entrances.lock().get(node).cloned();
+        self.get(entrance.as_slice(), Instant::now()).await
+    }
+
+    /// Sends requests until `stop` is canceled, and then waits for the outcome of each.
+    pub async fn run(self: &Arc<Self>, stop: &CancellationToken, report: impl Fn(Failure)) {
+        // An interval makes up for missed ticks, and returns the time at which each was due.
+        let mut schedule = tokio::time::interval(PERIOD);
+        let mut in_flight = JoinSet::new();
+        let mut turn = 0;
+
+        while !stop.is_cancelled() || !in_flight.is_empty() {
+            tokio::select! {
+                due = schedule.tick(), if !stop.is_cancelled() && in_flight.len() < IN_FLIGHT_MAX => {
+                    in_flight.spawn(self.clone().visit(turn, due));
+                    turn += 1;
+                }
+                Some(joined) = in_flight.join_next() => match joined {
+                    Ok(None) => {}
+                    Ok(Some(failure)) => report(failure),
+                    Err(error) => std::panic::resume_unwind(error.into_panic()),
+                },
+                else => break,
+            }
+        }
+    }
+
+    /// Sends and counts one request. Returns its failure, if that is to be reported.
+    async fn visit(self: Arc<Self>, turn: usize, due: Instant) -> Option<Failure> {
+        let mut entrances: Vec<_> = self.entrances.lock().values().cloned().collect();
+        let first = turn.checked_rem(entrances.len()).unwrap_or_default();
+        entrances.rotate_left(first);
+
+        self.tally.lock().sent += 1;
+        let outcome = self.get(&entrances, due).await;
+
+        let mut tally = self.tally.lock();
+        tally.slowest = tally.slowest.max(due.elapsed());
+        tally.failed += u64::from(outcome.is_err());
+        outcome.err().filter(|_| tally.failed <= REPORTED_MAX)
+    }
+
+    async fn get(&self, entrances: &[Arc<Entrance>], due: Instant) -> Result<(), Failure> {
+        timeout_at(due + TIMEOUT, self.try_in_order(entrances)).await.unwrap_or(Err(Failure::TimedOut))
+    }
+
+    async fn try_in_order(&self, entrances: &[Arc<Entrance>]) -> Result<(), Failure> {
+        let mut failure = Failure::NoEntrance;
+        let mut is_repetition = false;
+
+        for entrance in entrances {
+            let address = entrance.address;
+            let mut connection = match entrance.connect().await {
+                Ok(connection) => connection,
+                Err(refused) => {
+                    failure = refused;
+                    continue;
+                }
+            };
+
+            self.tally.lock().repeated += u64::from(is_repetition);
+            match connection.send_request(request(address)).await {
+                Ok(response) => {
+                    verify(address, response).await?;
+                    entrance.idle.lock().push(connection);
+                    return Ok(());
+                }
+                Err(error) if is_repetition || error.is_parse() => return Err(Failure::Broken(address, error)),
+                Err(error) => failure = Failure::Broken(address, error),
+            }
+            is_repetition = true;
+        }
+        Err(failure)
+    }
+}
+
+impl Entrance {
+    /// Returns an idle connection that is still open, or else a new one.
+    async fn connect(&self) -> Result<SendRequest<Empty<Bytes>>, Failure> {
+        while let Some(mut connection) = self.take_idle() {
+            if connection.ready().await.is_ok() {
+                return Ok(connection);
+            }
+        }
+
+        let address = self.address;
+        let stream = TcpStream::connect(address).await.map_err(|error| Failure::Connect(address, error))?;
+        let handshake = http1::handshake(TokioIo::new(stream)).await;
+        let (connection, driver) = handshake.map_err(|error| Failure::Broken(address, error))?;
+        // It ends when `connection` is dropped, and its errors reach the request.
+        tokio::spawn(driver);
+        Ok(connection)
+    }
+
+    fn take_idle(&self) -> Option<SendRequest<Empty<Bytes>>> {
+        self.idle.lock().pop()
+    }
+}
+
+fn request(address: SocketAddr) -> Request<Empty<Bytes>> {
+    let request = Request::get("/").header(header::HOST, address.to_string());
+    request.body(Empty::new()).expect("invariant: an address is a valid header value")
+}
+
+/// Accepts only the complete greeting of one of the demo's pods.
+async fn verify(address: SocketAddr, response: Response<Incoming>) -> Result<(), Failure> {
+    let status = response.status();
+    let body = response.into_body().collect().await.map_err(|error| Failure::Broken(address, error))?.to_bytes();
+    let text = String::from_utf8_lossy(&body);
+
+    if status == StatusCode::OK && text.starts_with(&format!("Hello from pod {APP}-")) {
+        return Ok(());
+    }
+    Err(Failure::Wrong(address, status, text.trim().to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+    use tokio::net::{TcpListener, TcpSocket};
+
+    use super::*;
+
+    /// How a mock node treats each connection.
+    #[derive(Clone, Copy, Debug)]
+    enum Mock {
+        Refuses,
+        Closes,
+        Hangs,
+        Sends(&'static str),
+    }
+
+    const GREETS: Mock = Mock::Sends("HTTP/1.1 200 OK\r\ncontent-length: 29\r\n\r\nHello from pod phalanx-demo-a");
+
+    /// Returns a visitor of these nodes, and the tasks that hold their ports.
+    fn visitor_of(nodes: &[Mock]) -> (Arc<Visitor>, JoinSet<()>) {
+        let visitor = Arc::new(Visitor::default());
+        let mut tasks = JoinSet::new();
+        for (at, mock) in nodes.iter().copied().enumerate() {
+            let socket = TcpSocket::new_v4().unwrap();
+            socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+            visitor.set_address(&format!("n{at}"), socket.local_addr().unwrap());
+
+            match mock {
+                Mock::Refuses => tasks.spawn(hold(socket)),
+                Mock::Hangs => tasks.spawn(hold(socket.listen(1_024).unwrap())),
+                Mock::Closes => tasks.spawn(respond(socket.listen(8).unwrap(), "")),
+                Mock::Sends(response) => tasks.spawn(respond(socket.listen(8).unwrap(), response)),
+            };
+        }
+        (visitor, tasks)
+    }
+
+    async fn hold<T>(_socket: T) {
+        std::future::pending().await
+    }
+
+    async fn respond(listener: TcpListener, response: &str) {
+        loop {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            let mut lines = BufReader::new(&mut stream).lines();
+            while lines.next_line().await.unwrap().is_some_and(|line| !line.is_empty()) {}
+            stream.write_all(response.as_bytes()).await.unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn only_a_refusal_or_one_closed_connection_leads_to_the_next_node() {
+        let unavailable = Mock::Sends("HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\n\r\n");
+        let stranger = Mock::Sends("HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nhi");
+        let truncated = Mock::Sends("HTTP/1.1 200 OK\r\ncontent-length: 99\r\n\r\nHello from pod phalanx-demo-a");
+        let cases: [(&[Mock], u64, u64); 8] = [
+            (&[Mock::Refuses, Mock::Refuses, GREETS], 0, 0),
+            (&[Mock::Closes, Mock::Refuses, GREETS], 0, 1),
+            (&[Mock::Closes, Mock::Closes, GREETS], 1, 1),
+            (&[Mock::Refuses], 1, 0),
+            (&[unavailable, GREETS], 1, 0),
+            (&[stranger, GREETS], 1, 0),
+            (&[truncated, GREETS], 1, 0),
+            (&[], 1, 0),
+        ];
+
+        for (nodes, failed, repeated) in cases {
+            let (visitor, _tasks) = visitor_of(nodes);
+            let failure = visitor.clone().visit(0, Instant::now()).await;
+
+            let tally = visitor.tally();
+            assert_eq!((tally.sent, tally.failed, tally.repeated), (1, failed, repeated), "{nodes:?}: {failure:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_schedule_does_not_wait_for_responses_and_every_request_gets_an_outcome() {
+        let (visitor, _tasks) = visitor_of(&[Mock::Hangs]);
+        let stop = CancellationToken::new();
+        let reported = Mutex::new(0);
+
+        let stopper = async {
+            tokio::time::sleep(PERIOD * 30 + PERIOD / 2).await;
+            stop.cancel();
+        };
+        tokio::join!(visitor.run(&stop, |_| *reported.lock() += 1), stopper);
+
+        let tally = visitor.tally();
+        assert!(tally.sent > 30 && tally.failed == tally.sent && tally.slowest >= TIMEOUT, "{tally}");
+        assert_eq!(*reported.lock(), REPORTED_MAX);
+    }
+}
