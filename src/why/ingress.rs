@@ -5,7 +5,8 @@
 //! Ingress's status contradicts it.
 
 use phalanx_api::ingress::{
-    CLASS_ANNOTATION, CONTROLLER as OWN_CONTROLLER, REMEDY, explain, own_class, unmet, unmet_by_backends,
+    CLASS_ANNOTATION, COMPLETION, CONTROLLER as OWN_CONTROLLER, INCOMPLETE, REMEDY, explain, own_class, unmet,
+    unmet_by_backends,
 };
 use serde_json::Value;
 
@@ -18,7 +19,8 @@ const NOT_SERVED: &str = "NotServed";
 
 /// The built-in controller's events: the reason for a problem, the reason for its resolution, the finding, and the
 /// advice.
-const COMPLAINTS: [(&str, &str, &str, &str); 4] = [
+const COMPLAINTS: [(&str, &str, &str, &str); 5] = [
+    (INCOMPLETE[0], INCOMPLETE[1], "A protection refuses requests", COMPLETION),
     (NOT_SERVED, "Served", "No node serves it", "free these ports on the nodes, or choose others (`--ingress-ports`)"),
     (
         "BadCertificate",

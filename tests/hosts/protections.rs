@@ -43,9 +43,9 @@ fn an_ingress_with_an_unsupported_protection_is_closed_and_every_tool_says_why()
     };
 
     let closed = [
-        ("basic", format!("{NGINX}/auth-type=basic {NGINX}/auth-secret=users")),
-        ("sso", format!("{NGINX}/auth-url=http://login.test/verify")),
-        ("deny", format!("{NGINX}/denylist-source-range=10.0.0.0/8")),
+        ("basic", format!("{NGINX}/auth-type=digest {NGINX}/auth-secret=users")),
+        ("sso", format!("{NGINX}/auth-url=http://192.0.2.1/verify")),
+        ("waf", format!("{NGINX}/enable-modsecurity=true")),
         ("traefik", "--annotation traefik.ingress.kubernetes.io/router.middlewares=login@file".to_owned()),
     ];
     for (name, flags) in &closed {
@@ -74,11 +74,25 @@ fn an_ingress_with_an_unsupported_protection_is_closed_and_every_tool_says_why()
     world.phalanx(0, &["create", "rolebinding", "eve", "--clusterrole=view", "--user=eve"]);
     world.wait_for("the event", |world| output(world, &["why", "ingress/sso", "--as=eve"]).contains("It is closed"));
 
+    let login =
+        format!("create ingress login --rule 'login/*=web:80' {NGINX}/auth-type=basic {NGINX}/auth-secret=staff");
+    let missing = "the Secret \"staff\" does not exist";
+    assert!(kubectl(&login).1.contains("refuses requests for now"));
+    world.wait_for("the lack of the Secret", |world| output(world, &["why", "ingress/login"]).contains(missing));
+    assert!(output(&world, &["check"]).contains("default/login refuses requests"));
+    assert_eq!(get("login", "/"), "503");
+    world.phalanx(
+        0,
+        &["create", "secret", "generic", "staff", "--from-literal=auth=ada:{SHA}5en6G6MezRroT3XKqkdPOmY/BfQ="],
+    );
+    world.wait_for("the login", |_| get("login", "/") == "401");
+    assert_eq!(get("login", "/ -u ada:secret"), "200");
+
     assert!(warns("annotate ingress shop konghq.com/plugins=login"));
     world.wait_for("the route to close", |_| get("shop", "/") == "503");
     let file = world.dir().join("changed.yaml");
     let (_, manifest) =
-        kubectl(&format!("create ingress new --rule '/*=web:80' {NGINX}/limit-rps=1 --dry-run=client -o yaml"));
+        kubectl(&format!("create ingress new --rule '/*=web:80' {NGINX}/limit-rps=fast --dry-run=client -o yaml"));
     std::fs::write(&file, manifest).expect("written");
     assert!(output(&world, &["apply", "-f", file.to_str().expect("UTF-8")]).contains("get 503"));
 }

@@ -1,7 +1,8 @@
 //! The check of Ingresses: protections that are not applied, and TLS keys that any node can get.
 
-use phalanx_api::ingress::{APPROVAL_LABEL, REMEDY, explain, own_class, unmet};
+use phalanx_api::ingress::{APPROVAL_LABEL, COMPLETION, INCOMPLETE, REMEDY, explain, own_class, protections, unmet};
 use phalanx_cli_base::text::{list_at, name, str_at};
+use serde_json::Value;
 
 use super::{Found, quoted};
 use crate::Severity::{Low, Medium};
@@ -13,9 +14,14 @@ pub fn ingresses(facts: &Facts, found: &mut Found) {
     let services = found.read(&facts.services).unwrap_or_default();
 
     for ingress in ingresses {
+        let object = format!("{}/{}", str_at(ingress, "/metadata/namespace"), name(ingress));
         if let Some(why) = explain(&unmet(ingress, classes, services)) {
-            let object = format!("{}/{}", str_at(ingress, "/metadata/namespace"), name(ingress));
             found.add(Medium, &object, format!("the Ingress {object} is closed: {why}"), REMEDY);
+        } else if !protections(ingress).0.requirements().is_empty()
+            && own_class(ingress, classes).is_some()
+            && let Some(why) = found.read(&facts.ingress_events).and_then(|events| lack(ingress, events))
+        {
+            found.add(Medium, &object, format!("the Ingress {object} refuses requests: {why}"), COMPLETION);
         }
     }
 
@@ -30,4 +36,12 @@ pub fn ingresses(facts: &Facts, found: &mut Found) {
         );
         found.add(Low, &format!("ingressclass/{class}"), message, fix);
     }
+}
+
+/// What a protection lacks, as its controller last reported it. This command never reads the content of a Secret.
+fn lack<'a>(ingress: &Value, events: &'a [Value]) -> Option<&'a str> {
+    let own = events.iter().filter(|event| event["involvedObject"]["uid"] == ingress["metadata"]["uid"]);
+    let reports = own.filter(|event| INCOMPLETE.contains(&str_at(event, "/reason")));
+    let last = reports.max_by_key(|event| str_at(event, "/lastTimestamp"))?;
+    (last["reason"] == INCOMPLETE[0]).then(|| str_at(last, "/message"))
 }

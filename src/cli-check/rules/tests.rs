@@ -44,6 +44,7 @@ fn secure() -> Facts {
         network_policies: Ok(vec![policy(json!({"podSelector": {}}))]),
         ingresses: Ok(Vec::new()),
         ingress_classes: Ok(vec![json!({"metadata": {"name": "own"}, "spec": {"controller": "phalanx.dev/ingress"}})]),
+        ingress_events: Ok(Vec::new()),
         services: Ok(Vec::new()),
         cluster_roles: Ok(vec![
             role("all", json!({"apiGroups": ["*"], "resources": ["*"], "verbs": ["*"]})),

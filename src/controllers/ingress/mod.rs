@@ -2,6 +2,7 @@
 //!
 //! Must never touch an Ingress of another class, whose status belongs to its own controller.
 mod core;
+mod protections;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -18,9 +19,10 @@ use super::ownership::key_of;
 use super::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use super::watches::{Synced, Watches, feed};
 use super::writer::Writer;
+use phalanx_api::ingress::INCOMPLETE;
 use phalanx_api::ingress::settings::CLASS;
-use phalanx_network::ingress::routes::{class_of, faults_of, is_ours, secrets_of, why_closed};
-use phalanx_network::ingress::{Clearance, settings_of};
+use phalanx_network::ingress::routes::{class_of, faults_of, is_ours, protections_of, secrets_of, why_closed};
+use phalanx_network::ingress::{Clearance, SecretUse, settings_of};
 use phalanx_objects::{EventType, InformerEvent};
 
 /// How long a problem must last before it is reported. Nodes need time to settle which has the ports, and a certificate
@@ -41,7 +43,7 @@ const CERTIFICATE: Reasons = ["BadCertificate", "GoodCertificate"];
 const ANNOTATION: Reasons = ["BadAnnotation", "GoodAnnotation"];
 const CLOSED: Reasons = ["UnsupportedProtection", "Reopened"];
 const PUBLIC: Reasons = ["BadPublicAddress", "GoodPublicAddress"];
-const ALL: [Reasons; 5] = [CLOSED, SERVED, CERTIFICATE, ANNOTATION, PUBLIC];
+const ALL: [Reasons; 6] = [CLOSED, SERVED, CERTIFICATE, ANNOTATION, PUBLIC, INCOMPLETE];
 
 /// A problem with an Ingress.
 struct Complaint {
@@ -151,6 +153,16 @@ impl Ingresses {
         Ok(None)
     }
 
+    /// Whether an Ingress of this cluster has a rule for exactly this host.
+    fn serves(&self, host: &str) -> bool {
+        let has_rule = |ingress: &Ingress| {
+            let mut rules = ingress.spec.iter().flat_map(|spec| spec.rules.iter().flatten());
+            rules.any(|rule| rule.host.as_deref() == Some(host))
+        };
+        let is_own = |class: &str| self.classes.lock().get(class).is_some_and(|class| is_ours(class));
+        self.ingresses.lock().all().any(|ingress| has_rule(ingress) && class_of(ingress).is_some_and(is_own))
+    }
+
     fn all(&self, keys: &mut Vec<Key>) {
         keys.extend(self.ingresses.lock().all().map(|ingress| Key::from(key_of(&ingress.metadata))));
     }
@@ -238,7 +250,9 @@ impl Reconciler for Ingresses {
             }
             return Ok(Next::Settled);
         };
-        let required = secrets_of(&ingress).next().map(|_| Clearance::required_by(&class));
+        let protections = protections_of(&ingress);
+        let has_secrets = secrets_of(&ingress).next().is_some() || SecretUse::of(&protections).next().is_some();
+        let required = has_secrets.then(|| Clearance::required_by(&class));
         let public = settings_of(self.classes.lock().get(CLASS).map(|class| &**class)).public_address;
         let why_unheld = public.and_then(|_| core::why_unheld(&self.candidates.lock()));
         let (wanted, complaint) = {
@@ -253,8 +267,11 @@ impl Reconciler for Ingresses {
             self.writer.update_status(&Ingress { status: Some(wanted), ..(*ingress).clone() }).await?;
         }
         let certificate = self.certificates(&ingress).await?;
-        let check_after = match certificate {
-            _ if secrets_of(&ingress).next().is_none() => None,
+        let namespace = ingress.metadata.namespace.as_deref().unwrap_or_default();
+        let lack =
+            protections::problem(self.writer.registry(), namespace, &protections, |host| self.serves(host)).await?;
+        let check_after = match certificate.as_ref().or(lack.as_ref()) {
+            _ if !has_secrets && protections.requirements().is_empty() => None,
             Some(_) => Some(CHECK_BROKEN_EVERY),
             None => Some(CHECK_EVERY),
         };
@@ -262,6 +279,7 @@ impl Reconciler for Ingresses {
         let waits = [
             check_after,
             self.complain(&ingress, CLOSED, why_closed(&ingress, &class)),
+            self.complain(&ingress, INCOMPLETE, lack),
             self.complain(&ingress, SERVED, complaint),
             self.complain(&ingress, PUBLIC, why_unheld),
             self.complain(&ingress, CERTIFICATE, certificate),

@@ -3,8 +3,8 @@
 //!
 //! Pure. Values are untrusted: none may contain a character that ends a header or URL, and redirects go only to
 //! HTTP(S). An invalid annotation is ignored and reported by `routes::faults_of`, except that an invalid allow list
-//! denies all clients and an invalid HTTPS redirect is on. `phalanx_api::ingress` decides about all other annotations.
-//! Parsed by `routes` and applied by `forward`.
+//! denies all clients and an invalid HTTPS redirect is on. `phalanx_api::ingress` parses the other protections, and
+//! decides about all other annotations. Parsed by `routes` and applied by `forward`.
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -15,10 +15,12 @@ use hyper::{StatusCode, Uri};
 use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::Ingress;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use phalanx_api::ingress::{Annotations, Demands, NGINX_PREFIX as PREFIX, Unmet};
+use phalanx_api::ingress::{Annotations, Demands, NGINX_PREFIX as PREFIX, Protections, Unmet};
 use regex::bytes::{Regex, RegexBuilder};
 
 use super::headers::{Host, Speech, in_url};
+use super::protections::affinity::Affinity;
+use super::protections::cors::Cors;
 
 /// The nginx variable for the request's path and query. A redirect URL may end with it.
 const REQUEST_URI: &str = "$request_uri";
@@ -41,6 +43,11 @@ pub struct Options {
     pub(super) ingress: Option<usize>,
     /// The protections that the proxy does not apply. Any of them closes the routes.
     pub(super) unmet: Vec<Unmet>,
+    pub(super) protections: Protections,
+    /// Empty without `protections`.
+    pub(super) owner: Owner,
+    pub(super) cors: Option<Cors>,
+    pub(super) affinity: Option<Affinity>,
     /// The allowed client ranges. `None` allows all.
     clients: Option<Vec<IpNet>>,
     /// Where requests for `/` are redirected.
@@ -60,6 +67,15 @@ pub struct Options {
     pub body_bytes_max: Option<u64>,
     /// The timeout for the backend's response headers.
     pub answer: Option<Duration>,
+}
+
+/// The Ingress that asks for a protection.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Owner {
+    pub namespace: String,
+    pub name: String,
+    /// The hosts of its rules.
+    pub hosts: Vec<String>,
 }
 
 /// Whether plain HTTP requests are redirected to HTTPS.
@@ -92,14 +108,18 @@ impl Options {
     /// Parses the annotations of an Ingress. Also returns a message for each that has no effect.
     pub fn of(ingress: &Ingress) -> (Self, Vec<String>) {
         let all = annotations_of(&ingress.metadata);
-        let Demands { is_https_only, unmet, .. } = Demands::of(&all);
+        let Demands { is_https_only, mut unmet, .. } = Demands::of(&all);
         let left = all.iter().filter_map(|(name, value)| Some((name.strip_prefix(PREFIX)?, value.trim())));
         let left: BTreeMap<&str, &str> = left.collect();
         // A fast path: most Ingresses have none, and all are parsed again whenever one changes.
         if left.is_empty() && !is_https_only {
             return (Self { unmet, ..Self::default() }, Vec::new());
         }
+
+        let (protections, invalid) = Protections::of(ingress.metadata.namespace.as_deref().unwrap_or_default(), &all);
+        unmet.extend(invalid);
         let mut parser = Parser { left, faults: Vec::new() };
+        parser.left.retain(|name, _| !Protections::reads(name));
 
         let clients = ["allowlist-source-range", "whitelist-source-range"].map(|name| parser.read(name, ranges));
         let redirects = [("temporal", StatusCode::FOUND), ("permanent", StatusCode::MOVED_PERMANENTLY)];
@@ -118,6 +138,10 @@ impl Options {
         let options = Self {
             ingress: None,
             unmet,
+            owner: if protections.is_restrictive() { Owner::of(ingress) } else { Owner::default() },
+            protections,
+            cors: Cors::parse(&mut parser),
+            affinity: Affinity::parse(&mut parser),
             clients: clients.into_iter().flatten().next().map(Option::unwrap_or_default),
             app_root: parser.take("app-root", app_root).flatten(),
             redirect: redirects.into_iter().flatten().next(),
@@ -141,13 +165,26 @@ impl Options {
 
     /// Whether some or all clients are refused.
     pub(super) fn is_protected(&self) -> bool {
-        self.clients.is_some() || !self.unmet.is_empty()
+        self.clients.is_some() || !self.unmet.is_empty() || self.protections.is_restrictive()
+    }
+
+    /// The part that also applies to the other Ingresses of its hosts, if any.
+    pub(super) fn host_wide(&self) -> Option<Self> {
+        let unmet: Vec<Unmet> = self.unmet.iter().filter(|unmet| unmet.is_host_wide).cloned().collect();
+        let mut part = Self { unmet, owner: self.owner.clone(), ..Self::default() };
+        part.protections.certificate.clone_from(&self.protections.certificate);
+        part.is_protected().then_some(part)
     }
 
     /// Whether a client is allowed.
     pub fn admits(&self, client: IpAddr) -> bool {
-        let client = client.to_canonical();
-        self.clients.as_ref().is_none_or(|ranges| ranges.iter().any(|range| range.contains(&client)))
+        let is_in = |ranges: &[IpNet]| ranges.iter().any(|range| range.contains(&client.to_canonical()));
+        !is_in(&self.protections.denied) && self.clients.as_deref().is_none_or(is_in)
+    }
+
+    /// Whether a client is allowed because the allow list names it.
+    pub(super) fn lists(&self, client: IpAddr) -> bool {
+        self.clients.is_some() && self.admits(client)
     }
 
     /// The status and location of the redirect for a request, or `None` if it goes to a pod.
@@ -177,6 +214,20 @@ impl Options {
     }
 }
 
+impl Owner {
+    fn of(ingress: &Ingress) -> Self {
+        let rules = ingress.spec.iter().flat_map(|spec| spec.rules.iter().flatten());
+        Self {
+            namespace: ingress.metadata.namespace.clone().unwrap_or_default(),
+            name: ingress.metadata.name.clone().unwrap_or_default(),
+            hosts: rules
+                .filter_map(|rule| rule.host.clone())
+                .filter(|host| !host.is_empty() && !host.starts_with('*'))
+                .collect(),
+        }
+    }
+}
+
 impl Template {
     /// Fills the placeholders with the captured groups.
     pub fn fill<'a>(&self, caught: impl Fn(usize) -> Option<&'a [u8]>) -> String {
@@ -193,7 +244,7 @@ impl Template {
 }
 
 /// The state of parsing annotations.
-struct Parser<'a> {
+pub(super) struct Parser<'a> {
     /// The annotations not consumed yet, by their name after [`PREFIX`].
     left: BTreeMap<&'a str, &'a str>,
     faults: Vec<String>,
@@ -201,13 +252,13 @@ struct Parser<'a> {
 
 impl Parser<'_> {
     /// Consumes and parses an annotation. Returns `Some(None)` if it is invalid.
-    fn read<T>(&mut self, name: &str, read: impl FnOnce(&str) -> Result<T, String>) -> Option<Option<T>> {
+    pub fn read<T>(&mut self, name: &str, read: impl FnOnce(&str) -> Result<T, String>) -> Option<Option<T>> {
         let value = self.left.remove(name).filter(|value| !value.is_empty())?;
         Some(read(value).inspect_err(|why| self.faults.push(format!("{PREFIX}{name}: {why}"))).ok())
     }
 
     /// Like `read`, but treats an invalid annotation as absent.
-    fn take<T>(&mut self, name: &str, read: impl FnOnce(&str) -> Result<T, String>) -> Option<T> {
+    pub fn take<T>(&mut self, name: &str, read: impl FnOnce(&str) -> Result<T, String>) -> Option<T> {
         self.read(name, read).flatten()
     }
 }
@@ -216,12 +267,16 @@ pub(super) fn annotations_of(metadata: &ObjectMeta) -> Annotations<'_> {
     metadata.annotations.iter().flatten().map(|(name, value)| (name.as_str(), value.as_str())).collect()
 }
 
-fn flag(text: &str) -> Result<bool, String> {
+pub(super) fn flag(text: &str) -> Result<bool, String> {
     match text.to_ascii_lowercase().as_str() {
         "true" | "t" | "1" => Ok(true),
         "false" | "f" | "0" => Ok(false),
         _ => Err(format!("{text:?} is neither true nor false")),
     }
+}
+
+pub(super) fn number(text: &str) -> Result<u32, String> {
+    text.parse().map_err(|_| format!("{text:?} is not a whole number"))
 }
 
 fn ranges(text: &str) -> Result<Vec<IpNet>, String> {
@@ -426,9 +481,9 @@ mod tests {
             assert_eq!((options, faults.len()), (expected, 1), "{name}: {value}");
             assert!(faults[0].starts_with(&format!("{PREFIX}{name}: ")) && !faults[0].contains('\n'), "{}", faults[0]);
         }
-        let (unknown, faults) = read(&[("affinity", "cookie"), ("canary", "true"), ("use-regex", "false")]);
+        let (unknown, faults) = read(&[("load-balance", "ewma"), ("canary", "true"), ("use-regex", "false")]);
         assert_eq!(unknown, Options::default());
-        assert_eq!(faults, ["these nginx.ingress.kubernetes.io/ annotations have no effect: affinity, canary"]);
+        assert_eq!(faults, ["these nginx.ingress.kubernetes.io/ annotations have no effect: canary, load-balance"]);
     }
 
     #[test]

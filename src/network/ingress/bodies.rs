@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::client::{Busy, Client};
 use super::pool::Lease;
+use super::protections::Permit;
 use super::traffic::Record;
 use crate::proxy::balancer::Connecting;
 
@@ -56,6 +57,7 @@ pub struct Download {
     stream: Option<(Incoming, Option<Lease>)>,
     /// Ends with the body.
     pub record: Option<Record>,
+    pub permits: Vec<Permit>,
 }
 
 impl Upload {

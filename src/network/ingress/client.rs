@@ -12,6 +12,7 @@ use super::Shared;
 use super::headers::Visitor;
 use super::places::Place;
 use super::pool::Pool;
+use super::protections::Identity;
 
 /// How often [`Activity::stalled`] samples a connection.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -21,8 +22,13 @@ pub struct Client {
     pub visitor: Visitor,
     /// Whether it is a trusted proxy, whose requests name their own clients.
     pub is_proxy: bool,
+    /// Whether TLS ends here, whatever a proxy claims.
+    pub has_tls: bool,
+    /// `None` unless the handshake asked for a certificate.
+    pub identity: Option<Box<Identity>>,
     pub activity: Activity,
-    /// Canceled when its listener is closed, which includes all that [`Shared`] signals.
+    /// Canceled when its listener is closed, which includes all that [`Shared`] signals, or when it is
+    /// misdirected.
     pub retiring: CancellationToken,
     pub shared: Arc<Shared>,
     /// The pool of the worker that serves it.

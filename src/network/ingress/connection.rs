@@ -29,6 +29,7 @@ use super::headers::Origin;
 use super::listener::Door;
 use super::places::Place;
 use super::pool::Pool;
+use super::protections::handshake;
 use super::stream::{Socket, Stream};
 use super::{HEADER_BYTES_MAX, proxies};
 
@@ -42,6 +43,8 @@ const NEXT_REQUEST: Duration = Duration::from_secs(75);
 const SILENCE: Duration = Duration::from_secs(300);
 /// How often an HTTP/1 connection is sampled. It is parked after one such interval without activity.
 const QUIET: Duration = Duration::from_secs(1);
+/// How often an HTTP/2 connection is sampled. It counts as idle after one such interval without a request.
+const HTTP2_QUIET: Duration = Duration::from_secs(10);
 /// The limit of concurrent HTTP/2 streams per connection.
 const STREAMS_MAX: u32 = 128;
 /// The limit of header fields per request.
@@ -117,13 +120,18 @@ async fn introduce(accepted: Accepted) -> io::Result<(Arc<Client>, Stream)> {
         return Err(io::Error::other("the client has too many connections"));
     }
 
-    let socket = match &door.tls {
-        Some(tls) => Socket::Tls(Box::new(tls.accept(socket).await?)),
-        None => Socket::Plain(socket),
+    let (socket, identity) = match &door.tls {
+        Some(tls) => {
+            let (stream, identity) = handshake::accept(tls, &door.shared, socket).await?;
+            (Socket::Tls(Box::new(stream)), identity)
+        }
+        None => (Socket::Plain(socket), None),
     };
     let client = Arc::new(Client {
         visitor: origin.into(),
         is_proxy,
+        has_tls: door.tls.is_some(),
+        identity,
         activity: Default::default(),
         retiring: door.retiring.child_token(),
         shared: door.shared.clone(),
@@ -181,7 +189,7 @@ async fn serve_http1(client: &Arc<Client>, stream: Stream, deadline: &mut Instan
         is_kept.store(false, Ordering::Relaxed);
 
         match finished {
-            Poll::Ready(Ok(())) if is_parked => {
+            Poll::Ready(Ok(())) if is_parked && !client.activity.has_open_body() => {
                 let parts = serving.into_parts()?;
                 let mut stream = parts.io.into_inner();
                 stream.put_back(&parts.read_buf);
@@ -245,44 +253,59 @@ async fn serve_http2(client: &Arc<Client>, stream: Stream, deadline: Instant) {
             client.activity.stalled(SILENCE).await;
         }
     });
-    let mut is_closing = false;
-    loop {
-        let dismissed = async {
-            tokio::select! {
-                () = client.retiring.cancelled() => {}
-                () = idle_and_unwanted(client) => {}
-            }
-        };
+    let dismissed = async {
         tokio::select! {
-            biased;
-            ended = serving.as_mut() => return ended.unwrap_or_else(|error| log_failure(peer, &error)),
-            () = expired.as_mut() => return tracing::debug!(%peer, "a client connection is stalled"),
-            () = client.ended(), if is_closing => return,
-            () = dismissed, if !is_closing => {
-                // GOAWAY tells the client which requests to send again, so none is lost.
-                serving.as_mut().graceful_shutdown();
-                is_closing = true;
-            }
+            () = client.retiring.cancelled() => {}
+            () = unused(client) => {}
         }
+    };
+    tokio::select! {
+        biased;
+        ended = serving.as_mut() => return ended.unwrap_or_else(|error| log_failure(peer, &error)),
+        () = expired.as_mut() => return tracing::debug!(%peer, "a client connection is stalled"),
+        () = dismissed => {}
+    }
+
+    // GOAWAY tells the client which requests to send again, so none is lost. A client need not acknowledge it.
+    serving.as_mut().graceful_shutdown();
+    tokio::select! {
+        biased;
+        ended = serving => ended.unwrap_or_else(|error| log_failure(peer, &error)),
+        () = expired => {}
+        () = client.ended() => {}
+        () = without_requests(client, HTTP2_QUIET) => {}
     }
 }
 
-/// Resolves when an HTTP/2 connection has had no request for a while, and another connection needs its place.
-async fn idle_and_unwanted(client: &Client) {
-    loop {
-        let before = client.activity.sample();
-        sleep(FIRST_REQUEST).await;
-
-        let is_idle = || {
-            let now = client.activity.sample();
-            !now.is_busy && now.requests == before.requests
-        };
-        if is_idle() {
+/// Resolves when an HTTP/2 connection has been idle for too long, or is idle and another one needs its place.
+async fn unused(client: &Client) {
+    let unwanted = async {
+        loop {
+            without_requests(client, HTTP2_QUIET).await;
+            let before = client.activity.sample().requests;
             client.shared.places.wanted().await;
-            if is_idle() {
+            if client.activity.sample().requests == before {
                 return;
             }
         }
+    };
+    tokio::select! {
+        () = unwanted => {}
+        () = without_requests(client, SILENCE) => {}
+    }
+}
+
+/// Resolves after `duration` without a request. Pings do not count.
+async fn without_requests(client: &Client, duration: Duration) {
+    let mut before = client.activity.sample();
+    let mut since = Instant::now();
+    while since.elapsed() < duration {
+        sleep(HTTP2_QUIET).await;
+        let now = client.activity.sample();
+        if before.is_busy || now.is_busy || now.requests != before.requests {
+            since = Instant::now();
+        }
+        before = now;
     }
 }
 

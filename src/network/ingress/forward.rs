@@ -3,7 +3,6 @@
 //! Bodies are streamed. If forwarding fails, the response explains why.
 use std::borrow::Cow;
 use std::convert::Infallible;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -21,13 +20,14 @@ use super::bodies::{Download, Upload};
 use super::client::{Busy, Client};
 use super::exchange::{Call, Reply};
 use super::headers::{self, Host, Origin, Speech, Visitor};
+use super::protections::{Check, Extras, Permit};
 use super::routes::CHALLENGES;
-use super::table::{CLOSED, Found};
+use super::table::Found;
 use super::traffic::Record;
 use super::{Shared, proxies};
 
 /// The default timeout for response headers, counted from the last byte of the request.
-const ANSWER: Duration = Duration::from_secs(60);
+pub const ANSWER: Duration = Duration::from_secs(60);
 /// The idle timeout of an upgraded connection, such as a WebSocket.
 const UPGRADED_IDLE: Duration = Duration::from_secs(3_600);
 
@@ -38,7 +38,7 @@ pub type Answer = Response<Download>;
 pub struct Refusal(pub StatusCode, pub String);
 
 impl Refusal {
-    fn bad(why: &str) -> Self {
+    pub fn bad(why: &str) -> Self {
         Self(StatusCode::BAD_REQUEST, why.to_owned())
     }
 
@@ -59,11 +59,13 @@ pub async fn answer(busy: Busy, request: Request<Incoming>) -> Result<Answer, In
     let origin = visitor.origin;
     let mut record = Record::begin(busy, &head, origin.client.ip(), origin.tls);
 
-    let forwarded = forward(&client, &visitor, head, body, &mut record).await;
+    let mut extras = Extras::default();
+    let forwarded = forward(&client, &visitor, head, body, &mut record, &mut extras).await;
     let mut answer = forwarded.unwrap_or_else(|Refusal(status, why)| {
         tracing::debug!(client = %origin.client, %status, why, "a request was not forwarded");
         from_here(status, &why)
     });
+    extras.add_to(&mut answer);
 
     // Closing an idle connection instead would lose a request that the client sends at that moment.
     if !is_http2 && answer.status() != StatusCode::SWITCHING_PROTOCOLS && client.retiring.is_cancelled() {
@@ -86,10 +88,16 @@ fn visitor_of<'a>(client: &'a Client, head: &Parts) -> Cow<'a, Visitor> {
     Cow::Owned(if is_trusted { proxies::origin_of(&head.headers, proxy, &table.settings) } else { proxy }.into())
 }
 
-fn from_here(status: StatusCode, why: &str) -> Answer {
+pub fn from_here(status: StatusCode, why: &str) -> Answer {
     let mut answer = Response::new(Download::whole(format!("{status}: {why}\n")));
     *answer.status_mut() = status;
     answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
+    answer
+}
+
+pub fn redirect(status: StatusCode, to: HeaderValue) -> Answer {
+    let mut answer = from_here(status, "the resource is at another location");
+    answer.headers_mut().insert(LOCATION, to);
     answer
 }
 
@@ -99,6 +107,7 @@ async fn forward(
     mut head: Parts,
     body: Incoming,
     record: &mut Record,
+    extras: &mut Extras,
 ) -> Result<Answer, Refusal> {
     let shared = &client.shared;
     let origin = visitor.origin;
@@ -126,10 +135,28 @@ async fn forward(
     let asked = head.uri.path_and_query().cloned().unwrap_or_else(|| PathAndQuery::from_static("/"));
     headers::introduce(&mut head, &host, visitor, protocol);
 
-    admit(&options, &guards.map_err(Refusal::bad)?, origin.client.ip())?;
+    let guards = guards.map_err(Refusal::bad)?;
+    let check = Check { client, origin, host: &host, asked: &asked, guards: &guards };
+    if let Some(answer) = check.identify(&mut head)? {
+        return Ok(answer);
+    }
+    if let Some(preflight) = options.cors.as_ref().and_then(|cors| cors.apply(&head, extras)) {
+        return Ok(preflight);
+    }
+    check.filter_address()?;
+    // Before the login, so that no password is asked for over plain HTTP.
     if let Some(answer) = without_a_pod(shared, origin, &options, &host, &asked)? {
         return Ok(answer);
     }
+    // Boxed, because most requests have no guard.
+    if !guards.is_empty()
+        && let Some(answer) = Box::pin(check.admit(&mut head, extras)).await?
+    {
+        return Ok(answer);
+    }
+
+    let affinity = options.affinity.as_ref().map(|affinity| (affinity, asked.clone()));
+    let preferred = affinity.as_ref().and_then(|(affinity, _)| affinity.endpoint(&head.headers, &upstream));
 
     let body = Upload::new(body, options.body_bytes_max, client).ok_or_else(Refusal::too_long)?;
     let speech = options.speech.unwrap_or(Speech { http2: upstream.http2(), tls: false });
@@ -147,14 +174,25 @@ async fn forward(
     let timeout = options.answer.unwrap_or(ANSWER);
     client.activity.extend_timeout(timeout);
     let visitor = origin.client.ip();
-    let call = Call { client, visitor, upstream: &upstream, preferred: None, speech, timeout, site: &site };
+    let call = Call { client, visitor, upstream: &upstream, preferred, speech, timeout, site: &site };
     let Reply { response, endpoint } = call.send(request).await?;
     record.forwarded_to(endpoint);
-    relay(client, response, upgrade)
+
+    if let Some((affinity, asked)) = affinity.filter(|_| preferred != Some(endpoint)) {
+        let table = shared.table();
+        let rule = table.routes.rule(&host.name, asked.path()).and_then(|(path, _)| path);
+        affinity.remember(endpoint, rule, origin.tls, extras);
+    }
+    relay(client, response, upgrade, extras)
 }
 
 /// Turns a pod's response into the client's, and connects the two if they have switched protocols.
-fn relay(client: &Arc<Client>, mut answer: Answer, from_client: Option<OnUpgrade>) -> Result<Answer, Refusal> {
+fn relay(
+    client: &Arc<Client>,
+    mut answer: Answer,
+    from_client: Option<OnUpgrade>,
+    extras: &mut Extras,
+) -> Result<Answer, Refusal> {
     *answer.version_mut() = Version::HTTP_11;
     if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
         headers::end_with_connection(answer.headers_mut(), None);
@@ -165,24 +203,12 @@ fn relay(client: &Arc<Client>, mut answer: Answer, from_client: Option<OnUpgrade
         let why = "the pod switched protocols without an upgrade request".to_owned();
         return Err(Refusal(StatusCode::BAD_GATEWAY, why));
     };
-    tokio::spawn(tunnel(client.clone(), from_client, hyper::upgrade::on(&mut answer)));
+    let permits = std::mem::take(&mut extras.permits);
+    tokio::spawn(tunnel(client.clone(), from_client, hyper::upgrade::on(&mut answer), permits));
 
     let protocol = answer.headers().get(UPGRADE).cloned();
     headers::end_with_connection(answer.headers_mut(), protocol);
     Ok(answer)
-}
-
-/// Checks a client against the protections of its route's Ingress and of these others.
-fn admit(own: &Arc<Options>, others: &[Arc<Options>], client: IpAddr) -> Result<(), Refusal> {
-    let guards = || others.iter().chain([own]);
-    if guards().any(|options| !options.unmet.is_empty()) {
-        return Err(Refusal(StatusCode::SERVICE_UNAVAILABLE, CLOSED.to_owned()));
-    }
-    if !guards().all(|options| options.admits(client)) {
-        let why = format!("the Ingress does not allow the client {}", client.to_canonical());
-        return Err(Refusal(StatusCode::FORBIDDEN, why));
-    }
-    Ok(())
 }
 
 /// Returns the redirect for a request that does not go to a pod, if any.
@@ -212,11 +238,7 @@ fn without_a_pod(
         }
         to => to,
     };
-    Ok(to.map(|(status, to)| {
-        let mut answer = from_here(status, "the resource is at another location");
-        answer.headers_mut().insert(LOCATION, to);
-        answer
-    }))
+    Ok(to.map(|(status, to)| redirect(status, to)))
 }
 
 fn unknown(shared: &Shared, host: &str, path: &str) -> String {
@@ -227,7 +249,7 @@ fn unknown(shared: &Shared, host: &str, path: &str) -> String {
 }
 
 /// Copies data in both directions of an upgraded connection, each until its own end.
-async fn tunnel(client: Arc<Client>, from_client: OnUpgrade, from_pod: OnUpgrade) {
+async fn tunnel(client: Arc<Client>, from_client: OnUpgrade, from_pod: OnUpgrade, _permits: Vec<Permit>) {
     let Ok((from_client, from_pod)) = tokio::try_join!(from_client, from_pod) else { return };
     let mut from_client = TokioIo::new(from_client);
     let mut from_pod = TokioIo::new(from_pod);

@@ -4,7 +4,7 @@
 //!   Catalog ─▶ annotations, routes, table ─▶ upstream: the endpoints of a backend ─┐
 //!   Secrets ─▶ certificates, selected by SNI ─┐                                    │ read by each request
 //!                                             ▼                                    ▼
-//!   client ─▶ listener, places ─▶ connection, stream ─▶ forward, headers ─▶ exchange, pool ─▶ pod
+//!   client ─▶ listener, places ─▶ connection, stream ─▶ forward, protections ─▶ exchange, pool ─▶ pod
 //!                                     └─▶ proxies: the real client  └─▶ traffic: metrics and the access log
 //! ```
 //! Every node that runs pods is an entry point, and sends requests directly to pods rather than through a cluster IP.
@@ -31,6 +31,7 @@ mod paths;
 mod places;
 mod pool;
 mod ports;
+mod protections;
 mod proxies;
 pub mod routes;
 mod stream;
@@ -63,6 +64,7 @@ pub use self::listener::Entrance;
 use self::listener::{Door, Worker};
 use self::places::Places;
 pub use self::ports::IngressPorts;
+pub use self::protections::secrets::{SecretError, SecretUse};
 use self::routes::SecretRef;
 use self::table::Table;
 pub use self::table::settings_of;
@@ -118,6 +120,7 @@ struct Shared {
     /// Replaced as a whole.
     table: RwLock<Arc<Table>>,
     certificates: Certificates,
+    protections: protections::State,
     /// The HTTPS port, or 0 until it is open.
     https_port: AtomicU16,
     pods: PodReach,
@@ -157,6 +160,7 @@ impl IngressProxy {
         let shared = Arc::new(Shared {
             table: RwLock::default(),
             certificates: Certificates::default(),
+            protections: protections::State::default(),
             https_port: AtomicU16::default(),
             pods,
             workers: [runtime.clone()].into_iter().chain(others).map(Worker::new).collect(),
@@ -189,18 +193,18 @@ impl IngressProxy {
             let before = self.shared.table();
             let table = Arc::new(Table::new(catalog, &self.node, &before));
             let needs = Needs { open: table.routes.ingresses > 0, secrets: table.routes.secrets() };
-            let has_new_settings = table.settings != before.settings;
+            let is_new = table.settings != before.settings || table.routes.secret_uses() != before.routes.secret_uses();
 
             self.shared.places.configure(&table.settings);
             *self.shared.table.write() = table;
-            self.needs.send_if_modified(|old| std::mem::replace(old, needs.clone()) != needs || has_new_settings);
+            self.needs.send_if_modified(|old| std::mem::replace(old, needs.clone()) != needs || is_new);
         }
 
         let table = self.shared.table();
         Update(touched.services.iter().flat_map(|service| table.update(catalog, service, &self.node)).collect())
     }
 
-    /// Watches what the Ingresses require. Also notifies when the settings change.
+    /// Watches what the Ingresses require. Also notifies when the settings or the uses of a Secret change.
     pub fn needs(&self) -> watch::Receiver<Needs> {
         self.needs.subscribe()
     }
@@ -210,9 +214,15 @@ impl IngressProxy {
         self.shared.table.read().settings.clone()
     }
 
+    /// What the Secrets of [`Needs`] are for.
+    pub fn secret_uses(&self) -> BTreeMap<SecretRef, BTreeSet<SecretUse>> {
+        self.shared.table().routes.secret_uses()
+    }
+
     /// Removes the contents of all other Secrets.
     pub fn keep_certificates(&self, of: &BTreeSet<SecretRef>) {
         self.shared.certificates.retain(of);
+        self.shared.protections.secrets.retain(of);
     }
 
     /// Sets or removes the certificate for new connections.
@@ -225,7 +235,9 @@ impl IngressProxy {
     /// # Errors
     /// Its certificate is invalid. The previous one stays in use, because it may still be valid.
     pub fn set_secret(&self, secret: SecretRef, data: Option<&SecretData>) -> Result<(), CertificateError> {
-        let key = data.map(|data| {
+        self.shared.protections.secrets.set(secret.clone(), data);
+
+        let key = data.filter(|data| data.contains_key("tls.crt") || data.contains_key("tls.key")).map(|data| {
             let of = |field: &str| data.get(field).map(Vec::as_slice).unwrap_or_default();
             certified(of("tls.crt"), of("tls.key"))
         });

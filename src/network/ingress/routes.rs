@@ -6,16 +6,18 @@
 mod guards;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend, IngressClass};
-use phalanx_api::ingress::{Unmet, explain};
+use phalanx_api::ingress::{Protections, Unmet, explain};
 use regex::bytes::Regex;
 
 use self::guards::Blanket;
 use super::annotations::{EXPRESSION_MARKS, Options, compile};
 use super::paths::{encode, normalize};
+use super::protections::backend_of;
+use super::protections::secrets::SecretUse;
 use crate::catalog::{Catalog, ServiceKey};
 
 /// `spec.controller` of the IngressClasses that this cluster serves.
@@ -73,6 +75,12 @@ pub struct Routes {
     expressions: Expressions,
     /// The namespace and name of each Ingress.
     pub(super) names: Vec<(String, String)>,
+    /// The Secrets of protections.
+    credentials: BTreeSet<(SecretRef, SecretUse)>,
+    /// The Services that `auth-url` names.
+    logins: BTreeSet<Backend>,
+    /// Whether any host wants client certificates.
+    pub(super) asks_for_certificates: bool,
     /// How many Ingresses this cluster serves.
     pub ingresses: usize,
 }
@@ -142,6 +150,11 @@ pub fn is_ours(class: &IngressClass) -> bool {
 pub fn secrets_of(ingress: &Ingress) -> impl Iterator<Item = &str> {
     let tls = ingress.spec.iter().flat_map(|spec| spec.tls.iter().flatten());
     tls.filter_map(|tls| tls.secret_name.as_deref()).filter(|name| !name.is_empty())
+}
+
+/// The valid protections of an Ingress.
+pub fn protections_of(ingress: &Ingress) -> Protections {
+    Options::of(ingress).0.protections
 }
 
 /// A message for each annotation that has no effect and each path that is ignored.
@@ -232,6 +245,13 @@ impl Routes {
         options.ingress = Some(self.names.len());
         self.names.push((namespace.to_owned(), ingress.metadata.name.clone().unwrap_or_default()));
 
+        let protections = &options.protections;
+        let credentials = SecretUse::of(protections);
+        self.credentials.extend(credentials.map(|(name, usage)| ((namespace.to_owned(), name.to_owned()), usage)));
+        self.logins.extend(protections.external.as_ref().and_then(|external| backend_of(&external.url)));
+        self.asks_for_certificates |= protections.certificate.is_some();
+
+        let host_wide = options.host_wide().map(Arc::new);
         let options = Arc::new(options);
         let route = |to: &IngressBackend| Route { backend: backend(namespace, to), options: options.clone() };
         let default = spec.default_backend.as_ref().map(route);
@@ -247,8 +267,9 @@ impl Routes {
         for rule in spec.rules.iter().flatten() {
             let host = self.hosts.entry(rule.host.as_deref().unwrap_or_default());
             host.defaults.extend(default.clone());
-            if options.unmet.iter().any(|unmet| unmet.is_host_wide) {
-                host.blankets.push(Blanket::new("", route(&IngressBackend::default()), host.paths.len()));
+            if let Some(options) = host_wide.clone() {
+                let route = Route { backend: backend(namespace, &IngressBackend::default()), options };
+                host.blankets.push(Blanket::new("", route, host.paths.len()));
             }
 
             let paths = || rule.http.iter().flat_map(|http| &http.paths);
@@ -284,6 +305,19 @@ impl Routes {
         }
     }
 
+    /// The route of the rule that matches a request, and its path unless that is an expression or empty.
+    pub(super) fn rule(&self, host: &str, path: &str) -> Option<(Option<&str>, &Route)> {
+        let normalized = normalize(path);
+        let found = self.hosts.most_specific(host)?.path(|candidate| candidate.matches(&normalized))?;
+        let is_literal = !matches!(found.matching, Matching::Expression(_)) && !found.encoded.is_empty();
+        Some((is_literal.then_some(found.encoded.as_str()), &found.route))
+    }
+
+    /// Whether there are rules for a host by its own name.
+    pub(super) fn names_host(&self, host: &str) -> bool {
+        self.hosts.exact.contains_key(host)
+    }
+
     /// Whether there are rules for a host, by its own name or by a wildcard.
     pub fn knows(&self, host: &str) -> bool {
         self.hosts.of(host).next().is_some()
@@ -304,13 +338,25 @@ impl Routes {
     pub fn backends(&self) -> BTreeSet<&Backend> {
         let hosts = self.hosts.exact.values().chain(self.hosts.wildcard.values()).chain(&self.hosts.every);
         let routes = hosts.flat_map(|host| host.paths.iter().map(|path| &path.route).chain(host.defaults.first()));
-        routes.map(|route| &route.backend).collect()
+        routes.map(|route| &route.backend).chain(&self.logins).collect()
     }
 
     /// All Secrets in use.
     pub fn secrets(&self) -> BTreeSet<SecretRef> {
-        let all = self.certificates.exact.values().chain(self.certificates.wildcard.values());
-        all.chain(&self.certificates.every).chain(&self.any_certificate).cloned().collect()
+        self.secret_uses().into_keys().collect()
+    }
+
+    /// All Secrets in use, and what for.
+    pub(super) fn secret_uses(&self) -> BTreeMap<SecretRef, BTreeSet<SecretUse>> {
+        let named = self.certificates.exact.values().chain(self.certificates.wildcard.values());
+        let certificates = named.chain(&self.certificates.every).chain(&self.any_certificate);
+        let certificates = certificates.map(|secret| (secret.clone(), SecretUse::Certificate));
+
+        let mut uses = BTreeMap::<_, BTreeSet<_>>::new();
+        for (secret, usage) in certificates.chain(self.credentials.iter().cloned()) {
+            uses.entry(secret).or_default().insert(usage);
+        }
+        uses
     }
 }
 
@@ -357,8 +403,8 @@ impl<T> ByHost<T> {
 impl Host {
     fn add(&mut self, path: &HTTPIngressPath, mut route: Route, expression: impl FnOnce(&str) -> Option<Arc<Regex>>) {
         let text = path.path.as_deref().unwrap_or_default();
-        // cert-manager can add its path to a closed Ingress. That path leads only to its own pod.
-        if !route.options.unmet.is_empty()
+        // cert-manager can add its path to a protected Ingress. That path leads only to its own pod.
+        if route.options.is_protected()
             && text.starts_with(CHALLENGES)
             && route.backend.service.name.starts_with(SOLVER)
         {

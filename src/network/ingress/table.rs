@@ -12,7 +12,7 @@ use phalanx_api::ingress::unmet_by_service;
 
 use super::annotations::{Options, annotations_of};
 use super::challenges::Challenges;
-use super::routes::{Backend, BackendPort, Routes, is_ours};
+use super::routes::{Backend, BackendPort, Route, Routes, is_ours};
 use super::traffic::Site;
 use super::upstream::{Lead, Upstream};
 use crate::Protocol;
@@ -45,7 +45,7 @@ pub struct Found {
     pub options: Arc<Options>,
     /// The rewritten path, if any.
     pub rewritten: Option<String>,
-    /// The options of the other Ingresses whose protections apply, or why the path is refused.
+    /// The options of each Ingress whose protections apply, or why the path is refused.
     pub guards: Result<Vec<Arc<Options>>, &'static str>,
 }
 
@@ -79,14 +79,26 @@ impl Table {
         of.map(|(backend, upstream)| upstream.set(lead(catalog, backend, node))).collect()
     }
 
+    pub fn upstream(&self, backend: &Backend) -> Option<Arc<Upstream>> {
+        self.upstreams.get(backend).cloned()
+    }
+
     /// Returns `None` if no Ingress matches.
     pub fn find(&self, host: &str, path: &str) -> Option<Found> {
         let (route, rewritten) = self.routes.find(host, path)?;
-        let upstream = self.upstreams.get(&route.backend)?.clone();
+        let upstream = self.upstream(&route.backend)?;
         let site = route.options.ingress.and_then(|at| self.sites.get(at)).unwrap_or(&self.nowhere).clone();
 
         let guards = self.routes.guards(host, path, route, rewritten.as_deref());
-        let guards = guards.map(|others| others.into_iter().map(|of| of.options.clone()).collect());
+        let guards = guards.map(|others| {
+            let mut distinct: Vec<Arc<Options>> = Vec::new();
+            for Route { options, .. } in others.into_iter().chain([route]) {
+                if options.is_protected() && !distinct.iter().any(|known| Arc::ptr_eq(known, options)) {
+                    distinct.push(options.clone());
+                }
+            }
+            distinct
+        });
         Some(Found { upstream, site, options: route.options.clone(), rewritten, guards })
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use phalanx_network::data_plane::Freshness;
 use phalanx_network::ingress::routes::SecretRef;
-use phalanx_network::ingress::{IngressPorts, SecretData};
+use phalanx_network::ingress::{IngressPorts, SecretData, SecretUse};
 
 use super::IngressActor;
 use crate::ControlPlaneError;
@@ -15,8 +15,8 @@ const POLL: Duration = Duration::from_secs(10);
 /// The interval while a Secret is missing. Most are created right after their Ingress.
 const MISSING_POLL: Duration = Duration::from_secs(1);
 
-/// The version of each Secret at the last check. `None` if it did not exist.
-type Known = BTreeMap<SecretRef, Option<String>>;
+/// The version of each Secret at the last check, or `None` if it did not exist, and what it was needed for.
+type Known = BTreeMap<SecretRef, (Option<String>, BTreeSet<SecretUse>)>;
 
 impl IngressActor {
     pub(super) async fn keep_secrets(self) {
@@ -60,17 +60,23 @@ impl IngressActor {
 
         let source = |(namespace, name): &SecretRef| (SourceKind::Secret, namespace.clone(), name.clone());
         let versions = self.control.source_versions(&wanted.iter().map(source).collect::<Vec<_>>()).await?;
+        let mut uses = self.services.ingress().secret_uses();
         for (secret, version) in wanted.iter().zip(&versions) {
-            if known.get(secret) == Some(version) {
+            let uses = uses.remove(secret).unwrap_or_default();
+            if known.get(secret).is_some_and(|known| known.0 == *version && known.1 == uses) {
                 continue;
             }
 
-            let data = match version {
+            let mut data = match version {
                 Some(_) => self.control.source(SourceKind::Secret, &secret.0, &secret.1).await?,
                 None => None,
             };
+            // The node gets all of a Secret that one of its pods uses, but the data plane must not.
+            if let Some(data) = &mut data {
+                data.retain(|key, value| uses.iter().any(|usage| usage.needs(key, value)));
+            }
             self.use_secret(secret, data);
-            known.insert(secret.clone(), version.clone());
+            known.insert(secret.clone(), (version.clone(), uses));
         }
         Ok(versions.iter().all(Option::is_some))
     }

@@ -5,8 +5,9 @@
 //! (`phalanx_agent_api::references`), and cannot give itself labels that scheduling depends on (`restriction`). Each
 //! server has one, which is open while that server leads.
 
-use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
+mod sources;
+
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,24 +23,22 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::codec::{FramedWrite, LengthDelimitedCodec};
 
 use super::assignments::Assignments;
-use super::certificates::certificates;
 use super::node::{Standing, Standings, renew};
 use super::pod_history;
 use super::restriction::{NodeRestriction, keeps_nodes_apart};
 use crate::session::{
     ASSIGNMENT_FRAME_BYTES_MAX, ASSIGNMENTS_PATH, AgentEvent, Frame, Request, SESSION_PATH, SessionCall,
 };
-use phalanx_agent_api::references::{Referred, is_mirror};
+use phalanx_agent_api::references::is_mirror;
 use phalanx_agent_api::{
-    AssignmentEvent, EventType, IssuedToken, PodId, PodReport, ReportOutcome, SourceKind, keep_extended,
-    keep_transitions,
+    AssignmentEvent, EventType, IssuedToken, PodId, PodReport, ReportOutcome, keep_extended, keep_transitions,
 };
-use phalanx_api::names::{DEFAULT_ACCOUNT, ROOT_CERTIFICATE};
+use phalanx_api::names::DEFAULT_ACCOUNT;
 use phalanx_api::{Status, typed, typed_of, typed_text};
 use phalanx_failover::taints::is_lost;
 use phalanx_objects::{
-    self as registry, Api, ApiObject, DeleteOptions, Informer, InformerEvent, InformerEvents, ObjectRef, Recorder,
-    Registry, StatusReport, TokenOrder, WriteOptions,
+    self as registry, Api, DeleteOptions, Informer, InformerEvent, InformerEvents, ObjectRef, Recorder, Registry,
+    StatusReport, TokenOrder, WriteOptions,
 };
 use phalanx_pods::is_active;
 use phalanx_pods::tasks::{self, NodeTasks};
@@ -234,9 +233,12 @@ impl Desk {
                 }
                 Request::Mirror { pod } => json(&self.mirror(&node, *pod).await?),
                 Request::ConfigMap { namespace, name } => {
-                    json(&self.fetch::<ConfigMap>(&node, &namespace, &name).await?)
+                    json(&self.fetch::<ConfigMap>(&node, &namespace, &name).await?.map(|(map, _)| map))
                 }
-                Request::Secret { namespace, name } => json(&self.fetch::<Secret>(&node, &namespace, &name).await?),
+                Request::Secret { namespace, name } => {
+                    let secret = self.fetch::<Secret>(&node, &namespace, &name).await?;
+                    json(&secret.map(|(secret, access)| access.restrict(secret)))
+                }
                 Request::SourceVersions { of, tokens } => {
                     let mut versions = self.source_versions(&node, &of).await?;
                     if tokens {
@@ -487,69 +489,6 @@ impl Desk {
             Err(status) if status.http_code() != 409 => Err(status),
             _ => Ok(()),
         }
-    }
-
-    /// The ConfigMaps and Secrets that a node may read in one namespace: those that its pods reference (Kubernetes'
-    /// node authorizer), and the certificates of the Ingresses that it serves. Missing and forbidden objects are
-    /// indistinguishable.
-    async fn named(&self, node: &str, namespace: &str) -> Result<BTreeSet<(Referred, String)>, Status> {
-        let of_pods = self.assignments.named(node, namespace);
-        // Every pod gets the cluster's CA certificate.
-        let given = of_pods.is_some().then(|| (Referred::ConfigMap, ROOT_CERTIFICATE.to_owned()));
-        let mut named = of_pods.unwrap_or_default();
-        named.extend(given);
-        let certificates = certificates(&self.registry, node, namespace).await?;
-        named.extend(certificates.into_iter().map(|name| (Referred::Secret, name)));
-        Ok(named)
-    }
-
-    /// Each node calls this every few seconds, so it scans the pods once and reads the leader's local state.
-    async fn source_versions(
-        &self,
-        node: &str,
-        of: &[(SourceKind, String, String)],
-    ) -> Result<Vec<Option<String>>, Status> {
-        let mut named = BTreeMap::new();
-        let mut versions = Vec::with_capacity(of.len());
-        for (kind, namespace, name) in of {
-            let named = match named.entry(namespace) {
-                Entry::Occupied(known) => known.into_mut(),
-                Entry::Vacant(free) => free.insert(self.named(node, namespace).await?),
-            };
-            if !named.contains(&((*kind).into(), name.clone())) {
-                versions.push(None);
-                continue;
-            }
-            let found = match kind {
-                SourceKind::ConfigMap => {
-                    self.registry.api::<ConfigMap>().get_local(Some(namespace), name).await.map(|map| map.metadata)
-                }
-                SourceKind::Secret => {
-                    self.registry.api::<Secret>().get_local(Some(namespace), name).await.map(|secret| secret.metadata)
-                }
-            };
-            versions.push(match found {
-                Ok(meta) => meta.resource_version,
-                Err(status) if status.http_code() == 404 => None,
-                Err(status) => return Err(status),
-            });
-        }
-        Ok(versions)
-    }
-
-    async fn fetch<K: ApiObject>(&self, node: &str, namespace: &str, name: &str) -> Result<Option<K>, Status> {
-        let kind = if K::KIND == "ConfigMap" { Referred::ConfigMap } else { Referred::Secret };
-        if !self.named(node, namespace).await?.contains(&(kind, name.to_owned())) {
-            tracing::debug!(
-                node,
-                namespace,
-                name,
-                kind = K::KIND,
-                "no pod or Ingress of the node references this object"
-            );
-            return Ok(None);
-        }
-        Status::found(self.registry.api::<K>().get(Some(namespace), name).await)
     }
 
     /// Issues a token, only for a pod of the node (Kubernetes' NodeRestriction).

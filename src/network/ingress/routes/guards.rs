@@ -6,7 +6,7 @@
 use std::ptr;
 
 use super::{ANYTHING, CHALLENGES, Host, Matching, Path, Route, Routes};
-use crate::ingress::annotations::EXPRESSION_MARKS;
+use crate::ingress::annotations::{EXPRESSION_MARKS, Options};
 use crate::ingress::paths::readings;
 
 /// A protection for all requests of a host that start with some text.
@@ -56,6 +56,15 @@ impl Routes {
             guards.extend(reached);
         }
         Ok(guards)
+    }
+
+    /// The options that can apply to a whole host, and so decide about its TLS handshake.
+    pub(in crate::ingress) fn host_wide(&self, name: &str) -> impl Iterator<Item = &Options> {
+        let host = self.hosts.most_specific(name);
+        let blankets = host.into_iter().flat_map(|host| &host.blankets).map(|blanket| &blanket.route);
+        // The global default backend must not make all hosts ask for a certificate.
+        let defaults = host.filter(|_| !self.knows(name)).into_iter().flat_map(|host| &host.defaults);
+        blankets.chain(defaults).map(|route| &*route.options)
     }
 }
 

@@ -1,7 +1,9 @@
 //! The proxy on loopback, between real connections.
+mod client_certificates;
 mod connections;
 mod failures;
 mod guards;
+mod protections;
 
 use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};

@@ -2,7 +2,7 @@
 use super::*;
 
 const OFFICE: &str = "nginx.ingress.kubernetes.io/allowlist-source-range=198.51.100.0/24";
-const LOGIN: &str = "nginx.ingress.kubernetes.io/auth-type=basic";
+const LOGIN: &str = "nginx.ingress.kubernetes.io/auth-type=digest";
 const REGEX: &str = "nginx.ingress.kubernetes.io/use-regex=true";
 const SPECIFIC: &str = "ImplementationSpecific";
 
@@ -50,7 +50,9 @@ async fn protections_that_are_not_applied_close_the_route() {
     for (prefix, annotations) in [
         (
             "nginx.ingress.kubernetes.io/",
-            "auth-type=basic auth-url=http://a auth-tls-verify-client=on denylist-source-range=::1 limit-rps=5 \
+            "auth-type=basic auth-type=digest auth-secret=a auth-snippet=a auth-signin=https://a auth-url=http://192.0.2.1 \
+             auth-url=http://a.$host auth-url=http://$host$request_uri auth-url=http://$host/$request_uri auth-url=ftp://a \
+             auth-tls-verify-client=on auth-tls-secret=other/ca denylist-source-range=office limit-rps=-5 satisfy=some \
              configuration-snippet=a server-snippet=a enable-modsecurity=true proxy-ssl-verify=on ssl-ciphers=a \
              ssl-passthrough=true whitelist-source-ranges=::1 Whitelist-Source-Range=::1 atuh-url=a \
              rewrite-target=/public/$uri rewrite-target=https://a.example/ temporal-redirect=https://$host/",
@@ -168,9 +170,11 @@ async fn a_closed_host_spares_acme_challenges_and_older_routes_of_other_namespac
     let answers = [("503", "/api /.well-known/acme-challenge/x"), ("200", challenge)];
     expect(&[open("/api"), mutual.clone(), solver], &answers).await;
 
-    let mut in_place = route(challenge, "Exact", &[LOGIN]);
-    in_place["spec"]["rules"][0]["http"]["paths"][0]["backend"]["service"]["name"] = "cm-acme-http-solver-a".into();
-    expect(&[in_place], &[("200", challenge)]).await;
+    for protection in [LOGIN, "nginx.ingress.kubernetes.io/auth-tls-secret=ca", OFFICE] {
+        let mut in_place = route(challenge, "Exact", &[protection]);
+        in_place["spec"]["rules"][0]["http"]["paths"][0]["backend"]["service"]["name"] = "cm-acme-http-solver-a".into();
+        expect(&[in_place], &[("200", challenge)]).await;
+    }
 
     mutual["metadata"]["namespace"] = "other".into();
     expect(&[open("/"), mutual], &[("200", "/")]).await;
