@@ -102,7 +102,9 @@ impl Activity {
 
     /// Tolerates at least this much silence from now on.
     pub fn extend_timeout(&self, silence: Duration) {
-        self.patience_s.fetch_max(u32::try_from(silence.as_secs()).unwrap_or(u32::MAX), Ordering::Relaxed);
+        if self.timeout(Duration::ZERO) < silence {
+            self.patience_s.fetch_max(u32::try_from(silence.as_secs()).unwrap_or(u32::MAX), Ordering::Relaxed);
+        }
     }
 
     /// The longer of `usual` and the extended timeout.

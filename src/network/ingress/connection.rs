@@ -166,7 +166,8 @@ async fn serve_http1(client: &Arc<Client>, stream: Stream, deadline: &mut Instan
     let peer = client.visitor.origin.client;
     let is_kept = stream.keeper();
     let mut server = http1::Builder::new();
-    server.header_read_timeout(None).max_buf_size(HEADER_BYTES_MAX).max_headers(HEADERS_MAX);
+    // Copying a response into one buffer costs less than a vectored write.
+    server.writev(false).header_read_timeout(None).max_buf_size(HEADER_BYTES_MAX).max_headers(HEADERS_MAX);
     let mut serving = server.serve_connection(TokioIo::new(stream), service(client)).with_upgrades();
 
     let mut is_closing = false;
@@ -209,14 +210,7 @@ fn sample<'a>(client: &'a Client, deadline: &'a mut Instant, may_park: bool) -> 
     async move {
         let mut last_transfer = Instant::now();
         loop {
-            tokio::select! {
-                biased;
-                () = sleep(QUIET) => {}
-                () = client.retiring.cancelled(), if !client.retiring.is_cancelled() => continue,
-                () = client.shared.stopping.cancelled(), if may_park && client.retiring.is_cancelled() => {
-                    return Verdict::Quiet;
-                }
-            }
+            sleep(QUIET).await;
 
             let now = client.activity.sample();
             let has_transferred = now.transfers != before.transfers;
@@ -226,8 +220,11 @@ fn sample<'a>(client: &'a Client, deadline: &'a mut Instant, may_park: bool) -> 
                 last_transfer = Instant::now();
             }
 
-            if client.retiring.is_cancelled() && client.shared.end.is_cancelled() {
+            let is_retiring = client.retiring.is_cancelled();
+            if is_retiring && client.shared.end.is_cancelled() {
                 return Verdict::Expired("the proxy has ended");
+            } else if is_retiring && may_park && client.shared.stopping.is_cancelled() {
+                return Verdict::Quiet;
             } else if last_transfer.elapsed() > client.activity.timeout(SILENCE) {
                 return Verdict::Expired("it is stalled");
             } else if has_worked {

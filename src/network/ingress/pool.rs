@@ -180,8 +180,9 @@ impl Pool {
             tokio::spawn(async move { ended(connection.await) });
             return Ok(Sender::Http2(sender, 0));
         }
-        let made =
-            http1::Builder::new().max_buf_size(HEADER_BYTES_MAX).max_headers(HEADERS_MAX).handshake(stream).await;
+        let mut builder = http1::Builder::new();
+        builder.writev(false).max_buf_size(HEADER_BYTES_MAX).max_headers(HEADERS_MAX);
+        let made = builder.handshake(stream).await;
         let (sender, connection) = made.map_err(ConnectError::Http)?;
         tokio::spawn(async move { ended(connection.with_upgrades().await) });
         Ok(Sender::Http1(sender))
