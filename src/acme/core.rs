@@ -135,7 +135,8 @@ pub fn decide(wish: &Wish, held: &Held, record: &Record, suggested_s: Option<i64
     let are_served = others.is_empty() || fresh.is_some_and(|certificate| certificate.hosts.is_superset(&others));
     let would_lose = |of: &Certificate| now_s < of.urgent_s() && !of.hosts.is_disjoint(&record.failed_hosts);
     if record.failed_hosts.is_empty() || are_served || held.certificate().is_some_and(would_lose) {
-        return Step::Wait { until_s: record.retry_s };
+        let renewal_s = fresh.map_or(i64::MAX, |certificate| certificate.renewal_s(suggested_s));
+        return Step::Wait { until_s: record.retry_s.min(renewal_s) };
     }
     Step::Order(others)
 }
