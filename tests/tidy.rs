@@ -34,6 +34,7 @@ const SPAWNS: &[(&str, usize, &str)] = &[
     ("src/cluster/embedded/", 11, "supervises embedded nodes, and runs calls on their threads"),
     ("src/cluster/", 3, "per connection, request or child process"),
     ("src/containerd/", 6, "per container or stream; the poll of the optional containerd runtime"),
+    ("src/data-plane/", 8, "a process with its threads and its link, all of which agent/data-plane supervises"),
     ("src/failover/", 1, "lease renewal, monitored by infra/leases"),
     (
         "src/gateway/",
@@ -44,10 +45,10 @@ const SPAWNS: &[(&str, usize, &str)] = &[
     ("src/local/", 1, "per connection"),
     (
         "src/network/",
-        16,
-        "per connection or kernel call; listeners, linked to agent/listeners; the threads of infra/pod-network",
+        18,
+        "per connection or kernel call; listeners, linked to agent/listeners; the threads of a pod network",
     ),
-    ("src/node/", 5, "per plugin, log stream or finished pod; the start of the resolver"),
+    ("src/node/", 6, "per plugin, log stream or finished pod; the start of the resolver; agent/data-plane's task"),
     ("src/objects/", 1, "per cleanup of old versions"),
     ("src/postgres/", 2, "per connection or request"),
     ("src/runtime/", 9, "per container, exec or stream"),

@@ -116,3 +116,48 @@ impl Role {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use phalanx_network::ingress::Scheme;
+    use serde::de::DeserializeOwned;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn decode<T: DeserializeOwned>(message: &Value) -> T {
+        rmp_serde::from_slice(&rmp_serde::to_vec(message).unwrap()).unwrap()
+    }
+
+    /// A process of this format runs until the node of a later build has adopted it.
+    #[test]
+    fn messages_of_format_1_are_understood_and_unknown_fields_are_skipped() {
+        let address = json!({"V4": [[192, 0, 2, 1], 80]});
+        let sockets = json!([
+            {"Ingress": {"scheme": "Http", "address": address, "is_floating": false}},
+            {"DnsUdp": address},
+            {"DnsTcp": address},
+            {"Handover": {"V4": [192, 0, 2, 1]}},
+        ]);
+        let address = SocketAddr::from(([192, 0, 2, 1], 80));
+        let entrance = Entrance { scheme: Scheme::Http, address, is_floating: false };
+        let roles =
+            [Role::Ingress(entrance), Role::DnsUdp(address), Role::DnsTcp(address), Role::Handover(address.ip())];
+
+        let greeting: Greeting = decode(&json!({"start": {"build": "1"}, "sockets": sockets, "is_configured": true}));
+        assert_eq!(
+            (greeting.start.build.as_str(), &greeting.sockets[..], greeting.is_configured),
+            ("1", &roles[..], true)
+        );
+
+        let traffic = json!({
+            "namespace": "shop", "ingress": "web", "responses": [0, 1, 0, 0, 0], "durations": [[1, 500]],
+            "repeated": 0, "unlogged": 0,
+        });
+        let report: Report = decode(&json!({"yielded": sockets, "connections": 2, "traffic": [traffic], "later": 1}));
+        assert_eq!((&report.yielded[..], report.connections, report.traffic[0].responses[1]), (&roles[..], 2, 1));
+
+        let update: Update = decode(&json!({"drains": true, "is_inspection": true, "later": 1}));
+        assert!(update.drains && update.is_inspection && update.sockets.is_none());
+    }
+}
