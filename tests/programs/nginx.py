@@ -314,7 +314,7 @@ def check(machine: Machine) -> str:
 
     threading.Thread(target=ThreadingHTTPServer((ADDRESS, BACKEND_PORT), Backend).serve_forever, daemon=True).start()
     start_nginx(machine, cases)
-    create_ingresses(machine.cluster(), work, cases)
+    create_ingresses(machine.node("server", f"--listen={ADDRESS}"), work, cases)
     probes = {
         "basic": login("apr1:secret"),
         "mutual": Request(certificate="ada"),
