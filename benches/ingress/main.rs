@@ -3,15 +3,14 @@
 //!
 //! This program takes the place of the node, and starts itself as the data plane, sandbox included. All proxies forward
 //! to one nginx. It needs nginx, haproxy, traefik, wrk, coredns and dnsperf.
+mod memory;
 mod peers;
 mod site;
 
 use std::collections::BTreeMap;
 use std::error::Error;
-use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::SocketAddr;
 use std::process::Command;
-use std::time::Duration;
 
 use self::peers::{Peer, Workspace};
 use self::site::{HOST, Site};
@@ -24,10 +23,6 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The contestants take turns this often, and each one's median counts.
 const ROUNDS: usize = 5;
-const IDLE_CONNECTIONS: usize = 5_000;
-/// Connections arrive in groups, as visitors come and go. The pause is long enough for a group to be parked.
-const GROUP: usize = 500;
-const GROUP_PAUSE: Duration = Duration::from_millis(2_200);
 
 fn main() -> Result<()> {
     phalanx_data_plane::run_if_invoked();
@@ -41,12 +36,12 @@ fn main() -> Result<()> {
     let workspace = Workspace::new()?;
     let backend = workspace.backend()?;
     for part in parts {
-        let site = Site::start(&workspace, backend.http)?;
+        let site = || Site::start(&workspace, backend.http);
         match part.as_str() {
-            "requests" => requests(&workspace, &site, backend.http)?,
-            "memory" => memory(&site)?,
-            "dns" => dns(&workspace, &site)?,
-            "serve" => serve(&site, backend.http)?,
+            "requests" => requests(&workspace, &site()?, backend.http)?,
+            "memory" => memory::measure(site)?,
+            "dns" => dns(&workspace, &site()?)?,
+            "serve" => serve(&site()?, backend.http)?,
             _ => return Err(format!("{part} is none of requests, memory, dns and serve").into()),
         }
     }
@@ -109,37 +104,6 @@ fn figure(command: &mut Command, label: &str, faults: &[&str]) -> Result<f64> {
     let number = text.split_once(label).and_then(|(_, rest)| rest.split_whitespace().next()?.parse().ok());
     let number = number.filter(|_| !faults.iter().any(|fault| text.contains(fault)));
     Ok(number.ok_or_else(|| format!("{command:?} failed:\n{text}"))?)
-}
-
-/// Measures the memory that further idle connections take, after a first group has warmed up the process.
-fn memory(site: &Site) -> Result<()> {
-    let mut held = Vec::new();
-    let mut add_group = || -> Result<()> {
-        for _ in 0..GROUP {
-            let mut stream = TcpStream::connect(site.http)?;
-            write!(stream, "GET / HTTP/1.1\r\nhost: {HOST}\r\n\r\n")?;
-            let mut response = [0; 1_024];
-            let length = stream.read(&mut response)?;
-            if !response[..length].starts_with(b"HTTP/1.1 200") {
-                return Err("a connection was not served".into());
-            }
-            held.push(stream);
-        }
-        std::thread::sleep(GROUP_PAUSE);
-        Ok(())
-    };
-
-    let empty = site.memory_bytes()?;
-    add_group()?;
-    let before = site.memory_bytes()?;
-    for _ in 0..IDLE_CONNECTIONS / GROUP {
-        add_group()?;
-    }
-
-    let each = (site.memory_bytes()? - before) / IDLE_CONNECTIONS as f64;
-    println!("memory without connections: {:.1} MiB", empty / f64::from(1 << 20));
-    println!("memory of an idle HTTP/1.1 connection: {each:.0} bytes");
-    Ok(())
 }
 
 /// Serves until standard input ends, for a profiler or another load generator.

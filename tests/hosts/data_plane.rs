@@ -96,7 +96,7 @@ fn no_request_or_lookup_fails_while_the_node_restarts_crashes_and_is_upgraded() 
     is_restarted_after_a_crash(&world, &address);
     follows_its_settings(&world, &address);
 
-    world.phalanx(0, &["down"]);
+    world.phalanx(0, &["shutdown"]);
     assert_eq!(planes(&world), [""; 0]);
 }
 
