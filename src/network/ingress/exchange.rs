@@ -4,9 +4,10 @@
 //! (RFC 9110, 9.2.1), has no body, and the backend's budget allows it. That happens when its connection breaks, or when
 //! its endpoint stops serving, as on a suspect node. The first attempt then continues, because the suspicion may be
 //! wrong, and the first response wins. A timeout is never repeated: that would add to the load that caused it.
+use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -27,6 +28,8 @@ use crate::proxy::balancer::{Connecting, Via};
 
 /// The number of endpoints to try for one request.
 const ENDPOINTS_MAX: usize = 4;
+/// How many more may refuse the connection. That takes no time, and the pods of a dead node are next to each other.
+const REFUSALS_MAX: usize = 128;
 /// How often one request is repeated. It may be what makes the pods crash.
 const REPETITIONS_MAX: u8 = 2;
 /// A response up to this size is read completely before the client gets any of it, so that its request can still be
@@ -59,6 +62,7 @@ struct Exchange<'a> {
     copy: Option<Parts>,
     progress: Option<&'a Progress>,
     repetitions: AtomicU8,
+    refusals: AtomicUsize,
 }
 
 /// Why one attempt has no response.
@@ -78,7 +82,13 @@ impl Call<'_> {
         let (head, body) = request.into_parts();
         let copy = (head.method.is_safe() && progress.is_none()).then(|| head.clone());
 
-        let exchange = Exchange { call: self, copy, progress: progress.as_deref(), repetitions: AtomicU8::new(0) };
+        let exchange = Exchange {
+            call: self,
+            copy,
+            progress: progress.as_deref(),
+            repetitions: AtomicU8::new(0),
+            refusals: AtomicUsize::new(0),
+        };
         exchange.run(Request::from_parts(head, body), Vec::new()).await
     }
 }
@@ -179,6 +189,9 @@ impl Exchange<'_> {
             if matches!(error, ConnectError::Silent) {
                 upstream.avoid(endpoint);
             }
+            if matches!(&error, ConnectError::Refused(cause) if cause.kind() == ErrorKind::ConnectionRefused) {
+                self.refusals.fetch_add(1, Ordering::Relaxed);
+            }
             tried.push(endpoint);
             last_error = Some(error);
         }
@@ -186,7 +199,7 @@ impl Exchange<'_> {
 
     fn choose(&self, tried: &[SocketAddr]) -> Option<SocketAddr> {
         let Call { upstream, preferred, visitor, .. } = self.call;
-        if tried.len() >= ENDPOINTS_MAX {
+        if tried.len() >= ENDPOINTS_MAX + self.refusals.load(Ordering::Relaxed).min(REFUSALS_MAX) {
             return None;
         }
 

@@ -128,7 +128,7 @@ async fn send(at: SocketAddr, request: &str) -> (String, String) {
 /// A service of one port with these endpoints, and its slices: one for each, since ports differ on loopback.
 fn web(name: &str, endpoints: &[SocketAddr]) -> Vec<Change> {
     let mut all = vec![service(name, json!({"ports": [{"port": 80, "name": "http"}]}))];
-    for n in 0..2 {
+    for n in 0..endpoints.len().max(2) {
         let slice = format!("{name}-{n}");
         let Some(at) = endpoints.get(n) else {
             all.push(removed("EndpointSlice", &slice));

@@ -131,3 +131,21 @@ async fn a_streamed_get_body_and_many_cookies_are_forwarded() {
     waiting.recv().await.unwrap().write_all(response.as_bytes()).await.unwrap();
     assert_eq!(request.await.unwrap().0.matches("set-cookie").count(), 110);
 }
+
+#[tokio::test]
+async fn a_request_passes_all_the_pods_of_a_dead_node() {
+    // Bound but not listening, so that they refuse connections.
+    let dead = [(); 10].map(|()| {
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        socket
+    });
+    let healthy = Pod::start("healthy").await;
+    let endpoints: Vec<_> = dead.iter().map(|socket| socket.local_addr().unwrap()).chain([healthy.at]).collect();
+    let scene = site(&endpoints);
+
+    // Wherever the first request starts, the second starts after the healthy pod.
+    for _ in 0..2 {
+        assert!(get(scene.http, "a.example", "/").await.1.starts_with("healthy"));
+    }
+}
