@@ -1,6 +1,6 @@
 """Follows docs/production.md from step 3: writes its files and runs its commands, against machines with systemd and sshd.
 
-Without WireGuard in the kernel, the setting that needs it is left out.
+Without WireGuard in the kernel, the setting that needs it is left out. The certificate authority is pebble.
 """
 
 import hashlib
@@ -12,11 +12,14 @@ import subprocess
 import tarfile
 from pathlib import Path
 
-from harness import Machine, http, run, wait
+from harness import ADDRESS, Debian, Machine, http, run, wait
+from harness.certificates import OPENSSL, self_signed
 from harness.hosts import ROOT, Hosts
 from harness.images import assemble
 
-NEEDS = [ROOT]
+PEBBLE = Debian("pebble")
+NEEDS = [ROOT, OPENSSL, PEBBLE]
+SITE = "www.example.org"
 PAGE = Path(__file__).resolve().parents[2] / "docs/production.md"
 
 
@@ -28,7 +31,9 @@ def check(machine: Machine) -> str:
     if not has_wireguard:
         page = page.replace("  encrypt-pod-traffic: true\n", "")
         page = page.replace("\nphalanx check\n", "\nphalanx check --skip encryption-in-transit\n")
+    page, _, https = page.partition("\n## 10. ")
     setup, _, disaster = page.partition("\n## 9. ")
+    setup += start_authority(machine, https)
     write_release(machine.phalanx)
     write_image()
     with Hosts(machine) as hosts:
@@ -36,13 +41,14 @@ def check(machine: Machine) -> str:
         shutil.copy(hosts.ssh_config, "/etc/ssh/ssh_config")
         Path("bin").mkdir()
         Path("bin/phalanx").symlink_to(machine.phalanx)
-        variables = os.environ | {"PATH": f"{machine.work}/bin:{os.environ['PATH']}"}
+        variables = os.environ | {"PATH": f"{machine.work}/bin:{os.environ['PATH']}", "CURL_CA_BUNDLE": "root.crt"}
         subprocess.run(["sh", "-exc", script(setup)], env=variables, stdin=subprocess.DEVNULL, check=True)
 
         for host in machines[:3]:
             host.cut_power()
             wait("a write", lambda: run("kubectl", "--kubeconfig=prod.kubeconfig", "create", "namespace", host.name))
             wait("an answer", lambda: http(f"http://{machines[3].address}/") == "answer")
+            wait("the site", lambda: run("curl", "-sS", "-m3", "--cacert", "root.crt", f"https://{SITE}/") == "answer")
             host.power_on()
             wait("all nodes", lambda: host.run("phalanx doctor"))
 
@@ -56,6 +62,24 @@ def check(machine: Machine) -> str:
         run("kubectl", "--kubeconfig=prod.kubeconfig", "wait", "--for=condition=Ready", "node", "s1", "s2", "s3", "a1")
         wait("an answer", lambda: http(f"http://{new.address}/") == "answer")
     return "with WireGuard" if has_wireguard else "without WireGuard, which this kernel lacks"
+
+
+def start_authority(machine: Machine, section: str) -> str:
+    """Starts pebble, writes its root to `root.crt`, and returns the section with pebble as its authority."""
+    certificate, key = self_signed(machine.work, "pebble")
+    listeners = {"listenAddress": f"{ADDRESS}:14000", "managementListenAddress": f"{ADDRESS}:15000"}
+    config = listeners | {"certificate": str(certificate), "privateKey": str(key), "httpPort": 80, "tlsPort": 443}
+    Path("pebble.json").write_text(json.dumps({"pebble": config}))
+    with open("/etc/hosts", "a") as names:
+        names.write(f"192.0.2.80 {SITE}\n")
+    machine.start(PEBBLE.bin("pebble"), "-config", "pebble.json", env={"PEBBLE_VA_NOSLEEP": "1"})
+    root = wait("pebble", lambda: run("curl", "-sS", "--cacert", certificate, f"https://{ADDRESS}:15000/roots/0"))
+    Path("root.crt").write_text(root)
+
+    public = "acmeServer: letsencrypt\n"
+    private = f"acmeServer: https://{ADDRESS}:14000/dir\n  acmeCa: {json.dumps(certificate.read_text())}\n"
+    assert section.count(public) == 1
+    return section.replace(public, private)
 
 
 def script(page: str) -> str:
