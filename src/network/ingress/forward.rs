@@ -136,7 +136,7 @@ async fn forward(
     headers::introduce(&mut head, &host, visitor, protocol);
 
     let guards = guards.map_err(Refusal::bad)?;
-    let check = Check { client, origin, host: &host, asked: &asked, guards: &guards };
+    let check = Check { client, origin, host: &host, asked: &asked, guards: &guards, namespace: &site.name.0 };
     if let Some(answer) = check.identify(&mut head)? {
         return Ok(answer);
     }

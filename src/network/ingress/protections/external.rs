@@ -2,12 +2,15 @@
 //!
 //! The service is found in the routing table, never by DNS. The question goes straight to a pod, so it cannot loop.
 use std::sync::Arc;
+use std::time::Duration;
 
+use http_body_util::{BodyExt, Limited};
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::http::uri::PathAndQuery;
 use hyper::{Method, Request, StatusCode};
 use phalanx_api::ingress::{AuthUrl, ExternalAuth, Requirement, Target, Variable};
+use tokio::time::timeout;
 
 use super::{Check, Extras, Verdict, header_value};
 use crate::catalog::ServiceKey;
@@ -20,6 +23,10 @@ use crate::ingress::routes::{Backend, BackendPort};
 use crate::ingress::table::Table;
 use crate::ingress::traffic::Site;
 use crate::ingress::upstream::Upstream;
+
+/// How much of the service's response body is read, and for how long. Nothing needs it.
+const BODY_BYTES_MAX: usize = 8 << 10;
+const BODY_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// Where a question goes.
 struct Destination {
@@ -72,7 +79,9 @@ impl Check<'_> {
             timeout: ANSWER,
             site: &Site::default(),
         };
-        let response = call.send(request).await.map_err(|Refusal(_, why)| failed(&why))?.response;
+        let mut response = call.send(request).await.map_err(|Refusal(_, why)| failed(&why))?.response;
+        // Its connection is reused only if the body was read.
+        let _ = timeout(BODY_TIMEOUT, Limited::new(response.body_mut(), BODY_BYTES_MAX).collect()).await;
 
         let all = |name: &HeaderName| response.headers().get_all(name).into_iter().cloned();
         if external.always_sets_cookies {
@@ -138,6 +147,10 @@ impl Check<'_> {
             return Ok(Destination { upstream, speech, host, target });
         }
 
+        // It may mean a Service under another cluster domain, and any namespace could claim it as a host.
+        if url.target != Target::SameHost && host.name.split('.').nth(2) == Some("svc") {
+            return Err(closed("its auth-url must name a Service as NAME.NAMESPACE.svc, without the cluster's domain"));
+        }
         // A wildcard or a default backend would answer for a host that is meant to be elsewhere.
         if url.target != Target::SameHost && !table.routes.names_host(&host.name) {
             return Err(closed(&Requirement::Host(&host.name).missing()));
@@ -155,6 +168,11 @@ impl Check<'_> {
         let guards = found.guards.map_err(closed)?;
         if !guards.iter().all(|other| self.may_ask_through(other)) {
             return Err(closed("its auth-url leads to a route that is itself protected"));
+        }
+
+        // The backend of a redirect is often a placeholder that answers every request with 200.
+        if found.options.redirected(&target).is_some() {
+            return Err(closed("its auth-url leads to a redirect"));
         }
 
         let target = match found.rewritten {

@@ -2,6 +2,7 @@
 //!
 //! The handshake only proves that the client has the key. Requests check the chain against the current CA, so that a
 //! new CA, a revocation or an expiry also applies to open connections.
+use std::ops::RangeInclusive;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -21,6 +22,8 @@ use super::secrets::SecretError;
 
 /// How long a connection reuses the result for an unchanged CA. An expiry takes effect that much later.
 const REUSE: Duration = Duration::from_secs(10);
+/// The limit of further certificates from a client. The work of finding a path grows with their factorial.
+const INTERMEDIATES_MAX: usize = 5;
 /// OpenSSL's names of attributes.
 const ATTRIBUTES: [(&str, &str); 14] = [
     ("2.5.4.3", "CN"),
@@ -41,7 +44,8 @@ const ATTRIBUTES: [(&str, &str); 14] = [
 
 /// The CAs of one Secret.
 pub struct Authority {
-    roots: Vec<TrustAnchor<'static>>,
+    /// Each with its validity in seconds since the epoch, which an anchor lacks.
+    roots: Vec<(TrustAnchor<'static>, RangeInclusive<i64>)>,
     intermediates: Vec<CertificateDer<'static>>,
     revocations: Vec<CertRevocationList<'static>>,
     /// They help a client to choose a certificate.
@@ -100,13 +104,21 @@ impl Authority {
             roots = std::mem::take(&mut intermediates);
         }
 
-        let anchors = roots.iter().map(|root| Some(webpki::anchor_from_trusted_cert(root).ok()?.to_owned()));
+        let anchors = roots.iter().map(|root| {
+            let validity = x509_parser::parse_x509_certificate(root).ok()?.1.validity().clone();
+            let anchor = webpki::anchor_from_trusted_cert(root).ok()?.to_owned();
+            Some((anchor, validity.not_before.timestamp()..=validity.not_after.timestamp()))
+        });
         let roots = anchors.collect::<Option<Vec<_>>>().filter(|roots| !roots.is_empty())?;
         Some(Self { roots, intermediates, revocations: Vec::new(), names })
     }
 
     /// With revocation lists, each issuer in the chain needs a current one, as in nginx.
     fn verify(&self, presented: &Presented, depth: usize) -> Result<(), webpki::Error> {
+        if presented.intermediates.len() > INTERMEDIATES_MAX {
+            return Err(webpki::Error::MaximumPathDepthExceeded);
+        }
+
         let lists: Vec<_> = self.revocations.iter().collect();
         let revocation = RevocationOptionsBuilder::new(&lists).ok();
         let revocation = revocation.map(|options| options.with_expiration_policy(ExpirationPolicy::Enforce).build());
@@ -120,7 +132,9 @@ impl Authority {
         let leaf = EndEntityCert::try_from(&presented.leaf)?;
         let usage = KeyUsage::client_auth();
         let now = UnixTime::now();
-        leaf.verify_for_usage(algorithms, &self.roots, &intermediates, now, usage, revocation, Some(&check_depth))?;
+        let valid = self.roots.iter().filter(|(_, validity)| validity.contains(&now.as_secs().cast_signed()));
+        let roots: Vec<TrustAnchor<'_>> = valid.map(|(anchor, _)| anchor.clone()).collect();
+        leaf.verify_for_usage(algorithms, &roots, &intermediates, now, usage, revocation, Some(&check_depth))?;
         Ok(())
     }
 }

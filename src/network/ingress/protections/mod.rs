@@ -54,6 +54,8 @@ pub struct Check<'a> {
     pub asked: &'a PathAndQuery,
     /// Each Ingress once.
     pub guards: &'a [Arc<Options>],
+    /// That of the Ingress whose pod gets the request.
+    pub namespace: &'a str,
 }
 
 /// What is added to a response, whoever makes it.
@@ -131,7 +133,10 @@ impl Check<'_> {
 
         let mut vouched = HeaderMap::new();
         for guard in self.guards.iter().filter(|guard| guard.protections.has_login()) {
-            match self.log_in(guard, head, &mut vouched, extras).await? {
+            // Another namespace may refuse a request, but must not tell the pod who has sent it.
+            let mut discarded = HeaderMap::new();
+            let vouched = if guard.owner.namespace == self.namespace { &mut vouched } else { &mut discarded };
+            match self.log_in(guard, head, vouched, extras).await? {
                 Verdict::Allowed => {}
                 Verdict::Forbidden => return Err(Refusal(StatusCode::FORBIDDEN, "access is denied".to_owned())),
                 Verdict::Unauthorized(challenges) => return self.demand_login(guard, head, challenges).map(Some),
@@ -139,7 +144,8 @@ impl Check<'_> {
         }
 
         // The client's own copies go, also if `satisfy: any` has skipped the login.
-        for protections in self.guards.iter().map(|guard| &guard.protections) {
+        let own = self.guards.iter().filter(|guard| guard.owner.namespace == self.namespace);
+        for protections in own.map(|guard| &guard.protections) {
             if protections.basic.is_some() {
                 head.headers.remove(AUTHORIZATION);
             }

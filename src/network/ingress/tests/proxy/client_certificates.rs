@@ -175,6 +175,19 @@ async fn no_other_connection_stands_in_for_the_handshake() {
 }
 
 #[tokio::test]
+async fn long_chains_and_expired_roots_are_refused() {
+    let site = Site::new(&[MUTUAL]).await;
+    expect(&site.get(&wallet("ada", &[&site.ca; 5])).await, "200", &[]);
+    expect(&site.get(&wallet("ada", &[&site.ca; 6])).await, "400", &[]);
+
+    let mut expired = named("expired", true);
+    expired.not_after = rcgen::date_time_ymd(2020, 1, 1);
+    let expired = Ca::self_signed(expired, KeyPair::generate().unwrap()).unwrap();
+    site.scene.store("ca", &[("ca.crt", &expired.pem())]);
+    expect(&site.get(&wallet("ada", &[&expired])).await, "400", &[]);
+}
+
+#[tokio::test]
 async fn a_changed_secret_applies_to_open_connections() {
     let site = Site::new(&[MUTUAL]).await;
     let mut ada = site.connect(&site.client(&wallet("ada", &[&site.ca])), "a.example").await;

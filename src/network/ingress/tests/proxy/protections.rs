@@ -149,11 +149,19 @@ async fn an_external_service_is_never_a_stranger_or_a_loop() {
         ("https://b.example/other", "503", "no Ingress has a rule for the path"),
         ("https://login.wild.example/check", "503", "no Ingress has a rule for the host"),
         ("https://$host/admin/check", "503", "itself protected"),
+        ("http://login.shop.svc.corp.internal/check", "503", "without the cluster's domain"),
+        ("https://moved.example/check", "503", "leads to a redirect"),
         ("http://none.shop.svc/check", "500", "there is no service shop/none"),
     ] {
         let own = rule("admin", "a.example", "/admin", &[("auth-url", url)]);
-        let scene =
-            serve(vec![own, rule("b", "b.example", "/check", &[]), rule("w", "*.wild.example", "/", &[])]).await;
+        let scene = serve(vec![
+            own,
+            rule("b", "b.example", "/check", &[]),
+            rule("w", "*.wild.example", "/", &[]),
+            rule("claimed", "login.shop.svc.corp.internal", "/", &[]),
+            rule("moved", "moved.example", "/", &[("permanent-redirect", "https://b.example")]),
+        ])
+        .await;
         expect(&scene.request("GET /admin", &["x-status: 200"]).await, status, &[why]);
     }
 
@@ -163,6 +171,17 @@ async fn an_external_service_is_never_a_stranger_or_a_loop() {
     for host in ["host: b.example", "host: login.shop.svc"] {
         expect(&scene.request("GET /admin", &[host, "x-status: 200"]).await, "503", &["another namespace"]);
     }
+}
+
+#[tokio::test]
+async fn another_namespace_cannot_tell_a_pod_who_the_user_is() {
+    let user = ("auth-response-headers", "X-User");
+    let own = rule("site", "a.example", "/", &[LOGIN_SERVICE, user]);
+    let other = rule("zoo/i", "a.example", "/ADMIN", &[("auth-url", "http://web.shop.svc/check"), user]);
+    let scene = serve(vec![own, other]).await;
+
+    let response = scene.request("GET /admin", &["x-status: 200"]).await;
+    expect(&response, "200", &["GET login.shop.svc", "!web.shop.svc"]);
 }
 
 #[tokio::test]
