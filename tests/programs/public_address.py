@@ -256,7 +256,7 @@ def lose_backends(site: Site) -> None:
             host.cut_power()
             time.sleep(5)
         print(f"a backend's machine, {role}, loses power: {load}", flush=True)
-        assert not load.failures and site.holder() is holder, load.failures[:5]
+        assert not load.failures and has_address(holder), load.failures[:5]
         host.power_on()
         site.settle()
 
