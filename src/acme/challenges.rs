@@ -26,6 +26,13 @@ impl Challenges {
         Self { deps, answers: Mutex::default() }
     }
 
+    /// Fails while a node that serves Ingresses is too old. That may last for days, so no order should begin.
+    pub fn check_versions(&self) -> Result<(), Failure> {
+        let nodes = self.deps.watches.nodes.informer().objects();
+        let all = nodes.iter().filter_map(|node| node.metadata.name.clone()).collect();
+        if nodes.iter().any(|node| serves(node)) { check(&nodes, &all) } else { Ok(()) }
+    }
+
     /// Returns once every node can give these answers.
     pub async fn publish(&self, key: &str, answers: Vec<String>) -> Result<(), Failure> {
         let mut all = self.answers.lock().await;
@@ -61,14 +68,17 @@ impl Challenges {
     }
 }
 
-/// The CA may reach any node that serves Ingresses, and one wrong answer fails the order.
-fn check(nodes: &[Arc<Node>], applied: &BTreeSet<String>) -> Result<(), Failure> {
-    let is_true = |node: &Node, kind: &str| {
+fn serves(node: &Node) -> bool {
+    let is_true = |kind: &str| {
         let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
         conditions.any(|condition| condition.type_ == kind && condition.status == "True")
     };
-    let serves = |node: &&Arc<Node>| is_true(node, INGRESS_READY) && is_true(node, "Ready") && !is_silent(node);
-    let mut serving: Vec<&Arc<Node>> = nodes.iter().filter(serves).collect();
+    is_true(INGRESS_READY) && is_true("Ready") && !is_silent(node)
+}
+
+/// The CA may reach any node that serves Ingresses, and one wrong answer fails the order.
+fn check(nodes: &[Arc<Node>], applied: &BTreeSet<String>) -> Result<(), Failure> {
+    let mut serving: Vec<&Arc<Node>> = nodes.iter().filter(|node| serves(node)).collect();
     serving.sort_by_key(|node| node.metadata.name.clone());
     if serving.is_empty() {
         return Err(Failure::Nodes("no node serves Ingresses".to_owned()));

@@ -17,7 +17,7 @@ use tokio::sync::Semaphore;
 use crate::certificate::Certificate;
 use crate::challenges::Challenges;
 use crate::client::Client;
-use crate::core::{Held, Record, Step, decide};
+use crate::core::{Held, Issuance, Record, Step, decide};
 use crate::failure::Failure;
 use crate::order::Attempt;
 use crate::secrets::Secrets;
@@ -55,6 +55,7 @@ pub struct Certificates {
     /// The last message about each Secret with an open order or problem, and when to repeat it.
     reported: Mutex<HashMap<Key, (String, i64)>>,
     suggestions: Mutex<HashMap<Key, Suggestion>>,
+    issuances: Mutex<HashMap<Key, Issuance>>,
 }
 
 /// When the CA suggests renewing a certificate. A new leader asks again.
@@ -92,6 +93,7 @@ impl Reconciler for Certificates {
             self.cancel(&key, &last, has_record, "automatic HTTPS no longer applies to it").await?;
             self.leftovers.lock().remove(&key);
             self.suggestions.lock().remove(&key);
+            self.issuances.lock().remove(&key);
             return Ok(Next::Gone);
         };
 
@@ -141,6 +143,7 @@ impl Certificates {
             leftovers: Mutex::default(),
             reported: Mutex::default(),
             suggestions: Mutex::default(),
+            issuances: Mutex::default(),
             deps,
         }
     }
@@ -203,13 +206,24 @@ impl Certificates {
         hosts: &Hosts,
         mut record: Record,
     ) -> Result<i64, ReconcileError> {
+        let blocked_until_s = self.issuances.lock().get(key).and_then(|last| last.blocks_until_s(hosts, now_s()));
+        if let Some(until_s) = blocked_until_s.filter(|_| *held == Held::Nothing) {
+            let message = format!(
+                "it was deleted again and again, and the CA limits the certificates for the same hosts; the next attempt \
+                 is at {}. To fix it, stop the program that deletes it",
+                time(until_s)
+            );
+            self.report(key, wish, FAILED, &message);
+            return Ok(CHECK_EVERY_S);
+        }
+
         // During a retry, the last failure remains the explanation.
         if record.message.is_empty() {
             self.report(key, wish, ORDERING, &format!("{} from {}", listed(hosts), wish.issuer.directory));
         }
 
         let permit = self.orders.acquire().await;
-        let obtained = self.obtain(key, wish, held, hosts, &mut record).await;
+        let obtained = self.obtain(key, wish, held, hosts, &mut record).await.map_err(|failure| failure.naming(hosts));
         self.challenges.withdraw(key).await;
         drop(permit);
 
@@ -234,6 +248,7 @@ impl Certificates {
         tracing::info!(secret = &**key, certificate = message, "obtained a certificate");
         self.reported.lock().remove(key);
         self.note(key, wish, ISSUED, &message);
+        self.issuances.lock().entry(key.clone()).or_default().record(hosts, now_s());
 
         // A CA that suggested renewing each new certificate at once would otherwise cause a loop.
         let wait_s = certificate.renewal_s(None) - now_s();
@@ -258,6 +273,11 @@ impl Certificates {
         hosts: &Hosts,
         record: &mut Record,
     ) -> Result<Option<Certificate>, Failure> {
+        let is_urgent = held.certificate().is_some_and(|old| now_s() >= old.urgent_s());
+        if !is_urgent {
+            self.challenges.check_versions()?;
+        }
+
         let directory = &wish.issuer.directory;
         let session = self.client.session(&wish.issuer, &self.secrets).await?;
         let attempt = Attempt {
@@ -266,7 +286,7 @@ impl Certificates {
             challenges: &self.challenges,
             hosts,
             replaces: held.certificate().filter(|old| old.directory == *directory),
-            is_urgent: held.certificate().is_some_and(|old| now_s() >= old.urgent_s()),
+            is_urgent,
         };
         let issued = attempt.run(record).await?;
 
@@ -280,7 +300,7 @@ impl Certificates {
         };
         let certificate = certificate.map_err(Failure::Unusable).inspect_err(|_| record.order = None)?;
 
-        let is_wanted = |now: &Wish| now.obstacle.is_none() && now.hosts.is_superset(hosts);
+        let is_wanted = |now: &Wish| now.allowed.is_superset(hosts);
         let is_wanted = self.wishes.lock().get(key).is_some_and(is_wanted);
         if !is_wanted || self.secrets.is_claimed(key).await? {
             return Ok(None);

@@ -19,6 +19,36 @@ const NODES_RETRY_S: i64 = 15;
 /// The limit of a CA's `Retry-After`. Let's Encrypt's longest limit lasts a week.
 const RETRY_AFTER_S_MAX: i64 = 7 * 86_400;
 
+/// How the directories of Let's Encrypt's staging environment begin.
+const STAGING: &str = "https://acme-staging";
+/// How many certificates in a row may replace a deleted Secret at once, and the interval between further ones. Let's
+/// Encrypt issues five for the same hosts, and then one in 34 hours.
+const REPLACEMENTS_MAX: u32 = 2;
+const REPLACEMENT_INTERVAL_S: i64 = 34 * 3_600;
+
+/// The last certificate that this leader obtained for a Secret.
+#[derive(Clone, Default)]
+pub struct Issuance {
+    hosts: Hosts,
+    at_s: i64,
+    /// How many for the same hosts came shortly before it.
+    replacements: u32,
+}
+
+impl Issuance {
+    pub fn record(&mut self, hosts: &Hosts, now_s: i64) {
+        let is_replacement = self.hosts == *hosts && now_s < self.at_s + REPLACEMENT_INTERVAL_S;
+        let replacements = if is_replacement { self.replacements + 1 } else { 0 };
+        *self = Self { hosts: hosts.clone(), at_s: now_s, replacements };
+    }
+
+    /// When a missing Secret may be replaced again, if not yet.
+    pub fn blocks_until_s(&self, hosts: &Hosts, now_s: i64) -> Option<i64> {
+        let until_s = self.at_s + REPLACEMENT_INTERVAL_S;
+        (self.hosts == *hosts && self.replacements >= REPLACEMENTS_MAX && now_s < until_s).then_some(until_s)
+    }
+}
+
 /// The content of the Secret that an Ingress names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Held {
@@ -113,10 +143,19 @@ pub fn decide(wish: &Wish, held: &Held, record: &Record, suggested_s: Option<i64
         return Step::Leave;
     }
     if let Some(obstacle) = &wish.obstacle {
-        return Step::Refuse(obstacle.clone());
+        // A host that was added later must not let the certificate of the others expire.
+        let due = held.certificate().filter(|certificate| now_s >= certificate.renewal_s(suggested_s));
+        return match due.map(|certificate| &certificate.hosts & &wish.allowed).filter(|hosts| !hosts.is_empty()) {
+            Some(hosts) if now_s >= record.retry_s => Step::Order(hosts),
+            Some(_) => Step::Wait { until_s: record.retry_s },
+            None => Step::Refuse(obstacle.clone()),
+        };
     }
 
-    let is_fresh = |of: &&Certificate| of.directory == wish.issuer.directory && now_s < of.renewal_s(suggested_s);
+    // An experiment with the staging CA must not replace the certificates that browsers trust.
+    let is_staging = wish.issuer.directory.starts_with(STAGING);
+    let is_fresh =
+        |of: &&Certificate| (of.directory == wish.issuer.directory || is_staging) && now_s < of.renewal_s(suggested_s);
     let fresh = held.certificate().filter(is_fresh);
     if let Some(certificate) = fresh.filter(|certificate| certificate.hosts == wish.hosts) {
         return Step::Keep { until_s: certificate.renewal_s(suggested_s) };
@@ -183,6 +222,38 @@ mod tests {
 
         let issuer = Arc::new(Issuer { directory: "https://other.test".to_owned(), ..Issuer::default() });
         assert_eq!(step(&Wish { issuer, ..wish("a") }, &held("a"), None, DAY), order);
+    }
+
+    #[test]
+    fn neither_an_obstacle_nor_the_staging_ca_costs_a_valid_certificate() {
+        let step = |wish: &Wish, now_s| decide(wish, &held("a"), &Record::default(), None, now_s);
+        let obstacle = Obstacle::Wildcard("*.b".to_owned());
+        let blocked = Wish { obstacle: Some(obstacle.clone()), allowed: hosts("a c"), ..wish("a c *.b") };
+        assert_eq!(step(&blocked, DAY), Step::Refuse(obstacle));
+        assert_eq!(step(&blocked, 60 * DAY), Step::Order(hosts("a")));
+
+        let issuer = Arc::new(Issuer { directory: format!("{STAGING}.test"), ..Issuer::default() });
+        assert_eq!(step(&Wish { issuer, ..wish("a") }, DAY), Step::Keep { until_s: 60 * DAY });
+    }
+
+    #[test]
+    fn a_secret_that_keeps_disappearing_does_not_use_up_the_rate_limit() {
+        let mut issuance = Issuance::default();
+        let blocked = [0, 60, 120].map(|now_s| {
+            issuance.record(&hosts("a"), now_s);
+            issuance.blocks_until_s(&hosts("a"), now_s).is_some()
+        });
+        assert_eq!(blocked, [false, false, true]);
+        assert_eq!(
+            [issuance.blocks_until_s(&hosts("a b"), 180), issuance.blocks_until_s(&hosts("a"), 2 * DAY)],
+            [None; 2]
+        );
+    }
+
+    #[test]
+    fn a_host_that_is_quoted_in_a_rejection_is_the_one_that_failed() {
+        let failure = Failure::Rejected("Cannot issue for \"shop.local\": no public suffix".to_owned());
+        assert_eq!(failure.naming(&hosts("shop.local shop.test local")).hosts(), ["shop.local"]);
     }
 
     #[test]

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use instant_acme::{Identifier, Problem};
 use phalanx_api::Status;
 
+use crate::wishes::Hosts;
+
 /// The limit of the CA's words in a message, in characters.
 const QUOTE_CHARS_MAX: usize = 600;
 
@@ -40,7 +42,7 @@ impl Failure {
             }
             Self::Names(_) => "correct the host in tls, or supply the Secret yourself",
             Self::Rejected(_) => "check the hosts in tls, and the acme annotations of the IngressClass phalanx",
-            Self::Busy { .. } => "wait, and use letsencrypt-staging for experiments",
+            Self::Busy { .. } => "wait",
             Self::Unreachable(_) => {
                 "check the annotations acme-server and acme-ca of the IngressClass phalanx, and that the servers can \
                  reach the CA"
@@ -48,6 +50,14 @@ impl Failure {
             Self::Unusable(_) => "check the clocks of the servers, and the CA's configuration",
             Self::Storage(_) => "remove that obstacle, such as a quota or an admission policy",
         }
+    }
+
+    /// Finds the rejected hosts in the CA's words. Let's Encrypt lists them separately only if there are several.
+    pub fn naming(self, ordered: &Hosts) -> Self {
+        let Self::Rejected(words) = &self else { return self };
+        let named = ordered.iter().filter(|host| words.contains(&format!("\"{host}\"")));
+        let named: BTreeMap<String, String> = named.map(|host| (host.clone(), words.clone())).collect();
+        if named.is_empty() { self } else { Self::Names(named) }
     }
 
     /// The hosts without which the order may succeed.

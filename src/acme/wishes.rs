@@ -30,6 +30,8 @@ pub struct Wish {
     pub issuer: Arc<Issuer>,
     pub hosts: Hosts,
     pub obstacle: Option<Obstacle>,
+    /// The hosts that are no obstacle.
+    pub allowed: Hosts,
     pub ingresses: Vec<ObjectRef>,
     /// When the newest of them was created, in seconds since the epoch.
     pub since_s: i64,
@@ -104,6 +106,8 @@ pub fn wishes(issuer: Issuer, classes: &[Arc<IngressClass>], mut ingresses: Vec<
     wishes.retain(|key, _| !of_cert_manager.contains(key));
     for (key, wish) in &mut wishes {
         wish.obstacle = obstacle(key, &wish.hosts, &owners);
+        let is_allowed = |host: &&String| obstacle(key, &Hosts::from([(*host).clone()]), &owners).is_none();
+        wish.allowed = wish.hosts.iter().filter(is_allowed).cloned().collect();
     }
     wishes
 }
