@@ -19,8 +19,9 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use phalanx_actors::{Actor, Ctx, Exit};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
+use super::ControlPlaneError;
 use super::control_plane::{ControlPlane, EventType};
 use super::devices::Plugins;
 use super::disk::Layout;
@@ -122,6 +123,8 @@ pub(crate) struct NodeInfo {
     /// The current and recent pressures, from the `eviction` actor.
     pub(super) pressures: watch::Sender<BTreeSet<Pressure>>,
     pub(super) openings: Arc<Openings>,
+    /// Notified when a registration may have overwritten a newer status.
+    overwritten: Notify,
     /// Whether pod traffic passes between this node and others, once that is known.
     pub(super) pod_paths: watch::Sender<Option<paths::Condition>>,
     /// `None` while the cluster does not encrypt pod traffic.
@@ -152,6 +155,7 @@ impl NodeInfo {
             disk_health: Arc::new(DiskHealth::new(layout)),
             pressures: watch::Sender::default(),
             openings: Arc::default(),
+            overwritten: Notify::new(),
             pod_paths: watch::Sender::default(),
             pod_encryption: watch::Sender::default(),
             shutting_down: AtomicBool::default(),
@@ -395,6 +399,20 @@ pub struct NodeActor {
     pub(crate) control: Arc<dyn ControlPlane>,
 }
 
+impl NodeInfo {
+    /// Registers the node. That also writes its status, which the actor reports again if it has changed meanwhile.
+    pub(super) async fn register(&self, control: &dyn ControlPlane) -> Result<(), ControlPlaneError> {
+        let node = self.object();
+        let sent = node.status.clone().unwrap_or_default();
+        let registered = control.register(node).await;
+
+        if has_significant_change(&self.status(), &sent) {
+            self.overwritten.notify_one();
+        }
+        registered
+    }
+}
+
 impl Actor for NodeActor {
     fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
         for runtime in self.node.runtimes.all() {
@@ -411,6 +429,7 @@ impl Actor for NodeActor {
             let (mut pressures, mut halts) = (node.pressures.subscribe(), node.halts.subscribe());
             let (mut pod_paths, mut pod_encryption) = (node.pod_paths.subscribe(), node.pod_encryption.subscribe());
             let mut advertised = tasks::advertised(&node.runtimes);
+            let mut is_overwritten = false;
             loop {
                 // Report at once any change that should move pods or clients elsewhere.
                 tokio::select! {
@@ -421,13 +440,14 @@ impl Actor for NodeActor {
                     _ = pod_paths.changed() => {}
                     _ = pod_encryption.changed() => {}
                     () = node.openings.changed() => {}
+                    () = node.overwritten.notified() => is_overwritten = true,
                     () = node.devices.changed() => {}
                     () = node.images.changed() => {}
                     () = node.storage.released() => {}
                 }
                 // A program may register tasks while its node runs.
                 let current = tasks::advertised(&node.runtimes);
-                if current != advertised && control.register(node.object()).await.is_ok() {
+                if current != advertised && node.register(&*control).await.is_ok() {
                     advertised = current;
                 }
                 let mut status = node.status();
@@ -438,9 +458,12 @@ impl Actor for NodeActor {
                         at.elapsed() >= Duration::from_millis(HEARTBEAT_MS) || has_significant_change(&status, before)
                     }
                 };
-                if due {
+                if due || is_overwritten {
                     match control.node_status(node.name(), status.clone()).await {
-                        Ok(()) => reported = Some((tokio::time::Instant::now(), status)),
+                        Ok(()) => {
+                            reported = Some((tokio::time::Instant::now(), status));
+                            is_overwritten = false;
+                        }
                         Err(error) => tracing::debug!(%error, "the node's status could not be reported"),
                     }
                 }
@@ -484,6 +507,22 @@ fn has_significant_change(status: &NodeStatus, before: &NodeStatus) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_status_that_changes_during_a_registration_is_reported_again() {
+        let dir = tempfile::tempdir().unwrap();
+        let control = Arc::new(crate::volumes::tests::Objects::default());
+        let runtimes = Runtimes::new(Arc::new(phalanx_runtime::sim::SimRuntime::default()));
+        let agent = crate::Agent::new(AgentConfig::new("n1", dir.path()), runtimes, control.clone()).unwrap();
+        let node = &agent.node;
+        let is_overwritten = || futures::FutureExt::now_or_never(node.overwritten.notified()).is_some();
+
+        node.register(&*control).await.unwrap();
+        assert!(!is_overwritten());
+
+        let (registered, ()) = futures::join!(node.register(&*control), async { node.begin_halt() });
+        assert!(registered.is_ok() && is_overwritten());
+    }
 
     #[test]
     fn meminfo_fields_match_by_full_name() {

@@ -583,7 +583,7 @@ async fn session(
     retry: &mut Retry,
     round: u64,
 ) -> Result<(), super::ControlPlaneError> {
-    agent.control.register(agent.node.object()).await?;
+    agent.node.register(&*agent.control).await?;
     let mut assignments = agent.control.assignments().await?;
     while let Some(event) = assignments.recv().await {
         retry.reset();

@@ -62,6 +62,8 @@ impl Objects {
 #[async_trait]
 impl ControlPlane for Objects {
     async fn register(&self, _: Node) -> Answer<()> {
+        // A real request takes time.
+        tokio::task::yield_now().await;
         self.registered.send_modify(|count| *count += 1);
         self.check()
     }
