@@ -148,13 +148,14 @@ impl Candidacy {
         let public_ip = opened.map_err(|panic| PublicIpError::from(io::Error::from(panic)))??;
         *prepared = Some(address);
         *failing_since = None;
-        self.report(Some(Ok(false)));
 
         let servers = self.member.roster.servers();
         let rank = || servers.borrow().iter().filter(|server| server.as_str() < self.member.name()).count() as u64;
         let in_touch = self.member.leases.in_touch();
         let changed = |holder| {
             self.report(Some(match holder {
+                // The Ingresses' status must not show the address before it is known to be the cluster's.
+                PublicHolder::Unknown => return,
                 PublicHolder::Foreign(mac) => {
                     let mac = mac.map(|byte| format!("{byte:02x}")).join(":");
                     Err(Problem::Foreign(address, mac).to_string())

@@ -5,6 +5,7 @@
 use std::convert::Infallible;
 use std::io;
 use std::net::Ipv4Addr;
+use std::time::Duration;
 
 use futures::FutureExt;
 use nix::sys::socket::LinkAddr;
@@ -23,6 +24,9 @@ use crate::pods::netlink::Netlink;
 pub const PUBLIC_ADDRESS_READY: &str = "PublicAddressReady";
 /// The limit of frames that are read ahead of a tick. A full socket has fewer.
 const BACKLOG_MAX: usize = 1_024;
+/// How long another holder has to answer the probe before an announcement. Only a network that returns within this time
+/// lets a wrong announcement through.
+const LAST_CHECK: Duration = Duration::from_millis(2);
 
 /// Keeps a renewal whose task was canceled from undoing a release.
 static CHANGING: Mutex<()> = Mutex::new(());
@@ -118,11 +122,12 @@ impl PublicIp {
             if count % SECOND == 0 && !blocking(move || place.renew()).await? && std::mem::take(&mut is_added) {
                 candidate.stand_by();
             }
-            for heard in std::iter::from_fn(|| self.arp.try_next().ok()).take(BACKLOG_MAX) {
-                self.hear(heard, &mut candidate);
-            }
+            self.hear_backlog(&mut candidate);
 
-            let frame = candidate.tick(rank(), is_in_touch());
+            let mut frame = candidate.tick(rank(), is_in_touch());
+            if frame == Some(Frame::Announcement) && self.finds_rival(&mut candidate).await {
+                frame = None;
+            }
             if candidate.holds() != is_added {
                 is_added = candidate.holds();
                 blocking(move || place.set(is_added)).await?;
@@ -136,6 +141,21 @@ impl PublicIp {
                 holder = candidate.holder();
                 changed(holder);
             }
+        }
+    }
+
+    /// Probes once more. An announcement beside a working holder would make this machine reset its connections.
+    async fn finds_rival(&self, candidate: &mut Candidate) -> bool {
+        if self.send(Some(candidate.last_check())).is_ok() {
+            tokio::time::sleep(LAST_CHECK).await;
+        }
+        self.hear_backlog(candidate);
+        candidate.has_new_rival()
+    }
+
+    fn hear_backlog(&self, candidate: &mut Candidate) {
+        for heard in std::iter::from_fn(|| self.arp.try_next().ok()).take(BACKLOG_MAX) {
+            self.hear(heard, candidate);
         }
     }
 

@@ -193,6 +193,16 @@ impl Candidate {
         }
     }
 
+    /// The probe to send right before an announcement, for a network that has only just returned.
+    pub fn last_check(&self) -> Frame {
+        Frame::Probe(None, self.mark())
+    }
+
+    /// Whether what was heard since the tick withdraws its announcement.
+    pub fn has_new_rival(&self) -> bool {
+        !matches!(self.role, Role::Holder { quiet_until, .. } if quiet_until < self.now + RIVAL_WAIT)
+    }
+
     pub fn holds(&self) -> bool {
         matches!(self.role, Role::Holder { .. })
     }
@@ -260,7 +270,12 @@ mod tests {
                 for &one in self.running {
                     let frame = self.servers[one].tick(one as u64, self.in_touch.contains(&one));
                     if let Some(frame) = frame.filter(|_| self.plugged.contains(&one)) {
-                        self.deliver(one, frame);
+                        if frame == Frame::Announcement {
+                            self.deliver(one, self.servers[one].last_check());
+                        }
+                        if frame != Frame::Announcement || !self.servers[one].has_new_rival() {
+                            self.deliver(one, frame);
+                        }
                     }
                 }
             }
@@ -325,7 +340,8 @@ mod tests {
 
     #[test]
     fn a_standby_that_was_unplugged_takes_no_traffic() {
-        for (ticks, in_touch) in [(SECOND - 1, ALL), (60 * SECOND, &[0, 1])] {
+        let blips = (SECOND - 1..5 * SECOND).map(|ticks| (ticks, ALL));
+        for (ticks, in_touch) in blips.chain([(60 * SECOND, &[0, 1][..])]) {
             let mut network = Network::new();
             network.plugged = &[0, 1];
             network.in_touch = in_touch;
@@ -351,7 +367,7 @@ mod tests {
     #[test]
     fn an_address_of_a_foreign_machine_is_not_taken_and_is_given_back() {
         const FOREIGN: Mac = [9; 6];
-        for (holds, ticks) in [(false, 2 * MEMORY), (true, FOREIGN_AFTER + SECOND)] {
+        for (holds, ticks) in [(false, 2 * MEMORY), (true, FOREIGN_AFTER + 2 * SECOND)] {
             let mut server = Candidate::new([0; 6], holds);
             for _ in 0..ticks {
                 if let Some(Frame::Probe(..)) = server.tick(0, true) {
