@@ -19,11 +19,11 @@ use phalanx_cli_base::{CliError, Global};
 #[command(after_help = "A visitor sends 100 requests a second through the Ingress, and counts those that fail.
 The demo uses a temporary directory, and removes it and stops all its processes at the end.
 The exit code is 0 only if all replicas became Ready again after each failure.
+With PHALANX_DEMO_STAY=1 it keeps running after the last step, so that you can kill nodes in the web console.
 
 Examples:
   phalanx demo              Show a live view on a terminal, plain lines otherwise
   phalanx demo --plain      Print plain lines, even on a terminal
-  phalanx demo --stay       Keep running, so that you can kill nodes in the web console
   phalanx demo -o json      Print the measurements as JSON")]
 pub struct DemoArgs {
     /// Number of nodes
@@ -41,10 +41,6 @@ pub struct DemoArgs {
     /// Print plain lines even on a terminal
     #[arg(long)]
     pub plain: bool,
-
-    /// Keep the cluster and the visitor running after the last step, until you quit
-    #[arg(long)]
-    pub stay: bool,
 }
 
 /// Runs the command.

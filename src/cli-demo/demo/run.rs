@@ -202,7 +202,9 @@ async fn in_directory(stage: &Arc<Stage>, args: &DemoArgs) -> Result<(), CliErro
             return Err(stage.interrupted());
         }
     };
-    let played = AssertUnwindSafe(play(stage, &cluster, args.stay)).catch_unwind().await;
+    // Not a flag, because a new field would break the programs that construct `DemoArgs`.
+    let stays = std::env::var_os("PHALANX_DEMO_STAY").is_some_and(|value| value == "1");
+    let played = AssertUnwindSafe(play(stage, &cluster, stays)).catch_unwind().await;
     stage.emit(Event::Act("Stopping everything".into()));
     let stopped = stop(&cluster).await;
     let removed = dir.close().map_err(|e| CliError::new(format!("cannot remove the temporary directory: {e}")));
