@@ -136,6 +136,7 @@ impl Exchange<'_> {
                     if !has_other && is_reused {
                         tried.pop();
                     }
+                    last_error = Some(ConnectError::Broken);
                     let copy = if has_other || is_reused { self.repeat() } else { None };
                     copy.ok_or_else(|| self.refusal(failure))?
                 }

@@ -138,6 +138,8 @@ pub enum ConnectError {
     Http(#[source] hyper::Error),
     #[error("closed the connection before receiving the request")]
     Ended,
+    #[error("closed the connection before its response")]
+    Broken,
 }
 
 impl Pool {
