@@ -441,6 +441,10 @@ impl Member {
             let _ = tokio::task::spawn_blocking(move || public_address::release(&agent)).await;
         }
         agent::flush(&self.shared, &self.agent).await;
+        if !pods && self.shared.shut_down.load(std::sync::atomic::Ordering::Relaxed) {
+            // No pod is left to need it, and it would answer health checks with outdated routes.
+            self.agent.services().stop_data_plane().await;
+        }
         if pods {
             self.agent.stop_containers(CONTAINER_GRACE).await;
             if let Some(filter) = &self.filter {

@@ -365,7 +365,7 @@ impl Agent {
             .child(urgent("listeners", ListenersActor(self.services.clone())));
 
         let Some(plane) = self.services.plane.clone() else { return tree };
-        let actor = DataPlaneActor { plane, runtime: self.services.runtime.clone() };
+        let actor = DataPlaneActor { plane, runtime: self.services.runtime.clone(), recorder: self.recorder.clone() };
         // Without the process, pods resolve no names, so it is restarted sooner than other actors.
         tree.child(urgent("data-plane", actor).backoff(Backoff { max: Duration::from_secs(2), ..Backoff::default() }))
     }
@@ -513,9 +513,7 @@ impl Agent {
     pub async fn stop_containers(&self, grace: Duration) {
         leftovers::stop_containers(&self.assignments, &self.runtimes, self.plugins(), grace).await;
         // After the containers, which may resolve names until they end.
-        if let Some(plane) = &self.services.plane {
-            plane.stop().await;
-        }
+        self.services.stop_data_plane().await;
         self.remove_leftovers();
         self.volumes.drivers.release_all().await;
         if let Some(added) = phalanx_runtime::added::runtime() {

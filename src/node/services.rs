@@ -213,6 +213,13 @@ impl Services {
         &self.ingress
     }
 
+    /// Ends the separate process for Ingress and DNS, if there is one. Stop the agent's tree first.
+    pub async fn stop_data_plane(&self) {
+        if let Some(plane) = &self.plane {
+            plane.stop().await;
+        }
+    }
+
     /// Watches whether this node can serve the cluster's public address.
     pub fn public_address(&self) -> watch::Receiver<PublicAddress> {
         self.public_address.subscribe()

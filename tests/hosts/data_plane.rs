@@ -34,10 +34,14 @@ fn get(world: &World, address: &str, path: &str) -> String {
     String::from_utf8(world.machines[0].sh(&format!("curl -sf -m 20 http://{address}{path}")).stdout).unwrap()
 }
 
-/// Ends the node's process, and waits until pods and visitors have been served without it.
-fn interrupt(world: &mut World, signal: &str, callers: &Callers) {
+fn end_node(world: &mut World, signal: &str) {
     world.machines[0].must(&format!("kill -{signal} $(pgrep -f '[p]halanx server')"));
     world.running.pop().unwrap().wait().unwrap();
+}
+
+/// Ends the node's process, and waits until pods and visitors have been served without it.
+fn interrupt(world: &mut World, signal: &str, callers: &Callers) {
+    end_node(world, signal);
 
     let lookups = |world: &World| get(world, &world.machines[0].address, "/lookups").lines().count();
     let before = (callers.asked(), lookups(world));
@@ -97,6 +101,7 @@ fn no_request_or_lookup_fails_while_the_node_restarts_crashes_and_is_upgraded() 
     follows_its_settings(&world, &address);
 
     world.phalanx(0, &["shutdown"]);
+    end_node(&mut world, "TERM");
     assert_eq!(planes(&world), [""; 0]);
 }
 

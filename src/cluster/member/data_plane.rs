@@ -42,6 +42,10 @@ impl MemoryLimits for Cgroups {
         group.enter(pid)
     }
 
+    fn was_exceeded(&self, pid: u32) -> bool {
+        self.0.child(&pid.to_string()).oom_kills() > 0
+    }
+
     fn clean_up(&self) {
         for group in self.0.below() {
             group.remove_empty();

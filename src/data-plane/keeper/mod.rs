@@ -60,6 +60,9 @@ pub trait MemoryLimits: Send + Sync {
     /// The limit cannot be set.
     fn limit(&self, pid: u32, bytes: u64) -> io::Result<()>;
 
+    /// Whether the kernel has killed a process for lack of memory.
+    fn was_exceeded(&self, pid: u32) -> bool;
+
     /// Removes what is left of the processes that have ended.
     fn clean_up(&self);
 }

@@ -201,7 +201,13 @@ impl Inner {
         let inner = self.clone();
         links.spawn(async move {
             let Err(error) = inner.follow(pid, channel).await;
-            (pid, process.bury(&error).await)
+            let why = process.bury(&error).await;
+
+            let was_exceeded = move || inner.config.limits.as_ref().is_some_and(|limits| limits.was_exceeded(pid));
+            if spawn_blocking(was_exceeded).await.unwrap_or(false) {
+                return (pid, "it ran out of memory; raise the setting phalanx.dev/memory-limit".to_owned());
+            }
+            (pid, why)
         });
     }
 

@@ -96,7 +96,10 @@ impl Plane {
     /// Applies an update. Sockets come last, so that their first request finds its route and its certificate.
     pub fn apply(self: &Arc<Self>, update: Update, mut files: Vec<OwnedFd>) -> ingress::Update {
         let state = &mut *self.state.lock();
-        state.memory_limit = update.memory_limit.or(state.memory_limit);
+        if let Some(bytes) = update.memory_limit {
+            state.memory_limit = Some(bytes);
+            self.proxy.set_memory_limit(bytes);
+        }
 
         for (secret, data) in update.secrets {
             // The node has checked it, and has logged what is wrong with it.

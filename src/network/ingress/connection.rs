@@ -27,6 +27,7 @@ use super::client::{Busy, Client};
 use super::forward::{self, Answer};
 use super::headers::Origin;
 use super::listener::Door;
+use super::notices::Notice;
 use super::places::Place;
 use super::pool::Pool;
 use super::protections::handshake;
@@ -78,7 +79,9 @@ pub async fn serve(accepted: Accepted) {
 
     let mut deadline = Instant::now() + FIRST_REQUEST;
     let Some(mut stream) = Box::pin(first_bytes(&client, stream, deadline)).await else { return };
-    if stream.unread().starts_with(HTTP2_PREFACE) {
+    if proxies::is_header(stream.unread()) {
+        client.shared.notices.give(Notice::UnexpectedHeader, peer);
+    } else if stream.unread().starts_with(HTTP2_PREFACE) {
         return Box::pin(serve_http2(&client, stream, deadline)).await;
     }
 
@@ -112,12 +115,21 @@ async fn introduce(accepted: Accepted) -> io::Result<(Arc<Client>, Stream)> {
     let trusts = |origin: Origin| door.shared.table.read().settings.trusts(origin.client.ip());
     let mut origin = Origin { client: peer, port: door.port, tls: door.tls.is_some() };
     if trusts(origin) && door.shared.table.read().settings.proxy_protocol {
-        origin = proxies::read_header(&mut socket, origin).await?;
+        let read = proxies::read_header(&mut socket, origin).await;
+        origin = read.inspect_err(|error| {
+            // A health check may only connect.
+            if error.kind() == io::ErrorKind::InvalidData {
+                door.shared.notices.give(Notice::MissingHeader, peer);
+            }
+        })?;
+    } else if door.tls.is_some() && proxies::starts_with_header(&socket).await {
+        door.shared.notices.give(Notice::UnexpectedHeader, peer);
     }
 
     let is_proxy = trusts(origin);
     if !is_proxy && !place.assign(origin.client.ip()) {
-        return Err(io::Error::other("the client has too many connections"));
+        door.shared.notices.give(Notice::ClientFull, origin.client);
+        return Err(io::Error::other(Notice::ClientFull));
     }
 
     let (socket, identity) = match &door.tls {

@@ -20,6 +20,7 @@ use super::bodies::{Download, Upload};
 use super::client::{Busy, Client};
 use super::exchange::{Call, Reply};
 use super::headers::{self, Host, Origin, Speech, Visitor};
+use super::notices::Notice;
 use super::protections::{Check, Extras, Permit};
 use super::routes::CHALLENGES;
 use super::table::Found;
@@ -128,6 +129,10 @@ async fn forward(
         return Err(Refusal(StatusCode::NOT_FOUND, unknown(shared, &host.name, path)));
     };
     record.site = Some(site.clone());
+    if !record.is_admitted {
+        shared.notices.give(Notice::Overloaded, origin.client);
+        return Err(Refusal(StatusCode::SERVICE_UNAVAILABLE, "the Ingress has too many requests at once".to_owned()));
+    }
 
     let protocol = headers::upgrade_of(head.version, &head.headers);
     let upgrade = head.extensions.remove::<OnUpgrade>().filter(|_| protocol.is_some());

@@ -14,6 +14,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
 use super::connection::{self, Accepted};
+use super::notices::Notice;
 use super::pool::Pool;
 use super::{Scheme, Shared};
 
@@ -88,7 +89,7 @@ impl Door {
                 }
             };
 
-            let place = self.shared.places.take().await;
+            let place = self.shared.places.take(|| _ = self.shared.notices.give(Notice::Full, peer)).await;
             let accepted = Accepted { socket, peer, place, door: self.clone(), pool: worker.pool.clone() };
             worker.runtime.spawn(connection::serve(accepted));
         }

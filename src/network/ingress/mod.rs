@@ -27,6 +27,7 @@ mod exchange;
 mod forward;
 pub mod headers;
 mod listener;
+mod notices;
 mod paths;
 mod places;
 mod pool;
@@ -62,6 +63,7 @@ pub use self::challenges::CHALLENGES_FEATURE;
 pub use self::clearance::Clearance;
 pub use self::listener::Entrance;
 use self::listener::{Door, Worker};
+use self::notices::Notices;
 use self::places::Places;
 pub use self::ports::IngressPorts;
 pub use self::protections::secrets::{SecretError, SecretUse};
@@ -127,6 +129,7 @@ struct Shared {
     /// Never empty.
     workers: Vec<Worker>,
     places: Arc<Places>,
+    notices: Notices,
     access_log: AccessLog,
     /// Closes the connections that have no request. A child of `end`.
     stopping: CancellationToken,
@@ -165,6 +168,7 @@ impl IngressProxy {
             pods,
             workers: [runtime.clone()].into_iter().chain(others).map(Worker::new).collect(),
             places: Arc::default(),
+            notices: Notices::default(),
             access_log: AccessLog::default(),
             stopping: end.child_token(),
             end: end.clone(),
@@ -318,6 +322,11 @@ impl IngressProxy {
     /// The number of client connections.
     pub fn connections(&self) -> usize {
         self.shared.places.taken()
+    }
+
+    /// Limits the concurrent requests to what fits into this many bytes. They can arrive faster than memory is measured.
+    pub fn set_memory_limit(&self, bytes: u64) {
+        self.shared.places.limit_requests(bytes);
     }
 
     /// While memory is short, the number of connections does not grow: a new one replaces one that is idle.

@@ -6,6 +6,7 @@ use std::collections::hash_map::Entry;
 use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -16,12 +17,17 @@ use tokio::sync::Notify;
 const ASK_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of connections that are allowed however short memory is.
 const HELD_MIN: usize = 256;
+/// The memory that is set aside for a request in flight, with the buffers of its two connections.
+const REQUEST_BYTES: u64 = 96 << 10;
 
 /// The connection slots.
 pub struct Places {
     state: Mutex<State>,
     freed: Notify,
     wanted: Notify,
+    /// The requests in flight. Those beyond the limit get 503.
+    requests: AtomicU64,
+    requests_max: AtomicU64,
 }
 
 struct State {
@@ -60,7 +66,13 @@ impl Default for Places {
     fn default() -> Self {
         let limits = Limits::of(&Settings::default(), phalanx_sys::open_files::limit());
         let state = State { taken: 0, by_client: HashMap::new(), limits, held_at: None };
-        Self { state: Mutex::new(state), freed: Notify::new(), wanted: Notify::new() }
+        Self {
+            state: Mutex::new(state),
+            freed: Notify::new(),
+            wanted: Notify::new(),
+            requests: AtomicU64::new(0),
+            requests_max: AtomicU64::new(u64::MAX),
+        }
     }
 }
 
@@ -79,8 +91,21 @@ impl Places {
         self.state.lock().taken
     }
 
-    /// Waits for a place.
-    pub async fn take(self: &Arc<Self>) -> Place {
+    pub fn limit_requests(&self, memory_bytes: u64) {
+        self.requests_max.store(memory_bytes / REQUEST_BYTES, Ordering::Relaxed);
+    }
+
+    /// Counts a request until [`Places::end_request`], and returns whether it is within the limit.
+    pub fn begin_request(&self) -> bool {
+        self.requests.fetch_add(1, Ordering::Relaxed) < self.requests_max.load(Ordering::Relaxed)
+    }
+
+    pub fn end_request(&self) {
+        self.requests.fetch_sub(1, Ordering::Relaxed);
+    }
+
+    /// Waits for a place. Calls `is_late` whenever no connection has given one up in time.
+    pub async fn take(self: &Arc<Self>, is_late: impl Fn()) -> Place {
         loop {
             let freed = pin!(self.freed.notified());
             if let Some(place) = self.try_take() {
@@ -88,7 +113,9 @@ impl Places {
             }
 
             self.wanted.notify_one();
-            let _ = tokio::time::timeout(ASK_INTERVAL, freed).await;
+            if tokio::time::timeout(ASK_INTERVAL, freed).await.is_err() {
+                is_late();
+            }
         }
     }
 

@@ -12,6 +12,7 @@ use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
 use super::headers::{FORWARDED_FOR, FORWARDED_PORT, FORWARDED_PROTO, Origin};
+use super::notices::Notice;
 
 /// The size limit of a PROXY header. Those of cloud load balancers have a few hundred bytes.
 const HEADER_BYTES_MAX: usize = 4_096;
@@ -21,15 +22,19 @@ const HEADER_BYTES_MAX: usize = 4_096;
 /// # Errors
 /// The connection does not start with a valid header.
 pub async fn read_header(socket: &mut TcpStream, proxy: Origin) -> io::Result<Origin> {
-    let invalid = || io::Error::other("a trusted proxy did not start with a PROXY protocol header");
+    let invalid = || io::Error::new(io::ErrorKind::InvalidData, Notice::MissingHeader);
     let mut bytes = vec![0; HEADER_BYTES_MAX];
     let mut consumed = 0;
     loop {
         // What follows the header must stay in the socket, for TLS or HTTP.
         let seen = consumed + socket.peek(&mut bytes[consumed..]).await?;
+        if seen == consumed {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+
         let (origin, end) = match ProxyHeader::parse(&bytes[..seen], ParseConfig::default()) {
             Ok((header, length)) => (Some(origin_in(&header, proxy)), length),
-            Err(proxy_header::Error::BufferTooShort) if seen > consumed && seen < HEADER_BYTES_MAX => (None, seen),
+            Err(proxy_header::Error::BufferTooShort) if seen < HEADER_BYTES_MAX => (None, seen),
             Err(_) => return Err(invalid()),
         };
 
@@ -39,6 +44,17 @@ pub async fn read_header(socket: &mut TcpStream, proxy: Origin) -> io::Result<Or
             return Ok(origin);
         }
     }
+}
+
+/// Whether bytes begin like a header of version 1 or 2.
+pub fn is_header(bytes: &[u8]) -> bool {
+    bytes.starts_with(b"PROXY ") || bytes.starts_with(b"\r\n\r\n\0\r")
+}
+
+/// Like [`is_header`], without consuming anything.
+pub async fn starts_with_header(socket: &TcpStream) -> bool {
+    let mut start = [0; 6];
+    socket.peek(&mut start).await.is_ok() && is_header(&start)
 }
 
 fn origin_in(header: &ProxyHeader<'_>, proxy: Origin) -> Origin {

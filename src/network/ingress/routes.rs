@@ -421,14 +421,23 @@ impl Host {
         self.paths.extend(parsed);
     }
 
-    /// Returns the first matching path. As an exception, an expression cannot take over all of an older path from
-    /// another namespace.
+    /// Returns the first matching path. As exceptions, an older path of another namespace keeps all its requests if it
+    /// has a password, and an expression cannot take over all of one.
     fn path(&self, matches: impl Fn(&Path) -> bool) -> Option<&Path> {
         let first = self.paths.iter().find(|of| matches(of))?;
-        let Matching::Expression(expression) = &first.matching else { return Some(first) };
         let namespace = &first.route.backend.service.namespace;
         let others = self.paths.iter().filter(|of| of.route.backend.service.namespace != *namespace);
-        let mut older = others.filter(|of| of.age < first.age && matches(of));
+        let mut older = others.filter(|of| of.age < first.age && matches(of)).peekable();
+
+        // Browsers send a password to everything below the path that asked for it.
+        if self.is_protected
+            && !first.text.starts_with(CHALLENGES)
+            && let Some(owner) = older.next_if(|of| of.route.options.protections.basic.is_some())
+        {
+            return Some(owner);
+        }
+
+        let Matching::Expression(expression) = &first.matching else { return Some(first) };
         let robbed = older.find(|of| {
             // An expression's text is not a prefix, so only a match for the whole host covers all of it.
             let top = if matches!(of.matching, Matching::Prefix) { of.text.as_str() } else { "" };

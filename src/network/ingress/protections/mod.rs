@@ -144,12 +144,13 @@ impl Check<'_> {
         }
 
         // The client's own copies go, also if `satisfy: any` has skipped the login.
-        let own = self.guards.iter().filter(|guard| guard.owner.namespace == self.namespace);
-        for protections in own.map(|guard| &guard.protections) {
-            if protections.basic.is_some() {
+        for guard in self.guards {
+            if guard.protections.basic.is_some() {
                 head.headers.remove(AUTHORIZATION);
             }
-            if let Some(external) = &protections.external {
+            if let Some(external) =
+                guard.protections.external.as_ref().filter(|_| guard.owner.namespace == self.namespace)
+            {
                 external::remove_headers(external, &mut head.headers);
             }
         }

@@ -117,6 +117,22 @@ async fn a_request_that_breaks_the_only_pod_is_not_repeated() {
 }
 
 #[tokio::test]
+async fn requests_for_which_there_is_no_memory_are_refused_at_once() {
+    let (slow, mut waiting) = manual_pod().await;
+    let scene = site(&[slow]);
+    scene.proxy.set_memory_limit(100 << 10);
+
+    for _ in 0..2 {
+        let request = tokio::spawn(get(scene.http, "a.example", "/"));
+        let stream = waiting.recv().await.unwrap();
+        assert!(scene.get("a.example", "/").await.1.contains("too many requests at once"));
+
+        reply(stream, "served").await;
+        assert_eq!(request.await.unwrap().1, "served");
+    }
+}
+
+#[tokio::test]
 async fn a_streamed_get_body_and_many_cookies_are_forwarded() {
     let pod = Pod::start("web").await;
     let mut scene = site(&[pod.at]);

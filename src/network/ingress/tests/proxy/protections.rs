@@ -174,6 +174,28 @@ async fn an_external_service_is_never_a_stranger_or_a_loop() {
 }
 
 #[tokio::test]
+async fn another_namespace_cannot_collect_passwords_below_a_protected_path() {
+    let theirs = |path| rule("zoo/i", "a.example", path, &[]);
+    let mut scene = serve(vec![rule("admin", "a.example", "/admin", &BASIC), theirs("/admin/index.html")]).await;
+    expect(&scene.request("GET /admin/index.html", &[]).await, "401", &[]);
+    expect(&scene.request("GET /admin/index.html", &[&password("ada:secret")]).await, "200", &[]);
+
+    scene.change(vec![theirs("/zoo")]).settled().await;
+    expect(&scene.request("GET /zoo", &[]).await, "503", &["no service zoo/web"]);
+}
+
+#[tokio::test]
+async fn a_password_file_may_be_saved_by_windows() {
+    let scene = protected(&BASIC).await;
+    let text = format!("\u{feff}ada:{}\r\n", HASHES[2]);
+    for file in [text.clone().into_bytes(), text.encode_utf16().flat_map(u16::to_le_bytes).collect()] {
+        let data = SecretData::from([("auth".to_owned(), file)]);
+        scene.proxy.set_secret(("shop".to_owned(), "users".to_owned()), Some(&data)).unwrap();
+        expect(&scene.request("GET /admin", &[&password("ada:secret")]).await, "200", &[]);
+    }
+}
+
+#[tokio::test]
 async fn another_namespace_cannot_tell_a_pod_who_the_user_is() {
     let user = ("auth-response-headers", "X-User");
     let own = rule("site", "a.example", "/", &[LOGIN_SERVICE, user]);
