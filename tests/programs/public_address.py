@@ -12,6 +12,7 @@ import ssl
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 
@@ -205,7 +206,7 @@ class Site(Cluster):
 
     def settle(self) -> None:
         for host in self.servers:
-            wait(f"a healthy {host.name}", lambda: host.run("phalanx doctor"))
+            wait(f"a healthy {host.name}", partial(host.run, "phalanx doctor"))
         self.ready("app=web", len(self.servers))
         wait("an answer", lambda: Visitor(SITE, timeout=2).get())
         time.sleep(3)
