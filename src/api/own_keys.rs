@@ -295,7 +295,8 @@ mod tests {
                 Label => "labels",
                 _ => continue,
             };
-            let kind = kinds.by_kind("", "v1", if key.kind == ANY_KIND { "Pod" } else { key.kind }).unwrap();
+            let group = if key.kind == "IngressClass" { "networking.k8s.io" } else { "" };
+            let kind = kinds.by_kind(group, "v1", if key.kind == ANY_KIND { "Pod" } else { key.kind }).unwrap();
             let without = json!({"metadata": {}});
             let [first, second] = ["1", "2"].map(|value| json!({"metadata": {field: {key.name: value}}}));
             let rights = [

@@ -239,13 +239,14 @@ mod tests {
 
     #[test]
     fn values_are_parsed_and_invalid_ones_keep_their_defaults() {
+        let misspelled = ACCESS_LOG.replace("cc", "c");
         let annotations = Annotations::from([
             (TRUSTED_PROXIES, "192.0.2.0/24, 2001:db8::1"),
             (MEMORY_LIMIT, "1Gi"),
             (DRAIN_TIMEOUT, "90s"),
             (MAX_CONNECTIONS, "0"),
             (PUBLIC_ADDRESS, "127.0.0.1"),
-            ("phalanx.dev/acess-log", "true"),
+            (misspelled.as_str(), "true"),
             ("phalanx.io/access-log", "true"),
             ("example.org/team", "web"),
         ]);
@@ -257,7 +258,7 @@ mod tests {
         assert_eq!((settings.max_connections, settings.public_address), (100_000, None));
 
         let invalid: Vec<&str> = errors.iter().map(|(name, _)| *name).collect();
-        assert_eq!(invalid, ["phalanx.dev/acess-log", MAX_CONNECTIONS, PUBLIC_ADDRESS, "phalanx.io/access-log"]);
+        assert_eq!(invalid, [misspelled.as_str(), MAX_CONNECTIONS, PUBLIC_ADDRESS, "phalanx.io/access-log"]);
     }
 
     #[test]
