@@ -94,7 +94,8 @@ mod tests {
     #[tokio::test]
     async fn descriptors_arrive_with_their_own_message_and_long_messages_are_refused() {
         let (one, other) = UnixStream::pair().unwrap();
-        let (mut one, mut other) = (Channel(one), Channel(other));
+        let mut one = Channel(one);
+        let mut other = Channel(other);
         let file = tempfile::tempfile().unwrap();
         one.send(&"without", &[]).await.unwrap();
         one.send(&"with", &[file.as_fd(), file.as_fd()]).await.unwrap();

@@ -18,7 +18,7 @@ use crate::channel::Channel;
 use crate::protocol::Role;
 
 /// How long either side waits for the other.
-const PATIENCE: Duration = Duration::from_secs(1);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const MESSAGE_BYTES_MAX: usize = 4_096;
 
 /// The socket's name. With the port in it, nodes that were given different ports do not take each other's.
@@ -42,7 +42,7 @@ pub async fn ask(name: &str, user: u32) -> io::Result<Vec<(Role, OwnedFd)>> {
         return Err(io::ErrorKind::PermissionDenied.into());
     }
 
-    let (roles, sockets): (Vec<Role>, _) = timeout(PATIENCE, channel.receive(MESSAGE_BYTES_MAX)).await??;
+    let (roles, sockets): (Vec<Role>, _) = timeout(REPLY_TIMEOUT, channel.receive(MESSAGE_BYTES_MAX)).await??;
     channel.send(&(), &[]).await?;
     Ok(roles.into_iter().zip(sockets).collect())
 }
@@ -59,7 +59,7 @@ pub async fn give(mut channel: Channel, user: u32, sockets: &[(Role, Arc<OwnedFd
     let roles: Vec<Role> = sockets.iter().map(|(role, _)| *role).collect();
     let files: Vec<_> = sockets.iter().map(|(_, socket)| socket.as_fd()).collect();
     channel.send(&roles, &files).await?;
-    timeout(PATIENCE, channel.receive::<()>(MESSAGE_BYTES_MAX)).await?.map(drop)
+    timeout(REPLY_TIMEOUT, channel.receive::<()>(MESSAGE_BYTES_MAX)).await?.map(drop)
 }
 
 #[cfg(test)]

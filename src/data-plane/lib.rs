@@ -26,5 +26,5 @@ mod keeper;
 mod process;
 mod protocol;
 
-pub use keeper::{Config, Keeper, MemoryLimits, directory};
-pub use process::{COMMAND, run_if_invoked};
+pub use keeper::{Config, Keeper, MemoryLimits};
+pub use process::run_if_invoked;

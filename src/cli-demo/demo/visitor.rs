@@ -247,7 +247,7 @@ mod tests {
     #[tokio::test]
     async fn only_a_refusal_or_one_closed_connection_leads_to_the_next_node() {
         let unavailable = Mock::Sends("HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\n\r\n");
-        let stranger = Mock::Sends("HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nhi");
+        let other_server = Mock::Sends("HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nhi");
         let truncated = Mock::Sends("HTTP/1.1 200 OK\r\ncontent-length: 99\r\n\r\nHello from pod phalanx-demo-a");
         let cases: [(&[Mock], u64, u64); 8] = [
             (&[Mock::Refuses, Mock::Refuses, GREETS], 0, 0),
@@ -255,7 +255,7 @@ mod tests {
             (&[Mock::Closes, Mock::Closes, GREETS], 1, 1),
             (&[Mock::Refuses], 1, 0),
             (&[unavailable, GREETS], 1, 0),
-            (&[stranger, GREETS], 1, 0),
+            (&[other_server, GREETS], 1, 0),
             (&[truncated, GREETS], 1, 0),
             (&[], 1, 0),
         ];

@@ -17,7 +17,7 @@ use std::error::Error;
 use std::fmt;
 use std::io;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -83,11 +83,6 @@ struct Inner {
     has_inherited: OnceCell<()>,
 }
 
-/// The directory with the control sockets and the access log.
-pub fn directory(agent: &Path) -> PathBuf {
-    agent.join("data-plane")
-}
-
 impl Keeper {
     /// Starts nothing yet.
     pub fn new(config: Config) -> Self {
@@ -111,8 +106,9 @@ impl Keeper {
 }
 
 impl Inner {
+    /// The directory with the control sockets and the access log.
     fn directory(&self) -> PathBuf {
-        directory(&self.config.agent)
+        self.config.agent.join("data-plane")
     }
 
     /// Changes the state, and wakes the links.

@@ -49,7 +49,7 @@ pub struct Activity {
     /// Whether the client has yet to take data that was written.
     is_blocked: AtomicBool,
     /// The longest response timeout of any request so far.
-    patience_s: AtomicU32,
+    timeout_s: AtomicU32,
 }
 
 /// The counters of [`Activity`] at one moment.
@@ -103,13 +103,13 @@ impl Activity {
     /// Tolerates at least this much silence from now on.
     pub fn extend_timeout(&self, silence: Duration) {
         if self.timeout(Duration::ZERO) < silence {
-            self.patience_s.fetch_max(u32::try_from(silence.as_secs()).unwrap_or(u32::MAX), Ordering::Relaxed);
+            self.timeout_s.fetch_max(u32::try_from(silence.as_secs()).unwrap_or(u32::MAX), Ordering::Relaxed);
         }
     }
 
     /// The longer of `usual` and the extended timeout.
     pub fn timeout(&self, usual: Duration) -> Duration {
-        usual.max(Duration::from_secs(self.patience_s.load(Ordering::Relaxed).into()))
+        usual.max(Duration::from_secs(self.timeout_s.load(Ordering::Relaxed).into()))
     }
 
     pub fn sample(&self) -> Sample {

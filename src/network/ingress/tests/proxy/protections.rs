@@ -143,7 +143,7 @@ async fn an_external_service_decides_and_alone_sets_its_headers() {
 }
 
 #[tokio::test]
-async fn an_external_service_is_never_a_stranger_or_a_loop() {
+async fn an_external_service_is_never_an_unrelated_route_or_a_loop() {
     for (url, status, why) in [
         ("https://b.example/check", "200", "x-real-ip"),
         ("https://b.example/other", "503", "no Ingress has a rule for the path"),
