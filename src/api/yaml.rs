@@ -7,17 +7,14 @@
 
 use std::panic::resume_unwind;
 
+use phalanx_yaml::{ALIASES_REPEAT, REPEATED, REPEATED_BYTES_MAX, describe, memory, plain, with_large_numbers};
 pub use phalanx_yaml::{NotText, text};
-use phalanx_yaml::{REPEATED, memory, plain};
 use serde::de::{Error as _, IgnoredAny};
 use serde_json::{Number, Value};
-use serde_saphyr::budget::BudgetBreach;
 use serde_saphyr::{Error, Options};
 
 use super::{Object, json};
 
-/// The maximum text that aliases (`*name`) may repeat in one document.
-const REPEATED_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The maximum memory that aliases may add to all documents of a manifest.
 const EXPANDED_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// The memory that a byte of text may take without counting as expansion.
@@ -29,12 +26,6 @@ const DEPTH_MAX: usize = 128;
 const SHALLOW_MAX: usize = 24;
 /// Enough for [`DEPTH_MAX`] in any build. Server threads have less, and a stack overflow aborts the process.
 const STACK_BYTES: usize = 32 * 1024 * 1024;
-/// The maximum number of values that aliases may repeat in one document.
-const REPEATED_MAX: usize = 100_000;
-/// The maximum number of strings in one document that look like numbers too large to represent.
-const TOO_LARGE_NUMBERS_MAX: usize = 100;
-/// The start of the message for a document whose aliases exceed a limit.
-const ALIASES_REPEAT: &str = "its aliases (*name) repeat more than";
 
 /// A YAML parse error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -120,45 +111,29 @@ pub fn documents_each(text: &str) -> Vec<Result<(Object, usize), YamlError>> {
 /// # Errors
 /// The error, with its line and column in this text.
 pub fn value(text: &str) -> Result<Object, YamlError> {
-    let mut text = plain(text);
-    let mut parsed = parse(&text);
-    for _ in 0..TOO_LARGE_NUMBERS_MAX {
-        let Some(quoted) = parsed.as_ref().err().and_then(|error| with_quotes(&text, error)) else { break };
-        text = quoted.into();
-        parsed = parse(&text);
-    }
-    parsed.map(whole).map_err(|error| {
+    let text = plain(text);
+    with_large_numbers(&text, parse).map(whole).map_err(|error| {
         let location = error.location();
         YamlError {
             line: location.map_or(0, |at| at.line() as usize),
             column: location.map_or(0, |at| at.column() as usize),
             document: 1,
-            message: describe_error(&error, &text),
+            message: describe(&error, &text),
         }
     })
 }
 
 fn options(text: &str) -> Options {
-    // An escape sequence may be shorter than its character.
-    let scalar_bytes = 2 * text.len() + REPEATED_BYTES_MAX;
-    serde_saphyr::options! {
-        legacy_octal_numbers: true,
-        with_snippet: false,
-        emit_comments: false,
-        // The text is already in memory, so limit only the expansion of its aliases.
-        budget: serde_saphyr::budget! {
-            max_nodes: usize::MAX,
-            max_events: usize::MAX,
-            max_aliases: REPEATED_MAX,
-            max_anchors: usize::MAX,
-            max_recorded_anchor_bytes: scalar_bytes,
-            max_merge_keys: REPEATED_MAX,
-            max_total_scalar_bytes: scalar_bytes,
-            max_depth: DEPTH_MAX,
-            enforce_alias_anchor_ratio: false,
-        },
-        alias_limits: serde_saphyr::alias_limits! { max_total_replayed_events: REPEATED_MAX },
+    let mut options = phalanx_yaml::options(text);
+    options.legacy_octal_numbers = true;
+
+    // A list may hold any number of objects, and its text is already in memory.
+    if let Some(budget) = &mut options.budget {
+        budget.max_nodes = usize::MAX;
+        budget.max_events = usize::MAX;
+        budget.max_depth = DEPTH_MAX;
     }
+    options
 }
 
 fn parse(text: &str) -> Result<Value, Error> {
@@ -183,15 +158,6 @@ fn may_be_deep(text: &str) -> bool {
 
 fn may_have_aliases(text: &str) -> bool {
     text.contains('&') && text.contains('*')
-}
-
-/// Quotes a number that is too large to represent, such as the commit hash `12e4567`, which Go reads as a string.
-fn with_quotes(text: &str, error: &Error) -> Option<String> {
-    let Error::NonFiniteFloat { value, location } = error else { return None };
-    let start = usize::try_from(location.span().byte_offset()?).ok()?;
-    let (before, rest) = text.split_at_checked(start)?;
-    let after = rest.strip_prefix(value.as_str()).filter(|_| value.contains(|c: char| c.is_ascii_digit()))?;
-    Some(format!("{before}\"{value}\"{after}"))
 }
 
 /// Converts numbers without a fraction to integers, as a round trip through Go does.
@@ -249,22 +215,6 @@ fn first_content_line(text: &str) -> Option<usize> {
             !line.is_empty() && !line.starts_with(['#', '%']) && line != "..."
         })
         .map(|at| at + 1)
-}
-
-/// A one-line description of the error, without its position.
-fn describe_error(error: &Error, text: &str) -> String {
-    match phalanx_yaml::cause(error) {
-        Error::Budget { breach: BudgetBreach::Depth { .. }, .. } => {
-            format!("lists and maps are nested deeper than {DEPTH_MAX}")
-        }
-        Error::Budget { breach: BudgetBreach::ScalarBytes { .. }, .. } => {
-            format!("{ALIASES_REPEAT} {} MiB of text; use fewer aliases", REPEATED_BYTES_MAX >> 20)
-        }
-        Error::Budget { .. } | Error::AliasReplayLimitExceeded { .. } => {
-            format!("{ALIASES_REPEAT} {REPEATED_MAX} values; use fewer aliases")
-        }
-        error => phalanx_yaml::describe(error, text),
-    }
 }
 
 #[cfg(test)]

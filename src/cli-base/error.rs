@@ -19,6 +19,8 @@ pub const EXIT_FAILURE: u8 = 1;
 const FROM_SERVER: &str = "Error from server";
 /// Separates an object from its validation errors in a server message.
 const INVALID: &str = " is invalid: ";
+/// The longest error that is printed in full. An error may quote a value of any size from a file.
+const PRINTED_BYTES_MAX: usize = 16 * 1024;
 
 /// Why a command failed.
 #[derive(Debug, thiserror::Error)]
@@ -199,7 +201,8 @@ pub fn remark(line: &str) {
 
 /// Prints `error: <one line>` to standard error. Server errors keep their own prefix.
 pub fn complain(error: &dyn std::fmt::Display) {
-    let text = error.to_string();
+    let whole = error.to_string();
+    let text = phalanx_yaml::shortened(&whole, PRINTED_BYTES_MAX);
     let line: Vec<&str> = text.lines().map(str::trim).filter(|l| !l.is_empty()).collect();
     let is_of_server = text.starts_with(FROM_SERVER) || (text.starts_with("The ") && text.contains(INVALID));
     let begin = if is_of_server { "" } else { "error: " };

@@ -1,9 +1,15 @@
 //! Explains YAML errors to the author of the file. The parser's own messages are meant for programmers: they name
 //! Rust types and suggest other functions to call.
 
+use std::borrow::Cow;
+
 use serde_saphyr::granit_parser::ErrorKind;
 use serde_saphyr::{Error, ExternalMessageSource};
 
+use crate::limits;
+
+/// The longest message about one value. It has room for a list of valid fields.
+pub const MESSAGE_BYTES_MAX: usize = 2000;
 /// Looks like a space, but is not whitespace in YAML.
 const NO_BREAK_SPACE: char = '\u{a0}';
 /// The text before and after the key's name in the message for a duplicate key.
@@ -32,13 +38,25 @@ pub fn describe_with_position(error: &Error, text: &str) -> ReadError {
 /// Describes the error and how to fix it, in one line and without the position.
 pub fn describe(error: &Error, text: &str) -> String {
     let error = cause(error);
-    let words = words(error);
+    let words = shortened(&words(error), MESSAGE_BYTES_MAX).into_owned();
     let at = error.location().map_or(0, |at| at.line() as usize);
     let line = |at: usize| at.checked_sub(1).and_then(|before| text.lines().nth(before)).unwrap_or_default();
     match advice(line(at), line(at.saturating_sub(1))) {
         advice if advice.is_empty() || matches!(error, Error::DuplicateMappingKey { .. }) => words,
         advice => format!("{words}; {advice}"),
     }
+}
+
+/// Leaves out the middle of a long message. Its start says where the problem is, and its end what to do.
+pub fn shortened(message: &str, bytes_max: usize) -> Cow<'_, str> {
+    if message.len() <= bytes_max {
+        return message.into();
+    }
+
+    let is_boundary = |at: &usize| message.is_char_boundary(*at);
+    let from = (0..=bytes_max / 2).rfind(is_boundary).unwrap_or(0);
+    let to = (message.len() - bytes_max / 2..message.len()).find(is_boundary).unwrap_or(message.len());
+    format!("{}[... {} bytes omitted ...]{}", &message[..from], to - from, &message[to..]).into()
 }
 
 /// The error at the place where a value is defined, rather than where an alias refers to it.
@@ -112,9 +130,7 @@ fn words(error: &Error) -> String {
         | Error::AliasReplayCounterOverflow { .. }
         | Error::AliasReplayLimitExceeded { .. }
         | Error::AliasExpansionLimitExceeded { .. }
-        | Error::AliasReplayStackDepthExceeded { .. } => {
-            "the document is too large, or its aliases (*name) expand to too many values"
-        }
+        | Error::AliasReplayStackDepthExceeded { .. } => return limits::exceeded(error),
         _ => "",
     };
     if words.is_empty() { one_line(&error.to_string()) } else { words.to_owned() }

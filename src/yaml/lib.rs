@@ -8,15 +8,22 @@
 
 mod encoding;
 mod errors;
+mod limits;
 mod null_as_empty;
 
-use serde::de::DeserializeOwned;
+use std::borrow::Cow;
+
+use serde::de::{DeserializeOwned, Error as _};
 use serde_json::Value;
 use serde_saphyr::{Error, Options};
 
 pub use encoding::{NotText, file, plain, text};
-pub use errors::{REPEATED, ReadError, cause, describe};
+pub use errors::{MESSAGE_BYTES_MAX, REPEATED, ReadError, cause, describe, shortened};
+pub use limits::{ALIASES_REPEAT, REPEATED_BYTES_MAX, options};
 use null_as_empty::NullAsEmpty;
+
+/// The maximum number of strings in one text that look like numbers too large to represent.
+const TOO_LARGE_NUMBERS_MAX: usize = 100;
 
 /// Deserializes the text of a configuration file.
 ///
@@ -24,15 +31,39 @@ use null_as_empty::NullAsEmpty;
 /// The problem and its position. The surrounding lines are omitted, because they may contain a password.
 pub fn read<T: DeserializeOwned>(text: &str) -> Result<T, ReadError> {
     let text = plain(text);
-    read_with(&text, Options::default()).map_err(|error| errors::describe_with_position(&error, &text))
+    read_with(&text, options(&text)).map_err(|error| errors::describe_with_position(&error, &text))
 }
 
-/// Like [`read`], but takes parser options and returns the parser's own error.
+/// Like [`read`], but takes adjusted [`options`] and returns the parser's own error.
 ///
 /// # Errors
 /// The text is not valid YAML, or does not match `T`.
 pub fn read_with<T: DeserializeOwned>(text: &str, options: Options) -> Result<T, Error> {
     serde_saphyr::with_deserializer_from_str_with_options(text, options, |parser| T::deserialize(NullAsEmpty(parser)))
+}
+
+/// Calls `parse` so that a number too large to represent, such as the commit hash `12e4567`, is a string, as in Go.
+///
+/// # Errors
+/// Any other error of `parse`.
+pub fn with_large_numbers<T>(text: &str, parse: impl Fn(&str) -> Result<T, Error>) -> Result<T, Error> {
+    let mut text = Cow::Borrowed(text);
+    let mut parsed = parse(&text);
+    for _ in 0..TOO_LARGE_NUMBERS_MAX {
+        let Some(quoted) = parsed.as_ref().err().and_then(|error| with_quotes(&text, error)) else { break };
+        text = quoted.into();
+        parsed = parse(&text);
+    }
+    parsed
+}
+
+/// Quotes the number that the parser has found too large.
+fn with_quotes(text: &str, error: &Error) -> Option<String> {
+    let Error::NonFiniteFloat { value, location } = cause(error) else { return None };
+    let start = usize::try_from(location.span().byte_offset()?).ok()?;
+    let (before, rest) = text.split_at_checked(start)?;
+    let after = rest.strip_prefix(value.as_str()).filter(|_| value.contains(|c: char| c.is_ascii_digit()))?;
+    Some(format!("{before}\"{value}\"{after}"))
 }
 
 /// Like [`serde_json::from_value`], but reads null as an empty list or map, and never reads a struct from a list.
@@ -41,6 +72,7 @@ pub fn read_with<T: DeserializeOwned>(text: &str, options: Options) -> Result<T,
 /// The value does not match `T`.
 pub fn of_value<T: DeserializeOwned>(value: Value) -> serde_json::Result<T> {
     T::deserialize(NullAsEmpty(value))
+        .map_err(|error| serde_json::Error::custom(shortened(&error.to_string(), MESSAGE_BYTES_MAX)))
 }
 
 /// Estimates the bytes of memory that a value takes, for limits on expansion.
@@ -195,6 +227,34 @@ any: {a: [1, 2.5, -1, ~, true, \"t\"], b: {}}
             }
         }
         assert!(read::<Part>("# nothing\n").expect_err("empty").to_string().ends_with("the document is empty"));
+    }
+
+    #[test]
+    fn aliases_are_limited_by_what_they_expand_to() {
+        let remarks = "# a remark\n".repeat(100);
+        let shared = format!("name: &a x\nany:\n{remarks}{}", "- *a\n".repeat(2_000));
+        assert_eq!(read::<Setting>(&shared).expect("a small result").any[1_999], "x");
+
+        let repeating = |value: &str| format!("any: [&a {value}, {}]", "*a,".repeat(2_000));
+        for (text, expected) in [
+            (repeating(&"x".repeat(10_000)), "repeat more than 16 MiB of text"),
+            (repeating(&format!("[{}]", "x,".repeat(100))), "repeat more than 100000 values"),
+        ] {
+            let why = read::<Setting>(&text).expect_err(expected).to_string();
+            assert!(why.contains(expected), "{why}");
+        }
+    }
+
+    #[test]
+    fn errors_do_not_repeat_a_long_value() {
+        let long = "é".repeat(100_000);
+        let parsed = read::<Setting>(&format!("level: {long}")).expect_err("no level").to_string();
+        assert!(parsed.ends_with("valid values: high, low"), "{parsed}");
+
+        let converted = of_value::<Setting>(json!({"count": long})).expect_err("no number").to_string();
+        for why in [parsed, converted] {
+            assert!(why.len() < 2 * MESSAGE_BYTES_MAX && why.contains("bytes omitted"), "{}", why.len());
+        }
     }
 
     #[test]
