@@ -55,6 +55,22 @@ const KEYS: &[Key] = &[
     key("phalanx.dev/earlier-tokens", Annotation, "Secret", Users),
     key("phalanx.dev/directory-made", Annotation, "PersistentVolume", Users),
     key("phalanx.dev/local-path", Finalizer, "PersistentVolume", Users),
+    key("phalanx.dev/backup", Annotation, "PersistentVolumeClaim", Users),
+    key("phalanx.dev/backup", Annotation, "StorageClass", Users),
+    key("phalanx.dev/backup-command", Annotation, "PersistentVolumeClaim", Users),
+    key("phalanx.dev/backup-stop", Annotation, "PersistentVolumeClaim", Users),
+    key("phalanx.dev/backup-now", Annotation, "PersistentVolumeClaim", Users),
+    key("phalanx.dev/restore", Annotation, "PersistentVolumeClaim", Users),
+    key("phalanx.dev/restore-node", Annotation, "PersistentVolumeClaim", Users),
+    key("phalanx.dev/backup-status", Annotation, "PersistentVolumeClaim", Cluster),
+    key("phalanx.dev/data-status", Annotation, "PersistentVolumeClaim", Cluster),
+    key("phalanx.dev/move-to", Annotation, "PersistentVolume", Users),
+    key("phalanx.dev/transfer", Annotation, "PersistentVolume", Cluster),
+    key("phalanx.dev/transfer", Finalizer, "PersistentVolume", Users),
+    key("phalanx.dev/paused", Annotation, "PersistentVolume", Cluster),
+    key("phalanx.dev/earlier-backups", Annotation, "Namespace", Users),
+    key("phalanx.dev/restored-at", Annotation, "Namespace", Cluster),
+    key("phalanx.dev/volume-directory", Annotation, "Node", UsersAndNode),
     key("phalanx.dev/auto-rollback", Annotation, ANY_KIND, Users),
     key("phalanx.dev/follow-config", Annotation, ANY_KIND, Users),
     key("phalanx.dev/complete", Annotation, ANY_KIND, Users),
@@ -295,7 +311,11 @@ mod tests {
                 Label => "labels",
                 _ => continue,
             };
-            let group = if key.kind == "IngressClass" { "networking.k8s.io" } else { "" };
+            let group = match key.kind {
+                "IngressClass" => "networking.k8s.io",
+                "StorageClass" => "storage.k8s.io",
+                _ => "",
+            };
             let kind = kinds.by_kind(group, "v1", if key.kind == ANY_KIND { "Pod" } else { key.kind }).unwrap();
             let without = json!({"metadata": {}});
             let [first, second] = ["1", "2"].map(|value| json!({"metadata": {field: {key.name: value}}}));
