@@ -63,6 +63,7 @@ pub mod status;
 pub mod stored;
 pub mod table;
 pub mod validate;
+pub mod volume_data;
 mod warnings;
 pub mod webhook;
 pub mod yaml;

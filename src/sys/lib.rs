@@ -17,6 +17,7 @@ pub mod landlock;
 mod memory;
 pub mod metrics;
 pub mod open_files;
+pub mod pacing;
 pub mod percent;
 pub mod priority;
 pub mod quantity;

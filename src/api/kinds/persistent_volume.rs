@@ -156,13 +156,14 @@ fn validate_update(old: &Object, new: &Object, causes: &mut Causes) {
         }
         sources(&spec).into_iter().map(|field| (field.to_owned(), spec[field].clone())).collect()
     };
-    if source(old) != source(new) {
+    let is_switch = crate::volume_data::is_switch(old, new);
+    if source(old) != source(new) && !is_switch {
         let why = "spec.persistentvolumesource is immutable after creation";
         causes.forbidden("spec.persistentvolumesource", why);
     }
     causes.immutable("volumeMode", &old["spec"]["volumeMode"], &new["spec"]["volumeMode"]);
     let affinity = &old["spec"]["nodeAffinity"];
-    if !affinity.is_null() && *affinity != new["spec"]["nodeAffinity"] {
+    if !affinity.is_null() && *affinity != new["spec"]["nodeAffinity"] && !is_switch {
         let why = "field is immutable, except for updating from beta label to GA";
         causes.invalid("nodeAffinity", &new["spec"]["nodeAffinity"], why);
     }

@@ -31,7 +31,10 @@ pub static KIND: KindDef = KindDef {
             }
             mirror_source(spec);
         },
-        validate: |claim, causes| storage::claim(&claim["spec"], &"spec", causes),
+        validate: |claim, causes| {
+            storage::claim(&claim["spec"], &"spec", causes);
+            crate::volume_data::validate(claim, causes);
+        },
         validate_update,
         validate_status: |old, new, causes| {
             sizes(&new["status"], causes);

@@ -43,6 +43,7 @@ fn defaults(class: &mut Object) {
 }
 
 fn validate(obj: &Object, causes: &mut Causes) {
+    crate::volume_data::validate(obj, causes);
     match text(obj, "provisioner") {
         "" => causes.required("provisioner", ""),
         provisioner => {

@@ -28,6 +28,7 @@ const NOT_IN_LIBRARY: &[&str] = &[
     "phalanx-data-plane",
     "phalanx-image",
     "phalanx-rootless",
+    "phalanx-volumes",
     "seccompiler",
     // networking
     "hickory-proto",

@@ -1,0 +1,2 @@
+//! Saves, restores, clones and moves local-path volumes.
+#![forbid(unsafe_code)]
