@@ -299,6 +299,27 @@ mod tests {
     }
 
     #[test]
+    fn a_claim_exports_its_last_backup_or_zero() {
+        let annotations = json!({
+            "phalanx.dev/backup-status": r#"{"madeS": 70, "failure": "no space"}"#,
+            "phalanx.dev/data-status": r#"{"state": "Missing", "message": ""}"#,
+        });
+        let saved = json!({"metadata": {"name": "a", "annotations": annotations}});
+        let text = told("persistentvolumeclaims", &[saved, json!({"metadata": {"name": "b"}})]);
+        has(
+            &text,
+            &[
+                r#"phalanx_volume_last_backup_timestamp_seconds{persistentvolumeclaim="a"} 70"#,
+                r#"phalanx_volume_last_backup_timestamp_seconds{persistentvolumeclaim="b"} 0"#,
+                r#"phalanx_volume_backup_failed{persistentvolumeclaim="a"} 1"#,
+                r#"phalanx_volume_backup_failed{persistentvolumeclaim="b"} 0"#,
+                r#"phalanx_volume_data_missing{persistentvolumeclaim="a"} 1"#,
+                r#"phalanx_volume_data_missing{persistentvolumeclaim="b"} 0"#,
+            ],
+        );
+    }
+
+    #[test]
     fn series_are_grouped_by_metric_and_object_names_cannot_inject_lines() {
         let named = |name: &str| json!({"metadata": {"name": name}, "status": {"phase": "Active"}});
         let text = told("namespaces", &[named("a"), named("b\"} 1\nkube_pod_info{x=\"")]);

@@ -1,8 +1,9 @@
 //! The table of kinds and their metrics, with functions for the metrics that are not plain fields.
 
-use super::{Emitter, STATES, Told, pods};
+use super::{Emitter, STATES, Told, number_of, pods};
 use crate::fields::{items, text};
 use crate::quantity::Quantity;
+use crate::volume_data::{BACKUP_STATUS, BackupStatus, DATA_STATUS, DataState, DataStatus};
 use crate::{Object, meta};
 
 /// The prefix of node role labels.
@@ -308,6 +309,20 @@ fn claim(emitter: &mut Emitter<'_>, claim: &Object) {
     }
     let phase = text(&claim["status"], "phase");
     emitter.one_of("kube_persistentvolumeclaim_status_phase", &[], "phase", &phases, phase);
+    claim_data(emitter, claim);
+}
+
+/// A claim without a backup has the time 0, so that an alert on the age of backups also finds it.
+fn claim_data(emitter: &mut Emitter<'_>, claim: &Object) {
+    let annotation = |key: &str| meta::annotation(claim, key).unwrap_or_default();
+
+    let backup: BackupStatus = serde_json::from_str(annotation(BACKUP_STATUS)).unwrap_or_default();
+    emitter.emit("phalanx_volume_last_backup_timestamp_seconds", &[], backup.made_s as f64);
+    emitter.emit("phalanx_volume_backup_failed", &[], number_of(!backup.failure.is_empty()));
+
+    let data: Option<DataStatus> = serde_json::from_str(annotation(DATA_STATUS)).ok();
+    let is_missing = data.is_some_and(|data| data.state == DataState::Missing);
+    emitter.emit("phalanx_volume_data_missing", &[], number_of(is_missing));
 }
 
 fn volume(emitter: &mut Emitter<'_>, volume: &Object) {
