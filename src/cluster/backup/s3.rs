@@ -10,6 +10,7 @@
 //! Must never log a secret. Called by `backup` and `schedule`.
 
 mod config;
+mod credentials_file;
 mod transport;
 
 use std::error::Error;
@@ -78,6 +79,15 @@ impl S3 {
     /// The URL has no bucket, no credentials are configured, or a setting is invalid.
     pub fn open(place: &str, endpoint: Option<&str>) -> Result<Self, S3Error> {
         Self::with_env(place, endpoint, &|name| std::env::var(name).ok().filter(|value| !value.is_empty()))
+    }
+
+    /// Like [`S3::open`], but with the `AWS_*` variables of a file of `NAME=value` lines instead of this process's.
+    ///
+    /// # Errors
+    /// As for [`S3::open`], or the file is unreadable, world-readable or malformed.
+    pub fn open_with_credentials(place: &str, endpoint: Option<&str>, file: &Path) -> Result<Self, S3Error> {
+        let variables = credentials_file::read(file).map_err(|error| S3Error::new(place, error))?;
+        Self::with_env(place, endpoint, &|name| variables.get(name).cloned())
     }
 
     fn with_env(url: &str, endpoint: Option<&str>, env: config::Env<'_>) -> Result<Self, S3Error> {

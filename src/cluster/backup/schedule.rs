@@ -6,6 +6,7 @@
 //! keep: 28                                  # how many to keep; default: 7
 //! passphraseFile: /etc/phalanx/passphrase   # without it, a backup exposes all Secrets
 //! endpoint: https://minio.example:9000      # for object stores other than AWS S3
+//! credentialsFile: /etc/phalanx/s3.env      # AWS_...=value lines; default: the server's environment
 //! by: n1                                    # the server that creates them; default: the leader
 //! ```
 //! The file is polled, and a change triggers a backup at once. The result of the last attempt is kept in the store, so
@@ -61,6 +62,9 @@ pub(super) struct Schedule {
     keep: usize,
     passphrase_file: Option<PathBuf>,
     endpoint: Option<String>,
+    /// Left out if unset, so that the schedule equals the one that an older version has recorded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    credentials_file: Option<PathBuf>,
     by: Option<String>,
 }
 
@@ -105,7 +109,19 @@ impl Schedule {
         if !is_s3(to) && !Path::new(to).is_absolute() {
             return Err(format!("to: {to:?} is neither an absolute path nor s3://BUCKET/FOLDER"));
         }
+        if let Some(file) = schedule.credentials_file.as_ref().filter(|file| !file.is_absolute()) {
+            return Err(format!("credentialsFile: {file:?} is not an absolute path"));
+        }
         Ok(schedule)
+    }
+
+    /// Opens the destination, which must be in S3. Reads files, but sends no request.
+    #[cfg(feature = "s3")]
+    fn open_s3(&self) -> Result<S3, super::S3Error> {
+        match &self.credentials_file {
+            Some(file) => S3::open_with_credentials(&self.to, self.endpoint.as_deref(), file),
+            None => S3::open(&self.to, self.endpoint.as_deref()),
+        }
     }
 
     fn every_s(&self) -> Result<i64, String> {
@@ -345,8 +361,8 @@ async fn prepare(member: &Shared, schedule: &Schedule) -> Result<(Option<Vec<u8>
         true => return Err(format!("{}: {}", schedule.to, super::location::NO_S3)),
         #[cfg(feature = "s3")]
         true => {
-            let (to, endpoint) = (schedule.to.clone(), schedule.endpoint.clone());
-            let folder = blocking(move || S3::open(&to, endpoint.as_deref()).map_err(|error| error.to_string()));
+            let schedule = schedule.clone();
+            let folder = blocking(move || schedule.open_s3().map_err(|error| error.to_string()));
             Folder::Store(Box::new(folder.await?))
         }
         false => {

@@ -65,6 +65,7 @@ fn a_schedule_computes_when_the_next_backup_is_due() {
         assert!(said.contains(why), "{said}");
     }
     assert!(Schedule::parse("to: backups\n").expect_err("where?").contains("neither an absolute path"));
+    assert!(schedule("credentialsFile: s3.env\n").expect_err("relative").contains("not an absolute path"));
 }
 
 #[test]
