@@ -37,7 +37,7 @@ pub const TRANSFER: &str = "phalanx.dev/transfer";
 pub const PAUSED: &str = "phalanx.dev/paused";
 /// On a namespace: with `true`, it may restore the backups of earlier namespaces with its name.
 pub const EARLIER_BACKUPS: &str = "phalanx.dev/earlier-backups";
-/// On the namespace `kube-system`: when the cluster was restored, in seconds since the epoch.
+/// On the namespace `kube-system`: when the cluster was restored, as `SECONDS/FIRST_TERM`.
 pub const RESTORED_AT: &str = "phalanx.dev/restored-at";
 /// On a node: the directory of its new volumes. Nodes without it cannot save or move volumes.
 pub const NODE_DIRECTORY: &str = "phalanx.dev/volume-directory";
@@ -51,7 +51,13 @@ pub const BACKUP_KIND: &str = "VolumeBackup";
 pub const BACKUPS_PATH: &str = "/phalanx/v1/volume-backups";
 
 /// How long after a restore a new claim is checked for data of an earlier claim with its name.
-pub const RESTORE_CHECKS_S: i64 = 30 * 24 * 3_600;
+const RESTORE_CHECKS_S: i64 = 30 * 24 * 3_600;
+
+/// When the cluster was restored, if that was recently. `namespace` is `kube-system`.
+pub fn recent_restore_s(namespace: &ObjectMeta, now_s: i64) -> Option<i64> {
+    let (at_s, _) = annotation(namespace, RESTORED_AT)?.split_once('/')?;
+    at_s.parse().ok().filter(|at_s| now_s - at_s < RESTORE_CHECKS_S)
+}
 
 /// The value of an annotation, unless it is empty.
 pub fn annotation<'a>(meta: &'a ObjectMeta, key: &str) -> Option<&'a str> {
@@ -208,9 +214,11 @@ pub struct Place {
 pub struct Transfer {
     pub purpose: Purpose,
     pub phase: Phase,
-    /// Where the volume was when the transfer began.
-    pub from: Place,
+    /// The new directory. Each copy that is given up has another name.
     pub to: Place,
+    /// The directories to remove. The volume never returns to one of them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub leftovers: Vec<Place>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -225,12 +233,14 @@ pub enum Purpose {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all_fields = "camelCase")]
 pub enum Phase {
+    /// A new volume has no copy yet.
+    Waiting,
     Copying,
     /// A move has copied most data, and may stop the pods.
     Copied,
-    /// The volume names the new directory, which is complete but may still have its temporary name.
-    Switched,
-    /// The volume is in use again. The directory that it has moved from remains to be removed.
+    /// A move has stopped the pods, and its copy is exact.
+    Verified,
+    /// Only the leftovers remain to be removed.
     Finished,
     /// The volume is unchanged. The partial copy is kept until this time, for another attempt.
     Abandoned { until_s: i64 },
@@ -240,11 +250,25 @@ impl Transfer {
     pub fn of(volume: &PersistentVolume) -> Option<Self> {
         decode(&volume.metadata, TRANSFER)
     }
+
+    /// Stores the record with its finalizer, or removes both if nothing is left to do.
+    pub fn write_to(&self, volume: &mut PersistentVolume) {
+        let is_needed = self.phase != Phase::Finished || !self.leftovers.is_empty();
+        let meta = &mut volume.metadata;
+        let finalizers = meta.finalizers.get_or_insert_default();
+        if !is_needed {
+            finalizers.retain(|finalizer| finalizer != TRANSFER);
+        } else if !finalizers.iter().any(|finalizer| finalizer == TRANSFER) && meta.deletion_timestamp.is_none() {
+            finalizers.push(TRANSFER.to_owned());
+        }
+
+        annotate(meta, TRANSFER, is_needed.then(|| serde_json::json!(self).to_string()));
+    }
 }
 
 /// Whether a volume must not be bound yet, because its first data is still missing.
 pub fn is_being_filled(volume: &PersistentVolume) -> bool {
-    Transfer::of(volume).is_some_and(|transfer| transfer.purpose == Purpose::Fill)
+    Transfer::of(volume).is_some_and(|transfer| transfer.purpose == Purpose::Fill && transfer.phase != Phase::Finished)
 }
 
 /// Whether an update of a volume is the switch to the target of its transfer, which changes immutable fields. Only the
@@ -254,7 +278,7 @@ pub(crate) fn is_switch(old: &Object, new: &Object) -> bool {
         let transfer: Transfer = serde_json::from_str(meta::annotation(volume, TRANSFER)?).ok()?;
         Some(transfer.phase)
     };
-    matches!((phase(old), phase(new)), (Some(Phase::Copying | Phase::Copied), Some(Phase::Switched)))
+    matches!((phase(old), phase(new)), (Some(Phase::Copying | Phase::Verified), Some(Phase::Finished) | None))
 }
 
 /// Rejects invalid values on a claim or a StorageClass, because a claim would otherwise have no backups without notice.
