@@ -15,15 +15,13 @@ use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::text::{self, name, query, str_at};
 use phalanx_cli_base::{CliError, Global};
 use phalanx_compose::live::{self, Dependency};
-use phalanx_compose::{Converted, PROJECT, SERVICE, is_compose};
+use phalanx_compose::{Converted, PROJECT, SERVICE, Selection, Variables, is_compose};
 use serde_json::{Value, json};
 
 use crate::delete::remove;
 use crate::discovery::{Resource, Resources, with_type};
 use crate::manifest::{Document, DryRun, Intent, ManifestError, Place, read, split};
 
-/// The names of a directory's Compose file, in Docker's order of preference.
-const NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
 /// The annotation that tells apart unnamed projects whose directories have the same name, such as `deploy`.
 const DIRECTORY: &str = "phalanx.dev/compose-directory";
 /// How long a dependency may take to start a container, including the pull of its image.
@@ -48,10 +46,15 @@ pub struct ConvertArgs {
 /// Runs the command.
 pub async fn run(args: ConvertArgs, global: &Global) -> Result<(), CliError> {
     let mut sources = Vec::new();
+    let mut environment = None;
     for file in args.filename {
         let found = match file.as_str() {
             "-" => vec![(file.clone(), phalanx_cli_base::input::limited(std::io::stdin().lock(), &file)?)],
-            _ if Path::new(&file).is_dir() => of_directory(Path::new(&file))?,
+            _ if Path::new(&file).is_dir() => {
+                let selection = select(Path::new(&file))?;
+                environment = environment.or(selection.environment);
+                selection.files
+            }
             _ => vec![(file.clone(), read(Path::new(&file))?)],
         };
         if found.is_empty() {
@@ -62,7 +65,7 @@ pub async fn run(args: ConvertArgs, global: &Global) -> Result<(), CliError> {
         }
         sources.extend(found);
     }
-    let objects = convert(&sources, true)?.0.objects;
+    let objects = convert(&sources, environment, true)?.0.objects;
     if objects.iter().any(|object| !Dependency::all_of(object).is_empty()) {
         warn("Warning: depends_on takes effect only if these manifests are applied with `phalanx apply`");
     }
@@ -76,11 +79,13 @@ pub async fn run(args: ConvertArgs, global: &Global) -> Result<(), CliError> {
     print(&printed.join("---\n"))
 }
 
-/// Returns a directory's Compose file and its override file, as Docker chooses them.
-pub(crate) fn of_directory(directory: &Path) -> Result<Vec<Source>, CliError> {
-    let find = |infix: &str| NAMES.iter().map(|name| directory.join(name.replace('.', infix))).find(|at| at.is_file());
-    let files = find(".").into_iter().flat_map(|main| [Some(main), find(".override.")]).flatten();
-    files.map(|file| Ok((file.display().to_string(), read(&file)?))).collect()
+/// Returns a directory's Compose files, as Docker chooses them.
+fn select(directory: &Path) -> Result<Selection, CliError> {
+    phalanx_compose::select(directory, &own_environment()).map_err(CliError::new)
+}
+
+fn own_environment() -> Variables {
+    std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok())).collect()
 }
 
 /// Sorts the files that a command was given into manifests and one Compose project.
@@ -88,6 +93,8 @@ pub(crate) fn of_directory(directory: &Path) -> Result<Vec<Source>, CliError> {
 pub(crate) struct Inputs {
     documents: Vec<Result<Document, ManifestError>>,
     project: Vec<Source>,
+    /// The project's environment, if it is not that of this process.
+    environment: Option<Variables>,
 }
 
 impl Inputs {
@@ -108,11 +115,16 @@ impl Inputs {
     pub fn directory(&mut self, directory: &Path, files: Vec<Source>) -> Result<(), CliError> {
         let documents: Vec<_> = files.iter().map(|(file, text)| split(file, text)).collect();
         if !documents.iter().flatten().any(Result::is_ok) {
-            let project = of_directory(directory)?;
-            if project.first().is_some_and(|(_, text)| is_compose(text)) {
-                self.project.extend(project);
+            let selection = select(directory)?;
+            if selection.environment.is_some() || selection.files.first().is_some_and(|(_, text)| is_compose(text)) {
+                self.project.extend(selection.files);
+                self.environment = self.environment.take().or(selection.environment);
                 return Ok(());
             }
+        }
+        if files.is_empty() {
+            let why = "there is no .yaml, .yml or .json file in this directory";
+            return Err(CliError::new(format!("{}: {why}", directory.display())));
         }
         for ((file, text), documents) in files.iter().zip(documents) {
             match !documents.iter().any(Result::is_ok) && is_compose(text) {
@@ -129,7 +141,7 @@ impl Inputs {
             if let Some(Err(error)) = self.documents.iter().find(|document| document.is_err()) {
                 return Err(CliError::new(error.clone()));
             }
-            let (converted, directory) = convert(&self.project, warns)?;
+            let (converted, directory) = convert(&self.project, self.environment, warns)?;
             let place = Place { file: self.project[0].0.clone(), document: 0, line: 0 };
             for mut object in converted.objects {
                 if !converted.is_named && (live::is_workload(&object) || live::is_volume(&object)) {
@@ -143,17 +155,34 @@ impl Inputs {
 }
 
 /// Converts a project, and returns its directory too.
-fn convert(sources: &[Source], warns: bool) -> Result<(Converted, PathBuf), CliError> {
+fn convert(sources: &[Source], environment: Option<Variables>, warns: bool) -> Result<(Converted, PathBuf), CliError> {
     let file = sources.first().map_or("-", |(file, _)| file);
     let absolute = std::path::absolute(file)?;
     let directory = absolute.parent().map_or_else(|| Ok(PathBuf::from("/")), Path::canonicalize)?;
-    let variables =
-        std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
-    let converted = phalanx_compose::convert(sources, &directory, &variables.collect()).map_err(CliError::new)?;
+
+    // Docker does the same with `-f`, but its users seldom need that flag.
+    if warns && sources.len() == 1 && environment.is_none() {
+        for other in companions(&absolute, &directory) {
+            remark(&format!("Warning: {other} is not read; to read it with {file}, pass their directory to -f"));
+        }
+    }
+
+    let environment = environment.unwrap_or_else(own_environment);
+    let converted = phalanx_compose::convert(sources, &directory, &environment).map_err(CliError::new)?;
     for warning in converted.warnings.iter().filter(|_| warns) {
         remark(&format!("Warning: {warning}"));
     }
     Ok((converted, directory))
+}
+
+/// The other files of a directory's project, if `file` belongs to it.
+fn companions(file: &Path, directory: &Path) -> Vec<String> {
+    let Ok(file) = file.canonicalize() else { return Vec::new() };
+    let names = select(directory).unwrap_or_default().files.into_iter().map(|(name, _)| name);
+
+    let is_file = |name: &String| Path::new(name).canonicalize().is_ok_and(|path| path == file);
+    let (own, others): (Vec<_>, Vec<_>) = names.partition(is_file);
+    if own.is_empty() { Vec::new() } else { others }
 }
 
 /// The Compose objects among a command's documents, and what the cluster has of their projects.

@@ -208,11 +208,6 @@ impl Filename {
             }
             let path = Path::new(source);
             let files = if path.is_dir() { files_below(path, self.recursive)? } else { vec![path.to_owned()] };
-            if files.is_empty() {
-                return Err(CliError::new(format!(
-                    "{source}: there is no .yaml, .yml or .json file in this directory"
-                )));
-            }
             let mut texts = Vec::new();
             for file in files {
                 let shown = file.display().to_string();

@@ -114,19 +114,20 @@ fn literal(text: &str) -> String {
 
 /// Returns `env` and `envFrom`. Environment files often hold passwords, so their values go into a Secret.
 fn environment(project: &Project, service: &Service, mounts: &mut Mounts) -> Result<(Vec<Value>, Value), Error> {
+    let written = service.key.get("environment");
+    let outer = |name: &str| project.variables.get(name).cloned().or_else(|| written.get(name).text().ok()?);
     let mut from_files = Variables::new();
     for key in service.key.get("env_file").items()? {
         let path = project.path(&key.get("path").or(key.clone()).required()?);
         let is_raw = key.get("format").word()?.as_deref() == Some("raw");
         if key.get("required").flag()? != Some(false) || path.exists() {
-            variables::read(&path, is_raw, project.variables, &mut from_files, key.report())
-                .map_err(|e| key.error(e))?;
+            variables::read(&path, is_raw, &outer, &mut from_files, key.report()).map_err(|e| key.error(e))?;
         }
     }
     let is_key = |name: &str| name.chars().all(|c| c.is_ascii_alphanumeric() || "_-.".contains(c));
     let (mut from_files, mut inline): (Variables, Variables) =
         from_files.into_iter().partition(|(name, _)| is_key(name));
-    for (name, key) in service.key.get("environment").entries()? {
+    for (name, key) in written.entries()? {
         from_files.remove(name);
         inline
             .extend(key.text()?.or_else(|| project.variables.get(name).cloned()).map(|value| (name.to_owned(), value)));

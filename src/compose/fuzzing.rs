@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::key::Report;
 use crate::mounts::LOCAL;
-use crate::{Variables, load, project};
+use crate::{Variables, layer, load, project};
 
 /// Converts a project: a Compose file, its override and `.env`, separated by lines of `===`.
 ///
@@ -15,17 +15,17 @@ use crate::{Variables, load, project};
 pub fn compose(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
     let parts: Vec<&str> = text.split("\n===\n").collect();
-    let mut files = vec![];
+    let mut layers = vec![];
     for part in parts.iter().take(2) {
-        let Ok(mut document) = load::parse("compose.yaml", part) else { return };
-        remove_files(&mut document);
-        files.push(("compose.yaml".to_owned(), document.to_string()));
+        let Ok(own) = layer::parse("compose.yaml", part) else { return };
+        layers.extend(own);
     }
+    layers.iter_mut().for_each(|layer| remove_files(&mut layer.document));
     let directory = tempfile::tempdir().expect("a temporary directory");
     std::fs::write(directory.path().join(".env"), parts.get(2).unwrap_or(&"")).expect("writable");
 
     let report = Report::new(String::new());
-    let Ok(loaded) = load::project(&files, directory.path(), &Variables::new(), &report) else { return };
+    let Ok(loaded) = load::of_layers(layers, directory.path(), &Variables::new(), &report) else { return };
     if may_leave(&loaded.document) {
         return;
     }
@@ -35,7 +35,7 @@ pub fn compose(data: &[u8]) {
     assert!(objects.iter().all(|object| object["kind"].is_string() && object["metadata"]["name"].is_string()));
 }
 
-/// Removes the keys that name a file, with or without a tag.
+/// Removes the keys that name a file.
 fn remove_files(value: &mut Value) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(remove_files),

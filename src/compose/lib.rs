@@ -1,7 +1,7 @@
 //! Converts the files of a Compose project or a Swarm stack to Kubernetes objects.
 //!
 //! ```text
-//! files ─▶ load: parse, interpolate, include, extend, merge ─▶ one document
+//! files ─▶ layer: parse ─▶ load: interpolate, include, extend, merge ─▶ one document
 //!       ─▶ project ─▶ for each service: mounts, network, container, workload ─▶ objects, in start order
 //! ```
 //! The document is read through `key::Key`, which records what was read. Every other key gets a warning, so none is
@@ -15,11 +15,16 @@ mod container;
 #[doc(hidden)]
 pub mod fuzzing;
 mod key;
+mod layer;
 pub mod live;
 mod load;
+#[cfg(test)]
+mod load_tests;
+mod merge;
 mod mounts;
 mod network;
 mod project;
+mod select;
 #[cfg(test)]
 mod tests;
 mod variables;
@@ -28,7 +33,9 @@ mod workload;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-pub use load::is_compose;
+pub use layer::is_compose;
+use phalanx_yaml::{MESSAGE_BYTES_MAX, shortened};
+pub use select::{Selection, select};
 use serde_json::Value;
 
 /// The label with the project's name, on every object.
@@ -56,7 +63,9 @@ pub struct Error {
 
 impl Error {
     fn new(place: impl ToString, message: impl ToString) -> Self {
-        Self { place: place.to_string(), message: message.to_string() }
+        // Both may quote the file, whose keys and values can have any length.
+        let short = |text: String| shortened(&text, MESSAGE_BYTES_MAX).into_owned();
+        Self { place: short(place.to_string()), message: short(message.to_string()) }
     }
 }
 

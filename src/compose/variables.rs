@@ -1,6 +1,8 @@
 //! Compose's interpolation (`${NAME:-default}`), and its format of environment files.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
+
+use phalanx_yaml::{MESSAGE_BYTES_MAX, shortened};
 
 use crate::key::Report;
 use crate::{Error, Variables};
@@ -9,9 +11,42 @@ use crate::{Error, Variables};
 const NESTING_MAX: usize = 32;
 /// The memory of a variable, apart from its name and value.
 const VARIABLE_BYTES: usize = 128;
+const ENV_FILES: &str = "COMPOSE_ENV_FILES";
+const DISABLE_ENV_FILE: &str = "COMPOSE_DISABLE_ENV_FILE";
+/// The variables that choose the environment files, and so have no effect in one.
+pub(crate) const CHOOSE_FILES: [&str; 2] = [ENV_FILES, DISABLE_ENV_FILE];
 
 /// Returns a variable's value.
 pub(crate) type Lookup<'a> = &'a dyn Fn(&str) -> Option<String>;
+
+/// The environment, and below it the files of `COMPOSE_ENV_FILES` or else the directory's `.env`.
+pub(crate) fn of_project(environment: &Variables, directory: &Path, report: &Report) -> Result<Variables, Error> {
+    let named = environment.get(ENV_FILES).filter(|files| !files.is_empty());
+    let named: Vec<PathBuf> = named.iter().flat_map(|files| files.split(',')).map(PathBuf::from).collect();
+
+    let is_true = |value: &String| ["1", "t", "true"].contains(&value.to_lowercase().as_str());
+    if named.is_empty() && environment.get(DISABLE_ENV_FILE).is_some_and(is_true) {
+        return Ok(environment.clone());
+    }
+    with_files(environment, named, directory, report)
+}
+
+/// Adds the variables of the named files, or else of `.env`, unless they are set already.
+pub(crate) fn with_files(
+    set: &Variables,
+    named: Vec<PathBuf>,
+    directory: &Path,
+    report: &Report,
+) -> Result<Variables, Error> {
+    let default = Some(directory.join(".env")).filter(|file| named.is_empty() && file.is_file());
+
+    let mut found = Variables::new();
+    for file in named.into_iter().chain(default) {
+        read(&file, false, &|name| set.get(name).cloned(), &mut found, report)?;
+    }
+    found.extend(set.clone());
+    Ok(found)
+}
 
 /// Replaces the variables in a text. An unset one without a default is empty, with a warning.
 pub(crate) fn interpolate(mut text: &str, lookup: Lookup, report: &Report) -> Result<String, String> {
@@ -21,6 +56,7 @@ pub(crate) fn interpolate(mut text: &str, lookup: Lookup, report: &Report) -> Re
     };
     let plain = |name: &str, value: Option<String>| {
         value.unwrap_or_else(|| {
+            let name = shortened(name, MESSAGE_BYTES_MAX);
             report.warn(format!("the variable {name} is not set, so it is empty; set it in the environment or .env"));
             String::new()
         })
@@ -70,18 +106,13 @@ fn closing_brace(text: &str) -> Option<usize> {
             _ => {}
         }
     }
-    None
+    // A default may have a brace that it does not close.
+    text.rfind('}')
 }
 
 /// Adds the variables of an environment file to `found`. Values may refer to `outer`, and then to earlier ones. In a
 /// `raw` file, quotes and dollar signs have no meaning. Errors contain no value, which may be a password.
-pub(crate) fn read(
-    path: &Path,
-    raw: bool,
-    outer: &Variables,
-    found: &mut Variables,
-    report: &Report,
-) -> Result<(), Error> {
+pub(crate) fn read(path: &Path, raw: bool, outer: Lookup, found: &mut Variables, report: &Report) -> Result<(), Error> {
     let text = report.file(path).map_err(|error| Error::new(path.display(), error))?;
     let text = phalanx_yaml::plain(&text).replace("\r\n", "\n");
     let mut rest = text.trim_start();
@@ -94,11 +125,11 @@ pub(crate) fn read(
         if !line.starts_with('#') {
             let separator = line.find(['=', ':']);
             let name = &line[..separator.unwrap_or(line.len())];
-            let name = name.strip_prefix("export ").unwrap_or(name).trim();
+            let name = name.strip_prefix("export").filter(|rest| rest.starts_with([' ', '\t'])).unwrap_or(name).trim();
             if name.is_empty() || !name.chars().all(|c| c.is_alphanumeric() || "_.-[]".contains(c)) {
                 return Err(failed("expected NAME=VALUE"));
             }
-            let lookup = |name: &str| outer.get(name).or(found.get(name)).cloned();
+            let lookup = |name: &str| outer(name).or_else(|| found.get(name).cloned());
             let expand = |text: &str| interpolate(text, &lookup, report).map_err(|why| failed(&why));
             let value = match separator.map(|at| (&line[at + 1..], rest[at + 1..].trim_start_matches([' ', '\t']))) {
                 None => lookup(name),
@@ -136,6 +167,17 @@ fn unquote(text: &str) -> Option<(String, &str)> {
                 ('n', '"') => value.push('\n'),
                 ('r', '"') => value.push('\r'),
                 ('t', '"') => value.push('\t'),
+                ('a', '"') => value.push('\x07'),
+                ('b', '"') => value.push('\x08'),
+                ('v', '"') => value.push('\x0b'),
+                ('f', '"') => value.push('\x0c'),
+                ('0', '"') => match chars.as_str().get(..3).and_then(|digits| u8::from_str_radix(digits, 8).ok()) {
+                    Some(code) => {
+                        value.push(code.into());
+                        chars.nth(2);
+                    }
+                    None => value += "\\0",
+                },
                 ('\\', '"') => value.push('\\'),
                 ('$', '"') => value += "$$",
                 (c, _) => value.extend(['\\', c]),
