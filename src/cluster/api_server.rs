@@ -234,7 +234,8 @@ pub(super) fn open(
             removal: server.removal(member.name(), credentials),
         }),
     };
-    let audit = member.figures.record(|| Audit::open(&member.me.dir.audit_policy(), &member.me.dir.0))?;
+    let audit_policy = crate::configuration::in_force(&member.me.dir.audit_policy());
+    let audit = member.figures.record(|| Audit::open(&audit_policy, &member.me.dir.0))?;
     if let Some(audit) = &audit {
         server.audits.get_or_init(|| audit.records_anything());
         server.audit_omissions.get_or_init(|| audit.omissions());
@@ -243,7 +244,7 @@ pub(super) fn open(
         let cause = Fatal::Part("the writer of the audit log");
         essential.push(supervision.monitor("audit", cause, move || ended.clone().cancelled_owned()));
     }
-    let issuers = Issuers::open(&member.me.dir.authentication())?;
+    let issuers = Issuers::open(&crate::configuration::in_force(&member.me.dir.authentication()))?;
     let extras = Extras { audit, issuers, ..Extras::default() };
     let (gateway, loops) = Gateway::prepare(config, credentials.clock.clone(), extras)?;
     credentials.serve_https(gateway.certificates())?;

@@ -26,7 +26,8 @@ use phalanx_objects::VERSIONS_PREFIX;
 use phalanx_security::at_rest::{EncryptionFile, KeyError};
 use phalanx_sharding::DATA_PREFIXES;
 use phalanx_store::{Consistency, RangeRequest, ReplicatedStore, SecretKey, Store, StoreError, Txn, is_witness};
-use phalanx_sys::errors::in_one_line;
+use phalanx_sys::errors::{Cause, in_one_line};
+use phalanx_sys::files::or_last_valid;
 use serde_json::{Map, Value, json};
 
 use super::layout::NodeDir;
@@ -64,12 +65,38 @@ async fn read(path: &Path) -> Result<Loaded, String> {
     };
     let here = |why: String| format!("{}: {why}", path.display());
     let (keys, missing) = keys(&file).await;
-    let covered = match prefixes(&file.resources) {
+    let missing = missing.map(|why| here(why.to_string()));
+    Ok(Loaded { keys, missing, covered: covered_by(&file).map(Some).map_err(here) })
+}
+
+fn covered_by(file: &EncryptionFile) -> Result<Vec<String>, String> {
+    match prefixes(&file.resources) {
         Ok(covered) if file.keys.is_empty() && !covered.is_empty() => Err(NO_KEYS.to_owned()),
         covered => covered,
+    }
+}
+
+/// Checks the text of the file, without loading its keys.
+pub(crate) fn check(text: &str) -> Result<(), Cause> {
+    let file: EncryptionFile = phalanx_yaml::read(text)?;
+    for (index, key) in file.keys.iter().enumerate() {
+        let sources = [key.file.is_some(), key.env.is_some(), key.command.is_some()];
+        if sources.into_iter().filter(|is_set| *is_set).count() != 1 {
+            return Err(format!("keys[{index}]: set exactly one of file, env and command").into());
+        }
+    }
+    covered_by(&file)?;
+    Ok(())
+}
+
+/// Returns the last valid version of the file while it cannot be parsed.
+fn last_valid(path: &Path) -> Option<EncryptionFile> {
+    let load = |text: std::io::Result<String>| match text {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        text => Ok::<_, Cause>(Some(phalanx_yaml::read::<EncryptionFile>(&text?)?)),
     };
-    let missing = missing.map(|why| here(why.to_string()));
-    Ok(Loaded { keys, missing, covered: covered.map(Some).map_err(here) })
+    let (file, fault) = or_last_valid(path, phalanx_yaml::file, load).ok()?;
+    fault.and(file)
 }
 
 /// Fails the first start of a server whose file is invalid or has an unavailable key.
@@ -87,6 +114,12 @@ pub(super) async fn check_at_first_start(dir: &NodeDir) -> Result<(), MemberErro
 /// # Errors
 /// Fails if a key is unavailable. The store then keeps its current keys and adds the available ones.
 pub(super) async fn load_keys(dir: &NodeDir, store: &ReplicatedStore) -> Result<Covered, String> {
+    // After a restart, the store has no keys to keep.
+    if let Some(file) = last_valid(&dir.encryption()) {
+        let (known, _) = keys(&file).await;
+        store.hold_more_keys(known).await.map_err(|error| format!("{}: {error}", dir.store().display()))?;
+    }
+
     let Loaded { keys, missing, covered } = read(&dir.encryption()).await?;
     let held = match missing {
         None => store.hold_keys(keys).await,
@@ -529,6 +562,12 @@ mod tests {
         let told = encryption_report(n1.shared(), false).await.expect("told");
         assert!(told["trouble"].as_str().is_some_and(|why| why.contains("\"secrts\"")), "{told}");
         assert!(told["encrypted"] != 0 && told["closed"] == json!({}), "{told}");
+        n1.stop(true).await;
+
+        write(slips[0].0);
+        let n1 = start().await.expect("the last valid version has its key");
+        let store = &n1.shared().as_server().expect("a server").store;
+        assert_eq!(store.get(secret, Consistency::Linearizable).await.expect("read").0.expect("there").value, ONE);
         n1.stop(true).await;
     }
 }

@@ -8,6 +8,7 @@
 //! pki           node certificates and their renewal, CA rotation, CSR signing, the service account key
 //! addresses     ports, advertised addresses, and following an address change
 //! failover      fencing on this node; on the leader, the detector's settings and the record of lost nodes
+//! configuration checks the files that users write, and reports invalid ones
 //! encryption    encryption at rest: loads keys and re-encrypts
 //! backup        backup, restore and scheduled backups
 //! launcher      a cluster of local processes: `phalanx up`, `down` and `chaos`
@@ -34,6 +35,7 @@ pub mod addresses;
 pub mod admin;
 pub mod api_server;
 pub mod backup;
+pub mod configuration;
 pub mod embedded;
 mod encryption;
 mod failover;

@@ -183,6 +183,8 @@ pub struct Shared {
     pub(super) pod_network: Arc<Mutex<Option<String>>>,
     /// Which nodes cannot encrypt pod traffic although they should, one line each.
     pub(super) pod_encryption: Arc<Mutex<Vec<String>>>,
+    /// The errors in the node's configuration files.
+    pub(super) invalid_files: Arc<Mutex<Vec<String>>>,
     /// Whether `phalanx shutdown` has terminated the pods. The node accepts no new ones until its next start.
     pub(super) shut_down: Arc<AtomicBool>,
     /// On a server, the number of the cluster's loaded images of which it has a copy.

@@ -88,6 +88,14 @@ impl Audit {
         let log = Log::open(dir).map_err(|source| AuditError::Log { dir: dir.display().to_string(), source })?;
         Ok(Some(Audit { policy, log }))
     }
+
+    /// Checks the text of a policy. Errors call it `file`.
+    ///
+    /// # Errors
+    /// It is invalid.
+    pub fn check(file: &str, text: &str) -> Result<(), AuditError> {
+        Policy::parse(text).map(drop).map_err(|why| AuditError::Policy { file: file.to_owned(), why })
+    }
 }
 
 /// The request's audit ID: the client's, or a random one.

@@ -21,6 +21,7 @@
 mod access;
 mod archive;
 mod clients;
+pub mod configuration;
 mod credentials;
 mod external_policy;
 mod failure;

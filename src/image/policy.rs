@@ -14,14 +14,15 @@
 //!   - images: ["*"]
 //!     refuse: ask the platform team      # the reason reported on the pod
 //! ```
-//! The file is read again for each image, so changes apply immediately. There is no other I/O. Called by `service` and
-//! `pull`.
+//! The file is read again for each image, so changes apply immediately. While it is invalid, its last valid version
+//! applies; without one, no image may run. Called by `service` and `pull`.
 
 use std::io;
 use std::path::Path;
 
 use oci_spec::distribution::Reference;
 use oci_spec::image::Digest;
+use phalanx_sys::files::or_last_valid;
 use serde::de::{self, Unexpected};
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -29,7 +30,7 @@ use super::ImageError;
 use super::scan::gate::Gate;
 use super::signature::{PublicKey, Signature};
 
-const FILE: &str = "policy.yaml";
+pub(super) const FILE: &str = "policy.yaml";
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -87,16 +88,20 @@ pub(super) struct Attached {
 pub(super) struct Signers(Vec<PublicKey>);
 
 impl Policy {
-    /// The policy in a directory.
+    /// The policy that applies in a directory.
     pub(super) fn read(dir: &Path) -> Result<Self, ImageError> {
         let path = dir.join(FILE);
-        match phalanx_yaml::file(&path) {
+        or_last_valid(&path, phalanx_yaml::file, |text| Self::load(&path, text)).map(|(policy, _)| policy)
+    }
+
+    fn load(path: &Path, text: io::Result<String>) -> Result<Self, ImageError> {
+        match text {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
-            read => Self::parse(&path.display().to_string(), &read.map_err(ImageError::io(&path))?),
+            read => Self::parse(&path.display().to_string(), &read.map_err(ImageError::io(path))?),
         }
     }
 
-    fn parse(what: &str, text: &str) -> Result<Self, ImageError> {
+    pub(super) fn parse(what: &str, text: &str) -> Result<Self, ImageError> {
         let wrong = |why: String| ImageError::Setting { what: what.into(), why };
         let file: File = phalanx_yaml::read(text).map_err(|error| wrong(error.to_string()))?;
         let rules = file.rules.into_iter().enumerate().map(|(at, rule)| {
@@ -133,7 +138,8 @@ impl Policy {
 /// # Errors
 /// The policy is unreadable or invalid.
 pub fn restricts_images(dir: &Path) -> Result<bool, ImageError> {
-    let Policy(Some(rules)) = Policy::read(dir)? else { return Ok(false) };
+    let path = dir.join(FILE);
+    let Policy(Some(rules)) = Policy::load(&path, phalanx_yaml::file(&path))? else { return Ok(false) };
     let is_for_all = |rule: &&Rule| rule.images.iter().any(|pattern| pattern.split('/').all(|part| part == "*"));
     // A digest alone does not limit who has made an image.
     let admits = |rule: &Rule| rule.refuse.is_none() && rule.needs.signers.is_empty() && rule.needs.gate.is_none();
@@ -190,6 +196,21 @@ mod tests {
             std::fs::write(dir.path().join(FILE), format!("rules: [{{images: [a/*]}}, {{{last}}}]")).expect("written");
             assert_eq!(restricts_images(dir.path()).expect("valid"), restricts, "{last}");
         }
+    }
+
+    #[test]
+    fn the_last_valid_policy_applies_while_the_file_is_invalid() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let allowed = |text: &str| {
+            std::fs::write(dir.path().join(FILE), text).expect("written");
+            let allows = |name| Policy::read(dir.path())?.evaluate(&reference(name)?);
+            ["a.example/web", "b.example/web"].map(|name| allows(name).is_ok())
+        };
+
+        assert_eq!(allowed("rules: [{image: ['*']}]"), [false, false]);
+        assert_eq!(allowed("rules: [{images: [a.example/*]}]"), [true, false]);
+        assert_eq!(allowed("rules: [{image: ['*']}]"), [true, false]);
+        assert!(restricts_images(dir.path()).is_err());
     }
 
     #[test]

@@ -29,8 +29,8 @@ use super::failure::first_line;
 use super::service::blocking;
 use super::{Credentials, ImageError, ImageStore, reference};
 
-const PROVIDERS: &str = "credentialprovider";
-const DOCKER_CONFIG: &str = "config.json";
+pub(super) const PROVIDERS: &str = "credentialprovider";
+pub(super) const DOCKER_CONFIG: &str = "config.json";
 /// As in the kubelet.
 const RUN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum number of cached responses.
@@ -158,6 +158,12 @@ async fn read(file: &Path) -> Result<Option<String>, String> {
         _ => phalanx_yaml::file(&file).map(Some).map_err(ImageError::io(&file)),
     });
     text.await.map_err(|error| error.to_string())
+}
+
+/// Checks the text of a `CredentialProviderConfig`.
+pub(super) fn check(file: &str, text: &str) -> Result<(), ImageError> {
+    let parsed = phalanx_yaml::read::<Config>(text);
+    parsed.map(drop).map_err(|error| ImageError::Setting { what: file.into(), why: error.to_string() })
 }
 
 fn providers(file: &Path, text: Option<String>) -> Result<Vec<Provider>, String> {

@@ -14,7 +14,8 @@
 //! ```
 //! A registry on this machine (`localhost`, `127.0.0.1`) is accessed without TLS, unless an endpoint specifies
 //! otherwise. Invalid endpoints, logins and client certificates, and settings that have no effect in k3s either, are
-//! ignored with one warning per version of the file. Any other unknown setting is an error. Called by `pull`.
+//! ignored with one warning per version of the file. Any other unknown setting is an error, and the last valid
+//! version then applies. Called by `pull`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -24,6 +25,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use phalanx_sys::files::or_last_valid;
 use regex::Regex;
 use rustls::sign::CertifiedKey;
 use serde::Deserialize;
@@ -32,7 +34,7 @@ use serde::de::IgnoredAny;
 use super::credentials::{IDENTITY_TOKEN, canonical, user_of};
 use super::{Credentials, ImageError, clients};
 
-const FILE: &str = "registries.yaml";
+pub(super) const FILE: &str = "registries.yaml";
 
 /// The parsed file.
 #[derive(Debug, Default, Deserialize)]
@@ -44,6 +46,9 @@ pub(super) struct Registries {
     /// A hash of the file's text, to detect changes.
     #[serde(skip)]
     hash: u64,
+    /// The error in the file, if this is its last valid version.
+    #[serde(skip)]
+    fault: Option<String>,
     #[serde(default)]
     mirrors: BTreeMap<String, Mirror>,
     #[serde(default)]
@@ -128,13 +133,15 @@ impl Registries {
     /// Reads the file in a directory. A missing file yields an empty configuration.
     pub(super) fn read(dir: &Path) -> Result<Self, ImageError> {
         let path = dir.join(FILE);
-        match phalanx_yaml::file(&path) {
+        let load = |text: io::Result<String>| match text {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
             read => Self::parse(&path.display().to_string(), &read.map_err(ImageError::io(&path))?),
-        }
+        };
+        let (registries, fault) = or_last_valid(&path, phalanx_yaml::file, load)?;
+        Ok(Self { fault: fault.map(|error| error.to_string()), ..registries })
     }
 
-    fn parse(file: &str, text: &str) -> Result<Self, ImageError> {
+    pub(super) fn parse(file: &str, text: &str) -> Result<Self, ImageError> {
         let wrong = |why: String| ImageError::Setting { what: file.into(), why };
         let parsed: Self = phalanx_yaml::read(text).map_err(|error| wrong(error.to_string()))?;
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(text);
@@ -143,6 +150,10 @@ impl Registries {
 
     /// Returns a warning about the endpoints and settings that are ignored, if there are any. Reads files.
     pub(super) fn unused(&self) -> Option<String> {
+        if let Some(fault) = &self.fault {
+            return Some(format!("{fault}; its last valid version applies"));
+        }
+
         let endpoints = self.mirrors.values().flat_map(|mirror| &mirror.endpoint);
         let mut ignored: Vec<String> = endpoints.filter_map(|url| address(url).err()).collect();
         let mut names: Vec<String> = self.auths.iter().map(|_| "auths".to_owned()).collect();

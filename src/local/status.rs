@@ -78,6 +78,7 @@ impl NodeAnswer {
 /// - `diskFault`: how the disk of its pods hangs or fails.
 /// - `podsPlain`: why its pods run as plain processes although they should be isolated.
 /// - `podNetwork`: why pod traffic between it and other nodes fails.
+/// - `invalidFiles`: the errors in its configuration files, each with its consequence.
 /// - `imageCopies`: on a server, the number of the cluster's loaded images of which it has a copy.
 /// - `shutDown`: whether its pods were shut down permanently and it accepts no new ones.
 /// - `keptOut`: why the other members reject it.
@@ -144,6 +145,7 @@ pub fn merge(cluster: &str, nodes: &[NodeAnswer], is_elsewhere: impl Fn(&str) ->
                 "diskFault": field("diskFault"),
                 "podsPlain": field("podsPlain"),
                 "podNetwork": field("podNetwork"),
+                "invalidFiles": field("invalidFiles"),
                 "imageCopies": field("imageCopies"),
                 "shutDown": field("shutDown"),
                 "keptOut": field("keptOut"),
@@ -274,18 +276,37 @@ pub fn is_missed(status: &Value, name: &str) -> bool {
 
 /// Returns the warnings and advice to print below the status table, one per line.
 pub fn advice(status: &Value) -> Vec<String> {
-    let mut lines = quorum::advice(&status["servers"]);
+    [problems(status), notes(status)].concat()
+}
+
+/// Returns the lines of [`advice`] that a working cluster may have.
+fn notes(status: &Value) -> Vec<String> {
+    let mut lines = Vec::from_iter(quorum::note(&status["servers"]));
+    if status["inheritsFencing"] == true {
+        lines.push(INHERITS_FENCING.to_owned());
+    }
+
+    let nodes = || status["nodes"].as_array().into_iter().flatten();
+    let most = nodes().filter_map(|node| node["imageCopies"].as_u64()).max().unwrap_or(0);
+    lines.extend(nodes().filter_map(|node| {
+        let (name, copies) = (node["name"].as_str()?, node["imageCopies"].as_u64().filter(|copies| *copies < most)?);
+        Some(format!("{name} has only {copies} of {most} loaded images; if that does not change, its log says why"))
+    }));
+    lines
+}
+
+/// Returns the lines of [`advice`] that mean that something does not work. `cluster apply` fails while there is one.
+pub fn problems(status: &Value) -> Vec<String> {
+    let mut lines = quorum::problems(&status["servers"]);
     let start = status["start"].as_str();
     lines.extend(start.map(|command| format!("no node of this cluster is running here: `{command}` starts it again")));
     // Listed before backups, because a missing key also makes backups fail.
     lines.extend(status["encryption"].as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned));
     lines.extend(status["backups"].as_str().map(|why| format!("backups: {why}")));
+    lines.extend(invalid_files(status));
     lines.extend(status["tokenKey"].as_str().map(|why| format!("new pods cannot start: {why}")));
     if status["replacingAuthority"] == true {
         lines.push(REPLACING.to_owned());
-    }
-    if status["inheritsFencing"] == true {
-        lines.push(INHERITS_FENCING.to_owned());
     }
     let nodes = || status["nodes"].as_array().into_iter().flatten();
     lines.extend(nodes().filter_map(|node| {
@@ -316,11 +337,6 @@ pub fn advice(status: &Value) -> Vec<String> {
             "no new pods are scheduled on {shut_down} after `phalanx shutdown`: power off the machine, or restart the node to undo the shutdown"
         ));
     }
-    let most = nodes().filter_map(|node| node["imageCopies"].as_u64()).max().unwrap_or(0);
-    lines.extend(nodes().filter_map(|node| {
-        let (name, copies) = (node["name"].as_str()?, node["imageCopies"].as_u64().filter(|copies| *copies < most)?);
-        Some(format!("{name} has only {copies} of {most} loaded images; if that does not change, its log says why"))
-    }));
     lines.extend(status["neverConnected"].as_str().map(str::to_owned));
     let problems = ["virtualIp", "publicAddress"].map(|key| status[key]["problems"].as_array());
     lines.extend(problems.into_iter().flatten().flatten().filter_map(Value::as_str).map(str::to_owned));
@@ -329,6 +345,17 @@ pub fn advice(status: &Value) -> Vec<String> {
     lines.extend(unable.filter_map(Value::as_str).map(str::to_owned));
     lines.extend(network::pod_paths(status));
     lines
+}
+
+/// Returns one line for each error in a node's files. Nodes with the same error share a line.
+fn invalid_files(status: &Value) -> Vec<String> {
+    let mut faults = BTreeMap::<&str, Vec<&str>>::new();
+    for node in status["nodes"].as_array().into_iter().flatten() {
+        for fault in node["invalidFiles"].as_array().into_iter().flatten().filter_map(Value::as_str) {
+            faults.entry(fault).or_default().extend(node["name"].as_str());
+        }
+    }
+    faults.into_iter().map(|(fault, names)| format!("invalid file on {}: {fault}", names.join(", "))).collect()
 }
 
 /// Explains which nodes cannot isolate their pods: one line for nodes that accept no pods, and one for nodes that run
@@ -548,6 +575,15 @@ mod tests {
         let copy = json!({"nodes": [{"name": "n1", "keptOut": "an older copy"}, {"name": "n2", "keptOut": null}]});
         assert_eq!(advice(&copy), ["n1 is kept out of the cluster: an older copy"]);
         assert_eq!((&rows[0]["cutOff"], &rows[3]["cutOff"]), (&json!(true), &Value::Null));
+    }
+
+    #[test]
+    fn an_invalid_file_is_a_problem_and_two_voters_are_only_a_note() {
+        let node = |name: &str| json!({"name": name, "invalidFiles": ["policy.yaml: line 1"]});
+        let servers = json!({"voters": ["n1", "n2"], "spare": 0, "led": true});
+        let status = json!({"nodes": [node("n1"), node("n2")], "servers": servers, "inheritsFencing": true});
+        assert_eq!(problems(&status), ["invalid file on n1, n2: policy.yaml: line 1"]);
+        assert_eq!(advice(&status).len(), 3);
     }
 
     #[test]

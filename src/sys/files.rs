@@ -114,6 +114,46 @@ pub fn sync_directory(path: &Path) -> io::Result<()> {
     }
 }
 
+/// Returns where [`or_last_valid`] keeps the last valid version of a file.
+pub fn last_valid_path(path: &Path) -> PathBuf {
+    path.with_file_name(format!(".{}.valid", path.file_name().unwrap_or_default().display()))
+}
+
+/// Loads a configuration file, or else its last valid version, which then comes with the file's error. `load` also
+/// decides what a missing file means. If it accepts that, the last valid version is forgotten.
+///
+/// # Errors
+/// The file is invalid, and no valid version is known.
+pub fn or_last_valid<T, E>(
+    path: &Path,
+    read: impl Fn(&Path) -> io::Result<String>,
+    load: impl Fn(io::Result<String>) -> Result<T, E>,
+) -> Result<(T, Option<E>), E> {
+    let copy = last_valid_path(path);
+    let kept = read(&copy).ok();
+    let found = read(path);
+    let current = found.as_ref().ok().cloned();
+
+    let value = match load(found) {
+        Ok(value) => value,
+        Err(error) => {
+            return match kept.map(|text| load(Ok(text))) {
+                Some(Ok(value)) => Ok((value, Some(error))),
+                _ => Err(error),
+            };
+        }
+    };
+
+    if current != kept {
+        let is_saved = current.is_some_and(|text| replace(&copy, text.as_bytes(), 0o600, Survives::PowerCut).is_ok());
+        if !is_saved {
+            // An outdated copy may allow more than the file does.
+            let _ = fs::remove_file(&copy);
+        }
+    }
+    Ok((value, None))
+}
+
 fn write(path: &Path, bytes: &[u8], mode: u32, survives: Survives) -> io::Result<()> {
     // Left by a killed process that had the same PID.
     let _ = fs::remove_file(path);
@@ -128,6 +168,24 @@ fn write(path: &Path, bytes: &[u8], mode: u32, survives: Survives) -> io::Result
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_invalid_file_gives_way_to_its_last_valid_version_until_it_is_deleted() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("number");
+        let load = |text: Option<&str>| {
+            text.map_or_else(|| fs::remove_file(&path), |text| fs::write(&path, text)).expect("changed");
+            let parse = |text: io::Result<String>| text.map_or(Ok(0), |text| text.parse::<u8>().map_err(|_| text));
+            or_last_valid(&path, |path| fs::read_to_string(path), parse)
+        };
+
+        assert_eq!(load(Some("x")), Err("x".to_owned()));
+        assert_eq!(load(Some("1")), Ok((1, None)));
+        assert_eq!(load(Some("2")), Ok((2, None)));
+        assert_eq!(load(Some("y")), Ok((2, Some("y".to_owned()))));
+        assert_eq!(load(None), Ok((0, None)));
+        assert_eq!(load(Some("z")), Err("z".to_owned()));
+    }
 
     fn names(dir: &Path) -> Vec<String> {
         let entries = fs::read_dir(dir).expect("readable").flatten();

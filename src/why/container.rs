@@ -328,6 +328,16 @@ fn usual(image: &str) -> &str {
 fn pull_help(message: &str) -> &'static str {
     let message = message.to_lowercase();
     let mentions = |words: &[&str]| words.iter().any(|word| message.contains(word));
+    if mentions(&["/policy.yaml: "]) {
+        return "correct the node's images/policy.yaml; no image can run there while it is invalid";
+    }
+    if mentions(&["/registries.yaml: "]) && !mentions(&["/registries.yaml: ignoring "]) {
+        return "correct the node's images/registries.yaml";
+    }
+    if mentions(&["the image policy of this machine rejects"]) {
+        return "use an image that the node's images/policy.yaml allows, or change that file; `phalanx status` shows \
+                whether it is valid";
+    }
     if mentions(&["no space left on device", "disk quota exceeded"]) {
         return "free disk space on the node";
     }

@@ -245,6 +245,7 @@ impl Shared {
             "podsPlain": self.pods_plain.get(),
             "podNetwork": *self.pod_network.lock(),
             "podEncryption": *self.pod_encryption.lock(),
+            "invalidFiles": *self.invalid_files.lock(),
             "imageCopies": server.map(|_| self.image_copies.load(Ordering::Relaxed)),
             "shutDown": self.shut_down.load(Ordering::Relaxed),
             "keptOut": self.me.kept_out.lock().as_ref().map(|(_, why)| why.clone()),

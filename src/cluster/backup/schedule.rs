@@ -204,6 +204,12 @@ fn names_to_delete(names: &[String], cluster: &str, keep: usize, made: &str) -> 
     old.chain(begun.map(|(_, _, name)| name)).cloned().collect()
 }
 
+/// Checks the text of the file.
+pub(crate) fn check(text: &str) -> Result<(), phalanx_sys::errors::Cause> {
+    Schedule::parse(text)?;
+    Ok(())
+}
+
 /// Runs the backup schedule for as long as the server runs.
 pub(crate) async fn follow(member: Shared) {
     let Some(registry) = member.registry() else { return };
@@ -260,7 +266,9 @@ fn report(member: &Shared, trouble: Option<String>) {
 /// Creates a backup if one is due on this server, and returns the current problem, if any. `last` is the local state.
 /// It prevents a backup at every poll while the store cannot be written.
 async fn poll(member: &Shared, recorder: &Recorder, last: &mut Last) -> Result<Option<String>, String> {
-    let path = member.me.dir.backup();
+    let written = member.me.dir.backup();
+    let path = tokio::task::spawn_blocking(move || crate::configuration::in_force(&written)).await;
+    let path = path.map_err(|error| error.to_string())?;
     let here = |why: String| format!("{}: {why}", path.display());
     let schedule = match tokio::fs::read(&path).await {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),

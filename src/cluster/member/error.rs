@@ -62,7 +62,7 @@ pub enum MemberError {
     },
     /// The certificate expired while the member was down, and no local CA key can renew it.
     #[error(
-        "the certificate of node {name} expired on {date}, while it was down; join again, and it keeps its name: `phalanx {command} --dir {dir} --name {name} --join TOKEN`, with a token from `phalanx token create` on a server"
+        "the certificate of node {name} expired on {date}, while it was down; join again, and it keeps its name: `phalanx {command} --dir {dir} --name {name} --join TOKEN`, with a token from `phalanx token create` on a server. For a node under systemd, run `phalanx install {command} --join TOKEN` instead, or `phalanx cluster apply`"
     )]
     Ended {
         /// The subcommand that starts the member.

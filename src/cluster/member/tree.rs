@@ -139,6 +139,9 @@ pub(super) struct Tasks {
 /// `member/tasks`.
 pub(super) fn tasks(member: &Shared, wanted: Tasks) -> ChildSpec {
     let mut children = vec![task("revocations", member.clone(), removal::follow_revocations)];
+    if member.witness.is_none() {
+        children.push(task("configuration", member.clone(), crate::configuration::follow));
+    }
     if member.server.is_some() {
         children.push(task("encryption", member.clone(), encryption::follow));
         children.push(task("backups", member.clone(), backup::schedule::follow));

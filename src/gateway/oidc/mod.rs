@@ -79,6 +79,15 @@ impl Issuers {
         Ok(has_effect.then(|| Issuers { anonymous_paths, ..Issuers::new(issuers, keys::PACE) }))
     }
 
+    /// Checks the text of a configuration. Errors call it `file`.
+    ///
+    /// # Errors
+    /// It is invalid.
+    pub fn check(file: &str, text: &str) -> Result<(), AuthenticationError> {
+        let checked = config::parse(text).and_then(|_| config::anonymous_paths(text));
+        checked.map(drop).map_err(|why| AuthenticationError::Configuration { file: file.to_owned(), why })
+    }
+
     /// Whether a health check is served without credentials.
     pub(crate) fn admits_anonymous(&self, path: &str) -> bool {
         self.anonymous_paths.as_ref().is_none_or(|paths| paths.iter().any(|open| open == path))

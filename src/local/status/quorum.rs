@@ -134,7 +134,7 @@ pub fn can_write(stand: &Value) -> bool {
     stand["led"] != false && stand["spare"].as_i64().is_none_or(|spare| spare >= 0)
 }
 
-/// Returns whether [`advice`] already explains how to bring back this unresponsive voter.
+/// Returns whether [`problems`] already explains how to bring back this unresponsive voter.
 pub fn is_missed(stand: &Value, name: &str) -> bool {
     let each = |key: &str| stand[key].as_array().into_iter().flatten();
     let is_reported = match stand["spare"].as_i64() {
@@ -175,11 +175,10 @@ fn unwritable(stuck: &[&str]) -> String {
 }
 
 /// Returns one line of advice per quorum problem.
-pub fn advice(stand: &Value) -> Vec<String> {
+pub fn problems(stand: &Value) -> Vec<String> {
     let names = |key: &str| stand[key].as_array().into_iter().flatten().filter_map(Value::as_str).collect::<Vec<_>>();
     let each = |key: &str| stand[key].as_object().into_iter().flatten();
     let (voters, witnesses, silent, stuck) = (names("voters"), names("witnesses"), names("silent"), names("stuck"));
-    let voteless = names("voteless").join(" or ");
     let behind = each("behind").map(|(name, entries)| format!("{name} is {entries} writes behind and is catching up"));
     let (can_write, outdated, spare) = (can_write(stand), names("outdated"), stand["spare"].as_i64());
     // Servers that get a more specific line below get no low-space warning.
@@ -238,23 +237,6 @@ pub fn advice(stand: &Value) -> Vec<String> {
         Some(0) if !stuck.is_empty() => {
             lines.push(format!("losing one more server would stop all writes: {}", unwritable(&stuck)));
         }
-        Some(0) if voters.len() == 1 && !voteless.is_empty() => lines.push(format!(
-            "only {} votes, and without it nothing can be written: give {voteless} a vote with `phalanx server promote`",
-            voters[0]
-        )),
-        Some(0) if voters.len() == 2 && !voteless.is_empty() => lines.push(format!(
-            "only {} vote, and writes need both: give {voteless} a vote with `phalanx server promote`",
-            voters.join(" and ")
-        )),
-        Some(0) if voters.len() == 2 && witnesses.is_empty() => lines.push(
-            "two servers vote, and writes need both: add a third, or a witness on a small machine with `phalanx server --witness`".into(),
-        ),
-        _ if !witnesses.is_empty() && voters.len().is_multiple_of(2) => lines.push(format!(
-            "{} voters tolerate no more failures than {}: a witness ({}) is meant for two servers; add a server, or remove the witness",
-            voters.len(),
-            voters.len() - 1,
-            witnesses.join(", ")
-        )),
         _ => {}
     }
     let whole: Vec<&str> = voters.into_iter().filter(|name| !witnesses.contains(name)).collect();
@@ -266,9 +248,46 @@ pub fn advice(stand: &Value) -> Vec<String> {
     lines
 }
 
+/// Returns advice on the number of voters, unless [`problems`] has something more urgent.
+pub fn note(stand: &Value) -> Option<String> {
+    let names = |key: &str| stand[key].as_array().into_iter().flatten().filter_map(Value::as_str).collect::<Vec<_>>();
+    let has_no_spare = stand["spare"] == 0;
+    let is_any_out = !names("silent").is_empty() || !names("stuck").is_empty();
+    if !can_write(stand) || !names("outdated").is_empty() || (has_no_spare && is_any_out) {
+        return None;
+    }
+
+    let voters = names("voters");
+    let witnesses = names("witnesses");
+    let voteless = names("voteless").join(" or ");
+    Some(match voters.len() {
+        1 if has_no_spare && !voteless.is_empty() => format!(
+            "only {} votes, and without it nothing can be written: give {voteless} a vote with `phalanx server promote`",
+            voters[0]
+        ),
+        2 if has_no_spare && !voteless.is_empty() => format!(
+            "only {} vote, and writes need both: give {voteless} a vote with `phalanx server promote`",
+            voters.join(" and ")
+        ),
+        2 if has_no_spare && witnesses.is_empty() => {
+            "two servers vote, and writes need both: add a third, or a witness on a small machine with `phalanx server --witness`".into()
+        }
+        count if !witnesses.is_empty() && count.is_multiple_of(2) => format!(
+            "{count} voters tolerate no more failures than {}: a witness ({}) is meant for two servers; add a server, or remove the witness",
+            count - 1,
+            witnesses.join(", ")
+        ),
+        _ => return None,
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn advice(stand: &Value) -> Vec<String> {
+        problems(stand).into_iter().chain(note(stand)).collect()
+    }
 
     /// `behind` is both the lag of `n2` and its free space in MiB.
     fn standing(servers: u64, silent: &[&str], behind: u64) -> Value {

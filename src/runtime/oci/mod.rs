@@ -61,6 +61,7 @@ use self::cgroup::Cgroup;
 use self::client::Link;
 use self::container::OciContainer;
 pub use self::kernel::{Verdict as KernelVerdict, check_kernel, try_kernel};
+pub use self::seccomp::check_profile as check_seccomp_profile;
 use self::wire::*;
 #[doc(hidden)]
 pub use self::{

@@ -81,6 +81,14 @@ pub fn filter(wanted: &Seccomp, capabilities: &Capabilities) -> Result<Option<Fi
     compile(&profile).map(Some).context(|| "cannot compile the seccomp profile")
 }
 
+/// Checks the text of a profile.
+///
+/// # Errors
+/// It is invalid, or uses an unsupported feature.
+pub fn check_profile(text: &str) -> Result<(), phalanx_sys::errors::Cause> {
+    profile::parse(text, &Capabilities::new()).map(drop)
+}
+
 /// Compiles programs for each architecture of a profile. Each program checks one architecture and allows the other's
 /// calls, which that architecture's programs check.
 fn compile(profile: &Profile) -> Result<Filter, BackendError> {
