@@ -138,18 +138,27 @@ async fn firewall() -> Option<Firewall> {
 fn encrypts(node: &Node) -> bool {
     let is_tunnel = |name: &str| name.starts_with("px-") && name.ends_with("-wg");
     node.settings.is_on("encrypt-pod-traffic")
+        // From `cluster apply`, for a new agent. Unlike a flag, it does not disturb older versions.
+        || std::env::var_os("PHALANX_ENCRYPTS_POD_TRAFFIC").is_some_and(|value| !value.is_empty())
         || procfs::net::dev_status().is_ok_and(|interfaces| interfaces.keys().any(|name| is_tunnel(name)))
 }
 
-/// Returns the modules that are neither loaded nor installed. A container does not have the host's lists.
+/// Returns the modules that are neither loaded nor installed.
 fn missing_modules(release: &str, needs_wireguard: bool) -> Vec<&'static str> {
+    let mut missing = Vec::new();
+    if needs_wireguard && phalanx_network::pods::lacks_wireguard() {
+        missing.push("wireguard");
+    }
+
+    // A container does not have the host's lists.
     let lists = ["dep", "builtin"].map(|list| read(&format!("/lib/modules/{release}/modules.{list}")));
     if lists.iter().any(String::is_empty) {
-        return Vec::new();
+        return missing;
     }
     let is_listed = |name: &str| lists.iter().any(|list| list.contains(&format!("/{name}.ko")));
-    let needed = ["veth", "vxlan"].into_iter().chain(needs_wireguard.then_some("wireguard"));
-    needed.filter(|name| !is_listed(name) && !Path::new("/sys/module").join(name).exists()).collect()
+    let is_missing = |name: &&str| !is_listed(name) && !Path::new("/sys/module").join(name).exists();
+    missing.extend(["veth", "vxlan"].into_iter().filter(is_missing));
+    missing
 }
 
 /// Returns the median time of a small write that is flushed, as the store's are.

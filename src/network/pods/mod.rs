@@ -54,6 +54,8 @@ pub use self::claim::{Claim, is_alive, is_taken_over};
 pub use self::egress::EgressProxy;
 pub(crate) use self::names::VXLAN_PORT;
 pub use self::namespace::{PodReach, PodSide, dial};
+#[cfg(feature = "networking")]
+pub use self::netlink::lacks_wireguard;
 pub use self::nodes::NodeRoute;
 pub(crate) use self::nodes::Path;
 

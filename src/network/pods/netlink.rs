@@ -35,6 +35,7 @@ use rtnetlink::packet_route::route::{
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage as Request};
 use rtnetlink::{AddressMessageBuilder, LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVxlan};
 
+pub use self::wireguard::lacks_wireguard;
 use super::links::{Link, Route, Sources, TunnelEnd, is};
 use super::{names, rate};
 use crate::nft::{ACKNOWLEDGE, Message, NftError, ROOT_AND_MATCH, Socket, Writer};

@@ -235,12 +235,15 @@ impl Loader {
             }
             // The store of the cluster is usually on the same disk.
             let (disk, size) = (Disk::of(&dir)?, offset + bytes.len() as u64);
-            if disk.available() < link.reserve_bytes(disk.total()).saturating_add(size * SPACE_FACTOR) {
+            let reserve = link.reserve_bytes(disk.total());
+            if disk.available() < reserve.saturating_add(size * SPACE_FACTOR) {
                 fs::remove_file(&path)?;
                 let free_mib = disk.available() >> 20;
+                let reserve_mib = reserve >> 20;
                 return Err(format!(
-                    "server {me} has only {free_mib} MiB of free disk space, and the image would bring it too close \
-                     to its eviction threshold; free some space there"
+                    "server {me} has {free_mib} MiB of free disk space, and loading the image would leave less than \
+                     the {reserve_mib} MiB that it keeps free to stay above its eviction threshold; free some space \
+                     there, or lower nodefs.available and imagefs.available in its setting --eviction-hard"
                 )
                 .into());
             }

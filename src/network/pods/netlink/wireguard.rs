@@ -51,6 +51,11 @@ impl Netlink {
     }
 }
 
+/// Returns whether the kernel is known to lack WireGuard. The question makes it load the module, if there is one.
+pub fn lacks_wireguard() -> bool {
+    open().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+}
+
 /// Returns a socket, and the number that the kernel has assigned to WireGuard's messages.
 fn open() -> io::Result<(Socket, u16)> {
     // From the kernel's `genetlink.h`.
