@@ -17,6 +17,7 @@ use crate::fleet::{Fleet, all};
 use crate::manifests::Manifest;
 use crate::node_files::needs_restart;
 use crate::plan::{Action, Plan, Step, role_name};
+use crate::readiness;
 use crate::release::sha256;
 use crate::ssh::{Call, Lock};
 use crate::status::Status;
@@ -27,6 +28,10 @@ const HEALTH_TIMEOUT: Duration = Duration::from_secs(20);
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(3600);
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(900);
 const UPLOAD_BUFFER_BYTES: usize = 1 << 20;
+/// How long a node that has started needs to find a blocked path for pod traffic.
+const PROBING: Duration = Duration::from_secs(3);
+/// How long a server needs to read a changed `backup.yaml`, `encryption.yaml` or key, and to try it.
+const REREADING: Duration = Duration::from_secs(12);
 
 /// One run of a plan.
 pub struct Executor<'a> {
@@ -36,14 +41,16 @@ pub struct Executor<'a> {
     started: Instant,
     /// The nodes that must be healthy before the next step.
     healthy: BTreeSet<String>,
+    /// When the status shows the effects of the steps so far.
+    settled_at: Instant,
 }
 
 impl<'a> Executor<'a> {
     /// Progress shows the time since `started`.
     pub fn new(fleet: &'a Fleet<'a>, locks: &'a [Lock], options: ApplyOptions, started: Instant) -> Self {
         let is_healthy = |name: &String| fleet.facts.status.as_ref().is_some_and(|status| status.is_healthy(name));
-        let healthy = fleet.file.hosts.iter().map(|host| host.name.clone()).filter(is_healthy).collect();
-        Self { fleet, locks, options, started, healthy }
+        let healthy = observed_hosts(fleet).filter(is_healthy).collect();
+        Self { fleet, locks, options, started, healthy, settled_at: started }
     }
 
     /// Runs the steps, and stops at the first that fails.
@@ -70,15 +77,24 @@ impl<'a> Executor<'a> {
             let what = batch.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
             let work = all(batch.iter().map(|step| self.step(step, calls.get(step.node.as_str()), plan.is_partial)));
             self.shown(&what, work).await?;
-            let run = batch.iter().filter(|step| !matches!(step.action, Action::Remove { .. } | Action::Write { .. }));
-            self.healthy.extend(run.map(|step| step.node.clone()));
+            for step in batch {
+                let settling = match &step.action {
+                    Action::Write { files } if files.iter().any(|name| !name.contains('/')) => REREADING,
+                    Action::Write { .. } | Action::Mark { .. } | Action::Remove { .. } => continue,
+                    _ => {
+                        self.healthy.insert(step.node.clone());
+                        PROBING
+                    }
+                };
+                self.settled_at = self.settled_at.max(Instant::now() + settling);
+            }
         }
         Ok(())
     }
 
     /// Checks that all nodes are healthy, writes the kubeconfig, and applies the Ingress settings and the manifests.
     pub async fn finish(&mut self, manifests: &[Manifest]) -> Result<(), CliError> {
-        self.healthy = self.fleet.file.hosts.iter().map(|host| host.name.clone()).collect();
+        self.healthy = observed_hosts(self.fleet).collect();
         let (server, _) = self.healthy_cluster().await?;
         self.write_kubeconfig(&server).await?;
         if let Some(section) = &self.fleet.file.ingress {
@@ -96,6 +112,20 @@ impl<'a> Executor<'a> {
             self.shown("wait for the workloads", all(waits)).await?;
         }
         Ok(())
+    }
+
+    /// Fails unless the whole cluster works.
+    pub async fn verify(&self) -> Result<(), CliError> {
+        let skipped = &self.fleet.facts.skipped;
+        if skipped.is_empty() {
+            return self.shown("check the status and pod traffic", readiness::wait(self.fleet, self.settled_at)).await;
+        }
+
+        let errors = skipped.values().cloned().collect::<Vec<_>>().join("\n");
+        let names = skipped.keys().cloned().collect::<Vec<_>>().join(", ");
+        Err(CliError::Message(format!(
+            "{errors}\nThe cluster is not ready: all steps are done, except those for {names}"
+        )))
     }
 
     /// Uploads and checks the binary. Returns the call that installs it with the node's files.
@@ -135,7 +165,9 @@ impl<'a> Executor<'a> {
             return Ok(call.lasting(Duration::from_secs(timeout)));
         }
         if !self.options.skip_checks {
-            let findings = fleet.call(name, with_files("doctor").set("role", host.command().name())).await?;
+            let encrypts = fleet.file.servers().any(|host| fleet.file.settings_of(host).is_on("encrypt-pod-traffic"));
+            let doctor = with_files("doctor").set("role", host.command().name()).switch("encrypts", encrypts);
+            let findings = fleet.call(name, doctor).await?;
             findings.lines().for_each(|line| remark(&format!("{:8}{name}: {}", "", harmless(line))));
         }
         self.write(name, &machine.changed_files(fleet.file, host), "write").await?;
@@ -162,6 +194,19 @@ impl<'a> Executor<'a> {
             Action::Start => {
                 fleet.call(name, Call::new("resume")).await?;
             }
+            Action::Mark { taints, labels } => {
+                let (server, _) = self.healthy_cluster().await?;
+                for (command, changes) in [("taint", taints), ("label", labels)] {
+                    if !changes.is_empty() {
+                        let mut arguments = vec![command, "--overwrite", "node", name];
+                        arguments.extend(changes.iter().map(String::as_str));
+                        fleet.call(&server, Call::phalanx(&arguments)).await?;
+                    }
+                }
+            }
+            Action::Rejoin => {
+                fleet.call(name, Call::new("rejoin").set("first_start", &self.join_file(step.role).await?)).await?;
+            }
             Action::Backup => {
                 let file = fleet.call(name, Call::new("backup").lasting(BACKUP_TIMEOUT)).await?;
                 remark(&format!("{:8}the backup is {name}:{file}", ""));
@@ -171,12 +216,7 @@ impl<'a> Executor<'a> {
                 self.write_kubeconfig(name).await?;
             }
             Action::Join { .. } => {
-                let (server, _) = self.healthy_cluster().await?;
-                let create = Call::phalanx(&["token", "create", "--ttl", "1", "--role", role_name(step.role)]);
-                let token = fleet.call(&server, create).await?;
-                fleet
-                    .call(name, prepared()?.set("first_start", &service::first_start(Some(token.trim())).text))
-                    .await?;
+                fleet.call(name, prepared()?.set("first_start", &self.join_file(step.role).await?)).await?;
                 // The next step may count on its vote.
                 let votes = |status: &Status| status.members.get(name).is_some_and(|member| member.votes);
                 if !self.reaches(|status| status.is_healthy(name) && (step.role == Role::Agent || votes(status))).await
@@ -193,6 +233,14 @@ impl<'a> Executor<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Returns the text of the file for a first start, with a new token.
+    async fn join_file(&self, role: Role) -> Result<String, CliError> {
+        let (server, _) = self.healthy_cluster().await?;
+        let create = Call::phalanx(&["token", "create", "--ttl", "1", "--role", role_name(role)]);
+        let token = self.fleet.call(&server, create).await?;
+        Ok(service::first_start(Some(token.trim())).text)
     }
 
     /// The machine itself rolls back a node that does not start. Only the cluster can tell whether it takes part.
@@ -291,6 +339,10 @@ impl<'a> Executor<'a> {
         remark(&format!("{:5.1} s {what}: done", self.started.elapsed().as_secs_f64()));
         Ok(done)
     }
+}
+
+fn observed_hosts(fleet: &Fleet<'_>) -> impl Iterator<Item = String> {
+    fleet.file.hosts.iter().map(|host| host.name.clone()).filter(|name| !fleet.facts.skipped.contains_key(name))
 }
 
 fn unhealthy(name: &str) -> CliError {

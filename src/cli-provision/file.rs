@@ -182,11 +182,22 @@ impl ClusterFile {
 
     /// Returns the names and contents of the `files` of a host, in the order in which to write them.
     pub fn files_of<'a>(&'a self, host: &'a Host) -> Vec<(&'a str, &'a [u8])> {
-        let is_shared = |name: &str| node_files::is_for(name, host.role) && !host.files.contains_key(name);
-        let all = self.files.iter().filter(|(name, _)| is_shared(name)).chain(&host.files);
-        let mut all: Vec<_> = all.map(|(name, path)| (name.as_str(), self.contents[path].as_slice())).collect();
+        let mut all: Vec<_> =
+            self.sources_of(host).map(|(name, path)| (name, self.contents[path].as_slice())).collect();
         all.sort_by_key(|(name, _)| node_files::refers_to_others(name));
         all
+    }
+
+    /// Returns the names of the `files` of a host, with their local paths as they are written.
+    pub fn sources_of<'a>(&'a self, host: &'a Host) -> impl Iterator<Item = (&'a str, &'a Path)> {
+        let is_shared = |name: &str| node_files::is_for(name, host.role) && !host.files.contains_key(name);
+        let all = self.files.iter().filter(move |(name, _)| is_shared(name)).chain(&host.files);
+        all.map(|(name, path)| (name.as_str(), path.as_path()))
+    }
+
+    /// Returns the file's version, if it is not that of this program.
+    pub fn other_version(&self) -> Option<&str> {
+        self.version.as_deref().filter(|version| *version != env!("CARGO_PKG_VERSION"))
     }
 
     /// Resolves a local path that stands in the file.

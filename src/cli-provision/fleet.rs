@@ -6,12 +6,14 @@ use std::time::{Duration, Instant};
 use futures::StreamExt;
 use phalanx_cli_base::CliError;
 use phalanx_cli_base::text::{list_at, name, str_at};
-use phalanx_cli_cluster::config::DIR;
+use phalanx_cli_cluster::config::{DIR, Settings};
 use phalanx_cli_cluster::service;
+use phalanx_security::TokenRole as Role;
 use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::file::ClusterFile;
+use crate::lasting::{LABEL, TAINT};
 use crate::machine::Machine;
 use crate::plan::Facts;
 use crate::release::Binaries;
@@ -72,10 +74,19 @@ impl<'a> Fleet<'a> {
         let (file, fleet) = (self.file, &*self);
         let machines = all(file.hosts.iter().map(|host| async move {
             let dir = service::node_dir(&file.settings_of(host));
-            Ok((host.name.clone(), fleet.machine(&host.name, &dir.to_string_lossy()).await?))
+            match fleet.machine(&host.name, &dir.to_string_lossy()).await {
+                Err(error) if host.role != Role::Agent => Err(error),
+                found => Ok((host.name.clone(), found)),
+            }
         }));
-        let machines = machines.await?.into_iter().collect();
-        self.facts = Facts { machines, has_kubeconfig: file.kubeconfig().exists(), ..Facts::default() };
+        let machines = machines.await?;
+        self.facts = Facts { has_kubeconfig: file.kubeconfig().exists(), ..Facts::default() };
+        for (name, found) in machines {
+            match found {
+                Ok(machine) => self.facts.machines.extend([(name, machine)]),
+                Err(error) => self.facts.skipped.extend([(name, error.to_string())]),
+            }
+        }
         for machine in self.facts.machines.values() {
             self.binaries.fetch(file, &machine.arch, self.scratch.path()).await?;
         }
@@ -94,6 +105,11 @@ impl<'a> Fleet<'a> {
         if !others.is_empty() {
             let volumes = self.call(&server, Call::phalanx(&["get", "persistentvolumes", "-o", "json"])).await?;
             self.facts.volumes = local_volumes(&serde_json::from_str::<Value>(&volumes)?);
+        }
+        let has_marks = |settings: Settings| [TAINT, LABEL].iter().any(|key| settings.get(key).is_some());
+        let current = self.facts.machines.values().map(Machine::settings);
+        if current.chain(file.hosts.iter().map(|host| file.settings_of(host))).any(has_marks) {
+            self.facts.nodes = self.nodes(&server).await?;
         }
         self.facts.status = Some(status);
         self.observe_unlisted(&server, others).await;
@@ -166,6 +182,13 @@ impl<'a> Fleet<'a> {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Returns the Node objects, by name.
+    pub async fn nodes(&self, server: &str) -> Result<BTreeMap<String, Value>, CliError> {
+        let list = self.call(server, Call::phalanx(&["get", "nodes", "-o", "json"])).await?;
+        let list: Value = serde_json::from_str(&list)?;
+        Ok(list_at(&list, "/items").iter().map(|node| (name(node).to_owned(), node.clone())).collect())
     }
 
     /// Runs a function on an observed machine, with its node's directory.

@@ -21,6 +21,9 @@ property() { systemctl show --property "$1" --value "$UNIT"; }
 checksum() { [ ! -f "$1" ] || sha256sum <"$1" | cut -c 1-64; }
 centiseconds() { read -r uptime _ </proc/uptime; echo "${uptime%.*}${uptime#*.}"; }
 
+# Prints where the entry $1 of `files` belongs. A node that runs as root reads seccomp profiles where a kubelet does.
+place() { case $1 in seccomp/*) echo "/var/lib/kubelet/$1" ;; *) printf '%s\n' "$dir/$1" ;; esac; }
+
 # Whether the process $1 is the node and has started: writing run.json is its last step.
 is_up() { [ "$1" != 0 ] && grep -qs "\"pid\": $1," "$dir/run.json"; }
 
@@ -72,11 +75,14 @@ observe() {
     fact help timeout 10 "$BINARY" server --help
     fact node cat "$dir/node.json"
     fact members cat "$dir/members.json"
-    fact entries ls "$dir"
+    fact entries ls -t "$dir"
     fact first-start ls "$JOIN_FILE"
     fact strays strays
     fact encryption cat "$dir/encryption.yaml"
-    for name in $files; do fact "file:$name" checksum "$dir/$name"; done
+    fact backup cat "$dir/backup.yaml"
+    fact certificate sed -n '/BEGIN CERTIFICATE/,/END CERTIFICATE/p' "$dir/pki/node.crt"
+    fact now date +%s
+    for name in $files; do fact "file:$name" checksum "$(place "$name")"; done
     if is_up "$pid"; then
         fact up echo yes
         fact version timeout 10 "/proc/$pid/exe" --version
@@ -110,10 +116,13 @@ upload() { receive "$BINARY"; }
 stage() {
     # shellcheck disable=SC2174 # Its parents are not private.
     mkdir -p -m 700 "$dir" || exit 1
-    case $name in */*) (umask 077 && mkdir -p "$dir/${name%/*}") && chmod go= "$dir/${name%%/*}" || exit 1 ;; esac
-    receive "$dir/$name"
+    case $name in
+    seccomp/*) ;;
+    */*) (umask 077 && mkdir -p "$dir/${name%/*}") && chmod go= "$dir/${name%%/*}" || exit 1 ;;
+    esac
+    receive "$(place "$name")"
 }
-write() { stage && mv -fT "$new" "$dir/$name"; }
+write() { stage && mv -fT "$new" "$(place "$name")"; }
 
 # Sets $program to the binary that the node will run.
 choose() {
@@ -137,10 +146,11 @@ doctor() {
     "$program" doctor --help >/dev/null 2>&1 || return 0
     settings=$(mktemp) && printf %s "$config" >"$settings" || exit 1
     trap 'rm -f "$settings"' EXIT
-    findings=$("$program" doctor "$role" --config "$settings" 2>&1)
+    findings=$(PHALANX_ENCRYPTS_POD_TRAFFIC=${encrypts-} "$program" doctor "$role" --config "$settings" 2>&1)
     code=$?
     findings=$(printf '%s\n' "$findings" | grep -Ev '^(ok|skipped) ' | tr -s ' ')
-    [ "$code" = 0 ] || fail "$findings; fix what has failed, or pass --skip-checks"
+    [ "$code" = 0 ] || fail "$findings
+fix what has failed, or pass --skip-checks"
     printf %s "$findings"
 }
 
@@ -251,6 +261,17 @@ enable() {
 
 resume() {
     start 60 || fail "the node does not start: $(explain)"
+}
+
+# Starts a node whose certificate has expired with the token in $first_start. It keeps its name and its data.
+rejoin() {
+    detach
+    prepare "$JOIN_FILE" 600 "$first_start"
+    stop 10
+    mv -f "$(beside "$JOIN_FILE" new)" "$JOIN_FILE"
+    start 90 || problem=$(explain)
+    rm -f "$JOIN_FILE"
+    [ -z "${problem-}" ] || fail "the node cannot join again: $problem"
 }
 
 # Sets up a new node. $first_start has its join token, unless it creates the cluster.

@@ -4,6 +4,9 @@
 //! file ──────────────────────────────┐
 //! fleet: each machine, then status ──┴─▶ plan (pure) ─▶ execute ─▶ ssh ─▶ host.sh
 //! ```
+//! Before the first change, `contents` and `keys` check the files, and `dry_run` the manifests. After the last one,
+//! `readiness` checks the cluster.
+//!
 //! There is no state file: every run derives its steps from the machines, so repeating an interrupted one completes it.
 //! A change to a machine runs there as a job of systemd, which finishes or rolls back without this process.
 //!
@@ -11,14 +14,19 @@
 //! command can be installed, and a rollback never depends on the binary that has failed.
 #![forbid(unsafe_code)]
 
+mod contents;
+mod dry_run;
 mod execute;
 mod file;
 mod fleet;
 mod ingress;
+mod keys;
+mod lasting;
 mod machine;
 mod manifests;
 mod node_files;
 mod plan;
+mod readiness;
 mod release;
 mod ssh;
 mod status;
@@ -33,12 +41,13 @@ use phalanx_cli_base::interrupts::Interrupts;
 use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::{CliError, Global, Output, text};
 
+use crate::dry_run::DryRun;
 use crate::execute::Executor;
 use crate::file::ClusterFile;
 use crate::fleet::Fleet;
 use crate::ingress::Changes;
 use crate::manifests::Manifest;
-use crate::plan::{Plan, Step};
+use crate::plan::{Action, Plan, Step};
 
 /// Arguments of `phalanx cluster`.
 #[derive(Args, Clone, Debug)]
@@ -76,7 +85,7 @@ pub enum ClusterCommand {
 /// Arguments of `phalanx cluster apply`.
 #[derive(Args, Clone, Copy, Debug)]
 pub struct ApplyOptions {
-    /// Remove nodes without asking
+    /// Remove nodes, and replace keys and passphrases, without asking
     #[arg(short, long)]
     pub yes: bool,
     /// Do not run `phalanx doctor` on new machines
@@ -107,7 +116,19 @@ fn limit(given: &str) -> Result<u64, String> {
 
 /// Runs the command.
 pub async fn run(args: ClusterArgs, global: &Global) -> Result<(), CliError> {
+    match Box::pin(run_command(args, global)).await {
+        // The usual report would join the lines.
+        Err(CliError::Message(lines)) if lines.contains('\n') => {
+            warn(&format!("error: {}", text::harmless(&lines)));
+            Err(CliError::Reported)
+        }
+        result => result,
+    }
+}
+
+async fn run_command(args: ClusterArgs, global: &Global) -> Result<(), CliError> {
     let file = ClusterFile::read(&args.file)?;
+    refuse(contents::check(&file).refusals)?;
     let manifests = file.manifests.iter().map(|source| Manifest::read(&file, source));
     let manifests = manifests.collect::<Result<Vec<_>, _>>()?;
     let mut interrupts = Interrupts::listen()?;
@@ -145,11 +166,15 @@ async fn apply(
         return Err(CliError::new("the servers do not keep running; `journalctl -u phalanx` there shows why"));
     }
     if !options.yes && plan.steps.iter().any(Step::is_destructive) {
-        confirm().await?;
+        confirm("remove a node or its state").await?;
+    }
+    if !options.yes && plan.changes_keys {
+        confirm("replace a key or a passphrase").await?;
     }
     let mut executor = Executor::new(fleet, &locks, options, started);
     executor.run(&plan).await?;
     executor.finish(manifests).await?;
+    executor.verify().await?;
     let file = fleet.file;
     let (nodes, kubeconfig) = (text::counted(file.hosts.len(), "node"), file.kubeconfig());
     warn(&format!("Cluster {} is ready, with {nodes}. Its kubeconfig is {}", file.name, kubeconfig.display()));
@@ -161,15 +186,11 @@ async fn show_plan(fleet: &mut Fleet<'_>, manifests: &[Manifest], global: &Globa
     let file = fleet.file;
     let progress = Progress::start(format!("Inspecting {}", text::counted(file.hosts.len(), "machine")));
     fleet.observe().await?;
-    let plan = plan::plan(file, &fleet.facts).map_err(CliError::new)?;
+    let mut plan = plan::plan(file, &fleet.facts).map_err(CliError::Message)?;
+    plan.warnings.extend(contents::check(file).warnings);
     let is_healthy = |name: &&str| fleet.facts.status.as_ref().is_some_and(|status| status.is_healthy(name));
     let server = file.servers().map(|host| host.name.as_str()).find(is_healthy);
-    let mut changed = Vec::new();
-    for manifest in manifests.iter().filter(|_| !plan.is_partial) {
-        if manifest.differs(fleet, server).await {
-            changed.push(manifest.source.as_str());
-        }
-    }
+    let changed = check_manifests(fleet, server, manifests, &mut plan).await?;
     let ingress = match file.ingress.as_ref().filter(|_| !plan.is_partial) {
         Some(section) => section.changes(fleet, server).await?,
         None => Changes::default(),
@@ -186,21 +207,57 @@ async fn show_plan(fleet: &mut Fleet<'_>, manifests: &[Manifest], global: &Globa
     steps.extend(ingress.step());
     steps.extend(changed.iter().map(|source| format!("apply {source}")));
     steps.extend(plan.is_partial.then(|| "plan again, once the cluster has a leader".to_owned()));
-    let title = if steps.is_empty() { "matches the file." } else { "needs these steps:" };
+    let title = match (steps.is_empty(), plan.warnings.is_empty()) {
+        (true, true) => "matches the file.",
+        (true, false) => "needs no steps.",
+        (false, _) => "needs these steps:",
+    };
     let mut lines = vec![format!("Cluster {} {title}", file.name)];
     lines.extend(steps.iter().enumerate().map(|(index, step)| format!("{:3}. {step}", index + 1)));
-    lines.extend(plan.warnings.iter().map(|warning| format!("Warning: {warning}")));
+    lines.extend(plan.warnings.iter().map(|warning| format!("Warning: {}", text::harmless(warning))));
     println(&lines.join("\n"))?;
     Ok(plan)
 }
 
-async fn confirm() -> Result<(), CliError> {
-    if !std::io::stdin().is_terminal() {
-        return Err(CliError::new(
-            "these steps remove a node or its state; pass --yes to confirm. Nothing was changed",
-        ));
+/// Returns the manifests that differ from the cluster, and adds their warnings to the plan.
+async fn check_manifests<'a>(
+    fleet: &Fleet<'_>,
+    server: Option<&str>,
+    manifests: &'a [Manifest],
+    plan: &mut Plan,
+) -> Result<Vec<&'a str>, CliError> {
+    let upgrades = |step: &Step| matches!(step.action, Action::Update { upgrade: true, .. });
+    let mut run = DryRun::new(plan.steps.iter().any(upgrades));
+    let mut changed = Vec::new();
+    let mut refusals = Vec::new();
+    for manifest in manifests {
+        let verdict = manifest.check(fleet, server, &mut run).await;
+        let named = |finding: String| format!("{}: {finding}", manifest.source);
+        refusals.extend(verdict.refusals.into_iter().map(named));
+        plan.warnings.extend(verdict.warnings.into_iter().map(named));
+        changed.extend((verdict.differs && !plan.is_partial).then_some(manifest.source.as_str()));
     }
-    let _ = write!(std::io::stderr(), "These steps remove a node or its state. Continue? [y/N] ");
+
+    refuse(refusals)?;
+    Ok(changed)
+}
+
+/// Fails if there are any reasons, each on its own line.
+fn refuse(reasons: impl IntoIterator<Item = String>) -> Result<(), CliError> {
+    let reasons: Vec<String> = reasons.into_iter().collect();
+    match &reasons[..] {
+        [] => Ok(()),
+        [reason] => Err(CliError::Message(reason.clone())),
+        _ => Err(CliError::Message(format!("the file cannot be applied:\n  {}", reasons.join("\n  ")))),
+    }
+}
+
+/// Asks whether the steps may do `what`.
+async fn confirm(what: &str) -> Result<(), CliError> {
+    if !std::io::stdin().is_terminal() {
+        return Err(CliError::new(format!("these steps {what}; pass --yes to confirm. Nothing was changed")));
+    }
+    let _ = write!(std::io::stderr(), "These steps {what}. Continue? [y/N] ");
     let answer = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()).await.map_err(CliError::new)?;
     match answer.transpose()?.unwrap_or_default().trim().to_lowercase().as_str() {
         "y" | "yes" => Ok(()),

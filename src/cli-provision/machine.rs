@@ -9,8 +9,8 @@ use base64::engine::general_purpose::STANDARD;
 use phalanx_cli_cluster::config::{DIR, Settings};
 use phalanx_cli_cluster::service;
 use phalanx_cluster::layout::NodeFile;
-use phalanx_security::TokenRole as Role;
 use phalanx_security::join::MemberRecord;
+use phalanx_security::{TokenRole as Role, certificate_life, certificates};
 use serde_json::Value;
 
 use crate::file::{ClusterFile, Host};
@@ -38,7 +38,7 @@ pub struct Machine {
     pub arch: String,
     /// The node's directory.
     pub dir: String,
-    /// The names in that directory.
+    /// The names in that directory, the most recently written first.
     pub entries: Vec<String>,
     pub identity: Option<NodeFile>,
     /// The members that the node knows.
@@ -49,6 +49,10 @@ pub struct Machine {
     pub checksums: BTreeMap<String, String>,
     /// The text of `encryption.yaml`.
     pub encryption: String,
+    /// The text of `backup.yaml`.
+    pub backup: String,
+    /// Whether the node's certificate has expired, by the machine's clock.
+    pub has_expired: bool,
     /// The checksum of the installed binary; empty if there is none.
     pub binary: String,
     /// The checksum of a binary that an earlier apply has uploaded.
@@ -94,6 +98,8 @@ impl Machine {
                 .filter_map(|key| Some((key.strip_prefix("file:")?.to_owned(), word(key))))
                 .collect(),
             encryption: text("encryption"),
+            backup: text("backup"),
+            has_expired: word("now").parse().is_ok_and(|now_s| has_expired(&text("certificate"), now_s)),
             binary: word("binary"),
             staged: word("staged"),
             help: text("help"),
@@ -288,6 +294,11 @@ impl Machine {
         let member = self.members.iter().find(|member| member.name == name)?;
         member.transport.parse::<SocketAddr>().ok().map(|at| at.ip())
     }
+}
+
+fn has_expired(chain_pem: &str, now_s: i64) -> bool {
+    let chain = certificates(chain_pem).unwrap_or_default();
+    chain.first().and_then(|own| certificate_life(own).ok()).is_some_and(|life| life.has_ended(now_s))
 }
 
 /// Returns whether a help text names a long flag. It may be followed by `...` or `[=<VALUE>]`.

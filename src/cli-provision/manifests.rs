@@ -4,12 +4,14 @@
 use std::path::Path;
 use std::time::Duration;
 
+use phalanx_api::{FieldValidation, Kinds, conform_object};
 use phalanx_cli_base::CliError;
 use phalanx_cli_base::error::remark;
 use phalanx_cli_base::text::{name, namespace, str_at};
 use phalanx_cli_kubectl::manifest::Filename;
 use serde_json::{Value, json};
 
+use crate::dry_run::{DryRun, Verdict};
 use crate::file::ClusterFile;
 use crate::fleet::Fleet;
 use crate::ssh::Call;
@@ -42,17 +44,28 @@ impl Manifest {
         Ok(Self { source: source.to_owned(), objects, is_compose })
     }
 
-    /// Returns whether applying would change something. Without a server to ask, it would.
-    pub async fn differs(&self, fleet: &Fleet<'_>, server: Option<&str>) -> bool {
-        let Some(server) = server else { return true };
-        // A dry run fails if a namespace or a type does not exist yet.
-        let tried = self.send(fleet, server, "--dry-run=server", Duration::ZERO).await;
-        !tried.is_ok_and(|(output, _)| output.lines().all(|line| line.contains(" unchanged")))
+    /// Finds out whether applying would change something, or fail. Without a server to ask, it only parses the objects.
+    pub async fn check(&self, fleet: &Fleet<'_>, server: Option<&str>, run: &mut DryRun) -> Verdict {
+        let mut verdict = Verdict { differs: true, is_incomplete: true, ..Verdict::default() };
+        if let Some(server) = server {
+            match self.send(fleet, server, self.call("--dry-run=server").with_errors()).await {
+                Ok((output, _)) => verdict = run.judge(&self.objects, &output),
+                Err(error) => verdict.warnings.push(format!("no dry run was possible on {error}")),
+            }
+        }
+
+        if verdict.is_incomplete && verdict.refusals.is_empty() {
+            // Another version may have other fields.
+            let is_certain = fleet.file.other_version().is_none();
+            let list = if is_certain { &mut verdict.refusals } else { &mut verdict.warnings };
+            list.extend(parse_errors(&self.objects));
+        }
+        verdict
     }
 
     /// Applies the objects, and reports those that have changed. A Compose service may `wait` for another.
     pub async fn apply(&self, fleet: &Fleet<'_>, server: &str, wait: Duration) -> Result<(), CliError> {
-        let applied = self.send(fleet, server, "--dry-run=none", wait).await;
+        let applied = self.send(fleet, server, self.call("--dry-run=none").lasting(wait)).await;
         let (output, errors) = applied.map_err(|why| CliError::Message(format!("{}: on {why}", self.source)))?;
         let notes =
             errors.lines().map(str::trim).filter(|line| line.starts_with("Warning") || line.ends_with(" deleted"));
@@ -64,7 +77,9 @@ impl Manifest {
 
     /// Waits until the workloads have rolled out.
     pub async fn wait(&self, fleet: &Fleet<'_>, server: &str, timeout: Duration) -> Result<(), CliError> {
-        for workload in self.objects.iter().filter(|object| rolls_out(object)) {
+        // A DaemonSet would wait for its pod on a skipped node.
+        let can_finish = |object: &Value| object["kind"] != "DaemonSet" || fleet.facts.skipped.is_empty();
+        for workload in self.objects.iter().filter(|object| rolls_out(object) && can_finish(object)) {
             let target = format!("{}/{}", str_at(workload, "/kind").to_lowercase(), name(workload));
             let namespace = Some(namespace(workload)).filter(|own| !own.is_empty()).unwrap_or("default");
             let flags = [format!("--namespace={namespace}"), format!("--timeout={}", timeout.as_secs())];
@@ -78,22 +93,36 @@ impl Manifest {
         Ok(())
     }
 
-    async fn send(
-        &self,
-        fleet: &Fleet<'_>,
-        server: &str,
-        mode: &str,
-        wait: Duration,
-    ) -> Result<(String, String), CliError> {
+    fn call(&self, mode: &str) -> Call {
+        let mut arguments = vec!["apply", "-f", "-", mode];
+        arguments.extend(self.is_compose.then_some("--whole-project"));
+        Call::phalanx(&arguments)
+    }
+
+    async fn send(&self, fleet: &Fleet<'_>, server: &str, call: Call) -> Result<(String, String), CliError> {
         if self.objects.is_empty() {
             return Ok(Default::default());
         }
         let list = json!({"apiVersion": "v1", "kind": "List", "items": self.objects}).to_string();
-        let mut arguments = vec!["apply", "-f", "-", mode];
-        arguments.extend(self.is_compose.then_some("--whole-project"));
-        let (remote, call) = fleet.on(server, Call::phalanx(&arguments).lasting(wait));
+        let (remote, call) = fleet.on(server, call);
         remote.call_with(&call, list.as_bytes()).await
     }
+}
+
+/// Returns the unknown and mistyped fields of the objects whose kinds are built in.
+fn parse_errors(objects: &[Value]) -> Vec<String> {
+    let kinds = Kinds::builtin();
+    let error = |object: &Value| {
+        let version = str_at(object, "/apiVersion");
+        // The group of a custom kind has a dot.
+        let why = match kinds.of(object) {
+            Some(kind) => conform_object(kind, object.clone(), FieldValidation::Strict).err()?.message,
+            None if version.contains('.') => return None,
+            None => format!("there is no such kind in version {version:?}"),
+        };
+        Some(format!("{} {:?}: {why}", str_at(object, "/kind"), name(object)))
+    };
+    objects.iter().filter_map(error).collect()
 }
 
 fn rolls_out(object: &Value) -> bool {
@@ -101,4 +130,21 @@ fn rolls_out(object: &Value) -> bool {
         && ["Deployment", "DaemonSet", "StatefulSet"].contains(&str_at(object, "/kind"))
         && object["spec"]["paused"] != true
         && object["spec"]["updateStrategy"]["type"] != "OnDelete"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn built_in_kinds_are_parsed_without_a_cluster() {
+        let errors = |version: &str, kind: &str, field: &str| {
+            parse_errors(&[json!({"apiVersion": version, "kind": kind, "metadata": {"name": "a"}, field: {}})]).concat()
+        };
+
+        assert_eq!(errors("v1", "ConfigMap", "data"), "");
+        assert_eq!(errors("example.org/v1", "Widget", "anything"), "");
+        assert!(errors("v1", "ConfigMap", "dta").contains("unknown field \"dta\""));
+        assert!(errors("apps/v1", "Deploymnet", "spec").contains("no such kind"));
+    }
 }

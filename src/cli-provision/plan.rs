@@ -1,7 +1,7 @@
 //! The planner: from a cluster file and the observed facts to the steps that make them agree. Does no I/O.
 //!
 //! ```text
-//! write files ▶ start stopped nodes ▶ back up ▶ remove dead nodes ▶ restart: servers (leader last), witness, agents
+//! write files, taints, labels ▶ start stopped nodes ▶ back up ▶ remove dead nodes ▶ restart: servers (leader last), witness, agents
 //!                     ▶ join: servers, witness, agents ▶ remove live nodes
 //! ```
 //! Dead voters go first, because they count against the quorum. Live ones go last, after their replacements have
@@ -10,10 +10,14 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use phalanx_cli_cluster::service::JOIN_FILE;
 use phalanx_security::TokenRole as Role;
 use serde::Serialize;
+use serde_json::Value;
 
 use crate::file::{ClusterFile, Host};
+use crate::keys::Keys;
+use crate::lasting::{self, LABEL, TAINT};
 use crate::machine::Machine;
 use crate::node_files::needs_restart;
 use crate::status::{Member, Status};
@@ -23,6 +27,10 @@ use crate::status::{Member, Status};
 pub struct Facts {
     /// All hosts of the file, and those other members that ssh could reach.
     pub machines: BTreeMap<String, Machine>,
+    /// The agents of the file that could not be observed, each with the error.
+    pub skipped: BTreeMap<String, String>,
+    /// The Node objects, if a host has taints or labels.
+    pub nodes: BTreeMap<String, Value>,
     /// The checksum of the wanted binary, by architecture.
     pub checksums: BTreeMap<String, String>,
     /// `None` if no server of the file knows a leader.
@@ -49,6 +57,17 @@ pub struct Plan {
     #[serde(rename = "partial")]
     pub is_partial: bool,
     pub warnings: Vec<String>,
+    /// Whether the user must confirm a change of a key or a passphrase, which a warning describes.
+    #[serde(skip)]
+    pub changes_keys: bool,
+}
+
+impl Plan {
+    fn warn(&mut self, warning: String) {
+        if !self.warnings.contains(&warning) {
+            self.warnings.push(warning);
+        }
+    }
 }
 
 /// An action on one node.
@@ -66,8 +85,12 @@ pub struct Step {
 pub enum Action {
     /// Writes `files` that a running node reads again by itself.
     Write { files: Vec<String> },
+    /// Changes the taints and labels of a Node, with these arguments of `taint` and `label`.
+    Mark { taints: Vec<String>, labels: Vec<String> },
     /// Starts a stopped node as it is.
     Start,
+    /// Starts a node whose certificate has expired with a new token.
+    Rejoin,
     /// Makes a backup on this server.
     Backup,
     /// Creates the cluster.
@@ -96,7 +119,16 @@ impl fmt::Display for Step {
         let (node, role) = (&self.node, role_name(self.role));
         match &self.action {
             Action::Write { files } => write!(f, "write {} on {node}", files.join(" and ")),
+            Action::Mark { taints, labels } => {
+                let what = match (taints.is_empty(), labels.is_empty()) {
+                    (false, false) => "taint and label",
+                    (false, true) => "taint",
+                    (true, _) => "label",
+                };
+                write!(f, "{what} {node} ({})", [&taints[..], labels].concat().join(", "))
+            }
             Action::Start => write!(f, "start {role} {node}"),
+            Action::Rejoin => write!(f, "join {role} {node} again, because its certificate has expired"),
             Action::Backup => write!(f, "back up the cluster on {node}"),
             Action::Create => write!(f, "create the cluster on {node}"),
             Action::Join { again: false } => write!(f, "add {role} {node}"),
@@ -124,14 +156,18 @@ pub fn role_name(role: Role) -> &'static str {
 /// Returns the steps, or the reason why there is no safe way.
 pub fn plan(file: &ClusterFile, facts: &Facts) -> Result<Plan, String> {
     let mut hosts = Vec::new();
-    for host in &file.hosts {
+    for host in file.hosts.iter().filter(|host| !facts.skipped.contains_key(&host.name)) {
         // A host that was not observed may have the cluster.
         let machine = facts.machines.get(&host.name).ok_or_else(|| format!("{}: its state is unknown", host.name))?;
         machine.check(file, host).map_err(|why| format!("{}: {why}", host.name))?;
+        Keys::of(file, host, machine).check().map_err(|why| format!("{}: {why}", host.name))?;
         hosts.push((host, machine));
     }
     hosts.sort_by_key(|(host, _)| rank(host.role));
-    let planner = Planner { file, facts, hosts, plan: Plan::default(), voters: BTreeMap::new() };
+    let mut planner = Planner { file, facts, hosts, plan: Plan::default(), voters: BTreeMap::new() };
+    if file.hosts.iter().all(|host| host.role == Role::Witness || lasting::repels_pods(&file.settings_of(host))) {
+        planner.plan.warn("every node has a taint, so only pods that tolerate it can run".to_owned());
+    }
     match (planner.check_one_cluster()?, &facts.status) {
         (false, _) => planner.create(),
         (true, None) => planner.revive(),
@@ -177,6 +213,10 @@ impl Planner<'_> {
     }
 
     fn create(mut self) -> Result<Plan, String> {
+        if !self.facts.skipped.is_empty() {
+            let errors = self.facts.skipped.values().cloned().collect::<Vec<_>>().join("\n");
+            return Err(format!("a cluster is created only once all hosts are known to have none:\n{errors}"));
+        }
         if self.facts.has_kubeconfig {
             return Err(format!(
                 "no host has a node, but {} shows that the cluster was created before; list one of its servers, run `phalanx restore` on one if all are lost, or delete that file to create a new, empty cluster",
@@ -232,11 +272,23 @@ impl Planner<'_> {
             files.retain(|name| !needs_restart(name));
             self.plan.steps.extend((!files.is_empty()).then(|| Step::new(host, Action::Write { files })));
         }
+        for &(host, machine) in &staying {
+            for doubt in Keys::of(self.file, host, machine).doubts() {
+                self.plan.changes_keys = true;
+                self.plan.warn(doubt.to_owned());
+            }
+            self.plan_lasting_settings(host, machine);
+        }
+        self.skip(status, leaving.iter().find(|(_, member)| member.is_alive).map(|(name, _)| name.as_str()))?;
+
         let (mut updates, mut unwell) = (Vec::new(), None);
         for &(host, machine) in &staying {
-            let is_started = !machine.is_up && can_start(machine);
+            // A server renews its own certificate. Only our unit reads the token.
+            let must_rejoin = machine.has_expired && host.role != Role::Server && !status.is_healthy(&host.name);
+            let rejoins = must_rejoin && machine.files.unit.contains(JOIN_FILE);
+            let is_started = rejoins || (!machine.is_up && can_start(machine));
             if is_started {
-                self.plan.steps.push(Step::new(host, Action::Start));
+                self.plan.steps.push(Step::new(host, if rejoins { Action::Rejoin } else { Action::Start }));
                 self.set_alive(&host.name);
             }
             let is_healthy = is_started || status.is_healthy(&host.name);
@@ -297,6 +349,42 @@ impl Planner<'_> {
             self.remove(name, member, status)?;
         }
         Ok(self.plan)
+    }
+
+    /// Plans what a restart does not change. It precedes the restart, after which the previous settings are unknown.
+    fn plan_lasting_settings(&mut self, host: &Host, machine: &Machine) {
+        let current = machine.settings();
+        let wanted = self.file.settings_of(host);
+        for warning in lasting::remembered(&current, &wanted) {
+            self.plan.warn(warning);
+        }
+
+        let name = &host.name;
+        let Some(node) = self.facts.nodes.get(name) else { return };
+        let [taints, labels] = [(TAINT, "taint"), (LABEL, "label")].map(|(setting, command)| {
+            let difference = lasting::difference(setting, &current, &wanted, node);
+            if !difference.drift.is_empty() {
+                let missing = difference.drift.join(" ");
+                self.plan.warn(format!(
+                    "{name} lacks its {setting}; `phalanx {command} --overwrite node {name} {missing}` restores it"
+                ));
+            }
+            difference.changes
+        });
+        if !taints.is_empty() || !labels.is_empty() {
+            self.plan.steps.push(Step::new(host, Action::Mark { taints, labels }));
+        }
+    }
+
+    /// Leaves out the agents that were not observed, unless a new one may be meant to replace the node `leaving`.
+    fn skip(&mut self, status: &Status, leaving: Option<&str>) -> Result<(), String> {
+        for (name, error) in &self.facts.skipped {
+            if let Some(leaving) = leaving.filter(|_| !status.members.contains_key(name)) {
+                return Err(format!("{leaving} is not removed while the new host {name} cannot join:\n{error}"));
+            }
+            self.plan.warn(format!("skipping {error}"));
+        }
+        Ok(())
     }
 
     /// Returns the update that a member needs, if any.

@@ -164,6 +164,9 @@ impl Remote {
             Some(SSH_FAILED) if said.contains("Too many authentication failures") => {
                 "; set `ssh.key`, so that ssh does not try every key of your agent"
             }
+            Some(SSH_FAILED) if !has_started => {
+                "\n  ssh does not reach this machine: start it, or correct its `address` or `ssh`. If it is lost, delete its host from the file"
+            }
             _ if !has_started && said.contains("sudo") => "; the user must be root, or have sudo without a password",
             _ => "",
         };
@@ -223,6 +226,12 @@ impl Call {
         let mut call = Self::new("node");
         call.command.extend(arguments.iter().map(|argument| format!(" {}", quoted(argument))));
         call
+    }
+
+    /// Returns the command's errors as part of its output, instead of failing.
+    pub fn with_errors(mut self) -> Self {
+        self.command.push_str(" 2>&1 || true");
+        self
     }
 
     /// Calls another function with the same variables.

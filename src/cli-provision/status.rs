@@ -1,5 +1,5 @@
 //! The part of `phalanx status -o json` that planning needs. Every released version prints these fields, except
-//! `imageCopies`.
+//! `imageCopies` and some of the problems.
 
 use std::collections::BTreeMap;
 
@@ -12,6 +12,10 @@ use serde_json::Value;
 pub struct Status {
     pub leader: String,
     pub members: BTreeMap<String, Member>,
+    /// The lines of `status` that mean that something does not work.
+    pub problems: Vec<String>,
+    /// Whether this version probes the paths of pod traffic.
+    pub has_probes: bool,
 }
 
 /// The state of one member.
@@ -48,7 +52,16 @@ impl Status {
             (name.to_owned(), Member { role, votes, is_alive, is_healthy, is_cast_out, image_copies })
         };
         let leader = status["leader"].as_str()?.to_owned();
-        Some(Self { leader, members: list_at(status, "/nodes").iter().map(member).collect() })
+        let nodes = list_at(status, "/nodes");
+        let has_probes = nodes.iter().any(|node| node.get("podNetwork").is_some());
+
+        let mut problems = phalanx_cluster::admin::status::problems(status);
+        for node in nodes {
+            let name = str_at(node, "/name");
+            problems.extend(node["readOnly"].as_str().map(|why| format!("{name} is read-only: {why}")));
+            problems.extend(node["lowMemory"].as_str().map(str::to_owned));
+        }
+        Some(Self { leader, members: nodes.iter().map(member).collect(), problems, has_probes })
     }
 
     /// Returns whether `name` is a healthy member.

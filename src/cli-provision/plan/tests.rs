@@ -278,3 +278,33 @@ fn keys_reach_only_servers_and_only_some_files_restart_a_node() {
     assert!(steps_of(&changed, &with_key(b"secret")).starts_with("write encryption.yaml"));
     assert_refused(&changed, &with_key(b"older"), "add the new one under another name");
 }
+
+#[test]
+fn an_unreachable_agent_is_skipped_unless_that_could_do_harm() {
+    let skipping = |name: &str, mut facts: Facts| {
+        facts.machines.remove(name);
+        Facts { skipped: [(name.to_owned(), format!("{name}: no route"))].into(), ..facts }
+    };
+
+    let facts = skipping("a2", cluster("s1 a2").with_silent("a2").with_fresh("a3"));
+    assert_eq!(steps("s1 a2 a3", &facts), "add agent a3");
+    assert_eq!(plan(&file("s1 a2 a3", ""), &facts).expect("a plan").warnings, ["skipping a2: no route"]);
+    assert_refused(&file("s1 a2", ""), &skipping("a2", Facts::default().with_fresh("s1")), "a2: no route");
+    assert_refused(&file("s1 a3", ""), &skipping("a3", cluster("s1 a2")), "a2 is not removed");
+}
+
+#[test]
+fn an_agent_with_an_expired_certificate_joins_again() {
+    let expired = |name| cluster("s1 s2 s3 a4").with_down(name, true).with(name, |machine| machine.has_expired = true);
+    assert_eq!(steps("s1 s2 s3 a4", &expired("a4")), "join agent a4 again, because its certificate has expired");
+    assert_eq!(steps("s1 s2 s3 a4", &expired("s3")), "start server s3");
+}
+
+#[test]
+fn a_new_taint_is_applied_before_the_restart() {
+    let facts = Facts { nodes: [("s1".into(), json!({}))].into(), ..cluster("s1") };
+    let facts = facts.with("s1", |machine| machine.help.push_str(" --node-taint"));
+    let tainted = file("s1", "settings: {node-taint: 'use=db:NoSchedule'}");
+    assert!(steps_of(&tainted, &facts).starts_with("taint s1 (use=db:NoSchedule); restart server s1"));
+    assert!(plan(&tainted, &facts).expect("a plan").warnings[0].starts_with("every node has a taint"));
+}
