@@ -292,7 +292,14 @@ fn notes(status: &Value) -> Vec<String> {
         let (name, copies) = (node["name"].as_str()?, node["imageCopies"].as_u64().filter(|copies| *copies < most)?);
         Some(format!("{name} has only {copies} of {most} loaded images; if that does not change, its log says why"))
     }));
+    lines.extend(volume_lines(status, "notes"));
     lines
+}
+
+/// Returns lines from the field `volumes`, which the command `status` adds.
+fn volume_lines(status: &Value, field: &str) -> Vec<String> {
+    let lines = status["volumes"][field].as_array().into_iter().flatten();
+    lines.filter_map(Value::as_str).map(str::to_owned).collect()
 }
 
 /// Returns the lines of [`advice`] that mean that something does not work. `cluster apply` fails while there is one.
@@ -303,6 +310,7 @@ pub fn problems(status: &Value) -> Vec<String> {
     // Listed before backups, because a missing key also makes backups fail.
     lines.extend(status["encryption"].as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned));
     lines.extend(status["backups"].as_str().map(|why| format!("backups: {why}")));
+    lines.extend(["missing", "failing"].into_iter().flat_map(|field| volume_lines(status, field)));
     lines.extend(invalid_files(status));
     lines.extend(status["tokenKey"].as_str().map(|why| format!("new pods cannot start: {why}")));
     if status["replacingAuthority"] == true {
