@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use crate::key::Key;
 use crate::mounts::Mounts;
 use crate::project::{Project, Service};
+use crate::words::split;
 use crate::{Error, Variables, network, variables};
 
 /// Returns the container. A Secret for its environment files is added to `mounts`.
@@ -83,28 +84,22 @@ fn image(project: &Project, service: &Service) -> Result<String, Error> {
     }
 }
 
-/// Reads a command, which is a list or a string that is split as by a shell.
+/// Reads a command, which is a list or a string that is split.
 fn words(key: &Key) -> Result<Option<Vec<String>>, Error> {
     let words = match key.value {
         Value::Null => return Ok(None),
         Value::String(line) => {
-            let operator = line.match_indices([';', '&', '|', '<', '>']).find(|(at, _)| split(&line[..*at]).is_some());
-            if let Some((_, operator)) = operator {
+            let split = split(line).ok_or_else(|| key.error("a quote is not closed"))?;
+            if let Some(operator) = split.operator {
                 key.warn(format!(
                     "as with Docker, the command ends at `{operator}`; to use a shell, write sh -c '...'"
                 ));
             }
-            split(&line[..operator.map_or(line.len(), |(at, _)| at)])
-                .ok_or_else(|| key.error("a quote is not closed"))?
+            split.words
         }
         _ => key.texts()?,
     };
     Ok(Some(words.iter().map(|word| literal(word)).collect()))
-}
-
-/// Splits like a shell, except that `#` starts no comment.
-fn split(line: &str) -> Option<Vec<String>> {
-    Some(shlex::split(&line.replace('#', "\0"))?.iter().map(|word| word.replace('\0', "#")).collect())
 }
 
 /// Escapes a text, so that Kubernetes does not expand `$(NAME)` or reduce `$$` in it.

@@ -28,6 +28,7 @@ mod select;
 #[cfg(test)]
 mod tests;
 mod variables;
+mod words;
 mod workload;
 
 use std::collections::BTreeMap;

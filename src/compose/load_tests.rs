@@ -128,6 +128,17 @@ fn compose_file_chooses_the_files() {
 }
 
 #[test]
+fn a_long_chain_of_shared_directories_is_one_group() {
+    let service = |n: usize| format!("  s{n}: {{image: a, volumes: ['./d{n}:/a', './d{}:/b']}}\n", n + 1);
+    let file = format!("services:\n{}", (0..900).map(service).collect::<String>());
+    let converted = convert(&[("compose.yaml".to_owned(), file)], directory(&[]).path(), &Variables::new()).unwrap();
+
+    let labels = converted.objects.iter().map(|object| &object["spec"]["template"]["metadata"]["labels"]);
+    let groups: Vec<&str> = labels.filter_map(|labels| labels["phalanx.dev/compose-volumes"].as_str()).collect();
+    assert_eq!(groups, [groups[0]; 900]);
+}
+
+#[test]
 fn errors_and_warnings_do_not_repeat_a_long_value() {
     let long = "x".repeat(100_000);
     let converted = |keys: String| {

@@ -194,7 +194,9 @@ impl Mounts {
             if !path.exists() && (!written.contains(&path) || is_file && path.extension().is_some()) {
                 return Err(key.error(format!("{shown} does not exist")));
             }
-            if let Some(inner) = written.iter().find(|inner| **inner != path && inner.starts_with(&path)) {
+            if let Some(inner) =
+                written.range(path.clone()..).find(|next| **next != path).filter(|next| next.starts_with(&path))
+            {
                 let remedy = "to share the files, use a named volume with `subpath`";
                 key.warn(format!(
                     "{shown} will not contain {}, which is mounted separately; {remedy}",
@@ -369,13 +371,17 @@ fn local(project: &Project, wanted: &Wanted) -> Option<PathBuf> {
 }
 
 /// The paths on this machine that some service mounts writable.
-fn written(project: &Project) -> Result<Vec<PathBuf>, Error> {
-    let mut paths = Vec::new();
+fn written<'p>(project: &'p Project) -> Result<&'p BTreeSet<PathBuf>, Error> {
+    if let Some(paths) = project.written.get() {
+        return Ok(paths);
+    }
+
+    let mut paths = BTreeSet::new();
     for service in &project.services {
         let mounts = wanted(&service.key)?;
         paths.extend(mounts.values().filter(|mount| !mount.read_only).filter_map(|mount| local(project, mount)));
     }
-    Ok(paths)
+    Ok(project.written.get_or_init(|| paths))
 }
 
 /// Reads `[SOURCE:]TARGET[:OPTIONS]`, and returns the target.

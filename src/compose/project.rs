@@ -1,5 +1,6 @@
 //! Chooses the services to run and their order, and collects their objects.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
@@ -23,6 +24,8 @@ pub(crate) struct Project<'a> {
     pub variables: &'a Variables,
     /// The services that run, each after its dependencies.
     pub services: Vec<Service<'a>>,
+    /// The paths on this machine that some service mounts writable, once they are needed.
+    pub written: OnceCell<BTreeSet<PathBuf>>,
 }
 
 pub(crate) struct Service<'a> {
@@ -62,8 +65,14 @@ pub(crate) fn objects<'a>(root: &Key<'a>, loaded: &'a Loaded, directory: &'a Pat
     root.get("version");
     root.get("name").text()?;
     let services = services(root, &loaded.variables)?;
-    let project =
-        Project { name: name(&loaded.name), root: root.clone(), directory, variables: &loaded.variables, services };
+    let project = Project {
+        name: name(&loaded.name),
+        root: root.clone(),
+        directory,
+        variables: &loaded.variables,
+        services,
+        written: OnceCell::new(),
+    };
     // Definitions that no running service uses have no effect with Docker either.
     for kind in ["volumes", "secrets", "configs", "networks"] {
         root.get(kind).entries()?;
@@ -94,17 +103,28 @@ fn count<'a>(service: &Service, objects: impl Iterator<Item = &'a Value>) -> Res
 /// For each service, the name of the group with which it must share a node. A volume stays on the node of its first
 /// pod, so a service with two volumes could not run if other services had created them on different nodes.
 fn groups(mounts: &[Mounts]) -> Vec<Option<String>> {
-    let created = |of: &Mounts| of.claims.iter().filter(|(_, new)| !new.is_null()).map(|(id, _)| id.clone()).collect();
-    let sets: Vec<BTreeSet<String>> = mounts.iter().map(created).collect();
-    let group = |own: &BTreeSet<String>| {
-        let mut all = own.clone();
-        while let Some(more) = sets.iter().find(|set| !set.is_disjoint(&all) && !set.is_subset(&all)) {
-            all.extend(more.iter().cloned());
+    let created = |service: usize| mounts[service].claims.iter().filter(|(_, new)| !new.is_null()).map(|(id, _)| id);
+    let mut users: BTreeMap<&String, Vec<usize>> = BTreeMap::new();
+    for service in 0..mounts.len() {
+        created(service).for_each(|claim| users.entry(claim).or_default().push(service));
+    }
+
+    let mut groups = vec![None; mounts.len()];
+    while let Some((first, mut waiting)) = users.pop_first() {
+        let mut members = BTreeSet::new();
+        let unvisited = users.len();
+        while let Some(service) = waiting.pop() {
+            if members.insert(service) {
+                waiting.extend(created(service).filter_map(|claim| users.remove(claim)).flatten());
+            }
         }
-        let users = sets.iter().filter(|set| !set.is_disjoint(&all)).count();
-        all.first().filter(|_| all.len() > 1 && users > 1).map(|first| name(first))
-    };
-    sets.iter().map(group).collect()
+
+        let has_several_claims = users.len() < unvisited;
+        if has_several_claims && members.len() > 1 {
+            members.into_iter().for_each(|service| groups[service] = Some(name(first)));
+        }
+    }
+    groups
 }
 
 fn services<'a>(root: &Key<'a>, variables: &Variables) -> Result<Vec<Service<'a>>, Error> {
