@@ -66,6 +66,8 @@ def check(machine: Machine) -> str:
         assert s1.run("stat -c %a /var/lib/phalanx/key") == "600\n" and not a1.run("find /var/lib/phalanx -name key")
         file.assert_matches()
 
+        refuses_mistakes(file)
+
         with Load([s2, s3, a1, a2]) as load:
             file.hosts.append(a3)
             file.kill_during("add agent a3")
@@ -109,6 +111,20 @@ def check(machine: Machine) -> str:
     result = f"five machines answered after {first_s:.0f} s; {load.count} requests, of which none failed"
     assert first_s < FIRST_APPLY_SECONDS_MAX, result
     return result
+
+
+def refuses_mistakes(file: "ClusterFile") -> None:
+    """Each mistake is refused before it reaches a machine."""
+    for name, text, cause in [
+        ("registries.yaml", "mirror: {}", 'unknown field "mirror"'),
+        ("encryption.yaml", "resources: []", "pass --yes"),
+        ("web.yaml", WEB.replace("replicas: 5", "replicas: -1"), "spec.replicas"),
+    ]:
+        before = Path(name).read_text()
+        Path(name).write_text(text)
+        assert cause in file.failure()
+        Path(name).write_text(before)
+    file.assert_matches()
 
 
 class ClusterFile:
@@ -158,7 +174,7 @@ class ClusterFile:
         """Returns the error of an apply that must fail."""
         done = subprocess.run(self.command("apply"), stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
         assert done.returncode == 1, done.stderr
-        return done.stderr.splitlines()[-1]
+        return done.stderr.partition("error: ")[2]
 
     def kill_during(self, step: str) -> None:
         """Kills an apply and its connections once a step is in progress."""
@@ -172,7 +188,7 @@ class ClusterFile:
 
     def assert_matches(self) -> None:
         plan = json.loads(run(*self.command("plan", "--output=json")))
-        assert plan == {"steps": [], "manifests": [], "warnings": [], "partial": False}, plan
+        assert plan == {"steps": [], "manifests": [], "ingress": {}, "warnings": [], "partial": False}, plan
 
     def get(self, resource: str) -> Any:
         return json.loads(run(self.phalanx, "--kubeconfig=prod.kubeconfig", "get", resource, "--output=json"))["items"]
