@@ -48,6 +48,13 @@ async fn a_compose_project_is_applied_once_and_deleted_without_its_volumes() {
     }
     phalanx.ok("apply -f a/deploy").await;
     phalanx.fails("apply -f b/deploy", "was applied from").await;
+    // The project's `.env` names files in another directory.
+    phalanx.file("a/.env", "COMPOSE_FILE=deploy/compose.yaml:deploy/tag.yaml\nTAG=2");
+    phalanx.file("a/deploy/tag.yaml", "services: {app: {image: 'httpd:$TAG'}}");
+    assert!(phalanx.ok("apply -f a --dry-run=client -o yaml").await.contains("httpd:2"));
+    phalanx.file("a/deploy/compose.override.yaml", "services: {app: {ports: !reset []}}");
+    let alone = phalanx.run("convert -f a/deploy/compose.yaml").await;
+    assert!(alone.err.contains("compose.override.yaml is not read"), "{}", alone.err);
     phalanx.file("renamed.yaml", &PROJECT.replace("my_db", "database"));
     phalanx.fails("apply -f renamed.yaml", "uses the volume shop-data").await;
     // This is how a cluster file's project reaches the server.
