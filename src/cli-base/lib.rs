@@ -19,6 +19,7 @@ pub mod progress;
 pub mod reach;
 pub mod template;
 pub mod text;
+pub mod volumes;
 
 pub use error::CliError;
 pub use global::{Global, Output};

@@ -4,6 +4,7 @@ use jiff::Timestamp;
 use phalanx_cli_base::CliError;
 use phalanx_cli_base::client::{ApiClient, JSON, Payload};
 use phalanx_cli_base::text::{query, str_at};
+use phalanx_cli_base::volumes::{CLASSES_PATH, VOLUMES_PATH, claims_path};
 use serde_json::Value;
 
 /// Has no fallback, so that a server that cannot omit the data refuses instead of sending it.
@@ -36,6 +37,9 @@ pub struct Facts {
     pub ingress_classes: Listed,
     pub ingress_events: Listed,
     pub services: Listed,
+    pub claims: Listed,
+    pub volumes: Listed,
+    pub storage_classes: Listed,
     pub cluster_roles: Listed,
     pub cluster_role_bindings: Listed,
     pub roles: Listed,
@@ -72,6 +76,9 @@ pub async fn gather(client: &ApiClient) -> Result<Facts, CliError> {
         ingress_classes: list(client, "/apis/networking.k8s.io/v1/ingressclasses", "", JSON).await,
         ingress_events: list(client, "/api/v1/events", "involvedObject.kind=Ingress", JSON).await,
         services: list(client, "/api/v1/services", "", JSON).await,
+        claims: list(client, &claims_path(None), "", JSON).await,
+        volumes: list(client, VOLUMES_PATH, "", JSON).await,
+        storage_classes: list(client, CLASSES_PATH, "", JSON).await,
         cluster_roles: rbac("clusterroles").await,
         cluster_role_bindings: rbac("clusterrolebindings").await,
         roles: rbac("roles").await,

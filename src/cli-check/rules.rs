@@ -8,6 +8,7 @@ mod namespaces;
 mod servers;
 #[cfg(test)]
 mod tests;
+mod volumes;
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -18,11 +19,12 @@ use crate::facts::{Facts, Listed};
 const DAY_S: i64 = 86_400;
 
 /// All checks, in the order of the report.
-pub const CHECKS: [Check; 11] = [
+pub const CHECKS: [Check; 12] = [
     check("encryption-at-rest", "Secrets are encrypted on the servers' disks", servers::encryption_at_rest),
     check("encryption-in-transit", "API and pod traffic is encrypted", servers::encryption_in_transit),
     check("audit-log", "every server writes an audit log", servers::audit_log),
     check("backups", "encrypted backups are made on schedule", servers::backups),
+    check("volume-backups", "local volumes have recent backups", volumes::volume_backups),
     check("pod-security", "namespaces enforce a Pod Security level", namespaces::pod_security),
     check("network-policies", "namespaces restrict incoming traffic", namespaces::network_policies),
     check("ingresses", "Ingresses get the protections that they ask for", ingresses::ingresses),

@@ -29,4 +29,5 @@ pub mod token;
 pub mod traces;
 pub mod tree;
 pub mod up;
+pub mod volume;
 pub mod votes;

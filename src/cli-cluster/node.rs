@@ -1,14 +1,20 @@
 //! `phalanx node`: removes nodes from the cluster permanently.
 
+use std::time::Duration;
+
 use clap::{Args, Subcommand};
 use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::error::{println, warn};
+use phalanx_cli_base::volumes::{self, LocalVolume, some_of};
 use phalanx_cli_base::{CliError, Global};
 use phalanx_cluster::admin::{self, AdminRequest};
 use phalanx_cluster::launcher::LocalCluster;
 use phalanx_cluster::layout::NodeDir;
 use phalanx_cluster::membership::check_name;
 use serde_json::json;
+
+/// How long a removal waits for the list of the node's volumes.
+const VOLUMES_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Arguments of `phalanx node`.
 #[derive(Args, Clone, Debug)]
@@ -59,6 +65,13 @@ pub async fn run(args: NodeArgs, global: &Global) -> Result<(), CliError> {
     {
         warn(&which);
     }
+
+    let is_local = cluster.is_some() || server.is_some();
+    let kubeconfig = if is_local { Some(global.directory().join("kubeconfig")) } else { global.kubeconfig.clone() };
+    if let Some(warning) = left_behind(&name, &Global { kubeconfig, ..global.clone() }).await {
+        warn(&warning);
+    }
+
     if let Some(cluster) = cluster {
         cluster.remove(&name, force).await.map_err(CliError::new)?;
     } else if let Some(server) = server {
@@ -69,6 +82,20 @@ pub async fn run(args: NodeArgs, global: &Global) -> Result<(), CliError> {
         ApiClient::connect(global).await?.delete(&path, &json!({})).await?;
     }
     println(&format!("node/{name} removed"))
+}
+
+/// Returns a warning if the node has local volumes. The removal does not depend on the API, so errors are ignored.
+async fn left_behind(node: &str, global: &Global) -> Option<String> {
+    let read = async { volumes::on_node(&ApiClient::connect(global).await?, node).await };
+    let left = tokio::time::timeout(VOLUMES_TIMEOUT, read).await.ok()?.ok().filter(|left| !left.is_empty())?;
+
+    let names: Vec<String> = left.iter().map(LocalVolume::label).collect();
+    Some(format!(
+        "Warning: these local volumes stay on {node}, and their pods will wait: {}. While {node} is a running member, \
+         `phalanx volume move --from {node} --to NODE` moves them; afterwards, \
+         `phalanx volume restore --missing -A --node NODE` restores their backups",
+        some_of(&names)
+    ))
 }
 
 #[cfg(test)]

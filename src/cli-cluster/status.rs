@@ -1,11 +1,14 @@
 //! `phalanx status`: shows the cluster's nodes, leader and leases. It queries local nodes directly, and otherwise goes
 //! through a server.
 
+mod volumes;
+
 use std::io::IsTerminal;
 
 use clap::Args;
 use comfy_table::{Table, presets};
-use phalanx_cli_base::error::{print, println};
+use phalanx_cli_base::client::ApiClient;
+use phalanx_cli_base::error::{print, println, warn};
 use phalanx_cli_base::{CliError, Global};
 use phalanx_cluster::admin::status::{advice, can_write, is_missed, silent};
 use phalanx_cluster::admin::{self, AdminError, AdminRequest};
@@ -26,9 +29,13 @@ pub struct StatusArgs {}
 /// Runs the command.
 pub async fn run(_: StatusArgs, global: &Global) -> Result<(), CliError> {
     let (status, place) = match Source::find(global).await {
-        Ok(Source::Local(cluster)) => (cluster.status().await, format!("in {}", cluster.place().display())),
+        Ok(Source::Local(cluster)) => {
+            let own = Global { kubeconfig: Some(cluster.kubeconfig_path()), ..global.clone() };
+            let status = with_volumes(cluster.status().await, ApiClient::connect(&own)).await;
+            (status, format!("in {}", cluster.place().display()))
+        }
         Ok(Source::Server(client)) => match client.get("/phalanx/v1/status").await {
-            Ok(status) => (status, format!("at {}", client.server)),
+            Ok(status) => (with_volumes(status, async { Ok(client.clone()) }).await, format!("at {}", client.server)),
             Err(error @ CliError::Server { .. }) => return Err(error),
             Err(error) => return Err(down(global).await.map_or(error, CliError::new)),
         },
@@ -43,10 +50,22 @@ pub async fn run(_: StatusArgs, global: &Global) -> Result<(), CliError> {
         true => print(&format!("{}\n", serde_json::to_string_pretty(&status)?))?,
         false => println(&shown(&status, &place, std::io::stdout().is_terminal()))?,
     }
+    if let Some(why) = status["volumes"]["unread"].as_str().filter(|_| !global.json()) {
+        warn(&format!("Warning: cannot check the volumes: {why}"));
+    }
     match silent(&status).is_empty() && hidden(&status).is_empty() {
         true => Ok(()),
         false => Err(CliError::Reported),
     }
+}
+
+/// Adds the field `volumes`, unless the cluster has no leader.
+async fn with_volumes(mut status: Value, client: impl Future<Output = Result<ApiClient, CliError>>) -> Value {
+    if status["leader"].is_string() {
+        status["volumes"] = volumes::read(client).await;
+        status["advice"] = advice(&status).into();
+    }
+    status
 }
 
 /// Returns advice if no server responds and the server in the selected directory is stopped or hung.

@@ -11,6 +11,7 @@ use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::error::{println, warn};
 use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::text::{self, list_at, query, str_at};
+use phalanx_cli_base::volumes::{self, LocalVolume, some_of};
 use phalanx_cli_base::{CliError, Global};
 use serde_json::{Value, json};
 
@@ -124,6 +125,9 @@ pub async fn run(args: DrainArgs, global: &Global) -> Result<(), CliError> {
     let mut outcomes = Outcomes::new(args.trial, global.output());
     for (_, node) in nodes {
         let name = text::name(&node);
+        if let Some(warning) = left_behind(&client, name).await {
+            warn(&warning);
+        }
         let work = one(&client, pods, name, &args);
         let done = match args.timeout {
             0 => work.await,
@@ -139,6 +143,21 @@ pub async fn run(args: DrainArgs, global: &Global) -> Result<(), CliError> {
         }
     }
     outcomes.end()
+}
+
+/// Returns a warning if the node has local volumes. A user who may not read volumes can still drain.
+async fn left_behind(client: &ApiClient, node: &str) -> Option<String> {
+    let mut left = volumes::on_node(client, node).await.ok()?;
+    left.retain(|volume| volume.claim.is_some());
+
+    let names: Vec<String> = left.iter().map(LocalVolume::label).collect();
+    (!names.is_empty()).then(|| {
+        format!(
+            "Warning: these local volumes stay on {node}, and their pods will wait until it is uncordoned: {}. \
+             To move them: phalanx volume move --from {node} --to NODE",
+            some_of(&names)
+        )
+    })
 }
 
 /// Drains one node. No pod is evicted unless all can be.

@@ -10,5 +10,6 @@ mod node;
 mod sudo_link;
 mod systemd;
 pub mod uninstall;
+mod volumes;
 
 pub use phalanx_cli_cluster::{config, service};

@@ -23,17 +23,15 @@ use crate::config::DIR;
 use crate::install::{ENVIRONMENT_FILE, SAVED_UNIT};
 use crate::installed::{self, Installed};
 use crate::service::{self, BINARY, CONFIG_DIR, CONFIG_FILE, JOIN_FILE, SHUTDOWN_UNIT_FILE, UNIT, UNIT_FILE, UNITS};
-use crate::{node, sudo_link, systemd};
+use crate::{node, sudo_link, systemd, volumes};
 
 /// The time for pods to terminate, as at a shutdown.
 const GRACE: ShutdownGrace = ShutdownGrace { total_s: 30, critical_s: 10 };
-/// Local-path volumes, wherever the node's directory is.
-const VOLUMES: &str = "/var/lib/phalanx/volumes";
 /// The entries of a node's directory that a later start recreates.
 const STATE: [&str; 4] = ["agent", "admin.sock", "api.sock", "run.json"];
 /// The other entries that a node writes. Images are among them, because some may have been loaded from a file.
 /// `node.json` marks the directory as a node's, so it is last.
-const DATA: [&str; 18] = [
+const DATA: [&str; 19] = [
     "images",
     "store",
     "store.next",
@@ -50,6 +48,7 @@ const DATA: [&str; 18] = [
     "domain.json",
     "taints.json",
     "virtual-ip.json",
+    volumes::RECORD,
     "warm-images.json",
     "node.json",
 ];
@@ -112,7 +111,8 @@ pub async fn run(args: UninstallArgs, global: &Global) -> Result<(), CliError> {
         Err(why) => Some(why),
         Ok(remark) => remark,
     };
-    warn(&consequences(&dir.0, args.delete_data));
+    let volumes = volumes::of_existing(&dir.0);
+    warn(&consequences(&dir.0, &volumes, args.delete_data));
     if let Some(loss) = loss {
         warn(&format!("warning: {loss}"));
     }
@@ -146,11 +146,12 @@ pub async fn run(args: UninstallArgs, global: &Global) -> Result<(), CliError> {
             processes::kill_node(None, &dir.0);
         }
     }
+    if args.delete_data {
+        // The node's directory records where its volumes are, so they go first.
+        remove(&volumes)?;
+    }
     if is_node {
         remove_entries(&dir.0, args.delete_data)?;
-    }
-    if args.delete_data {
-        remove(Path::new(VOLUMES))?;
     }
     remove_files(installed.as_ref())?;
     systemd::control("daemon-reload", &[]).await?;
@@ -187,12 +188,13 @@ fn directory(installed: Option<&Installed>, global: &Global) -> Result<NodeDir, 
 }
 
 /// Describes what the command is about to do.
-fn consequences(dir: &Path, deletes_data: bool) -> String {
+fn consequences(dir: &Path, volumes: &Path, deletes_data: bool) -> String {
     let dir = dir.display();
+    let volumes = volumes.display();
     let mut text = "This stops all pods on this machine, and removes the service and its settings.\n".to_owned();
     text += &match deletes_data {
-        true => format!("It DELETES the node's identity, store and images in {dir}, and all volumes in {VOLUMES}."),
-        false => format!("The node's identity, store and images in {dir} and its volumes are kept."),
+        true => format!("It DELETES the node's identity, store and images in {dir}, and all volumes in {volumes}."),
+        false => format!("The node's identity, store and images in {dir} and its volumes in {volumes} are kept."),
     };
     text
 }

@@ -12,7 +12,7 @@ use phalanx_cli_cluster::image;
 use phalanx_cli_cluster::traces;
 use phalanx_cli_cluster::{
     actors, agent, authority, backup, chaos, down, encryption, kubeconfig, node, server, shutdown, simulate, status,
-    token, tree, up,
+    token, tree, up, volume,
 };
 #[cfg(feature = "demo")]
 use phalanx_cli_demo::{bench, demo, demo_server};
@@ -102,6 +102,8 @@ pub enum Command {
     Authority(authority::AuthorityArgs),
     /// Back up the running cluster to a file or to S3
     Backup(backup::BackupArgs),
+    /// List, back up, restore and move local volumes
+    Volume(volume::VolumeArgs),
     /// Show the status of encryption at rest
     Encryption(encryption::EncryptionArgs),
     /// Check the security settings of a running cluster, and show how to fix them
@@ -452,6 +454,7 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
         Command::Node(args) => node::run(args, global).await,
         Command::Authority(args) => authority::run(args, global).await,
         Command::Backup(args) => backup::run(args, global).await,
+        Command::Volume(args) => volume::run(args, global).await,
         Command::Encryption(args) => encryption::run(args, global).await,
         Command::Check(args) => check::run(args, global).await,
         Command::Restore(args) => backup::restore(args, global).await,

@@ -12,7 +12,7 @@ pub const GROUPS: [(&str, &[&str]); 10] = [
         &["why", "logs", "events", "top", "exec", "attach", "debug", "port-forward", "cp", "tree", "actors"],
     ),
     ("Setting up machines", &["cluster", "doctor", "install", "uninstall", "server", "agent", "token"]),
-    ("Maintenance", &["cordon", "uncordon", "drain", "taint", "shutdown", "node"]),
+    ("Maintenance", &["cordon", "uncordon", "drain", "taint", "shutdown", "node", "volume"]),
     (
         "Backups and security",
         &["backup", "rehearse", "restore", "recover", "check", "auth", "certificate", "authority", "encryption"],

@@ -10,7 +10,7 @@ use crate::facts::{Facts, Finding, Told, condition, named};
 use crate::text::{counted, str_at};
 use crate::{
     actors, autoscaler, conditions, disk_space, ending, history, ingress, limits, node, pod, schedule, service,
-    storage, webhook, workload,
+    storage, volume_data, webhook, workload,
 };
 
 /// Returns all findings, the object's own first. The result is empty for a healthy object.
@@ -75,7 +75,10 @@ fn own(facts: &Facts) -> Vec<Finding> {
     match kind {
         "Pod" => pod::findings(object, facts),
         "Node" => [node::findings(object), actors::findings(facts)].concat(),
-        "PersistentVolumeClaim" => storage::claim(object, facts).into_iter().collect(),
+        "PersistentVolumeClaim" => {
+            let first = volume_data::claim(object, facts).or_else(|| storage::claim(object, facts));
+            first.into_iter().chain(volume_data::failures(object)).collect()
+        }
         "PersistentVolume" if str_at(object, "/status/phase") == "Released" => vec![storage::released(object, facts)],
         "CertificateSigningRequest" => unsigned(object).into_iter().collect(),
         "Service" => service::findings(object, facts),

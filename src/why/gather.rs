@@ -16,7 +16,7 @@ use crate::facts::Facts;
 use crate::text::{self, query, selector_text, str_at};
 use crate::{
     actors, container, daemonset, deadlock, disk_space, ending, events, history, ingress, placement, pod, service,
-    storage, webhook, workload,
+    storage, volume_data, webhook, workload,
 };
 
 /// The API path of the cluster status that `phalanx status` shows.
@@ -151,6 +151,7 @@ impl<A: Api> Seen<'_, A> {
         let unbound = claims.iter().flatten().find(|claim| str_at(claim, "/status/phase") == "Pending");
         let is_unbound = unbound.is_some()
             || (object["kind"] == "PersistentVolumeClaim" && str_at(&object, "/status/phase") == "Pending");
+        let may_be_paused = claims.iter().flatten().any(volume_data::may_be_paused);
         if let Some(claim) = unbound {
             // A claim's events explain why it has no volume. One request covers all claims.
             events.extend(self.events(claim, "").await?);
@@ -179,7 +180,7 @@ impl<A: Api> Seen<'_, A> {
             let classes = self.seen("/apis/storage.k8s.io/v1/storageclasses", "StorageClass").await?;
             facts.others.extend(classes.map(|classes| ("StorageClass", classes)));
         }
-        if is_unbound {
+        if is_unbound || may_be_paused {
             let volumes = self.search("/api/v1/persistentvolumes", "PersistentVolume").await;
             facts.others.extend(volumes.map(|volumes| ("PersistentVolume", volumes)));
         }

@@ -6,7 +6,8 @@
 //!                              ├── pod, placement, container
 //!                              ├── workload, daemonset, deadlock, schedule, autoscaler
 //!                              ├── service, ingress, webhook
-//!                              └── storage, node, actors, limits, disk_space, ending, conditions, symptoms
+//!                              ├── storage, volume_data
+//!                              └── node, actors, limits, disk_space, ending, conditions, symptoms
 //! ```
 //! [`Facts`] holds the object with its pods, events, nodes, policies, log tails and history. A [`Told`] is one finding.
 //!
@@ -39,6 +40,7 @@ mod service;
 mod storage;
 mod symptoms;
 pub mod text;
+mod volume_data;
 mod webhook;
 mod workload;
 

@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use crate::facts::{Facts, Finding, condition, is_ready, is_responsive, stated, written};
 use crate::text::{self, because, counted, list_at, str_at};
-use crate::{conditions, container, deadlock, ending, events, limits, node, placement, storage};
+use crate::{conditions, container, deadlock, ending, events, limits, node, placement, storage, volume_data};
 
 /// Whether the pod is healthy: running and ready, or succeeded, and not being deleted.
 pub fn is_well(pod: &Value) -> bool {
@@ -98,6 +98,11 @@ pub fn findings(pod: &Value, facts: &Facts) -> Vec<Finding> {
         "Succeeded" => return Vec::new(),
         "Failed" => return failed(pod, facts),
         _ => {}
+    }
+    if str_at(pod, "/status/phase") == "Pending"
+        && let Some(finding) = volume_data::of_pod(pod, facts)
+    {
+        return vec![finding];
     }
     if str_at(pod, "/spec/nodeName").is_empty() {
         return vec![deadlock::surge(pod, facts).unwrap_or_else(|| placement::finding(pod, facts))];

@@ -46,6 +46,9 @@ fn secure() -> Facts {
         ingress_classes: Ok(vec![json!({"metadata": {"name": "own"}, "spec": {"controller": "phalanx.dev/ingress"}})]),
         ingress_events: Ok(Vec::new()),
         services: Ok(Vec::new()),
+        claims: Ok(Vec::new()),
+        volumes: Ok(Vec::new()),
+        storage_classes: Ok(Vec::new()),
         cluster_roles: Ok(vec![
             role("all", json!({"apiGroups": ["*"], "resources": ["*"], "verbs": ["*"]})),
             role("reader", json!({"apiGroups": [""], "resources": ["*"], "verbs": ["list"]})),
@@ -85,12 +88,33 @@ fn a_secure_cluster_passes_and_nothing_unread_does() {
         for listed in [&mut facts.members, &mut facts.namespaces, &mut facts.role_bindings, &mut facts.ingresses] {
             *listed = Err("forbidden".to_owned());
         }
+        facts.claims = Err("forbidden".to_owned());
     });
     assert_eq!(unread, CHECKS.map(|check| format!("? {}", check.name)));
     let down =
         after(|facts| facts.members = Ok(vec![server("n1"), json!({"name": "w", "role": "agent", "error": "x"})]));
     assert_eq!(down, ["? image-policy", "? certificates"]);
     assert_eq!(reported("encryption", "error", json!("no leader")), ["? encryption-at-rest"]);
+}
+
+#[test]
+fn a_local_claim_needs_a_recent_backup_unless_it_opts_out() {
+    let claim = |choice: Option<&str>, backup: Value| {
+        let annotations = json!({"phalanx.dev/backup": choice, "phalanx.dev/backup-status": backup.to_string()});
+        let claim = json!({
+            "metadata": {"name": "db", "namespace": "shop", "annotations": annotations},
+            "spec": {"storageClassName": "local-path"},
+            "status": {"phase": "Bound"},
+        });
+        after(|facts| facts.claims = Ok(vec![claim]))
+    };
+
+    assert_eq!(claim(None, json!({})), ["Low volume-backups:shop/db"]);
+    assert_eq!(claim(Some("false"), json!({})), NOTHING);
+    assert_eq!(claim(Some("true"), json!({})), ["Medium volume-backups:shop/db"]);
+    assert_eq!(claim(Some("true"), json!({"madeS": NOW_S, "everyS": DAY_S})), NOTHING);
+    assert_eq!(claim(Some("true"), json!({"madeS": 1, "everyS": DAY_S})), ["High volume-backups:shop/db"]);
+    assert_eq!(claim(Some("true"), json!({"madeS": NOW_S, "failure": "full"})), ["High volume-backups:shop/db"]);
 }
 
 #[test]

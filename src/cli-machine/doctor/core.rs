@@ -63,6 +63,8 @@ pub(super) struct Facts {
     pub ports: Vec<Port>,
     pub is_synchronized: Option<bool>,
     pub disk: Disk,
+    /// `None` for a witness, which has neither volumes nor backups.
+    pub volumes: Option<Volumes>,
     /// The text of `/proc/swaps`.
     pub swaps: String,
     pub name_servers: Vec<String>,
@@ -110,6 +112,16 @@ pub(super) struct Disk {
     pub flush: Option<Result<Duration, String>>,
 }
 
+/// Where the node keeps local-path volumes, and whether it can save them.
+#[derive(Debug, Default)]
+pub(super) struct Volumes {
+    /// Without `flush`.
+    pub disk: Disk,
+    /// Whether that is another file system than the one of the node's directory.
+    pub is_apart: bool,
+    pub has_restic: bool,
+}
+
 /// A server of the node's cluster.
 #[derive(Debug)]
 pub(super) struct Peer {
@@ -155,7 +167,7 @@ impl Check {
 /// Returns at least one finding for each check that applies to the node.
 pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
     let of_pods: &[fn(&Facts) -> Vec<Finding>] = if facts.isolates_pods { &[kernel, cgroups, overlayfs] } else { &[] };
-    let of_all: [fn(&Facts) -> Vec<Finding>; 8] = [systemd, firewall, ports, clock, disk, swap, names, peers];
+    let of_all: [fn(&Facts) -> Vec<Finding>; 9] = [systemd, firewall, ports, clock, disk, volumes, swap, names, peers];
     of_pods.iter().chain(&of_all).flat_map(|check| check(facts)).collect()
 }
 
@@ -361,6 +373,38 @@ fn disk(facts: &Facts) -> Vec<Finding> {
     check.or(Level::Ok, summary)
 }
 
+fn volumes(facts: &Facts) -> Vec<Finding> {
+    let Some(Volumes { disk, is_apart, has_restic }) = &facts.volumes else { return Vec::new() };
+    let mut check = Check::new("volumes");
+    if !has_restic {
+        let message = "restic is not installed, so volumes cannot be backed up or restored";
+        check.add(Level::Warning, message, "install the package restic, for example with `apt-get install restic`");
+    }
+
+    // The check `disk` reports the faults of the node's own file system.
+    let path = &disk.path;
+    if !is_apart {
+        return check.or(Level::Ok, format!("{path} is on the node's disk, and restic is installed"));
+    }
+
+    let remedy = format!("mount another disk at {path}");
+    let mut summary = format!("{path} is on another disk than the node's directory");
+    if let Some((free, total)) = disk.space {
+        summary += &format!(", with {:.1} GiB free", free as f64 / f64::from(1 << 30));
+        if free < total / 100 * FREE_PERCENT_MIN {
+            check.add(Level::Warning, format!("{summary}, which is little"), format!("free up space, or {remedy}"));
+        }
+    }
+    if disk.is_memory {
+        check.add(Level::Warning, format!("{path} is in memory, so a reboot loses all volumes"), remedy);
+    }
+    if disk.is_noexec {
+        let message = format!("{path} is mounted noexec, so pods cannot run programs in their claims");
+        check.add(Level::Warning, message, "remount it with exec");
+    }
+    check.or(Level::Ok, summary + ", and restic is installed")
+}
+
 fn names(facts: &Facts) -> Vec<Finding> {
     let mut check = Check::new("names");
     if facts.name_servers.is_empty() && facts.isolates_pods {
@@ -483,6 +527,10 @@ mod tests {
         vec![Peer { address: "192.0.2.1:6443".to_owned(), is_needed, answer }]
     }
 
+    fn nearly_full(is_apart: bool) -> Option<Volumes> {
+        Some(Volumes { disk: Disk { space: Some((1 << 30, 1 << 40)), ..Disk::default() }, is_apart, has_restic: true })
+    }
+
     fn ufw(rules: &str) -> Option<Firewall> {
         Some(Firewall::Ufw { status: format!("Status: active\nDefault: deny (incoming), allow (outgoing)\n{rules}") })
     }
@@ -528,6 +576,8 @@ mod tests {
             (|f| f.disk.space = Some((1 << 20, 1 << 40)), "Failed disk: free up"),
             (|f| f.disk.space = Some((1 << 30, 1 << 40)), "Warning disk: free up"),
             (|f| f.disk.flush = Some(Ok(Duration::from_millis(80))), "Warning disk: put"),
+            (|f| f.volumes = Some(Volumes::default()), "Warning volumes: install the package restic"),
+            (|f| f.volumes = nearly_full(true), "Warning volumes: free up"),
             (|f| f.name_servers.clear(), "Warning names"),
             (|f| f.host_name = Some("localhost.localdomain".into()), "Warning names"),
             (|f| f.peers = peer(true, Err("refused".into())), "Failed peers"),
@@ -551,6 +601,7 @@ mod tests {
             Facts { firewall: ufw("Anywhere ALLOW IN 192.0.2.0/24"), ..healthy() },
             Facts { firewall: firewalld("6443/tcp 7000-8000/udp", "10.96.0.0/12 10.244.0.0/14"), ..healthy() },
             Facts { peers: peer(true, Ok(Some(1))), ..healthy() },
+            Facts { volumes: nearly_full(false), ..healthy() },
         ] {
             assert_eq!(problems(judge(&facts)), "", "{facts:?}");
         }

@@ -2,6 +2,7 @@
 
 use std::io::{self, ErrorKind, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -24,10 +25,10 @@ use phalanx_security::{JoinToken, TokenRole};
 use phalanx_sys::errors::in_one_line;
 use procfs::net::TcpState;
 
-use super::core::{Disk, Facts, Firewall, Peer, Port, Purpose, Service, collide};
+use super::core::{Disk, Facts, Firewall, Peer, Port, Purpose, Service, Volumes, collide};
 use crate::node::{self, Node};
 use crate::service::{JOIN_FILE, UNITS};
-use crate::systemd;
+use crate::{systemd, volumes};
 
 const VXLAN_PORT: u16 = 4789;
 /// The time after which a tool's answer counts as unknown. `firewall-cmd` takes seconds on a small machine.
@@ -46,12 +47,10 @@ pub(super) async fn facts(node: &Node) -> Facts {
         node::status(&node.dir),
         main_pid(),
     );
-    let place = node.dir.0.ancestors().find(|above| above.exists()).unwrap_or(Path::new("/"));
+    let place = nearest(&node.dir.0);
     let scratch = tempfile::Builder::new().prefix(".phalanx-doctor").tempdir_in(place);
     let flush = scratch.as_ref().map_err(|error| error.kind().to_string());
     let flush = flush.and_then(|scratch| flush_time(scratch.path()).map_err(|error| error.to_string()));
-    let file_system = statvfs(place).ok();
-    let space = file_system.map(|of| (of.blocks_available() * of.fragment_size(), of.blocks() * of.fragment_size()));
     let cgroups = Cgroup::at(Path::new(""));
     let release = read("/proc/sys/kernel/osrelease").trim().to_owned();
     let ranges = ClusterNetwork::parse(node.settings.text("pod-cidr"), node.settings.text("service-cidr"));
@@ -74,13 +73,8 @@ pub(super) async fn facts(node: &Node) -> Facts {
         ranges: node.identity.as_ref().map_or_else(|| ranges.unwrap_or_default(), |identity| identity.network).texts(),
         ports: ports(node, status.is_some() || pid.is_some()),
         is_synchronized: synchronized.map(|answer| answer == "yes"),
-        disk: Disk {
-            path: node.dir.0.display().to_string(),
-            space: space.filter(|(_, total)| *total > 0),
-            is_memory: statfs(place).is_ok_and(|of| of.filesystem_type() == TMPFS_MAGIC),
-            is_noexec: file_system.is_some_and(|of| of.flags().contains(FsFlags::ST_NOEXEC)),
-            flush: (is_root || flush.is_ok()).then_some(flush),
-        },
+        disk: Disk { flush: (is_root || flush.is_ok()).then_some(flush), ..disk(&node.dir.0) },
+        volumes: (role != TokenRole::Witness).then(|| volume_facts(node)),
         swaps: read("/proc/swaps"),
         name_servers: ResolvConf::of_machine(read).nameservers,
         host_name: (!is_named).then(|| read("/proc/sys/kernel/hostname").trim().to_owned()),
@@ -102,6 +96,34 @@ pub(super) async fn service(node: &Node, is_installed: bool) -> Option<Service> 
         has_token: Path::new(JOIN_FILE).exists(),
         status,
     })
+}
+
+/// Returns the path itself, or else the directory in which it would be created.
+fn nearest(path: &Path) -> &Path {
+    path.ancestors().find(|above| above.exists()).unwrap_or(Path::new("/"))
+}
+
+fn disk(path: &Path) -> Disk {
+    let place = nearest(path);
+    let file_system = statvfs(place).ok();
+    let space = file_system.map(|of| (of.blocks_available() * of.fragment_size(), of.blocks() * of.fragment_size()));
+    Disk {
+        path: path.display().to_string(),
+        space: space.filter(|(_, total)| *total > 0),
+        is_memory: statfs(place).is_ok_and(|of| of.filesystem_type() == TMPFS_MAGIC),
+        is_noexec: file_system.is_some_and(|of| of.flags().contains(FsFlags::ST_NOEXEC)),
+        flush: None,
+    }
+}
+
+fn volume_facts(node: &Node) -> Volumes {
+    let dir = &node.dir.0;
+    let path = if node.identity.is_some() { volumes::of_existing(dir) } else { volumes::of_new(dir) };
+    let device = |path: &Path| nearest(path).metadata().map(|of| of.dev()).ok();
+
+    let search_path = std::env::var_os("PATH").unwrap_or_default();
+    let has_restic = std::env::split_paths(&search_path).any(|directory| directory.join("restic").is_file());
+    Volumes { disk: disk(&path), is_apart: device(&path) != device(dir), has_restic }
 }
 
 fn read(path: &str) -> String {

@@ -1,0 +1,289 @@
+//! What the commands know about local-path claims: their nodes, their backups and the state of their data.
+//!
+//! [`read`] and [`on_node`] send requests, and everything else is pure. `phalanx_api::volume_data` defines the
+//! annotations.
+
+use std::collections::HashMap;
+
+use phalanx_api::meta;
+use phalanx_api::volume_data::{
+    BACKUP, BACKUP_STATUS, BackupStatus, DATA_STATUS, DataState, DataStatus, MOVE_TO, TRANSFER, Transfer,
+};
+use phalanx_pods::volumes::{LOCAL_PATH, MADE, PROVISIONED_BY};
+use serde::Serialize;
+use serde_json::Value;
+
+use crate::CliError;
+use crate::client::ApiClient;
+use crate::text::{human_duration, list_at, str_at};
+
+pub const VOLUMES_PATH: &str = "/api/v1/persistentvolumes";
+pub const CLASSES_PATH: &str = "/apis/storage.k8s.io/v1/storageclasses";
+
+/// The annotation of a claim that waits for an outside provisioner, or got its volume from one.
+const PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
+/// The time beyond two intervals after which a backup is overdue. Backups wait for each other, and may take long.
+const GRACE_S: i64 = 3_600;
+/// A line names at most this many claims.
+pub const NAMED_MAX: usize = 5;
+
+/// A claim whose volume is, or will be, a directory of the built-in provisioner.
+#[derive(Clone, Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct LocalClaim {
+    pub namespace: String,
+    pub name: String,
+    /// The requested size.
+    pub size: String,
+    pub is_bound: bool,
+    /// Whether the claim is filled from another claim or from a backup.
+    #[serde(skip)]
+    pub has_source: bool,
+    /// `None` if the claim has no volume, or the user may not read it.
+    pub volume: Option<LocalVolume>,
+    /// Whether the claim has opted in to scheduled backups, or out. `None` if neither it nor its class has decided.
+    pub wants_backups: Option<bool>,
+    pub backup: BackupStatus,
+    pub data: Option<DataStatus>,
+}
+
+/// A volume of the built-in provisioner.
+#[derive(Clone, Debug, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct LocalVolume {
+    pub name: String,
+    pub node: String,
+    /// Whether its directory was ever created.
+    pub is_made: bool,
+    pub move_to: Option<String>,
+    #[serde(skip)]
+    pub transfer: Option<Transfer>,
+    /// The namespace and name of its claim, while it is bound.
+    #[serde(skip)]
+    pub claim: Option<(String, String)>,
+}
+
+/// The state of a claim's scheduled backups.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Schedule {
+    /// The claim has not opted in.
+    Off,
+    /// No backup has been tried yet.
+    Waiting,
+    Current,
+    Failing,
+    Overdue,
+}
+
+/// Reads the local claims of one namespace, or of all. A user who may read only claims gets fewer details.
+pub async fn read(client: &ApiClient, namespace: Option<&str>) -> Result<Vec<LocalClaim>, CliError> {
+    let claims = client.get(&claims_path(namespace)).await?;
+    let claims = list_at(&claims, "/items");
+    if claims.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let permitted = async |path: &str| match client.get(path).await {
+        Err(CliError::Server { code: 403, .. }) => Ok(Value::Null),
+        answer => answer,
+    };
+    let volumes = permitted(VOLUMES_PATH).await?;
+    let classes = permitted(CLASSES_PATH).await?;
+    Ok(local_claims(claims, list_at(&volumes, "/items"), list_at(&classes, "/items")))
+}
+
+/// Reads the local volumes that have a directory on a node.
+pub async fn on_node(client: &ApiClient, node: &str) -> Result<Vec<LocalVolume>, CliError> {
+    let all = client.get(VOLUMES_PATH).await?;
+    let local = list_at(&all, "/items").iter().filter_map(LocalVolume::of);
+    Ok(local.filter(|volume| volume.node == node && volume.is_made).collect())
+}
+
+pub fn claims_path(namespace: Option<&str>) -> String {
+    match namespace {
+        Some(namespace) => format!("/api/v1/namespaces/{namespace}/persistentvolumeclaims"),
+        None => "/api/v1/persistentvolumeclaims".to_owned(),
+    }
+}
+
+/// Selects the local claims. A claim whose volume and class are unknown counts as local, unless it names a provisioner.
+pub fn local_claims(claims: &[Value], volumes: &[Value], classes: &[Value]) -> Vec<LocalClaim> {
+    let volumes: HashMap<&str, &Value> = volumes.iter().map(|volume| (meta::name(volume), volume)).collect();
+
+    let local = |claim: &Value| {
+        let volume = volumes.get(str_at(claim, "/spec/volumeName")).copied();
+        let class_name = str_at(claim, "/spec/storageClassName");
+        let class = classes.iter().find(|class| meta::name(class) == class_name);
+
+        let provisioner = match (volume, class) {
+            (Some(volume), _) => meta::annotation(volume, PROVISIONED_BY)?,
+            (None, Some(class)) => str_at(class, "/provisioner"),
+            (None, None) if class_name.is_empty() || !classes.is_empty() => return None,
+            (None, None) => meta::annotation(claim, PROVISIONER).unwrap_or(LOCAL_PATH),
+        };
+        (provisioner == LOCAL_PATH).then(|| LocalClaim::new(claim, volume, class))
+    };
+    claims.iter().filter_map(local).collect()
+}
+
+/// Joins the first few names, and counts the others.
+pub fn some_of(names: &[String]) -> String {
+    match names.split_at_checked(NAMED_MAX) {
+        Some((first, others)) if !others.is_empty() => format!("{} and {} more", first.join(", "), others.len()),
+        _ => names.join(", "),
+    }
+}
+
+impl LocalClaim {
+    pub fn new(claim: &Value, volume: Option<&Value>, class: Option<&Value>) -> Self {
+        let annotation = |key: &str| meta::annotation(claim, key).unwrap_or_default();
+        let choice = meta::annotation(claim, BACKUP).or_else(|| meta::annotation(class?, BACKUP));
+
+        Self {
+            namespace: meta::namespace(claim).to_owned(),
+            name: meta::name(claim).to_owned(),
+            size: str_at(claim, "/spec/resources/requests/storage").to_owned(),
+            is_bound: str_at(claim, "/status/phase") == "Bound",
+            has_source: ["dataSource", "dataSourceRef"].iter().any(|field| claim["spec"][field].is_object()),
+            volume: volume.and_then(LocalVolume::of),
+            wants_backups: choice.map(|value| value == "true"),
+            backup: serde_json::from_str(annotation(BACKUP_STATUS)).unwrap_or_default(),
+            data: serde_json::from_str(annotation(DATA_STATUS)).ok(),
+        }
+    }
+
+    /// Returns `NAMESPACE/NAME`.
+    pub fn key(&self) -> String {
+        format!("{}/{}", self.namespace, self.name)
+    }
+
+    /// Whether the claim may ever have had data.
+    pub fn was_used(&self) -> bool {
+        self.is_bound && self.volume.as_ref().is_none_or(|volume| volume.is_made)
+    }
+
+    /// Returns the message of the claim's data status, if it has this state.
+    pub fn message_if(&self, state: DataState) -> Option<&str> {
+        self.data.as_ref().filter(|data| data.state == state).map(|data| data.message.as_str())
+    }
+
+    pub fn is_missing(&self) -> bool {
+        self.message_if(DataState::Missing).is_some()
+    }
+
+    pub fn schedule(&self, now_s: i64) -> Schedule {
+        let backup = &self.backup;
+        let age_s_max = backup.every_s.saturating_mul(2).saturating_add(GRACE_S);
+
+        if self.wants_backups != Some(true) {
+            Schedule::Off
+        } else if !backup.failure.is_empty() {
+            Schedule::Failing
+        } else if backup.made_s == 0 {
+            Schedule::Waiting
+        } else if backup.every_s > 0 && now_s.saturating_sub(backup.made_s) > age_s_max {
+            Schedule::Overdue
+        } else {
+            Schedule::Current
+        }
+    }
+
+    /// Returns the time of the last backup, such as `3h ago`.
+    pub fn last_backup(&self, now_s: i64) -> Option<String> {
+        let age_s = now_s.saturating_sub(self.backup.made_s).max(0);
+        (self.backup.made_s > 0).then(|| format!("{} ago", human_duration(age_s)))
+    }
+}
+
+impl LocalVolume {
+    /// Returns `None` for a volume of another provisioner.
+    pub fn of(volume: &Value) -> Option<Self> {
+        if meta::annotation(volume, PROVISIONED_BY) != Some(LOCAL_PATH) {
+            return None;
+        }
+
+        let node = str_at(volume, "/spec/nodeAffinity/required/nodeSelectorTerms/0/matchExpressions/0/values/0");
+        let claim = (str_at(volume, "/spec/claimRef/namespace"), str_at(volume, "/spec/claimRef/name"));
+        let is_bound = str_at(volume, "/status/phase") == "Bound";
+        Some(Self {
+            name: meta::name(volume).to_owned(),
+            node: node.to_owned(),
+            is_made: meta::annotation(volume, MADE).is_some(),
+            move_to: meta::annotation(volume, MOVE_TO).filter(|node| !node.is_empty()).map(str::to_owned),
+            transfer: meta::annotation(volume, TRANSFER).and_then(|text| serde_json::from_str(text).ok()),
+            claim: is_bound.then(|| (claim.0.to_owned(), claim.1.to_owned())),
+        })
+    }
+
+    /// Returns the volume's claim as `NAMESPACE/NAME`, or its own name if it has none.
+    pub fn label(&self) -> String {
+        match &self.claim {
+            Some((namespace, name)) => format!("{namespace}/{name}"),
+            None => format!("{} (no claim)", self.name),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn claim(name: &str, class: &str, annotations: Value) -> Value {
+        json!({
+            "metadata": {"name": name, "namespace": "shop", "annotations": annotations},
+            "spec": {"storageClassName": class, "volumeName": name},
+            "status": {"phase": "Bound"},
+        })
+    }
+
+    #[test]
+    fn the_volume_decides_what_is_local_and_the_claim_overrides_its_class() {
+        let claims = [
+            claim("db", "saved", json!({})),
+            claim("cache", "saved", json!({BACKUP: "false"})),
+            claim("static", "saved", json!({})),
+            claim("disk", "cloud", json!({PROVISIONER: "disks.example.com"})),
+        ];
+        let term = json!({"matchExpressions": [{"values": ["n1"]}]});
+        let volumes = [
+            json!({
+                "metadata": {"name": "db", "annotations": {PROVISIONED_BY: LOCAL_PATH, MADE: "true"}},
+                "spec": {"nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}},
+            }),
+            json!({"metadata": {"name": "static"}}),
+        ];
+        let classes =
+            [json!({"metadata": {"name": "saved", "annotations": {BACKUP: "true"}}, "provisioner": LOCAL_PATH})];
+
+        let found = local_claims(&claims, &volumes, &classes);
+        let choices: Vec<_> = found.iter().map(|claim| (claim.name.as_str(), claim.wants_backups)).collect();
+        assert_eq!(choices, [("db", Some(true)), ("cache", Some(false))]);
+        assert_eq!(found[0].volume.as_ref().map(|volume| volume.node.as_str()), Some("n1"));
+
+        let limited = local_claims(&claims, &[], &[]);
+        assert_eq!(limited.len(), 3, "only the claim that names another provisioner is known not to be local");
+        assert!(limited.iter().all(LocalClaim::was_used));
+    }
+
+    #[test]
+    fn only_a_claim_that_opted_in_can_be_failing_or_overdue() {
+        let schedule = |wants_backups, made_s, failure: &str| {
+            let backup = BackupStatus { made_s, every_s: 100, failure: failure.to_owned(), ..BackupStatus::default() };
+            LocalClaim { wants_backups, backup, ..LocalClaim::default() }.schedule(10_000)
+        };
+        assert_eq!(schedule(None, 1, "no space"), Schedule::Off);
+        assert_eq!(schedule(Some(true), 0, ""), Schedule::Waiting);
+        assert_eq!(schedule(Some(true), 9_999, "no space"), Schedule::Failing);
+        assert_eq!(schedule(Some(true), 6_200, ""), Schedule::Current);
+        assert_eq!(schedule(Some(true), 6_199, ""), Schedule::Overdue);
+    }
+
+    #[test]
+    fn a_long_list_is_cut() {
+        let names = ["a", "b", "c", "d", "e", "f", "g"].map(str::to_owned);
+        assert_eq!(some_of(&names[..5]), "a, b, c, d, e");
+        assert_eq!(some_of(&names), "a, b, c, d, e and 2 more");
+    }
+}

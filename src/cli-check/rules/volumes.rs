@@ -1,0 +1,43 @@
+//! The check of local volumes: each claim that has data should have a recent backup.
+
+use phalanx_api::volume_data::BACKUP;
+use phalanx_cli_base::volumes::{Schedule, local_claims};
+
+use super::{Found, time};
+use crate::Severity::{High, Low, Medium};
+use crate::facts::Facts;
+
+pub fn volume_backups(facts: &Facts, found: &mut Found) {
+    let Some(claims) = found.read(&facts.claims).filter(|all| !all.is_empty()) else { return };
+    let Some(volumes) = found.read(&facts.volumes) else { return };
+    let Some(classes) = found.read(&facts.storage_classes) else { return };
+
+    for claim in local_claims(claims, volumes, classes) {
+        let key = claim.key();
+        let named = format!("{} -n {}", claim.name, claim.namespace);
+        if claim.is_missing() {
+            found.add(High, &key, format!("the claim {key} lacks its data"), format!("run `phalanx why pvc {named}`"));
+            continue;
+        }
+
+        let latest = match claim.backup.made_s {
+            0 => format!("the claim {key} has no backup"),
+            made_s => format!("the latest backup of the claim {key} is from {}", time(made_s)),
+        };
+        let back_up = format!("run `phalanx volume backup {named}`, and remove the cause if that fails");
+        match claim.schedule(facts.now_s) {
+            _ if !claim.was_used() => {}
+            Schedule::Current => {}
+            Schedule::Off if claim.wants_backups == Some(false) => {}
+            Schedule::Off => {
+                let fix = format!("run `phalanx annotate pvc {named} {BACKUP}=true`, or `=false` if it needs none");
+                found.add(Low, &key, format!("{latest}, and none is scheduled"), fix);
+            }
+            Schedule::Waiting => found.add(Medium, &key, latest, back_up),
+            Schedule::Failing => {
+                found.add(High, &key, format!("{latest}; last error: {}", claim.backup.failure), back_up);
+            }
+            Schedule::Overdue => found.add(High, &key, latest, back_up),
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! Sets requests for the leader, and waits until it has served them.
+
+use std::time::Duration;
+
+use phalanx_api::meta;
+use phalanx_api::volume_data::{BACKUP_NOW, DataState, MOVE_TO, RESTORE, RESTORE_NODE};
+use phalanx_cli_base::CliError;
+use phalanx_cli_base::client::{ApiClient, MERGE_PATCH};
+use phalanx_cli_base::progress::Progress;
+use phalanx_cli_base::text::{harmless, str_at};
+use phalanx_cli_base::volumes::LocalClaim;
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep};
+
+pub(super) const POLL: Duration = Duration::from_millis(250);
+/// How long a wait outlasts servers that fail or have no leader.
+const OUTAGE_MAX: Duration = Duration::from_secs(120);
+/// After this long without progress, a wait checks that the leader knows such requests.
+const SILENCE: Duration = Duration::from_secs(10);
+/// The first version that saves and moves volumes.
+const FIRST_VERSION: [u32; 3] = [0, 1, 6];
+
+/// Sets annotations. Null removes one.
+pub(super) async fn annotate(client: &ApiClient, path: &str, annotations: Value) -> Result<(), CliError> {
+    client.patch(path, MERGE_PATCH, &json!({"metadata": {"annotations": annotations}})).await.map(drop)
+}
+
+/// Reads an object, and waits for the servers while they are unavailable.
+pub(super) async fn get(client: &ApiClient, path: &str) -> Result<Value, CliError> {
+    let began = Instant::now();
+    loop {
+        match client.get(path).await {
+            Err(CliError::Unreachable { .. } | CliError::Server { code: 429 | 500.., .. })
+                if began.elapsed() < OUTAGE_MAX =>
+            {
+                sleep(POLL).await;
+            }
+            answer => return answer,
+        }
+    }
+}
+
+/// Whether a node runs a version that cannot save or move volumes.
+pub(super) fn is_older(node: &Value) -> bool {
+    let version = str_at(node, "/status/nodeInfo/kubeletVersion");
+    let Some((_, own)) = version.split_once("+phalanx") else { return false };
+
+    let numbers: Vec<u32> = own.split(['.', '-']).filter_map(|number| number.parse().ok()).collect();
+    numbers.as_slice() < FIRST_VERSION.as_slice()
+}
+
+/// The requests of one command, which are all of one kind.
+pub(super) struct Requests<'a> {
+    client: &'a ApiClient,
+    key: &'static str,
+    /// The objects that have a request.
+    paths: Vec<String>,
+    pub progress: Progress,
+}
+
+impl<'a> Requests<'a> {
+    /// Sets the annotations on all objects at once, because the leader moves the claims of one pod only together.
+    pub(super) async fn set(
+        client: &'a ApiClient,
+        key: &'static str,
+        requests: Vec<(String, Value)>,
+    ) -> Result<Self, CliError> {
+        let writes = requests.iter().map(|(path, annotations)| annotate(client, path, annotations.clone()));
+        futures::future::join_all(writes).await.into_iter().collect::<Result<(), CliError>>()?;
+
+        let paths = requests.into_iter().map(|(path, _)| path).collect();
+        Ok(Self { client, key, paths, progress: Progress::start("Waiting for the leader") })
+    }
+
+    /// Waits until the request at `path` is gone, and returns the claim with the result.
+    pub(super) async fn served(&self, path: &str, claim_path: &str, doing: &str) -> Result<LocalClaim, CliError> {
+        let mut last = None;
+        let mut since = Instant::now();
+        loop {
+            // The result is written before the request is removed, so it must be read second.
+            let object = get(self.client, path).await?;
+            let is_open = meta::annotation(&object, self.key).is_some();
+            let claim = if path == claim_path { object } else { get(self.client, claim_path).await? };
+            let claim = LocalClaim::new(&claim, None, None);
+
+            // A new claim is filled after its request has been accepted.
+            let copying = claim.message_if(DataState::Copying).filter(|_| self.key != BACKUP_NOW);
+            if !is_open && (claim.is_bound || copying.is_none()) {
+                return Ok(claim);
+            }
+
+            self.progress.set(match copying {
+                Some(message) => format!("{doing} {}: {}", claim.key(), harmless(message)),
+                None => format!("{doing} {}", claim.key()),
+            });
+            if claim.data != last {
+                last = claim.data;
+                since = Instant::now();
+            } else if since.elapsed() > SILENCE {
+                self.check_leader().await?;
+                since = Instant::now();
+            }
+            sleep(POLL).await;
+        }
+    }
+
+    /// Withdraws all requests if the leader ignores them. Otherwise a later upgrade would start the work unexpectedly.
+    async fn check_leader(&self) -> Result<(), CliError> {
+        let Some(leader) = self.older_leader().await else { return Ok(()) };
+
+        let removal = match self.key {
+            RESTORE => json!({RESTORE: null, RESTORE_NODE: null}),
+            key => json!({key: null}),
+        };
+        for path in &self.paths {
+            annotate(self.client, path, removal.clone()).await?;
+        }
+
+        let work = if self.key == MOVE_TO { "move" } else { "back up or restore" };
+        Err(CliError::new(format!(
+            "the leader {leader} runs a version that cannot {work} volumes, so the request was withdrawn; \
+             upgrade all servers"
+        )))
+    }
+
+    /// Returns `None` also if there is no leader, or the user may not know it.
+    async fn older_leader(&self) -> Option<String> {
+        let status = self.client.get("/phalanx/v1/status").await.ok()?;
+        let leader = status["leader"].as_str()?;
+        let node = self.client.get(&format!("/api/v1/nodes/{leader}")).await.ok()?;
+        is_older(&node).then(|| leader.to_owned())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn versions_are_compared_by_number() {
+        let older = |version: &str| is_older(&json!({"status": {"nodeInfo": {"kubeletVersion": version}}}));
+        assert!(older("v1.36.0+phalanx.0.1.5") && older("v1.36.0+phalanx"));
+        assert!(!older("v1.36.0+phalanx.0.1.6") && !older("v1.36.0+phalanx.0.1.10") && !older(""));
+        assert!(!older(phalanx_node::node_info::KUBELET_VERSION));
+    }
+}

@@ -1,0 +1,285 @@
+//! `phalanx volume restore`: creates a claim from a backup, or requests the data of claims that have lost it.
+
+use clap::{ArgGroup, Args};
+use phalanx_api::volume_data::{BACKUP_GROUP, BACKUP_KIND, DataState, RESTORE, RESTORE_NODE, Restore, Snapshot};
+use phalanx_cli_base::CliError;
+use phalanx_cli_base::client::ApiClient;
+use phalanx_cli_base::error::println;
+use phalanx_cli_base::progress::Progress;
+use phalanx_cli_base::text::{counted, harmless};
+use phalanx_cli_base::volumes::{self, LocalClaim};
+use serde_json::{Value, json};
+use tokio::time::sleep;
+
+use super::backup::snapshots;
+use super::request::{self, POLL, Requests};
+use super::{claim_name, claim_path, fail_for, named_claims, node_name};
+
+const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
+const LATEST: &str = "latest";
+
+#[derive(Args, Clone, Debug)]
+#[command(
+    group(ArgGroup::new("source").args(["snapshot", "from_directory", "empty", "missing"])),
+    after_help = "Existing data is never overwritten.
+
+Examples:
+  phalanx volume restore data --into copy            Restore the latest backup into a new claim
+  phalanx volume restore data --into data            Bring back a deleted claim
+  phalanx volume restore data --snapshot 4f2a91c0    Restore a claim whose directory is gone
+  phalanx volume restore --missing -A --node n4      Restore all such claims; n4 replaces removed nodes"
+)]
+pub(super) struct RestoreArgs {
+    /// The claim whose data is restored. With --into, it may have been deleted
+    #[arg(value_name = "CLAIM", required_unless_present = "missing", value_parser = claim_name)]
+    claim: Option<String>,
+
+    /// Create a claim with this name from the backup
+    #[arg(long, value_name = "NEW", value_parser = claim_name, conflicts_with_all = ["from_directory", "empty"])]
+    into: Option<String>,
+
+    /// The backup, as listed by `phalanx volume backups` [default: the latest]
+    #[arg(long, value_name = "ID", value_parser = snapshot_id)]
+    snapshot: Option<String>,
+
+    /// Copy the directory that the claim, or an earlier one with its name, has left on a node
+    #[arg(long)]
+    from_directory: bool,
+
+    /// Start with an empty volume, although an earlier claim with this name has left data
+    #[arg(long)]
+    empty: bool,
+
+    /// Restore the latest backup of each claim that lacks its data
+    #[arg(long, conflicts_with_all = ["claim", "into"])]
+    missing: bool,
+
+    /// With --missing, restore the claims of all namespaces
+    #[arg(short = 'A', long, conflicts_with = "claim")]
+    all_namespaces: bool,
+
+    /// The node that gets a new claim [default: that of its first pod], or the data of a node that was removed
+    #[arg(long, value_name = "NODE", value_parser = node_name)]
+    node: Option<String>,
+}
+
+/// How a request has ended.
+#[derive(Debug, PartialEq, Eq)]
+enum Outcome<'a> {
+    Restored,
+    Present,
+    Failed(&'a str),
+}
+
+fn snapshot_id(id: &str) -> Result<String, CliError> {
+    match Restore::parse(id) {
+        Some(Restore::Backup(Some(id))) => Ok(id.to_owned()),
+        _ => Err(CliError::new("not the ID of a snapshot; `phalanx volume backups` lists them")),
+    }
+}
+
+pub(super) async fn run(client: &ApiClient, args: RestoreArgs) -> Result<(), CliError> {
+    if let Some(node) = &args.node {
+        // The leader checks the node for users who may not read it.
+        match client.get(&format!("/api/v1/nodes/{node}")).await {
+            Ok(object) if request::is_older(&object) => {
+                return Err(CliError::new(format!("{node} runs a version that cannot restore volumes; upgrade it")));
+            }
+            Ok(_) | Err(CliError::Server { code: 403, .. }) => {}
+            Err(error) => return Err(error),
+        }
+    }
+
+    match (&args.claim, &args.into) {
+        (Some(claim), Some(new)) => create(client, claim, new, &args).await,
+        (Some(claim), None) => in_place(client, claim, &args).await,
+        (None, _) => missing(client, &args).await,
+    }
+}
+
+async fn create(client: &ApiClient, claim: &str, new: &str, args: &RestoreArgs) -> Result<(), CliError> {
+    let all = snapshots(client, Some(claim)).await?;
+    let Some(snapshot) = choose(&all, args.snapshot.as_deref()) else {
+        let namespace = &client.namespace;
+        let which = args.snapshot.as_ref().map_or_else(String::new, |id| format!(" {id}"));
+        return Err(CliError::new(format!(
+            "{namespace}/{claim} has no backup{which}; `phalanx volume backups -n {namespace}` lists all"
+        )));
+    };
+
+    let object = new_claim(new, snapshot, args.node.as_deref());
+    let key = format!("{}/{new}", client.namespace);
+    match client.post(&volumes::claims_path(Some(&client.namespace)), &object).await {
+        Err(error) if error.is_already_exists() => {
+            return Err(CliError::new(format!(
+                "the claim {key} already exists, and was not changed; choose another name"
+            )));
+        }
+        created => created?,
+    };
+    if args.node.is_none() {
+        return println(&format!("{key} created; it gets the backup {} on the node of its first pod", snapshot.id));
+    }
+
+    let progress = Progress::start(format!("Restoring {key}"));
+    loop {
+        let claim = LocalClaim::new(&request::get(client, &claim_path(&client.namespace, new)).await?, None, None);
+        if claim.is_bound {
+            drop(progress);
+            return println(&format!("{key} restored from the backup {}", snapshot.id));
+        }
+        if let Some(why) = claim.message_if(DataState::Failed).or(claim.message_if(DataState::Missing)) {
+            drop(progress);
+            return fail_for(&[format!("cannot restore {key}, which is retried until you delete that claim: {why}")]);
+        }
+
+        if let Some(message) = claim.message_if(DataState::Copying) {
+            progress.set(format!("Restoring {key}: {}", harmless(message)));
+        }
+        sleep(POLL).await;
+    }
+}
+
+/// Finds the latest snapshot, or the one with this short or full ID.
+fn choose<'a>(oldest_first: &'a [Snapshot], id: Option<&str>) -> Option<&'a Snapshot> {
+    oldest_first.iter().rfind(|snapshot| id.is_none_or(|id| id.starts_with(&snapshot.id)))
+}
+
+/// The claim names the snapshot by its ID, so that a later backup does not change what it gets.
+fn new_claim(name: &str, snapshot: &Snapshot, node: Option<&str>) -> Value {
+    let source = format!("{}@{}", snapshot.claim, snapshot.id);
+    let mut claim = json!({
+        "apiVersion": "v1",
+        "kind": "PersistentVolumeClaim",
+        "metadata": {"name": name},
+        "spec": {
+            "accessModes": ["ReadWriteOnce"],
+            "resources": {"requests": {"storage": snapshot.capacity}},
+            "dataSourceRef": {"apiGroup": BACKUP_GROUP, "kind": BACKUP_KIND, "name": source},
+        },
+    });
+
+    if !snapshot.storage_class.is_empty() {
+        claim["spec"]["storageClassName"] = json!(snapshot.storage_class);
+    }
+    if let Some(node) = node {
+        claim["metadata"]["annotations"] = json!({SELECTED_NODE: node});
+    }
+    claim
+}
+
+async fn in_place(client: &ApiClient, name: &str, args: &RestoreArgs) -> Result<(), CliError> {
+    let into_new = format!("add `--into NEW` to restore a backup of {name} into a new claim");
+    let claims = match named_claims(client, &[name.to_owned()]).await {
+        Err(error) if error.is_not_found() => {
+            return Err(CliError::new(format!("there is no claim {name} in {}; {into_new}", client.namespace)));
+        }
+        claims => claims?,
+    };
+    if !claims.iter().all(may_lack_data) {
+        return Err(CliError::new(format!("the claim {name} has not been used, so it has lost no data; {into_new}")));
+    }
+
+    let (source, done) = match &args.snapshot {
+        _ if args.empty => ("nothing", "starts empty"),
+        _ if args.from_directory => ("directory", "restored"),
+        Some(id) => (id.as_str(), "restored"),
+        None => (LATEST, "restored"),
+    };
+    let path = claim_path(&client.namespace, name);
+    let request = json!({RESTORE: source, RESTORE_NODE: args.node});
+    let requests = Requests::set(client, RESTORE, vec![(path.clone(), request)]).await?;
+    let claim = requests.served(&path, &path, "Restoring").await?;
+    drop(requests);
+
+    match outcome(&claim) {
+        Outcome::Restored => println(&format!("{} {done}", claim.key())),
+        Outcome::Present => fail_for(&[format!("{} has its data, and was not changed; {into_new}", claim.key())]),
+        Outcome::Failed(why) => fail_for(&[format!("cannot restore {}: {why}", claim.key())]),
+    }
+}
+
+/// Only a node knows whether a directory exists, so this asks for every claim that ever had one.
+async fn missing(client: &ApiClient, args: &RestoreArgs) -> Result<(), CliError> {
+    let mut claims = volumes::read(client, (!args.all_namespaces).then_some(client.namespace.as_str())).await?;
+    claims.retain(|claim| may_lack_data(claim) && claim.volume.as_ref().is_none_or(|volume| volume.move_to.is_none()));
+
+    // A restore that is running keeps its own snapshot, and is only awaited.
+    let idle = claims.iter().filter(|claim| claim.message_if(DataState::Copying).is_none());
+    let request = json!({RESTORE: LATEST, RESTORE_NODE: args.node});
+    let requests = idle.map(|claim| (claim_path(&claim.namespace, &claim.name), request.clone())).collect();
+    let requests = Requests::set(client, RESTORE, requests).await?;
+
+    let mut failures = Vec::new();
+    let mut restored = 0;
+    let mut present = 0;
+    for claim in &claims {
+        let path = claim_path(&claim.namespace, &claim.name);
+        let claim = requests.served(&path, &path, "Restoring").await?;
+        match outcome(&claim) {
+            Outcome::Restored => {
+                restored += 1;
+                requests.progress.suspend(|| println(&format!("{} restored", claim.key())))?;
+            }
+            Outcome::Present => present += 1,
+            Outcome::Failed(why) => failures.push(format!("cannot restore {}: {why}", claim.key())),
+        }
+    }
+
+    drop(requests);
+    println(&format!("{} restored, {present} not missing, {} failed", counted(restored, "claim"), failures.len()))?;
+    fail_for(&failures)
+}
+
+fn may_lack_data(claim: &LocalClaim) -> bool {
+    // A held claim whose restore has failed or is running is no longer marked as missing.
+    let was_held = claim.data.is_some() && !claim.has_source;
+    claim.was_used() || claim.is_missing() || was_held
+}
+
+fn outcome(claim: &LocalClaim) -> Outcome<'_> {
+    // A claim that starts empty has no status.
+    let Some(data) = &claim.data else { return Outcome::Restored };
+    match data.state {
+        DataState::Done => Outcome::Restored,
+        DataState::Present => Outcome::Present,
+        DataState::Failed | DataState::Missing => Outcome::Failed(&data.message),
+        DataState::Copying => Outcome::Failed("the request was withdrawn, or another copy is running"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use phalanx_api::volume_data::DataStatus;
+    use phalanx_cli_base::volumes::LocalVolume;
+
+    use super::*;
+
+    fn snapshot(id: &str) -> Snapshot {
+        Snapshot { claim: "data".to_owned(), id: id.to_owned(), capacity: "5Gi".to_owned(), ..Snapshot::default() }
+    }
+
+    #[test]
+    fn a_new_claim_pins_the_chosen_snapshot() {
+        let all = [snapshot("0123abcd"), snapshot("4567abcd")];
+        assert_eq!(choose(&all, None), Some(&all[1]));
+        assert_eq!(choose(&all, Some("0123abcdffff")), Some(&all[0]));
+        assert_eq!(choose(&all, Some("ffffffff")), None);
+
+        let claim = new_claim("copy", &all[1], Some("n2"));
+        assert_eq!(claim["spec"]["dataSourceRef"]["name"], "data@4567abcd");
+        assert_eq!(claim["spec"]["resources"]["requests"]["storage"], "5Gi");
+        assert_eq!(claim["metadata"]["annotations"][SELECTED_NODE], "n2");
+        assert!(claim["spec"]["storageClassName"].is_null(), "an empty name would disable the default class");
+    }
+
+    #[test]
+    fn a_claim_that_never_had_a_directory_is_restored_only_if_it_is_held() {
+        let mut claim = LocalClaim { is_bound: true, volume: Some(LocalVolume::default()), ..LocalClaim::default() };
+        assert!(!may_lack_data(&claim));
+
+        claim.data = Some(DataStatus { state: DataState::Missing, message: "no backup".to_owned() });
+        assert!(may_lack_data(&claim));
+        assert_eq!(outcome(&claim), Outcome::Failed("no backup"));
+    }
+}
