@@ -14,6 +14,7 @@ use phalanx_test_support::Poller;
 
 mod actors_admin;
 mod dependent;
+mod failed_handover;
 mod helm;
 mod member;
 mod member_app;

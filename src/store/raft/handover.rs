@@ -58,14 +58,24 @@ impl ReplicatedStore {
 
 impl Inner {
     /// Transfers to the first successor whose process is still running. Servers that stop together would otherwise pick
-    /// each other.
+    /// each other. Any other leader will do, so it tries again only while this server leads.
     async fn hand_on(&self) {
         let mut gone = Vec::new();
-        while let Some((to, _)) = self.next_leader(&gone) {
+        let mut has_failed = false;
+        while let Some((to, answers)) = self.next_leader(&gone) {
+            if has_failed && !answers {
+                tokio::time::sleep(RETRY_PAUSE).await;
+                continue;
+            }
+
             tokio::select! {
                 biased;
                 () = self.ended(to) => gone.push(to),
-                _ = self.planned_transfer(to) => return,
+                transferred = self.planned_transfer(to) => {
+                    let Err(Refusal::Final(_)) = transferred else { return };
+                    has_failed = true;
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
             }
         }
     }

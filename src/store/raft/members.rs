@@ -16,7 +16,7 @@ use super::{Inner, ReplicatedStore, refused};
 use crate::network::{Admin, Answer, Refusal, Request};
 use crate::retry::Tries;
 use crate::types::{Peer, log_index};
-use crate::{ServerId, StoreError};
+use crate::{ServerId, StoreError, is_witness};
 
 /// Timeout for a membership change, including the catch-up.
 const ADMIN_DEADLINE: Duration = Duration::from_secs(30);
@@ -91,12 +91,7 @@ impl Inner {
                 let membership = self.raft.metrics().borrow_watched().membership_config.clone();
                 if membership.membership().voter_ids().any(|voter| voter == id) {
                     if id == self.me.id {
-                        // Transfer leadership before being removed, so that a leader remains to complete the change.
-                        let heir = self.heir().ok_or_else(|| {
-                            Refusal::Final(StoreError::Invalid { reason: "it is the only server".to_owned() })
-                        })?;
-                        self.transfer(heir).await?;
-                        return Err(Refusal::NotLeader { leader: Some(heir) });
+                        return Err(self.make_way().await);
                     }
                     let changes = ChangeMembers::RemoveVoters(BTreeSet::from([id]));
                     self.raft.change_membership(changes, stays).await.map_err(refused)?;
@@ -111,8 +106,33 @@ impl Inner {
         }
     }
 
+    /// Transfers leadership before this server loses its vote, so that a leader remains to complete the change. Returns
+    /// the response to the request, which is then retried: on whichever server was elected, including this one.
+    async fn make_way(&self) -> Refusal {
+        let membership = self.raft.metrics().borrow_watched().membership_config.clone();
+        if membership.membership().voter_ids().all(|voter| voter == self.me.id || is_witness(voter)) {
+            return Refusal::Final(StoreError::Invalid { reason: "it is the only server".to_owned() });
+        }
+
+        // A failed transfer costs an election, so none is tried while no other server responds.
+        if let Some(heir) = self.living_heir(&[])
+            && let Err(why) = self.planned_transfer(heir).await
+        {
+            tracing::debug!(%why, "the leadership transfer failed");
+        }
+        Refusal::Undecided
+    }
+
+    /// Waits until no other change is in progress. Fails on a follower, whose membership may be outdated.
     async fn turn(&self) -> Result<MutexGuard<'_, ()>, Refusal> {
-        tokio::time::timeout(TURN_TIMEOUT, self.changing_members.lock()).await.map_err(|_| Refusal::Undecided)
+        let turn = tokio::time::timeout(TURN_TIMEOUT, self.changing_members.lock()).await;
+        let turn = turn.map_err(|_| Refusal::Undecided)?;
+
+        let leader = self.raft.metrics().borrow_watched().current_leader;
+        if leader != Some(self.me.id) {
+            return Err(Refusal::NotLeader { leader });
+        }
+        Ok(turn)
     }
 
     /// Adds a server as a learner, or updates its address. Returns whether it is new.
@@ -202,5 +222,29 @@ impl Inner {
             !is_member || replicated.is_none_or(|index| index >= last)
         });
         has_all.await.map(drop).map_err(|_| Refusal::Undecided)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::simulation::several;
+    use crate::{MemoryNetwork, StoreFaults};
+
+    #[tokio::test(start_paused = true)]
+    async fn follower_that_is_asked_to_give_up_its_vote_names_the_leader() {
+        let dir = tempfile::tempdir().unwrap();
+        let stores = several(2, &MemoryNetwork::new(), dir.path(), &StoreFaults::default()).await;
+
+        stores[1].wait_for_leader(ADMIN_DEADLINE).await.unwrap();
+        let refusal = stores[1].inner.admin_here(Admin::TakeVote(2)).await;
+        assert_eq!(refusal, Err(Refusal::NotLeader { leader: Some(1) }));
+
+        stores[1].take_vote(2).await.unwrap();
+        let refusal = stores[0].take_vote(1).await;
+        assert!(matches!(refusal, Err(StoreError::Invalid { .. })), "{refusal:?}");
+        for store in stores {
+            store.abort().await;
+        }
     }
 }
