@@ -20,6 +20,10 @@ pub fn findings(object: &Value) -> Vec<Finding> {
     let target = format!("{}/{}", str_at(target, "/kind").to_lowercase(), str_at(target, "/name"));
     let lacks = |kind: &str| stated(object, kind).filter(|condition| condition["status"] == "False");
     let mut found = Vec::new();
+    if stated(object, "AbleToScale").is_none() && stated(object, "ScalingActive").is_none() {
+        let finding = Finding::new(format!("It has not found {target} yet."));
+        found.push(finding.helped_by("ask again when it is 20 s old, because a new autoscaler reports no failures"));
+    }
     if let Some(unable) = lacks("AbleToScale") {
         let finding = Finding::new(because(&format!("It cannot scale {target}"), cause(unable)));
         found.push(match str_at(unable, "/reason") {

@@ -249,7 +249,9 @@ async fn why_explains_each_injected_problem() {
     maps.delete("kept", &Default::default()).await.expect("to be deleted");
     let namespaces: Api<Namespace> = Api::all(client.clone());
     namespaces.delete("held", &Default::default()).await.expect("to be deleted");
-    for (path, expected) in SENTENCES {
+    // A new autoscaler reports no failure for 15 s, so it is checked last.
+    let is_late = |(path, _): &&(&str, &str)| path.contains("/horizontalpodautoscalers/");
+    for (path, expected) in SENTENCES.iter().filter(|sentence| !is_late(sentence)) {
         says(&client, path, expected).await;
     }
 
@@ -269,5 +271,9 @@ async fn why_explains_each_injected_problem() {
     nodes.cordon("n1").await.expect("cordoned");
     let held = "It cannot be evicted from the cordoned node n1: the PodDisruptionBudget web requires 1 healthy pod, and there is 1.";
     says(&client, "/api/v1/nodes/n1", held).await;
+
+    for (path, expected) in SENTENCES.iter().filter(is_late) {
+        says(&client, path, expected).await;
+    }
     cluster.shutdown().await.expect("shut down");
 }

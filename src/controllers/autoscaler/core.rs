@@ -22,6 +22,9 @@ const TOLERANCE: f64 = 0.1;
 /// How long history is kept. Validation allows a stabilization window of an hour, and a policy period of half that.
 const MEMORY: SignedDuration = SignedDuration::from_hours(1);
 
+/// How long a new autoscaler reports no failure: Kubernetes' first 15 s, and one more because timestamps are truncated.
+const SETTLING: SignedDuration = SignedDuration::from_secs(16);
+
 /// An autoscaler's recent recommendations and scaling events.
 #[derive(Clone, Debug, Default)]
 pub struct History {
@@ -282,6 +285,15 @@ pub fn status(
         desired_replicas: decision.replicas,
         last_scale_time: if has_scaled { Some(Time(now)) } else { old.last_scale_time },
         observed_generation: autoscaler.metadata.generation,
+    }
+}
+
+/// Drops the failures of a new autoscaler, whose target and metrics may not exist yet. Argo CD would fail its sync.
+pub(super) fn drop_early_failures(autoscaler: &HorizontalPodAutoscaler, findings: &mut Vec<Finding>, now: Timestamp) {
+    // Another server's clock set the timestamp, and may be far ahead.
+    let created = autoscaler.metadata.creation_timestamp.as_ref();
+    if created.is_some_and(|created| now.duration_since(created.0).abs() < SETTLING) {
+        findings.retain(|finding| !finding.reason.starts_with("Failed") && finding.reason != "InvalidSelector");
     }
 }
 

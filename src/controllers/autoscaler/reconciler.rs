@@ -226,10 +226,15 @@ impl Autoscalers {
                 if finding.reason != AMBIGUOUS {
                     self.selectors.lock().remove(key);
                 }
-                self.warn(autoscaler, std::slice::from_ref(&finding));
+                let mut findings = vec![finding];
+                core::drop_early_failures(autoscaler, &mut findings, Timestamp::now());
+                self.warn(autoscaler, &findings);
+
                 let mut status = autoscaler.status.clone().unwrap_or_default();
-                let known = status.conditions.take().unwrap_or_default();
-                status.conditions = Some(core::conditions(known, &[finding], Timestamp::now()));
+                if !findings.is_empty() {
+                    let known = status.conditions.take().unwrap_or_default();
+                    status.conditions = Some(core::conditions(known, &findings, Timestamp::now()));
+                }
                 return status;
             }
         };
@@ -251,7 +256,6 @@ impl Autoscalers {
             let mut histories = self.histories.lock();
             core::decide(spec, target.replicas, &proposals, histories.entry(Arc::clone(key)).or_default(), now)
         };
-        self.warn(autoscaler, &decision.findings);
         let mut has_scaled = false;
         if decision.replicas != target.replicas {
             let finding = self.scale(autoscaler, &target, decision.replicas, &decision.reason).await;
@@ -262,6 +266,9 @@ impl Autoscalers {
         if has_scaled && let Some(history) = self.histories.lock().get_mut(key) {
             history.note(now, decision.replicas - target.replicas);
         }
+
+        core::drop_early_failures(autoscaler, &mut decision.findings, now);
+        self.warn(autoscaler, &decision.findings);
         core::status(autoscaler, (target.replicas, &decision, has_scaled), &proposals, now)
     }
 }

@@ -21,6 +21,9 @@ use crate::writer::Writer;
 use phalanx_api::{Status, meta};
 use phalanx_objects::{DeleteOptions, InformerEvent, ListOptions, Propagation};
 
+/// How long a deleted namespace keeps its content, as in Kubernetes. `kubectl delete -f` on a manifest that starts with
+/// its Namespace fails if the other objects are gone before it reaches them.
+const SWEEP_DELAY: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 5 });
 /// The polling interval for a namespace with remaining objects of kinds that this controller does not watch.
 const SWEEP_AGAIN: Duration = Duration::from_millis(500);
 /// The interval after a failure, such as a webhook that is down.
@@ -31,11 +34,20 @@ pub struct Namespaces {
     writer: Writer,
     watches: Watches,
     namespaces: Mutex<Index<Namespace>>,
+    /// When this leader first saw the deletion of each terminating namespace, by UID. The deletion timestamp is from
+    /// another server's clock.
+    deleted_at: Mutex<BTreeMap<String, Instant>>,
 }
 
 impl Namespaces {
     pub fn new(writer: Writer, watches: Watches) -> Namespaces {
-        Namespaces { writer, watches, namespaces: Mutex::default() }
+        Namespaces { writer, watches, namespaces: Mutex::default(), deleted_at: Mutex::default() }
+    }
+
+    /// What remains of [`SWEEP_DELAY`].
+    fn delay_left(&self, namespace: &Namespace) -> Duration {
+        let deleted_at = self.deleted_at.lock().get(uid(namespace)).copied();
+        deleted_at.map_or(Duration::ZERO, |at| SWEEP_DELAY.saturating_sub(at.elapsed()))
     }
 
     /// Deletes the objects of the namespace that are due, and returns what remains. A kind that fails does not stop the
@@ -93,6 +105,10 @@ impl Namespaces {
     }
 }
 
+fn uid(namespace: &Namespace) -> &str {
+    namespace.metadata.uid.as_deref().unwrap_or_default()
+}
+
 impl Reconciler for Namespaces {
     const NAME: &'static str = "namespaces";
 
@@ -104,11 +120,13 @@ impl Reconciler for Namespaces {
                     namespaces.namespaces.lock().applied(new);
                     // Only a terminating namespace needs an actor.
                     if new.metadata.deletion_timestamp.is_some() {
+                        namespaces.deleted_at.lock().entry(uid(new).to_owned()).or_insert_with(Instant::now);
                         keys.push(key_of(&new.metadata).into());
                     }
                 }
                 InformerEvent::Deleted(old) => {
                     namespaces.namespaces.lock().deleted(old);
+                    namespaces.deleted_at.lock().remove(uid(old));
                     keys.push(key_of(&old.metadata).into());
                 }
                 InformerEvent::Resynced => {}
@@ -140,6 +158,12 @@ impl Reconciler for Namespaces {
         if core::next(&namespace) == core::Next::Nothing {
             return Ok(Next::Settled);
         }
+
+        let delay = self.delay_left(&namespace);
+        if !delay.is_zero() {
+            return Ok(Next::After(delay));
+        }
+
         let remains = self.sweep(&key).await;
         match core::after_sweep(&namespace, &remains, Timestamp::now()) {
             AfterSweep::Finalize => {

@@ -98,7 +98,11 @@ async fn a_namespace_is_emptied_and_deleted() {
     let map: ConfigMap = serde_json::from_value(json!({"metadata": {"name": "cm"}, "data": {"a": "b"}})).unwrap();
     cluster.registry.api::<ConfigMap>().create(Some("doomed"), &map, &options).await.unwrap();
     cluster.ready_pods(3).await;
+    let begun = std::time::Instant::now();
     cluster.registry.api::<Namespace>().delete(None, "doomed", &DeleteOptions::default()).await.unwrap();
+    let lacks_map = |all: &[ConfigMap]| all.iter().all(|map| map.metadata.name.as_deref() != Some("cm"));
+    cluster.until::<ConfigMap>("the content is deleted", lacks_map).await;
+    assert!(begun.elapsed().as_secs() >= 1, "a client first has time to delete it");
     let gone = |all: &[Namespace]| all.iter().all(|namespace| namespace.metadata.name.as_deref() != Some("doomed"));
     cluster.until::<Namespace>("the namespace is gone", gone).await;
     assert!(cluster.list::<Pod>().await.is_empty());

@@ -107,3 +107,17 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn failures_are_reported_only_after_the_first_15_seconds() {
+    let created = Timestamp::from_second(1_800_000_000).unwrap();
+    let mut autoscaler = HorizontalPodAutoscaler::default();
+    autoscaler.metadata.creation_timestamp = Some(Time(created));
+    let reasons = ["FailedGetScale", "FailedGetResourceMetric", "InvalidSelector", "AmbiguousSelector"];
+
+    for (age, reported) in [(0, 1), (15, 1), (16, 4), (-3_600, 4)] {
+        let mut findings = reasons.map(|reason| Finding::new("ScalingActive", false, reason, "")).to_vec();
+        drop_early_failures(&autoscaler, &mut findings, created + SignedDuration::from_secs(age));
+        assert_eq!(findings.len(), reported, "after {age} s");
+    }
+}
