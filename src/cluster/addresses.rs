@@ -146,7 +146,7 @@ impl AddressFile {
         let own = local.transport.parse::<SocketAddr>().ok().map(|at| at.ip()).filter(|ip| !ip.is_loopback());
         let interface = own.and_then(|own| assigned().into_iter().find(|(ip, _)| *ip == own));
         // The nodes of `up` always get explicit names, and never move to another machine.
-        let machine = machine().filter(|_| !dir.is_in_cluster());
+        let machine = machine().filter(|_| !dir.is_of_local_cluster());
         let file = Self { advertised, interface: interface.map(|(_, interface)| interface), machine };
         if file != Self::load(dir)? {
             layout::save(&dir.addresses(), &file)?;

@@ -423,6 +423,13 @@ impl NodeDir {
         shared(&self.0) != self.0
     }
 
+    /// Returns whether this directory is inside that of a cluster that `up` has created or begun. The parent of a
+    /// standalone node may also be named `nodes`.
+    pub fn is_of_local_cluster(&self) -> bool {
+        let cluster = ClusterDir(shared(&self.0).to_owned());
+        self.is_in_cluster() && (cluster.cluster_file().exists() || cluster.beginning().exists())
+    }
+
     /// Returns the other node directories in the same cluster directory.
     pub fn neighbours(&self) -> Vec<NodeDir> {
         let nodes = self.0.parent().filter(|nodes| nodes.ends_with("nodes"));

@@ -26,7 +26,7 @@ impl Ended {
     pub fn find(dir: &Path) -> Option<Self> {
         let dir = NodeDir(dir.into());
         let node = dir.known().ok()??;
-        let is_standalone = !dir.is_in_cluster() && matches!(ClusterDir(dir.0.clone()).load(), Ok(None));
+        let is_standalone = !dir.is_of_local_cluster() && matches!(ClusterDir(dir.0.clone()).load(), Ok(None));
         let has_ended = matches!(identity::running(&dir), Ok(None));
         (is_standalone && has_ended).then_some(Self { dir, node })
     }
@@ -131,7 +131,7 @@ mod tests {
     #[tokio::test]
     async fn leftover_processes_of_a_standalone_node_are_killed_once_it_has_stopped() {
         let place = tempfile::tempdir().expect("tempdir");
-        let dir = NodeDir(place.path().join("node"));
+        let dir = NodeDir(place.path().join("nodes/one"));
         std::fs::create_dir_all(dir.agent()).expect("made");
         assert!(Ended::find(&dir.0).is_none(), "the directory has no node");
         let member = MemberRecord { name: "w1".into(), index: 1, agent: true, ..MemberRecord::default() };
@@ -140,6 +140,11 @@ mod tests {
         record_running(&dir).expect("written");
         assert!(Ended::find(&dir.0).is_none(), "it runs");
         std::fs::remove_file(dir.run_file()).expect("removed");
+
+        let cluster = ClusterDir(place.path().to_owned());
+        cluster.save(&plan(&UpOptions::of_processes(cluster.0.clone(), "c", 1, 1)).expect("planned")).expect("saved");
+        assert!(Ended::find(&dir.0).is_none(), "it belongs to the cluster of `up`");
+        std::fs::remove_file(cluster.cluster_file()).expect("removed");
 
         let mut shim = FakeShim::start(&dir);
         let ended = Ended::find(&dir.0).expect("a stopped node");
