@@ -35,7 +35,7 @@ use super::api_server::usable::Usable;
 use super::backup::takeover;
 use super::failover::fencing;
 use super::member::images;
-use super::member::metrics::MetricsRequest;
+use super::member::metrics;
 use super::member::server::Server;
 use super::member::sharding::program_tree;
 use super::member::supervision::{Fatal, Supervision};
@@ -518,8 +518,7 @@ impl NodeAccess for View {
     }
 
     async fn figures(&self, node: &str) -> Result<String, Status> {
-        let asked = self.transport.ask(node, MEMBERSHIP_PATH, &MetricsRequest, USAGE_TIMEOUT);
-        asked.await.map_err(|error| unreachable(node, &error))
+        metrics::fetch(&self.transport, node, USAGE_TIMEOUT).await.map_err(|error| unreachable(node, &error))
     }
 
     async fn tree(&self, node: &str, path: &str) -> Result<Value, Status> {

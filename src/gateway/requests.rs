@@ -27,6 +27,8 @@ const LABELS: [&str; 7] = ["verb", "group", "version", "resource", "subresource"
 const SEPARATOR: &str = "/";
 /// The number of label sets whose handles are kept. Further ones are looked up for each request.
 const HANDLES_MAX: usize = 1_024;
+/// The number of series of each histogram. All verbs and scopes of the built-in resources need about 1,000.
+const HISTOGRAMS_MAX: usize = 1_500;
 const APPLY: &str = "application/apply-patch";
 
 /// The request metrics of one gateway.
@@ -41,6 +43,8 @@ pub struct Requests {
 impl Requests {
     pub fn of(metrics: &Metrics) -> Requests {
         let of_kind = |kind: &'static str| ::metrics::gauge!(IN_FLIGHT, "request_kind" => kind);
+        metrics.reserve(DURATION, HISTOGRAMS_MAX);
+        metrics.reserve(SLI_DURATION, HISTOGRAMS_MAX);
         metrics.record(|| {
             ::metrics::describe_counter!(COUNT, "Requests, by verb, resource and response code");
             ::metrics::describe_histogram!(DURATION, "Latency of requests that are not long-running");
@@ -229,6 +233,28 @@ mod tests {
             assert_eq!(count("pods"), Some(round));
             assert!(!metrics.text().contains("widgets"), "{}", metrics.text());
         }
+    }
+
+    #[test]
+    fn every_verb_of_every_builtin_resource_has_a_series() {
+        let metrics = Metrics::default();
+        let requests = Requests::of(&metrics);
+        let of_one = ["GET", "POST", "PUT", "PATCH", "APPLY", "DELETE"].map(|verb| (verb, "", "resource"));
+        let of_status = ["GET", "PUT", "PATCH", "APPLY"].map(|verb| (verb, "status", "resource"));
+        let of_all = [
+            ("LIST", "", "namespace"),
+            ("LIST", "", "cluster"),
+            ("DELETE", "", "namespace"),
+            ("DELETE", "", "cluster"),
+        ];
+
+        for kind in Kinds::builtin().iter() {
+            for (verb, subresource, scope) in of_one.iter().chain(&of_status).chain(&of_all).copied() {
+                let asked = [verb, &kind.group, &kind.version, &kind.plural, subresource, scope, ""].join(SEPARATOR);
+                requests.series.record((asked, StatusCode::OK), Duration::ZERO);
+            }
+        }
+        assert!(metrics.says("phalanx_metrics_series_refused_total 0"));
     }
 
     #[test]

@@ -19,8 +19,8 @@ use metrics::{
 /// The media type of [`Metrics::text`].
 pub const MEDIA_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Maximum number of sample lines. A histogram has one per bucket and three more. This keeps the text below the 4 MiB
-/// limit of a message between nodes.
+/// Maximum number of sample lines, apart from those of [`Metrics::reserve`]. A histogram has one per bucket and three
+/// more.
 const LINES_MAX: usize = 16_000;
 /// Maximum per metric name. Users control how many request series exist, and must not crowd out the other metrics.
 const LINES_OF_NAME_MAX: usize = 4_500;
@@ -47,6 +47,8 @@ struct Known {
     lines: usize,
     /// The number of lines per metric name.
     of_name: BTreeMap<String, usize>,
+    /// The metrics that have a limit of their own, in series. They do not count in `lines`.
+    reserved: BTreeMap<&'static str, usize>,
     /// The help text of each metric.
     help: BTreeMap<String, String>,
 }
@@ -71,6 +73,11 @@ impl Metrics {
     /// Makes this the current thread's recorder while `work` runs.
     pub fn record<T>(&self, work: impl FnOnce() -> T) -> T {
         metrics::with_local_recorder(self, work)
+    }
+
+    /// Lets a metric have up to `series_max` series, whatever the others use. Call this before it is first recorded.
+    pub fn reserve(&self, name: &'static str, series_max: usize) {
+        self.write().reserved.insert(name, series_max);
     }
 
     /// Renders all metrics.
@@ -108,9 +115,11 @@ impl Metrics {
 
     /// Like [`Metrics::forget`], for the series that `keep` rejects.
     pub fn retain(&self, keep: impl Fn(&Key) -> bool) {
-        let Known { series, lines, of_name, .. } = &mut *self.write();
+        let Known { series, lines, of_name, reserved, .. } = &mut *self.write();
         for (key, dropped) in series.extract_if(|key, _| !keep(key)) {
-            *lines -= dropped.lines();
+            if !reserved.contains_key(key.name()) {
+                *lines -= dropped.lines();
+            }
             if let Some(lines) = of_name.get_mut(key.name()) {
                 *lines -= dropped.lines();
             }
@@ -146,11 +155,15 @@ impl Metrics {
         }
         let series = new();
         let of_name = known.of_name.get(key.name()).copied().unwrap_or_default() + series.lines();
-        if of_name > LINES_OF_NAME_MAX || known.lines + series.lines() > LINES_MAX {
+        let (lines, of_name_max) = match known.reserved.get(key.name()) {
+            Some(series_max) => (known.lines, series_max * series.lines()),
+            None => (known.lines + series.lines(), LINES_OF_NAME_MAX),
+        };
+        if of_name > of_name_max || lines > LINES_MAX {
             self.0.refused.fetch_add(1, Ordering::Relaxed);
             return None;
         }
-        known.lines += series.lines();
+        known.lines = lines;
         known.of_name.insert(key.name().to_owned(), of_name);
         known.series.insert(key.clone(), series.clone());
         Some(series)
@@ -347,6 +360,22 @@ mod tests {
         assert!(lines.contains(&format!("{REFUSED} 3")));
         assert_eq!(lines.iter().filter(|line| line.starts_with("many_total")).count(), LINES_OF_NAME_MAX);
         assert!(lines.contains(&"other_total 1".to_owned()), "others have their place");
+    }
+
+    #[test]
+    fn a_reserved_metric_has_its_own_limit() {
+        let metrics = Metrics::default();
+        metrics.reserve("took_seconds", 1_000);
+        metrics.record(|| {
+            for number in 0..1_002 {
+                metrics::histogram!("took_seconds", "number" => number.to_string()).record(1.0);
+            }
+            metrics::counter!("other_total").increment(1);
+        });
+        assert!(metrics.says(&format!("{REFUSED} 2")));
+
+        metrics.forget("took_seconds");
+        assert!(metrics.says("other_total 1"));
     }
 
     #[test]

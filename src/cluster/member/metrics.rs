@@ -4,9 +4,12 @@
 //! store, connections) is copied at each scrape, under the Kubernetes and etcd metric names where those exist. Members
 //! accept scrapes only from servers, which authorize the client.
 
+use std::io::{self, Read};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use flate2::Compression;
+use flate2::read::{DeflateDecoder, DeflateEncoder};
 use metrics::{counter, gauge, histogram};
 use phalanx_actors::System;
 use phalanx_failover::endpoint::{LeaseStatus, LeaseView, NodeEvent};
@@ -15,15 +18,26 @@ use phalanx_gateway::process_metrics;
 use phalanx_node::Agent;
 use phalanx_store::{Role, Store, StoreStatus};
 use phalanx_sys::metrics::Metrics;
-use phalanx_transport::{PeerInfo, PeerState, Remote};
+use phalanx_transport::{AskError, PeerInfo, PeerState, Remote, Transport};
 use serde::{Deserialize, Serialize};
 
 use super::{Shared, sharding};
 use crate::membership::roster::{MEMBERSHIP_PATH, for_servers};
 
+const LOST: &str = "phalanx_nodes_lost_total";
+const BACK: &str = "phalanx_nodes_back_total";
+const SUSPECTED: &str = "phalanx_nodes_suspected_total";
 /// Metrics that only the leader exports.
 const LEASES: &str = "phalanx_leases";
 const LEASE_AGE: &str = "phalanx_lease_age_max_seconds";
+
+/// A longer text is sent compressed, because a message between nodes is limited to 4 MiB. Only the request metrics of
+/// a server can reach this.
+const PLAIN_BYTES_MAX: usize = 3 << 20;
+/// The response to [`MetricsRequest`] for a longer text.
+const TOO_LONG: &str = "the metrics are too long to be sent uncompressed";
+/// A compressed text that expands to more is rejected.
+const TEXT_BYTES_MAX: u64 = 32 << 20;
 
 /// Requests all metrics of a member.
 #[derive(Serialize, Deserialize)]
@@ -35,20 +49,67 @@ impl Remote for MetricsRequest {
     type Reply = String;
 }
 
-/// Answers [`MetricsRequest`] to servers. Called on every member.
+/// Requests the metrics of a member that has responded with [`TOO_LONG`].
+#[derive(Serialize, Deserialize)]
+struct CompressedMetricsRequest;
+
+impl Remote for CompressedMetricsRequest {
+    const NAME: &'static str = "CompressedMetrics";
+    /// The text, compressed with DEFLATE.
+    type Reply = Vec<u8>;
+}
+
+/// Returns the metrics of the member `node`, which may be this one.
+pub(crate) async fn fetch(transport: &Transport, node: &str, timeout: Duration) -> Result<String, AskError> {
+    match transport.ask(node, MEMBERSHIP_PATH, &MetricsRequest, timeout).await {
+        Err(AskError::Remote(why)) if why == TOO_LONG => {}
+        plain => return plain,
+    }
+
+    let compressed = transport.ask(node, MEMBERSHIP_PATH, &CompressedMetricsRequest, timeout).await?;
+    let text = tokio::task::spawn_blocking(move || decompress(&compressed)).await;
+    let text = text.unwrap_or_else(|error| Err(error.into()));
+    text.map_err(|error| AskError::BadReply { path: MEMBERSHIP_PATH.to_owned(), reason: error.to_string() })
+}
+
+/// Answers the requests for metrics to servers. Called on every member.
 pub(crate) fn serve(member: &Shared, system: &System, agent: &Arc<Agent>) {
+    answer::<MetricsRequest>(member, system, agent, |text| match text.len() <= PLAIN_BYTES_MAX {
+        true => Ok(text),
+        false => Err(io::Error::other(TOO_LONG)),
+    });
+    answer::<CompressedMetricsRequest>(member, system, agent, |text| compress(&text));
+}
+
+fn answer<R: Remote>(member: &Shared, system: &System, agent: &Arc<Agent>, encode: fn(String) -> io::Result<R::Reply>) {
     let (of, system, agent) = (member.clone(), system.clone(), agent.clone());
     let servers = member.roster.servers();
-    member.transport.serve(MEMBERSHIP_PATH, move |peer, MetricsRequest| {
+    member.transport.serve(MEMBERSHIP_PATH, move |peer, _: R| {
         let allowed = for_servers(&servers, &peer.node);
         let (of, system, agent) = (of.clone(), system.clone(), agent.clone());
         async move {
             allowed?;
             // Keep the work off the thread that renews leases.
-            let text = tokio::task::spawn_blocking(move || text(&of, &system, &agent)).await;
-            text.map_err(|error| error.to_string())
+            let reply = tokio::task::spawn_blocking(move || encode(text(&of, &system, &agent))).await;
+            reply.unwrap_or_else(|error| Err(error.into())).map_err(|error| error.to_string())
         }
     });
+}
+
+fn compress(text: &str) -> io::Result<Vec<u8>> {
+    let mut compressed = Vec::new();
+    DeflateEncoder::new(text.as_bytes(), Compression::default()).read_to_end(&mut compressed)?;
+    Ok(compressed)
+}
+
+fn decompress(compressed: &[u8]) -> io::Result<String> {
+    let mut text = String::new();
+    let mut decoder = DeflateDecoder::new(compressed).take(TEXT_BYTES_MAX);
+    decoder.read_to_string(&mut text)?;
+    if decoder.limit() == 0 {
+        return Err(io::Error::other("the metrics are too long"));
+    }
+    Ok(text)
 }
 
 fn text(member: &Shared, system: &System, agent: &Agent) -> String {
@@ -63,26 +124,30 @@ fn text(member: &Shared, system: &System, agent: &Agent) -> String {
             sharding::metrics::record(&host.report());
         }
         if let Some(server) = &member.server {
+            node_events();
             store(&server.store.status(), !*member.leases.in_touch().borrow());
         }
     });
     member.figures.text() + &process_metrics()
 }
 
+/// Creates the counters of [`note`]. Prometheus sees no increase in a series that starts at 1.
+fn node_events() {
+    counter!(description: "Nodes that this server declared lost", LOST).increment(0);
+    counter!(description: "Nodes that joined or returned", BACK).increment(0);
+    counter!(description: "Nodes that this server suspected", SUSPECTED).increment(0);
+}
+
 /// Counts a node that the leader has declared suspect, lost or back.
 pub(crate) fn note(metrics: &Metrics, event: &NodeEvent) {
     metrics.record(|| match event {
         NodeEvent::Lost { silent_ms, .. } => {
-            counter!(description: "Nodes that this server declared lost", "phalanx_nodes_lost_total").increment(1);
+            counter!(LOST).increment(1);
             histogram!(description: "Time since the last heartbeat when a node was declared lost", "phalanx_node_loss_silence_seconds")
                 .record(Duration::from_millis(*silent_ms));
         }
-        NodeEvent::Back { .. } => {
-            counter!(description: "Nodes that joined or returned", "phalanx_nodes_back_total").increment(1);
-        }
-        NodeEvent::Away { .. } => {
-            counter!(description: "Nodes that this server suspected", "phalanx_nodes_suspected_total").increment(1);
-        }
+        NodeEvent::Back { .. } => counter!(BACK).increment(1),
+        NodeEvent::Away { .. } => counter!(SUSPECTED).increment(1),
         NodeEvent::Leaving { .. } => {}
     });
 }
@@ -166,7 +231,32 @@ fn number(is_so: bool) -> f64 {
 
 #[cfg(test)]
 mod tests {
+    use phalanx_security::TokenRole;
+
     use super::*;
+    use crate::pki::renewal::tests::{World, token};
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn long_metrics_reach_servers_only_and_losses_are_counted_from_zero() {
+        let world = World::new();
+        let server = world.found("n1").await;
+        let timeout = Duration::from_secs(60);
+        let Shared { transport, figures, .. } = server.shared();
+        let text = fetch(transport, "n1", timeout).await.expect("metrics");
+        assert!(
+            text.contains("\nphalanx_nodes_lost_total 0\n") && text.contains("\nphalanx_nodes_suspected_total 0\n")
+        );
+
+        figures.record(|| gauge!("long", "label" => "x".repeat(5 << 20)).set(1.0));
+        assert!(fetch(transport, "n1", timeout).await.expect("metrics").len() > 5 << 20);
+
+        let join = token(&server, TokenRole::Agent, 1).await;
+        let agent = world.start("w1", TokenRole::Agent, Some(&join)).await.expect("joins");
+        let asked = agent.shared().transport.ask("n1", MEMBERSHIP_PATH, &CompressedMetricsRequest, timeout).await;
+        assert!(matches!(asked, Err(AskError::Remote(_))));
+        agent.stop(true).await;
+        server.stop(true).await;
+    }
 
     fn has(metrics: &Metrics, lines: &[&str]) {
         for line in lines {
