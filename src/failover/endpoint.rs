@@ -180,6 +180,8 @@ struct State {
     /// The configured timeouts: the cluster's, and those of nodes that have their own.
     ranges: (Option<TimeoutRange>, HashMap<String, TimeoutRange>),
     next_tune: Millis,
+    /// Whether the current lapse of the lease was logged, so that its end is logged too.
+    has_warned: bool,
 }
 
 struct Leading {
@@ -245,6 +247,7 @@ impl LeaseEndpoint {
                 server_restarts_until: 0,
                 ranges: Default::default(),
                 next_tune: 0,
+                has_warned: false,
             }),
             transport,
         });
@@ -737,13 +740,19 @@ impl Shared {
                 RenewalAction::Fence => {
                     if self.state.lock().renewal.is_cut_off(now) {
                         tracing::warn!("the lease has lapsed: this node may be declared lost");
+                        self.state.lock().has_warned = true;
                     }
                     self.status.send_modify(|status| {
                         status.fenced = true;
                         status.lapses += 1;
                     });
                 }
-                RenewalAction::Unfence => self.status.send_modify(|status| status.fenced = false),
+                RenewalAction::Unfence => {
+                    self.status.send_modify(|status| status.fenced = false);
+                    if std::mem::take(&mut self.state.lock().has_warned) {
+                        tracing::info!("this node holds its lease again");
+                    }
+                }
                 RenewalAction::Follow { leader, term } => {
                     // Two threads may get here in either order.
                     self.status.send_if_modified(|status| {

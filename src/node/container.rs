@@ -231,7 +231,8 @@ impl ContainerActor {
         self.waited = Some((waits.is_pull, tries + 1));
         let pause = waits.pause(tries);
         let Waits { reason, message, is_pull } = waits;
-        let image = self.slot.run.lock().view().image.clone().unwrap_or_default();
+        let of_volume = self.slot.base.as_ref().and_then(|base| base.missing_volume_image(&self.slot.spec.name));
+        let image = of_volume.or_else(|| self.slot.run.lock().view().image.clone()).unwrap_or_default();
         // The Pod actor reports a new sandbox.
         let is_renewed = self.slot.base.as_ref().is_some_and(|base| base.is_renewed());
         if let Some(why) = failure(reason, &message).filter(|_| !is_renewed) {

@@ -12,6 +12,8 @@ use super::container::Part;
 const STARTED: &str = "kubelet_started_containers_total";
 const ERRORS: &str = "kubelet_started_containers_errors_total";
 const RESTARTED: &str = "phalanx_container_restarts_total";
+const USER_NAMESPACED: &str = "kubelet_started_user_namespaced_pods_total";
+const USER_NAMESPACED_ERRORS: &str = "kubelet_started_user_namespaced_pods_errors_total";
 /// Dashboards discover kubelets by this metric.
 const OPERATIONS: &str = "kubelet_runtime_operations_total";
 const OPERATION_ERRORS: &str = "kubelet_runtime_operations_errors_total";
@@ -50,6 +52,8 @@ pub(crate) struct Counts {
     init: [Counter; 2],
     ephemeral: [Counter; 2],
     restarted: Counter,
+    user_namespaced: Counter,
+    user_namespaced_errors: Counter,
     pub(crate) run_sandbox: Operation,
     #[cfg_attr(not(feature = "containers"), expect(dead_code, reason = "the metrics are the same in every build"))]
     pub(crate) pull_image: Operation,
@@ -66,6 +70,8 @@ impl Counts {
             metrics::describe_counter!(STARTED, "Containers that were started");
             metrics::describe_counter!(ERRORS, "Containers whose program could not be started");
             metrics::describe_counter!(RESTARTED, "Containers that were restarted");
+            metrics::describe_counter!(USER_NAMESPACED, "Attempts to start a pod with a user namespace");
+            metrics::describe_counter!(USER_NAMESPACED_ERRORS, "Failed attempts to start a pod with a user namespace");
             metrics::describe_counter!(OPERATIONS, "Runtime operations");
             metrics::describe_counter!(OPERATION_ERRORS, "Runtime operations that failed");
             metrics::describe_histogram!(OPERATION_DURATION, "Duration of runtime operations");
@@ -75,6 +81,8 @@ impl Counts {
                 init: of_type("init_container"),
                 ephemeral: of_type("ephemeral_container"),
                 restarted: metrics::counter!(RESTARTED),
+                user_namespaced: metrics::counter!(USER_NAMESPACED),
+                user_namespaced_errors: metrics::counter!(USER_NAMESPACED_ERRORS),
                 run_sandbox: Operation::of("run_podsandbox"),
                 pull_image: Operation::of("pull_image"),
                 start_container: Operation::of("start_container"),
@@ -97,6 +105,12 @@ impl Counts {
         if attempt > 0 {
             self.restarted.increment(1);
         }
+    }
+
+    /// Records an attempt to create the sandbox of a pod with `hostUsers: false`.
+    pub(crate) fn user_namespaced(&self, is_done: bool) {
+        self.user_namespaced.increment(1);
+        self.user_namespaced_errors.increment(u64::from(!is_done));
     }
 
     /// Records that a container's program could not be started.
@@ -135,7 +149,11 @@ mod tests {
         counts.failed(Part::Ephemeral);
         counts.start_container.ended(Duration::from_millis(3), true);
         counts.start_container.ended(Duration::from_millis(3), false);
+        counts.user_namespaced(true);
+        counts.user_namespaced(false);
         for line in [
+            "kubelet_started_user_namespaced_pods_total 2",
+            "kubelet_started_user_namespaced_pods_errors_total 1",
             r#"kubelet_runtime_operations_total{operation_type="start_container"} 2"#,
             r#"kubelet_runtime_operations_errors_total{operation_type="start_container"} 1"#,
             r#"kubelet_runtime_operations_duration_seconds_count{operation_type="start_container"} 2"#,

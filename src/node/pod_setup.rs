@@ -139,6 +139,8 @@ pub(crate) struct Base {
     devices: tokio::sync::Mutex<Option<Arc<Devices>>>,
     /// The image that each container was started from, by name. This is the `imageID` in its status.
     images: Mutex<HashMap<String, String>>,
+    /// The volume's image that a container could not get at its last attempt, by container name.
+    missing_volume_images: Mutex<HashMap<String, String>>,
     /// Whether the sandbox was recreated and the init containers have not run in it.
     renewed: AtomicBool,
 }
@@ -151,6 +153,7 @@ impl Base {
             volumes: tokio::sync::Mutex::default(),
             devices: tokio::sync::Mutex::default(),
             images: Mutex::default(),
+            missing_volume_images: Mutex::default(),
             renewed: AtomicBool::new(false),
         })
     }
@@ -210,8 +213,14 @@ impl Base {
         runtime: &dyn Runtime,
         stop: &Stop,
     ) -> Result<Image, RuntimeError> {
+        self.missing_volume_images.lock().remove(&container.name);
         let name = container.image.clone().unwrap_or_default();
         self.image(name, container.image_pull_policy.as_deref(), field, runtime, stop).await
+    }
+
+    /// The image of a volume, if the last attempt to create this container failed for lack of it.
+    pub(crate) fn missing_volume_image(&self, container: &str) -> Option<String> {
+        self.missing_volume_images.lock().get(container).cloned()
     }
 
     /// Completes a container's runtime spec from its image and the pod's resources.
@@ -233,7 +242,9 @@ impl Base {
         let mut images = Vec::new();
         for (source, of) in volumes.images(container) {
             let policy = of.policy.as_deref().or(is_latest(&of.name).then_some("Always"));
-            let image = self.image(of.name.clone(), policy, field, runtime, stop).await?;
+            let image = self.image(of.name.clone(), policy, field, runtime, stop).await.inspect_err(|_| {
+                self.missing_volume_images.lock().insert(container.name.clone(), of.name.clone());
+            })?;
             for mount in mounts.iter_mut().filter(|mount| mount.source == source) {
                 mount.image = Some(ImageFiles { id: image.digest.clone(), layers: image.layers.clone() });
             }
@@ -394,6 +405,9 @@ impl Base {
         // An existing sandbox does not count as an operation.
         if sandbox.as_ref().map_or(true, |sandbox| sandbox.created) {
             self.agent.counts.run_sandbox.ended(asked.elapsed(), sandbox.is_ok());
+            if self.pod.spec.as_ref().is_some_and(|spec| spec.host_users == Some(false)) {
+                self.agent.counts.user_namespaced(sandbox.is_ok());
+            }
         }
         let sandbox = sandbox.map_err(|error| match error {
             RuntimeError::Volume { volume, why } => {

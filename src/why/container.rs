@@ -149,14 +149,19 @@ impl Container<'_> {
 
     fn waits(&self, reason: &str, message: &str) -> Option<Finding> {
         let (name, image) = (self.name, str_at(self.spec, "/image"));
+        // That may be the image of a volume.
+        let other = image_of_back_off(message).filter(|named| usual(named) != usual(image));
         let (reason, message) = match reason {
             "ImagePullBackOff" => last_try(message).unwrap_or((reason, message)),
             _ => (reason, message),
         };
         let why = if message.is_empty() { reason } else { message };
         let about_image = || {
-            let what = format!("Container {name} cannot get its image {image}");
-            Finding::new(because(&what, pull_error_cause(image, why)))
+            let what = match other {
+                Some(other) => format!("Container {name} cannot get the image {other}"),
+                None => format!("Container {name} cannot get its image {image}"),
+            };
+            Finding::new(because(&what, pull_error_cause(other.unwrap_or(image), why)))
         };
         Some(match reason {
             // These states are explained at the pod level.
@@ -306,6 +311,11 @@ fn config_help(message: &str) -> Option<&'static str> {
 fn last_try(message: &str) -> Option<(&str, &str)> {
     let (_, failed) = message.strip_prefix("Back-off pulling image ")?.split_once("\": ")?;
     failed.split_once(": ")
+}
+
+/// The image that a back-off message names.
+fn image_of_back_off(message: &str) -> Option<&str> {
+    message.strip_prefix("Back-off pulling image \"")?.split_once('"').map(|(image, _)| image)
 }
 
 /// Strips the image name from a pull error, because the finding already names it. Errors about another image (that of

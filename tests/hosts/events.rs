@@ -39,6 +39,10 @@ fn pod_events_report_image_pulls_and_policy_decisions() {
     };
     world.apply(&pod("here", "busybox"));
     world.apply(&pod("nowhere", "127.0.0.1:1/none:1"));
+    let mut no_data: Value = serde_json::from_str(&pod("no-data", "busybox")).expect("JSON");
+    no_data["spec"]["volumes"] = json!([{"name": "data", "image": {"reference": "127.0.0.1:1/data:1"}}]);
+    no_data["spec"]["containers"][0]["volumeMounts"] = json!([{"name": "data", "mountPath": "/data"}]);
+    world.apply(&no_data.to_string());
     // The shell survives when the kernel kills the other process.
     let mut greedy: Value = serde_json::from_str(&pod("greedy", "busybox")).expect("JSON");
     greedy["spec"]["containers"][0]["command"] =
@@ -60,6 +64,7 @@ fn pod_events_report_image_pulls_and_policy_decisions() {
         ("nowhere", "Pulling", "Pulling image \"127.0.0.1:1/none:1\""),
         ("nowhere", "Failed", "Failed to pull image \"127.0.0.1:1/none:1\""),
         ("nowhere", "Failed", "Error: ErrImagePull"),
+        ("no-data", "BackOff", "Back-off pulling image \"127.0.0.1:1/data:1\""),
         ("nowhere", "BackOff", "Back-off pulling image \"127.0.0.1:1/none:1\""),
     ] {
         world.wait_for(&format!("told: {says}"), |world| told(world, pod, reason, says));

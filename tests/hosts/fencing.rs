@@ -217,6 +217,7 @@ fn exclusive_pod_never_runs_twice_under_any_fault() {
         outage
     };
     endure(&world, "an agent's machine reaches no server, then all but the leader", AGENT, Runs::Anywhere, fault);
+    world.wait_for("it logs the end of the lapse", |world| world.log(AGENT).contains("holds its lease again"));
     rest(&world);
 
     let kills = |world| faults::signal(world, AGENT, Signal::SIGKILL);

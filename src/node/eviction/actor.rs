@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Container;
+use parking_lot::Mutex;
 use phalanx_actors::{Actor, Ctx, Exit, System};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -67,7 +68,12 @@ pub struct EvictionActor {
 impl Actor for EvictionActor {
     fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
         let parent = ctx.path().rsplit_once('/').map_or("", |(parent, _)| parent);
-        let evictor = Evictor { here: self.clone(), system: ctx.system(), pods: format!("{parent}/pods") };
+        let evictor = Evictor {
+            here: self.clone(),
+            system: ctx.system(),
+            pods: format!("{parent}/pods"),
+            logged: Arc::default(),
+        };
         #[cfg(feature = "containers")]
         if let Some(all_pods) = self.all_pods.clone() {
             ctx.spawn(limit_all_pods(all_pods));
@@ -84,6 +90,8 @@ struct Evictor {
     system: System,
     /// The path of the pods' actors.
     pods: String,
+    /// The UIDs of the pods whose eviction was logged. The order is repeated until a pod has stopped.
+    logged: Arc<Mutex<BTreeSet<String>>>,
 }
 
 /// Handles the machine's shortages one at a time.
@@ -173,7 +181,11 @@ impl Evictor {
     }
 
     fn evict(&self, known: &Assignment, message: String, disruption: bool, grace_seconds: u64) {
-        tracing::info!(pod = known.key(), why = message, "evicted");
+        self.logged.lock().retain(|uid| self.here.assignments.find(uid).is_some());
+        if self.logged.lock().insert(known.uid().to_owned()) {
+            tracing::info!(pod = known.key(), why = message, "evicted");
+        }
+
         let failure = Failure { reason: EVICTED.to_owned(), message, disruption };
         let order = Fail { uid: known.uid().to_owned(), failure, grace_seconds };
         // If the pod's actor is restarting, the next check sends the message again.

@@ -59,8 +59,10 @@ impl Images {
     pub(crate) async fn collect(&self, all: bool) {
         let log_result = |collected: Result<Collected, ImageError>| match collected {
             Ok(Collected { removed, freed_bytes, missing_bytes }) => {
-                if freed_bytes > 0 || !removed.is_empty() {
+                if !removed.is_empty() {
                     tracing::info!(images = removed.join(", "), bytes = freed_bytes, "removed unused images");
+                } else if freed_bytes > 0 {
+                    tracing::info!(bytes = freed_bytes, "removed image data that had no name and was not in use");
                 }
                 if !all && missing_bytes > 0 {
                     tracing::warn!(

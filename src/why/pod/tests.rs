@@ -191,6 +191,10 @@ fn image_is_named_once_before_its_error() {
     }
     let said = why(waiting("ImagePullBackOff", "Back-off pulling image \"web:1\""), &[]);
     assert!(said.contains("its image web:1: Back-off pulling image \"web:1\"."), "others say no more: {said}");
+
+    let of_volume = "Back-off pulling image \"r/data:1\": ErrImagePull: cannot pull r/data:1: r: gone";
+    let said = why(waiting("ImagePullBackOff", of_volume), &[]);
+    assert!(said.contains("cannot get the image r/data:1: r: gone."), "{said}");
 }
 
 #[test]
