@@ -119,6 +119,9 @@ impl ClusterFile {
         }
         file.ssh.user.iter().try_for_each(|user| check_word("ssh.user", user))?;
         check_settings(&file.settings).map_err(|why| format!("settings: {why}"))?;
+        if file.settings.get("provider-id").is_some() {
+            return Err("settings: provider-id names one machine; move it to the settings of a host".into());
+        }
         file.files.keys().try_for_each(|name| node_files::check(name))?;
         let public_address = file.ingress.as_ref().map(IngressSection::check).transpose();
         let public_address = public_address.map_err(|error| format!("ingress: {error}"))?.flatten();
@@ -261,6 +264,7 @@ mod tests {
         for (top, host, expected) in [
             ("settings: {join: phx1.secret}", "", "a token does not belong"),
             ("", ", settings: {join: phx1.secret}", "host s1: join"),
+            ("settings: {provider-id: 'hcloud://1'}", "", "names one machine"),
             ("settings: {runtim: oci}", "", "did you mean runtime"),
             (
                 "ingress: {public-address: 192.0.2.80}",

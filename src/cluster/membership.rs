@@ -9,9 +9,11 @@
 //! /phalanx/lost/<name>       the incarnation of a node that the leader has declared lost
 //! /phalanx/joining/<name>    SHA-256 of an admitted machine's key, which may repeat its join until it has connected
 //! /phalanx/voteless/<name>   marks a demoted server
+//! /phalanx/deleted/<name>    the index of an agent whose Node was deleted, see `deleted`
 //! /phalanx/removed/<name>    the cutoff time for the name's revoked certificates, see `departed`
 //! ```
 //! Two members never have the same index or the same name.
+pub(crate) mod deleted;
 pub(super) mod departed;
 pub(crate) mod domain;
 pub(crate) mod enroll;

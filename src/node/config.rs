@@ -83,6 +83,8 @@ pub struct AgentConfig {
 pub struct AgentOptions {
     /// Labels that are written to the Node only when they change here, so that an administrator can edit them.
     pub labels: BTreeMap<String, String>,
+    /// The `spec.providerID` of the Node.
+    pub provider_id: Option<String>,
     /// The resources that pods must leave to the machine.
     pub reserved: Reserved,
     /// Keeps pods from selecting the runtime `process`. The node still adopts and stops the processes that it has.

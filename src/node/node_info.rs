@@ -219,6 +219,7 @@ impl NodeInfo {
             },
             spec: Some(NodeSpec {
                 taints: (!config.taints.is_empty()).then(|| config.taints.clone()),
+                provider_id: self.options.provider_id.clone(),
                 pod_cidr: ranges.first().cloned(),
                 pod_cidrs: (!ranges.is_empty()).then_some(ranges),
                 ..NodeSpec::default()

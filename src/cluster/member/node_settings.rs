@@ -1,5 +1,5 @@
-//! The settings of a member that [`MemberConfig`] lacks: labels, taints, capacity, the cluster domain and the virtual
-//! IP. The first three are not remembered, and apply to one start.
+//! The settings of a member that [`MemberConfig`] lacks: labels, taints, the provider ID, capacity, the cluster domain
+//! and the virtual IP. The first four are not remembered, and apply to one start.
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
@@ -35,6 +35,11 @@ pub struct NodeSettings {
         arg(long, value_name = "KEY[=VALUE]:EFFECT", value_delimiter = ',', value_parser = parse_taint)
     )]
     node_taint: Vec<Taint>,
+
+    /// ID of this machine at its cloud provider, such as hcloud://1234. An agent that has one leaves the cluster once it
+    /// has been lost for 15 minutes with its Node deleted
+    #[cfg_attr(any(test, feature = "clap"), arg(long, value_name = "ID", value_parser = parse_provider_id))]
+    provider_id: Option<String>,
 
     /// Maximum number of pods on this node [default: 110]
     #[cfg_attr(any(test, feature = "clap"), arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..)))]
@@ -107,6 +112,7 @@ impl NodeSettings {
     pub(super) fn agent_options(&self) -> AgentOptions {
         let mut options = AgentOptions::default();
         options.labels = self.node_label.iter().cloned().collect::<BTreeMap<_, _>>();
+        options.provider_id.clone_from(&self.provider_id);
         options.reserved = self.reserved();
         options
     }
@@ -187,6 +193,15 @@ fn parse_taint(text: &str) -> Result<Taint, String> {
     Ok(Taint { key, value: Some(value).filter(|value| !value.is_empty()), effect: effect.to_owned(), time_added: None })
 }
 
+#[cfg_attr(not(feature = "clap"), allow(dead_code))]
+fn parse_provider_id(text: &str) -> Result<String, &'static str> {
+    // A Node's ID cannot be corrected, so reject what a failed substitution in a boot script leaves.
+    if text.is_empty() || text.ends_with("://") || text.contains(char::is_whitespace) {
+        return Err("expected the machine's ID without spaces, such as hcloud://1234");
+    }
+    Ok(text.to_owned())
+}
+
 #[cfg(test)]
 mod tests {
     use clap::{Args, FromArgMatches};
@@ -217,6 +232,7 @@ mod tests {
             let said = flags(&format!("--node-label {label}=x")).expect_err(label).to_string();
             assert!(said.contains(&format!("kubectl label node NAME {label}=x")), "{said}");
         }
+        assert!(flags("--provider-id hcloud://").is_err() && flags("--provider-id=").is_err());
         for wrong in ["--node-label kubernetes.io/os=x", "--node-label a=b/c", "--node-taint a=b", "--max-pods 0"] {
             assert!(flags(wrong).is_err(), "{wrong}");
         }
@@ -241,7 +257,8 @@ mod tests {
         let second = || world.config("n2", TokenRole::Server, Some(&join));
         let refused = start(second(), "--cluster-domain other.example", world.clock()).await.err().expect("refused");
         assert!(refused.to_string().contains("corp.example"), "{refused}");
-        let line = "--node-label disk=ssd --node-taint gpu:NoSchedule --max-pods 20 --system-reserved cpu=1m";
+        let line = "--node-label disk=ssd --node-taint gpu:NoSchedule --max-pods 20 --system-reserved cpu=1m \
+                    --provider-id test://2";
         let n2 = start(second(), line, world.clock()).await.expect("joins");
 
         let me = &n2.shared().me;
@@ -254,6 +271,7 @@ mod tests {
         let node = serde_json::json!(nodes.get(None, "n2").await.expect("a Node"));
         assert_eq!(node["metadata"]["labels"]["disk"], "ssd");
         assert!(node["spec"]["taints"].as_array().is_some_and(|all| all.iter().any(|one| one["key"] == "gpu")));
+        assert_eq!(node["spec"]["providerID"], "test://2");
         assert_eq!(node["status"]["allocatable"]["pods"], "20");
         assert!(node["status"]["allocatable"]["cpu"].as_str().is_some_and(|cpu| cpu.ends_with("999m")), "{node}");
         n2.stop(true).await;

@@ -27,7 +27,7 @@ use super::server::Server;
 use crate::failover::Detector;
 use crate::layout::NodeDir;
 use crate::membership::roster::{Roster, is_among};
-use crate::membership::{MEMBERS_PREFIX, Membership, MembershipError};
+use crate::membership::{MEMBERS_PREFIX, Membership, MembershipError, deleted};
 use phalanx_controllers::autoscaler::Meter;
 use phalanx_controllers::watches::{self, Watches};
 use phalanx_controllers::{ControlDeps, Profile, control_children};
@@ -161,6 +161,7 @@ struct Term {
     /// The watches that feed the controllers. They stop on drop.
     _watches: Watches,
     _registering: AbortOnDropHandle<()>,
+    _marking: AbortOnDropHandle<()>,
 }
 
 impl Leadership {
@@ -402,6 +403,8 @@ impl Leadership {
         });
         let again = self.server.sessions.clone().keep_registered(watches.nodes.subscribe());
         let registering = AbortOnDropHandle::new(spawn_linked(&self.runtime, again));
+        let marking = deleted::mark(self.server.membership_in(term), watches.nodes.subscribe());
+        let marking = AbortOnDropHandle::new(spawn_linked(&self.runtime, marking));
         self.nth += 1;
         Term {
             nth: self.nth,
@@ -413,6 +416,7 @@ impl Leadership {
             deps,
             _watches: watches,
             _registering: registering,
+            _marking: marking,
         }
     }
 

@@ -145,6 +145,7 @@ pub(super) fn tasks(member: &Shared, wanted: Tasks) -> ChildSpec {
     if member.server.is_some() {
         children.push(task("encryption", member.clone(), encryption::follow));
         children.push(task("backups", member.clone(), backup::schedule::follow));
+        children.push(task("deleted-agents", member.clone(), crate::membership::deleted::follow));
         children.push(task("kubeconfig", member.clone(), super::contexts::follow));
     }
     if let Some(witness) = &member.witness {

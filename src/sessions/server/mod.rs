@@ -17,6 +17,7 @@ mod journal;
 mod labels;
 pub mod node;
 mod pod_history;
+mod provider;
 pub mod relay;
 pub mod session;
 mod storage;

@@ -324,7 +324,10 @@ impl Desk {
                 super::labels::keep_ingress_off(&mut next.metadata, &known.metadata);
             }
             advertised.write_to(&mut next);
-            if next.metadata != known.metadata {
+            if !super::provider::set_id(&mut next, &wanted) {
+                tracing::warn!(node = name, "--provider-id is ignored, because the Node has another; delete the Node");
+            }
+            if next.metadata != known.metadata || next.spec != known.spec {
                 // A known node must be able to return while webhooks are down.
                 match self.registry.unasked().api::<Node>().update(&next, &options()).await {
                     Ok(_) => {}
@@ -357,6 +360,7 @@ impl Desk {
                 // An agent that has restarted, or has a new leader, does not know the transition times.
                 keep_transitions(&mut status, &known);
                 keep_extended(&mut status, &known);
+                super::provider::keep_addresses(&mut status, &known);
                 // The attach controller owns this field.
                 status.volumes_attached = known.volumes_attached;
             }
