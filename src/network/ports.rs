@@ -33,6 +33,8 @@ const ON_NODES_CLASS: &str = "phalanx.dev/nodes";
 const NODES_OWN_PORTS: [u16; 8] = [22, 4789, 6443, 7443, 7444, 7445, 10_250, 10_256];
 /// The annotation that applies if `loadBalancerSourceRanges` is empty.
 const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
+/// With `true`, a Service's cluster IP also forwards the ports that it does not list.
+const ALL_PORTS: &str = "phalanx.dev/all-ports";
 
 /// A change for the data plane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -278,9 +280,36 @@ fn ports_at(key: &ServiceKey, service: &Service, slices: &[&EndpointSlice], at: 
             Some(near) => port.endpoints = near,
             None => {}
         }
+        // If every endpoint is on this node, replies return through it, so clients can keep their addresses.
+        port.external_local |=
+            on_nodes.is_some() && !port.endpoints.is_empty() && port.endpoints == port.local_endpoints;
         ports.push(port);
     }
+
+    let annotated = service.metadata.annotations.as_ref().and_then(|all| all.get(ALL_PORTS));
+    let all = ports.first().filter(|_| annotated.is_some_and(|value| value == "true"));
+    let all = all.map(|first| all_ports(key, first));
+    ports.extend(all);
     ports
+}
+
+/// Leads every port of the cluster IP to the pods behind `first`.
+fn all_ports(key: &ServiceKey, first: &ServicePort) -> ServicePort {
+    let without_ports = |endpoints: &[SocketAddr]| {
+        let mut addresses: Vec<SocketAddr> = endpoints.iter().map(|at| SocketAddr::new(at.ip(), 0)).collect();
+        addresses.dedup();
+        addresses
+    };
+    ServicePort {
+        name: format!("{}/{}:*", key.namespace, key.name),
+        port: 0,
+        external_ips: Vec::new(),
+        node_port: None,
+        endpoints: without_ports(&first.endpoints),
+        local_endpoints: without_ports(&first.local_endpoints),
+        affinity_s: None,
+        ..first.clone()
+    }
 }
 
 /// A Service port for clients that connect directly to its endpoints rather than through a cluster IP.

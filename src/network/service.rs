@@ -18,6 +18,7 @@ pub struct ServicePort {
     /// `namespace/name:port`.
     pub name: String,
     pub protocol: Protocol,
+    /// 0 stands for every port of every protocol. Connections then keep their port, and the endpoints have none.
     pub port: u16,
     pub cluster_ips: Vec<IpAddr>,
     /// `externalIPs` and the addresses of the load balancer.
@@ -40,6 +41,10 @@ pub struct ServicePort {
 }
 
 impl ServicePort {
+    pub(crate) fn is_all_ports(&self) -> bool {
+        self.port == 0
+    }
+
     /// Whether `source_ranges` also apply to the node port. They do if it has the Service's own port number, because
     /// the nodes are then the load balancer.
     pub(crate) fn restricts_node_port(&self) -> bool {

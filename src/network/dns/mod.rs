@@ -5,8 +5,9 @@
 //!                                                                    └─▶ forward    all others, cached
 //! ```
 //! `files` generates `/etc/resolv.conf` and `/etc/hosts`. This module must never contact the control plane: the agent's
-//! `services` actor starts the server and provides the zone. Only `files` and `settings` are built without the feature
-//! `networking`.
+//! `services` actor starts the server and provides the zone. Only `docker`, `files` and `settings` are built without
+//! the feature `networking`.
+pub mod docker;
 pub mod files;
 #[cfg(feature = "networking")]
 mod forward;

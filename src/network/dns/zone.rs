@@ -15,6 +15,8 @@
 //! Pure and in memory, so it works without a control plane. The agent's `services` actor fills it, and `server` queries
 //! it. Records are built from the catalog's objects per query, because storing those of ten thousand endpoints would
 //! use much memory on every node.
+mod compose;
+
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
@@ -34,9 +36,6 @@ use crate::ports::{is_ready, protocol};
 pub const TTL_S: u32 = 5;
 /// The specification version, which `dns-version` returns.
 const SPECIFICATION: &str = "1.1.0";
-
-/// The annotation with other spellings of a Service's name, such as `my_db,my.db` for `my-db`.
-const SPELLINGS: &str = "phalanx.dev/dns-spellings";
 
 /// The result of a zone lookup.
 #[derive(Clone, Debug, PartialEq)]
@@ -148,21 +147,12 @@ impl Zone {
             ["svc", namespace, service, ref below @ ..] => {
                 let key = ServiceKey::new(namespace, service);
                 let held = self.services.get(&key);
-                let found = held.and_then(|held| held.records(&self.host(&key)?, below, kind));
-                let found = found.or_else(|| self.spelled(namespace, &inner[2..], kind));
+                let found = held.and_then(|held| self.records(&key, held, below, kind));
+                let found = found.or_else(|| self.docker_name(namespace, &inner[2..], kind));
                 found.map_or(Answer::NoName, |found| select(name, found, kind))
             }
             _ => Answer::NoName,
         }
-    }
-
-    /// The records of the Service that lists these labels, which are in reverse order, among its [`SPELLINGS`].
-    fn spelled(&self, namespace: &str, labels: &[&str], kind: RecordType) -> Option<Vec<RData>> {
-        let spelling = labels.iter().rev().copied().collect::<Vec<_>>().join(".");
-        let key = ServiceKey::new(namespace, spelling.replace(['_', '.'], "-").trim_matches('-'));
-        let held = self.services.get(&key)?;
-        held.service.metadata.annotations.as_ref()?.get(SPELLINGS)?.split(',').find(|known| *known == spelling)?;
-        held.records(&self.host(&key)?, &[], kind)
     }
 
     /// The address records of the SRV targets in an answer, which all belong to one Service.

@@ -279,6 +279,12 @@ impl Rule {
         self.load_all(fields).lookup(map, Some(FOUND), false).dnat()
     }
 
+    /// Like [`Rule::dnat_from`], for a map that gives only an address. The port stays.
+    #[must_use]
+    pub(crate) fn dnat_address_from(self, fields: &[Field], map: &str) -> Self {
+        self.load_all(fields).lookup(map, Some(FOUND), false).translate(None)
+    }
+
     /// Translates the destination to this address and port.
     #[must_use]
     pub fn dnat_to(mut self, to: SocketAddr) -> Self {
@@ -412,13 +418,21 @@ impl Rule {
         self
     }
 
-    fn dnat(mut self) -> Self {
-        let (family, port) = (u32::from(self.ip.number()), FOUND + self.ip.length() / 4);
+    fn dnat(self) -> Self {
+        let port = FOUND + self.ip.length() / 4;
+        self.translate(Some(port))
+    }
+
+    /// Translates the destination to the address that was found, and to the port in this register.
+    fn translate(mut self, port: Option<u32>) -> Self {
+        let family = u32::from(self.ip.number());
         self.add("nat", |w| {
             w.u32(1, 1);
             w.u32(2, family);
             w.u32(3, FOUND);
-            w.u32(5, port);
+            if let Some(port) = port {
+                w.u32(5, port);
+            }
         });
         self
     }

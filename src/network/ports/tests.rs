@@ -268,3 +268,19 @@ fn external_ip_of_an_older_service_does_not_take_a_load_balancer_address() {
     let all = Node::with([applied("Service", old), applied("Service", balanced)]).ports.all();
     assert_eq!(all.iter().map(|port| port.external_ips.len()).collect::<Vec<_>>(), [0, 1]);
 }
+
+#[test]
+fn the_nodes_class_keeps_client_addresses_if_all_endpoints_are_local() {
+    let keeps = |endpoints: serde_json::Value| {
+        let spec = json!({
+            "type": "LoadBalancer", "loadBalancerClass": ON_NODES_CLASS, "clusterIP": "10.96.0.21",
+            "ports": [{"name": "http", "port": 8080}],
+        });
+        Node::with([service("web", spec), slice("s", "web", endpoints)]).ports.all()[0].external_local
+    };
+    let remote = json!({"addresses": ["10.0.1.1"], "nodeName": "n2"});
+
+    assert!(keeps(json!([ready("10.0.0.1")])));
+    assert!(!keeps(json!([ready("10.0.0.1"), remote])));
+    assert!(!keeps(json!([remote])));
+}

@@ -120,7 +120,9 @@ impl Proxy {
         self.link.clone()
     }
 
-    async fn change(&self, changed: Vec<ServicePort>, gone: impl Fn(&str) -> bool) {
+    async fn change(&self, mut changed: Vec<ServicePort>, gone: impl Fn(&str) -> bool) {
+        // Only the packet filter can serve every port.
+        changed.retain(|port| !port.is_all_ports());
         let mut ports = self.ports.lock().await;
         // Close first, so that an address can move to another port.
         let mut closing = Vec::new();

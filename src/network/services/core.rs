@@ -7,7 +7,7 @@
 //! ```
 //! A connection thus costs two lookups regardless of the number of Services. Services share a few chains, which matters
 //! because the kernel validates all chains whenever one changes. Node ports use maps of the same form without the
-//! address.
+//! address, and Services that forward all ports use maps with only the address.
 //!
 //! For session affinity, the kernel records each client's endpoint (`nft::Memory`) until the client is idle for
 //! `timeoutSeconds` or the endpoint leaves the Service. As in kube-proxy, each node then chooses at random. The record
@@ -15,6 +15,7 @@
 use std::collections::BTreeSet;
 use std::fmt::{self, Display};
 use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -30,6 +31,8 @@ pub const REJECT: &str = "reject";
 const NEAR: u32 = 1 << 16;
 /// The seed of the hash for clients that the kernel has no room to record.
 const SEED: u32 = 0x7068_616c;
+/// The node ports that the API allocates. Users who may have no other must not take ports of 127.0.0.1.
+const ALLOCATED: RangeInclusive<u16> = 30_000..=32_767;
 
 /// The sets and maps of a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -55,10 +58,15 @@ pub enum Place {
     NearMembers,
     NodePortMembers,
     NearNodePortMembers,
+    /// The cluster IPs that forward all ports, and their endpoints.
+    AllPorts,
+    AllPortsEndpoints,
+    /// The node ports that are also served on 127.0.0.1.
+    LoopbackPorts,
 }
 
 impl Place {
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 19] = [
         Self::Services,
         Self::Endpoints,
         Self::NodePorts,
@@ -75,6 +83,9 @@ impl Place {
         Self::NearMembers,
         Self::NodePortMembers,
         Self::NearNodePortMembers,
+        Self::AllPorts,
+        Self::AllPortsEndpoints,
+        Self::LoopbackPorts,
     ];
 
     /// A table and its sets outlive the agent, so a set whose types change needs a new name.
@@ -96,6 +107,9 @@ impl Place {
             Self::NearMembers => "members-near",
             Self::NodePortMembers => "node-port-members-anywhere",
             Self::NearNodePortMembers => "node-port-members-near",
+            Self::AllPorts => "all-ports",
+            Self::AllPortsEndpoints => "all-ports-endpoints",
+            Self::LoopbackPorts => "loopback-ports",
         }
     }
 
@@ -105,7 +119,9 @@ impl Place {
         let endpoint = [address, Type::Port];
         match self {
             Self::Services | Self::Refused => Set::verdict_map(self.name(), &key),
-            Self::NodePorts | Self::RefusedNodePorts => Set::verdict_map(self.name(), &key[1..]),
+            Self::NodePorts | Self::RefusedNodePorts | Self::LoopbackPorts => Set::verdict_map(self.name(), &key[1..]),
+            Self::AllPorts => Set::verdict_map(self.name(), &[address]),
+            Self::AllPortsEndpoints => Set::map(self.name(), &[address, Type::Number], &[address]),
             Self::Endpoints => Set::map(self.name(), &[address, Type::Protocol, Type::Port, Type::Number], &endpoint),
             Self::NodePortEndpoints => Set::map(self.name(), &[Type::Protocol, Type::Port, Type::Number], &endpoint),
             Self::Guarded | Self::Published => Set::new(self.name(), &key),
@@ -143,33 +159,43 @@ pub enum Face {
     /// External IPs and load balancer addresses.
     External,
     NodePort,
+    /// The ports of a cluster IP that its Service does not list.
+    AllPorts,
 }
 
 impl Face {
     /// The fields that, with an endpoint's index, form the key of the endpoint map.
     pub fn key(self) -> &'static [Field] {
         const KEY: [Field; 3] = [Field::Destination, Field::Protocol, Field::DestinationPort];
-        if self == Self::NodePort { &KEY[1..] } else { &KEY }
+        match self {
+            Self::Cluster | Self::External => &KEY,
+            Self::NodePort => &KEY[1..],
+            Self::AllPorts => &KEY[..1],
+        }
     }
 
     /// The set of the keys that are restricted by source, and the set of their allowed sources.
     pub fn guards(self) -> (Place, Place) {
         match self {
             Self::NodePort => (Place::GuardedNodePorts, Place::NodePortSources),
-            Self::Cluster | Self::External => (Place::Guarded, Place::Sources),
+            Self::Cluster | Self::External | Self::AllPorts => (Place::Guarded, Place::Sources),
         }
     }
 
     fn endpoints(self) -> Place {
-        if self == Self::NodePort { Place::NodePortEndpoints } else { Place::Endpoints }
+        match self {
+            Self::Cluster | Self::External => Place::Endpoints,
+            Self::NodePort => Place::NodePortEndpoints,
+            Self::AllPorts => Place::AllPortsEndpoints,
+        }
     }
 
     fn members(self, near: bool) -> Place {
         match (self, near) {
             (Self::NodePort, false) => Place::NodePortMembers,
             (Self::NodePort, true) => Place::NearNodePortMembers,
-            (Self::Cluster | Self::External, false) => Place::Members,
-            (Self::Cluster | Self::External, true) => Place::NearMembers,
+            (_, false) => Place::Members,
+            (_, true) => Place::NearMembers,
         }
     }
 }
@@ -241,6 +267,7 @@ impl ChainSpec {
             Face::Cluster => "cluster",
             Face::External => "external",
             Face::NodePort => "node-port",
+            Face::AllPorts => "all-ports",
         };
         let pick = |pick: Option<Pick>| pick.map_or("none".to_owned(), |pick| pick.to_string());
         if self.inside == self.outside {
@@ -252,11 +279,12 @@ impl ChainSpec {
 
     pub fn rules(&self, ip: Ip, ranges: Ranges) -> Vec<Rule> {
         let rule = || Rule::new(ip);
+        let is_cluster_ip = matches!(self.face, Face::Cluster | Face::AllPorts);
         let mut rules = Vec::new();
         if self.inside == self.outside {
             // Leave the pods of another node on this machine to that node's table. It knows their close endpoints, and
             // may still get updates while this node is partitioned.
-            if let (Face::Cluster, Some(others)) = (self.face, ranges.of_others(rule())) {
+            if is_cluster_ip && let Some(others) = ranges.of_others(rule()) {
                 // The host may use the first address of any node's range. Leave it to that node's table only if it
                 // needs close endpoints.
                 let near = self.inside.is_some_and(|pick| pick.near);
@@ -265,7 +293,7 @@ impl ChainSpec {
             }
             // A remote endpoint replies to the source that it sees. At a cluster IP that works for all pods, because
             // their own node translates the reply. At a node port, only replies to this node's pods pass through here.
-            let known = if self.face == Face::Cluster { ranges.pods } else { ranges.own };
+            let known = if is_cluster_ip { ranges.pods } else { ranges.own };
             let foreign = known.map_or_else(rule, |known| rule().outside(Field::Source, known));
             rules.push(foreign.set_mark(MASQUERADE_MARK));
             self.pick(self.inside, rule, &mut rules);
@@ -296,7 +324,8 @@ impl ChainSpec {
             choice = Field::SourceHash { modulus, seed: SEED, offset };
         }
         for number in [choice, first] {
-            rules.push(matching().dnat_from(&key(number), endpoints));
+            let translate = if self.face == Face::AllPorts { Rule::dnat_address_from } else { Rule::dnat_from };
+            rules.push(translate(matching(), &key(number), endpoints));
         }
     }
 }
@@ -333,7 +362,12 @@ pub fn content(port: &ServicePort, ip: Ip) -> Content {
     for address in port.cluster_ips.iter().filter(of) {
         let pick = if port.internal_local { &near } else { &all };
         let key = [Value::Ip(*address), protocol.clone(), Value::Port(port.port)];
-        content.add(Face::Cluster, &key, pick.as_ref(), pick.as_ref(), all.is_none());
+        if port.is_all_ports() {
+            // Without endpoints, it is refused like any unknown address in the Service range.
+            content.lead(Place::AllPorts, Face::AllPorts, &key[..1], pick.as_ref(), pick.as_ref());
+        } else {
+            content.add(Face::Cluster, &key, pick.as_ref(), pick.as_ref(), all.is_none());
+        }
     }
     let outside = if port.external_local { &near } else { &all };
     for address in port.external_ips.iter().filter(of) {
@@ -347,6 +381,10 @@ pub fn content(port: &ServicePort, ip: Ip) -> Content {
     if let Some(node_port) = port.node_port.filter(|_| port.cluster_ips.iter().any(|address| of(&address))) {
         let key = [protocol, Value::Port(node_port)];
         content.add(Face::NodePort, &key, all.as_ref(), outside.as_ref(), all.is_none());
+        // The nodes are this Service's load balancer. Only the interfaces of local pods route loopback addresses.
+        if ip == Ip::V4 && node_port == port.port && !ALLOCATED.contains(&node_port) {
+            content.lead(Place::LoopbackPorts, Face::NodePort, &key, near.as_ref(), near.as_ref());
+        }
         if port.restricts_node_port() {
             content.guard(Face::NodePort, &key, ranges(&port.source_ranges, ip));
         }
@@ -372,8 +410,8 @@ impl Content {
 
     fn add(&mut self, face: Face, key: &[Value], inside: Option<&Spread>, outside: Option<&Spread>, none: bool) {
         let (services, refused) = match face {
-            Face::Cluster | Face::External => (Place::Services, Place::Refused),
             Face::NodePort => (Place::NodePorts, Place::RefusedNodePorts),
+            _ => (Place::Services, Place::Refused),
         };
         if outside.is_none() {
             // Reject if there is no endpoint anywhere. If there is only no local one, drop: the client retries, perhaps
@@ -381,6 +419,11 @@ impl Content {
             let verdict = if none { Verdict::Goto(REJECT.to_owned()) } else { Verdict::Drop };
             self.elements.insert((refused, Element::new(key).verdict(verdict)));
         }
+        self.lead(services, face, key, inside, outside);
+    }
+
+    /// Leads a key of the verdict map `services` to its endpoints, if there are any.
+    fn lead(&mut self, services: Place, face: Face, key: &[Value], inside: Option<&Spread>, outside: Option<&Spread>) {
         if inside.is_none() && outside.is_none() {
             return;
         }
@@ -392,7 +435,8 @@ impl Content {
             for (n, endpoint) in (spread.pick.offset()..).zip(&spread.slots) {
                 let element = Element::new(&[key, &[Value::Number(n)]].concat());
                 let place = [Value::Ip(endpoint.ip()), Value::Port(endpoint.port())];
-                self.elements.insert((face.endpoints(), element.gives(&place)));
+                let given = if face == Face::AllPorts { &place[..1] } else { &place[..] };
+                self.elements.insert((face.endpoints(), element.gives(given)));
                 if spread.pick.sticky_s.is_some() {
                     let member = Element::new(&[key, &place].concat());
                     self.elements.insert((face.members(spread.pick.near), member));

@@ -19,6 +19,7 @@
 mod affinity;
 mod core;
 mod names;
+mod places;
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
@@ -33,6 +34,7 @@ use phalanx_sys::errors::{Cause, in_one_line};
 use self::affinity::Copies;
 use self::core::{ChainSpec, Content, MASQUERADE_MARK, Place, REJECT, Ranges, content, number, sets};
 use self::names::Names;
+use self::places::Places;
 use super::drift::Found;
 use super::nft::{
     Base, Batch, Connection, Element, Family, Field, Hook, Ip, Kind, LOCAL, NftError, ORIGINAL, Rule, Socket, Table,
@@ -495,6 +497,7 @@ impl Tables {
         }
         for chain in [PREROUTING, OUTPUT] {
             rules.push((chain, rule().verdict_from(address, Place::Services.name())));
+            rules.push((chain, rule().verdict_from(core::Face::AllPorts.key(), Place::AllPorts.name())));
             // An external address without endpoints must not lead to the node port of another Service.
             let unpublished = to_node(rule()).not_in_set(address, Place::Published.name());
             rules.push((chain, unpublished.verdict_from(port, Place::NodePorts.name())));
@@ -502,6 +505,10 @@ impl Tables {
         // Only the host itself can address its loopback interface.
         let near = self.node_ip.filter(|of| Ip::of(*of) == ip).map(|of| rule().is(Field::Destination, Value::Ip(of)));
         rules.extend(near.iter().cloned().map(|to| (OUTPUT, to.verdict_from(port, Place::NodePorts.name()))));
+        if ip == Ip::V4 {
+            let to_localhost = rule().is(Field::Destination, Value::Ip(std::net::Ipv4Addr::LOCALHOST.into()));
+            rules.push((OUTPUT, to_localhost.verdict_from(port, Place::LoopbackPorts.name())));
+        }
         // Traffic that stays on this machine needs no masquerading.
         let leaving = |rule: Rule| rule.is_not(Field::DestinationType, LOCAL).masquerade();
         let marked = rule().has(Field::Mark, MASQUERADE_MARK).clear_mark(MASQUERADE_MARK);
@@ -629,53 +636,6 @@ fn loses_endpoints(old: &[ServicePort], new: &[ServicePort]) -> bool {
         })
     };
     !new.iter().all(only_more) || old.len() != new.len()
-}
-
-/// The endpoints of one protocol's ports, by destination.
-#[derive(Default)]
-struct Places {
-    addresses: HashMap<SocketAddr, Vec<SocketAddr>>,
-    node_ports: HashMap<u16, Vec<SocketAddr>>,
-}
-
-impl Places {
-    /// Takes ports, each with whether it still exists. Later ones take precedence.
-    fn of<'a>(protocol: Protocol, ports: impl Iterator<Item = (&'a ServicePort, bool)>) -> Self {
-        let mut places = Self::default();
-        for (port, is_there) in ports.filter(|(port, _)| port.protocol == protocol) {
-            let endpoints =
-                || if is_there { [&port.endpoints[..], &port.local_endpoints].concat() } else { Vec::new() };
-            for address in port.cluster_ips.iter().chain(&port.external_ips) {
-                places.addresses.insert(SocketAddr::new(*address, port.port), endpoints());
-            }
-            if let Some(node_port) = port.node_port {
-                places.node_ports.insert(node_port, endpoints());
-            }
-        }
-        places
-    }
-
-    fn is_empty(&self) -> bool {
-        self.addresses.is_empty() && self.node_ports.is_empty()
-    }
-
-    /// Whether a connection leads to something that is not an endpoint of its destination.
-    fn is_stale(&self, connection: &Connection) -> bool {
-        if let Some(endpoints) = self.addresses.get(&connection.to) {
-            return !endpoints.contains(&connection.answers);
-        }
-        // The same port number on another machine is not our node port, so ignore untranslated connections.
-        let endpoints = self.node_ports.get(&connection.to.port());
-        connection.answers != connection.to && endpoints.is_some_and(|all| !all.contains(&connection.answers))
-    }
-
-    /// Whether a flow may have begun before its node port was opened. One that has had a reply belongs to another
-    /// server with this port number, and without its entry a firewall or a network policy would drop further replies.
-    fn misses_node_port(&self, flow: &Connection) -> bool {
-        let endpoints = self.node_ports.get(&flow.to.port());
-        let is_untranslated = (flow.answers, flow.client) == (flow.to, flow.from);
-        is_untranslated && !flow.answered && endpoints.is_some_and(|all| !all.contains(&flow.to))
-    }
 }
 
 /// Deletes all Phalanx tables, including those of pods and policies, of the nodes whose range is within `pods`. Used

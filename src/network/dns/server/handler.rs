@@ -2,6 +2,7 @@
 //! into the client's size limit.
 //!
 //! Must never forward a query for the cluster domain: a name that is not in the zone does not exist.
+use std::net::IpAddr;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
@@ -41,12 +42,12 @@ enum Step {
 
 impl Handler {
     /// Returns the response, or `None` if the message is not a query. Waits only for upstream servers.
-    pub async fn respond(self: Arc<Self>, query: Vec<u8>, transport: Transport) -> Option<Vec<u8>> {
+    pub async fn respond(self: Arc<Self>, query: Vec<u8>, client: IpAddr, transport: Transport) -> Option<Vec<u8>> {
         // One client's message must not stop the listener that all clients share.
-        AssertUnwindSafe(self.try_respond(&query, transport)).catch_unwind().await.ok().flatten()
+        AssertUnwindSafe(self.try_respond(&query, client.to_canonical(), transport)).catch_unwind().await.ok().flatten()
     }
 
-    async fn try_respond(&self, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
+    async fn try_respond(&self, query: &[u8], client: IpAddr, transport: Transport) -> Option<Vec<u8>> {
         let asked = Header::from_bytes(query).ok()?.metadata;
         if asked.message_type != MessageType::Query {
             return None;
@@ -60,7 +61,7 @@ impl Handler {
         response.metadata.recursion_available = true;
         let dnssec_ok = query.edns.as_ref().is_some_and(|edns| edns.flags().dnssec_ok);
         match question(&query, dnssec_ok) {
-            Ok(question) => self.resolve(question, &mut response).await,
+            Ok(question) => self.resolve(question, client, &mut response).await,
             Err(code) => response.metadata.response_code = code,
         }
 
@@ -78,9 +79,9 @@ impl Handler {
         encode(response, bytes_max)
     }
 
-    async fn resolve(&self, mut question: Question, response: &mut Message) {
+    async fn resolve(&self, mut question: Question, client: IpAddr, response: &mut Message) {
         for _ in 0..LOOKUPS_MAX {
-            let step = match self.look_up(&question, response) {
+            let step = match self.look_up(&question, client, response) {
                 Some(step) => step,
                 None => self.forward(&question, response).await,
             };
@@ -96,12 +97,12 @@ impl Handler {
     }
 
     /// Adds what the zone has to the response. Returns `None` if the name is not the zone's.
-    fn look_up(&self, question: &Question, response: &mut Message) -> Option<Step> {
+    fn look_up(&self, question: &Question, client: IpAddr, response: &mut Message) -> Option<Step> {
         let zone = self.zone.read();
         let is_first = response.answers.is_empty();
         let mut step = Step::Done;
 
-        match zone.answer(&question.name, question.kind) {
+        match zone.answer_to(client, &question.name, question.kind) {
             Answer::Foreign => return None,
             Answer::Records(records) => {
                 if let Some(target) = alias(&records, &question.name).filter(|_| follows_aliases(question.kind)) {

@@ -45,6 +45,7 @@ pub(super) async fn accept(
 
 /// Answers queries until the connection closes, fails or times out.
 async fn serve(mut stream: TcpStream, handler: Arc<Handler>, finishing: CancellationToken) {
+    let Ok(client) = stream.peer_addr() else { return };
     let _ = stream.set_nodelay(true);
     loop {
         let finished = async {
@@ -58,7 +59,7 @@ async fn serve(mut stream: TcpStream, handler: Arc<Handler>, finishing: Cancella
         };
         let Ok(Ok(query)) = received else { return };
 
-        let Some(response) = handler.clone().respond(query, Transport::Tcp).await else { continue };
+        let Some(response) = handler.clone().respond(query, client.ip(), Transport::Tcp).await else { continue };
         if !matches!(timeout(IDLE, write_frame(&mut stream, &response)).await, Ok(Ok(()))) {
             return;
         }

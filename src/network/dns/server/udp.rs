@@ -33,7 +33,7 @@ pub(super) async fn receive(socket: Arc<UdpSocket>, handler: Arc<Handler>, finis
             continue;
         };
 
-        let mut responding = Box::pin(handler.clone().respond(buffer[..length].to_vec(), Transport::Udp));
+        let mut responding = Box::pin(handler.clone().respond(buffer[..length].to_vec(), client.ip(), Transport::Udp));
         match responding.as_mut().now_or_never() {
             // A client whose response is lost asks again.
             Some(Some(response)) => _ = socket.send_to(&response, client).await,

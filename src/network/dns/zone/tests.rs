@@ -199,3 +199,45 @@ fn a_service_answers_to_the_spellings_that_it_lists() {
         assert_eq!(cluster.ask(&format!("{name}.shop.svc.cluster.local"), RecordType::A), answer, "{name}");
     }
 }
+
+#[test]
+fn a_compose_service_has_dockers_names() {
+    let labels = json!({"phalanx.dev/compose-project": "my-shop", "phalanx.dev/compose-service": "my-db"});
+    let annotations = json!({"phalanx.dev/dns-spellings": "my_db", "phalanx.dev/resolves-to": "web"});
+    let metadata = json!({"name": "my-db", "namespace": "shop", "labels": labels, "annotations": annotations});
+    let mut cluster = Cluster::with([
+        applied("Service", json!({"metadata": metadata, "spec": {"clusterIP": "None"}})),
+        slice("s", "my-db", json!([ready("10.0.0.2"), ready("10.0.0.1")])),
+        web(),
+    ]);
+    for (name, answer) in [
+        ("my-db", "10.96.0.20"),
+        ("my_db", "10.96.0.20"),
+        ("my-shop_my_db", "10.96.0.20"),
+        ("tasks.my_db", "10.0.0.1, 10.0.0.2"),
+        ("tasks.my_shop_my_db", "10.0.0.1, 10.0.0.2"),
+        ("my-shop-my_db-2", "10.0.0.2"),
+        ("my-shop-my_db-3", "NXDOMAIN"),
+        ("blog_my_db", "NXDOMAIN"),
+        ("tasks.web", "NXDOMAIN"),
+    ] {
+        assert_eq!(cluster.ask(&format!("{name}.shop.svc.cluster.local"), RecordType::A), answer, "{name}");
+    }
+
+    let is_answered = |cluster: &Cluster, client: &str, name: &str| {
+        cluster.zone.answer_to(client.parse().unwrap(), &absolute(name).unwrap(), RecordType::A) != Answer::Foreign
+    };
+    assert!(is_answered(&cluster, "10.0.0.1", "my_db") && is_answered(&cluster, "10.0.0.1", "tasks.my_db"));
+    assert!(!is_answered(&cluster, "10.0.0.9", "my_db") && !is_answered(&cluster, "10.0.0.1", "10-0-0-1.my-db"));
+
+    // Another namespace that lists the address cannot be told from its owner.
+    let metadata = json!({"name": "a", "namespace": "other", "labels": {"kubernetes.io/service-name": "a"}});
+    cluster.change([
+        applied("Service", json!({"metadata": metadata, "spec": {"clusterIP": "None"}})),
+        applied(
+            "EndpointSlice",
+            json!({"metadata": metadata, "addressType": "IPv4", "endpoints": [ready("10.0.0.1")]}),
+        ),
+    ]);
+    assert!(!is_answered(&cluster, "10.0.0.1", "my_db"));
+}

@@ -424,6 +424,39 @@ fn node_ports_work_on_node_address_even_if_loopback() {
 }
 
 #[test]
+fn only_a_port_of_the_nodes_class_is_served_on_localhost() {
+    let Some(node) = Node::new() else { return };
+    node.host.run(|| std::fs::write("/proc/sys/net/ipv4/conf/pod-a/route_localnet", "1")).unwrap();
+    let published = |port| {
+        let local_endpoints = service("a").endpoints;
+        ServicePort { port, node_port: Some(port), local_endpoints, ..service("ab") }
+    };
+
+    node.replace(vec![published(8000)]);
+    assert_eq!(names(&answers(&node.host, "127.0.0.1:8000", 20)), "a");
+    node.replace(vec![published(30_080)]);
+    assert_eq!(node.host.ask("127.0.0.1:30080").unwrap_err(), ErrorKind::ConnectionRefused);
+}
+
+#[test]
+fn a_cluster_ip_can_forward_all_ports() {
+    let Some(node) = Node::new() else { return };
+    let all = |pods| ServicePort { port: 0, node_port: None, external_ips: vec![], ..service(pods) };
+    let unlisted = "10.96.0.20:8080";
+
+    node.replace(vec![all("ab")]);
+    assert_eq!(names(&answers(&node.pods[0], unlisted, 40)), "ab");
+    node.apply(vec![all("a")], &[]);
+    let flow = Asker::new(&node.pods[2], unlisted);
+    assert_eq!(flow.ask().unwrap().0, "a");
+
+    node.apply(vec![all("b")], &[]);
+    assert_eq!(flow.ask().unwrap().0, "b");
+    node.apply(vec![all("")], &[]);
+    assert_eq!(node.pods[2].ask(unlisted).unwrap_err(), ErrorKind::ConnectionRefused);
+}
+
+#[test]
 fn pods_are_served_and_refused_by_the_table_of_their_own_node() {
     let Some(node) = Node::new() else { return };
     let range = config().cluster.node(2).unwrap();

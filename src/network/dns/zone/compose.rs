@@ -1,0 +1,154 @@
+//! The names that Docker gives to the services of a Compose project, here for `my_db` of the project `shop`.
+//!
+//! ```text
+//! my_db, my.db                  a spelling that the Service `my-db` lists
+//! shop_my_db                    the same, as a stack names it
+//! tasks.my_db                   its pods, even if the name itself resolves to a stable address
+//! shop-my_db-1, shop_my_db_1    its first pod
+//! ```
+//! All are below the domain of the Service's namespace. Pure.
+use std::net::IpAddr;
+
+use hickory_proto::rr::{Name, RData, RecordType};
+
+use super::{Answer, Held, Zone, hostname, labels, record};
+use crate::catalog::ServiceKey;
+
+/// The annotation with other spellings of a Service's name, such as `my_db,my.db` for `my-db`.
+const SPELLINGS: &str = "phalanx.dev/dns-spellings";
+/// The annotation of a headless Service that names another, whose cluster IP its name resolves to.
+const RESOLVES_TO: &str = "phalanx.dev/resolves-to";
+const PROJECT: &str = "phalanx.dev/compose-project";
+const SERVICE: &str = "phalanx.dev/compose-service";
+const TASKS: &str = "tasks";
+
+impl Zone {
+    /// Like [`Self::answer`], but a project's pod may leave out the domain, as nginx does with Docker's resolver.
+    pub(in crate::dns) fn answer_to(&self, client: IpAddr, name: &Name, kind: RecordType) -> Answer {
+        let answer = self.answer(name, kind);
+        if answer != Answer::Foreign {
+            return answer;
+        }
+
+        match self.qualified(client, name).map(|qualified| self.answer(&qualified, kind)) {
+            Some(Answer::Records(records)) => {
+                Answer::Records(records.into_iter().map(|found| record(name, found.data)).collect())
+            }
+            Some(Answer::NoData) => Answer::NoData,
+            _ => Answer::Foreign,
+        }
+    }
+
+    /// A bare name in the namespace of a project's pod. Anybody's EndpointSlice can list the client, so this must
+    /// never apply to a public name, or to an address that several namespaces list.
+    fn qualified(&self, client: IpAddr, name: &Name) -> Option<Name> {
+        let labels = labels(name);
+        let is_bare = labels.len() == 1 || labels.len() == 2 && labels[1] == TASKS;
+        if !is_bare {
+            return None;
+        }
+
+        let holders = self.holders.range((client, ServiceKey::new("", "").into())..);
+        let mut keys = holders.take_while(|(address, _)| *address == client).map(|(_, key)| key);
+        let own = keys.clone().find(|key| self.services.get(*key).is_some_and(|held| held.label(PROJECT).is_some()))?;
+        if keys.any(|key| key.namespace != own.namespace) {
+            return None;
+        }
+
+        let domain = Name::from_ascii(format!("{}.svc", own.namespace)).ok()?.append_domain(&self.apex).ok()?;
+        name.clone().append_domain(&domain).ok()
+    }
+
+    /// Like [`Held::records`], following [`RESOLVES_TO`].
+    pub(super) fn records(
+        &self,
+        key: &ServiceKey,
+        held: &Held,
+        below: &[&str],
+        kind: RecordType,
+    ) -> Option<Vec<RData>> {
+        let is_address = below.is_empty() && matches!(kind, RecordType::A | RecordType::AAAA);
+        let target = held.annotation(RESOLVES_TO).filter(|_| is_address);
+        let target = target.and_then(|name| self.services.get(&ServiceKey::new(key.namespace.as_str(), name)));
+
+        match target {
+            // The userspace proxy serves only the ports that a Service lists.
+            Some(target) if target.own.iter().all(IpAddr::is_loopback) => addresses(target),
+            Some(target) => Some(target.own.iter().copied().map(RData::from).collect()),
+            None => held.records(&self.host(key)?, below, kind),
+        }
+    }
+
+    /// The records of one of the names above, whose labels are in reverse order.
+    pub(super) fn docker_name(&self, namespace: &str, labels: &[&str], kind: RecordType) -> Option<Vec<RData>> {
+        let name = labels.iter().rev().copied().collect::<Vec<_>>().join(".");
+        if let Some((key, held)) = self.called(namespace, &name) {
+            return self.records(&key, held, &[], kind);
+        }
+
+        if let Some((TASKS, service)) = name.split_once('.') {
+            let (_, held) = self.called(namespace, service)?;
+            return held.label(PROJECT).and_then(|_| addresses(held));
+        }
+
+        let (service, number) = name.rsplit_once(['-', '_'])?;
+        let index = number.parse::<usize>().ok()?.checked_sub(1)?;
+        let (key, held) = self.prefixed(namespace, service)?;
+        replica(&key, held, index)
+    }
+
+    /// The Service that has this name, lists it as a spelling, or has it with its project as a prefix.
+    fn called(&self, namespace: &str, name: &str) -> Option<(ServiceKey, &Held)> {
+        self.spelled(namespace, name).or_else(|| self.prefixed(namespace, name))
+    }
+
+    fn spelled(&self, namespace: &str, name: &str) -> Option<(ServiceKey, &Held)> {
+        let key = ServiceKey::new(namespace, dashed(name));
+        let held = self.services.get(&key)?;
+        let is_listed = held.annotation(SPELLINGS).is_some_and(|all| all.split(',').any(|known| known == name));
+        (is_listed || key.name == name).then_some((key, held))
+    }
+
+    fn prefixed(&self, namespace: &str, name: &str) -> Option<(ServiceKey, &Held)> {
+        name.match_indices(['-', '_']).find_map(|(at, _)| {
+            let (key, held) = self.spelled(namespace, &name[at + 1..])?;
+            let is_own = held.label(PROJECT)? == dashed(&name[..at]) && held.label(SERVICE)? == key.name;
+            is_own.then_some((key, held))
+        })
+    }
+}
+
+impl Held {
+    fn label(&self, name: &str) -> Option<&str> {
+        self.service.metadata.labels.as_ref()?.get(name).map(String::as_str)
+    }
+
+    fn annotation(&self, name: &str) -> Option<&str> {
+        self.service.metadata.annotations.as_ref()?.get(name).map(String::as_str)
+    }
+}
+
+/// The object name for a name in a Compose file.
+fn dashed(name: &str) -> String {
+    name.replace(['_', '.'], "-").trim_matches('-').to_owned()
+}
+
+fn addresses(held: &Held) -> Option<Vec<RData>> {
+    let found: Vec<RData> = held.endpoints().map(|(_, _, ip)| RData::from(ip)).collect();
+    (!found.is_empty()).then_some(found)
+}
+
+/// The addresses of a StatefulSet's pod with this ordinal. Other pods have no number, so they count by address.
+fn replica(key: &ServiceKey, held: &Held, index: usize) -> Option<Vec<RData>> {
+    if held.endpoints().any(|(_, endpoint, _)| hostname(endpoint).is_some()) {
+        let pod = format!("{}-{index}", key.name);
+        let own = held.endpoints().filter(|(_, endpoint, _)| hostname(endpoint) == Some(pod.as_str()));
+        let found: Vec<RData> = own.map(|(_, _, ip)| RData::from(ip)).collect();
+        return (!found.is_empty()).then_some(found);
+    }
+
+    let mut all: Vec<IpAddr> = held.endpoints().map(|(_, _, ip)| ip).collect();
+    all.sort_unstable();
+    let is_v4 = all.first()?.is_ipv4();
+    all.get(index).filter(|ip| ip.is_ipv4() == is_v4).map(|ip| vec![RData::from(*ip)])
+}
