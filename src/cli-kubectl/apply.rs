@@ -187,7 +187,7 @@ async fn one(
     projects: &Projects,
     progress: &Progress,
 ) -> Result<(Intent, Value, &'static str), CliError> {
-    let intent = Intent::of(document, resources, global.namespace.as_deref(), &client.namespace)?;
+    let intent = projects.adapt(Intent::of(document, resources, global.namespace.as_deref(), &client.namespace)?);
     let (object, done) = match projects.prepare(client, &intent, args.dry_run, progress).await? {
         Some(live) => (live, "unchanged"),
         None if args.dry_run != DryRun::None && projects.reruns(&intent) => (intent.object.clone(), "configured"),

@@ -15,7 +15,7 @@ use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::text::{self, name, query, str_at};
 use phalanx_cli_base::{CliError, Global};
 use phalanx_compose::live::{self, Dependency};
-use phalanx_compose::{Converted, PROJECT, SERVICE, Selection, Variables, is_compose};
+use phalanx_compose::{Converted, PROJECT, SERVICE, Selection, Variables, is_compose, upgrade};
 use serde_json::{Value, json};
 
 use crate::delete::remove;
@@ -338,6 +338,16 @@ impl Projects {
         Ok(())
     }
 
+    /// Undoes the changes of an object that would separate a running service from its data.
+    pub fn adapt(&self, mut intent: Intent) -> Intent {
+        let own = self.live.iter().filter(|old| old.namespace == intent.namespace).map(|old| &old.object);
+        let own: Vec<&Value> = own.filter(|old| live::project(old) == live::project(&intent.object)).collect();
+        for warning in upgrade::adapt(&mut intent.object, &own) {
+            remark(&format!("Warning: {warning}"));
+        }
+        intent
+    }
+
     /// Prepares for applying an object: waits for its dependencies, and deletes what it replaces. Returns the live
     /// object if it is to stay as it is.
     pub async fn prepare(
@@ -356,7 +366,9 @@ impl Projects {
         }
         self.await_dependencies(client, intent, dry_run, progress).await?;
         for old in self.live.iter().filter(|old| old.namespace == intent.namespace && old.name == intent.name) {
-            if live::is_workload(&old.object) && (!is_same(old, intent) || live::must_rerun(&old.object, object)) {
+            let keeps_pods = upgrade::must_recreate(&old.object, object);
+            let is_replaced = keeps_pods || !is_same(old, intent) || live::must_rerun(&old.object, object);
+            if live::is_workload(&old.object) && is_replaced {
                 // The old workload must survive if the new one is invalid.
                 let mut trial = object.clone();
                 trial["metadata"]["name"] =
@@ -367,11 +379,30 @@ impl Projects {
                         _ => Ok(Value::Null),
                     },
                 )?;
-                progress.set(format!("Stopping {}", old.resource.display(&old.name)));
-                remove(client, old, &json!({"propagationPolicy": "Foreground"})).await?;
+                self.anchor(client, old, object).await?;
+
+                progress.set(format!("Replacing {}", old.resource.display(&old.name)));
+                let policy = if keeps_pods { "Orphan" } else { "Foreground" };
+                remove(client, old, &json!({"propagationPolicy": policy})).await?;
             }
         }
         Ok(None)
+    }
+
+    /// Creates the claims that keep the successors of a workload's pods on their nodes.
+    async fn anchor(&self, client: &ApiClient, old: &Intent, wanted: &Value) -> Result<(), CliError> {
+        let namespace = format!("/api/v1/namespaces/{}", old.namespace);
+        let pods = list(client, &format!("{namespace}/pods"), &format!("{SERVICE}={}", old.name)).await?;
+
+        for claim in upgrade::anchors(&old.object, wanted, &pods) {
+            // One from an earlier time may be on another node.
+            let is_earlier = |it: &&Intent| it.namespace == old.namespace && live::is_same(&it.object, &claim);
+            if let Some(earlier) = self.live.iter().filter(|it| upgrade::is_anchor(&it.object)).find(is_earlier) {
+                remove(client, earlier, &json!({})).await?;
+            }
+            client.post(&format!("{namespace}/persistentvolumeclaims"), &claim).await?;
+        }
+        Ok(())
     }
 
     /// Waits until a workload may start.
@@ -417,7 +448,8 @@ impl Projects {
 
     /// Whether a dry run cannot apply this object, because a real run would delete its predecessor first.
     pub fn reruns(&self, intent: &Intent) -> bool {
-        self.live.iter().any(|old| is_same(old, intent) && live::must_rerun(&old.object, &intent.object))
+        let mut same = self.live.iter().filter(|old| is_same(old, intent)).map(|old| &old.object);
+        same.any(|old| live::must_rerun(old, &intent.object) || upgrade::must_recreate(old, &intent.object))
     }
 
     /// Records that an object could not be applied.

@@ -123,6 +123,7 @@ async fn differ(args: DiffArgs, global: &Global) -> Result<bool, CliError> {
         let compared = async {
             let document = document.map_err(CliError::new)?;
             let intent = Intent::of(&document, &resources, global.namespace.as_deref(), &client.namespace)?;
+            let intent = projects.adapt(intent);
             let now = client.find(&intent.path()).await?;
             let then = match now.clone() {
                 Some(now) if projects.keeps(&now, &intent.object) => now,

@@ -6,9 +6,12 @@ use serde_json::{Value, json};
 
 use crate::key::Key;
 use crate::mounts::Mounts;
-use crate::project::{Project, Service};
+use crate::project::{Project, Service, name};
 use crate::words::split;
-use crate::{Error, Variables, network, variables};
+use crate::{Error, Variables, network, stack, variables};
+
+/// Docker's default for `start_interval`.
+const START_INTERVAL_S: u32 = 5;
 
 /// Returns the container. A Secret for its environment files is added to `mounts`.
 pub(crate) fn of(project: &Project, service: &Service, mounts: &mut Mounts) -> Result<Value, Error> {
@@ -40,10 +43,14 @@ pub(crate) fn of(project: &Project, service: &Service, mounts: &mut Mounts) -> R
         }
         is_same
     });
-    let (env, env_from) = environment(project, service, mounts)?;
+    let (mut env, env_from) = environment(project, service, mounts)?;
+    stack::fill_environment(project, service, &mut env)?;
+    let readiness = probe(key)?;
+    let period = |probe: &Value| probe["periodSeconds"].as_u64();
+    let startup = startup_probe(key)?.filter(|startup| period(startup) < readiness.as_ref().and_then(period));
     let signal = key.get("stop_signal").word()?;
     Ok(json!({
-        "name": service.name,
+        "name": name(service.written),
         "image": image(project, service)?,
         "imagePullPolicy": policy,
         "command": entrypoint,
@@ -52,8 +59,9 @@ pub(crate) fn of(project: &Project, service: &Service, mounts: &mut Mounts) -> R
         "env": env,
         "envFrom": env_from,
         "ports": ports,
-        "volumeMounts": mounts.mounts,
-        "readinessProbe": probe(key)?,
+        "volumeMounts": mounts.mounts.get(service.written),
+        "startupProbe": startup,
+        "readinessProbe": readiness,
         "resources": resources(key)?,
         "securityContext": security(key)?,
         "lifecycle": {"stopSignal": signal.map(|name| format!("SIG{}", name.to_uppercase().trim_start_matches("SIG")))},
@@ -76,7 +84,7 @@ fn image(project: &Project, service: &Service) -> Result<String, Error> {
         }
         Some(image) => Ok(image),
         None if build.is_set() => {
-            let image = format!("{}-{}", project.name, service.name);
+            let image = format!("{}-{}", project.name, name(service.written));
             Err(build
                 .error(format!("Phalanx builds no images; add `image: {image}` to the service, {}", steps(&image))))
         }
@@ -127,6 +135,9 @@ fn environment(project: &Project, service: &Service, mounts: &mut Mounts) -> Res
         inline
             .extend(key.text()?.or_else(|| project.variables.get(name).cloned()).map(|value| (name.to_owned(), value)));
     }
+    for value in from_files.values() {
+        stack::warn_of_template(&service.key.get("env_file"), value);
+    }
     let data: BTreeMap<_, _> = from_files.iter().map(|(name, value)| (name.clone(), value.as_bytes())).collect();
     let env_from =
         (!data.is_empty()).then(|| json!([{"secretRef": {"name": mounts.store(project, service, &data, true)}}]));
@@ -167,6 +178,18 @@ pub(crate) fn probe(service: &Key) -> Result<Option<Value>, Error> {
         "timeoutSeconds": seconds("timeout")?,
         "failureThreshold": check.get("retries").count()?.filter(|count| *count > 0).unwrap_or(3),
     })))
+}
+
+/// The health check at a short interval until its first success, so that a long `interval` does not keep the ports
+/// closed. It never gives up, which would restart the container.
+pub(crate) fn startup_probe(service: &Key) -> Result<Option<Value>, Error> {
+    let Some(mut probe) = probe(service)? else { return Ok(None) };
+    let period = service.get("healthcheck").get("start_interval").seconds()?.filter(|seconds| *seconds > 0);
+    let period = u64::from(period.unwrap_or(START_INTERVAL_S));
+
+    probe["periodSeconds"] = probe["periodSeconds"].as_u64().map(|regular| regular.min(period)).into();
+    probe["failureThreshold"] = i32::MAX.into();
+    Ok(Some(probe))
 }
 
 fn resources(service: &Key) -> Result<Value, Error> {

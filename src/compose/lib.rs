@@ -7,10 +7,12 @@
 //! The document is read through `key::Key`, which records what was read. Every other key gets a warning, so none is
 //! dropped silently. The same input gives the same objects.
 //!
-//! Must never contact a cluster. What depends on one is in [`live`], as pure decisions for the command that applies.
+//! Must never contact a cluster. What depends on one is in [`live`] and [`upgrade`], as pure decisions for the command
+//! that applies.
 #![forbid(unsafe_code)]
 
 mod container;
+mod copies;
 #[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]
 pub mod fuzzing;
@@ -20,13 +22,19 @@ pub mod live;
 mod load;
 #[cfg(test)]
 mod load_tests;
+#[cfg(test)]
+mod meaning_tests;
 mod merge;
 mod mounts;
 mod network;
+mod node_paths;
 mod project;
 mod select;
+mod shared_pod;
+mod stack;
 #[cfg(test)]
 mod tests;
+pub mod upgrade;
 mod variables;
 mod words;
 mod workload;

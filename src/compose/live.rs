@@ -4,7 +4,7 @@
 use serde_json::Value;
 
 use crate::network::ON_NODES;
-use crate::workload::{COMPLETED, STARTED};
+use crate::workload::{COMPLETED, STARTED, containers};
 use crate::{DEPENDS_ON, PROJECT, REVISION, SERVICE};
 
 /// The API versions and kinds of a project's objects, in the order in which they are deleted.
@@ -54,7 +54,7 @@ pub fn is_converted(object: &Value) -> bool {
     match object["kind"].as_str() {
         Some("Service") => {
             let suffix = service(object).and_then(|service| name.strip_prefix(service));
-            object["spec"]["clusterIP"] == "None" || matches!(suffix, Some("-published" | "-nodeport"))
+            object["spec"]["clusterIP"] == "None" || matches!(suffix, Some("-published" | "-nodeport" | "-vip"))
         }
         _ => is_copy(object) || is_workload(object) && service(object) == Some(name),
     }
@@ -85,7 +85,8 @@ pub fn hidden_claim<'a>(live: &'a Value, wanted: &Value) -> Option<&'a str> {
         let pod = &workload["spec"]["template"]["spec"];
         let volumes = items(&pod["volumes"]).filter(|volume| kinds.iter().any(|kind| volume[*kind].is_object()));
         let names: Vec<&Value> = volumes.map(|volume| &volume["name"]).collect();
-        let mounts = items(&pod["containers"][0]["volumeMounts"]).filter(|mount| names.contains(&&mount["name"]));
+        let mounts =
+            containers(pod).flat_map(|of| items(&of["volumeMounts"])).filter(|mount| names.contains(&&mount["name"]));
         mounts.filter_map(|mount| mount["mountPath"].as_str()).collect()
     }
     let copied = paths(wanted, &["configMap", "secret"]);
@@ -157,9 +158,15 @@ impl Dependency {
         }
         let is_current =
             |pod: &&Value| revision(pod) == revision(workload) && pod["metadata"]["deletionTimestamp"].is_null();
-        let containers = || pods.iter().filter(is_current).flat_map(|pod| items(&pod["status"]["containerStatuses"]));
+        let current = || pods.iter().filter(is_current);
+        let statuses = |list: &'static str| current().flat_map(move |pod| items(&pod["status"][list]));
+        let containers = || statuses("initContainerStatuses").chain(statuses("containerStatuses"));
         let has_started = containers().any(|of| of["state"]["waiting"].is_null() || of["restartCount"] != 0);
-        let is_ready = containers().any(|of| of["ready"] == true);
+        // A pod whose container has completed can be ready without it.
+        let is_ready = current().any(|pod| {
+            let own = &pod["status"]["containerStatuses"];
+            has_condition(pod, "Ready") || pod["status"]["initContainerStatuses"].is_null() && own[0]["ready"] == true
+        });
         if self.condition == STARTED && has_started || self.condition != COMPLETED && is_ready {
             return Progress::Met;
         }
@@ -183,10 +190,10 @@ fn revision(object: &Value) -> &Value {
     &object["metadata"]["annotations"][REVISION]
 }
 
-fn has_condition(job: &Value, kind: &str) -> bool {
-    items(&job["status"]["conditions"]).any(|condition| condition["type"] == kind && condition["status"] == "True")
+fn has_condition(object: &Value, kind: &str) -> bool {
+    items(&object["status"]["conditions"]).any(|condition| condition["type"] == kind && condition["status"] == "True")
 }
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
+pub(crate) fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }

@@ -4,23 +4,24 @@
 //! Secrets. Their names end in a digest of the content, so a change rolls the pods, and old pods keep their version.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Read};
-use std::os::unix::fs::PermissionsExt;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
+use crate::copies::Tree;
 use crate::key::Key;
 use crate::project::{Project, Service, digest, name};
-use crate::{Error, PROJECT, workload};
+use crate::{Error, PROJECT, node_paths, stack, workload};
 
 /// The prefix of an absolute path on this machine: it was relative in another file, or started with `$PWD`.
 pub(crate) const LOCAL: &str = "./\0";
-/// The limits of one copied file or directory. More is an error. An object holds at most 1 MiB.
-const COPY_BYTES_MAX: usize = 1_000_000;
-const COPY_ENTRIES_MAX: usize = 500;
+/// The `subPath` of a copied directory. The volume's top has links and hidden directories, which programs would see.
+const DIRECTORY: &str = "files";
+/// The volume that stands for a copy's empty directories.
+const EMPTY: &str = "empty-directory";
 /// The size of a claim without `x-size`.
 const CLAIM_SIZE: &str = "10Gi";
 
@@ -29,9 +30,14 @@ const CLAIM_SIZE: &str = "10Gi";
 pub(crate) struct Mounts {
     /// The pod's volumes, by name.
     pub volumes: BTreeMap<String, Value>,
-    pub mounts: Vec<Value>,
+    /// The mounts of each container, by the name of its service in the file.
+    pub mounts: BTreeMap<String, Vec<Value>>,
     /// The claims by name. An external one is null.
     pub claims: BTreeMap<String, Value>,
+    /// The templates of the claims that each replica has of its own, by name.
+    pub templates: BTreeMap<String, Value>,
+    /// The paths on the node that may hold data, and whether the service writes to them.
+    pub node_paths: BTreeMap<String, bool>,
     /// The ConfigMaps and Secrets, by name.
     pub copies: BTreeMap<String, Value>,
     /// The volumes that start with the image's files.
@@ -51,22 +57,28 @@ struct Wanted<'a> {
     is_filled: bool,
 }
 
-/// A copied file. Its path is empty unless it is in a copied directory.
-struct File {
-    path: String,
-    content: Vec<u8>,
-    mode: u32,
-}
-
 impl Mounts {
     pub fn of(project: &Project, service: &Service) -> Result<Self, Error> {
+        let mut all = Self::default();
+        for member in service.members() {
+            all.add(project, member)?;
+        }
+        Ok(all)
+    }
+
+    /// Adds the mounts of one container.
+    fn add(&mut self, project: &Project, service: &Service) -> Result<(), Error> {
         let inherited = service.key.get("volumes_from");
         // Without the mounts, the service would write its data into the container.
         if !inherited.items()?.is_empty() {
             return Err(inherited.error("not supported; list the volumes under `volumes`"));
         }
-        let mut all = Self::default();
-        for (target, wanted) in wanted(&service.key)? {
+        // The containers of a pod may have different volumes at one path.
+        let guest = if self.mounts.is_empty() { "" } else { service.written };
+        self.mounts.insert(service.written.to_owned(), Vec::new());
+
+        let all = wanted(&service.key)?;
+        for (target, wanted) in &all {
             let mut mount = json!({"mountPath": target, "readOnly": wanted.read_only.then_some(true)});
             let volume = match wanted.kind.as_str() {
                 "tmpfs" => {
@@ -84,26 +96,41 @@ impl Mounts {
                 "shm" => json!({"emptyDir": {"medium": "Memory", "sizeLimit": wanted.key.size()?}}),
                 "volume" => {
                     mount["subPath"] = wanted.key.get("volume").get("subpath").word()?.into();
-                    all.volume(project, service, &wanted, &target)?
+                    self.volume(project, service, wanted, target)?
                 }
-                "bind" => all.bind(project, service, &wanted, &mut mount)?,
-                "secrets" | "configs" => all.granted(project, service, &wanted, &mut mount)?,
+                "bind" => self.bind(project, service, wanted, &all, &mut mount)?,
+                "secrets" | "configs" => self.granted(project, service, wanted, &all, &mut mount)?,
                 other => return Err(wanted.key.error(format!("mounts of the type {other:?} are not supported"))),
             };
-            let is_claim = volume.get("persistentVolumeClaim").is_some();
-            all.has_state |= !wanted.read_only && (is_claim || volume["hostPath"]["type"] == "DirectoryOrCreate");
-            // A pod must list a claim only once.
-            let known = all.volumes.iter().find(|(_, known)| is_claim && **known == volume);
-            let short = name(target.rsplit('/').next().unwrap_or_default());
-            let id = known.map_or_else(|| format!("{short}-{}", &digest(&target)[..6]), |(id, _)| id.clone());
-            if wanted.kind == "volume" && wanted.is_filled && !wanted.read_only && volume.get("nfs").is_none() {
-                all.filled.insert(id.clone());
+
+            let claim = volume["persistentVolumeClaim"]["claimName"].as_str();
+            let template = claim.filter(|claim| self.templates.contains_key(*claim));
+            let node_path = volume["hostPath"]["path"].as_str().filter(|path| node_paths::holds_data(path));
+            self.has_state |= template.is_some() || !wanted.read_only && (claim.is_some() || node_path.is_some());
+            if let Some(path) = node_path {
+                *self.node_paths.entry(path.to_owned()).or_default() |= !wanted.read_only;
             }
+
+            // A pod must list a claim only once.
+            let known = self.volumes.iter().find(|(_, known)| claim.is_some() && **known == volume);
+            let short = name(target.rsplit('/').next().unwrap_or_default());
+            let new = || format!("{short}-{}", &digest(&format!("{guest}{target}"))[..6]);
+            let id = template.or(known.map(|(id, _)| id.as_str())).map_or_else(new, str::to_owned);
+            if wanted.kind == "volume" && wanted.is_filled && !wanted.read_only && volume.get("nfs").is_none() {
+                self.filled.insert(id.clone());
+            }
+
             mount["name"] = id.as_str().into();
-            all.mounts.push(mount);
-            all.volumes.insert(id, volume);
+            self.mounts.entry(service.written.to_owned()).or_default().push(mount);
+            if template.is_none() {
+                self.volumes.insert(id, volume);
+            }
         }
-        Ok(all)
+
+        // Other runtimes mount in the order of the list, so a copy must precede the empty directories in it.
+        let own = self.mounts.entry(service.written.to_owned()).or_default();
+        own.sort_by(|one, other| one["mountPath"].as_str().cmp(&other["mountPath"].as_str()));
+        Ok(())
     }
 
     fn volume(&mut self, project: &Project, service: &Service, wanted: &Wanted, target: &str) -> Result<Value, Error> {
@@ -111,13 +138,16 @@ impl Mounts {
             // Each replica has its own anonymous volume. Compose keeps it across updates, and Swarm does not.
             return match workload::replicas(&service.key)? {
                 Some(0 | 1) => {
-                    self.claim(project, service, wanted, &format!("{}-{}{target}", project.name, service.name), None)
+                    let id = format!("{}-{}{target}", project.name, name(service.written));
+                    self.claim(project, service, wanted, &id, None)
                 }
                 _ => Ok(json!({"emptyDir": {}})),
             };
         }
         let definition = defined(project, "volumes", wanted)?;
+        let check = |text: &str| stack::check_storage(&definition, text, is_alone(project, service, wanted, text)?);
         if let Some(external) = external(&definition, wanted)? {
+            check(&definition.value.to_string())?;
             self.claims.insert(external.clone(), Value::Null);
             return Ok(json!({"persistentVolumeClaim": {"claimName": external}}));
         }
@@ -128,13 +158,16 @@ impl Mounts {
         let options = definition.get("driver_opts").map()?;
         let option = |name: &str| options.get(name).word().map(Option::unwrap_or_default);
         let (kind, flags, device) = (option("type")?, option("o")?, option("device")?);
+        check(&device)?;
         let server = flags.split(',').find_map(|flag| flag.strip_prefix("addr="));
         match (kind.as_str(), server) {
             ("", _) if device.is_empty() => {}
             ("nfs" | "nfs4", Some(server)) => {
                 return Ok(json!({"nfs": {"server": server, "path": device.rsplit(':').next()}}));
             }
-            _ if flags.contains("bind") && device.starts_with('/') => return Ok(on_node(wanted, &device)),
+            _ if flags.contains("bind") && device.starts_with('/') => {
+                return Ok(node_paths::volume(&wanted.key, &device, wanted.read_only));
+            }
             _ => return Err(options.error("only NFS (addr=...) and bind mounts of absolute paths are supported")),
         }
         let id = definition.get("name").word()?.unwrap_or_else(|| format!("{}-{}", project.name, wanted.source));
@@ -142,7 +175,20 @@ impl Mounts {
         if names.filter(|other| name(other) == name(&wanted.source)).count() > 1 {
             return Err(definition.error("another volume would get the same claim; rename one"));
         }
-        self.claim(project, service, wanted, &id, definition.get("x-size").size()?)
+        let volume = self.claim(project, service, wanted, &id, definition.get("x-size").size()?)?;
+        if !stack::is_per_replica(&id) || workload::is_job(project, service)? {
+            check(&id)?;
+            return Ok(volume);
+        }
+
+        if !id.contains(".Service.") && !is_only_user(project, service, wanted) {
+            definition.warn("each service has its own claims for this volume, so the services share no files");
+        }
+        let id = name(&id);
+        if let Some(claim) = self.claims.remove(&id) {
+            self.templates.insert(id.clone(), json!({"metadata": {"name": id}, "spec": claim["spec"]}));
+        }
+        Ok(volume)
     }
 
     fn claim(
@@ -171,28 +217,36 @@ impl Mounts {
         project: &Project,
         service: &Service,
         wanted: &Wanted,
+        all: &BTreeMap<String, Wanted>,
         mount: &mut Value,
     ) -> Result<Value, Error> {
         let (key, source) = (&wanted.key, wanted.source.as_str());
-        let Some(path) = local(project, wanted) else { return Ok(on_node(wanted, source)) };
+        stack::check_storage(key, source, is_alone(project, service, wanted, source)?)?;
+        let Some(path) = local(project, wanted) else { return Ok(node_paths::volume(key, source, wanted.read_only)) };
         let shown = path.strip_prefix(project.directory).map_or(path.clone(), |inside| Path::new(".").join(inside));
         let shown = shown.display().to_string();
-        let mut files = Vec::new();
         let failed = |why: io::Error| {
             key.error(format!(
                 "cannot copy {shown} to the cluster: {why}; put the files into the image, or use a named volume or \
                  an absolute path on the node"
             ))
         };
-        if path.try_exists().map_err(failed)? {
-            collect(&path, "", &mut files, &mut 0).map_err(failed)?;
-        }
+        let mut tree =
+            if path.try_exists().map_err(failed)? { Tree::read(&path).map_err(failed)? } else { Tree::default() };
+        let files = &tree.files;
         if files.iter().all(|file| [".gitkeep", ".keep", ".gitignore"].contains(&file.path.as_str())) {
             let is_file =
                 Path::new(mount["mountPath"].as_str().unwrap_or_default()).extension().is_some_and(|of| of != "d");
             let written = written(project)?;
-            if !path.exists() && (!written.contains(&path) || is_file && path.extension().is_some()) {
+            let is_refused = key.get("bind").get("create_host_path").flag()? == Some(false);
+            let is_written = written.contains(&path);
+            // Docker would create a directory in place of a missing file too, which no program can use.
+            if !path.exists() && (is_file && path.extension().is_some() || is_refused && !is_written) {
                 return Err(key.error(format!("{shown} does not exist")));
+            }
+            if !path.exists() && !is_written {
+                key.warn(format!("{shown} does not exist, so the container sees an empty directory"));
+                return Ok(json!({"emptyDir": {}}));
             }
             if let Some(inner) =
                 written.range(path.clone()..).find(|next| **next != path).filter(|next| next.starts_with(&path))
@@ -221,7 +275,8 @@ impl Mounts {
         let is_secret = files
             .iter()
             .any(|file| file.path.ends_with(".env") || String::from_utf8_lossy(&file.content).contains("PRIVATE KEY"));
-        Ok(self.copy(project, service, &files, is_secret || shown.ends_with(".env"), mount))
+        tree.keep_usable(&service.key, key, &shown)?;
+        Ok(self.copy(project, service, tree, is_secret || shown.ends_with(".env"), all, mount))
     }
 
     /// A secret or a config.
@@ -230,6 +285,7 @@ impl Mounts {
         project: &Project,
         service: &Service,
         wanted: &Wanted,
+        all: &BTreeMap<String, Wanted>,
         mount: &mut Value,
     ) -> Result<Value, Error> {
         let (definition, is_secret) = (defined(project, &wanted.kind, wanted)?, wanted.kind == "secrets");
@@ -250,41 +306,53 @@ impl Mounts {
             mount["subPath"] = key.as_str().into();
             return Ok(projection(&external, is_secret, json!([{"key": key, "path": key, "mode": mode}])));
         }
-        let mut files = Vec::new();
         let (file, variable) = (definition.get("file"), definition.get("environment"));
-        let inline = |content: String| File { path: String::new(), content: content.into_bytes(), mode: 0o444 };
-        if let Some(path) = file.word()? {
-            collect(&project.path(&path), "", &mut files, &mut 0)
-                .map_err(|why| file.error(format!("{path}: {why}")))?;
+        let mut tree = if let Some(path) = file.word()? {
+            Tree::read(&project.path(&path)).map_err(|why| file.error(format!("{path}: {why}")))?
         } else if let Some(name) = variable.word()? {
             let unset = || variable.error(format!("the variable {name} is not set"));
-            files.push(inline(project.variables.get(&name).ok_or_else(unset)?.clone()));
+            Tree::of_text(project.variables.get(&name).ok_or_else(unset)?.clone())
         } else {
             let missing = || definition.error("one of file, environment, content and external is required");
-            files.push(inline(definition.get("content").text()?.ok_or_else(missing)?));
-        }
+            Tree::of_text(definition.get("content").text()?.ok_or_else(missing)?)
+        };
         definition.get("name");
-        files.iter_mut().for_each(|file| file.mode = mode.unwrap_or(file.mode));
-        Ok(self.copy(project, service, &files, is_secret, mount))
+        // As in Swarm, every user in the container can read it by default.
+        for file in &mut tree.files {
+            file.mode = mode.unwrap_or(if file.mode & 0o100 == 0 { 0o444 } else { 0o555 });
+        }
+        Ok(self.copy(project, service, tree, is_secret, all, mount))
     }
 
+    /// Returns the volume with a copy. `all` are the container's mounts, some of which may be inside it.
     fn copy(
         &mut self,
         project: &Project,
         service: &Service,
-        files: &[File],
+        mut tree: Tree,
         is_secret: bool,
+        all: &BTreeMap<String, Wanted>,
         mount: &mut Value,
     ) -> Value {
-        let (mut data, mut items) = (BTreeMap::new(), Vec::new());
-        for (index, file) in files.iter().enumerate() {
-            let path = if file.path.is_empty() { "file" } else { &file.path };
-            let key = format!("{index}-{}", name(path));
+        let target = mount["mountPath"].as_str().unwrap_or_default().to_owned();
+        let below = format!("{target}/");
+        let inner = all.range(below.clone()..).map_while(|(path, of)| Some((path.strip_prefix(&below)?, of)));
+        let points: Vec<(&Path, bool)> = inner.map(|(path, of)| (Path::new(path), is_file(project, of))).collect();
+        for directory in tree.make_room(&points) {
+            let cover = json!({"name": EMPTY, "mountPath": format!("{below}{directory}"), "readOnly": true});
+            self.mounts.entry(service.written.to_owned()).or_default().push(cover);
+            self.volumes.insert(EMPTY.to_owned(), json!({"emptyDir": {}}));
+        }
+
+        let mut data = BTreeMap::new();
+        let mut items = Vec::new();
+        for (index, file) in tree.files.iter().enumerate() {
+            let is_whole = file.path.is_empty();
+            let path = if is_whole { "file".to_owned() } else { format!("{DIRECTORY}/{}", file.path) };
+            let key = format!("{index}-{}", name(if is_whole { &path } else { &file.path }));
             items.push(json!({"key": key, "path": path, "mode": file.mode}));
             data.insert(key, file.content.as_slice());
-            if file.path.is_empty() {
-                mount["subPath"] = path.into();
-            }
+            mount["subPath"] = if is_whole { "file" } else { DIRECTORY }.into();
         }
         mount["readOnly"] = true.into();
         projection(&self.store(project, service, &data, is_secret), is_secret, items.into())
@@ -377,7 +445,7 @@ fn written<'p>(project: &'p Project) -> Result<&'p BTreeSet<PathBuf>, Error> {
     }
 
     let mut paths = BTreeSet::new();
-    for service in &project.services {
+    for service in project.services.iter().flat_map(Service::members) {
         let mounts = wanted(&service.key)?;
         paths.extend(mounts.values().filter(|mount| !mount.read_only).filter_map(|mount| local(project, mount)));
     }
@@ -423,22 +491,41 @@ fn external(definition: &Key, wanted: &Wanted) -> Result<Option<String>, Error> 
     Ok(Some(written.as_ref().unwrap_or(&wanted.source).split('.').map(name).collect::<Vec<_>>().join(".")))
 }
 
-fn on_node(wanted: &Wanted, path: &str) -> Value {
-    // Docker creates a missing directory. Whether the path is a file is not known here, so guess from its name.
-    let is_system = ["/dev", "/proc", "/sys", "/run", "/var/run"].iter().any(|top| Path::new(path).starts_with(top));
-    let is_file =
-        Path::new(path).extension().is_some_and(|of| of != "d") || Path::new(path).parent() == Some(Path::new("/etc"));
-    let creates = !wanted.read_only && !is_system && !is_file;
-    let place = format!("{path} is a path on whichever node runs the service");
-    if path.ends_with("docker.sock") {
-        wanted.key.warn("nodes do not run Docker, so a program that needs its socket will not work");
-    } else if creates {
-        let remedy = "with several nodes, choose one with `deploy.placement.constraints: [node.hostname == NAME]`";
-        wanted.key.warn(format!("{place}, and its data does not follow the service; {remedy}"));
-    } else {
-        wanted.key.warn(place);
+/// Whether a mount needs a file as its mount point. Only the node knows that of its own paths, so their names decide.
+fn is_file(project: &Project, wanted: &Wanted) -> bool {
+    match (wanted.kind.as_str(), local(project, wanted)) {
+        ("secrets" | "configs", _) => true,
+        ("bind", Some(path)) => path.is_file(),
+        ("bind", None) => Path::new(&wanted.source).extension().is_some_and(|of| of != "d"),
+        _ => false,
     }
-    json!({"hostPath": {"path": path, "type": creates.then_some("DirectoryOrCreate")}})
+}
+
+/// Whether the templates in `text` would have only one value, so that leaving them unfilled merges no storage.
+fn is_alone(project: &Project, service: &Service, wanted: &Wanted, text: &str) -> Result<bool, Error> {
+    for template in stack::templates(text) {
+        let is_alone = if template.contains(".Service.") {
+            is_only_user(project, service, wanted)
+        } else {
+            // A path on the node differs from node to node anyway.
+            let is_per_node = template.contains(".Node.") && text.starts_with('/') && wanted.kind == "bind";
+            is_per_node || matches!(workload::replicas(&service.key)?, Some(0 | 1))
+        };
+        if !is_alone {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Whether no other service mounts this source.
+fn is_only_user(project: &Project, service: &Service, wanted: &Wanted) -> bool {
+    let is_same = |mount: &Value| {
+        let source = mount.as_str().and_then(|short| short.split(':').next()).or(mount["source"].as_str());
+        source == Some(&wanted.source)
+    };
+    let others = project.services.iter().flat_map(Service::members).filter(|other| other.written != service.written);
+    !others.filter_map(|other| other.key.value["volumes"].as_array()).flatten().any(is_same)
 }
 
 fn projection(name: &str, is_secret: bool, items: Value) -> Value {
@@ -446,37 +533,4 @@ fn projection(name: &str, is_secret: bool, items: Value) -> Value {
         true => json!({"secret": {"secretName": name, "items": items}}),
         false => json!({"configMap": {"name": name, "items": items}}),
     }
-}
-
-/// Reads a file, or the files below a directory. Links inside a directory are not followed out of it, so that a
-/// checked-out project cannot pull in other files unseen.
-fn collect(root: &Path, inner: &str, files: &mut Vec<File>, entries: &mut usize) -> io::Result<()> {
-    let path = if inner.is_empty() { root.to_owned() } else { root.join(inner) };
-    *entries += 1;
-    if *entries > COPY_ENTRIES_MAX {
-        return Err(io::Error::other(format!("it has more than {COPY_ENTRIES_MAX} entries")));
-    }
-    if !path.canonicalize()?.starts_with(root.canonicalize()?) {
-        return Err(io::Error::other(format!("the link {inner} leads out of it")));
-    }
-    let about = path.metadata()?;
-    if about.is_dir() {
-        let names: io::Result<BTreeSet<_>> = path.read_dir()?.map(|entry| Ok(entry?.file_name())).collect();
-        for name in names?.into_iter().filter(|name| name != ".git") {
-            collect(root, &Path::new(inner).join(name).to_string_lossy(), files, entries)?;
-        }
-        return Ok(());
-    }
-    if !about.is_file() {
-        return Err(io::Error::other(format!("{} is not a regular file", path.display())));
-    }
-    let room = COPY_BYTES_MAX - files.iter().map(|file| file.content.len()).sum::<usize>();
-    let mut content = Vec::new();
-    if std::fs::File::open(&path)?.take(room as u64 + 1).read_to_end(&mut content)? > room {
-        return Err(io::Error::other("it is larger than 1 MB"));
-    }
-    // The copy belongs to root, so the container's user needs the permissions of others.
-    let mode = if about.permissions().mode() & 0o100 == 0 { 0o444 } else { 0o555 };
-    files.push(File { path: inner.to_owned(), content, mode });
-    Ok(())
 }

@@ -1,6 +1,8 @@
 //! The Services that give a Compose service its names and publish its ports.
 //!
-//! Names are headless Services, because containers reach each other on any port, declared or not.
+//! Names are headless Services, because containers reach each other on any port, declared or not. A stack's
+//! service also has a Service with a cluster IP, to which Phalanx's name server leads these names. They stay headless,
+//! because a cluster IP cannot be added later, and because other nodes would forward only declared ports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,12 +12,16 @@ use serde_json::{Value, json};
 
 use crate::key::Key;
 use crate::project::{Project, Service, name};
+use crate::stack::{self, Address};
 use crate::{Error, SERVICE};
 
 /// The class of load balancer that every node serves on its own addresses.
 pub(crate) const ON_NODES: &str = "phalanx.dev/nodes";
 /// The annotation that lists spellings of a Service's name that are not valid object names.
 const SPELLINGS: &str = "phalanx.dev/dns-spellings";
+/// The annotations that lead a name to another Service's cluster IP, and make that forward every port.
+const RESOLVES_TO: &str = "phalanx.dev/resolves-to";
+const ALL_PORTS: &str = "phalanx.dev/all-ports";
 /// The ports that nodes keep for themselves.
 const RESERVED: [u16; 8] = [22, 4789, 6443, 7443, 7444, 7445, 10_250, 10_256];
 /// The most ports of one service. More are an error, because each is an entry in two objects.
@@ -139,11 +145,23 @@ pub(crate) fn services(project: &Project) -> Result<Vec<Value>, Error> {
         object["spec"]["selector"] = project.labels(service);
         object
     };
+    let is_stack = stack::is_stack(project);
+    let mut addresses = BTreeMap::new();
+    for service in &project.services {
+        addresses.insert(service.written, Address::of(service, is_stack)?);
+    }
+
     for (service, spelling, key) in names(project)? {
+        let address = addresses[service.written];
         let (spelling, name) = (spelling.to_ascii_lowercase(), name(&spelling));
-        // Docker resolves the names of unhealthy containers too.
-        let spec = json!({"clusterIP": "None", "publishNotReadyAddresses": true});
-        let object = all.entry(name.clone()).or_insert_with(|| object(service, &name, spec));
+        let object = all.entry(name.clone()).or_insert_with(|| {
+            let spec = json!({"clusterIP": "None", "publishNotReadyAddresses": address != Address::HealthyPods});
+            let mut headless = object(service, &name, spec);
+            if address == Address::Stable {
+                headless["metadata"]["annotations"][RESOLVES_TO] = format!("{}-vip", service.name).into();
+            }
+            headless
+        });
         if object["metadata"]["labels"][SERVICE] != service.name.as_str() {
             key.warn(format!("the name {spelling} is ignored, because another service has it"));
         } else if spelling != name {
@@ -153,6 +171,19 @@ pub(crate) fn services(project: &Project) -> Result<Vec<Value>, Error> {
             *known = Vec::from_iter(spellings).join(",").into();
         }
     }
+
+    for service in project.services.iter().filter(|service| addresses[service.written] == Address::Stable) {
+        let name = format!("{}-vip", service.name);
+        // A Service with a cluster IP must list a port.
+        let mut stable = object(service, &name, json!({"ports": [{"name": "any", "port": 1, "protocol": "TCP"}]}));
+        stable["metadata"]["annotations"][ALL_PORTS] = "true".into();
+        if all.insert(name.clone(), stable).is_some() {
+            return Err(service
+                .key
+                .error(format!("its address needs the name {name}, which a service has; rename it")));
+        }
+    }
+
     let mut taken = BTreeMap::new();
     for service in &project.services {
         let (key, mut fixed, mut chosen) = (service.key.get("ports"), Vec::new(), Vec::new());
@@ -202,7 +233,8 @@ fn names<'p, 'a>(project: &'p Project<'a>) -> Result<Vec<(&'p Service<'a>, Strin
             }
         }
         for key in keys {
-            names.extend(key.word()?.map(|name| (service, name, key)));
+            let name = key.word()?.filter(|name| stack::templates(name).next().is_none());
+            names.extend(name.map(|name| (service, name, key)));
         }
         for key in service.key.get("links").items()? {
             if let Some((target, alias)) = key.required()?.split_once(':') {

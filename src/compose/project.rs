@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::key::Key;
 use crate::load::Loaded;
 use crate::mounts::Mounts;
-use crate::{Error, PROJECT, SERVICE, Variables, network, workload};
+use crate::{Error, PROJECT, SERVICE, Variables, network, node_paths, shared_pod, workload};
 
 /// The longest name. A label has 63 characters, and controllers append up to 11 to a workload's name.
 const NAME_MAX: usize = 52;
@@ -35,6 +35,15 @@ pub(crate) struct Service<'a> {
     pub name: String,
     pub key: Key<'a>,
     pub dependencies: Vec<Dependency<'a>>,
+    /// The services that join its network, and so its pod. They have its `name`.
+    pub guests: Vec<Service<'a>>,
+}
+
+impl Service<'_> {
+    /// The services that are the containers of this one's pod, starting with itself.
+    pub fn members(&self) -> impl Iterator<Item = &Self> {
+        std::iter::once(self).chain(&self.guests)
+    }
 }
 
 pub(crate) struct Dependency<'a> {
@@ -86,6 +95,7 @@ pub(crate) fn objects<'a>(root: &Key<'a>, loaded: &'a Loaded, directory: &'a Pat
     let claims: BTreeMap<&String, &Value> = mounts.iter().flat_map(|of| &of.claims).collect();
     let mut objects: Vec<Value> = claims.into_values().filter(|claim| !claim.is_null()).cloned().collect();
     objects.extend(network::services(&project)?);
+    node_paths::warn_of_shared(&project, &mounts);
     let groups = groups(&mounts);
     for ((service, mounts), group) in project.services.iter().zip(mounts).zip(groups) {
         let own = workload::objects(&project, service, mounts, group)?;
@@ -147,7 +157,7 @@ fn services<'a>(root: &Key<'a>, variables: &Variables) -> Result<Vec<Service<'a>
         if let Some(other) = waiting.iter().find(|other| other.name == name) {
             return Err(key.error(format!("this and {} would both be named {name}; rename one", other.written)));
         }
-        waiting.push(Service { written, name, dependencies: dependencies(&key)?, key });
+        waiting.push(Service { written, name, dependencies: dependencies(&key)?, guests: Vec::new(), key });
     }
     if waiting.is_empty() {
         return Err(all.error("there is no service to run; if all have profiles, set COMPOSE_PROFILES"));
@@ -160,6 +170,7 @@ fn services<'a>(root: &Key<'a>, variables: &Variables) -> Result<Vec<Service<'a>
         }
         service.dependencies.retain(runs);
     }
+    let mut waiting = shared_pod::join(waiting)?;
     let mut ordered: Vec<Service> = Vec::new();
     while !waiting.is_empty() {
         let placed: BTreeSet<&str> = ordered.iter().map(|service| service.written).collect();

@@ -6,7 +6,7 @@ use super::*;
 use crate::live::{Dependency, Progress};
 
 /// Converts the files whose names start with `compose`, beside the others.
-fn project(files: &[(&str, &str)]) -> Result<Converted, Error> {
+pub(crate) fn project(files: &[(&str, &str)]) -> Result<Converted, Error> {
     let dir = tempfile::tempdir().unwrap();
     let directory = dir.path().join("Shop");
     for (name, text) in files {
@@ -21,26 +21,26 @@ fn project(files: &[(&str, &str)]) -> Result<Converted, Error> {
 }
 
 /// Converts a project with the service `web`, which has these keys.
-fn web(keys: &str) -> Result<Converted, Error> {
+pub(crate) fn web(keys: &str) -> Result<Converted, Error> {
     project(&[("compose.yaml", &format!("services: {{web: {{image: a, {keys}}}}}\nvolumes: {{data: }}"))])
 }
 
 impl Converted {
-    fn object(&self, kind: &str, name: &str) -> &Value {
+    pub(crate) fn object(&self, kind: &str, name: &str) -> &Value {
         let found = self.objects.iter().find(|object| object["kind"] == kind && object["metadata"]["name"] == name);
         found.unwrap_or_else(|| panic!("no {kind} {name} in {self:#?}"))
     }
 
     /// The workload that starts last.
-    fn last(&self) -> &Value {
+    pub(crate) fn last(&self) -> &Value {
         self.objects.last().unwrap()
     }
 
-    fn pod(&self) -> &Value {
+    pub(crate) fn pod(&self) -> &Value {
         &self.last()["spec"]["template"]["spec"]
     }
 
-    fn container(&self) -> &Value {
+    pub(crate) fn container(&self) -> &Value {
         &self.pod()["containers"][0]
     }
 }
@@ -238,7 +238,7 @@ fn errors_name_the_file_the_service_and_the_key() {
         ("ports: ['22:22']", "services.web.ports[0]: the nodes need port 22"),
         ("volumes: ['other:/a']", "services.web.volumes[0]: \"other\" is not defined"),
         ("volumes: ['./a.conf:/a.conf']", "services.web.volumes[0]: ./a.conf does not exist"),
-        ("volumes: ['./data:/data:ro']", "services.web.volumes[0]: ./data does not exist"),
+        ("volumes: ['./a.conf:/a.conf:ro']", "services.web.volumes[0]: ./a.conf does not exist"),
         ("volumes_from: [db]", "services.web.volumes_from: not supported"),
         ("depends_on: [db]", "services.web.depends_on.db: there is no service"),
         ("depends_on: [web]", "services: depends_on has a cycle"),

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::key::Key;
 use crate::mounts::Mounts;
 use crate::project::{Project, Service, digest, name};
-use crate::{DEPENDS_ON, Error, REVISION, container};
+use crate::{DEPENDS_ON, Error, REVISION, container, node_paths, shared_pod, stack};
 
 pub(crate) const STARTED: &str = "service_started";
 pub(crate) const HEALTHY: &str = "service_healthy";
@@ -18,6 +18,8 @@ const GROUP: &str = "phalanx.dev/compose-volumes";
 /// Pod annotations that the node implements.
 const FILL_VOLUMES: &str = "phalanx.dev/fill-volumes";
 const USER: &str = "phalanx.dev/user";
+const MAY_COMPLETE: &str = "phalanx.dev/may-complete";
+const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
 const HOSTNAME: &str = "kubernetes.io/hostname";
 /// How the names of the sysctls start that a pod may set.
 const SAFE_SYSCTLS: [&str; 9] = [
@@ -33,6 +35,26 @@ const SAFE_SYSCTLS: [&str; 9] = [
 ];
 /// Docker's default for `stop_grace_period`.
 const GRACE_SECONDS: u32 = 10;
+/// The longest hostname that a pod keeps whole.
+const HOSTNAME_MAX: usize = 63;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Job,
+    DaemonSet,
+    StatefulSet,
+    Deployment,
+}
+
+/// What follows when a service's container exits.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Restart {
+    Always,
+    /// It may be a server or a task. It stays stopped once it has succeeded, but its pod is replaced like a server's.
+    OnFailure,
+    /// It is a task, with this many retries.
+    Job(u32),
+}
 
 /// The number of replicas, or `None` for one on every node.
 pub(crate) fn replicas(service: &Key) -> Result<Option<u32>, Error> {
@@ -56,26 +78,28 @@ pub(crate) fn objects(
     let (key, deploy) = (&service.key, service.key.get("deploy"));
     let replicas = replicas(key)?;
     let mut template = template(project, service, &mut mounts, group)?;
-    let ports = template["spec"]["containers"][0]["ports"].as_array().into_iter().flatten();
-    let holds_ports =
-        ports.into_iter().any(|port| port["hostPort"].is_number()) || template["spec"]["hostNetwork"] == true;
+    let holds_ports = containers(&template["spec"]).any(has_host_port) || template["spec"]["hostNetwork"] == true;
+    let restart = restart(project, service)?;
+    if restart == Restart::OnFailure {
+        template["metadata"]["annotations"][MAY_COMPLETE] = "true".into();
+    }
     let selector = json!({"matchLabels": project.labels(service)});
-    let (kind, spec) = match (retries(project, service)?, replicas) {
-        (Some(retries), Some(count)) => {
+    let (kind, mut spec) = match (restart, replicas) {
+        (Restart::Job(retries), Some(count)) => {
             template["spec"]["restartPolicy"] = if retries == 0 { "Never" } else { "OnFailure" }.into();
-            ("Job", json!({"completions": count, "parallelism": count, "backoffLimit": retries}))
+            (Kind::Job, json!({"completions": count, "parallelism": count, "backoffLimit": retries}))
         }
-        (_, None) => ("DaemonSet", json!({"selector": selector})),
+        (_, None) => (Kind::DaemonSet, json!({"selector": selector})),
         // A Deployment would start the replacement of a deleted pod while that still writes to the volume.
-        (None, Some(count)) if mounts.has_state => {
-            if key.value["hostname"].is_string() {
+        (_, Some(count)) if mounts.has_state => {
+            if template["spec"]["hostname"].is_string() && template["spec"]["hostnameOverride"].is_null() {
                 key.get("hostname").warn(format!("resolves, but the container's own name is {}-0", service.name));
             }
             let mut spec = json!({"replicas": count, "selector": selector, "serviceName": service.name});
             spec["podManagementPolicy"] = "Parallel".into();
-            ("StatefulSet", spec)
+            (Kind::StatefulSet, spec)
         }
-        (None, Some(count)) => {
+        (_, Some(count)) => {
             let update = deploy.get("update_config").map()?;
             let step = update.get("parallelism").count()?.unwrap_or(1);
             let step = if step == 0 { json!("100%") } else { json!(step) };
@@ -90,23 +114,28 @@ pub(crate) fn objects(
             let deadline = pause.map(|seconds| seconds.saturating_add(600));
             let mut spec = json!({"replicas": count, "selector": selector, "strategy": strategy});
             (spec["minReadySeconds"], spec["progressDeadlineSeconds"]) = (pause.into(), deadline.into());
-            ("Deployment", spec)
+            (Kind::Deployment, spec)
         }
     };
-    let mut workload = project.object(service, if kind == "Job" { "batch/v1" } else { "apps/v1" }, kind, &service.name);
+    let anchor = node_paths::anchor(project, service, &mounts, kind);
+    spec["volumeClaimTemplates"] = mounts.templates.into_values().chain(anchor).collect();
+
+    let version = if kind == Kind::Job { "batch/v1" } else { "apps/v1" };
+    let mut workload = project.object(service, version, &format!("{kind:?}"), &service.name);
     workload["spec"] = spec;
     workload["spec"]["template"] = template;
     prune(&mut workload);
     // A Job cannot be changed, so all of it counts. Scaling another workload must not restart its pods.
-    let revision = digest(&if kind == "Job" { &workload["spec"] } else { &workload["spec"]["template"] }.to_string());
+    let revision =
+        digest(&if kind == Kind::Job { &workload["spec"] } else { &workload["spec"]["template"] }.to_string());
     workload["spec"]["template"]["metadata"]["annotations"][REVISION] = revision.as_str().into();
     let mut annotations = json!({REVISION: revision, DEPENDS_ON: dependencies(project, service)?});
-    if kind != "Job" && deploy.value["update_config"]["failure_action"] == "rollback" {
+    if kind != Kind::Job && deploy.value["update_config"]["failure_action"] == "rollback" {
         deploy.get("update_config").get("failure_action");
         annotations["phalanx.dev/auto-rollback"] = "true".into();
     }
     // `maxSurge: 0` only stands for the order of an update here, and these replicas store nothing.
-    if kind == "Deployment" && replicas > Some(1) {
+    if kind == Kind::Deployment && replicas > Some(1) {
         annotations["phalanx.dev/extra-replica"] = "true".into();
     }
     prune(&mut annotations);
@@ -115,8 +144,20 @@ pub(crate) fn objects(
     Ok(mounts.copies.into_values().chain([workload]).collect())
 }
 
-/// How often a service that runs to completion is retried, or `None` if it is kept running.
-fn retries(project: &Project, service: &Service) -> Result<Option<u32>, Error> {
+/// The containers of a pod, including its sidecar.
+pub(crate) fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
+    ["initContainers", "containers"].into_iter().filter_map(|list| pod[list].as_array()).flatten()
+}
+
+fn has_host_port(container: &Value) -> bool {
+    container["ports"].as_array().into_iter().flatten().any(|port| port["hostPort"].is_number())
+}
+
+pub(crate) fn is_job(project: &Project, service: &Service) -> Result<bool, Error> {
+    Ok(matches!(restart(project, service)?, Restart::Job(_)))
+}
+
+fn restart(project: &Project, service: &Service) -> Result<Restart, Error> {
     let (key, deploy) = (&service.key, service.key.get("deploy"));
     let policy = deploy.get("restart_policy").map()?;
     let restart = policy.get("condition").or(key.get("restart"));
@@ -132,26 +173,35 @@ fn retries(project: &Project, service: &Service) -> Result<Option<u32>, Error> {
     let has = |names: &[&str]| names.iter().any(|name| key.value.get(name).is_some());
     let replicas = replicas(key)?;
     let must_end = awaited().any(|on| on.condition == COMPLETED) || deploy.value["mode"] == "replicated-job";
-    // `on-failure` is common on servers too.
-    let serves = has(&["ports", "expose", "healthcheck"])
-        || replicas != Some(1)
-        || deploy.value.get("update_config").is_some()
-        || retries != Some(Some(0)) && awaited().next().is_some();
-    match retries {
-        _ if must_end && replicas.is_none() => {
-            return Err(deploy.get("mode").error("a global service never completes"));
-        }
-        Some(None) if must_end => restart.warn("ignored: the service must complete, so it is retried only if it fails"),
-        Some(Some(_)) if serves && !must_end => {
-            restart.warn("the service looks like a server, so it is restarted whenever it exits");
-            return Ok(None);
-        }
-        None if must_end => retries = Some(Some(0)),
-        None | Some(None) => return Ok(None),
-        Some(Some(_)) => {}
+    if retries == Some(Some(unlimited)) || must_end && retries == Some(None) {
+        retries = policy.get("max_attempts").count()?.map_or(retries, |most| Some(Some(most)));
     }
-    let retries = retries.flatten().unwrap_or(unlimited);
-    Ok(Some(if retries == unlimited { policy.get("max_attempts").count()?.unwrap_or(retries) } else { retries }))
+    let serves =
+        has(&["ports", "expose", "healthcheck"]) || replicas != Some(1) || deploy.value.get("update_config").is_some();
+    let is_shared = !service.guests.is_empty() || service.name != name(service.written);
+
+    match retries {
+        _ if must_end && replicas.is_none() => Err(deploy.get("mode").error("a global service never completes")),
+        _ if must_end && is_shared => Err(key.error("a service that shares its network with another never completes")),
+        _ if is_shared => Ok(Restart::Always),
+        Some(None) if must_end => {
+            restart.warn("ignored: the service must complete, so it is retried only if it fails");
+            Ok(Restart::Job(unlimited))
+        }
+        _ if must_end => Ok(Restart::Job(retries.flatten().unwrap_or(0))),
+        None | Some(None) => Ok(Restart::Always),
+        Some(Some(0)) if serves => {
+            restart.warn("the service looks like a server, so it is restarted whenever it exits");
+            Ok(Restart::Always)
+        }
+        Some(Some(most)) if most == unlimited => Ok(Restart::OnFailure),
+        Some(Some(most @ 1..)) if serves || awaited().next().is_some() => {
+            restart
+                .warn(format!("the limit of {most} attempts is ignored: the service is restarted whenever it fails"));
+            Ok(Restart::OnFailure)
+        }
+        Some(Some(most)) => Ok(Restart::Job(most)),
+    }
 }
 
 /// The value of [`DEPENDS_ON`].
@@ -161,14 +211,20 @@ fn dependencies(project: &Project, service: &Service) -> Result<Option<String>, 
         let Some(other) = project.services.iter().find(|other| other.written == on.service) else { continue };
         let mut entry = json!({"service": other.name, "condition": on.condition, "required": on.is_required});
         if on.condition == HEALTHY {
-            if let Some(probe) = container::probe(&other.key)? {
+            let mut seconds = None;
+            for member in other.members() {
+                let Some(probe) = container::probe(&member.key)? else { continue };
                 let number = |field: &str| probe[field].as_u64().unwrap_or_default();
-                let start = other.key.get("healthcheck").get("start_period").seconds()?.unwrap_or_default();
+                let start = member.key.get("healthcheck").get("start_period").seconds()?.unwrap_or_default();
                 let checks =
                     (number("failureThreshold") + 1).saturating_mul(number("periodSeconds") + number("timeoutSeconds"));
-                entry["seconds"] = checks.saturating_add(start.into()).into();
-            } else {
-                on.key.warn(format!("{} has no healthcheck in this file, so it is healthy once it runs", on.service));
+                seconds = Some(checks.saturating_add(start.into()).saturating_add(seconds.unwrap_or(0)));
+            }
+            match seconds {
+                Some(seconds) => entry["seconds"] = seconds.into(),
+                None => on
+                    .key
+                    .warn(format!("{} has no healthcheck in this file, so it is healthy once it runs", on.service)),
             }
         }
         if replicas(&other.key)? != Some(0) {
@@ -180,7 +236,9 @@ fn dependencies(project: &Project, service: &Service) -> Result<Option<String>, 
 
 fn template(project: &Project, service: &Service, mounts: &mut Mounts, group: Option<String>) -> Result<Value, Error> {
     let key = &service.key;
-    let container = container::of(project, service, mounts)?;
+    let (sidecars, containers) = shared_pod::containers(project, service, mounts)?;
+    let has_signal =
+        sidecars.iter().chain(&containers).any(|container| container["lifecycle"]["stopSignal"].is_string());
     let volume = |(name, volume): (&String, &Value)| {
         let mut volume = volume.clone();
         volume["name"] = name.as_str().into();
@@ -216,17 +274,19 @@ fn template(project: &Project, service: &Service, mounts: &mut Mounts, group: Op
         "automountServiceAccountToken": false,
         "terminationGracePeriodSeconds": key.get("stop_grace_period").seconds()?.unwrap_or(GRACE_SECONDS),
         "hostname": key.get("hostname").word()?.map(|written| name(&written)),
+        "hostnameOverride": dotted_hostname(&key.get("hostname"), host_network.is_some())?,
         "hostNetwork": host_network,
         "hostPID": on_host("pid")?,
         "hostIPC": on_host("ipc")?,
         // The sandbox's process then reaps orphans, and the program is not process 1, which ignores signals.
         "shareProcessNamespace": (key.get("init").is_true()? && key.value["pid"] != "host").then_some(true),
-        "os": {"name": container["lifecycle"]["stopSignal"].is_string().then_some("linux")},
+        "os": {"name": has_signal.then_some("linux")},
         "dnsPolicy": host_network.map(|_| "ClusterFirstWithHostNet"),
         "dnsConfig": {"searches": key.get("dns_search").texts()?, "options": options},
         "hostAliases": hosts(&key.get("extra_hosts"))?,
         "securityContext": {"sysctls": sysctls, "supplementalGroups": groups},
-        "containers": [container],
+        "initContainers": sidecars,
+        "containers": containers,
         "volumes": mounts.volumes.iter().map(volume).collect::<Vec<_>>(),
     });
     place(project, service, &mut spec)?;
@@ -236,6 +296,9 @@ fn template(project: &Project, service: &Service, mounts: &mut Mounts, group: Op
         spec["affinity"]["podAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"] = json!([term]);
         metadata["labels"][GROUP] = group.into();
     }
+    if !service.guests.is_empty() {
+        metadata["annotations"][DEFAULT_CONTAINER] = service.name.as_str().into();
+    }
     if !mounts.filled.is_empty() {
         metadata["annotations"][FILL_VOLUMES] = Vec::from_iter(mounts.filled.iter().cloned()).join(",").into();
     }
@@ -243,6 +306,27 @@ fn template(project: &Project, service: &Service, mounts: &mut Mounts, group: Op
     describe(&key.get("labels"), &mut metadata)?;
     describe(&key.get("annotations"), &mut metadata)?;
     Ok(json!({"metadata": metadata, "spec": spec}))
+}
+
+/// A `hostname` with dots, which the pod's field of that name cannot hold. Warns of a name that the container does not
+/// get as it is written.
+fn dotted_hostname(key: &Key, is_on_host: bool) -> Result<Option<String>, Error> {
+    let Some(written) = key.word()? else { return Ok(None) };
+    let is_label = |label: &str| !label.is_empty() && name(label) == label;
+    let lower = written.to_ascii_lowercase();
+    let is_dotted = lower.contains('.') && lower.len() <= HOSTNAME_MAX && lower.split('.').all(is_label);
+
+    let given = if is_dotted { lower } else { name(&written) };
+    if is_on_host {
+        key.warn("ignored: with the node's network, the container has the node's name");
+    } else if stack::templates(&written).next().is_some() {
+        stack::warn_of_template(key, &written);
+    } else if given != written {
+        key.warn(format!(
+            "becomes {given}, because a pod's hostname has only lower-case letters, digits, dots and `-`"
+        ));
+    }
+    Ok((is_dotted && !is_on_host).then_some(given))
 }
 
 /// Adds Docker labels as annotations, which unlike labels may have any value.
