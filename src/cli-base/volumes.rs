@@ -167,8 +167,14 @@ impl LocalClaim {
         self.data.as_ref().filter(|data| data.state == state).map(|data| data.message.as_str())
     }
 
+    /// Why the claim lacks data that only its user can bring back. A held claim stays held if its restore fails.
+    pub fn why_missing(&self) -> Option<&str> {
+        let is_held = !self.is_bound && !self.has_source;
+        self.message_if(DataState::Missing).or(self.message_if(DataState::Failed).filter(|_| is_held))
+    }
+
     pub fn is_missing(&self) -> bool {
-        self.message_if(DataState::Missing).is_some()
+        self.why_missing().is_some()
     }
 
     pub fn schedule(&self, now_s: i64) -> Schedule {

@@ -51,24 +51,21 @@ pub fn failures(claim: &Value) -> Vec<Finding> {
 fn state(claim: &Value, facts: &Facts) -> Option<(String, Option<String>)> {
     let data = data_status(claim);
     let message = data.as_ref().map_or("", |data| data.message.as_str());
-    let restore = format!("run `phalanx volume restore {}`", arguments(claim));
 
     match (data.as_ref().map(|data| data.state), paused(claim, facts)) {
-        (Some(DataState::Missing), _) => {
-            let others = match is_bound(claim) {
-                true => "with --node NODE if its node was removed",
-                false => "with --from-directory for the earlier claim's directory, or --empty to start without data",
-            };
-            Some((because("lacks its data", message), Some(format!("{restore} for its latest backup, {others}"))))
-        }
+        // The leader's message has the advice.
+        (Some(DataState::Missing), _) => Some((because("lacks its data", message), None)),
         (state, Some(reason)) => {
             let progress = if state == Some(DataState::Copying) { message } else { "" };
             Some((because(&format!("is closed to new pods while its volume is being {reason}"), progress), None))
         }
         (Some(DataState::Copying), None) => Some((because("is being copied", message), None)),
         (Some(DataState::Failed), None) if !is_bound(claim) => {
-            let help = "remove the cause, or recreate the claim with another source".to_owned();
-            Some((because("cannot be filled with its data", message), Some(help)))
+            let help = match ["dataSource", "dataSourceRef"].iter().any(|field| claim["spec"][field].is_object()) {
+                true => "remove the cause, or recreate the claim with another source".to_owned(),
+                false => format!("run `phalanx volume restore {}` again, or add --empty", arguments(claim)),
+            };
+            Some((because("has no data yet", message), Some(help)))
         }
         _ => None,
     }
@@ -125,7 +122,7 @@ mod tests {
         let of = |object: Value| obstacles(&Facts { object, ..Facts::default() });
         assert_eq!(of(data("Bound", "Missing")), ["It lacks its data: details."]);
         assert_eq!(of(data("Pending", "Copying")), ["It is being copied: details."]);
-        assert_eq!(of(data("Pending", "Failed")), ["It cannot be filled with its data: details."]);
+        assert_eq!(of(data("Pending", "Failed")), ["It has no data yet: details."]);
         assert_eq!(of(data("Bound", "Failed")), ["Its last move or restore has failed: details."]);
 
         let mut claim = data("Bound", "Done");
@@ -147,8 +144,8 @@ mod tests {
         assert_eq!(obstacles(&facts), ["Its claim data lacks its data: details."]);
 
         facts.others.insert("PersistentVolumeClaim", vec![data("Bound", "Done")]);
-        let volume = json!({"metadata": {"name": "pv", "annotations": {PAUSED: "backed up"}}});
+        let volume = json!({"metadata": {"name": "pv", "annotations": {PAUSED: "saved"}}});
         facts.others.insert("PersistentVolume", vec![volume]);
-        assert_eq!(obstacles(&facts), ["Its claim data is closed to new pods while its volume is being backed up."]);
+        assert_eq!(obstacles(&facts), ["Its claim data is closed to new pods while its volume is being saved."]);
     }
 }

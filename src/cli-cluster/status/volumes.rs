@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-use phalanx_api::volume_data::{BACKUP, DataState};
+use phalanx_api::volume_data::BACKUP;
 use phalanx_cli_base::CliError;
 use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::text::harmless;
@@ -41,13 +41,13 @@ fn summary(claims: &[LocalClaim], now_s: i64) -> Value {
 
 fn missing(claims: &[LocalClaim]) -> Vec<String> {
     let line = |claim: &LocalClaim| {
-        let why = claim.message_if(DataState::Missing)?;
+        let why = claim.why_missing()?;
         Some(format!("the claim {} lacks its data: {}", claim.key(), harmless(why)))
     };
 
     let mut lines = limited(claims.iter().filter_map(line).collect(), "claims lack their data");
-    if let Some(last) = lines.last_mut() {
-        last.push_str("; `phalanx volume restore --missing -A` restores the latest backups");
+    if lines.len() > 1 {
+        lines.push("`phalanx volume restore --missing -A` restores the latest backups of all these claims".to_owned());
     }
     lines
 }
@@ -107,7 +107,7 @@ fn notes(claims: &[&LocalClaim], now_s: i64) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use phalanx_api::volume_data::{BackupStatus, DataStatus};
+    use phalanx_api::volume_data::{BackupStatus, DataState, DataStatus};
 
     use super::*;
 

@@ -18,21 +18,17 @@ pub(super) async fn make(client: &ApiClient, names: &[String]) -> Result<(), Cli
         return Err(CliError::new(format!("the claim {} has no data yet, because no pod has used it", unused.name)));
     }
 
-    let paths: Vec<String> = claims.iter().map(|claim| claim_path(&claim.namespace, &claim.name)).collect();
     let request = json!({BACKUP_NOW: Timestamp::now().to_string()});
-    let requests = paths.iter().map(|path| (path.clone(), request.clone())).collect();
-    let requests = Requests::set(client, BACKUP_NOW, requests).await?;
+    let requests = claims.iter().map(|claim| (claim_path(&claim.namespace, &claim.name), request.clone())).collect();
+    let results = Requests::set(client, BACKUP_NOW, requests).await?.served_on(&claims, "Backing up").await?;
 
     let mut failures = Vec::new();
-    for (claim, path) in claims.iter().zip(&paths) {
-        let after = requests.served(path, path, "Backing up").await?.backup;
-        match failure(&claim.backup, &after) {
-            Some(why) => failures.push(format!("cannot back up {}: {why}", claim.key())),
-            None => requests.progress.suspend(|| println(&format!("{} saved as {}", claim.key(), after.snapshot)))?,
+    for (before, after) in claims.iter().zip(&results) {
+        match failure(&before.backup, &after.backup) {
+            Some(why) => failures.push(format!("the backup of {} has failed: {why}", after.key())),
+            None => println(&format!("{} saved as {}", after.key(), after.backup.snapshot))?,
         }
     }
-
-    drop(requests);
     fail_for(&failures)
 }
 

@@ -60,7 +60,7 @@ async fn node_of(client: &ApiClient, claim: &LocalClaim) -> Option<String> {
 fn state(claim: &LocalClaim, now_s: i64) -> &'static str {
     let is_moving = claim.volume.as_ref().is_some_and(|volume| volume.move_to.is_some());
     match (claim.data.as_ref().map(|data| data.state), claim.schedule(now_s)) {
-        (Some(DataState::Missing), _) => "Missing",
+        _ if claim.is_missing() => "Missing",
         _ if is_moving => "Moving",
         (Some(DataState::Copying), _) => "Copying",
         (Some(DataState::Failed), _) => "CopyFailed",

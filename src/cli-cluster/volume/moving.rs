@@ -160,33 +160,36 @@ async fn move_all(client: &ApiClient, selected: &[Selected], to: &str) -> Result
     let requests = elsewhere.map(|one| (one.path(), json!({MOVE_TO: to}))).collect();
     let requests = Requests::set(client, MOVE_TO, requests).await?;
 
+    let paths: Vec<_> = selected.iter().map(|one| (one.path(), claim_path(&one.namespace, &one.claim))).collect();
+    let claims = requests.served(&paths, "Moving").await?;
+
     let mut failures = Vec::new();
     let mut moved = Vec::new();
-    for (one, has_pods) in selected.iter().zip(has_pods) {
-        let claim = requests.served(&one.path(), &claim_path(&one.namespace, &one.claim), "Moving").await?;
+    for ((one, claim), has_pods) in selected.iter().zip(claims).zip(has_pods) {
         let node = one.current(client).await?.node;
-        if node != to {
-            let why = claim.message_if(DataState::Failed).or(claim.message_if(DataState::Missing));
-            failures.push(format!("{} stays on {node}: {}", claim.key(), why.unwrap_or("the move was cancelled")));
-            continue;
+        if node == to {
+            let result = if one.volume.node == to { "is already on" } else { "moved to" };
+            println(&format!("{} {result} {to}", claim.key()))?;
+            moved.push((one, has_pods));
+        } else if let Some(why) = claim.message_if(DataState::Failed).or(claim.message_if(DataState::Missing)) {
+            failures.push(format!("{}: {why}", claim.key()));
+        } else {
+            failures.push(format!("{}: the move was cancelled, and the volume stays on {node}", claim.key()));
         }
-
-        let result = if one.volume.node == to { "is already on" } else { "moved to" };
-        requests.progress.suspend(|| println(&format!("{} {result} {to}", claim.key())))?;
-        moved.push((one, has_pods));
     }
 
+    let progress = Progress::start("Waiting for the pods");
     let deadline = Instant::now() + READY_TIMEOUT;
     for (one, _) in moved.iter().filter(|(_, has_pods)| *has_pods) {
-        failures.extend(wait_for_pods(client, one, to, deadline, &requests.progress).await?);
+        failures.extend(wait_for_pods(client, one, to, deadline, &progress).await?);
     }
 
     let deadline = Instant::now() + REMOVAL_TIMEOUT;
     for (one, _) in &moved {
-        wait_for_removal(client, one, deadline, &requests.progress).await?;
+        wait_for_removal(client, one, deadline, &progress).await?;
     }
 
-    drop(requests);
+    drop(progress);
     fail_for(&failures)
 }
 

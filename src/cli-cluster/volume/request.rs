@@ -55,7 +55,6 @@ pub(super) struct Requests<'a> {
     key: &'static str,
     /// The objects that have a request.
     paths: Vec<String>,
-    pub progress: Progress,
 }
 
 impl<'a> Requests<'a> {
@@ -69,32 +68,38 @@ impl<'a> Requests<'a> {
         futures::future::join_all(writes).await.into_iter().collect::<Result<(), CliError>>()?;
 
         let paths = requests.into_iter().map(|(path, _)| path).collect();
-        Ok(Self { client, key, paths, progress: Progress::start("Waiting for the leader") })
+        Ok(Self { client, key, paths })
     }
 
-    /// Waits until the request at `path` is gone, and returns the claim with the result.
-    pub(super) async fn served(&self, path: &str, claim_path: &str, doing: &str) -> Result<LocalClaim, CliError> {
-        let mut last = None;
+    /// Waits until the requests for these claims are gone, and returns the claims with the results, in the same order.
+    /// Each entry has the path of the object with the request, and that of the claim.
+    ///
+    /// All are polled together, because the leader soon replaces the cause of a failed restore with `Missing`.
+    pub(super) async fn served(&self, awaited: &[(String, String)], doing: &str) -> Result<Vec<LocalClaim>, CliError> {
+        let progress = Progress::start("Waiting for the leader");
+        let mut results: Vec<Option<LocalClaim>> = vec![None; awaited.len()];
+        let mut shown = String::new();
         let mut since = Instant::now();
         loop {
-            // The result is written before the request is removed, so it must be read second.
-            let object = get(self.client, path).await?;
-            let is_open = meta::annotation(&object, self.key).is_some();
-            let claim = if path == claim_path { object } else { get(self.client, claim_path).await? };
-            let claim = LocalClaim::new(&claim, None, None);
-
-            // A new claim is filled after its request has been accepted.
-            let copying = claim.message_if(DataState::Copying).filter(|_| self.key != BACKUP_NOW);
-            if !is_open && (claim.is_bound || copying.is_none()) {
-                return Ok(claim);
+            let mut open = Vec::new();
+            for ((path, claim_path), result) in awaited.iter().zip(&mut results).filter(|(_, result)| result.is_none())
+            {
+                match self.poll(path, claim_path).await? {
+                    (claim, true) => open.push(claim),
+                    (claim, false) => *result = Some(claim),
+                }
             }
 
-            self.progress.set(match copying {
-                Some(message) => format!("{doing} {}: {}", claim.key(), harmless(message)),
-                None => format!("{doing} {}", claim.key()),
-            });
-            if claim.data != last {
-                last = claim.data;
+            let Some(first) = open.first() else { return Ok(results.into_iter().flatten().collect()) };
+            let copying = open.iter().find_map(|claim| Some((claim, claim.message_if(DataState::Copying)?)));
+            let message = match copying {
+                Some((claim, step)) => format!("{}: {}", claim.key(), harmless(step)),
+                None => format!("{doing} {}", first.key()),
+            };
+
+            if message != shown {
+                progress.set(&message);
+                shown = message;
                 since = Instant::now();
             } else if since.elapsed() > SILENCE {
                 self.check_leader().await?;
@@ -102,6 +107,25 @@ impl<'a> Requests<'a> {
             }
             sleep(POLL).await;
         }
+    }
+
+    /// Returns the claim, and whether its request is still open.
+    async fn poll(&self, path: &str, claim_path: &str) -> Result<(LocalClaim, bool), CliError> {
+        // The result is written before the request is removed, so it must be read second.
+        let object = get(self.client, path).await?;
+        let has_request = meta::annotation(&object, self.key).is_some();
+        let claim = if path == claim_path { object } else { get(self.client, claim_path).await? };
+        let claim = LocalClaim::new(&claim, None, None);
+
+        // A claim with a data source is filled without a request.
+        let is_filling = !claim.is_bound && claim.message_if(DataState::Copying).is_some();
+        Ok((claim, has_request || is_filling))
+    }
+
+    /// Like [`Self::served`], for requests that are on the claims themselves.
+    pub(super) async fn served_on(&self, claims: &[LocalClaim], doing: &str) -> Result<Vec<LocalClaim>, CliError> {
+        let paths = claims.iter().map(|claim| super::claim_path(&claim.namespace, &claim.name));
+        self.served(&paths.map(|path| (path.clone(), path)).collect::<Vec<_>>(), doing).await
     }
 
     /// Withdraws all requests if the leader ignores them. Otherwise a later upgrade would start the work unexpectedly.

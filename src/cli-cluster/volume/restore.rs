@@ -130,7 +130,7 @@ async fn create(client: &ApiClient, claim: &str, new: &str, args: &RestoreArgs) 
         }
         if let Some(why) = claim.message_if(DataState::Failed).or(claim.message_if(DataState::Missing)) {
             drop(progress);
-            return fail_for(&[format!("cannot restore {key}, which is retried until you delete that claim: {why}")]);
+            return fail_for(&[format!("{key}: {why}; this is retried until you delete that claim")]);
         }
 
         if let Some(message) = claim.message_if(DataState::Copying) {
@@ -188,15 +188,13 @@ async fn in_place(client: &ApiClient, name: &str, args: &RestoreArgs) -> Result<
     };
     let path = claim_path(&client.namespace, name);
     let request = json!({RESTORE: source, RESTORE_NODE: args.node});
-    let requests = Requests::set(client, RESTORE, vec![(path.clone(), request)]).await?;
-    let claim = requests.served(&path, &path, "Restoring").await?;
-    drop(requests);
+    let results = Requests::set(client, RESTORE, vec![(path, request)]).await?.served_on(&claims, "Restoring").await?;
 
-    match outcome(&claim) {
+    results.iter().try_for_each(|claim| match outcome(claim) {
         Outcome::Restored => println(&format!("{} {done}", claim.key())),
         Outcome::Present => fail_for(&[format!("{} has its data, and was not changed; {into_new}", claim.key())]),
-        Outcome::Failed(why) => fail_for(&[format!("cannot restore {}: {why}", claim.key())]),
-    }
+        Outcome::Failed(why) => fail_for(&[format!("{}: {why}", claim.key())]),
+    })
 }
 
 /// Only a node knows whether a directory exists, so this asks for every claim that ever had one.
@@ -208,38 +206,35 @@ async fn missing(client: &ApiClient, args: &RestoreArgs) -> Result<(), CliError>
     let idle = claims.iter().filter(|claim| claim.message_if(DataState::Copying).is_none());
     let request = json!({RESTORE: LATEST, RESTORE_NODE: args.node});
     let requests = idle.map(|claim| (claim_path(&claim.namespace, &claim.name), request.clone())).collect();
-    let requests = Requests::set(client, RESTORE, requests).await?;
+    let results = Requests::set(client, RESTORE, requests).await?.served_on(&claims, "Restoring").await?;
 
     let mut failures = Vec::new();
     let mut restored = 0;
     let mut present = 0;
-    for claim in &claims {
-        let path = claim_path(&claim.namespace, &claim.name);
-        let claim = requests.served(&path, &path, "Restoring").await?;
-        match outcome(&claim) {
+    for claim in &results {
+        match outcome(claim) {
             Outcome::Restored => {
                 restored += 1;
-                requests.progress.suspend(|| println(&format!("{} restored", claim.key())))?;
+                println(&format!("{} restored", claim.key()))?;
             }
             Outcome::Present => present += 1,
-            Outcome::Failed(why) => failures.push(format!("cannot restore {}: {why}", claim.key())),
+            Outcome::Failed(why) => failures.push(format!("{}: {why}", claim.key())),
         }
     }
 
-    drop(requests);
     println(&format!("{} restored, {present} not missing, {} failed", counted(restored, "claim"), failures.len()))?;
     fail_for(&failures)
 }
 
 fn may_lack_data(claim: &LocalClaim) -> bool {
-    // A held claim whose restore has failed or is running is no longer marked as missing.
+    // A held claim whose restore is running is no longer marked as missing.
     let was_held = claim.data.is_some() && !claim.has_source;
     claim.was_used() || claim.is_missing() || was_held
 }
 
 fn outcome(claim: &LocalClaim) -> Outcome<'_> {
-    // A claim that starts empty has no status.
-    let Some(data) = &claim.data else { return Outcome::Restored };
+    // The leader removes the status when a missing directory returns.
+    let Some(data) = &claim.data else { return Outcome::Present };
     match data.state {
         DataState::Done => Outcome::Restored,
         DataState::Present => Outcome::Present,
