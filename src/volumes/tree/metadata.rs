@@ -65,11 +65,12 @@ pub(super) fn read_xattrs(place: Place<'_>) -> io::Result<Vec<(ByteBuf, ByteBuf)
     let path = place.path();
     let mut xattrs = Vec::new();
 
-    // Most files have none, and asking for the length needs no buffer on either side of the call.
-    match fs::llistxattr(&path, &mut [0u8; 0]) {
+    // Most files have none, and need no large buffers. With an empty buffer, rustix would always return zero.
+    match fs::llistxattr(&path, &mut [0u8; 1]) {
         Ok(0) | Err(Errno::NOTSUP) => return Ok(xattrs),
-        result => result?,
-    };
+        Ok(_) | Err(Errno::RANGE) => {}
+        Err(cause) => return Err(cause.into()),
+    }
 
     let mut names = Vec::with_capacity(VALUE_BYTES_MAX);
     let mut value = Vec::with_capacity(VALUE_BYTES_MAX);

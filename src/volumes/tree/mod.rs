@@ -30,6 +30,8 @@ mod root;
 mod scan;
 mod sender;
 mod space;
+#[cfg(test)]
+mod tests;
 mod trust;
 mod wire;
 

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use rustix::fs::{FileType, OFlags};
 
-use super::blocks::{BLOCK_BYTES, BlockReader, block_count};
+use super::blocks::{BATCH_BYTES, BLOCK_BYTES, BlockReader, block_count};
 use super::error::{Side, TreeError};
 use super::listing::{Listing, Stamp};
 use super::root::{Cursor, Root, is_gone};
@@ -55,7 +55,7 @@ fn serve_pass(root: &Root, wire: &mut Wire<impl Read, impl Write>) -> Result<(),
         listing,
         cursor: root.cursor(),
         judge: Judge::new(root, listing),
-        buffer: vec![0; BLOCK_BYTES as usize],
+        buffer: vec![0; BATCH_BYTES],
         unflushed_blocks: 0,
     };
     loop {
@@ -112,13 +112,15 @@ impl Files<'_> {
             Err(cause) => return Err(self.listing.error("open", index, cause)),
         };
 
+        // Data goes out block by block, so that the receiver can write one while the next is hashed.
+        let buffer = &mut self.buffer[..if with_data { BLOCK_BYTES as usize } else { BATCH_BYTES }];
         let mut reader = BlockReader::new(&file, size);
         for span in spans {
             let mut numbers = span.blocks.clone();
             loop {
-                let block = match reader.next(&mut numbers, &mut self.buffer) {
-                    Ok(Some(block)) => block,
-                    Ok(None) => break,
+                let blocks = match reader.next_batch(&mut numbers, buffer) {
+                    Ok(blocks) if blocks.is_empty() => break,
+                    Ok(blocks) => blocks,
                     Err(cause) if cause.kind() == io::ErrorKind::UnexpectedEof => {
                         trust = Trust::Changed;
                         break;
@@ -126,14 +128,17 @@ impl Files<'_> {
                     Err(cause) => return Err(self.listing.error("read", index, cause)),
                 };
 
-                wire.write(&Reply::Block(block))?;
-                for (run, _) in block.runs(size).filter(|(_, is_data)| with_data && *is_data) {
-                    wire.write_bytes(&self.buffer[run])?;
+                for (block, content) in blocks.iter().zip(buffer.chunks(BLOCK_BYTES as usize)) {
+                    wire.write(&Reply::Block(*block))?;
+                    for (run, _) in block.runs(size).filter(|(_, is_data)| with_data && *is_data) {
+                        wire.write_bytes(&content[run])?;
+                    }
                 }
 
                 // Hashes alone would take long to fill the buffer, while the receiver waits to compare them.
-                self.unflushed_blocks = (self.unflushed_blocks + 1) % UNFLUSHED_BLOCKS_MAX;
-                if self.unflushed_blocks == 0 {
+                self.unflushed_blocks += blocks.len();
+                if self.unflushed_blocks >= UNFLUSHED_BLOCKS_MAX {
+                    self.unflushed_blocks = 0;
                     wire.flush()?;
                 }
             }
