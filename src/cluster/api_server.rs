@@ -483,6 +483,11 @@ impl ClusterView for View {
         images::manage(&self.transport, request).await
     }
 
+    #[cfg(feature = "containers")]
+    async fn volume_backups(&self, namespace: &str, claim: Option<&str>) -> Result<Value, Status> {
+        crate::backup::volumes::list(&self.transport, namespace, claim).await
+    }
+
     async fn remove_member(&self, name: &str, force: bool) -> Result<Value, Status> {
         let Some(removal) = &self.removal else { return Err(Status::method_not_allowed()) };
         removal.remove(name, force).await.map(|()| json!({"removed": name})).map_err(|error| {

@@ -34,6 +34,8 @@ pub(crate) mod sharding;
 mod startup;
 pub(crate) mod supervision;
 pub(crate) mod tree;
+#[cfg(feature = "containers")]
+mod volumes;
 pub mod witness;
 
 use std::net::{IpAddr, SocketAddr};
@@ -556,6 +558,8 @@ impl Shared {
             renewal::serve(transport, &me.credentials, &server.membership());
             roots::serve(transport, &me.credentials, &server.membership());
             removal::serve(transport, &me.credentials);
+            #[cfg(feature = "containers")]
+            crate::backup::volumes::serve(self);
         } else if self.witness.is_none() {
             roster::serve_whereabouts(transport, self.roster.voters());
         }

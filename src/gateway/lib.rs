@@ -22,6 +22,7 @@
 //!     ├── history       past states of objects
 //!     ├── why           explains what blocks an object
 //!     ├── images        loads images into the cluster
+//!     ├── volume_backups: the backups of a namespace's claims
 //!     ├── actors        the actors of embedding programs, and their saved state
 //!     ├── logs          container logs, from the node
 //!     ├── proxy         HTTP to pods, services and nodes; kubelet, cadvisor: the kubelet's endpoints;
@@ -112,6 +113,7 @@ mod stale;
 mod state;
 mod unread;
 mod user;
+mod volume_backups;
 mod watch;
 mod why;
 
@@ -233,6 +235,12 @@ pub trait ClusterView: Send + Sync + 'static {
     async fn images(&self, request: ImageRequest) -> Result<serde_json::Value, Status> {
         let _ = request;
         Err(Status::method_not_allowed())
+    }
+
+    /// `/phalanx/v1/volume-backups/NAMESPACE?claim=`: the backups that a namespace may restore.
+    async fn volume_backups(&self, namespace: &str, claim: Option<&str>) -> Result<serde_json::Value, Status> {
+        let _ = (namespace, claim);
+        Err(Status::unknown_resource())
     }
 
     /// `/phalanx/v1/actors` and `/phalanx/v1/actor-state`: the actors of embedding programs.

@@ -36,7 +36,7 @@ use super::requests::{Counted, Requests};
 use super::user::User;
 use super::{
     ClusterView, JoinHandler, NodeAccess, Patience, actors, bearer, health, history, images, openid, origin, pretty,
-    process, protobuf, proxy, respond, state, why,
+    process, protobuf, proxy, respond, state, volume_backups, why,
 };
 use phalanx_api::Status;
 use phalanx_api::rbac::Ask;
@@ -51,6 +51,8 @@ const IN_FLIGHT_MAX: usize = 600;
 const JOINS_MAX: usize = 64;
 /// Concurrent `why` requests, each of which loads whole lists into memory. Further ones wait.
 const EXPLAINING_MAX: usize = 16;
+/// Concurrent listings of the backups of volumes, each of which reads from their destination. Further ones wait.
+const LISTING_BACKUPS_MAX: usize = 8;
 /// Largest join request, in bytes: a signing request and some names.
 const JOIN_BYTES_MAX: usize = 64 * 1024;
 /// The header with the sender's trace (W3C Trace Context).
@@ -85,6 +87,7 @@ pub struct Gate {
     /// Timeout for receiving a whole join request.
     pub join_timeout: Duration,
     pub explaining: Semaphore,
+    pub listing_backups: Semaphore,
     /// Limits concurrent compression.
     packing: Arc<Semaphore>,
     /// See [`Gate::has_caught_up`].
@@ -122,6 +125,7 @@ impl Gate {
             joins: Arc::new(Semaphore::new(JOINS_MAX)),
             join_timeout: Patience::default().join,
             explaining: Semaphore::new(EXPLAINING_MAX),
+            listing_backups: Semaphore::new(LISTING_BACKUPS_MAX),
             packing: Arc::new(Semaphore::new(compress::PLACES)),
             caught_up: OnceCell::new(),
         }
@@ -505,6 +509,9 @@ async fn page(
     if is_now && path == state::PATH {
         let _place = gate.place(user, &Ask::Path { verb: "get", path }).await?;
         return Box::pin(state::answer(gate, user)).await.map(Some);
+    }
+    if is_now && let Some(namespace) = volume_backups::namespace(path) {
+        return Box::pin(volume_backups::answer(gate, user, namespace, query)).await.map(Some);
     }
     Ok(None)
 }

@@ -252,13 +252,26 @@ fn handle(state: &mut State, head: &hyper::http::request::Parts, body: Bytes) ->
             let keys = state.objects.keys().filter_map(|path| path.strip_prefix("bucket/"));
             let mut keys = keys.filter(|key| key.starts_with(&prefix) && **key > *after);
             let Some(key) = keys.next() else { return respond(200, "<R></R>".to_owned()) };
-            let next = keys.next().map_or("", |_| key);
-            return respond(
-                200,
-                format!("<R><Key>{key}</Key><NextContinuationToken>{next}</NextContinuationToken></R>"),
-            );
+            let folder = value("delimiter").and_then(|_| key[prefix.len()..].split_once('/'));
+            let (entry, last) = match folder.map(|(name, _)| format!("{prefix}{name}/")) {
+                Some(folder) => (format!("<CommonPrefixes><Prefix>{folder}</Prefix></CommonPrefixes>"), folder + "~"),
+                None => {
+                    let size = state.objects[&format!("bucket/{key}")].len();
+                    let facts = format!("<LastModified>1970-01-01T00:01:00.000Z</LastModified><Size>{size}</Size>");
+                    (format!("<Contents><Key>{key}</Key>{facts}</Contents>"), key.to_owned())
+                }
+            };
+            let next = keys.next().map_or("", |_| &last);
+            return respond(200, format!("<R>{entry}<NextContinuationToken>{next}</NextContinuationToken></R>"));
         }
         _ => match state.objects.get(&path) {
+            Some(object) if !header("range").is_empty() => {
+                let (first, last) = header("range").trim_start_matches("bytes=").split_once('-').expect("a range");
+                let part = object.slice(first.parse::<usize>().expect("a start")..=last.parse().expect("an end"));
+                let range = format!("bytes {first}-{last}/{}", object.len());
+                let response = hyper::Response::builder().status(206).header("content-range", range);
+                return response.body(Full::new(part)).expect("a response");
+            }
             Some(object) => return hyper::Response::new(Full::new(object.clone())),
             None => return respond(404, "<Error><Code>NoSuchKey</Code></Error>".to_owned()),
         },

@@ -15,7 +15,7 @@ use phalanx_security::proxy::Proxies;
 use phalanx_security::trust::Trust;
 use phalanx_sys::errors::root_cause;
 use reqwest::header::CONTENT_LENGTH;
-use reqwest::{Client, Method, Proxy, redirect};
+use reqwest::{Client, Method, Proxy, StatusCode, redirect};
 
 /// Limit for a response that is not a backup. A page of 1,000 object names is smaller.
 pub const RESPONSE_BYTES_MAX: usize = 4 << 20;
@@ -40,6 +40,8 @@ pub struct Failure {
     reason: String,
     /// Whether a retry may succeed.
     pub transient: bool,
+    /// Whether the object does not exist.
+    pub missing: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -82,7 +84,7 @@ impl Transport {
 
     fn failure(&self, reason: String, transient: bool) -> HttpError {
         let reason = if self.for_credentials { format!("cannot get role credentials: {reason}") } else { reason };
-        HttpError::new(HttpErrorKind::Unknown, Failure { reason, transient })
+        HttpError::new(HttpErrorKind::Unknown, Failure { reason, transient, missing: false })
     }
 
     fn network_failure(&self, host: &str, error: &HttpError) -> HttpError {
@@ -141,6 +143,9 @@ impl HttpService for Transport {
             Some(details) => format!("{host} rejected the request: {details}{advice}"),
             None => format!("{host} returned {status}"),
         };
+        if status == StatusCode::NOT_FOUND && !self.for_credentials && !text.contains("NoSuchBucket") {
+            return Err(HttpError::new(HttpErrorKind::Unknown, Failure { reason, transient: false, missing: true }));
+        }
         Err(self.failure(reason, is_transient(status.as_u16(), &text)))
     }
 }

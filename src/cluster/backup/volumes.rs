@@ -1,0 +1,180 @@
+//! Connects the vaults of `phalanx_volumes` to this server's `backup.yaml`, its destination, and the cluster's objects.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+
+use async_trait::async_trait;
+use k8s_openapi::ByteString;
+use k8s_openapi::api::core::v1::{Namespace, Secret};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use phalanx_api::Status;
+use phalanx_objects::{Registry, WriteOptions};
+use phalanx_transport::Transport;
+use phalanx_volumes::vault::{self, Cluster, Destination, Directory, Passphrase, Settings, VaultError, Vaults};
+use ring::rand::SystemRandom;
+use serde_json::{Value, json};
+use tokio::sync::watch;
+
+use super::location::is_s3;
+use super::schedule::{Schedule, title};
+use crate::member::Shared;
+use crate::member::server::Server;
+
+/// The Secret from which the passwords of nodes are derived. If it is lost, the passphrase replaces those keys.
+const SECRET_NAMESPACE: &str = "kube-system";
+const SECRET_NAME: &str = "phalanx-volume-backups";
+const SECRET_KEY: &str = "secret";
+const SECRET_BYTES: usize = 32;
+
+/// Returns the client of the vaults, for a server.
+pub(crate) fn vaults(member: &Shared) -> Vaults {
+    let cluster = ThisServer {
+        name: member.name().to_owned(),
+        file: member.me.dir.backup(),
+        folder: format!("{}-volumes", title(member)),
+        servers: member.roster.servers(),
+        server: member.server.as_ref().map(Arc::downgrade).unwrap_or_default(),
+    };
+    Vaults::new(member.transport.clone(), Arc::new(cluster))
+}
+
+/// Lets other members use this server's destination.
+pub(crate) fn serve(member: &Shared) {
+    vaults(member).serve(member.me.dir.agent());
+}
+
+/// Answers an authorized API request for the backups of a namespace.
+pub(crate) async fn list(transport: &Transport, namespace: &str, claim: Option<&str>) -> Result<Value, Status> {
+    match vault::list(transport, namespace, claim).await {
+        Ok(items) => Ok(json!({"items": items})),
+        Err(error @ (VaultError::InvalidName { .. } | VaultError::NotConfigured { .. })) => {
+            Err(Status::bad_request(error.to_string()))
+        }
+        Err(error) => Err(Status::server_error(error.to_string())),
+    }
+}
+
+struct ThisServer {
+    name: String,
+    /// `backup.yaml`.
+    file: PathBuf,
+    folder: String,
+    servers: watch::Receiver<Vec<String>>,
+    /// Weak, so that the transport's handlers do not keep the store of a stopped member open.
+    server: Weak<Server>,
+}
+
+impl ThisServer {
+    async fn schedule(&self) -> Result<Option<Schedule>, VaultError> {
+        let file = self.file.clone();
+        blocking(move || {
+            let invalid = |why: String| format!("{}: {why}", file.display());
+            match phalanx_yaml::file(&file) {
+                Ok(text) => Schedule::parse(&text).map(Some).map_err(invalid),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+                Err(error) => Err(invalid(error.to_string())),
+            }
+        })
+        .await
+    }
+
+    async fn required_schedule(&self) -> Result<Schedule, VaultError> {
+        self.schedule().await?.ok_or_else(|| VaultError::NotConfigured { server: self.name.clone() })
+    }
+
+    /// Skips webhooks, so that an unavailable one cannot block a restore.
+    fn registry(&self) -> Result<Registry, VaultError> {
+        let server = self.server.upgrade();
+        let server = server.ok_or_else(|| VaultError::Cluster(format!("server {} has stopped", self.name)))?;
+        Ok(server.registry().unasked())
+    }
+
+    async fn read_or_create_secret(registry: &Registry) -> Result<Secret, Status> {
+        let secrets = registry.api::<Secret>();
+        if let Some(found) = Status::found(secrets.get(Some(SECRET_NAMESPACE), SECRET_NAME).await)? {
+            return Ok(found);
+        }
+
+        let random = ring::rand::generate::<[u8; SECRET_BYTES]>(&SystemRandom::new()).map_err(Status::internal)?;
+        let secret = Secret {
+            metadata: ObjectMeta { name: Some(SECRET_NAME.to_owned()), ..ObjectMeta::default() },
+            data: Some([(SECRET_KEY.to_owned(), ByteString(random.expose().to_vec()))].into()),
+            immutable: Some(true),
+            ..Secret::default()
+        };
+        match secrets.create(Some(SECRET_NAMESPACE), &secret, &WriteOptions::default()).await {
+            Err(status) if status.http_code() == 409 => secrets.get(Some(SECRET_NAMESPACE), SECRET_NAME).await,
+            created => created,
+        }
+    }
+}
+
+#[async_trait]
+impl Cluster for ThisServer {
+    fn servers(&self) -> Vec<String> {
+        self.servers.borrow().clone()
+    }
+
+    async fn settings(&self) -> Result<Option<Settings>, VaultError> {
+        let Some(schedule) = self.schedule().await? else { return Ok(None) };
+        Ok(Some(Settings {
+            every_s: schedule.every_s().map_err(VaultError::Settings)?,
+            keep: schedule.keep,
+            is_directory: !is_s3(&schedule.to),
+            by: schedule.by,
+        }))
+    }
+
+    async fn destination(&self) -> Result<Arc<dyn Destination>, VaultError> {
+        let schedule = self.required_schedule().await?;
+        if is_s3(&schedule.to) {
+            return open_s3(schedule, &self.folder).await;
+        }
+        Ok(Arc::new(Directory::open(Path::new(&schedule.to), &self.folder).await?))
+    }
+
+    async fn passphrase(&self) -> Result<Passphrase, VaultError> {
+        let file = self.required_schedule().await?.passphrase_file.ok_or(VaultError::NoPassphrase)?;
+        blocking(move || Ok(Passphrase { content: super::passphrase(&file)?, file })).await
+    }
+
+    async fn secret(&self) -> Result<Vec<u8>, VaultError> {
+        let unusable =
+            |why: &str| VaultError::Cluster(format!("cannot use the Secret {SECRET_NAMESPACE}/{SECRET_NAME}: {why}"));
+        let secret =
+            Self::read_or_create_secret(&self.registry()?).await.map_err(|status| unusable(&status.message))?;
+
+        let value = secret.data.and_then(|mut data| data.remove(SECRET_KEY)).map(|value| value.0);
+        let value = value.filter(|value| value.len() >= SECRET_BYTES);
+        value.ok_or_else(|| unusable("its value is missing or too short; delete it, and it will be replaced"))
+    }
+
+    async fn namespace(&self, name: &str) -> Result<Option<ObjectMeta>, VaultError> {
+        let found = Status::found(self.registry()?.api::<Namespace>().get(None, name).await);
+        let unreadable =
+            |status: Status| VaultError::Cluster(format!("cannot read namespace {name}: {}", status.message));
+        Ok(found.map_err(unreadable)?.map(|namespace| namespace.metadata))
+    }
+}
+
+#[cfg(feature = "s3")]
+async fn open_s3(schedule: Schedule, folder: &str) -> Result<Arc<dyn Destination>, VaultError> {
+    let store = blocking(move || schedule.open_s3().map_err(|error| error.to_string())).await?;
+    Ok(Arc::new(store.within(folder)))
+}
+
+#[cfg(not(feature = "s3"))]
+async fn open_s3(schedule: Schedule, _folder: &str) -> Result<Arc<dyn Destination>, VaultError> {
+    Err(VaultError::Settings(format!("{}: {}", schedule.to, super::location::NO_S3)))
+}
+
+/// Reads settings from files, with the functions of the schedule.
+async fn blocking<T: Send + 'static>(
+    read: impl FnOnce() -> Result<T, String> + Send + 'static,
+) -> Result<T, VaultError> {
+    super::schedule::blocking(read).await.map_err(VaultError::Settings)
+}
+
+#[cfg(test)]
+mod tests;

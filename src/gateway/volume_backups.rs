@@ -1,0 +1,34 @@
+//! `GET /phalanx/v1/volume-backups/NAMESPACE`, optionally with `?claim=NAME`: the backups that a namespace may restore,
+//! including those of deleted claims. Allowed for whoever may list the claims of that namespace.
+
+use axum::response::Response;
+use phalanx_api::Status;
+use phalanx_api::rbac::Ask;
+use phalanx_api::volume_data::BACKUPS_PATH;
+
+use super::negotiate::Encoding;
+use super::request::Query;
+use super::routes::Gate;
+use super::user::User;
+use super::{flow, respond};
+
+/// Returns the namespace, if `path` is that of this route.
+pub fn namespace(path: &str) -> Option<&str> {
+    path.strip_prefix(BACKUPS_PATH)?.strip_prefix('/')
+}
+
+pub async fn answer(gate: &Gate, user: &User, namespace: &str, query: &Query) -> Result<Response, Status> {
+    let resource = "persistentvolumeclaims";
+    let ask = Ask::Resource { verb: "list", group: "", resource, subresource: "", namespace, name: "" };
+    let _place = gate.place(user, &ask).await?;
+    if !gate.authorizer.decide(user, &ask).await?.allowed {
+        return Err(user.refused(&ask, ""));
+    }
+
+    let Ok(Ok(_turn)) = tokio::time::timeout(flow::WAIT_MAX, gate.listing_backups.acquire()).await else {
+        return Err(flow::full());
+    };
+    let claim = Some(query.text("claim")).filter(|claim| !claim.is_empty());
+    let backups = gate.cluster_view.volume_backups(namespace, claim).await?;
+    Ok(respond::value(200, Encoding::Json, &backups))
+}

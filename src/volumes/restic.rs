@@ -1,0 +1,220 @@
+//! Runs restic, on a node to save and restore a volume, and on a server to maintain a repository.
+//!
+//! ```text
+//! restic ──HTTP──▶ listener on loopback ──streams──▶ a server's `vault` ──▶ directory or S3
+//! `process`        `tunnel`
+//! ```
+//! Supports restic 0.14 and later.
+
+mod process;
+mod tunnel;
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fs, io};
+
+use phalanx_api::volume_data::{Restore, Snapshot};
+use phalanx_transport::Transport;
+use serde::{Deserialize, Serialize};
+
+pub(crate) use self::process::Invocation;
+use self::process::{Output, View};
+use crate::vault::{Access, VaultError};
+
+/// The tag of every snapshot that Phalanx has made, and the prefixes of the other tags. The host is the claim's UID.
+pub(crate) const OWN_TAG: &str = "phalanx";
+pub(crate) const NAMESPACE_UID_TAG: &str = "namespace-uid=";
+pub(crate) const CAPACITY_TAG: &str = "capacity=";
+pub(crate) const STORAGE_CLASS_TAG: &str = "storage-class=";
+/// restic's exit code for a snapshot that lacks some files.
+const INCOMPLETE: i32 = 3;
+const FREE_SPACE_INTERVAL: Duration = Duration::from_millis(200);
+
+/// A snapshot that restic has sent. It exists only once the grant is committed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Saved {
+    /// restic's short ID.
+    pub snapshot: String,
+    /// The size of the files, as restic rounds it.
+    pub bytes: u64,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum ResticError {
+    #[error("{program} is not installed on {node}; install the package {package} there")]
+    NotInstalled { program: &'static str, package: &'static str, node: String },
+    #[error("cannot {verb} {}: {cause}", path.display())]
+    File { verb: &'static str, path: PathBuf, cause: io::Error },
+    #[error("cannot run restic: {0}")]
+    Run(io::Error),
+    #[error(
+        "cannot mount {} with nosymfollow, which keeps restic inside the volume: {cause}; this needs Linux 5.10 and \
+         the permission to mount",
+        path.display()
+    )]
+    Unconfined { path: PathBuf, cause: io::Error },
+    #[error("the password does not open the repository")]
+    WrongPassword,
+    #[error("another restic process has locked the repository; if it was killed, its lock expires after 30 minutes")]
+    Locked,
+    #[error("restic failed: {0}")]
+    Failed(String),
+    #[error("cannot find {0} in the output of restic; use version 0.14 or later")]
+    Unreadable(&'static str),
+    #[error("{0:?} is not the ID of a snapshot")]
+    InvalidSnapshot(String),
+    #[error("the snapshot {0} does not consist of one directory; restore it with restic itself")]
+    NotOneDirectory(String),
+    #[error(
+        "the disk of {} is too full: {} MiB are free, and {} MiB are needed, including the node's reserve",
+        path.display(), free_bytes >> 20, needed_bytes.div_ceil(1 << 20)
+    )]
+    NoSpace { path: PathBuf, free_bytes: u64, needed_bytes: u64 },
+    #[error(transparent)]
+    Vault(#[from] VaultError),
+}
+
+/// Saves `directory`. `agent` is the agent's directory, for scratch files.
+pub async fn backup(
+    transport: &Transport,
+    agent: &Path,
+    access: &Access,
+    directory: &Path,
+    labels: &Snapshot,
+) -> Result<Saved, ResticError> {
+    // Not `--json`, with which version 0.14 omits the cause of most errors.
+    let mut invocation = Invocation::new(agent, &["backup"]).password(&access.password);
+    invocation.arguments.extend(
+        [
+            format!("--host={}", labels.claim_uid),
+            format!("--time={}", access.time),
+            format!("--tag={OWN_TAG}"),
+            format!("--tag={NAMESPACE_UID_TAG}{}", labels.namespace_uid),
+            format!("--tag={CAPACITY_TAG}{}", labels.capacity),
+            format!("--tag={STORAGE_CLASS_TAG}{}", labels.storage_class),
+        ]
+        .map(OsString::from),
+    );
+    invocation.view = Some(View { directory: directory.into(), writable: false });
+
+    let output = tunnel::run(transport, access, invocation).await?;
+    let only_lacks_vanished_files = output.status.code() == Some(INCOMPLETE) && output.errors.are_vanished_files();
+    let text = if only_lacks_vanished_files { output.text } else { output.success()? };
+    parse_summary(&text).ok_or(ResticError::Unreadable("the snapshot"))
+}
+
+/// Restores a snapshot into the empty directory `into`, verifies it, and returns the one directory in it. Fails if less
+/// than `reserve_bytes` would stay free. The caller removes what a failure leaves.
+pub async fn restore(
+    transport: &Transport,
+    agent: &Path,
+    access: &Access,
+    snapshot: &str,
+    into: &Path,
+    reserve_bytes: u64,
+) -> Result<PathBuf, ResticError> {
+    if !matches!(Restore::parse(snapshot), Some(Restore::Backup(Some(_)))) {
+        return Err(ResticError::InvalidSnapshot(snapshot.to_owned()));
+    }
+    let restic = |arguments: &[&str]| Invocation::new(agent, arguments).password(&access.password);
+
+    let help = process::run(transport.node(), restic(&["restore", "--help"])).await?.success()?;
+    let is_sparse = help.contains("--sparse");
+
+    // The apparent size of sparse files would refuse a restore that fits, so the stored size serves as a lower bound.
+    let mode = if is_sparse { "--mode=raw-data" } else { "--mode=restore-size" };
+    let stats = run(transport, access, restic(&["stats", "--json", "--no-lock", mode, snapshot])).await?;
+    let bytes = parse_size(&stats).ok_or(ResticError::Unreadable("the snapshot's size"))?;
+    require_space(into, bytes.saturating_add(reserve_bytes)).await?;
+
+    let mut invocation = restic(&["restore", "--quiet", "--no-lock", "--verify", snapshot]);
+    invocation.arguments.extend(is_sparse.then(|| "--sparse".into()));
+    invocation.arguments.push("--target".into());
+    invocation.view = Some(View { directory: into.into(), writable: true });
+    tokio::select! {
+        restored = run(transport, access, invocation) => restored?,
+        error = until_full(into, reserve_bytes) => return Err(error),
+    };
+    require_space(into, reserve_bytes).await?;
+
+    let directory = on_path("flush", into, flush_only_directory).await?;
+    directory.ok_or_else(|| ResticError::NotOneDirectory(snapshot.to_owned()))
+}
+
+/// Runs restic on the repository of `access`, and returns what it has printed.
+pub(crate) async fn run(transport: &Transport, access: &Access, invocation: Invocation) -> Result<String, ResticError> {
+    tunnel::run(transport, access, invocation).await.and_then(Output::success)
+}
+
+/// Parses the lines `processed 2 files, 50.000 MiB in 0:01` and `snapshot 437f879d saved`.
+fn parse_summary(text: &str) -> Option<Saved> {
+    let lines = || text.lines().rev();
+    let snapshot = lines().find_map(|line| line.strip_prefix("snapshot ")?.strip_suffix(" saved"))?;
+
+    let (_, size) = lines().find_map(|line| line.strip_prefix("processed ")?.split_once(", "))?;
+    let mut words = size.split(' ');
+    let number: f64 = words.next()?.parse().ok()?;
+    let unit = words.next()?;
+    let power = ["B", "KiB", "MiB", "GiB", "TiB"].iter().position(|known| *known == unit)?;
+
+    Some(Saved { snapshot: snapshot.to_owned(), bytes: (number * (1_u64 << (10 * power)) as f64).round() as u64 })
+}
+
+fn parse_size(stats: &str) -> Option<u64> {
+    let stats: serde_json::Value = serde_json::from_str(stats.lines().next_back()?).ok()?;
+    stats["total_size"].as_u64()
+}
+
+async fn require_space(path: &Path, needed_bytes: u64) -> Result<(), ResticError> {
+    let disk = on_path("measure the free space of", path, |path| Ok(rustix::fs::statvfs(path)?)).await?;
+    let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
+    if free_bytes < needed_bytes {
+        return Err(ResticError::NoSpace { path: path.into(), free_bytes, needed_bytes });
+    }
+    Ok(())
+}
+
+async fn until_full(path: &Path, reserve_bytes: u64) -> ResticError {
+    loop {
+        tokio::time::sleep(FREE_SPACE_INTERVAL).await;
+        if let Err(error) = require_space(path, reserve_bytes).await {
+            return error;
+        }
+    }
+}
+
+/// Makes the restored files durable, which restic does not. Returns the only entry of `into`, if it is a directory.
+fn flush_only_directory(into: &Path) -> io::Result<Option<PathBuf>> {
+    rustix::fs::syncfs(fs::File::open(into)?)?;
+
+    let entries = fs::read_dir(into)?.take(2).collect::<io::Result<Vec<_>>>()?;
+    match entries.as_slice() {
+        [only] if only.file_type()?.is_dir() => Ok(Some(only.path())),
+        _ => Ok(None),
+    }
+}
+
+async fn on_path<T: Send + 'static>(
+    verb: &'static str,
+    path: &Path,
+    work: fn(&Path) -> io::Result<T>,
+) -> Result<T, ResticError> {
+    let owned = path.to_owned();
+    let result = tokio::task::spawn_blocking(move || work(&owned)).await.unwrap_or_else(|error| Err(error.into()));
+    result.map_err(|cause| ResticError::File { verb, path: path.into(), cause })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_summary_has_the_snapshot_and_its_size() {
+        let summary =
+            |size: &str| parse_summary(&format!("\nprocessed 2 files, {size} in 0:01\nsnapshot 437f879d saved\n"));
+        assert_eq!(summary("12 B"), Some(Saved { snapshot: "437f879d".to_owned(), bytes: 12 }));
+        assert_eq!(summary("1.500 GiB").map(|saved| saved.bytes), Some(3 << 29));
+        assert_eq!(parse_summary("processed 2 files, 12 B in 0:01\n"), None);
+    }
+}

@@ -1,0 +1,235 @@
+//! A server's side of the vaults: it answers searches, keeps the grants, and accepts the streams of their nodes.
+
+use std::collections::{HashMap, HashSet};
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use futures::{StreamExt, TryStreamExt, stream};
+use jiff::Timestamp;
+use parking_lot::Mutex;
+use phalanx_api::volume_data::Snapshot;
+use phalanx_transport::{RecvStream, SendStream};
+use tokio::io::AsyncReadExt;
+use tokio::sync::Semaphore;
+use uuid::Uuid;
+
+use super::destination::{Files, attempt};
+use super::protocol::{List, Opening, PATH, Purpose, STREAM_PATH, Search, Step, Stored, read, write};
+use super::repository::{LockNotes, State, Vault};
+use super::session::{BODY_BYTES_MAX, Resources, Rights, Session};
+use super::{Access, Repository, VaultError, Vaults, validate};
+
+/// How many repositories one search reads at once.
+const SEARCH_CONCURRENCY: usize = 8;
+/// How many restic processes open repositories at once. scrypt takes a core and about 60 MiB for each.
+const OPENING_MAX: usize = 3;
+
+pub(super) struct Keeper {
+    pub vaults: Vaults,
+    pub agent: PathBuf,
+    pub resources: Resources,
+    pub opening: Semaphore,
+    /// By the ID of their grant.
+    sessions: Mutex<HashMap<String, Arc<Session>>>,
+    /// By location. Has only repositories that exist or are being created.
+    states: Mutex<HashMap<String, Arc<State>>>,
+}
+
+/// A session that accepts connections until this is dropped.
+pub(super) struct Admitted {
+    pub session: Arc<Session>,
+    keeper: Arc<Keeper>,
+    grant: String,
+}
+
+impl Admitted {
+    pub fn access(&self, password: String) -> Access {
+        Access {
+            server: self.keeper.resources.transport.node().to_string(),
+            grant: self.grant.clone(),
+            secret: self.session.secret.clone(),
+            password,
+            time: Timestamp::now().strftime("%Y-%m-%d %H:%M:%S%.6f").to_string(),
+        }
+    }
+}
+
+impl Drop for Admitted {
+    fn drop(&mut self) {
+        self.session.ended.cancel();
+        self.keeper.sessions.lock().remove(&self.grant);
+    }
+}
+
+pub(super) fn serve(vaults: &Vaults, agent: PathBuf) {
+    let transport = &vaults.transport;
+    let resources = Resources {
+        transport: transport.clone(),
+        memory: Arc::new(Semaphore::new(BODY_BYTES_MAX as usize)),
+        lock_notes: LockNotes::new(&agent),
+    };
+    let keeper = Arc::new(Keeper {
+        vaults: vaults.clone(),
+        agent,
+        resources,
+        opening: Semaphore::new(OPENING_MAX),
+        sessions: Mutex::default(),
+        states: Mutex::default(),
+    });
+
+    let own = keeper.clone();
+    transport.serve(PATH, move |peer, search: Search| {
+        let keeper = own.clone();
+        async move { Ok(keeper.search(&peer.node, search).await) }
+    });
+
+    let own = keeper.clone();
+    transport.serve(PATH, move |peer, list: List| {
+        let keeper = own.clone();
+        async move { Ok(keeper.list(&peer.node, list).await) }
+    });
+
+    transport.serve_stream(STREAM_PATH, move |peer, header, send, recv| {
+        let keeper = keeper.clone();
+        async move {
+            if let Err(error) = keeper.accept(&peer.node, &header, send, recv).await {
+                tracing::debug!(node = %peer.node, %error, "a stream for the backup of a volume ended");
+            }
+        }
+    });
+}
+
+impl Keeper {
+    pub fn admit(self: &Arc<Self>, files: &Files, node: &str, rights: Rights, only_key: Option<&str>) -> Admitted {
+        let session = Arc::new(Session::new(self.resources.clone(), files.clone(), node, rights, only_key));
+        let grant = Uuid::new_v4().simple().to_string();
+        self.sessions.lock().insert(grant.clone(), session.clone());
+        Admitted { session, keeper: self.clone(), grant }
+    }
+
+    pub fn state(&self, files: &Files) -> Arc<State> {
+        self.states.lock().entry(files.location()).or_default().clone()
+    }
+
+    pub fn holds_lock(&self, id: &str) -> bool {
+        self.sessions.lock().values().any(|session| session.holds_lock(id))
+    }
+
+    fn require_server(&self, peer: &str) -> Result<(), VaultError> {
+        let is_server = self.vaults.cluster.servers().iter().any(|server| server == peer);
+        if is_server { Ok(()) } else { Err(VaultError::NotAServer) }
+    }
+
+    async fn list(&self, peer: &str, list: List) -> Result<Vec<Snapshot>, VaultError> {
+        self.require_server(peer)?;
+        self.vaults.list(&list.namespace, list.claim.as_deref()).await
+    }
+
+    async fn search(self: &Arc<Self>, peer: &str, search: Search) -> Result<Vec<Stored>, VaultError> {
+        self.require_server(peer)?;
+        let Search { namespace, claim, known } = search;
+        validate(&namespace, claim.as_deref())?;
+
+        let destination = self.vaults.cluster.destination().await?;
+        let claims = match claim {
+            Some(claim) => vec![claim],
+            None => attempt("list", destination.location(), destination.folders(&namespace)).await?,
+        };
+
+        // A folder with any other name is the operator's.
+        let files = |claim| Files::new(destination.clone(), &Repository { namespace: namespace.clone(), claim }).ok();
+        let vaults: Vec<Vault> = claims.into_iter().filter_map(files).map(|files| Vault::new(self, files)).collect();
+        let known: HashSet<String> = known.into_iter().collect();
+        let searches: Vec<_> = vaults.iter().map(|vault| vault.snapshots(&known)).collect();
+        stream::iter(searches).buffer_unordered(SEARCH_CONCURRENCY).try_concat().await
+    }
+
+    async fn accept(
+        self: &Arc<Self>,
+        peer: &str,
+        header: &[u8],
+        mut send: SendStream,
+        recv: RecvStream,
+    ) -> io::Result<()> {
+        let session = |grant: &str| self.sessions.lock().get(grant).filter(|session| session.node == peer).cloned();
+
+        match serde_json::from_slice(header)? {
+            Opening::Grant { repository, node, purpose } => match self.open(peer, &repository).await {
+                Ok(vault) => keep_grant(&vault, &node, purpose, &mut send, recv).await?,
+                Err(error) => write(&mut send, &Err::<(), _>(error)).await?,
+            },
+            Opening::Watch { grant } => watch(session(&grant), &mut send, recv).await?,
+            Opening::Connection { grant } => {
+                session(&grant).ok_or(io::ErrorKind::PermissionDenied)?.serve(send, recv).await;
+                return Ok(());
+            }
+        }
+        send.finish().await
+    }
+
+    async fn open(self: &Arc<Self>, peer: &str, repository: &Repository) -> Result<Vault, VaultError> {
+        self.require_server(peer)?;
+        let destination = self.vaults.cluster.destination().await?;
+        Ok(Vault::new(self, Files::new(destination, repository)?))
+    }
+}
+
+/// Keeps a grant for as long as its stream is open, and carries out the steps after a backup.
+async fn keep_grant(
+    vault: &Vault,
+    node: &str,
+    purpose: Purpose,
+    send: &mut SendStream,
+    mut recv: RecvStream,
+) -> io::Result<()> {
+    let job = match while_open(&mut recv, vault.begin(node, purpose)).await? {
+        Ok(job) => job,
+        Err(error) => return write(send, &Err::<(), _>(error)).await,
+    };
+
+    let committed = async {
+        write(send, &Ok::<_, VaultError>(&job.access)).await?;
+        expect(&mut recv, Step::Commit).await?;
+        let snapshot = vault.commit(&job).await;
+        write(send, &snapshot.as_ref().map(drop)).await?;
+        io::Result::Ok(snapshot.ok())
+    };
+    let committed = committed.await;
+
+    drop(job);
+    if purpose == Purpose::Backup {
+        vault.release_locks().await;
+    }
+    let Some(snapshot) = committed? else { return Ok(()) };
+
+    expect(&mut recv, Step::Prune).await?;
+    let pruned = while_open(&mut recv, vault.prune(&snapshot)).await;
+    if !matches!(pruned, Ok(Ok(()))) {
+        vault.release_locks().await;
+    }
+    write(send, &pruned?).await
+}
+
+/// Tells a node whether its grant exists, and later why it has ended.
+async fn watch(session: Option<Arc<Session>>, send: &mut SendStream, mut recv: RecvStream) -> io::Result<()> {
+    let mut failure = None;
+    if let Some(session) = session {
+        write(send, &Ok::<(), VaultError>(())).await?;
+        while_open(&mut recv, session.ended.cancelled()).await?;
+        failure = session.failure();
+    }
+    write(send, &Err::<(), _>(failure.unwrap_or(VaultError::Ended))).await
+}
+
+async fn expect(recv: &mut RecvStream, step: Step) -> io::Result<()> {
+    if read::<Step>(recv).await? == step { Ok(()) } else { Err(io::ErrorKind::InvalidData.into()) }
+}
+
+/// Runs `work`, unless the peer closes the stream first. It sends nothing while it waits for a reply.
+async fn while_open<T>(recv: &mut RecvStream, work: impl Future<Output = T>) -> io::Result<T> {
+    tokio::select! {
+        done = work => Ok(done),
+        _ = recv.read_u8() => Err(io::ErrorKind::ConnectionAborted.into()),
+    }
+}
