@@ -303,6 +303,7 @@ async fn fill(mut copy: StoreCopy, dir: &NodeDir, name: Option<&str>, clock: &Cl
     let Alone { members, me, gone } = leave_alone(&mut copy, &name, now_s)?;
     // Revoke the name's old certificates: the original machine may still be running.
     let after_s = cast_out(&mut copy, &name, now_s)?;
+    copy.put(schedule::RESTORED_KEY, super::membership::encoded(&now_s));
 
     let (pki, authority) = (dir.pki(), roots.signing(clock)?);
     authority.save(&pki)?;

@@ -188,7 +188,10 @@ impl S3 {
     }
 
     /// The names of all objects under this prefix, without the prefix.
-    pub(super) async fn names(&self) -> Result<Vec<String>, S3Error> {
+    ///
+    /// # Errors
+    /// The listing fails.
+    pub async fn names(&self) -> Result<Vec<String>, S3Error> {
         let prefix = self.prefix();
         let (mut names, mut query) = (Vec::new(), "list-type=2".to_owned());
         loop {

@@ -12,7 +12,8 @@
 //! The file is polled, and a change triggers a backup at once. The result of the last attempt is kept in the store, so
 //! a new leader continues the schedule.
 //!
-//! An incomplete file never counts as a backup, and the only backup is never deleted.
+//! An incomplete file never counts as a backup, and the only backup is never deleted. A restored cluster spares the
+//! backups from before its restore for a while, because the operator may have chosen the wrong one.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -36,6 +37,10 @@ use crate::membership::roster::is_among;
 
 /// See [`Last`].
 const LAST_KEY: &str = "/phalanx/backups";
+/// When the cluster was last restored from a backup, in seconds since the epoch.
+pub(super) const RESTORED_KEY: &str = "/phalanx/backups-restored";
+/// How long the backups from before a restore are neither deleted nor counted.
+const SPARED_S: i64 = 30 * 24 * 3_600;
 const ENDING: &str = ".backup";
 /// The format of the timestamp in a backup's name.
 const TIME: &str = "00000000T000000Z";
@@ -406,11 +411,23 @@ async fn make(member: &Shared, schedule: &Schedule, now_s: i64, last: &mut Last)
     let made = PathBuf::from(taken["path"].as_str().unwrap_or_default());
     store_at(made, folder.place(&name), secret).await.map_err(|error| in_one_line(&error))?;
     last.made_s = now_s;
-    folder
-        .clear(&cluster, schedule.keep, &name)
-        .await
-        .map_err(|why| format!("created {name}, but cannot remove old backups: {why}"))?;
+
+    let cleared = async {
+        let spared = last_spared(member, now_s).await?;
+        folder.clear(&cluster, schedule.keep, &name, &spared).await
+    };
+    cleared.await.map_err(|why| format!("created {name}, but cannot remove old backups: {why}"))?;
     Ok(name)
+}
+
+/// Returns the name up to which backups are spared. It is empty unless the cluster was restored recently.
+async fn last_spared(member: &Shared, now_s: i64) -> Result<String, String> {
+    let store = &member.as_server()?.store;
+    let (found, _) = store.get(RESTORED_KEY, Consistency::Local).await.map_err(|error| error.to_string())?;
+
+    let restored_s = found.and_then(|kv| serde_json::from_slice::<i64>(&kv.value).ok());
+    let recent_s = restored_s.filter(|restored_s| now_s - restored_s < SPARED_S);
+    Ok(recent_s.map(|at_s| name(&title(member), at_s)).unwrap_or_default())
 }
 
 /// The destination of scheduled backups.
@@ -429,14 +446,16 @@ impl Folder {
         }
     }
 
-    /// Deletes the [`names_to_delete`] files after `made` has been stored.
-    async fn clear(&self, cluster: &str, keep: usize, made: &str) -> Result<(), String> {
+    /// Deletes the [`names_to_delete`] files after `made` has been stored. Names up to `spared` are left out.
+    async fn clear(&self, cluster: &str, keep: usize, made: &str, spared: &str) -> Result<(), String> {
         match self {
             Self::Directory(dir) => {
                 let (dir, cluster, made) = (dir.clone(), cluster.to_owned(), made.to_owned());
+                let spared = spared.to_owned();
                 let cleared = blocking(move || {
                     let found = std::fs::read_dir(&dir).map_err(|error| error.to_string())?.flatten();
-                    let names: Vec<String> = found.filter_map(|file| file.file_name().into_string().ok()).collect();
+                    let names = found.filter_map(|file| file.file_name().into_string().ok());
+                    let names: Vec<String> = names.filter(|name| *name > spared).collect();
                     let remove = |name: String| std::fs::remove_file(dir.join(name)).map_err(|error| error.to_string());
                     names_to_delete(&names, &cluster, keep, &made).into_iter().try_for_each(remove)
                 });
@@ -444,7 +463,8 @@ impl Folder {
             }
             #[cfg(feature = "s3")]
             Self::Store(store) => {
-                let names = store.names().await.map_err(|error| error.to_string())?;
+                let mut names = store.names().await.map_err(|error| error.to_string())?;
+                names.retain(|name| name.as_str() > spared);
                 for name in names_to_delete(&names, cluster, keep, made) {
                     store.within(&name).remove().await.map_err(|error| error.to_string())?;
                 }

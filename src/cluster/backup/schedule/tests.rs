@@ -94,7 +94,7 @@ async fn only_uploads_of_killed_servers_are_aborted_after_a_day() {
         mock.begin(path.clone(), at);
     }
     let folder = Folder::Store(Box::new(mock.place("s3://bucket/backups")));
-    folder.clear("shop", 2, &name("shop", 2 * HOUR_S)).await.expect("cleared");
+    folder.clear("shop", 2, &name("shop", 2 * HOUR_S), "").await.expect("cleared");
     assert_eq!(mock.begun(), [new, other]);
 }
 
@@ -132,6 +132,12 @@ async fn a_server_takes_backups_as_configured_and_reports_failures() {
     let restored_dir = world.config("new/n1", TokenRole::Server, None).dir;
     restore(&to.join(&names[6]), None, None, &restored_dir, None, &world.clock()).await.expect("restored");
 
+    let restored = phalanx_store::Remains::of(&restored_dir.store()).await.expect("a store").copy;
+    let restored_at = restored.get(RESTORED_KEY).expect("the time of the restore");
+    member.as_server().expect("a server").store.txn(Txn::put(RESTORED_KEY, restored_at)).await.expect("written");
+    assert!(last_spared(member, now_s).await.expect("read") >= name(&cluster, now_s));
+    assert_eq!(last_spared(member, now_s + SPARED_S + HOUR_S).await, Ok(String::new()));
+
     let mock = Mock::start().await;
     let folder = Folder::Store(Box::new(mock.place("s3://bucket/backups")));
     for name in &names {
@@ -139,7 +145,9 @@ async fn a_server_takes_backups_as_configured_and_reports_failures() {
         fs::copy(to.join(name), &copy).expect("copied");
         store_at(copy, folder.place(name), None).await.expect("stored");
     }
-    folder.clear(&cluster, 2, &names[6]).await.expect("cleared");
+    folder.clear(&cluster, 2, &names[6], &names[3]).await.expect("cleared");
+    assert_eq!(mock.objects().len(), 6, "the four backups from before a restore stay");
+    folder.clear(&cluster, 2, &names[6], "").await.expect("cleared");
     let left: Vec<String> = names[5..].iter().map(|name| format!("bucket/backups/{name}")).collect();
     assert_eq!(mock.objects(), left);
 
