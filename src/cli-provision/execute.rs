@@ -15,6 +15,7 @@ use tokio::io::BufReader;
 use crate::ApplyOptions;
 use crate::fleet::{Fleet, all};
 use crate::manifests::Manifest;
+use crate::moves;
 use crate::node_files::needs_restart;
 use crate::plan::{Action, Plan, Step, role_name};
 use crate::readiness;
@@ -80,7 +81,9 @@ impl<'a> Executor<'a> {
             for step in batch {
                 let settling = match &step.action {
                     Action::Write { files } if files.iter().any(|name| !name.contains('/')) => REREADING,
-                    Action::Write { .. } | Action::Mark { .. } | Action::Remove { .. } => continue,
+                    Action::Write { .. } | Action::Mark { .. } | Action::Move { .. } | Action::Remove { .. } => {
+                        continue;
+                    }
                     _ => {
                         self.healthy.insert(step.node.clone());
                         PROBING
@@ -129,7 +132,7 @@ impl<'a> Executor<'a> {
     }
 
     /// Uploads and checks the binary. Returns the call that installs it with the node's files.
-    async fn prepare(&self, step: &Step) -> Result<Call, CliError> {
+    pub async fn prepare(&self, step: &Step) -> Result<Call, CliError> {
         let (fleet, name) = (self.fleet, step.node.as_str());
         let refused = |why: String| CliError::new(format!("{name}: {why}"));
         let host = fleet.file.host(name).ok_or_else(|| refused("it is not in the file".into()))?;
@@ -228,6 +231,7 @@ impl<'a> Executor<'a> {
                 fleet.call(name, prepared()?).await?;
             }
             Action::Update { .. } => self.update(name, prepared()?).await?,
+            Action::Move { to, .. } => moves::run(fleet, &self.healthy_cluster().await?.0, name, to).await?,
             Action::Remove { alive, uninstall, holds_quorum, .. } => {
                 self.remove(step, *alive, *uninstall, *holds_quorum).await?;
             }
@@ -276,6 +280,10 @@ impl<'a> Executor<'a> {
                 ))
             })?;
         }
+        if is_alive && let Action::Remove { volumes, .. } = &step.action {
+            // A claim may have got a volume there since the plan was shown.
+            moves::check_left(fleet, &server, name, volumes).await?;
+        }
         match step.role {
             Role::Server if is_alive && status.members.get(name).is_some_and(|member| member.votes) => {
                 fleet.call(&server, Call::phalanx(&["server", "demote", name])).await?;
@@ -305,7 +313,7 @@ impl<'a> Executor<'a> {
     }
 
     /// Waits until the nodes that were healthy still are. Returns a server that takes commands, and the status.
-    async fn healthy_cluster(&self) -> Result<(String, Status), CliError> {
+    pub async fn healthy_cluster(&self) -> Result<(String, Status), CliError> {
         let unwell = |status: &Status| self.healthy.iter().find(|name| !status.is_healthy(name));
         let found = self.fleet.status_when(&self.servers(), HEALTH_TIMEOUT, |status| unwell(status).is_none()).await;
         let (server, status) = found.ok_or_else(|| CliError::new("the cluster has no leader; see `phalanx status`"))?;
@@ -332,7 +340,7 @@ impl<'a> Executor<'a> {
     }
 
     /// Shows progress during the work, and a line once it has succeeded.
-    async fn shown<T>(&self, what: &str, work: impl Future<Output = Result<T, CliError>>) -> Result<T, CliError> {
+    pub async fn shown<T>(&self, what: &str, work: impl Future<Output = Result<T, CliError>>) -> Result<T, CliError> {
         let progress = Progress::start(format!("{:8}{what}", ""));
         let done = work.await?;
         drop(progress);

@@ -103,8 +103,7 @@ impl<'a> Fleet<'a> {
         let Some((server, status)) = self.status_when(&servers, SETTLING, is_settled).await else { return Ok(()) };
         let others: Vec<String> = status.members.keys().filter(|name| !up.contains(&name.as_str())).cloned().collect();
         if !others.is_empty() {
-            let volumes = self.call(&server, Call::phalanx(&["get", "persistentvolumes", "-o", "json"])).await?;
-            self.facts.volumes = local_volumes(&serde_json::from_str::<Value>(&volumes)?);
+            self.facts.volumes = self.local_volumes(&server).await?;
         }
         let has_marks = |settings: Settings| [TAINT, LABEL].iter().any(|key| settings.get(key).is_some());
         let current = self.facts.machines.values().map(Machine::settings);
@@ -182,6 +181,12 @@ impl<'a> Fleet<'a> {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Returns the volumes that are tied to one node, by node.
+    pub async fn local_volumes(&self, server: &str) -> Result<BTreeMap<String, Vec<String>>, CliError> {
+        let list = self.call(server, Call::phalanx(&["get", "persistentvolumes", "-o", "json"])).await?;
+        Ok(local_volumes(&serde_json::from_str::<Value>(&list)?))
     }
 
     /// Returns the Node objects, by name.

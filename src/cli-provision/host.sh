@@ -394,6 +394,46 @@ backup() {
     (umask 077 && mkdir -p "$dir/backups") && node backup "$file" >/dev/null && printf %s "$file"
 }
 
+list_folder() { ls -- "$folder" 2>/dev/null || true; }
+
+# Prints those lines of $paths that are not directories.
+absent() { printf '%s\n' "$paths" | while read -r path; do [ -d "$path" ] || printf '%s\n' "$path"; done; }
+
+# Restores $backup as the server $name below restoring/. Prints the backup's time, and the server's node.json.
+unpack_backup() {
+    choose
+    work=$dir/restoring
+    (umask 077 && mkdir -p "$work") && rm -rf "$work/node" || exit 1
+    set -- --name "$name" --dir "$work/node"
+    [ ! -e "$dir/encryption.yaml" ] || set -- "$@" --encryption "$dir/encryption.yaml"
+    if [ "$(head -c 7 "$backup")" = PHXSEAL ]; then
+        [ -n "$passphrase_file" ] || fail "the backup is encrypted, but backup.yaml has no passphraseFile"
+        set -- "$@" --passphrase-file "$passphrase_file"
+    elif [ -n "$passphrase_file" ] && [ -z "$may_be_plain" ]; then
+        fail "the backup is not encrypted, although backup.yaml has a passphrase; if you trust it, pass a local copy to --restore"
+    fi
+    said=$("$program" restore "$backup" "$@") || exit 1
+    said=${said#* as of }
+    printf '%s\n' "${said%%. *}"
+    cat "$work/node/node.json"
+}
+
+# Makes the unpacked backup this machine's node.
+adopt_restored() {
+    detach
+    work=$dir/restoring
+    [ ! -e "$dir/node.json" ] || fail "$dir already belongs to a node"
+    printf %s "$location" >"$work/location" && sync "$work/location" "$work" || exit 1
+    for entry in domain.json incarnation members.json pki store node.json; do
+        [ ! -e "$work/node/$entry" ] || mv -T "$work/node/$entry" "$dir/$entry" || exit 1
+    done
+    sync "$dir"
+    rm -rf "$work/node" "$work/backup"
+}
+
+restored_from() { cat "$dir/restoring/location" 2>/dev/null || true; }
+end_restore() { rm -rf "$dir/restoring"; }
+
 # A server writes it shortly after its start.
 kubeconfig() {
     deadline=$(($(centiseconds) + 2000))

@@ -15,6 +15,7 @@
 #![forbid(unsafe_code)]
 
 mod contents;
+mod data_flags;
 mod dry_run;
 mod execute;
 mod file;
@@ -24,10 +25,13 @@ mod keys;
 mod lasting;
 mod machine;
 mod manifests;
+mod missing;
+mod moves;
 mod node_files;
 mod plan;
 mod readiness;
 mod release;
+mod restore;
 mod ssh;
 mod status;
 
@@ -41,6 +45,7 @@ use phalanx_cli_base::interrupts::Interrupts;
 use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::{CliError, Global, Output, text};
 
+pub use crate::data_flags::DataFlags;
 use crate::dry_run::DryRun;
 use crate::execute::Executor;
 use crate::file::ClusterFile;
@@ -55,6 +60,8 @@ use crate::plan::{Action, Plan, Step};
   phalanx cluster plan                       Show what differs from cluster.yaml
   phalanx cluster apply                      Create, extend or upgrade the cluster
   phalanx cluster apply -f prod.yaml --yes   Also remove nodes without asking
+  phalanx cluster apply --move-volumes-to s2 Move the volumes of removed hosts to s2
+  phalanx cluster apply --restore            After the loss of all servers, restore the latest backup
 
 A cluster file:
   name: prod
@@ -116,7 +123,12 @@ fn limit(given: &str) -> Result<u64, String> {
 
 /// Runs the command.
 pub async fn run(args: ClusterArgs, global: &Global) -> Result<(), CliError> {
-    match Box::pin(run_command(args, global)).await {
+    run_with(args, DataFlags::default(), global).await
+}
+
+/// Runs the command with `--restore` or `--move-volumes-to`.
+pub async fn run_with(args: ClusterArgs, flags: DataFlags, global: &Global) -> Result<(), CliError> {
+    match Box::pin(run_command(args, &flags, global)).await {
         // The usual report would join the lines.
         Err(CliError::Message(lines)) if lines.contains('\n') => {
             warn(&format!("error: {}", text::harmless(&lines)));
@@ -126,7 +138,7 @@ pub async fn run(args: ClusterArgs, global: &Global) -> Result<(), CliError> {
     }
 }
 
-async fn run_command(args: ClusterArgs, global: &Global) -> Result<(), CliError> {
+async fn run_command(args: ClusterArgs, flags: &DataFlags, global: &Global) -> Result<(), CliError> {
     let file = ClusterFile::read(&args.file)?;
     refuse(contents::check(&file).refusals)?;
     let manifests = file.manifests.iter().map(|source| Manifest::read(&file, source));
@@ -135,8 +147,11 @@ async fn run_command(args: ClusterArgs, global: &Global) -> Result<(), CliError>
     let mut fleet = Fleet::new(&file)?;
     let work = Box::pin(async {
         match args.command {
-            ClusterCommand::Plan => show_plan(&mut fleet, &manifests, global).await.map(drop),
-            ClusterCommand::Apply(options) => apply(&mut fleet, &manifests, options, global).await,
+            ClusterCommand::Plan => match restore::plan(&mut fleet, flags, global).await? {
+                Some(_) => Ok(()),
+                None => show_plan(&mut fleet, &manifests, flags, global).await.map(drop),
+            },
+            ClusterCommand::Apply(options) => apply(&mut fleet, &manifests, options, flags, global).await,
         }
     });
     let result = tokio::select! {
@@ -153,19 +168,25 @@ async fn apply(
     fleet: &mut Fleet<'_>,
     manifests: &[Manifest],
     options: ApplyOptions,
+    flags: &DataFlags,
     global: &Global,
 ) -> Result<(), CliError> {
     let started = Instant::now();
     let locks = fleet.lock().await?;
-    let mut plan = show_plan(fleet, manifests, global).await?;
+    if let Some(backup) = restore::plan(fleet, flags, global).await? {
+        restore::run(fleet, &Executor::new(fleet, &locks, options, started), &backup).await?;
+    }
+    let mut plan = show_plan(fleet, manifests, flags, global).await?;
     if plan.is_partial {
         Executor::new(fleet, &locks, options, started).run(&plan).await?;
-        plan = show_plan(fleet, manifests, global).await?;
+        plan = show_plan(fleet, manifests, flags, global).await?;
     }
     if plan.is_partial {
         return Err(CliError::new("the servers do not keep running; `journalctl -u phalanx` there shows why"));
     }
-    if !options.yes && plan.steps.iter().any(Step::is_destructive) {
+    let is_restore = flags.restore.is_some();
+    let is_implied = |step: &Step| is_restore && restore::is_implied(step, fleet.file, &fleet.facts);
+    if !options.yes && plan.steps.iter().any(|step| step.is_destructive() && !is_implied(step)) {
         confirm("remove a node or its state").await?;
     }
     if !options.yes && plan.changes_keys {
@@ -173,21 +194,51 @@ async fn apply(
     }
     let mut executor = Executor::new(fleet, &locks, options, started);
     executor.run(&plan).await?;
-    executor.finish(manifests).await?;
-    executor.verify().await?;
+    let missing = if is_restore || plan.steps.iter().any(Step::leaves_volumes) {
+        missing::finish(fleet, &mut executor, manifests, options.wait()).await?
+    } else {
+        executor.finish(manifests).await?;
+        executor.verify().await?;
+        None
+    };
+    restore::end(fleet).await?;
+
     let file = fleet.file;
-    let (nodes, kubeconfig) = (text::counted(file.hosts.len(), "node"), file.kubeconfig());
-    warn(&format!("Cluster {} is ready, with {nodes}. Its kubeconfig is {}", file.name, kubeconfig.display()));
+    let name = &file.name;
+    let nodes = text::counted(file.hosts.len(), "node");
+    let kubeconfig = file.kubeconfig().display().to_string();
+    match missing {
+        None => warn(&format!("Cluster {name} is ready, with {nodes}. Its kubeconfig is {kubeconfig}")),
+        // The restore has done all that it may do by itself.
+        Some(missing) if is_restore => warn(&format!(
+            "Cluster {name} is restored, with {nodes}, but some of its pods must wait. Its kubeconfig is {kubeconfig}\n{missing}\nAfterwards, `phalanx cluster apply` checks the whole cluster."
+        )),
+        Some(missing) => {
+            return Err(CliError::Message(format!(
+                "all steps are done, but the cluster {name} lacks data.\n{missing}"
+            )));
+        }
+    }
     Ok(())
 }
 
 /// Observes the machines, and prints the plan to standard output.
-async fn show_plan(fleet: &mut Fleet<'_>, manifests: &[Manifest], global: &Global) -> Result<Plan, CliError> {
+async fn show_plan(
+    fleet: &mut Fleet<'_>,
+    manifests: &[Manifest],
+    flags: &DataFlags,
+    global: &Global,
+) -> Result<Plan, CliError> {
     let file = fleet.file;
     let progress = Progress::start(format!("Inspecting {}", text::counted(file.hosts.len(), "machine")));
     fleet.observe().await?;
     let mut plan = plan::plan(file, &fleet.facts).map_err(CliError::Message)?;
     plan.warnings.extend(contents::check(file).warnings);
+    let has_backups = restore::warning(fleet, &plan).await;
+    plan.warnings.extend(has_backups);
+    if let Some(to) = &flags.move_volumes_to {
+        moves::add(&mut plan, file, to).map_err(CliError::new)?;
+    }
     let is_healthy = |name: &&str| fleet.facts.status.as_ref().is_some_and(|status| status.is_healthy(name));
     let server = file.servers().map(|host| host.name.as_str()).find(is_healthy);
     let changed = check_manifests(fleet, server, manifests, &mut plan).await?;

@@ -7,8 +7,8 @@ const FOR_PODS: [&str; 3] = ["images", "manifests", "seccomp"];
 /// A server reads these only when it starts.
 const READ_AT_START: [&str; 2] = ["audit-policy.yaml", "authentication.yaml"];
 /// What a node itself writes, besides `*.json`, `*.log` and `*.sock`.
-const STATE: [&str; 9] =
-    ["agent", "backups", "entering", "incarnation", "kubeconfig", "log", "pki", "store", "volumes"];
+const STATE: [&str; 10] =
+    ["agent", "backups", "entering", "incarnation", "kubeconfig", "log", "pki", "restoring", "store", "volumes"];
 
 /// Checks that a name stays inside the directory, and cannot replace the node's state.
 pub fn check(name: &str) -> Result<(), String> {

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! write files, taints, labels ▶ start stopped nodes ▶ back up ▶ remove dead nodes ▶ restart: servers (leader last), witness, agents
-//!                     ▶ join: servers, witness, agents ▶ remove live nodes
+//!                     ▶ join: servers, witness, agents ▶ move volumes ▶ remove live nodes
 //! ```
 //! Dead voters go first, because they count against the quorum. Live ones go last, after their replacements have
 //! joined. Each step leaves a state from which the planner derives the remaining ones, so nothing is recorded.
@@ -19,6 +19,7 @@ use crate::file::{ClusterFile, Host};
 use crate::keys::Keys;
 use crate::lasting::{self, LABEL, TAINT};
 use crate::machine::Machine;
+use crate::moves;
 use crate::node_files::needs_restart;
 use crate::status::{Member, Status};
 
@@ -99,6 +100,8 @@ pub enum Action {
     Join { again: bool },
     /// Restarts a node with another binary or other files.
     Update { upgrade: bool, changes: Vec<String> },
+    /// Moves the volumes of a live node that will be removed.
+    Move { to: String, volumes: Vec<String> },
     /// Removes a member. With `holds_quorum`, it must lose its vote before it stops.
     Remove { alive: bool, uninstall: bool, holds_quorum: bool, volumes: Vec<String> },
 }
@@ -106,6 +109,11 @@ pub enum Action {
 impl Step {
     fn new(host: &Host, action: Action) -> Self {
         Self { node: host.name.clone(), role: host.role, action }
+    }
+
+    /// Returns whether the step removes a node that still has volumes.
+    pub fn leaves_volumes(&self) -> bool {
+        matches!(&self.action, Action::Remove { volumes, .. } if !volumes.is_empty())
     }
 
     /// Returns whether the user must confirm the step.
@@ -137,8 +145,12 @@ impl fmt::Display for Step {
                 write!(f, "{} {role} {node}", if *upgrade { "upgrade" } else { "restart" })?;
                 if changes.is_empty() { Ok(()) } else { write!(f, " ({})", changes.join(", ")) }
             }
+            Action::Move { to, volumes } => write!(f, "move {} from {node} to {to}", volumes.join(", ")),
             Action::Remove { alive: false, .. } => write!(f, "remove {role} {node}, which does not respond"),
             Action::Remove { .. } if self.role == Role::Witness => write!(f, "remove {role} {node}"),
+            Action::Remove { volumes, .. } if !volumes.is_empty() => {
+                write!(f, "drain and remove {role} {node}, and leave {} on its disk", volumes.join(", "))
+            }
             Action::Remove { .. } => write!(f, "drain and remove {role} {node}"),
         }
     }
@@ -219,7 +231,7 @@ impl Planner<'_> {
         }
         if self.facts.has_kubeconfig {
             return Err(format!(
-                "no host has a node, but {} shows that the cluster was created before; list one of its servers, run `phalanx restore` on one if all are lost, or delete that file to create a new, empty cluster",
+                "no host has a node, but {} shows that the cluster was created before; list one of its servers, pass --restore if all are lost, or delete that file to create a new, empty cluster",
                 self.file.kubeconfig().display()
             ));
         }
@@ -238,7 +250,7 @@ impl Planner<'_> {
         };
         let own: Vec<(&Host, &Machine)> = self.hosts.iter().filter(is_own).copied().collect();
         if !own.iter().any(|(host, _)| host.role == Role::Server) {
-            return Err("the cluster exists, but none of its servers is listed with its name and role; keep an existing server in the file until the new ones have joined. If all servers are lost, run `phalanx restore` on one of the new ones, and apply again".into());
+            return Err("the cluster exists, but none of its servers is listed with its name and role; keep an existing server in the file until the new ones have joined. If all servers are lost, pass --restore".into());
         }
         for (host, machine) in own.into_iter().filter(|(host, machine)| host.role != Role::Agent && !machine.is_up) {
             let action = if can_start(machine) { Some(Action::Start) } else { self.update(host, machine, false)? };
@@ -450,8 +462,7 @@ impl Planner<'_> {
         }
         let volumes = self.facts.volumes.get(name).cloned().unwrap_or_default();
         if !volumes.is_empty() {
-            let volumes = volumes.join(", ");
-            self.plan.warnings.push(format!("these volumes stay on {name}, and their pods will be pending: {volumes}"));
+            self.plan.warnings.push(moves::warning(name, member.is_alive, &volumes));
         }
         let action = Action::Remove { alive: member.is_alive, uninstall, holds_quorum, volumes };
         self.plan.steps.push(Step { node: name.to_owned(), role: member.role, action });

@@ -78,6 +78,10 @@ pub enum Command {
     /// Set up, extend and upgrade the machines of a cluster file over ssh
     #[cfg(feature = "kubectl")]
     Cluster(provision::ClusterArgs),
+    /// `cluster` with `--restore` or `--move-volumes-to`
+    #[cfg(feature = "kubectl")]
+    #[command(skip)]
+    ClusterWithData(provision::ClusterArgs, provision::DataFlags),
     /// Show the cluster's nodes, leader and leases
     Status(status::StatusArgs),
     /// Show the live supervision tree of the cluster
@@ -441,6 +445,8 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
         Command::Down(args) => down::run(args, global).await,
         #[cfg(feature = "kubectl")]
         Command::Cluster(args) => provision::run(args, global).await,
+        #[cfg(feature = "kubectl")]
+        Command::ClusterWithData(args, flags) => provision::run_with(args, flags, global).await,
         Command::Status(args) => status::run(args, global).await,
         Command::Tree(args) => tree::run(args, global).await,
         Command::Actors(args) => actors::run(args, global).await,
@@ -618,7 +624,7 @@ mod tests {
 
     #[test]
     fn the_command_tree_is_consistent() {
-        Cli::command().debug_assert();
+        line::without_connection_flags().debug_assert();
     }
 
     #[test]

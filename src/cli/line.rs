@@ -8,6 +8,8 @@ use std::ffi::OsString;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory, FromArgMatches};
 use phalanx_cli_cluster::config;
+#[cfg(feature = "kubectl")]
+use phalanx_cli_provision::DataFlags;
 
 use super::reach::{self, Reach};
 use super::{Cli, Output, help};
@@ -27,7 +29,15 @@ const IGNORED_FLAGS: [(&str, &str); 6] = [
 
 /// Returns the command tree with all flags.
 pub fn command() -> clap::Command {
-    reach::known_to(Cli::command())
+    reach::known_to(without_connection_flags())
+}
+
+/// Returns the command tree with each command's own flags.
+pub fn without_connection_flags() -> clap::Command {
+    let program = Cli::command();
+    #[cfg(feature = "kubectl")]
+    let program = program.mut_subcommand("cluster", DataFlags::add_to);
+    program
 }
 
 /// Parses a command line that starts with the program name.
@@ -68,6 +78,12 @@ fn read(words: &[OsString]) -> Result<Cli, clap::Error> {
         matches = command.try_get_matches_from_mut(words.iter().cloned().chain(added.into_iter().map(Into::into)))?;
     }
     let mut cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
+    #[cfg(feature = "kubectl")]
+    if let super::Command::Cluster(args) = &cli.command
+        && let Some(flags) = matches.subcommand_matches("cluster").and_then(DataFlags::of)
+    {
+        cli.command = super::Command::ClusterWithData(args.clone(), flags);
+    }
     cli.global.reach = Reach::of(&matches).map_err(|why| command.error(ErrorKind::ArgumentConflict, why))?;
     if let Some(template) = cli.global.reach.template() {
         cli.global.output = Some(Output::Template(template));

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use clap::{Arg, Command, CommandFactory};
+use clap::{Arg, Command};
 
-use super::{Cli, help, reach};
+use super::{help, line, reach};
 
 /// Set this variable to rewrite the pages instead of checking them.
 const UPDATE: &str = "PHALANX_UPDATE_DOCS";
@@ -76,7 +76,7 @@ fn section(page: &mut String, parent: &str, command: &Command) {
 }
 
 fn pages() -> BTreeMap<String, String> {
-    let mut program = Cli::command();
+    let mut program = line::without_connection_flags();
     program.build();
     let mut index = format!("{GENERATED}# CLI reference\n\n`phalanx COMMAND --help` prints the same information.\n");
     let mut pages = BTreeMap::new();

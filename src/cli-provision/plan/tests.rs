@@ -222,6 +222,62 @@ fn a_removal_needs_confirmation_and_names_the_volumes() {
 }
 
 #[test]
+fn volumes_move_after_the_joins_and_before_any_drain() {
+    let volumes = ["a2", "a3", "a4"].map(|node| (node.to_owned(), vec![format!("shop/on-{node}")]));
+    let facts = Facts { volumes: volumes.into(), ..cluster("s1 a2 a3 a4").with_dead("a4").with_fresh("a5 w6") };
+    let file = file("s1 a5 w6", "");
+    let mut plan = plan(&file, &facts).expect("a plan");
+    assert!(plan.steps[3].to_string().ends_with("a2, and leave shop/on-a2 on its disk"));
+    for target in ["a2", "w6", "unknown"] {
+        assert!(moves::add(&mut plan, &file, target).is_err(), "{target}");
+    }
+
+    moves::add(&mut plan, &file, "a5").expect("a valid target");
+    let expected = [
+        "remove agent a4, which does not respond",
+        "add witness w6",
+        "add agent a5",
+        "move shop/on-a2 from a2 to a5",
+        "move shop/on-a3 from a3 to a5",
+        "drain and remove agent a2",
+        "drain and remove agent a3",
+    ];
+    assert_eq!(plan.steps.iter().map(ToString::to_string).collect::<Vec<_>>(), expected);
+    let warnings = plan.warnings.concat();
+    assert!(warnings.contains("shop/on-a4") && !warnings.contains("shop/on-a2"), "{warnings}");
+}
+
+#[test]
+fn a_restore_needs_fresh_servers_and_the_backup_of_this_cluster() {
+    use crate::restore::{Refusal, check_fresh, check_restored};
+
+    let file = file("s1 s2 a3", "");
+    let survived = || cluster("s1 s2 a3").with_fresh("s1 s2");
+    assert_eq!(check_fresh(&file, &survived()), Ok(()));
+    assert_eq!(check_fresh(&file, &cluster("s1 s2 a3").with_fresh("s1")), Err(Refusal::HasServer("s2".into())));
+    let damaged = survived().with("s2", |machine| machine.entries = vec!["store".into()]);
+    assert!(matches!(check_fresh(&file, &damaged), Err(Refusal::HasRemains { .. })));
+
+    let mut restored = cluster("s1").machines["s1"].identity.clone().expect("a node");
+    assert_eq!(check_restored(&file, &survived(), &restored), Ok(()));
+    restored.cluster_id = "other".into();
+    assert_eq!(check_restored(&file, &survived(), &restored), Err(Refusal::OtherCluster("a3".into())));
+    restored.cluster = "test".into();
+    assert_eq!(check_restored(&file, &survived(), &restored), Err(Refusal::OtherName("test".into())));
+}
+
+#[test]
+fn a_restore_asks_only_about_members_that_the_file_has_dropped() {
+    let restored = cluster("s1 a2 a3 a4 a5 a6").with_dead("a2").with_dead("a3").with_silent("a4").with_fresh("a4");
+    let facts = restored.with_member("a2", |member| member.is_cast_out = true);
+    let file = file("s1 a4 a6", "");
+
+    let steps = plan(&file, &facts).expect("a plan").steps;
+    let asked = steps.iter().filter(|step| step.is_destructive() && !crate::restore::is_implied(step, &file, &facts));
+    assert_eq!(asked.map(|step| step.node.as_str()).collect::<Vec<_>>(), ["a3", "a5"]);
+}
+
+#[test]
 fn a_name_or_a_machine_can_be_used_again() {
     let replaced = cluster("s1 a2").with_silent("a2").with_fresh("a2");
     assert_eq!(steps("s1 a2", &replaced), "remove agent a2, which does not respond; add agent a2");

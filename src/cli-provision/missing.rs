@@ -1,0 +1,226 @@
+//! The data and the loaded images that a cluster lacks after a restore, or after the removal of a node with volumes.
+//! Their workloads cannot become ready, so `apply` names the next commands instead of waiting.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::time::{Duration, Instant};
+
+use phalanx_api::volume_data::{DATA_STATUS, DataState, DataStatus};
+use phalanx_cli_base::CliError;
+use phalanx_cli_base::error::remark;
+use phalanx_cli_base::text::{harmless, list_at, name, namespace, str_at};
+use phalanx_pods::volumes::{LOCAL_PATH, MADE, PROVISIONED_BY};
+use serde_json::Value;
+
+use crate::execute::Executor;
+use crate::fleet::{Fleet, all};
+use crate::manifests::Manifest;
+use crate::ssh::Call;
+
+/// How long the leader gets to notice a missing directory. `volume restore --missing` skips a claim until then.
+const NOTICE_TIMEOUT: Duration = Duration::from_secs(60);
+/// A Compose project waits for its database while it is applied, and an object may need a webhook without its image.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What is missing.
+#[derive(Debug, Default)]
+pub struct Missing {
+    /// As `NAMESPACE/NAME`.
+    claims: BTreeSet<String>,
+    /// The nodes of those claims that are not in the file.
+    gone_nodes: BTreeSet<String>,
+    /// All loaded images, if no server has them all.
+    images: Vec<String>,
+}
+
+/// The directory of a bound local-path volume.
+#[derive(Debug, PartialEq, Eq)]
+struct Directory<'a> {
+    claim: String,
+    path: &'a str,
+}
+
+/// Like [`Executor::finish`] and [`Executor::verify`], but waits for nothing once something is known to be missing.
+pub async fn finish(
+    fleet: &Fleet<'_>,
+    executor: &mut Executor<'_>,
+    manifests: &[Manifest],
+    timeout: Duration,
+) -> Result<Option<Missing>, CliError> {
+    executor.finish(&[]).await?;
+    let (server, _) = executor.healthy_cluster().await?;
+
+    // The manifests may have claims that are newer than the backup.
+    for manifest in manifests {
+        let what = format!("apply {}", manifest.source);
+        let applied = tokio::select! {
+            applied = executor.shown(&what, manifest.apply(fleet, &server, timeout)) => applied,
+            _ = Missing::watch(fleet, &server, APPLY_TIMEOUT) => Err(CliError::new(format!("{what}: it still waits"))),
+        };
+        if let Err(error) = applied {
+            if Missing::find(fleet, &server).await?.is_none() {
+                return Err(error);
+            }
+            remark(&format!("Warning: {}; apply again once nothing is missing", harmless(&error.to_string())));
+        }
+    }
+
+    if let Some(missing) = executor.shown("look for missing data and images", Missing::find(fleet, &server)).await? {
+        return Ok(Some(missing));
+    }
+    let ready = async {
+        let waits = manifests.iter().map(|manifest| manifest.wait(fleet, &server, timeout));
+        executor.shown("wait for the workloads", all(waits)).await?;
+        executor.verify().await
+    };
+    tokio::select! {
+        ready = ready => ready.map(|()| None),
+        missing = Missing::watch(fleet, &server, POLL_INTERVAL) => Ok(Some(missing)),
+    }
+}
+
+impl Missing {
+    /// Asks the machines for the directories, because a restored cluster reports the state of its backup at first.
+    async fn find(fleet: &Fleet<'_>, server: &str) -> Result<Option<Self>, CliError> {
+        let mut missing = Self::default();
+        let volumes = get(fleet, server, &["persistentvolumes", "-o", "json"]).await?;
+        for (node, mut directories) in directories(&volumes) {
+            if fleet.facts.skipped.contains_key(node) {
+                continue;
+            }
+
+            if fleet.file.host(node).is_some() {
+                let paths: Vec<&str> = directories.iter().map(|directory| directory.path).collect();
+                let absent = fleet.call(node, Call::new("absent").set("paths", &paths.join("\n"))).await?;
+                directories.retain(|directory| absent.lines().any(|path| path == directory.path));
+            } else {
+                missing.gone_nodes.insert(node.to_owned());
+            }
+            missing.claims.extend(directories.into_iter().map(|directory| directory.claim));
+        }
+
+        let deadline = Instant::now() + NOTICE_TIMEOUT;
+        let mut reported = reported_claims(fleet, server).await?;
+        while !missing.claims.iter().all(|claim| reported.contains_key(claim)) && Instant::now() < deadline {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            reported = reported_claims(fleet, server).await?;
+        }
+        missing.claims.extend(reported.into_iter().filter(|(_, is_missing)| *is_missing).map(|(claim, _)| claim));
+
+        missing.images = images(fleet, server).await;
+        Ok(Some(missing).filter(|missing| !missing.claims.is_empty() || !missing.images.is_empty()))
+    }
+
+    /// Returns once something is missing. The leader holds a new claim only once it has a pod.
+    async fn watch(fleet: &Fleet<'_>, server: &str, delay: Duration) -> Self {
+        tokio::time::sleep(delay).await;
+        loop {
+            if let Ok(Some(missing)) = Self::find(fleet, server).await {
+                return missing;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+impl fmt::Display for Missing {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let listed = |names: &BTreeSet<String>| names.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
+        let mut lines = Vec::new();
+
+        if !self.images.is_empty() {
+            lines.push(format!("Load these images again: {}", self.images.join(", ")));
+            lines.push("  phalanx image load FILE".to_owned());
+        }
+        if !self.claims.is_empty() {
+            let node = if self.gone_nodes.is_empty() { "" } else { " --node NODE" };
+            lines.push(format!("Restore the data of these claims from their backups: {}", listed(&self.claims)));
+            lines.push(format!("  phalanx volume restore --missing -A{node}"));
+        }
+        if !self.gone_nodes.is_empty() {
+            lines.push(format!(
+                "If the disk of {} still exists, it has the latest data: add the host again instead, and then remove it with --move-volumes-to",
+                listed(&self.gone_nodes)
+            ));
+        }
+        f.write_str(&lines.join("\n"))
+    }
+}
+
+async fn get(fleet: &Fleet<'_>, server: &str, arguments: &[&str]) -> Result<Value, CliError> {
+    let output = fleet.call(server, Call::phalanx(&[&["get"], arguments].concat())).await?;
+    Ok(serde_json::from_str(&output)?)
+}
+
+/// Returns the claims that the leader knows to lack their data, and whether each still waits for a restore to begin.
+async fn reported_claims(fleet: &Fleet<'_>, server: &str) -> Result<BTreeMap<String, bool>, CliError> {
+    let claims = get(fleet, server, &["persistentvolumeclaims", "-A", "-o", "json"]).await?;
+    let reported = list_at(&claims, "/items").iter().filter_map(|claim| {
+        let status: DataStatus = serde_json::from_str(claim["metadata"]["annotations"][DATA_STATUS].as_str()?).ok()?;
+        let key = format!("{}/{}", namespace(claim), name(claim));
+        matches!(status.state, DataState::Missing | DataState::Copying)
+            .then_some((key, status.state == DataState::Missing))
+    });
+    Ok(reported.collect())
+}
+
+/// Returns the loaded images, unless a server has all of them. An earlier version may not have the catalog.
+async fn images(fleet: &Fleet<'_>, server: &str) -> Vec<String> {
+    let catalog = get(fleet, server, &["--raw", "/phalanx/v1/images"]).await.unwrap_or_default();
+    let names: Vec<String> = catalog["images"].as_object().into_iter().flat_map(|all| all.keys().cloned()).collect();
+
+    let found = fleet.status_when(&[server.to_owned()], Duration::ZERO, |_| true).await;
+    let copies = found.and_then(|(_, status)| status.members.values().map(|member| member.image_copies).max());
+    if copies.is_some_and(|copies| copies < names.len() as u64) { names } else { Vec::new() }
+}
+
+/// Returns the directories that should exist, by node.
+fn directories(volumes: &Value) -> BTreeMap<&str, Vec<Directory<'_>>> {
+    let mut found = BTreeMap::<&str, Vec<Directory<'_>>>::new();
+    for volume in list_at(volumes, "/items") {
+        let annotations = &volume["metadata"]["annotations"];
+        let has_data = annotations[PROVISIONED_BY] == LOCAL_PATH && annotations[MADE].is_string();
+        if !has_data || volume["status"]["phase"] != "Bound" {
+            continue;
+        }
+
+        let node = str_at(volume, "/spec/nodeAffinity/required/nodeSelectorTerms/0/matchExpressions/0/values/0");
+        let path = volume["spec"]["local"]["path"].as_str().unwrap_or(str_at(volume, "/spec/hostPath/path"));
+        let claim = format!("{}/{}", str_at(volume, "/spec/claimRef/namespace"), str_at(volume, "/spec/claimRef/name"));
+        found.entry(node).or_default().push(Directory { claim, path });
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_bound_volumes_that_had_a_directory_can_lack_it() {
+        let volume = |kind: &str, is_made: bool, phase: &str| {
+            let term = json!({"matchExpressions": [{"values": ["s1"]}]});
+            json!({
+                "metadata": {"annotations": {PROVISIONED_BY: LOCAL_PATH, MADE: is_made.then_some("true")}},
+                "spec": {
+                    kind: {"path": kind},
+                    "claimRef": {"namespace": "shop", "name": "data"},
+                    "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},
+                },
+                "status": {"phase": phase},
+            })
+        };
+        let volumes = json!({"items": [
+            volume("local", true, "Bound"),
+            volume("hostPath", true, "Bound"),
+            volume("local", false, "Bound"),
+            volume("local", true, "Released"),
+        ]});
+
+        let expected = ["local", "hostPath"].map(|path| Directory { claim: "shop/data".into(), path });
+        assert_eq!(directories(&volumes)["s1"], expected);
+    }
+}
