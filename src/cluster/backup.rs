@@ -23,6 +23,8 @@ pub(crate) mod schedule;
 mod survivors;
 pub(crate) mod takeover;
 mod target;
+#[cfg(feature = "containers")]
+pub(crate) mod volumes;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};

@@ -7,10 +7,12 @@
 //! of objects fails as a whole if any key contains `//`. Retries are also done here, because its retry timeout
 //! starts with the request and would expire during a slow upload.
 //!
-//! Must never log a secret. Called by `backup` and `schedule`.
+//! Must never log a secret. Called by `backup`, `schedule` and `volumes`.
 
 mod config;
 mod credentials_file;
+#[cfg(feature = "containers")]
+mod repositories;
 mod transport;
 
 use std::error::Error;
@@ -63,11 +65,13 @@ pub struct S3Error {
     location: String,
     reason: String,
     transient: bool,
+    /// Whether the object does not exist.
+    missing: bool,
 }
 
 impl S3Error {
     fn new(location: impl ToString, reason: impl ToString) -> Self {
-        Self { location: location.to_string(), reason: reason.to_string(), transient: false }
+        Self { location: location.to_string(), reason: reason.to_string(), transient: false, missing: false }
     }
 }
 
@@ -267,8 +271,10 @@ impl S3 {
 
     fn request_error(&self, error: &(dyn Error + 'static)) -> S3Error {
         let cause = root_cause(error);
-        let transient = cause.downcast_ref::<Failure>().is_some_and(|failure| failure.transient);
-        S3Error { transient, ..self.error(cause) }
+        match cause.downcast_ref::<Failure>() {
+            Some(&Failure { transient, missing, .. }) => S3Error { transient, missing, ..self.error(cause) },
+            None => self.error(cause),
+        }
     }
 
     fn error(&self, reason: impl ToString) -> S3Error {

@@ -60,17 +60,17 @@ const ID_CHARS: usize = 8;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct Schedule {
-    to: String,
+    pub(super) to: String,
     #[serde(default = "daily")]
     every: String,
     #[serde(default = "week")]
-    keep: usize,
-    passphrase_file: Option<PathBuf>,
+    pub(super) keep: usize,
+    pub(super) passphrase_file: Option<PathBuf>,
     endpoint: Option<String>,
     /// Left out if unset, so that the schedule equals the one that an older version has recorded.
     #[serde(skip_serializing_if = "Option::is_none")]
     credentials_file: Option<PathBuf>,
-    by: Option<String>,
+    pub(super) by: Option<String>,
 }
 
 /// The state of the scheduled backups.
@@ -104,7 +104,7 @@ fn week() -> usize {
 }
 
 impl Schedule {
-    fn parse(text: &str) -> Result<Self, String> {
+    pub(super) fn parse(text: &str) -> Result<Self, String> {
         let schedule: Self = phalanx_yaml::read(text).map_err(|error| error.to_string())?;
         schedule.every_s()?;
         if schedule.keep == 0 {
@@ -122,14 +122,14 @@ impl Schedule {
 
     /// Opens the destination, which must be in S3. Reads files, but sends no request.
     #[cfg(feature = "s3")]
-    fn open_s3(&self) -> Result<S3, super::S3Error> {
+    pub(super) fn open_s3(&self) -> Result<S3, super::S3Error> {
         match &self.credentials_file {
             Some(file) => S3::open_with_credentials(&self.to, self.endpoint.as_deref(), file),
             None => S3::open(&self.to, self.endpoint.as_deref()),
         }
     }
 
-    fn every_s(&self) -> Result<i64, String> {
+    pub(super) fn every_s(&self) -> Result<i64, String> {
         let every = self.every.parse::<SignedDuration>().ok().map(|every| every.as_secs());
         let every = every.filter(|every| *every >= EVERY_S_MIN);
         every.ok_or_else(|| {
@@ -176,7 +176,7 @@ impl Schedule {
 
 /// Returns the name prefix of this cluster's backups. It includes the cluster ID, so that clusters with the same name
 /// can share a destination without pruning each other's backups.
-fn title(member: &Shared) -> String {
+pub(super) fn title(member: &Shared) -> String {
     let node = &member.me.node;
     let id: String = node.cluster_id.chars().take(ID_CHARS).collect();
     format!("{}-{id}", node.cluster)
@@ -479,7 +479,9 @@ impl Folder {
     }
 }
 
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, String> + Send + 'static) -> Result<T, String> {
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, String> + Send + 'static,
+) -> Result<T, String> {
     tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())?
 }
 
