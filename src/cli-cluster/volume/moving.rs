@@ -136,7 +136,7 @@ async fn cancel(client: &ApiClient, selected: &[Selected]) -> Result<(), CliErro
         let now = one.current(client).await?;
         match one.volume.move_to.as_ref() == Some(&now.node) {
             true => println(&format!("{label} has already moved to {}", now.node))?,
-            false => println(&format!("{label}: move cancelled"))?,
+            false => println(&format!("{label}: move canceled"))?,
         }
     }
     Ok(())
@@ -174,7 +174,7 @@ async fn move_all(client: &ApiClient, selected: &[Selected], to: &str) -> Result
         } else if let Some(why) = claim.message_if(DataState::Failed).or(claim.message_if(DataState::Missing)) {
             failures.push(format!("{}: {why}", claim.key()));
         } else {
-            failures.push(format!("{}: the move was cancelled, and the volume stays on {node}", claim.key()));
+            failures.push(format!("{}: the move was canceled, and the volume stays on {node}", claim.key()));
         }
     }
 

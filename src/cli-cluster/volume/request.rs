@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use phalanx_api::meta;
-use phalanx_api::volume_data::{BACKUP_NOW, DataState, MOVE_TO, RESTORE, RESTORE_NODE};
+use phalanx_api::volume_data::{DataState, MOVE_TO, RESTORE, RESTORE_NODE};
 use phalanx_cli_base::CliError;
 use phalanx_cli_base::client::{ApiClient, MERGE_PATCH};
 use phalanx_cli_base::progress::Progress;
