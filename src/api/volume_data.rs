@@ -243,7 +243,9 @@ pub enum Phase {
     /// Only the leftovers remain to be removed.
     Finished,
     /// The volume is unchanged. The partial copy is kept until this time, for another attempt.
-    Abandoned { until_s: i64 },
+    Abandoned {
+        until_s: i64,
+    },
 }
 
 impl Transfer {

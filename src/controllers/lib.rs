@@ -67,7 +67,7 @@ pub mod statefulset;
 pub mod volumes;
 pub mod watches;
 mod workqueue_metrics;
-mod writer;
+pub mod writer;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

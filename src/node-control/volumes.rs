@@ -2,9 +2,13 @@
 //!
 //! Pure. The volume controllers and the nodes' sessions both write these objects, by the same rules.
 
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{
+    LocalVolumeSource, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, PersistentVolume,
+    PersistentVolumeClaim, VolumeNodeAffinity,
+};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use phalanx_api::lifecycle::PV_PROTECTION;
+use phalanx_api::volume_data::Place;
 use phalanx_pods::volumes::{MADE, is_made, is_provisioned};
 
 /// The finalizer that keeps a local-path volume until its node has removed the directory. Added when the node first
@@ -49,6 +53,25 @@ pub fn node_of(volume: &PersistentVolume) -> Option<&str> {
     let required = volume.spec.as_ref()?.node_affinity.as_ref()?.required.as_ref()?;
     let mut terms = required.node_selector_terms.iter().flat_map(|term| term.match_expressions.iter().flatten());
     terms.find(|term| term.key == HOSTNAME)?.values.as_ref()?.first().map(String::as_str)
+}
+
+/// The affinity of a local-path volume.
+pub fn on_node(node: &str) -> VolumeNodeAffinity {
+    let requirement = NodeSelectorRequirement {
+        key: HOSTNAME.to_owned(),
+        operator: "In".to_owned(),
+        values: Some(vec![node.to_owned()]),
+    };
+    let term = NodeSelectorTerm { match_expressions: Some(vec![requirement]), match_fields: None };
+    VolumeNodeAffinity { required: Some(NodeSelector { node_selector_terms: vec![term] }) }
+}
+
+/// Points a local-path volume at another directory.
+pub fn place_at(volume: &mut PersistentVolume, place: &Place) {
+    let spec = volume.spec.get_or_insert_default();
+    spec.host_path = None;
+    spec.local = Some(LocalVolumeSource { path: place.path.clone(), fs_type: None });
+    spec.node_affinity = Some(on_node(&place.node));
 }
 
 /// The volume marked as possibly having a directory on its node, so that it is kept until that is removed; with `made`,

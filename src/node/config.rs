@@ -91,6 +91,8 @@ pub struct AgentOptions {
     pub withholds_process: bool,
     /// The path of the image policy. While that file exists, only containers from images start.
     pub image_policy: Option<PathBuf>,
+    /// Where new local-path volumes are created. Set only if the node can save and move them.
+    pub volume_directory: Option<PathBuf>,
     /// The separate process for Ingress and DNS. Without it, they run in this one.
     pub data_plane: Option<Arc<dyn DataPlane>>,
 }

@@ -30,6 +30,7 @@
 
 mod addresses;
 mod admission;
+mod claim_directories;
 mod config;
 mod container;
 mod container_id;

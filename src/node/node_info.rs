@@ -40,6 +40,7 @@ use phalanx_api::discovery::go_arch;
 use phalanx_api::meta::NODE_LABEL_FLAGS;
 use phalanx_api::runtime_class;
 use phalanx_api::service::ANNOUNCED_FEATURE;
+use phalanx_api::volume_data;
 use phalanx_network::encryption::POD_TRAFFIC_ENCRYPTED;
 use phalanx_network::ingress::{CHALLENGES_FEATURE, INGRESS_LABEL, INGRESS_READY, IngressPorts};
 use phalanx_network::load_balancer::{Networks, ON_NETWORKS, PUBLIC_ADDRESS_READY};
@@ -227,6 +228,8 @@ impl NodeInfo {
             status: Some(self.status()),
         };
         tasks::advertised(&self.runtimes).write_to(&mut node);
+        let volumes = self.options.volume_directory.as_ref().and_then(|directory| directory.to_str());
+        volume_data::annotate(&mut node.metadata, volume_data::NODE_DIRECTORY, volumes.map(str::to_owned));
         node
     }
 

@@ -10,10 +10,12 @@
 //! rules.
 
 use std::collections::{BTreeMap, HashMap};
+use std::path::{Component, Path};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec, Pod, Volume};
 use k8s_openapi::api::storage::v1::StorageClass;
+use phalanx_api::volume_data::{PAUSED, annotation};
 
 use super::capacities::Capacities;
 use super::free_volumes::{FreeVolumes, LateClass, requested};
@@ -44,6 +46,25 @@ fn affinity(volume: &PersistentVolume) -> Option<Vec<Term>> {
 /// Whether a volume is a directory that the built-in provisioner created on one node.
 pub fn is_provisioned(volume: &PersistentVolume) -> bool {
     volume.metadata.annotations.as_ref().and_then(|all| all.get(PROVISIONED_BY)).is_some_and(|by| by == LOCAL_PATH)
+}
+
+/// The directory of a volume of the built-in provisioner: `local`, or `hostPath` if an earlier version created it.
+/// Returns `None` unless it is named after the volume, because it is removed with the volume.
+pub fn local_directory(volume: &PersistentVolume) -> Option<&str> {
+    let spec = volume.spec.as_ref()?;
+    let directory = spec.local.as_ref().map(|local| &local.path).or(spec.host_path.as_ref().map(|host| &host.path))?;
+
+    let path = Path::new(directory);
+    let is_own = path.file_name()?.to_str()?.strip_prefix(volume.metadata.name.as_deref()?)?.starts_with('_');
+    let is_plain = path.is_absolute() && !path.components().any(|part| part == Component::ParentDir);
+    (is_provisioned(volume) && is_own && is_plain).then_some(directory)
+}
+
+/// Why no pod may start with a claim's volume at the moment, if that is so.
+pub fn pause_of(volume: &PersistentVolume) -> Option<String> {
+    let activity = annotation(&volume.metadata, PAUSED)?;
+    let claim = volume.spec.as_ref()?.claim_ref.as_ref()?.name.as_deref()?;
+    Some(format!("the volume of the claim {claim} is being {activity}"))
 }
 
 /// Whether the volume's directory has been created (see [`MADE`]).
@@ -83,6 +104,8 @@ pub struct VolumeView {
     claims: HashMap<String, Claim>,
     /// By name.
     volumes: HashMap<String, Option<Vec<Term>>>,
+    /// Why pods must wait for a volume, by its name.
+    pauses: HashMap<String, String>,
     free: FreeVolumes,
     pub(super) capacities: Capacities,
     /// By name.
@@ -186,7 +209,10 @@ impl VolumeView {
         let name = volume.metadata.name.clone().unwrap_or_default();
         let affinity = affinity(volume);
         let is_news = self.free.upsert(volume, affinity.as_ref());
-        let changed = self.volumes.get(&name) != Some(&affinity);
+        let pause = pause_of(volume);
+        let changed = self.volumes.get(&name) != Some(&affinity) || self.pauses.get(&name) != pause.as_ref();
+        self.pauses.remove(&name);
+        self.pauses.extend(pause.map(|pause| (name.clone(), pause)));
         self.volumes.insert(name, affinity);
         changed || is_news
     }
@@ -194,6 +220,7 @@ impl VolumeView {
     pub fn remove_volume(&mut self, volume: &PersistentVolume) {
         let name = volume.metadata.name.as_deref().unwrap_or_default();
         self.volumes.remove(name);
+        self.pauses.remove(name);
         self.free.remove(name);
     }
 
@@ -231,6 +258,9 @@ impl VolumeView {
                 }
                 Some(claim) if claim.terminating => {
                     needs.waits = Some(ClaimWait::Terminating(&name).to_string());
+                }
+                Some(Claim { volume: Some(volume), .. }) if self.pauses.contains_key(volume) => {
+                    needs.waits = self.pauses.get(volume).cloned();
                 }
                 Some(Claim { volume: Some(volume), .. }) => match self.volumes.get(volume) {
                     Some(Some(affinity)) => {

@@ -1,2 +1,26 @@
 //! Saves, restores, clones and moves local-path volumes.
+//!
+//! ```text
+//!   annotations of a claim and its volume (`phalanx_api::volume_data`)
+//!        │
+//!        ▼                  jobs
+//!     leader ─────────────────────────▶ worker ── tree ──▶ another node's worker
+//!        │                                 │
+//!        └── grant ──▶ vault (a server) ◀── restic
+//!                        └──▶ the destination of backup.yaml
+//! ```
+//! The leader has one actor for each volume, and keeps its state on the volume. A worker keeps none: a job lasts as long
+//! as the leader's stream, so a new leader starts it again, and continues from the files that are there.
+//!
+//! Three rules keep data safe, whichever process dies or freezes:
+//! - Data is only ever copied into a directory with a new name, which it gets once the copy is verified and durable.
+//! - The volume switches to that directory in one conditional write, while no pod can start with it.
+//! - A directory is removed only after the store has recorded it as a leftover, and the volume never returns to it.
 #![forbid(unsafe_code)]
+
+mod jobs;
+pub mod leader;
+mod restic;
+mod tree;
+pub mod vault;
+pub mod worker;

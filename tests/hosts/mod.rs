@@ -42,6 +42,7 @@ mod sick_servers;
 mod storage;
 mod switch;
 mod virtual_ip;
+mod volume_data;
 pub mod world;
 
 use callers::{Callers, Page};

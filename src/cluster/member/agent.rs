@@ -43,6 +43,8 @@ pub(crate) async fn start(
     let starter = if config.of_up { Some("up") } else { is_given.then_some("program") };
     let started_by = starter.map(|starter| (STARTED_BY.to_owned(), starter.to_owned()));
     let allows_process = config.of_up || is_given || settings.allows_process_runtime(dir)?;
+    #[cfg(feature = "containers")]
+    let volume_directory = super::volumes::directory(dir, starter.is_none())?;
     let Isolation { runtimes, privileges, network } =
         containers::prepare(config, node, host_ip).await.map_err(MemberError::Agent)?;
     let (network, not_isolated) = match network {
@@ -92,6 +94,10 @@ pub(crate) async fn start(
     #[cfg_attr(not(feature = "containers"), expect(unused_mut, reason = "there is no separate data plane"))]
     let mut inherited_dns = None;
     #[cfg(feature = "containers")]
+    {
+        options.volume_directory = Some(volume_directory);
+    }
+    #[cfg(feature = "containers")]
     if settings.has_data_plane {
         let keeper = super::data_plane::keeper(&node.cluster_id, &agent_config).await;
         let (plane, dns) = keeper.map_err(|error| MemberError::Agent(error.into()))?;
@@ -119,6 +125,8 @@ pub(crate) async fn start(
     agent.collect_networks().await;
     #[cfg(feature = "containers")]
     supervision.add(super::tree::MEMBER, vec![super::images::child(member, &agent, config)?]).await?;
+    #[cfg(feature = "containers")]
+    super::volumes::serve(member, &agent, config);
     supervision.start(agent.tree()).await?;
     logs::serve(transport, &agent, roster.servers());
     streams::serve(transport, &agent, roster.servers());

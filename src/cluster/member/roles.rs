@@ -60,6 +60,7 @@ const CONTROL_PERIOD: Duration = Duration::from_secs(10);
 ///     ├── scheduler
 ///     ├── controllers
 ///     ├── detector               timeouts and proofs of death, for the lease table
+///     ├── volume-data            backups, moves and restores of volumes
 ///     └── acme                   certificates for Ingresses; last, so that it restarts no other
 /// ```
 pub struct Leadership {
@@ -76,6 +77,9 @@ pub struct Leadership {
     runtime: Handle,
     /// This server's directory. Killed local nodes leave their proof of death next to it.
     dir: Option<NodeDir>,
+    /// For the controller of volume data.
+    #[cfg(feature = "containers")]
+    volumes: Option<phalanx_volumes::leader::Cluster>,
     /// The timer that stops the controllers of a leader without a quorum.
     isolated: Option<TimerRef>,
     /// The last known leader.
@@ -184,6 +188,8 @@ impl Leadership {
             profiles,
             runtime,
             dir: None,
+            #[cfg(feature = "containers")]
+            volumes: None,
             isolated: None,
             leader: None,
             nth: 0,
@@ -199,6 +205,11 @@ impl Leadership {
     #[must_use]
     pub fn in_directory(self, dir: NodeDir) -> Self {
         Self { dir: Some(dir), ..self }
+    }
+
+    #[cfg(feature = "containers")]
+    pub(super) fn with_volumes(self, cluster: phalanx_volumes::leader::Cluster) -> Self {
+        Self { volumes: Some(cluster), ..self }
     }
 
     fn office(&mut self, office: Office, ctx: &mut Ctx<Self>) {
@@ -382,6 +393,10 @@ impl Leadership {
         let (leases, dir) = (self.leases.clone(), self.dir.clone());
         let detector = Detector { registry: registry.clone(), watches: watches.clone(), leases, dir };
         let children = [nodes].into_iter().chain(children).chain([detector.child()]);
+        #[cfg(feature = "containers")]
+        let children = children.chain(
+            self.volumes.clone().map(|cluster| phalanx_volumes::leader::child(cluster, &registry, &recorder, &watches)),
+        );
         #[cfg(feature = "acme")]
         let children = children.chain([self.acme(&registry, &recorder, &watches)]);
         let control =

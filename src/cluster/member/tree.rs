@@ -109,10 +109,15 @@ pub(super) fn member(member: &Shared, profiles: Vec<Profile>) -> SupervisorSpec 
         children.push(sharding::child(member, &server));
         let Shared { me, roster, leases, .. } = member.clone();
         let (meter, runtime) = (member.view().meter(), Handle::current());
+        #[cfg(feature = "containers")]
+        let volumes = super::volumes::cluster(member);
         let leadership = ChildSpec::actor("leadership", move || {
             let (root, meter, profiles) = (me.credentials.trusted(), meter.clone(), profiles.clone());
-            Leadership::new(server.clone(), roster.clone(), leases.clone(), root, meter, profiles, runtime.clone())
-                .in_directory(me.dir.clone())
+            let leadership =
+                Leadership::new(server.clone(), roster.clone(), leases.clone(), root, meter, profiles, runtime.clone());
+            #[cfg(feature = "containers")]
+            let leadership = leadership.with_volumes(volumes.clone());
+            leadership.in_directory(me.dir.clone())
         });
         children.push(leadership.placement(CONTROL_THREAD));
     }

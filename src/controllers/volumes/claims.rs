@@ -6,13 +6,15 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 use parking_lot::Mutex;
 
 use super::core::{self, ClaimStep};
+use super::provision;
 use crate::index::Index;
 use crate::ownership::key_of;
 use crate::reconcile::{Feed, Key, Next, REMIND, Ready, ReconcileError, Reconciler};
@@ -20,11 +22,14 @@ use crate::watches::{Synced, Watches, feed};
 use crate::writer::Writer;
 use phalanx_api::Status;
 use phalanx_api::lifecycle::PVC_PROTECTION;
+use phalanx_api::volume_data::recent_restore_s;
 use phalanx_objects::{EventType, InformerEvent, ListOptions};
 use phalanx_pods::volumes::claims_of;
 
 /// The maximum number of steps in one pass: provisioning, binding, and retries.
 const STEPS_MAX: usize = 4;
+/// How soon to check again whether the selected node can have the volume.
+const ADAPT_RETRY: Duration = Duration::from_secs(15);
 
 /// The controller of claims.
 pub struct Claims {
@@ -128,6 +133,20 @@ impl Claims {
         core::claim_step(claim, &volumes, class.as_deref(), &labels, held)
     }
 
+    /// Adapts a new volume to its node. Returns `None` if that node cannot have it now.
+    async fn adapted(&self, volume: PersistentVolume, claim: &PersistentVolumeClaim) -> Option<PersistentVolume> {
+        let namespaces = self.watches.namespaces.informer();
+        namespaces.synced().await;
+        let now_s = Timestamp::now().as_second();
+        let restored_s = namespaces.get("kube-system").and_then(|system| recent_restore_s(&system.metadata, now_s));
+
+        let class = self.watches.classes.informer().get(claim.spec.as_ref()?.storage_class_name.as_deref()?)?;
+        let node = self.watches.nodes.informer().get(core::node_of(&volume)?)?;
+        provision::adapted(volume, claim, &class, &node, restored_s.is_some())
+            .inspect_err(|why| self.writer.note(claim, EventType::Warning, "ProvisioningFailed", &why.to_string()))
+            .ok()
+    }
+
     async fn bind(&self, claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Result<(), Status> {
         if let Some(bound) = core::bound_volume(volume, claim) {
             let written = self.writer.update(&bound).await?;
@@ -187,7 +206,8 @@ impl Reconciler for Claims {
                 }
                 ClaimStep::Provision(volume) => {
                     let name = volume.metadata.name.clone().unwrap_or_default();
-                    let made = self.writer.create(None, &*volume).await?;
+                    let Some(volume) = self.adapted(*volume, &claim).await else { return Ok(Next::After(ADAPT_RETRY)) };
+                    let made = self.writer.create(None, &volume).await?;
                     self.volumes.lock().wrote(Arc::new(made), Instant::now());
                     let message = format!("Successfully provisioned volume {name}");
                     self.writer.note(&*claim, EventType::Normal, "ProvisioningSucceeded", &message);
@@ -201,6 +221,13 @@ impl Reconciler for Claims {
                     self.claims.lock().wrote(Arc::new(written), Instant::now());
                 }
                 ClaimStep::Wait(reason, message) => {
+                    let classes = self.watches.classes.informer().objects();
+                    if let Some(classed) = provision::with_default_class(&claim, &classes) {
+                        let written = self.writer.update(&classed).await?;
+                        self.claims.lock().wrote(Arc::new(written), Instant::now());
+                        continue;
+                    }
+
                     let is_wrong = matches!(reason, "ProvisioningFailed" | "VolumeMismatch");
                     let kind = if is_wrong { EventType::Warning } else { EventType::Normal };
                     self.writer.note(&*claim, kind, reason, &message);

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{
-    HostPathVolumeSource, NodeSelector, NodeSelectorRequirement, NodeSelectorTerm, ObjectReference, PersistentVolume,
-    PersistentVolumeClaim, PersistentVolumeClaimSpec, PersistentVolumeSpec, Pod, VolumeNodeAffinity,
+    HostPathVolumeSource, ObjectReference, PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec,
+    PersistentVolumeSpec, Pod,
 };
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
@@ -16,7 +16,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use crate::ownership::key_of;
 use crate::pods::{is_finished, node_name};
 use phalanx_api::lifecycle::PV_PROTECTION;
-use phalanx_node_control::volumes::HOSTNAME;
+use phalanx_api::volume_data::{DEFAULT_DIRECTORY, DataSource, is_being_filled};
+use phalanx_node_control::volumes::on_node;
 pub use phalanx_node_control::volumes::{DIRECTORY, held, is_doomed, node_of, refers_to, released, with_bound_status};
 use phalanx_pods::requests::whole;
 use phalanx_pods::volumes::{
@@ -24,14 +25,12 @@ use phalanx_pods::volumes::{
     suits,
 };
 
-/// The directory of local-path volumes, unless the class has a parameter `path`.
-const LOCAL_PATH_BASE: &str = "/var/lib/phalanx/volumes";
 const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
 /// The annotations that name a claim's provisioner: the current one and the legacy one.
 const PROVISIONERS: [&str; 2] =
     ["volume.kubernetes.io/storage-provisioner", "volume.beta.kubernetes.io/storage-provisioner"];
 /// The annotation that named the class before the field existed.
-const LEGACY_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
+pub(super) const LEGACY_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
 const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 
 /// What a claim needs next.
@@ -127,6 +126,7 @@ pub fn claim_step(
                     ClaimStep::Settled
                 }
             }
+            Some(volume) if is_being_filled(volume) && !completed => ClaimStep::Settled,
             Some(volume) if refers_to(volume, claim) || (free(volume) && !completed) => {
                 match mismatch(volume, spec).filter(|_| !completed) {
                     Some(why) => {
@@ -141,8 +141,13 @@ pub fn claim_step(
             None => ClaimStep::Wait("FailedBinding", format!("volume {name:?} not found")),
         };
     }
+    let node = annotation(&claim.metadata, SELECTED_NODE);
     // A volume that is reserved for this claim, or was provisioned for it before a crash.
     if let Some(volume) = volumes.iter().find(|volume| refers_to(volume, claim)) {
+        if is_being_filled(volume) {
+            let is_node_gone = node.is_some_and(|node| labels(node).is_none());
+            return if is_node_gone { ClaimStep::Unselect } else { ClaimStep::Settled };
+        }
         if is_other_mode(volume, spec) {
             let name = volume.metadata.name.as_deref().unwrap_or_default();
             let why = "to requested PersistentVolumeClaim due to incompatible volumeMode.";
@@ -150,7 +155,6 @@ pub fn claim_step(
         }
         return ClaimStep::Bind(Arc::clone(volume));
     }
-    let node = annotation(&claim.metadata, SELECTED_NODE);
     let refusal = unsupported(claim, spec, class).map(|why| ClaimStep::Wait("ProvisioningFailed", why));
     if class.is_some_and(is_late) && node.is_none() {
         if let Some(refusal) = refusal.filter(|_| needs_filling(spec)) {
@@ -241,9 +245,10 @@ fn unsupported(
 
     let is_built_in =
         class.map_or(name.is_empty(), |class| [LOCAL_PATH, NO_PROVISIONER].contains(&&*class.provisioner));
-    if is_built_in && needs_filling(spec) {
+    let can_fill = class.is_some_and(|class| class.provisioner == LOCAL_PATH) && DataSource::of(spec).is_some();
+    if is_built_in && needs_filling(spec) && !can_fill {
         return Some(format!(
-            "storage class {name:?} cannot fill a volume from a dataSource or dataSourceRef; use a CSI driver or a \
+            "storage class {name:?} cannot fill a volume from this dataSource or dataSourceRef; use a CSI driver or a \
              volume populator that supports the source, or create the claim without it"
         ));
     }
@@ -285,14 +290,8 @@ fn provision(
     let meta = &claim.metadata;
     let name = format!("pvc-{}", meta.uid.as_deref().unwrap_or_default());
     let base =
-        class.parameters.as_ref().and_then(|parameters| parameters.get("path")).map_or(LOCAL_PATH_BASE, |path| path);
+        class.parameters.as_ref().and_then(|parameters| parameters.get("path")).map_or(DEFAULT_DIRECTORY, |path| path);
     let folder = format!("{name}_{}", key_of(meta).replace('/', "_"));
-    let requirement = NodeSelectorRequirement {
-        key: HOSTNAME.to_owned(),
-        operator: "In".to_owned(),
-        values: Some(vec![node.to_owned()]),
-    };
-    let term = NodeSelectorTerm { match_expressions: Some(vec![requirement]), match_fields: None };
     ClaimStep::Provision(Box::new(PersistentVolume {
         metadata: ObjectMeta {
             name: Some(name),
@@ -308,9 +307,7 @@ fn provision(
                 type_: Some("DirectoryOrCreate".to_owned()),
             }),
             mount_options: class.mount_options.clone(),
-            node_affinity: Some(VolumeNodeAffinity {
-                required: Some(NodeSelector { node_selector_terms: vec![term] }),
-            }),
+            node_affinity: Some(on_node(node)),
             persistent_volume_reclaim_policy: class.reclaim_policy.clone(),
             storage_class_name: Some(class_name),
             volume_mode: Some("Filesystem".to_owned()),

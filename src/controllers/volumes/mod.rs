@@ -7,7 +7,8 @@
 //! pods of a node ─▶ attach ─▶ a VolumeAttachment per CSI volume, until it is unused and unmounted
 //! VolumeAttributesClass ─▶ kept until no claim or volume references it
 //! ```
-//! A `WaitForFirstConsumer` claim waits until the scheduler has annotated it with the node of its first pod.
+//! A `WaitForFirstConsumer` claim waits until the scheduler has annotated it with the node of its first pod. The
+//! volume of a claim with a data source is bound only after `phalanx-volumes` has filled it.
 
 pub mod attach;
 mod attachments;
@@ -15,6 +16,7 @@ mod attributes;
 mod claims;
 pub mod core;
 mod ephemeral;
+mod provision;
 mod volume;
 
 pub use attachments::Attachments;

@@ -11,6 +11,7 @@ use parking_lot::RwLock;
 use super::Index;
 use crate::user::User;
 use phalanx_api::rbac::{self, Ask, PolicyRule, described, full_authority, missing, quoted};
+use phalanx_api::volume_data::{BACKUP_COMMAND, BACKUP_STOP};
 use phalanx_api::{Object, Status, meta};
 use phalanx_cel::{Decision, Question};
 use phalanx_node_control::restriction::NodeRestriction;
@@ -68,6 +69,23 @@ impl RoleGuard {
         }
     }
 
+    /// The annotations of a claim's backups make the cluster act on the claim's pods, so their writer must be allowed to.
+    fn claim(&self, old: Option<&Object>, new: &Object) -> Result<(), String> {
+        for (key, verb, subresource) in [(BACKUP_COMMAND, "create", "exec"), (BACKUP_STOP, "delete", "")] {
+            let value = meta::annotation(new, key).filter(|value| key != BACKUP_STOP || *value == "true");
+            if value.is_none() || value == old.and_then(|old| meta::annotation(old, key)) {
+                continue;
+            }
+
+            let namespace = self.namespace.as_str();
+            let ask = Ask::Resource { verb, group: "", resource: "pods", subresource, namespace, name: "" };
+            if self.roles.read().allows(&self.user, &ask).is_none() {
+                return Err(format!("{key} needs another permission: {}", self.user.cannot(&ask, "")));
+            }
+        }
+        Ok(())
+    }
+
     fn has(&self, rules: &[PolicyRule]) -> Result<(), String> {
         let missing = missing(&self.roles.read().rules(&self.user, &self.namespace), rules);
         if missing.is_empty() {
@@ -117,6 +135,9 @@ impl Guard for RoleGuard {
             let (group, namespace, name) = (write.kind.group.as_str(), self.namespace.as_str(), meta::name(new));
             let ask = Ask::Resource { verb: "create", group, resource, subresource: "", namespace, name };
             return Err(self.user.cannot(&ask, ""));
+        }
+        if write.kind.is("", "PersistentVolumeClaim") {
+            return self.claim(write.old, new);
         }
         if let (SIGNING, Some(old)) = (write.kind.group.as_str(), write.old) {
             return self.signer(write.subresource, old, new);

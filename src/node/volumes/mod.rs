@@ -29,8 +29,8 @@ mod mount_options;
 mod mounts;
 mod node_paths;
 mod projection;
-mod provisioned;
-mod quota;
+pub(crate) mod provisioned;
+pub(crate) mod quota;
 mod refresher;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -114,7 +114,7 @@ pub enum Cause {
     Claim(String),
     /// `phalanx why` matches this message.
     #[error(
-        "the data of the claim {claim} is not on this machine: there is no {}. What would help: mount the disk that has it, or delete the claim and the pod to begin with an empty volume",
+        "the data of the claim {claim} is not on this machine: there is no {}. What would help: mount the disk that has it, run `phalanx volume restore {claim}`, or delete the claim and the pod to begin with an empty volume",
         .path.display()
     )]
     NotHere { claim: String, path: PathBuf },

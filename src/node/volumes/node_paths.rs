@@ -10,6 +10,7 @@
 //! Several nodes and a kubelet may share a machine, so nothing is mounted or written at those paths on the machine,
 //! except that missing directories are created as mount points. Nothing is added to a `Bidirectional` mount, because
 //! it would propagate to the machine. One of a log directory itself gets the node's, which needs no added mount.
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Component, Path, PathBuf};
 
@@ -19,12 +20,11 @@ use super::mounts::Made;
 use super::{Cause, Places, csi, directory, discard, host_path, in_memory, is_root, memory, uid_of};
 use crate::disk::{Layout, is_name_safe};
 use crate::log_links::{self, ensure_link};
+use phalanx_api::volume_data::DEFAULT_DIRECTORY as CLAIMS;
 use phalanx_runtime::{Mount, Propagation};
 
 const LOG: &str = "/var/log";
 const PODS: &str = "/var/lib/kubelet/pods";
-/// The default directory of local-path volumes.
-const CLAIMS: &str = "/var/lib/phalanx/volumes";
 const HOST: &str = ".host";
 const CSI_PLUGIN: &str = "kubernetes.io~csi";
 
@@ -94,13 +94,20 @@ impl Places {
             let _ = directory(Path::new(CLAIMS), 0o700, None);
         }
         made.shown.push((pods.to_owned(), view.clone()));
-        let roots = [self.disk.as_path(), self.secret().as_path(), Path::new(PODS), Path::new(CLAIMS)];
-        for root in roots.into_iter().filter(|root| root.is_dir()) {
+        let claims = self.claim_roots();
+        let roots = [self.disk.as_path(), self.secret().as_path(), Path::new(PODS)];
+        for root in roots.into_iter().chain(claims.iter().map(PathBuf::as_path)).filter(|root| root.is_dir()) {
             let point = view.join(below_host(root));
             std::fs::create_dir_all(&point).map_err(Cause::io(&point))?;
             made.shown.push((pods.join(below_host(root)), root.to_owned()));
         }
         Ok(made)
+    }
+
+    /// Where local-path volumes are, unless their class has a path: the default, and the node's own directory.
+    fn claim_roots(&self) -> BTreeSet<PathBuf> {
+        let own = self.agent.with_file_name("volumes");
+        [CLAIMS.into(), std::path::absolute(&own).unwrap_or(own)].into()
     }
 
     fn view(&self) -> PathBuf {
@@ -130,11 +137,13 @@ impl Places {
             let path = homes.iter().map(|home| home.join(uid).join(&volume.name)).find(|path| path.is_dir())?;
             Some((plugin(volume)?, volume.name.clone(), path))
         });
-        let claims = paths.filter(|path| path.parent() == Some(Path::new(CLAIMS))).filter_map(|path| {
-            // The directory is named `<PersistentVolume>_<namespace>_<claim>`.
-            let name = path.file_name()?.to_str()?.split_once('_')?.0;
-            Some(("kubernetes.io~local-volume", name.to_owned(), path.to_owned()))
-        });
+        let roots = self.claim_roots();
+        let claims =
+            paths.filter(|path| path.parent().is_some_and(|parent| roots.contains(parent))).filter_map(|path| {
+                // The directory is named `<PersistentVolume>_<namespace>_<claim>`.
+                let name = path.file_name()?.to_str()?.split_once('_')?.0;
+                Some(("kubernetes.io~local-volume", name.to_owned(), path.to_owned()))
+            });
         let home = self.view().join(uid).join("volumes");
         let link_all = || -> io::Result<()> {
             std::fs::create_dir_all(&home)?;

@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 
 use super::{EMPTY_DIR_MODE, SET_GID, blocking, bytes, directory, quota};
 use crate::{ControlPlane, ControlPlaneError};
-use phalanx_pods::volumes::{is_made, is_provisioned};
+use phalanx_pods::volumes::{is_made, local_directory};
 use phalanx_sys::files::sync_directory;
 
 /// A file in the agent's directory that exists once this node has provisioned a volume.
@@ -31,13 +31,9 @@ pub(super) struct Directory {
 impl Directory {
     /// Returns `None` if this provisioner did not create the volume.
     pub(super) fn of(volume: &PersistentVolume) -> Option<Self> {
-        let (spec, name) = (volume.spec.as_ref()?, volume.metadata.name.as_deref()?);
-        let path = PathBuf::from(&spec.host_path.as_ref()?.path);
-        let own = path.file_name()?.to_str()?.strip_prefix(name)?.starts_with('_');
-        let plain = path.is_absolute() && !path.components().any(|part| part == std::path::Component::ParentDir);
-        let size = spec.capacity.as_ref().and_then(|capacity| capacity.get("storage"));
-        let found = Self { path, size_bytes: size.and_then(|size| bytes(&size.0)), is_made: is_made(volume) };
-        (is_provisioned(volume) && own && plain).then_some(found)
+        let path = PathBuf::from(local_directory(volume)?);
+        let size = volume.spec.as_ref()?.capacity.as_ref().and_then(|capacity| capacity.get("storage"));
+        Some(Self { path, size_bytes: size.and_then(|size| bytes(&size.0)), is_made: is_made(volume) })
     }
 
     /// Whether the directory was created before and is now missing.
@@ -61,7 +57,7 @@ impl Directory {
 }
 
 /// Records that this node has provisioned volumes. From then on it polls for those to delete.
-pub(super) fn mark(agent: &Path) -> io::Result<()> {
+pub(crate) fn mark(agent: &Path) -> io::Result<()> {
     std::fs::File::options().append(true).create(true).open(agent.join(MARK)).map(drop)
 }
 

@@ -6,6 +6,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use phalanx_api::meta::{NODE_LABEL_FLAGS, STARTED_BY};
 use phalanx_api::own_keys::{self, Writer};
+use phalanx_api::volume_data::{NODE_DIRECTORY, annotate, annotation};
 use phalanx_api::{Kind, Object, meta, runtime_class};
 use phalanx_network::ingress::INGRESS_LABEL;
 
@@ -35,6 +36,7 @@ pub(super) fn update(node: &mut ObjectMeta, wanted: &ObjectMeta) {
     } else if let Some(annotations) = &mut node.annotations {
         annotations.remove(NODE_LABEL_FLAGS);
     }
+    annotate(node, NODE_DIRECTORY, annotation(wanted, NODE_DIRECTORY).map(str::to_owned));
 }
 
 /// Stops an agent from regaining the TLS keys of Ingresses by registering again.

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use super::session::{Desk, WRITE_TRIES, options};
 use phalanx_api::Status;
 use phalanx_node_control::volumes::{DIRECTORY, held, is_doomed, node_of, refers_to, released};
-use phalanx_pods::volumes::{claims_of, is_provisioned};
+use phalanx_pods::volumes::{claims_of, is_provisioned, pause_of};
 
 impl Desk {
     /// The volume of a claim that a pod of the node uses, once claim and volume are bound to each other. `made` reports
@@ -32,6 +32,9 @@ impl Desk {
             let claim = self.registry.api::<PersistentVolumeClaim>().get(Some(namespace), claim).await?;
             let name = claim.spec.as_ref().and_then(|spec| spec.volume_name.clone()).unwrap_or_default();
             let volume = self.registry.api::<PersistentVolume>().get(None, &name).await?;
+            if let Some(pause) = pause_of(&volume).filter(|_| !made && refers_to(&volume, &claim)) {
+                return Err(Status::bad_request(pause));
+            }
             match refers_to(&volume, &claim) && (!made || node_of(&volume) == Some(node)) {
                 true => self.kept(volume, made).await.map(Some),
                 false => Ok(None),

@@ -21,6 +21,7 @@ use phalanx_image::peers::{Body, Held};
 use phalanx_image::{ImageService, ImageStore, full_name};
 use phalanx_objects::Registry;
 use phalanx_scheduler::successors::Plan;
+use phalanx_sys::pacing::{PIECE_BYTES, Pacer};
 use phalanx_transport::{Remote, SendStream, Transport};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -36,12 +37,8 @@ const BLOBS_PATH: &str = "images/blobs";
 const SENDING_MAX: usize = 4;
 /// How long a busy node delays its offer, so that an idle one is chosen.
 const BUSY_DELAY: Duration = Duration::from_millis(100);
-/// A receiver must accept this many bytes within each timeout, or it loses its turn.
-const PIECE_BYTES: usize = 256 << 10;
+/// A receiver must accept each piece within this time, or it loses its turn.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How much longer than its shortest a round trip may be before the sender pauses, and the longest pause per piece.
-const DELAY_TOLERATED: Duration = Duration::from_millis(5);
-const PAUSE_MAX: Duration = Duration::from_millis(200);
 /// The first byte of a stream.
 const FOLLOWS: u8 = 1;
 const DENIED: u8 = 0;
@@ -121,11 +118,6 @@ fn right(node: &str, image: &str, pod: Option<&Pod>, plan: &Plan) -> Option<Righ
     let is_mirror = pod.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(MIRROR));
     let is_bound = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()) == Some(node);
     (is_bound && !is_mirror && uses(pod, image)).then_some(Right::Blobs)
-}
-
-/// Returns how long to pause before the next piece, so that queues drain and the transport threads go idle.
-fn pause(round_trip: Duration, shortest: Duration) -> Option<Duration> {
-    round_trip.checked_sub(shortest + DELAY_TOLERATED).map(|excess| PAUSE_MAX.min(excess * 8))
 }
 
 /// Answers [`Check`]. Called on servers; `plan` is empty except on the leader.
@@ -219,11 +211,10 @@ impl Sharing {
         let _turn = self.sending.acquire().await;
         let (mut file, mut piece) = (tokio::fs::File::open(path).await?, vec![0; PIECE_BYTES]);
         send.write_u8(FOLLOWS).await?;
-        let mut shortest = Duration::MAX;
+        let mut pacer = Pacer::default();
         loop {
             let round_trip = self.link.transport.round_trip(node).unwrap_or_default();
-            shortest = shortest.min(round_trip);
-            if let Some(pause) = pause(round_trip, shortest) {
+            if let Some(pause) = pacer.pause(round_trip) {
                 tokio::time::sleep(pause).await;
             }
             match file.read(&mut piece).await? {
@@ -253,13 +244,6 @@ mod tests {
     fn pod(node: &str) -> Pod {
         let spec = json!({"nodeName": node, "containers": [{"name": "c", "image": "web:1"}]});
         serde_json::from_value(json!({"metadata": {"name": "web", "namespace": "default"}, "spec": spec})).unwrap()
-    }
-
-    #[test]
-    fn a_sender_pauses_for_added_delay_but_not_for_distance() {
-        let ms = Duration::from_millis;
-        assert_eq!((pause(ms(4), ms(1)), pause(ms(300), ms(300))), (None, None));
-        assert_eq!((pause(ms(16), ms(1)), pause(ms(900), ms(1))), (Some(ms(80)), Some(PAUSE_MAX)));
     }
 
     #[test]

@@ -6,6 +6,7 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::{Value, json};
 
 use crate::volumes::core::*;
+use phalanx_api::volume_data::{Phase, Place, Purpose, Transfer};
 use phalanx_pods::volumes::{LOCAL_PATH, is_provisioned};
 
 fn claim(spec: Value) -> PersistentVolumeClaim {
@@ -286,12 +287,23 @@ fn a_claim_with_a_data_source_never_gets_an_empty_volume() {
     let populated = [volume("full", "1Gi", json!({"claimRef": {"namespace": "default", "name": "data"}}))];
 
     for field in ["dataSource", "dataSourceRef"] {
-        let new = claim(json!({"storageClassName": "local", field: {"kind": "PersistentVolumeClaim", "name": "a"}}));
+        let source = json!({"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": "a"});
+        let new = claim(json!({"storageClassName": "local", field: source}));
         assert!(is_refused(&step(&new, &[], Some(&local)), field));
         let placed = annotated(new, "volume.kubernetes.io/selected-node", "n1");
         assert!(is_refused(&step(&placed, &free, Some(&local)), field));
         assert!(matches!(step(&placed, &free, Some(&driver)), ClaimStep::Ask(_)));
         assert!(matches!(step(&placed, &populated, Some(&local)), ClaimStep::Bind(_)));
+
+        // A clone gets a volume of its own, which `provision` holds back.
+        let clone = claim(json!({"storageClassName": "local", field: {"kind": "PersistentVolumeClaim", "name": "a"}}));
+        let clone = annotated(clone, "volume.kubernetes.io/selected-node", "n1");
+        assert!(matches!(step(&clone, &free, Some(&local)), ClaimStep::Provision(_)));
+
+        let mut unfilled = PersistentVolume::clone(&populated[0]);
+        let to = Place { node: "n1".to_owned(), path: "/a".to_owned() };
+        Transfer { purpose: Purpose::Fill, phase: Phase::Copying, to, leftovers: Vec::new() }.write_to(&mut unfilled);
+        assert_eq!(step(&clone, &[Arc::new(unfilled)], Some(&local)), ClaimStep::Settled);
     }
 }
 

@@ -1,0 +1,131 @@
+//! Adapts a new local-path volume to its node, and holds it back if it needs data first. Pure.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::{LocalVolumeSource, Node, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::storage::v1::StorageClass;
+use phalanx_api::volume_data::{
+    DataSource, NODE_DIRECTORY, Phase, Place, Purpose, RESTORE, Transfer, annotate, annotation,
+};
+use phalanx_pods::volumes::MADE;
+
+const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("node {0} cannot fill a volume with data; upgrade it to version 0.1.6, or run the pod on another node")]
+pub struct CannotFill(String);
+
+/// Returns the volume to create in place of `volume`, which suits nodes of all versions. In a cluster that was restored
+/// recently, every new volume waits until the leader has looked for earlier data of its claim.
+pub fn adapted(
+    mut volume: PersistentVolume,
+    claim: &PersistentVolumeClaim,
+    class: &StorageClass,
+    node: &Node,
+    is_restored: bool,
+) -> Result<PersistentVolume, CannotFill> {
+    let name = node.metadata.name.clone().unwrap_or_default();
+    let wants_data =
+        claim.spec.as_ref().and_then(DataSource::of).is_some() || annotation(&claim.metadata, RESTORE).is_some();
+    let Some(directory) = annotation(&node.metadata, NODE_DIRECTORY) else {
+        return if wants_data { Err(CannotFill(name)) } else { Ok(volume) };
+    };
+
+    // Backup tools skip `hostPath` volumes.
+    let spec = volume.spec.get_or_insert_default();
+    let mut path = spec.host_path.take().unwrap_or_default().path;
+    if class.parameters.as_ref().is_none_or(|parameters| !parameters.contains_key("path")) {
+        let folder = Path::new(&path).file_name().unwrap_or_default();
+        path = Path::new(directory).join(folder).to_string_lossy().into_owned();
+    }
+    spec.local = Some(LocalVolumeSource { path: path.clone(), fs_type: None });
+
+    if wants_data || is_restored {
+        let to = Place { node: name, path };
+        Transfer { purpose: Purpose::Fill, phase: Phase::Waiting, to, leftovers: Vec::new() }.write_to(&mut volume);
+        // A leader of an earlier version would bind it. Its node then waits for the directory instead of creating one.
+        annotate(&mut volume.metadata, MADE, Some("true".to_owned()));
+    }
+    Ok(volume)
+}
+
+/// The claim with the default class, if it was created while there was none. Of several, the newest applies.
+pub fn with_default_class(
+    claim: &PersistentVolumeClaim,
+    classes: &[Arc<StorageClass>],
+) -> Option<PersistentVolumeClaim> {
+    let spec = claim.spec.as_ref()?;
+    let has_legacy_class =
+        claim.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(super::core::LEGACY_CLASS));
+    let has_volume = spec.volume_name.as_deref().is_some_and(|name| !name.is_empty());
+    if spec.storage_class_name.is_some() || has_legacy_class || has_volume {
+        return None;
+    }
+
+    let defaults = classes.iter().filter(|class| annotation(&class.metadata, DEFAULT_CLASS) == Some("true"));
+    let class = defaults.max_by_key(|class| (&class.metadata.creation_timestamp, &class.metadata.name))?;
+    let mut next = claim.clone();
+    next.spec.get_or_insert_default().storage_class_name.clone_from(&class.metadata.name);
+    Some(next)
+}
+
+#[cfg(test)]
+mod tests {
+    use phalanx_api::volume_data::is_being_filled;
+    use phalanx_pods::volumes::is_made;
+    use serde_json::{Value, from_value, json};
+
+    use super::*;
+
+    fn adapt(
+        spec: Value,
+        parameters: Value,
+        directory: Value,
+        is_restored: bool,
+    ) -> Result<PersistentVolume, CannotFill> {
+        let volume = from_value(json!({"spec": {"hostPath": {"path": "/given/pvc-1_shop_db"}}})).unwrap();
+        let claim = from_value(json!({"spec": spec})).unwrap();
+        let class = from_value(json!({"provisioner": "x", "parameters": parameters})).unwrap();
+        let annotations = if directory.is_null() { json!({}) } else { json!({NODE_DIRECTORY: directory}) };
+        let node = from_value(json!({"metadata": {"name": "n1", "annotations": annotations}})).unwrap();
+        adapted(volume, &claim, &class, &node, is_restored)
+    }
+
+    #[test]
+    fn a_new_volume_is_local_and_in_its_nodes_directory_unless_the_node_is_old() {
+        let spec = |parameters, directory| json!(adapt(json!({}), parameters, directory, false).unwrap().spec);
+
+        assert_eq!(spec(json!({}), json!("/data/volumes")), json!({"local": {"path": "/data/volumes/pvc-1_shop_db"}}));
+        assert_eq!(spec(json!({"path": "/given"}), json!("/data")), json!({"local": {"path": "/given/pvc-1_shop_db"}}));
+        assert_eq!(spec(json!({}), Value::Null), json!({"hostPath": {"path": "/given/pvc-1_shop_db"}}));
+    }
+
+    #[test]
+    fn a_volume_that_may_need_data_never_gets_an_empty_directory() {
+        let clone = json!({"dataSource": {"kind": "PersistentVolumeClaim", "name": "a"}});
+        for (spec, is_restored) in [(clone.clone(), false), (json!({}), true)] {
+            let volume = adapt(spec, json!({}), json!("/data"), is_restored).unwrap();
+            assert!(is_being_filled(&volume) && is_made(&volume));
+        }
+
+        assert_eq!(adapt(clone, json!({}), Value::Null, false), Err(CannotFill("n1".to_owned())));
+    }
+
+    #[test]
+    fn only_a_claim_that_has_not_chosen_gets_a_later_default_class() {
+        let class = |name: &str, is_default: &str| {
+            let metadata = json!({"name": name, "annotations": {DEFAULT_CLASS: is_default}});
+            Arc::new(from_value(json!({"metadata": metadata, "provisioner": "x"})).unwrap())
+        };
+        let classes = [class("default", "true"), class("other", "false")];
+        let assigned = |spec: Value, classes| {
+            with_default_class(&from_value(json!({"spec": spec})).unwrap(), classes)?.spec?.storage_class_name
+        };
+
+        assert_eq!(assigned(json!({}), &classes[..]).as_deref(), Some("default"));
+        assert_eq!(assigned(json!({}), &classes[1..]), None);
+        assert_eq!(assigned(json!({"storageClassName": ""}), &classes[..]), None);
+        assert_eq!(assigned(json!({"volumeName": "pv"}), &classes[..]), None);
+    }
+}

@@ -1,0 +1,153 @@
+//! What the leader asks of a node. Each job has its own stream, and is canceled when that ends.
+//!
+//! The header is a [`Job`]. Both directions then carry one JSON value on each line.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use phalanx_api::volume_data::Snapshot;
+use phalanx_transport::{RecvStream, SendStream};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+
+use crate::restic::Saved;
+use crate::tree::Pass;
+use crate::vault::Access;
+
+/// The transport path of jobs. Only servers may use it.
+pub const PATH: &str = "volumes/jobs";
+/// The ending of the name of an incomplete copy.
+pub const PARTIAL: &str = ".partial";
+/// A longer line ends the job.
+const LINE_BYTES_MAX: u64 = 1 << 20;
+
+#[derive(Serialize, Deserialize)]
+pub enum Job {
+    /// Lets the node `to` read a directory with `ticket`, from [`Report::Done`] until the job ends.
+    Offer {
+        path: PathBuf,
+        to: String,
+        ticket: String,
+    },
+    /// Copies an offered directory, by [`Command`]s.
+    Pull {
+        from: String,
+        ticket: String,
+        into: Target,
+    },
+    Restore {
+        access: Access,
+        snapshot: String,
+        into: Target,
+    },
+    Backup {
+        access: Access,
+        path: PathBuf,
+        labels: Snapshot,
+    },
+    Execute(Execution),
+    Remove {
+        path: PathBuf,
+    },
+    /// Asks whether a directory exists.
+    Exists {
+        path: PathBuf,
+    },
+    /// Asks whether a pod on the node may still write to a claim.
+    IsUsed {
+        namespace: String,
+        claim: String,
+    },
+    /// Lists the directories in `parents` that are named after a claim, and are not empty.
+    Find {
+        parents: Vec<PathBuf>,
+        namespace: String,
+        claim: String,
+    },
+}
+
+/// A directory that a job creates.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Target {
+    pub path: PathBuf,
+    pub capacity_bytes: u64,
+}
+
+/// Where a copy is until it is complete.
+pub fn partial_of(path: &Path) -> PathBuf {
+    path.with_file_name(format!(".{}{PARTIAL}", path.file_name().unwrap_or_default().display()))
+}
+
+/// A shell command in a container.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Execution {
+    pub namespace: String,
+    pub pod: String,
+    pub uid: String,
+    pub container: String,
+    pub command: String,
+}
+
+/// A step of [`Job::Pull`].
+#[derive(Serialize, Deserialize)]
+pub enum Command {
+    Pass,
+    /// Gives the copy its final name, and ends the job. The last pass must have been exact.
+    Complete,
+}
+
+#[derive(Serialize, Deserialize)]
+pub enum Report {
+    Progress {
+        done_bytes: u64,
+        total_bytes: u64,
+    },
+    Passed(Pass),
+    Saved(Saved),
+    Answer(bool),
+    Found(Vec<String>),
+    Done,
+    /// Ends the job. `is_resumable` is false if the partial copy is of no use to another attempt.
+    Failed {
+        message: String,
+        is_resumable: bool,
+    },
+}
+
+/// The sending half of a job's stream.
+pub struct Outbox(pub SendStream);
+
+impl Outbox {
+    pub async fn send(&mut self, value: &impl Serialize) -> io::Result<()> {
+        let mut line = serde_json::to_vec(value)?;
+        line.push(b'\n');
+        self.0.write_all(&line).await
+    }
+}
+
+/// The receiving half of a job's stream.
+pub struct Inbox(BufReader<RecvStream>);
+
+impl Inbox {
+    pub fn new(stream: RecvStream) -> Self {
+        Self(BufReader::new(stream))
+    }
+
+    pub async fn next<T: DeserializeOwned>(&mut self) -> io::Result<T> {
+        let mut line = Vec::new();
+        (&mut self.0).take(LINE_BYTES_MAX).read_until(b'\n', &mut line).await?;
+        if line.is_empty() {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+
+        Ok(serde_json::from_slice(&line)?)
+    }
+
+    /// Resolves when the other side ends the job, or is gone. Consumes nothing.
+    pub async fn closed(&mut self) {
+        if self.0.fill_buf().await.is_ok_and(|waiting| !waiting.is_empty()) {
+            std::future::pending().await
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! Why a move, a restore, a clone or a backup failed. Users read these messages on their claims.
+
+use phalanx_api::Status;
+
+use crate::vault::VaultError;
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Failure {
+    #[error("it was canceled")]
+    Canceled,
+    #[error("only local-path volumes can be saved, cloned or moved")]
+    NotLocal,
+    #[error("no pod has used the volume yet, so it has no data")]
+    Unused,
+    #[error("the volume is being deleted")]
+    Terminating,
+    #[error("the claim has no data yet")]
+    NotFilled,
+
+    #[error("there is no node {0:?}")]
+    NoNode(String),
+    #[error("the volume's node {0} is no longer in the cluster; name another node for the data with --node")]
+    NodeRemoved(String),
+    #[error("node {0} cannot copy volumes: it needs version 0.1.6, with the feature `containers`")]
+    OldNode(String),
+    #[error("node {0} is unreachable")]
+    Unreachable(String),
+    #[error("the connection to node {0} was lost")]
+    Lost(String),
+    #[error("node {0} has made no progress for too long; check its disk and its network")]
+    Stalled(String),
+    #[error("node {node}: {message}")]
+    OnNode { node: String, message: String, is_resumable: bool },
+
+    #[error("pod {0} would not be recreated, or would lose its work; stop it yourself, or wait until it has finished")]
+    Irreplaceable(String),
+    #[error("the claim belongs to a pod, and would be deleted with it")]
+    Ephemeral,
+    #[error("pod {pod} could not run on {node}: {reason}")]
+    DoesNotFit { pod: String, node: String, reason: String },
+    #[error("a pod also uses the claim {0}, which is not moving to the same node; move both with one command")]
+    Sibling(String),
+    #[error("pod {pod} may not be stopped: {reason} Relax its budget, or scale its workload to zero")]
+    Protected { pod: String, reason: String },
+    #[error("the claim's pods have not stopped within their grace period")]
+    NotStopped,
+    #[error("no container that mounts the claim is running, so the backup command cannot run")]
+    NoContainer,
+    #[error("the files keep changing, so no copy of them is consistent; stop whatever writes to them")]
+    Changing,
+
+    #[error("the source claim {0:?} does not exist, or is not bound")]
+    NoSource(String),
+    #[error("the source is larger than this claim; request at least {0}")]
+    TooSmall(String),
+    #[error("this namespace has no backup of the claim {0:?}; see `phalanx volume backups`")]
+    NoBackup(String),
+    #[error("the claim {claim:?} has no backup {snapshot:?}; see `phalanx volume backups`")]
+    NoSnapshot { claim: String, snapshot: String },
+    #[error("no connected node has a directory of this claim")]
+    NoDirectory,
+    #[error("the claim has left several directories; delete or rename all but one: {0}")]
+    Directories(String),
+    #[error("only a new claim can start empty; delete this one and its pod, and create them again")]
+    NotNew,
+
+    #[error(transparent)]
+    Vault(#[from] VaultError),
+    #[error("{}", .0.message)]
+    Store(#[from] Status),
+}
+
+impl Failure {
+    /// Whether another attempt can use the partial copy.
+    pub fn is_resumable(&self) -> bool {
+        !matches!(self, Self::Canceled | Self::OnNode { is_resumable: false, .. })
+    }
+}

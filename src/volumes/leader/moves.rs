@@ -1,0 +1,239 @@
+//! Moves a volume to another node.
+//!
+//! ```text
+//! Copying ──▶ Copied ──▶ pause, stop the pods, copy the rest ──▶ Verified ──▶ switch ──▶ Finished ──▶ remove the source
+//! ```
+//! Until the switch, a failure only lets the pods start again where they were. The volumes of one pod wait for each
+//! other at `Copied` and at `Verified`, so the pod stops once, and they switch together.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use phalanx_api::Status;
+use phalanx_api::volume_data::{DataState, MOVE_TO, Phase, Purpose, Transfer, annotate, annotation, is_being_filled};
+use phalanx_node_control::volumes::node_of;
+use phalanx_objects::EventType;
+use phalanx_pods::volumes::{claims_of, is_made};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::error::Failure;
+use super::records::{Subject, name, namespace};
+use super::{VolumeData, core, placement};
+
+/// The most passes between the first one and the stop. They end once a pass has little to send.
+const CATCH_UP_PASSES: usize = 4;
+const LITTLE_BYTES: u64 = 16 << 20;
+/// The most passes after the stop. One is enough, unless something outside the pods changes the files.
+const FINAL_PASSES: usize = 3;
+/// How long to wait for the requests of a pod's other claims.
+const SIBLING_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long stopped pods wait for the last pass of their other claims.
+const SIBLING_PASS_TIMEOUT: Duration = Duration::from_secs(900);
+const SIBLING_POLL: Duration = Duration::from_millis(25);
+
+/// Another local-path volume of a pod that uses the moving one.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Sibling {
+    volume: String,
+    claim: String,
+}
+
+impl VolumeData {
+    pub(super) async fn move_to(
+        &self,
+        subject: &Subject,
+        claim: &PersistentVolumeClaim,
+        target: &str,
+    ) -> Result<(), Status> {
+        let volume = subject.name();
+        let is_wanted = |volume: &PersistentVolume, _: &_| annotation(&volume.metadata, MOVE_TO) == Some(target);
+        let result = match node_of(&subject.volume) == Some(target) {
+            true => Ok(()),
+            false => self.while_wanted(volume, is_wanted, self.copy_and_switch(subject, claim, target)).await,
+        };
+
+        if let Err(failure) = &result {
+            self.abandon(volume, failure.is_resumable()).await?;
+            self.resume(volume).await?;
+        }
+
+        // A switch whose reply was lost has still happened. After the writes above, it can no longer happen.
+        let Some(current) = self.read(volume).await? else { return Ok(()) };
+        match result {
+            Err(failure) if node_of(&current.volume) != Some(target) => {
+                let source = node_of(&current.volume).unwrap_or("its node");
+                let message = format!("cannot move the volume to {target}, so it stays on {source}: {failure}");
+                self.report(claim, DataState::Failed, message).await?;
+            }
+            _ => {
+                self.remove_stranded(claim, target).await?;
+                self.report(claim, DataState::Done, format!("the volume is now on {target}")).await?;
+            }
+        }
+        self.close_move(subject).await
+    }
+
+    /// Answers a request for a volume that has no claim.
+    pub(super) async fn refuse_move(&self, subject: &Subject) -> Result<(), Status> {
+        self.writer.note(&*subject.volume, EventType::Warning, "VolumeCopyFailed", "only a bound volume can be moved");
+        self.close_move(subject).await
+    }
+
+    async fn close_move(&self, subject: &Subject) -> Result<(), Status> {
+        let closed = self.change(None, subject.name(), |stored: &mut PersistentVolume| {
+            let is_same = annotation(&stored.metadata, MOVE_TO) == annotation(&subject.volume.metadata, MOVE_TO);
+            annotate(&mut stored.metadata, MOVE_TO, None);
+            is_same
+        });
+        closed.await.map(drop)
+    }
+
+    async fn copy_and_switch(
+        &self,
+        subject: &Subject,
+        claim: &PersistentVolumeClaim,
+        target: &str,
+    ) -> Result<(), Failure> {
+        let volume = subject.name();
+        let from = subject.place()?;
+        if is_being_filled(&subject.volume) {
+            return Err(Failure::NotFilled);
+        }
+        if !is_made(&subject.volume) {
+            return Err(Failure::Unused);
+        }
+        self.nodes.directory(target)?;
+        self.nodes.directory(&from.node)?;
+
+        let progress = async |step: String| {
+            // The next write reports a store that keeps failing.
+            let _ = self.report(claim, DataState::Copying, format!("moving to {target}: {step}")).await;
+        };
+        progress("checking the pods".to_owned()).await;
+        self.check_stoppable(claim).await?;
+        let siblings = self.siblings(claim, &from.node, target).await?;
+        self.check_placement(subject, claim, &siblings, target).await?;
+
+        let to = self.begin(volume, claim, Purpose::Move, target).await?;
+        progress("copying".to_owned()).await;
+        let turn = self.nodes.turn(&from.node).await;
+        let mut copier = self.nodes.copier(&from, &to, &subject.volume).await?;
+        copier.pass(&progress).await?;
+        drop(turn);
+
+        self.enter(volume, Phase::Copied).await?;
+        self.wait_for_siblings(&siblings, target, &[Phase::Copied, Phase::Verified]).await?;
+        for _ in 0..CATCH_UP_PASSES {
+            if copier.pass(&progress).await?.sent_bytes < LITTLE_BYTES {
+                break;
+            }
+        }
+
+        // Much may have changed during the copy.
+        self.check_placement(subject, claim, &siblings, target).await?;
+        progress("stopping the pods, and copying the rest".to_owned()).await;
+        self.stop_pods(volume, claim, &from.node, &format!("moved to {target}")).await?;
+        copier.converge(FINAL_PASSES, &progress).await?;
+
+        self.enter(volume, Phase::Verified).await?;
+        let verified = timeout(SIBLING_PASS_TIMEOUT, self.wait_for_siblings(&siblings, target, &[Phase::Verified]));
+        verified.await.map_err(|_| Failure::Stalled(target.to_owned()))??;
+        copier.complete().await?;
+        self.switch(volume, &to).await
+    }
+
+    /// Returns the volumes that must move with this claim, once all of them have a request.
+    async fn siblings(
+        &self,
+        claim: &PersistentVolumeClaim,
+        source: &str,
+        target: &str,
+    ) -> Result<BTreeSet<Sibling>, Failure> {
+        let mut siblings = BTreeSet::new();
+        for pod in self.pods_of(claim) {
+            for other in claims_of(&pod).filter(|other| other != name(claim)) {
+                let Some(subject) = self.volume_of(namespace(claim), &other) else { continue };
+                if core::place_of(&subject.volume).is_some_and(|place| place.node == source) && !is_ephemeral(&subject)
+                {
+                    siblings.insert(Sibling { volume: subject.name().to_owned(), claim: other });
+                }
+            }
+        }
+
+        let deadline = Instant::now() + SIBLING_REQUEST_TIMEOUT;
+        for sibling in &siblings {
+            while let Err(failure) = self.has_reached(sibling, target, &[]) {
+                if Instant::now() >= deadline {
+                    return Err(failure);
+                }
+                sleep(SIBLING_POLL).await;
+            }
+        }
+        Ok(siblings)
+    }
+
+    async fn wait_for_siblings(
+        &self,
+        siblings: &BTreeSet<Sibling>,
+        target: &str,
+        phases: &[Phase],
+    ) -> Result<(), Failure> {
+        for sibling in siblings {
+            while !self.has_reached(sibling, target, phases)? {
+                sleep(SIBLING_POLL).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a sibling is in one of these phases, or has arrived. Fails if it is not moving to `target`.
+    fn has_reached(&self, sibling: &Sibling, target: &str, phases: &[Phase]) -> Result<bool, Failure> {
+        let Some(volume) = self.watches.volumes.informer().get(&sibling.volume) else { return Ok(true) };
+        if node_of(&volume) == Some(target) {
+            return Ok(true);
+        }
+
+        match annotation(&volume.metadata, MOVE_TO) == Some(target) {
+            true => Ok(Transfer::of(&volume).is_some_and(|transfer| phases.contains(&transfer.phase))),
+            false => Err(Failure::Sibling(sibling.claim.clone())),
+        }
+    }
+
+    async fn check_placement(
+        &self,
+        subject: &Subject,
+        claim: &PersistentVolumeClaim,
+        siblings: &BTreeSet<Sibling>,
+        target: &str,
+    ) -> Result<(), Failure> {
+        let watches = &self.watches;
+        let objects = placement::Objects {
+            namespaces: watches.namespaces.informer().objects(),
+            nodes: watches.nodes.informer().objects(),
+            pods: watches.pods.informer().objects(),
+            claims: watches.claims.informer().some(|other| namespace(other) == namespace(claim)),
+            volumes: watches.volumes.informer().some(|volume| {
+                let owner = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()?.namespace.as_deref());
+                owner == Some(namespace(claim))
+            }),
+        };
+        let pods = self.pods_of(claim);
+
+        // The replacement of a pod gets new ephemeral volumes, wherever it runs.
+        let others =
+            pods.iter().flat_map(|pod| claims_of(pod)).filter_map(|other| self.volume_of(namespace(claim), &other));
+        let mut moving: Vec<String> = others.filter(is_ephemeral).map(|other| other.name().to_owned()).collect();
+        moving.extend(siblings.iter().map(|sibling| sibling.volume.clone()));
+        moving.push(subject.name().to_owned());
+
+        let target = target.to_owned();
+        let checked = tokio::task::spawn_blocking(move || placement::check(&objects, &pods, &moving, &target));
+        checked.await.map_err(Status::internal)?
+    }
+}
+
+fn is_ephemeral(subject: &Subject) -> bool {
+    let owners = subject.claim.as_ref().and_then(|claim| claim.metadata.owner_references.as_ref());
+    owners.into_iter().flatten().any(|owner| owner.kind == "Pod")
+}

@@ -1,0 +1,176 @@
+//! Starts jobs on nodes, and limits how many run on each.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::{Node, PersistentVolume};
+use parking_lot::Mutex;
+use phalanx_api::volume_data::{NODE_DIRECTORY, Place, annotation};
+use phalanx_objects::Hub;
+use phalanx_pods::volumes::capacity;
+use phalanx_transport::{AskError, Transport};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::timeout;
+
+use super::error::Failure;
+use crate::jobs::{Command, Inbox, Job, Outbox, PATH, Report, Target};
+use crate::tree::Pass;
+
+/// The number of volumes that are read from one node, or restored to it, at once. Further ones wait.
+const TURNS_PER_NODE: usize = 2;
+/// The number of short questions in flight. A new leader has one for every volume.
+const QUESTIONS_MAX: usize = 16;
+pub(super) const QUESTION_TIMEOUT: Duration = Duration::from_secs(30);
+/// The limit for a job that reports no progress.
+pub(super) const JOB_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
+/// How long a copy may go without progress.
+const STALL_TIMEOUT: Duration = Duration::from_secs(300);
+
+pub(super) struct Nodes {
+    transport: Transport,
+    nodes: Hub<Node>,
+    turns: Mutex<HashMap<String, Weak<Semaphore>>>,
+    questions: Semaphore,
+}
+
+/// A running job. Dropping it cancels the job.
+struct Call {
+    node: String,
+    outbox: Outbox,
+    inbox: Inbox,
+}
+
+/// A running copy of a directory.
+pub(super) struct Copier {
+    _offer: Call,
+    pull: Call,
+}
+
+impl Nodes {
+    pub fn new(transport: Transport, nodes: Hub<Node>) -> Self {
+        Self { transport, nodes, turns: Mutex::default(), questions: Semaphore::new(QUESTIONS_MAX) }
+    }
+
+    pub fn exists(&self, node: &str) -> bool {
+        self.nodes.informer().get(node).is_some()
+    }
+
+    /// The directory of a node's new volumes. Fails unless the node can run a job now.
+    pub fn directory(&self, node: &str) -> Result<String, Failure> {
+        let object = self.nodes.informer().get(node).ok_or_else(|| Failure::NoNode(node.to_owned()))?;
+        let directory =
+            annotation(&object.metadata, NODE_DIRECTORY).ok_or_else(|| Failure::OldNode(node.to_owned()))?;
+        match self.transport.is_connected(node) {
+            true => Ok(directory.to_owned()),
+            false => Err(Failure::Unreachable(node.to_owned())),
+        }
+    }
+
+    /// Waits until a node has capacity for a long job.
+    pub async fn turn(&self, node: &str) -> Option<OwnedSemaphorePermit> {
+        let turns = {
+            let mut all = self.turns.lock();
+            all.retain(|_, turns| turns.strong_count() > 0);
+            let turns = all.get(node).and_then(Weak::upgrade);
+            let turns = turns.unwrap_or_else(|| Arc::new(Semaphore::new(TURNS_PER_NODE)));
+            all.insert(node.to_owned(), Arc::downgrade(&turns));
+            turns
+        };
+
+        // The semaphore is never closed.
+        turns.acquire_owned().await.ok()
+    }
+
+    /// Runs a job that has one report.
+    pub async fn run(&self, node: &str, job: &Job, limit: Duration) -> Result<Report, Failure> {
+        self.start(node, job).await?.next(limit).await
+    }
+
+    /// Runs a short job.
+    pub async fn ask(&self, node: &str, job: &Job) -> Result<Report, Failure> {
+        let _permit = self.questions.acquire().await;
+        self.run(node, job, QUESTION_TIMEOUT).await
+    }
+
+    pub async fn has(&self, place: &Place) -> Result<bool, Failure> {
+        let answer = self.ask(&place.node, &Job::Exists { path: place.path.clone().into() }).await?;
+        Ok(!matches!(answer, Report::Answer(false)))
+    }
+
+    /// Prepares a copy of `from` for `volume`.
+    pub async fn copier(&self, from: &Place, to: &Place, volume: &PersistentVolume) -> Result<Copier, Failure> {
+        let ticket = uuid::Uuid::new_v4().to_string();
+        let offer = Job::Offer { path: from.path.clone().into(), to: to.node.clone(), ticket: ticket.clone() };
+        let mut offer = self.start(&from.node, &offer).await?;
+        offer.next(QUESTION_TIMEOUT).await?;
+
+        let pull = Job::Pull { from: from.node.clone(), ticket, into: target(to, volume) };
+        let mut pull = self.start(&to.node, &pull).await?;
+        pull.next(STALL_TIMEOUT).await?;
+        Ok(Copier { _offer: offer, pull })
+    }
+
+    async fn start(&self, node: &str, job: &Job) -> Result<Call, Failure> {
+        self.directory(node)?;
+
+        let header = serde_json::json!(job).to_string();
+        match self.transport.open_stream(node, PATH, header.into()).await {
+            Ok((send, receive)) => Ok(Call { node: node.to_owned(), outbox: Outbox(send), inbox: Inbox::new(receive) }),
+            Err(AskError::NoProc { .. }) => Err(Failure::OldNode(node.to_owned())),
+            Err(_) => Err(Failure::Unreachable(node.to_owned())),
+        }
+    }
+}
+
+pub(super) fn target(to: &Place, volume: &PersistentVolume) -> Target {
+    Target { path: to.path.clone().into(), capacity_bytes: capacity(volume).unsigned_abs() }
+}
+
+impl Call {
+    async fn send(&mut self, command: Command) -> Result<(), Failure> {
+        self.outbox.send(&command).await.map_err(|_| Failure::Lost(self.node.clone()))
+    }
+
+    async fn next(&mut self, limit: Duration) -> Result<Report, Failure> {
+        let node = self.node.clone();
+        match timeout(limit, self.inbox.next()).await {
+            Ok(Ok(Report::Failed { message, is_resumable })) => Err(Failure::OnNode { node, message, is_resumable }),
+            Ok(Ok(report)) => Ok(report),
+            Ok(Err(_)) => Err(Failure::Lost(node)),
+            Err(_) => Err(Failure::Stalled(node)),
+        }
+    }
+}
+
+impl Copier {
+    /// Copies what has changed. `progress` gets a text such as `12 of 900 MiB`.
+    pub async fn pass(&mut self, progress: impl AsyncFn(String)) -> Result<Pass, Failure> {
+        self.pull.send(Command::Pass).await?;
+        loop {
+            match self.pull.next(STALL_TIMEOUT).await? {
+                Report::Passed(pass) => return Ok(pass),
+                Report::Progress { done_bytes, total_bytes } => {
+                    progress(format!("{} of {} MiB", done_bytes >> 20, total_bytes >> 20)).await;
+                }
+                _ => return Err(Failure::Lost(self.pull.node.clone())),
+            }
+        }
+    }
+
+    /// Copies until the copy is exact, in at most `passes` passes.
+    pub async fn converge(&mut self, passes: usize, progress: impl AsyncFn(String)) -> Result<(), Failure> {
+        for _ in 0..passes {
+            if self.pass(&progress).await?.is_exact {
+                return Ok(());
+            }
+        }
+        Err(Failure::Changing)
+    }
+
+    /// Gives an exact copy its final name.
+    pub async fn complete(mut self) -> Result<(), Failure> {
+        self.pull.send(Command::Complete).await?;
+        self.pull.next(STALL_TIMEOUT).await.map(drop)
+    }
+}

@@ -1,0 +1,136 @@
+//! Stops the pods of a claim.
+//!
+//! The volume is paused first. From then on the scheduler holds new pods back, and the leader gives the volume to no
+//! node, so a pod that is bound anyway cannot start. The node itself confirms the stop, because a pod that was deleted
+//! by force has no object but may still run.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use phalanx_api::Status;
+use phalanx_objects::DeleteOptions;
+use phalanx_pods::volumes::claims_of;
+use phalanx_pods::{is_finished, node_name};
+use tokio::time::{Instant, sleep};
+
+use super::VolumeData;
+use super::error::Failure;
+use super::nodes::QUESTION_TIMEOUT;
+use super::records::{name, namespace};
+use crate::jobs::{Job, Report};
+
+const STOP_POLL: Duration = Duration::from_millis(25);
+/// How long pods may take to stop, beyond their grace period.
+const STOP_MARGIN: Duration = Duration::from_secs(60);
+/// How long to wait for a disruption budget, which another eviction may have used up.
+const BUDGET_TIMEOUT: Duration = Duration::from_secs(30);
+const BUDGET_POLL: Duration = Duration::from_secs(1);
+
+impl VolumeData {
+    /// The pods that use a claim, or will.
+    pub(super) fn pods_of(&self, claim: &PersistentVolumeClaim) -> Vec<Arc<Pod>> {
+        self.watches.pods.informer().some(|pod| {
+            namespace(pod) == namespace(claim) && !is_finished(pod) && claims_of(pod).any(|used| used == name(claim))
+        })
+    }
+
+    /// The pods that have a node and are not stopping yet.
+    fn running(&self, claim: &PersistentVolumeClaim) -> Vec<Arc<Pod>> {
+        let mut pods = self.pods_of(claim);
+        pods.retain(|pod| node_name(pod).is_some() && pod.metadata.deletion_timestamp.is_none());
+        pods
+    }
+
+    /// Fails if stopping the claim's pods would lose something.
+    pub(super) async fn check_stoppable(&self, claim: &PersistentVolumeClaim) -> Result<(), Failure> {
+        if claim.metadata.owner_references.iter().flatten().any(|owner| owner.kind == "Pod") {
+            return Err(Failure::Ephemeral);
+        }
+        self.watches.pods.informer().synced().await;
+
+        let deadline = Instant::now() + BUDGET_TIMEOUT;
+        for pod in self.running(claim) {
+            while let Err(failure) = self.evict(&pod, true).await {
+                if !matches!(failure, Failure::Protected { .. }) || Instant::now() >= deadline {
+                    return Err(failure);
+                }
+                sleep(BUDGET_POLL).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Pauses a volume, and waits until nothing on `node` writes to it. The caller must resume it, also after an error.
+    pub(super) async fn stop_pods(
+        &self,
+        volume: &str,
+        claim: &PersistentVolumeClaim,
+        node: &str,
+        activity: &str,
+    ) -> Result<(), Failure> {
+        self.check_stoppable(claim).await?;
+        self.pause(volume, activity).await?;
+
+        let graces =
+            self.pods_of(claim).into_iter().filter_map(|pod| pod.spec.as_ref()?.termination_grace_period_seconds);
+        let grace = Duration::from_secs(graces.max().unwrap_or(0).unsigned_abs());
+        let limit = grace.saturating_add(STOP_MARGIN);
+        let started = Instant::now();
+
+        let is_used = Job::IsUsed { namespace: namespace(claim).to_owned(), claim: name(claim).to_owned() };
+        let mut evicted = Vec::new();
+        while started.elapsed() < limit {
+            for pod in self.running(claim) {
+                if !evicted.contains(&pod.metadata.uid) {
+                    self.evict(&pod, false).await?;
+                    evicted.push(pod.metadata.uid.clone());
+                }
+            }
+
+            let has_pods = self.pods_of(claim).iter().any(|pod| node_name(pod).is_some());
+            if !has_pods && matches!(self.nodes.run(node, &is_used, QUESTION_TIMEOUT).await?, Report::Answer(false)) {
+                return Ok(());
+            }
+            // Without its node, the pod would stay until the limit.
+            self.nodes.directory(node)?;
+            sleep(STOP_POLL).await;
+        }
+        Err(Failure::NotStopped)
+    }
+
+    /// Deletes pods that were bound to the old node while their volume was paused. They have never started.
+    pub(super) async fn remove_stranded(&self, claim: &PersistentVolumeClaim, node: &str) -> Result<(), Status> {
+        for pod in self.running(claim) {
+            let is_pending = pod.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Pending");
+            if node_name(&pod) != Some(node) && is_pending && is_replaceable(&pod) {
+                self.writer.delete(&*pod, DeleteOptions::default()).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn evict(&self, pod: &Pod, dry_run: bool) -> Result<(), Failure> {
+        if !is_replaceable(pod) {
+            return Err(Failure::Irreplaceable(name(pod).to_owned()));
+        }
+
+        let pods = self.evictions.api::<Pod>();
+        let options = DeleteOptions { uid: pod.metadata.uid.clone(), dry_run, ..DeleteOptions::default() };
+        match self.evictions.evict(pods.kind()?, namespace(pod), name(pod), &options).await {
+            Ok(_) => Ok(()),
+            // The pod is gone, or has been replaced.
+            Err(status) if matches!(status.http_code(), 404 | 409) => Ok(()),
+            Err(status) if status.http_code() == 429 => {
+                Err(Failure::Protected { pod: name(pod).to_owned(), reason: status.message })
+            }
+            Err(status) => Err(status.into()),
+        }
+    }
+}
+
+/// Whether a controller recreates the pod at no cost. A Job would count a failure, and start its work again.
+fn is_replaceable(pod: &Pod) -> bool {
+    let mut owners = pod.metadata.owner_references.iter().flatten();
+    owners.any(|owner| owner.controller == Some(true) && !matches!(owner.kind.as_str(), "Job" | "Node"))
+}

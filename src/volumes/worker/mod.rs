@@ -1,0 +1,226 @@
+//! Runs the leader's jobs on a node. Accepts them only from servers.
+
+mod bridge;
+mod copies;
+mod directories;
+
+use std::collections::HashMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+
+use async_trait::async_trait;
+use parking_lot::Mutex;
+use phalanx_transport::Transport;
+use tokio::sync::OwnedMutexGuard;
+
+use self::copies::Offer;
+use self::directories::Draft;
+pub use crate::jobs::Execution;
+use crate::jobs::{Inbox, Job, Outbox, PATH, Report, Target, partial_of};
+use crate::restic::{self, ResticError};
+use crate::tree::TreeError;
+use crate::vault::Access;
+
+/// What a worker needs from its node. All methods but `execute` and those about other nodes may block.
+#[async_trait]
+pub trait Machine: Send + Sync + 'static {
+    fn is_server(&self, node: &str) -> bool;
+
+    /// Opens a connection to another node, if there is none.
+    fn connect(&self, node: &str);
+
+    /// Whether a pod on this node may still write to a claim.
+    fn is_used(&self, namespace: &str, claim: &str) -> bool;
+
+    /// The space that must stay free on the disk of a directory, so that no pod is evicted.
+    fn reserve_bytes(&self, directory: &Path) -> io::Result<u64>;
+
+    /// Makes a directory one of the node's volumes, and limits its size where that is possible.
+    fn adopt(&self, directory: &Path, capacity_bytes: u64) -> io::Result<()>;
+
+    /// Removes a directory and its limit. Succeeds if it does not exist.
+    fn remove(&self, directory: &Path) -> io::Result<()>;
+
+    /// Runs a command, and returns its exit code and the end of its output. Dropping the future kills it.
+    async fn execute(&self, execution: &Execution) -> io::Result<(i32, String)>;
+}
+
+/// Why a job failed on this node.
+#[derive(Debug, thiserror::Error)]
+enum JobError {
+    #[error("only servers may send jobs for volumes")]
+    NotServer,
+    #[error("{} is not the directory of a volume", .0.display())]
+    NotVolume(PathBuf),
+    #[error("the directory {} does not exist; mount its disk", .0.display())]
+    Missing(PathBuf),
+    #[error("an earlier attempt has left the complete copy {}; try again, and delete that if you do not need it", .0.display())]
+    Taken(PathBuf),
+    #[error("the copy is not verified")]
+    Unverified,
+    #[error("cannot read from node {node}: {reason}")]
+    Source { node: String, reason: String },
+    #[error("cannot run the backup command: {0}")]
+    NotRun(io::Error),
+    #[error("the backup command exited with code {code}: {output}")]
+    Command { code: i32, output: String },
+    #[error("{}: {error}", .path.display())]
+    File { path: PathBuf, error: io::Error },
+    #[error(transparent)]
+    Tree(#[from] TreeError),
+    #[error(transparent)]
+    Restic(#[from] ResticError),
+    #[error("the job was interrupted: {0}")]
+    Interrupted(#[from] io::Error),
+}
+
+impl JobError {
+    fn at(path: &Path) -> impl FnOnce(io::Error) -> Self + use<> {
+        let path = path.to_owned();
+        move |error| Self::File { path, error }
+    }
+
+    /// Whether to keep the partial copy. One that has filled its disk must go at once.
+    fn is_resumable(&self) -> bool {
+        !matches!(self, Self::Taken(_) | Self::Tree(TreeError::NoSpace { .. }) | Self::Restic(_) | Self::File { .. })
+    }
+}
+
+struct Worker {
+    transport: Transport,
+    machine: Arc<dyn Machine>,
+    /// The agent's directory.
+    agent: PathBuf,
+    /// By ticket.
+    offers: Mutex<HashMap<String, Offer>>,
+    /// The directories that jobs are changing.
+    locks: Mutex<HashMap<PathBuf, Weak<tokio::sync::Mutex<()>>>>,
+}
+
+/// Registers the handlers for jobs, and for the nodes that read offered directories.
+pub fn serve(transport: &Transport, agent: PathBuf, machine: Arc<dyn Machine>) {
+    let worker =
+        Worker { transport: transport.clone(), machine, agent, offers: Mutex::default(), locks: Mutex::default() };
+    let worker = Arc::new(worker);
+    copies::serve(&worker);
+
+    transport.serve_stream(PATH, move |peer, header, send, receive| {
+        let worker = worker.clone();
+        async move {
+            let mut outbox = Outbox(send);
+            let mut inbox = Inbox::new(receive);
+            let result = worker.run(&peer.node, &header, &mut inbox, &mut outbox).await;
+            let report = result.unwrap_or_else(|error| Report::Failed {
+                message: error.to_string(),
+                is_resumable: error.is_resumable(),
+            });
+
+            // These fail only if the leader no longer waits.
+            let _ = outbox.send(&report).await;
+            let _ = outbox.0.finish().await;
+        }
+    });
+}
+
+impl Worker {
+    async fn run(&self, peer: &str, header: &[u8], inbox: &mut Inbox, outbox: &mut Outbox) -> Result<Report, JobError> {
+        if !self.machine.is_server(peer) {
+            return Err(JobError::NotServer);
+        }
+
+        let job: Job = serde_json::from_slice(header).map_err(io::Error::from)?;
+        if let Job::Pull { from, ticket, into } = job {
+            return self.pull(&from, ticket, into, inbox, outbox).await;
+        }
+        tokio::select! {
+            result = self.run_without_commands(job, outbox) => result,
+            () = inbox.closed() => Err(io::Error::from(io::ErrorKind::ConnectionAborted).into()),
+        }
+    }
+
+    async fn run_without_commands(&self, job: Job, outbox: &mut Outbox) -> Result<Report, JobError> {
+        let machine = self.machine.clone();
+        match job {
+            Job::Offer { path, to, ticket } => self.offer(path, to, ticket, outbox).await,
+            Job::Pull { .. } => Err(io::Error::from(io::ErrorKind::InvalidInput).into()),
+            Job::Restore { access, snapshot, into } => self.restore(&access, &snapshot, into).await,
+            Job::Backup { access, path, labels } => {
+                let path = existing(path).await?;
+                Ok(Report::Saved(restic::backup(&self.transport, &self.agent, &access, &path, &labels).await?))
+            }
+            Job::Execute(execution) => match machine.execute(&execution).await.map_err(JobError::NotRun)? {
+                (0, _) => Ok(Report::Done),
+                (code, output) => Err(JobError::Command { code, output }),
+            },
+            Job::Remove { path } => {
+                let guard = self.lock(&path).await?;
+                blocking(move || {
+                    let _guard = guard;
+                    machine.remove(&path).map_err(JobError::at(&path))?;
+                    Ok(Report::Done)
+                })
+                .await
+            }
+            Job::Exists { path } => blocking(move || directories::exists(&path)).await.map(Report::Answer),
+            Job::IsUsed { namespace, claim } => {
+                blocking(move || Ok(machine.is_used(&namespace, &claim))).await.map(Report::Answer)
+            }
+            Job::Find { parents, namespace, claim } => {
+                blocking(move || directories::find(&parents, &namespace, &claim)).await.map(Report::Found)
+            }
+        }
+    }
+
+    async fn restore(&self, access: &Access, snapshot: &str, into: Target) -> Result<Report, JobError> {
+        let draft = self.draft(into.path).await?;
+        let machine = self.machine.clone();
+        let (draft, reserve_bytes) = blocking(move || {
+            let reserve_bytes = draft.begin_empty(&*machine)?;
+            Ok((draft, reserve_bytes))
+        })
+        .await?;
+
+        let restored = restic::restore(&self.transport, &self.agent, access, snapshot, &draft.partial, reserve_bytes);
+        let restored = restored.await?;
+
+        let machine = self.machine.clone();
+        blocking(move || draft.complete_from(&restored, into.capacity_bytes, &*machine)).await?;
+        Ok(Report::Done)
+    }
+
+    async fn draft(&self, path: PathBuf) -> Result<Draft, JobError> {
+        directories::check(&path)?;
+        let guard = self.lock(&partial_of(&path)).await?;
+        Ok(Draft::new(path, guard))
+    }
+
+    /// Waits until no other job changes this directory. A canceled job's thread may still be finishing a write.
+    async fn lock(&self, path: &Path) -> Result<OwnedMutexGuard<()>, JobError> {
+        directories::check(path)?;
+        let lock = {
+            let mut locks = self.locks.lock();
+            locks.retain(|_, lock| lock.strong_count() > 0);
+            let lock = locks.get(path).and_then(Weak::upgrade).unwrap_or_default();
+            locks.insert(path.to_owned(), Arc::downgrade(&lock));
+            lock
+        };
+
+        Ok(lock.lock_owned().await)
+    }
+}
+
+/// Returns the path of a volume that is to be read. Without this check, a lost volume could be saved as an empty one.
+async fn existing(path: PathBuf) -> Result<PathBuf, JobError> {
+    blocking(move || match directories::exists(&path)? {
+        true => Ok(path),
+        false => Err(JobError::Missing(path)),
+    })
+    .await
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, JobError> + Send + 'static,
+) -> Result<T, JobError> {
+    tokio::task::spawn_blocking(work).await.map_err(io::Error::from)?
+}
