@@ -4,7 +4,6 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
-use std::thread;
 
 use ring::digest::{Context, SHA256};
 use rustix::fs::{SeekFrom, seek};
@@ -100,38 +99,16 @@ impl<'a> BlockReader<'a> {
 
     /// Reads the first block among `numbers` into `buffer`, and advances `numbers` past it.
     pub fn next(&mut self, numbers: &mut Range<u64>, buffer: &mut [u8]) -> io::Result<Option<Block>> {
-        let block = self.next_unhashed(numbers, buffer)?;
-        Ok(block.map(|block| Block { hash: hash(&buffer[..block.length(self.size)]), ..block }))
+        self.next_with(numbers, buffer, hash)
     }
 
-    /// Like `next`, for as many blocks as `buffer` holds. Hashing a large file that has hardly changed is most of a
-    /// move's downtime, so several threads share the work.
-    pub fn next_batch(&mut self, numbers: &mut Range<u64>, buffer: &mut [u8]) -> io::Result<Vec<Block>> {
-        let mut blocks = Vec::new();
-        for content in buffer.chunks_mut(BLOCK_BYTES as usize) {
-            let Some(block) = self.next_unhashed(numbers, content)? else { break };
-            blocks.push(block);
-        }
-
-        let size = self.size;
-        let hash_all = |(blocks, contents): (&mut [Block], &[u8])| {
-            for (block, content) in blocks.iter_mut().zip(contents.chunks(BLOCK_BYTES as usize)) {
-                block.hash = hash(&content[..block.length(size)]);
-            }
-        };
-        let mut shares = blocks.chunks_mut(THREAD_BLOCKS).zip(buffer.chunks(THREAD_BLOCKS * BLOCK_BYTES as usize));
-        let own_share = shares.next();
-        thread::scope(|scope| {
-            for share in shares {
-                thread::Builder::new().spawn_scoped(scope, || hash_all(share))?;
-            }
-            own_share.into_iter().for_each(hash_all);
-            io::Result::Ok(())
-        })?;
-        Ok(blocks)
-    }
-
-    fn next_unhashed(&mut self, numbers: &mut Range<u64>, buffer: &mut [u8]) -> io::Result<Option<Block>> {
+    /// Like `next`, with another way to obtain the same hash.
+    pub fn next_with(
+        &mut self,
+        numbers: &mut Range<u64>,
+        buffer: &mut [u8],
+        hash: impl FnOnce(&[u8]) -> Hash,
+    ) -> io::Result<Option<Block>> {
         if numbers.is_empty() {
             return Ok(None);
         }
@@ -143,7 +120,8 @@ impl<'a> BlockReader<'a> {
         numbers.start = block.number + 1;
 
         let offset = block.offset();
-        let end = offset + block.length(self.size) as u64;
+        let length = block.length(self.size);
+        let end = offset + length as u64;
         while data.start < end {
             let first_page = (data.start - offset) as usize / PAGE_BYTES;
             let end_page = ((data.end.min(end) - offset) as usize).div_ceil(PAGE_BYTES);
@@ -162,6 +140,7 @@ impl<'a> BlockReader<'a> {
                 buffer[run].fill(0);
             }
         }
+        block.hash = hash(&buffer[..length]);
         Ok(Some(block))
     }
 
@@ -186,8 +165,5 @@ pub(super) type Hash = [u8; 32];
 
 pub(super) const PAGE_BYTES: usize = 4096;
 pub(super) const BLOCK_BYTES: u64 = PAGE_BYTES as u64 * u32::BITS as u64;
-/// A buffer of this size gives work to four threads.
-pub(super) const BATCH_BYTES: usize = 4 * THREAD_BLOCKS * BLOCK_BYTES as usize;
-const THREAD_BLOCKS: usize = 16;
 const ZERO_HASH: Hash = [0; 32];
 static ZERO_PAGE: [u8; PAGE_BYTES] = [0; PAGE_BYTES];

@@ -16,11 +16,12 @@
 //! A container controls the source, and the receiver does not trust the sender: every access is relative to a
 //! directory descriptor and follows no symlink (`root`), and every entry is validated (`listing`).
 //!
-//! Memory grows with the tree: a few hundred bytes for each file, and 48 bytes for each 128 KiB on the receiver.
+//! Memory grows with the tree: up to 1 KB for each file, and about 100 bytes for each block of 128 KiB.
 
 mod blocks;
 mod content;
 mod error;
+mod hash_cache;
 mod listing;
 mod metadata;
 mod names;

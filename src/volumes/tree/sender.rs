@@ -6,8 +6,9 @@ use std::path::Path;
 
 use rustix::fs::{FileType, OFlags};
 
-use super::blocks::{BATCH_BYTES, BLOCK_BYTES, BlockReader, block_count};
+use super::blocks::{BLOCK_BYTES, BlockReader, block_count};
 use super::error::{Side, TreeError};
+use super::hash_cache::HashCache;
 use super::listing::{Listing, Stamp};
 use super::root::{Cursor, Root, is_gone};
 use super::scan::scan;
@@ -34,15 +35,16 @@ fn serve(path: &Path, wire: &mut Wire<impl Read, impl Write>) -> Result<(), Tree
     let mut has_ended = wire.has_ended()?;
     let root = root?;
 
+    let mut hashes = HashCache::new();
     while !has_ended {
         let Request::List = wire.read()? else { return Err(UNEXPECTED) };
-        serve_pass(&root, wire)?;
+        serve_pass(&root, &mut hashes, wire)?;
         has_ended = wire.has_ended()?;
     }
     Ok(())
 }
 
-fn serve_pass(root: &Root, wire: &mut Wire<impl Read, impl Write>) -> Result<(), TreeError> {
+fn serve_pass(root: &Root, hashes: &mut HashCache, wire: &mut Wire<impl Read, impl Write>) -> Result<(), TreeError> {
     let listed = scan(root, &mut || Ok(()))?;
     let listing = &listed.listing;
     for entry in listing.entries() {
@@ -55,7 +57,8 @@ fn serve_pass(root: &Root, wire: &mut Wire<impl Read, impl Write>) -> Result<(),
         listing,
         cursor: root.cursor(),
         judge: Judge::new(root, listing),
-        buffer: vec![0; BATCH_BYTES],
+        hashes,
+        buffer: vec![0; BLOCK_BYTES as usize],
         unflushed_blocks: 0,
     };
     loop {
@@ -84,6 +87,7 @@ struct Files<'a> {
     listing: &'a Listing,
     cursor: Cursor<'a>,
     judge: Judge,
+    hashes: &'a mut HashCache,
     buffer: Vec<u8>,
     unflushed_blocks: usize,
 }
@@ -112,15 +116,14 @@ impl Files<'_> {
             Err(cause) => return Err(self.listing.error("open", index, cause)),
         };
 
-        // Data goes out block by block, so that the receiver can write one while the next is hashed.
-        let buffer = &mut self.buffer[..if with_data { BLOCK_BYTES as usize } else { BATCH_BYTES }];
         let mut reader = BlockReader::new(&file, size);
         for span in spans {
             let mut numbers = span.blocks.clone();
             loop {
-                let blocks = match reader.next_batch(&mut numbers, buffer) {
-                    Ok(blocks) if blocks.is_empty() => break,
-                    Ok(blocks) => blocks,
+                let block = match reader.next_with(&mut numbers, &mut self.buffer, |content| self.hashes.hash(content))
+                {
+                    Ok(Some(block)) => block,
+                    Ok(None) => break,
                     Err(cause) if cause.kind() == io::ErrorKind::UnexpectedEof => {
                         trust = Trust::Changed;
                         break;
@@ -128,17 +131,14 @@ impl Files<'_> {
                     Err(cause) => return Err(self.listing.error("read", index, cause)),
                 };
 
-                for (block, content) in blocks.iter().zip(buffer.chunks(BLOCK_BYTES as usize)) {
-                    wire.write(&Reply::Block(*block))?;
-                    for (run, _) in block.runs(size).filter(|(_, is_data)| with_data && *is_data) {
-                        wire.write_bytes(&content[run])?;
-                    }
+                wire.write(&Reply::Block(block))?;
+                for (run, _) in block.runs(size).filter(|(_, is_data)| with_data && *is_data) {
+                    wire.write_bytes(&self.buffer[run])?;
                 }
 
                 // Hashes alone would take long to fill the buffer, while the receiver waits to compare them.
-                self.unflushed_blocks += blocks.len();
-                if self.unflushed_blocks >= UNFLUSHED_BLOCKS_MAX {
-                    self.unflushed_blocks = 0;
+                self.unflushed_blocks = (self.unflushed_blocks + 1) % UNFLUSHED_BLOCKS_MAX;
+                if self.unflushed_blocks == 0 {
                     wire.flush()?;
                 }
             }

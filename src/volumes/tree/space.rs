@@ -51,13 +51,14 @@ impl<'a> Space<'a> {
     fn spare_bytes(&self, bytes: u64, inodes: u64) -> Result<u64, TreeError> {
         let status = fs::fstatvfs(&self.root.fd).map_err(|cause| self.root.error("measure the space of", cause))?;
 
-        // File systems without a fixed number of inodes report none at all.
+        // File systems without a fixed number of inodes or blocks report none at all.
         if status.f_files != 0 && status.f_favail < inodes {
             let reason = format!("the copy needs {inodes} more inodes, and {} are free", status.f_favail);
             return Err(TreeError::NoSpace { reason });
         }
 
-        let free = status.f_bavail.saturating_mul(status.f_frsize);
+        let is_unlimited = status.f_blocks == 0;
+        let free = if is_unlimited { u64::MAX } else { status.f_bavail.saturating_mul(status.f_frsize) };
         free.saturating_sub(self.reserve_bytes).checked_sub(bytes).ok_or_else(|| {
             let needed = bytes.div_ceil(MIB);
             let reserve = self.reserve_bytes.div_ceil(MIB);

@@ -92,12 +92,12 @@ impl<R: Read, W: Write> Wire<R, W> {
         }
 
         self.frame.resize(length, 0);
-        self.input.read_exact(&mut self.frame).map_err(TreeError::Stream)?;
+        read_exact(&mut self.input, &mut self.frame)?;
         rmp_serde::from_slice(&self.frame).map_err(|_| TreeError::Protocol("it cannot be decoded"))
     }
 
     pub fn read_bytes(&mut self, bytes: &mut [u8]) -> Result<(), TreeError> {
-        self.input.read_exact(bytes).map_err(TreeError::Stream)
+        read_exact(&mut self.input, bytes)
     }
 
     pub fn write(&mut self, message: &impl Serialize) -> Result<(), TreeError> {
@@ -122,6 +122,13 @@ impl<R: Read, W: Write> Wire<R, W> {
     fn flush_if_full(&mut self) -> Result<(), TreeError> {
         if self.unsent.len() < BUFFER_BYTES { Ok(()) } else { self.flush() }
     }
+}
+
+fn read_exact(input: &mut impl Read, bytes: &mut [u8]) -> Result<(), TreeError> {
+    input.read_exact(bytes).map_err(|cause| match cause.kind() {
+        kind @ io::ErrorKind::UnexpectedEof => TreeError::Stream(io::Error::new(kind, "it ended during a pass")),
+        _ => TreeError::Stream(cause),
+    })
 }
 
 pub(super) const UNEXPECTED: TreeError = TreeError::Protocol("it is out of order");
