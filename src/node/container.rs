@@ -35,9 +35,10 @@ use super::control_plane::EventType;
 use super::pod::{BacksOff, PodActor, Wake};
 use super::pod_setup::CREATING;
 use super::prober::ProbeAction;
-use super::status::Termination;
+use super::status::{Termination, may_complete};
 use phalanx_api::kinds::NODE_STOPPED;
 use phalanx_pods::failover::Fencing;
+use phalanx_runtime::signal::SIGTERM;
 use phalanx_runtime::{Container, ExitStatus, Runtime, RuntimeError, SIGKILL_EXIT_CODE, START_ERROR_EXIT_CODE};
 use phalanx_sys::errors::in_one_line;
 
@@ -312,13 +313,27 @@ impl ContainerActor {
         });
     }
 
+    /// A server exits with 0 when it is stopped, also by a reboot that this agent did not see. In a pod that may
+    /// complete, that must not leave it stopped.
+    fn unless_interrupted(&self, exit: ExitStatus) -> ExitStatus {
+        if exit.code != 0 || !may_complete(&self.slot.pod) {
+            return exit;
+        }
+
+        let age = Duration::try_from(Timestamp::now().duration_since(exit.finished_at)).unwrap_or_default();
+        if self.must_stop() || age > self.born.elapsed() {
+            return ExitStatus { code: 128 + SIGTERM, signal: Some(SIGTERM), ..exit };
+        }
+        exit
+    }
+
     fn ended(&mut self, started_at: Option<Timestamp>, exit: ExitStatus, ctx: &mut Ctx<Self>) {
         self.probes = None;
         if let Some(step) = self.awaited.take() {
             step.fail(&"the container exited first");
         }
         let slot = &self.slot;
-        let exit = slot.explain(exit);
+        let exit = self.unless_interrupted(slot.explain(exit));
         let (attempt, reported, exit) = {
             let mut run = slot.run.lock();
             if exit.reason.as_deref() == Some(START_ERROR) {

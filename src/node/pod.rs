@@ -270,7 +270,8 @@ impl PodActor {
 
     fn slot(&mut self, container: ContainerV1, part: Part, runtime: &Arc<dyn Runtime>) -> Arc<Slot> {
         let pod = self.assignment.as_ref().map(|of| of.pod.clone()).unwrap_or_default();
-        let restarts = Restarts::of(part, &container, self.policy());
+        let policy = if crate::status::may_complete(&pod) { RestartPolicy::OnFailure } else { self.policy() };
+        let restarts = Restarts::of(part, &container, policy);
         let stop = match part {
             Part::Sidecar => self.sidecar_stops.entry(container.name.clone()).or_default().subscribe(),
             _ => self.stop.subscribe(),

@@ -426,8 +426,10 @@ impl Base {
             let old_addresses = self.addresses();
             match &self.isolated()?.plugins {
                 Some(plugins) => self.attach_by(plugins, &namespace, sandbox.created).await?,
-                None => self.attach(namespace).await?,
+                None => self.attach(namespace.clone()).await?,
             }
+            docker::serve_resolver(&self.pod, namespace, &self.addresses(), &self.agent.config.cluster_dns.addresses)
+                .await;
             self.apply_policies().await?;
             // The pod's generated files contain its addresses.
             if self.addresses() != old_addresses {

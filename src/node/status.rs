@@ -25,6 +25,17 @@ pub const RESIZE_IN_PROGRESS: &str = "PodResizeInProgress";
 /// The condition while all containers restart, beginning with the first init container.
 pub const ALL_RESTARTING: &str = "AllContainersRestarting";
 
+/// The annotation for Docker's `restart: on-failure`. See [`may_complete`].
+const MAY_COMPLETE: &str = "phalanx.dev/may-complete";
+
+/// Whether a container that exits with 0 by itself stays stopped although the pod's policy is `Always`. The pod then
+/// stays `Running`, because its controller would replace one that has succeeded.
+pub(crate) fn may_complete(pod: &Pod) -> bool {
+    let annotation = pod.metadata.annotations.as_ref().and_then(|all| all.get(MAY_COMPLETE));
+    annotation.is_some_and(|value| value == "true")
+        && pod.spec.as_ref().is_some_and(|spec| RestartPolicy::of(spec) == RestartPolicy::Always)
+}
+
 /// Converts a timestamp to a Kubernetes time, which has whole seconds.
 pub fn kube_time(at: Timestamp) -> Time {
     Time(Timestamp::from_second(at.as_second()).unwrap_or(at))
@@ -452,9 +463,19 @@ fn outcome(facts: &Facts<'_>) -> &'static str {
         "Running"
     } else if any(|view| view.ended().is_some_and(|how| how.exit_code != 0)) {
         "Failed"
+    } else if may_complete(facts.pod) {
+        "Running"
     } else {
         "Succeeded"
     }
+}
+
+/// Whether a container has completed, and its pod can be ready without it. One with ports or a readiness probe is a
+/// server, whose absence is an outage.
+fn is_done(pod: &Pod, spec: &Container, view: &ContainerView) -> bool {
+    let is_server = spec.readiness_probe.is_some() || spec.ports.iter().flatten().next().is_some();
+    let has_completed = !view.again && view.terminated().is_some_and(|how| how.exit_code == 0);
+    has_completed && !is_server && may_complete(pod)
 }
 
 struct Conditions<'a> {
@@ -489,7 +510,7 @@ impl Conditions<'_> {
         let sidecars = init_specs.iter().zip(facts.init).filter(|(_, view)| view.sidecar);
         let unready: Vec<&str> = sidecars
             .chain(spec.containers.iter().zip(facts.containers))
-            .filter(|(_, view)| !view.ready)
+            .filter(|(spec, view)| !view.ready && !is_done(facts.pod, spec, view))
             .map(|(spec, _)| &*spec.name)
             .collect();
         let why = match ended {

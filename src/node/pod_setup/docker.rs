@@ -1,11 +1,29 @@
-//! Two things that Docker does and a pod spec cannot express, as annotations of a pod. Compose files need them.
+//! What Docker does and a pod spec cannot express, as labels and annotations of a pod. Compose files need it.
+use std::net::IpAddr;
+use std::path::PathBuf;
+
 use k8s_openapi::api::core::v1::{Container, Pod};
+use phalanx_network::dns::docker::redirect;
 use phalanx_runtime::RuntimeError;
 
 /// Replaces the image's `USER`, so it may be a name. `runAsUser` and `runAsNonRoot` still apply.
 const USER: &str = "phalanx.dev/user";
 /// The volumes that get the image's files while they are empty, separated by commas.
 const FILL_VOLUMES: &str = "phalanx.dev/fill-volumes";
+/// The label of a Compose project's pods.
+const PROJECT: &str = "phalanx.dev/compose-project";
+
+/// Lets a project's pod reach the cluster's name server at Docker's address. Few pods need that, so it starts anyway.
+pub(super) async fn serve_resolver(pod: &Pod, namespace: PathBuf, addresses: &[IpAddr], servers: &[IpAddr]) {
+    let first_v4 = |all: &[IpAddr]| all.iter().find_map(|ip| if let IpAddr::V4(ip) = ip { Some(*ip) } else { None });
+    let is_compose = pod.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(PROJECT));
+    let Some((address, server)) = first_v4(addresses).zip(first_v4(servers)).filter(|_| is_compose) else { return };
+
+    let redirected = tokio::task::spawn_blocking(move || redirect(&namespace, address, server)).await;
+    if let Err(error) = redirected.unwrap_or_else(|error| Err(error.into())) {
+        tracing::warn!(pod = pod.metadata.name, %error, "cannot serve Docker's resolver at 127.0.0.11 in the pod");
+    }
+}
 
 /// A runtime with its own images reads `USER` there, so `runAsNonRoot` would be checked against the wrong user.
 pub(super) fn user(pod: &Pod, has_own_images: bool) -> Result<Option<&String>, RuntimeError> {

@@ -397,3 +397,19 @@ proptest::proptest! {
         }
     }
 }
+
+#[test]
+fn a_pod_that_may_complete_keeps_running_and_is_ready_unless_it_serves() {
+    let mut pod = pod("Always", 0, 1);
+    pod.metadata.annotations = Some([(MAY_COMPLETE.to_owned(), "true".to_owned())].into());
+    let state = |pod: &Pod, word: &str| {
+        let status = status_with(pod, &views("OnFailure", &[word]));
+        let ready = status.conditions.unwrap().into_iter().find(|condition| condition.type_ == "Ready").unwrap();
+        format!("{} {}", status.phase.unwrap(), ready.status)
+    };
+    assert_eq!(state(&pod, "ok"), "Running True");
+    assert_eq!(state(&pod, "bad"), "Running False");
+
+    pod.spec.as_mut().unwrap().containers[0].readiness_probe = Some(Default::default());
+    assert_eq!(state(&pod, "ok"), "Running False");
+}
