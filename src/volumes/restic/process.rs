@@ -111,7 +111,9 @@ impl Errors {
     }
 
     fn note(&mut self, line: &str) {
-        let line = line.trim();
+        // With `--json`, newer versions wrap their last error.
+        let wrapped: serde_json::Value = serde_json::from_str(line).unwrap_or_default();
+        let line = wrapped["message"].as_str().unwrap_or(line).trim();
         let message = || line.chars().filter(|letter| !letter.is_control()).take(MESSAGE_CHARS_MAX).collect();
 
         if line.starts_with("error: ") && line.ends_with(": no such file or directory") {
@@ -285,6 +287,45 @@ mod tests {
 
         errors.note("error: read data/table: input/output error");
         assert!(!errors.are_vanished_files());
+    }
+
+    #[test]
+    fn errors_that_callers_handle_are_recognized_in_every_version() {
+        let error = |line: &str| {
+            let mut errors = Errors::default();
+            errors.note(line);
+            let status = std::os::unix::process::ExitStatusExt::from_raw(1 << 8);
+            Output { status, text: String::new(), errors }.success().unwrap_err()
+        };
+
+        let wrapped = r#"{"message_type":"exit_error","code":12,"message":"Fatal: wrong password or no key found"}"#;
+        assert!(matches!(error(wrapped), ResticError::WrongPassword));
+        assert!(matches!(error("Fatal: wrong password or no key found"), ResticError::WrongPassword));
+        let locked = "unable to create lock in backend: repository is already locked by PID 7 on n1 by root";
+        assert!(matches!(error(locked), ResticError::Locked));
+    }
+
+    #[tokio::test]
+    async fn restic_ends_with_its_future() {
+        if find_program("restic").is_none() {
+            return phalanx_test_support::skip("restic");
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let left = dir.path().join("restic/of-a-killed-node");
+        fs::create_dir_all(&left).unwrap();
+        let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let repository = format!("--repo=rest:http://{}/", silent.local_addr().unwrap());
+
+        let invocation = Invocation::new(dir.path(), &["snapshots", &repository]).password("hush");
+        let mut connection = tokio::select! {
+            accepted = silent.accept() => accepted.unwrap().0,
+            output = run("n1", invocation) => panic!("{:?}", output.and_then(Output::success)),
+        };
+
+        let mut request = Vec::new();
+        let closed = tokio::time::timeout(std::time::Duration::from_secs(30), connection.read_to_end(&mut request));
+        assert!(closed.await.is_ok());
+        assert!(!left.exists());
     }
 
     #[test]

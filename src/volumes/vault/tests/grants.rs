@@ -27,9 +27,9 @@ impl Client<'_> {
         let Ok(mut stream) = protocol::open(self.transport, "s1", &opening).await else { return String::new() };
 
         let _ = stream.send.write_all(format!("{request} HTTP/1.1\r\n{headers}\r\n\r\n{body}").as_bytes()).await;
-        let mut response = String::new();
-        let _ = stream.recv.read_to_string(&mut response).await;
-        response
+        let mut response = Vec::new();
+        let _ = AsyncReadExt::read_to_end(&mut stream.recv, &mut response).await;
+        String::from_utf8_lossy(&response).into_owned()
     }
 
     async fn status(&self, request: &str, body: &str) -> Option<u16> {
