@@ -34,7 +34,7 @@ impl Asker {
     /// core group. Returns `None` if no server responds.
     pub fn list(&self, resource: &str) -> Option<Vec<Value>> {
         let path = match resource.split_once('.') {
-            None if resource == "nodes" => "/api/v1/nodes".to_owned(),
+            None if matches!(resource, "nodes" | "persistentvolumes") => format!("/api/v1/{resource}"),
             None => format!("/api/v1/namespaces/default/{resource}"),
             Some((plural, group)) => format!("/apis/{group}/v1/namespaces/default/{plural}"),
         };

@@ -250,8 +250,9 @@ fn a_claim_is_saved_and_restored_only_on_request_and_only_for_its_namespace() {
     world.apply(
         &claim("foreign", on_h1, source).replace(r#""name":"foreign""#, r#""name":"foreign","namespace":"other""#),
     );
-    world.wait_for("a refusal", |world| data_status(world, "foreign").contains("has no backup"));
-    assert_eq!(named(&world, "persistentvolumeclaims", "foreign")["status"]["phase"], "Pending");
+    let foreign = |world: &World| world.phalanx(0, &words("get pvc foreign -n other -o json"));
+    world.wait_for("a refusal", |world| foreign(world).contains("has no backup"));
+    assert!(foreign(&world).contains("Pending"));
 
     // A claim that has its data is never overwritten.
     let kept = directory(&world, "data");
