@@ -58,7 +58,14 @@ pub(super) async fn list(client: &ApiClient, claim: Option<&str>, global: &Globa
 /// Reads the backups of the client's namespace, or of one claim name in it, oldest first.
 pub(super) async fn snapshots(client: &ApiClient, claim: Option<&str>) -> Result<Vec<Snapshot>, CliError> {
     let selection = query(&[("claim", claim.unwrap_or_default())]);
-    let list = client.get(&format!("{BACKUPS_PATH}/{}{selection}", client.namespace)).await?;
+    let list = match client.get(&format!("{BACKUPS_PATH}/{}{selection}", client.namespace)).await {
+        // A server that knows the path reports its errors as a `Status`.
+        Err(CliError::Server { code: 404, reason, .. }) if reason != "NotFound" => {
+            return Err(CliError::new("the server runs a version without volume backups; upgrade all servers"));
+        }
+        answer => answer?,
+    };
+
     list_at(&list, "/items").iter().map(|item| Ok(Snapshot::deserialize(item)?)).collect()
 }
 
