@@ -31,7 +31,7 @@ pub(super) fn read(path: &Path) -> Result<HashMap<String, String>, CredentialsEr
     }
 
     let text = phalanx_yaml::text(&bytes).map_err(|_| unreadable(io::Error::other("it is not a text file")))?;
-    parse(&text, path)
+    parse(text.trim_start_matches('\u{feff}'), path)
 }
 
 fn parse(text: &str, path: &Path) -> Result<HashMap<String, String>, CredentialsError> {

@@ -164,7 +164,7 @@ fn handle(state: &mut State, head: &hyper::http::request::Parts, body: Bytes) ->
     let pairs: Vec<(&str, &str)> = query.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
     let header = |name: &str| head.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let names = head.headers.keys().map(hyper::header::HeaderName::as_str);
-    let names = names.filter(|name| *name == "host" || name.starts_with("x-amz-"));
+    let names = names.filter(|name| matches!(*name, "host" | "range") || name.starts_with("x-amz-"));
     let headers: Vec<(&str, &str)> = names.map(|name| (name, header(name))).collect();
     let digest = fingerprint(&body);
     let signed = AwsRequest {
