@@ -180,18 +180,19 @@ async fn in_place(client: &ApiClient, name: &str, args: &RestoreArgs) -> Result<
         return Err(CliError::new(format!("the claim {name} has not been used, so it has lost no data; {into_new}")));
     }
 
-    let (source, done) = match &args.snapshot {
-        _ if args.empty => ("nothing", "starts empty"),
-        _ if args.from_directory => ("directory", "restored"),
-        Some(id) => (id.as_str(), "restored"),
-        None => (LATEST, "restored"),
+    let source = match &args.snapshot {
+        _ if args.empty => "nothing",
+        _ if args.from_directory => "directory",
+        Some(id) => id.as_str(),
+        None => LATEST,
     };
     let path = claim_path(&client.namespace, name);
     let request = json!({RESTORE: source, RESTORE_NODE: args.node});
     let results = Requests::set(client, RESTORE, vec![(path, request)]).await?.served_on(&claims, "Restoring").await?;
 
     results.iter().try_for_each(|claim| match outcome(claim) {
-        Outcome::Restored => println(&format!("{} {done}", claim.key())),
+        Outcome::Restored if args.empty => println(&format!("{} starts empty", claim.key())),
+        Outcome::Restored => print_restored(claim),
         Outcome::Present => fail_for(&[format!("{} has its data, and was not changed; {into_new}", claim.key())]),
         Outcome::Failed(why) => fail_for(&[format!("{}: {why}", claim.key())]),
     })
@@ -215,7 +216,7 @@ async fn missing(client: &ApiClient, args: &RestoreArgs) -> Result<(), CliError>
         match outcome(claim) {
             Outcome::Restored => {
                 restored += 1;
-                println(&format!("{} restored", claim.key()))?;
+                print_restored(claim)?;
             }
             Outcome::Present => present += 1,
             Outcome::Failed(why) => failures.push(format!("{}: {why}", claim.key())),
@@ -224,6 +225,12 @@ async fn missing(client: &ApiClient, args: &RestoreArgs) -> Result<(), CliError>
 
     println(&format!("{} restored, {present} not missing, {} failed", counted(restored, "claim"), failures.len()))?;
     fail_for(&failures)
+}
+
+/// The leader's message names the backup and its time.
+fn print_restored(claim: &LocalClaim) -> Result<(), CliError> {
+    let message = claim.message_if(DataState::Done).unwrap_or_default();
+    println(&format!("{} restored: {}", claim.key(), phalanx_cli_base::text::harmless(message)))
 }
 
 fn may_lack_data(claim: &LocalClaim) -> bool {

@@ -11,7 +11,7 @@ use phalanx_api::volume_data::{
 use phalanx_node_control::volumes::{held, node_of, place_at};
 use phalanx_pods::volumes::{is_made, local_directory};
 
-use crate::jobs::partial_of;
+use crate::jobs::{PARTIAL, partial_of};
 
 /// The delay before a failed backup is retried. The longer one applies if each attempt may stop the pods.
 const RETRY_S: i64 = 300;
@@ -198,8 +198,9 @@ pub(super) fn abandoned(transfer: Transfer, is_resumable: bool, now_s: i64) -> T
 pub(super) fn switched(volume: &PersistentVolume, to: &Place) -> Option<PersistentVolume> {
     let mut transfer = Transfer::of(volume).filter(|transfer| transfer.to == *to)?;
     let is_paused = annotation(&volume.metadata, PAUSED).is_some();
+    let is_requested = annotation(&volume.metadata, MOVE_TO) == Some(&to.node);
     let is_safe = match transfer.purpose {
-        Purpose::Move => is_paused && transfer.phase == Phase::Verified,
+        Purpose::Move => is_paused && is_requested && transfer.phase == Phase::Verified,
         Purpose::Refill => is_paused && transfer.phase == Phase::Copying,
         Purpose::Fill => transfer.phase == Phase::Copying,
     };
@@ -207,9 +208,11 @@ pub(super) fn switched(volume: &PersistentVolume, to: &Place) -> Option<Persiste
         return None;
     }
 
-    // A missing directory may be on a disk that is only unmounted, and may have newer data than the backup.
     if transfer.purpose == Purpose::Move {
         transfer.leftovers.push(place_of(volume)?);
+    } else {
+        // The missing directory, and the source of an earlier move, may have newer data than the backup.
+        transfer.leftovers.retain(|place| place.path.ends_with(PARTIAL));
     }
     transfer.phase = Phase::Finished;
 

@@ -57,6 +57,19 @@ pub(super) enum Failure {
     NoBackup(String),
     #[error("the claim {claim:?} has no backup {snapshot:?}; see `phalanx volume backups`")]
     NoSnapshot { claim: String, snapshot: String },
+    #[error(
+        "the last backup {last} is not available; start all servers, or restore the older one with --snapshot {found}"
+    )]
+    NotLatest { last: String, found: String },
+    #[error(
+        "the claim has left {0}, which may be newer. Run `phalanx volume restore` with --from-directory, or with \
+         --snapshot, or delete that directory"
+    )]
+    LeftBehind(String),
+    #[error("pod {0} still runs, and may be writing to the old directory; save what it has, and stop it")]
+    StillRunning(String),
+    #[error("the claim has no node yet; create a pod that uses it")]
+    NoPod,
     #[error("no connected node has a directory of this claim")]
     NoDirectory,
     #[error("the claim has left several directories; delete or rename all but one: {0}")]

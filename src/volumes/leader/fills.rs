@@ -1,42 +1,38 @@
 //! Gives data to a claim that has none: a new claim from its data source, or a claim that has lost its directory.
 //!
-//! In a restored cluster, every new claim passes here. The backup may be older than the claim's first life, and its pod
-//! must not start with an empty volume while the data is on some node or in a backup.
+//! In a restored cluster, every new claim passes here, and `earlier` decides whether it may start.
 
-use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use futures::future::join_all;
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use phalanx_actors::Backoff;
 use phalanx_api::Status;
 use phalanx_api::volume_data::{
-    DATA_STATUS, DEFAULT_DIRECTORY, DataSource, DataState, DataStatus, Place, Purpose, RESTORE, RESTORE_NODE, Restore,
-    Transfer, annotate, annotation, recent_restore_s,
+    BackupStatus, DATA_STATUS, DataSource, DataState, Place, Purpose, RESTORE, RESTORE_NODE, Restore, Snapshot,
+    Transfer, annotate, annotation,
 };
-use phalanx_objects::EventType;
+use phalanx_node_control::volumes::{node_of, place_at};
 use phalanx_pods::volumes::{MADE, SELECTED_NODE, capacity, is_made};
 
 use super::error::Failure;
 use super::nodes::{JOB_TIMEOUT, target};
+use super::pods::{has_running_container, is_pending};
 use super::records::{Subject, name, namespace};
-use super::{VolumeData, core, now_s};
-use crate::jobs::{Job, Report};
+use super::{VolumeData, core};
+use crate::jobs::Job;
 use crate::vault::Repository;
 
 /// The delay before a new claim's data source is tried again.
 const RETRY: Backoff = Backoff::doubling(Duration::from_secs(5), Duration::from_secs(600));
 /// The most passes of a clone, which needs one during which its source does not change.
 const CLONE_PASSES: usize = 10;
-/// How long after a restore new claims wait for nodes that have not connected yet.
-const RECONNECT_S: i64 = 120;
 
 /// Where the data comes from.
 enum Source {
     Backup {
         repository: Repository,
-        snapshot: String,
+        snapshot: Snapshot,
     },
     /// A directory, with its volume if it has one.
     Directory(Place, Option<Subject>),
@@ -69,7 +65,16 @@ impl VolumeData {
 
     async fn fill_new(&self, subject: &Subject, claim: &PersistentVolumeClaim) -> Result<(), Failure> {
         let request = annotation(&claim.metadata, RESTORE).and_then(Restore::parse);
-        let source = match (request, claim.spec.as_ref().and_then(DataSource::of)) {
+        let named = claim.spec.as_ref().and_then(DataSource::of);
+        if request.is_none() && named.is_some() && self.restored_s().await.is_some() {
+            self.require_no_orphans(claim).await?;
+        }
+        // The scheduler selects another node when the first one is removed.
+        let Some(node) = annotation(&claim.metadata, SELECTED_NODE) else {
+            return if request.is_some() { Err(Failure::NoPod) } else { Ok(()) };
+        };
+
+        let source = match (request, named) {
             (Some(request), _) => self.requested(claim, request).await?,
             (None, Some(DataSource::Backup { claim: of, snapshot })) => self.backup(claim, of, snapshot).await?,
             (None, Some(DataSource::Claim(of))) => self.original(subject, claim, of)?,
@@ -77,11 +82,9 @@ impl VolumeData {
             (None, None) => return Ok(()),
         };
         if let Source::Nothing = source {
-            return Ok(self.leave_empty(subject.name(), claim).await?);
+            return self.leave_empty(subject, claim, node).await;
         }
 
-        // The scheduler selects another node if the first one is removed.
-        let node = annotation(&claim.metadata, SELECTED_NODE).ok_or(Failure::Canceled)?;
         let to = self.begin(subject.name(), claim, Purpose::Fill, node).await?;
         let message = self.copy(&source, &to, subject, claim).await?;
 
@@ -123,6 +126,11 @@ impl VolumeData {
             return Ok(None);
         }
 
+        // A container keeps its mount of a directory that was renamed, or of a disk that was detached.
+        if let Some(pod) = self.pods_of(claim).iter().find(|pod| has_node && has_running_container(pod)) {
+            return Err(Failure::StillRunning(name(&**pod).to_owned()));
+        }
+
         let node = match annotation(&claim.metadata, RESTORE_NODE) {
             _ if has_node => old.node.as_str(),
             Some(node) => node,
@@ -147,6 +155,9 @@ impl VolumeData {
         }
 
         self.switch(volume, &to).await?;
+
+        // A pod that has run before would keep waiting for the old directory.
+        self.replace_idle(claim, |pod| !is_pending(pod) && !has_running_container(pod)).await?;
         Ok(Some(message))
     }
 
@@ -159,7 +170,10 @@ impl VolumeData {
         claim: &PersistentVolumeClaim,
     ) -> Result<String, Failure> {
         let origin = match source {
-            Source::Backup { repository, snapshot } => format!("the backup {snapshot} of {}", repository.claim),
+            Source::Backup { repository, snapshot } => {
+                let time = Timestamp::from_second(snapshot.time_s).unwrap_or_default();
+                format!("the backup {} of {} from {time}", snapshot.id, repository.claim)
+            }
             Source::Directory(_, Some(Subject { claim: Some(claim), .. })) => format!("the claim {}", name(&**claim)),
             Source::Directory(place, _) => format!("{} on {}", place.path, place.node),
             Source::Nothing => return Err(Failure::NotNew),
@@ -169,9 +183,9 @@ impl VolumeData {
         let _turn = self.nodes.turn(&to.node).await;
 
         if let Source::Backup { repository, snapshot } = source {
-            let grant = self.vaults.for_restore(repository, snapshot, &to.node).await?;
+            let grant = self.vaults.for_restore(repository, &snapshot.id, &to.node).await?;
             let into = target(to, &subject.volume);
-            let job = Job::Restore { access: grant.access(), snapshot: snapshot.clone(), into };
+            let job = Job::Restore { access: grant.access(), snapshot: snapshot.id.clone(), into };
             self.nodes.run(&to.node, &job, JOB_TIMEOUT).await?;
         }
 
@@ -192,13 +206,20 @@ impl VolumeData {
 
     async fn requested(&self, claim: &PersistentVolumeClaim, request: Restore<'_>) -> Result<Source, Failure> {
         match request {
-            Restore::Backup(snapshot) => self.backup(claim, name(claim), snapshot).await,
+            Restore::Backup(Some(id)) => self.backup(claim, name(claim), Some(id)).await,
+            Restore::Backup(None) => {
+                self.require_no_orphans(claim).await?;
+                self.backup(claim, name(claim), None).await
+            }
             Restore::Nothing => Ok(Source::Nothing),
-            Restore::Directory => match self.orphans(claim).await.as_slice() {
-                [] => Err(Failure::NoDirectory),
-                [place] => Ok(Source::Directory(place.clone(), None)),
-                places => Err(Failure::Directories(listed(places))),
-            },
+            Restore::Directory => {
+                let orphans = self.orphans(claim).await;
+                match orphans.places.as_slice() {
+                    [] => Err(Failure::NoDirectory),
+                    [place] => Ok(Source::Directory(place.clone(), None)),
+                    _ => Err(Failure::Directories(orphans.listed())),
+                }
+            }
         }
     }
 
@@ -207,13 +228,15 @@ impl VolumeData {
         let repository = Repository { namespace: namespace(claim).to_owned(), claim: of.to_owned() };
         let snapshots = self.vaults.snapshots(&repository).await?;
 
-        // restic prints short and long IDs.
-        let found = snapshots.into_iter().rfind(|snapshot| id.is_none_or(|id| id.starts_with(&snapshot.id)));
-        match (found, id) {
-            (Some(snapshot), _) => Ok(Source::Backup { repository, snapshot: snapshot.id }),
-            (None, Some(id)) => Err(Failure::NoSnapshot { claim: of.to_owned(), snapshot: id.to_owned() }),
-            (None, None) => Err(Failure::NoBackup(of.to_owned())),
-        }
+        let snapshot = match id {
+            // restic prints short and long IDs.
+            Some(id) => snapshots
+                .into_iter()
+                .find(|snapshot| id.starts_with(&snapshot.id))
+                .ok_or_else(|| Failure::NoSnapshot { claim: of.to_owned(), snapshot: id.to_owned() })?,
+            None => latest(snapshots, of, self.cached_claim(namespace(claim), of).as_deref())?,
+        };
+        Ok(Source::Backup { repository, snapshot })
     }
 
     /// Finds the claim that a clone is made of.
@@ -232,91 +255,73 @@ impl VolumeData {
         }
     }
 
-    /// Whether a new claim without a source may have an empty volume. If an earlier claim has left data, reports that.
-    async fn may_start_empty(&self, claim: &PersistentVolumeClaim) -> Result<bool, Status> {
-        // It was held before, or a restore has failed. Only its user can decide now.
-        if let Some(status) = DataStatus::of(claim) {
-            if status.state == DataState::Copying {
-                self.report(claim, DataState::Failed, format!("cannot fill the volume: {}", Failure::Canceled)).await?;
-            }
-            return Ok(false);
-        }
-
-        let namespaces = self.watches.namespaces.informer();
-        namespaces.synced().await;
-        let system = namespaces.get("kube-system");
-        let Some(restored_s) = system.and_then(|system| recent_restore_s(&system.metadata, now_s())) else {
-            return Ok(true);
+    /// Turns a waiting volume into an ordinary new one on `node`.
+    async fn leave_empty(&self, subject: &Subject, claim: &PersistentVolumeClaim, node: &str) -> Result<(), Failure> {
+        let elsewhere = match node_of(&subject.volume) == Some(node) {
+            true => None,
+            false => Some(self.begin(subject.name(), claim, Purpose::Fill, node).await?),
         };
-
-        let orphans = self.orphans(claim).await;
-        let repository = Repository { namespace: namespace(claim).to_owned(), claim: name(claim).to_owned() };
-        let (left, flag) = match self.vaults.latest_s(&repository).await {
-            _ if !orphans.is_empty() => (listed(&orphans), " --from-directory"),
-            Ok(Some(made_s)) if made_s <= restored_s => ("backups".to_owned(), ""),
-            result => {
-                if let Err(error) = result {
-                    // An outage of the destination must not block every new claim for a month.
-                    let message = format!("cannot check for backups of an earlier claim with this name: {error}");
-                    self.writer.note(claim, EventType::Warning, "BackupsUnknown", &message);
-                }
-                let nodes = self.watches.nodes.informer().objects();
-                let is_absent = |node: &str| matches!(self.nodes.directory(node), Err(Failure::Unreachable(_)));
-                return Ok(now_s() - restored_s >= RECONNECT_S || !nodes.iter().any(|node| is_absent(name(&**node))));
-            }
-        };
-
-        let command = format!("phalanx volume restore {} -n {}", name(claim), namespace(claim));
-        let message = format!(
-            "before the cluster was restored, a claim with this name left {left}. Get that data with \
-             `{command}{flag}`, or start without it with `{command} --empty`"
-        );
-        self.report(claim, DataState::Missing, message).await?;
-        Ok(false)
-    }
-
-    /// The directories that are named after a claim, but belong to no other volume. Nodes that do not answer are skipped.
-    async fn orphans(&self, claim: &PersistentVolumeClaim) -> Vec<Place> {
-        let nodes = self.watches.nodes.informer().objects();
-        let searches = nodes.iter().map(|node| name(&**node)).map(async |node| {
-            let parents = [self.nodes.directory(node).ok(), self.class_path(claim), Some(DEFAULT_DIRECTORY.to_owned())];
-            let parents = parents.into_iter().flatten().map(PathBuf::from).collect();
-            let job = Job::Find { parents, namespace: namespace(claim).to_owned(), claim: name(claim).to_owned() };
-            match self.nodes.ask(node, &job).await {
-                Ok(Report::Found(paths)) => paths.into_iter().map(|path| (path, node.to_owned())).collect(),
-                _ => Vec::new(),
-            }
-        });
-
-        // Nodes on one machine report the same path.
-        let mut found: BTreeMap<String, String> = join_all(searches).await.into_iter().flatten().collect();
-        let is_own = |volume: &PersistentVolume| core::volume_names(claim).any(|own| own == name(volume));
-        for volume in self.watches.volumes.informer().some(|volume| !is_own(volume)) {
-            let leftovers = Transfer::of(&volume).map(|transfer| transfer.leftovers).unwrap_or_default();
-            for place in leftovers.into_iter().chain(core::place_of(&volume)) {
-                found.remove(&place.path);
-            }
-        }
-        found.into_iter().map(|(path, node)| Place { node, path }).collect()
-    }
-
-    /// Turns a waiting volume into an ordinary new one.
-    async fn leave_empty(&self, volume: &str, claim: &PersistentVolumeClaim) -> Result<(), Status> {
         if annotation(&claim.metadata, DATA_STATUS).is_some() || annotation(&claim.metadata, RESTORE).is_some() {
             self.report(claim, DataState::Done, "the claim starts empty".to_owned()).await?;
         }
 
-        let changed = self.change(None, volume, |stored: &mut PersistentVolume| {
+        let changed = self.change(None, subject.name(), |stored: &mut PersistentVolume| {
             let Some(transfer) = Transfer::of(stored) else { return false };
             core::discarded(transfer, false).write_to(stored);
             annotate(&mut stored.metadata, MADE, None);
+            if let Some(place) = &elsewhere {
+                place_at(stored, place);
+            }
             true
         });
-        changed.await.map(drop)
+        Ok(changed.await.map(drop)?)
     }
 }
 
-fn listed(places: &[Place]) -> String {
-    let all: Vec<String> = places.iter().map(|place| format!("{} on {}", place.path, place.node)).collect();
-    all.join(", ")
+/// Selects the latest backup of the claim with the name `of`. `saved` is that claim, if it exists.
+fn latest(snapshots: Vec<Snapshot>, of: &str, saved: Option<&PersistentVolumeClaim>) -> Result<Snapshot, Failure> {
+    // A claim that has had data of its own must not get that of a deleted claim with its name.
+    let bound = saved.filter(|claim| claim.spec.as_ref().is_some_and(|spec| spec.volume_name.is_some()));
+    let belongs = |snapshot: &Snapshot| {
+        bound.is_none_or(|claim| {
+            let created_s = claim.metadata.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second());
+            claim.metadata.uid.as_ref() == Some(&snapshot.claim_uid) || snapshot.time_s > created_s
+        })
+    };
+    let snapshot = snapshots.into_iter().rfind(belongs).ok_or_else(|| Failure::NoBackup(of.to_owned()))?;
+
+    // It may be in a directory on a server that is down.
+    let last = bound.map(BackupStatus::of).unwrap_or_default();
+    if last.snapshot != snapshot.id && last.made_s > snapshot.time_s {
+        return Err(Failure::NotLatest { last: last.snapshot, found: snapshot.id });
+    }
+    Ok(snapshot)
+}
+
+#[cfg(test)]
+mod tests {
+    use phalanx_api::volume_data::BACKUP_STATUS;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn latest_is_never_an_older_backup_or_that_of_a_deleted_claim() {
+        let snapshot = |id: &str, uid: &str, time_s| Snapshot {
+            id: id.to_owned(),
+            claim_uid: uid.to_owned(),
+            time_s,
+            ..Snapshot::default()
+        };
+        let status = json!({"snapshot": "second", "madeS": 200}).to_string();
+        let metadata =
+            json!({"uid": "own", "creationTimestamp": "1970-01-01T00:01:00Z", "annotations": {BACKUP_STATUS: status}});
+        let claim = serde_json::from_value(json!({"metadata": metadata, "spec": {"volumeName": "pv"}})).unwrap();
+        let all = [snapshot("deleted", "other", 10), snapshot("first", "own", 100), snapshot("second", "own", 200)];
+
+        assert_eq!(latest(all.to_vec(), "db", Some(&claim)).unwrap().id, "second");
+        assert!(matches!(latest(all[..2].to_vec(), "db", Some(&claim)), Err(Failure::NotLatest { .. })));
+        assert!(matches!(latest(all[..1].to_vec(), "db", Some(&claim)), Err(Failure::NoBackup(_))));
+        assert_eq!(latest(all[..1].to_vec(), "db", None).unwrap().id, "deleted");
+    }
 }

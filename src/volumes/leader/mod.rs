@@ -4,11 +4,13 @@
 //! core      what to do next (pure)          moves     to another node
 //! records   reads and conditional writes    fills     clones and restores
 //! nodes     jobs on the nodes               backups
-//! pods      stops them; placement           upkeep    leftovers, and missing directories
+//! pods      stops them                      earlier   what a claim has left behind
+//! placement whether they can follow         upkeep    leftovers, and missing directories
 //! ```
 
 mod backups;
 mod core;
+mod earlier;
 mod error;
 mod fills;
 mod moves;

@@ -14,10 +14,12 @@ use phalanx_api::Status;
 use phalanx_api::volume_data::{DataState, MOVE_TO, Phase, Purpose, Transfer, annotate, annotation, is_being_filled};
 use phalanx_node_control::volumes::node_of;
 use phalanx_objects::EventType;
+use phalanx_pods::node_name;
 use phalanx_pods::volumes::{claims_of, is_made};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::error::Failure;
+use super::pods::is_pending;
 use super::records::{Subject, name, namespace};
 use super::{VolumeData, core, placement};
 
@@ -32,7 +34,7 @@ const SIBLING_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const SIBLING_PASS_TIMEOUT: Duration = Duration::from_secs(900);
 const SIBLING_POLL: Duration = Duration::from_millis(25);
 
-/// Another local-path volume of a pod that uses the moving one.
+/// Another local-path volume that pods tie to the moving one.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Sibling {
     volume: String,
@@ -67,7 +69,8 @@ impl VolumeData {
                 self.report(claim, DataState::Failed, message).await?;
             }
             _ => {
-                self.remove_stranded(claim, target).await?;
+                // Such a pod was bound to the old node while the volume was paused, and has never started.
+                self.replace_idle(claim, |pod| node_name(pod) != Some(target) && is_pending(pod)).await?;
                 self.report(claim, DataState::Done, format!("the volume is now on {target}")).await?;
             }
         }
@@ -115,6 +118,7 @@ impl VolumeData {
         let siblings = self.siblings(claim, &from.node, target).await?;
         self.check_placement(subject, claim, &siblings, target).await?;
 
+        self.discard_unswitched(subject).await?;
         let to = self.begin(volume, claim, Purpose::Move, target).await?;
         progress("copying".to_owned()).await;
         let turn = self.nodes.turn(&from.node).await;
@@ -143,6 +147,28 @@ impl VolumeData {
         self.switch(volume, &to).await
     }
 
+    /// Gives up a copy that got its final name just before its leader died. Pods may have changed the source since.
+    async fn discard_unswitched(&self, subject: &Subject) -> Result<(), Failure> {
+        let Some(earlier) = Transfer::of(&subject.volume).filter(|earlier| earlier.phase == Phase::Verified) else {
+            return Ok(());
+        };
+        // After a restore, the switch may have happened, and the copy be the current data.
+        if self.restored_s().await.is_some() || !self.nodes.has(&earlier.to).await.unwrap_or(false) {
+            return Ok(());
+        }
+        if !self.nodes.has(&subject.place()?).await? {
+            return Ok(());
+        }
+
+        let discarded = self.change_transfer(subject.name(), |mut transfer| {
+            if transfer == earlier {
+                transfer.leftovers.push(earlier.to.clone());
+            }
+            core::discarded(transfer, true)
+        });
+        Ok(discarded.await?)
+    }
+
     /// Returns the volumes that must move with this claim, once all of them have a request.
     async fn siblings(
         &self,
@@ -151,12 +177,14 @@ impl VolumeData {
         target: &str,
     ) -> Result<BTreeSet<Sibling>, Failure> {
         let mut siblings = BTreeSet::new();
-        for pod in self.pods_of(claim) {
+        let mut unvisited = self.pods_of(claim);
+        while let Some(pod) = unvisited.pop() {
             for other in claims_of(&pod).filter(|other| other != name(claim)) {
                 let Some(subject) = self.volume_of(namespace(claim), &other) else { continue };
-                if core::place_of(&subject.volume).is_some_and(|place| place.node == source) && !is_ephemeral(&subject)
-                {
-                    siblings.insert(Sibling { volume: subject.name().to_owned(), claim: other });
+                let is_tied = core::place_of(&subject.volume).is_some_and(|place| place.node == source);
+                let sibling = Sibling { volume: subject.name().to_owned(), claim: other };
+                if is_tied && !is_ephemeral(&subject) && siblings.insert(sibling) {
+                    unvisited.extend(subject.claim.iter().flat_map(|claim| self.pods_of(claim)));
                 }
             }
         }

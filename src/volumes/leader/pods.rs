@@ -99,13 +99,14 @@ impl VolumeData {
         Err(Failure::NotStopped)
     }
 
-    /// Deletes pods that were bound to the old node while their volume was paused. They have never started.
-    pub(super) async fn remove_stranded(&self, claim: &PersistentVolumeClaim, node: &str) -> Result<(), Status> {
-        for pod in self.running(claim) {
-            let is_pending = pod.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Pending");
-            if node_name(&pod) != Some(node) && is_pending && is_replaceable(&pod) {
-                self.writer.delete(&*pod, DeleteOptions::default()).await?;
-            }
+    /// Has the claim's pods recreated that cannot start as they are.
+    pub(super) async fn replace_idle(
+        &self,
+        claim: &PersistentVolumeClaim,
+        is_stuck: impl Fn(&Pod) -> bool,
+    ) -> Result<(), Status> {
+        for pod in self.running(claim).iter().filter(|pod| is_stuck(pod) && is_replaceable(pod)) {
+            self.writer.delete(&**pod, DeleteOptions::default()).await?;
         }
         Ok(())
     }
@@ -133,4 +134,14 @@ impl VolumeData {
 fn is_replaceable(pod: &Pod) -> bool {
     let mut owners = pod.metadata.owner_references.iter().flatten();
     owners.any(|owner| owner.controller == Some(true) && !matches!(owner.kind.as_str(), "Job" | "Node"))
+}
+
+pub(super) fn is_pending(pod: &Pod) -> bool {
+    pod.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Pending")
+}
+
+pub(super) fn has_running_container(pod: &Pod) -> bool {
+    let Some(status) = &pod.status else { return false };
+    let mut containers = status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
+    containers.any(|container| container.state.as_ref().is_some_and(|state| state.running.is_some()))
 }

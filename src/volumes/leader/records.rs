@@ -23,7 +23,13 @@ pub(super) struct Subject {
 
 impl Subject {
     fn new(volume: Arc<PersistentVolume>, claim: Option<Arc<PersistentVolumeClaim>>) -> Self {
-        let claim = claim.filter(|claim| refers_to(&volume, claim) && claim.metadata.deletion_timestamp.is_none());
+        let is_own = |claim: &PersistentVolumeClaim| {
+            // A volume can be reserved by name for a claim that has another one.
+            let bound =
+                claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).filter(|name| !name.is_empty());
+            refers_to(&volume, claim) && bound.is_none_or(|bound| bound == name(&*volume))
+        };
+        let claim = claim.filter(|claim| is_own(claim) && claim.metadata.deletion_timestamp.is_none());
         Self { volume, claim }
     }
 

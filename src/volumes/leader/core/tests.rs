@@ -24,6 +24,7 @@ fn copying(purpose: Purpose, phase: Phase, is_paused: bool) -> (PersistentVolume
     let transfer = Transfer { phase, ..begun(&volume, purpose, "b", "/w/", "1") };
     transfer.write_to(&mut volume);
     annotate(&mut volume.metadata, PAUSED, is_paused.then(|| "moved".to_owned()));
+    annotate(&mut volume.metadata, MOVE_TO, (purpose == Purpose::Move && is_paused).then(|| "b".to_owned()));
     (volume, transfer.to)
 }
 
@@ -41,6 +42,10 @@ fn a_move_switches_only_while_it_is_paused_and_verified() {
 
     let (volume, to) = copying(Purpose::Move, Phase::Verified, true);
     assert_eq!(switched(&volume, &source()), None, "another copy");
+    let mut canceled = volume.clone();
+    annotate(&mut canceled.metadata, MOVE_TO, None);
+    assert_eq!(switched(&canceled, &to), None);
+
     let moved = switched(&volume, &to).unwrap();
     assert_eq!(place_of(&moved).unwrap(), Place { node: "b".to_owned(), path: "/w/pvc-1_shop_db_1".to_owned() });
     assert_eq!(Transfer::of(&moved).unwrap().leftovers, [source()]);
@@ -48,8 +53,9 @@ fn a_move_switches_only_while_it_is_paused_and_verified() {
 }
 
 #[test]
-fn a_restore_never_removes_the_directory_that_was_missing() {
-    let (volume, to) = copying(Purpose::Refill, Phase::Copying, true);
+fn a_restore_never_removes_an_earlier_directory() {
+    let (mut volume, to) = copying(Purpose::Refill, Phase::Copying, true);
+    Transfer { leftovers: vec![source()], ..Transfer::of(&volume).unwrap() }.write_to(&mut volume);
     let restored = switched(&volume, &to).unwrap();
 
     assert_eq!(Transfer::of(&restored), None);
