@@ -15,7 +15,6 @@
 use std::collections::BTreeSet;
 use std::fmt::{self, Display};
 use std::net::{IpAddr, SocketAddr};
-use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -31,8 +30,6 @@ pub const REJECT: &str = "reject";
 const NEAR: u32 = 1 << 16;
 /// The seed of the hash for clients that the kernel has no room to record.
 const SEED: u32 = 0x7068_616c;
-/// The node ports that the API allocates. Users who may have no other must not take ports of 127.0.0.1.
-const ALLOCATED: RangeInclusive<u16> = 30_000..=32_767;
 
 /// The sets and maps of a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -61,12 +58,10 @@ pub enum Place {
     /// The cluster IPs that forward all ports, and their endpoints.
     AllPorts,
     AllPortsEndpoints,
-    /// The node ports that are also served on 127.0.0.1.
-    LoopbackPorts,
 }
 
 impl Place {
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 18] = [
         Self::Services,
         Self::Endpoints,
         Self::NodePorts,
@@ -85,7 +80,6 @@ impl Place {
         Self::NearNodePortMembers,
         Self::AllPorts,
         Self::AllPortsEndpoints,
-        Self::LoopbackPorts,
     ];
 
     /// A table and its sets outlive the agent, so a set whose types change needs a new name.
@@ -109,7 +103,6 @@ impl Place {
             Self::NearNodePortMembers => "node-port-members-near",
             Self::AllPorts => "all-ports",
             Self::AllPortsEndpoints => "all-ports-endpoints",
-            Self::LoopbackPorts => "loopback-ports",
         }
     }
 
@@ -119,7 +112,7 @@ impl Place {
         let endpoint = [address, Type::Port];
         match self {
             Self::Services | Self::Refused => Set::verdict_map(self.name(), &key),
-            Self::NodePorts | Self::RefusedNodePorts | Self::LoopbackPorts => Set::verdict_map(self.name(), &key[1..]),
+            Self::NodePorts | Self::RefusedNodePorts => Set::verdict_map(self.name(), &key[1..]),
             Self::AllPorts => Set::verdict_map(self.name(), &[address]),
             Self::AllPortsEndpoints => Set::map(self.name(), &[address, Type::Number], &[address]),
             Self::Endpoints => Set::map(self.name(), &[address, Type::Protocol, Type::Port, Type::Number], &endpoint),
@@ -381,10 +374,6 @@ pub fn content(port: &ServicePort, ip: Ip) -> Content {
     if let Some(node_port) = port.node_port.filter(|_| port.cluster_ips.iter().any(|address| of(&address))) {
         let key = [protocol, Value::Port(node_port)];
         content.add(Face::NodePort, &key, all.as_ref(), outside.as_ref(), all.is_none());
-        // The nodes are this Service's load balancer. Only the interfaces of local pods route loopback addresses.
-        if ip == Ip::V4 && node_port == port.port && !ALLOCATED.contains(&node_port) {
-            content.lead(Place::LoopbackPorts, Face::NodePort, &key, near.as_ref(), near.as_ref());
-        }
         if port.restricts_node_port() {
             content.guard(Face::NodePort, &key, ranges(&port.source_ranges, ip));
         }

@@ -505,10 +505,6 @@ impl Tables {
         // Only the host itself can address its loopback interface.
         let near = self.node_ip.filter(|of| Ip::of(*of) == ip).map(|of| rule().is(Field::Destination, Value::Ip(of)));
         rules.extend(near.iter().cloned().map(|to| (OUTPUT, to.verdict_from(port, Place::NodePorts.name()))));
-        if ip == Ip::V4 {
-            let to_localhost = rule().is(Field::Destination, Value::Ip(std::net::Ipv4Addr::LOCALHOST.into()));
-            rules.push((OUTPUT, to_localhost.verdict_from(port, Place::LoopbackPorts.name())));
-        }
         // Traffic that stays on this machine needs no masquerading.
         let leaving = |rule: Rule| rule.is_not(Field::DestinationType, LOCAL).masquerade();
         let marked = rule().has(Field::Mark, MASQUERADE_MARK).clear_mark(MASQUERADE_MARK);

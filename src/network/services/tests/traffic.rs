@@ -424,7 +424,7 @@ fn node_ports_work_on_node_address_even_if_loopback() {
 }
 
 #[test]
-fn only_a_port_of_the_nodes_class_is_served_on_localhost() {
+fn no_service_takes_a_port_of_localhost() {
     let Some(node) = Node::new() else { return };
     node.host.run(|| std::fs::write("/proc/sys/net/ipv4/conf/pod-a/route_localnet", "1")).unwrap();
     let published = |port| {
@@ -433,7 +433,7 @@ fn only_a_port_of_the_nodes_class_is_served_on_localhost() {
     };
 
     node.replace(vec![published(8000)]);
-    assert_eq!(names(&answers(&node.host, "127.0.0.1:8000", 20)), "a");
+    assert_eq!(node.host.ask("127.0.0.1:8000").unwrap_err(), ErrorKind::ConnectionRefused);
     node.replace(vec![published(30_080)]);
     assert_eq!(node.host.ask("127.0.0.1:30080").unwrap_err(), ErrorKind::ConnectionRefused);
 }
