@@ -79,6 +79,12 @@ pub async fn run(args: ConvertArgs, global: &Global) -> Result<(), CliError> {
     print(&printed.join("---\n"))
 }
 
+/// Returns why Phalanx `version` must not apply these converted objects, if it must not.
+pub fn unsupported(objects: &[Value], version: &str) -> Option<String> {
+    let (object, part) = objects.iter().find_map(|object| Some((object, upgrade::too_new(object)?)))?;
+    upgrade::is_old(version).then(|| format!("service {} needs Phalanx 0.1.6 or later for {part}", name(object)))
+}
+
 /// Returns a directory's Compose files, as Docker chooses them.
 fn select(directory: &Path) -> Result<Selection, CliError> {
     phalanx_compose::select(directory, &own_environment()).map_err(CliError::new)
@@ -290,11 +296,12 @@ impl Projects {
         {
             let (shown, namespace) = (old.resource.display(&old.name), &old.namespace);
             let removal = format!("`phalanx delete all,cm,secret -n {namespace} -l {SERVICE}={}`", old.name);
-            let is_new = |new: &&Intent| new.namespace == *namespace && !self.exists(new);
-            // A renamed database would run twice on one volume.
-            if let Some(claim) =
-                self.wanted.iter().filter(is_new).find_map(|new| live::shared_claim(&old.object, &new.object))
-            {
+            let gained = |new: &Intent| {
+                let before = self.live.iter().find(|it| is_same(it, new)).map_or(&Value::Null, |it| &it.object);
+                live::gained_claim(&old.object, before, &new.object)
+            };
+            // A database that was renamed, or moved into another service's pod, would run twice on one volume.
+            if let Some(claim) = self.wanted.iter().filter(|new| new.namespace == *namespace).find_map(gained) {
                 return Err(CliError::new(format!(
                     "{shown} is no longer in the project but uses the volume {claim}, so nothing was changed; remove \
                      it with {removal}"
@@ -317,6 +324,7 @@ impl Projects {
                 )));
             }
         }
+        self.warn_of_old_nodes(client).await;
         if self.wanted.iter().all(|new| new.object["spec"]["loadBalancerClass"].is_null()) {
             return Ok(());
         }
@@ -335,7 +343,44 @@ impl Projects {
                 )));
             }
         }
+        self.warn_of_localhost();
         Ok(())
+    }
+
+    /// Names the newly published ports, which Docker would serve on 127.0.0.1 too.
+    fn warn_of_localhost(&self) {
+        let is_published = |new: &&Intent| new.object["spec"]["loadBalancerClass"].is_string();
+        for new in self.wanted.iter().filter(is_published).filter(|new| !self.exists(new)) {
+            remark(&format!(
+                "Warning: service/{} answers on the nodes' addresses, and on 127.0.0.1 only in a local cluster; for \
+                 a program on the pod's node, publish 127.0.0.1:PORT:PORT",
+                new.name
+            ));
+        }
+    }
+
+    /// Names the services that a node of an old version would restart after they have succeeded.
+    async fn warn_of_old_nodes(&self, client: &ApiClient) {
+        let tasks = self.wanted.iter().filter(|new| upgrade::may_complete(&new.object));
+        let tasks: Vec<&str> = tasks.map(|new| new.name.as_str()).collect();
+        if tasks.is_empty() {
+            return;
+        }
+
+        // A user who may not list nodes is not warned.
+        let Ok(nodes) = client.get("/api/v1/nodes").await else { return };
+        for node in text::list_at(&nodes, "/items") {
+            let version = str_at(node, "/status/nodeInfo/kubeletVersion").split_once("+phalanx.");
+            if let Some((_, version)) = version.filter(|(_, version)| upgrade::is_old(version)) {
+                remark(&format!(
+                    "Warning: the node {} runs Phalanx {version}, which restarts {} even after success, despite \
+                     `restart: on-failure`; upgrade all nodes",
+                    name(node),
+                    tasks.join(", ")
+                ));
+                return;
+            }
+        }
     }
 
     /// Undoes the changes of an object that would separate a running service from its data.

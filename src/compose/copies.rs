@@ -105,6 +105,17 @@ impl Tree {
                  container; with `user: root`, they keep their mode"
             ));
         }
+
+        // The image's user is unknown here.
+        let is_private = |file: &&File| (file.mode >> 6) & !file.mode & 0o5 != 0;
+        if let Some(file) = self.files.iter().find(is_private).filter(|_| is_root.is_none()) {
+            let path = if file.path.is_empty() { shown.to_owned() } else { format!("{shown}/{}", file.path) };
+            key.warn(format!(
+                "the copy of {path} belongs to root and keeps the mode {:o}, so an image that runs as another user \
+                 cannot use it; set `user` to the image's user, even if that is root",
+                file.mode
+            ));
+        }
         Ok(())
     }
 

@@ -72,11 +72,16 @@ pub fn must_rerun(live: &Value, wanted: &Value) -> bool {
 
 /// A claim that both workloads mount.
 pub fn shared_claim<'a>(one: &'a Value, other: &Value) -> Option<&'a str> {
+    gained_claim(one, &Value::Null, other)
+}
+
+/// A claim of `one` that another workload mounts in its form `after`, but not in its form `before`.
+pub fn gained_claim<'a>(one: &'a Value, before: &Value, after: &Value) -> Option<&'a str> {
     fn claims(workload: &Value) -> impl Iterator<Item = &str> {
         let volumes = items(&workload["spec"]["template"]["spec"]["volumes"]);
         volumes.filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str())
     }
-    claims(one).find(|claim| claims(other).any(|own| own == *claim))
+    claims(one).find(|claim| claims(after).any(|own| own == *claim) && claims(before).all(|own| own != *claim))
 }
 
 /// A path at which `live` mounts a claim and `wanted` a read-only copy, as when files appear in an empty `./data`.

@@ -68,6 +68,52 @@ fn replicas_keep_the_claim_that_an_earlier_version_made_them_share() {
 }
 
 #[test]
+fn the_claim_of_a_job_is_not_taken_for_a_shared_one() {
+    let mut set = replicas_with("{name: 'data-{{.Task.Slot}}'}").unwrap().last().clone();
+    let running = set.clone();
+    let claim = |name: &str| json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name}});
+    let of_job = claim("data----task-slot");
+
+    assert_eq!(upgrade::adapt(&mut set, &[&of_job, &running]), [""; 0]);
+    assert_eq!(upgrade::adapt(&mut set, &[&of_job, &claim("data----task-slot-db-0")]), [""; 0]);
+    assert_eq!(set, running);
+}
+
+#[test]
+fn a_global_service_gets_no_claim_template() {
+    let services = "services: {db: {image: a, deploy: {mode: global}, volumes: ['data:/data']}}";
+    let refused = file(&(services.to_owned() + "\nvolumes: {data: {name: 'data-{{.Task.Slot}}'}}"));
+    assert!(refused.unwrap_err().message.contains("in a global service"));
+}
+
+#[test]
+fn only_a_claim_that_a_workload_did_not_mount_is_gained() {
+    let with = web("volumes: ['data:/a']").unwrap().last().clone();
+    let without = web("scale: 1").unwrap().last().clone();
+
+    assert_eq!(live::gained_claim(&with, &without, &with), Some("shop-data"));
+    assert_eq!(live::gained_claim(&with, &with, &with), None);
+}
+
+#[test]
+fn what_old_versions_lack_is_named() {
+    assert_eq!(["0.1.5", "0.1.6", "0.1.10", "next"].map(upgrade::is_old), [true, false, false, false]);
+    assert_eq!(upgrade::too_new(web("restart: on-failure").unwrap().last()), Some("`restart: on-failure`"));
+    assert_eq!(upgrade::too_new(web("volumes: ['data:/a']").unwrap().last()), None);
+}
+
+#[test]
+fn a_private_copy_is_named_if_the_user_is_unknown() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("key"), "text").unwrap();
+    std::fs::set_permissions(dir.path().join("key"), PermissionsExt::from_mode(0o600)).unwrap();
+
+    let text = "services: {web: {image: a, volumes: ['./key:/key:ro']}}".to_owned();
+    let converted = convert(&[("compose.yaml".to_owned(), text)], dir.path(), &Variables::new()).unwrap();
+    assert!(warns(&converted, "the copy of ./key belongs to root"));
+}
+
+#[test]
 fn a_dotted_hostname_is_kept_unless_data_may_depend_on_the_earlier_one() {
     assert_eq!(web("hostname: mail.example.com").unwrap().pod()["hostnameOverride"], "mail.example.com");
     assert!(warns(&web("hostname: my_host").unwrap(), "becomes my-host"));

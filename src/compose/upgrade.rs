@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 
 use crate::live::{is_same, is_volume, items};
 use crate::node_paths::NODE_PATHS;
+use crate::workload::MAY_COMPLETE;
 
 /// The annotation with the node on which a claim's volume is to be created.
 const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
@@ -18,9 +19,16 @@ pub fn adapt(wanted: &mut Value, live: &[&Value]) -> Vec<String> {
     }
     let service = name(wanted).to_owned();
 
-    // Earlier versions gave all replicas one claim, with the name that its template has now.
-    let is_claim = |template: &Value| live.iter().any(|old| is_volume(old) && name(old) == name(template));
-    let (shared, own): (Vec<Value>, Vec<Value>) = templates(wanted).cloned().partition(is_claim);
+    // Earlier versions gave all replicas one claim, with the name that its template has now. A Job's claim has that
+    // name too, so it counts only if the replicas have none of their own.
+    let has_claim = |claim: &str| live.iter().any(|old| is_volume(old) && name(old) == claim);
+    let old = live.iter().find(|old| is_same(old, wanted));
+    let is_in_use = |claim: &str| match old {
+        Some(old) => templates(old).any(|template| name(template) == claim),
+        None => has_claim(&format!("{claim}-{service}-0")),
+    };
+    let is_shared = |template: &Value| has_claim(name(template)) && !is_in_use(name(template));
+    let (shared, own): (Vec<Value>, Vec<Value>) = templates(wanted).cloned().partition(is_shared);
     for claim in shared.iter().map(name) {
         let volumes = &mut wanted["spec"]["template"]["spec"]["volumes"];
         let volume = json!({"name": claim, "persistentVolumeClaim": {"claimName": claim}});
@@ -36,7 +44,7 @@ pub fn adapt(wanted: &mut Value, live: &[&Value]) -> Vec<String> {
     }
 
     // Programs such as RabbitMQ find their data by their hostname.
-    let old = live.iter().find(|old| is_same(old, wanted)).map(|old| &old["spec"]["template"]["spec"]);
+    let old = old.map(|old| &old["spec"]["template"]["spec"]);
     let pod = &mut wanted["spec"]["template"]["spec"];
     if old.is_some_and(|old| old["hostnameOverride"].is_null() && old["hostname"] == pod["hostname"])
         && let Some(Value::String(hostname)) = pod.as_object_mut().and_then(|pod| pod.remove("hostnameOverride"))
@@ -89,6 +97,29 @@ pub fn anchors(live: &Value, wanted: &Value, pods: &[Value]) -> Vec<Value> {
         Some(claim)
     };
     (0..).zip(placed).filter_map(claim).collect()
+}
+
+/// Whether this version of Phalanx is from before 0.1.6, so that it lacks this module and ignores [`may_complete`].
+pub fn is_old(version: &str) -> bool {
+    let numbers: Option<Vec<u64>> = version.split(['.', '-', '+']).take(3).map(|part| part.parse().ok()).collect();
+    numbers.is_some_and(|numbers| numbers < vec![0, 1, 6])
+}
+
+/// Whether the containers of a workload stay stopped after they have succeeded.
+pub fn may_complete(workload: &Value) -> bool {
+    workload["spec"]["template"]["metadata"]["annotations"][MAY_COMPLETE] == "true"
+}
+
+/// The part of a workload that an [old](is_old) version would apply or run wrongly, in the words of a Compose file.
+pub fn too_new(workload: &Value) -> Option<&'static str> {
+    let has_hostname = workload["spec"]["template"]["spec"]["hostnameOverride"].is_string();
+    let parts = [
+        (may_complete(workload), "`restart: on-failure`"),
+        (anchor(workload).is_some(), "a writable path on its node"),
+        (templates(workload).next().is_some(), "a volume for each replica"),
+        (has_hostname, "its `hostname`"),
+    ];
+    parts.into_iter().find_map(|(is_used, part)| is_used.then_some(part))
 }
 
 /// Whether a claim only keeps a pod on its node, and has no data.

@@ -18,7 +18,7 @@ const GROUP: &str = "phalanx.dev/compose-volumes";
 /// Pod annotations that the node implements.
 const FILL_VOLUMES: &str = "phalanx.dev/fill-volumes";
 const USER: &str = "phalanx.dev/user";
-const MAY_COMPLETE: &str = "phalanx.dev/may-complete";
+pub(crate) const MAY_COMPLETE: &str = "phalanx.dev/may-complete";
 const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
 const HOSTNAME: &str = "kubernetes.io/hostname";
 /// How the names of the sysctls start that a pod may set.
