@@ -9,7 +9,7 @@ use phalanx_cli_base::text::{name, str_at};
 use serde_json::Value;
 
 /// The kinds that decide whether other objects are admitted.
-const ADMISSION: [&str; 12] = [
+const ADMISSION: [&str; 13] = [
     "limitrange",
     "mutatingadmissionpolicy",
     "mutatingadmissionpolicybinding",
@@ -19,6 +19,7 @@ const ADMISSION: [&str; 12] = [
     "resourcequota",
     "runtimeclass",
     "serviceaccount",
+    "storageclass",
     "validatingadmissionpolicy",
     "validatingadmissionpolicybinding",
     "validatingwebhookconfiguration",
@@ -188,6 +189,7 @@ mod tests {
         assert_eq!(after("namespace/n created", NO_NAMESPACE, false), (0, 0));
         assert_eq!(after("customresourcedefinition.apiextensions.k8s.io/widgets created", NO_KIND, false), (0, 0));
         assert_eq!(after("deployment.apps/operator created", NO_KIND, false), (0, 1));
+        assert_eq!(after("storageclass.storage.k8s.io/fast configured", FORBIDDEN, false), (0, 1));
         assert_eq!(after("namespace/default configured", FORBIDDEN, false), (0, 1));
         assert_eq!(after("namespace/default unchanged", FORBIDDEN, true), (1, 0));
         assert_eq!(after("namespace/default unchanged", UNKNOWN, true), (0, 1));

@@ -56,6 +56,8 @@ impl Status {
         let has_probes = nodes.iter().any(|node| node.get("podNetwork").is_some());
 
         let mut problems = phalanx_cluster::admin::status::problems(status);
+        let unread = status["volumes"]["unread"].as_str();
+        problems.extend(unread.map(|why| format!("the claims cannot be read, so some may lack their data: {why}")));
         for node in nodes {
             let name = str_at(node, "/name");
             problems.extend(node["readOnly"].as_str().map(|why| format!("{name} is read-only: {why}")));
@@ -92,6 +94,12 @@ mod tests {
         assert_eq!(["a", "b", "c", "d", "e"].map(|name| status.is_healthy(name)), [true, false, false, false, false]);
         answer["leader"] = Value::Null;
         assert!(Status::of(&answer).is_none());
+    }
+
+    #[test]
+    fn claims_that_cannot_be_read_are_a_problem() {
+        let status = Status::of(&json!({"leader": "a", "volumes": {"unread": "no response"}})).expect("a leader");
+        assert!(status.problems.iter().any(|line| line.ends_with("lack their data: no response")));
     }
 
     #[test]
