@@ -70,9 +70,11 @@ pub(crate) fn anchor(project: &Project, service: &Service, mounts: &Mounts, kind
     }
 
     key.warn(format!("{paths}: the data is on the node that first runs the service, which then stays there; {CHOOSE}"));
+    // A backup of the empty claim would look like one of the paths.
+    let annotations = json!({NODE_PATHS: written.join(","), "phalanx.dev/backup": "false"});
     let resources = json!({"requests": {"storage": "1Mi"}});
     Some(json!({
-        "metadata": {"name": name(&format!("{}-node-paths", project.name)), "annotations": {NODE_PATHS: written.join(",")}},
+        "metadata": {"name": name(&format!("{}-node-paths", project.name)), "annotations": annotations},
         "spec": {"accessModes": ["ReadWriteOnce"], "storageClassName": "local-path", "resources": resources},
     }))
 }

@@ -21,6 +21,8 @@ use super::{claim_name, claim_path, fail_for, named_claims, node_name, pods_of, 
 const READY_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long the command waits for the removal of the old directories.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
+/// The annotation of an empty claim that keeps a Compose service on the node whose paths it has written to.
+const NODE_PATHS: &str = "phalanx.dev/node-paths";
 
 #[derive(Args, Clone, Debug)]
 #[command(
@@ -153,6 +155,10 @@ async fn move_all(client: &ApiClient, selected: &[Selected], to: &str) -> Result
             let label = one.volume.label();
             return Err(CliError::new(format!("{label} is being moved to {other}; wait for that, or use --cancel")));
         }
+        if one.volume.node != to {
+            let claim = client.find(&claim_path(&one.namespace, &one.claim)).await?.unwrap_or_default();
+            refuse_node_paths(&claim, to)?;
+        }
         has_pods.push(!pods_of(client, &one.namespace, &one.claim).await?.is_empty());
     }
 
@@ -191,6 +197,16 @@ async fn move_all(client: &ApiClient, selected: &[Selected], to: &str) -> Result
 
     drop(progress);
     fail_for(&failures)
+}
+
+/// Moving such a claim would start its service with empty directories.
+fn refuse_node_paths(claim: &Value, to: &str) -> Result<(), CliError> {
+    let Some(paths) = meta::annotation(claim, NODE_PATHS) else { return Ok(()) };
+    let name = meta::name(claim);
+    Err(CliError::new(format!(
+        "the claim {name} only keeps a Compose service with {paths} on its node, so nothing was moved; stop the \
+         service, copy that to {to}, apply it with the constraint `node.hostname == {to}`, and delete the claim"
+    )))
 }
 
 /// Returns a failure if the claim's pods are not ready in time.
@@ -269,6 +285,13 @@ mod tests {
         assert!(is_from(&volume("n2", Phase::Finished), "n1", Some("n2")));
         assert!(!is_from(&volume("n2", Phase::Finished), "n1", Some("n3")), "it must not move a second time");
         assert!(!is_from(&LocalVolume { transfer: None, ..volume("n2", Phase::Finished) }, "n1", Some("n2")));
+    }
+
+    #[test]
+    fn a_claim_that_stands_for_paths_on_its_node_is_not_moved() {
+        let claim = json!({"metadata": {"name": "a", "annotations": {NODE_PATHS: "/srv/db"}}});
+        assert!(refuse_node_paths(&claim, "n2").is_err_and(|error| error.to_string().contains("/srv/db")));
+        assert!(refuse_node_paths(&json!({"metadata": {"name": "a"}}), "n2").is_ok());
     }
 
     #[test]
