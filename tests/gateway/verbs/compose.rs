@@ -8,7 +8,10 @@ services:
   web: {image: nginx, ports: ['8080:80'], secrets: [key], ulimits: {nofile: 1}, mem_limit: 64m, stop_signal: QUIT}
   my_db: {image: postgres, volumes: ['data:/data', './large:/large:ro'], healthcheck: {test: 'true'}}
   once: {image: busybox, restart: no, user: nobody}
-volumes: {data: }
+  mail: {image: a, hostname: mail.example.com, volumes: ['/srv/mail:/mail'], deploy: {endpoint_mode: vip}}
+  filter: {image: a, network_mode: 'service:mail', environment: {NODE: '{{.Node.Hostname}}'}}
+  queue: {image: a, restart: on-failure, scale: 2, volumes: ['own:/data']}
+volumes: {data: , own: {name: 'own-{{.Task.Slot}}'}}
 secrets: {key: {file: key}}
 ";
 

@@ -15,7 +15,7 @@ use super::{Answer, Held, Zone, hostname, labels, record};
 use crate::catalog::ServiceKey;
 
 /// The annotation with other spellings of a Service's name, such as `my_db,my.db` for `my-db`.
-const SPELLINGS: &str = "phalanx.dev/dns-spellings";
+pub(super) const SPELLINGS: &str = "phalanx.dev/dns-spellings";
 /// The annotation of a headless Service that names another, whose cluster IP its name resolves to.
 const RESOLVES_TO: &str = "phalanx.dev/resolves-to";
 const PROJECT: &str = "phalanx.dev/compose-project";

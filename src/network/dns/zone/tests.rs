@@ -1,4 +1,5 @@
 //! The examples of Kubernetes' DNS specification, and the responses for missing names.
+use super::compose::SPELLINGS;
 use super::*;
 use crate::catalog::testing::{applied, ready, removed, service, slice};
 use crate::objects::Change;
