@@ -1,71 +1,150 @@
-"""Follows docs/production.md from step 3: writes its files and runs its commands, against machines with systemd and sshd.
+"""Follows docs/production.md from step 3: writes its files and runs its commands, on machines with systemd and sshd.
 
-Without WireGuard in the kernel, the setting that needs it is left out. The certificate authority is pebble.
+Without WireGuard in the kernel, the setting that needs it is left out. The certificate authority is pebble, and the
+bucket is in SeaweedFS. Unlike in `disaster`, the only backup of the cluster is its first one, an agent survives, and
+the restore is interrupted.
 """
 
 import hashlib
 import json
 import os
-import re
 import shutil
 import subprocess
 import tarfile
 from pathlib import Path
 
-from harness import ADDRESS, Debian, Machine, http, run, wait
-from harness.certificates import OPENSSL, self_signed
-from harness.hosts import ROOT, Hosts
+import seaweedfs
+from harness import ADDRESS, Conda, Debian, Machine, http, run, wait
+from harness.certificates import self_signed
+from harness.hosts import ROOT, Host, Hosts
 from harness.images import assemble
+from harness.manual import Manual
 
 PEBBLE = Debian("pebble")
-NEEDS = [ROOT, OPENSSL, PEBBLE]
+POSTGRES = Conda("postgresql")
+RESTIC = Debian("restic")
+SHARED_NEEDS = [ROOT, POSTGRES, RESTIC, *seaweedfs.NEEDS]
+NEEDS = [*SHARED_NEEDS, PEBBLE]
 SITE = "www.example.org"
-PAGE = Path(__file__).resolve().parents[2] / "docs/production.md"
+# Does what the entrypoint of PostgreSQL's official image does.
+ENTRYPOINT = """#!/bin/sh -e
+data=/var/lib/postgresql/data
+if [ "$(id -u)" = 0 ]; then
+    mkdir -p $data && chown user:user $data && chmod 700 $data
+    exec start-stop-daemon -S -c user:user -x /entrypoint
+fi
+if [ ! -e $data/PG_VERSION ]; then
+    echo "$POSTGRES_PASSWORD" >/tmp/password
+    initdb --username=postgres --pwfile=/tmp/password --auth=trust --locale=C --data-checksums $data
+    echo host all all all scram-sha-256 >>$data/pg_hba.conf
+fi
+exec postgres -D $data -h '*'
+"""
 
 
 def check(machine: Machine) -> str:
-    page = PAGE.read_text().partition("\n## 3. ")[2]
-    # The machines share one disk, which may be nearly full.
-    page = page.replace("\nsettings:\n", "\nsettings:\n  eviction-hard: nodefs.available<1Gi\n")
-    has_wireguard = subprocess.run(["ip", "link", "add", "wg", "type", "wireguard"], capture_output=True).returncode == 0
-    if not has_wireguard:
-        page = page.replace("  encrypt-pod-traffic: true\n", "")
-        page = page.replace("\nphalanx check\n", "\nphalanx check --skip encryption-in-transit\n")
-    page, _, https = page.partition("\n## 10. ")
-    setup, _, disaster = page.partition("\n## 9. ")
-    setup += start_authority(machine, https)
-    write_release(machine.phalanx)
-    write_image()
+    manual = prepare(machine)
+    start_authority(machine, manual)
     with Hosts(machine) as hosts:
-        machines = hosts.boot("s1", "s2", "s3", "a1")
+        s1, s2, s3, a1, s4 = hosts.boot("s1", "s2", "s3", "a1", "s4")
         shutil.copy(hosts.ssh_config, "/etc/ssh/ssh_config")
-        Path("bin").mkdir()
-        Path("bin/phalanx").symlink_to(machine.phalanx)
-        variables = os.environ | {"PATH": f"{machine.work}/bin:{os.environ['PATH']}", "CURL_CA_BUNDLE": "root.crt"}
-        subprocess.run(["sh", "-exc", script(setup)], env=variables, stdin=subprocess.DEVNULL, check=True)
+        manual.follow("3.", "4.", "5.")
+        place_database(manual, "s1")
+        manual.follow("6.", "Retire a machine")
+        rehearse(manual)
+        manual.follow("10.")
 
-        for host in machines[:3]:
+        for host in (s1, s2, s4):
             host.cut_power()
-            wait("a write", lambda: run("kubectl", "--kubeconfig=prod.kubeconfig", "create", "namespace", host.name))
-            wait("an answer", lambda: http(f"http://{machines[3].address}/") == "answer")
+            wait("a write", lambda: kubectl("create", "namespace", host.name))
+            wait("an answer", lambda: http(f"http://{a1.address}/") == "answer")
             wait("the site", lambda: run("curl", "-sS", "-m3", "--cacert", "root.crt", f"https://{SITE}/") == "answer")
             host.power_on()
             wait("all nodes", lambda: host.run("phalanx doctor"))
 
-        for host in machines[:3]:
-            host.cut_power()
-        for host, new in zip(machines, hosts.boot("new1", "new2", "new3")):
-            new.run("mkdir -p /var/disk/lost+found /var/lib/phalanx && mount --bind /var/disk /var/lib/phalanx")
-            disaster = disaster.replace(host.address, new.address)
-            Path("cluster.yaml").write_text(Path("cluster.yaml").read_text().replace(host.address, new.address))
-        subprocess.run(["sh", "-exc", script(disaster)], env=variables, stdin=subprocess.DEVNULL, check=True)
-        run("kubectl", "--kubeconfig=prod.kubeconfig", "wait", "--for=condition=Ready", "node", "s1", "s2", "s3", "a1")
-        wait("an answer", lambda: http(f"http://{new.address}/") == "answer")
-    return "with WireGuard" if has_wireguard else "without WireGuard, which this kernel lacks"
+        s3.cut_power()
+        new = replace_machines(hosts, [s1, s2, s4])
+        for host in new:
+            host.run("mkdir -p /var/disk/lost+found /var/lib/phalanx && mount --bind /var/disk /var/lib/phalanx")
+        interrupt_restore(machine)
+        manual.follow("9.")
+        kubectl("wait", "--for=condition=Ready", "node", "s1", "s2", "s4", "a1")
+        wait("an answer", lambda: http(f"http://{new[-1].address}/") == "answer")
+        wait("the database", lambda: sql("select count(*) from pg_database where datname = 'before'") == ["1"])
+    return "with WireGuard" if "encrypt-pod-traffic" in manual.text else "without WireGuard, which this kernel lacks"
 
 
-def start_authority(machine: Machine, section: str) -> str:
-    """Starts pebble, writes its root to `root.crt`, and returns the section with pebble as its authority."""
+def prepare(machine: Machine) -> Manual:
+    """Does what steps 1 and 2 ask for, except for the machines, and puts the values of this network into the page."""
+    seaweedfs.serve(machine)
+    # The commands must find these in the files.
+    store = {name: os.environ.pop(name) for name in list(os.environ) if name.startswith("AWS_")}
+    write_release(machine.phalanx)
+    write_images()
+
+    manual = Manual(machine.phalanx)
+    Path("bin/restic").symlink_to(RESTIC.bin("restic"))
+    manual.variables |= {"KUBECONFIG": "prod.kubeconfig", "SSL_CERT_FILE": store["AWS_CA_BUNDLE"]}
+    manual.replace("https://s3.example.org", store["AWS_ENDPOINT_URL"])
+    manual.replace("YOUR_KEY_ID", store["AWS_ACCESS_KEY_ID"])
+    manual.replace("YOUR_SECRET_KEY", f"{store['AWS_SECRET_ACCESS_KEY']} AWS_CA_BUNDLE=/var/lib/phalanx/s3.crt")
+    manual.replace("  s3.env: secrets/s3.env\n", f"  s3.env: secrets/s3.env\n  s3.crt: {store['AWS_CA_BUNDLE']}\n")
+    # The machines share one disk, which may be nearly full.
+    manual.replace("\nsettings:\n", "\nsettings:\n  eviction-hard: nodefs.available<1Gi\n")
+    if subprocess.run(["ip", "link", "add", "wg", "type", "wireguard"], capture_output=True).returncode:
+        manual.replace("  encrypt-pod-traffic: true\n", "")
+        manual.replace("\nphalanx check\n", "\nphalanx check --skip encryption-in-transit\n")
+    return manual
+
+
+def kubectl(*arguments: str, stdin: str = "") -> str:
+    return run("kubectl", "--kubeconfig=prod.kubeconfig", *arguments, stdin=stdin)
+
+
+def sql(query: str) -> list[str]:
+    return kubectl("exec", "db-0", "--", "psql", "--host=127.0.0.1", "--username=postgres", "-Atc", query).split()
+
+
+def place_database(manual: Manual, node: str) -> None:
+    """Adds the database while only `node` takes pods, and makes a backup that a new, empty database would not match."""
+    others = f"--selector=kubernetes.io/hostname!={node}"
+    kubectl("cordon", others)
+    manual.follow("Add a database")
+    wait("the database", lambda: sql("create database before"))
+    kubectl("uncordon", others)
+    run("bin/phalanx", "--kubeconfig=prod.kubeconfig", "volume", "backup", "db")
+
+
+def rehearse(manual: Manual) -> None:
+    [volumes] = [path for path in seaweedfs.listing("prod") if path.endswith("-volumes")]
+    manual.replace("prod-ID-volumes", Path(volumes).name)
+    manual.follow("8.")
+
+
+def replace_machines(hosts: Hosts, lost: list[Host]) -> list[Host]:
+    """Cuts the power of machines, boots fresh ones, and corrects the addresses in the cluster file."""
+    for host in lost:
+        host.cut_power()
+    fresh = hosts.boot(*(f"new-{host.name}" for host in lost))
+    for host, new in zip(lost, fresh, strict=True):
+        Path("cluster.yaml").write_text(Path("cluster.yaml").read_text().replace(host.address, new.address))
+    return fresh
+
+
+def interrupt_restore(machine: Machine) -> None:
+    """Kills a restore once the first server has the backup's state."""
+    command = [str(machine.phalanx), "cluster", "apply", "--restore"]
+    with subprocess.Popen(command, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True) as apply:
+        lines = []
+        for line in apply.stderr or []:
+            lines.append(line)
+            if "restore the cluster on s1: done" in line:
+                return apply.kill()
+    raise AssertionError(f"the restore failed: {''.join(lines)}")
+
+
+def start_authority(machine: Machine, manual: Manual) -> None:
+    """Starts pebble, writes its root to `root.crt`, and makes it the page's authority."""
     certificate, key = self_signed(machine.work, "pebble")
     listeners = {"listenAddress": f"{ADDRESS}:14000", "managementListenAddress": f"{ADDRESS}:15000"}
     config = listeners | {"certificate": str(certificate), "privateKey": str(key), "httpPort": 80, "tlsPort": 443}
@@ -76,17 +155,9 @@ def start_authority(machine: Machine, section: str) -> str:
     root = wait("pebble", lambda: run("curl", "-sS", "--cacert", certificate, f"https://{ADDRESS}:15000/roots/0"))
     Path("root.crt").write_text(root)
 
-    public = "acmeServer: letsencrypt\n"
     private = f"acmeServer: https://{ADDRESS}:14000/dir\n  acmeCa: {json.dumps(certificate.read_text())}\n"
-    assert section.count(public) == 1
-    return section.replace(public, private)
-
-
-def script(page: str) -> str:
-    lines = "docker() { tar -C image -c .; }\n"
-    for language, text in re.findall(r"^```(\w+)\n(.*?)^```", page, re.MULTILINE | re.DOTALL):
-        lines += text if language == "sh" else f"cat >{text.split()[1]} <<'END'\n{text}END\n"
-    return lines
+    manual.replace("acmeServer: letsencrypt\n", private)
+    manual.variables["CURL_CA_BUNDLE"] = "root.crt"
 
 
 def write_release(binary: Path) -> None:
@@ -95,14 +166,25 @@ def write_release(binary: Path) -> None:
     tarball.parent.mkdir()
     with tarfile.open(tarball, "w:gz", compresslevel=0) as archive:
         archive.add(binary, f"{stem}/bin/phalanx")
-        archive.add(PAGE, f"{stem}/share/doc/phalanx/{PAGE.name}")
-    shutil.copy(PAGE.parents[1] / "tools/xtask/dist/install.sh", "dist")
     Path("dist/SHA256SUMS").write_text(f"{hashlib.sha256(tarball.read_bytes()).hexdigest()}  {tarball.name}\n")
 
 
-def write_image() -> None:
+def write_images() -> None:
+    """Writes a layout for each `docker save` of the page."""
+    web, database = "registry.example/web:1", "registry.example/postgres:18"
+
+    def layout(*names: str) -> Path:
+        return Path("images", "_".join(names).replace("/", "_").replace(":", "_"))
+
     files = {"/www/index.html": "answer", "/serve": "#!/bin/sh\nexec httpd -f -p 8080 -h /www\n"}
-    assemble(Path("image"), [], files, command="/serve")
-    index = json.loads(Path("image/index.json").read_text())
-    index["manifests"][0]["annotations"] = {"io.containerd.image.name": "registry.example/web:1"}
-    Path("image/index.json").write_text(json.dumps(index))
+    assemble(layout(web), [], files, command="/serve")
+    assemble(layout(database), [POSTGRES], {"/entrypoint": ENTRYPOINT}, command="/entrypoint", StopSignal="SIGINT")
+
+    manifests = []
+    for name in (web, database):
+        index = json.loads((layout(name) / "index.json").read_text())
+        index["manifests"][0]["annotations"] = {"io.containerd.image.name": name}
+        (layout(name) / "index.json").write_text(json.dumps(index))
+        manifests += index["manifests"]
+        shutil.copytree(layout(name), layout(web, database), dirs_exist_ok=True)
+    (layout(web, database) / "index.json").write_text(json.dumps(index | {"manifests": manifests}))

@@ -42,7 +42,7 @@ def check(machine: Machine) -> str:
     for every in ("6h", "12h"):
         schedule = {"to": "s3://backups/scheduled", "every": every, "keep": 1, "passphraseFile": str(passphrase)}
         (cluster.directory / "backup.yaml").write_text(json.dumps(schedule))
-        previous = wait("one new backup", lambda: now if len(now := scheduled()) == 1 and now != previous else None)
+        previous = wait("one new backup", lambda: now if len(now := listing()) == 1 and now != previous else None)
 
     cluster.phalanx("down")
     shutil.rmtree(cluster.directory)
@@ -68,19 +68,22 @@ def serve(machine: Machine) -> None:
     weed = [str(SEAWEEDFS.bin("weed")), f"-logdir={machine.work}"]
     server = [f"-dir={data}", f"-ip={ADDRESS}", "-master.volumeSizeLimitMB=64", "-volume.max=32"]
     s3 = ["-s3", f"-s3.config={users}", f"-s3.cert.file={certificate}", f"-s3.key.file={key}"]
-    sockets = [f"-{part}.localSocket=/run/{part}.sock" for part in ("s3", "filer")]
+    sockets = ["-localSocket=/run/filer.sock", "-s3.localSocket=/run/s3.sock"]
+    # Without the gRPC port, the filer is redirected, and a race in its reconnection can keep a core busy for good.
+    filer = [f"-defaultStoreDir={data}", f"-ip={ADDRESS}", f"-master={ADDRESS}:9333.19333"]
     # SeaweedFS has no option for the paths of its gRPC sockets.
     for part in ("filer-grpc-18888", "master-grpc-19333", "s3-grpc-18333", "volume-grpc-18080"):
         atexit.register(Path(f"/tmp/seaweedfs-{part}.sock").unlink, missing_ok=True)
     os.environ["TMPDIR"] = str(machine.work)
-    machine.start(*weed, "server", *server, *s3, *sockets)
+    machine.start(*weed, "server", *server)
+    machine.start(*weed, "filer", *filer, *s3, *sockets)
     wait("the S3 port", lambda: socket.create_connection((ADDRESS, 8333)).close() is None)
     run(*weed, "shell", f"-master={ADDRESS}:9333", stdin="s3.bucket.create -name backups\n")
     os.environ.update(AWS_ENDPOINT_URL=f"https://{ADDRESS}:8333", AWS_CA_BUNDLE=str(certificate))
     os.environ.update(AWS_ACCESS_KEY_ID=ACCESS_KEY, AWS_SECRET_ACCESS_KEY=SECRET_KEY)
 
 
-def scheduled() -> list[str]:
-    """Lists the scheduled backups through SeaweedFS's own API."""
-    listing = http(f"http://{ADDRESS}:8888/buckets/backups/scheduled/", {"Accept": "application/json"})
-    return [entry["FullPath"] for entry in json.loads(listing)["Entries"] or []]
+def listing(folder: str = "scheduled") -> list[str]:
+    """Lists a folder of the bucket through SeaweedFS's own API."""
+    answer = http(f"http://{ADDRESS}:8888/buckets/backups/{folder}/", {"Accept": "application/json"})
+    return [entry["FullPath"] for entry in json.loads(answer)["Entries"] or []]

@@ -30,7 +30,7 @@ class DebianRoot(Package):
         (self.path / "etc/sudoers.d" / USER).write_text(f"{USER} ALL=NOPASSWD: ALL\n")
 
 
-ROOT = DebianRoot("systemd-sysv", "dbus", "openssh-server", "sudo", "iproute2", "procps")
+ROOT = DebianRoot("systemd-sysv", "dbus", "openssh-server", "sudo", "iproute2", "procps", "restic")
 
 
 class Hosts:

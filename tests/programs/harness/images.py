@@ -21,8 +21,13 @@ LIBC = ["dl", "m", "pthread", "resolv", "rt", "util"]
 OCI = "application/vnd.oci.image"
 
 
-def assemble(layout: Path, packages: Sequence[Package], files: dict[str, str], command: str = "sh") -> None:
-    """Writes an OCI layout. Conda environments are not relocatable, so they keep their paths."""
+def assemble(
+    layout: Path, packages: Sequence[Package], files: dict[str, str], command: str = "sh", **settings: str
+) -> None:
+    """Writes an OCI layout with `settings` in its config.
+
+    Conda environments are not relocatable, so they keep their paths.
+    """
     blobs = layout / "blobs/sha256"
     blobs.mkdir(parents=True)
     draft = layout / "draft"
@@ -42,7 +47,7 @@ def assemble(layout: Path, packages: Sequence[Package], files: dict[str, str], c
     config = {
         "os": "linux",
         "architecture": {"x86_64": "amd64", "aarch64": "arm64"}[platform.machine()],
-        "config": {"Env": ["PATH=" + ":".join([*path, "/usr/sbin:/usr/bin:/sbin:/bin"])], "Cmd": [command]},
+        "config": {"Env": ["PATH=" + ":".join([*path, "/usr/sbin:/usr/bin:/sbin:/bin"])], "Cmd": [command]} | settings,
         "rootfs": {"type": "layers", "diff_ids": [layer["digest"]]},
     }
     manifest = {"schemaVersion": 2, "config": blob("config.v1+json", config), "layers": [layer]}
