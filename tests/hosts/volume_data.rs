@@ -216,6 +216,9 @@ fn a_claim_is_saved_and_restored_only_on_request_and_only_for_its_namespace() {
     refused(&world, "--as editor annotate pvc/data phalanx.dev/backup-stop=true", "delete");
     refused(&world, "--as editor volume backups -n kube-system", "orbidden");
 
+    world.phalanx(0, &words("annotate pvc/log phalanx.dev/backup-comand=sync"));
+    refused(&world, "volume backup log", "unknown annotation");
+
     let command = |command: &str| {
         world.phalanx(0, &["annotate", "--overwrite", "pvc/data", &format!("phalanx.dev/backup-command={command}")]);
     };

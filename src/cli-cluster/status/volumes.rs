@@ -93,7 +93,11 @@ fn notes(claims: &[&LocalClaim], now_s: i64) -> Vec<String> {
 
     let opt_in = format!("`phalanx annotate pvc NAME {BACKUP}=true` schedules them");
     for (schedule, what, advice) in [
-        (Schedule::Waiting, "claims that wait for their first backup", "it needs a backup.yaml on the servers"),
+        (
+            Schedule::Waiting,
+            "claims that wait for their first backup",
+            "it begins a minute after a pod has used the claim",
+        ),
         (Schedule::Off, "claims without backups", opt_in.as_str()),
     ] {
         let unsaved = claims.iter().filter(|claim| claim.backup.made_s == 0 && claim.schedule(now_s) == schedule);

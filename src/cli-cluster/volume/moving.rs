@@ -104,7 +104,15 @@ async fn select(client: &ApiClient, args: &MoveArgs) -> Result<Vec<Selected>, Cl
 
     let mut selected = Vec::new();
     for volume in volumes {
+        let is_filling =
+            volume.transfer.as_ref().is_some_and(|of| of.purpose == Purpose::Fill && of.phase != Phase::Finished);
         match volume.claim.clone() {
+            Some(_) if is_filling => {
+                let label = volume.label();
+                return Err(CliError::new(format!(
+                    "{label} is still waiting for its data; let that finish, or delete the claim"
+                )));
+            }
             Some((namespace, claim)) => selected.push(Selected { volume, namespace, claim }),
             None => warn(&format!("Warning: the volume {} has no claim, and stays on {}", volume.name, volume.node)),
         }

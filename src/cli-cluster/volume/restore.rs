@@ -4,7 +4,7 @@ use clap::{ArgGroup, Args};
 use phalanx_api::volume_data::{BACKUP_GROUP, BACKUP_KIND, DataState, RESTORE, RESTORE_NODE, Restore, Snapshot};
 use phalanx_cli_base::CliError;
 use phalanx_cli_base::client::ApiClient;
-use phalanx_cli_base::error::println;
+use phalanx_cli_base::error::{println, warn};
 use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::text::{counted, harmless};
 use phalanx_cli_base::volumes::{self, LocalClaim};
@@ -117,13 +117,15 @@ async fn create(client: &ApiClient, claim: &str, new: &str, args: &RestoreArgs) 
         }
         created => created?,
     };
+    warn(&format!("{key} has none of the annotations of {claim}, such as those for its backups"));
     if args.node.is_none() {
         return println(&format!("{key} created; it gets the backup {} on the node of its first pod", snapshot.id));
     }
 
     let progress = Progress::start(format!("Restoring {key}"));
     loop {
-        let claim = LocalClaim::new(&request::get(client, &claim_path(&client.namespace, new)).await?, None, None);
+        let object = request::get(client, &claim_path(&client.namespace, new)).await?;
+        let claim = LocalClaim::new(&object, None, None);
         if claim.is_bound {
             drop(progress);
             return println(&format!("{key} restored from the backup {}", snapshot.id));
@@ -131,6 +133,12 @@ async fn create(client: &ApiClient, claim: &str, new: &str, args: &RestoreArgs) 
         if let Some(why) = claim.message_if(DataState::Failed).or(claim.message_if(DataState::Missing)) {
             drop(progress);
             return fail_for(&[format!("{key}: {why}; this is retried until you delete that claim")]);
+        }
+        // The leader removes the annotation if it names no node.
+        if phalanx_api::meta::annotation(&object, SELECTED_NODE).is_none() {
+            drop(progress);
+            let node = args.node.as_deref().unwrap_or_default();
+            return fail_for(&[format!("there is no node {node}; {key} will be filled on the node of its first pod")]);
         }
 
         if let Some(message) = claim.message_if(DataState::Copying) {
@@ -176,7 +184,8 @@ async fn in_place(client: &ApiClient, name: &str, args: &RestoreArgs) -> Result<
         }
         claims => claims?,
     };
-    if !claims.iter().all(may_lack_data) {
+    // A claim whose data source has failed can be given other data, but only by its name.
+    if !claims.iter().all(|claim| may_lack_data(claim) || claim.data.is_some()) {
         return Err(CliError::new(format!("the claim {name} has not been used, so it has lost no data; {into_new}")));
     }
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim, Pod};
 use phalanx_api::Status;
 use phalanx_api::volume_data::{
-    BACKUP_COMMAND, BACKUP_NOW, BACKUP_STATUS, BackupStatus, MOVE_TO, Place, Snapshot, annotate, annotation,
-    is_being_filled,
+    BACKUP, BACKUP_COMMAND, BACKUP_NOW, BACKUP_STATUS, BACKUP_STOP, BackupStatus, MOVE_TO, Place, Snapshot, annotate,
+    annotation, is_being_filled,
 };
 use phalanx_objects::EventType;
 use phalanx_pods::node_name;
@@ -66,6 +66,9 @@ impl VolumeData {
 
     async fn save(&self, subject: &Subject, claim: &PersistentVolumeClaim) -> Result<(Saved, Grant), Failure> {
         let place = subject.place()?;
+        if let Some(key) = misspelled_key(claim) {
+            return Err(Failure::UnknownKey(key.to_owned()));
+        }
         if is_being_filled(&subject.volume) {
             return Err(Failure::NotFilled);
         }
@@ -164,6 +167,13 @@ impl VolumeData {
             sleep(READY_POLL).await;
         }
     }
+}
+
+/// A backup without the command that its user has asked for would look good, but be inconsistent.
+fn misspelled_key(claim: &PersistentVolumeClaim) -> Option<&str> {
+    let known = [BACKUP, BACKUP_COMMAND, BACKUP_NOW, BACKUP_STATUS, BACKUP_STOP];
+    let mut keys = claim.metadata.annotations.as_ref()?.keys().map(String::as_str);
+    keys.find(|key| key.starts_with(BACKUP) && !known.contains(key))
 }
 
 /// The first container that mounts a claim, if it runs. Another one would lack the command's programs.

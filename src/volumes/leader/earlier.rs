@@ -116,7 +116,7 @@ impl VolumeData {
         for volume in self.watches.volumes.informer().some(is_other) {
             let leftovers = Transfer::of(&volume).map(|transfer| transfer.leftovers).unwrap_or_default();
             for place in leftovers.into_iter().chain(core::place_of(&volume)) {
-                found.remove(&place.path);
+                found.retain(|path, _| Path::new(path).file_name() != Path::new(&place.path).file_name());
             }
         }
 

@@ -17,6 +17,9 @@ pub(super) enum Failure {
     #[error("the claim has no data yet")]
     NotFilled,
 
+    #[error("the claim has the unknown annotation {0}; correct or remove it")]
+    UnknownKey(String),
+
     #[error("there is no node {0:?}")]
     NoNode(String),
     #[error("the volume's node {0} is no longer in the cluster; name another node for the data with --node")]

@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolumeClaim};
 use phalanx_api::Status;
-use phalanx_api::volume_data::{DATA_STATUS, DataState, RESTORED_AT, Transfer, annotate, annotation, is_being_filled};
+use phalanx_api::volume_data::{
+    DATA_STATUS, DataState, DataStatus, RESTORED_AT, Transfer, annotate, annotation, is_being_filled,
+};
 use phalanx_objects::DeleteOptions;
 
 use super::records::{Subject, name, namespace};
@@ -82,7 +84,7 @@ impl VolumeData {
             (Some(true), true) => {
                 self.change_claim(claim, |stored| annotate(&mut stored.metadata, DATA_STATUS, None)).await
             }
-            (Some(false), false) => {
+            (Some(false), _) => {
                 let node = &place.node;
                 let command = format!("phalanx volume restore {} -n {}", name(claim), namespace(claim));
                 let message = match has_node {
@@ -91,6 +93,11 @@ impl VolumeData {
                         format!("its node {node} is not in the cluster. Add it again, or run `{command} --node NODE`")
                     }
                 };
+                if DataStatus::of(claim)
+                    .is_some_and(|known| known.state == DataState::Missing && known.message == message)
+                {
+                    return Ok(());
+                }
                 self.report(claim, DataState::Missing, message).await
             }
             _ => Ok(()),

@@ -3,9 +3,10 @@
 //! A volume's directory is named `VOLUME_NAMESPACE_CLAIM`, and a copy has a further `_SUFFIX`. Until it is complete, a
 //! copy is `.NAME.partial`.
 
+use std::collections::HashSet;
 use std::fs::{self, DirBuilder};
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Component, Path, PathBuf};
 
 use phalanx_sys::files::sync_directory;
@@ -84,7 +85,12 @@ pub(super) fn exists(path: &Path) -> Result<bool, JobError> {
 /// Returns the directories that are named after a claim, and are not empty.
 pub(super) fn find(parents: &[PathBuf], namespace: &str, claim: &str) -> Result<Vec<String>, JobError> {
     let mut found = Vec::new();
+    let mut seen = HashSet::new();
     for parent in parents {
+        // Two paths may lead to one directory. Listing it twice would invite the deletion of "one of them".
+        if fs::metadata(parent).is_ok_and(|status| !seen.insert((status.dev(), status.ino()))) {
+            continue;
+        }
         let entries = match fs::read_dir(parent) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             entries => entries.map_err(JobError::at(parent))?,
@@ -118,7 +124,10 @@ mod tests {
         }
         fs::create_dir(parent.path().join("pvc-6_shop_db")).unwrap();
 
-        let mut found = find(&[parent.path().to_owned(), parent.path().join("absent")], "shop", "db").unwrap();
+        std::os::unix::fs::symlink(parent.path(), parent.path().join("alias")).unwrap();
+
+        let parents = [parent.path().to_owned(), parent.path().join("absent"), parent.path().join("alias")];
+        let mut found = find(&parents, "shop", "db").unwrap();
         found.sort();
         assert_eq!(found, [full[0], full[1]].map(|name| parent.path().join(name).to_str().unwrap().to_owned()));
     }

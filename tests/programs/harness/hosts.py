@@ -99,6 +99,10 @@ class Host:
             for file in ("cpuset.cpus", "cpuset.mems"):
                 if (cgroup.parent / file).exists():
                     (cgroup / file).write_text((cgroup.parent / file).read_text())
+            # A node gives itself three times the default CPU share, which would not count outside its machine's cgroup.
+            for file, share in {"cpu.shares": "3072", "cpu.weight": "300"}.items():
+                if (cgroup / file).exists():
+                    (cgroup / file).write_text(share)
         # `unshare` waits outside the cgroups: with cgroup v2, it would keep systemd from enabling controllers.
         enter = 'for cgroup in $CGROUPS; do echo 0 >"$cgroup/cgroup.procs"; done; exec unshare --cgroup "$@"'
         namespaces = ["unshare", "--ipc", "--mount", "--uts", "--pid", "--kill-child"]
