@@ -116,3 +116,15 @@ fn backups_follow_the_schedule_and_skip_a_claim_without_its_data() {
     assert!(is_due(1, "", json!({BACKUP_NOW: "1"})));
     assert!(!is_due(9_000, "", json!({DATA_STATUS: json!({"state": "Missing", "message": ""}).to_string()})));
 }
+
+#[test]
+fn the_record_of_format_1_opens() {
+    let record = r#"{"purpose":"Move","phase":{"Abandoned":{"untilS":7}},"to":{"node":"b","path":"/w/x_y"},
+        "leftovers":[{"node":"a","path":"/v/pvc-1_shop_db"}]}"#;
+    let mut volume = volume();
+    annotate(&mut volume.metadata, TRANSFER, Some(record.to_owned()));
+
+    let to = Place { node: "b".to_owned(), path: "/w/x_y".to_owned() };
+    let phase = Phase::Abandoned { until_s: 7 };
+    assert_eq!(Transfer::of(&volume), Some(Transfer { purpose: Purpose::Move, phase, to, leftovers: vec![source()] }));
+}
