@@ -72,10 +72,9 @@ def check(machine: Machine) -> str:
             writer.wait_for_more()
             saved_last = writer.before(last_volume_backup())
             fresh = production.replace_machines(hosts, [s1, s2, s4])
-        assert_has(saved, rows_of(machine, Path("secrets/restored")), "restic's copy")
 
         Path("prod.kubeconfig").unlink()
-        shutil.rmtree("secrets/restored")
+        restic_copy = Path("secrets/restored").rename("restic")
         backups = set(seaweedfs.listing("prod"))
         assert "pass --restore" in run(machine.phalanx, "cluster", "plan")
         assert ", made at " in run(machine.phalanx, "cluster", "plan", "--restore")
@@ -89,6 +88,7 @@ def check(machine: Machine) -> str:
         assert kubectl("get", "service/writer"), "objects outside the manifests come from the backup"
         subprocess.run([machine.phalanx, "cluster", "apply"], stdin=subprocess.DEVNULL, check=True)
         wait("a new backup beside the old ones", lambda: set(seaweedfs.listing("prod")) > backups)
+    assert_has(saved, rows_of(machine, restic_copy), "restic's copy")
 
     versions = f"PostgreSQL {POSTGRES.version('postgresql')}, restic {RESTIC.version('restic')}"
     results = f"the move paused writes for {downtime_s:.1f} s; {len(saved_last)} rows were back after {restore_s:.0f} s"
@@ -130,9 +130,9 @@ def rows_of(machine: Machine, restored: Path) -> list[str]:
     """Starts PostgreSQL on files that restic has restored, and reads the table."""
     [control] = restored.rglob("pg_control")
     # Its user can enter neither the working directory nor, perhaps, the cache.
-    data = shutil.move(control.parents[1], "/run/restored")
-    Path("/run/postgres").mkdir()
-    run("mount", "--bind", POSTGRES.path, "/run/postgres")
+    data = "/run/restored"
+    run("mount", "--mkdir", "--bind", control.parents[1], data)
+    run("mount", "--mkdir", "--bind", POSTGRES.path, "/run/postgres")
     as_owner = ["setpriv", f"--reuid={os.stat(data).st_uid}", "--clear-groups", "--regid=65534"]
     server = machine.start(*as_owner, "/run/postgres/bin/postgres", "-D", data, "-h", "127.0.0.1", "-k", "")
     query = ["--host=127.0.0.1", "--username=postgres", "-Atc", "select number from numbers"]
