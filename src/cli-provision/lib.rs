@@ -61,7 +61,7 @@ use crate::plan::{Action, Plan, Step};
   phalanx cluster apply                      Create, extend or upgrade the cluster
   phalanx cluster apply -f prod.yaml --yes   Also remove nodes without asking
   phalanx cluster apply --move-volumes-to s2 Move the volumes of removed hosts to s2
-  phalanx cluster apply --restore            After the loss of all servers, restore the latest backup
+  phalanx cluster apply --restore            Restore the latest backup on fresh machines
 
 A cluster file:
   name: prod

@@ -27,7 +27,7 @@ Examples:
   phalanx volume restore data --into copy            Restore the latest backup into a new claim
   phalanx volume restore data --into data            Bring back a deleted claim
   phalanx volume restore data --snapshot 4f2a91c0    Restore a claim whose directory is gone
-  phalanx volume restore --missing -A --node n4      Restore all such claims; n4 replaces removed nodes"
+  phalanx volume restore --missing -A --node n4      Restore them all; n4 replaces removed nodes"
 )]
 pub(super) struct RestoreArgs {
     /// The claim whose data is restored. With --into, it may have been deleted
