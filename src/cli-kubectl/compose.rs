@@ -578,7 +578,8 @@ mod tests {
         write("compose.yaml", "services: {web: {image: a}}");
         write("compose.override.yaml", "services: {web: {deploy: {mode: global}}}");
         write("prometheus.yml", "scrape_configs: []");
-        assert_eq!(kinds(""), ["Service", "DaemonSet"]);
+        // A global service makes the project a stack, whose services also get a stable address.
+        assert_eq!(kinds(""), ["Service", "Service", "DaemonSet"]);
         write("prometheus.yml", "{apiVersion: example.org/v1, kind: Stack, metadata: {name: a}, services: {}}");
         assert_eq!(kinds(""), ["Stack"]);
         assert_eq!(kinds("compose.yaml"), ["Service", "Deployment"]);

@@ -18,7 +18,6 @@ pub struct ServicePort {
     /// `namespace/name:port`.
     pub name: String,
     pub protocol: Protocol,
-    /// 0 stands for every port of every protocol. Connections then keep their port, and the endpoints have none.
     pub port: u16,
     pub cluster_ips: Vec<IpAddr>,
     /// `externalIPs` and the addresses of the load balancer.
@@ -41,8 +40,10 @@ pub struct ServicePort {
 }
 
 impl ServicePort {
+    /// Whether this stands for every port of every protocol. Connections then keep their port, and the endpoints have
+    /// none. With any other name, port 0 lets the proxy choose one.
     pub(crate) fn is_all_ports(&self) -> bool {
-        self.port == 0
+        self.port == 0 && self.name.ends_with(":*")
     }
 
     /// Whether `source_ranges` also apply to the node port. They do if it has the Service's own port number, because

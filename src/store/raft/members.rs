@@ -234,7 +234,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn follower_that_is_asked_to_give_up_its_vote_names_the_leader() {
         let dir = tempfile::tempdir().unwrap();
-        let stores = several(2, &MemoryNetwork::new(), dir.path(), &StoreFaults::default()).await;
+        let network = MemoryNetwork::new();
+        let stores = several(2, &network, dir.path(), &StoreFaults::default()).await;
 
         stores[1].wait_for_leader(ADMIN_DEADLINE).await.unwrap();
         let refusal = stores[1].inner.admin_here(Admin::TakeVote(2)).await;

@@ -441,7 +441,13 @@ fn no_service_takes_a_port_of_localhost() {
 #[test]
 fn a_cluster_ip_can_forward_all_ports() {
     let Some(node) = Node::new() else { return };
-    let all = |pods| ServicePort { port: 0, node_port: None, external_ips: vec![], ..service(pods) };
+    let all = |pods| ServicePort {
+        name: "default/web:*".to_owned(),
+        port: 0,
+        node_port: None,
+        external_ips: vec![],
+        ..service(pods)
+    };
     let unlisted = "10.96.0.20:8080";
 
     node.replace(vec![all("ab")]);
