@@ -167,14 +167,16 @@ impl<'a> Executor<'a> {
             let call = with_files("switch").set("files", &names.join(" ")).set("start_timeout", &timeout.to_string());
             return Ok(call.lasting(Duration::from_secs(timeout)));
         }
-        if !self.options.skip_checks {
+        // On the machine of a removed node, `doctor` would judge that node, which may still run without a cluster.
+        let is_removed = step.action == Action::Join { again: true };
+        if !self.options.skip_checks && !is_removed {
             let encrypts = fleet.file.servers().any(|host| fleet.file.settings_of(host).is_on("encrypt-pod-traffic"));
             let doctor = with_files("doctor").set("role", host.command().name()).switch("encrypts", encrypts);
             let findings = fleet.call(name, doctor).await?;
             findings.lines().for_each(|line| remark(&format!("{:8}{name}: {}", "", harmless(line))));
         }
         self.write(name, &machine.changed_files(fleet.file, host), "write").await?;
-        Ok(with_files("install").switch("is_removed", step.action == Action::Join { again: true }))
+        Ok(with_files("install").switch("is_removed", is_removed))
     }
 
     /// Sends some of a host's `files` to `function`.
