@@ -56,7 +56,10 @@ pub(super) enum Failure {
     NoSource(String),
     #[error("the source is larger than this claim; request at least {0}")]
     TooSmall(String),
-    #[error("this namespace has no backup of the claim {0:?}; see `phalanx volume backups`")]
+    #[error(
+        "this namespace has no backup of the claim {0:?}. If the namespace was created again, as after a restore of \
+         the cluster, an administrator must annotate it with phalanx.dev/earlier-backups=true"
+    )]
     NoBackup(String),
     #[error("the claim {claim:?} has no backup {snapshot:?}; see `phalanx volume backups`")]
     NoSnapshot { claim: String, snapshot: String },

@@ -229,7 +229,9 @@ impl Vaults {
         let Some(owner) = self.cluster.namespace(namespace).await? else { return Ok(Vec::new()) };
 
         let mut found = self.search(&settings, namespace, claim).await?;
-        if annotation(&owner, EARLIER_BACKUPS) != Some("true") {
+        // These cannot be deleted. They get another UID only if the cluster's backup is from before their creation.
+        let is_permanent = matches!(namespace, "default" | "kube-system" | "kube-public");
+        if !is_permanent && annotation(&owner, EARLIER_BACKUPS) != Some("true") {
             found.retain(|(_, stored)| owner.uid.as_ref() == Some(&stored.snapshot.namespace_uid));
         }
         Ok(found)
