@@ -4,7 +4,7 @@
 //!   a Node with a provider ID is deleted ─▶ mark ─▶ lost and without a Node for GRACE ─▶ removal
 //!                                            └─▶ the Node exists again ─▶ the mark is deleted
 //! ```
-//! A live agent registers again at once, and so does one that returns in time. Each leader counts the time anew, on its
+//! A live agent registers again at once, and so does one that returns in time. Each leader restarts the timer, on its
 //! own clock. If a deletion is missed during a leader change, the agent stays until `phalanx node remove`.
 //!
 //! Must never remove a server, a witness, or an agent that holds its lease.
