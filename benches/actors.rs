@@ -3,7 +3,7 @@
 //! effect, so microseconds per sample equal nanoseconds per operation.
 //!
 //! All variants use the same mailbox bound (where they have one), the same handler and the same way of waiting. Run
-//! with `cargo bench -p phalanx-actors --bench actors`. Results are in `benches/README.md`.
+//! with `cargo bench -p phalanx-actors --bench actors`.
 
 use divan::counter::ItemsCount;
 use divan::{Bencher, black_box};

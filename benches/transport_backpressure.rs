@@ -3,7 +3,7 @@
 //!
 //! The table includes the bulk throughput, to show that the streams did not stall. Both nodes share the machine's CPUs,
 //! so ratios are more meaningful than absolute times. Run with `cargo bench -p phalanx-transport --bench
-//! transport_backpressure`. Results are in `benches/README.md`.
+//! transport_backpressure`.
 
 use std::{
     net::SocketAddr,

@@ -2,7 +2,7 @@
 //! [`OPERATIONS`] lookups, so microseconds per sample equal nanoseconds per lookup.
 //!
 //! No handler accepts the message type, so nothing is delivered. The times include encoding the message. Run with
-//! `cargo bench -p phalanx-transport --bench transport_lookup`. Results are in `benches/README.md`.
+//! `cargo bench -p phalanx-transport --bench transport_lookup`.
 
 use std::{
     net::SocketAddr,
