@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::watch;
 
 use super::log::rows::Rows;
 
@@ -14,7 +15,7 @@ use super::log::rows::Rows;
 #[derive(Clone, Debug, Default)]
 pub struct StoreFaults {
     disk_full: Arc<AtomicBool>,
-    disk_low: Arc<AtomicBool>,
+    disk_low: watch::Sender<bool>,
     no_snapshots: Arc<AtomicBool>,
     slow_ms: Arc<AtomicU64>,
     virtual_time: Arc<AtomicBool>,
@@ -34,7 +35,7 @@ impl StoreFaults {
 
     /// Treats the disk as nearly full, so that new data is rejected before it is written.
     pub fn low_disk(&self, low: bool) {
-        self.disk_low.store(low, Ordering::SeqCst);
+        self.disk_low.send_replace(low);
     }
 
     /// Makes each write to the log take this long.
@@ -86,7 +87,12 @@ impl StoreFaults {
 
     /// Whether [`low_disk`](Self::low_disk) is set.
     pub fn disk_low(&self) -> bool {
-        self.disk_low.load(Ordering::SeqCst)
+        *self.disk_low.borrow()
+    }
+
+    /// Notifies when [`low_disk`](Self::low_disk) is called.
+    pub(crate) fn disk_low_changes(&self) -> watch::Receiver<bool> {
+        self.disk_low.subscribe()
     }
 
     pub(super) fn check_write(&self) -> io::Result<()> {

@@ -3,6 +3,7 @@
 //! ```text
 //!   follower  ─► stopped until the leader times out
 //!   leader    ─► stopped; this module triggers one heartbeat per interval
+//!               (none if it is the only server)
 //!   neither   ─► running; also during a leadership transfer, and after voting for another server
 //! ```
 //! A running timer ticks five times per heartbeat and wakes every observer of Raft's state, which would be most of an
@@ -47,6 +48,8 @@ const TURNS: u64 = 4;
 const HANDOVER_TIMES: u32 = 4;
 /// No server has this ID.
 const NO_SERVER: ServerId = 0;
+/// The longest sleep of a cluster's only server, which has no election and no heartbeat to time.
+pub(super) const SOLE_REST: Duration = Duration::from_millis(250);
 
 /// What a server knows about its leader.
 #[derive(Debug, Default)]
@@ -112,6 +115,14 @@ impl Inner {
             led.last = led.last.filter(|(last, _)| *last != leader);
             self.raft.runtime_config().tick(true);
         }
+    }
+
+    /// Whether this server leads a cluster that has no other server, not even a joining one.
+    pub(super) fn is_sole_leader(&self) -> bool {
+        let server = self.raft.server_metrics();
+        let server = server.borrow_watched();
+        let mut servers = server.membership_config.membership().nodes();
+        server.state == ServerState::Leader && servers.all(|(id, _)| *id == self.me.id)
     }
 
     /// The time since the last accepted leader message, if there was one.
@@ -204,10 +215,11 @@ pub async fn drive(inner: Arc<Inner>) {
             usual if usual == max => max,
             longer => longer + later,
         };
+        let leader_rest = if inner.is_sole_leader() { Some(SOLE_REST) } else { leads_others.then_some(beat) };
         let (still, is_late) = {
             // Hold the lock until the timer is set, because `expect_election` may be about to start it.
             let led = inner.led.lock();
-            let usually = if leads_others { Some(beat) } else { led.still(leader, now, max) };
+            let usually = leader_rest.or_else(|| led.still(leader, now, max));
             let still = usually.or_else(|| led.still(leader, now, time_limit));
             inner.raft.runtime_config().tick(still.is_none());
             (still, usually.is_none() && still.is_some())
@@ -253,8 +265,8 @@ mod tests {
     use tokio::time::{sleep, timeout_at};
 
     use super::*;
-    use crate::tests::simulation::three;
-    use crate::{ElectionTimings, MemoryNetwork, StoreFaults};
+    use crate::tests::simulation::{several, three};
+    use crate::{ElectionTimings, MemoryNetwork, Store, StoreFaults, Txn};
 
     #[test]
     fn clock_pauses_only_while_following_a_leader() {
@@ -318,6 +330,26 @@ mod tests {
         for store in &stores[..2] {
             store.abort().await;
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_server_stops_raft_while_idle_and_still_notices_a_low_disk() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = StoreFaults::default();
+        let store = several(1, &MemoryNetwork::new(), dir.path(), &disk).await.remove(0);
+        // Let pending work finish.
+        sleep(Duration::from_secs(1)).await;
+
+        let mut metrics = store.inner.raft.metrics();
+        let _ = metrics.changed().now_or_never();
+        assert!(timeout(Duration::from_secs(5), metrics.changed()).await.is_err(), "Raft's loop has run");
+        store.txn(Txn::put("a", "1")).await.unwrap();
+
+        sleep(SOLE_REST / 2).await;
+        disk.low_disk(true);
+        sleep(Duration::from_millis(1)).await;
+        assert!(store.status().read_only.is_some());
+        store.abort().await;
     }
 
     #[tokio::test(start_paused = true)]

@@ -12,6 +12,7 @@ use openraft::async_runtime::WatchReceiver;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::clock::SOLE_REST;
 use super::fitness::Search;
 use super::succession::Succession;
 use super::{Inner, witness};
@@ -37,6 +38,7 @@ const ELECTION_STEPS: u64 = 4;
 pub async fn supervise(inner: Arc<Inner>, leadership: watch::Sender<Leadership>, timings: ElectionTimings) {
     let tick = Duration::from_millis((timings.heartbeat_ms / 2).max(1));
     let mut metrics = inner.raft.metrics();
+    let mut disk_low = inner.snapshots.faults.disk_low_changes();
     let mut disk_checked: Option<Instant> = None;
     let mut search = Search::default();
     let mut snapshot_at_bytes = 0;
@@ -123,10 +125,24 @@ pub async fn supervise(inner: Arc<Inner>, leadership: watch::Sender<Leadership>,
         let rest = if election_delay_over && !inner.is_witness() { succession.check(&inner).await } else { tick };
         // A follower wakes up on the leader's next message, or when that message is overdue.
         let has_live_leader = inner.silence().is_some_and(|silence| silence < 3 * tick);
-        if let Ok(Err(_)) =
-            tokio::time::timeout(if has_live_leader { rest } else { rest.min(tick) }, metrics.changed()).await
-        {
-            inner.note_end();
+        let has_room = *inner.room.lock() == Room::Enough;
+        let rest = if election_delay_over && has_room && inner.is_sole_leader() {
+            SOLE_REST
+        } else if has_live_leader {
+            rest
+        } else {
+            rest.min(tick)
+        };
+
+        tokio::select! {
+            biased;
+            changed = metrics.changed() => {
+                if changed.is_err() {
+                    inner.note_end();
+                }
+            }
+            _ = disk_low.changed() => {}
+            () = tokio::time::sleep(rest) => {}
         }
     }
 }
