@@ -69,13 +69,15 @@ impl<K: Metadata<Ty = ObjectMeta>> Index<K> {
             return false;
         }
         let key: Key = key_of(meta).into();
-        if let Some(known) = self.objects.get(&key) {
-            let known = revision_of(known.metadata());
-            if known > revision {
+        if let Some(known) = self.objects.get_mut(&key) {
+            let known_revision = revision_of(known.metadata());
+            if known_revision > revision {
                 return false;
             }
             self.ahead.remove(&key);
-            if known == revision && revision > 0 {
+            if known_revision == revision && revision > 0 {
+                // Share the informer's copy instead of keeping the result of an own write.
+                *known = Arc::clone(object);
                 return false;
             }
         }
@@ -307,7 +309,9 @@ mod tests {
         index.wrote(pod("a", "1", 5, Some("rs")), now);
         assert_eq!(index.owned_by("rs").len(), 1);
         assert!(index.is_ahead());
-        assert!(!index.applied(&pod("a", "1", 5, Some("rs"))), "nothing new");
+        let shared = pod("a", "1", 5, Some("rs"));
+        assert!(!index.applied(&shared), "nothing new");
+        assert!(Arc::ptr_eq(index.get("default/a").unwrap(), &shared), "there is one copy");
         assert!(!index.is_ahead());
         index.expire(now + AHEAD_MAX);
         assert_eq!(index.owned_by("rs").len(), 1);

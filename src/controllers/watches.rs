@@ -47,6 +47,7 @@ const BATCH_EVENTS: usize = 256;
 /// watched on demand, through [`Watches::of`].
 #[derive(Clone)]
 pub struct Watches {
+    /// See [`Hub::lean_pods`] for what they lack.
     pub pods: Hub<Pod>,
     pub nodes: Hub<Node>,
     pub replica_sets: Hub<ReplicaSet>,
@@ -117,7 +118,7 @@ impl Watches {
     /// Starts to watch, on `runtime`.
     pub fn start(registry: &Registry, runtime: &Handle) -> Watches {
         Watches {
-            pods: Hub::start(registry, runtime),
+            pods: Hub::lean_pods(registry, runtime),
             nodes: Hub::start(registry, runtime),
             replica_sets: Hub::start(registry, runtime),
             deployments: Hub::start(registry, runtime),
@@ -174,7 +175,7 @@ impl Watches {
 
 /// The kinds that a follower preloads: those with many objects that are watched here without a selector.
 pub fn read_ahead() -> ReadAhead {
-    let workloads = ReadAhead::default().and::<Pod>().and::<ReplicaSet>().and::<Deployment>().and::<Job>();
+    let workloads = ReadAhead::default().and_lean_pods().and::<ReplicaSet>().and::<Deployment>().and::<Job>();
     let workloads = workloads.and::<StatefulSet>().and::<ControllerRevision>().and::<Node>().and::<Namespace>();
     let services = workloads.and::<Service>().and::<EndpointSlice>().and::<ServiceAccount>();
     services.and::<PersistentVolumeClaim>().and::<PersistentVolume>()

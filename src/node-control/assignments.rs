@@ -1,7 +1,8 @@
 //! The pods that each node must run: an index over the leader's cache of all pods, and a queue for each open session.
 //!
 //! Must never wait for an agent: one that falls behind loses its session, and starts a new one with a snapshot. Lives
-//! for one term. Fed by the controllers' pod hub, and read by the sessions.
+//! for one term. Fed by the controllers' pod hub, and read by the sessions. The index shares the hub's lean pods,
+//! and a session gets whole ones.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, OnceLock};
@@ -14,7 +15,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use phalanx_agent_api::AssignmentEvent;
 use phalanx_agent_api::references::{Referred, references};
-use phalanx_objects::{Hub, InformerEvent};
+use phalanx_objects::{Hub, InformerEvent, whole_pod};
 
 /// The capacity of one agent's queue. An agent that falls further behind loses its session.
 const SESSION_EVENTS_MAX: usize = 1_024;
@@ -66,8 +67,9 @@ impl Assignments {
         let (session, events) = mpsc::channel(SESSION_EVENTS_MAX);
         let mut nodes = self.shared.nodes.lock();
         let assigned = nodes.entry(node.to_owned()).or_default();
+        let pods = assigned.pods.values().map(|kept| whole_pod(&kept.pod)).collect();
         // A new channel has capacity for one event.
-        let _ = session.try_send(AssignmentEvent::Snapshot(assigned.pods()));
+        let _ = session.try_send(AssignmentEvent::Snapshot(pods));
         assigned.session = Some(session);
         events
     }
@@ -83,7 +85,7 @@ impl Assignments {
         remove(&mut self.shared.nodes.lock(), pod);
     }
 
-    /// The pods of a node, as far as they are known.
+    /// The pods of a node, as far as they are known. They may be [lean](Hub::lean_pods), so do not send them to it.
     pub fn pods(&self, node: &str) -> Vec<Arc<Pod>> {
         self.shared.nodes.lock().get(node).map(Assigned::pods).unwrap_or_default()
     }
@@ -110,8 +112,8 @@ impl Shared {
                 // With the same spec and annotations, the references are unchanged.
                 let names = before.map(|before| before.names).unwrap_or_default();
                 assigned.pods.insert(uid, Kept { pod: new.clone(), names });
-                if is_news {
-                    assigned.send(AssignmentEvent::Applied(new));
+                if is_news && assigned.session.is_some() {
+                    assigned.send(AssignmentEvent::Applied(whole_pod(&new)));
                 }
             }
             InformerEvent::Deleted(pod) => remove(&mut self.nodes.lock(), &pod),
@@ -124,7 +126,7 @@ impl Shared {
         let kept: Vec<Kept> = self.nodes.lock().get(node)?.pods.values().filter(is_there).cloned().collect();
         let mut named = BTreeSet::new();
         for Kept { pod, names } in &kept {
-            named.extend(names.get_or_init(|| references(pod).into_iter().collect()).iter().cloned());
+            named.extend(names.get_or_init(|| references(&whole_pod(pod)).into_iter().collect()).iter().cloned());
         }
         (!kept.is_empty()).then_some(named)
     }
@@ -176,6 +178,9 @@ fn concerns_agent(before: &Pod, after: &Pod) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use phalanx_api::Kinds;
+    use phalanx_objects::{Registry, WriteOptions};
+    use phalanx_store::store_of_one;
     use serde_json::json;
 
     use super::*;
@@ -198,6 +203,33 @@ mod tests {
                 "{removed:?}"
             );
         }
+    }
+
+    #[tokio::test]
+    async fn agents_get_whole_pods_from_a_hub_of_lean_ones() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = store_of_one(dir.path()).await.unwrap();
+        let registry = Registry::new(Kinds::builtin(), Arc::new(store.clone()));
+        registry.ensure_bootstrap().await.unwrap();
+        let hub = Hub::lean_pods(&registry, &Handle::current());
+        let assignments = Assignments::start(&hub, &Handle::current());
+        let mut events = assignments.open("n1").await;
+        assert!(matches!(events.recv().await, Some(AssignmentEvent::Snapshot(pods)) if pods.is_empty()));
+
+        let owner = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "r", "uid": "r", "controller": true});
+        let pod = json!({"metadata": {"name": "p", "ownerReferences": [owner]},
+            "spec": {"nodeName": "n1", "containers": [{"name": "c", "image": "web"}]}});
+        let pod: Pod = serde_json::from_value(pod).unwrap();
+        let stored = registry.api().create(Some("default"), &pod, &WriteOptions::default()).await.unwrap();
+        assert!(matches!(events.recv().await, Some(AssignmentEvent::Applied(pod)) if *pod == stored));
+        let snapshot = assignments.open("n1").await.recv().await;
+        assert!(matches!(snapshot, Some(AssignmentEvent::Snapshot(pods)) if *pods[0] == stored));
+        assert_eq!(assignments.named("n1", "default"), Some(references(&stored)));
+
+        let kept = assignments.pods("n1").remove(0);
+        assert!(Arc::ptr_eq(&kept, &hub.informer().get("default/p").unwrap()));
+        assert_ne!(references(&kept), references(&stored), "it is lean");
+        store.shutdown().await;
     }
 
     #[test]

@@ -13,12 +13,14 @@ use std::sync::Arc;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, LocalBoxFuture};
+use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use phalanx_api::FieldSelector;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::AbortHandle;
 
+use crate::typed::{LeanPods, Model, model};
 use crate::{AnyEvent, AnyInformer, ApiObject, Informer, InformerEvents, InformerOptions, Registry};
 
 /// The capacity of one subscriber's queue.
@@ -79,8 +81,12 @@ impl<K: ApiObject> Hub<K> {
 
     /// Only the objects that `options` select.
     pub fn start_with(registry: &Registry, runtime: &Handle, options: InformerOptions) -> Hub<K> {
+        Hub::start_as(registry, runtime, model::<K>(), options)
+    }
+
+    fn start_as(registry: &Registry, runtime: &Handle, model: &'static dyn Model, options: InformerOptions) -> Hub<K> {
         let _entered = runtime.enter();
-        let (informer, events) = Informer::start(registry, options);
+        let (informer, events) = Informer::start_as(registry, model, options);
         let (shared, task) = begin(informer.untyped(), events.untyped(), runtime);
         Hub { shared, informer, _task: task }
     }
@@ -98,6 +104,14 @@ impl<K: ApiObject> Hub<K> {
     /// The underlying cache.
     pub fn informer(&self) -> &Informer<K> {
         &self.informer
+    }
+}
+
+impl Hub<Pod> {
+    /// All pods, without their `managedFields` and, in most cases, without their token volume. Pass a pod through
+    /// [`whole_pod`](crate::whole_pod) before it is run.
+    pub fn lean_pods(registry: &Registry, runtime: &Handle) -> Hub<Pod> {
+        Hub::start_as(registry, runtime, &LeanPods, InformerOptions::default())
     }
 }
 

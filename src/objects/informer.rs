@@ -217,7 +217,16 @@ impl AnyInformer {
 impl<K: ApiObject> Informer<K> {
     /// Starts on the current tokio runtime.
     pub fn start(registry: &Registry, options: InformerOptions) -> (Informer<K>, InformerEvents<K>) {
-        let (any, events) = AnyInformer::start(registry, model::<K>(), options);
+        Informer::start_as(registry, model::<K>(), options)
+    }
+
+    /// Like [`Informer::start`], with a model that decodes to `K`.
+    pub(super) fn start_as(
+        registry: &Registry,
+        model: &'static dyn Model,
+        options: InformerOptions,
+    ) -> (Informer<K>, InformerEvents<K>) {
+        let (any, events) = AnyInformer::start(registry, model, options);
         (Informer { any, _type: PhantomData }, InformerEvents::of(events))
     }
 

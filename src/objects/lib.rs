@@ -29,7 +29,7 @@
 //! - `bootstrap` and `roles` create the objects that every cluster has.
 //! - `followed`, `small_cache` and `decoded` cache the few objects that each request needs.
 //! - An [`Informer`] caches all objects of a kind. [`ReadAhead`] warms it up before a failover, and `cached` lets it
-//!   hold a million objects. A [`Hub`] shares one among many subscribers.
+//!   hold a million objects. A [`Hub`] shares one among many subscribers, and `lean` keeps its pods small.
 //!
 //! This crate must not know about HTTP. It contains rules for a single kind only where Kubernetes' own registry does:
 //! pod grace periods, the namespace finalizer, scale, binding and Service addresses.
@@ -67,6 +67,7 @@ mod hub;
 mod informer;
 mod inheritance;
 mod keyring;
+mod lean;
 mod notes;
 mod orphans;
 mod quota;
@@ -106,6 +107,7 @@ pub use guard::{Guard, Write};
 pub use hub::{Hub, Synced};
 pub use informer::{AnyEvent, AnyInformer, Informer, InformerEvent, InformerEvents, InformerOptions, object_key};
 pub use keyring::{KEY as ACCOUNT_KEY, forget_secret_tokens, remember_secret_token};
+pub use lean::whole_pod;
 pub use quota::QuotaChanges;
 pub use read::{ListOptions, ObjectList, VersionMatch, check_continue_age, continue_now, parse_resource_version};
 pub use scale::selector_text;

@@ -5,12 +5,14 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use futures::FutureExt;
+use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use super::cached::Decoded;
+use super::lean::lean;
 use super::{
     DeleteOptions, Deleted, ListOptions, ObjectEvent, ObjectWatch, Registry, WatchOptions, WriteOptions, codec,
 };
@@ -289,16 +291,46 @@ impl<K: ApiObject> Model for Of<K> {
     }
 
     fn stored(&self, kind: &Kind, kv: &KeyValue) -> Option<Decoded> {
-        Some(Arc::new(legible_stored::<K>(kind, kv)?))
+        Some(compact(&legible_stored::<K>(kind, kv)?))
     }
 
     fn served(&self, object: &Object) -> Option<Decoded> {
-        Some(Arc::new(legible::<K>(object)?))
+        Some(compact(&legible::<K>(object)?))
     }
 
     fn metadata<'a>(&self, object: &'a Decoded) -> Option<&'a ObjectMeta> {
         Some(object.downcast_ref::<K>()?.metadata())
     }
+}
+
+/// The `Model` of [lean](super::lean) pods.
+pub(super) struct LeanPods;
+
+impl Model for LeanPods {
+    fn id(&self) -> TypeId {
+        TypeId::of::<LeanPods>()
+    }
+
+    fn name(&self) -> Name {
+        model::<Pod>().name()
+    }
+
+    fn stored(&self, kind: &Kind, kv: &KeyValue) -> Option<Decoded> {
+        Some(compact(&lean(legible_stored(kind, kv)?)))
+    }
+
+    fn served(&self, object: &Object) -> Option<Decoded> {
+        Some(compact(&lean(legible(object)?)))
+    }
+
+    fn metadata<'a>(&self, object: &'a Decoded) -> Option<&'a ObjectMeta> {
+        model::<Pod>().metadata(object)
+    }
+}
+
+/// Copies an object for a cache. The lists of a copy have no spare capacity, which is a quarter of a decoded pod.
+fn compact<K: ApiObject>(object: &K) -> Decoded {
+    Arc::new(object.clone())
 }
 
 fn names<K: ApiObject>(object: &K) -> (&str, Option<&str>) {

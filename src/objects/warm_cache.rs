@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 
 use super::cached::Decoded;
 use super::followed::{Change, Followed};
-use super::typed::{ApiObject, Model, model};
+use super::typed::{ApiObject, LeanPods, Model, model};
 use super::{Registry, codec};
 use phalanx_api::Kind;
 use phalanx_store::{KeyValue, Revision};
@@ -88,6 +88,13 @@ impl ReadAhead {
     #[must_use]
     pub fn and<K: ApiObject>(mut self) -> ReadAhead {
         self.0.push(Shelf { model: model::<K>(), objects: Arc::default() });
+        self
+    }
+
+    /// Adds the pods, for [`Hub::lean_pods`](crate::Hub::lean_pods).
+    #[must_use]
+    pub fn and_lean_pods(mut self) -> ReadAhead {
+        self.0.push(Shelf { model: &LeanPods, objects: Arc::default() });
         self
     }
 

@@ -15,7 +15,7 @@ mod policies;
 mod policy_parameters;
 mod priority;
 mod runtime_class;
-mod service_account;
+pub(super) mod service_account;
 mod service_addresses;
 mod time_zone;
 mod volume_growth;

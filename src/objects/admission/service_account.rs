@@ -12,7 +12,7 @@ use phalanx_api::{Object, Status, generate_name, meta};
 /// The account that every namespace has. A pod may be created before the controller has created it.
 const DEFAULT_ACCOUNT: &str = "default";
 /// The name prefix by which agents recognize the token volume.
-const TOKEN_VOLUME: &str = "kube-api-access-";
+pub(crate) const TOKEN_VOLUME: &str = "kube-api-access-";
 const TOKEN_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// One hour plus a few seconds that identify these tokens, as in Kubernetes.
 const TOKEN_SECONDS: i64 = 3_607;
@@ -79,16 +79,20 @@ fn mount_token(pod: &mut Object, volume: &str, is_new: bool) {
     if !mounted || !is_new {
         return;
     }
+    let volumes = meta::child_mut(pod, "spec").entry("volumes").or_insert_with(|| json!([]));
+    if let Some(volumes) = volumes.as_array_mut() {
+        volumes.push(token_volume(volume));
+    }
+}
+
+/// The standard volume with the token, the CA certificate and the namespace.
+pub(crate) fn token_volume(name: &str) -> Value {
     // Built in one expression, because `json!` would copy parts that were built separately.
-    let volume = json!({"name": volume, "projected": {"defaultMode": 0o644, "sources": [
+    json!({"name": name, "projected": {"defaultMode": 0o644, "sources": [
         {"serviceAccountToken": {"expirationSeconds": TOKEN_SECONDS, "path": "token"}},
         {"configMap": {"name": "kube-root-ca.crt", "items": [{"key": "ca.crt", "path": "ca.crt"}]}},
         {"downwardAPI": {"items": [
             {"path": "namespace", "fieldRef": {"apiVersion": "v1", "fieldPath": "metadata.namespace"}},
         ]}},
-    ]}});
-    let volumes = meta::child_mut(pod, "spec").entry("volumes").or_insert_with(|| json!([]));
-    if let Some(volumes) = volumes.as_array_mut() {
-        volumes.push(volume);
-    }
+    ]}})
 }
