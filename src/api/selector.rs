@@ -161,6 +161,15 @@ impl LabelSelector {
         !self.nothing && self.requirements.iter().all(|requirement| requirement.holds(value(&requirement.key)))
     }
 
+    /// The labels that every selected object has.
+    pub fn required(&self) -> BTreeMap<String, String> {
+        let fixed = |requirement: &Requirement| match (requirement.operator, requirement.values.as_slice()) {
+            (Operator::In, [value]) => Some((requirement.key.clone(), value.clone())),
+            _ => None,
+        };
+        self.requirements.iter().filter_map(fixed).collect()
+    }
+
     /// Whether it matches everything.
     pub fn is_empty(&self) -> bool {
         self.requirements.is_empty() && !self.nothing
@@ -548,6 +557,12 @@ mod tests {
         assert!(!selector.matches(json!({"a": "x", "b": "2", "c": ""}).as_object()));
         assert!(!LabelSelector::from_object(&Value::Null).expect("null").matches(None));
         assert!(LabelSelector::from_object(&json!({})).expect("empty").matches(None));
+    }
+
+    #[test]
+    fn only_a_label_with_one_allowed_value_is_required() {
+        let selector = LabelSelector::parse("a=1,b in (2),c in (3,4),d!=5,e,!f").unwrap();
+        assert_eq!(selector.required(), [("a".to_owned(), "1".to_owned()), ("b".to_owned(), "2".to_owned())].into());
     }
 
     #[test]

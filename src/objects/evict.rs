@@ -13,7 +13,7 @@ use phalanx_api::disruption::{DISRUPTION_TARGET, Member};
 use phalanx_api::kinds::{parse_group_version, pod_has_ended};
 use phalanx_api::replicas::{Candidate, one_each};
 use phalanx_api::webhook::{Asked, Operation};
-use phalanx_api::{Cause, Kind, Object, Status, disruption, meta};
+use phalanx_api::{Cause, Kind, LabelSelector, Object, Status, disruption, meta};
 
 /// The number of attempts for an eviction that conflicts with others on the same budget.
 const ATTEMPTS: usize = 16;
@@ -122,8 +122,9 @@ impl Registry {
                 ));
             }
             let now = Timestamp::now();
-            let all = self.list(pods, Some(namespace), &ListOptions::default()).await?.items;
-            let selected = one_each(all.iter().filter(|other| disruption::is_for(&budget, other)), Candidate::of);
+            let label = LabelSelector::from_object(&budget["spec"]["selector"])?;
+            let all = self.list(pods, Some(namespace), &ListOptions { label, ..ListOptions::default() }).await?.items;
+            let selected = one_each(all.iter(), Candidate::of);
             let mut owners = Owners::default();
             for pod in selected.iter().filter(|pod| !pod_has_ended(text(&pod["status"], "phase"))) {
                 let owner = meta::controller(pod).unwrap_or(&Value::Null);

@@ -75,6 +75,13 @@ impl ListOptions {
 
     /// Decodes the object, and returns it if it matches the selectors.
     pub(super) fn selected(&self, kind: &Kind, kv: &KeyValue) -> Option<Object> {
+        // Scanning the text for its labels is ten times faster than decoding it.
+        if !self.label.is_empty()
+            && Canonical::of(kind, &kv.value).is_some_and(|text| !self.label.matches(text.labels().as_object()))
+        {
+            return None;
+        }
+
         let object = codec::legible(kind, kv)?;
         (self.label.matches(meta::labels(&object)) && self.field.matches(&object)).then_some(object)
     }

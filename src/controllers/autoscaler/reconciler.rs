@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::{BoxFuture, join, join_all};
+use futures::{FutureExt, StreamExt};
 use jiff::Timestamp;
 use k8s_openapi::api::autoscaling::v2::{
     CrossVersionObjectReference, HorizontalPodAutoscaler, HorizontalPodAutoscalerStatus, MetricSpec,
@@ -13,13 +14,14 @@ use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use phalanx_agent_api::usage::NodeUsage;
 use serde_json::json;
-use tokio::sync::OnceCell;
+use tokio::sync::{Notify, OnceCell};
 
 use super::adapters::{self, Adapters, Answer};
 use super::core::{self, Finding, History};
 use super::metrics::{Usages, propose};
 use super::pairs::counted_once;
 use crate::index::Index;
+use crate::labels::LabelledPods;
 use crate::ownership::key_of;
 use crate::pods;
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
@@ -46,6 +48,9 @@ pub struct Autoscalers {
     meter: Meter,
     adapters: Adapters,
     autoscalers: Mutex<Index<HorizontalPodAutoscaler>>,
+    pods: Mutex<LabelledPods>,
+    /// Notified when there is an autoscaler.
+    begun: Notify,
     histories: Mutex<HashMap<Key, History>>,
     /// Each autoscaler's pod selector, as of its last pass.
     selectors: Mutex<BTreeMap<Key, LabelSelector>>,
@@ -65,9 +70,36 @@ struct Target {
 
 impl Autoscalers {
     pub fn new(writer: Writer, watches: Watches, meter: Meter, adapters: Adapters) -> Autoscalers {
-        let (autoscalers, histories, selectors) = (Mutex::default(), Mutex::default(), Mutex::default());
-        let (met, synced) = (OnceCell::new(), Synced::of(1));
-        Autoscalers { writer, watches, meter, adapters, autoscalers, histories, selectors, met, synced }
+        Autoscalers {
+            writer,
+            watches,
+            meter,
+            adapters,
+            autoscalers: Mutex::default(),
+            pods: Mutex::default(),
+            begun: Notify::new(),
+            histories: Mutex::default(),
+            selectors: Mutex::default(),
+            met: OnceCell::new(),
+            synced: Synced::of(2),
+        }
+    }
+
+    /// The feed of pods, which starts with the first autoscaler. It only updates the index, since passes are periodic.
+    fn of_pods(self: &Arc<Self>) -> Feed {
+        let this = Arc::clone(self);
+        let begin = async move {
+            this.begun.notified().await;
+            let pods = this.watches.pods.subscribe();
+            feed(pods, move |event, _| match event {
+                InformerEvent::Applied { new, .. } => {
+                    this.pods.lock().applied(new);
+                }
+                InformerEvent::Deleted(old) => this.pods.lock().deleted(old),
+                InformerEvent::Resynced => this.synced.mark(1),
+            })
+        };
+        begin.flatten_stream().boxed_local()
     }
 
     /// Ignores the controller's own status writes, or each pass would trigger the next.
@@ -75,6 +107,7 @@ impl Autoscalers {
         match event {
             InformerEvent::Applied { new, old } => {
                 self.autoscalers.lock().applied(new);
+                self.begun.notify_one();
                 if old.as_ref().is_none_or(|old| old.spec != new.spec || old.metadata.uid != new.metadata.uid) {
                     keys.push(key_of(&new.metadata).into());
                 }
@@ -130,14 +163,9 @@ impl Autoscalers {
     async fn target(&self, key: &Key, autoscaler: &HorizontalPodAutoscaler) -> Result<Target, Finding> {
         let (kind, scale, label) = self.scale_of(autoscaler).await?;
         let selector = scale["status"]["selector"].as_str().unwrap_or_default();
-        let namespace = autoscaler.metadata.namespace.as_deref();
-        let (known, unlabelled) = (self.watches.pods.informer(), BTreeMap::new());
-        // With an incomplete list of pods, the count would be too low.
-        known.synced().await;
-        let pods = known.some(|pod| {
-            let labels = pod.metadata.labels.as_ref().unwrap_or(&unlabelled);
-            pod.metadata.namespace.as_deref() == namespace && label.matches_map(labels)
-        });
+        let unlabelled = BTreeMap::new();
+        let mut pods = self.pods.lock().candidates(&autoscaler.metadata, Some(&label.required()));
+        pods.retain(|pod| label.matches_map(pod.metadata.labels.as_ref().unwrap_or(&unlabelled)));
         let overlapping = self.overlapping(key, label, &pods);
         if overlapping.len() > 1 {
             let message = format!(
@@ -298,7 +326,10 @@ impl Reconciler for Autoscalers {
 
     fn feeds(self: &Arc<Self>) -> Vec<Feed> {
         let autoscalers = Arc::clone(self);
-        vec![feed(self.watches.autoscalers.subscribe(), move |event, keys| autoscalers.on_autoscaler(event, keys))]
+        vec![
+            feed(self.watches.autoscalers.subscribe(), move |event, keys| autoscalers.on_autoscaler(event, keys)),
+            self.of_pods(),
+        ]
     }
 
     fn exists(&self, key: &str) -> bool {

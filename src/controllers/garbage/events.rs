@@ -24,6 +24,8 @@ const KEPT: SignedDuration = SignedDuration::from_hours(1);
 const INTERVAL: Duration = Duration::from_secs(300);
 /// The page size of lists.
 const PAGE: usize = 500;
+/// The pause between two pages. A large cluster has hundreds, and other controllers share the thread.
+const REST: Duration = Duration::from_millis(5);
 /// The maximum number of concurrent deletions.
 const DELETIONS: usize = 64;
 /// The kinds that expire: group, kind, and whether an object has expired.
@@ -61,6 +63,7 @@ impl OldEvents {
                 return Ok(());
             }
             page.continue_token = objects.continue_token;
+            tokio::time::sleep(REST).await;
         }
     }
 
