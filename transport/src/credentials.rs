@@ -210,6 +210,13 @@ fn now_secs(clock: &Clock) -> u64 {
 }
 
 impl Node {
+    /// Applies changed QUIC settings to the connections that are accepted from now on.
+    pub(crate) fn refresh_server_config(&self) {
+        // Otherwise this could bring back a certificate that is just being replaced.
+        let _changing = self.credentials.changing.lock();
+        self.endpoint.set_server_config(Some(self.server_config(&self.credentials.tls())));
+    }
+
     fn change(
         &self,
         make: impl FnOnce(&Tls) -> (Identity, Vec<CertificateDer<'static>>),

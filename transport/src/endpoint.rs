@@ -29,6 +29,7 @@ pub(crate) use self::accept::accept_loop;
 use self::dial::dial_loop;
 use crate::{
     ask::deadline_in,
+    backlog::Backlog,
     config::{Limits, Timings},
     credentials::Credentials,
     event::{LossReason, NodeName, Peer, PeerEvent, Refusal},
@@ -43,6 +44,7 @@ use crate::{
     link::{CloseCode, Link, ReadFrameError, read_frame},
     network::OnPeers,
     peer::{PeerSlot, SlotState},
+    quiet::Quiet,
     random::Random,
     registry::{Failure, MessageHandler, Registry},
     remote::Envelope,
@@ -84,7 +86,8 @@ pub(crate) struct Node {
     pub(crate) handlers: Handle,
     pub(crate) endpoint: Endpoint,
     pub(crate) credentials: Credentials,
-    pub(crate) quic: Arc<quinn::TransportConfig>,
+    pub(crate) quiet: Quiet,
+    pub(crate) backlog: Arc<Backlog>,
     pub(crate) faults: Arc<FaultTable>,
     pub(crate) random: Arc<Random>,
     pub(crate) registry: Registry,
@@ -123,6 +126,7 @@ pub(crate) struct Parts {
     pub(crate) endpoint: Endpoint,
     pub(crate) credentials: Credentials,
     pub(crate) quic: Arc<quinn::TransportConfig>,
+    pub(crate) backlog: Arc<Backlog>,
     pub(crate) faults: Arc<FaultTable>,
     pub(crate) random: Arc<Random>,
     pub(crate) events: broadcast::Sender<PeerEvent>,
@@ -139,7 +143,8 @@ impl Node {
             handlers: parts.handlers,
             endpoint: parts.endpoint,
             credentials: parts.credentials,
-            quic: parts.quic,
+            quiet: Quiet::new(parts.quic, &parts.limits, &parts.timings),
+            backlog: parts.backlog,
             faults: parts.faults,
             random: parts.random,
             registry: Registry::default(),
@@ -350,9 +355,9 @@ impl Node {
         let _ = self.events.send(PeerEvent::Refused { node: node.map(Into::into), addr, reason });
     }
 
-    fn client_config(&self) -> quinn::ClientConfig {
+    fn client_config(&self, peer: &str) -> quinn::ClientConfig {
         let mut config = quinn::ClientConfig::new(self.credentials.tls().client.clone());
-        config.transport_config(self.quic.clone());
+        config.transport_config(self.quiet.for_dialing(peer));
         config
     }
 
@@ -362,7 +367,7 @@ impl Node {
     }
 
     pub(crate) fn server_config(&self, tls: &Tls) -> quinn::ServerConfig {
-        server_config(tls, &self.quic, &self.limits)
+        server_config(tls, &self.quiet.for_accepting(), &self.limits)
     }
 }
 

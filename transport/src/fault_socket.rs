@@ -27,6 +27,7 @@ use tokio::{
 };
 
 use crate::{
+    backlog::Backlog,
     fault::{FaultTable, Impairment},
     random::Random,
 };
@@ -46,6 +47,7 @@ pub(crate) struct FaultSocket {
     delayed: mpsc::Sender<Delayed>,
     sequence: AtomicU64,
     arrived: Arc<Arrived>,
+    pub(crate) backlog: Arc<Backlog>,
 }
 
 /// The result of applying faults to the segments of one buffer.
@@ -90,7 +92,7 @@ impl FaultSocket {
         let arrived = Arc::new(Arrived::default());
         // The task ends when the socket, which owns the sender, is dropped.
         driver.spawn(delay_line(line, inner.clone(), arrived.clone()));
-        Self { inner, table, random, delayed, sequence: AtomicU64::new(0), arrived }
+        Self { inner, table, random, delayed, sequence: AtomicU64::new(0), arrived, backlog: Arc::default() }
     }
 
     fn hold(&self, delay: Duration, packet: Packet) {
@@ -238,7 +240,9 @@ impl AsyncUdpSocket for FaultSocket {
             if self.arrived.count.load(Ordering::Acquire) > 0 {
                 continue;
             }
-            let received = ready!(self.inner.poll_recv(cx, bufs, meta))?;
+            let read = self.inner.poll_recv(cx, bufs, meta);
+            self.backlog.note_read(matches!(read, Poll::Ready(Ok(received)) if received == bufs.len()));
+            let received = ready!(read)?;
             if !self.table.is_active() {
                 return Poll::Ready(Ok(received));
             }

@@ -85,6 +85,7 @@
 #![warn(missing_docs, unreachable_pub)]
 
 mod ask;
+mod backlog;
 mod config;
 mod credentials;
 mod decode;
@@ -113,6 +114,7 @@ mod network;
 mod outbox;
 mod packed;
 mod peer;
+mod quiet;
 mod random;
 mod reauth;
 mod receive;
@@ -144,6 +146,7 @@ pub use monitor::{Down, Monitor};
 pub use named::RemoteNamed;
 pub use network::{Network, OnPeers, UdpNetwork};
 pub use packed::Packed;
+pub use quiet::QuietPeers;
 pub use refs::{RemoteAddress, RemoteRef};
 pub use remote::Remote;
 pub use shared::{Protocol, RemoteActor};

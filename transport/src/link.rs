@@ -8,7 +8,7 @@ use std::{
     collections::HashMap,
     sync::{
         Arc,
-        atomic::{AtomicU64, AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -124,6 +124,8 @@ pub(crate) struct Link {
     /// The certificates that the peer has proven.
     pub(crate) standing: Standing,
     pub(crate) frame_bytes: usize,
+    /// Whether `Transport::expect_answer` is waiting.
+    pub(crate) awaits_answer: AtomicBool,
 }
 
 impl std::fmt::Debug for Link {
@@ -176,6 +178,7 @@ impl Link {
             cause: Mutex::default(),
             standing,
             frame_bytes: limits.frame_bytes,
+            awaits_answer: AtomicBool::new(false),
         }
     }
 

@@ -121,11 +121,12 @@ impl Transport {
         }
         let quic = Arc::new(quic_config(&config.limits, &config.timings));
         let bind_error = |source| StartError::Bind { addr: config.bind, source };
-        let (endpoint, local_addr, on_peers) = {
+        let (endpoint, local_addr, on_peers, backlog) = {
             let _entered = driver.enter();
             let (socket, on_peers) = config.network.bind_for_peers(config.bind).map_err(bind_error)?;
             let local_addr = socket.local_addr().map_err(bind_error)?;
             let socket = Arc::new(FaultSocket::new(socket, faults.clone(), random.clone(), &driver));
+            let backlog = socket.backlog.clone();
             let endpoint = Endpoint::new_with_abstract_socket(
                 quic_endpoint,
                 Some(server_config(&tls, &quic, &config.limits)),
@@ -133,7 +134,7 @@ impl Transport {
                 Arc::new(DriverRuntime { handle: driver.clone(), shared: own_runtime.is_some() }),
             )
             .map_err(bind_error)?;
-            (endpoint, local_addr, on_peers)
+            (endpoint, local_addr, on_peers, backlog)
         };
         let node = Arc::new(Node::new(Parts {
             me: Me {
@@ -149,6 +150,7 @@ impl Transport {
             endpoint,
             credentials: Credentials::new(tls, config.revoked, config.clock, random.fraction()),
             quic,
+            backlog,
             faults,
             random,
             events: broadcast::Sender::new(EVENTS_MAX),
@@ -727,7 +729,7 @@ async fn wind_down(node: Arc<Node>, mut stopping: watch::Receiver<bool>) {
     node.shared.clear();
 }
 
-fn quic_config(limits: &crate::config::Limits, timings: &crate::config::Timings) -> quinn::TransportConfig {
+pub(crate) fn quic_config(limits: &crate::config::Limits, timings: &crate::config::Timings) -> quinn::TransportConfig {
     let mut quic = quinn::TransportConfig::default();
     let idle = VarInt::from_u64(timings.idle_timeout_ms).unwrap_or(VarInt::MAX);
     let window = VarInt::from_u64(limits.unread_bytes() as u64).unwrap_or(VarInt::MAX);

@@ -23,6 +23,7 @@ pub(crate) async fn accept_loop(node: Arc<Node>) {
             Admission::Take if node.is_running() => {
                 let place = node.handshakes.take(from);
                 node.driver.spawn(accept(node.clone(), incoming, place));
+                node.quiet.turn_to_accept().await;
             }
             Admission::Prove if node.is_running() => {
                 // Fails only if the address is already validated.

@@ -56,6 +56,10 @@ pub(super) async fn dial_loop(node: Arc<Node>, slot: Arc<PeerSlot>) {
                 failures = 0;
             }
         } else {
+            node.quiet.turn_to_dial(&slot.name).await;
+            if slot.link().is_some() || slot.lock().addr != Some(addr) || !node.is_running() {
+                continue;
+            }
             match dial(&node, &slot, addr).await {
                 Ok(()) => continue,
                 Err(failure) => note_failure(&node, &slot, addr, failure),
@@ -130,7 +134,7 @@ async fn send_hello(node: &Arc<Node>, slot: &Arc<PeerSlot>, addr: SocketAddr, di
     let identity = node.credentials.identity_number();
     let connecting = node
         .endpoint
-        .connect_with(node.client_config(), addr, &name)
+        .connect_with(node.client_config(&slot.name), addr, &name)
         .map_err(|e| DialFailure::Unreachable(e.to_string()))?;
     let conn = connecting.await.map_err(|e| dial_failure(&e))?;
     // Check before the hello, so that a refused peer never considers the connection up.
