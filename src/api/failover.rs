@@ -21,6 +21,9 @@ pub const STATEFUL_NAME: &str = "statefulset.kubernetes.io/pod-name";
 /// The default of the setting `notReadyAfter`: Kubernetes' `node-monitor-grace-period`.
 pub const NOT_READY_AFTER_DEFAULT: Duration = Duration::from_secs(50);
 
+/// The default of the setting `heartbeatsPerSecond`. At that rate, agents rest in a cluster of more than 150 nodes.
+pub const HEARTBEATS_PER_SECOND_DEFAULT: u32 = 500;
+
 /// The settings that a node can override, each with the annotation of the Node that does so.
 const NODE_ANNOTATIONS: [(&str, &str); 4] = [
     ("suspectAfter", "phalanx.dev/suspect-after"),
@@ -148,8 +151,9 @@ impl Settings {
             "keepEndpointsFor" => self.keep_endpoints_for = duration(value, Duration::ZERO)?,
             "evictAfter" => self.evict_after = duration(value, Duration::ZERO)?,
             "surgeInterval" => self.surge_interval = duration(value, Duration::ZERO)?,
-            // Not a field, because programs construct this struct. See `not_ready_after`.
+            // These two are not fields, because programs construct this struct. Each has a function of its own.
             "notReadyAfter" => duration(value, Duration::ZERO).map(drop)?,
+            "heartbeatsPerSecond" => heartbeats_per_second(value).map(drop).ok_or("must be a whole number above 0")?,
             "exclusive" => self.exclusive = Fencing::parse(value).map_err(|error| error.to_string())?,
             "brakePercent" => {
                 let percent = value.trim().parse().ok().filter(|percent| (1..=100).contains(percent));
@@ -157,7 +161,7 @@ impl Settings {
             }
             _ => {
                 return Err("unknown setting; the settings are suspectAfter, suspectAfterMax, keepEndpointsFor, \
-                            notReadyAfter, evictAfter, brakePercent, surgeInterval and exclusive"
+                            notReadyAfter, evictAfter, brakePercent, surgeInterval, heartbeatsPerSecond and exclusive"
                     .to_owned());
             }
         }
@@ -168,6 +172,11 @@ impl Settings {
 /// Parses the setting `notReadyAfter`, or the annotation [`NOT_READY_AFTER`].
 pub fn not_ready_after(text: &str) -> Option<Duration> {
     duration(text, Duration::ZERO).ok()
+}
+
+/// Parses the setting `heartbeatsPerSecond`.
+pub fn heartbeats_per_second(text: &str) -> Option<u32> {
+    text.trim().parse().ok().filter(|per_second| *per_second > 0)
 }
 
 /// Whether a node or pod has the condition [`SUSPECT`].

@@ -19,7 +19,6 @@ use phalanx_api::failover::Settings;
 use phalanx_controllers::nodes::node_dead;
 use phalanx_controllers::watches::Watches;
 use phalanx_failover::endpoint::LeaseEndpoint;
-use phalanx_failover::lease::LeaseState;
 use phalanx_failover::taints::is_out_of_service;
 use phalanx_failover::timeout::TimeoutRange;
 use phalanx_objects::{InformerEvent, Registry};
@@ -60,26 +59,28 @@ impl Detector {
             let all = self.watches.nodes.informer().objects();
             let own = all.iter().filter_map(|node| Some((node.metadata.name.clone()?, own_range(node, cluster)?)));
             self.leases.set_timeouts(range(&cluster), own.collect::<HashMap<_, _>>());
+            if let Ok(per_second) = self.registry.heartbeats_per_second().await {
+                self.leases.set_heartbeat_rate(per_second);
+            }
         }
     }
 
     async fn follow_proofs(self, own: NodeDir) {
         loop {
-            let mut silent = self.leases.leases();
-            silent.retain(|lease| lease.state != LeaseState::Held);
+            let silent = self.leases.silent();
             if silent.is_empty() {
                 self.leases.node_fell_silent().await;
                 continue;
             }
-            for lease in silent {
-                let proof = NodeDir(own.0.with_file_name(&lease.node)).killed_file();
-                let node = self.watches.nodes.informer().get(&lease.node);
+            for name in silent {
+                let proof = NodeDir(own.0.with_file_name(&name)).killed_file();
+                let node = self.watches.nodes.informer().get(&name);
                 if node.is_some_and(|node| is_out_of_service(&node)) || !proof.exists() {
                     continue;
                 }
-                self.leases.proven_dead(&lease.node);
-                if let Err(status) = node_dead(&self.registry, &lease.node, || proof.exists()).await {
-                    tracing::debug!(node = lease.node, %status, "cannot record that a node is dead");
+                self.leases.proven_dead(&name);
+                if let Err(status) = node_dead(&self.registry, &name, || proof.exists()).await {
+                    tracing::debug!(node = name, %status, "cannot record that a node is dead");
                 }
             }
             tokio::time::sleep(PROOF_POLL).await;

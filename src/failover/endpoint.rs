@@ -17,6 +17,8 @@
 //! A node that cannot reach the leader renews through a server that can. Without a leader, a majority of servers
 //! extends the lease (`promises`).
 //!
+//! In a large cluster, agents without fenced pods renew rarely, and watch each other instead (`resting`).
+//!
 //! A new leader announces itself to every peer at once and restarts every lease. A node that does not renew with it
 //! becomes suspect in the usual way.
 //!
@@ -25,23 +27,29 @@
 mod grants;
 mod leading;
 mod promises;
+mod receiving;
+mod resting;
 mod returns;
 
 use std::collections::{HashMap, HashSet};
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use phalanx_transport::{Peer, PeerEvent, Transport};
+use phalanx_api::failover::HEARTBEATS_PER_SECOND_DEFAULT;
+use phalanx_transport::{PeerEvent, Transport};
 use tokio::sync::{Notify, broadcast, mpsc, watch};
 use tokio::time::Instant;
 
 use super::lease::{LeaseEvent, LeaseState, LeaseTable, LeaseTimes, Millis, next_tick_ms};
+use super::neighbors::Neighbors;
 use super::promise::{Promises, Rounds};
 use super::renewal::{Renewal, RenewalAction, RenewalEvent};
+use super::rest::Pace;
 use super::sleep::Sleep;
 use super::timeout::TimeoutRange;
-use super::wire::{LEASE_PATH, LeaseDatagram};
+use super::wire::{LEASE_PATH, LeaseDatagram, RestDatagram};
 use phalanx_store::ElectionTimings;
 
 /// The capacity of the event queue to the control plane. An event that does not fit is logged, and is reported again
@@ -51,7 +59,7 @@ const NODE_EVENTS_MAX: usize = 16_384;
 const PINGS_MAX: usize = 4_096;
 /// How long a prober waits for an answer. The leader has its own timeout for each node.
 const PING_MS: Millis = 1_000;
-/// How often the leader updates round trips and the number of voters in its table.
+/// How often the leader updates round trips and the number of voters in its table, unless nodes renew less often.
 const TUNE_EVERY_MS: Millis = 500;
 
 /// The leader's quorum lease, in milliseconds. A server counts as leader only while its quorum has acknowledged a
@@ -65,7 +73,8 @@ fn leader_silence_ms() -> Millis {
 pub struct LeaseStatus {
     /// The leader's node and Raft term.
     pub leader: Option<(String, u64)>,
-    /// The lease is not held (not yet, or no longer), so exclusive pods must not run here.
+    /// The lease is not held, so exclusive pods must not run here. In a large cluster, that is the normal state of an
+    /// agent without such pods.
     pub fenced: bool,
     /// How often the lease has lapsed. Lets a slow observer notice a lapse that is already over.
     pub lapses: u64,
@@ -140,6 +149,8 @@ struct Shared {
     fell_silent: Notify,
     /// See [`LeaseEndpoint::node_became_overdue`].
     became_overdue: Notify,
+    /// Wakes the renewal task, because its next tick may be due sooner.
+    rescheduled: Arc<Notify>,
     /// Closed when the renewal task has ended.
     renewing: watch::Receiver<()>,
     state: Mutex<State>,
@@ -154,6 +165,8 @@ struct Keeper {
 
 struct State {
     renewal: Renewal,
+    neighbors: Neighbors,
+    heartbeats_per_second: u32,
     /// The leader according to this server's own Raft. `None` on agents.
     known: Option<(String, u64)>,
     leading: Option<Leading>,
@@ -219,6 +232,12 @@ impl LeaseEndpoint {
         let mut promises = Promises::default();
         promises.assume(times.ttl_ms);
         let (is_renewing, renewing) = watch::channel(());
+
+        let mut renewal = Renewal::new(times.clone(), 0);
+        let mut spread = DefaultHasher::new();
+        transport.node().hash(&mut spread);
+        renewal.set_spread(spread.finish());
+
         let shared = Arc::new(Shared {
             times: times.clone(),
             servers,
@@ -230,9 +249,12 @@ impl LeaseEndpoint {
             keeper: Mutex::default(),
             fell_silent: Notify::new(),
             became_overdue: Notify::new(),
+            rescheduled: Arc::default(),
             renewing,
             state: Mutex::new(State {
-                renewal: Renewal::new(times, 0),
+                renewal,
+                neighbors: Neighbors::new(transport.node(), times),
+                heartbeats_per_second: HEARTBEATS_PER_SECOND_DEFAULT,
                 known: None,
                 leading: None,
                 quorum: true,
@@ -251,14 +273,23 @@ impl LeaseEndpoint {
             }),
             transport,
         });
+        // Thousands of nodes may start before there is a leader.
+        if shared.transport.has_quiet_peers() && shared.may_rest() {
+            shared.state.lock().renewal.set_pace(Some(Pace::assumed(&shared.times)), 0);
+        }
+
         // Weak, so that the transport's handler does not keep the transport alive.
         let weak = Arc::downgrade(&shared);
         shared.transport.serve_datagram(LEASE_PATH, move |peer, body| {
-            if let (Some(shared), Some(datagram)) = (weak.upgrade(), LeaseDatagram::decode(&body)) {
+            let Some(shared) = weak.upgrade() else { return };
+            if let Some(datagram) = LeaseDatagram::decode(&body) {
                 shared.take(&peer, datagram);
+            } else if let Some(datagram) = RestDatagram::decode(&body) {
+                shared.take_rest(&peer, datagram);
             }
         });
         let (weak, events) = (Arc::downgrade(&shared), shared.transport.events());
+        let rescheduled = shared.rescheduled.clone();
         shared.transport.spawn(async move {
             let _is_renewing = is_renewing;
             let mut next_tick = Instant::now();
@@ -267,13 +298,18 @@ impl LeaseEndpoint {
                 tokio::select! {
                     () = tokio::time::sleep_until(next_tick) => {
                         let Some(shared) = weak.upgrade() else { return };
-                        shared.tick();
+                        shared.tick(millis(next_tick.elapsed()));
                         next_tick = shared.next_tick();
                     }
+                    () = rescheduled.notified() => next_tick = next_tick.min(Instant::now()),
                     event = next(&mut events) => {
                         let Some(shared) = weak.upgrade() else { return };
-                        if let PeerEvent::Down { node, .. } = event {
-                            shared.lease(LeaseEvent::LinkClosed { node: node.to_string() });
+                        match event {
+                            PeerEvent::Down { node, .. } => {
+                                shared.lease(LeaseEvent::LinkClosed { node: node.to_string() });
+                            }
+                            PeerEvent::Up { node, .. } => shared.connected(&node),
+                            _ => {}
                         }
                     }
                 }
@@ -329,7 +365,11 @@ impl LeaseEndpoint {
     /// Sets whether exclusive pods are assigned to this node. If so, the lease is renewed more often, so that they
     /// survive a leader change.
     pub fn need(&self, is_needed: bool) {
-        self.0.state.lock().renewal.need(is_needed);
+        let mut state = self.0.state.lock();
+        if is_needed && state.renewal.rests() {
+            self.0.rescheduled.notify_one();
+        }
+        state.renewal.need(is_needed);
     }
 
     /// See [`Renewal::await_leader`].
@@ -371,6 +411,7 @@ impl LeaseEndpoint {
         {
             let mut state = self.0.state.lock();
             state.next_tune = 0;
+            table.set_heartbeat_rate(state.heartbeats_per_second);
             // Only if there was no leader in between, which might have just granted that node a lease.
             if let Some((leader, _)) = state.known.as_ref().filter(|(leader, led)| *leader != me && led + 1 == term) {
                 table.deposed(leader, leader_silence_ms());
@@ -504,9 +545,13 @@ async fn next(events: &mut Option<broadcast::Receiver<PeerEvent>>) -> PeerEvent 
     }
 }
 
+fn millis(duration: Duration) -> Millis {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
 impl Shared {
     fn now(&self) -> Millis {
-        u64::try_from(self.epoch.elapsed().as_millis()).unwrap_or(u64::MAX)
+        millis(self.epoch.elapsed())
     }
 
     fn send(&self, node: &str, datagram: &LeaseDatagram) {
@@ -519,91 +564,6 @@ impl Shared {
     fn send_to_servers(&self, datagram: &LeaseDatagram) {
         let servers = self.servers.borrow().clone();
         servers.iter().for_each(|server| self.send(server, datagram));
-    }
-
-    fn take(&self, peer: &Peer, datagram: LeaseDatagram) {
-        match datagram {
-            LeaseDatagram::Renew { seq } => self.renewed(peer, seq),
-            // Only servers are trusted to name the leader. The leader may be so new that this node knows it only from
-            // other servers.
-            LeaseDatagram::Grant { term, seq } if self.is_server(&peer.node) || self.follows(&peer.node) => {
-                self.granted(peer.node.to_string(), term, seq);
-            }
-            LeaseDatagram::Lapsed { term, times } if self.is_server(&peer.node) || self.follows(&peer.node) => {
-                self.renewal(RenewalEvent::Lapsed { term, times });
-            }
-            LeaseDatagram::Leader { leader, term } if self.is_server(&peer.node) => {
-                let begins = leader == *peer.node;
-                self.renewal(RenewalEvent::Leader { leader, term, begins });
-            }
-            LeaseDatagram::RenewFor { node, incarnation, seq } if self.is_server(&peer.node) => {
-                self.renewed_for(&peer.node, node, incarnation, seq);
-            }
-            LeaseDatagram::GrantFor { node, term, seq } if self.is_server(&peer.node) => {
-                self.send(&node, &LeaseDatagram::Passed { leader: peer.node.to_string(), term, seq });
-            }
-            LeaseDatagram::Passed { leader, term, seq } if self.is_server(&peer.node) => {
-                self.renewal(RenewalEvent::Passed { leader, term, seq });
-            }
-            LeaseDatagram::LapsedFor { node, term, times } if self.is_server(&peer.node) => {
-                match *node == **self.transport.node() {
-                    true => self.renewal(RenewalEvent::Lapsed { term, times }),
-                    false => self.send(&node.clone(), &LeaseDatagram::LapsedFor { node, term, times }),
-                }
-            }
-            LeaseDatagram::Ask { boot, round, for_ms } => self.promise(peer, boot, round, for_ms),
-            LeaseDatagram::Promise { boot, round, for_ms, voters } if self.is_server(&peer.node) => {
-                self.promised(&peer.node, boot, round, for_ms, voters);
-            }
-            LeaseDatagram::Inquire { node, round } if self.is_server(&peer.node) => {
-                self.inquired(&peer.node, node, round);
-            }
-            LeaseDatagram::Expired { node, round, expired_ms } if self.is_server(&peer.node) => {
-                self.expired(&peer.node, node, round, expired_ms);
-            }
-            LeaseDatagram::KeepsPromises { asks } if self.is_server(&peer.node) => {
-                self.keeps_promises(&peer.node, asks)
-            }
-            LeaseDatagram::Restarting if self.is_server(&peer.node) => self.server_restarts(),
-            LeaseDatagram::Grant { .. }
-            | LeaseDatagram::LapsedFor { .. }
-            | LeaseDatagram::Promise { .. }
-            | LeaseDatagram::Inquire { .. }
-            | LeaseDatagram::Expired { .. }
-            | LeaseDatagram::KeepsPromises { .. }
-            | LeaseDatagram::Restarting
-            | LeaseDatagram::Lapsed { .. }
-            | LeaseDatagram::Leader { .. }
-            | LeaseDatagram::RenewFor { .. }
-            | LeaseDatagram::GrantFor { .. }
-            | LeaseDatagram::Passed { .. } => {
-                tracing::debug!(node = %peer.node, "ignoring a leader announcement from a node that is not a known server");
-            }
-            LeaseDatagram::Probe { node } => self.ping(node, peer.node.to_string()),
-            LeaseDatagram::Probed { node, reached } => {
-                self.lease(LeaseEvent::Probed { node, by: peer.node.to_string(), reached });
-            }
-            LeaseDatagram::Ping { id } => self.send(&peer.node, &LeaseDatagram::Pong { id }),
-            LeaseDatagram::Pong { id } => {
-                let ping = {
-                    let mut state = self.state.lock();
-                    // Accept the answer only from the node that was pinged.
-                    match state.pings.get(&id) {
-                        Some(ping) if *ping.node == *peer.node => state.pings.remove(&id),
-                        _ => None,
-                    }
-                };
-                if let Some(ping) = ping {
-                    self.report(ping, true);
-                }
-            }
-            LeaseDatagram::Confirm { term } => {
-                let follows = self.state.lock().known == Some((peer.node.to_string(), term));
-                self.send(&peer.node, &LeaseDatagram::Confirmed { term, follows });
-            }
-            LeaseDatagram::Confirmed { term, follows } => self.confirmed(&peer.node, term, follows),
-            LeaseDatagram::Leaving { back_ms } => self.leaves(peer, back_ms),
-        }
     }
 
     fn follows(&self, node: &str) -> bool {
@@ -664,13 +624,15 @@ impl Shared {
         self.renewal(RenewalEvent::Granted { leader, term, seq, heard });
     }
 
-    fn tick(&self) {
+    /// `late_ms` is how long ago this tick was due.
+    fn tick(&self, late_ms: Millis) {
         self.ask_quorum();
+        self.watch(late_ms);
         self.renewal(RenewalEvent::Tick);
         self.greet_servers();
         self.ask_for_promises();
         self.tune();
-        self.lease(LeaseEvent::Tick);
+        self.tick_table(late_ms);
         let now = self.now();
         let leaving_announced_at = self.state.lock().leaving_announced_at;
         if leaving_announced_at.is_some_and(|at| now.saturating_sub(at) >= self.times.renew_ms) {
@@ -694,6 +656,7 @@ impl Shared {
         let (now, lease_time) = (self.now(), self.lease_time());
         let state = self.state.lock();
         let mut rest_ms = state.renewal.rest_ms(lease_time);
+        rest_ms = rest_ms.min(state.neighbors.rest_ms(now).unwrap_or(Millis::MAX));
         if let Some(leading) = &state.leading {
             rest_ms = rest_ms.min(leading.table.rest_ms(now));
         }
@@ -736,7 +699,7 @@ impl Shared {
         for action in actions {
             match action {
                 RenewalAction::Renew { to, seq } => self.send(&to, &LeaseDatagram::Renew { seq }),
-                RenewalAction::RenewAll { seq } => self.send_to_servers(&LeaseDatagram::Renew { seq }),
+                RenewalAction::RenewAll { seq } => self.renew_with_all(seq),
                 RenewalAction::Fence => {
                     if self.state.lock().renewal.is_cut_off(now) {
                         tracing::warn!("the lease has lapsed: this node may be declared lost");
@@ -754,6 +717,10 @@ impl Shared {
                     }
                 }
                 RenewalAction::Follow { leader, term } => {
+                    let before = self.status.borrow().leader.clone();
+                    if let Some((before, _)) = before.filter(|(before, _)| *before != leader) {
+                        self.check_connection(&before);
+                    }
                     // Two threads may get here in either order.
                     self.status.send_if_modified(|status| {
                         let newer = status.leader.as_ref().is_none_or(|(_, known)| *known < term);

@@ -17,9 +17,9 @@
 //! Probing starts before the timeout, so that the result is known when the timeout expires. A node that some peer still
 //! reaches keeps its lease for [`VOUCHED_MS`], because the fault is then in the link to the leader.
 //!
-//! **Congestion.** An overloaded leader receives renewals late or not at all. Acting on that adds load: the endpoints
-//! of every node that is away change, and each change goes to all nodes. So while many nodes of a large cluster are
-//! overdue at once, none is away before `CONGESTED_MS` of silence.
+//! **Large clusters.** A node without exclusive pods may announce a silence of some seconds (`rest`). Its timeout then
+//! counts from the end of that silence, or from a neighbor's report (`resting`). All timeouts grow while the silence may
+//! be the leader's own (`overload`). Both only ever make a silence shorter than the time since the last renewal.
 //!
 //! **Why an exclusive pod never runs twice.** A node sends a renewal at time `s` (in milliseconds). Its lease ends at
 //! `s + 440`, which its shims enforce even if its agent is frozen (`renewal`, and `shim::bound` in `phalanx-runtime`).
@@ -56,9 +56,15 @@
 //! that renewed within the time to live, any node right after the leader itself was paused, or many nodes at once
 //! before the quorum has confirmed the leader. Driven by `endpoint`.
 
+mod resting;
+
 use std::collections::{BTreeMap, HashMap};
 
+use phalanx_api::failover::HEARTBEATS_PER_SECOND_DEFAULT;
+
+use crate::overload::Overload;
 use crate::promise::{PROMISED_MS_MAX, Rounds};
+use crate::rest::Rest;
 use crate::timeout::{Timeout, TimeoutRange};
 
 /// A monotonic time, in milliseconds.
@@ -97,6 +103,13 @@ impl Default for LeaseTimes {
     }
 }
 
+impl LeaseTimes {
+    /// The silence after which a node on a quiet local network is probed.
+    pub(crate) fn overdue_ms(&self) -> Millis {
+        self.suspect_ms.saturating_sub(self.probe_ms).max(self.renew_ms + TICK_MS)
+    }
+}
+
 /// How much earlier than the leader a node treats its lease as lapsed, in milliseconds. See the module documentation.
 pub const EARLY_MS: Millis = 10;
 /// How long the pods of a node that shut down gracefully wait for its restart, in milliseconds from its last
@@ -122,11 +135,10 @@ pub const MESH_NODES_MAX: usize = 64;
 const DOUBT_ONE_IN: usize = 3;
 /// Fewer nodes than this are never "many": in a cluster of three, one dead node is one in three.
 const DOUBT_NODES_MIN: usize = 2;
-/// A large cluster is congested when more than one in this many nodes is overdue at once.
-const CONGESTED_ONE_IN: usize = 20;
-/// The minimum timeout during congestion, and how long it applies afterwards, in milliseconds. A real failure of that
-/// many nodes is detected this late.
-const CONGESTED_MS: Millis = 2_000;
+/// How many overdue nodes one tick probes. The others wait, so that an overloaded leader does not add much to its load.
+const PROBES_PER_TICK_MAX: usize = 32;
+/// How much longer a resting node may miss its renewal while its neighbors report nothing, in milliseconds.
+const UNREPORTED_MS: Millis = 500;
 
 /// The milliseconds until the next tick while an answer is awaited. Ticks are aligned to fixed times, so that nodes
 /// that lapse almost together are detected together and count as many.
@@ -243,17 +255,33 @@ pub enum LeaseState {
     Lost,
 }
 
+/// How a node renews.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Cadence {
+    /// It has not renewed with this leader.
+    Unknown,
+    Fast,
+    Resting(Rest),
+}
+
 #[derive(Debug)]
 struct Lease {
     incarnation: u64,
     renewed: Millis,
-    /// Like the renewal time, but ignoring probes, and shifted by the time for which the leader was paused.
+    cadence: Cadence,
+    /// The part of the time since `renewed` that is not silence, because the node rests.
+    excused_ms: Millis,
+    /// When the silence begins. Ignores probes, and is shifted by the time for which the leader was paused.
     spoke: Millis,
     state: LeaseState,
     /// The peers that were asked in the current round and have not answered yet.
     asked: Vec<String>,
     /// When the current round began.
     round: Millis,
+    /// When the leader last pinged the node.
+    pinged: Millis,
+    /// The second of the node's last report about a neighbor, and how many it made in that second.
+    reports: (Millis, u8),
     /// Whether the current round has ended without any peer reaching the node.
     unreached: bool,
     /// Whether [`LeaseAction::Away`] was reported for the node.
@@ -280,8 +308,10 @@ pub struct LeaseTable {
     confirming: Option<Millis>,
     /// When the last confirmation expires.
     confirmed_until: Millis,
-    /// Until this time, timeouts are at least [`CONGESTED_MS`].
-    congested_until: Millis,
+    overload: Overload,
+    heartbeats_per_second: u32,
+    /// How many nodes rested without a watching neighbor at the last tick.
+    unwatched: usize,
     /// How many servers and witnesses may make promises.
     voters: usize,
     /// The nodes that are connected to all others, however large the cluster is.
@@ -302,7 +332,9 @@ impl LeaseTable {
             last_tick: now,
             confirming: None,
             confirmed_until: 0,
-            congested_until: 0,
+            overload: Overload::default(),
+            heartbeats_per_second: HEARTBEATS_PER_SECOND_DEFAULT,
+            unwatched: 0,
             voters: 0,
             hubs: Vec::new(),
         }
@@ -326,7 +358,9 @@ impl LeaseTable {
     /// Sets the measured round trip to a node, and the configured range of its timeout.
     pub fn tune(&mut self, node: &str, round_trip_ms: Option<Millis>, range: Option<TimeoutRange>) {
         if let Some(Lease { timeout, .. }) = self.nodes.get_mut(node) {
-            timeout.round_trip_ms = round_trip_ms.unwrap_or(timeout.round_trip_ms);
+            let measured_ms = round_trip_ms.unwrap_or(timeout.round_trip_ms);
+            let least_ms = measured_ms.saturating_sub(self.overload.queued_ms());
+            timeout.round_trip_ms = timeout.round_trip_ms.clamp(least_ms, measured_ms);
             timeout.range = range;
         }
     }
@@ -334,11 +368,22 @@ impl LeaseTable {
     /// The silence after which a node is away, and whether the node is away now.
     pub fn timeout(&self, node: &str, now: Millis) -> Option<(Millis, bool)> {
         let Lease { timeout, is_away, .. } = self.nodes.get(node)?;
-        Some((timeout.ms(&self.times, now).max(timeout.capped(self.timeout_floor_ms(now), &self.times)), *is_away))
+        Some((timeout.ms(&self.times, now), *is_away))
     }
 
-    fn timeout_floor_ms(&self, now: Millis) -> Millis {
-        if now < self.congested_until { CONGESTED_MS } else { 0 }
+    /// How much longer than their timeouts nodes may be silent at the moment, at most.
+    pub(crate) fn delay_ms(&self) -> Millis {
+        self.overload.delay_ms(Millis::MAX)
+    }
+
+    /// Like [`LeaseEvent::Tick`], with the age of the backlog in the leader's socket, and how late this tick is.
+    pub(crate) fn on_tick(&mut self, backlog_ms: Millis, late_ms: Millis, now: Millis) -> Vec<LeaseAction> {
+        self.overload.fade(now.saturating_sub(self.last_tick).min(self.times.pause_ms));
+        self.overload.note_backlog(backlog_ms, late_ms, &self.times);
+
+        let mut out = Vec::new();
+        self.tick(now, &mut out);
+        out
     }
 
     /// Shortens by `silent_ms` the lease of the node that led in the previous term, which could not grant itself a
@@ -346,6 +391,7 @@ impl LeaseTable {
     pub fn deposed(&mut self, node: &str, silent_ms: Millis) {
         if let Some(lease) = self.nodes.get_mut(node) {
             lease.renewed = lease.renewed.saturating_sub(silent_ms);
+            lease.spoke = lease.renewed;
         }
     }
 
@@ -357,6 +403,11 @@ impl LeaseTable {
     /// Every node with its state and the milliseconds since it renewed.
     pub fn iter(&self, now: Millis) -> impl Iterator<Item = (&str, LeaseState, Millis)> {
         self.nodes.iter().map(move |(name, lease)| (name.as_str(), lease.state, now.saturating_sub(lease.renewed)))
+    }
+
+    /// The nodes for which `holds` is true, given their state and whether they are away.
+    pub(crate) fn names_where(&self, holds: impl Fn(LeaseState, bool) -> bool) -> Vec<String> {
+        self.nodes.iter().filter(|(_, lease)| holds(lease.state, lease.is_away)).map(|(name, _)| name.clone()).collect()
     }
 
     /// How often the node was lost under this leader, including a loss that the leader inherited. The node may not have
@@ -398,7 +449,11 @@ impl LeaseTable {
     /// becomes suspect, or [`next_tick_ms`] while one is.
     pub fn rest_ms(&self, now: Millis) -> Millis {
         let rest_ms = |lease: &Lease| match lease.state {
-            LeaseState::Held => Some(lease.probe_at(&self.times, now).saturating_sub(now)),
+            // A node that is already overdue waits for its turn to be probed.
+            LeaseState::Held => match lease.probe_at(&self.times, now) {
+                at if at <= self.last_tick => Some(next_tick_ms(now)),
+                at => Some(at.saturating_sub(now)),
+            },
             LeaseState::Suspect => Some(next_tick_ms(now)),
             LeaseState::Lost => None,
         };
@@ -411,7 +466,7 @@ impl LeaseTable {
     pub fn on_event(&mut self, event: LeaseEvent, now: Millis) -> Vec<LeaseAction> {
         let mut out = Vec::new();
         match event {
-            LeaseEvent::Renewed { node, incarnation } => self.renewed(node, incarnation, now, &mut out),
+            LeaseEvent::Renewed { node, incarnation } => self.renewed(node, incarnation, None, now, &mut out),
             LeaseEvent::LinkClosed { node } => self.suspect(&node, now, &mut out),
             LeaseEvent::Probed { node, by, reached } => self.probed(&node, &by, reached, now),
             LeaseEvent::Confirmed { majority } => {
@@ -434,26 +489,37 @@ impl LeaseTable {
                 self.nodes.remove(&node);
             }
             LeaseEvent::Resumed => self.restart_leases(now),
-            LeaseEvent::Tick => self.tick(now, &mut out),
+            LeaseEvent::Tick => return self.on_tick(0, 0, now),
         }
         out
     }
 
-    fn renewed(&mut self, node: String, incarnation: u64, now: Millis, out: &mut Vec<LeaseAction>) {
+    fn renewed(&mut self, node: String, incarnation: u64, rest: Option<Rest>, now: Millis, out: &mut Vec<LeaseAction>) {
         let Some(lease) = self.nodes.get_mut(&node) else {
-            self.nodes.insert(node.clone(), Lease::granted(incarnation, now));
+            let mut lease = Lease::granted(incarnation, now);
+            lease.announce(rest, &self.times);
+            self.nodes.insert(node.clone(), lease);
             out.push(LeaseAction::Back { node, incarnation });
             return;
         };
         if incarnation < lease.incarnation {
             return;
         }
+
+        if lease.is_expected(now) && now > lease.spoke + lease.probe_after_ms(&self.times, now) {
+            let late_ms = now.saturating_sub(lease.spoke + lease.allowed_ms(&self.times, now));
+            self.overload.note_late_answer(late_ms);
+        }
+
         let back = lease.state == LeaseState::Lost || lease.is_away || incarnation > lease.incarnation;
         if incarnation > lease.incarnation {
             lease.timeout.interrupt();
         }
+        lease.timeout.excuse(lease.excused_ms + self.overload.queued_ms().min(self.overload.delay_ms(0)));
         lease.timeout.renewed(&self.times, lease.is_away, now);
         *lease = lease.again(incarnation, now);
+        lease.announce(rest, &self.times);
+
         if back {
             out.push(LeaseAction::Back { node, incarnation });
         }
@@ -499,11 +565,12 @@ impl LeaseTable {
         self.last_tick = now;
         for lease in self.nodes.values_mut().filter(|lease| lease.state != LeaseState::Lost) {
             // Shift instead of resetting, because a busy leader is paused often.
-            let spoke = now.min(lease.spoke.saturating_add(away_ms));
+            let excused_ms = (lease.renewed + lease.excused_ms).saturating_sub(now);
+            let spoke = (now + excused_ms).min(lease.spoke.saturating_add(away_ms));
             if !lease.is_away {
                 lease.timeout.interrupt();
             }
-            *lease = Lease { spoke, is_away: lease.is_away, ..lease.again(lease.incarnation, now) };
+            *lease = Lease { spoke, excused_ms, is_away: lease.is_away, ..lease.again(lease.incarnation, now) };
         }
     }
 
@@ -514,39 +581,47 @@ impl LeaseTable {
             return;
         }
         self.last_tick = now;
-        let silent: Vec<String> = self
-            .nodes
-            .iter()
-            .filter(|(_, l)| l.state == LeaseState::Held && now >= l.probe_at(&self.times, now))
-            .map(|(name, _)| name.clone())
-            .collect();
+
+        let mut silent = Vec::new();
+        let mut overdue = 0;
+        self.unwatched = 0;
+        for (name, lease) in self.nodes.iter_mut().filter(|(_, lease)| lease.state != LeaseState::Lost) {
+            self.unwatched += usize::from(matches!(lease.cadence, Cadence::Resting(rest) if !rest.is_watched));
+            if lease.state == LeaseState::Suspect {
+                lease.unreached |= now.saturating_sub(lease.round) >= lease.probe_ms(&self.times);
+            } else if now < lease.probe_at(&self.times, now) {
+                overdue += usize::from(lease.rests_too_long(&self.times, now));
+                continue;
+            } else if silent.len() < PROBES_PER_TICK_MAX {
+                silent.push(name.clone());
+            }
+            overdue += usize::from(lease.is_expected(now));
+        }
+        self.overload.note_overdue(overdue, &self.times);
+
         for node in silent {
             self.suspect(&node, now, out);
-        }
-        let mut overdue = 0;
-        for lease in self.nodes.values_mut().filter(|lease| lease.state == LeaseState::Suspect) {
-            lease.unreached |= now.saturating_sub(lease.round) >= lease.probe_ms(&self.times);
-            overdue += usize::from(!lease.is_away && lease.awaited(now).is_none());
-        }
-        if self.is_large() && overdue * CONGESTED_ONE_IN > self.nodes.len() {
-            self.congested_until = now + CONGESTED_MS;
         }
         self.declare(now, out);
     }
 
     fn declare(&mut self, now: Millis, out: &mut Vec<LeaseAction>) {
-        let (mut lapsed, floor_ms) = (Vec::new(), self.timeout_floor_ms(now));
+        let mut lapsed = Vec::new();
         for (name, lease) in &mut self.nodes {
-            let silent_ms = now.saturating_sub(lease.renewed);
             if lease.state != LeaseState::Suspect || !lease.unreached {
                 continue;
             }
+
+            let silent_ms = now.saturating_sub(lease.renewed + lease.excused_ms);
             let awaited = lease.awaited(now);
-            // The floor counts from `spoke`, because each pause of a congested leader resets `renewed`.
-            let is_overdue = silent_ms >= lease.timeout.ms(&self.times, now)
-                && now.saturating_sub(lease.spoke) >= lease.timeout.capped(floor_ms, &self.times)
-                && awaited.is_none_or(|(ended, _)| ended == 0 && silent_ms >= SETTLE_MS);
-            if is_overdue && !std::mem::replace(&mut lease.is_away, true) {
+            let allowed_ms = lease.allowed_ms(&self.times, now);
+            let room_ms = lease.timeout.max_ms(&self.times).saturating_sub(lease.timeout.ms(&self.times, now));
+            // The delay counts from `spoke`, because each pause of an overloaded leader resets `renewed`.
+            let is_overdue = lease.is_expected(now)
+                && silent_ms >= allowed_ms
+                && now.saturating_sub(lease.spoke) >= allowed_ms + self.overload.delay_ms(room_ms);
+            if is_overdue {
+                lease.is_away = true;
                 out.push(LeaseAction::Away { node: name.clone() });
             }
             if !lease.is_away || awaited.is_some() || silent_ms < self.times.ttl_ms {
@@ -586,10 +661,14 @@ impl Lease {
         Self {
             incarnation,
             renewed: now,
+            cadence: Cadence::Unknown,
+            excused_ms: 0,
             spoke: now,
             state: LeaseState::Held,
             asked: Vec::new(),
             round: now,
+            pinged: now,
+            reports: (0, 0),
             unreached: false,
             is_away: false,
             losses: 0,
@@ -605,13 +684,37 @@ impl Lease {
         self.returns.filter(|(_, until)| now < *until)
     }
 
+    /// Records what a renewal announced.
+    fn announce(&mut self, rest: Option<Rest>, times: &LeaseTimes) {
+        self.cadence = rest.map_or(Cadence::Fast, Cadence::Resting);
+        self.excused_ms = rest.map_or(0, |rest| rest.next_ms.saturating_sub(times.renew_ms));
+        self.spoke = self.renewed + self.excused_ms;
+    }
+
+    /// Whether the node's silence would be news: it is neither away nor lost, and has announced no shutdown.
+    fn is_expected(&self, now: Millis) -> bool {
+        self.state != LeaseState::Lost && !self.is_away && self.awaited(now).is_none_or(|(ended, _)| ended == 0)
+    }
+
+    /// The silence after which the node is away, unless the leader is overloaded.
+    fn allowed_ms(&self, times: &LeaseTimes, now: Millis) -> Millis {
+        let is_watched = matches!(self.cadence, Cadence::Resting(rest) if rest.is_watched);
+        let timeout_ms = self.timeout.ms(times, now) + if is_watched { UNREPORTED_MS } else { 0 };
+        if self.awaited(now).is_some() { timeout_ms.max(SETTLE_MS) } else { timeout_ms }
+    }
+
     fn probe_ms(&self, times: &LeaseTimes) -> Millis {
         times.probe_ms + self.timeout.round_trip_ms
     }
 
     /// When to probe, so that the result is known when the timeout expires.
     fn probe_at(&self, times: &LeaseTimes, now: Millis) -> Millis {
-        self.renewed + self.timeout.ms(times, now).saturating_sub(self.probe_ms(times)).max(times.renew_ms + TICK_MS)
+        self.renewed + self.excused_ms + self.probe_after_ms(times, now)
+    }
+
+    /// The silence after which the node is overdue.
+    fn probe_after_ms(&self, times: &LeaseTimes, now: Millis) -> Millis {
+        self.timeout.ms(times, now).saturating_sub(self.probe_ms(times)).max(times.renew_ms + TICK_MS)
     }
 
     fn again(&self, incarnation: u64, now: Millis) -> Self {
@@ -620,13 +723,21 @@ impl Lease {
             true => (ended, until.min(now + SETTLE_MS)),
             false => (ended, until),
         });
-        Self { losses: self.losses, returns, timeout: self.timeout.clone(), ..Self::granted(incarnation, now) }
+        Self {
+            losses: self.losses,
+            cadence: self.cadence,
+            reports: self.reports,
+            returns,
+            timeout: self.timeout.clone(),
+            ..Self::granted(incarnation, now)
+        }
     }
 
     fn begin_round(&mut self, me: &str, via: &[String], now: Millis) {
         self.asked = via.to_vec();
         self.asked.push(me.into());
         self.round = now;
+        self.pinged = now;
         self.unreached = false;
     }
 }

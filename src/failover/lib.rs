@@ -7,6 +7,8 @@
 //!  NODE                                   LEADER
 //!
 //!  renewal ─────── renews its lease ────▶ lease, timeout        held, suspect or lost?
+//!    │  rest, neighbors: in a large         │ ◀── overload          is the silence the leader's own?
+//!    │  cluster, rarely; peers watch it     │
 //!    │    ╲                                 │ NodeEvent ──▶ lost_nodes: stored for the next leader
 //!    │   promise: a majority of servers     ▼
 //!    │   extends it during an election    taints                recorded on the Node object
@@ -25,7 +27,7 @@
 //!
 //! | driver | runs on | cores | carries out |
 //! |---|---|---|---|
-//! | [`endpoint`] | every member | [`renewal`], [`lease`], [`timeout`], [`promise`] | sends the datagrams of [`wire`]; reports [`endpoint::NodeEvent`] and [`endpoint::LeaseStatus`] |
+//! | [`endpoint`] | every member | [`renewal`], `rest`, `neighbors`, [`lease`], [`timeout`], `overload`, [`promise`] | sends the datagrams of [`wire`]; reports [`endpoint::NodeEvent`] and [`endpoint::LeaseStatus`] |
 //! | `phalanx_cluster::failover` | the leader | [`timeout`], [`taints`] | passes settings and proofs of death to the endpoint; probes the pods of overdue nodes |
 //! | `phalanx_cluster::member::roles` | the leader | [`lost_nodes`] | stores which nodes are lost |
 //! | `phalanx_sessions::server::node` | the leader | [`taints`], [`verdict`] | taints the Node, and removes pods fenced by its lease, through `phalanx_controllers::nodes` |
@@ -45,10 +47,13 @@
 pub mod endpoint;
 pub mod lease;
 pub mod lost_nodes;
+mod neighbors;
 pub mod outage;
+mod overload;
 pub mod pod_lease;
 pub mod promise;
 pub mod renewal;
+mod rest;
 mod sleep;
 pub mod surge;
 pub mod taints;

@@ -43,9 +43,16 @@ impl Timeout {
         measured.max(unmeasured).max(self.raised_ms(now)).min(max_ms).max(min_ms)
     }
 
-    /// Limits `ms` to the longest timeout that the node may have.
-    pub fn capped(&self, ms: Millis, times: &LeaseTimes) -> Millis {
-        ms.min(self.range(times).max_ms)
+    /// The longest timeout that the node may have.
+    pub fn max_ms(&self, times: &LeaseTimes) -> Millis {
+        self.range(times).max_ms
+    }
+
+    /// Takes `ms` out of the current gap, because the node had announced that silence.
+    pub fn excuse(&mut self, ms: Millis) {
+        if let Some(last) = &mut self.last_renewal {
+            *last += ms;
+        }
     }
 
     /// Records a renewal. `was_suspect`: the gap before it was a false alarm.

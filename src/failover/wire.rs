@@ -5,6 +5,9 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::neighbors::Beat;
+use crate::rest::Pace;
+
 /// The transport's path of these datagrams.
 pub const LEASE_PATH: &str = "lease";
 
@@ -175,6 +178,30 @@ impl LeaseDatagram {
     }
 }
 
+/// The datagrams of large clusters, on the same path. Earlier versions cannot decode them, and ignore them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum RestDatagram {
+    /// Precedes the leader's grant. Without a pace, the node should stop resting.
+    Pace { term: u64, pace: Option<Pace> },
+    /// Between neighbors.
+    Beat(Beat),
+    /// A node reports its neighbor's silence to the leader.
+    Missing { node: String },
+    /// The leader has found a node silent.
+    Silent { node: String },
+}
+
+impl RestDatagram {
+    pub fn encode(&self) -> Bytes {
+        // Strings and integers always encode.
+        rmp_serde::to_vec(self).map(Bytes::from).unwrap_or_default()
+    }
+
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        rmp_serde::from_slice(bytes).ok()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -191,10 +218,24 @@ mod tests {
         }
     }
 
+    #[test]
+    fn the_datagrams_of_large_clusters_are_not_mistaken_for_others() {
+        for datagram in [
+            RestDatagram::Pace { term: 7, pace: Some(Pace { watched_ms: 3_000, unwatched_ms: 150 }) },
+            RestDatagram::Beat(Beat { asks: true, watches: false }),
+            RestDatagram::Missing { node: "n1".into() },
+            RestDatagram::Silent { node: "n1".into() },
+        ] {
+            assert_eq!(LeaseDatagram::decode(&datagram.encode()), None);
+            assert_eq!(RestDatagram::decode(&datagram.encode()), Some(datagram));
+        }
+    }
+
     proptest! {
         #[test]
         fn garbage_is_rejected_without_panicking(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             let _ = LeaseDatagram::decode(&bytes);
+            let _ = RestDatagram::decode(&bytes);
         }
     }
 }

@@ -33,6 +33,16 @@ impl Registry {
         Ok(configured.unwrap_or(failover::NOT_READY_AFTER_DEFAULT))
     }
 
+    /// The setting `heartbeatsPerSecond`, from this server's own replica.
+    ///
+    /// # Errors
+    /// The store cannot be read.
+    pub async fn heartbeats_per_second(&self) -> Result<u32, Status> {
+        let settings = self.failover_config_map().await?;
+        let configured = settings["data"]["heartbeatsPerSecond"].as_str().and_then(failover::heartbeats_per_second);
+        Ok(configured.unwrap_or(failover::HEARTBEATS_PER_SECOND_DEFAULT))
+    }
+
     /// Whether StatefulSet pods are fenced by default only because an earlier version founded the cluster and the
     /// setting was never changed.
     ///

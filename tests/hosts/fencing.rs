@@ -237,6 +237,29 @@ fn exclusive_pod_never_runs_twice_under_any_fault() {
     tell(what, &turns(&world, SCRIBE)[first..]);
 }
 
+#[test]
+fn exclusive_pod_moves_between_agents_that_rest_without_it() {
+    let Some(mut world) = World::with(&["nft"], AGENT + 1) else { return };
+    world.found(1);
+    world.load_busybox();
+    world.phalanx(0, &["cordon", &world.machines[0].name]);
+    faults::configure(&world, &json!({"heartbeatsPerSecond": "1", "suspectAfterMax": "300ms"}));
+    let resting = |world: &World| {
+        let rests = |machine: &usize| {
+            let path = format!("/api/v1/nodes/{}/proxy/metrics", world.machines[*machine].name);
+            String::from_utf8_lossy(&world.run(0, &["get", "--raw", &path]).stdout).contains("phalanx_lease_resting 1")
+        };
+        (0..=AGENT).filter(rests).collect::<Vec<_>>()
+    };
+    world.wait_for("all agents rest", |world| resting(world) == [1, 2, AGENT]);
+
+    world.apply(&scribe(&world, SCRIBE, "true").to_string());
+    endure(&world, "an agent's machine is cut off", AGENT, Runs::Elsewhere, |world| apart(world, &[AGENT]));
+    rest(&world);
+
+    world.wait_for("only the agent with the pod holds a lease", |world| resting(world).len() == AGENT - 1);
+}
+
 /// Returns the id of the copy that runs once all nodes have been ready for longer than the shortest lease.
 fn current_copy(world: &World, scribe: &str) -> String {
     world.wait_for_nodes();

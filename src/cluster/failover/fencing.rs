@@ -15,6 +15,7 @@ use tokio::sync::watch;
 
 use crate::api_server::shared_address::Sockets;
 use crate::api_server::usable::Usable;
+use crate::membership::roster::watched_by;
 use phalanx_failover::endpoint::{LeaseEndpoint, LeaseStatus};
 use phalanx_node::{Fence, SyncActor, Unfence};
 use phalanx_runtime::shim::bound::LeaseFile;
@@ -102,6 +103,21 @@ pub(crate) async fn need_lease(leases: LeaseEndpoint, mut exclusive: watch::Rece
 pub(crate) async fn share_sleep(leases: LeaseEndpoint, me: String, mut members: watch::Receiver<Vec<MemberRecord>>) {
     loop {
         leases.share_sleep(are_all_voters_local(&me, &members.borrow_and_update()));
+        if members.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Keeps the agents that this one watches in a large cluster up to date.
+pub(crate) async fn choose_neighbors(
+    leases: LeaseEndpoint,
+    me: String,
+    mut members: watch::Receiver<Vec<MemberRecord>>,
+) {
+    loop {
+        let neighbors = watched_by(&me, &members.borrow_and_update());
+        leases.watch_neighbors(neighbors);
         if members.changed().await.is_err() {
             return;
         }

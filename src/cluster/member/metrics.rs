@@ -30,6 +30,7 @@ const SUSPECTED: &str = "phalanx_nodes_suspected_total";
 /// Metrics that only the leader exports.
 const LEASES: &str = "phalanx_leases";
 const LEASE_AGE: &str = "phalanx_lease_age_max_seconds";
+const OVERLOAD_DELAY: &str = "phalanx_failover_overload_delay_seconds";
 
 /// A longer text is sent compressed, because a message between nodes is limited to 4 MiB. Only the request metrics of
 /// a server can reach this.
@@ -114,11 +115,18 @@ fn decompress(compressed: &[u8]) -> io::Result<String> {
 
 fn text(member: &Shared, system: &System, agent: &Agent) -> String {
     // Clone it: holding the borrow would block lease updates.
-    let own = member.leases.status().borrow().clone();
+    let mut own = member.leases.status().borrow().clone();
+    // An alert on the lease must not fire for a node that needs none.
+    let is_resting = member.leases.is_resting();
+    own.fenced &= !is_resting;
     member.figures.record(|| {
         system.record_metrics();
         agent.record_metrics();
         leases(&member.figures, &own, &member.leases.leases());
+        gauge!(description: "Whether this node needs no lease, and renews rarely", "phalanx_lease_resting")
+            .set(number(is_resting));
+        gauge!(description: "How much overload lengthens the leader's timeouts for nodes", OVERLOAD_DELAY)
+            .set(member.leases.overload_delay().unwrap_or_default());
         links(&member.transport.peers());
         if let Some(host) = member.host.get().and_then(Weak::upgrade) {
             sharding::metrics::record(&host.report());
@@ -163,7 +171,8 @@ pub(crate) fn note_leader(metrics: &Metrics) {
 /// `all` is the leader's lease table. Other members export no lease counts, because zeros would suggest that all nodes
 /// are gone.
 fn leases(metrics: &Metrics, own: &LeaseStatus, all: &[LeaseView]) {
-    gauge!(description: "Whether this node holds its lease", "phalanx_lease_held").set(number(!own.fenced));
+    gauge!(description: "Whether this node holds its lease, or needs none", "phalanx_lease_held")
+        .set(number(!own.fenced));
     counter!(description: "Times that this node's lease has expired", "phalanx_lease_lapses_total")
         .absolute(own.lapses);
     if all.is_empty() {

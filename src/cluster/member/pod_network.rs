@@ -173,10 +173,16 @@ impl PodNetwork {
         let ended = running.unwrap_or_else(|| {
             let ended = CancellationToken::new();
             let in_touch = self.member.leases.in_touch();
+            let leases = self.member.leases.clone();
+            let held = self.agent.services().balanced();
             // The thread owns the closure, and so drops the guard when it ends.
             let guard = ended.clone().drop_guard();
             let is_in_touch = move || {
                 let _guard = &guard;
+                // A holder that is cut off must not defend its addresses against their next holder for long.
+                if !held.borrow().is_empty() {
+                    leases.verify_contact();
+                }
                 *in_touch.borrow()
             };
             if let Err(error) = load_balancer::hold(self.agent.host_ip(), self.agent.services().balanced(), is_in_touch)

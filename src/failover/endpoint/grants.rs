@@ -5,8 +5,8 @@ use std::time::Duration;
 use phalanx_transport::Peer;
 
 use super::{Shared, leader_silence_ms};
-use crate::lease::LeaseEvent;
-use crate::wire::{LeaseDatagram, NO_LEASE};
+use crate::rest::Rest;
+use crate::wire::{LeaseDatagram, NO_LEASE, RestDatagram};
 
 impl Shared {
     pub(super) fn renewed(&self, peer: &Peer, seq: u64) {
@@ -27,6 +27,9 @@ impl Shared {
         if let Some((term, times)) = lapsed.filter(|(_, times)| granted && *times > 0) {
             self.send(&peer.node, &LeaseDatagram::Lapsed { term, times });
         }
+        if granted {
+            self.send_pace(&peer.node, seq);
+        }
         if let Some(LeaseDatagram::Leader { leader, .. }) = &answer
             && *leader != *peer.node
         {
@@ -38,8 +41,19 @@ impl Shared {
             self.send(&peer.node, &answer);
         }
         if granted {
-            let (node, incarnation) = (peer.node.to_string(), peer.incarnation);
-            self.lease(LeaseEvent::Renewed { node, incarnation });
+            self.with_table(|table, now| table.on_renewal(peer.node.to_string(), peer.incarnation, Rest::of(seq), now));
+        }
+    }
+
+    /// On the leader, sends an agent its pace, or ends its rest if there is none.
+    fn send_pace(&self, node: &str, seq: u64) {
+        let Some((term, pace)) = self.state.lock().leading.as_ref().map(|leading| (leading.term, leading.table.pace()))
+        else {
+            return;
+        };
+
+        if (pace.is_some() || Rest::of(seq).is_some()) && !self.is_server(node) {
+            self.send_rest(node, &RestDatagram::Pace { term, pace });
         }
     }
 
@@ -61,7 +75,7 @@ impl Shared {
             self.send(server, &LeaseDatagram::LapsedFor { node: node.clone(), term, times });
         }
         self.send(server, &LeaseDatagram::GrantFor { node: node.clone(), term, seq: self.granted_seq(&node, seq) });
-        self.lease(LeaseEvent::Renewed { node, incarnation });
+        self.with_table(|table, now| table.on_renewal(node, incarnation, Rest::of(seq), now));
     }
 
     /// The sequence number with which the leader grants a renewal of `node`. Another node's lease is extended only

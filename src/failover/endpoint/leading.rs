@@ -1,9 +1,12 @@
 //! Drives the leader's lease table, and sends the probes and inquiries that it requests.
 
+use std::time::Duration;
+
 use tokio::sync::mpsc;
 
-use super::{Leading, LeaseEndpoint, NodeEvent, PINGS_MAX, Ping, Shared, State, TUNE_EVERY_MS};
-use crate::lease::{LeaseAction, LeaseEvent, LeaseState, Millis};
+use super::resting::UNTRACKED;
+use super::{Leading, LeaseEndpoint, NodeEvent, PINGS_MAX, Ping, Shared, State, TUNE_EVERY_MS, millis};
+use crate::lease::{LeaseAction, LeaseEvent, LeaseState, LeaseTable, Millis};
 use crate::wire::LeaseDatagram;
 
 impl LeaseEndpoint {
@@ -18,14 +21,24 @@ impl LeaseEndpoint {
         self.0.became_overdue.notified().await;
     }
 
+    /// On the leader, how much longer than their timeouts nodes may be silent at the moment, because of overload.
+    pub fn overload_delay(&self) -> Option<Duration> {
+        self.0.state.lock().leading.as_ref().map(|leading| Duration::from_millis(leading.table.delay_ms()))
+    }
+
     /// The nodes that are suspect or lost, and those whose heartbeat is late but whose timeout has not expired yet.
     pub fn overdue(&self) -> Vec<String> {
-        let now = self.0.now();
+        self.names_where(|state, is_away| is_away || state != LeaseState::Held)
+    }
+
+    /// The nodes that [`LeaseEndpoint::leases`] shows as suspect or lost.
+    pub fn silent(&self) -> Vec<String> {
+        self.names_where(|state, is_away| is_away || state == LeaseState::Lost)
+    }
+
+    fn names_where(&self, holds: impl Fn(LeaseState, bool) -> bool) -> Vec<String> {
         let state = self.0.state.lock();
-        let Some(Leading { table, .. }) = &state.leading else { return Vec::new() };
-        let is_away = |node: &str| table.timeout(node, now).is_some_and(|(_, is_away)| is_away);
-        let overdue = table.iter(now).filter(|(node, state, _)| *state != LeaseState::Held || is_away(node));
-        overdue.map(|(node, ..)| node.to_owned()).collect()
+        state.leading.as_ref().map_or_else(Vec::new, |leading| leading.table.names_where(holds))
     }
 }
 
@@ -35,10 +48,12 @@ impl Shared {
         let now = self.now();
         {
             let mut state = self.state.lock();
-            if state.leading.is_none() || now < state.next_tune {
+            let State { leading: Some(leading), next_tune, heartbeats_per_second, .. } = &mut *state else { return };
+            if now < *next_tune {
                 return;
             }
-            state.next_tune = now + TUNE_EVERY_MS;
+            leading.table.set_heartbeat_rate(*heartbeats_per_second);
+            *next_tune = now + TUNE_EVERY_MS.max(leading.table.pace().map_or(0, |pace| pace.watched_ms));
         }
         let (peers, voters) = (self.transport.peers(), self.servers.borrow().clone());
         let State { leading: Some(leading), ranges: (cluster, own), .. } = &mut *self.state.lock() else { return };
@@ -52,7 +67,27 @@ impl Shared {
 
     /// Feeds an event to the leader's core, if this server leads, and performs the resulting actions.
     pub(super) fn lease(&self, event: LeaseEvent) {
+        self.with_table(|table, now| table.on_event(event, now));
+    }
+
+    /// `late_ms` is how long ago this tick was due.
+    pub(super) fn tick_table(&self, late_ms: Millis) {
+        let mut pings = Vec::new();
+        self.with_table(|table, now| {
+            let actions = table.on_tick(millis(self.transport.backlog()), late_ms, now);
+            pings = table.due_pings(now);
+            actions
+        });
+
+        for node in pings {
+            self.send(&node, &LeaseDatagram::Ping { id: UNTRACKED });
+        }
+    }
+
+    /// Like [`Shared::lease`], for any input of the core.
+    pub(super) fn with_table(&self, input: impl FnOnce(&mut LeaseTable, Millis) -> Vec<LeaseAction>) {
         let now = self.now();
+        let mut silent = Vec::new();
         // Sent after the lock is released.
         let (mut outbox, mut own) = (Vec::new(), Vec::new());
         {
@@ -61,7 +96,7 @@ impl Shared {
                 return;
             }
             let State { leading: Some(leading), leaving, .. } = &mut *state else { return };
-            for action in leading.table.on_event(event, now) {
+            for action in input(&mut leading.table, now) {
                 match action {
                     LeaseAction::Probe { node, via } => {
                         for peer in via {
@@ -72,12 +107,15 @@ impl Shared {
                     }
                     LeaseAction::Lost { node, incarnation, silent_ms } => {
                         tracing::warn!(node, incarnation, silent_ms, "node lost");
+                        // For the second time, in case a datagram was lost.
+                        silent.push(node.clone());
                         leading.emit(NodeEvent::Lost { node, incarnation, silent_ms });
                         // A pause of the leader may have restarted the lease since the node was reported as away.
                         self.fell_silent.notify_one();
                     }
                     LeaseAction::Away { node } => {
                         tracing::warn!(node, "node suspect");
+                        silent.push(node.clone());
                         leading.emit(NodeEvent::Away { node });
                         self.fell_silent.notify_one();
                     }
@@ -110,9 +148,11 @@ impl Shared {
         for (node, datagram) in outbox {
             self.send(&node, &datagram);
         }
-        let me = self.transport.node().to_string();
         for node in own {
-            self.ping(node, me.clone());
+            self.ping(node, self.transport.node().to_string());
+        }
+        for node in silent {
+            self.announce_silence(&node);
         }
     }
 

@@ -131,7 +131,7 @@ impl Shared {
         self.lease(LeaseEvent::PromiseExpired { node, by: server.to_owned(), round, expired_ms });
         // A tick visits every lease. In a large cluster the next one, at most 15 ms away, covers all answers at once.
         if self.state.lock().leading.as_ref().is_some_and(|leading| !leading.table.is_large()) {
-            self.lease(LeaseEvent::Tick);
+            self.tick_table(0);
         }
     }
 }

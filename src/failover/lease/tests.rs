@@ -1,6 +1,7 @@
 //! The failure detector's guarantees, tested without a clock or a network.
 
 mod fencing;
+mod resting;
 
 use proptest::prelude::*;
 
@@ -81,26 +82,72 @@ fn quiet(n: u64) -> LeaseTable {
 }
 
 #[test]
-fn many_silent_nodes_are_away_later_only_in_a_large_cluster() {
-    for (n, count, after_ms) in [(64, 20, 250), (100, 5, 250), (100, 6, CONGESTED_MS)] {
-        assert_eq!(away_after(&mut quiet(n), n, count, 3_000, 6_000), vec![after_ms; count as usize], "{count} of {n}");
+fn many_silent_nodes_are_away_later_whatever_the_size_of_the_cluster() {
+    for n in [40, 1_000] {
+        for (count, first_ms) in [(3, 250), (8, 300), (28, 500)] {
+            let away = away_after(&mut quiet(n), n, count, 3_000, 4_000);
+            assert_eq!(away, vec![first_ms; count as usize], "{count} of {n}");
+        }
     }
 }
 
 #[test]
 fn congestion_that_passes_has_no_consequences() {
-    let mut t = quiet(100);
-    assert_eq!(away_after(&mut t, 100, 50, 3_000, 4_500), [0; 0]);
-    assert_eq!(t.timeout("n2", 4_500), Some((CONGESTED_MS, false)));
-    assert_eq!(unprobed(run(&mut t, 100, &[], 4_500, 7_500)), []);
-    assert_eq!(t.timeout("n2", 7_500), Some((250, false)));
+    let mut t = quiet(200);
+    assert_eq!(away_after(&mut t, 200, 150, 3_000, 4_500), [0; 0]);
+    assert_eq!(unprobed(run(&mut t, 200, &[], 4_500, 7_500)), []);
+    assert_eq!((t.delay_ms(), t.timeout("n2", 7_500)), (0, Some((250, false))));
+}
+
+#[test]
+fn time_in_the_leaders_socket_is_not_silence() {
+    let mut t = quiet(5);
+    for now in (3_025..13_000).step_by(25) {
+        let actions = t.on_tick(now - 3_000, 0, now);
+        assert_eq!(unprobed(actions.into_iter().map(|action| (now, action)).collect()), []);
+    }
+
+    assert_eq!(away_after(&mut t, 5, 1, 13_000, 14_000), [0], "the backlog is read, and has nothing from n5");
+}
+
+#[test]
+fn a_leader_that_never_catches_up_still_suspects_a_dead_node() {
+    let mut t = quiet(2);
+    let is_away = |now: &Millis| {
+        renew(&mut t, "n1", *now);
+        t.on_tick(now - 3_000, 0, *now).contains(&LeaseAction::Away { node: "n2".into() })
+    };
+
+    assert_eq!((3_025..60_000).step_by(25).find(is_away), Some(3_000 + 250 + RESTART_MS));
+}
+
+#[test]
+fn nodes_that_return_one_by_one_are_awaited_beyond_the_longest_timeout() {
+    const NODES: u64 = 3_000;
+    let mut t = table(NODES, 0);
+    let mut seen = Vec::new();
+
+    // A restarted server accepts a connection every 3 ms.
+    for now in 0..3 * NODES {
+        if now.is_multiple_of(3) {
+            let rest = Rest { next_ms: 3_000, is_watched: true };
+            for i in (1..=now / 3 + 1).rev().step_by(1_000) {
+                t.on_renewal(format!("n{i}"), 1, Some(rest), now);
+            }
+        }
+        if now.is_multiple_of(30) {
+            seen.extend(t.on_event(LeaseEvent::Tick, now).into_iter().map(|action| (now, action)));
+        }
+    }
+
+    assert_eq!(unprobed(seen), []);
 }
 
 #[test]
 fn congestion_does_not_raise_a_timeout_beyond_its_range() {
-    let mut t = quiet(100);
-    t.tune("n100", None, Some(TimeoutRange { min_ms: 250, max_ms: 500 }));
-    assert_eq!(away_after(&mut t, 100, 50, 3_000, 4_500), [500]);
+    let mut t = quiet(200);
+    t.tune("n200", None, Some(TimeoutRange { min_ms: 250, max_ms: 500 }));
+    assert_eq!(away_after(&mut t, 200, 150, 3_000, 4_500), [500]);
 }
 
 #[test]

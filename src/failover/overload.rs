@@ -1,0 +1,85 @@
+//! How much longer than its timeout a node may be silent, because the silence may not be its own: a pure estimator,
+//! one for the whole cluster.
+//!
+//! Suspecting a live node adds load: its endpoints change, and each change goes to all nodes. So an overloaded leader
+//! must get slower instead of wrong. It has three kinds of evidence, and applies the strongest:
+//!
+//! | evidence | covers | adds |
+//! |---|---|---|
+//! | its socket is not empty, or its timer is late | heartbeats that wait or are dropped on this machine | twice that time |
+//! | many nodes are overdue at once | a congested network, starved machines | 10 ms for each, within the node's range |
+//! | overdue nodes answer after all | a lossy network; a slow recovery, such as thousands of reconnections | 20 ms for each, up to 2 s or twice their delay |
+//!
+//! None applies to the death of a few nodes beside an idle leader, and each fades as fast as time passes. Used by `lease`.
+
+use crate::lease::{LeaseTimes, Millis, RESTART_MS};
+
+/// What each overdue node adds.
+const PER_NODE_MS: Millis = 10;
+/// What each late answer adds. A hundred of them per second keep the others from being suspected.
+const PER_ANSWER_MS: Millis = 20;
+/// What late answers may add even if none was very late. On a lossy network, the unluckiest node takes far longer than most.
+const LOSSY_MS: Millis = 2_000;
+/// So many nodes may be overdue at once without an effect.
+const FEW: usize = 3;
+/// A timer may be this late on an idle machine.
+const TIMER_SLACK_MS: Millis = 5;
+/// How long a backlog may count after it has been read.
+const AFTER_BACKLOG_MS: Millis = 1_000;
+/// The memory of a backlog fades this much more slowly than time passes, as a smoothed round trip forgets it.
+const QUEUED_FADE: Millis = 16;
+/// Even a leader that never catches up suspects a dead node in the end, and still before Kubernetes would.
+const DELAY_MS_MAX: Millis = RESTART_MS;
+
+#[derive(Debug, Default)]
+pub(crate) struct Overload {
+    /// The age of the socket's backlog at the last tick.
+    backlog_ms: Millis,
+    /// From backlogs that are over, late timers and late answers.
+    lag_ms: Millis,
+    /// From overdue nodes.
+    crowd_ms: Millis,
+    /// From the longest recent backlog.
+    queued_ms: Millis,
+}
+
+impl Overload {
+    /// The delay for a node whose timeout is `room_ms` below its limit. Overdue nodes may be dead, so they cannot move
+    /// a timeout beyond that limit. The other evidence is certain.
+    pub fn delay_ms(&self, room_ms: Millis) -> Millis {
+        self.crowd_ms.min(room_ms).max(self.lag_ms).max(2 * self.backlog_ms).min(DELAY_MS_MAX)
+    }
+
+    /// How much of a recent measurement may be time in the leader's own socket, from which no timeout should learn.
+    pub fn queued_ms(&self) -> Millis {
+        self.queued_ms
+    }
+
+    pub fn fade(&mut self, elapsed_ms: Millis) {
+        self.queued_ms = self.queued_ms.saturating_sub(elapsed_ms.div_ceil(QUEUED_FADE));
+        self.lag_ms = self.lag_ms.saturating_sub(elapsed_ms);
+        self.crowd_ms = self.crowd_ms.saturating_sub(elapsed_ms);
+    }
+
+    /// Records the age of the socket's backlog, and how late the current tick is.
+    pub fn note_backlog(&mut self, backlog_ms: Millis, late_ms: Millis, times: &LeaseTimes) {
+        // A longer pause restarts all leases anyway.
+        let late_ms = late_ms.saturating_sub(TIMER_SLACK_MS).min(times.pause_ms);
+
+        self.backlog_ms = backlog_ms;
+        self.queued_ms = self.queued_ms.max((2 * backlog_ms).min(DELAY_MS_MAX));
+        self.lag_ms = self.lag_ms.max(2 * late_ms).max((2 * backlog_ms).min(AFTER_BACKLOG_MS));
+    }
+
+    /// Records how many nodes are overdue and not yet away.
+    pub fn note_overdue(&mut self, count: usize, times: &LeaseTimes) {
+        let crowd_ms = count.saturating_sub(FEW) as Millis * PER_NODE_MS;
+        self.crowd_ms = self.crowd_ms.max(crowd_ms.min(times.suspect_max_ms));
+    }
+
+    /// Records that an overdue node has renewed, `late_ms` after its timeout or else before it.
+    pub fn note_late_answer(&mut self, late_ms: Millis) {
+        let most_ms = (2 * late_ms).clamp(LOSSY_MS, DELAY_MS_MAX);
+        self.lag_ms = self.lag_ms.max((self.lag_ms + PER_ANSWER_MS).min(most_ms));
+    }
+}
