@@ -121,6 +121,7 @@ pub(super) fn serve_status(member: &Shared, system: &System) {
     member.transport.serve(MEMBERSHIP_PATH, move |peer, StatusRequest| {
         if peer.node.starts_with(takeover::PROBE_PREFIX) && !of.leases.is_cut_off() {
             tracing::warn!("a restored or recovered server is trying to start; this node stays with its leader");
+            of.leases.verify_contact();
         }
         let of = of.clone();
         async move { Ok(of.status_as_written().await.to_string()) }
@@ -230,7 +231,7 @@ pub(super) fn open(
             first_term: member.me.takeover.epoch(),
             roster: member.roster.clone(),
             credentials: credentials.clone(),
-            membership: server.membership(),
+            membership: server.membership().with_list(server.members.clone()),
             removal: server.removal(member.name(), credentials),
         }),
     };
@@ -332,6 +333,10 @@ impl Admission {
 #[async_trait]
 impl JoinHandler for Admission {
     async fn join(&self, body: Bytes, peer: SocketAddr) -> Result<Value, Status> {
+        serde_json::from_slice(&self.join_as_text(body, peer).await?).map_err(Status::internal)
+    }
+
+    async fn join_as_text(&self, body: Bytes, peer: SocketAddr) -> Result<Vec<u8>, Status> {
         let not_one = |e: serde_json::Error| Status::bad_request(format!("invalid join request: {e}"));
         let request: JoinRequest = serde_json::from_slice(&body).map_err(not_one)?;
         let returning: Returning = serde_json::from_slice(&body).map_err(not_one)?;
@@ -346,7 +351,7 @@ impl JoinHandler for Admission {
         match admitted.await {
             Ok(response) => {
                 tracing::info!(node = request.node, role = ?request.role, %peer, "joined the cluster");
-                serde_json::to_value(response).map_err(Status::internal)
+                serde_json::to_vec(&response).map_err(Status::internal)
             }
             Err(error) => {
                 let message = in_one_line(&error);

@@ -69,7 +69,7 @@ use super::member::identity::NodeIdentity;
 use super::member::roles::api_address;
 use super::member::server::Server;
 use super::membership::enroll::Entry;
-use super::membership::removal::{self, RemovalWatcher};
+use super::membership::removal::RemovalWatcher;
 use super::membership::roster::{self, Roster};
 use super::pki::renewal::{self, Renewing};
 use super::pki::{ca_rotation, roots};
@@ -557,7 +557,7 @@ impl Shared {
         if let Some(server) = &self.server {
             renewal::serve(transport, &me.credentials, &server.membership());
             roots::serve(transport, &me.credentials, &server.membership());
-            removal::serve(transport, &me.credentials);
+            crate::membership::follow::serve_revocations(transport, &me.credentials);
             #[cfg(feature = "containers")]
             crate::backup::volumes::serve(self);
         } else if self.witness.is_none() {

@@ -17,6 +17,7 @@ pub(crate) mod deleted;
 pub(super) mod departed;
 pub(crate) mod domain;
 pub(crate) mod enroll;
+pub mod follow;
 pub(super) mod list;
 mod readmission;
 pub(crate) mod removal;
@@ -33,6 +34,7 @@ use phalanx_transport::server_name;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use self::list::MemberList;
 use phalanx_failover::lost_nodes::Mark;
 use phalanx_network::ClusterNetwork;
 use phalanx_security::join::{JoinRequest, JoinResponse, MemberRecord, check_clock};
@@ -113,12 +115,21 @@ pub enum MembershipError {
 #[derive(Clone)]
 pub struct Membership {
     store: Arc<dyn Store>,
+    /// Held while a new member is written. Joins all write the cluster's record, so they would conflict.
+    enrolling: Arc<tokio::sync::Mutex<()>>,
+    /// Spares each join a read of all members.
+    list: Option<Arc<MemberList>>,
 }
 
 impl Membership {
     /// Creates a handle on a server's store.
     pub fn new(store: Arc<dyn Store>) -> Self {
-        Self { store }
+        Self { store, enrolling: Arc::default(), list: None }
+    }
+
+    /// Answers joins with the members in this cache.
+    pub(crate) fn with_list(self, list: Arc<MemberList>) -> Self {
+        Self { list: Some(list), ..self }
     }
 
     pub(crate) fn store(&self) -> Arc<dyn Store> {
@@ -234,7 +245,7 @@ impl Membership {
         request: &JoinRequest,
         after_s: i64,
     ) -> Result<IssuedCertificate, MembershipError> {
-        let (cluster, _) = self.cluster().await?;
+        let (cluster, _) = self.local_cluster().await?;
         let (csr_pem, node) = (&request.csr_pem, &request.node);
         // Members verify only this name. Clients verify servers by address, so only servers get addresses.
         let mut names = vec![server_name(&cluster.name, node)];
@@ -263,6 +274,10 @@ impl Membership {
         if let Some(name) = self.domain().await? {
             network[domain::FIELD] = name.into();
         }
+        let members = match &self.list {
+            Some(list) => list.all().await?,
+            None => self.members(Consistency::Local).await?,
+        };
         Ok(JoinResponse {
             cluster_id: cluster.id,
             cluster: cluster.name,
@@ -271,7 +286,7 @@ impl Membership {
             chain_pem: issued.chain_pem,
             ca_pem: authority.cert_pem().into(),
             ca_key_pem: is_server.then(|| authority.key_pem().into()),
-            members: self.members(Consistency::Local).await?,
+            members,
             roots_pem: authority.cert_pem().into(),
             roots_as_of: 0,
         })
@@ -311,10 +326,13 @@ impl Membership {
         request: &JoinRequest,
         last: Revision,
     ) -> Result<Option<(ClusterRecord, MemberRecord)>, MembershipError> {
-        let (mut cluster, revision) = self.cluster().await?;
         let (key, joining_key) = (member_key(&request.node), format!("{JOINING_PREFIX}{}", request.node));
         let asks = key_of_request(&request.csr_pem)?;
-        if let Some((member, _)) = self.read::<MemberRecord>(&key).await? {
+
+        // Local reads suffice: the transaction checks them, and after a conflict this replica has caught up.
+        let _turn = self.enrolling.lock().await;
+        let (mut cluster, revision) = self.local_cluster().await?;
+        if let Some((member, _)) = self.read_with::<MemberRecord>(&key, Consistency::Local).await? {
             let known = self.read::<String>(&joining_key).await?.is_some_and(|(known, _)| known == asks);
             if known && member.transport.is_empty() && member.role() == request.role {
                 return Ok(Some((cluster, member)));
@@ -323,7 +341,10 @@ impl Membership {
         }
         let number = cluster.next_index;
         cluster.next_index += 1;
-        let taken = self.members(Consistency::Local).await?.iter().map(|member| member.index).collect();
+        let taken = match cluster.network.node(number) {
+            Some(_) => BTreeSet::new(),
+            None => self.members(Consistency::Local).await?.iter().map(|member| member.index).collect(),
+        };
         let member = MemberRecord {
             name: request.node.clone(),
             index: index_of(number, &taken, |index| cluster.network.node(index).is_some()),
@@ -408,8 +429,21 @@ impl Membership {
         self.read(CLUSTER_KEY).await?.ok_or(MembershipError::Missing { key: CLUSTER_KEY })
     }
 
+    /// Like [`Membership::cluster`], for use after a linearizable read.
+    async fn local_cluster(&self) -> Result<(ClusterRecord, u64), MembershipError> {
+        self.read_with(CLUSTER_KEY, Consistency::Local).await?.ok_or(MembershipError::Missing { key: CLUSTER_KEY })
+    }
+
     async fn read<T: DeserializeOwned>(&self, key: &str) -> Result<Option<(T, u64)>, MembershipError> {
-        let (found, _) = self.store.get(key, Consistency::Linearizable).await?;
+        self.read_with(key, Consistency::Linearizable).await
+    }
+
+    async fn read_with<T: DeserializeOwned>(
+        &self,
+        key: &str,
+        consistency: Consistency,
+    ) -> Result<Option<(T, u64)>, MembershipError> {
+        let (found, _) = self.store.get(key, consistency).await?;
         found.map(|kv| Ok((decoded(key, &kv.value)?, kv.mod_revision))).transpose()
     }
 }

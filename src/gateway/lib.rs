@@ -266,6 +266,13 @@ pub trait ClusterView: Send + Sync + 'static {
 pub trait JoinHandler: Send + Sync + 'static {
     /// `POST /phalanx/v1/join`, with the raw body and the peer's address.
     async fn join(&self, body: Bytes, peer: SocketAddr) -> Result<serde_json::Value, Status>;
+
+    /// Like [`JoinHandler::join`], as JSON text. The answer lists all members, so an implementation can save much time
+    /// by encoding it directly.
+    #[doc(hidden)]
+    async fn join_as_text(&self, body: Bytes, peer: SocketAddr) -> Result<Vec<u8>, Status> {
+        serde_json::to_vec(&self.join(body, peer).await?).map_err(Status::internal)
+    }
 }
 
 /// Where to listen.

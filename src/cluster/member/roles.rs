@@ -3,6 +3,7 @@
 //!
 //! Both rebuild their state from the store, the transport and the disk, so a restart loses nothing.
 
+mod members;
 mod refresh;
 
 use std::collections::BTreeSet;
@@ -20,6 +21,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
+use self::members::Learned;
 use self::refresh::HELLO_RETRY;
 pub use self::refresh::Refresh;
 use super::metrics::{note, note_leader};
@@ -27,7 +29,7 @@ use super::server::Server;
 use crate::failover::Detector;
 use crate::layout::NodeDir;
 use crate::membership::roster::{Roster, is_among};
-use crate::membership::{MEMBERS_PREFIX, Membership, MembershipError, deleted};
+use crate::membership::{MembershipError, deleted};
 use phalanx_controllers::autoscaler::Meter;
 use phalanx_controllers::watches::{self, Watches};
 use phalanx_controllers::{ControlDeps, Profile, control_children};
@@ -39,7 +41,7 @@ use phalanx_security::join::MemberRecord;
 use phalanx_sessions::server::assignments::Assignments;
 use phalanx_sessions::server::node::{Look, NodeActor, NodeDeps, Standing, Standings, found_away, node_child};
 use phalanx_sessions::server::session::{Desk, Registered};
-use phalanx_store::{Consistency, Leadership as Office, Store, prefix_end};
+use phalanx_store::{Consistency, Leadership as Office, Store};
 
 /// The retry delay for recording lost nodes. A full disk rejects each attempt at once.
 const MARKS_RETRY: Duration = Duration::from_secs(1);
@@ -163,7 +165,7 @@ struct Term {
     marks_due: bool,
     deps: NodeDeps,
     /// The watches that feed the controllers. They stop on drop.
-    _watches: Watches,
+    _watches: Arc<Watches>,
     _registering: AbortOnDropHandle<()>,
     _marking: AbortOnDropHandle<()>,
 }
@@ -420,6 +422,8 @@ impl Leadership {
         let registering = AbortOnDropHandle::new(spawn_linked(&self.runtime, again));
         let marking = deleted::mark(self.server.membership_in(term), watches.nodes.subscribe());
         let marking = AbortOnDropHandle::new(spawn_linked(&self.runtime, marking));
+        let watches = Arc::new(watches);
+        self.server.watches.send_replace(Arc::downgrade(&watches));
         self.nth += 1;
         Term {
             nth: self.nth,
@@ -495,25 +499,19 @@ impl Leadership {
     }
 
     /// Drops the leases, sessions and actors of removed nodes.
-    fn forget_departed(&mut self, ctx: &mut Ctx<Self>) {
+    fn forget_departed(&mut self, departed: Vec<String>, ctx: &mut Ctx<Self>) {
         let Some(term) = self.phase.term_mut() else { return };
-        let members = self.roster.members();
-        let members = members.borrow();
-        let names: BTreeSet<&str> = members.iter().map(|member| &*member.name).collect();
-        for lease in self.leases.leases() {
-            if names.contains(&*lease.node) {
-                continue;
-            }
-            self.leases.forget(&lease.node);
-            term.standings.forget(&lease.node);
-            term.marks.forget(&lease.node);
-            self.server.sessions.forget(&lease.node);
+        for node in departed {
+            self.leases.forget(&node);
+            term.standings.forget(&node);
+            term.marks.forget(&node);
+            self.server.sessions.forget(&node);
             let nodes = ctx.system().supervisor(&format!("{}/nodes", term.control.path()));
             ctx.spawn(async move {
                 if let Some(nodes) = nodes {
                     // Errors mean that the node has no actor.
-                    let _ = nodes.terminate_child(&lease.node).await;
-                    let _ = nodes.delete_child(&lease.node).await;
+                    let _ = nodes.terminate_child(&node).await;
+                    let _ = nodes.delete_child(&node).await;
                 }
             });
         }
@@ -552,7 +550,9 @@ impl Leadership {
         term.leaving.remove(node);
         let Some(term) = self.phase.term() else { return };
         term.standings.set(node, standing);
-        self.publish_apis(&self.roster.members().borrow());
+        if is_among(&self.roster.servers(), node) {
+            self.publish_apis(&self.roster.members().borrow());
+        }
         let path = format!("{}/nodes/{node}", term.control.path());
         let system = ctx.system();
         if system.named::<NodeActor>(&path).tell(Look).is_ok() {
@@ -643,24 +643,7 @@ impl Actor for Leadership {
         let mut lagging = self.server.store.lagging();
         let me = ctx.self_ref();
         ctx.spawn(async move { while lagging.changed().await.is_ok() && me.send(LagChanged).await.is_ok() {} });
-        // Servers see new members as soon as they are written.
-        let (store, membership) = (self.server.store.clone(), self.server.membership());
-        let (roster, me) = (self.roster.clone(), ctx.self_ref());
-        ctx.spawn(async move {
-            loop {
-                let Ok(mut watch) = store.watch(MEMBERS_PREFIX.into(), prefix_end(MEMBERS_PREFIX), 0) else { return };
-                roster.update(present(&membership).await);
-                while let Some(Ok(_)) = watch.next().await {
-                    // One read covers every change so far, and costs as much as the cluster has members.
-                    while let Some(Ok(_)) = watch.try_next() {}
-                    roster.update(present(&membership).await);
-                    if me.send(Learned).await.is_err() {
-                        return;
-                    }
-                }
-                tokio::time::sleep(HELLO_RETRY).await;
-            }
-        });
+        ctx.spawn(members::follow(self.server.clone(), self.roster.clone(), self.leases.clone(), ctx.self_ref()));
         Ok(())
     }
 
@@ -669,28 +652,10 @@ impl Actor for Leadership {
     }
 }
 
-/// Returns the current members, with a linearizable read. A lagging store could return an old list without the servers
-/// that it needs to catch up.
-async fn present(membership: &Membership) -> Vec<MemberRecord> {
-    loop {
-        match membership.members(Consistency::Linearizable).await {
-            Ok(members) if !members.is_empty() => return members,
-            _ => tokio::time::sleep(HELLO_RETRY).await,
-        }
-    }
-}
-
-/// The members' records have changed.
-struct Learned;
-
-impl Message for Learned {
-    type Reply = ();
-}
-
 impl Handler<Learned> for Leadership {
-    fn handle(&mut self, _: Learned, ctx: &mut Ctx<Self>) -> Reply<()> {
+    fn handle(&mut self, Learned { departed }: Learned, ctx: &mut Ctx<Self>) -> Reply<()> {
         self.publish_apis(&self.roster.members().borrow());
-        self.forget_departed(ctx);
+        self.forget_departed(departed, ctx);
         self.follow_moved(ctx);
         ().into()
     }

@@ -1,7 +1,7 @@
 //! The parts that only a server has: its store replica and the services built on it. Also joins the replica to Raft.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -10,6 +10,7 @@ use phalanx_sys::metrics::Metrics;
 use phalanx_transport::{Remote, Transport};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 
 use super::identity::NodeIdentity;
 use super::{MemberError, Shared};
@@ -18,6 +19,7 @@ use crate::api_server::{View, unreachable, virtual_ip, with_liveness_check};
 use crate::encryption;
 use crate::layout::{LayoutError, NodeDir};
 use crate::membership::enroll::Entry;
+use crate::membership::list::MemberList;
 use crate::membership::removal::Removal;
 use crate::membership::roster::{self, MEMBERSHIP_PATH, Roster};
 use crate::membership::votes::{may_vote, without_vote};
@@ -26,6 +28,7 @@ use crate::pki::credentials::Credentials;
 use crate::retry::retry;
 use phalanx_api::{Kinds, Status};
 use phalanx_controllers::autoscaler::Adapters;
+use phalanx_controllers::watches::Watches;
 use phalanx_failover::endpoint::LeaseEndpoint;
 use phalanx_failover::lease::LeaseState;
 use phalanx_gateway::{Callout, MetricsReader, NodeAccess};
@@ -73,6 +76,8 @@ pub struct Server {
     /// The member's metrics registry.
     pub(crate) metrics: Metrics,
     pub(crate) memory: super::memory::Memory,
+    /// The watches of the current term, while this server leads.
+    pub(super) watches: watch::Sender<Weak<Watches>>,
     /// The current problem with scheduled backups, if any.
     pub(crate) backups: Mutex<Option<String>>,
     /// The current problem with `encryption.yaml`, if any.
@@ -83,6 +88,8 @@ pub struct Server {
     pub(crate) audit_omissions: std::sync::OnceLock<Vec<&'static str>>,
     /// Publishes Services and endpoints to all agents.
     pub(super) feed: FeedServer,
+    /// The member list, for all members.
+    pub(crate) members: Arc<MemberList>,
 }
 
 /// A server's or witness's request to join Raft.
@@ -173,6 +180,7 @@ impl Server {
         let sessions = SessionServer::start(transport);
         phalanx_sessions::server::relay::serve(transport, sessions.clone(), status, roster.servers());
         let (metrics, backups) = (metrics.clone(), Mutex::default());
+        let members = Arc::new(MemberList::new(Membership::new(Arc::new(store.clone()))));
         let server = Self {
             store,
             sessions,
@@ -187,13 +195,15 @@ impl Server {
             metrics_reader,
             metrics,
             memory: Default::default(),
+            watches: watch::Sender::default(),
             backups,
             encryption: Mutex::default(),
             audits: std::sync::OnceLock::new(),
             audit_omissions: std::sync::OnceLock::new(),
             feed,
+            members,
         };
-        roster::serve(transport, &server.membership());
+        roster::serve(transport, server.membership(), server.members.clone());
         server.serve_add_server(roster, transport);
         server
     }

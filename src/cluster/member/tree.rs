@@ -147,7 +147,8 @@ pub(super) fn tasks(member: &Shared, wanted: Tasks) -> ChildSpec {
     if member.witness.is_none() {
         children.push(task("configuration", member.clone(), crate::configuration::follow));
     }
-    if member.server.is_some() {
+    if let Some(server) = &member.server {
+        children.push(task("member-list", server.members.clone(), |list| list.follow()));
         children.push(task("encryption", member.clone(), encryption::follow));
         children.push(task("backups", member.clone(), backup::schedule::follow));
         children.push(task("deleted-agents", member.clone(), crate::membership::deleted::follow));
@@ -187,6 +188,9 @@ pub(super) fn fencing(member: &Shared, agent: &Agent, supervision: &Supervision)
         task("exclusive-pods", fencer, Fencer::run),
         task("suspend", member.clone(), |member| {
             fencing::share_sleep(member.leases.clone(), member.name().to_owned(), member.roster.members())
+        }),
+        task("neighbors", member.clone(), |member| {
+            fencing::choose_neighbors(member.leases.clone(), member.name().to_owned(), member.roster.members())
         }),
     ];
     subtree(escalating("fencing", children))

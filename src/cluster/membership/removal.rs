@@ -17,14 +17,12 @@ use futures::future::join_all;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use parking_lot::Mutex;
 use phalanx_sys::errors::in_one_line;
-use phalanx_transport::{NodeName, PeerEvent, Refusal, Remote, Transport};
-use serde::{Deserialize, Serialize};
+use phalanx_transport::{NodeName, PeerEvent, Refusal};
 use tokio::sync::{broadcast, watch};
 
-use super::departed::{Obstacle, Outdated, REMOVED_PREFIX, lives, may_go};
-use super::roster::MEMBERSHIP_PATH;
+use super::departed::{Obstacle, REMOVED_PREFIX, lives, may_go};
 use super::votes::without_vote;
-use super::{Membership, MembershipError};
+use super::{Membership, MembershipError, follow};
 use crate::backup::takeover::Guard;
 use crate::member::Shared;
 use crate::member::identity::NodeIdentity;
@@ -42,9 +40,8 @@ use phalanx_store::{Consistency, ReplicatedStore, Store, StoreError, prefix_end}
 /// [`RESTART_MS`].
 const LOST_TIMEOUT: Duration = Duration::from_millis(RESTART_MS + 15_000);
 const LOST_POLL: Duration = Duration::from_millis(20);
-/// How often an agent polls for revocations.
+/// How often a member checks whom it need not dial any more. An agent learns of a revocation within this time too.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay before a watch is reopened.
 const RETRY: Duration = Duration::from_millis(100);
 /// How long a restarting member waits for a server to accept or reject it. Long enough to connect, but short if no
@@ -185,37 +182,21 @@ async fn wait_until_lost(membership: &Membership, name: &str) -> Result<(), Memb
     retry((LOST_TIMEOUT, LOST_POLL), |_| true, poll).await
 }
 
-/// An agent's request for the revocation cutoffs.
-#[derive(Serialize, Deserialize)]
-struct OutdatedRequest;
-
-impl Remote for OutdatedRequest {
-    const NAME: &'static str = "Outdated";
-    type Reply = Outdated;
-}
-
-/// Answers [`OutdatedRequest`]. Called on servers.
-pub(crate) fn serve(transport: &Transport, credentials: &Arc<Credentials>) {
-    let credentials = credentials.clone();
-    transport.serve(MEMBERSHIP_PATH, move |_, OutdatedRequest| {
-        let outdated = credentials.outdated();
-        async move { Ok(outdated) }
-    });
-}
-
-/// Keeps this member's revocation list current. Servers watch the store, and agents poll the leader.
+/// Keeps this member's revocation list current. Servers watch the store, and agents follow the leader.
 pub(crate) async fn follow_revocations(member: Shared) {
     let (credentials, transport) = (&member.me.credentials, &member.transport);
     let Some(server) = &member.server else {
-        loop {
-            let leader = member.leases.status().borrow().leader.clone();
-            if let Some((leader, _)) = leader
-                && let Ok(outdated) = transport.ask(&leader, MEMBERSHIP_PATH, &OutdatedRequest, POLL_TIMEOUT).await
-            {
-                credentials.outdate(outdated, transport);
+        let lease = member.leases.status();
+        let following = follow::revocations(transport, &lease, |outdated| credentials.outdate(outdated, transport));
+        let pruning = async {
+            loop {
+                tokio::time::sleep(POLL_INTERVAL).await;
                 member.stop_dialing_removed();
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+        };
+        tokio::select! {
+            never = following => match never {},
+            () = pruning => return,
         }
     };
     let membership = server.membership();
@@ -244,12 +225,13 @@ pub(crate) async fn follow_revocations(member: Shared) {
 impl Shared {
     /// Stops dialing removed members.
     fn stop_dialing_removed(&self) {
-        let members = self.roster.members();
-        let members = members.borrow();
-        for name in self.me.credentials.outdated().keys() {
-            if members.iter().all(|member| member.name != *name) && !self.transport.is_connected(name) {
-                self.transport.remove_peer(name);
-            }
+        let mut removed = self.me.credentials.outdated();
+        for member in self.roster.members().borrow().iter() {
+            removed.remove(&member.name);
+        }
+
+        for name in removed.keys().filter(|name| !self.transport.is_connected(name)) {
+            self.transport.remove_peer(name);
         }
     }
 }

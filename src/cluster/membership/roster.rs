@@ -5,6 +5,7 @@
 //! The roster also decides which members this one stays connected to. In a small cluster, that is all of them. Beyond
 //! [`MESH_NODES_MAX`], the connections and their keep-alives would grow with the square of the members. So an agent then
 //! dials only the voters and a sample of the other agents, and more when it needs them. It drops no connection.
+//! New connections between agents and voters are then quiet, because a voter has thousands.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -14,7 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::Mutex;
 use phalanx_failover::lease::MESH_NODES_MAX;
 use phalanx_sys::errors::in_one_line;
-use phalanx_transport::{Remote, Transport};
+use phalanx_transport::{QuietPeers, Remote, Transport};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -251,6 +252,12 @@ impl Roster {
     fn dial(&self, dialed: &mut Dialed, members: &[MemberRecord]) {
         let is_small = members.len() <= MESH_NODES_MAX;
         let votes = members.iter().any(|one| one.name == self.me && one.raft_id().is_some());
+        self.transport.set_quiet_peers(match (is_small, votes) {
+            (true, _) => QuietPeers::None,
+            (false, true) => QuietPeers::Except(voter_names(members)),
+            (false, false) => QuietPeers::Only(voter_names(members)),
+        });
+
         let wants_all = is_small || votes || dialed.wants_all;
         let sample = if wants_all { Vec::new() } else { sample(&self.me, members) };
         let mut before = std::mem::take(&mut dialed.addresses);
@@ -277,14 +284,24 @@ impl Roster {
 /// Returns the agents that `me` dials at first, perhaps some twice. Two agents choose each other, and a join affects
 /// only a few samples.
 fn sample<'a>(me: &str, members: &'a [MemberRecord]) -> Vec<&'a MemberRecord> {
-    let mut scattered: Vec<&MemberRecord> = members.iter().filter(|one| one.raft_id().is_none()).collect();
+    let scattered = scattered_agents(members);
     // Pod traffic within a subnet takes another path than all the rest, so the sample must cover the agent's own.
     let mut by_address = scattered.clone();
     by_address.retain(|one| !one.transport.is_empty());
     by_address.sort_by_cached_key(|one| one.transport.parse::<SocketAddr>().ok());
-    // Fibonacci hashing separates the machines that joined together, which tend to share a network.
-    scattered.sort_by_key(|one| one.index.wrapping_mul(0x9E37_79B9));
     [around(me, scattered, SAMPLE), around(me, by_address, SAMPLE_NEARBY)].concat()
+}
+
+/// Returns the two agents of the sample that `me` watches in a large cluster.
+pub(crate) fn watched_by(me: &str, members: &[MemberRecord]) -> Vec<String> {
+    around(me, scattered_agents(members), 2).into_iter().map(|one| one.name.clone()).collect()
+}
+
+/// Fibonacci hashing separates the machines that joined together, which tend to share a network and to fail together.
+fn scattered_agents(members: &[MemberRecord]) -> Vec<&MemberRecord> {
+    let mut agents: Vec<&MemberRecord> = members.iter().filter(|one| one.raft_id().is_none()).collect();
+    agents.sort_by_key(|one| one.index.wrapping_mul(0x9E37_79B9));
+    agents
 }
 
 /// Returns the `count` members next to `me` on a ring.
@@ -298,9 +315,9 @@ fn around<'a>(me: &str, mut ring: Vec<&'a MemberRecord>, count: usize) -> Vec<&'
     ring
 }
 
-/// Answers [`Hello`] and [`ChangesSince`]. Called on servers.
-pub(crate) fn serve(transport: &Transport, membership: &Membership) {
-    let (membership, list) = (membership.clone(), Arc::new(MemberList::new(membership.clone())));
+/// Answers the requests for the member list. Called on servers.
+pub(crate) fn serve(transport: &Transport, membership: Membership, list: Arc<MemberList>) {
+    super::follow::serve_members(transport, list.clone());
     let same = list.clone();
     transport.serve(MEMBERSHIP_PATH, move |peer, ChangesSince(known): ChangesSince| {
         let list = same.clone();
@@ -413,6 +430,10 @@ mod tests {
             assert!(chosen.iter().all(|other| *other != me && sample(&other.name, &all).contains(&me)));
             let early = chosen.iter().filter(|other| other.index <= 100).count();
             assert!((SAMPLE / 4..=SAMPLE * 3 / 4).contains(&early), "{early} of one half");
+
+            let watched = watched_by(&me.name, &all);
+            assert_eq!(chosen.iter().filter(|other| watched.contains(&other.name)).count(), 2);
+            assert!(watched.iter().all(|other| watched_by(other, &all).contains(&me.name)));
         }
     }
 

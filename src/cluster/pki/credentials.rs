@@ -61,6 +61,8 @@ pub struct Credentials {
     https: OnceLock<Certificates>,
     /// The revocation cutoffs.
     outdated: Mutex<Outdated>,
+    /// Notified when `outdated` has changed.
+    revocations: watch::Sender<()>,
     /// The store revision of the roots, or 0 if unknown. This lock is held during every change of the certificate or
     /// roots, to keep the transport, the disk and the API server consistent.
     as_of: Mutex<Revision>,
@@ -80,7 +82,8 @@ impl Credentials {
         let as_of = Mutex::new(saved(&pki)?.0);
         let (identity, fresh, rewriting) = (Mutex::new(identity), Mutex::default(), Mutex::default());
         let (https, outdated) = (OnceLock::new(), Mutex::default());
-        Ok(Self { clock, pki, identity, fresh, trusted, roots, https, outdated, as_of, rewriting })
+        let revocations = watch::Sender::default();
+        Ok(Self { clock, pki, identity, fresh, trusted, roots, https, outdated, revocations, as_of, rewriting })
     }
 
     /// The certificate in use, for the transport.
@@ -206,6 +209,12 @@ impl Credentials {
             https.count_after(by_user(&outdated));
         }
         *known = outdated;
+        self.revocations.send_replace(());
+    }
+
+    /// Subscribes to changes of the revocation cutoffs.
+    pub(crate) fn revocations(&self) -> watch::Receiver<()> {
+        self.revocations.subscribe()
     }
 
     /// Returns the known revocation cutoffs.

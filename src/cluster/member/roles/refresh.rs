@@ -3,16 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use phalanx_actors::{Actor, Ctx, Exit, Handler, Message, Reply};
+use phalanx_actors::{Actor, Backoff, Ctx, Exit, Handler, Message, Reply};
 use phalanx_failover::endpoint::LeaseEndpoint;
 use phalanx_failover::lease::MESH_NODES_MAX;
 use phalanx_security::join::MemberRecord;
 use phalanx_transport::Transport;
 
+use crate::membership::follow::{self, Difference, Digest, Ended, KnownMembers};
 use crate::membership::list::{ChangesSince, Known, patched};
 use crate::membership::roster::{Hello, MEMBERSHIP_PATH, Roster, Whereabouts};
 
-/// How often a member polls a server for the member list.
+/// How often a member of a small cluster, or of one with an older leader, polls for the member list.
 const HELLO_EVERY: Duration = Duration::from_secs(2);
 /// The retry delay after a failure.
 pub(super) const HELLO_RETRY: Duration = Duration::from_millis(100);
@@ -21,7 +22,7 @@ const HELLO_DEADLINE: Duration = Duration::from_secs(2);
 /// The timeout without a connection, which is also how often an agent asks its peers for the servers' addresses.
 const SEEK_DEADLINE: Duration = Duration::from_millis(500);
 
-/// The actor that periodically reports this member's addresses to a server and fetches the member list.
+/// The actor that reports this member's addresses to a server and follows the member list.
 pub struct Refresh {
     me: MemberRecord,
     roster: Arc<Roster>,
@@ -32,27 +33,31 @@ pub struct Refresh {
     known: Known,
     /// How many lists in a row have had another address for the server than its connection.
     outdated: u32,
+    /// The last leader that did not know the long poll, and its term.
+    older_leader: Option<(String, u64)>,
 }
 
 impl Refresh {
     /// Creates the actor for one member.
     pub fn new(me: MemberRecord, roster: Arc<Roster>, transport: Transport, leases: LeaseEndpoint) -> Self {
         let known = Known::new(roster.members());
-        Self { me, roster, transport, leases, next: 0, known, outdated: 0 }
+        Self { me, roster, transport, leases, next: 0, known, outdated: 0, older_leader: None }
     }
 
     /// In a large cluster that knows this member's addresses, asks the leader only for changes. That also spares the
     /// leader the linearizable read of a [`Hello`].
     fn poll(&mut self, ctx: &mut Ctx<Self>) {
-        let is_me = |one: &MemberRecord| {
-            one.name == self.me.name && one.transport == self.me.transport && one.api == self.me.api
-        };
         let members = self.roster.members();
-        let is_enough = self.next == 0 && members.borrow().len() > MESH_NODES_MAX && members.borrow().iter().any(is_me);
+        let is_enough = self.next == 0 && suffices(&members.borrow(), &self.me);
         let leader = self.leases.status().borrow().leader.clone();
-        let Some((leader, _)) = leader.filter(|(name, _)| is_enough && self.transport.is_connected(name)) else {
+        let Some(leader) = leader.filter(|(name, _)| is_enough && self.transport.is_connected(name)) else {
             return self.hello(ctx);
         };
+        if self.older_leader.as_ref() != Some(&leader) {
+            return self.follow(ctx);
+        }
+
+        let (leader, _) = leader;
         let known = self.known.checksum();
         let answer = self.transport.ask(&leader, MEMBERSHIP_PATH, &ChangesSince(known.clone()), HELLO_DEADLINE);
         ctx.pipe(answer, move |this, answer, ctx| {
@@ -63,6 +68,21 @@ impl Refresh {
                 this.roster.update(members);
             }
             ctx.send_after(HELLO_EVERY, Again);
+        });
+    }
+
+    fn follow(&self, ctx: &mut Ctx<Self>) {
+        let list = OwnList { me: self.me.clone(), roster: self.roster.clone() };
+        let transport = self.transport.clone();
+        let lease = self.leases.status();
+
+        let following = async move { follow::members(&transport, &lease, &list).await };
+        ctx.pipe(following, |this, ended, ctx| match ended {
+            Ended::OlderLeader(name, term) => {
+                this.older_leader = Some((name, term));
+                this.poll(ctx);
+            }
+            Ended::Lost => this.hello(ctx),
         });
     }
 
@@ -96,11 +116,22 @@ impl Refresh {
                 Err(error) => {
                     tracing::debug!(server, %error, "cannot fetch the member list");
                     this.next += 1;
-                    HELLO_RETRY
+                    this.pause_after_failure()
                 }
             };
             ctx.send_after(pause, Again);
         });
+    }
+
+    /// Backs off in a large cluster, whose retries would keep the servers from recovering.
+    fn pause_after_failure(&self) -> Duration {
+        let members = self.roster.members().borrow().len();
+        if members <= MESH_NODES_MAX {
+            return HELLO_RETRY;
+        }
+
+        let backoff = Backoff::doubling(HELLO_RETRY, follow::longest_pause(members));
+        follow::jittered(backoff.delay(u32::try_from(self.next).unwrap_or(u32::MAX), 0.0))
     }
 
     /// Polls sooner while the list lacks the new address of a server that has moved: after a restart, this member
@@ -133,6 +164,35 @@ impl Refresh {
                 Err(error) => tracing::debug!(%error, "cannot get the servers' addresses from another agent"),
             }
         });
+    }
+}
+
+/// Whether the changes of a list suffice: it is large, and has this member's addresses.
+fn suffices(members: &[MemberRecord], me: &MemberRecord) -> bool {
+    let is_me = |one: &MemberRecord| one.name == me.name && one.transport == me.transport && one.api == me.api;
+    members.len() > MESH_NODES_MAX && members.iter().any(is_me)
+}
+
+struct OwnList {
+    me: MemberRecord,
+    roster: Arc<Roster>,
+}
+
+impl KnownMembers for OwnList {
+    fn summary(&self) -> (usize, Digest) {
+        let members = self.roster.members();
+        let members = members.borrow();
+        (members.len(), Digest::of(&members))
+    }
+
+    fn patch(&self, from: Digest, difference: Difference) -> bool {
+        let members = self.roster.members();
+        // A server's list also follows its own store.
+        if self.summary().1 == from {
+            let next = patched(&members.borrow(), difference);
+            self.roster.update(next);
+        }
+        suffices(&members.borrow(), &self.me)
     }
 }
 

@@ -1,0 +1,98 @@
+use futures::future::try_join_all;
+use phalanx_security::join::{JoinRequest, MemberRecord, join};
+use phalanx_security::renewal::now_s;
+use phalanx_security::{JoinToken, NodeRequest, TokenRole};
+use phalanx_store::{Store, Txn};
+use tokio::sync::mpsc;
+
+use super::super::member_key;
+use super::*;
+use crate::pki::renewal::tests::{World, eventually, token};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wave_of_joins_has_no_conflicts_and_reaches_an_agent() {
+    let world = World::new();
+    let n1 = world.found("n1").await;
+    let text = token(&n1, TokenRole::Agent, 1).await;
+    let token = JoinToken::parse(&text).unwrap();
+    let request = |number| JoinRequest {
+        token_id: token.id.clone(),
+        token_secret: token.secret.clone(),
+        node: format!("m{number}"),
+        role: TokenRole::Agent,
+        csr_pem: NodeRequest::generate().unwrap().csr_pem().unwrap(),
+        addresses: Vec::new(),
+        clock_s: now_s(&world.clock()),
+    };
+
+    let requests: Vec<JoinRequest> = (0..70).map(request).collect();
+    for wave in requests.chunks(14) {
+        for joined in try_join_all(wave.iter().map(|request| join(&token, request))).await.unwrap() {
+            assert!(joined.members.contains(&joined.member));
+        }
+    }
+
+    let w1 = world.start("w1", TokenRole::Agent, Some(&text)).await.unwrap();
+    assert_eq!(w1.record().index, 72, "each join has taken one index");
+
+    // From here on, only the long poll can tell the agent of a change.
+    let server = n1.shared().as_server().unwrap();
+    let own = server.membership();
+    eventually("its address is stored", || async { own.member("w1").await.unwrap().as_ref() == Some(w1.record()) })
+        .await;
+    server.store.txn(Txn::delete(member_key("m0"))).await.unwrap();
+
+    let members = w1.shared().roster.members();
+    eventually("it hears who is gone", || async { members.borrow().len() == 71 }).await;
+    w1.stop(true).await;
+    n1.stop(true).await;
+}
+
+#[test]
+fn a_member_without_an_address_wakes_nobody() {
+    let placed = MemberRecord { transport: "192.0.2.1:1".to_owned(), ..MemberRecord::default() };
+    let changes = [Some(MemberRecord::default()), Some(placed), None];
+    assert_eq!(changes.map(|change| is_news(&[("w1".to_owned(), change)].into())), [false, true, true]);
+}
+
+struct Unknown;
+
+impl KnownMembers for Unknown {
+    fn summary(&self) -> (usize, Digest) {
+        (0, Digest::default())
+    }
+
+    fn patch(&self, _: Digest, _: Difference) -> bool {
+        unreachable!("no server has this list")
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn revocations_arrive_from_a_current_and_from_an_older_leader() {
+    let world = World::new();
+    let n1 = world.found("n1").await;
+    let (transport, credentials) = (&n1.shared().transport, &n1.shared().me.credentials);
+    let lease = watch::Sender::new(LeaseStatus { leader: Some(("n1".to_owned(), 1)), ..LeaseStatus::default() });
+    let lease = lease.subscribe();
+    let revoked = Outdated::from([("gone".to_owned(), 1)]);
+
+    let knows = Some(fingerprint(&encoded(&credentials.outdated())));
+    let held = transport.ask("n1", MEMBERSHIP_PATH, &AwaitOutdated { knows }, ANSWER_MAX);
+    let (answer, ()) = tokio::join!(held, async { credentials.outdate(revoked.clone(), transport) });
+    assert_eq!(answer.unwrap().as_ref(), Some(&revoked));
+    let polled = transport.ask("n1", MEMBERSHIP_PATH, &OutdatedRequest, ANSWER_MAX).await;
+    assert_eq!(polled.unwrap(), revoked, "an older agent");
+
+    // From here on, the server acts like an older version.
+    transport.unserve(MEMBERSHIP_PATH);
+    let older = revoked.clone();
+    transport.serve(MEMBERSHIP_PATH, move |_, OutdatedRequest| std::future::ready(Ok(older.clone())));
+
+    let (learn, mut learned) = mpsc::channel(1);
+    tokio::select! {
+        never = revocations(transport, &lease, |outdated| drop(learn.try_send(outdated))) => match never {},
+        outdated = learned.recv() => assert_eq!(outdated, Some(revoked)),
+    }
+    assert_eq!(members(transport, &lease, &Unknown).await, Ended::OlderLeader("n1".to_owned(), 1));
+    n1.stop(true).await;
+}
