@@ -232,6 +232,18 @@ pub trait ControlPlane: Send + Sync + 'static {
         Ok(self.config_map(namespace, name).await?.map(text))
     }
 
+    /// Resolves when a leader answers again, or another one does.
+    #[doc(hidden)]
+    async fn leader_returned(&self) {
+        std::future::pending().await
+    }
+
+    /// Returns the time until the next poll that has the interval `usual` in a small cluster.
+    #[doc(hidden)]
+    fn poll_interval(&self, usual: Duration) -> Duration {
+        usual
+    }
+
     /// Returns the resource versions of ConfigMaps and Secrets (given by kind, namespace and name), in order; `None`
     /// for those that do not exist. Called every few seconds for everything that this node's pods mount, so it should
     /// cost one request.

@@ -565,11 +565,12 @@ impl Actor for SyncActor {
                     Ok(()) => tracing::debug!("the session with the control plane ended"),
                     Err(error) => tracing::debug!(%error, "no session with the control plane"),
                 }
-                // Skip the backoff when the lease returns, which can follow a long outage.
+                // Skip the backoff when the lease or the leader returns, which can follow a long outage.
                 tokio::select! {
                     () = tokio::time::sleep(retry.next_delay()) => {}
                     () = resync.ended.notified() => retry.reset(),
                     () = resync.retry.notified() => retry.reset(),
+                    () = agent.control.leader_returned() => retry.reset(),
                 }
             }
         });

@@ -87,7 +87,9 @@ pub(crate) async fn start(
     };
     let filter = network.map(|network| network.filter);
     let (transport, roster) = (&member.transport, &member.roster);
-    let control = RemoteControlPlane::new(transport.clone(), member.leases.status(), roster.servers());
+    let members = roster.members();
+    let control =
+        RemoteControlPlane::sized(transport.clone(), &member.leases, roster.servers(), move || members.borrow().len());
     let mut options = settings.agent_options();
     options.withholds_process = !allows_process && runtimes.default_name() != PROCESS;
     options.image_policy = Some(images(&dir.0).join("policy.yaml"));
@@ -115,6 +117,8 @@ pub(crate) async fn start(
     member.agent.get_or_init(|| Arc::downgrade(&agent));
     reserve_listeners(member, &agent);
     let lease = agent.lease();
+    // Otherwise a node of a large cluster would rest until its tree is up, while the inherited lease runs out.
+    member.leases.need(*agent.exclusive().borrow());
     member.leases.inherit(|| lease.left_ms());
     member.leases.keep(move |until_ms, stands_still| match stands_still {
         true => lease.hold_awake_until(until_ms),

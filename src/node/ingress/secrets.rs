@@ -39,8 +39,9 @@ impl IngressActor {
                 _ => {}
             }
 
+            let interval = if fetched.unwrap_or(false) { POLL } else { MISSING_POLL };
             tokio::select! {
-                () = tokio::time::sleep(if fetched.unwrap_or(false) { POLL } else { MISSING_POLL }) => {}
+                () = tokio::time::sleep(self.control.poll_interval(interval)) => {}
                 _ = needs.changed() => {}
                 _ = is_fresh.changed() => {}
             }

@@ -20,7 +20,7 @@ use crate::node_info::NodeInfo;
 use crate::report::Recorder;
 use crate::{ControlPlane, ControlPlaneError, EventType, tasks};
 
-/// The polling interval, which roughly bounds how long a change takes to reach the files.
+/// The polling interval in a small cluster, which roughly bounds how long a change takes to reach the files.
 const POLL_MS: u64 = 10_000;
 /// Volume sizes rarely change, so they are fetched only once in this many rounds.
 const ROUNDS_PER_RESIZE: u64 = 3;
@@ -59,7 +59,7 @@ impl Actor for Refresher {
             let (mut stamps, mut sizes) = (Stamps::new(), provisioned::Sizes::new());
             for round_number in 1_u64.. {
                 tokio::select! {
-                    () = tokio::time::sleep(Duration::from_millis(POLL_MS)) => {}
+                    () = tokio::time::sleep(this.control.poll_interval(Duration::from_millis(POLL_MS))) => {}
                     () = this.volumes.wanted.notified() => {}
                 }
                 if let Err(error) = this.refresh_changed(&mut stamps).await {

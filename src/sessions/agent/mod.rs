@@ -3,6 +3,7 @@
 //! Must never access the state of `server`, even in the same process: the two communicate only over the network.
 
 pub mod feed;
+mod pacing;
 pub mod session;
 
 pub use phalanx_failover::renewal;

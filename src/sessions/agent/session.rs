@@ -15,6 +15,7 @@ use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
 use k8s_openapi::api::core::v1::{ConfigMap, Node, NodeStatus, PersistentVolume, Pod, Secret};
 use k8s_openapi::api::resource::v1::ResourceClaim;
+use parking_lot::Mutex;
 use phalanx_transport::Transport;
 use serde::de::DeserializeOwned;
 use serde_bytes::ByteBuf;
@@ -23,7 +24,8 @@ use tokio::time::Instant;
 use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
 
 use super::feed::FeedClient;
-use crate::endpoint::LeaseStatus;
+use super::pacing::Pacing;
+use crate::endpoint::{LeaseEndpoint, LeaseStatus};
 use crate::session::{
     ASSIGNMENT_FRAME_BYTES_MAX, ASSIGNMENTS_PATH, AgentEvent, Frame, RELAY_PATH, Relayed, RelayedStream, Request,
     SESSION_PATH, SessionCall,
@@ -39,8 +41,10 @@ use phalanx_api::{typed, typed_text};
 const CALL_TIMEOUT_MS: u64 = 10_000;
 /// The timeout of one attempt, in milliseconds. Allows for a write on a slow disk, or a leader that is failing.
 const ATTEMPT_MS: u64 = 5_000;
-/// The delay before a retry with the same server, in milliseconds.
-const PAUSE_MS: u64 = 50;
+/// The same for a registration, which may wait behind those of all other nodes. A retry would lose its place.
+const REGISTER_ATTEMPT_MS: u64 = 60_000;
+/// How long an agent of a large cluster that has lost its leader waits for another, before it tries a relay.
+const SUCCESSOR_WAIT: Duration = Duration::from_secs(1);
 /// The maximum number of concurrent requests for ConfigMaps and Secrets. Without a limit, a slow leader would answer
 /// none in time, and all would be retried.
 pub(crate) const SOURCES_ASKED_MAX: usize = 16;
@@ -59,6 +63,12 @@ pub struct RemoteControlPlane {
     turns: Semaphore,
     /// A call has timed out without finding a leader, and no call has succeeded since.
     is_alone: AtomicBool,
+    /// Whether a leader answers this node, which may need no lease.
+    in_touch: watch::Receiver<bool>,
+    /// Returns the number of the cluster's members.
+    members: Box<dyn Fn() -> usize + Send + Sync>,
+    /// The leader when the last registration ended.
+    registered_with: Mutex<Option<(String, u64)>>,
 }
 
 impl RemoteControlPlane {
@@ -68,9 +78,60 @@ impl RemoteControlPlane {
         lease: watch::Receiver<LeaseStatus>,
         servers: watch::Receiver<Vec<String>>,
     ) -> Arc<Self> {
-        let feed = FeedClient::new(transport.clone(), lease.clone(), servers.clone());
-        let (turns, is_alone) = (Semaphore::new(SOURCES_ASKED_MAX), AtomicBool::new(false));
-        Arc::new(Self { transport, lease, servers, relayed: AtomicUsize::new(0), feed, turns, is_alone })
+        Arc::new(Self::unpaced(transport, lease, servers))
+    }
+
+    /// Like [`RemoteControlPlane::new`], but spaces its requests for a cluster that has `members()` members.
+    #[doc(hidden)]
+    pub fn sized(
+        transport: Transport,
+        leases: &LeaseEndpoint,
+        servers: watch::Receiver<Vec<String>>,
+        members: impl Fn() -> usize + Send + Sync + 'static,
+    ) -> Arc<Self> {
+        let unpaced = Self::unpaced(transport, leases.status(), servers);
+        let feed = unpaced.feed.with_contact(leases.in_touch());
+        Arc::new(Self { feed, in_touch: leases.in_touch(), members: Box::new(members), ..unpaced })
+    }
+
+    fn unpaced(
+        transport: Transport,
+        lease: watch::Receiver<LeaseStatus>,
+        servers: watch::Receiver<Vec<String>>,
+    ) -> Self {
+        Self {
+            feed: FeedClient::new(transport.clone(), lease.clone(), servers.clone()),
+            transport,
+            lease,
+            servers,
+            relayed: AtomicUsize::new(0),
+            turns: Semaphore::new(SOURCES_ASKED_MAX),
+            is_alone: AtomicBool::new(false),
+            in_touch: watch::channel(false).1,
+            members: Box::new(|| 0),
+            registered_with: Mutex::default(),
+        }
+    }
+
+    fn pacing(&self) -> Pacing {
+        Pacing((self.members)())
+    }
+
+    /// Waits for a random time if this node is about to register with a new leader, as all others are.
+    async fn spread_reconnects(&self) {
+        let before = self.registered_with.lock().clone();
+        let pause = self.pacing().reconnect(rand::random());
+        if before.is_none() || pause.is_zero() {
+            return;
+        }
+
+        // A session often ends before its leader's successor is known.
+        if before.as_ref().is_some_and(|(leader, _)| !self.transport.is_connected(leader)) {
+            let _ = tokio::time::timeout(SUCCESSOR_WAIT, self.leader_changed(&before)).await;
+        }
+        if self.leader() != before {
+            tokio::time::sleep(pause).await;
+        }
     }
 
     fn leader(&self) -> Option<(String, u64)> {
@@ -101,9 +162,10 @@ impl RemoteControlPlane {
         typed(&self.answer(request, deadline).await?).map_err(|e| ControlPlaneError(e.to_string()))
     }
 
-    /// Whether there is no leader, according to this node's lease.
+    /// Whether no leader answers this node's heartbeats.
     fn is_leaderless(&self) -> bool {
-        self.lease.borrow().fenced
+        let is_fenced = self.lease.borrow().fenced;
+        is_fenced && !*self.in_touch.borrow()
     }
 
     /// Requests a ConfigMap or Secret, within the concurrency limit. Every container start does this, and falls back to
@@ -123,10 +185,12 @@ impl RemoteControlPlane {
         let body = typed_text(request).map_err(|e| ControlPlaneError(e.to_string()))?;
         let call = SessionCall { body: ByteBuf::from(body) };
         let mut last = "the cluster has no leader".to_owned();
+        let attempt_ms = if matches!(request, Request::Register { .. }) { REGISTER_ATTEMPT_MS } else { ATTEMPT_MS };
+        let mut failures = 0;
         loop {
             let leader = self.leader();
             if let Some((name, _)) = &leader {
-                let within = Duration::from_millis(ATTEMPT_MS);
+                let within = Duration::from_millis(attempt_ms);
                 let asked = match self.relay(name) {
                     None => self.transport.ask(name, SESSION_PATH, &call, within).boxed(),
                     Some(server) => {
@@ -150,7 +214,8 @@ impl RemoteControlPlane {
                 self.is_alone.store(self.is_leaderless(), Ordering::Relaxed);
                 return Err(ControlPlaneError(last));
             }
-            let pause = tokio::time::sleep(Duration::from_millis(PAUSE_MS));
+            let pause = tokio::time::sleep(self.pacing().retry(failures, rand::random()));
+            failures += 1;
             tokio::select! {
                 () = pause => {}
                 () = self.leader_changed(&leader) => {}
@@ -162,7 +227,10 @@ impl RemoteControlPlane {
 #[async_trait]
 impl ControlPlane for RemoteControlPlane {
     async fn register(&self, node: Node) -> Result<(), ControlPlaneError> {
-        self.call(&Request::Register { node: Box::new(node) }).await
+        self.spread_reconnects().await;
+        self.call::<()>(&Request::Register { node: Box::new(node) }).await?;
+        *self.registered_with.lock() = self.leader();
+        Ok(())
     }
 
     async fn assignments(&self) -> Result<mpsc::Receiver<AssignmentEvent>, ControlPlaneError> {
@@ -236,6 +304,10 @@ impl ControlPlane for RemoteControlPlane {
     }
 
     async fn renew_leases(&self, pods: Vec<PodId>) -> Result<Vec<String>, ControlPlaneError> {
+        // These pods cannot wait until a quiet connection times out, and only then use a relay.
+        if let Some((leader, _)) = self.leader() {
+            self.transport.expect_answer(&leader);
+        }
         self.call(&Request::RenewLeases { pods }).await
     }
 
@@ -262,6 +334,24 @@ impl ControlPlane for RemoteControlPlane {
 
     async fn secret(&self, namespace: &str, name: &str) -> Result<Option<Secret>, ControlPlaneError> {
         self.call_for_source(&Request::Secret { namespace: namespace.to_owned(), name: name.to_owned() }).await
+    }
+
+    async fn leader_returned(&self) {
+        let leader = self.leader();
+        let mut in_touch = self.in_touch.clone();
+        let is_back = async {
+            in_touch.wait_for(|is| !is).await.ok()?;
+            in_touch.wait_for(|is| *is).await.ok().map(drop)
+        };
+
+        tokio::select! {
+            Some(()) = is_back => {}
+            () = self.leader_changed(&leader) => {}
+        }
+    }
+
+    fn poll_interval(&self, usual: Duration) -> Duration {
+        self.pacing().poll(usual, rand::random())
     }
 
     async fn source_versions(

@@ -27,17 +27,17 @@ use super::assignments::Assignments;
 use super::pod_history;
 use super::session::WRITE_TRIES;
 use phalanx_api::Status;
-use phalanx_failover::taints::{is_away, is_not_ready};
+use phalanx_failover::taints::{is_away, is_not_ready, marked_back};
 use phalanx_node_control::liveness::{node_away, node_back, node_lost, remember_loss};
 use phalanx_objects::{Api, EventType, ObjectRef, Recorder, Registry, WriteOptions};
 use phalanx_pods::{is_finished, is_given_up};
 
-/// kubelet's `nodeLeaseDurationSeconds`.
-const LEASE_DURATION_S: i32 = 40;
-/// kubelet renews after a quarter of that.
+/// How often kubelet renews its Lease object.
 const LEASE_RENEWAL: Duration = Duration::from_secs(10);
-/// The average time between the first renewals of two nodes in a term.
-const RENEWAL_SPACING: Duration = Duration::from_millis(10);
+/// kubelet's `nodeLeaseDurationSeconds` is this many renewals.
+const RENEWALS_PER_LEASE: u32 = 4;
+/// The average time between the renewals of two nodes is at least this.
+const RENEWAL_SPACING: Duration = Duration::from_millis(20);
 /// The backoff after a failed write. It stays short, because a failover waits for the write.
 const WRITE_BACKOFF: Backoff = Backoff {
     step: Duration::from_millis(50),
@@ -159,10 +159,14 @@ impl Standings {
     /// The delay of a node's periodic work. A new leader starts all actors at once, which would otherwise write in one
     /// burst during its takeover, and again in every period.
     fn offset(&self, node: &str) -> Duration {
-        let spread = RENEWAL_SPACING.saturating_mul(self.0.nodes.lock().len() as u32).min(LEASE_RENEWAL);
         let mut hasher = DefaultHasher::new();
         node.hash(&mut hasher);
-        spread.mul_f64(hasher.finish() as f64 / u64::MAX as f64)
+        self.round().mul_f64(hasher.finish() as f64 / u64::MAX as f64)
+    }
+
+    /// The shortest time in which the Lease objects of all nodes may be renewed.
+    fn round(&self) -> Duration {
+        RENEWAL_SPACING.saturating_mul(self.0.nodes.lock().len() as u32)
     }
 
     fn is_written(&self, node: &str) -> bool {
@@ -172,6 +176,20 @@ impl Standings {
     /// A node's standing. An unknown node counts as holding its lease.
     pub fn is(&self, node: &str) -> Standing {
         self.0.nodes.lock().get(node).and_then(|stand| stand.is).unwrap_or(Standing::Held)
+    }
+}
+
+/// How often a node's Lease object is renewed. It grows with a large cluster, so that the rate of writes does not.
+#[derive(Clone, Copy)]
+pub(super) struct LeasePeriod(Duration);
+
+impl LeasePeriod {
+    pub(super) fn of(standings: &Standings) -> Self {
+        Self(standings.round().max(LEASE_RENEWAL))
+    }
+
+    fn duration_s(self) -> i32 {
+        i32::try_from((self.0 * RENEWALS_PER_LEASE).as_secs()).unwrap_or(i32::MAX)
     }
 }
 
@@ -300,13 +318,14 @@ impl NodeActor {
                     }
                 }
                 Standing::Held => {
-                    let nodes = deps.registry.api::<Node>();
+                    let stored = deps.registry.api::<Node>().get_local(None, &node).await?;
                     // The node stays marked as away until it renews, even across leader changes.
-                    if deps.standings.is_unheard(&node) && is_away(&nodes.get_local(None, &node).await?) {
+                    if deps.standings.is_unheard(&node) && is_away(&stored) {
                         deps.standings.found_away(&node);
                         return Ok(Standing::Away);
                     }
-                    if node_back(&deps.registry, &node).await? {
+                    let is_marked = marked_back(&stored, Timestamp::now()).is_some();
+                    if is_marked && node_back(&deps.registry, &node).await? {
                         deps.record_event(&node, "NodeReady");
                     }
                 }
@@ -342,31 +361,33 @@ impl NodeActor {
         self.deps.standings.wrote(&self.name, standing);
     }
 
-    fn renew(&mut self, ctx: &mut Ctx<Self>) {
+    /// Renews the Lease object now and in every period.
+    fn keep_renewing(&mut self, ctx: &mut Ctx<Self>) {
+        let period = LeasePeriod::of(&self.deps.standings);
         if self.deps.standings.is(&self.name) == Standing::Held {
             let (registry, node) = (self.deps.registry.clone(), self.name.clone());
-            let renewal = self.deps.runtime.spawn(async move { renew(&registry, &node).await });
+            let renewal = self.deps.runtime.spawn(async move { renew(&registry, &node, period).await });
             ctx.pipe(renewal, |this, result, _| {
                 if let Ok(Err(status)) = result {
                     tracing::debug!(node = this.name, %status, "the Lease object of a node was not renewed");
                 }
             });
         }
+
+        ctx.pipe(tokio::time::sleep(period.0), |this, (), ctx| {
+            this.keep_renewing(ctx);
+            // Correct whatever another writer, such as an earlier leader, has overwritten.
+            this.written = None;
+            this.reconcile(ctx);
+        });
     }
 }
 
 impl Actor for NodeActor {
     fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
         self.reconcile(ctx);
-        ctx.pipe(tokio::time::sleep(self.deps.standings.offset(&self.name)), |this, (), ctx| {
-            this.renew(ctx);
-            ctx.interval(LEASE_RENEWAL, |this: &mut Self, ctx| {
-                this.renew(ctx);
-                // Correct whatever another writer, such as an earlier leader, has overwritten.
-                this.written = None;
-                this.reconcile(ctx);
-            });
-        });
+        let offset = self.deps.standings.offset(&self.name);
+        ctx.pipe(tokio::time::sleep(offset), |this, (), ctx| this.keep_renewing(ctx));
         Ok(())
     }
 }
@@ -379,10 +400,10 @@ impl Handler<Look> for NodeActor {
 }
 
 /// Renews or creates the node's Lease object, for clients that read it. Phalanx itself uses its own lease protocol.
-pub(super) async fn renew(registry: &Registry, name: &str) -> Result<(), Status> {
+pub(super) async fn renew(registry: &Registry, name: &str, period: LeasePeriod) -> Result<(), Status> {
     let mut tries = 1;
     loop {
-        match write_lease(registry, name).await {
+        match write_lease(registry, name, period).await {
             // The Lease of a deleted node with this name may be garbage-collected right now.
             Err(status) if matches!(status.http_code(), 404 | 409) && tries < WRITE_TRIES => tries += 1,
             written => return written,
@@ -390,7 +411,7 @@ pub(super) async fn renew(registry: &Registry, name: &str) -> Result<(), Status>
     }
 }
 
-async fn write_lease(registry: &Registry, name: &str) -> Result<(), Status> {
+async fn write_lease(registry: &Registry, name: &str, period: LeasePeriod) -> Result<(), Status> {
     let node = match registry.api::<Node>().get_local(None, name).await {
         Ok(node) => node,
         Err(status) if status.http_code() == 404 => return Ok(()),
@@ -400,7 +421,7 @@ async fn write_lease(registry: &Registry, name: &str) -> Result<(), Status> {
     let leases: Api<Lease> = registry.api();
     let spec = LeaseSpec {
         holder_identity: Some(name.to_owned()),
-        lease_duration_seconds: Some(LEASE_DURATION_S),
+        lease_duration_seconds: Some(period.duration_s()),
         renew_time: Some(MicroTime(Timestamp::now())),
         ..LeaseSpec::default()
     };
@@ -459,6 +480,15 @@ mod tests {
         assert!(opened.as_mut().now_or_never().is_none(), "nobody has taken back what was written of it");
         standings.wrote("n1", Standing::Held);
         assert!(opened.as_mut().now_or_never().is_some());
+    }
+
+    #[test]
+    fn lease_objects_are_renewed_like_kubelets_until_that_would_be_too_many_writes() {
+        let times = |nodes: usize| {
+            let period = LeasePeriod::of(&Standings::new((0..nodes).map(|n| (n.to_string(), Standing::Held))));
+            (period.0.as_secs(), period.duration_s())
+        };
+        assert_eq!([3, 500, 5_000].map(times), [(10, 40), (10, 40), (100, 400)]);
     }
 
     /// Starts a new term's standings, and the actor of `n1` in that term.

@@ -14,8 +14,8 @@ use super::session::SessionServer;
 use crate::endpoint::LeaseStatus;
 use crate::session::{RELAY_PATH, Relayed, RelayedStream};
 
-/// How long the leader may take to answer. About the agent's own timeout.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+/// How long the leader may take to answer: the agent's longest timeout. An agent that gives up earlier cancels the call.
+const ANSWER_WITHIN: Duration = Duration::from_secs(60);
 
 /// What a server needs to decide where a relayed request goes.
 #[derive(Clone)]

@@ -5,6 +5,7 @@
 //! (`phalanx_agent_api::references`), and cannot give itself labels that scheduling depends on (`restriction`). Each
 //! server has one, which is open while that server leads.
 
+mod registration;
 mod sources;
 
 use std::collections::BTreeMap;
@@ -13,35 +14,33 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::SinkExt;
-use k8s_openapi::api::core::v1::{ConfigMap, Node, NodeStatus, PersistentVolume, Pod, Secret};
+use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolume, Pod, Secret};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 use phalanx_transport::{SendStream, Transport};
 use serde::Serialize;
 use serde_bytes::ByteBuf;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio_util::codec::{FramedWrite, LengthDelimitedCodec};
 
+use self::registration::Due;
 use super::assignments::Assignments;
-use super::node::{Standing, Standings, renew};
+use super::node::{Standing, Standings};
 use super::pod_history;
-use super::restriction::{NodeRestriction, keeps_nodes_apart};
+use super::restriction::NodeRestriction;
 use crate::session::{
     ASSIGNMENT_FRAME_BYTES_MAX, ASSIGNMENTS_PATH, AgentEvent, Frame, Request, SESSION_PATH, SessionCall,
 };
 use phalanx_agent_api::references::is_mirror;
-use phalanx_agent_api::{
-    AssignmentEvent, EventType, IssuedToken, PodId, PodReport, ReportOutcome, keep_extended, keep_transitions,
-};
+use phalanx_agent_api::{AssignmentEvent, EventType, IssuedToken, PodId, PodReport, ReportOutcome};
 use phalanx_api::names::DEFAULT_ACCOUNT;
-use phalanx_api::{Status, typed, typed_of, typed_text};
+use phalanx_api::{Status, typed, typed_text};
 use phalanx_failover::taints::is_lost;
 use phalanx_objects::{
     self as registry, Api, DeleteOptions, Informer, InformerEvent, InformerEvents, ObjectRef, Recorder, Registry,
     StatusReport, TokenOrder, WriteOptions,
 };
 use phalanx_pods::is_active;
-use phalanx_pods::tasks::{self, NodeTasks};
 use phalanx_pods::{is_given_up, must_run_once};
 
 /// How often a write is attempted when it conflicts with another.
@@ -50,6 +49,10 @@ pub(super) const WRITE_TRIES: usize = 8;
 const EVENT_REPEATS_MAX: u32 = 16;
 /// How long an agent waits for its stream, or a new node for the bootstrap objects, before it retries.
 const OPEN_DEADLINE: Duration = Duration::from_secs(10);
+/// How long a registration waits for this server to take over. Agents learn of a new leader before it is ready.
+const TAKEOVER_WAIT: Duration = Duration::from_secs(3);
+/// How many registrations of known nodes are written at once, and how many of new nodes. The others queue.
+const REGISTRATIONS_MAX: usize = 64;
 /// The label that kubectl shows as the role of a server's node.
 pub const SERVER_LABEL: &str = "node-role.kubernetes.io/control-plane";
 const NOT_LEADER: &str = "this server does not lead";
@@ -83,7 +86,22 @@ pub type Registered = Arc<Mutex<BTreeMap<String, Node>>>;
 
 /// Serves the sessions of all agents while it is open.
 #[derive(Clone, Default)]
-pub struct SessionServer(Arc<RwLock<Option<Arc<Desk>>>>);
+pub struct SessionServer {
+    desk: watch::Sender<Option<Arc<Desk>>>,
+    updates: Turns,
+    /// Separate, because a creation may wait for a webhook whose pod is on a known node.
+    creations: Turns,
+}
+
+/// Limits concurrent registrations.
+#[derive(Clone)]
+struct Turns(Arc<Semaphore>);
+
+impl Default for Turns {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(REGISTRATIONS_MAX)))
+    }
+}
 
 impl SessionServer {
     /// Starts serving on the transport. Rejects all requests until [`SessionServer::open`].
@@ -104,12 +122,52 @@ impl SessionServer {
 
     /// Answers a request of this node.
     pub(super) async fn answer(&self, node: &str, body: &[u8]) -> Result<ByteBuf, String> {
-        self.desk().ok_or(NOT_LEADER)?.answer(node, body).await
+        let request: Request = typed(body).map_err(|e| format!("invalid request: {e}"))?;
+        if matches!(request, Request::Register { .. }) {
+            let _ = tokio::time::timeout(TAKEOVER_WAIT, self.desk.subscribe().wait_for(Option::is_some)).await;
+        }
+
+        let desk = self.desk().ok_or(NOT_LEADER)?;
+        if (desk.is_witness)(node) {
+            return Err(format!("{node} is a witness, which cannot run pods"));
+        }
+        let answer = match request {
+            Request::Register { node: wanted } => self.register(desk, node, *wanted).await,
+            request => desk.answer(node.to_owned(), request).await,
+        };
+        answer.map(ByteBuf::from).map_err(|status| status.message)
+    }
+
+    async fn register(&self, desk: Arc<Desk>, node: &str, wanted: Node) -> Result<Vec<u8>, Status> {
+        let wanted = desk.accept(node, wanted)?;
+        let turns = match desk.due(node, &wanted) {
+            Due::Nothing => return json(&()).map_err(Status::internal),
+            Due::Update => &self.updates,
+            Due::Creation => &self.creations,
+        };
+
+        // A caller that gives up leaves the queue, but a write that has begun is completed.
+        let turn = turns.0.clone().acquire_owned().await.map_err(Status::internal)?;
+        let node = node.to_owned();
+        let work = tokio::spawn(async move {
+            let _turn = turn;
+            desk.write_node(&node, wanted).await
+        });
+        work.await.map_err(Status::internal)??;
+        json(&()).map_err(Status::internal)
     }
 
     /// Sends this node its assignments, until the session ends, if this server leads in `term` or a later one.
     pub(super) async fn assign(&self, node: &str, term: u64, send: SendStream) {
+        let mut desks = self.desk.subscribe();
         let Some(desk) = self.desk().filter(|desk| desk.term >= term && !(desk.is_witness)(node)) else { return };
+
+        // No timeout: a new leader may need long to load all pods, and retries would only slow it down.
+        tokio::select! {
+            () = desk.assignments.synced() => {}
+            _ = desks.wait_for(|now| !now.as_ref().is_some_and(|now| Arc::ptr_eq(now, &desk))) => return,
+        }
+
         // Do not keep the desk: dropping it must end the stream.
         let Ok(events) = tokio::time::timeout(OPEN_DEADLINE, desk.open(node)).await else { return };
         drop(desk);
@@ -120,12 +178,12 @@ impl SessionServer {
 
     /// Starts serving sessions, because this server leads.
     pub fn open(&self, desk: Desk) {
-        *self.0.write() = Some(Arc::new(desk));
+        self.desk.send_replace(Some(Arc::new(desk)));
     }
 
     /// Stops serving sessions. Open streams end as soon as the term's state is dropped.
     pub fn close(&self) {
-        *self.0.write() = None;
+        self.desk.send_replace(None);
     }
 
     /// The number of a node's pods that have not finished; `None` on a server that does not lead.
@@ -157,7 +215,7 @@ impl SessionServer {
     }
 
     fn desk(&self) -> Option<Arc<Desk>> {
-        self.0.read().clone()
+        self.desk.borrow().clone()
     }
 }
 
@@ -188,7 +246,8 @@ async fn stream(mut events: mpsc::Receiver<AssignmentEvent>, send: SendStream) -
 }
 
 fn encode(frame: &impl Serialize) -> std::io::Result<Bytes> {
-    Ok(typed_text(frame)?.into())
+    // Directly, because a new leader encodes every pod of the cluster.
+    Ok(serde_json::to_vec(frame)?.into())
 }
 
 impl Desk {
@@ -211,12 +270,7 @@ impl Desk {
         self.assignments.open(node).await
     }
 
-    async fn answer(self: Arc<Self>, node: &str, body: &[u8]) -> Result<ByteBuf, String> {
-        let request: Request = typed(body).map_err(|e| format!("invalid request: {e}"))?;
-        let node = node.to_owned();
-        if (self.is_witness)(&node) {
-            return Err(format!("{node} is a witness, which cannot run pods"));
-        }
+    async fn answer(self: Arc<Self>, node: String, request: Request) -> Result<Vec<u8>, Status> {
         // Spawned, so that the work completes even if the caller gives up.
         let work = tokio::spawn(async move {
             let value = match request {
@@ -269,104 +323,7 @@ impl Desk {
             };
             value.map_err(Status::internal)
         });
-        match work.await {
-            Ok(Ok(bytes)) => Ok(ByteBuf::from(bytes)),
-            Ok(Err(status)) => Err(status.message),
-            Err(error) => Err(error.to_string()),
-        }
-    }
-
-    async fn register(&self, name: &str, mut wanted: Node) -> Result<(), Status> {
-        wanted.metadata.name = Some(name.to_owned());
-        let is_server = (self.is_server)(name);
-        if let Some(labels) = &mut wanted.metadata.labels {
-            // Kubernetes' NodeRestriction: scheduling depends on these labels, so no node may set them on itself.
-            labels.retain(|label, _| match label.split_once('/').map(|(prefix, _)| prefix) {
-                Some("node-role.kubernetes.io") => is_server && label == SERVER_LABEL,
-                _ => !keeps_nodes_apart(label),
-            });
-        }
-        super::labels::drop_forbidden(self.registry.api::<Node>().kind()?, &mut wanted.metadata);
-        self.registered.lock().insert(name.to_owned(), wanted.clone());
-        let advertised = NodeTasks::of(&wanted);
-        // A cluster that the `phalanx` binary founded has no such class.
-        if !advertised.names.is_empty()
-            && let Err(status) = Box::pin(self.registry.unasked().ensure_runtime_class(tasks::RUNTIME)).await
-        {
-            tracing::warn!(node = name, %status, "cannot create the RuntimeClass for a node's tasks");
-        }
-        let nodes: Api<Node> = self.registry.api();
-        for _ in 0..WRITE_TRIES {
-            let known = match nodes.get(None, name).await {
-                Ok(known) => known,
-                Err(status) if status.http_code() == 404 => {
-                    self.made().await?;
-                    match nodes.create(None, &wanted, &options()).await {
-                        Ok(created) => {
-                            // Tools treat a node without a Lease as dead. Skip webhooks, which may be waiting for this
-                            // very node.
-                            if let Err(status) = Box::pin(renew(&self.registry.unasked(), name)).await {
-                                // The node's actor creates it with the next renewal.
-                                tracing::debug!(node = name, %status, "a new node has no Lease object yet");
-                            }
-                            created
-                        }
-                        Err(status) if status.http_code() == 409 => continue,
-                        Err(status) => return Err(status),
-                    }
-                }
-                Err(status) => return Err(status),
-            };
-            // Keep what others have set on the node, and update what the agent owns.
-            let mut next = known.clone();
-            super::labels::update(&mut next.metadata, &wanted.metadata);
-            if !is_server {
-                super::labels::keep_ingress_off(&mut next.metadata, &known.metadata);
-            }
-            advertised.write_to(&mut next);
-            if !super::provider::set_id(&mut next, &wanted) {
-                tracing::warn!(node = name, "--provider-id is ignored, because the Node has another; delete the Node");
-            }
-            if next.metadata != known.metadata || next.spec != known.spec {
-                // A known node must be able to return while webhooks are down.
-                match self.registry.unasked().api::<Node>().update(&next, &options()).await {
-                    Ok(_) => {}
-                    Err(status) if status.http_code() == 409 => continue,
-                    Err(status) => return Err(status),
-                }
-            }
-            let status = wanted.status.clone().unwrap_or_default();
-            return self.node_status(name, status).await;
-        }
-        Err(Status::conflict(nodes.kind()?, name, Status::MODIFIED))
-    }
-
-    /// Waits until the bootstrap objects exist. A client that sees a node may rely on them, for example on the
-    /// namespace `default`.
-    async fn made(&self) -> Result<(), Status> {
-        let mut is_made = self.is_made.clone();
-        let made = tokio::time::timeout(OPEN_DEADLINE, is_made.wait_for(|made| *made)).await;
-        match made {
-            Ok(Ok(_)) => Ok(()),
-            _ => Err(Status::service_unavailable("the cluster's bootstrap objects have not been created yet", 1)),
-        }
-    }
-
-    async fn node_status(&self, name: &str, reported: NodeStatus) -> Result<(), Status> {
-        let kind = self.registry.api::<Node>().kind()?.clone();
-        let written = self.registry.update_status_from(&kind, "", name, |node| {
-            let mut status = reported.clone();
-            if let Ok(known) = typed_of::<NodeStatus>(&node["status"]) {
-                // An agent that has restarted, or has a new leader, does not know the transition times.
-                keep_transitions(&mut status, &known);
-                keep_extended(&mut status, &known);
-                super::provider::keep_addresses(&mut status, &known);
-                // The attach controller owns this field.
-                status.volumes_attached = known.volumes_attached;
-            }
-            super::restriction::reported_status(&status)
-        });
-        written.await.map(drop)
+        work.await.map_err(Status::internal)?
     }
 
     async fn report(&self, node: &str, reports: Vec<PodReport>) -> Result<Vec<ReportOutcome>, Status> {
@@ -630,6 +587,41 @@ mod tests {
         let (registered, ()) = tokio::join!(desk.register("n1", Node::default()), making);
         registered.unwrap();
         assert!(nodes.get(None, "n1").await.is_ok());
+        store.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_unchanged_node_registers_with_a_new_leader_without_a_write() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = store_of_one(dir.path()).await.unwrap();
+        let registry = Registry::new(Kinds::builtin(), Arc::new(store.clone()));
+        registry.ensure_bootstrap().await.unwrap();
+        let is_made = watch::Sender::new(true);
+        let server = SessionServer::default();
+
+        let mut versions = Vec::new();
+        for (day, ready, zone) in [(1, "True", "a"), (2, "True", "a"), (3, "False", "a"), (4, "False", "b")] {
+            let now = format!("2026-01-0{day}T00:00:00Z");
+            let ready = json!({"type": "Ready", "status": ready, "lastHeartbeatTime": now, "lastTransitionTime": now});
+            let status = json!({
+                "conditions": [ready], "capacity": {"cpu": "2"}, "allocatable": {"cpu": "2000m"}, "nodeInfo": {},
+                "addresses": [{"type": "Hostname", "address": "n1"}],
+            });
+            let node = json!({"metadata": {"labels": {"zone": zone}}, "status": status});
+            let request = json!({"register": {"node": node}}).to_string();
+
+            // The request arrives before the leader is ready.
+            server.close();
+            let opening = async { server.open(desk(&registry, &is_made)) };
+            let (answer, ()) = tokio::join!(server.answer("n1", request.as_bytes()), opening);
+            assert_eq!(**answer.unwrap(), *b"null");
+
+            assert!(server.desk().unwrap().registered.lock().contains_key("n1"));
+            versions.push(registry.api::<Node>().get(None, "n1").await.unwrap().metadata.resource_version);
+        }
+
+        let is_written: Vec<bool> = versions.windows(2).map(|pair| pair[0] != pair[1]).collect();
+        assert_eq!(is_written, [false, true, true]);
         store.shutdown().await;
     }
 
