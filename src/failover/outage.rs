@@ -58,6 +58,8 @@ pub struct Outages {
     /// Excludes nodes that are proven dead, as do the counts of zones.
     cluster: Count,
     zones: HashMap<String, Count>,
+    /// The number of nodes that may have extra replicas.
+    surging: usize,
     brake_percent: usize,
     last_surge: Option<Instant>,
 }
@@ -69,6 +71,7 @@ impl Outages {
             nodes: HashMap::new(),
             cluster: Count::default(),
             zones: HashMap::new(),
+            surging: 0,
             brake_percent: Settings::default().brake_percent as usize,
             last_surge: None,
         }
@@ -77,6 +80,10 @@ impl Outages {
     /// Records a node's current state. Returns the nodes whose [`Contact`] has changed.
     pub fn observe(&mut self, node: &Node, now: Instant) -> Vec<String> {
         let name = node.metadata.name.clone().unwrap_or_default();
+        let zone = node.metadata.labels.as_ref().and_then(|labels| labels.get(ZONE)).cloned();
+        let zones = [zone.clone(), self.nodes.get(&name).and_then(|old| old.zone.clone())];
+        let brakes = self.brakes(&zones);
+
         let old = self.take(&name).unwrap_or_default();
         let (was, is_silent) = (old.contact, is_silent(node));
         let lost = loss(node);
@@ -89,22 +96,25 @@ impl Outages {
             is_dead: lost.is_some() && is_out_of_service(node),
             back_since: if is_silent { None } else { was.silent_since.map(|_| now).or(was.back_since) },
         };
-        let zone = node.metadata.labels.as_ref().and_then(|labels| labels.get(ZONE)).cloned();
         let tracked = Tracked { contact, zone, lost_at, may_surge: old.may_surge && is_silent };
         self.count(&tracked, usize::saturating_add);
         self.nodes.insert(name.clone(), tracked);
-        if contact == was {
-            return Vec::new();
+
+        // Other nodes are concerned only if a brake is applied or released.
+        let mut changed = if self.brakes(&zones) == brakes { Vec::new() } else { self.apply_brakes(now) };
+        if self.apply_brake(&name, now) || contact != was {
+            changed.push(name);
         }
-        let mut changed = self.apply_brakes(now);
-        changed.push(name);
         changed
     }
 
     /// Forgets a deleted node. Returns the nodes whose [`Contact`] has changed.
     pub fn forget(&mut self, node: &str, now: Instant) -> Vec<String> {
+        let zones = [None, self.nodes.get(node).and_then(|old| old.zone.clone())];
+        let brakes = self.brakes(&zones);
+
         self.take(node);
-        self.apply_brakes(now)
+        if self.brakes(&zones) == brakes { Vec::new() } else { self.apply_brakes(now) }
     }
 
     /// Sets the share of silent nodes at which the brake applies. Returns the nodes that are silent.
@@ -129,11 +139,12 @@ impl Outages {
         let is_limited = self.is_braked(tracked) || now < self.began + NEW_LEADER;
         let next = self.last_surge.map(|last| last + interval).filter(|next| is_limited && now < *next);
         // Nodes that have returned add no load, because their extra replicas are about to be deleted.
-        if let Some(next) = next.filter(|_| self.nodes.values().any(|other| other.may_surge)) {
+        if let Some(next) = next.filter(|_| self.surging > 0) {
             return Err(next);
         }
         self.last_surge = Some(now);
         self.nodes.entry(node.to_owned()).or_default().may_surge = true;
+        self.surging += 1;
         Ok(())
     }
 
@@ -144,6 +155,7 @@ impl Outages {
     }
 
     fn count(&mut self, node: &Tracked, step: fn(usize, usize) -> usize) {
+        self.surging = step(self.surging, usize::from(node.may_surge));
         if node.contact.is_dead {
             return;
         }
@@ -155,24 +167,41 @@ impl Outages {
     }
 
     /// Many silent nodes more likely mean a broken network than many deaths.
-    fn is_braked(&self, node: &Tracked) -> bool {
-        let zone = node.zone.as_ref().and_then(|zone| self.zones.get(zone));
-        let is_many =
-            |count: &Count| count.silent >= MANY_MIN && count.silent * 100 >= count.nodes * self.brake_percent;
-        zone.into_iter().chain([&self.cluster]).any(is_many)
+    fn is_many(&self, count: &Count) -> bool {
+        count.silent >= MANY_MIN && count.silent * 100 >= count.nodes * self.brake_percent
     }
 
-    /// Stops the eviction clock of braked nodes, and starts it from zero for the others. Returns those for which that
-    /// is a change.
+    fn is_zone_braked(&self, zone: Option<&String>) -> bool {
+        zone.and_then(|zone| self.zones.get(zone)).is_some_and(|count| self.is_many(count))
+    }
+
+    fn is_braked(&self, node: &Tracked) -> bool {
+        self.is_many(&self.cluster) || self.is_zone_braked(node.zone.as_ref())
+    }
+
+    /// Whether the brake applies to the cluster, and to each of these zones.
+    fn brakes(&self, zones: &[Option<String>; 2]) -> (bool, [bool; 2]) {
+        (self.is_many(&self.cluster), zones.each_ref().map(|zone| self.is_zone_braked(zone.as_ref())))
+    }
+
+    /// Calls [`Outages::apply_brake`] for all lost nodes. Returns those that it has changed.
     fn apply_brakes(&mut self, now: Instant) -> Vec<String> {
         let lost = self.nodes.iter().filter(|(_, node)| node.contact.lost_since.is_some());
-        let changed = lost.filter(|(_, node)| self.is_braked(node) == node.contact.evictable_since.is_some());
-        let changed: Vec<String> = changed.map(|(name, _)| name.clone()).collect();
-        for name in &changed {
-            let since = &mut self.nodes.entry(name.clone()).or_default().contact.evictable_since;
-            *since = since.xor(Some(now));
+        let mut lost: Vec<String> = lost.map(|(name, _)| name.clone()).collect();
+        lost.retain(|name| self.apply_brake(name, now));
+        lost
+    }
+
+    /// Stops the eviction clock of a lost node if it is braked, and otherwise starts it from zero. Returns whether that
+    /// is a change.
+    fn apply_brake(&mut self, name: &str, now: Instant) -> bool {
+        let is_due = self.nodes.get(name).is_some_and(|node| {
+            node.contact.lost_since.is_some() && self.is_braked(node) == node.contact.evictable_since.is_some()
+        });
+        if is_due && let Some(node) = self.nodes.get_mut(name) {
+            node.contact.evictable_since = node.contact.evictable_since.xor(Some(now));
         }
-        changed
+        is_due
     }
 }
 
@@ -214,6 +243,20 @@ mod tests {
         let contact = outages.contact("n0", at(900));
         assert_eq!((contact.lost_since, contact.evictable_since), (Some(at(0)), Some(at(900))));
         assert_eq!([900, 960].map(|now| outages.contact("n3", at(now)).back_since), [Some(at(900)), None]);
+    }
+
+    #[test]
+    fn a_brake_is_released_once_a_new_leader_has_seen_enough_healthy_nodes() {
+        let now = Instant::now();
+        let mut outages = Outages::new(now);
+        outages.observe(&lost(0), now);
+        outages.observe(&lost(3), now);
+        assert_eq!(outages.contact("n0", now).evictable_since, None);
+
+        let mut changed: Vec<String> = (6..30).flat_map(|number| outages.observe(&healthy(number), now)).collect();
+        changed.sort();
+        assert_eq!(changed, ["n0", "n3"]);
+        assert_eq!(outages.contact("n0", now).evictable_since, Some(now));
     }
 
     #[test]

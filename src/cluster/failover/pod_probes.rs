@@ -3,12 +3,15 @@
 //! Probing starts when a heartbeat is late, so the result is known when the node's timeout expires. Nothing waits for a
 //! probe: a pod without an answer loses its traffic as soon as its node is suspect.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use parking_lot::Mutex;
 use phalanx_actors::Backoff;
 use phalanx_controllers::nodes::Answers;
 use phalanx_controllers::pods::{is_ready, node_name, tasks};
@@ -16,6 +19,7 @@ use phalanx_controllers::watches::Watches;
 use phalanx_failover::endpoint::LeaseEndpoint;
 use phalanx_failover::taints::{is_not_ready, is_silent, reports_early};
 use phalanx_network::catalog::endpoints;
+use phalanx_objects::{InformerEvent, object_key};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tokio_stream::{StreamExt, StreamMap};
@@ -34,6 +38,17 @@ const PODS_MAX: usize = 128;
 
 /// Keeps [`Watches::answers`] current. Never returns.
 pub(super) async fn run(leases: LeaseEndpoint, watches: Watches) {
+    let slices = Mutex::new(SlicesByNode::default());
+    let index = async {
+        let mut events = watches.endpoint_slices.subscribe();
+        while let Some(event) = events.recv().await {
+            slices.lock().follow(&event);
+        }
+    };
+    tokio::join!(index, probe_overdue(&leases, &watches, &slices));
+}
+
+async fn probe_overdue(leases: &LeaseEndpoint, watches: &Watches, slices: &Mutex<SlicesByNode>) {
     let mut probing = StreamMap::new();
     loop {
         let poll = if probing.is_empty() { IDLE_POLL } else { BUSY_POLL };
@@ -58,36 +73,70 @@ pub(super) async fn run(leases: LeaseEndpoint, watches: Watches) {
 
         let new = overdue.iter().filter(|name| !probing.contains_key(*name) && is_due(name));
         let new: Vec<&String> = new.take(NODES_MAX - probing.len()).collect();
-        for (node, pods) in targets(&watches, &new) {
+        for node in new {
+            let pods = targets(watches, node, slices.lock().of(node));
             let probes = Probes { node: node.clone(), answers: watches.answers.clone() };
-            probing.insert(node, Box::pin(futures::stream::once(probes.run(pods))));
+            probing.insert(node.clone(), Box::pin(futures::stream::once(probes.run(pods))));
         }
     }
+}
+
+/// The keys of the EndpointSlices that have an endpoint on each node.
+#[derive(Default)]
+struct SlicesByNode(HashMap<String, HashSet<Arc<str>>>);
+
+impl SlicesByNode {
+    fn follow(&mut self, event: &InformerEvent<EndpointSlice>) {
+        let (old, new) = match event {
+            InformerEvent::Applied { new, old } => (old.as_deref(), Some(&**new)),
+            InformerEvent::Deleted(old) => (Some(&**old), None),
+            InformerEvent::Resynced => return,
+        };
+        let Some(key) = new.or(old).map(|slice| Arc::<str>::from(object_key(slice))) else { return };
+        let before = nodes_of(old);
+        let after = nodes_of(new);
+
+        for node in before.difference(&after) {
+            let Some(keys) = self.0.get_mut(*node) else { continue };
+            keys.remove(&key);
+            if keys.is_empty() {
+                self.0.remove(*node);
+            }
+        }
+        for node in after.difference(&before) {
+            self.0.entry((*node).to_owned()).or_default().insert(key.clone());
+        }
+    }
+
+    fn of(&self, node: &str) -> Vec<Arc<str>> {
+        self.0.get(node).into_iter().flatten().cloned().collect()
+    }
+}
+
+fn nodes_of(slice: Option<&EndpointSlice>) -> HashSet<&str> {
+    slice.into_iter().flat_map(endpoints).filter_map(|endpoint| endpoint.node_name.as_deref()).collect()
 }
 
 /// One address for each pod of a node, by UID.
 type Targets = BTreeMap<String, SocketAddr>;
 
-/// Finds the pods of these nodes that are behind a TCP port of a Service.
-fn targets(watches: &Watches, nodes: &[&String]) -> HashMap<String, Targets> {
-    let mut targets: HashMap<String, Targets> = nodes.iter().map(|node| ((*node).clone(), Targets::new())).collect();
-    if targets.is_empty() {
-        return targets;
-    }
-
-    for slice in watches.endpoint_slices.informer().objects() {
+/// Finds the pods of a node that are behind a TCP port of these slices.
+fn targets(watches: &Watches, node: &str, slices: Vec<Arc<str>>) -> Targets {
+    let mut targets = Targets::new();
+    for slice in slices.iter().filter_map(|key| watches.endpoint_slices.informer().get(key)) {
         let namespace = slice.metadata.namespace.as_deref().unwrap_or_default();
         let mut ports =
             slice.ports.iter().flatten().filter(|port| port.protocol.as_deref().is_none_or(|name| name == "TCP"));
         let Some(port) = ports.find_map(|port| u16::try_from(port.port?).ok()) else { continue };
 
         for endpoint in endpoints(&slice) {
-            let node = endpoint.node_name.as_deref().unwrap_or_default();
-            let Some(pods) = targets.get_mut(node).filter(|pods| pods.len() < PODS_MAX) else { continue };
+            if endpoint.node_name.as_deref() != Some(node) || targets.len() == PODS_MAX {
+                continue;
+            }
             let name = endpoint.target_ref.as_ref().and_then(|target| target.name.as_deref()).unwrap_or_default();
             // Users can write slices, so the address comes from the pod.
             let Some(pod) = watches.pods.informer().get(&format!("{namespace}/{name}")) else { continue };
-            pods.extend(pod.metadata.uid.clone().zip(address(&pod, node).map(|ip| SocketAddr::new(ip, port))));
+            targets.extend(pod.metadata.uid.clone().zip(address(&pod, node).map(|ip| SocketAddr::new(ip, port))));
         }
     }
     targets
@@ -125,5 +174,30 @@ impl Probes {
 impl Drop for Probes {
     fn drop(&mut self) {
         self.answers.forget(&self.node);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn slice(nodes: [&str; 2]) -> Arc<EndpointSlice> {
+        let endpoints = nodes.map(|node| json!({"addresses": ["192.0.2.1"], "nodeName": node}));
+        let metadata = json!({"namespace": "default", "name": "web"});
+        let slice = json!({"metadata": metadata, "addressType": "IPv4", "endpoints": endpoints});
+        Arc::new(serde_json::from_value(slice).unwrap())
+    }
+
+    #[test]
+    fn a_slice_is_found_by_the_nodes_of_its_current_endpoints() {
+        let mut slices = SlicesByNode::default();
+        slices.follow(&InformerEvent::Applied { new: slice(["n1", "n2"]), old: None });
+        slices.follow(&InformerEvent::Applied { new: slice(["n2", "n3"]), old: Some(slice(["n1", "n2"])) });
+        assert_eq!(["n1", "n2", "n3"].map(|node| slices.of(node).join(",")), ["", "default/web", "default/web"]);
+
+        slices.follow(&InformerEvent::Deleted(slice(["n2", "n3"])));
+        assert!(slices.0.is_empty());
     }
 }

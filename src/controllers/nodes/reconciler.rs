@@ -123,6 +123,8 @@ impl Nodes {
         let not_ready_after = self.writer.registry().not_ready_after().await?;
         let (now, time) = (Instant::now(), Timestamp::now());
         let (mut removed, mut evicted, mut marked, mut deadlines) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        // Once the brake has refused this node, the workloads of its other pods need not be read.
+        let mut braked_until = None;
         for pod in pods {
             let verdict = verdict(pod, contact, &settings, not_ready_after, now);
             deadlines.extend(verdict.until);
@@ -132,8 +134,12 @@ impl Nodes {
                 Action::Keep => {
                     let mut marks = verdict.marks;
                     if marks.is_displaced && !is_displaced(pod) {
-                        let permission = if may_run_twice(self.writer.registry(), pod).await {
-                            self.outages.lock().claim_surge(&name, settings.surge_interval, now)
+                        let permission = if let Some(until) = braked_until {
+                            Err(until)
+                        } else if may_run_twice(self.writer.registry(), pod).await {
+                            let claimed = self.outages.lock().claim_surge(&name, settings.surge_interval, now);
+                            braked_until = claimed.err();
+                            claimed
                         } else {
                             Err(now + OPT_IN_POLL)
                         };
