@@ -5,18 +5,22 @@
 //! true. Custom profiles and device claims are not considered.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::{Node, NodeStatus, Pod};
 use phalanx_api::meta::WARM_PREFIX;
 
 use super::core::Snapshot;
 use super::plugins::image_locality::full_name;
+use super::requests::Requests;
 use super::volumes::VolumeView;
 
 /// The controllers that replace a pod on another node.
 const REPLICATED: [&str; 3] = ["ReplicaSet", "StatefulSet", "ReplicationController"];
 /// The number of nodes that are tried for one workload, if the better ones decline.
 const TRIES_MAX: usize = 4;
+/// The maximum number of workloads that get a prediction, because each takes a scan of all nodes.
+const WORKLOADS_MAX: usize = 10_000;
 
 /// For each node, the full names of the images to keep warm, each with a node that runs it.
 pub type Plan = BTreeMap<String, BTreeMap<String, String>>;
@@ -27,14 +31,19 @@ pub struct Successors {
     /// The claims and volumes, which may tie a pod to some nodes.
     pub volumes: VolumeView,
     snapshot: Snapshot,
-    nodes: BTreeMap<String, Node>,
-    /// One running pod, by the UID of its controller.
-    workloads: BTreeMap<String, Pod>,
+    nodes: BTreeMap<String, Arc<Node>>,
+    /// The first running pod by name, by the UID of its controller.
+    workloads: BTreeMap<String, Arc<Pod>>,
 }
 
 impl Successors {
     /// Starts with these nodes and no pods.
     pub fn new(nodes: Vec<Node>) -> Self {
+        Self::of_shared(nodes.into_iter().map(Arc::new).collect())
+    }
+
+    /// Like [`Successors::new`], for cached nodes.
+    pub fn of_shared(nodes: Vec<Arc<Node>>) -> Self {
         let mut all = Self::default();
         for node in nodes {
             all.snapshot.upsert_node(&node);
@@ -45,20 +54,23 @@ impl Successors {
 
     /// Accounts for a pod.
     pub fn add(&mut self, pod: Pod) {
+        self.add_shared(Arc::new(pod));
+    }
+
+    /// Like [`Successors::add`], for a cached pod. The order of the pods does not matter.
+    pub fn add_shared(&mut self, pod: Arc<Pod>) {
         self.snapshot.upsert_pod(&pod);
-        let mut owners = pod.metadata.owner_references.iter().flatten();
-        let owner = owners.find(|owner| owner.controller == Some(true) && REPLICATED.contains(&owner.kind.as_str()));
-        let is_running = pod.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Running");
-        let is_wanted = is_running && pod.metadata.deletion_timestamp.is_none();
-        if let Some(owner) = owner.filter(|_| is_wanted).map(|owner| owner.uid.clone()) {
-            self.workloads.entry(owner).or_insert(pod);
+
+        let Some(owner) = workload_of(&pod) else { return };
+        if self.workloads.get(owner).is_none_or(|first| pod.metadata.name < first.metadata.name) {
+            self.workloads.insert(owner.to_owned(), pod);
         }
     }
 
     /// Returns the plan. `declines` gets a node and an image, and returns whether the node cannot keep it warm.
     pub fn plan(mut self, declines: impl Fn(&str, &str) -> bool) -> Plan {
         let mut plan = Plan::new();
-        for pod in std::mem::take(&mut self.workloads).into_values() {
+        for pod in std::mem::take(&mut self.workloads).into_values().take(WORKLOADS_MAX) {
             let Some(spec) = &pod.spec else { continue };
             let Some(from) = &spec.node_name else { continue };
             let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
@@ -102,6 +114,38 @@ impl Successors {
     }
 }
 
+/// The UID of the replicated workload that a pod runs for.
+fn workload_of(pod: &Pod) -> Option<&str> {
+    let mut owners = pod.metadata.owner_references.iter().flatten();
+    let owner = owners.find(|owner| owner.controller == Some(true) && REPLICATED.contains(&owner.kind.as_str()))?;
+    let is_running = pod.status.as_ref()?.phase.as_deref() == Some("Running");
+    (is_running && pod.metadata.deletion_timestamp.is_none()).then_some(&owner.uid)
+}
+
+/// Whether this change of a pod may change the plan. Readiness and restarts do not.
+pub fn pod_matters(old: &Pod, new: &Pod) -> bool {
+    workload_of(old) != workload_of(new)
+        || phalanx_pods::is_finished(old) != phalanx_pods::is_finished(new)
+        || old.metadata.labels != new.metadata.labels
+        || old.spec != new.spec
+        || Requests::held(old) != Requests::held(new)
+}
+
+/// Whether this change of a node may change the plan. The times of its conditions do not.
+pub fn node_matters(old: &Node, new: &Node) -> bool {
+    let (Some(before), Some(now)) = (&old.status, &new.status) else { return true };
+    old.metadata.labels != new.metadata.labels
+        || old.metadata.annotations != new.metadata.annotations
+        || old.spec != new.spec
+        || before.allocatable != now.allocatable
+        || before.images != now.images
+        || !conditions(before).eq(conditions(now))
+}
+
+fn conditions(status: &NodeStatus) -> impl Iterator<Item = (&String, &String)> {
+    status.conditions.iter().flatten().map(|condition| (&condition.type_, &condition.status))
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
@@ -130,6 +174,26 @@ mod tests {
         let plan = all.plan(|node, _| node == declining);
         assert!(plan.values().all(|images| images.len() == 1 && images[IMAGE] == "a"), "{plan:?}");
         plan.into_keys().collect()
+    }
+
+    #[test]
+    fn routine_reports_need_no_new_plan() {
+        let pod_change = |path: &str, value: Value| {
+            let typed = |pod| serde_json::from_value::<Pod>(pod).unwrap();
+            pod_matters(&typed(replica("ReplicaSet")), &typed(with(replica("ReplicaSet"), path, value)))
+        };
+        assert!(!pod_change("/status/conditions", json!([{"type": "Ready", "status": "False"}])));
+        assert!(pod_change("/status/phase", json!("Failed")));
+        assert!(pod_change("/spec/containers", json!([{"name": "c", "image": "web:2"}])));
+
+        let node_change = |path: &str, value: Value| {
+            let typed = |node| serde_json::from_value::<Node>(node).unwrap();
+            node_matters(&typed(having("a", &[IMAGE])), &typed(with(having("a", &[IMAGE]), path, value)))
+        };
+        let ready = |status| json!([{"type": "Ready", "status": status, "lastHeartbeatTime": "2026-01-01T00:00:00Z"}]);
+        assert!(!node_change("/status/conditions", ready("True")));
+        assert!(node_change("/status/conditions", ready("Unknown")));
+        assert!(node_change("/status/images", json!([])));
     }
 
     #[test]

@@ -4,13 +4,16 @@
 //! loaded    on servers: receives archives, and keeps the catalog and a copy of every loaded image
 //! peers     on every node: follows the catalog, and requests blobs for `phalanx_image`
 //! sharing   serves blobs to other nodes; on servers, decides who may have them
-//! warm      the leader plans where images are kept warm, and those nodes fetch them
+//! planner   on the leader: decides where images are kept warm
+//! warm      on every node: fetches and keeps those images
 //! ```
 //! Nodes of 766813f2 serve none of these messages, and count as nodes without images.
 #[cfg(feature = "containers")]
 mod loaded;
 #[cfg(feature = "containers")]
 mod peers;
+#[cfg(feature = "containers")]
+mod planner;
 #[cfg(feature = "containers")]
 mod sharing;
 #[cfg(feature = "containers")]

@@ -18,9 +18,11 @@ use bytes::Bytes;
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
 use phalanx_actors::ChildSpec;
+use phalanx_api::Status;
 use phalanx_gateway::ImageRequest;
 use phalanx_image::peers::{Catalog, Held};
 use phalanx_image::{Disk, ImageError, ImageService, full_name, load};
+use phalanx_objects::{ApiObject, ListOptions, Registry, from_object};
 use phalanx_store::{Consistency, Store, Txn};
 use phalanx_sys::errors::{Cause, in_one_line};
 use phalanx_transport::{AskError, Remote};
@@ -31,7 +33,6 @@ use uuid::Uuid;
 
 use super::peers::{ASK_TIMEOUT, Edition, Known, Latest, Link};
 use super::sharing::uses;
-use super::warm::each;
 use super::{LOAD_TIMEOUT, Manage, PATH};
 use crate::member::server::Server;
 use crate::member::tree::task;
@@ -55,6 +56,8 @@ const SPACE_FACTOR: u64 = 3;
 /// How often a node compares its images with the catalog, and how soon after a failure.
 const ROUND: Duration = Duration::from_secs(60);
 const ROUND_RETRY: Duration = Duration::from_secs(5);
+/// The number of objects that are decoded at once.
+const PAGE_OBJECTS: usize = 100;
 
 /// Asks a server to copy these images now. Only servers may send it.
 #[derive(Serialize, Deserialize)]
@@ -368,5 +371,20 @@ impl Loader {
     fn upload(&self, id: &str) -> Result<PathBuf, String> {
         let uuid = id.split_once(':').and_then(|(_, uuid)| Uuid::parse_str(uuid).ok());
         Ok(uploads(self.images()?).join(uuid.ok_or_else(|| format!("{id:?} is not the ID of an upload"))?.to_string()))
+    }
+}
+
+/// Visits all objects of a kind, without holding them all in memory.
+async fn each<K: ApiObject>(registry: &Registry, mut visit: impl FnMut(K)) -> Result<(), Status> {
+    let kind = registry.api::<K>().kind()?.clone();
+    let mut options = ListOptions { limit: PAGE_OBJECTS, ..ListOptions::default() };
+    loop {
+        let page = registry.list(&kind, None, &options).await?;
+        page.items.iter().filter_map(|object| from_object::<K>(object).ok()).for_each(&mut visit);
+        if page.continue_token.is_empty() {
+            return Ok(());
+        }
+        options.continue_token = page.continue_token;
+        tokio::task::yield_now().await;
     }
 }

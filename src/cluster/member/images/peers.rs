@@ -24,7 +24,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::sharing::{self, Claim, Fetch, Has, Resolve, uses};
-use super::{PATH, Settings, loaded, settings_file, warm};
+use super::{PATH, Settings, loaded, planner, settings_file, warm};
 use crate::layout;
 use crate::member::tree::{retrying, subtree, task};
 use crate::member::{MemberConfig, MemberError, Shared};
@@ -111,7 +111,7 @@ pub(crate) fn child(member: &Shared, agent: &Arc<Agent>, config: &MemberConfig) 
     }
     if let Some(server) = &member.server {
         children.push(loaded::loader(&link, server, images));
-        children.push(warm::planner(&link, server));
+        children.push(planner::child(&link, server));
     }
     Ok(subtree(retrying("images", children)))
 }
