@@ -10,12 +10,14 @@
 //! leader's revision reports that, and its agents change servers. Servers track which revision each node has
 //! applied, so that the leader can determine when no node sends traffic to a pod any more (`server::feed`).
 //!
-//! Objects are sent as JSON, reduced to the fields that nodes use.
+//! Objects are sent as JSON, reduced to the fields that nodes use. A changed EndpointSlice is sent as a `delta`.
+pub(crate) mod delta;
 
 use bytes::Bytes;
 use phalanx_transport::Remote;
 use serde::{Deserialize, Serialize};
 
+use self::delta::Delta;
 pub use super::agent::feed as client;
 pub use super::server::feed as server;
 use phalanx_network::objects::ObjectKey;
@@ -24,6 +26,8 @@ use phalanx_network::objects::ObjectKey;
 pub const FEED_PATH: &str = "feed";
 /// The maximum frame size in bytes. A Kubernetes object is at most 3 MiB in a request.
 pub(super) const FRAME_BYTES_MAX: usize = 4 << 20;
+/// The kind whose changes are sent as deltas. Its objects are large, and change often and by little.
+pub(super) const PATCHED_KIND: &str = "EndpointSlice";
 
 /// The header with which an agent opens the stream.
 #[derive(Debug, Serialize, Deserialize)]
@@ -34,6 +38,9 @@ pub(super) struct Hello {
     /// the changes since. Older versions omit and ignore it.
     #[serde(default)]
     pub checksum: Option<u64>,
+    /// The agent understands [`Frame::Patched`]. Older versions omit and ignore it.
+    #[serde(default)]
+    pub deltas: bool,
 }
 
 /// One frame to the agent. The agent sends back the revisions that it has applied, as big-endian `u64`s.
@@ -45,6 +52,14 @@ pub(super) enum Frame<O> {
     Applied {
         kind: String,
         object: O,
+    },
+    /// Stands for the [`Frame::Applied`] of an EndpointSlice that results from applying the deltas to its last one.
+    Patched {
+        namespace: String,
+        name: String,
+        deltas: Vec<Delta>,
+        /// The hash of the result, which is also its share of the checksum.
+        hash: u64,
     },
     Removed(ObjectKey),
     /// Everything up to this revision has been sent. The agent applies it atomically.
@@ -90,5 +105,7 @@ impl Remote for Withdrawn {
     type Reply = bool;
 }
 
+#[cfg(test)]
+mod delta_tests;
 #[cfg(test)]
 mod tests;

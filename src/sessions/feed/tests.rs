@@ -2,21 +2,26 @@
 //! without a leader.
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::future::join_all;
+use futures::{SinkExt, StreamExt};
 use k8s_openapi::api::discovery::v1::Endpoint;
 use phalanx_transport::{Direction, Identity, Target, Transport, TransportConfig, server_name};
 use serde_bytes::ByteBuf;
 use serde_json::{Value, json};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
+use tokio_util::codec::{FramedRead, FramedWrite, LengthDelimitedCodec};
 
 use crate::agent::feed::FeedClient;
 use crate::agent::session::{RemoteControlPlane, SOURCES_ASKED_MAX};
 use crate::endpoint::LeaseStatus;
-use crate::feed::{Frame, Hello};
+use crate::feed::{FEED_PATH, Frame, Hello};
 use crate::server::feed::FeedServer;
+use crate::server::hub::Hub;
 use crate::session::{SESSION_PATH, SessionCall};
 use phalanx_agent_api::{ControlPlane, Feed, FeedEvent};
 use phalanx_api::Kinds;
@@ -294,9 +299,164 @@ async fn broken_feed_is_detected_and_restarted() {
     cluster.end().await;
 }
 
+/// A slice of 100 endpoints, of which the first `unready` are not ready.
+fn large_slice(unready: usize) -> Value {
+    let endpoint = |number: usize| {
+        json!({"addresses": [format!("10.244.0.{}", number + 1)], "conditions": {"ready": number >= unready},
+            "nodeName": format!("node-{number}"), "targetRef": {"kind": "Pod", "name": "web", "uid": format!("pod-{number}")}})
+    };
+    let mut large = slice(true);
+    large["endpoints"] = (0..100).map(endpoint).collect();
+    large
+}
+
+fn unready(catalog: &Catalog) -> Option<usize> {
+    let slice = catalog.slices(&ServiceKey::new("default", "web")).next()?;
+    Some(endpoints(slice).filter(|endpoint| endpoint.conditions.as_ref().unwrap().ready == Some(false)).count())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_an_agent_that_announces_deltas_gets_them() {
+    let cluster = Cluster::start(1).await;
+    let client = cluster.client(1);
+    let mut feed = client.open(0).await.unwrap();
+    let mut catalog = Catalog::default();
+    cluster.apply(large_slice(0)).await;
+    until(&mut feed, &mut catalog, |catalog| unready(catalog) == Some(0)).await;
+
+    let hellos = [(r#"{"revision":0,"checksum":null}"#, "applied"), (r#"{"revision":0,"deltas":true}"#, "patched")];
+    for (count, (hello, expected)) in (1..).zip(hellos) {
+        let (_send, recv) = cluster.transports[1].open_stream("s1", FEED_PATH, Bytes::from(hello)).await.unwrap();
+        let mut frames = FramedRead::new(recv, LengthDelimitedCodec::new());
+        let mut next_with = async |text: &str| loop {
+            let frame = timeout(WITHIN, frames.next()).await.unwrap().unwrap().unwrap();
+            if str::from_utf8(&frame).unwrap().contains(text) {
+                return frame;
+            }
+        };
+        next_with("upto").await;
+
+        cluster.apply(large_slice(count)).await;
+        let frame = next_with("web-1").await;
+        assert!(serde_json::from_slice::<Value>(&frame).unwrap().get(expected).is_some(), "{frame:?}");
+        assert_eq!(frame.len() < 250, expected == "patched", "{frame:?}");
+        until(&mut feed, &mut catalog, |catalog| unready(catalog) == Some(count)).await;
+    }
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn agent_follows_an_old_server_and_reloads_after_a_delta_that_does_not_fit() {
+    /// As in version 0.1.6.
+    #[derive(serde::Deserialize)]
+    struct OldHello {
+        revision: u64,
+        checksum: Option<u64>,
+    }
+
+    let cluster = Cluster::start(1).await;
+    let (opened, mut streams) = mpsc::unbounded_channel();
+    cluster.transports[0].serve_stream(FEED_PATH, move |_, header, send, recv| {
+        opened.send((header, FramedWrite::new(send, LengthDelimitedCodec::new()), recv)).unwrap();
+        async {}
+    });
+    let client = cluster.client(1);
+    let mut feed = client.open(0).await.unwrap();
+    let (header, mut frames, _acks) = streams.recv().await.unwrap();
+    assert!(matches!(serde_json::from_slice(&header), Ok(OldHello { revision: 0, checksum: None })));
+
+    let upto = json!({"upto": {"revision": 7, "led": true, "checksum": 1}});
+    let applied = json!({"applied": {"kind": "EndpointSlice", "object": large_slice(2)}});
+    let wrong = json!({"patched": {"namespace": "default", "name": "web-1", "deltas": [], "hash": 1}});
+    for frame in [json!("snapshot"), applied, upto.clone(), wrong, upto] {
+        // The agent may close the stream before the last frame.
+        let _ = frames.send(Bytes::from(frame.to_string())).await;
+    }
+    assert_eq!(until(&mut feed, &mut Catalog::default(), |catalog| unready(catalog) == Some(2)).await, 7);
+    assert!(timeout(WITHIN, feed.events.recv()).await.unwrap().is_none());
+
+    let _feed = client.open(7).await.unwrap();
+    let (header, ..) = streams.recv().await.unwrap();
+    assert!(matches!(serde_json::from_slice(&header), Ok(Hello { revision: 7, checksum: None, deltas: false })));
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn withdrawals_share_surveys_and_ignore_the_subscription_of_a_suspect_node() {
+    let cluster = Cluster::start(2).await;
+    let servers = watch::Sender::new(vec!["s1".to_owned(), "a2".to_owned()]);
+    let surveys = Arc::new(AtomicUsize::new(0));
+    let counted = surveys.clone();
+    let holders = Arc::new(move || {
+        counted.fetch_add(1, Ordering::Relaxed);
+        vec!["a1".to_owned()]
+    });
+    let _leader = FeedServer::start(&cluster.transports[0], cluster.registry.clone(), servers.subscribe(), holders);
+
+    // `a2` is the other server. Beside the holder, it has a subscriber that never acknowledges.
+    let _follower =
+        FeedServer::start(&cluster.transports[2], cluster.registry.clone(), servers.subscribe(), Arc::new(Vec::new));
+    cluster.transports[1].set_peer("a2", cluster.transports[2].local_addr());
+    cluster.transports[2].set_peer("a1", cluster.transports[1].local_addr());
+    let client = |node: usize| {
+        FeedClient::new(
+            cluster.transports[node].clone(),
+            led().0,
+            watch::Sender::new(vec!["a2".to_owned()]).subscribe(),
+        )
+    };
+    let mut suspect = client(0).open(0).await.unwrap();
+    next(&mut suspect).await;
+    let holder = client(1);
+    let mut feed = holder.open(0).await.unwrap();
+    let applied = until(&mut feed, &mut Catalog::default(), |_| true).await;
+    feed.applied.send_replace(applied);
+
+    let requests = 100;
+    let answers = join_all((0..requests).map(|_| holder.withdrawn("pod", WITHIN))).await;
+
+    assert!(answers.iter().all(Result::is_ok), "{answers:?}");
+    assert!(surveys.load(Ordering::Relaxed) < requests);
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn many_subscribers_get_changes_in_rounds_and_share_each_batch() {
+    let cluster = Cluster::start(0).await;
+    let hub = Hub::start(cluster.registry.clone());
+    assert!(hub.reached(1, Instant::now() + WITHIN).await);
+    let subscriptions: Vec<_> = (0..200).map(|number| hub.subscribe(&number.to_string(), None, true)).collect();
+    let snapshots: Vec<_> = subscriptions.iter().map(|subscription| subscription.take().unwrap()).collect();
+    assert!(snapshots.iter().all(|batch| Arc::ptr_eq(&batch.frames, &snapshots[0].frames)));
+
+    // The later changes arrive during a pause, and no further event follows them.
+    for name in ["one", "two", "last"] {
+        cluster.apply(namespace(name, "x")).await;
+    }
+    let revision = hub.unready("pod").await;
+    let is_last = |frame: &Bytes| str::from_utf8(frame).unwrap().contains(r#""name":"last""#);
+    for subscription in &subscriptions {
+        loop {
+            timeout(WITHIN, subscription.need()).await.unwrap().unwrap();
+            if subscription.take().unwrap().frames.iter().any(is_last) {
+                break;
+            }
+        }
+    }
+
+    assert!(hub.applied(revision, Instant::now()).await.is_empty());
+    subscriptions.iter().for_each(|subscription| subscription.applied(hub.seen()));
+    let applied = timeout(WITHIN, hub.applied(hub.seen(), Instant::now() + 2 * WITHIN)).await;
+    assert_eq!(applied.expect("the last acknowledgment ends the wait").len(), subscriptions.len());
+    cluster.end().await;
+}
+
 #[test]
 fn messages_of_older_versions_have_no_checksum() {
-    assert!(matches!(serde_json::from_str(r#"{"revision":7}"#), Ok(Hello { revision: 7, checksum: None })));
+    assert!(matches!(
+        serde_json::from_str(r#"{"revision":7}"#),
+        Ok(Hello { revision: 7, checksum: None, deltas: false })
+    ));
     let upto = serde_json::from_str::<Frame<Value>>(r#"{"upto":{"revision":7,"led":true}}"#);
     assert!(matches!(upto, Ok(Frame::Upto { revision: 7, led: true, checksum: None })));
 }

@@ -5,31 +5,41 @@
 //!                                             ├── AppliedBy R ──▶ every server: which subscribers have applied R?
 //!                                             └── answer once they include every node that holds its lease
 //! ```
+//! An answer lists nodes, so its cost grows with the cluster. Concurrent requests therefore share one survey of the
+//! servers, and surveys are paced. A server answers after a short time even if some subscribers are behind, because only
+//! the leader knows which of them count.
+//!
 //! Must never delay a pod's termination beyond the requested timeout, which is at most one second of its grace period.
 //! `phalanx-cluster` creates one per server.
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use futures::future::{BoxFuture, WeakShared};
 use futures::stream::FuturesUnordered;
-use futures::{FutureExt, SinkExt, StreamExt};
+use futures::{FutureExt, StreamExt};
+use parking_lot::Mutex;
 use phalanx_transport::{RecvStream, SendStream, Transport};
 use tokio::io::AsyncReadExt;
 use tokio::sync::watch;
-use tokio::time::Instant;
-use tokio_util::codec::{FramedWrite, LengthDelimitedCodec};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::hub::{Hub, Subscription};
-use crate::feed::{AppliedBy, FEED_PATH, FRAME_BYTES_MAX, Hello, Withdrawn};
+use super::outlet::Outlet;
+use super::pacer::Pacer;
+use crate::feed::{AppliedBy, FEED_PATH, Hello, Withdrawn};
 use phalanx_objects::Registry;
 
 /// How long a server that is behind an agent may take to catch up before it closes the stream, in milliseconds.
 const CATCH_UP_MS: u64 = 2_000;
 /// The upper limit of a request's timeout, in milliseconds.
 const QUESTION_MS_MAX: u64 = 5_000;
-/// The delay before the servers are asked again about subscribers that are switching servers, in milliseconds.
-const ASK_AGAIN_MS: u64 = 10;
+/// How long a server waits for its subscribers in one survey, at least.
+const SURVEY_MIN: Duration = Duration::from_millis(10);
+/// The time between two surveys, for each node.
+const SURVEY_PER_NODE: Duration = Duration::from_micros(20);
+/// How long the answer of another server may take beyond that.
+const ANSWER_LATENCY: Duration = Duration::from_millis(500);
 
 /// Returns the nodes that hold their lease; only their routing tables count. Meaningful on the leader.
 pub type Holders = Arc<dyn Fn() -> Vec<String> + Send + Sync>;
@@ -41,7 +51,13 @@ pub struct FeedServer {
     transport: Transport,
     servers: watch::Receiver<Vec<String>>,
     holders: Holders,
+    surveys: Arc<Pacer>,
+    /// It runs for as long as a request waits for it.
+    confirmation: Arc<Mutex<Option<WeakShared<Confirmation>>>>,
 }
+
+/// Resolves to a revision once all lease holders have applied it.
+type Confirmation = BoxFuture<'static, u64>;
 
 impl FeedServer {
     /// Starts serving on the transport, from this server's own replica.
@@ -65,16 +81,26 @@ impl FeedServer {
     }
 
     fn serve(transport: &Transport, hub: Hub, servers: watch::Receiver<Vec<String>>, holders: Holders) -> Self {
-        let server = Self { hub, transport: transport.clone(), servers, holders };
+        let server = Self {
+            hub,
+            transport: transport.clone(),
+            servers,
+            holders,
+            surveys: Arc::default(),
+            confirmation: Arc::default(),
+        };
+
         let hub = server.hub.clone();
+        let outlet = Arc::new(Outlet::new());
         transport.serve_stream(FEED_PATH, move |peer, header, send, recv| {
             let hub = hub.clone();
+            let outlet = outlet.clone();
             async move {
-                let Ok(Hello { revision, checksum }) = serde_json::from_slice(&header) else { return };
+                let Ok(Hello { revision, checksum, deltas }) = serde_json::from_slice(&header) else { return };
                 if !hub.reached(revision, Instant::now() + Duration::from_millis(CATCH_UP_MS)).await {
                     return tracing::debug!(node = %peer.node, revision, "an agent is ahead of this server");
                 }
-                let ended = stream(hub.subscribe(&peer.node, checksum), send, recv).await;
+                let ended = stream(&outlet, hub.subscribe(&peer.node, checksum, deltas), send, recv).await;
                 tracing::debug!(node = %peer.node, error = ?ended.err(), "a feed ended");
             }
         });
@@ -86,52 +112,77 @@ impl FeedServer {
         let leader = server.clone();
         transport.serve(FEED_PATH, move |_, Withdrawn { uid, within_ms }| {
             let leader = leader.clone();
-            async move { Ok(leader.withdrawn(&uid, deadline(within_ms)).await) }
+            async move { Ok(timeout_at(deadline(within_ms), leader.withdrawn(&uid)).await.is_ok()) }
         });
         server
     }
 
     /// The nodes that have applied a revision. Waits a few seconds for those that hold their lease.
     pub async fn applied_by(&self, revision: u64) -> BTreeSet<String> {
-        self.applied(revision, deadline(QUESTION_MS_MAX)).await
+        let mut applied = BTreeSet::new();
+        let _ = timeout_at(deadline(QUESTION_MS_MAX), self.gather(revision, &mut applied)).await;
+        applied
     }
 
-    async fn withdrawn(&self, uid: &str, deadline: Instant) -> bool {
-        let Some(revision) = self.hub.unready(uid, deadline).await else { return false };
+    /// Waits until no node that holds its lease sends traffic to a pod.
+    async fn withdrawn(&self, uid: &str) {
+        let revision = self.hub.unready(uid).await;
+        while self.confirmation().await < revision {}
+    }
+
+    /// Joins the confirmation in progress, or starts one for the latest revision.
+    fn confirmation(&self) -> Confirmation {
+        let mut current = self.confirmation.lock();
+        if let Some(running) = current.as_ref().and_then(WeakShared::upgrade).filter(|of| of.peek().is_none()) {
+            return running.boxed();
+        }
+
+        let server = self.clone();
+        let confirmation = async move {
+            let revision = server.hub.seen();
+            server.gather(revision, &mut BTreeSet::new()).await;
+            revision
+        };
+        let confirmation = confirmation.boxed().shared();
+        *current = confirmation.downgrade();
+        confirmation.boxed()
+    }
+
+    /// Collects the nodes that have applied a revision, whichever server they use, until they include all lease holders.
+    async fn gather(&self, revision: u64, applied: &mut BTreeSet<String>) {
         loop {
-            let applied = self.applied(revision, deadline).await;
-            if (self.holders)().iter().all(|node| applied.contains(node)) {
-                return true;
+            self.surveys.admit(Duration::ZERO).await;
+            let mut missing = (self.holders)();
+            let cost = SURVEY_PER_NODE.saturating_mul(missing.len() as u32);
+            self.surveys.charge(cost);
+
+            let within = cost.max(SURVEY_MIN);
+            let ends_at = Instant::now() + within;
+            let mut answers = self.survey(revision, within);
+            while let Some(nodes) = answers.next().await {
+                applied.extend(nodes);
+                missing.retain(|node| !applied.contains(node));
+                if missing.is_empty() {
+                    return;
+                }
             }
-            if Instant::now() >= deadline {
-                return false;
-            }
-            tokio::time::sleep(Duration::from_millis(ASK_AGAIN_MS)).await;
+            // The servers answer at once if the missing nodes have no subscription.
+            sleep_until(ends_at).await;
         }
     }
 
-    /// The nodes that have applied a revision, whichever server they use. Returns as soon as they include all lease
-    /// holders.
-    async fn applied(&self, revision: u64, deadline: Instant) -> BTreeSet<String> {
-        let within = deadline.saturating_duration_since(Instant::now());
+    /// Asks all servers which of their subscribers have applied a revision.
+    fn survey(&self, revision: u64, within: Duration) -> FuturesUnordered<BoxFuture<'_, Vec<String>>> {
         let question = AppliedBy { revision, within_ms: within.as_millis() as u64 };
-        let own = self.hub.applied(revision, deadline).boxed();
-        let mut answers = FuturesUnordered::from_iter([own]);
+        let answers = FuturesUnordered::from_iter([self.hub.applied(revision, Instant::now() + within).boxed()]);
         for server in self.servers.borrow().iter().filter(|server| ***server != **self.transport.node()) {
             // The subscribers of a server that is gone have moved to another one, or will.
             if self.transport.is_connected(server) {
-                let answer = self.transport.ask(server, FEED_PATH, &question, within);
+                let answer = self.transport.ask(server, FEED_PATH, &question, within + ANSWER_LATENCY);
                 answers.push(answer.map(Result::unwrap_or_default).boxed());
             }
         }
-        let mut applied = BTreeSet::new();
-        while let Some(nodes) = answers.next().await {
-            applied.extend(nodes);
-            if (self.holders)().iter().all(|node| applied.contains(node)) {
-                break;
-            }
-        }
-        applied
+        answers
     }
 }
 
@@ -139,27 +190,15 @@ fn deadline(within_ms: u64) -> Instant {
     Instant::now() + Duration::from_millis(within_ms.min(QUESTION_MS_MAX))
 }
 
-async fn stream(to: Subscription, send: SendStream, mut recv: RecvStream) -> std::io::Result<()> {
-    let codec = LengthDelimitedCodec::builder().max_frame_length(FRAME_BYTES_MAX).new_codec();
-    let mut frames: FramedWrite<_, LengthDelimitedCodec> = FramedWrite::new(send, codec);
+async fn stream(outlet: &Outlet, to: Subscription, mut send: SendStream, mut recv: RecvStream) -> std::io::Result<()> {
     let reading = async {
         loop {
             to.applied(recv.read_u64().await?);
         }
     };
-    let writing = async {
-        while let Some(batch) = to.next().await {
-            for frame in batch.frames {
-                frames.feed(frame).await?;
-            }
-            SinkExt::<Bytes>::flush(&mut frames).await?;
-            tokio::time::sleep(batch.pause).await;
-        }
-        // Do not finish the stream: the agent must see an abnormal end, and reconnect.
-        Ok::<(), std::io::Error>(())
-    };
+    // Never finish the stream: the agent must see an abnormal end, and reconnect.
     tokio::select! {
         ended = reading => ended,
-        ended = writing => ended,
+        ended = outlet.serve(&to, &mut send) => ended,
     }
 }

@@ -1,8 +1,9 @@
 //! A server's cache of the objects in the feed, encoded once for all nodes, and the revision that each node has
 //! applied.
 //!
-//! Must never wait for an agent: each takes what it lacks from the `journal`, at its own pace. All streams end if the
-//! store has compacted the history that the hub needs. Used by `feed`.
+//! Changes enter the `journal` in rounds, so that most agents are at the same position and share one batch. Must never
+//! wait for an agent: each takes what it lacks, at its own pace. An acknowledgment must never cost more in a larger
+//! cluster. All streams end if the store has compacted the history that the hub needs. Used by `feed`.
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +14,7 @@ use futures::future::select_all;
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::journal::Journal;
@@ -23,9 +24,10 @@ use phalanx_network::objects::{FOLLOWED, Followed, ObjectKey};
 use phalanx_objects::{ObjectEvent, ObjectWatch, Registry, WatchOptions};
 use phalanx_store::Leadership;
 
-/// The pause between two batches to one agent, for each agent that the server has. Changes grow with the cluster, and
-/// each goes to all agents. This bounds the batches of a server to 10,000 per second, until [`PAUSE_MAX`] is reached.
-const PAUSE_PER_FOLLOWER: Duration = Duration::from_micros(100);
+/// The time between two rounds, for each agent that the server has. It is longer than the `outlet` takes for a batch.
+const PAUSE_PER_FOLLOWER: Duration = Duration::from_micros(150);
+/// A shorter pause is skipped, because a timer would lengthen it.
+const PAUSE_MIN: Duration = Duration::from_millis(2);
 /// Well below the second for which a terminating pod waits for acknowledgments.
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 /// The delay before a failed watch is restarted, in milliseconds.
@@ -33,12 +35,17 @@ const RETRY_MS: u64 = 50;
 /// How often the store is polled while a caller waits for a revision, in milliseconds.
 const POLL_MS: u64 = 5;
 
+/// What an agent lacks.
+pub enum Need {
+    Snapshot,
+    Changes,
+}
+
 /// Frames that belong together.
 pub struct Batch {
-    /// The last is a [`Frame::Upto`].
-    pub frames: Vec<Bytes>,
-    /// How long to wait before asking for the next batch.
-    pub pause: Duration,
+    pub frames: Arc<[Bytes]>,
+    /// The [`Frame::Upto`] that follows them.
+    pub upto: Bytes,
 }
 
 /// The cache. Stops when the last clone is dropped.
@@ -48,20 +55,25 @@ pub struct Hub {
     _task: Option<Arc<AbortOnDropHandle<()>>>,
 }
 
+#[derive(Default)]
 struct Shared {
     state: Mutex<State>,
     /// Makes the task poll the store's revision.
     poll: Notify,
-    /// Something in `state` has changed.
-    moved: watch::Sender<u64>,
+    /// A copy of [`State::revision`]. The task keeps polling while this has receivers.
+    revision: watch::Sender<u64>,
     /// There is something to send, or the subscriptions have ended.
     published: watch::Sender<()>,
+    /// All subscribers have applied the whole journal.
+    settled: watch::Sender<()>,
 }
 
 #[derive(Default)]
 struct State {
     /// Everything up to this revision is in `journal`; 0 until it has been loaded.
     revision: u64,
+    /// Nothing beyond this revision is in `ready`, which does not wait for a round.
+    seen: u64,
     led: bool,
     journal: Journal,
     /// Whether the journal may be sent. It may not while a kind is loading, so that no node applies policies without
@@ -73,10 +85,14 @@ struct State {
     ready: HashMap<String, usize>,
     followers: HashMap<u64, Follower>,
     followers_ever: u64,
+    /// The number of followers whose `confirmed` is the journal's position.
+    followers_current: usize,
 }
 
 struct Follower {
     node: String,
+    /// Whether the agent understands deltas.
+    deltas: bool,
     /// Its position in the journal; `None` if it needs a snapshot.
     position: Option<u64>,
     /// Whether the last batch reported a leader; `None` before the first.
@@ -85,6 +101,16 @@ struct Follower {
     sent: u64,
     /// The last revision that the agent has applied.
     applied: u64,
+    /// The last position that the agent is known to have applied.
+    confirmed: Option<u64>,
+}
+
+/// A change of an object, prepared without the lock.
+struct Update {
+    revision: u64,
+    key: ObjectKey,
+    /// `None` if the object was deleted.
+    frame: Option<Bytes>,
 }
 
 /// An agent's subscription, which ends when it is dropped.
@@ -94,36 +120,40 @@ pub struct Subscription {
 }
 
 impl Subscription {
-    /// Waits for what the agent does not have yet. Returns `None` if the hub has lost its watch.
-    pub async fn next(&self) -> Option<Batch> {
+    /// Waits until there is something to send. Returns `None` if the hub has lost its watch.
+    pub async fn need(&self) -> Option<Need> {
         let mut published = self.hub.shared.published.subscribe();
         loop {
             {
-                let mut state = self.hub.shared.state.lock();
-                if !state.followers.contains_key(&self.id) {
-                    return None;
-                }
-                if let Some(batch) = state.batch(self.id) {
-                    return Some(batch);
+                let state = self.hub.shared.state.lock();
+                let follower = state.followers.get(&self.id)?;
+                if state.is_complete && (follower.position, follower.led) != state.head() {
+                    let is_known = follower.position.is_some_and(|position| state.journal.remembers(position));
+                    return Some(if is_known { Need::Changes } else { Need::Snapshot });
                 }
             }
             published.changed().await.ok()?;
         }
     }
 
+    /// Takes what the agent does not have yet, if it may be sent now.
+    pub fn take(&self) -> Option<Batch> {
+        self.hub.shared.change_follower(|state| state.batch(self.id))
+    }
+
     /// Records that the agent has applied everything up to this revision.
     pub fn applied(&self, revision: u64) {
-        if let Some(follower) = self.hub.shared.state.lock().followers.get_mut(&self.id) {
-            follower.applied = follower.applied.max(revision);
-        }
-        self.hub.shared.moved();
+        self.hub.shared.change_follower(|state| state.acknowledge(self.id, revision));
     }
 }
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        self.hub.shared.state.lock().followers.remove(&self.id);
-        self.hub.shared.moved();
+        self.hub.shared.change_follower(|state| {
+            if state.followers.remove(&self.id).is_some_and(|follower| state.is_current(&follower)) {
+                state.followers_current -= 1;
+            }
+        });
     }
 }
 
@@ -137,9 +167,7 @@ impl Hub {
 
     /// Creates a hub that stays empty until [`Hub::run`] is polled.
     pub(super) fn idle() -> Self {
-        let (moved, published) = (watch::Sender::new(0), watch::Sender::new(()));
-        let shared = Arc::new(Shared { state: Mutex::default(), poll: Notify::new(), moved, published });
-        Self { shared, _task: None }
+        Self { shared: Arc::default(), _task: None }
     }
 
     /// Keeps the cache up to date. Never returns.
@@ -150,107 +178,153 @@ impl Hub {
                 follow(&registry, &self.shared).await
             };
             tracing::debug!(%status, "the watch behind the service feed ended; reloading");
-            tokio::time::sleep(Duration::from_millis(RETRY_MS)).await;
+            sleep(Duration::from_millis(RETRY_MS)).await;
         }
     }
 
     /// Opens a stream for an agent: a snapshot unless the journal knows the agent's `checksum`, then the changes.
-    pub fn subscribe(&self, node: &str, checksum: Option<u64>) -> Subscription {
+    pub fn subscribe(&self, node: &str, checksum: Option<u64>, deltas: bool) -> Subscription {
         let mut state = self.shared.state.lock();
         state.followers_ever += 1;
         let id = state.followers_ever;
         let position = checksum.and_then(|checksum| state.journal.find(checksum));
-        let follower = Follower { node: node.to_owned(), position, led: None, sent: 0, applied: 0 };
+        let follower =
+            Follower { node: node.to_owned(), deltas, position, led: None, sent: 0, applied: 0, confirmed: None };
         state.followers.insert(id, follower);
         Subscription { id, hub: self.clone() }
     }
 
     /// Waits until the cache is synced and has reached a revision. Returns false on timeout.
     pub async fn reached(&self, revision: u64, deadline: Instant) -> bool {
-        self.until(deadline, |state| state.revision >= revision.max(1)).await
-    }
-
-    /// Waits until a pod is no longer a ready endpoint, or is a terminating one. Returns the revision at which that
-    /// holds, or `None` on timeout.
-    pub async fn unready(&self, uid: &str, deadline: Instant) -> Option<u64> {
-        // The answer includes all earlier writes that this server has.
-        self.until(deadline, |state| state.revision > 0 && !state.ready.contains_key(uid))
-            .await
-            .then(|| self.shared.state.lock().revision)
-    }
-
-    /// The subscribers that have applied a revision. Returns when all have, or at the deadline.
-    pub async fn applied(&self, revision: u64, deadline: Instant) -> Vec<String> {
-        let of = |state: &State, follower: &Follower| state.applied(follower) >= revision;
-        self.until(deadline, |state| {
-            state.revision >= revision && state.followers.values().all(|follower| of(state, follower))
-        })
-        .await;
-        let state = self.shared.state.lock();
-        state.followers.values().filter(|follower| of(&state, follower)).map(|follower| follower.node.clone()).collect()
-    }
-
-    async fn until(&self, deadline: Instant, done: impl Fn(&State) -> bool) -> bool {
-        let mut moved = self.shared.moved.subscribe();
-        loop {
-            moved.borrow_and_update();
-            if done(&self.shared.state.lock()) {
-                return true;
-            }
-            if Instant::now() >= deadline {
-                return false;
-            }
+        let mut reached = self.shared.revision.subscribe();
+        let is_reached = |reached: &u64| *reached >= revision.max(1);
+        if !is_reached(&reached.borrow()) {
             // The store's revision advances without an event while no watched object changes.
             self.shared.poll.notify_one();
-            let poll = (Instant::now() + Duration::from_millis(POLL_MS)).min(deadline);
-            let _ = timeout_at(poll, moved.changed()).await;
+        }
+        timeout_at(deadline, reached.wait_for(is_reached)).await.is_ok()
+    }
+
+    /// Waits until a pod is no longer a ready endpoint, or is a terminating one. Returns a revision at which that holds.
+    pub async fn unready(&self, uid: &str) -> u64 {
+        self.until(&self.shared.published, |state| state.revision > 0 && !state.ready.contains_key(uid)).await;
+        self.seen()
+    }
+
+    /// A revision that includes all changes that the hub has received.
+    pub fn seen(&self) -> u64 {
+        self.shared.state.lock().seen
+    }
+
+    /// The subscribers that have applied a revision. Returns when all are up to date, or at the deadline.
+    pub async fn applied(&self, revision: u64, deadline: Instant) -> Vec<String> {
+        if self.reached(revision, deadline).await {
+            let _ = timeout_at(deadline, self.until(&self.shared.settled, State::is_settled)).await;
+        }
+
+        let state = self.shared.state.lock();
+        let applied = state.followers.values().filter(|follower| state.applied(follower) >= revision);
+        applied.map(|follower| follower.node.clone()).collect()
+    }
+
+    async fn until(&self, signal: &watch::Sender<()>, is_done: impl Fn(&State) -> bool) {
+        let mut signal = signal.subscribe();
+        while !is_done(&self.shared.state.lock()) {
+            // The hub owns the sender.
+            let _ = signal.changed().await;
         }
     }
 }
 
 impl Shared {
-    fn moved(&self) {
-        self.moved.send_modify(|moved| *moved = moved.wrapping_add(1));
+    fn change_follower<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.state.lock();
+        let result = change(&mut state);
+        if state.is_settled() {
+            self.settled.send_replace(());
+        }
+        result
+    }
+
+    /// Encodes an event for the journal, and records which pods it makes ready.
+    fn prepare(&self, row: &Followed, event: ObjectEvent) -> Result<Option<Update>, Status> {
+        let (object, exists) = match event {
+            ObjectEvent::Added(object) | ObjectEvent::Modified(object) => (object, true),
+            ObjectEvent::Deleted(object) => (object, false),
+            ObjectEvent::Bookmark(_) => return Ok(None),
+            ObjectEvent::Error(status) => return Err(status),
+        };
+        let Some(key) = ObjectKey::of(row.kind, &object) else { return Ok(None) };
+        let revision = meta::resource_version(&object).unwrap_or_default();
+        let frame = exists.then(|| Frame::Applied { kind: row.kind.to_owned(), object: row.reduce(&object) }.encode());
+        let ready = if exists { ready_pods(&object) } else { Vec::new() };
+
+        let mut state = self.state.lock();
+        state.seen = state.seen.max(revision);
+        if row.kind == "EndpointSlice" {
+            state.count_ready(&key, ready);
+        }
+        Ok(Some(Update { revision, key, frame }))
     }
 }
 
 impl State {
+    /// The `position` and `led` of a follower that has been sent everything.
+    fn head(&self) -> (Option<u64>, Option<bool>) {
+        (Some(self.journal.position()), Some(self.led))
+    }
+
+    fn is_current(&self, follower: &Follower) -> bool {
+        follower.confirmed == Some(self.journal.position())
+    }
+
+    fn is_settled(&self) -> bool {
+        self.followers_current == self.followers.len()
+    }
+
     /// A subscriber that has applied the last batch is up to date, whatever else was written since.
     fn applied(&self, follower: &Follower) -> u64 {
-        let has_all = follower.led.is_some() && follower.position == Some(self.journal.position());
-        if has_all && follower.applied >= follower.sent { self.revision } else { follower.applied }
+        if self.is_current(follower) { self.revision } else { follower.applied }
     }
 
-    /// Takes the next batch of a subscriber, if there is anything to send.
+    /// Takes the next batch of a subscriber.
     fn batch(&mut self, id: u64) -> Option<Batch> {
-        let pause = PAUSE_PER_FOLLOWER.saturating_mul(self.followers.len() as u32).min(PAUSE_MAX);
-        let follower = self.followers.get_mut(&id)?;
-        let now = (Some(self.journal.position()), Some(self.led));
-        if !self.is_complete || (follower.position, follower.led) == now {
-            return None;
-        }
-        let mut frames = self.journal.since(follower.position);
-        let checksum = Some(self.journal.checksum());
-        frames.push(Frame::<()>::Upto { revision: self.revision, led: self.led, checksum }.encode());
-        (follower.position, follower.led) = now;
+        let head = self.head();
+        let follower = self.followers.get_mut(&id).filter(|_| self.is_complete)?;
+        let frames = self.journal.since(follower.position, follower.deltas);
+        (follower.position, follower.led) = head;
         follower.sent = self.revision;
-        Some(Batch { frames, pause })
+        // An agent does not acknowledge the same revision twice.
+        self.acknowledge(id, 0);
+
+        let checksum = Some(self.journal.checksum());
+        Some(Batch { frames, upto: Frame::<()>::Upto { revision: self.revision, led: self.led, checksum }.encode() })
     }
 
-    fn take(&mut self, row: &Followed, event: ObjectEvent) -> Result<(), Status> {
-        let (object, there) = match event {
-            ObjectEvent::Added(object) | ObjectEvent::Modified(object) => (object, true),
-            ObjectEvent::Deleted(object) => (object, false),
-            ObjectEvent::Bookmark(_) => return Ok(()),
-            ObjectEvent::Error(status) => return Err(status),
-        };
-        let Some(key) = ObjectKey::of(row.kind, &object) else { return Ok(()) };
-        if row.kind == "EndpointSlice" {
-            self.count_ready(&key, if there { ready_pods(&object) } else { Vec::new() });
+    fn acknowledge(&mut self, id: u64, revision: u64) {
+        let Some(follower) = self.followers.get_mut(&id) else { return };
+        follower.applied = follower.applied.max(revision);
+
+        let position = Some(self.journal.position());
+        let has_all = follower.led.is_some() && follower.position == position && follower.applied >= follower.sent;
+        if has_all && follower.confirmed != position {
+            follower.confirmed = position;
+            self.followers_current += 1;
         }
-        let frame = there.then(|| Frame::Applied { kind: row.kind.to_owned(), object: row.reduce(&object) }.encode());
-        self.journal.set(key, frame);
-        Ok(())
+    }
+
+    fn record(&mut self, update: Update) {
+        let position = self.journal.position();
+        self.journal.set(update.key, update.frame);
+        if self.journal.position() != position {
+            self.followers_current = 0;
+        }
+    }
+
+    /// The time from one round to the next.
+    fn pause(&self) -> Duration {
+        let pause = PAUSE_PER_FOLLOWER.saturating_mul(self.followers.len() as u32).min(PAUSE_MAX);
+        if pause < PAUSE_MIN { Duration::ZERO } else { pause }
     }
 
     fn count_ready(&mut self, slice: &ObjectKey, now: Vec<String>) {
@@ -291,7 +365,8 @@ impl Drop for Reset<'_> {
         *state = State { followers_ever: state.followers_ever, ..State::default() };
         drop(state);
         self.0.published.send_replace(());
-        self.0.moved();
+        self.0.settled.send_replace(());
+        self.0.revision.send_replace(0);
     }
 }
 
@@ -301,72 +376,96 @@ struct Watched {
 }
 
 async fn follow(registry: &Registry, shared: &Shared) -> Result<std::convert::Infallible, Status> {
+    let closed = || Status::service_unavailable("the store is closed", 0);
     let mut leadership = registry.store().leadership();
     let mut staleness = registry.store().staleness();
     let mut watched: Vec<Watched> = Vec::new();
-    // The event that ended the last wait.
-    let mut first: Option<(&'static Followed, ObjectEvent)> = None;
-    // The journal's position and `led`, as last announced to the subscribers.
+    // The changes that wait for the next round.
+    let mut updates: Vec<Update> = Vec::new();
+    let mut round_at = Instant::now();
+    // The head, as last announced to the subscribers.
     let mut published = None;
-    let mut reached = 0;
     loop {
-        // New objects may require more watches.
-        let (now, revision) = loop {
-            let (row, kind) = {
+        let revision = drain(&mut watched, shared, &mut updates)?;
+        let is_stale = staleness.borrow_and_update().is_some();
+        let led = is_led(&leadership.borrow_and_update()) && !is_stale;
+
+        let is_early = !updates.is_empty() && Instant::now() < round_at;
+        if !is_early {
+            // In the store's order, all servers pass through the same states, and an agent can resume on any of them.
+            updates.sort_by_key(|update| update.revision);
+            let due_count = updates.partition_point(|update| update.revision <= revision);
+            let missing = {
                 let mut state = shared.state.lock();
-                state.is_complete = false;
-                if let Some((row, event)) = first.take() {
-                    state.take(row, event)?;
-                }
-                for of in &mut watched {
-                    while let Some(event) = of.watch.try_next() {
-                        state.take(of.row, event)?;
+                updates.drain(..due_count).for_each(|update| state.record(update));
+                let missing = due(registry, &state, &watched);
+                state.is_complete = missing.is_none();
+                if state.is_complete {
+                    state.revision = state.revision.max(revision);
+                    state.led = led;
+                    if published.replace(state.head()) != Some(state.head()) {
+                        round_at = Instant::now() + state.pause();
+                        shared.published.send_replace(());
                     }
+                    shared.revision.send_if_modified(|old| std::mem::replace(old, state.revision) != state.revision);
                 }
-                let Some(missing) = due(registry, &state, &watched) else {
-                    // The revision that every watch has delivered; later events count for none.
-                    let progressed = watched.iter().filter_map(|of| meta::resource_version(&of.watch.progress())).min();
-                    state.revision = progressed.unwrap_or_default().max(state.revision);
-                    let is_stale = staleness.borrow_and_update().is_some();
-                    state.led = is_led(&leadership.borrow_and_update()) && !is_stale;
-                    state.is_complete = true;
-                    break ((state.journal.position(), state.led), state.revision);
-                };
                 missing
             };
-            // A subscriber may find the journal incomplete in the meantime, and must then be woken again.
-            published = None;
-            // From this server's memory, so that no leader is needed.
-            let options = WatchOptions { resource_version: "0".to_owned(), ..WatchOptions::default() };
-            let mut watch = registry.watch(kind, None, &options).await?;
-            // There may be very many objects, and a reader of the state blocks its thread. So lock it for one object at
-            // a time, after decoding.
-            while let Some(event) = watch.try_next() {
-                shared.state.lock().take(row, event)?;
+
+            // New objects may require more watches.
+            if let Some((row, kind)) = missing {
+                watched.push(load(registry, shared, row, kind).await?);
+                // A subscriber may have found the journal incomplete, and must be woken again.
+                published = None;
+                round_at = Instant::now();
+                continue;
             }
-            watched.push(Watched { row, watch });
+        }
+
+        let is_awaited = shared.revision.receiver_count() > 0 || (!is_early && !updates.is_empty());
+        let next = watched.iter_mut().map(|of| of.watch.next().boxed());
+        let woken = tokio::select! {
+            (event, index, _) = select_all(next) => Some((index, event.ok_or_else(closed)?)),
+            changed = leadership.changed() => changed.map(|()| None).map_err(|_| closed())?,
+            Ok(()) = staleness.changed() => None,
+            () = sleep_until(round_at), if is_early => None,
+            () = sleep(Duration::from_millis(POLL_MS)), if is_awaited => None,
+            () = shared.poll.notified() => None,
         };
-        let is_news = published.replace(now) != Some(now);
-        if is_news {
-            shared.published.send_replace(());
-        }
-        // A waiter requests a poll whenever it wakes, so waking it after an empty poll would be a busy loop.
-        if std::mem::replace(&mut reached, revision) != revision || is_news {
-            shared.moved();
-        }
-        let next = watched.iter_mut().map(|of| async { (of.row, of.watch.next().await) }.boxed());
-        tokio::select! {
-            ((row, event), _, _) = select_all(next) => match event {
-                Some(event) => first = Some((row, event)),
-                None => return Err(Status::service_unavailable("the store is closed", 0)),
-            },
-            changed = leadership.changed() => if changed.is_err() {
-                return Err(Status::service_unavailable("the store is closed", 0));
-            },
-            Ok(()) = staleness.changed() => {}
-            () = shared.poll.notified() => {}
+        if let Some((index, event)) = woken {
+            updates.extend(shared.prepare(watched[index].row, event)?);
         }
     }
+}
+
+/// Takes the events that are ready. Returns the revision that every watch has delivered.
+fn drain(watched: &mut [Watched], shared: &Shared, updates: &mut Vec<Update>) -> Result<u64, Status> {
+    for of in watched.iter_mut() {
+        while let Some(event) = of.watch.try_next() {
+            updates.extend(shared.prepare(of.row, event)?);
+        }
+    }
+
+    let progressed = watched.iter().filter_map(|of| meta::resource_version(&of.watch.progress()));
+    let revision = progressed.min().unwrap_or_default();
+    let mut state = shared.state.lock();
+    state.seen = state.seen.max(revision);
+    Ok(revision)
+}
+
+/// Starts to watch a kind, and puts its objects in the journal.
+async fn load(registry: &Registry, shared: &Shared, row: &'static Followed, kind: &Kind) -> Result<Watched, Status> {
+    // From this server's memory, so that no leader is needed.
+    let options = WatchOptions { resource_version: "0".to_owned(), ..WatchOptions::default() };
+    let mut watch = registry.watch(kind, None, &options).await?;
+
+    // There may be very many objects, and a reader of the state blocks its thread. So lock it for one at a time.
+    while let Some(event) = watch.try_next() {
+        if let Some(update) = shared.prepare(row, event)? {
+            shared.state.lock().record(update);
+        }
+    }
+    Ok(Watched { row, watch })
 }
 
 /// A kind that must be watched and is not yet. A kind that this cluster does not serve has no objects.
