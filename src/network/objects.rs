@@ -111,19 +111,21 @@ impl Followed {
             }
         }
         if let Some(Value::Object(spec)) = reduced.get_mut("spec").filter(|_| self.kind == "Node") {
-            omit_unproven_loss(spec);
+            omit_unused_taints(spec);
         }
         reduced
     }
 }
 
-/// Removes the [`UNREACHABLE`] taints of a node that is not proven dead, because other nodes ignore them. An overload
-/// makes many nodes unreachable, and sending each of them to every node would prolong it.
-fn omit_unproven_loss(spec: &mut Map<String, Value>) {
+/// Removes the taints that reflect a node's conditions unless it is proven dead, because nodes ignore them. An overload
+/// gives them to many nodes, and sending each of those to every node would prolong it.
+fn omit_unused_taints(spec: &mut Map<String, Value>) {
     let Some(Value::Array(taints)) = spec.get_mut("taints") else { return };
-    if !taints.iter().any(|taint| taint["key"] == OUT_OF_SERVICE) {
-        taints.retain(|taint| taint["key"] != UNREACHABLE);
-    }
+    let is_dead = taints.iter().any(|taint| taint["key"] == OUT_OF_SERVICE);
+    taints.retain(|taint| match taint["key"].as_str().unwrap_or_default() {
+        UNREACHABLE | OUT_OF_SERVICE => is_dead,
+        key => !key.starts_with("node.kubernetes.io/"),
+    });
     if taints.is_empty() {
         spec.remove("taints");
     }
@@ -243,6 +245,7 @@ mod tests {
         let taints = |keys: &[&str]| Value::from_iter(keys.iter().map(|key| json!({"key": key})));
         let sent = |keys: &[&str]| nodes.reduce(&json!({"spec": {"taints": taints(keys)}}));
         assert_eq!(sent(&[UNREACHABLE, UNREACHABLE]), nodes.reduce(&json!({"spec": {}})));
+        assert_eq!(sent(&["node.kubernetes.io/not-ready", "node.kubernetes.io/unschedulable"]), sent(&[]));
         assert_eq!(sent(&["mine", UNREACHABLE])["spec"]["taints"], taints(&["mine"]));
         assert_eq!(sent(&[UNREACHABLE, OUT_OF_SERVICE])["spec"]["taints"], taints(&[UNREACHABLE, OUT_OF_SERVICE]));
     }
