@@ -3,7 +3,7 @@
 //! A pod's event finds its Services, and a Service finds its pods, through indexes by label, so the cost depends on
 //! neither the number of Services nor that of other pods.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -37,6 +37,8 @@ pub struct EndpointSlices {
     slices: Mutex<Index<EndpointSlice>>,
     /// The nodes that count for automatic topology hints, by name.
     capacities: Mutex<HashMap<String, Capacity>>,
+    /// The Services with automatic topology hints, which are the only ones that depend on `capacities`.
+    automatic: Mutex<BTreeSet<Key>>,
     synced: Synced,
 }
 
@@ -50,6 +52,7 @@ impl EndpointSlices {
             pods: Mutex::default(),
             slices: Mutex::default(),
             capacities: Mutex::default(),
+            automatic: Mutex::default(),
             synced: Synced::of(4),
         }
     }
@@ -64,6 +67,12 @@ impl EndpointSlices {
         match services.get(&key).and_then(|service| core::selector(service)) {
             Some(selector) => self.selectors.lock().insert(&service.metadata, Some(selector)),
             None => self.selectors.lock().remove(&key),
+        }
+
+        if services.get(&key).is_some_and(|service| topology::is_auto(service)) {
+            self.automatic.lock().insert(key.into());
+        } else {
+            self.automatic.lock().remove(key.as_str());
         }
     }
 
@@ -121,9 +130,7 @@ impl EndpointSlices {
             None => self.capacities.lock().remove(&name),
         };
         if before != now {
-            let services = self.services.lock();
-            let concerned = services.all().filter(|service| topology::is_auto(service));
-            keys.extend(concerned.map(|service| Key::from(key_of(&service.metadata))));
+            keys.extend(self.automatic.lock().iter().cloned());
         }
     }
 
