@@ -35,7 +35,7 @@ use std::time::Duration;
 use futures::future::OptionFuture;
 use k8s_openapi::api::core::v1::{Pod, PodIP, PodStatus, Service};
 use parking_lot::{Mutex, RwLock};
-use phalanx_actors::{Actor, Ctx, Erased, Exit, Retry};
+use phalanx_actors::{Actor, Backoff, Ctx, Erased, Exit, Retry};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::runtime::Handle;
@@ -72,7 +72,7 @@ const FIRST_UPDATE_MS: u64 = 1_000;
 /// The minimum delay before changes are written to disk. An agent that is killed during it, and restarts without a
 /// control plane, routes connections by the older state.
 const SAVE_MS_MIN: u64 = 100;
-/// The maximum delay, reached with a large catalog.
+/// The maximum delay that a slow disk causes. Only encoding a very large catalog causes a longer one.
 const SAVE_MS_MAX: u64 = 2_000;
 /// The delay as a multiple of the last write's duration.
 const SAVE_DELAY_FACTOR: u32 = 20;
@@ -82,6 +82,8 @@ const SYNC_MS: u64 = 30_000;
 const BATCH_EVENTS: usize = 64;
 /// The retry interval after the data plane has rejected an update.
 const TABLE_RETRY_MS: u64 = 1_000;
+/// The delays between attempts to open the feed. All agents of a server lose it at the same time.
+const FEED_BACKOFF: Backoff = Backoff { jitter: 0.5, ..RETRY_BACKOFF };
 
 /// The load balancer address of a Service, if this node announces it.
 fn held_here(service: &Service, node: &str) -> Option<Ipv4Addr> {
@@ -134,6 +136,15 @@ pub struct Services {
 struct Saved<O> {
     revision: u64,
     objects: Vec<(String, O)>,
+}
+
+/// Serializes an object through a [`Value`]. One for the whole catalog would be many times as large as the catalog.
+struct Untyped(Object);
+
+impl Serialize for Untyped {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        phalanx_api::untyped(&self.0).map_err(serde::ser::Error::custom)?.serialize(serializer)
+    }
 }
 
 impl Services {
@@ -384,13 +395,15 @@ async fn save(services: Arc<Services>, mut changed: watch::Receiver<()>, is_sync
         let (revision, objects) = services.look(|catalog| (*services.revision.lock(), catalog.objects()));
         let file = services.files[usize::from(is_synced)].clone();
         let written = tokio::task::spawn_blocking(move || {
-            let objects = objects.into_iter().map(|(key, object)| (key.kind, object)).collect();
-            let text = phalanx_api::typed_text(&Saved { revision, objects })?;
-            super::disk::replace(&file, &text, is_synced)
+            let encoding = std::time::Instant::now();
+            let objects = objects.into_iter().map(|(key, object)| (key.kind, Untyped(object))).collect();
+            let text = serde_json::to_vec(&Saved { revision, objects });
+            let encoding = encoding.elapsed();
+            (encoding, text.map_err(io::Error::from).and_then(|text| super::disk::replace(&file, &text, is_synced)))
         });
-        let written = written.await;
-        pause = pause_after(begun.elapsed());
-        let Ok(Err(error)) = written else {
+        let Ok((encoding, written)) = written.await else { continue };
+        pause = pause_after(begun.elapsed()).max(pause_after_encoding(encoding));
+        let Err(error) = written else {
             has_logged = false;
             continue;
         };
@@ -407,6 +420,11 @@ async fn save(services: Arc<Services>, mut changed: watch::Receiver<()>, is_sync
 fn pause_after(write: Duration) -> Duration {
     let [least, most] = [SAVE_MS_MIN, SAVE_MS_MAX].map(Duration::from_millis);
     write.saturating_mul(SAVE_DELAY_FACTOR).clamp(least, most)
+}
+
+/// How long to batch changes so that encoding the whole catalog takes only a small share of a core.
+fn pause_after_encoding(encoding: Duration) -> Duration {
+    encoding.saturating_mul(SAVE_DELAY_FACTOR).min(Duration::from_millis(SYNC_MS))
 }
 
 struct Follower<'a> {
@@ -443,7 +461,7 @@ impl<'a> Follower<'a> {
     }
 
     async fn run(mut self) {
-        let mut retry = Retry::new(&RETRY_BACKOFF);
+        let mut retry = Retry::new(&FEED_BACKOFF);
         loop {
             let known = *self.services.revision.lock();
             let feed = tokio::select! {

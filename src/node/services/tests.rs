@@ -140,3 +140,9 @@ fn changes_are_persisted_promptly_unless_writes_are_slow() {
     let pause_ms = |write_ms| pause_after(Duration::from_millis(write_ms)).as_millis();
     assert_eq!([0, 5, 20, 100, 60_000].map(pause_ms), [100, 100, 400, 2_000, 2_000]);
 }
+
+#[test]
+fn a_catalog_that_is_slow_to_encode_is_persisted_less_often() {
+    let pause_ms = |encoding_ms| super::pause_after_encoding(Duration::from_millis(encoding_ms)).as_millis();
+    assert_eq!([1, 500, 60_000].map(pause_ms), [20, 10_000, 30_000]);
+}
