@@ -3,12 +3,14 @@
 //! ```text
 //!   server processes ◀── QUIC: leases, sessions, the feed ──▶ thousands of light agents, in this process
 //!
-//!   join ▶ pods ▶ Services ▶ idle ▶ kill a node ▶ kill the leader
+//!   join ▶ pods ▶ Services ▶ idle ▶ kill a node ▶ (overload, and kill another) ▶ kill the leader
 //! ```
 //! The Services come after the pods, so that each node receives each endpoint once. Every wait ends when it makes no
 //! more progress, and the steps so far are then reported.
 
 mod agent;
+mod load;
+mod members;
 mod report;
 mod traffic;
 mod workload;
@@ -40,9 +42,10 @@ use phalanx_network::ClusterNetwork;
 use phalanx_network::objects::SERVICE_NAME_LABEL;
 use phalanx_security::{IssuedCertificate, JoinToken, NodeRequest, TokenRole};
 use serde_json::Value;
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep, sleep_until, timeout};
 
 use self::agent::{Agent, Fleet};
+use self::load::{Load, cores};
 use self::report::{Report, Row, Sample, ServerSample, Step};
 use super::results::{Used, metric};
 
@@ -52,9 +55,11 @@ const POD_RANGE: &str = "10.128.0.0/9";
 const OTHER_FILES: u64 = 512;
 /// Fewer servers have no majority without their leader.
 const FAILOVER_SERVERS_MIN: u32 = 3;
+/// Two nodes are killed, and a third takes over their pods.
+const OVERLOAD_NODES_MIN: u32 = 3;
 const TOKEN_TTL_S: u64 = 24 * 3_600;
-/// Joins are written one at a time, so more would only conflict.
-const CONCURRENT_JOINS: usize = 2;
+/// A server writes joins one at a time. These keep it busy.
+const CONCURRENT_JOINS: usize = 8;
 /// How many Deployments or Services are created at once.
 const CONCURRENT_CREATES: usize = 10;
 /// The shortest pause between two checks of a condition, and the pause as a multiple of the time that a check takes.
@@ -62,6 +67,8 @@ const POLL_MIN: Duration = Duration::from_millis(2);
 const POLL_FACTOR: u32 = 50;
 const PROGRESS_EVERY: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_millis(100);
+/// The feed has settled when no agent has received a change for this long.
+const FEED_QUIET: Duration = Duration::from_secs(2);
 /// The timeout for a server's metrics, and for one round of acknowledgments.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
 
@@ -89,6 +96,10 @@ pub struct ScaleArgs {
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = text::span)]
     pub idle: Duration,
 
+    /// Also starve the servers and agents with busy threads for this long, and kill a node halfway through
+    #[arg(long, value_name = "DURATION", value_parser = text::span)]
+    pub overload: Option<Duration>,
+
     /// Stop and report when a step makes no progress for this long
     #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = text::span)]
     pub timeout: Duration,
@@ -98,6 +109,9 @@ pub struct ScaleArgs {
 pub async fn run(args: ScaleArgs, global: &Global) -> Result<(), CliError> {
     if args.pods < args.services {
         return Err(CliError::new("each Service needs a pod: raise --pods or lower --services"));
+    }
+    if args.overload.is_some() && args.nodes < OVERLOAD_NODES_MIN {
+        return Err(CliError::new(format!("--overload kills a second node: raise --nodes to {OVERLOAD_NODES_MIN}")));
     }
     let (limit, needed) = (phalanx_sys::open_files::raise(), u64::from(args.nodes) + OTHER_FILES);
     if limit < needed {
@@ -112,7 +126,7 @@ pub async fn run(args: ScaleArgs, global: &Global) -> Result<(), CliError> {
     let mut interrupts = Interrupts::listen()?.or_hang_up()?;
     let mut report = Report::default();
     let measured = tokio::select! {
-        measured = Box::pin(measure(&cluster_dir, &args, &progress, &mut report)) => Ok(measured),
+        measured = Box::pin(measure(&cluster_dir, &args, &progress, &mut report)) => measured,
         code = interrupts.next_exit_code() => Err(CliError::interrupted(code)),
     };
     progress.set("Stopping the cluster");
@@ -120,10 +134,9 @@ pub async fn run(args: ScaleArgs, global: &Global) -> Result<(), CliError> {
     LocalCluster::abandon(&cluster_dir).await;
     drop(progress);
     let removed = super::remove(dir);
-    let measured = measured?;
     report.stopped = measured.as_ref().err().map(ToString::to_string);
     if !report.rows.is_empty() {
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let cores = cores();
         print(&if global.json() { text::json(&report.json(&args, cores))? } else { report.text(&args, cores) })?;
     }
     measured.and(removed)
@@ -139,11 +152,20 @@ async fn measure(dir: &Path, args: &ScaleArgs, progress: &Progress, report: &mut
     }
     let (nodes, pods) = (args.nodes as usize, args.pods as usize);
     let addresses = servers.iter().map(|server| (server.name.clone(), server.address)).collect();
-    // Leave room for the pods of the killed node, and for extra replicas.
+    // Leave room for the pods of the killed nodes, and for extra replicas.
     let fleet = Arc::new(Fleet::new(addresses, args.services as usize, (3 * pods.div_ceil(nodes)).max(110)));
     let replicas = workload::replicas(pods, args.services as usize);
-    let (agents, last_error) = (RefCell::default(), RefCell::default());
-    let bench = Bench { args, progress, cluster, servers, fleet, replicas, agents, last_error };
+    let bench = Bench {
+        args,
+        progress,
+        cluster,
+        servers,
+        fleet,
+        replicas,
+        agents: RefCell::default(),
+        killed: Cell::new(0.0),
+        last_error: RefCell::default(),
+    };
 
     let joined = || bench.count(Agent::is_connected);
     bench.step(report, Step::Join, bench.reach("nodes have joined", nodes, joined, bench.join())).await?;
@@ -151,6 +173,9 @@ async fn measure(dir: &Path, args: &ScaleArgs, progress: &Progress, report: &mut
     bench.step(report, Step::Services, bench.publish()).await?;
     bench.idle(report).await?;
     bench.kill_node(report).await?;
+    if let Some(duration) = args.overload {
+        bench.overload(report, duration).await?;
+    }
     if args.servers >= FAILOVER_SERVERS_MIN {
         bench.kill_leader(report).await?;
     }
@@ -165,7 +190,7 @@ struct Server {
     address: SocketAddr,
     /// `None` once it is killed.
     pid: Cell<Option<i32>>,
-    /// How many of its suspicions have been reported.
+    /// How often it had suspected a node when it was last asked.
     suspicions: Cell<f64>,
 }
 
@@ -175,10 +200,7 @@ impl Server {
         let address = file.and_then(|file| file.member.transport.parse().ok());
         let pid = cluster.node(&name).map_err(CliError::new)?.pid;
         let (address, pid) = address.zip(pid).ok_or_else(|| CliError::new(format!("server {name} is not running")))?;
-        // A server raises its priority, and would starve the agents, whose real counterparts do the same.
-        if let Some(pid) = rustix::process::Pid::from_raw(pid) {
-            phalanx_sys::priority::give_up(pid);
-        }
+        load::level(pid);
         Ok(Self { name, client, address, pid: Cell::new(Some(pid)), suspicions: Cell::new(0.0) })
     }
 
@@ -191,11 +213,12 @@ impl Server {
         timeout(ANSWER_MAX, read).await.ok()?
     }
 
-    /// How often it has suspected a node since the last call.
-    async fn new_suspicions(&self) -> Option<f64> {
+    /// Returns `None` if the server does not answer.
+    async fn update_suspicions(&self) -> Option<()> {
         // A counter appears with its first increment.
         let total = metric(&self.metrics().await?, "phalanx_nodes_suspected_total").unwrap_or(0.0);
-        Some(total - self.suspicions.replace(total))
+        self.suspicions.set(total);
+        Some(())
     }
 
     /// The bytes that it has exchanged with all members, and when.
@@ -214,8 +237,10 @@ struct Bench<'a> {
     fleet: Arc<Fleet>,
     /// The number of pods of each application.
     replicas: Vec<usize>,
-    /// The live agents.
+    /// The live agents, in the order of their joins.
     agents: RefCell<Vec<Agent>>,
+    /// The number of killed members, each of which is rightly suspected once.
+    killed: Cell<f64>,
     /// The last error that was retried in the current wait.
     last_error: RefCell<Option<String>>,
 }
@@ -231,6 +256,7 @@ impl Bench<'_> {
             let key_pem = key.accept(IssuedCertificate { chain_pem: String::new() }).key_pem;
             let agent = self.retry(|| Agent::join(&self.fleet, token, &name, &key_pem)).await;
             self.agents.borrow_mut().push(agent);
+            agent::arrange(&self.agents.borrow(), self.args.nodes as usize);
             Ok::<(), CliError>(())
         };
         stream::iter(1..=self.args.nodes).map(Ok).try_for_each_concurrent(CONCURRENT_JOINS, join).await
@@ -300,26 +326,88 @@ impl Bench<'_> {
         Ok(())
     }
 
-    /// Kills the agent with the most pods.
     async fn kill_node(&self, report: &mut Report) -> Result<(), CliError> {
         self.settle(report).await?;
-        let victim = {
-            let mut agents = self.agents.borrow_mut();
-            agents.sort_by_cached_key(Agent::pods);
-            agents.pop()
+
+        // Nothing else may happen until the feed has settled: reading the metrics would prolong the step.
+        let from = self.sample();
+        let healed = self.replace_node().await;
+        let at_healed = self.sample();
+        if healed.is_err() {
+            return self.add_row(report, Step::Node, (from, at_healed), healed).await;
+        }
+        let (at_settled, settled) = self.quiet_feed().await;
+
+        self.add_row(report, Step::Node, (from.clone(), at_healed), healed).await?;
+        self.add_row(report, Step::Feed, (from, at_settled), settled).await
+    }
+
+    /// Kills the agent with the most pods, and waits until all replicas are Ready on others.
+    async fn replace_node(&self) -> Result<(), CliError> {
+        let fullest = self.agents.borrow().iter().enumerate().max_by_key(|(_, agent)| agent.pods()).map(|(at, _)| at);
+        let fullest = fullest.ok_or_else(|| CliError::new("there is no node to kill"))?;
+        let victim = self.agents.borrow_mut().remove(fullest);
+
+        self.killed.set(self.killed.get() + 1.0);
+        victim.kill().await;
+        self.all_ready(pending()).await
+    }
+
+    /// Waits until the feed has settled. Returns a sample from just after its last change and the acknowledgments.
+    async fn quiet_feed(&self) -> (Sample, Result<(), CliError>) {
+        let begun = Instant::now();
+        loop {
+            let changes = self.fleet.feed_changes();
+            sleep(RETRY).await;
+            let sample = self.sample();
+
+            while self.fleet.feed_changes() == changes {
+                if sample.at.elapsed() >= FEED_QUIET {
+                    return (sample, Ok(()));
+                }
+                sleep(5 * POLL_MIN).await;
+            }
+            if begun.elapsed() > self.args.timeout {
+                return (sample, Err(CliError::new("the feed has not settled; try a longer --timeout")));
+            }
+        }
+    }
+
+    /// Starves all processes for `duration`, and kills a node halfway through.
+    async fn overload(&self, report: &mut Report, duration: Duration) -> Result<(), CliError> {
+        self.settle(report).await?;
+        self.progress.set(format!("Overloading the machine for {duration:?}"));
+        let end = Instant::now().checked_add(duration).ok_or_else(|| CliError::new("--overload is too long"))?;
+        let servers = self.servers.iter().filter_map(|server| server.pid.get()).collect();
+        let load = Load::start(servers, end).map_err(CliError::new)?;
+        sleep(duration / 2).await;
+
+        let from = self.sample();
+        let healing = async { (self.replace_node().await, self.sample()) };
+        let ending = async {
+            sleep_until(end.into()).await;
+            let sample = self.sample();
+            drop(load);
+            sample
         };
-        let victim = victim.ok_or_else(|| CliError::new("there is no node to kill"))?;
-        let recovery = async {
-            victim.kill().await;
-            self.all_ready(pending()).await
-        };
-        self.step(report, Step::Node, recovery).await
+        let ((healed, at_healed), at_end) = tokio::join!(healing, ending);
+        if healed.is_err() {
+            return self.add_row(report, Step::OverloadedNode, (from, at_healed), healed).await;
+        }
+
+        let recovered = self.healthy().await;
+        let at_recovered = self.sample();
+        // Leave time for late suspicions.
+        sleep(FEED_QUIET).await;
+        self.add_row(report, Step::OverloadedNode, (from, at_healed), healed).await?;
+        self.add_row(report, Step::Recovery, (at_end, at_recovered), recovered).await
     }
 
     async fn kill_leader(&self, report: &mut Report) -> Result<(), CliError> {
         self.settle(report).await?;
         let (old, term) = self.leader()?;
         self.servers[old].pid.set(None);
+        self.killed.set(self.killed.get() + 1.0);
         let survivors: Vec<ApiClient> = self.live_servers().map(|server| server.client.clone()).collect();
         let (cluster, name) = (self.cluster.clone(), self.servers[old].name.clone());
         let (nodes, from) = (self.count(|_| true), self.sample());
@@ -342,7 +430,11 @@ impl Bench<'_> {
             },
         );
         killed.map_err(CliError::new)?.map_err(CliError::new)?;
-        let (leader, false_suspicions) = (self.leader().ok().map(|(index, _)| index), self.false_suspicions(1.0).await);
+
+        // Leave time for late suspicions.
+        sleep(FEED_QUIET).await;
+        let leader = self.leader().ok().map(|(index, _)| index);
+        let false_suspicions = self.false_suspicions(report).await;
         for (step, to, is_complete) in
             [(Step::Write, at_write, written.is_ok()), (Step::Sessions, at_sessions, reached.is_ok())]
         {
@@ -352,18 +444,20 @@ impl Bench<'_> {
     }
 
     /// Waits until the cluster is healthy, so that a step does not measure the aftermath of the previous one.
-    /// Discards the suspicions until then for the same reason.
+    /// The suspicions until then count only for the whole run.
     async fn settle(&self, report: &mut Report) -> Result<(), CliError> {
-        let healthy = async {
-            self.reach("nodes are connected", self.count(|_| true), || self.count(Agent::is_connected), pending())
-                .await?;
-            self.all_ready(pending()).await?;
-            let acknowledged = timeout(self.args.timeout, self.acknowledged()).await;
-            acknowledged.map_err(|_| CliError::new("not all nodes have acknowledged the feed; try a longer --timeout"))
-        };
-        self.step(report, Step::Settle, healthy).await?;
+        self.step(report, Step::Settle, self.healthy()).await?;
         report.rows.pop();
         Ok(())
+    }
+
+    async fn healthy(&self) -> Result<(), CliError> {
+        let nodes = self.agents.borrow().len();
+        self.reach("nodes are connected", nodes, || self.count(Agent::is_connected), pending()).await?;
+        self.all_ready(pending()).await?;
+
+        let acknowledged = timeout(self.args.timeout, self.acknowledged()).await;
+        acknowledged.map_err(|_| CliError::new("not all nodes have acknowledged the feed; try a longer --timeout"))
     }
 
     async fn all_ready(&self, work: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
@@ -385,8 +479,19 @@ impl Bench<'_> {
     ) -> Result<(), CliError> {
         let from = self.sample();
         let outcome = work.await;
-        let (to, leader) = (self.sample(), self.leader().ok().map(|(index, _)| index));
-        let false_suspicions = self.false_suspicions(if step == Step::Node { 1.0 } else { 0.0 }).await;
+        self.add_row(report, step, (from, self.sample()), outcome).await
+    }
+
+    /// Adds a row with the suspicions since the previous one, and returns `outcome`.
+    async fn add_row(
+        &self,
+        report: &mut Report,
+        step: Step,
+        (from, to): (Sample, Sample),
+        outcome: Result<(), CliError>,
+    ) -> Result<(), CliError> {
+        let leader = self.leader().ok().map(|(index, _)| index);
+        let false_suspicions = self.false_suspicions(report).await;
         report.rows.push(Row { step, from, to, leader, false_suspicions, is_complete: outcome.is_ok() });
         outcome
     }
@@ -463,7 +568,7 @@ impl Bench<'_> {
 
     /// The index and the term of the newest leader that any agent knows.
     fn leader(&self) -> Result<(usize, u64), CliError> {
-        let newest = self.agents.borrow().iter().filter_map(|agent| agent.lease().leader).max_by_key(|(_, term)| *term);
+        let newest = self.agents.borrow().iter().max_by_key(|agent| agent.term()).and_then(Agent::leader);
         let found = newest.and_then(|(name, term)| Some((self.servers.iter().position(|one| one.name == name)?, term)));
         found.ok_or_else(|| CliError::new("no agent knows a leader"))
     }
@@ -472,17 +577,28 @@ impl Bench<'_> {
         self.servers.iter().filter(|server| server.pid.get().is_some())
     }
 
-    /// The suspicions since the last call, beyond those of the `killed` nodes.
-    async fn false_suspicions(&self, killed: f64) -> Option<f64> {
-        let all: Option<f64> = join_all(self.live_servers().map(Server::new_suspicions)).await.into_iter().sum();
-        Some((all? - killed).max(0.0))
+    /// Updates the report's total of false suspicions, and returns its increase.
+    async fn false_suspicions(&self, report: &mut Report) -> Option<f64> {
+        let answers = join_all(self.live_servers().map(Server::update_suspicions)).await;
+        answers.into_iter().collect::<Option<()>>()?;
+
+        let all: f64 = self.servers.iter().map(|server| server.suspicions.get()).sum();
+        let before = report.false_suspicions.unwrap_or(0.0);
+        let total = before.max(all - self.killed.get());
+        report.false_suspicions = Some(total);
+        Some(total - before)
     }
 
     fn sample(&self) -> Sample {
+        let traffic = &self.fleet.traffic;
         let of = |server: &Server| {
-            let (bytes, packets) = self.fleet.traffic.with(server.address);
-            Some(ServerSample { used: Used::of(server.pid.get()?), bytes, packets })
+            Some(ServerSample { used: Used::of(server.pid.get()?), traffic: traffic.with(server.address) })
         };
-        Sample { at: Instant::now(), servers: self.servers.iter().map(of).collect(), agents: Used::here() }
+        Sample {
+            at: Instant::now(),
+            servers: self.servers.iter().map(of).collect(),
+            agents: Used::here(),
+            between_agents: traffic.between_agents(),
+        }
     }
 }

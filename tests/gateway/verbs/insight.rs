@@ -85,9 +85,12 @@ async fn scale_benchmark_runs_all_steps_with_light_agents() {
     let dir = tempfile::tempdir().unwrap();
     let report = bench("scale --nodes 3 --pods 7 --services 2 --idle 1s --timeout 20s", dir.path()).await;
     let steps = report["steps"].as_object().unwrap();
-    assert!(steps.len() == 7 && steps.values().all(|step| step["complete"] == true), "{report}");
+    assert!(steps.len() == 8 && steps.values().all(|step| step["complete"] == true), "{report}");
     for figure in ["bytes_per_s", "memory_mib"] {
         assert!(steps["idle"]["leader"][figure].as_f64().is_some_and(|value| value > 0.0), "{report}");
+    }
+    for figure in ["idle_leader_packets_per_node_s", "death_server_mb", "leader_sessions_s"] {
+        assert!(report["summary"][figure].as_f64().is_some_and(|value| value > 0.0), "{report}");
     }
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 }
@@ -97,7 +100,7 @@ async fn scale_benchmark_does_not_kill_its_only_server() {
     let dir = tempfile::tempdir().unwrap();
     let report = bench("scale --servers 1 --nodes 3 --pods 7 --services 2 --idle 1s --timeout 20s", dir.path()).await;
     let steps = report["steps"].as_object().unwrap();
-    assert!(steps.len() == 5 && steps["node_failover"]["complete"] == true, "{report}");
+    assert!(steps.len() == 6 && steps["node_failover"]["complete"] == true, "{report}");
 }
 
 /// Runs `phalanx bench` with its files in `dir`, and returns the results.

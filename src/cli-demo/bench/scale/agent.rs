@@ -2,7 +2,7 @@
 //!
 //! It joins with a token, and uses the product's transport, lease endpoint, session client and feed client. It reports
 //! each pod as Ready at once, and acknowledges the feed without decoding its objects. To fit thousands into a process,
-//! agents share its runtime and one copy of the member list, and connect only to the servers.
+//! agents share its runtime and one copy of the member list, and connect only to the servers and to their two neighbors.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -14,36 +14,38 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Pod};
-use parking_lot::Mutex;
-use phalanx_actors::Backoff;
+use phalanx_actors::{Backoff, Retry};
 use phalanx_agent_api::{AssignmentEvent, ControlPlane, FeedEvent, PodReport, ReportOutcome, SourceKind};
 use phalanx_api::typed_of;
 use phalanx_cli_base::CliError;
 use phalanx_cli_ui::failover::NAMESPACE;
-use phalanx_cluster::membership::roster::{ChangesSince, Hello, MEMBERSHIP_PATH, checksum, patched};
+use phalanx_cluster::membership::follow;
+use phalanx_cluster::membership::roster::{Hello, MEMBERSHIP_PATH};
 use phalanx_controllers::serviceaccounts::ROOT_CERTIFICATE;
 use phalanx_failover::endpoint::{LeaseEndpoint, LeaseStatus};
 use phalanx_failover::lease::{LeaseTimes, MESH_NODES_MAX};
-use phalanx_security::join::{JoinRequest, MemberRecord, join};
+use phalanx_security::join::{JoinRequest, join};
 use phalanx_security::{IssuedCertificate, JoinToken, NodeRequest, TokenRole, certificates};
 use phalanx_sessions::agent::feed::FeedClient;
 use phalanx_sessions::agent::session::RemoteControlPlane;
-use phalanx_transport::{Identity, Transport, TransportConfig};
+use phalanx_transport::{Identity, QuietPeers, Transport, TransportConfig};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::members::Members;
 use super::traffic::Traffic;
 use super::workload;
 
 // These times are those of a real agent.
 const HELLO_EVERY: Duration = Duration::from_secs(2);
-const HELLO_RETRY: Duration = Duration::from_millis(100);
+const HELLO_RETRY: Backoff = Backoff { jitter: 0.5, ..Backoff::doubling(Duration::from_millis(100), HELLO_EVERY) };
 const VOLUMES_EVERY: Duration = Duration::from_secs(10);
 const STATUS_EVERY: Duration = Duration::from_secs(300);
 const WITHDRAWAL_MAX: Duration = Duration::from_secs(1);
 const RECONNECT: Backoff = Backoff::doubling(Duration::from_millis(50), Duration::from_secs(5));
+const FEED_RECONNECT: Backoff = Backoff { jitter: 0.5, ..RECONNECT };
 /// The maximum number of assignments that are handled together.
 const BATCH_EVENTS: usize = 64;
 
@@ -58,14 +60,9 @@ pub struct Fleet {
     ready: Vec<AtomicUsize>,
     /// The number of pod addresses handed out.
     addresses: AtomicU32,
-    /// The member list that any agent has received last.
-    members: Mutex<Arc<Members>>,
-}
-
-#[derive(Default)]
-struct Members {
-    records: Vec<MemberRecord>,
-    checksum: String,
+    /// The number of batches that the feed has delivered to all agents.
+    feed_changes: AtomicU64,
+    members: Members,
 }
 
 impl Fleet {
@@ -77,7 +74,8 @@ impl Fleet {
             pods_max,
             ready: (0..apps).map(|_| AtomicUsize::new(0)).collect(),
             addresses: AtomicU32::new(0),
-            members: Mutex::default(),
+            feed_changes: AtomicU64::new(0),
+            members: Members::default(),
         }
     }
 
@@ -86,12 +84,33 @@ impl Fleet {
         self.ready.iter().zip(replicas).map(|(ready, wanted)| ready.load(Relaxed).min(*wanted)).sum()
     }
 
-    fn members(&self) -> Arc<Members> {
-        self.members.lock().clone()
+    pub fn feed_changes(&self) -> u64 {
+        self.feed_changes.load(Relaxed)
     }
 
-    fn learn(&self, records: Vec<MemberRecord>) {
-        *self.members.lock() = Arc::new(Members { checksum: checksum(&records), records });
+    /// The quiet peers of an agent in a large cluster.
+    fn quiet_peers(&self) -> QuietPeers {
+        QuietPeers::Only(self.server_names.borrow().clone())
+    }
+}
+
+/// Lets the agents of a large cluster watch their neighbors on a ring. Call it after each join, with the agents in the
+/// order of their joins. The ring is closed when all `wanted` agents are there.
+pub fn arrange(agents: &[Agent], wanted: usize) {
+    let Some(first) = agents.first() else { return };
+    let count = agents.len();
+    let members = count + first.parts.fleet.servers.len();
+    if members <= MESH_NODES_MAX {
+        return;
+    }
+
+    let is_closed = count == wanted;
+    let was_small = members == MESH_NODES_MAX + 1;
+    let changed = if was_small { 0..count } else { count - 2..count };
+    for at in changed.chain(is_closed.then_some(0)) {
+        let previous = at.checked_sub(1).or(is_closed.then_some(count - 1));
+        let next = if at + 1 < count { Some(at + 1) } else { is_closed.then_some(0) };
+        agents[at].watch(previous.into_iter().chain(next).map(|at| &agents[at]));
     }
 }
 
@@ -104,8 +123,10 @@ pub struct Agent {
 struct Parts {
     fleet: Arc<Fleet>,
     transport: Transport,
-    _leases: LeaseEndpoint,
+    index: u32,
+    leases: LeaseEndpoint,
     lease: watch::Receiver<LeaseStatus>,
+    in_touch: watch::Receiver<bool>,
     control: Arc<RemoteControlPlane>,
     /// The term of the open session; 0 without one.
     session_term: AtomicU64,
@@ -136,35 +157,50 @@ impl Agent {
         config.driver = Some(Handle::current());
         config.network = Arc::new(fleet.traffic.clone());
         let transport = Transport::start(config).map_err(CliError::new)?;
+
+        if joined.members.len() > MESH_NODES_MAX {
+            transport.set_quiet_peers(fleet.quiet_peers());
+        }
+        fleet.members.learn(joined.members);
         for (server, address) in &fleet.servers {
             transport.set_peer(server, *address);
         }
+
         let servers = fleet.server_names.subscribe();
         let leases = LeaseEndpoint::start(transport.clone(), LeaseTimes::default(), servers.clone(), None);
+        let shared = fleet.clone();
         let parts = Arc::new(Parts {
             fleet: fleet.clone(),
-            control: RemoteControlPlane::new(transport.clone(), leases.status(), servers),
+            control: RemoteControlPlane::sized(transport.clone(), &leases, servers, move || shared.members.count()),
             transport,
             lease: leases.status(),
-            _leases: leases,
+            in_touch: leases.in_touch(),
+            index: joined.member.index,
+            leases,
             session_term: AtomicU64::new(0),
             has_feed: AtomicBool::new(false),
             pods: AtomicUsize::new(0),
         });
-        let task = AbortOnDropHandle::new(tokio::spawn(parts.clone().run(joined.member.index)));
+        let task = AbortOnDropHandle::new(tokio::spawn(parts.clone().run()));
         Ok(Self { parts, task })
     }
 
-    pub fn lease(&self) -> LeaseStatus {
-        self.parts.lease.borrow().clone()
+    /// The leader that it knows, and its term.
+    pub fn leader(&self) -> Option<(String, u64)> {
+        self.parts.lease.borrow().leader.clone()
     }
 
-    /// Whether it holds its lease, and has a session with the leader of `term` or a later one.
+    /// The term of that leader; 0 without one.
+    pub fn term(&self) -> u64 {
+        self.parts.term()
+    }
+
+    /// Whether a leader answers it, and it has a session with the leader of `term` or a later one.
     pub fn has_session(&self, term: u64) -> bool {
-        self.parts.session_term.load(Relaxed) >= term.max(1) && !self.parts.lease.borrow().fenced
+        self.parts.session_term.load(Relaxed) >= term.max(1) && *self.parts.in_touch.borrow()
     }
 
-    /// Whether it holds its lease, and has a session and the feed.
+    /// Whether a leader answers it, and it has a session and the feed.
     pub fn is_connected(&self) -> bool {
         self.has_session(0) && self.parts.has_feed.load(Relaxed)
     }
@@ -183,12 +219,26 @@ impl Agent {
         self.task.abort();
         let _ = (&mut self.task).await;
     }
+
+    /// Does what a real agent does when it learns of its neighbors in a large cluster.
+    fn watch<'a>(&self, neighbors: impl Iterator<Item = &'a Self>) {
+        let transport = &self.parts.transport;
+        transport.set_quiet_peers(self.parts.fleet.quiet_peers());
+
+        let mut names = Vec::new();
+        for neighbor in neighbors.map(|neighbor| &neighbor.parts.transport) {
+            transport.set_peer(neighbor.node(), neighbor.local_addr());
+            names.push(neighbor.node().to_string());
+        }
+        self.parts.leases.watch_neighbors(names);
+    }
 }
 
 impl Parts {
-    async fn run(self: Arc<Self>, index: u32) {
+    async fn run(self: Arc<Self>) {
         tokio::select! {
-            never = self.greet(index) => match never {},
+            never = self.follow_members() => match never {},
+            never = follow::revocations(&self.transport, &self.lease, drop) => match never {},
             never = self.keep_session() => match never {},
             never = self.follow_feed() => match never {},
             never = self.poll_volumes() => match never {},
@@ -196,63 +246,56 @@ impl Parts {
         }
     }
 
-    /// Reports its address to the leader, and polls the member list.
-    async fn greet(&self, index: u32) -> Infallible {
-        let mut is_answered = false;
+    /// Reports its address to the leader, and follows the member list.
+    async fn follow_members(&self) -> Infallible {
+        let members = &self.fleet.members;
+        let mut retry = Retry::new(&HELLO_RETRY);
+        let mut is_first = true;
         loop {
-            let leader = self.lease.borrow().leader.clone();
-            is_answered = match leader {
-                Some((leader, _)) => {
-                    (is_answered && self.poll_changes(&leader).await) || self.hello(&leader, index).await
-                }
-                None => false,
-            };
-            sleep(if is_answered { HELLO_EVERY } else { HELLO_RETRY }).await;
-        }
-    }
+            // The first report changes the list, so no checksum could match.
+            if !self.hello((!is_first).then(|| members.checksum())).await {
+                sleep(retry.next_delay()).await;
+                continue;
+            }
+            is_first = false;
+            retry.reset();
 
-    /// In a large cluster, asks only for changes of the member list. Returns whether the leader has answered.
-    async fn poll_changes(&self, leader: &str) -> bool {
-        let known = self.fleet.members();
-        if known.records.len() <= MESH_NODES_MAX {
-            return false;
+            if members.count() > MESH_NODES_MAX {
+                follow::members(&self.transport, &self.lease, &members.view()).await;
+            } else {
+                sleep(HELLO_EVERY).await;
+            }
         }
-        let question = ChangesSince(known.checksum.clone());
-        let answer = self.transport.ask(leader, MEMBERSHIP_PATH, &question, HELLO_EVERY).await;
-        let Ok(Some(difference)) = answer else { return false };
-        // Another agent may have applied it already.
-        if !difference.is_empty() && Arc::ptr_eq(&known, &self.fleet.members()) {
-            self.fleet.learn(patched(&known.records, difference));
-        }
-        true
     }
 
     /// Returns whether the leader has answered.
-    async fn hello(&self, leader: &str, index: u32) -> bool {
-        let (transport, knows) = (self.transport.local_addr().to_string(), Some(self.fleet.members().checksum.clone()));
-        let hello = Hello { transport, api: None, index: Some(index), knows };
-        let Ok(news) = self.transport.ask(leader, MEMBERSHIP_PATH, &hello, HELLO_EVERY).await else { return false };
-        if let Some(records) = news {
-            self.fleet.learn(records);
-        }
+    async fn hello(&self, knows: Option<String>) -> bool {
+        let Some((leader, _)) = self.lease.borrow().leader.clone() else { return false };
+        let transport = self.transport.local_addr().to_string();
+        let hello = Hello { transport, api: None, index: Some(self.index), knows };
+        let Ok(news) = self.transport.ask(&leader, MEMBERSHIP_PATH, &hello, HELLO_EVERY).await else { return false };
+        self.fleet.members.learn(news.unwrap_or_default());
         true
     }
 
     async fn keep_session(&self) -> Infallible {
-        let (mut running, mut failures) = (HashMap::new(), 0);
+        let mut running = HashMap::new();
+        let mut retry = Retry::new(&RECONNECT);
         loop {
             if let Err(error) = self.session(&mut running).await {
                 tracing::debug!(node = %self.transport.node(), %error, "a session failed");
             }
-            failures = if self.session_term.swap(0, Relaxed) > 0 { 0 } else { failures + 1 };
-            sleep(RECONNECT.delay(failures, 0.0)).await;
+            if self.session_term.swap(0, Relaxed) > 0 {
+                retry.reset();
+            }
+            sleep(retry.next_delay()).await;
         }
     }
 
     /// Runs one session. `running` has the Ready pods by UID.
     async fn session(&self, running: &mut HashMap<String, Running>) -> Result<(), CliError> {
         self.control.register(self.node()?).await.map_err(CliError::new)?;
-        let term = self.lease.borrow().leader.as_ref().map_or(0, |(_, term)| *term);
+        let term = self.term();
         let mut assignments = self.control.assignments().await.map_err(CliError::new)?;
         let mut events = Vec::new();
         while assignments.recv_many(&mut events, BATCH_EVENTS).await > 0 {
@@ -323,8 +366,10 @@ impl Parts {
 
     async fn follow_feed(&self) -> Infallible {
         let servers = self.fleet.server_names.subscribe();
-        let client = FeedClient::new(self.transport.clone(), self.lease.clone(), servers).skipping_objects();
-        let (mut known, mut failures) = (0, 0);
+        let client = FeedClient::new(self.transport.clone(), self.lease.clone(), servers);
+        let client = client.with_contact(self.in_touch.clone()).skipping_objects();
+        let mut retry = Retry::new(&FEED_RECONNECT);
+        let mut known = 0;
         loop {
             if let Ok(mut feed) = client.open(known).await {
                 while let Some(event) = feed.events.recv().await {
@@ -332,35 +377,46 @@ impl Parts {
                     known = revision;
                     feed.applied.send_replace(revision);
                     self.has_feed.store(true, Relaxed);
+                    self.fleet.feed_changes.fetch_add(1, Relaxed);
                 }
             }
-            failures = if self.has_feed.swap(false, Relaxed) { 0 } else { failures + 1 };
-            sleep(RECONNECT.delay(failures, 0.0)).await;
+            if self.has_feed.swap(false, Relaxed) {
+                retry.reset();
+            }
+            sleep(retry.next_delay()).await;
         }
     }
 
     /// Polls the version of the CA certificate, which every pod mounts with its token.
     async fn poll_volumes(&self) -> Infallible {
         let mounted = [(SourceKind::ConfigMap, NAMESPACE.to_owned(), ROOT_CERTIFICATE.to_owned())];
+        sleep(self.control.poll_interval(VOLUMES_EVERY).mul_f64(rand::random())).await;
         loop {
-            sleep(VOLUMES_EVERY).await;
             if self.pods.load(Relaxed) > 0 {
                 let _ = self.control.versions_and_tokens(&mounted).await;
             }
+            sleep(self.control.poll_interval(VOLUMES_EVERY)).await;
         }
     }
 
     async fn report_status(&self) -> Infallible {
+        // Real nodes do not all start within a minute, so their reports are spread evenly.
+        sleep(STATUS_EVERY.mul_f64(rand::random())).await;
         loop {
-            sleep(STATUS_EVERY).await;
             if let Some(status) = self.node().ok().and_then(|node| node.status) {
                 let _ = self.control.node_status(self.transport.node(), status).await;
             }
+            sleep(STATUS_EVERY).await;
         }
     }
 
+    fn term(&self) -> u64 {
+        self.lease.borrow().leader.as_ref().map_or(0, |(_, term)| *term)
+    }
+
     fn node(&self) -> Result<Node, CliError> {
-        Ok(typed_of(&workload::node(self.transport.node(), self.fleet.pods_max, &Timestamp::now().to_string()))?)
+        let now = Timestamp::now().to_string();
+        Ok(typed_of(&workload::node(self.transport.node(), self.index, self.fleet.pods_max, &now))?)
     }
 }
 

@@ -9,6 +9,11 @@ use serde_json::{Value, json};
 const LABEL: &str = "bench-scale";
 /// The first address and the size of the benchmarking range 198.18.0.0/15 (RFC 2544), which is not routed.
 const ADDRESSES: (u32, u32) = (0xC612_0000, 1 << 17);
+/// The image of all pods.
+const IMAGE: &str = "registry.invalid/bench/web";
+/// The number of other images on each node, and in the whole cluster.
+const NODE_IMAGES: u32 = 9;
+const CLUSTER_IMAGES: u32 = 100;
 
 /// The number of replicas of each application.
 pub fn replicas(pods: usize, apps: usize) -> Vec<usize> {
@@ -34,7 +39,7 @@ pub fn is_unready(pod: &Pod) -> bool {
 pub fn deployment(app: usize, replicas: usize) -> Value {
     let name = format!("{LABEL}-{app}");
     let requests = json!({"cpu": "10m", "memory": "16Mi"});
-    let container = json!({"name": "web", "image": "none", "resources": {"requests": requests}});
+    let container = json!({"name": "web", "image": format!("{IMAGE}:1"), "resources": {"requests": requests}});
     json!({
         "apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name},
         "spec": {
@@ -57,7 +62,7 @@ pub fn service(app: usize) -> Value {
 }
 
 /// A Ready node with room for `pods` pods.
-pub fn node(name: &str, pods: usize, now: &str) -> Value {
+pub fn node(name: &str, index: u32, pods: usize, now: &str) -> Value {
     let (cpu, memory) = (format!("{}m", 40 * pods), format!("{}Mi", 64 * pods));
     let amounts = json!({"cpu": cpu, "memory": memory, "pods": pods.to_string()});
     let labels = json!({"kubernetes.io/hostname": name, "kubernetes.io/os": "linux", LABEL: "true"});
@@ -71,8 +76,18 @@ pub fn node(name: &str, pods: usize, now: &str) -> Value {
     json!({
         "apiVersion": "v1", "kind": "Node",
         "metadata": {"name": name, "labels": labels},
-        "status": {"capacity": amounts, "allocatable": amounts, "conditions": conditions},
+        "status": {"capacity": amounts, "allocatable": amounts, "conditions": conditions, "images": images(index)},
     })
+}
+
+/// The images of the node with this index. They differ between nodes, or the leader would plan no warm images.
+fn images(index: u32) -> Vec<Value> {
+    let image = |name: String| {
+        let names = [format!("{name}@sha256:{:064x}", name.len()), format!("{name}:1")];
+        json!({"names": names, "sizeBytes": 50_000_000})
+    };
+    let others = (index..index + NODE_IMAGES).map(|number| format!("{IMAGE}-{}", number % CLUSTER_IMAGES));
+    others.chain([IMAGE.to_owned()]).map(image).collect()
 }
 
 /// The status of the `number`th pod to become Ready.
@@ -85,7 +100,8 @@ pub fn ready(number: u32, now: &str) -> Value {
         "phase": "Running", "startTime": now, "podIP": address, "podIPs": [{"ip": address}], "conditions": conditions,
         "qosClass": "Burstable",
         "containerStatuses": [{
-            "name": "web", "image": "none", "imageID": "", "restartCount": 0, "ready": true, "started": true,
+            "name": "web", "image": format!("{IMAGE}:1"), "imageID": "",
+            "restartCount": 0, "ready": true, "started": true,
             "state": {"running": {"startedAt": now}},
         }],
     })
