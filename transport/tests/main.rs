@@ -13,6 +13,7 @@ mod limits;
 mod messages;
 mod monitors;
 mod peers;
+mod quiet;
 mod readme;
 mod refs;
 mod refs_simulated;
