@@ -24,7 +24,8 @@
 //! an agent that runs replicas, Jobs and StatefulSet pods, fenced and unfenced. The product's own cores make the
 //! decisions, and a model carries them out (see `pods`). No unfenced container may be stopped that Kubernetes would
 //! leave running, no fenced or stateful pod may run twice, and each workload must end up with exactly its pods.
-//! `--outages` replaces the storms with long outages, one at a time.
+//! `--outages` replaces the storms with long outages, one at a time. In one run of two, or with `--resting`, the nodes
+//! behave as in a large cluster: they hold a lease only while they have a fenced pod, and watch each other.
 //!
 //! With `--actors` as well, every machine hosts counters on the real `phalanx_sharding`, as entities and as a
 //! singleton, with the shortest lease. Clients increment them through all machines (see `program`). No key may have two
@@ -118,6 +119,8 @@ const WATCHERS: u64 = 2;
 const ONE_SERVER_ONE_IN: u64 = 4;
 /// There is one workload of each kind per this many machines.
 const MACHINES_PER_KIND: usize = 6;
+/// The same where nodes rest, so that most of them have no fenced pod.
+const MACHINES_PER_KIND_RESTING: usize = 12;
 /// How long clients keep running after the cluster has converged.
 const CALM: Duration = Duration::from_millis(300);
 /// The length of a storm in runs with calm periods.
@@ -280,7 +283,8 @@ async fn populate(world: &Arc<World>, count: u64) -> Result<(), String> {
     run_pods(world).await?;
     program::start_clients(world);
     tokio::spawn(outages::observe(Arc::downgrade(world), nodes.cluster.times));
-    nodes.cluster.set_workloads(KINDS.len() * world.machines().len().div_ceil(MACHINES_PER_KIND));
+    let machines_per_kind = if nodes.cluster.rests { MACHINES_PER_KIND_RESTING } else { MACHINES_PER_KIND };
+    nodes.cluster.set_workloads(KINDS.len() * world.machines().len().div_ceil(machines_per_kind));
     run_pods(world).await
 }
 

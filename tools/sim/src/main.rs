@@ -52,6 +52,9 @@ struct Args {
     /// Run sharded entities and a singleton on all machines, and call them
     #[arg(long, requires = "nodes")]
     actors: bool,
+    /// Let nodes without fenced pods rest, as in a large cluster [default: with --nodes, in one run of two]
+    #[arg(long, requires = "nodes")]
+    resting: bool,
     /// Test real processes instead, in a temporary cluster started by this `phalanx` binary
     #[arg(long, value_name = "PROGRAM", conflicts_with_all = ["hours", "seconds", "calm", "far", "jobs", "transport", "witness", "nodes"])]
     processes: Option<PathBuf>,
@@ -86,6 +89,7 @@ fn main() -> ExitCode {
         outages: args.outages,
         default_times: args.default_times,
         actors: args.actors,
+        resting: args.resting,
         ..Plan::new(seed, Duration::from_secs(seconds))
     };
     let at_once = args.jobs.unwrap_or_else(|| available_parallelism().unwrap_or(NonZeroUsize::MIN));

@@ -23,7 +23,7 @@ use phalanx_controllers::pods::{is_active, is_ready};
 use phalanx_failover::endpoint::{Heard, LeaseEndpoint};
 use phalanx_failover::lease::LeaseTimes;
 use phalanx_store::{ReplicatedStore, ServerId, Store};
-use phalanx_transport::Transport;
+use phalanx_transport::{QuietPeers, Transport};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
@@ -74,6 +74,8 @@ pub struct Cluster {
     pub objects: Mutex<Objects>,
     /// Wakes the leader when members, workloads or proofs change.
     pub changed: watch::Sender<()>,
+    /// See [`Plan::resting`].
+    pub rests: bool,
     workloads: AtomicUsize,
     machines: Mutex<BTreeMap<ServerId, Arc<Machine>>>,
     proven_dead: Mutex<BTreeSet<ServerId>>,
@@ -93,6 +95,7 @@ impl Cluster {
             settings: Mutex::new(times.settings()),
             objects: Mutex::default(),
             changed: watch::Sender::default(),
+            rests: plan.resting,
             workloads: AtomicUsize::new(0),
             machines: Mutex::default(),
             proven_dead: Mutex::default(),
@@ -122,6 +125,23 @@ impl Cluster {
 
     pub fn members(&self) -> Vec<ServerId> {
         self.members.borrow().iter().copied().collect()
+    }
+
+    /// The peers to which a member's connections are quiet.
+    fn quiet_peers(&self, id: ServerId) -> QuietPeers {
+        let servers = self.servers.borrow().clone();
+        match (self.rests, is_node(id)) {
+            (false, _) => QuietPeers::None,
+            (true, true) => QuietPeers::Only(servers),
+            (true, false) => QuietPeers::Except(servers),
+        }
+    }
+
+    /// The nodes before and after a node on a ring. None for a server.
+    fn neighbors(&self, id: ServerId) -> Vec<String> {
+        let ring: Vec<ServerId> = self.members().into_iter().filter(|id| is_node(*id)).collect();
+        let Some(at) = ring.iter().position(|other| *other == id) else { return Vec::new() };
+        [1, ring.len() - 1].map(|steps| name(ring[(at + steps) % ring.len()])).into()
     }
 
     pub fn machine(&self, id: ServerId) -> Arc<Machine> {
@@ -163,7 +183,7 @@ impl Cluster {
         for id in self.members() {
             let (node, machine) = (name(id), self.machine(id));
             if !machine.has_session() {
-                return Some(format!("{node} holds no lease, or has no session"));
+                return Some(format!("{node} has no session, or neither holds its lease nor rests"));
             }
             let (bound, running) = (objects.on(&node).map(|pod| name_of(pod).to_owned()), machine.report().running);
             if bound.collect::<BTreeSet<_>>() != running {
@@ -200,10 +220,14 @@ impl Member {
     /// Starts a member on a new transport. Servers have a store.
     pub fn start(cluster: &Arc<Cluster>, id: ServerId, transport: Transport, store: Option<ReplicatedStore>) -> Member {
         cluster.proven_dead.lock().remove(&id);
+        transport.set_quiet_peers(cluster.quiet_peers(id));
         let heard = store.clone().map(|store| Arc::new(move || store.heard_ago()) as Heard);
         let leases = LeaseEndpoint::start(transport.clone(), LeaseTimes::default(), cluster.servers.subscribe(), heard);
         // Ignore suspends of the real machine, because simulated machines never sleep.
         leases.share_sleep(true);
+        if cluster.rests {
+            leases.set_heartbeat_rate(1);
+        }
         if transport.incarnation() > 1 {
             leases.restarted();
         }
@@ -213,7 +237,7 @@ impl Member {
         let (machine, leases) = (boot.machine.clone(), boot.leases.clone());
         boot.leases.keep(move |_, _| machine.hold_node_lease(Duration::from_millis(leases.left_ms())));
         let mut tasks = JoinSet::new();
-        tasks.spawn(boot.clone().meet_others());
+        tasks.spawn(boot.clone().meet_others(id));
         tasks.spawn(agent::run(boot.clone()));
         if let Some(program) = &cluster.program {
             program.start(&boot, store.clone(), &mut tasks);
@@ -254,11 +278,13 @@ impl Boot {
         }
     }
 
-    /// Keeps the transport's peers in sync with the member list.
-    async fn meet_others(self) {
+    /// Keeps the transport's peers and the watched neighbors in sync with the member list.
+    async fn meet_others(self, me: ServerId) {
         let (mut members, mut known) = (self.cluster.members.subscribe(), BTreeSet::new());
         loop {
             let now = members.borrow_and_update().clone();
+            self.transport.set_quiet_peers(self.cluster.quiet_peers(me));
+            self.leases.watch_neighbors(self.cluster.neighbors(me));
             now.difference(&known).for_each(|id| self.transport.set_peer(name(*id), addr(*id)));
             known.difference(&now).for_each(|id| self.transport.remove_peer(&name(*id)));
             known = now;

@@ -8,6 +8,8 @@ use crate::pods::workloads::Times;
 
 /// With calm periods, one in this many runs has distant servers.
 const FAR_ONE_IN: u64 = 3;
+/// With nodes, they rest in one in this many runs.
+const RESTING_ONE_IN: u64 = 2;
 
 /// The parameters that determine a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,6 +35,9 @@ pub struct Plan {
     pub default_times: bool,
     /// With nodes: all machines host sharded entities and a singleton, and clients call them.
     pub actors: bool,
+    /// With nodes: those without fenced pods rest and watch each other, and their connections to servers are quiet, as
+    /// in a large cluster.
+    pub resting: bool,
 }
 
 impl Plan {
@@ -49,6 +54,7 @@ impl Plan {
             outages: false,
             default_times: false,
             actors: false,
+            resting: false,
         }
     }
 
@@ -62,20 +68,32 @@ impl Plan {
     }
 
     /// Adapts the plan for a batch of runs. With calm periods and no other options, the seed decides whether servers
-    /// are distant.
+    /// are distant. With nodes, it decides whether they rest.
     pub(crate) fn one_of_many(self) -> Plan {
         let is_free = !self.calm.is_zero() && !self.has_transport() && !self.with_witness;
-        // No other part of a run uses this random sequence.
+        // No other part of a run uses these random sequences.
         let is_far = self.far || (is_free && Chance::of(self.seed, 3).below(FAR_ONE_IN) == 0);
-        Plan { far: is_far, ..self }
+        let rests = self.resting || (self.nodes > 0 && Chance::of(self.seed, 7).below(RESTING_ONE_IN) == 0);
+        Plan { far: is_far, resting: rests, ..self }
     }
 }
 
 /// Formats the plan as command-line arguments.
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Plan { seed, faults, calm, far, over_transport, with_witness, nodes, outages, default_times, actors } =
-            self;
+        let Plan {
+            seed,
+            faults,
+            calm,
+            far,
+            over_transport,
+            with_witness,
+            nodes,
+            outages,
+            default_times,
+            actors,
+            resting,
+        } = self;
         write!(f, "--seed {seed} --seconds {}", faults.as_secs())?;
         if !calm.is_zero() {
             write!(f, " --calm {}", calm.as_secs())?;
@@ -90,6 +108,7 @@ impl fmt::Display for Plan {
             (*outages, " --outages"),
             (*default_times, " --default-times"),
             (*actors, " --actors"),
+            (*resting, " --resting"),
         ];
         options.into_iter().filter(|(is_on, _)| *is_on).try_for_each(|(_, option)| f.write_str(option))
     }
@@ -107,8 +126,8 @@ mod tests {
         assert_eq!(plan.to_string(), "--seed 7 --seconds 30 --calm 300 --far --witness");
         let plan = Plan { nodes: 10, ..Plan::new(7, Duration::from_secs(30)) };
         assert_eq!(plan.to_string(), "--seed 7 --seconds 30 --nodes 10");
-        let plan = Plan { outages: true, default_times: true, actors: true, ..plan };
-        assert_eq!(plan.to_string(), "--seed 7 --seconds 30 --nodes 10 --outages --default-times --actors");
+        let plan = Plan { outages: true, default_times: true, actors: true, resting: true, ..plan };
+        assert_eq!(plan.to_string(), "--seed 7 --seconds 30 --nodes 10 --outages --default-times --actors --resting");
     }
 
     #[test]
@@ -121,5 +140,8 @@ mod tests {
             assert_eq!(plan.one_of_many(), plan);
         }
         assert!((0..300).all(|seed| !Plan::new(seed, Duration::ZERO).one_of_many().far));
+
+        let resting = (0..300).filter(|seed| Plan { nodes: 3, ..of(*seed) }.one_of_many().resting).count();
+        assert!((100..200).contains(&resting), "{resting} of 300");
     }
 }

@@ -1,5 +1,5 @@
 //! After the last fault, the cluster converges within a bounded time: every server accepts writes and has the same
-//! state, nodes hold their leases, and each workload runs exactly its pods. The servers then tolerate the loss of their
+//! state, nodes hold their leases or rest, and each workload runs exactly its pods. The servers then tolerate the loss of their
 //! leader.
 
 use std::time::Duration;
@@ -49,7 +49,8 @@ pub async fn lose_leader(world: &World) -> Result<(), String> {
     take_writes(world, "without the leader").await
 }
 
-/// Waits until each machine holds its lease and each workload runs exactly its pods. Does nothing without nodes.
+/// Waits until each machine holds its lease or rests, and each workload runs exactly its pods. Does nothing without
+/// nodes.
 pub async fn run_pods(world: &World) -> Result<(), String> {
     let Some(nodes) = &world.nodes else { return Ok(()) };
     let deadline = Instant::now() + CALM_MAX;

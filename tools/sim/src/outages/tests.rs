@@ -106,6 +106,25 @@ async fn fenced_pods_survive_a_handover_and_an_election_and_others_the_loss_of_t
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_node_rests_once_its_fenced_pods_have_moved_and_until_it_gets_others() {
+    let world = Arc::new(World::new(&Plan { nodes: 2, resting: true, ..Plan::new(1, Duration::ZERO) }).unwrap());
+    crate::found(&world, 1).await.unwrap();
+    crate::populate(&world, 2).await.unwrap();
+    // The first leader allows new nodes a longer silence.
+    sleep(2 * BLINK).await;
+    let holds_lease = || !cluster(&world).machine(VICTIM).node_lease_left().is_zero();
+
+    suffer(&world, Outage::Cut, VICTIM, BLINK).await;
+    sleep(BLINK).await;
+    assert!(!holds_lease());
+
+    let woken = count(&world, "rests ended by a fenced pod");
+    suffer(&world, Outage::Cut, VICTIM + 1, BLINK).await;
+    assert!(holds_lease() && count(&world, "rests ended by a fenced pod") > woken, "{:?}", world.counts());
+    assert_eq!(broken(&world).await, [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_cluster_that_treats_silence_as_death_is_found() {
     let world = world(1).await;
     cluster(&world).settings.lock().evict_after = Duration::ZERO;
@@ -136,6 +155,7 @@ async fn a_lease_that_nobody_granted_is_found() {
 
 #[test]
 fn invariants_hold_in_outages_from_a_seed() {
-    let report = crate::run(Plan { nodes: 2, outages: true, ..Plan::new(1, Duration::from_secs(10)) }).unwrap();
+    let plan = Plan { nodes: 2, outages: true, resting: true, ..Plan::new(1, Duration::from_secs(10)) };
+    let report = crate::run(plan).unwrap();
     assert!(report.broken.is_empty() && report.counts.contains_key("lost nodes"), "{report}");
 }

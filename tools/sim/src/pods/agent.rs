@@ -110,7 +110,7 @@ async fn follow(boot: &Boot) {
                     continue;
                 };
                 boot.machine.assign(&pods, !status.fenced);
-                boot.leases.need(boot.machine.needs_node_lease());
+                rest_or_wake(boot);
                 known = Some(pods);
             }
         };
@@ -121,6 +121,19 @@ async fn follow(boot: &Boot) {
             },
             () = session => {}
         }
+    }
+}
+
+/// Requests the node's lease if a new assignment needs it. Its grant starts the session in which that pod may start.
+fn rest_or_wake(boot: &Boot) {
+    let was_resting = boot.leases.is_resting();
+    let is_needed = boot.machine.needs_node_lease();
+    boot.leases.need(is_needed);
+
+    if boot.leases.is_resting() {
+        boot.machine.rest();
+    } else if was_resting && is_needed {
+        boot.cluster.notes.count("rests ended by a fenced pod");
     }
 }
 

@@ -35,7 +35,8 @@ struct State {
     containers: BTreeMap<String, Container>,
     node_lease: Option<Instant>,
     own_leases: BTreeMap<String, Instant>,
-    /// Whether the agent holds the node's lease and has received assignments since it acquired the lease.
+    /// Whether the agent holds the node's lease and has received assignments since it acquired the lease, or has
+    /// received them while it needs no lease.
     has_session: bool,
 }
 
@@ -94,6 +95,11 @@ impl Machine {
 
     pub fn has_session(&self) -> bool {
         self.state.lock().has_session
+    }
+
+    /// Records that the assignments need no lease, because the node rests.
+    pub fn rest(&self) {
+        self.state.lock().has_session = true;
     }
 
     pub fn end_session(&self) {
