@@ -116,6 +116,10 @@ impl Resting {
     }
 
     pub fn set_watched(&mut self, is_watched: bool) {
+        // Until now, it has renewed at another interval.
+        if is_watched && !self.is_watched {
+            self.spread_steps = SPREAD_STEPS;
+        }
         self.is_watched = is_watched;
     }
 
