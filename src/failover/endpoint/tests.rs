@@ -1,5 +1,7 @@
 //! Leases between real transports on loopback.
 
+mod large;
+
 use super::*;
 use phalanx_security::{Authority, NodeRequest};
 use phalanx_test_support::Poller;
