@@ -50,7 +50,7 @@ fn settle(cluster: &mut Cluster) {
     cluster.elect(0, 1);
     cluster.within(RECOVERY_MS, "all agents rest", |cluster| cluster.all_agents(|agent| agent.leases.is_resting()));
 
-    // The first leader allows each node two seconds after its first renewal, and renewals spread out in three intervals.
+    // The first leader allows each node two seconds after its first renewal. Renewals spread out in three intervals.
     cluster.pass(2_000.max(3 * pace_ms(cluster)));
 }
 

@@ -1,8 +1,8 @@
 //! Machines and their network, in virtual time.
 //!
-//! Each server has its own paused runtime, whose clock jumps ahead by the CPU time of each packet that it reads. It does
-//! nothing else until the other clocks have caught up. So a server that is too slow behaves like a real one: its socket
-//! fills and drops packets, its timers are late, and so are its answers. Agents share a runtime, and their work is free.
+//! Each server has its own paused runtime, whose clock jumps ahead by the CPU time of each packet that it reads. It
+//! does nothing else until the other clocks have caught up. So a server that is too slow behaves like a real one: its
+//! socket fills and drops packets, and its timers and answers are late. Agents share a runtime, and their work is free.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, IoSliceMut};
