@@ -39,8 +39,13 @@ const PODS_MAX: usize = 128;
 /// Keeps [`Watches::answers`] current. Never returns.
 pub(super) async fn run(leases: LeaseEndpoint, watches: Watches) {
     let slices = Mutex::new(SlicesByNode::default());
+    let mut events = watches.endpoint_slices.subscribe();
+    // A node's targets are found only once, so the caches must be complete.
+    while let Some(event) = events.recv().await.filter(|event| !matches!(event, InformerEvent::Resynced)) {
+        slices.lock().follow(&event);
+    }
+
     let index = async {
-        let mut events = watches.endpoint_slices.subscribe();
         while let Some(event) = events.recv().await {
             slices.lock().follow(&event);
         }
@@ -49,15 +54,11 @@ pub(super) async fn run(leases: LeaseEndpoint, watches: Watches) {
 }
 
 async fn probe_overdue(leases: &LeaseEndpoint, watches: &Watches, slices: &Mutex<SlicesByNode>) {
+    watches.pods.informer().synced().await;
+    watches.nodes.informer().synced().await;
+
     let mut probing = StreamMap::new();
     loop {
-        let poll = if probing.is_empty() { IDLE_POLL } else { BUSY_POLL };
-        tokio::select! {
-            () = leases.node_became_overdue() => sleep(GRACE).await,
-            () = sleep(poll) => {}
-            Some(_) = probing.next() => {}
-        }
-
         // A returning node is probed until its return is stored, or its pods would lose their traffic in between.
         let overdue = leases.overdue();
         let is_due = |name: &String| {
@@ -77,6 +78,13 @@ async fn probe_overdue(leases: &LeaseEndpoint, watches: &Watches, slices: &Mutex
             let pods = targets(watches, node, slices.lock().of(node));
             let probes = Probes { node: node.clone(), answers: watches.answers.clone() };
             probing.insert(node.clone(), Box::pin(futures::stream::once(probes.run(pods))));
+        }
+
+        let poll = if probing.is_empty() { IDLE_POLL } else { BUSY_POLL };
+        tokio::select! {
+            () = leases.node_became_overdue() => sleep(GRACE).await,
+            () = sleep(poll) => {}
+            Some(_) = probing.next() => {}
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The long polls by which members learn of changed members and of revoked certificates.
+//! The long polls by which the agents of a large cluster learn of changed members and of revoked certificates.
 //!
 //! ```text
 //!   member ── what I know ──▶ leader, which answers when it knows more, or after HOLD
@@ -14,12 +14,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use phalanx_failover::endpoint::LeaseStatus;
+use phalanx_failover::lease::MESH_NODES_MAX;
 use phalanx_security::fingerprint;
 use phalanx_sys::errors::in_one_line;
 use phalanx_transport::{AskError, Remote, Transport};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 pub use super::departed::Outdated;
 use super::list::MemberList;
@@ -39,7 +40,7 @@ const PAUSE: Duration = Duration::from_secs(2);
 const PAUSE_PER_MEMBER: Duration = Duration::from_millis(2);
 /// The average time between the answers to two members that wait for the same change.
 const ANSWER_SPACING: Duration = Duration::from_micros(200);
-/// The timeout of a poll of an older leader.
+/// The timeout of a poll.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A member's copy of the member list.
@@ -64,10 +65,17 @@ pub enum Ended {
 pub async fn members(transport: &Transport, lease: &watch::Receiver<LeaseStatus>, known: &impl KnownMembers) -> Ended {
     let mut pause = PAUSE;
     loop {
-        sleep(jittered(pause)).await;
+        // A long pause ends with the leader, whose successor may be a server that the list lacks.
+        let before = connected_leader(transport, lease);
+        let until = Instant::now() + jittered(pause);
+        let leader = loop {
+            sleep_until(until.min(Instant::now() + jittered(PAUSE))).await;
+            let Some(leader) = connected_leader(transport, lease) else { return Ended::Lost };
+            if Instant::now() >= until || before.as_ref() != Some(&leader) {
+                break leader;
+            }
+        };
 
-        let leader = lease.borrow().leader.clone();
-        let Some(leader) = leader.filter(|(name, _)| transport.is_connected(name)) else { return Ended::Lost };
         let (count, digest) = known.summary();
         let asked = Instant::now();
 
@@ -80,16 +88,18 @@ pub async fn members(transport: &Transport, lease: &watch::Receiver<LeaseStatus>
             }
             Some(Err(AskError::UnknownMessage { .. })) => return Ended::OlderLeader(leader.0, leader.1),
             Some(Ok(None) | Err(AskError::Remote(_))) => return Ended::Lost,
-            // All members notice a leader change at once, and their sessions are more urgent.
-            Some(Err(_)) | None => longest_pause(count),
+            Some(Err(_)) | None => PAUSE,
         };
     }
 }
 
 /// Passes the leader's revocation cutoffs to `learn`, at first and whenever they change.
+///
+/// A small cluster polls, because a held request makes the transport send all others on its slower, batching path.
 pub async fn revocations(
     transport: &Transport,
     lease: &watch::Receiver<LeaseStatus>,
+    members: impl Fn() -> usize,
     mut learn: impl FnMut(Outdated),
 ) -> Infallible {
     let mut knows = None;
@@ -98,7 +108,7 @@ pub async fn revocations(
         let leader = lease.borrow().leader.clone();
         let news = match &leader {
             None => None,
-            Some((name, _)) if leader == older_leader => {
+            Some((name, _)) if members() <= MESH_NODES_MAX || leader == older_leader => {
                 transport.ask(name, MEMBERSHIP_PATH, &OutdatedRequest, POLL_TIMEOUT).await.ok()
             }
             Some(leader) => match ask_leader(transport, lease, leader, &AwaitOutdated { knows: knows.clone() }).await {
@@ -126,6 +136,11 @@ pub(crate) fn longest_pause(members: usize) -> Duration {
 /// Returns a random time between half of `longest` and all of it.
 pub(crate) fn jittered(longest: Duration) -> Duration {
     longest.mul_f64(rand::random_range(0.5..=1.0))
+}
+
+fn connected_leader(transport: &Transport, lease: &watch::Receiver<LeaseStatus>) -> Option<(String, u64)> {
+    let leader = lease.borrow().leader.clone();
+    leader.filter(|(name, _)| transport.is_connected(name))
 }
 
 /// Sends a request that may be held. Returns `None` if the leader changes first.

@@ -187,7 +187,9 @@ pub(crate) async fn follow_revocations(member: Shared) {
     let (credentials, transport) = (&member.me.credentials, &member.transport);
     let Some(server) = &member.server else {
         let lease = member.leases.status();
-        let following = follow::revocations(transport, &lease, |outdated| credentials.outdate(outdated, transport));
+        let members = member.roster.members();
+        let learn = |outdated| credentials.outdate(outdated, transport);
+        let following = follow::revocations(transport, &lease, || members.borrow().len(), learn);
         let pruning = async {
             loop {
                 tokio::time::sleep(POLL_INTERVAL).await;

@@ -185,13 +185,16 @@ impl RemoteControlPlane {
         let body = typed_text(request).map_err(|e| ControlPlaneError(e.to_string()))?;
         let call = SessionCall { body: ByteBuf::from(body) };
         let mut last = "the cluster has no leader".to_owned();
-        let attempt_ms = if matches!(request, Request::Register { .. }) { REGISTER_ATTEMPT_MS } else { ATTEMPT_MS };
         let mut failures = 0;
         loop {
             let leader = self.leader();
             if let Some((name, _)) = &leader {
-                let within = Duration::from_millis(attempt_ms);
-                let asked = match self.relay(name) {
+                let relay = self.relay(name);
+                // Without a connection the attempt only waits for one, while a relay may have become available.
+                let may_queue = matches!(request, Request::Register { .. })
+                    && (relay.is_some() || self.transport.is_connected(name));
+                let within = Duration::from_millis(if may_queue { REGISTER_ATTEMPT_MS } else { ATTEMPT_MS });
+                let asked = match relay {
                     None => self.transport.ask(name, SESSION_PATH, &call, within).boxed(),
                     Some(server) => {
                         let call = Relayed { node: None, body: call.body.clone() };

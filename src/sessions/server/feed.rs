@@ -13,6 +13,7 @@
 //! `phalanx-cluster` creates one per server.
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::{BoxFuture, WeakShared};
@@ -52,6 +53,8 @@ pub struct FeedServer {
     servers: watch::Receiver<Vec<String>>,
     holders: Holders,
     surveys: Arc<Pacer>,
+    /// The highest revision that a withdrawal has waited for.
+    needed: Arc<AtomicU64>,
     /// It runs for as long as a request waits for it.
     confirmation: Arc<Mutex<Option<WeakShared<Confirmation>>>>,
 }
@@ -87,6 +90,7 @@ impl FeedServer {
             servers,
             holders,
             surveys: Arc::default(),
+            needed: Arc::default(),
             confirmation: Arc::default(),
         };
 
@@ -127,10 +131,11 @@ impl FeedServer {
     /// Waits until no node that holds its lease sends traffic to a pod.
     async fn withdrawn(&self, uid: &str) {
         let revision = self.hub.unready(uid).await;
+        self.needed.fetch_max(revision, Ordering::SeqCst);
         while self.confirmation().await < revision {}
     }
 
-    /// Joins the confirmation in progress, or starts one for the latest revision.
+    /// Joins the confirmation in progress, or starts one for all withdrawals so far.
     fn confirmation(&self) -> Confirmation {
         let mut current = self.confirmation.lock();
         if let Some(running) = current.as_ref().and_then(WeakShared::upgrade).filter(|of| of.peek().is_none()) {
@@ -139,7 +144,7 @@ impl FeedServer {
 
         let server = self.clone();
         let confirmation = async move {
-            let revision = server.hub.seen();
+            let revision = server.needed.load(Ordering::SeqCst);
             server.gather(revision, &mut BTreeSet::new()).await;
             revision
         };
@@ -150,6 +155,9 @@ impl FeedServer {
 
     /// Collects the nodes that have applied a revision, whichever server they use, until they include all lease holders.
     async fn gather(&self, revision: u64, applied: &mut BTreeSet<String>) {
+        // An answer that is late for one survey counts for the next, so that a silent server delays no other.
+        let mut asked = BTreeSet::new();
+        let mut answers = FuturesUnordered::new();
         loop {
             self.surveys.admit(Duration::ZERO).await;
             let mut missing = (self.holders)();
@@ -158,8 +166,12 @@ impl FeedServer {
 
             let within = cost.max(SURVEY_MIN);
             let ends_at = Instant::now() + within;
-            let mut answers = self.survey(revision, within);
-            while let Some(nodes) = answers.next().await {
+            for server in self.surveyed().into_iter().filter(|server| asked.insert(server.clone())) {
+                answers.push(self.ask(server, revision, within));
+            }
+
+            while let Ok(Some((server, nodes))) = timeout_at(ends_at, answers.next()).await {
+                asked.remove(&server);
                 applied.extend(nodes);
                 missing.retain(|node| !applied.contains(node));
                 if missing.is_empty() {
@@ -171,18 +183,23 @@ impl FeedServer {
         }
     }
 
-    /// Asks all servers which of their subscribers have applied a revision.
-    fn survey(&self, revision: u64, within: Duration) -> FuturesUnordered<BoxFuture<'_, Vec<String>>> {
-        let question = AppliedBy { revision, within_ms: within.as_millis() as u64 };
-        let answers = FuturesUnordered::from_iter([self.hub.applied(revision, Instant::now() + within).boxed()]);
-        for server in self.servers.borrow().iter().filter(|server| ***server != **self.transport.node()) {
-            // The subscribers of a server that is gone have moved to another one, or will.
-            if self.transport.is_connected(server) {
-                let answer = self.transport.ask(server, FEED_PATH, &question, within + ANSWER_LATENCY);
-                answers.push(answer.map(Result::unwrap_or_default).boxed());
-            }
-        }
-        answers
+    /// This server and the connected ones. The subscribers of a server that is gone have moved to another one, or will.
+    fn surveyed(&self) -> Vec<String> {
+        let mut servers = self.servers.borrow().clone();
+        servers.retain(|server| self.transport.is_connected(server));
+        servers.push(self.transport.node().to_string());
+        servers
+    }
+
+    /// Asks a server which of its subscribers have applied a revision. Returns its name with them.
+    async fn ask(&self, server: String, revision: u64, within: Duration) -> (String, Vec<String>) {
+        let nodes = if *server == **self.transport.node() {
+            self.hub.applied(revision, Instant::now() + within).await
+        } else {
+            let question = AppliedBy { revision, within_ms: within.as_millis() as u64 };
+            self.transport.ask(&server, FEED_PATH, &question, within + ANSWER_LATENCY).await.unwrap_or_default()
+        };
+        (server, nodes)
     }
 }
 

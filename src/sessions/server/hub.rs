@@ -64,6 +64,8 @@ struct Shared {
     revision: watch::Sender<u64>,
     /// There is something to send, or the subscriptions have ended.
     published: watch::Sender<()>,
+    /// The ready pods may have changed, or the cache has been loaded.
+    counted: watch::Sender<()>,
     /// All subscribers have applied the whole journal.
     settled: watch::Sender<()>,
 }
@@ -207,7 +209,7 @@ impl Hub {
 
     /// Waits until a pod is no longer a ready endpoint, or is a terminating one. Returns a revision at which that holds.
     pub async fn unready(&self, uid: &str) -> u64 {
-        self.until(&self.shared.published, |state| state.revision > 0 && !state.ready.contains_key(uid)).await;
+        self.until(&self.shared.counted, |state| state.revision > 0 && !state.ready.contains_key(uid)).await;
         self.seen()
     }
 
@@ -216,10 +218,19 @@ impl Hub {
         self.shared.state.lock().seen
     }
 
-    /// The subscribers that have applied a revision. Returns when all are up to date, or at the deadline.
+    /// The subscribers that have applied a revision. Returns when all have, or at the deadline.
     pub async fn applied(&self, revision: u64, deadline: Instant) -> Vec<String> {
         if self.reached(revision, deadline).await {
-            let _ = timeout_at(deadline, self.until(&self.shared.settled, State::is_settled)).await;
+            // While changes keep coming, the subscribers are never all up to date at once.
+            let polling = async {
+                while !self.shared.state.lock().have_all_applied(revision) {
+                    sleep(Duration::from_millis(POLL_MS)).await;
+                }
+            };
+            tokio::select! {
+                () = self.until(&self.shared.settled, State::is_settled) => {}
+                _ = timeout_at(deadline, polling) => {}
+            }
         }
 
         let state = self.shared.state.lock();
@@ -263,6 +274,7 @@ impl Shared {
         state.seen = state.seen.max(revision);
         if row.kind == "EndpointSlice" {
             state.count_ready(&key, ready);
+            self.counted.send_replace(());
         }
         Ok(Some(Update { revision, key, frame }))
     }
@@ -280,6 +292,10 @@ impl State {
 
     fn is_settled(&self) -> bool {
         self.followers_current == self.followers.len()
+    }
+
+    fn have_all_applied(&self, revision: u64) -> bool {
+        self.followers.values().all(|follower| self.applied(follower) >= revision)
     }
 
     /// A subscriber that has applied the last batch is up to date, whatever else was written since.
@@ -406,6 +422,7 @@ async fn follow(registry: &Registry, shared: &Shared) -> Result<std::convert::In
                     if published.replace(state.head()) != Some(state.head()) {
                         round_at = Instant::now() + state.pause();
                         shared.published.send_replace(());
+                        shared.counted.send_replace(());
                     }
                     shared.revision.send_if_modified(|old| std::mem::replace(old, state.revision) != state.revision);
                 }

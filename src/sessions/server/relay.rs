@@ -16,6 +16,8 @@ use crate::session::{RELAY_PATH, Relayed, RelayedStream};
 
 /// How long the leader may take to answer: the agent's longest timeout. An agent that gives up earlier cancels the call.
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
+/// The same without a connection to the leader. The agent then tries another server.
+const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 
 /// What a server needs to decide where a relayed request goes.
 #[derive(Clone)]
@@ -66,7 +68,8 @@ pub fn serve(
                 Route::Serve(node) => relay.sessions.answer(&node, &body).await,
                 Route::Forward(leader) => {
                     let call = Relayed { node: Some(peer.node.to_string()), body };
-                    let answer = relay.transport.ask(&leader, RELAY_PATH, &call, ANSWER_WITHIN);
+                    let within = if relay.transport.is_connected(&leader) { ANSWER_WITHIN } else { CONNECT_WITHIN };
+                    let answer = relay.transport.ask(&leader, RELAY_PATH, &call, within);
                     answer.await.map_err(|error| error.to_string())
                 }
             }

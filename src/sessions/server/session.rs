@@ -21,6 +21,7 @@ use phalanx_transport::{SendStream, Transport};
 use serde::Serialize;
 use serde_bytes::ByteBuf;
 use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::time::Instant;
 use tokio_util::codec::{FramedWrite, LengthDelimitedCodec};
 
 use self::registration::Due;
@@ -42,6 +43,7 @@ use phalanx_objects::{
 };
 use phalanx_pods::is_active;
 use phalanx_pods::{is_given_up, must_run_once};
+use phalanx_store::Consistency;
 
 /// How often a write is attempted when it conflicts with another.
 pub(super) const WRITE_TRIES: usize = 8;
@@ -91,6 +93,8 @@ pub struct SessionServer {
     updates: Turns,
     /// Separate, because a creation may wait for a webhook whose pod is on a known node.
     creations: Turns,
+    /// When the last successful linearizable read of [`SessionServer::confirm`] began. Locked during the next.
+    confirmed_at: Arc<tokio::sync::Mutex<Option<Instant>>>,
 }
 
 /// Limits concurrent registrations.
@@ -169,11 +173,28 @@ impl SessionServer {
         }
 
         // Do not keep the desk: dropping it must end the stream.
-        let Ok(events) = tokio::time::timeout(OPEN_DEADLINE, desk.open(node)).await else { return };
+        let opening = async {
+            self.confirm(&desk).await?;
+            Some(desk.open(node).await)
+        };
+        let Ok(Some(events)) = tokio::time::timeout(OPEN_DEADLINE, opening).await else { return };
         drop(desk);
         if let Err(error) = stream(events, send).await {
             tracing::debug!(node, %error, "a session ended");
         }
+    }
+
+    /// Returns `None` unless a quorum still follows this leader. A deposed one keeps its desk for a moment, and its
+    /// snapshot would stop the pods that its successor has assigned. Concurrent calls share one read.
+    async fn confirm(&self, desk: &Desk) -> Option<()> {
+        let called_at = Instant::now();
+        let mut confirmed_at = self.confirmed_at.lock().await;
+        if confirmed_at.is_none_or(|at| at <= called_at) {
+            let begun_at = Instant::now();
+            desk.registry.store().get(SESSION_PATH, Consistency::Linearizable).await.ok()?;
+            *confirmed_at = Some(begun_at);
+        }
+        desk.leads().ok()
     }
 
     /// Starts serving sessions, because this server leads.
@@ -623,6 +644,21 @@ mod tests {
         let is_written: Vec<bool> = versions.windows(2).map(|pair| pair[0] != pair[1]).collect();
         assert_eq!(is_written, [false, true, true]);
         store.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn only_the_current_leader_may_open_a_session() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = store_of_one(dir.path()).await.unwrap();
+        let registry = Registry::new(Kinds::builtin(), Arc::new(store.clone()));
+        let term = registry.store().leadership().wait_for(|office| office.in_office).await.unwrap().term;
+        let current = Desk { term, ..desk(&registry, &watch::Sender::new(true)) };
+        let server = SessionServer::default();
+
+        assert_eq!(server.confirm(&current).await, Some(()));
+        assert_eq!(server.confirm(&Desk { term: term - 1, ..current.clone() }).await, None);
+        store.shutdown().await;
+        assert_eq!(server.confirm(&current).await, None);
     }
 
     #[tokio::test(flavor = "multi_thread")]

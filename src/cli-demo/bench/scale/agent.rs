@@ -238,7 +238,7 @@ impl Parts {
     async fn run(self: Arc<Self>) {
         tokio::select! {
             never = self.follow_members() => match never {},
-            never = follow::revocations(&self.transport, &self.lease, drop) => match never {},
+            never = follow::revocations(&self.transport, &self.lease, || self.fleet.members.count(), drop) => match never {},
             never = self.keep_session() => match never {},
             never = self.follow_feed() => match never {},
             never = self.poll_volumes() => match never {},

@@ -8,8 +8,8 @@ use phalanx_actors::{Message, Ref};
 use phalanx_failover::endpoint::LeaseEndpoint;
 use phalanx_failover::lease::MESH_NODES_MAX;
 use phalanx_security::join::MemberRecord;
-use phalanx_store::{Consistency, Store, prefix_end};
-use tokio::time::sleep;
+use phalanx_store::{Consistency, KeyValue, Store, Watch, prefix_end};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Leadership;
 use super::refresh::HELLO_RETRY;
@@ -54,23 +54,32 @@ pub(super) async fn follow(
             if leadership.send(Learned { departed: departed.into_iter().collect() }).await.is_err() {
                 return;
             }
-            if !pause.is_zero() {
-                sleep(pause).await;
-            }
-
-            // One read covers every change so far.
-            let mut change = watch.next().await;
-            while let Some(Ok(_)) = change
-                && let Some(next) = watch.try_next()
-            {
-                change = Some(next);
-            }
-            if !matches!(change, Some(Ok(_))) {
+            if !await_changes(&mut watch, Instant::now() + pause).await {
                 break;
             }
         }
         sleep(HELLO_RETRY).await;
     }
+}
+
+/// Waits for a change, and takes all further ones until `until`, because one read covers them. A change of a voter ends
+/// the wait, since permissions depend on it. Returns false if the watch has ended.
+async fn await_changes(watch: &mut Watch, mut until: Instant) -> bool {
+    let mut next = watch.next().await;
+    while let Some(Ok(batch)) = next {
+        let mut records = batch.events.iter().flat_map(|event| event.prev.iter().chain([&event.kv]));
+        if records.any(is_voter) {
+            until = Instant::now();
+        }
+
+        let Ok(later) = timeout_at(until, watch.next()).await else { return true };
+        next = later;
+    }
+    false
+}
+
+fn is_voter(record: &KeyValue) -> bool {
+    serde_json::from_slice::<MemberRecord>(&record.value).is_ok_and(|member| member.raft_id().is_some())
 }
 
 /// Returns the current members, with a linearizable read. A lagging store could return an old list without the servers
@@ -81,5 +90,26 @@ async fn present(membership: &Membership) -> Vec<MemberRecord> {
             Ok(members) if !members.is_empty() => return members,
             _ => sleep(HELLO_RETRY).await,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use phalanx_store::{Txn, store_of_one};
+
+    use super::*;
+    use crate::membership::encoded;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_new_witness_ends_the_pause() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = store_of_one(dir.path()).await.unwrap();
+        let mut watch = store.watch(MEMBERS_PREFIX.into(), prefix_end(MEMBERS_PREFIX), 0).unwrap();
+        let witness = MemberRecord { witness_id: Some(1), ..MemberRecord::default() };
+        store.txn(Txn::put(format!("{MEMBERS_PREFIX}w"), encoded(&witness))).await.unwrap();
+
+        let waiting = await_changes(&mut watch, Instant::now() + Duration::from_secs(3_600));
+        assert_eq!(tokio::time::timeout(Duration::from_secs(60), waiting).await, Ok(true));
+        store.shutdown().await;
     }
 }

@@ -53,7 +53,8 @@ impl Refresh {
         let Some(leader) = leader.filter(|(name, _)| is_enough && self.transport.is_connected(name)) else {
             return self.hello(ctx);
         };
-        if self.older_leader.as_ref() != Some(&leader) {
+        // Servers are few, and a held request would slow down the requests that they forward to the leader.
+        if self.me.server_id.is_none() && self.older_leader.as_ref() != Some(&leader) {
             return self.follow(ctx);
         }
 

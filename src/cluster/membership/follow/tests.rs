@@ -1,11 +1,12 @@
 use futures::future::try_join_all;
-use phalanx_security::join::{JoinRequest, MemberRecord, join};
+use phalanx_security::join::{JoinRequest, MemberRecord, Returning, join_by};
 use phalanx_security::renewal::now_s;
 use phalanx_security::{JoinToken, NodeRequest, TokenRole};
 use phalanx_store::{Store, Txn};
 use tokio::sync::mpsc;
 
 use super::super::member_key;
+use super::super::roster::Hello;
 use super::*;
 use crate::pki::renewal::tests::{World, eventually, token};
 
@@ -26,8 +27,11 @@ async fn a_wave_of_joins_has_no_conflicts_and_reaches_an_agent() {
     };
 
     let requests: Vec<JoinRequest> = (0..70).map(request).collect();
-    for wave in requests.chunks(14) {
-        for joined in try_join_all(wave.iter().map(|request| join(&token, request))).await.unwrap() {
+    let clock = world.clock();
+    let returning = Returning::default();
+    for wave in requests.chunks(35) {
+        let joins = wave.iter().map(|request| join_by(&token, request, &returning, &clock));
+        for joined in try_join_all(joins).await.unwrap() {
             assert!(joined.members.contains(&joined.member));
         }
     }
@@ -35,11 +39,13 @@ async fn a_wave_of_joins_has_no_conflicts_and_reaches_an_agent() {
     let w1 = world.start("w1", TokenRole::Agent, Some(&text)).await.unwrap();
     assert_eq!(w1.record().index, 72, "each join has taken one index");
 
-    // From here on, only the long poll can tell the agent of a change.
     let server = n1.shared().as_server().unwrap();
     let own = server.membership();
     eventually("its address is stored", || async { own.member("w1").await.unwrap().as_ref() == Some(w1.record()) })
         .await;
+
+    // From here on, only the long poll can tell the agent of a change.
+    n1.shared().transport.serve(MEMBERSHIP_PATH, |_, _: Hello| std::future::ready(Ok(None)));
     server.store.txn(Txn::delete(member_key("m0"))).await.unwrap();
 
     let members = w1.shared().roster.members();
@@ -90,7 +96,7 @@ async fn revocations_arrive_from_a_current_and_from_an_older_leader() {
 
     let (learn, mut learned) = mpsc::channel(1);
     tokio::select! {
-        never = revocations(transport, &lease, |outdated| drop(learn.try_send(outdated))) => match never {},
+        never = revocations(transport, &lease, || usize::MAX, |outdated| drop(learn.try_send(outdated))) => match never {},
         outdated = learned.recv() => assert_eq!(outdated, Some(revoked)),
     }
     assert_eq!(members(transport, &lease, &Unknown).await, Ended::OlderLeader("n1".to_owned(), 1));

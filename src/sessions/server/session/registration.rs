@@ -41,7 +41,7 @@ impl Desk {
     }
 
     /// Compares an accepted description with the Node. A leader's replica has every acknowledged write, and a deposed
-    /// leader's answer is harmless, because the node then registers with the next one.
+    /// leader's answer is harmless, because it opens no session.
     pub(super) fn due(&self, name: &str, wanted: &Node) -> Due {
         let Some(mut known) = self.registry.api::<Node>().get_at_once(None, name) else { return Due::Creation };
         let known_status = known.status.take().unwrap_or_default();
