@@ -205,7 +205,16 @@ impl Scope {
 /// The scheduler and the controllers, as children of one term's `control` supervisor, and their watches. Everything
 /// stops when these children are stopped and dropped.
 pub fn control_children(deps: &ControlDeps) -> (Vec<ChildSpec>, Watches) {
-    let watches = Watches::start(&deps.registry, &deps.runtime);
+    children_with(Watches::start(&deps.registry, &deps.runtime), deps)
+}
+
+/// Like [`control_children`], but the watches have [lean](watches::Hub::lean_pods) pods. Servers use this.
+pub fn lean_control_children(deps: &ControlDeps) -> (Vec<ChildSpec>, Watches) {
+    let pods = watches::Hub::lean_pods(&deps.registry, &deps.runtime);
+    children_with(Watches::with_pods(pods, &deps.registry, &deps.runtime), deps)
+}
+
+fn children_with(watches: Watches, deps: &ControlDeps) -> (Vec<ChildSpec>, Watches) {
     let (pods, nodes, claims) = (watches.pods.clone(), watches.nodes.clone(), watches.claims.clone());
     let (volumes, classes) = (watches.volumes.clone(), watches.classes.clone());
     let (csi_drivers, csi_nodes) = (watches.csi_drivers.clone(), watches.csi_nodes.clone());

@@ -91,7 +91,7 @@ impl Cluster {
             profiles: Vec::new(),
             fault,
         };
-        let (children, watches) = control_children(&deps);
+        let (children, watches) = lean_control_children(&deps);
         let system = System::builder("n1").build().unwrap();
         let control =
             children.into_iter().fold(SupervisorSpec::new("control", Strategy::RestForOne), SupervisorSpec::child);
@@ -113,7 +113,7 @@ impl Cluster {
             profiles: Vec::new(),
             fault: None,
         };
-        let (children, watches) = control_children(&deps);
+        let (children, watches) = lean_control_children(&deps);
         let control =
             children.into_iter().fold(SupervisorSpec::new("control", Strategy::RestForOne), SupervisorSpec::child);
         self.system.start(control).await.unwrap();

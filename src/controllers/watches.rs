@@ -47,7 +47,7 @@ const BATCH_EVENTS: usize = 256;
 /// watched on demand, through [`Watches::of`].
 #[derive(Clone)]
 pub struct Watches {
-    /// See [`Hub::lean_pods`] for what they lack.
+    /// On a server, these are [lean](Hub::lean_pods).
     pub pods: Hub<Pod>,
     pub nodes: Hub<Node>,
     pub replica_sets: Hub<ReplicaSet>,
@@ -117,8 +117,12 @@ struct Others {
 impl Watches {
     /// Starts to watch, on `runtime`.
     pub fn start(registry: &Registry, runtime: &Handle) -> Watches {
+        Watches::with_pods(Hub::start(registry, runtime), registry, runtime)
+    }
+
+    pub(crate) fn with_pods(pods: Hub<Pod>, registry: &Registry, runtime: &Handle) -> Watches {
         Watches {
-            pods: Hub::lean_pods(registry, runtime),
+            pods,
             nodes: Hub::start(registry, runtime),
             replica_sets: Hub::start(registry, runtime),
             deployments: Hub::start(registry, runtime),
@@ -175,7 +179,16 @@ impl Watches {
 
 /// The kinds that a follower preloads: those with many objects that are watched here without a selector.
 pub fn read_ahead() -> ReadAhead {
-    let workloads = ReadAhead::default().and_lean_pods().and::<ReplicaSet>().and::<Deployment>().and::<Job>();
+    with_other_kinds(ReadAhead::default().and::<Pod>())
+}
+
+/// Like [`read_ahead`], for [`lean_control_children`](crate::lean_control_children).
+pub fn lean_read_ahead() -> ReadAhead {
+    with_other_kinds(ReadAhead::default().and_lean_pods())
+}
+
+fn with_other_kinds(pods: ReadAhead) -> ReadAhead {
+    let workloads = pods.and::<ReplicaSet>().and::<Deployment>().and::<Job>();
     let workloads = workloads.and::<StatefulSet>().and::<ControllerRevision>().and::<Node>().and::<Namespace>();
     let services = workloads.and::<Service>().and::<EndpointSlice>().and::<ServiceAccount>();
     services.and::<PersistentVolumeClaim>().and::<PersistentVolume>()

@@ -18,9 +18,7 @@ use super::volumes::VolumeView;
 /// The controllers that replace a pod on another node.
 const REPLICATED: [&str; 3] = ["ReplicaSet", "StatefulSet", "ReplicationController"];
 /// The number of nodes that are tried for one workload, if the better ones decline.
-const TRIES_MAX: usize = 4;
-/// The maximum number of workloads that get a prediction, because each takes a scan of all nodes.
-const WORKLOADS_MAX: usize = 10_000;
+pub const TRIES_MAX: usize = 4;
 
 /// For each node, the full names of the images to keep warm, each with a node that runs it.
 pub type Plan = BTreeMap<String, BTreeMap<String, String>>;
@@ -32,7 +30,7 @@ pub struct Successors {
     pub volumes: VolumeView,
     snapshot: Snapshot,
     nodes: BTreeMap<String, Arc<Node>>,
-    /// The first running pod by name, by the UID of its controller.
+    /// One running pod, by the UID of its controller.
     workloads: BTreeMap<String, Arc<Pod>>,
 }
 
@@ -54,10 +52,13 @@ impl Successors {
 
     /// Accounts for a pod.
     pub fn add(&mut self, pod: Pod) {
-        self.add_shared(Arc::new(pod));
+        self.snapshot.upsert_pod(&pod);
+        if let Some(owner) = workload_of(&pod).map(str::to_owned) {
+            self.workloads.entry(owner).or_insert_with(|| Arc::new(pod));
+        }
     }
 
-    /// Like [`Successors::add`], for a cached pod. The order of the pods does not matter.
+    /// Like [`Successors::add`], for a cached pod. The first pod by name stands for its workload, in any order.
     pub fn add_shared(&mut self, pod: Arc<Pod>) {
         self.snapshot.upsert_pod(&pod);
 
@@ -68,9 +69,14 @@ impl Successors {
     }
 
     /// Returns the plan. `declines` gets a node and an image, and returns whether the node cannot keep it warm.
-    pub fn plan(mut self, declines: impl Fn(&str, &str) -> bool) -> Plan {
+    pub fn plan(self, declines: impl Fn(&str, &str) -> bool) -> Plan {
+        self.plan_at_most(usize::MAX, declines)
+    }
+
+    /// Like [`Successors::plan`], for a limited number of workloads.
+    pub fn plan_at_most(mut self, workloads_max: usize, declines: impl Fn(&str, &str) -> bool) -> Plan {
         let mut plan = Plan::new();
-        for pod in std::mem::take(&mut self.workloads).into_values().take(WORKLOADS_MAX) {
+        for pod in std::mem::take(&mut self.workloads).into_values().take(workloads_max) {
             let Some(spec) = &pod.spec else { continue };
             let Some(from) = &spec.node_name else { continue };
             let containers = spec.init_containers.iter().flatten().chain(&spec.containers);

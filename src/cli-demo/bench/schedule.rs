@@ -25,7 +25,7 @@ use phalanx_cli_base::error::print;
 use phalanx_cli_base::interrupts::Interrupts;
 use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::{CliError, Global, text};
-use phalanx_controllers::{ControlDeps, control_children};
+use phalanx_controllers::{ControlDeps, lean_control_children};
 use phalanx_objects::{ApiObject, Recorder, Registry, WriteOptions};
 use phalanx_scheduler::core::Snapshot;
 use phalanx_store::{Consistency, KeyValue, RangeRequest, ReplicatedStore, Store, Watch, prefix_end, store_of_one};
@@ -219,7 +219,7 @@ impl Bed {
         let (mut bound, mut watch) = (Bound::new(pods), None);
         self.follow(&mut watch, &mut bound).await?;
         let start = Start::now();
-        let (children, _watches) = control_children(&deps);
+        let (children, _watches) = lean_control_children(&deps);
         // The first child is the scheduler, which needs none of the others.
         let control = children.into_iter().take(1);
         let control = control.fold(SupervisorSpec::new("control", Strategy::RestForOne), SupervisorSpec::child);

@@ -19,8 +19,8 @@ use phalanx_api::typed_of;
 use phalanx_cli_base::columns::align;
 use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::{CliError, Global, text};
-use phalanx_controllers::control_children;
-use phalanx_controllers::watches::{Watches, read_ahead};
+use phalanx_controllers::lean_control_children;
+use phalanx_controllers::watches::{Watches, lean_read_ahead};
 use phalanx_objects::{DeleteOptions, ListOptions, ReadAhead, TypedEvent, TypedWatch, WatchOptions, WriteOptions};
 use serde_json::{Map, Value, json};
 
@@ -70,7 +70,7 @@ async fn measure(bed: &Bed, args: TakeoverArgs, progress: &Progress) -> Result<V
     progress.set("Starting with empty caches");
     let cold = take_over(bed, "cold", ReadAhead::default(), &applications).await?;
     progress.set("Warming the caches");
-    let ahead = read_ahead();
+    let ahead = lean_read_ahead();
     ahead.read(&bed.registry).await;
     progress.set("Starting with warm caches");
     let warm = take_over(bed, "warm", ahead, &applications).await?;
@@ -119,7 +119,7 @@ async fn take_over(bed: &Bed, what: &'static str, ahead: ReadAhead, applications
 
     let deps = control_deps(bed.registry.clone().with_read_ahead(ahead));
     let start = Instant::now();
-    let (children, watches) = control_children(&deps);
+    let (children, watches) = lean_control_children(&deps);
     let control = children.into_iter().fold(SupervisorSpec::new(what, Strategy::RestForOne), SupervisorSpec::child);
     let control = bed.system.start(control).await.map_err(CliError::new)?;
     let (mut bound, mut replaced) = (None, None);

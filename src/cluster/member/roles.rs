@@ -32,7 +32,7 @@ use crate::membership::roster::{Roster, is_among};
 use crate::membership::{MembershipError, deleted};
 use phalanx_controllers::autoscaler::Meter;
 use phalanx_controllers::watches::{self, Watches};
-use phalanx_controllers::{ControlDeps, Profile, control_children};
+use phalanx_controllers::{ControlDeps, Profile, lean_control_children};
 use phalanx_failover::endpoint::{LeaseEndpoint, NodeEvent};
 use phalanx_failover::lost_nodes::Marks;
 pub use phalanx_local::layout::api_address;
@@ -246,7 +246,7 @@ impl Leadership {
             self.leases.follow(&leader.name, office.term);
         }
         if self.ahead.is_none() {
-            let ahead = watches::read_ahead();
+            let ahead = watches::lean_read_ahead();
             let server = self.server.clone();
             let follow = ahead.clone().follow(server.registry());
             let reading = spawn_linked(&self.runtime, async move {
@@ -362,7 +362,7 @@ impl Leadership {
             // Not tied to the term, so that events can still be recorded after a leader change.
             Recorder::start(self.server.registry())
         };
-        let (children, watches) = control_children(&ControlDeps {
+        let (children, watches) = lean_control_children(&ControlDeps {
             registry: registry.clone(),
             recorder: recorder.clone(),
             runtime: runtime.clone(),

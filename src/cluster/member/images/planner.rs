@@ -16,11 +16,11 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use phalanx_actors::ChildSpec;
-use phalanx_api::meta::WARM_PREFIX;
 use phalanx_controllers::watches::{Hub, Watches};
 use phalanx_image::warm::Wanted;
 use phalanx_objects::{ApiObject, InformerEvent};
-use phalanx_scheduler::successors::{Plan, Successors, node_matters, pod_matters};
+use phalanx_scheduler::successors::{Plan, Successors, TRIES_MAX, node_matters, pod_matters};
+use phalanx_transport::AskError;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
@@ -35,12 +35,17 @@ use crate::member::tree::task;
 const ROUND: Duration = Duration::from_secs(5);
 /// In a large cluster, the pause between two plans is this multiple of the time that planning took.
 const PLAN_PAUSE_FACTOR: u32 = 100;
-/// How long a node is not asked for an image that it has declined.
+/// The maximum number of workloads that get a prediction, because each takes a scan of all nodes.
+const WORKLOADS_MAX: usize = 10_000;
+/// The shortest time for which a node is not asked for an image that it has declined.
 const DECLINED_FOR: Duration = Duration::from_secs(60);
 /// The maximum number of changed lists that are sent in one round.
 const CHANGED_MAX: usize = 500;
-/// The maximum number of unchanged lists that are sent in one round.
-const REPEATS_MAX: usize = 50;
+/// The number of unchanged lists that are sent in one round, unless [`CYCLE_ROUNDS_MAX`] needs more.
+const REPEATS_MIN: usize = 50;
+/// Each list is repeated within this many rounds. A restarted node has no list, and removes its warm images after four
+/// to five minutes.
+const CYCLE_ROUNDS_MAX: usize = 30;
 
 /// The names of images, each with a node that runs it.
 type Images = BTreeMap<String, String>;
@@ -102,6 +107,7 @@ fn follow<'a, K: ApiObject>(
 async fn lead(link: &Link, watches: &Weak<Watches>, is_stale: &AtomicBool, published: &watch::Sender<Plan>) {
     let mut lists = Lists::default();
     let mut next_plan = Instant::now();
+    let mut plan_pause = Duration::ZERO;
     while watches.strong_count() > 0 {
         let begun = Instant::now();
         if begun >= next_plan && is_stale.swap(false, Ordering::Relaxed) {
@@ -110,15 +116,21 @@ async fn lead(link: &Link, watches: &Weak<Watches>, is_stale: &AtomicBool, publi
             if let Ok(Some(plan)) = spawn_blocking(move || plan(&watches, &declined)).await {
                 published.send_replace(plan);
             }
-            next_plan = begun + begun.elapsed() * PLAN_PAUSE_FACTOR;
+            plan_pause = begun.elapsed() * PLAN_PAUSE_FACTOR;
+            next_plan = begun + plan_pause;
         }
 
         let due = lists.due(&published.borrow());
-        let declined = join_all(due.into_iter().map(|(node, images)| send(link, node, images))).await;
-        if lists.update_declined(declined.into_iter().flatten(), Instant::now()) {
-            is_stale.store(true, Ordering::Relaxed);
+        let next_round = sleep(ROUND);
+        let replies = join_all(due.iter().map(|(node, images)| send(link, node, images))).await;
+
+        let now = Instant::now();
+        let mut has_changed = lists.expire(plan_pause, now);
+        for (node, reply) in due.keys().zip(replies) {
+            has_changed |= lists.answered(node, reply, now);
         }
-        sleep(ROUND).await;
+        is_stale.fetch_or(has_changed, Ordering::Relaxed);
+        next_round.await;
     }
 }
 
@@ -134,10 +146,9 @@ fn plan(watches: &Weak<Watches>, declined: &BTreeSet<(String, String)>) -> Optio
         return None;
     }
 
-    // An empty list makes a node drop the images that an earlier leader wanted there.
+    // Every node gets a list. An empty one makes it drop the images that an earlier plan or leader wanted there.
     let nodes = nodes.informer().objects();
-    let warm = nodes.iter().filter(|node| image_names(node).any(|name| name.starts_with(WARM_PREFIX)));
-    let mut plan: Plan = warm.filter_map(|node| Some((node.metadata.name.clone()?, Images::new()))).collect();
+    let mut plan: Plan = nodes.iter().filter_map(|node| Some((node.metadata.name.clone()?, Images::new()))).collect();
     // As on a single machine, whose nodes share one store.
     if nodes.windows(2).all(|pair| image_names(&pair[0]).eq(image_names(&pair[1]))) {
         return Some(plan);
@@ -154,7 +165,8 @@ fn plan(watches: &Weak<Watches>, declined: &BTreeSet<(String, String)>) -> Optio
     drop(watches);
 
     pods.into_iter().for_each(|pod| successors.add_shared(pod));
-    plan.extend(successors.plan(|node, image| declined.contains(&(node.to_owned(), image.to_owned()))));
+    let declines = |node: &str, image: &str| declined.contains(&(node.to_owned(), image.to_owned()));
+    plan.extend(successors.plan_at_most(WORKLOADS_MAX, declines));
     Some(plan)
 }
 
@@ -163,60 +175,87 @@ fn image_names(node: &Node) -> impl Iterator<Item = &String> {
     images.flat_map(|image| image.names.iter().flatten())
 }
 
-/// Sends a node its list, and returns the node with each image that it declines. A node that fails declines all.
-async fn send(link: &Link, node: String, images: Images) -> Vec<(String, String)> {
+/// Sends a node its list, and returns the images that it declines; `None` if it does not answer.
+async fn send(link: &Link, node: &str, images: &Images) -> Option<Vec<String>> {
     let wanted = images.iter().map(|(name, from)| Wanted::new(name.clone(), from.clone())).collect();
-    let reply = link.transport.ask(&node, PATH, &Warm(wanted), ASK_TIMEOUT).await;
-    let declined = reply.unwrap_or_else(|_| images.into_keys().collect());
-    declined.into_iter().map(|name| (node.clone(), name)).collect()
+    match link.transport.ask(node, PATH, &Warm(wanted), ASK_TIMEOUT).await {
+        Ok(declined) => Some(declined),
+        // The node keeps no images.
+        Err(AskError::NoProc { .. }) => Some(images.keys().cloned().collect()),
+        Err(_) => None,
+    }
 }
 
 /// What the nodes were sent, and what they have declined. Pure.
 #[derive(Default)]
 struct Lists {
-    /// Each node's last list, and the round in which it was sent.
-    sent: BTreeMap<String, (u64, Images)>,
+    sent: BTreeMap<String, Sent>,
     round: u64,
+    /// How many rounds it takes to repeat all lists.
+    cycle_rounds: u32,
     /// When a node last declined an image, by node and image.
     declined: BTreeMap<(String, String), Instant>,
+}
+
+/// A node's last list.
+struct Sent {
+    images: Images,
+    round: u64,
+    /// The list is empty, and the node has confirmed it. It needs no repeat.
+    is_settled: bool,
 }
 
 impl Lists {
     /// Starts a round, and returns the lists to send: those that have changed, and the oldest of the others. They are
     /// repeated because a node may have restarted, or may decline an image by now.
     fn due(&mut self, plan: &Plan) -> Plan {
-        let none = Images::new();
-        self.sent.retain(|node, (_, images)| !images.is_empty() || plan.contains_key(node));
-        let dropped = self.sent.keys().filter(|node| !plan.contains_key(*node)).map(|node| (node, &none));
+        self.sent.retain(|node, _| plan.contains_key(node));
 
         let mut changed = Vec::new();
         let mut unchanged = Vec::new();
-        for (node, images) in plan.iter().chain(dropped) {
-            match self.sent.get(node) {
-                Some((round, sent)) if sent == images => unchanged.push((*round, (node, images))),
-                _ => changed.push((node, images)),
+        for (node, images) in plan {
+            match self.sent.get(node).filter(|sent| sent.images == *images) {
+                Some(sent) if sent.is_settled => {}
+                Some(sent) => unchanged.push((sent.round, (node, images))),
+                None => changed.push((node, images)),
             }
         }
+
+        let repeats = REPEATS_MIN.max(unchanged.len().div_ceil(CYCLE_ROUNDS_MAX));
+        self.cycle_rounds = unchanged.len().div_ceil(repeats) as u32;
         unchanged.sort_by_key(|(round, _)| *round);
-        let repeats = unchanged.into_iter().take(REPEATS_MAX).map(|(_, list)| list);
-        let due = changed.into_iter().take(CHANGED_MAX).chain(repeats);
+        let repeated = unchanged.into_iter().take(repeats).map(|(_, list)| list);
+        let due = changed.into_iter().take(CHANGED_MAX).chain(repeated);
         let due: Plan = due.map(|(node, images)| (node.clone(), images.clone())).collect();
 
         self.round += 1;
-        self.sent.extend(due.iter().map(|(node, images)| (node.clone(), (self.round, images.clone()))));
+        for (node, images) in &due {
+            self.sent.insert(node.clone(), Sent { images: images.clone(), round: self.round, is_settled: false });
+        }
         due
     }
 
-    /// Records the replies of a round, and forgets old ones. Returns whether that affects the plan.
-    fn update_declined(&mut self, declined: impl IntoIterator<Item = (String, String)>, now: Instant) -> bool {
+    /// Records a node's reply to its last list. Without one, it declines all. Returns whether a refusal is new.
+    fn answered(&mut self, node: &str, reply: Option<Vec<String>>, now: Instant) -> bool {
+        let Some(sent) = self.sent.get_mut(node) else { return false };
+        sent.is_settled = reply.is_some() && sent.images.is_empty();
+
         let mut has_new = false;
-        for key in declined {
-            has_new |= self.declined.insert(key, now).is_none();
+        for name in reply.unwrap_or_else(|| sent.images.keys().cloned().collect()) {
+            has_new |= self.declined.insert((node.to_owned(), name), now).is_none();
         }
+        has_new
+    }
+
+    /// Forgets old refusals, and returns whether there were any. A refusal arrives only with a repeat, so it must last
+    /// until the other candidates have had theirs.
+    fn expire(&mut self, plan_pause: Duration, now: Instant) -> bool {
+        let one_try = ROUND * self.cycle_rounds + ROUND.max(plan_pause);
+        let kept_for = DECLINED_FOR.max(one_try * TRIES_MAX as u32);
 
         let before = self.declined.len();
-        self.declined.retain(|_, at| now.duration_since(*at) < DECLINED_FOR);
-        has_new || self.declined.len() < before
+        self.declined.retain(|_, at| now.duration_since(*at) < kept_for);
+        self.declined.len() < before
     }
 }
 
@@ -228,39 +267,54 @@ mod tests {
         Images::from([(image.to_owned(), "source".to_owned())])
     }
 
+    /// A plan for this many nodes, each of which has been sent its list.
+    fn started(nodes: usize) -> (Plan, Lists) {
+        let plan: Plan = (0..nodes).map(|number| (format!("n{number}"), list("web"))).collect();
+        let mut lists = Lists::default();
+        for _ in 0..=nodes.div_ceil(CHANGED_MAX) {
+            assert!(lists.due(&plan).len() <= CHANGED_MAX + REPEATS_MIN.max(nodes.div_ceil(CYCLE_ROUNDS_MAX)));
+        }
+        (plan, lists)
+    }
+
     #[test]
     fn a_changed_list_is_sent_at_once_and_the_others_take_turns() {
-        let mut plan: Plan = (0..2 * CHANGED_MAX).map(|number| (format!("n{number:04}"), list("web"))).collect();
-        let mut lists = Lists::default();
-        assert_eq!(lists.due(&plan).len(), CHANGED_MAX);
-        assert_eq!(lists.due(&plan).len(), CHANGED_MAX + REPEATS_MAX);
-
+        let (mut plan, mut lists) = started(CYCLE_ROUNDS_MAX * 100);
         let mut repeated = Plan::new();
-        for _ in 0..plan.len() / REPEATS_MAX {
+        for _ in 0..CYCLE_ROUNDS_MAX {
             let due = lists.due(&plan);
-            assert_eq!(due.len(), REPEATS_MAX);
+            assert_eq!(due.len(), 100);
             repeated.extend(due);
         }
         assert_eq!(repeated, plan);
 
-        plan.insert("n0998".to_owned(), list("db"));
-        plan.remove("n0999");
+        plan.insert("n999".to_owned(), list("db"));
         let due = lists.due(&plan);
-        assert_eq!((&due["n0998"], &due["n0999"], due.len()), (&list("db"), &Images::new(), 2 + REPEATS_MAX));
-        lists.due(&plan);
-        assert!(!lists.sent.contains_key("n0999"));
+        assert_eq!((&due["n999"], due.len()), (&list("db"), 101));
     }
 
     #[test]
-    fn only_a_new_or_expired_refusal_needs_another_plan() {
-        let refusal = || [("n1".to_owned(), "web".to_owned())];
-        let begin = Instant::now();
+    fn an_empty_list_is_repeated_until_it_is_confirmed() {
+        let plan = Plan::from([("n0".to_owned(), Images::new())]);
         let mut lists = Lists::default();
+        for reply in [None, Some(Vec::new())] {
+            assert_eq!(lists.due(&plan), plan);
+            assert!(!lists.answered("n0", reply, Instant::now()));
+        }
+        assert!(lists.due(&plan).is_empty());
+    }
 
-        assert!(!lists.update_declined([], begin));
-        assert!(lists.update_declined(refusal(), begin));
-        assert!(!lists.update_declined(refusal(), begin + ROUND));
-        assert!(!lists.update_declined([], begin + DECLINED_FOR));
-        assert!(lists.update_declined([], begin + ROUND + DECLINED_FOR));
+    #[test]
+    fn a_refusal_lasts_until_the_other_candidates_have_answered() {
+        let slow = ROUND * (CYCLE_ROUNDS_MAX as u32 + 1) * TRIES_MAX as u32;
+        for (nodes, kept_for) in [(3, DECLINED_FOR), (CYCLE_ROUNDS_MAX * 100, slow)] {
+            let (_, mut lists) = started(nodes);
+            let now = Instant::now();
+            assert!(lists.answered("n0", Some(vec!["web".to_owned()]), now));
+            assert!(!lists.answered("n0", None, now), "the same refusal needs no new plan");
+
+            assert!(!lists.expire(Duration::ZERO, now + kept_for - ROUND));
+            assert!(lists.expire(Duration::ZERO, now + kept_for));
+        }
     }
 }
