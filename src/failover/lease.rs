@@ -312,6 +312,8 @@ pub struct LeaseTable {
     heartbeats_per_second: u32,
     /// How many nodes rested without a watching neighbor at the last tick.
     unwatched: usize,
+    /// False if no lease is suspect, which spares a tick most of its passes.
+    has_suspects: bool,
     /// How many servers and witnesses may make promises.
     voters: usize,
     /// The nodes that are connected to all others, however large the cluster is.
@@ -335,6 +337,7 @@ impl LeaseTable {
             overload: Overload::default(),
             heartbeats_per_second: HEARTBEATS_PER_SECOND_DEFAULT,
             unwatched: 0,
+            has_suspects: false,
             voters: 0,
             hubs: Vec::new(),
         }
@@ -459,6 +462,10 @@ impl LeaseTable {
         };
         // No longer, because a late tick is how the leader detects that it was paused.
         let most_ms = self.times.renew_ms.div_ceil(4);
+        if self.pace().is_some() {
+            // Among so many nodes one is always almost due, and finding it would double the cost of a tick.
+            return next_tick_ms(now) + if self.has_suspects { 0 } else { TICK_MS };
+        }
         self.nodes.values().filter_map(rest_ms).min().map_or(most_ms, |first_ms| first_ms.min(most_ms))
     }
 
@@ -509,6 +516,8 @@ impl LeaseTable {
         if lease.is_expected(now) && now > lease.spoke + lease.probe_after_ms(&self.times, now) {
             let late_ms = now.saturating_sub(lease.spoke + lease.allowed_ms(&self.times, now));
             self.overload.note_late_answer(late_ms);
+        } else if lease.is_expected(now) && lease.cadence != Cadence::Unknown {
+            self.overload.note_renewal(now.saturating_sub(lease.spoke + self.times.renew_ms));
         }
 
         let back = lease.state == LeaseState::Lost || lease.is_away || incarnation > lease.incarnation;
@@ -539,6 +548,7 @@ impl LeaseTable {
             return;
         }
         lease.state = LeaseState::Suspect;
+        self.has_suspects = true;
         lease.begin_round(&me, &via, now);
         out.push(LeaseAction::Probe { node: node.into(), via });
     }
@@ -585,10 +595,15 @@ impl LeaseTable {
         let mut silent = Vec::new();
         let mut overdue = 0;
         self.unwatched = 0;
+        self.has_suspects = false;
         for (name, lease) in self.nodes.iter_mut().filter(|(_, lease)| lease.state != LeaseState::Lost) {
             self.unwatched += usize::from(matches!(lease.cadence, Cadence::Resting(rest) if !rest.is_watched));
             if lease.state == LeaseState::Suspect {
+                self.has_suspects = true;
                 lease.unreached |= now.saturating_sub(lease.round) >= lease.probe_ms(&self.times);
+            } else if now < lease.spoke + self.times.renew_ms {
+                // Most leases end here, before the costlier calculation of their timeouts.
+                continue;
             } else if now < lease.probe_at(&self.times, now) {
                 overdue += usize::from(lease.rests_too_long(&self.times, now));
                 continue;
@@ -602,7 +617,9 @@ impl LeaseTable {
         for node in silent {
             self.suspect(&node, now, out);
         }
-        self.declare(now, out);
+        if self.has_suspects {
+            self.declare(now, out);
+        }
     }
 
     fn declare(&mut self, now: Millis, out: &mut Vec<LeaseAction>) {

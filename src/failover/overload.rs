@@ -2,12 +2,13 @@
 //! one for the whole cluster.
 //!
 //! Suspecting a live node adds load: its endpoints change, and each change goes to all nodes. So an overloaded leader
-//! must get slower instead of wrong. It has three kinds of evidence, and applies the strongest:
+//! must get slower instead of wrong. It has four kinds of evidence, and applies the strongest:
 //!
 //! | evidence | covers | adds |
 //! |---|---|---|
 //! | its socket is not empty, or its timer is late | heartbeats that wait or are dropped on this machine | twice that time |
 //! | many nodes are overdue at once | a congested network, starved machines | 10 ms for each, within the node's range |
+//! | renewals are slightly late | machines that are short of CPU time, where a few are far later | 20 ms for each, up to ten times their delay |
 //! | overdue nodes answer after all | a lossy network; a slow recovery, such as thousands of reconnections | 20 ms for each, up to 2 s or twice their delay |
 //!
 //! None applies to the death of a few nodes beside an idle leader, and each fades as fast as time passes. Used by `lease`.
@@ -20,6 +21,8 @@ const PER_NODE_MS: Millis = 10;
 const PER_ANSWER_MS: Millis = 20;
 /// What late answers may add even if none was very late. On a lossy network, the unluckiest node takes far longer than most.
 const LOSSY_MS: Millis = 2_000;
+/// How many times later than the usual late renewal the latest may be.
+const TAIL_FACTOR: Millis = 10;
 /// So many nodes may be overdue at once without an effect.
 const FEW: usize = 3;
 /// A timer may be this late on an idle machine.
@@ -39,7 +42,7 @@ pub(crate) struct Overload {
     lag_ms: Millis,
     /// From overdue nodes.
     crowd_ms: Millis,
-    /// From the longest recent backlog.
+    /// From the longest recent backlog or lag.
     queued_ms: Millis,
 }
 
@@ -50,7 +53,7 @@ impl Overload {
         self.crowd_ms.min(room_ms).max(self.lag_ms).max(2 * self.backlog_ms).min(DELAY_MS_MAX)
     }
 
-    /// How much of a recent measurement may be time in the leader's own socket, from which no timeout should learn.
+    /// How much of a recent measurement may be due to the overload, from which no node's timeout should learn.
     pub fn queued_ms(&self) -> Millis {
         self.queued_ms
     }
@@ -77,9 +80,21 @@ impl Overload {
         self.crowd_ms = self.crowd_ms.max(crowd_ms.min(times.suspect_max_ms));
     }
 
+    /// Records a renewal that came `late_ms` after it was due, but before the node was overdue. Only many of them add up.
+    pub fn note_renewal(&mut self, late_ms: Millis) {
+        let most_ms = (TAIL_FACTOR * late_ms.saturating_sub(TIMER_SLACK_MS)).min(LOSSY_MS);
+        self.raise_lag(most_ms);
+    }
+
     /// Records that an overdue node has renewed, `late_ms` after its timeout or else before it.
     pub fn note_late_answer(&mut self, late_ms: Millis) {
         let most_ms = (2 * late_ms).clamp(LOSSY_MS, DELAY_MS_MAX);
+        self.raise_lag(most_ms);
+    }
+
+    fn raise_lag(&mut self, most_ms: Millis) {
         self.lag_ms = self.lag_ms.max((self.lag_ms + PER_ANSWER_MS).min(most_ms));
+        // One step may be a single node's own lateness.
+        self.queued_ms = self.queued_ms.max(self.lag_ms.saturating_sub(PER_ANSWER_MS).min(most_ms));
     }
 }

@@ -56,6 +56,10 @@ impl LeaseTable {
     /// Returns the overdue nodes to ping again. A resting node sends nothing until it is asked, so a single lost probe
     /// must not decide. The pause grows with the silence and the load.
     pub(crate) fn due_pings(&mut self, now: Millis) -> Vec<String> {
+        if !self.has_suspects {
+            return Vec::new();
+        }
+
         let least_ms = PING_AGAIN_MS.max(self.overload.delay_ms(Millis::MAX) / 8).min(self.times.ttl_ms);
         let is_due = |lease: &Lease| {
             let pause_ms = least_ms.max(lease.pinged.saturating_sub(lease.round) / 2);

@@ -100,6 +100,24 @@ fn congestion_that_passes_has_no_consequences() {
 }
 
 #[test]
+fn renewals_that_are_all_slightly_late_add_a_delay_only_if_they_are_many() {
+    let delay_ms = |n: u64| {
+        let mut t = table(n, 0);
+        for now in 0..3_000 {
+            // Every 175 ms instead of every 150.
+            for i in (1..=n).filter(|i| (i * 175 / n + now).is_multiple_of(175)) {
+                renew(&mut t, &format!("n{i}"), now);
+            }
+            t.on_event(LeaseEvent::Tick, now);
+        }
+        t.delay_ms()
+    };
+
+    assert!(delay_ms(5) <= 20);
+    assert!((190..=200).contains(&delay_ms(100)));
+}
+
+#[test]
 fn time_in_the_leaders_socket_is_not_silence() {
     let mut t = quiet(5);
     for now in (3_025..13_000).step_by(25) {
