@@ -20,16 +20,22 @@ use tokio_util::task::AbortOnDropHandle;
 use super::journal::Journal;
 use crate::feed::Frame;
 use phalanx_api::{Kind, Status, meta};
-use phalanx_network::objects::{FOLLOWED, Followed, ObjectKey};
+use phalanx_network::objects::{FOLLOWED, Followed, OUT_OF_SERVICE, ObjectKey};
 use phalanx_objects::{ObjectEvent, ObjectWatch, Registry, WatchOptions};
 use phalanx_store::Leadership;
 
 /// The time between two rounds, for each agent that the server has. It is longer than the `outlet` takes for a batch.
-const PAUSE_PER_FOLLOWER: Duration = Duration::from_micros(150);
+const PAUSE_PER_FOLLOWER: Duration = Duration::from_micros(400);
 /// A shorter pause is skipped, because a timer would lengthen it.
-const PAUSE_MIN: Duration = Duration::from_millis(2);
+const PAUSE_MIN: Duration = Duration::from_millis(5);
 /// Well below the second for which a terminating pod waits for acknowledgments.
-const PAUSE_MAX: Duration = Duration::from_millis(250);
+const PAUSE_MAX: Duration = Duration::from_millis(350);
+/// The time between two rounds that only announce live nodes, for each agent, and its limit. Every round goes to all
+/// agents, so a wave of joins would otherwise keep the servers busy.
+const NODES_PAUSE_PER_FOLLOWER: Duration = Duration::from_millis(10);
+const NODES_PAUSE_MAX: Duration = Duration::from_secs(5);
+/// So many agents do not lengthen that time.
+const FEW_FOLLOWERS: usize = 20;
 /// The delay before a failed watch is restarted, in milliseconds.
 const RETRY_MS: u64 = 50;
 /// How often the store is polled while a caller waits for a revision, in milliseconds.
@@ -113,6 +119,8 @@ struct Update {
     key: ObjectKey,
     /// `None` if the object was deleted.
     frame: Option<Bytes>,
+    /// Whether it concerns a node that is not dead. That can wait for the next other change.
+    can_wait: bool,
 }
 
 /// An agent's subscription, which ends when it is dropped.
@@ -268,6 +276,7 @@ impl Shared {
         let Some(key) = ObjectKey::of(row.kind, &object) else { return Ok(None) };
         let revision = meta::resource_version(&object).unwrap_or_default();
         let frame = exists.then(|| Frame::Applied { kind: row.kind.to_owned(), object: row.reduce(&object) }.encode());
+        let can_wait = exists && row.kind == "Node" && !is_proven_dead(&object);
         let ready = if exists { ready_pods(&object) } else { Vec::new() };
 
         let mut state = self.state.lock();
@@ -276,7 +285,7 @@ impl Shared {
             state.count_ready(&key, ready);
             self.counted.send_replace(());
         }
-        Ok(Some(Update { revision, key, frame }))
+        Ok(Some(Update { revision, key, frame, can_wait }))
     }
 }
 
@@ -343,6 +352,12 @@ impl State {
         if pause < PAUSE_MIN { Duration::ZERO } else { pause }
     }
 
+    /// The time from one round to the next, if all of its updates can wait.
+    fn long_pause(&self) -> Duration {
+        let followers = self.followers.len().saturating_sub(FEW_FOLLOWERS);
+        NODES_PAUSE_PER_FOLLOWER.saturating_mul(followers as u32).min(NODES_PAUSE_MAX).max(self.pause())
+    }
+
     fn count_ready(&mut self, slice: &ObjectKey, now: Vec<String>) {
         for uid in &now {
             *self.ready.entry(uid.clone()).or_default() += 1;
@@ -369,6 +384,10 @@ fn ready_pods(slice: &Value) -> Vec<String> {
         conditions["ready"] != false && conditions["terminating"] != true
     });
     ready.filter_map(|endpoint| endpoint["targetRef"]["uid"].as_str().map(str::to_owned)).collect()
+}
+
+fn is_proven_dead(node: &Value) -> bool {
+    node["spec"]["taints"].as_array().into_iter().flatten().any(|taint| taint["key"] == OUT_OF_SERVICE)
 }
 
 /// Empties the cache when its watch ends, also by a panic or an abort. That closes the agents' streams, and they
@@ -399,14 +418,19 @@ async fn follow(registry: &Registry, shared: &Shared) -> Result<std::convert::In
     // The changes that wait for the next round.
     let mut updates: Vec<Update> = Vec::new();
     let mut round_at = Instant::now();
+    let mut long_round_at = round_at;
     // The head, as last announced to the subscribers.
-    let mut published = None;
+    let mut published: Option<(Option<u64>, Option<bool>)> = None;
     loop {
         let revision = drain(&mut watched, shared, &mut updates)?;
         let is_stale = staleness.borrow_and_update().is_some();
         let led = is_led(&leadership.borrow_and_update()) && !is_stale;
 
-        let is_early = !updates.is_empty() && Instant::now() < round_at;
+        let can_wait = updates.iter().all(|update| update.can_wait)
+            && shared.revision.receiver_count() == 0
+            && published.is_some_and(|(_, was_led)| was_led == Some(led));
+        let due_at = if can_wait { long_round_at } else { round_at };
+        let is_early = !updates.is_empty() && Instant::now() < due_at;
         if !is_early {
             // In the store's order, all servers pass through the same states, and an agent can resume on any of them.
             updates.sort_by_key(|update| update.revision);
@@ -421,6 +445,7 @@ async fn follow(registry: &Registry, shared: &Shared) -> Result<std::convert::In
                     state.led = led;
                     if published.replace(state.head()) != Some(state.head()) {
                         round_at = Instant::now() + state.pause();
+                        long_round_at = Instant::now() + state.long_pause();
                         shared.published.send_replace(());
                         shared.counted.send_replace(());
                     }
@@ -445,7 +470,7 @@ async fn follow(registry: &Registry, shared: &Shared) -> Result<std::convert::In
             (event, index, _) = select_all(next) => Some((index, event.ok_or_else(closed)?)),
             changed = leadership.changed() => changed.map(|()| None).map_err(|_| closed())?,
             Ok(()) = staleness.changed() => None,
-            () = sleep_until(round_at), if is_early => None,
+            () = sleep_until(due_at), if is_early => None,
             () = sleep(Duration::from_millis(POLL_MS)), if is_awaited => None,
             () = shared.poll.notified() => None,
         };

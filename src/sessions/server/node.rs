@@ -161,7 +161,18 @@ impl Standings {
     fn offset(&self, node: &str) -> Duration {
         let mut hasher = DefaultHasher::new();
         node.hash(&mut hasher);
-        self.round().mul_f64(hasher.finish() as f64 / u64::MAX as f64)
+        self.aligned(self.round().mul_f64(hasher.finish() as f64 / u64::MAX as f64))
+    }
+
+    /// In a large cluster, moves the end of a delay to the nearest full second. The renewals of that second then share
+    /// one commit, which costs the servers far less than one for each.
+    fn aligned(&self, delay: Duration) -> Duration {
+        if self.round() < Duration::from_secs(1) {
+            return delay;
+        }
+
+        let elapsed = Duration::from_nanos(Timestamp::now().subsec_nanosecond().unsigned_abs().into());
+        Duration::from_secs((elapsed + delay + Duration::from_millis(500)).as_secs()).saturating_sub(elapsed)
     }
 
     /// The shortest time in which the Lease objects of all nodes may be renewed.
@@ -374,7 +385,7 @@ impl NodeActor {
             });
         }
 
-        ctx.pipe(tokio::time::sleep(period.0), |this, (), ctx| {
+        ctx.pipe(tokio::time::sleep(self.deps.standings.aligned(period.0)), |this, (), ctx| {
             this.keep_renewing(ctx);
             // Correct whatever another writer, such as an earlier leader, has overwritten.
             this.written = None;

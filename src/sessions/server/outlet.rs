@@ -13,10 +13,10 @@ use tokio::time::{Instant, timeout};
 use super::hub::{Batch, Need, Subscription};
 use super::pacer::Pacer;
 
-/// The cost of sending a batch and receiving its acknowledgment: 10,000 batches a second.
-const BATCH_COST: Duration = Duration::from_micros(100);
-/// The cost of a byte: 100 MB a second.
-const BYTE_COST: Duration = Duration::from_nanos(10);
+/// The cost of sending a batch and receiving its acknowledgment: 5,000 batches a second.
+const BATCH_COST: Duration = Duration::from_micros(200);
+/// The cost of a byte: 16 MB a second. Twice as much has kept a leader from hearing its quorum in time.
+const BYTE_COST: Duration = Duration::from_nanos(60);
 /// Frames are written, and paid for, in chunks of about this size.
 const CHUNK_BYTES: usize = 64 << 10;
 /// How many snapshots are sent at once. The first agents are then served early, instead of all of them late.
