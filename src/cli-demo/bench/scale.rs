@@ -59,7 +59,7 @@ const FAILOVER_SERVERS_MIN: u32 = 3;
 const OVERLOAD_NODES_MIN: u32 = 3;
 const TOKEN_TTL_S: u64 = 24 * 3_600;
 /// A server writes joins one at a time. These keep it busy.
-const CONCURRENT_JOINS: usize = 8;
+const CONCURRENT_JOINS: usize = 16;
 /// How many Deployments or Services are created at once.
 const CONCURRENT_CREATES: usize = 10;
 /// The shortest pause between two checks of a condition, and the pause as a multiple of the time that a check takes.
@@ -95,6 +95,10 @@ pub struct ScaleArgs {
     /// How long to measure the idle cluster
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = text::span)]
     pub idle: Duration,
+
+    /// Number of agents that watch each other, including those that are killed; each costs this process CPU time
+    #[arg(long, value_name = "N", default_value_t = 200, value_parser = clap::value_parser!(u32).range(100..))]
+    pub watched: u32,
 
     /// Also starve the servers and agents with busy threads for this long, and kill a node halfway through
     #[arg(long, value_name = "DURATION", value_parser = text::span)]
@@ -256,7 +260,7 @@ impl Bench<'_> {
             let key_pem = key.accept(IssuedCertificate { chain_pem: String::new() }).key_pem;
             let agent = self.retry(|| Agent::join(&self.fleet, token, &name, &key_pem)).await;
             self.agents.borrow_mut().push(agent);
-            agent::arrange(&self.agents.borrow(), self.args.nodes as usize);
+            agent::arrange(&self.agents.borrow(), self.args.nodes.min(self.args.watched) as usize);
             Ok::<(), CliError>(())
         };
         stream::iter(1..=self.args.nodes).map(Ok).try_for_each_concurrent(CONCURRENT_JOINS, join).await
@@ -342,9 +346,11 @@ impl Bench<'_> {
         self.add_row(report, Step::Feed, (from, at_settled), settled).await
     }
 
-    /// Kills the agent with the most pods, and waits until all replicas are Ready on others.
+    /// Kills the watched agent with the most pods, and waits until all replicas are Ready on others.
     async fn replace_node(&self) -> Result<(), CliError> {
-        let fullest = self.agents.borrow().iter().enumerate().max_by_key(|(_, agent)| agent.pods()).map(|(at, _)| at);
+        let watched = self.args.watched as usize - self.killed.get() as usize;
+        let pods: Vec<usize> = self.agents.borrow().iter().take(watched).map(Agent::pods).collect();
+        let fullest = (0..pods.len()).max_by_key(|at| pods[*at]);
         let fullest = fullest.ok_or_else(|| CliError::new("there is no node to kill"))?;
         let victim = self.agents.borrow_mut().remove(fullest);
 

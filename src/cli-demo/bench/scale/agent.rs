@@ -95,12 +95,12 @@ impl Fleet {
 }
 
 /// Lets the agents of a large cluster watch their neighbors on a ring. Call it after each join, with the agents in the
-/// order of their joins. The ring is closed when all `wanted` agents are there.
+/// order of their joins. The ring is closed when `wanted` agents are there, and later ones stay outside.
 pub fn arrange(agents: &[Agent], wanted: usize) {
     let Some(first) = agents.first() else { return };
     let count = agents.len();
     let members = count + first.parts.fleet.servers.len();
-    if members <= MESH_NODES_MAX {
+    if members <= MESH_NODES_MAX || count > wanted {
         return;
     }
 

@@ -153,6 +153,7 @@ impl Report {
             self.rows.iter().map(|row| (row.step.names().0.to_owned(), row.json())).collect();
         json!({
             "nodes": args.nodes, "pods": args.pods, "services": args.services, "servers": args.servers, "cores": cores,
+            "watched": args.watched.min(args.nodes),
             "steps": steps,
             "summary": summary,
             "idle_leader_all_bytes_per_s": self.idle_leader_bytes_per_s.map(f64::round),
@@ -200,6 +201,9 @@ impl Report {
             counted(args.services, "Service"),
             counted(cores, "core"),
         );
+        if args.watched < args.nodes {
+            text += &format!("Only {} agents watch each other; see --watched.\n", args.watched);
+        }
         if let Some(bytes) = self.idle_leader_bytes_per_s {
             text += &format!("Including replication, the idle leader's traffic was {:.0} KiB/s.\n", bytes / 1024.0);
         }
@@ -237,8 +241,8 @@ impl Report {
         );
         add(
             "idle_agent_peer_packets_per_s",
-            "Idle agent: packets per second to and from other agents",
-            between_agents.map(|packets| 2.0 * packets / nodes),
+            "Idle watched agent: packets per second to and from other agents",
+            between_agents.map(|packets| 2.0 * packets / f64::from(args.watched.min(args.nodes))),
         );
         add("leader_memory_mib", "Leader's memory: MiB", of_leader("memory_mib"));
         add(
@@ -318,8 +322,16 @@ mod tests {
     #[test]
     fn the_summary_has_the_figures_of_the_finished_steps() {
         let second = Duration::from_secs(1);
-        let args =
-            ScaleArgs { nodes: 10, pods: 100, services: 1, servers: 3, idle: second, overload: None, timeout: second };
+        let args = ScaleArgs {
+            nodes: 10,
+            pods: 100,
+            services: 1,
+            servers: 3,
+            idle: second,
+            watched: 200,
+            overload: None,
+            timeout: second,
+        };
         let unfinished = Row { is_complete: false, ..row(Step::Sessions, 1.0, 0.0) };
         let rows = vec![row(Step::Idle, 2.0, 0.0), row(Step::Node, 1.0, 1.0), row(Step::Feed, 1.0, 2.0), unfinished];
         let report = Report { rows, false_suspicions: Some(4.0), ..Report::default() };
