@@ -219,6 +219,12 @@ impl Renewal {
         self.leader() == Some(node) || self.resting.awaits_answer() || !self.is_in_touch(now)
     }
 
+    /// Whether a silent connection to `server` should be closed soon. A resting node can wait, unless a relay works
+    /// where that connection does not: under overload, thousands of new connections would only add to the load.
+    pub(crate) fn doubts_connection(&self, server: &str) -> bool {
+        !self.rests() || (self.is_passed && self.leader() == Some(server))
+    }
+
     /// Makes a resting node renew now, and lose touch as soon as any other node would unless the leader answers.
     pub(crate) fn doubt_contact(&mut self, now: Millis) {
         if self.rests() {

@@ -152,7 +152,9 @@ impl Shared {
     pub(super) fn renew_with_all(&self, seq: u64) {
         let servers = self.servers.borrow().clone();
         for server in &servers {
-            self.transport.expect_answer(server);
+            if self.state.lock().renewal.doubts_connection(server) {
+                self.transport.expect_answer(server);
+            }
             self.send(server, &LeaseDatagram::Renew { seq });
         }
     }

@@ -176,6 +176,17 @@ fn a_resting_node_that_doubts_its_contact_knows_within_a_lease() {
 }
 
 #[test]
+fn a_resting_node_keeps_a_silent_connection_until_a_relay_answers() {
+    let mut cluster = Cluster::resting();
+    cluster.is_cut = true;
+    cluster.run(7_000);
+    assert!(!cluster.node.doubts_connection("n1"));
+
+    cluster.node.on_event(RenewalEvent::Passed { leader: "n1".into(), term: 1, seq: 0 }, cluster.now);
+    assert_eq!(["n1", "n3"].map(|server| cluster.node.doubts_connection(server)), [true, false]);
+}
+
+#[test]
 fn a_leader_of_an_earlier_version_ends_the_rest() {
     let mut cluster = Cluster::resting();
     cluster.is_old = true;
