@@ -9,6 +9,7 @@
 //! more progress, and the steps so far are then reported.
 
 mod agent;
+mod drivers;
 mod load;
 mod members;
 mod report;
@@ -45,6 +46,7 @@ use serde_json::Value;
 use tokio::time::{sleep, sleep_until, timeout};
 
 use self::agent::{Agent, Fleet};
+use self::drivers::Drivers;
 use self::load::{Load, cores};
 use self::report::{Report, Row, Sample, ServerSample, Step};
 use super::results::{Used, metric};
@@ -59,7 +61,7 @@ const FAILOVER_SERVERS_MIN: u32 = 3;
 const OVERLOAD_NODES_MIN: u32 = 3;
 const TOKEN_TTL_S: u64 = 24 * 3_600;
 /// A server writes joins one at a time. These keep it busy.
-const CONCURRENT_JOINS: usize = 16;
+const CONCURRENT_JOINS: usize = 32;
 /// How many Deployments or Services are created at once.
 const CONCURRENT_CREATES: usize = 10;
 /// The shortest pause between two checks of a condition, and the pause as a multiple of the time that a check takes.
@@ -157,7 +159,9 @@ async fn measure(dir: &Path, args: &ScaleArgs, progress: &Progress, report: &mut
     let (nodes, pods) = (args.nodes as usize, args.pods as usize);
     let addresses = servers.iter().map(|server| (server.name.clone(), server.address)).collect();
     // Leave room for the pods of the killed nodes, and for extra replicas.
-    let fleet = Arc::new(Fleet::new(addresses, args.services as usize, (3 * pods.div_ceil(nodes)).max(110)));
+    let pods_max = (3 * pods.div_ceil(nodes)).max(110);
+    let drivers = Drivers::start().map_err(CliError::new)?;
+    let fleet = Arc::new(Fleet::new(addresses, drivers, args.services as usize, pods_max));
     let replicas = workload::replicas(pods, args.services as usize);
     let bench = Bench {
         args,
@@ -259,8 +263,12 @@ impl Bench<'_> {
             let key = NodeRequest::generate().map_err(CliError::new)?;
             let key_pem = key.accept(IssuedCertificate { chain_pem: String::new() }).key_pem;
             let agent = self.retry(|| Agent::join(&self.fleet, token, &name, &key_pem)).await;
+            let connected = agent.connected();
             self.agents.borrow_mut().push(agent);
             agent::arrange(&self.agents.borrow(), self.args.nodes.min(self.args.watched) as usize);
+
+            // Each new node receives all others, so joins without this wait would outrun the machine.
+            connected.await;
             Ok::<(), CliError>(())
         };
         stream::iter(1..=self.args.nodes).map(Ok).try_for_each_concurrent(CONCURRENT_JOINS, join).await

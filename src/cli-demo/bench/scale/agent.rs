@@ -2,7 +2,7 @@
 //!
 //! It joins with a token, and uses the product's transport, lease endpoint, session client and feed client. It reports
 //! each pod as Ready at once, and acknowledges the feed without decoding its objects. To fit thousands into a process,
-//! agents share its runtime and one copy of the member list, and connect only to the servers and to their two neighbors.
+//! agents share its threads and one copy of the member list, and connect only to the servers and to their two neighbors.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -29,11 +29,11 @@ use phalanx_security::{IssuedCertificate, JoinToken, NodeRequest, TokenRole, cer
 use phalanx_sessions::agent::feed::FeedClient;
 use phalanx_sessions::agent::session::RemoteControlPlane;
 use phalanx_transport::{Identity, QuietPeers, Transport, TransportConfig};
-use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::drivers::Drivers;
 use super::members::Members;
 use super::traffic::Traffic;
 use super::workload;
@@ -46,12 +46,14 @@ const STATUS_EVERY: Duration = Duration::from_secs(300);
 const WITHDRAWAL_MAX: Duration = Duration::from_secs(1);
 const RECONNECT: Backoff = Backoff::doubling(Duration::from_millis(50), Duration::from_secs(5));
 const FEED_RECONNECT: Backoff = Backoff { jitter: 0.5, ..RECONNECT };
+const CONNECTED_POLL: Duration = Duration::from_millis(20);
 /// The maximum number of assignments that are handled together.
 const BATCH_EVENTS: usize = 64;
 
 /// What all agents share.
 pub struct Fleet {
     pub traffic: Traffic,
+    drivers: Drivers,
     servers: Vec<(String, SocketAddr)>,
     server_names: watch::Sender<Vec<String>>,
     /// The capacity of each node.
@@ -66,9 +68,10 @@ pub struct Fleet {
 }
 
 impl Fleet {
-    pub fn new(servers: Vec<(String, SocketAddr)>, apps: usize, pods_max: usize) -> Self {
+    pub fn new(servers: Vec<(String, SocketAddr)>, drivers: Drivers, apps: usize, pods_max: usize) -> Self {
         Self {
             traffic: Traffic::new(servers.iter().map(|(_, address)| *address)),
+            drivers,
             server_names: watch::Sender::new(servers.iter().map(|(name, _)| name.clone()).collect()),
             servers,
             pods_max,
@@ -154,7 +157,7 @@ impl Agent {
         let trust = certificates(&joined.ca_pem).map_err(CliError::new)?;
         let mut config =
             TransportConfig::new(joined.cluster, name, 1, (Ipv4Addr::LOCALHOST, 0).into(), identity, trust);
-        config.driver = Some(Handle::current());
+        config.driver = Some(fleet.drivers.of(joined.member.index));
         config.network = Arc::new(fleet.traffic.clone());
         let transport = Transport::start(config).map_err(CliError::new)?;
 
@@ -203,6 +206,16 @@ impl Agent {
     /// Whether a leader answers it, and it has a session and the feed.
     pub fn is_connected(&self) -> bool {
         self.has_session(0) && self.parts.has_feed.load(Relaxed)
+    }
+
+    /// Resolves when it has a session and the feed.
+    pub fn connected(&self) -> impl Future<Output = ()> + use<> {
+        let parts = self.parts.clone();
+        async move {
+            while parts.session_term.load(Relaxed) == 0 || !parts.has_feed.load(Relaxed) {
+                sleep(CONNECTED_POLL).await;
+            }
+        }
     }
 
     pub fn pods(&self) -> usize {

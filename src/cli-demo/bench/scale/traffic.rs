@@ -27,6 +27,8 @@ use tokio::sync::mpsc;
 /// The packets from other agents that may wait for one agent, each of at most 1,500 bytes. Further ones are lost, as in
 /// a full socket buffer.
 const QUEUE_PACKETS: usize = 128;
+/// QUIC sends at most this many packets at once, and offers 32 buffers.
+const BURST_PACKETS: usize = 10;
 
 thread_local! {
     /// Holds the largest UDP datagram.
@@ -124,6 +126,31 @@ struct Socket {
     traffic: Traffic,
 }
 
+impl Socket {
+    fn poll_udp(
+        &self,
+        cx: &mut Context<'_>,
+        bufs: &mut [IoSliceMut<'_>],
+        meta: &mut [RecvMeta],
+    ) -> Poll<io::Result<usize>> {
+        RECEIVED.with_borrow_mut(|data| -> Poll<io::Result<usize>> {
+            let mut received = [RecvMeta::default()];
+            ready!(self.udp.poll_recv(cx, &mut [IoSliceMut::new(data.as_mut_slice())], &mut received))?;
+            let [received] = received;
+            if let Some(counter) = self.traffic.counter(received.addr) {
+                counter.add(received.len, received.stride);
+            }
+
+            let mut count = 0;
+            for (packet, buf) in data[..received.len].chunks(received.stride.max(1)).zip(bufs.iter_mut()) {
+                meta[count] = deliver(packet, received, buf);
+                count += 1;
+            }
+            Poll::Ready(Ok(count))
+        })
+    }
+}
+
 impl AsyncUdpSocket for Socket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
         self.udp.clone().create_io_poller()
@@ -155,27 +182,23 @@ impl AsyncUdpSocket for Socket {
         bufs: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        if let Poll::Ready(Some(packet)) = self.queue.lock().poll_recv(cx) {
-            meta[0] = deliver(&packet.contents, packet.meta, &mut bufs[0]);
-            return Poll::Ready(Ok(1));
+        // Read both sources each time. A busy endpoint reads only once per turn, and one source would starve the other.
+        let mut count = 0;
+        while (count == 0 || count + BURST_PACKETS <= bufs.len())
+            && let Poll::Ready(received) = self.poll_udp(cx, &mut bufs[count..], &mut meta[count..])?
+        {
+            count += received;
         }
 
-        RECEIVED.with_borrow_mut(|data| -> Poll<io::Result<usize>> {
-            let mut received = [RecvMeta::default()];
-            ready!(self.udp.poll_recv(cx, &mut [IoSliceMut::new(data.as_mut_slice())], &mut received))?;
-            let [received] = received;
-            if let Some(counter) = self.traffic.counter(received.addr) {
-                counter.add(received.len, received.stride);
-            }
+        let mut queue = self.queue.lock();
+        while count < bufs.len()
+            && let Poll::Ready(Some(packet)) = queue.poll_recv(cx)
+        {
+            meta[count] = deliver(&packet.contents, packet.meta, &mut bufs[count]);
+            count += 1;
+        }
 
-            // QUIC sends at most 10 packets at once, and offers 32 buffers.
-            let mut count = 0;
-            for (packet, buf) in data[..received.len].chunks(received.stride.max(1)).zip(bufs.iter_mut()) {
-                meta[count] = deliver(packet, received, buf);
-                count += 1;
-            }
-            Poll::Ready(Ok(count))
-        })
+        if count > 0 { Poll::Ready(Ok(count)) } else { Poll::Pending }
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
