@@ -54,7 +54,7 @@ const SPAWNS: &[(&str, usize, &str)] = &[
     ("src/runtime/", 9, "per container, exec or stream"),
     ("src/scheduler/", 1, "per batch of bindings"),
     ("src/security/", 1, "per connection"),
-    ("src/sessions/", 5, "per session or write"),
+    ("src/sessions/", 6, "per session, registration or write"),
     ("src/sharding/", 2, "per peer, on the transport's thread; owned by actors/pipes or by the peer's stream"),
     ("src/store/", 17, "Raft and its log, monitored by infra/store; per request or election"),
     ("src/volumes/restic", 1, "per process of restic, which ends with its job"),
