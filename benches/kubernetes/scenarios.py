@@ -150,9 +150,10 @@ def until_events(client: Client, path: str, event: str, count: int, cause: Calla
                 latest = lines or latest
                 continue
             # Kubernetes closes a watch that falls behind during a burst.
+            # A reopened one may be closed before its first event, so `latest` is kept.
             last = json.loads(latest.rpartition(b"\n")[2]) if latest else None
             assert last and last["type"] != "ERROR", f"the watch of {path} ended after {seen} of {count} events: {last}"
-            response, latest, rest = watch(last["object"]["metadata"]["resourceVersion"]), b"", b""
+            response, rest = watch(last["object"]["metadata"]["resourceVersion"]), b""
         return time.monotonic()
 
     usage.settle()
