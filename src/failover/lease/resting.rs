@@ -42,7 +42,7 @@ impl LeaseTable {
         let Some(lease) = self.nodes.get_mut(node) else { return out };
         let Cadence::Resting(rest) = &mut lease.cadence else { return out };
 
-        // The last sign of life was a beat. It can only be later than the last renewal, which keeps fencing safe.
+        // The silence counts from the last beat, but never from before the last renewal, which keeps fencing safe.
         let beat = now.saturating_sub(self.times.overdue_ms());
         let excused_ms = lease.excused_ms.min(beat.saturating_sub(lease.renewed));
         rest.is_watched = false;

@@ -49,7 +49,7 @@ async fn a_wave_of_joins_has_no_conflicts_and_reaches_an_agent() {
     server.store.txn(Txn::delete(member_key("m0"))).await.unwrap();
 
     let members = w1.shared().roster.members();
-    eventually("it hears who is gone", || async { members.borrow().len() == 71 }).await;
+    eventually("it learns of the removal", || async { members.borrow().len() == 71 }).await;
     w1.stop(true).await;
     n1.stop(true).await;
 }
