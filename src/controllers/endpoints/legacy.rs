@@ -11,6 +11,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use parking_lot::Mutex;
 
 use super::core;
+use super::turns::Turns;
 use crate::index::Index;
 use crate::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler};
 use crate::watches::{Synced, Watches, feed};
@@ -26,13 +27,14 @@ pub struct LegacyEndpoints {
     watches: Watches,
     services: Mutex<Index<Service>>,
     slices: Mutex<Index<EndpointSlice>>,
+    turns: Turns,
     synced: Synced,
 }
 
 impl LegacyEndpoints {
     pub fn new(writer: Writer, watches: Watches) -> LegacyEndpoints {
         let (services, slices) = (Mutex::default(), Mutex::default());
-        LegacyEndpoints { writer, watches, services, slices, synced: Synced::of(2) }
+        LegacyEndpoints { writer, watches, services, slices, turns: Turns::default(), synced: Synced::of(2) }
     }
 
     fn on_service(&self, event: &InformerEvent<Service>, keys: &mut Vec<Key>) {
@@ -46,6 +48,24 @@ impl LegacyEndpoints {
             self.synced.mark(1);
         }
         keys.extend(self.slices.lock().shown(event).and_then(|slice| core::owner(slice)).map(Key::from));
+    }
+
+    /// The number of endpoints of a Service.
+    fn size(&self, key: &str) -> usize {
+        let Some(service) = self.services.lock().get(key).cloned() else { return 0 };
+        let slices = self.slices.lock().owned_by(service.metadata.uid.as_deref().unwrap_or_default());
+        slices.iter().flat_map(|slice| &slice.endpoints).map(Vec::len).sum()
+    }
+
+    async fn write(&self, key: &str) -> Result<Next, ReconcileError> {
+        let Some(service) = self.services.lock().get(key).cloned() else { return Ok(Next::Gone) };
+        if core::selector(&service).is_none() || service.metadata.deletion_timestamp.is_some() {
+            return Ok(Next::Settled);
+        }
+        let slices = self.slices.lock().owned_by(service.metadata.uid.as_deref().unwrap_or_default());
+        let wanted = core::legacy(&service, &slices);
+        self.writer.ensure(&wanted, same_endpoints).await?;
+        Ok(Next::Settled)
     }
 }
 
@@ -71,14 +91,7 @@ impl Reconciler for LegacyEndpoints {
     async fn reconcile(self: Arc<Self>, key: Key) -> Result<Next, ReconcileError> {
         self.synced.wait().await;
         tokio::time::sleep(PAUSE).await;
-        let Some(service) = self.services.lock().get(&key).cloned() else { return Ok(Next::Gone) };
-        if core::selector(&service).is_none() || service.metadata.deletion_timestamp.is_some() {
-            return Ok(Next::Settled);
-        }
-        let slices = self.slices.lock().owned_by(service.metadata.uid.as_deref().unwrap_or_default());
-        let wanted = core::legacy(&service, &slices);
-        self.writer.ensure(&wanted, same_endpoints).await?;
-        Ok(Next::Settled)
+        self.turns.run(self.size(&key), self.write(&key)).await
     }
 }
 

@@ -16,6 +16,7 @@ mod legacy;
 mod mirror;
 mod slices;
 mod topology;
+mod turns;
 
 pub use api::ApiService;
 pub use dns::DnsService;

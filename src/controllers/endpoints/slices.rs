@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 
 use super::core::{self, Plan};
 use super::topology::{self, Capacity, Zones};
+use super::turns::Turns;
 use crate::index::Index;
 use crate::labels::{LabelledPods, Selectors};
 use crate::ownership::{Labels, key_of};
@@ -39,6 +40,7 @@ pub struct EndpointSlices {
     capacities: Mutex<HashMap<String, Capacity>>,
     /// The Services with automatic topology hints, which are the only ones that depend on `capacities`.
     automatic: Mutex<BTreeSet<Key>>,
+    turns: Turns,
     synced: Synced,
 }
 
@@ -53,6 +55,7 @@ impl EndpointSlices {
             slices: Mutex::default(),
             capacities: Mutex::default(),
             automatic: Mutex::default(),
+            turns: Turns::default(),
             synced: Synced::of(4),
         }
     }
@@ -140,6 +143,37 @@ impl EndpointSlices {
         pods
     }
 
+    /// The number of pods that a Service selects.
+    fn size(&self, key: &str) -> usize {
+        let Some(service) = self.services.lock().get(key).cloned() else { return 0 };
+        core::selector(&service).map_or(0, |selector| self.selected(&service, selector).len())
+    }
+
+    async fn write(&self, key: &str) -> Result<Next, ReconcileError> {
+        let Some(service) = self.services.lock().get(key).cloned() else { return Ok(Next::Gone) };
+        let Some(selector) = core::selector(&service).filter(|_| service.metadata.deletion_timestamp.is_none()) else {
+            // Its endpoints are managed externally.
+            return Ok(Next::Settled);
+        };
+        let pods = self.selected(&service, selector);
+        let slices = {
+            let mut slices = self.slices.lock();
+            slices.expire(Instant::now());
+            slices.owned_by(service.metadata.uid.as_deref().unwrap_or_default())
+        };
+        let nodes = self.watches.nodes.informer();
+        let zone = |node: &str| nodes.get(node)?.metadata.labels.as_ref()?.get(ZONE_LABEL).cloned();
+        let zones = match topology::is_auto(&service) {
+            true => topology::zones(self.capacities.lock().values()),
+            false => Zones::new(),
+        };
+        let plan = core::plan_with_zones(&service, &pods, &zone, &slices, &zones);
+        if !plan.is_empty() {
+            self.carry_out(plan).await?;
+        }
+        Ok(if self.slices.lock().is_ahead() { Next::After(AHEAD_CHECK) } else { Next::Settled })
+    }
+
     async fn carry_out(&self, plan: Plan) -> Result<(), Status> {
         let namespace = |slice: &EndpointSlice| slice.metadata.namespace.clone();
         let writes = plan.update.iter().map(async |slice| self.writer.update(slice).await);
@@ -183,28 +217,7 @@ impl Reconciler for EndpointSlices {
 
     async fn reconcile(self: Arc<Self>, key: Key) -> Result<Next, ReconcileError> {
         self.synced.wait().await;
-        let nodes = self.watches.nodes.informer();
-        nodes.synced().await;
-        let Some(service) = self.services.lock().get(&key).cloned() else { return Ok(Next::Gone) };
-        let Some(selector) = core::selector(&service).filter(|_| service.metadata.deletion_timestamp.is_none()) else {
-            // Its endpoints are managed externally.
-            return Ok(Next::Settled);
-        };
-        let pods = self.selected(&service, selector);
-        let slices = {
-            let mut slices = self.slices.lock();
-            slices.expire(Instant::now());
-            slices.owned_by(service.metadata.uid.as_deref().unwrap_or_default())
-        };
-        let zone = |node: &str| nodes.get(node)?.metadata.labels.as_ref()?.get(ZONE_LABEL).cloned();
-        let zones = match topology::is_auto(&service) {
-            true => topology::zones(self.capacities.lock().values()),
-            false => Zones::new(),
-        };
-        let plan = core::plan_with_zones(&service, &pods, &zone, &slices, &zones);
-        if !plan.is_empty() {
-            self.carry_out(plan).await?;
-        }
-        Ok(if self.slices.lock().is_ahead() { Next::After(AHEAD_CHECK) } else { Next::Settled })
+        self.watches.nodes.informer().synced().await;
+        self.turns.run(self.size(&key), self.write(&key)).await
     }
 }
