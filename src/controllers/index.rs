@@ -176,6 +176,11 @@ impl<K: Metadata<Ty = ObjectMeta>> Index<K> {
         self.objects.get(key)
     }
 
+    /// The index's own copy of a key, if it has one, so that a secondary index need not allocate another.
+    pub(crate) fn shared_key(&self, key: &str) -> Key {
+        self.objects.get_key_value(key).map_or_else(|| key.into(), |(known, _)| Arc::clone(known))
+    }
+
     pub fn is_empty(&self) -> bool {
         self.all().next().is_none()
     }

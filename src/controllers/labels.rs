@@ -66,13 +66,15 @@ pub struct LabelledPods {
 impl LabelledPods {
     /// As [`Index::applied`].
     pub fn applied(&mut self, pod: &Arc<Pod>) -> bool {
-        let (meta, key) = (&pod.metadata, Key::from(key_of(&pod.metadata)));
+        let meta = &pod.metadata;
+        let key = key_of(meta);
         let old = self.index.get(&key).cloned();
         if !self.index.applied(pod) {
             return false;
         }
         let before = old.as_ref().and_then(|old| old.metadata.labels.as_ref());
         if before != meta.labels.as_ref() {
+            let key = self.index.shared_key(&key);
             Label::each(meta, before).for_each(|label| self.by_label.unlink(&label, &key));
             Label::each(meta, meta.labels.as_ref()).for_each(|label| self.by_label.link(label, &key));
         }
@@ -146,6 +148,15 @@ mod tests {
             "labels": {"all": "yes", "app": app},
         });
         Arc::new(serde_json::from_value(json!({"metadata": metadata})).unwrap())
+    }
+
+    #[test]
+    fn a_pod_has_one_key_for_all_indexes() {
+        let mut pods = LabelledPods::default();
+        pods.applied(&pod("a", "web", 1));
+
+        let key = pods.index.shared_key("default/a");
+        assert_eq!(pods.by_label.0.values().flatten().filter(|linked| Arc::ptr_eq(linked, &key)).count(), 2);
     }
 
     #[test]

@@ -141,12 +141,13 @@ impl Graph {
     }
 
     /// Records a new or changed object. Returns the UIDs to pass to [`Graph::decide`].
-    pub fn observe(&mut self, item: Item) -> Vec<Uid> {
+    pub fn observe(&mut self, mut item: Item) -> Vec<Uid> {
         let uid = Arc::clone(&item.uid);
         let old = self.items.get(&uid).cloned();
         if old.as_deref() == Some(&item) {
             return Vec::new();
         }
+        self.share_texts(&mut item);
         let old_owners = old.as_ref().map(|old| old.owners.clone()).unwrap_or_default();
         for owner in old_owners.iter().filter(|owner| item.owners.iter().all(|kept| kept.uid != owner.uid)) {
             self.unlink(&owner.uid, &uid);
@@ -297,6 +298,23 @@ impl Graph {
         owned.filter(move |item| item.owners.iter().any(|own| own.uid == *owner && own.blocks))
     }
 
+    /// Replaces the strings that an item has in common with its owners by theirs. They are a third of a pod's item.
+    fn share_texts(&self, item: &mut Item) {
+        let share = |text: &mut Arc<str>, known: &Arc<str>| {
+            if *text == *known {
+                *text = Arc::clone(known);
+            }
+        };
+        for owner in &mut item.owners {
+            let Some(known) = self.items.get(&owner.uid) else { continue };
+            share(&mut owner.uid, &known.uid);
+            share(&mut owner.api_version, &known.api_version);
+            share(&mut owner.kind, &known.kind);
+            share(&mut owner.name, &known.name);
+            share(&mut item.namespace, &known.namespace);
+        }
+    }
+
     fn is_waiting(&self, uid: &str) -> bool {
         self.items.get(uid).is_some_and(|item| item.waits_for_dependents())
     }
@@ -350,6 +368,18 @@ mod tests {
         uids.sort_unstable();
         uids.dedup();
         uids
+    }
+
+    #[test]
+    fn a_dependent_shares_only_equal_strings_with_its_owner() {
+        let mut graph = Graph::new();
+        graph.observe(item("a", &[]));
+        let elsewhere = Item { namespace: Arc::from("other"), ..item("p", &["a"]) };
+        graph.observe(elsewhere.clone());
+
+        let kept = graph.item("p").unwrap();
+        assert_eq!(**kept, elsewhere);
+        assert!(Arc::ptr_eq(&kept.owners[0].name, &graph.item("a").unwrap().name));
     }
 
     #[test]

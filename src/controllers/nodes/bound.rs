@@ -23,7 +23,8 @@ impl Bound {
     /// Adds or updates a pod of `node`. Returns true if it is new.
     pub fn applied(&mut self, pod: &Arc<Pod>, node: &str) -> bool {
         self.index.applied(pod);
-        self.by_node.entry(node.to_owned()).or_default().insert(key_of(&pod.metadata).into())
+        let key = self.index.shared_key(&key_of(&pod.metadata));
+        self.by_node.entry(node.to_owned()).or_default().insert(key)
     }
 
     pub fn deleted(&mut self, pod: &Pod) {
