@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::super::admin::{self, AdminError, AdminRequest};
 use super::node_set::stops;
+use super::processes::{self, EXIT_POLL, EXIT_TIMEOUT};
 use super::{LocalCluster, LocalError, running};
 use crate::member::identity;
 use phalanx_node::Ending;
@@ -156,6 +157,7 @@ impl LocalCluster {
             return self.forget(name).await;
         };
         let (dir, stop) = (self.dir.node(name), AdminRequest::Stop { pods: true, returns });
+        let process = running(&dir);
         let is_running = || running(&dir).is_some_and(|(now, _)| now == pid);
         if admin::call(&dir, &stop).await.is_err() && is_running() {
             self.resume(name);
@@ -171,14 +173,24 @@ impl LocalCluster {
         // Kill whatever remains after the timeout.
         let _ = timeout(STOP_TIMEOUT, gone).await;
         self.kill_processes(name);
+
+        // A node removes its run file before it exits, and an exiting process has no command line to find it by. It
+        // still holds its ports and locks.
+        let exited = async {
+            while process.is_some_and(processes::is_exiting) {
+                sleep(EXIT_POLL).await;
+            }
+        };
+        let _ = timeout(EXIT_TIMEOUT, exited).await;
         self.forget(name).await
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::process::ExitStatusExt;
-    use std::process::Command;
+    use std::io::Write;
+    use std::os::unix::process::{CommandExt, ExitStatusExt};
+    use std::process::{Command, Stdio};
 
     use serde_json::json;
     use tokio::sync::mpsc;
@@ -186,7 +198,6 @@ mod tests {
     use super::super::{UpOptions, plan};
     use super::*;
     use crate::admin::AdminResponse;
-    use crate::launcher::processes;
     use crate::layout::{ClusterDir, RunFile};
     use crate::member::containers::DefaultRuntime;
 
@@ -211,6 +222,40 @@ mod tests {
         let _ = process.kill();
         assert_eq!(process.wait().expect("reaped").signal(), Some(Signal::SIGTERM as i32));
         assert!(result.is_err_and(|why| why.to_string().contains("node.json is damaged")));
+    }
+
+    #[tokio::test]
+    async fn a_stop_waits_for_a_process_that_is_still_exiting() {
+        let place = tempfile::tempdir().unwrap();
+        let dir = ClusterDir(place.path().into());
+        dir.save(&plan(&UpOptions::of_processes(dir.0.clone(), "c", 1, 1)).unwrap()).unwrap();
+        let node = dir.node("n1");
+        std::fs::create_dir_all(&node.0).unwrap();
+
+        // Like an exiting process, it has no command line. It ends with its input.
+        let mut child = Command::new("sh").arg0("").stdin(Stdio::piped()).spawn().unwrap();
+        let pid = child.id().cast_signed();
+        let start_ticks = processes::process(pid).unwrap().start_ticks;
+        node.save_running(&RunFile { pid, start_ticks, inode: node.inode(), boot: None }).unwrap();
+
+        let run_file = node.run_file();
+        let input = Mutex::new(child.stdin.take());
+        let served = admin::serve(admin::listen(&node).unwrap(), move |request| {
+            if let AdminRequest::Stop { .. } = request {
+                std::fs::remove_file(&run_file).unwrap();
+                input.lock().take().unwrap().write_all(b"sleep 1\n").unwrap();
+            }
+            std::future::ready(AdminResponse::Ok(json!([])))
+        });
+        let cluster = LocalCluster::open(place.path()).unwrap();
+        tokio::select! {
+            stopped = cluster.stop("n1") => stopped.unwrap(),
+            () = served => panic!("the admin server stopped"),
+        }
+
+        let is_gone = processes::process(pid).is_none();
+        assert!(child.wait().unwrap().success(), "it is not killed, since it may be a program that embeds the node");
+        assert!(is_gone);
     }
 
     #[tokio::test]

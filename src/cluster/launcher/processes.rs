@@ -13,9 +13,9 @@ use crate::layout::NodeDir;
 use phalanx_runtime::proc::{self, Stat};
 
 /// How long to wait for killed processes to exit. One that is blocked in the kernel may never do so.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause between two scans, which gives killed processes the CPU time to exit.
-const EXIT_POLL: Duration = Duration::from_millis(1);
+pub(super) const EXIT_POLL: Duration = Duration::from_millis(1);
 
 /// An entry of the process table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,6 +38,11 @@ pub fn table() -> BTreeMap<i32, Process> {
 /// Returns one process, if it is alive.
 pub fn process(pid: i32) -> Option<Process> {
     living(proc::stat(pid)?)
+}
+
+/// Whether the process with this start time has released its memory, but not yet its files.
+pub(super) fn is_exiting((pid, start_ticks): (i32, u64)) -> bool {
+    process(pid).is_some_and(|process| process.start_ticks == start_ticks && process.args.is_empty())
 }
 
 fn living(stat: Stat) -> Option<Process> {
