@@ -30,6 +30,7 @@ use self::dial::dial_loop;
 use crate::{
     ask::deadline_in,
     backlog::Backlog,
+    bulk::Bulk,
     config::{Limits, Timings},
     credentials::Credentials,
     event::{LossReason, NodeName, Peer, PeerEvent, Refusal},
@@ -88,6 +89,7 @@ pub(crate) struct Node {
     pub(crate) credentials: Credentials,
     pub(crate) quiet: Quiet,
     pub(crate) backlog: Arc<Backlog>,
+    pub(crate) bulk: Bulk,
     pub(crate) faults: Arc<FaultTable>,
     pub(crate) random: Arc<Random>,
     pub(crate) registry: Registry,
@@ -139,6 +141,7 @@ impl Node {
         let inboxes = inboxes(&parts.handlers, &parts.limits, &parts.timings);
         Self {
             me: parts.me,
+            bulk: Bulk::new(parts.driver.clone(), parts.backlog.clone()),
             driver: parts.driver,
             handlers: parts.handlers,
             endpoint: parts.endpoint,

@@ -86,6 +86,7 @@
 
 mod ask;
 mod backlog;
+mod bulk;
 mod config;
 mod credentials;
 mod decode;
@@ -135,6 +136,7 @@ mod transport;
 
 mod watch;
 
+pub use bulk::Bulk;
 pub use config::{Identity, Limits, Timings, TransportConfig};
 pub use credentials::{Fingerprint, ParseFingerprintError, Revoked};
 pub use error::{AskError, AttachError, DistributeError, IdentityError, Rejected, SendError, StartError};

@@ -40,6 +40,8 @@ const PAUSE: Duration = Duration::from_secs(2);
 const PAUSE_PER_MEMBER: Duration = Duration::from_millis(2);
 /// The average time between the answers to two members that wait for the same change.
 const ANSWER_SPACING: Duration = Duration::from_micros(200);
+/// The approximate size of a member in an answer.
+const RECORD_BYTES: usize = 100;
 /// The timeout of a poll.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -191,9 +193,16 @@ impl Remote for OutdatedRequest {
 
 /// Answers [`members`]. Called on servers.
 pub(crate) fn serve_members(transport: &Transport, list: Arc<MemberList>) {
+    let bulk = transport.bulk();
     transport.serve(MEMBERSHIP_PATH, move |peer, AwaitMembers(known)| {
         let list = list.clone();
-        async move { await_members(&list, &peer.node, known).await.map_err(|error| in_one_line(&error)) }
+        let bulk = bulk.clone();
+        async move {
+            let difference = await_members(&list, &peer.node, known).await.map_err(|error| in_one_line(&error))?;
+            bulk.turn().await;
+            bulk.count(difference.as_ref().map_or(0, Difference::len) * RECORD_BYTES);
+            Ok(difference)
+        }
     });
 }
 
