@@ -10,8 +10,10 @@
 //! leader's revision reports that, and its agents change servers. Servers track which revision each node has
 //! applied, so that the leader can determine when no node sends traffic to a pod any more (`server::feed`).
 //!
-//! Objects are sent as JSON, reduced to the fields that nodes use. A changed EndpointSlice is sent as a `delta`.
+//! Objects are sent as JSON, reduced to the fields that nodes use. A changed EndpointSlice is sent as a `delta`, and a
+//! batch is compressed (`packing`).
 pub(crate) mod delta;
+pub(crate) mod packing;
 
 use bytes::Bytes;
 use phalanx_transport::Remote;
@@ -41,6 +43,9 @@ pub(super) struct Hello {
     /// The agent understands [`Frame::Patched`]. Older versions omit and ignore it.
     #[serde(default)]
     pub deltas: bool,
+    /// The agent understands packed frames. Older versions omit and ignore it.
+    #[serde(default)]
+    pub packed: bool,
 }
 
 /// One frame to the agent. The agent sends back the revisions that it has applied, as big-endian `u64`s.

@@ -21,6 +21,7 @@ use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
 
 use self::decoder::{DecodeError, Decoder, Gathered};
 use crate::endpoint::LeaseStatus;
+use crate::feed::packing::PACKED;
 use crate::feed::{FEED_PATH, FRAME_BYTES_MAX, Hello, Withdrawn};
 use phalanx_agent_api::{ControlPlaneError, Feed, FeedEvent};
 
@@ -34,8 +35,8 @@ const UNCERTAIN_MS: u64 = 5_000;
 const QUEUE_EVENTS: usize = 256;
 /// The network latency allowed on top of a request's own timeout, in milliseconds.
 const LATENCY_MS: u64 = 200;
-/// How the frames that carry an object begin.
-const OBJECT_PREFIXES: [&[u8]; 2] = [br#"{"applied":"#, br#"{"patched":"#];
+/// How the frames that carry objects begin.
+const OBJECT_PREFIXES: [&[u8]; 3] = [br#"{"applied":"#, br#"{"patched":"#, PACKED];
 
 /// Opens feeds.
 pub struct FeedClient {
@@ -102,7 +103,8 @@ impl FeedClient {
             let last = self.last.lock();
             (last.decoder.position.filter(|position| position.revision == known), !last.had_wrong_base)
         };
-        let hello = Hello { revision: known, checksum: position.map(|position| position.checksum), deltas };
+        let hello =
+            Hello { revision: known, checksum: position.map(|position| position.checksum), deltas, packed: true };
         let hello = serde_json::to_vec(&hello).map_err(|e| failed(&e))?;
         let opened = self.transport.open_stream(server, FEED_PATH, hello.into());
         let (send, recv) = match timeout(Duration::from_millis(OPEN_MS), opened).await {

@@ -7,6 +7,7 @@ use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use crate::agent::feed::decoder::{DecodeError, Decoder, Gathered};
+use crate::feed::packing::Frames;
 use crate::feed::{Frame, PATCHED_KIND};
 use crate::server::journal::Journal;
 use phalanx_agent_api::FeedEvent;
@@ -40,7 +41,7 @@ impl Agent {
         Ok(frames.iter().map(Bytes::len).sum())
     }
 
-    fn lacking(&self, journal: &mut Journal, deltas: bool) -> Arc<[Bytes]> {
+    fn lacking(&self, journal: &mut Journal, deltas: bool) -> Arc<Frames> {
         journal.since(self.decoder.position.and_then(|position| journal.find(position.checksum)), deltas)
     }
 

@@ -377,7 +377,7 @@ async fn agent_follows_an_old_server_and_reloads_after_a_delta_that_does_not_fit
 
     let _feed = client.open(7).await.unwrap();
     let (header, ..) = streams.recv().await.unwrap();
-    assert!(matches!(serde_json::from_slice(&header), Ok(Hello { revision: 7, checksum: None, deltas: false })));
+    assert!(matches!(serde_json::from_slice(&header), Ok(Hello { revision: 7, checksum: None, deltas: false, .. })));
     cluster.end().await;
 }
 
@@ -455,7 +455,7 @@ async fn many_subscribers_get_changes_in_rounds_and_share_each_batch() {
 fn messages_of_older_versions_have_no_checksum() {
     assert!(matches!(
         serde_json::from_str(r#"{"revision":7}"#),
-        Ok(Hello { revision: 7, checksum: None, deltas: false })
+        Ok(Hello { revision: 7, checksum: None, deltas: false, packed: false })
     ));
     let upto = serde_json::from_str::<Frame<Value>>(r#"{"upto":{"revision":7,"led":true}}"#);
     assert!(matches!(upto, Ok(Frame::Upto { revision: 7, led: true, checksum: None })));

@@ -19,6 +19,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::journal::Journal;
 use crate::feed::Frame;
+use crate::feed::packing::Frames;
 use phalanx_api::{Kind, Status, meta};
 use phalanx_network::objects::{FOLLOWED, Followed, OUT_OF_SERVICE, ObjectKey};
 use phalanx_objects::{ObjectEvent, ObjectWatch, Registry, WatchOptions};
@@ -49,7 +50,7 @@ pub enum Need {
 
 /// Frames that belong together.
 pub struct Batch {
-    pub frames: Arc<[Bytes]>,
+    pub frames: Arc<Frames>,
     /// The [`Frame::Upto`] that follows them.
     pub upto: Bytes,
 }

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::feed::delta::{Delta, hash};
+use crate::feed::packing::Frames;
 use crate::feed::{Frame, PATCHED_KIND};
 use phalanx_network::objects::ObjectKey;
 
@@ -35,7 +36,7 @@ pub(crate) struct Journal {
     /// The sum of the frames' hashes.
     checksum: u64,
     /// The results of [`Journal::since`] since the last change, by its arguments.
-    batches: HashMap<(Option<u64>, bool), Arc<[Bytes]>>,
+    batches: HashMap<(Option<u64>, bool), Arc<Frames>>,
 }
 
 impl Journal {
@@ -69,17 +70,17 @@ impl Journal {
 
     /// The frames that bring a subscriber from `position` to the present. They are a snapshot unless the journal
     /// [remembers](Self::remembers) that position. `deltas` is whether the subscriber understands those.
-    pub fn since(&mut self, position: Option<u64>, deltas: bool) -> Arc<[Bytes]> {
+    pub fn since(&mut self, position: Option<u64>, deltas: bool) -> Arc<Frames> {
         let position = position.filter(|position| self.remembers(*position));
         let arguments = (position, deltas && position.is_some());
         if let Some(frames) = self.batches.get(&arguments) {
             return frames.clone();
         }
 
-        let frames: Arc<[Bytes]> = match position {
+        let frames = Arc::new(match position {
             Some(position) => self.changed_since(position, deltas),
             None => std::iter::once(Frame::<()>::Snapshot.encode()).chain(self.frames.values().cloned()).collect(),
-        };
+        });
         if self.batches.len() == BATCHES_MAX {
             self.batches.clear();
         }
@@ -112,7 +113,7 @@ impl Journal {
         self.frames.range(first..).next().is_some_and(|(key, _)| key.kind == kind)
     }
 
-    fn changed_since(&self, position: u64, deltas: bool) -> Arc<[Bytes]> {
+    fn changed_since(&self, position: u64, deltas: bool) -> Frames {
         let mut changed: BTreeMap<&ObjectKey, Vec<Option<&Delta>>> = BTreeMap::new();
         for (key, delta) in self.changes.range((position - self.oldest()) as usize..) {
             changed.entry(key).or_default().push(delta.as_ref().filter(|_| deltas));
@@ -175,7 +176,7 @@ mod tests {
         write(&mut journal, &[("a", "a1"), ("d", "")]);
         assert!(journal.since(position, true).is_empty(), "nothing has changed");
         write(&mut journal, &[("a", "a2"), ("b", ""), ("a", "a3")]);
-        assert_eq!(*journal.since(position, true), [Bytes::from("a3"), Frame::<()>::Removed(key("b")).encode()]);
+        assert_eq!(journal.since(position, true)[..], [Bytes::from("a3"), Frame::<()>::Removed(key("b")).encode()]);
     }
 
     #[test]
@@ -185,7 +186,7 @@ mod tests {
         write(&mut other, &[("b", "b1"), ("a", "a2")]);
         assert_eq!(other.find(one.checksum()), Some(other.position()));
         write(&mut other, &[("b", "b2")]);
-        assert_eq!(*other.since(other.find(one.checksum()), true), [Bytes::from("b2")]);
+        assert_eq!(other.since(other.find(one.checksum()), true)[..], [Bytes::from("b2")]);
         write(&mut one, &[("d", "d1")]);
         assert_eq!(other.find(one.checksum()), None);
     }
@@ -197,10 +198,10 @@ mod tests {
         for _ in 0..CHANGES_MAX / 2 {
             write(&mut journal, &[("b", "b1"), ("b", "b2")]);
         }
-        assert_eq!(*journal.since(Some(1), true), [Bytes::from("b2")]);
+        assert_eq!(journal.since(Some(1), true)[..], [Bytes::from("b2")]);
         for position in [None, Some(0)] {
             assert_eq!(
-                *journal.since(position, true),
+                journal.since(position, true)[..],
                 [Frame::<()>::Snapshot.encode(), Bytes::from("a1"), Bytes::from("b2")]
             );
         }

@@ -8,6 +8,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use serde_json::Value;
 
 use crate::feed::delta::{self, Delta};
+use crate::feed::packing::{PACKED, unpacked};
 use crate::feed::{Frame, PATCHED_KIND};
 use phalanx_agent_api::FeedEvent;
 use phalanx_network::objects::{Change, Object, ObjectKey};
@@ -24,6 +25,8 @@ pub(crate) struct Position {
 pub(crate) enum DecodeError {
     #[error("a frame is invalid")]
     Invalid(#[from] serde_json::Error),
+    #[error("a packed frame is invalid")]
+    Packing(#[from] std::io::Error),
     #[error("a delta does not fit this node's version of the EndpointSlice {}/{}", .0.namespace, .0.name)]
     WrongBase(ObjectKey),
 }
@@ -55,6 +58,16 @@ enum Base {
 impl Decoder {
     /// Adds a frame to a batch. After its last frame, returns the event and whether the server has a leader.
     pub fn push(&mut self, batch: &mut Gathered, encoded: &[u8]) -> Result<Option<(FeedEvent, bool)>, DecodeError> {
+        let Some(deflated) = encoded.strip_prefix(PACKED) else { return self.push_json(batch, encoded) };
+
+        // The last frame of a batch is never packed.
+        for frame in unpacked(deflated)? {
+            self.push_json(batch, &frame)?;
+        }
+        Ok(None)
+    }
+
+    fn push_json(&mut self, batch: &mut Gathered, encoded: &[u8]) -> Result<Option<(FeedEvent, bool)>, DecodeError> {
         match serde_json::from_slice::<Frame<Value>>(encoded)? {
             Frame::Snapshot => *batch = Gathered { is_snapshot: true, ..Gathered::default() },
             Frame::Applied { kind, object } => batch.add(&kind, object, encoded),
@@ -64,7 +77,7 @@ impl Decoder {
                     *self = Self::default();
                     return Err(DecodeError::WrongBase(key));
                 };
-                return self.push(batch, &patched);
+                return self.push_json(batch, &patched);
             }
             Frame::Removed(key) => {
                 if key.kind == PATCHED_KIND {
