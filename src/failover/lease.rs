@@ -634,9 +634,10 @@ impl LeaseTable {
             let allowed_ms = lease.allowed_ms(&self.times, now);
             let room_ms = lease.timeout.max_ms(&self.times).saturating_sub(lease.timeout.ms(&self.times, now));
             // The delay counts from `spoke`, because each pause of an overloaded leader resets `renewed`.
+            let unheard_ms = now.saturating_sub(lease.spoke);
             let is_overdue = lease.is_expected(now)
                 && silent_ms >= allowed_ms
-                && now.saturating_sub(lease.spoke) >= allowed_ms + self.overload.delay_ms(room_ms);
+                && unheard_ms >= allowed_ms + self.overload.delay_after_ms(unheard_ms, room_ms);
             if is_overdue {
                 lease.is_away = true;
                 out.push(LeaseAction::Away { node: name.clone() });

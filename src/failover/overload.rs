@@ -11,7 +11,11 @@
 //! | renewals are slightly late | machines that are short of CPU time, where a few are far later | 20 ms for each, up to ten times their delay |
 //! | overdue nodes answer after all | a lossy network; a slow recovery, such as thousands of reconnections | 20 ms for each, up to 2 s or twice their delay |
 //!
-//! None applies to the death of a few nodes beside an idle leader, and each fades as fast as time passes. Used by `lease`.
+//! None applies to the death of a few nodes beside an idle leader, and each fades as fast as time passes.
+//!
+//! A long overload has an aftermath: connections that lost packets retry less and less often, so the last live nodes are
+//! heard seconds after the leader is idle again. A node whose silence began in the overload therefore keeps its longest
+//! delay, or twice that of the last such node that answered. Used by `lease`.
 
 use crate::lease::{LeaseTimes, Millis, RESTART_MS};
 
@@ -44,6 +48,8 @@ pub(crate) struct Overload {
     crowd_ms: Millis,
     /// From the longest recent backlog or lag.
     queued_ms: Millis,
+    /// The time since the delay was last longer than [`LOSSY_MS`], if it ever was.
+    calm_ms: Option<Millis>,
 }
 
 impl Overload {
@@ -53,12 +59,21 @@ impl Overload {
         self.crowd_ms.min(room_ms).max(self.lag_ms).max(2 * self.backlog_ms).min(DELAY_MS_MAX)
     }
 
+    /// Like [`Overload::delay_ms`], for a node that has been silent for `silent_ms`.
+    pub fn delay_after_ms(&self, silent_ms: Millis, room_ms: Millis) -> Millis {
+        let aftermath_ms = if self.is_aftermath(silent_ms) { self.queued_ms } else { 0 };
+        self.delay_ms(room_ms).max(aftermath_ms)
+    }
+
     /// How much of a recent measurement may be due to the overload, from which no node's timeout should learn.
     pub fn queued_ms(&self) -> Millis {
         self.queued_ms
     }
 
     pub fn fade(&mut self, elapsed_ms: Millis) {
+        let is_severe = self.delay_ms(0) > LOSSY_MS;
+        self.calm_ms = if is_severe { Some(0) } else { self.calm_ms.map(|calm_ms| calm_ms + elapsed_ms) };
+
         self.queued_ms = self.queued_ms.saturating_sub(elapsed_ms.div_ceil(QUEUED_FADE));
         self.lag_ms = self.lag_ms.saturating_sub(elapsed_ms);
         self.crowd_ms = self.crowd_ms.saturating_sub(elapsed_ms);
@@ -90,6 +105,14 @@ impl Overload {
     pub fn note_late_answer(&mut self, late_ms: Millis) {
         let most_ms = (2 * late_ms).clamp(LOSSY_MS, DELAY_MS_MAX);
         self.raise_lag(most_ms);
+
+        if self.is_aftermath(late_ms) {
+            self.queued_ms = self.queued_ms.max((2 * late_ms).min(DELAY_MS_MAX));
+        }
+    }
+
+    fn is_aftermath(&self, silent_ms: Millis) -> bool {
+        self.calm_ms.is_some_and(|calm_ms| silent_ms >= calm_ms)
     }
 
     fn raise_lag(&mut self, most_ms: Millis) {

@@ -162,6 +162,28 @@ fn nodes_that_return_one_by_one_are_awaited_beyond_the_longest_timeout() {
 }
 
 #[test]
+fn only_nodes_that_fell_silent_in_an_overload_are_awaited_after_it() {
+    let mut t = quiet(8);
+    for now in (3_025..6_000).step_by(25) {
+        t.on_tick(now - 3_000, 0, now);
+    }
+
+    // As their retransmissions back off, n5, n6 and n7 are heard 4, 7 and 12 s after it began. n8 is dead.
+    assert_eq!(away_after(&mut t, 8, 4, 6_000, 6_975), [0; 0]);
+    assert_eq!(away_after(&mut t, 8, 3, 7_000, 9_975), [0; 0]);
+    assert_eq!(away_after(&mut t, 8, 2, 10_000, 14_975), [0; 0]);
+    assert_eq!(away_after(&mut t, 8, 1, 15_000, 17_975), [0; 0]);
+
+    let away = |seen: Vec<(Millis, LeaseAction)>| -> Vec<(Millis, String)> {
+        let name = |(at, action)| if let LeaseAction::Away { node } = action { Some((at, node)) } else { None };
+        seen.into_iter().filter_map(name).collect()
+    };
+    let away = away(run(&mut t, 8, &["n2", "n8"], 18_000, 3_000 + RESTART_MS));
+    assert_eq!(away.iter().map(|(_, node)| node).collect::<Vec<_>>(), ["n2", "n8"]);
+    assert!(away[0].0 < 18_500, "a later death is found as fast as ever: {away:?}");
+}
+
+#[test]
 fn congestion_does_not_raise_a_timeout_beyond_its_range() {
     let mut t = quiet(200);
     t.tune("n200", None, Some(TimeoutRange { min_ms: 250, max_ms: 500 }));
