@@ -29,9 +29,13 @@ use phalanx_store::ROUND_TRIP_MS_MAX;
 use phalanx_sys::errors::in_one_line;
 use phalanx_sys::priority;
 use serde_json::json;
+use tokio::runtime::{Builder, Handle};
 
 use crate::addresses::{self, OrNone};
 use crate::votes::{self, ServerCommand};
+
+/// Two, so that applying a large entry does not delay a heartbeat.
+const STORE_THREADS: usize = 2;
 
 /// Arguments of `phalanx server`. `--dir` is this node's own directory.
 #[derive(Args, Clone, Debug)]
@@ -402,6 +406,9 @@ async fn run_to_its_end(
     }
     let mut settings = args.settings;
     settings.has_data_plane = cfg!(target_os = "linux");
+    if role == TokenRole::Server {
+        settings.store_runtime = Some(store_runtime()?);
+    }
     let reaping = addresses::reap_earlier_children();
     let mut interrupts = Interrupts::listen()?;
     let started = tokio::select! {
@@ -418,6 +425,8 @@ async fn run_to_its_end(
     if role == TokenRole::Server {
         // As `up` does for its cluster.
         member.shared().write_kubeconfig().map_err(CliError::new)?;
+        // Heartbeats go before controllers and requests. This fails only if the transport has stopped.
+        let _ = member.shared().transport.spawn(async { priority::favor_thread() }).await;
     }
     // The start has succeeded, so later errors are not retried as failed starts.
     let restarts = restarts.take();
@@ -486,6 +495,13 @@ fn finish(
         }
         (None, _) => Ok(()),
     }
+}
+
+/// Starts the threads of a server's store. They end with the process.
+fn store_runtime() -> std::io::Result<Handle> {
+    let runtime =
+        Builder::new_multi_thread().worker_threads(STORE_THREADS).thread_name("store").enable_all().build()?;
+    Ok(Box::leak(Box::new(runtime)).handle().clone())
 }
 
 /// Runs a witness until it is asked to stop.

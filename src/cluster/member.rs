@@ -278,7 +278,8 @@ impl Member {
         config.kubelet_port = kubelet.as_ref().and_then(|listener| listener.local_addr().ok()).map(|at| at.port());
         me.node.member.api = https.as_ref().map(|(api, _)| api.to_string());
         let startup = Startup::new(me, entry, transport)?;
-        let (shared, removal_watcher) = open_parts(startup, &config, https.as_ref().map(|(api, _)| *api)).await?;
+        let (shared, removal_watcher) =
+            open_parts(startup, &config, settings, https.as_ref().map(|(api, _)| *api)).await?;
         let mut supervision = Supervision::new(&shared)?;
         shared.serve_peers(supervision.system());
 
@@ -580,11 +581,13 @@ impl Shared {
 async fn open_parts(
     startup: Startup,
     config: &MemberConfig,
+    settings: &NodeSettings,
     api: Option<SocketAddr>,
 ) -> Result<(Shared, RemovalWatcher), MemberError> {
     let Some((id, api)) = startup.me.node.member.server_id.zip(api) else { return startup.finish(None) };
-    let settings = startup.store_config(id, config).await;
-    let (store, faults) = server::open_store(&startup.me, &startup.roster, settings).await?;
+    let store_config = startup.store_config(id, config).await;
+    let runtime = settings.store_runtime.as_ref();
+    let (store, faults) = server::open_store(&startup.me, &startup.roster, store_config, runtime).await?;
     let replica = store.clone();
     let heard: Heard = Arc::new(move || replica.heard_ago());
     let (shared, removal_watcher) = startup.finish(Some(heard))?;

@@ -14,6 +14,8 @@ use rustix::process::{Pid, getpid, getpriority_process, setpriority_process, set
 /// The value for `setpriority(2)`: about three times the default CPU share. More would starve the pods next to a busy
 /// server.
 const NICE: i32 = -5;
+/// The same advantage again, over the other threads of a process.
+const NICE_OF_FAVORED: i32 = 2 * NICE;
 /// The lowest OOM score that still allows the kernel to kill the process. The kubelet uses the same.
 const SCORE_OF_MEMBERS: i32 = -999;
 /// The process that holds a pod's containers is killed after the best protected containers (-997), as with the kubelet.
@@ -42,6 +44,23 @@ pub fn take() {
     }
 }
 
+/// Raises the priority of the calling thread above that of the others, if [`take`] has raised theirs.
+pub fn favor_thread() {
+    // Only on Linux does this mean the thread.
+    if cfg!(target_os = "linux") && getpriority_process(None) == Ok(NICE) {
+        let _ = setpriority_process(None, NICE_OF_FAVORED);
+    }
+}
+
+/// Like [`give_up`] for the CPU, but a [favored](favor_thread) thread keeps its advantage. For benchmarks.
+pub fn level(process: Pid) {
+    for thread in threads(process) {
+        if let Ok(nice @ (NICE | NICE_OF_FAVORED)) = getpriority_process(Some(thread)) {
+            let _ = setpriority_process(Some(thread), nice - NICE);
+        }
+    }
+}
+
 /// Restores the default priority of a process that inherited the raised one.
 pub fn give_up(process: Pid) {
     if getpriority_process(Some(process)).is_ok_and(|nice| nice < 0) {
@@ -67,11 +86,14 @@ fn session(stat: &str) -> Option<i32> {
 
 /// The nice value is per thread. A new thread inherits it from its creator.
 fn set_nice(process: Pid, nice: i32) {
-    let threads = fs::read_dir(format!("/proc/{}/task", process.as_raw_nonzero()));
-    let threads = threads.into_iter().flatten().flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    for thread in threads.filter_map(Pid::from_raw) {
+    for thread in threads(process) {
         let _ = setpriority_process(Some(thread), nice);
     }
+}
+
+fn threads(process: Pid) -> impl Iterator<Item = Pid> {
+    let entries = fs::read_dir(format!("/proc/{}/task", process.as_raw_nonzero())).into_iter().flatten().flatten();
+    entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?))
 }
 
 fn score(process: Pid) -> Option<i32> {
@@ -122,6 +144,11 @@ mod tests {
         let wanted_nice = if may_compute && nice_before == 0 { NICE } else { nice_before };
         let wanted_score = if may_stay && score_before == Some(0) { Some(SCORE_OF_MEMBERS) } else { score_before };
         assert_eq!((nice(me), score(me)), (wanted_nice, wanted_score), "what somebody has chosen stays");
+        let favored = std::thread::spawn(|| {
+            favor_thread();
+            getpriority_process(None)
+        });
+        assert_eq!(favored.join().unwrap(), Ok(if wanted_nice == NICE && may_compute { -10 } else { wanted_nice }));
         let (mut child, pid) = sleeper();
         let inherited = (nice(pid), score(pid));
         give_up(pid);

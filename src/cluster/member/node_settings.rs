@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::Taint;
 use phalanx_api::validate::{label_key, label_value};
 use phalanx_node::{Agent, AgentOptions, PODS_MAX, PodNetwork, Reserved};
 use phalanx_sessions::server::restriction::is_restricted;
+use tokio::runtime::Handle;
 
 use super::{MemberConfig, MemberError};
 use crate::layout::{self, NodeDir};
@@ -72,6 +73,11 @@ pub struct NodeSettings {
     /// Sets the cluster's virtual IP, or clears it with `Some(None)`. Servers only.
     #[cfg_attr(any(test, feature = "clap"), arg(skip))]
     pub virtual_ip: Option<Option<Ipv4Addr>>,
+
+    /// Runs a server's store, so that Raft's heartbeats wait for no request and no controller. `None` uses the current
+    /// runtime.
+    #[cfg_attr(any(test, feature = "clap"), arg(skip))]
+    pub store_runtime: Option<Handle>,
 
     /// Serves Ingress and DNS from a separate process of this program, which must call
     /// `phalanx_data_plane::run_if_invoked`.

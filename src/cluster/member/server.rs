@@ -1,5 +1,6 @@
 //! The parts that only a server has: its store replica and the services built on it. Also joins the replica to Raft.
 
+use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -131,14 +132,20 @@ pub(crate) async fn store_config(
     config
 }
 
-/// Opens the replica of a server.
+/// Opens the replica of a server. Its tasks run on `runtime`, or else on the current one.
 pub(crate) async fn open_store(
     me: &NodeIdentity,
     roster: &Roster,
     config: StoreConfig,
+    runtime: Option<&Handle>,
 ) -> Result<(ReplicatedStore, StoreFaults), MemberError> {
     let faults = config.faults.clone();
-    let store = config.start().await;
+    let mut starting = config.start();
+    let store = poll_fn(|cx| {
+        let _entered = runtime.map(Handle::enter);
+        starting.as_mut().poll(cx)
+    });
+    let store = store.await;
     let store = store.map_err(|error| MemberError::of_store(error, roster.voters().borrow().len()))?;
     // Load the keys before the first read. `encryption::follow` reports errors and retries.
     let _ = encryption::load_keys(&me.dir, &store).await;

@@ -19,7 +19,7 @@ const CHANGE_TRIES_MAX: usize = 3;
 /// Gives a server the priority of the agents. It has raised its own, as real agents would too.
 pub fn level(server: i32) {
     if let Some(pid) = rustix::process::Pid::from_raw(server) {
-        phalanx_sys::priority::give_up(pid);
+        phalanx_sys::priority::level(pid);
     }
     set_session_nice(server, 0);
 }
