@@ -58,7 +58,7 @@ const SPAWNS: &[(&str, usize, &str)] = &[
     ("src/sharding/", 2, "per peer, on the transport's thread; owned by actors/pipes or by the peer's stream"),
     ("src/store/", 17, "Raft and its log, monitored by infra/store; per request or election"),
     ("src/volumes/restic", 1, "per process of restic, which ends with its job"),
-    ("transport/src/", 39, "its thread and main loops, monitored by infra/transport; per peer, connection or request"),
+    ("transport/src/", 40, "its thread and main loops, monitored by infra/transport; per peer, connection or request"),
 ];
 /// Code that may spawn freely: the supervisor itself, and commands, which do not run a node's loops.
 const SPAWNS_FREELY: [&str; 2] = ["actors/", "src/cli"];

@@ -587,6 +587,9 @@ async fn open_parts(
     let Some((id, api)) = startup.me.node.member.server_id.zip(api) else { return startup.finish(None) };
     let store_config = startup.store_config(id, config).await;
     let runtime = settings.store_runtime.as_ref();
+    if let Some(runtime) = runtime {
+        phalanx_store::QuicTransport::answer_on(&startup.transport, runtime.clone());
+    }
     let (store, faults) = server::open_store(&startup.me, &startup.roster, store_config, runtime).await?;
     let replica = store.clone();
     let heard: Heard = Arc::new(move || replica.heard_ago());

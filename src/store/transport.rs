@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use phalanx_sys::errors::in_one_line;
 use phalanx_transport::{AskError, RecvStream, Remote, SendStream, Transport};
 use serde::{Deserialize, Serialize};
+use tokio::runtime::Handle;
 
 use super::network::{RaftService, RaftTransport, SnapshotBody, TransportError};
 use super::types::Peer;
@@ -45,6 +46,11 @@ impl QuicTransport {
     /// Serves only the nodes that `allow` accepts as servers, or that are Raft members.
     pub fn new(transport: Transport, allow: impl Fn(&str) -> bool + Send + Sync + 'static) -> Arc<QuicTransport> {
         Arc::new(QuicTransport { transport, allow: Arc::new(allow), addresses: Mutex::default() })
+    }
+
+    /// Makes `transport` handle Raft's heartbeats and votes on `runtime`, for a store that was started on it.
+    pub fn answer_on(transport: &Transport, runtime: Handle) {
+        transport.answer_on(PATH, runtime);
     }
 
     /// Passes the peer's address to the transport, and fails at once if there is no connection. Raft retries soon, and

@@ -90,6 +90,8 @@ pub(crate) struct Node {
     pub(crate) quiet: Quiet,
     pub(crate) backlog: Arc<Backlog>,
     pub(crate) bulk: Bulk,
+    /// See [`crate::Transport::answer_on`].
+    pub(crate) urgent: RwLock<Option<(String, Handle)>>,
     pub(crate) faults: Arc<FaultTable>,
     pub(crate) random: Arc<Random>,
     pub(crate) registry: Registry,
@@ -142,6 +144,7 @@ impl Node {
         Self {
             me: parts.me,
             bulk: Bulk::new(parts.driver.clone(), parts.backlog.clone()),
+            urgent: RwLock::default(),
             driver: parts.driver,
             handlers: parts.handlers,
             endpoint: parts.endpoint,

@@ -20,12 +20,13 @@ use futures::{
 };
 use quinn::VarInt;
 use tokio::{
-    runtime::RuntimeFlavor,
+    runtime::{Handle, RuntimeFlavor},
     sync::OwnedSemaphorePermit,
     time::{Instant, timeout, timeout_at},
 };
 
 use crate::{
+    Transport,
     ask::deadline_in,
     driven::sending_at_once,
     frame::{Ask, Frame, FrameError, Kind, Open, check_names, status},
@@ -66,6 +67,21 @@ struct Arrived {
     wanted: AbortRegistration,
 }
 
+impl Arrived {
+    fn serve_on(self, runtime: &Handle, c: &Context) {
+        runtime.spawn(Abortable::new(serve_ask(c.clone(), self.frame, self.budget, self.send), self.wanted));
+    }
+}
+
+impl Transport {
+    /// Handles the small asks that peers send to `path` on `runtime`, where other handlers cannot delay them. For
+    /// heartbeats: an ask that needs several packets may still run on the handlers' runtime. Replaces an earlier call,
+    /// also for another path.
+    pub fn answer_on(&self, path: &str, runtime: Handle) {
+        *self.node.urgent.write() = Some((path.to_owned(), runtime));
+    }
+}
+
 /// Starts reading a request. Returns it if it is an ask that has already arrived completely.
 fn accept(c: &Context, send: quinn::SendStream, recv: quinn::RecvStream) -> Option<Arrived> {
     // Do this here, so that the handler's thread need not contend with the transport thread for it.
@@ -102,7 +118,12 @@ fn accept(c: &Context, send: quinn::SendStream, recv: quinn::RecvStream) -> Opti
 }
 
 /// Passes asks to the handlers' runtime: as a batch if it has one thread, and separately if it has several.
-fn hand_over(c: &Context, asks: Vec<Arrived>) {
+fn hand_over(c: &Context, mut asks: Vec<Arrived>) {
+    if let Some((path, runtime)) = &*c.node.urgent.read() {
+        let is_urgent = |ask: &mut Arrived| ask.frame.read::<Ask<'_>>().is_ok_and(|ask| ask.path == path);
+        asks.extract_if(.., is_urgent).for_each(|ask| ask.serve_on(runtime, c));
+    }
+
     let handlers = &c.node.handlers;
     if asks.len() > 1 && handlers.runtime_flavor() == RuntimeFlavor::CurrentThread {
         let answering: FuturesUnordered<_> = asks
@@ -113,7 +134,7 @@ fn hand_over(c: &Context, asks: Vec<Arrived>) {
         return;
     }
     for ask in asks {
-        handlers.spawn(Abortable::new(serve_ask(c.clone(), ask.frame, ask.budget, ask.send), ask.wanted));
+        ask.serve_on(handlers, c);
     }
 }
 

@@ -449,3 +449,19 @@ async fn close_flushes_pending_tells() {
     }
     close(&[&b]).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_asks_of_one_path_move_to_another_runtime() {
+    let (_ca, a, b) = pair().await;
+    let urgent = tokio::runtime::Builder::new_multi_thread().thread_name("urgent").enable_all().build().unwrap();
+    b.answer_on("heartbeats", urgent.handle().clone());
+    for path in ["heartbeats", "other"] {
+        b.serve(path, |_, Echo(_)| async { Ok(std::thread::current().name().unwrap_or_default().to_owned()) });
+    }
+
+    assert_eq!(echo(&a, b.node(), "heartbeats").await.unwrap(), "urgent");
+    assert_ne!(echo(&a, b.node(), "other").await.unwrap(), "urgent");
+
+    close(&[&a, &b]).await;
+    urgent.shutdown_background();
+}

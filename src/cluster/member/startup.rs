@@ -27,7 +27,7 @@ pub(super) struct Startup {
     pub me: NodeIdentity,
     pub roster: Arc<Roster>,
     entry: Entry,
-    transport: Transport,
+    pub(super) transport: Transport,
     metrics: Metrics,
     removal_watcher: RemovalWatcher,
 }
