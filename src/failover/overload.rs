@@ -50,6 +50,8 @@ pub(crate) struct Overload {
     queued_ms: Millis,
     /// The time since the delay was last longer than [`LOSSY_MS`], if it ever was.
     calm_ms: Option<Millis>,
+    /// The delay for the nodes that have been silent since then.
+    aftermath_ms: Millis,
 }
 
 impl Overload {
@@ -61,7 +63,7 @@ impl Overload {
 
     /// Like [`Overload::delay_ms`], for a node that has been silent for `silent_ms`.
     pub fn delay_after_ms(&self, silent_ms: Millis, room_ms: Millis) -> Millis {
-        let aftermath_ms = if self.is_aftermath(silent_ms) { self.queued_ms } else { 0 };
+        let aftermath_ms = if self.is_aftermath(silent_ms) { self.aftermath_ms } else { 0 };
         self.delay_ms(room_ms).max(aftermath_ms)
     }
 
@@ -71,9 +73,7 @@ impl Overload {
     }
 
     pub fn fade(&mut self, elapsed_ms: Millis) {
-        let is_severe = self.delay_ms(0) > LOSSY_MS;
-        self.calm_ms = if is_severe { Some(0) } else { self.calm_ms.map(|calm_ms| calm_ms + elapsed_ms) };
-
+        self.calm_ms = self.calm_ms.map(|calm_ms| calm_ms + elapsed_ms);
         self.queued_ms = self.queued_ms.saturating_sub(elapsed_ms.div_ceil(QUEUED_FADE));
         self.lag_ms = self.lag_ms.saturating_sub(elapsed_ms);
         self.crowd_ms = self.crowd_ms.saturating_sub(elapsed_ms);
@@ -87,6 +87,14 @@ impl Overload {
         self.backlog_ms = backlog_ms;
         self.queued_ms = self.queued_ms.max((2 * backlog_ms).min(DELAY_MS_MAX));
         self.lag_ms = self.lag_ms.max(2 * late_ms).max((2 * backlog_ms).min(AFTER_BACKLOG_MS));
+
+        // After a pause, the age of a backlog includes that pause.
+        let delay_ms = self.delay_ms(0);
+        if delay_ms > LOSSY_MS && late_ms < times.pause_ms {
+            let is_new = self.calm_ms.is_none_or(|calm_ms| calm_ms > self.aftermath_ms);
+            self.aftermath_ms = if is_new { delay_ms } else { delay_ms.max(self.aftermath_ms) };
+            self.calm_ms = Some(0);
+        }
     }
 
     /// Records how many nodes are overdue and not yet away.
@@ -107,7 +115,7 @@ impl Overload {
         self.raise_lag(most_ms);
 
         if self.is_aftermath(late_ms) {
-            self.queued_ms = self.queued_ms.max((2 * late_ms).min(DELAY_MS_MAX));
+            self.aftermath_ms = self.aftermath_ms.max((2 * late_ms).min(DELAY_MS_MAX));
         }
     }
 

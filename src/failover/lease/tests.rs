@@ -184,6 +184,27 @@ fn only_nodes_that_fell_silent_in_an_overload_are_awaited_after_it() {
 }
 
 #[test]
+fn an_earlier_overload_does_not_lengthen_the_aftermath_of_a_short_one() {
+    let mut t = quiet(5);
+    for now in (3_025..18_000).step_by(25) {
+        (1..=5).for_each(|i| drop(renew(&mut t, &format!("n{i}"), now)));
+        t.on_tick(now - 3_000, 0, now);
+    }
+    run(&mut t, 5, &[], 18_000, 60_000);
+
+    t.on_tick(1_100, 0, 60_010);
+    assert_eq!(away_after(&mut t, 5, 1, 60_025, 90_000), [2_425]);
+}
+
+#[test]
+fn a_pause_of_the_leader_has_no_aftermath() {
+    let mut t = quiet(5);
+    t.on_tick(15_000, 15_000, 18_000);
+
+    assert!(matches!(away_after(&mut t, 5, 1, 18_025, 50_000)[..], [..1_000]));
+}
+
+#[test]
 fn congestion_does_not_raise_a_timeout_beyond_its_range() {
     let mut t = quiet(200);
     t.tune("n200", None, Some(TimeoutRange { min_ms: 250, max_ms: 500 }));
