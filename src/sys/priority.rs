@@ -52,13 +52,14 @@ pub fn favor_thread() {
     }
 }
 
-/// Like [`give_up`] for the CPU, but a [favored](favor_thread) thread keeps its advantage. For benchmarks.
+/// Like [`give_up`], but a [favored](favor_thread) thread keeps its advantage. For benchmarks.
 pub fn level(process: Pid) {
     for thread in threads(process) {
         if let Ok(nice @ (NICE | NICE_OF_FAVORED)) = getpriority_process(Some(thread)) {
             let _ = setpriority_process(Some(thread), nice - NICE);
         }
     }
+    give_up(process);
 }
 
 /// Restores the default priority of a process that inherited the raised one.

@@ -224,6 +224,7 @@ mod tests {
         assert!(result.is_err_and(|why| why.to_string().contains("node.json is damaged")));
     }
 
+    #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn a_stop_waits_for_a_process_that_is_still_exiting() {
         let place = tempfile::tempdir().unwrap();

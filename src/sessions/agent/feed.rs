@@ -84,7 +84,8 @@ impl FeedClient {
         Self { in_touch, ..self }
     }
 
-    /// Receives objects, but neither decodes nor delivers them. For simulating thousands of agents in one process.
+    /// Receives objects, but neither decodes nor delivers them, so only an event's revision has a meaning. For simulating
+    /// thousands of agents in one process.
     #[must_use]
     pub fn skipping_objects(self) -> Self {
         Self { skips_objects: true, ..self }
