@@ -125,7 +125,8 @@ fn time_in_the_leaders_socket_is_not_silence() {
         assert_eq!(unprobed(actions.into_iter().map(|action| (now, action)).collect()), []);
     }
 
-    assert_eq!(away_after(&mut t, 5, 1, 13_000, 14_000), [0], "the backlog is read, and has nothing from n5");
+    // The backlog has nothing from n5, whose packets may have been dropped. It gets twice the time of the overload.
+    assert_eq!(away_after(&mut t, 5, 1, 13_000, 30_000), [10_200]);
 }
 
 #[test]
