@@ -34,8 +34,9 @@ impl Inner {
         command: Command,
         deadline: Instant,
     ) -> Result<Proposed, StoreError> {
-        let over =
-            || StoreError::Unavailable { reason: format!("this write is valid only in term {term}, which has ended") };
+        let over = || StoreError::Unavailable {
+            reason: format!("this write needs the leader of term {term}, which is busy or has been replaced"),
+        };
         match tokio::time::timeout_at(deadline, self.propose_here(command, Some(term))).await {
             Ok(Ok(proposed)) => Ok(proposed),
             Ok(Err(Refusal::NotLeader { .. })) => Err(self.refusal().unwrap_or_else(over)),
