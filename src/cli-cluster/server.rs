@@ -34,7 +34,7 @@ use tokio::runtime::{Builder, Handle};
 use crate::addresses::{self, OrNone};
 use crate::votes::{self, ServerCommand};
 
-/// Two, so that applying a large entry does not delay a heartbeat.
+/// The threads of a server's store. Two, so that applying a large entry does not delay a heartbeat.
 const STORE_THREADS: usize = 2;
 
 /// Arguments of `phalanx server`. `--dir` is this node's own directory.

@@ -140,6 +140,9 @@ pub(crate) async fn open_store(
     runtime: Option<&Handle>,
 ) -> Result<(ReplicatedStore, StoreFaults), MemberError> {
     let faults = config.faults.clone();
+
+    // The store spawns its tasks on the runtime that is current while it starts. Unlike a spawned start, this one is
+    // canceled with its caller.
     let mut starting = config.start();
     let store = poll_fn(|cx| {
         let _entered = runtime.map(Handle::enter);
