@@ -26,6 +26,8 @@ const UNSAFE: [(&str, &str); 6] = [
 ];
 /// Markers of unfinished code.
 const FORBIDDEN: [&str; 4] = ["todo!(", "unimplemented!(", "dbg!(", "#[ignore"];
+/// The only reasons to ignore a test: a part of `cargo xtask release-check` runs it, or another test does.
+const RUN_ELSEWHERE: [&str; 2] = ["#[ignore = \"release-check ", "#[ignore = \"child process\"]"];
 /// Machine-specific paths, which documents must not contain.
 const MACHINE_PATHS: [&str; 2] = ["/tmp/", "/root/"];
 /// The tasks and threads that may be spawned outside the supervision tree: path prefix, number of spawns, and reason.
@@ -57,6 +59,7 @@ const SPAWNS: &[(&str, usize, &str)] = &[
     ("src/sessions/", 6, "per session, registration or write"),
     ("src/sharding/", 2, "per peer, on the transport's thread; owned by actors/pipes or by the peer's stream"),
     ("src/store/", 17, "Raft and its log, monitored by infra/store; per request or election"),
+    ("src/sys/tasks.rs", 1, "`phalanx_sys::spawn`, whose callers are counted"),
     ("src/volumes/restic", 1, "per process of restic, which ends with its job"),
     ("transport/src/", 40, "its thread and main loops, monitored by infra/transport; per peer, connection or request"),
 ];
@@ -243,7 +246,11 @@ fn header(source: &Source, found: &mut Vec<String>) {
 
 fn words(source: &Source, code: &str, found: &mut Vec<String>) {
     for word in FORBIDDEN {
-        for (n, _) in lines_with(code, word) {
+        let is_run_elsewhere = |n: usize| {
+            let line = source.text.lines().nth(n - 1).unwrap_or_default().trim_start();
+            RUN_ELSEWHERE.iter().any(|attribute| line.starts_with(attribute))
+        };
+        for (n, _) in lines_with(code, word).filter(|(n, _)| !is_run_elsewhere(*n)) {
             report(found, &source.path, n, format_args!("`{word}` marks unfinished code"));
         }
     }
@@ -614,6 +621,12 @@ fn tidy_detects_long_file_without_justification() {
     finds("tests/x.rs", &long("//! X."), LINES_MAX + 1, "801 lines");
     passes("src/api/x.rs", &long("//! Long because it is a table."));
     passes("src/api/x.rs", &format!("//! X.\n{}", "fn f() {}\n".repeat(LINES_MAX - 1)));
+}
+
+#[test]
+fn tidy_allows_ignoring_only_tests_that_run_elsewhere() {
+    finds("tests/x.rs", "#[ignore = \"flaky\"]\n", 1, "unfinished");
+    passes("tests/x.rs", "#[ignore = \"release-check long\"]\n");
 }
 
 #[test]

@@ -18,6 +18,12 @@ impl<T: Send + Sync + 'static> Erased<T> {
     }
 }
 
+impl<T: Default + Send + Sync + 'static> Default for Erased<T> {
+    fn default() -> Self {
+        Self::new(T::default())
+    }
+}
+
 impl<T> Deref for Erased<T> {
     type Target = T;
 

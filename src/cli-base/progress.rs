@@ -31,7 +31,7 @@ impl Progress {
     pub fn start(message: impl Into<String>) -> Self {
         let state = Arc::new(Mutex::new(State { message: message.into(), shown: false, bar: None }));
         let shared = state.clone();
-        let timer = tokio::spawn(async move {
+        let timer = phalanx_sys::spawn(async move {
             tokio::time::sleep(QUIET).await;
             let mut state = shared.lock();
             state.shown = true;

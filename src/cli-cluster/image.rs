@@ -123,7 +123,7 @@ pub async fn run(args: ImageArgs, global: &Global) -> Result<(), CliError> {
         pull(&dir, images, docker_config).await?;
     } else {
         // These subcommands do blocking file I/O.
-        let text = tokio::task::spawn_blocking(move || execute(args.command, &dir, form)).await;
+        let text = phalanx_sys::spawn_blocking(move || execute(args.command, &dir, form)).await;
         print(&text.map_err(CliError::new)??)?;
     }
     Ok(())

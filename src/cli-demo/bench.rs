@@ -174,7 +174,7 @@ pub async fn run(args: BenchArgs, global: &Global) -> Result<(), CliError> {
     let stopped = cluster.down().await.map_err(CliError::new);
     let nodes = cluster.nodes();
     // After a graceful stop, there is nothing left to kill.
-    tokio::task::spawn_blocking(move || nodes.iter().for_each(|n| drop(cluster.kill(&n.name))))
+    phalanx_sys::spawn_blocking(move || nodes.iter().for_each(|n| drop(cluster.kill(&n.name))))
         .await
         .map_err(CliError::new)?;
     drop(progress);
@@ -299,7 +299,7 @@ impl Bench<'_> {
         let begun = Instant::now();
         self.board.kill(node);
         let (cluster, name) = (self.cluster.clone(), node.to_owned());
-        let killed = tokio::task::spawn_blocking(move || cluster.cut_power(&name)).await.map_err(CliError::new)?;
+        let killed = phalanx_sys::spawn_blocking(move || cluster.cut_power(&name)).await.map_err(CliError::new)?;
         killed.map_err(CliError::new)?;
         Ok(begun)
     }

@@ -87,7 +87,7 @@ async fn serve<T>(listener: TcpListener, args: DemoServerArgs, stop: impl Future
     let stopping = watch::Sender::new(false);
     let begin = |stream: TcpStream, peer: SocketAddr, permit: Option<OwnedSemaphorePermit>| {
         let (service, mut stopping) = (service.clone(), stopping.subscribe());
-        tokio::spawn(async move {
+        phalanx_sys::spawn(async move {
             let _permit = permit;
             let answer = service_fn(|request| {
                 let response = service.answer(&request, peer);

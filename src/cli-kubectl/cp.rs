@@ -150,7 +150,7 @@ async fn upload(place: &Place<'_>, from: &Path, to: &str, is_plain: bool) -> Res
         (false, None) => (".", to.to_owned()),
     };
     let (archive, into) = io::pipe()?;
-    let packing = tokio::task::spawn_blocking(move || pack(&from, &name, into));
+    let packing = phalanx_sys::spawn_blocking(move || pack(&from, &name, into));
     let archive = pipe::Receiver::from_owned_fd(archive.into())?;
     let plain: &[&str] = if is_plain { &["--no-same-permissions", "--no-same-owner"] } else { &[] };
     let command = [&["tar"][..], plain, &["-xmf", "-", "-C", directory][..]].concat();
@@ -189,7 +189,7 @@ async fn download(place: &Place<'_>, from: &str, to: &Path, mut tries_left: i64)
     let to = if to.is_dir() { to.join(&name) } else { to.to_owned() };
     let (archive, into) = io::pipe()?;
     let prefix = PathBuf::from(from.trim_start_matches('/'));
-    let unpacking = tokio::task::spawn_blocking(move || unpack(archive, &prefix, &to));
+    let unpacking = phalanx_sys::spawn_blocking(move || unpack(archive, &prefix, &to));
     let mut into = pipe::Sender::from_owned_fd(into.into())?;
     let mut here_bytes = 0;
     let ran = loop {

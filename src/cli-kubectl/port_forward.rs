@@ -195,7 +195,7 @@ async fn accept(client: ApiClient, path: String, listener: TcpListener, port: u1
         match listener.accept().await {
             Ok((local, _)) => {
                 let (client, path) = (client.clone(), path.clone());
-                tokio::spawn(async move {
+                phalanx_sys::spawn(async move {
                     if let Err(error) = forward(&client, &path, port, local).await {
                         complain(&error);
                     }

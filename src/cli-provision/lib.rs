@@ -321,7 +321,7 @@ async fn confirm(what: &str) -> Result<(), CliError> {
         return Err(CliError::new(format!("these steps {what}; pass --yes to confirm. Nothing was changed")));
     }
     let _ = write!(std::io::stderr(), "These steps {what}. Continue? [y/N] ");
-    let answer = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()).await.map_err(CliError::new)?;
+    let answer = phalanx_sys::spawn_blocking(|| std::io::stdin().lines().next()).await.map_err(CliError::new)?;
     match answer.transpose()?.unwrap_or_default().trim().to_lowercase().as_str() {
         "y" | "yes" => Ok(()),
         _ => Err(CliError::new("canceled; nothing was changed")),

@@ -133,7 +133,7 @@ impl Remote {
                 None => return Err(self.failure(&child.wait_with_output().await?, has_started)),
             }
         }
-        Ok(Lock(tokio::spawn(async move {
+        Ok(Lock(phalanx_sys::spawn(async move {
             while stdin.write_all(b".").await.is_ok() && tokio::time::timeout(HEARTBEAT, child.wait()).await.is_err() {}
         })))
     }

@@ -111,6 +111,6 @@ fn the_cli_reference_is_up_to_date() {
             std::fs::write(&path, &text).expect("a writable page");
         }
         let is_current = std::fs::read_to_string(&path).is_ok_and(|committed| committed == text);
-        assert!(is_current, "docs/cli/{file} is outdated: run `{UPDATE}=1 cargo test -p phalanx --lib reference`");
+        assert!(is_current, "docs/cli/{file} is outdated: run `{UPDATE}=1 cargo xtask test -p phalanx reference`");
     }
 }

@@ -119,7 +119,7 @@ fn record<T: DeserializeOwned>(copy: &StoreCopy, key: &'static str) -> Result<T,
 
 /// Runs `work` on the blocking thread pool.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await?
+    phalanx_sys::spawn_blocking(work).await?
 }
 
 /// Writes a backup to a file in this server's directory and returns its path.

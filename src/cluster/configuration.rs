@@ -80,7 +80,7 @@ pub(crate) async fn follow(member: Shared) {
     loop {
         let dir = member.me.dir.clone();
         let is_server = member.server.is_some();
-        let found = tokio::task::spawn_blocking(move || faults(&dir, is_server)).await.unwrap_or_default();
+        let found = phalanx_sys::spawn_blocking(move || faults(&dir, is_server)).await.unwrap_or_default();
 
         let before = std::mem::replace(&mut *member.invalid_files.lock(), found.clone());
         for fault in found.iter().filter(|fault| !before.contains(fault)) {

@@ -47,7 +47,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::Namespace;
 use parking_lot::Mutex;
-use phalanx_actors::{ChildSpec, System};
+use phalanx_actors::{ChildSpec, Erased, System};
 use phalanx_sys::errors::in_one_line;
 use phalanx_sys::metrics::Metrics;
 use phalanx_transport::Transport;
@@ -174,9 +174,9 @@ pub struct Shared {
     /// Why the node accepts no pods, if it can no longer isolate them.
     pub(super) pods_wait: Arc<OnceLock<String>>,
     /// The agent, once it has started.
-    pub(super) agent: Arc<OnceLock<std::sync::Weak<Agent>>>,
+    pub(super) agent: Erased<OnceLock<std::sync::Weak<Agent>>>,
     /// The host of an embedding program's actors, once it has started.
-    pub(super) host: Arc<OnceLock<std::sync::Weak<phalanx_sharding::Host>>>,
+    pub(super) host: Erased<OnceLock<std::sync::Weak<phalanx_sharding::Host>>>,
     /// On a server, the nodes that run twice.
     pub(super) clones: Arc<Mutex<clones::Clones>>,
     /// Why pods run as plain processes, if they should be isolated.
@@ -443,7 +443,7 @@ impl Member {
         if pods || self.shared.shut_down.load(Ordering::Relaxed) {
             let agent = self.shared.me.dir.agent();
             // This fails only on a panic, which has been logged.
-            let _ = tokio::task::spawn_blocking(move || public_address::release(&agent)).await;
+            let _ = phalanx_sys::spawn_blocking(move || public_address::release(&agent)).await;
         }
         agent::flush(&self.shared, &self.agent).await;
         if !pods && self.shared.shut_down.load(std::sync::atomic::Ordering::Relaxed) {

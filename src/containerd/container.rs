@@ -60,7 +60,7 @@ impl CriContainer {
         let (exit_tx, exit) = watch::channel(ended(status));
         if exit.borrow().is_none() {
             let (service, id, log, group) = (service.clone(), id.clone(), spec.log_path.clone(), group.clone());
-            tokio::spawn(async move {
+            phalanx_sys::spawn(async move {
                 let mut running = service.running();
                 let mut log_poll = interval_at(tokio::time::Instant::now() + LOG_POLL, LOG_POLL);
                 let mut memory_poll = interval(MEMORY_POLL);
@@ -117,7 +117,7 @@ impl CriContainer {
 /// Kills all processes of a container. Returns true if there were any.
 async fn kill_processes(group: &Cgroup) -> bool {
     let group = group.clone();
-    let killed = tokio::task::spawn_blocking(move || {
+    let killed = phalanx_sys::spawn_blocking(move || {
         let (found, since) = (group.kill(), Instant::now());
         while group.kill() && since.elapsed() < END_MAX {
             std::thread::sleep(END_POLL);
@@ -168,7 +168,7 @@ impl Container for CriContainer {
             // Let containerd send the image's stop signal. It answers only when the container has exited.
             SIGTERM => {
                 let (mut runtime, request) = (self.service.runtime(), self.stop(STOP_TIMEOUT_S));
-                tokio::spawn(async move {
+                phalanx_sys::spawn(async move {
                     if let Err(error) = runtime.stop_container(request).await {
                         tracing::debug!(%error, "the stop request to containerd failed before the container exited");
                     }
@@ -252,13 +252,13 @@ impl Container for CriContainer {
             return Err(RuntimeError::NotRunning);
         }
         let group = self.group.clone();
-        let read = tokio::task::spawn_blocking(move || group.stats());
+        let read = phalanx_sys::spawn_blocking(move || group.stats());
         read.await.map_err(|error| RuntimeError::Start(error.to_string()))
     }
 
     async fn cgroup_counters(&self) -> Option<phalanx_runtime::CgroupCounters> {
         let group = self.group.clone();
-        tokio::task::spawn_blocking(move || group.counters()).await.ok()
+        phalanx_sys::spawn_blocking(move || group.counters()).await.ok()
     }
 
     async fn oom_kills(&self) -> Option<u64> {

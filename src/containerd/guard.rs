@@ -115,7 +115,7 @@ impl Guards {
         command.extend(lease.map(|lease| lease.as_os_str().to_owned()));
         let guard = spawn(program, &command).await?;
         guarded.insert(group.to_owned());
-        tokio::spawn(self.clone().keep(guard, program.to_owned(), command, group.to_owned()));
+        phalanx_sys::spawn(self.clone().keep(guard, program.to_owned(), command, group.to_owned()));
         Ok(())
     }
 

@@ -96,7 +96,7 @@ impl CriRuntime {
         // Remove mounts that a killed agent had staged.
         staging::clear(&staging)?;
         let service = Service::new(socket.to_owned(), agent);
-        tokio::spawn(remove_leftovers(Arc::downgrade(&service)));
+        phalanx_sys::spawn(remove_leftovers(Arc::downgrade(&service)));
         let images = CriImages::new(service.clone(), policy);
         Ok(Self { service, images, plugin, guards: Arc::default(), network: tokio::sync::OnceCell::new(), staging })
     }
@@ -446,7 +446,7 @@ async fn blocking(
     what: &'static str,
     work: impl FnOnce() -> std::io::Result<()> + Send + 'static,
 ) -> Result<(), RuntimeError> {
-    let done = tokio::task::spawn_blocking(work).await.map_err(std::io::Error::other).and_then(|done| done);
+    let done = phalanx_sys::spawn_blocking(work).await.map_err(std::io::Error::other).and_then(|done| done);
     done.map_err(|error| RuntimeError::Start(format!("cannot {what}: {error}")))
 }
 

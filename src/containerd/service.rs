@@ -103,7 +103,7 @@ impl Service {
             trouble: watch::Sender::default(),
         });
         let of = Arc::downgrade(&service);
-        tokio::spawn(async move {
+        phalanx_sys::spawn(async move {
             loop {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 let Some(service) = of.upgrade() else { return };

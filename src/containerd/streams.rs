@@ -40,7 +40,7 @@ pub async fn open(url: &str, stdin: bool, tty: bool) -> io::Result<Session> {
     let streams = streams.into_iter().chain([(STDERR, "stderr", !tty), (RESIZE, "resize", tty)]);
     let streams: Vec<(u32, &'static str)> =
         streams.filter(|(_, _, wanted)| *wanted).map(|(stream, kind, _)| (stream, kind)).collect();
-    tokio::spawn(async move {
+    phalanx_sys::spawn(async move {
         if let Err(error) = relay(connection, far, &streams).await {
             tracing::debug!(%error, "a connection to a container was lost");
         }

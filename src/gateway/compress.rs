@@ -60,7 +60,7 @@ pub async fn answer(response: Response, places: &Semaphore) -> Response {
     let whole = body.collect().await.map_or_else(|_| Bytes::new(), |whole| whole.to_bytes());
     let text = whole.clone();
     // This takes a few milliseconds per megabyte, and must not block other requests.
-    let packed = tokio::task::spawn_blocking(move || pack(&text)).await;
+    let packed = phalanx_sys::spawn_blocking(move || pack(&text)).await;
     let Ok(Ok(packed)) = packed else { return Response::from_parts(head, Body::from(whole)) };
     labeled(Response::from_parts(head, Body::from(packed)))
 }

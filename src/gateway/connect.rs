@@ -216,7 +216,7 @@ fn upgrade_to_spdy(connection: Connection, head: &mut Parts, ports: bool, wanted
     let Some(chosen) = chosen else { return Err(unspoken(&head.headers, &STREAM_PROTOCOL, offered)) };
     let upgrade = head.extensions.remove::<OnUpgrade>();
     let upgrade = upgrade.ok_or_else(|| Status::bad_request("this connection cannot be upgraded"))?;
-    tokio::spawn(async move {
+    phalanx_sys::spawn(async move {
         let upgraded = match upgrade.await {
             Ok(upgraded) => TokioIo::new(upgraded),
             Err(error) => return tracing::debug!(%error, "the client disconnected before the SPDY upgrade"),

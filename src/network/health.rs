@@ -163,7 +163,7 @@ async fn listen(port: u16, state: Arc<RwLock<State>>) {
             continue;
         };
         let state = state.clone();
-        tokio::spawn(async move {
+        phalanx_sys::spawn(async move {
             let _permit = permit;
             // Drop a client that sends nothing.
             let _ = timeout(Duration::from_millis(CONNECTION_TIMEOUT_MS), talk(client, port, state)).await;

@@ -190,7 +190,7 @@ impl ContainerActor {
                     slot.run.lock().runs_as(user);
                 }
                 if outcome.is_ok() {
-                    let _ = tokio::task::spawn_blocking(move || update_files(&slot, attempt)).await;
+                    let _ = phalanx_sys::spawn_blocking(move || update_files(&slot, attempt)).await;
                 }
                 outcome
             },

@@ -103,7 +103,7 @@ async fn value(
         return Ok(Err("the pod has no emptyDir volume with that name".to_owned()));
     };
     let (path, key, optional) = (PathBuf::from(&file.path), file.key.clone(), file.optional == Some(true));
-    let read = tokio::task::spawn_blocking(move || match read(&volume, path)? {
+    let read = phalanx_sys::spawn_blocking(move || match read(&volume, path)? {
         Some(text) => match find(&text, &key)? {
             None if !optional => Err(format!("it does not set {key}")),
             found => Ok(found),

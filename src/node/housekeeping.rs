@@ -59,7 +59,7 @@ pub(crate) async fn remove_forgotten(assignments: &Assignments, runtimes: &Runti
             tracing::warn!(uid, "found running containers of an unknown pod; leaving them alone");
             continue;
         }
-        let _ = tokio::task::spawn_blocking(move || paths.iter().for_each(|path| remove(path))).await;
+        let _ = phalanx_sys::spawn_blocking(move || paths.iter().for_each(|path| remove(path))).await;
     }
 }
 

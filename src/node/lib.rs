@@ -90,7 +90,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{FutureExt, Stream};
 use k8s_openapi::api::core::v1::Pod;
-use phalanx_actors::{Actor, Backoff, ChildSpec, Placement, Strategy, SupervisorSpec, System};
+use phalanx_actors::{Actor, Backoff, ChildSpec, Erased, Placement, Strategy, SupervisorSpec, System};
 use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -179,14 +179,14 @@ pub struct Agent {
     pub(crate) recorder: Arc<Recorder>,
     pub(crate) mirrors: Arc<Mirrors>,
     pub(crate) node: Arc<NodeInfo>,
-    pub(crate) services: Arc<Services>,
-    pub(crate) volumes: Arc<Volumes>,
+    pub(crate) services: Erased<Arc<Services>>,
+    pub(crate) volumes: Erased<Arc<Volumes>>,
     pub(crate) running_containers: Arc<RunningContainers>,
     pub(crate) halt: Halt,
     pub(crate) counts: Counts,
     pub(crate) leases: PodLeases,
     images: Arc<Images>,
-    summaries: Arc<Summaries>,
+    summaries: Erased<Arc<Summaries>>,
     /// Holds the lock of [`Layout::lock`] until the last actor of this agent's pods is gone.
     _lock: std::fs::File,
 }
@@ -254,8 +254,9 @@ impl Agent {
         );
         let addresses = Arc::new(PodAddresses::new(&config, assignments.clone()));
         let recorder = Arc::new(Recorder::new(config.node.clone()));
+        let services = Services::new(config.clone(), addresses.clone(), recorder.clone(), &layout, plane)?;
         Ok(Arc::new(Self {
-            services: Arc::new(Services::new(config.clone(), addresses.clone(), recorder.clone(), &layout, plane)?),
+            services: Erased::new(Arc::new(services)),
             addresses,
             board: Arc::default(),
             recorder,
@@ -264,14 +265,14 @@ impl Agent {
             counts: Counts::of(&config.figures),
             device_claims: Arc::new(devices::Claims::new(layout.root())),
             device_plugins,
-            summaries: Arc::new(summaries),
+            summaries: Erased::new(Arc::new(summaries)),
             config,
             runtimes,
             control,
             layout,
             assignments,
             mirrors,
-            volumes,
+            volumes: Erased::new(volumes),
             running_containers,
             halt: Halt::default(),
             images,
@@ -328,7 +329,7 @@ impl Agent {
                         .is_some()
                         .then(|| eviction::AllPods::new(&self.cgroup(), &self.node.options.reserved)),
                     assignments: self.assignments.clone(),
-                    volumes: self.volumes.clone(),
+                    volumes: Arc::clone(&self.volumes),
                     runtimes: self.runtimes.clone(),
                     images: self.images.clone(),
                     running_containers: self.running_containers.clone(),
@@ -352,18 +353,21 @@ impl Agent {
                     control: self.control.clone(),
                 },
             ))
-            .child(urgent("services", ServicesActor { services: self.services.clone(), control: self.control.clone() }))
+            .child(urgent(
+                "services",
+                ServicesActor { services: Arc::clone(&self.services), control: self.control.clone() },
+            ))
             .child(urgent(
                 "ingress",
                 IngressActor {
                     host_ip: self.config.host_ip,
                     ports: self.config.ingress,
-                    services: self.services.clone(),
+                    services: Arc::clone(&self.services),
                     openings: self.node.openings.clone(),
                     control: self.control.clone(),
                 },
             ))
-            .child(urgent("listeners", ListenersActor(self.services.clone())));
+            .child(urgent("listeners", ListenersActor(Arc::clone(&self.services))));
 
         let Some(plane) = self.services.plane.clone() else { return tree };
         let actor = DataPlaneActor { plane, runtime: self.services.runtime.clone(), recorder: self.recorder.clone() };
@@ -373,7 +377,7 @@ impl Agent {
 
     pub(crate) fn refresher(&self) -> Refresher {
         Refresher {
-            volumes: self.volumes.clone(),
+            volumes: Arc::clone(&self.volumes),
             assignments: self.assignments.clone(),
             addresses: self.addresses.clone(),
             node: self.node.clone(),
@@ -593,7 +597,7 @@ impl Agent {
     /// Updates the images in the node's status now.
     pub async fn report_images(&self) {
         let images = self.images.clone();
-        let _ = tokio::task::spawn_blocking(move || images.list()).await;
+        let _ = phalanx_sys::spawn_blocking(move || images.list()).await;
     }
 
     /// The pods that are assigned to this node.

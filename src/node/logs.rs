@@ -91,7 +91,7 @@ fn open(
     let path = layout.pod_logs(namespace, pod, uid).join(&container).join(format!("{attempt}.log"));
     let run = Run { layout: layout.clone(), uid: uid.to_owned(), container, attempt };
     let (to, from) = mpsc::channel(CHUNKS_WAITING);
-    tokio::spawn(async move {
+    phalanx_sys::spawn(async move {
         let mut out = Output::new(to, request);
         if let Err(Stop::Failed(error)) = read(&path, &run, &mut out).await {
             let _ = out.to.send(Err(error)).await;
@@ -141,7 +141,7 @@ struct Run {
 impl Run {
     async fn is_over(&self) -> bool {
         let (layout, uid) = (self.layout.clone(), self.uid.clone());
-        let status = tokio::task::spawn_blocking(move || layout.read_status(&uid)).await.ok().flatten();
+        let status = phalanx_sys::spawn_blocking(move || layout.read_status(&uid)).await.ok().flatten();
         let Some(status) = status else { return true };
         let running =
             find(&status, &self.container).filter(|of| of.state.as_ref().is_some_and(|of| of.running.is_some()));
@@ -294,7 +294,7 @@ fn files(log: &Path) -> Vec<(u64, PathBuf)> {
 /// Opens the log's first existing file whose number is at least `number`.
 async fn open_from(log: &Path, number: u64) -> io::Result<Option<(u64, File)>> {
     let log = log.to_owned();
-    let opened = tokio::task::spawn_blocking(move || {
+    let opened = phalanx_sys::spawn_blocking(move || {
         loop {
             let Some((found, path)) = files(&log).into_iter().find(|(of, _)| *of >= number) else { return Ok(None) };
             match container_log::open(&path) {

@@ -90,7 +90,7 @@ impl Rounds {
         loop {
             self.past.keep();
             let (assignments, images) = (self.assignments.clone(), self.images.clone());
-            let walk = tokio::task::spawn_blocking(move || {
+            let walk = phalanx_sys::spawn_blocking(move || {
                 maintain_logs(&assignments);
                 images.list();
             });

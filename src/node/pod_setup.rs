@@ -282,7 +282,7 @@ impl Base {
         }
         self.images.lock().insert(container.name.clone(), image.id.clone());
         let (dir, filled) = (spec.dir.clone(), docker::filled_mounts(&self.pod, container));
-        let kept = tokio::task::spawn_blocking(move || {
+        let kept = phalanx_sys::spawn_blocking(move || {
             std::fs::create_dir_all(&dir).map_err(RuntimeError::io("cannot create", &dir))?;
             if !filled.is_empty() {
                 let (file, list) = (dir.join(phalanx_runtime::FILLED_MOUNTS_FILE), serde_json::json!(filled));

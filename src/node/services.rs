@@ -283,7 +283,7 @@ impl Services {
             (policies, pods, namespaces)
         });
         let nodes = self.look(|catalog| node_addresses(catalog.nodes.values().map(Arc::as_ref)));
-        let work = tokio::task::spawn_blocking(move || {
+        let work = phalanx_sys::spawn_blocking(move || {
             let policies: Vec<_> = policies.iter().map(|of| &**of).collect();
             let (pods, namespaces): (Vec<_>, Vec<_>) =
                 (pods.iter().map(|of| &**of).collect(), namespaces.iter().map(|of| &**of).collect());
@@ -394,7 +394,7 @@ async fn save(services: Arc<Services>, mut changed: watch::Receiver<()>, is_sync
         let begun = Instant::now();
         let (revision, objects) = services.look(|catalog| (*services.revision.lock(), catalog.objects()));
         let file = services.files[usize::from(is_synced)].clone();
-        let written = tokio::task::spawn_blocking(move || {
+        let written = phalanx_sys::spawn_blocking(move || {
             let encoding = std::time::Instant::now();
             let objects = objects.into_iter().map(|(key, object)| (key.kind, Untyped(object))).collect();
             let text = serde_json::to_vec(&Saved { revision, objects });

@@ -60,10 +60,10 @@ impl Summaries {
     pub async fn summary(self: &Arc<Self>) -> Value {
         let (sample, usage) = self.meter.seen().await;
         let walker = self.clone();
-        let walk = tokio::task::spawn_blocking(move || walker.measure_disks());
+        let walk = phalanx_sys::spawn_blocking(move || walker.measure_disks());
         let (_, claimed) = tokio::join!(tokio::time::timeout(DISK_TIMEOUT, walk), self.claimed());
         let of = self.clone();
-        let summary = tokio::task::spawn_blocking(move || {
+        let summary = phalanx_sys::spawn_blocking(move || {
             let pods = of.assignments.all();
             let mut summary = json!({
                 "node": of.node_summary(&sample, &usage),

@@ -16,7 +16,7 @@ const JOBS_MAX: usize = 1_024;
 
 /// Runs `work` on a blocking thread. A panic continues in the caller.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match tokio::task::spawn_blocking(work).await {
+    match phalanx_sys::spawn_blocking(work).await {
         Ok(done) => done,
         Err(failed) => match failed.try_into_panic() {
             Ok(panic) => resume_unwind(panic),
@@ -73,7 +73,7 @@ impl Ordered {
         self.queue.lock().jobs.push_back(job);
 
         let this = self.clone();
-        tokio::task::spawn_blocking(move || this.drain());
+        phalanx_sys::spawn_blocking(move || this.drain());
     }
 
     /// Runs the queued jobs, unless another thread does. A disk that hangs therefore holds only one thread.

@@ -391,7 +391,7 @@ pub trait Container: Send + Sync {
 #[cfg(target_os = "linux")]
 fn watch_exit(exited: impl Future<Output = ExitStatus> + Send + 'static) -> watch::Receiver<Option<ExitStatus>> {
     let (sender, receiver) = watch::channel(None);
-    tokio::spawn(async move {
+    phalanx_sys::spawn(async move {
         tokio::select! {
             status = exited => drop(sender.send(Some(status))),
             () = sender.closed() => {}

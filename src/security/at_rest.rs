@@ -223,7 +223,7 @@ mod tests {
         let command = format!("[sh, -c, '(sleep 20; echo late) > \"$0\" & wait', {}]", pipe.display());
         let sources = file(&format!("keys:\n- command: {command}\n")).expect("read");
         // The paused clock does not advance until this returns, which is when the command opens the pipe.
-        let opened = tokio::task::spawn_blocking(|| std::fs::File::open(pipe));
+        let opened = phalanx_sys::spawn_blocking(|| std::fs::File::open(pipe));
         let (refusal, opened) = tokio::join!(keys(&sources), opened);
         assert_eq!(refusal.expect_err("too late").to_string(), "sh: it printed no key within 10 s");
         let left = std::io::read_to_string(opened.expect("ended").expect("opened")).expect("read");

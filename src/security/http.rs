@@ -36,7 +36,7 @@ where
 {
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
     // The request or the response body reports the connection's errors.
-    let task = tokio::spawn(async move { drop(connection.with_upgrades().await) });
+    let task = phalanx_sys::spawn(async move { drop(connection.with_upgrades().await) });
     let connection = Connection(AbortOnDropHandle::new(task));
 
     let response = sender.send_request(request).await?;

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
 use parking_lot::RwLock;
-use phalanx_actors::{Backoff, ChildError, ChildSpec, Strategy, SupervisorRef, SupervisorSpec, System};
+use phalanx_actors::{Backoff, ChildError, ChildSpec, Erased, Strategy, SupervisorRef, SupervisorSpec, System};
 use phalanx_transport::Transport;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
@@ -120,7 +120,7 @@ impl HostConfig {
 
 /// Runs a program's actors on one node. Dropping it kills them.
 pub struct Host {
-    shared: Arc<Shared>,
+    shared: Erased<Arc<Shared>>,
     system: System,
 }
 
@@ -193,7 +193,7 @@ impl Host {
             arbiters: system.arbiters().len(),
             started: Instant::now(),
         });
-        let host = Host { shared: shared.clone(), system };
+        let host = Host { shared: Erased::new(shared.clone()), system };
 
         let routes = actors.routes();
         transport.restrict_actors(move |peer| routes.borrow().table.hosts.contains_key(&*peer.node));

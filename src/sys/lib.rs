@@ -1,6 +1,6 @@
 //! Operating system helpers and small utilities for every layer: atomic file replacement, user IDs, the boot ID,
 //! clocks, Landlock rules, error formatting, percent-encoding, bounded durations, allocator tuning, file descriptors, process
-//! priorities, the metrics recorder, and the syntax of quantities and DNS names.
+//! priorities, spawning tasks, the metrics recorder, and the syntax of quantities and DNS names.
 //!
 //! This is the lowest crate. It must never refer to nodes, pods or clusters, nor add a dependency that is slow to
 //! build.
@@ -24,10 +24,12 @@ pub mod quantity;
 mod seconds;
 #[cfg(target_os = "macos")]
 pub mod sysctl;
+mod tasks;
 mod users;
 
 pub use boot::boot_id;
 pub use inherited::keep_files;
 pub use memory::{give_back, keep_little};
 pub use seconds::seconds;
+pub use tasks::{Blocking, spawn, spawn_blocking};
 pub use users::{AS_ITS_USER, ids, is_rootless, of_another_user};

@@ -201,7 +201,7 @@ async fn on_path<T: Send + 'static>(
     work: fn(&Path) -> io::Result<T>,
 ) -> Result<T, ResticError> {
     let owned = path.to_owned();
-    let result = tokio::task::spawn_blocking(move || work(&owned)).await.unwrap_or_else(|error| Err(error.into()));
+    let result = phalanx_sys::spawn_blocking(move || work(&owned)).await.unwrap_or_else(|error| Err(error.into()));
     result.map_err(|cause| ResticError::File { verb, path: path.into(), cause })
 }
 

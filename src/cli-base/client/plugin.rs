@@ -91,7 +91,7 @@ impl Login {
         }
         let (exec, scope) = (self.exec.clone(), self.scope.clone());
         // The run continues even if the caller times out: the user may be typing a password.
-        let work = tokio::task::spawn_blocking(move || {
+        let work = phalanx_sys::spawn_blocking(move || {
             let given = match (run(&exec), kept.take()) {
                 (Ok(given), _) => Arc::new(given),
                 // Keep the expired credentials, so that the server's error explains the failure.

@@ -65,7 +65,7 @@ async fn upload(client: &ApiClient, path: PathBuf, name: Option<String>) -> Resu
         Box::new(io::stdin())
     } else if path.is_dir() {
         let ((reader, writer), dir) = (io::pipe()?, path.clone());
-        packing = Some(tokio::task::spawn_blocking(move || load::pack(&dir, writer)));
+        packing = Some(phalanx_sys::spawn_blocking(move || load::pack(&dir, writer)));
         Box::new(reader)
     } else {
         Box::new(std::fs::File::open(&path).map_err(unreadable)?)
@@ -81,7 +81,7 @@ async fn upload(client: &ApiClient, path: PathBuf, name: Option<String>) -> Resu
         if draws(&io::stderr()) {
             progress.set(format!("sending {} to {}: {}", path.display(), client.server, size(offset)));
         }
-        let read = tokio::task::spawn_blocking(move || {
+        let read = phalanx_sys::spawn_blocking(move || {
             let mut piece = Vec::new();
             source.by_ref().take(PIECE_BYTES).read_to_end(&mut piece).map(|_| (source, piece))
         });

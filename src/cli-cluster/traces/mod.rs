@@ -163,7 +163,7 @@ impl Sender {
     /// Starts exporting. Must be called within a Tokio runtime.
     pub fn begin(self) -> Sending {
         let over = CancellationToken::new();
-        Sending { task: tokio::spawn(self.run(over.clone())), over }
+        Sending { task: phalanx_sys::spawn(self.run(over.clone())), over }
     }
 
     fn exporter(&self) -> Result<opentelemetry_otlp::SpanExporter, HttpError> {

@@ -427,7 +427,7 @@ impl Bench<'_> {
         let (nodes, from) = (self.count(|_| true), self.sample());
         let (killed, (written, at_write), (reached, at_sessions)) = tokio::join!(
             // This returns once the process is gone, which takes long if it has much memory.
-            tokio::task::spawn_blocking(move || cluster.cut_power(&name)),
+            phalanx_sys::spawn_blocking(move || cluster.cut_power(&name)),
             async {
                 // The old leader could still accept a write until the signal arrives.
                 while !self.cluster.node(&self.servers[old].name).is_ok_and(|node| node.pid.is_none())

@@ -170,7 +170,7 @@ impl Bed {
         let ScheduleArgs { nodes, pods, .. } = args;
         let all = text::counted(pods, "pod");
         progress.set(format!("Selecting nodes for {all}"));
-        let place = tokio::task::spawn_blocking(move || {
+        let place = phalanx_sys::spawn_blocking(move || {
             let placed = place(args);
             // Release the memory left by this phase, so that it does not count toward the next.
             phalanx_sys::give_back();

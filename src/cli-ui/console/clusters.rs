@@ -123,7 +123,7 @@ impl Clusters {
                 continue;
             }
             let cluster = Arc::clone(cluster);
-            tokio::spawn(async move {
+            phalanx_sys::spawn(async move {
                 let late = |_| failed(503, &format!("no response within {} s", PROBE_TIMEOUT.as_secs()));
                 let last = timeout(PROBE_TIMEOUT, cluster.probe()).await.unwrap_or_else(late);
                 *cluster.health.lock() = Health { last, due: Some(Instant::now() + PROBE_PAUSE) };

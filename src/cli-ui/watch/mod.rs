@@ -89,7 +89,7 @@ async fn show(args: WatchArgs, global: &Global) -> Result<(), CliError> {
     }
     let drawing = {
         let (shown, global) = (shown.clone(), global.clone());
-        tokio::task::spawn_blocking(move || {
+        phalanx_sys::spawn_blocking(move || {
             view::run(&shown.screen, shown.begun, &effects, |words| call(words, &global))
         })
     };

@@ -60,7 +60,7 @@ pub async fn store_at(made: PathBuf, place: Place, passphrase: Option<Vec<u8>>) 
 }
 
 async fn move_to(made: PathBuf, to: PathBuf, passphrase: Option<Vec<u8>>) -> Result<(), MemberError> {
-    let kept = tokio::task::spawn_blocking(move || keep(&made, &to, passphrase.as_deref()));
+    let kept = phalanx_sys::spawn_blocking(move || keep(&made, &to, passphrase.as_deref()));
     kept.await.map_err(|error| refused(error.to_string()))??;
     Ok(())
 }

@@ -272,7 +272,7 @@ fn report(member: &Shared, trouble: Option<String>) {
 /// It prevents a backup at every poll while the store cannot be written.
 async fn poll(member: &Shared, recorder: &Recorder, last: &mut Last) -> Result<Option<String>, String> {
     let written = member.me.dir.backup();
-    let path = tokio::task::spawn_blocking(move || crate::configuration::in_force(&written)).await;
+    let path = phalanx_sys::spawn_blocking(move || crate::configuration::in_force(&written)).await;
     let path = path.map_err(|error| error.to_string())?;
     let here = |why: String| format!("{}: {why}", path.display());
     let schedule = match tokio::fs::read(&path).await {
@@ -482,7 +482,7 @@ impl Folder {
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, String> + Send + 'static,
 ) -> Result<T, String> {
-    tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())?
+    phalanx_sys::spawn_blocking(work).await.map_err(|error| error.to_string())?
 }
 
 #[cfg(feature = "s3")]

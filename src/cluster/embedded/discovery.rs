@@ -115,7 +115,7 @@ impl Discovery {
         peers: Vec<String>,
         (secret, cluster): (String, String),
     ) -> Result<Arc<Self>, MemberError> {
-        let tls = tokio::task::spawn_blocking(move || Tls::derive(&secret, &cluster)).await;
+        let tls = phalanx_sys::spawn_blocking(move || Tls::derive(&secret, &cluster)).await;
         let tls = tls.unwrap_or_else(|error| Err(error.into()));
         let tls = tls.map_err(|error| MemberError::Invalid(format!("cannot derive a key from the secret: {error}")))?;
         let in_use = |error: &io::Error| error.kind() == io::ErrorKind::AddrInUse;

@@ -171,7 +171,7 @@ impl Member {
 
         let drive = parts.clone().drive(node, program_ended, set_health, set_members);
         let keep_alive = placement.keep_alive.clone();
-        tokio::spawn(async move {
+        phalanx_sys::spawn(async move {
             drive.await;
             drop(keep_alive);
         });

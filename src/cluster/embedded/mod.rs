@@ -41,7 +41,7 @@ use std::time::Duration;
 use futures::TryStreamExt;
 use k8s_openapi::api::core::v1::{Namespace, Node as NodeObject, Pod};
 use parking_lot::Mutex;
-use phalanx_actors::ActorInfo;
+use phalanx_actors::{ActorInfo, Erased};
 use phalanx_sys::errors::in_one_line;
 use tempfile::TempDir;
 use tokio::sync::broadcast;
@@ -144,7 +144,7 @@ const FAILURES_KEPT: usize = 64;
 /// directory, which blocks the current thread for some milliseconds.
 #[must_use = "dropping a cluster kills its nodes"]
 pub struct Cluster {
-    inner: Arc<Inner>,
+    inner: Erased<Inner>,
 }
 
 struct Inner {
@@ -218,10 +218,10 @@ impl Cluster {
             home: Mutex::new(Some((lock, temporary))),
             dir,
         };
-        let cluster = Cluster { inner: Arc::new(inner) };
+        let cluster = Cluster { inner: Erased::new(inner) };
         for at in 0..cluster.inner.nodes.len() {
             let inner = cluster.inner.clone();
-            tokio::spawn(async move {
+            phalanx_sys::spawn(async move {
                 tokio::select! {
                     biased;
                     () = inner.ended.cancelled() => {}

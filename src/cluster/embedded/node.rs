@@ -344,7 +344,7 @@ impl Node {
     async fn end_then(&self, turn: OwnedMutexGuard<()>, how: End, then: impl FnOnce() + Send + 'static) -> bool {
         let Some(end) = self.ending(how) else { return false };
         // Joining threads blocks. The blocking task keeps the lock even if the caller is canceled.
-        let ended = tokio::task::spawn_blocking(move || {
+        let ended = phalanx_sys::spawn_blocking(move || {
             end();
             then();
             drop(turn);

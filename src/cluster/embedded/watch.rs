@@ -15,6 +15,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::Stream;
+use phalanx_actors::Erased;
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -81,7 +82,7 @@ impl<K> Stream for Watch<K> {
 
 /// The state of the task that feeds a [`Watch`].
 struct Follow<K> {
-    inner: Arc<Inner>,
+    inner: Erased<Inner>,
     kind: Arc<Kind>,
     namespace: Option<String>,
     options: WatchOptions,
@@ -104,7 +105,7 @@ enum Next {
 
 /// Starts a watch that yields the existing objects first.
 pub(super) async fn watch<K: ApiObject>(
-    inner: Arc<Inner>,
+    inner: Erased<Inner>,
     kind: Arc<Kind>,
     namespace: Option<String>,
     options: WatchOptions,
@@ -113,7 +114,7 @@ pub(super) async fn watch<K: ApiObject>(
     let follow = Follow { inner, kind, namespace, options, known: HashMap::new(), version: 0, events };
     // List before spawning, so that an invalid request fails at once.
     let (items, version) = follow.list().await?;
-    let task = tokio::spawn(async move {
+    let task = phalanx_sys::spawn(async move {
         let (ended, mut follow) = (follow.inner.ended.clone(), follow);
         let run = async {
             if follow.resync(items, version).await {

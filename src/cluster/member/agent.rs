@@ -143,7 +143,7 @@ pub(crate) async fn start(
 pub(super) async fn flush(member: &Shared, agent: &Arc<Agent>) {
     let roster = member.roster.clone();
     let agent = agent.clone();
-    let flushed = tokio::task::spawn_blocking(move || {
+    let flushed = phalanx_sys::spawn_blocking(move || {
         agent.flush();
         roster.save();
     });

@@ -19,7 +19,7 @@ use phalanx_network::nft::{Connection, NftError, Socket};
 use phalanx_network::pods::PodSide;
 use phalanx_network::ports::service_ports;
 use phalanx_node::Agent;
-use tokio::task::spawn_blocking;
+use phalanx_sys::spawn_blocking;
 
 use super::Shared;
 

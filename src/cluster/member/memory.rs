@@ -17,8 +17,8 @@ use std::time::{Duration, Instant};
 use phalanx_store::{Budget, ReplicatedStore};
 use phalanx_sys::files::{self, Survives};
 use phalanx_sys::footprint;
+use phalanx_sys::spawn_blocking;
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 
 use self::core::{Guard, Marker, Sample};
 use super::Shared;

@@ -68,7 +68,7 @@ pub(crate) async fn fetch(transport: &Transport, node: &str, timeout: Duration) 
     }
 
     let compressed = transport.ask(node, MEMBERSHIP_PATH, &CompressedMetricsRequest, timeout).await?;
-    let text = tokio::task::spawn_blocking(move || decompress(&compressed)).await;
+    let text = phalanx_sys::spawn_blocking(move || decompress(&compressed)).await;
     let text = text.unwrap_or_else(|error| Err(error.into()));
     text.map_err(|error| AskError::BadReply { path: MEMBERSHIP_PATH.to_owned(), reason: error.to_string() })
 }
@@ -91,7 +91,7 @@ fn answer<R: Remote>(member: &Shared, system: &System, agent: &Arc<Agent>, encod
         async move {
             allowed?;
             // Keep the work off the thread that renews leases.
-            let reply = tokio::task::spawn_blocking(move || encode(text(&of, &system, &agent))).await;
+            let reply = phalanx_sys::spawn_blocking(move || encode(text(&of, &system, &agent))).await;
             reply.unwrap_or_else(|error| Err(error.into())).map_err(|error| error.to_string())
         }
     });

@@ -38,7 +38,7 @@ pub(crate) fn owner(node: &NodeFile) -> String {
 /// Fails if the same node is running from another directory and has containers.
 pub(crate) async fn stop(dir: &NodeDir, node: &NodeFile) -> Result<(), MemberError> {
     let (own, me, members) = (dir.clone(), node.clone(), dir.members()?);
-    let stopped = tokio::task::spawn_blocking(move || {
+    let stopped = phalanx_sys::spawn_blocking(move || {
         let found = find(&own, &me, &members, shims())?;
         terminate(&found);
         Ok::<_, MemberError>(found)
@@ -54,7 +54,7 @@ pub(crate) async fn stop(dir: &NodeDir, node: &NodeFile) -> Result<(), MemberErr
         let agent = place.agent();
         let was_isolated = has_isolated(&agent) || has_isolated(&dir.agent());
         // It fails only by a panic, which is logged.
-        let _ = tokio::task::spawn_blocking(move || processes::forget_pods(&agent)).await;
+        let _ = phalanx_sys::spawn_blocking(move || processes::forget_pods(&agent)).await;
         if was_isolated && let Err(error) = containers::forget(&place.0, known.as_ref().unwrap_or(node)).await {
             let error = in_one_line(&*error);
             tracing::warn!(dir = %place.0.display(), error, "cannot remove all mounts and routes of the previous directory");

@@ -19,9 +19,9 @@ use phalanx_network::ingress::{Clearance, INGRESS_LABEL, IngressPorts, settings_
 use phalanx_network::load_balancer::{PublicHolder, PublicIp, PublicIpError};
 use phalanx_node::{Agent, PublicAddress};
 use phalanx_sys::errors::in_one_line;
+use phalanx_sys::spawn_blocking;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use super::Shared;

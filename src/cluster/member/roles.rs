@@ -442,7 +442,7 @@ impl Leadership {
     /// The controller of automatic HTTPS.
     #[cfg(feature = "acme")]
     fn acme(&self, registry: &phalanx_objects::Registry, recorder: &Recorder, watches: &Watches) -> ChildSpec {
-        let feed = self.server.feed.clone();
+        let feed = (*self.server.feed).clone();
         let applied: phalanx_acme::Applied = Arc::new(move |revision| {
             let feed = feed.clone();
             Box::pin(async move { feed.applied_by(revision).await })

@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use phalanx_actors::Erased;
 use phalanx_sys::errors::in_one_line;
 use phalanx_sys::metrics::Metrics;
 use phalanx_transport::{Remote, Transport};
@@ -71,14 +72,14 @@ pub struct Server {
     pub(crate) public_address: super::public_address::State,
     network: ClusterNetwork,
     /// The admission webhooks for writes through this server.
-    webhooks: Arc<Webhooks>,
+    webhooks: Erased<Arc<Webhooks>>,
     /// Reads metrics from aggregated API servers.
-    metrics_reader: Arc<MetricsReader>,
+    metrics_reader: Erased<Arc<MetricsReader>>,
     /// The member's metrics registry.
     pub(crate) metrics: Metrics,
     pub(crate) memory: super::memory::Memory,
     /// The watches of the current term, while this server leads.
-    pub(super) watches: watch::Sender<Weak<Watches>>,
+    pub(super) watches: Erased<watch::Sender<Weak<Watches>>>,
     /// The current problem with scheduled backups, if any.
     pub(crate) backups: Mutex<Option<String>>,
     /// The current problem with `encryption.yaml`, if any.
@@ -88,7 +89,7 @@ pub struct Server {
     /// The sensitive resources whose use its audit policy does not record.
     pub(crate) audit_omissions: std::sync::OnceLock<Vec<&'static str>>,
     /// Publishes Services and endpoints to all agents.
-    pub(super) feed: FeedServer,
+    pub(super) feed: Erased<FeedServer>,
     /// The member list, for all members.
     pub(crate) members: Arc<MemberList>,
 }
@@ -124,7 +125,7 @@ pub(crate) async fn store_config(
     // The identity is saved after the store, so a returning member must have a store.
     config.known = entry == Entry::Returns;
     let place = me.dir.0.clone();
-    let sync = tokio::task::spawn_blocking(move || sync_time(&place)).await;
+    let sync = phalanx_sys::spawn_blocking(move || sync_time(&place)).await;
     // If the measurement fails, use the default timings. An unwritable disk fails right afterwards.
     config.timings = ElectionTimings::for_pace(sync.ok().and_then(Result::ok).unwrap_or_default(), round_trip);
     // The same on all servers, whatever timings they measured.
@@ -201,16 +202,16 @@ impl Server {
             virtual_ip: virtual_ip::State::default(),
             public_address: super::public_address::State::default(),
             network,
-            webhooks,
-            metrics_reader,
+            webhooks: Erased::new(webhooks),
+            metrics_reader: Erased::new(metrics_reader),
             metrics,
             memory: Default::default(),
-            watches: watch::Sender::default(),
+            watches: Erased::default(),
             backups,
             encryption: Mutex::default(),
             audits: std::sync::OnceLock::new(),
             audit_omissions: std::sync::OnceLock::new(),
-            feed,
+            feed: Erased::new(feed),
             members,
         };
         roster::serve(transport, server.membership(), server.members.clone());
@@ -226,7 +227,7 @@ impl Server {
 
     /// Fills the feed of Services and endpoints from this server's replica. Never returns.
     pub(super) async fn feed(self: Arc<Self>) {
-        self.feed.clone().run(Registry::new(Kinds::builtin(), Arc::new(self.store.clone()))).await;
+        FeedServer::clone(&self.feed).run(Registry::new(Kinds::builtin(), Arc::new(self.store.clone()))).await;
     }
 
     /// Returns the autoscalers' access to aggregated metrics APIs.
@@ -263,7 +264,7 @@ impl Server {
         Registry::new(Kinds::builtin(), store)
             .with_services(self.network.services)
             .with_services_v6(self.network.services_v6)
-            .with_webhooks(self.webhooks.clone())
+            .with_webhooks(Arc::clone(&self.webhooks))
             .with_metrics(self.metrics.clone())
             .with_runtime(phalanx_runtime::added::runtime().map(|added| added.name()))
     }

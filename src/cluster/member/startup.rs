@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use phalanx_actors::Erased;
 use phalanx_failover::endpoint::{Heard, LeaseEndpoint};
 use phalanx_failover::lease::LeaseTimes;
 use phalanx_security::renewal::{Clock, now_s};
@@ -72,8 +73,8 @@ impl Startup {
             transport,
             leases,
             figures: metrics,
-            agent: Arc::default(),
-            host: Arc::default(),
+            agent: Erased::default(),
+            host: Erased::default(),
             clones: Arc::default(),
             pods_wait: Arc::default(),
             pods_plain: Arc::default(),

@@ -152,7 +152,7 @@ impl Roster {
     pub(crate) fn update(self: &Arc<Self>, members: Vec<MemberRecord>) {
         if self.publish(members) {
             let roster = self.clone();
-            tokio::task::spawn_blocking(move || roster.save());
+            phalanx_sys::spawn_blocking(move || roster.save());
         }
     }
 

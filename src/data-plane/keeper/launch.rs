@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use phalanx_sys::spawn_blocking;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
-use tokio::task::spawn_blocking;
 
 use super::Config;
 use crate::channel::Channel;

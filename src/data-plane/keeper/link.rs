@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::spawn_blocking;
+use phalanx_sys::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::Inner;

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use phalanx_network::data_plane::Freshness;
 use phalanx_network::dns::Upstreams;
-use tokio::task::{JoinSet, spawn_blocking};
+use phalanx_sys::spawn_blocking;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::launch::{self, Connected, Process};

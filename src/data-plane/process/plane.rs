@@ -170,7 +170,7 @@ impl Plane {
             }
             Role::Handover(ip) => {
                 let listener = UnixListener::from_std(socket.file.try_clone()?.into())?;
-                let offering = tokio::spawn(control::offer(self.clone(), listener, ip));
+                let offering = phalanx_sys::spawn(control::offer(self.clone(), listener, ip));
                 socket._handover = Some(AbortOnDropHandle::new(offering));
             }
             Role::DnsUdp(_) | Role::DnsTcp(_) => {}

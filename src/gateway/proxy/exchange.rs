@@ -56,7 +56,7 @@ pub fn switched(
     permit: Place,
 ) -> Response<Body> {
     let (behind, end) = (hyper::upgrade::on(&mut answer), permit.end(stopping));
-    tokio::spawn(async move {
+    phalanx_sys::spawn(async move {
         let _permit = permit;
         let carry = async {
             let Ok((client, behind)) = tokio::try_join!(from_client, behind) else { return };

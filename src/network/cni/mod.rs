@@ -239,7 +239,7 @@ impl PluginNetworks {
     pub async fn bypass(&self, uid: &str) -> Option<Bypass> {
         let networks = self.clone();
         let uid = uid.to_owned();
-        let read = tokio::task::spawn_blocking(move || {
+        let read = phalanx_sys::spawn_blocking(move || {
             // Without a configuration, the pod cannot start anyway.
             let network = networks.record(&uid).map(|record| record.network).or_else(|| networks.network().ok())?;
             // The node turns this setting on if it exists.
@@ -331,7 +331,7 @@ impl PluginNetworks {
         // Use fsync: after a power failure, the record is the only basis for teardown.
         let text = serde_json::to_vec(record);
         let write = move || replace(&path, &text?, 0o644, Survives::PowerCut).map_err(|error| error.source);
-        let written = tokio::task::spawn_blocking(write).await.unwrap_or_else(|error| Err(error.into()));
+        let written = phalanx_sys::spawn_blocking(write).await.unwrap_or_else(|error| Err(error.into()));
         written.map_err(|source| CniError::Record { path: self.path(uid), source })
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use nix::sys::socket::LinkAddr;
 use parking_lot::Mutex;
-use tokio::task::spawn_blocking;
+use phalanx_sys::spawn_blocking;
 use tokio::time::MissedTickBehavior;
 
 use super::arp::{Arp, Heard, Mac};

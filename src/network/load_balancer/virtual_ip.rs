@@ -102,7 +102,7 @@ impl VirtualIp {
 
     async fn set(&self, is_held: bool) -> io::Result<()> {
         let (link, address) = (self.link, self.address);
-        tokio::task::spawn_blocking(move || set(&link, address, is_held)).await?
+        phalanx_sys::spawn_blocking(move || set(&link, address, is_held)).await?
     }
 }
 

@@ -549,7 +549,7 @@ pub async fn check_free(plan: &ClusterNetwork) -> Result<(), NetworkError> {
     let doing = || "list the routes".into();
     // Open the socket here, so that it is in the caller's network namespace.
     let net = Netlink::open().doing(doing)?;
-    let listed = tokio::task::spawn_blocking(move || on_this_thread(async move || net.routes().await.doing(doing)));
+    let listed = phalanx_sys::spawn_blocking(move || on_this_thread(async move || net.routes().await.doing(doing)));
     let routes = listed.await.map_err(io::Error::from).doing(doing)??;
     refuse_taken(&routes, None, plan.services(), plan.pods())
 }

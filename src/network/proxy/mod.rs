@@ -157,7 +157,7 @@ impl Proxy {
         let unsaved = self.places.lock().take_unsaved();
         if let Some(places) = unsaved {
             // The lock on the ports keeps these writes in order.
-            let _ = tokio::task::spawn_blocking(move || places.save()).await;
+            let _ = phalanx_sys::spawn_blocking(move || places.save()).await;
         }
         balancer::settled(settling).await;
     }

@@ -31,7 +31,7 @@ pub async fn accept(listener: Arc<TcpListener>, via: Via, balancer: Arc<Balancer
         };
         let Ok(permit) = shared.connections.clone().acquire_owned().await else { return };
         let (balancer, end, pods) = (balancer.clone(), shared.end.clone(), shared.pods.clone());
-        tokio::spawn(async move {
+        phalanx_sys::spawn(async move {
             let _permit = permit;
             tokio::select! {
                 () = serve(client, from, via, &balancer, &pods) => {}

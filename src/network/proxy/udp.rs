@@ -63,7 +63,7 @@ pub(crate) async fn pass_on(
             let Some(endpoint) = choose(from) else { continue };
             let (datagrams, waiting) = mpsc::channel(WAITING_MAX);
             let (replies, end, pods) = (socket.clone(), end.clone(), pods.clone());
-            tokio::spawn(async move {
+            phalanx_sys::spawn(async move {
                 tokio::select! {
                     ended = converse(replies, from, endpoint, waiting, idle, pods) => if let Err(error) = ended {
                         tracing::debug!(%endpoint, %error, "a UDP client lost its endpoint");

@@ -168,11 +168,11 @@ impl ServiceFilter {
             return;
         }
         let filter = self.clone();
-        tokio::spawn(async move {
+        phalanx_sys::spawn(async move {
             while filter.tables.lock().continue_clearing() {
                 tokio::time::sleep(Duration::from_millis(ANSWERS_MS_MAX)).await;
                 let filter = filter.clone();
-                let forgotten = tokio::task::spawn_blocking(move || {
+                let forgotten = phalanx_sys::spawn_blocking(move || {
                     let places = filter.tables.lock().places();
                     let astray = |connection: &Connection| places.is_stale(connection);
                     filter.connections.lock().forget_unanswered(number(Protocol::Tcp), astray)
@@ -189,7 +189,7 @@ impl ServiceFilter {
         work: impl FnOnce(&mut Tables) -> Result<T, E> + Send + 'static,
     ) -> Result<T, ServiceTableError> {
         let tables = Arc::clone(&self.tables);
-        let done = tokio::task::spawn_blocking(move || work(&mut tables.lock())).await;
+        let done = phalanx_sys::spawn_blocking(move || work(&mut tables.lock())).await;
         let done = done.map_or_else(|_| Err("the agent is stopping".into()), |done| done.map_err(Into::into));
         done.map_err(|error: Cause| {
             ServiceTableError(format!("cannot update the Service rules: {}", in_one_line(&*error)))

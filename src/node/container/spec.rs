@@ -196,7 +196,7 @@ impl Slot {
         }
         let list: Vec<_> = sources.iter().collect();
         let bytes = typed_text(&list);
-        let save = tokio::task::spawn_blocking(move || {
+        let save = phalanx_sys::spawn_blocking(move || {
             if private.is_some() {
                 let _ = std::fs::remove_file(&on_disk);
             }

@@ -66,7 +66,7 @@ impl DiskHealth {
             }
 
             let layout = self.layout.clone();
-            let task = tokio::task::spawn_blocking(move || check(&layout, flushes));
+            let task = phalanx_sys::spawn_blocking(move || check(&layout, flushes));
             self.observe(async { task.await? }).await;
 
             let _ = timeout(CHECK_INTERVAL, self.wanted.notified()).await;

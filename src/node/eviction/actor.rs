@@ -117,7 +117,7 @@ async fn limit_all_pods(all_pods: super::AllPods) {
     let mut has_warned = false;
     loop {
         let all_pods = all_pods.clone();
-        let Ok(Err(error)) = tokio::task::spawn_blocking(move || all_pods.limit()).await else { return };
+        let Ok(Err(error)) = phalanx_sys::spawn_blocking(move || all_pods.limit()).await else { return };
         if !std::mem::replace(&mut has_warned, true) {
             tracing::warn!(%error, "cannot limit the pods to the resources that are not reserved; retrying");
         }
@@ -232,7 +232,7 @@ impl EvictionActor {
 
     async fn measured(&self, known: &Assignment) -> Option<PodDisk> {
         let (layout, volumes, known) = (self.assignments.layout().clone(), self.volumes.clone(), known.clone());
-        tokio::task::spawn_blocking(move || PodDisk::of(&known, &layout, &volumes)).await.ok()
+        phalanx_sys::spawn_blocking(move || PodDisk::of(&known, &layout, &volumes)).await.ok()
     }
 
     /// Whether an evicted pod's resources have been freed.
@@ -245,7 +245,7 @@ impl EvictionActor {
     /// Removes the files of terminated containers, and unused images.
     async fn reclaim_disk(&self) {
         let assignments = self.assignments.clone();
-        let _ = tokio::task::spawn_blocking(move || remove_dead_containers(&assignments)).await;
+        let _ = phalanx_sys::spawn_blocking(move || remove_dead_containers(&assignments)).await;
         self.images.collect(true).await;
     }
 

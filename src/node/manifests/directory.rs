@@ -34,7 +34,7 @@ impl Directory {
     /// Reads all manifests. Also returns the problems found, by path.
     pub(super) async fn read(&self, node: &str) -> io::Result<(Files, BTreeMap<PathBuf, String>)> {
         let (path, node) = (self.path.clone(), node.to_owned());
-        let read = tokio::task::spawn_blocking(move || {
+        let read = phalanx_sys::spawn_blocking(move || {
             let (mut files, mut faults) = (Files::new(), BTreeMap::new());
             for entry in std::fs::read_dir(&path)? {
                 let path = entry?.path();

@@ -127,7 +127,7 @@ impl PodActor {
         let evicted = self.failed.as_ref().is_some_and(|of| of.reason == EVICTED);
         let agent = self.agent.clone();
         let of = assignment.clone();
-        tokio::spawn(async move {
+        phalanx_sys::spawn(async move {
             agent.layout.saved(of.uid()).await;
             if let Some((base, runtime)) = shared
                 && let Err(error) = base.release(&*runtime).await
@@ -143,7 +143,7 @@ impl PodActor {
                     // The disk may have been too full for the status before.
                     agent.layout.write_again();
                 };
-                let _ = tokio::task::spawn_blocking(remove).await;
+                let _ = phalanx_sys::spawn_blocking(remove).await;
             }
         });
     }
@@ -240,7 +240,7 @@ impl PodActor {
                 }
                 None => agent.remove_content(&assignment),
             };
-            let _ = tokio::task::spawn_blocking(remove).await;
+            let _ = phalanx_sys::spawn_blocking(remove).await;
             // If `sync` is restarting, it finds the assignment and starts a Pod actor that repeats this cleanup.
             let _ = sync.ask(Finished { uid, is_kept }).await;
         };

@@ -19,7 +19,7 @@ pub(super) async fn serve_resolver(pod: &Pod, namespace: PathBuf, addresses: &[I
     let is_compose = pod.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(PROJECT));
     let Some((address, server)) = first_v4(addresses).zip(first_v4(servers)).filter(|_| is_compose) else { return };
 
-    let redirected = tokio::task::spawn_blocking(move || redirect(&namespace, address, server)).await;
+    let redirected = phalanx_sys::spawn_blocking(move || redirect(&namespace, address, server)).await;
     if let Err(error) = redirected.unwrap_or_else(|error| Err(error.into())) {
         tracing::warn!(pod = pod.metadata.name, %error, "cannot serve Docker's resolver at 127.0.0.11 in the pod");
     }

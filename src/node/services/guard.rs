@@ -141,7 +141,7 @@ impl Services {
     }
 
     async fn machines(&self) -> Machines {
-        let listed = tokio::task::spawn_blocking(own_addresses).await.unwrap_or_else(|error| Err(error.into()));
+        let listed = phalanx_sys::spawn_blocking(own_addresses).await.unwrap_or_else(|error| Err(error.into()));
         let mut machines = listed.unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot list this machine's addresses; only the node's own is protected from Services");
             Machines::default()

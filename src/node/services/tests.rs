@@ -68,7 +68,7 @@ async fn policies_and_services_are_restored_after_power_loss_without_server() {
         Agent::new(AgentConfig::new("n1", dir.path()), runtimes, Arc::new(Objects::default())).unwrap()
     };
     let before = agent();
-    let (services, files) = (before.services.clone(), &before.services.files);
+    let (services, files) = (Arc::clone(&before.services), &before.services.files);
     let kept = [false, true].map(|is_synced| save(services.clone(), services.changed.subscribe(), is_synced));
     for kind in ["NetworkPolicy", "Service"] {
         let object = json!({"metadata": {"name": "web", "namespace": "shop"}, "spec": {}});
@@ -95,7 +95,7 @@ async fn write_is_retried_after_disk_full() {
     let dir = tempfile::tempdir().unwrap();
     let runtimes = Runtimes::new(Arc::new(SimRuntime::default()));
     let agent = Agent::new(AgentConfig::new("n1", dir.path()), runtimes, Arc::new(Objects::default())).unwrap();
-    let (services, [file, later]) = (agent.services.clone(), &agent.services.files);
+    let (services, [file, later]) = (Arc::clone(&agent.services), &agent.services.files);
     // Make the write fail.
     std::fs::create_dir_all(file.join("full")).unwrap();
     let kept = [false, true].map(|is_synced| save(services.clone(), services.changed.subscribe(), is_synced));

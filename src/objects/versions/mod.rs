@@ -154,7 +154,7 @@ impl Registry {
         if before < ADDED_BYTES_MAX && before + bytes >= ADDED_BYTES_MAX {
             self.versions_added.store(0, Ordering::Relaxed);
             let registry = self.clone();
-            tokio::spawn(async move {
+            phalanx_sys::spawn(async move {
                 if let Err(status) = registry.forget_old_versions(Timestamp::now()).await {
                     tracing::warn!(%status, "failed to remove old object versions");
                 }

@@ -128,7 +128,7 @@ fn kill_directly(group: &Cgroup, sandbox: &Path, main: Option<u32>) {
 /// Cleans up after a shim that died without recording an exit: kills the container and writes the exit file.
 pub(super) async fn clean_up_after_shim(spec: &ContainerSpec, sandbox: &Path, files: &Ordered) -> ExitStatus {
     let (dir, group) = (spec.dir.clone(), group(spec, sandbox));
-    let ended = tokio::task::spawn_blocking(move || end_group(&dir, &group, Duration::from_millis(END_MS_MAX))).await;
+    let ended = phalanx_sys::spawn_blocking(move || end_group(&dir, &group, Duration::from_millis(END_MS_MAX))).await;
     if let Ok(Err(error)) = ended {
         tracing::warn!(container = %spec.id, %error, "cannot kill all processes of a container whose shim was killed");
     }
@@ -167,7 +167,7 @@ impl Container for OciContainer {
             let groups = user.additional_gids().clone().unwrap_or_default();
             Some(ProcessUser { uid: user.uid(), gid: user.gid(), groups })
         };
-        tokio::task::spawn_blocking(read).await.ok()?
+        phalanx_sys::spawn_blocking(read).await.ok()?
     }
 
     async fn signal(&self, signal: i32) -> Result<(), RuntimeError> {
@@ -184,7 +184,7 @@ impl Container for OciContainer {
             return done;
         }
         let (group, sandbox, main) = (self.group.clone(), self.sandbox.clone(), self.pid());
-        let _ = tokio::task::spawn_blocking(move || kill_directly(&group, &sandbox, main)).await;
+        let _ = phalanx_sys::spawn_blocking(move || kill_directly(&group, &sandbox, main)).await;
         asked.await
     }
 
@@ -252,7 +252,7 @@ impl Container for OciContainer {
             return Err(RuntimeError::NotRunning);
         }
         let (group, main) = (self.group.clone(), self.main.as_ref().map(|main| main.pid));
-        let read = tokio::task::spawn_blocking(move || match main {
+        let read = phalanx_sys::spawn_blocking(move || match main {
             Some(main) if !group.exists() => proc::used_from(main).stats(),
             _ => group.stats(),
         });
@@ -261,7 +261,7 @@ impl Container for OciContainer {
 
     async fn cgroup_counters(&self) -> Option<crate::CgroupCounters> {
         let group = self.group.clone();
-        tokio::task::spawn_blocking(move || group.counters()).await.ok()
+        phalanx_sys::spawn_blocking(move || group.counters()).await.ok()
     }
 
     async fn oom_kills(&self) -> Option<u64> {

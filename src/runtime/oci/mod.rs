@@ -78,7 +78,7 @@ use phalanx_rootless::PodHost;
 
 /// Prepares the kernel for a cgroup migration while the process to be migrated is still starting.
 fn expect_moves() {
-    drop(tokio::task::spawn_blocking(cgroup::expect_moves));
+    drop(phalanx_sys::spawn_blocking(cgroup::expect_moves));
 }
 
 /// Logs, once per agent, that the kernel did not let the container process `pid` have its OOM score adjustment.
@@ -286,7 +286,7 @@ impl Runtime for OciRuntime {
             };
             let _ = tokio::time::timeout(Duration::from_millis(END_MS_MAX), asked).await;
             // This fails only on a panic, which has already been logged.
-            let _ = tokio::task::spawn_blocking(move || kill_shim(&shim)).await;
+            let _ = phalanx_sys::spawn_blocking(move || kill_shim(&shim)).await;
         }
         // This also waits for the writes of a canceled start, which would otherwise recreate the pod's directories.
         if let Some(spec) = self.read_sandbox(&dir).await {
@@ -311,11 +311,11 @@ impl Runtime for OciRuntime {
                     "the pod's shim is from an earlier version without AppArmor support: delete and recreate the pod";
                 return Err(RuntimeError::not_created(why));
             }
-            let loaded = tokio::task::spawn_blocking(move || apparmor::require(&profile));
+            let loaded = phalanx_sys::spawn_blocking(move || apparmor::require(&profile));
             let loaded = loaded.await.unwrap_or_else(|error| Err(error.to_string()));
             loaded.map_err(RuntimeError::not_created)?;
         } else if apparmor::wants_default(&isolation.privileges, shim_has_apparmor, phalanx_rootless::is_rootless())
-            && tokio::task::spawn_blocking(apparmor::has_default).await.unwrap_or(false)
+            && phalanx_sys::spawn_blocking(apparmor::has_default).await.unwrap_or(false)
         {
             isolation.privileges.apparmor = crate::AppArmor::RuntimeDefault;
         }
@@ -382,7 +382,7 @@ impl Runtime for OciRuntime {
                 Err(_) if dir.join(MAIN_FILE).exists() => {
                     tracing::warn!(dir = %sandbox.display(), "killing an unresponsive shim and its pod");
                     if let Some(shim) = running_shim(&sandbox) {
-                        let _ = tokio::task::spawn_blocking(move || kill_shim(&shim)).await;
+                        let _ = phalanx_sys::spawn_blocking(move || kill_shim(&shim)).await;
                     }
                 }
                 // The shim may still be creating this container while the pod's other containers run.
@@ -419,7 +419,7 @@ fn write_sandbox(spec: &SandboxSpec) -> Result<(), RuntimeError> {
 /// Changes the limits of a running pod or container.
 async fn limit(group: Cgroup, resources: Resources) -> Result<(), RuntimeError> {
     // This can block while the kernel reclaims memory.
-    let limited = tokio::task::spawn_blocking(move || match group.exists() {
+    let limited = phalanx_sys::spawn_blocking(move || match group.exists() {
         true => group.limit(&resources),
         false => Ok(()), // rootless containers without a cgroup have no limits
     });
@@ -482,7 +482,7 @@ fn absolute(path: &Path) -> Result<PathBuf, RuntimeError> {
 /// Kills the remaining processes of the pod in `dir`, whose shim is dead.
 async fn end_pod(dir: &Path, cgroup: &Path) -> Result<(), RuntimeError> {
     let (dir, group) = (dir.to_owned(), Cgroup::at(cgroup));
-    let ended = tokio::task::spawn_blocking(move || end_group(&dir, &group, Duration::from_millis(END_MS_MAX))).await;
+    let ended = phalanx_sys::spawn_blocking(move || end_group(&dir, &group, Duration::from_millis(END_MS_MAX))).await;
     let to_error =
         |error: String| RuntimeError::Start(format!("cannot kill the remaining processes of a pod: {error}"));
     ended.map_err(|error| to_error(error.to_string()))?.map_err(|error| to_error(error.to_string()))?;
@@ -513,7 +513,7 @@ async fn remove_dir(dir: &Path) -> Result<(), RuntimeError> {
     if removed.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied) {
         // The kernel or a container may have created directories whose mode locks out even their non-root owner.
         let own = dir.to_owned();
-        let _ = tokio::task::spawn_blocking(move || open_up(&own)).await;
+        let _ = phalanx_sys::spawn_blocking(move || open_up(&own)).await;
         removed = tokio::fs::remove_dir_all(dir).await;
     }
     match removed {

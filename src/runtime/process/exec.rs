@@ -138,7 +138,7 @@ pub async fn open(
     };
     // Spawning blocks until the program is loaded. The closure drops `command`, which closes our copy of the process's
     // side of the terminal.
-    let spawned = tokio::task::spawn_blocking(move || command.spawn()).await;
+    let spawned = phalanx_sys::spawn_blocking(move || command.spawn()).await;
     let mut child = spawned.map_err(|error| failed(error.into()))?.map_err(failed)?;
 
     let (stdin, stdout, stderr) = match &terminal {
@@ -154,7 +154,7 @@ pub async fn open(
     };
     let (exited, exit) = watch::channel(None);
     let over = CancellationToken::new();
-    tokio::spawn(hold(child, spec.dir.clone(), over.clone(), container, exited));
+    phalanx_sys::spawn(hold(child, spec.dir.clone(), over.clone(), container, exited));
     let terminal = Mutex::new(terminal);
     Ok(Session { stdin, stdout, stderr, control: Arc::new(Control { exit, terminal, _over: over.drop_guard() }) })
 }
@@ -185,7 +185,7 @@ async fn hold(
     };
     if let Some(leader) = begun {
         // Clean up before reporting the exit.
-        let ended = tokio::task::spawn_blocking(move || {
+        let ended = phalanx_sys::spawn_blocking(move || {
             kill_session(&leader);
             std::fs::remove_file(dir.join(session_file(&leader)))
         });

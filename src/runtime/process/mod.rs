@@ -248,7 +248,7 @@ async fn ask(stream: &mut BufReader<UnixStream>, request: &Request) -> io::Resul
 /// Kills exec'd commands that outlived the previous agent.
 async fn end_strays(dir: &Path, state: &State) {
     let (dir, state) = (dir.to_owned(), state.clone());
-    let ended = tokio::task::spawn_blocking(move || kill_strays(&state, &dir, SURVIVOR_ROUNDS));
+    let ended = phalanx_sys::spawn_blocking(move || kill_strays(&state, &dir, SURVIVOR_ROUNDS));
     // This fails only on a panic, which has already been logged.
     let _ = ended.await;
 }
@@ -275,7 +275,7 @@ fn kill_held(state: &State, dir: &Path) -> usize {
 /// Cleans up after a shim that died or hung without recording an exit: kills the container and writes the exit file.
 async fn clean_up_after_shim(dir: &Path, state: &State, files: &Ordered) -> ExitStatus {
     let (of, own) = (state.clone(), dir.to_owned());
-    let _ = tokio::task::spawn_blocking(move || kill_held(&of, &own)).await;
+    let _ = phalanx_sys::spawn_blocking(move || kill_held(&of, &own)).await;
     let exit = ExitStatus { code: SIGKILL_EXIT_CODE, ..ExitStatus::signalled(Signal::SIGKILL as i32) }
         .because("Error", SHIM_KILLED);
     record_exit(files, dir, exit).await
@@ -392,7 +392,7 @@ impl Container for ProcessContainer {
             Err(RuntimeError::Io { source, .. }) if source.kind() == io::ErrorKind::TimedOut => {
                 let (state, dir) = (state.clone(), self.spec.dir.clone());
                 tracing::warn!(dir = %dir.display(), "killing an unresponsive shim and its container");
-                let _ = tokio::task::spawn_blocking(move || kill_held(&state, &dir)).await;
+                let _ = phalanx_sys::spawn_blocking(move || kill_held(&state, &dir)).await;
                 Ok(())
             }
             done => done,
@@ -421,7 +421,7 @@ impl Container for ProcessContainer {
         if let Some(dir) = &self.spec.working_dir {
             process.current_dir(dir);
         }
-        let spawned = tokio::task::spawn_blocking(move || {
+        let spawned = phalanx_sys::spawn_blocking(move || {
             let child = process.spawn()?;
             // The command inherited the agent's raised priority. Reset it immediately, before its children inherit it.
             let pid = child.id().and_then(|pid| rustix::process::Pid::from_raw(pid as i32));
@@ -485,7 +485,7 @@ impl Container for ProcessContainer {
             return Err(RuntimeError::NotRunning);
         }
         let dir = self.spec.dir.clone();
-        let read = tokio::task::spawn_blocking(move || {
+        let read = phalanx_sys::spawn_blocking(move || {
             let state = read_json::<State>(&dir.join(STATE_FILE)).ok().flatten();
             let state = state.filter(|state| proc::is_alive(state.shim_pid, state.shim_start_ticks));
             Ok(proc::used_below(state.ok_or(RuntimeError::NotRunning)?.shim_pid).stats())
@@ -616,7 +616,7 @@ mod tests {
         lock.lock().unwrap();
         // Paused time auto-advances only while no blocking task is running.
         let (over, waits) = std::sync::mpsc::channel::<()>();
-        let _work = tokio::task::spawn_blocking(move || waits.recv().is_ok());
+        let _work = phalanx_sys::spawn_blocking(move || waits.recv().is_ok());
 
         let me = proc::stat(std::process::id().cast_signed()).unwrap();
         let state = State {

@@ -84,7 +84,7 @@ pub(crate) async fn start_shim<T: DeserializeOwned>(
     // Spawning blocks until the program is loaded, so keep it off the actors' thread.
     let own_dir = dir.to_owned();
     let program = program.to_owned();
-    let spawned = tokio::task::spawn_blocking(move || {
+    let spawned = phalanx_sys::spawn_blocking(move || {
         let errors = File::create(own_dir.join(SHIM_ERROR_FILE)).map_err(RuntimeError::io("cannot write", &own_dir))?;
         command.stderr(errors).spawn().map_err(RuntimeError::io("cannot start the shim", &program))
     });

@@ -17,6 +17,7 @@ use futures::SinkExt;
 use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolume, Pod, Secret};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use parking_lot::Mutex;
+use phalanx_actors::Erased;
 use phalanx_transport::{SendStream, Transport};
 use serde::Serialize;
 use serde_bytes::ByteBuf;
@@ -89,7 +90,7 @@ pub type Registered = Arc<Mutex<BTreeMap<String, Node>>>;
 /// Serves the sessions of all agents while it is open.
 #[derive(Clone, Default)]
 pub struct SessionServer {
-    desk: watch::Sender<Option<Arc<Desk>>>,
+    desk: Erased<watch::Sender<Option<Arc<Desk>>>>,
     updates: Turns,
     /// Separate, because a creation may wait for a webhook whose pod is on a known node.
     creations: Turns,

@@ -256,7 +256,7 @@ impl VolumeData {
         moving.push(subject.name().to_owned());
 
         let target = target.to_owned();
-        let checked = tokio::task::spawn_blocking(move || placement::check(&objects, &pods, &moving, &target));
+        let checked = phalanx_sys::spawn_blocking(move || placement::check(&objects, &pods, &moving, &target));
         checked.await.map_err(Status::internal)?
     }
 }

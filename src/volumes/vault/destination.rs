@@ -304,5 +304,5 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send
         let _thread = thread;
         work()
     };
-    tokio::task::spawn_blocking(work).await?
+    phalanx_sys::spawn_blocking(work).await?
 }

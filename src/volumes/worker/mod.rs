@@ -222,5 +222,5 @@ async fn existing(path: PathBuf) -> Result<PathBuf, JobError> {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, JobError> + Send + 'static,
 ) -> Result<T, JobError> {
-    tokio::task::spawn_blocking(work).await.map_err(io::Error::from)?
+    phalanx_sys::spawn_blocking(work).await.map_err(io::Error::from)?
 }

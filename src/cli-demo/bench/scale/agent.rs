@@ -184,7 +184,7 @@ impl Agent {
             has_feed: AtomicBool::new(false),
             pods: AtomicUsize::new(0),
         });
-        let task = AbortOnDropHandle::new(tokio::spawn(parts.clone().run()));
+        let task = AbortOnDropHandle::new(phalanx_sys::spawn(parts.clone().run()));
         Ok(Self { parts, task })
     }
 

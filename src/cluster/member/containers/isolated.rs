@@ -192,7 +192,7 @@ pub(crate) async fn forget(dir: &Path, node: &NodeFile) -> Result<(), Refusal> {
         None => {
             let dir = NodeDir(dir.into());
             let undone = cni::forget(&plugin_records(&dir)).await;
-            (undone, tokio::task::spawn_blocking(move || unmount(&dir.agent())).await?)
+            (undone, phalanx_sys::spawn_blocking(move || unmount(&dir.agent())).await?)
         }
     };
     let had_plugins = plugin_records(&NodeDir(dir.into())).exists();

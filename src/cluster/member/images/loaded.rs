@@ -81,7 +81,7 @@ pub(super) async fn keep(link: Arc<Link>, images: ImageService) {
             }
         }
         let dir = uploads(&images);
-        let _ = tokio::task::spawn_blocking(move || remove_abandoned(&dir)).await;
+        let _ = phalanx_sys::spawn_blocking(move || remove_abandoned(&dir)).await;
         let failure = failure.map(|error| in_one_line(&error));
         if let Some(error) = failure.as_deref().filter(|_| failure != reported) {
             tracing::warn!(error, "cannot update the copies of the cluster's loaded images; retrying");
@@ -252,7 +252,7 @@ impl Loader {
             }
             Ok(file.write_all_at(&bytes, offset)?)
         };
-        tokio::task::spawn_blocking(write).await??;
+        phalanx_sys::spawn_blocking(write).await??;
         Ok(json!({"upload": upload}))
     }
 
@@ -263,7 +263,7 @@ impl Loader {
             let _ = fs::remove_file(&path);
             imported.map_err(|error| in_one_line(&error).replace(&path.display().to_string(), "the archive"))
         };
-        let (images, _used) = tokio::task::spawn_blocking(import).await??;
+        let (images, _used) = phalanx_sys::spawn_blocking(import).await??;
         self.change(&images, |catalog| {
             catalog.images.extend(images.clone());
             match catalog.images.len() > NAMES_MAX {

@@ -20,9 +20,9 @@ use phalanx_controllers::watches::{Hub, Watches};
 use phalanx_image::warm::Wanted;
 use phalanx_objects::{ApiObject, InformerEvent};
 use phalanx_scheduler::successors::{Plan, Successors, TRIES_MAX, node_matters, pod_matters};
+use phalanx_sys::spawn_blocking;
 use phalanx_transport::AskError;
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::peers::{ASK_TIMEOUT, Link};

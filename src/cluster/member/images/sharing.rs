@@ -188,12 +188,12 @@ impl Sharing {
 
     async fn blob(&self, image: String, blob: String) -> Option<PathBuf> {
         let store = self.store.clone();
-        tokio::task::spawn_blocking(move || store.shared_blob(&image, &blob)).await.ok()?
+        phalanx_sys::spawn_blocking(move || store.shared_blob(&image, &blob)).await.ok()?
     }
 
     async fn resolve(&self, node: &str, claim: Claim) -> Option<Held> {
         let (store, image) = (self.store.clone(), claim.image.clone());
-        let held = tokio::task::spawn_blocking(move || store.held(&image)).await.ok()??;
+        let held = phalanx_sys::spawn_blocking(move || store.held(&image)).await.ok()??;
         let right = self.right(node, claim).await?;
         (held.public || right == Right::Image).then_some(held)
     }

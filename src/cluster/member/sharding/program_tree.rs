@@ -35,7 +35,7 @@ pub(crate) async fn rows(system: &System, host: Option<&Weak<Host>>) -> Result<V
 
     if let Some(system) = host.and_then(Weak::upgrade).map(|host| host.system().guest_handle()) {
         // It visits every entity.
-        rows.extend(tokio::task::spawn_blocking(move || fold(system.tree())).await?);
+        rows.extend(phalanx_sys::spawn_blocking(move || fold(system.tree())).await?);
     }
     Ok(rows)
 }

@@ -177,7 +177,7 @@ impl Hasher {
         // The thread holds the turn, because it continues if the client leaves.
         let turn = self.turn.clone().lock_owned().await;
         let key = self.key.clone();
-        let hashing = tokio::task::spawn_blocking(move || {
+        let hashing = phalanx_sys::spawn_blocking(move || {
             let _turn = turn;
             let is_valid = user.has_password(&password, &key);
             if is_valid {
