@@ -1,13 +1,14 @@
 //! `phalanx demo`: shows a cluster recovering from failures, in one command, without root or kubectl.
 //!
 //! `core` holds the state, `view` and `lines` display it, and `run` performs the steps. Meanwhile, `visitor`
-//! sends requests to the application that `site` serves, and `tally` counts them.
+//! sends requests to the application that `site` serves, `tally` counts them, and `verdict` decides the result.
 
 pub mod core;
 pub mod lines;
 pub mod run;
 mod site;
 mod tally;
+mod verdict;
 pub mod view;
 mod visitor;
 
@@ -18,7 +19,7 @@ use phalanx_cli_base::{CliError, Global};
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "A visitor sends 100 requests a second through the Ingress, and counts those that fail.
 The demo uses a temporary directory, and removes it and stops all its processes at the end.
-The exit code is 0 only if all replicas became Ready again after each failure.
+The exit code is 0 only if no request failed, and all replicas became Ready again after each failure.
 With PHALANX_DEMO_STAY=1 it keeps running after the last step, so that you can kill nodes in the web console.
 
 Examples:

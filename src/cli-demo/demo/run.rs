@@ -4,8 +4,8 @@
 
 use std::io::IsTerminal;
 use std::panic::AssertUnwindSafe;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures::FutureExt;
@@ -23,6 +23,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::DemoArgs;
 use super::core::{Event, Node, Show};
+use super::tally::Tally;
+use super::verdict::{CpuWait, judge};
 use super::visitor::Visitor;
 use super::{lines, site, view};
 
@@ -40,6 +42,8 @@ struct Stage {
     show: Mutex<Show>,
     visitor: Arc<Visitor>,
     begun: Instant,
+    /// The measurements before the user began to inject faults, which do not count against the demo.
+    before_stay: OnceLock<(Tally, CpuWait)>,
     changed: watch::Sender<()>,
     quit: CancellationToken,
     /// The exit code if the demo is quit early.
@@ -105,6 +109,11 @@ impl Stage {
         }
     }
 
+    /// Returns the measurements that decide the result. The first call fixes them.
+    fn measurements(&self) -> (Tally, CpuWait) {
+        *self.before_stay.get_or_init(|| (self.visitor.tally(), CpuWait::measure(self.begun.elapsed())))
+    }
+
     fn interrupted(&self) -> CliError {
         CliError::interrupted(self.quit_code.load(Ordering::SeqCst))
     }
@@ -131,6 +140,7 @@ pub async fn run(args: DemoArgs, global: &Global) -> Result<(), CliError> {
         show: Mutex::new(Show::new(args.replicas as usize)),
         visitor: Arc::default(),
         begun: Instant::now(),
+        before_stay: OnceLock::new(),
         changed,
         quit: CancellationToken::new(),
         // In the live view, quitting is a key press such as Ctrl-C. Otherwise it means that the output was closed.
@@ -140,14 +150,14 @@ pub async fn run(args: DemoArgs, global: &Global) -> Result<(), CliError> {
     let done = CancellationToken::new();
     let viewer = (out == Out::View).then(|| {
         let (stage, done) = (stage.clone(), done.clone());
-        tokio::task::spawn_blocking(move || {
+        phalanx_sys::spawn_blocking(move || {
             view::run_with_requests(&stage.show, || stage.visitor.tally(), stage.begun, &stage.quit, &done)
         })
     });
     let signals = {
         let stage = stage.clone();
         let mut interrupts = Interrupts::listen()?.or_hang_up()?;
-        tokio::spawn(async move {
+        phalanx_sys::spawn(async move {
             stage.quit_code.store(interrupts.next_exit_code().await, Ordering::SeqCst);
             stage.quit.cancel();
         })
@@ -166,12 +176,20 @@ pub async fn run(args: DemoArgs, global: &Global) -> Result<(), CliError> {
     }
     let show = stage.show.lock().clone();
     let tally = stage.visitor.tally();
+    let (judged, wait) = stage.measurements();
+    let result = judge(result, judged, wait);
+
     if global.json() {
         let mut document = show.json();
         document["requests"] = tally.json();
         document["ok"] = result.is_ok().into();
+        document["overloaded"] = wait.is_overload().into();
         print(&text::json(&document)?)?;
     } else if !show.stopwatches.is_empty() {
+        if let Err(failure @ CliError::Message(_)) = &result {
+            print(&format!("\nTHE DEMO FAILED: {failure}.\n"))?;
+        }
+
         let terminal = std::io::stdout().is_terminal().then(crossterm::terminal::size);
         // Some terminals report a width of 0.
         let columns = terminal.and_then(Result::ok).map(|(columns, _)| columns).filter(|columns| *columns > 0);
@@ -219,7 +237,7 @@ async fn stop(cluster: &LocalCluster) -> Result<(), CliError> {
     let stopped = cluster.down().await;
     let cluster = cluster.clone();
     // After a graceful stop, there is nothing left to kill.
-    tokio::task::spawn_blocking(move || {
+    phalanx_sys::spawn_blocking(move || {
         for node in cluster.nodes() {
             let _ = cluster.kill(&node.name);
         }
@@ -248,6 +266,7 @@ async fn play(stage: &Arc<Stage>, cluster: &LocalCluster, stays: bool) -> Result
         let _finish = finished.drop_guard_ref();
         fail_and_recover(stage, cluster, &clients, &nodes).await?;
         if stays {
+            stage.measurements();
             stay(stage, cluster).await;
         }
         Ok(())
@@ -351,7 +370,7 @@ async fn kill(stage: &Stage, cluster: &LocalCluster, node: &str, leader: bool) -
     // The clock runs from before the first SIGKILL.
     stage.emit(Event::Kill { node: node.to_owned(), leader });
     let (cluster, name) = (cluster.clone(), node.to_owned());
-    let killed = tokio::task::spawn_blocking(move || cluster.cut_power(&name)).await.map_err(CliError::new)?;
+    let killed = phalanx_sys::spawn_blocking(move || cluster.cut_power(&name)).await.map_err(CliError::new)?;
     let killed = killed.map_err(CliError::new)?;
     stage.note(match killed {
         1 => format!("1 process of {node} is dead"),

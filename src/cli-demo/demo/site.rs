@@ -97,7 +97,7 @@ pub(super) async fn keep_publishing(dir: &Path, visitor: &Visitor) {
     loop {
         let dir = dir.to_owned();
         let tally = visitor.tally();
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || publish(&dir, tally)).await {
+        if let Ok(Err(error)) = phalanx_sys::spawn_blocking(move || publish(&dir, tally)).await {
             tracing::debug!(%error, "cannot write the request counts for the console");
         }
         sleep(REFRESH).await;

@@ -1,0 +1,85 @@
+//! Decides whether the demo has failed, and whether a lack of CPU time explains that.
+
+use std::time::Duration;
+
+use phalanx_cli_base::CliError;
+use procfs::process::Process;
+
+use super::tally::Tally;
+
+/// The machine counts as overloaded if a thread of the demo waited for a CPU for this share of the time.
+const OVERLOAD_PERCENT: u128 = 25;
+
+/// The share of the time in which the demo was ready to run but had no CPU. Its nodes have the same priority and limits.
+#[derive(Clone, Copy)]
+pub(super) struct CpuWait {
+    percent: u128,
+}
+
+impl CpuWait {
+    /// Reads the kernel's statistics of this process, which has run for `elapsed`. Without them, the share is zero.
+    pub fn measure(elapsed: Duration) -> Self {
+        let threads = Process::myself().and_then(|process| process.tasks()).into_iter().flatten().flatten();
+        let longest_ns = threads.filter_map(|thread| Some(thread.schedstat().ok()?.run_delay)).max().unwrap_or(0);
+
+        Self { percent: (u128::from(longest_ns) * 100 / elapsed.as_nanos().max(1)).min(100) }
+    }
+
+    pub fn is_overload(self) -> bool {
+        self.percent >= OVERLOAD_PERCENT
+    }
+}
+
+/// Combines the result of the demo's steps with that of its requests. Failed requests come first.
+pub(super) fn judge(steps: Result<(), CliError>, tally: Tally, wait: CpuWait) -> Result<(), CliError> {
+    let requests = format!("{} of {} requests failed", tally.failed, tally.sent);
+    let failure = match steps {
+        Ok(()) if tally.failed == 0 => return Ok(()),
+        Ok(()) => requests,
+        Err(interrupted @ CliError::Interrupted(..)) => return Err(interrupted),
+        Err(error) if tally.failed == 0 => error.to_string(),
+        Err(error) => format!("{requests}; {error}"),
+    };
+
+    if !wait.is_overload() {
+        return Err(CliError::new(failure));
+    }
+    Err(CliError::new(format!(
+        "{failure}. This machine is overloaded: the demo waited for a CPU {}% of the time. \
+         Stop other work or lower --replicas, and run it again",
+        wait.percent
+    )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn verdict(steps: Result<(), CliError>, failed: u64, percent: u128) -> Option<String> {
+        let tally = Tally { sent: 900, failed, ..Tally::default() };
+        judge(steps, tally, CpuWait { percent }).err().map(|error| error.to_string())
+    }
+
+    #[test]
+    fn one_failed_request_fails_the_demo_and_is_named_first() {
+        assert_eq!(verdict(Ok(()), 1, 5).unwrap(), "1 of 900 requests failed");
+        assert_eq!(verdict(Err(CliError::new("timed out")), 2, 5).unwrap(), "2 of 900 requests failed; timed out");
+    }
+
+    #[test]
+    fn an_overload_explains_any_failure_but_is_none_itself() {
+        let overload = "This machine is overloaded: the demo waited for a CPU 80% of the time";
+
+        assert!(verdict(Ok(()), 3, 80).unwrap().starts_with(&format!("3 of 900 requests failed. {overload}")));
+        assert!(verdict(Err(CliError::new("timed out")), 0, 80).unwrap().contains(overload));
+        assert_eq!(verdict(Ok(()), 0, 80), None);
+    }
+
+    #[test]
+    fn an_interruption_keeps_its_exit_code() {
+        let tally = Tally { sent: 9, failed: 1, ..Tally::default() };
+        let result = judge(Err(CliError::interrupted(130)), tally, CpuWait { percent: 80 });
+
+        assert!(matches!(result, Err(CliError::Interrupted(_, 130))));
+    }
+}
