@@ -322,7 +322,7 @@ fn a_lease_shorter_than_the_stop_timeout_is_a_clear_error() {
         let child = Singleton::child("singleton", SETTINGS, Short, |_| unreachable!("must not start"));
         let child = child.restart(Restart::Temporary);
         sim.system().start(SupervisorSpec::new("top", Strategy::OneForOne).child(child)).await.expect("started");
-        let Some(pid) = sim.system().whereis("top/singleton") else { return };
+        let pid = sim.system().whereis("top/singleton").expect("it has not run yet");
         let exit = expect_exit(&pid).await.to_string();
         assert_eq!(exit, "`top/singleton`: a lease of 400ms is too short: stopping needs 500ms");
     });

@@ -482,7 +482,7 @@ mod tests {
     #[tokio::test]
     async fn a_node_of_another_user_is_not_mistaken_for_a_hung_one() {
         if !nix::unistd::geteuid().is_root() {
-            return;
+            return phalanx_test_support::skip("root");
         }
         let (_root, dir) = deep();
         let _listener = listen(&dir).expect("listen");

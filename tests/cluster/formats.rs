@@ -24,8 +24,13 @@ const OBJECTS: [(&str, &str, &str); 8] = [
     ("persistentvolumeclaims", "data", "d0831903-be45-4222-8693-002996b46ed2"),
 ];
 
-/// Unpacks an archive into a temporary directory.
-fn unpacked(archive: &str) -> Cluster {
+/// Unpacks an archive into a temporary directory. Returns `None` if the test is skipped.
+fn unpacked(archive: &str) -> Option<Cluster> {
+    if !crate::hosts::world::is_installed("xz") {
+        phalanx_test_support::skip("xz");
+        return None;
+    }
+
     let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats").join(archive);
     let cluster = Cluster::empty();
     let unpacked = Command::new("tar")
@@ -39,7 +44,7 @@ fn unpacked(archive: &str) -> Cluster {
     for dir in nodes.map(|node| node.path()).chain([cluster.dir().to_owned()]) {
         cluster.wait_for("its ports free", || has_its_ports(&dir));
     }
-    cluster
+    Some(cluster)
 }
 
 /// Returns whether the ports of a node or of its cluster are free. They are ephemeral ports, so concurrent tests may
@@ -59,7 +64,7 @@ fn has_its_ports(dir: &Path) -> bool {
 /// Store format 2.
 #[test]
 fn a_cluster_that_encrypts_opens_with_its_key() {
-    let cluster = unpacked("2/cluster.tar.xz");
+    let Some(cluster) = unpacked("2/cluster.tar.xz") else { return };
     let identity = std::fs::read_to_string(cluster.dir().join("nodes/n1/store/identity.json")).expect("read");
     assert!(identity.contains("\"format\":2"), "{identity}");
     // The key had a different path when the archive was created.
@@ -77,7 +82,7 @@ fn a_cluster_that_encrypts_opens_with_its_key() {
 /// Store format 3.
 #[test]
 fn witness_resumes_from_old_directory() {
-    let witness = unpacked("3/witness.tar.xz");
+    let Some(witness) = unpacked("3/witness.tar.xz") else { return };
     let identity = std::fs::read_to_string(witness.dir().join("store/identity.json")).expect("read");
     assert!(identity.contains("\"format\":3"), "{identity}");
     replace_expiring_certificate(&witness.dir().join("pki"));
@@ -114,7 +119,7 @@ fn replace_expiring_certificate(pki: &Path) {
 /// Store format 4.
 #[test]
 fn killed_server_recovers_writes_from_old_journal() {
-    let cluster = unpacked("4/cluster.tar.xz");
+    let Some(cluster) = unpacked("4/cluster.tar.xz") else { return };
     let identity = std::fs::read_to_string(cluster.dir().join("nodes/n1/store/identity.json")).expect("read");
     assert!(identity.contains("\"format\":4"), "{identity}");
     cluster.must(&["up", "--detach"]);
@@ -125,7 +130,7 @@ fn killed_server_recovers_writes_from_old_journal() {
 
 #[test]
 fn first_release_cluster_opens_with_all_data() {
-    let cluster = unpacked("cluster-9cd00ce.tar.xz");
+    let Some(cluster) = unpacked("cluster-9cd00ce.tar.xz") else { return };
     cluster.must(&["up", "--detach"]);
     assert_eq!(cluster.all_ready()["nodes"].as_array().map(Vec::len), Some(3));
 
@@ -157,7 +162,7 @@ fn first_release_cluster_opens_with_all_data() {
 
 #[test]
 fn second_release_cluster_opens_with_all_data_and_keeps_fencing() {
-    let cluster = unpacked("cluster-766813f2.tar.xz");
+    let Some(cluster) = unpacked("cluster-766813f2.tar.xz") else { return };
     cluster.must(&["up", "--detach"]);
     cluster.all_ready();
     let object = |name: &str| -> Value {
@@ -192,7 +197,36 @@ fn second_release_cluster_opens_with_all_data_and_keeps_fencing() {
 
 #[test]
 fn third_release_cluster_and_its_backup_open_with_all_data() {
-    let cluster = unpacked("cluster-55252c87.tar.xz");
+    let uids = [
+        ("configmap/settings", "3746c5ae-21bb-4947-b518-92e0d0a0a551"),
+        ("secret/key", "00da97b6-9303-4fa5-b356-b5ea3d3db1b3"),
+        ("deployment/web", "66db8fe4-10e3-4978-88df-22720d3f5e31"),
+        ("statefulset/db", "0d48ef36-64bd-4793-9713-c8b1b3316c2a"),
+        ("job/once", "c253a927-7bbb-4f42-8b43-9141c3467abc"),
+        ("boat/dinghy", "c10b8ca1-257a-42d5-9958-29115ec3fbbd"),
+        ("rolebinding/reader", "e6c8ff8a-b90a-4043-a315-328d52c3a9de"),
+        ("service/web", "21e5c223-34ed-4622-ac80-c8bec56d009c"),
+    ];
+    opens_with_its_backup("cluster-55252c87.tar.xz", uids);
+}
+
+#[test]
+fn fourth_release_cluster_and_its_backup_open_with_all_data() {
+    let uids = [
+        ("configmap/settings", "0dcccc4f-76f6-46b3-8e94-33e30a4fe477"),
+        ("secret/key", "afcfd6b9-a75e-49b8-b72e-287d97aa3ba5"),
+        ("deployment/web", "61a01e6a-d48d-4ce2-aff5-7d3b3bcfa14a"),
+        ("statefulset/db", "bbcec020-aed1-4d2c-bec7-631fd19fdf45"),
+        ("job/once", "144b2c5f-5a8f-43f0-8043-4442c5520110"),
+        ("boat/dinghy", "8fcc024d-0840-4fac-8761-db2b39cbb78a"),
+        ("rolebinding/reader", "d0494ae2-36d3-4172-b99d-763872a9418c"),
+        ("service/web", "2b3a8641-e0e3-4e82-9e84-3a7fbf8b41e7"),
+    ];
+    opens_with_its_backup("cluster-ae132e89.tar.xz", uids);
+}
+
+fn opens_with_its_backup(archive: &str, uids: [(&str, &str); 8]) {
+    let Some(cluster) = unpacked(archive) else { return };
     let file = |name: &str| cluster.dir().join(name).display().to_string();
     Cluster::empty().must(&["restore", &file("backup.sealed"), "--passphrase-file", &file("backup.passphrase")]);
 
@@ -202,16 +236,7 @@ fn third_release_cluster_and_its_backup_open_with_all_data() {
         let output = cluster.run(&["get", name, "-n", "shop", "-o", "json"]);
         serde_json::from_slice(&output.stdout).unwrap_or_default()
     };
-    for (name, uid) in [
-        ("configmap/settings", "3746c5ae-21bb-4947-b518-92e0d0a0a551"),
-        ("secret/key", "00da97b6-9303-4fa5-b356-b5ea3d3db1b3"),
-        ("deployment/web", "66db8fe4-10e3-4978-88df-22720d3f5e31"),
-        ("statefulset/db", "0d48ef36-64bd-4793-9713-c8b1b3316c2a"),
-        ("job/once", "c253a927-7bbb-4f42-8b43-9141c3467abc"),
-        ("boat/dinghy", "c10b8ca1-257a-42d5-9958-29115ec3fbbd"),
-        ("rolebinding/reader", "e6c8ff8a-b90a-4043-a315-328d52c3a9de"),
-        ("service/web", "21e5c223-34ed-4622-ac80-c8bec56d009c"),
-    ] {
+    for (name, uid) in uids {
         assert_eq!(object(name)["metadata"]["uid"], uid, "{name}");
     }
     assert_eq!(object("configmap/settings")["data"]["colour"], "green");

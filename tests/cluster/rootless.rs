@@ -137,7 +137,7 @@ impl Delegated {
     fn new(controllers: &str) -> Option<Self> {
         let root = Path::new("/sys/fs/cgroup");
         if !nix::unistd::geteuid().is_root() || !root.join("cgroup.controllers").exists() {
-            eprintln!("skipped: not root, or cgroup v1");
+            skip("root and cgroup v2");
             return None;
         }
         std::fs::write(root.join("cgroup.subtree_control"), "+cpu +memory +pids").unwrap();
@@ -305,6 +305,7 @@ fn rootless_pods_have_addresses_services_and_dns() {
 }
 
 #[test]
+#[ignore = "release-check kernel"]
 fn rootless_limits_apply_for_delegated_controllers() {
     // Declared first so that it is dropped after the cluster.
     let Some(group) = Delegated::new("+memory +pids") else { return };

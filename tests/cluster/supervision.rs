@@ -194,7 +194,13 @@ fn every_actor_crashes_in_turn_under_load_and_the_cluster_stays_whole() {
     // All others, on every node. Roots come last, because each restarts a process.
     let mut others: Vec<(&str, &String)> =
         expected.own.iter().flat_map(|(node, paths)| paths.iter().map(move |path| (*node, path))).collect();
-    others.sort_by_key(|(node, path)| (!path.contains('/'), *path, *node));
+    // The roots take turns, so that one is tested while another's restarts expire.
+    let all: BTreeSet<&String> = others.iter().map(|(_, path)| *path).collect();
+    let turn = |path: &String| {
+        let in_same_root = all.iter().filter(|other| other.split('/').next() == path.split('/').next());
+        in_same_root.take_while(|other| **other != path).count()
+    };
+    others.sort_by_cached_key(|(node, path)| (!path.contains('/'), turn(path), *path, *node));
     let mut restarts: HashMap<(&str, &str), Vec<Instant>> = HashMap::new();
     for (node, path) in others {
         if let Some((root, _)) = path.split_once('/').filter(|(_, child)| !child.contains('/')) {

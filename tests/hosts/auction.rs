@@ -50,7 +50,7 @@ const GIVE_UP_AFTER: Duration = Duration::from_millis(500);
 
 #[test]
 fn auctions_close_and_the_money_adds_up_through_kills_a_freeze_and_an_upgrade() {
-    let Some(mut house) = House::open() else { return };
+    let Some(mut house) = House::open(Version::Current) else { return };
 
     let follower = (faults::leader(&house.world) + 1) % MACHINES.len();
     house.kill(follower);
@@ -67,16 +67,41 @@ fn auctions_close_and_the_money_adds_up_through_kills_a_freeze_and_an_upgrade() 
     house.verify();
 }
 
+#[test]
+#[ignore = "release-check upgrade"]
+fn entities_of_the_last_release_lose_no_call_in_an_upgrade_and_a_rollback() {
+    let Some(mut house) = House::open(Version::Released) else { return };
+
+    for version in [Version::Current, Version::Released] {
+        house.version = version;
+        for (machine, _) in faults::upgrade_order(&house.world, MACHINES.len()) {
+            house.upgrade(machine);
+            // Whole auctions, with their alarms and events, run on each mix of versions.
+            house.until_served(Instant::now() + Duration::from_secs(OPEN_SECONDS.into()) + LEASE_DEFAULT);
+        }
+    }
+    house.verify();
+}
+
 /// Runs the example if [`launch`] started this process, and otherwise does nothing.
 #[test]
+#[ignore = "child process"]
 fn node_process() {
     if std::env::var_os(HTTP).is_some() {
         example::main().expect("a clean shutdown");
     }
 }
 
+#[derive(Clone, Copy)]
+enum Version {
+    Released,
+    Current,
+}
+
 /// The cluster and its clients.
 struct House {
+    /// The version of the nodes that start from now on.
+    version: Version,
     world: World,
     load: Arc<Load>,
     clients: Option<JoinHandle<()>>,
@@ -84,13 +109,13 @@ struct House {
 
 impl House {
     /// Starts the nodes and the load. Returns `None` if the test is skipped.
-    fn open() -> Option<Self> {
+    fn open(version: Version) -> Option<Self> {
         let mut world = World::of(MACHINES.len())?;
-        world.running = MACHINES.map(|machine| launch(&world, machine)).into();
+        world.running = MACHINES.map(|machine| launch(&world, machine, version)).into();
 
         let addresses = world.machines.iter().map(|machine| format!("{}:{HTTP_PORT}", machine.address)).collect();
         let load = Arc::new(Load { addresses, ..Load::default() });
-        let mut house = Self { world, load: load.clone(), clients: None };
+        let mut house = Self { version, world, load: load.clone(), clients: None };
         MACHINES.into_iter().for_each(|machine| house.until_up(machine));
 
         // Only the nodes are hit, so the clients can share a machine with one.
@@ -122,7 +147,6 @@ impl House {
         self.until_served(Instant::now());
     }
 
-    /// Replaces a node as an upgrade does, although with the same program.
     fn upgrade(&mut self, machine: usize) {
         self.mark_hit(machine);
         faults::signal(&self.world, machine, Signal::SIGTERM);
@@ -133,7 +157,7 @@ impl House {
     }
 
     fn restart(&mut self, machine: usize) {
-        self.world.running[machine] = launch(&self.world, machine);
+        self.world.running[machine] = launch(&self.world, machine, self.version);
         self.until_up(machine);
         self.until_served(Instant::now());
     }
@@ -362,15 +386,22 @@ impl Load {
 }
 
 /// Starts a node, and returns its `nsenter` process without waiting for it.
-fn launch(world: &World, machine: usize) -> Child {
+fn launch(world: &World, machine: usize, version: Version) -> Child {
     let peers: Vec<String> = world.machines.iter().map(|peer| format!("{}:7443", peer.address)).collect();
     let host = &world.machines[machine];
     let log = world.dir().join(format!("{}.log", host.name));
     let log = || File::options().create(true).append(true).open(&log).expect("a writable file");
 
-    host.command(std::env::current_exe().expect("this binary"))
-        .args(["--exact", "hosts::auction::node_process", "--nocapture"])
-        .env(HTTP, format!("{}:{HTTP_PORT}", host.address))
+    let mut node = match version {
+        Version::Released => host.command(faults::released("auction")),
+        Version::Current => {
+            let mut test = host.command(std::env::current_exe().expect("this binary"));
+            test.args(["--exact", "hosts::auction::node_process", "--ignored", "--nocapture"]);
+            test
+        }
+    };
+
+    node.env(HTTP, format!("{}:{HTTP_PORT}", host.address))
         .env("AUCTION_NAME", &host.name)
         .env("AUCTION_DIR", world.node_dir(machine))
         .env("AUCTION_PEERS", peers.join(","))

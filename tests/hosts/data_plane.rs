@@ -17,7 +17,7 @@ until look_up; do sleep 0.1; done
 while :; do if look_up; then echo ok; else echo failed; fi >> /www/lookups; sleep 0.05; done & wait
 "#;
 
-fn ingress(port: u16) -> String {
+pub fn ingress(port: u16) -> String {
     let backend = json!({"service": {"name": "web", "port": {"number": port}}});
     let spec = json!({"defaultBackend": backend});
     json!({"apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "metadata": {"name": "web"}, "spec": spec})

@@ -1,7 +1,7 @@
 //! Faults of members and of the network between machines, for the tests of the failure model.
 //!
 //! Functions that restart a member expect `World::running[n]` to be the member of machine `n`, as `World::found` leaves it.
-use std::io::Write;
+use std::path::PathBuf;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -9,16 +9,10 @@ use serde_json::{Value, json};
 
 use super::world::World;
 
-/// Set to `1` to run the tests that take too long for every merge.
-const LONG_TESTS: &str = "PHALANX_LONG_TESTS";
-
-/// Whether long tests are enabled. If not, reports that `what` is skipped, also where the harness captures output.
-pub fn runs_long(what: &str) -> bool {
-    let enabled = std::env::var_os(LONG_TESTS).is_some_and(|value| value == "1");
-    if !enabled {
-        let _ = writeln!(std::io::stderr(), "SKIPPED: {what}: set {LONG_TESTS}=1 to run it");
-    }
-    enabled
+/// Returns a program of the last release: `phalanx`, or `auction` for that example with the release's library.
+pub fn released(program: &str) -> PathBuf {
+    let dir = std::env::var_os("PHALANX_LAST_RELEASE").expect("run this with `cargo xtask release-check upgrade`");
+    PathBuf::from(dir).join(program)
 }
 
 /// Replaces the cluster's failover settings.

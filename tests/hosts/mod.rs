@@ -41,8 +41,10 @@ mod shutdown;
 mod sick_servers;
 mod storage;
 mod switch;
+mod upgrade;
 mod virtual_ip;
 mod volume_data;
+mod volume_formats;
 pub mod world;
 
 use callers::{Callers, Page};

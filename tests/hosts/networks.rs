@@ -150,7 +150,7 @@ fn node_that_cannot_encrypt_is_reported_and_sends_no_plain_text() {
     let Some(mut world) = World::with(&["nft"], 3) else { return };
     if world.machines[0].sh("ip link add trial type wireguard").status.success() {
         // `tests/vm/encryption.py` covers kernels that have it.
-        return;
+        return phalanx_test_support::skip("a kernel without WireGuard");
     }
     let status = |world: &World| String::from_utf8_lossy(&world.run(0, &["status"]).stdout).into_owned();
     world.start_with(0, "server", None, &["--encrypt-pod-traffic"]);

@@ -14,8 +14,6 @@ use serde_json::{Value, json};
 use super::world::{PHALANX, World};
 use super::{faults, ready};
 
-/// The variable that names the binary of an earlier version. If set, that binary creates the cluster.
-const OLD_PROGRAM: &str = "PHALANX_OLD_PROGRAM";
 const SERVERS: usize = 3;
 const DATABASE: usize = 3;
 const CLIENT: usize = 4;
@@ -176,16 +174,11 @@ fn starve(world: &mut World) {
 }
 
 #[test]
+#[ignore = "release-check upgrade"]
 fn postgresql_is_never_restarted_and_loses_no_row() {
-    if !faults::runs_long("PostgreSQL through an upgrade and outages") {
-        return;
-    }
     let Some(bin) = programs() else { return skip("postgresql") };
     let Some(mut world) = World::of(CLIENT + 1) else { return };
-    match std::env::var_os(OLD_PROGRAM) {
-        Some(old) => world.program = old.into(),
-        None => eprintln!("SKIPPED: the upgrade starts from this version, since {OLD_PROGRAM} names no earlier one"),
-    }
+    world.program = faults::released("phalanx");
     world.found(SERVERS);
     world.load_busybox();
     world.add_storage_class();

@@ -145,6 +145,7 @@ fn shop_is_upgraded_machine_by_machine_without_a_failed_request() {
 
 /// Runs `shop serve` if [`launch`] started this process, and otherwise does nothing.
 #[test]
+#[ignore = "child process"]
 fn node_process() {
     let Some(history) = std::env::var_os(HISTORY) else { return };
     // As a prefix, it also matches `shop_probe`.
@@ -364,7 +365,7 @@ fn launch(world: &World, machine: usize, version: &str) -> Child {
     host.command("setpriv")
         .args(["--clear-groups", "--reuid", &user, "--regid", &user])
         .arg(program_file(world))
-        .args(["--exact", "hosts::shop::node_process", "--nocapture"])
+        .args(["--exact", "hosts::shop::node_process", "--ignored", "--nocapture"])
         .env(HISTORY, history_file(world))
         .env("SHOP_NAME", &host.name)
         .env("SHOP_DIR", world.node_dir(machine))

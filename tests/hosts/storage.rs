@@ -4,7 +4,7 @@
 //! server or the client.
 use std::path::Path;
 
-use phalanx_test_support::skip_for_kernel;
+use phalanx_test_support::skip;
 use serde_json::{Value, json};
 
 use super::world::is_installed;
@@ -26,7 +26,7 @@ fn has_nfs() -> bool {
         FILE_SYSTEMS.into_iter().find(|name| !known.lines().any(|line| line.split_whitespace().last() == Some(name)));
     let missing = missing.or_else(|| PROGRAMS.into_iter().find(|program| !is_installed(program)));
     let Some(missing) = missing else { return true };
-    skip_for_kernel(format_args!("{missing}, which tests/vm/run provides"));
+    skip(format_args!("{missing}, which tests/vm/run provides"));
     false
 }
 
@@ -76,6 +76,7 @@ fn text(path: &Path) -> String {
 }
 
 #[test]
+#[ignore = "release-check kernel"]
 fn nfs_volume_is_shared_across_nodes_and_survives_server_outage() {
     if !has_nfs() {
         return;

@@ -28,7 +28,7 @@ fn an_ordinary_user_runs_containers_too() {
         assert!(Command::new("cp").arg(program).arg(dir.join(name)).status().unwrap().success());
     }
     let output = Command::new(dir.join("test"))
-        .args(["--exact", "oci_runtime::alone::as_an_ordinary_user", "--nocapture"])
+        .args(["--exact", "oci_runtime::alone::as_an_ordinary_user", "--ignored", "--nocapture"])
         .env(DIR, dir)
         .uid(NOBODY)
         .gid(NOBODY)
@@ -42,6 +42,7 @@ fn an_ordinary_user_runs_containers_too() {
 
 /// Run by the test above as another user. Does nothing otherwise.
 #[tokio::test]
+#[ignore = "child process"]
 async fn as_an_ordinary_user() {
     let Some(dir) = std::env::var_os(DIR).map(PathBuf::from) else { return };
     let runtime = OciRuntime::with_binary(dir.join("phalanx"));
@@ -106,7 +107,7 @@ fn root_runs_containers_without_mounted_cgroups() {
     let output = Command::new("unshare")
         .args(["--mount", "sh", "-c", unmounted])
         .arg(std::env::current_exe().unwrap())
-        .args(["--exact", "oci_runtime::alone::without_cgroups", "--nocapture"])
+        .args(["--exact", "oci_runtime::alone::without_cgroups", "--ignored", "--nocapture"])
         .env(NO_GROUPS, "1")
         .output()
         .unwrap();
@@ -116,6 +117,7 @@ fn root_runs_containers_without_mounted_cgroups() {
 
 /// Run by the test above. Does nothing otherwise.
 #[tokio::test]
+#[ignore = "child process"]
 async fn without_cgroups() {
     let Some(node) = std::env::var_os(NO_GROUPS).and_then(|_| node()) else { return };
     assert!(Cgroup::at(Path::new("")).roots().is_empty());

@@ -176,13 +176,12 @@ async fn localhost_seccomp_profile_is_enforced() {
 }
 
 #[tokio::test]
+#[ignore = "release-check kernel"]
 async fn a_container_and_its_commands_run_under_their_profile_of_apparmor() {
     let Some(node) = node() else { return };
     if !["/sys/kernel/security/apparmor/profiles", "/usr/sbin/apparmor_parser"].iter().all(|of| Path::new(of).exists())
     {
-        return eprintln!(
-            "SKIPPED: this machine has no AppArmor; the kernel of tests/vm/run has, with the package apparmor"
-        );
+        return phalanx_test_support::skip("a kernel with AppArmor, and the package apparmor");
     }
     node.runtime.create_sandbox(node.pod("p")).await.unwrap();
     let mut spec = node.spec("p", "c", "cat /proc/self/attr/current; mount -t tmpfs x /tmp; echo $?; exec sleep 1000");

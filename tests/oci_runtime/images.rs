@@ -169,7 +169,7 @@ async fn a_program_of_32_bits_runs_under_the_default_profile() {
     assert!(Command::new("cp").arg(&written).arg(&program).status().unwrap().success());
     std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
     if Command::new(&program).output().is_err() {
-        return eprintln!("skipped: this kernel runs no programs of 32 bits");
+        return phalanx_test_support::skip("a kernel that runs 32-bit programs");
     }
     let run =
         |seccomp| node.run("small; echo $?", |_, spec| spec.isolation.as_mut().unwrap().privileges.seccomp = seccomp);

@@ -15,7 +15,7 @@ use phalanx::node::volumes::{PodFiles, PodVolumes, Volumes, memory};
 use phalanx::node::{AssignmentEvent, ControlPlane, ControlPlaneError, EventRecord, PodReport, ReportOutcome};
 use phalanx::runtime::oci::{OciRuntime, cgroup::Cgroup, kill_node_sandboxes};
 use phalanx::runtime::{Container, ContainerSpec, IdRange, Isolation, Runtime, RuntimeError, SandboxSpec};
-use phalanx_test_support::{skip, skip_for_kernel};
+use phalanx_test_support::skip;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
@@ -266,7 +266,7 @@ async fn block_volume_is_writable_only_when_permitted() {
     // No driver has a major number above 511, so a permitted open fails with "No such device" and nothing is written.
     let made = Command::new(BUSYBOX).arg("mknod").arg(&disk).args(["b", "600", "300"]).output().unwrap();
     if !made.status.success() {
-        return skip_for_kernel("to create nodes of block devices");
+        return skip("to create nodes of block devices");
     }
     let claim = |read_only: bool| json!({"claimName": disk, "readOnly": read_only});
     let pod: Pod = serde_json::from_value(json!({
@@ -301,6 +301,7 @@ async fn block_volume_is_writable_only_when_permitted() {
 
 /// Requires project quotas, which not every kernel and disk has. `tests/vm/run` provides them.
 #[tokio::test]
+#[ignore = "release-check kernel"]
 async fn full_volume_rejects_writes_without_affecting_others() {
     let Some(machine) = machine() else { return };
     let claim = |name: &str| json!({"claimName": machine.dir.path().join(format!("{name}_claim"))});
@@ -312,7 +313,7 @@ async fn full_volume_rejects_writes_without_affecting_others() {
     .unwrap();
     let volumes = machine.volumes.prepare(&Arc::new(pod), &facts(), PodFiles::default()).await.unwrap();
     if let Some((_, path)) = volumes.unlimited().next() {
-        return skip_for_kernel(format_args!("project quotas in {}", path.display()));
+        return skip(format_args!("project quotas in {}", path.display()));
     }
     machine.runtime.create_sandbox(machine.sandbox()).await.unwrap();
     let mounts = json!([{"name": "small", "mountPath": "/small"}, {"name": "other", "mountPath": "/other"}]);

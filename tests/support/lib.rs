@@ -3,7 +3,10 @@
 //! This crate depends on no other crate of the workspace, so the unit tests of any of them can use it.
 #![forbid(unsafe_code)]
 
+use std::env;
 use std::fmt::Display;
+use std::fs::File;
+use std::io::Write;
 use std::panic::Location;
 use std::time::{Duration, Instant};
 
@@ -112,23 +115,25 @@ impl<T, E: Display> Outcome for Result<T, E> {
     }
 }
 
-/// Logs that a test is skipped because it needs a privilege or a program. Panics instead if `PHALANX_REQUIRE_ALL=1`.
+/// Records that a test is skipped because it needs a privilege or a program. Panics instead if `PHALANX_REQUIRE_ALL=1`.
+///
+/// Rust's test harness counts such a test as passed, so `cargo xtask test` reads the file in `PHALANX_SKIP_LOG`.
 #[track_caller]
 pub fn skip(needs: impl Display) {
-    skip_unless_set("PHALANX_REQUIRE_ALL", needs);
-}
+    let is_required = env::var_os("PHALANX_REQUIRE_ALL").is_some_and(|value| value == "1");
+    assert!(!is_required, "this test needs {needs}, and PHALANX_REQUIRE_ALL=1 forbids skipping it");
 
-/// Like [`skip`], for a feature that many kernels or disks lack. Panics instead if `PHALANX_REQUIRE_KERNEL=1`.
-#[track_caller]
-pub fn skip_for_kernel(needs: impl Display) {
-    skip_unless_set("PHALANX_REQUIRE_KERNEL", needs);
-}
+    // The harness names the thread after the test. It would hide the output of `eprintln!`.
+    let thread = std::thread::current();
+    let test = thread.name().unwrap_or("a test");
+    let _ = writeln!(std::io::stderr(), "SKIPPED: {test} needs {needs}");
 
-#[track_caller]
-fn skip_unless_set(variable: &str, needs: impl Display) {
-    let is_required = std::env::var_os(variable).is_some_and(|value| value == "1");
-    assert!(!is_required, "this test needs {needs}, and {variable}=1 forbids skipping it");
-    eprintln!("SKIPPED: this test needs {needs}");
+    if let Some(path) = env::var_os("PHALANX_SKIP_LOG") {
+        // A single write, because other tests append too.
+        let line = format!("{} {test}\t{needs}\n", std::process::id());
+        let mut log = File::options().append(true).open(path).expect("the log of skipped tests exists");
+        log.write_all(line.as_bytes()).expect("the log of skipped tests is writable");
+    }
 }
 
 #[cfg(test)]

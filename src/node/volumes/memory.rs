@@ -158,15 +158,13 @@ mod tests {
 
     #[test]
     fn secrets_are_in_memory_and_vanish_with_their_agent() {
-        let dir = tempfile::tempdir().unwrap();
+        // The directory for temporary files may be in memory itself.
+        let dir = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
         let agent = dir.path().join("agent");
         std::fs::create_dir(&agent).unwrap();
         let secrets = directory(&agent);
         if secrets.starts_with(&agent) {
-            if bases().next().is_none() {
-                return skip("a writable tmpfs");
-            }
-            return eprintln!("SKIPPED: temporary files are already in memory");
+            return skip("a writable tmpfs, and a build directory on a disk");
         }
         assert!(is_memory(secrets.parent().unwrap()));
         make(&secrets, &agent).unwrap();

@@ -749,8 +749,7 @@ fn healthy_object_shows_useful_details() {
 #[test]
 fn manual_lists_every_message() {
     let manual = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/why.md"));
-    // The published crate does not include the manual.
-    let Ok(manual) = manual else { return };
+    let manual = manual.expect("the manual is in the repository");
     for sentence in all().iter().filter_map(|(_, expected)| expected.first()?.split_once(": ")).map(|(_, says)| says) {
         assert!(manual.contains(&format!("| {sentence} |")), "docs/why.md lacks: {sentence}");
     }

@@ -175,10 +175,8 @@ fn short_outages_harm_no_pod_and_a_dead_machines_pods_are_replaced() {
 }
 
 #[test]
+#[ignore = "release-check long"]
 fn long_outages_a_flapping_link_and_packet_loss_harm_no_pod() {
-    if !faults::runs_long("long outages, a flapping link and packet loss") {
-        return;
-    }
     let Some(world) = World::with(&["nft"], MACHINES) else { return };
     let mut cluster = Cluster::start(world, &json!({}));
     flap(&mut cluster, 4);
@@ -188,10 +186,8 @@ fn long_outages_a_flapping_link_and_packet_loss_harm_no_pod() {
 }
 
 #[test]
+#[ignore = "release-check long"]
 fn a_distant_agent_joins_and_keeps_its_pods_when_its_latency_changes() {
-    if !faults::runs_long("a distant agent") {
-        return;
-    }
     let away =
         |round_trip_ms| Weather { distant: Some((VICTIM, Duration::from_millis(round_trip_ms))), ..Weather::default() };
     let Some(world) = World::under(away(500), 7, MACHINES) else { return };

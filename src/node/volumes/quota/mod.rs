@@ -81,7 +81,7 @@ fn projects(inode: u64) -> impl Iterator<Item = u32> {
 
 #[cfg(test)]
 mod tests {
-    use phalanx_test_support::skip_for_kernel;
+    use phalanx_test_support::skip;
 
     use super::*;
 
@@ -101,10 +101,11 @@ mod tests {
 
     /// Needs a kernel and a file system with project quotas. `tests/vm/run` provides them.
     #[test]
+    #[ignore = "release-check kernel"]
     fn quota_blocks_a_full_directory_but_not_its_neighbour() {
         let dir = tempfile::tempdir().unwrap();
         if !kernel::is_enforced(&File::open(dir.path()).unwrap()) {
-            return skip_for_kernel(format_args!("project quotas in {}", dir.path().display()));
+            return skip(format_args!("project quotas in {}", dir.path().display()));
         }
         let [small, large] = ["small", "large"].map(|name| dir.path().join(name));
         // Write like a container, without `CAP_SYS_RESOURCE`. An empty result means that the write succeeded.
