@@ -2,7 +2,7 @@
 //!
 //! The protocol: a client sends one number per line and receives the running total.
 //!
-//! `cargo run -p phalanx-actors --example connections`
+//! `cargo run --example connections`
 
 use phalanx_actors::*;
 use std::io;

@@ -1,7 +1,7 @@
 //! A pipeline of three stages with small mailboxes. The last stage is slow, so backpressure slows the source and memory
 //! use stays bounded.
 //!
-//! `cargo run -p phalanx-actors --example pipeline`
+//! `cargo run --example pipeline`
 
 use phalanx_actors::*;
 use std::time::Duration;

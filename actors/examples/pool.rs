@@ -1,6 +1,6 @@
 //! A pool of supervised workers that receive jobs round-robin. A crash loses only the job that caused it.
 //!
-//! `cargo run -p phalanx-actors --example pool`
+//! `cargo run --example pool`
 
 use phalanx_actors::*;
 

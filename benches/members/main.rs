@@ -1,6 +1,6 @@
 //! Measures a cluster of embedded members: calls, failover, saves, alarms, topics, and memory.
 //!
-//! Run with `cargo bench --bench members` on an idle Linux machine. It takes about seven minutes. Arguments after `--`
+//! Run with `cargo bench -p phalanx --bench members` on an idle Linux machine. It takes about seven minutes. Arguments after `--`
 //! select rows by name, and `--smoke` runs them at a tiny size. Add `--no-default-features` to measure the lean
 //! library. `--alarms ENTITIESxEACH`, such as `1000000x1`, sets the pending alarms.
 //!

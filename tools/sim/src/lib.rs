@@ -57,7 +57,7 @@
 //!
 //! # Real processes
 //!
-//! `cargo run -p phalanx-sim -- --processes target/debug/phalanx --minutes 1` runs similar clients over HTTPS against
+//! `cargo run --bin phalanx-sim -- --processes target/debug/phalanx --minutes 1` runs similar clients over HTTPS against
 //! real processes, and kills, freezes, partitions and slows down the servers. See [`processes`].
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]

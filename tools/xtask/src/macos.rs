@@ -2,8 +2,9 @@
 
 use std::env;
 use std::path::PathBuf;
+use std::process::Command;
 
-use crate::{Result, cargo, cargo_from, run};
+use crate::{Missing, Result, cargo_of, output, run};
 
 const TARGET: &str = "aarch64-apple-darwin";
 /// Names a Rust installation with Clippy and the target, to use instead of the one that runs this task.
@@ -11,15 +12,12 @@ const SYSROOT: &str = "PHALANX_MACOS_SYSROOT";
 const CLIPPY: &str = "clippy --locked --package phalanx --no-default-features --lib";
 
 pub fn check() -> Result {
-    let mut clippy = cargo(CLIPPY);
-    if let Some(sysroot) = env::var_os(SYSROOT) {
-        let programs = PathBuf::from(sysroot).join("bin");
-        clippy = cargo_from(programs.join("cargo").into(), CLIPPY);
-        clippy.env("CARGO", programs.join("cargo"));
-
-        let path = env::var_os("PATH").unwrap_or_default();
-        clippy.env("PATH", env::join_paths([programs].into_iter().chain(env::split_paths(&path)))?);
+    let own = || output(Command::new("rustc").args(["--print", "sysroot"]));
+    let sysroot = PathBuf::from(env::var(SYSROOT).or_else(|_| own())?.trim());
+    if !sysroot.join("lib/rustlib").join(TARGET).exists() {
+        return Err(Missing(format!("`rustup target add {TARGET}`, or such an installation in {SYSROOT}")).into());
     }
+    let mut clippy = cargo_of(&sysroot, CLIPPY)?;
 
     // Build scripts would need Apple's SDK to compile C, but a type check never reads their objects.
     for tool in ["CC", "AR"] {

@@ -1,14 +1,21 @@
-//! The development tasks of this repository. `.ci/run` runs all of them except `demo`, `doc`, `macos` and `dist`.
+//! The development tasks of this repository. `.ci/run` runs the quick checks, and `release-check` the slow ones.
 #![forbid(unsafe_code)]
 
+#[cfg(test)]
+mod cache_test;
 mod dist;
+mod ignored;
 mod licenses;
 mod macos;
+mod one_build;
 mod package;
+mod release;
 mod scripts;
+mod suite;
 
 use std::env;
 use std::ffi::OsString;
+use std::fmt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
@@ -17,11 +24,15 @@ use std::time::Instant;
 const USAGE: &str = "Usage: cargo xtask TASK
 
 Tasks:
-  demo [FLAGS]   Build and run the demo, with a build that the tests reuse
-  test [FILTER]  Run the tests, with cargo-nextest if it is installed
+  demo [FLAGS]   Build and run the demo
+  test [-p CRATE] [FILTER]
+                 Run the tests, with cargo-nextest if it is installed, and list those that were skipped
   examples       Run the examples and the demo
+  one-build      Check that `cargo build`, `run` and `test` share their libraries
   scripts        Lint Python, shell and JavaScript with ruff, mypy, shellcheck and oxlint
-  lint           Check formatting, clippy and the licenses of dependencies
+  lint           Check formatting, the rules of tests/tidy.rs, the licenses of dependencies, and Clippy
+  release-check [PART]
+                 Run the checks that are too slow for .ci/run; --help lists the parts
   package        Build and run a crate that depends on the packaged crates, with a new lock file
   doc            Document the packaged crates, and fail on a warning
   macos          Type-check the library without its default features for macOS
@@ -32,13 +43,31 @@ Tasks:
 /// Those that end by themselves. `auction` serves until it is stopped, so `tests/hosts/auction.rs` runs it.
 const EXAMPLES: [&str; 7] = ["embedded", "task_pods", "operator", "shop", "pool", "pipeline", "connections"];
 
+/// Selecting this crate enables the features of the whole workspace.
+const FEATURES_CRATE: &str = "phalanx-features";
+
+/// A task cannot run, because this machine lacks something.
+#[derive(Debug)]
+struct Missing(String);
+
+impl fmt::Display for Missing {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "needs {}", self.0)
+    }
+}
+
+impl std::error::Error for Missing {}
+
 type Result<T = ()> = std::result::Result<T, Box<dyn std::error::Error>>;
 
 fn main() -> ExitCode {
     let args: Vec<String> = env::args().skip(1).collect();
     let result = match args.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
         ["demo", flags @ ..] => demo(flags),
-        ["test", filters @ ..] => test(filters),
+        ["test", "-p" | "--package", package, args @ ..] => suite::test(Some(package), args),
+        ["test", args @ ..] => suite::test(None, args),
+        ["one-build"] => one_build::check(),
+        ["release-check", args @ ..] => release::check(args),
         ["examples"] => examples(),
         ["scripts"] => scripts::check(root()),
         ["lint"] => lint(),
@@ -61,9 +90,7 @@ fn main() -> ExitCode {
 }
 
 fn demo(flags: &[&str]) -> Result {
-    // With any test among the targets, cargo enables the features that the tests need. `cargo run` does not, so the
-    // tests would compile tokio and everything above it again.
-    run(&mut workspace("build --bin phalanx --test tidy"))?;
+    run(&mut workspace("build --bin phalanx"))?;
 
     // The demo replaces this process, so that Ctrl-C returns to the shell only after it has cleaned up.
     let program = target_dir().join("debug/phalanx");
@@ -71,25 +98,15 @@ fn demo(flags: &[&str]) -> Result {
     Err(format!("cannot run {}: {error}", program.display()).into())
 }
 
-fn test(filters: &[&str]) -> Result {
-    if output(&mut cargo("nextest --version")).is_err() {
-        return run(workspace("test --no-fail-fast").arg("--").args(filters));
+fn examples() -> Result {
+    for example in EXAMPLES {
+        run(plain("run --quiet").args(["--example", example]))?;
     }
-    run(workspace("nextest run").args(filters))?;
-    // nextest does not run documentation tests.
-    run(workspace("test --doc").arg("--").args(filters))
+    check_demo(plain("run --quiet").arg("--"))
 }
 
-fn examples() -> Result {
-    // Reuses the build of the tests. `cargo run` would select other features of the dependencies and compile them again.
-    run(&mut workspace("test --no-run --quiet"))?;
-    let programs = target_dir().join("debug");
-    for example in EXAMPLES {
-        run(&mut Command::new(programs.join("examples").join(example)))?;
-    }
-
-    // The demo's exit code covers its pods, but not its requests.
-    let summary = output(Command::new(programs.join("phalanx")).args(["demo", "--output", "json"]))?;
+fn check_demo(phalanx: &mut Command) -> Result {
+    let summary = output(phalanx.args(["demo", "--output", "json"]))?;
     eprintln!("{summary}");
     let requests = &serde_json::from_str::<serde_json::Value>(&summary)?["requests"];
     if requests["sent"] == 0 || requests["failed"] != 0 {
@@ -100,21 +117,58 @@ fn examples() -> Result {
 
 fn lint() -> Result {
     run(&mut cargo("fmt --all --check"))?;
+    tidy()?;
     licenses::check()?;
+    run(workspace("clippy --all-targets --keep-going").args(["--", "-D", "warnings"]))?;
     // In the whole workspace, other crates enable every feature.
-    run(&mut cargo("clippy --locked --package phalanx --no-default-features -- -D warnings"))?;
-    run(workspace("clippy --all-targets").args(["--", "-D", "warnings"]))
+    run(&mut cargo("clippy --locked --package phalanx --no-default-features -- -D warnings"))
 }
 
-/// A cargo command for the whole workspace. The `containerd` feature needs `protoc`, so it is only enabled if no test
-/// may be skipped. The `postgres` feature costs nothing here, because its crate is a member of the workspace.
+/// Runs `tests/tidy.rs` within seconds. Cargo would first build all of Phalanx.
+fn tidy() -> Result {
+    std::fs::create_dir_all(target_dir())?;
+    let program = target_dir().join("tidy");
+    let mut rustc = Command::new("rustc");
+    rustc.args(["--edition=2024", "--test", "tests/tidy.rs", "-o"]).arg(&program);
+    run(rustc.current_dir(root()).env("CARGO_MANIFEST_DIR", root()))?;
+
+    run(Command::new(program).arg("--quiet"))
+}
+
+/// A cargo command for the whole workspace.
 fn workspace(args: &str) -> Command {
+    plain(&format!("{args} --workspace"))
+}
+
+/// A cargo command for one crate, with the features of the whole workspace.
+fn shared(args: &str, package: &str) -> Command {
+    plain(&format!("{args} --package {package} --package {FEATURES_CRATE}"))
+}
+
+/// A cargo command as a user types it. The `containerd` feature needs `protoc`, so it is only enabled if no test may be
+/// skipped.
+fn plain(args: &str) -> Command {
     let mut command = cargo(args);
-    command.args(["--workspace", "--locked", "--features", "postgres"]);
-    if env::var_os("PHALANX_REQUIRE_ALL").is_some_and(|value| value == "1") {
-        command.args(["--features", "containerd"]);
+    command.arg("--locked");
+    if requires_all() {
+        command.arg(format!("--features={FEATURES_CRATE}/containerd"));
     }
     command
+}
+
+fn requires_all() -> bool {
+    env::var_os("PHALANX_REQUIRE_ALL").is_some_and(|value| value == "1")
+}
+
+/// A cargo command of the Rust installation in `sysroot`.
+fn cargo_of(sysroot: &Path, args: &str) -> Result<Command> {
+    let programs = std::path::absolute(sysroot.join("bin"))?;
+    let mut command = cargo_from(programs.join("cargo").into(), args);
+    command.env("CARGO", programs.join("cargo")).env("RUSTC", programs.join("rustc"));
+
+    let path = env::var_os("PATH").unwrap_or_default();
+    command.env("PATH", env::join_paths([programs].into_iter().chain(env::split_paths(&path)))?);
+    Ok(command)
 }
 
 fn cargo(args: &str) -> Command {

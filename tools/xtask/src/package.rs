@@ -9,7 +9,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::{Result, cargo, output, root, run, target_dir};
+use crate::{FEATURES_CRATE, Result, cargo, output, root, run, target_dir};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const TREE: &str = "tree --package phalanx --edges normal,build --prefix none --format {p}";
@@ -101,9 +101,11 @@ fn cargo_in(dependent: &Path, args: &str) -> Command {
 fn unpack(dir: &Path) -> Result<String> {
     // A dependent crate ignores the lock files of packages, and resolving one for each takes minutes.
     let mut package = cargo("package --quiet --locked --no-verify --allow-dirty --exclude-lockfile");
-    let unpublished = ["*-sim", "phalanx-test-support", "xtask"];
+    let unpublished = ["*-sim", FEATURES_CRATE, "phalanx-test-support", "xtask"];
     run(package.arg("--workspace").args(unpublished.map(|name| format!("--exclude={name}"))))?;
-    let members = packages(&mut cargo("tree --locked --all-features --edges normal --prefix none --format {p}"))?;
+    let members = packages(&mut cargo(
+        "tree --locked --package phalanx --all-features --edges normal --prefix none --format {p}",
+    ))?;
     let mut patches = String::new();
     for (name, _) in members.iter().filter(|(name, _)| name.starts_with("phalanx")) {
         let archive = target_dir().join(format!("package/{name}-{VERSION}.crate"));
@@ -115,13 +117,18 @@ fn unpack(dir: &Path) -> Result<String> {
 }
 
 fn write_dependent(dir: &Path, patches: &str) -> Result {
+    // With our profile, the dependencies that have the same version and features are not compiled again.
+    let ours = fs::read_to_string(root().join("Cargo.toml"))?;
+    let tables = ours.split("\n[").filter(|table| table.starts_with("profile.dev"));
+    let profile: String = tables.map(|table| format!("[{table}\n")).collect();
+
     let manifest = format!(
         "[package]\nname = \"dependent\"\nedition = \"2024\"\n\n[workspace]\n\n\
          [features]\ndefault = [\"phalanx/default\"]\n\n\
          [dependencies]\nphalanx = {{ version = \"{VERSION}\", default-features = false }}\n\
          serde = {{ version = \"1\", features = [\"derive\"] }}\ntempfile = \"3\"\n\
          tokio = {{ version = \"1\", features = [\"full\"] }}\n\n\
-         [profile.dev]\ndebug = false\n\n\
+         {profile}\
          [patch.crates-io]\n{patches}"
     );
     fs::write(dir.join("Cargo.toml"), manifest)?;

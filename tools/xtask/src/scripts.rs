@@ -83,7 +83,7 @@ fn first_line(file: &Path) -> Result<String> {
     Ok(String::from_utf8_lossy(&start).lines().next().unwrap_or_default().to_owned())
 }
 
-fn files_in(dir: &Path) -> Result<Vec<PathBuf>> {
+pub fn files_in(dir: &Path) -> Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir)? {
         let entry = entry?;

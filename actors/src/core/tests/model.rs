@@ -4,7 +4,7 @@
 //! model without states or operations. Both run the same script and must agree on all starts (including failed and
 //! ignored ones), stops, kills, exit reasons and times, command replies, and the final tree.
 //!
-//! - `ACTORS_MODEL_CASES=1000000 cargo test -p phalanx-actors tests::model` runs more cases.
+//! - `ACTORS_MODEL_CASES=1000000 cargo xtask test -p phalanx-actors tests::model` runs more cases.
 //! - The seed is the current day number and is printed on failure. `ACTORS_MODEL_SEED=7` overrides it.
 //! - A failing case is shrunk and printed. `ACTORS_MODEL_SCRIPT` takes the printed numbers and runs only that case.
 //! - `ACTORS_MODEL_OTP=300` checks the model itself against an installed Erlang, with that many scripts.

@@ -64,7 +64,7 @@ impl fmt::Display for ProcessReport {
         let program = program.display();
         write!(
             f,
-            "\n  to repeat these faults: cargo run -p phalanx-sim -- \
+            "\n  to repeat these faults: cargo run --bin phalanx-sim -- \
              --processes {program} --minutes {minutes} --seed {seed}"
         )
     }
@@ -91,7 +91,7 @@ mod tests {
         assert_eq!(report.to_string(), said);
         report.broken.push("a write is lost".to_owned());
         let rest = "\n  n1 is killed\n  VIOLATED a write is lost\n  to repeat these faults: \
-                    cargo run -p phalanx-sim -- --processes target/debug/phalanx --minutes 1 --seed 7";
+                    cargo run --bin phalanx-sim -- --processes target/debug/phalanx --minutes 1 --seed 7";
         assert_eq!(report.to_string(), format!("{said}{rest}"));
     }
 }

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use self::arch::{ARCHES, Arch};
-use crate::{Result, cargo, output, root, run, target_dir};
+use crate::{Missing, Result, cargo, output, root, run, target_dir};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const DOC: &str = "share/doc/phalanx";
@@ -30,12 +30,17 @@ const COMPLETIONS: [(&str, &str); 3] = [
 ];
 
 pub fn build(options: &[&str]) -> Result {
+    build_in(&target_dir().join("dist"), options)
+}
+
+/// Like [`build`], but replaces the directory `dist`.
+pub fn build_in(dist: &Path, options: &[&str]) -> Result {
     let wanted = parse(options)?;
     check_tools(&wanted)?;
     let maintainer = maintainer(env::var("DEBFULLNAME").ok(), env::var("DEBEMAIL").ok())?;
     // Replaces `dist` only at the end, so that it never holds an incomplete release or parts of two.
     let work = target_dir().join("dist-work");
-    let (out, dist) = (work.join("out"), target_dir().join("dist"));
+    let out = work.join("out");
     remove(&work)?;
     fs::create_dir_all(&out)?;
     let time = source_time();
@@ -50,11 +55,19 @@ pub fn build(options: &[&str]) -> Result {
     }
     fs::copy(source("install.sh"), out.join("install.sh"))?;
     write_checksums(&out)?;
-    remove(&dist)?;
-    fs::rename(&out, &dist)?;
+    remove(dist)?;
+    fs::rename(&out, dist)?;
     remove(&work)?;
     eprintln!("The release files are in {}", dist.display());
     Ok(())
+}
+
+/// Returns `existing`, or else builds the release binary for an architecture.
+pub fn binary_for(arch: &str, existing: Option<&Path>) -> Result<PathBuf> {
+    match existing {
+        Some(binary) => Ok(binary.to_owned()),
+        None => compile(Arch::named(arch)?),
+    }
 }
 
 /// Returns the architectures to package, each with its binary if that is already built.
@@ -92,10 +105,11 @@ fn check_tools(wanted: &[(&Arch, Option<PathBuf>)]) -> Result {
         return Ok(());
     }
     let remedies = remedies.join("\n  ");
-    Err(format!("tools are missing. Install them, or select one architecture with --arch:\n  {remedies}").into())
+    Err(Missing(format!("more tools. Install them, or select one architecture with `dist --arch`:\n  {remedies}"))
+        .into())
 }
 
-fn is_installed(program: &str) -> bool {
+pub fn is_installed(program: &str) -> bool {
     env::split_paths(&env::var_os("PATH").unwrap_or_default()).any(|dir| dir.join(program).is_file())
 }
 

@@ -1,0 +1,72 @@
+//! The parts of the release check that compile Phalanx in another way, and the builds that other parts need.
+
+use std::env;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use super::Check;
+use crate::{Missing, Result, cargo, cargo_of, check_demo, output, root, run, target_dir};
+
+/// The commit of the last release.
+const LAST_RELEASE: &str = "ae132e89";
+const OLDEST_RUST: &str = env!("CARGO_PKG_RUST_VERSION");
+/// Names an installation of the oldest supported Rust, for machines without rustup.
+const OLDEST_SYSROOT: &str = "PHALANX_OLDEST_SYSROOT";
+
+pub fn oldest_rust(_: &mut Check) -> Result {
+    let from_rustup = || output(Command::new("rustup").args(["run", OLDEST_RUST, "rustc", "--print", "sysroot"]));
+    let sysroot = env::var(OLDEST_SYSROOT).or_else(|_| from_rustup()).unwrap_or_default();
+    let sysroot = Path::new(sysroot.trim());
+
+    let version = output(Command::new(sysroot.join("bin/rustc")).arg("--version")).unwrap_or_default();
+    if !version.starts_with(&format!("rustc {OLDEST_RUST}.")) {
+        let remedy = format!("run `rustup toolchain install {OLDEST_RUST}`, or set {OLDEST_SYSROOT}");
+        return Err(Missing(format!("Rust {OLDEST_RUST}; {remedy}")).into());
+    }
+
+    run(&mut cargo_of(sysroot, "check --locked --workspace --all-targets --keep-going")?)
+}
+
+/// Unlike the workspace, an installation has the newest dependencies, and no feature that only tests enable.
+pub fn install(_: &mut Check) -> Result {
+    let prefix = tempfile::tempdir()?;
+    run(cargo("install --path . --debug --root").arg(prefix.path()).arg("--target-dir").arg(target_dir()))?;
+
+    check_demo(&mut Command::new(prefix.path().join("bin/phalanx")))
+}
+
+pub fn dist(check: &mut Check) -> Result {
+    match &check.binary {
+        Some(binary) => crate::dist::build(&["--binary", &binary.to_string_lossy()]),
+        None => crate::dist::build(&[]),
+    }
+}
+
+/// Returns a directory with the binary and the example `auction` of the last release. They are built only once.
+pub fn last_release() -> Result<PathBuf> {
+    let programs = target_dir().join("releases").join(LAST_RELEASE);
+    if programs.exists() {
+        return Ok(programs);
+    }
+
+    let work = programs.with_extension("build");
+    let archive = work.join("source.tar");
+    fs::create_dir_all(&work)?;
+    output(Command::new("git").args(["archive", LAST_RELEASE, "--output"]).arg(&archive).current_dir(root()))
+        .map_err(|_| Missing(format!("a git clone with the commit {LAST_RELEASE}")))?;
+    output(Command::new("tar").arg("-xf").arg(&archive).current_dir(&work))?;
+
+    // In our target directory, Cargo could mistake our crates for those of the release.
+    let mut build = cargo("build --locked --workspace --features postgres --bin phalanx --example auction");
+    run(build.current_dir(&work).env("CARGO_TARGET_DIR", work.join("target")))?;
+
+    // The rename comes last, so that an interrupted build is never used.
+    let built = work.join("programs");
+    fs::create_dir_all(&built)?;
+    fs::copy(work.join("target/debug/phalanx"), built.join("phalanx"))?;
+    fs::copy(work.join("target/debug/examples/auction"), built.join("auction"))?;
+    fs::rename(built, &programs)?;
+    fs::remove_dir_all(work)?;
+    Ok(programs)
+}

@@ -1,0 +1,201 @@
+//! The parts of the release check that run clusters. They only start the harnesses in `tests/` and `tools/sim`.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use super::Check;
+use super::builds::last_release;
+use crate::dist::{binary_for, is_installed};
+use crate::one_build::artifacts;
+use crate::{Missing, Result, ignored, output, root, run, target_dir, workspace};
+
+/// The slow checks of `tests/programs/` by part. All others belong to the part `programs`.
+const SLOW_PROGRAMS: [(&str, &[&str]); 3] = [
+    ("kubernetes", &["kubernetes"]),
+    ("machines", &["cluster_file", "install", "public_address", "virtual_ip"]),
+    ("production", &["disaster", "production"]),
+];
+/// The exit code of `tests/programs/run` if a check could not run.
+const EXIT_SKIPPED: i32 = 77;
+
+/// The flags of each mode of the simulator, the simulated seconds of one seed, and the number of seeds.
+const SIMULATIONS: [(&str, u32, u32); 6] = [
+    ("", 30, 30),
+    ("--witness", 30, 15),
+    ("--transport", 30, 15),
+    ("--nodes 3", 30, 15),
+    ("--nodes 3 --actors", 30, 15),
+    ("--nodes 3 --outages", 120, 6),
+];
+
+/// Programs, each with its Debian package.
+type Tools = [(&'static str, &'static str)];
+const HOSTS: &Tools = &[
+    ("busybox", "busybox-static"),
+    ("curl", "curl"),
+    ("ip", "iproute2"),
+    ("pgrep", "procps"),
+    ("nft", "nftables"),
+    ("socat", "socat"),
+];
+const VIRTUAL_MACHINE: &Tools =
+    &[("mkfs.ext4", "e2fsprogs"), ("qemu-system-x86_64", "qemu-system-x86"), ("xz", "xz-utils")];
+
+pub fn upgrade(check: &mut Check) -> Result {
+    require(&[("pg_ctlcluster", "postgresql")])?;
+    let release = last_release()?;
+
+    ignored_tests(check, |binary| {
+        let mut command = Command::new(binary);
+        command.env("PHALANX_LAST_RELEASE", &release);
+        command
+    })
+}
+
+pub fn long(check: &mut Check) -> Result {
+    require(&[])?;
+    ignored_tests(check, |binary| Command::new(binary))
+}
+
+pub fn kernel(check: &mut Check) -> Result {
+    require_virtual_machine(check, &[("apparmor_parser", "apparmor"), ("exportfs", "nfs-kernel-server")])?;
+    ignored_tests(check, in_virtual_machine)?;
+
+    let binary = test_binaries("--test e2e")?.pop().ok_or("Cargo built no end-to-end tests")?;
+    check.report.step("oci_runtime", || run(in_virtual_machine(&binary).arg("oci_runtime::")));
+    Ok(())
+}
+
+pub fn wireguard(check: &mut Check) -> Result {
+    require_virtual_machine(check, &[("tcpdump", "tcpdump"), ("wg", "wireguard-tools")])?;
+    let binary = binary_for("x86_64", check.binary.as_deref())?;
+
+    run(in_virtual_machine(&root().join("tests/vm/encryption.py")).arg(binary))
+}
+
+pub fn debian(check: &mut Check) -> Result {
+    require_virtual_machine(check, &[("debootstrap", "debootstrap")])?;
+    let binary = binary_for("x86_64", check.binary.as_deref())?;
+
+    // Not in `dist`, which may have the files of both architectures.
+    let files = target_dir().join("dist-trial");
+    crate::dist::build_in(&files, &["--binary", &binary.to_string_lossy()])?;
+    let package = files.join(format!("phalanx_{}_amd64.deb", env!("CARGO_PKG_VERSION").replace('-', "~")));
+    run(Command::new(root().join("tests/vm/systemd")).arg(package))
+}
+
+pub fn simulator(check: &mut Check) -> Result {
+    let simulator = build("phalanx-sim")?;
+
+    for (flags, seconds, seeds) in SIMULATIONS {
+        // The simulator rounds up to whole runs.
+        let hours = f64::from(seconds * seeds - 1) / 3600.0;
+        let args = format!("--seed 1 --seconds {seconds} --hours {hours:.4} {flags}");
+        let name = format!("{seeds} seeds {flags}");
+        check.report.step(name.trim(), || run(Command::new(&simulator).args(args.split_whitespace())));
+    }
+    Ok(())
+}
+
+/// Runs the checks of `tests/programs/` that belong to the current part.
+pub fn programs(check: &mut Check) -> Result {
+    require(&[("python3", "python3")])?;
+    let binary = build("phalanx")?;
+
+    for name in programs_of(check.report.part())? {
+        check.report.step(&name, || {
+            let mut command = Command::new(root().join("tests/programs/run"));
+            command.arg(&name).arg("--phalanx").arg(&binary).arg("--cache").arg(target_dir().join("programs"));
+            if name == "cluster_file" {
+                command.env("PHALANX_OLD", last_release()?.join("phalanx"));
+            }
+
+            match command.status()?.code() {
+                Some(0) => Ok(()),
+                Some(EXIT_SKIPPED) => Err(Missing("what its line `SKIPPED` above names".to_owned()).into()),
+                _ => Err(format!("`tests/programs/run {name}` failed").into()),
+            }
+        });
+    }
+    Ok(())
+}
+
+fn programs_of(part: &str) -> Result<Vec<String>> {
+    let mut names = Vec::new();
+    for entry in fs::read_dir(root().join("tests/programs"))? {
+        let file = entry?.file_name();
+        let Some(name) = file.to_str().and_then(|file| file.strip_suffix(".py")) else { continue };
+
+        let slow = SLOW_PROGRAMS.iter().find(|(_, names)| names.contains(&name));
+        if slow.map_or("programs", |(part, _)| part) == part {
+            names.push(name.to_owned());
+        }
+    }
+
+    names.sort();
+    Ok(names)
+}
+
+/// Runs the tests that name the current part as their reason to be ignored, one at a time.
+fn ignored_tests(check: &mut Check, command_for: impl Fn(&Path) -> Command) -> Result {
+    let mut built = Vec::new();
+    for binary in test_binaries("--tests")? {
+        let list = output(Command::new(&binary).args(["--list", "--ignored"]))?;
+        let names = list.lines().filter_map(|line| line.strip_suffix(": test"));
+        built.extend(names.map(|name| (binary.clone(), name.to_owned())));
+    }
+
+    let part = check.report.part();
+    for test in ignored::all()?.iter().filter(|test| test.part() == Some(part)) {
+        check.report.step(&test.function, || {
+            let found: Vec<_> =
+                built.iter().filter(|(_, name)| name.rsplit("::").next() == Some(&test.function)).collect();
+            let [(binary, name)] = found[..] else {
+                return Err(format!("expected one ignored test with this name, but {} were built", found.len()).into());
+            };
+            run(command_for(binary).args(["--ignored", "--exact", name, "--nocapture"]).env("PHALANX_REQUIRE_ALL", "1"))
+        });
+    }
+    Ok(())
+}
+
+fn test_binaries(targets: &str) -> Result<Vec<PathBuf>> {
+    eprintln!("== building the tests");
+    let all = artifacts(&mut workspace(&format!("test --no-run {targets}")))?;
+    let tests = all.iter().filter(|artifact| artifact["profile"]["test"] == true);
+    Ok(tests.filter_map(|test| test["executable"].as_str().map(PathBuf::from)).collect())
+}
+
+fn build(binary: &str) -> Result<PathBuf> {
+    run(workspace("build").args(["--bin", binary]))?;
+    Ok(target_dir().join("debug").join(binary))
+}
+
+fn in_virtual_machine(program: &Path) -> Command {
+    let mut command = Command::new(root().join("tests/vm/run"));
+    command.args(["-t", "1200"]).arg(program).env("PHALANX_REQUIRE_ALL", "1").current_dir(root());
+    command
+}
+
+fn require_virtual_machine(check: &Check, more: &Tools) -> Result {
+    let paths = [root().to_owned(), target_dir()];
+    if let Some(hidden) = paths.iter().chain(&check.binary).find(|path| path.starts_with("/tmp")) {
+        return Err(Missing(format!("{} outside /tmp, which the virtual machine replaces", hidden.display())).into());
+    }
+    require(&[VIRTUAL_MACHINE, more].concat())
+}
+
+/// Checks for root, the tools of all trials, and `more`.
+fn require(more: &Tools) -> Result {
+    if output(Command::new("id").arg("-u"))?.trim() != "0" {
+        return Err(Missing("root".to_owned()).into());
+    }
+
+    let missing = HOSTS.iter().chain(more).filter(|(program, _)| !is_installed(program));
+    let packages: Vec<&str> = missing.map(|(_, package)| *package).collect();
+    if packages.is_empty() {
+        return Ok(());
+    }
+    Err(Missing(format!("`apt-get install {}`", packages.join(" "))).into())
+}
