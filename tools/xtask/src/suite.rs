@@ -9,8 +9,8 @@ use std::{env, thread};
 
 use crate::{Result, cargo, ignored, output, requires_all, run, shared, workspace};
 
-/// Most tests wait more than they compute. `.config/nextest.toml` gives the others several slots.
-const SLOTS_PER_CPU: usize = 3;
+/// While one test waits, another can compute. `.config/nextest.toml` gives the tests of clusters a whole CPU.
+const SLOTS_PER_CPU: usize = 2;
 /// The flags of the test harness that nextest accepts too.
 const NEXTEST_FLAGS: [&str; 5] = ["--exact", "--ignored", "--include-ignored", "--nocapture", "--skip"];
 
