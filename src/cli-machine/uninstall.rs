@@ -31,7 +31,7 @@ const GRACE: ShutdownGrace = ShutdownGrace { total_s: 30, critical_s: 10 };
 const STATE: [&str; 4] = ["agent", "admin.sock", "api.sock", "run.json"];
 /// The other entries that a node writes. Images are among them, because some may have been loaded from a file.
 /// `node.json` marks the directory as a node's, so it is last.
-const DATA: [&str; 19] = [
+const DATA: [&str; 22] = [
     "images",
     "store",
     "store.next",
@@ -46,6 +46,9 @@ const DATA: [&str; 19] = [
     "pod-network.json",
     "pod-encryption.json",
     "domain.json",
+    "low-memory.json",
+    "process-runtime.json",
+    "restored.json",
     "taints.json",
     "virtual-ip.json",
     volumes::RECORD,
@@ -239,8 +242,9 @@ fn remove_entries(dir: &Path, deletes_data: bool) -> Result<(), CliError> {
         // Rotated audit logs, and the stores that `phalanx recover` has replaced.
         let is_rotated =
             |name: &str| name.starts_with("store.before-") || (name.starts_with("audit-") && name.ends_with(".log"));
+        let is_last_valid = |name: &str| name.starts_with('.') && name.ends_with(".yaml.valid");
         let names = std::fs::read_dir(dir)?.flatten().filter_map(|entry| entry.file_name().into_string().ok());
-        let rotated: Vec<String> = names.filter(|name| is_rotated(name)).collect();
+        let rotated: Vec<String> = names.filter(|name| is_rotated(name) || is_last_valid(name)).collect();
         rotated.iter().map(String::as_str).chain(DATA).try_for_each(|name| remove(&dir.join(name)))?;
         let _ = std::fs::remove_dir(dir.join("manifests"));
         let _ = std::fs::remove_dir(dir);
@@ -302,7 +306,8 @@ mod tests {
             names
         };
         assert_eq!(left(false), ["audit-1.log", "backups", "encryption.yaml", "node.json", "photos", "store"]);
-        for file in ["store.before-1", "pod-encryption.json.1-0.tmp"] {
+        let records = ["process-runtime.json", "restored.json", "low-memory.json", ".audit-policy.yaml.valid"];
+        for file in ["store.before-1", "pod-encryption.json.1-0.tmp"].into_iter().chain(records) {
             std::fs::write(place.path().join(file), "").expect("written");
         }
         assert_eq!(left(true), ["backups", "encryption.yaml", "photos"]);

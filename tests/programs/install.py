@@ -78,7 +78,8 @@ def check(machine: Machine) -> str:
         agent.run("phalanx uninstall --yes --delete-data")
         diary(agent, "start", "end", "start", "end")
         server.run("phalanx uninstall --yes && /opt/download install server && phalanx get daemonset diary")
-        server.run("phalanx uninstall --yes --delete-data")
+        report = server.run("phalanx uninstall --yes --delete-data")
+        assert "kept in" not in report, report
         for host, before in zip(hosts.all, traces):
             assert (after := host.run(TRACES)) == before, after
         return server.run("systemctl --version").splitlines()[0]
