@@ -299,7 +299,8 @@ def saturate(site: Site) -> None:
 
     before = site.leader(), site.holder().name, alarms()
     options = ["--connections=256", f"--duration={SATURATION_SECONDS}s", "--timeout=10s", f"--header=Host: {SITE}"]
-    report = run(WRK.bin("wrk"), *options, f"https://{PUBLIC}/")
+    libraries = ":".join(map(str, WRK.path.glob("usr/lib/*-linux-gnu")))
+    report = run(WRK.bin("wrk"), *options, f"https://{PUBLIC}/", env={"LD_LIBRARY_PATH": libraries})
     figures = re.findall(r"\d+ requests in [^,]*|Socket errors.*|Non-2xx.*", report)
     print(f"saturation: {'; '.join(figures)}", flush=True)
     after = site.leader(), site.holder().name, alarms()
