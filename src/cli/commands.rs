@@ -395,11 +395,13 @@ pub fn main() -> ExitCode {
     if matches!(setting, Setting::Member) {
         phalanx_sys::keep_little();
     }
+    let mut before = None;
     #[cfg(target_os = "linux")]
     if let Some(make) = cli.command.user_namespace(&cli.global) {
         // The kernel requires a single-threaded process here. On failure, nodes report why their pods are not isolated.
-        let dir = cli.command.directory(&cli.global);
-        if let Err(why) = phalanx_rootless::enter(&phalanx_cluster::layout::pod_host(&dir), make) {
+        let pod_host = phalanx_cluster::layout::pod_host(&cli.command.directory(&cli.global));
+        before = super::unused_pod_host::Before::record(&pod_host).filter(|_| make);
+        if let Err(why) = phalanx_rootless::enter(&pod_host, make) {
             tracing::info!(why, "cannot set up a rootless pod network");
         }
     }
@@ -426,6 +428,9 @@ pub fn main() -> ExitCode {
     });
     // A blocked read of standard input must not keep the process alive.
     runtime.shutdown_background();
+    if let Some(before) = before.filter(|_| result.is_err()) {
+        before.restore();
+    }
     error::report(result)
 }
 

@@ -10,6 +10,7 @@ mod help;
 mod line;
 #[cfg(all(test, feature = "demo"))]
 mod reference;
+mod unused_pod_host;
 
 pub use self::commands::{Cli, Command, main};
 pub use crate::compat::cli::*;
