@@ -78,19 +78,20 @@ async fn service_address_is_stable_across_restart_and_beside_another_node() {
     let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (a, _a) = endpoint("a").await;
     let first = proxy(&dir);
-    first.replace(vec![test_port("shop/web:http", &[a]), test_port("shop/web:tls", &[a])]).await.unwrap();
-    let at = first.announced("shop/web:http").unwrap();
-    assert!(at.ip().is_loopback() && at.ip() == first.announced("shop/web:tls").unwrap().ip());
+    first.replace(vec![test_port("shop/own:http", &[a]), test_port("shop/own:tls", &[a])]).await.unwrap();
+    let at = first.announced("shop/own:http").unwrap();
+    assert!(at.ip().is_loopback() && at.ip() == first.announced("shop/own:tls").unwrap().ip());
     let second = proxy(&other);
-    second.replace(vec![test_port("shop/web:http", &[a])]).await.unwrap();
-    assert_ne!(second.announced("shop/web:http"), Some(at));
+    second.replace(vec![test_port("shop/own:http", &[a])]).await.unwrap();
+    assert_ne!(second.announced("shop/own:http"), Some(at));
     drop(first);
     let again = proxy(&dir);
-    // Let the runtime close the first proxy's sockets.
-    tokio::task::yield_now().await;
-    again.replace(vec![test_port("shop/web:http", &[a])]).await.unwrap();
-    assert_eq!(again.announced("shop/web:http"), Some(at));
-    assert_eq!(ask(connect(&again, "shop/web:http").await, "x").await.unwrap(), "a:x");
+    // A process that another test is starting holds a copy of the socket for a moment.
+    let poller = phalanx_test_support::Poller::new(Duration::from_secs(60), 5);
+    poller.until_async("the first proxy's socket closed", async || TcpStream::connect(at).await.is_err()).await;
+    again.replace(vec![test_port("shop/own:http", &[a])]).await.unwrap();
+    assert_eq!(again.announced("shop/own:http"), Some(at));
+    assert_eq!(ask(connect(&again, "shop/own:http").await, "x").await.unwrap(), "a:x");
 }
 
 #[tokio::test]
