@@ -18,6 +18,9 @@ pub const SETTINGS_NAME: &str = "phalanx-failover";
 /// The label by which each pod of a StatefulSet states its own name.
 pub const STATEFUL_NAME: &str = "statefulset.kubernetes.io/pod-name";
 
+/// The declared feature of a node that reports its pods again when it returns.
+pub const CONFIRMS_FEATURE: &str = "PhalanxConfirmsPods";
+
 /// The default of the setting `notReadyAfter`: Kubernetes' `node-monitor-grace-period`.
 pub const NOT_READY_AFTER_DEFAULT: Duration = Duration::from_secs(50);
 

@@ -17,8 +17,6 @@ const ZONE: &str = "topology.kubernetes.io/zone";
 const MANY_MIN: usize = 2;
 /// For this long after a leader starts, nodes may still be reconnecting, so extra replicas are rate-limited.
 const NEW_LEADER: Duration = Duration::from_secs(30);
-/// For this long after a node's return, its pods can still count as displaced.
-pub const RETURNING: Duration = Duration::from_secs(60);
 
 /// The leader's knowledge of one node: the input of [`crate::verdict::verdict`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -31,8 +29,10 @@ pub struct Contact {
     pub evictable_since: Option<Instant>,
     /// The node is lost, and there is proof that nothing runs on it.
     pub is_dead: bool,
-    /// When the node came back, if that was recent.
+    /// When the node came back.
     pub back_since: Option<Instant>,
+    /// See [`crate::taints::confirms_pods`]. The caller fills this in.
+    pub confirms_pods: bool,
 }
 
 #[derive(Debug, Default)]
@@ -95,6 +95,7 @@ impl Outages {
             evictable_since: was.evictable_since.filter(|_| lost_since == was.lost_since),
             is_dead: lost.is_some() && is_out_of_service(node),
             back_since: if is_silent { None } else { was.silent_since.map(|_| now).or(was.back_since) },
+            ..Contact::default()
         };
         let tracked = Tracked { contact, zone, lost_at, may_surge: old.may_surge && is_silent };
         self.count(&tracked, usize::saturating_add);
@@ -125,9 +126,8 @@ impl Outages {
         silent.map(|(name, _)| name.clone()).collect()
     }
 
-    pub fn contact(&self, node: &str, now: Instant) -> Contact {
-        let contact = self.nodes.get(node).map(|node| node.contact).unwrap_or_default();
-        Contact { back_since: contact.back_since.filter(|since| now < *since + RETURNING), ..contact }
+    pub fn contact(&self, node: &str) -> Contact {
+        self.nodes.get(node).map(|node| node.contact).unwrap_or_default()
     }
 
     /// Requests permission to start extra replicas for the pods of a silent node.
@@ -236,13 +236,13 @@ mod tests {
         let (mut outages, at) = cluster();
         outages.observe(&lost(0), at(0));
         outages.observe(&lost(3), at(1));
-        assert_eq!(outages.contact("n0", at(1)).evictable_since, Some(at(0)));
+        assert_eq!(outages.contact("n0").evictable_since, Some(at(0)));
         assert!(outages.observe(&lost(6), at(2)).contains(&"n0".to_owned()));
-        assert_eq!(outages.contact("n0", at(2)).evictable_since, None);
+        assert_eq!(outages.contact("n0").evictable_since, None);
         outages.observe(&healthy(3), at(900));
-        let contact = outages.contact("n0", at(900));
+        let contact = outages.contact("n0");
         assert_eq!((contact.lost_since, contact.evictable_since), (Some(at(0)), Some(at(900))));
-        assert_eq!([900, 960].map(|now| outages.contact("n3", at(now)).back_since), [Some(at(900)), None]);
+        assert_eq!(outages.contact("n3").back_since, Some(at(900)));
     }
 
     #[test]
@@ -251,12 +251,12 @@ mod tests {
         let mut outages = Outages::new(now);
         outages.observe(&lost(0), now);
         outages.observe(&lost(3), now);
-        assert_eq!(outages.contact("n0", now).evictable_since, None);
+        assert_eq!(outages.contact("n0").evictable_since, None);
 
         let mut changed: Vec<String> = (6..30).flat_map(|number| outages.observe(&healthy(number), now)).collect();
         changed.sort();
         assert_eq!(changed, ["n0", "n3"]);
-        assert_eq!(outages.contact("n0", now).evictable_since, Some(now));
+        assert_eq!(outages.contact("n0").evictable_since, Some(now));
     }
 
     #[test]
@@ -264,10 +264,10 @@ mod tests {
         let (mut outages, at) = cluster();
         outages.observe(&lost(0), at(0));
         outages.observe(&lost(1), at(0));
-        assert_eq!(outages.contact("n0", at(0)).evictable_since, None);
+        assert_eq!(outages.contact("n0").evictable_since, None);
         outages.observe(&marked_dead(&lost(1), Timestamp::UNIX_EPOCH).unwrap(), at(5));
-        assert!(outages.contact("n1", at(5)).is_dead);
-        assert_eq!(outages.contact("n0", at(5)).evictable_since, Some(at(5)));
+        assert!(outages.contact("n1").is_dead);
+        assert_eq!(outages.contact("n0").evictable_since, Some(at(5)));
     }
 
     #[test]

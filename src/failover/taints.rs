@@ -10,10 +10,11 @@
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod, PodCondition, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use phalanx_api::failover::CONFIRMS_FEATURE;
 use phalanx_api::meta::{KILLED, OUT_OF_SERVICE, STARTED_BY, SUSPECT};
 use phalanx_api::runtime_class::DEFAULT_LABEL;
 use phalanx_pods as pods;
-use phalanx_pods::failover::{DISPLACED, Doubt, POD_ANSWERS, is_displaced};
+use phalanx_pods::failover::{DISPLACED, Doubt, POD_ANSWERS, UNCONFIRMED, is_displaced};
 
 use crate::verdict::Marks;
 
@@ -174,8 +175,8 @@ pub fn marked_back(node: &Node, now: Timestamp) -> Option<Node> {
     (marked != *node).then_some(marked)
 }
 
-/// Returns the pod with these marks, or `None` if nothing changes. When its node is back, a pod regains its previous
-/// readiness until the node reports otherwise, unless it was fenced.
+/// Returns the pod with these marks, or `None` if nothing changes. Without doubt and without
+/// [`Marks::awaits_report`], a pod regains its previous readiness, unless it was fenced.
 pub fn judged(pod: &Pod, marks: Marks, now: Timestamp) -> Option<Pod> {
     if marks == Marks::default() && !is_marked(pod) {
         return None;
@@ -190,6 +191,11 @@ pub fn judged(pod: &Pod, marks: Marks, now: Timestamp) -> Option<Pod> {
         judged.metadata.annotations.take_if(|annotations| annotations.is_empty());
     }
 
+    if marks.awaits_report {
+        request_report(judged.status.get_or_insert_default().conditions.get_or_insert_default(), now);
+        return (judged != *pod).then_some(judged);
+    }
+
     let is_ready = pods::is_ready(pod);
     let is_open = !pods::is_finished(pod) && (is_ready || Doubt::of(pod).is_some_and(|was| was != Doubt::Fenced));
     // A new leader restarts its timers, which must not make the pod Ready again.
@@ -201,6 +207,18 @@ pub fn judged(pod: &Pod, marks: Marks, now: Timestamp) -> Option<Pod> {
         set_suspect(conditions, marks.doubt.filter(|_| is_open && not_ready.is_none()), marks.answers, now);
     }
     (judged != *pod).then_some(judged)
+}
+
+/// The reasons stay, and so does the pod's traffic. The node's report replaces all conditions.
+fn request_report(conditions: &mut Vec<PodCondition>, now: Timestamp) {
+    if conditions.iter().all(|condition| condition.type_ != SUSPECT) {
+        set_suspect(conditions, Some(Doubt::NodeNotReady), false, now);
+    }
+
+    for suspect in conditions.iter_mut().filter(|condition| condition.type_ == SUSPECT) {
+        suspect.status = UNCONFIRMED.to_owned();
+        suspect.message = Some("Its node is back, but has not reported the pod yet.".to_owned());
+    }
 }
 
 fn set_ready(conditions: &mut [PodCondition], doubt: Option<Doubt>, now: Timestamp) {
@@ -237,9 +255,17 @@ fn set_suspect(conditions: &mut Vec<PodCondition>, doubt: Option<Doubt>, answers
 
 /// Whether the pod has a mark from [`judged`] that must be removed when its node returns.
 pub fn is_marked(pod: &Pod) -> bool {
-    is_displaced(pod)
-        || pods::condition(pod, SUSPECT).is_some()
-        || Doubt::of(pod).is_some_and(|doubt| doubt != Doubt::Fenced)
+    is_displaced(pod) || is_in_doubt(pod)
+}
+
+/// Whether the pod's node has fallen silent since it last reported the pod as Ready.
+pub fn is_in_doubt(pod: &Pod) -> bool {
+    pods::condition(pod, SUSPECT).is_some() || Doubt::of(pod).is_some_and(|doubt| doubt != Doubt::Fenced)
+}
+
+/// Whether a node reports its pods again when it returns. Those older than 0.1.8 do not.
+pub fn confirms_pods(node: &Node) -> bool {
+    node.status.iter().flat_map(|status| status.declared_features.iter().flatten()).any(|name| name == CONFIRMS_FEATURE)
 }
 
 /// The node's NoExecute taints.
@@ -336,7 +362,7 @@ mod tests {
             serde_json::from_value(json!({"metadata": {}, "status": {"phase": phase, "conditions": [ready]}})).unwrap()
         };
         let judged = |pod: &Pod, doubt: Option<Doubt>, is_displaced, now| {
-            judged(pod, Marks { doubt, is_displaced, is_not_ready: doubt.is_some(), answers: false }, now)
+            judged(pod, Marks { doubt, is_displaced, is_not_ready: doubt.is_some(), ..Marks::default() }, now)
         };
         const SUSPECT: Option<Doubt> = Some(Doubt::NodeSuspect);
         let ready = with("Running", json!({"type": "Ready", "status": "True"}));

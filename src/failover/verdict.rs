@@ -6,6 +6,7 @@
 //!   long silent   not Ready after `notReadyAfter`, as in Kubernetes                                 other controllers act
 //!   long lost     evicted after `evictAfter` or its own toleration, as in Kubernetes                its object stays until its node confirms
 //!   proven dead   removed at once                                                                   it has stopped
+//!   back          suspect until its node reports it, and displaced until it is Ready
 //! ```
 //! Pure. Must never remove a pod that may still run.
 
@@ -15,13 +16,13 @@ use k8s_openapi::api::core::v1::Pod;
 use phalanx_api::failover::Settings;
 use phalanx_pods::requests::Tolerates;
 
-use crate::outage::{Contact, RETURNING};
-use crate::taints::{NO_EXECUTE, UNREACHABLE};
+use crate::outage::Contact;
+use crate::taints::{NO_EXECUTE, UNREACHABLE, is_in_doubt};
 use phalanx_pods::failover::{Doubt, Fencing, fencing, is_displaced};
 use phalanx_pods::{self as pods, is_exclusive};
 
-/// How long a node must be back before its replicas count again. After a reboot it needs a moment to report that they
-/// are not running yet.
+/// How long a node without [`Contact::confirms_pods`] must be back before its replicas count again. After a reboot it
+/// needs a moment to report that they are not running yet.
 const STEADY_AFTER: Duration = Duration::from_secs(1);
 
 /// The action to take on a pod.
@@ -54,6 +55,8 @@ pub struct Marks {
     pub is_displaced: bool,
     /// Whether the pod itself accepts connections. The caller fills this in.
     pub answers: bool,
+    /// Whether the node is back, and the earlier doubt stays until it has reported the pod.
+    pub awaits_report: bool,
 }
 
 /// Compares deadlines with the present, and remembers the earliest that is still ahead.
@@ -76,10 +79,14 @@ impl Clock {
 pub fn verdict(pod: &Pod, node: &Contact, settings: &Settings, not_ready_after: Duration, now: Instant) -> Verdict {
     let mut clock = Clock { now, next: None };
     if node.silent_since.is_none() {
-        let wait = if pods::is_ready(pod) { STEADY_AFTER } else { RETURNING };
+        let awaits_report = node.confirms_pods && is_in_doubt(pod) && !pods::is_finished(pod);
+        let guessed_since = node.back_since.filter(|_| !node.confirms_pods && is_displaced(pod));
+        let is_guess = guessed_since.is_some() && !clock.has_passed(guessed_since, Some(STEADY_AFTER));
         let is_displaced =
-            is_displaced(pod) && node.back_since.is_some() && !clock.has_passed(node.back_since, Some(wait));
-        return Verdict { action: Action::Keep, marks: Marks { is_displaced, ..Marks::default() }, until: clock.next };
+            is_displaced(pod) && pods::is_active(pod) && (awaits_report || is_guess || !pods::is_ready(pod));
+
+        let marks = Marks { awaits_report, is_displaced, ..Marks::default() };
+        return Verdict { action: Action::Keep, marks, until: clock.next };
     }
     let lease = match fencing(pod) {
         Fencing::Off => None,
@@ -115,7 +122,7 @@ pub fn verdict(pod: &Pod, node: &Contact, settings: &Settings, not_ready_after: 
     };
     let is_displaced = pods::is_active(pod) && !is_exclusive(pod) && !is_bound_to_stay;
     let is_not_ready = is_fenced || node.is_dead || clock.has_passed(node.silent_since, Some(not_ready_after));
-    let marks = Marks { doubt: Some(doubt), is_not_ready, is_displaced, answers: false };
+    let marks = Marks { doubt: Some(doubt), is_not_ready, is_displaced, ..Marks::default() };
     Verdict { action, marks, until: clock.next }
 }
 
@@ -221,6 +228,31 @@ mod tests {
         let back = Contact { back_since: Some(began), ..Contact::default() };
         assert_eq!([0, 1].map(|seconds| after(&replica, &back, seconds)), [(None, true), (None, false)]);
         replica.status = None;
-        assert_eq!([59, 60].map(|seconds| after(&replica, &back, seconds).1), [true, false]);
+        assert_eq!([59, 3600].map(|seconds| after(&replica, &back, seconds).1), [true, true]);
+    }
+
+    #[test]
+    fn only_a_report_of_its_node_gives_a_pod_its_traffic_back() {
+        let now = Instant::now();
+        let step = |pod: &Pod, node: &Contact, not_ready_after| {
+            let verdict = verdict(pod, node, &Settings::default(), not_ready_after, now);
+            crate::taints::judged(pod, verdict.marks, Timestamp::UNIX_EPOCH)
+        };
+        let silent = Contact { silent_since: Some(now), ..Contact::default() };
+        let back = Contact { confirms_pods: true, ..Contact::default() };
+        let original = pod(json!(null), json!([]));
+
+        for wait in [Duration::ZERO, NOT_READY_AFTER_DEFAULT] {
+            let suspect = step(&original, &silent, wait).unwrap();
+            let asked = step(&suspect, &back, wait).unwrap();
+            assert!(pods::failover::awaits_report(&asked) && is_displaced(&asked));
+            assert!(!pods::failover::is_reachable(&asked));
+            assert_eq!(step(&asked, &back, wait), None);
+            assert_eq!(step(&asked, &silent, wait), Some(suspect));
+            assert!(pods::failover::is_reachable(&step(&asked, &Contact::default(), wait).unwrap()), "a rollback");
+
+            assert_eq!(step(&Pod { status: None, ..asked.clone() }, &back, wait), None, "its extra replica stays");
+            assert_eq!(step(&Pod { status: original.status.clone(), ..asked }, &back, wait).unwrap(), original);
+        }
     }
 }

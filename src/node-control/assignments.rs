@@ -165,13 +165,14 @@ fn node_of(pod: &Pod) -> Option<&str> {
 }
 
 /// Whether anything changed besides the agent's own reports. Conditions that others set count if they are readiness
-/// gates.
+/// gates, or ask for a report.
 fn concerns_agent(before: &Pod, after: &Pod) -> bool {
     let (old, new) = (&before.metadata, &after.metadata);
     old.deletion_timestamp != new.deletion_timestamp
         || old.deletion_grace_period_seconds != new.deletion_grace_period_seconds
         || old.labels != new.labels
         || old.annotations != new.annotations
+        || phalanx_pods::failover::awaits_report(after)
         || before.spec != after.spec
         || after.spec.as_ref().is_some_and(|spec| spec.readiness_gates.as_ref().is_some_and(|gates| !gates.is_empty()))
 }

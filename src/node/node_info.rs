@@ -37,6 +37,7 @@ use super::volumes::csi::Drivers;
 use super::{AgentConfig, AgentOptions};
 pub use phalanx_agent_api::keep_transitions;
 use phalanx_api::discovery::go_arch;
+use phalanx_api::failover::CONFIRMS_FEATURE;
 use phalanx_api::meta::NODE_LABEL_FLAGS;
 use phalanx_api::runtime_class;
 use phalanx_api::service::ANNOUNCED_FEATURE;
@@ -271,7 +272,9 @@ impl NodeInfo {
             allocatable: Some(self.allocatable()),
             capacity: Some(self.capacity()),
             conditions: Some(self.conditions()),
-            declared_features: Some(vec![CHALLENGES_FEATURE.to_owned(), ANNOUNCED_FEATURE.to_owned()]),
+            declared_features: Some(
+                [CHALLENGES_FEATURE, ANNOUNCED_FEATURE, CONFIRMS_FEATURE].map(str::to_owned).into(),
+            ),
             node_info: Some(NodeSystemInfo {
                 architecture: go_arch().to_owned(),
                 boot_id: phalanx_sys::boot_id(),

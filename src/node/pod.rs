@@ -236,7 +236,7 @@ impl PodActor {
         self.status = self.status.take().or_else(|| self.agent.layout.read_status(&self.uid));
         if let Some(known) = &self.status {
             // An earlier agent or reporter may have exited before sending this. Sending it twice is harmless.
-            self.agent.board.put(self.report_of(&assignment, known.clone()));
+            self.agent.board.request(&self.uid);
             self.restart_stage = RestartStage::of(self.status.as_ref());
             self.failed = self.failed.take().or_else(|| Failure::of(known).filter(|_| assignment.manifest.is_none()));
         }
@@ -443,8 +443,14 @@ impl PodActor {
                 self.agent.counts.pod_started.record(took.as_secs_f64().max(0.0));
             }
             self.agent.layout.queue_status(&self.uid, &status);
-            self.agent.board.put(self.report_of(assignment, status.clone()));
-            self.status = Some(status);
+            self.agent.board.request(&self.uid);
+            self.status = Some(status.clone());
+        }
+
+        let is_ready = status.conditions.iter().flatten().any(|of| of.type_ == "Ready" && of.status == "True");
+        let is_presumed = is_ready && self.slots().any(|slot| slot.run.lock().is_presumed_ready());
+        if !is_presumed && self.agent.board.is_requested(&self.uid) {
+            self.agent.board.put(self.report_of(assignment, status));
         }
     }
 

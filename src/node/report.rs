@@ -4,7 +4,7 @@
 //! Pod and Container actors only enqueue, so they never wait for the network. An outage of any length costs memory for
 //! at most one status per pod and [`EVENTS_WAITING_MAX`] events.
 use std::borrow::Cow;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,13 +30,19 @@ const BATCH_MAX: usize = 256;
 #[derive(Default)]
 pub struct StatusBoard {
     waiting: Mutex<BTreeMap<String, PodReport>>,
+    /// The UIDs of the batch that is being sent. Locked after `waiting`.
+    sending: Mutex<Vec<String>>,
+    /// The UIDs of the pods that must report even if their status has not changed.
+    requested: Mutex<BTreeSet<String>>,
     filled: Notify,
-    /// Whether every status has been delivered.
+    /// Whether every status has been delivered. Notifies after each batch.
     delivered: watch::Sender<bool>,
 }
 
 impl StatusBoard {
     pub fn put(&self, report: PodReport) {
+        self.requested.lock().remove(&report.uid);
+
         let mut waiting = self.waiting.lock();
         waiting.insert(report.uid.clone(), report);
         self.delivered.send_replace(false);
@@ -47,6 +53,31 @@ impl StatusBoard {
     /// Drops the pending status of a removed pod.
     pub fn forget(&self, uid: &str) {
         self.waiting.lock().remove(uid);
+        self.requested.lock().remove(uid);
+        self.filled.notify_one();
+    }
+
+    /// Records that the control plane needs a pod's current status.
+    pub fn request(&self, uid: &str) {
+        self.requested.lock().insert(uid.to_owned());
+    }
+
+    pub fn is_requested(&self, uid: &str) -> bool {
+        self.requested.lock().contains(uid)
+    }
+
+    /// Queues a status, and waits until it has been delivered or forgotten.
+    pub async fn deliver(&self, report: PodReport) {
+        let uid = report.uid.clone();
+        let mut progress = self.delivered.subscribe();
+        self.put(report);
+
+        while self.is_pending(&uid) && progress.changed().await.is_ok() {}
+    }
+
+    fn is_pending(&self, uid: &String) -> bool {
+        let waiting = self.waiting.lock();
+        waiting.contains_key(uid) || self.sending.lock().contains(uid)
     }
 
     /// Resolves when every status has been delivered.
@@ -62,6 +93,7 @@ impl StatusBoard {
 
         let due = waiting.values().filter(|report| is_due(report)).take(BATCH_MAX);
         let uids: Vec<String> = due.map(|report| report.uid.clone()).collect();
+        self.sending.lock().clone_from(&uids);
         uids.iter().filter_map(|uid| waiting.remove(uid)).collect()
     }
 
@@ -218,7 +250,10 @@ impl Actor for Reporter {
                     Err(error) => {
                         tracing::debug!(%error, "pod statuses could not be reported");
                         board.give_back(batch);
-                        tokio::time::sleep(retry.next_delay()).await;
+                        tokio::select! {
+                            () = tokio::time::sleep(retry.next_delay()) => {}
+                            () = control.leader_returned() => retry.reset(),
+                        }
                     }
                 }
             }
@@ -268,6 +303,23 @@ mod tests {
         board.put(report("a", "Failed"));
         board.give_back(taken);
         assert_eq!(board.take(|_| true), [report("a", "Failed")]);
+    }
+
+    #[tokio::test]
+    async fn a_final_status_is_delivered_after_the_one_in_flight() {
+        let board = StatusBoard::default();
+        board.put(report("a", "Running"));
+        let in_flight = board.take(|_| true);
+
+        let mut delivery = Box::pin(board.deliver(report("a", "Failed")));
+        assert!(futures::poll!(&mut delivery).is_pending());
+        board.give_back(in_flight);
+        assert_eq!(board.take(|_| true), [report("a", "Failed")]);
+        assert!(futures::poll!(&mut delivery).is_pending());
+
+        board.put(report("b", "Running"));
+        board.take(|_| true);
+        assert!(futures::poll!(&mut delivery).is_ready());
     }
 
     #[test]

@@ -470,6 +470,10 @@ impl<'a> Follower<'a> {
                     self.replace().await;
                     continue;
                 }
+                () = self.control.leader_returned(), if retry.failures() > 0 => {
+                    retry.reset();
+                    continue;
+                }
             };
             match feed {
                 Ok(feed) => self.follow(feed, &mut retry).await,
@@ -481,6 +485,11 @@ impl<'a> Follower<'a> {
             while Instant::now() < again {
                 tokio::select! {
                     () = sleep_until(again) => {}
+                    // This node's pods get their traffic back only after it has the current routes.
+                    () = self.control.leader_returned() => {
+                        retry.reset();
+                        break;
+                    }
                     () = at(self.replace_at) => self.replace().await,
                     () = at(self.enforce_at) => self.enforce().await,
                     () = at(self.ports.review_at) => self.review().await,

@@ -28,6 +28,7 @@ use super::manifests::core::MIRROR;
 use super::pod::{PodActor, Wake, WhichUid};
 use super::status::lost_pod_status;
 use super::{Agent, RETRY_BACKOFF, manifests, resize};
+use phalanx_pods::failover::awaits_report;
 pub use phalanx_pods::is_exclusive;
 use phalanx_pods::{has_ended, must_run_once};
 use phalanx_runtime::shim::bound::Deadline;
@@ -205,6 +206,10 @@ impl SyncActor {
         }
         let uid = pod.metadata.uid.clone().unwrap_or_default();
         if let Some(mut known) = self.agent.assignments.find(&uid) {
+            if awaits_report(&pod) {
+                self.agent.board.request(&uid);
+                self.wake(&known, ctx);
+            }
             // A removed pod is never revived: its containers are stopped or stopping.
             if known.pod != pod && known.stop.is_none_or(|stop| !stop.removed || stop.fenced) {
                 // Only the spec and the deletion affect what runs. A status change is not worth an fsync.
@@ -235,7 +240,7 @@ impl SyncActor {
         let over = pod.status.as_ref().and_then(|status| status.phase.as_deref());
         if pod.metadata.deletion_timestamp.is_some() {
             self.unjudged.remove(&uid);
-            self.forget_refused(&uid);
+            self.agent.layout.forget_status(&uid);
             return self.never_ran(pod, ctx);
         }
         if over.is_some_and(has_ended) {
@@ -402,16 +407,12 @@ impl SyncActor {
             let (namespace, name, uid) = (of(&meta.namespace), of(&meta.name), of(&meta.uid));
             let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
             // Finalizers may keep the object, and controllers rely on its phase.
-            let last =
-                (!phase.is_some_and(has_ended)).then(|| report_of(&pod, lost_pod_status(&pod, Timestamp::now())));
-            let send_report = async || {
-                if let Some(last) = &last {
-                    agent.control.report(vec![last.clone()]).await?;
-                }
-                agent.control.pod_terminated(&namespace, &name, &uid).await
-            };
+            if !phase.is_some_and(has_ended) {
+                agent.board.deliver(report_of(&pod, lost_pod_status(&pod, Timestamp::now()))).await;
+            }
+
             let mut retry = Retry::new(&RETRY_BACKOFF);
-            while let Err(error) = send_report().await {
+            while let Err(error) = agent.control.pod_terminated(&namespace, &name, &uid).await {
                 tracing::debug!(%error, %namespace, %name, "cannot report the termination of a pod");
                 tokio::time::sleep(retry.next_delay()).await;
             }

@@ -6,6 +6,7 @@ use jiff::Timestamp;
 
 use super::write::{NamespaceState, author, namespace_key, status_part};
 use super::{Registry, WriteOptions, codec};
+use phalanx_api::kinds::pod_has_ended;
 use phalanx_api::managed::{self, Author};
 use phalanx_api::{Kind, Object, Status, meta, prepare_update};
 use phalanx_store::{Compare, Consistency, OpResponse, Txn, TxnResult};
@@ -64,6 +65,9 @@ impl Registry {
             let report = &reports[at];
             still()?;
             same_uid(kind, &object, &report.uid)?;
+            if revives_pod(kind, &object, &report.status) {
+                return Ok(Next::Keep(object));
+            }
             Ok(with_status(kind, object, report.status.clone(), now))
         })
         .await
@@ -314,6 +318,15 @@ fn with_status(kind: &Kind, object: Object, status: Object, now: Timestamp) -> N
     let author = Author { manager: REPORTER, subresource: "status", is_user: false, now };
     managed::update(kind, &object, &mut next, &author);
     if next == object { Next::Keep(object) } else { Next::Write(next) }
+}
+
+/// Whether a report, which must be a late one, would undo the end of a pod. Only a static pod may start again.
+fn revives_pod(kind: &Kind, object: &Object, status: &Object) -> bool {
+    let has_ended = |status: &Object| status["phase"].as_str().is_some_and(pod_has_ended);
+    kind.kind == "Pod"
+        && has_ended(&object["status"])
+        && !has_ended(status)
+        && meta::annotation(object, meta::MIRROR).is_none()
 }
 
 /// The outcome of computing one write.

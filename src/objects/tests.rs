@@ -457,6 +457,9 @@ async fn statuses_are_batched_and_unchanged_ones_skipped() {
         cluster.registry.update_status_many(&kind, vec![report(uid, "Pending"), report(uid, "Succeeded")]).await;
     assert!(answers.iter().all(Result::is_ok));
     assert_eq!(cluster.get("pod", "a").await.unwrap()["status"]["phase"], "Succeeded");
+
+    let late = cluster.registry.update_status_many(&kind, vec![report(uid, "Running")]).await;
+    assert_eq!(late[0].as_ref().unwrap()["status"]["phase"], "Succeeded", "an ended pod stays ended");
     cluster.end().await;
 }
 

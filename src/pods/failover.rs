@@ -16,6 +16,9 @@ use phalanx_api::replicas::{self, Candidate};
 /// The reason of the [`SUSPECT`] condition of a pod that accepts connections although its node is silent.
 pub const POD_ANSWERS: &str = "PodAnswers";
 
+/// The status of the [`SUSPECT`] condition of a pod whose node is back, until that node has reported the pod.
+pub const UNCONFIRMED: &str = "Unknown";
+
 /// Why the control plane doubts a pod that its node has reported as Ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Doubt {
@@ -83,6 +86,11 @@ pub fn must_run_once(pod: &Pod) -> bool {
 /// Whether a pod is Ready, and either it or its node responds.
 pub fn is_reachable(pod: &Pod) -> bool {
     is_ready(pod) && Doubt::of(pod).is_none()
+}
+
+/// See [`UNCONFIRMED`].
+pub fn awaits_report(pod: &Pod) -> bool {
+    condition(pod, SUSPECT).is_some_and(|suspect| suspect.status == UNCONFIRMED)
 }
 
 /// The pod's own value of the setting `notReadyAfter`.

@@ -188,7 +188,7 @@ impl Server {
             held.filter(|node| !idle.contains(&node.as_str())).collect()
         };
         let feed = FeedServer::new(transport, roster.servers(), Arc::new(held));
-        let sessions = SessionServer::start(transport);
+        let sessions = SessionServer::with_feed(transport, feed.clone());
         phalanx_sessions::server::relay::serve(transport, sessions.clone(), status, roster.servers());
         let (metrics, backups) = (metrics.clone(), Mutex::default());
         let members = Arc::new(MemberList::new(Membership::new(Arc::new(store.clone()))));

@@ -69,9 +69,10 @@ impl Nodes {
                 let marked = core::marked_short(new, now).is_none();
                 let had = self.first_seen.lock().contains_key(&key);
                 self.note_taints(&key, new, old.is_some(), now);
-                // The node may have returned while there was no leader.
+                // The node may have returned while there was no leader, or with another version.
+                let is_new = old.as_ref().is_none_or(|old| core::confirms_pods(old) != core::confirms_pods(new));
                 let has_marks = || self.pods.lock().on(&key).iter().any(|pod| core::is_marked(pod));
-                if drives_away(new) || core::is_silent(new) || !marked || had || (old.is_none() && has_marks()) {
+                if drives_away(new) || core::is_silent(new) || !marked || had || (is_new && has_marks()) {
                     keys.push(key);
                 }
             }
@@ -236,7 +237,7 @@ impl Reconciler for Nodes {
             return Ok(Next::Gone);
         };
         // Never older than the node, on whose revision removals are conditional.
-        let contact = self.outages.lock().contact(&key, Instant::now());
+        let contact = Contact { confirms_pods: core::confirms_pods(&node), ..self.outages.lock().contact(&key) };
         if core::marked_short(&node, now).is_some() {
             let api = self.writer.registry().unasked().api();
             write(&api, &key, Part::Spec, |node| core::marked_short(node, now)).await.map_err(ReconcileError::from)?;

@@ -216,6 +216,11 @@ impl<C: Clone> Run<C> {
         matches!(self.stage, Stage::Begun | Stage::Running { .. })
     }
 
+    /// Whether the container is ready only according to an earlier agent. It may have ended since, as in a reboot.
+    pub(crate) fn is_presumed_ready(&self) -> bool {
+        matches!(self.stage, Stage::Begun) && self.view.ready && self.part != Part::Init
+    }
+
     /// Whether the container needs an actor. One that has ended permanently does not.
     pub(crate) fn wants_actor(&self) -> bool {
         self.is_open()

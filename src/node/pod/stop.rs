@@ -154,38 +154,30 @@ impl PodActor {
         if !self.phase.advance(Phase::Reporting) {
             return;
         }
-        self.agent.board.forget(&self.uid);
         let last = self.report_of(assignment, self.current_status(assignment));
         let agent = self.agent.clone();
         let assignment = assignment.clone();
         let base = self.setup.base();
         ctx.spawn(async move {
             let (namespace, name, uid) = (assignment.namespace(), assignment.name(), assignment.uid());
+
+            // The status comes first, so that watchers see the exit codes.
+            agent.board.deliver(last.clone()).await;
+            tokio::time::sleep(stays_for(&assignment.pod)).await;
+            if let Some(base) = &base {
+                // As with a kubelet, wait for the drivers: once the object is gone, its volumes may be used elsewhere.
+                base.wait_for_release().await;
+            }
+
             let mut retry = Retry::new(&RETRY_BACKOFF);
-            let mut stays = stays_for(&assignment.pod);
-            agent.layout.saved(uid).await;
             while !was_removed(&agent, uid) {
-                // Report the status first, so that watchers see the exit codes.
-                let reported = match agent.control.report(vec![last.clone()]).await {
-                    Ok(_) => {
-                        tokio::time::sleep(std::mem::take(&mut stays)).await;
-                        if let Some(base) = &base {
-                            // As with a kubelet, wait for the drivers: once the object is gone, its volumes may be used
-                            // on another node.
-                            base.wait_for_release().await;
-                        }
-                        agent.control.pod_terminated(namespace, name, uid).await
-                    }
-                    Err(error) => Err(error),
-                };
-                let Err(error) = reported else { break };
+                let Err(error) = agent.control.pod_terminated(namespace, name, uid).await else { break };
                 tracing::debug!(error = %in_one_line(&error), %namespace, %name, "cannot report the termination of a pod");
                 tokio::time::sleep(retry.next_delay()).await;
             }
             tokio::time::sleep(REMOVAL_WAIT).await;
             if !was_removed(&agent, uid) {
-                // If a finalizer keeps the object, an older report may have overwritten the last one. Otherwise the
-                // reply confirms that it is gone.
+                // Unless a finalizer keeps the object, the reply confirms that it is gone.
                 agent.board.put(last);
             }
         });

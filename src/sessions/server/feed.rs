@@ -31,7 +31,7 @@ use super::pacer::Pacer;
 use crate::feed::{AppliedBy, FEED_PATH, Hello, Withdrawn};
 use phalanx_objects::Registry;
 
-/// How long a server that is behind an agent may take to catch up before it closes the stream, in milliseconds.
+/// How long a server that is behind an agent, or a node that returns, may take to catch up, in milliseconds.
 const CATCH_UP_MS: u64 = 2_000;
 /// The upper limit of a request's timeout, in milliseconds.
 const QUESTION_MS_MAX: u64 = 5_000;
@@ -131,7 +131,15 @@ impl FeedServer {
 
     /// Waits until no node that holds its lease sends traffic to a pod.
     async fn withdrawn(&self, uid: &str) {
-        let revision = self.hub.unready(uid).await;
+        self.confirmed(self.hub.unready(uid).await).await;
+    }
+
+    /// Waits until the nodes that hold their lease have applied all changes so far, but not for one that is stuck.
+    pub(super) async fn caught_up(&self) {
+        let _ = timeout_at(deadline(CATCH_UP_MS), self.confirmed(self.hub.seen())).await;
+    }
+
+    async fn confirmed(&self, revision: u64) {
         self.needed.fetch_max(revision, Ordering::SeqCst);
         while self.confirmation().await < revision {}
     }

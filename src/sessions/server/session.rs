@@ -27,6 +27,7 @@ use tokio_util::codec::{FramedWrite, LengthDelimitedCodec};
 
 use self::registration::Due;
 use super::assignments::Assignments;
+use super::feed::FeedServer;
 use super::node::{Standing, Standings};
 use super::pod_history;
 use super::restriction::NodeRestriction;
@@ -37,7 +38,7 @@ use phalanx_agent_api::references::is_mirror;
 use phalanx_agent_api::{AssignmentEvent, EventType, IssuedToken, PodId, PodReport, ReportOutcome};
 use phalanx_api::names::DEFAULT_ACCOUNT;
 use phalanx_api::{Status, typed, typed_text};
-use phalanx_failover::taints::is_lost;
+use phalanx_failover::taints::{is_in_doubt, is_lost};
 use phalanx_objects::{
     self as registry, Api, DeleteOptions, Informer, InformerEvent, InformerEvents, ObjectRef, Recorder, Registry,
     StatusReport, TokenOrder, WriteOptions,
@@ -96,6 +97,7 @@ pub struct SessionServer {
     creations: Turns,
     /// When the last successful linearizable read of [`SessionServer::confirm`] began. Locked during the next.
     confirmed_at: Arc<tokio::sync::Mutex<Option<Instant>>>,
+    feed: Erased<Option<FeedServer>>,
 }
 
 /// Limits concurrent registrations.
@@ -111,7 +113,18 @@ impl Default for Turns {
 impl SessionServer {
     /// Starts serving on the transport. Rejects all requests until [`SessionServer::open`].
     pub fn start(transport: &Transport) -> Self {
-        let server = Self::default();
+        Self::default().serve(transport)
+    }
+
+    /// Like [`SessionServer::start`], but the reports of a returning node wait until it has applied the feed. Its pods
+    /// would otherwise get requests while they still have old routes.
+    #[doc(hidden)]
+    pub fn with_feed(transport: &Transport, feed: FeedServer) -> Self {
+        Self { feed: Erased::new(Some(feed)), ..Self::default() }.serve(transport)
+    }
+
+    fn serve(self, transport: &Transport) -> Self {
+        let server = self;
         let calls = server.clone();
         transport.serve(SESSION_PATH, move |peer, call: SessionCall| {
             let server = calls.clone();
@@ -130,6 +143,11 @@ impl SessionServer {
         let request: Request = typed(body).map_err(|e| format!("invalid request: {e}"))?;
         if matches!(request, Request::Register { .. }) {
             let _ = tokio::time::timeout(TAKEOVER_WAIT, self.desk.subscribe().wait_for(Option::is_some)).await;
+        }
+        if let (Request::Report { .. }, Some(feed)) = (&request, &*self.feed)
+            && self.desk().is_some_and(|desk| desk.assignments.pods(node).iter().any(|pod| is_in_doubt(pod)))
+        {
+            feed.caught_up().await;
         }
 
         let desk = self.desk().ok_or(NOT_LEADER)?;

@@ -127,7 +127,7 @@ impl World {
         let workload = nodes::extras::of_deployment(&self.deployment).unwrap();
         self.pods.retain_mut(|pod| {
             let Some(node) = node_name(pod) else { return true };
-            let contact = self.outages.contact(node, self.instant);
+            let contact = self.outages.contact(node);
             let mut verdict = verdict(pod, &contact, &Settings::default(), self.not_ready_after, self.instant);
             verdict.marks.is_displaced &= is_displaced(pod) || (is_of(pod, "web") && workload.allows_extra(pod));
             if let Some(judged) = judged(pod, verdict.marks, self.now) {

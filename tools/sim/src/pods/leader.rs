@@ -319,7 +319,7 @@ impl<'a> Pass<'a> {
 
     fn apply_verdict(&mut self, pod: &Pod, node: &str) {
         let (name, now, settings) = (name_of(pod), Instant::now().into_std(), *self.boot.cluster.settings.lock());
-        let contact = self.outages.contact(node, now);
+        let contact = self.outages.contact(node);
         // The most aggressive value of `notReadyAfter`.
         let verdict = verdict(pod, &contact, &settings, Duration::ZERO, now);
         self.recheck_at(verdict.until);
