@@ -69,7 +69,7 @@ pub fn plan(set: &ReplicaSet, candidates: &[Arc<Pod>], related: &[Arc<Pod>]) -> 
     let mut active: Vec<Arc<Pod>> = plan.owned.iter().filter(counts).cloned().collect();
     let slots = if surge::is_under_way(&active) { Slot::all(&active) } else { Vec::new() };
     if !slots.is_empty() {
-        active = slots.iter().map(Slot::first).cloned().collect();
+        active = slots.iter().map(Slot::serving).cloned().collect();
     }
     let wanted = desired(set);
     if active.len() < wanted {
@@ -80,8 +80,8 @@ pub fn plan(set: &ReplicaSet, candidates: &[Arc<Pod>], related: &[Arc<Pod>]) -> 
     }
     let going: HashSet<_> = plan.delete.iter().map(Arc::as_ptr).collect();
     for slot in &slots {
-        if going.contains(&Arc::as_ptr(slot.first())) {
-            plan.delete.extend_from_slice(&slot.pods()[1..]);
+        if going.contains(&Arc::as_ptr(slot.serving())) {
+            plan.delete.extend(slot.pods().iter().filter(|pod| !Arc::ptr_eq(pod, slot.serving())).cloned());
         } else {
             plan.delete.extend(slot.surplus());
             plan.extras.extend(slot.missing().filter(|_| !is_pinned(set)));

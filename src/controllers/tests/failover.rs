@@ -182,3 +182,23 @@ async fn an_extra_replica_gets_the_traffic_only_while_its_original_does_not_answ
     }
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scaling_down_keeps_the_replica_that_serves() {
+    let cluster = Cluster::start(2).await;
+    let mut manifest = deployment("web", 1);
+    manifest["spec"]["strategy"] = json!({"rollingUpdate": {"maxSurge": 0, "maxUnavailable": 1}});
+    suspect_replica(&cluster, manifest).await;
+    cluster.until::<Pod>("a suspect pod", |pods| !pods.iter().all(is_reachable)).await;
+    cluster.patch::<Deployment>("web", json!({"spec": {"replicas": 3}})).await;
+    cluster
+        .until::<ReplicaSet>("three replicas", |sets| sets[0].status.as_ref().unwrap().ready_replicas == Some(3))
+        .await;
+
+    cluster.patch::<Deployment>("web", json!({"spec": {"replicas": 1}})).await;
+    let active = |pods: &[Pod]| pods.iter().filter(|pod| pods::is_active(pod)).map(is_reachable).collect::<Vec<_>>();
+    let left = cluster.until::<Pod>("one replica", |pods| active(pods).len() == 1).await;
+
+    assert_eq!(active(&left), [true]);
+    cluster.stop().await;
+}
