@@ -119,7 +119,8 @@ impl Default for Settings {
             // Kubernetes' `node-monitor-grace-period` and `default-unreachable-toleration-seconds`.
             keep_endpoints_for: Duration::from_secs(50),
             evict_after: Duration::from_secs(300),
-            brake_percent: 33,
+            // Kubernetes' `unhealthy-zone-threshold`.
+            brake_percent: 55,
             surge_interval: Duration::from_secs(2),
             exclusive: Fencing::Off,
         }

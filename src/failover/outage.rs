@@ -13,8 +13,14 @@ use phalanx_api::failover::Settings;
 use crate::taints::{is_out_of_service, is_silent, loss};
 
 const ZONE: &str = "topology.kubernetes.io/zone";
-/// One silent node is never "many", however small its cluster or zone is.
-const MANY_MIN: usize = 2;
+/// As in Kubernetes, two silent nodes are never "many", however small their cluster or zone is.
+const MANY_MIN: usize = 3;
+/// Kubernetes' `node-eviction-rate`, as the time between two nodes of a zone.
+const EVICTION_INTERVAL: Duration = Duration::from_secs(10);
+/// Kubernetes' `secondary-node-eviction-rate`, for a large zone in which many nodes are silent.
+const SLOW_EVICTION_INTERVAL: Duration = Duration::from_secs(100);
+/// Kubernetes' `large-cluster-size-threshold`.
+const SMALL_ZONE_MAX: usize = 50;
 /// For this long after a leader starts, nodes may still be reconnecting, so extra replicas are rate-limited.
 const NEW_LEADER: Duration = Duration::from_secs(30);
 
@@ -38,16 +44,19 @@ pub struct Contact {
 #[derive(Debug, Default)]
 struct Tracked {
     contact: Contact,
-    zone: Option<String>,
+    /// Nodes without the label form a zone with an empty name.
+    zone: String,
     /// Distinguishes one loss from the next, in case the return in between was missed.
     lost_at: Option<Timestamp>,
     may_surge: bool,
+    may_evict: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Count {
     nodes: usize,
     silent: usize,
+    last_eviction: Option<Instant>,
 }
 
 /// All nodes, as one leader has seen them.
@@ -80,8 +89,8 @@ impl Outages {
     /// Records a node's current state. Returns the nodes whose [`Contact`] has changed.
     pub fn observe(&mut self, node: &Node, now: Instant) -> Vec<String> {
         let name = node.metadata.name.clone().unwrap_or_default();
-        let zone = node.metadata.labels.as_ref().and_then(|labels| labels.get(ZONE)).cloned();
-        let zones = [zone.clone(), self.nodes.get(&name).and_then(|old| old.zone.clone())];
+        let zone = node.metadata.labels.as_ref().and_then(|labels| labels.get(ZONE)).cloned().unwrap_or_default();
+        let zones = [Some(zone.clone()), self.nodes.get(&name).map(|old| old.zone.clone())];
         let brakes = self.brakes(&zones);
 
         let old = self.take(&name).unwrap_or_default();
@@ -97,7 +106,13 @@ impl Outages {
             back_since: if is_silent { None } else { was.silent_since.map(|_| now).or(was.back_since) },
             ..Contact::default()
         };
-        let tracked = Tracked { contact, zone, lost_at, may_surge: old.may_surge && is_silent };
+        let tracked = Tracked {
+            contact,
+            zone,
+            lost_at,
+            may_surge: old.may_surge && is_silent,
+            may_evict: old.may_evict && is_silent,
+        };
         self.count(&tracked, usize::saturating_add);
         self.nodes.insert(name.clone(), tracked);
 
@@ -111,7 +126,7 @@ impl Outages {
 
     /// Forgets a deleted node. Returns the nodes whose [`Contact`] has changed.
     pub fn forget(&mut self, node: &str, now: Instant) -> Vec<String> {
-        let zones = [None, self.nodes.get(node).and_then(|old| old.zone.clone())];
+        let zones = [None, self.nodes.get(node).map(|old| old.zone.clone())];
         let brakes = self.brakes(&zones);
 
         self.take(node);
@@ -136,7 +151,8 @@ impl Outages {
     /// Returns when to retry, if the brake admits only one node per `interval` and another was just admitted.
     pub fn claim_surge(&mut self, node: &str, interval: Duration, now: Instant) -> Result<(), Instant> {
         let Some(tracked) = self.nodes.get(node).filter(|tracked| !tracked.may_surge) else { return Ok(()) };
-        let is_limited = self.is_braked(tracked) || now < self.began + NEW_LEADER;
+        let is_limited =
+            self.is_many(&self.cluster) || self.is_many(&self.zone(&tracked.zone)) || now < self.began + NEW_LEADER;
         let next = self.last_surge.map(|last| last + interval).filter(|next| is_limited && now < *next);
         // Nodes that have returned add no load, because their extra replicas are about to be deleted.
         if let Some(next) = next.filter(|_| self.surging > 0) {
@@ -146,6 +162,27 @@ impl Outages {
         self.nodes.entry(node.to_owned()).or_default().may_surge = true;
         self.surging += 1;
         Ok(())
+    }
+
+    /// Requests permission to evict the pods of a lost node.
+    ///
+    /// # Errors
+    /// Returns when to retry, if another node of its zone was just admitted.
+    pub fn claim_eviction(&mut self, node: &str, now: Instant) -> Result<(), Instant> {
+        let Some(tracked) = self.nodes.get(node).filter(|tracked| !tracked.may_evict) else { return Ok(()) };
+        let zone = self.zone(&tracked.zone);
+        let interval = if self.is_partly_cut_off(&zone) { SLOW_EVICTION_INTERVAL } else { EVICTION_INTERVAL };
+        if let Some(next) = zone.last_eviction.map(|last| last + interval).filter(|next| now < *next) {
+            return Err(next);
+        }
+
+        self.zones.entry(tracked.zone.clone()).or_default().last_eviction = Some(now);
+        self.nodes.entry(node.to_owned()).or_default().may_evict = true;
+        Ok(())
+    }
+
+    fn zone(&self, name: &str) -> Count {
+        self.zones.get(name).copied().unwrap_or_default()
     }
 
     fn take(&mut self, node: &str) -> Option<Tracked> {
@@ -159,8 +196,7 @@ impl Outages {
         if node.contact.is_dead {
             return;
         }
-        let zone = node.zone.clone().map(|zone| self.zones.entry(zone).or_default());
-        for count in zone.into_iter().chain([&mut self.cluster]) {
+        for count in [self.zones.entry(node.zone.clone()).or_default(), &mut self.cluster] {
             count.nodes = step(count.nodes, 1);
             count.silent = step(count.silent, usize::from(node.contact.silent_since.is_some()));
         }
@@ -171,17 +207,24 @@ impl Outages {
         count.silent >= MANY_MIN && count.silent * 100 >= count.nodes * self.brake_percent
     }
 
-    fn is_zone_braked(&self, zone: Option<&String>) -> bool {
-        zone.and_then(|zone| self.zones.get(zone)).is_some_and(|count| self.is_many(count))
+    /// A zone that is wholly silent has more likely failed, and its pods should move to the others.
+    fn is_partly_cut_off(&self, zone: &Count) -> bool {
+        self.is_many(zone) && zone.silent < zone.nodes
     }
 
-    fn is_braked(&self, node: &Tracked) -> bool {
-        self.is_many(&self.cluster) || self.is_zone_braked(node.zone.as_ref())
+    fn is_all_silent(&self) -> bool {
+        self.cluster.silent == self.cluster.nodes
+    }
+
+    /// Whether nothing is evicted in a zone, by the rules of Kubernetes.
+    fn is_braked(&self, zone: &str) -> bool {
+        let zone = self.zone(zone);
+        self.is_all_silent() || self.is_partly_cut_off(&zone) && zone.nodes <= SMALL_ZONE_MAX
     }
 
     /// Whether the brake applies to the cluster, and to each of these zones.
     fn brakes(&self, zones: &[Option<String>; 2]) -> (bool, [bool; 2]) {
-        (self.is_many(&self.cluster), zones.each_ref().map(|zone| self.is_zone_braked(zone.as_ref())))
+        (self.is_all_silent(), zones.each_ref().map(|zone| zone.as_ref().is_some_and(|zone| self.is_braked(zone))))
     }
 
     /// Calls [`Outages::apply_brake`] for all lost nodes. Returns those that it has changed.
@@ -196,7 +239,7 @@ impl Outages {
     /// is a change.
     fn apply_brake(&mut self, name: &str, now: Instant) -> bool {
         let is_due = self.nodes.get(name).is_some_and(|node| {
-            node.contact.lost_since.is_some() && self.is_braked(node) == node.contact.evictable_since.is_some()
+            node.contact.lost_since.is_some() && self.is_braked(&node.zone) == node.contact.evictable_since.is_some()
         });
         if is_due && let Some(node) = self.nodes.get_mut(name) {
             node.contact.evictable_since = node.contact.evictable_since.xor(Some(now));
@@ -215,7 +258,7 @@ mod tests {
     const INTERVAL: Duration = Duration::from_secs(2);
 
     fn healthy(number: usize) -> Node {
-        let labels = json!({ZONE: format!("z{}", number / 3)});
+        let labels = json!({ZONE: format!("z{}", number / 5)});
         serde_json::from_value(json!({"metadata": {"name": format!("n{number}"), "labels": labels}})).unwrap()
     }
 
@@ -223,11 +266,11 @@ mod tests {
         marked_lost(&healthy(number), Timestamp::UNIX_EPOCH).unwrap()
     }
 
-    /// Nine nodes in three zones, and a clock that begins when the leader is no longer new.
+    /// Ten nodes in two zones, and a clock that begins when the leader is no longer new.
     fn cluster() -> (Outages, impl Fn(u64) -> Instant) {
         let began = Instant::now();
         let mut outages = Outages::new(began);
-        (0..9).for_each(|number| assert!(outages.observe(&healthy(number), began).is_empty()));
+        (0..10).for_each(|number| assert!(outages.observe(&healthy(number), began).is_empty()));
         (outages, move |seconds| began + NEW_LEADER + Duration::from_secs(seconds))
     }
 
@@ -237,7 +280,7 @@ mod tests {
         outages.observe(&lost(0), at(0));
         outages.observe(&lost(3), at(1));
         assert_eq!(outages.contact("n0").evictable_since, Some(at(0)));
-        assert!(outages.observe(&lost(6), at(2)).contains(&"n0".to_owned()));
+        assert!(outages.observe(&lost(4), at(2)).contains(&"n0".to_owned()));
         assert_eq!(outages.contact("n0").evictable_since, None);
         outages.observe(&healthy(3), at(900));
         let contact = outages.contact("n0");
@@ -260,8 +303,41 @@ mod tests {
     }
 
     #[test]
-    fn a_zone_outage_pauses_evictions_and_confirmed_dead_nodes_do_not_count() {
+    fn a_wholly_silent_zone_is_evicted_node_by_node_unless_all_zones_are_silent() {
         let (mut outages, at) = cluster();
+        (0..5).for_each(|number| drop(outages.observe(&lost(number), at(0))));
+        assert_eq!(outages.contact("n0").evictable_since, Some(at(0)));
+
+        let claims = [("n0", 0), ("n1", 9), ("n0", 9), ("n1", 10)];
+        assert_eq!(
+            claims.map(|(node, now)| outages.claim_eviction(node, at(now))),
+            [Ok(()), Err(at(10)), Ok(()), Ok(())]
+        );
+
+        (5..10).for_each(|number| drop(outages.observe(&lost(number), at(11))));
+        assert_eq!(outages.contact("n2").evictable_since, None);
+    }
+
+    #[test]
+    fn a_large_zone_is_evicted_slowly_during_a_mass_outage() {
+        let now = Instant::now();
+        let mut outages = Outages::new(now);
+        for mut node in (0..30).map(lost).chain((30..51).map(healthy)) {
+            node.metadata.labels = None;
+            outages.observe(&node, now);
+        }
+
+        assert_eq!(outages.contact("n0").evictable_since, Some(now));
+        assert_eq!(
+            ["n0", "n1"].map(|node| outages.claim_eviction(node, now)),
+            [Ok(()), Err(now + Duration::from_secs(100))]
+        );
+    }
+
+    #[test]
+    fn confirmed_dead_nodes_do_not_count_toward_a_mass_outage() {
+        let (mut outages, at) = cluster();
+        outages.observe(&lost(2), at(0));
         outages.observe(&lost(0), at(0));
         outages.observe(&lost(1), at(0));
         assert_eq!(outages.contact("n0").evictable_since, None);
@@ -271,15 +347,15 @@ mod tests {
     }
 
     #[test]
-    fn extra_replicas_are_limited_to_one_node_at_a_time_only_while_evictions_are_paused() {
+    fn extra_replicas_are_limited_to_one_node_at_a_time_only_during_a_mass_outage() {
         let (mut outages, at) = cluster();
         for number in [0, 3] {
             outages.observe(&lost(number), at(0));
             assert_eq!(outages.claim_surge(&format!("n{number}"), INTERVAL, at(0)), Ok(()));
         }
-        outages.observe(&lost(6), at(1));
-        outages.observe(&lost(7), at(1));
-        let claims = [("n6", 1), ("n0", 1), ("n6", 2), ("n7", 2)];
+        outages.observe(&lost(1), at(1));
+        outages.observe(&lost(2), at(1));
+        let claims = [("n1", 1), ("n0", 1), ("n1", 2), ("n2", 2)];
         let claimed = claims.map(|(node, now)| outages.claim_surge(node, INTERVAL, at(now)));
         assert_eq!(claimed, [Err(at(2)), Ok(()), Ok(()), Err(at(4))]);
     }

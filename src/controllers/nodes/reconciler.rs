@@ -129,10 +129,14 @@ impl Nodes {
         for pod in pods {
             let verdict = verdict(pod, contact, &settings, not_ready_after, now);
             deadlines.extend(verdict.until);
+            let turn = (verdict.action == Action::Evict).then(|| self.outages.lock().claim_eviction(&name, now));
+            let deferred_until = turn.and_then(Result::err);
+            deadlines.extend(deferred_until);
+
             match verdict.action {
                 Action::Remove => removed.push(Arc::clone(pod)),
-                Action::Evict => evicted.push(pod),
-                Action::Keep => {
+                Action::Evict if deferred_until.is_none() => evicted.push(pod),
+                Action::Evict | Action::Keep => {
                     let mut marks = verdict.marks;
                     if marks.is_displaced && !is_displaced(pod) {
                         let permission = if let Some(until) = braked_until {
