@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::fields::items;
-use super::meta::{self, EXCLUSIVE, EXCLUSIVE_DEFAULT, EXTRA_REPLICA, NOT_READY_AFTER, SUSPECT};
+use super::meta::{self, EXCLUSIVE, EXCLUSIVE_DEFAULT, EXTRA_REPLICA, NOT_READY_AFTER, OFFLINE_START, SUSPECT};
 use super::validate::Causes;
 use super::{Cause, Kind, Object};
 
@@ -263,10 +263,12 @@ pub fn validate(kind: &Kind, old: Option<&Object>, new: &Object) -> Vec<Cause> {
         || (kind.group.is_empty() && kind.kind == "Node")
     {
         check("/metadata/annotations", NOT_READY_AFTER, &misplaced);
+        check("/metadata/annotations", OFFLINE_START, &misplaced);
     }
     if let Some(annotations) = of_pods {
         check(annotations, EXCLUSIVE, &exclusive);
         check(annotations, EXTRA_REPLICA, &boolean);
+        check(annotations, OFFLINE_START, &boolean);
         check(annotations, NOT_READY_AFTER, &|text| duration(text, Duration::ZERO).map(drop));
     }
     causes.into_list()

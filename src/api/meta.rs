@@ -24,6 +24,8 @@ pub const DISPLACED: &str = "phalanx.dev/displaced";
 pub const REPLACES: &str = "phalanx.dev/replaces";
 /// The annotation by which a workload or its pod template allows or forbids extra replicas.
 pub const EXTRA_REPLICA: &str = "phalanx.dev/extra-replica";
+/// The annotation that decides whether a node starts a pod after a reboot without the control plane.
+pub const OFFLINE_START: &str = "phalanx.dev/offline-start";
 /// The annotation by which a pod chooses how soon the silence of its node makes it not Ready.
 pub const NOT_READY_AFTER: &str = "phalanx.dev/not-ready-after";
 /// The condition of a silent node and of its pods. Only reversible actions may depend on it.

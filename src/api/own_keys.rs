@@ -44,6 +44,7 @@ const KEYS: &[Key] = &[
     key("phalanx.dev/simulated", Taint, "Node", UsersAndNode),
     key("phalanx.dev/exclusive", Annotation, "Pod", Users),
     key(meta::NOT_READY_AFTER, Annotation, "Pod", Users),
+    key(meta::OFFLINE_START, Annotation, "Pod", Users),
     key(meta::EXTRA_REPLICA, Annotation, ANY_KIND, Users),
     key("landlock.phalanx.dev/", Annotation, "Pod", Users),
     key("phalanx.dev/user", Annotation, "Pod", Users),

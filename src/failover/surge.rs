@@ -7,8 +7,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{NodeSelectorRequirement, NodeSelectorTerm, Pod, Volume};
+use k8s_openapi::api::core::v1::{NodeSelectorRequirement, NodeSelectorTerm, Pod};
 
+use phalanx_pods::copies::writes_lasting_data;
 use phalanx_pods::failover::{Doubt, REPLACES, is_displaced, is_reachable, replaces};
 use phalanx_pods::{is_ready, node_name};
 
@@ -27,25 +28,6 @@ impl Workload {
     pub fn allows_extra(&self, pod: &Pod) -> bool {
         self.choice.unwrap_or_else(|| !self.forbids_surge && (self.replicas > 1 || !writes_lasting_data(pod)))
     }
-}
-
-/// Whether the pod can write to a volume that outlives it.
-fn writes_lasting_data(pod: &Pod) -> bool {
-    let Some(spec) = &pod.spec else { return false };
-    let is_writable = |volume: &Volume| {
-        spec.containers.iter().chain(spec.init_containers.iter().flatten()).any(|container| {
-            let mut mounts = container.volume_mounts.iter().flatten();
-            mounts.any(|mount| mount.name == volume.name && mount.read_only != Some(true))
-                || container.volume_devices.iter().flatten().any(|device| device.name == volume.name)
-        })
-    };
-    let lasts = |volume: &&Volume| {
-        volume.host_path.is_some()
-            || volume.persistent_volume_claim.as_ref().is_some_and(|claim| claim.read_only != Some(true))
-            || volume.nfs.as_ref().is_some_and(|nfs| nfs.read_only != Some(true))
-            || volume.csi.as_ref().is_some_and(|csi| csi.read_only != Some(true))
-    };
-    spec.volumes.iter().flatten().filter(lasts).any(is_writable)
 }
 
 /// An extra pod that is to be created.

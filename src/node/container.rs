@@ -10,6 +10,7 @@
 //! tracks the container, and the actor carries out its decisions. If an incarnation ends for any reason other than the
 //! container's exit (a panic, agent shutdown), the container keeps running and the next incarnation adopts it. When the
 //! pod must stop, the actor stops the container but stays alive, so that the supervisor does not restart it.
+mod once;
 mod probes;
 mod restarts;
 mod run;
@@ -163,6 +164,9 @@ impl ContainerActor {
                         return stopped();
                     }
                     let spec = slot.container_spec(attempt, manifest).await?;
+                    if !slot.must_stop() && !slot.claim_run(attempt).await {
+                        return Ok(None);
+                    }
                     // That may have taken a long time, and may have changed the pod's address.
                     if !slot.may_start().await {
                         return stopped();
@@ -174,7 +178,7 @@ impl ContainerActor {
                     tokio::select! {
                         started = slot.runtime.start(spec) => {
                             slot.agent.counts.start_container.ended(asked.elapsed(), started.is_ok());
-                            started
+                            started.map(Some)
                         }
                         _ = stop.wait_for(Option::is_some), if slot.base.is_some() && slot.fencing() != Fencing::Off => stopped(),
                     }
@@ -184,7 +188,7 @@ impl ContainerActor {
                     step.fail(error);
                 }
                 drop(step);
-                if let Ok(container) = &outcome
+                if let Ok(Some(container)) = &outcome
                     && let Some(user) = container.user().await
                 {
                     slot.run.lock().runs_as(user);
@@ -194,7 +198,10 @@ impl ContainerActor {
                 }
                 outcome
             },
-            move |actor, outcome, ctx| actor.begun(outcome, ctx),
+            move |actor, outcome, ctx| match outcome.transpose() {
+                Some(outcome) => actor.begun(outcome, ctx),
+                None => actor.lost(ctx),
+            },
         );
     }
 
@@ -270,13 +277,15 @@ impl ContainerActor {
                 Found::Running(container) => actor.runs(container, true, ctx),
                 Found::Ended(started_at, exit) => actor.ended(Some(started_at), exit, ctx),
                 Found::Never => actor.begin(ctx),
-                Found::Lost => {
-                    let exit = ExitStatus::exited(SIGKILL_EXIT_CODE)
-                        .because("ContainerStatusUnknown", "The container could not be located when the agent started");
-                    actor.ended(None, exit, ctx);
-                }
+                Found::Lost => actor.lost(ctx),
             },
         );
+    }
+
+    fn lost(&mut self, ctx: &mut Ctx<Self>) {
+        let exit = ExitStatus::exited(SIGKILL_EXIT_CODE)
+            .because("ContainerStatusUnknown", "The container could not be located when the agent started");
+        self.ended(None, exit, ctx);
     }
 
     fn runs(&mut self, container: Arc<dyn Container>, adopted: bool, ctx: &mut Ctx<Self>) {

@@ -8,6 +8,8 @@
 //!       pods/<uid>.json                                  the assignment: what this node must run, also without a control plane
 //!       pods/<uid>.status.json                           the status last computed
 //!       containers/<uid>/<container>.sources.json        ConfigMaps last seen, for restarts without a control plane; Secrets: see `volumes`
+//!       containers/<uid>/<container>.start.json          the latest start of a container that must not restart
+//!       containers/<uid>/.new-sandbox                    exists while the init containers have yet to run again
 //!       containers/<uid>/<container>/<attempt>/          state of a run, owned by the runtime
 //!       containers/<uid>/.sandbox/                       state of the pod's sandbox, owned by the runtime
 //!       logs/<namespace>_<pod>_<uid>/<container>/<attempt>.log

@@ -10,13 +10,13 @@
 mod docker;
 #[cfg(feature = "containers")]
 mod pull;
+mod renewal;
 
 use std::collections::HashMap;
 use std::error::Error;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use k8s_openapi::api::core::v1::{Container, Pod};
@@ -25,6 +25,7 @@ use tokio::sync::watch;
 
 pub(crate) use self::pull::has_own_images;
 use self::pull::is_latest;
+use self::renewal::Renewal;
 use super::control_plane::EventType;
 use super::devices::{Devices, Edits, Plugged};
 use super::isolation::{self, ImageDefaults, Machine, Place};
@@ -141,12 +142,12 @@ pub(crate) struct Base {
     images: Mutex<HashMap<String, String>>,
     /// The volume's image that a container could not get at its last attempt, by container name.
     missing_volume_images: Mutex<HashMap<String, String>>,
-    /// Whether the sandbox was recreated and the init containers have not run in it.
-    renewed: AtomicBool,
+    renewal: Renewal,
 }
 
 impl Base {
     pub(crate) fn new(agent: Arc<Agent>, pod: Arc<Pod>) -> Arc<Self> {
+        let dir = agent.layout.pod_containers(pod.metadata.uid.as_deref().unwrap_or_default());
         Arc::new(Self {
             agent,
             pod,
@@ -154,7 +155,7 @@ impl Base {
             devices: tokio::sync::Mutex::default(),
             images: Mutex::default(),
             missing_volume_images: Mutex::default(),
-            renewed: AtomicBool::new(false),
+            renewal: Renewal::new(dir.join(".new-sandbox")),
         })
     }
 
@@ -401,7 +402,11 @@ impl Base {
         (spec.tmpfs, spec.nfs) = (volumes.tmpfs(), volumes.nfs());
         spec.address = self.addresses().first().copied();
         let asked = Instant::now();
-        let sandbox = runtime.create_sandbox(spec).await;
+        let sandbox = if self.has_begun() {
+            self.renewal.create_sandbox(runtime, spec).await
+        } else {
+            runtime.create_sandbox(spec).await
+        };
         // An existing sandbox does not count as an operation.
         if sandbox.as_ref().map_or(true, |sandbox| sandbox.created) {
             self.agent.counts.run_sandbox.ended(asked.elapsed(), sandbox.is_ok());
@@ -416,7 +421,6 @@ impl Base {
             }
             error => self.no_sandbox(&error),
         })?;
-        self.renewed.store(sandbox.created && self.has_begun(), Ordering::Relaxed);
         self.has_init()?;
         if let Some(namespace) = sandbox.network_namespace
             && (sandbox.created || known.is_none())
@@ -455,12 +459,12 @@ impl Base {
     }
 
     pub(crate) fn is_renewed(&self) -> bool {
-        self.renewed.load(Ordering::Relaxed)
+        self.renewal.is_due()
     }
 
     /// Records that the pod's containers are restarting for the new sandbox.
     pub(crate) fn renewal_seen(&self) {
-        self.renewed.store(false, Ordering::Relaxed);
+        self.renewal.seen();
     }
 
     async fn prepare_volumes(&self) -> Result<Arc<PodVolumes>, RuntimeError> {

@@ -1,8 +1,8 @@
 //! Receives assignments from the control plane, saves them, and runs a Pod actor for each.
 //!
 //! It never touches a container. At startup it uses only the disk, so that a node without a control plane keeps running
-//! its pods; the first snapshot then shows which to stop. Only exclusive pods wait for that snapshot, unless they are
-//! still running.
+//! its pods; the first snapshot then shows which to stop. Pods of which a second copy could do harm wait for that
+//! snapshot, unless they are still running.
 mod fencing;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -28,6 +28,7 @@ use super::manifests::core::MIRROR;
 use super::pod::{PodActor, Wake, WhichUid};
 use super::status::lost_pod_status;
 use super::{Agent, RETRY_BACKOFF, manifests, resize};
+use phalanx_pods::copies::starts_offline;
 use phalanx_pods::failover::awaits_report;
 pub use phalanx_pods::is_exclusive;
 use phalanx_pods::{has_ended, must_run_once};
@@ -111,6 +112,8 @@ pub struct SyncActor {
     is_synced: bool,
     /// The uids of fenced pods that have stopped.
     parked: HashSet<String>,
+    /// The UIDs of the pods that may have no actor, because they wait for the first snapshot.
+    unconfirmed: HashSet<String>,
     renewals: Renewals,
     resync: Arc<Resync>,
     /// The timer for retrying deferred resizes.
@@ -146,6 +149,7 @@ impl SyncActor {
             is_stale: false,
             is_synced: false,
             parked: HashSet::new(),
+            unconfirmed: HashSet::new(),
             renewals: Renewals::default(),
             resync: Arc::default(),
             resizes: None,
@@ -231,7 +235,7 @@ impl SyncActor {
             }
             if known.is_fenced() {
                 self.resume(known, ctx);
-            } else if must_run_once(&known.pod) && known.stop.is_none() {
+            } else if self.may_lack_actor(&known) && known.stop.is_none() {
                 // The pod may have been waiting for its lease or for this session.
                 self.launch(&known, ctx);
             }
@@ -392,9 +396,13 @@ impl SyncActor {
     /// else would stop its leftover containers or free its name.
     fn ensure_cleanup(&mut self, assignment: &Assignment, ctx: &mut Ctx<Self>) {
         self.wake(assignment, ctx);
-        if must_run_once(&assignment.pod) {
+        if self.may_lack_actor(assignment) {
             self.launch(assignment, ctx);
         }
+    }
+
+    fn may_lack_actor(&self, assignment: &Assignment) -> bool {
+        must_run_once(&assignment.pod) || self.unconfirmed.contains(assignment.uid())
     }
 
     /// Reports termination for a deleted pod that this node never ran or no longer knows, so that its object can be
@@ -458,8 +466,14 @@ impl SyncActor {
         }
         // The pod may have been replaced after this machine was proven dead. A kubelet also starts nothing without the
         // API.
-        let may_be_replaced =
-            starts && !self.is_synced && must_run_once(&assignment.pod) && !is_exclusive(&assignment.pod);
+        let is_safe = assignment.manifest.is_some() || is_exclusive(&assignment.pod) || starts_offline(&assignment.pod);
+        let may_be_replaced = starts && !self.is_synced && !is_safe;
+        if may_be_replaced {
+            self.unconfirmed.insert(assignment.uid().to_owned());
+        } else {
+            self.unconfirmed.remove(assignment.uid());
+        }
+
         let (agent, system, path) = (self.agent.clone(), ctx.system(), Self::pods_path(ctx));
         let assignment = assignment.clone();
         ctx.spawn(async move {

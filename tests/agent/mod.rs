@@ -5,6 +5,7 @@ mod ends;
 mod exclusive;
 mod lives;
 mod manifests;
+mod power_loss;
 mod resize;
 mod returns;
 mod short;

@@ -17,9 +17,11 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference, Time};
 use phalanx_actors::Backoff;
 
+use crate::deployment::template::{DESIRED_REPLICAS, MAX_REPLICAS, replicas_annotation};
 use crate::ownership::{Claim, Labels, claim};
 use crate::pods;
 use crate::pods::failover::{DISPLACED, REPLACES, one_each};
+use phalanx_api::meta::OFFLINE_START;
 use phalanx_failover::surge::{self, Extra, Slot};
 
 /// The maximum number of pods that one pass creates or deletes for a ReplicaSet, as in Kubernetes.
@@ -136,6 +138,13 @@ pub fn new_pod(set: &ReplicaSet, owner: OwnerReference) -> Pod {
     if let Some(annotations) = &mut meta.annotations {
         annotations.retain(|key, _| key != DISPLACED && key != REPLACES);
     }
+
+    // A node cannot see that the Deployment allows no second copy, as with the strategy `Recreate`.
+    let [desired, most] = [DESIRED_REPLICAS, MAX_REPLICAS].map(|key| replicas_annotation(&set.metadata, key));
+    if desired.is_some() && desired == most {
+        meta.annotations.get_or_insert_default().entry(OFFLINE_START.to_owned()).or_insert_with(|| "false".to_owned());
+    }
+
     Pod {
         metadata: ObjectMeta {
             generate_name: Some(format!("{}-", set.metadata.name.as_deref().unwrap_or_default())),

@@ -55,6 +55,9 @@ async fn open(cluster: &Cluster, node: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_returning_node_keeps_its_pods_and_only_plain_replicas_had_replacements() {
     let (cluster, originals) = workloads().await;
+    let offline = originals.iter().filter(|pod| pods::copies::starts_offline(pod));
+    assert!(offline.map(|pod| &pod.metadata.name.as_ref().unwrap()[..3]).eq(["bar", "web", "web"]));
+
     let all = originals.iter().cloned().map(Arc::new).collect();
     assert_eq!(nodes::node_lost(&cluster.registry, "node-0", all).await.unwrap().evicted, 0);
     let is_surged =

@@ -5,14 +5,17 @@
 //! ..data ──> ..2026_12_17_…      changed by one rename
 //! ..2026_12_17_…/conf            written before that, never after
 //! ```
-//! The layout is the kubelet's, which programs that watch `..data` rely on. Nothing is fsynced: after a power failure
-//! the volume is rewritten before its pod starts. This module must be the volume's only writer. The one exception is an
-//! empty directory for a `subPath` mount that the volume does not contain yet.
+//! The layout is the kubelet's, which programs that watch `..data` rely on. Nothing is fsynced. Instead, the
+//! directory's name ends with a checksum, and a volume that a power failure has damaged counts as unwritten. This module
+//! must be the volume's only writer. The one exception is an empty directory for a `subPath` mount that the volume does
+//! not contain yet.
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, OpenOptions, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
+
+use ring::digest::{Context, SHA256};
 
 use super::tree;
 
@@ -50,8 +53,9 @@ pub fn write(volume: &Path, files: &Files, group: Option<u32>) -> io::Result<boo
         return Ok(false);
     }
     let stamp = jiff::Timestamp::now().strftime("..%Y_%m_%d_%H_%M_%S.").to_string();
+    let sum = files.iter().fold(0, |sum, (path, file)| sum ^ checksum(Path::new(path), &file.data));
     // Removed again if anything fails.
-    let next = tempfile::Builder::new().prefix(&stamp).tempdir_in(volume)?;
+    let next = tempfile::Builder::new().prefix(&stamp).suffix(&format!("-{sum}")).tempdir_in(volume)?;
     let mut directories = BTreeSet::new();
     directories.insert(next.path().to_owned());
     for (path, file) in files {
@@ -114,9 +118,43 @@ pub fn make_mount_points(volume: &Path, points: &[PathBuf]) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether a volume has been written completely at least once.
+/// Whether a volume has never been written.
+pub fn is_new(volume: &Path) -> bool {
+    !volume.join(DATA).is_dir()
+}
+
+/// Whether a volume has the complete content of its last update.
 pub fn is_written(volume: &Path) -> bool {
-    volume.join(DATA).is_dir()
+    let Ok(current) = fs::read_link(volume.join(DATA)) else { return false };
+    match current.to_str().and_then(|name| name.rsplit_once('-')) {
+        Some((_, expected)) => checksum_below(volume, Path::new("")).is_ok_and(|sum| sum.to_string() == expected),
+        // Versions before 0.1.8 wrote no checksum.
+        None => !is_new(volume),
+    }
+}
+
+/// Reads the files as containers do, through the links at the top.
+fn checksum_below(volume: &Path, directory: &Path) -> io::Result<u64> {
+    let mut sum = 0;
+    for entry in fs::read_dir(volume.join(DATA).join(directory))? {
+        let entry = entry?;
+        let path = directory.join(entry.file_name());
+        let kind = entry.file_type()?;
+        if kind.is_dir() {
+            sum ^= checksum_below(volume, &path)?;
+        } else if kind.is_file() {
+            sum ^= checksum(&path, &fs::read(volume.join(&path))?);
+        }
+    }
+    Ok(sum)
+}
+
+fn checksum(path: &Path, data: &[u8]) -> u64 {
+    let mut hash = Context::new(&SHA256);
+    hash.update(path.as_os_str().as_encoded_bytes());
+    hash.update(&[0]);
+    hash.update(data);
+    hash.finish().as_ref().first_chunk().copied().map_or(0, u64::from_be_bytes)
 }
 
 fn file_mode(file: &File, group: Option<u32>) -> u32 {
@@ -307,5 +345,25 @@ mod tests {
         assert!(write(dir.path(), &many, None).unwrap());
         assert!(!write(dir.path(), &many, None).unwrap());
         assert_eq!(fs::read_to_string(dir.path().join("key-1999")).unwrap(), "1999");
+    }
+
+    #[test]
+    fn a_volume_that_lost_data_in_a_power_failure_is_unwritten_until_its_next_update() {
+        let volume = tempfile::tempdir().unwrap();
+        let at = volume.path();
+        let file = File { data: b"login=required".to_vec(), mode: 0o644, uid: None };
+        let files = Files::from([("a".to_owned(), file.clone()), ("b/c".to_owned(), file)]);
+        let damages: [fn(&Path) -> io::Result<()>; 4] = [
+            |at| fs::write(at.join("a"), ""),
+            |at| fs::write(at.join("b/c"), [0; 14]),
+            |at| fs::remove_file(at.join("b/c")),
+            |at| fs::remove_file(at.join("b")),
+        ];
+
+        for damage in damages {
+            assert!(write(at, &files, None).unwrap() && is_written(at));
+            damage(at).unwrap();
+            assert!(!is_written(at));
+        }
     }
 }

@@ -547,7 +547,7 @@ impl Places {
             }
             Asked::Later(_) => {
                 let path = self.secret_home(uid_of(pod))?.join(&volume.name);
-                if !atomic::is_written(&path) {
+                if atomic::is_new(&path) {
                     directory(&path, atomic::DIRECTORY_MODE, None).map_err(Cause::io(&path))?;
                     atomic::write(&path, &atomic::Files::new(), fs_group(pod)).map_err(Cause::io(&path))?;
                 }
