@@ -160,7 +160,7 @@ fn endpoint(namespace: &str, of: &Value, port: u16) -> Option<Endpoint> {
 }
 
 /// Whether an object may point to this address, which excludes the local machine and link-local addresses.
-fn is_remote(address: IpAddr) -> bool {
+pub fn is_remote(address: IpAddr) -> bool {
     let address = address.to_canonical();
     let is_of_link = match address {
         IpAddr::V4(address) => address.is_link_local(),

@@ -123,6 +123,7 @@ pub use aggregation::reader::MetricsReader;
 pub use audit::{Audit, AuditError};
 pub use callout::Callout;
 pub use certificates::Certificates;
+pub use endpoints::is_remote;
 pub use identity::Identity;
 pub use images::ImageRequest;
 pub use kubelets::Kubelets;

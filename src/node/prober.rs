@@ -3,6 +3,7 @@
 //! Classifies the response like the kubelet's `pkg/probe`. It is stateless; `probe` makes the decisions. It also runs
 //! lifecycle hooks, which use the same actions but succeed as soon as the call was made.
 mod http;
+pub(crate) mod remote;
 
 use std::error::Error;
 use std::net::IpAddr;
@@ -144,18 +145,21 @@ impl ProbeAction {
 
     async fn probe_once(&self, container: &Arc<dyn Container>, timeout: Duration, pods: &PodReach) -> Found {
         let dialer = Dialer::new(pods);
-        match self.attempt(container, timeout, &dialer).await {
+        match self.attempt(Some(container), timeout, &dialer).await {
             Found::Failure(why) if dialer.exhausted.into_inner() => Found::Unknown(why),
             found => found,
         }
     }
 
-    async fn attempt(&self, container: &Arc<dyn Container>, timeout: Duration, dialer: &Dialer<'_>) -> Found {
+    async fn attempt(&self, container: Option<&Arc<dyn Container>>, timeout: Duration, dialer: &Dialer<'_>) -> Found {
         match self {
-            Self::Exec { command } => match exec(container, command, timeout).await {
-                Ok(result) => classify_exit(&result),
-                Err(found) => found,
-            },
+            Self::Exec { command } => {
+                let Some(container) = container else { return Found::Unknown("the container is elsewhere".to_owned()) };
+                match exec(container, command, timeout).await {
+                    Ok(result) => classify_exit(&result),
+                    Err(found) => found,
+                }
+            }
             Self::Http { .. } => {
                 let answered = AtomicBool::new(false);
                 match self.get(false, timeout, dialer, &answered).await {

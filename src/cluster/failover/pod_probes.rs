@@ -1,4 +1,4 @@
-//! Checks whether the pods of an overdue node still accept connections: a silent agent is not a dead machine.
+//! Checks whether the pods of an overdue node still serve: a silent agent is not a dead machine.
 //!
 //! Probing starts when a heartbeat is late, so the result is known when the node's timeout expires. Nothing waits for a
 //! probe: a pod without an answer loses its traffic as soon as its node is suspect.
@@ -19,6 +19,7 @@ use phalanx_controllers::watches::Watches;
 use phalanx_failover::endpoint::LeaseEndpoint;
 use phalanx_failover::taints::{is_not_ready, is_silent, reports_early};
 use phalanx_network::catalog::endpoints;
+use phalanx_node::passes_readiness_probes;
 use phalanx_objects::{InformerEvent, object_key};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
@@ -32,6 +33,8 @@ const IDLE_POLL: Duration = Duration::from_secs(1);
 /// The pauses between two probes of a pod. They start short, because pods often die just after their agent.
 const PAUSES: Backoff = Backoff::doubling(Duration::from_millis(100), Duration::from_secs(1));
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Replaces a probe's own timeout, during which a pod that has just died keeps its traffic.
+const READINESS_TIMEOUT: Duration = Duration::from_secs(1);
 /// These two bound the open sockets. Further nodes and pods count as not answering.
 const NODES_MAX: usize = 16;
 const PODS_MAX: usize = 128;
@@ -125,8 +128,8 @@ fn nodes_of(slice: Option<&EndpointSlice>) -> HashSet<&str> {
     slice.into_iter().flat_map(endpoints).filter_map(|endpoint| endpoint.node_name.as_deref()).collect()
 }
 
-/// One address for each pod of a node, by UID.
-type Targets = BTreeMap<String, SocketAddr>;
+/// The pods of a node by UID, each with one of its addresses.
+type Targets = BTreeMap<String, (Arc<Pod>, SocketAddr)>;
 
 /// Finds the pods of a node that are behind a TCP port of these slices.
 fn targets(watches: &Watches, node: &str, slices: Vec<Arc<str>>) -> Targets {
@@ -144,7 +147,9 @@ fn targets(watches: &Watches, node: &str, slices: Vec<Arc<str>>) -> Targets {
             let name = endpoint.target_ref.as_ref().and_then(|target| target.name.as_deref()).unwrap_or_default();
             // Users can write slices, so the address comes from the pod.
             let Some(pod) = watches.pods.informer().get(&format!("{namespace}/{name}")) else { continue };
-            targets.extend(pod.metadata.uid.clone().zip(address(&pod, node).map(|ip| SocketAddr::new(ip, port))));
+            targets.extend(
+                pod.metadata.uid.clone().zip(address(&pod, node).map(|ip| (pod.clone(), SocketAddr::new(ip, port)))),
+            );
         }
     }
     targets
@@ -155,7 +160,8 @@ fn address(pod: &Pod, node: &str) -> Option<IpAddr> {
     // A task runs inside its agent, and the kernel accepts connections for a frozen process.
     let is_task = pod.spec.as_ref()?.runtime_class_name.as_deref() == Some(tasks::RUNTIME);
     let ip: IpAddr = pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()?;
-    (is_ready(pod) && node_name(pod) == Some(node) && !is_task && !ip.is_loopback()).then_some(ip)
+    // A node reports the address, and must not direct the leader's requests to services that trust this machine.
+    (is_ready(pod) && node_name(pod) == Some(node) && !is_task && phalanx_gateway::is_remote(ip)).then_some(ip)
 }
 
 /// The probes of one node. Their results are forgotten when they end.
@@ -166,13 +172,15 @@ struct Probes {
 
 impl Probes {
     async fn run(self, pods: Targets) {
-        join_all(pods.iter().map(|(uid, address)| self.probe(uid, *address))).await;
+        join_all(pods.iter().map(|(uid, (pod, address))| self.probe(uid, pod, *address))).await;
         std::future::pending().await
     }
 
-    async fn probe(&self, uid: &str, address: SocketAddr) {
+    async fn probe(&self, uid: &str, pod: &Pod, address: SocketAddr) {
         for round in 0.. {
-            let answers = matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_)));
+            let accepts = matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_)));
+            // The kernel of a hung machine accepts connections too.
+            let answers = accepts && passes_readiness_probes(pod, address.ip(), READINESS_TIMEOUT).await;
             self.answers.set(&self.node, uid, answers);
             sleep(PAUSES.delay(round, 0.0)).await;
         }
