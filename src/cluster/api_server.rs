@@ -515,6 +515,12 @@ impl NodeAccess for View {
         streams::open(&self.transport, node, &way).await
     }
 
+    fn has_pod_network(&self) -> bool {
+        let members = self.roster.members();
+        let runs_pods = members.borrow().iter().any(|member| member.agent && *member.name == **self.transport.node());
+        runs_pods && !phalanx_sys::is_rootless()
+    }
+
     async fn usage(&self, node: &str) -> Result<NodeUsage, Status> {
         self.measured(node, &UsageRequest).await
     }

@@ -10,8 +10,11 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use futures::FutureExt;
+use futures::future::FusedFuture;
 use serde_json::Value;
 use tokio::net::{TcpStream, lookup_host};
+use tokio::time::timeout;
 
 use super::{Destination, NodeAccess, Streams, Way};
 use phalanx_api::service::SERVICE_NAME;
@@ -22,6 +25,10 @@ use phalanx_objects::{ListOptions, Registry};
 const TRIES_MAX: usize = 3;
 /// Connect timeout for one address.
 const DIAL_DEADLINE: Duration = Duration::from_secs(5);
+/// How long a pod's node may take, before the pod is also dialed directly.
+const NODE_HEAD_START: Duration = Duration::from_millis(200);
+/// Connect timeout for that attempt.
+const DIRECT_DEADLINE: Duration = Duration::from_secs(1);
 
 /// An endpoint, as the Service and its slices describe it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -241,11 +248,7 @@ pub async fn connect(access: &dyn NodeAccess, places: Vec<Place>) -> Result<Stre
     let mut failed = String::new();
     for place in places {
         let connected = match place {
-            Place::Pod(target) => {
-                let pod = target.way.pod.clone();
-                let opened = access.open(&target.node, target.way).await;
-                opened.map_err(|status| format!("dial pod {pod}: {}", status.message))
-            }
+            Place::Pod(target) => dial_pod(access, target).await,
             Place::Address(address, port) => dial_remote(&address.to_string(), port).await,
             Place::Name(name, port) => dial_remote(&name, port).await,
         };
@@ -257,6 +260,31 @@ pub async fn connect(access: &dyn NodeAccess, places: Vec<Place>) -> Result<Stre
     Err(failed)
 }
 
+/// Connects to a pod through its node, or else directly: a pod keeps serving while its node's process is down.
+async fn dial_pod(access: &dyn NodeAccess, target: Target) -> Result<Streams, String> {
+    let pod = target.way.pod.clone();
+    let describe = |status: Status| format!("dial pod {pod}: {}", status.message);
+    let mut through_node = access.open(&target.node, target.way);
+    let direct = async {
+        let address: SocketAddr = target.address.parse().ok().filter(|_| access.has_pod_network())?;
+        timeout(DIRECT_DEADLINE, dial_remote(&address.ip().to_string(), address.port())).await.ok()?.ok()
+    };
+
+    let mut direct = std::pin::pin!(direct.fuse());
+    let opened = match timeout(NODE_HEAD_START, &mut through_node).await {
+        Ok(opened) => opened,
+        Err(_) => tokio::select! {
+            opened = through_node => opened,
+            Some(streams) = &mut direct => Ok(streams),
+        },
+    };
+
+    match opened {
+        Err(status) if !direct.is_terminated() => direct.await.ok_or_else(|| describe(status)),
+        opened => opened.map_err(describe),
+    }
+}
+
 /// Connects to a host that an object names, unless it resolves to a forbidden address.
 async fn dial_remote(host: &str, port: u16) -> Result<Streams, String> {
     let found = lookup_host((host, port)).await.map_err(|error| format!("dial tcp: lookup {host}: {error}"))?;
@@ -264,7 +292,7 @@ async fn dial_remote(host: &str, port: u16) -> Result<Streams, String> {
     if found.is_empty() {
         return Err(format!("dial tcp {host}:{port}: a Service may not point to this machine"));
     }
-    let connected = tokio::time::timeout(DIAL_DEADLINE, TcpStream::connect(&found[..])).await;
+    let connected = timeout(DIAL_DEADLINE, TcpStream::connect(&found[..])).await;
     connection(host, port, connected.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into())))
 }
 

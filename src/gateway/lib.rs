@@ -187,6 +187,11 @@ pub trait NodeAccess: Send + Sync + 'static {
     /// `runtime::attach`, the last of which is a [`Status`], even if the command could not be started.
     async fn open(&self, node: &str, way: Way) -> Result<Streams, Status>;
 
+    /// Whether this server can also connect to pods without their nodes.
+    fn has_pod_network(&self) -> bool {
+        false
+    }
+
     /// The resource usage of a node and its containers. Returns within a bounded time.
     async fn usage(&self, node: &str) -> Result<NodeUsage, Status>;
 
