@@ -7,7 +7,9 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::fields::items;
-use super::meta::{self, EXCLUSIVE, EXCLUSIVE_DEFAULT, EXTRA_REPLICA, NOT_READY_AFTER, OFFLINE_START, SUSPECT};
+use super::meta::{
+    self, EXCLUSIVE, EXCLUSIVE_DEFAULT, EXTRA_REPLICA, NOT_READY_AFTER, OFFLINE_START, RESET_AFTER, SUSPECT,
+};
 use super::validate::Causes;
 use super::{Cause, Kind, Object};
 
@@ -26,6 +28,9 @@ pub const NOT_READY_AFTER_DEFAULT: Duration = Duration::from_secs(50);
 
 /// The default of the setting `heartbeatsPerSecond`. At that rate, agents rest in a cluster of more than 150 nodes.
 pub const HEARTBEATS_PER_SECOND_DEFAULT: u32 = 500;
+
+/// The default of the annotation [`RESET_AFTER`].
+pub const RESET_AFTER_DEFAULT: Duration = Duration::from_secs(3);
 
 /// The settings that a node can override, each with the annotation of the Node that does so.
 const NODE_ANNOTATIONS: [(&str, &str); 4] = [
@@ -178,6 +183,11 @@ pub fn not_ready_after(text: &str) -> Option<Duration> {
     duration(text, Duration::ZERO).ok()
 }
 
+/// Parses the annotation [`RESET_AFTER`]. Returns `None` for `never`, and for an invalid value.
+pub fn reset_after(text: &str) -> Option<Duration> {
+    duration(text, Duration::ZERO).ok()
+}
+
 /// Parses the setting `heartbeatsPerSecond`.
 pub fn heartbeats_per_second(text: &str) -> Option<u32> {
     text.trim().parse().ok().filter(|per_second| *per_second > 0)
@@ -250,6 +260,10 @@ pub fn validate(kind: &Kind, old: Option<&Object>, new: &Object) -> Vec<Cause> {
                 check("/metadata/annotations", name, &|text| Settings::default().set(key, text));
             }
         }
+        ("", "Service") => check("/metadata/annotations", RESET_AFTER, &|text| match text.trim() {
+            "never" => Ok(()),
+            _ => duration(text, Duration::ZERO).map(drop).map_err(|why| format!(r#"{why}, or "never""#)),
+        }),
         ("", "Pod") => of_pods = Some("/metadata/annotations"),
         ("batch", "CronJob") => of_pods = Some("/spec/jobTemplate/spec/template/metadata/annotations"),
         ("apps" | "batch", _) | ("", "ReplicationController") => {

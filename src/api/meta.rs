@@ -26,6 +26,10 @@ pub const REPLACES: &str = "phalanx.dev/replaces";
 pub const EXTRA_REPLICA: &str = "phalanx.dev/extra-replica";
 /// The annotation that decides whether a node starts a pod after a reboot without the control plane.
 pub const OFFLINE_START: &str = "phalanx.dev/offline-start";
+/// The annotation of a Service with the time after which connections to its silent replicas end, or `never`.
+pub const RESET_AFTER: &str = "phalanx.dev/reset-connections-after";
+/// The annotation of an EndpointSlice with the addresses of those replicas, separated by commas.
+pub const SILENT_REPLICAS: &str = "phalanx.dev/silent-replicas";
 /// The annotation by which a pod chooses how soon the silence of its node makes it not Ready.
 pub const NOT_READY_AFTER: &str = "phalanx.dev/not-ready-after";
 /// The condition of a silent node and of its pods. Only reversible actions may depend on it.

@@ -45,6 +45,8 @@ const KEYS: &[Key] = &[
     key("phalanx.dev/exclusive", Annotation, "Pod", Users),
     key(meta::NOT_READY_AFTER, Annotation, "Pod", Users),
     key(meta::OFFLINE_START, Annotation, "Pod", Users),
+    key(meta::RESET_AFTER, Annotation, "Service", Users),
+    key(meta::SILENT_REPLICAS, Annotation, "EndpointSlice", Cluster),
     key(meta::EXTRA_REPLICA, Annotation, ANY_KIND, Users),
     key("landlock.phalanx.dev/", Annotation, "Pod", Users),
     key("phalanx.dev/user", Annotation, "Pod", Users),

@@ -9,8 +9,8 @@
 //! A [`witness`] consists of fewer parts. This module never prints or exits; it returns errors. It is used by the commands `server` and `agent`,
 //! and by embedded clusters.
 pub(crate) mod agent;
-mod api_connections;
 pub(crate) mod clones;
+mod connections;
 pub mod containers;
 mod contexts;
 #[cfg(feature = "containers")]

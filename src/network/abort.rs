@@ -2,7 +2,7 @@
 //! that only waits for data. Needs a kernel with `CONFIG_INET_DIAG_DESTROY`.
 //!
 //! The message formats are those of `sock_diag(7)`.
-use std::net::{SocketAddr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use nix::errno::Errno;
@@ -13,6 +13,7 @@ use crate::nft::{ACKNOWLEDGE, Attributes, Connection, Message, NftError, Socket,
 /// The IP protocol number of TCP.
 pub const TCP: u8 = 6;
 const IPV4: u8 = 2;
+const IPV6: u8 = 10;
 const ESTABLISHED: u8 = 1;
 const FIND: u16 = 20;
 const DESTROY: u16 = 21;
@@ -29,16 +30,15 @@ pub struct Activity {
     pub since_received: Duration,
 }
 
-/// Aborts those of the IPv4 `connections` whose client is in the calling thread's network namespace and `is_due`.
+/// Aborts those of the `connections` whose client is in the calling thread's network namespace and `is_due`.
 /// Returns their number.
 ///
 /// # Errors
 /// The kernel does not support this, or the process lacks `CAP_NET_ADMIN`.
-pub fn abort(connections: &[Connection], is_due: impl Fn(Activity) -> bool) -> Result<usize, NftError> {
+pub fn abort(connections: &[Connection], mut is_due: impl FnMut(Activity) -> bool) -> Result<usize, NftError> {
     let mut socket = Socket::to(SockProtocol::NetlinkSockDiag)?;
     let mut aborted = 0;
-    for connection in connections {
-        let (SocketAddr::V4(from), SocketAddr::V4(to)) = (connection.from, connection.to) else { continue };
+    for &Connection { from, to, .. } in connections {
         let mut ask = |kind, cookie| {
             let body = |writer: &mut Writer| writer.0.extend(request(from, to, cookie));
             let read = |message: &Message<'_>, into: &mut Vec<_>| into.extend(established(message.body));
@@ -60,17 +60,20 @@ pub fn abort(connections: &[Connection], is_due: impl Fn(Activity) -> bool) -> R
 }
 
 /// Encodes `inet_diag_req_v2`.
-fn request(from: SocketAddrV4, to: SocketAddrV4, cookie: [u8; 8]) -> Vec<u8> {
+fn request(from: SocketAddr, to: SocketAddr, cookie: [u8; 8]) -> Vec<u8> {
     let all_states = [0xff; 4];
     let any_interface = [0; 4];
+    let family = if to.is_ipv4() { IPV4 } else { IPV6 };
 
-    let mut bytes = vec![IPV4, TCP, 1 << (INFO - 1), 0];
+    let mut bytes = vec![family, TCP, 1 << (INFO - 1), 0];
     bytes.extend(all_states);
     bytes.extend(from.port().to_be_bytes());
     bytes.extend(to.port().to_be_bytes());
     for end in [from, to] {
-        bytes.extend(end.ip().octets());
-        bytes.extend([0; 12]);
+        match end.ip() {
+            IpAddr::V4(ip) => bytes.extend(ip.octets().into_iter().chain([0; 12])),
+            IpAddr::V6(ip) => bytes.extend(ip.octets()),
+        }
     }
     bytes.extend(any_interface);
     bytes.extend(cookie);

@@ -51,6 +51,7 @@ pub mod proxy;
 mod service;
 pub mod service_links;
 pub mod services;
+pub mod silent;
 mod sockets;
 mod table;
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass, NetworkPolicy};
+use phalanx_api::meta::{self, SILENT_REPLICAS};
 use phalanx_api::typed_of;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -109,6 +110,9 @@ impl Followed {
             if let Some(Value::Object(target)) = endpoint.get_mut("targetRef") {
                 target.retain(|field, _| field == "uid");
             }
+        }
+        if let Some(list) = meta::annotation(object, SILENT_REPLICAS).filter(|_| self.kind == "EndpointSlice") {
+            reduced["metadata"]["annotations"][SILENT_REPLICAS] = list.into();
         }
         if let Some(Value::Object(spec)) = reduced.get_mut("spec").filter(|_| self.kind == "Node") {
             omit_unused_taints(spec);

@@ -674,7 +674,9 @@ impl Agent {
         self.addresses.own(known)
     }
 
-    pub(crate) fn pod_ips(&self, uid: &str) -> Vec<IpAddr> {
+    /// The addresses in a pod's status.
+    #[doc(hidden)]
+    pub fn pod_ips(&self, uid: &str) -> Vec<IpAddr> {
         self.addresses.of(uid)
     }
 

@@ -4,7 +4,7 @@ use crate::hosts::world::World;
 use crate::hosts::{client, ready};
 
 /// Runs a script in the pod `client`.
-fn in_pod(world: &World, script: &str) -> String {
+pub(super) fn in_pod(world: &World, script: &str) -> String {
     let pod = "nsenter --net --target $(pgrep -f '^sleep 7001')";
     world.machines[0].must(&format!("cd {}; {pod} bash -c '{script}'", world.dir().display()))
 }
@@ -28,7 +28,7 @@ fn request(world: &World, name: &str) {
     in_pod(world, &format!("printf \"GET /version HTTP/1.1\\r\\nHost: kubernetes\\r\\n\\r\\n\" >> {name}"));
 }
 
-fn output(world: &World, name: &str) -> String {
+pub(super) fn output(world: &World, name: &str) -> String {
     std::fs::read_to_string(world.dir().join(format!("{name}.out"))).unwrap_or_default()
 }
 
@@ -36,7 +36,7 @@ fn responses(world: &World, name: &str) -> usize {
     output(world, name).matches("HTTP/1.1 ").count()
 }
 
-fn has_ended(world: &World, name: &str) -> bool {
+pub(super) fn has_ended(world: &World, name: &str) -> bool {
     output(world, name).contains("ENDED")
 }
 

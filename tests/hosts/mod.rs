@@ -27,6 +27,7 @@ mod networks;
 mod outages;
 mod plugins;
 mod postgres;
+mod power_loss;
 mod process_runtime;
 mod protections;
 mod public_address;

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::containers::Refusal;
 use super::tree::{retrying, subtree, task};
-use super::{Shared, api_connections, pod_paths};
+use super::{Shared, connections, pod_paths};
 
 /// How often to check whether the resolver has restarted on another port, or has been replaced.
 const RESOLVER_POLL: Duration = Duration::from_millis(500);
@@ -58,8 +58,8 @@ pub(super) fn child(member: &Shared, agent: &Arc<Agent>, filter: Option<ServiceF
         children
             .push(task("host-ports", (network, Arc::new(proxy)), |(network, proxy)| network.proxy_host_ports(proxy)));
     } else {
-        children.push(task("api-connections", network.clone(), |network| {
-            api_connections::run(network.member.clone(), network.agent.clone())
+        children.push(task("connections", network.clone(), |network| {
+            connections::run(network.member.clone(), network.agent.clone(), network.isolated.network.cluster)
         }));
         children.push(task("routes", network.clone(), PodNetwork::route));
         children.push(task("load-balancer", network, PodNetwork::hold_addresses));

@@ -16,8 +16,10 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::topology::{self, Zones};
 use crate::ownership::{Labels, controller_of, controller_reference};
+use crate::pods::copies::is_interchangeable;
 use crate::pods::failover::{Doubt, is_reachable, replaces};
 use crate::pods::{is_finished, is_ready, is_terminating, node_name};
+use phalanx_api::meta::SILENT_REPLICAS;
 use phalanx_api::service::Family;
 pub use phalanx_api::service::SERVICE_NAME;
 
@@ -100,7 +102,7 @@ pub fn shown(pod: &Pod) -> impl PartialEq + use<> {
         (pod.metadata.uid.clone(), pod.metadata.labels.clone()),
         [Family::IPv4, Family::IPv6].map(|family| address(pod, family).map(str::to_owned)),
         node_name(pod).map(str::to_owned),
-        (is_reachable(pod), is_suspect(pod), is_terminating(pod), is_finished(pod)),
+        (is_reachable(pod), Doubt::of(pod), is_terminating(pod), is_finished(pod)),
         spec.map(|spec| (spec.hostname.clone(), spec.subdomain.clone())),
     )
 }
@@ -291,6 +293,7 @@ fn plan_family(
     let serving = pods.iter().filter(|pod| is_reachable(pod) && !is_terminating(pod) && !is_finished(pod));
     let serving: HashSet<&str> = serving.map(|pod| pod.metadata.name.as_deref().unwrap_or_default()).collect();
     let has_ready = !serving.is_empty();
+    let mut silent = HashSet::new();
     for pod in pods.iter().filter(|pod| !is_finished(pod)) {
         let Some(address) = address(pod, family) else { continue };
         let ports = ports_of(service, pod);
@@ -299,6 +302,9 @@ fn plan_family(
         // An extra replica gets no new traffic while its original serves, so that nothing is lost with it.
         if replaces(pod).is_some_and(|original| serving.contains(original)) {
             endpoint.conditions.get_or_insert_default().ready = Some(false);
+        }
+        if has_ready && Doubt::of(pod).is_some() && is_withdrawn(&endpoint) && is_interchangeable(pod) {
+            silent.insert(address);
         }
         endpoint.hints = hints(service, &endpoint).filter(|_| !is_auto);
         groups.entry(ports).or_default().insert(uid, endpoint);
@@ -312,7 +318,25 @@ fn plan_family(
     for (ports, endpoints) in groups {
         place(ports, endpoints.into_values().collect(), &mut drafts);
     }
-    finish(service, family, drafts)
+    finish(service, family, drafts, &silent)
+}
+
+fn is_withdrawn(endpoint: &Endpoint) -> bool {
+    endpoint.conditions.as_ref().is_some_and(|of| of.ready == Some(false) && of.serving == Some(false))
+}
+
+/// A slice's annotations, with those of its addresses that are `silent`. Nodes may end their connections to these.
+fn annotations(draft: &Draft, silent: &HashSet<&str>) -> Option<BTreeMap<String, String>> {
+    let addresses = draft.endpoints.iter().flat_map(|endpoint| &endpoint.addresses).map(String::as_str);
+    let listed: Vec<&str> = addresses.filter(|address| silent.contains(address)).collect();
+
+    let mut annotations = draft.old.as_ref().and_then(|old| old.metadata.annotations.clone());
+    if listed.is_empty() {
+        annotations.take_if(|all| all.remove(SILENT_REPLICAS).is_some() && all.is_empty());
+    } else {
+        annotations.get_or_insert_default().insert(SILENT_REPLICAS.to_owned(), listed.join(","));
+    }
+    annotations
 }
 
 /// The part of a slice that is still wanted.
@@ -355,7 +379,7 @@ fn place(ports: Ports, mut new: Vec<Endpoint>, drafts: &mut Vec<Draft>) {
     }
 }
 
-fn finish(service: &Service, family: Family, mut drafts: Vec<Draft>) -> Plan {
+fn finish(service: &Service, family: Family, mut drafts: Vec<Draft>, silent: &HashSet<&str>) -> Plan {
     let labels = labels(service);
     let mut plan = Plan::default();
     // Keep one slice, so that clients can see that the Service has no endpoints.
@@ -370,11 +394,17 @@ fn finish(service: &Service, family: Family, mut drafts: Vec<Draft>) -> Plan {
         plan.delete.extend(empty.into_iter().filter_map(|draft| draft.old));
     }
     for draft in drafts {
+        let annotations = annotations(&draft, silent);
         let (ports, endpoints) = (Some(slice_ports(&draft.ports)), Some(draft.endpoints));
         match draft.old {
-            Some(old) if draft.changed || old.metadata.labels.as_ref() != Some(&labels) => {
+            Some(old)
+                if draft.changed
+                    || old.metadata.labels.as_ref() != Some(&labels)
+                    || old.metadata.annotations != annotations =>
+            {
                 let mut slice = (*old).clone();
                 slice.metadata.labels = Some(labels.clone());
+                slice.metadata.annotations = annotations;
                 plan.update.push(EndpointSlice { ports, endpoints, ..slice });
             }
             Some(_) => {}
@@ -383,6 +413,7 @@ fn finish(service: &Service, family: Family, mut drafts: Vec<Draft>) -> Plan {
                     generate_name: Some(format!("{}-", service.metadata.name.as_deref().unwrap_or_default())),
                     namespace: service.metadata.namespace.clone(),
                     labels: Some(labels.clone()),
+                    annotations,
                     owner_references: Some(vec![controller_reference("v1", "Service", &service.metadata)]),
                     ..ObjectMeta::default()
                 },
