@@ -78,7 +78,7 @@ use phalanx_failover::endpoint::{Heard, LeaseEndpoint};
 use phalanx_gateway::GatewayHandle;
 use phalanx_network::ClusterNetwork;
 use phalanx_network::ingress::IngressPorts;
-use phalanx_network::load_balancer::AddressPool;
+use phalanx_network::load_balancer::{self, AddressPool};
 use phalanx_network::services::ServiceFilter;
 use phalanx_node::{Agent, eviction};
 use phalanx_objects::Registry;
@@ -442,8 +442,13 @@ impl Member {
         self.supervision.stop_actors().await;
         if pods || self.shared.shut_down.load(Ordering::Relaxed) {
             let agent = self.shared.me.dir.agent();
+            let balanced = self.agent.services().take_balanced();
+            let release = move || {
+                public_address::release(&agent);
+                load_balancer::release(&balanced);
+            };
             // This fails only on a panic, which has been logged.
-            let _ = phalanx_sys::spawn_blocking(move || public_address::release(&agent)).await;
+            let _ = phalanx_sys::spawn_blocking(release).await;
         }
         agent::flush(&self.shared, &self.agent).await;
         if !pods && self.shared.shut_down.load(std::sync::atomic::Ordering::Relaxed) {

@@ -241,6 +241,11 @@ impl Services {
         self.balanced.subscribe()
     }
 
+    /// Stops announcing the load balancer addresses, and returns them.
+    pub fn take_balanced(&self) -> BTreeMap<ServiceKey, Ipv4Addr> {
+        self.balanced.send_replace(BTreeMap::new())
+    }
+
     /// Notifies after a change of the catalog has been passed to the data plane.
     pub fn changes(&self) -> watch::Receiver<()> {
         self.changed.subscribe()

@@ -1,7 +1,9 @@
 //! LoadBalancer Services, with an external client on the same network, when the machine that holds the address dies.
+use nix::sys::signal::Signal;
 use serde_json::Value;
 
-use crate::hosts::world::World;
+use crate::hosts::faults::{freeze, stop};
+use crate::hosts::world::{World, condition};
 use crate::hosts::{ready, web};
 
 pub const SERVICE: &str = "
@@ -71,4 +73,29 @@ fn load_balancer_address_is_held_by_node_on_its_subnet() {
             [240, 241].into_iter().all(|last| holders(world, &format!("10.{net}.0.{last}")) == [machine])
         })
     });
+}
+
+#[test]
+fn load_balancer_address_stays_on_a_stopped_node_until_its_machine_is_silent() {
+    let Some(mut world) = World::of(2) else { return };
+    let address = "10.21.0.240";
+    world.machines[1].must("ip addr add 10.21.0.2/24 dev eth0");
+    world.found_with(1, &["--load-balancer-addresses", "10.21.0.240/32"]);
+    world.apply(SERVICE);
+    world.wait_for("the agent to hold it", |world| holders(world, address) == [1]);
+    world.machines[0].must("ip addr add 10.21.0.1/24 dev eth0");
+
+    let stall = freeze(&world, 1);
+    let is_suspect = |world: &World| world.list("nodes").iter().any(|node| condition(node, "phalanx.dev/Suspect"));
+    let before = world.list("services");
+    world.wait_for("a suspicion", is_suspect);
+    drop(stall);
+    world.wait_for("the return", |world| !is_suspect(world));
+    assert_eq!(world.list("services"), before);
+
+    stop(&mut world, &[1], Signal::SIGTERM);
+    assert_eq!(holders(&world, address), [1]);
+
+    world.cable(1, false);
+    world.wait_for("the server to hold it", |world| holders(world, address).contains(&0));
 }

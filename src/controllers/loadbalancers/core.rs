@@ -7,15 +7,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::Ipv4Addr;
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{LoadBalancerIngress, LoadBalancerStatus, Node, Service, ServiceSpec, ServiceStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 
+use phalanx_api::meta::SUSPECT;
 use phalanx_api::service::{ANNOUNCED, ANNOUNCED_FEATURE, BALANCED, BALANCED_BY};
+use phalanx_failover::taints::{is_not_ready, is_out_of_service, is_silent};
 use phalanx_network::load_balancer::{AddressPool, Networks, ON_NETWORKS};
 
 /// The `spec.loadBalancerClass` that this cluster serves, besides Services without a class.
 const CLASS: &str = "phalanx.dev/load-balancer";
+/// How long a suspect node may keep an address. It learns of no change to the endpoints meanwhile.
+const SUSPECT_MAX: SignedDuration = SignedDuration::from_secs(15);
 
 /// The nodes that can announce addresses, each with its networks; `None` for an earlier version, which does not report
 /// them.
@@ -75,6 +79,21 @@ pub fn announcement(service: &Service) -> Option<&Condition> {
     service.status.as_ref()?.conditions.iter().flatten().find(|condition| condition.type_ == ANNOUNCED)
 }
 
+/// The node that a Service's address is assigned to.
+pub fn holder(service: &Service) -> Option<&String> {
+    let annotated = service.metadata.annotations.as_ref().and_then(|all| all.get(BALANCED_BY));
+    annotated.or_else(|| announcement(service).map(|condition| &condition.message))
+}
+
+/// Whether a node has been suspect so briefly that it may keep an address for which its machine still answers.
+pub fn is_briefly_suspect(node: &Node, now: Timestamp) -> bool {
+    let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    // A returning node loses this condition before its taint.
+    let since = conditions.find(|of| of.type_ == SUSPECT).and_then(|of| of.last_transition_time.as_ref());
+    let is_recent = since.is_none_or(|since| now.duration_since(since.0) < SUSPECT_MAX);
+    is_silent(node) && is_recent && !is_not_ready(node) && !is_out_of_service(node)
+}
+
 /// The address that `other` keeps from `service`. An outdated status does not take an address from its holder.
 pub fn taken_by(other: &Service, service: &Service) -> Option<Ipv4Addr> {
     reserved(other).or_else(|| address(other).filter(|address| reserved(service) != Some(*address)))
@@ -91,7 +110,7 @@ pub fn needs_annotations(node: &Node) -> bool {
 pub fn can_answer(node: &Node) -> bool {
     let conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
     let mut holding = conditions.filter(|of| of.status == "True");
-    let ready = holding.clone().any(|of| of.type_ == "Ready") && !phalanx_failover::taints::is_silent(node);
+    let ready = holding.clone().any(|of| of.type_ == "Ready") && !is_silent(node);
     ready && holding.any(|of| of.type_ == "PodsIsolated" && of.reason.as_deref() == Some("Isolated"))
 }
 
@@ -117,9 +136,7 @@ pub fn plan(service: &Service, view: &View<'_>) -> Plan {
     let mut able: Vec<&String> = view.nodes.keys().filter(|node| fits(node)).collect();
     let is_far = !able.iter().any(|node| is_near(node));
     able.retain(|node| is_far || is_near(node));
-    let now = service.metadata.annotations.as_ref().and_then(|all| all.get(BALANCED_BY));
-    let now = now.or_else(|| announcement(service).map(|condition| &condition.message));
-    let node = now.filter(|now| able.contains(now));
+    let node = holder(service).filter(|now| able.contains(now));
     // Rendezvous hashing spreads the addresses, and moves only those of a node that leaves.
     let node = node.or_else(|| able.into_iter().max_by_key(|node| weight(address, node)));
     let warning = node.filter(|_| is_far).map(|node| {

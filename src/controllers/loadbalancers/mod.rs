@@ -10,10 +10,11 @@ mod core;
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
+use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, Node, Service, ServiceStatus};
-use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use k8s_openapi::api::networking::v1::IngressClass;
 use parking_lot::Mutex;
 
@@ -27,7 +28,7 @@ use phalanx_api::Status;
 use phalanx_api::ingress::settings::CLASS;
 use phalanx_network::catalog::endpoints;
 use phalanx_network::ingress::settings_of;
-use phalanx_network::load_balancer::AddressPool;
+use phalanx_network::load_balancer::{AddressPool, is_answered};
 use phalanx_network::objects::SERVICE_NAME_LABEL;
 use phalanx_network::ports::is_ready;
 use phalanx_objects::{EventType, InformerEvent};
@@ -40,6 +41,8 @@ pub const POOL_KEY: &str = "addresses";
 /// Service gets that address.
 pub const VIRTUAL_IP: &str = "virtual-ip";
 pub const VIRTUAL_IP_KEY: &str = "address";
+/// How often the address of a suspect node is probed.
+const RECHECK: Duration = Duration::from_millis(250);
 
 /// Returns the address in the ConfigMap [`VIRTUAL_IP`], if it has a valid one.
 pub fn virtual_ip_in(map: &ConfigMap) -> Option<SocketAddrV4> {
@@ -183,13 +186,36 @@ impl LoadBalancers {
         let others = services.all().filter(|other| core::is_ours(other) && key_of(&other.metadata) != key);
         let reserved = [*self.virtual_ip.lock(), *self.public_address.lock()].into_iter().flatten();
         let taken = others.filter_map(|other| core::taken_by(other, service)).chain(reserved).collect();
+        let local = self.nodes_with(service, is_ready);
+        let (pool, nodes) = (self.pool.lock(), self.nodes.lock());
+        core::plan(service, &View { pool: pool.as_ref(), taken, nodes: &nodes, local })
+    }
+
+    /// The nodes that have such an endpoint of the Service.
+    fn nodes_with(&self, service: &Service, is_such: fn(&Endpoint) -> bool) -> BTreeSet<String> {
         let namespace = service.metadata.namespace.as_deref().unwrap_or_default();
         let slices = self.slices.lock().in_namespace(namespace);
         let own = slices.iter().filter(|slice| service_of(slice) == service.metadata.name.as_deref());
-        let ready = own.flat_map(|slice| endpoints(slice)).filter(|endpoint| is_ready(endpoint));
-        let local = ready.filter_map(|endpoint| endpoint.node_name.clone()).collect();
-        let (pool, nodes) = (self.pool.lock(), self.nodes.lock());
-        core::plan(service, &View { pool: pool.as_ref(), taken, nodes: &nodes, local })
+        let such = own.flat_map(|slice| endpoints(slice)).filter(|endpoint| is_such(endpoint));
+        such.filter_map(|endpoint| endpoint.node_name.clone()).collect()
+    }
+
+    /// Whether the plan would take the address from a suspect node that still serves it.
+    async fn is_hasty(&self, service: &Service, plan: &Plan) -> bool {
+        let Some((address, holder)) = core::address(service).zip(core::holder(service)) else { return false };
+        let Some(node) = self.watches.nodes.informer().get(holder) else { return false };
+        if plan.address != Some(address) || plan.node.as_ref() == Some(holder) {
+            return false;
+        }
+
+        // The node has returned, and the plan is outdated.
+        if core::can_answer(&node) {
+            return !self.nodes.lock().contains_key(holder);
+        }
+
+        // Its rules would keep sending requests to its own dead pods.
+        let has_dead_pods = self.nodes_with(service, |endpoint| !is_ready(endpoint)).contains(holder);
+        core::is_briefly_suspect(&node, Timestamp::now()) && !has_dead_pods && is_answered(address).await
     }
 
     async fn write(&self, service: &Service, plan: &Plan) -> Result<(), Status> {
@@ -254,6 +280,9 @@ impl Reconciler for LoadBalancers {
             return Ok(Next::Settled);
         }
         let plan = self.plan(&key, &service);
+        if self.is_hasty(&service, &plan).await {
+            return Ok(Next::After(RECHECK));
+        }
         if let Some(complaint) = &plan.complaint {
             self.writer.note(&*service, EventType::Warning, "AllocationFailed", complaint);
         }

@@ -4,13 +4,14 @@
 //!   nodes ── their attached networks ───── ──▶ controller ───── status of the Service ────▶ feed ──▶ the node's services
 //!                                                                  on the interface, and announced: hold ◀──┘
 //! ```
-//! An address is added to the interface with a lifetime of three seconds and renewed while the node holds it, so the
-//! kernel removes it if the agent is killed. A node that has lost contact with the control plane may be the only one
+//! An address is added to the interface with a lifetime and renewed while the node holds it, so the
+//! kernel removes it if the agent stays away. A node that has lost contact with the control plane may be the only one
 //! left, so it keeps the address until another node announces it. The Services' packet filter forwards the traffic, as
 //! on every node. Started by `cluster` if the node may change the host's network. [`VirtualIp`] moves the
 //! servers' API address in the same way, and [`PublicIp`] the public address of the Ingress.
 mod arp;
 mod election;
+mod liveness;
 mod networks;
 mod pool;
 mod public_address;
@@ -29,6 +30,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use self::arp::{Arp, Mac};
+pub use self::liveness::is_answered;
 use self::networks::interface_for;
 pub use self::networks::{Networks, ON_NETWORKS};
 pub use self::pool::AddressPool;
@@ -40,11 +42,12 @@ use super::pods::netlink::Netlink;
 
 /// The lifetime of an address on the interface.
 const ADDRESS_LIFETIME_S: u32 = 3;
+/// The lifetime of an announced load balancer address. The kernel forwards its traffic while the node restarts or stalls.
+const ANNOUNCED_LIFETIME_S: u32 = 12;
 /// The interval between renewals.
 const RENEW_MS: u64 = 1_000;
-/// The number of announcements, one per renewal. Neighbors do not change an entry that they learned within the last
-/// second.
-const ANNOUNCEMENTS: u32 = 4;
+/// The number of announcements, one per renewal. The previous holder's kernel answers until the address expires there.
+const ANNOUNCEMENTS: u32 = ANNOUNCED_LIFETIME_S + 1;
 /// How long after regaining contact this node leaves an address to the node that announced it meanwhile. By then its
 /// own assignments are up to date.
 const LEFT_MS: u64 = 3_000;
@@ -82,6 +85,14 @@ pub fn hold(
         });
     })?;
     Ok(())
+}
+
+/// Removes announced addresses without waiting for them to expire. Blocks.
+pub fn release(held: &Held) {
+    for address in held.values() {
+        // If this fails, it expires.
+        let _ = public_address::remove(*address);
+    }
 }
 
 /// An address that this node holds.
@@ -134,6 +145,8 @@ impl Holder {
             tokio::select! {
                 changed = wanted.changed() => match changed {
                     Ok(()) => due = Instant::now(),
+                    // The node's next process renews them.
+                    Err(_) if self.arp.is_some() => return Ok(()),
                     Err(_) => return self.lend(&BTreeSet::new(), true).await,
                 },
                 () = sleep_until(due) => {}
@@ -160,7 +173,8 @@ impl Holder {
                     new.insert(Loan { over, announcements: ANNOUNCEMENTS })
                 }
             };
-            self.netlink.lend_address(loan.link(), (*address).into(), ADDRESS_LIFETIME_S).await?;
+            let lifetime_s = if loan.over.is_some() { ANNOUNCED_LIFETIME_S } else { ADDRESS_LIFETIME_S };
+            self.netlink.lend_address(loan.link(), (*address).into(), lifetime_s).await?;
             if loan.announcements > 0 {
                 loan.announcements -= 1;
                 if let (Some(arp), Some(over)) = (&self.arp, &loan.over) {

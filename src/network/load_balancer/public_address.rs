@@ -5,15 +5,18 @@
 use std::convert::Infallible;
 use std::io;
 use std::net::Ipv4Addr;
+use std::pin::pin;
 use std::time::Duration;
 
 use futures::FutureExt;
+use futures::future::{Fuse, FusedFuture};
 use nix::sys::socket::LinkAddr;
 use parking_lot::Mutex;
 use phalanx_sys::spawn_blocking;
 use tokio::time::MissedTickBehavior;
 
 use super::arp::{Arp, Heard, Mac};
+use super::liveness::is_abandoned;
 use super::networks::{lent_on, macs, vacant_on};
 use super::public_filter;
 use super::sticky::{Candidate, Frame, Holder, LIFETIME_S, Mark, SECOND, TICK};
@@ -106,6 +109,7 @@ impl PublicIp {
         let mut candidate = Candidate::new(place.link.addr().unwrap_or_default(), is_added);
         let mut holder = Holder::Unknown;
         let mut count = 0;
+        let mut check = pin!(Fuse::terminated());
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
@@ -115,7 +119,15 @@ impl PublicIp {
                     self.hear(heard?, &mut candidate);
                     continue;
                 }
+                Some(mac) = &mut check => {
+                    candidate.abandoned_by(mac);
+                    continue;
+                }
                 _ = ticks.tick() => count += 1,
+            }
+
+            if let Some(mac) = candidate.silent_holder().filter(|_| check.is_terminated()) {
+                check.set(async move { is_abandoned(place.address, place.ports).await.then_some(mac) }.fuse());
             }
 
             // It has expired if this process was frozen, and may have moved.
@@ -221,7 +233,7 @@ impl Place {
     }
 }
 
-fn remove(address: Ipv4Addr) -> io::Result<()> {
+pub(super) fn remove(address: Ipv4Addr) -> io::Result<()> {
     let Some(link) = lent_on(address)? else { return Ok(()) };
     at_once(Netlink::open()?.remove_address(link.ifindex() as u32, address.into()))
 }

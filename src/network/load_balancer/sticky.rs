@@ -1,12 +1,13 @@
 //! Decides when a server holds the public address, and which ARP frames it sends. Pure.
 //!
 //! ```text
-//!   standby ── probes the holder, whose kernel answers ── several probes go unanswered ──▶ holder
+//!   standby ─┬── probes the holder, whose kernel answers ── several probes go unanswered ▶ holder
+//!            └── the holder's node is silent, and no program serves the address ─────────▶ holder
 //!   holder ──┬── another holder outranks it ─────────────────────────────────────────────▶ standby
 //!            ├── cut off from the cluster for long, and a standby is not ────────────────▶ standby
 //!            └── a machine that is no server keeps answering for the address ────────────▶ standby
 //! ```
-//! Moving the address cuts connections, so it stays where it is for as long as that machine answers. Servers learn
+//! Moving the address cuts connections, so it stays where it is for as long as that machine serves. Servers learn
 //! about each other from a [`Mark`] in their probes, which works without a quorum and without the transport.
 //!
 //! Time is counted in ticks, so that a server that was frozen does not mistake its own pause for silence.
@@ -30,6 +31,8 @@ const EAGER: u64 = 3 * SECOND;
 const RIVAL_WAIT: u64 = 4;
 /// How long what was heard of another machine counts. Holders send every second.
 const MEMORY: u64 = 3 * SECOND;
+/// The time without a mark after which the holder's ports are checked.
+const SILENT_AFTER: u64 = SECOND + 2;
 /// After this time, a rival without a mark is not the kernel of a server whose node is down.
 const FOREIGN_AFTER: u64 = (LIFETIME_S as u64 + 5) * SECOND;
 /// How long a server must have had contact with the cluster to count as connected. Holders that meet after a partition
@@ -102,6 +105,8 @@ pub(super) struct Candidate {
     now: u64,
     role: Role,
     other: Option<Other>,
+    /// A former holder of which only the kernel still answers, and when that was found.
+    failed: Option<(Mac, u64)>,
     /// Whether the server has contact with the cluster, and since when that is so.
     contact: (bool, u64),
     /// When a connected server was last heard.
@@ -113,12 +118,20 @@ impl Candidate {
     pub fn new(mac: Mac, holds: bool) -> Self {
         let adopted = Role::Holder { established_at: 0, eager_until: 0, quiet_until: RIVAL_WAIT };
         let role = if holds { adopted } else { Role::Standby { unanswered: 0 } };
-        Self { mac, now: 0, role, other: None, contact: (false, 0), connected_peer: None }
+        Self { mac, now: 0, role, other: None, failed: None, contact: (false, 0), connected_peer: None }
     }
 
     /// Another machine has claimed the address.
     pub fn claimed(&mut self, mac: Mac) {
         let now = self.now;
+        if self.failed.is_some_and(|(failed, since)| failed == mac && now - since <= FOREIGN_AFTER) {
+            // It also answers the neighbors, until the address expires there.
+            if let Role::Holder { eager_until, .. } = &mut self.role {
+                *eager_until = now + EAGER;
+            }
+            return;
+        }
+
         let known = self.other.filter(|other| other.mac == mac && now - other.heard <= MEMORY);
         self.other =
             Some(Other { heard: now, ..known.unwrap_or(Other { mac, since: now, heard: now, is_server: false }) });
@@ -136,6 +149,7 @@ impl Candidate {
 
     /// Another server has probed for the address.
     pub fn probed(&mut self, mac: Mac, mark: Mark) {
+        self.failed.take_if(|(failed, _)| *failed == mac);
         if mark.is_connected {
             self.connected_peer = Some(self.now);
         }
@@ -149,6 +163,14 @@ impl Candidate {
             self.stand_by();
         } else if let Role::Holder { quiet_until, .. } = &mut self.role {
             *quiet_until = self.now;
+        }
+    }
+
+    /// No program serves the address on the machine that [`Self::silent_holder`] has returned.
+    pub fn abandoned_by(&mut self, mac: Mac) {
+        if self.silent_holder() == Some(mac) {
+            self.failed = Some((mac, self.now));
+            self.other = None;
         }
     }
 
@@ -214,6 +236,12 @@ impl Candidate {
             Some(other) if other.heard - other.since > MEMORY => Holder::Foreign(other.mac),
             _ => Holder::Unknown,
         }
+    }
+
+    /// The other server that holds the address, if only its kernel is heard.
+    pub fn silent_holder(&self) -> Option<Mac> {
+        let other = self.current_other()?;
+        (!self.holds() && other.is_server && other.heard - other.since > SILENT_AFTER).then_some(other.mac)
     }
 
     fn current_other(&self) -> Option<Other> {
@@ -334,6 +362,27 @@ mod tests {
 
         network.plugged = ALL;
         network.in_touch = ALL;
+        assert_eq!(network.run(2 * SECOND), [1]);
+        assert_eq!(network.announced, [1]);
+    }
+
+    #[test]
+    fn the_address_leaves_a_holder_of_which_only_the_kernel_is_left() {
+        let mut network = Network::new();
+        network.servers[1].abandoned_by([0; 6]);
+        assert_eq!(network.run(2 * SECOND), [0], "a running node decides for itself");
+
+        network.running = &[1, 2];
+        network.run(SILENT_AFTER + 1);
+        network.servers[1].abandoned_by([0; 6]);
+        network.servers[2].abandoned_by([0; 6]);
+        for ticks in [6, 20 * SECOND, 2] {
+            assert_eq!(network.run(ticks), [0, 1]);
+            assert_eq!(network.announced, [1]);
+        }
+
+        network.servers[0] = Candidate::new([0; 6], true);
+        network.running = ALL;
         assert_eq!(network.run(2 * SECOND), [1]);
         assert_eq!(network.announced, [1]);
     }
