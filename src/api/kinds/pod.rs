@@ -422,6 +422,11 @@ impl Summary {
                 word = if is_true(condition(pod, "Ready")) { "Running" } else { "NotReady" }.to_owned();
             }
         }
+        if word == "Running"
+            && let Some(reason) = doubt(pod)
+        {
+            word = reason.to_owned();
+        }
         if meta::is_terminating(pod) {
             if status["reason"] == "NodeLost" {
                 word = "Unknown".to_owned();
@@ -439,6 +444,12 @@ impl Summary {
     }
 }
 
+/// Why the pod has left its Services, if its node's silence is the cause. Its containers' statuses are then outdated.
+fn doubt(pod: &Object) -> Option<&str> {
+    let reasons = ["Ready", meta::SUSPECT].map(|name| condition(pod, name)?["reason"].as_str());
+    reasons.into_iter().flatten().find(|reason| matches!(*reason, "NodeSuspect" | "NodeNotReady"))
+}
+
 /// Describes a termination: its reason, else its signal, else its exit code.
 fn ending(terminated: &Value) -> String {
     match (text_or(&terminated["reason"], ""), terminated["signal"].as_i64().unwrap_or(0)) {
@@ -451,6 +462,19 @@ fn ending(terminated: &Value) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_silent_pod_is_not_shown_as_running() {
+        for (condition, reason, word) in [
+            (meta::SUSPECT, "NodeSuspect", "NodeSuspect"),
+            (meta::SUSPECT, "PodAnswers", "Running"),
+            ("Ready", "NodeNotReady", "NodeNotReady"),
+            ("Ready", "ContainersNotReady", "Running"),
+        ] {
+            let pod = json!({"status": {"phase": "Running", "conditions": [{"type": condition, "reason": reason}]}});
+            assert_eq!(Summary::of(&pod).word, word);
+        }
+    }
 
     #[test]
     fn a_new_pod_with_scheduling_gates_is_reported_as_gated() {
