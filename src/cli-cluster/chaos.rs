@@ -27,7 +27,7 @@ pub struct ChaosArgs {
 /// The subcommands of `phalanx chaos`.
 #[derive(Subcommand, Clone, Debug)]
 pub enum ChaosCommand {
-    /// Kill a node and its containers (SIGKILL), as in a power failure
+    /// Kill a node and its containers (SIGKILL)
     Kill {
         /// Name of the node
         node: String,

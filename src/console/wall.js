@@ -32,7 +32,7 @@ const FLIGHT_MS = 450;
 /** The minimum interval between updates of the summary numbers. Each update lays out the whole page. */
 const SUMMARY_MS = 100;
 const FAULTS = {
-  kill: ['Kill', 'Simulates a power failure'],
+  kill: ['Kill', 'Kills the node and its containers'],
   stop: ['Stop', 'Shuts the machine down gracefully'],
   partition: ['Partition', 'Disconnects it from all other machines'],
   delay: ['Slow down', 'Delays its outgoing traffic by 100 ms'],

@@ -244,7 +244,7 @@ impl Screen {
             KeyCode::Char('d') if ctrl => ("stop", format!("Stop {machine} gracefully?")),
             KeyCode::Char('l') if ctrl && !self.wall.leader.is_empty() => {
                 let leader = self.wall.leader.clone();
-                let question = format!("Kill the leader {leader}, as in a power failure?");
+                let question = format!("Kill the leader {leader}?");
                 self.asked = Some((question, vec![Effect::Fault { machine: leader, fault: "kill" }]));
                 return Vec::new();
             }
@@ -252,9 +252,7 @@ impl Screen {
                 let words = call(&["describe", &format!("nodes/{machine}")], "");
                 return self.text(machine, words);
             }
-            KeyCode::Char('k') if ctrl => {
-                ("kill", format!("Kill {machine} and its containers, as in a power failure?"))
-            }
+            KeyCode::Char('k') if ctrl => ("kill", format!("Kill {machine} and its containers?")),
             KeyCode::Char('x') => ("partition", format!("Partition {machine} from all other nodes?")),
             KeyCode::Char('z') => return vec![Effect::Fault { machine, fault: "delay" }],
             KeyCode::Char('h') => return vec![Effect::Fault { machine, fault: "heal" }],

@@ -400,7 +400,7 @@ impl Cluster {
         Ok(String::from_utf8_lossy(&bytes.await?).into_owned())
     }
 
-    /// Kills a node with its tasks and processes, as if its machine had lost power.
+    /// Kills a node with its tasks and processes. Unlike a power failure, this closes their connections.
     ///
     /// The cluster detects the loss and then replaces all of the node's pods at once. This method returns when nothing
     /// of the node is running. Its directory is kept for [`Cluster::start_node`].
