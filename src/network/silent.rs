@@ -24,10 +24,12 @@ pub fn replicas(catalog: &Catalog) -> BTreeMap<SocketAddr, Duration> {
 
     let mut waits: BTreeMap<SocketAddr, Option<Duration>> = BTreeMap::new();
     for (service, slice) in slices() {
-        let addresses = endpoints(slice).filter_map(|endpoint| endpoint.addresses.first());
-        for address in addresses.filter(|address| candidates.contains(address.as_str())) {
+        let addresses = endpoints(slice).filter_map(|endpoint| Some((endpoint.addresses.first()?, endpoint)));
+        for (address, endpoint) in addresses.filter(|(address, _)| candidates.contains(address.as_str())) {
             let Ok(ip) = address.parse::<IpAddr>() else { continue };
-            let wait = wait_of(service).filter(|_| listed(slice).any(|listed| listed == address));
+            // A leader of an earlier version does not update the list.
+            let is_withdrawn = endpoint.conditions.as_ref().is_some_and(|of| of.serving == Some(false));
+            let wait = wait_of(service).filter(|_| is_withdrawn && listed(slice).any(|listed| listed == address));
 
             for port in tcp_ports(slice) {
                 let agreed = waits.entry(SocketAddr::new(ip, port)).or_insert(wait);
@@ -70,7 +72,11 @@ mod tests {
             let slice = json!({
                 "metadata": {"name": name, "labels": {SERVICE_NAME_LABEL: name}, "annotations": {SILENT_REPLICAS: list}},
                 "addressType": "IPv4",
-                "endpoints": [{"addresses": ["10.0.0.1"]}, {"addresses": ["10.0.0.2"]}],
+                "endpoints": [
+                    {"addresses": ["10.0.0.1"], "conditions": {"serving": false}},
+                    {"addresses": ["10.0.0.2"], "conditions": {"serving": false}},
+                    {"addresses": ["10.0.0.3"]},
+                ],
                 "ports": [{"port": 80}, {"port": 53, "protocol": "UDP"}],
             });
             catalog.apply([applied("Service", service), applied("EndpointSlice", slice)]);
@@ -83,6 +89,7 @@ mod tests {
         assert_eq!(waits(&[(None, "10.0.0.1")]), [3]);
         assert_eq!(waits(&[(Some("1s"), "10.0.0.1,10.0.0.2")]), [1, 1]);
         assert_eq!(waits(&[(Some("9s"), "10.0.0.1"), (None, "10.0.0.1")]), [9]);
+        assert!(waits(&[(None, "10.0.0.3")]).is_empty(), "it serves again");
         assert!(waits(&[(Some("never"), "10.0.0.1"), (None, "10.0.0.1")]).is_empty());
         assert!(waits(&[(Some("1s"), "10.0.0.1"), (None, "")]).is_empty(), "it is another Service's sole endpoint");
     }

@@ -19,6 +19,7 @@ use phalanx_network::ClusterNetwork;
 use phalanx_network::abort::{Activity, TCP, abort};
 use phalanx_network::nft::{Connection, NftError, Socket};
 use phalanx_network::pods::PodSide;
+use phalanx_network::policies::identify_ingress;
 use phalanx_node::Agent;
 use phalanx_sys::spawn_blocking;
 use tokio::net::TcpSocket;
@@ -47,13 +48,14 @@ pub(super) async fn run(member: Shared, agent: Arc<Agent>, network: ClusterNetwo
     let mut members = member.roster.members();
     let mut known = Facts::default();
     let mut peers = BTreeMap::new();
+    let mut table = None;
     loop {
         let ranges = members.borrow_and_update().iter().flat_map(|member| network.parts(member.index)).collect();
         let facts = agent.services().look(|catalog| Facts::new(catalog, ranges));
         peers.extend(facts.withdrawn_since(&known).into_iter().map(|(peer, cause)| (peer, Peer::new(cause))));
         peers.retain(|address, peer| facts.still_hold(*address, peer.cause));
 
-        if let Err(error) = round(&mut peers, &facts.dead_since(&known), &member, &agent).await {
+        if let Err(error) = round(&mut peers, &mut table, &facts.dead_since(&known), &member, &agent).await {
             tracing::warn!(%error, "cannot end connections to silent machines; their clients must time out");
             peers.clear();
         }
@@ -61,6 +63,7 @@ pub(super) async fn run(member: Shared, agent: Arc<Agent>, network: ClusterNetwo
 
         sleep(PAUSE).await;
         if peers.is_empty() {
+            table = None;
             // The senders live as long as the agent and the member.
             tokio::select! {
                 _ = changes.changed() => {}
@@ -73,6 +76,7 @@ pub(super) async fn run(member: Shared, agent: Arc<Agent>, network: ClusterNetwo
 /// Checks the peers that are due, and those in the ranges that are newly `dead`. Removes those that are done.
 async fn round(
     peers: &mut BTreeMap<SocketAddr, Peer>,
+    table: &mut Option<(Instant, Vec<Connection>)>,
     dead: &[IpNet],
     member: &Shared,
     agent: &Agent,
@@ -81,14 +85,24 @@ async fn round(
         return Ok(());
     }
 
-    let tracked = spawn_blocking(|| Socket::open()?.connections(TCP)).await.map_err(io::Error::from)??;
+    // The kernel's table can be large, and a peer gets no new connections while it is watched.
+    let has_new_peers = !dead.is_empty() || peers.values().any(|peer| peer.checked_at.is_none());
+    table.take_if(|(read_at, _)| has_new_peers || read_at.elapsed() >= CHECK_INTERVAL);
+    let (_, tracked) = &*match table {
+        Some(table) => table,
+        None => {
+            let all = spawn_blocking(|| Socket::open()?.connections(TCP)).await.map_err(io::Error::from)??;
+            table.insert((Instant::now(), all))
+        }
+    };
+
     let doomed = tracked.iter().filter(|connection| dead.iter().any(|range| range.contains(&connection.answers.ip())));
     peers.extend(doomed.map(|connection| (connection.answers, Peer::new(Cause::Dead))));
 
     let round_trip_ms = member.transport.peers().iter().filter_map(|peer| peer.rtt_ms).fold(0.0, f64::max);
     let within = CONNECT_TIMEOUT + 2 * Duration::from_secs_f64(round_trip_ms / 1_000.0);
     let due = peers.iter_mut().filter(|(_, peer)| peer.is_due());
-    let checks = due.map(async |(address, peer)| (*address, peer.check(*address, &tracked, within, agent).await));
+    let checks = due.map(async |(address, peer)| (*address, peer.check(*address, tracked, within, agent).await));
 
     let mut ended = BTreeSet::new();
     for (address, progress) in join_all(checks.collect::<Vec<_>>()).await {
@@ -117,8 +131,8 @@ struct Peer {
 
 #[derive(PartialEq, Eq)]
 enum Progress {
-    /// There is no connection to the peer.
-    Unused,
+    /// There is nothing to end.
+    Spared,
     Waiting,
     Ended,
 }
@@ -143,7 +157,7 @@ impl Peer {
         let now = *self.checked_at.insert(Instant::now());
         let connections: Vec<_> = tracked.iter().filter(|of| self.cause.covers(address, of)).copied().collect();
         if connections.is_empty() {
-            return Progress::Unused;
+            return Progress::Spared;
         }
 
         // A NetworkPolicy may admit a client pod, but not its node.
@@ -152,14 +166,15 @@ impl Peer {
         let origins = namespaces.first().cloned().map(Some).into_iter().chain([None]);
         if join_all(origins.map(|origin| is_silent(address, origin, within))).await.contains(&false) {
             self.silent_since = None;
-            return Progress::Waiting;
+            // A network plugin may have given an address from the dead node's range to another node's pod.
+            return if self.cause == Cause::Dead { Progress::Spared } else { Progress::Waiting };
         }
 
         let silent_for = self.silent_since.get_or_insert(now).elapsed();
         let (quiet_for, ends_all) = match self.cause {
             Cause::ApiServer => (Duration::ZERO, silent_for >= REQUEST_TIMEOUT),
             Cause::Replica(wait) if silent_for < wait => return Progress::Waiting,
-            Cause::Replica(wait) => (wait, true),
+            Cause::Replica(wait) => (wait.max(within), true),
             Cause::Dead => (Duration::ZERO, true),
         };
         let is_due = move |activity| ends_all || !awaits_response(activity, silent_for);
@@ -215,7 +230,8 @@ async fn is_silent(peer: SocketAddr, namespace: Option<PathBuf>, within: Duratio
     let open = move || if peer.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
     let socket = spawn_blocking(move || match namespace {
         Some(path) => PodSide::new(File::open(path)?).run(open)?,
-        None => open(),
+        // A NetworkPolicy may admit only the Ingress.
+        None => open().and_then(|socket| identify_ingress(&socket, peer).map(|()| socket)),
     });
     let Ok(Ok(socket)) = socket.await else { return false };
 

@@ -21,7 +21,7 @@ const HOP_LIMIT: u8 = u8::MAX;
 pub(super) const SOURCES: &str = "nodes";
 
 /// Lets the connection that this socket will open to `pod` pass as the Ingress's.
-pub(crate) fn identify(socket: &TcpSocket, pod: SocketAddr) -> io::Result<()> {
+pub fn identify(socket: &TcpSocket, pod: SocketAddr) -> io::Result<()> {
     let socket = SockRef::from(socket);
     if pod.is_ipv4() { socket.set_ttl_v4(HOP_LIMIT.into()) } else { socket.set_unicast_hops_v6(HOP_LIMIT.into()) }
 }

@@ -28,7 +28,7 @@ use parking_lot::Mutex;
 
 use self::core::{Direction, Plan, plan, rules};
 pub use self::core::{Objects, applies_to, is_at};
-pub(crate) use self::ingress::identify as identify_ingress;
+pub use self::ingress::identify as identify_ingress;
 pub use self::ingress::node_addresses;
 use self::shield::Shield;
 use super::drift::Found;
