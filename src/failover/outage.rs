@@ -50,6 +50,8 @@ struct Tracked {
     lost_at: Option<Timestamp>,
     may_surge: bool,
     may_evict: bool,
+    /// When its first eviction had to wait for those of other nodes.
+    deferred_since: Option<Instant>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -112,6 +114,7 @@ impl Outages {
             lost_at,
             may_surge: old.may_surge && is_silent,
             may_evict: old.may_evict && is_silent,
+            deferred_since: old.deferred_since.filter(|_| is_silent),
         };
         self.count(&tracked, usize::saturating_add);
         self.nodes.insert(name.clone(), tracked);
@@ -173,11 +176,18 @@ impl Outages {
         let zone = self.zone(&tracked.zone);
         let interval = if self.is_partly_cut_off(&zone) { SLOW_EVICTION_INTERVAL } else { EVICTION_INTERVAL };
         if let Some(next) = zone.last_eviction.map(|last| last + interval).filter(|next| now < *next) {
+            self.nodes.entry(node.to_owned()).or_default().deferred_since.get_or_insert(now);
             return Err(next);
         }
 
         self.zones.entry(tracked.zone.clone()).or_default().last_eviction = Some(now);
-        self.nodes.entry(node.to_owned()).or_default().may_evict = true;
+        let tracked = self.nodes.entry(node.to_owned()).or_default();
+        tracked.may_evict = true;
+
+        // Kubernetes counts all tolerations of a node from its turn.
+        if let Some((since, deferred)) = tracked.contact.evictable_since.as_mut().zip(tracked.deferred_since.take()) {
+            *since += now.saturating_duration_since(deferred);
+        }
         Ok(())
     }
 
@@ -243,6 +253,7 @@ impl Outages {
         });
         if is_due && let Some(node) = self.nodes.get_mut(name) {
             node.contact.evictable_since = node.contact.evictable_since.xor(Some(now));
+            node.deferred_since = None;
         }
         is_due
     }
@@ -313,6 +324,7 @@ mod tests {
             claims.map(|(node, now)| outages.claim_eviction(node, at(now))),
             [Ok(()), Err(at(10)), Ok(()), Ok(())]
         );
+        assert_eq!(outages.contact("n1").evictable_since, Some(at(1)), "its other pods wait longer too");
 
         (5..10).for_each(|number| drop(outages.observe(&lost(number), at(11))));
         assert_eq!(outages.contact("n2").evictable_since, None);

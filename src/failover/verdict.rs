@@ -6,7 +6,7 @@
 //!   long silent   not Ready after `notReadyAfter`, as in Kubernetes                                 other controllers act
 //!   long lost     evicted after `evictAfter` or its own toleration, as in Kubernetes                its object stays until its node confirms
 //!   proven dead   removed at once                                                                   it has stopped
-//!   back          suspect until its node reports it, and displaced until it is Ready
+//!   back          suspect and displaced until its node reports it; an extra replica that works stays until it is Ready
 //! ```
 //! Pure. Must never remove a pod that may still run.
 
@@ -82,8 +82,7 @@ pub fn verdict(pod: &Pod, node: &Contact, settings: &Settings, not_ready_after: 
         let awaits_report = node.confirms_pods && is_in_doubt(pod) && !pods::is_finished(pod);
         let guessed_since = node.back_since.filter(|_| !node.confirms_pods && is_displaced(pod));
         let is_guess = guessed_since.is_some() && !clock.has_passed(guessed_since, Some(STEADY_AFTER));
-        let is_displaced =
-            is_displaced(pod) && pods::is_active(pod) && (awaits_report || is_guess || !pods::is_ready(pod));
+        let is_displaced = is_displaced(pod) && pods::is_active(pod) && (awaits_report || is_guess);
 
         let marks = Marks { awaits_report, is_displaced, ..Marks::default() };
         return Verdict { action: Action::Keep, marks, until: clock.next };
@@ -228,7 +227,7 @@ mod tests {
         let back = Contact { back_since: Some(began), ..Contact::default() };
         assert_eq!([0, 1].map(|seconds| after(&replica, &back, seconds)), [(None, true), (None, false)]);
         replica.status = None;
-        assert_eq!([59, 3600].map(|seconds| after(&replica, &back, seconds).1), [true, true]);
+        assert!(!after(&replica, &back, 1).1, "or each false alarm would add a copy of a pod that is never Ready");
     }
 
     #[test]
@@ -251,7 +250,7 @@ mod tests {
             assert_eq!(step(&asked, &silent, wait), Some(suspect));
             assert!(pods::failover::is_reachable(&step(&asked, &Contact::default(), wait).unwrap()), "a rollback");
 
-            assert_eq!(step(&Pod { status: None, ..asked.clone() }, &back, wait), None, "its extra replica stays");
+            assert!(!pods::is_ready(&step(&Pod { status: None, ..asked.clone() }, &back, wait).unwrap()));
             assert_eq!(step(&Pod { status: original.status.clone(), ..asked }, &back, wait).unwrap(), original);
         }
     }
