@@ -163,9 +163,13 @@ impl ContainerActor {
                     if !slot.may_start().await {
                         return stopped();
                     }
-                    let spec = slot.container_spec(attempt, manifest).await?;
-                    if !slot.must_stop() && !slot.claim_run(attempt).await {
+                    // First, because a new sandbox would run the init containers again.
+                    if slot.ran_before_reboot(attempt).await {
                         return Ok(None);
+                    }
+                    let spec = slot.container_spec(attempt, manifest).await?;
+                    if !slot.must_stop() {
+                        slot.record_start(attempt).await;
                     }
                     // That may have taken a long time, and may have changed the pod's address.
                     if !slot.may_start().await {

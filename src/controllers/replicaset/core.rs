@@ -21,7 +21,7 @@ use crate::deployment::template::{DESIRED_REPLICAS, MAX_REPLICAS, replicas_annot
 use crate::ownership::{Claim, Labels, claim};
 use crate::pods;
 use crate::pods::failover::{DISPLACED, REPLACES, one_each};
-use phalanx_api::meta::OFFLINE_START;
+use phalanx_api::meta::{EXTRA_REPLICA, OFFLINE_START};
 use phalanx_failover::surge::{self, Extra, Slot};
 
 /// The maximum number of pods that one pass creates or deletes for a ReplicaSet, as in Kubernetes.
@@ -141,7 +141,8 @@ pub fn new_pod(set: &ReplicaSet, owner: OwnerReference) -> Pod {
 
     // A node cannot see that the Deployment allows no second copy, as with the strategy `Recreate`.
     let [desired, most] = [DESIRED_REPLICAS, MAX_REPLICAS].map(|key| replicas_annotation(&set.metadata, key));
-    if desired.is_some() && desired == most {
+    let choice = [&set.metadata, &meta].into_iter().find_map(|of| of.annotations.as_ref()?.get(EXTRA_REPLICA));
+    if choice.map_or(desired.is_some() && desired == most, |choice| choice != "true") {
         meta.annotations.get_or_insert_default().entry(OFFLINE_START.to_owned()).or_insert_with(|| "false".to_owned());
     }
 

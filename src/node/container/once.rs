@@ -2,10 +2,11 @@
 //!
 //! The state of a run is not flushed, so a reboot may erase all traces of it. Such a container therefore has a durable
 //! record of its latest start.
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use phalanx_runtime::SIGKILL_EXIT_CODE;
 use phalanx_runtime::blocking::blocking;
+use phalanx_sys::boot_id;
 use serde::{Deserialize, Serialize};
 
 use super::{Follows, Slot};
@@ -17,29 +18,31 @@ struct Start {
 }
 
 impl Slot {
-    /// Records that a run is about to start. Returns false if it has already started before a reboot.
-    pub(super) async fn claim_run(&self, attempt: u32) -> bool {
-        if self.restarts.after(SIGKILL_EXIT_CODE) != Follows::Nothing {
-            return true;
-        }
+    /// Whether this run was started in an earlier boot. Within one boot, the runtime knows that.
+    pub(super) async fn ran_before_reboot(&self, attempt: u32) -> bool {
+        let Some(file) = self.start_file() else { return false };
+        blocking(move || load(&file).is_some_and(|start| start.attempt >= attempt && start.boot != boot_id())).await
+    }
 
-        let file = self.agent.layout.pod_containers(self.uid()).join(format!("{}.start.json", self.name()));
-        blocking(move || claim(&file, &Start { boot: phalanx_sys::boot_id(), attempt })).await
+    /// Records that a run is about to start.
+    pub(super) async fn record_start(&self, attempt: u32) {
+        let Some(file) = self.start_file() else { return };
+
+        // Pods also run on a full disk.
+        if let Err(error) = blocking(move || save(&file, &Start { boot: boot_id(), attempt })).await {
+            tracing::warn!(pod = self.uid(), %error, "cannot record a start; a power failure may repeat it");
+        }
+    }
+
+    /// `None` for a container that would restart anyway.
+    fn start_file(&self) -> Option<PathBuf> {
+        let runs_once = self.restarts.after(SIGKILL_EXIT_CODE) == Follows::Nothing;
+        runs_once.then(|| self.agent.layout.pod_containers(self.uid()).join(format!("{}.start.json", self.name())))
     }
 }
 
-fn claim(file: &Path, start: &Start) -> bool {
-    let latest: Option<Start> = std::fs::read(file).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
-    if let Some(latest) = latest.filter(|latest| latest.attempt >= start.attempt) {
-        // Within one boot, the runtime knows whether the run has started.
-        return latest.boot == start.boot;
-    }
-
-    // Pods also run on a full disk.
-    if let Err(error) = save(file, start) {
-        tracing::warn!(file = %file.display(), %error, "cannot record a start; a power failure may repeat it");
-    }
-    true
+fn load(file: &Path) -> Option<Start> {
+    serde_json::from_slice(&std::fs::read(file).ok()?).ok()
 }
 
 fn save(file: &Path, start: &Start) -> std::io::Result<()> {
