@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ use phalanx_network::catalog::endpoints;
 use phalanx_node::passes_readiness_probes;
 use phalanx_objects::{InformerEvent, object_key};
 use tokio::net::TcpStream;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::{StreamExt, StreamMap};
 
 /// Most late nodes answer the leader's ping within this time, and their pods are then left alone.
@@ -33,8 +34,8 @@ const IDLE_POLL: Duration = Duration::from_secs(1);
 /// The pauses between two probes of a pod. They start short, because pods often die just after their agent.
 const PAUSES: Backoff = Backoff::doubling(Duration::from_millis(100), Duration::from_secs(1));
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Replaces a probe's own timeout, during which a pod that has just died keeps its traffic.
-const READINESS_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a pod keeps its traffic while its readiness probes are unanswered, unless they have proved to be slower.
+const READINESS_WAIT: Duration = Duration::from_secs(1);
 /// These two bound the open sockets. Further nodes and pods count as not answering.
 const NODES_MAX: usize = 16;
 const PODS_MAX: usize = 128;
@@ -177,10 +178,27 @@ impl Probes {
     }
 
     async fn probe(&self, uid: &str, pod: &Pod, address: SocketAddr) {
+        let mut wait = READINESS_WAIT;
         for round in 0.. {
             let accepts = matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_)));
+            if round == 0 {
+                self.answers.set(&self.node, uid, accepts);
+            }
+
             // The kernel of a hung machine accepts connections too.
-            let answers = accepts && passes_readiness_probes(pod, address.ip(), READINESS_TIMEOUT).await;
+            let began = Instant::now();
+            let mut probes = pin!(async { accepts && passes_readiness_probes(pod, address.ip()).await });
+            let answers = match timeout(wait, &mut probes).await {
+                Ok(answers) => answers,
+                Err(_) => {
+                    self.answers.set(&self.node, uid, false);
+                    probes.await
+                }
+            };
+            if answers {
+                wait = wait.max(2 * began.elapsed());
+            }
+
             self.answers.set(&self.node, uid, answers);
             sleep(PAUSES.delay(round, 0.0)).await;
         }

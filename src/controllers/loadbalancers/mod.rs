@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 use self::core::{Nodes, Plan, View};
 use super::index::Index;
 use super::ownership::key_of;
+use super::pods::failover::Doubt;
 use super::reconcile::{Feed, Key, Next, REMIND, ReconcileError, Reconciler};
 use super::watches::{Synced, Watches, feed};
 use super::writer::Writer;
@@ -192,12 +193,18 @@ impl LoadBalancers {
     }
 
     /// The nodes that have such an endpoint of the Service.
-    fn nodes_with(&self, service: &Service, is_such: fn(&Endpoint) -> bool) -> BTreeSet<String> {
+    fn nodes_with(&self, service: &Service, is_such: impl Fn(&Endpoint) -> bool) -> BTreeSet<String> {
         let namespace = service.metadata.namespace.as_deref().unwrap_or_default();
         let slices = self.slices.lock().in_namespace(namespace);
         let own = slices.iter().filter(|slice| service_of(slice) == service.metadata.name.as_deref());
         let such = own.flat_map(|slice| endpoints(slice)).filter(|endpoint| is_such(endpoint));
         such.filter_map(|endpoint| endpoint.node_name.clone()).collect()
+    }
+
+    fn is_silent(&self, endpoint: &Endpoint) -> bool {
+        let target = endpoint.target_ref.as_ref();
+        let key = target.and_then(|of| Some(format!("{}/{}", of.namespace.as_ref()?, of.name.as_ref()?)));
+        key.and_then(|key| self.watches.pods.informer().get(&key)).is_some_and(|pod| Doubt::of(&pod).is_some())
     }
 
     /// Whether the plan would take the address from a suspect node that still serves it.
@@ -214,7 +221,7 @@ impl LoadBalancers {
         }
 
         // Its rules would keep sending requests to its own dead pods.
-        let has_dead_pods = self.nodes_with(service, |endpoint| !is_ready(endpoint)).contains(holder);
+        let has_dead_pods = self.nodes_with(service, |endpoint| self.is_silent(endpoint)).contains(holder);
         core::is_briefly_suspect(&node, Timestamp::now()) && !has_dead_pods && is_answered(address).await
     }
 

@@ -3,34 +3,36 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use futures::future::join_all;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Container, Pod};
 use phalanx_network::pods::PodReach;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
 
 use super::{Dialer, Found, ProbeAction};
 
-/// Returns whether the pod at `ip` passes all of its HTTP and gRPC readiness probes.
-pub async fn passes_readiness_probes(pod: &Pod, ip: IpAddr, timeout: Duration) -> bool {
-    let reach = PodReach::default();
-    let dialer = Dialer::new(&reach);
-    let probes = probes(pod, ip);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
-    let results = join_all(probes.iter().map(|action| action.attempt(None, timeout, &dialer))).await;
-    results.iter().all(|found| matches!(found, Found::Success | Found::Warning(_)))
+/// Returns whether the pod at `ip` passes those of its HTTP and gRPC readiness probes that this machine can reach.
+pub async fn passes_readiness_probes(pod: &Pod, ip: IpAddr) -> bool {
+    let results = join_all(crate::disk::containers(pod).map(|container| run(container, ip))).await;
+    results.iter().flatten().all(|found| matches!(found, Found::Success | Found::Warning(_)))
 }
 
-fn probes(pod: &Pod, ip: IpAddr) -> Vec<ProbeAction> {
-    let mut probes = Vec::new();
-    for container in crate::disk::containers(pod) {
-        let Some(probe) = &container.readiness_probe else { continue };
-        let action = ProbeAction::of_probe(probe, container, Some(ip));
+async fn run(container: &Container, ip: IpAddr) -> Option<Found> {
+    let probe = container.readiness_probe.as_ref()?;
+    let action = ProbeAction::of_probe(probe, container, Some(ip));
+    let (ProbeAction::Http { host, port, .. } | ProbeAction::Grpc { host, port, .. }) = &action else { return None };
 
-        // A probe's own `host` would let the pod's author send requests from this machine to any other.
-        if matches!(&action, ProbeAction::Http { host, .. } | ProbeAction::Grpc { host, .. } if host.parse() == Ok(ip))
-        {
-            probes.push(action);
-        }
+    // A probe's own `host` would let the pod's author send requests from this machine to any other.
+    if host.parse() != Ok(ip) {
+        return None;
     }
-    probes
+    // A NetworkPolicy may admit only the pod's own node to this port.
+    drop(timeout(CONNECT_TIMEOUT, TcpStream::connect((ip, *port))).await.ok()?);
+
+    let seconds = probe.timeout_seconds.unwrap_or_default().max(1).unsigned_abs();
+    let reach = PodReach::default();
+    Some(action.attempt(None, Duration::from_secs(seconds.into()), &Dialer::new(&reach)).await)
 }
 
 #[cfg(test)]
@@ -51,11 +53,16 @@ mod tests {
         let hung = std::net::TcpListener::bind((IP, 0)).unwrap();
         let pod = pod(json!({"port": hung.local_addr().unwrap().port()}));
 
-        assert!(!passes_readiness_probes(&pod, IP, Duration::from_millis(50)).await);
+        assert!(!passes_readiness_probes(&pod, IP).await);
     }
 
-    #[test]
-    fn a_probe_of_another_host_is_not_run() {
-        assert_eq!(probes(&pod(json!({"port": 80, "host": "127.0.0.2"})), IP), []);
+    #[tokio::test]
+    async fn a_probe_of_another_host_is_not_run() {
+        let other = std::net::TcpListener::bind("127.0.0.2:0").unwrap();
+        other.set_nonblocking(true).unwrap();
+        let pod = pod(json!({"port": other.local_addr().unwrap().port(), "host": "127.0.0.2"}));
+
+        assert!(passes_readiness_probes(&pod, IP).await);
+        assert!(other.accept().is_err());
     }
 }
