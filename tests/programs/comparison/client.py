@@ -44,13 +44,7 @@ class Client:
     def from_kubeconfig(cls, path: Path) -> "Client":
         """Reads a kubeconfig as Phalanx writes it: JSON, one cluster, and one user with a certificate."""
         config = json.loads(path.read_text())
-        cluster, user = config["clusters"][0]["cluster"], config["users"][0]["user"]
-        tls = ssl.create_default_context(cadata=base64.b64decode(cluster["certificate-authority-data"]).decode())
-        with tempfile.NamedTemporaryFile() as file:
-            file.write(b"\n".join(base64.b64decode(user[f"client-{part}-data"]) for part in ("certificate", "key")))
-            file.flush()
-            tls.load_cert_chain(file.name)
-        return cls(cluster["server"], tls)
+        return cls(config["clusters"][0]["cluster"]["server"], tls_of(config))
 
     def request(self, method: str, path: str, body: Object | None = None) -> Answer:
         data = None if body is None else json.dumps(body).encode()
@@ -76,6 +70,16 @@ class Client:
         while not condition(answer := self.request("GET", path)):
             assert time.monotonic() < deadline, f"timed out waiting for {path}; last answer: {answer}"
             time.sleep(0.2)
+
+
+def tls_of(config: Object) -> ssl.SSLContext:
+    cluster, user = config["clusters"][0]["cluster"], config["users"][0]["user"]
+    tls = ssl.create_default_context(cadata=base64.b64decode(cluster["certificate-authority-data"]).decode())
+    with tempfile.NamedTemporaryFile() as file:
+        file.write(b"\n".join(base64.b64decode(user[f"client-{part}-data"]) for part in ("certificate", "key")))
+        file.flush()
+        tls.load_cert_chain(file.name)
+    return tls
 
 
 def api_root(api_version: str) -> str:

@@ -56,11 +56,11 @@ class Hosts:
                 print(f"--- {host.name}\n{host.run('journalctl --unit=phalanx* --lines=20', check=False)}")
             host.cut_power()
 
-    def boot(self, *names: str) -> list["Host"]:
+    def boot(self, *names: str, kind: type["Host"] | None = None) -> list["Host"]:
         """Boots new machines, and waits until they accept logins."""
         hosts = []
         for name in names:
-            hosts.append(Host(self, name, f"{ADDRESS.rpartition('.')[0]}.{11 + len(self.all)}"))
+            hosts.append((kind or Host)(self, name, f"{ADDRESS.rpartition('.')[0]}.{11 + len(self.all)}"))
             self.all.append(hosts[-1])
         for host in hosts:
             host.wait_for_login()
@@ -90,7 +90,8 @@ class Host:
 
     def power_on(self) -> None:
         run("ip", "netns", "add", self.name)
-        cable = f"link add name {self.name} up master switch type veth peer name eth0 netns {self.name}"
+        mac = f"02:00:00:00:00:{int(self.address.rpartition('.')[2]):02x}"
+        cable = f"link add name {self.name} up master switch type veth peer name eth0 address {mac} netns {self.name}"
         run("ip", *cable.split())
         setup = f"link set eth0 up\naddress add {self.address}/24 dev eth0\nroute add default via {ADDRESS}"
         run("ip", "-netns", self.name, "-batch", "-", stdin=setup)

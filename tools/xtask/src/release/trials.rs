@@ -11,10 +11,11 @@ use crate::one_build::artifacts;
 use crate::{Missing, Result, ignored, output, root, run, target_dir, workspace};
 
 /// The slow checks of `tests/programs/` by part. All others belong to the part `programs`.
-const SLOW_PROGRAMS: [(&str, &[&str]); 3] = [
+const SLOW_PROGRAMS: [(&str, &[&str]); 4] = [
     ("kubernetes", &["kubernetes"]),
     ("machines", &["cluster_file", "install", "public_address", "virtual_ip"]),
     ("production", &["disaster", "production"]),
+    ("storm", &["storm"]),
 ];
 /// The exit code of `tests/programs/run` if a check could not run.
 const EXIT_SKIPPED: i32 = 77;
