@@ -36,6 +36,9 @@ const PAUSES: Backoff = Backoff::doubling(Duration::from_millis(100), Duration::
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a pod keeps its traffic while its readiness probes are unanswered, unless they have proved to be slower.
 const READINESS_WAIT: Duration = Duration::from_secs(1);
+/// After this many failures in a row, only its node's report gives a pod its traffic back. When a link returns, the pod
+/// answers before its node has the current routes.
+const FAILURES_MAX: u32 = 3;
 /// These two bound the open sockets. Further nodes and pods count as not answering.
 const NODES_MAX: usize = 16;
 const PODS_MAX: usize = 128;
@@ -179,6 +182,7 @@ impl Probes {
 
     async fn probe(&self, uid: &str, pod: &Pod, address: SocketAddr) {
         let mut wait = READINESS_WAIT;
+        let mut failures = 0;
         for round in 0.. {
             let accepts = matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_)));
             if round == 0 {
@@ -200,6 +204,10 @@ impl Probes {
             }
 
             self.answers.set(&self.node, uid, answers);
+            failures = if answers { 0 } else { failures + 1 };
+            if failures == FAILURES_MAX {
+                return;
+            }
             sleep(PAUSES.delay(round, 0.0)).await;
         }
     }
