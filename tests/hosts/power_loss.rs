@@ -1,10 +1,12 @@
 //! Traffic when a machine falls silent without closing a connection, and when it returns.
+use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use crate::hosts::api_connections::{has_ended, in_pod, output};
-use crate::hosts::faults::{apart, declare_dead};
+use crate::hosts::faults::{apart, declare_dead, start_again, stop};
+use crate::hosts::load_balancer::SERVICE;
 use crate::hosts::world::{World, condition};
-use crate::hosts::{client, ready};
+use crate::hosts::{client, ready, web};
 
 /// Starts a client on h1, and on h2 one replica each behind the Services `plain`, `patient` and `sole`.
 fn start() -> Option<World> {
@@ -91,4 +93,42 @@ fn extra_replicas_stay_when_a_node_returns_with_broken_pods() {
         on("h2").is_empty() && !world.list("nodes").iter().any(|node| condition(node, "phalanx.dev/Suspect"))
     });
     assert_eq!(on("h1").len(), 3);
+}
+
+#[test]
+fn a_server_reaches_a_pod_whose_node_is_down() {
+    let Some(mut world) = World::of(2) else { return };
+    world.found(1);
+    world.load_busybox();
+    world.phalanx(0, &["cordon", "h1"]);
+    world.apply(&format!("{}\n---\n{SERVICE}", web(1, "v1")));
+    let request = ["get", "--raw", "/api/v1/namespaces/default/services/web:80/proxy/"];
+    let answers = |world: &World| world.run(0, &request).stdout.starts_with(b"v1 web-");
+    world.wait_for("an answer through the node", answers);
+
+    stop(&mut world, &[1], Signal::SIGKILL);
+
+    world.wait_for("a direct answer", answers);
+}
+
+#[test]
+fn init_containers_run_in_a_sandbox_that_the_previous_process_has_recreated() {
+    let Some(mut world) = World::of(1) else { return };
+    world.found(1);
+    world.load_busybox();
+    let container = |name: &str, script: &str| json!([{"name": name, "image": "busybox", "imagePullPolicy": "Never", "command": ["sh", "-c", script]}]);
+    let spec = json!({
+        "initContainers": container("init", "echo init >>/dev/shm/runs"),
+        "containers": container("main", "cat /dev/shm/runs; exec sleep 7777"),
+    });
+    world.apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"}, "spec": spec}).to_string());
+    world.wait_for("one run", |world| world.run(0, &["logs", "p"]).stdout == b"init\n" && ready(world).len() == 1);
+    let uid = world.phalanx(0, &["get", "pod", "p", "-o", "jsonpath={.metadata.uid}"]);
+
+    stop(&mut world, &[0], Signal::SIGTERM);
+    std::fs::write(world.node_dir(0).join("agent/containers").join(uid.trim()).join(".new-sandbox"), "").unwrap();
+    world.machines[0].must("kill -KILL $(pgrep -f '^sleep 7777')");
+    start_again(&mut world, &[0], "server");
+
+    world.wait_for("two runs", |world| world.run(0, &["logs", "p"]).stdout == b"init\ninit\n");
 }

@@ -348,6 +348,16 @@ mod tests {
     }
 
     #[test]
+    fn a_volume_of_an_earlier_version_is_written() {
+        let volume = tempfile::tempdir().unwrap();
+        let name = "..2026_12_17_10_00_00.123456789";
+        fs::create_dir(volume.path().join(name)).unwrap();
+        std::os::unix::fs::symlink(name, volume.path().join(DATA)).unwrap();
+
+        assert!(is_written(volume.path()));
+    }
+
+    #[test]
     fn a_volume_that_lost_data_in_a_power_failure_is_unwritten_until_its_next_update() {
         let volume = tempfile::tempdir().unwrap();
         let at = volume.path();
