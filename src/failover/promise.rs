@@ -12,6 +12,10 @@
 //! majority that promised, so the node's lease was over by `q`. A server that restarts has forgotten its promises, and
 //! assumes that it made the longest one to every node.
 //!
+//! Majorities of different memberships need not share a server. So the others assume the same of a server that is
+//! removed, and a leader never lets newly added servers outvote its own promise. That leaves a gap if two servers are
+//! added during a promise, and a server without it leads.
+//!
 //! Promises count only for [`BRIDGE_MS`] after a leader's last grant. So a leader that gets no majority of answers
 //! waits for [`PROMISED_MS_MAX`] instead. A server makes no promises while it is connected to a server of an earlier
 //! version, which would not honor them.
@@ -68,12 +72,26 @@ pub(crate) struct Promises {
     forgotten_until: Millis,
     /// One entry for each node that has asked.
     until: HashMap<String, Millis>,
+    servers: Vec<String>,
 }
 
 impl Promises {
     /// Assumes that every node has a promise until `until`.
     pub fn assume(&mut self, until: Millis) {
         self.forgotten_until = self.forgotten_until.max(until);
+    }
+
+    /// Follows the list of servers. One that leaves it takes its promises along.
+    pub fn observe(&mut self, servers: &[String], now: Millis) {
+        if self.servers.iter().any(|server| !servers.contains(server)) {
+            self.assume(now + RETURN_MS);
+        }
+        servers.clone_into(&mut self.servers);
+    }
+
+    /// Whether this server remembers a promise to the node that still holds.
+    pub fn holds(&self, node: &str, now: Millis) -> bool {
+        self.until.get(node).is_some_and(|until| now < *until)
     }
 
     /// Promises a node its lease. Returns the promise's duration.
@@ -93,6 +111,19 @@ impl Promises {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_promises_of_a_removed_server_are_waited_for() {
+        let servers = ["s1", "s2", "s3", "s4"].map(str::to_owned);
+        let mut promises = Promises::default();
+        promises.observe(&servers[..3], 0);
+        promises.observe(&servers, 10);
+        assert!(promises.expired_ms("n1", 10).is_some());
+
+        promises.observe(&servers[1..], 20);
+        promises.observe(&servers[1..], 30);
+        assert_eq!([19, 20].map(|ms| promises.expired_ms("n1", ms + RETURN_MS)), [None, Some(0)]);
+    }
 
     #[test]
     fn a_majority_must_agree_in_one_round() {

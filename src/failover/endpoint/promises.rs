@@ -108,6 +108,9 @@ impl Shared {
     pub(super) fn greet_servers(&self) {
         let servers = self.servers.borrow().clone();
         if servers.iter().any(|server| **server == **self.transport.node()) {
+            let now = self.now();
+            self.state.lock().promises.observe(&servers, now);
+
             let unknown = servers.iter().filter(|server| !self.state.lock().keep_promises.contains(*server));
             unknown.for_each(|server| self.send(server, &LeaseDatagram::KeepsPromises { asks: true }));
         }
@@ -121,6 +124,9 @@ impl Shared {
 
     pub(super) fn inquired(&self, leader: &str, node: String, round: Millis) {
         let now = self.now();
+        let servers = self.servers.borrow().clone();
+        self.state.lock().promises.observe(&servers, now);
+
         let expired_ms = self.state.lock().promises.expired_ms(&node, now);
         if let Some(expired_ms) = expired_ms {
             self.send(leader, &LeaseDatagram::Expired { node, round, expired_ms });
@@ -128,6 +134,10 @@ impl Shared {
     }
 
     pub(super) fn expired(&self, server: &str, node: String, round: Millis, expired_ms: Millis) {
+        if self.state.lock().promises.holds(&node, round) {
+            return;
+        }
+
         self.lease(LeaseEvent::PromiseExpired { node, by: server.to_owned(), round, expired_ms });
         // A tick visits every lease. In a large cluster the next one, at most 15 ms away, covers all answers at once.
         if self.state.lock().leading.as_ref().is_some_and(|leading| !leading.table.is_large()) {
