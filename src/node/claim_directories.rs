@@ -29,6 +29,6 @@ impl Agent {
     /// Removes a volume's directory and its limit.
     #[doc(hidden)]
     pub fn remove_claim_directory(&self, directory: &Path) -> io::Result<()> {
-        quota::remove(directory)
+        provisioned::remove(directory)
     }
 }

@@ -58,7 +58,14 @@ impl Directory {
 
 /// Records that this node has provisioned volumes. From then on it polls for those to delete.
 pub(crate) fn mark(agent: &Path) -> io::Result<()> {
-    std::fs::File::options().append(true).create(true).open(agent.join(MARK)).map(drop)
+    std::fs::File::options().append(true).create(true).open(agent.join(MARK))?;
+    sync_directory(agent)
+}
+
+/// Removes a volume's directory durably, because nothing would remove it again after a power failure.
+pub(crate) fn remove(directory: &Path) -> io::Result<()> {
+    quota::remove(directory)?;
+    directory.parent().filter(|above| above.exists()).map_or(Ok(()), sync_directory)
 }
 
 async fn is_marked(agent: &Path) -> bool {
@@ -74,7 +81,7 @@ pub(super) async fn clear(agent: &Path, control: &dyn ControlPlane) -> Result<()
         let name = volume.metadata.name.clone().unwrap_or_default();
         let Some(Directory { path, .. }) = Directory::of(&volume) else { continue };
         let removed = path.clone();
-        match blocking(move || quota::remove(&removed)).await {
+        match blocking(move || remove(&removed)).await {
             Ok(()) => control.volume_removed(&name).await?,
             Err(error) => {
                 tracing::warn!(volume = name, dir = %path.display(), %error, "cannot remove the directory of a volume");
