@@ -4,9 +4,8 @@ use serde_json::{Value, json};
 
 use crate::hosts::api_connections::{has_ended, in_pod, output};
 use crate::hosts::faults::{apart, declare_dead, start_again, stop};
-use crate::hosts::load_balancer::SERVICE;
 use crate::hosts::world::{World, condition};
-use crate::hosts::{client, ready, web};
+use crate::hosts::{client, ready};
 
 /// Starts a client on h1, and on h2 one replica each behind the Services `plain`, `patient` and `sole`.
 fn start() -> Option<World> {
@@ -96,19 +95,29 @@ fn extra_replicas_stay_when_a_node_returns_with_broken_pods() {
 }
 
 #[test]
-fn a_server_reaches_a_pod_whose_node_is_down() {
-    let Some(mut world) = World::of(2) else { return };
-    world.found(1);
-    world.load_busybox();
-    world.phalanx(0, &["cordon", "h1"]);
-    world.apply(&format!("{}\n---\n{SERVICE}", web(1, "v1")));
-    let request = ["get", "--raw", "/api/v1/namespaces/default/services/web:80/proxy/"];
-    let answers = |world: &World| world.run(0, &request).stdout.starts_with(b"v1 web-");
-    world.wait_for("an answer through the node", answers);
+fn a_server_reaches_a_webhook_whose_node_is_down() {
+    let Some(mut world) = start() else { return };
+    let webhook = json!({
+        "name": "sole.example.org", "sideEffects": "None", "admissionReviewVersions": ["v1"],
+        "clientConfig": {"service": {"namespace": "default", "name": "sole", "port": 8080}},
+        "rules": [{"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["secrets"]}],
+    });
+    let configuration = json!({
+        "apiVersion": "admissionregistration.k8s.io/v1", "kind": "ValidatingWebhookConfiguration",
+        "metadata": {"name": "sole"}, "webhooks": [webhook],
+    });
+    world.apply(&configuration.to_string());
+    // The pod does not speak TLS, so this error shows that it has answered.
+    let other_error = |world: &World| {
+        let said = world.run(0, &["create", "secret", "generic", "s", "--dry-run=server"]).stderr;
+        let said = String::from_utf8_lossy(&said);
+        if said.contains("corrupt message") { String::new() } else { format!("{said:?}") }
+    };
+    world.wait_until_gone("errors through the node", other_error);
 
     stop(&mut world, &[1], Signal::SIGKILL);
 
-    world.wait_for("a direct answer", answers);
+    world.wait_until_gone("errors without the node", other_error);
 }
 
 #[test]
