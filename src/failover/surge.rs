@@ -77,11 +77,7 @@ impl Slot {
         ordered.collect()
     }
 
-    /// The pod by which the slot is ranked when the set shrinks: the one that gets its traffic.
-    pub fn serving(&self) -> &Arc<Pod> {
-        self.0.iter().find(|pod| is_reachable(pod)).unwrap_or(self.first())
-    }
-
+    /// The pod by which the slot is ranked when the set shrinks.
     pub fn first(&self) -> &Arc<Pod> {
         &self.0[0]
     }

@@ -1,7 +1,6 @@
 //! A pod's state as controllers see it: whether it is active, ready or available, and which pods to delete first.
 //!
-//! Pure. The rules and the order of deletion are those of Kubernetes' controllers, except that a pod on a silent node
-//! goes before those that serve.
+//! Pure. The rules and the order of deletion are those of Kubernetes' controllers.
 
 use std::cmp::Ordering;
 use std::collections::HashMap;
@@ -10,7 +9,6 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodCondition, PodStatus};
 
-use crate::failover::is_reachable;
 use phalanx_api::disruption::DISRUPTION_TARGET;
 use phalanx_api::kinds::{NODE_STOPPED, pod_has_ended as has_ended};
 use phalanx_api::meta::DELETION_COST;
@@ -150,7 +148,6 @@ fn goes_before(a: &Pod, rank_a: usize, b: &Pod, rank_b: usize) -> Ordering {
         .cmp(&assigned(b))
         .then_with(|| phase_rank(a).cmp(&phase_rank(b)))
         .then_with(|| is_ready(a).cmp(&is_ready(b)))
-        .then_with(|| is_reachable(a).cmp(&is_reachable(b)))
         .then_with(|| cost(a).cmp(&cost(b)))
         .then_with(|| rank_b.cmp(&rank_a))
         .then_with(|| {

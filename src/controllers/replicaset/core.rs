@@ -20,7 +20,7 @@ use phalanx_actors::Backoff;
 use crate::deployment::template::{DESIRED_REPLICAS, MAX_REPLICAS, replicas_annotation};
 use crate::ownership::{Claim, Labels, claim};
 use crate::pods;
-use crate::pods::failover::{DISPLACED, REPLACES, one_each};
+use crate::pods::failover::{DISPLACED, REPLACES, is_reachable, one_each};
 use phalanx_api::meta::{EXTRA_REPLICA, OFFLINE_START};
 use phalanx_failover::surge::{self, Extra, Slot};
 
@@ -71,19 +71,27 @@ pub fn plan(set: &ReplicaSet, candidates: &[Arc<Pod>], related: &[Arc<Pod>]) -> 
     let mut active: Vec<Arc<Pod>> = plan.owned.iter().filter(counts).cloned().collect();
     let slots = if surge::is_under_way(&active) { Slot::all(&active) } else { Vec::new() };
     if !slots.is_empty() {
-        active = slots.iter().map(Slot::serving).cloned().collect();
+        active = slots.iter().map(Slot::first).cloned().collect();
     }
     let wanted = desired(set);
     if active.len() < wanted {
         plan.create = (wanted - active.len()).min(BURST_REPLICAS);
     } else if active.len() > wanted {
         let surplus = (active.len() - wanted).min(BURST_REPLICAS);
-        plan.delete = pods::to_delete(&active, related, surplus);
+        plan.delete = pods::to_delete(&active, related, active.len());
+
+        // A rollout keeps the order of Kubernetes, so that a false alarm costs a halted one no other pod.
+        if !is_rolling(set) {
+            let serving = plan.owned.iter().filter(counts).filter(|pod| is_reachable(pod));
+            let served: HashSet<&str> = serving.map(|pod| surge::original(pod)).collect();
+            plan.delete.sort_by_key(|pod| served.contains(surge::original(pod)));
+        }
+        plan.delete.truncate(surplus);
     }
     let going: HashSet<_> = plan.delete.iter().map(Arc::as_ptr).collect();
     for slot in &slots {
-        if going.contains(&Arc::as_ptr(slot.serving())) {
-            plan.delete.extend(slot.pods().iter().filter(|pod| !Arc::ptr_eq(pod, slot.serving())).cloned());
+        if going.contains(&Arc::as_ptr(slot.first())) {
+            plan.delete.extend_from_slice(&slot.pods()[1..]);
         } else {
             plan.delete.extend(slot.surplus());
             plan.extras.extend(slot.missing().filter(|_| !is_pinned(set)));
@@ -128,6 +136,11 @@ pub fn held_until(set: &ReplicaSet, owned: &[Arc<Pod>], now: Timestamp) -> Optio
 pub fn desired(set: &ReplicaSet) -> usize {
     let replicas = set.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1);
     usize::try_from(replicas).unwrap_or(0)
+}
+
+/// Whether the set has only a part of its Deployment's replicas.
+fn is_rolling(set: &ReplicaSet) -> bool {
+    replicas_annotation(&set.metadata, DESIRED_REPLICAS).is_some_and(|all| usize::try_from(all) != Ok(desired(set)))
 }
 
 /// A new pod from the set's template. `owner` refers to the ReplicaSet or ReplicationController.

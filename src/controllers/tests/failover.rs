@@ -56,7 +56,8 @@ async fn open(cluster: &Cluster, node: &str) {
 async fn a_returning_node_keeps_its_pods_and_only_plain_replicas_had_replacements() {
     let (cluster, originals) = workloads().await;
     let offline = originals.iter().filter(|pod| pods::copies::starts_offline(pod));
-    assert!(offline.map(|pod| &pod.metadata.name.as_ref().unwrap()[..3]).eq(["bar", "web", "web"]));
+    let offline: Vec<_> = offline.map(|pod| &pod.metadata.name.as_ref().unwrap()[..3]).collect();
+    assert_eq!(offline, ["bar", "cla", "web", "web"], "no container mounts the claim");
 
     let all = originals.iter().cloned().map(Arc::new).collect();
     assert_eq!(nodes::node_lost(&cluster.registry, "node-0", all).await.unwrap().evicted, 0);
