@@ -319,6 +319,7 @@ mod tests {
                 _ => continue,
             };
             let group = match key.kind {
+                "EndpointSlice" => "discovery.k8s.io",
                 "IngressClass" => "networking.k8s.io",
                 "StorageClass" => "storage.k8s.io",
                 _ => "",
