@@ -56,7 +56,7 @@ const LEFT_MS: u64 = 3_000;
 pub type Held = BTreeMap<ServiceKey, Ipv4Addr>;
 
 /// Holds the addresses in `wanted` until its sender is dropped. `in_touch` is whether the node has contact with the
-/// control plane. Runs on its own thread, because netlink calls block.
+/// control plane. Announced addresses are left to expire afterwards. Runs on its own thread, because netlink calls block.
 ///
 /// # Errors
 /// The thread cannot be started.
