@@ -45,7 +45,8 @@ class Hosts:
         known = self.directory / "known_hosts"
         known.write_text("* " + (self.root / "etc/ssh/ssh_host_ed25519_key.pub").read_text())
         self.ssh_config.write_text(f"User {USER}\nIdentityFile {self.key}\nUserKnownHostsFile {known}\n")
-        run("ip", "-batch", "-", stdin="link add name switch up type bridge\nlink set wire master switch")
+        # The bridge would answer ARP for this machine with the MAC of a port, which disappears with a power cut.
+        run("ip", "-batch", "-", stdin="link add name switch up arp off type bridge\nlink set wire master switch")
 
     def __enter__(self) -> "Hosts":
         return self
