@@ -432,6 +432,7 @@ impl Member {
             // Transfer leadership while everything still runs: without a leader, no lease is renewed and no pod is
             // replaced.
             server.store.hand_over().await;
+            server.virtual_ip.leave().await;
         }
         let others = self.shared.roster.servers().borrow().iter().any(|server| server != self.shared.name());
         // Skip the drain if the pods stop too, which usually means that the whole cluster is stopping.

@@ -48,6 +48,7 @@ pub mod pods;
 pub mod policies;
 pub mod ports;
 pub mod proxy;
+mod reaction;
 mod service;
 pub mod service_links;
 pub mod services;
@@ -58,6 +59,7 @@ mod table;
 pub use both_sides::BothSides;
 pub use link::ListenerLink;
 pub use plan::{ClusterNetwork, PlanError};
+pub use reaction::reaction;
 pub use service::{Protocol, ServicePort};
 pub use table::{ServiceTable, ServiceTableError};
 

@@ -1,13 +1,12 @@
-//! The virtual IP: one API address for servers on several machines, which the leader holds.
+//! The virtual IP: one API address for servers on several machines, which one of them holds.
 //!
 //! ```text
 //!   --virtual-ip ──▶ ConfigMap kube-system/virtual-ip ──▶ every server: certificate, kubeconfig, join tokens, listener
-//!                                                               └─▶ `network::load_balancer::VirtualIp` holds it
+//!                                                               └─▶ `network::load_balancer::FloatingIp` holds it
 //! ```
 //! Whoever may write that ConfigMap may change the address, as with the pool of load balancers. Each server keeps a
 //! copy in `virtual-ip.json`, so that it can report a lost quorum at the address after a restart.
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,16 +19,16 @@ use phalanx_api::Status;
 use phalanx_api::selector::FieldSelector;
 use phalanx_controllers::loadbalancers::{POOL_NAMESPACE, VIRTUAL_IP, VIRTUAL_IP_KEY, virtual_ip_in};
 use phalanx_gateway::FloatingAddress;
-use phalanx_network::load_balancer::VirtualIp;
+use phalanx_network::load_balancer::{FloatingHolder, FloatingIp, Purpose, is_answered};
 use phalanx_objects::{Informer, InformerOptions, Registry};
 use phalanx_security::join::MemberRecord;
 use phalanx_security::{GivenCertificate, NodeRequest};
-use phalanx_store::ElectionTimings;
 use phalanx_sys::errors::in_one_line;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
+use super::usable::Usable;
 use crate::layout::{self, NodeDir};
 use crate::member::identity::NodeIdentity;
 use crate::member::server::Server;
@@ -42,6 +41,8 @@ use crate::membership::enroll::Entry;
 const RETRY: Duration = Duration::from_millis(500);
 /// How long the machine that has the address may take to accept a connection. It covers one retransmission.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a server that stops waits for the release of the address, which otherwise expires.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The value of `--virtual-ip`, if it was given. `Some(None)` clears the address.
 type Flag = Option<Option<Ipv4Addr>>;
@@ -53,9 +54,17 @@ pub(crate) struct State {
     pub address: watch::Sender<Option<SocketAddrV4>>,
     /// Whether this server holds the address, or why it cannot.
     holds: Mutex<Option<Result<bool, String>>>,
+    /// Whether the server is stopping. The holder drops its receiver when it has released the address.
+    leaving: watch::Sender<bool>,
 }
 
 impl State {
+    /// Hands the address to another server for good, before this one stops accepting connections.
+    pub async fn leave(&self) {
+        self.leaving.send_replace(true);
+        let _ = tokio::time::timeout(LEAVE_TIMEOUT, self.leaving.closed()).await;
+    }
+
     /// This server's part of the status. Null without a virtual IP.
     pub fn status(&self) -> Value {
         let (address, holds) = (*self.address.borrow(), self.holds.lock().clone().unwrap_or(Ok(false)));
@@ -71,10 +80,10 @@ pub(crate) async fn check_flag(me: &NodeIdentity, entry: Entry, flag: Flag) -> R
     };
     let refused = |why: String| MemberError::from(MembershipError::Refused(format!("cannot use --virtual-ip: {why}")));
     let members = me.dir.members()?;
-    let virtual_ip = check_unused(me, &members, ip).and_then(|()| open(ip)).map_err(refused)?;
+    check_unused(me, &members, ip).and_then(|()| open(SocketAddrV4::new(ip, 0))).map_err(refused)?;
     // In an existing cluster, the machine that answers may be another server. Taking a router's address would cut off
     // the whole network.
-    if virtual_ip.is_in_use().await && (entry == Entry::Founds || !has_api_port(ip, &members).await) {
+    if is_answered(ip).await && (entry == Entry::Founds || !has_api_port(ip, &members).await) {
         return Err(refused(format!("another machine has the address {ip}; choose an unused one")));
     }
     Ok(())
@@ -172,12 +181,17 @@ impl Holder {
     async fn run(self) {
         let state = &self.server.virtual_ip;
         let mut wanted = state.address.subscribe();
-        loop {
+        let mut leaving = state.leaving.subscribe();
+        while !*leaving.borrow_and_update() {
             let address = *wanted.borrow_and_update();
-            let failure = tokio::select! {
-                _ = wanted.changed() => None,
-                Err(why) = self.serve(address) => Some(why),
+            let outdated = async {
+                tokio::select! {
+                    _ = wanted.changed() => {}
+                    _ = leaving.changed() => {}
+                }
             };
+            let failure = self.serve(address, outdated).await.err();
+
             self.gateway.set_held(None);
             let before = std::mem::replace(&mut *state.holds.lock(), failure.clone().map(Err));
             if let Some(why) = failure {
@@ -187,29 +201,37 @@ impl Holder {
                 tokio::time::sleep(RETRY).await;
             }
         }
+
+        drop(leaving);
+        std::future::pending().await
     }
 
-    async fn serve(&self, address: Option<SocketAddrV4>) -> Result<Infallible, String> {
+    async fn serve(&self, address: Option<SocketAddrV4>, until: impl Future<Output = ()>) -> Result<(), String> {
         let Self { member, server, gateway } = self;
         if let Some(address) = address {
             check_unused(&member.me, &member.roster.members().borrow(), *address.ip())?;
         }
         self.adopt(address)?;
-        let Some(address) = address else { return std::future::pending().await };
+        let Some(address) = address else {
+            until.await;
+            return Ok(());
+        };
+
         let ip = *address.ip();
-        let virtual_ip = open(ip)?;
+        let virtual_ip = open(address)?;
         let listener =
             gateway.listen(address.into()).map_err(|error| format!("cannot listen on {address}: {error}"))?;
         *server.virtual_ip.holds.lock() = Some(Ok(false));
-        let held = |holds: bool| {
-            tracing::info!(%ip, "{} the virtual IP", if holds { "took" } else { "released" });
+
+        let changed = |holder| {
+            let holds = holder == FloatingHolder::ThisServer;
             gateway.set_held(holds.then_some(ip.into()));
-            *server.virtual_ip.holds.lock() = Some(Ok(holds));
+            if server.virtual_ip.holds.lock().replace(Ok(holds)) != Some(Ok(holds)) {
+                tracing::info!(%ip, "{} the virtual IP", if holds { "took" } else { "released" });
+            }
         };
-        // Only then can no other server be the leader.
-        let lease = Duration::from_millis(ElectionTimings::default().max_ms);
-        let leads = || server.store.heard_ago().is_some_and(|ago| ago < lease);
-        let holding = virtual_ip.hold(member.me.node.member.index, leads, held);
+        let usable = Usable::new(member, &server.store);
+        let holding = virtual_ip.hold(|| rank(member), || usable.get(), changed, until);
         tokio::select! {
             ended = holding => ended.map_err(|error| format!("cannot announce {ip}: {error}")),
             never = listener => match never {},
@@ -272,8 +294,13 @@ pub(crate) fn check_unused(me: &NodeIdentity, members: &[MemberRecord], ip: Ipv4
     Ok(())
 }
 
-fn open(ip: Ipv4Addr) -> Result<VirtualIp, String> {
-    VirtualIp::open(ip).map_err(|error| error.to_string())
+/// The server's turn in taking a vacant address.
+pub(crate) fn rank(member: &Shared) -> u64 {
+    member.roster.servers().borrow().iter().filter(|server| server.as_str() < member.name()).count() as u64
+}
+
+fn open(address: SocketAddrV4) -> Result<FloatingIp, String> {
+    FloatingIp::open(*address.ip(), Purpose::Api(address.port())).map_err(|error| error.to_string())
 }
 
 fn remembered(dir: &NodeDir) -> Option<SocketAddrV4> {

@@ -2,7 +2,6 @@
 //!
 //! The address and its packet filter outlive the node's process. A file in the agent's directory names them, so that
 //! the next process adopts them, and so that they can be removed when the node is dead.
-use std::convert::Infallible;
 use std::io;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -16,7 +15,7 @@ use phalanx_actors::ChildSpec;
 use phalanx_api::ingress::APPROVAL_LABEL;
 use phalanx_api::ingress::settings::CLASS;
 use phalanx_network::ingress::{Clearance, INGRESS_LABEL, IngressPorts, settings_of};
-use phalanx_network::load_balancer::{PublicHolder, PublicIp, PublicIpError};
+use phalanx_network::load_balancer::{FloatingHolder, FloatingIp, FloatingIpError, Purpose};
 use phalanx_node::{Agent, PublicAddress};
 use phalanx_sys::errors::in_one_line;
 use phalanx_sys::spawn_blocking;
@@ -27,7 +26,7 @@ use tokio::time::{Instant, sleep};
 use super::Shared;
 use super::server::Server;
 use super::tree::{retrying, subtree, task};
-use crate::api_server::virtual_ip::check_unused;
+use crate::api_server::virtual_ip::{check_unused, rank};
 use crate::layout;
 
 /// How often the server checks whether it is fit to hold the address, and the delay after a failure.
@@ -43,7 +42,7 @@ pub(crate) struct State(Mutex<Option<Result<bool, String>>>);
 #[derive(Debug, thiserror::Error)]
 enum Problem {
     #[error(transparent)]
-    Machine(#[from] PublicIpError),
+    Machine(#[from] FloatingIpError),
     #[error("this machine already has {0} for another purpose; choose an unused address")]
     AlreadyHere(Ipv4Addr),
     #[error("another machine, with the MAC {1}, answers for {0}; choose an unused address")]
@@ -102,7 +101,7 @@ pub(crate) fn release(agent: &Path) {
 impl Candidacy {
     async fn run(self) {
         let agent = self.member.me.dir.agent();
-        let inherit = move || recorded(&agent).map(|address| (address, PublicIp::is_here(address).unwrap_or(false)));
+        let inherit = move || recorded(&agent).map(|address| (address, FloatingIp::is_here(address).unwrap_or(false)));
         let inherited = spawn_blocking(inherit).await.unwrap_or_default();
         let adopted = inherited.and_then(|(address, is_here)| is_here.then_some(address));
         let mut prepared = inherited.map(|(address, _)| address);
@@ -135,7 +134,7 @@ impl Candidacy {
         duty: &Duty,
         prepared: &mut Option<Ipv4Addr>,
         failing_since: &mut Option<Instant>,
-    ) -> Result<Infallible, Problem> {
+    ) -> Result<(), Problem> {
         let (address, ports) = match duty {
             Duty::Compete(address, ports) => (*address, *ports),
             Duty::Unfit(why) => return self.abstain(Some(Err(why.clone()))).await,
@@ -145,28 +144,26 @@ impl Candidacy {
         let agent = self.member.me.dir.agent();
         let is_prepared = prepared.is_some();
         let opened = spawn_blocking(move || open(&agent, address, ports, is_prepared)).await;
-        let public_ip = opened.map_err(|panic| PublicIpError::from(io::Error::from(panic)))??;
+        let public_ip = opened.map_err(|panic| FloatingIpError::from(io::Error::from(panic)))??;
         *prepared = Some(address);
         *failing_since = None;
 
-        let servers = self.member.roster.servers();
-        let rank = || servers.borrow().iter().filter(|server| server.as_str() < self.member.name()).count() as u64;
         let in_touch = self.member.leases.in_touch();
         let changed = |holder| {
             self.report(Some(match holder {
                 // The Ingresses' status must not show the address before it is known to be the cluster's.
-                PublicHolder::Unknown => return,
-                PublicHolder::Foreign(mac) => {
+                FloatingHolder::Unknown => return,
+                FloatingHolder::Foreign(mac) => {
                     let mac = mac.map(|byte| format!("{byte:02x}")).join(":");
                     Err(Problem::Foreign(address, mac).to_string())
                 }
-                _ => Ok(holder == PublicHolder::ThisServer),
+                _ => Ok(holder == FloatingHolder::ThisServer),
             }));
         };
-        Ok(public_ip.hold(rank, || *in_touch.borrow(), changed).await?)
+        Ok(public_ip.hold(|| rank(&self.member), || *in_touch.borrow(), changed, std::future::pending()).await?)
     }
 
-    async fn abstain(&self, state: Option<Result<bool, String>>) -> Result<Infallible, Problem> {
+    async fn abstain(&self, state: Option<Result<bool, String>>) -> Result<(), Problem> {
         self.report(state);
         std::future::pending().await
     }
@@ -244,15 +241,15 @@ impl Candidacy {
 }
 
 /// Sets up the machine for the address. Blocks.
-fn open(agent: &Path, address: Ipv4Addr, ports: [u16; 2], is_prepared: bool) -> Result<PublicIp, Problem> {
+fn open(agent: &Path, address: Ipv4Addr, ports: [u16; 2], is_prepared: bool) -> Result<FloatingIp, Problem> {
     if is_prepared {
-        return Ok(PublicIp::open(address, ports)?);
+        return Ok(FloatingIp::open(address, Purpose::Ingress(ports))?);
     }
-    if PublicIp::is_here(address).map_err(PublicIpError::from)? {
+    if FloatingIp::is_here(address).map_err(FloatingIpError::from)? {
         return Err(Problem::AlreadyHere(address));
     }
 
-    let public_ip = PublicIp::open(address, ports)?;
+    let public_ip = FloatingIp::open(address, Purpose::Ingress(ports))?;
     // A full disk must not keep the server from holding the address.
     if let Err(error) = layout::save(&file(agent), &Record { address, agent: resolved(agent) }) {
         tracing::warn!(error = in_one_line(&error), "cannot record the public address; a restart will move it");
@@ -261,7 +258,7 @@ fn open(agent: &Path, address: Ipv4Addr, ports: [u16; 2], is_prepared: bool) -> 
 }
 
 fn release_address(agent: &Path, address: Ipv4Addr) {
-    match PublicIp::release(address) {
+    match FloatingIp::release(address) {
         Ok(()) => drop(std::fs::remove_file(file(agent))),
         Err(error) => tracing::warn!(error = in_one_line(&error), "cannot remove the public address; it will expire"),
     }

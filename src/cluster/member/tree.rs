@@ -18,7 +18,7 @@
 //! ├── membership, reachability, renewal, signing (S)
 //! ├── sharding (S)          on the leader: places the actors of embedding programs
 //! ├── leadership (S)        on the leader: node actors, scheduler, controllers; see `roles`
-//! ├── virtual-ip (S)        follows the setting, and holds the address on the leader
+//! ├── virtual-ip (S)        follows the setting, and holds the address of the API or stands by
 //! ├── public-address (S)    holds the address of the Ingress, or stands by to take it over
 //! ├── images (P)            the catalog of loaded images, their copies, and warm images
 //! ├── tasks                 revocations, encryption keys, backups, kubeconfig, kubelet port ...

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use phalanx_sys::spawn_blocking;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::runtime::Builder;
 use tokio::time::timeout;
 
 use super::arp::Arp;
 use super::networks::{macs, vacant_on};
+use crate::reaction;
 
 const PROBES: u32 = 3;
 const PROBE_TIMEOUT: Duration = Duration::from_millis(50);
@@ -46,14 +46,13 @@ async fn ask(address: Ipv4Addr) -> io::Result<bool> {
 }
 
 /// Whether no program serves any of the TCP `ports`. Dropped packets prove nothing, because a firewall may drop them.
-pub(super) async fn is_abandoned(address: Ipv4Addr, ports: [u16; 2]) -> bool {
-    !join_all(ports.map(|port| is_dead(address, port))).await.contains(&false)
+pub(super) async fn is_abandoned(address: Ipv4Addr, ports: &[u16]) -> bool {
+    !join_all(ports.iter().map(|port| is_dead(address, *port))).await.contains(&false)
 }
 
 async fn is_dead(address: Ipv4Addr, port: u16) -> bool {
     match timeout(PORT_TIMEOUT, TcpStream::connect((address, port))).await {
-        // The kernel of a hung machine accepts the connection, but only a running program closes it.
-        Ok(Ok(mut stream)) => stream.shutdown().await.is_ok() && timeout(PORT_TIMEOUT, stream.read_u8()).await.is_err(),
+        Ok(Ok(mut stream)) => timeout(PORT_TIMEOUT, reaction(&mut stream)).await.is_err(),
         Ok(Err(error)) => error.kind() == ErrorKind::ConnectionRefused,
         Err(_) => false,
     }
@@ -74,7 +73,7 @@ mod tests {
         let ports = [closed.local_addr().unwrap().port(), listener.local_addr().unwrap().port()];
 
         let serve_once = async { drop(listener.accept().await) };
-        assert!(!tokio::join!(is_abandoned(here, ports), serve_once).0);
-        assert!(is_abandoned(here, ports).await);
+        assert!(!tokio::join!(is_abandoned(here, &ports), serve_once).0);
+        assert!(is_abandoned(here, &ports).await);
     }
 }

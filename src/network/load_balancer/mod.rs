@@ -7,14 +7,14 @@
 //! An address is added to the interface with a lifetime and renewed while the node holds it, so the
 //! kernel removes it if the agent stays away. A node that has lost contact with the control plane may be the only one
 //! left, so it keeps the address until another node announces it. The Services' packet filter forwards the traffic, as
-//! on every node. Started by `cluster` if the node may change the host's network. [`VirtualIp`] moves the
-//! servers' API address in the same way, and [`PublicIp`] the public address of the Ingress.
+//! on every node. Started by `cluster` if the node may change the host's network.
+//!
+//! The addresses of the API and of the Ingress must move without a control plane, so each is a [`FloatingIp`].
 mod arp;
-mod election;
+mod floating;
 mod liveness;
 mod networks;
 mod pool;
-mod public_address;
 mod public_filter;
 mod sticky;
 mod virtual_ip;
@@ -30,12 +30,12 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use self::arp::{Arp, Mac};
+pub use self::floating::{FloatingIp, FloatingIpError, PUBLIC_ADDRESS_READY};
 pub use self::liveness::is_answered;
 use self::networks::interface_for;
 pub use self::networks::{Networks, ON_NETWORKS};
 pub use self::pool::AddressPool;
-pub use self::public_address::{PUBLIC_ADDRESS_READY, PublicIp, PublicIpError};
-pub use self::sticky::Holder as PublicHolder;
+pub use self::sticky::{Holder as FloatingHolder, Purpose};
 pub use self::virtual_ip::VirtualIp;
 use super::catalog::ServiceKey;
 use super::pods::netlink::Netlink;
@@ -91,7 +91,7 @@ pub fn hold(
 pub fn release(held: &Held) {
     for address in held.values() {
         // If this fails, it expires.
-        let _ = public_address::remove(*address);
+        let _ = floating::remove(*address);
     }
 }
 

@@ -1,4 +1,4 @@
-//! Decides when a server holds the public address, and which ARP frames it sends. Pure.
+//! Decides when a server holds a floating address, and which ARP frames it sends. Pure.
 //!
 //! ```text
 //!   standby ─┬── probes the holder, whose kernel answers ── several probes go unanswered ▶ holder
@@ -18,8 +18,6 @@ use super::arp::Mac;
 pub(super) const TICK: Duration = Duration::from_millis(100);
 /// The ticks in a second.
 pub(super) const SECOND: u64 = 10;
-/// How long the address stays on the interface without a renewal, and so how long the holder's node may be down.
-pub(super) const LIFETIME_S: u32 = 30;
 
 /// The unanswered probes after which the address is vacant. A server adds its rank, so that no two take it together.
 const PROBES_MIN: u64 = 4;
@@ -31,15 +29,51 @@ const EAGER: u64 = 3 * SECOND;
 const RIVAL_WAIT: u64 = 4;
 /// How long what was heard of another machine counts. Holders send every second.
 const MEMORY: u64 = 3 * SECOND;
-/// The time without a mark after which the holder's ports are checked.
-const SILENT_AFTER: u64 = SECOND + 2;
-/// After this time, a rival without a mark is not the kernel of a server whose node is down.
-const FOREIGN_AFTER: u64 = (LIFETIME_S as u64 + 5) * SECOND;
 /// How long a server must have had contact with the cluster to count as connected. Holders that meet after a partition
 /// compare their ranks sooner.
 const CONNECTED_AFTER: u64 = 3 * SECOND;
-const CUT_OFF_AFTER: u64 = 15 * SECOND;
 const ESTABLISHED_AFTER: u64 = 10 * SECOND;
+
+/// What is served at a floating address, with its TCP ports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    /// Needs the node's process, and contact with the cluster.
+    Api(u16),
+    /// The data plane serves without either for a while.
+    Ingress([u16; 2]),
+}
+
+impl Purpose {
+    pub(super) fn is_api(self) -> bool {
+        matches!(self, Self::Api(_))
+    }
+
+    pub(super) fn ports(&self) -> &[u16] {
+        match self {
+            Self::Api(port) => std::slice::from_ref(port),
+            Self::Ingress(ports) => ports,
+        }
+    }
+
+    /// How long the address stays on the interface without a renewal, and so how long the holder's node may be down.
+    pub(super) fn lifetime_s(self) -> u32 {
+        if self.is_api() { 3 } else { 30 }
+    }
+
+    /// After this time, a rival without a mark is not the kernel of a server whose node is down.
+    fn foreign_after(self) -> u64 {
+        u64::from(self.lifetime_s() + 5) * SECOND
+    }
+
+    /// The time without a mark after which the holder's ports are checked. That of the API answers each probe.
+    fn silent_after(self) -> u64 {
+        if self.is_api() { 1 } else { SECOND + 2 }
+    }
+
+    fn cut_off_after(self) -> u64 {
+        if self.is_api() { SECOND } else { 15 * SECOND }
+    }
+}
 
 /// What a server says about itself in a probe. Of two holders, the one with the greater mark stays.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -101,6 +135,7 @@ enum Role {
 /// One server's state.
 #[derive(Debug)]
 pub(super) struct Candidate {
+    purpose: Purpose,
     mac: Mac,
     now: u64,
     role: Role,
@@ -115,16 +150,16 @@ pub(super) struct Candidate {
 
 impl Candidate {
     /// `holds` is whether an earlier process has left the address on the interface.
-    pub fn new(mac: Mac, holds: bool) -> Self {
+    pub fn new(purpose: Purpose, mac: Mac, holds: bool) -> Self {
         let adopted = Role::Holder { established_at: 0, eager_until: 0, quiet_until: RIVAL_WAIT };
         let role = if holds { adopted } else { Role::Standby { unanswered: 0 } };
-        Self { mac, now: 0, role, other: None, failed: None, contact: (false, 0), connected_peer: None }
+        Self { purpose, mac, now: 0, role, other: None, failed: None, contact: (false, 0), connected_peer: None }
     }
 
     /// Another machine has claimed the address.
     pub fn claimed(&mut self, mac: Mac) {
         let now = self.now;
-        if self.failed.is_some_and(|(failed, since)| failed == mac && now - since <= FOREIGN_AFTER) {
+        if self.failed.is_some_and(|(failed, since)| failed == mac && now - since <= self.purpose.foreign_after()) {
             // It also answers the neighbors, until the address expires there.
             if let Role::Holder { eager_until, .. } = &mut self.role {
                 *eager_until = now + EAGER;
@@ -147,14 +182,27 @@ impl Candidate {
         }
     }
 
-    /// Another server has probed for the address.
-    pub fn probed(&mut self, mac: Mac, mark: Mark) {
+    /// Another machine has announced the address.
+    pub fn announced(&mut self, mac: Mac) {
+        self.claimed(mac);
+
+        // Before 0.1.8, the leader insists on the address of the API, and sends no marks.
+        if self.purpose.is_api() && self.other.is_some_and(|other| other.mac == mac && !other.is_server) {
+            self.stand_by();
+        }
+    }
+
+    /// Another server has probed for the address. Returns the frame to answer with.
+    pub fn probed(&mut self, mac: Mac, mark: Mark) -> Option<Frame> {
         self.failed.take_if(|(failed, _)| *failed == mac);
         if mark.is_connected {
             self.connected_peer = Some(self.now);
         }
         if !mark.holds {
-            return;
+            if self.other.is_some_and(|other| other.mac == mac && other.is_server) {
+                self.vacated();
+            }
+            return (self.holds() && self.purpose.is_api()).then(|| Frame::Probe(Some(mac), self.mark()));
         }
 
         self.other = Some(Other { mac, since: self.now, heard: self.now, is_server: true });
@@ -164,13 +212,22 @@ impl Candidate {
         } else if let Role::Holder { quiet_until, .. } = &mut self.role {
             *quiet_until = self.now;
         }
+        None
     }
 
     /// No program serves the address on the machine that [`Self::silent_holder`] has returned.
     pub fn abandoned_by(&mut self, mac: Mac) {
         if self.silent_holder() == Some(mac) {
             self.failed = Some((mac, self.now));
-            self.other = None;
+            self.vacated();
+        }
+    }
+
+    /// The holder is known to be gone, so only the rank delays a takeover.
+    fn vacated(&mut self) {
+        self.other = None;
+        if let Role::Standby { unanswered } = &mut self.role {
+            *unanswered = PROBES_MIN.max(*unanswered);
         }
     }
 
@@ -187,7 +244,8 @@ impl Candidate {
             self.contact = (is_in_touch, now);
         }
 
-        let is_foreign = self.current_other().is_some_and(|other| other.heard - other.since > FOREIGN_AFTER);
+        let is_foreign =
+            self.current_other().is_some_and(|other| other.heard - other.since > self.purpose.foreign_after());
         if self.holds() && (is_foreign || self.is_outdated()) {
             self.stand_by();
         }
@@ -215,8 +273,8 @@ impl Candidate {
         }
     }
 
-    /// The probe to send right before an announcement, for a network that has only just returned.
-    pub fn last_check(&self) -> Frame {
+    /// A probe outside a tick: before an announcement, for a network that has only just returned, or as a farewell.
+    pub fn probe(&self) -> Frame {
         Frame::Probe(None, self.mark())
     }
 
@@ -241,7 +299,8 @@ impl Candidate {
     /// The other server that holds the address, if only its kernel is heard.
     pub fn silent_holder(&self) -> Option<Mac> {
         let other = self.current_other()?;
-        (!self.holds() && other.is_server && other.heard - other.since > SILENT_AFTER).then_some(other.mac)
+        (!self.holds() && other.is_server && other.heard - other.since > self.purpose.silent_after())
+            .then_some(other.mac)
     }
 
     fn current_other(&self) -> Option<Other> {
@@ -251,8 +310,8 @@ impl Candidate {
     /// Whether this server has been cut off for long, and another has not.
     fn is_outdated(&self) -> bool {
         let (is_in_touch, since) = self.contact;
-        let has_connected_peer = self.connected_peer.is_some_and(|heard| self.now - heard <= MEMORY);
-        !is_in_touch && self.now - since >= CUT_OFF_AFTER && has_connected_peer
+        let is_recent = |heard| self.now - heard <= MEMORY && heard >= since + self.purpose.cut_off_after();
+        !is_in_touch && self.connected_peer.is_some_and(is_recent)
     }
 
     fn mark(&self) -> Mark {
@@ -266,165 +325,4 @@ impl Candidate {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const ALL: &[usize] = &[0, 1, 2];
-
-    /// Three servers on one network.
-    struct Network {
-        servers: [Candidate; 3],
-        /// The machines that hear each other.
-        plugged: &'static [usize],
-        running: &'static [usize],
-        in_touch: &'static [usize],
-        /// Who has announced the address to the plugged machines.
-        announced: Vec<usize>,
-    }
-
-    impl Network {
-        /// The first server holds the address.
-        fn new() -> Self {
-            let servers = [0, 1, 2].map(|one| Candidate::new([one; 6], false));
-            let mut network = Self { servers, plugged: ALL, running: ALL, in_touch: ALL, announced: Vec::new() };
-            assert_eq!(network.run(20 * SECOND), [0]);
-            network
-        }
-
-        /// Returns the plugged holders.
-        fn run(&mut self, ticks: u64) -> Vec<usize> {
-            self.announced.clear();
-            for _ in 0..ticks {
-                for &one in self.running {
-                    let frame = self.servers[one].tick(one as u64, self.in_touch.contains(&one));
-                    if let Some(frame) = frame.filter(|_| self.plugged.contains(&one)) {
-                        if frame == Frame::Announcement {
-                            self.deliver(one, self.servers[one].last_check());
-                        }
-                        if frame != Frame::Announcement || !self.servers[one].has_new_rival() {
-                            self.deliver(one, frame);
-                        }
-                    }
-                }
-            }
-            self.plugged.iter().copied().filter(|one| self.servers[*one].holds()).collect()
-        }
-
-        fn deliver(&mut self, from: usize, frame: Frame) {
-            let mac = self.servers[from].mac;
-            if frame == Frame::Announcement && !self.announced.contains(&from) {
-                self.announced.push(from);
-            }
-
-            for &other in self.plugged.iter().filter(|other| **other != from) {
-                let other_mac = self.servers[other].mac;
-                let is_running = self.running.contains(&other);
-                match frame {
-                    Frame::Announcement if is_running => self.servers[other].claimed(mac),
-                    Frame::Probe(to, mark) if to.is_none_or(|to| to == other_mac) => {
-                        if self.servers[other].holds() {
-                            self.servers[from].claimed(other_mac);
-                        }
-                        if is_running {
-                            self.servers[other].probed(mac, Mark::decode(mark.encode()).unwrap());
-                        }
-                    }
-                    _ => {}
-                }
-            }
-        }
-    }
-
-    #[test]
-    fn the_address_stays_without_a_quorum_and_while_its_node_restarts() {
-        let mut network = Network::new();
-        network.in_touch = &[];
-        assert_eq!(network.run(60 * SECOND), [0]);
-
-        network.in_touch = ALL;
-        network.running = &[1, 2];
-        assert_eq!(network.run(20 * SECOND), [0]);
-        assert_eq!(network.servers[1].holder(), Holder::OtherServer);
-
-        network.servers[0] = Candidate::new([0; 6], true);
-        network.running = ALL;
-        assert_eq!(network.run(20 * SECOND), [0]);
-        assert_eq!(network.announced, [0]);
-    }
-
-    #[test]
-    fn the_address_moves_within_a_second_and_does_not_return() {
-        let mut network = Network::new();
-        network.plugged = &[1, 2];
-        network.in_touch = &[1, 2];
-        assert_eq!(network.run(6), [1]);
-        network.run(5 * SECOND);
-
-        network.plugged = ALL;
-        network.in_touch = ALL;
-        assert_eq!(network.run(2 * SECOND), [1]);
-        assert_eq!(network.announced, [1]);
-    }
-
-    #[test]
-    fn the_address_leaves_a_holder_of_which_only_the_kernel_is_left() {
-        let mut network = Network::new();
-        network.servers[1].abandoned_by([0; 6]);
-        assert_eq!(network.run(2 * SECOND), [0], "a running node decides for itself");
-
-        network.running = &[1, 2];
-        network.run(SILENT_AFTER + 1);
-        network.servers[1].abandoned_by([0; 6]);
-        network.servers[2].abandoned_by([0; 6]);
-        for ticks in [6, 20 * SECOND, 2] {
-            assert_eq!(network.run(ticks), [0, 1]);
-            assert_eq!(network.announced, [1]);
-        }
-
-        network.servers[0] = Candidate::new([0; 6], true);
-        network.running = ALL;
-        assert_eq!(network.run(2 * SECOND), [1]);
-        assert_eq!(network.announced, [1]);
-    }
-
-    #[test]
-    fn a_standby_that_was_unplugged_takes_no_traffic() {
-        let blips = (SECOND - 1..5 * SECOND).map(|ticks| (ticks, ALL));
-        for (ticks, in_touch) in blips.chain([(60 * SECOND, &[0, 1][..])]) {
-            let mut network = Network::new();
-            network.plugged = &[0, 1];
-            network.in_touch = in_touch;
-            network.run(ticks);
-            assert!(network.servers[2].holds());
-
-            network.plugged = ALL;
-            network.in_touch = ALL;
-            assert_eq!(network.run(2 * SECOND), [0]);
-            assert_eq!(network.announced, [0]);
-        }
-    }
-
-    #[test]
-    fn a_holder_that_is_cut_off_for_long_leaves_the_address_to_a_connected_server() {
-        let mut network = Network::new();
-        network.in_touch = &[1, 2];
-        assert_eq!(network.run(CUT_OFF_AFTER - 1), [0]);
-        assert_eq!(network.run(SECOND), [1]);
-        assert_eq!(network.run(60 * SECOND), [1]);
-    }
-
-    #[test]
-    fn an_address_of_a_foreign_machine_is_not_taken_and_is_given_back() {
-        const FOREIGN: Mac = [9; 6];
-        for (holds, ticks) in [(false, 2 * MEMORY), (true, FOREIGN_AFTER + 2 * SECOND)] {
-            let mut server = Candidate::new([0; 6], holds);
-            for _ in 0..ticks {
-                if let Some(Frame::Probe(..)) = server.tick(0, true) {
-                    server.claimed(FOREIGN);
-                }
-                assert!(holds || !server.holds());
-            }
-            assert_eq!(server.holder(), Holder::Foreign(FOREIGN));
-        }
-    }
-}
+mod tests;

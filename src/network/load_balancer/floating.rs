@@ -1,8 +1,8 @@
-//! The public address of the Ingress, which one of the servers holds. `sticky` decides, and this module executes.
+//! An address that one of the servers holds: the virtual IP of the API, or the public address of the Ingress. `sticky`
+//! decides, and this module executes.
 //!
-//! The address outlives the node's process for its lifetime on the interface, because the data plane keeps serving it.
-//! Any machine on its network can disturb it with ARP. Pods cannot, because only that interface is heard.
-use std::convert::Infallible;
+//! The address outlives the node's process for its lifetime on the interface. Any machine on its network can disturb it
+//! with ARP. Pods cannot, because only that interface is heard.
 use std::io;
 use std::net::Ipv4Addr;
 use std::pin::pin;
@@ -19,7 +19,7 @@ use super::arp::{Arp, Heard, Mac};
 use super::liveness::is_abandoned;
 use super::networks::{lent_on, macs, vacant_on};
 use super::public_filter;
-use super::sticky::{Candidate, Frame, Holder, LIFETIME_S, Mark, SECOND, TICK};
+use super::sticky::{Candidate, Frame, Holder, Mark, Purpose, SECOND, TICK};
 use crate::nft::NftError;
 use crate::pods::netlink::Netlink;
 
@@ -30,13 +30,15 @@ const BACKLOG_MAX: usize = 1_024;
 /// How long another holder has to answer the probe before an announcement. Only a network that returns within this time
 /// lets a wrong announcement through.
 const LAST_CHECK: Duration = Duration::from_millis(2);
+/// The time for closing the connections to an address before its removal, after which the kernel can send nothing.
+const CLOSING: Duration = Duration::from_millis(20);
 
 /// Keeps a renewal whose task was canceled from undoing a release.
 static CHANGING: Mutex<()> = Mutex::new(());
 
-/// Why this machine cannot hold the public address.
+/// Why this machine cannot hold the address.
 #[derive(Debug, thiserror::Error)]
-pub enum PublicIpError {
+pub enum FloatingIpError {
     #[error(transparent)]
     Network(#[from] io::Error),
     #[error("cannot send ARP ({0}); run the server as root")]
@@ -48,7 +50,7 @@ pub enum PublicIpError {
 }
 
 /// An address that this machine is able to hold. It stays on the interface when this is dropped.
-pub struct PublicIp {
+pub struct FloatingIp {
     place: Place,
     arp: Arp,
     /// The MACs of this machine. With two interfaces on one network, it answers its own probes.
@@ -59,20 +61,23 @@ pub struct PublicIp {
 struct Place {
     address: Ipv4Addr,
     link: LinkAddr,
-    ports: [u16; 2],
+    purpose: Purpose,
 }
 
-impl PublicIp {
-    /// Prepares to hold `address`, at which only the TCP `ports` will answer. Blocks, and needs a tokio runtime.
+impl FloatingIp {
+    /// Prepares to hold `address`. For the Ingress, only its ports will answer there. Blocks, and needs a tokio runtime.
     ///
     /// # Errors
     /// The address is the machine's own or on none of its networks, or the user may not change the network.
-    pub fn open(address: Ipv4Addr, ports: [u16; 2]) -> Result<Self, PublicIpError> {
+    pub fn open(address: Ipv4Addr, purpose: Purpose) -> Result<Self, FloatingIpError> {
         let link = vacant_on(address)?;
-        let arp = Arp::open().map_err(PublicIpError::Arp)?;
+        let arp = Arp::open().map_err(FloatingIpError::Arp)?;
         arp.restrict_to(&link)?;
-        public_filter::install(address, ports)?;
-        Ok(Self { place: Place { address, link, ports }, arp, own: macs()? })
+        if let Purpose::Ingress(ports) = purpose {
+            public_filter::install(address, ports)?;
+        }
+
+        Ok(Self { place: Place { address, link, purpose }, arp, own: macs()? })
     }
 
     /// Returns whether `address` is on an interface in the way that a holder adds it. Blocks.
@@ -87,7 +92,7 @@ impl PublicIp {
     ///
     /// # Errors
     /// The kernel refuses.
-    pub fn release(address: Ipv4Addr) -> Result<(), PublicIpError> {
+    pub fn release(address: Ipv4Addr) -> Result<(), FloatingIpError> {
         let _changing = CHANGING.lock();
         remove(address)?;
         Ok(public_filter::remove(address)?)
@@ -95,21 +100,24 @@ impl PublicIp {
 
     /// Takes and releases the address, or keeps one that an earlier process has left. Reports each change to `changed`.
     /// `rank` returns the server's position among the servers, and `is_in_touch` whether it has contact with a leader.
+    /// When `leave` resolves, hands the address to the other servers and returns.
     ///
     /// # Errors
     /// The interface is down or gone. The address may still be on it.
     pub async fn hold(
-        self,
+        &self,
         rank: impl Fn() -> u64,
         is_in_touch: impl Fn() -> bool,
         changed: impl Fn(Holder),
-    ) -> Result<Infallible, PublicIpError> {
+        leave: impl Future<Output = ()>,
+    ) -> Result<(), FloatingIpError> {
         let place = self.place;
         let mut is_added = blocking(move || place.renew()).await?;
-        let mut candidate = Candidate::new(place.link.addr().unwrap_or_default(), is_added);
+        let mut candidate = Candidate::new(place.purpose, place.link.addr().unwrap_or_default(), is_added);
         let mut holder = Holder::Unknown;
         let mut count = 0;
         let mut check = pin!(Fuse::terminated());
+        let mut leave = pin!(leave);
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
@@ -123,11 +131,18 @@ impl PublicIp {
                     candidate.abandoned_by(mac);
                     continue;
                 }
+                () = &mut leave => break,
                 _ = ticks.tick() => count += 1,
             }
 
-            if let Some(mac) = candidate.silent_holder().filter(|_| check.is_terminated()) {
-                check.set(async move { is_abandoned(place.address, place.ports).await.then_some(mac) }.fuse());
+            match candidate.silent_holder() {
+                Some(mac) if check.is_terminated() => {
+                    check.set(
+                        async move { is_abandoned(place.address, place.purpose.ports()).await.then_some(mac) }.fuse(),
+                    );
+                }
+                Some(_) => {}
+                None => check.set(Fuse::terminated()),
             }
 
             // It has expired if this process was frozen, and may have moved.
@@ -140,25 +155,34 @@ impl PublicIp {
             if frame == Some(Frame::Announcement) && self.finds_rival(&mut candidate).await {
                 frame = None;
             }
-            if candidate.holds() != is_added {
-                is_added = candidate.holds();
-                blocking(move || place.set(is_added)).await?;
-            }
-            // A full queue is no reason to move the address, and a probe that was not sent proves nothing.
-            if self.send(frame).is_err() && !is_added {
-                candidate.stand_by();
-            }
 
             if candidate.holder() != holder {
                 holder = candidate.holder();
                 changed(holder);
             }
+            if candidate.holds() != is_added {
+                is_added = candidate.holds();
+                place.set(is_added).await?;
+            }
+            // A full queue is no reason to move the address, and a probe that was not sent proves nothing.
+            if self.send(frame).is_err() && !is_added {
+                candidate.stand_by();
+            }
         }
+
+        if is_added {
+            candidate.stand_by();
+            changed(candidate.holder());
+            place.set(false).await?;
+            // Without it, the others need a few more probes.
+            let _ = self.send(Some(candidate.probe()));
+        }
+        Ok(())
     }
 
     /// Probes once more. An announcement beside a working holder would make this machine reset its connections.
     async fn finds_rival(&self, candidate: &mut Candidate) -> bool {
-        if self.send(Some(candidate.last_check())).is_ok() {
+        if self.send(Some(candidate.probe())).is_ok() {
             tokio::time::sleep(LAST_CHECK).await;
         }
         self.hear_backlog(candidate);
@@ -174,10 +198,10 @@ impl PublicIp {
     fn hear(&self, heard: Heard, candidate: &mut Candidate) {
         match heard {
             Heard::Claim(address, mac) if self.is_rival(address, mac) => candidate.claimed(mac),
+            Heard::Announcement(address, mac) if self.is_rival(address, mac) => candidate.announced(mac),
             Heard::Probe(address, mac, note) if self.is_rival(address, mac) => {
-                if let Some(mark) = Mark::decode(note) {
-                    candidate.probed(mac, mark);
-                }
+                // If the answer is lost, that server checks the port.
+                let _ = self.send(Mark::decode(note).and_then(|mark| candidate.probed(mac, mark)));
             }
             _ => {}
         }
@@ -199,16 +223,18 @@ impl PublicIp {
 
 impl Place {
     /// Checks the interface and the filter, and renews the address if it is there. Returns whether it is.
-    fn renew(self) -> Result<bool, PublicIpError> {
+    fn renew(self) -> Result<bool, FloatingIpError> {
         let _changing = CHANGING.lock();
         let link = vacant_on(self.address)?;
         if link.ifindex() != self.link.ifindex() || link.addr() != self.link.addr() {
-            return Err(PublicIpError::Replaced);
+            return Err(FloatingIpError::Replaced);
         }
 
         // The reload of a firewall deletes it.
-        if !public_filter::exists(self.address)? {
-            public_filter::install(self.address, self.ports)?;
+        if let Purpose::Ingress(ports) = self.purpose
+            && !public_filter::exists(self.address)?
+        {
+            public_filter::install(self.address, ports)?;
         }
 
         let is_here = lent_on(self.address)?.is_some();
@@ -218,18 +244,24 @@ impl Place {
         Ok(is_here)
     }
 
-    fn set(self, is_held: bool) -> Result<(), PublicIpError> {
-        let _changing = CHANGING.lock();
-        if is_held {
-            self.lend()?
-        } else {
-            remove(self.address)?
+    async fn set(self, is_held: bool) -> Result<(), FloatingIpError> {
+        if !is_held {
+            tokio::time::sleep(CLOSING).await;
         }
-        Ok(())
+
+        blocking(move || {
+            let _changing = CHANGING.lock();
+            Ok(if is_held { self.lend() } else { remove(self.address) }?)
+        })
+        .await
     }
 
     fn lend(self) -> io::Result<()> {
-        at_once(Netlink::open()?.lend_address(self.link.ifindex() as u32, self.address.into(), LIFETIME_S))
+        at_once(Netlink::open()?.lend_address(
+            self.link.ifindex() as u32,
+            self.address.into(),
+            self.purpose.lifetime_s(),
+        ))
     }
 }
 
@@ -244,7 +276,7 @@ fn at_once(call: impl Future<Output = io::Result<()>>) -> io::Result<()> {
 }
 
 async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, PublicIpError> + Send + 'static,
-) -> Result<T, PublicIpError> {
+    work: impl FnOnce() -> Result<T, FloatingIpError> + Send + 'static,
+) -> Result<T, FloatingIpError> {
     spawn_blocking(work).await.map_err(io::Error::from)?
 }
