@@ -6,10 +6,10 @@ use serde_json::json;
 use super::{World, condition};
 
 /// Makes the machine report this much memory.
-fn set_memory(world: &World, kibibytes: u64) {
+fn set_memory(world: &World, machine: usize, kibibytes: u64) {
     let file = world.dir().join(format!("meminfo-{kibibytes}"));
     std::fs::write(&file, format!("MemTotal: {kibibytes} kB\nMemAvailable: 9000000 kB\n")).expect("written");
-    world.machines[0].must(&format!("mount --bind {} /proc/meminfo", file.display()));
+    world.machines[machine].must(&format!("mount --bind {} /proc/meminfo", file.display()));
 }
 
 fn status(world: &World) -> String {
@@ -33,7 +33,7 @@ fn a_server_low_on_memory_rejects_growth_and_can_be_repaired_after_dying() {
     world.wait_for("the ReplicaSet", |world| json!(sets(world)).to_string().contains("pool"));
 
     // Users and controllers are rejected, but scaling is not.
-    set_memory(&world, 12 << 10);
+    set_memory(&world, 0, 12 << 10);
     world.wait_for("the warning", |world| status(world).contains("LowMemory"));
     let literal = format!("--from-literal=value={}", "x".repeat(20_000));
     let rejected = world.run(0, &["create", "configmap", "c", &literal]);
@@ -57,6 +57,22 @@ fn a_server_low_on_memory_rejects_growth_and_can_be_repaired_after_dying() {
     world.phalanx(0, &["scale", "deployment", "web", "--replicas", "1"]);
     world.phalanx(0, &["delete", "configmap", "a", "b"]);
     world.wait_for("the controllers resume", |world| world.list("pods").len() == 1);
+}
+
+#[test]
+fn the_leader_rejects_growth_that_would_kill_its_quorum() {
+    let Some(mut world) = World::of(3) else { return };
+    world.found(3);
+    set_memory(&world, 1, 1 << 10);
+    set_memory(&world, 2, 1 << 10);
+
+    let literal = format!("--from-literal=value={}", "x".repeat(20_000));
+    let mut number = 0;
+    world.wait_for("a rejection", |world| {
+        number += 1;
+        let said = world.run(0, &["create", "configmap", &format!("c{number}"), &literal]).stderr;
+        String::from_utf8_lossy(&said).contains("is low on memory")
+    });
 }
 
 #[test]

@@ -230,6 +230,7 @@ impl Shared {
             "stale": server.and_then(|server| server.store.staleness().borrow().map(|stale| stale.to_string())),
             "controlPaused": server.is_some_and(|server| server.memory.is_paused()),
             "lowMemory": server.and_then(|server| server.memory.problem()),
+            "memory": server.and_then(|server| server.memory.sample()),
             "backups": server.and_then(|server| server.backups.lock().clone()),
             "encryption": server.and_then(|server| server.encryption.lock().clone()),
             "lacksKey": server.map_or(Value::Null, |server| encryption::lacks_key(&server.store)),

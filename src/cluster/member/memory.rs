@@ -8,12 +8,14 @@
 //! Other processes do not count: when a machine runs out of memory, pods are evicted or killed first.
 
 mod core;
+mod followers;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use phalanx_store::{Budget, ReplicatedStore};
 use phalanx_sys::files::{self, Survives};
 use phalanx_sys::footprint;
@@ -38,10 +40,17 @@ const HISTORY_PART: u64 = 16;
 pub(crate) struct Memory {
     /// `None` until the first measurement.
     guard: watch::Sender<Option<Arc<Guard>>>,
+    /// On the leader, the budget of a follower that the quorum needs, while that is low on memory.
+    follower: Mutex<Option<Arc<Guard>>>,
     has_handed_over: AtomicBool,
 }
 
 impl Memory {
+    /// The last measurement, for the leader.
+    pub fn sample(&self) -> Option<Sample> {
+        self.guard.borrow().as_deref().map(Guard::sample)
+    }
+
     /// The warning for `status`.
     pub fn problem(&self) -> Option<String> {
         self.guard.borrow().as_ref()?.problem()
@@ -76,6 +85,10 @@ impl Memory {
 
 /// `infra/memory`. Never returns on a server.
 pub(super) async fn follow(member: Shared) {
+    tokio::join!(follow_own(&member), followers::follow(&member));
+}
+
+async fn follow_own(member: &Shared) {
     let Some(server) = &member.server else { return };
     let store = &server.store;
     let measure = |limit_bytes| Sample {
@@ -87,7 +100,7 @@ pub(super) async fn follow(member: Shared) {
     let began = Instant::now();
     let mut limit_bytes = read_limit().await.unwrap_or(u64::MAX);
     let mut limit_read = began;
-    let mut written = read_marker(&marker_file(&member)).await;
+    let mut written = read_marker(&marker_file(member)).await;
     let mut guard = Guard::new(member.name(), written, measure(limit_bytes));
     loop {
         if limit_read.elapsed() >= LIMIT_INTERVAL {
@@ -104,7 +117,9 @@ pub(super) async fn follow(member: Shared) {
         }
 
         let shared = Arc::new(guard.clone());
-        store.set_budget(guard.is_low().then(|| shared.clone() as Arc<dyn Budget>));
+        let budgets = [server.memory.follower.lock().clone(), guard.is_low().then(|| shared.clone())];
+        let strictest = budgets.into_iter().flatten().max_by_key(|of| (of.is_paused(), of.sample().percent()));
+        store.set_budget(strictest.map(|guard| guard as Arc<dyn Budget>));
         server.memory.guard.send_replace(Some(shared));
         if guard.is_low() {
             store.trim_history(usize::try_from(limit_bytes / HISTORY_PART).unwrap_or(usize::MAX));
@@ -112,7 +127,7 @@ pub(super) async fn follow(member: Shared) {
 
         if marker != written {
             written = marker;
-            write_marker(marker_file(&member), marker).await;
+            write_marker(marker_file(member), marker).await;
         }
         tokio::time::sleep(if sample.percent() < ALERT_PERCENT { CALM_INTERVAL } else { ALERT_INTERVAL }).await;
     }

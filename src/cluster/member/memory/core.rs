@@ -52,7 +52,8 @@ const VITAL: [&str; 7] = [
 const OF_USERS: [&str; 3] = ["/registry/", VERSIONS, "/phalanx/actors/state/"];
 
 /// One measurement.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub struct Sample {
     pub used_bytes: u64,
     pub limit_bytes: u64,
@@ -63,6 +64,11 @@ impl Sample {
     /// The use that the store can explain.
     pub fn percent(&self) -> u64 {
         self.used_bytes.min(self.stored_bytes * COST_MAX) * 100 / self.limit_bytes.max(1)
+    }
+
+    /// How much the store can at least grow before the memory is low.
+    pub fn room_bytes(&self) -> u64 {
+        (self.limit_bytes / 100 * LOW_PERCENT).saturating_sub(self.used_bytes) / COST_MAX
     }
 }
 
@@ -158,6 +164,10 @@ impl Guard {
         matches!(self.phase, Phase::Running { .. })
     }
 
+    pub fn sample(&self) -> Sample {
+        self.sample
+    }
+
     /// Whether the store needs this budget.
     pub fn is_low(&self) -> bool {
         self.ceiling.is_some()
@@ -202,8 +212,9 @@ impl Budget for Guard {
                  controllers; scale down the largest workloads and delete their pods, or give the server more memory"
             ),
             Phase::Running { .. } => format!(
-                "the server {name} is low on memory: it uses over {LOW_PERCENT}% of {limit} MiB, so it rejects new \
-                 data while it is the leader; delete objects, scale down workloads, or give the server more memory"
+                "the server {name} is low on memory: it uses over {LOW_PERCENT}% of {limit} MiB, so new data is \
+                 rejected while it leads or the quorum needs it; delete objects, scale down workloads, or give the \
+                 server more memory"
             ),
         }
     }

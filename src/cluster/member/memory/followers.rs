@@ -1,0 +1,127 @@
+//! Applies a follower's budget on the leader. A follower must store whatever is committed, so it cannot protect itself.
+//!
+//! One small server among several limits nothing, because the cluster survives its death.
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use phalanx_store::{ReplicatedStore, Store};
+use serde::Deserialize;
+use tokio::time::sleep;
+
+use super::core::{Guard, Sample};
+use super::{CALM_INTERVAL, Shared};
+use crate::api_server::StatusRequest;
+use crate::membership::roster::MEMBERSHIP_PATH;
+
+/// The longest time between two rounds. A growing store causes more.
+const ROUND_INTERVAL: Duration = Duration::from_secs(10);
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// A part of a voter's status.
+#[derive(Deserialize)]
+struct Report {
+    /// Witnesses and servers before 0.1.8 report none.
+    memory: Option<Sample>,
+}
+
+/// Never returns on a server.
+pub(super) async fn follow(member: &Shared) {
+    let Some(server) = &member.server else { return };
+    let store = &server.store;
+    let mut followers = Followers::default();
+
+    loop {
+        let asked_at = Instant::now();
+        let stored_bytes = store.stored_bytes();
+        let voters = followers_of(member, store);
+        let reports = join_all(voters.iter().map(|name| ask(member, name))).await;
+        let limiting = followers.observe(voters.iter().cloned().zip(reports).collect());
+        *server.memory.follower.lock() = limiting.map(Arc::new);
+
+        let safe_bytes = stored_bytes.saturating_add(followers.room_bytes());
+        loop {
+            sleep(CALM_INTERVAL).await;
+            let is_due = store.stored_bytes() > safe_bytes || asked_at.elapsed() >= ROUND_INTERVAL;
+            if is_due || followers_of(member, store) != voters {
+                break;
+            }
+        }
+    }
+}
+
+/// The other voters, if this server leads.
+fn followers_of(member: &Shared, store: &ReplicatedStore) -> Vec<String> {
+    if !store.leadership().borrow().is_self {
+        return Vec::new();
+    }
+
+    let others = store.status().members.into_iter().filter(|one| one.voter && one.name != member.name());
+    others.map(|one| one.name).collect()
+}
+
+async fn ask(member: &Shared, name: &str) -> Option<Report> {
+    let status = member.transport.ask(name, MEMBERSHIP_PATH, &StatusRequest, ANSWER_TIMEOUT).await.ok()?;
+    serde_json::from_str(&status).ok()
+}
+
+/// The last known budget of each follower. Pure.
+#[derive(Default)]
+struct Followers(BTreeMap<String, Guard>);
+
+impl Followers {
+    /// Takes each other voter's report, or its silence. Returns the budget without which the quorum would be lost.
+    fn observe(&mut self, reports: BTreeMap<String, Option<Report>>) -> Option<Guard> {
+        self.0.retain(|name, _| reports.contains_key(name));
+
+        let mut dispensable = reports.len() / 2;
+        let mut low = Vec::new();
+        for (name, report) in reports {
+            if let Some(Report { memory: Some(sample) }) = report {
+                let guard = self.0.entry(name.clone()).or_insert_with(|| Guard::new(&name, None, sample));
+                guard.observe(sample, Duration::ZERO);
+            }
+
+            match self.0.get(&name).filter(|guard| guard.is_low()) {
+                Some(guard) => low.push(guard.clone()),
+                None if report.is_none() => dispensable = dispensable.saturating_sub(1),
+                None => {}
+            }
+        }
+
+        low.sort_by_key(|guard| Reverse(guard.sample().percent()));
+        low.into_iter().nth(dispensable)
+    }
+
+    fn room_bytes(&self) -> u64 {
+        self.0.values().map(|guard| guard.sample().room_bytes()).min().unwrap_or(u64::MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_follower_limits_the_store_only_if_the_quorum_needs_it() {
+        let cases: [(&[Option<u64>], Option<u64>); 6] = [
+            (&[], None),
+            (&[Some(80)], Some(80)),
+            (&[Some(80), Some(20)], None),
+            (&[Some(72), Some(80)], Some(72)),
+            (&[Some(80), None], Some(80)),
+            (&[Some(80), Some(80), Some(20), Some(20)], None),
+        ];
+
+        for (uses, expected) in cases {
+            let report =
+                |used_bytes| Report { memory: Some(Sample { used_bytes, limit_bytes: 100, stored_bytes: 50 }) };
+            let reports = uses.iter().enumerate().map(|(at, used)| (at.to_string(), used.map(report)));
+
+            let limiting = Followers::default().observe(reports.collect());
+            assert_eq!(limiting.map(|guard| guard.sample().percent()), expected, "{uses:?}");
+        }
+    }
+}
