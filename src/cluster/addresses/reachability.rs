@@ -79,7 +79,12 @@ impl Reachability {
         }
     }
 
+    /// Checks twice, because a partition may have begun after the first handshake and ended just before the second.
     async fn is_blocked(&self, server: &MemberRecord) -> bool {
+        self.seems_blocked(server).await && self.seems_blocked(server).await
+    }
+
+    async fn seems_blocked(&self, server: &MemberRecord) -> bool {
         // Loopback traffic passes no firewall.
         let is_here = server.transport.parse::<SocketAddr>().is_ok_and(|at| at.ip().is_loopback());
         let asked = Instant::now();
