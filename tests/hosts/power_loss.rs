@@ -74,6 +74,21 @@ fn removing_a_node_ends_all_connections_to_it() {
 }
 
 #[test]
+fn a_hung_machine_loses_its_connections_even_without_an_http_probe() {
+    let Some(mut world) = start() else { return };
+    subscribe(&world, "plain");
+    subscribe(&world, "sole");
+
+    stop(&mut world, &[1], Signal::SIGKILL);
+    world.wait_for("two extra replicas", |world| ready(world).len() == 6);
+    assert!(!has_ended(&world, "plain"));
+
+    world.machines[1].must("kill -STOP $(pgrep -f '^nc -ll')");
+    world.wait_for("the end of the replica's connection", |world| has_ended(world, "plain"));
+    assert!(!has_ended(&world, "sole"));
+}
+
+#[test]
 fn extra_replicas_stay_when_a_node_returns_with_broken_pods() {
     let Some(world) = start() else { return };
     let on = |node: &str| -> Vec<Value> {

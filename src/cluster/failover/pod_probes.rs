@@ -18,11 +18,13 @@ use phalanx_controllers::nodes::Answers;
 use phalanx_controllers::pods::{is_ready, node_name, tasks};
 use phalanx_controllers::watches::Watches;
 use phalanx_failover::endpoint::LeaseEndpoint;
-use phalanx_failover::taints::{is_not_ready, is_silent, reports_early};
+use phalanx_failover::taints::{is_not_ready, is_silent};
 use phalanx_network::catalog::endpoints;
+use phalanx_network::reaction;
 use phalanx_node::passes_readiness_probes;
 use phalanx_objects::{InformerEvent, object_key};
 use tokio::net::TcpStream;
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::{StreamExt, StreamMap};
 
@@ -36,6 +38,8 @@ const PAUSES: Backoff = Backoff::doubling(Duration::from_millis(100), Duration::
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a pod keeps its traffic while its readiness probes are unanswered, unless they have proved to be slower.
 const READINESS_WAIT: Duration = Duration::from_secs(1);
+/// How long the pods of a node have to react to a connection, for a pod without such probes.
+const REACTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this many failures in a row, only its node's report gives a pod its traffic back. When a link returns, the pod
 /// answers before its node has the current routes.
 const FAILURES_MAX: u32 = 3;
@@ -69,10 +73,11 @@ async fn probe_overdue(leases: &LeaseEndpoint, watches: &Watches, slices: &Mutex
         // A returning node is probed until its return is stored, or its pods would lose their traffic in between.
         let overdue = leases.overdue();
         let is_due = |name: &String| {
-            watches.nodes.informer().get(name).is_some_and(|node| {
-                // `chaos` simulates faults of such nodes that a probe would not notice.
-                !reports_early(&node) && !is_not_ready(&node) && (is_silent(&node) || overdue.contains(name))
-            })
+            watches
+                .nodes
+                .informer()
+                .get(name)
+                .is_some_and(|node| !is_not_ready(&node) && (is_silent(&node) || overdue.contains(name)))
         };
         let ended: Vec<String> = probing.keys().filter(|name| !is_due(name)).cloned().collect();
         for name in ended {
@@ -83,7 +88,7 @@ async fn probe_overdue(leases: &LeaseEndpoint, watches: &Watches, slices: &Mutex
         let new: Vec<&String> = new.take(NODES_MAX - probing.len()).collect();
         for node in new {
             let pods = targets(watches, node, slices.lock().of(node));
-            let probes = Probes { node: node.clone(), answers: watches.answers.clone() };
+            let probes = Probes { node: node.clone(), answers: watches.answers.clone(), reacted: Notify::new() };
             probing.insert(node.clone(), Box::pin(futures::stream::once(probes.run(pods))));
         }
 
@@ -172,6 +177,8 @@ fn address(pod: &Pod, node: &str) -> Option<IpAddr> {
 struct Probes {
     node: String,
     answers: Answers,
+    /// Notified whenever a program on that machine is seen to run.
+    reacted: Notify,
 }
 
 impl Probes {
@@ -184,14 +191,14 @@ impl Probes {
         let mut wait = READINESS_WAIT;
         let mut failures = 0;
         for round in 0.. {
-            let accepts = matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_)));
+            let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await.ok().and_then(Result::ok);
             if round == 0 {
-                self.answers.set(&self.node, uid, accepts);
+                self.answers.set(&self.node, uid, stream.is_some());
             }
 
             // The kernel of a hung machine accepts connections too.
             let began = Instant::now();
-            let mut probes = pin!(async { accepts && passes_readiness_probes(pod, address.ip()).await });
+            let mut probes = pin!(self.serves(pod, address.ip(), stream));
             let answers = match timeout(wait, &mut probes).await {
                 Ok(answers) => answers,
                 Err(_) => {
@@ -209,6 +216,30 @@ impl Probes {
                 return;
             }
             sleep(PAUSES.delay(round, 0.0)).await;
+        }
+    }
+
+    /// `stream` is a new connection to the pod, if it has accepted one.
+    async fn serves(&self, pod: &Pod, ip: IpAddr, stream: Option<TcpStream>) -> bool {
+        let Some(mut stream) = stream else { return false };
+        let any_reaction = self.reacted.notified();
+
+        // Both at once, because a server may handle only one connection at a time.
+        let reacts = async {
+            reaction(&mut stream).await;
+            self.reacted.notify_waiters();
+            std::future::pending().await
+        };
+        let verdict = async {
+            match passes_readiness_probes(pod, ip).await {
+                Some(passes) => passes,
+                // A busy pod may not react, so any pod of the machine will do.
+                None => timeout(REACTION_TIMEOUT, any_reaction).await.is_ok(),
+            }
+        };
+        tokio::select! {
+            never = reacts => never,
+            verdict = verdict => verdict,
         }
     }
 }

@@ -13,16 +13,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::FutureExt;
 use futures::future::join_all;
 use ipnet::IpNet;
-use phalanx_network::ClusterNetwork;
 use phalanx_network::abort::{Activity, TCP, abort};
 use phalanx_network::nft::{Connection, NftError, Socket};
 use phalanx_network::pods::PodSide;
 use phalanx_network::policies::identify_ingress;
+use phalanx_network::{ClusterNetwork, reaction};
 use phalanx_node::Agent;
 use phalanx_sys::spawn_blocking;
-use tokio::net::TcpSocket;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{sleep, timeout};
 
 use self::targets::{Cause, Facts};
@@ -127,6 +128,8 @@ struct Peer {
     cause: Cause,
     checked_at: Option<Instant>,
     silent_since: Option<Instant>,
+    /// The first probe of this silence that only the peer's kernel has answered. A slow program may still react to it.
+    ignored: Option<TcpStream>,
 }
 
 #[derive(PartialEq, Eq)]
@@ -137,9 +140,16 @@ enum Progress {
     Ended,
 }
 
+/// The result of a probe.
+enum Answer {
+    None,
+    OnlyKernel(TcpStream),
+    Alive,
+}
+
 impl Peer {
     fn new(cause: Cause) -> Self {
-        Self { cause, checked_at: None, silent_since: None }
+        Self { cause, checked_at: None, silent_since: None, ignored: None }
     }
 
     fn is_due(&self) -> bool {
@@ -164,7 +174,8 @@ impl Peer {
         let answered: Vec<_> = connections.iter().filter(|connection| connection.answered).copied().collect();
         let namespaces = namespaces_of(&answered, agent).await;
         let origins = namespaces.first().cloned().map(Some).into_iter().chain([None]);
-        if join_all(origins.map(|origin| is_silent(address, origin, within))).await.contains(&false) {
+        let answers = join_all(origins.map(|origin| probe(address, origin, within))).await;
+        if self.is_alive(answers) {
             self.silent_since = None;
             // A network plugin may have given an address from the dead node's range to another node's pod.
             return if self.cause == Cause::Dead { Progress::Spared } else { Progress::Waiting };
@@ -191,6 +202,26 @@ impl Peer {
             Err(_) => {}
         }
         if ends_all { Progress::Ended } else { Progress::Waiting }
+    }
+
+    /// A replica on a hung machine counts as silent. For other peers, the kernel's answer is enough.
+    fn is_alive(&mut self, answers: Vec<Answer>) -> bool {
+        let mut ignored = self.ignored.take();
+        if ignored.as_mut().is_some_and(|stream| reaction(stream).now_or_never().is_some()) {
+            return true;
+        }
+
+        for answer in answers {
+            match answer {
+                Answer::None => {}
+                Answer::OnlyKernel(stream) if matches!(self.cause, Cause::Replica(_)) => {
+                    ignored = ignored.or(Some(stream))
+                }
+                Answer::OnlyKernel(_) | Answer::Alive => return true,
+            }
+        }
+        self.ignored = ignored;
+        false
     }
 }
 
@@ -226,17 +257,24 @@ fn abort_everywhere(
 
 /// Probes from a pod's network namespace, or from the node's. A refusal counts as a response: a peer that stops
 /// gracefully still serves the connections that it has.
-async fn is_silent(peer: SocketAddr, namespace: Option<PathBuf>, within: Duration) -> bool {
+async fn probe(peer: SocketAddr, namespace: Option<PathBuf>, within: Duration) -> Answer {
     let open = move || if peer.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() };
     let socket = spawn_blocking(move || match namespace {
         Some(path) => PodSide::new(File::open(path)?).run(open)?,
         // A NetworkPolicy may admit only the Ingress.
         None => open().and_then(|socket| identify_ingress(&socket, peer).map(|()| socket)),
     });
-    let Ok(Ok(socket)) = socket.await else { return false };
+    let Ok(Ok(socket)) = socket.await else { return Answer::Alive };
 
     let result = timeout(within, socket.connect(peer)).await.map(|result| result.map_err(|error| error.kind()));
-    matches!(result, Err(_) | Ok(Err(ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable)))
+    match result {
+        Err(_) | Ok(Err(ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable)) => Answer::None,
+        Ok(Err(_)) => Answer::Alive,
+        Ok(Ok(mut stream)) => match timeout(within, reaction(&mut stream)).await {
+            Ok(()) => Answer::Alive,
+            Err(_) => Answer::OnlyKernel(stream),
+        },
+    }
 }
 
 /// The network namespaces of the pods that may be the clients of `connections`.

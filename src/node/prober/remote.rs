@@ -13,9 +13,10 @@ use super::{Dialer, Found, ProbeAction};
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns whether the pod at `ip` passes those of its HTTP and gRPC readiness probes that this machine can reach.
-pub async fn passes_readiness_probes(pod: &Pod, ip: IpAddr) -> bool {
+/// Returns `None` if no probe could be run.
+pub async fn passes_readiness_probes(pod: &Pod, ip: IpAddr) -> Option<bool> {
     let results = join_all(crate::disk::containers(pod).map(|container| run(container, ip))).await;
-    results.iter().flatten().all(|found| matches!(found, Found::Success | Found::Warning(_)))
+    results.iter().flatten().map(|found| matches!(found, Found::Success | Found::Warning(_))).min()
 }
 
 async fn run(container: &Container, ip: IpAddr) -> Option<Found> {
@@ -53,7 +54,7 @@ mod tests {
         let hung = std::net::TcpListener::bind((IP, 0)).unwrap();
         let pod = pod(json!({"port": hung.local_addr().unwrap().port()}));
 
-        assert!(!passes_readiness_probes(&pod, IP).await);
+        assert_eq!(passes_readiness_probes(&pod, IP).await, Some(false));
     }
 
     #[tokio::test]
@@ -62,7 +63,7 @@ mod tests {
         other.set_nonblocking(true).unwrap();
         let pod = pod(json!({"port": other.local_addr().unwrap().port(), "host": "127.0.0.2"}));
 
-        assert!(passes_readiness_probes(&pod, IP).await);
+        assert_eq!(passes_readiness_probes(&pod, IP).await, None);
         assert!(other.accept().is_err());
     }
 }
