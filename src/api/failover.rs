@@ -8,7 +8,8 @@ use serde_json::Value;
 
 use super::fields::items;
 use super::meta::{
-    self, EXCLUSIVE, EXCLUSIVE_DEFAULT, EXTRA_REPLICA, NOT_READY_AFTER, OFFLINE_START, RESET_AFTER, SUSPECT,
+    self, EXCLUSIVE, EXCLUSIVE_DEFAULT, EXTRA_REPLICA, NOT_READY_AFTER, NOT_READY_AT_ONCE, OFFLINE_START, RESET_AFTER,
+    SUSPECT,
 };
 use super::validate::Causes;
 use super::{Cause, Kind, Object};
@@ -256,6 +257,7 @@ pub fn validate(kind: &Kind, old: Option<&Object>, new: &Object) -> Vec<Cause> {
             }
         }
         ("", "Node") => {
+            check("/metadata/annotations", NOT_READY_AT_ONCE, &boolean);
             for (key, name) in NODE_ANNOTATIONS {
                 check("/metadata/annotations", name, &|text| Settings::default().set(key, text));
             }

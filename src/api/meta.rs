@@ -32,6 +32,8 @@ pub const RESET_AFTER: &str = "phalanx.dev/reset-connections-after";
 pub const SILENT_REPLICAS: &str = "phalanx.dev/silent-replicas";
 /// The annotation by which a pod chooses how soon the silence of its node makes it not Ready.
 pub const NOT_READY_AFTER: &str = "phalanx.dev/not-ready-after";
+/// The annotation of a Node that is not Ready as soon as it is suspect, like those of its pods that get an extra replica.
+pub const NOT_READY_AT_ONCE: &str = "phalanx.dev/not-ready-at-once";
 /// The condition of a silent node and of its pods. Only reversible actions may depend on it.
 pub const SUSPECT: &str = "phalanx.dev/Suspect";
 /// The taint by which an administrator states that nothing runs on a node.

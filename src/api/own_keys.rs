@@ -40,6 +40,7 @@ const KEYS: &[Key] = &[
     key("phalanx.dev/suspect-after-max", Annotation, "Node", Users),
     key("phalanx.dev/keep-endpoints-for", Annotation, "Node", Users),
     key("phalanx.dev/evict-after", Annotation, "Node", Users),
+    key(meta::NOT_READY_AT_ONCE, Annotation, "Node", Users),
     key("phalanx.dev/simulated", Label, "Node", Users),
     key("phalanx.dev/simulated", Taint, "Node", UsersAndNode),
     key("phalanx.dev/exclusive", Annotation, "Pod", Users),

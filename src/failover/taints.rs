@@ -11,8 +11,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod, PodCondition, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use phalanx_api::failover::CONFIRMS_FEATURE;
-use phalanx_api::meta::{KILLED, OUT_OF_SERVICE, STARTED_BY, SUSPECT};
-use phalanx_api::runtime_class::DEFAULT_LABEL;
+use phalanx_api::meta::{KILLED, NOT_READY_AT_ONCE, OUT_OF_SERVICE, SUSPECT};
 use phalanx_pods as pods;
 use phalanx_pods::failover::{DISPLACED, Doubt, POD_ANSWERS, UNCONFIRMED, is_displaced};
 
@@ -57,7 +56,7 @@ pub fn marked_suspect(node: &Node, is_lease_over: bool, now: Timestamp) -> Optio
         });
     }
 
-    if reports_early(node) {
+    if is_not_ready_at_once(node) {
         marked = marked_not_ready(&marked, now).unwrap_or(marked);
     }
     (marked != *node).then_some(marked)
@@ -73,12 +72,9 @@ pub fn marked_not_ready(node: &Node, now: Timestamp) -> Option<Node> {
     if is_lost(node) { marked_lost(node, now) } else { marked_away(node, now) }
 }
 
-/// Whether a suspect node, and those of its pods that get an extra replica, are not Ready at once. That is so in local
-/// and embedded clusters, where released programs inject a fault and then wait for `Ready` to change.
-pub fn reports_early(node: &Node) -> bool {
-    node.metadata.labels.as_ref().is_some_and(|labels| {
-        labels.contains_key(STARTED_BY) || labels.get(DEFAULT_LABEL).is_some_and(|name| name == pods::tasks::RUNTIME)
-    })
+/// Whether the node has the setting [`NOT_READY_AT_ONCE`].
+pub fn is_not_ready_at_once(node: &Node) -> bool {
+    node.metadata.annotations.as_ref().and_then(|all| all.get(NOT_READY_AT_ONCE)).is_some_and(|value| value == "true")
 }
 
 fn has_suspect_condition(node: &Node) -> bool {

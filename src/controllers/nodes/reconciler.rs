@@ -151,7 +151,7 @@ impl Nodes {
                         marks.is_displaced = permission.is_ok();
                         deadlines.extend(permission.err());
                     }
-                    marks.is_not_ready |= marks.is_displaced && core::reports_early(node);
+                    marks.is_not_ready |= marks.is_displaced && core::is_not_ready_at_once(node);
                     marks.answers = self.watches.answers.contains(&name, pod);
                     marked.extend(phalanx_failover::taints::judged(pod, marks, time));
                 }

@@ -4,7 +4,7 @@
 //! survives restarts. It is never removed, because pods may depend on it.
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use phalanx_api::meta::{NODE_LABEL_FLAGS, STARTED_BY};
+use phalanx_api::meta::{NODE_LABEL_FLAGS, NOT_READY_AT_ONCE, STARTED_BY};
 use phalanx_api::own_keys::{self, Writer};
 use phalanx_api::volume_data::{NODE_DIRECTORY, annotate, annotation};
 use phalanx_api::{Kind, Object, meta, runtime_class};
@@ -24,6 +24,8 @@ pub(super) fn drop_forbidden(kind: &Kind, node: &mut ObjectMeta) {
 
 /// Updates what the agent owns from `wanted`, and keeps what others have set.
 pub(super) fn update(node: &mut ObjectMeta, wanted: &ObjectMeta) {
+    default_timing(node, wanted);
+
     let flags = |of: &ObjectMeta| of.annotations.as_ref().and_then(|all| all.get(NODE_LABEL_FLAGS)).cloned();
     let before = flags(node).unwrap_or_default();
     let is_applied = |key: &str, value: &str| before.split(',').any(|flag| flag.split_once('=') == Some((key, value)));
@@ -37,6 +39,21 @@ pub(super) fn update(node: &mut ObjectMeta, wanted: &ObjectMeta) {
         annotations.remove(NODE_LABEL_FLAGS);
     }
     annotate(node, NODE_DIRECTORY, annotation(wanted, NODE_DIRECTORY).map(str::to_owned));
+}
+
+/// Released programs inject a fault into a local or embedded node, and then wait for its `Ready` to change.
+fn default_timing(node: &mut ObjectMeta, wanted: &ObjectMeta) {
+    if is_local(wanted) {
+        let annotations = node.annotations.get_or_insert_default();
+        annotations.entry(NOT_READY_AT_ONCE.to_owned()).or_insert_with(|| "true".to_owned());
+    } else if is_local(node) {
+        annotate(node, NOT_READY_AT_ONCE, None);
+    }
+}
+
+fn is_local(node: &ObjectMeta) -> bool {
+    let label = |key| node.labels.as_ref()?.get(key).map(String::as_str);
+    label(STARTED_BY).is_some() || label(runtime_class::DEFAULT_LABEL) == Some(phalanx_pods::tasks::RUNTIME)
 }
 
 /// Stops an agent from regaining the TLS keys of Ingresses by registering again.
@@ -63,6 +80,21 @@ mod tests {
         let flags = "changed=2,edited=1,gone=1,new=";
         update(&mut known, &node(json!({"changed": "2", "edited": "1", "gone": "1", "new": ""}), flags));
         assert_eq!(known, node(json!({"changed": "2", "edited": "admin", "new": "", "old": "1"}), flags));
+    }
+
+    #[test]
+    fn a_local_node_is_not_ready_at_once_unless_a_user_decides_otherwise() {
+        let local = node(json!({STARTED_BY: "up"}), "");
+        let mut known = local.clone();
+        update(&mut known, &local);
+        assert_eq!(annotation(&known, NOT_READY_AT_ONCE), Some("true"));
+
+        annotate(&mut known, NOT_READY_AT_ONCE, Some("false".to_owned()));
+        update(&mut known, &local);
+        assert_eq!(annotation(&known, NOT_READY_AT_ONCE), Some("false"));
+
+        update(&mut known, &node(json!({}), ""));
+        assert_eq!(annotation(&known, NOT_READY_AT_ONCE), None);
     }
 
     #[test]
