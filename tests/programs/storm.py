@@ -15,6 +15,7 @@ from random import Random
 
 from harness import Machine, wait
 from harness.hosts import ROOT, Hosts
+from harness.images import BUSYBOX
 from storms import visitors, workloads
 from storms.cluster import PUBLIC, Cluster, new
 from storms.faults import FAULTS, SILENT_FAULTS, power_cut
@@ -23,6 +24,8 @@ from storms.machines import Node
 from storms.operations import OPERATIONS
 from storms.state import State
 
+# Without kubectl from conda-forge, which the gate could not install.
+BASE = [BUSYBOX]
 NEEDS = [ROOT]
 ROUND_SECONDS = 30
 OPERATIONS_PER_ROUND = 16
