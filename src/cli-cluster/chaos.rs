@@ -11,6 +11,7 @@ use serde_json::json;
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
   phalanx chaos kill n4             Kill n4; its pods move to other nodes
+  phalanx chaos unplug n4           Let n4 die silently, as in a power failure
   phalanx chaos start n4            Start n4 again
   phalanx chaos delay n2 --ms 200
   phalanx chaos heal n2
@@ -37,7 +38,7 @@ pub enum ChaosCommand {
         /// Name of the node
         node: String,
     },
-    /// Start a node that was killed or stopped
+    /// Start a node that was killed, unplugged or stopped
     Start {
         /// Name of the node
         node: String,
@@ -80,6 +81,11 @@ pub enum ChaosCommand {
         /// Path of the actor in `phalanx tree`, such as infra/api-server/listener
         path: String,
     },
+    /// Silence a node and its containers, as a power failure does: no connection is closed, and the cluster is not told
+    Unplug {
+        /// Name of the node
+        node: String,
+    },
 }
 
 /// Runs the command.
@@ -110,6 +116,11 @@ async fn inject(cluster: &LocalCluster, command: ChaosCommand, global: &Global) 
                 1 => format!("{node} killed"),
                 n => format!("{node} killed, {n} processes"),
             };
+            return Ok((node, done));
+        }
+        ChaosCommand::Unplug { node } => {
+            cluster.unplug(&node).map_err(CliError::new)?;
+            let done = format!("{node} unplugged");
             return Ok((node, done));
         }
         ChaosCommand::Stop { node } => {

@@ -1,8 +1,8 @@
 //! `phalanx bench`: the failover benchmark, and the dispatch to `api`, `scale`, `schedule` and `takeover`.
 //!
 //! `bench failover` runs three kinds of rounds in turn, each on a fully recovered cluster:
-//! - **node**: SIGKILL to a non-leader node and its containers, until all replicas are Ready elsewhere.
-//! - **leader**: SIGKILL to the leader, until a surviving server acknowledges a write.
+//! - **node**: a non-leader node and its containers are unplugged, until all replicas are Ready elsewhere.
+//! - **leader**: the leader is unplugged, until a surviving server acknowledges a write.
 //! - **container**: SIGKILL to a container's process, until its new process answers HTTP. The pod is then replaced,
 //!   because a second crash within minutes would be delayed by CrashLoopBackOff.
 
@@ -26,7 +26,7 @@ use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::{CliError, Global, text};
 use phalanx_cli_ui::failover::board::{Board, Change, PodSeen};
 use phalanx_cli_ui::failover::observe::{CHANGES_QUEUE, observe};
-use phalanx_cli_ui::failover::{NAMESPACE, PORT, any, clients, leader, workload, write};
+use phalanx_cli_ui::failover::{NAMESPACE, PORT, any, clients, leader, use_production_timing, workload, write};
 use phalanx_cluster::launcher::processes;
 use phalanx_cluster::launcher::{LocalCluster, UpOptions, UpProgress};
 use serde_json::{Map, Value, json};
@@ -111,9 +111,9 @@ pub struct FailoverArgs {
 /// The kinds of rounds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Kind {
-    /// Kill a node that is not the leader.
+    /// Unplug a node that is not the leader.
     Node,
-    /// Kill the leader.
+    /// Unplug the leader.
     Leader,
     /// Kill one container.
     Container,
@@ -210,6 +210,7 @@ async fn measure(cluster: &LocalCluster, args: &FailoverArgs, progress: &Progres
         nodes: cluster.nodes().into_iter().map(|n| n.name).collect(),
         accepted: Vec::new(),
     };
+    use_production_timing(&cluster.view(), &clients).await?;
     let deployment = workload(replicas);
     let path = format!("/apis/apps/v1/namespaces/{NAMESPACE}/deployments");
     progress.set(format!("Starting {}", text::counted(replicas, "replica")));
@@ -299,7 +300,7 @@ impl Bench<'_> {
         let begun = Instant::now();
         self.board.kill(node);
         let (cluster, name) = (self.cluster.clone(), node.to_owned());
-        let killed = phalanx_sys::spawn_blocking(move || cluster.cut_power(&name)).await.map_err(CliError::new)?;
+        let killed = phalanx_sys::spawn_blocking(move || cluster.unplug(&name)).await.map_err(CliError::new)?;
         killed.map_err(CliError::new)?;
         Ok(begun)
     }
@@ -433,7 +434,7 @@ fn summary_text(samples: &Samples, args: &FailoverArgs, load: &str) -> String {
     let load = load.split(' ').next().unwrap_or("?");
     format!(
         "{table}\n{} ({}) and {}, all on one machine with {cores}; load average at the start: {load}.\n\
-         Times are wall-clock times, measured by this process from just before the SIGKILL.\n\
+         Times are wall-clock times, measured by this process from just before the fault.\n\
          Percentiles use the nearest-rank method, so with fewer than 100 rounds p99 equals the maximum.\n",
         text::counted(args.nodes, "node"),
         text::counted(args.servers, "server"),

@@ -9,6 +9,7 @@ pub(crate) mod node_set;
 pub mod processes;
 pub mod restart;
 mod selection;
+mod unplug;
 mod view;
 
 use std::fs::OpenOptions;
@@ -465,7 +466,10 @@ impl LocalCluster {
 
     fn kill_processes(&self, name: &str) -> usize {
         let dir = self.dir.node(name);
-        processes::kill_node(running(&dir), &dir.0)
+        let killed = processes::kill_node(running(&dir), &dir.0);
+        // Most nodes were not unplugged.
+        let _ = std::fs::remove_file(dir.unplugged_file());
+        killed
     }
 
     async fn start_all(&self, new: bool, progress: &impl Fn(UpProgress)) -> Result<(), LocalError> {
@@ -494,6 +498,8 @@ impl LocalCluster {
 
     /// Starts a node's process and waits until it reports that it is ready.
     async fn start(&self, name: &str, server: bool, token: Option<String>) -> Result<(), LocalError> {
+        self.clear_unplugged(name).await?;
+
         let dir = self.dir.node(name);
         let log = dir.log();
         let failed = |why: String| LocalError::Start { node: name.into(), why, log: log.clone() };

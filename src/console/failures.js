@@ -5,7 +5,7 @@ import { duration, fill, h, text } from "./dom.js";
 import { loadFailures, newest, others, storeFailures } from "./failure_history.js";
 
 /** The label for each kind of failure. */
-export const CAUSES = { kill: 'killed', stop: 'stopped', partition: 'partitioned', lost: 'lost' };
+export const CAUSES = { kill: 'killed', unplug: 'unplugged', stop: 'stopped', partition: 'partitioned', lost: 'lost' };
 /** How often the stopwatch is updated when no changes arrive. */
 const POLL_MS = 1_000;
 const COLUMNS = ['Machine', 'Cause', 'Pods lost', 'Detected after', 'Replaced after', 'All Ready after', 'Requests failed', 'When'];

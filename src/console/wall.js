@@ -33,6 +33,7 @@ const FLIGHT_MS = 450;
 const SUMMARY_MS = 100;
 const FAULTS = {
   kill: ['Kill', 'Kills the node and its containers'],
+  unplug: ['Unplug', 'Silences it as a power failure does, without telling the cluster'],
   stop: ['Stop', 'Shuts the machine down gracefully'],
   partition: ['Partition', 'Disconnects it from all other machines'],
   delay: ['Slow down', 'Delays its outgoing traffic by 100 ms'],

@@ -549,12 +549,17 @@ impl NodeDir {
         }
     }
 
-    /// Removes that record. Called before the node starts anything.
+    /// Removes that record, and that of `chaos unplug`. Called before the node starts anything.
     pub fn unmark_killed(&self) -> std::io::Result<()> {
-        match std::fs::remove_file(self.killed_file()) {
+        [self.killed_file(), self.unplugged_file()].into_iter().try_for_each(|file| match std::fs::remove_file(file) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
-        }
+        })
+    }
+
+    /// The empty file that exists while `chaos unplug` keeps the node's processes frozen.
+    pub fn unplugged_file(&self) -> PathBuf {
+        self.0.join("unplugged")
     }
 
     /// The file that proves that the node was killed.

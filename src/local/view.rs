@@ -122,5 +122,5 @@ impl LocalNode {
 }
 
 fn running_pid(dir: &NodeDir) -> Option<i32> {
-    process::running(dir).ok()?.map(|(pid, _)| pid)
+    process::running(dir).ok()?.map(|(pid, _)| pid).filter(|_| !dir.unplugged_file().exists())
 }

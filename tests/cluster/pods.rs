@@ -113,6 +113,32 @@ fn a_node_that_comes_back_keeps_its_pods_unless_they_were_removed() {
     assert!(!after.contains_key(&victim), "{after:?}");
 }
 
+#[test]
+fn an_unplugged_node_closes_no_connection_and_its_processes_never_run_again() {
+    let cluster = &Cluster::with_nodes(3, 3);
+    cluster.apply(&deployment(3));
+    let before = cluster.settled(3);
+    let victim = an_agent_of(&before, 1);
+    let uid = before[&victim].first().expect("a pod");
+    let pids = cluster.pids(uid);
+    let api = text(&support::node_of(&cluster.all_ready(), &victim)["api"]);
+    let client = std::net::TcpStream::connect(api).expect("connected");
+    client.set_nonblocking(true).expect("set");
+
+    cluster.must(&["chaos", "unplug", &victim]);
+    stand_ins_are_ready(cluster, &victim, 3);
+    assert_eq!(client.peek(&mut [0]).expect_err("silent").kind(), std::io::ErrorKind::WouldBlock);
+    assert!(cluster.refused(&["chaos", "unplug", &victim]).contains("was not running"));
+
+    cluster.must(&["chaos", "start", &victim]);
+    assert_eq!(cluster.settled(3), before, "without proof, the originals stay");
+    assert!(cluster.pids(uid).is_disjoint(&pids));
+
+    cluster.must(&["chaos", "unplug", &victim]);
+    cluster.must(&["down"]);
+    assert_eq!(processes_in(cluster.dir()), Vec::<String>::new());
+}
+
 fn stand_ins_are_ready(cluster: &Cluster, silent: &str, replicas: usize) {
     cluster.wait_for("all replicas are ready elsewhere", || {
         let pods = cluster.list("pods").unwrap_or_default();

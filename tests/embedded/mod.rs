@@ -334,6 +334,36 @@ async fn pods_of_a_killed_node_move_and_their_tasks_die_with_it() {
 }
 
 #[tokio::test]
+async fn the_tasks_of_an_unplugged_node_are_silent_until_it_starts_again() {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bound");
+    let address = listener.local_addr().expect("bound");
+    let echo = move |_: TaskContext| async move {
+        let (mut from, mut to) = tokio::net::TcpStream::connect(address).await?.into_split();
+        tokio::spawn(async move { tokio::io::copy(&mut from, &mut to).await }).await?.map(drop)
+    };
+    let cluster = Cluster::builder().nodes(3).servers(3).task("echo", echo).start().await.expect("started");
+    cluster.apply_yaml(&deployment("echo", "echo", 1)).await.expect("applied");
+    let accept = async || tokio::time::timeout(WITHIN, listener.accept()).await.expect("a task").expect("accepted").0;
+    let mut original = accept().await;
+    cluster.wait_for("default", "echo", ready(1), WITHIN).await.expect("Ready");
+    let pod = cluster.list::<Pod>("default").await.expect("listed").remove(0);
+    let node = pod.spec.and_then(|spec| spec.node_name).expect("scheduled");
+
+    cluster.unplug_node(&node).await.expect("unplugged");
+    original.write_u8(1).await.expect("sent");
+    let _extra = accept().await;
+    assert_eq!(original.try_read(&mut [0]).expect_err("silent").kind(), std::io::ErrorKind::WouldBlock);
+    assert!(matches!(cluster.unplug_node(&node).await, Err(ClusterError::NotRunning(_))));
+
+    cluster.start_node(&node).await.expect("started again");
+    let _closed = tokio::time::timeout(WITHIN, original.read_to_end(&mut Vec::new())).await.expect("dropped");
+    cluster.unplug_node(&node).await.expect("unplugged");
+    cluster.shutdown().await.expect("shut down");
+}
+
+#[tokio::test]
 async fn a_task_that_panics_is_restarted_and_counted() {
     let fragile = |context: TaskContext| async move {
         if context.restarts() == 0 {

@@ -117,7 +117,7 @@ impl Show {
             Event::Kill { node, leader } => {
                 let pods = self.board.kill(&node);
                 let what = if leader { "leader " } else { "node " };
-                messages.push(format!("kill -9: {what}{node} and the {} on it", text::counted(pods, "pod")));
+                messages.push(format!("pulling the plug: {what}{node} and the {} on it", text::counted(pods, "pod")));
                 let title = format!("{what}{node} killed");
                 let until = format!("{0}/{0} pods Ready on the remaining nodes", self.replicas);
                 self.start(&title, until, Goal::Replicas, pods, now);

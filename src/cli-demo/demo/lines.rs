@@ -39,9 +39,9 @@ pub(super) fn requests(tally: Tally) -> String {
     format!(
         "{tally}\n\n\
          A visitor sent a GET every {}, to each node's Ingress in turn. It failed\n\
-         without a pod's 200 response within {} s. Like a browser, the visitor tried the\n\
-         next node if a connection was refused, and repeated a request once if its\n\
-         connection closed before the response.",
+         without a pod's 200 response within {} s. A request that enters at a dead node is\n\
+         lost. Like a load balancer, the visitor repeated it once at another node, when\n\
+         the cluster reported the death or the connection closed.",
         ms(PERIOD),
         TIMEOUT.as_secs()
     )
@@ -49,9 +49,10 @@ pub(super) fn requests(tally: Tally) -> String {
 
 /// Explains what the measurements do and do not show.
 pub const HONESTY: &str = "\
-Each result is one run on this machine: elapsed time from just before SIGKILL\n\
+Each result is one run on this machine: elapsed time from just before the fault\n\
 (or the start) until an API client saw the result. All nodes are processes on\n\
-one machine, so there is no network between them, and no disk or power failed.\n\
+one machine, with no network between them. An unplugged node's processes are\n\
+frozen until its restart kills them, and its disk loses nothing.\n\
 `phalanx bench failover` repeats the measurements and reports percentiles.";
 
 #[cfg(test)]

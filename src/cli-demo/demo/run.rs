@@ -1,4 +1,4 @@
-//! Performs the demo: starts a cluster and a Deployment, kills and restarts two nodes under requests, and cleans up.
+//! Performs the demo: starts a cluster and a Deployment, unplugs and restarts two nodes under requests, and cleans up.
 //!
 //! No process or file is left behind, even after a failure, Ctrl-C, `q` or a panic.
 
@@ -16,7 +16,7 @@ use phalanx_cli_base::interrupts::Interrupts;
 use phalanx_cli_base::{CliError, Global, text};
 use phalanx_cli_ui::failover::observe::{CHANGES_QUEUE, observe};
 use phalanx_cli_ui::failover::write::{first_accepted, is_there};
-use phalanx_cli_ui::failover::{NAMESPACE, any, clients, leader, workload};
+use phalanx_cli_ui::failover::{NAMESPACE, any, clients, leader, use_production_timing, workload};
 use phalanx_cluster::launcher::{LocalCluster, UpOptions, UpProgress};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -256,6 +256,7 @@ async fn play(stage: &Arc<Stage>, cluster: &LocalCluster, stays: bool) -> Result
     let _observers = observe(&clients, sender);
     let _listener = listen(stage.clone(), receiver);
 
+    use_production_timing(&cluster.view(), &clients).await?;
     deploy(stage, &clients, &nodes).await?;
 
     stage.emit(Event::Act("Sending requests through the Ingress".into()));
@@ -294,7 +295,7 @@ async fn deploy(stage: &Stage, clients: &[(String, ApiClient)], nodes: &[Node]) 
     stage.quit.run_until_cancelled(served).await.unwrap_or_else(|| Err(stage.interrupted()))
 }
 
-/// Kills an agent and then the leader, and starts both again.
+/// Unplugs an agent and then the leader, and starts both again.
 async fn fail_and_recover(
     stage: &Stage,
     cluster: &LocalCluster,
@@ -307,15 +308,15 @@ async fn fail_and_recover(
     let agents: Vec<&str> = nodes.iter().filter(|n| !n.server).map(|n| n.name.as_str()).collect();
     let victim = stage.show.lock().board.busiest(agents).map(str::to_owned);
     let victim = victim.ok_or_else(|| CliError::new("no node to kill: no agent runs a pod"))?;
-    stage.emit(Event::Act(format!("Killing node {victim}")));
-    kill(stage, cluster, &victim, false).await?;
+    stage.emit(Event::Act(format!("Unplugging node {victim}")));
+    unplug(stage, cluster, &victim, false).await?;
     stage.until("recovery from the node's death", RECOVERY_LIMIT, Show::all_stopped).await?;
     stage.breathe().await?;
 
     let old = leader(&cluster.view(), None).await?;
     stage.emit(Event::Leader(Some(old.clone())));
-    stage.emit(Event::Act(format!("Killing the leader {old}")));
-    kill(stage, cluster, &old, true).await?;
+    stage.emit(Event::Act(format!("Unplugging the leader {old}")));
+    unplug(stage, cluster, &old, true).await?;
     let survivors: Vec<ApiClient> = clients.iter().filter(|(n, _)| *n != old).map(|(_, c)| c.clone()).collect();
     let accepted = first_accepted(&survivors, RECOVERY_LIMIT);
     let accepted = tokio::select! {
@@ -366,16 +367,16 @@ async fn steady(stage: &Stage) -> Result<(), CliError> {
     }
 }
 
-async fn kill(stage: &Stage, cluster: &LocalCluster, node: &str, leader: bool) -> Result<(), CliError> {
-    // The clock runs from before the first SIGKILL.
+async fn unplug(stage: &Stage, cluster: &LocalCluster, node: &str, leader: bool) -> Result<(), CliError> {
+    // The clock runs from before the first signal.
     stage.emit(Event::Kill { node: node.to_owned(), leader });
-    let (cluster, name) = (cluster.clone(), node.to_owned());
-    let killed = phalanx_sys::spawn_blocking(move || cluster.cut_power(&name)).await.map_err(CliError::new)?;
-    let killed = killed.map_err(CliError::new)?;
-    stage.note(match killed {
-        1 => format!("1 process of {node} is dead"),
-        _ => format!("{killed} processes of {node} are dead"),
-    });
+
+    let cluster = cluster.clone();
+    let name = node.to_owned();
+    let unplugged = phalanx_sys::spawn_blocking(move || cluster.unplug(&name)).await.map_err(CliError::new)?;
+    unplugged.map_err(CliError::new)?;
+
+    stage.note(format!("{node} is silent: it closed no connection, and the cluster was not told"));
     Ok(())
 }
 
@@ -388,6 +389,7 @@ fn listen(
     tasks.spawn(async move {
         while let Some(change) = receiver.recv().await {
             stage.emit(Event::Change(change));
+            stage.visitor.set_silent(stage.show.lock().board.silent_nodes());
         }
     });
     tasks

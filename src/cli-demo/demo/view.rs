@@ -164,7 +164,7 @@ fn draw_feed(frame: &mut Frame<'_>, show: &Show, area: Rect) {
         .iter()
         .skip(skip)
         .map(|(at, text)| {
-            let style = if text.starts_with("kill") { Style::new().fg(Color::Red) } else { Style::new() };
+            let style = if text.starts_with("pulling the plug") { Style::new().fg(Color::Red) } else { Style::new() };
             Line::from(vec![
                 Span::styled(format!("{:>7.3} ", at.as_secs_f64()), Style::new().fg(Color::DarkGray)),
                 Span::styled(text.clone(), style),

@@ -1,10 +1,10 @@
 //! The demo's visitor: sends GET requests to the nodes' Ingress in turn, on a schedule that ignores slow responses.
 //!
-//! It recovers only as a browser does from a site with several addresses. If a connection is refused, it tries the next
-//! address. If a connection closes before the response, it repeats the request once, as Firefox does. It never repeats
-//! after a response or a timeout, and it keeps trying the addresses of dead nodes.
+//! It recovers only from the loss of the node at which a request entered, as a load balancer does. If a connection is
+//! refused, it tries the next node. If the connection closes before the response, or the cluster reports that node as
+//! silent, it repeats the request once. It never repeats after a response or a timeout.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,6 +19,7 @@ use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use phalanx_cli_ui::failover::APP;
 use tokio::net::TcpStream;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -43,6 +44,8 @@ pub(super) enum Failure {
     Connect(SocketAddr, io::Error),
     #[error("the connection to {0} failed: {1}")]
     Broken(SocketAddr, hyper::Error),
+    #[error("the node at {0} fell silent")]
+    Silent(SocketAddr),
     #[error("{0} returned {1} with the text {2:?}")]
     Wrong(SocketAddr, StatusCode, String),
     #[error("no response within {} s", TIMEOUT.as_secs())]
@@ -53,11 +56,13 @@ pub(super) enum Failure {
 pub(super) struct Visitor {
     /// By the name of the node.
     entrances: Mutex<BTreeMap<String, Arc<Entrance>>>,
+    silent: watch::Sender<BTreeSet<String>>,
     tally: Mutex<Tally>,
 }
 
 /// One node's Ingress.
 struct Entrance {
+    node: String,
     address: SocketAddr,
     /// The connections that are kept alive.
     idle: Mutex<Vec<SendRequest<Empty<Bytes>>>>,
@@ -72,8 +77,14 @@ impl Visitor {
     pub fn set_address(&self, node: &str, address: SocketAddr) {
         let mut entrances = self.entrances.lock();
         if entrances.get(node).is_none_or(|known| known.address != address) {
-            entrances.insert(node.to_owned(), Arc::new(Entrance { address, idle: Mutex::default() }));
+            entrances
+                .insert(node.to_owned(), Arc::new(Entrance { node: node.to_owned(), address, idle: Mutex::default() }));
         }
+    }
+
+    /// Records which nodes the cluster reports as silent.
+    pub fn set_silent(&self, nodes: BTreeSet<String>) {
+        self.silent.send_replace(nodes);
     }
 
     /// Checks that a node serves the application. This request is not counted.
@@ -127,8 +138,13 @@ impl Visitor {
     async fn try_in_order(&self, entrances: &[Arc<Entrance>]) -> Result<(), Failure> {
         let mut failure = Failure::NoEntrance;
         let mut is_repetition = false;
+        let mut silent = self.silent.subscribe();
 
         for entrance in entrances {
+            if silent.borrow().contains(&entrance.node) {
+                continue;
+            }
+
             let address = entrance.address;
             let mut connection = match entrance.connect().await {
                 Ok(connection) => connection,
@@ -139,14 +155,20 @@ impl Visitor {
             };
 
             self.tally.lock().repeated += u64::from(is_repetition);
-            match connection.send_request(request(address)).await {
+            let sent = tokio::select! {
+                sent = connection.send_request(request(address)) => sent.map_err(|error| Failure::Broken(address, error)),
+                _ = silent.wait_for(|nodes| nodes.contains(&entrance.node)), if !is_repetition => Err(Failure::Silent(address)),
+            };
+            match sent {
                 Ok(response) => {
                     verify(address, response).await?;
                     entrance.idle.lock().push(connection);
                     return Ok(());
                 }
-                Err(error) if is_repetition || error.is_parse() => return Err(Failure::Broken(address, error)),
-                Err(error) => failure = Failure::Broken(address, error),
+                Err(Failure::Broken(_, error)) if is_repetition || error.is_parse() => {
+                    return Err(Failure::Broken(address, error));
+                }
+                Err(lost) => failure = lost,
             }
             is_repetition = true;
         }
@@ -267,6 +289,20 @@ mod tests {
             let tally = visitor.tally();
             assert_eq!((tally.sent, tally.failed, tally.repeated), (1, failed, repeated), "{nodes:?}: {failure:?}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_request_is_repeated_when_its_node_is_reported_silent_and_later_ones_avoid_that_node() {
+        let (visitor, _tasks) = visitor_of(&[Mock::Hangs, GREETS]);
+        let mut first = std::pin::pin!(visitor.clone().visit(0, Instant::now()));
+        assert!(futures::poll!(&mut first).is_pending());
+
+        visitor.set_silent(["n0".to_owned()].into());
+        first.await;
+        visitor.clone().visit(0, Instant::now()).await;
+
+        let tally = visitor.tally();
+        assert_eq!((tally.sent, tally.failed, tally.repeated), (2, 0, 1));
     }
 
     #[tokio::test(start_paused = true)]

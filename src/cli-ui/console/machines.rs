@@ -14,7 +14,7 @@ use tokio::process::Command;
 use crate::failover::REQUESTS_FILE;
 
 /// The `phalanx chaos` subcommands that apply to a node.
-const FAULTS: [&str; 6] = ["kill", "stop", "start", "partition", "delay", "heal"];
+const FAULTS: [&str; 7] = ["kill", "unplug", "stop", "start", "partition", "delay", "heal"];
 /// The subcommand that applies to a pod.
 const CRASH: &str = "crash";
 

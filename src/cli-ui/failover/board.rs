@@ -219,6 +219,11 @@ impl Board {
         self.nodes.get(node).is_some_and(|(ready, _)| *ready) && !self.killed.contains(node)
     }
 
+    /// Returns the nodes that the cluster itself reports as suspect or not Ready.
+    pub fn silent_nodes(&self) -> BTreeSet<String> {
+        self.nodes.iter().filter(|(_, (ready, _))| !ready).map(|(name, _)| name.clone()).collect()
+    }
+
     /// Nodes as far as known, by name.
     pub fn nodes(&self) -> impl Iterator<Item = &str> {
         self.nodes.keys().map(String::as_str)

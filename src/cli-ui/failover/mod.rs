@@ -5,7 +5,7 @@
 //!   one prober per server ── create a ConfigMap every WRITE_PERIOD ──▶ the first acknowledged write
 //! ```
 //! All servers are watched at once, so the result is when a client can first see the recovery, not when one watch has
-//! reconnected. Times are this process's wall clock, starting just before the SIGKILL.
+//! reconnected. Times are this process's wall clock, starting just before the fault.
 
 pub mod board;
 pub mod observe;
@@ -106,6 +106,24 @@ pub async fn any<T>(
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     Err(last)
+}
+
+/// Gives the nodes of a local cluster the failover timing of real machines.
+pub async fn use_production_timing(cluster: &ClusterView, clients: &[(String, ApiClient)]) -> Result<(), CliError> {
+    let patch = json!({"metadata": {"annotations": {phalanx_api::meta::NOT_READY_AT_ONCE: "false"}}});
+    for node in cluster.nodes() {
+        let path = format!("/api/v1/nodes/{}", node.name);
+        let annotate = async |client: &ApiClient| match client
+            .patch(&path, "application/merge-patch+json", &patch)
+            .await
+        {
+            // Unlike a 404, this error is retried.
+            Err(CliError::Server { code: 404, .. }) => Err(CliError::new(format!("{} has not registered", node.name))),
+            result => result,
+        };
+        any(clients, annotate).await?;
+    }
+    Ok(())
 }
 
 /// Waits for a leader other than `not`, and returns its name.

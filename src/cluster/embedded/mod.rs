@@ -408,6 +408,20 @@ impl Cluster {
         self.end_node(name, End::Kill).await
     }
 
+    /// Lets a node die silently, as a machine does when it loses power.
+    ///
+    /// Its tasks and processes stop running, but their connections stay open, so their clients hang. Only those to its
+    /// API server are closed. The cluster gets no proof of the death: it starts extra replicas, and other pods wait.
+    ///
+    /// The tasks are dropped by [`Cluster::start_node`], or by [`Cluster::kill_node`], which also gives that proof. Until
+    /// then, they keep the locks that they hold. A future that one has spawned may be polled again at that moment.
+    ///
+    /// # Errors
+    /// Fails if the cluster has no running node of this name.
+    pub async fn unplug_node(&self, name: &str) -> Result<(), ClusterError> {
+        if self.inner.node(name)?.unplug().await { Ok(()) } else { Err(ClusterError::NotRunning(name.to_owned())) }
+    }
+
     /// Stops a node gracefully. Its actors are handed over, a leader transfers leadership, and tasks are asked to stop.
     pub async fn stop_node(&self, name: &str) -> Result<(), ClusterError> {
         if let Some(host) = self.inner.node(name)?.host() {
@@ -423,7 +437,7 @@ impl Cluster {
         }
     }
 
-    /// Restarts a killed or stopped node, and returns once it is serving.
+    /// Restarts a killed, unplugged or stopped node, and returns once it is serving.
     pub async fn start_node(&self, name: &str) -> Result<(), ClusterError> {
         self.inner.node(name)?.start(None).await
     }

@@ -10,6 +10,8 @@
 //!
 //! A node that gives up is reported to the program and restarted ([`Node::keep`]).
 
+mod frozen;
+
 use std::future::Future;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -24,10 +26,12 @@ use tokio::runtime::{Handle, Runtime};
 use tokio::sync::{OwnedMutexGuard, broadcast, watch};
 use tokio::time::Instant;
 
+use self::frozen::Frozen;
 use super::app;
 use super::builder::Settings;
 use super::{ClusterError, NodeFailure};
 use crate::api_server::usable::Usable;
+use crate::launcher::processes::freeze_node;
 use crate::launcher::restart::BACKOFF;
 use crate::layout::{ClusterFile, ClusterNode, NodeDir};
 use crate::member::containers::{Containers, DefaultRuntime};
@@ -80,6 +84,8 @@ pub(super) struct Node {
     /// Serializes starts and stops.
     turn: Arc<tokio::sync::Mutex<()>>,
     running: Mutex<Option<Running>>,
+    /// What is left after [`Node::unplug`].
+    unplugged: Arc<Mutex<Option<Frozen>>>,
     /// The last incarnation that gave up, and the reason.
     crashed: watch::Sender<(u64, String)>,
     /// Whether the node is down after a failure and waiting for its restart.
@@ -183,6 +189,7 @@ impl Node {
             settings: settings.clone(),
             turn: Arc::default(),
             running: Mutex::new(None),
+            unplugged: Arc::default(),
             crashed: watch::Sender::default(),
             returns: AtomicBool::new(false),
         }
@@ -198,6 +205,11 @@ impl Node {
         let _turn = self.turn.lock().await;
         if self.running.lock().is_some() {
             return Err(ClusterError::Running(self.name.clone()));
+        }
+
+        let is_unplugged = self.unplugged.lock().is_some();
+        if is_unplugged && let Some(end) = self.ending(End::Kill) {
+            let _ = phalanx_sys::spawn_blocking(end).await;
         }
         self.start_in_turn(join).await
     }
@@ -337,6 +349,26 @@ impl Node {
         self.end_then(turn, how, move || dir.mark_killed()).await
     }
 
+    /// Freezes the node's tasks and processes until its next start or end, and kills the rest. Returns false if it was
+    /// not running.
+    pub async fn unplug(&self) -> bool {
+        let turn = self.turn.clone().lock_owned().await;
+        let Some(mut running) = self.running.lock().take() else { return false };
+        let unplugged = self.unplugged.clone();
+        let dir = self.settings.has_processes().then(|| self.dir.0.clone());
+
+        let ended = phalanx_sys::spawn_blocking(move || {
+            *unplugged.lock() = running.tasks.0.take().map(Frozen::new);
+            running.end(End::Kill);
+            if let Some(dir) = dir {
+                freeze_node(None, &dir);
+            }
+            drop(turn);
+        });
+        let _ = ended.await;
+        true
+    }
+
     async fn end_in_turn(&self, turn: OwnedMutexGuard<()>, how: End) -> bool {
         self.end_then(turn, how, || ()).await
     }
@@ -364,13 +396,17 @@ impl Node {
     fn ending(&self, how: End) -> Option<Box<dyn FnOnce() + Send>> {
         let returned = self.returns.swap(how == End::Crash, Ordering::SeqCst);
         let running = self.running.lock().take();
-        if running.is_none() && !returned {
+        let unplugged = self.unplugged.lock().take();
+        if running.is_none() && unplugged.is_none() && !returned {
             return None;
         }
         let containers = self.containers().filter(|_| how != End::Crash);
         Some(Box::new(move || {
             if let Some(running) = running {
                 running.end(how);
+            }
+            if let Some(tasks) = unplugged {
+                tasks.end();
             }
             // Includes the containers that a failed node left for its next start.
             if let Some(containers) = containers {
@@ -379,9 +415,9 @@ impl Node {
         }))
     }
 
-    /// Returns whether the node is neither running nor waiting for a restart.
+    /// Returns whether the node is neither running, unplugged nor waiting for a restart.
     pub fn is_down(&self) -> bool {
-        self.running.lock().is_none() && !self.returns.load(Ordering::SeqCst)
+        self.running.lock().is_none() && self.unplugged.lock().is_none() && !self.returns.load(Ordering::SeqCst)
     }
 
     /// Returns the directory of the node's process containers, if they are enabled.

@@ -1,4 +1,4 @@
-//! Finds a node's processes in `/proc`, and kills them to simulate a power failure.
+//! Finds a node's processes in `/proc`, and kills or freezes them to simulate a power failure.
 //!
 //! Process IDs are reused, so a process is always identified right before it is signaled.
 
@@ -86,6 +86,25 @@ pub fn kill_node(node: Option<(i32, u64)>, dir: &Path) -> usize {
     let killed = kill_all(|table| of_node(table, node, dir));
     forget_pods(&NodeDir(dir.to_owned()).agent());
     killed
+}
+
+/// Sends SIGSTOP to all processes of a node, so that they fall silent with their sockets open. Returns their number.
+pub(crate) fn freeze_node(node: Option<(i32, u64)>, dir: &Path) -> usize {
+    let deadline = Instant::now() + EXIT_TIMEOUT;
+    let mut frozen = BTreeSet::new();
+    loop {
+        // A process may start another one until it gets the signal.
+        let new = &of_node(&table(), node, dir) - &frozen;
+        if new.is_empty() || Instant::now() >= deadline {
+            return frozen.len();
+        }
+
+        for pid in new {
+            // It may have just exited.
+            let _ = kill(Pid::from_raw(pid), Signal::SIGSTOP);
+            frozen.insert(pid);
+        }
+    }
 }
 
 /// Removes the public address, the secrets and the cgroups of an agent whose containers were killed.
