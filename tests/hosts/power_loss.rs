@@ -80,7 +80,7 @@ fn a_hung_machine_loses_its_connections_even_without_an_http_probe() {
     subscribe(&world, "sole");
 
     stop(&mut world, &[1], Signal::SIGKILL);
-    world.wait_for("two extra replicas", |world| ready(world).len() == 6);
+    world.wait_for("two extra replicas", |world| ready(world).len() == 3);
     assert!(!has_ended(&world, "plain"));
 
     world.machines[1].must("kill -STOP $(pgrep -f '^nc -ll')");

@@ -193,7 +193,7 @@ fn describe(news: News) -> String {
         News::Gone { pod, node } if node.is_empty() => format!("{pod} gone"),
         News::Gone { pod, node } => format!("{pod} gone from {node}"),
         News::Node { node, ready: true } => format!("node {node} Ready"),
-        News::Node { node, ready: false } => format!("node {node} not Ready"),
+        News::Node { node, ready: false } => format!("node {node} is suspect"),
     }
 }
 

@@ -105,7 +105,7 @@ fn draw_node(frame: &mut Frame<'_>, show: &Show, node: &Node, area: Rect) {
     let (state, color) = match (killed, show.board.node_ready(&node.name)) {
         (true, _) => ("KILLED", Color::Red),
         (false, true) => ("Ready", Color::Green),
-        (false, false) if !show.board.on(&node.name).is_empty() => ("not Ready", Color::Yellow),
+        (false, false) if !show.board.on(&node.name).is_empty() => ("suspect", Color::Yellow),
         (false, false) => ("starting", Color::Yellow),
     };
     let star = if show.leader.as_deref() == Some(node.name.as_str()) { "★ " } else { "" };
