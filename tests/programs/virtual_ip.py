@@ -20,7 +20,7 @@ NETWORK = ADDRESS.rpartition(".")[0]
 VIRTUAL_IP = f"{NETWORK}.100"
 ROUNDS = 3
 # Longer than a dead server's kernel keeps the address.
-SETTLE_SECONDS = 5
+SETTLE_SECONDS = 6
 
 
 class Server(Cluster):

@@ -6,7 +6,7 @@
 use std::io;
 use std::net::Ipv4Addr;
 use std::pin::pin;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use futures::future::{Fuse, FusedFuture};
@@ -32,6 +32,8 @@ const BACKLOG_MAX: usize = 1_024;
 const LAST_CHECK: Duration = Duration::from_millis(2);
 /// The time for closing the connections to an address before its removal, after which the kernel can send nothing.
 const CLOSING: Duration = Duration::from_millis(20);
+/// After a longer pause, another server may have taken over.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Keeps a renewal whose task was canceled from undoing a release.
 static CHANGING: Mutex<()> = Mutex::new(());
@@ -116,6 +118,7 @@ impl FloatingIp {
         let mut candidate = Candidate::new(place.purpose, place.link.addr().unwrap_or_default(), is_added);
         let mut holder = Holder::Unknown;
         let mut count = 0;
+        let mut awake_at = Instant::now();
         let mut check = pin!(Fuse::terminated());
         let mut leave = pin!(leave);
         let mut ticks = tokio::time::interval(TICK);
@@ -124,6 +127,7 @@ impl FloatingIp {
         loop {
             tokio::select! {
                 heard = self.arp.next() => {
+                    notice_pause(&mut awake_at, &mut candidate);
                     self.hear(heard?, &mut candidate);
                     continue;
                 }
@@ -149,6 +153,7 @@ impl FloatingIp {
             if count % SECOND == 0 && !blocking(move || place.renew()).await? && std::mem::take(&mut is_added) {
                 candidate.stand_by();
             }
+            notice_pause(&mut awake_at, &mut candidate);
             self.hear_backlog(&mut candidate);
 
             let mut frame = candidate.tick(rank(), is_in_touch());
@@ -262,6 +267,12 @@ impl Place {
             self.address.into(),
             self.purpose.lifetime_s(),
         ))
+    }
+}
+
+fn notice_pause(awake_at: &mut Instant, candidate: &mut Candidate) {
+    if std::mem::replace(awake_at, Instant::now()).elapsed() > PAUSE_MAX {
+        candidate.paused();
     }
 }
 

@@ -57,7 +57,8 @@ impl Purpose {
 
     /// How long the address stays on the interface without a renewal, and so how long the holder's node may be down.
     pub(super) fn lifetime_s(self) -> u32 {
-        if self.is_api() { 3 } else { 30 }
+        // A hung API server must outlast the takeover, because its kernel's keepalives make the clients reconnect.
+        if self.is_api() { 5 } else { 30 }
     }
 
     /// After this time, a rival without a mark is not the kernel of a server whose node is down.
@@ -228,6 +229,14 @@ impl Candidate {
         self.other = None;
         if let Role::Standby { unanswered } = &mut self.role {
             *unanswered = PROBES_MIN.max(*unanswered);
+        }
+    }
+
+    /// This server has not run for a while, so it must not outrank one that has taken over meanwhile.
+    pub fn paused(&mut self) {
+        self.contact = (false, self.now);
+        if let Role::Holder { established_at, .. } = &mut self.role {
+            *established_at = self.now + ESTABLISHED_AFTER;
         }
     }
 

@@ -199,3 +199,19 @@ fn the_api_is_left_to_a_leader_of_an_earlier_version_but_not_to_its_kernel() {
     server.announced([9; 6]);
     assert!(!server.holds());
 }
+
+#[test]
+fn a_holder_that_wakes_up_leaves_the_address_to_its_successor() {
+    for purpose in [API, INGRESS] {
+        let mut network = Network::new(purpose);
+        network.running = &[1, 2];
+        network.run(3 * SECOND);
+        network.servers[1].abandoned_by([0; 6]);
+        assert_eq!(network.run(SECOND), [0, 1]);
+
+        network.servers[0].paused();
+        network.running = ALL;
+        assert_eq!(network.run(2 * SECOND), [1]);
+        assert_eq!(network.announced, [1]);
+    }
+}
