@@ -3,7 +3,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
 /// Ends the input of a new connection, and resolves when the peer sends anything or closes it. Only a program does that,
-/// whatever its protocol. May be canceled and called again.
+/// whatever its protocol.
 pub async fn reaction(stream: &mut TcpStream) {
     // An error means that the peer has reset the connection.
     let _ = stream.shutdown().await;

@@ -475,6 +475,11 @@ impl Agent {
             .collect()
     }
 
+    /// The configured ports of the node's Ingress.
+    pub fn ingress_ports(&self) -> phalanx_network::ingress::IngressPorts {
+        self.config.ingress
+    }
+
     /// How the agent connects to its pods.
     pub fn pod_reach(&self) -> &PodReach {
         &self.config.pod_reach

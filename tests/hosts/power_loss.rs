@@ -76,6 +76,8 @@ fn removing_a_node_ends_all_connections_to_it() {
 #[test]
 fn a_hung_machine_loses_its_connections_even_without_an_http_probe() {
     let Some(mut world) = start() else { return };
+    world.phalanx(0, &["create", "ingress", "plain", "--class=phalanx", "--rule=/=plain:8080"]);
+    world.wait_for("the Ingress", |world| world.list("nodes").iter().all(|node| condition(node, "IngressReady")));
     subscribe(&world, "plain");
     subscribe(&world, "sole");
 
@@ -83,7 +85,7 @@ fn a_hung_machine_loses_its_connections_even_without_an_http_probe() {
     world.wait_for("two extra replicas", |world| ready(world).len() == 3);
     assert!(!has_ended(&world, "plain"));
 
-    world.machines[1].must("kill -STOP $(pgrep -f '^nc -ll')");
+    world.machines[1].must("kill -STOP $(pgrep -f '^nc -ll|^[^ ]* data-plane')");
     world.wait_for("the end of the replica's connection", |world| has_ended(world, "plain"));
     assert!(!has_ended(&world, "sole"));
 }

@@ -1,6 +1,6 @@
 //! Ends this node's connections to peers whose machine has stopped responding, so that their clients turn to another.
 //!
-//! The cluster must have given the peer up (`targets`), and its port must be silent from this node too. A stalled
+//! The cluster must have given the peer up (`targets`), and it must be silent from this node too. A busy or stalled
 //! process or a partition elsewhere therefore ends nothing. Even so the machine may return, so only a proof of death
 //! ends a request at once.
 mod targets;
@@ -13,20 +13,20 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures::FutureExt;
-use futures::future::join_all;
+use futures::future::{OptionFuture, join_all};
 use ipnet::IpNet;
 use phalanx_network::abort::{Activity, TCP, abort};
+use phalanx_network::ingress::IngressPorts;
 use phalanx_network::nft::{Connection, NftError, Socket};
 use phalanx_network::pods::PodSide;
 use phalanx_network::policies::identify_ingress;
 use phalanx_network::{ClusterNetwork, reaction};
 use phalanx_node::Agent;
 use phalanx_sys::spawn_blocking;
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::net::TcpSocket;
 use tokio::time::{sleep, timeout};
 
-use self::targets::{Cause, Facts};
+use self::targets::{Answer, Cause, Facts};
 use super::Shared;
 
 /// The pause between two rounds. A silent peer is probed in each, so that packet loss is not mistaken for silence.
@@ -103,7 +103,9 @@ async fn round(
     let round_trip_ms = member.transport.peers().iter().filter_map(|peer| peer.rtt_ms).fold(0.0, f64::max);
     let within = CONNECT_TIMEOUT + 2 * Duration::from_secs_f64(round_trip_ms / 1_000.0);
     let due = peers.iter_mut().filter(|(_, peer)| peer.is_due());
-    let checks = due.map(async |(address, peer)| (*address, peer.check(*address, tracked, within, agent).await));
+    let checks = due.map(async |(address, peer)| {
+        (*address, peer.check(*address, ingress_beside(address.ip(), member, agent), tracked, within, agent).await)
+    });
 
     let mut ended = BTreeSet::new();
     for (address, progress) in join_all(checks.collect::<Vec<_>>()).await {
@@ -123,13 +125,21 @@ async fn round(
     spawn_blocking(move || Socket::open()?.forget_connections(TCP, is_ended)).await.map_err(io::Error::from)?
 }
 
+/// The HTTP port of the Ingress on a pod's node, provided that it has the same number as here.
+fn ingress_beside(pod: IpAddr, member: &Shared, agent: &Agent) -> Option<SocketAddr> {
+    let IngressPorts::On { http, .. } = agent.ingress_ports() else { return None };
+    let has_pod = |index| member.me.node.network.parts(index).any(|range| range.contains(&pod));
+
+    let members = member.roster.members();
+    let node: SocketAddr = members.borrow().iter().find(|node| has_pod(node.index))?.transport.parse().ok()?;
+    Some(SocketAddr::new(node.ip(), http))
+}
+
 /// A peer that the cluster has given up.
 struct Peer {
     cause: Cause,
     checked_at: Option<Instant>,
     silent_since: Option<Instant>,
-    /// The first probe of this silence that only the peer's kernel has answered. A slow program may still react to it.
-    ignored: Option<TcpStream>,
 }
 
 #[derive(PartialEq, Eq)]
@@ -140,26 +150,20 @@ enum Progress {
     Ended,
 }
 
-/// The result of a probe.
-enum Answer {
-    None,
-    OnlyKernel(TcpStream),
-    Alive,
-}
-
 impl Peer {
     fn new(cause: Cause) -> Self {
-        Self { cause, checked_at: None, silent_since: None, ignored: None }
+        Self { cause, checked_at: None, silent_since: None }
     }
 
     fn is_due(&self) -> bool {
         self.silent_since.is_some() || self.checked_at.is_none_or(|at| at.elapsed() >= CHECK_INTERVAL)
     }
 
-    /// Probes the peer, and ends the connections that are due.
+    /// Probes the peer, and ends the connections that are due. `ingress` is the HTTP port of the peer's node.
     async fn check(
         &mut self,
         address: SocketAddr,
+        ingress: Option<SocketAddr>,
         tracked: &[Connection],
         within: Duration,
         agent: &Agent,
@@ -174,8 +178,10 @@ impl Peer {
         let answered: Vec<_> = connections.iter().filter(|connection| connection.answered).copied().collect();
         let namespaces = namespaces_of(&answered, agent).await;
         let origins = namespaces.first().cloned().map(Some).into_iter().chain([None]);
-        let answers = join_all(origins.map(|origin| probe(address, origin, within))).await;
-        if self.is_alive(answers) {
+        let of_peer = join_all(origins.map(|origin| probe(address, origin, within)));
+        let of_machine = OptionFuture::from(ingress.map(|ingress| probe(ingress, None, within)));
+        let (of_peer, of_machine) = tokio::join!(of_peer, of_machine);
+        if !self.cause.is_silent(of_peer.into_iter().max().unwrap_or_default(), of_machine.unwrap_or_default()) {
             self.silent_since = None;
             // A network plugin may have given an address from the dead node's range to another node's pod.
             return if self.cause == Cause::Dead { Progress::Spared } else { Progress::Waiting };
@@ -202,26 +208,6 @@ impl Peer {
             Err(_) => {}
         }
         if ends_all { Progress::Ended } else { Progress::Waiting }
-    }
-
-    /// A replica on a hung machine counts as silent. For other peers, the kernel's answer is enough.
-    fn is_alive(&mut self, answers: Vec<Answer>) -> bool {
-        let mut ignored = self.ignored.take();
-        if ignored.as_mut().is_some_and(|stream| reaction(stream).now_or_never().is_some()) {
-            return true;
-        }
-
-        for answer in answers {
-            match answer {
-                Answer::None => {}
-                Answer::OnlyKernel(stream) if matches!(self.cause, Cause::Replica(_)) => {
-                    ignored = ignored.or(Some(stream))
-                }
-                Answer::OnlyKernel(_) | Answer::Alive => return true,
-            }
-        }
-        self.ignored = ignored;
-        false
     }
 }
 
@@ -272,7 +258,7 @@ async fn probe(peer: SocketAddr, namespace: Option<PathBuf>, within: Duration) -
         Ok(Err(_)) => Answer::Alive,
         Ok(Ok(mut stream)) => match timeout(within, reaction(&mut stream)).await {
             Ok(()) => Answer::Alive,
-            Err(_) => Answer::OnlyKernel(stream),
+            Err(_) => Answer::OnlyKernel,
         },
     }
 }

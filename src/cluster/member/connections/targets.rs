@@ -20,6 +20,17 @@ pub(super) enum Cause {
     Dead,
 }
 
+/// The result of a probe.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Answer {
+    #[default]
+    None,
+    /// The connection was accepted, but no program has reacted.
+    OnlyKernel,
+    /// A program has reacted, or the port is closed.
+    Alive,
+}
+
 /// What the cluster has recorded at one time.
 #[derive(Default)]
 pub(super) struct Facts {
@@ -68,8 +79,40 @@ impl Facts {
 }
 
 impl Cause {
+    /// A busy pod looks like a hung one, or like a dead one once its accept queue is full. Its node's Ingress, which
+    /// outlives the agent, tells them apart. A closed port there proves nothing, so nothing is ended then.
+    pub fn is_silent(self, peer: Answer, ingress: Answer) -> bool {
+        match self {
+            Self::Replica(_) => matches!(
+                (peer, ingress),
+                (Answer::None, Answer::None) | (Answer::None | Answer::OnlyKernel, Answer::OnlyKernel)
+            ),
+            Self::ApiServer | Self::Dead => peer == Answer::None,
+        }
+    }
+
     /// A client that has chosen a server's own address has no other to turn to.
     pub fn covers(self, peer: SocketAddr, connection: &Connection) -> bool {
         connection.answers == peer && (self != Self::ApiServer || connection.to != peer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Answer::{Alive, None, OnlyKernel};
+    use super::*;
+
+    #[test]
+    fn a_busy_replica_is_told_from_a_dead_or_hung_machine() {
+        for (what, peer, ingress, is_silent) in [
+            ("no power", None, None, true),
+            ("hung", OnlyKernel, OnlyKernel, true),
+            ("busy", OnlyKernel, Alive, false),
+            ("busy with a full queue", None, Alive, false),
+            ("busy behind a firewall", OnlyKernel, None, false),
+            ("only the Ingress hangs", Alive, OnlyKernel, false),
+        ] {
+            assert_eq!(Cause::Replica(Duration::ZERO).is_silent(peer, ingress), is_silent, "{what}");
+        }
     }
 }
