@@ -38,7 +38,7 @@ pub(super) async fn follow(member: &Shared) {
         let stored_bytes = store.stored_bytes();
         let voters = followers_of(member, store);
         let reports = join_all(voters.iter().map(|name| ask(member, name))).await;
-        let limiting = followers.observe(voters.iter().cloned().zip(reports).collect());
+        let limiting = followers.observe(&voters.iter().cloned().zip(reports).collect());
         *server.memory.follower.lock() = limiting.map(Arc::new);
 
         let safe_bytes = stored_bytes.saturating_add(followers.room_bytes());
@@ -62,9 +62,9 @@ fn followers_of(member: &Shared, store: &ReplicatedStore) -> Vec<String> {
     others.map(|one| one.name).collect()
 }
 
-async fn ask(member: &Shared, name: &str) -> Option<Report> {
+async fn ask(member: &Shared, name: &str) -> Option<Sample> {
     let status = member.transport.ask(name, MEMBERSHIP_PATH, &StatusRequest, ANSWER_TIMEOUT).await.ok()?;
-    serde_json::from_str(&status).ok()
+    serde_json::from_str::<Report>(&status).ok()?.memory
 }
 
 /// The last known budget of each follower. Pure.
@@ -72,27 +72,18 @@ async fn ask(member: &Shared, name: &str) -> Option<Report> {
 struct Followers(BTreeMap<String, Guard>);
 
 impl Followers {
-    /// Takes each other voter's report, or its silence. Returns the budget without which the quorum would be lost.
-    fn observe(&mut self, reports: BTreeMap<String, Option<Report>>) -> Option<Guard> {
-        self.0.retain(|name, _| reports.contains_key(name));
-
-        let mut dispensable = reports.len() / 2;
-        let mut low = Vec::new();
-        for (name, report) in reports {
-            if let Some(Report { memory: Some(sample) }) = report {
-                let guard = self.0.entry(name.clone()).or_insert_with(|| Guard::new(&name, None, sample));
-                guard.observe(sample, Duration::ZERO);
-            }
-
-            match self.0.get(&name).filter(|guard| guard.is_low()) {
-                Some(guard) => low.push(guard.clone()),
-                None if report.is_none() => dispensable = dispensable.saturating_sub(1),
-                None => {}
-            }
+    /// Takes each other voter's measurement, if it has sent one. Returns the budget without which no majority would last.
+    fn observe(&mut self, samples: &BTreeMap<String, Option<Sample>>) -> Option<Guard> {
+        self.0.retain(|name, _| samples.contains_key(name));
+        for (name, sample) in samples {
+            let Some(sample) = *sample else { continue };
+            let guard = self.0.entry(name.clone()).or_insert_with(|| Guard::new(name, None, sample));
+            guard.observe(sample, Duration::ZERO);
         }
 
+        let mut low: Vec<&Guard> = self.0.values().filter(|guard| guard.is_low()).collect();
         low.sort_by_key(|guard| Reverse(guard.sample().percent()));
-        low.into_iter().nth(dispensable)
+        low.into_iter().nth(samples.len() / 2).cloned()
     }
 
     fn room_bytes(&self) -> u64 {
@@ -111,16 +102,15 @@ mod tests {
             (&[Some(80)], Some(80)),
             (&[Some(80), Some(20)], None),
             (&[Some(72), Some(80)], Some(72)),
-            (&[Some(80), None], Some(80)),
+            (&[Some(80), None], None),
             (&[Some(80), Some(80), Some(20), Some(20)], None),
         ];
 
         for (uses, expected) in cases {
-            let report =
-                |used_bytes| Report { memory: Some(Sample { used_bytes, limit_bytes: 100, stored_bytes: 50 }) };
+            let report = |used_bytes| Sample { used_bytes, limit_bytes: 100, stored_bytes: 50 };
             let reports = uses.iter().enumerate().map(|(at, used)| (at.to_string(), used.map(report)));
 
-            let limiting = Followers::default().observe(reports.collect());
+            let limiting = Followers::default().observe(&reports.collect());
             assert_eq!(limiting.map(|guard| guard.sample().percent()), expected, "{uses:?}");
         }
     }
