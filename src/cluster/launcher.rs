@@ -399,6 +399,10 @@ impl LocalCluster {
     /// Sends an admin request to one node.
     pub async fn ask(&self, name: &str, request: &AdminRequest) -> Result<Value, LocalError> {
         self.node(name)?;
+        if self.dir.node(name).unplugged_file().exists() {
+            return Err(LocalError::Other(format!("{name} is unplugged; start it with `phalanx chaos start {name}`")));
+        }
+
         Ok(admin::call(&self.dir.node(name), request).await?)
     }
 

@@ -37,6 +37,7 @@ impl LocalCluster {
     pub async fn stop(&self, name: &str) -> Result<(), LocalError> {
         self.node(name)?;
         self.check_permission(name)?;
+        self.clear_unplugged(name).await?;
         self.end_pods(&[name.to_owned()], pending(), |_| ()).await;
         self.stop_node(name, false).await.inspect(|()| self.dir.node(name).mark_killed())
     }
