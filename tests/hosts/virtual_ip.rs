@@ -4,6 +4,7 @@ use std::time::Instant;
 use phalanx::security::JoinToken;
 use serde_json::Value;
 
+use crate::hosts::faults::freeze;
 use crate::hosts::load_balancer::{SERVICE, holders};
 use crate::hosts::world::World;
 
@@ -56,6 +57,20 @@ fn virtual_ip_survives_the_loss_of_its_holder_and_of_the_quorum() {
     let answers = |world: &World| ask(world).contains("kubeletVersion");
     world.wait_for("an answer", answers);
     assert!(!world.outside(&format!("{curl} || true")).contains("kubeletVersion"), "an anonymous client reads a Node");
+
+    // A client that only waits learns of the move from the hung holder's kernel.
+    let events = world.dir().join("events");
+    let watch = format!(
+        "curl -sN --no-keepalive --cacert {pki}/ca.crt --cert {pki}/node.crt --key {pki}/node.key \
+         'https://{ADDRESS}:6443/api/v1/services?watch=1'"
+    );
+    world.outside(&format!("({watch}; echo ENDED) > {} 2>&1 &", events.display()));
+    let has = |text: &str| std::fs::read_to_string(&events).is_ok_and(|all| all.contains(text));
+    world.wait_for("an event", |_| has("ADDED"));
+    let hung = freeze(&world, holder(&world, None));
+    world.wait_for("the end of the watch", |_| has("ENDED"));
+    drop(hung);
+    world.wait_for("an answer after the hang", answers);
 
     let unplugged = holder(&world, None);
     world.cable(unplugged, false);

@@ -19,8 +19,10 @@ use tokio_util::task::TaskTracker;
 
 use super::{Acceptor, SHARED_BACKLOG, Socket, accept};
 
-/// The idle time before a TCP keepalive probe, in seconds.
-const KEEPALIVE_IDLE_S: u32 = 1;
+/// The time before each TCP keepalive probe, in seconds.
+const KEEPALIVE_S: u32 = 1;
+/// Many, so that a client's connection survives a brief outage. Linux allows 127.
+const KEEPALIVE_PROBES: u32 = 120;
 
 /// A gateway's handle for a floating address. Clients are authenticated and authorized as on its own address.
 #[derive(Clone)]
@@ -66,7 +68,10 @@ impl FloatingAddress {
 pub(super) fn probe_often(socket: &impl AsFd) {
     // The connection also works without it.
     let _ = setsockopt(socket, sockopt::KeepAlive, &true);
-    let _ = setsockopt(socket, TcpKeepIdle, &KEEPALIVE_IDLE_S);
+    let _ = setsockopt(socket, TcpKeepIdle, &KEEPALIVE_S);
+    // Linux waits this long even after a probe that was answered.
+    let _ = setsockopt(socket, sockopt::TcpKeepInterval, &KEEPALIVE_S);
+    let _ = setsockopt(socket, sockopt::TcpKeepCount, &KEEPALIVE_PROBES);
 }
 
 /// Returns a future that resolves when the machine releases the address of `tcp`; never, if that does not float.
