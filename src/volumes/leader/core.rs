@@ -5,8 +5,8 @@ use std::path::Path;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use phalanx_api::volume_data::{
-    BACKUP_NOW, BACKUP_STOP, BackupStatus, DataState, DataStatus, MOVE_TO, PAUSED, Phase, Place, Purpose, RESTORE,
-    Transfer, annotate, annotation, is_being_filled,
+    BACKUP_NOW, BACKUP_STATUS, BACKUP_STOP, BackupStatus, DataState, DataStatus, MOVE_TO, PAUSED, Phase, Place,
+    Purpose, RESTORE, Transfer, annotate, annotation, is_being_filled,
 };
 use phalanx_node_control::volumes::{held, node_of, place_at};
 use phalanx_pods::volumes::{is_made, local_directory};
@@ -112,6 +112,15 @@ fn is_backup_due(claim: &PersistentVolumeClaim, every_s: i64, now_s: i64) -> boo
     let retry_s = if stops_for_backup(claim) { STOPPING_RETRY_S } else { RETRY_S };
     let retry_s = if every_s > 0 { retry_s.min(every_s) } else { retry_s };
     last.every_s != every_s || has_passed(last.tried_s, retry_s)
+}
+
+/// Ends the delay after a failed backup, because a restore has probably removed its cause.
+pub(super) fn retry_backup(claim: &mut PersistentVolumeClaim) {
+    let last = BackupStatus::of(claim);
+    if !last.failure.is_empty() {
+        let status = serde_json::json!(BackupStatus { tried_s: 0, ..last });
+        annotate(&mut claim.metadata, BACKUP_STATUS, Some(status.to_string()));
+    }
 }
 
 pub(super) fn stops_for_backup(claim: &PersistentVolumeClaim) -> bool {

@@ -100,7 +100,9 @@ impl VolumeData {
         let is_wanted = |_: &_, current: &PersistentVolumeClaim| annotation(&current.metadata, RESTORE) == request;
         let result = self.while_wanted(volume, is_wanted, self.fill_again(subject, claim)).await;
 
-        if !matches!(result, Ok(Some(_))) {
+        if matches!(result, Ok(Some(_))) {
+            self.change_claim(claim, core::retry_backup).await?;
+        } else {
             self.abandon(volume, result.as_ref().is_err_and(Failure::is_resumable)).await?;
             self.resume(volume).await?;
         }

@@ -1,4 +1,4 @@
-use phalanx_api::volume_data::{BACKUP_STATUS, DATA_STATUS, TRANSFER};
+use phalanx_api::volume_data::{DATA_STATUS, TRANSFER};
 use phalanx_pods::volumes::{LOCAL_PATH, MADE, PROVISIONED_BY};
 use serde_json::{Value, from_value, json};
 
@@ -115,6 +115,17 @@ fn backups_follow_the_schedule_and_skip_a_claim_without_its_data() {
     assert!(!is_due(300, "broken", json!({BACKUP_STOP: "true"})));
     assert!(is_due(1, "", json!({BACKUP_NOW: "1"})));
     assert!(!is_due(9_000, "", json!({DATA_STATUS: json!({"state": "Missing", "message": ""}).to_string()})));
+}
+
+#[test]
+fn a_restore_makes_only_a_failed_backup_due() {
+    for (failure, step) in [("node a is unreachable", Some(Step::Backup)), ("", None)] {
+        let status = json!({"madeS": NOW_S, "triedS": NOW_S, "failure": failure, "everyS": 7_200});
+        let mut claim = claim(json!({BACKUP_STATUS: status.to_string()}));
+        retry_backup(&mut claim);
+
+        assert_eq!(next_step(&volume(), Some(&claim), Some(7_200), NOTHING_DUE, NOW_S), step);
+    }
 }
 
 #[test]
