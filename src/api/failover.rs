@@ -235,7 +235,7 @@ pub(crate) fn keep_default(old: &Object, new: &mut Object) {
     }
 }
 
-/// The invalid failover settings and annotations that a write would introduce.
+/// The invalid failover settings and annotations that a write would introduce, and the settings of backups on pods.
 pub fn validate(kind: &Kind, old: Option<&Object>, new: &Object) -> Vec<Cause> {
     let mut causes = Causes::default();
     let mut check = |pointer: &str, key: &str, parse: &dyn Fn(&str) -> Result<(), String>| {
@@ -286,6 +286,9 @@ pub fn validate(kind: &Kind, old: Option<&Object>, new: &Object) -> Vec<Cause> {
         check(annotations, EXTRA_REPLICA, &boolean);
         check(annotations, OFFLINE_START, &boolean);
         check(annotations, NOT_READY_AFTER, &|text| duration(text, Duration::ZERO).map(drop));
+        for (field, value) in crate::volume_data::misplaced(kind, annotations, old, new) {
+            causes.invalid(field, value, crate::volume_data::MISPLACED);
+        }
     }
     causes.into_list()
 }

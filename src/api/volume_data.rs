@@ -4,31 +4,44 @@
 //! A request stays on its object until it has succeeded or failed. Its result is written to the claim before it is
 //! removed, so a client waits until the request is gone, and then reads the result.
 
+mod backups;
+
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec};
 use k8s_openapi::api::storage::v1::StorageClass;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+pub use self::backups::{BackupStatus, Backups, Basis, ClaimSettings, LatestIsEmpty, Snapshot, Work, latest};
 use crate::validate::Causes;
-use crate::{Object, meta};
+use crate::{Kind, Object, meta};
 
 /// On a claim or its StorageClass: `true` or `false`. The claim's value wins.
 pub const BACKUP: &str = "phalanx.dev/backup";
-/// On a claim: a shell command that must succeed in the claim's pod before each backup.
+/// On a claim or its StorageClass: a shell command that must succeed in the claim's pod before each backup.
 pub const BACKUP_COMMAND: &str = "phalanx.dev/backup-command";
-/// On a claim: with `true`, its pods are stopped during each backup.
+/// On a claim or its StorageClass: with `true`, the claim's containers are stopped during each backup.
 pub const BACKUP_STOP: &str = "phalanx.dev/backup-stop";
-/// On a claim: a request for one backup now, even if it has not opted in. The value is any text.
+/// On a claim: a request for one backup now, even if it has not opted in. The value is any text but the following.
 pub const BACKUP_NOW: &str = "phalanx.dev/backup-now";
+/// The value of [`BACKUP_NOW`] that cancels a running backup.
+pub const CANCEL: &str = "cancel";
+/// The value of [`BACKUP_NOW`] that only reads the claim's backups back.
+pub const VERIFY: &str = "verify";
 /// On a claim: a [`BackupStatus`].
 pub const BACKUP_STATUS: &str = "phalanx.dev/backup-status";
-/// On a claim that lacks its data: a request with a [`Restore`].
+/// On a claim: a request with a [`Restore`].
 pub const RESTORE: &str = "phalanx.dev/restore";
 /// Beside [`RESTORE`]: the node that gets the data, if the volume's node is no longer in the cluster.
 pub const RESTORE_NODE: &str = "phalanx.dev/restore-node";
 /// On a claim: a [`DataStatus`].
 pub const DATA_STATUS: &str = "phalanx.dev/data-status";
+/// On a claim: [`StoppedPods`].
+pub const STOPPED_PODS: &str = "phalanx.dev/stopped-pods";
+/// On a volume: a [`Lineage`].
+pub const LINEAGE: &str = "phalanx.dev/lineage";
+/// On a volume without a directory: the [`RESTORED_AT`] for which it may start empty.
+pub const SCREENED: &str = "phalanx.dev/screened";
 /// On a volume: a request to move it to this node. Removing it cancels the move.
 pub const MOVE_TO: &str = "phalanx.dev/move-to";
 /// On a volume: a [`Transfer`]. Also the finalizer that keeps the volume until the transfer's directories are removed.
@@ -42,12 +55,15 @@ pub const RESTORED_AT: &str = "phalanx.dev/restored-at";
 /// On a node: the directory of its new volumes. Nodes without it cannot save or move volumes.
 pub const NODE_DIRECTORY: &str = "phalanx.dev/volume-directory";
 
+/// In a node's declared features: it can stop containers for a backup, and knows the other jobs of version 0.1.9.
+pub const PAUSES_FEATURE: &str = "PhalanxPausesContainers";
+
 /// The directory of volumes on nodes that do not name one.
 pub const DEFAULT_DIRECTORY: &str = "/var/lib/phalanx/volumes";
 /// The group and kind of a `dataSourceRef` that names a backup, as `CLAIM` or `CLAIM@SNAPSHOT`.
 pub const BACKUP_GROUP: &str = "phalanx.dev";
 pub const BACKUP_KIND: &str = "VolumeBackup";
-/// `GET` on this path, followed by `/NAMESPACE`, returns `{"items": [Snapshot]}`, oldest first.
+/// `GET` on this path, followed by `/NAMESPACE`, returns [`Backups`]. `DELETE` removes some.
 pub const BACKUPS_PATH: &str = "/phalanx/v1/volume-backups";
 
 /// How long after a restore a new claim is checked for data of an earlier claim with its name.
@@ -57,6 +73,12 @@ const RESTORE_CHECKS_S: i64 = 30 * 24 * 3_600;
 pub fn recent_restore_s(namespace: &ObjectMeta, now_s: i64) -> Option<i64> {
     let (at_s, _) = annotation(namespace, RESTORED_AT)?.split_once('/')?;
     at_s.parse().ok().filter(|at_s| now_s - at_s < RESTORE_CHECKS_S)
+}
+
+/// Whether a volume that has never had a directory must not get an empty one yet, because the cluster was restored and
+/// the claim may have had data since that backup. `system` is the namespace `kube-system`.
+pub fn awaits_screening(volume: &PersistentVolume, system: &ObjectMeta) -> bool {
+    annotation(system, RESTORED_AT).is_some_and(|mark| annotation(&volume.metadata, SCREENED) != Some(mark))
 }
 
 /// The value of an annotation, unless it is empty.
@@ -77,48 +99,14 @@ fn decode<T: DeserializeOwned>(meta: &ObjectMeta, key: &str) -> Option<T> {
     serde_json::from_str(annotation(meta, key)?).ok()
 }
 
+/// A claim's value of [`BACKUP`], [`BACKUP_COMMAND`] or [`BACKUP_STOP`], or else that of its class.
+pub fn setting<'a>(claim: &'a PersistentVolumeClaim, class: Option<&'a StorageClass>, key: &str) -> Option<&'a str> {
+    annotation(&claim.metadata, key).or_else(|| annotation(&class?.metadata, key))
+}
+
 /// Whether a claim has scheduled backups. `None` if neither it nor its class has decided.
 pub fn wants_backups(claim: &PersistentVolumeClaim, class: Option<&StorageClass>) -> Option<bool> {
-    let of_class = class.and_then(|class| annotation(&class.metadata, BACKUP));
-    annotation(&claim.metadata, BACKUP).or(of_class).map(|value| value == "true")
-}
-
-/// The results of a claim's backups. Times are seconds since the epoch, or 0.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct BackupStatus {
-    /// When the last successful backup began.
-    pub made_s: i64,
-    pub snapshot: String,
-    /// The size of the files in that backup.
-    pub bytes: u64,
-    /// When the last attempt ended.
-    pub tried_s: i64,
-    /// The error of the last attempt, or empty.
-    pub failure: String,
-    /// The interval of the schedule at that attempt.
-    pub every_s: i64,
-}
-
-impl BackupStatus {
-    pub fn of(claim: &PersistentVolumeClaim) -> Self {
-        decode(&claim.metadata, BACKUP_STATUS).unwrap_or_default()
-    }
-}
-
-/// One backup of a claim.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct Snapshot {
-    pub claim: String,
-    pub claim_uid: String,
-    pub namespace_uid: String,
-    /// restic's short ID.
-    pub id: String,
-    pub time_s: i64,
-    /// The size that the claim requested, as a quantity.
-    pub capacity: String,
-    pub storage_class: String,
+    setting(claim, class, BACKUP).map(|value| value == "true")
 }
 
 /// What last happened to a claim's data, other than a backup.
@@ -127,6 +115,12 @@ pub struct DataStatus {
     pub state: DataState,
     /// For people. While a copy runs, it shows the progress.
     pub message: String,
+    /// Whether the claim is `Missing` only until the destination of backups can be asked.
+    #[serde(default, rename = "isProvisional", skip_serializing_if = "std::ops::Not::not")]
+    pub is_provisional: bool,
+    /// The directory that is being copied into. If the volume uses it, the copy has succeeded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub to: Option<Place>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -144,8 +138,104 @@ pub enum DataState {
 }
 
 impl DataStatus {
+    pub fn new(state: DataState, message: String) -> Self {
+        Self { state, message, is_provisional: false, to: None }
+    }
+
     pub fn of(claim: &PersistentVolumeClaim) -> Option<Self> {
         decode(&claim.metadata, DATA_STATUS)
+    }
+}
+
+/// The pods that were stopped for a claim's backup, move or restore, until they run again.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct StoppedPods {
+    pub pods: Vec<StoppedPod>,
+    /// Completes the sentence "They were stopped for ...".
+    pub purpose: String,
+    /// Whether they are still kept from running.
+    pub is_held: bool,
+    /// From then on, their absence is a problem.
+    pub due_s: i64,
+}
+
+/// A pod as it was before it was stopped.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct StoppedPod {
+    pub name: String,
+    pub uid: String,
+    /// The sum of its containers' restart counts.
+    pub restarts: i32,
+    pub was_ready: bool,
+    pub controller: Option<Controller>,
+}
+
+/// The controller of a pod.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Controller {
+    pub api_version: String,
+    pub kind: String,
+    pub name: String,
+    pub uid: String,
+}
+
+impl Controller {
+    pub fn of(pod: &ObjectMeta) -> Option<Self> {
+        let owner = pod.owner_references.iter().flatten().find(|owner| owner.controller == Some(true))?;
+        let OwnerReference { api_version, kind, name, uid, .. } = owner.clone();
+        Some(Self { api_version, kind, name, uid })
+    }
+}
+
+impl StoppedPods {
+    pub fn of(claim: &PersistentVolumeClaim) -> Option<Self> {
+        decode(&claim.metadata, STOPPED_PODS)
+    }
+
+    /// Describes the problem, if the pods should be back by now.
+    pub fn overdue(&self, namespace: &str, now_s: i64) -> Option<String> {
+        let first = &self.pods.first().filter(|_| now_s >= self.due_s)?;
+        let names: Vec<&str> = self.pods.iter().map(|pod| pod.name.as_str()).collect();
+        let subject = match &first.controller {
+            Some(controller) => format!("{}/{}", controller.kind.to_lowercase(), controller.name),
+            None => format!("pod/{}", first.name),
+        };
+
+        Some(format!(
+            "the pod {namespace}/{} was stopped for {}, and is not ready again; run `phalanx why -n {namespace} {subject}`",
+            names.join(", "),
+            self.purpose
+        ))
+    }
+}
+
+/// Identifies a volume's data through moves and restores. A backup only ever replaces backups of the same lineage.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Lineage {
+    pub id: String,
+    /// How the node identifies the directory, once that is known. Another directory at its path begins a new lineage.
+    pub directory: String,
+}
+
+impl Lineage {
+    /// A volume without a record has the UID of its claim as its lineage.
+    pub fn of(volume: &PersistentVolume) -> Self {
+        decode(&volume.metadata, LINEAGE).unwrap_or_else(|| {
+            let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()?.uid.clone());
+            Self::new(claim.unwrap_or_default())
+        })
+    }
+
+    pub fn new(id: String) -> Self {
+        Self { id, directory: String::new() }
+    }
+
+    pub fn write_to(&self, volume: &mut PersistentVolume) {
+        annotate(&mut volume.metadata, LINEAGE, Some(serde_json::json!(self).to_string()));
     }
 }
 
@@ -158,6 +248,12 @@ pub enum Restore<'a> {
     Directory,
     /// `nothing`: a new claim starts empty, although an earlier one has left data.
     Nothing,
+    /// `replace` or `replace:ID`: like `Backup`, but also if the claim has data. Its previous directory is kept.
+    Replace(Option<&'a str>),
+    /// `undo`: return to the previous directory.
+    Undo,
+    /// `discard-previous`: delete the previous directories.
+    DiscardPrevious,
 }
 
 impl<'a> Restore<'a> {
@@ -166,12 +262,19 @@ impl<'a> Restore<'a> {
             "latest" => Some(Self::Backup(None)),
             "directory" => Some(Self::Directory),
             "nothing" => Some(Self::Nothing),
-            id => is_snapshot_id(id).then_some(Self::Backup(Some(id))),
+            "replace" => Some(Self::Replace(None)),
+            "undo" => Some(Self::Undo),
+            "discard-previous" => Some(Self::DiscardPrevious),
+            _ => match value.strip_prefix("replace:") {
+                Some(id) => is_snapshot_id(id).then_some(Self::Replace(Some(id))),
+                None => is_snapshot_id(value).then_some(Self::Backup(Some(value))),
+            },
         }
     }
 }
 
-fn is_snapshot_id(id: &str) -> bool {
+/// Whether a text can be the short or full ID of a snapshot.
+pub fn is_snapshot_id(id: &str) -> bool {
     (8..=64).contains(&id.len()) && id.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
@@ -219,6 +322,20 @@ pub struct Transfer {
     /// The directories to remove. The volume never returns to one of them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub leftovers: Vec<Place>,
+    /// The directories that restores have replaced. An undo returns to the last one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub previous: Vec<Previous>,
+}
+
+/// A directory that a restore has replaced.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Previous {
+    pub place: Place,
+    /// The ID of its [`Lineage`].
+    pub lineage: String,
+    /// Whether it has lost its old name, under which a cluster from an earlier backup would use it again.
+    pub is_renamed: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -226,7 +343,7 @@ pub enum Purpose {
     Move,
     /// A new volume gets its first data. It is not bound before that.
     Fill,
-    /// A bound volume has lost its directory.
+    /// A bound volume has lost its directory, or gets that of a backup instead.
     Refill,
 }
 
@@ -249,13 +366,17 @@ pub enum Phase {
 }
 
 impl Transfer {
+    pub fn new(purpose: Purpose, phase: Phase, to: Place) -> Self {
+        Self { purpose, phase, to, leftovers: Vec::new(), previous: Vec::new() }
+    }
+
     pub fn of(volume: &PersistentVolume) -> Option<Self> {
         decode(&volume.metadata, TRANSFER)
     }
 
     /// Stores the record with its finalizer, or removes both if nothing is left to do.
     pub fn write_to(&self, volume: &mut PersistentVolume) {
-        let is_needed = self.phase != Phase::Finished || !self.leftovers.is_empty();
+        let is_needed = self.phase != Phase::Finished || !self.leftovers.is_empty() || !self.previous.is_empty();
         let meta = &mut volume.metadata;
         let finalizers = meta.finalizers.get_or_insert_default();
         if !is_needed {
@@ -292,7 +413,31 @@ pub(crate) fn validate(object: &Object, causes: &mut Causes) {
     }
 
     if let Some(value) = meta::annotation(object, RESTORE).filter(|value| Restore::parse(value).is_none()) {
-        let why = "must be latest, the ID of a snapshot, directory or nothing";
+        let why =
+            "must be latest, the ID of a snapshot, directory, nothing, replace, replace:ID, undo or discard-previous";
         causes.invalid(format_args!("metadata.annotations[{RESTORE}]"), &value.into(), why);
     }
 }
+
+/// The settings of backups that a write adds to an object on which they have no effect, each as its field and value.
+/// `annotations` is the JSON pointer of the map to check.
+pub(crate) fn misplaced<'a>(
+    kind: &Kind,
+    annotations: &str,
+    old: Option<&Object>,
+    new: &'a Object,
+) -> Vec<(String, &'a Object)> {
+    if kind.is("", "PersistentVolumeClaim") || kind.is("storage.k8s.io", "StorageClass") {
+        return Vec::new();
+    }
+
+    let added = |key: &str| {
+        let value = new.pointer(annotations)?.get(key)?;
+        let is_known = old.and_then(|old| old.pointer(annotations)?.get(key)) == Some(value);
+        (!is_known && value != "false").then(|| (format!("{}[{key}]", annotations[1..].replace('/', ".")), value))
+    };
+    [BACKUP, BACKUP_COMMAND, BACKUP_STOP].into_iter().filter_map(added).collect()
+}
+
+/// Why a setting is [`misplaced`].
+pub(crate) const MISPLACED: &str = "has no effect here; set it on the PersistentVolumeClaim or its StorageClass";

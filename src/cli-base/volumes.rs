@@ -7,7 +7,8 @@ use std::collections::HashMap;
 
 use phalanx_api::meta;
 use phalanx_api::volume_data::{
-    BACKUP, BACKUP_STATUS, BackupStatus, DATA_STATUS, DataState, DataStatus, MOVE_TO, TRANSFER, Transfer,
+    BACKUP, BACKUP_STATUS, BackupStatus, DATA_STATUS, DataState, DataStatus, MOVE_TO, STOPPED_PODS, StoppedPods,
+    TRANSFER, Transfer,
 };
 use phalanx_pods::volumes::{LOCAL_PATH, MADE, PROVISIONED_BY};
 use serde::Serialize;
@@ -27,7 +28,7 @@ const GRACE_S: i64 = 3_600;
 /// A line names at most this many claims.
 pub const NAMED_MAX: usize = 5;
 
-/// A claim whose volume is, or will be, a directory of the built-in provisioner.
+/// A claim whose volume is, or will be, a directory of the built-in provisioner, or that asks for backups in vain.
 #[derive(Clone, Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LocalClaim {
@@ -36,6 +37,10 @@ pub struct LocalClaim {
     /// The requested size.
     pub size: String,
     pub is_bound: bool,
+    pub is_terminating: bool,
+    /// Whether its volume is of another kind.
+    #[serde(skip)]
+    pub is_foreign: bool,
     /// Whether the claim is filled from another claim or from a backup.
     #[serde(skip)]
     pub has_source: bool,
@@ -45,6 +50,8 @@ pub struct LocalClaim {
     pub wants_backups: Option<bool>,
     pub backup: BackupStatus,
     pub data: Option<DataStatus>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stopped: Option<StoppedPods>,
 }
 
 /// A volume of the built-in provisioner.
@@ -71,6 +78,7 @@ pub enum Schedule {
     /// No backup has been tried yet.
     Waiting,
     Current,
+    /// The last attempt has failed, or some backups have lost data.
     Failing,
     Overdue,
 }
@@ -106,7 +114,7 @@ pub fn claims_path(namespace: Option<&str>) -> String {
     }
 }
 
-/// Selects the local claims. A claim whose volume and class are unknown counts as local, unless it names a provisioner.
+/// Selects the local claims, and those that have opted in to backups. A claim whose volume and class are unknown counts as local, unless it names a provisioner.
 pub fn local_claims(claims: &[Value], volumes: &[Value], classes: &[Value]) -> Vec<LocalClaim> {
     let volumes: HashMap<&str, &Value> = volumes.iter().map(|volume| (meta::name(volume), volume)).collect();
 
@@ -116,12 +124,18 @@ pub fn local_claims(claims: &[Value], volumes: &[Value], classes: &[Value]) -> V
         let class = classes.iter().find(|class| meta::name(class) == class_name);
 
         let provisioner = match (volume, class) {
-            (Some(volume), _) => meta::annotation(volume, PROVISIONED_BY)?,
+            (Some(volume), _) => meta::annotation(volume, PROVISIONED_BY).unwrap_or_default(),
             (None, Some(class)) => str_at(class, "/provisioner"),
-            (None, None) if class_name.is_empty() || !classes.is_empty() => return None,
+            (None, None) if class_name.is_empty() || !classes.is_empty() => "",
             (None, None) => meta::annotation(claim, PROVISIONER).unwrap_or(LOCAL_PATH),
         };
-        (provisioner == LOCAL_PATH).then(|| LocalClaim::new(claim, volume, class))
+
+        let mut found = LocalClaim::new(claim, volume, class);
+        if provisioner != LOCAL_PATH {
+            found.is_foreign = true;
+            found.backup.failure = format!("only local-path volumes can be saved; annotate it with {BACKUP}=false");
+        }
+        (!found.is_foreign || found.wants_backups == Some(true)).then_some(found)
     };
     claims.iter().filter_map(local).collect()
 }
@@ -144,11 +158,14 @@ impl LocalClaim {
             name: meta::name(claim).to_owned(),
             size: str_at(claim, "/spec/resources/requests/storage").to_owned(),
             is_bound: str_at(claim, "/status/phase") == "Bound",
+            is_terminating: meta::is_terminating(claim),
+            is_foreign: false,
             has_source: ["dataSource", "dataSourceRef"].iter().any(|field| claim["spec"][field].is_object()),
             volume: volume.and_then(LocalVolume::of),
             wants_backups: choice.map(|value| value == "true"),
             backup: serde_json::from_str(annotation(BACKUP_STATUS)).unwrap_or_default(),
             data: serde_json::from_str(annotation(DATA_STATUS)).ok(),
+            stopped: serde_json::from_str(annotation(STOPPED_PODS)).ok(),
         }
     }
 
@@ -183,7 +200,7 @@ impl LocalClaim {
 
         if self.wants_backups != Some(true) {
             Schedule::Off
-        } else if !backup.failure.is_empty() {
+        } else if self.backup_problem().is_some() {
             Schedule::Failing
         } else if backup.made_s == 0 {
             Schedule::Waiting
@@ -194,11 +211,30 @@ impl LocalClaim {
         }
     }
 
+    /// The error of the last backup, or else the damage of earlier ones.
+    pub fn backup_problem(&self) -> Option<String> {
+        let failure = Some(self.backup.failure.clone()).filter(|failure| !failure.is_empty());
+        failure.or_else(|| self.backup.damage(&self.namespace, &self.name))
+    }
+
+    /// Describes the pods that were stopped for this claim, and should be back by now.
+    pub fn absent_pods(&self, now_s: i64) -> Option<String> {
+        self.stopped.as_ref()?.overdue(&self.namespace, now_s)
+    }
+
     /// Returns the time of the last backup, such as `3h ago`.
     pub fn last_backup(&self, now_s: i64) -> Option<String> {
-        let age_s = now_s.saturating_sub(self.backup.made_s).max(0);
-        (self.backup.made_s > 0).then(|| format!("{} ago", human_duration(age_s)))
+        ago(self.backup.made_s, now_s)
     }
+
+    /// Returns when its backups were last read back.
+    pub fn last_verified(&self, now_s: i64) -> Option<String> {
+        ago(self.backup.verified_s, now_s)
+    }
+}
+
+fn ago(at_s: i64, now_s: i64) -> Option<String> {
+    (at_s > 0).then(|| format!("{} ago", human_duration(now_s.saturating_sub(at_s).max(0))))
 }
 
 impl LocalVolume {
@@ -265,7 +301,8 @@ mod tests {
 
         let found = local_claims(&claims, &volumes, &classes);
         let choices: Vec<_> = found.iter().map(|claim| (claim.name.as_str(), claim.wants_backups)).collect();
-        assert_eq!(choices, [("db", Some(true)), ("cache", Some(false))]);
+        assert_eq!(choices, [("db", Some(true)), ("cache", Some(false)), ("static", Some(true))]);
+        assert!(found[2].is_foreign && found[2].schedule(0) == Schedule::Failing, "it has opted in, but is not saved");
         assert_eq!(found[0].volume.as_ref().map(|volume| volume.node.as_str()), Some("n1"));
 
         let limited = local_claims(&claims, &[], &[]);

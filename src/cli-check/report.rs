@@ -77,6 +77,8 @@ struct Outcome {
     findings: Vec<Finding>,
     /// What could not be read.
     unknown: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    notes: Vec<String>,
 }
 
 /// The outcomes of all checks. Its fields are those of the JSON output.
@@ -109,7 +111,14 @@ impl Report {
                 None if findings.is_empty() => State::Passed,
                 None => State::Skipped,
             };
-            Outcome { check: check.name, title: check.title, status, findings, unknown: found.unknown }
+            Outcome {
+                check: check.name,
+                title: check.title,
+                status,
+                findings,
+                unknown: found.unknown,
+                notes: found.notes,
+            }
         };
         let checks: Vec<Outcome> = judged.into_iter().map(outcome).collect();
         let has = |state: &State| checks.iter().any(|one| one.status == *state);
@@ -146,7 +155,9 @@ impl Report {
             }
             let unknown = if one.status == State::Skipped { &[][..] } else { &one.unknown[..] };
             lines.extend(unknown.iter().take(listed_max).map(|why| format!("         Unknown: {why}")));
-            let more = open.len().saturating_sub(listed_max) + unknown.len().saturating_sub(listed_max);
+            lines.extend(one.notes.iter().take(listed_max).map(|note| format!("         {note}")));
+            let counts = [open.len(), unknown.len(), one.notes.len()];
+            let more: usize = counts.iter().map(|count| count.saturating_sub(listed_max)).sum();
             if more > 0 {
                 lines.push(format!("         and {more} more; -o wide lists all"));
             }

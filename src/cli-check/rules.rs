@@ -24,7 +24,7 @@ pub const CHECKS: [Check; 12] = [
     check("encryption-in-transit", "API and pod traffic is encrypted", servers::encryption_in_transit),
     check("audit-log", "every server writes an audit log", servers::audit_log),
     check("backups", "encrypted backups are made on schedule", servers::backups),
-    check("volume-backups", "local volumes have recent backups", volumes::volume_backups),
+    check("volume-backups", "local volumes have recent, verified backups", volumes::volume_backups),
     check("pod-security", "namespaces enforce a Pod Security level", namespaces::pod_security),
     check("network-policies", "namespaces restrict incoming traffic", namespaces::network_policies),
     check("ingresses", "Ingresses get the protections that they ask for", ingresses::ingresses),
@@ -64,6 +64,8 @@ pub struct Found {
     pub findings: Vec<Problem>,
     /// What could not be read.
     pub unknown: Vec<String>,
+    /// Facts that are no problem.
+    pub notes: Vec<String>,
 }
 
 /// Runs all checks.

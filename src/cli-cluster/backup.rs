@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use phalanx_cli_base::error::{print, println, warn};
 use phalanx_cli_base::{CliError, Global};
 use phalanx_cluster::admin::{self, AdminRequest};
-use phalanx_cluster::backup::{self, Begun, Left, Living, Place};
+use phalanx_cluster::backup::{self, Begun, Left, Living, Place, RestoreError, Restored};
 use phalanx_cluster::layout::{ClusterDir, NodeDir};
 use phalanx_cluster::member::MemberError;
 use phalanx_security::renewal::{Clock, system_clock};
@@ -171,7 +171,16 @@ pub async fn restore(args: RestoreArgs, global: &Global) -> Result<(), CliError>
         Place::Store(store) => Some(backup::fetch(&store, &dir).await.map_err(failed)?),
     };
     let file = fetched.as_ref().map_or(&args.file, |fetched| &fetched.file);
-    let begun = backup::restore(file, passphrase, keys, &dir, name, &system_clock()).await.map_err(failed)?;
+    let begun = match backup::try_restore(file, passphrase, keys, &dir, name, &system_clock()).await {
+        Ok(begun) => begun,
+        Err(RestoreError::NotAServer(refusal)) => {
+            if global.json() {
+                println(&json!(refusal).to_string())?;
+            }
+            return Err(CliError::new(refusal));
+        }
+        Err(RestoreError::Other(error)) => return Err(failed(error)),
+    };
     let at = begun.at_s.and_then(|at| Timestamp::from_second(at).ok()).unwrap_or_default();
     let what = format!(
         "{} contains cluster {} as of {at}, revision {}. Later changes are lost.",
@@ -253,8 +262,15 @@ fn start(begun: &Begun, dir: &Path) -> String {
 
 fn print_result(begun: &Begun, what: &str, next: &str, global: &Global) -> Result<(), CliError> {
     if global.json() {
-        let done = json!({"cluster": begun.cluster, "server": begun.name, "revision": begun.revision, "removed": begun.gone, "start": next});
-        return print(&format!("{done}\n"));
+        let done = Restored {
+            cluster: begun.cluster.clone(),
+            server: begun.name.clone(),
+            revision: begun.revision,
+            created: begun.at_s.and_then(|at_s| Timestamp::from_second(at_s).ok()).map(|at| at.to_string()),
+            removed: begun.gone.clone(),
+            start: next.to_owned(),
+        };
+        return println(&json!(done).to_string());
     }
     let mut lines = vec![what.trim_end().to_owned(), format!("Start it: {next}")];
     lines.push("Add the other flags that it ran with, such as --runtime.".to_owned());

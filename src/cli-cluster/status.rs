@@ -22,7 +22,7 @@ use crate::tree::Source;
 /// Arguments of `phalanx status`.
 #[derive(Args, Clone, Debug)]
 #[command(
-    after_help = "Problems and their remedies are listed below the table. Exits with 1 if a node does not respond or belongs to another user."
+    after_help = "Problems and their remedies are listed below the table. Exits with 1 if a node does not respond or belongs to another user, or if a pod has not returned from a volume's backup, move or restore."
 )]
 pub struct StatusArgs {}
 
@@ -53,7 +53,8 @@ pub async fn run(_: StatusArgs, global: &Global) -> Result<(), CliError> {
     if let Some(why) = status["volumes"]["unread"].as_str().filter(|_| !global.json()) {
         warn(&format!("Warning: cannot check the volumes: {why}"));
     }
-    match silent(&status).is_empty() && hidden(&status).is_empty() {
+    let lacks_pods = status["volumes"]["stopped"].get(0).is_some();
+    match silent(&status).is_empty() && hidden(&status).is_empty() && !lacks_pods {
         true => Ok(()),
         false => Err(CliError::Reported),
     }

@@ -1,10 +1,11 @@
-//! `phalanx volume`: lists, backs up, restores and moves local-path volumes.
+//! `phalanx volume`: lists, backs up, verifies, restores and moves local-path volumes.
 //!
 //! The leader does the work. A command sets a request as an annotation, waits until the leader has removed it, and
 //! reads the result from the claim. So the work continues without the command, and repeating the command resumes the
 //! wait.
 
 mod backup;
+mod forget;
 mod list;
 mod moving;
 mod request;
@@ -27,6 +28,7 @@ use serde_json::{Value, json};
   phalanx volume list -A                      Show each claim's node and last backup
   phalanx volume backup data                  Back up the claim data now
   phalanx volume restore data --into copy     Restore its latest backup into a new claim
+  phalanx volume restore data --replace       Return the claim itself to that backup
   phalanx volume move data --to n2            Move its volume and its pods to n2")]
 pub struct VolumeArgs {
     #[command(subcommand)]
@@ -48,6 +50,15 @@ enum VolumeCommand {
         /// Names of the claims
         #[arg(value_name = "CLAIM", required = true, value_parser = claim_name)]
         claims: Vec<String>,
+        /// Cancel their running backups instead. The schedule continues with its next interval
+        #[arg(long)]
+        cancel: bool,
+    },
+    /// Read all backups of claims back, to find out whether they can be restored
+    Verify {
+        /// Names of the claims
+        #[arg(value_name = "CLAIM", required = true, value_parser = claim_name)]
+        claims: Vec<String>,
     },
     /// List the backups of a namespace, including those of deleted claims
     Backups {
@@ -55,8 +66,10 @@ enum VolumeCommand {
         #[arg(value_name = "CLAIM", value_parser = claim_name)]
         claim: Option<String>,
     },
-    /// Restore a backup into a new claim, or into a claim that has lost its data
+    /// Restore a backup into a new claim, or into an existing one
     Restore(restore::RestoreArgs),
+    /// Delete backups of a claim, or the directories that its restores have replaced
+    Forget(forget::ForgetArgs),
 }
 
 /// Runs the command.
@@ -65,7 +78,10 @@ pub async fn run(args: VolumeArgs, global: &Global) -> Result<(), CliError> {
     match args.command {
         VolumeCommand::List { all_namespaces } => list::run(&client, all_namespaces, global).await,
         VolumeCommand::Move(args) => moving::run(&client, args).await,
-        VolumeCommand::Backup { claims } => backup::make(&client, &claims).await,
+        VolumeCommand::Backup { claims, cancel: false } => backup::make(&client, &claims).await,
+        VolumeCommand::Backup { claims, cancel: true } => backup::cancel(&client, &claims).await,
+        VolumeCommand::Verify { claims } => backup::verify(&client, &claims).await,
+        VolumeCommand::Forget(args) => forget::run(&client, args).await,
         VolumeCommand::Backups { claim } => backup::list(&client, claim.as_deref(), global).await,
         VolumeCommand::Restore(args) => restore::run(&client, args).await,
     }
@@ -77,6 +93,13 @@ fn claim_name(word: &str) -> Result<String, CliError> {
     match phalanx_sys::dns_names::is_subdomain(name) {
         true => Ok(name.to_owned()),
         false => Err(CliError::new("not the name of a claim; select its namespace with -n")),
+    }
+}
+
+fn snapshot_id(id: &str) -> Result<String, CliError> {
+    match phalanx_api::volume_data::is_snapshot_id(id) {
+        true => Ok(id.to_owned()),
+        false => Err(CliError::new("not the ID of a snapshot; `phalanx volume backups` lists them")),
     }
 }
 
@@ -97,7 +120,7 @@ async fn named_claims(client: &ApiClient, names: &[String]) -> Result<Vec<LocalC
 
     let mut named: Vec<LocalClaim> = Vec::new();
     for name in names {
-        let Some(claim) = all.iter().find(|claim| claim.name == *name) else {
+        let Some(claim) = all.iter().find(|claim| claim.name == *name && !claim.is_foreign) else {
             client.get(&claim_path(&client.namespace, name)).await?;
             return Err(CliError::new(format!("the claim {name} does not have a local-path volume")));
         };
@@ -166,6 +189,9 @@ mod tests {
             "restore a --into b --snapshot 0123abcd --node n1",
             "restore a --empty",
             "restore --missing -A --node n1",
+            "restore a --replace --snapshot 0123abcd",
+            "restore a --undo",
+            "forget a --snapshot 0123abcd,4567abcd",
         ] {
             assert!(parses(line), "{line}");
         }
@@ -183,6 +209,12 @@ mod tests {
             "restore a --into b --empty",
             "restore a --snapshot 0123abcd --from-directory",
             "restore --missing --empty",
+            "restore --missing --replace",
+            "restore a --replace --into b",
+            "restore a --replace --empty",
+            "restore a --undo --snapshot 0123abcd",
+            "forget a",
+            "forget a --all --previous",
         ] {
             assert!(!parses(line), "{line}");
         }

@@ -493,6 +493,16 @@ impl ClusterView for View {
         crate::backup::volumes::list(&self.transport, namespace, claim).await
     }
 
+    #[cfg(feature = "containers")]
+    async fn forget_volume_backups(
+        &self,
+        namespace: &str,
+        claim: &str,
+        snapshots: Option<Vec<String>>,
+    ) -> Result<Vec<String>, Status> {
+        crate::backup::volumes::forget(&self.transport, namespace, claim, snapshots).await
+    }
+
     async fn remove_member(&self, name: &str, force: bool) -> Result<Value, Status> {
         let Some(removal) = &self.removal else { return Err(Status::method_not_allowed()) };
         removal.remove(name, force).await.map(|()| json!({"removed": name})).map_err(|error| {

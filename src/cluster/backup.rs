@@ -24,6 +24,8 @@ mod survivors;
 pub(crate) mod takeover;
 mod target;
 #[cfg(feature = "containers")]
+mod volume_rehearsal;
+#[cfg(feature = "containers")]
 pub(crate) mod volumes;
 
 use std::collections::BTreeSet;
@@ -63,6 +65,8 @@ pub use self::location::{Place, passphrase, store_at};
 pub use self::rehearsal::{Contents, rehearse};
 #[cfg(feature = "s3")]
 pub use self::s3::{S3, S3Error};
+#[cfg(feature = "containers")]
+pub use self::volume_rehearsal::{VolumeBackups, rehearse_volumes};
 
 /// The key of the [`Label`], which exists only in backups.
 const LABEL_KEY: &str = "/phalanx/backup";
@@ -234,11 +238,73 @@ pub async fn restore(
     name: Option<&str>,
     clock: &Clock,
 ) -> Result<Begun, MemberError> {
+    try_restore(file, passphrase, key_file, dir, name, clock).await.map_err(|error| match error {
+        RestoreError::NotAServer(refusal) => refused(refusal.to_string()),
+        RestoreError::Other(error) => error,
+    })
+}
+
+/// Why [`try_restore`] has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum RestoreError {
+    /// Another name would work.
+    #[error(transparent)]
+    NotAServer(NotAServer),
+    /// Any other cause.
+    #[error(transparent)]
+    Other(#[from] MemberError),
+}
+
+/// A name under which a backup cannot be restored. `phalanx restore -o json` prints it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "camelCase")]
+#[error("{not_a_server} was not a server of this cluster; its servers were {}", servers.join(", "))]
+pub struct NotAServer {
+    /// That name.
+    pub not_a_server: String,
+    /// The names that would work.
+    pub servers: Vec<String>,
+}
+
+/// What `phalanx restore -o json` and `recover` print after a success.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Restored {
+    /// The cluster's name.
+    pub cluster: String,
+    /// The server's name.
+    pub server: String,
+    /// The last revision that was restored.
+    pub revision: Revision,
+    /// When the backup was made, in RFC 3339. Versions before 0.1.9 omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub created: Option<String>,
+    /// The former servers.
+    pub removed: Vec<String>,
+    /// The command that starts the server.
+    pub start: String,
+}
+
+/// Like [`restore`], with an error that a program can act on.
+///
+/// # Errors
+/// As for [`restore`].
+pub async fn try_restore(
+    file: &Path,
+    passphrase: Option<Vec<u8>>,
+    key_file: Option<&Path>,
+    dir: &NodeDir,
+    name: Option<&str>,
+    clock: &Clock,
+) -> Result<Begun, RestoreError> {
     let target = Target::prepare(dir)?;
     let restored = async {
         let mut copy = read(file, passphrase, dir.0.clone()).await?;
         open(&mut copy, target.install_key_file(key_file)?.as_deref()).await?;
-        fill(copy, dir, name, clock).await
+        if let Some(name) = name {
+            let all = members(&copy).map_err(MemberError::from)?;
+            require_server(&all, name).map_err(RestoreError::NotAServer)?;
+        }
+        Ok(fill(copy, dir, name, clock).await?)
     };
 
     let restored = restored.await;
@@ -246,6 +312,15 @@ pub async fn restore(
         target.undo();
     }
     restored
+}
+
+/// Returns the record of a server.
+pub(crate) fn require_server<'a>(members: &'a [MemberRecord], name: &str) -> Result<&'a MemberRecord, NotAServer> {
+    let servers = || members.iter().filter(|member| member.server_id.is_some());
+    servers().find(|server| server.name == name).ok_or_else(|| NotAServer {
+        not_a_server: name.to_owned(),
+        servers: servers().map(|server| server.name.clone()).collect(),
+    })
 }
 
 /// Reads a backup. An encrypted one is first decrypted to a private temporary file in `scratch`.

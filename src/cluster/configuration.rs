@@ -51,6 +51,13 @@ pub fn check(name: &str, shown: &str, text: &str) -> Option<Result<(), InvalidFi
     Some(checked.map_err(|why| InvalidFile::new(shown, why)))
 }
 
+/// Returns why the text of an `images/policy.yaml` rejects each of these images that it rejects by its name.
+#[cfg(feature = "containers")]
+pub fn rejected_images<'a>(policy: &str, images: impl Iterator<Item = &'a str>) -> Result<Vec<String>, InvalidFile> {
+    let rejections = phalanx_image::configuration::rejections(policy, images);
+    Ok(rejections.map_err(|why| InvalidFile::new("images/policy.yaml", why))?.iter().map(ToString::to_string).collect())
+}
+
 fn is_manifest(file: &str) -> bool {
     !file.contains('/') && [".json", ".yaml", ".yml"].iter().any(|end| file.ends_with(end))
 }

@@ -249,6 +249,17 @@ pub trait ClusterView: Send + Sync + 'static {
         Err(Status::unknown_resource())
     }
 
+    /// `DELETE` on that path: removes the backups with these IDs, or with `None` all of the claim, and returns their IDs.
+    async fn forget_volume_backups(
+        &self,
+        namespace: &str,
+        claim: &str,
+        snapshots: Option<Vec<String>>,
+    ) -> Result<Vec<String>, Status> {
+        let _ = (namespace, claim, snapshots);
+        Err(Status::unknown_resource())
+    }
+
     /// `/phalanx/v1/actors` and `/phalanx/v1/actor-state`: the actors of embedding programs.
     async fn actors(&self, request: ActorsRequest) -> Result<serde_json::Value, Status> {
         let _ = request;

@@ -452,6 +452,11 @@ async fn serve(
         *flow_uids = gate.flow.uids(&user, &Ask::Path { verb: "get", path });
         return Ok(page);
     }
+    if head.method == Method::DELETE
+        && let Some(namespace) = volume_backups::namespace(path).filter(|_| past.is_none())
+    {
+        return Box::pin(volume_backups::forget(&gate, &user, namespace, &query)).await;
+    }
     let (wanted, api) = match target()? {
         (Target::Resource(wanted), api) => (wanted, api),
         (Target::UnknownPath, _) => {

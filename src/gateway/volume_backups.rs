@@ -1,10 +1,13 @@
 //! `GET /phalanx/v1/volume-backups/NAMESPACE`, optionally with `?claim=NAME`: the backups that a namespace may restore,
 //! including those of deleted claims. Allowed for whoever may list the claims of that namespace.
+//!
+//! `DELETE` with `?claim=NAME` and either `snapshots=ID,ID` or `all=true` removes backups. That needs the permission to
+//! delete PersistentVolumes, so that whoever can destroy a namespace's data cannot destroy its backups too.
 
 use axum::response::Response;
 use phalanx_api::Status;
 use phalanx_api::rbac::Ask;
-use phalanx_api::volume_data::BACKUPS_PATH;
+use phalanx_api::volume_data::{BACKUPS_PATH, is_snapshot_id};
 
 use super::negotiate::Encoding;
 use super::request::Query;
@@ -31,4 +34,24 @@ pub async fn answer(gate: &Gate, user: &User, namespace: &str, query: &Query) ->
     let claim = Some(query.text("claim")).filter(|claim| !claim.is_empty());
     let backups = gate.cluster_view.volume_backups(namespace, claim).await?;
     Ok(respond::value(200, Encoding::Json, &backups))
+}
+
+pub async fn forget(gate: &Gate, user: &User, namespace: &str, query: &Query) -> Result<Response, Status> {
+    let resource = "persistentvolumes";
+    let ask = Ask::Resource { verb: "delete", group: "", resource, subresource: "", namespace: "", name: "" };
+    let _place = gate.place(user, &ask).await?;
+    if !gate.authorizer.decide(user, &ask).await?.allowed {
+        return Err(user.refused(&ask, ""));
+    }
+    if !query.text("dryRun").is_empty() {
+        return Err(Status::bad_request("the removal of backups has no dry run"));
+    }
+
+    let snapshots = match (query.text("snapshots"), query.text("all")) {
+        ("", "true") => None,
+        (ids, "") if ids.split(',').all(is_snapshot_id) => Some(ids.split(',').map(str::to_owned).collect()),
+        _ => return Err(Status::bad_request("name the backups with either snapshots=ID,ID or all=true")),
+    };
+    let removed = gate.cluster_view.forget_volume_backups(namespace, query.text("claim"), snapshots).await?;
+    Ok(respond::value(200, Encoding::Json, &serde_json::json!({"removed": removed})))
 }

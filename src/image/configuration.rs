@@ -1,11 +1,14 @@
-//! Checks the files that users put into an image directory, with the parsers that read them later. Does no I/O.
+//! Checks the files that users put into an image directory, with the parsers that read them later, and image names
+//! against a policy.
+
+use std::path::Path;
 
 use crate::policy::{self, Policy};
 use crate::providers::{self, DOCKER_CONFIG, PROVIDERS};
 use crate::registries::{self, Registries};
 use crate::scan::gate::REPORTS;
 use crate::scan::report;
-use crate::{Credentials, ImageError};
+use crate::{Credentials, ImageError, reference};
 
 /// Checks the text for a `name` in the image directory. Errors call the file `shown`. Returns `None` if nothing reads a
 /// file of that name.
@@ -20,4 +23,15 @@ pub fn check(name: &str, shown: &str, text: &str) -> Option<Result<(), ImageErro
         }
         _ => return None,
     })
+}
+
+/// Fails if the policy in an image directory rejects an image by its name. Blocks.
+pub fn check_name(dir: &Path, image: &str) -> Result<(), ImageError> {
+    Policy::read(dir)?.evaluate(&reference(image)?).map(drop)
+}
+
+/// Returns why a policy rejects each of these images that it rejects by its name. Fails if the policy is invalid.
+pub fn rejections<'a>(policy: &str, images: impl Iterator<Item = &'a str>) -> Result<Vec<ImageError>, ImageError> {
+    let policy = Policy::parse(policy::FILE, policy)?;
+    Ok(images.filter_map(|image| policy.evaluate(&reference(image).ok()?).err()).collect())
 }

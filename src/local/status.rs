@@ -310,7 +310,7 @@ pub fn problems(status: &Value) -> Vec<String> {
     // Listed before backups, because a missing key also makes backups fail.
     lines.extend(status["encryption"].as_array().into_iter().flatten().filter_map(Value::as_str).map(str::to_owned));
     lines.extend(status["backups"].as_str().map(|why| format!("backups: {why}")));
-    lines.extend(["missing", "failing"].into_iter().flat_map(|field| volume_lines(status, field)));
+    lines.extend(["missing", "stopped", "failing"].into_iter().flat_map(|field| volume_lines(status, field)));
     lines.extend(invalid_files(status));
     lines.extend(status["tokenKey"].as_str().map(|why| format!("new pods cannot start: {why}")));
     if status["replacingAuthority"] == true {

@@ -11,6 +11,7 @@
 //! container's exit (a panic, agent shutdown), the container keeps running and the next incarnation adopts it. When the
 //! pod must stop, the actor stops the container but stays alive, so that the supervisor does not restart it.
 mod once;
+mod pause;
 mod probes;
 mod restarts;
 mod run;
@@ -26,6 +27,8 @@ use jiff::Timestamp;
 use phalanx_actors::{Actor, Backoff, Ctx, Exit, Handler, Message, Ref, Reply, Step};
 use tokio::time::Instant;
 
+pub(crate) use self::pause::Pauses;
+pub use self::pause::{Pause, PauseError};
 use self::probes::Probes;
 pub(crate) use self::restarts::{Follows, Restarts};
 use self::run::{Ending, Next, shown_for};
@@ -127,11 +130,13 @@ pub struct ContainerActor {
     /// Whether the last failure to create the container was an image pull, and the number of failures since it last
     /// ran.
     waited: Option<(bool, u32)>,
+    /// Whether the container is being stopped for a [`Pause`]. This incarnation then also handles its next run.
+    is_paused: bool,
 }
 
 impl ContainerActor {
     pub(crate) fn new(slot: Arc<Slot>, pod: Ref<PodActor>) -> Self {
-        Self { slot, pod, born: Instant::now(), probes: None, awaited: None, waited: None }
+        Self { slot, pod, born: Instant::now(), probes: None, awaited: None, waited: None, is_paused: false }
     }
 
     /// Applies a change to the container's [`Run`] and wakes the Pod actor.
@@ -149,7 +154,7 @@ impl ContainerActor {
 
     fn begin(&mut self, ctx: &mut Ctx<Self>) {
         if self.must_stop() {
-            return self.update(Run::stays_idle);
+            return self.stay_idle(ctx);
         }
         let manifest = self.slot.manifest();
         let resources = manifest.resources.clone().unwrap_or_default();
@@ -228,7 +233,7 @@ impl ContainerActor {
                 self.ended(None, ExitStatus::exited(START_ERROR_EXIT_CODE).because(START_ERROR, why), ctx);
             }
             // A start that was canceled is not a failure.
-            Err(_) if self.must_stop() => self.update(Run::stays_idle),
+            Err(_) if self.must_stop() => self.stay_idle(ctx),
             Err(error) => self.waits(Waits::of(&error), ctx),
         }
     }
@@ -304,6 +309,8 @@ impl ContainerActor {
         let is_held = self.slot.run.lock().is_held();
         if is_held {
             self.end_within(Duration::ZERO, Ending::Stopped, ctx);
+        } else if self.slot.is_only_paused() {
+            self.pause(ctx);
         } else if self.must_stop() {
             self.stop_now(ctx);
         }
@@ -363,7 +370,12 @@ impl ContainerActor {
             Some(how) => Termination { memory_peak_bytes: exit.memory_peak_bytes, ..how },
             None => slot.termination(attempt, started_at, &exit),
         };
-        let (over, ran, times) = (self.must_stop(), self.born.elapsed(), slot.agent.config.crash_loop);
+        if let Some(base) = slot.base.as_ref().filter(|_| !self.is_paused) {
+            // It is left from a pause that did not begin. Any other restart is subject to the image policy.
+            base.take_reserved_image(&slot.spec);
+        }
+        let (over, ran, times) =
+            (self.is_paused || slot.must_stay_stopped(), self.born.elapsed(), slot.agent.config.crash_loop);
         let (name, pod) = (slot.name(), slot.of_pod());
         let after = self.update(|run| run.ended(how, over, ran, times, &format!("container={name} pod={pod}")));
         if after.pause.is_some() {
@@ -376,6 +388,8 @@ impl ContainerActor {
         }
         if !over {
             ctx.stop(slot.restarts.exit(&exit, after.follows));
+        } else if self.is_paused {
+            self.resume_later(ctx);
         }
     }
 }
@@ -402,6 +416,7 @@ impl Actor for ContainerActor {
                 actor.stop_now(ctx);
             }
         });
+        self.watch_pauses(ctx);
         let next = self.slot.run.lock().next();
         match next {
             Next::Begin => self.begin(ctx),

@@ -97,7 +97,7 @@ use tokio::sync::watch;
 
 pub use addresses::PodNetwork;
 pub use config::{AgentConfig, AgentOptions, PODS_MAX};
-pub use container::ContainerActor;
+pub use container::{ContainerActor, Pause, PauseError};
 pub use crash_loop::CrashLoopTimes;
 pub use disk::{Assignment, Layout};
 pub use halt::Ending;
@@ -184,6 +184,7 @@ pub struct Agent {
     pub(crate) volumes: Erased<Arc<Volumes>>,
     pub(crate) running_containers: Arc<RunningContainers>,
     pub(crate) halt: Halt,
+    pub(crate) pauses: container::Pauses,
     pub(crate) counts: Counts,
     pub(crate) leases: PodLeases,
     images: Arc<Images>,
@@ -276,6 +277,7 @@ impl Agent {
             volumes: Erased::new(volumes),
             running_containers,
             halt: Halt::default(),
+            pauses: container::Pauses::default(),
             images,
             _lock: lock,
         }))

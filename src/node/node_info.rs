@@ -273,7 +273,9 @@ impl NodeInfo {
             capacity: Some(self.capacity()),
             conditions: Some(self.conditions()),
             declared_features: Some(
-                [CHALLENGES_FEATURE, ANNOUNCED_FEATURE, CONFIRMS_FEATURE].map(str::to_owned).into(),
+                [CHALLENGES_FEATURE, ANNOUNCED_FEATURE, CONFIRMS_FEATURE, volume_data::PAUSES_FEATURE]
+                    .map(str::to_owned)
+                    .into(),
             ),
             node_info: Some(NodeSystemInfo {
                 architecture: go_arch().to_owned(),

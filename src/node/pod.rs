@@ -281,7 +281,7 @@ impl PodActor {
             view.recall(known, now);
         }
         let on_disk = self.agent.layout.attempts(&self.uid, &container.name).last().copied();
-        Arc::new(Slot {
+        let slot = Arc::new(Slot {
             agent: self.agent.clone(),
             pod,
             spec: container,
@@ -291,7 +291,9 @@ impl PodActor {
             base: self.setup.base(),
             stop,
             run: Run::found(part, restarts, view, on_disk, now).into(),
-        })
+        });
+        self.agent.pauses.register(&slot);
+        slot
     }
 
     fn known_status(&self, name: &str, part: Part) -> Option<&ContainerStatus> {

@@ -142,6 +142,8 @@ pub(crate) struct Base {
     images: Mutex<HashMap<String, String>>,
     /// The volume's image that a container could not get at its last attempt, by container name.
     missing_volume_images: Mutex<HashMap<String, String>>,
+    /// The images for the starts after a pause, each with its name in the spec, by container name.
+    reserved_images: Mutex<HashMap<String, (String, Image)>>,
     renewal: Renewal,
 }
 
@@ -155,6 +157,7 @@ impl Base {
             devices: tokio::sync::Mutex::default(),
             images: Mutex::default(),
             missing_volume_images: Mutex::default(),
+            reserved_images: Mutex::default(),
             renewal: Renewal::new(dir.join(".new-sandbox")),
         })
     }
@@ -217,6 +220,28 @@ impl Base {
         self.missing_volume_images.lock().remove(&container.name);
         let name = container.image.clone().unwrap_or_default();
         self.image(name, container.image_pull_policy.as_deref(), field, runtime, stop).await
+    }
+
+    /// Gets a container's image for its next start, without a pull if it is here. That start then depends on neither
+    /// a registry nor the image policy.
+    pub(crate) async fn reserve_image(
+        &self,
+        container: &Container,
+        field: &str,
+        runtime: &dyn Runtime,
+        stop: &Stop,
+    ) -> Result<(), RuntimeError> {
+        let name = container.image.clone().unwrap_or_default();
+        let policy = container.image_pull_policy.as_deref().filter(|policy| *policy == "Never");
+        let image = self.image(name.clone(), policy, field, runtime, stop).await?;
+        self.reserved_images.lock().insert(container.name.clone(), (name, image));
+        Ok(())
+    }
+
+    /// Ends the reservation of a container, and returns the image unless the container now has another.
+    pub(crate) fn take_reserved_image(&self, container: &Container) -> Option<Image> {
+        let (name, image) = self.reserved_images.lock().remove(&container.name)?;
+        (container.image.as_ref() == Some(&name)).then_some(image)
     }
 
     /// The image of a volume, if the last attempt to create this container failed for lack of it.

@@ -34,6 +34,24 @@ impl Registry {
         Box::pin(self.evict_one(kind, namespace, name, options))
     }
 
+    /// Returns the pod that a controller would get by creating `new` after the eviction of `old`. Stores nothing.
+    ///
+    /// # Errors
+    /// As [`Registry::create`], if admission or a quota would reject it.
+    pub fn try_replacement<'a>(
+        &'a self,
+        kind: &'a Kind,
+        old: &'a Object,
+        new: Object,
+    ) -> BoxFuture<'a, Result<Object, Status>> {
+        Box::pin(async move {
+            let options = WriteOptions { dry_run: true, ..WriteOptions::default() };
+            let (admitted, _) = self.complete_new(kind, meta::namespace(old), new, &options, None).await?;
+            self.fits_instead_of(kind, old, &admitted).await?;
+            Ok(admitted)
+        })
+    }
+
     async fn evict_one(
         &self,
         kind: &Kind,

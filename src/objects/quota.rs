@@ -88,6 +88,25 @@ impl Registry {
         Ok(txn)
     }
 
+    /// Fails if a quota would reject `new` once `old` is deleted.
+    pub(super) async fn fits_instead_of(&self, kind: &Kind, old: &Object, new: &Object) -> Result<(), Status> {
+        let Some(quotas) = self.quotas() else { return Ok(()) };
+        let all = self.list(&quotas, Some(meta::namespace(old)), &ListOptions::default()).await?.items;
+
+        for mut quota in all.into_iter().filter(|quota| quota::is_for(quota, kind, new)) {
+            // A new quota may have no status yet.
+            quota["status"] = self.count(&quota, &ListOptions::default()).await?;
+            let freed = if quota::is_for(&quota, kind, old) { quota::usage(kind, old) } else { Usage::new() };
+
+            let mut more = quota::counted(&quota, &increase(kind, None, new));
+            for (name, amount) in &mut more {
+                *amount = freed.get(name).map_or(*amount, |freed| amount.minus(freed));
+            }
+            quota::charge(&quota, kind, new, &more).map_err(|why| Status::forbidden(kind, meta::name(new), &why))?;
+        }
+        Ok(())
+    }
+
     /// The pod for which `new` stands in, if it is an extra replica.
     async fn original_of(&self, kind: &Kind, namespace: &str, new: &Object) -> Option<Object> {
         let extra = kind.is("", "Pod").then(|| Candidate::of(new))?;

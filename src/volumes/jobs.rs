@@ -5,11 +5,11 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use phalanx_api::volume_data::Snapshot;
+use phalanx_api::volume_data::{Basis, Snapshot};
 use phalanx_transport::{RecvStream, SendStream};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 
 use crate::restic::Saved;
 use crate::tree::Pass;
@@ -40,12 +40,11 @@ pub enum Job {
         access: Access,
         snapshot: String,
         into: Target,
+        /// Whether the claim has no other data. It may then take all space up to the node's eviction threshold.
+        #[serde(default)]
+        is_needed: bool,
     },
-    Backup {
-        access: Access,
-        path: PathBuf,
-        labels: Snapshot,
-    },
+    Backup(Box<Backup>),
     Execute(Execution),
     Remove {
         path: PathBuf,
@@ -65,6 +64,38 @@ pub enum Job {
         namespace: String,
         claim: String,
     },
+    /// Asks what distinguishes a directory from a later one at its path. Since 0.1.9, like the following.
+    Identify {
+        path: PathBuf,
+    },
+    /// Renames a directory, if it exists.
+    Rename {
+        from: PathBuf,
+        to: PathBuf,
+    },
+    /// Fails if the node's image policy rejects one of the images.
+    CheckImages(Vec<String>),
+}
+
+/// A node before 0.1.9 ignores `basis` and `stop`.
+#[derive(Serialize, Deserialize)]
+pub struct Backup {
+    pub access: Access,
+    pub path: PathBuf,
+    pub labels: Snapshot,
+    #[serde(default)]
+    pub basis: Option<Basis>,
+    #[serde(default)]
+    pub stop: Option<Stop>,
+}
+
+/// Keeps the containers of a claim stopped during a backup. The node starts them again when the job ends in any way.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Stop {
+    pub namespace: String,
+    pub claim: String,
+    /// The job fails after this long, even if the leader is frozen.
+    pub limit_s: u64,
 }
 
 /// A directory that a job creates.
@@ -107,18 +138,35 @@ pub enum Report {
     Saved(Saved),
     Answer(bool),
     Found(Vec<String>),
+    Identity(String),
     Done,
     /// Ends the job. `is_resumable` is false if the partial copy is of no use to another attempt.
     Failed {
         message: String,
         is_resumable: bool,
+        #[serde(default)]
+        cause: Cause,
     },
 }
 
-/// The sending half of a job's stream.
-pub struct Outbox(pub SendStream);
+/// What a failure on a node means for the leader.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Cause {
+    /// A connection to another node or to the vault has ended, so another attempt may succeed at once.
+    Connection,
+    /// The repository may be damaged, or the destination full.
+    Repository,
+    /// The containers were not stopped.
+    NotStopped,
+    #[default]
+    #[serde(other)]
+    Other,
+}
 
-impl Outbox {
+/// The sending half of a job's stream.
+pub struct Outbox<W = SendStream>(pub W);
+
+impl<W: AsyncWrite + Unpin> Outbox<W> {
     pub async fn send(&mut self, value: &impl Serialize) -> io::Result<()> {
         let mut line = serde_json::to_vec(value)?;
         line.push(b'\n');
@@ -127,10 +175,10 @@ impl Outbox {
 }
 
 /// The receiving half of a job's stream.
-pub struct Inbox(BufReader<RecvStream>);
+pub struct Inbox<R = RecvStream>(BufReader<R>);
 
-impl Inbox {
-    pub fn new(stream: RecvStream) -> Self {
+impl<R: AsyncRead + Unpin> Inbox<R> {
+    pub fn new(stream: R) -> Self {
         Self(BufReader::new(stream))
     }
 

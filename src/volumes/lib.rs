@@ -16,6 +16,13 @@
 //! - Data is only ever copied into a directory with a new name, which it gets once the copy is verified and durable.
 //! - The volume switches to that directory in one conditional write, while no pod can start with it.
 //! - A directory is removed only after the store has recorded it as a leftover, and the volume never returns to it.
+//!
+//! Four more keep backups from doing harm. The test `leader::model` judges them.
+//! - In a restored cluster, no claim gets a directory until the destination has been asked (`leader::earlier`).
+//! - A snapshot is removed only after newer ones of the same data were read back (`leader::retention`).
+//! - A backup stops containers in their pod, for only as long as its job lives. Whatever evicts a pod first checks that
+//!   it can return (`leader::replacements`), and every stop is on record until it has (`leader::stops`).
+//! - A restore changes a claim's directory, never the claim, and keeps the directory that it replaces.
 #![forbid(unsafe_code)]
 
 mod jobs;
@@ -24,3 +31,5 @@ mod restic;
 mod tree;
 pub mod vault;
 pub mod worker;
+
+pub use self::restic::version::Version as ResticVersion;

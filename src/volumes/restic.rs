@@ -4,29 +4,27 @@
 //! restic ──HTTP──▶ listener on loopback ──streams──▶ a server's `vault` ──▶ directory or S3
 //! `process`        `tunnel`
 //! ```
-//! Supports restic 0.14 and later.
+//! Supports restic 0.14 and later. [`version`] has what differs between them.
 
 mod process;
-mod tunnel;
+pub(crate) mod tags;
+pub(crate) mod tunnel;
+pub mod version;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
-use phalanx_api::volume_data::{Restore, Snapshot};
+use phalanx_api::volume_data::{Basis, Snapshot, is_snapshot_id};
 use phalanx_transport::Transport;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::process::Invocation;
 use self::process::{Output, View};
+use self::version::Version;
 use crate::vault::{Access, VaultError};
 
-/// The tag of every snapshot that Phalanx has made, and the prefixes of the other tags. The host is the claim's UID.
-pub(crate) const OWN_TAG: &str = "phalanx";
-pub(crate) const NAMESPACE_UID_TAG: &str = "namespace-uid=";
-pub(crate) const CAPACITY_TAG: &str = "capacity=";
-pub(crate) const STORAGE_CLASS_TAG: &str = "storage-class=";
 /// restic's exit code for a snapshot that lacks some files.
 const INCOMPLETE: i32 = 3;
 const FREE_SPACE_INTERVAL: Duration = Duration::from_millis(200);
@@ -38,6 +36,20 @@ pub struct Saved {
     pub snapshot: String,
     /// The size of the files, as restic rounds it.
     pub bytes: u64,
+    /// Nodes before 0.1.9 report neither this nor the following.
+    #[serde(default)]
+    pub basis: Option<Basis>,
+    #[serde(default)]
+    pub flaw: Option<Flaw>,
+}
+
+/// Why a snapshot is not an exact copy, although restic has succeeded.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum Flaw {
+    #[error("the directory {0} was renamed meanwhile, and may be missing from it; use phalanx.dev/backup-stop")]
+    Renamed(String),
+    #[error("the target of the link {0} is not UTF-8, and is changed in it; install restic 0.16 on the claim's node")]
+    Link(String),
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -71,31 +83,29 @@ pub enum ResticError {
         path.display(), free_bytes >> 20, needed_bytes.div_ceil(1 << 20)
     )]
     NoSpace { path: PathBuf, free_bytes: u64, needed_bytes: u64 },
+    #[error("{0}. If the volume had sparse files, install restic 0.15, because older versions fill their holes")]
+    NoSpaceForHoles(Box<ResticError>),
+    #[error("restic {0} is too old; install version 0.14 or later")]
+    TooOld(Version),
     #[error(transparent)]
     Vault(#[from] VaultError),
 }
 
-/// Saves `directory`. `agent` is the agent's directory, for scratch files.
+/// Saves `directory`. `agent` is the agent's directory, for scratch files. Without a `parent`, every file is read.
 pub async fn backup(
     transport: &Transport,
     agent: &Path,
     access: &Access,
     directory: &Path,
     labels: &Snapshot,
+    parent: Option<&str>,
 ) -> Result<Saved, ResticError> {
     // Not `--json`, with which version 0.14 omits the cause of most errors.
     let mut invocation = Invocation::new(agent, &["backup"]).password(&access.password);
-    invocation.arguments.extend(
-        [
-            format!("--host={}", labels.claim_uid),
-            format!("--time={}", access.time),
-            format!("--tag={OWN_TAG}"),
-            format!("--tag={NAMESPACE_UID_TAG}{}", labels.namespace_uid),
-            format!("--tag={CAPACITY_TAG}{}", labels.capacity),
-            format!("--tag={STORAGE_CLASS_TAG}{}", labels.storage_class),
-        ]
-        .map(OsString::from),
-    );
+    let base = parent.map_or_else(|| "--force".to_owned(), |parent| format!("--parent={parent}"));
+    let options = [format!("--host={}", labels.claim_uid), format!("--time={}", access.time), base];
+    let tags = tags::of(labels).into_iter().map(|tag| format!("--tag={tag}"));
+    invocation.arguments.extend(options.into_iter().chain(tags).map(OsString::from));
     invocation.view = Some(View { directory: directory.into(), writable: false });
 
     let output = tunnel::run(transport, access, invocation).await?;
@@ -104,7 +114,7 @@ pub async fn backup(
     parse_summary(&text).ok_or(ResticError::Unreadable("the snapshot"))
 }
 
-/// Restores a snapshot into the empty directory `into`, verifies it, and returns the one directory in it. Fails if less
+/// Restores a snapshot into the empty directory `into`, and returns the one directory in it. Fails if less
 /// than `reserve_bytes` would stay free. The caller removes what a failure leaves.
 pub async fn restore(
     transport: &Transport,
@@ -114,32 +124,56 @@ pub async fn restore(
     into: &Path,
     reserve_bytes: u64,
 ) -> Result<PathBuf, ResticError> {
-    if !matches!(Restore::parse(snapshot), Some(Restore::Backup(Some(_)))) {
+    if !is_snapshot_id(snapshot) {
         return Err(ResticError::InvalidSnapshot(snapshot.to_owned()));
     }
-    let restic = |arguments: &[&str]| Invocation::new(agent, arguments).password(&access.password);
 
-    let help = process::run(transport.node(), restic(&["restore", "--help"])).await?.success()?;
-    let is_sparse = help.contains("--sparse");
+    let version = Version::installed(transport.node(), agent).await?;
+    let job = Restoration { transport, agent, access, snapshot, into, reserve_bytes, version };
+    match job.run().await {
+        Err(error @ ResticError::NoSpace { .. }) if !version.keeps_holes() => {
+            Err(ResticError::NoSpaceForHoles(Box::new(error)))
+        }
+        result => result,
+    }
+}
 
-    // The apparent size of sparse files would refuse a restore that fits, so the stored size serves as a lower bound.
-    let mode = if is_sparse { "--mode=raw-data" } else { "--mode=restore-size" };
-    let stats = run(transport, access, restic(&["stats", "--json", "--no-lock", mode, snapshot])).await?;
-    let bytes = parse_size(&stats).ok_or(ResticError::Unreadable("the snapshot's size"))?;
-    require_space(into, bytes.saturating_add(reserve_bytes)).await?;
+struct Restoration<'a> {
+    transport: &'a Transport,
+    agent: &'a Path,
+    access: &'a Access,
+    snapshot: &'a str,
+    into: &'a Path,
+    reserve_bytes: u64,
+    version: Version,
+}
 
-    let mut invocation = restic(&["restore", "--quiet", "--no-lock", "--verify", snapshot]);
-    invocation.arguments.extend(is_sparse.then(|| "--sparse".into()));
-    invocation.arguments.push("--target".into());
-    invocation.view = Some(View { directory: into.into(), writable: true });
-    tokio::select! {
-        restored = run(transport, access, invocation) => restored?,
-        error = until_full(into, reserve_bytes) => return Err(error),
-    };
-    require_space(into, reserve_bytes).await?;
+impl Restoration<'_> {
+    async fn run(self) -> Result<PathBuf, ResticError> {
+        let Self { transport, agent, access, snapshot, into, reserve_bytes, version } = self;
+        let restic = |arguments: &[&str]| Invocation::new(agent, arguments).password(&access.password);
+        let is_sparse = version.keeps_holes();
 
-    let directory = on_path("flush", into, flush_only_directory).await?;
-    directory.ok_or_else(|| ResticError::NotOneDirectory(snapshot.to_owned()))
+        // The apparent size of sparse files would refuse a restore that fits, so the stored size serves as a lower bound.
+        let mode = if is_sparse { "--mode=raw-data" } else { "--mode=restore-size" };
+        let stats = run(transport, access, restic(&["stats", "--json", "--no-lock", mode, snapshot])).await?;
+        let bytes = parse_size(&stats).ok_or(ResticError::Unreadable("the snapshot's size"))?;
+        require_space(into, bytes.saturating_add(reserve_bytes)).await?;
+
+        let mut invocation = restic(&["restore", "--quiet", "--no-lock", snapshot]);
+        invocation.arguments.extend(version.verifies_hard_links().then(|| "--verify".into()));
+        invocation.arguments.extend(is_sparse.then(|| "--sparse".into()));
+        invocation.arguments.push("--target".into());
+        invocation.view = Some(View { directory: into.into(), writable: true });
+        tokio::select! {
+            restored = run(transport, access, invocation) => restored?,
+            error = until_full(into, reserve_bytes) => return Err(error),
+        };
+        require_space(into, reserve_bytes).await?;
+
+        let directory = on_path("flush", into, flush_only_directory).await?;
+        directory.ok_or_else(|| ResticError::NotOneDirectory(snapshot.to_owned()))
+    }
 }
 
 /// Runs restic on the repository of `access`, and returns what it has printed.
@@ -158,7 +192,8 @@ fn parse_summary(text: &str) -> Option<Saved> {
     let unit = words.next()?;
     let power = ["B", "KiB", "MiB", "GiB", "TiB"].iter().position(|known| *known == unit)?;
 
-    Some(Saved { snapshot: snapshot.to_owned(), bytes: (number * (1_u64 << (10 * power)) as f64).round() as u64 })
+    let bytes = (number * (1_u64 << (10 * power)) as f64).round() as u64;
+    Some(Saved { snapshot: snapshot.to_owned(), bytes, basis: None, flaw: None })
 }
 
 fn parse_size(stats: &str) -> Option<u64> {
@@ -213,7 +248,7 @@ mod tests {
     fn the_summary_has_the_snapshot_and_its_size() {
         let summary =
             |size: &str| parse_summary(&format!("\nprocessed 2 files, {size} in 0:01\nsnapshot 437f879d saved\n"));
-        assert_eq!(summary("12 B"), Some(Saved { snapshot: "437f879d".to_owned(), bytes: 12 }));
+        assert_eq!(summary("12 B").map(|saved| (saved.snapshot, saved.bytes)), Some(("437f879d".to_owned(), 12)));
         assert_eq!(summary("1.500 GiB").map(|saved| saved.bytes), Some(3 << 29));
         assert_eq!(parse_summary("processed 2 files, 12 B in 0:01\n"), None);
     }

@@ -191,7 +191,16 @@ fn missing(object: &Value, facts: &Facts) -> Option<Finding> {
     })?;
     let (_, advice) = message.split_once(ADVICE)?;
     let node = str_at(pod, "/spec/nodeName");
-    Some(Finding::new(format!("Its data is not on {node}, where {} is scheduled.", named(pod))).helped_by(advice))
+    let finding = Finding::new(format!("Its data is not on {node}, where {} is scheduled.", named(pod)));
+
+    let mut volumes = facts.others("PersistentVolume").unwrap_or_default().iter();
+    let volume = volumes.find(|volume| text::name(volume) == str_at(object, "/spec/volumeName"));
+    match volume.map(machines).as_deref() {
+        Some([other]) if *other != node => {
+            Some(finding.helped_by(format!("its volume is on {other}; recreate the pod without nodeName")))
+        }
+        _ => Some(finding.helped_by(advice)),
+    }
 }
 
 /// Returns a finding if the volume is on a machine that is lost or not in the cluster.

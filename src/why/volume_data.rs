@@ -44,6 +44,9 @@ pub fn failures(claim: &Value) -> Vec<Finding> {
         let help = format!("remove the cause, and run `phalanx volume backup {}`", arguments(claim));
         found.push(Finding::new(because("Its last backup has failed", &backup.failure)).helped_by(help));
     }
+    if let Some(damage) = backup.damage(text::namespace(claim), text::name(claim)) {
+        found.push(Finding::new(because("Some of its backups cannot be restored", &damage)));
+    }
     found
 }
 

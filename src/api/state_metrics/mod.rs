@@ -301,7 +301,7 @@ mod tests {
     #[test]
     fn a_claim_exports_its_last_backup_or_zero() {
         let annotations = json!({
-            "phalanx.dev/backup-status": r#"{"madeS": 70, "failure": "no space"}"#,
+            "phalanx.dev/backup-status": r#"{"madeS": 70, "verifiedS": 60, "failure": "no space"}"#,
             "phalanx.dev/data-status": r#"{"state": "Missing", "message": ""}"#,
         });
         let saved = json!({"metadata": {"name": "a", "annotations": annotations}});
@@ -311,6 +311,7 @@ mod tests {
             &[
                 r#"phalanx_volume_last_backup_timestamp_seconds{persistentvolumeclaim="a"} 70"#,
                 r#"phalanx_volume_last_backup_timestamp_seconds{persistentvolumeclaim="b"} 0"#,
+                r#"phalanx_volume_last_verified_timestamp_seconds{persistentvolumeclaim="a"} 60"#,
                 r#"phalanx_volume_backup_failed{persistentvolumeclaim="a"} 1"#,
                 r#"phalanx_volume_backup_failed{persistentvolumeclaim="b"} 0"#,
                 r#"phalanx_volume_data_missing{persistentvolumeclaim="a"} 1"#,

@@ -318,7 +318,9 @@ fn claim_data(emitter: &mut Emitter<'_>, claim: &Object) {
 
     let backup: BackupStatus = serde_json::from_str(annotation(BACKUP_STATUS)).unwrap_or_default();
     emitter.emit("phalanx_volume_last_backup_timestamp_seconds", &[], backup.made_s as f64);
-    emitter.emit("phalanx_volume_backup_failed", &[], number_of(!backup.failure.is_empty()));
+    emitter.emit("phalanx_volume_last_verified_timestamp_seconds", &[], backup.verified_s as f64);
+    let has_failed = !backup.failure.is_empty() || !backup.broken.is_empty();
+    emitter.emit("phalanx_volume_backup_failed", &[], number_of(has_failed));
 
     let data: Option<DataStatus> = serde_json::from_str(annotation(DATA_STATUS)).ok();
     let is_missing = data.is_some_and(|data| data.state == DataState::Missing);

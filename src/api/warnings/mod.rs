@@ -106,6 +106,10 @@ pub fn warnings(kind: &Kind, old: Option<&Object>, new: &Object) -> Vec<String> 
     if old.is_some_and(same) {
         return Vec::new();
     }
+    // Charts put common annotations on all their objects, so only pods reject these.
+    for (field, _) in crate::volume_data::misplaced(kind, "/metadata/annotations", old, new) {
+        collected.0.push(format!("{field}: {}", crate::volume_data::MISPLACED));
+    }
     let (spec, is_new) = (&new["spec"], old.is_none());
     if let Some(old) = old {
         pod::images("spec.template.spec", &old["spec"]["template"]["spec"], &spec["template"]["spec"], &mut collected);

@@ -112,7 +112,9 @@ fn a_local_claim_needs_a_recent_backup_unless_it_opts_out() {
     assert_eq!(claim(None, json!({})), ["Low volume-backups:shop/db"]);
     assert_eq!(claim(Some("false"), json!({})), NOTHING);
     assert_eq!(claim(Some("true"), json!({})), ["Medium volume-backups:shop/db"]);
-    assert_eq!(claim(Some("true"), json!({"madeS": NOW_S, "everyS": DAY_S})), NOTHING);
+    assert_eq!(claim(Some("true"), json!({"madeS": NOW_S, "verifiedS": NOW_S, "everyS": DAY_S})), NOTHING);
+    assert_eq!(claim(Some("true"), json!({"madeS": NOW_S, "everyS": DAY_S})), ["Low volume-backups:shop/db"]);
+    assert_eq!(claim(Some("true"), json!({"madeS": NOW_S, "broken": ["a"]})), ["High volume-backups:shop/db"]);
     assert_eq!(claim(Some("true"), json!({"madeS": 1, "everyS": DAY_S})), ["High volume-backups:shop/db"]);
     assert_eq!(claim(Some("true"), json!({"madeS": NOW_S, "failure": "full"})), ["High volume-backups:shop/db"]);
 }

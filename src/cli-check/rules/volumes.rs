@@ -1,11 +1,14 @@
-//! The check of local volumes: each claim that has data should have a recent backup.
+//! The check of local volumes: each claim that has data should have a recent backup that was read back.
 
 use phalanx_api::volume_data::BACKUP;
 use phalanx_cli_base::volumes::{Schedule, local_claims};
 
-use super::{Found, time};
+use super::{DAY_S, Found, time};
 use crate::Severity::{High, Low, Medium};
 use crate::facts::Facts;
+
+/// The leader reads every repository back at its first backup after a week.
+const UNVERIFIED_S_MAX: i64 = 8 * DAY_S;
 
 pub fn volume_backups(facts: &Facts, found: &mut Found) {
     let Some(claims) = found.read(&facts.claims).filter(|all| !all.is_empty()) else { return };
@@ -24,9 +27,20 @@ pub fn volume_backups(facts: &Facts, found: &mut Found) {
             0 => format!("the claim {key} has no backup"),
             made_s => format!("the latest backup of the claim {key} is from {}", time(made_s)),
         };
+        let verified = match claim.backup.verified_s {
+            0 => format!("the backups of the claim {key} have never been verified"),
+            at_s => format!("the backups of the claim {key} were last verified at {}", time(at_s)),
+        };
+        let unverified_s = facts.now_s.saturating_sub(claim.backup.verified_s);
+        let is_unverified = unverified_s > UNVERIFIED_S_MAX.saturating_add(claim.backup.every_s);
+        found.notes.extend((claim.backup.made_s > 0).then(|| verified.clone()));
+
         let back_up = format!("run `phalanx volume backup {named}`, and remove the cause if that fails");
         match claim.schedule(facts.now_s) {
             _ if !claim.was_used() => {}
+            Schedule::Current if is_unverified => {
+                found.add(Low, &key, verified, format!("run `phalanx volume verify {named}`"));
+            }
             Schedule::Current => {}
             Schedule::Off if claim.wants_backups == Some(false) => {}
             Schedule::Off => {
@@ -35,7 +49,8 @@ pub fn volume_backups(facts: &Facts, found: &mut Found) {
             }
             Schedule::Waiting => found.add(Medium, &key, latest, back_up),
             Schedule::Failing => {
-                found.add(High, &key, format!("{latest}; last error: {}", claim.backup.failure), back_up);
+                let problem = claim.backup_problem().unwrap_or_default();
+                found.add(High, &key, format!("{latest}; last error: {problem}"), back_up);
             }
             Schedule::Overdue => found.add(High, &key, latest, back_up),
         }

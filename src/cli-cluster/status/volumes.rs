@@ -18,6 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// - `claims`: all local claims.
 /// - `missing`: lines about claims that lack their data. They are problems.
 /// - `failing`: lines about scheduled backups that fail or are overdue. They are problems too.
+/// - `stopped`: lines about pods that have not returned from a backup, move or restore. They fail the command.
 /// - `notes`: lines about the last backups, and about claims without one.
 pub(super) async fn read(client: impl Future<Output = Result<ApiClient, CliError>>) -> Value {
     let claims = async { volumes::read(&client.await?, None).await };
@@ -35,6 +36,7 @@ fn summary(claims: &[LocalClaim], now_s: i64) -> Value {
         "claims": claims,
         "missing": missing(claims),
         "failing": failing(&with_data, now_s),
+        "stopped": claims.iter().filter_map(|claim| Some(harmless(&claim.absent_pods(now_s)?).to_string())).collect::<Vec<_>>(),
         "notes": notes(&with_data, now_s),
     })
 }
@@ -57,6 +59,9 @@ fn failing(claims: &[&LocalClaim], now_s: i64) -> Vec<String> {
         let key = claim.key();
         let last = claim.last_backup(now_s).unwrap_or_else(|| "never".to_owned());
         match claim.schedule(now_s) {
+            Schedule::Failing if claim.backup.failure.is_empty() => {
+                Some(format!("{key}: {}", harmless(&claim.backup_problem()?)))
+            }
             Schedule::Failing => {
                 Some(format!("the backup of {key} fails (last success: {last}): {}", harmless(&claim.backup.failure)))
             }
@@ -91,6 +96,29 @@ fn notes(claims: &[&LocalClaim], now_s: i64) -> Vec<String> {
         lines.push(format!("last volume backups{order}: {}", some_of(&saved)));
     }
 
+    oldest_first.retain(|claim| claim.backup.made_s > 0);
+    oldest_first.sort_by_key(|claim| claim.backup.verified_s);
+    let verified =
+        |claim: &&LocalClaim| format!("{} {}", claim.key(), claim.last_verified(now_s).as_deref().unwrap_or("never"));
+    if !oldest_first.is_empty() {
+        lines.push(format!("last verified: {}", some_of(&oldest_first.iter().map(verified).collect::<Vec<_>>())));
+    }
+
+    let mut name_all = |what: &str, advice: &str, applies: &dyn Fn(&LocalClaim) -> bool| {
+        let names: Vec<String> = claims.iter().filter(|claim| applies(claim)).map(|claim| claim.key()).collect();
+        lines.extend((!names.is_empty()).then(|| format!("{what}: {}; {advice}", some_of(&names))));
+    };
+    let advice = "each goes with its last pod, and until then `phalanx volume backup NAME` saves it";
+    name_all("claims that are being deleted", advice, &|claim| claim.is_terminating);
+    name_all("claims with broken backups", "`phalanx why pvc/NAME` has the remedy", &|claim| {
+        !claim.backup.broken.is_empty() && claim.schedule(now_s) == Schedule::Off
+    });
+    let advice = "`phalanx volume forget NAME --previous` frees that space";
+    name_all("claims that keep their directory from before a restore", advice, &|claim| {
+        let transfer = claim.volume.as_ref().and_then(|volume| volume.transfer.as_ref());
+        transfer.is_some_and(|transfer| !transfer.previous.is_empty())
+    });
+
     let opt_in = format!("`phalanx annotate pvc NAME {BACKUP}=true` schedules them");
     for (schedule, what, advice) in [
         (
@@ -100,18 +128,14 @@ fn notes(claims: &[&LocalClaim], now_s: i64) -> Vec<String> {
         ),
         (Schedule::Off, "claims without backups", opt_in.as_str()),
     ] {
-        let unsaved = claims.iter().filter(|claim| claim.backup.made_s == 0 && claim.schedule(now_s) == schedule);
-        let unsaved: Vec<String> = unsaved.map(|claim| claim.key()).collect();
-        if !unsaved.is_empty() {
-            lines.push(format!("{what}: {}; {advice}", some_of(&unsaved)));
-        }
+        name_all(what, advice, &|claim| claim.backup.made_s == 0 && claim.schedule(now_s) == schedule);
     }
     lines
 }
 
 #[cfg(test)]
 mod tests {
-    use phalanx_api::volume_data::{BackupStatus, DataState, DataStatus};
+    use phalanx_api::volume_data::{BackupStatus, DataState, DataStatus, StoppedPod, StoppedPods};
 
     use super::*;
 
@@ -133,14 +157,26 @@ mod tests {
 
         assert_eq!((&status["missing"], &status["failing"]), (&json!([]), &json!([])));
         assert_eq!(status["notes"][0], "last volume backups: shop/db 60s ago");
+        assert_eq!(status["notes"][1], "last verified: shop/db never");
         assert!(
-            status["notes"][1].as_str().is_some_and(|line| line.starts_with("claims without backups: shop/cache; "))
+            status["notes"][2].as_str().is_some_and(|line| line.starts_with("claims without backups: shop/cache; "))
         );
     }
 
     #[test]
+    fn a_pod_that_has_not_returned_is_named_once_it_is_due() {
+        let pods = vec![StoppedPod { name: "db-0".to_owned(), ..StoppedPod::default() }];
+        let stopped = Some(StoppedPods { pods, purpose: "a move".to_owned(), is_held: false, due_s: 100 });
+        let claims = [LocalClaim { stopped, ..claim("db", None, 0, "") }];
+
+        assert_eq!(summary(&claims, 99)["stopped"], json!([]));
+        let line = summary(&claims, 100)["stopped"][0].to_string();
+        assert!(line.contains("shop/db-0 was stopped for a move"), "{line}");
+    }
+
+    #[test]
     fn missing_data_is_reported_apart_from_failing_backups_and_both_are_cut() {
-        let data = Some(DataStatus { state: DataState::Missing, message: "n1 was removed".to_owned() });
+        let data = Some(DataStatus::new(DataState::Missing, "n1 was removed".to_owned()));
         let mut claims = vec![claim("db", Some(true), 0, "no space"); 9];
         claims[0].data = data;
 

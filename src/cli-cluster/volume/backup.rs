@@ -1,32 +1,51 @@
-//! `phalanx volume backup` and `backups`: requests backups, and lists them.
+//! `phalanx volume backup`, `verify` and `backups`: requests backups and their verification, and lists them.
 
 use jiff::Timestamp;
-use phalanx_api::volume_data::{BACKUP_NOW, BACKUPS_PATH, BackupStatus, Snapshot};
+use phalanx_api::volume_data::{
+    BACKUP_NOW, BACKUPS_PATH, BackupStatus, Backups, CANCEL, EARLIER_BACKUPS, Snapshot, VERIFY,
+};
 use phalanx_cli_base::client::ApiClient;
-use phalanx_cli_base::error::println;
-use phalanx_cli_base::text::{human_duration, list_at, query};
+use phalanx_cli_base::error::{println, warn};
+use phalanx_cli_base::text::{UNKNOWN, harmless, human_duration, query};
+use phalanx_cli_base::volumes::{self, LocalClaim};
 use phalanx_cli_base::{CliError, Global};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::request::Requests;
+use super::request::{Requests, require_current_leader};
 use super::{claim_path, fail_for, named_claims, print_list};
 
-pub(super) async fn make(client: &ApiClient, names: &[String]) -> Result<(), CliError> {
+/// Sets a request on claims, and returns each as it was before and after.
+async fn ask(client: &ApiClient, names: &[String], value: &str, doing: &str) -> Result<Vec<[LocalClaim; 2]>, CliError> {
     let claims = named_claims(client, names).await?;
     if let Some(unused) = claims.iter().find(|claim| !claim.was_used()) {
         return Err(CliError::new(format!("the claim {} has no data yet, because no pod has used it", unused.name)));
     }
 
-    let request = json!({BACKUP_NOW: Timestamp::now().to_string()});
+    let request = json!({BACKUP_NOW: value});
     let requests = claims.iter().map(|claim| (claim_path(&claim.namespace, &claim.name), request.clone())).collect();
-    let results = Requests::set(client, BACKUP_NOW, requests).await?.served_on(&claims, "Backing up").await?;
+    let results = Requests::set(client, BACKUP_NOW, requests).await?.served_on(&claims, doing).await?;
+    Ok(claims.into_iter().zip(results).map(Into::into).collect())
+}
 
+pub(super) async fn make(client: &ApiClient, names: &[String]) -> Result<(), CliError> {
     let mut failures = Vec::new();
-    for (before, after) in claims.iter().zip(&results) {
+    for [before, after] in ask(client, names, &Timestamp::now().to_string(), "Backing up").await? {
+        let key = after.key();
         match failure(&before.backup, &after.backup) {
-            Some(why) => failures.push(format!("the backup of {} has failed: {why}", after.key())),
-            None => println(&format!("{} saved as {}", after.key(), after.backup.snapshot))?,
+            Some(why) => failures.push(format!("the backup of {key} has failed: {why}")),
+            None => println(&format!("{key} saved as {}", after.backup.snapshot))?,
+        }
+
+        failures.extend(after.absent_pods(Timestamp::now().as_second()));
+        if let Some(damage) = after.backup.damage(&after.namespace, &after.name) {
+            warn(&format!("Warning: {key}: {}", harmless(&damage)));
+        }
+        if after.is_terminating {
+            let command = format!("phalanx volume restore {0} -n {1} --into {0}", after.name, after.namespace);
+            warn(&format!(
+                "Warning: {key} is being deleted, and goes with its last pod; `{command}` then brings it back"
+            ));
         }
     }
     fail_for(&failures)
@@ -37,36 +56,91 @@ fn failure<'a>(before: &BackupStatus, after: &'a BackupStatus) -> Option<&'a str
     if !after.failure.is_empty() {
         return Some(&after.failure);
     }
-    (after == before).then_some("the request was withdrawn")
+    (after.snapshot == before.snapshot).then_some("the request was withdrawn")
+}
+
+pub(super) async fn cancel(client: &ApiClient, names: &[String]) -> Result<(), CliError> {
+    require_current_leader(client).await?;
+    for [_, after] in ask(client, names, CANCEL, "Canceling the backup of").await? {
+        println(&format!("{}: no backup is running", after.key()))?;
+    }
+    Ok(())
+}
+
+pub(super) async fn verify(client: &ApiClient, names: &[String]) -> Result<(), CliError> {
+    require_current_leader(client).await?;
+
+    let mut failures = Vec::new();
+    for [_, after] in ask(client, names, VERIFY, "Verifying the backups of").await? {
+        let key = after.key();
+        match after.backup_problem() {
+            Some(why) => failures.push(format!("{key}: {why}")),
+            None if after.backup.made_s == 0 => failures.push(format!("{key} has not been saved yet")),
+            None => println(&format!("{key}: all backups were read back"))?,
+        }
+    }
+    fail_for(&failures)
 }
 
 pub(super) async fn list(client: &ApiClient, claim: Option<&str>, global: &Global) -> Result<(), CliError> {
-    let snapshots = snapshots(client, claim).await?;
+    let Backups { items, unreadable } = backups(client, claim).await?;
+    let claims = volumes::read(client, Some(&client.namespace)).await?;
     let now_s = Timestamp::now().as_second();
 
-    let mut rows = vec![["CLAIM", "SNAPSHOT", "TIME", "AGE", "CAPACITY"].map(str::to_owned).to_vec()];
-    rows.extend(snapshots.iter().map(|snapshot| {
-        let time = Timestamp::from_second(snapshot.time_s).unwrap_or_default();
-        let age = human_duration(now_s.saturating_sub(snapshot.time_s).max(0));
-        vec![snapshot.claim.clone(), snapshot.id.clone(), time.to_string(), age, snapshot.capacity.clone()]
+    let mut rows = vec![["CLAIM", "SNAPSHOT", "TIME", "AGE", "CAPACITY", "SIZE", "NOTE"].map(str::to_owned).to_vec()];
+    rows.extend(items.iter().map(|snapshot| {
+        vec![
+            snapshot.claim.clone(),
+            snapshot.id.clone(),
+            Timestamp::from_second(snapshot.time_s).unwrap_or_default().to_string(),
+            human_duration(now_s.saturating_sub(snapshot.time_s).max(0)),
+            harmless(&snapshot.capacity).to_string(),
+            snapshot.bytes.map_or_else(|| UNKNOWN.to_owned(), size),
+            note(snapshot, &items, &claims).to_owned(),
+        ]
     }));
 
-    let if_empty = format!("No backups found in {} namespace.", client.namespace);
-    print_list(serde_json::to_value(&snapshots)?, &rows, &if_empty, global)
+    let if_empty = format!("No backups found in {} namespace. {}", client.namespace, earlier_hint(&client.namespace));
+    print_list(serde_json::to_value(&items)?, &rows, &if_empty, global)?;
+
+    let failures = unreadable.iter().map(|(claim, why)| format!("cannot list the backups of {claim}: {why}"));
+    fail_for(&failures.collect::<Vec<_>>())
 }
 
-/// Reads the backups of the client's namespace, or of one claim name in it, oldest first.
-pub(super) async fn snapshots(client: &ApiClient, claim: Option<&str>) -> Result<Vec<Snapshot>, CliError> {
+pub(super) fn earlier_hint(namespace: &str) -> String {
+    format!(
+        "If the namespace was created again, an administrator can give it its earlier backups with `phalanx annotate \
+         namespace {namespace} {EARLIER_BACKUPS}=true`."
+    )
+}
+
+fn size(bytes: u64) -> String {
+    let power = (bytes.max(1).ilog2() / 10).min(4);
+    format!("{}{}", bytes >> (10 * power), ["B", "Ki", "Mi", "Gi", "Ti"][power as usize])
+}
+
+/// What sets a snapshot apart from the scheduled ones of its claim's current data.
+fn note(snapshot: &Snapshot, oldest_first: &[Snapshot], claims: &[LocalClaim]) -> &'static str {
+    let latest = oldest_first.iter().rfind(|other| other.claim == snapshot.claim).unwrap_or(snapshot);
+    let claim = claims.iter().find(|claim| claim.name == snapshot.claim);
+    match claim {
+        Some(claim) if claim.backup.broken.contains(&snapshot.id) => "Broken",
+        _ if latest.lineage() != snapshot.lineage() => "EarlierData",
+        _ if snapshot.is_extra => "Requested",
+        _ => "",
+    }
+}
+
+/// Reads the backups of the client's namespace, or of one claim name in it.
+pub(super) async fn backups(client: &ApiClient, claim: Option<&str>) -> Result<Backups, CliError> {
     let selection = query(&[("claim", claim.unwrap_or_default())]);
-    let list = match client.get(&format!("{BACKUPS_PATH}/{}{selection}", client.namespace)).await {
+    match client.get(&format!("{BACKUPS_PATH}/{}{selection}", client.namespace)).await {
         // A server that knows the path reports its errors as a `Status`.
         Err(CliError::Server { code: 404, reason, .. }) if reason != "NotFound" => {
-            return Err(CliError::new("the server runs a version without volume backups; upgrade all servers"));
+            Err(CliError::new("the server runs a version without volume backups; upgrade all servers"))
         }
-        answer => answer?,
-    };
-
-    list_at(&list, "/items").iter().map(|item| Ok(Snapshot::deserialize(item)?)).collect()
+        answer => Ok(Backups::deserialize(answer?)?),
+    }
 }
 
 #[cfg(test)]

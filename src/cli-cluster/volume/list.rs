@@ -61,6 +61,7 @@ fn state(claim: &LocalClaim, now_s: i64) -> &'static str {
     let is_moving = claim.volume.as_ref().is_some_and(|volume| volume.move_to.is_some());
     match (claim.data.as_ref().map(|data| data.state), claim.schedule(now_s)) {
         _ if claim.is_missing() => "Missing",
+        _ if claim.is_terminating => "Terminating",
         _ if is_moving => "Moving",
         (Some(DataState::Copying), _) => "Copying",
         (Some(DataState::Failed), _) => "CopyFailed",
@@ -88,7 +89,7 @@ mod tests {
         claim.backup.failure = "no directory".to_owned();
         assert_eq!(state(&claim, 0), "BackupFailing");
 
-        claim.data = Some(DataStatus { state: DataState::Missing, message: String::new() });
+        claim.data = Some(DataStatus::new(DataState::Missing, String::new()));
         assert_eq!(state(&claim, 0), "Missing");
     }
 }

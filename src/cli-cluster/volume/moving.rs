@@ -285,7 +285,10 @@ mod tests {
         let place = |node: &str| Place { node: node.to_owned(), path: String::new() };
         let volume = |node: &str, phase| LocalVolume {
             node: node.to_owned(),
-            transfer: Some(Transfer { purpose: Purpose::Move, phase, to: place("n2"), leftovers: vec![place("n1")] }),
+            transfer: Some(Transfer {
+                leftovers: vec![place("n1")],
+                ..Transfer::new(Purpose::Move, phase, place("n2"))
+            }),
             ..LocalVolume::default()
         };
 

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use phalanx_api::meta;
-use phalanx_api::volume_data::{DataState, MOVE_TO, RESTORE, RESTORE_NODE};
+use phalanx_api::volume_data::{DataState, MOVE_TO, PAUSES_FEATURE, RESTORE, RESTORE_NODE};
 use phalanx_cli_base::CliError;
 use phalanx_cli_base::client::{ApiClient, MERGE_PATCH};
 use phalanx_cli_base::progress::Progress;
-use phalanx_cli_base::text::{harmless, str_at};
+use phalanx_cli_base::text::{harmless, list_at, str_at};
 use phalanx_cli_base::volumes::LocalClaim;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
@@ -130,7 +130,7 @@ impl<'a> Requests<'a> {
 
     /// Withdraws all requests if the leader ignores them. Otherwise a later upgrade would start the work unexpectedly.
     async fn check_leader(&self) -> Result<(), CliError> {
-        let Some(leader) = self.older_leader().await else { return Ok(()) };
+        let Some((leader, _)) = leader(self.client).await.filter(|(_, node)| is_older(node)) else { return Ok(()) };
 
         let removal = match self.key {
             RESTORE => json!({RESTORE: null, RESTORE_NODE: null}),
@@ -146,13 +146,22 @@ impl<'a> Requests<'a> {
              upgrade all servers"
         )))
     }
+}
 
-    /// Returns `None` also if there is no leader, or the user may not know it.
-    async fn older_leader(&self) -> Option<String> {
-        let status = self.client.get("/phalanx/v1/status").await.ok()?;
-        let leader = status["leader"].as_str()?;
-        let node = self.client.get(&format!("/api/v1/nodes/{leader}")).await.ok()?;
-        is_older(&node).then(|| leader.to_owned())
+/// Returns the leader's name and its Node, or `None` if there is none or the user may not know it.
+async fn leader(client: &ApiClient) -> Option<(String, Value)> {
+    let status = client.get("/phalanx/v1/status").await.ok()?;
+    let name = status["leader"].as_str()?;
+    Some((name.to_owned(), client.get(&format!("/api/v1/nodes/{name}")).await.ok()?))
+}
+
+/// Fails if the leader would take a request of version 0.1.9 for another one.
+pub(super) async fn require_current_leader(client: &ApiClient) -> Result<(), CliError> {
+    match leader(client).await {
+        Some((name, node)) if !list_at(&node, "/status/declaredFeatures").iter().any(|one| one == PAUSES_FEATURE) => {
+            Err(CliError::new(format!("the leader {name} needs version 0.1.9 for this; upgrade all servers")))
+        }
+        _ => Ok(()),
     }
 }
 

@@ -1,7 +1,8 @@
-//! `phalanx volume restore`: creates a claim from a backup, or requests the data of claims that have lost it.
+//! `phalanx volume restore`: creates a claim from a backup, or requests other data for existing claims.
 
 use clap::{ArgGroup, Args};
-use phalanx_api::volume_data::{BACKUP_GROUP, BACKUP_KIND, DataState, RESTORE, RESTORE_NODE, Restore, Snapshot};
+use jiff::Timestamp;
+use phalanx_api::volume_data::{BACKUP_GROUP, BACKUP_KIND, DataState, RESTORE, RESTORE_NODE, Snapshot, latest};
 use phalanx_cli_base::CliError;
 use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::error::{println, warn};
@@ -11,21 +12,23 @@ use phalanx_cli_base::volumes::{self, LocalClaim};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use super::backup::snapshots;
+use super::backup::{backups, earlier_hint};
 use super::request::{self, POLL, Requests};
-use super::{claim_name, claim_path, fail_for, named_claims, node_name};
+use super::{claim_name, claim_path, fail_for, named_claims, node_name, snapshot_id};
 
 const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 const LATEST: &str = "latest";
 
 #[derive(Args, Clone, Debug)]
 #[command(
-    group(ArgGroup::new("source").args(["snapshot", "from_directory", "empty", "missing"])),
-    after_help = "Existing data is never overwritten.
+    group(ArgGroup::new("source").args(["snapshot", "from_directory", "empty", "missing", "undo", "cancel"])),
+    after_help = "Existing data is never overwritten: --replace keeps the claim's previous directory.
 
 Examples:
   phalanx volume restore data --into copy            Restore the latest backup into a new claim
   phalanx volume restore data --into data            Bring back a deleted claim
+  phalanx volume restore data --replace              Return the claim and its pods to its latest backup
+  phalanx volume restore data --undo                 Return them to the data from before that
   phalanx volume restore data --snapshot 4f2a91c0    Restore a claim whose directory is gone
   phalanx volume restore --missing -A --node n4      Restore them all; n4 replaces removed nodes"
 )]
@@ -35,18 +38,30 @@ pub(super) struct RestoreArgs {
     claim: Option<String>,
 
     /// Create a claim with this name from the backup
-    #[arg(long, value_name = "NEW", value_parser = claim_name, conflicts_with_all = ["from_directory", "empty"])]
+    #[arg(long, value_name = "NEW", value_parser = claim_name, conflicts_with_all = ["from_directory", "empty", "undo", "cancel"])]
     into: Option<String>,
 
     /// The backup, as listed by `phalanx volume backups` [default: the latest]
     #[arg(long, value_name = "ID", value_parser = snapshot_id)]
     snapshot: Option<String>,
 
+    /// Restore the claim although it has data. Its pods are recreated, and its previous directory is kept
+    #[arg(long, conflicts_with_all = ["into", "from_directory", "empty", "missing", "undo", "cancel"])]
+    replace: bool,
+
+    /// Return to the directory that the last --replace has replaced, and keep the current one instead
+    #[arg(long)]
+    undo: bool,
+
+    /// Cancel the running restore of the claim
+    #[arg(long)]
+    cancel: bool,
+
     /// Copy the directory that the claim, or an earlier one with its name, has left on a node
     #[arg(long)]
     from_directory: bool,
 
-    /// Start with an empty volume, although an earlier claim with this name has left data
+    /// Start with an empty volume, although the claim or an earlier one with its name has had data
     #[arg(long)]
     empty: bool,
 
@@ -71,13 +86,6 @@ enum Outcome<'a> {
     Failed(&'a str),
 }
 
-fn snapshot_id(id: &str) -> Result<String, CliError> {
-    match Restore::parse(id) {
-        Some(Restore::Backup(Some(id))) => Ok(id.to_owned()),
-        _ => Err(CliError::new("not the ID of a snapshot; `phalanx volume backups` lists them")),
-    }
-}
-
 pub(super) async fn run(client: &ApiClient, args: RestoreArgs) -> Result<(), CliError> {
     if let Some(node) = &args.node {
         // The leader checks the node for users who may not read it.
@@ -92,32 +100,46 @@ pub(super) async fn run(client: &ApiClient, args: RestoreArgs) -> Result<(), Cli
 
     match (&args.claim, &args.into) {
         (Some(claim), Some(new)) => create(client, claim, new, &args).await,
+        (Some(claim), None) if args.cancel => {
+            let path = claim_path(&client.namespace, claim);
+            request::annotate(client, &path, json!({RESTORE: null, RESTORE_NODE: null})).await?;
+            println(&format!("{}/{claim}: restore canceled, unless it has already finished", client.namespace))
+        }
         (Some(claim), None) => in_place(client, claim, &args).await,
         (None, _) => missing(client, &args).await,
     }
 }
 
 async fn create(client: &ApiClient, claim: &str, new: &str, args: &RestoreArgs) -> Result<(), CliError> {
-    let all = snapshots(client, Some(claim)).await?;
-    let Some(snapshot) = choose(&all, args.snapshot.as_deref()) else {
+    let all = backups(client, Some(claim)).await?.items;
+    let Some(snapshot) = choose(&all, args.snapshot.as_deref())? else {
         let namespace = &client.namespace;
         let which = args.snapshot.as_ref().map_or_else(String::new, |id| format!(" {id}"));
-        return Err(CliError::new(format!(
-            "{namespace}/{claim} has no backup{which}; `phalanx volume backups -n {namespace}` lists all"
-        )));
+        let hint = if all.is_empty() { earlier_hint(namespace) } else { String::new() };
+        let error = format!(
+            "{namespace}/{claim} has no backup{which}; `phalanx volume backups -n {namespace}` lists all. {hint}"
+        );
+        return Err(CliError::new(error.trim_end()));
     };
+    if args.snapshot.is_none() && all.iter().any(|other| other.lineage() != snapshot.lineage()) {
+        warn(&format!(
+            "Warning: {claim} also has backups of earlier data; `phalanx volume backups {claim}` lists them"
+        ));
+    }
 
     let object = new_claim(new, snapshot, args.node.as_deref());
     let key = format!("{}/{new}", client.namespace);
     match client.post(&volumes::claims_path(Some(&client.namespace)), &object).await {
         Err(error) if error.is_already_exists() => {
             return Err(CliError::new(format!(
-                "the claim {key} already exists, and was not changed; choose another name"
+                "the claim {key} already exists, and was not changed; choose another name, or use --replace instead of --into"
             )));
         }
         created => created?,
     };
-    warn(&format!("{key} has none of the annotations of {claim}, such as those for its backups"));
+    if object["metadata"]["annotations"].as_object().is_none_or(|all| all.keys().all(|name| name == SELECTED_NODE)) {
+        warn(&format!("{key} has none of the annotations of {claim}, such as those for its backups"));
+    }
     if args.node.is_none() {
         return println(&format!("{key} created; it gets the backup {} on the node of its first pod", snapshot.id));
     }
@@ -149,8 +171,11 @@ async fn create(client: &ApiClient, claim: &str, new: &str, args: &RestoreArgs) 
 }
 
 /// Finds the latest snapshot, or the one with this short or full ID.
-fn choose<'a>(oldest_first: &'a [Snapshot], id: Option<&str>) -> Option<&'a Snapshot> {
-    oldest_first.iter().rfind(|snapshot| id.is_none_or(|id| id.starts_with(&snapshot.id)))
+fn choose<'a>(oldest_first: &'a [Snapshot], id: Option<&str>) -> Result<Option<&'a Snapshot>, CliError> {
+    match id {
+        Some(id) => Ok(oldest_first.iter().rfind(|snapshot| id.starts_with(&snapshot.id))),
+        None => latest(oldest_first, Timestamp::now().as_second()).map_err(CliError::new),
+    }
 }
 
 /// The claim names the snapshot by its ID, so that a later backup does not change what it gets.
@@ -170,8 +195,17 @@ fn new_claim(name: &str, snapshot: &Snapshot, node: Option<&str>) -> Value {
     if !snapshot.storage_class.is_empty() {
         claim["spec"]["storageClassName"] = json!(snapshot.storage_class);
     }
+    let settings = &snapshot.settings;
+    if !settings.access_modes.is_empty() {
+        claim["spec"]["accessModes"] = json!(settings.access_modes);
+    }
+    // A copy must neither belong to the original's Helm release nor run its backup command.
+    if name == snapshot.claim {
+        claim["metadata"]["labels"] = json!(settings.labels);
+        claim["metadata"]["annotations"] = json!(settings.annotations);
+    }
     if let Some(node) = node {
-        claim["metadata"]["annotations"] = json!({SELECTED_NODE: node});
+        claim["metadata"]["annotations"][SELECTED_NODE] = json!(node);
     }
     claim
 }
@@ -190,24 +224,57 @@ async fn in_place(client: &ApiClient, name: &str, args: &RestoreArgs) -> Result<
     }
 
     let source = match &args.snapshot {
-        _ if args.empty => "nothing",
-        _ if args.from_directory => "directory",
-        Some(id) => id.as_str(),
-        None => LATEST,
+        _ if args.empty => "nothing".to_owned(),
+        _ if args.from_directory => "directory".to_owned(),
+        _ if args.undo => "undo".to_owned(),
+        Some(id) if args.replace => format!("replace:{id}"),
+        None if args.replace => "replace".to_owned(),
+        Some(id) => id.clone(),
+        None => LATEST.to_owned(),
     };
+    if args.replace || args.undo {
+        request::require_current_leader(client).await?;
+    }
+
     let path = claim_path(&client.namespace, name);
     let request = json!({RESTORE: source, RESTORE_NODE: args.node});
-    let results = Requests::set(client, RESTORE, vec![(path, request)]).await?.served_on(&claims, "Restoring").await?;
-
-    results.iter().try_for_each(|claim| match outcome(claim) {
-        Outcome::Restored if args.empty => println(&format!("{} starts empty", claim.key())),
-        Outcome::Restored => print_restored(claim),
-        Outcome::Present => fail_for(&[format!("{} has its data, and was not changed; {into_new}", claim.key())]),
-        Outcome::Failed(why) => fail_for(&[format!("{}: {why}", claim.key())]),
-    })
+    let requests = Requests::set(client, RESTORE, vec![(path.clone(), request)]).await?;
+    for (before, claim) in claims.iter().zip(requests.served_on(&claims, "Restoring").await?) {
+        let key = claim.key();
+        match outcome(&claim) {
+            Outcome::Restored if args.empty => println(&format!("{key} starts empty"))?,
+            Outcome::Restored => print_restored(&claim)?,
+            Outcome::Present if !before.was_used() => {
+                return fail_for(&[format!("{key} has lost no data; {into_new}")]);
+            }
+            Outcome::Present => {
+                let advice = format!("add --replace to return it to a backup, or {into_new}");
+                return fail_for(&[format!("{key} has its data, and was not changed; {advice}")]);
+            }
+            Outcome::Failed(why) => return fail_for(&[format!("{key}: {why}")]),
+        }
+    }
+    if args.replace || args.undo { await_pods(client, &path).await } else { Ok(()) }
 }
 
-/// Only a node knows whether a directory exists, so this asks for every claim that ever had one.
+/// Waits until the pods that the restore has stopped are back.
+async fn await_pods(client: &ApiClient, path: &str) -> Result<(), CliError> {
+    let progress = Progress::start("Waiting for the pods");
+    loop {
+        let claim = LocalClaim::new(&request::get(client, path).await?, None, None);
+        if claim.stopped.is_none() {
+            return Ok(());
+        }
+        if let Some(why) = claim.absent_pods(Timestamp::now().as_second()) {
+            drop(progress);
+            return fail_for(&[why]);
+        }
+        sleep(POLL).await;
+    }
+}
+
+/// Only a node knows whether a directory exists, and a restored cluster may not know that it ever did. So this asks
+/// for every claim that has a volume.
 async fn missing(client: &ApiClient, args: &RestoreArgs) -> Result<(), CliError> {
     let mut claims = volumes::read(client, (!args.all_namespaces).then_some(client.namespace.as_str())).await?;
     claims.retain(|claim| may_lack_data(claim) && claim.volume.as_ref().is_none_or(|volume| volume.move_to.is_none()));
@@ -245,7 +312,7 @@ fn print_restored(claim: &LocalClaim) -> Result<(), CliError> {
 fn may_lack_data(claim: &LocalClaim) -> bool {
     // A held claim whose restore is running is no longer marked as missing.
     let was_held = claim.data.is_some() && !claim.has_source;
-    claim.was_used() || claim.is_missing() || was_held
+    !claim.is_foreign && (claim.is_bound || claim.is_missing() || was_held)
 }
 
 fn outcome(claim: &LocalClaim) -> Outcome<'_> {
@@ -262,7 +329,6 @@ fn outcome(claim: &LocalClaim) -> Outcome<'_> {
 #[cfg(test)]
 mod tests {
     use phalanx_api::volume_data::DataStatus;
-    use phalanx_cli_base::volumes::LocalVolume;
 
     use super::*;
 
@@ -273,9 +339,9 @@ mod tests {
     #[test]
     fn a_new_claim_pins_the_chosen_snapshot() {
         let all = [snapshot("0123abcd"), snapshot("4567abcd")];
-        assert_eq!(choose(&all, None), Some(&all[1]));
-        assert_eq!(choose(&all, Some("0123abcdffff")), Some(&all[0]));
-        assert_eq!(choose(&all, Some("ffffffff")), None);
+        assert_eq!(choose(&all, None).unwrap(), Some(&all[1]));
+        assert_eq!(choose(&all, Some("0123abcdffff")).unwrap(), Some(&all[0]));
+        assert_eq!(choose(&all, Some("ffffffff")).unwrap(), None);
 
         let claim = new_claim("copy", &all[1], Some("n2"));
         assert_eq!(claim["spec"]["dataSourceRef"]["name"], "data@4567abcd");
@@ -285,11 +351,24 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_that_never_had_a_directory_is_restored_only_if_it_is_held() {
-        let mut claim = LocalClaim { is_bound: true, volume: Some(LocalVolume::default()), ..LocalClaim::default() };
+    fn a_deleted_claim_returns_with_its_settings_and_a_copy_only_with_its_access_modes() {
+        let mut snapshot = snapshot("0123abcd");
+        snapshot.settings.access_modes = vec!["ReadWriteOncePod".to_owned()];
+        snapshot.settings.annotations.insert("meta.helm.sh/release-name".to_owned(), "shop".to_owned());
+
+        for (name, release) in [("data", json!("shop")), ("copy", Value::Null)] {
+            let claim = new_claim(name, &snapshot, Some("n1"));
+            assert_eq!(claim["spec"]["accessModes"], json!(["ReadWriteOncePod"]));
+            assert_eq!(claim["metadata"]["annotations"]["meta.helm.sh/release-name"], release);
+        }
+    }
+
+    #[test]
+    fn a_claim_without_a_volume_is_restored_only_if_it_is_held() {
+        let mut claim = LocalClaim::default();
         assert!(!may_lack_data(&claim));
 
-        claim.data = Some(DataStatus { state: DataState::Missing, message: "no backup".to_owned() });
+        claim.data = Some(DataStatus::new(DataState::Missing, "no backup".to_owned()));
         assert!(may_lack_data(&claim));
         assert_eq!(outcome(&claim), Outcome::Failed("no backup"));
     }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use phalanx_runtime::oci::KernelVerdict;
 use phalanx_security::join::CLOCK_SKEW_MAX_S;
 use phalanx_store::RESERVE_BYTES;
+use phalanx_volumes::ResticVersion;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -119,7 +120,7 @@ pub(super) struct Volumes {
     pub disk: Disk,
     /// Whether that is another file system than the one of the node's directory.
     pub is_apart: bool,
-    pub has_restic: bool,
+    pub restic: Option<ResticVersion>,
 }
 
 /// A server of the node's cluster.
@@ -374,17 +375,27 @@ fn disk(facts: &Facts) -> Vec<Finding> {
 }
 
 fn volumes(facts: &Facts) -> Vec<Finding> {
-    let Some(Volumes { disk, is_apart, has_restic }) = &facts.volumes else { return Vec::new() };
+    let Some(Volumes { disk, is_apart, restic }) = &facts.volumes else { return Vec::new() };
     let mut check = Check::new("volumes");
-    if !has_restic {
-        let message = "restic is not installed, so volumes cannot be backed up or restored";
-        check.add(Level::Warning, message, "install the package restic, for example with `apt-get install restic`");
-    }
+    let installed = match restic {
+        Some(version) if version.keeps_link_targets() => format!("restic {version} is installed"),
+        Some(version) if version.keeps_holes() => {
+            format!("restic {version} is installed; link targets that are not UTF-8 need 0.16")
+        }
+        Some(version) if version.is_supported() => {
+            format!("restic {version} is installed; sparse files and link targets that are not UTF-8 need 0.16")
+        }
+        _ => {
+            let message = "restic is not installed, or older than 0.14, so volumes cannot be backed up or restored";
+            check.add(Level::Warning, message, "install the package restic, for example with `apt-get install restic`");
+            String::new()
+        }
+    };
 
     // The check `disk` reports the faults of the node's own file system.
     let path = &disk.path;
     if !is_apart {
-        return check.or(Level::Ok, format!("{path} is on the node's disk, and restic is installed"));
+        return check.or(Level::Ok, format!("{path} is on the node's disk, and {installed}"));
     }
 
     let remedy = format!("mount another disk at {path}");
@@ -402,7 +413,7 @@ fn volumes(facts: &Facts) -> Vec<Finding> {
         let message = format!("{path} is mounted noexec, so pods cannot run programs in their claims");
         check.add(Level::Warning, message, "remount it with exec");
     }
-    check.or(Level::Ok, summary + ", and restic is installed")
+    check.or(Level::Ok, format!("{summary}, and {installed}"))
 }
 
 fn names(facts: &Facts) -> Vec<Finding> {
@@ -528,7 +539,11 @@ mod tests {
     }
 
     fn nearly_full(is_apart: bool) -> Option<Volumes> {
-        Some(Volumes { disk: Disk { space: Some((1 << 30, 1 << 40)), ..Disk::default() }, is_apart, has_restic: true })
+        Some(Volumes {
+            disk: Disk { space: Some((1 << 30, 1 << 40)), ..Disk::default() },
+            is_apart,
+            restic: ResticVersion::parse("restic 0.14.0"),
+        })
     }
 
     fn ufw(rules: &str) -> Option<Firewall> {

@@ -23,6 +23,7 @@ use phalanx_security::join::server_time;
 use phalanx_security::renewal::system_clock;
 use phalanx_security::{JoinToken, TokenRole};
 use phalanx_sys::errors::in_one_line;
+use phalanx_volumes::ResticVersion;
 use procfs::net::TcpState;
 
 use super::core::{Disk, Facts, Firewall, Peer, Port, Purpose, Service, Volumes, collide};
@@ -121,9 +122,9 @@ fn volume_facts(node: &Node) -> Volumes {
     let path = if node.identity.is_some() { volumes::of_existing(dir) } else { volumes::of_new(dir) };
     let device = |path: &Path| nearest(path).metadata().map(|of| of.dev()).ok();
 
-    let search_path = std::env::var_os("PATH").unwrap_or_default();
-    let has_restic = std::env::split_paths(&search_path).any(|directory| directory.join("restic").is_file());
-    Volumes { disk: disk(&path), is_apart: device(&path) != device(dir), has_restic }
+    let output = std::process::Command::new("restic").arg("version").output().ok();
+    let restic = output.and_then(|output| ResticVersion::parse(&String::from_utf8_lossy(&output.stdout)));
+    Volumes { disk: disk(&path), is_apart: device(&path) != device(dir), restic }
 }
 
 fn read(path: &str) -> String {

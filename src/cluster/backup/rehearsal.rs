@@ -8,11 +8,14 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use jiff::Timestamp;
+use phalanx_api::meta;
+use phalanx_api::volume_data::{BACKUP_STATUS, BackupStatus};
 use phalanx_security::renewal::Clock;
 use phalanx_store::{KeyValue, Remains, Revision};
 use serde::Serialize;
 use serde_json::Value;
 
+use super::schedule::title_of;
 use super::target::read_key_file;
 use super::{failed, restore};
 use crate::encryption;
@@ -45,6 +48,10 @@ pub struct Contents {
     pub actors: BTreeMap<String, usize>,
     /// The volume claims, as `NAMESPACE/NAME`. Their data is not in a backup.
     pub claims: Vec<String>,
+    /// Those of the claims that had a backup of their own.
+    pub saved_claims: Vec<String>,
+    /// The name of the folder with those backups, at the destination of `backup.yaml`.
+    pub volume_folder: String,
     /// The store keys whose values cannot be decrypted or parsed.
     pub unreadable: Vec<String>,
 }
@@ -77,6 +84,7 @@ pub async fn rehearse(
         created: begun.at_s.and_then(|at| Timestamp::from_second(at).ok()).unwrap_or_default().to_string(),
         revision: begun.revision,
         members: dir.members()?.into_iter().map(|member| member.name).collect(),
+        volume_folder: dir.known()?.map(|node| format!("{}-volumes", title_of(&node))).unwrap_or_default(),
         ..Contents::default()
     };
     for (stored, decrypted) in copy.decrypted(&keys) {
@@ -104,7 +112,12 @@ impl Contents {
         if let Some(namespace) = namespace {
             *self.namespaces.entry(namespace.into()).or_default() += 1;
         }
-        self.claims.extend(path.strip_prefix("persistentvolumeclaims/").map(str::to_owned));
+        if let Some(claim) = path.strip_prefix("persistentvolumeclaims/") {
+            let status = meta::annotation(&object, BACKUP_STATUS).and_then(|text| serde_json::from_str(text).ok());
+            self.saved_claims
+                .extend(status.filter(|status: &BackupStatus| status.made_s > 0).map(|_| claim.to_owned()));
+            self.claims.push(claim.to_owned());
+        }
         Some(())
     }
 }

@@ -121,6 +121,18 @@ impl S3 {
         Self { key: self.prefix() + name, ..self.clone() }
     }
 
+    /// The object or prefix `name` beside this object.
+    #[cfg(feature = "containers")]
+    pub(super) fn beside(&self, name: &str) -> Self {
+        let folder = self.key.rsplit_once('/').map_or("", |(folder, _)| folder);
+        Self { key: folder.to_owned(), ..self.clone() }.within(name)
+    }
+
+    /// Fails unless the credentials may list this prefix.
+    pub(super) async fn try_listing(&self) -> Result<(), S3Error> {
+        self.retry(|| self.list("list-type=2&max-keys=1")).await.map(drop)
+    }
+
     /// Uploads a file. The object is created or replaced only when the upload is complete.
     ///
     /// # Errors

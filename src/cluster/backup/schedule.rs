@@ -9,12 +9,13 @@
 //! credentialsFile: /etc/phalanx/s3.env      # AWS_...=value lines; default: the server's environment
 //! by: n1                                    # the server that creates them; default: the leader
 //! ```
-//! The file is polled, and a change triggers a backup at once. The result of the last attempt is kept in the store, so
+//! The file is polled, and a change of it or of the passphrase triggers a backup at once. The result of the last attempt is kept in the store, so
 //! a new leader continues the schedule.
 //!
 //! An incomplete file never counts as a backup, and the only backup is never deleted. A restored cluster spares the
 //! backups from before its restore for a while, because the operator may have chosen the wrong one.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -31,12 +32,13 @@ use serde_json::{Value, json};
 use super::S3;
 use super::location::is_s3;
 use super::{Place, ROOTS_KEY, passphrase, store_at, take_towards};
+use crate::layout::NodeFile;
 use crate::member::Shared;
 use crate::member::server::Server;
 use crate::membership::roster::is_among;
 
 /// See [`Last`].
-const LAST_KEY: &str = "/phalanx/backups";
+pub(super) const LAST_KEY: &str = "/phalanx/backups";
 /// When the cluster was last restored from a backup, in seconds since the epoch.
 pub(super) const RESTORED_KEY: &str = "/phalanx/backups-restored";
 /// How long the backups from before a restore are neither deleted nor counted.
@@ -47,6 +49,9 @@ const TIME: &str = "00000000T000000Z";
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// A backup that takes longer than this is reported as possibly hung.
 const SLOW_BACKUP: Duration = Duration::from_secs(3_600);
+/// How long a bucket may take to respond to new settings. `cluster apply` waits for a poll and for this.
+#[cfg(feature = "s3")]
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay before a failed backup is retried, in seconds.
 const RETRY_S: i64 = 300;
 /// How long an unfinished backup blocks the next one, in seconds. Its server may have died.
@@ -69,7 +74,7 @@ pub(super) struct Schedule {
     endpoint: Option<String>,
     /// Left out if unset, so that the schedule equals the one that an older version has recorded.
     #[serde(skip_serializing_if = "Option::is_none")]
-    credentials_file: Option<PathBuf>,
+    pub(super) credentials_file: Option<PathBuf>,
     pub(super) by: Option<String>,
 }
 
@@ -93,6 +98,9 @@ pub(super) struct Last {
     /// not trigger each other's backups.
     #[serde(skip)]
     followed: Value,
+    /// The schedule, and the time of its credentials, that this server has last reached its bucket with.
+    #[serde(skip)]
+    reached: Value,
 }
 
 fn daily() -> String {
@@ -177,7 +185,10 @@ impl Schedule {
 /// Returns the name prefix of this cluster's backups. It includes the cluster ID, so that clusters with the same name
 /// can share a destination without pruning each other's backups.
 pub(super) fn title(member: &Shared) -> String {
-    let node = &member.me.node;
+    title_of(&member.me.node)
+}
+
+pub(super) fn title_of(node: &NodeFile) -> String {
     let id: String = node.cluster_id.chars().take(ID_CHARS).collect();
     format!("{}-{id}", node.cluster)
 }
@@ -287,7 +298,48 @@ async fn poll(member: &Shared, recorder: &Recorder, last: &mut Last) -> Result<O
         return Err(here(format!("by: there is no server {by:?}")));
     }
     let now_s = now_s(&member.me.credentials.clock);
-    poll_with(member, recorder, &schedule, last, now_s).await
+
+    // The backup itself may take long to fail.
+    let unreached = try_bucket(&schedule, last).await.err();
+    if unreached.is_some() {
+        report(member, unreached.clone());
+    }
+    Ok(poll_with(member, recorder, &schedule, last, now_s).await?.or(unreached))
+}
+
+/// Fails if new settings or credentials cannot list the bucket. They trigger no backup, because short-lived credentials
+/// would push the older backups out.
+#[cfg(feature = "s3")]
+async fn try_bucket(schedule: &Schedule, last: &mut Last) -> Result<(), String> {
+    if !is_s3(&schedule.to) {
+        return Ok(());
+    }
+    let settings = json!([schedule, time_of(schedule.credentials_file.clone()).await?]);
+    if last.reached == settings {
+        return Ok(());
+    }
+
+    let own = schedule.clone();
+    let store = blocking(move || own.open_s3().map_err(|error| error.to_string())).await?;
+    let listed = tokio::time::timeout(TRIAL_TIMEOUT, store.try_listing()).await;
+    listed.map_err(|_| format!("{} does not respond", schedule.to))?.map_err(|error| error.to_string())?;
+
+    last.reached = settings;
+    Ok(())
+}
+
+#[cfg(not(feature = "s3"))]
+async fn try_bucket(_: &Schedule, _: &mut Last) -> Result<(), String> {
+    Ok(())
+}
+
+async fn time_of(file: Option<PathBuf>) -> Result<i64, String> {
+    blocking(move || Ok(file.map_or(0, |file| changed_s(&file)))).await
+}
+
+/// When a file was last written or replaced, or 0. Blocks.
+pub(super) fn changed_s(file: &Path) -> i64 {
+    std::fs::metadata(file).map_or(0, |status| status.ctime())
 }
 
 /// Like [`poll`], with the schedule already parsed.
@@ -304,7 +356,7 @@ async fn poll_with(
     let may_be_over = !last.maker.is_empty() && found.tried_s == last.tried_s;
     // If the known timestamp came from a clock that was ahead, later attempts have lower timestamps.
     if found.tried_s > last.tried_s || may_be_over || last.tried_s > now_s {
-        *last = Last { followed: std::mem::take(&mut last.followed), ..found };
+        *last = Last { followed: std::mem::take(&mut last.followed), reached: last.reached.take(), ..found };
         if last.maker == member.name() {
             // This server has restarted since that attempt.
             last.maker.clear();
@@ -324,7 +376,11 @@ async fn poll_with(
     // The missing prerequisite may exist by now, or the error may have changed.
     let may_recheck = is_mine && was_tried && last.unprepared;
     let is_other = may_recheck && prepare(member, schedule).await.err().is_none_or(|why| why != last.failure);
-    if is_other || (is_mine && schedule.is_due(last, now_s)?) {
+    // A new passphrase opens none of the backups so far, and new credentials may end a failure.
+    let is_new = |changed_s: i64| last.maker.is_empty() && last.tried_s < changed_s && changed_s <= now_s;
+    let has_new_keys = is_new(time_of(schedule.passphrase_file.clone()).await?)
+        || (!last.failure.is_empty() && is_new(time_of(schedule.credentials_file.clone()).await?));
+    if is_other || (is_mine && (has_new_keys || schedule.is_due(last, now_s)?)) {
         (last.tried_s, last.schedule, last.followed) = (now_s, configured.clone(), configured);
         (last.maker, last.unprepared) = (member.name().to_owned(), false);
         if let Err(why) = write(store, last).await {

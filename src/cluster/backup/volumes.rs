@@ -10,14 +10,17 @@ use k8s_openapi::api::core::v1::{Namespace, Secret};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use phalanx_api::Status;
 use phalanx_objects::{Registry, WriteOptions};
+use phalanx_store::Consistency;
 use phalanx_transport::Transport;
-use phalanx_volumes::vault::{self, Cluster, Destination, Directory, Passphrase, Settings, VaultError, Vaults};
+use phalanx_volumes::vault::{
+    self, Cluster, Destination, Directory, Passphrase, Repository, Selection, Settings, VaultError, Vaults,
+};
 use ring::rand::SystemRandom;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use super::location::is_s3;
-use super::schedule::{Schedule, title};
+use super::schedule::{LAST_KEY, Schedule, changed_s, title};
 use crate::member::Shared;
 use crate::member::server::Server;
 
@@ -46,12 +49,27 @@ pub(crate) fn serve(member: &Shared) {
 
 /// Answers an authorized API request for the backups of a namespace.
 pub(crate) async fn list(transport: &Transport, namespace: &str, claim: Option<&str>) -> Result<Value, Status> {
-    match vault::list(transport, namespace, claim).await {
-        Ok(items) => Ok(json!({"items": items})),
-        Err(error @ (VaultError::InvalidName { .. } | VaultError::NotConfigured { .. })) => {
-            Err(Status::bad_request(error.to_string()))
+    Ok(json!(vault::list(transport, namespace, claim).await.map_err(status_of)?))
+}
+
+/// Answers an authorized API request to remove backups of a claim: those with these IDs, or with `None` all.
+pub(crate) async fn forget(
+    transport: &Transport,
+    namespace: &str,
+    claim: &str,
+    snapshots: Option<Vec<String>>,
+) -> Result<Vec<String>, Status> {
+    let repository = Repository { namespace: namespace.to_owned(), claim: claim.to_owned() };
+    let selection = snapshots.map_or(Selection::All, Selection::Snapshots);
+    vault::forget(transport, repository, selection).await.map_err(status_of)
+}
+
+fn status_of(error: VaultError) -> Status {
+    match error {
+        VaultError::InvalidName { .. } | VaultError::NotConfigured { .. } | VaultError::NoSnapshot { .. } => {
+            Status::bad_request(error.to_string())
         }
-        Err(error) => Err(Status::server_error(error.to_string())),
+        _ => Status::server_error(error.to_string()),
     }
 }
 
@@ -118,12 +136,21 @@ impl Cluster for ThisServer {
 
     async fn settings(&self) -> Result<Option<Settings>, VaultError> {
         let Some(schedule) = self.schedule().await? else { return Ok(None) };
+        let files = [Some(self.file.clone()), schedule.passphrase_file.clone(), schedule.credentials_file.clone()];
+        let changed_s = blocking(move || Ok(files.iter().flatten().map(|file| changed_s(file)).max())).await?;
+
         Ok(Some(Settings {
+            changed_s: changed_s.unwrap_or_default(),
             every_s: schedule.every_s().map_err(VaultError::Settings)?,
             keep: schedule.keep,
             is_directory: !is_s3(&schedule.to),
             by: schedule.by,
         }))
+    }
+
+    async fn had_settings(&self) -> Result<bool, VaultError> {
+        let found = self.registry()?.store().get(LAST_KEY, Consistency::Linearizable).await;
+        Ok(found.map_err(|error| VaultError::Cluster(error.to_string()))?.0.is_some())
     }
 
     async fn destination(&self) -> Result<Arc<dyn Destination>, VaultError> {

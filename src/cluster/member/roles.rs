@@ -283,11 +283,17 @@ impl Leadership {
         tracing::info!(term, "this server is the leader");
         let (registry, is_made) = (self.server.registry().unasked(), watch::Sender::new(false));
         self.is_made = is_made.subscribe();
+        #[cfg(feature = "containers")]
+        let volumes = self.volumes.clone();
         // Every leader does this, because the previous one may not have finished.
         let making = ctx.spawn(async move {
             while let Err(error) = registry.ensure_bootstrap().await {
                 tracing::warn!(%error, "cannot create the initial namespaces; retrying");
                 tokio::time::sleep(HELLO_RETRY).await;
+            }
+            #[cfg(feature = "containers")]
+            if let Some(volumes) = volumes {
+                volumes.record_restore(&registry).await;
             }
             is_made.send_replace(true);
         });

@@ -1,5 +1,6 @@
 //! Connects a member to `phalanx_volumes`: the node's worker, and the leader's controller.
 
+use std::any::Any;
 use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -14,7 +15,7 @@ use phalanx_node::streams::PodRef;
 use phalanx_runtime::ExecRequest;
 use phalanx_transport::Gate;
 use phalanx_volumes::leader::Cluster;
-use phalanx_volumes::worker::{self, Execution, Machine};
+use phalanx_volumes::worker::{self, Execution, Machine, Reserve};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use super::{MemberConfig, Shared};
@@ -57,11 +58,7 @@ pub(super) fn serve(member: &Shared, agent: &Arc<Agent>, config: &MemberConfig) 
 
 /// What the leader's controller needs from this server.
 pub(super) fn cluster(member: &Shared) -> Cluster {
-    Cluster {
-        transport: member.transport.clone(),
-        vaults: crate::backup::volumes::vaults(member),
-        first_term: member.me.takeover.epoch(),
-    }
+    Cluster::new(member.transport.clone(), crate::backup::volumes::vaults(member), member.me.takeover.epoch())
 }
 
 struct Node {
@@ -91,19 +88,24 @@ impl Machine for Node {
         self.agent.upgrade().is_none_or(|agent| agent.uses_claim(namespace, claim))
     }
 
-    fn reserve_bytes(&self, directory: &Path) -> io::Result<u64> {
+    fn reserve(&self, directory: &Path) -> io::Result<Reserve> {
         // Within a directory that has a quota, the sizes are those of the quota.
         let directory = directory.parent().unwrap_or(directory);
         let disk = rustix::fs::statvfs(directory)?;
         let total_bytes = disk.f_blocks.saturating_mul(disk.f_frsize);
-        let least_bytes = RESERVE_BYTES.min(total_bytes / 20);
+        let margin_bytes = RESERVE_BYTES.min(total_bytes / 20);
         if fs::metadata(directory)?.dev() != fs::metadata(self.agent()?.layout().root())?.dev() {
-            return Ok(least_bytes);
+            return Ok(Reserve { eviction_bytes: 0, margin_bytes });
         }
 
         let is_of_disk = |one: &&Threshold| matches!(one.signal, Signal::NodefsAvailable | Signal::ImagefsAvailable);
         let evicting = self.thresholds.iter().filter(is_of_disk).map(|one| one.value.of(total_bytes)).max();
-        Ok(evicting.unwrap_or(0).saturating_add(least_bytes))
+        Ok(Reserve { eviction_bytes: evicting.unwrap_or(0), margin_bytes })
+    }
+
+    fn check_image(&self, image: &str) -> io::Result<()> {
+        let Some(isolated) = self.agent()?.isolated() else { return Ok(()) };
+        phalanx_image::configuration::check_name(isolated.images.dir(), image).map_err(io::Error::other)
     }
 
     fn adopt(&self, directory: &Path, capacity_bytes: u64) -> io::Result<()> {
@@ -128,6 +130,10 @@ impl Machine for Node {
             session.control.wait()
         );
         Ok((status.code, errors))
+    }
+
+    async fn pause(&self, namespace: &str, claim: &str) -> io::Result<Box<dyn Any + Send>> {
+        Ok(Box::new(self.agent()?.pause_claim(namespace, claim).await.map_err(io::Error::other)?))
     }
 }
 

@@ -29,12 +29,8 @@ pub struct Alone {
 /// Fails if `name` was not a server, or a record is damaged.
 pub fn leave_alone(copy: &mut StoreCopy, name: &str, now_s: i64) -> Result<Alone, MembershipError> {
     let mut members = members(copy)?;
-    let servers: Vec<String> =
-        members.iter().filter(|one| one.server_id.is_some()).map(|one| one.name.clone()).collect();
-    let Some(me) = members.iter().find(|one| one.name == name && one.server_id.is_some()).cloned() else {
-        let why = format!("{name} was not a server of this cluster; its servers were {}", servers.join(", "));
-        return Err(MembershipError::Refused(why));
-    };
+    let me =
+        crate::backup::require_server(&members, name).map_err(|why| MembershipError::Refused(why.to_string()))?.clone();
     let voted = members.iter().filter(|one| one.raft_id().is_some() && one.name != name);
     let gone: Vec<String> = voted.map(|one| one.name.clone()).collect();
     for member in members.iter_mut().filter(|one| gone.contains(&one.name)) {

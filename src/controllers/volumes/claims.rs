@@ -8,7 +8,6 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 use parking_lot::Mutex;
@@ -22,7 +21,6 @@ use crate::watches::{Synced, Watches, feed};
 use crate::writer::Writer;
 use phalanx_api::Status;
 use phalanx_api::lifecycle::PVC_PROTECTION;
-use phalanx_api::volume_data::recent_restore_s;
 use phalanx_objects::{EventType, InformerEvent, ListOptions};
 use phalanx_pods::volumes::claims_of;
 
@@ -134,15 +132,10 @@ impl Claims {
     }
 
     /// Adapts a new volume to its node. Returns `None` if that node cannot have it now.
-    async fn adapted(&self, volume: PersistentVolume, claim: &PersistentVolumeClaim) -> Option<PersistentVolume> {
-        let namespaces = self.watches.namespaces.informer();
-        namespaces.synced().await;
-        let now_s = Timestamp::now().as_second();
-        let restored_s = namespaces.get("kube-system").and_then(|system| recent_restore_s(&system.metadata, now_s));
-
+    fn adapted(&self, volume: PersistentVolume, claim: &PersistentVolumeClaim) -> Option<PersistentVolume> {
         let class = self.watches.classes.informer().get(claim.spec.as_ref()?.storage_class_name.as_deref()?)?;
         let node = self.watches.nodes.informer().get(core::node_of(&volume)?)?;
-        provision::adapted(volume, claim, &class, &node, restored_s.is_some())
+        provision::adapted(volume, claim, &class, &node)
             .inspect_err(|why| self.writer.note(claim, EventType::Warning, "ProvisioningFailed", &why.to_string()))
             .ok()
     }
@@ -206,7 +199,7 @@ impl Reconciler for Claims {
                 }
                 ClaimStep::Provision(volume) => {
                     let name = volume.metadata.name.clone().unwrap_or_default();
-                    let Some(volume) = self.adapted(*volume, &claim).await else { return Ok(Next::After(ADAPT_RETRY)) };
+                    let Some(volume) = self.adapted(*volume, &claim) else { return Ok(Next::After(ADAPT_RETRY)) };
                     let made = self.writer.create(None, &volume).await?;
                     self.volumes.lock().wrote(Arc::new(made), Instant::now());
                     let message = format!("Successfully provisioned volume {name}");

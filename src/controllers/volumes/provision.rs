@@ -16,14 +16,12 @@ const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
 #[error("node {0} cannot fill a volume with data; upgrade it to version 0.1.6, or run the pod on another node")]
 pub struct CannotFill(String);
 
-/// Returns the volume to create in place of `volume`, which suits nodes of all versions. In a cluster that was restored
-/// recently, every new volume waits until the leader has looked for earlier data of its claim.
+/// Returns the volume to create in place of `volume`, which suits nodes of all versions.
 pub fn adapted(
     mut volume: PersistentVolume,
     claim: &PersistentVolumeClaim,
     class: &StorageClass,
     node: &Node,
-    is_restored: bool,
 ) -> Result<PersistentVolume, CannotFill> {
     let name = node.metadata.name.clone().unwrap_or_default();
     let wants_data =
@@ -41,9 +39,9 @@ pub fn adapted(
     }
     spec.local = Some(LocalVolumeSource { path: path.clone(), fs_type: None });
 
-    if wants_data || is_restored {
+    if wants_data {
         let to = Place { node: name, path };
-        Transfer { purpose: Purpose::Fill, phase: Phase::Waiting, to, leftovers: Vec::new() }.write_to(&mut volume);
+        Transfer::new(Purpose::Fill, Phase::Waiting, to).write_to(&mut volume);
         // A leader of an earlier version would bind it. Its node then waits for the directory instead of creating one.
         annotate(&mut volume.metadata, MADE, Some("true".to_owned()));
     }
@@ -78,23 +76,18 @@ mod tests {
 
     use super::*;
 
-    fn adapt(
-        spec: Value,
-        parameters: Value,
-        directory: Value,
-        is_restored: bool,
-    ) -> Result<PersistentVolume, CannotFill> {
+    fn adapt(spec: Value, parameters: Value, directory: Value) -> Result<PersistentVolume, CannotFill> {
         let volume = from_value(json!({"spec": {"hostPath": {"path": "/given/pvc-1_shop_db"}}})).unwrap();
         let claim = from_value(json!({"spec": spec})).unwrap();
         let class = from_value(json!({"provisioner": "x", "parameters": parameters})).unwrap();
         let annotations = if directory.is_null() { json!({}) } else { json!({NODE_DIRECTORY: directory}) };
         let node = from_value(json!({"metadata": {"name": "n1", "annotations": annotations}})).unwrap();
-        adapted(volume, &claim, &class, &node, is_restored)
+        adapted(volume, &claim, &class, &node)
     }
 
     #[test]
     fn a_new_volume_is_local_and_in_its_nodes_directory_unless_the_node_is_old() {
-        let spec = |parameters, directory| json!(adapt(json!({}), parameters, directory, false).unwrap().spec);
+        let spec = |parameters, directory| json!(adapt(json!({}), parameters, directory).unwrap().spec);
 
         assert_eq!(spec(json!({}), json!("/data/volumes")), json!({"local": {"path": "/data/volumes/pvc-1_shop_db"}}));
         assert_eq!(spec(json!({"path": "/given"}), json!("/data")), json!({"local": {"path": "/given/pvc-1_shop_db"}}));
@@ -104,12 +97,10 @@ mod tests {
     #[test]
     fn a_volume_that_may_need_data_never_gets_an_empty_directory() {
         let clone = json!({"dataSource": {"kind": "PersistentVolumeClaim", "name": "a"}});
-        for (spec, is_restored) in [(clone.clone(), false), (json!({}), true)] {
-            let volume = adapt(spec, json!({}), json!("/data"), is_restored).unwrap();
-            assert!(is_being_filled(&volume) && is_made(&volume));
-        }
+        let volume = adapt(clone.clone(), json!({}), json!("/data")).unwrap();
+        assert!(is_being_filled(&volume) && is_made(&volume));
 
-        assert_eq!(adapt(clone, json!({}), Value::Null, false), Err(CannotFill("n1".to_owned())));
+        assert_eq!(adapt(clone, json!({}), Value::Null), Err(CannotFill("n1".to_owned())));
     }
 
     #[test]

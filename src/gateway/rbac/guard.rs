@@ -11,7 +11,7 @@ use parking_lot::RwLock;
 use super::Index;
 use crate::user::User;
 use phalanx_api::rbac::{self, Ask, PolicyRule, described, full_authority, missing, quoted};
-use phalanx_api::volume_data::{BACKUP_COMMAND, BACKUP_STOP};
+use phalanx_api::volume_data::{BACKUP_COMMAND, BACKUP_STOP, RESTORE, Restore};
 use phalanx_api::{Object, Status, meta};
 use phalanx_cel::{Decision, Question};
 use phalanx_node_control::restriction::NodeRestriction;
@@ -71,14 +71,21 @@ impl RoleGuard {
 
     /// The annotations of a claim's backups make the cluster act on the claim's pods, so their writer must be allowed to.
     fn claim(&self, old: Option<&Object>, new: &Object) -> Result<(), String> {
-        for (key, verb, subresource) in [(BACKUP_COMMAND, "create", "exec"), (BACKUP_STOP, "delete", "")] {
-            let value = meta::annotation(new, key).filter(|value| key != BACKUP_STOP || *value == "true");
-            if value.is_none() || value == old.and_then(|old| meta::annotation(old, key)) {
+        for key in [BACKUP_COMMAND, BACKUP_STOP, RESTORE] {
+            let Some(value) = meta::annotation(new, key) else { continue };
+            if Some(value) == old.and_then(|old| meta::annotation(old, key)) {
                 continue;
             }
+            let (verb, resource, subresource) = match (key, Restore::parse(value)) {
+                (BACKUP_COMMAND, _) => ("create", "pods", "exec"),
+                (BACKUP_STOP, _) if value == "true" => ("delete", "pods", ""),
+                (RESTORE, Some(Restore::Replace(_) | Restore::Undo)) => ("delete", "pods", ""),
+                (RESTORE, Some(Restore::DiscardPrevious)) => ("delete", "persistentvolumeclaims", ""),
+                _ => continue,
+            };
 
             let namespace = self.namespace.as_str();
-            let ask = Ask::Resource { verb, group: "", resource: "pods", subresource, namespace, name: "" };
+            let ask = Ask::Resource { verb, group: "", resource, subresource, namespace, name: "" };
             if self.roles.read().allows(&self.user, &ask).is_none() {
                 return Err(format!("{key} needs another permission: {}", self.user.cannot(&ask, "")));
             }

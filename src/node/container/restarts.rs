@@ -53,6 +53,11 @@ impl Restarts {
         if again && !(self.is_init && exit_code == 0) { Follows::Restart } else { Follows::Nothing }
     }
 
+    /// Whether the container restarts if it is killed, whatever its exit code is then.
+    pub(crate) fn survives_a_stop(&self) -> bool {
+        self.rules.is_empty() && !self.is_init && self.policy != RestartPolicy::Never
+    }
+
     /// The supervisor's restart type for the container's actor.
     pub(crate) fn restart(&self) -> Restart {
         match self.policy {

@@ -96,7 +96,10 @@ impl Slot {
         let mut spec = match &self.base {
             Some(base) => {
                 let field = self.field();
-                let image = base.image_of(&container, &field, &*self.runtime, &self.stop).await?;
+                let image = match base.take_reserved_image(&container) {
+                    Some(image) => image,
+                    None => base.image_of(&container, &field, &*self.runtime, &self.stop).await?,
+                };
                 base.complete(&container, image, &field, spec, &*self.runtime, &self.stop).await?
             }
             None => spec,
@@ -114,6 +117,22 @@ impl Slot {
             isolation.privileges.landlock = Some(rules);
         }
         Ok(spec)
+    }
+
+    /// Fails if the running container could not start again, and reserves its image for that start. Unlike
+    /// [`Self::container_spec`], it leaves no trace of a new run, which the next agent would adopt instead of this one.
+    pub(super) async fn prepare_restart(&self) -> Result<(), RuntimeError> {
+        let container = self.manifest();
+        let container = env_files::fill(container, self.base.as_deref(), &*self.runtime).await?;
+        let facts = self.agent.facts(self.agent.pod_ips(self.uid()));
+        let links = self.agent.services.variables(&self.pod, self.runtime.isolates()).await;
+        env::resolve_with(links, &self.pod, &container, &facts, &self.sources().await?)
+            .map_err(|error| RuntimeError::Config(in_one_line(&error)))?;
+
+        match &self.base {
+            Some(base) => base.reserve_image(&container, &self.field(), &*self.runtime, &self.stop).await,
+            None => Ok(()),
+        }
     }
 
     /// Fails if the container needs something that a runtime without isolation cannot provide.

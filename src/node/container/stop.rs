@@ -132,6 +132,11 @@ impl Slot {
     /// An agent that was stalled learns at the same moment that its lease expired and that it is renewed. The Pod actor
     /// may then receive the stop order after starts are allowed again, so the assignment is checked too.
     pub(super) fn must_stop(&self) -> bool {
+        self.is_paused() || self.must_stay_stopped()
+    }
+
+    /// Like [`Self::must_stop`], but not because of a pause.
+    pub(super) fn must_stay_stopped(&self) -> bool {
         self.stop.borrow().is_some() || self.run.lock().is_held() || self.must_end_at_once()
     }
 
@@ -159,7 +164,7 @@ pub(crate) struct Time {
 }
 
 impl Time {
-    fn of(slot: &Arc<Slot>, own: Option<Instant>) -> Self {
+    pub(super) fn of(slot: &Arc<Slot>, own: Option<Instant>) -> Self {
         Self { slot: slot.clone(), own, order: slot.stop.clone() }
     }
 
@@ -223,7 +228,7 @@ impl Time {
     }
 
     /// Sends the stop signal, waits for the grace period, and sends SIGKILL. Resolves when the container has exited.
-    async fn end(mut self, container: Arc<dyn Container>) {
+    pub(super) async fn end(mut self, container: Arc<dyn Container>) {
         let _step = Step::of_uuid(self.slot.uid(), "stop container", self.slot.name());
         if !self.slot.must_end_at_once() {
             let signalled = Instant::now();

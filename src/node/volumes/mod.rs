@@ -114,7 +114,7 @@ pub enum Cause {
     Claim(String),
     /// `phalanx why` matches this message.
     #[error(
-        "the data of the claim {claim} is not on this machine: there is no {}. What would help: mount the disk that has it, run `phalanx volume restore {claim}`, or delete the claim and the pod to begin with an empty volume",
+        "the data of the claim {claim} is not on this machine: there is no {}. What would help: mount the disk that has it, or run `phalanx volume restore {claim}`, with --empty to begin without that data",
         .path.display()
     )]
     NotHere { claim: String, path: PathBuf },

@@ -453,8 +453,8 @@ async fn claim_directory_is_created_once_and_pods_wait_if_it_is_missing() {
     fs::rename(&disk, &away).unwrap();
     let why = format!(
         "MountVolume.SetUp failed for volume \"db\" : the data of the claim data is not on this machine: there is no {}. \
-         What would help: mount the disk that has it, run `phalanx volume restore data`, or delete the claim and the \
-         pod to begin with an empty volume",
+         What would help: mount the disk that has it, or run `phalanx volume restore data`, with --empty to begin \
+         without that data",
         path.display()
     );
     assert_eq!(node.refused(&pod).await, why);

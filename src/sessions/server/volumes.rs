@@ -4,12 +4,13 @@
 //! volume's object while its node may still have the directory.
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim, Pod};
 
 use super::session::{Desk, WRITE_TRIES, options};
 use phalanx_api::Status;
+use phalanx_api::volume_data::awaits_screening;
 use phalanx_node_control::volumes::{DIRECTORY, held, is_doomed, node_of, refers_to, released};
-use phalanx_pods::volumes::{claims_of, is_provisioned, pause_of};
+use phalanx_pods::volumes::{claims_of, is_made, is_provisioned, pause_of};
 
 impl Desk {
     /// The volume of a claim that a pod of the node uses, once claim and volume are bound to each other. `made` reports
@@ -35,6 +36,9 @@ impl Desk {
             if let Some(pause) = pause_of(&volume).filter(|_| !made && refers_to(&volume, &claim)) {
                 return Err(Status::bad_request(pause));
             }
+            if !made && refers_to(&volume, &claim) {
+                self.require_screening(&volume).await?;
+            }
             match refers_to(&volume, &claim) && (!made || node_of(&volume) == Some(node)) {
                 true => self.kept(volume, made).await.map(Some),
                 false => Ok(None),
@@ -44,6 +48,23 @@ impl Desk {
             Err(status) if status.http_code() == 404 => Ok(None),
             found => found,
         }
+    }
+
+    /// Fails if the node would create an empty directory for a claim that may have had data before a restore.
+    async fn require_screening(&self, volume: &PersistentVolume) -> Result<(), Status> {
+        if !is_provisioned(volume) || is_made(volume) {
+            return Ok(());
+        }
+
+        // A restore is recorded together with the bootstrap objects.
+        let is_recorded = *self.is_made.borrow();
+        if is_recorded {
+            let system = self.registry.api::<Namespace>().get(None, "kube-system").await?;
+            if !awaits_screening(volume, &system.metadata) {
+                return Ok(());
+            }
+        }
+        Err(Status::bad_request("the claim gets no empty directory while it may have earlier data; see `phalanx why`"))
     }
 
     /// Records that the node may have a directory for a provisioned volume or, with `made`, that it has one.

@@ -5,19 +5,14 @@ use std::path::Path;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use phalanx_api::volume_data::{
-    BACKUP_NOW, BACKUP_STATUS, BACKUP_STOP, BackupStatus, DataState, DataStatus, MOVE_TO, PAUSED, Phase, Place,
-    Purpose, RESTORE, Transfer, annotate, annotation, is_being_filled,
+    BACKUP_NOW, CANCEL, DataState, DataStatus, Lineage, MOVE_TO, PAUSED, Phase, Place, Previous, Purpose, RESTORE,
+    SCREENED, StoppedPods, Transfer, Work, annotate, annotation, is_being_filled,
 };
 use phalanx_node_control::volumes::{held, node_of, place_at};
-use phalanx_pods::volumes::{is_made, local_directory};
+use phalanx_pods::volumes::{MADE, is_made, local_directory};
 
 use crate::jobs::{PARTIAL, partial_of};
 
-/// The delay before a failed backup is retried. The longer one applies if each attempt may stop the pods.
-const RETRY_S: i64 = 300;
-const STOPPING_RETRY_S: i64 = 3_600;
-/// A new claim's first backup waits this long, because its database is still being initialized.
-const FIRST_BACKUP_S: i64 = 60;
 /// How long the partial copy of a failed move is kept for another attempt.
 const PARTIAL_KEPT_S: i64 = 3_600;
 
@@ -35,51 +30,69 @@ pub(super) enum Step {
     Refill,
     /// Check that the directory exists.
     Probe,
-    Backup,
+    /// Check whether the claim may start empty, in a restored cluster.
+    Screen,
+    /// Check whether the pods that were stopped are back.
+    AwaitPods,
+    Save(Work),
+    CancelBackup,
 }
 
 /// Which repeated work is due.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Due {
     pub probe: bool,
     pub removal: bool,
     pub fill: bool,
+    pub pods: bool,
+    /// Whether the volume awaits its screening.
+    pub screening: bool,
+    pub backup: Option<Work>,
 }
 
-/// `claim` is the volume's claim, unless that is gone or being deleted. `every_s` is set if it wants backups, and is 0
-/// if the cluster has no schedule.
+/// `own` is the volume's claim, even if that is being deleted.
 pub(super) fn next_step(
     volume: &PersistentVolume,
-    claim: Option<&PersistentVolumeClaim>,
-    every_s: Option<i64>,
+    own: Option<&PersistentVolumeClaim>,
     due: Due,
     now_s: i64,
 ) -> Option<Step> {
     if annotation(&volume.metadata, PAUSED).is_some() {
         return Some(Step::Resume);
     }
+    if own.and_then(StoppedPods::of).is_some_and(|stopped| stopped.is_held || due.pods) {
+        return Some(Step::AwaitPods);
+    }
 
+    let is_live = own.is_some_and(|claim| claim.metadata.deletion_timestamp.is_none());
     let transfer = Transfer::of(volume);
     let phase = transfer.as_ref().map_or(Phase::Finished, |transfer| transfer.phase);
+    let previous = transfer.as_ref().map_or(&[][..], |transfer| &transfer.previous);
     let is_expired = matches!(phase, Phase::Abandoned { until_s } if until_s <= now_s);
-    if is_expired || (claim.is_none() && phase != Phase::Finished) {
+    if is_expired || (!is_live && phase != Phase::Finished) || (is_ending(volume, own) && !previous.is_empty()) {
         return Some(Step::Discard);
     }
+
     // This frees the disk before a repeated request needs it.
-    if due.removal && transfer.is_some_and(|transfer| !transfer.leftovers.is_empty()) {
+    let has_leftovers = transfer.as_ref().is_some_and(|transfer| !transfer.leftovers.is_empty());
+    if due.removal && (has_leftovers || previous.iter().any(|previous| !previous.is_renamed)) {
         return Some(Step::RemoveLeftovers);
     }
     if let Some(target) = annotation(&volume.metadata, MOVE_TO) {
         return Some(Step::Move(target.to_owned()));
     }
 
-    let claim = claim?;
+    let claim = own?;
     let wants_restore = annotation(&claim.metadata, RESTORE).is_some();
-    let is_requested = annotation(&claim.metadata, BACKUP_NOW).is_some();
-    if is_being_filled(volume) {
-        return if is_requested { Some(Step::Backup) } else { (due.fill || wants_restore).then_some(Step::Fill) };
+    let request = annotation(&claim.metadata, BACKUP_NOW);
+    if request == Some(CANCEL) {
+        return Some(Step::CancelBackup);
     }
-    if wants_restore {
+    let requested = due.backup.filter(|_| request.is_some()).map(Step::Save);
+    if is_being_filled(volume) {
+        return requested.or((due.fill || wants_restore).then_some(Step::Fill));
+    }
+    if wants_restore || is_unreported(volume, claim) {
         return Some(Step::Refill);
     }
     if matches!(phase, Phase::Copying | Phase::Copied | Phase::Verified) {
@@ -87,44 +100,22 @@ pub(super) fn next_step(
     }
 
     let is_local = place_of(volume).is_some();
-    if due.probe && is_local && is_made(volume) {
-        return Some(Step::Probe);
+    if due.probe && is_local && (is_made(volume) || due.screening) {
+        return Some(if is_made(volume) { Step::Probe } else { Step::Screen });
     }
 
     let has_data = !is_missing(claim) && (is_made(volume) || !is_local);
-    let is_scheduled = has_data && every_s.is_some_and(|every_s| is_backup_due(claim, every_s, now_s));
-    (is_requested || is_scheduled).then_some(Step::Backup)
+    requested.or(due.backup.filter(|_| has_data).map(Step::Save))
 }
 
-fn is_backup_due(claim: &PersistentVolumeClaim, every_s: i64, now_s: i64) -> bool {
-    let last = BackupStatus::of(claim);
-    // A timestamp from a clock that was ahead must not postpone the backup.
-    let has_passed = |since_s: i64, pause_s: i64| now_s < since_s || now_s - since_s >= pause_s;
-
-    if last.tried_s == 0 {
-        let created_s = claim.metadata.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second());
-        return has_passed(created_s, FIRST_BACKUP_S);
-    }
-    if last.failure.is_empty() && every_s > 0 {
-        return has_passed(last.made_s, every_s);
-    }
-
-    let retry_s = if stops_for_backup(claim) { STOPPING_RETRY_S } else { RETRY_S };
-    let retry_s = if every_s > 0 { retry_s.min(every_s) } else { retry_s };
-    last.every_s != every_s || has_passed(last.tried_s, retry_s)
+/// Whether a volume is about to go, with all its directories.
+pub(super) fn is_ending(volume: &PersistentVolume, own: Option<&PersistentVolumeClaim>) -> bool {
+    own.is_none() && volume.metadata.deletion_timestamp.is_some()
 }
 
-/// Ends the delay after a failed backup, because a restore has probably removed its cause.
-pub(super) fn retry_backup(claim: &mut PersistentVolumeClaim) {
-    let last = BackupStatus::of(claim);
-    if !last.failure.is_empty() {
-        let status = serde_json::json!(BackupStatus { tried_s: 0, ..last });
-        annotate(&mut claim.metadata, BACKUP_STATUS, Some(status.to_string()));
-    }
-}
-
-pub(super) fn stops_for_backup(claim: &PersistentVolumeClaim) -> bool {
-    annotation(&claim.metadata, BACKUP_STOP) == Some("true")
+/// Whether a leader has switched the volume to the copy of a restore, but died before it could report that.
+pub(super) fn is_unreported(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
+    DataStatus::of(claim).is_some_and(|status| status.to.is_some() && status.to == place_of(volume))
 }
 
 pub(super) fn is_missing(claim: &PersistentVolumeClaim) -> bool {
@@ -163,13 +154,16 @@ pub(super) fn begun(volume: &PersistentVolume, purpose: Purpose, node: &str, par
     let name = volume.metadata.name.as_deref().unwrap_or_default();
     let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.clone()).unwrap_or_default();
     let namespace = claim.namespace.unwrap_or_default();
-    // A file name has at most 255 bytes, and the partial copy's is longer.
+    // A file name has at most 255 bytes, and those of a partial copy and a previous directory are longer.
     let mut folder = format!("{name}_{namespace}_{}", claim.name.unwrap_or_default());
     folder.truncate(230);
 
     let path = format!("{}/{folder}_{suffix}", parent.trim_end_matches('/'));
-    let leftovers = earlier.map(|earlier| discarded(earlier, false).leftovers).unwrap_or_default();
-    Transfer { purpose, phase: Phase::Copying, to: Place { node: node.to_owned(), path }, leftovers }
+    let to = Place { node: node.to_owned(), path };
+    match earlier {
+        Some(earlier) => Transfer { purpose, phase: Phase::Copying, to, ..discarded(earlier, false) },
+        None => Transfer::new(purpose, Phase::Copying, to),
+    }
 }
 
 fn has_copy(transfer: &Transfer) -> bool {
@@ -202,9 +196,50 @@ pub(super) fn abandoned(transfer: Transfer, is_resumable: bool, now_s: i64) -> T
     }
 }
 
+/// The record after its previous directories were given up.
+pub(super) fn without_previous(mut transfer: Transfer) -> Transfer {
+    for previous in std::mem::take(&mut transfer.previous) {
+        // The node may have renamed it already.
+        transfer.leftovers.extend((!previous.is_renamed).then(|| renamed(&previous.place)));
+        transfer.leftovers.push(previous.place);
+    }
+    transfer
+}
+
+/// Where a directory is kept after a restore has replaced it.
+pub(super) fn renamed(place: &Place) -> Place {
+    let path = Path::new(&place.path);
+    let name = format!(".{}.previous", path.file_name().unwrap_or_default().display());
+    Place { node: place.node.clone(), path: path.with_file_name(name).to_string_lossy().into_owned() }
+}
+
+pub(super) fn new_lineage() -> String {
+    uuid::Uuid::new_v4().to_string()
+}
+
+/// What a volume's new directory has. `lineage` is the ID of that data's [`Lineage`].
+#[derive(Clone, Debug)]
+pub(super) enum Arrival {
+    Moved,
+    /// Data for a volume that had none.
+    Filled {
+        lineage: String,
+    },
+    /// Nothing, by a user's choice. The node creates the directory.
+    Empty {
+        lineage: String,
+        screened: Option<String>,
+    },
+    /// Other data than the current directory, which is kept. `undone` is the previous directory that it was copied from.
+    Replaced {
+        lineage: String,
+        undone: Option<Place>,
+    },
+}
+
 /// The volume in its new directory `to`, and no longer paused. Returns `None` unless that copy is still the current
 /// one and, if the volume has had pods, they have been kept away until now.
-pub(super) fn switched(volume: &PersistentVolume, to: &Place) -> Option<PersistentVolume> {
+pub(super) fn switched(volume: &PersistentVolume, to: &Place, arrival: &Arrival) -> Option<PersistentVolume> {
     let mut transfer = Transfer::of(volume).filter(|transfer| transfer.to == *to)?;
     let is_paused = annotation(&volume.metadata, PAUSED).is_some();
     let is_requested = annotation(&volume.metadata, MOVE_TO) == Some(&to.node);
@@ -217,18 +252,40 @@ pub(super) fn switched(volume: &PersistentVolume, to: &Place) -> Option<Persiste
         return None;
     }
 
-    if transfer.purpose == Purpose::Move {
-        transfer.leftovers.push(place_of(volume)?);
-    } else {
-        // The missing directory, and the source of an earlier move, may have newer data than the backup.
-        transfer.leftovers.retain(|place| place.path.ends_with(PARTIAL));
-    }
+    let current = Previous { place: place_of(volume)?, lineage: Lineage::of(volume).id, is_renamed: false };
+    let lineage = match arrival {
+        Arrival::Moved => {
+            transfer.leftovers.push(current.place);
+            current.lineage
+        }
+        Arrival::Filled { lineage } | Arrival::Empty { lineage, .. } => {
+            // The missing directory, and the source of an earlier move, may have newer data than the backup.
+            transfer.leftovers.retain(|place| place.path.ends_with(PARTIAL));
+            lineage.clone()
+        }
+        Arrival::Replaced { lineage, undone: None } => {
+            transfer.previous.push(current);
+            lineage.clone()
+        }
+        // The current directory goes to the other end, so that repeated undos reach every previous one.
+        Arrival::Replaced { lineage, undone: Some(undone) } => {
+            transfer.previous.retain(|previous| previous.place != *undone);
+            transfer.previous.insert(0, current);
+            transfer.leftovers.push(undone.clone());
+            lineage.clone()
+        }
+    };
     transfer.phase = Phase::Finished;
 
     let mut next = held(volume, true).unwrap_or_else(|| volume.clone());
     place_at(&mut next, to);
     transfer.write_to(&mut next);
+    Lineage::new(lineage).write_to(&mut next);
     annotate(&mut next.metadata, PAUSED, None);
+    if let Arrival::Empty { screened, .. } = arrival {
+        annotate(&mut next.metadata, MADE, None);
+        annotate(&mut next.metadata, SCREENED, screened.clone());
+    }
     Some(next)
 }
 

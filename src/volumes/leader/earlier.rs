@@ -1,25 +1,26 @@
 //! Looks for data that a claim, or an earlier claim with its name, has left behind.
 //!
-//! A cluster's backup may be older than a claim, or than its last move. The claim must then not start empty, or from
-//! older data, while its directory is on some node.
+//! A cluster's backup may be older than a claim, than its first pod, or than its last move. So in a restored cluster, no
+//! claim gets a directory until the nodes and the destination of backups have been asked. The sessions enforce that
+//! with `awaits_screening`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use futures::future::join_all;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use phalanx_api::Status;
 use phalanx_api::volume_data::{
-    DEFAULT_DIRECTORY, DataState, DataStatus, EARLIER_BACKUPS, Place, Transfer, annotation, recent_restore_s,
-    wants_backups,
+    DATA_STATUS, DEFAULT_DIRECTORY, DataSource, DataState, DataStatus, EARLIER_BACKUPS, Place, RESTORED_AT, SCREENED,
+    Transfer, annotate, annotation, recent_restore_s,
 };
-use phalanx_objects::EventType;
+use tokio::time::Instant;
 
 use super::error::Failure;
-use super::records::{name, namespace};
-use super::{VolumeData, core, now_s};
+use super::records::{Subject, name, namespace, repository_of};
+use super::{TICK, VolumeData, core};
 use crate::jobs::{Job, Report};
-use crate::vault::Repository;
 
 /// How long after a restore new claims wait for nodes that do not answer.
 const RECONNECT_S: i64 = 120;
@@ -38,12 +39,53 @@ impl Orphans {
     }
 }
 
+/// The last restore of the cluster.
+pub(super) struct ClusterRestore {
+    /// The value of [`RESTORED_AT`].
+    pub mark: String,
+    pub is_recent: bool,
+    is_reconnecting: bool,
+}
+
+/// What a claim without a directory may have had before the cluster was restored.
+pub(super) enum Earlier {
+    Nothing,
+    Directories(String),
+    Backups,
+    /// Holds the reason.
+    Unknown(String),
+}
+
 impl VolumeData {
-    /// When the cluster was restored, if that was recently.
-    pub(super) async fn restored_s(&self) -> Option<i64> {
+    /// The metadata of the namespace `kube-system`.
+    pub(super) async fn system(&self) -> ObjectMeta {
         let namespaces = self.watches.namespaces.informer();
         namespaces.synced().await;
-        recent_restore_s(&namespaces.get("kube-system")?.metadata, now_s())
+
+        // The term's start records a restore, which the cache may not show yet.
+        loop {
+            let system = namespaces.get("kube-system").map(|system| system.metadata.clone()).unwrap_or_default();
+            if self.first_term == 0 || super::records_restore(&system, self.first_term) {
+                return system;
+            }
+            tokio::time::sleep(super::WANTED_POLL).await;
+        }
+    }
+
+    pub(super) async fn restore(&self) -> Option<ClusterRestore> {
+        let system = self.system().await;
+        let now_s = self.now_s();
+        let recent_s = recent_restore_s(&system, now_s);
+
+        Some(ClusterRestore {
+            mark: annotation(&system, RESTORED_AT)?.to_owned(),
+            is_recent: recent_s.is_some(),
+            is_reconnecting: recent_s.is_some_and(|at_s| now_s - at_s < RECONNECT_S),
+        })
+    }
+
+    pub(super) async fn restore_mark(&self) -> Option<String> {
+        self.restore().await.map(|restore| restore.mark)
     }
 
     /// Fails if the claim has left a directory, which is probably newer than any other source.
@@ -52,33 +94,37 @@ impl VolumeData {
         if orphans.places.is_empty() { Ok(()) } else { Err(Failure::LeftBehind(orphans.listed())) }
     }
 
-    /// Whether a new claim without a source may have an empty volume. If an earlier claim has left data, reports that.
-    pub(super) async fn may_start_empty(&self, claim: &PersistentVolumeClaim) -> Result<bool, Status> {
-        // It was held before, or a restore has failed. Only its user can decide now.
-        if let Some(status) = DataStatus::of(claim) {
-            if status.state == DataState::Copying {
-                self.report(claim, DataState::Failed, format!("cannot fill the volume: {}", Failure::Canceled)).await?;
-            }
-            return Ok(false);
+    /// Lets the node create a volume's directory, unless its claim may have had data.
+    pub(super) async fn screen(&self, subject: &Subject, claim: &PersistentVolumeClaim) -> Result<(), Status> {
+        let volume = subject.name();
+        // The node may have survived with the directory.
+        let has_directory = match subject.place() {
+            Ok(place) => self.nodes.has(&place).await.unwrap_or(false),
+            Err(_) => false,
+        };
+        if !has_directory && self.hold_for_earlier_data(claim, None).await? {
+            self.remember(volume, |memory| memory.next_probe = Some(Instant::now() + TICK));
+            return Ok(());
         }
-        let Some(restored_s) = self.restored_s().await else { return Ok(true) };
 
-        let orphans = self.orphans(claim).await;
-        let repository = Repository { namespace: namespace(claim).to_owned(), claim: name(claim).to_owned() };
-        let has_backups = wants_backups(claim, self.class_of(claim).as_deref()) == Some(true);
-        let (left, flag) = match self.vaults.latest_s(&repository).await {
-            _ if !orphans.places.is_empty() => (format!("has left {}", orphans.listed()), " --from-directory"),
-            Ok(Some(made_s)) if made_s <= restored_s => ("has left backups".to_owned(), ""),
-            Err(error) if has_backups => (format!("may have left backups, which cannot be listed: {error}"), ""),
-            result => {
-                // A broken destination or a dead node must not block every new claim for a month.
-                let unknown = result.err().map(|error| error.to_string());
-                let silent = orphans.silent.first().map(|node| Failure::Unreachable(node.clone()).to_string());
-                if let Some(why) = silent.or(unknown) {
-                    let message = format!("cannot check for the data of an earlier claim with this name: {why}");
-                    self.writer.note(claim, EventType::Warning, "EarlierDataUnknown", &message);
-                }
-                return Ok(orphans.silent.is_empty() || now_s() - restored_s >= RECONNECT_S);
+        self.change_claim(claim, |stored| annotate(&mut stored.metadata, DATA_STATUS, None)).await?;
+        self.annotate_volume(volume, SCREENED, self.restore_mark().await.as_deref()).await
+    }
+
+    /// Returns whether a claim without a directory must wait for its user's choice, and reports that. `source` is what
+    /// it would be filled from.
+    pub(super) async fn hold_for_earlier_data(
+        &self,
+        claim: &PersistentVolumeClaim,
+        source: Option<DataSource<'_>>,
+    ) -> Result<bool, Status> {
+        let earlier = self.earlier_data(claim, source).await;
+        let (left, flag) = match &earlier {
+            Earlier::Nothing => return Ok(false),
+            Earlier::Directories(listed) => (format!("has left {listed}"), " --from-directory"),
+            Earlier::Backups => ("has left backups".to_owned(), ""),
+            Earlier::Unknown(why) => {
+                (format!("may have left data, which cannot be checked until this is solved: {why}"), "")
             }
         };
 
@@ -87,8 +133,41 @@ impl VolumeData {
             "before the cluster was restored, a claim with this name {left}. Get that data with `{command}{flag}`, or \
              start without it with `{command} --empty`"
         );
-        self.report(claim, DataState::Missing, message).await?;
-        Ok(false)
+        let is_provisional = matches!(earlier, Earlier::Unknown(_)) && !was_found(claim);
+        let status = DataStatus { is_provisional, ..DataStatus::new(DataState::Missing, message) };
+        if DataStatus::of(claim).as_ref() != Some(&status) {
+            self.write_status(claim, status).await?;
+        }
+        Ok(true)
+    }
+
+    pub(super) async fn earlier_data(&self, claim: &PersistentVolumeClaim, source: Option<DataSource<'_>>) -> Earlier {
+        // A claim that has been held does not start empty just because a month has passed.
+        let is_due = |restore: &ClusterRestore| restore.is_recent || DataStatus::of(claim).is_some();
+        let Some(restore) = self.restore().await.filter(is_due) else { return Earlier::Nothing };
+
+        let orphans = self.orphans(claim).await;
+        if !orphans.places.is_empty() {
+            return Earlier::Directories(orphans.listed());
+        }
+
+        let latest = match self.vaults.all_snapshots(&repository_of(claim)).await {
+            Ok(mut snapshots) => snapshots.pop(),
+            Err(error) => return Earlier::Unknown(error.to_string()),
+        };
+        let is_source = |id: &str| {
+            matches!(source, Some(DataSource::Backup { claim: of, snapshot })
+                if of == name(claim) && snapshot.is_none_or(|wanted| wanted.starts_with(id)))
+        };
+        if latest.is_some_and(|latest| latest.restored_at != restore.mark && !is_source(&latest.id)) {
+            return Earlier::Backups;
+        }
+
+        // A dead node must not block every new claim for a month.
+        match orphans.silent.first().filter(|_| restore.is_reconnecting || was_found(claim)) {
+            Some(node) => Earlier::Unknown(Failure::Unreachable(node.clone()).to_string()),
+            None => Earlier::Nothing,
+        }
     }
 
     pub(super) async fn orphans(&self, claim: &PersistentVolumeClaim) -> Orphans {
@@ -114,14 +193,15 @@ impl VolumeData {
         let is_own = |volume: &str| core::volume_names(claim).any(|own| own == volume);
         let is_other = |volume: &PersistentVolume| !is_own(name(volume));
         for volume in self.watches.volumes.informer().some(is_other) {
-            let leftovers = Transfer::of(&volume).map(|transfer| transfer.leftovers).unwrap_or_default();
+            let leftovers =
+                Transfer::of(&volume).map(|transfer| core::without_previous(transfer).leftovers).unwrap_or_default();
             for place in leftovers.into_iter().chain(core::place_of(&volume)) {
                 found.retain(|path, _| Path::new(path).file_name() != Path::new(&place.path).file_name());
             }
         }
 
         // An earlier claim may have belonged to another owner of the namespace's name.
-        let is_restored = self.restored_s().await.is_some();
+        let is_restored = self.restore().await.is_some_and(|restore| restore.is_recent || was_found(claim));
         let owner = self.watches.namespaces.informer().get(namespace(claim));
         if !is_restored && owner.is_none_or(|owner| annotation(&owner.metadata, EARLIER_BACKUPS) != Some("true")) {
             found.retain(|path, _| {
@@ -132,4 +212,10 @@ impl VolumeData {
 
         Orphans { places: found.into_iter().map(|(path, node)| Place { node, path }).collect(), silent }
     }
+}
+
+/// Whether earlier data of the claim has been seen, or its user has tried to get it.
+fn was_found(claim: &PersistentVolumeClaim) -> bool {
+    let is_held = |status: &DataStatus| !matches!(status.state, DataState::Done | DataState::Present);
+    DataStatus::of(claim).is_some_and(|status| is_held(&status) && !status.is_provisional)
 }

@@ -1,7 +1,9 @@
 //! Why a move, a restore, a clone or a backup failed. Users read these messages on their claims.
 
 use phalanx_api::Status;
+use phalanx_api::volume_data::LatestIsEmpty;
 
+use crate::jobs::Cause;
 use crate::vault::VaultError;
 
 #[derive(Debug, thiserror::Error)]
@@ -12,12 +14,12 @@ pub(super) enum Failure {
     NotLocal,
     #[error("no pod has used the volume yet, so it has no data")]
     Unused,
-    #[error("the volume is being deleted")]
+    #[error("the claim or its volume is being deleted")]
     Terminating,
     #[error("the claim has no data yet")]
     NotFilled,
 
-    #[error("the claim has the unknown annotation {0}; correct or remove it")]
+    #[error("the claim or its class has the unknown annotation {0}; correct or remove it")]
     UnknownKey(String),
 
     #[error("there is no node {0:?}")]
@@ -26,6 +28,8 @@ pub(super) enum Failure {
     NodeRemoved(String),
     #[error("node {0} cannot copy volumes: it needs version 0.1.6, with the feature `containers`")]
     OldNode(String),
+    #[error("node {0} needs version 0.1.9 for this; upgrade it")]
+    Outdated(String),
     #[error("node {0} is unreachable")]
     Unreachable(String),
     #[error("the connection to node {0} was lost")]
@@ -33,7 +37,7 @@ pub(super) enum Failure {
     #[error("node {0} has made no progress for too long; check its disk and its network")]
     Stalled(String),
     #[error("node {node}: {message}")]
-    OnNode { node: String, message: String, is_resumable: bool },
+    OnNode { node: String, message: String, is_resumable: bool, cause: Cause },
 
     #[error("pod {0} would not be recreated, or would lose its work; stop it yourself, or wait until it has finished")]
     Irreplaceable(String),
@@ -41,6 +45,10 @@ pub(super) enum Failure {
     Ephemeral,
     #[error("pod {pod} could not run on {node}: {reason}")]
     DoesNotFit { pod: String, node: String, reason: String },
+    #[error("pod {pod} would not return: {reason}")]
+    WouldNotReturn { pod: String, reason: String },
+    #[error("the other replica {0} is not ready, so this one was not stopped")]
+    ReplicaDown(String),
     #[error("a pod also uses the claim {0}, which is not moving to the same node; move both with one command")]
     Sibling(String),
     #[error("pod {pod} may not be stopped: {reason} Relax its budget, or scale its workload to zero")]
@@ -80,8 +88,12 @@ pub(super) enum Failure {
     NoDirectory,
     #[error("the claim has left several directories; delete or rename all but one: {0}")]
     Directories(String),
-    #[error("only a new claim can start empty; delete this one and its pod, and create them again")]
-    NotNew,
+    #[error("no restore has replaced the claim's directory, or the previous one was deleted")]
+    NoPrevious,
+    #[error("the claim already has {0} previous directories; delete them with `phalanx volume forget --previous`")]
+    TooManyPrevious(usize),
+    #[error(transparent)]
+    LatestIsEmpty(#[from] LatestIsEmpty),
 
     #[error(transparent)]
     Vault(#[from] VaultError),
@@ -90,6 +102,16 @@ pub(super) enum Failure {
 }
 
 impl Failure {
+    pub fn cause(&self) -> Cause {
+        match self {
+            Self::Unreachable(_) | Self::Lost(_) => Cause::Connection,
+            Self::Vault(error) if error.is_connection() => Cause::Connection,
+            Self::Vault(error) if error.concerns_repository() => Cause::Repository,
+            Self::OnNode { cause, .. } => *cause,
+            _ => Cause::Other,
+        }
+    }
+
     /// Whether another attempt can use the partial copy.
     pub fn is_resumable(&self) -> bool {
         !matches!(self, Self::Canceled | Self::OnNode { is_resumable: false, .. })

@@ -1,25 +1,24 @@
-//! Gives data to a claim that has none: a new claim from its data source, or a claim that has lost its directory.
-//!
-//! In a restored cluster, every new claim passes here, and `earlier` decides whether it may start.
+//! Finds the data that a claim is to get, and copies it into a new directory. Fills a new claim from its data source.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use phalanx_actors::Backoff;
 use phalanx_api::Status;
 use phalanx_api::volume_data::{
-    BackupStatus, DATA_STATUS, DataSource, DataState, Place, Purpose, RESTORE, RESTORE_NODE, Restore, Snapshot,
-    Transfer, annotate, annotation,
+    self, BackupStatus, DataSource, DataState, DataStatus, Lineage, Place, Previous, Purpose, RESTORE, Restore,
+    Snapshot, annotation, is_being_filled,
 };
-use phalanx_node_control::volumes::{node_of, place_at};
-use phalanx_pods::volumes::{MADE, SELECTED_NODE, capacity, is_made};
+use phalanx_pods::volumes::{SELECTED_NODE, capacity, is_made};
+use tokio::time::Instant;
 
+use super::core::{self, Arrival};
+use super::edge::Use;
 use super::error::Failure;
-use super::nodes::{JOB_TIMEOUT, target};
-use super::pods::{has_running_container, is_pending};
-use super::records::{Subject, name, namespace};
-use super::{VolumeData, core};
+use super::nodes::{JOB_TIMEOUT, TURNS_PER_NODE, target};
+use super::records::{Subject, close_request, name, namespace};
+use super::{VolumeData, through_cuts};
 use crate::jobs::Job;
 use crate::vault::Repository;
 
@@ -29,14 +28,26 @@ const RETRY: Backoff = Backoff::doubling(Duration::from_secs(5), Duration::from_
 const CLONE_PASSES: usize = 10;
 
 /// Where the data comes from.
-enum Source {
+pub(super) enum Source {
     Backup {
         repository: Repository,
-        snapshot: Snapshot,
+        snapshot: Box<Snapshot>,
     },
     /// A directory, with its volume if it has one.
     Directory(Place, Option<Subject>),
+    Previous(Previous),
     Nothing,
+}
+
+impl Source {
+    /// The ID of the lineage that the claim has with this data.
+    pub fn lineage(&self, claim: &PersistentVolumeClaim) -> String {
+        match self {
+            Self::Backup { repository, snapshot } if repository.claim == name(claim) => snapshot.lineage().to_owned(),
+            Self::Previous(previous) => previous.lineage.clone(),
+            _ => core::new_lineage(),
+        }
+    }
 }
 
 impl VolumeData {
@@ -50,7 +61,7 @@ impl VolumeData {
         let is_wanted = |_: &_, current: &PersistentVolumeClaim| {
             annotation(&current.metadata, SELECTED_NODE) == node && annotation(&current.metadata, RESTORE) == request
         };
-        let filled = self.while_wanted(volume, is_wanted, self.fill_new(subject, claim)).await;
+        let filled = self.while_wanted(subject, is_wanted, self.fill_new(subject, claim)).await;
 
         if let Err(failure) = filled {
             self.abandon(volume, failure.is_resumable()).await?;
@@ -60,14 +71,15 @@ impl VolumeData {
                 memory.failed_fills += 1;
             });
         }
-        self.close_request(claim, &[RESTORE, RESTORE_NODE]).await
+        self.change_claim(claim, |stored| close_request(stored, claim)).await
     }
 
     async fn fill_new(&self, subject: &Subject, claim: &PersistentVolumeClaim) -> Result<(), Failure> {
         let request = annotation(&claim.metadata, RESTORE).and_then(Restore::parse);
         let named = claim.spec.as_ref().and_then(DataSource::of);
-        if request.is_none() && named.is_some() && self.restored_s().await.is_some() {
-            self.require_no_orphans(claim).await?;
+        // What the claim has saved or left since then is newer than its source.
+        if request.is_none() && named.is_some() && self.hold_for_earlier_data(claim, named).await? {
+            return Ok(());
         }
         // The scheduler selects another node when the first one is removed.
         let Some(node) = annotation(&claim.metadata, SELECTED_NODE) else {
@@ -75,96 +87,33 @@ impl VolumeData {
         };
 
         let source = match (request, named) {
-            (Some(request), _) => self.requested(claim, request).await?,
+            (Some(request), _) => self.requested(subject, claim, request).await?,
             (None, Some(DataSource::Backup { claim: of, snapshot })) => self.backup(claim, of, snapshot).await?,
             (None, Some(DataSource::Claim(of))) => self.original(subject, claim, of)?,
-            (None, None) if self.may_start_empty(claim).await? => Source::Nothing,
-            (None, None) => return Ok(()),
+            // Its restore has failed or was canceled, or an earlier version has held it. Only its user can decide now.
+            (None, None) => match DataStatus::of(claim).map(|status| status.state) {
+                Some(DataState::Copying) => return Err(Failure::Canceled),
+                Some(_) => return Ok(()),
+                None => Source::Nothing,
+            },
         };
-        if let Source::Nothing = source {
-            return self.leave_empty(subject, claim, node).await;
-        }
 
         let to = self.begin(subject.name(), claim, Purpose::Fill, node).await?;
         let message = self.copy(&source, &to, subject, claim).await?;
+        let lineage = source.lineage(claim);
+        let arrival = match source {
+            Source::Nothing if request.is_some() => Arrival::Empty { lineage, screened: self.restore_mark().await },
+            Source::Nothing => Arrival::Empty { lineage, screened: None },
+            _ => Arrival::Filled { lineage },
+        };
 
         // The claim binds after the switch, and must not show an old status then.
         self.report(claim, DataState::Done, message).await?;
-        self.switch(subject.name(), &to).await
+        self.switch(subject.name(), &to, &arrival).await
     }
 
-    /// Answers a request to restore a bound claim.
-    pub(super) async fn refill(&self, subject: &Subject, claim: &PersistentVolumeClaim) -> Result<(), Status> {
-        let volume = subject.name();
-        let request = annotation(&claim.metadata, RESTORE);
-        let is_wanted = |_: &_, current: &PersistentVolumeClaim| annotation(&current.metadata, RESTORE) == request;
-        let result = self.while_wanted(volume, is_wanted, self.fill_again(subject, claim)).await;
-
-        if matches!(result, Ok(Some(_))) {
-            self.change_claim(claim, core::retry_backup).await?;
-        } else {
-            self.abandon(volume, result.as_ref().is_err_and(Failure::is_resumable)).await?;
-            self.resume(volume).await?;
-        }
-        let (state, message) = match result {
-            Ok(Some(message)) => (DataState::Done, message),
-            Ok(None) => (DataState::Present, "the claim has not lost its data, so nothing was restored".to_owned()),
-            Err(failure) => (DataState::Failed, format!("cannot restore the volume: {failure}")),
-        };
-        self.report(claim, state, message).await?;
-
-        // The probe replaces a failure by `Missing` again. Until then, the client can read it.
-        self.remember(volume, |memory| memory.next_probe = Some(Instant::now() + super::TICK));
-        self.close_request(claim, &[RESTORE, RESTORE_NODE]).await
-    }
-
-    /// Returns `None` if the claim has its data.
-    async fn fill_again(&self, subject: &Subject, claim: &PersistentVolumeClaim) -> Result<Option<String>, Failure> {
-        let volume = subject.name();
-        let old = subject.place()?;
-        let has_node = self.nodes.exists(&old.node);
-        let has_data = async || Ok::<_, Failure>(self.nodes.exists(&old.node) && self.nodes.has(&old).await?);
-        if !is_made(&subject.volume) || has_data().await? {
-            return Ok(None);
-        }
-
-        // A container keeps its mount of a directory that was renamed, or of a disk that was detached.
-        if let Some(pod) = self.pods_of(claim).iter().find(|pod| has_node && has_running_container(pod)) {
-            return Err(Failure::StillRunning(name(&**pod).to_owned()));
-        }
-
-        let node = match annotation(&claim.metadata, RESTORE_NODE) {
-            _ if has_node => old.node.as_str(),
-            Some(node) => node,
-            None => return Err(Failure::NodeRemoved(old.node.clone())),
-        };
-        let request = annotation(&claim.metadata, RESTORE).and_then(Restore::parse);
-        let source = match self.requested(claim, request.ok_or(Failure::Canceled)?).await? {
-            Source::Nothing => return Err(Failure::NotNew),
-            source => source,
-        };
-
-        // The old directory may return, with a disk or a node. No pod may then start with it and be switched away.
-        self.pause(volume, "restored").await?;
-        let to = self.begin(volume, claim, Purpose::Refill, node).await?;
-        let message = self.copy(&source, &to, subject, claim).await?;
-        if has_data().await? {
-            let unused = self.change_transfer(volume, |mut transfer| {
-                transfer.leftovers.push(to.clone());
-                core::discarded(transfer, true)
-            });
-            return Ok(unused.await.map(|()| None)?);
-        }
-
-        self.switch(volume, &to).await?;
-
-        // A pod that has run before would keep waiting for the old directory.
-        self.replace_idle(claim, |pod| !is_pending(pod) && !has_running_container(pod)).await?;
-        Ok(Some(message))
-    }
-
-    /// Creates the directory `to`, and returns a message about it.
-    async fn copy(
+    /// Creates the directory `to`, unless it is to be empty, and returns a message about it.
+    pub(super) async fn copy(
         &self,
         source: &Source,
         to: &Place,
@@ -178,42 +127,68 @@ impl VolumeData {
             }
             Source::Directory(_, Some(Subject { claim: Some(claim), .. })) => format!("the claim {}", name(&**claim)),
             Source::Directory(place, _) => format!("{} on {}", place.path, place.node),
-            Source::Nothing => return Err(Failure::NotNew),
+            Source::Previous(_) => "the previous directory".to_owned(),
+            Source::Nothing => return Ok("the claim starts empty".to_owned()),
         };
         let activity = format!("copying {origin} to {}", to.node);
-        self.report(claim, DataState::Copying, activity.clone()).await?;
-        let _turn = self.nodes.turn(&to.node).await;
+        let copying = |message| DataStatus { to: Some(to.clone()), ..DataStatus::new(DataState::Copying, message) };
+        self.write_status(claim, copying(activity.clone())).await?;
+        let _turn = self.turns.fair(&format!("restores on {}", to.node), namespace(claim), TURNS_PER_NODE).await;
 
-        if let Source::Backup { repository, snapshot } = source {
-            let grant = self.vaults.for_restore(repository, &snapshot.id, &to.node).await?;
-            let into = target(to, &subject.volume);
-            let job = Job::Restore { access: grant.access(), snapshot: snapshot.id.clone(), into };
-            self.nodes.run(&to.node, &job, JOB_TIMEOUT).await?;
-        }
-
-        if let Source::Directory(from, original) = source {
-            let progress = async |step: String| {
-                // The next write reports a store that keeps failing.
-                let _ = self.report(claim, DataState::Copying, format!("{activity}: {step}")).await;
-            };
+        let progress = async |step: String| {
+            // The next write reports a store that keeps failing.
+            let _ = self.write_status(claim, copying(format!("{activity}: {step}"))).await;
+        };
+        let clone = async |from: &Place, original: Option<&Subject>| {
             let mut copier = self.nodes.copier(from, to, &subject.volume).await?;
-            copier.converge(CLONE_PASSES, progress).await?;
+            copier.converge(CLONE_PASSES, &progress).await?;
             if let Some(original) = original {
                 self.confirm(original).await?;
             }
-            copier.complete().await?;
-        }
+            copier.complete().await
+        };
+        through_cuts(async || match source {
+            Source::Backup { repository, snapshot } => self.download(repository, snapshot, to, subject, claim).await,
+            Source::Directory(from, original) => clone(from, original.as_ref()).await,
+            Source::Previous(previous) => clone(&previous.place, None).await,
+            Source::Nothing => Ok(()),
+        })
+        .await?;
         Ok(format!("copied {origin} to {}", to.node))
     }
 
-    async fn requested(&self, claim: &PersistentVolumeClaim, request: Restore<'_>) -> Result<Source, Failure> {
+    async fn download(
+        &self,
+        repository: &Repository,
+        snapshot: &Snapshot,
+        to: &Place,
+        subject: &Subject,
+        claim: &PersistentVolumeClaim,
+    ) -> Result<(), Failure> {
+        let request = annotation(&claim.metadata, RESTORE).and_then(Restore::parse);
+        let is_needed = repository.claim == name(claim) && !matches!(request, Some(Restore::Replace(_)));
+
+        let grant = self.vaults.grant(repository, &to.node, Use::Restore(&snapshot.id)).await?;
+        let into = target(to, &subject.volume);
+        let job = Job::Restore { access: grant.access(), snapshot: snapshot.id.clone(), into, is_needed };
+        self.nodes.run(&to.node, &job, JOB_TIMEOUT).await.map(drop)
+    }
+
+    pub(super) async fn requested(
+        &self,
+        subject: &Subject,
+        claim: &PersistentVolumeClaim,
+        request: Restore<'_>,
+    ) -> Result<Source, Failure> {
         match request {
-            Restore::Backup(Some(id)) => self.backup(claim, name(claim), Some(id)).await,
             Restore::Backup(None) => {
                 self.require_no_orphans(claim).await?;
                 self.backup(claim, name(claim), None).await
             }
+            Restore::Backup(id) | Restore::Replace(id) => self.backup(claim, name(claim), id).await,
             Restore::Nothing => Ok(Source::Nothing),
+            Restore::Undo => self.last_previous(subject).await.map(Source::Previous),
+            Restore::DiscardPrevious => Err(Failure::NoPrevious),
             Restore::Directory => {
                 let orphans = self.orphans(claim).await;
                 match orphans.places.as_slice() {
@@ -228,7 +203,7 @@ impl VolumeData {
     /// Finds a backup of the claim `of`, in the namespace of `claim`.
     async fn backup(&self, claim: &PersistentVolumeClaim, of: &str, id: Option<&str>) -> Result<Source, Failure> {
         let repository = Repository { namespace: namespace(claim).to_owned(), claim: of.to_owned() };
-        let snapshots = self.vaults.snapshots(&repository).await?;
+        let snapshots = through_cuts(async || Ok(self.vaults.snapshots(&repository).await?)).await?;
 
         let snapshot = match id {
             // restic prints short and long IDs.
@@ -236,9 +211,13 @@ impl VolumeData {
                 .into_iter()
                 .find(|snapshot| id.starts_with(&snapshot.id))
                 .ok_or_else(|| Failure::NoSnapshot { claim: of.to_owned(), snapshot: id.to_owned() })?,
-            None => latest(snapshots, of, self.cached_claim(namespace(claim), of).as_deref())?,
+            None => {
+                let saved = self.volume_of(namespace(claim), of);
+                let saved = saved.as_ref().and_then(|saved| Some((saved.any_claim()?, &*saved.volume)));
+                latest(snapshots, of, saved, self.now_s())?
+            }
         };
-        Ok(Source::Backup { repository, snapshot })
+        Ok(Source::Backup { repository, snapshot: Box::new(snapshot) })
     }
 
     /// Finds the claim that a clone is made of.
@@ -256,53 +235,40 @@ impl VolumeData {
             false => Err(Failure::Unused),
         }
     }
-
-    /// Turns a waiting volume into an ordinary new one on `node`.
-    async fn leave_empty(&self, subject: &Subject, claim: &PersistentVolumeClaim, node: &str) -> Result<(), Failure> {
-        let elsewhere = match node_of(&subject.volume) == Some(node) {
-            true => None,
-            false => Some(self.begin(subject.name(), claim, Purpose::Fill, node).await?),
-        };
-        if annotation(&claim.metadata, DATA_STATUS).is_some() || annotation(&claim.metadata, RESTORE).is_some() {
-            self.report(claim, DataState::Done, "the claim starts empty".to_owned()).await?;
-        }
-
-        let changed = self.change(None, subject.name(), |stored: &mut PersistentVolume| {
-            let Some(transfer) = Transfer::of(stored) else { return false };
-            core::discarded(transfer, false).write_to(stored);
-            annotate(&mut stored.metadata, MADE, None);
-            if let Some(place) = &elsewhere {
-                place_at(stored, place);
-            }
-            true
-        });
-        Ok(changed.await.map(drop)?)
-    }
 }
 
-/// Selects the latest backup of the claim with the name `of`. `saved` is that claim, if it exists.
-fn latest(snapshots: Vec<Snapshot>, of: &str, saved: Option<&PersistentVolumeClaim>) -> Result<Snapshot, Failure> {
+/// Selects the latest backup of the claim with the name `of`. `saved` is that claim with its volume, if it is bound.
+fn latest(
+    mut snapshots: Vec<Snapshot>,
+    of: &str,
+    saved: Option<(&PersistentVolumeClaim, &PersistentVolume)>,
+    now_s: i64,
+) -> Result<Snapshot, Failure> {
     // A claim that has had data of its own must not get that of a deleted claim with its name.
-    let bound = saved.filter(|claim| claim.spec.as_ref().is_some_and(|spec| spec.volume_name.is_some()));
-    let belongs = |snapshot: &Snapshot| {
-        bound.is_none_or(|claim| {
-            let created_s = claim.metadata.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second());
-            claim.metadata.uid.as_ref() == Some(&snapshot.claim_uid) || snapshot.time_s > created_s
-        })
-    };
-    let snapshot = snapshots.into_iter().rfind(belongs).ok_or_else(|| Failure::NoBackup(of.to_owned()))?;
+    let used = saved.filter(|(_, volume)| is_made(volume) && !is_being_filled(volume));
+    if let Some((claim, volume)) = used {
+        let lineage = Lineage::of(volume).id;
+        let created_s = claim.metadata.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second());
+        snapshots.retain(|snapshot| {
+            claim.metadata.uid.as_ref() == Some(&snapshot.claim_uid)
+                || snapshot.lineage() == lineage
+                || snapshot.time_s > created_s
+        });
+    }
+    let snapshot = volume_data::latest(&snapshots, now_s)?.ok_or_else(|| Failure::NoBackup(of.to_owned()))?;
 
     // It may be in a directory on a server that is down.
-    let last = bound.map(BackupStatus::of).unwrap_or_default();
+    let last = used.map(|(claim, _)| BackupStatus::of(claim)).unwrap_or_default();
     if last.snapshot != snapshot.id && last.made_s > snapshot.time_s {
-        return Err(Failure::NotLatest { last: last.snapshot, found: snapshot.id });
+        return Err(Failure::NotLatest { last: last.snapshot, found: snapshot.id.clone() });
     }
-    Ok(snapshot)
+    Ok(snapshot.clone())
 }
 
 #[cfg(test)]
 mod tests {
-    use phalanx_api::volume_data::BACKUP_STATUS;
+    use phalanx_api::volume_data::{BACKUP_STATUS, LINEAGE};
+    use phalanx_pods::volumes::MADE;
     use serde_json::json;
 
     use super::*;
@@ -321,9 +287,21 @@ mod tests {
         let claim = serde_json::from_value(json!({"metadata": metadata, "spec": {"volumeName": "pv"}})).unwrap();
         let all = [snapshot("deleted", "other", 10), snapshot("first", "own", 100), snapshot("second", "own", 200)];
 
-        assert_eq!(latest(all.to_vec(), "db", Some(&claim)).unwrap().id, "second");
-        assert!(matches!(latest(all[..2].to_vec(), "db", Some(&claim)), Err(Failure::NotLatest { .. })));
-        assert!(matches!(latest(all[..1].to_vec(), "db", Some(&claim)), Err(Failure::NoBackup(_))));
-        assert_eq!(latest(all[..1].to_vec(), "db", None).unwrap().id, "deleted");
+        let volume = |annotations| serde_json::from_value(json!({"metadata": {"annotations": annotations}})).unwrap();
+        let used = volume(json!({MADE: "true"}));
+        let of = |count: usize, volume| latest(all[..count].to_vec(), "db", Some((&claim, volume)), 300);
+
+        assert_eq!(of(3, &used).unwrap().id, "second");
+        assert!(matches!(of(2, &used), Err(Failure::NotLatest { .. })));
+        assert!(matches!(of(1, &used), Err(Failure::NoBackup(_))));
+        assert_eq!(latest(all[..1].to_vec(), "db", None, 300).unwrap().id, "deleted");
+
+        let unused = volume(json!({}));
+        assert_eq!(of(1, &unused).unwrap().id, "deleted");
+        let restored = volume(json!({MADE: "true", LINEAGE: r#"{"id": "other"}"#}));
+        assert!(
+            matches!(of(1, &restored), Err(Failure::NotLatest { .. })),
+            "the backup that it was filled from counts"
+        );
     }
 }

@@ -1,61 +1,128 @@
 //! The leader's controller of volume data: one actor for each volume runs its jobs, one at a time.
 //!
 //! ```text
-//! core      what to do next (pure)          moves     to another node
-//! records   reads and conditional writes    fills     clones and restores
-//! nodes     jobs on the nodes               backups
-//! pods      stops them                      earlier   what a claim has left behind
-//! placement whether they can follow         upkeep    leftovers, and missing directories
+//! pure                                            steps
+//! core        what to do next, and the switch     moves         to another node
+//! schedule    when to save and to verify          fills         clones, and restores into a new claim
+//! retention   which backups expire                restores      into a bound claim
+//! placement   whether pods can follow             backups       and `verification`
+//! labels      what a snapshot records             earlier       what a claim has left before a restore
+//!                                                 upkeep        leftovers, and missing directories
+//! shared
+//! records     reads and conditional writes        pods          evicts them
+//! nodes       jobs on the nodes, in `turns`       replacements  whether they would return
+//! edge        the seam for the `model` test       stops         whether they have returned
 //! ```
 
 mod backups;
 mod core;
 mod earlier;
+mod edge;
 mod error;
 mod fills;
+mod labels;
+#[cfg(test)]
+mod model;
 mod moves;
 mod nodes;
 mod placement;
 mod pods;
 mod records;
+mod replacements;
+mod restores;
+mod retention;
+mod schedule;
+mod stops;
+mod turns;
 mod upkeep;
+mod verification;
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use futures::{StreamExt, stream};
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
 use phalanx_actors::ChildSpec;
-use phalanx_api::volume_data::wants_backups;
+use phalanx_api::Status;
+use phalanx_api::volume_data::{
+    BackupStatus, RESTORED_AT, StoppedPods, annotate, annotation, awaits_screening, wants_backups,
+};
 use phalanx_controllers::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler, counted_child};
 use phalanx_controllers::watches::{Synced, Watches, feed};
 use phalanx_controllers::writer::Writer;
 use phalanx_node_control::volumes::node_of;
-use phalanx_objects::{ApiObject, Hub, InformerEvent, Recorder, Registry};
-use phalanx_pods::volumes::is_provisioned;
+use phalanx_objects::{ApiObject, Hub, InformerEvent, Recorder, Registry, WriteOptions};
+use phalanx_pods::volumes::{is_made, is_provisioned};
 use phalanx_transport::Transport;
+use tokio::time::{Instant, sleep};
 
 use self::core::Step;
+use self::edge::{Repositories, Workers};
+use self::error::Failure;
 use self::nodes::Nodes;
 use self::records::Subject;
+use self::turns::Turns;
+use crate::jobs::Cause;
 use crate::vault::Vaults;
 
 const COMPONENT: &str = "volume-data-controller";
 /// How often a volume with backups or open work is looked at.
 const TICK: Duration = Duration::from_secs(10);
-/// How often a running job checks that it is still wanted.
+/// How often a running job checks that it is still wanted, and how often pods that were stopped are checked.
 const WANTED_POLL: Duration = Duration::from_millis(500);
+
+/// The delays between the attempts of a job whose connections are cut.
+const CUT_DELAYS: [Duration; 4] =
+    [Duration::from_secs(1), Duration::from_secs(2), Duration::from_secs(4), Duration::from_secs(8)];
+const RECORD_RETRY: Duration = Duration::from_secs(1);
+
+/// Returns the seconds since the epoch.
+type Clock = Arc<dyn Fn() -> i64 + Send + Sync>;
 
 /// The dependencies of the controller that outlive a term.
 #[derive(Clone)]
 pub struct Cluster {
-    pub transport: Transport,
-    pub vaults: Vaults,
-    /// The first Raft term of a restored cluster, or 0.
-    pub first_term: u64,
+    workers: Arc<dyn Workers>,
+    vaults: Arc<dyn Repositories>,
+    first_term: u64,
+    clock: Clock,
+}
+
+impl Cluster {
+    /// `first_term` is the first Raft term of a restored cluster, or 0.
+    pub fn new(transport: Transport, vaults: Vaults, first_term: u64) -> Self {
+        let clock = Arc::new(|| jiff::Timestamp::now().as_second());
+        Self { workers: Arc::new(transport), vaults: Arc::new(vaults), first_term, clock }
+    }
+
+    /// Records when this cluster was restored, if it was. No node may get a new volume before this returns.
+    pub async fn record_restore(&self, registry: &Registry) {
+        while let Err(error) = self.try_record_restore(registry).await {
+            tracing::debug!(%error, "cannot record the restore; retrying");
+            sleep(RECORD_RETRY).await;
+        }
+    }
+
+    async fn try_record_restore(&self, registry: &Registry) -> Result<(), Status> {
+        if self.first_term == 0 {
+            return Ok(());
+        }
+
+        let namespaces = registry.api::<Namespace>();
+        let mut system = namespaces.get(None, "kube-system").await?;
+        if !records_restore(&system.metadata, self.first_term) {
+            annotate(&mut system.metadata, RESTORED_AT, Some(format!("{}/{}", (self.clock)(), self.first_term)));
+            namespaces.update(&system, &WriteOptions::default()).await?;
+        }
+        Ok(())
+    }
+}
+
+fn records_restore(system: &ObjectMeta, first_term: u64) -> bool {
+    annotation(system, RESTORED_AT).is_some_and(|mark| mark.ends_with(&format!("/{first_term}")))
 }
 
 /// The controller, as a child of the leader's supervisor.
@@ -69,9 +136,11 @@ pub fn child(cluster: Cluster, registry: &Registry, recorder: &Recorder, watches
         writer: writer.clone(),
         evictions: evictions.clone(),
         watches: watches.clone(),
-        nodes: Nodes::new(cluster.transport.clone(), watches.nodes.clone()),
+        nodes: Nodes::new(cluster.workers.clone(), watches.nodes.clone()),
         vaults: cluster.vaults.clone(),
         first_term: cluster.first_term,
+        clock: cluster.clock.clone(),
+        turns: Turns::default(),
         memory: Mutex::default(),
         synced: Synced::of(4),
     };
@@ -84,8 +153,10 @@ struct VolumeData {
     evictions: Registry,
     watches: Watches,
     nodes: Nodes,
-    vaults: Vaults,
+    vaults: Arc<dyn Repositories>,
     first_term: u64,
+    clock: Clock,
+    turns: Turns,
     /// By volume.
     memory: Mutex<HashMap<String, Memory>>,
     synced: Synced,
@@ -97,6 +168,7 @@ struct Memory {
     next_probe: Option<Instant>,
     next_removal: Option<Instant>,
     next_fill: Option<Instant>,
+    next_pod_check: Option<Instant>,
     failed_fills: u32,
 }
 
@@ -104,7 +176,6 @@ impl Reconciler for VolumeData {
     const NAME: &'static str = "volume-data";
 
     fn feeds(self: &Arc<Self>) -> Vec<Feed> {
-        let marked = stream::once(self.clone().mark_restored()).map(|()| Vec::new());
         vec![
             self.follow(&self.watches.volumes, 0, |_, volume: &PersistentVolume, _| {
                 volume.metadata.name.iter().map(|name| Key::from(name.as_str())).collect()
@@ -112,7 +183,6 @@ impl Reconciler for VolumeData {
             self.follow(&self.watches.claims, 1, |_, claim, _| core::volume_names(claim).map(Key::from).collect()),
             self.follow(&self.watches.classes, 2, Self::on_class),
             self.follow(&self.watches.nodes, 3, Self::on_node),
-            marked.chain(stream::pending()).boxed_local(),
         ]
     }
 
@@ -139,7 +209,11 @@ impl Reconciler for VolumeData {
             return Ok(Next::After(Duration::ZERO));
         }
 
-        if is_provisioned(&cached.volume) || self.wants_backups(&cached) {
+        let claim = cached.any_claim();
+        if claim.and_then(StoppedPods::of).is_some_and(|stopped| self.now_s() < stopped.due_s) {
+            return Ok(Next::After(WANTED_POLL));
+        }
+        if is_provisioned(&cached.volume) || claim.is_some_and(|claim| self.wants_backups(claim)) {
             return Ok(Next::After(TICK));
         }
         Ok(Next::Settled)
@@ -194,74 +268,102 @@ impl VolumeData {
         self.watches.classes.informer().get(claim.spec.as_ref()?.storage_class_name.as_deref()?)
     }
 
-    fn wants_backups(&self, subject: &Subject) -> bool {
-        let Some(claim) = &subject.claim else { return false };
+    fn wants_backups(&self, claim: &PersistentVolumeClaim) -> bool {
         wants_backups(claim, self.class_of(claim).as_deref()) == Some(true)
     }
 
+    fn now_s(&self) -> i64 {
+        (self.clock)()
+    }
+
     async fn step(&self, subject: &Subject) -> Option<Step> {
-        let every_s = match self.wants_backups(subject) {
-            // The attempt reports why there is no schedule.
-            true => Some(self.vaults.interval_s().await.ok().flatten().unwrap_or(0)),
-            false => None,
+        let backup = match subject.any_claim() {
+            Some(claim) => self.situation(subject, claim).await.due(&BackupStatus::of(claim)),
+            None => None,
         };
+        let screening = !is_made(&subject.volume) && awaits_screening(&subject.volume, &self.system().await);
 
         let is_due = |at: Option<Instant>| at.is_none_or(|at| at <= Instant::now());
         let due = self.remember(subject.name(), |memory| core::Due {
             probe: is_due(memory.next_probe),
             removal: is_due(memory.next_removal),
             fill: is_due(memory.next_fill),
+            pods: is_due(memory.next_pod_check),
+            screening,
+            backup,
         });
-        core::next_step(&subject.volume, subject.claim.as_deref(), every_s, due, now_s())
+        core::next_step(&subject.volume, subject.any_claim(), due, self.now_s())
     }
 
     async fn take(&self, step: Step, subject: &Subject) -> Result<(), ReconcileError> {
         let name = subject.name();
-        let taken = match (step, &subject.claim) {
+        let taken = match (step, subject.any_claim()) {
             (Step::Resume, _) => self.resume(name).await,
             (Step::Discard, _) => self.discard(subject).await,
-            (Step::Abandon, Some(claim)) => self.cancel(subject, claim).await,
             (Step::RemoveLeftovers, _) => self.remove_leftovers(subject).await,
-            (Step::Move(target), Some(claim)) => self.move_to(subject, claim, &target).await,
-            (Step::Move(_), None) => self.refuse_move(subject).await,
+            (Step::Move(target), Some(claim)) if subject.claim.is_some() => self.move_to(subject, claim, &target).await,
+            (Step::Move(_), _) => self.refuse_move(subject).await,
+            (_, None) => Ok(()),
+            (Step::Abandon, Some(claim)) => self.cancel(subject, claim).await,
             (Step::Fill, Some(claim)) => self.fill(subject, claim).await,
             (Step::Refill, Some(claim)) => self.refill(subject, claim).await,
             (Step::Probe, Some(claim)) => self.probe(subject, claim).await,
-            (Step::Backup, Some(claim)) => self.back_up(subject, claim).await,
-            (_, None) => Ok(()),
+            (Step::Screen, Some(claim)) => self.screen(subject, claim).await,
+            (Step::Save(work), Some(claim)) => self.back_up(subject, claim, work).await,
+            (Step::CancelBackup, Some(claim)) => self.cancel_backup(subject, claim).await,
+            (Step::AwaitPods, Some(claim)) => {
+                let settled = self.settle_stop(claim).await;
+                self.remember(name, |memory| memory.next_pod_check = Some(Instant::now() + WANTED_POLL));
+                settled
+            }
         };
         Ok(taken?)
     }
 
-    /// Runs a job until it ends, or the cached volume and claim no longer want it.
+    /// Runs a job until it ends, the cached volume and claim no longer want it, or the claim's deletion begins.
     async fn while_wanted<T>(
         &self,
-        volume: &str,
+        subject: &Subject,
         is_wanted: impl Fn(&PersistentVolume, &PersistentVolumeClaim) -> bool,
-        job: impl Future<Output = Result<T, error::Failure>>,
-    ) -> Result<T, error::Failure> {
+        job: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        let holds = |current: &Subject| {
+            let is_same = current.claim.is_some() == subject.claim.is_some();
+            is_same && current.any_claim().is_some_and(|claim| is_wanted(&current.volume, claim))
+        };
         let unwanted = async {
             loop {
-                tokio::time::sleep(WANTED_POLL).await;
-                let holds =
-                    |subject: &Subject| subject.claim.as_ref().is_some_and(|claim| is_wanted(&subject.volume, claim));
-                if self.cached(volume).is_some_and(|subject| holds(&subject)) {
-                    continue;
-                }
-                // The cache may be behind the read that started the job.
-                if self.read(volume).await.is_ok_and(|subject| subject.is_none_or(|subject| !holds(&subject))) {
-                    return;
+                sleep(WANTED_POLL).await;
+                let Some(cached) = self.cached(subject.name()).filter(holds) else {
+                    // The cache may be behind the read that started the job.
+                    match self.read(subject.name()).await {
+                        Ok(current) if !current.as_ref().is_some_and(holds) => return,
+                        _ => continue,
+                    }
+                };
+
+                // Pods from an earlier stop may return during a long job. The next round repeats this if it fails.
+                let is_free = |claim: &&PersistentVolumeClaim| StoppedPods::of(claim).is_some_and(|pods| !pods.is_held);
+                if let Some(claim) = cached.any_claim().filter(is_free) {
+                    let _ = self.settle_stop(claim).await;
                 }
             }
         };
 
         tokio::select! {
             result = Box::pin(job) => result,
-            () = unwanted => Err(error::Failure::Canceled),
+            () = unwanted => Err(Failure::Canceled),
         }
     }
 }
 
-fn now_s() -> i64 {
-    jiff::Timestamp::now().as_second()
+/// Repeats a job that fails because a connection is cut, for a few seconds.
+async fn through_cuts<T>(job: impl AsyncFn() -> Result<T, Failure>) -> Result<T, Failure> {
+    for delay in CUT_DELAYS {
+        match Box::pin(job()).await {
+            Err(failure) if failure.cause() == Cause::Connection => sleep(delay).await,
+            result => return result,
+        }
+    }
+    Box::pin(job()).await
 }

@@ -18,10 +18,12 @@ use phalanx_pods::node_name;
 use phalanx_pods::volumes::{claims_of, is_made};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::core::{self, Arrival};
 use super::error::Failure;
+use super::nodes::TURNS_PER_NODE;
 use super::pods::is_pending;
 use super::records::{Subject, name, namespace};
-use super::{VolumeData, core, placement};
+use super::{VolumeData, through_cuts};
 
 /// The most passes between the first one and the stop. They end once a pass has little to send.
 const CATCH_UP_PASSES: usize = 4;
@@ -52,7 +54,7 @@ impl VolumeData {
         let is_wanted = |volume: &PersistentVolume, _: &_| annotation(&volume.metadata, MOVE_TO) == Some(target);
         let result = match node_of(&subject.volume) == Some(target) {
             true => Ok(()),
-            false => self.while_wanted(volume, is_wanted, self.copy_and_switch(subject, claim, target)).await,
+            false => self.while_wanted(subject, is_wanted, self.copy_and_switch(subject, claim, target)).await,
         };
 
         if let Err(failure) = &result {
@@ -106,8 +108,7 @@ impl VolumeData {
         if !is_made(&subject.volume) {
             return Err(Failure::Unused);
         }
-        self.nodes.directory(target)?;
-        self.nodes.directory(&from.node)?;
+        through_cuts(async || self.nodes.directory(target).and(self.nodes.directory(&from.node))).await?;
 
         let progress = async |step: String| {
             // The next write reports a store that keeps failing.
@@ -116,57 +117,41 @@ impl VolumeData {
         progress("checking the pods".to_owned()).await;
         self.check_stoppable(claim).await?;
         let siblings = self.siblings(claim, &from.node, target).await?;
-        self.check_placement(subject, claim, &siblings, target).await?;
+        let moving: Vec<String> =
+            siblings.iter().map(|sibling| sibling.volume.clone()).chain([volume.to_owned()]).collect();
+        self.check_replacements(claim, moving.clone(), target).await?;
 
         self.discard_unswitched(subject).await?;
         let to = self.begin(volume, claim, Purpose::Move, target).await?;
         progress("copying".to_owned()).await;
-        let turn = self.nodes.turn(&from.node).await;
-        let mut copier = self.nodes.copier(&from, &to, &subject.volume).await?;
-        copier.pass(&progress).await?;
-        drop(turn);
+        let copy = async || {
+            let turn = self.turns.fair(&format!("moves on {}", from.node), namespace(claim), TURNS_PER_NODE).await;
+            let mut copier = self.nodes.copier(&from, &to, &subject.volume).await?;
+            copier.pass(&progress).await?;
+            drop(turn);
 
-        self.enter(volume, Phase::Copied).await?;
-        self.wait_for_siblings(&siblings, target, &[Phase::Copied, Phase::Verified]).await?;
-        for _ in 0..CATCH_UP_PASSES {
-            if copier.pass(&progress).await?.sent_bytes < LITTLE_BYTES {
-                break;
+            self.enter(volume, Phase::Copied).await?;
+            self.wait_for_siblings(&siblings, target, &[Phase::Copied, Phase::Verified]).await?;
+            for _ in 0..CATCH_UP_PASSES {
+                if copier.pass(&progress).await?.sent_bytes < LITTLE_BYTES {
+                    break;
+                }
             }
-        }
+            Ok(copier)
+        };
+        let mut copier = through_cuts(copy).await?;
 
         // Much may have changed during the copy.
-        self.check_placement(subject, claim, &siblings, target).await?;
+        self.check_replacements(claim, moving, target).await?;
         progress("stopping the pods, and copying the rest".to_owned()).await;
-        self.stop_pods(volume, claim, &from.node, &format!("moved to {target}")).await?;
+        self.stop_pods(volume, claim, &from.node, &format!("moved to {target}"), "a move").await?;
         copier.converge(FINAL_PASSES, &progress).await?;
 
         self.enter(volume, Phase::Verified).await?;
         let verified = timeout(SIBLING_PASS_TIMEOUT, self.wait_for_siblings(&siblings, target, &[Phase::Verified]));
         verified.await.map_err(|_| Failure::Stalled(target.to_owned()))??;
         copier.complete().await?;
-        self.switch(volume, &to).await
-    }
-
-    /// Gives up a copy that got its final name just before its leader died. Pods may have changed the source since.
-    async fn discard_unswitched(&self, subject: &Subject) -> Result<(), Failure> {
-        let Some(earlier) = Transfer::of(&subject.volume).filter(|earlier| earlier.phase == Phase::Verified) else {
-            return Ok(());
-        };
-        // After a restore, the switch may have happened, and the copy be the current data.
-        if self.restored_s().await.is_some() || !self.nodes.has(&earlier.to).await.unwrap_or(false) {
-            return Ok(());
-        }
-        if !self.nodes.has(&subject.place()?).await? {
-            return Ok(());
-        }
-
-        let discarded = self.change_transfer(subject.name(), |mut transfer| {
-            if transfer == earlier {
-                transfer.leftovers.push(earlier.to.clone());
-            }
-            core::discarded(transfer, true)
-        });
-        Ok(discarded.await?)
+        self.switch(volume, &to, &Arrival::Moved).await
     }
 
     /// Returns the volumes that must move with this claim, once all of them have a request.
@@ -183,7 +168,7 @@ impl VolumeData {
                 let Some(subject) = self.volume_of(namespace(claim), &other) else { continue };
                 let is_tied = core::place_of(&subject.volume).is_some_and(|place| place.node == source);
                 let sibling = Sibling { volume: subject.name().to_owned(), claim: other };
-                if is_tied && !is_ephemeral(&subject) && siblings.insert(sibling) {
+                if is_tied && !subject.is_ephemeral() && siblings.insert(sibling) {
                     unvisited.extend(subject.claim.iter().flat_map(|claim| self.pods_of(claim)));
                 }
             }
@@ -227,41 +212,4 @@ impl VolumeData {
             false => Err(Failure::Sibling(sibling.claim.clone())),
         }
     }
-
-    async fn check_placement(
-        &self,
-        subject: &Subject,
-        claim: &PersistentVolumeClaim,
-        siblings: &BTreeSet<Sibling>,
-        target: &str,
-    ) -> Result<(), Failure> {
-        let watches = &self.watches;
-        let objects = placement::Objects {
-            namespaces: watches.namespaces.informer().objects(),
-            nodes: watches.nodes.informer().objects(),
-            pods: watches.pods.informer().objects(),
-            claims: watches.claims.informer().some(|other| namespace(other) == namespace(claim)),
-            volumes: watches.volumes.informer().some(|volume| {
-                let owner = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()?.namespace.as_deref());
-                owner == Some(namespace(claim))
-            }),
-        };
-        let pods = self.pods_of(claim);
-
-        // The replacement of a pod gets new ephemeral volumes, wherever it runs.
-        let others =
-            pods.iter().flat_map(|pod| claims_of(pod)).filter_map(|other| self.volume_of(namespace(claim), &other));
-        let mut moving: Vec<String> = others.filter(is_ephemeral).map(|other| other.name().to_owned()).collect();
-        moving.extend(siblings.iter().map(|sibling| sibling.volume.clone()));
-        moving.push(subject.name().to_owned());
-
-        let target = target.to_owned();
-        let checked = phalanx_sys::spawn_blocking(move || placement::check(&objects, &pods, &moving, &target));
-        checked.await.map_err(Status::internal)?
-    }
-}
-
-fn is_ephemeral(subject: &Subject) -> bool {
-    let owners = subject.claim.as_ref().and_then(|claim| claim.metadata.owner_references.as_ref());
-    owners.into_iter().flatten().any(|owner| owner.kind == "Pod")
 }

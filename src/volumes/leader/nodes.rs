@@ -1,24 +1,22 @@
-//! Starts jobs on nodes, and limits how many run on each.
+//! Starts jobs on nodes.
 
-use std::collections::HashMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
-use parking_lot::Mutex;
-use phalanx_api::volume_data::{NODE_DIRECTORY, Place, annotation};
+use phalanx_api::volume_data::{NODE_DIRECTORY, PAUSES_FEATURE, Place, annotation};
 use phalanx_objects::Hub;
 use phalanx_pods::volumes::capacity;
-use phalanx_transport::{AskError, Transport};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use super::edge::{Reader, Workers, Writer};
 use super::error::Failure;
-use crate::jobs::{Command, Inbox, Job, Outbox, PATH, Report, Target};
+use crate::jobs::{Command, Inbox, Job, Outbox, Report, Target};
 use crate::tree::Pass;
 
-/// The number of volumes that are read from one node, or restored to it, at once. Further ones wait.
-const TURNS_PER_NODE: usize = 2;
+/// The number of backups of one node that run at once, and likewise of its moves and of its restores.
+pub(super) const TURNS_PER_NODE: usize = 3;
 /// The number of short questions in flight. A new leader has one for every volume.
 const QUESTIONS_MAX: usize = 16;
 pub(super) const QUESTION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -28,17 +26,16 @@ pub(super) const JOB_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(super) struct Nodes {
-    transport: Transport,
+    workers: Arc<dyn Workers>,
     nodes: Hub<Node>,
-    turns: Mutex<HashMap<String, Weak<Semaphore>>>,
     questions: Semaphore,
 }
 
 /// A running job. Dropping it cancels the job.
 struct Call {
     node: String,
-    outbox: Outbox,
-    inbox: Inbox,
+    outbox: Outbox<Writer>,
+    inbox: Inbox<Reader>,
 }
 
 /// A running copy of a directory.
@@ -48,8 +45,8 @@ pub(super) struct Copier {
 }
 
 impl Nodes {
-    pub fn new(transport: Transport, nodes: Hub<Node>) -> Self {
-        Self { transport, nodes, turns: Mutex::default(), questions: Semaphore::new(QUESTIONS_MAX) }
+    pub fn new(workers: Arc<dyn Workers>, nodes: Hub<Node>) -> Self {
+        Self { workers, nodes, questions: Semaphore::new(QUESTIONS_MAX) }
     }
 
     pub fn exists(&self, node: &str) -> bool {
@@ -61,25 +58,21 @@ impl Nodes {
         let object = self.nodes.informer().get(node).ok_or_else(|| Failure::NoNode(node.to_owned()))?;
         let directory =
             annotation(&object.metadata, NODE_DIRECTORY).ok_or_else(|| Failure::OldNode(node.to_owned()))?;
-        match self.transport.is_connected(node) {
+        match self.workers.is_connected(node) {
             true => Ok(directory.to_owned()),
             false => Err(Failure::Unreachable(node.to_owned())),
         }
     }
 
-    /// Waits until a node has capacity for a long job.
-    pub async fn turn(&self, node: &str) -> Option<OwnedSemaphorePermit> {
-        let turns = {
-            let mut all = self.turns.lock();
-            all.retain(|_, turns| turns.strong_count() > 0);
-            let turns = all.get(node).and_then(Weak::upgrade);
-            let turns = turns.unwrap_or_else(|| Arc::new(Semaphore::new(TURNS_PER_NODE)));
-            all.insert(node.to_owned(), Arc::downgrade(&turns));
-            turns
-        };
+    /// Whether a node knows all jobs.
+    pub fn is_current(&self, node: &str) -> bool {
+        let node = self.nodes.informer().get(node);
+        let features = node.as_ref().and_then(|node| node.status.as_ref()?.declared_features.as_ref());
+        features.is_some_and(|features| features.iter().any(|feature| feature == PAUSES_FEATURE))
+    }
 
-        // The semaphore is never closed.
-        turns.acquire_owned().await.ok()
+    pub fn require_current(&self, node: &str) -> Result<(), Failure> {
+        if self.is_current(node) { Ok(()) } else { Err(Failure::Outdated(node.to_owned())) }
     }
 
     /// Runs a job that has one report.
@@ -114,12 +107,8 @@ impl Nodes {
     async fn start(&self, node: &str, job: &Job) -> Result<Call, Failure> {
         self.directory(node)?;
 
-        let header = serde_json::json!(job).to_string();
-        match self.transport.open_stream(node, PATH, header.into()).await {
-            Ok((send, receive)) => Ok(Call { node: node.to_owned(), outbox: Outbox(send), inbox: Inbox::new(receive) }),
-            Err(AskError::NoProc { .. }) => Err(Failure::OldNode(node.to_owned())),
-            Err(_) => Err(Failure::Unreachable(node.to_owned())),
-        }
+        let (send, receive) = self.workers.start(node, job).await?;
+        Ok(Call { node: node.to_owned(), outbox: Outbox(send), inbox: Inbox::new(receive) })
     }
 }
 
@@ -135,7 +124,9 @@ impl Call {
     async fn next(&mut self, limit: Duration) -> Result<Report, Failure> {
         let node = self.node.clone();
         match timeout(limit, self.inbox.next()).await {
-            Ok(Ok(Report::Failed { message, is_resumable })) => Err(Failure::OnNode { node, message, is_resumable }),
+            Ok(Ok(Report::Failed { message, is_resumable, cause })) => {
+                Err(Failure::OnNode { node, message, is_resumable, cause })
+            }
             Ok(Ok(report)) => Ok(report),
             Ok(Err(_)) => Err(Failure::Lost(node)),
             Err(_) => Err(Failure::Stalled(node)),

@@ -1,4 +1,4 @@
-//! Stops the pods of a claim.
+//! Evicts the pods of a claim, for a move or a restore.
 //!
 //! The volume is paused first. From then on the scheduler holds new pods back, and the leader gives the volume to no
 //! node, so a pod that is bound anyway cannot start. The node itself confirms the stop, because a pod that was deleted
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use phalanx_api::Status;
-use phalanx_objects::DeleteOptions;
+use phalanx_objects::{DeleteOptions, Registry};
 use phalanx_pods::volumes::claims_of;
 use phalanx_pods::{is_finished, node_name};
 use tokio::time::{Instant, sleep};
@@ -23,6 +23,8 @@ use crate::jobs::{Job, Report};
 const STOP_POLL: Duration = Duration::from_millis(25);
 /// How long pods may take to stop, beyond their grace period.
 const STOP_MARGIN: Duration = Duration::from_secs(60);
+/// How long the rest of a move may keep the pods stopped before that is reported as a problem.
+const SWITCH_TIME: Duration = Duration::from_secs(900);
 /// How long to wait for a disruption budget, which another eviction may have used up.
 const BUDGET_TIMEOUT: Duration = Duration::from_secs(30);
 const BUDGET_POLL: Duration = Duration::from_secs(1);
@@ -36,7 +38,7 @@ impl VolumeData {
     }
 
     /// The pods that have a node and are not stopping yet.
-    fn running(&self, claim: &PersistentVolumeClaim) -> Vec<Arc<Pod>> {
+    pub(super) fn running(&self, claim: &PersistentVolumeClaim) -> Vec<Arc<Pod>> {
         let mut pods = self.pods_of(claim);
         pods.retain(|pod| node_name(pod).is_some() && pod.metadata.deletion_timestamp.is_none());
         pods
@@ -49,9 +51,19 @@ impl VolumeData {
         }
         self.watches.pods.informer().synced().await;
 
+        self.running(claim).iter().try_for_each(|pod| require_replaceable(pod))?;
+        self.check_budgets(claim, &self.evictions).await
+    }
+
+    /// Fails unless `registry` would evict the claim's pods.
+    pub(super) async fn check_budgets(
+        &self,
+        claim: &PersistentVolumeClaim,
+        registry: &Registry,
+    ) -> Result<(), Failure> {
         let deadline = Instant::now() + BUDGET_TIMEOUT;
         for pod in self.running(claim) {
-            while let Err(failure) = self.evict(&pod, true).await {
+            while let Err(failure) = evict(registry, &pod, true).await {
                 if !matches!(failure, Failure::Protected { .. }) || Instant::now() >= deadline {
                     return Err(failure);
                 }
@@ -68,14 +80,13 @@ impl VolumeData {
         claim: &PersistentVolumeClaim,
         node: &str,
         activity: &str,
+        purpose: &str,
     ) -> Result<(), Failure> {
         self.check_stoppable(claim).await?;
+        let limit = self.stop_timeout(claim);
+        self.begin_stop(claim, purpose, limit + SWITCH_TIME).await?;
         self.pause(volume, activity).await?;
 
-        let graces =
-            self.pods_of(claim).into_iter().filter_map(|pod| pod.spec.as_ref()?.termination_grace_period_seconds);
-        let grace = Duration::from_secs(graces.max().unwrap_or(0).unsigned_abs());
-        let limit = grace.saturating_add(STOP_MARGIN);
         let started = Instant::now();
 
         let is_used = Job::IsUsed { namespace: namespace(claim).to_owned(), claim: name(claim).to_owned() };
@@ -83,7 +94,8 @@ impl VolumeData {
         while started.elapsed() < limit {
             for pod in self.running(claim) {
                 if !evicted.contains(&pod.metadata.uid) {
-                    self.evict(&pod, false).await?;
+                    require_replaceable(&pod)?;
+                    evict(&self.evictions, &pod, false).await?;
                     evicted.push(pod.metadata.uid.clone());
                 }
             }
@@ -99,6 +111,13 @@ impl VolumeData {
         Err(Failure::NotStopped)
     }
 
+    /// How long the claim's pods may take to stop.
+    pub(super) fn stop_timeout(&self, claim: &PersistentVolumeClaim) -> Duration {
+        let graces =
+            self.pods_of(claim).into_iter().filter_map(|pod| pod.spec.as_ref()?.termination_grace_period_seconds);
+        phalanx_sys::seconds(graces.max().unwrap_or(0)) + STOP_MARGIN
+    }
+
     /// Has the claim's pods recreated that cannot start as they are.
     pub(super) async fn replace_idle(
         &self,
@@ -110,24 +129,24 @@ impl VolumeData {
         }
         Ok(())
     }
+}
 
-    async fn evict(&self, pod: &Pod, dry_run: bool) -> Result<(), Failure> {
-        if !is_replaceable(pod) {
-            return Err(Failure::Irreplaceable(name(pod).to_owned()));
+async fn evict(registry: &Registry, pod: &Pod, dry_run: bool) -> Result<(), Failure> {
+    let pods = registry.api::<Pod>();
+    let options = DeleteOptions { uid: pod.metadata.uid.clone(), dry_run, ..DeleteOptions::default() };
+    match registry.evict(pods.kind()?, namespace(pod), name(pod), &options).await {
+        Ok(_) => Ok(()),
+        // The pod is gone, or has been replaced.
+        Err(status) if matches!(status.http_code(), 404 | 409) => Ok(()),
+        Err(status) if status.http_code() == 429 => {
+            Err(Failure::Protected { pod: name(pod).to_owned(), reason: status.message })
         }
-
-        let pods = self.evictions.api::<Pod>();
-        let options = DeleteOptions { uid: pod.metadata.uid.clone(), dry_run, ..DeleteOptions::default() };
-        match self.evictions.evict(pods.kind()?, namespace(pod), name(pod), &options).await {
-            Ok(_) => Ok(()),
-            // The pod is gone, or has been replaced.
-            Err(status) if matches!(status.http_code(), 404 | 409) => Ok(()),
-            Err(status) if status.http_code() == 429 => {
-                Err(Failure::Protected { pod: name(pod).to_owned(), reason: status.message })
-            }
-            Err(status) => Err(status.into()),
-        }
+        Err(status) => Err(status.into()),
     }
+}
+
+fn require_replaceable(pod: &Pod) -> Result<(), Failure> {
+    if is_replaceable(pod) { Ok(()) } else { Err(Failure::Irreplaceable(name(pod).to_owned())) }
 }
 
 /// Whether a controller recreates the pod at no cost. A Job would count a failure, and start its work again.

@@ -5,13 +5,17 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use phalanx_api::Status;
 use phalanx_api::volume_data::{
-    DATA_STATUS, DataState, DataStatus, PAUSED, Phase, Place, Purpose, Transfer, annotate, annotation,
+    DATA_STATUS, DataState, DataStatus, Lineage, PAUSED, Phase, Place, Purpose, RESTORE, RESTORE_NODE, Transfer,
+    annotate, annotation,
 };
 use phalanx_node_control::volumes::refers_to;
 use phalanx_objects::{ApiObject, EventType};
 
+use super::VolumeData;
+use super::core::{self, Arrival};
 use super::error::Failure;
-use super::{VolumeData, core, now_s};
+use crate::jobs::{Job, Report};
+use crate::vault::Repository;
 
 const WRITE_TRIES: usize = 8;
 
@@ -19,6 +23,8 @@ const WRITE_TRIES: usize = 8;
 pub(super) struct Subject {
     pub volume: Arc<PersistentVolume>,
     pub claim: Option<Arc<PersistentVolumeClaim>>,
+    /// The claim while it is being deleted. Its pods keep writing, so it is still saved.
+    terminating: Option<Arc<PersistentVolumeClaim>>,
 }
 
 impl Subject {
@@ -29,8 +35,20 @@ impl Subject {
                 claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).filter(|name| !name.is_empty());
             refers_to(&volume, claim) && bound.is_none_or(|bound| bound == name(&*volume))
         };
-        let claim = claim.filter(|claim| is_own(claim) && claim.metadata.deletion_timestamp.is_none());
-        Self { volume, claim }
+        let mut claim = claim.filter(|claim| is_own(claim));
+        let terminating = claim.take_if(|claim| claim.metadata.deletion_timestamp.is_some());
+        Self { volume, claim, terminating }
+    }
+
+    /// The claim, even if it is being deleted.
+    pub fn any_claim(&self) -> Option<&PersistentVolumeClaim> {
+        self.claim.as_deref().or(self.terminating.as_deref())
+    }
+
+    /// Whether the claim belongs to a pod.
+    pub fn is_ephemeral(&self) -> bool {
+        let owners = self.claim.as_ref().and_then(|claim| claim.metadata.owner_references.as_ref());
+        owners.into_iter().flatten().any(|owner| owner.kind == "Pod")
     }
 
     pub fn name(&self) -> &str {
@@ -48,6 +66,10 @@ pub(super) fn name(object: &impl ApiObject) -> &str {
 
 pub(super) fn namespace(object: &impl ApiObject) -> &str {
     object.metadata().namespace.as_deref().unwrap_or_default()
+}
+
+pub(super) fn repository_of(claim: &PersistentVolumeClaim) -> Repository {
+    Repository { namespace: namespace(claim).to_owned(), claim: name(claim).to_owned() }
 }
 
 fn claim_name(volume: &PersistentVolume) -> Option<(&str, &str)> {
@@ -89,7 +111,7 @@ impl VolumeData {
 
     /// Fails unless a volume that was read from is still in its place. Otherwise its files were being removed.
     pub(super) async fn confirm(&self, source: &Subject) -> Result<(), Failure> {
-        let current = self.read(source.name()).await?.filter(|current| current.claim.is_some());
+        let current = self.read(source.name()).await?.filter(|current| current.any_claim().is_some());
         match current.is_some_and(|current| core::place_of(&current.volume) == core::place_of(&source.volume)) {
             true => Ok(()),
             false => Err(Failure::Canceled),
@@ -125,7 +147,7 @@ impl VolumeData {
     pub(super) async fn change_claim(
         &self,
         claim: &PersistentVolumeClaim,
-        change: impl Fn(&mut PersistentVolumeClaim),
+        mut change: impl FnMut(&mut PersistentVolumeClaim),
     ) -> Result<(), Status> {
         let changed = self.change(Some(namespace(claim)), name(claim), |stored: &mut PersistentVolumeClaim| {
             change(stored);
@@ -178,21 +200,73 @@ impl VolumeData {
     }
 
     /// Makes the volume use its complete copy.
-    pub(super) async fn switch(&self, volume: &str, to: &Place) -> Result<(), Failure> {
+    pub(super) async fn switch(&self, volume: &str, to: &Place, arrival: &Arrival) -> Result<(), Failure> {
         let switched = self.change(None, volume, |stored: &mut PersistentVolume| {
-            core::switched(stored, to).map(|next| *stored = next).is_some()
+            core::switched(stored, to, arrival).map(|next| *stored = next).is_some()
         });
         if !switched.await? {
             return Err(Failure::Canceled);
         }
 
         self.remember(volume, |memory| *memory = super::Memory::default());
+        // If this fails, the next backup does it.
+        let _ = self.confirm_lineage(volume, to).await;
+        Ok(())
+    }
+
+    /// Returns the ID of a volume's lineage. A directory that something else has put in its place begins a new one.
+    pub(super) async fn confirm_lineage(&self, volume: &str, place: &Place) -> Result<String, Failure> {
+        let mut directory = None;
+        if self.nodes.is_current(&place.node)
+            && let Report::Identity(found) =
+                self.nodes.ask(&place.node, &Job::Identify { path: place.path.clone().into() }).await?
+        {
+            directory = Some(found);
+        }
+
+        let mut lineage = Lineage::default();
+        let confirmed = self.change(None, volume, |stored: &mut PersistentVolume| {
+            lineage = Lineage::of(stored);
+            if let Some(directory) = directory.clone().filter(|directory| *directory != lineage.directory) {
+                let id = if lineage.directory.is_empty() { lineage.id.clone() } else { core::new_lineage() };
+                lineage = Lineage { id, directory };
+                lineage.write_to(stored);
+            }
+            core::place_of(stored).as_ref() == Some(place)
+        });
+        if confirmed.await? { Ok(lineage.id) } else { Err(Failure::Canceled) }
+    }
+
+    /// Gives up the complete copy `to`, unless the volume has switched to it.
+    pub(super) async fn discard_copy(&self, volume: &str, to: &Place) -> Result<(), Status> {
+        let discarded = self.change_transfer(volume, |mut transfer| {
+            if transfer.to == *to && transfer.phase != Phase::Finished {
+                transfer.leftovers.push(to.clone());
+            }
+            core::discarded(transfer, true)
+        });
+        discarded.await
+    }
+
+    /// Gives up a copy that got its final name just before its job ended. Pods may have changed the source since.
+    pub(super) async fn discard_unswitched(&self, subject: &Subject) -> Result<(), Failure> {
+        let is_open = |earlier: &Transfer| !matches!(earlier.phase, Phase::Waiting | Phase::Finished);
+        let Some(earlier) = Transfer::of(&subject.volume).filter(is_open) else { return Ok(()) };
+
+        // After a restore, the switch may have happened, and the copy be the current data.
+        let is_restored = self.restore().await.is_some_and(|restore| restore.is_recent);
+        if is_restored || !self.nodes.has(&earlier.to).await.unwrap_or(false) {
+            return Ok(());
+        }
+        if self.nodes.has(&subject.place()?).await? {
+            self.discard_copy(subject.name(), &earlier.to).await?;
+        }
         Ok(())
     }
 
     pub(super) async fn abandon(&self, volume: &str, is_resumable: bool) -> Result<(), Status> {
         self.remember(volume, |memory| memory.next_removal = None);
-        self.change_transfer(volume, |transfer| core::abandoned(transfer, is_resumable, now_s())).await
+        self.change_transfer(volume, |transfer| core::abandoned(transfer, is_resumable, self.now_s())).await
     }
 
     /// Keeps pods from starting with the volume. `activity` is as for [`PAUSED`].
@@ -204,7 +278,7 @@ impl VolumeData {
         self.annotate_volume(volume, PAUSED, None).await
     }
 
-    async fn annotate_volume(&self, volume: &str, key: &str, value: Option<&str>) -> Result<(), Status> {
+    pub(super) async fn annotate_volume(&self, volume: &str, key: &str, value: Option<&str>) -> Result<(), Status> {
         let changed = self.change(None, volume, |stored: &mut PersistentVolume| {
             annotate(&mut stored.metadata, key, value.map(str::to_owned));
             true
@@ -219,24 +293,42 @@ impl VolumeData {
         state: DataState,
         message: String,
     ) -> Result<(), Status> {
-        match state {
-            DataState::Done => self.writer.note(claim, EventType::Normal, "VolumeCopied", &message),
-            DataState::Failed => self.writer.note(claim, EventType::Warning, "VolumeCopyFailed", &message),
-            DataState::Missing => self.writer.note(claim, EventType::Warning, "VolumeDataMissing", &message),
-            DataState::Copying | DataState::Present => {}
-        }
+        self.write_status(claim, DataStatus::new(state, message)).await
+    }
 
-        let status = serde_json::json!(DataStatus { state, message }).to_string();
+    pub(super) async fn write_status(&self, claim: &PersistentVolumeClaim, status: DataStatus) -> Result<(), Status> {
+        let status = self.noted(claim, &status);
         self.change_claim(claim, |stored| annotate(&mut stored.metadata, DATA_STATUS, Some(status.clone()))).await
     }
 
-    /// Removes a request that has been answered, unless a user has changed it since `claim` was read.
-    pub(super) async fn close_request(&self, claim: &PersistentVolumeClaim, keys: &[&str]) -> Result<(), Status> {
-        let changed = self.change_claim(claim, |stored| {
-            if keys.iter().all(|key| annotation(&stored.metadata, key) == annotation(&claim.metadata, key)) {
-                keys.iter().for_each(|key| annotate(&mut stored.metadata, key, None));
-            }
+    /// Writes the result of a request for a restore and removes that request at once, so that it is never repeated.
+    pub(super) async fn answer_restore(&self, claim: &PersistentVolumeClaim, status: DataStatus) -> Result<(), Status> {
+        let status = self.noted(claim, &status);
+        let answered = self.change_claim(claim, |stored| {
+            annotate(&mut stored.metadata, DATA_STATUS, Some(status.clone()));
+            close_request(stored, claim);
         });
-        changed.await
+        answered.await
+    }
+
+    /// Records the event for a status, and returns its annotation.
+    fn noted(&self, claim: &PersistentVolumeClaim, status: &DataStatus) -> String {
+        let message = &status.message;
+        match status.state {
+            DataState::Done => self.writer.note(claim, EventType::Normal, "VolumeCopied", message),
+            DataState::Failed => self.writer.note(claim, EventType::Warning, "VolumeCopyFailed", message),
+            DataState::Missing => self.writer.note(claim, EventType::Warning, "VolumeDataMissing", message),
+            DataState::Copying | DataState::Present => {}
+        }
+
+        serde_json::json!(status).to_string()
+    }
+}
+
+/// Removes the request for a restore from `stored`, unless a user has changed it since `answered` was read.
+pub(super) fn close_request(stored: &mut PersistentVolumeClaim, answered: &PersistentVolumeClaim) {
+    let keys = [RESTORE, RESTORE_NODE];
+    if keys.iter().all(|key| annotation(&stored.metadata, key) == annotation(&answered.metadata, key)) {
+        keys.iter().for_each(|key| annotate(&mut stored.metadata, key, None));
     }
 }

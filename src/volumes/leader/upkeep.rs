@@ -1,24 +1,22 @@
 //! Work that nobody requests: removes leftover directories, and reports claims whose data is missing.
 
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Namespace, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use phalanx_api::Status;
-use phalanx_api::volume_data::{
-    DATA_STATUS, DataState, DataStatus, RESTORED_AT, Transfer, annotate, annotation, is_being_filled,
-};
+use phalanx_api::volume_data::{DATA_STATUS, DataState, DataStatus, Transfer, annotate, is_being_filled};
 use phalanx_objects::DeleteOptions;
+use tokio::time::Instant;
 
+use super::error::Failure;
 use super::records::{Subject, name, namespace};
-use super::{TICK, VolumeData, core, now_s};
+use super::{TICK, VolumeData, core};
 use crate::jobs::{Job, PARTIAL};
 
 /// How often a directory that exists is checked again.
 const PROBE_INTERVAL: Duration = Duration::from_secs(300);
 /// A removal continues on its node after this, and is then asked for again.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
-const MARK_RETRY: Duration = Duration::from_secs(1);
 
 impl VolumeData {
     /// Gives up a volume's copy.
@@ -30,19 +28,55 @@ impl VolumeData {
         }
 
         self.remember(subject.name(), |memory| memory.next_removal = None);
-        self.change_transfer(subject.name(), |transfer| core::discarded(transfer, has_claim)).await
+        let is_ending = core::is_ending(&subject.volume, subject.any_claim());
+        let policy = subject.volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
+        let discarded = self.change_transfer(subject.name(), |transfer| match core::discarded(transfer, has_claim) {
+            transfer if !is_ending => transfer,
+            transfer if policy == Some("Delete") => core::without_previous(transfer),
+            transfer => Transfer { previous: Vec::new(), ..transfer },
+        });
+        discarded.await
     }
 
     /// Ends a copy whose request was removed while no leader was running it.
     pub(super) async fn cancel(&self, subject: &Subject, claim: &PersistentVolumeClaim) -> Result<(), Status> {
         self.report(claim, DataState::Failed, "the copy was canceled".to_owned()).await?;
+        // If this fails, the directory stays, and is reported to whoever restores the claim.
+        let _ = self.discard_unswitched(subject).await;
         self.abandon(subject.name(), false).await
     }
 
+    /// Takes their names from the directories that restores have replaced.
+    pub(super) async fn rename_previous(&self, subject: &Subject) -> Result<(), Failure> {
+        let all = Transfer::of(&subject.volume).map(|transfer| transfer.previous).unwrap_or_default();
+        for from in all.into_iter().filter(|previous| !previous.is_renamed).map(|previous| previous.place) {
+            let to = core::renamed(&from);
+            if self.nodes.exists(&from.node) {
+                self.nodes
+                    .ask(&from.node, &Job::Rename { from: from.path.clone().into(), to: to.path.clone().into() })
+                    .await?;
+            }
+
+            let renamed = self.change_transfer(subject.name(), |mut transfer| {
+                for previous in transfer.previous.iter_mut().filter(|previous| previous.place == from) {
+                    previous.place = to.clone();
+                    previous.is_renamed = true;
+                }
+                transfer
+            });
+            renamed.await?;
+        }
+        Ok(())
+    }
+
     pub(super) async fn remove_leftovers(&self, subject: &Subject) -> Result<(), Status> {
+        if let Err(error) = self.rename_previous(subject).await {
+            tracing::debug!(%error, "cannot rename a previous directory yet");
+        }
+
         let Some(transfer) = Transfer::of(&subject.volume) else { return Ok(()) };
         // If the new node dies right after a move, the source is the best data that is left.
-        let is_safe = match (subject.place(), &subject.claim) {
+        let is_safe = match (subject.place(), subject.any_claim()) {
             (Ok(place), Some(_)) => self.nodes.has(&place).await.unwrap_or(false),
             _ => true,
         };
@@ -88,9 +122,16 @@ impl VolumeData {
                 let node = &place.node;
                 let command = format!("phalanx volume restore {} -n {}", name(claim), namespace(claim));
                 let message = match has_node {
-                    true => format!("{node} has no directory {}. Mount its disk, or run `{command}`", place.path),
+                    true => format!(
+                        "{node} has no directory {}. Mount its disk, get its latest backup with `{command}`, or \
+                         start without its data with `{command} --empty`",
+                        place.path
+                    ),
                     false => {
-                        format!("its node {node} is not in the cluster. Add it again, or run `{command} --node NODE`")
+                        format!(
+                            "its node {node} is not in the cluster. Add it again, or run `{command} --node NODE`, with \
+                             --empty to start without its data"
+                        )
                     }
                 };
                 if DataStatus::of(claim)
@@ -101,25 +142,6 @@ impl VolumeData {
                 self.report(claim, DataState::Missing, message).await
             }
             _ => Ok(()),
-        }
-    }
-
-    /// Records when this cluster was restored, which makes new claims check for earlier data.
-    pub(super) async fn mark_restored(self: Arc<Self>) {
-        if self.first_term == 0 {
-            return;
-        }
-
-        let ending = format!("/{}", self.first_term);
-        let mark = |system: &mut Namespace| {
-            if !annotation(&system.metadata, RESTORED_AT).is_some_and(|mark| mark.ends_with(&ending)) {
-                annotate(&mut system.metadata, RESTORED_AT, Some(format!("{}{ending}", now_s())));
-            }
-            true
-        };
-        while let Err(error) = self.change(None, "kube-system", &mark).await {
-            tracing::debug!(%error, "cannot record the restore; retrying");
-            tokio::time::sleep(MARK_RETRY).await;
         }
     }
 }

@@ -86,8 +86,9 @@ impl Output {
             ResticError::WrongPassword
         } else if begins("unable to create lock in backend: repository is already locked") {
             ResticError::Locked
-        } else if lines.is_empty() {
-            ResticError::Failed(self.status.to_string())
+        } else if self.status.code().is_none() || lines.is_empty() {
+            // A process that was killed has found nothing wrong with the repository.
+            ResticError::Run(io::Error::other(self.status.to_string()))
         } else {
             ResticError::Failed(lines.join("; "))
         })

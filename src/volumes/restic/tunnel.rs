@@ -30,18 +30,50 @@ pub(super) async fn run(
     let mut watch = protocol::open(transport, &access.server, &Opening::Watch { grant: access.grant.clone() }).await?;
     watch.reply::<()>().await?;
 
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(ResticError::Run)?;
-    let address = listener.local_addr().map_err(ResticError::Run)?;
-    let repository = format!("rest:http://{USER}:{}@{address}/", access.secret);
-    invocation.environment.push(("RESTIC_REPOSITORY", repository.into()));
-    invocation.arguments.insert(0, CONNECTIONS_OPTION.into());
-
+    let listener = listen_for(&mut invocation, &access.secret).await?;
     let tunnel = Tunnel { transport, access, pacer: Mutex::default() };
     tokio::select! {
         biased;
         Err(error) = watch.reply::<()>() => Err(error.into()),
         output = process::run(transport.node(), invocation) => output,
-        error = tunnel.listen(listener) => Err(ResticError::Run(error)),
+        error = accept(listener, |connection| tunnel.serve(connection)) => Err(ResticError::Run(error)),
+    }
+}
+
+/// Runs restic on a repository that this process serves itself, without a transport.
+pub(crate) async fn run_locally<F: Future<Output = ()>>(
+    mut invocation: Invocation,
+    secret: &str,
+    serve: impl Fn(TcpStream) -> F,
+) -> Result<String, ResticError> {
+    let listener = listen_for(&mut invocation, secret).await?;
+    tokio::select! {
+        output = process::run("this machine", invocation) => output?.success(),
+        error = accept(listener, serve) => Err(ResticError::Run(error)),
+    }
+}
+
+/// Makes a new listener the repository of an invocation.
+async fn listen_for(invocation: &mut Invocation, secret: &str) -> Result<TcpListener, ResticError> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(ResticError::Run)?;
+    let address = listener.local_addr().map_err(ResticError::Run)?;
+
+    let repository = format!("rest:http://{USER}:{secret}@{address}/");
+    invocation.environment.push(("RESTIC_REPOSITORY", repository.into()));
+    invocation.arguments.insert(0, CONNECTIONS_OPTION.into());
+    Ok(listener)
+}
+
+async fn accept<F: Future<Output = ()>>(listener: TcpListener, serve: impl Fn(TcpStream) -> F) -> io::Error {
+    let mut connections = FuturesUnordered::new();
+    loop {
+        tokio::select! {
+            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
+                Ok((connection, _)) => connections.push(serve(connection)),
+                Err(error) => return error,
+            },
+            Some(()) = connections.next() => {}
+        }
     }
 }
 
@@ -52,20 +84,9 @@ struct Tunnel<'a> {
 }
 
 impl Tunnel<'_> {
-    async fn listen(&self, listener: TcpListener) -> io::Error {
-        let mut connections = FuturesUnordered::new();
-        loop {
-            tokio::select! {
-                accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
-                    Ok((connection, _)) => connections.push(self.forward(connection)),
-                    Err(error) => return error,
-                },
-                Some(forwarded) = connections.next() => {
-                    if let Err(error) = forwarded {
-                        tracing::debug!(%error, "a connection of restic failed");
-                    }
-                }
-            }
+    async fn serve(&self, connection: TcpStream) {
+        if let Err(error) = self.forward(connection).await {
+            tracing::debug!(%error, "a connection of restic failed");
         }
     }
 

@@ -31,6 +31,7 @@ mod root;
 mod scan;
 mod sender;
 mod space;
+mod survey;
 #[cfg(test)]
 mod tests;
 mod trust;
@@ -39,3 +40,4 @@ mod wire;
 pub use error::TreeError;
 pub use receiver::{Pass, Receiver};
 pub use sender::send;
+pub use survey::Survey;

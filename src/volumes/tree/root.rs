@@ -99,6 +99,14 @@ impl Place<'_> {
         Ok(fs::statx(self.directory, self.name, flags, StatxFlags::BASIC_STATS)?)
     }
 
+    /// When the file system created this inode, if it records that and the name still has it.
+    pub fn created(self, inode: u64) -> Option<(i64, u32)> {
+        let wanted = StatxFlags::INO | StatxFlags::BTIME;
+        let status = fs::statx(self.directory, self.name, AtFlags::SYMLINK_NOFOLLOW, wanted).ok()?;
+        let is_known = StatxFlags::from_bits_retain(status.stx_mask).contains(wanted) && status.stx_ino == inode;
+        is_known.then_some((status.stx_btime.tv_sec, status.stx_btime.tv_nsec))
+    }
+
     /// A path for the `l*xattr` calls, which take no directory descriptor.
     pub fn path(self) -> PathBuf {
         fd_path(self.directory).join(OsStr::from_bytes(self.name))

@@ -43,9 +43,6 @@ pub(super) struct Judge {
 impl Judge {
     /// Call this after the scan. It waits for the clock's next tick.
     pub fn new(root: &Root, listing: &Listing) -> Self {
-        let is_known = fs::fstatfs(&root.fd).is_ok_and(|status| RELIABLE.contains(&(status.f_type as u32)));
-        // ext4 with small inodes keeps whole seconds.
-        let has_nanoseconds = listing[0].stamp.ctime.1 != 0;
         let listed_at = now(ClockId::CLOCK_REALTIME);
         let has_ticked = (0..TICK_MS_MAX).any(|_| {
             std::thread::sleep(Duration::from_millis(1));
@@ -53,7 +50,7 @@ impl Judge {
         });
 
         Self {
-            is_reliable: is_known && has_nanoseconds && has_ticked,
+            is_reliable: has_reliable_stamps(root, listing) && has_ticked,
             settled_before: (listed_at.0 - SETTLE_SECONDS, listed_at.1),
             is_all_written: None,
             written: HashSet::new(),
@@ -83,6 +80,13 @@ impl Judge {
 
         if stamp.ctime < self.settled_before { Trust::Settled } else { Trust::Recent }
     }
+}
+
+/// Whether the file system is known to update a stamp when a clean page is written to.
+pub(super) fn has_reliable_stamps(root: &Root, listing: &Listing) -> bool {
+    let is_known = fs::fstatfs(&root.fd).is_ok_and(|status| RELIABLE.contains(&(status.f_type as u32)));
+    // ext4 with small inodes keeps whole seconds.
+    is_known && listing[0].stamp.ctime.1 != 0
 }
 
 fn now(clock: ClockId) -> Time {

@@ -91,7 +91,7 @@ pub(super) fn is_id(name: &str) -> bool {
     name.len() == ID_CHARS && name.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
-pub(super) fn hex(bytes: impl AsRef<[u8]>) -> String {
+pub(crate) fn hex(bytes: impl AsRef<[u8]>) -> String {
     bytes.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
@@ -111,6 +111,10 @@ impl Files {
 
     pub fn location(&self) -> String {
         format!("{}/{}", self.destination.location(), self.folder)
+    }
+
+    pub fn claim(&self) -> &str {
+        self.folder.rsplit('/').next().unwrap_or_default()
     }
 
     pub async fn size(&self, kind: Kind, id: &str) -> Result<Option<u64>, VaultError> {
@@ -156,7 +160,10 @@ pub(super) async fn attempt<T>(
     operation: impl Future<Output = io::Result<T>>,
 ) -> Result<T, VaultError> {
     let result = tokio::time::timeout(TIMEOUT, operation).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-    result.map_err(|cause| VaultError::Destination { verb: verb.to_owned(), location, cause: cause.to_string() })
+    result.map_err(|cause| {
+        let is_full = matches!(cause.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
+        VaultError::Destination { verb: verb.to_owned(), location, cause: cause.to_string(), is_full }
+    })
 }
 
 /// A folder in a directory on this server. The directory itself is never created, because its disk may be unmounted.

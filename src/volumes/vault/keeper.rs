@@ -8,16 +8,16 @@ use std::sync::Arc;
 use futures::{StreamExt, TryStreamExt, stream};
 use jiff::Timestamp;
 use parking_lot::Mutex;
-use phalanx_api::volume_data::Snapshot;
-use phalanx_transport::{RecvStream, SendStream};
+use phalanx_api::volume_data::{Backups, Snapshot};
+use phalanx_transport::{RecvStream, SendStream, Transport};
 use tokio::io::AsyncReadExt;
 use tokio::sync::Semaphore;
 use uuid::Uuid;
 
 use super::destination::{Files, attempt};
-use super::protocol::{List, Opening, PATH, Purpose, STREAM_PATH, Search, Step, Stored, read, write};
-use super::repository::{LockNotes, State, Vault};
-use super::session::{BODY_BYTES_MAX, Resources, Rights, Session};
+use super::protocol::{Forget, List, Opening, PATH, Purpose, STREAM_PATH, Search, Step, Stored, read, write};
+use super::repository::{State, Vault};
+use super::session::{Resources, Rights, Session, View};
 use super::{Access, Repository, VaultError, Vaults, validate};
 
 /// How many repositories one search reads at once.
@@ -46,11 +46,12 @@ pub(super) struct Admitted {
 impl Admitted {
     pub fn access(&self, password: String) -> Access {
         Access {
-            server: self.keeper.resources.transport.node().to_string(),
+            server: self.keeper.transport().node().to_string(),
             grant: self.grant.clone(),
             secret: self.session.secret.clone(),
             password,
             time: Timestamp::now().strftime("%Y-%m-%d %H:%M:%S%.6f").to_string(),
+            snapshots: Vec::new(),
         }
     }
 }
@@ -64,11 +65,7 @@ impl Drop for Admitted {
 
 pub(super) fn serve(vaults: &Vaults, agent: PathBuf) {
     let transport = &vaults.transport;
-    let resources = Resources {
-        transport: transport.clone(),
-        memory: Arc::new(Semaphore::new(BODY_BYTES_MAX as usize)),
-        lock_notes: LockNotes::new(&agent),
-    };
+    let resources = Resources::new(Some(transport.clone()), &agent);
     let keeper = Arc::new(Keeper {
         vaults: vaults.clone(),
         agent,
@@ -90,6 +87,12 @@ pub(super) fn serve(vaults: &Vaults, agent: PathBuf) {
         async move { Ok(keeper.list(&peer.node, list).await) }
     });
 
+    let own = keeper.clone();
+    transport.serve(PATH, move |peer, forget: Forget| {
+        let keeper = own.clone();
+        async move { Ok(keeper.forget(&peer.node, forget).await) }
+    });
+
     transport.serve_stream(STREAM_PATH, move |peer, header, send, recv| {
         let keeper = keeper.clone();
         async move {
@@ -101,8 +104,12 @@ pub(super) fn serve(vaults: &Vaults, agent: PathBuf) {
 }
 
 impl Keeper {
-    pub fn admit(self: &Arc<Self>, files: &Files, node: &str, rights: Rights, only_key: Option<&str>) -> Admitted {
-        let session = Arc::new(Session::new(self.resources.clone(), files.clone(), node, rights, only_key));
+    pub fn transport(&self) -> &Transport {
+        &self.vaults.transport
+    }
+
+    pub fn admit(self: &Arc<Self>, files: &Files, node: &str, rights: Rights, view: View) -> Admitted {
+        let session = Arc::new(Session::new(self.resources.clone(), files.clone(), node, rights, view));
         let grant = Uuid::new_v4().simple().to_string();
         self.sessions.lock().insert(grant.clone(), session.clone());
         Admitted { session, keeper: self.clone(), grant }
@@ -121,14 +128,19 @@ impl Keeper {
         if is_server { Ok(()) } else { Err(VaultError::NotAServer) }
     }
 
-    async fn list(&self, peer: &str, list: List) -> Result<Vec<Snapshot>, VaultError> {
+    async fn list(&self, peer: &str, list: List) -> Result<Backups, VaultError> {
         self.require_server(peer)?;
         self.vaults.list(&list.namespace, list.claim.as_deref()).await
     }
 
+    async fn forget(&self, peer: &str, forget: Forget) -> Result<Vec<String>, VaultError> {
+        self.require_server(peer)?;
+        self.vaults.forget(&forget.repository, &forget.selection).await
+    }
+
     async fn search(self: &Arc<Self>, peer: &str, search: Search) -> Result<Vec<Stored>, VaultError> {
         self.require_server(peer)?;
-        let Search { namespace, claim, known } = search;
+        let Search { namespace, claim, known, is_tolerant } = search;
         validate(&namespace, claim.as_deref())?;
 
         let destination = self.vaults.cluster.destination().await?;
@@ -141,7 +153,7 @@ impl Keeper {
         let files = |claim| Files::new(destination.clone(), &Repository { namespace: namespace.clone(), claim }).ok();
         let vaults: Vec<Vault> = claims.into_iter().filter_map(files).map(|files| Vault::new(self, files)).collect();
         let known: HashSet<String> = known.into_iter().collect();
-        let searches: Vec<_> = vaults.iter().map(|vault| vault.snapshots(&known)).collect();
+        let searches: Vec<_> = vaults.iter().map(|vault| search_one(vault, &known, is_tolerant)).collect();
         stream::iter(searches).buffer_unordered(SEARCH_CONCURRENCY).try_concat().await
     }
 
@@ -150,7 +162,7 @@ impl Keeper {
         peer: &str,
         header: &[u8],
         mut send: SendStream,
-        recv: RecvStream,
+        mut recv: RecvStream,
     ) -> io::Result<()> {
         let session = |grant: &str| self.sessions.lock().get(grant).filter(|session| session.node == peer).cloned();
 
@@ -161,8 +173,20 @@ impl Keeper {
             },
             Opening::Watch { grant } => watch(session(&grant), &mut send, recv).await?,
             Opening::Connection { grant } => {
-                session(&grant).ok_or(io::ErrorKind::PermissionDenied)?.serve(send, recv).await;
+                session(&grant).ok_or(io::ErrorKind::PermissionDenied)?.serve(tokio::io::join(recv, send)).await;
                 return Ok(());
+            }
+            Opening::Inspect { repository, inspection } => {
+                let inspect = async { self.open(peer, &repository).await?.inspect(&inspection).await };
+                write(&mut send, &while_open(&mut recv, inspect).await?).await?;
+            }
+            Opening::Expire { repository, snapshots } => {
+                let expire = async { self.open(peer, &repository).await?.expire(&snapshots).await };
+                write(&mut send, &while_open(&mut recv, expire).await?).await?;
+            }
+            Opening::Forget { repository, selection } => {
+                let forget = async { self.open(peer, &repository).await?.forget(&selection).await };
+                write(&mut send, &while_open(&mut recv, forget).await?).await?;
             }
         }
         send.finish().await
@@ -172,6 +196,17 @@ impl Keeper {
         self.require_server(peer)?;
         let destination = self.vaults.cluster.destination().await?;
         Ok(Vault::new(self, Files::new(destination, repository)?))
+    }
+}
+
+async fn search_one(vault: &Vault, known: &HashSet<String>, is_tolerant: bool) -> Result<Vec<Stored>, VaultError> {
+    match vault.snapshots(known).await {
+        Err(error) if is_tolerant => {
+            let claim = vault.files.claim().to_owned();
+            let snapshot = Snapshot { claim: claim.clone(), ..Snapshot::default() };
+            Ok(vec![Stored { id: claim, time_us: 0, snapshot, failure: Some(error.to_string()) }])
+        }
+        found => found,
     }
 }
 
@@ -191,24 +226,18 @@ async fn keep_grant(
     let committed = async {
         write(send, &Ok::<_, VaultError>(&job.access)).await?;
         expect(&mut recv, Step::Commit).await?;
-        let snapshot = vault.commit(&job).await;
-        write(send, &snapshot.as_ref().map(drop)).await?;
-        io::Result::Ok(snapshot.ok())
+        write(send, &vault.commit(&job).await).await
     };
     let committed = committed.await;
 
     drop(job);
-    if purpose == Purpose::Backup {
+    if purpose != Purpose::Restore {
         vault.release_locks().await;
     }
-    let Some(snapshot) = committed? else { return Ok(()) };
+    committed?;
 
     expect(&mut recv, Step::Prune).await?;
-    let pruned = while_open(&mut recv, vault.prune(&snapshot)).await;
-    if !matches!(pruned, Ok(Ok(()))) {
-        vault.release_locks().await;
-    }
-    write(send, &pruned?).await
+    write(send, &Ok::<(), VaultError>(())).await
 }
 
 /// Tells a node whether its grant exists, and later why it has ended.

@@ -112,8 +112,9 @@ impl Vault {
         }
 
         // A later default might be unreadable for the restic of some node.
-        let (_, key) = self.restic(Rights::Keys, password, self.command(&["init", "--repository-version=2"])).await?;
-        Ok(key.ok_or(ResticError::Unreadable("the new key"))?)
+        let (_, session) =
+            self.restic(Rights::Keys, password, self.command(&["init", "--repository-version=2"])).await?;
+        Ok(session.added_key().ok_or(ResticError::Unreadable("the new key"))?)
     }
 
     /// Returns the ID of the key that a password opens.
@@ -141,8 +142,8 @@ impl Vault {
         };
         command.arguments.extend(["--user".into(), user.into(), "--new-password-file".into(), file]);
 
-        let (_, key) = self.restic(Rights::Keys, working, command).await?;
-        Ok(key.ok_or(ResticError::Unreadable("the new key"))?)
+        let (_, session) = self.restic(Rights::Keys, working, command).await?;
+        Ok(session.added_key().ok_or(ResticError::Unreadable("the new key"))?)
     }
 
     async fn remove_if_ours(&self, file: &File) -> Result<(), VaultError> {

@@ -3,14 +3,14 @@
 use std::io;
 
 use parking_lot::Mutex;
-use phalanx_api::volume_data::Snapshot;
+use phalanx_api::volume_data::{Backups, Snapshot};
 use phalanx_sys::pacing::Pacer;
 use phalanx_transport::{AskError, RecvStream, Remote, SendStream, Transport};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::{Repository, VaultError};
+use super::{Inspection, Repository, VaultError};
 
 pub(super) const PATH: &str = "volumes/vault";
 pub(super) const STREAM_PATH: &str = "volumes/vault/streams";
@@ -18,7 +18,8 @@ pub(super) const STREAM_PATH: &str = "volumes/vault/streams";
 pub(crate) const USER: &str = "phalanx";
 /// The HTTP connections of one grant.
 pub(crate) const CONNECTIONS_MAX: usize = 12;
-const MESSAGE_BYTES_MAX: u32 = 64 << 10;
+/// The longest message lists the snapshots of a repository.
+const MESSAGE_BYTES_MAX: u32 = 32 << 20;
 
 /// The header of a stream.
 #[derive(Serialize, Deserialize)]
@@ -29,18 +30,44 @@ pub(crate) enum Opening {
     Watch { grant: String },
     /// From the grant's node: an HTTP connection.
     Connection { grant: String },
+    /// From a server, since 0.1.9. The reply is a `Verdict`. Like the following, it is canceled with its stream.
+    Inspect { repository: Repository, inspection: Inspection },
+    /// From a server: removes snapshots that have become obsolete.
+    Expire { repository: Repository, snapshots: Vec<String> },
+    /// From a server: removes what a user has named. The reply is [`Removed`].
+    Forget { repository: Repository, selection: Selection },
+}
+
+/// The backups of a claim that a user gives up.
+#[derive(Clone, Serialize, Deserialize)]
+pub enum Selection {
+    /// By short or full ID.
+    Snapshots(Vec<String>),
+    /// The whole repository, even if it cannot be opened.
+    All,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Removed {
+    /// The short IDs.
+    pub snapshots: Vec<String>,
+    /// Why their data still takes space.
+    pub unpruned: Option<VaultError>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Purpose {
     Backup,
     Restore,
+    /// A backup that does not rely on the damaged files of the repository. Since 0.1.9.
+    Repair,
 }
 
 /// What follows a backup, in this order.
 #[derive(PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Step {
     Commit,
+    /// From a leader before 0.1.9. It has no effect, because nothing has been read back.
     Prune,
 }
 
@@ -51,6 +78,9 @@ pub(super) struct Search {
     pub claim: Option<String>,
     /// Short IDs that the caller already has. A repository without any other need not be opened.
     pub known: Vec<String>,
+    /// Whether a repository that cannot be read yields a [`Stored::failure`], instead of failing the search.
+    #[serde(default)]
+    pub is_tolerant: bool,
 }
 
 impl Remote for Search {
@@ -64,6 +94,9 @@ pub(super) struct Stored {
     pub id: String,
     pub time_us: i64,
     pub snapshot: Snapshot,
+    /// If set, this is no snapshot, but stands for the unreadable repository of `snapshot.claim`.
+    #[serde(default)]
+    pub failure: Option<String>,
 }
 
 /// Asks a server for the snapshots that a namespace may restore, on behalf of an authorized client.
@@ -75,7 +108,20 @@ pub(super) struct List {
 
 impl Remote for List {
     const NAME: &'static str = "List";
-    type Reply = Result<Vec<Snapshot>, VaultError>;
+    type Reply = Result<Backups, VaultError>;
+}
+
+/// Asks a server to remove backups wherever they are, on behalf of an authorized client.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Forget {
+    pub repository: Repository,
+    pub selection: Selection,
+}
+
+impl Remote for Forget {
+    const NAME: &'static str = "Forget";
+    /// The short IDs of the removed snapshots.
+    type Reply = Result<Vec<String>, VaultError>;
 }
 
 /// A stream to a server.

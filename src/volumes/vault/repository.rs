@@ -1,4 +1,4 @@
-//! What a server does with one repository: it lists the snapshots, admits jobs, removes stale locks, and prunes.
+//! What a server does with one repository: it lists the snapshots, admits jobs, and removes stale locks.
 
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
@@ -14,9 +14,9 @@ use super::destination::{File, Files, Kind, attempt, is_id};
 use super::keeper::{Admitted, Keeper};
 use super::keys::{Keys, Password};
 use super::protocol::{Purpose, Stored};
-use super::session::Rights;
+use super::session::{Rights, Session, View};
 use super::{Access, SHORT_ID_CHARS, VaultError};
-use crate::restic::{self, CAPACITY_TAG, Invocation, NAMESPACE_UID_TAG, OWN_TAG, ResticError, STORAGE_CLASS_TAG};
+use crate::restic::{self, Invocation, ResticError, tags};
 
 /// restic replaces its lock every five minutes, and considers one of this age stale.
 const LOCK_AGE_MAX_S: i64 = 30 * 60;
@@ -26,7 +26,7 @@ const LOCK_AGE_MAX_S: i64 = 30 * 60;
 pub(super) struct State {
     pub keys: tokio::sync::Mutex<Option<Keys>>,
     /// Jobs share it, and pruning needs it alone.
-    usage: Arc<RwLock<()>>,
+    pub usage: Arc<RwLock<()>>,
     /// By ID, which determines the content. `None` is a snapshot that Phalanx has not made.
     snapshots: Mutex<HashMap<String, Option<Stored>>>,
 }
@@ -35,6 +35,8 @@ pub(super) struct State {
 pub(super) struct Job {
     pub access: Access,
     admitted: Admitted,
+    /// The files that a repair does not use. The commit removes those of the index.
+    hidden: HashSet<String>,
     _usage: OwnedRwLockReadGuard<()>,
 }
 
@@ -52,20 +54,27 @@ impl Vault {
     pub async fn begin(&self, node: &str, purpose: Purpose) -> Result<Job, VaultError> {
         let usage = self.keeper.state(&self.files).usage.clone().read_owned().await;
         let (key, rights) = match purpose {
-            Purpose::Backup => {
+            Purpose::Backup | Purpose::Repair => {
                 let key = self.prepare_keys().await?;
                 self.remove_stale_locks().await?;
                 (key, Rights::Backup)
             }
             Purpose::Restore => (self.key_for_reading().await?, Rights::Read),
         };
+        let hidden = if purpose == Purpose::Repair { self.reindex().await? } else { HashSet::new() };
 
-        let admitted = self.keeper.admit(&self.files, node, rights, Some(&key));
-        Ok(Job { access: admitted.access(self.node_password().await?), admitted, _usage: usage })
+        let files = self.files.list(Kind::Snapshots).await?;
+        let visible = files.iter().filter(|file| !hidden.contains(&file.name));
+        let snapshots = visible.map(|file| file.name[..SHORT_ID_CHARS].to_owned()).collect();
+
+        let admitted =
+            self.keeper.admit(&self.files, node, rights, View { only_key: Some(key), hidden: hidden.clone() });
+        let access = Access { snapshots, ..admitted.access(self.node_password().await?) };
+        Ok(Job { access, admitted, hidden, _usage: usage })
     }
 
-    /// Ends the node's access, stores its snapshot, and returns the snapshot's ID.
-    pub async fn commit(&self, job: &Job) -> Result<String, VaultError> {
+    /// Ends the node's access, and stores its snapshot.
+    pub async fn commit(&self, job: &Job) -> Result<(), VaultError> {
         let session = &job.admitted.session;
         session.ended.cancel();
         if let Some(failure) = session.failure() {
@@ -78,28 +87,12 @@ impl Vault {
             return Err(VaultError::NoConfig { location: self.files.location() });
         }
         self.files.write(Kind::Snapshots, &id, content).await?;
-        Ok(id)
-    }
 
-    /// Deletes the snapshots that `committed` has made obsolete, and their data, unless the repository is in use.
-    pub async fn prune(&self, committed: &str) -> Result<(), VaultError> {
-        let keep = self.keeper.vaults.settings().await?.keep;
-        let snapshots = self.snapshots(&HashSet::new()).await?;
-        let obsolete = obsolete(&snapshots, committed, keep);
-        if obsolete.is_empty() {
-            return Ok(());
+        // Until now, the old index was the only way to the intact parts of damaged packs.
+        for index in self.files.list(Kind::Index).await?.iter().filter(|index| job.hidden.contains(&index.name)) {
+            self.files.remove(Kind::Index, &index.name).await?;
         }
-
-        let state = self.keeper.state(&self.files);
-        let pruned = match state.usage.try_write() {
-            Ok(_alone) => self.forget(&obsolete).await,
-            Err(_) => Err(ResticError::Locked),
-        };
-        if matches!(pruned, Err(ResticError::Locked)) {
-            tracing::info!(repository = self.files.location(), "the repository is in use; the next backup prunes it");
-            return Ok(());
-        }
-        Ok(pruned?)
+        Ok(())
     }
 
     /// Returns the snapshots that Phalanx has made, in any order. Returns none if all short IDs are `known`.
@@ -119,7 +112,7 @@ impl Vault {
             return Ok(snapshots);
         }
 
-        let claim = self.files.folder.rsplit('/').next().unwrap_or_default();
+        let claim = self.files.claim();
         let listed = self.read_snapshots().await?.into_iter().filter(|listed| is_id(&listed.id));
         let snapshots: HashMap<_, _> = listed.map(|listed| (listed.id.clone(), listed.into_stored(claim))).collect();
         let found = snapshots.values().flatten().cloned().collect();
@@ -134,30 +127,38 @@ impl Vault {
         }
     }
 
-    /// Runs restic on this server, and returns its output and the key that it has added.
+    /// Runs restic on this server, and returns its output and its session, which has ended.
     pub async fn restic(
         &self,
         rights: Rights,
         password: &Password,
+        invocation: Invocation,
+    ) -> Result<(String, Arc<Session>), ResticError> {
+        self.restic_with(View::default(), rights, password, invocation).await
+    }
+
+    /// Like [`Self::restic`], on a part of the repository.
+    pub async fn restic_with(
+        &self,
+        view: View,
+        rights: Rights,
+        password: &Password,
         mut invocation: Invocation,
-    ) -> Result<(String, Option<String>), ResticError> {
-        let transport = &self.keeper.resources.transport;
-        let admitted = self.keeper.admit(&self.files, transport.node(), rights, None);
+    ) -> Result<(String, Arc<Session>), ResticError> {
+        let transport = self.keeper.transport();
+        let admitted = self.keeper.admit(&self.files, transport.node(), rights, view);
         invocation.environment.push(password.variable());
 
-        let output = restic::run(transport, &admitted.access(String::new()), invocation).await?;
-        Ok((output, admitted.session.added_key()))
+        let output = restic::run(transport, &admitted.access(String::new()), invocation).await;
+        // restic may have exited before it heard why the session has ended.
+        match admitted.session.failure() {
+            Some(failure) => Err(failure.into()),
+            None => Ok((output?, admitted.session.clone())),
+        }
     }
 
     pub fn command(&self, arguments: &[&str]) -> Invocation {
         Invocation::new(&self.keeper.agent, arguments)
-    }
-
-    async fn forget(&self, snapshots: &[&str]) -> Result<(), ResticError> {
-        self.remove_stale_locks().await?;
-        let password = Password::Nodes(self.node_password().await?);
-        let arguments = [&["forget", "--quiet", "--prune"], snapshots].concat();
-        self.restic(Rights::Prune, &password, self.command(&arguments)).await.map(drop)
     }
 
     /// Changes nothing, so it also works if only one of the passwords opens the repository.
@@ -184,7 +185,7 @@ impl Vault {
     ///
     /// `restic unlock` would keep a killed job's lock for half an hour, since it is from another host. And it probes the
     /// PID in a lock with SIGHUP, which after a reboot may end an unrelated process.
-    async fn remove_stale_locks(&self) -> Result<(), VaultError> {
+    pub async fn remove_stale_locks(&self) -> Result<(), VaultError> {
         let notes = &self.keeper.resources.lock_notes;
         let now_s = Timestamp::now().as_second();
 
@@ -248,32 +249,14 @@ struct Listed {
 
 impl Listed {
     fn into_stored(self, claim: &str) -> Option<Stored> {
-        self.tags.iter().find(|tag| *tag == OWN_TAG)?;
         let time: Timestamp = self.time.parse().ok()?;
-        let tag =
-            |prefix: &str| self.tags.iter().find_map(|tag| tag.strip_prefix(prefix)).unwrap_or_default().to_owned();
-
         let snapshot = Snapshot {
             claim: claim.to_owned(),
-            namespace_uid: tag(NAMESPACE_UID_TAG),
+            claim_uid: self.hostname,
             id: self.id[..SHORT_ID_CHARS].to_owned(),
             time_s: time.as_second(),
-            capacity: tag(CAPACITY_TAG),
-            storage_class: tag(STORAGE_CLASS_TAG),
-            claim_uid: self.hostname,
+            ..tags::parse(&self.tags)?
         };
-        Some(Stored { id: self.id, time_us: time.as_microsecond(), snapshot })
+        Some(Stored { id: self.id, time_us: time.as_microsecond(), snapshot, failure: None })
     }
-}
-
-/// Returns the IDs of the snapshots of the same claim as `committed`, except for the latest `keep`. `committed` always
-/// stays. Snapshots with a later time come from a clock that was ahead, and go first.
-pub(super) fn obsolete<'a>(snapshots: &'a [Stored], committed: &str, keep: usize) -> Vec<&'a str> {
-    let Some(new) = snapshots.iter().find(|stored| stored.id == committed) else { return Vec::new() };
-    let is_other = |stored: &&Stored| stored.id != new.id && stored.snapshot.claim_uid == new.snapshot.claim_uid;
-
-    let mut others: Vec<&Stored> = snapshots.iter().filter(is_other).collect();
-    others.sort_by_key(|stored| (stored.time_us <= new.time_us, stored.time_us));
-    others.truncate(others.len().saturating_sub(keep.saturating_sub(1)));
-    others.into_iter().map(|stored| stored.id.as_str()).collect()
 }

@@ -5,6 +5,7 @@
 use std::collections::HashSet;
 use std::convert::Infallible;
 use std::ops::Range;
+use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -20,9 +21,10 @@ use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use phalanx_sys::pacing::{PIECE_BYTES, Pacer};
-use phalanx_transport::{RecvStream, SendStream, Transport};
+use phalanx_transport::Transport;
 use ring::digest::{Context, SHA256, digest};
 use serde_json::json;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
@@ -33,7 +35,7 @@ use super::protocol::{self, CONNECTIONS_MAX, USER};
 use super::repository::LockNotes;
 
 /// The largest file, and also the memory for the bodies of all grants. restic's packs have about 16 MiB.
-pub(super) const BODY_BYTES_MAX: u32 = 128 << 20;
+const BODY_BYTES_MAX: u32 = 128 << 20;
 /// The limit for files other than packs and indexes. Bodies of this size do not wait for memory.
 const SMALL_BYTES_MAX: u32 = 64 << 10;
 /// restic holds two locks while it replaces one.
@@ -54,31 +56,63 @@ pub(super) enum Rights {
     /// Creates the repository, and adds keys.
     Keys,
     Prune,
+    /// Like `Prune`, but goes on without a lock if the destination is too full for one.
+    Rescue,
+    /// Writes a new index. The files that it removes stay, and are only [recorded](Session::superseded).
+    Reindex,
 }
 
 impl Rights {
     /// The locks of the others are discarded, and they see none. So the lock of a lost server cannot block a restore.
     fn has_locks(self) -> bool {
-        matches!(self, Self::Backup | Self::Prune)
+        self == Self::Backup || self.prunes()
+    }
+
+    fn prunes(self) -> bool {
+        matches!(self, Self::Prune | Self::Rescue)
     }
 
     fn may_write(self, kind: Kind) -> bool {
         match kind {
             Kind::Config | Kind::Keys => self == Self::Keys,
-            Kind::Data | Kind::Index => matches!(self, Self::Backup | Self::Prune),
+            Kind::Data => self.has_locks(),
+            Kind::Index => self.has_locks() || self == Self::Reindex,
             Kind::Locks => true,
             Kind::Snapshots => self == Self::Backup,
         }
     }
 }
 
+/// The part of a repository that a session sees.
+#[derive(Clone, Default)]
+pub(super) struct View {
+    /// The only key that a node gets. With the other one, it could try to guess the passphrase.
+    pub only_key: Option<String>,
+    /// The IDs of files that seem not to exist.
+    pub hidden: HashSet<String>,
+}
+
+impl View {
+    pub fn without(hidden: HashSet<String>) -> Self {
+        Self { only_key: None, hidden }
+    }
+}
+
 /// What all sessions of a server share.
 #[derive(Clone)]
 pub(super) struct Resources {
-    pub transport: Transport,
+    /// `None` if restic runs in a command, outside any cluster.
+    pub transport: Option<Transport>,
     /// One permit for each byte of a body.
     pub memory: Arc<Semaphore>,
     pub lock_notes: LockNotes,
+}
+
+impl Resources {
+    /// `agent` is a directory for notes.
+    pub fn new(transport: Option<Transport>, agent: &Path) -> Self {
+        Self { transport, memory: Arc::new(Semaphore::new(BODY_BYTES_MAX as usize)), lock_notes: LockNotes::new(agent) }
+    }
 }
 
 pub(super) struct Session {
@@ -88,11 +122,11 @@ pub(super) struct Session {
     resources: Resources,
     files: Files,
     rights: Rights,
-    /// The only key that the node gets. With the other one, it could try to guess the passphrase.
-    only_key: Option<String>,
+    view: View,
     connections: Semaphore,
     pacer: Mutex<Pacer>,
     locks: Mutex<HashSet<String>>,
+    superseded: Mutex<HashSet<String>>,
     snapshot: OnceLock<(String, Bytes)>,
     added_key: OnceLock<String>,
     failure: OnceLock<VaultError>,
@@ -130,7 +164,7 @@ impl AsRef<[u8]> for Counted {
 }
 
 impl Session {
-    pub fn new(resources: Resources, files: Files, node: &str, rights: Rights, only_key: Option<&str>) -> Self {
+    pub fn new(resources: Resources, files: Files, node: &str, rights: Rights, view: View) -> Self {
         Self {
             node: node.to_owned(),
             secret: Uuid::new_v4().simple().to_string(),
@@ -138,10 +172,11 @@ impl Session {
             resources,
             files,
             rights,
-            only_key: only_key.map(str::to_owned),
+            view,
             connections: Semaphore::new(CONNECTIONS_MAX),
             pacer: Mutex::default(),
             locks: Mutex::default(),
+            superseded: Mutex::default(),
             snapshot: OnceLock::new(),
             added_key: OnceLock::new(),
             failure: OnceLock::new(),
@@ -162,12 +197,17 @@ impl Session {
         self.added_key.get().cloned()
     }
 
+    /// The index files that [`Rights::Reindex`] has replaced.
+    pub fn superseded(&self) -> HashSet<String> {
+        self.superseded.lock().clone()
+    }
+
     pub fn holds_lock(&self, id: &str) -> bool {
         self.locks.lock().contains(id)
     }
 
     /// Serves one connection, until it or the session ends.
-    pub async fn serve(self: Arc<Self>, send: SendStream, recv: RecvStream) {
+    pub async fn serve(self: Arc<Self>, stream: impl AsyncRead + AsyncWrite + Unpin) {
         let Ok(_connection) = self.connections.try_acquire() else { return };
 
         let session = self.clone();
@@ -175,7 +215,7 @@ impl Session {
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(HEAD_TIMEOUT)
-            .serve_connection(TokioIo::new(tokio::io::join(recv, send)), service);
+            .serve_connection(TokioIo::new(stream), service);
 
         if let Some(Err(error)) = self.ended.run_until_cancelled(connection).await {
             tracing::debug!(node = self.node, %error, "a connection of restic ended");
@@ -238,9 +278,9 @@ impl Session {
 
     fn may_see(&self, kind: Kind, id: &str) -> bool {
         match kind {
-            Kind::Keys => self.only_key.as_ref().is_none_or(|key| key == id),
+            Kind::Keys => self.view.only_key.as_ref().is_none_or(|key| key == id),
             Kind::Locks => self.rights.has_locks(),
-            _ => true,
+            _ => !self.view.hidden.contains(id),
         }
     }
 
@@ -263,17 +303,25 @@ impl Session {
         let (start, end) = range.map_or(Some((0, None)), parse_range).ok_or(StatusCode::RANGE_NOT_SATISFIABLE)?;
         let end = match end {
             Some(end) => end,
-            None => self.size(kind, id).await?,
+            None => self.files.size(kind, id).await?.ok_or_else(|| self.lost(kind, id))?,
         };
 
         let memory = self.reserve(end.checked_sub(start).ok_or(StatusCode::RANGE_NOT_SATISFIABLE)?).await?;
-        let content = self.files.read(kind, id, Range { start, end }).await?.ok_or(StatusCode::NOT_FOUND)?;
+        let content = self.files.read(kind, id, Range { start, end }).await?.ok_or_else(|| self.lost(kind, id))?;
 
         let mut response = self.respond(Bytes::from_owner(Counted { content, _memory: memory }));
         if range.is_some() {
             *response.status_mut() = StatusCode::PARTIAL_CONTENT;
         }
         Ok(response)
+    }
+
+    /// restic asks only for packs that its index names, and some versions would retry for minutes.
+    fn lost(&self, kind: Kind, id: &str) -> Refusal {
+        match kind {
+            Kind::Data => VaultError::LostFile { location: self.files.location(), file: id.to_owned() }.into(),
+            _ => StatusCode::NOT_FOUND.into(),
+        }
     }
 
     async fn add(&self, kind: Kind, id: &str, body: Incoming) -> Result<(), Refusal> {
@@ -300,7 +348,10 @@ impl Session {
             Kind::Keys => drop(self.added_key.set(id.to_owned())),
             _ => {}
         }
-        Ok(self.files.write(kind, id, content).await?)
+        match self.files.write(kind, id, content).await {
+            Err(_) if kind == Kind::Locks && self.rights == Rights::Rescue => Ok(()),
+            written => Ok(written?),
+        }
     }
 
     async fn own_lock(&self, id: &str) -> Result<(), Refusal> {
@@ -311,7 +362,11 @@ impl Session {
             }
             locks.insert(id.to_owned());
         }
-        Ok(self.resources.lock_notes.add(id).await?)
+        match self.resources.lock_notes.add(id).await {
+            // The destination may share this server's disk.
+            Err(_) if self.rights == Rights::Rescue => Ok(()),
+            noted => Ok(noted?),
+        }
     }
 
     async fn remove(&self, kind: Kind, id: &str) -> Result<(), Refusal> {
@@ -324,9 +379,10 @@ impl Session {
                 self.resources.lock_notes.remove(id).await;
                 self.locks.lock().remove(id);
             }
-            Kind::Data | Kind::Index | Kind::Snapshots if self.rights == Rights::Prune => {
+            Kind::Data | Kind::Index | Kind::Snapshots if self.rights.prunes() => {
                 self.files.remove(kind, id).await?;
             }
+            Kind::Index if self.rights == Rights::Reindex => drop(self.superseded.lock().insert(id.to_owned())),
             _ => return Err(StatusCode::FORBIDDEN.into()),
         }
         Ok(())
@@ -376,8 +432,8 @@ impl Session {
             let piece = content.slice(start..bytes.min(start + PIECE_BYTES));
             let session = session.clone();
             async move {
-                if piece.len() == PIECE_BYTES {
-                    protocol::pace(&session.resources.transport, &session.node, &session.pacer).await;
+                if let Some(transport) = session.resources.transport.as_ref().filter(|_| piece.len() == PIECE_BYTES) {
+                    protocol::pace(transport, &session.node, &session.pacer).await;
                 }
                 Ok(Frame::data(piece))
             }

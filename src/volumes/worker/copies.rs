@@ -151,7 +151,7 @@ impl Worker {
 
         let machine = self.machine.clone();
         blocking(move || {
-            let reserve_bytes = draft.begin(&*machine)?;
+            let reserve_bytes = draft.begin(&*machine)?.total_bytes();
             // Applying a quota later would visit every file while the pods are stopped.
             machine.adopt(&draft.partial, into.capacity_bytes).map_err(JobError::at(&draft.partial))?;
 

@@ -1,18 +1,19 @@
 //! The directories of volumes on a node's disk. All functions block.
 //!
 //! A volume's directory is named `VOLUME_NAMESPACE_CLAIM`, and a copy has a further `_SUFFIX`. Until it is complete, a
-//! copy is `.NAME.partial`.
+//! copy is `.NAME.partial`. A directory that a restore has replaced becomes `.NAME.previous`.
 
 use std::collections::HashSet;
 use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Component, Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
 use phalanx_sys::files::sync_directory;
 use tokio::sync::OwnedMutexGuard;
 
-use super::{JobError, Machine};
+use super::{JobError, Machine, Reserve};
 use crate::jobs::partial_of;
 
 /// The most directories that one search reports.
@@ -33,18 +34,18 @@ impl Draft {
     }
 
     /// Creates the partial copy, unless it exists. Returns the space that must stay free.
-    pub fn begin(&self, machine: &dyn Machine) -> Result<u64, JobError> {
+    pub fn begin(&self, machine: &dyn Machine) -> Result<Reserve, JobError> {
         if exists(&self.path)? {
             return Err(JobError::Taken(self.path.clone()));
         }
 
         // The parent's mode is all that keeps the machine's users out of the volumes.
         DirBuilder::new().recursive(true).mode(0o700).create(&self.partial).map_err(JobError::at(&self.partial))?;
-        machine.reserve_bytes(&self.partial).map_err(JobError::at(&self.partial))
+        machine.reserve(&self.partial).map_err(JobError::at(&self.partial))
     }
 
     /// Like [`Self::begin`], but discards what an earlier attempt has left.
-    pub fn begin_empty(&self, machine: &dyn Machine) -> Result<u64, JobError> {
+    pub fn begin_empty(&self, machine: &dyn Machine) -> Result<Reserve, JobError> {
         machine.remove(&self.partial).map_err(JobError::at(&self.partial))?;
         self.begin(machine)
     }
@@ -80,6 +81,24 @@ pub(super) fn check(path: &Path) -> Result<(), JobError> {
 pub(super) fn exists(path: &Path) -> Result<bool, JobError> {
     check(path)?;
     path.try_exists().map_err(JobError::at(path))
+}
+
+/// Returns a directory's inode number and, because that can be reused, the time of its creation.
+pub(super) fn identify(path: &Path) -> Result<String, JobError> {
+    let status = fs::metadata(path).map_err(JobError::at(path))?;
+    let created = status.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    Ok(format!("{}-{}", status.ino(), created.unwrap_or_default().as_nanos()))
+}
+
+/// Renames a directory durably, unless it is gone.
+pub(super) fn rename(from: &Path, to: &Path) -> Result<(), JobError> {
+    check(to)?;
+    if exists(from)? {
+        fs::rename(from, to).map_err(JobError::at(from))?;
+    }
+
+    let parent = to.with_file_name("");
+    sync_directory(&parent).map_err(JobError::at(&parent))
 }
 
 /// Returns the directories that are named after a claim, and are not empty.

@@ -1,9 +1,11 @@
 //! Runs the leader's jobs on a node. Accepts them only from servers.
 
+mod backups;
 mod bridge;
 mod copies;
 mod directories;
 
+use std::any::Any;
 use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,12 +19,12 @@ use tokio::sync::OwnedMutexGuard;
 use self::copies::Offer;
 use self::directories::Draft;
 pub use crate::jobs::Execution;
-use crate::jobs::{Inbox, Job, Outbox, PATH, Report, Target, partial_of};
+use crate::jobs::{Cause, Inbox, Job, Outbox, PATH, Report, Target, partial_of};
 use crate::restic::{self, ResticError};
 use crate::tree::TreeError;
 use crate::vault::Access;
 
-/// What a worker needs from its node. All methods but `execute` and those about other nodes may block.
+/// What a worker needs from its node. All methods but the async ones and those about other nodes may block.
 #[async_trait]
 pub trait Machine: Send + Sync + 'static {
     fn is_server(&self, node: &str) -> bool;
@@ -33,8 +35,11 @@ pub trait Machine: Send + Sync + 'static {
     /// Whether a pod on this node may still write to a claim.
     fn is_used(&self, namespace: &str, claim: &str) -> bool;
 
-    /// The space that must stay free on the disk of a directory, so that no pod is evicted.
-    fn reserve_bytes(&self, directory: &Path) -> io::Result<u64>;
+    /// The space that must stay free on the disk of a directory.
+    fn reserve(&self, directory: &Path) -> io::Result<Reserve>;
+
+    /// Fails if the image policy rejects an image.
+    fn check_image(&self, image: &str) -> io::Result<()>;
 
     /// Makes a directory one of the node's volumes, and limits its size where that is possible.
     fn adopt(&self, directory: &Path, capacity_bytes: u64) -> io::Result<()>;
@@ -44,6 +49,24 @@ pub trait Machine: Send + Sync + 'static {
 
     /// Runs a command, and returns its exit code and the end of its output. Dropping the future kills it.
     async fn execute(&self, execution: &Execution) -> io::Result<(i32, String)>;
+
+    /// Stops the containers that mount a claim, until the result or the future is dropped. Stops none if it fails.
+    async fn pause(&self, namespace: &str, claim: &str) -> io::Result<Box<dyn Any + Send>>;
+}
+
+/// The free space that a disk needs.
+#[derive(Clone, Copy, Debug)]
+pub struct Reserve {
+    /// With less, the node evicts pods.
+    pub eviction_bytes: u64,
+    /// More room, for the pods that are running.
+    pub margin_bytes: u64,
+}
+
+impl Reserve {
+    fn total_bytes(self) -> u64 {
+        self.eviction_bytes.saturating_add(self.margin_bytes)
+    }
 }
 
 /// Why a job failed on this node.
@@ -65,6 +88,12 @@ enum JobError {
     NotRun(io::Error),
     #[error("the backup command exited with code {code}: {output}")]
     Command { code: i32, output: String },
+    #[error(transparent)]
+    NotStopped(io::Error),
+    #[error("the containers were stopped for {0} s without a finished backup, and have been started again")]
+    StoppedTooLong(u64),
+    #[error(transparent)]
+    Image(io::Error),
     #[error("{}: {error}", .path.display())]
     File { path: PathBuf, error: io::Error },
     #[error(transparent)]
@@ -79,6 +108,18 @@ impl JobError {
     fn at(path: &Path) -> impl FnOnce(io::Error) -> Self + use<> {
         let path = path.to_owned();
         move |error| Self::File { path, error }
+    }
+
+    fn cause(&self) -> Cause {
+        match self {
+            Self::Source { .. } | Self::Interrupted(_) => Cause::Connection,
+            Self::Tree(TreeError::Stream(_)) => Cause::Connection,
+            Self::Restic(ResticError::Vault(error)) if error.is_connection() => Cause::Connection,
+            Self::Restic(ResticError::Vault(error)) if error.concerns_repository() => Cause::Repository,
+            Self::Restic(ResticError::Failed(_)) => Cause::Repository,
+            Self::NotStopped(_) => Cause::NotStopped,
+            _ => Cause::Other,
+        }
     }
 
     /// Whether to keep the partial copy. One that has filled its disk must go at once.
@@ -114,6 +155,7 @@ pub fn serve(transport: &Transport, agent: PathBuf, machine: Arc<dyn Machine>) {
             let report = result.unwrap_or_else(|error| Report::Failed {
                 message: error.to_string(),
                 is_resumable: error.is_resumable(),
+                cause: error.cause(),
             });
 
             // These fail only if the leader no longer waits.
@@ -144,11 +186,10 @@ impl Worker {
         match job {
             Job::Offer { path, to, ticket } => self.offer(path, to, ticket, outbox).await,
             Job::Pull { .. } => Err(io::Error::from(io::ErrorKind::InvalidInput).into()),
-            Job::Restore { access, snapshot, into } => self.restore(&access, &snapshot, into).await,
-            Job::Backup { access, path, labels } => {
-                let path = existing(path).await?;
-                Ok(Report::Saved(restic::backup(&self.transport, &self.agent, &access, &path, &labels).await?))
+            Job::Restore { access, snapshot, into, is_needed } => {
+                self.restore(&access, &snapshot, into, is_needed).await
             }
+            Job::Backup(backup) => self.back_up(*backup).await.map(Report::Saved),
             Job::Execute(execution) => match machine.execute(&execution).await.map_err(JobError::NotRun)? {
                 (0, _) => Ok(Report::Done),
                 (code, output) => Err(JobError::Command { code, output }),
@@ -169,15 +210,30 @@ impl Worker {
             Job::Find { parents, namespace, claim } => {
                 blocking(move || directories::find(&parents, &namespace, &claim)).await.map(Report::Found)
             }
+            Job::Identify { path } => {
+                let path = existing(path).await?;
+                blocking(move || directories::identify(&path)).await.map(Report::Identity)
+            }
+            Job::Rename { from, to } => blocking(move || directories::rename(&from, &to)).await.map(|()| Report::Done),
+            Job::CheckImages(images) => {
+                let check = move || images.iter().try_for_each(|image| machine.check_image(image));
+                blocking(move || check().map_err(JobError::Image)).await.map(|()| Report::Done)
+            }
         }
     }
 
-    async fn restore(&self, access: &Access, snapshot: &str, into: Target) -> Result<Report, JobError> {
+    async fn restore(
+        &self,
+        access: &Access,
+        snapshot: &str,
+        into: Target,
+        is_needed: bool,
+    ) -> Result<Report, JobError> {
         let draft = self.draft(into.path).await?;
         let machine = self.machine.clone();
         let (draft, reserve_bytes) = blocking(move || {
-            let reserve_bytes = draft.begin_empty(&*machine)?;
-            Ok((draft, reserve_bytes))
+            let reserve = draft.begin_empty(&*machine)?;
+            Ok((draft, if is_needed { reserve.eviction_bytes } else { reserve.total_bytes() }))
         })
         .await?;
 

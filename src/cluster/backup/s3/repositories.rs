@@ -56,7 +56,8 @@ impl Destination for S3 {
     }
 
     async fn folders(&self, folder: &str) -> io::Result<Vec<String>> {
-        let prefixes = self.within(folder).listed("delimiter=%2F&list-type=2", "CommonPrefixes").await?;
+        let parent = if folder.is_empty() { self.clone() } else { self.within(folder) };
+        let prefixes = parent.listed("delimiter=%2F&list-type=2", "CommonPrefixes").await?;
         let paths = prefixes.iter().flat_map(|prefix| elements(prefix, "Prefix"));
         Ok(paths.map(|path| last_part(path.trim_end_matches('/'))).collect())
     }

@@ -61,6 +61,26 @@ async fn only_those_who_may_list_the_claims_of_a_namespace_get_its_backups() {
     assert_eq!(get(&ann, &format!("{BACKUPS_PATH}/kube-system")).await.0, 403);
     assert_eq!(get(&kubeconfig_of(server, &admin, "bob"), &backups).await.0, 403);
 
+    // Not even the administrator of a namespace can delete its backups.
+    let delete = async |config: &str, query: &str| {
+        world.ask_by(config, "DELETE", &format!("{backups}?claim=deleted{query}"), Value::Null).await.unwrap()
+    };
+    let mut binding = json!({
+        "metadata": {"name": "owner"},
+        "roleRef": {"apiGroup": rbac, "kind": "ClusterRole", "name": "cluster-admin"},
+    });
+    binding["subjects"] = json!([{"apiGroup": rbac, "kind": "User", "name": "owner"}]);
+    assert_eq!(world.ask_by(&admin, "POST", &bindings, binding).await.unwrap().0, 201);
+    let owner = kubeconfig_of(server, &admin, "owner");
+    eventually("the role applies", async || get(&owner, &backups).await.0 != 403).await;
+    assert_eq!(delete(&owner, "&all=true").await.0, 403);
+
+    for query in ["", "&snapshots=0", "&all=true&dryRun=All"] {
+        assert_eq!(delete(&admin, query).await.0, 400, "{query}");
+    }
+    assert_eq!(delete(&admin, "&all=true").await.1, json!({"removed": [items[0].id]}));
+    assert_eq!(get(&ann, &backups).await.1, json!({"items": []}));
+
     for member in [w1, n1] {
         member.stop(true).await;
     }

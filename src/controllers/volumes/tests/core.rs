@@ -302,7 +302,7 @@ fn a_claim_with_a_data_source_never_gets_an_empty_volume() {
 
         let mut unfilled = PersistentVolume::clone(&populated[0]);
         let to = Place { node: "n1".to_owned(), path: "/a".to_owned() };
-        Transfer { purpose: Purpose::Fill, phase: Phase::Copying, to, leftovers: Vec::new() }.write_to(&mut unfilled);
+        Transfer::new(Purpose::Fill, Phase::Copying, to).write_to(&mut unfilled);
         assert_eq!(step(&clone, &[Arc::new(unfilled)], Some(&local)), ClaimStep::Settled);
     }
 }

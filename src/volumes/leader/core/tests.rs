@@ -1,11 +1,10 @@
 use phalanx_api::volume_data::{DATA_STATUS, TRANSFER};
-use phalanx_pods::volumes::{LOCAL_PATH, MADE, PROVISIONED_BY};
+use phalanx_pods::volumes::{LOCAL_PATH, PROVISIONED_BY};
 use serde_json::{Value, from_value, json};
 
 use super::*;
 
 const NOW_S: i64 = 1_000_000;
-const NOTHING_DUE: Due = Due { probe: false, removal: false, fill: false };
 
 fn source() -> Place {
     Place { node: "a".to_owned(), path: "/v/pvc-1_shop_db".to_owned() }
@@ -37,16 +36,16 @@ fn a_move_switches_only_while_it_is_paused_and_verified() {
     for (phase, is_paused) in [(Phase::Verified, false), (Phase::Copied, true), (Phase::Abandoned { until_s: 1 }, true)]
     {
         let (volume, to) = copying(Purpose::Move, phase, is_paused);
-        assert_eq!(switched(&volume, &to), None, "{phase:?}");
+        assert_eq!(switched(&volume, &to, &Arrival::Moved), None, "{phase:?}");
     }
 
     let (volume, to) = copying(Purpose::Move, Phase::Verified, true);
-    assert_eq!(switched(&volume, &source()), None, "another copy");
+    assert_eq!(switched(&volume, &source(), &Arrival::Moved), None, "another copy");
     let mut canceled = volume.clone();
     annotate(&mut canceled.metadata, MOVE_TO, None);
-    assert_eq!(switched(&canceled, &to), None);
+    assert_eq!(switched(&canceled, &to, &Arrival::Moved), None);
 
-    let moved = switched(&volume, &to).unwrap();
+    let moved = switched(&volume, &to, &Arrival::Moved).unwrap();
     assert_eq!(place_of(&moved).unwrap(), Place { node: "b".to_owned(), path: "/w/pvc-1_shop_db_1".to_owned() });
     assert_eq!(Transfer::of(&moved).unwrap().leftovers, [source()]);
     assert_eq!(annotation(&moved.metadata, PAUSED), None);
@@ -56,7 +55,7 @@ fn a_move_switches_only_while_it_is_paused_and_verified() {
 fn a_restore_never_removes_an_earlier_directory() {
     let (mut volume, to) = copying(Purpose::Refill, Phase::Copying, true);
     Transfer { leftovers: vec![source()], ..Transfer::of(&volume).unwrap() }.write_to(&mut volume);
-    let restored = switched(&volume, &to).unwrap();
+    let restored = switched(&volume, &to, &Arrival::Filled { lineage: new_lineage() }).unwrap();
 
     assert_eq!(Transfer::of(&restored), None);
     assert!(!restored.metadata.finalizers.unwrap().contains(&TRANSFER.to_owned()));
@@ -89,7 +88,7 @@ fn a_new_volume_stays_unbound_after_a_failure() {
 
 #[test]
 fn a_new_leader_first_undoes_what_the_last_one_has_left() {
-    let step = |volume: &PersistentVolume, claim| next_step(volume, claim, None, NOTHING_DUE, NOW_S);
+    let step = |volume: &PersistentVolume, claim| next_step(volume, claim, Due::default(), NOW_S);
     let claim = claim(json!({}));
     let of = |phase, is_paused| copying(Purpose::Move, phase, is_paused).0;
 
@@ -101,31 +100,34 @@ fn a_new_leader_first_undoes_what_the_last_one_has_left() {
 }
 
 #[test]
-fn backups_follow_the_schedule_and_skip_a_claim_without_its_data() {
-    let is_due = |ago_s: i64, failure: &str, mut annotations: Value| {
-        let at_s = NOW_S - ago_s;
-        let status = json!({"madeS": at_s, "triedS": at_s, "failure": failure, "everyS": 7_200});
-        annotations[BACKUP_STATUS] = status.to_string().into();
-        next_step(&volume(), Some(&claim(annotations)), Some(7_200), NOTHING_DUE, NOW_S) == Some(Step::Backup)
-    };
+fn a_claim_is_saved_while_it_is_being_deleted_but_not_without_its_data() {
+    let step = |claim| next_step(&volume(), Some(&claim), Due { backup: Some(Work::Backup), ..Due::default() }, NOW_S);
 
-    assert!(!is_due(7_199, "", json!({})) && is_due(7_200, "", json!({})));
-    assert!(is_due(-5, "", json!({})), "a clock was ahead");
-    assert!(!is_due(299, "broken", json!({})) && is_due(300, "broken", json!({})));
-    assert!(!is_due(300, "broken", json!({BACKUP_STOP: "true"})));
-    assert!(is_due(1, "", json!({BACKUP_NOW: "1"})));
-    assert!(!is_due(9_000, "", json!({DATA_STATUS: json!({"state": "Missing", "message": ""}).to_string()})));
+    let mut deleted = claim(json!({}));
+    deleted.metadata.deletion_timestamp = Some(Time(jiff::Timestamp::UNIX_EPOCH));
+    assert_eq!(step(deleted), Some(Step::Save(Work::Backup)));
+    assert_eq!(step(claim(json!({DATA_STATUS: json!({"state": "Missing", "message": ""}).to_string()}))), None);
 }
 
 #[test]
-fn a_restore_makes_only_a_failed_backup_due() {
-    for (failure, step) in [("node a is unreachable", Some(Step::Backup)), ("", None)] {
-        let status = json!({"madeS": NOW_S, "triedS": NOW_S, "failure": failure, "everyS": 7_200});
-        let mut claim = claim(json!({BACKUP_STATUS: status.to_string()}));
-        retry_backup(&mut claim);
+fn repeated_undos_reach_every_previous_directory() {
+    let mut volume = volume();
+    let mut replace = |lineage: &str, undone: Option<Place>| {
+        let transfer = begun(&volume, Purpose::Refill, "a", "/v", &new_lineage());
+        transfer.write_to(&mut volume);
+        annotate(&mut volume.metadata, PAUSED, Some("restored".to_owned()));
+        volume = switched(&volume, &transfer.to, &Arrival::Replaced { lineage: lineage.to_owned(), undone }).unwrap();
+        Transfer::of(&volume).unwrap()
+    };
 
-        assert_eq!(next_step(&volume(), Some(&claim), Some(7_200), NOTHING_DUE, NOW_S), step);
-    }
+    replace("monday", None);
+    let last = replace("tuesday", None).previous.pop().unwrap();
+    assert_eq!(last.lineage, "monday");
+
+    let mut undone = replace(&last.lineage, Some(last.place.clone()));
+    assert_eq!(undone.leftovers, [last.place], "it has been copied");
+    assert_eq!(undone.previous.pop().unwrap().place, source());
+    assert_eq!(undone.previous[0].lineage, "tuesday");
 }
 
 #[test]
@@ -137,5 +139,8 @@ fn the_record_of_format_1_opens() {
 
     let to = Place { node: "b".to_owned(), path: "/w/x_y".to_owned() };
     let phase = Phase::Abandoned { until_s: 7 };
-    assert_eq!(Transfer::of(&volume), Some(Transfer { purpose: Purpose::Move, phase, to, leftovers: vec![source()] }));
+    assert_eq!(
+        Transfer::of(&volume),
+        Some(Transfer { leftovers: vec![source()], ..Transfer::new(Purpose::Move, phase, to) })
+    );
 }

@@ -5,7 +5,6 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, symlink};
 use rustix::fs::{XattrFlags, getxattr, setxattr};
 
 use super::*;
-use crate::vault::repository::obsolete;
 
 fn ids(snapshots: Vec<Snapshot>) -> Vec<String> {
     snapshots.into_iter().map(|snapshot| snapshot.id).collect()
@@ -28,16 +27,15 @@ async fn a_volume_returns_with_its_modes_owners_links_and_attributes() {
 
     let (mut grant, saved) = world.save("db-1").await;
     grant.commit().await.unwrap();
-    grant.prune().await.unwrap();
     assert!(saved.bytes >= 1_500_000, "{saved:?}");
 
     // The other server has another directory.
     let vaults = world.vaults("s2");
     let listed = vaults.snapshots(&repository()).await.unwrap();
-    let time_s = vaults.latest_s(&repository()).await.unwrap().unwrap();
+    let time_s = listed[0].time_s;
     assert_eq!(listed, [Snapshot { claim: "db".to_owned(), id: saved.snapshot.clone(), time_s, ..labels("db-1") }]);
     assert!((jiff::Timestamp::now().as_second() - time_s).abs() < 600);
-    assert_eq!(list(&world.transports["s2"], "shop", None).await.unwrap(), listed);
+    assert_eq!(list(&world.transports["s2"], "shop", None).await.unwrap().items, listed);
 
     let grant = vaults.for_restore(&repository(), &saved.snapshot, "a2").await.unwrap();
     let access = grant.access();
@@ -64,7 +62,7 @@ async fn a_volume_returns_with_its_modes_owners_links_and_attributes() {
     // A new namespace with the same name gets the backup only if it is allowed to.
     world.shared.lock().namespace.uid = Some("shop-2".to_owned());
     assert_eq!(vaults.snapshots(&repository()).await.unwrap(), []);
-    assert_eq!(vaults.latest_s(&repository()).await.unwrap(), Some(time_s));
+    assert_eq!(vaults.all_snapshots(&repository()).await.unwrap(), listed);
     let refused = vaults.for_restore(&repository(), &saved.snapshot, "a2").await.err();
     assert!(matches!(refused, Some(VaultError::NoSnapshot { .. })), "{refused:?}");
     world.shared.lock().namespace.annotations = Some([(EARLIER_BACKUPS.to_owned(), "true".to_owned())].into());
@@ -72,15 +70,14 @@ async fn a_volume_returns_with_its_modes_owners_links_and_attributes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_committed_snapshots_stay_and_each_claim_keeps_its_own() {
+async fn only_committed_snapshots_stay_until_they_expire() {
     let Some(world) = World::start().await else { return };
-    world.shared.lock().settings.as_mut().unwrap().keep = 1;
 
     let (abandoned, _) = world.save("db-1").await;
     assert_eq!(world.files("locks").len(), 1, "a prune must wait for the commit");
     drop(abandoned);
     POLLER.until("the lock is removed", || world.files("locks").is_empty()).await;
-    assert_eq!(world.vaults("s1").latest_s(&repository()).await.unwrap(), None);
+    assert_eq!(world.vaults("s1").all_snapshots(&repository()).await.unwrap(), []);
 
     let mut saved = Vec::new();
     for claim_uid in ["db-1", "db-2", "db-2"] {
@@ -88,12 +85,10 @@ async fn only_committed_snapshots_stay_and_each_claim_keeps_its_own() {
         grant.commit().await.unwrap();
         saved.push(new.snapshot);
         fs::write(world.path("volume/count"), saved.len().to_string()).unwrap();
-        if saved.len() == 3 {
-            grant.prune().await.unwrap();
-        }
     }
 
-    saved.remove(1);
+    POLLER.until("the last job has ended", || world.files("locks").is_empty()).await;
+    world.vaults("s1").expire(&repository(), vec![saved.remove(1)]).await.unwrap();
     assert_eq!(ids(world.vaults("s1").snapshots(&repository()).await.unwrap()), saved);
     assert!(world.plain_restic(&world.path("passphrase"), &["check", "--read-data"]));
 }
@@ -117,7 +112,7 @@ async fn either_password_replaces_the_other() {
     // With a new Secret, the earlier passphrase opens nothing.
     world.shared.lock().secret = vec![2; 32];
     world.shared.lock().passphrase = Some(first);
-    let refused = vaults.latest_s(&repository()).await;
+    let refused = vaults.all_snapshots(&repository()).await;
     assert!(matches!(refused, Err(VaultError::WrongPassphrase { .. })), "{refused:?}");
 
     world.shared.lock().passphrase = Some(second);
@@ -136,7 +131,7 @@ async fn missing_settings_and_invalid_names_are_explained() {
     for (namespace, claim) in [("..", "db"), ("shop", "../other/db"), ("shop", ""), ("", "db")] {
         let repository = Repository { namespace: namespace.to_owned(), claim: claim.to_owned() };
         assert!(matches!(vaults.snapshots(&repository).await, Err(VaultError::InvalidName { .. })));
-        assert!(matches!(vaults.latest_s(&repository).await, Err(VaultError::InvalidName { .. })));
+        assert!(matches!(vaults.all_snapshots(&repository).await, Err(VaultError::InvalidName { .. })));
         assert!(matches!(backup(repository).await, VaultError::InvalidName { .. }));
     }
 
@@ -146,27 +141,19 @@ async fn missing_settings_and_invalid_names_are_explained() {
 
     fs::remove_dir(world.path("s1/to")).unwrap();
     assert!(matches!(backup(repository()).await, VaultError::NoDirectory { .. }));
-    assert_eq!(vaults.latest_s(&repository()).await, Ok(None));
+    assert_eq!(vaults.all_snapshots(&repository()).await, Ok(Vec::new()));
     fs::remove_dir(world.path("s2/to")).unwrap();
-    assert!(matches!(vaults.latest_s(&repository()).await, Err(VaultError::NoDirectory { .. })));
+    assert!(matches!(vaults.all_snapshots(&repository()).await, Err(VaultError::NoDirectory { .. })));
 
     world.shared.lock().settings.as_mut().unwrap().by = Some("old".to_owned());
     assert_eq!(backup(repository()).await, VaultError::Unsupported { server: "old".to_owned() });
 
     world.shared.lock().settings = None;
     assert_eq!(backup(repository()).await, VaultError::NotConfigured { server: "s1".to_owned() });
-    assert_eq!(vaults.latest_s(&repository()).await, Ok(None));
-    assert_eq!(vaults.interval_s().await, Ok(None));
-}
+    assert_eq!(vaults.all_snapshots(&repository()).await, Ok(Vec::new()));
+    assert!(vaults.recent_settings().await.unwrap().is_none());
 
-#[test]
-fn the_committed_snapshot_stays_whatever_the_clocks() {
-    let stored =
-        |(id, claim_uid, time_us): (&str, _, _)| Stored { id: id.into(), time_us, snapshot: labels(claim_uid) };
-    let snapshots = [("a", "1", 1), ("b", "1", 2), ("ahead", "1", 9), ("new", "1", 3), ("other", "2", 0)].map(stored);
-
-    assert_eq!(obsolete(&snapshots, "new", 1), ["ahead", "a", "b"]);
-    assert_eq!(obsolete(&snapshots, "new", 2), ["ahead", "a"]);
-    assert!(obsolete(&snapshots, "new", 4).is_empty());
-    assert!(obsolete(&snapshots, "unreadable", 1).is_empty());
+    // A restored cluster lacks the file until its operator puts it back.
+    world.shared.lock().had_settings = true;
+    assert!(matches!(vaults.all_snapshots(&repository()).await, Err(VaultError::NotConfigured { .. })));
 }

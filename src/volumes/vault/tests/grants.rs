@@ -60,7 +60,11 @@ async fn a_grant_allows_only_its_job_to_its_node() {
     assert_eq!(agent.for_backup(&repository(), "a1").await.err(), Some(VaultError::NotAServer));
     assert_eq!(agent.snapshots(&repository()).await, Err(VaultError::NotAServer));
     let all = List { namespace: "shop".to_owned(), claim: None };
-    assert_eq!(world.transports["a1"].ask("s1", PATH, &all, SEARCH_TIMEOUT).await, Ok(Err(VaultError::NotAServer)));
+    let asked = world.transports["a1"].ask("s1", PATH, &all, Duration::from_secs(60));
+    assert_eq!(asked.await, Ok(Err(VaultError::NotAServer)));
+    assert_eq!(agent.inspect(&repository(), Inspection::default()).await.err(), Some(VaultError::NotAServer));
+    assert_eq!(agent.expire(&repository(), vec![saved.snapshot.clone()]).await, Err(VaultError::NotAServer));
+    assert_eq!(agent.forget(&repository(), &Selection::All).await, Err(VaultError::NotAServer));
 
     let restoring = vaults.for_restore(&repository(), &saved.snapshot, "a2").await.unwrap();
     let reader = client("a2", &restoring);

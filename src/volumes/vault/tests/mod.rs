@@ -1,19 +1,25 @@
 //! Tests with real restic, over real transports on loopback. Each run of restic costs about half a second.
 
 mod backups;
+mod damage;
 mod grants;
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
+use parking_lot::Mutex;
+use phalanx_api::volume_data::{EARLIER_BACKUPS, Snapshot};
 use phalanx_test_support::Poller;
-use phalanx_transport::{Identity, TransportConfig, server_name};
+use phalanx_transport::{Identity, Transport, TransportConfig, server_name};
 use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose};
 use rustls_pki_types::PrivateKeyDer;
 use tempfile::TempDir;
 
+use super::protocol::{List, Opening, PATH};
 use super::*;
 use crate::restic::{self, Saved};
 
@@ -23,6 +29,7 @@ const FOLDER: &str = "test-volumes";
 /// What the servers share.
 struct Shared {
     settings: Option<Settings>,
+    had_settings: bool,
     passphrase: Option<PathBuf>,
     secret: Vec<u8>,
     namespace: ObjectMeta,
@@ -41,6 +48,10 @@ impl Cluster for FakeCluster {
 
     async fn settings(&self) -> Result<Option<Settings>, VaultError> {
         Ok(self.shared.lock().settings.clone())
+    }
+
+    async fn had_settings(&self) -> Result<bool, VaultError> {
+        Ok(self.shared.lock().had_settings)
     }
 
     async fn destination(&self) -> Result<Arc<dyn Destination>, VaultError> {
@@ -80,7 +91,8 @@ impl World {
         let passphrase = dir.path().join("passphrase");
         fs::write(&passphrase, " first passphrase\r\n").unwrap();
         let shared = Shared {
-            settings: Some(Settings { every_s: 60, keep: 2, by: None, is_directory: true }),
+            settings: Some(Settings { every_s: 60, keep: 2, by: None, is_directory: true, changed_s: 0 }),
+            had_settings: false,
             passphrase: Some(passphrase),
             secret: vec![1; 32],
             namespace: ObjectMeta { uid: Some("shop-1".to_owned()), ..ObjectMeta::default() },
@@ -131,7 +143,8 @@ impl World {
 
     async fn run_backup(&self, grant: &Grant, claim_uid: &str) -> Result<Saved, ResticError> {
         let labels = labels(claim_uid);
-        restic::backup(&self.transports["a1"], &self.path("a1"), &grant.access(), &self.path("volume"), &labels).await
+        restic::backup(&self.transports["a1"], &self.path("a1"), &grant.access(), &self.path("volume"), &labels, None)
+            .await
     }
 
     /// Runs restic on the repository as an operator would.

@@ -1,0 +1,108 @@
+//! Runs the controller against seeded users and faults, in virtual time, and checks three invariants.
+//!
+//! 1. Phalanx never deletes the last restorable copy of a claim's data, unless a user asks for that.
+//! 2. No pod starts on empty or older data, unless a user has chosen it.
+//! 3. Every pod that Phalanx has stopped runs again, or `phalanx status` names it.
+//!
+//! ```text
+//! real        the store, admission, the scheduler, all controllers     `control`
+//! simulated   the nodes' disks and jobs, containers, restic            `workers`, `kubelet`, `destination`
+//! judge       what each claim should have                              `world`
+//! ```
+//! `PHALANX_MODEL_SEEDS=FIRST..END` runs other seeds. A seed fixes the steps, but not the order of concurrent work.
+
+mod control;
+mod destination;
+mod kubelet;
+mod steps;
+mod workers;
+mod world;
+
+use std::ops::Range;
+use std::time::Duration;
+
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use tokio::task::LocalSet;
+
+use self::control::Control;
+use self::steps::{Action, Step};
+use self::world::{CLAIMS, Defect, Invariant, NODES, Shared, Violation};
+
+const SEEDS: Range<u64> = 0..24;
+const STEPS: usize = 60;
+/// Long enough for any job to end, and for its pods to be overdue.
+const SETTLING: Duration = Duration::from_secs(1_500);
+
+/// Returns the first violation, with the history that has led to it.
+fn run(seed: u64, defect: Option<Defect>) -> Option<Violation> {
+    let mut random = StdRng::seed_from_u64(seed);
+    let steps: Vec<Step> = steps::plan(&mut random, STEPS);
+
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+    LocalSet::new().block_on(&runtime, async {
+        let world = Shared::new(random, defect);
+        let mut control = Control::found(world.clone()).await;
+
+        let ending = Step { action: Action::Heal, claim: CLAIMS[0], node: NODES[0], pause: SETTLING };
+        for step in steps.iter().chain([&ending]) {
+            world.lock().note(format!("{step:?}"));
+            steps::take(step, &mut control).await;
+            control.run_for(step.pause).await;
+
+            if world.lock().violation.is_some() {
+                break;
+            }
+        }
+
+        control.stop().await;
+        world.lock().violation.take()
+    })
+}
+
+fn seeds() -> Range<u64> {
+    let Ok(text) = std::env::var("PHALANX_MODEL_SEEDS") else { return SEEDS };
+    let (first, end) = text.split_once("..").expect("PHALANX_MODEL_SEEDS is FIRST..END");
+    first.parse().unwrap()..end.parse().unwrap()
+}
+
+#[track_caller]
+fn assert_holds(seeds: impl Iterator<Item = u64>) {
+    for seed in seeds {
+        if let Some(Violation { invariant, history }) = run(seed, None) {
+            panic!("seed {seed} violates {invariant:?}:\n{history}");
+        }
+    }
+}
+
+#[track_caller]
+fn assert_found(defect: Defect, invariant: Invariant) {
+    let is_found = |seed| run(seed, Some(defect)).is_some_and(|violation| violation.invariant == invariant);
+    assert!((0..100).any(is_found), "no seed finds {defect:?}");
+}
+
+// Two tests use two cores.
+#[test]
+fn even_seeds_keep_all_data_and_pods() {
+    assert_holds(seeds().filter(|seed| seed % 2 == 0));
+}
+
+#[test]
+fn odd_seeds_keep_all_data_and_pods() {
+    assert_holds(seeds().filter(|seed| seed % 2 == 1));
+}
+
+#[test]
+fn it_finds_a_database_that_starts_empty_after_a_disaster() {
+    assert_found(Defect::TrustsItsRecord, Invariant::NoOlderData);
+}
+
+#[test]
+fn it_finds_retention_that_erases_the_intact_backups() {
+    assert_found(Defect::ForgetsUnverified, Invariant::KeepsLastCopy);
+}
+
+#[test]
+fn it_finds_a_backup_that_gives_up_its_pod() {
+    assert_found(Defect::EvictsForBackups, Invariant::PodsReturn);
+}

@@ -1,0 +1,178 @@
+//! Runs the leader's jobs on simulated disks.
+
+use std::path::Path;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use phalanx_api::volume_data::{Place, Snapshot};
+use tokio::io::{DuplexStream, duplex};
+use tokio::time::sleep;
+
+use super::world::{Data, Shared, key, owner};
+use crate::jobs::{Backup, Cause, Command, Inbox, Job, Outbox, Report};
+use crate::leader::edge::{Reader, Workers, Writer};
+use crate::leader::error::Failure;
+use crate::restic::Saved;
+use crate::tree::Pass;
+
+const STREAM_BYTES: usize = 64 << 10;
+
+#[async_trait]
+impl Workers for Shared {
+    fn is_connected(&self, node: &str) -> bool {
+        !self.lock().unreachable.contains(node)
+    }
+
+    async fn start(&self, node: &str, job: &Job) -> Result<(Writer, Reader), Failure> {
+        let job = serde_json::from_value(serde_json::json!(job)).unwrap();
+        let (commands, inbox) = duplex(STREAM_BYTES);
+        let (outbox, reports) = duplex(STREAM_BYTES);
+
+        let worker = Worker { world: self.clone(), node: node.to_owned() };
+        tokio::spawn(worker.serve(job, Inbox::new(inbox), Outbox(outbox)));
+        Ok((Box::new(commands), Box::new(reports)))
+    }
+}
+
+struct Worker {
+    world: Shared,
+    node: String,
+}
+
+/// Keeps the containers of a claim stopped.
+struct Pause(Shared, String);
+
+impl Drop for Pause {
+    fn drop(&mut self) {
+        self.0.lock().claim(&self.1).pauses -= 1;
+    }
+}
+
+impl Worker {
+    async fn serve(self, job: Job, mut inbox: Inbox<DuplexStream>, mut outbox: Outbox<DuplexStream>) {
+        let work = async {
+            let result = match job {
+                Job::Pull { ticket, into, .. } => self.pull(&ticket, &into.path, &mut inbox, &mut outbox).await,
+                job => tokio::select! {
+                    result = self.run(job) => result,
+                    () = inbox.closed() => return,
+                },
+            };
+
+            let failed =
+                |message: &str| Report::Failed { message: message.into(), is_resumable: true, cause: Cause::Other };
+            let _ = outbox.send(&result.unwrap_or_else(failed)).await;
+        };
+        let cut = async {
+            while self.world.is_connected(&self.node) {
+                sleep(Duration::from_secs(1)).await;
+            }
+        };
+
+        tokio::select! {
+            biased;
+            () = cut => {}
+            () = work => {}
+        }
+    }
+
+    fn place(&self, path: &Path) -> Place {
+        Place { node: self.node.clone(), path: path.display().to_string() }
+    }
+
+    fn read(&self, place: &Place) -> Result<Data, &'static str> {
+        let world = self.world.lock();
+        world.directories.get(&key(place)).map(|directory| directory.data.clone()).ok_or("no such directory")
+    }
+
+    async fn run(&self, job: Job) -> Result<Report, &'static str> {
+        match job {
+            Job::Backup(backup) => return self.back_up(*backup).await,
+            Job::Restore { access, snapshot, into, .. } => {
+                self.world.work().await;
+                let mut world = self.world.lock();
+                world.reach_destination().map_err(|_| "the destination is down")?;
+
+                let repository = &world.claim(&access.server).repository;
+                let stored = repository.snapshots.iter().find(|stored| stored.snapshot.id == snapshot);
+                let data = stored.filter(|stored| repository.is_restorable(stored)).ok_or("damaged")?.data.clone();
+                world.create(&self.place(&into.path), data);
+            }
+            Job::Offer { path, ticket, .. } => drop(self.world.lock().offers.insert(ticket, self.place(&path))),
+            Job::Remove { path } => self.world.lock().remove(&self.place(&path)),
+            Job::Rename { from, to } => {
+                let directories = &mut self.world.lock().directories;
+                let moved = directories.remove(&key(&self.place(&from)));
+                directories.extend(moved.map(|directory| (key(&self.place(&to)), directory)));
+            }
+            Job::Exists { path } => return Ok(Report::Answer(self.read(&self.place(&path)).is_ok())),
+            Job::Identify { path } => {
+                let world = self.world.lock();
+                let directory = world.directories.get(&key(&self.place(&path))).ok_or("no such directory")?;
+                return Ok(Report::Identity(directory.identity.to_string()));
+            }
+            Job::IsUsed { claim, .. } => {
+                let world = self.world.lock();
+                return Ok(Report::Answer(world.containers.values().any(|one| one.claim == claim && one.is_running)));
+            }
+            Job::Find { claim, .. } => return Ok(Report::Found(self.find(&claim))),
+            Job::Execute(_) | Job::CheckImages(_) | Job::Pull { .. } => {}
+        }
+        Ok(Report::Done)
+    }
+
+    fn find(&self, claim: &str) -> Vec<String> {
+        let world = self.world.lock();
+        let found = world.directories.iter().filter(|((node, path), directory)| {
+            *node == self.node && owner(path) == Some(claim) && !path.contains("/.") && !directory.data.0.is_empty()
+        });
+        found.map(|((_, path), _)| path.clone()).collect()
+    }
+
+    async fn back_up(&self, job: Backup) -> Result<Report, &'static str> {
+        let time_s = self.world.lock().now_s();
+        let _pause = job.stop.map(|stop| {
+            self.world.lock().claim(&stop.claim).pauses += 1;
+            Pause(self.world.clone(), stop.claim)
+        });
+        self.world.work().await;
+
+        let data = self.read(&self.place(&job.path))?;
+        let mut world = self.world.lock();
+        let id = format!("{:08x}", world.next_number());
+        let bytes = data.0.len() as u64;
+
+        let snapshot = Snapshot { id: id.clone(), time_s, bytes: Some(bytes), ..job.labels };
+        world.claim(&job.access.server).repository.uploads.insert(job.access.grant, (snapshot, data));
+        Ok(Report::Saved(Saved { snapshot: id, bytes, basis: None, flaw: None }))
+    }
+
+    async fn pull(
+        &self,
+        ticket: &str,
+        into: &Path,
+        inbox: &mut Inbox<DuplexStream>,
+        outbox: &mut Outbox<DuplexStream>,
+    ) -> Result<Report, &'static str> {
+        let source = self.world.lock().offers.remove(ticket).ok_or("no offer")?;
+        let mut report = Report::Done;
+        let mut exact = None;
+
+        loop {
+            outbox.send(&report).await.map_err(|_| "canceled")?;
+            if let Command::Complete = inbox.next().await.map_err(|_| "canceled")? {
+                self.world.lock().create(&self.place(into), exact.ok_or("the copy is not exact")?);
+                return Ok(Report::Done);
+            }
+
+            let before = self.read(&source)?;
+            self.world.work().await;
+            if !self.world.is_connected(&source.node) {
+                return Err("the source is unreachable");
+            }
+
+            exact = Some(self.read(&source)?).filter(|after| *after == before);
+            report = Report::Passed(Pass { sent_bytes: 0, total_bytes: 0, files: 0, is_exact: exact.is_some() });
+        }
+    }
+}

@@ -1,0 +1,255 @@
+//! What survives every leader and every restore of the cluster, and the judge of the invariants.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
+use phalanx_api::volume_data::Place;
+use rand::Rng;
+use rand::rngs::StdRng;
+use tokio::time::Instant;
+
+use super::destination::Repository;
+
+pub const CLAIMS: [&str; 2] = ["db", "files"];
+pub const NODES: [&str; 2] = ["a", "b"];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Invariant {
+    KeepsLastCopy,
+    NoOlderData,
+    PodsReturn,
+}
+
+pub struct Violation {
+    pub invariant: Invariant,
+    pub history: String,
+}
+
+/// A rule of version 0.1.8, with which a simulated part overrides the controller.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Defect {
+    /// A bound volume without a directory gets an empty one, also in a restored cluster.
+    TrustsItsRecord,
+    /// Each backup is followed by `restic forget --keep-last --prune`, and fails if that does.
+    ForgetsUnverified,
+    /// A backup stops a pod by evicting it, and keeps no record of that.
+    EvictsForBackups,
+}
+
+/// The content of a directory: the numbers of all writes that have led to it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Data(pub Vec<u64>);
+
+impl Data {
+    /// Whether this is `other`, or a later state of it.
+    pub fn includes(&self, other: &Data) -> bool {
+        self.0.starts_with(&other.0)
+    }
+
+    /// Whether both have grown from the same empty directory.
+    pub fn is_related(&self, other: &Data) -> bool {
+        self.0.first().is_some_and(|first| other.0.first() == Some(first))
+    }
+
+    /// The writes that are still in files. Later ones have overwritten the others.
+    pub fn files(&self) -> impl Iterator<Item = u64> {
+        self.0.first().into_iter().chain(self.0.last()).copied()
+    }
+}
+
+#[derive(Debug)]
+pub struct Directory {
+    pub identity: u64,
+    pub data: Data,
+    /// Whether a pod has written to it, and no user has given it up. Otherwise it may be removed.
+    pub is_valued: bool,
+}
+
+pub struct Container {
+    pub claim: String,
+    pub place: Place,
+    pub is_running: bool,
+    pub starts: i32,
+}
+
+/// Data that a user has chosen for a claim.
+#[derive(Clone, Debug)]
+pub enum Choice {
+    Exactly(Data),
+    /// The backup with this number, or a later one.
+    BackupSince(usize),
+}
+
+#[derive(Default)]
+pub struct Claim {
+    /// What its pod has last written.
+    pub current: Data,
+    pub choices: Vec<Choice>,
+    /// Whether the cluster was restored since its pod last started, and may know nothing of its data.
+    pub is_forgotten: bool,
+    /// Whether its pod cannot start, as for lack of a Secret.
+    pub is_blocked: bool,
+    /// The number of jobs that keep its containers stopped.
+    pub pauses: usize,
+    /// Since when Phalanx has kept its pod from running.
+    pub stopped: Option<Instant>,
+    pub repository: Repository,
+}
+
+pub struct World {
+    pub random: StdRng,
+    pub defect: Option<Defect>,
+    /// By node and path.
+    pub directories: BTreeMap<(String, String), Directory>,
+    /// By the UID of the pod.
+    pub containers: BTreeMap<String, Container>,
+    pub claims: BTreeMap<&'static str, Claim>,
+    pub unreachable: BTreeSet<String>,
+    /// Whether a node was unreachable since the last restore of the cluster, so that its directories may be unknown.
+    pub has_had_cut: bool,
+    pub has_outage: bool,
+    /// The UIDs of the claims that users have deleted.
+    pub deleted: Vec<String>,
+    /// What is offered for a copy, by ticket.
+    pub offers: BTreeMap<String, Place>,
+    pub violation: Option<Violation>,
+    history: Vec<String>,
+    numbers: u64,
+    began: Instant,
+    began_s: i64,
+}
+
+#[derive(Clone)]
+pub struct Shared(Arc<Mutex<World>>);
+
+impl Shared {
+    pub fn new(random: StdRng, defect: Option<Defect>) -> Self {
+        Self(Arc::new(Mutex::new(World {
+            random,
+            defect,
+            directories: BTreeMap::new(),
+            containers: BTreeMap::new(),
+            claims: CLAIMS.into_iter().map(|name| (name, Claim::default())).collect(),
+            unreachable: BTreeSet::new(),
+            has_had_cut: false,
+            has_outage: false,
+            deleted: Vec::new(),
+            offers: BTreeMap::new(),
+            violation: None,
+            history: Vec::new(),
+            numbers: 0,
+            began: Instant::now(),
+            began_s: jiff::Timestamp::now().as_second(),
+        })))
+    }
+
+    pub fn lock(&self) -> MutexGuard<'_, World> {
+        self.0.lock()
+    }
+
+    /// Takes the time of a job that reads or writes data, so that other steps can interrupt it.
+    pub async fn work(&self) {
+        let seconds = self.lock().random.random_range(1..15);
+        tokio::time::sleep(Duration::from_secs(seconds)).await;
+    }
+}
+
+pub fn key(place: &Place) -> (String, String) {
+    (place.node.clone(), place.path.clone())
+}
+
+/// The claim that a directory is named after.
+pub fn owner(path: &str) -> Option<&'static str> {
+    CLAIMS.into_iter().find(|claim| path.contains(&format!("_default_{claim}")))
+}
+
+impl World {
+    pub fn now_s(&self) -> i64 {
+        self.began_s.saturating_add_unsigned(self.began.elapsed().as_secs())
+    }
+
+    pub fn next_number(&mut self) -> u64 {
+        self.numbers += 1;
+        self.numbers
+    }
+
+    pub fn claim(&mut self, name: &str) -> &mut Claim {
+        self.claims.get_mut(name).unwrap()
+    }
+
+    pub fn note(&mut self, event: String) {
+        self.history.push(format!("{:6} {event}", self.began.elapsed().as_secs()));
+    }
+
+    pub fn violate(&mut self, invariant: Invariant, what: String) {
+        self.note(what);
+        self.violation.get_or_insert(Violation { invariant, history: self.history.join("\n") });
+    }
+
+    pub fn create(&mut self, place: &Place, data: Data) {
+        self.note(format!("creates {place:?} with {data:?}"));
+        let identity = self.next_number();
+        self.directories.insert(key(place), Directory { identity, data, is_valued: false });
+    }
+
+    /// Lets each running container write once.
+    pub fn write(&mut self) {
+        let running = self.containers.values().filter(|container| container.is_running);
+        let writers: Vec<_> = running.map(|container| (container.claim.clone(), key(&container.place))).collect();
+
+        for (claim, key) in writers {
+            let number = self.next_number();
+            let Some(directory) = self.directories.get_mut(&key) else { continue };
+            directory.data.0.push(number);
+            directory.is_valued = true;
+            self.claim(&claim).current = self.directories[&key].data.clone();
+        }
+    }
+
+    /// Removes a directory for Phalanx, and checks the first invariant.
+    pub fn remove(&mut self, place: &Place) {
+        let Some(removed) = self.directories.remove(&key(place)) else { return };
+        self.note(format!("removes {place:?}"));
+
+        let has_copy = self.directories.values().any(|other| other.data.includes(&removed.data));
+        let is_deleted = self.deleted.iter().any(|uid| place.path.contains(uid));
+        if removed.is_valued && !has_copy && !is_deleted {
+            self.violate(Invariant::KeepsLastCopy, format!("it was the last copy of {:?}", removed.data));
+        }
+        for copy in self.directories.values_mut().filter(|other| other.data == removed.data) {
+            copy.is_valued |= removed.is_valued;
+        }
+    }
+
+    /// Checks the second invariant for a container that starts with `data`.
+    pub fn start(&mut self, name: &str, data: Data) {
+        self.note(format!("{name} starts with {data:?}"));
+
+        let claim = &self.claims[name];
+        let is_chosen = claim.choices.iter().any(|choice| match choice {
+            Choice::Exactly(chosen) => *chosen == data,
+            Choice::BackupSince(first) => claim.repository.history[*first..].contains(&data),
+        });
+        let is_best = data.includes(&claim.current) || (claim.is_forgotten && !self.has_better(name, &data));
+        if !is_best && !is_chosen {
+            self.violate(Invariant::NoOlderData, format!("it had {:?}", claim.current));
+        }
+
+        let claim = self.claim(name);
+        claim.current = data;
+        claim.is_forgotten = false;
+        claim.stopped = None;
+    }
+
+    /// Whether Phalanx can reach a state of the claim that is later than `data`.
+    fn has_better(&self, name: &str, data: &Data) -> bool {
+        let claim = &self.claims[name];
+        let is_better = |other: &Data| claim.current.includes(other) && !data.includes(other);
+        let mut directories = self.directories.values().filter(|_| !self.has_had_cut);
+
+        directories.any(|directory| is_better(&directory.data))
+            || claim.repository.snapshots.iter().any(|stored| is_better(&stored.data))
+    }
+}
