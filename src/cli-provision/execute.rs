@@ -32,7 +32,7 @@ const UPLOAD_BUFFER_BYTES: usize = 1 << 20;
 /// How long a node that has started needs to find a blocked path for pod traffic.
 const PROBING: Duration = Duration::from_secs(3);
 /// How long a server needs to read a changed `backup.yaml`, `encryption.yaml` or key, and to try it.
-const REREADING: Duration = Duration::from_secs(12);
+const REREADING: Duration = Duration::from_secs(16);
 
 /// One run of a plan.
 pub struct Executor<'a> {

@@ -412,10 +412,10 @@ unpack_backup() {
     elif [ -n "$passphrase_file" ] && [ -z "$may_be_plain" ]; then
         fail "the backup is not encrypted, although backup.yaml has a passphrase; if you trust it, pass a local copy to --restore"
     fi
-    said=$("$program" restore "$backup" "$@") || exit 1
-    said=${said#* as of }
-    printf '%s\n' "${said%%. *}"
-    cat "$work/node/node.json"
+    # A refusal that has a result of its own is for the caller to decide on.
+    result=$("$program" restore "$backup" "$@" -o json) || [ -n "$result" ] || exit 1
+    printf '%s\n' "$result"
+    [ ! -e "$work/node/node.json" ] || cat "$work/node/node.json"
 }
 
 # Makes the unpacked backup this machine's node.

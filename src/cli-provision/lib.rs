@@ -20,6 +20,7 @@ mod dry_run;
 mod execute;
 mod file;
 mod fleet;
+mod image_policy;
 mod ingress;
 mod keys;
 mod lasting;
@@ -95,7 +96,7 @@ pub struct ApplyOptions {
     /// Remove nodes, and replace keys and passphrases, without asking
     #[arg(short, long)]
     pub yes: bool,
-    /// Do not run `phalanx doctor` on new machines
+    /// Do not run `phalanx doctor` on new machines, and accept an image policy that rejects running images
     #[arg(long)]
     pub skip_checks: bool,
     /// Install a version that is older than the running one
@@ -184,6 +185,12 @@ async fn apply(
     if plan.is_partial {
         return Err(CliError::new("the servers do not keep running; `journalctl -u phalanx` there shows why"));
     }
+    if plan.rejects_images && !options.skip_checks {
+        return Err(CliError::new(
+            "the new image policy rejects images that are running, so their containers could not restart; correct it, \
+             replace those images first, or pass --skip-checks. Nothing was changed",
+        ));
+    }
     let is_restore = flags.restore.is_some();
     let is_implied = |step: &Step| is_restore && restore::is_implied(step, fleet.file, &fleet.facts);
     if !options.yes && plan.steps.iter().any(|step| step.is_destructive() && !is_implied(step)) {
@@ -241,6 +248,7 @@ async fn show_plan(
     }
     let is_healthy = |name: &&str| fleet.facts.status.as_ref().is_some_and(|status| status.is_healthy(name));
     let server = file.servers().map(|host| host.name.as_str()).find(is_healthy);
+    image_policy::check(fleet, server, &mut plan).await?;
     let changed = check_manifests(fleet, server, manifests, &mut plan).await?;
     let ingress = match file.ingress.as_ref().filter(|_| !plan.is_partial) {
         Some(section) => section.changes(fleet, server).await?,

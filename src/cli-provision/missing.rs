@@ -148,7 +148,7 @@ impl fmt::Display for Missing {
     }
 }
 
-async fn get(fleet: &Fleet<'_>, server: &str, arguments: &[&str]) -> Result<Value, CliError> {
+pub async fn get(fleet: &Fleet<'_>, server: &str, arguments: &[&str]) -> Result<Value, CliError> {
     let output = fleet.call(server, Call::phalanx(&[&["get"], arguments].concat())).await?;
     Ok(serde_json::from_str(&output)?)
 }

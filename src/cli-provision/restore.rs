@@ -13,9 +13,10 @@ use phalanx_cli_base::error::{print, println, remark};
 use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::text::{self, harmless};
 use phalanx_cli_base::{CliError, Global, Output};
-use phalanx_cluster::backup::Fetched;
+use phalanx_cluster::backup::{Fetched, NotAServer, Restored};
 use phalanx_cluster::layout::NodeFile;
 use phalanx_security::TokenRole as Role;
+use serde::Deserialize;
 use serde_json::json;
 use tokio::io::BufReader;
 
@@ -35,8 +36,6 @@ const RESTORING: &str = "restoring";
 const TIMEOUT: Duration = Duration::from_secs(3600);
 /// Creating a cluster does not wait longer for a bucket that this machine may be unable to reach.
 const HINT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Part of the error of `phalanx restore --name`.
-const NOT_A_SERVER: &str = "was not a server of this cluster";
 
 /// Why the machines cannot take a backup.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -51,6 +50,14 @@ pub enum Refusal {
     OtherName(String),
     #[error("{0} belongs to another cluster than the backup; choose another backup, or take {0} out of the file")]
     OtherCluster(String),
+}
+
+/// What `phalanx restore -o json` prints.
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum Unpacked {
+    Restored(Restored),
+    Refused(NotAServer),
 }
 
 /// Checks the machines, and prints the step that restores them. Returns `None` without `--restore`, or if an earlier run
@@ -93,18 +100,22 @@ pub async fn run(fleet: &Fleet<'_>, executor: &Executor<'_>, backup: &Backup) ->
     };
     let has_backup = |host: &&Host| !matches!(&backup.source, Source::Servers(names) if !names.contains(&host.name));
 
-    let mut refusal = String::new();
+    let mut refusal = None;
     for host in fleet.file.servers().filter(has_backup) {
         let step = Step { node: host.name.clone(), role: host.role, action: Action::Create };
+        refusal = None;
         let work = async {
             executor.prepare(&step).await?;
-            restore(fleet, &host.name, backup, local).await
+            refusal = restore(fleet, &host.name, backup, local).await?;
+            refusal.as_ref().map_or(Ok(()), |refusal| Err(CliError::Message(refusal.to_string())))
         };
         match executor.shown(&format!("restore the cluster on {}", host.name), work).await {
-            Err(CliError::Message(why)) if why.contains(NOT_A_SERVER) => refusal = why,
+            Err(_) if refusal.is_some() => {}
             result => return result,
         }
     }
+    let refusal =
+        refusal.map_or_else(|| "no server of the file has the backup".to_owned(), |refusal| refusal.to_string());
     Err(CliError::Message(format!("{refusal}. Give a server in the file one of these names")))
 }
 
@@ -181,20 +192,31 @@ pub fn check_restored(file: &ClusterFile, facts: &Facts, restored: &NodeFile) ->
     }
 }
 
-/// Unpacks the backup beside the node's place, and moves it there once it is known to be the right one.
-async fn restore(fleet: &Fleet<'_>, name: &str, backup: &Backup, local: Option<&Path>) -> Result<(), CliError> {
+/// Unpacks the backup beside the node's place, and moves it there once it is known to be the right one. Returns a refusal
+/// if another server must do that.
+async fn restore(
+    fleet: &Fleet<'_>,
+    name: &str,
+    backup: &Backup,
+    local: Option<&Path>,
+) -> Result<Option<NotAServer>, CliError> {
     let unpacked = unpack(fleet, name, backup, local).await;
-    if unpacked.is_err() {
+    if !matches!(unpacked, Ok(Unpacked::Restored(_))) {
         // The next attempt also replaces these files.
         let _ = fleet.call(name, Call::new("end_restore")).await;
     }
-    remark(&format!("{:8}the cluster is as of {}", "", harmless(&unpacked?)));
+    let Restored { created, revision, .. } = match unpacked? {
+        Unpacked::Restored(restored) => restored,
+        Unpacked::Refused(refusal) => return Ok(Some(refusal)),
+    };
 
-    fleet.call(name, Call::new("adopt_restored").set("location", &backup.location)).await.map(drop)
+    let time = created.map(|time| format!("{}, ", harmless(&time))).unwrap_or_default();
+    remark(&format!("{:8}the cluster is as of {time}revision {revision}", ""));
+    fleet.call(name, Call::new("adopt_restored").set("location", &backup.location)).await?;
+    Ok(None)
 }
 
-/// Returns the time and the revision of the backup, for people.
-async fn unpack(fleet: &Fleet<'_>, name: &str, backup: &Backup, local: Option<&Path>) -> Result<String, CliError> {
+async fn unpack(fleet: &Fleet<'_>, name: &str, backup: &Backup, local: Option<&Path>) -> Result<Unpacked, CliError> {
     let machine = &fleet.facts.machines[name];
     let mut path = backup.location.clone();
     if let Some(local) = local {
@@ -214,9 +236,12 @@ async fn unpack(fleet: &Fleet<'_>, name: &str, backup: &Backup, local: Option<&P
         .switch("is_staged", fleet.facts.needs_binary(machine));
     let output = fleet.call(name, call.within(TIMEOUT)).await?;
 
-    let (time, node) = output.split_once('\n').unwrap_or_default();
-    check_restored(fleet.file, &fleet.facts, &serde_json::from_str(node)?).map_err(CliError::new)?;
-    Ok(time.to_owned())
+    let (result, node) = output.split_once('\n').unwrap_or((&output, ""));
+    let unpacked = serde_json::from_str(result)?;
+    if let Unpacked::Restored(_) = unpacked {
+        check_restored(fleet.file, &fleet.facts, &serde_json::from_str(node)?).map_err(CliError::new)?;
+    }
+    Ok(unpacked)
 }
 
 fn show(cluster: &str, backup: &Backup, global: &Global) -> Result<(), CliError> {
