@@ -28,6 +28,8 @@ pub const BACKUP_NOW: &str = "phalanx.dev/backup-now";
 pub const CANCEL: &str = "cancel";
 /// The value of [`BACKUP_NOW`] that only reads the claim's backups back.
 pub const VERIFY: &str = "verify";
+/// The value of [`BACKUP_NOW`] that updates the claim's status after a user has deleted backups.
+pub const FORGOTTEN: &str = "forgotten";
 /// On a claim: a [`BackupStatus`].
 pub const BACKUP_STATUS: &str = "phalanx.dev/backup-status";
 /// On a claim: a request with a [`Restore`].

@@ -142,6 +142,11 @@ async fn take_towards(member: &Shared, next: Option<PathBuf>) -> Result<Value, M
     {
         copy.put(ROOTS_KEY, super::membership::encoded(&roots));
     }
+    // A restored cluster must know that it had a destination, even if the schedule has not noticed its file yet.
+    let has_schedule = tokio::fs::try_exists(member.me.dir.backup()).await.unwrap_or(false);
+    if has_schedule && copy.get(schedule::LAST_KEY).is_none() {
+        copy.put(schedule::LAST_KEY, "{}".into());
+    }
     for key in SIGNING_KEYS {
         if let Some(value) = copy.get(key) {
             copy.put(key, server.store.seal(key, value).map_err(MembershipError::from)?);

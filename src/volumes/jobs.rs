@@ -94,6 +94,8 @@ pub struct Backup {
 pub struct Stop {
     pub namespace: String,
     pub claim: String,
+    /// How long the containers may take to stop.
+    pub grace_s: u64,
     /// The job fails after this long, even if the leader is frozen.
     pub limit_s: u64,
 }

@@ -24,6 +24,8 @@ pub struct BackupStatus {
     pub every_s: i64,
     /// When the last reading of all backups began that found the latest one whole.
     pub verified_s: i64,
+    /// The number of backups that the repository should have.
+    pub count: usize,
     /// The snapshots that have lost data at the destination. No backup is removed while there is one.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub broken: Vec<String>,
@@ -60,8 +62,8 @@ impl BackupStatus {
         let ids = self.broken.join(",");
         (!ids.is_empty()).then(|| {
             format!(
-                "the destination has lost data of the backups {ids}, and no backup is removed until you give them up \
-                 with `phalanx volume forget {claim} -n {namespace} --snapshot {ids}`"
+                "the backups {ids} are damaged, although a restore may still succeed. No backup is removed until you \
+                 give them up with `phalanx volume forget {claim} -n {namespace} --snapshot {ids}`"
             )
         })
     }

@@ -6,7 +6,7 @@ use phalanx_api::volume_data::{
 };
 use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::error::{println, warn};
-use phalanx_cli_base::text::{UNKNOWN, harmless, human_duration, query};
+use phalanx_cli_base::text::{UNKNOWN, counted, harmless, human_duration, query};
 use phalanx_cli_base::volumes::{self, LocalClaim};
 use phalanx_cli_base::{CliError, Global};
 use serde::Deserialize;
@@ -76,7 +76,7 @@ pub(super) async fn verify(client: &ApiClient, names: &[String]) -> Result<(), C
         match after.backup_problem() {
             Some(why) => failures.push(format!("{key}: {why}")),
             None if after.backup.made_s == 0 => failures.push(format!("{key} has not been saved yet")),
-            None => println(&format!("{key}: all backups were read back"))?,
+            None => println(&format!("{key}: {} read back", counted(after.backup.count, "backup")))?,
         }
     }
     fail_for(&failures)

@@ -1,7 +1,7 @@
 //! `phalanx volume forget`: deletes backups, or the directories that restores have replaced.
 
 use clap::{ArgGroup, Args};
-use phalanx_api::volume_data::{BACKUP_NOW, BACKUPS_PATH, DataState, RESTORE, VERIFY};
+use phalanx_api::volume_data::{BACKUP_NOW, BACKUPS_PATH, DataState, FORGOTTEN, RESTORE};
 use phalanx_cli_base::CliError;
 use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::error::println;
@@ -63,7 +63,7 @@ pub(super) async fn run(client: &ApiClient, args: ForgetArgs) -> Result<(), CliE
     drop(progress);
 
     // Even after an error, some may be gone.
-    update_status(client, &args).await?;
+    update_status(client, &args.claim).await?;
     let removed = Response::deserialize(response?)?.removed;
     println(&format!("{key}: {} deleted", counted(removed.len(), "backup")))?;
 
@@ -75,16 +75,11 @@ fn is_among(id: &str, short_ids: &[String]) -> bool {
     short_ids.iter().any(|short| !short.is_empty() && id.starts_with(short))
 }
 
-/// Has the leader look at the repository again, if the claim's status names a backup that is gone.
-async fn update_status(client: &ApiClient, args: &ForgetArgs) -> Result<(), CliError> {
+/// Has the leader look at the repository again, because the claim's status may name a backup that is gone.
+async fn update_status(client: &ApiClient, name: &str) -> Result<(), CliError> {
     let claims = volumes::read(client, Some(&client.namespace)).await?;
-    let Some(claim) = claims.iter().find(|claim| claim.name == args.claim && claim.backup.made_s > 0) else {
-        return Ok(());
-    };
-
-    let named: Vec<String> = claim.backup.broken.iter().chain([&claim.backup.snapshot]).cloned().collect();
-    if args.all || args.snapshot.iter().any(|id| is_among(id, &named)) {
-        request::annotate(client, &claim_path(&claim.namespace, &claim.name), json!({BACKUP_NOW: VERIFY})).await?;
+    if claims.iter().any(|claim| claim.name == name && claim.backup.made_s > 0) {
+        request::annotate(client, &claim_path(&client.namespace, name), json!({BACKUP_NOW: FORGOTTEN})).await?;
     }
     Ok(())
 }

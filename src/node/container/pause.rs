@@ -115,7 +115,7 @@ impl Agent {
 
     async fn is_obeyed(self: &Arc<Self>, order: &Order) -> bool {
         let slots = self.pauses.slots();
-        if slots.iter().any(|slot| order.concerns(slot) && slot.run.lock().is_open()) {
+        if slots.iter().any(|slot| order.concerns(slot) && slot.may_write()) {
             return false;
         }
 
@@ -143,6 +143,13 @@ impl Slot {
         let is_mounted = |name: &str| self.spec.volume_mounts.iter().flatten().any(|mount| mount.name == name);
         self.namespace() == namespace
             && volumes.any(|volume| is_mounted(&volume.name) && claim_of(&self.pod, volume).as_deref() == Some(claim))
+    }
+
+    fn may_write(&self) -> bool {
+        let run = self.run.lock();
+        // After a restart of the agent, no actor looks at the run of a finished init container again.
+        let has_ended = run.view().terminated().is_some() && run.view().restart_count == run.attempt();
+        run.running().is_some() || (run.is_open() && !(self.part == Part::Init && has_ended))
     }
 
     pub(super) fn is_paused(&self) -> bool {

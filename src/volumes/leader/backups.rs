@@ -9,8 +9,8 @@ use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeCl
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use phalanx_api::Status;
 use phalanx_api::volume_data::{
-    BACKUP, BACKUP_COMMAND, BACKUP_NOW, BACKUP_STATUS, BACKUP_STOP, BackupStatus, Basis, CANCEL, MOVE_TO, Place,
-    RESTORE, Restore, Snapshot, Work, annotate, annotation, is_being_filled, setting,
+    BACKUP, BACKUP_COMMAND, BACKUP_NOW, BACKUP_STATUS, BACKUP_STOP, BackupStatus, Basis, CANCEL, Controller, Lineage,
+    MOVE_TO, Place, RESTORE, Restore, Snapshot, Work, annotate, annotation, is_being_filled, setting,
 };
 use phalanx_objects::EventType;
 use phalanx_pods::node_name;
@@ -26,6 +26,7 @@ use super::schedule::{Outcome, Situation};
 use super::{VolumeData, core, labels, through_cuts};
 use crate::jobs::{Backup, Cause, Execution, Job, Report, Stop};
 use crate::restic::{Flaw, Saved};
+use crate::vault::Repository;
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// How long a command waits for its container to become ready. Then it runs in one that is only running.
@@ -73,6 +74,7 @@ impl VolumeData {
             request: request.map(str::to_owned),
             circumstances: crate::vault::hex(&checksum.as_ref()[..4]),
             created_s: claim.metadata.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second()),
+            lineage: Lineage::of(&subject.volume).id,
             is_terminating: subject.claim.is_none(),
             now_s: self.now_s(),
         }
@@ -222,7 +224,9 @@ impl VolumeData {
         let turn = self.backup_turn(attempt).await;
         let started = Instant::now();
         self.upload(attempt).await?;
-        let limit = started.elapsed() * 2 + STOPPED_MARGIN + self.stop_timeout(claim);
+        // Sidecars get their grace period after the other containers.
+        let grace = self.stop_timeout(claim) * 2;
+        let limit = started.elapsed() * 2 + STOPPED_MARGIN + grace;
         drop(turn);
 
         let _replicas = self.replica_turn(claim).await?;
@@ -234,8 +238,8 @@ impl VolumeData {
         let turn = self.backup_turn(attempt).await;
         let grant = self.vaults.grant(&repository_of(claim), &place.node, attempt.usage).await?;
         let before = self.begin_stop(claim, "a backup", limit).await?;
-        let stop =
-            Stop { namespace: namespace(*claim).to_owned(), claim: name(*claim).to_owned(), limit_s: limit.as_secs() };
+        let Repository { namespace, claim: claim_name } = repository_of(claim);
+        let stop = Stop { namespace, claim: claim_name, grace_s: grace.as_secs(), limit_s: limit.as_secs() };
         let saved = match self.run_restic(attempt, &*grant, Some(stop), limit + QUESTION_TIMEOUT).await {
             Err(failure) if failure.cause() == Cause::NotStopped => {
                 self.change_stopped(claim, |_| before.clone()).await?;
@@ -296,7 +300,9 @@ impl VolumeData {
                 return Ok(());
             }
             pods.retain(|pod| pod.metadata.deletion_timestamp.is_none());
-            pods.sort_by(|a, b| name(&**a).cmp(name(&**b)));
+            // The container of a Job on the same claim is unlikely to have the command's programs.
+            let is_job = |pod: &Pod| Controller::of(&pod.metadata).is_some_and(|owner| owner.kind == "Job");
+            pods.sort_by_cached_key(|pod| (is_job(pod), name(&**pod).to_owned()));
 
             let is_late = Instant::now() >= deadline;
             let found = pods.iter().find_map(|pod| Some((pod, container_for(pod, name(claim), !is_late)?)));

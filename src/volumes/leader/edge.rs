@@ -27,6 +27,7 @@ pub(super) enum Use<'a> {
     Backup,
     Repair,
     Restore(&'a str),
+    Salvage(&'a str),
 }
 
 /// The destination of backups. [`Vaults`] documents the methods.
@@ -82,6 +83,7 @@ impl Repositories for Vaults {
             Use::Backup => self.for_backup(repository, node).await?,
             Use::Repair => self.for_repair(repository, node).await?,
             Use::Restore(snapshot) => self.for_restore(repository, snapshot, node).await?,
+            Use::Salvage(snapshot) => self.for_salvage(repository, snapshot, node).await?,
         }))
     }
 

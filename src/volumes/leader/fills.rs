@@ -19,7 +19,7 @@ use super::error::Failure;
 use super::nodes::{JOB_TIMEOUT, TURNS_PER_NODE, target};
 use super::records::{Subject, close_request, name, namespace};
 use super::{VolumeData, through_cuts};
-use crate::jobs::Job;
+use crate::jobs::{Cause, Job};
 use crate::vault::Repository;
 
 /// The delay before a new claim's data source is tried again.
@@ -43,7 +43,10 @@ impl Source {
     /// The ID of the lineage that the claim has with this data.
     pub fn lineage(&self, claim: &PersistentVolumeClaim) -> String {
         match self {
-            Self::Backup { repository, snapshot } if repository.claim == name(claim) => snapshot.lineage().to_owned(),
+            // What grows from an empty backup is not the data that followed it the first time.
+            Self::Backup { repository, snapshot } if repository.claim == name(claim) && !snapshot.is_empty() => {
+                snapshot.lineage().to_owned()
+            }
             Self::Previous(previous) => previous.lineage.clone(),
             _ => core::new_lineage(),
         }
@@ -168,10 +171,18 @@ impl VolumeData {
         let request = annotation(&claim.metadata, RESTORE).and_then(Restore::parse);
         let is_needed = repository.claim == name(claim) && !matches!(request, Some(Restore::Replace(_)));
 
-        let grant = self.vaults.grant(repository, &to.node, Use::Restore(&snapshot.id)).await?;
-        let into = target(to, &subject.volume);
-        let job = Job::Restore { access: grant.access(), snapshot: snapshot.id.clone(), into, is_needed };
-        self.nodes.run(&to.node, &job, JOB_TIMEOUT).await.map(drop)
+        let restore = async |usage: Use<'_>| {
+            let grant = self.vaults.grant(repository, &to.node, usage).await?;
+            let into = target(to, &subject.volume);
+            let job = Job::Restore { access: grant.access(), snapshot: snapshot.id.clone(), into, is_needed };
+            self.nodes.run(&to.node, &job, JOB_TIMEOUT).await.map(drop)
+        };
+        match restore(Use::Restore(&snapshot.id)).await {
+            Err(failure) if failure.cause() == Cause::Repository => {
+                restore(Use::Salvage(&snapshot.id)).await.map_err(|_| failure)
+            }
+            restored => restored,
+        }
     }
 
     pub(super) async fn requested(

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
-use phalanx_api::Status;
-use phalanx_objects::{DeleteOptions, Registry};
+use phalanx_api::{Status, disruption, meta};
+use phalanx_objects::{DeleteOptions, Registry, to_object};
 use phalanx_pods::volumes::claims_of;
-use phalanx_pods::{is_finished, node_name};
+use phalanx_pods::{is_finished, is_ready, node_name};
 use tokio::time::{Instant, sleep};
 
 use super::VolumeData;
@@ -68,6 +68,29 @@ impl VolumeData {
                     return Err(failure);
                 }
                 sleep(BUDGET_POLL).await;
+            }
+        }
+        self.check_shared_budgets(claim)
+    }
+
+    /// The pods of one claim stop together, so a budget must allow that for all of them.
+    fn check_shared_budgets(&self, claim: &PersistentVolumeClaim) -> Result<(), Failure> {
+        let mut pods = self.running(claim);
+        pods.retain(|pod| is_ready(pod));
+        let objects = pods.iter().map(|pod| to_object(&**pod)).collect::<Result<Vec<_>, _>>()?;
+
+        for budget in self.watches.budgets.informer().some(|budget| namespace(budget) == namespace(claim)) {
+            let object = to_object(&*budget)?;
+            let covered: Vec<_> = objects.iter().filter(|pod| disruption::is_for(&object, pod)).collect();
+            let allowed = budget.status.as_ref().and_then(|status| status.disruptions_allowed).unwrap_or(0);
+
+            if covered.len() > usize::try_from(allowed).unwrap_or(0).max(1) {
+                let reason = format!(
+                    "{} pods use the claim and must stop together, but the budget {} allows {allowed}.",
+                    covered.len(),
+                    name(&*budget)
+                );
+                return Err(Failure::Protected { pod: meta::name(covered[0]).to_owned(), reason });
             }
         }
         Ok(())

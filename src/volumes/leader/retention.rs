@@ -18,7 +18,7 @@ pub(super) struct Policy<'a> {
 
 /// Returns the IDs of the snapshots to remove. `latest` is the volume's last backup.
 pub(super) fn expired(verdict: &Verdict, latest: &str, policy: &Policy<'_>) -> Vec<String> {
-    match verdict.is_read && verdict.needs_repair.is_none() && verdict.broken.is_empty() {
+    match verdict.is_read && verdict.is_whole() {
         true => surplus(&verdict.snapshots, latest, policy),
         false => Vec::new(),
     }

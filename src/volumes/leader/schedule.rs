@@ -11,7 +11,7 @@
 use std::time::Duration;
 
 use phalanx_actors::Backoff;
-use phalanx_api::volume_data::{BackupStatus, VERIFY, Work};
+use phalanx_api::volume_data::{BackupStatus, FORGOTTEN, VERIFY, Work};
 
 use crate::restic::Saved;
 use crate::vault::Verdict;
@@ -36,6 +36,8 @@ pub(super) struct Situation {
     pub request: Option<String>,
     /// See [`BackupStatus::circumstances`].
     pub circumstances: String,
+    /// The ID of the volume's lineage.
+    pub lineage: String,
     pub created_s: i64,
     pub is_terminating: bool,
     pub now_s: i64,
@@ -54,7 +56,7 @@ impl Situation {
     pub fn due(&self, status: &BackupStatus) -> Option<Work> {
         let backup = if status.next == Some(Work::Repair) { Work::Repair } else { Work::Backup };
         match self.request.as_deref() {
-            Some(VERIFY) => return Some(Work::Check),
+            Some(VERIFY | FORGOTTEN) => return Some(Work::Check),
             Some(request) if request == status.request => return status.next.or(Some(backup)),
             Some(_) => return Some(backup),
             None => self.every_s?,
@@ -91,11 +93,20 @@ impl Situation {
 
     /// The size up to which a check reads all data back.
     pub fn read_bytes_max(&self, status: &BackupStatus, work: Work) -> u64 {
-        let is_asked = work == Work::Recheck || (work == Work::Check && self.request.is_some());
+        let is_asked = work == Work::Recheck || (work == Work::Check && self.request.is_some() && !self.forgets());
         match u64::try_from(self.now_s - status.verified_s) {
             Ok(unread_s @ ..UNREAD_S_MAX) if !is_asked => ALWAYS_READ_BYTES + DAILY_READ_BYTES * unread_s / DAY_S,
             _ => u64::MAX,
         }
+    }
+
+    fn forgets(&self) -> bool {
+        self.request.as_deref() == Some(FORGOTTEN)
+    }
+
+    /// The number of backups that are gone, although neither Phalanx nor a user has asked for that.
+    pub fn vanished(&self, status: &BackupStatus, verdict: &Verdict) -> Option<usize> {
+        status.count.checked_sub(verdict.snapshots.len()).filter(|count| *count > 0 && !self.forgets())
     }
 
     /// The status after a step that began in this situation, and ended at `ended_s`.
@@ -123,7 +134,8 @@ impl Situation {
         }
 
         let goes_on = status.next.is_some_and(|next| next == Work::Diagnose || status.delay_s == 0);
-        status.request = self.request.clone().filter(|request| goes_on && request != VERIFY).unwrap_or_default();
+        let saves = |request: &String| !matches!(request.as_str(), VERIFY | FORGOTTEN);
+        status.request = self.request.clone().filter(|request| goes_on && saves(request)).unwrap_or_default();
         status.is_final |= self.is_terminating && matches!(work, Work::Backup | Work::Repair);
         status.circumstances.clone_from(&self.circumstances);
         status.tried_s = ended_s;
@@ -156,6 +168,7 @@ impl Situation {
         status.failures = 0;
         status.made_s = self.now_s;
         status.snapshot = saved.snapshot;
+        status.count += 1;
         status.bytes = saved.bytes;
         status.basis = saved.basis;
         status.next = Some(if work == Work::Repair { Work::Recheck } else { Work::Check });
@@ -163,14 +176,20 @@ impl Situation {
     }
 
     fn checked(&self, status: &mut BackupStatus, work: Work, verdict: &Verdict, unexpired: Option<String>) {
+        status.count = verdict.snapshots.len();
+        if self.forgets() && verdict.snapshots.iter().all(|one| one.id != status.snapshot) {
+            self.go_back(status, verdict);
+        }
+
         let has_new_damage = verdict.broken.iter().any(|id| !status.broken.contains(id));
         let is_whole = |id: &String| !verdict.broken.contains(id) && verdict.snapshots.iter().any(|one| one.id == *id);
         let has_latest = status.snapshot.is_empty() || is_whole(&status.snapshot);
 
         status.basis.take_if(|basis| verdict.needs_repair.is_some() || !is_whole(&basis.snapshot));
-        if verdict.needs_repair.is_none() {
+        // Users are told to give up only what a repair has not healed.
+        if verdict.needs_repair.is_none() && (work == Work::Recheck || !has_new_damage) {
             status.broken.clone_from(&verdict.broken);
-            if verdict.is_read && has_latest {
+            if verdict.is_read && has_latest && !status.snapshot.is_empty() {
                 status.verified_s = self.now_s;
             }
         }
@@ -200,6 +219,17 @@ impl Situation {
                 status.next = None;
             }
         }
+    }
+
+    /// Makes the status describe the newest backup that is left. The schedule continues from it.
+    fn go_back(&self, status: &mut BackupStatus, verdict: &Verdict) {
+        let newest = verdict.snapshots.iter().rfind(|one| one.lineage() == self.lineage).cloned().unwrap_or_default();
+        status.verified_s = status.verified_s.min(newest.time_s);
+        status.made_s = newest.time_s;
+        status.bytes = newest.bytes.unwrap_or(0);
+        status.snapshot = newest.id;
+        status.scheduled_s = 0;
+        status.flaw.clear();
     }
 
     fn fail(&self, status: &mut BackupStatus, why: String, next: Work, backoff: &Backoff) {

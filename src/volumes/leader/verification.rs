@@ -1,7 +1,8 @@
 //! Has a claim's repository checked, and removes the backups that have expired once all data was read back.
 
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
-use phalanx_api::volume_data::{BackupStatus, Lineage, Work};
+use phalanx_api::volume_data::{BackupStatus, Work};
+use phalanx_objects::EventType;
 
 use super::error::Failure;
 use super::records::{Subject, repository_of};
@@ -32,16 +33,20 @@ impl VolumeData {
         };
         let mut verdict = inspect(situation.read_bytes_max(&status, work)).await?;
 
+        if let Some(count) = situation.vanished(&status, &verdict) {
+            let message = format!("the destination has {count} fewer backups than at the last check");
+            self.writer.note(claim, EventType::Warning, "BackupsMissing", &message);
+        }
+
         // The last backup is no replacement for others if it is known not to be exact.
         let Some(settings) = self.vaults.settings().await?.filter(|_| status.flaw.is_empty()) else {
             return Ok(Outcome::Checked { verdict, unexpired: None });
         };
-        let lineage = Lineage::of(&subject.volume);
         let restore = self.restore().await.filter(|restore| restore.is_recent);
         let policy = Policy {
             keep: settings.keep,
             every_s: settings.every_s,
-            lineage: &lineage.id,
+            lineage: &situation.lineage,
             restored_at: restore.as_ref().map(|restore| restore.mark.as_str()),
         };
 
@@ -52,7 +57,14 @@ impl VolumeData {
         }
 
         let expired = retention::expired(&verdict, &status.snapshot, &policy);
-        let removed = if expired.is_empty() { Ok(()) } else { self.vaults.expire(&repository, expired).await };
+        verdict.snapshots.retain(|snapshot| !expired.contains(&snapshot.id));
+
+        // A directory mostly fails because it is full, and what the failed backup has uploaded would keep it so.
+        let has_remains = work == Work::Diagnose && settings.is_directory && verdict.is_whole();
+        let removed = match has_remains || !expired.is_empty() {
+            true => self.vaults.expire(&repository, expired).await,
+            false => Ok(()),
+        };
         Ok(Outcome::Checked { verdict, unexpired: removed.err().map(|error| error.to_string()) })
     }
 }

@@ -21,6 +21,8 @@ use uuid::Uuid;
 
 use super::ResticError;
 
+/// The folder of restic's cache, in the scratch directory.
+const CACHE: &str = "cache";
 /// Searched after `PATH`, which a service may lack.
 const SYSTEM_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 const NICE: i32 = 10;
@@ -165,7 +167,7 @@ fn start(node: &str, invocation: Invocation, scratch: &Path) -> Result<Child, Re
     let mut command = Command::new(find("setpriv", "util-linux")?);
     command.args(["--pdeathsig", "KILL", "--"]).arg(restic).args(invocation.arguments);
     command.env_clear().envs(invocation.environment).env("TZ", "UTC");
-    command.env("TMPDIR", &scratch).env("RESTIC_CACHE_DIR", scratch.join("cache"));
+    command.env("TMPDIR", &scratch).env("RESTIC_CACHE_DIR", scratch.join(CACHE));
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     // A terminal's Ctrl-C is for the node, which decides what becomes of its jobs.
     command.process_group(0);
@@ -198,7 +200,8 @@ fn find_program(name: &str) -> Option<PathBuf> {
 
 /// Creates a scratch directory, removes those of earlier processes, and returns its absolute path.
 fn make_scratch(scratch: &Path) -> io::Result<PathBuf> {
-    fs::DirBuilder::new().recursive(true).mode(0o700).create(scratch)?;
+    // `restic check` of version 0.14 does not create the cache.
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(scratch.join(CACHE))?;
 
     for entry in fs::read_dir(scratch.parent().unwrap_or(scratch))?.flatten() {
         if !entry.file_name().to_string_lossy().starts_with(SCRATCH_PREFIX.as_str()) {

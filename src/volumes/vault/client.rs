@@ -83,12 +83,23 @@ impl Vaults {
 
     /// Lets `node` read the repository, if it has this snapshot and the namespace may restore it.
     pub async fn for_restore(&self, repository: &Repository, snapshot: &str, node: &str) -> Result<Grant, VaultError> {
+        self.grant(&self.holder(repository, snapshot).await?, repository, node, Purpose::Restore).await
+    }
+
+    /// Like [`Self::for_restore`], with a temporary index. It has what the repository's own has lost, or a repair has
+    /// left out.
+    pub async fn for_salvage(&self, repository: &Repository, snapshot: &str, node: &str) -> Result<Grant, VaultError> {
+        self.grant(&self.holder(repository, snapshot).await?, repository, node, Purpose::Salvage).await
+    }
+
+    /// The server that has a snapshot.
+    async fn holder(&self, repository: &Repository, snapshot: &str) -> Result<String, VaultError> {
         let Repository { namespace, claim } = repository.clone();
         let found = self.restorable(&namespace, Some(&claim)).await?;
 
         let is_wanted = |stored: &Stored| snapshot.len() >= SHORT_ID_CHARS && stored.id.starts_with(snapshot);
         match found.iter().find(|(_, stored)| is_wanted(stored)) {
-            Some((server, _)) => self.grant(server, repository, node, Purpose::Restore).await,
+            Some((server, _)) => Ok(server.clone()),
             None => Err(VaultError::NoSnapshot { namespace, claim, snapshot: snapshot.to_owned() }),
         }
     }
@@ -98,7 +109,7 @@ impl Vaults {
         self.call(&self.writer().await?, &Opening::Inspect { repository: repository.clone(), inspection }).await
     }
 
-    /// Removes snapshots from that repository, unless it is in use.
+    /// Removes snapshots and unused data from that repository, unless it is in use.
     pub async fn expire(&self, repository: &Repository, snapshots: Vec<String>) -> Result<(), VaultError> {
         self.call(&self.writer().await?, &Opening::Expire { repository: repository.clone(), snapshots }).await
     }

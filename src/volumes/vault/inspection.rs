@@ -41,6 +41,12 @@ pub struct Verdict {
     pub snapshots: Vec<Snapshot>,
 }
 
+impl Verdict {
+    pub fn is_whole(&self) -> bool {
+        self.needs_repair.is_none() && self.broken.is_empty()
+    }
+}
+
 /// What a run of `restic check` has found, if anything.
 type Finding = Option<String>;
 
@@ -58,6 +64,9 @@ impl Vault {
         let packs = self.files.list(Kind::Data).await?;
         if all.is_empty() && packs.is_empty() {
             return Ok(verdict);
+        }
+        if self.files.size(Kind::Config, "").await?.is_none() {
+            return Err(VaultError::NoConfig { location: self.files.location() });
         }
         verdict.is_read = packs.iter().map(|pack| pack.bytes).sum::<u64>() <= inspection.read_bytes_max;
 
@@ -130,6 +139,17 @@ impl Vault {
 
         hidden.extend(session.superseded());
         Ok(hidden)
+    }
+
+    /// Returns a view whose index has whatever the packs contain, including the intact parts of damaged ones.
+    pub async fn salvage(&self) -> Result<View, VaultError> {
+        let index = self.files.list(Kind::Index).await?;
+        let view = View::without(index.into_iter().map(|file| file.name).collect());
+
+        let command = self.command(&["rebuild-index", "--quiet"]);
+        let password = Password::Nodes(self.node_password().await?);
+        let (_, session) = self.restic_with(view.clone(), Rights::Salvage, &password, command).await?;
+        Ok(View { extra_index: session.held_index(), ..view })
     }
 
     /// Whether a file has the SHA-256 that is its name.

@@ -231,7 +231,7 @@ async fn keep_grant(
     let committed = committed.await;
 
     drop(job);
-    if purpose != Purpose::Restore {
+    if matches!(purpose, Purpose::Backup | Purpose::Repair) {
         vault.release_locks().await;
     }
     committed?;

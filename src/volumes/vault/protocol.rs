@@ -61,6 +61,8 @@ pub(crate) enum Purpose {
     Restore,
     /// A backup that does not rely on the damaged files of the repository. Since 0.1.9.
     Repair,
+    /// A restore that does not rely on the index of the repository. Since 0.1.9.
+    Salvage,
 }
 
 /// What follows a backup, in this order.

@@ -17,7 +17,7 @@ struct Config {
 }
 
 impl Vault {
-    /// Removes obsolete snapshots. If the repository is in use, that is left to the next verification.
+    /// Removes obsolete snapshots and unused data. If the repository is in use, that is left to the next verification.
     pub async fn expire(&self, snapshots: &[String]) -> Result<(), VaultError> {
         let state = self.keeper.state(&self.files);
         let Ok(_alone) = state.usage.try_write() else { return Ok(()) };
@@ -25,8 +25,10 @@ impl Vault {
         let mut forget = vec!["forget", "--quiet"];
         forget.extend(snapshots.iter().map(String::as_str));
         let expired = async {
-            self.maintain(Rights::Prune, &forget).await?;
-            self.prune(Rights::Prune).await
+            if !snapshots.is_empty() {
+                self.maintain(&forget).await?;
+            }
+            self.rescue().await
         };
         match expired.await {
             Err(ResticError::Locked) => Ok(()),
@@ -74,33 +76,33 @@ impl Vault {
     /// Prunes even if there is no room for a new index, by removing the old one first. If that is interrupted, the next
     /// backup repairs the index.
     async fn rescue(&self) -> Result<(), ResticError> {
-        match self.prune(Rights::Rescue).await {
+        match self.prune().await {
             Err(ResticError::Vault(VaultError::Destination { is_full: true, .. })) => {}
             pruned => return pruned,
         }
 
-        let config = self.maintain(Rights::Read, &["cat", "config"]).await?;
+        let config = self.maintain(&["cat", "config", "--no-lock"]).await?;
         let config: Config =
             serde_json::from_str(&config).map_err(|_| ResticError::Unreadable("the repository's ID"))?;
-        self.maintain(Rights::Rescue, &["prune", "--quiet", "--unsafe-recover-no-free-space", &config.id]).await?;
+        self.maintain(&["prune", "--quiet", "--unsafe-recover-no-free-space", &config.id]).await?;
         Ok(())
     }
 
     /// On a full destination, only the packs go that have no data in use.
-    async fn prune(&self, rights: Rights) -> Result<(), ResticError> {
-        match self.maintain(rights, &["prune", "--quiet"]).await {
+    async fn prune(&self) -> Result<(), ResticError> {
+        match self.maintain(&["prune", "--quiet"]).await {
             Err(ResticError::Vault(VaultError::Destination { .. })) => {
-                self.maintain(rights, &["prune", "--quiet", "--max-repack-size=0"]).await.map(drop)
+                self.maintain(&["prune", "--quiet", "--max-repack-size=0"]).await.map(drop)
             }
             pruned => pruned.map(drop),
         }
     }
 
-    async fn maintain(&self, rights: Rights, arguments: &[&str]) -> Result<String, ResticError> {
+    async fn maintain(&self, arguments: &[&str]) -> Result<String, ResticError> {
         self.remove_stale_locks().await?;
         let password = Password::Nodes(self.node_password().await?);
 
-        let output = self.restic(rights, &password, self.command(arguments)).await.map(|(text, _)| text);
+        let output = self.restic(Rights::Prune, &password, self.command(arguments)).await.map(|(text, _)| text);
         if output.is_err() {
             self.release_locks().await;
         }

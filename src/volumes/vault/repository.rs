@@ -59,16 +59,20 @@ impl Vault {
                 self.remove_stale_locks().await?;
                 (key, Rights::Backup)
             }
-            Purpose::Restore => (self.key_for_reading().await?, Rights::Read),
+            Purpose::Restore | Purpose::Salvage => (self.key_for_reading().await?, Rights::Read),
         };
-        let hidden = if purpose == Purpose::Repair { self.reindex().await? } else { HashSet::new() };
+        let view = match purpose {
+            Purpose::Repair => View::without(self.reindex().await?),
+            Purpose::Salvage => self.salvage().await?,
+            Purpose::Backup | Purpose::Restore => View::default(),
+        };
+        let hidden = view.hidden.clone();
 
         let files = self.files.list(Kind::Snapshots).await?;
         let visible = files.iter().filter(|file| !hidden.contains(&file.name));
         let snapshots = visible.map(|file| file.name[..SHORT_ID_CHARS].to_owned()).collect();
 
-        let admitted =
-            self.keeper.admit(&self.files, node, rights, View { only_key: Some(key), hidden: hidden.clone() });
+        let admitted = self.keeper.admit(&self.files, node, rights, View { only_key: Some(key), ..view });
         let access = Access { snapshots, ..admitted.access(self.node_password().await?) };
         Ok(Job { access, admitted, hidden, _usage: usage })
     }
@@ -88,7 +92,7 @@ impl Vault {
         }
         self.files.write(Kind::Snapshots, &id, content).await?;
 
-        // Until now, the old index was the only way to the intact parts of damaged packs.
+        // From now on, only a salvage finds the intact parts of damaged packs.
         for index in self.files.list(Kind::Index).await?.iter().filter(|index| job.hidden.contains(&index.name)) {
             self.files.remove(Kind::Index, &index.name).await?;
         }

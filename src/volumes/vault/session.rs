@@ -2,7 +2,7 @@
 //!
 //! No file is ever replaced, and every file but the config must have its SHA-256 as its name.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::convert::Infallible;
 use std::ops::Range;
 use std::path::Path;
@@ -55,28 +55,25 @@ pub(super) enum Rights {
     Backup,
     /// Creates the repository, and adds keys.
     Keys,
+    /// Goes on without a lock if the destination is too full for one.
     Prune,
-    /// Like `Prune`, but goes on without a lock if the destination is too full for one.
-    Rescue,
     /// Writes a new index. The files that it removes stay, and are only [recorded](Session::superseded).
     Reindex,
+    /// Like `Reindex`, but the new index is only [kept in memory](Session::held_index).
+    Salvage,
 }
 
 impl Rights {
     /// The locks of the others are discarded, and they see none. So the lock of a lost server cannot block a restore.
     fn has_locks(self) -> bool {
-        self == Self::Backup || self.prunes()
-    }
-
-    fn prunes(self) -> bool {
-        matches!(self, Self::Prune | Self::Rescue)
+        matches!(self, Self::Backup | Self::Prune)
     }
 
     fn may_write(self, kind: Kind) -> bool {
         match kind {
             Kind::Config | Kind::Keys => self == Self::Keys,
             Kind::Data => self.has_locks(),
-            Kind::Index => self.has_locks() || self == Self::Reindex,
+            Kind::Index => self.has_locks() || matches!(self, Self::Reindex | Self::Salvage),
             Kind::Locks => true,
             Kind::Snapshots => self == Self::Backup,
         }
@@ -90,11 +87,13 @@ pub(super) struct View {
     pub only_key: Option<String>,
     /// The IDs of files that seem not to exist.
     pub hidden: HashSet<String>,
+    /// Index files that are not at the destination, by ID.
+    pub extra_index: HashMap<String, Bytes>,
 }
 
 impl View {
     pub fn without(hidden: HashSet<String>) -> Self {
-        Self { only_key: None, hidden }
+        Self { hidden, ..Self::default() }
     }
 }
 
@@ -127,6 +126,7 @@ pub(super) struct Session {
     pacer: Mutex<Pacer>,
     locks: Mutex<HashSet<String>>,
     superseded: Mutex<HashSet<String>>,
+    held_index: Mutex<HashMap<String, Bytes>>,
     snapshot: OnceLock<(String, Bytes)>,
     added_key: OnceLock<String>,
     failure: OnceLock<VaultError>,
@@ -177,6 +177,7 @@ impl Session {
             pacer: Mutex::default(),
             locks: Mutex::default(),
             superseded: Mutex::default(),
+            held_index: Mutex::default(),
             snapshot: OnceLock::new(),
             added_key: OnceLock::new(),
             failure: OnceLock::new(),
@@ -200,6 +201,11 @@ impl Session {
     /// The index files that [`Rights::Reindex`] has replaced.
     pub fn superseded(&self) -> HashSet<String> {
         self.superseded.lock().clone()
+    }
+
+    /// The index files that [`Rights::Salvage`] has written.
+    pub fn held_index(&self) -> HashMap<String, Bytes> {
+        self.held_index.lock().clone()
     }
 
     pub fn holds_lock(&self, id: &str) -> bool {
@@ -287,8 +293,9 @@ impl Session {
     async fn list(self: &Arc<Self>, kind: Kind) -> Result<Response, Refusal> {
         let files = self.files.list(kind).await?;
         let visible = files.iter().filter(|file| self.may_see(kind, &file.name));
-        let entries: Vec<String> =
-            visible.map(|file| json!({"name": file.name, "size": file.bytes}).to_string()).collect();
+        let extra = self.view.extra_index.iter().filter(|_| kind == Kind::Index);
+        let sizes = visible.map(|file| (&file.name, file.bytes)).chain(extra.map(|(id, all)| (id, all.len() as u64)));
+        let entries: Vec<String> = sizes.map(|(name, size)| json!({"name": name, "size": size}).to_string()).collect();
 
         let mut response = self.respond(format!("[{}]", entries.join(",")).into());
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(LISTING_TYPE));
@@ -296,11 +303,19 @@ impl Session {
     }
 
     async fn size(&self, kind: Kind, id: &str) -> Result<u64, Refusal> {
+        if let Some(content) = self.view.extra_index.get(id) {
+            return Ok(content.len() as u64);
+        }
         Ok(self.files.size(kind, id).await?.ok_or(StatusCode::NOT_FOUND)?)
     }
 
     async fn get(self: &Arc<Self>, kind: Kind, id: &str, range: Option<&HeaderValue>) -> Result<Response, Refusal> {
         let (start, end) = range.map_or(Some((0, None)), parse_range).ok_or(StatusCode::RANGE_NOT_SATISFIABLE)?;
+        // restic reads an index file as a whole.
+        if let Some(content) = self.view.extra_index.get(id).filter(|_| start == 0 && end.is_none()) {
+            return Ok(self.respond(content.clone()));
+        }
+
         let end = match end {
             Some(end) => end,
             None => self.files.size(kind, id).await?.ok_or_else(|| self.lost(kind, id))?,
@@ -333,6 +348,11 @@ impl Session {
         if kind == Kind::Locks && !self.rights.has_locks() {
             return Ok(());
         }
+        if self.rights == Rights::Salvage {
+            // The copy frees this body's share of the memory for requests.
+            self.held_index.lock().insert(id.to_owned(), Bytes::copy_from_slice(&content));
+            return Ok(());
+        }
         if self.files.size(kind, id).await?.is_some() {
             // A repeated upload is harmless, but a job must not pass off an existing snapshot as its own.
             let is_repeatable = !matches!(kind, Kind::Config | Kind::Snapshots);
@@ -349,7 +369,7 @@ impl Session {
             _ => {}
         }
         match self.files.write(kind, id, content).await {
-            Err(_) if kind == Kind::Locks && self.rights == Rights::Rescue => Ok(()),
+            Err(_) if kind == Kind::Locks && self.rights == Rights::Prune => Ok(()),
             written => Ok(written?),
         }
     }
@@ -364,7 +384,7 @@ impl Session {
         }
         match self.resources.lock_notes.add(id).await {
             // The destination may share this server's disk.
-            Err(_) if self.rights == Rights::Rescue => Ok(()),
+            Err(_) if self.rights == Rights::Prune => Ok(()),
             noted => Ok(noted?),
         }
     }
@@ -379,7 +399,7 @@ impl Session {
                 self.resources.lock_notes.remove(id).await;
                 self.locks.lock().remove(id);
             }
-            Kind::Data | Kind::Index | Kind::Snapshots if self.rights.prunes() => {
+            Kind::Data | Kind::Index | Kind::Snapshots if self.rights == Rights::Prune => {
                 self.files.remove(kind, id).await?;
             }
             Kind::Index if self.rights == Rights::Reindex => drop(self.superseded.lock().insert(id.to_owned())),

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use phalanx_api::volume_data::{Basis, Snapshot};
+use tokio::time::timeout;
 
 use super::{JobError, Worker, blocking, existing};
 use crate::jobs::Backup;
@@ -24,10 +25,12 @@ impl Worker {
         let Some(stop) = &job.stop else { return self.save_live(&job, version).await };
 
         let stopped = async {
-            let _pause = self.machine.pause(&stop.namespace, &stop.claim).await.map_err(JobError::NotStopped)?;
+            let pause = timeout(Duration::from_secs(stop.grace_s), self.machine.pause(&stop.namespace, &stop.claim));
+            let pause = pause.await.map_err(|_| JobError::StillRunning(stop.grace_s))?;
+            let _pause = pause.map_err(JobError::NotStopped)?;
             self.save(&job, version, survey(&job.path).await.as_ref()).await
         };
-        let saved = tokio::time::timeout(Duration::from_secs(stop.limit_s), stopped).await;
+        let saved = timeout(Duration::from_secs(stop.limit_s), stopped).await;
         let saved = saved.map_err(|_| JobError::StoppedTooLong(stop.limit_s))??;
         Ok(Saved { basis: Some(Basis { snapshot: saved.snapshot.clone(), live_s: None }), ..saved })
     }

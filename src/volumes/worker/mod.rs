@@ -92,6 +92,8 @@ enum JobError {
     NotStopped(io::Error),
     #[error("the containers were stopped for {0} s without a finished backup, and have been started again")]
     StoppedTooLong(u64),
+    #[error("not all containers have stopped within {0} s, so the others have been started again")]
+    StillRunning(u64),
     #[error(transparent)]
     Image(io::Error),
     #[error("{}: {error}", .path.display())]

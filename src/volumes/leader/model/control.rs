@@ -24,7 +24,7 @@ use crate::leader::{Cluster, child};
 pub const NAMESPACE: Option<&str> = Some("default");
 const ROUND: Duration = Duration::from_secs(2);
 /// The chance that containers write in a round.
-const WRITE_CHANCE: f64 = 0.01;
+const WRITE_CHANCE: f64 = 0.03;
 
 pub struct Control {
     pub world: Shared,

@@ -9,7 +9,7 @@ use super::world::{Data, Defect, Invariant, Shared, World};
 use crate::leader::edge::{Granted, Repositories, Use};
 use crate::vault::{self, Access, Inspection, Settings, VaultError, Verdict};
 
-pub const EVERY_S: i64 = 240;
+pub const EVERY_S: i64 = 80;
 const KEEP: usize = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -164,8 +164,7 @@ impl Control {
 
         let stopped = &mut world.claim(name).stopped;
         if is_named {
-            // The record may be renewed for another stop, which is then overdue in its turn.
-            *stopped = stopped.map(|_| Instant::now());
+            *stopped = None;
         } else if stopped.take_if(|since| since.elapsed() > UNREPORTED_MAX).is_some() {
             world.violate(Invariant::PodsReturn, format!("{name} has not returned: {:?}", claim.metadata.annotations));
         }

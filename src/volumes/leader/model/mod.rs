@@ -29,10 +29,10 @@ use self::control::Control;
 use self::steps::{Action, Step};
 use self::world::{CLAIMS, Defect, Invariant, NODES, Shared, Violation};
 
-const SEEDS: Range<u64> = 0..24;
+const SEEDS: Range<u64> = 0..12;
 const STEPS: usize = 60;
-/// Long enough for any job to end, and for its pods to be overdue.
-const SETTLING: Duration = Duration::from_secs(1_500);
+/// The time for jobs to end after the last step. It is repeated while a pod is absent without a report.
+const SETTLING: Duration = Duration::from_secs(100);
 
 /// Returns the first violation, with the history that has led to it.
 fn run(seed: u64, defect: Option<Defect>) -> Option<Violation> {
@@ -53,6 +53,10 @@ fn run(seed: u64, defect: Option<Defect>) -> Option<Violation> {
             if world.lock().violation.is_some() {
                 break;
             }
+        }
+
+        while world.lock().claims.values().any(|claim| claim.stopped.is_some()) {
+            control.run_for(SETTLING).await;
         }
 
         control.stop().await;

@@ -42,6 +42,8 @@ pub enum Action {
     Heal,
     Admit,
     ChangeLeader,
+    /// Ends the time in which a restored cluster keeps earlier backups, and looks for earlier data.
+    SkipMonth,
     SaveCluster,
     Disaster {
         keeps_disks: bool,
@@ -74,11 +76,11 @@ const ACTIONS: [(Action, u32); 33] = [
     (Action::Create { stops: true, is_blocked: false }, 4),
     (Action::Create { stops: true, is_blocked: true }, 4),
     (Action::Delete, 2),
-    (Action::Write, 12),
+    (Action::Write, 6),
     (Action::Request("now"), 4),
     (Action::Request(VERIFY), 1),
     (Action::Request(CANCEL), 1),
-    (Action::Restore(Source::Latest), 6),
+    (Action::Restore(Source::Latest), 10),
     (Action::Restore(Source::Snapshot), 2),
     (Action::Restore(Source::Empty), 2),
     (Action::Restore(Source::Directory), 2),
@@ -86,7 +88,7 @@ const ACTIONS: [(Action, u32); 33] = [
     (Action::Restore(Source::Undo), 2),
     (Action::Restore(Source::DiscardPrevious), 1),
     (Action::ForgetBroken, 2),
-    (Action::Move, 6),
+    (Action::Move, 9),
     (Action::CancelMove, 1),
     (Action::Cordon, 2),
     (Action::ForbidPods, 1),
@@ -102,7 +104,7 @@ const ACTIONS: [(Action, u32); 33] = [
     (Action::SaveCluster, 6),
     (Action::Disaster { keeps_disks: false }, 2),
     (Action::Disaster { keeps_disks: true }, 2),
-    (Action::Create { stops: false, is_blocked: true }, 2),
+    (Action::SkipMonth, 2),
 ];
 
 /// Most pauses end during a job. Some are long enough for backups to expire.
@@ -146,6 +148,7 @@ fn strike(world: &mut World, keeps_disks: bool) {
 
     for claim in world.claims.values_mut() {
         claim.is_forgotten = true;
+        claim.is_abandoned = false;
         claim.stopped = None;
     }
 }
@@ -176,6 +179,10 @@ fn happen(step: &Step, world: &mut World) {
             for container in world.containers.values_mut().filter(|container| container.place.node == step.node) {
                 container.is_running = false;
             }
+        }
+        Action::SkipMonth => {
+            world.began_s += 31 * 24 * 3_600;
+            world.claims.values_mut().for_each(|claim| claim.is_abandoned = claim.is_forgotten);
         }
         Action::Outage => world.has_outage = true,
         Action::Cut => {

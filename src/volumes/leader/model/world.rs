@@ -89,6 +89,8 @@ pub struct Claim {
     pub choices: Vec<Choice>,
     /// Whether the cluster was restored since its pod last started, and may know nothing of its data.
     pub is_forgotten: bool,
+    /// Whether that has lasted for more than 30 days.
+    pub is_abandoned: bool,
     /// Whether its pod cannot start, as for lack of a Secret.
     pub is_blocked: bool,
     /// The number of jobs that keep its containers stopped.
@@ -118,7 +120,7 @@ pub struct World {
     history: Vec<String>,
     numbers: u64,
     began: Instant,
-    began_s: i64,
+    pub began_s: i64,
 }
 
 #[derive(Clone)]
@@ -249,7 +251,7 @@ impl World {
         let is_better = |other: &Data| claim.current.includes(other) && !data.includes(other);
         let mut directories = self.directories.values().filter(|_| !self.has_had_cut);
 
-        directories.any(|directory| is_better(&directory.data))
-            || claim.repository.snapshots.iter().any(|stored| is_better(&stored.data))
+        let has_backup = claim.repository.snapshots.iter().any(|stored| is_better(&stored.data));
+        !claim.is_abandoned && (has_backup || directories.any(|directory| is_better(&directory.data)))
     }
 }

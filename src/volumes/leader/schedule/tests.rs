@@ -167,3 +167,15 @@ fn a_failure_in_the_status_of_format_1_is_retried() {
     claim.status.failure.clear();
     assert_eq!(claim.due_after(EVERY_S - 1), None);
 }
+
+#[test]
+fn a_backup_that_a_user_has_deleted_is_neither_missed_nor_shown() {
+    let mut claim = Claim::with_backup();
+    assert_eq!(claim.situation.vanished(&claim.status, &Verdict::default()), Some(1));
+
+    claim.request(FORGOTTEN);
+    assert_eq!(claim.situation.vanished(&claim.status, &Verdict::default()), None);
+    claim.step(Work::Check, checked(&[], &[]));
+    assert_eq!((claim.status.made_s, claim.status.verified_s, &*claim.status.failure), (0, 0, ""));
+    assert_eq!(claim.due_after(0), Some(Work::Backup));
+}

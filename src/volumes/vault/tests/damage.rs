@@ -101,3 +101,23 @@ async fn an_unreadable_repository_hides_no_other_and_can_be_deleted() {
     assert_eq!(forget(&world.transports["s2"], web, Selection::All).await.unwrap(), ["00000000"]);
     assert_eq!(list(&world.transports["s1"], "shop", None).await.unwrap().unreadable.len(), 0);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_salvage_needs_no_index_and_writes_none() {
+    let Some(world) = World::start().await else { return };
+    let vaults = world.vaults("s1");
+    let saved = world.save_with("orders").await;
+    fs::remove_dir_all(world.repository().join("index")).unwrap();
+    fs::create_dir(world.repository().join("index")).unwrap();
+
+    let into = world.path("into");
+    fs::create_dir(&into).unwrap();
+    let restore = async |grant: Grant| {
+        restic::restore(&world.transports["a2"], &world.path("a2"), &grant.access(), &saved, &into, 0).await
+    };
+    assert!(restore(vaults.for_restore(&repository(), &saved, "a2").await.unwrap()).await.is_err());
+
+    let restored = restore(vaults.for_salvage(&repository(), &saved, "a2").await.unwrap()).await.unwrap();
+    assert_eq!(fs::read(restored.join("orders")).unwrap(), fs::read(world.path("volume/orders")).unwrap());
+    assert!(world.files("index").is_empty());
+}
