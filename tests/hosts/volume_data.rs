@@ -230,10 +230,31 @@ fn a_claim_is_saved_and_restored_only_on_request_and_only_for_its_namespace() {
     world.phalanx(0, &words("annotate pvc/data phalanx.dev/backup-stop=true"));
     let uid = writes_on(&world, "h1");
     let written = rows(&world, "data");
+    world.phalanx(0, &["cordon", "h1"]);
     world.phalanx(0, &words("--as editor volume backup data"));
-    assert_ne!(writes_on(&world, "h1"), uid, "the pod was stopped");
+    assert_eq!(writes_on(&world, "h1"), uid, "the pod has kept its place");
+    assert_eq!(named(&world, "pods", "db-0")["status"]["containerStatuses"][0]["restartCount"], 1);
     let backups: Value = serde_json::from_str(&world.phalanx(0, &words("volume backups -o json"))).unwrap();
     assert_eq!(backups["items"].as_array().unwrap().len(), 1, "only the successful one counts: {backups}");
+
+    // Going back needs new pods, so it waits until they could start.
+    within(&world, "data", "echo today >dump");
+    refused(&world, "volume restore data --replace", "could not run on h1");
+    world.phalanx(0, &["uncordon", "h1"]);
+    for line in ["restore data --replace", "restore data --undo", "forget data --previous", "forget data --all"] {
+        refused(&world, &format!("--as editor volume {line}"), "delete");
+    }
+    assert_eq!(writes_on(&world, "h1"), uid);
+
+    let claim_uid = named(&world, "persistentvolumeclaims", "data")["metadata"]["uid"].clone();
+    for (line, dump) in [("volume restore data --replace", "dumped\n"), ("volume restore data --undo", "today\n")] {
+        world.phalanx(0, &words(line));
+        writes_on(&world, "h1");
+        assert_eq!(within(&world, "data", "cat dump"), dump);
+    }
+    assert_eq!(named(&world, "persistentvolumeclaims", "data")["metadata"]["uid"], claim_uid);
+    world.phalanx(0, &words("volume forget data --previous"));
+    world.wait_for("the previous directory is removed", |world| entries(world, 0).matches("_data").count() == 1);
 
     world.phalanx(0, &words("volume restore data --into copy --node h1"));
     assert_eq!(within(&world, "copy", LISTING), listing);
@@ -284,7 +305,7 @@ fn a_claim_is_saved_and_restored_only_on_request_and_only_for_its_namespace() {
         named(world, "persistentvolumeclaims", "new")["status"]["phase"] == "Bound"
     });
     world.wait_for("an old name is held", |world| data_status(world, "log").contains("--from-directory"));
-    assert_eq!(named(&world, "persistentvolumeclaims", "log")["status"]["phase"], "Pending");
+    assert!(!directory(&world, "log").exists());
     world.phalanx(0, &words("volume restore log --from-directory"));
     assert_eq!(rows(&world, "log"), logged);
     kill(server);
