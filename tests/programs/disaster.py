@@ -66,6 +66,12 @@ def check(machine: Machine) -> str:
             print(f"The volume moved with {len(moved)} rows, and writes paused for {downtime_s:.1f} s", flush=True)
             s3.cut_power()
 
+            started = time.time()
+            run(machine.phalanx, "volume", "backup", "db", "--kubeconfig=prod.kubeconfig")
+            writer.wait_for_more()
+            backup_s = writer.longest_gap(since=started)
+            print(f"A backup paused writes for {backup_s:.1f} s", flush=True)
+
             assert "already has a server" in failure(machine, "apply", "--restore")
             saved = writer.before(await_scheduled_backups(machine))
             production.rehearse(manual)
@@ -91,8 +97,8 @@ def check(machine: Machine) -> str:
     assert_has(saved, rows_of(machine, restic_copy), "restic's copy")
 
     versions = f"PostgreSQL {POSTGRES.version('postgresql')}, restic {RESTIC.version('restic')}"
-    results = f"the move paused writes for {downtime_s:.1f} s; {len(saved_last)} rows were back after {restore_s:.0f} s"
-    return f"{versions}; {results}"
+    pauses = f"writes paused for {downtime_s:.1f} s in the move, and {backup_s:.1f} s in a backup"
+    return f"{versions}; {pauses}; {len(saved_last)} rows were back after {restore_s:.0f} s"
 
 
 def assert_has(acknowledged: set[int], found: list[str], place: str) -> None:

@@ -14,7 +14,7 @@ use crate::{Missing, Result, ignored, output, root, run, target_dir, workspace};
 const SLOW_PROGRAMS: [(&str, &[&str]); 4] = [
     ("kubernetes", &["kubernetes"]),
     ("machines", &["cluster_file", "install", "public_address", "virtual_ip"]),
-    ("production", &["disaster", "production"]),
+    ("production", &["disaster", "production", "volume_faults"]),
     ("storm", &["storm"]),
 ];
 /// The exit code of `tests/programs/run` if a check could not run.
