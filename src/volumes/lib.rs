@@ -17,7 +17,7 @@
 //! - The volume switches to that directory in one conditional write, while no pod can start with it.
 //! - A directory is removed only after the store has recorded it as a leftover, and the volume never returns to it.
 //!
-//! Four more keep backups from doing harm. The test `leader::model` judges them.
+//! Four more keep backups from doing harm. The model test in `leader::tests` judges them.
 //! - In a restored cluster, no claim gets a directory until the destination has been asked (`leader::earlier`).
 //! - A snapshot is removed only after newer ones of the same data were read back (`leader::retention`).
 //! - A backup stops containers in their pod, for only as long as its job lives. Whatever evicts a pod first checks that

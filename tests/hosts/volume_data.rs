@@ -9,9 +9,9 @@ use serde_json::{Value, json};
 use super::{World, condition};
 
 /// Appends a numbered row ten times a second, also after SIGTERM for as long as the file `stubborn` exists.
-const WRITER: &str = "trap 'stop=1' TERM; n=$(cat /data/rows | wc -l); \
+const WRITER: &str = "trap 'stop=1' TERM; n=$(cat /data/rows | wc -l); m=$(cat /log/rows | wc -l); \
     while [ -z \"$stop\" ] || [ -e /data/stubborn ]; do \
-    n=$((n+1)); echo $n >>/data/rows; echo $n >>/log/rows; sleep 0.1; done";
+    n=$((n+1)); m=$((m+1)); echo $n >>/data/rows; echo $m >>/log/rows; sleep 0.1; done";
 const FILES: &str = "mkdir -m 2750 dir; echo text >dir/file; chown 1234:5678 dir/file; chmod 4711 dir/file; \
     ln dir/file link; ln -s /etc/passwd symlink; truncate -s 100M sparse; head -c 12M /dev/urandom >random; chmod 750 .";
 const LISTING: &str =

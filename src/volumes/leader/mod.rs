@@ -11,7 +11,7 @@
 //! shared
 //! records     reads and conditional writes        pods          evicts them
 //! nodes       jobs on the nodes, in `turns`       replacements  whether they would return
-//! edge        the seam for the `model` test       stops         whether they have returned
+//! edge        the seam for the model `tests`      stops         whether they have returned
 //! ```
 
 mod backups;
@@ -21,8 +21,6 @@ mod edge;
 mod error;
 mod fills;
 mod labels;
-#[cfg(test)]
-mod model;
 mod moves;
 mod nodes;
 mod placement;
@@ -33,6 +31,8 @@ mod restores;
 mod retention;
 mod schedule;
 mod stops;
+#[cfg(test)]
+mod tests;
 mod turns;
 mod upkeep;
 mod verification;

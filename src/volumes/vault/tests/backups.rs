@@ -43,7 +43,7 @@ async fn a_volume_returns_with_its_modes_owners_links_and_attributes() {
     let into = world.path("into");
     fs::create_dir(&into).unwrap();
     let restore = |reserve| restic::restore(&world.transports["a2"], &agent, &access, &saved.snapshot, &into, reserve);
-    assert!(matches!(restore(u64::MAX).await, Err(ResticError::NoSpace { .. })));
+    assert!(matches!(restore(u64::MAX).await, Err(ResticError::NoSpace { .. } | ResticError::NoSpaceForHoles(_))));
     assert_eq!(fs::read_dir(&into).unwrap().count(), 0);
     let restored = restore(0).await.unwrap();
 
