@@ -22,7 +22,7 @@ use super::{claim_name, claim_path, fail_for, named_claims, snapshot_id};
 Examples:
   phalanx volume forget data --snapshot 4f2a91c0,77e0b1d3    Delete two backups
   phalanx volume forget old --all                            Delete all backups of the claim old
-  phalanx volume forget data --previous                      Delete what `restore --replace` has kept"
+  phalanx volume forget data --previous                      Delete what --replace has kept"
 )]
 pub(super) struct ForgetArgs {
     /// The claim. It may have been deleted

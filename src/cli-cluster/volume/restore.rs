@@ -27,8 +27,8 @@ const LATEST: &str = "latest";
 Examples:
   phalanx volume restore data --into copy            Restore the latest backup into a new claim
   phalanx volume restore data --into data            Bring back a deleted claim
-  phalanx volume restore data --replace              Return the claim and its pods to its latest backup
-  phalanx volume restore data --undo                 Return them to the data from before that
+  phalanx volume restore data --replace              Return the claim to its latest backup
+  phalanx volume restore data --undo                 Return it to the data from before that
   phalanx volume restore data --snapshot 4f2a91c0    Restore a claim whose directory is gone
   phalanx volume restore --missing -A --node n4      Restore them all; n4 replaces removed nodes"
 )]
