@@ -16,11 +16,12 @@ const EXCUSE: &str = "//! Long because";
 const HIDDEN: [(&str, &[&str]); 2] =
     [("actix", &["actors/", "benches/actors", "benches/peers/"]), ("openraft", &["src/store/"])];
 /// The files with unsafe code, each with its crate root, which denies it elsewhere. All other crates forbid it.
-const UNSAFE: [(&str, &str); 6] = [
+const UNSAFE: [(&str, &str); 7] = [
     ("src/sys/inherited.rs", "src/sys/lib.rs"),
     ("src/sys/memory.rs", "src/sys/lib.rs"),
     ("src/node/volumes/quota/kernel.rs", "src/node/lib.rs"),
     ("src/runtime/oci/seccomp/install.rs", "src/runtime/lib.rs"),
+    ("src/runtime/oci/syscalls.rs", "src/runtime/lib.rs"),
     ("src/runtime/reap.rs", "src/runtime/lib.rs"),
     ("src/runtime/signal.rs", "src/runtime/lib.rs"),
 ];

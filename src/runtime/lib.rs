@@ -13,7 +13,7 @@
 //! session, attach, spdy, terminal  streams for exec and attach
 //! proc, signal, reap               reading, signaling and reaping host processes
 //! ```
-// Unsafe code is allowed in three modules, whose headers explain why: `signal`, `reap` and `oci::seccomp::install`.
+// Unsafe code is allowed in `signal`, `reap`, `oci::seccomp::install` and `oci::syscalls`, whose headers explain why.
 #![deny(unsafe_code)]
 
 #[doc(hidden)]
@@ -91,6 +91,12 @@ pub const SIGKILL_EXIT_CODE: i32 = 137;
 /// An optional file in [`ContainerSpec::dir`] with a JSON list of mount destinations. The `oci` runtime fills each of
 /// these volumes with the image's files at that path, if it is empty.
 pub const FILLED_MOUNTS_FILE: &str = "filled-mounts.json";
+
+/// A file in a container's directory with its pod's grace period in seconds, unless that is [`DEFAULT_GRACE_S`]. The
+/// shim needs it if the machine shuts down while no agent runs.
+pub const GRACE_FILE: &str = "grace.json";
+/// Kubernetes' default for `terminationGracePeriodSeconds`.
+pub const DEFAULT_GRACE_S: u64 = 30;
 /// The exit message of a container whose shim was killed before it could record the exit.
 pub const SHIM_KILLED: &str = "the shim that held the container was killed, and the container with it";
 

@@ -99,7 +99,7 @@ async fn as_an_ordinary_user() {
 }
 
 #[test]
-fn root_runs_containers_without_mounted_cgroups() {
+fn root_runs_only_privileged_containers_without_mounted_cgroups() {
     if node().is_none() {
         return;
     }
@@ -121,8 +121,16 @@ fn root_runs_containers_without_mounted_cgroups() {
 async fn without_cgroups() {
     let Some(node) = std::env::var_os(NO_GROUPS).and_then(|_| node()) else { return };
     assert!(Cgroup::at(Path::new("")).roots().is_empty());
-    let (code, said) = node.run("cat /proc/1/comm; hostname", |pod, _| pod.resources.pids_max = Some(9)).await;
+    let privileged = |pod: &mut SandboxSpec, spec: &mut ContainerSpec| {
+        pod.resources.pids_max = Some(9);
+        spec.isolation.as_mut().unwrap().privileges.privileged = true;
+    };
+    let (code, said) = node.run("cat /proc/1/comm; hostname", privileged).await;
     assert_eq!((code, &*said), (0, "sh\np\n"));
+
+    node.runtime.create_sandbox(node.pod("plain")).await.unwrap();
+    let refused = node.runtime.start(node.spec("plain", "c", "true")).await.map(drop).unwrap_err().to_string();
+    assert!(refused.contains("cannot restrict the container's devices without cgroups"), "{refused}");
     for host_pid in [true, false] {
         let shares = SandboxSpec { host_pid, share_processes: !host_pid, ..node.pod("shares") };
         let refused = node.runtime.create_sandbox(shares).await.unwrap_err().to_string();

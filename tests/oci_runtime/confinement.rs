@@ -125,8 +125,7 @@ async fn qos_class_weight_is_sum_of_pod_weights() {
 #[tokio::test]
 async fn defaults_are_containerd_capabilities_and_enforced_seccomp_filter() {
     let Some(node) = node() else { return };
-    // On cgroup v2, nothing stops a container from opening a device node that it created, so MKNOD is dropped there.
-    let default = if Cgroup::at(Path::new("")).is_unified() { "00000000a00425fb" } else { "00000000a80425fb" };
+    let default = "00000000a80425fb";
     let script = "cat /proc/self/status; mount -t tmpfs x /tmp; unshare -U true; echo $?";
     for escalation in [true, false] {
         let (_, said) = node
@@ -225,7 +224,7 @@ async fn attempts_to_escape_are_refused() {
     {
         assert!(said.contains(refused), "{refused:?} is not in:\n{said}");
     }
-    assert!(said.contains("/dev/disk: Operation not permitted") || said.contains("/dev/disk: No such file"), "{said}");
+    assert!(said.contains("/dev/disk: Operation not permitted"), "{said}");
     assert!(
         said.lines().any(|line| line.parse().is_ok_and(|seen: u32| (1..6).contains(&seen))),
         "its own processes alone:\n{said}"

@@ -3,6 +3,7 @@
 //! Requires root, cgroups and `busybox-static`. Each test cleans up, even after a panic.
 mod alone;
 mod confinement;
+mod devices;
 mod images;
 mod landlock;
 mod machine;

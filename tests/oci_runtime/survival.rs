@@ -247,3 +247,24 @@ async fn a_pods_shim_is_small() {
     }
     assert!((1..1536).contains(&written_kib), "{written_kib} KiB of heap, stacks and data: {text}");
 }
+
+#[tokio::test]
+async fn a_shim_passes_sigterm_on_and_kills_only_after_the_grace_period() {
+    let Some(node) = node() else { return };
+    node.runtime.create_sandbox(node.pod("p")).await.unwrap();
+
+    let mut clean = node.spec("p", "clean", "trap 'sleep 1; echo saved; exit 0' USR1; echo up; sleep 1000 & wait");
+    clean.stop_signal = Some(nix::libc::SIGUSR1);
+    let deaf = node.spec("p", "deaf", "echo up; sleep 1000");
+    std::fs::create_dir_all(&deaf.dir).unwrap();
+    std::fs::write(deaf.dir.join("grace.json"), "1").unwrap();
+
+    let clean = node.start(clean).await;
+    let deaf = node.start(deaf).await;
+    POLLER.until("both run", || ["clean", "deaf"].iter().all(|name| !node.log(name, "stdout").is_empty())).await;
+    signal("TERM", shim(&node, "p"));
+
+    assert_eq!(deaf.wait().await.code, 137);
+    assert_eq!(clean.wait().await.code, 143, "an interrupted Job must not succeed");
+    assert_eq!(node.log("clean", "stdout"), "up\nsaved\n");
+}

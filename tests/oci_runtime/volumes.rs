@@ -276,20 +276,13 @@ async fn block_volume_is_writable_only_when_permitted() {
     }))
     .unwrap();
     let volumes = machine.volumes.prepare(&Arc::new(pod), &facts(), PodFiles::default()).await.unwrap();
-    let is_unified = Cgroup::at(Path::new("")).is_unified();
     let script = "stat -c %u:%t:%T /dev/xvda; dd if=/dev/null of=/dev/xvda 2>&1; true";
     for user_ids in [None, Some(IdRange { first: 300_000, count: 65_536 })] {
         machine.runtime.create_sandbox(SandboxSpec { user_ids, ..machine.sandbox() }).await.unwrap();
         for (volume, why) in [("disk", "No such device or address"), ("kept", "Operation not permitted")] {
             let _ = std::fs::remove_file(machine.log_path(volume));
             let devices = json!([{"name": volume, "devicePath": "/dev/xvda"}]);
-            let started = machine.start(&volumes, volume, devices, script).await;
-            if volume == "kept" && is_unified {
-                let refused = started.err().expect("nothing would keep it from writing").to_string();
-                assert!(refused.contains("blockdev --setro"), "{refused}");
-                continue;
-            }
-            let container = started.unwrap();
+            let container = machine.start(&volumes, volume, devices, script).await.unwrap();
             let said = format!("0:258:12c\ndd: can't open '/dev/xvda': {why}\n");
             assert_eq!(machine.ended(volume, &container).await, said, "{user_ids:?}");
             container.cleanup().await.unwrap();

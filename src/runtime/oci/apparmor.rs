@@ -36,6 +36,21 @@ const DEFAULT_TEXT: &str = "profile phalanx-default flags=(attach_disconnected,m
 }
 ";
 
+/// The label of this process.
+const OWN_LABEL: &str = "/proc/self/attr/apparmor/current";
+/// The label from the Debian package's profile, which only lets other users than root create user namespaces.
+const PACKAGED_LABEL: &str = "phalanx (unconfined)";
+
+/// Makes a process of root plainly unconfined, because the profiles of containers accept signals only from such a
+/// process. It must still have a single thread.
+pub(crate) fn leave_own_profile() {
+    let is_labeled = || fs::read_to_string(OWN_LABEL).is_ok_and(|label| label.trim_end() == PACKAGED_LABEL);
+    if nix::unistd::geteuid().is_root() && is_labeled() && !phalanx_rootless::is_rootless() {
+        // If this fails, containers get no stop signal, but are still killed through their cgroup.
+        let _ = fs::write(OWN_LABEL, "changeprofile unconfined");
+    }
+}
+
 /// The name of the profile that a container gets.
 pub fn profile(privileges: &Privileges) -> Option<&str> {
     match &privileges.apparmor {

@@ -289,7 +289,12 @@ impl Cgroup {
 
     /// Moves a process into the cgroup.
     pub fn enter(&self, pid: u32) -> io::Result<()> {
-        for dir in self.limited() {
+        // With v1, libcontainer keeps a container's device rules in a hierarchy of their own.
+        let devices = self.dir("devices").map(|(dir, _)| dir).filter(|dir| dir.exists());
+        let mut dirs = self.limited();
+        dirs.extend(devices);
+
+        for dir in dirs {
             fs::write(dir.join("cgroup.procs"), pid.to_string()).map_err(|error| named(&dir, error))?;
         }
         Ok(())

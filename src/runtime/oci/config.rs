@@ -44,7 +44,7 @@ pub struct Place {
     pub alone: bool,
     /// The cgroup hierarchies below `/sys/fs/cgroup` in the container. libcontainer leaves v1 hierarchies writable.
     pub hierarchies: Vec<PathBuf>,
-    /// Whether the machine has only cgroup v2, where this runtime cannot restrict devices.
+    /// Whether the machine has only cgroup v2, where `devices` restricts devices instead of libcontainer.
     pub unified: bool,
     pub processes: Processes,
     /// The pod's own user namespace.

@@ -52,6 +52,8 @@ pub struct Held {
     pub dropped: Vec<u64>,
     /// When SIGKILL was first sent to the whole container.
     pub killed_at: Option<Instant>,
+    /// The end of its grace period, once the shim itself has asked it to stop.
+    pub stops_by: Option<Instant>,
     log: LogFile,
     records: Vec<u8>,
 }
@@ -114,6 +116,7 @@ impl Held {
             followers: Vec::new(),
             dropped: Vec::new(),
             killed_at: None,
+            stops_by: None,
             records: Vec::new(),
         }
     }

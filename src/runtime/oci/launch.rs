@@ -139,16 +139,7 @@ fn read<T: DeserializeOwned>(file: &Path) -> Result<T, OciError> {
 pub fn confinement(isolation: &Isolation) -> Result<(Capabilities, Option<Filter>), OciError> {
     let privileges = &isolation.privileges;
     let held = capabilities::of_mask(proc::bounding_set().context(|| "cannot find this node's own capabilities")?);
-    let mut capabilities = capabilities::choose(privileges, &held)?;
-    // On cgroup v2, nothing else would stop a container from using device nodes that it creates.
-    if !privileges.privileged && Cgroup::at(Path::new("")).is_unified() && capabilities.remove("MKNOD") {
-        let asked = |name: &String| name.to_ascii_uppercase().trim_start_matches("CAP_") == "MKNOD";
-        if privileges.add_capabilities.iter().any(asked) {
-            return Err(
-                "the capability MKNOD cannot be granted: this runtime does not restrict devices on cgroup v2".into()
-            );
-        }
-    }
+    let capabilities = capabilities::choose(privileges, &held)?;
     let wanted = if privileges.privileged { &Seccomp::Unconfined } else { &privileges.seccomp };
     let filter = seccomp::filter(wanted, &capabilities)?;
     privileges.landlock.as_ref().map_or(Ok(()), landlock::check)?;
@@ -254,12 +245,7 @@ fn run(dir: &Path) -> Result<i32, Failure> {
         assigned.into_iter().partition(|device| root::needs_mount(&device.path, &isolation.mounts, &volumes));
     devices.extend(created);
     let mut disks = root::disks(dir, mounted, &isolation.block_volumes, users.as_ref()).map_err(refused)?;
-    let writable = disks.iter().find(|disk| disk.read_only && !root::is_read_only(&disk.device));
-    if let Some(disk) = writable.filter(|_| !privileges.privileged && group.is_unified()) {
-        let path = disk.device.path.display();
-        let why = "this runtime does not restrict devices on cgroup v2, and the device itself is writable (see blockdev --setro)";
-        return Err(refused(format!("the block device {path} cannot be read-only: {why}")));
-    }
+    super::devices::restrict(&group, &isolation, &pod.shim).map_err(unmade)?;
     // A block volume overrides a device at the same path.
     devices.retain(|device| disks.iter().all(|disk| disk.device.path != device.path));
     if let Some(isolation) = &mut spec.isolation {

@@ -21,6 +21,7 @@ mod container;
 mod copy;
 mod creation_lock;
 mod delegation;
+mod devices;
 mod diagnosis;
 mod error;
 mod exec;
@@ -41,6 +42,7 @@ mod shim;
 mod start;
 mod stdio;
 mod streams;
+mod syscalls;
 mod user;
 mod wire;
 
@@ -57,6 +59,7 @@ use nix::sys::signal::{SigSet, Signal, kill};
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::Pid;
 
+pub(crate) use self::apparmor::leave_own_profile;
 use self::cgroup::Cgroup;
 use self::client::Link;
 use self::container::OciContainer;
@@ -323,9 +326,13 @@ impl Runtime for OciRuntime {
             let why = "the pod's shim is from an earlier version without support for block devices: delete and recreate the pod";
             return Err(RuntimeError::not_created(why));
         }
-        if shim.is_some_and(|shim| !shim.private_specs) {
+        if shim.as_ref().is_some_and(|shim| !shim.private_specs) {
             // An older shim would see a spec without a command, and could never restart the pod's containers.
             spec.private_dir = None;
+        }
+        if let Some(shim) = shim.filter(|shim| !shim.device_rules) {
+            let spec = spec.clone();
+            blocking(move || restrict_devices_for(&shim, &spec)).await?;
         }
         spec.dir = absolute(&spec.dir)?;
         spec.log_path = absolute(&spec.log_path)?;
@@ -405,6 +412,16 @@ impl Runtime for OciRuntime {
         }
         Ok(Some(OciContainer::ended(spec, sandbox, exit)))
     }
+}
+
+/// Prepares a container's cgroup for a shim from an earlier version, which would not restrict its devices. Blocks.
+fn restrict_devices_for(shim: &Shim, spec: &ContainerSpec) -> Result<(), RuntimeError> {
+    let Some(isolation) = &spec.isolation else { return Ok(()) };
+    let file = isolation.sandbox.join(SANDBOX_FILE);
+    let pod = read_json(&file).map_err(RuntimeError::io("cannot read", &file))?.ok_or(RuntimeError::NotRunning)?;
+
+    let restricted = devices::restrict(&launch::cgroup(&pod, spec), isolation, shim);
+    restricted.map_err(|error| RuntimeError::not_created(phalanx_sys::errors::in_one_line(&error)))
 }
 
 /// Creates a sandbox's directory and writes its spec there. Blocks.

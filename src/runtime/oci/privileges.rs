@@ -36,7 +36,7 @@ impl Privileges {
         let limits = match &facts.refused {
             Some(why) if facts.rootless => Some(format!("{not_root}, and {why}. Limits are ignored")),
             Some(why) => Some(format!(
-                "pods have no limits here: {why}; mount cgroup2 writable at {CGROUPS} and restart this node's agent"
+                "only privileged containers start here, and without limits: {why}; mount cgroup2 writable at {CGROUPS} and restart this node's agent"
             )),
             None if lacks.is_empty() => None,
             None if facts.rootless => Some(format!(

@@ -517,12 +517,6 @@ pub fn disks(
     all.into_iter().enumerate().map(one).collect()
 }
 
-/// Whether the block device itself is read-only on the host.
-pub fn is_read_only(device: &Device) -> bool {
-    let file = format!("/sys/dev/block/{}:{}/ro", device.major, device.minor);
-    fs::read_to_string(file).is_ok_and(|text| text.trim() == "1")
-}
-
 fn described(about: &fs::Metadata, path: &Path) -> Option<Device> {
     let kind = about.file_type();
     (kind.is_block_device() || kind.is_char_device()).then(|| Device {

@@ -20,7 +20,7 @@ use nix::unistd::{Gid, Uid, chdir, chroot, getegid, geteuid, setgroups, setresgi
 use super::cgroup::Cgroup;
 use super::error::{Context, OciError};
 use super::root::OPEN_DIR;
-use super::{EXECUTABLE, Role, SHM_DIR};
+use super::{EXECUTABLE, Role, SHM_DIR, syscalls};
 use crate::{IdRange, SandboxSpec, Tmpfs};
 use phalanx_rootless as rootless;
 
@@ -128,6 +128,8 @@ pub fn enter(dir: &Path, spec: &SandboxSpec) -> Result<Held, OciError> {
         return Err(format!("hostPID and shareProcessNamespace need cgroups: {why}").into());
     }
 
+    leave_keyring()?;
+
     let mut own = CloneFlags::empty();
     own.set(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWUTS, !spec.host_network);
     own.set(CloneFlags::CLONE_NEWIPC, !spec.host_ipc);
@@ -167,6 +169,15 @@ pub fn enter(dir: &Path, spec: &SandboxSpec) -> Result<Held, OciError> {
     shared_memory(&memory.join(SHM_DIR), spec.host_ipc)?;
     spec.tmpfs.iter().try_for_each(mount_volume)?;
     Ok(held)
+}
+
+/// Gives the pod its own session keyring. It would otherwise have the keys of the agent and of all other pods.
+fn leave_keyring() -> Result<(), OciError> {
+    match syscalls::join_new_keyring() {
+        // The kernel or a filter denies keyrings to the containers too.
+        Err(error) if matches!(error.kind(), io::ErrorKind::Unsupported | io::ErrorKind::PermissionDenied) => Ok(()),
+        joined => joined.context(|| "cannot create the pod's keyring (see the sysctl kernel.keys.maxkeys)"),
+    }
 }
 
 /// Mounts a tmpfs volume.

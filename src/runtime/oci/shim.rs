@@ -36,7 +36,7 @@ use super::{EXECUTABLE, Role, creation_lock, end_group, nfs, root, sandbox};
 use crate::container_log::Stream;
 use crate::reap::{self, Child};
 use crate::shim::bound::Bound;
-use crate::shim::{report_startup, signals};
+use crate::shim::{grace, report_startup, signals};
 use crate::{ExitStatus, START_ERROR_EXIT_CODE, SandboxSpec, proc, signal};
 use phalanx_rootless as rootless;
 use phalanx_sys::errors::in_one_line;
@@ -99,6 +99,7 @@ pub fn run(dir: &Path, users: Option<&Path>) -> io::Result<()> {
         apparmor: true,
         block_volumes: true,
         private_specs: true,
+        device_rules: true,
     };
     write_json(Path::new(SHIM_FILE), &me)?;
     report_startup(&Ready::Serving(me));
@@ -113,7 +114,7 @@ pub fn run(dir: &Path, users: Option<&Path>) -> io::Result<()> {
         launches: Vec::new(),
         execs: Vec::new(),
         strays: Vec::new(),
-        leaving: false,
+        leaving: None,
         gave_up_at: None,
         pod: spec,
     };
@@ -171,9 +172,18 @@ struct Shim {
     execs: Vec<Exec>,
     /// Exited children whose PID a launch helper may still report.
     strays: Vec<(i32, ExitStatus)>,
-    leaving: bool,
+    leaving: Option<Leaving>,
     /// When requests to an unresponsive NFS server were last aborted.
     gave_up_at: Option<Instant>,
+}
+
+/// How a shim that is about to exit ends its containers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Leaving {
+    /// After a signal.
+    Gracefully,
+    /// At the agent's request.
+    AtOnce,
 }
 
 /// A descriptor that is ready for reading.
@@ -188,7 +198,7 @@ impl Shim {
     fn serve(&mut self) -> io::Result<()> {
         let mut buffer = vec![0; READ_BYTES];
         self.reap();
-        while !self.leaving || !self.containers.is_empty() || !self.launches.is_empty() {
+        while self.leaving.is_none() || !self.containers.is_empty() || !self.launches.is_empty() {
             for event in self.wait()? {
                 match event {
                     Event::Signals => self.take_signals(),
@@ -204,9 +214,7 @@ impl Shim {
             self.check_followers();
             self.enforce_fencing();
             self.abort_stuck_nfs();
-            if self.leaving {
-                self.end_all();
-            }
+            self.end_all();
             self.finish_exited(&mut buffer);
         }
         Ok(())
@@ -216,10 +224,13 @@ impl Shim {
     fn wait(&self) -> io::Result<Vec<Event>> {
         let held = || self.containers.values();
         let reading: Vec<(&PathBuf, &Held)> = self.containers.iter().filter(|(_, held)| !held.is_paused()).collect();
-        let timeout = if self.leaving || held().any(|held| matches!(held.phase, Phase::Ending { .. })) {
+        let is_ending = held().any(|held| matches!(held.phase, Phase::Ending { .. }));
+        let timeout = if self.leaving == Some(Leaving::AtOnce) || is_ending {
             PollTimeout::from(LEFTOVERS_POLL_MS)
         } else if reading.len() < self.containers.len() {
             PollTimeout::from(PAUSED_POLL_MS)
+        } else if self.leaving.is_some() {
+            PollTimeout::from(grace::POLL_MS)
         } else if let Some(poll_ms) = held().filter_map(|held| Bound::of(&held.spec).next_look_ms()).min() {
             PollTimeout::from(poll_ms)
         } else if !self.pod.nfs.is_empty() && held().any(|held| held.killed_at.is_some()) {
@@ -250,7 +261,7 @@ impl Shim {
     fn take_signals(&mut self) {
         while let Ok(Some(info)) = self.signals.read_signal() {
             if info.ssi_signo != Signal::SIGCHLD as u32 {
-                self.leaving = true;
+                self.leaving.get_or_insert(Leaving::Gracefully);
             }
         }
         self.reap();
@@ -356,7 +367,7 @@ impl Shim {
                 if let Some(exit) = self.exit_of(&dir) {
                     return done(Answer::Exited(exit));
                 }
-                if self.leaving {
+                if self.leaving.is_some() {
                     return done(Answer::Failed("the sandbox is being removed".to_owned()));
                 }
                 match self.start(&dir) {
@@ -397,7 +408,7 @@ impl Shim {
                 done(Answer::Done)
             }
             Request::Shutdown => {
-                self.leaving = true;
+                self.leaving = Some(Leaving::AtOnce);
                 None
             }
         }
@@ -520,9 +531,27 @@ impl Shim {
         }
     }
 
+    /// Stops the containers if the shim is leaving.
     fn end_all(&mut self) {
-        let all: Vec<PathBuf> = self.containers.keys().cloned().collect();
-        for dir in all {
+        let Some(leaving) = self.leaving else { return };
+
+        let mut due = Vec::new();
+        for (dir, held) in &mut self.containers {
+            let Some(pid) = held.main_pid().filter(|_| leaving == Leaving::Gracefully) else {
+                due.push(dir.clone());
+                continue;
+            };
+            let stops_by = held.stops_by.get_or_insert_with(|| {
+                // It may have exited just now.
+                let _ = signal::send(pid, grace::stop_signal(&held.spec));
+                grace::deadline(dir)
+            });
+            if *stops_by <= Instant::now() {
+                due.push(dir.clone());
+            }
+        }
+
+        for dir in due {
             self.end(&dir);
         }
     }
@@ -616,6 +645,8 @@ impl Shim {
             return self.launched(launch.of);
         }
         if let Some(held) = self.containers.values_mut().find(|held| held.main_pid() == Some(pid)) {
+            // The container may have got the shutdown's signal before the shim could pass it on.
+            let exit = if self.leaving == Some(Leaving::Gracefully) { grace::interrupted(exit) } else { exit };
             held.phase = Phase::Ending { exit, since: Instant::now(), refusal: None };
             return;
         }

@@ -123,6 +123,9 @@ pub struct Shim {
     /// file.
     #[serde(default)]
     pub private_specs: bool,
+    /// The shim restricts devices on cgroup v2. For shims from earlier versions, the agent does that.
+    #[serde(default)]
+    pub device_rules: bool,
 }
 
 /// The main process of a container.

@@ -35,7 +35,7 @@ use crate::reap::{self, Child};
 use crate::shim::bound::Bound;
 #[doc(hidden)]
 pub use crate::shim::run_shim_if_invoked;
-use crate::shim::{report_startup, signals};
+use crate::shim::{grace, report_startup, signals};
 use crate::{ContainerSpec, ExitStatus, START_ERROR_EXIT_CODE, huge_pages, proc, signal, terminal};
 
 /// The subcommand that makes this binary a shim.
@@ -124,6 +124,8 @@ fn run(dir: &Path) -> io::Result<()> {
                 bound_to: spec.bound_to.clone(),
                 lease: spec.lease.clone(),
                 leaving: false,
+                stop_signal: grace::stop_signal(&spec),
+                stops_by: None,
             }
             .hold()
         }
@@ -279,8 +281,11 @@ struct Shim {
     main_exit: Option<ExitStatus>,
     bound_to: Option<PathBuf>,
     lease: Option<PathBuf>,
-    /// The shim was asked to stop, and kills the container first.
+    /// The container is being killed.
     leaving: bool,
+    stop_signal: i32,
+    /// The end of its grace period, once the shim itself was asked to stop.
+    stops_by: Option<Instant>,
 }
 
 impl Shim {
@@ -289,9 +294,10 @@ impl Shim {
         let mut buffer = vec![0; READ_BYTES];
         self.reap();
         while self.main_exit.is_none() {
-            let timeout = self.bound().next_look_ms().map_or(PollTimeout::NONE, PollTimeout::from);
-            self.turn(timeout, &mut buffer)?;
-            if !self.leaving && self.bound().is_over() {
+            let poll_ms = self.bound().next_look_ms().or(self.stops_by.map(|_| grace::POLL_MS));
+            self.turn(poll_ms.map_or(PollTimeout::NONE, PollTimeout::from), &mut buffer)?;
+            let is_late = self.stops_by.is_some_and(|at| at <= Instant::now());
+            if !self.leaving && (is_late || self.bound().is_over()) {
                 self.leaving = true;
                 self.kill_all();
             }
@@ -303,6 +309,7 @@ impl Shim {
         self.drain(&mut buffer);
 
         let exit = self.main_exit.take().unwrap_or_else(|| ExitStatus::signalled(Signal::SIGKILL as i32));
+        let exit = if self.stops_by.is_some() { grace::interrupted(exit) } else { exit };
         let written = write_json(Path::new(EXIT_FILE), &exit);
         // Answer before the file is synced: a restart need not wait for that, and after a power failure no containers
         // are left anyway. Answer even if the disk is full, or the agent would assume that the container was killed.
@@ -315,6 +322,12 @@ impl Shim {
         let kept = written.and_then(|file| file.sync_all()).and_then(|()| File::open(".")?.sync_all());
         self.attached.finish(&serde_json::to_vec(&exit)?, Duration::from_millis(LAST_OUTPUT_MS_MAX));
         kept
+    }
+
+    /// Sends a signal to the container's process group.
+    fn signal(&self, signal: i32) -> io::Result<()> {
+        // A process with a terminal briefly has no process group of its own.
+        signal::send(-self.state.pid, signal).or_else(|_| signal::send(self.state.pid, signal))
     }
 
     fn bound(&self) -> Bound<'_> {
@@ -367,8 +380,10 @@ impl Shim {
         }
         if ready[0] {
             while let Ok(Some(info)) = self.signals.read_signal() {
-                if info.ssi_signo != Signal::SIGCHLD as u32 {
-                    self.leaving = true;
+                if info.ssi_signo != Signal::SIGCHLD as u32 && self.stops_by.is_none() && self.main_exit.is_none() {
+                    // It may have exited just now.
+                    let _ = self.signal(self.stop_signal);
+                    self.stops_by = Some(grace::deadline(Path::new(".")));
                 }
             }
             self.reap();
@@ -447,17 +462,12 @@ impl Shim {
                 self.clients[index].waits = true;
                 None
             }
-            Request::Signal { signal } => {
-                let pid = self.state.pid;
-                // A process with a terminal briefly has no process group of its own.
-                let sent = || signal::send(-pid, signal).or_else(|_| signal::send(pid, signal));
-                Some(match self.main_exit.is_none().then(sent) {
-                    Some(Err(error)) if error.kind() == io::ErrorKind::InvalidInput => {
-                        Answer::Error(format!("{signal} is not a signal"))
-                    }
-                    _ => Answer::Done,
-                })
-            }
+            Request::Signal { signal } => Some(match self.main_exit.is_none().then(|| self.signal(signal)) {
+                Some(Err(error)) if error.kind() == io::ErrorKind::InvalidInput => {
+                    Answer::Error(format!("{signal} is not a signal"))
+                }
+                _ => Answer::Done,
+            }),
             Request::Attach { stdin: _ } if self.attached.len() >= ATTACHED_MAX => {
                 Some(Answer::Error(format!("{ATTACHED_MAX} clients are attached to the container already")))
             }

@@ -15,6 +15,8 @@ use crate::{added, signal};
 /// or `oci` runtime must call this first in `main`, before it starts any thread.
 pub fn run_shim_if_invoked() {
     open_files::restore();
+    #[cfg(feature = "containers")]
+    crate::oci::leave_own_profile();
     let added = added::runtime();
     if let Some(runtime) = added {
         runtime.run_if_called();

@@ -9,6 +9,7 @@
 pub mod bound;
 #[doc(hidden)]
 pub mod files;
+pub(crate) mod grace;
 mod invoked;
 pub mod running;
 
