@@ -228,6 +228,15 @@ impl Rule {
         self.load_all(fields).lookup(set, None, false)
     }
 
+    /// Matches if the network that contains an address, and has the size of `like`, begins at an element of the set.
+    #[must_use]
+    pub(crate) fn network_in_set(mut self, field: Field, like: IpNet, set: &str) -> Self {
+        let mask = Value::Ip(like.netmask()).bytes();
+        self.load(field, KEY);
+        self.bitwise(&mask, &vec![0; mask.len()]);
+        self.lookup(set, None, false)
+    }
+
     #[must_use]
     pub fn not_in_set(self, fields: &[Field], set: &str) -> Self {
         self.load_all(fields).lookup(set, None, true)

@@ -8,13 +8,14 @@
 //!         └────────────────────────── and keeps trying both ◀──────────────────────┘
 //! ```
 //! Must never read a clock. Driven by `paths`.
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
+use super::losses::Losses;
 use super::{Condition, Member, Report};
 use crate::encryption;
 use crate::pods::{NodeRoute, Overlay, Path, PodNetworkConfig, VXLAN_PORT};
@@ -36,6 +37,8 @@ const SLOW_PEERS: u32 = 10;
 const MISSES_MAX: u32 = 16;
 /// The limit for a path that has worked before. It is long enough to outlast a firewall reload.
 const MISSES_PROVEN_MAX: u32 = 100;
+/// The same limits for the probes from a node's own address.
+const NODE_LIMITS: [u32; 2] = [MISSES_MAX, MISSES_PROVEN_MAX];
 /// The limit for the current path of a blocked pair, which is the more likely one to recover.
 const MISSES_BLOCKED_MAX: u32 = 30;
 /// After this many unanswered rounds, a peer is down, partitioned, or too old to answer. Its lease then decides its
@@ -49,6 +52,9 @@ const SMALL: u32 = 64;
 const MTU_MIN: u32 = 576;
 /// The number of peers that a condition names. The rest are only counted.
 const NAMED_MAX: usize = 5;
+
+/// The condition's reason if all paths work.
+pub(super) const REACHABLE: &str = "Reachable";
 
 /// How long a new peer that answers nothing is avoided. It may not know this node yet, or may never answer.
 const PROBATION: Duration = Duration::from_secs(5);
@@ -72,6 +78,8 @@ pub(super) enum Kind {
     Pong,
     /// A probe of this size has arrived.
     Arrived(u32),
+    /// A probe from the node's own address has arrived. Versions that do not know this send no such probes.
+    ArrivedFromNode,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,6 +91,13 @@ struct View {
     blocked: usize,
     /// Where the receiver's packets come from, if that is not the receiver's address.
     translated: Option<IpAddr>,
+    /// The source address of the sender's own packets to the receiver's pods. Only a node that reports one acknowledges
+    /// probes from such addresses.
+    #[serde(default)]
+    source: Option<IpAddr>,
+    /// Those packets are lost, although the ones from the sender's pods arrive.
+    #[serde(default)]
+    is_node_refused: bool,
 }
 
 /// The probes and the ping to send to one peer.
@@ -98,6 +113,8 @@ pub(super) struct Round {
 pub(super) struct Routing {
     pub nodes: Vec<NodeRoute>,
     pub paths: BTreeMap<u32, Path>,
+    /// The addresses besides their own that nodes send from.
+    pub sources: BTreeSet<IpAddr>,
 }
 
 /// The paths of one node to all others.
@@ -148,10 +165,21 @@ impl Paths {
         }
     }
 
+    /// Sets the source address of this node's own packets to another node's pods, if probes from there can be sent.
+    pub fn set_source(&mut self, node: u32, source: Option<IpAddr>) {
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.source = source;
+        }
+    }
+
     /// Returns the answer, if the message needs one.
     pub fn receive(&mut self, from: &str, message: &Message) -> Option<Message> {
         let peer = self.peers.get_mut(self.numbers.get(from)?).filter(|peer| peer.ceiling.is_some())?;
         peer.receive(message);
+        if let Some(source) = message.view.source.filter(|source| !IpNet::V4(self.config.cluster.pods).contains(source))
+        {
+            peer.other_source = (source != peer.member.route.address).then_some(source);
+        }
         (message.kind == Kind::Ping).then(|| peer.message(Kind::Pong, message.round, self.blocked))
     }
 
@@ -191,10 +219,11 @@ impl Paths {
         IpNet::aggregate(&numbers.filter(is_unproven).flat_map(|number| self.config.cluster.parts(number)).collect())
     }
 
-    /// Returns the acknowledgement for a received probe, and its recipient.
-    pub fn acknowledge(&self, node: u32, round: u64, size: u32) -> Option<(&str, Message)> {
+    /// Returns the acknowledgement for a received probe, and its recipient. One from a node's own address has no size.
+    pub fn acknowledge(&self, node: u32, round: u64, size: Option<u32>) -> Option<(&str, Message)> {
         let peer = self.peers.get(&node)?;
-        Some((&peer.member.name, peer.message(Kind::Arrived(size), round, self.blocked)))
+        let kind = size.map_or(Kind::ArrivedFromNode, Kind::Arrived);
+        Some((&peer.member.name, peer.message(kind, round, self.blocked)))
     }
 
     pub fn has_remote_peers(&self) -> bool {
@@ -206,7 +235,8 @@ impl Paths {
         let differs = |peer: &&Peer| {
             let is_set_otherwise = peer.has_worked && peer.theirs.overlay != peer.overlay;
             let has_moved = peer.tunnel != (peer.overlay == Overlay::Vxlan);
-            is_set_otherwise || has_moved || peer.mtu.limit.is_some() || peer.is_blocked()
+            let has_other_source = peer.other_source.is_some();
+            is_set_otherwise || has_moved || has_other_source || peer.mtu.limit.is_some() || peer.is_blocked()
         };
         self.peers.values().filter(differs).map(|peer| peer.member.name.clone()).collect()
     }
@@ -221,7 +251,8 @@ impl Paths {
     pub fn routing(&self) -> Routing {
         let path = |peer: &Peer| Path { tunnel: peer.tunnel, probe_tunnel: peer.probes_tunnel(), mtu: peer.mtu.limit };
         let paths = self.peers.iter().map(|(number, peer)| (*number, path(peer))).collect();
-        Routing { nodes: self.nodes.clone(), paths }
+        let sources = self.peers.values().flat_map(|peer| [peer.translated, peer.other_source]).flatten().collect();
+        Routing { nodes: self.nodes.clone(), paths, sources }
     }
 
     /// `failure` is the kernel's last error for a route, if it still fails.
@@ -229,7 +260,24 @@ impl Paths {
         let blocked: Vec<&Peer> = self.peers.values().filter(|peer| peer.is_blocked()).collect();
         let unreachable = blocked.iter().flat_map(|peer| self.config.cluster.parts(peer.member.route.number)).collect();
         let is_known = !blocked.is_empty() || self.peers.values().any(|peer| peer.has_worked);
-        Report { unreachable, condition: is_known.then(|| self.condition(&blocked, failure)) }
+
+        let of_pods = is_known.then(|| self.condition(&blocked, failure));
+        let of_nodes = self.refusal().filter(|_| of_pods.as_ref().is_some_and(|condition| condition.is_ready));
+        Report { unreachable, condition: of_nodes.or(of_pods) }
+    }
+
+    /// The condition of a node whose pods are reached by other nodes' pods, but not by those nodes themselves.
+    fn refusal(&self) -> Option<Condition> {
+        let is_refused = |peer: &&Peer| peer.theirs.is_node_refused && peer.unanswered < UNANSWERED_MAX;
+        let refused: Vec<&Peer> = self.peers.values().filter(is_refused).collect();
+
+        let message = format!(
+            "the Ingress and node ports of {} cannot reach its pods, because a firewall drops pod traffic from the \
+             addresses of nodes. Allow forwarding from them to {}; `phalanx doctor` has the commands for firewalld",
+            names(&refused),
+            self.config.cluster.pods
+        );
+        (!refused.is_empty()).then_some(Condition { is_ready: false, reason: "NodeTrafficBlocked", message })
     }
 
     /// Of a blocked pair, the node behind NAT is at fault, or else the one with more blocked peers, or else both.
@@ -239,13 +287,10 @@ impl Paths {
             // A count of zero is from before the peer noticed.
             peer.theirs.blocked > 0 && (peer.theirs.translated.is_some(), blocked.len()) >= theirs
         };
-        let mut names = blocked.iter().take(NAMED_MAX).map(|peer| &*peer.member.name).collect::<Vec<_>>().join(", ");
-        if blocked.len() > NAMED_MAX {
-            names.push_str(&format!(" and {} more", blocked.len() - NAMED_MAX));
-        }
+        let names = names(blocked);
         let ready = |reason, message| Condition { is_ready: true, reason, message };
         if blocked.is_empty() {
-            return ready("Reachable", "pod traffic reaches every node that answers probes".to_owned());
+            return ready(REACHABLE, "pod traffic reaches every node that answers probes".to_owned());
         }
         if failure.is_none() && !blocked.iter().any(is_our_fault) {
             return ready(
@@ -300,6 +345,14 @@ impl Paths {
     }
 }
 
+fn names(peers: &[&Peer]) -> String {
+    let names = peers.iter().take(NAMED_MAX).map(|peer| &*peer.member.name).collect::<Vec<_>>().join(", ");
+    match peers.len().saturating_sub(NAMED_MAX) {
+        0 => names,
+        more => format!("{names} and {more} more"),
+    }
+}
+
 /// The time in which Services avoid a new peer. It never begins again.
 #[derive(Clone, Copy)]
 enum Probation {
@@ -326,6 +379,14 @@ struct Peer {
     ceiling: Option<u32>,
     /// Where the peer's packets come from, if that is not its address.
     translated: Option<IpAddr>,
+    /// The source address of this node's own packets to the peer's pods.
+    source: Option<IpAddr>,
+    /// That of the peer's packets to this node's pods, if it is neither its address nor that of a tunnel.
+    other_source: Option<IpAddr>,
+    /// Of the probes from this node's own address.
+    node_losses: Losses,
+    /// The last round in which such a probe has arrived.
+    node_delivered: u64,
     theirs: View,
     epoch: u32,
     /// Pod traffic takes the tunnel, even if the peer is on the same network.
@@ -359,6 +420,10 @@ impl Peer {
             overlay,
             ceiling: None,
             translated: None,
+            source: None,
+            other_source: None,
+            node_losses: Losses::default(),
+            node_delivered: round,
             theirs: View::default(),
             epoch: tunnel.into(),
             tunnel,
@@ -390,6 +455,15 @@ impl Peer {
                 if let Some(ceiling) = self.ceiling.filter(|_| !self.is_on_trial()) {
                     self.mtu.arrived(round, size, self.round, ceiling);
                 }
+                if self.source.is_none() || self.theirs.source.is_none() {
+                    self.node_losses = Losses::default();
+                } else if size == SMALL && round > self.node_delivered && !self.is_on_trial() {
+                    self.node_losses.record(false);
+                }
+            }
+            Kind::ArrivedFromNode => {
+                self.node_delivered = self.node_delivered.max(round);
+                self.node_losses.record(true);
             }
             // One miss a round: after an outage the transport delivers the pings that it has queued, all at once.
             Kind::Pong if round > self.delivered && self.missed_in < self.round => {
@@ -438,14 +512,22 @@ impl Peer {
     }
 
     fn message(&self, kind: Kind, round: u64, blocked: usize) -> Message {
-        let view = View { overlay: self.overlay, works: self.works, blocked, translated: self.translated };
+        let view = View {
+            overlay: self.overlay,
+            works: self.works,
+            blocked,
+            translated: self.translated,
+            source: self.source,
+            is_node_refused: self.node_losses.has_failed(NODE_LIMITS),
+        };
         Message { kind, round, epoch: self.epoch, view }
     }
 
     fn due(&self, now: Instant, peers: u32) -> Option<Instant> {
         self.ceiling?;
         let scaled = |interval: Duration, up_to: u32| interval * peers.max(up_to) / up_to;
-        let is_settled = self.works && self.theirs.works && self.misses == 0 && self.mtu.is_settled();
+        let is_in_doubt = self.misses > 0 || self.node_losses.is_in_doubt(NODE_LIMITS);
+        let is_settled = self.works && self.theirs.works && !is_in_doubt && self.mtu.is_settled();
         let interval = match self.is_blocked() && !self.is_on_trial() {
             _ if is_settled || self.unanswered >= UNANSWERED_MAX => scaled(SLOW, SLOW_PEERS),
             true => scaled(BLOCKED, FAST_PEERS),

@@ -8,11 +8,17 @@
 //! A path counts as failed only if a ping is acknowledged but its probe is not. Outages, packet loss, dead peers and older versions that answer
 //! nothing affect both alike, and so change nothing. `core` decides; this file drives it.
 //!
+//! Each round also has a probe from the node's own address, as the Ingress and node ports send from there. Its loss is only reported. `local`
+//! probes the paths within the machine.
+//!
 //! Must never move pod traffic to a path that has not carried probes in both directions, unless `--overlay` asks for it. Called by `cluster`.
 mod core;
+mod local;
+mod losses;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,11 +28,17 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
 use self::core::{Message, Paths, TICK};
+pub use self::local::Listeners;
+use self::local::LocalPaths;
 use super::pods::probe::{Arrival, ProbeSocket};
 use super::pods::{NetworkError, NodeRoute, PodInterfaces};
 
 /// The type of the Node condition that [`Report::condition`] describes.
 pub const POD_NETWORK_READY: &str = "PodNetworkReady";
+/// The reason of that condition if the node's pods cannot reach its DNS server.
+pub const DNS_BLOCKED: &str = "DNSBlocked";
+/// The reason of that condition, which then holds, if the node's firewall closes its Ingress ports.
+pub const INGRESS_FILTERED: &str = "IngressFiltered";
 /// The pause before a change that the kernel refused is retried.
 const RETRY: Duration = Duration::from_secs(1);
 
@@ -48,6 +60,11 @@ pub trait Control: Send + Sync {
     /// Receives the nodes to which the default path does not work, whenever they change. Only paths to connected nodes
     /// are verified, so this is the reason to connect to more.
     fn adapted(&self, nodes: &[String]);
+
+    /// What this node currently serves on its own machine.
+    fn listeners(&self) -> Listeners {
+        Listeners::default()
+    }
 }
 
 /// A node's findings about its pod paths.
@@ -82,6 +99,8 @@ pub async fn maintain(
     driver.paths.set_members(members.borrow_and_update().clone());
     let (mut report, mut ticked_at) = (Report::default(), Instant::now());
     let (mut wake_at, mut adapted) = (Some(ticked_at), Vec::new());
+    let mut local = LocalPaths::default();
+    let mut local_pass = Box::pin(local::probe(None, interfaces, control, local.pause()));
     loop {
         let tick = async {
             match wake_at {
@@ -110,6 +129,7 @@ pub async fn maintain(
                 wake_at = wake_at.map(|at| at.max(ticked_at + TICK));
                 let mut latest = driver.paths.report(driver.failure.as_ref().map(|(_, error)| error.as_str()));
                 latest.unreachable.extend(&driver.unproven);
+                latest.condition = combine(latest.condition, &local, driver.paths.has_remote_peers());
                 if latest != report {
                     report = latest;
                     publish(&report);
@@ -123,6 +143,13 @@ pub async fn maintain(
                 }
                 continue;
             }
+            pass = &mut local_pass, if !interfaces.config().plugins => {
+                match pass {
+                    Some(pass) => local.record(&pass),
+                    None => driver.socket = None,
+                }
+                local_pass.set(local::probe(driver.socket.clone(), interfaces, control, local.pause()));
+            }
             arrival = arrival => driver.acknowledge(arrival.ok()),
             Some((from, message)) = inbox.recv() => driver.receive(&from, &message),
         }
@@ -130,12 +157,19 @@ pub async fn maintain(
     }
 }
 
+/// Returns the most important of the findings about the paths to other nodes and within the machine.
+fn combine(remote: Option<Condition>, local: &LocalPaths, has_remote_peers: bool) -> Option<Condition> {
+    let is_clear = remote.as_ref().map_or(!has_remote_peers, |remote| remote.reason == core::REACHABLE);
+    let remark = local.ingress_remark().filter(|_| is_clear);
+    let failure = remote.clone().filter(|remote| !remote.is_ready);
+    failure.or(local.dns_problem()).or(remark).or(remote)
+}
+
 struct Driver<'a> {
     interfaces: &'a PodInterfaces,
     control: &'a dyn Control,
     paths: Paths,
-    /// Open once there is a node on another machine.
-    socket: Option<ProbeSocket>,
+    socket: Option<Arc<ProbeSocket>>,
     /// The routing that was last applied to the kernel.
     applied: Option<core::Routing>,
     /// When to retry a refused change, and the error.
@@ -159,6 +193,8 @@ impl Driver<'_> {
         self.unproven = self.paths.unproven(now);
         let Some(socket) = &self.socket else { return retry_at };
         for round in self.paths.rounds(now, &|node| self.control.source_of(node)) {
+            // This goes first, because it counts as lost if the others are acknowledged before it.
+            self.paths.set_source(round.node, socket.send_as_node(round.node, round.ping.round));
             for size in round.sizes {
                 if let Err(error) = socket.send(round.node, round.ping.round, size).await {
                     tracing::debug!(%error, "cannot send a path probe; reopening the socket");
@@ -179,7 +215,8 @@ impl Driver<'_> {
         let wanted = self.paths.routing();
         let mut result = Ok(());
         if self.applied.as_ref() != Some(&wanted) {
-            result = self.interfaces.set_paths(wanted.nodes.clone(), wanted.paths.clone()).await;
+            result =
+                self.interfaces.set_paths(wanted.nodes.clone(), wanted.paths.clone(), wanted.sources.clone()).await;
             self.paths.set_ceilings(&self.interfaces.ceilings().await);
             let applied = self.applied.iter().flat_map(|applied| &applied.paths);
             for (node, before) in applied {
@@ -198,8 +235,8 @@ impl Driver<'_> {
             self.applied = result.is_ok().then_some(wanted);
         }
         // Plugins own the node's range, so it has no address to spare.
-        if self.socket.is_none() && self.paths.has_remote_peers() && !self.interfaces.config().plugins {
-            self.socket = ProbeSocket::open(self.interfaces).await?;
+        if self.socket.is_none() && !self.interfaces.config().plugins {
+            self.socket = ProbeSocket::open(self.interfaces).await?.map(Arc::new);
         }
         result
     }

@@ -3,13 +3,14 @@
 //!
 //! Pods can reach the host's loopback interface only through a Service, such as the API of a single-machine cluster.
 //! All other traffic to it is dropped.
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 use nix::errno::Errno;
 
 use super::inventory::{Living, PortEntry};
-use super::{Attachment, HostPort, NetworkError, Node, firewall, spoofing};
+use super::{Attachment, HostPort, NetworkError, Node, NodeRoute, firewall, spoofing};
 use crate::Protocol;
 use crate::drift::Found;
 use crate::nft::{
@@ -32,12 +33,12 @@ const UDP: u8 = 17;
 const TRANSLATED: [u8; 5] = [1, 6, UDP, 58, 132];
 
 /// A node's table for one IP version.
-struct Pods {
-    ip: Ip,
+pub(super) struct Pods {
+    pub ip: Ip,
     /// The cluster's pod range.
-    cluster: IpNet,
+    pub cluster: IpNet,
     /// The node's pod range.
-    range: IpNet,
+    pub range: IpNet,
 }
 
 fn kinds(node: &Node) -> impl Iterator<Item = Pods> {
@@ -48,7 +49,7 @@ fn kinds(node: &Node) -> impl Iterator<Item = Pods> {
 }
 
 impl Pods {
-    fn table(&self) -> Table {
+    pub fn table(&self) -> Table {
         Table::new(self.family(), format!("{PREFIX}{}", self.name(self.range)))
     }
 
@@ -111,6 +112,9 @@ impl Pods {
             .lacks(Field::ConnectionStatus, status::DNAT);
         batch.add_rule(&table, "guard", &intruder.verdict(&Verdict::Drop));
         spoofing::forbid(&mut batch, &table, self.ip, node);
+        if let Some(gate) = &living.gate {
+            gate.install(&mut batch, self, node);
+        }
 
         for set in SETS {
             batch.add_elements(&table, set, living.elements(self.ip, set));
@@ -178,6 +182,31 @@ pub(super) fn make(node: &Node) -> Result<(), NetworkError> {
     let mut socket = Socket::open()?;
     let living = node.living.lock();
     Ok(kinds(node).try_for_each(|pods| socket.commit(pods.rules(node, &living)))?)
+}
+
+/// Makes the gate, if the node has one, admit these nodes and further source addresses of theirs.
+pub(super) fn admit(node: &Node, nodes: &[NodeRoute], sources: BTreeSet<IpAddr>) -> Result<(), NetworkError> {
+    let mut living = node.living.lock();
+    let Some(gate) = &mut living.gate else { return Ok(()) };
+    let before = gate.clone();
+    gate.nodes = nodes.to_vec();
+    gate.sources = sources;
+    if *gate == before {
+        return Ok(());
+    }
+
+    let mut batch = Batch::new();
+    for pods in kinds(node) {
+        gate.update(&before, &mut batch, &pods, node);
+    }
+    // Another program may have just deleted the tables.
+    let applied = Socket::open().and_then(|mut socket| {
+        socket.commit(batch).or_else(|_| kinds(node).try_for_each(|pods| socket.commit(pods.rules(node, &living))))
+    });
+    if applied.is_err() {
+        living.gate = Some(before);
+    }
+    Ok(applied?)
 }
 
 /// Recreates the tables that another program deleted or changed. Returns whether there were any.

@@ -6,7 +6,7 @@
 //!
 //! The jump goes directly before the chain's catch-all `DROP` or `REJECT`, or at its end: the administrator's specific rules still apply first.
 //!
-//! Must never open a port of the machine to other hosts. Called when an agent starts, and by `drift`.
+//! Must never open a port of the machine to other hosts, and `gate` keeps those away from pods. Called when an agent starts, and by `drift`.
 use std::io;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -76,7 +76,7 @@ struct Opening {
     pods: IpNet,
     /// Packets are accepted that have a pod's address in one of these fields.
     ends: &'static [Field],
-    /// And that arrive on an interface with this prefix: other hosts could forge a pod's address.
+    /// Those from a pod must arrive on an interface with this prefix: other hosts could forge a pod's address.
     interface: Option<&'static str>,
 }
 
@@ -86,7 +86,7 @@ fn openings(node: &Node, pods: IpNet, name: &str) -> [Opening; 2] {
     // Plugins choose the names of their interfaces.
     let interface = (!node.config.plugins).then_some(names::INTERFACE_PREFIX);
     [
-        Opening { builtin: "FORWARD", chain: format!("{PREFIX}{name}"), pods, ends: both, interface: None },
+        Opening { builtin: "FORWARD", chain: format!("{PREFIX}{name}"), pods, ends: both, interface },
         Opening { builtin: "INPUT", chain: format!("{PREFIX}IN-{name}"), pods, ends: source, interface },
     ]
 }
@@ -94,14 +94,16 @@ fn openings(node: &Node, pods: IpNet, name: &str) -> [Opening; 2] {
 /// Adds or moves whatever is missing or misplaced. Returns whether anything was.
 pub(super) fn open(node: &Node) -> Result<bool, NetworkError> {
     let mut socket = Socket::open()?;
+    let is_first = !node.firewall.lock().has_written;
     let mut changed = false;
     for pods in node.config.cluster.pods() {
         let (table, openings) = in_nftables(node, pods);
         let chains = chains(&mut socket, &table)?;
         for opening in openings.iter().filter(|opening| chains.iter().any(|chain| chain == opening.builtin)) {
-            changed |= opening.open(&mut socket, &table)?;
+            changed |= opening.open(&mut socket, &table, is_first)?;
         }
     }
+    node.firewall.lock().has_written = true;
     Ok(open_legacy(node) || changed)
 }
 
@@ -149,12 +151,19 @@ fn step(rule: &Listed) -> Step {
 }
 
 impl Opening {
-    fn open(&self, socket: &mut Socket, table: &Table) -> Result<bool, NftError> {
+    /// The prefix of the interfaces on which packets with a pod's address in this field must arrive.
+    fn interface_for(&self, end: Field) -> Option<&'static str> {
+        self.interface.filter(|_| end == Field::Source)
+    }
+
+    /// With `is_first`, it replaces the rules even if they seem complete, because they may be an earlier version's.
+    fn open(&self, socket: &mut Socket, table: &Table, is_first: bool) -> Result<bool, NftError> {
         let rules = socket.listed(table, self.builtin)?;
         let steps: Vec<Step> = rules.iter().map(step).collect();
         let mut called = |chain: &str| socket.listed(table, chain).map(|rules| rules.iter().map(step).collect());
         let end = catch_all(&steps, &mut called, 0)?;
-        if is_in_place(&steps, end, &self.chain) && socket.listed(table, &self.chain)?.len() == self.ends.len() {
+        let is_placed = is_in_place(&steps, end, &self.chain);
+        if !is_first && is_placed && socket.listed(table, &self.chain)?.len() == self.ends.len() {
             return Ok(false);
         }
         let rule = || Rule::new(Ip::of(self.pods.addr()));
@@ -162,7 +171,7 @@ impl Opening {
         batch.add_chain(table, &self.chain, None);
         batch.flush_chain(table, &self.chain);
         for end in self.ends {
-            let from = self.interface.into_iter().fold(rule(), Rule::arrives_on);
+            let from = self.interface_for(*end).into_iter().fold(rule(), Rule::arrives_on);
             batch.add_rule(table, &self.chain, &from.within(*end, self.pods).counter().verdict(&Verdict::Accept));
         }
         self.delete_jumps(&mut batch, table, &rules);
@@ -194,13 +203,19 @@ impl Opening {
 
 // ---- the legacy backend ----------------------------------------------------------------------------------------------------------
 
-/// When the legacy backend was last checked, and whether that failed.
+/// What is known from earlier checks.
 #[derive(Debug, Default)]
-pub(super) struct LegacyCheck(Option<Instant>, bool);
+pub(super) struct Checks {
+    /// Whether this process has written its chains in the nftables backend.
+    has_written: bool,
+    /// When the legacy backend was last checked, and whether that failed.
+    checked_at: Option<Instant>,
+    has_failed: bool,
+}
 
 /// A failure is only logged: the table may well be open, and must not cost the node its pod network.
 fn open_legacy(node: &Node) -> bool {
-    let LegacyCheck(checked_at, has_failed) = &mut *node.legacy.lock();
+    let Checks { checked_at, has_failed, .. } = &mut *node.firewall.lock();
     if checked_at.is_some_and(|at| at.elapsed() < LEGACY_INTERVAL) {
         return false;
     }
@@ -252,18 +267,25 @@ impl Legacy {
     }
 
     fn open(&self, opening: &Opening) -> io::Result<bool> {
-        let Opening { builtin, chain, pods, ends, interface } = opening;
+        let Opening { builtin, chain, pods, ends, .. } = opening;
         let steps = self.steps(builtin);
         let end = catch_all::<io::Error>(&steps, &mut |chain| Ok(self.steps(chain)), 0)?;
         let is_open = end.is_none() && self.has(&format!("-P {builtin} ACCEPT"));
-        if is_open || (is_in_place(&steps, end, chain) && self.steps(chain).len() == ends.len()) {
+
+        // As `iptables -S` prints them.
+        let accept = |end: &Field| {
+            let flag = if *end == Field::Source { "-s" } else { "-d" };
+            let interface = opening.interface_for(*end).map(|prefix| format!(" -i {prefix}+")).unwrap_or_default();
+            format!("-A {chain} {flag} {pods}{interface} -j ACCEPT")
+        };
+        let rules: Vec<String> = ends.iter().map(accept).collect();
+        if is_open || (is_in_place(&steps, end, chain) && rules.iter().all(|rule| self.has(rule))) {
             return Ok(false);
         }
+
         self.run(&format!("{} {chain}", if self.has(&format!("-N {chain}")) { "-F" } else { "-N" }))?;
-        let interface = interface.map(|prefix| format!("-i {prefix}+")).unwrap_or_default();
-        for end in *ends {
-            let flag = if *end == Field::Source { "-s" } else { "-d" };
-            self.run(&format!("-A {chain} {interface} {flag} {pods} -j ACCEPT"))?;
+        for rule in &rules {
+            self.run(rule)?;
         }
         self.delete_jumps(opening)?;
         let before = steps[..end.unwrap_or(steps.len())].iter().filter(|step| !step.jumps_to(chain)).count();

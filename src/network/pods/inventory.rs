@@ -8,9 +8,8 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use super::Node;
 use super::links::{Link, Route};
-use super::names;
+use super::{Gate, Node, names};
 use crate::nft::{Element, Ip};
 
 /// An element of the pods' tables, with its IP version and the name of its set.
@@ -30,6 +29,7 @@ pub(super) struct Living {
     pub pods: BTreeMap<String, Known>,
     /// Whether the node has left, so that none of its state may be restored.
     pub has_left: bool,
+    pub gate: Option<Gate>,
 }
 
 impl Living {

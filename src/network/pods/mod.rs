@@ -21,6 +21,7 @@ mod claim;
 mod egress;
 mod filter;
 mod firewall;
+mod gate;
 mod inventory;
 pub(super) mod links;
 #[cfg_attr(not(feature = "networking"), allow(dead_code))]
@@ -37,7 +38,7 @@ mod settings;
 mod spoofing;
 mod wireguard;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -52,6 +53,7 @@ use tokio::sync::{Mutex, Semaphore};
 
 pub use self::claim::{Claim, is_alive, is_taken_over};
 pub use self::egress::EgressProxy;
+pub use self::gate::Gate;
 pub(crate) use self::names::VXLAN_PORT;
 pub use self::namespace::{PodReach, PodSide, dial};
 #[cfg(feature = "networking")]
@@ -257,6 +259,8 @@ struct Node {
     home: File,
     /// The MTU between machines.
     mtu: u32,
+    /// The name of the interface with the node's address.
+    uplink: Option<String>,
     /// The source address of the node's traffic to its pods. `None` means the pods' gateway. It follows the node's
     /// address.
     source: parking_lot::Mutex<Option<IpAddr>>,
@@ -266,7 +270,7 @@ struct Node {
     /// See [`network_inside`].
     network_inside: Option<IpNet>,
     living: parking_lot::Mutex<Living>,
-    legacy: parking_lot::Mutex<firewall::LegacyCheck>,
+    firewall: parking_lot::Mutex<firewall::Checks>,
 }
 
 impl Node {
@@ -276,9 +280,21 @@ impl Node {
         let pods = config.cluster.pods;
         let range = config.cluster.node(config.number);
         let range = range.ok_or(NetworkError::NoRange { pods, number: config.number })?;
-        let (source, tunnelled, encryption, network_inside, living, legacy) = Default::default();
+        let (source, tunnelled, encryption, network_inside, living, firewall) = Default::default();
         let mtu = ETHERNET_MTU;
-        Ok(Self { config, range, home, mtu, source, tunnelled, encryption, network_inside, living, legacy })
+        Ok(Self {
+            config,
+            range,
+            home,
+            mtu,
+            uplink: None,
+            source,
+            tunnelled,
+            encryption,
+            network_inside,
+            living,
+            firewall,
+        })
     }
 
     /// Whether pod traffic to other machines uses the WireGuard interface.
@@ -348,9 +364,17 @@ impl PodInterfaces {
     /// # Errors
     /// [`NetworkError::NotAllowed`] without the privileges, or an error for ranges that cannot be used here.
     pub async fn open(config: PodNetworkConfig) -> Result<Self, NetworkError> {
+        Self::open_behind(config, None).await
+    }
+
+    /// Like [`Self::open`], but other hosts reach pods and cluster IPs only if `gate` admits them.
+    ///
+    /// # Errors
+    /// As for [`Self::open`].
+    pub async fn open_behind(config: PodNetworkConfig, gate: Option<Gate>) -> Result<Self, NetworkError> {
         let node = Node::here(config)?;
         let home = node.home.try_clone().doing(|| "open the network namespace".into())?;
-        let prepared = namespace::within(&home, move || on_this_thread(async move || prepare(node).await)).await;
+        let prepared = namespace::within(&home, move || on_this_thread(async move || prepare(node, gate).await)).await;
         let refused = |source| NetworkError::NotAllowed { what: "enter network namespaces".into(), source };
         let node = prepared.map_err(refused)?.map_err(|error| match error {
             NetworkError::Kernel { what, source }
@@ -419,14 +443,16 @@ impl PodInterfaces {
     /// # Errors
     /// The kernel rejects a change. The next call repeats it.
     pub async fn set_nodes(&self, nodes: Vec<NodeRoute>) -> Result<(), NetworkError> {
-        self.set_paths(nodes, BTreeMap::new()).await
+        self.set_paths(nodes, BTreeMap::new(), BTreeSet::new()).await
     }
 
-    /// Like [`Self::set_nodes`], with the paths that probes have selected, by node number.
+    /// Like [`Self::set_nodes`], with the paths that probes have selected, by node number, and the further
+    /// addresses that the nodes send from.
     pub(crate) async fn set_paths(
         &self,
         nodes: Vec<NodeRoute>,
         paths: BTreeMap<u32, Path>,
+        sources: BTreeSet<IpAddr>,
     ) -> Result<(), NetworkError> {
         let mut node_routes = self.node_routes.clone().lock_owned().await;
         self.change(async move |node: &Node| {
@@ -436,9 +462,9 @@ impl PodInterfaces {
             }
             let net = Netlink::open().doing(|| "open a netlink socket".into())?;
             // Firewall rules may have been added since the agent started.
-            let opened = firewall::open(node);
+            let opened = firewall::open(node).and(filter::admit(node, &nodes, sources));
             (node_routes.nodes, node_routes.paths) = (Some(nodes), paths);
-            nodes::apply(node, &net, &mut node_routes).await.and(opened.map(drop))
+            nodes::apply(node, &net, &mut node_routes).await.and(opened)
         })
         .await
     }
@@ -585,7 +611,7 @@ fn network_inside(routes: &[Route], pods: Ipv4Net) -> Option<IpNet> {
     connected.map(|of| of.to).find(|to| IpNet::V4(pods).contains(to))
 }
 
-async fn prepare(mut node: Node) -> Result<Node, NetworkError> {
+async fn prepare(mut node: Node, gate: Option<Gate>) -> Result<Node, NetworkError> {
     repair::switch_on(&node)?;
     let net = Netlink::open().doing(|| "open a netlink socket".into())?;
     let routes = net.routes().await.doing(|| "list the routes".into())?;
@@ -608,11 +634,12 @@ async fn prepare(mut node: Node) -> Result<Node, NetworkError> {
     if let Some(link) = own.and_then(|route| route.link) {
         *node.source.get_mut() = Some(ip);
         let link = net.link_at(link).await.doing(|| format!("find the interface with {ip}"))?;
-        node.mtu = link.map_or(ETHERNET_MTU, |link| link.mtu);
+        node.mtu = link.as_ref().map_or(ETHERNET_MTU, |link| link.mtu);
+        node.uplink = link.map(|link| link.name);
     }
     node.mtu = node.config.mtu.unwrap_or(node.mtu);
     let links = net.links().await.doing(|| "list the interfaces".into())?;
-    *node.living.lock() = Living::found(&node, &routes, &links);
+    *node.living.lock() = Living { gate, ..Living::found(&node, &routes, &links) };
     // Start with what the kernel may not support. If that fails, nothing would ever remove the routes.
     filter::prepare(&node)?;
     // The setting exists only once the rules have loaded conntrack.

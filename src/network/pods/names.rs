@@ -26,6 +26,11 @@ pub(super) fn gateway(pod: IpAddr) -> IpAddr {
     if pod.is_ipv4() { GATEWAY.into() } else { GATEWAY_V6.into() }
 }
 
+/// The address from which a node probes its own Ingress ports. It is link-local, like the gateway.
+pub(super) fn visitor(node: u32) -> Ipv4Addr {
+    Ipv4Addr::new(169, 254, 1, 2 + (node % 250) as u8)
+}
+
 /// The host end of a pod's pair: `px<node>-<hash of the uid>`.
 pub(super) fn host_end(node: u32, uid: &str) -> String {
     let mut name = host_ends(node);

@@ -24,6 +24,9 @@ use crate::{Protocol, ServicePort};
 
 /// The packet mark bit that requests masquerading. It is kube-proxy's, which other programs already avoid.
 pub const MASQUERADE_MARK: u32 = 0x4000;
+/// The packet mark bit of a connection to a cluster IP that may come from another host. The pods' gate checks its sender,
+/// and clears the bit. kube-proxy has reserved it for packets to drop.
+pub(crate) const UNCHECKED_MARK: u32 = 0x8000;
 /// The chain that refuses connections to services without endpoints.
 pub const REJECT: &str = "reject";
 /// The first index of this node's local endpoints in the endpoint maps.
@@ -274,6 +277,9 @@ impl ChainSpec {
         let rule = || Rule::new(ip);
         let is_cluster_ip = matches!(self.face, Face::Cluster | Face::AllPorts);
         let mut rules = Vec::new();
+        if is_cluster_ip && let Some(own) = ranges.own {
+            rules.push(rule().outside(Field::Source, own).is_not(Field::SourceType, LOCAL).set_mark(UNCHECKED_MARK));
+        }
         if self.inside == self.outside {
             // Leave the pods of another node on this machine to that node's table. It knows their close endpoints, and
             // may still get updates while this node is partitioned.

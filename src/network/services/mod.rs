@@ -32,6 +32,7 @@ use parking_lot::Mutex;
 use phalanx_sys::errors::{Cause, in_one_line};
 
 use self::affinity::Copies;
+pub(crate) use self::core::UNCHECKED_MARK;
 use self::core::{ChainSpec, Content, MASQUERADE_MARK, Place, REJECT, Ranges, content, number, sets};
 use self::names::Names;
 use self::places::Places;

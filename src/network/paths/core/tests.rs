@@ -22,6 +22,10 @@ struct World {
     /// A node that answers nothing.
     silent: Option<usize>,
     behind_nat: Option<usize>,
+    /// A node that drops the probes from other nodes' own addresses.
+    refuses_nodes: Option<usize>,
+    /// A node whose version neither sends nor acknowledges those.
+    old: Option<usize>,
 }
 
 fn member(number: usize) -> Member {
@@ -44,7 +48,17 @@ impl World {
     fn new(count: usize, carries: Carries) -> Self {
         let nodes = (0..count).map(|number| node(number, count, Overlay::Auto, BTreeMap::new())).collect();
         let random = StdRng::seed_from_u64(7);
-        Self { nodes, now: Instant::now(), random, carries, loss: 0.0, silent: None, behind_nat: None }
+        Self {
+            nodes,
+            now: Instant::now(),
+            random,
+            carries,
+            loss: 0.0,
+            silent: None,
+            behind_nat: None,
+            refuses_nodes: None,
+            old: None,
+        }
     }
 
     /// Calls `check` after every tick.
@@ -72,10 +86,18 @@ impl World {
             return;
         }
         let (tunnel, mut answers) = (self.path(from, to).probe_tunnel, Vec::new());
+        if self.old != Some(from) {
+            self.nodes[from].set_source(round.node, Some(member(from).route.address));
+            let is_refused = [self.old, self.refuses_nodes].contains(&Some(to));
+            if !is_refused && (self.carries)(from, to, tunnel, SMALL) && self.passes() {
+                let ack = self.nodes[to].acknowledge(member(from).route.number, round.ping.round, None);
+                answers.extend(ack.map(|(_, ack)| ack));
+            }
+        }
         for size in &round.sizes {
             // Reverse path filtering drops what does not arrive the way that an answer would leave.
             if (self.carries)(from, to, tunnel, *size) && tunnel == self.path(to, from).probe_tunnel && self.passes() {
-                let ack = self.nodes[to].acknowledge(member(from).route.number, round.ping.round, *size);
+                let ack = self.nodes[to].acknowledge(member(from).route.number, round.ping.round, Some(*size));
                 answers.extend(ack.map(|(_, ack)| ack));
             }
         }
@@ -260,4 +282,28 @@ fn a_new_node_is_avoided_until_its_path_works_or_cannot_be_probed() {
         world.nodes[0] = node(0, 2, Overlay::Auto, world.nodes[0].routing().paths);
         assert!(!avoids(&mut world, 1), "a restart moves no traffic");
     }
+}
+
+#[test]
+fn a_firewall_that_drops_only_the_packets_of_nodes_is_reported_by_its_node_and_changes_no_path() {
+    let mut world = World { refuses_nodes: Some(1), old: Some(2), ..World::new(3, ALL) };
+    world.run(10);
+    assert_eq!(world.reasons(), [REACHABLE, "NodeTrafficBlocked", REACHABLE]);
+    assert!(world.nodes.iter().all(|node| node.report(None).unreachable.is_empty()));
+    assert_eq!(world.path(0, 1), Path::default());
+
+    world.refuses_nodes = None;
+    world.run(5);
+    assert_eq!(world.reasons(), [REACHABLE; 3]);
+}
+
+#[test]
+fn a_node_that_sends_from_a_second_address_is_admitted_with_it() {
+    let mut world = World::new(2, ALL);
+    let second: IpAddr = [10, 20, 0, 99].into();
+    world.nodes[0].set_source(1, Some(second));
+
+    let ping = world.nodes[0].rounds(world.now, &|_| None).remove(0).ping;
+    world.nodes[1].receive("n0", &ping);
+    assert_eq!(world.nodes[1].routing().sources, BTreeSet::from([second]));
 }
