@@ -10,10 +10,10 @@ use clap::Args;
 use phalanx_cli_base::error::{println, warn};
 use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::{CliError, Global};
-use phalanx_cluster::admin::{self, AdminRequest};
+use phalanx_cli_cluster::shutdown::killed;
 use phalanx_cluster::launcher::{Ended, processes};
 use phalanx_cluster::layout::NodeDir;
-use phalanx_node::ShutdownGrace;
+use phalanx_cluster::shutdown;
 use phalanx_node::volumes::remove_tree;
 use phalanx_runtime::proc;
 use phalanx_sys::files::remove_unfinished;
@@ -25,13 +25,11 @@ use crate::installed::{self, Installed};
 use crate::service::{self, BINARY, CONFIG_DIR, CONFIG_FILE, JOIN_FILE, SHUTDOWN_UNIT_FILE, UNIT, UNIT_FILE, UNITS};
 use crate::{node, sudo_link, systemd, volumes};
 
-/// The time for pods to terminate, as at a shutdown.
-const GRACE: ShutdownGrace = ShutdownGrace { total_s: 30, critical_s: 10 };
 /// The entries of a node's directory that a later start recreates.
 const STATE: [&str; 4] = ["agent", "admin.sock", "api.sock", "run.json"];
 /// The other entries that a node writes. Images are among them, because some may have been loaded from a file.
 /// `node.json` marks the directory as a node's, so it is last.
-const DATA: [&str; 22] = [
+const DATA: [&str; 24] = [
     "images",
     "store",
     "store.next",
@@ -44,11 +42,13 @@ const DATA: [&str; 22] = [
     "members.json",
     "addresses.json",
     "pod-network.json",
+    "pod-clients.json",
     "pod-encryption.json",
     "domain.json",
     "low-memory.json",
     "process-runtime.json",
     "restored.json",
+    "shutdown-grace.json",
     "taints.json",
     "virtual-ip.json",
     volumes::RECORD,
@@ -124,10 +124,15 @@ pub async fn run(args: UninstallArgs, global: &Global) -> Result<(), CliError> {
     }
 
     let progress = Progress::start("stopping the pods");
-    if status["agent"] == true
-        && let Err(error) = admin::call(&dir, &AdminRequest::Shutdown { grace: GRACE }).await
-    {
-        progress.suspend(|| warn(&format!("warning: cannot stop the pods gracefully: {error}")));
+    if status["agent"] == true || Ended::find(&dir.0).is_some() {
+        let grace = shutdown::grace(&dir);
+        let warning = match shutdown::terminate_pods(&dir, grace).await {
+            Ok(report) => killed(&report, grace),
+            Err(error) => Some(format!("warning: cannot stop the pods gracefully: {}", CliError::new(error))),
+        };
+        if let Some(warning) = warning {
+            progress.suspend(|| warn(&warning));
+        }
     }
     progress.set("removing the node");
     if installed.is_some() {

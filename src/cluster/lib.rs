@@ -44,6 +44,7 @@ pub mod member;
 pub mod membership;
 pub mod pki;
 mod retry;
+pub mod shutdown;
 
 #[doc(hidden)]
 pub use phalanx_local::installed;

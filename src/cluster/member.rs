@@ -183,6 +183,8 @@ pub struct Shared {
     pub(super) pods_plain: Arc<OnceLock<String>>,
     /// Why pod traffic to other nodes fails, if it does.
     pub(super) pod_network: Arc<Mutex<Option<String>>>,
+    /// Which Ingress ports the machine's firewall blocks.
+    pub(super) ingress_filtered: Arc<Mutex<Option<String>>>,
     /// Which nodes cannot encrypt pod traffic although they should, one line each.
     pub(super) pod_encryption: Arc<Mutex<Vec<String>>>,
     /// The errors in the node's configuration files.

@@ -77,7 +77,8 @@ impl NodeAnswer {
 /// - `podsWait`: why no new pods are scheduled on the node.
 /// - `diskFault`: how the disk of its pods hangs or fails.
 /// - `podsPlain`: why its pods run as plain processes although they should be isolated.
-/// - `podNetwork`: why pod traffic between it and other nodes fails.
+/// - `podNetwork`: why pod traffic between it and other nodes, or to its DNS server, fails.
+/// - `ingressFiltered`: which Ingress ports its firewall blocks.
 /// - `invalidFiles`: the errors in its configuration files, each with its consequence.
 /// - `imageCopies`: on a server, the number of the cluster's loaded images of which it has a copy.
 /// - `shutDown`: whether its pods were shut down permanently and it accepts no new ones.
@@ -145,6 +146,7 @@ pub fn merge(cluster: &str, nodes: &[NodeAnswer], is_elsewhere: impl Fn(&str) ->
                 "diskFault": field("diskFault"),
                 "podsPlain": field("podsPlain"),
                 "podNetwork": field("podNetwork"),
+                "ingressFiltered": field("ingressFiltered"),
                 "invalidFiles": field("invalidFiles"),
                 "imageCopies": field("imageCopies"),
                 "shutDown": field("shutDown"),
@@ -293,7 +295,19 @@ fn notes(status: &Value) -> Vec<String> {
         Some(format!("{name} has only {copies} of {most} loaded images; if that does not change, its log says why"))
     }));
     lines.extend(volume_lines(status, "notes"));
+    lines.extend(filtered_ingress(status));
     lines
+}
+
+/// Returns a line for each set of nodes whose firewalls block the same Ingress ports.
+pub fn filtered_ingress(status: &Value) -> Vec<String> {
+    let mut remarks = BTreeMap::<&str, Vec<&str>>::new();
+    for node in status["nodes"].as_array().into_iter().flatten() {
+        if let Some(remark) = node["ingressFiltered"].as_str() {
+            remarks.entry(remark).or_default().extend(node["name"].as_str());
+        }
+    }
+    remarks.into_iter().map(|(remark, names)| format!("{}: {remark}", names.join(", "))).collect()
 }
 
 /// Returns lines from the field `volumes`, which the command `status` adds.

@@ -113,7 +113,7 @@ pub use prober::remote::passes_readiness_probes;
 pub use report::{EVENTS_WAITING_MAX, Reporter};
 pub use reserved::{Reserved, ReservedError};
 pub use services::{Services, ServicesActor};
-pub use shutdown::ShutdownGrace;
+pub use shutdown::{OfflineError, ShutdownGrace, ShutdownReport, shut_down_offline};
 pub use sync::{Fence, SyncActor, Unfence, is_exclusive};
 
 use self::addresses::PodAddresses;
@@ -482,6 +482,11 @@ impl Agent {
         self.config.ingress
     }
 
+    /// Whether the node listens on its Ingress ports.
+    pub fn serves_ingress(&self) -> bool {
+        self.node.openings.state().is_some_and(|state| state.is_ok())
+    }
+
     /// How the agent connects to its pods.
     pub fn pod_reach(&self) -> &PodReach {
         &self.config.pod_reach
@@ -593,6 +598,12 @@ impl Agent {
 
     /// Stops all pods in order. Returns the number of pods, and how many were still running at the deadline.
     pub async fn shut_down(&self, system: &System, grace: ShutdownGrace) -> (usize, usize) {
+        let report = self.shut_down_with_report(system, grace).await;
+        (report.pods, report.late)
+    }
+
+    /// Like [`Agent::shut_down`], and names the pods that had to be killed.
+    pub async fn shut_down_with_report(&self, system: &System, grace: ShutdownGrace) -> ShutdownReport {
         shutdown::shut_down(system, grace, &self.node, &self.assignments, &self.board, &*self.control).await
     }
 

@@ -35,7 +35,9 @@ use phalanx_actors::{Retry, Step};
 use phalanx_network::Protocol;
 use phalanx_network::cni::{Attached, CniError, PluginNetworks, PluginPod};
 use phalanx_network::dns::{ResolvConf, hosts};
-use phalanx_network::pods::{Attachment, Claim, HostPort, NetworkError, NodeRoute, PodInterfaces, PodNetworkConfig};
+use phalanx_network::pods::{
+    Attachment, Claim, Gate, HostPort, NetworkError, NodeRoute, PodInterfaces, PodNetworkConfig,
+};
 use phalanx_pods::devices::device_claims;
 use phalanx_pods::volumes::claim_of;
 use phalanx_runtime::{ContainerSpec, ImageFiles, Runtime, RuntimeError};
@@ -55,6 +57,7 @@ pub struct Isolated {
     pub network: PodNetworkConfig,
     /// The CNI plugins, if they create the pods' interfaces instead of `interfaces`.
     pub plugins: Option<PluginNetworks>,
+    gate: Option<Gate>,
     interfaces: tokio::sync::OnceCell<PodInterfaces>,
     /// Reserves the cluster's address ranges against other clusters on this machine.
     _claim: Claim,
@@ -69,7 +72,18 @@ impl Isolated {
         claim: Claim,
         plugins: Option<PluginNetworks>,
     ) -> Self {
-        Self { images, network, plugins, interfaces: tokio::sync::OnceCell::new(), _claim: claim }
+        Self { images, network, plugins, gate: None, interfaces: tokio::sync::OnceCell::new(), _claim: claim }
+    }
+
+    /// Restricts which other hosts can connect to pods and cluster IPs.
+    #[must_use]
+    pub fn behind(self, gate: Option<Gate>) -> Self {
+        Self { gate, ..self }
+    }
+
+    /// The gate that the node has started with.
+    pub fn gate(&self) -> Option<&Gate> {
+        self.gate.as_ref()
     }
 
     /// Returns the manager of the pods' interfaces, and opens it on first use.
@@ -77,7 +91,7 @@ impl Isolated {
     /// # Errors
     /// The kernel or the user's privileges do not allow it.
     pub async fn interfaces(&self) -> Result<&PodInterfaces, NetworkError> {
-        self.interfaces.get_or_try_init(|| PodInterfaces::open(self.network.clone())).await
+        self.interfaces.get_or_try_init(|| PodInterfaces::open_behind(self.network.clone(), self.gate.clone())).await
     }
 
     /// Sets the other nodes whose pods must be reachable.

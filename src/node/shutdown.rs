@@ -3,21 +3,28 @@
 //! ```text
 //! no new pods ─▶ the Node is NotReady ─▶ ordinary pods ─▶ critical pods ─▶ report the result
 //! ```
-//! The rules are the kubelet's (`shutdownGracePeriod`, `shutdownGracePeriodCriticalPods`). Each pod is removed from its
-//! Services before it is stopped, and is replaced elsewhere meanwhile. Must never delay the machine beyond the given
-//! time. Called by `cluster` when the machine is switched off. If it keeps running, the node admits pods again after
-//! the agent restarts.
+//! The rules are the kubelet's (`shutdownGracePeriod`, `shutdownGracePeriodCriticalPods`), except that a group gets the
+//! time that the other does not need. Each pod is removed from its Services before it is stopped, and is replaced
+//! elsewhere meanwhile. Must never delay the machine beyond the given time.
+//!
+//! Called by `cluster` when the machine is switched off. If it keeps running, the node admits pods again after the agent
+//! restarts. Without a running agent, `offline` stops the pods.
 //!
 //! A *drain* adds a step before the pods stop: the node marks the pods of ReplicaSets as leaving, and runs them until
 //! their ReplicaSets have replaced and deleted them. So the node needs no right to read other nodes' pods.
+mod offline;
+
 use std::time::Duration;
 
+use futures::future::join_all;
 use k8s_openapi::api::core::v1::Pod;
 use phalanx_actors::System;
 pub use phalanx_agent_api::ShutdownGrace;
 use phalanx_sys::seconds;
+use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout, timeout_at};
 
+pub use self::offline::{OfflineError, shut_down_offline};
 use super::Agent;
 use super::control_plane::ControlPlane;
 use super::disk::{Assignment, Assignments};
@@ -39,6 +46,39 @@ const CRITICAL_CLASSES: [&str; 2] = ["system-cluster-critical", "system-node-cri
 /// Kubernetes' reason and message for a pod that is stopped by a node shutdown.
 const REASON: &str = "Terminated";
 const MESSAGE: &str = "Pod was terminated in response to imminent node shutdown.";
+/// The exit code after SIGKILL.
+const KILLED: i32 = 137;
+
+/// The result of a shutdown.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ShutdownReport {
+    /// The number of all pods.
+    pub pods: usize,
+    /// The number of pods that were still running at the deadline.
+    pub late: usize,
+    /// The pods that were killed when their time was over, as `namespace/name`.
+    pub killed: Vec<String>,
+}
+
+impl ShutdownReport {
+    fn add(&mut self, key: &str, outcome: Outcome) {
+        self.pods += 1;
+        self.late += usize::from(outcome == Outcome::Late);
+        if outcome != Outcome::Stopped {
+            self.killed.push(key.replacen('_', "/", 1));
+        }
+    }
+}
+
+/// How one pod has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Outcome {
+    Stopped,
+    Killed,
+    /// It has not ended, although it was killed.
+    Late,
+}
 
 fn is_critical(pod: &Pod) -> bool {
     let spec = pod.spec.as_ref();
@@ -55,17 +95,22 @@ pub struct Group {
     pub pods: Vec<(String, String, u64)>,
 }
 
-/// Splits the pods into ordinary and critical ones. A pod's grace period is capped at its group's time.
-pub fn groups(pods: &[Assignment], grace: ShutdownGrace) -> [Group; 2] {
-    let critical_s = grace.critical_s.min(grace.total_s);
-    [(false, grace.total_s - critical_s), (true, critical_s)].map(|(critical, seconds)| {
-        let members = pods.iter().filter(|known| is_critical(&known.pod) == critical);
-        let pods = members.map(|known| (known.key(), known.uid().to_owned(), own_grace(&known.pod).min(seconds)));
-        Group { seconds, pods: pods.collect() }
-    })
+/// Returns the ordinary or the critical pods. A pod's grace period is capped at its group's time. `spent` is the time
+/// that the ordinary pods have taken.
+fn group(pods: &[Assignment], grace: ShutdownGrace, critical: bool, spent: Duration) -> Group {
+    let has_critical = pods.iter().any(|known| is_critical(&known.pod));
+    let reserved_s = if has_critical { grace.critical_s.min(grace.total_s) } else { 0 };
+    let seconds = match critical {
+        false => grace.total_s - reserved_s,
+        true => grace.total_s.saturating_sub(spent.as_secs()).max(reserved_s),
+    };
+
+    let members = pods.iter().filter(|known| is_critical(&known.pod) == critical);
+    let pods = members.map(|known| (known.key(), known.uid().to_owned(), own_grace(&known.pod).min(seconds)));
+    Group { seconds, pods: pods.collect() }
 }
 
-/// Stops all pods in order. Returns the number of pods, and how many were still running at the deadline.
+/// Stops all pods in order.
 pub(crate) async fn shut_down(
     system: &System,
     grace: ShutdownGrace,
@@ -73,7 +118,7 @@ pub(crate) async fn shut_down(
     assignments: &Assignments,
     board: &StatusBoard,
     control: &dyn ControlPlane,
-) -> (usize, usize) {
+) -> ShutdownReport {
     close(system, node, control).await;
     stop_pods(system, grace, assignments, board).await
 }
@@ -87,10 +132,9 @@ pub(crate) async fn drain(agent: &Agent, system: &System, grace: Duration, hando
             tracing::warn!("stopping pods whose replacements are not ready yet");
         }
     }
-    let mut running = assignments.all();
-    running.retain(|known| !assignments.layout().is_over(known.uid()));
     let total_s = grace.saturating_sub(began.elapsed()).as_secs_f64().ceil() as u64;
-    stop_pods(system, divide(&running, total_s), assignments, &agent.board).await;
+    let grace = ShutdownGrace { total_s, critical_s: total_s.div_ceil(3) };
+    stop_pods(system, grace, assignments, &agent.board).await;
     // A deleted pod stays `Terminating` until its node has confirmed that it stopped.
     let is_unconfirmed = |known: &Assignment| {
         let meta = &known.pod.metadata;
@@ -102,16 +146,6 @@ pub(crate) async fn drain(agent: &Agent, system: &System, grace: Duration, hando
         }
     };
     let _ = timeout(REPORT_TIMEOUT, confirmed).await;
-}
-
-/// Divides a drain's time: critical pods get a third, or all of it if there are no others.
-fn divide(pods: &[Assignment], total_s: u64) -> ShutdownGrace {
-    let critical_s = match pods.iter().filter(|known| is_critical(&known.pod)).count() {
-        0 => 0,
-        critical if critical == pods.len() => total_s,
-        _ => total_s.div_ceil(3),
-    };
-    ShutdownGrace { total_s, critical_s }
 }
 
 /// Has the ready pods that may overlap with their replacements replaced, and waits until they are deleted.
@@ -156,34 +190,57 @@ async fn stop_pods(
     grace: ShutdownGrace,
     assignments: &Assignments,
     board: &StatusBoard,
-) -> (usize, usize) {
-    let (mut ended, mut late) = (0, 0);
-    for group in groups(&assignments.all(), grace) {
+) -> ShutdownReport {
+    let pods = assignments.all();
+    let began = Instant::now();
+    let mut report = ShutdownReport::default();
+
+    for critical in [false, true] {
+        let group = group(&pods, grace, critical, began.elapsed());
         tracing::info!(pods = group.pods.len(), seconds = group.seconds, "stopping pods");
+
         let deadline = Instant::now() + seconds(group.seconds) + KILL_TIMEOUT;
-        for (key, uid, grace_seconds) in &group.pods {
-            let failure = Failure { reason: REASON.to_owned(), message: MESSAGE.to_owned(), disruption: true };
-            let order = Fail { uid: uid.clone(), failure, grace_seconds: *grace_seconds };
-            let _ = system.named::<PodActor>(&format!("agent/pods/{key}")).tell(order);
+        let stops = group.pods.iter().map(async |(key, uid, grace_s)| {
+            let stopped = timeout_at(deadline, stop_pod(system, assignments, key, uid, *grace_s)).await;
+            (key, grace_s, stopped.unwrap_or(Outcome::Late))
+        });
+        for (key, grace_s, outcome) in join_all(stops.collect::<Vec<_>>()).await {
+            if outcome != Outcome::Stopped {
+                tracing::warn!(pod = key, grace_s, "killed a pod that did not stop in time");
+            }
+            report.add(key, outcome);
         }
-        for (key, uid, _) in &group.pods {
-            let over = async {
-                // Wait until the pod is removed or its status is terminal.
-                while assignments.find(uid).is_some() && !assignments.layout().is_over(uid) {
-                    tokio::time::sleep(POLL_INTERVAL).await;
-                }
-                assignments.layout().saved(uid).await;
-                // The actor puts the status on the board before it replies.
-                let _ = system.named::<PodActor>(&format!("agent/pods/{key}")).ask(WhichUid).await;
-            };
-            late += usize::from(timeout_at(deadline, over).await.is_err());
-        }
-        ended += group.pods.len();
     }
+
     if timeout(REPORT_TIMEOUT, board.delivered()).await.is_err() {
         tracing::warn!("the final statuses of some pods have not reached the control plane");
     }
-    (ended, late)
+    report
+}
+
+async fn stop_pod(system: &System, assignments: &Assignments, key: &str, uid: &str, grace_s: u64) -> Outcome {
+    let layout = assignments.layout();
+    let actor = system.named::<PodActor>(&format!("agent/pods/{key}"));
+    let was_over = layout.is_over(uid);
+    let began = Instant::now();
+
+    let failure = Failure { reason: REASON.to_owned(), message: MESSAGE.to_owned(), disruption: true };
+    let _ = actor.tell(Fail { uid: uid.to_owned(), failure, grace_seconds: grace_s });
+    while assignments.find(uid).is_some() && !layout.is_over(uid) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+
+    // The status is gone if the pod's controller has deleted it already.
+    let has_killed_container = layout.read_status(uid).is_none_or(|status| {
+        let mut containers = status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
+        containers.any(|of| of.state.iter().flat_map(|state| &state.terminated).any(|end| end.exit_code == KILLED))
+    });
+    let was_killed = !was_over && began.elapsed() >= seconds(grace_s) && has_killed_container;
+
+    layout.saved(uid).await;
+    // The actor puts the status on the board before it replies.
+    let _ = actor.ask(WhichUid).await;
+    if was_killed { Outcome::Killed } else { Outcome::Stopped }
 }
 
 #[cfg(test)]
@@ -210,22 +267,25 @@ mod tests {
         }
     }
 
+    /// The group's seconds, and those of each of its pods.
+    fn times(pods: &[Assignment], total_s: u64, critical: bool, spent_s: u64) -> (u64, Vec<u64>) {
+        let group = group(pods, ShutdownGrace { total_s, critical_s: 10 }, critical, seconds(spent_s));
+        (group.seconds, group.pods.iter().map(|(_, _, grace_s)| *grace_s).collect())
+    }
+
     #[test]
-    fn a_drain_reserves_time_for_critical_pods_only_if_there_are_any() {
-        let pods = [assignment("dns", 2_000_000_000, 60), assignment("web", 0, 60)];
-        let critical_s = |pods: &[Assignment]| divide(pods, 30).critical_s;
-        assert_eq!((critical_s(&pods), critical_s(&pods[..1]), critical_s(&pods[1..])), (10, 30, 0));
+    fn a_group_gets_the_time_that_the_other_does_not_need() {
+        let pods = [assignment("dns", 2_000_000_000, 60), assignment("db", 0, 60)];
+        assert_eq!(times(&pods[1..], 30, false, 0), (30, vec![30]));
+        assert_eq!(times(&pods, 30, true, 4), (26, vec![26]));
     }
 
     #[test]
     fn critical_pods_stop_last_within_their_groups_remaining_time() {
         let pods = [assignment("dns", 2_000_000_000, 60), assignment("web", 0, 5), assignment("db", 1_000, 60)];
-        let split = |total_s, critical_s| {
-            let [ordinary, critical] = groups(&pods, ShutdownGrace { total_s, critical_s });
-            let members = |group: &Group| group.pods.iter().map(|(_, uid, s)| format!("{uid} {s}")).collect::<Vec<_>>();
-            (ordinary.seconds, members(&ordinary), critical.seconds, members(&critical))
-        };
-        assert_eq!(split(30, 10), (20, vec!["web 5".into(), "db 20".into()], 10, vec!["dns 10".into()]));
-        assert_eq!(split(5, 10), (0, vec!["web 0".into(), "db 0".into()], 5, vec!["dns 5".into()]));
+        assert_eq!(times(&pods, 30, false, 0), (20, vec![5, 20]));
+        assert_eq!(times(&pods, 30, true, 25), (10, vec![10]));
+        assert_eq!(times(&pods, 5, false, 0), (0, vec![0, 0]));
+        assert_eq!(times(&pods, 5, true, 0), (5, vec![5]));
     }
 }

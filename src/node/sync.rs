@@ -35,7 +35,7 @@ use phalanx_pods::{has_ended, must_run_once};
 use phalanx_runtime::shim::bound::Deadline;
 
 /// Kubernetes' default `terminationGracePeriodSeconds`.
-pub(crate) const GRACE_SECONDS: u64 = 30;
+pub(crate) const GRACE_SECONDS: u64 = phalanx_runtime::DEFAULT_GRACE_S;
 /// The retry interval for a deferred resize, because a pod may have finished. It is also retried whenever a pod is
 /// removed.
 const DEFERRED_RETRY_MS: u64 = 10_000;

@@ -16,6 +16,7 @@ mod events;
 mod false_alarm;
 mod faults;
 mod fencing;
+mod firewalls;
 mod images;
 mod ingress;
 mod joining;

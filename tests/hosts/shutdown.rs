@@ -31,3 +31,42 @@ fn a_machine_that_is_switched_off_hands_over_its_pods_and_drops_no_request() {
     let ended: Vec<_> = world.list("pods").into_iter().filter(|pod| pod["status"]["reason"] == "Terminated").collect();
     assert_eq!(ended.len(), 2);
 }
+
+#[test]
+fn pods_of_a_stopped_node_get_their_hooks_and_grace_periods_and_do_not_pass_for_completed() {
+    let Some(mut world) = World::of(1) else { return };
+    world.found_with(1, &["--shutdown-grace", "4"]);
+    world.load_busybox();
+
+    let pod = |name: &str, script: &str| {
+        serde_json::json!({
+            "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name},
+            "spec": {
+                "restartPolicy": "Never", "terminationGracePeriodSeconds": 600,
+                "volumes": [{"name": "out", "hostPath": {"path": world.dir()}}],
+                "containers": [{
+                    "name": "c", "image": "busybox", "imagePullPolicy": "Never", "workingDir": "/out",
+                    "volumeMounts": [{"name": "out", "mountPath": "/out"}],
+                    "command": ["sh", "-c", format!("{script}; echo up >{name}; sleep 1000 & wait")],
+                    "lifecycle": {"preStop": {"exec": {"command": ["sh", "-c", format!("echo hook >>{name}")]}}},
+                }],
+            },
+        })
+    };
+    world.apply(&format!("{}\n---\n{}", pod("job", "trap 'echo saved >>job; exit 0' TERM"), pod("deaf", "true")));
+    let written = |world: &World, name: &str| std::fs::read_to_string(world.dir().join(name)).unwrap_or_default();
+    world.wait_for("both pods", |world| written(world, "job") == "up\n" && written(world, "deaf") == "up\n");
+
+    super::faults::stop(&mut world, &[0], nix::sys::signal::Signal::SIGTERM);
+    let output = world.run(0, &["shutdown"]);
+    let warning = String::from_utf8_lossy(&output.stderr);
+    assert!(warning.contains("killed default/deaf, ") && warning.contains("at most 4 s"), "{output:?}");
+    assert_eq!(written(&world, "job"), "up\nhook\nsaved\n");
+
+    world.start(0, "server", None);
+    let is_terminated =
+        |pod: &serde_json::Value| pod["status"]["phase"] == "Failed" && pod["status"]["reason"] == "Terminated";
+    world.wait_for("the final statuses", |world| {
+        world.list("pods").iter().filter(|pod| is_terminated(pod)).count() == 2
+    });
+}

@@ -70,9 +70,7 @@ impl Administration {
             }
             AdminRequest::Shutdown { grace } => {
                 member.shut_down.store(true, Ordering::Relaxed);
-                // The number of pods, and of those still running after their grace period.
-                let (pods, late) = self.agent.shut_down(&self.system, grace).await;
-                json!({"pods": pods, "late": late})
+                json!(self.agent.shut_down_with_report(&self.system, grace).await)
             }
             AdminRequest::Token { role, ttl_s } => {
                 let token = member.as_server()?.create_token(&member.me.credentials, role, ttl_s).await;
@@ -245,6 +243,8 @@ impl Shared {
             "clones": self.clones.lock().warnings(std::time::Instant::now()),
             "podsPlain": self.pods_plain.get(),
             "podNetwork": *self.pod_network.lock(),
+            "ingressFiltered": *self.ingress_filtered.lock(),
+            "admitsAllHosts": self.admits_all_hosts(),
             "podEncryption": *self.pod_encryption.lock(),
             "invalidFiles": *self.invalid_files.lock(),
             "imageCopies": server.map(|_| self.image_copies.load(Ordering::Relaxed)),
@@ -252,6 +252,13 @@ impl Shared {
             "keptOut": self.me.kept_out.lock().as_ref().map(|(_, why)| why.clone()),
             "members": members,
         })
+    }
+
+    /// Returns whether any host that routes pod addresses and cluster IPs to this node can connect to them.
+    pub(crate) fn admits_all_hosts(&self) -> bool {
+        let isolated = self.agent.get().and_then(|agent| agent.upgrade()?.isolated());
+        let gate = isolated.as_ref().and_then(|isolated| isolated.gate());
+        gate.is_some_and(|gate| gate.clients().iter().any(|client| client.prefix_len() == 0))
     }
 
     /// Returns whether a CA replacement is in progress. Always false except on servers.

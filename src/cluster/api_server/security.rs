@@ -69,6 +69,17 @@ async fn report(member: &Shared) -> Value {
         let file = shown(&dir.join("policy.yaml"));
         report["imagePolicy"] = part(restricts.map(|restricts| json!({"file": file, "restricts": restricts})));
     }
+    if let Some(agent) = member.agent.get().and_then(std::sync::Weak::upgrade) {
+        // Without root, listeners serve the published ports, and the firewall applies to those.
+        let is_forwarding = agent.isolated().is_some() && !agent.pod_reach().is_apart();
+        let host_ports = agent.host_ports().into_iter();
+        let host_ports = host_ports.map(|port| format!("{}/{:?}", port.port, port.protocol).to_lowercase());
+        report["firewall"] = json!({
+            "forwards": is_forwarding,
+            "admitsAllHosts": member.admits_all_hosts(),
+            "hostPorts": host_ports.collect::<Vec<_>>(),
+        });
+    }
     if let Some(server) = &member.server {
         let (dir, authority) = (&member.me.dir, member.me.credentials.authority());
         let replacing = member.is_replacing_authority();

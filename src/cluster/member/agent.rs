@@ -21,6 +21,7 @@ use crate::membership::domain;
 use crate::pki::token_key;
 use phalanx_network::Protocol;
 use phalanx_network::dns::ClusterDns;
+use phalanx_network::pods::Gate;
 use phalanx_network::services::ServiceFilter;
 use phalanx_node::{Agent, AgentConfig, PodNetwork};
 use phalanx_sessions::agent::session::RemoteControlPlane;
@@ -43,10 +44,14 @@ pub(crate) async fn start(
     let starter = if config.of_up { Some("up") } else { is_given.then_some("program") };
     let started_by = starter.map(|starter| (STARTED_BY.to_owned(), starter.to_owned()));
     let allows_process = config.of_up || is_given || settings.allows_process_runtime(dir)?;
+    let pod_clients = if is_given { Vec::new() } else { settings.pod_clients(dir)? };
+    settings.note_shutdown_grace(dir);
     #[cfg(feature = "containers")]
     let volume_directory = super::volumes::directory(dir, starter.is_none())?;
+    let nodes =
+        member.roster.members().borrow().iter().filter_map(super::pod_paths::node).map(|node| node.route).collect();
     let Isolation { runtimes, privileges, network } =
-        containers::prepare(config, node, host_ip).await.map_err(MemberError::Agent)?;
+        containers::prepare(config, node, host_ip, Gate::new(pod_clients, nodes)).await.map_err(MemberError::Agent)?;
     let (network, not_isolated) = match network {
         Ok(network) => (Some(network), None),
         Err(why) => (None, why),

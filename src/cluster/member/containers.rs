@@ -17,7 +17,7 @@ use super::predecessors::owner;
 use super::{MemberConfig, MemberError};
 use crate::layout::NodeFile;
 pub use phalanx_local::DefaultRuntime;
-use phalanx_network::pods::{self, NetworkError, PodReach};
+use phalanx_network::pods::{self, Gate, NetworkError, PodReach};
 use phalanx_network::policies::PolicyFilter;
 use phalanx_network::services::ServiceFilter;
 use phalanx_network::{ClusterNetwork, ServiceTable};
@@ -125,7 +125,12 @@ impl Isolation {
 ///
 /// # Errors
 /// Fails if isolation is required, but this machine or user does not allow it.
-pub(crate) async fn prepare(config: &MemberConfig, node: &NodeFile, node_ip: IpAddr) -> Result<Isolation, Refusal> {
+pub(crate) async fn prepare(
+    config: &MemberConfig,
+    node: &NodeFile,
+    node_ip: IpAddr,
+    gate: Gate,
+) -> Result<Isolation, Refusal> {
     let wanted = match &config.containers {
         Containers::Given(runtimes) => return Ok(Isolation::none(runtimes.clone(), None)),
         Containers::Own(wanted) => *wanted,
@@ -135,7 +140,7 @@ pub(crate) async fn prepare(config: &MemberConfig, node: &NodeFile, node_ip: IpA
         DefaultRuntime::Process => {
             Ok(Isolation::refused(Runtimes::new(process), "it was started with --runtime process".to_owned()))
         }
-        _ => isolated::prepare(config, node, node_ip, wanted, process).await,
+        _ => isolated::prepare(config, node, node_ip, gate, wanted, process).await,
     }
 }
 
@@ -171,7 +176,9 @@ mod isolated {
 
     use phalanx_node::has_isolated;
 
-    use super::{Arc, DefaultRuntime, IpAddr, Isolation, MemberConfig, NodeFile, ProcessRuntime, Refusal, Runtimes};
+    use super::{
+        Arc, DefaultRuntime, Gate, IpAddr, Isolation, MemberConfig, NodeFile, ProcessRuntime, Refusal, Runtimes,
+    };
     use crate::layout::NodeDir;
 
     const MISSING: &str = "isolated pods require the feature `containers` of `phalanx`, which this program lacks";
@@ -180,6 +187,7 @@ mod isolated {
         config: &MemberConfig,
         _: &NodeFile,
         _: IpAddr,
+        _: Gate,
         wanted: DefaultRuntime,
         process: Arc<ProcessRuntime>,
     ) -> Result<Isolation, Refusal> {

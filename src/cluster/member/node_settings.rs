@@ -1,8 +1,9 @@
-//! The settings of a member that [`MemberConfig`] lacks: labels, taints, the provider ID, capacity, the cluster domain
-//! and the virtual IP. The first four are not remembered, and apply to one start.
+//! The settings of a member that [`MemberConfig`] lacks, such as labels, taints and capacity. They apply to one start,
+//! except the cluster domain and the virtual IP.
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use k8s_openapi::api::core::v1::Taint;
 use phalanx_api::validate::{label_key, label_value};
 use phalanx_node::{Agent, AgentOptions, PODS_MAX, PodNetwork, Reserved};
@@ -13,6 +14,7 @@ use super::{MemberConfig, MemberError};
 use crate::layout::{self, NodeDir};
 use crate::membership::MembershipError;
 use crate::membership::enroll::Entry;
+use crate::shutdown;
 
 const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 /// The labels that the agent sets itself, besides those of Phalanx.
@@ -63,6 +65,18 @@ pub struct NodeSettings {
     )]
     allow_process_runtime: Option<bool>,
 
+    /// Networks besides the cluster's nodes that may connect to pod addresses and cluster IPs through this node, or `none`
+    /// [default: none for a new node]
+    #[cfg_attr(
+        any(test, feature = "clap"),
+        arg(long, value_name = "CIDR,...", value_delimiter = ',', value_parser = parse_pod_client)
+    )]
+    pod_clients: Vec<PodClient>,
+
+    /// Longest time that pods get to stop when the machine shuts down, in seconds [default: 300]
+    #[cfg_attr(any(test, feature = "clap"), arg(long, value_name = "SECONDS"))]
+    shutdown_grace: Option<u64>,
+
     /// DNS domain of a new cluster. Joining nodes receive it from the cluster [default: cluster.local]
     #[cfg_attr(
         any(test, feature = "clap"),
@@ -85,6 +99,10 @@ pub struct NodeSettings {
     #[cfg_attr(any(test, feature = "clap"), arg(skip))]
     pub has_data_plane: bool,
 }
+
+/// A network, or `none`.
+#[derive(Clone, Copy, Debug)]
+struct PodClient(Option<IpNet>);
 
 impl NodeSettings {
     /// Checks the settings against each other and against this machine.
@@ -123,18 +141,25 @@ impl NodeSettings {
         options
     }
 
-    /// Whether the node offers `process` beside an isolating runtime. Must be called before the agent's directory is
-    /// created: a node that has one but no record is from a version that always offered it, and does so until it is told
-    /// not to.
+    /// Whether the node offers `process` beside an isolating runtime.
     pub(super) fn allows_process_runtime(&self, dir: &NodeDir) -> Result<bool, layout::LayoutError> {
-        let file = dir.0.join("process-runtime.json");
-        let recorded: Option<bool> = layout::load(&file)?;
-        let default = self.allow_process_runtime != Some(false) && recorded.unwrap_or_else(|| dir.agent().exists());
-        // An upgraded node needs no record, so it starts even if its disk is full.
-        if !default && recorded != Some(false) {
-            layout::save(&file, &false)?;
-        }
+        let default = keeps_old_default(dir, "process-runtime.json", self.allow_process_runtime == Some(false))?;
         Ok(self.allow_process_runtime.unwrap_or(default))
+    }
+
+    /// The networks besides the nodes that may connect to pods and cluster IPs.
+    pub(super) fn pod_clients(&self, dir: &NodeDir) -> Result<Vec<IpNet>, layout::LayoutError> {
+        Ok(match keeps_old_default(dir, "pod-clients.json", !self.pod_clients.is_empty())? {
+            true => vec![Ipv4Net::default().into(), Ipv6Net::default().into()],
+            false => self.pod_clients.iter().filter_map(|client| client.0).collect(),
+        })
+    }
+
+    /// Leaves `--shutdown-grace` for `phalanx shutdown`, which also works while the node is stopped.
+    pub(super) fn note_shutdown_grace(&self, dir: &NodeDir) {
+        if let Err(error) = shutdown::record_grace(dir, self.shutdown_grace) {
+            tracing::warn!(%error, "cannot record --shutdown-grace, so a shutdown uses the previous value");
+        }
     }
 
     /// Warns if the taints differ from those of the last start, because a node may not change its own taints.
@@ -155,6 +180,31 @@ impl NodeSettings {
         // At worst, the next start warns again.
         let _ = layout::save(&file, &self.node_taint);
     }
+}
+
+/// Returns whether a node keeps the permissive default of the version that created it, which it does until a setting
+/// `ends` that. Must be called before the agent's directory is created: a node that has one but no `record` is such a node.
+fn keeps_old_default(dir: &NodeDir, record: &str, ends: bool) -> Result<bool, layout::LayoutError> {
+    let file = dir.0.join(record);
+    let recorded: Option<bool> = layout::load(&file)?;
+    let keeps = !ends && recorded.unwrap_or_else(|| dir.agent().exists());
+
+    // An upgraded node needs no record, so it starts even if its disk is full.
+    if !keeps && recorded != Some(false) {
+        layout::save(&file, &false)?;
+    }
+    Ok(keeps)
+}
+
+#[cfg_attr(not(feature = "clap"), allow(dead_code))]
+fn parse_pod_client(text: &str) -> Result<PodClient, &'static str> {
+    let text = text.trim();
+    if text == "none" {
+        return Ok(PodClient(None));
+    }
+
+    let network = text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
+    network.map(|network| PodClient(Some(network))).map_err(|_| "expected a network such as 192.168.1.0/24, or `none`")
 }
 
 /// Returns the arguments of `kubectl taint` that lead from `before` to `now`.
@@ -299,6 +349,25 @@ mod tests {
                 allowed
             });
             assert_eq!(starts, [true, is_upgraded, false, false]);
+        }
+    }
+
+    #[test]
+    fn only_an_upgraded_node_admits_all_hosts_and_only_until_it_gets_the_flag() {
+        for (is_upgraded, at_first) in [(false, "[]"), (true, "[0.0.0.0/0, ::/0]")] {
+            let temporary = tempfile::tempdir().unwrap();
+            let dir = NodeDir(temporary.path().into());
+            if is_upgraded {
+                std::fs::create_dir(dir.agent()).unwrap();
+            }
+
+            let starts = ["", "", "--pod-clients 192.0.2.0/24,192.0.2.9", "", "--pod-clients none"].map(|line| {
+                let clients = flags(line).unwrap().pod_clients(&dir).unwrap();
+                std::fs::create_dir_all(dir.agent()).unwrap();
+                format!("{clients:?}")
+            });
+            assert_eq!(starts, [at_first, at_first, "[192.0.2.0/24, 192.0.2.9/32]", "[]", "[]"]);
+            assert_eq!(std::fs::read_to_string(dir.0.join("pod-clients.json")).unwrap().trim(), "false");
         }
     }
 

@@ -8,7 +8,8 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use phalanx_network::paths::{self, Control, Member, Report};
+use phalanx_network::ingress::IngressPorts;
+use phalanx_network::paths::{self, Control, INGRESS_FILTERED, Listeners, Member, Report};
 use phalanx_network::pods::{NodeRoute, Overlay, PodInterfaces};
 use phalanx_node::Agent;
 use phalanx_security::join::MemberRecord;
@@ -127,6 +128,8 @@ pub(crate) async fn maintain(member: &Shared, agent: &Agent, interfaces: &PodInt
             None if before.is_some() => tracing::info!("pod traffic is flowing again"),
             _ => {}
         }
+        let remark = report.condition.as_ref().filter(|of| of.reason == INGRESS_FILTERED);
+        *member.ingress_filtered.lock() = remark.map(|of| of.message.clone());
         agent.set_pod_paths(report);
     };
     let mut records = member.roster.members();
@@ -137,20 +140,20 @@ pub(crate) async fn maintain(member: &Shared, agent: &Agent, interfaces: &PodInt
             latest.send_replace(nodes(&records.borrow_and_update()));
         }
     };
-    let control = Datagrams(member);
+    let control = Datagrams(member, agent);
     tokio::select! {
         () = follow => {}
         () = paths::maintain(interfaces, members, &control, inbox, &publish) => {}
     }
 }
 
-fn node(member: &MemberRecord) -> Option<Member> {
+pub(super) fn node(member: &MemberRecord) -> Option<Member> {
     let address: SocketAddr = member.transport.parse().ok()?;
     let route = NodeRoute { number: member.index, address: address.ip() };
     member.agent.then(|| Member { name: member.name.clone(), route })
 }
 
-struct Datagrams<'a>(&'a Shared);
+struct Datagrams<'a>(&'a Shared, &'a Agent);
 
 impl Control for Datagrams<'_> {
     fn send(&self, node: &str, message: Bytes) {
@@ -164,6 +167,18 @@ impl Control for Datagrams<'_> {
 
     fn adapted(&self, nodes: &[String]) {
         self.0.roster.note_adapted_paths(nodes);
+    }
+
+    fn listeners(&self) -> Listeners {
+        let agent = self.1;
+        let mut listeners = Listeners::default();
+        listeners.has_dns = agent.resolver().is_some() && !agent.is_dns_replaced();
+        if let IngressPorts::On { http, https } = agent.ingress_ports()
+            && agent.serves_ingress()
+        {
+            listeners.ingress = [http, https].map(|port| SocketAddr::new(agent.host_ip(), port)).into();
+        }
+        listeners
     }
 }
 

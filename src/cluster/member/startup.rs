@@ -79,6 +79,7 @@ impl Startup {
             pods_wait: Arc::default(),
             pods_plain: Arc::default(),
             pod_network: Arc::default(),
+            ingress_filtered: Arc::default(),
             pod_encryption: Arc::default(),
             invalid_files: Arc::default(),
             shut_down: Arc::default(),

@@ -138,6 +138,11 @@ impl Witness {
         &self.shared.me.node.member
     }
 
+    /// Whether the witness is in contact with a leader.
+    pub fn in_touch(&self) -> watch::Receiver<bool> {
+        self.shared.leases.in_touch()
+    }
+
     /// Resolves when a stop was requested through the control socket, or the witness was removed from its cluster.
     pub async fn stop_requested(&self) {
         let mut stopping = self.stopping.subscribe();

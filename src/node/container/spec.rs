@@ -2,6 +2,8 @@
 //!
 //! Fails if something is missing that may still appear. Must never start anything. Called by the Container actor before
 //! each run.
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 
 use k8s_openapi::api::core::v1::Container as ContainerV1;
@@ -10,6 +12,7 @@ use super::Slot;
 use crate::env::{self, SourceKind, Sources};
 use crate::env_files;
 use crate::pod_setup::{Base, has_own_images};
+use crate::sync::own_grace;
 use crate::{EventType, tasks, unisolated, volumes};
 use phalanx_api::landlock::{self, Landlock};
 use phalanx_api::runtime_class::{PROCESS, TASK};
@@ -18,7 +21,7 @@ use phalanx_pods::failover::Fencing;
 use phalanx_pods::pod_level;
 use phalanx_runtime::blocking::blocking;
 use phalanx_runtime::signal;
-use phalanx_runtime::{ContainerSpec, Isolation, RuntimeError};
+use phalanx_runtime::{ContainerSpec, DEFAULT_GRACE_S, GRACE_FILE, Isolation, RuntimeError};
 use phalanx_sys::errors::in_one_line;
 
 impl Slot {
@@ -116,7 +119,24 @@ impl Slot {
             }
             isolation.privileges.landlock = Some(rules);
         }
+        self.record_grace(spec.dir.clone()).await?;
         Ok(spec)
+    }
+
+    /// Leaves the pod's grace period for a shim that is stopped while no agent runs.
+    async fn record_grace(&self, dir: PathBuf) -> Result<(), RuntimeError> {
+        let grace_s = own_grace(&self.pod);
+        let has_shim = matches!(self.runtime.name(), "oci" | PROCESS);
+        if grace_s == DEFAULT_GRACE_S || !has_shim {
+            return Ok(());
+        }
+
+        blocking(move || {
+            let created = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
+            let written = created.and_then(|()| std::fs::write(dir.join(GRACE_FILE), grace_s.to_string()));
+            written.map_err(RuntimeError::io("cannot write to", &dir))
+        })
+        .await
     }
 
     /// Fails if the running container could not start again, and reserves its image for that start. Unlike

@@ -14,7 +14,9 @@ use crate::member::{MemberConfig, pod_encryption, pod_paths};
 use phalanx_image::{ImageService, Settings};
 use phalanx_network::BothSides;
 use phalanx_network::cni::{self, PluginConfig, PluginNetworks};
-use phalanx_network::pods::{self, Claim, EgressProxy, Overlay, PodInterfaces, PodNetworkConfig, PodReach, PodSide};
+use phalanx_network::pods::{
+    self, Claim, EgressProxy, Gate, Overlay, PodInterfaces, PodNetworkConfig, PodReach, PodSide,
+};
 use phalanx_network::policies::PolicyFilter;
 use phalanx_network::proxy::Proxy;
 use phalanx_network::services::{ServiceFilter, ServiceFilterConfig};
@@ -40,10 +42,11 @@ pub(super) async fn prepare(
     config: &MemberConfig,
     node: &NodeFile,
     node_ip: IpAddr,
+    gate: Gate,
     wanted: DefaultRuntime,
     process: Arc<ProcessRuntime>,
 ) -> Result<Isolation, Refusal> {
-    match isolate_as_before(config, node, node_ip).await {
+    match isolate_as_before(config, node, node_ip, &gate).await {
         Ok((network, host)) => {
             let oci = OciRuntime::new()?.owned_by(owner(node));
             let (privileges, groups) = Privileges::probe();
@@ -117,12 +120,13 @@ async fn isolate_as_before(
     config: &MemberConfig,
     node: &NodeFile,
     node_ip: IpAddr,
+    gate: &Gate,
 ) -> Result<(IsolatedNetwork, Option<PodHost>), Refusal> {
     check_kernel(&config.dir.0)?;
     let mut tries = if has_isolated(&config.dir.agent()) { ISOLATION_TRIES } else { 1 };
     loop {
         tries -= 1;
-        match isolate(config, node, node_ip).await {
+        match isolate(config, node, node_ip, gate).await {
             Err(refusal) if tries > 0 => {
                 tracing::info!(%refusal, "pods cannot be isolated yet; retrying");
                 tokio::time::sleep(ISOLATION_RETRY).await;
@@ -137,13 +141,17 @@ async fn isolate(
     config: &MemberConfig,
     node: &NodeFile,
     node_ip: IpAddr,
+    gate: &Gate,
 ) -> Result<(IsolatedNetwork, Option<PodHost>), Refusal> {
-    let Some(host) = host(&config.dir.0)? else { return Ok((open(config, node, node_ip).await?, None)) };
+    let Some(host) = host(&config.dir.0)? else {
+        return Ok((open(config, node, node_ip, Some(gate.clone())).await?, None));
+    };
     if config.cni.is_some() {
         return Err("CNI plugins require root".into());
     }
     let side = PodSide::new(host.network()?);
-    let inside = beside_pods(Some(&side), || open(config, node, node_ip)).await?;
+    // No other host can reach this network.
+    let inside = beside_pods(Some(&side), || open(config, node, node_ip, None)).await?;
     let way_out = EgressProxy::open(inside.isolated.interfaces().await?).await?;
     let reach = PodReach::from_inside(side, node.network.pods);
     let kept = Layout::new(config.dir.agent()).service_addresses();
@@ -152,7 +160,12 @@ async fn isolate(
     Ok((IsolatedNetwork { table, reach, ..inside }, Some(host)))
 }
 
-async fn open(config: &MemberConfig, node: &NodeFile, node_ip: IpAddr) -> Result<IsolatedNetwork, Refusal> {
+async fn open(
+    config: &MemberConfig,
+    node: &NodeFile,
+    node_ip: IpAddr,
+    gate: Option<Gate>,
+) -> Result<IsolatedNetwork, Refusal> {
     let (cluster, number) = (node.network, node.member.index);
     let claim = Claim::new(&cluster, &node.cluster_id, number)?;
     let plugins = config.cni.is_some();
@@ -163,7 +176,7 @@ async fn open(config: &MemberConfig, node: &NodeFile, node_ip: IpAddr) -> Result
         let (records, ranges) = (plugin_records(&config.dir), network.ranges().collect());
         PluginNetworks::new(PluginConfig { networks, plugins, records, ranges })
     });
-    let isolated = Isolated::new(images, network, claim, plugins);
+    let isolated = Isolated::new(images, network, claim, plugins).behind(gate);
     pod_encryption::resume(&config.dir, isolated.interfaces().await?).await;
     let range = cluster.node(number).ok_or_else(|| format!("no addresses are left for the pods of node {number}"))?;
     let filter = ServiceFilter::open(ServiceFilterConfig { cluster, range })?.at(node_ip);

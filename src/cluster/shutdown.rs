@@ -1,0 +1,86 @@
+//! Terminates the pods of a node before its machine powers off, whether or not the node is running.
+
+use std::io::ErrorKind;
+use std::path::PathBuf;
+
+use phalanx_node::{OfflineError, ShutdownGrace, ShutdownReport, shut_down_offline};
+use phalanx_sys::files::FileError;
+use serde::Deserialize;
+
+use crate::admin::{self, AdminError, AdminRequest};
+use crate::launcher::Ended;
+use crate::layout::{self, LayoutError, NodeDir};
+
+/// The default of `--shutdown-grace`, in seconds.
+const TOTAL_S: u64 = 300;
+/// The part of that time that is reserved for critical pods, if there are any.
+pub const CRITICAL_S: u64 = 10;
+
+/// Why the pods cannot be terminated.
+#[derive(Debug, thiserror::Error)]
+pub enum ShutdownError {
+    /// The running node has failed.
+    #[error(transparent)]
+    Node(#[from] AdminError),
+    /// The node is not running.
+    #[error(transparent)]
+    Offline(#[from] OfflineError),
+    /// The node's response is not understood.
+    #[error("unexpected response from the node")]
+    Response(#[from] serde_json::Error),
+}
+
+/// Returns the times with which the node in `dir` was last started.
+pub fn grace(dir: &NodeDir) -> ShutdownGrace {
+    // A damaged record must not keep pods from getting any time.
+    let total_s = layout::load(&grace_file(dir)).ok().flatten().unwrap_or(TOTAL_S);
+    ShutdownGrace { total_s, critical_s: CRITICAL_S }
+}
+
+/// Terminates the pods of the node in `dir`.
+///
+/// # Errors
+/// See [`ShutdownError`].
+pub async fn terminate_pods(dir: &NodeDir, grace: ShutdownGrace) -> Result<ShutdownReport, ShutdownError> {
+    if Ended::find(&dir.0).is_some() {
+        return Ok(shut_down_offline(&dir.agent(), grace).await?);
+    }
+
+    let response = admin::call(dir, &AdminRequest::Shutdown { grace }).await?;
+    Ok(ShutdownReport::deserialize(response)?)
+}
+
+/// Records the node's setting, or that it has none.
+pub(crate) fn record_grace(dir: &NodeDir, total_s: Option<u64>) -> Result<(), LayoutError> {
+    let path = grace_file(dir);
+    if let Some(total_s) = total_s {
+        return layout::save(&path, &total_s);
+    }
+
+    match std::fs::remove_file(&path) {
+        Err(source) if source.kind() != ErrorKind::NotFound => Err(FileError { verb: "remove", path, source }.into()),
+        _ => Ok(()),
+    }
+}
+
+fn grace_file(dir: &NodeDir) -> PathBuf {
+    dir.0.join("shutdown-grace.json")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_grace_period_is_that_of_the_last_start() {
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = NodeDir(temporary.path().into());
+
+        std::fs::write(dir.0.join("shutdown-grace.json"), "900\n").unwrap();
+        assert_eq!(grace(&dir).total_s, 900);
+        for (setting, expected_s) in [(Some(45), 45), (None, 300), (None, 300)] {
+            record_grace(&dir, setting).unwrap();
+            assert_eq!(grace(&dir).total_s, expected_s);
+        }
+    }
+}
