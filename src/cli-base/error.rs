@@ -8,6 +8,7 @@ use std::process::ExitCode;
 
 use axum::http::Uri;
 use phalanx_sys::errors::{Cause, in_one_line};
+use phalanx_sys::journal::{self, Priority};
 use serde_json::Value;
 
 use crate::text::harmless;
@@ -190,7 +191,11 @@ pub fn draws(to: &impl IsTerminal) -> bool {
 
 /// Prints a line to standard error, ignoring write errors.
 pub fn warn(line: &str) {
-    let _ = writeln!(io::stderr(), "{line}");
+    print_to_stderr(Priority::Warning, line);
+}
+
+fn print_to_stderr(priority: Priority, line: &str) {
+    let _ = writeln!(io::stderr(), "{}", journal::marked(priority, line));
 }
 
 /// Like [`warn`], while a [`Progress`](crate::progress::Progress) is shown. The spinner is redrawn below the line.
@@ -206,7 +211,7 @@ pub fn complain(error: &dyn std::fmt::Display) {
     let line: Vec<&str> = text.lines().map(str::trim).filter(|l| !l.is_empty()).collect();
     let is_of_server = text.starts_with(FROM_SERVER) || (text.starts_with("The ") && text.contains(INVALID));
     let begin = if is_of_server { "" } else { "error: " };
-    warn(&format!("{begin}{}", harmless(&line.join("; "))));
+    print_to_stderr(Priority::Error, &format!("{begin}{}", harmless(&line.join("; "))));
 }
 
 /// Prints the error of a command, if any, and returns the exit code.

@@ -19,6 +19,7 @@ pub mod encryption;
 pub mod image;
 pub mod kubeconfig;
 pub mod node;
+mod readiness;
 pub mod rehearse;
 pub mod server;
 pub mod service;

@@ -32,6 +32,7 @@ use serde_json::json;
 use tokio::runtime::{Builder, Handle};
 
 use crate::addresses::{self, OrNone};
+use crate::readiness;
 use crate::votes::{self, ServerCommand};
 
 /// The threads of a server's store. Two, so that applying a large entry does not delay a heartbeat.
@@ -413,6 +414,7 @@ async fn run_to_its_end(
     let mut interrupts = Interrupts::listen()?;
     let started = tokio::select! {
         started = Member::start_with_settings(config, advertised, settings, system_clock()) => started,
+        never = readiness::while_starting() => match never {},
         code = interrupts.next_exit_code() => {
             *restarts = None;
             return Err(CliError::interrupted(code));
@@ -441,6 +443,7 @@ async fn run_to_its_end(
         why = member.crashed() => (None, Some(why), None),
         address = member.moved() => (None, None, Some(address)),
         () = reaping => (None, None, None),
+        never = readiness::while_running(member.shared().leases.in_touch()) => match never {},
     };
     if pods.is_none() {
         member.leave();
@@ -509,6 +512,7 @@ async fn run_witness(config: MemberConfig, advertised: Option<Advertised>, progr
     let mut interrupts = Interrupts::listen()?;
     let witness = tokio::select! {
         witness = Witness::start_with(config, advertised, system_clock()) => witness.map_err(|error| CliError::new(in_one_line(&error)))?,
+        never = readiness::while_starting() => match never {},
         code = interrupts.next_exit_code() => return Err(CliError::interrupted(code)),
     };
     let record = witness.record();
@@ -519,6 +523,7 @@ async fn run_witness(config: MemberConfig, advertised: Option<Advertised>, progr
         () = witness.stop_requested() => (None, None),
         why = witness.crashed() => (Some(why), None),
         address = witness.moved() => (None, Some(address)),
+        never = readiness::while_running(witness.in_touch()) => match never {},
     };
     tracing::info!("stopping");
     let why = crashed.or_else(|| witness.removed());

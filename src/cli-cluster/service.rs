@@ -41,6 +41,31 @@ pub(crate) const UNIT_DIR_ENV: &str = "PHALANX_UNIT_DIR";
 /// The first line of both units.
 pub const HEADER: &str = "# Written by Phalanx, which overwrites this file. Make changes with `systemctl edit`.";
 
+/// The line of a unit whose node reports its start.
+pub const NOTIFY: &str = "Type=notify";
+
+/// The parts of the units that depend on the version of the binary.
+struct Lines {
+    start: &'static str,
+    /// The journal's prefix for an error.
+    error: &'static str,
+    shutdown: &'static str,
+}
+
+const CURRENT: Lines = Lines {
+    start: "\
+# The node reports its start within 35 s, even if it has no quorum yet.
+Type=notify
+TimeoutStartSec=120
+# Restarts do not correct an invalid setting.
+RestartPreventExitStatus=2
+",
+    error: "<3>",
+    shutdown: "# The command ends after the node's setting shutdown-grace.\nTimeoutStopSec=infinity",
+};
+/// For versions before 0.1.9.
+const EARLIER: Lines = Lines { start: "", error: "", shutdown: "TimeoutStopSec=60" };
+
 /// A file to write, owned by root.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -63,9 +88,7 @@ pub fn node_dir(settings: &Settings) -> PathBuf {
 /// # Errors
 /// The node would not accept the settings.
 pub fn files(role: Role, binary: &Path, settings: &Settings) -> Result<Vec<File>, SettingError> {
-    let settings = stored(settings);
-    settings.arguments(role)?;
-    Ok(files_with(role, binary, &settings, &["--config".to_owned(), CONFIG_FILE.to_owned()]))
+    files_for(role, binary, settings, |_| true)
 }
 
 /// Like [`files`], for a binary without `--config` (766813f2): the unit has the settings as flags.
@@ -73,8 +96,26 @@ pub fn files(role: Role, binary: &Path, settings: &Settings) -> Result<Vec<File>
 /// # Errors
 /// This version would not accept the settings. The older binary may know fewer.
 pub fn files_without_config(role: Role, binary: &Path, settings: &Settings) -> Result<Vec<File>, SettingError> {
+    files_for(role, binary, settings, |_| false)
+}
+
+/// Like [`files`], for a binary of any version. `has_flag` tells which long flags its `server` has.
+///
+/// # Errors
+/// This version would not accept the settings.
+pub fn files_for(
+    role: Role,
+    binary: &Path,
+    settings: &Settings,
+    has_flag: impl Fn(&str) -> bool,
+) -> Result<Vec<File>, SettingError> {
     let settings = stored(settings);
-    Ok(files_with(role, binary, &settings, &settings.arguments(role)?))
+    let flags = settings.arguments(role)?;
+    let arguments = if has_flag("config") { vec!["--config".to_owned(), CONFIG_FILE.to_owned()] } else { flags };
+
+    // systemd would wait in vain for an earlier version to report its start.
+    let lines = if has_flag("shutdown-grace") { CURRENT } else { EARLIER };
+    Ok(files_with(role, binary, &settings, &arguments, &lines))
 }
 
 /// Returns the file that allows a node without state to start: it joins with `token`, or else creates a cluster.
@@ -93,7 +134,8 @@ fn stored(settings: &Settings) -> Settings {
     stored
 }
 
-fn files_with(role: Role, binary: &Path, settings: &Settings, arguments: &[String]) -> Vec<File> {
+fn files_with(role: Role, binary: &Path, settings: &Settings, arguments: &[String], lines: &Lines) -> Vec<File> {
+    let Lines { start, error, shutdown } = lines;
     let dir = NodeDir(node_dir(settings));
     let [binary, state, place] = [binary, &dir.node_file(), &dir.0].map(|path| word(&path.to_string_lossy()));
     // Only commands expand variables.
@@ -110,10 +152,10 @@ RequiresMountsFor={mounts}
 StartLimitIntervalSec=0
 
 [Service]
-EnvironmentFile=-{JOIN_FILE}
+{start}EnvironmentFile=-{JOIN_FILE}
 Environment={checked}
 # Without its state, a server would create a new cluster.
-ExecStartPre=/bin/sh -c 'test -e "$$0" || test -e {JOIN_FILE} || {{ echo "$$0 is missing: mount or restore the directory, or run phalanx install again"; exit 1; }}' {state}
+ExecStartPre=/bin/sh -c 'test -e "$$0" || test -e {JOIN_FILE} || {{ echo "{error}$$0 is missing: mount or restore the directory, or run phalanx install again"; exit 1; }}' {state}
 ExecStart={binary} {role} {arguments}
 SyslogIdentifier=phalanx
 Restart=always
@@ -146,7 +188,7 @@ ExecStart=/bin/true
 # Only when the machine shuts down: `systemctl restart 'phalanx*'` must not stop pods.
 ExecStop=-/bin/sh -c 'test "$$(systemctl is-system-running)" != stopping || exec "$$0" "$$@"' {binary} shutdown --dir {place}
 SyslogIdentifier=phalanx
-TimeoutStopSec=60
+{shutdown}
 
 [Install]
 WantedBy=multi-user.target
@@ -214,6 +256,16 @@ mod tests {
         }
         let first = first_start(Some("phx1.secret"));
         assert_eq!((first.mode, &*first.text), (0o600, "PHALANX_JOIN=phx1.secret\n"));
+    }
+
+    #[test]
+    fn systemd_waits_only_for_a_binary_that_reports_its_start() {
+        let notifies = |has_flag: fn(&str) -> bool| {
+            let files = files_for(Role::Agent, Path::new(BINARY), &Settings::default(), has_flag).expect("files");
+            files[1].text.lines().any(|line| line == NOTIFY)
+        };
+        assert!(notifies(|flag| Role::Server.command().get_arguments().any(|known| known.get_long() == Some(flag))));
+        assert!(!notifies(|flag| flag == "config"));
     }
 
     #[test]

@@ -37,6 +37,7 @@ use crate::{doctor, sudo_link, systemd};
 pub(crate) const SAVED_UNIT: &str = "/etc/phalanx/phalanx.service.saved";
 /// Where the environment of a handwritten unit continues to apply. It sorts first, so other drop-in files still win.
 pub(crate) const ENVIRONMENT_FILE: &str = "/etc/systemd/system/phalanx.service.d/00-saved-environment.conf";
+const EXITED: &str = "the node has exited; its last log lines are above";
 /// The interval between checks of a starting node.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -219,7 +220,8 @@ async fn start(
     systemd::control("enable", &UNITS).await?;
     if !is_current {
         changes.has_restarted = true;
-        systemd::control("restart", &[UNIT]).await?;
+        let restarted = systemd::control("restart", &[UNIT]).await;
+        restarted.map_err(|_| CliError::new(EXITED))?;
     }
     systemd::control("start", &[SHUTDOWN_UNIT]).await?;
     Ok(!is_current)
@@ -250,7 +252,7 @@ async fn ready(node: &Node) -> Result<Value, CliError> {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    Err(CliError::new("the node has exited; its last log lines are above"))
+    Err(CliError::new(EXITED))
 }
 
 /// Returns whether the leader sees the node as Ready, and a server has written its kubeconfig.

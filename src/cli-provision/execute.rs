@@ -28,6 +28,8 @@ const HEALTH_TIMEOUT: Duration = Duration::from_secs(20);
 /// A binary may take this long over a slow link. ssh itself notices a dead one.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(3600);
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(900);
+/// The time for a machine's pods to stop, which is also the most that systemd allows at a reboot.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1800);
 const UPLOAD_BUFFER_BYTES: usize = 1 << 20;
 /// How long a node that has started needs to find a blocked path for pod traffic.
 const PROBING: Duration = Duration::from_secs(3);
@@ -297,7 +299,8 @@ impl<'a> Executor<'a> {
             _ => {}
         }
         if uninstall {
-            fleet.call(name, Call::new("uninstall").set("program", &fleet.facts.machines[name].program())).await?;
+            let call = Call::new("uninstall").set("program", &fleet.facts.machines[name].program());
+            fleet.call(name, call.lasting(SHUTDOWN_TIMEOUT)).await?;
         }
         fleet.call(&server, remove).await.map(drop)
     }

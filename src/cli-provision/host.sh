@@ -230,8 +230,11 @@ start() {
     since=$(date +%s)
     deadline=$(($(centiseconds) + $1 * 100))
     systemctl reset-failed "$UNIT" 2>/dev/null
-    why="systemd could not start it"
-    systemctl start "$UNIT" || return 1
+    # This waits for a node that reports its start.
+    timeout "$1" systemctl start "$UNIT" 2>/dev/null || {
+        if [ $? = 124 ]; then why="it had not started after $1 s"; else why="it exited"; fi
+        return 1
+    }
     pid=$(property MainPID)
     until is_up "$pid"; do
         why="it exited"

@@ -240,8 +240,8 @@ impl Machine {
         if let Some(key) = settings.keys().filter(is_set).find(|key| !knows(key)) {
             return Err(format!("the binary to install does not have the setting {key}"));
         }
-        let render = if knows("config") { service::files } else { service::files_without_config };
-        let files = render(host.command(), Path::new(service::BINARY), &settings).map_err(|error| error.to_string())?;
+        let files = service::files_for(host.command(), Path::new(service::BINARY), &settings, knows);
+        let files = files.map_err(|error| error.to_string())?;
         let text =
             |path: &str| files.iter().find(|file| file.path == path).map(|file| file.text.clone()).unwrap_or_default();
         Ok(Files {

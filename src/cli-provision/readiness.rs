@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use phalanx_cli_base::CliError;
-use phalanx_cli_base::text::{list_at, str_at};
+use phalanx_cli_base::error::remark;
+use phalanx_cli_base::text::{harmless, list_at, str_at};
 use phalanx_security::TokenRole as Role;
 use serde_json::Value;
 
@@ -23,14 +24,18 @@ pub async fn wait(fleet: &Fleet<'_>, not_before: Instant) -> Result<(), CliError
     let servers: Vec<String> = fleet.file.servers().map(|host| host.name.clone()).collect();
 
     loop {
-        let found = match fleet.status_when(&servers, Duration::ZERO, |_| true).await {
-            Some((server, status)) => match fleet.nodes(&server).await {
-                Ok(nodes) => problems(fleet.file, &status, &nodes),
+        let answer = fleet.status_when(&servers, Duration::ZERO, |_| true).await;
+        let found = match &answer {
+            Some((server, status)) => match fleet.nodes(server).await {
+                Ok(nodes) => problems(fleet.file, status, &nodes),
                 Err(error) => vec![format!("cannot read the nodes on {error}")],
             },
             None => vec!["it has no leader; see `phalanx status` on a server".to_owned()],
         };
         if found.is_empty() {
+            for line in answer.iter().flat_map(|(_, status)| &status.filtered_ingress) {
+                remark(&format!("warning: {}", harmless(line)));
+            }
             return Ok(());
         }
         if Instant::now() >= deadline {

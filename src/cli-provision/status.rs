@@ -14,6 +14,8 @@ pub struct Status {
     pub members: BTreeMap<String, Member>,
     /// The lines of `status` that mean that something does not work.
     pub problems: Vec<String>,
+    /// The lines about firewalls that block the Ingress, which may be intended.
+    pub filtered_ingress: Vec<String>,
     /// Whether this version probes the paths of pod traffic.
     pub has_probes: bool,
 }
@@ -63,7 +65,8 @@ impl Status {
             problems.extend(node["readOnly"].as_str().map(|why| format!("{name} is read-only: {why}")));
             problems.extend(node["lowMemory"].as_str().map(str::to_owned));
         }
-        Some(Self { leader, members: nodes.iter().map(member).collect(), problems, has_probes })
+        let filtered_ingress = phalanx_cluster::admin::status::filtered_ingress(status);
+        Some(Self { leader, members: nodes.iter().map(member).collect(), problems, filtered_ingress, has_probes })
     }
 
     /// Returns whether `name` is a healthy member.

@@ -1,5 +1,6 @@
 //! The command tree, dispatch and logging setup.
 
+use std::io::Write;
 #[cfg(target_os = "linux")]
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -29,11 +30,13 @@ use phalanx_cli_provision as provision;
 use phalanx_cli_ui::{console, watch};
 use phalanx_cluster::layout::NodeDir;
 use phalanx_cluster::member::containers::DefaultRuntime;
+use phalanx_sys::journal::{self, Priority};
 use tracing_subscriber::Layer as _;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
 use super::line;
+use super::log_writer::LogWriter;
 
 /// Kubernetes on the outside, Erlang/OTP on the inside, one binary.
 #[derive(Parser, Debug)]
@@ -379,7 +382,11 @@ pub fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => {
             // clap returns help and version as errors with exit code 0. A closed pipe is ignored.
-            let _ = error.print();
+            if error.use_stderr() && journal::is_connected() {
+                let _ = write!(std::io::stderr(), "{}", journal::marked(Priority::Error, &error.to_string()));
+            } else {
+                let _ = error.print();
+            }
             return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2));
         }
     };
@@ -604,7 +611,7 @@ fn trace(setting: &Setting, verbose: u8, recorder: Option<traces::Recorder>) {
     let _ = match recorder {
         None => tracing_subscriber::fmt()
             .with_env_filter(filter)
-            .with_writer(std::io::stderr)
+            .with_writer(LogWriter::default())
             .with_ansi(error::draws(&std::io::stderr()))
             // Otherwise a failed write to a full disk is reported on the same stream, which panics.
             .log_internal_errors(false)
@@ -612,7 +619,7 @@ fn trace(setting: &Setting, verbose: u8, recorder: Option<traces::Recorder>) {
             .is_ok(),
         Some(recorder) => {
             let logs = tracing_subscriber::fmt::layer()
-                .with_writer(std::io::stderr)
+                .with_writer(LogWriter::default())
                 .with_ansi(error::draws(&std::io::stderr()))
                 .log_internal_errors(false);
             let all = tracing_subscriber::registry().with(logs.with_filter(filter)).with(recorder.layer(verbose > 0));

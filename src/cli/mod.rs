@@ -8,6 +8,7 @@
 mod commands;
 mod help;
 mod line;
+mod log_writer;
 #[cfg(all(test, feature = "demo"))]
 mod reference;
 mod unused_pod_host;

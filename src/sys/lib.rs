@@ -13,6 +13,7 @@ pub mod errors;
 pub mod files;
 pub mod footprint;
 mod inherited;
+pub mod journal;
 pub mod landlock;
 mod memory;
 pub mod metrics;
