@@ -3,6 +3,7 @@
 //! A finding must be something that the user can fix, and must name the fix.
 
 mod access;
+mod firewalls;
 mod ingresses;
 mod namespaces;
 mod servers;
@@ -19,7 +20,7 @@ use crate::facts::{Facts, Listed};
 const DAY_S: i64 = 86_400;
 
 /// All checks, in the order of the report.
-pub const CHECKS: [Check; 12] = [
+pub const CHECKS: [Check; 13] = [
     check("encryption-at-rest", "Secrets are encrypted on the servers' disks", servers::encryption_at_rest),
     check("encryption-in-transit", "API and pod traffic is encrypted", servers::encryption_in_transit),
     check("audit-log", "every server writes an audit log", servers::audit_log),
@@ -27,6 +28,7 @@ pub const CHECKS: [Check; 12] = [
     check("volume-backups", "local volumes have recent, verified backups", volumes::volume_backups),
     check("pod-security", "namespaces enforce a Pod Security level", namespaces::pod_security),
     check("network-policies", "namespaces restrict incoming traffic", namespaces::network_policies),
+    check("firewalls", "other hosts reach only the ports that are published", firewalls::firewalls),
     check("ingresses", "Ingresses get the protections that they ask for", ingresses::ingresses),
     check("role-bindings", "no binding grants broad access", access::role_bindings),
     check("image-policy", "nodes restrict which images run", servers::image_policy),

@@ -4,6 +4,7 @@
 //! servers in the node's directory. Its only writes are temporary files beside that directory.
 
 mod core;
+mod firewall;
 mod gather;
 
 use clap::Args;

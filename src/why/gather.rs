@@ -15,8 +15,8 @@ use serde_json::{Value, json};
 use crate::facts::Facts;
 use crate::text::{self, query, selector_text, str_at};
 use crate::{
-    actors, container, daemonset, deadlock, disk_space, ending, events, history, ingress, placement, pod, service,
-    storage, volume_data, webhook, workload,
+    actors, container, daemonset, deadlock, disk_space, ending, events, history, ingress, network, placement, pod,
+    service, storage, volume_data, webhook, workload,
 };
 
 /// The API path of the cluster status that `phalanx status` shows.
@@ -217,6 +217,12 @@ impl<A: Api> Seen<'_, A> {
                 }
                 return Ok(());
             }
+            "Pod" => {
+                // The node only refines the result, and few users may read it.
+                let path = format!("/api/v1/nodes/{}", percent::encode(str_at(object, "/spec/nodeName")));
+                facts.others.extend(self.api.get(&path).await.ok().map(|node| (network::NODES, vec![node])));
+                return Ok(());
+            }
             "Node" => {
                 actors::gather(self.api, text::name(object), facts, &mut self.unseen).await;
                 return Ok(());
@@ -301,6 +307,7 @@ impl<A: Api> Seen<'_, A> {
         }
         let neighbors = self.search(&format!("/apis/networking.k8s.io/v1{within}/ingresses"), "Ingress").await;
         facts.others.extend(neighbors.map(|all| ("Ingress", all)));
+        facts.others.extend(self.search("/api/v1/nodes", "Node").await.map(|all| (network::NODES, all)));
         self.policies(&within, facts).await;
         for (kind, path) in wanted {
             if let Some(all) = self.seen(&path, kind).await? {

@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::facts::{Facts, Finding};
 use crate::text::{because, list_at, listed, name, namespace, scalar, str_at};
-use crate::{acme, events, webhook};
+use crate::{acme, events, network, webhook};
 
 /// The event reason when no node serves the Ingress.
 const NOT_SERVED: &str = "NotServed";
@@ -55,6 +55,7 @@ pub fn findings(object: &Value, facts: &Facts) -> Vec<Finding> {
         finding(&format!("Its route {from}"), &path["backend"]["service"], facts)
     }));
     found.extend(finding("Its default backend", &object["spec"]["defaultBackend"]["service"], facts));
+    found.extend(network::of_ingress(object, facts));
     found
 }
 

@@ -32,6 +32,7 @@ mod gather;
 mod history;
 mod ingress;
 mod limits;
+mod network;
 mod node;
 mod placement;
 mod pod;

@@ -6,6 +6,7 @@ use phalanx_api::meta::{self, OUT_OF_SERVICE};
 use serde_json::Value;
 
 use crate::facts::{Finding, condition, is_ready, stated, written};
+use crate::network;
 use crate::text::{self, because, list_at, sentence, str_at};
 
 /// Taints with this key prefix only mirror conditions, except for [`OUT_OF_SERVICE`].
@@ -74,10 +75,7 @@ pub fn findings(object: &Value) -> Vec<Finding> {
             found.push(finding.helped_by(help).by([written(pressed)]));
         }
     }
-    if let Some(blocked) = stated(object, "PodNetworkReady").filter(|of| of["status"] == "False") {
-        let finding = Finding::new(because("Its pods cannot reach other nodes", str_at(blocked, "/message")));
-        found.push(finding.by([written(blocked)]));
-    }
+    found.extend(network::of_node(object));
     if object["spec"]["unschedulable"] == true {
         let finding = Finding::new("It is cordoned: no new pods are scheduled on it.");
         found.push(finding.helped_by(format!("`phalanx uncordon {name}` to accept pods again")));

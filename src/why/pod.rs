@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use crate::facts::{Facts, Finding, condition, is_ready, is_responsive, stated, written};
 use crate::text::{self, because, counted, list_at, str_at};
-use crate::{conditions, container, deadlock, ending, events, limits, node, placement, storage, volume_data};
+use crate::{conditions, container, deadlock, ending, events, limits, network, node, placement, storage, volume_data};
 
 /// Whether the pod is healthy: running and ready, or succeeded, and not being deleted.
 pub fn is_well(pod: &Value) -> bool {
@@ -132,6 +132,7 @@ pub fn findings(pod: &Value, facts: &Facts) -> Vec<Finding> {
         found.push(outlived(pod).unwrap_or_else(|| begins(pod, facts)));
     }
     found.extend(limits::held_on_node(pod, facts));
+    found.extend(network::of_pod(pod, facts));
     found
 }
 

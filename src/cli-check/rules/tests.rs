@@ -13,6 +13,7 @@ fn server(name: &str) -> Value {
         "certificate": {"endsS": ends_s},
         "authority": {"endsS": ends_s, "replacing": false},
         "imagePolicy": {"file": "/d/images/policy.yaml", "restricts": true},
+        "firewall": {"forwards": true, "admitsAllHosts": false, "hostPorts": []},
         "audit": {"file": "/d/audit-policy.yaml", "records": true, "omits": []},
         "encryption": {"file": "/d/encryption.yaml", "secrets": true, "hasKey": true, "behind": 0},
         "backups": {"file": "/d/backup.yaml", "everyS": DAY_S, "encrypted": true, "madeS": NOW_S - 60},
@@ -229,4 +230,21 @@ fn token_secrets_become_more_severe_with_age() {
         after(|facts| facts.account_tokens = Ok(vec![secret])).concat()
     };
     assert_eq!([made(1), made(91)], ["Low tokens:shop/t", "Medium tokens:shop/t"]);
+}
+
+#[test]
+fn an_open_node_is_a_finding_and_published_ports_are_listed() {
+    let mut facts = secure();
+    facts.members.as_mut().unwrap()[1]["report"]["firewall"] =
+        json!({"forwards": true, "admitsAllHosts": true, "hostPorts": ["53/udp"]});
+    facts.services = Ok(vec![json!({
+        "metadata": {"name": "web", "namespace": "shop"},
+        "spec": {"externalIPs": ["192.0.2.9"], "ports": [{"port": 80, "nodePort": 30080, "protocol": "TCP"}]},
+    })]);
+
+    let mut found = Found::default();
+    firewalls::firewalls(&facts, &mut found);
+    assert_eq!(found.findings.iter().map(|problem| &*problem.object).collect::<Vec<_>>(), ["n2"]);
+    let ports = "53/udp (host port on n2), 30080/tcp (node port of shop/web), 80/tcp (shop/web at 192.0.2.9)";
+    assert_eq!(found.notes, [format!("open despite the nodes' firewalls: {ports}")]);
 }

@@ -14,6 +14,7 @@ use phalanx_volumes::ResticVersion;
 use serde::Serialize;
 use serde_json::Value;
 
+use super::firewall::{Firewall, firewall};
 use crate::node::is_ready;
 use crate::service::JOIN_FILE;
 
@@ -23,7 +24,7 @@ const FLUSH_MAX: Duration = Duration::from_millis(25);
 const FREE_PERCENT_MIN: u64 = 15;
 /// The clock difference that is worth a warning. An HTTP date has whole seconds.
 const SKEW_S_MAX: i64 = 5;
-const NEEDS_ROOT: &str = "run as root to check this";
+pub(super) const NEEDS_ROOT: &str = "run as root to check this";
 const SYNCHRONIZE: &str = "run `timedatectl set-ntp true`, or install chrony";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -57,6 +58,7 @@ pub(super) struct Facts {
     pub controllers: BTreeSet<String>,
     pub is_cgroup_v2: bool,
     pub is_cgroup_read_only: bool,
+    pub is_selinux_enforcing: bool,
     pub nftables: Option<Result<(), String>>,
     pub firewall: Option<Firewall>,
     /// The pod and Service ranges.
@@ -72,13 +74,6 @@ pub(super) struct Facts {
     /// The host name, if the node will be named after it.
     pub host_name: Option<String>,
     pub peers: Vec<Peer>,
-}
-
-/// An active firewall, as its own tool lists it.
-#[derive(Debug)]
-pub(super) enum Firewall {
-    Ufw { status: String },
-    Firewalld { ports: String, trusted: String },
 }
 
 /// A port that the node listens on.
@@ -141,23 +136,25 @@ pub(super) struct Service {
     pub is_enabled: bool,
     pub has_state: bool,
     pub has_token: bool,
+    /// Whether an earlier version has written the units.
+    pub has_old_units: bool,
     pub status: Option<Value>,
 }
 
 /// The findings of one check.
-struct Check(&'static str, Vec<Finding>);
+pub(super) struct Check(&'static str, Vec<Finding>);
 
 impl Check {
-    fn new(name: &'static str) -> Self {
+    pub fn new(name: &'static str) -> Self {
         Self(name, Vec::new())
     }
 
-    fn add(&mut self, level: Level, message: impl Into<String>, remedy: impl Into<String>) {
+    pub fn add(&mut self, level: Level, message: impl Into<String>, remedy: impl Into<String>) {
         self.1.push(Finding { check: self.0, level, message: message.into(), remedy: Some(remedy.into()) });
     }
 
     /// Returns the problems, or else one finding with this summary.
-    fn or(self, level: Level, message: impl Into<String>) -> Vec<Finding> {
+    pub fn or(self, level: Level, message: impl Into<String>) -> Vec<Finding> {
         match self.1.is_empty() {
             true => vec![Finding { check: self.0, level, message: message.into(), remedy: None }],
             false => self.1,
@@ -165,9 +162,10 @@ impl Check {
     }
 }
 
-/// Returns at least one finding for each check that applies to the node.
+/// Returns the findings of each check that applies to the node.
 pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
-    let of_pods: &[fn(&Facts) -> Vec<Finding>] = if facts.isolates_pods { &[kernel, cgroups, overlayfs] } else { &[] };
+    let of_pods: &[fn(&Facts) -> Vec<Finding>] =
+        if facts.isolates_pods { &[kernel, cgroups, overlayfs, selinux] } else { &[] };
     let of_all: [fn(&Facts) -> Vec<Finding>; 9] = [systemd, firewall, ports, clock, disk, volumes, swap, names, peers];
     of_pods.iter().chain(&of_all).flat_map(|check| check(facts)).collect()
 }
@@ -242,55 +240,13 @@ fn systemd(facts: &Facts) -> Vec<Finding> {
     }
 }
 
-fn firewall(facts: &Facts) -> Vec<Finding> {
-    let mut check = Check::new("firewall");
-    let closed = |rules: &str| -> Vec<String> {
-        let needed = facts.ports.iter().filter(|port| port.purpose != Purpose::Ingress && !port.at.ip().is_loopback());
-        let closed = needed.filter(|port| !rules.split_whitespace().any(|rule| allows(rule, port)));
-        closed.map(|port| format!("{}/{}", port.at.port(), port.protocol)).collect()
-    };
-    match &facts.firewall {
-        None if !facts.has_systemd => return check.or(Level::Skipped, "checked only under systemd"),
-        None if facts.is_root => return check.or(Level::Ok, "neither ufw nor firewalld is active"),
-        None => return check.or(Level::Skipped, NEEDS_ROOT),
-        Some(Firewall::Ufw { status }) => {
-            let allowed = status.lines().filter(|line| line.contains(" ALLOW IN ") && !line.contains(" on lo "));
-            let targets: Vec<&str> = allowed.filter_map(|line| line.split_whitespace().next()).collect();
-            let closed = closed(&targets.join(" "));
-            // A rule for all ports of some source is probably for the other nodes.
-            if !closed.is_empty() && !targets.contains(&"Anywhere") && !status.contains("allow (incoming)") {
-                let commands: Vec<String> = closed.iter().map(|port| format!("ufw allow {port}")).collect();
-                check.add(Level::Warning, format!("ufw has no rule for {}", closed.join(", ")), commands.join("; "));
-            }
-        }
-        Some(Firewall::Firewalld { ports, trusted }) => {
-            let (closed, reload) = (closed(ports), "firewall-cmd --reload");
-            if !closed.is_empty() {
-                let flags = closed.join(" --add-port=");
-                let remedy = format!("firewall-cmd --permanent --add-port={flags}; {reload}");
-                check.add(Level::Warning, format!("firewalld's default zone blocks {}", closed.join(", ")), remedy);
-            }
-            let ranges = facts.ranges.iter().flat_map(|ranges| ranges.split(','));
-            let blocked: Vec<&str> =
-                ranges.filter(|range| !trusted.split_whitespace().any(|one| one == *range)).collect();
-            if facts.isolates_pods && !blocked.is_empty() {
-                let flags = blocked.join(" --add-source=");
-                let remedy = format!("firewall-cmd --permanent --zone=trusted --add-source={flags}; {reload}");
-                check.add(Level::Warning, "firewalld does not trust the pod and Service ranges", remedy);
-            }
-        }
+fn selinux(facts: &Facts) -> Vec<Finding> {
+    let mut check = Check::new("selinux");
+    if facts.is_selinux_enforcing {
+        let message = "SELinux is enforcing, but Phalanx gives containers no labels and has not been tested with it";
+        check.add(Level::Warning, message, "if pods fail, look for denials with `ausearch -m avc -ts recent`");
     }
-    check.or(Level::Ok, "the ports between nodes are open")
-}
-
-/// Returns whether a rule such as `6443`, `80,443/tcp` or `7000-8000/udp` covers a port.
-fn allows(rule: &str, port: &Port) -> bool {
-    let (ranges, protocol) = rule.split_once('/').unwrap_or((rule, port.protocol));
-    let covers = |range: &str| {
-        let (first, last) = range.split_once([':', '-']).unwrap_or((range, range));
-        matches!((first.parse::<u16>(), last.parse::<u16>()), (Ok(first), Ok(last)) if (first..=last).contains(&port.at.port()))
-    };
-    protocol == port.protocol && ranges.split(',').any(covers)
+    check.1
 }
 
 /// Returns whether sockets on these addresses exclude each other.
@@ -456,6 +412,10 @@ pub(super) fn judge_service(service: &Service) -> Vec<Finding> {
     if !service.is_enabled {
         check.add(Level::Warning, "a unit is not enabled, so a reboot would miss it", "run `phalanx install` again");
     }
+    if service.has_old_units {
+        let message = "its units are from an earlier version, and give pods only 60 s at a reboot";
+        check.add(Level::Warning, message, "run `phalanx install` again, or `phalanx cluster apply`");
+    }
     if service.has_state && service.has_token {
         check.add(Level::Warning, "the file of the first start is left over", format!("delete {JOIN_FILE}"));
     }
@@ -493,6 +453,14 @@ pub(super) fn judge_service(service: &Service) -> Vec<Finding> {
         if let Some(why) = status[key].as_str() {
             check.add(level, why, log);
         }
+    }
+    if let Some(why) = status["ingressFiltered"].as_str() {
+        let why = why.split(';').next().unwrap_or(why);
+        check.add(Level::Warning, why, "open these ports in the firewall, or pass `--ingress-ports off`");
+    }
+    if status["admitsAllHosts"] == true {
+        let message = "any host on its network can reach pods and cluster IPs, whatever the firewall";
+        check.add(Level::Warning, message, "set --pod-clients to `none`, or to the networks that you route to pods");
     }
     if status["shutDown"] == true {
         check.add(Level::Warning, "takes no pods after `phalanx shutdown`", "run `systemctl restart phalanx`");
@@ -550,8 +518,16 @@ mod tests {
         Some(Firewall::Ufw { status: format!("Status: active\nDefault: deny (incoming), allow (outgoing)\n{rules}") })
     }
 
-    fn firewalld(ports: &str, trusted: &str) -> Option<Firewall> {
-        Some(Firewall::Firewalld { ports: ports.to_owned(), trusted: trusted.to_owned() })
+    const RANGES: &str = "10.96.0.0/12 10.244.0.0/14";
+    const TO_PODS: &str = r#"rule family="ipv4" destination address="10.244.0.0/14" accept"#;
+
+    fn firewalld(ports: &str, trusted: &str, policy: Option<&str>) -> Option<Firewall> {
+        Some(Firewall::Firewalld {
+            ports: ports.to_owned(),
+            services: "ssh http".to_owned(),
+            trusted: trusted.to_owned(),
+            policy: policy.map(str::to_owned),
+        })
     }
 
     #[test]
@@ -566,11 +542,11 @@ mod tests {
             (|f| f.is_cgroup_read_only = true, "Failed cgroups"),
             (|f| f.kernel = Some(KernelVerdict::CopiesImages("no".into())), "Warning overlayfs"),
             (
-                |f| f.firewall = ufw("6443/tcp ALLOW IN Anywhere\n7443 DENY IN Anywhere"),
+                |f| f.firewall = ufw("80,6443/tcp ALLOW IN Anywhere\n7443 DENY IN Anywhere"),
                 "Warning firewall: ufw allow 7443/udp",
             ),
             (
-                |f| f.firewall = ufw("7443 ALLOW IN Anywhere\nAnywhere ALLOW FWD Anywhere on docker0"),
+                |f| f.firewall = ufw("80,7443 ALLOW IN Anywhere\nAnywhere ALLOW FWD Anywhere on docker0"),
                 "Warning firewall: ufw allow 6443/tcp",
             ),
             (
@@ -581,7 +557,16 @@ mod tests {
                 },
                 "Warning firewall: ufw allow 7445/udp",
             ),
-            (|f| f.firewall = firewalld("6443/tcp 7443/udp", ""), "Warning firewall: firewall-cmd --permanent --zone"),
+            (|f| f.firewall = ufw("6443,7443 ALLOW IN Anywhere"), "Warning firewall: ufw allow 80/tcp"),
+            (
+                |f| f.firewall = firewalld("6443/tcp 7443/udp", "", Some(TO_PODS)),
+                "Warning firewall: firewall-cmd --permanent --zone",
+            ),
+            (
+                |f| f.firewall = firewalld("6443/tcp 7443/udp", RANGES, None),
+                "Warning firewall: firewall-cmd --permanent --new-policy",
+            ),
+            (|f| f.is_selinux_enforcing = true, "Warning selinux"),
             (|f| f.ports[1].is_taken = true, "Failed ports: stop"),
             (|f| f.ports[2].is_taken = true, "Warning ports: stop"),
             (|f| f.ports[0].is_foreign = true, "Failed ports: pass"),
@@ -612,9 +597,12 @@ mod tests {
             healthy(),
             Facts { is_root: false, kernel: None, ..healthy() },
             Facts { isolates_pods: false, kernel: Some(KernelVerdict::TooOld), is_cgroup_read_only: true, ..healthy() },
-            Facts { firewall: ufw("22,6443/tcp ALLOW IN Anywhere\n7000:8000/udp ALLOW IN 192.0.2.0/24"), ..healthy() },
+            Facts {
+                firewall: ufw("22,80,6443/tcp ALLOW IN Anywhere\n7000:8000/udp ALLOW IN 192.0.2.0/24"),
+                ..healthy()
+            },
             Facts { firewall: ufw("Anywhere ALLOW IN 192.0.2.0/24"), ..healthy() },
-            Facts { firewall: firewalld("6443/tcp 7000-8000/udp", "10.96.0.0/12 10.244.0.0/14"), ..healthy() },
+            Facts { firewall: firewalld("6443/tcp 7000-8000/udp", RANGES, Some(TO_PODS)), ..healthy() },
             Facts { peers: peer(true, Ok(Some(1))), ..healthy() },
             Facts { volumes: nearly_full(false), ..healthy() },
         ] {

@@ -26,9 +26,10 @@ use phalanx_sys::errors::in_one_line;
 use phalanx_volumes::ResticVersion;
 use procfs::net::TcpState;
 
-use super::core::{Disk, Facts, Firewall, Peer, Port, Purpose, Service, Volumes, collide};
+use super::core::{Disk, Facts, Peer, Port, Purpose, Service, Volumes, collide};
+use super::firewall::{Firewall, POLICY};
 use crate::node::{self, Node};
-use crate::service::{JOIN_FILE, UNITS};
+use crate::service::{HEADER, JOIN_FILE, NOTIFY, UNIT_FILE, UNITS};
 use crate::{systemd, volumes};
 
 const VXLAN_PORT: u16 = 4789;
@@ -67,6 +68,7 @@ pub(super) async fn facts(node: &Node) -> Facts {
         controllers: cgroups.controllers(),
         is_cgroup_v2: cgroups.is_unified(),
         is_cgroup_read_only: cgroups.roots().iter().all(|root| access(root, AccessFlags::W_OK) == Err(Errno::EROFS)),
+        is_selinux_enforcing: read("/sys/fs/selinux/enforce").trim() == "1",
         nftables: is_root.then(|| {
             nft::Socket::open().and_then(|mut socket| socket.tables()).map(drop).map_err(|error| error.to_string())
         }),
@@ -89,7 +91,9 @@ pub(super) async fn service(node: &Node, is_installed: bool) -> Option<Service> 
         return None;
     }
     let enabled = tool("systemctl", &["is-enabled", UNITS[0], UNITS[1]]).await;
+    let unit = read(UNIT_FILE);
     Some(Service {
+        has_old_units: unit.starts_with(HEADER) && !unit.contains(NOTIFY),
         is_root: geteuid().is_root(),
         is_running: main_pid().await.is_some(),
         is_enabled: !is_installed || enabled.is_some_and(|states| states.lines().all(|state| state == "enabled")),
@@ -148,13 +152,16 @@ async fn firewall() -> Option<Firewall> {
     if !geteuid().is_root() {
         return None;
     }
-    let (ufw, ports, trusted) = tokio::join!(
+    let rules_of_policy = [&format!("--policy={POLICY}"), "--list-rich-rules"];
+    let (ufw, ports, services, trusted, policy) = tokio::join!(
         tool("ufw", &["status", "verbose"]),
         tool("firewall-cmd", &["--list-ports"]),
+        tool("firewall-cmd", &["--list-services"]),
         tool("firewall-cmd", &["--zone=trusted", "--list-sources"]),
+        tool("firewall-cmd", &rules_of_policy),
     );
     let ufw = ufw.filter(|status| status.contains("Status: active")).map(|status| Firewall::Ufw { status });
-    ufw.or(ports.zip(trusted).map(|(ports, trusted)| Firewall::Firewalld { ports, trusted }))
+    ufw.or_else(|| Some(Firewall::Firewalld { ports: ports?, services: services?, trusted: trusted?, policy }))
 }
 
 /// Returns whether the node's pod traffic uses WireGuard. Only one server needs the setting; the others have a tunnel.
