@@ -78,8 +78,14 @@ fn is_among(id: &str, short_ids: &[String]) -> bool {
 /// Has the leader look at the repository again, because the claim's status may name a backup that is gone.
 async fn update_status(client: &ApiClient, name: &str) -> Result<(), CliError> {
     let claims = volumes::read(client, Some(&client.namespace)).await?;
-    if claims.iter().any(|claim| claim.name == name && claim.backup.made_s > 0) {
-        request::annotate(client, &claim_path(&client.namespace, name), json!({BACKUP_NOW: FORGOTTEN})).await?;
+    if !claims.iter().any(|claim| claim.name == name && claim.backup.made_s > 0) {
+        return Ok(());
+    }
+
+    // An open request must not be lost, and its job looks at the repository too.
+    let path = claim_path(&client.namespace, name);
+    if request::get(client, &path).await?["metadata"]["annotations"][BACKUP_NOW].is_null() {
+        request::annotate(client, &path, json!({BACKUP_NOW: FORGOTTEN})).await?;
     }
     Ok(())
 }

@@ -40,6 +40,8 @@ const BODY_BYTES_MAX: u32 = 128 << 20;
 const SMALL_BYTES_MAX: u32 = 64 << 10;
 /// restic holds two locks while it replaces one.
 const LOCKS_MAX: usize = 8;
+/// The most that a salvage keeps in memory, which is the index of several million chunks. Beyond that, it fails.
+const HELD_INDEX_BYTES_MAX: usize = 256 << 20;
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// A sender that stalls must not keep its share of the memory.
 const BODY_TIMEOUT: Duration = Duration::from_secs(900);
@@ -349,8 +351,12 @@ impl Session {
             return Ok(());
         }
         if self.rights == Rights::Salvage {
+            let mut held = self.held_index.lock();
+            if held.values().map(Bytes::len).sum::<usize>() + content.len() > HELD_INDEX_BYTES_MAX {
+                return Err(StatusCode::INSUFFICIENT_STORAGE.into());
+            }
             // The copy frees this body's share of the memory for requests.
-            self.held_index.lock().insert(id.to_owned(), Bytes::copy_from_slice(&content));
+            held.insert(id.to_owned(), Bytes::copy_from_slice(&content));
             return Ok(());
         }
         if self.files.size(kind, id).await?.is_some() {
