@@ -2,6 +2,7 @@
 
 use std::io::ErrorKind;
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use phalanx_node::{OfflineError, ShutdownGrace, ShutdownReport, shut_down_offline};
 use phalanx_sys::files::FileError;
@@ -15,6 +16,7 @@ use crate::layout::{self, LayoutError, NodeDir};
 const TOTAL_S: u64 = 300;
 /// The part of that time that is reserved for critical pods, if there are any.
 pub const CRITICAL_S: u64 = 10;
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Why the pods cannot be terminated.
 #[derive(Debug, thiserror::Error)]
@@ -30,6 +32,16 @@ pub enum ShutdownError {
     Response(#[from] serde_json::Error),
 }
 
+impl ShutdownError {
+    fn is_transient(&self) -> bool {
+        matches!(
+            self,
+            Self::Node(AdminError::NoAnswer { .. } | AdminError::NotRunning { .. })
+                | Self::Offline(OfflineError::AgentRuns)
+        )
+    }
+}
+
 /// Returns the times with which the node in `dir` was last started.
 pub fn grace(dir: &NodeDir) -> ShutdownGrace {
     // A damaged record must not keep pods from getting any time.
@@ -37,11 +49,28 @@ pub fn grace(dir: &NodeDir) -> ShutdownGrace {
     ShutdownGrace { total_s, critical_s: CRITICAL_S }
 }
 
-/// Terminates the pods of the node in `dir`.
+/// Terminates the pods of the node in `dir`. If the node stalls, exits or restarts meanwhile, this goes on with the time
+/// that is left, because the machine powers off when it returns.
 ///
 /// # Errors
 /// See [`ShutdownError`].
 pub async fn terminate_pods(dir: &NodeDir, grace: ShutdownGrace) -> Result<ShutdownReport, ShutdownError> {
+    // A node that hangs already would only delay the machine.
+    if Ended::find(&dir.0).is_none() {
+        admin::call(dir, &AdminRequest::Status).await?;
+    }
+
+    let began = Instant::now();
+    loop {
+        let total_s = grace.total_s.saturating_sub(began.elapsed().as_secs());
+        match attempt(dir, ShutdownGrace { total_s, ..grace }).await {
+            Err(error) if error.is_transient() && total_s > 0 => tokio::time::sleep(RETRY_INTERVAL).await,
+            result => return result,
+        }
+    }
+}
+
+async fn attempt(dir: &NodeDir, grace: ShutdownGrace) -> Result<ShutdownReport, ShutdownError> {
     if Ended::find(&dir.0).is_some() {
         return Ok(shut_down_offline(&dir.agent(), grace).await?);
     }

@@ -17,7 +17,7 @@ mod offline;
 use std::time::Duration;
 
 use futures::future::join_all;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{ContainerState, Pod, PodStatus};
 use phalanx_actors::System;
 pub use phalanx_agent_api::ShutdownGrace;
 use phalanx_sys::seconds;
@@ -57,7 +57,7 @@ pub struct ShutdownReport {
     pub pods: usize,
     /// The number of pods that were still running at the deadline.
     pub late: usize,
-    /// The pods that were killed when their time was over, as `namespace/name`.
+    /// The pods that were killed, as `namespace/name`.
     pub killed: Vec<String>,
 }
 
@@ -221,26 +221,33 @@ async fn stop_pods(
 async fn stop_pod(system: &System, assignments: &Assignments, key: &str, uid: &str, grace_s: u64) -> Outcome {
     let layout = assignments.layout();
     let actor = system.named::<PodActor>(&format!("agent/pods/{key}"));
-    let was_over = layout.is_over(uid);
     let began = Instant::now();
+    let mut last_status = layout.read_status(uid).unwrap_or_default();
+    let running = containers_with(&last_status, |state| state.running.is_some());
 
     let failure = Failure { reason: REASON.to_owned(), message: MESSAGE.to_owned(), disruption: true };
     let _ = actor.tell(Fail { uid: uid.to_owned(), failure, grace_seconds: grace_s });
-    while assignments.find(uid).is_some() && !layout.is_over(uid) {
+    let has_ended = |status: &PodStatus| status.phase.as_deref().is_some_and(phalanx_pods::has_ended);
+    while assignments.find(uid).is_some() && !has_ended(&last_status) {
         tokio::time::sleep(POLL_INTERVAL).await;
+        last_status = layout.read_status(uid).unwrap_or(last_status);
     }
 
-    // The status is gone if the pod's controller has deleted it already.
-    let has_killed_container = layout.read_status(uid).is_none_or(|status| {
-        let mut containers = status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
-        containers.any(|of| of.state.iter().flat_map(|state| &state.terminated).any(|end| end.exit_code == KILLED))
-    });
-    let was_killed = !was_over && began.elapsed() >= seconds(grace_s) && has_killed_container;
+    // Fencing kills a pod early. And its controller may delete it before its last status is seen here.
+    let killed = containers_with(&last_status, |state| state.terminated.iter().any(|end| end.exit_code == KILLED));
+    let is_overdue = !has_ended(&last_status) && began.elapsed() >= seconds(grace_s);
+    let was_killed = running.iter().any(|name| is_overdue || killed.contains(name));
 
     layout.saved(uid).await;
     // The actor puts the status on the board before it replies.
     let _ = actor.ask(WhichUid).await;
     if was_killed { Outcome::Killed } else { Outcome::Stopped }
+}
+
+/// The names of the containers whose state passes a test.
+fn containers_with(status: &PodStatus, test: impl Fn(&ContainerState) -> bool) -> Vec<String> {
+    let all = status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
+    all.filter(|of| of.state.as_ref().is_some_and(&test)).map(|of| of.name.clone()).collect()
 }
 
 #[cfg(test)]

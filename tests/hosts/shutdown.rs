@@ -33,6 +33,37 @@ fn a_machine_that_is_switched_off_hands_over_its_pods_and_drops_no_request() {
 }
 
 #[test]
+fn a_shutdown_outlasts_the_exit_of_its_node() {
+    let Some(mut world) = World::of(1) else { return };
+    world.found(1);
+    world.load_busybox();
+
+    let script = "trap 'touch stopping; until [ -e go ]; do sleep 0.1; done; touch saved; exit' TERM; touch up; sleep 1000 & wait";
+    let pod = serde_json::json!({
+        "apiVersion": "v1", "kind": "Pod", "metadata": {"name": "db"},
+        "spec": {
+            "terminationGracePeriodSeconds": 600, "volumes": [{"name": "out", "hostPath": {"path": world.dir()}}],
+            "containers": [{
+                "name": "c", "image": "busybox", "imagePullPolicy": "Never", "workingDir": "/out",
+                "volumeMounts": [{"name": "out", "mountPath": "/out"}], "command": ["sh", "-c", script],
+            }],
+        },
+    });
+    world.apply(&pod.to_string());
+    world.wait_for("the pod", |world| world.dir().join("up").exists());
+
+    std::thread::scope(|scope| {
+        let shutdown = scope.spawn(|| world.run(0, &["shutdown"]));
+        world.wait_for("the stop signal", |world| world.dir().join("stopping").exists());
+        super::faults::signal(&world, 0, nix::sys::signal::Signal::SIGKILL);
+        std::fs::write(world.dir().join("go"), "").unwrap();
+
+        let output = shutdown.join().unwrap();
+        assert!(output.status.success() && world.dir().join("saved").exists(), "{output:?}");
+    });
+}
+
+#[test]
 fn pods_of_a_stopped_node_get_their_hooks_and_grace_periods_and_do_not_pass_for_completed() {
     let Some(mut world) = World::of(1) else { return };
     world.found_with(1, &["--shutdown-grace", "4"]);

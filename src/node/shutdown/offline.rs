@@ -16,7 +16,7 @@ use phalanx_runtime::process::ProcessRuntime;
 use phalanx_sys::seconds;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::{MESSAGE, Outcome, REASON, ShutdownGrace, ShutdownReport, group};
+use super::{KILLED, MESSAGE, Outcome, REASON, ShutdownGrace, ShutdownReport, group};
 use crate::container::AFTER_SIGNAL_MIN;
 use crate::disk::{Assignment, Assignments, Layout};
 use crate::leftovers::KILL_TIMEOUT;
@@ -139,8 +139,8 @@ impl Running {
         }
         let _ = self.container.ask_to_end().await;
 
-        if timeout_at(deadline.max(Instant::now() + AFTER_SIGNAL_MIN), self.container.wait()).await.is_ok() {
-            return Outcome::Stopped;
+        if let Ok(exit) = timeout_at(deadline.max(Instant::now() + AFTER_SIGNAL_MIN), self.container.wait()).await {
+            return if exit.code == KILLED { Outcome::Killed } else { Outcome::Stopped };
         }
         let _ = self.container.kill().await;
         timeout(KILL_TIMEOUT, self.container.wait()).await.map_or(Outcome::Late, |_| Outcome::Killed)
