@@ -20,7 +20,7 @@ fn serve(world: &World) -> String {
     world.load_busybox();
     let pod = json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": {"name": "web", "labels": {"app": "web"}},
-        "spec": {"nodeName": "h1", "containers": [{
+        "spec": {"os": {"name": "linux"}, "nodeName": "h1", "containers": [{
             "name": "web", "image": "busybox", "imagePullPolicy": "Never", "lifecycle": ends_at_once(),
             "command": ["sh", "-c", "echo hello > index.html; httpd -f -p 8080"],
         }]},
@@ -122,4 +122,22 @@ fn firewalls_that_block_real_traffic_are_reported_until_they_are_opened() {
 
     world.machines[1].must("nft add rule inet own input tcp dport '{80, 443}' accept");
     world.wait_for("no remark", |world| !printed(world, &["status"]).contains("firewall"));
+}
+
+#[test]
+fn a_node_that_sends_from_a_second_address_stays_admitted_while_it_is_stopped() {
+    let Some(mut world) = World::with(&["curl", "nft"], 2) else { return };
+    let h2 = world.machines[1].address.clone();
+    world.machines[1].must(&format!(
+        "set -e; ip -4 address flush eth0; ip address add 10.20.0.99/24 dev eth0; ip address add {h2}/24 dev eth0"
+    ));
+    world.outside("ip address replace 10.20.0.254/24 dev br0");
+    world.found(1);
+    serve(&world);
+
+    let node_port = format!("{h2}:{NODE_PORT}");
+    world.wait_for("the node port", |world| is_open(world, &node_port));
+    faults::stop(&mut world, &[1], Signal::SIGTERM);
+    faults::restart(&mut world, 0, "server");
+    world.wait_for("the node port after a restart", |world| is_open(world, &node_port));
 }

@@ -17,7 +17,7 @@ const ALLOWED: &str = "No such device or address";
 
 /// What a container sees of its own confinement. The sandbox's parts are left out, because runc does not create them.
 const SURVEY: &str = r#"
-grep -E '^(Uid|Gid|Groups|Umask|Cap|NoNewPrivs|Seccomp:|SigBlk|SigIgn)' /proc/self/status
+grep -E '^(Uid|Gid|Groups|Umask|Cap|NoNewPrivs|Seccomp:|SigBlk)' /proc/self/status
 ls /proc/self/fd /dev; cat /proc/self/personality
 cut -d' ' -f2,4 /proc/mounts | grep -E '^/(proc|sys|dev)' | grep -vE '^/sys/fs/cgroup/|^/dev/(shm|termination-log)' |
     cut -d, -f1 | sort

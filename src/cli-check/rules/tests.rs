@@ -94,7 +94,7 @@ fn a_secure_cluster_passes_and_nothing_unread_does() {
     assert_eq!(unread, CHECKS.map(|check| format!("? {}", check.name)));
     let down =
         after(|facts| facts.members = Ok(vec![server("n1"), json!({"name": "w", "role": "agent", "error": "x"})]));
-    assert_eq!(down, ["? image-policy", "? certificates"]);
+    assert_eq!(down, ["? firewalls", "? image-policy", "? certificates"]);
     assert_eq!(reported("encryption", "error", json!("no leader")), ["? encryption-at-rest"]);
 }
 

@@ -598,7 +598,7 @@ mod tests {
             Facts { is_root: false, kernel: None, ..healthy() },
             Facts { isolates_pods: false, kernel: Some(KernelVerdict::TooOld), is_cgroup_read_only: true, ..healthy() },
             Facts {
-                firewall: ufw("22,80,6443/tcp ALLOW IN Anywhere\n7000:8000/udp ALLOW IN 192.0.2.0/24"),
+                firewall: ufw("22,80,6443/tcp LIMIT IN Anywhere\n7000:8000/udp ALLOW IN 192.0.2.0/24"),
                 ..healthy()
             },
             Facts { firewall: ufw("Anywhere ALLOW IN 192.0.2.0/24"), ..healthy() },

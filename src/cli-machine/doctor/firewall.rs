@@ -32,7 +32,8 @@ impl Firewall {
     fn allows(&self, port: &Port) -> bool {
         match self {
             Self::Ufw { status } => {
-                let allowed = status.lines().filter(|line| line.contains(" ALLOW IN ") && !line.contains(" on lo "));
+                let admits = |line: &&str| line.contains(" ALLOW IN ") || line.contains(" LIMIT IN ");
+                let allowed = status.lines().filter(admits).filter(|line| !line.contains(" on lo "));
                 let mut targets = allowed.filter_map(|line| line.split_whitespace().next());
                 // A rule for all ports of some source is probably for the other nodes.
                 status.contains("allow (incoming)") || targets.any(|rule| rule == "Anywhere" || covers(rule, port))
@@ -119,7 +120,8 @@ fn forward_to_pods(check: &mut Check, facts: &Facts, policy: Option<&str>) {
     let mut commands = Vec::new();
     if policy.is_none() {
         commands.push(format!("{PERMANENT} --new-policy={POLICY}"));
-        commands.push(format!("{PERMANENT} --policy={POLICY} --add-ingress-zone=ANY --add-egress-zone=ANY"));
+        commands
+            .extend(["ingress", "egress"].map(|side| format!("{PERMANENT} --policy={POLICY} --add-{side}-zone=ANY")));
     }
     commands.extend(rules);
     commands.push(RELOAD.to_owned());

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::net::{TcpStream, UdpSocket};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::losses::Losses;
 use super::{Condition, Control, DNS_BLOCKED, INGRESS_FILTERED};
@@ -20,12 +20,17 @@ use crate::pods::probe::ProbeSocket;
 /// The pause between passes while all results are clear, and otherwise.
 const SLOW: Duration = Duration::from_secs(5);
 const FAST: Duration = Duration::from_millis(200);
+/// The pause between visits to the Ingress once a result is known. `ufw limit` bans a host after six connections in 30 s.
+const VISIT_INTERVAL: Duration = Duration::from_secs(20);
 /// How long a request may take.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How much later than the machine's own query that of the pod may be answered.
 const LAG_MAX: Duration = Duration::from_millis(200);
 /// The lost probes after which a path has failed: if it has never worked, and otherwise, which outlasts a firewall's reload.
-const LIMITS: [u32; 2] = [3, 15];
+const DNS_LIMITS: [u32; 2] = [3, 15];
+const VISIT_LIMITS: [u32; 2] = [3, 2];
+/// The quick passes in which the DNS server is expected to start.
+const STARTING_PASSES: u32 = 15;
 /// A header without a question, which the server rejects without looking anything up.
 const EMPTY_QUERY: [u8; 12] = [0; 12];
 const DNS_PORT: u16 = 53;
@@ -55,6 +60,13 @@ pub(super) struct LocalPaths {
     ports: BTreeMap<u16, Losses>,
     /// The passes in which the DNS server has not answered at all, which it does not at the node's start.
     silent_passes: u32,
+    visited_at: Option<Instant>,
+}
+
+/// When the next pass starts, and whether it includes the Ingress ports.
+pub(super) struct Plan {
+    pause: Duration,
+    visits: bool,
 }
 
 impl LocalPaths {
@@ -69,21 +81,23 @@ impl LocalPaths {
         self.ports.retain(|port, _| pass.ports.contains_key(port));
         for (port, is_answered) in pass.ports.iter().filter_map(|(port, result)| Some((*port, (*result)?))) {
             self.ports.entry(port).or_default().record(is_answered);
+            self.visited_at = Some(Instant::now());
         }
     }
 
-    /// The pause before the next pass.
-    pub fn pause(&self) -> Duration {
-        let is_starting = self.silent_passes < LIMITS[1];
-        let is_in_doubt = [&self.dns].into_iter().chain(self.ports.values()).any(|of| of.is_in_doubt(LIMITS));
-        if is_starting || is_in_doubt { FAST } else { SLOW }
+    pub fn plan(&self) -> Plan {
+        let is_unknown = self.ports.values().any(|port| !port.has_worked() && port.is_in_doubt(VISIT_LIMITS));
+        let is_due = self.ports.is_empty() || self.visited_at.is_none_or(|at| at.elapsed() + SLOW >= VISIT_INTERVAL);
+
+        let is_urgent = is_unknown || self.silent_passes < STARTING_PASSES || self.dns.is_in_doubt(DNS_LIMITS);
+        Plan { pause: if is_urgent { FAST } else { SLOW }, visits: is_unknown || is_due }
     }
 
     /// The condition of a node whose pods cannot reach its DNS server.
     pub fn dns_problem(&self) -> Option<Condition> {
         let message = "its pods cannot resolve names, because a firewall on its machine drops pod traffic to the machine \
                        itself. Accept the pod range in the input chain; `phalanx doctor` there has the commands for firewalld";
-        self.dns.has_failed(LIMITS).then(|| Condition {
+        self.dns.has_failed(DNS_LIMITS).then(|| Condition {
             is_ready: false,
             reason: DNS_BLOCKED,
             message: message.to_owned(),
@@ -92,7 +106,7 @@ impl LocalPaths {
 
     /// The condition of a node whose Ingress ports are closed. That is no failure: they may be open for some hosts.
     pub fn ingress_remark(&self) -> Option<Condition> {
-        let closed = self.ports.iter().filter(|(_, losses)| losses.has_failed(LIMITS));
+        let closed = self.ports.iter().filter(|(_, losses)| losses.has_failed(VISIT_LIMITS));
         let closed: Vec<String> = closed.map(|(port, _)| format!("{port}/tcp")).collect();
 
         let message = format!(
@@ -108,9 +122,9 @@ pub(super) async fn probe(
     endpoint: Option<Arc<ProbeSocket>>,
     interfaces: &PodInterfaces,
     control: &dyn Control,
-    pause: Duration,
+    plan: Plan,
 ) -> Option<Pass> {
-    sleep(pause).await;
+    sleep(plan.pause).await;
     let mut pass = Pass::default();
     let Some(endpoint) = endpoint else { return Some(pass) };
     let listeners = control.listeners();
@@ -123,7 +137,8 @@ pub(super) async fn probe(
     // The endpoint accepts no reply from the pod range.
     let is_outside = |at: &&SocketAddr| matches!(at, SocketAddr::V4(at) if !at.ip().is_loopback() && !cluster.pods.contains(at.ip()));
     for at in listeners.ingress.iter().filter(is_outside) {
-        pass.ports.insert(at.port(), visit(&endpoint, interfaces, *at).await);
+        let result = if plan.visits { visit(&endpoint, interfaces, *at).await } else { None };
+        pass.ports.insert(at.port(), result);
     }
     Some(pass)
 }

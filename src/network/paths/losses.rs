@@ -13,6 +13,10 @@ impl Losses {
         self.has_worked |= has_arrived;
     }
 
+    pub fn has_worked(self) -> bool {
+        self.has_worked
+    }
+
     pub fn has_failed(self, limits: [u32; 2]) -> bool {
         self.count >= limits[usize::from(self.has_worked)]
     }

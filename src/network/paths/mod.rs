@@ -100,7 +100,7 @@ pub async fn maintain(
     let (mut report, mut ticked_at) = (Report::default(), Instant::now());
     let (mut wake_at, mut adapted) = (Some(ticked_at), Vec::new());
     let mut local = LocalPaths::default();
-    let mut local_pass = Box::pin(local::probe(None, interfaces, control, local.pause()));
+    let mut local_pass = Box::pin(local::probe(None, interfaces, control, local.plan()));
     loop {
         let tick = async {
             match wake_at {
@@ -148,7 +148,7 @@ pub async fn maintain(
                     Some(pass) => local.record(&pass),
                     None => driver.socket = None,
                 }
-                local_pass.set(local::probe(driver.socket.clone(), interfaces, control, local.pause()));
+                local_pass.set(local::probe(driver.socket.clone(), interfaces, control, local.plan()));
             }
             arrival = arrival => driver.acknowledge(arrival.ok()),
             Some((from, message)) = inbox.recv() => driver.receive(&from, &message),

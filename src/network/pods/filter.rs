@@ -133,13 +133,17 @@ impl Pods {
                 Some(Data::Values(to)) => to,
                 _ => &element.key,
             };
-            let address = match self.ip {
-                Ip::V4 => pod.first_chunk().map(|ip: &[u8; 4]| IpAddr::from(*ip)),
-                Ip::V6 => pod.first_chunk().map(|ip: &[u8; 16]| IpAddr::from(*ip)),
-            };
-            Some((address?, element))
+            Some((self.address_in(pod)?, element))
         };
         Ok(elements.into_iter().filter_map(with_pod).collect())
+    }
+
+    /// Decodes the address at the start of a key or of map data.
+    pub fn address_in(&self, bytes: &[u8]) -> Option<IpAddr> {
+        match self.ip {
+            Ip::V4 => bytes.first_chunk().map(|ip: &[u8; 4]| IpAddr::from(*ip)),
+            Ip::V6 => bytes.first_chunk().map(|ip: &[u8; 16]| IpAddr::from(*ip)),
+        }
     }
 
     /// The set and element for a host port. `None` if its host IP is of the other IP version.
@@ -171,6 +175,9 @@ pub(super) fn prepare(node: &Node) -> Result<(), NetworkError> {
                 living.keep(address, (pods.ip, set, element));
             }
         }
+        if let Some(gate) = &mut living.gate {
+            gate.inherit(&mut socket, &pods)?;
+        }
         socket.commit(pods.rules(node, &living))?;
     }
     drop(living);
@@ -189,8 +196,7 @@ pub(super) fn admit(node: &Node, nodes: &[NodeRoute], sources: BTreeSet<IpAddr>)
     let mut living = node.living.lock();
     let Some(gate) = &mut living.gate else { return Ok(()) };
     let before = gate.clone();
-    gate.nodes = nodes.to_vec();
-    gate.sources = sources;
+    gate.set_nodes(nodes, sources);
     if *gate == before {
         return Ok(());
     }

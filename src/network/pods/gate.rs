@@ -10,7 +10,9 @@ use ipnet::IpNet;
 
 use super::filter::Pods;
 use super::{Node, NodeRoute, names};
-use crate::nft::{Base, Batch, Element, Field, Hook, Ip, Kind, LOCAL, Rule, Set, Type, Value, Verdict, state};
+use crate::nft::{
+    Base, Batch, Element, Field, Hook, Ip, Kind, LOCAL, NftError, Rule, Set, Socket, Type, Value, Verdict, state,
+};
 use crate::services::UNCHECKED_MARK;
 
 const GATE: &str = "gate";
@@ -29,20 +31,47 @@ const UDP: Value = Value::Protocol(17);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Gate {
     clients: Vec<IpNet>,
-    pub(super) nodes: Vec<NodeRoute>,
+    nodes: Vec<NodeRoute>,
     /// Further addresses that packets of the nodes come from.
-    pub(super) sources: BTreeSet<IpAddr>,
+    sources: BTreeSet<IpAddr>,
+    /// Those that the previous agent knew. A stopped node cannot report its own, but its ports keep forwarding.
+    inherited: BTreeSet<IpAddr>,
 }
 
 impl Gate {
     /// Admits the cluster's nodes with their pods, and `clients`. The list of nodes follows their routes later.
     pub fn new(clients: Vec<IpNet>, nodes: Vec<NodeRoute>) -> Self {
-        Self { clients, nodes, sources: BTreeSet::new() }
+        Self { clients, nodes, ..Self::default() }
     }
 
     /// The networks that are admitted besides the nodes.
     pub fn clients(&self) -> &[IpNet] {
         &self.clients
+    }
+
+    /// Takes over the further addresses of nodes from the previous agent's table.
+    pub(super) fn inherit(&mut self, socket: &mut Socket, pods: &Pods) -> Result<(), NftError> {
+        let elements = match socket.elements(&pods.table(), MACHINES) {
+            Err(error) if error.is_missing() => Vec::new(),
+            result => result?,
+        };
+
+        let addresses = elements.iter().filter_map(|element| pods.address_in(&element.key));
+        let further = addresses.filter(|address| self.nodes.iter().all(|node| node.address != *address));
+        self.inherited.extend(further);
+        Ok(())
+    }
+
+    /// Sets the nodes, and the further addresses that they have reported.
+    pub(super) fn set_nodes(&mut self, nodes: &[NodeRoute], sources: BTreeSet<IpAddr>) {
+        // Any inherited address may be that of a node that has left.
+        let numbers: BTreeSet<u32> = nodes.iter().map(|node| node.number).collect();
+        if self.nodes.iter().any(|node| !numbers.contains(&node.number)) {
+            self.inherited.clear();
+        }
+
+        self.nodes = nodes.to_vec();
+        self.sources = sources;
     }
 
     /// Adds the sets and rules to a table that is being created.
@@ -84,7 +113,7 @@ impl Gate {
         let nodes = self.nodes.iter().chain([&own]);
 
         let addresses: Vec<IpAddr> = match set {
-            MACHINES => nodes.map(|other| other.address).chain(self.sources.iter().copied()).collect(),
+            MACHINES => nodes.map(|other| other.address).chain(self.sources.union(&self.inherited).copied()).collect(),
             _ => nodes.flat_map(|other| node.ranges_of(other.number)).map(|range| range.network()).collect(),
         };
         let usable = addresses.into_iter().filter(|address| Ip::of(*address) == pods.ip && !address.is_loopback());

@@ -684,6 +684,9 @@ mod tests {
         let (sandbox, dir) = (place.path().join("sandbox"), place.path().join("c"));
         std::fs::create_dir(&sandbox).unwrap();
         note_shim(&sandbox, std::process::id());
+        write_json(&sandbox.join(SANDBOX_FILE), &SandboxSpec::default()).unwrap();
+        // It then needs no cgroup for its devices.
+        let privileges = crate::Privileges { privileged: true, ..Default::default() };
         let socket = UnixListener::bind(sandbox.join(SOCKET_FILE)).unwrap();
         let shim = std::thread::spawn(move || {
             let (mut agent, _) = socket.accept().unwrap();
@@ -695,7 +698,7 @@ mod tests {
             env: vec![("KEY".to_owned(), "s3cr3t".to_owned())],
             dir: dir.clone(),
             log_path: place.path().join("logs/0.log"),
-            isolation: Some(Isolation { sandbox, ..Isolation::default() }),
+            isolation: Some(Isolation { sandbox, privileges, ..Isolation::default() }),
             private_dir: Some(place.path().join("memory")),
             ..ContainerSpec::default()
         };
