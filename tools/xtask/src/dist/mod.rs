@@ -18,6 +18,11 @@ use crate::{Missing, Result, cargo, output, root, run, target_dir};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const DOC: &str = "share/doc/phalanx";
+/// Follows the notice in the Debian package, which must not have its own copy of a common license.
+const COPYRIGHT: &str = "
+Phalanx itself: Copyright 2026 The Phalanx Authors.
+The Apache License, Version 2.0, is in /usr/share/common-licenses/Apache-2.0.
+";
 
 /// The programs that every architecture needs, each with its Debian package.
 const TOOLS: [(&str, &str); 5] =
@@ -192,7 +197,11 @@ fn deb(arch: &Arch, tree: &Path, out: &Path, time: &str, maintainer: &str) -> Re
     fs::rename(tree, &usr)?;
     // Debian's own locations.
     fs::rename(usr.join("share/zsh/site-functions"), usr.join("share/zsh/vendor-completions"))?;
-    fs::rename(usr.join(DOC).join("LICENSE"), usr.join(DOC).join("copyright"))?;
+    fs::remove_file(usr.join(DOC).join("LICENSE"))?;
+    write(&usr.join(DOC).join("copyright"), &(fs::read_to_string(root().join("NOTICE"))? + COPYRIGHT))?;
+    for (file, place) in [("apparmor", "share/phalanx/apparmor"), ("lintian", "share/lintian/overrides/phalanx")] {
+        write(&usr.join(place), &fs::read_to_string(source(file))?)?;
+    }
 
     // In a Debian version, `~` sorts before the release, as `-` does in Cargo's.
     let version = VERSION.replace('-', "~");
@@ -208,9 +217,11 @@ fn deb(arch: &Arch, tree: &Path, out: &Path, time: &str, maintainer: &str) -> Re
         .replace("@GLIBC@", glibc)
         .replace("@SIZE@", usage.split('\t').next().unwrap_or_default());
     write(&control.join("control"), &fields)?;
-    for script in ["postinst", "prerm"] {
+    for script in ["postinst", "postrm", "prerm"] {
         output(Command::new("install").arg(source(script)).arg(&control))?;
     }
+    let sums = "find usr -type f -print0 | LC_ALL=C sort -z | xargs -0 md5sum";
+    write(&control.join("md5sums"), &output(Command::new("sh").args(["-c", sums]).current_dir(&package))?)?;
     output(Command::new("chmod").args(["-R", "u=rwX,go=rX,a-s"]).arg(&package))?;
 
     let file = out.join(format!("phalanx_{version}_{}.deb", arch.debian));

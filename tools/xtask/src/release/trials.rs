@@ -76,14 +76,16 @@ pub fn wireguard(check: &mut Check) -> Result {
 }
 
 pub fn debian(check: &mut Check) -> Result {
-    require_virtual_machine(check, &[("debootstrap", "debootstrap")])?;
+    require_virtual_machine(check, &[("debootstrap", "debootstrap"), ("lintian", "lintian")])?;
     let binary = binary_for("x86_64", check.binary.as_deref())?;
 
     // Not in `dist`, which may have the files of both architectures.
     let files = target_dir().join("dist-trial");
     crate::dist::build_in(&files, &["--binary", &binary.to_string_lossy()])?;
     let package = files.join(format!("phalanx_{}_amd64.deb", env!("CARGO_PKG_VERSION").replace('-', "~")));
-    run(Command::new(root().join("tests/vm/systemd")).arg(package))
+    check.report.step("lintian", || run(Command::new("lintian").args(["--fail-on", "error,warning"]).arg(&package)));
+    check.report.step("systemd", || run(Command::new(root().join("tests/vm/systemd")).arg(&package)));
+    Ok(())
 }
 
 pub fn simulator(check: &mut Check) -> Result {
