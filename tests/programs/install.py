@@ -66,7 +66,16 @@ def check(machine: Machine) -> str:
         agent.run("systemctl daemon-reload && systemctl restart 'phalanx*' && phalanx install agent")
         diary(agent, "start")
 
-        agent.run("systemctl poweroff", check=False)
+        # A setting that is wrong fails the restart. A missing leader does not.
+        agent.run("cp /etc/phalanx/config.yaml /srv; echo 'max-pod: 9' >>/etc/phalanx/config.yaml")
+        refused(agent, "systemctl restart phalanx")
+        agent.run("journalctl --sync; journalctl --priority=err --identifier=phalanx | grep max-pod")
+        server.run("systemctl stop phalanx")
+        agent.run("cp /srv/config.yaml /etc/phalanx; systemctl restart phalanx")
+        assert "Waiting for a majority" in agent.run("systemctl show --property=StatusText phalanx")
+        server.run("systemctl start phalanx; phalanx get nodes")
+
+        agent.run("systemctl stop phalanx; systemctl poweroff", check=False)
         agent.process.wait(timeout=120)
         for host in hosts.all:
             host.cut_power()
