@@ -16,6 +16,7 @@ use crate::layout::{self, LayoutError, NodeDir};
 const TOTAL_S: u64 = 300;
 /// The part of that time that is reserved for critical pods, if there are any.
 pub const CRITICAL_S: u64 = 10;
+const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Why the pods cannot be terminated.
@@ -55,10 +56,7 @@ pub fn grace(dir: &NodeDir) -> ShutdownGrace {
 /// # Errors
 /// See [`ShutdownError`].
 pub async fn terminate_pods(dir: &NodeDir, grace: ShutdownGrace) -> Result<ShutdownReport, ShutdownError> {
-    // A node that hangs already would only delay the machine.
-    if Ended::find(&dir.0).is_none() {
-        admin::call(dir, &AdminRequest::Status).await?;
-    }
+    first_answer(dir).await?;
 
     let began = Instant::now();
     loop {
@@ -68,6 +66,21 @@ pub async fn terminate_pods(dir: &NodeDir, grace: ShutdownGrace) -> Result<Shutd
             result => return result,
         }
     }
+}
+
+/// Waits until a running node answers. It may be slow while the machine shuts down, but one that hangs must not delay that
+/// for the whole grace period.
+async fn first_answer(dir: &NodeDir) -> Result<(), AdminError> {
+    let began = Instant::now();
+    while Ended::find(&dir.0).is_none() {
+        match admin::call(dir, &AdminRequest::Status).await {
+            Err(AdminError::NoAnswer { .. }) if began.elapsed() < FIRST_ANSWER_TIMEOUT => {
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+            answer => return answer.map(drop),
+        }
+    }
+    Ok(())
 }
 
 async fn attempt(dir: &NodeDir, grace: ShutdownGrace) -> Result<ShutdownReport, ShutdownError> {
