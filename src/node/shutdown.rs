@@ -228,7 +228,10 @@ async fn stop_pod(system: &System, assignments: &Assignments, key: &str, uid: &s
     let failure = Failure { reason: REASON.to_owned(), message: MESSAGE.to_owned(), disruption: true };
     let _ = actor.tell(Fail { uid: uid.to_owned(), failure, grace_seconds: grace_s });
     let has_ended = |status: &PodStatus| status.phase.as_deref().is_some_and(phalanx_pods::has_ended);
+    let fence_has_begun = || assignments.find(uid).is_some_and(|known| known.is_fenced());
+    let mut is_fenced = false;
     while assignments.find(uid).is_some() && !has_ended(&last_status) {
+        is_fenced |= fence_has_begun();
         tokio::time::sleep(POLL_INTERVAL).await;
         last_status = layout.read_status(uid).unwrap_or(last_status);
     }
@@ -236,7 +239,8 @@ async fn stop_pod(system: &System, assignments: &Assignments, key: &str, uid: &s
     // Fencing kills a pod early. And its controller may delete it before its last status is seen here.
     let killed = containers_with(&last_status, |state| state.terminated.iter().any(|end| end.exit_code == KILLED));
     let is_overdue = !has_ended(&last_status) && began.elapsed() >= seconds(grace_s);
-    let was_killed = running.iter().any(|name| is_overdue || killed.contains(name));
+    let is_cut_short = is_overdue || is_fenced || fence_has_begun();
+    let was_killed = running.iter().any(|name| is_cut_short || killed.contains(name));
 
     layout.saved(uid).await;
     // The actor puts the status on the board before it replies.
