@@ -7,8 +7,7 @@ use std::fs::File;
 use std::io::Read;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -131,7 +130,7 @@ pub(crate) struct NodeInfo {
     pub(super) pod_paths: watch::Sender<Option<paths::Condition>>,
     /// `None` while the cluster does not encrypt pod traffic.
     pub(super) pod_encryption: watch::Sender<Option<paths::Condition>>,
-    shutting_down: AtomicBool,
+    shutdown_began: OnceLock<Timestamp>,
     /// Whether the node is about to stop together with its pods.
     halts: watch::Sender<bool>,
 }
@@ -160,7 +159,7 @@ impl NodeInfo {
             overwritten: Notify::new(),
             pod_paths: watch::Sender::default(),
             pod_encryption: watch::Sender::default(),
-            shutting_down: AtomicBool::default(),
+            shutdown_began: OnceLock::new(),
             halts: watch::Sender::default(),
         }
     }
@@ -169,14 +168,14 @@ impl NodeInfo {
         &self.config.node
     }
 
-    /// Records that the machine is shutting down.
-    pub(super) fn begin_shutdown(&self) {
-        self.shutting_down.store(true, Ordering::SeqCst);
+    /// Records that the machine is shutting down, and returns since when.
+    pub(super) fn begin_shutdown(&self) -> Timestamp {
+        *self.shutdown_began.get_or_init(Timestamp::now)
     }
 
     /// Whether the machine is shutting down.
     pub(super) fn is_shutting_down(&self) -> bool {
-        self.shutting_down.load(Ordering::SeqCst)
+        self.shutdown_began.get().is_some()
     }
 
     /// Records that the node is about to stop together with its pods, so that their replacements are scheduled

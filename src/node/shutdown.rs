@@ -17,6 +17,7 @@ mod offline;
 use std::time::Duration;
 
 use futures::future::join_all;
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ContainerState, Pod, PodStatus};
 use phalanx_actors::System;
 pub use phalanx_agent_api::ShutdownGrace;
@@ -120,7 +121,7 @@ pub(crate) async fn shut_down(
     control: &dyn ControlPlane,
 ) -> ShutdownReport {
     close(system, node, control).await;
-    stop_pods(system, grace, assignments, board).await
+    stop_pods(system, grace, node.begin_shutdown(), assignments, board).await
 }
 
 /// See [`Agent::drain`].
@@ -134,7 +135,7 @@ pub(crate) async fn drain(agent: &Agent, system: &System, grace: Duration, hando
     }
     let total_s = grace.saturating_sub(began.elapsed()).as_secs_f64().ceil() as u64;
     let grace = ShutdownGrace { total_s, critical_s: total_s.div_ceil(3) };
-    stop_pods(system, grace, assignments, &agent.board).await;
+    stop_pods(system, grace, agent.node.begin_shutdown(), assignments, &agent.board).await;
     // A deleted pod stays `Terminating` until its node has confirmed that it stopped.
     let is_unconfirmed = |known: &Assignment| {
         let meta = &known.pod.metadata;
@@ -185,9 +186,11 @@ async fn close(system: &System, node: &NodeInfo, control: &dyn ControlPlane) -> 
     is_reported
 }
 
+/// `since` is the start of the shutdown, which can be an earlier request whose caller got no answer.
 async fn stop_pods(
     system: &System,
     grace: ShutdownGrace,
+    since: Timestamp,
     assignments: &Assignments,
     board: &StatusBoard,
 ) -> ShutdownReport {
@@ -201,7 +204,7 @@ async fn stop_pods(
 
         let deadline = Instant::now() + seconds(group.seconds) + KILL_TIMEOUT;
         let stops = group.pods.iter().map(async |(key, uid, grace_s)| {
-            let stopped = timeout_at(deadline, stop_pod(system, assignments, key, uid, *grace_s)).await;
+            let stopped = timeout_at(deadline, stop_pod(system, assignments, key, uid, *grace_s, since)).await;
             (key, grace_s, stopped.unwrap_or(Outcome::Late))
         });
         for (key, grace_s, outcome) in join_all(stops.collect::<Vec<_>>()).await {
@@ -218,29 +221,31 @@ async fn stop_pods(
     report
 }
 
-async fn stop_pod(system: &System, assignments: &Assignments, key: &str, uid: &str, grace_s: u64) -> Outcome {
+async fn stop_pod(
+    system: &System,
+    assignments: &Assignments,
+    key: &str,
+    uid: &str,
+    grace_s: u64,
+    since: Timestamp,
+) -> Outcome {
     let layout = assignments.layout();
     let actor = system.named::<PodActor>(&format!("agent/pods/{key}"));
     let began = Instant::now();
     let mut last_status = layout.read_status(uid).unwrap_or_default();
-    let running = containers_with(&last_status, |state| state.running.is_some());
+    let was_running = states(&last_status).any(|state| state.running.is_some());
 
     let failure = Failure { reason: REASON.to_owned(), message: MESSAGE.to_owned(), disruption: true };
     let _ = actor.tell(Fail { uid: uid.to_owned(), failure, grace_seconds: grace_s });
     let has_ended = |status: &PodStatus| status.phase.as_deref().is_some_and(phalanx_pods::has_ended);
-    let fence_has_begun = || assignments.find(uid).is_some_and(|known| known.is_fenced());
-    let mut is_fenced = false;
     while assignments.find(uid).is_some() && !has_ended(&last_status) {
-        is_fenced |= fence_has_begun();
         tokio::time::sleep(POLL_INTERVAL).await;
         last_status = layout.read_status(uid).unwrap_or(last_status);
     }
 
-    // Fencing kills a pod early. And its controller may delete it before its last status is seen here.
-    let killed = containers_with(&last_status, |state| state.terminated.iter().any(|end| end.exit_code == KILLED));
-    let is_overdue = !has_ended(&last_status) && began.elapsed() >= seconds(grace_s);
-    let is_cut_short = is_overdue || is_fenced || fence_has_begun();
-    let was_killed = running.iter().any(|name| is_cut_short || killed.contains(name));
+    // Its controller may delete it before its last status is seen here.
+    let is_overdue = was_running && !has_ended(&last_status) && began.elapsed() >= seconds(grace_s);
+    let was_killed = is_overdue || was_killed_since(&last_status, since);
 
     layout.saved(uid).await;
     // The actor puts the status on the board before it replies.
@@ -248,17 +253,21 @@ async fn stop_pod(system: &System, assignments: &Assignments, key: &str, uid: &s
     if was_killed { Outcome::Killed } else { Outcome::Stopped }
 }
 
-/// The names of the containers whose state passes a test.
-fn containers_with(status: &PodStatus, test: impl Fn(&ContainerState) -> bool) -> Vec<String> {
+/// The current and the previous state of each container. One that fencing has killed is waiting.
+fn states(status: &PodStatus) -> impl Iterator<Item = &ContainerState> {
     let all = status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
-    all.filter(|of| of.state.as_ref().is_some_and(&test)).map(|of| of.name.clone()).collect()
+    all.flat_map(|of| of.state.iter().chain(&of.last_state))
+}
+
+fn was_killed_since(status: &PodStatus, since: Timestamp) -> bool {
+    let mut kills = states(status).filter_map(|state| state.terminated.as_ref()).filter(|end| end.exit_code == KILLED);
+    kills.any(|end| end.finished_at.as_ref().is_some_and(|at| at.0.as_second() >= since.as_second()))
 }
 
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
 
-    use jiff::Timestamp;
     use serde_json::json;
 
     use super::*;
@@ -282,6 +291,18 @@ mod tests {
     fn times(pods: &[Assignment], total_s: u64, critical: bool, spent_s: u64) -> (u64, Vec<u64>) {
         let group = group(pods, ShutdownGrace { total_s, critical_s: 10 }, critical, seconds(spent_s));
         (group.seconds, group.pods.iter().map(|(_, _, grace_s)| *grace_s).collect())
+    }
+
+    #[test]
+    fn a_kill_counts_from_the_first_request_of_a_shutdown() {
+        let killed = json!({"terminated": {"exitCode": KILLED, "finishedAt": "1970-01-01T00:00:09Z"}});
+        for field in ["state", "lastState"] {
+            let container =
+                json!({"name": "c", "image": "", "imageID": "", "ready": false, "restartCount": 0, field: killed});
+            let status = serde_json::from_value(json!({"containerStatuses": [container]})).unwrap();
+            let since = [9_500, 10_000].map(|ms| was_killed_since(&status, Timestamp::from_millisecond(ms).unwrap()));
+            assert_eq!(since, [true, false]);
+        }
     }
 
     #[test]
