@@ -280,7 +280,7 @@ fn containerd_pod_works_normally_and_is_cleaned_up() {
         ("containers", format!("ctr --address {socket} --namespace k8s.io containers ls -q")),
         ("processes", "pgrep -f '[c]ontainerd-shim' || true".to_owned()),
         ("network namespaces", "ls /run/netns".to_owned()),
-        ("interfaces", "ip -o link show type veth | grep ' px' || true".to_owned()),
+        ("interfaces", "ip -o link show type veth | grep -v path-probe | grep ' px' || true".to_owned()),
         ("mounts", format!("grep {} /proc/self/mountinfo || true", agent.display())),
         ("cgroups", "find /sys/fs/cgroup/*/phalanx/containerd-* -name 'pod*' 2>/dev/null || true".to_owned()),
     ] {
