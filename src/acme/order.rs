@@ -78,7 +78,7 @@ impl Attempt<'_> {
         self.secrets.save(record).await?;
 
         let order = self.new_order().await?;
-        let key_pem = KeyPair::generate().map_err(key_failure)?.serialize_pem();
+        let key_pem = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(key_failure)?.serialize_pem();
         record.order =
             Some(Placed { url: order.url().to_owned(), hosts: self.hosts.clone(), key_pem: key_pem.clone() });
         self.secrets.save(record).await?;

@@ -1,10 +1,11 @@
 //! Determines which certificates the Ingresses ask for, and which of them must not be ordered. Pure.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass, IngressTLS};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use phalanx_api::ingress::hosts::Withheld;
 use phalanx_api::ingress::settings::CLASS;
 use phalanx_controllers::reconcile::Key;
 use phalanx_network::ingress::routes::{class_of, is_ours};
@@ -14,6 +15,8 @@ use phalanx_objects::ObjectRef;
 use crate::checksum;
 
 pub type Hosts = BTreeSet<String>;
+/// Each namespace with a host that it names and does not own.
+type Taken<'a> = HashSet<(&'a str, String)>;
 
 /// The cluster's ACME settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -50,10 +53,12 @@ pub enum Obstacle {
     )]
     Wildcard(String),
     #[error(
-        "{0} belongs to an older Ingress of another namespace. To fix it, move the host's tls entry to that Ingress, \
-         or delete that Ingress"
+        "{0} belongs to another namespace. To fix it, move the host's tls entry to an Ingress of its owner, or have an \
+         administrator reassign the host"
     )]
     Taken(String),
+    #[error("its hosts are served with the Secret {0}, and CAs limit duplicates. To fix it, name that Secret instead")]
+    Duplicate(String),
 }
 
 impl Issuer {
@@ -78,7 +83,6 @@ impl Wish {
 pub fn wishes(issuer: Issuer, classes: &[Arc<IngressClass>], mut ingresses: Vec<Arc<Ingress>>) -> BTreeMap<Key, Wish> {
     // The order in which the proxy resolves conflicts.
     ingresses.sort_by_cached_key(|of| (created_s(of), of.metadata.namespace.clone(), of.metadata.name.clone()));
-    let owners = Owners::of(&ingresses);
     let issuer = Arc::new(issuer);
     let is_served = |ingress: &Ingress| {
         classes.iter().any(|class| is_ours(class) && class.metadata.name.as_deref() == class_of(ingress))
@@ -86,7 +90,13 @@ pub fn wishes(issuer: Issuer, classes: &[Arc<IngressClass>], mut ingresses: Vec<
 
     let mut wishes = BTreeMap::<Key, Wish>::new();
     let mut of_cert_manager = BTreeSet::new();
+    let mut taken = Taken::new();
+    // The Secret with which the proxy serves each host of a namespace.
+    let mut served_with = HashMap::new();
     for ingress in &ingresses {
+        let Withheld { hosts, certificates, .. } = Withheld::of(&ingress.metadata);
+        taken.extend(hosts.into_iter().chain(certificates).map(|host| (namespace(ingress), host)));
+
         for tls in entries(ingress) {
             let name = tls.secret_name.as_deref().unwrap_or_default();
             let key = Key::from(format!("{}/{name}", namespace(ingress)));
@@ -95,6 +105,9 @@ pub fn wishes(issuer: Issuer, classes: &[Arc<IngressClass>], mut ingresses: Vec<
             } else if is_served(ingress) && ingress.metadata.deletion_timestamp.is_none() {
                 let wish = wishes.entry(key).or_insert_with(|| Wish { issuer: issuer.clone(), ..Wish::default() });
                 wish.hosts.extend(hosts_of(ingress, tls).map(str::to_ascii_lowercase));
+                for host in hosts_of(ingress, tls).filter(|_| !name.is_empty()) {
+                    served_with.entry((namespace(ingress), host.to_ascii_lowercase())).or_insert(name);
+                }
                 wish.since_s = created_s(ingress);
                 // Without the version, a new status does not change the wish.
                 wish.ingresses.push(ObjectRef { resource_version: String::new(), ..ObjectRef::of_typed(&**ingress) });
@@ -105,8 +118,15 @@ pub fn wishes(issuer: Issuer, classes: &[Arc<IngressClass>], mut ingresses: Vec<
 
     wishes.retain(|key, _| !of_cert_manager.contains(key));
     for (key, wish) in &mut wishes {
-        wish.obstacle = obstacle(key, &wish.hosts, &owners);
-        let is_allowed = |host: &&String| obstacle(key, &Hosts::from([(*host).clone()]), &owners).is_none();
+        let (namespace, name) = secret_of(key);
+        let others =
+            wish.hosts.iter().map(|host| served_with.get(&(namespace, host.clone())).filter(|used| **used != name));
+        let duplicate = others
+            .collect::<Option<Vec<_>>>()
+            .and_then(|others| Some(Obstacle::Duplicate((**others.first()?).to_owned())));
+        wish.obstacle = obstacle(key, &wish.hosts, &taken).or(duplicate);
+
+        let is_allowed = |host: &&String| obstacle(key, &Hosts::from([(*host).clone()]), &taken).is_none();
         wish.allowed = wish.hosts.iter().filter(is_allowed).cloned().collect();
     }
     wishes
@@ -124,7 +144,7 @@ pub fn is_for_cert_manager(metadata: &ObjectMeta) -> bool {
         .any(|(key, value)| key.contains("cert-manager.io/") || (key == "kubernetes.io/tls-acme" && value == "true"))
 }
 
-fn obstacle(key: &str, hosts: &Hosts, owners: &Owners<'_>) -> Option<Obstacle> {
+fn obstacle(key: &str, hosts: &Hosts, taken: &Taken<'_>) -> Option<Obstacle> {
     let (namespace, name) = secret_of(key);
     if name.is_empty() {
         return Some(Obstacle::NoSecretName);
@@ -134,40 +154,8 @@ fn obstacle(key: &str, hosts: &Hosts, owners: &Owners<'_>) -> Option<Obstacle> {
     }
 
     let wildcard = hosts.iter().find(|host| host.starts_with('*'));
-    let taken = || hosts.iter().find(|host| owners.of_host(host) != Some(namespace));
+    let taken = || hosts.iter().find(|host| taken.contains(&(namespace, (*host).clone())));
     wildcard.cloned().map(Obstacle::Wildcard).or_else(|| taken().cloned().map(Obstacle::Taken))
-}
-
-/// The namespaces to which hosts belong. Ingresses of other controllers count too.
-struct Owners<'a> {
-    /// For each host of a rule, including wildcards and the empty host: the oldest Ingress's rank and namespace.
-    rules: HashMap<String, (usize, &'a str)>,
-    /// The same for the hosts of `tls` entries.
-    certificates: HashMap<String, (usize, &'a str)>,
-}
-
-impl<'a> Owners<'a> {
-    /// `ingresses` are sorted by age, oldest first.
-    fn of(ingresses: &'a [Arc<Ingress>]) -> Self {
-        let mut owners = Self { rules: HashMap::new(), certificates: HashMap::new() };
-        for (rank, ingress) in ingresses.iter().enumerate() {
-            let claim = (rank, namespace(ingress));
-            for host in rule_hosts(ingress) {
-                owners.rules.entry(host.to_ascii_lowercase()).or_insert(claim);
-            }
-            for host in entries(ingress).flat_map(|tls| tls.hosts.iter().flatten()) {
-                owners.certificates.entry(host.to_ascii_lowercase()).or_insert(claim);
-            }
-        }
-        owners
-    }
-
-    /// The namespace of the oldest Ingress that gets the host's requests or names it in a `tls` entry.
-    fn of_host(&self, host: &str) -> Option<&'a str> {
-        let wildcard = host.find('.').map(|dot| format!("*{}", &host[dot..])).unwrap_or_default();
-        let routed = [host, &wildcard, ""].into_iter().find_map(|pattern| self.rules.get(pattern));
-        routed.into_iter().chain(self.certificates.get(host)).min().map(|(_, namespace)| *namespace)
-    }
 }
 
 /// As in the proxy, an entry without hosts applies to those of the rules.
@@ -247,22 +235,26 @@ mod tests {
     }
 
     #[test]
-    fn a_namespace_gets_no_key_for_the_host_of_an_older_ingress_elsewhere() {
+    fn only_the_owner_of_a_host_gets_its_key_however_old_the_other_ingress_is() {
         let tls = json!([{"secretName": "s", "hosts": ["www.shop.test"]}]);
-        for (older, newer, is_taken) in [
-            (&["www.shop.test"], &["www.shop.test"][..], true),
-            (&["*.shop.test"], &[], true),
-            (&[""], &[], true),
-            // The more specific rule gets the requests.
-            (&["*.shop.test"], &["www.shop.test"], false),
-            (&["other.test"], &[], false),
-        ] {
-            let wishes = wished(&[ingress("a", older, json!([])), ingress("b", newer, tls.clone())]);
-            assert_eq!(wishes["b/s"].obstacle.is_some(), is_taken, "{older:?} {newer:?}");
-        }
+        for withheld in [r#"{"hosts":["www.shop.test"]}"#, r#"{"certificates":["www.shop.test"]}"#] {
+            let mut older = ingress("b", &["www.shop.test"], tls.clone());
+            older["metadata"]["annotations"] = json!({phalanx_api::ingress::hosts::WITHHELD: withheld});
 
-        let wishes = wished(&[ingress("b", &[], tls.clone()), ingress("a", &["www.shop.test"], tls)]);
-        assert_eq!(wishes["b/s"].obstacle, None);
-        assert_eq!(wishes["a/s"].obstacle, Some(Obstacle::Taken("www.shop.test".to_owned())));
+            let wishes = wished(&[older, ingress("a", &["www.shop.test"], tls.clone())]);
+            assert_eq!(wishes["a/s"].obstacle, None);
+            assert_eq!(wishes["b/s"].obstacle, Some(Obstacle::Taken("www.shop.test".to_owned())));
+            assert!(wishes["b/s"].allowed.is_empty());
+        }
+    }
+
+    #[test]
+    fn a_certificate_that_no_host_would_use_is_only_renewed() {
+        let with = |hosts: &[&str], name: &str| ingress("a", hosts, json!([{"secretName": name}]));
+        let wishes = wished(&[with(&["a.test"], "z"), with(&["a.test"], "b"), with(&["a.test", "b.test"], "c")]);
+
+        let obstacles = ["a/z", "a/b", "a/c"].map(|key| wishes[key].obstacle.clone());
+        assert_eq!(obstacles, [None, Some(Obstacle::Duplicate("z".to_owned())), None]);
+        assert_eq!(wishes["a/b"].allowed, wishes["a/b"].hosts);
     }
 }

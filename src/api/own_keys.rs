@@ -103,6 +103,10 @@ const KEYS: &[Key] = &[
     key("phalanx.dev/memory-limit", Annotation, "IngressClass", Users),
     key("phalanx.dev/drain-timeout", Annotation, "IngressClass", Users),
     key("phalanx.dev/access-log", Annotation, "IngressClass", Users),
+    key("phalanx.dev/ssl-redirect", Annotation, "IngressClass", Users),
+    key("phalanx.dev/share-hosts-with", Annotation, "Ingress", Users),
+    key("phalanx.dev/share-login-with", Annotation, "Service", Users),
+    key("phalanx.dev/withheld", Annotation, "Ingress", Cluster),
     key("phalanx.dev/acme-server", Annotation, "IngressClass", Users),
     key("phalanx.dev/acme-email", Annotation, "IngressClass", Users),
     key("phalanx.dev/acme-ca", Annotation, "IngressClass", Users),
@@ -326,7 +330,7 @@ mod tests {
             };
             let group = match key.kind {
                 "EndpointSlice" => "discovery.k8s.io",
-                "IngressClass" => "networking.k8s.io",
+                "Ingress" | "IngressClass" => "networking.k8s.io",
                 "StorageClass" => "storage.k8s.io",
                 _ => "",
             };

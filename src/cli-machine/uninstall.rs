@@ -29,7 +29,7 @@ use crate::{node, sudo_link, systemd, volumes};
 const STATE: [&str; 4] = ["agent", "admin.sock", "api.sock", "run.json"];
 /// The other entries that a node writes. Images are among them, because some may have been loaded from a file.
 /// `node.json` marks the directory as a node's, so it is last.
-const DATA: [&str; 24] = [
+const DATA: [&str; 25] = [
     "images",
     "store",
     "store.next",
@@ -43,6 +43,7 @@ const DATA: [&str; 24] = [
     "addresses.json",
     "pod-network.json",
     "pod-clients.json",
+    "ingress-addresses.json",
     "pod-encryption.json",
     "domain.json",
     "low-memory.json",

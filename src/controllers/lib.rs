@@ -154,6 +154,7 @@ const CONTROLLERS: &[fn(&Scope) -> ChildSpec] = &[
     |scope| scope.controller("dns-controller", endpoints::DnsService::new),
     |scope| scope.controller("resourcequota-controller", quotas::Quotas::new),
     |scope| scope.controller("ingress-controller", ingress::Ingresses::new),
+    |scope| scope.controller("ingress-controller", ingress::Hosts::new),
     |scope| scope.controller("service-controller", loadbalancers::LoadBalancers::new),
     |scope| scope.controller("service-cidr-controller", |writer, _| ranges::Ranges::new(writer)),
     |scope| {

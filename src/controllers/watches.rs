@@ -31,6 +31,7 @@ use super::quota_wakeup::Room;
 use super::reconcile::{Feed, Key};
 use super::serviceaccounts::{DEFAULT, ROOT_CERTIFICATE, SECRET_TYPE};
 use phalanx_api::failover::{SETTINGS_NAME, SETTINGS_NAMESPACE};
+use phalanx_api::ingress::hosts;
 use phalanx_api::{FieldSelector, LabelSelector};
 use phalanx_network::dns::settings;
 use phalanx_objects::{
@@ -97,6 +98,8 @@ pub struct Watches {
     pub failover_settings: Hub<ConfigMap>,
     /// The ConfigMap with the DNS settings, and no other.
     pub(crate) dns_settings: Hub<ConfigMap>,
+    /// The ConfigMap with the owners of hosts, and no other.
+    pub(crate) ingress_hosts: Hub<ConfigMap>,
     pub budgets: Hub<PodDisruptionBudget>,
     /// The pods of silent nodes that still accept connections.
     #[doc(hidden)]
@@ -160,6 +163,7 @@ impl Watches {
             scheduler_profiles: Hub::start_with(registry, runtime, one(profiles::CONFIG_NAMESPACE, profiles::CONFIG)),
             failover_settings: Hub::start_with(registry, runtime, one(SETTINGS_NAMESPACE, SETTINGS_NAME)),
             dns_settings: Hub::start_with(registry, runtime, one(settings::NAMESPACE, settings::NAME)),
+            ingress_hosts: Hub::start_with(registry, runtime, one(hosts::RECORD_NAMESPACE, hosts::RECORD)),
             budgets: Hub::start(registry, runtime),
             answers: crate::nodes::Answers::default(),
             room: Room::default(),

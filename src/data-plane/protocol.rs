@@ -85,6 +85,7 @@ pub struct Update {
     pub drains: bool,
     /// Asks for the traffic, and for proof that every thread runs.
     pub is_inspection: bool,
+    pub barred_logins: Option<BTreeSet<SocketAddr>>,
 }
 
 /// Sent when an update applies to all requests.

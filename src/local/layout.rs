@@ -23,6 +23,7 @@
 //!                 /pod-encryption.json  the WireGuard keys, if pod traffic was ever encrypted; owner only
 //!                 /domain.json       the cluster domain, unless it is the default
 //!                 /process-runtime.json  `false` if the node offers `process` only with --allow-process-runtime
+//!                 /ingress-addresses.json  `false` if --listen 0.0.0.0 opens the Ingress at all addresses
 //!                 /pod-clients.json  `false` if the node admits other hosts to pods only with --pod-clients
 //!                 /shutdown-grace.json  --shutdown-grace, if the last start had it
 //!                 /taints.json       --node-taint at the last start, if it was ever given
@@ -122,6 +123,7 @@ fn remedy(path: &Path) -> &'static str {
         Some("members.json" | "run.json" | "beginning.json") => "remove this file, and it will be recreated",
         Some("pod-network.json") => "remove this file, and repeat --overlay and --mtu",
         Some("pod-clients.json") => "remove this file, and start the node with --pod-clients, for example `none`",
+        Some("ingress-addresses.json") => "remove this file, and start the node with --ingress-addresses",
         Some("addresses.json") => "remove this file, and repeat --advertise-address, --advertise-api and --tls-san",
         Some("node.key" | "node.crt") => {
             "restore a copy of node.key and node.crt, which identify this node; without a copy, replace the node, see `phalanx node remove --help`"

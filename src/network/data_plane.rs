@@ -38,6 +38,9 @@ pub trait DataPlane: Debug + Send + Sync {
     /// See [`crate::catalog::Catalog::set_unreachable`].
     fn set_unreachable(&self, ranges: BTreeSet<IpNet>);
 
+    /// See [`crate::ingress::IngressProxy::bar_logins`].
+    fn bar_logins(&self, endpoints: BTreeSet<SocketAddr>);
+
     /// Sets the content of a Secret, or records that it does not exist.
     fn set_secret(&self, secret: SecretRef, data: Option<SecretData>);
 

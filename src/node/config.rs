@@ -95,6 +95,8 @@ pub struct AgentOptions {
     pub volume_directory: Option<PathBuf>,
     /// The separate process for Ingress and DNS. Without it, they run in this one.
     pub data_plane: Option<Arc<dyn DataPlane>>,
+    /// Where Ingresses are served besides [`AgentConfig::host_ip`]. An unspecified address is all of its IP version.
+    pub ingress_addresses: Vec<IpAddr>,
 }
 
 impl AgentOptions {

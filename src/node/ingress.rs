@@ -67,6 +67,8 @@ impl Agent {
 #[derive(Clone)]
 pub struct IngressActor {
     pub(super) host_ip: IpAddr,
+    /// The further addresses.
+    pub(super) addresses: Vec<IpAddr>,
     pub(super) ports: IngressPorts,
     pub(super) services: Arc<Services>,
     pub(super) openings: Arc<Openings>,

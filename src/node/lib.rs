@@ -364,6 +364,7 @@ impl Agent {
                 "ingress",
                 IngressActor {
                     host_ip: self.config.host_ip,
+                    addresses: self.node.options.ingress_addresses.clone(),
                     ports: self.config.ingress,
                     services: Arc::clone(&self.services),
                     openings: self.node.openings.clone(),

@@ -43,7 +43,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use self::guard::GuardedPorts;
-use self::relay::Relayed;
+use self::relay::{Relayed, bar_logins};
 use super::addresses::PodAddresses;
 use super::disk::{Layout, UNWRITTEN_RETRY};
 use super::ingress::PublicAddress;
@@ -172,6 +172,7 @@ impl Services {
         let ingress = IngressProxy::new(config.node.clone(), runtime.clone(), config.pod_reach.clone());
         // No request is in flight yet, so there is nothing to drain.
         drop(ingress.update(&catalog, &touched));
+        bar_logins(&ingress, plane.as_deref(), &catalog);
         if let Some(plane) = &plane {
             plane.replace(&catalog.objects());
         }
@@ -554,6 +555,7 @@ impl<'a> Follower<'a> {
         }
         let change = self.ports.update(&touched.services).await;
         let proxied = services.ingress.update(&services.catalog.read(), &touched);
+        bar_logins(&services.ingress, services.plane.as_deref(), &services.catalog.read());
         if self.replace_at.is_some() {
             // This is the first update, or the data plane rejected the last one.
             if whole {

@@ -173,6 +173,7 @@ impl Registry {
         if name.is_empty() {
             return Err(Status::bad_request("name or generateName is required"));
         }
+        self.withhold(kind, by_user, &mut object).await?;
         self.admit_final(kind, namespace, None, &object, options).await?;
         self.validate_by_policies(&written, &object).await?;
         self.validate(&asked, Some(&object)).await?;

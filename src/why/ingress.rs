@@ -4,9 +4,11 @@
 //! Pure. The controller reports problems in events. Each applies until the controller reports it resolved or the
 //! Ingress's status contradicts it.
 
+use phalanx_api::ingress::hosts::Withheld;
+use phalanx_api::ingress::settings::CLASS;
 use phalanx_api::ingress::{
-    CLASS_ANNOTATION, COMPLETION, CONTROLLER as OWN_CONTROLLER, INCOMPLETE, REMEDY, explain, own_class, unmet,
-    unmet_by_backends,
+    CLASS_ANNOTATION, COMPLETION, CONTROLLER as OWN_CONTROLLER, INCOMPLETE, REMEDY, class_name, explain, own_class,
+    unmet, unmet_by_backends,
 };
 use serde_json::Value;
 
@@ -44,6 +46,9 @@ const COMPLAINTS: [(&str, &str, &str, &str); 5] = [
 
 pub fn findings(object: &Value, facts: &Facts) -> Vec<Finding> {
     let mut found: Vec<Finding> = closed(object, facts).into_iter().collect();
+    let withheld = Withheld::of_object(object).explain_hosts(namespace(object));
+    found
+        .extend(withheld.map(|(problem, remedy)| Finding::new(because("A host is taken", &problem)).helped_by(remedy)));
     found.extend(closed_by_neighbor(object, facts));
     found.extend(unserved(object, facts));
     found.extend(acme::findings(object, facts));
@@ -162,6 +167,10 @@ fn finding(what: &str, backend: &Value, facts: &Facts) -> Option<Finding> {
         let finding = Finding::new(format!("{what} does not work: there is no Service {wanted}."));
         return Some(finding.helped_by("create that Service, or correct the name"));
     };
+    if service["spec"]["type"] == "ExternalName" && is_built_in(&facts.object, facts) {
+        let finding = Finding::new(format!("{what} does not work: the Service {wanted} has the type ExternalName."));
+        return Some(finding.helped_by("give it no type and no selector, and an EndpointSlice with the addresses"));
+    }
     let port = &backend["port"];
     let ports = list_at(service, "/spec/ports");
     let is_it = |own: &Value| match port["number"].as_i64() {
@@ -178,6 +187,14 @@ fn finding(what: &str, backend: &Value, facts: &Facts) -> Option<Finding> {
         true => finding,
         false => finding.helped_by(format!("correct the port; that Service has {}", listed(&known))),
     })
+}
+
+/// Whether the built-in controller serves the Ingress. Few users may read the classes.
+pub fn is_built_in(ingress: &Value, facts: &Facts) -> bool {
+    match facts.others("IngressClass") {
+        Some(classes) => own_class(ingress, classes).is_some(),
+        None => class_name(ingress) == Some(CLASS),
+    }
 }
 
 /// Returns a finding if the Service exists but has no ready endpoints.

@@ -183,3 +183,69 @@ fn health_checks_need_credentials_where_anonymous_requests_are_disabled() {
         assert_eq!(world.phalanx(0, &["get", "--raw", "/readyz"]).trim(), "ok");
     }
 }
+
+#[test]
+fn edit_in_one_namespace_gets_neither_the_host_nor_the_login_of_another_without_consent() {
+    let Some(mut world) = World::with(&["kubectl"], 1) else { return };
+    start_web(&mut world);
+    let Some(kubectl) = kubectl(&world) else { return };
+    let must = |line: &str| {
+        let (is_done, said) = kubectl(line);
+        assert!(is_done, "{line}: {said}");
+        said
+    };
+    let serves = |host: &str, path: &str, code: &str| {
+        let request = format!("-H 'Host: {host}' http://{}{path}", world.machines[0].address);
+        world.wait_for(&format!("{code} for {host}{path}"), |world| status(world, &request) == code);
+    };
+    let withheld = |name: &str| {
+        must(&format!(r"get ingress -n dev {name} -o jsonpath='{{.metadata.annotations.phalanx\.dev/withheld}}'"))
+    };
+
+    // The tenant has no Service, so its routes answer 503.
+    let dev = "-n dev --as dev";
+    must("create namespace dev");
+    must("-n dev create rolebinding dev --clusterrole edit --user dev");
+    world.wait_for("the tenant's role", |_| kubectl(&format!("{dev} create ingress old --rule 'dev.test/*=own:80'")).0);
+    must("create ingress shop --rule 'shop.test/*=web:80'");
+    world.wait_for("the record", |_| {
+        must("get configmap -n kube-system ingress-hosts -o yaml").contains("shop.test: default")
+    });
+
+    let patch = r#"'[{"op": "replace", "path": "/spec/rules/0/host", "value": "shop.test"}]'"#;
+    assert!(must(&format!("{dev} patch ingress old --type json -p {patch}")).contains("belong to another namespace"));
+    must(&format!("{dev} annotate ingress old phalanx.dev/withheld- phalanx.dev/share-hosts-with=dev"));
+    assert!(!kubectl(&format!("{dev} delete configmap -n kube-system ingress-hosts")).0);
+    must(&format!("{dev} create ingress probe --rule 'probe.test/*=own:80'"));
+    serves("probe.test", "/", "503");
+    serves("shop.test", "/", "200");
+    assert!(output(&world, &["why", "-n", "dev", "ingress/old"]).contains("share-hosts-with=dev"));
+
+    // Reinstalling the site does not hand it over.
+    must("delete ingress shop");
+    serves("shop.test", "/", "404");
+    assert!(!must("create ingress shop --rule 'shop.test/*=web:80'").contains("Warning"));
+    serves("shop.test", "/", "200");
+
+    must("annotate ingress shop phalanx.dev/share-hosts-with=dev");
+    serves("shop.test", "/", "503");
+    assert!(output(&world, &["check"]).contains("the namespaces default, dev share the host shop.test"));
+    must("annotate ingress shop phalanx.dev/share-hosts-with-");
+    serves("shop.test", "/", "200");
+
+    must(r#"patch configmap -n kube-system ingress-hosts -p '{"data": {"shop.test": "dev"}}'"#);
+    serves("shop.test", "/", "503");
+    assert_eq!(withheld("old"), "");
+
+    let login =
+        format!("{dev} create ingress login --rule 'login.test/*=own:80' {NGINX}/auth-url=http://web.default.svc/none");
+    assert!(must(&login).contains("share-login-with"));
+    serves("login.test", "/", "503");
+    // The Service answers 404, which is no verdict.
+    must("annotate service web phalanx.dev/share-login-with=dev");
+    serves("login.test", "/", "500");
+    world.apply(
+        "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: none}, spec: {podSelector: {}}}",
+    );
+    serves("login.test", "/", "503");
+}

@@ -1,6 +1,6 @@
 //! Classifies the annotations of all Ingress controllers by whether ignoring them can expose something.
 //!
-//! Below a controller's prefix, only the names listed as harmless are ignored, so a new or misspelled protection closes
+//! Below a controller's prefix, only the names listed as exposing nothing are ignored, so a new or misspelled protection closes
 //! the route. Below other prefixes, only the well-known names of protections count.
 //!
 //! The tables are names without a prefix, separated by spaces. A `*` at either end matches any text. Keep
@@ -15,7 +15,7 @@ pub const NGINX_PREFIX: &str = "nginx.ingress.kubernetes.io/";
 pub(super) const UNKNOWN: &str = "a setting that may restrict access";
 
 /// What the proxy applies below [`NGINX_PREFIX`], besides [`Protections`].
-const APPLIED: &str = "allowlist-source-range app-root backend-protocol force-ssl-redirect permanent-redirect \
+pub(super) const APPLIED: &str = "allowlist-source-range app-root backend-protocol force-ssl-redirect permanent-redirect \
     permanent-redirect-code proxy-body-size proxy-read-timeout rewrite-target ssl-redirect temporal-redirect \
     temporal-redirect-code upstream-vhost use-regex whitelist-source-range";
 
@@ -29,7 +29,8 @@ const WELL_KNOWN: &str = "*auth-type *auth-url *auth-secret *auth-signin *auth-t
     *.middlewares *configuration-snippet *server-snippet skipper-filter skipper-predicate skipper-routes \
     v1beta1.frontendconfig traefik.frontend.auth* traefik.frontend.whitelist*";
 
-const HARMLESS: [&str; 7] = [
+/// What exposes nothing if it is ignored. `ignored` reports it, because it may still change where a request goes.
+const OPEN: [&str; 7] = [
     // Timeouts, retries and connections.
     "*timeout* *keepalive* *keep-alive* *retries retry-on proxy-next-upstream* proxy-http-version *websocket* \
      connection-proxy-header connection-draining use-http2 http2-push-preload grpc-services abortonclose \
@@ -140,7 +141,7 @@ pub fn unmet_by_service(service: &str, annotations: &Annotations<'_>) -> Vec<Unm
     unmet
 }
 
-fn is_for_a_controller(prefix: &str, name: &str) -> bool {
+pub(super) fn is_for_a_controller(prefix: &str, name: &str) -> bool {
     prefix.split('.').any(|part| is_among(part, CONTROLLERS))
         || name == "ingress.allow-http"
         || is_among(name, WELL_KNOWN) && !is_among(prefix, BYSTANDERS)
@@ -198,7 +199,7 @@ fn effect(name: &str, value: &str) -> Effect {
         | ("rewrite-target", "/" | "/$1" | "/$2") => Effect::None,
         ("whitelist-source-range" | "allowlist-source-range", _) if has_only("0.0.0.0/0 ::/0") => Effect::None,
 
-        _ if HARMLESS.iter().any(|names| is_among(name, names)) => Effect::None,
+        _ if OPEN.iter().any(|names| is_among(name, names)) => Effect::None,
         _ => Effect::Closes,
     }
 }
@@ -207,7 +208,7 @@ fn protection(name: &str) -> &'static str {
     PROTECTIONS.iter().find(|(names, _)| is_among(name, names)).map_or(UNKNOWN, |(_, protection)| protection)
 }
 
-fn is_among(name: &str, patterns: &str) -> bool {
+pub(super) fn is_among(name: &str, patterns: &str) -> bool {
     patterns.split(' ').any(|pattern| {
         let text = pattern.trim_matches('*');
         match (pattern.starts_with('*'), pattern.ends_with('*')) {

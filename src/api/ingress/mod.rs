@@ -4,6 +4,8 @@
 //! admission warnings, events, `why` and `check` all take that decision from here.
 
 mod annotations;
+pub mod hosts;
+mod ignored;
 pub mod peer;
 mod protections;
 pub mod settings;
@@ -15,6 +17,8 @@ use std::fmt;
 use serde_json::Value;
 
 pub use self::annotations::{Annotations, Demands, NGINX_PREFIX, unmet_by_service};
+use self::hosts::Withheld;
+pub use self::ignored::ignored;
 pub use self::protections::{BasicAuth, ClientCertificate, ExternalAuth, Limits, Protections, Requirement, Subject};
 pub use self::urls::{AuthUrl, Pattern, Target, Variable};
 use crate::fields::items;
@@ -52,6 +56,12 @@ impl Unmet {
         let source = format!("spec.parameters of the IngressClass {class}");
         Self { source, is_host_wide: false, protection: annotations::UNKNOWN }
     }
+
+    /// See [`Withheld::login`].
+    pub fn foreign_login() -> Self {
+        let protection = "its Service is in another namespace, and must list this one in phalanx.dev/share-login-with";
+        Self { source: format!("{NGINX_PREFIX}auth-url"), is_host_wide: false, protection }
+    }
 }
 
 impl fmt::Display for Unmet {
@@ -84,6 +94,7 @@ pub fn unmet(ingress: &Object, classes: &[Object], services: &[Object]) -> Vec<U
     let Some(class) = own_class(ingress, classes) else { return Vec::new() };
     let mut unmet = Demands::of(&annotations_of(ingress)).unmet;
     unmet.extend(protections(ingress).1);
+    unmet.extend(Withheld::of_object(ingress).login.then(Unmet::foreign_login));
     if class["spec"]["parameters"].is_object() {
         unmet.push(Unmet::class_parameters(meta::name(class)));
     }
@@ -94,6 +105,21 @@ pub fn unmet(ingress: &Object, classes: &[Object], services: &[Object]) -> Vec<U
 /// [`Protections::of`] for an Ingress.
 pub fn protections(ingress: &Object) -> (Protections, Vec<Unmet>) {
     Protections::of(meta::namespace(ingress), &annotations_of(ingress))
+}
+
+/// Whether an Ingress redirects a host with a certificate to HTTPS. Returns `None` if it leaves that to the settings.
+pub fn to_https(ingress: &Object) -> Option<bool> {
+    let annotations = annotations_of(ingress);
+    let is_on = |name: &str| {
+        let value =
+            annotations.get(format!("{NGINX_PREFIX}{name}").as_str()).map(|value| value.trim().to_ascii_lowercase());
+        value.filter(|value| !value.is_empty()).map(|value| !matches!(value.as_str(), "false" | "f" | "0"))
+    };
+
+    let has_certificates = protections(ingress).0.certificate.is_some_and(|wanted| !wanted.is_optional);
+    let is_forced =
+        is_on("force-ssl-redirect") == Some(true) || Demands::of(&annotations).is_https_only || has_certificates;
+    if is_forced { Some(true) } else { is_on("ssl-redirect") }
 }
 
 /// Whether an Ingress has a rule for exactly this host.

@@ -29,6 +29,7 @@ const NUMBER: &str = "it must be a whole number";
 const RANGES: &str = "it must be a list of addresses or CIDR ranges";
 const SECRET: &str = "it must name a Secret in the namespace of the Ingress";
 const LOCATION: &str = "it must be an http or https URL, with only the supported nginx variables";
+const SIGNIN: &str = "it must be a path or an http or https URL, with only the supported nginx variables";
 const AUTH_URL: &str = "it must be an http or https URL of NAME.NAMESPACE.svc, of $host or of a host that an Ingress \
     serves, with only the supported nginx variables";
 
@@ -216,7 +217,7 @@ impl<'a> Reader<'a> {
         Some(ExternalAuth {
             url,
             method: method.unwrap_or("GET"),
-            signin: self.read("auth-signin", LOCATION, |text| signin(text, parameter.unwrap_or("rd"))),
+            signin: self.read("auth-signin", SIGNIN, |text| signin(text, parameter.unwrap_or("rd"))),
             redirect: self.read("auth-request-redirect", "it must be a URL or a path", Pattern::parse),
             headers: headers.unwrap_or_default(),
             always_sets_cookies: self.choice("auth-always-set-cookie", FLAG, ["false", "true"]),
@@ -322,6 +323,10 @@ fn headers(text: &str) -> Option<Vec<String>> {
 
 /// Adds the parameter that leads back to the request, unless the URL has it.
 fn signin(url: &str, parameter: &str) -> Option<Pattern> {
+    // After the slash, another one or a variable could name another host.
+    let is_path = url.strip_prefix('/').is_some_and(|rest| !rest.starts_with(['/', '$']));
+    let url = &if is_path { format!("$scheme://$http_host{url}") } else { url.to_owned() };
+
     let query = url.split_once('?').map(|(_, query)| query);
     let mut pairs = query.unwrap_or_default().split('&').filter_map(|pair| pair.split_once('='));
     if pairs.any(|(name, value)| name == parameter && !value.is_empty()) {

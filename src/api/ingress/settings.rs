@@ -25,6 +25,7 @@ pub const MAX_CONNECTIONS_PER_CLIENT: &str = "phalanx.dev/max-connections-per-cl
 pub const MEMORY_LIMIT: &str = "phalanx.dev/memory-limit";
 pub const DRAIN_TIMEOUT: &str = "phalanx.dev/drain-timeout";
 pub const ACCESS_LOG: &str = "phalanx.dev/access-log";
+pub const SSL_REDIRECT: &str = "phalanx.dev/ssl-redirect";
 pub const ACME_SERVER: &str = "phalanx.dev/acme-server";
 pub const ACME_EMAIL: &str = "phalanx.dev/acme-email";
 pub const ACME_CA: &str = "phalanx.dev/acme-ca";
@@ -43,6 +44,7 @@ pub const ALL: &[&str] = &[
     MEMORY_LIMIT,
     DRAIN_TIMEOUT,
     ACCESS_LOG,
+    SSL_REDIRECT,
     ACME_SERVER,
     ACME_EMAIL,
     ACME_CA,
@@ -71,6 +73,8 @@ pub struct Settings {
     /// How long a replaced process may finish its connections.
     pub drain_timeout: Duration,
     pub access_log: bool,
+    /// Whether a host with a certificate is redirected to HTTPS, unless its Ingress decides that.
+    pub ssl_redirect: bool,
     /// The directory URL of the CA from which certificates are ordered. `None` orders none.
     pub acme_server: Option<String>,
     /// The contact of the account at that CA.
@@ -102,6 +106,7 @@ impl Default for Settings {
             memory_limit: None,
             drain_timeout: Duration::from_secs(3_600),
             access_log: false,
+            ssl_redirect: false,
             acme_server: None,
             acme_email: None,
             acme_ca: None,
@@ -146,6 +151,7 @@ impl Settings {
             MEMORY_LIMIT => self.memory_limit = Some(memory(value)?),
             DRAIN_TIMEOUT => self.drain_timeout = duration(value)?,
             ACCESS_LOG => self.access_log = flag(value)?,
+            SSL_REDIRECT => self.ssl_redirect = flag(value)?,
             ACME_SERVER => self.acme_server = Some(directory(value)?),
             ACME_EMAIL => self.acme_email = Some(email(value)?),
             ACME_CA => self.acme_ca = Some(certificates(value)?),

@@ -1,6 +1,13 @@
-//! The check of Ingresses: protections that are not applied, and TLS keys that any node can get.
+//! The check of Ingresses: protections that are not applied, hosts that are shared or served without TLS, and TLS keys
+//! that any node can get.
 
-use phalanx_api::ingress::{APPROVAL_LABEL, COMPLETION, INCOMPLETE, REMEDY, explain, own_class, protections, unmet};
+use std::collections::{BTreeMap, BTreeSet};
+
+use phalanx_api::ingress::hosts::{RECORD, RECORD_NAMESPACE, SHARE_HOSTS, Withheld, wildcard_of};
+use phalanx_api::ingress::settings::{CLASS, SSL_REDIRECT, Settings};
+use phalanx_api::ingress::{
+    APPROVAL_LABEL, COMPLETION, INCOMPLETE, REMEDY, explain, own_class, protections, to_https, unmet,
+};
 use phalanx_cli_base::text::{list_at, name, str_at};
 use serde_json::Value;
 
@@ -25,6 +32,11 @@ pub fn ingresses(facts: &Facts, found: &mut Found) {
         }
     }
 
+    let own: Vec<&Value> = ingresses.iter().filter(|ingress| own_class(ingress, classes).is_some()).collect();
+    hosts(&own, found);
+    let settings = classes.iter().find(|class| name(class) == CLASS).map(Settings::of).unwrap_or_default();
+    plain_http(&own, settings.ssl_redirect, found);
+
     let with_keys = ingresses.iter().filter(|ingress| !list_at(ingress, "/spec/tls").is_empty());
     let in_use = with_keys.filter_map(|ingress| own_class(ingress, classes));
     for class in in_use.filter(|class| class["metadata"]["labels"][APPROVAL_LABEL].is_null()).map(name) {
@@ -36,6 +48,65 @@ pub fn ingresses(facts: &Facts, found: &mut Found) {
         );
         found.add(Low, &format!("ingressclass/{class}"), message, fix);
     }
+}
+
+/// Reports claims that are not served, and hosts that several namespaces serve.
+fn hosts(ingresses: &[&Value], found: &mut Found) {
+    let mut namespaces = BTreeMap::<String, BTreeSet<&str>>::new();
+    for ingress in ingresses {
+        let namespace = str_at(ingress, "/metadata/namespace");
+        if let Some((problem, remedy)) = Withheld::of_object(ingress).explain_hosts(namespace) {
+            let object = format!("{namespace}/{}", name(ingress));
+            found.add(Medium, &format!("{object}/hosts"), format!("the Ingress {object}: {problem}"), remedy);
+        }
+        for host in served_hosts(ingress) {
+            namespaces.entry(host).or_default().insert(namespace);
+        }
+    }
+
+    for (host, namespaces) in namespaces.iter().filter(|(_, namespaces)| namespaces.len() > 1) {
+        let host = if host.is_empty() { "*" } else { host };
+        let namespaces = Vec::from_iter(namespaces.iter().copied()).join(", ");
+        let message = format!("the namespaces {namespaces} share the host {host}, and so the cookies of its visitors");
+        let fix = format!(
+            "if that is not intended, remove {SHARE_HOSTS} from its owner's Ingress, and the other namespaces with \
+             `phalanx edit configmap {RECORD} -n {RECORD_NAMESPACE}`"
+        );
+        found.add(Low, &format!("host/{host}"), message, fix);
+    }
+}
+
+/// Reports the hosts that have a certificate, and also answer over plain HTTP.
+fn plain_http(ingresses: &[&Value], is_default: bool, found: &mut Found) {
+    let mut certified = BTreeSet::new();
+    for ingress in ingresses {
+        for tls in list_at(ingress, "/spec/tls") {
+            let named = list_at(tls, "/hosts");
+            certified.extend(named.iter().filter_map(Value::as_str).map(str::to_ascii_lowercase));
+            certified.extend(served_hosts(ingress).filter(|_| named.is_empty()));
+        }
+    }
+
+    let is_certified =
+        |host: &String| certified.contains(host) || wildcard_of(host).is_some_and(|all| certified.contains(&all));
+    for ingress in ingresses.iter().filter(|ingress| !to_https(ingress).unwrap_or(is_default)) {
+        let Some(host) = served_hosts(ingress).find(is_certified) else { continue };
+        let host = if host.is_empty() { "any host" } else { &host };
+        let object = format!("{}/{}", str_at(ingress, "/metadata/namespace"), name(ingress));
+        let message = format!("the Ingress {object} serves {host} over plain HTTP, although that has a certificate");
+        let fix = match to_https(ingress) {
+            Some(_) => "set its annotation nginx.ingress.kubernetes.io/ssl-redirect to true".to_owned(),
+            None => format!("run `phalanx annotate --overwrite ingressclass {CLASS} {SSL_REDIRECT}=true`"),
+        };
+        let severity = if protections(ingress).0.has_login() { Medium } else { Low };
+        found.add(severity, &format!("{object}/http"), message, fix);
+    }
+}
+
+fn served_hosts(ingress: &Value) -> impl Iterator<Item = String> {
+    let withheld = Withheld::of_object(ingress).hosts;
+    let hosts = list_at(ingress, "/spec/rules").iter().map(|rule| str_at(rule, "/host").to_ascii_lowercase());
+    hosts.filter(move |host| !withheld.contains(host))
 }
 
 /// What a protection lacks, as its controller last reported it. This command never reads the content of a Secret.

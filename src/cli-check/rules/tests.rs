@@ -212,6 +212,27 @@ fn bindings_are_judged_by_their_rules_and_subjects_and_built_in_ones_are_quiet()
 }
 
 #[test]
+fn shared_withheld_and_unredirected_hosts_are_reported() {
+    let ingress = |namespace: &str, annotations: Value| {
+        let metadata = json!({"name": "web", "namespace": namespace, "annotations": annotations});
+        let spec = json!({"ingressClassName": "own", "rules": [{"host": "a.test"}], "tls": [{"hosts": ["*.test"]}]});
+        json!({"metadata": metadata, "spec": spec})
+    };
+    let found = after(|facts| {
+        facts.ingresses = Ok(vec![
+            ingress("shop", json!({})),
+            ingress("blog", json!({"nginx.ingress.kubernetes.io/ssl-redirect": "true"})),
+            ingress("dev", json!({"phalanx.dev/withheld": r#"{"hosts":["a.test"]}"#})),
+        ]);
+    });
+
+    for expected in ["Medium ingresses:dev/web/hosts", "Low ingresses:host/a.test", "Low ingresses:shop/web/http"] {
+        assert!(found.iter().any(|finding| finding == expected), "{expected}: {found:?}");
+    }
+    assert!(!found.iter().any(|finding| finding.contains("blog/") || finding.contains("dev/web/http")), "{found:?}");
+}
+
+#[test]
 fn only_own_ingresses_are_judged_by_their_protections_and_keys() {
     let of_class = |class: &str| {
         let metadata = json!({"name": "web", "namespace": "shop", "annotations": {"konghq.com/plugins": "login"}});

@@ -45,6 +45,8 @@ pub(crate) async fn start(
     let started_by = starter.map(|starter| (STARTED_BY.to_owned(), starter.to_owned()));
     let allows_process = config.of_up || is_given || settings.allows_process_runtime(dir)?;
     let pod_clients = if is_given { Vec::new() } else { settings.pod_clients(dir)? };
+    let listen = config.transport.unwrap_or_else(|| member.transport.local_addr()).ip();
+    let ingress_addresses = if is_given { Vec::new() } else { settings.ingress_addresses(dir, listen)? };
     settings.note_shutdown_grace(dir);
     #[cfg(feature = "containers")]
     let volume_directory = super::volumes::directory(dir, starter.is_none())?;
@@ -97,6 +99,7 @@ pub(crate) async fn start(
         RemoteControlPlane::sized(transport.clone(), &member.leases, roster.servers(), move || members.borrow().len());
     let mut options = settings.agent_options();
     options.withholds_process = !allows_process && runtimes.default_name() != PROCESS;
+    options.ingress_addresses = ingress_addresses;
     options.image_policy = Some(images(&dir.0).join("policy.yaml"));
     #[cfg_attr(not(feature = "containers"), expect(unused_mut, reason = "there is no separate data plane"))]
     let mut inherited_dns = None;

@@ -38,7 +38,10 @@ impl MemoryLimits for Cgroups {
     fn limit(&self, pid: u32, bytes: u64) -> io::Result<()> {
         let group = self.0.child(&pid.to_string());
         group.create()?;
-        group.limit(&Resources { memory_limit_bytes: Some(bytes), ..Resources::default() })?;
+        group.limit(&Resources {
+            memory_limit_bytes: Some(bytes.saturating_add(socket_bytes_max())),
+            ..Resources::default()
+        })?;
         group.enter(pid)
     }
 
@@ -52,4 +55,11 @@ impl MemoryLimits for Cgroups {
         }
         self.0.remove_empty();
     }
+}
+
+/// The most that the kernel uses for TCP buffers. cgroup v2 counts those of the process, so without this allowance slow
+/// clients could have it killed.
+fn socket_bytes_max() -> u64 {
+    // The default of `net.ipv4.tcp_mem` is just below a tenth of the machine's memory (tcp(7)).
+    phalanx_sys::footprint::limit_bytes().unwrap_or_default() / 10
 }

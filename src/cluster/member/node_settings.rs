@@ -1,7 +1,7 @@
 //! The settings of a member that [`MemberConfig`] lacks, such as labels, taints and capacity. They apply to one start,
 //! except the cluster domain and the virtual IP.
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use k8s_openapi::api::core::v1::Taint;
@@ -73,6 +73,14 @@ pub struct NodeSettings {
     )]
     pod_clients: Vec<PodClient>,
 
+    /// Addresses at which Ingresses are served besides this node's own, or `none`. 0.0.0.0 and :: stand for all of IPv4
+    /// and IPv6 [default: both for a new node that listens on all addresses]
+    #[cfg_attr(
+        any(test, feature = "clap"),
+        arg(long, value_name = "ADDRESS,...", value_delimiter = ',', value_parser = parse_ingress_address)
+    )]
+    ingress_addresses: Vec<IngressAddress>,
+
     /// Longest time that pods get to stop when the machine shuts down, in seconds [default: 300]
     #[cfg_attr(any(test, feature = "clap"), arg(long, value_name = "SECONDS"))]
     shutdown_grace: Option<u64>,
@@ -103,6 +111,10 @@ pub struct NodeSettings {
 /// A network, or `none`.
 #[derive(Clone, Copy, Debug)]
 struct PodClient(Option<IpNet>);
+
+/// An address, or `none`.
+#[derive(Clone, Copy, Debug)]
+struct IngressAddress(Option<IpAddr>);
 
 impl NodeSettings {
     /// Checks the settings against each other and against this machine.
@@ -155,6 +167,16 @@ impl NodeSettings {
         })
     }
 
+    /// The addresses besides the node's own at which Ingresses are served. `listen` is that of the transport.
+    pub(super) fn ingress_addresses(&self, dir: &NodeDir, listen: IpAddr) -> Result<Vec<IpAddr>, layout::LayoutError> {
+        let is_given = !self.ingress_addresses.is_empty();
+        let is_upgraded = keeps_old_default(dir, "ingress-addresses.json", is_given)?;
+        if !is_given && !is_upgraded && listen.is_unspecified() {
+            return Ok(vec![Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()]);
+        }
+        Ok(self.ingress_addresses.iter().filter_map(|address| address.0).collect())
+    }
+
     /// Leaves `--shutdown-grace` for `phalanx shutdown`, which also works while the node is stopped.
     pub(super) fn note_shutdown_grace(&self, dir: &NodeDir) {
         if let Err(error) = shutdown::record_grace(dir, self.shutdown_grace) {
@@ -182,7 +204,7 @@ impl NodeSettings {
     }
 }
 
-/// Returns whether a node keeps the permissive default of the version that created it, which it does until a setting
+/// Returns whether a node keeps a default of the version that created it, which it does until a setting
 /// `ends` that. Must be called before the agent's directory is created: a node that has one but no `record` is such a node.
 fn keeps_old_default(dir: &NodeDir, record: &str, ends: bool) -> Result<bool, layout::LayoutError> {
     let file = dir.0.join(record);
@@ -205,6 +227,15 @@ fn parse_pod_client(text: &str) -> Result<PodClient, &'static str> {
 
     let network = text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
     network.map(|network| PodClient(Some(network))).map_err(|_| "expected a network such as 192.168.1.0/24, or `none`")
+}
+
+#[cfg_attr(not(feature = "clap"), allow(dead_code))]
+fn parse_ingress_address(text: &str) -> Result<IngressAddress, &'static str> {
+    let text = text.trim().trim_matches(['[', ']']);
+    let address = (text != "none").then(|| text.parse::<IpAddr>().map(|address| address.to_canonical())).transpose();
+    address
+        .map(IngressAddress)
+        .map_err(|_| "expected an address without a port, such as 198.51.100.10 or ::, or `none`")
 }
 
 /// Returns the arguments of `kubectl taint` that lead from `before` to `now`.
@@ -368,6 +399,26 @@ mod tests {
             });
             assert_eq!(starts, [at_first, at_first, "[192.0.2.0/24, 192.0.2.9/32]", "[]", "[]"]);
             assert_eq!(std::fs::read_to_string(dir.0.join("pod-clients.json")).unwrap().trim(), "false");
+        }
+    }
+
+    #[test]
+    fn an_upgrade_opens_no_further_address_for_the_ingress() {
+        for (is_upgraded, at_first) in [(false, "[0.0.0.0, ::]"), (true, "[]")] {
+            let temporary = tempfile::tempdir().unwrap();
+            let dir = NodeDir(temporary.path().into());
+            if is_upgraded {
+                std::fs::create_dir(dir.agent()).unwrap();
+            }
+
+            let starts = ["", "", "--ingress-addresses 192.0.2.9,::", "--ingress-addresses none"].map(|line| {
+                let addresses = flags(line).unwrap().ingress_addresses(&dir, Ipv4Addr::UNSPECIFIED.into()).unwrap();
+                std::fs::create_dir_all(dir.agent()).unwrap();
+                format!("{addresses:?}")
+            });
+            assert_eq!(starts, [at_first, at_first, "[192.0.2.9, ::]", "[]"]);
+            assert_eq!(std::fs::read_to_string(dir.0.join("ingress-addresses.json")).unwrap().trim(), "false");
+            assert!(NodeSettings::default().ingress_addresses(&dir, [192, 0, 2, 1].into()).unwrap().is_empty());
         }
     }
 

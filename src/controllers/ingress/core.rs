@@ -5,12 +5,13 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Secret};
 use k8s_openapi::api::networking::v1::{IngressLoadBalancerIngress, IngressLoadBalancerStatus, IngressStatus};
 
 use phalanx_api::Object;
 use phalanx_api::ingress::APPROVAL_LABEL;
-use phalanx_network::ingress::{Clearance, INGRESS_LABEL, INGRESS_READY, certified};
+use phalanx_network::ingress::{Clearance, INGRESS_LABEL, INGRESS_READY, certified, expiry};
 use phalanx_network::load_balancer::PUBLIC_ADDRESS_READY;
 
 const LOOPBACK: &str = "127.0.0.1";
@@ -98,13 +99,18 @@ pub fn complaint(fronts: &BTreeMap<String, Front>) -> Option<String> {
 }
 
 /// Why a Secret that an Ingress references cannot be served as a certificate.
-pub fn certificate(name: &str, secret: Option<&Secret>) -> Option<String> {
+pub fn certificate(name: &str, secret: Option<&Secret>, now: Timestamp) -> Option<String> {
     let Some(secret) = secret else {
         return Some(format!("the TLS Secret {name:?} does not exist"));
     };
     let of = |field: &str| secret.data.as_ref().and_then(|data| data.get(field)).map_or(&[][..], |data| &data.0);
-    let error = certified(of("tls.crt"), of("tls.key")).err()?;
-    Some(format!("the Secret {name:?} is not a valid certificate: {error}"))
+    match certified(of("tls.crt"), of("tls.key")) {
+        Ok(certified) => {
+            let end = expiry(&certified).filter(|end| *end < now)?;
+            Some(format!("the certificate in the Secret {name:?} expired at {end}"))
+        }
+        Err(error) => Some(format!("the Secret {name:?} is not a valid certificate: {error}")),
+    }
 }
 
 /// The message of the last event with the reason `wrong`, unless one with the reason `over` followed. `events` are in
@@ -150,6 +156,17 @@ mod tests {
         assert_eq!(status(&none).load_balancer.and_then(|of| of.ingress), None);
         assert_eq!(complaint(&none).as_deref(), Some("no node is listening on the ingress ports; n0: taken"));
         assert_eq!(complaint(&fronts(&[])), None);
+    }
+
+    #[test]
+    fn an_expired_certificate_is_a_problem() {
+        let made = rcgen::generate_simple_self_signed(vec!["a.example".to_owned()]).unwrap();
+        let data = [("tls.crt", made.cert.pem()), ("tls.key", made.signing_key.serialize_pem())];
+        let data = data.map(|(key, text)| (key.to_owned(), k8s_openapi::ByteString(text.into_bytes())));
+        let secret = Secret { data: Some(data.into()), ..Secret::default() };
+
+        assert_eq!(certificate("web", Some(&secret), Timestamp::now()), None);
+        assert!(certificate("web", Some(&secret), Timestamp::MAX).unwrap().contains("expired at 4096-"));
     }
 
     #[test]

@@ -2,6 +2,7 @@
 //!
 //! Must never touch an Ingress of another class, whose status belongs to its own controller.
 mod core;
+mod hosts;
 mod protections;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -14,6 +15,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use self::core::{Candidate, Front};
+pub(crate) use self::hosts::Hosts;
 use super::index::Index;
 use super::ownership::key_of;
 use super::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
@@ -146,7 +148,7 @@ impl Ingresses {
                 Err(status) if status.http_code() == 404 => None,
                 Err(status) => return Err(status.into()),
             };
-            if let Some(wrong) = core::certificate(name, secret.as_ref()) {
+            if let Some(wrong) = core::certificate(name, secret.as_ref(), jiff::Timestamp::now()) {
                 return Ok(Some(wrong));
             }
         }

@@ -159,6 +159,12 @@ impl DataPlane for Keeper {
         self.0.wish(|state| state.unreachable = ranges);
     }
 
+    fn bar_logins(&self, endpoints: BTreeSet<SocketAddr>) {
+        if self.0.state.lock().barred_logins != endpoints {
+            self.0.wish(|state| state.barred_logins = endpoints);
+        }
+    }
+
     fn set_secret(&self, secret: SecretRef, data: Option<SecretData>) {
         self.0.wish(|state| state.set_secret(secret, data));
     }

@@ -27,6 +27,7 @@ const DEFAULT_MEMORY_BYTES_MIN: u64 = 256 << 20;
 pub struct State {
     objects: BTreeMap<ObjectKey, Object>,
     pub unreachable: BTreeSet<IpNet>,
+    pub barred_logins: BTreeSet<SocketAddr>,
     /// `None` if the Secret does not exist.
     secrets: BTreeMap<SecretRef, Option<SecretData>>,
     pub sockets: Sockets,
@@ -67,6 +68,7 @@ pub struct Peer {
 #[derive(Default)]
 struct Sent {
     unreachable: Option<BTreeSet<IpNet>>,
+    barred_logins: Option<BTreeSet<SocketAddr>>,
     name_servers: Option<Vec<SocketAddr>>,
     memory_limit: Option<u64>,
     sockets: Option<u64>,
@@ -206,6 +208,7 @@ impl State {
             parcel.objects = keys.into_iter().map(|key| (key.clone(), self.objects.get(&key).cloned())).collect();
 
             update.unreachable = changed(&mut peer.sent.unreachable, &self.unreachable);
+            update.barred_logins = changed(&mut peer.sent.barred_logins, &self.barred_logins);
             update.memory_limit = changed(&mut peer.sent.memory_limit, &memory_limit);
             let address = |log: &Option<Arc<File>>| log.as_ref().map(Arc::as_ptr);
             if peer.sent.access_log.as_ref().map(address) != Some(address(&self.access_log)) {
@@ -243,6 +246,7 @@ impl Parcel {
     fn is_empty(&self) -> bool {
         let update = &self.update;
         let has_values = update.unreachable.is_some()
+            || update.barred_logins.is_some()
             || update.kept_secrets.is_some()
             || update.name_servers.is_some()
             || update.sockets.is_some()

@@ -25,8 +25,8 @@ use crate::protocol::{Greeting, Report, Role, Start, TRAFFIC_MAX, Update};
 
 /// A node sends an update every second, so one that is silent for this long is frozen.
 const NODE_SILENCE: Duration = Duration::from_secs(3);
-/// The share of the memory limit from which the number of connections stops growing.
-const SHORT_OF_MEMORY_PERCENT: u64 = 70;
+/// The share of the memory limit from which the proxy stops growing, whatever it has charged for.
+const SHORT_OF_MEMORY_PERCENT: u64 = 80;
 
 pub struct Plane {
     /// The user of the node.
@@ -101,6 +101,9 @@ impl Plane {
             self.proxy.set_memory_limit(bytes);
         }
 
+        if let Some(endpoints) = update.barred_logins {
+            self.proxy.bar_logins(endpoints);
+        }
         for (secret, data) in update.secrets {
             // The node has checked it, and has logged what is wrong with it.
             let _ = self.proxy.set_secret(secret, data.as_ref());

@@ -7,6 +7,7 @@
 //! decides about all other annotations. Parsed by `routes` and applied by `forward`.
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::header::HeaderValue;
@@ -18,6 +19,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use phalanx_api::ingress::{Annotations, Demands, NGINX_PREFIX as PREFIX, Protections, Unmet};
 use regex::bytes::{Regex, RegexBuilder};
 
+use super::canary::Canary;
 use super::headers::{Host, Speech, in_url};
 use super::protections::affinity::Affinity;
 use super::protections::cors::Cors;
@@ -26,7 +28,7 @@ use super::protections::cors::Cors;
 const REQUEST_URI: &str = "$request_uri";
 /// The memory limit of one compiled regular expression, enough for a few hundred characters. Matching time grows with
 /// it.
-const EXPRESSION_BYTES_MAX: usize = 64 << 10;
+pub(super) const EXPRESSION_BYTES_MAX: usize = 64 << 10;
 /// The maximum nesting depth of groups.
 const NESTING_MAX: u32 = 50;
 /// Characters that make a `Prefix` path a regular expression.
@@ -67,6 +69,14 @@ pub struct Options {
     pub body_bytes_max: Option<u64>,
     /// The timeout for the backend's response headers.
     pub answer: Option<Duration>,
+    /// The timeout of each attempt to connect.
+    pub(super) connect: Option<Duration>,
+    /// Whether request bodies are passed on as they arrive.
+    pub(super) streams_requests: bool,
+    /// The `X-Forwarded-Prefix` of rewritten requests.
+    pub(super) forwarded_prefix: Option<HeaderValue>,
+    /// If set, the Ingress has no routes of its own.
+    pub(super) canary: Option<Arc<Canary>>,
 }
 
 /// The Ingress that asks for a protection.
@@ -81,7 +91,9 @@ pub(super) struct Owner {
 /// Whether plain HTTP requests are redirected to HTTPS.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ToHttps {
+    /// As the cluster's setting says.
     #[default]
+    Unset,
     Never,
     /// If the host has a certificate.
     WithCertificate,
@@ -128,11 +140,12 @@ impl Options {
             let status = parser.take(&format!("{kind}-redirect-code"), status).unwrap_or(usual);
             to.map(|(to, with_request)| Redirect { status, to, with_request })
         });
-        let mut is_on = |name| parser.read(name, flag).is_some_and(|value| value != Some(false));
-        let to_https = match (is_on("force-ssl-redirect") || is_https_only, is_on("ssl-redirect")) {
+        let mut is_on = |name| parser.read(name, flag).map(|value| value != Some(false));
+        let to_https = match (is_on("force-ssl-redirect") == Some(true) || is_https_only, is_on("ssl-redirect")) {
             (true, _) => ToHttps::Always,
-            (_, true) => ToHttps::WithCertificate,
-            _ => ToHttps::Never,
+            (_, Some(true)) => ToHttps::WithCertificate,
+            (_, Some(false)) => ToHttps::Never,
+            (_, None) => ToHttps::Unset,
         };
         let (rewrite, use_regex) = (parser.read("rewrite-target", template), parser.take("use-regex", flag));
         let options = Self {
@@ -152,6 +165,10 @@ impl Options {
             host: parser.take("upstream-vhost", host),
             body_bytes_max: parser.take("proxy-body-size", size).filter(|max| *max > 0),
             answer: parser.take("proxy-read-timeout", seconds),
+            connect: parser.take("proxy-connect-timeout", seconds),
+            streams_requests: parser.take("proxy-request-buffering", switch) == Some(false),
+            forwarded_prefix: parser.take("x-forwarded-prefix", prefix),
+            canary: Canary::parse(&mut parser).map(Arc::new),
         };
 
         let Parser { mut left, mut faults } = parser;
@@ -197,6 +214,11 @@ impl Options {
         Some((*status, HeaderValue::from_bytes(format!("{to}{asked}").as_bytes()).ok()?))
     }
 
+    /// Whether this Ingress redirects all requests.
+    pub(super) fn has_redirect(&self) -> bool {
+        self.redirect.is_some()
+    }
+
     /// Whether this Ingress redirects requests for `/`.
     pub fn has_app_root(&self) -> bool {
         self.app_root.is_some()
@@ -229,6 +251,11 @@ impl Owner {
 }
 
 impl Template {
+    /// Whether it is just this path.
+    pub(super) fn is(&self, path: &str) -> bool {
+        self.groups.is_empty() && self.start == path
+    }
+
     /// Fills the placeholders with the captured groups.
     pub fn fill<'a>(&self, caught: impl Fn(usize) -> Option<&'a [u8]>) -> String {
         let mut path = self.start.clone().into_bytes();
@@ -273,6 +300,19 @@ pub(super) fn flag(text: &str) -> Result<bool, String> {
         "false" | "f" | "0" => Ok(false),
         _ => Err(format!("{text:?} is neither true nor false")),
     }
+}
+
+fn switch(text: &str) -> Result<bool, String> {
+    match text.to_ascii_lowercase().as_str() {
+        "on" => Ok(true),
+        "off" => Ok(false),
+        _ => Err(format!("{text:?} is neither on nor off")),
+    }
+}
+
+fn prefix(text: &str) -> Result<HeaderValue, String> {
+    let value = HeaderValue::from_str(clean(text)?).ok().filter(|_| !text.contains('$'));
+    value.ok_or_else(|| format!("{text:?}: variables are not supported"))
 }
 
 pub(super) fn number(text: &str) -> Result<u32, String> {
@@ -428,7 +468,7 @@ mod tests {
         assert_eq!(options(&[]), Options::default());
         assert_eq!(
             options(&[("ssl-redirect", "false"), ("app-root", "/"), ("proxy-body-size", "0")]),
-            Options::default()
+            Options { to_https: ToHttps::Never, ..Options::default() }
         );
         assert_eq!(options(&[("backend-protocol", "HTTP"), ("whitelist-source-range", " ")]), Options::default());
         assert!(Options::default().admits([192, 0, 2, 1].into()) && sent(&Options::default(), "/").is_none());
@@ -476,14 +516,17 @@ mod tests {
             let (mut options, faults) = read(&[(name, value)]);
             let hides_paths = ["https://$host/", "https://a.example/", "/$name"].contains(&value);
             assert_eq!(options.unmet.pop().is_some(), hides_paths, "{name}: {value}");
-            let to_https = if name == "ssl-redirect" { ToHttps::WithCertificate } else { ToHttps::Never };
+            let to_https = if name == "ssl-redirect" { ToHttps::WithCertificate } else { ToHttps::Unset };
             let expected = Options { to_https, expressions: name == "rewrite-target", ..Options::default() };
             assert_eq!((options, faults.len()), (expected, 1), "{name}: {value}");
             assert!(faults[0].starts_with(&format!("{PREFIX}{name}: ")) && !faults[0].contains('\n'), "{}", faults[0]);
         }
-        let (unknown, faults) = read(&[("load-balance", "ewma"), ("canary", "true"), ("use-regex", "false")]);
+        let (unknown, faults) = read(&[("load-balance", "ewma"), ("canary-weight", "5"), ("use-regex", "false")]);
         assert_eq!(unknown, Options::default());
-        assert_eq!(faults, ["these nginx.ingress.kubernetes.io/ annotations have no effect: canary, load-balance"]);
+        assert_eq!(
+            faults,
+            ["these nginx.ingress.kubernetes.io/ annotations have no effect: canary-weight, load-balance"]
+        );
     }
 
     #[test]

@@ -5,13 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use parking_lot::RwLock;
-use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::server::{ClientHello, ResolvesServerCert, ServerSessionMemoryCache};
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::TlsAcceptor;
 
 use super::Shared;
+use super::buffers::TLS_SESSIONS_MAX;
 use super::routes::SecretRef;
 
 /// Why a Secret does not contain a usable certificate.
@@ -50,6 +51,15 @@ impl Shared {
         let (table, known) = (self.table(), self.certificates.0.read());
         table.routes.own_certificates(name).any(|secret| known.contains_key(secret))
     }
+
+    /// Whether the cluster's setting redirects a name to HTTPS. A certificate of another namespace does not count.
+    pub fn redirects_by_default(&self, name: &str) -> bool {
+        let table = self.table.read();
+        let is_usable = |secret: &SecretRef| {
+            table.routes.is_served_by(name, &secret.0) && self.certificates.0.read().contains_key(secret)
+        };
+        table.settings.ssl_redirect && table.routes.own_certificates(name).any(is_usable)
+    }
 }
 
 /// The TLS settings of the HTTPS listeners.
@@ -58,6 +68,7 @@ pub fn acceptor(shared: &Arc<Shared>) -> Result<TlsAcceptor, rustls::Error> {
     let config = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
     let mut config = config.with_no_client_auth().with_cert_resolver(shared.clone());
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    config.session_storage = ServerSessionMemoryCache::new(TLS_SESSIONS_MAX);
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
 
@@ -95,6 +106,12 @@ pub fn certified(certificate: &[u8], key: &[u8]) -> Result<CertifiedKey, Certifi
         // If the key cannot be compared, a mismatch shows in the handshake.
         _ => Ok(certified),
     }
+}
+
+/// When a certificate expires. Returns `None` if it cannot be read.
+pub fn expiry(certified: &CertifiedKey) -> Option<jiff::Timestamp> {
+    let (_, certificate) = x509_parser::parse_x509_certificate(certified.cert.first()?).ok()?;
+    jiff::Timestamp::from_second(certificate.validity().not_after.timestamp()).ok()
 }
 
 #[cfg(test)]

@@ -1,15 +1,18 @@
 //! The state of one client connection: who it is, and whether anything happens on it.
 //!
 //! Activity is counted, not timed, so that reads and writes need no clock. `connection` samples the counters.
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::Shared;
+use super::budget::{Charge, Exhausted};
 use super::headers::Visitor;
+use super::notices::Notice;
 use super::places::Place;
 use super::pool::Pool;
 use super::protections::Identity;
@@ -33,6 +36,11 @@ pub struct Client {
     pub shared: Arc<Shared>,
     /// The pool of the worker that serves it.
     pub pool: Arc<Pool>,
+    /// Set if it speaks HTTP/2.
+    pub upload_window: OnceLock<u32>,
+    /// For the buffers that it has only while it is not parked.
+    pub buffers: Mutex<Charge>,
+    pub _charge: Charge,
     pub _place: Place,
 }
 
@@ -64,6 +72,17 @@ pub struct Sample {
 pub struct Busy(Arc<Client>);
 
 impl Client {
+    /// Charges for more buffers.
+    pub fn reserve(&self, bytes: u64) -> Result<(), Exhausted> {
+        let grown = self.buffers.lock().grow(bytes);
+        grown.inspect_err(|_| self.note_overload())
+    }
+
+    pub fn note_overload(&self) {
+        self.shared.notices.give(Notice::Overloaded, self.visitor.origin.client);
+        self.shared.places.make_room();
+    }
+
     /// Resolves when a connection without a request must close.
     pub async fn stopping(&self) {
         // All connections share the second token, so they wait for it only when it is near.

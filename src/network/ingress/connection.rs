@@ -15,14 +15,15 @@ use std::time::Duration;
 use futures::FutureExt;
 use hyper::Request;
 use hyper::body::Incoming;
-use hyper::server::conn::{http1, http2};
 use hyper::service::{Service, service_fn};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::TokioIo;
 use phalanx_sys::errors::in_one_line;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use super::budget::Payer;
+use super::buffers::{self, HTTP1_BYTES, HTTP2_BYTES, PARKED_BYTES, TLS_BYTES, TLS_SEND_BYTES};
 use super::client::{Busy, Client};
 use super::forward::{self, Answer};
 use super::headers::Origin;
@@ -31,8 +32,8 @@ use super::notices::Notice;
 use super::places::Place;
 use super::pool::Pool;
 use super::protections::handshake;
+use super::proxies;
 use super::stream::{Socket, Stream};
-use super::{HEADER_BYTES_MAX, proxies};
 
 /// The timeout for the PROXY header and the TLS handshake.
 const HANDSHAKE: Duration = Duration::from_secs(10);
@@ -46,10 +47,11 @@ const SILENCE: Duration = Duration::from_secs(300);
 const QUIET: Duration = Duration::from_secs(1);
 /// How often an HTTP/2 connection is sampled. It counts as idle after one such interval without a request.
 const HTTP2_QUIET: Duration = Duration::from_secs(10);
-/// The limit of concurrent HTTP/2 streams per connection.
-const STREAMS_MAX: u32 = 128;
-/// The limit of header fields per request.
-const HEADERS_MAX: usize = 128;
+/// How long the rest of a refused request is discarded, in all and without data.
+const LINGER: Duration = Duration::from_secs(30);
+const LINGER_SILENCE: Duration = Duration::from_secs(5);
+/// For a client that gets no memory for its buffers.
+const OVERLOADED: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
 /// The start of an HTTP/2 connection (RFC 9113, 3.4).
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n";
 
@@ -60,6 +62,14 @@ pub struct Accepted {
     pub place: Place,
     pub door: Arc<Door>,
     pub pool: Arc<Pool>,
+}
+
+/// How hyper has left an HTTP/1 connection.
+enum Handback {
+    Parked(Stream),
+    /// The client may still be sending.
+    Unfinished(Stream),
+    Closed,
 }
 
 /// What sampling an HTTP/1 connection has found.
@@ -85,8 +95,14 @@ pub async fn serve(accepted: Accepted) {
         return Box::pin(serve_http2(&client, stream, deadline)).await;
     }
 
-    while let Some(parked) = Box::pin(serve_http1(&client, stream, &mut deadline)).await {
-        stream = parked;
+    loop {
+        let handback = Box::pin(serve_http1(&client, stream, &mut deadline)).await;
+        client.buffers.lock().shrink_to(0);
+        stream = match handback {
+            Handback::Parked(stream) => stream,
+            Handback::Unfinished(stream) => return Box::pin(linger(&client, stream)).await,
+            Handback::Closed => return,
+        };
         if !stream.unread().is_empty() {
             continue;
         }
@@ -114,40 +130,53 @@ async fn introduce(accepted: Accepted) -> io::Result<(Arc<Client>, Stream)> {
 
     let trusts = |origin: Origin| door.shared.table.read().settings.trusts(origin.client.ip());
     let mut origin = Origin { client: peer, port: door.port, tls: door.tls.is_some() };
+    let mut is_anonymous = false;
     if trusts(origin) && door.shared.table.read().settings.proxy_protocol {
         let read = proxies::read_header(&mut socket, origin).await;
-        origin = read.inspect_err(|error| {
+        let named = read.inspect_err(|error| {
             // A health check may only connect.
             if error.kind() == io::ErrorKind::InvalidData {
                 door.shared.notices.give(Notice::MissingHeader, peer);
             }
         })?;
+        is_anonymous = named.is_none();
+        origin = named.unwrap_or(origin);
     } else if door.tls.is_some() && proxies::starts_with_header(&socket).await {
         door.shared.notices.give(Notice::UnexpectedHeader, peer);
     }
 
-    let is_proxy = trusts(origin);
-    if !is_proxy && !place.assign(origin.client.ip()) {
+    let visitor = (!trusts(origin)).then_some(origin.client.ip());
+    if visitor.is_some_and(|visitor| !place.assign(visitor)) {
         door.shared.notices.give(Notice::ClientFull, origin.client);
         return Err(io::Error::other(Notice::ClientFull));
     }
+    let bytes = PARKED_BYTES + if door.tls.is_some() { TLS_BYTES } else { 0 };
+    let charge = door.shared.budget.charge(Payer::new(visitor, None), bytes).map_err(|exhausted| {
+        door.shared.notices.give(Notice::Overloaded, origin.client);
+        io::Error::other(exhausted)
+    })?;
 
     let (socket, identity) = match &door.tls {
         Some(tls) => {
-            let (stream, identity) = handshake::accept(tls, &door.shared, socket).await?;
+            let (mut stream, identity) = handshake::accept(tls, &door.shared, socket).await?;
+            stream.get_mut().1.set_buffer_limit(Some(TLS_SEND_BYTES));
             (Socket::Tls(Box::new(stream)), identity)
         }
         None => (Socket::Plain(socket), None),
     };
     let client = Arc::new(Client {
         visitor: origin.into(),
-        is_proxy,
+        // A proxy that passes TCP through has not checked the headers of a client that it does not name.
+        is_proxy: visitor.is_none() && !is_anonymous,
         has_tls: door.tls.is_some(),
         identity,
         activity: Default::default(),
         retiring: door.retiring.child_token(),
         shared: door.shared.clone(),
         pool,
+        upload_window: Default::default(),
+        buffers: charge.sibling().into(),
+        _charge: charge,
         _place: place,
     });
     Ok((client.clone(), Stream::new(socket, client)))
@@ -173,25 +202,29 @@ fn service(
     service_fn(move |request| forward::answer(Busy::begin(&client), request))
 }
 
-/// Serves requests until the connection ends, or returns it for parking. `deadline` is that of the next request's head.
-async fn serve_http1(client: &Arc<Client>, stream: Stream, deadline: &mut Instant) -> Option<Stream> {
+/// Serves requests until the connection ends or is quiet. `deadline` is that of the next request's head.
+async fn serve_http1(client: &Arc<Client>, mut stream: Stream, deadline: &mut Instant) -> Handback {
+    if client.reserve(HTTP1_BYTES).is_err() {
+        let _ = stream.write_all(OVERLOADED).now_or_never();
+        return Handback::Unfinished(stream);
+    }
+
     let peer = client.visitor.origin.client;
     let is_kept = stream.keeper();
-    let mut server = http1::Builder::new();
-    // Copying a response into one buffer costs less than a vectored write.
-    server.writev(false).header_read_timeout(None).max_buf_size(HEADER_BYTES_MAX).max_headers(HEADERS_MAX);
-    let mut serving = server.serve_connection(TokioIo::new(stream), service(client)).with_upgrades();
+    stream.expect_head();
+    let mut serving = buffers::http1_server().serve_connection(TokioIo::new(stream), service(client)).with_upgrades();
 
     let mut is_closing = false;
-    loop {
+    let ended = loop {
         let sampling = sample(client, deadline, !is_closing);
         let verdict = tokio::select! {
             biased;
-            ended = &mut serving => break ended.unwrap_or_else(|error| log_failure(peer, &error)),
+            ended = &mut serving => break ended,
             verdict = sampling => verdict,
         };
         if let Verdict::Expired(why) = verdict {
-            break tracing::debug!(%peer, why, "a client connection is closed");
+            tracing::debug!(%peer, why, "a client connection is closed");
+            return Handback::Closed;
         }
 
         // hyper finishes at once only between two requests. Otherwise it closes the connection after this one.
@@ -203,16 +236,34 @@ async fn serve_http1(client: &Arc<Client>, stream: Stream, deadline: &mut Instan
 
         match finished {
             Poll::Ready(Ok(())) if is_parked && !client.activity.has_open_body() => {
-                let parts = serving.into_parts()?;
+                let Some(parts) = serving.into_parts() else { return Handback::Closed };
                 let mut stream = parts.io.into_inner();
                 stream.put_back(&parts.read_buf);
-                return Some(stream);
+                return Handback::Parked(stream);
             }
-            Poll::Ready(_) => break,
+            Poll::Ready(ended) => break ended,
             Poll::Pending => is_closing = true,
         }
+    };
+
+    // hyper itself answers a head that it cannot parse.
+    let is_refused = ended.as_ref().map_or_else(hyper::Error::is_parse, |()| client.activity.has_open_body());
+    ended.unwrap_or_else(|error| log_failure(peer, &error));
+    let parts = serving.into_parts().filter(|_| is_refused);
+    parts.map_or(Handback::Closed, |parts| Handback::Unfinished(parts.io.into_inner()))
+}
+
+/// Discards what the client still sends. Closing at once would reset the connection, and the client could lose its
+/// response (RFC 9112, 9.6).
+async fn linger(client: &Client, mut stream: Stream) {
+    let discarding = async {
+        let _ = stream.shutdown().await;
+        while let Ok(Ok(1..)) = timeout(LINGER_SILENCE, stream.discard()).await {}
+    };
+    tokio::select! {
+        _ = timeout(LINGER, discarding) => {}
+        () = client.stopping() => {}
     }
-    None
 }
 
 /// Samples an HTTP/1 connection until it has expired, or else, if `may_park`, until it is quiet or the proxy stops.
@@ -252,8 +303,12 @@ fn sample<'a>(client: &'a Client, deadline: &'a mut Instant, may_park: bool) -> 
 
 async fn serve_http2(client: &Arc<Client>, stream: Stream, deadline: Instant) {
     let peer = client.visitor.origin.client;
-    let mut server = http2::Builder::new(TokioExecutor::new());
-    server.timer(TokioTimer::new()).max_concurrent_streams(STREAMS_MAX).max_header_list_size(HEADER_BYTES_MAX as u32);
+    if client.reserve(HTTP2_BYTES).is_err() {
+        return;
+    }
+
+    let window = client.upload_window.get_or_init(|| buffers::window(client.shared.budget.limit()));
+    let server = buffers::http2_server(*window);
     let mut serving = pin!(server.serve_connection(TokioIo::new(stream), service(client)));
 
     let mut expired = pin!(async {

@@ -1,35 +1,35 @@
 //! Sends a request to a pod and waits for the response. If the pod fails, it turns to another.
 //!
-//! A request of which nothing was sent can always go elsewhere. Once it was sent, it is repeated only if it is safe
+//! A request of which nothing was sent can always go elsewhere: `dial` finds it a connection. Once it was sent, it is repeated only if it is safe
 //! (RFC 9110, 9.2.1), has no body, and the backend's budget allows it. That happens when its connection breaks, or when
 //! its endpoint stops serving, as on a suspect node. The first attempt then continues, because the suspicion may be
 //! wrong, and the first response wins. A timeout is never repeated: that would add to the load that caused it.
-use std::io::ErrorKind;
+mod dial;
+
+use std::future::poll_fn;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::sync::atomic::{AtomicU8, AtomicUsize, Ordering};
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures::future::{BoxFuture, Either, select};
-use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
 use hyper::http::request::Parts;
 use hyper::{Request, Response, StatusCode};
 
-use super::bodies::{Download, Progress, Upload};
+use super::bodies::Download;
+use super::budget::{Charge, Exhausted};
+use super::buffers::LONG_HEAD_BYTES;
 use super::client::Client;
 use super::forward::Refusal;
 use super::headers::Speech;
 use super::pool::{ConnectError, Lease};
 use super::traffic::Site;
+use super::upload::{Progress, Upload, UploadError};
 use super::upstream::Upstream;
-use crate::proxy::balancer::{Connecting, Via};
 
-/// The number of endpoints to try for one request.
-const ENDPOINTS_MAX: usize = 4;
-/// How many more may refuse the connection. That takes no time, and the pods of a dead node are next to each other.
-const REFUSALS_MAX: usize = 128;
 /// How often one request is repeated. It may be what makes the pods crash.
 const REPETITIONS_MAX: u8 = 2;
 /// A response up to this size is read completely before the client gets any of it, so that its request can still be
@@ -47,7 +47,10 @@ pub struct Call<'a> {
     pub speech: Speech,
     /// For the response's head, counted from the last byte of the request.
     pub timeout: Duration,
+    /// For each attempt to connect.
+    pub connect_timeout: Duration,
     pub site: &'a Site,
+    pub charge: &'a Charge,
 }
 
 /// A pod's response.
@@ -71,6 +74,7 @@ enum Failure {
     Unsent(Box<Request<Upload>>),
     Broken(hyper::Error),
     TimedOut,
+    Exhausted,
 }
 
 impl Call<'_> {
@@ -140,7 +144,7 @@ impl Exchange<'_> {
                     let copy = if has_other || is_reused { self.repeat() } else { None };
                     copy.ok_or_else(|| self.refusal(failure))?
                 }
-                Err(failure @ Failure::TimedOut) => return Err(self.refusal(failure)),
+                Err(failure @ (Failure::TimedOut | Failure::Exhausted)) => return Err(self.refusal(failure)),
             };
         }
     }
@@ -159,54 +163,6 @@ impl Exchange<'_> {
 
         self.call.site.repeated();
         Some(Request::from_parts(head.clone(), Upload::default()))
-    }
-
-    /// Selects an endpoint and returns a connection to it. Adds those that fail to `tried`.
-    async fn connect(
-        &self,
-        tried: &mut Vec<SocketAddr>,
-        may_reuse: bool,
-        mut last_error: Option<ConnectError>,
-    ) -> Result<(Lease, Connecting), Refusal> {
-        let Call { client, upstream, speech, .. } = self.call;
-        loop {
-            let connecting = upstream.balancer.connecting();
-            let Some(endpoint) = self.choose(tried) else { return Err(no_endpoint(upstream, last_error)) };
-            if let Some(lease) = may_reuse.then(|| client.pool.take((endpoint, speech))).flatten() {
-                return Ok((lease, connecting));
-            }
-
-            // Boxed, because most requests reuse a connection.
-            let error = tokio::select! {
-                biased;
-                connected = Box::pin(client.pool.connect(&client.shared.pods, (endpoint, speech))) => match connected {
-                    Ok(lease) => return Ok((lease, connecting)),
-                    Err(error) => error,
-                },
-                () = upstream.lost(endpoint, tried) => ConnectError::Silent,
-            };
-
-            tracing::debug!(%endpoint, %error, "cannot connect to a pod");
-            if matches!(error, ConnectError::Silent) {
-                upstream.avoid(endpoint);
-            }
-            if matches!(&error, ConnectError::Refused(cause) if cause.kind() == ErrorKind::ConnectionRefused) {
-                self.refusals.fetch_add(1, Ordering::Relaxed);
-            }
-            tried.push(endpoint);
-            last_error = Some(error);
-        }
-    }
-
-    fn choose(&self, tried: &[SocketAddr]) -> Option<SocketAddr> {
-        let Call { upstream, preferred, visitor, .. } = self.call;
-        if tried.len() >= ENDPOINTS_MAX + self.refusals.load(Ordering::Relaxed).min(REFUSALS_MAX) {
-            return None;
-        }
-
-        let is_usable =
-            |endpoint: &SocketAddr| !tried.contains(endpoint) && upstream.balancer.has(Via::Cluster, *endpoint);
-        preferred.filter(is_usable).or_else(|| upstream.choose(visitor, tried))
     }
 
     /// Sends the request once.
@@ -228,32 +184,49 @@ impl Exchange<'_> {
 
     async fn receive(&self, mut lease: Lease, request: Request<Upload>) -> Result<Reply, Failure> {
         let endpoint = lease.endpoint();
-        let response = lease.try_send(request).await.map_err(|mut error| match error.take_message() {
-            Some(request) => Failure::Unsent(Box::new(request)),
-            None => Failure::Broken(error.into_error()),
-        })?;
+        let response = self.await_head(&mut lease, request).await?;
 
         let (head, body) = response.into_parts();
         let is_small = body.size_hint().exact().is_some_and(|length| length <= HELD_BYTES_MAX);
         let body = if head.status == StatusCode::SWITCHING_PROTOCOLS {
+            lease.valve().remove();
             Download::default()
-        } else if self.call.speech.http2 {
-            // The connection carries other requests meanwhile, and the body may end with trailers.
-            lease.give_back();
-            Download::streamed(body, None)
-        } else if is_small && self.copy.is_some() {
-            let whole = read_whole(body).await.map_err(Failure::Broken)?;
+        } else if is_small && self.copy.is_some() && !self.call.speech.http2 {
+            // An HTTP/2 body is never held, because it may end with trailers.
+            let whole = read_whole(body, &lease).await.map_err(Failure::Broken)?;
             lease.give_back();
             Download::whole(whole)
         } else {
-            Download::streamed(body, Some(lease))
+            Download::streamed(body, lease)
         };
         Ok(Reply { response: Response::from_parts(head, body), endpoint })
     }
 
+    async fn await_head(&self, lease: &mut Lease, request: Request<Upload>) -> Result<Response<Incoming>, Failure> {
+        let mut sending = pin!(lease.try_send(request));
+        let mut long_head = None;
+        poll_fn(|cx| {
+            if let Poll::Ready(result) = sending.as_mut().poll(cx) {
+                return Poll::Ready(result.map_err(|mut error| match error.take_message() {
+                    Some(request) => Failure::Unsent(Box::new(request)),
+                    None => Failure::Broken(error.into_error()),
+                }));
+            }
+
+            if lease.valve().is_shut() && long_head.is_none() {
+                let charge = long_head.insert(self.call.charge.sibling());
+                charge.grow(LONG_HEAD_BYTES).map_err(|Exhausted| Failure::Exhausted)?;
+            }
+            lease.valve().demand(cx);
+            Poll::Pending
+        })
+        .await
+    }
+
     fn refusal(&self, failure: Failure) -> Refusal {
         let (status, why) = match failure {
-            _ if self.progress.is_some_and(Progress::is_too_long) => return Refusal::too_long(),
+            _ if self.progress.is_some_and(Progress::is_too_long) => return UploadError::TooLong.into(),
+            Failure::Exhausted => return Exhausted.into(),
             Failure::Unsent(_) => (StatusCode::BAD_GATEWAY, format!("the pod {}", ConnectError::Ended)),
             Failure::Broken(error) => (StatusCode::BAD_GATEWAY, format!("the connection to the pod failed: {error}")),
             Failure::TimedOut => {
@@ -278,10 +251,10 @@ async fn first_success<'a>(
 }
 
 /// Reads a body of a known length. It usually arrives in one piece, which is then not copied.
-async fn read_whole(mut body: Incoming) -> hyper::Result<Bytes> {
+async fn read_whole(mut body: Incoming, lease: &Lease) -> hyper::Result<Bytes> {
     let mut whole = BytesMut::new();
     while !body.is_end_stream()
-        && let Some(frame) = body.frame().await
+        && let Some(frame) = poll_fn(|cx| lease.poll_frame(&mut body, cx)).await
     {
         let piece = frame?.into_data().unwrap_or_default();
         if whole.is_empty() && body.is_end_stream() {
@@ -290,11 +263,4 @@ async fn read_whole(mut body: Incoming) -> hyper::Result<Bytes> {
         whole.extend_from_slice(&piece);
     }
     Ok(whole.freeze())
-}
-
-fn no_endpoint(upstream: &Upstream, last_error: Option<ConnectError>) -> Refusal {
-    let Some(error) = last_error else { return Refusal(StatusCode::SERVICE_UNAVAILABLE, upstream.explain()) };
-    let is_silent = matches!(error, ConnectError::Silent);
-    let status = if is_silent { StatusCode::GATEWAY_TIMEOUT } else { StatusCode::BAD_GATEWAY };
-    Refusal(status, format!("no pod accepted the request; the last {error}"))
 }

@@ -1,6 +1,6 @@
 //! Routes one request, checks it against the protections of its route, and returns a pod's response or its own.
 //!
-//! Bodies are streamed. If forwarding fails, the response explains why.
+//! If forwarding fails, the response explains why.
 use std::borrow::Cow;
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -8,7 +8,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use hyper::body::{Body, Incoming};
-use hyper::header::{CONNECTION, CONTENT_TYPE, HeaderValue, LOCATION, TRANSFER_ENCODING, UPGRADE};
+use hyper::header::{
+    CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, EXPECT, HeaderMap, HeaderValue, LOCATION, TRANSFER_ENCODING, UPGRADE,
+};
 use hyper::http::request::Parts;
 use hyper::http::uri::PathAndQuery;
 use hyper::upgrade::OnUpgrade;
@@ -16,19 +18,25 @@ use hyper::{Method, Request, Response, StatusCode, Version};
 use hyper_util::rt::TokioIo;
 
 use super::annotations::{Options, ToHttps};
-use super::bodies::{Download, Upload};
+use super::bodies::Download;
+use super::budget::{Charge, Exhausted, Payer};
+use super::buffers::{self, REQUEST_BYTES, TUNNEL_BYTES, TUNNEL_READ_BYTES, UNWRITTEN_BYTES_MAX};
 use super::client::{Busy, Client};
 use super::exchange::{Call, Reply};
+use super::flow::Outflow;
 use super::headers::{self, Host, Origin, Speech, Visitor};
-use super::notices::Notice;
 use super::protections::{Check, Extras, Permit};
 use super::routes::CHALLENGES;
 use super::table::Found;
-use super::traffic::Record;
-use super::{Shared, proxies};
+use super::traffic::{Record, Site};
+use super::upload::{Upload, UploadError};
+use super::upstream::Upstream;
+use super::{Shared, canary, proxies};
 
 /// The default timeout for response headers, counted from the last byte of the request.
 pub const ANSWER: Duration = Duration::from_secs(60);
+/// The default timeout of each attempt to connect to a pod, including TLS.
+pub const CONNECT: Duration = Duration::from_secs(5);
 /// The idle timeout of an upgraded connection, such as a WebSocket.
 const UPGRADED_IDLE: Duration = Duration::from_secs(3_600);
 
@@ -42,9 +50,23 @@ impl Refusal {
     pub fn bad(why: &str) -> Self {
         Self(StatusCode::BAD_REQUEST, why.to_owned())
     }
+}
 
-    pub fn too_long() -> Self {
-        Self(StatusCode::PAYLOAD_TOO_LARGE, "the body is longer than its Ingress allows".to_owned())
+impl From<Exhausted> for Refusal {
+    fn from(exhausted: Exhausted) -> Self {
+        Self(StatusCode::SERVICE_UNAVAILABLE, exhausted.to_string())
+    }
+}
+
+impl From<UploadError> for Refusal {
+    fn from(error: UploadError) -> Self {
+        let status = match error {
+            UploadError::Client(_) | UploadError::Canceled => StatusCode::BAD_REQUEST,
+            UploadError::TimedOut => StatusCode::REQUEST_TIMEOUT,
+            UploadError::TooLong => StatusCode::PAYLOAD_TOO_LARGE,
+            UploadError::Exhausted(_) => StatusCode::SERVICE_UNAVAILABLE,
+        };
+        Self(status, error.to_string())
     }
 }
 
@@ -56,20 +78,28 @@ pub async fn answer(busy: Busy, request: Request<Incoming>) -> Result<Answer, In
     }
 
     let is_http2 = head.version == Version::HTTP_2;
+    let is_head = head.method == Method::HEAD;
+    let is_unread = || client.activity.has_open_body();
     let visitor = visitor_of(&client, &head);
     let origin = visitor.origin;
     let mut record = Record::begin(busy, &head, origin.client.ip(), origin.tls);
 
     let mut extras = Extras::default();
     let forwarded = forward(&client, &visitor, head, body, &mut record, &mut extras).await;
+    let is_refused = forwarded.is_err();
     let mut answer = forwarded.unwrap_or_else(|Refusal(status, why)| {
         tracing::debug!(client = %origin.client, %status, why, "a request was not forwarded");
         from_here(status, &why)
     });
+    // hyper leaves the body out only in HTTP/1.
+    if is_head && is_http2 {
+        *answer.body_mut() = Download::default();
+    }
     extras.add_to(&mut answer);
 
     // Closing an idle connection instead would lose a request that the client sends at that moment.
-    if !is_http2 && answer.status() != StatusCode::SWITCHING_PROTOCOLS && client.retiring.is_cancelled() {
+    let is_last = client.retiring.is_cancelled() || is_refused && is_unread();
+    if !is_http2 && answer.status() != StatusCode::SWITCHING_PROTOCOLS && is_last {
         answer.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
     record.answered(answer.status());
@@ -125,14 +155,11 @@ async fn forward(
     }
 
     let found = shared.table.read().find(&host.name, path);
-    let Some(Found { upstream, site, options, rewritten, guards }) = found else {
+    let Some(Found { upstream, canary, site, options, rewritten, guards }) = found else {
         return Err(Refusal(StatusCode::NOT_FOUND, unknown(shared, &host.name, path)));
     };
     record.site = Some(site.clone());
-    if !record.is_admitted {
-        shared.notices.give(Notice::Overloaded, origin.client);
-        return Err(Refusal(StatusCode::SERVICE_UNAVAILABLE, "the Ingress has too many requests at once".to_owned()));
-    }
+    let mut charge = admit(client, visitor, &head, &site)?;
 
     let protocol = headers::upgrade_of(head.version, &head.headers);
     let upgrade = head.extensions.remove::<OnUpgrade>().filter(|_| protocol.is_some());
@@ -141,7 +168,8 @@ async fn forward(
     headers::introduce(&mut head, &host, visitor, protocol);
 
     let guards = guards.map_err(Refusal::bad)?;
-    let check = Check { client, origin, host: &host, asked: &asked, guards: &guards, namespace: &site.name.0 };
+    let namespace = &site.name.0;
+    let check = Check { client, origin, host: &host, asked: &asked, guards: &guards, namespace, charge: &charge };
     if let Some(answer) = check.identify(&mut head)? {
         return Ok(answer);
     }
@@ -153,6 +181,8 @@ async fn forward(
     if let Some(answer) = without_a_pod(shared, origin, &options, &host, &asked)? {
         return Ok(answer);
     }
+
+    let mut body = Upload::new(body, options.body_bytes_max, client, &charge)?;
     // Boxed, because most requests have no guard.
     if !guards.is_empty()
         && let Some(answer) = Box::pin(check.admit(&mut head, extras)).await?
@@ -161,16 +191,25 @@ async fn forward(
     }
 
     let affinity = options.affinity.as_ref().map(|affinity| (affinity, asked.clone()));
-    let preferred = affinity.as_ref().and_then(|(affinity, _)| affinity.endpoint(&head.headers, &upstream));
+    let remembered = |upstream: &Upstream| options.affinity.as_ref()?.endpoint(&head.headers, upstream);
+    let upstream = canary::choose(upstream, canary, &head.headers, |upstream| remembered(upstream).is_some());
+    let preferred = remembered(&upstream);
 
-    let body = Upload::new(body, options.body_bytes_max, client).ok_or_else(Refusal::too_long)?;
-    let speech = options.speech.unwrap_or(Speech { http2: upstream.http2(), tls: false });
-    // Without this header, hyper sends no body of unknown length with GET.
-    if !speech.http2 && body.size_hint().exact().is_none() {
-        head.headers.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
+    let mut speech = options.speech.unwrap_or(Speech { http2: upstream.http2(), tls: false });
+    // Only HTTP/1.1 can switch protocols.
+    speech.http2 &= upgrade.is_none();
+    let window = if speech.http2 { buffers::window(shared.budget.limit()) } else { 0 };
+    charge.grow(buffers::of_layers(speech) + u64::from(window))?;
+    if !speech.http2 && !options.streams_requests {
+        body.read_ahead().await?;
     }
+    describe_body(&mut head.headers, &body, speech);
+
     let target = match rewritten {
-        Some(path) => headers::rewritten(path, asked.query()).map_err(Refusal::bad)?,
+        Some(path) => {
+            head.headers.extend(options.forwarded_prefix.clone().map(|prefix| (headers::FORWARDED_PREFIX, prefix)));
+            headers::rewritten(path, asked.query()).map_err(Refusal::bad)?
+        }
         None => asked,
     };
     let mut request = Request::from_parts(head, body);
@@ -178,8 +217,17 @@ async fn forward(
 
     let timeout = options.answer.unwrap_or(ANSWER);
     client.activity.extend_timeout(timeout);
-    let visitor = origin.client.ip();
-    let call = Call { client, visitor, upstream: &upstream, preferred, speech, timeout, site: &site };
+    let call = Call {
+        client,
+        visitor: origin.client.ip(),
+        upstream: &upstream,
+        preferred,
+        speech,
+        timeout,
+        connect_timeout: options.connect.unwrap_or(CONNECT),
+        site: &site,
+        charge: &charge,
+    };
     let Reply { response, endpoint } = call.send(request).await?;
     record.forwarded_to(endpoint);
 
@@ -188,7 +236,36 @@ async fn forward(
         let rule = table.routes.rule(&host.name, asked.path()).and_then(|(path, _)| path);
         affinity.remember(endpoint, rule, origin.tls, extras);
     }
-    relay(client, response, upgrade, extras)
+    relay(client, response, upgrade, charge, extras)
+}
+
+/// Charges a request to its visitor and its Ingress.
+fn admit(client: &Client, visitor: &Visitor, head: &Parts, site: &Arc<Site>) -> Result<Charge, Exhausted> {
+    let address = visitor.origin.client.ip();
+    let is_unknown = client.is_proxy && address == client.visitor.origin.client.ip();
+    let payer = Payer::new((!is_unknown).then_some(address), Some(site.clone()));
+
+    let fields: usize = head.headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
+    let target = head.uri.path_and_query().map_or(0, |target| target.as_str().len());
+    // The head is held as it was read, and again as it is written.
+    let bytes = REQUEST_BYTES + 2 * (fields + target) as u64;
+    client.shared.budget.charge(payer, bytes).inspect_err(|_| client.note_overload())
+}
+
+/// Sets the headers that frame a request's body for the pod.
+fn describe_body(headers: &mut HeaderMap, body: &Upload, speech: Speech) {
+    if body.progress().is_none() {
+        return;
+    }
+
+    // hyper answers it when the body is first read.
+    headers.remove(EXPECT);
+    if let Some(length) = body.size_hint().exact() {
+        headers.insert(CONTENT_LENGTH, length.into());
+    } else if !speech.http2 {
+        // Without this header, hyper sends no body of unknown length with GET.
+        headers.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
+    }
 }
 
 /// Turns a pod's response into the client's, and connects the two if they have switched protocols.
@@ -196,11 +273,22 @@ fn relay(
     client: &Arc<Client>,
     mut answer: Answer,
     from_client: Option<OnUpgrade>,
+    mut charge: Charge,
     extras: &mut Extras,
 ) -> Result<Answer, Refusal> {
     *answer.version_mut() = Version::HTTP_11;
     if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
+        // The chunks say how long it is (RFC 9112, 6.3).
+        if answer.headers().contains_key(TRANSFER_ENCODING) {
+            answer.headers_mut().remove(CONTENT_LENGTH);
+        }
         headers::end_with_connection(answer.headers_mut(), None);
+
+        // An HTTP/1 connection holds one response at a time, and its own charge covers a short one.
+        let is_short = answer.body().size_hint().exact().is_some_and(|length| length <= UNWRITTEN_BYTES_MAX as u64);
+        if !is_short || answer.body().is_streamed() || client.upload_window.get().is_some() {
+            answer.body_mut().outflow = Some(Outflow::new(charge));
+        }
         return Ok(answer);
     }
 
@@ -209,7 +297,8 @@ fn relay(
         return Err(Refusal(StatusCode::BAD_GATEWAY, why));
     };
     let permits = std::mem::take(&mut extras.permits);
-    tokio::spawn(tunnel(client.clone(), from_client, hyper::upgrade::on(&mut answer), permits));
+    charge.shrink_to(TUNNEL_BYTES);
+    tokio::spawn(tunnel(client.clone(), from_client, hyper::upgrade::on(&mut answer), (permits, charge)));
 
     let protocol = answer.headers().get(UPGRADE).cloned();
     headers::end_with_connection(answer.headers_mut(), protocol);
@@ -231,6 +320,7 @@ fn without_a_pod(
     let to_https = !origin.tls
         && !asked.path().starts_with(CHALLENGES)
         && match options.to_https {
+            ToHttps::Unset => shared.redirects_by_default(&host.name),
             ToHttps::Never => false,
             ToHttps::WithCertificate => shared.has_certificate(&host.name),
             ToHttps::Always => true,
@@ -254,13 +344,14 @@ fn unknown(shared: &Shared, host: &str, path: &str) -> String {
 }
 
 /// Copies data in both directions of an upgraded connection, each until its own end.
-async fn tunnel(client: Arc<Client>, from_client: OnUpgrade, from_pod: OnUpgrade, _permits: Vec<Permit>) {
+async fn tunnel(client: Arc<Client>, from_client: OnUpgrade, from_pod: OnUpgrade, _held: (Vec<Permit>, Charge)) {
     let Ok((from_client, from_pod)) = tokio::try_join!(from_client, from_pod) else { return };
+    let _busy = Busy::more(&client);
     let mut from_client = TokioIo::new(from_client);
     let mut from_pod = TokioIo::new(from_pod);
 
     tokio::select! {
-        _ = tokio::io::copy_bidirectional(&mut from_client, &mut from_pod) => {}
+        _ = tokio::io::copy_bidirectional_with_sizes(&mut from_client, &mut from_pod, TUNNEL_READ_BYTES, TUNNEL_READ_BYTES) => {}
         () = client.activity.stalled(UPGRADED_IDLE) => {}
         () = client.ended() => {}
     }

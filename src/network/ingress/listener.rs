@@ -59,6 +59,9 @@ impl Entrance {
         if self.is_floating {
             crate::kernel::bind_freely(&socket)?;
         }
+        if self.address.is_ipv6() {
+            socket.set_only_v6(true)?;
+        }
         socket.set_reuse_address(true)?;
         socket.set_nonblocking(true)?;
 

@@ -11,6 +11,8 @@
 //! As with Services, an endpoint leaves the table before its pod is stopped: a request selects its endpoint and is sent
 //! under a guard that the update waits for.
 //!
+//! `buffers` names the size of every buffer, `flow` keeps a body within them, and `budget` decides who gets them.
+//!
 //! A client connection stays on one worker, which has its own connections to pods. So with one thread for each worker,
 //! no request wakes another thread.
 //!
@@ -18,12 +20,16 @@
 //! data plane's sandbox, or else in the node. Dropping the proxy closes all its connections.
 mod annotations;
 mod bodies;
+mod budget;
+mod buffers;
+mod canary;
 mod certificates;
 mod challenges;
 mod clearance;
 mod client;
 mod connection;
 mod exchange;
+mod flow;
 mod forward;
 pub mod headers;
 mod listener;
@@ -38,6 +44,7 @@ pub mod routes;
 mod stream;
 mod table;
 mod traffic;
+mod upload;
 mod upstream;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -57,8 +64,9 @@ use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
 
+use self::budget::Budget;
 use self::certificates::Certificates;
-pub use self::certificates::{CertificateError, certified};
+pub use self::certificates::{CertificateError, certified, expiry};
 pub use self::challenges::CHALLENGES_FEATURE;
 pub use self::clearance::Clearance;
 pub use self::listener::Entrance;
@@ -75,14 +83,13 @@ pub use self::traffic::Traffic;
 use super::ListenerLink;
 use super::catalog::{Catalog, Touched};
 use super::pods::PodReach;
+use super::policies::admits_ingress;
 use super::proxy::balancer::{Older, settled};
 
 /// The node label that shows whether the node serves Ingresses: `true` or `false`. An agent cannot undo `false`.
 pub const INGRESS_LABEL: &str = "phalanx.dev/ingress";
 /// The node condition that shows whether its Ingress ports are open. It exists only while there are Ingresses.
 pub const INGRESS_READY: &str = "IngressReady";
-/// The size limit of request and response headers.
-const HEADER_BYTES_MAX: usize = 64 << 10;
 /// How long requests in flight have to finish when the node stops.
 const DRAIN: Duration = Duration::from_secs(2);
 
@@ -129,6 +136,9 @@ struct Shared {
     /// Never empty.
     workers: Vec<Worker>,
     places: Arc<Places>,
+    budget: Arc<Budget>,
+    /// See [`IngressProxy::barred_logins`].
+    barred: RwLock<BTreeSet<SocketAddr>>,
     notices: Notices,
     access_log: AccessLog,
     /// Closes the connections that have no request. A child of `end`.
@@ -160,6 +170,7 @@ impl IngressProxy {
     /// Like [`IngressProxy::new`], with the connections spread over `runtime` and the `others`.
     pub fn with_workers(node: impl Into<String>, runtime: Handle, others: Vec<Handle>, pods: PodReach) -> Self {
         let end = CancellationToken::new();
+        let budget = Arc::new(Budget::default());
         let shared = Arc::new(Shared {
             table: RwLock::default(),
             certificates: Certificates::default(),
@@ -167,7 +178,9 @@ impl IngressProxy {
             https_port: AtomicU16::default(),
             pods,
             workers: [runtime.clone()].into_iter().chain(others).map(Worker::new).collect(),
-            places: Arc::default(),
+            places: Arc::new(Places::new(budget.clone())),
+            budget,
+            barred: RwLock::default(),
             notices: Notices::default(),
             access_log: AccessLog::default(),
             stopping: end.child_token(),
@@ -206,6 +219,25 @@ impl IngressProxy {
 
         let table = self.shared.table();
         Update(touched.services.iter().flat_map(|service| table.update(catalog, service, &self.node)).collect())
+    }
+
+    /// The endpoints that an `auth-url` of another namespace leads to, and whose NetworkPolicies do not admit the Ingress.
+    /// The kernel does not filter what a machine sends to its own pods.
+    pub fn barred_logins(&self, catalog: &Catalog) -> BTreeSet<SocketAddr> {
+        let table = self.shared.table();
+        let mut barred = BTreeSet::new();
+        for login in table.routes.foreign_logins.iter().filter(|_| !catalog.policies.is_empty()) {
+            let endpoints =
+                table.upstream(login).map(|upstream| upstream.balancer.port().endpoints).unwrap_or_default();
+            let is_barred = |endpoint: &SocketAddr| !admits_ingress(catalog, &login.service.namespace, *endpoint);
+            barred.extend(endpoints.into_iter().filter(is_barred));
+        }
+        barred
+    }
+
+    /// Applies the result of [`IngressProxy::barred_logins`], which only a node has the objects for.
+    pub fn bar_logins(&self, endpoints: BTreeSet<SocketAddr>) {
+        *self.shared.barred.write() = endpoints;
     }
 
     /// Watches what the Ingresses require. Also notifies when the settings or the uses of a Secret change.
@@ -256,7 +288,7 @@ impl IngressProxy {
     pub fn open(&self, scheme: Scheme, ip: IpAddr, port: u16) -> io::Result<SocketAddr> {
         let mut acceptors = self.acceptors.lock();
         acceptors.retain(|_, acceptor| !acceptor.accepting.is_finished());
-        if let Some((at, _)) = acceptors.iter().find(|(_, acceptor)| acceptor.scheme == scheme) {
+        if let Some((at, _)) = acceptors.iter().find(|(at, acceptor)| acceptor.scheme == scheme && at.ip() == ip) {
             return Ok(*at);
         }
 
@@ -285,6 +317,10 @@ impl IngressProxy {
             Scheme::Http => None,
             Scheme::Https => Some(certificates::acceptor(&self.shared).map_err(io::Error::other)?),
         };
+
+        // Accepted sockets inherit it. Without it, the kernel holds megabytes for each slow client.
+        #[cfg(target_os = "linux")]
+        let _ = socket2::SockRef::from(&listener).set_tcp_notsent_lowat(buffers::UNSENT_BYTES_MAX);
 
         let _entered = self.runtime.enter();
         let listener = Arc::new(TcpListener::from_std(listener)?);
@@ -324,14 +360,14 @@ impl IngressProxy {
         self.shared.places.taken()
     }
 
-    /// Limits the concurrent requests to what fits into this many bytes. They can arrive faster than memory is measured.
+    /// Sets the memory limit of the process, of which connections and requests get a part.
     pub fn set_memory_limit(&self, bytes: u64) {
-        self.shared.places.limit_requests(bytes);
+        self.shared.budget.set_limit(bytes);
     }
 
-    /// While memory is short, the number of connections does not grow: a new one replaces one that is idle.
+    /// While the measured memory is short, connections and requests get hardly more than they have.
     pub fn set_short_of_memory(&self, is_short: bool) {
-        self.shared.places.hold(is_short);
+        self.shared.budget.hold(is_short);
     }
 
     /// Sends a line of JSON to `lines` for each request, or stops that. A line is dropped if the channel is full.

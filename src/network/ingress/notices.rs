@@ -10,11 +10,11 @@ const INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum Notice {
-    #[error("all connections are taken, so new ones wait; see phalanx.dev/max-connections and memory-limit")]
+    #[error("all connections are taken, so new ones wait; see phalanx.dev/max-connections")]
     Full,
     #[error("a client has too many connections; see phalanx.dev/max-connections-per-client and trusted-proxies")]
     ClientFull,
-    #[error("there is no memory for more requests at once, so they get 503; see phalanx.dev/memory-limit")]
+    #[error("a client or an Ingress has used up its share of memory, and gets 503; see phalanx.dev/memory-limit")]
     Overloaded,
     #[error("a trusted proxy did not start with a PROXY protocol header; see phalanx.dev/proxy-protocol")]
     MissingHeader,

@@ -1,41 +1,34 @@
 //! Limits the number of client connections, in all and for each address, so that one client cannot lock out the others.
 //!
-//! When all places are taken, the connection that has been idle for the longest time gives up its own, as in nginx.
+//! When all places are taken, or memory is short, the connection that has been idle for the longest time gives up its own, as in nginx.
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use phalanx_api::ingress::settings::Settings;
 use tokio::sync::Notify;
 
+use super::budget::Budget;
+
 /// How often a waiting connection asks again for the place of an idle one.
 const ASK_INTERVAL: Duration = Duration::from_millis(100);
-/// The number of connections that are allowed however short memory is.
-const HELD_MIN: usize = 256;
-/// The memory that is set aside for a request in flight, with the buffers of its two connections.
-const REQUEST_BYTES: u64 = 96 << 10;
 
 /// The connection slots.
 pub struct Places {
     state: Mutex<State>,
     freed: Notify,
     wanted: Notify,
-    /// The requests in flight. Those beyond the limit get 503.
-    requests: AtomicU64,
-    requests_max: AtomicU64,
+    budget: Arc<Budget>,
 }
 
 struct State {
     taken: usize,
     by_client: HashMap<IpAddr, usize>,
     limits: Limits,
-    /// The lower limit that applies while memory is short.
-    held_at: Option<usize>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -62,50 +55,31 @@ impl Limits {
     }
 }
 
-impl Default for Places {
-    fn default() -> Self {
-        let limits = Limits::of(&Settings::default(), phalanx_sys::open_files::limit());
-        let state = State { taken: 0, by_client: HashMap::new(), limits, held_at: None };
-        Self {
-            state: Mutex::new(state),
-            freed: Notify::new(),
-            wanted: Notify::new(),
-            requests: AtomicU64::new(0),
-            requests_max: AtomicU64::new(u64::MAX),
-        }
-    }
-}
-
 impl Places {
+    pub fn new(budget: Arc<Budget>) -> Self {
+        let limits = Limits::of(&Settings::default(), phalanx_sys::open_files::limit());
+        let state = State { taken: 0, by_client: HashMap::new(), limits };
+        Self { state: Mutex::new(state), freed: Notify::new(), wanted: Notify::new(), budget }
+    }
+
     pub fn configure(&self, settings: &Settings) {
         self.state.lock().limits = Limits::of(settings, phalanx_sys::open_files::limit());
-    }
-
-    /// Keeps the number of connections from growing, or allows that again.
-    pub fn hold(&self, is_held: bool) {
-        let mut state = self.state.lock();
-        state.held_at = is_held.then(|| state.held_at.unwrap_or(state.taken.max(HELD_MIN)));
     }
 
     pub fn taken(&self) -> usize {
         self.state.lock().taken
     }
 
-    pub fn limit_requests(&self, memory_bytes: u64) {
-        self.requests_max.store(memory_bytes / REQUEST_BYTES, Ordering::Relaxed);
-    }
-
-    /// Counts a request until [`Places::end_request`], and returns whether it is within the limit.
-    pub fn begin_request(&self) -> bool {
-        self.requests.fetch_add(1, Ordering::Relaxed) < self.requests_max.load(Ordering::Relaxed)
-    }
-
-    pub fn end_request(&self) {
-        self.requests.fetch_sub(1, Ordering::Relaxed);
+    /// Closes an idle connection, if memory is short.
+    pub fn make_room(&self) {
+        if self.budget.is_crowded() {
+            self.wanted.notify_one();
+        }
     }
 
     /// Waits for a place. Calls `is_late` whenever no connection has given one up in time.
     pub async fn take(self: &Arc<Self>, is_late: impl Fn()) -> Place {
+        self.make_room();
         loop {
             let freed = pin!(self.freed.notified());
             if let Some(place) = self.try_take() {
@@ -121,7 +95,7 @@ impl Places {
 
     fn try_take(self: &Arc<Self>) -> Option<Place> {
         let mut state = self.state.lock();
-        if state.taken >= state.limits.all.min(state.held_at.unwrap_or(usize::MAX)) {
+        if state.taken >= state.limits.all {
             return None;
         }
 
@@ -136,7 +110,7 @@ impl Places {
 
             // The request may be from a time when no connection was idle.
             let state = self.state.lock();
-            if state.taken >= state.limits.all.min(state.held_at.unwrap_or(usize::MAX)) {
+            if state.taken >= state.limits.all || self.budget.is_crowded() {
                 return;
             }
         }
@@ -210,16 +184,5 @@ mod tests {
 
         settings.max_connections_per_client = Some(10);
         assert_eq!(Limits::of(&settings, 1 << 20).per_client, 10);
-    }
-
-    #[test]
-    fn the_number_of_connections_does_not_grow_while_memory_is_short() {
-        let places = Arc::new(Places::default());
-        places.hold(true);
-        let taken = places.fill([192, 0, 2, 1].into());
-        assert_eq!(taken.len(), HELD_MIN);
-
-        places.hold(false);
-        assert!(places.try_take().is_some());
     }
 }

@@ -17,11 +17,11 @@ use super::notices::Notice;
 /// The size limit of a PROXY header. Those of cloud load balancers have a few hundred bytes.
 const HEADER_BYTES_MAX: usize = 4_096;
 
-/// Consumes exactly the PROXY header, of version 1 or 2, and returns the client that it names.
+/// Consumes exactly the PROXY header, of version 1 or 2, and returns the client that it names, if any.
 ///
 /// # Errors
 /// The connection does not start with a valid header.
-pub async fn read_header(socket: &mut TcpStream, proxy: Origin) -> io::Result<Origin> {
+pub async fn read_header(socket: &mut TcpStream, proxy: Origin) -> io::Result<Option<Origin>> {
     let invalid = || io::Error::new(io::ErrorKind::InvalidData, Notice::MissingHeader);
     let mut bytes = vec![0; HEADER_BYTES_MAX];
     let mut consumed = 0;
@@ -57,11 +57,10 @@ pub async fn starts_with_header(socket: &TcpStream) -> bool {
     socket.peek(&mut start).await.is_ok() && is_header(&start)
 }
 
-fn origin_in(header: &ProxyHeader<'_>, proxy: Origin) -> Origin {
-    // A header without addresses is the proxy's own health check.
-    let Some(addresses) = header.proxied_address() else { return proxy };
+fn origin_in(header: &ProxyHeader<'_>, proxy: Origin) -> Option<Origin> {
+    let addresses = header.proxied_address()?;
     let tls = proxy.tls || header.ssl().is_some_and(|tls| tls.client_ssl());
-    Origin { client: addresses.source, port: addresses.destination.port(), tls }
+    Some(Origin { client: addresses.source, port: addresses.destination.port(), tls })
 }
 
 /// The client of a request that came from a trusted proxy.

@@ -2,23 +2,23 @@
 //!
 //! Pure. The rules are Kubernetes': the most specific host wins, then an exact path, then the longest path. In a
 //! conflict the older Ingress wins. Regular expressions are ordered among the other paths by the length of their text.
-//! `table` rebuilds the routes when an Ingress changes.
+//! What the control plane has withheld from an Ingress is left out. `table` rebuilds the routes when an Ingress changes.
+mod build;
 mod guards;
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressBackend, IngressClass};
+use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressClass};
+use phalanx_api::ingress::hosts::Withheld;
 use phalanx_api::ingress::{Protections, Unmet, explain};
 use regex::bytes::Regex;
 
 use self::guards::Blanket;
 use super::annotations::{EXPRESSION_MARKS, Options, compile};
 use super::paths::{encode, normalize};
-use super::protections::backend_of;
 use super::protections::secrets::SecretUse;
-use crate::catalog::{Catalog, ServiceKey};
+use crate::catalog::ServiceKey;
 
 /// `spec.controller` of the IngressClasses that this cluster serves.
 pub const CONTROLLER: &str = phalanx_api::ingress::CONTROLLER;
@@ -79,6 +79,8 @@ pub struct Routes {
     credentials: BTreeSet<(SecretRef, SecretUse)>,
     /// The Services that `auth-url` names.
     logins: BTreeSet<Backend>,
+    /// Those of them that an Ingress of another namespace names.
+    pub(super) foreign_logins: BTreeSet<Backend>,
     /// Whether any host wants client certificates.
     pub(super) asks_for_certificates: bool,
     /// How many Ingresses this cluster serves.
@@ -108,6 +110,9 @@ struct Host {
     root: Option<Path>,
     /// The default backends. Requests that match no path go to the first.
     defaults: Vec<Route>,
+    default_canary: Option<Route>,
+    /// Those with a rule for it.
+    namespaces: BTreeSet<String>,
     blankets: Vec<Blanket>,
     /// Whether any of its routes refuses clients.
     is_protected: bool,
@@ -123,6 +128,9 @@ struct Path {
     protects_longer_names: bool,
     matching: Matching,
     route: Route,
+    /// As in ingress-nginx, a target that equals the path rewrites nothing.
+    is_own_target: bool,
+    canary: Option<Route>,
     /// Its rank by age within its host, oldest first.
     age: usize,
 }
@@ -186,6 +194,7 @@ fn options_of(ingress: &Ingress, class: &IngressClass) -> Options {
     if class.spec.as_ref().is_some_and(|spec| spec.parameters.is_some()) {
         options.unmet.push(Unmet::class_parameters(class.metadata.name.as_deref().unwrap_or_default()));
     }
+    options.unmet.extend(Withheld::of(&ingress.metadata).login.then(Unmet::foreign_login));
     options
 }
 
@@ -194,114 +203,18 @@ fn too_many() -> String {
 }
 
 impl Routes {
-    /// Builds the routes. Expressions are reused from `before`, because compiling one costs more than the rest of its
-    /// Ingress.
-    pub fn of(catalog: &Catalog, before: &Self) -> Self {
-        let class = |name: &str| catalog.ingress_classes.get(name);
-        let ours = |ingress: &&Ingress| class_of(ingress).and_then(class).is_some_and(|class| is_ours(class));
-        let mut ingresses: Vec<&Ingress> = catalog.ingresses.values().map(|of| &**of).filter(ours).collect();
-        // The Ingresses are already sorted by name.
-        ingresses.sort_by_key(|of| of.metadata.creation_timestamp.as_ref().map_or(jiff::Timestamp::MAX, |at| at.0));
-        let mut routes = Self { ingresses: ingresses.len(), ..Self::default() };
-        // The global default backend. One from an Ingress without rules takes precedence, because that is its only
-        // purpose.
-        let mut defaults = Vec::new();
-        let mut with_rules = None;
-        for ingress in ingresses {
-            let Some(class) = class_of(ingress).and_then(class) else { continue };
-            let default = routes.add(ingress, class, &before.expressions);
-            let rules = ingress.spec.as_ref().and_then(|spec| spec.rules.as_ref()).is_some_and(|of| !of.is_empty());
-            if rules {
-                with_rules = with_rules.or(default);
-            } else {
-                defaults.extend(default);
-            }
-        }
-        if defaults.is_empty() {
-            defaults.extend(with_rules);
-        }
-        routes.hosts.every.get_or_insert_default().defaults.splice(..0, defaults.iter().cloned());
-
-        for host in routes.hosts.all() {
-            if host.defaults.is_empty() {
-                host.defaults.clone_from(&defaults);
-            }
-            host.is_protected = host.has_protections();
-            host.paths.iter_mut().enumerate().for_each(|(age, path)| path.age = age);
-            // A stable sort keeps the oldest of equal paths first.
-            host.paths.sort_by_key(|path| (!matches!(path.matching, Matching::Exact), Reverse(path.text.len())));
-            if !host.paths.iter().any(|path| path.matches("/")) {
-                host.paths.extend(host.root.take());
-            }
-        }
-        routes
-    }
-
-    /// Adds the rules of an Ingress, and returns its default backend.
-    fn add(&mut self, ingress: &Ingress, class: &IngressClass, before: &Expressions) -> Option<Route> {
-        let spec = ingress.spec.as_ref()?;
-        let namespace = ingress.metadata.namespace.as_deref().unwrap_or_default();
-        let mut options = options_of(ingress, class);
-        options.ingress = Some(self.names.len());
-        self.names.push((namespace.to_owned(), ingress.metadata.name.clone().unwrap_or_default()));
-
-        let protections = &options.protections;
-        let credentials = SecretUse::of(protections);
-        self.credentials.extend(credentials.map(|(name, usage)| ((namespace.to_owned(), name.to_owned()), usage)));
-        self.logins.extend(protections.external.as_ref().and_then(|external| backend_of(&external.url)));
-        self.asks_for_certificates |= protections.certificate.is_some();
-
-        let host_wide = options.host_wide().map(Arc::new);
-        let options = Arc::new(options);
-        let route = |to: &IngressBackend| Route { backend: backend(namespace, to), options: options.clone() };
-        let default = spec.default_backend.as_ref().map(route);
-        let mut expressions = 0;
-        let mut expression = |text: &str| {
-            expressions += 1;
-            if expressions > EXPRESSIONS_MAX {
-                return None;
-            }
-            let made = || before.get(text).cloned().unwrap_or_else(|| compile(text).ok().map(Arc::new));
-            self.expressions.entry(text.to_owned()).or_insert_with(made).clone()
-        };
-        for rule in spec.rules.iter().flatten() {
-            let host = self.hosts.entry(rule.host.as_deref().unwrap_or_default());
-            host.defaults.extend(default.clone());
-            if let Some(options) = host_wide.clone() {
-                let route = Route { backend: backend(namespace, &IngressBackend::default()), options };
-                host.blankets.push(Blanket::new("", route, host.paths.len()));
-            }
-
-            let paths = || rule.http.iter().flat_map(|http| &http.paths);
-            for path in paths() {
-                host.add(path, route(&path.backend), &mut expression);
-            }
-            if let Some(path) = paths().next().filter(|_| options.has_app_root() && host.root.is_none()) {
-                host.root = Some(Path::root(route(&path.backend)));
-            }
-        }
-        for tls in spec.tls.iter().flatten() {
-            let Some(name) = tls.secret_name.as_ref().filter(|name| !name.is_empty()) else { continue };
-            let secret = (namespace.to_owned(), name.clone());
-            self.any_certificate.get_or_insert_with(|| secret.clone());
-            let named: Vec<&str> = tls.hosts.iter().flatten().map(String::as_str).collect();
-            // A TLS entry without hosts applies to the hosts of the rules.
-            let ruled = || spec.rules.iter().flatten().map(|rule| rule.host.as_deref().unwrap_or_default()).collect();
-            for host in if named.is_empty() { ruled() } else { named } {
-                self.certificates.insert(host, &secret);
-            }
-        }
-        default
-    }
-
     /// Returns a request's route, and the rewritten path if there is one. `path` starts with a slash, or is `*`.
     /// It is normalized before it is matched.
     pub fn find(&self, host: &str, path: &str) -> Option<(&Route, Option<String>)> {
+        self.find_with_canary(host, path).map(|(route, rewritten, _)| (route, rewritten))
+    }
+
+    pub(super) fn find_with_canary(&self, host: &str, path: &str) -> Option<(&Route, Option<String>, Option<&Route>)> {
         let host = self.hosts.most_specific(host)?;
         let normalized = normalize(path);
         match host.path(|candidate| candidate.matches(&normalized)) {
-            Some(found) => Some((&found.route, found.rewritten(path, &normalized))),
-            None => Some((host.defaults.first()?, None)),
+            Some(found) => Some((&found.route, found.rewritten(path, &normalized), found.canary.as_ref())),
+            None => Some((host.defaults.first()?, None, host.default_canary.as_ref())),
         }
     }
 
@@ -334,10 +247,18 @@ impl Routes {
         self.certificates.of(name).chain(&self.certificates.every)
     }
 
+    /// Whether a namespace has a rule for the host that serves this name.
+    pub(super) fn is_served_by(&self, name: &str, namespace: &str) -> bool {
+        self.hosts.most_specific(name).is_some_and(|host| host.namespaces.contains(namespace))
+    }
+
     /// All backends in use.
     pub fn backends(&self) -> BTreeSet<&Backend> {
         let hosts = self.hosts.exact.values().chain(self.hosts.wildcard.values()).chain(&self.hosts.every);
-        let routes = hosts.flat_map(|host| host.paths.iter().map(|path| &path.route).chain(host.defaults.first()));
+        let routes = hosts.flat_map(|host| {
+            let of_paths = host.paths.iter().flat_map(|path| path.canary.iter().chain([&path.route]));
+            of_paths.chain(host.defaults.first()).chain(&host.default_canary)
+        });
         routes.map(|route| &route.backend).chain(&self.logins).collect()
     }
 
@@ -375,6 +296,14 @@ impl<T> ByHost<T> {
         self.exact.values_mut().chain(self.wildcard.values_mut()).chain(&mut self.every)
     }
 
+    fn get_mut(&mut self, pattern: &str) -> Option<&mut T> {
+        match (pattern, pattern.strip_prefix('*')) {
+            ("", _) => self.every.as_mut(),
+            (_, Some(rest)) => self.wildcard.get_mut(&rest.to_ascii_lowercase()),
+            _ => self.exact.get_mut(&pattern.to_ascii_lowercase()),
+        }
+    }
+
     /// `pattern` is a name, a wildcard (`*.name`), or empty for all hosts.
     fn entry(&mut self, pattern: &str) -> &mut T
     where
@@ -403,11 +332,8 @@ impl<T> ByHost<T> {
 impl Host {
     fn add(&mut self, path: &HTTPIngressPath, mut route: Route, expression: impl FnOnce(&str) -> Option<Arc<Regex>>) {
         let text = path.path.as_deref().unwrap_or_default();
-        // cert-manager can add its path to a protected Ingress. That path leads only to its own pod.
-        if route.options.is_protected()
-            && text.starts_with(CHALLENGES)
-            && route.backend.service.name.starts_with(SOLVER)
-        {
+        // cert-manager can add its path to an Ingress that protects, redirects or rewrites. It leads only to its own pod.
+        if text.starts_with(CHALLENGES) && route.backend.service.name.starts_with(SOLVER) {
             route.options = Arc::default();
         }
 
@@ -431,7 +357,7 @@ impl Host {
 
         // Browsers send a password to everything below the path that asked for it.
         if self.is_protected
-            && !first.text.starts_with(CHALLENGES)
+            && !first.is_challenge()
             && let Some(owner) = older.next_if(|of| of.route.options.protections.basic.is_some())
         {
             return Some(owner);
@@ -453,6 +379,7 @@ impl Path {
         let text = path.path.as_deref().unwrap_or("/");
         let protects_longer_names =
             route.options.is_protected() && path.path_type == "ImplementationSpecific" && !text.ends_with('/');
+        let is_own_target = route.options.rewrite.as_ref().is_some_and(|target| target.is(text));
         let (text, matching) = match &*path.path_type {
             kind if route.options.is_expression(kind, text) => {
                 (text.to_owned(), Matching::Expression(expression(text)?))
@@ -462,7 +389,8 @@ impl Path {
             // as a prefix.
             _ => (normalize(text).trim_end_matches('/').to_owned(), Matching::Prefix),
         };
-        Some(Self { encoded: encode(text.as_bytes()), text, protects_longer_names, matching, route, age: 0 })
+        let encoded = encode(text.as_bytes());
+        Some(Self { encoded, text, protects_longer_names, matching, route, is_own_target, canary: None, age: 0 })
     }
 
     fn root(route: Route) -> Self {
@@ -472,8 +400,15 @@ impl Path {
             protects_longer_names: false,
             matching: Matching::Exact,
             route,
+            is_own_target: false,
+            canary: None,
             age: 0,
         }
+    }
+
+    /// An expression that starts like a challenge can match anything.
+    fn is_challenge(&self) -> bool {
+        self.text.starts_with(CHALLENGES) && !matches!(self.matching, Matching::Expression(_))
     }
 
     fn matches(&self, path: &str) -> bool {
@@ -487,7 +422,7 @@ impl Path {
 
     /// The rewritten path for a request that this path matches, if the Ingress has a rewrite.
     fn rewritten(&self, path: &str, normalized: &str) -> Option<String> {
-        let template = self.route.options.rewrite.as_ref()?;
+        let template = self.route.options.rewrite.as_ref().filter(|_| !self.is_own_target)?;
         let Matching::Expression(expression) = &self.matching else { return Some(template.fill(|_| None)) };
         // Keep the client's spelling where possible, because `%2F` may be significant.
         if let Some(caught) = expression.captures(path.as_bytes()) {
@@ -499,18 +434,6 @@ impl Path {
             caught.iter().map(|group| group.map(|group| encode(group.as_bytes())).unwrap_or_default()).collect();
         Some(template.fill(|group| Some(groups.get(group)?.as_bytes())))
     }
-}
-
-fn backend(namespace: &str, of: &IngressBackend) -> Backend {
-    let service = of.service.as_ref();
-    let port = service.and_then(|service| service.port.as_ref());
-    let port = match port.map(|port| (port.name.as_deref().unwrap_or_default(), port.number)) {
-        Some((name, _)) if !name.is_empty() => BackendPort::Name(name.to_owned()),
-        Some((_, Some(number))) => BackendPort::Number(number),
-        _ => BackendPort::None,
-    };
-    let name = service.map(|service| service.name.as_str()).unwrap_or_default();
-    Backend { service: ServiceKey::new(namespace, name), port }
 }
 
 #[cfg(test)]

@@ -12,10 +12,13 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 
+use super::buffers::{LONG_HEAD_BYTES, SHORT_HEAD_BYTES};
 use super::client::Client;
+use super::flow::write_parts;
 
 /// The size of a read ahead, which covers the head of most requests.
 const AHEAD_BYTES: usize = 4_096;
+const DISCARDED_BYTES: usize = 32 << 10;
 
 pub enum Socket {
     Plain(TcpStream),
@@ -29,11 +32,25 @@ pub struct Stream {
     client: Arc<Client>,
     /// While it is set, a shutdown leaves the socket open.
     is_kept: Arc<AtomicBool>,
+    head: Head,
+}
+
+/// How much an HTTP/1 client has sent of the next request's head.
+enum Head {
+    /// With the number of earlier requests.
+    Short { bytes: usize, after: u32 },
+    /// The buffer for the longest head is charged, or the client does not speak HTTP/1.
+    Covered,
 }
 
 impl Stream {
     pub fn new(socket: Socket, client: Arc<Client>) -> Self {
-        Self { socket, unread: Bytes::new(), client, is_kept: Arc::default() }
+        Self { socket, unread: Bytes::new(), client, is_kept: Arc::default(), head: Head::Covered }
+    }
+
+    /// From now on, charges the client once it sends a long head.
+    pub fn expect_head(&mut self) {
+        self.head = Head::Short { bytes: self.unread.len(), after: self.client.activity.sample().requests };
     }
 
     /// The switch that keeps the socket open when its reader shuts it down.
@@ -63,13 +80,43 @@ impl Stream {
         .await
     }
 
+    /// Reads and drops some bytes, without holding a buffer meanwhile. Returns their number.
+    pub async fn discard(&mut self) -> io::Result<usize> {
+        self.head = Head::Covered;
+        self.unread = Bytes::new();
+        poll_fn(|cx| {
+            let mut space = [MaybeUninit::uninit(); DISCARDED_BYTES];
+            let mut buffer = ReadBuf::uninit(&mut space);
+            self.poll_socket(cx, &mut buffer).map_ok(|()| buffer.filled().len())
+        })
+        .await
+    }
+
     fn poll_socket(&mut self, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let before = buffer.filled().len();
         let read = ready!(match &mut self.socket {
             Socket::Plain(socket) => Pin::new(socket).poll_read(cx, buffer),
             Socket::Tls(socket) => Pin::new(socket).poll_read(cx, buffer),
         });
         self.client.activity.transferred();
-        Poll::Ready(read)
+        Poll::Ready(read.and_then(|()| self.count_head(buffer.filled().len() - before)))
+    }
+
+    fn count_head(&mut self, read: usize) -> io::Result<()> {
+        let Head::Short { bytes, after } = self.head else { return Ok(()) };
+        let now = self.client.activity.sample();
+        let bytes = read + if now.requests == after { bytes } else { 0 };
+        if bytes <= SHORT_HEAD_BYTES {
+            self.head = Head::Short { bytes, after: now.requests };
+            return Ok(());
+        }
+
+        // A body is charged to its request, and a tunnel has buffers of its own.
+        if self.client.activity.has_open_body() || now.is_busy {
+            return Ok(());
+        }
+        self.head = Head::Covered;
+        self.client.reserve(LONG_HEAD_BYTES).map_err(io::Error::other)
     }
 
     fn writer(&mut self) -> Pin<&mut (dyn AsyncWrite + Unpin)> {
@@ -112,7 +159,10 @@ impl AsyncWrite for Stream {
         cx: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let written = self.writer().poll_write_vectored(cx, parts);
+        let written = match &mut self.socket {
+            Socket::Plain(socket) => write_parts(socket, cx, parts),
+            Socket::Tls(socket) => Pin::new(socket).poll_write_vectored(cx, parts),
+        };
         self.wrote(written)
     }
 

@@ -11,6 +11,7 @@ use phalanx_api::ingress::settings::{CLASS, Settings};
 use phalanx_api::ingress::unmet_by_service;
 
 use super::annotations::{Options, annotations_of};
+use super::canary::Canary;
 use super::challenges::Challenges;
 use super::routes::{Backend, BackendPort, Route, Routes, is_ours};
 use super::traffic::Site;
@@ -40,6 +41,7 @@ pub struct Table {
 /// The result of routing a request.
 pub struct Found {
     pub upstream: Arc<Upstream>,
+    pub canary: Option<(Arc<Canary>, Arc<Upstream>)>,
     pub site: Arc<Site>,
     /// The options of the matching Ingress.
     pub options: Arc<Options>,
@@ -85,8 +87,9 @@ impl Table {
 
     /// Returns `None` if no Ingress matches.
     pub fn find(&self, host: &str, path: &str) -> Option<Found> {
-        let (route, rewritten) = self.routes.find(host, path)?;
+        let (route, rewritten, canary) = self.routes.find_with_canary(host, path)?;
         let upstream = self.upstream(&route.backend)?;
+        let canary = canary.and_then(|canary| canary.options.canary.clone().zip(self.upstream(&canary.backend)));
         let site = route.options.ingress.and_then(|at| self.sites.get(at)).unwrap_or(&self.nowhere).clone();
 
         let guards = self.routes.guards(host, path, route, rewritten.as_deref());
@@ -99,7 +102,7 @@ impl Table {
             }
             distinct
         });
-        Some(Found { upstream, site, options: route.options.clone(), rewritten, guards })
+        Some(Found { upstream, canary, site, options: route.options.clone(), rewritten, guards })
     }
 }
 

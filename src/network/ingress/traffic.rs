@@ -62,8 +62,6 @@ pub struct Record {
     pub busy: Busy,
     /// `None` until the request is routed.
     pub site: Option<Arc<Site>>,
-    /// Whether it came while there was memory for it.
-    pub is_admitted: bool,
     begun: Instant,
     is_counted: bool,
     line: Option<Box<Line>>,
@@ -143,8 +141,7 @@ impl Record {
     pub fn begin(busy: Busy, head: &Parts, client: IpAddr, tls: bool) -> Self {
         let is_logged = busy.client().shared.access_log.is_on.load(Ordering::Relaxed);
         let line = is_logged.then(|| Box::new(Line::of(head, client, tls)));
-        let is_admitted = busy.client().shared.places.begin_request();
-        Self { busy, site: None, is_admitted, begun: Instant::now(), is_counted: false, line }
+        Self { busy, site: None, begun: Instant::now(), is_counted: false, line }
     }
 
     pub fn forwarded_to(&mut self, endpoint: SocketAddr) {
@@ -177,7 +174,6 @@ impl Record {
 
 impl Drop for Record {
     fn drop(&mut self) {
-        self.busy.client().shared.places.end_request();
         if !self.is_counted {
             self.count(CLIENT_LEFT);
         }

@@ -22,6 +22,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use phalanx_api::ingress::peer as ingress_pod;
 
 use super::ingress;
+use crate::catalog::Catalog;
 use crate::nft::{Element, Field, Ip, Rule, Type, Value, Verdict};
 use crate::objects::Object;
 
@@ -227,6 +228,29 @@ impl<'a> Candidate<'a> {
             ports.find(|port| port.name.as_deref() == Some(name) && number(port.protocol.as_deref()) == Some(protocol));
         u16::try_from(port?.container_port).ok()
     }
+}
+
+/// Whether the policies would let the Ingress of another node connect to an endpoint of this namespace.
+pub(crate) fn admits_ingress(catalog: &Catalog, namespace: &str, endpoint: SocketAddr) -> bool {
+    let ip = Ip::of(endpoint.ip());
+    let pods = catalog.pods.range((namespace.to_owned(), String::new())..).take_while(|((of, _), _)| of == namespace);
+    let mut candidates = pods.filter_map(|(_, pod)| Candidate::new(pod, ip));
+    let Some(pod) = candidates.find(|pod| pod.addresses.contains(&endpoint.ip())) else { return true };
+
+    let home = catalog.namespaces.get(ingress_pod::NAMESPACE).and_then(|home| home.metadata.labels.clone());
+    let namespaces = BTreeMap::from([(ingress_pod::NAMESPACE.to_owned(), home.unwrap_or_default())]);
+    let nodes = ingress::node_addresses(catalog.nodes.values().map(|node| &**node));
+    let policies: Vec<&NetworkPolicy> = catalog.policies.values().map(|policy| &**policy).collect();
+    let mut planner = Planner { ip, namespaces, pods: Vec::new(), nodes, plan: Plan::default() };
+    planner.isolate(&pod, Direction::Ingress, &policies);
+
+    let Planner { nodes, plan, .. } = planner;
+    let admits = |allowed: &Allowed| {
+        let peer = if allowed.peer == Peer::Ingress { Peer::Anyone } else { allowed.peer.clone() };
+        let allowed = Allowed { peer, ports: allowed.ports };
+        nodes.iter().any(|node| plan.covers(&allowed, *node, super::TCP, endpoint.port()))
+    };
+    plan.chains.values().all(|(_, allowed)| allowed.iter().any(admits))
 }
 
 /// Whether policies associate this address with the pod.

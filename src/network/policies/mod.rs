@@ -26,6 +26,7 @@ use std::time::Duration;
 use ipnet::Ipv4Net;
 use parking_lot::Mutex;
 
+pub(crate) use self::core::admits_ingress;
 use self::core::{Direction, Plan, plan, rules};
 pub use self::core::{Objects, applies_to, is_at};
 pub use self::ingress::identify as identify_ingress;

@@ -1,5 +1,7 @@
 //! Passes the feed's events on to a separate data plane.
+use phalanx_network::catalog::Catalog;
 use phalanx_network::data_plane::{DataPlane, Freshness};
+use phalanx_network::ingress::IngressProxy;
 use phalanx_network::objects::{Change, Object, ObjectKey};
 
 use crate::FeedEvent;
@@ -36,4 +38,13 @@ impl<'a> Relayed<'a> {
         self.plane.refresh(Freshness::Objects);
         self.plane.settled()
     }
+}
+
+/// Tells the proxies which login services they must not call. A separate data plane does not get the NetworkPolicies.
+pub(super) fn bar_logins(proxy: &IngressProxy, plane: Option<&dyn DataPlane>, catalog: &Catalog) {
+    let barred = proxy.barred_logins(catalog);
+    if let Some(plane) = plane {
+        plane.bar_logins(barred.clone());
+    }
+    proxy.bar_logins(barred);
 }

@@ -5,24 +5,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use phalanx_api::ingress::{class_name, own_class, peer};
+use phalanx_api::ingress::peer;
 use phalanx_api::{LabelSelector, meta};
 use serde_json::{Value, json};
 
 use super::{is_meant, isolates, letting, number_in, protocol, target};
 use crate::facts::{Facts, Finding};
+use crate::ingress::is_built_in;
 use crate::text::{int_at, list_at, name, namespace, str_at};
-
-/// The class that every cluster has for the built-in controller.
-const BUILT_IN_CLASS: &str = "phalanx";
 
 /// Returns a finding for each port of a Service that the Ingress cannot reach from all of its nodes.
 pub fn findings(ingress: &Value, facts: &Facts) -> Vec<Finding> {
-    let is_built_in = match facts.others("IngressClass") {
-        Some(classes) => own_class(ingress, classes).is_some(),
-        None => class_name(ingress) == Some(BUILT_IN_CLASS),
-    };
-    if !is_built_in {
+    if !is_built_in(ingress, facts) {
         return Vec::new();
     }
 

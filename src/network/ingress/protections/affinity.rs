@@ -6,12 +6,13 @@ use std::net::SocketAddr;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use hyper::header::{COOKIE, HeaderMap, HeaderValue, SET_COOKIE};
+use hyper::header::{HeaderMap, HeaderValue, SET_COOKIE};
 use jiff::{SignedDuration, Timestamp};
 use ring::digest::{SHA256, digest};
 
 use super::Extras;
 use crate::ingress::annotations::{Parser, flag, number};
+use crate::ingress::canary::cookie_values;
 use crate::ingress::upstream::Upstream;
 
 const NAME: &str = "INGRESSCOOKIE";
@@ -52,10 +53,7 @@ impl Affinity {
 
     /// The ready endpoint that a request's cookie names.
     pub fn endpoint(&self, headers: &HeaderMap, upstream: &Upstream) -> Option<SocketAddr> {
-        let cookies = headers.get(COOKIE)?.as_bytes().split(|byte| *byte == b';');
-        let own =
-            cookies.filter_map(|cookie| cookie.trim_ascii().strip_prefix(self.name.as_bytes())?.strip_prefix(b"="));
-        let values: Vec<&[u8]> = own.collect();
+        let values: Vec<&[u8]> = cookie_values(headers, &self.name).collect();
         if values.is_empty() {
             return None;
         }

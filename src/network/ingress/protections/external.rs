@@ -15,14 +15,15 @@ use tokio::time::timeout;
 use super::{Check, Extras, Verdict, header_value};
 use crate::catalog::ServiceKey;
 use crate::ingress::annotations::Options;
-use crate::ingress::bodies::Upload;
 use crate::ingress::exchange::Call;
-use crate::ingress::forward::{ANSWER, Refusal};
+use crate::ingress::forward::{ANSWER, CONNECT, Refusal};
 use crate::ingress::headers::{self, Host, Speech};
 use crate::ingress::routes::{Backend, BackendPort};
 use crate::ingress::table::Table;
 use crate::ingress::traffic::Site;
+use crate::ingress::upload::Upload;
 use crate::ingress::upstream::Upstream;
+use crate::proxy::balancer::Via;
 
 /// How much of the service's response body is read, and for how long. Nothing needs it.
 const BODY_BYTES_MAX: usize = 8 << 10;
@@ -77,7 +78,9 @@ impl Check<'_> {
             preferred: None,
             speech,
             timeout: ANSWER,
+            connect_timeout: CONNECT,
             site: &Site::default(),
+            charge: self.charge,
         };
         let mut response = call.send(request).await.map_err(|Refusal(_, why)| failed(&why))?.response;
         // Its connection is reused only if the body was read.
@@ -143,6 +146,10 @@ impl Check<'_> {
 
         if let Some(backend) = backend_of(url) {
             let upstream = table.upstream(&backend).ok_or_else(|| closed("its auth-url has just changed"))?;
+            if backend.service.namespace != guard.owner.namespace && self.is_barred(&upstream) {
+                return Err(closed("a NetworkPolicy keeps the Ingress from the Service of its auth-url"));
+            }
+
             let speech = Speech { http2: upstream.http2(), tls: url.is_https };
             return Ok(Destination { upstream, speech, host, target });
         }
@@ -181,6 +188,10 @@ impl Check<'_> {
         };
         let speech = found.options.speech.unwrap_or(Speech { http2: found.upstream.http2(), tls: false });
         Ok(Destination { upstream: found.upstream, speech, host: found.options.host.clone().unwrap_or(host), target })
+    }
+
+    fn is_barred(&self, upstream: &Upstream) -> bool {
+        self.client.shared.barred.read().iter().any(|endpoint| upstream.balancer.has(Via::Cluster, *endpoint))
     }
 
     /// Whether the client itself could use a route that this Ingress guards, without another login.

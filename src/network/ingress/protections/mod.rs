@@ -29,6 +29,7 @@ pub use self::limits::Permit;
 use self::passwords::{Hasher, Users};
 use self::secrets::Secrets;
 use super::annotations::Options;
+use super::budget::Charge;
 use super::client::Client;
 use super::forward::{Answer, Refusal, from_here, redirect};
 use super::headers::{Host, Origin, in_url};
@@ -56,6 +57,7 @@ pub struct Check<'a> {
     pub guards: &'a [Arc<Options>],
     /// That of the Ingress whose pod gets the request.
     pub namespace: &'a str,
+    pub charge: &'a Charge,
 }
 
 /// What is added to a response, whoever makes it.

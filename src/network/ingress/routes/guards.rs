@@ -5,7 +5,7 @@
 //! of another namespace in that way.
 use std::ptr;
 
-use super::{ANYTHING, CHALLENGES, Host, Matching, Path, Route, Routes};
+use super::{ANYTHING, Host, Matching, Path, Route, Routes};
 use crate::ingress::annotations::{EXPRESSION_MARKS, Options};
 use crate::ingress::paths::readings;
 
@@ -26,7 +26,7 @@ impl Blanket {
 
     fn covers(&self, asked: &str, winner: Option<&Path>) -> bool {
         let is_exempt = winner.is_some_and(|path| {
-            path.text.starts_with(CHALLENGES) || path.age < self.age && !path.route.shares_namespace(&self.route)
+            path.is_challenge() || path.age < self.age && !path.route.shares_namespace(&self.route)
         });
         !is_exempt && strip_any_case(asked, &self.start).is_some()
     }

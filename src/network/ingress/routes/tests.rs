@@ -2,6 +2,7 @@
 use serde_json::{Value, json};
 
 use super::*;
+use crate::catalog::Catalog;
 use crate::catalog::testing::applied;
 
 /// A catalog with the built-in class and these Ingresses, each a second older than the next.

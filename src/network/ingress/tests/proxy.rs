@@ -1,8 +1,11 @@
 //! The proxy on loopback, between real connections.
+mod annotations;
+mod bodies;
 mod client_certificates;
 mod connections;
 mod failures;
 mod guards;
+mod owners;
 mod protections;
 
 use std::convert::Infallible;
@@ -21,9 +24,12 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 
 use crate::catalog::testing::{applied, removed, service};
+use crate::ingress::buffers::HEADER_BYTES_MAX;
 use crate::ingress::routes::CONTROLLER;
 use crate::ingress::*;
 use crate::objects::Change;
+
+const STREAMING: (&str, &str) = ("proxy-request-buffering", "off");
 
 /// A fake pod. It returns its name and the request's details, and echoes the body as it arrives.
 struct Pod {
@@ -296,7 +302,7 @@ async fn body_over_the_ingress_limit_is_rejected() {
         let _ = listener.accept().await.expect("a connection").0.read_to_end(&mut heard).await;
         String::from_utf8(heard).expect("text")
     });
-    let rules = annotated(&[("proxy-body-size", "4")], &[("a.example", "/", "web")], json!([]));
+    let rules = annotated(&[("proxy-body-size", "4"), STREAMING], &[("a.example", "/", "web")], json!([]));
     let scene = Scene::new([web("web", &[at]), vec![rules]].concat());
     for sent in ["content-length: 5\r\n\r\nwhole", "transfer-encoding: chunked\r\n\r\n3\r\none\r\n3\r\ntwo\r\n"] {
         let mut stream = scene.connect().await;
@@ -413,7 +419,9 @@ async fn oversized_headers_are_rejected_in_http_1_and_2() {
 #[tokio::test]
 async fn bodies_are_streamed_in_both_directions() {
     let pod = Pod::start("web").await;
-    let scene = Scene::new([web("web", &[pod.at]), vec![ingress(&[("a.example", "/", "web")], json!([]))]].concat());
+    let scene = Scene::new(
+        [web("web", &[pod.at]), vec![annotated(&[STREAMING], &[("a.example", "/", "web")], json!([]))]].concat(),
+    );
     let mut stream = scene.connect().await;
     let head = "POST /echo HTTP/1.1\r\nhost: a.example\r\ntransfer-encoding: chunked\r\n\r\n";
     stream.write_all(head.as_bytes()).await.expect("sent");
@@ -560,7 +568,9 @@ async fn dead_endpoint_is_skipped_and_no_post_is_sent_twice() {
 #[tokio::test]
 async fn node_shutdown_drains_requests() {
     let pod = Pod::start("web").await;
-    let scene = Scene::new([web("web", &[pod.at]), vec![ingress(&[("a.example", "/", "web")], json!([]))]].concat());
+    let scene = Scene::new(
+        [web("web", &[pod.at]), vec![annotated(&[STREAMING], &[("a.example", "/", "web")], json!([]))]].concat(),
+    );
     let mut stream = scene.connect().await;
     let head = "POST /echo HTTP/1.1\r\nhost: a.example\r\ncontent-length: 4\r\n\r\nab";
     stream.write_all(head.as_bytes()).await.expect("sent");

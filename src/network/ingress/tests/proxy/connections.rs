@@ -5,7 +5,7 @@ use super::*;
 
 const GET: &str = "GET / HTTP/1.1\r\nhost: a.example\r\n\r\n";
 
-fn class(settings: Value) -> Change {
+pub(super) fn class(settings: Value) -> Change {
     let metadata = json!({"name": "phalanx", "annotations": settings});
     applied("IngressClass", json!({"metadata": metadata, "spec": {"controller": CONTROLLER}}))
 }
@@ -58,7 +58,7 @@ async fn a_parked_connection_serves_further_requests_until_it_expires() {
 #[tokio::test]
 async fn the_rest_of_a_slow_body_is_never_taken_for_a_request() {
     let pod = Pod::start("web").await;
-    let scene = site(&pod, &[], json!({}));
+    let scene = site(&pod, &[STREAMING], json!({}));
     for host in ["a.example", "unknown.example"] {
         let mut stream = scene.connect().await;
         let head = format!("POST / HTTP/1.1\r\nhost: {host}\r\ncontent-length: {}\r\n\r\n", GET.len());
@@ -137,6 +137,9 @@ async fn the_proxy_protocol_is_required_of_trusted_proxies_and_refused_from_othe
         }
         assert_eq!(exchange(&mut stream, forged).await.1, "web / http 192.0.2.7");
     }
+
+    let mut stream = scene.connect().await;
+    assert_eq!(exchange(&mut stream, &format!("PROXY UNKNOWN\r\n{forged}")).await.1, "web / http 127.0.0.1");
 
     let mut stream = scene.connect().await;
     stream.write_all(GET.as_bytes()).await.unwrap();

@@ -6,7 +6,7 @@ use super::*;
 const POST: &str = "POST / HTTP/1.1\r\nhost: a.example\r\nconnection: close\r\n\r\n";
 
 /// A pod that hands each connection to the test once it has read a request.
-async fn manual_pod() -> (SocketAddr, mpsc::Receiver<BufReader<TcpStream>>) {
+pub(super) async fn manual_pod() -> (SocketAddr, mpsc::Receiver<BufReader<TcpStream>>) {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let at = listener.local_addr().unwrap();
     let (asked, requests) = mpsc::channel(16);
@@ -120,7 +120,7 @@ async fn a_request_that_breaks_the_only_pod_is_not_repeated() {
 async fn requests_for_which_there_is_no_memory_are_refused_at_once() {
     let (slow, mut waiting) = manual_pod().await;
     let scene = site(&[slow]);
-    scene.proxy.set_memory_limit(100 << 10);
+    scene.proxy.set_memory_limit(260 << 10);
 
     for _ in 0..2 {
         let request = tokio::spawn(get(scene.http, "a.example", "/"));
@@ -164,4 +164,42 @@ async fn a_request_passes_all_the_pods_of_a_dead_node() {
     for _ in 0..2 {
         assert!(get(scene.http, "a.example", "/").await.1.starts_with("healthy"));
     }
+}
+
+/// A pod whose queue of connections is full, so that the kernel drops further attempts. Also returns what fills it.
+async fn crowded_pod() -> (TcpListener, TcpStream) {
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+    let listener = socket.listen(0).unwrap();
+    let waiting = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    (listener, waiting)
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_silent_pod_is_passed_over_early_and_still_serves_if_the_next_one_fails() {
+    let (crowded, _waiting) = crowded_pod().await;
+    let (dying, mut at_dying) = manual_pod().await;
+    let healthy = Pod::start("healthy").await;
+    let at = crowded.local_addr().unwrap();
+
+    let scene = site(&[at, healthy.at]);
+    for _ in 0..2 {
+        assert!(scene.get("a.example", "/").await.1.starts_with("healthy"));
+    }
+
+    // The other pod gets the request only after the first has had its time.
+    let mut scene = site(&[at]);
+    let request = tokio::spawn(get(scene.http, "a.example", "/"));
+    while scene.proxy.connections() == 0 {
+        tokio::task::yield_now().await;
+    }
+    scene.change(web("web", &[at, dying])).settled().await;
+    drop(at_dying.recv().await.unwrap());
+
+    drop(crowded.accept().await.unwrap());
+    let mut stream = BufReader::new(crowded.accept().await.unwrap().0);
+    read_head(&mut stream).await;
+    reply(stream, "patience").await;
+    assert_eq!(request.await.unwrap().1, "patience");
 }

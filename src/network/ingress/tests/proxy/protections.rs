@@ -244,7 +244,7 @@ async fn limits_count_each_request_once_and_survive_changes() {
     expect(&scene.request("GET /admin", &[]).await, "200", &[]);
 
     let pod = Pod::start("web").await;
-    let one = rule("i", "a.example", "/", &[("limit-connections", "1")]);
+    let one = rule("i", "a.example", "/", &[("limit-connections", "1"), STREAMING]);
     let scene = Scene::new([web("web", &[pod.at]), vec![one]].concat());
     let mut open = scene.connect().await;
     let upload = "POST /echo HTTP/1.1\r\nhost: a.example\r\nconnection: close\r\ncontent-length: 2\r\n\r\na";

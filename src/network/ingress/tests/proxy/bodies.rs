@@ -1,0 +1,108 @@
+//! What pods and clients get of bodies that are buffered, refused or not read.
+use super::failures::manual_pod;
+use super::*;
+
+const CHUNKED: &str = "POST / HTTP/1.1\r\nhost: a.example\r\ntransfer-encoding: chunked\r\n\r\n";
+
+fn site(pod: SocketAddr, annotations: &[(&str, &str)]) -> Scene {
+    Scene::new([web("web", &[pod]), vec![annotated(annotations, &[("a.example", "/", "web")], json!([]))]].concat())
+}
+
+#[tokio::test]
+async fn a_body_arrives_with_its_length_unless_it_is_too_long_for_memory() {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let scene = site(listener.local_addr().unwrap(), &[]);
+    scene.proxy.set_memory_limit(8 << 20);
+
+    for (chunks, framing) in [(3, "content-length: 30000\r\n"), (200, "transfer-encoding: chunked\r\n")] {
+        let request = format!("{CHUNKED}{}0\r\n\r\n", format!("2710\r\n{}\r\n", "x".repeat(10_000)).repeat(chunks));
+        let mut client = scene.connect().await;
+        let sending = async { client.write_all(request.as_bytes()).await.unwrap() };
+        let receiving = async {
+            let mut pod = BufReader::new(listener.accept().await.unwrap().0);
+            assert!(read_head(&mut pod).await.contains(framing));
+
+            let mut received = 0;
+            while received < chunks * 10_000 {
+                let piece = pod.fill_buf().await.unwrap();
+                let length = piece.len();
+                assert!(length > 0);
+                received += piece.iter().filter(|byte| **byte == b'x').count();
+                pod.consume(length);
+            }
+            assert_eq!(received, chunks * 10_000);
+        };
+        tokio::join!(sending, receiving);
+    }
+}
+
+#[tokio::test]
+async fn a_client_that_sends_all_before_it_reads_gets_its_refusal() {
+    let (pod, _) = manual_pod().await;
+    let scene = site(pod, &[("proxy-body-size", "1k")]);
+    let body = "x".repeat(16 << 20);
+    let request = format!("POST / HTTP/1.1\r\nhost: a.example\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+    assert!(send(scene.http, &request).await.0.starts_with("HTTP/1.1 413"));
+}
+
+#[tokio::test]
+async fn a_chunked_response_loses_its_length_and_keeps_its_spelling() {
+    let (pod, mut waiting) = manual_pod().await;
+    let scene = site(pod, &[]);
+    let request = tokio::spawn(ask(scene.http, "a.example", "/"));
+
+    let head = "HTTP/1.1 200 OK\r\nETag: a\r\nContent-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n";
+    waiting.recv().await.unwrap().write_all(format!("{head}5\r\nwhole\r\n0\r\n\r\n").as_bytes()).await.unwrap();
+    let (head, body) = request.await.unwrap();
+    assert!(head.contains("ETag: a") && !head.contains("Content-Length") && body.contains("whole"), "{head}{body}");
+}
+
+#[tokio::test]
+async fn a_websocket_reaches_an_http_2_backend_in_http_1() {
+    let (pod, mut waiting) = manual_pod().await;
+    let scene = site(pod, &[("backend-protocol", "GRPC")]);
+    let mut client = scene.connect().await;
+    let upgrade = "connection: upgrade\r\nupgrade: websocket\r\n\r\n";
+    client.write_all(format!("GET / HTTP/1.1\r\nhost: a.example\r\n{upgrade}").as_bytes()).await.unwrap();
+
+    // More than the pod may send unasked before the switch.
+    let message = vec![b'x'; 1 << 20];
+    let mut pod = waiting.recv().await.unwrap();
+    let sent = [format!("HTTP/1.1 101 Switching Protocols\r\n{upgrade}").as_bytes(), &message].concat();
+    let receiving = async {
+        assert!(read_head(&mut client).await.starts_with("http/1.1 101"));
+        client.read_exact(&mut vec![0; message.len()]).await.unwrap();
+    };
+    tokio::join!(receiving, async { pod.write_all(&sent).await.unwrap() });
+}
+
+#[tokio::test]
+async fn a_stalled_upload_does_not_block_the_next_one_of_its_connection() {
+    let (stalled, mut waiting) = manual_pod().await;
+    let healthy = Pod::start("healthy").await;
+    let rules = annotated(&[STREAMING], &[("a.example", "/", "stalled"), ("a.example", "/echo", "web")], json!([]));
+    let scene = Scene::new([web("stalled", &[stalled]), web("web", &[healthy.at]), vec![rules]].concat());
+
+    let stream = TokioIo::new(TcpStream::connect(scene.http).await.unwrap());
+    let (mut sender, connection) = hyper::client::conn::http2::handshake(TokioExecutor::new(), stream).await.unwrap();
+    tokio::spawn(connection);
+    let post =
+        |path, bytes| Request::post(format!("http://a.example{path}")).body(Full::new(Bytes::from(vec![0; bytes])));
+
+    let _stalled = sender.send_request(post("/", 64 << 20).unwrap());
+    let _unread = waiting.recv().await.unwrap();
+    let echo = sender.send_request(post("/echo", 32 << 20).unwrap()).await.unwrap();
+    assert_eq!(echo.into_body().collect().await.unwrap().to_bytes().len(), 32 << 20);
+}
+
+#[tokio::test]
+async fn a_head_request_in_http_2_gets_no_body_from_the_proxy_itself() {
+    let scene = Scene::new(Vec::new());
+    let stream = TokioIo::new(TcpStream::connect(scene.http).await.unwrap());
+    let (mut sender, connection) = hyper::client::conn::http2::handshake(TokioExecutor::new(), stream).await.unwrap();
+    tokio::spawn(connection);
+
+    let response =
+        sender.send_request(Request::head("http://a.example/").body(Empty::<Bytes>::new()).unwrap()).await.unwrap();
+    assert!(response.status() == 404 && hyper::body::Body::is_end_stream(response.body()));
+}

@@ -1,0 +1,256 @@
+//! The body of a request: read ahead as ingress-nginx does, or streamed.
+//!
+//! A pod that gets a whole body is not held up by a slow client, and learns its length, without which WSGI and CGI
+//! applications read nothing. What does not fit into memory is streamed, after the part that was read ahead.
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::budget::{Charge, Exhausted};
+use super::buffers::HTTP1_UPLOAD_BYTES;
+use super::client::{Busy, Client};
+use super::flow::Outflow;
+use crate::proxy::balancer::Connecting;
+
+/// The timeout between two pieces of a body that is read ahead.
+const PIECE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The sizes of the blocks into which it is copied.
+const BLOCK_BYTES_MIN: u64 = 4 << 10;
+const BLOCK_BYTES_MAX: u64 = 64 << 10;
+/// The fraction of the memory limit that is read ahead of a body with a length, and of one without.
+const DECLARED_FRACTION: u64 = 64;
+const UNDECLARED_FRACTION: u64 = 8;
+/// Up to this size, a body without a length is refused rather than streamed if memory is short.
+const UNDECLARED_BYTES_MIN: u64 = 4 << 20;
+
+/// The body of a request.
+#[derive(Default)]
+pub struct Upload {
+    /// `None` for an empty body.
+    stream: Option<Box<UploadStream>>,
+    /// Dropped when hyper has written the head. Withdrawing the endpoint waits for that, not for the response.
+    pub connecting: Option<Connecting>,
+}
+
+struct UploadStream {
+    /// What was read ahead, and is not sent yet.
+    ahead: VecDeque<Bytes>,
+    ahead_bytes: u64,
+    /// `None` once it has ended.
+    rest: Option<Incoming>,
+    is_http2: bool,
+    /// The number of bytes still allowed.
+    left: u64,
+    progress: Arc<Progress>,
+    outflow: Outflow,
+    /// For `ahead`.
+    charge: Charge,
+    busy: Busy,
+}
+
+/// What has happened to the body of a request.
+pub struct Progress {
+    last: Mutex<Instant>,
+    is_too_long: AtomicBool,
+}
+
+/// Why a request body did not reach the pod completely.
+#[derive(Debug, thiserror::Error)]
+pub enum UploadError {
+    #[error(transparent)]
+    Client(hyper::Error),
+    #[error("the client has canceled the body")]
+    Canceled,
+    #[error("the client has sent no more of the body for {} s", PIECE_TIMEOUT.as_secs())]
+    TimedOut,
+    #[error("the body is longer than its Ingress allows")]
+    TooLong,
+    #[error(transparent)]
+    Exhausted(#[from] Exhausted),
+}
+
+impl Upload {
+    /// `request` is the charge of its request.
+    ///
+    /// # Errors
+    /// The declared length exceeds `bytes_max`, or there is no memory for what the client may send unasked.
+    pub fn new(
+        body: Incoming,
+        bytes_max: Option<u64>,
+        client: &Arc<Client>,
+        request: &Charge,
+    ) -> Result<Self, UploadError> {
+        if body.is_end_stream() {
+            return Ok(Self::default());
+        }
+
+        let left = bytes_max.unwrap_or(u64::MAX);
+        if body.size_hint().lower() > left {
+            return Err(UploadError::TooLong);
+        }
+
+        let window = client.upload_window.get().copied();
+        let unasked = window.map_or(HTTP1_UPLOAD_BYTES, u64::from);
+        let mut in_transit = request.sibling();
+        in_transit.grow(body.size_hint().exact().map_or(unasked, |length| length.min(unasked)))?;
+
+        let stream = UploadStream {
+            ahead: VecDeque::new(),
+            ahead_bytes: 0,
+            rest: Some(body),
+            is_http2: window.is_some(),
+            left,
+            progress: Arc::new(Progress { last: Mutex::new(Instant::now()), is_too_long: AtomicBool::new(false) }),
+            outflow: Outflow::new(in_transit),
+            charge: request.sibling(),
+            busy: Busy::more(client),
+        };
+        Ok(Self { stream: Some(Box::new(stream)), connecting: None })
+    }
+
+    /// Reads the whole body, unless it is too long for that. Trailers are then lost, as in nginx.
+    ///
+    /// # Errors
+    /// The client does not deliver it, or there is no memory for a body whose length only reading it can tell.
+    pub async fn read_ahead(&mut self) -> Result<(), UploadError> {
+        match &mut self.stream {
+            // Boxed, because most requests have no body.
+            Some(stream) => Box::pin(stream.read_ahead()).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Returns `None` for an empty body.
+    pub fn progress(&self) -> Option<Arc<Progress>> {
+        self.stream.as_ref().map(|stream| stream.progress.clone())
+    }
+}
+
+impl UploadStream {
+    async fn read_ahead(&mut self) -> Result<(), UploadError> {
+        let limit = self.busy.client().shared.budget.limit();
+        let declared = self.rest.as_ref().and_then(|body| body.size_hint().exact());
+        let bytes_max = limit / if declared.is_some() { DECLARED_FRACTION } else { UNDECLARED_FRACTION };
+        if declared.is_some_and(|length| length > bytes_max) {
+            return Ok(());
+        }
+
+        // Whoever has limited bodies to what fits can rely on their length.
+        let is_bounded = self.left <= bytes_max;
+        let mut block = BytesMut::new();
+        while self.rest.is_some() && self.ahead_bytes <= bytes_max {
+            let next = timeout(PIECE_TIMEOUT, poll_fn(|cx| self.poll_client(cx))).await;
+            let frame = next.map_err(|_| UploadError::TimedOut)?.transpose()?;
+            let piece = frame.and_then(|frame| frame.into_data().ok()).unwrap_or_default();
+            self.ahead_bytes += piece.len() as u64;
+
+            // A piece keeps a whole read buffer alive, however short it is. So only the last one is kept as it is.
+            if piece.len() <= block.capacity() - block.len() {
+                block.extend_from_slice(&piece);
+                continue;
+            }
+            self.ahead.push_back(std::mem::take(&mut block).freeze());
+            if self.rest.is_none() {
+                self.ahead.push_back(piece);
+                break;
+            }
+
+            let capacity = self.ahead_bytes.clamp(BLOCK_BYTES_MIN, BLOCK_BYTES_MAX).max(piece.len() as u64);
+            let may_stream = declared.is_some() || !is_bounded && self.ahead_bytes > UNDECLARED_BYTES_MIN;
+            if !may_stream {
+                self.charge.grow(capacity)?;
+            } else if self.charge.grow_modestly(capacity).is_err() {
+                self.ahead.push_back(piece);
+                break;
+            }
+            block = BytesMut::with_capacity(capacity as usize);
+            block.extend_from_slice(&piece);
+        }
+
+        self.ahead.push_back(block.freeze());
+        self.ahead.retain(|piece| !piece.is_empty());
+        Ok(())
+    }
+
+    fn poll_client(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, UploadError>>> {
+        let Some(body) = &mut self.rest else { return Poll::Ready(None) };
+        let frame = ready!(Pin::new(&mut *body).poll_frame(cx)).transpose().map_err(UploadError::Client)?;
+
+        // hyper reports a stream that was reset without an error code as one that has ended.
+        if frame.is_none() && self.is_http2 && !body.is_end_stream() {
+            return Poll::Ready(Some(Err(UploadError::Canceled)));
+        }
+        if frame.is_none() || body.is_end_stream() {
+            self.rest = None;
+            self.busy.client().activity.end_body();
+        }
+
+        let length = frame.as_ref().and_then(Frame::data_ref).map_or(0, Bytes::len) as u64;
+        let Some(left) = self.left.checked_sub(length) else {
+            self.progress.is_too_long.store(true, Ordering::Relaxed);
+            return Poll::Ready(Some(Err(UploadError::TooLong)));
+        };
+        self.left = left;
+        Poll::Ready(frame.map(Ok))
+    }
+}
+
+impl Progress {
+    pub fn is_too_long(&self) -> bool {
+        self.is_too_long.load(Ordering::Relaxed)
+    }
+
+    /// Resolves when no part of the body was sent for this long.
+    pub async fn stalled(&self, after: Duration) {
+        loop {
+            let due = *self.last.lock() + after;
+            if due <= Instant::now() {
+                return;
+            }
+            sleep_until(due).await;
+        }
+    }
+}
+
+impl Body for Upload {
+    type Data = Bytes;
+    type Error = UploadError;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, UploadError>>> {
+        self.connecting = None;
+        let Some(stream) = &mut self.stream else { return Poll::Ready(None) };
+        ready!(stream.outflow.poll_room(cx));
+
+        let frame = match stream.ahead.pop_front() {
+            Some(piece) => {
+                stream.ahead_bytes -= piece.len() as u64;
+                Some(Frame::data(piece))
+            }
+            None => {
+                stream.charge.shrink_to(0);
+                ready!(stream.poll_client(cx)).transpose()?
+            }
+        };
+        *stream.progress.last.lock() = Instant::now();
+        Poll::Ready(frame.map(|frame| Ok(frame.map_data(|bytes| stream.outflow.track(bytes)))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.stream.as_ref().is_none_or(|stream| stream.ahead.is_empty() && stream.rest.is_none())
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        let Some(stream) = &self.stream else { return SizeHint::with_exact(0) };
+        let rest = stream.rest.as_ref().map_or(Some(0), |body| body.size_hint().exact());
+        rest.map(|rest| SizeHint::with_exact(stream.ahead_bytes + rest)).unwrap_or_default()
+    }
+}
