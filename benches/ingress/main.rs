@@ -1,18 +1,19 @@
-//! The data plane beside nginx, HAProxy, Traefik and CoreDNS, on loopback:
-//! `cargo bench -p phalanx-data-plane -- [requests] [memory] [dns]`.
+//! The data plane beside nginx, HAProxy and CoreDNS, on loopback:
+//! `cargo bench -p phalanx-data-plane -- [requests] [http2] [handshakes] [crowd] [memory] [dns]`.
 //!
 //! This program takes the place of the node, and starts itself as the data plane, sandbox included. All proxies forward
-//! to one nginx. It needs nginx, haproxy, traefik, wrk, coredns and dnsperf.
+//! to one nginx. It needs nginx, haproxy, wrk, h2load, coredns and dnsperf.
 mod memory;
 mod peers;
 mod site;
+mod visitors;
 
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::net::SocketAddr;
 use std::process::Command;
 
-use self::peers::{Peer, Workspace};
+use self::peers::{FILES, LARGE, Peer, Workspace};
 use self::site::{HOST, Site};
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
@@ -23,6 +24,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The contestants take turns this often, and each one's median counts.
 const ROUNDS: usize = 5;
+const PARTS: [&str; 6] = ["requests", "http2", "handshakes", "crowd", "memory", "dns"];
 
 fn main() -> Result<()> {
     phalanx_data_plane::run_if_invoked();
@@ -30,7 +32,7 @@ fn main() -> Result<()> {
 
     let mut parts: Vec<String> = std::env::args().skip(1).filter(|part| !part.starts_with('-')).collect();
     if parts.is_empty() {
-        parts = ["requests", "memory", "dns"].map(str::to_owned).into();
+        parts = PARTS.map(str::to_owned).into();
     }
 
     let workspace = Workspace::new()?;
@@ -38,37 +40,70 @@ fn main() -> Result<()> {
     for part in parts {
         let site = || Site::start(&workspace, backend.http);
         match part.as_str() {
-            "requests" => requests(&workspace, &site()?, backend.http)?,
+            "requests" | "http2" | "handshakes" | "crowd" => proxies(&part, &workspace, &site()?, backend.http)?,
             "memory" => memory::measure(site)?,
             "dns" => dns(&workspace, &site()?)?,
             "serve" => serve(&site()?, backend.http)?,
-            _ => return Err(format!("{part} is none of requests, memory, dns and serve").into()),
+            _ => return Err(format!("{part} is neither serve nor one of {}", PARTS.join(", ")).into()),
         }
     }
     Ok(())
 }
 
-fn requests(workspace: &Workspace, site: &Site, backend: SocketAddr) -> Result<()> {
-    let peers = [workspace.nginx(backend)?, workspace.haproxy(backend)?, workspace.traefik(backend)?];
-    for scheme in ["http", "https"] {
-        let address = |peer: &Peer| if scheme == "http" { peer.http } else { peer.https };
-        let ours = ("phalanx", if scheme == "http" { site.http } else { site.https });
-        let all: Vec<_> = peers.iter().map(|peer| (peer.name, address(peer))).chain([ours]).collect();
+fn proxies(part: &str, workspace: &Workspace, site: &Site, backend: SocketAddr) -> Result<()> {
+    let peers = [workspace.nginx(backend)?, workspace.haproxy(backend)?];
+    let all = |address: fn(&Peer) -> SocketAddr, ours| {
+        Vec::from_iter(peers.iter().map(|peer| (peer.name, address(peer))).chain([("phalanx", ours)]))
+    };
+    let plain = all(|peer| peer.http, site.http);
+    let secure = all(|peer| peer.https, site.https);
 
-        compare(&format!("{scheme} requests"), &all, |address| {
-            let mut wrk = Command::new("wrk");
-            wrk.args(["-t1", "-c64", "-d2s", "-H", &format!("Host: {HOST}"), &format!("{scheme}://{address}/")]);
-            figure(&mut wrk, "Requests/sec:", &["Non-2xx", "Socket errors"])
-        })?;
+    match part {
+        "handshakes" => compare("new TLS connections per second", &secure, visitors::handshakes),
+        "crowd" => compare("1 s divided by the p99 beside 1,000 slow visitors", &secure, visitors::beside_a_crowd),
+        "http2" => FILES.iter().try_for_each(|(name, _)| {
+            compare(&format!("HTTP/2 requests per second, {name}"), &secure, |address| h2load(address, name))
+        }),
+        _ => [("http", plain), ("https", secure)].iter().try_for_each(|(scheme, all)| {
+            FILES.iter().try_for_each(|(name, _)| {
+                compare(&format!("{scheme} requests per second, {name}"), all, |address| wrk(scheme, address, name))
+            })
+        }),
     }
-    Ok(())
+}
+
+fn wrk(scheme: &str, address: SocketAddr, file: &str) -> Result<f64> {
+    let mut wrk = Command::new("wrk");
+    wrk.args([
+        "-t1",
+        connections(file),
+        "-d2s",
+        "-H",
+        &format!("Host: {HOST}"),
+        &format!("{scheme}://{address}/{file}"),
+    ]);
+    figure(&mut wrk, "Requests/sec:", &["Non-2xx", "Socket errors"])
+}
+
+fn h2load(address: SocketAddr, file: &str) -> Result<f64> {
+    let streams = if file == LARGE { "-m1" } else { "-m8" };
+    let mut h2load = Command::new("h2load");
+    h2load.args(["-c8", streams, "-D2", "-H", &format!(":authority: {HOST}"), &format!("https://{address}/{file}")]);
+
+    // It counts only the responses with a status below 400.
+    Ok(figure(&mut h2load, " done,", &["Application protocol: http/1.1"])? / 2.0)
+}
+
+/// With many large downloads at once, few would end within a run.
+fn connections(file: &str) -> &'static str {
+    if file == LARGE { "-c8" } else { "-c64" }
 }
 
 fn dns(workspace: &Workspace, site: &Site) -> Result<()> {
     let coredns = workspace.coredns()?;
     let queries = workspace.write("queries", "web.default.svc.cluster.local A\n")?;
 
-    compare("DNS queries", &[(coredns.name, coredns.http), ("phalanx", site.dns)], |address| {
+    compare("DNS queries per second", &[(coredns.name, coredns.http), ("phalanx", site.dns)], |address| {
         let mut dnsperf = Command::new("dnsperf");
         dnsperf.args(["-s", &address.ip().to_string(), "-p", &address.port().to_string()]);
         dnsperf.args(["-l", "2", "-c", "4", "-q", "50", "-d"]).arg(&queries);
@@ -88,12 +123,12 @@ fn compare(what: &str, all: &[(&str, SocketAddr)], rate: impl Fn(SocketAddr) -> 
     let mut medians = BTreeMap::new();
     for (name, mut rates) in rates {
         rates.sort_by(f64::total_cmp);
-        println!("{what} per second, {name}: {:.0} ({:.0} to {:.0})", rates[ROUNDS / 2], rates[0], rates[ROUNDS - 1]);
+        println!("{what}, {name}: {:.0} ({:.0} to {:.0})", rates[ROUNDS / 2], rates[0], rates[ROUNDS - 1]);
         medians.insert(name, rates[ROUNDS / 2]);
     }
 
     let ours = medians.remove("phalanx").unwrap_or_default();
-    println!("{what} against the fastest peer: {:.2}", ours / medians.into_values().fold(0.0, f64::max));
+    println!("{what}, against the fastest peer: {:.2}", ours / medians.into_values().fold(0.0, f64::max));
     Ok(())
 }
 

@@ -53,17 +53,23 @@ pub fn measure(start: impl Fn() -> Result<Site>) -> Result<()> {
 async fn visit(site: &Site, protocol: Protocol) -> Result<Box<dyn AsyncRead>> {
     let http1_request = format!("GET / HTTP/1.1\r\nhost: {HOST}\r\n\r\n");
     let (connector, request) = match protocol {
-        Protocol::Http1 => return ask(TcpStream::connect(site.http).await?, http1_request.as_bytes()).await,
+        Protocol::Http1 => return hold(TcpStream::connect(site.http).await?, http1_request.as_bytes()).await,
         Protocol::Http1WithTls => (any_certificate::http1_connector()?, http1_request.as_bytes()),
         Protocol::Http2WithTls => (any_certificate::connector()?, HTTP2_REQUEST),
     };
 
     let stream = TcpStream::connect(site.https).await?;
     stream.set_nodelay(true)?;
-    ask(connector.connect(any_certificate::name(HOST), stream).await?, request).await
+    hold(connector.connect(any_certificate::name(HOST), stream).await?, request).await
 }
 
-async fn ask(mut stream: impl AsyncRead + AsyncWrite + Unpin + 'static, request: &[u8]) -> Result<Box<dyn AsyncRead>> {
+async fn hold(mut stream: impl AsyncRead + AsyncWrite + Unpin + 'static, request: &[u8]) -> Result<Box<dyn AsyncRead>> {
+    ask(&mut stream, request).await?;
+    Ok(Box::new(stream))
+}
+
+/// Sends a request for the backend's five bytes, and waits for them.
+pub async fn ask(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), request: &[u8]) -> Result<()> {
     stream.write_all(request).await?;
 
     let mut response = Vec::new();
@@ -72,5 +78,5 @@ async fn ask(mut stream: impl AsyncRead + AsyncWrite + Unpin + 'static, request:
             return Err("a connection was not served".into());
         }
     }
-    Ok(Box::new(stream))
+    Ok(())
 }

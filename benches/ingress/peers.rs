@@ -1,5 +1,7 @@
 //! Starts the backend and the programs to compare with, each with its usual settings for a reverse proxy.
+use std::fs::Permissions;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -12,6 +14,10 @@ use crate::site::HOST;
 
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const START_POLL: Duration = Duration::from_millis(50);
+
+/// What the backend serves, with the sizes. Any other path returns five bytes too.
+pub const FILES: [(&str, usize); 3] = [("5B", 5), ("100kB", 100_000), (LARGE, 10_000_000)];
+pub const LARGE: &str = "10MB";
 
 /// A temporary directory, and the certificate that all proxies serve.
 pub struct Workspace {
@@ -62,8 +68,15 @@ impl Workspace {
     }
 
     pub fn backend(&self) -> Result<Peer> {
+        for (name, bytes) in FILES {
+            self.write(name, &"x".repeat(bytes))?;
+        }
+        // Started by root, its worker runs as another user.
+        std::fs::set_permissions(self.path(), Permissions::from_mode(0o755))?;
+
         self.start("backend", |http, _| {
-            let server = format!("server {{ listen {http}; location / {{ return 200 hello; }} }}");
+            let files = "location ~ [kM]B$ { root .; sendfile on; }";
+            let server = format!("server {{ listen {http} backlog=4096; location / {{ return 200 hello; }} {files} }}");
             self.nginx_command("backend", "1", &server)
         })
     }
@@ -74,10 +87,11 @@ impl Workspace {
             let server = format!(
                 "upstream pod {{ server {backend}; keepalive 128; keepalive_requests 1000000; }}
                 server {{
-                    listen {http}; listen {https} ssl;
+                    listen {http}; listen {https} ssl http2 backlog=4096;
                     ssl_protocols TLSv1.3; ssl_certificate {pem}; ssl_certificate_key {pem};
                     location / {{
                         proxy_pass http://pod; proxy_http_version 1.1;
+                        proxy_buffering off; proxy_buffer_size 64k; proxy_buffers 4 64k;
                         proxy_set_header Connection \"\"; proxy_set_header X-Forwarded-For $remote_addr;
                     }}
                 }}"
@@ -103,35 +117,11 @@ impl Workspace {
         let pem = self.pem()?;
         self.start("haproxy", |http, https| {
             let text = format!(
-                "global\n maxconn 2000\nlisten web\n mode http\n option forwardfor\n bind {http}\n \
-                 bind {https} ssl crt {pem}\n server pod {backend}\n"
+                "global\n maxconn 4000\nlisten web\n mode http\n option forwardfor\n bind {http}\n \
+                 bind {https} ssl crt {pem} alpn h2,http/1.1\n server pod {backend}\n"
             );
             let mut command = Command::new("haproxy");
             command.args(["-q", "-f"]).arg(self.write("haproxy", &text)?);
-            Ok(command)
-        })
-    }
-
-    pub fn traefik(&self, backend: SocketAddr) -> Result<Peer> {
-        let pem = self.pem()?;
-        let routes = serde_json::json!({
-            "http": {
-                "routers": {
-                    "a": {"rule": "PathPrefix(`/`)", "service": "pod", "entryPoints": ["a"]},
-                    "b": {"rule": "PathPrefix(`/`)", "service": "pod", "entryPoints": ["b"], "tls": {}},
-                },
-                "services": {"pod": {"loadBalancer": {"servers": [{"url": format!("http://{backend}")}]}}},
-            },
-            "tls": {"stores": {"default": {"defaultCertificate": {"certFile": pem, "keyFile": pem}}}},
-        });
-        let routes = self.write("routes.yaml", &routes.to_string())?;
-
-        self.start("traefik", |http, https| {
-            let mut command = Command::new("traefik");
-            command
-                .arg("--global.checknewversion=false")
-                .arg(format!("--providers.file.filename={}", routes.display()));
-            command.arg(format!("--entrypoints.a.address={http}")).arg(format!("--entrypoints.b.address={https}"));
             Ok(command)
         })
     }
