@@ -141,3 +141,21 @@ fn a_node_that_sends_from_a_second_address_stays_admitted_while_it_is_stopped() 
     faults::restart(&mut world, 0, "server");
     world.wait_for("the node port after a restart", |world| is_open(world, &node_port));
 }
+
+#[test]
+fn a_dropping_forward_chain_and_the_marks_of_a_vpn_cut_nothing_that_is_published() {
+    let Some(mut world) = World::with(&["curl", "nft"], 2) else { return };
+    // Docker's policy, and wg-quick's mark.
+    world.machines[1].must(
+        "nft 'table ip filter { chain FORWARD { type filter hook forward priority 0; policy drop; }; }' &&
+         nft 'table ip vpn { chain in { type filter hook prerouting priority -150; tcp dport 80 meta mark set 0xca6c; }; }'",
+    );
+    world.outside("ip address replace 10.20.0.254/24 dev br0");
+    world.found(1);
+    serve(&world);
+
+    for port in [NODE_PORT, 80] {
+        let address = format!("{}:{port}", world.machines[1].address);
+        world.wait_for(&address, |world| is_open(world, &address));
+    }
+}

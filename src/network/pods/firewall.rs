@@ -76,7 +76,7 @@ struct Opening {
     pods: IpNet,
     /// Packets are accepted that have a pod's address in one of these fields.
     ends: &'static [Field],
-    /// Those from a pod must arrive on an interface with this prefix: other hosts could forge a pod's address.
+    /// They must arrive on an interface with this prefix: other hosts could forge a pod's address.
     interface: Option<&'static str>,
 }
 
@@ -86,7 +86,8 @@ fn openings(node: &Node, pods: IpNet, name: &str) -> [Opening; 2] {
     // Plugins choose the names of their interfaces.
     let interface = (!node.config.plugins).then_some(names::INTERFACE_PREFIX);
     [
-        Opening { builtin: "FORWARD", chain: format!("{PREFIX}{name}"), pods, ends: both, interface },
+        // A remote pod's reply to a node port's client arrives on the machine's own interface.
+        Opening { builtin: "FORWARD", chain: format!("{PREFIX}{name}"), pods, ends: both, interface: None },
         Opening { builtin: "INPUT", chain: format!("{PREFIX}IN-{name}"), pods, ends: source, interface },
     ]
 }
@@ -151,11 +152,6 @@ fn step(rule: &Listed) -> Step {
 }
 
 impl Opening {
-    /// The prefix of the interfaces on which packets with a pod's address in this field must arrive.
-    fn interface_for(&self, end: Field) -> Option<&'static str> {
-        self.interface.filter(|_| end == Field::Source)
-    }
-
     /// With `is_first`, it replaces the rules even if they seem complete, because they may be an earlier version's.
     fn open(&self, socket: &mut Socket, table: &Table, is_first: bool) -> Result<bool, NftError> {
         let rules = socket.listed(table, self.builtin)?;
@@ -171,7 +167,7 @@ impl Opening {
         batch.add_chain(table, &self.chain, None);
         batch.flush_chain(table, &self.chain);
         for end in self.ends {
-            let from = self.interface_for(*end).into_iter().fold(rule(), Rule::arrives_on);
+            let from = self.interface.into_iter().fold(rule(), Rule::arrives_on);
             batch.add_rule(table, &self.chain, &from.within(*end, self.pods).counter().verdict(&Verdict::Accept));
         }
         self.delete_jumps(&mut batch, table, &rules);
@@ -275,7 +271,7 @@ impl Legacy {
         // As `iptables -S` prints them.
         let accept = |end: &Field| {
             let flag = if *end == Field::Source { "-s" } else { "-d" };
-            let interface = opening.interface_for(*end).map(|prefix| format!(" -i {prefix}+")).unwrap_or_default();
+            let interface = opening.interface.map(|prefix| format!(" -i {prefix}+")).unwrap_or_default();
             format!("-A {chain} {flag} {pods}{interface} -j ACCEPT")
         };
         let rules: Vec<String> = ends.iter().map(accept).collect();

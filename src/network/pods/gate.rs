@@ -12,6 +12,7 @@ use super::filter::Pods;
 use super::{Node, NodeRoute, names};
 use crate::nft::{
     Base, Batch, Element, Field, Hook, Ip, Kind, LOCAL, NftError, Rule, Set, Socket, Type, Value, Verdict, state,
+    status,
 };
 use crate::services::UNCHECKED_MARK;
 
@@ -170,7 +171,13 @@ fn entrance(pods: &Pods, node: &Node) -> Vec<Rule> {
 fn marked(pods: &Pods, node: &Node) -> Vec<Rule> {
     let rule = || Rule::new(pods.ip);
 
-    let mut rules = vec![accept(rule().lacks(Field::Mark, UNCHECKED_MARK)), rule().clear_mark(UNCHECKED_MARK)];
+    let mut rules = vec![
+        accept(rule().lacks(Field::Mark, UNCHECKED_MARK)),
+        // Other programs use this bit too, as wg-quick does. Services set it only on a first packet that they translate.
+        accept(rule().lacks(Field::ConnectionStatus, status::DNAT)),
+        accept(rule().has(Field::ConnectionState, state::ESTABLISHED | state::RELATED)),
+        rule().clear_mark(UNCHECKED_MARK),
+    ];
     rules.extend(from_inside(pods, node).map(accept));
     rules.push(check(rule()));
     rules
