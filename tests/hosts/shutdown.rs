@@ -84,9 +84,15 @@ fn pods_of_a_stopped_node_get_their_hooks_and_grace_periods_and_do_not_pass_for_
             },
         })
     };
-    world.apply(&format!("{}\n---\n{}", pod("job", "trap 'echo saved >>job; exit 0' TERM"), pod("deaf", "true")));
+    // The job can end only if its sidecar's hook does not wait for that.
+    let mut job = pod("job", "trap 'until grep -q hook side; do sleep 0.1; done; echo saved >>job; exit 0' TERM");
+    let mut sidecar = pod("side", "trap exit TERM")["spec"]["containers"][0].take();
+    sidecar["name"] = "side".into();
+    sidecar["restartPolicy"] = "Always".into();
+    job["spec"]["initContainers"] = [sidecar].into();
+    world.apply(&format!("{job}\n---\n{}", pod("deaf", "true")));
     let written = |world: &World, name: &str| std::fs::read_to_string(world.dir().join(name)).unwrap_or_default();
-    world.wait_for("both pods", |world| written(world, "job") == "up\n" && written(world, "deaf") == "up\n");
+    world.wait_for("both pods", |world| ["job", "side", "deaf"].iter().all(|name| written(world, name) == "up\n"));
 
     super::faults::stop(&mut world, &[0], nix::sys::signal::Signal::SIGTERM);
     let output = world.run(0, &["shutdown"]);

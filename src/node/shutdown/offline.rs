@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures::FutureExt;
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use k8s_openapi::api::core::v1::{Container, PodCondition};
 use phalanx_pods::DISRUPTION_TARGET;
 use phalanx_runtime::Runtimes;
@@ -98,9 +98,13 @@ async fn stop_pod(assignments: &Assignments, runtimes: &Runtimes, known: &Assign
     }
     record_termination(layout, known.uid());
 
-    // Sidecars stop after the main containers, the last one first.
+    // Sidecars stop after the main containers, the last one first. Their hooks start at once.
     let deadline = Instant::now() + seconds(grace_s);
-    let mut outcomes = join_all(main.iter().flatten().map(|running| running.stop(deadline))).await;
+    let stops = join_all(
+        main.iter().flatten().map(|running| running.run_hook(deadline).then(move |()| running.stop(deadline))),
+    );
+    let hooks = join_all(init.iter().flatten().map(|sidecar| sidecar.run_hook(deadline)));
+    let (mut outcomes, _) = join(stops, hooks).await;
     for sidecar in init.iter().flatten() {
         outcomes.push(sidecar.stop(deadline).await);
     }
@@ -132,11 +136,14 @@ struct Running {
 }
 
 impl Running {
-    async fn stop(&self, deadline: Instant) -> Outcome {
+    async fn run_hook(&self, deadline: Instant) {
         // A failed hook or signal changes nothing: the container is killed at the deadline.
         if let Some(command) = &self.pre_stop {
             let _ = self.container.exec(command, deadline.saturating_duration_since(Instant::now())).await;
         }
+    }
+
+    async fn stop(&self, deadline: Instant) -> Outcome {
         let _ = self.container.ask_to_end().await;
 
         if let Ok(exit) = timeout_at(deadline.max(Instant::now() + AFTER_SIGNAL_MIN), self.container.wait()).await {
