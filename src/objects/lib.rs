@@ -40,6 +40,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
 use ipnet::{Ipv4Net, Ipv6Net};
+use k8s_openapi::api::networking::v1::Ingress;
 
 use phalanx_actors::Erased;
 use phalanx_api::{FieldValidation, Kinds, Object};
@@ -152,6 +153,8 @@ pub struct Registry {
     services_v6: Option<Ipv6Net>,
     /// See [`Registry::with_runtime`].
     runtime: Option<&'static str>,
+    /// See [`Registry::with_ingress_warnings`].
+    ingress_warnings: fn(&Ingress) -> Vec<String>,
     /// The keys that sign ServiceAccount tokens, loaded on first use.
     keyrings: Arc<keyring::Keyrings>,
     /// Authorizes writes; see [`Registry::guarded`].
@@ -193,6 +196,7 @@ impl Registry {
             services,
             services_v6: None,
             runtime: None,
+            ingress_warnings: |_| Vec::new(),
             keyrings: Arc::default(),
             guard: None,
             user: None,
@@ -208,6 +212,12 @@ impl Registry {
             ahead: ReadAhead::default(),
             versions_added: Arc::default(),
         }
+    }
+
+    /// Adds the warnings of the built-in proxy, which parses the values of an Ingress's annotations.
+    #[must_use]
+    pub fn with_ingress_warnings(self, ingress_warnings: fn(&Ingress) -> Vec<String>) -> Registry {
+        Registry { ingress_warnings, ..self }
     }
 
     /// Records metrics in those of the member that owns this registry.

@@ -221,6 +221,9 @@ fn edit_in_one_namespace_gets_neither_the_host_nor_the_login_of_another_without_
     serves("shop.test", "/", "200");
     assert!(output(&world, &["why", "-n", "dev", "ingress/old"]).contains("share-hosts-with=dev"));
 
+    let warned = must("annotate ingress shop nginx.ingress.kubernetes.io/proxy-read-timeout=60s");
+    assert!(warned.contains("is not a number of seconds"), "{warned}");
+
     // Reinstalling the site does not hand it over.
     must("delete ingress shop");
     serves("shop.test", "/", "404");

@@ -119,13 +119,23 @@ pub struct Template {
 impl Options {
     /// Parses the annotations of an Ingress. Also returns a message for each that has no effect.
     pub fn of(ingress: &Ingress) -> (Self, Vec<String>) {
+        let (options, Parser { mut left, mut faults }) = Self::parse(ingress);
+        left.retain(|name, _| options.unmet.iter().all(|unmet| unmet.source.strip_prefix(PREFIX) != Some(name)));
+        if !left.is_empty() {
+            let names: Vec<&str> = left.into_keys().collect();
+            faults.push(format!("these {PREFIX} annotations have no effect: {}", names.join(", ")));
+        }
+        (options, faults)
+    }
+
+    fn parse(ingress: &Ingress) -> (Self, Parser<'_>) {
         let all = annotations_of(&ingress.metadata);
         let Demands { is_https_only, mut unmet, .. } = Demands::of(&all);
         let left = all.iter().filter_map(|(name, value)| Some((name.strip_prefix(PREFIX)?, value.trim())));
         let left: BTreeMap<&str, &str> = left.collect();
         // A fast path: most Ingresses have none, and all are parsed again whenever one changes.
         if left.is_empty() && !is_https_only {
-            return (Self { unmet, ..Self::default() }, Vec::new());
+            return (Self { unmet, ..Self::default() }, Parser { left, faults: Vec::new() });
         }
 
         let (protections, invalid) = Protections::of(ingress.metadata.namespace.as_deref().unwrap_or_default(), &all);
@@ -170,14 +180,7 @@ impl Options {
             forwarded_prefix: parser.take("x-forwarded-prefix", prefix),
             canary: Canary::parse(&mut parser).map(Arc::new),
         };
-
-        let Parser { mut left, mut faults } = parser;
-        left.retain(|name, _| options.unmet.iter().all(|unmet| unmet.source.strip_prefix(PREFIX) != Some(name)));
-        if !left.is_empty() {
-            let names: Vec<&str> = left.into_keys().collect();
-            faults.push(format!("these {PREFIX} annotations have no effect: {}", names.join(", ")));
-        }
-        (options, faults)
+        (options, parser)
     }
 
     /// Whether some or all clients are refused.
@@ -288,6 +291,17 @@ impl Parser<'_> {
     pub fn take<T>(&mut self, name: &str, read: impl FnOnce(&str) -> Result<T, String>) -> Option<T> {
         self.read(name, read).flatten()
     }
+}
+
+/// The warnings of `apply` about annotations that the proxy knows, but cannot apply as they are written.
+pub fn warnings_of(ingress: &Ingress) -> Vec<String> {
+    let (options, Parser { mut faults, .. }) = Options::parse(ingress);
+    if options.canary.is_some() && !options.unmet.is_empty() {
+        faults.push("a closed canary gets no requests; they stay with its main Ingress".to_owned());
+    } else if options.canary.is_some() && options.is_protected() {
+        faults.push("a canary has the protections of its main Ingress, not its own".to_owned());
+    }
+    faults
 }
 
 pub(super) fn annotations_of(metadata: &ObjectMeta) -> Annotations<'_> {

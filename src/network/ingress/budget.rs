@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
+use tokio::sync::OwnedMutexGuard;
 
 use super::traffic::Site;
 
@@ -31,7 +32,11 @@ pub struct Budget {
     used: AtomicU64,
     spare: AtomicU64,
     holdings: Mutex<HashMap<Party, u64>>,
+    turn: Arc<tokio::sync::Mutex<()>>,
 }
+
+/// The right to go on reading a large body while memory is short. If all did that at once, none would fit.
+pub type Turn = OwnedMutexGuard<()>;
 
 /// Who is charged.
 #[derive(Clone, Default)]
@@ -78,6 +83,7 @@ impl Default for Budget {
             used: AtomicU64::default(),
             spare: AtomicU64::default(),
             holdings: Mutex::default(),
+            turn: Arc::default(),
         }
     }
 }
@@ -120,6 +126,10 @@ impl Budget {
 
         self.spare.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
         Some(Spare { budget: self.clone(), bytes })
+    }
+
+    pub async fn turn(&self) -> Turn {
+        self.turn.clone().lock_owned().await
     }
 
     fn capacity(&self) -> u64 {
@@ -166,6 +176,14 @@ impl Charge {
         Self { budget: self.budget.clone(), payer: self.payer.clone(), bytes: 0, attributed: 0 }
     }
 
+    /// Passes it to the payer of `other`, if that can afford it.
+    pub fn pass_to(&mut self, other: &Self) -> Result<(), Exhausted> {
+        let mut passed = other.sibling();
+        passed.grow(self.bytes)?;
+        *self = passed;
+        Ok(())
+    }
+
     pub fn grow(&mut self, bytes: u64) -> Result<(), Exhausted> {
         self.grow_counting(bytes, 1)
     }
@@ -180,7 +198,7 @@ impl Charge {
         let budget = &*self.budget;
         let capacity = budget.capacity();
         let used = budget.used.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        if used <= capacity / UNCONTESTED_FRACTION {
+        if bytes == 0 || used <= capacity / UNCONTESTED_FRACTION {
             self.bytes += bytes;
             return Ok(());
         }

@@ -11,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Shared;
 use super::budget::{Charge, Exhausted};
+use super::frames::Frames;
 use super::headers::Visitor;
 use super::notices::Notice;
 use super::places::Place;
@@ -37,11 +38,19 @@ pub struct Client {
     /// The pool of the worker that serves it.
     pub pool: Arc<Pool>,
     /// Set if it speaks HTTP/2.
-    pub upload_window: OnceLock<u32>,
+    pub http2: OnceLock<Box<Http2>>,
     /// For the buffers that it has only while it is not parked.
     pub buffers: Mutex<Charge>,
     pub _charge: Charge,
     pub _place: Place,
+}
+
+/// What an HTTP/2 client may send ahead, and what it has.
+pub struct Http2 {
+    pub upload_window: u32,
+    pub frames: Mutex<Frames>,
+    /// For their slots. The Ingress of the latest upload pays.
+    pub slots: Mutex<Charge>,
 }
 
 #[derive(Default)]
@@ -76,6 +85,16 @@ impl Client {
     pub fn reserve(&self, bytes: u64) -> Result<(), Exhausted> {
         let grown = self.buffers.lock().grow(bytes);
         grown.inspect_err(|_| self.note_overload())
+    }
+
+    /// Charges for the short HTTP/2 frames in these bytes. Holding the client back instead would block all its streams.
+    pub fn admit_frames(&self, bytes: &[u8]) -> Result<(), Exhausted> {
+        let Some(http2) = self.http2.get() else { return Ok(()) };
+        let mut frames = http2.frames.lock();
+        frames.scan(bytes);
+
+        let has_room = frames.make_room(|bytes| http2.slots.lock().grow_modestly(bytes).is_ok());
+        has_room.then_some(()).ok_or(Exhausted).inspect_err(|_| self.note_overload())
     }
 
     pub fn note_overload(&self) {
@@ -173,7 +192,11 @@ impl Busy {
 
 impl Drop for Busy {
     fn drop(&mut self) {
-        self.0.activity.busy.fetch_sub(1, Ordering::Release);
+        if self.0.activity.busy.fetch_sub(1, Ordering::Release) == 1
+            && let Some(http2) = self.0.http2.get()
+        {
+            http2.frames.lock().clear();
+        }
     }
 }
 

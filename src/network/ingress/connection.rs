@@ -24,8 +24,9 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::budget::Payer;
 use super::buffers::{self, HTTP1_BYTES, HTTP2_BYTES, PARKED_BYTES, TLS_BYTES, TLS_SEND_BYTES};
-use super::client::{Busy, Client};
+use super::client::{Busy, Client, Http2};
 use super::forward::{self, Answer};
+use super::frames::Frames;
 use super::headers::Origin;
 use super::listener::Door;
 use super::notices::Notice;
@@ -45,7 +46,7 @@ const NEXT_REQUEST: Duration = Duration::from_secs(75);
 const SILENCE: Duration = Duration::from_secs(300);
 /// How often an HTTP/1 connection is sampled. It is parked after one such interval without activity.
 const QUIET: Duration = Duration::from_secs(1);
-/// How often an HTTP/2 connection is sampled. It counts as idle after one such interval without a request.
+/// How often an HTTP/2 connection is sampled.
 const HTTP2_QUIET: Duration = Duration::from_secs(10);
 /// How long the rest of a refused request is discarded, in all and without data.
 const LINGER: Duration = Duration::from_secs(30);
@@ -54,6 +55,7 @@ const LINGER_SILENCE: Duration = Duration::from_secs(5);
 const OVERLOADED: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
 /// The start of an HTTP/2 connection (RFC 9113, 3.4).
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n";
+const HTTP2_WHOLE_PREFACE_BYTES: usize = 24;
 
 /// A connection on its way from the listener to a worker.
 pub struct Accepted {
@@ -174,7 +176,7 @@ async fn introduce(accepted: Accepted) -> io::Result<(Arc<Client>, Stream)> {
         retiring: door.retiring.child_token(),
         shared: door.shared.clone(),
         pool,
-        upload_window: Default::default(),
+        http2: Default::default(),
         buffers: charge.sibling().into(),
         _charge: charge,
         _place: place,
@@ -307,8 +309,13 @@ async fn serve_http2(client: &Arc<Client>, stream: Stream, deadline: Instant) {
         return;
     }
 
-    let window = client.upload_window.get_or_init(|| buffers::window(client.shared.budget.limit()));
-    let server = buffers::http2_server(*window);
+    let upload_window = buffers::window(client.shared.budget.limit());
+    let mut frames = Frames::new(HTTP2_WHOLE_PREFACE_BYTES);
+    frames.scan(stream.unread());
+    let slots = client.buffers.lock().sibling();
+    client.http2.get_or_init(|| Box::new(Http2 { upload_window, frames: frames.into(), slots: slots.into() }));
+
+    let server = buffers::http2_server(upload_window);
     let mut serving = pin!(server.serve_connection(TokioIo::new(stream), service(client)));
 
     let mut expired = pin!(async {
@@ -341,16 +348,17 @@ async fn serve_http2(client: &Arc<Client>, stream: Stream, deadline: Instant) {
     }
 }
 
-/// Resolves when an HTTP/2 connection has been idle for too long, or is idle and another one needs its place.
+/// Resolves when an HTTP/2 connection has been idle for too long, or has no request when another one needs its place.
 async fn unused(client: &Client) {
     let unwanted = async {
         loop {
-            without_requests(client, HTTP2_QUIET).await;
-            let before = client.activity.sample().requests;
+            // Without a pause, busy connections would ask each other forever.
+            sleep(QUIET).await;
             client.shared.places.wanted().await;
-            if client.activity.sample().requests == before {
+            if !client.activity.sample().is_busy {
                 return;
             }
+            client.shared.places.ask_another();
         }
     };
     tokio::select! {

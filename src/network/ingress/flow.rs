@@ -4,7 +4,7 @@
 //!   pod ─▶ Valve: reads on demand ─▶ hyper ─▶ Outflow: asks for more once the last piece is written ─▶ hyper ─▶ client
 //! ```
 //! TCP then holds the pod back. That harms no other request, because each has a connection of its own. An HTTP/2 pod
-//! is held back by its window instead.
+//! is held back by its window instead, unless there is no memory for its short `frames`.
 use std::io;
 use std::mem::MaybeUninit;
 use std::pin::Pin;
@@ -19,11 +19,12 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 use super::budget::{Budget, Charge, Spare};
 use super::buffers::{NARROW_READ_BYTES, UNWRITTEN_BYTES_MAX, WIDE_READ_BYTES};
+use super::frames::Frames;
 
 /// What each piece counts beyond its length. A shorter one is copied, because it would keep a whole read buffer alive.
 const PIECE_BYTES: usize = 1 << 10;
 const JOINED_BYTES_MAX: usize = 4 << 10;
-/// The share of the spare memory for wide reads. The rest keeps connections in the pool.
+/// The share of the spare memory for wide reads and short frames. The rest keeps connections in the pool.
 const WIDE_PERCENT: u64 = 75;
 
 /// Limits how much is read from a pod until its reader asks for more.
@@ -35,8 +36,10 @@ pub struct Valve {
     connection: AtomicWaker,
     reader: AtomicWaker,
     budget: Arc<Budget>,
-    /// Lasts as long as the connection, which keeps its larger buffer.
-    wide: Mutex<Option<Spare>>,
+    /// Lasts as long as the connection, which keeps its larger buffers.
+    spare: Mutex<Vec<Spare>>,
+    /// Set if the pod speaks HTTP/2.
+    frames: Option<Mutex<Frames>>,
 }
 
 /// A connection behind a [`Valve`].
@@ -61,14 +64,17 @@ struct Piece {
 }
 
 impl Valve {
-    pub fn new(budget: Arc<Budget>) -> Self {
+    pub fn new(budget: Arc<Budget>, is_http2: bool) -> Self {
+        // The window holds an HTTP/2 pod back, so that its pings and its own window updates are still read.
+        let read_bytes = if is_http2 { usize::MAX } else { NARROW_READ_BYTES };
         Self {
-            allowance: NARROW_READ_BYTES.into(),
-            read_bytes: NARROW_READ_BYTES.into(),
+            allowance: read_bytes.into(),
+            read_bytes: read_bytes.into(),
             connection: AtomicWaker::new(),
             reader: AtomicWaker::new(),
             budget,
-            wide: Mutex::default(),
+            spare: Mutex::default(),
+            frames: is_http2.then(|| Frames::new(0).into()),
         }
     }
 
@@ -87,25 +93,51 @@ impl Valve {
     }
 
     pub fn open(&self) {
+        self.free_slots(Frames::clear);
         if self.allowance.swap(self.read_bytes.load(Ordering::Relaxed), Ordering::AcqRel) == 0 {
             self.connection.wake();
         }
     }
 
+    /// Records that the reader has taken a piece of this length.
+    pub fn taken(&self, length: usize) {
+        self.free_slots(|frames| frames.take(length));
+    }
+
+    fn free_slots(&self, free: impl FnOnce(&mut Frames)) {
+        let Some(mut frames) = self.frames.as_ref().map(Mutex::lock) else { return };
+        if !frames.has_room() {
+            self.connection.wake();
+        }
+        free(&mut frames);
+    }
+
+    /// The most that may be read now.
+    fn room_bytes(&self) -> usize {
+        let Some(mut frames) = self.frames.as_ref().map(Mutex::lock) else {
+            return self.allowance.load(Ordering::Acquire);
+        };
+        frames.make_room(|bytes| self.reserve(bytes));
+        frames.room_bytes()
+    }
+
+    fn reserve(&self, bytes: u64) -> bool {
+        let Some(spare) = self.budget.spare(bytes, WIDE_PERCENT) else { return false };
+        self.spare.lock().push(spare);
+        true
+    }
+
     /// Switches to larger reads, if there is spare memory for them.
     pub fn widen(&self) {
-        if self.read_bytes.load(Ordering::Relaxed) < WIDE_READ_BYTES
-            && let Some(spare) = self.budget.spare(2 * WIDE_READ_BYTES as u64, WIDE_PERCENT)
-        {
-            *self.wide.lock() = Some(spare);
+        if self.read_bytes.load(Ordering::Relaxed) < WIDE_READ_BYTES && self.reserve(2 * WIDE_READ_BYTES as u64) {
             self.read_bytes.store(WIDE_READ_BYTES, Ordering::Relaxed);
         }
     }
 
-    /// Opens it for good, for a tunnel or for HTTP/2, which bound their buffers themselves.
+    /// Opens it for good, for a tunnel, which bounds its buffers itself.
     pub fn remove(&self) {
         self.read_bytes.store(usize::MAX, Ordering::Relaxed);
-        self.wide.lock().take();
+        self.spare.lock().clear();
         self.open();
     }
 }
@@ -113,10 +145,10 @@ impl Valve {
 impl<S: AsyncRead + Unpin> AsyncRead for Throttled<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let Self { stream, valve } = &mut *self;
-        if valve.is_shut() {
+        if valve.room_bytes() == 0 {
             valve.connection.register(cx.waker());
         }
-        let allowance = valve.allowance.load(Ordering::Acquire);
+        let allowance = valve.room_bytes();
         if allowance == 0 {
             return Poll::Pending;
         }
@@ -124,8 +156,10 @@ impl<S: AsyncRead + Unpin> AsyncRead for Throttled<S> {
         let before = buffer.filled().len();
         ready!(Pin::new(&mut stream.take(allowance as u64)).poll_read(cx, buffer))?;
 
-        let read = buffer.filled().len() - before;
-        if valve.allowance.fetch_sub(read, Ordering::AcqRel) == read {
+        let read = &buffer.filled()[before..];
+        if let Some(frames) = &valve.frames {
+            frames.lock().scan(read);
+        } else if valve.allowance.fetch_sub(read.len(), Ordering::AcqRel) == read.len() {
             valve.reader.wake();
         }
         Poll::Ready(Ok(()))

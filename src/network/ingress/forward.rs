@@ -286,7 +286,7 @@ fn relay(
 
         // An HTTP/1 connection holds one response at a time, and its own charge covers a short one.
         let is_short = answer.body().size_hint().exact().is_some_and(|length| length <= UNWRITTEN_BYTES_MAX as u64);
-        if !is_short || answer.body().is_streamed() || client.upload_window.get().is_some() {
+        if !is_short || answer.body().is_streamed() || client.http2.get().is_some() {
             answer.body_mut().outflow = Some(Outflow::new(charge));
         }
         return Ok(answer);

@@ -31,6 +31,7 @@ mod connection;
 mod exchange;
 mod flow;
 mod forward;
+mod frames;
 pub mod headers;
 mod listener;
 mod notices;
@@ -64,6 +65,7 @@ use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
 
+pub use self::annotations::warnings_of;
 use self::budget::Budget;
 use self::certificates::Certificates;
 pub use self::certificates::{CertificateError, certified, expiry};

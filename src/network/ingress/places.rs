@@ -1,6 +1,6 @@
 //! Limits the number of client connections, in all and for each address, so that one client cannot lock out the others.
 //!
-//! When all places are taken, or memory is short, the connection that has been idle for the longest time gives up its own, as in nginx.
+//! When all places are taken, or memory is short, a connection without a request gives up its own, as in nginx.
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::net::IpAddr;
@@ -75,6 +75,11 @@ impl Places {
         if self.budget.is_crowded() {
             self.wanted.notify_one();
         }
+    }
+
+    /// Passes on what [`Self::wanted`] has asked of a connection that is in use.
+    pub fn ask_another(&self) {
+        self.wanted.notify_one();
     }
 
     /// Waits for a place. Calls `is_late` whenever no connection has given one up in time.
@@ -157,6 +162,8 @@ impl Drop for Place {
 
         drop(state);
         self.places.freed.notify_waiters();
+        // Its successor may need more memory than it had.
+        self.places.make_room();
     }
 }
 

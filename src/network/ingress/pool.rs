@@ -91,7 +91,9 @@ impl Lease {
     /// Reads from the body of its response.
     pub fn poll_frame(&self, body: &mut Incoming, cx: &mut Context<'_>) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
         let frame = Pin::new(body).poll_frame(cx);
-        if frame.is_pending() {
+        if let Poll::Ready(Some(Ok(frame))) = &frame {
+            self.valve().taken(frame.data_ref().map_or(0, Bytes::len));
+        } else if frame.is_pending() {
             if self.valve().is_shut() {
                 self.valve().widen();
             }
@@ -189,7 +191,7 @@ impl Pool {
         let stream =
             if speech.tls { Either::Left(Box::pin(encrypted(stream, speech)).await?) } else { Either::Right(stream) };
 
-        let valve = Arc::new(Valve::new(shared.budget.clone()));
+        let valve = Arc::new(Valve::new(shared.budget.clone(), speech.http2));
         let stream = TokioIo::new(Throttled { stream, valve: valve.clone() });
         let ended = move |ended: hyper::Result<()>| {
             if let Err(error) = ended {
@@ -198,8 +200,6 @@ impl Pool {
         };
 
         let sender = if speech.http2 {
-            // The window holds the pod back, so its pings and its own window updates are always read.
-            valve.remove();
             let client = buffers::http2_client(buffers::window(shared.budget.limit()));
             let (sender, connection) = client.handshake(stream).await.map_err(ConnectError::Http)?;
             tokio::spawn(async move { ended(connection.await) });

@@ -99,7 +99,11 @@ impl Stream {
             Socket::Tls(socket) => Pin::new(socket).poll_read(cx, buffer),
         });
         self.client.activity.transferred();
-        Poll::Ready(read.and_then(|()| self.count_head(buffer.filled().len() - before)))
+        read?;
+
+        let bytes = &buffer.filled()[before..];
+        self.client.admit_frames(bytes).map_err(io::Error::other)?;
+        Poll::Ready(self.count_head(bytes.len()))
     }
 
     fn count_head(&mut self, read: usize) -> io::Result<()> {

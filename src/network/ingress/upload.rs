@@ -1,10 +1,11 @@
 //! The body of a request: read ahead as ingress-nginx does, or streamed.
 //!
 //! A pod that gets a whole body is not held up by a slow client, and learns its length, without which WSGI and CGI
-//! applications read nothing. What does not fit into memory is streamed, after the part that was read ahead.
+//! applications read nothing. What is too long for memory is streamed, after the part that was read ahead. Whether a pod
+//! learns the length must never depend on other traffic.
 use std::collections::VecDeque;
 use std::future::poll_fn;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
@@ -15,7 +16,7 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::budget::{Charge, Exhausted};
+use super::budget::{Charge, Exhausted, Turn};
 use super::buffers::HTTP1_UPLOAD_BYTES;
 use super::client::{Busy, Client};
 use super::flow::Outflow;
@@ -29,8 +30,11 @@ const BLOCK_BYTES_MAX: u64 = 64 << 10;
 /// The fraction of the memory limit that is read ahead of a body with a length, and of one without.
 const DECLARED_FRACTION: u64 = 64;
 const UNDECLARED_FRACTION: u64 = 8;
-/// Up to this size, a body without a length is refused rather than streamed if memory is short.
-const UNDECLARED_BYTES_MIN: u64 = 4 << 20;
+/// From this size, a body without a length waits for its turn if memory is short.
+const LARGE_BYTES_MIN: u64 = 1 << 20;
+/// How long it waits, and how often it looks for free memory meanwhile.
+const TURN_TIMEOUT: Duration = Duration::from_secs(60);
+const MEMORY_POLL: Duration = Duration::from_millis(100);
 
 /// The body of a request.
 #[derive(Default)]
@@ -47,13 +51,13 @@ struct UploadStream {
     ahead_bytes: u64,
     /// `None` once it has ended.
     rest: Option<Incoming>,
-    is_http2: bool,
     /// The number of bytes still allowed.
     left: u64,
     progress: Arc<Progress>,
     outflow: Outflow,
     /// For `ahead`.
     charge: Charge,
+    turn: Option<Turn>,
     busy: Busy,
 }
 
@@ -98,8 +102,11 @@ impl Upload {
             return Err(UploadError::TooLong);
         }
 
-        let window = client.upload_window.get().copied();
-        let unasked = window.map_or(HTTP1_UPLOAD_BYTES, u64::from);
+        if let Some(http2) = client.http2.get() {
+            http2.slots.lock().pass_to(request)?;
+        }
+
+        let unasked = client.http2.get().map_or(HTTP1_UPLOAD_BYTES, |http2| http2.upload_window.into());
         let mut in_transit = request.sibling();
         in_transit.grow(body.size_hint().exact().map_or(unasked, |length| length.min(unasked)))?;
 
@@ -107,11 +114,11 @@ impl Upload {
             ahead: VecDeque::new(),
             ahead_bytes: 0,
             rest: Some(body),
-            is_http2: window.is_some(),
             left,
             progress: Arc::new(Progress { last: Mutex::new(Instant::now()), is_too_long: AtomicBool::new(false) }),
             outflow: Outflow::new(in_transit),
             charge: request.sibling(),
+            turn: None,
             busy: Busy::more(client),
         };
         Ok(Self { stream: Some(Box::new(stream)), connecting: None })
@@ -144,8 +151,6 @@ impl UploadStream {
             return Ok(());
         }
 
-        // Whoever has limited bodies to what fits can rely on their length.
-        let is_bounded = self.left <= bytes_max;
         let mut block = BytesMut::new();
         while self.rest.is_some() && self.ahead_bytes <= bytes_max {
             let next = timeout(PIECE_TIMEOUT, poll_fn(|cx| self.poll_client(cx))).await;
@@ -165,9 +170,8 @@ impl UploadStream {
             }
 
             let capacity = self.ahead_bytes.clamp(BLOCK_BYTES_MIN, BLOCK_BYTES_MAX).max(piece.len() as u64);
-            let may_stream = declared.is_some() || !is_bounded && self.ahead_bytes > UNDECLARED_BYTES_MIN;
-            if !may_stream {
-                self.charge.grow(capacity)?;
+            if declared.is_none() {
+                self.grow_in_turn(capacity).await?;
             } else if self.charge.grow_modestly(capacity).is_err() {
                 self.ahead.push_back(piece);
                 break;
@@ -181,12 +185,26 @@ impl UploadStream {
         Ok(())
     }
 
+    async fn grow_in_turn(&mut self, bytes: u64) -> Result<(), Exhausted> {
+        let mut turn = pin!(self.busy.client().shared.budget.turn());
+        let deadline = Instant::now() + TURN_TIMEOUT;
+        while self.turn.is_none() && self.ahead_bytes >= LARGE_BYTES_MIN {
+            let grown = self.charge.grow_modestly(bytes);
+            if grown.is_ok() || Instant::now() >= deadline {
+                return grown;
+            }
+            self.turn = timeout(MEMORY_POLL, &mut turn).await.ok();
+        }
+        self.charge.grow(bytes)
+    }
+
     fn poll_client(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, UploadError>>> {
         let Some(body) = &mut self.rest else { return Poll::Ready(None) };
         let frame = ready!(Pin::new(&mut *body).poll_frame(cx)).transpose().map_err(UploadError::Client)?;
 
         // hyper reports a stream that was reset without an error code as one that has ended.
-        if frame.is_none() && self.is_http2 && !body.is_end_stream() {
+        let http2 = self.busy.client().http2.get();
+        if frame.is_none() && http2.is_some() && !body.is_end_stream() {
             return Poll::Ready(Some(Err(UploadError::Canceled)));
         }
         if frame.is_none() || body.is_end_stream() {
@@ -194,8 +212,12 @@ impl UploadStream {
             self.busy.client().activity.end_body();
         }
 
-        let length = frame.as_ref().and_then(Frame::data_ref).map_or(0, Bytes::len) as u64;
-        let Some(left) = self.left.checked_sub(length) else {
+        let length = frame.as_ref().and_then(Frame::data_ref).map_or(0, Bytes::len);
+        if let Some(http2) = http2 {
+            http2.frames.lock().take(length);
+        }
+
+        let Some(left) = self.left.checked_sub(length as u64) else {
             self.progress.is_too_long.store(true, Ordering::Relaxed);
             return Poll::Ready(Some(Err(UploadError::TooLong)));
         };
@@ -237,6 +259,7 @@ impl Body for Upload {
             }
             None => {
                 stream.charge.shrink_to(0);
+                stream.turn = None;
                 ready!(stream.poll_client(cx)).transpose()?
             }
         };

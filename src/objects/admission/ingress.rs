@@ -107,7 +107,8 @@ async fn unmet(registry: &Registry, namespace: &str, object: &Object) -> Result<
         if let Some((problem, remedy)) = Withheld::of_object(object).explain_hosts(namespace) {
             registry.warn(format!("Ingress {name}: {problem}; {remedy}"));
         }
-        for warning in ingress::ignored(object) {
+        let of_values = typed_of::<Ingress>(object).as_ref().map(registry.ingress_warnings).unwrap_or_default();
+        for warning in ingress::ignored(object).into_iter().chain(of_values) {
             registry.warn(format!("Ingress {name}: {warning}"));
         }
         for requirement in ingress::protections(object).0.requirements() {

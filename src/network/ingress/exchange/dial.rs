@@ -62,6 +62,10 @@ impl Exchange<'_> {
 
         let mut last_error = None;
         loop {
+            // Another pod would not know the visitor's session.
+            let is_preferred = latest.is_some() && latest == self.call.preferred;
+            let head_start = if is_preferred { self.call.connect_timeout } else { HEAD_START };
+
             tokio::select! {
                 biased;
                 ended = attempts.next() => match ended {
@@ -73,7 +77,7 @@ impl Exchange<'_> {
                     }
                     None => return Err(no_endpoint(upstream, last_error)),
                 },
-                () = sleep(HEAD_START) => latest.take().into_iter().for_each(|silent| upstream.avoid(silent)),
+                () = sleep(head_start) => latest.take().into_iter().for_each(|silent| upstream.avoid(silent)),
             }
 
             let Some((endpoint, connecting)) = self.choose(&begun) else { continue };

@@ -5,6 +5,7 @@ mod client_certificates;
 mod connections;
 mod failures;
 mod guards;
+mod memory;
 mod owners;
 mod protections;
 
