@@ -564,8 +564,10 @@ async fn pods_find_the_api_and_its_certificate_in_every_namespace() {
     let is_api = |service: &Service| service.metadata.name.as_deref() == Some("kubernetes");
     cluster.until::<Service>("it is made again", |all| all.iter().any(is_api)).await;
     cluster.until::<ServiceAccount>("an account each", |all| all.len() == 4).await;
-    let whole =
-        |all: &[ConfigMap]| all.len() == 4 && all.iter().all(|map| map.data.as_ref().unwrap()["ca.crt"] == "root");
+    let whole = |all: &[ConfigMap]| {
+        let roots = all.iter().filter(|map| map.metadata.name.as_deref() == Some("kube-root-ca.crt"));
+        roots.map(|map| &map.data.as_ref().unwrap()["ca.crt"]).eq(["root"; 4])
+    };
     cluster.until::<ConfigMap>("a certificate each", whole).await;
     cluster.delete::<ConfigMap>("kube-root-ca.crt", None).await;
     cluster.until::<ConfigMap>("it comes back", whole).await;

@@ -69,6 +69,8 @@ pub struct IngressActor {
     pub(super) host_ip: IpAddr,
     /// The further addresses.
     pub(super) addresses: Vec<IpAddr>,
+    /// Why all addresses were given up for the node's own.
+    pub(super) narrowed: Option<String>,
     pub(super) ports: IngressPorts,
     pub(super) services: Arc<Services>,
     pub(super) openings: Arc<Openings>,

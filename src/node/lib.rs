@@ -365,6 +365,7 @@ impl Agent {
                 IngressActor {
                     host_ip: self.config.host_ip,
                     addresses: self.node.options.ingress_addresses.clone(),
+                    narrowed: None,
                     ports: self.config.ingress,
                     services: Arc::clone(&self.services),
                     openings: self.node.openings.clone(),

@@ -10,7 +10,7 @@ mod owners;
 
 use std::collections::BTreeSet;
 
-use k8s_openapi::api::networking::v1::Ingress;
+use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressRule};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
 
@@ -27,6 +27,8 @@ pub const WITHHELD: &str = "phalanx.dev/withheld";
 pub const SHARE_HOSTS: &str = "phalanx.dev/share-hosts-with";
 /// On a Service: the namespaces whose `auth-url` may name it.
 pub const SHARE_LOGIN: &str = "phalanx.dev/share-login-with";
+/// The path below which a CA fetches its challenges (RFC 8555, 8.3).
+pub const CHALLENGES: &str = "/.well-known/acme-challenge/";
 
 /// What an Ingress asks for and does not get.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,7 +38,8 @@ pub struct Withheld {
     /// Neither their rules nor their certificates are served. The empty host is that of rules without one.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub hosts: BTreeSet<String>,
-    /// The hosts that their owner shares with it. No certificate is ordered for them.
+    /// The hosts that their owner shares with it, and the wildcards that another namespace has named first in `tls`. Its
+    /// certificates for them come last, and none is ordered.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub certificates: BTreeSet<String>,
     /// The hosts of others that have no Ingress just now. Its wildcard, rule without a host or default backend would get them.
@@ -57,6 +60,10 @@ pub struct Claims {
     pub namespace: String,
     /// In lower case.
     pub hosts: BTreeSet<String>,
+    /// The wildcards of its `tls` entries.
+    wildcard_certificates: BTreeSet<String>,
+    /// Whether it only answers a CA's challenges, as cert-manager's solvers do. It then becomes no owner.
+    is_solver: bool,
     /// Whether the built-in controller serves it. Nothing is withheld from other Ingresses, but they can own hosts.
     pub is_ours: bool,
     /// Whether it has a default backend for all hosts.
@@ -110,8 +117,12 @@ impl Claims {
         let has_default = ingress.spec.as_ref().is_some_and(|spec| spec.default_backend.is_some());
         let is_default = is_ours && has_default && rules.is_empty();
 
-        // Teams often have copies of one wildcard certificate, so naming that claims nothing.
+        // Teams often have copies of one wildcard certificate, so naming that claims no host.
         let entries = ingress.spec.iter().flat_map(|spec| spec.tls.iter().flatten());
+        let has_tls = entries.clone().next().is_some();
+        let with_secret =
+            entries.clone().filter(|tls| is_ours && tls.secret_name.as_ref().is_some_and(|name| !name.is_empty()));
+        let wildcards = with_secret.flat_map(|tls| tls.hosts.iter().flatten()).filter(|host| host.starts_with('*'));
         let certified = entries.flat_map(|tls| tls.hosts.iter().flatten()).filter(|host| !host.starts_with('*'));
         let routed = rules.iter().map(|rule| rule.host.as_deref().unwrap_or_default());
         let hosts = routed.chain(certified.map(String::as_str)).chain(is_default.then_some(""));
@@ -123,6 +134,8 @@ impl Claims {
         };
         Self {
             hosts: hosts.filter(|host| is_ours || !host.is_empty()).map(str::to_ascii_lowercase).collect(),
+            wildcard_certificates: wildcards.map(|host| host.to_ascii_lowercase()).collect(),
+            is_solver: !has_tls && !has_default && rules.iter().all(has_only_challenges),
             namespace,
             is_ours,
             is_default,
@@ -138,6 +151,12 @@ impl Claims {
 pub fn wildcard_of(host: &str) -> Option<String> {
     let dot = host.find('.').filter(|_| !host.starts_with('*'))?;
     Some(format!("*{}", host[dot..].to_ascii_lowercase()))
+}
+
+fn has_only_challenges(rule: &IngressRule) -> bool {
+    let is_challenge = |path: &HTTPIngressPath| path.path.as_ref().is_some_and(|path| path.starts_with(CHALLENGES));
+    let is_named = rule.host.as_ref().is_some_and(|host| !host.is_empty() && !host.starts_with('*'));
+    is_named && rule.http.as_ref().is_some_and(|http| http.paths.iter().all(is_challenge))
 }
 
 fn annotation<'a>(metadata: &'a ObjectMeta, key: &str) -> Option<&'a str> {

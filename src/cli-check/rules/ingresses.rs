@@ -78,8 +78,9 @@ fn hosts(ingresses: &[&Value], found: &mut Found) {
 
 /// Reports the hosts that have a certificate, and also answer over plain HTTP.
 fn plain_http(ingresses: &[&Value], is_default: bool, found: &mut Found) {
-    let mut certified = BTreeSet::new();
+    let mut by_namespace = BTreeMap::<&str, BTreeSet<String>>::new();
     for ingress in ingresses {
+        let certified = by_namespace.entry(str_at(ingress, "/metadata/namespace")).or_default();
         for tls in list_at(ingress, "/spec/tls") {
             let named = list_at(tls, "/hosts");
             certified.extend(named.iter().filter_map(Value::as_str).map(str::to_ascii_lowercase));
@@ -87,16 +88,24 @@ fn plain_http(ingresses: &[&Value], is_default: bool, found: &mut Found) {
         }
     }
 
-    let is_certified =
-        |host: &String| certified.contains(host) || wildcard_of(host).is_some_and(|all| certified.contains(&all));
-    for ingress in ingresses.iter().filter(|ingress| !to_https(ingress).unwrap_or(is_default)) {
-        let Some(host) = served_hosts(ingress).find(is_certified) else { continue };
+    let certified: BTreeSet<&String> = by_namespace.values().flatten().collect();
+    for ingress in ingresses {
+        let own = &by_namespace[str_at(ingress, "/metadata/namespace")];
+        let is_exposed = |host: &String| {
+            let wildcard = wildcard_of(host).filter(|all| certified.contains(all));
+            // The setting does not apply to a host that only another namespace's wildcard covers.
+            let is_asked = certified.contains(host) || wildcard.as_ref().is_some_and(|all| own.contains(all));
+            (is_asked || wildcard.is_some()) && !to_https(ingress).unwrap_or(is_default && is_asked)
+        };
+        let Some(host) = served_hosts(ingress).find(is_exposed) else { continue };
         let host = if host.is_empty() { "any host" } else { &host };
         let object = format!("{}/{}", str_at(ingress, "/metadata/namespace"), name(ingress));
         let message = format!("the Ingress {object} serves {host} over plain HTTP, although that has a certificate");
         let fix = match to_https(ingress) {
-            Some(_) => "set its annotation nginx.ingress.kubernetes.io/ssl-redirect to true".to_owned(),
-            None => format!("run `phalanx annotate --overwrite ingressclass {CLASS} {SSL_REDIRECT}=true`"),
+            None if !is_default => {
+                format!("run `phalanx annotate --overwrite ingressclass {CLASS} {SSL_REDIRECT}=true`")
+            }
+            _ => "set its annotation nginx.ingress.kubernetes.io/ssl-redirect to true".to_owned(),
         };
         let severity = if protections(ingress).0.has_login() { Medium } else { Low };
         found.add(severity, &format!("{object}/http"), message, fix);

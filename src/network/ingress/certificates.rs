@@ -52,11 +52,11 @@ impl Shared {
         table.routes.own_certificates(name).any(|secret| known.contains_key(secret))
     }
 
-    /// Whether the cluster's setting redirects a name to HTTPS. A certificate of another namespace does not count.
+    /// Whether the cluster's setting redirects a name to HTTPS. Another namespace cannot cause that with a certificate.
     pub fn redirects_by_default(&self, name: &str) -> bool {
         let table = self.table.read();
         let is_usable = |secret: &SecretRef| {
-            table.routes.is_served_by(name, &secret.0) && self.certificates.0.read().contains_key(secret)
+            table.routes.expects_certificate_of(name, &secret.0) && self.certificates.0.read().contains_key(secret)
         };
         table.settings.ssl_redirect && table.routes.own_certificates(name).any(is_usable)
     }

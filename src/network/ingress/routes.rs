@@ -25,7 +25,7 @@ pub const CONTROLLER: &str = phalanx_api::ingress::CONTROLLER;
 /// The annotation that named the class before `spec.ingressClassName` existed.
 pub const CLASS_ANNOTATION: &str = phalanx_api::ingress::CLASS_ANNOTATION;
 /// The path of ACME challenges (RFC 8555, 8.3).
-pub(super) const CHALLENGES: &str = "/.well-known/acme-challenge/";
+pub(super) const CHALLENGES: &str = phalanx_api::ingress::hosts::CHALLENGES;
 /// The name prefix of the Services with which cert-manager answers challenges.
 const SOLVER: &str = "cm-acme-http-solver-";
 
@@ -113,6 +113,8 @@ struct Host {
     default_canary: Option<Route>,
     /// Those with a rule for it.
     namespaces: BTreeSet<String>,
+    /// Whether one of their Ingresses lists it in `tls`, with or without a Secret.
+    asks_for_tls: bool,
     blankets: Vec<Blanket>,
     /// Whether any of its routes refuses clients.
     is_protected: bool,
@@ -247,9 +249,9 @@ impl Routes {
         self.certificates.of(name).chain(&self.certificates.every)
     }
 
-    /// Whether a namespace has a rule for the host that serves this name.
-    pub(super) fn is_served_by(&self, name: &str, namespace: &str) -> bool {
-        self.hosts.most_specific(name).is_some_and(|host| host.namespaces.contains(namespace))
+    /// Whether the host that serves this name has asked for TLS, or has a rule in this namespace.
+    pub(super) fn expects_certificate_of(&self, name: &str, namespace: &str) -> bool {
+        self.hosts.most_specific(name).is_some_and(|host| host.asks_for_tls || host.namespaces.contains(namespace))
     }
 
     /// All backends in use.

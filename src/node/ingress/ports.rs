@@ -94,6 +94,9 @@ impl IngressActor {
             state = state.map(|before| format!("{before}, {text}"));
             failures.extend(opened.err());
         }
+        if let Some(why) = &self.narrowed {
+            state = state.map(|open| format!("{open}, but not at {why}; name single addresses in --ingress-addresses"));
+        }
         self.openings.set(is_needed.then_some(state));
 
         let public = self.open(&public).await;
@@ -114,6 +117,7 @@ impl IngressActor {
         if all.ip().is_unspecified() && own.bind().is_ok() {
             tracing::warn!(why = closed.why, "serving Ingresses at {} instead, until the node restarts", self.host_ip);
             self.addresses.retain(|address| *address != all.ip());
+            self.narrowed = Some(closed.why.clone());
         }
     }
 

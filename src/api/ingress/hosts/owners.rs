@@ -13,6 +13,8 @@ const ANY_HOST: &str = "_";
 const DEFAULT_BACKEND: &str = "_default-backend";
 /// With `NAME.NAMESPACE`, the key of the namespaces that may call a login Service. No claim gets it.
 const LOGIN: &str = "_login.";
+/// With a domain, the key of the namespace whose wildcard certificate serves the hosts there that have none.
+const CERTIFICATE: &str = "_certificate";
 /// In a list of namespaces, all of them.
 const EVERYONE: &str = "*";
 const UNUSED: &str = " unused since ";
@@ -48,6 +50,12 @@ enum Access {
     Owner,
     Guest,
     Denied,
+}
+
+impl Entry {
+    fn of(owner: &str) -> Self {
+        Self { namespaces: vec![owner.to_owned()], unused_since: None }
+    }
 }
 
 impl Consents {
@@ -100,6 +108,12 @@ impl Owners {
         for (claims, host) in all.iter().flat_map(|claims| claims.hosts.iter().map(move |host| (claims, host))) {
             users.entry(key_of(host)).or_default().insert(&claims.namespace);
         }
+        let certificates = all.iter().flat_map(|claims| {
+            claims.wildcard_certificates.iter().map(|wildcard| (certificate_key(wildcard), &claims.namespace))
+        });
+        for (key, namespace) in certificates.clone() {
+            users.entry(key).or_default().insert(namespace);
+        }
 
         self.0.retain(|key, entry| {
             entry.namespaces.retain(|name| name == EVERYONE || claimants.contains(name.as_str()) || exists(name));
@@ -110,15 +124,16 @@ impl Owners {
             !entry.namespaces.is_empty() && entry.unused_since.is_none_or(|since| now.duration_since(since) < GRACE)
         });
 
+        for (key, namespace) in certificates {
+            self.0.entry(key).or_insert_with(|| Entry::of(namespace));
+        }
+
         // Those that are being served go first.
         for was_withheld in [false, true] {
-            for claims in all {
+            for claims in all.iter().filter(|claims| !claims.is_solver) {
                 for host in claims.hosts.iter().filter(|host| claims.withheld.hosts.contains(*host) == was_withheld) {
                     if self.access(host, &claims.namespace, consents) == Access::Unclaimed {
-                        self.0.insert(
-                            key_of(host),
-                            Entry { namespaces: vec![claims.namespace.clone()], unused_since: None },
-                        );
+                        self.0.insert(key_of(host), Entry::of(&claims.namespace));
                     }
                 }
             }
@@ -136,9 +151,13 @@ impl Owners {
         let is_listed = |key: &str| self.0.get(key).is_some_and(|entry| names(&entry.namespaces, namespace));
         let may_call =
             |key: String| is_listed(&key) || consents.logins.get(&key).is_some_and(|all| names(all, namespace));
+        let later_wildcards = claims.wildcard_certificates.iter().filter(|wildcard| {
+            let key = certificate_key(wildcard);
+            self.0.contains_key(&key) && !is_listed(&key) && self.owner(wildcard) != Some(namespace)
+        });
         Withheld {
             hosts: with(Access::Denied).cloned().collect(),
-            certificates: with(Access::Guest).filter(|host| !host.is_empty()).cloned().collect(),
+            certificates: with(Access::Guest).filter(|host| !host.is_empty()).chain(later_wildcards).cloned().collect(),
             reserved: if is_listed(DEFAULT_BACKEND) { BTreeSet::new() } else { self.reserved_from(claims) },
             default_backend: claims.is_default && !is_listed(DEFAULT_BACKEND),
             login: claims.login.as_ref().is_some_and(|login| !may_call(login_key(login))),
@@ -190,7 +209,8 @@ impl Owners {
                 self.0.get(&key_of(&wider)).is_some_and(|wider| wider.namespaces.first() == entry.namespaces.first());
             is_caught && !has_moved && !names(&entry.namespaces, &claims.namespace)
         };
-        let unused = self.0.iter().filter(|(key, entry)| entry.unused_since.is_some() && *key != ANY_HOST);
+        let is_host = |key: &str| key != ANY_HOST && !key.starts_with(CERTIFICATE);
+        let unused = self.0.iter().filter(|(key, entry)| entry.unused_since.is_some() && is_host(key));
         let hosts = unused.map(|(key, entry)| (key.replace('_', "*"), entry));
         hosts.filter(is_exposed).map(|(host, _)| host).take(RESERVED_MAX).collect()
     }
@@ -230,6 +250,10 @@ impl Owners {
 
 fn key_of(host: &str) -> String {
     if host.is_empty() { ANY_HOST.to_owned() } else { host.replace('*', "_") }
+}
+
+fn certificate_key(wildcard: &str) -> String {
+    wildcard.replace('*', CERTIFICATE)
 }
 
 fn login_key((namespace, name): &(String, String)) -> String {
@@ -286,6 +310,33 @@ mod tests {
         for (day, expected) in [(2, denied), (8, denied), (9, "")] {
             assert_eq!(pass(&mut owners, std::slice::from_ref(&dev), day), [expected]);
         }
+    }
+
+    fn of_spec(namespace: &str, spec: serde_json::Value) -> Claims {
+        let ingress = serde_json::json!({"metadata": {"namespace": namespace}, "spec": spec});
+        Claims::of(&serde_json::from_value(ingress).unwrap(), true)
+    }
+
+    #[test]
+    fn the_first_wildcard_certificate_stays_ahead_of_later_ones() {
+        let spec = serde_json::json!({"tls": [{"hosts": ["*.test"], "secretName": "s"}]});
+        let all = [of_spec("dev", spec.clone()), of_spec("platform", spec), claims("shop", &["a.test", ""], "")];
+        let mut owners = Owners::parse([("_certificate.test", "deleted")]);
+
+        assert_eq!(pass(&mut owners, &all[1..], 0), ["", ""]);
+        assert_eq!(pass(&mut owners, &all[2..], 1), [""]);
+        assert_eq!(pass(&mut owners, &all, 2), [r#"{"certificates":["*.test"]}"#, "", ""]);
+    }
+
+    #[test]
+    fn a_solver_of_challenges_becomes_no_owner_and_needs_an_owners_consent() {
+        let paths = serde_json::json!([{"path": "/.well-known/acme-challenge/a", "pathType": "Exact", "backend": {}}]);
+        let solver = of_spec("certs", serde_json::json!({"rules": [{"host": "a.test", "http": {"paths": paths}}]}));
+        let all = [solver, claims("shop", &["a.test"], "")];
+        let mut owners = Owners::default();
+
+        assert_eq!(pass(&mut owners, &all[..1], 0), [""]);
+        assert_eq!(pass(&mut owners, &all, 0), [r#"{"hosts":["a.test"]}"#, ""]);
     }
 
     #[test]

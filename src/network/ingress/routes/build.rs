@@ -45,7 +45,7 @@ impl Routes {
             routes.reserve_hosts(source);
         }
         routes.add_defaults(&mains);
-        for source in canaries {
+        for source in canaries.into_iter().filter(|source| source.options.unmet.is_empty()) {
             routes.add_canary(source);
         }
         routes.add_certificates(&sources);
@@ -97,6 +97,7 @@ impl Routes {
         for (name, rule) in source.rules() {
             let host = self.hosts.entry(name);
             host.namespaces.insert(source.namespace.to_owned());
+            host.asks_for_tls |= source.lists_in_tls(name);
             let only_redirects = source.options.has_redirect() && paths_of(rule).is_empty();
             host.defaults.extend(source.default_route().or_else(|| only_redirects.then(|| nowhere.clone())));
             if let Some(options) = host_wide.clone() {
@@ -223,6 +224,12 @@ impl<'a> Source<'a> {
 
     fn may_serve(&self, host: &str) -> bool {
         !self.withheld.hosts.contains(&host.to_ascii_lowercase())
+    }
+
+    fn lists_in_tls(&self, host: &str) -> bool {
+        let entries = self.ingress.spec.iter().flat_map(|spec| spec.tls.iter().flatten());
+        let mut listed = entries.flat_map(|tls| tls.hosts.iter().flatten());
+        listed.any(|name| name == host || name.starts_with('*') && wildcard_of(host).as_ref() == Some(name))
     }
 
     /// The rules that are served, each with its host.

@@ -71,6 +71,7 @@ async fn a_canary_gets_requests_by_header_then_by_cookie_then_by_weight() {
     for (annotations, headers, expected) in [
         (&[("canary-weight", "0")][..], &[][..], "main"),
         (&[("canary-weight", "100")], &[], "canary"),
+        (&[("canary-weight", "100"), ("configuration-snippet", "deny all;")], &[], "main"),
         (&[("canary-weight", "1000"), ("canary-weight-total", "1000")], &[], "canary"),
         (&by_word, &["x-canary: always", "cookie: next=never"], "canary"),
         (&by_word, &["x-canary: never", "cookie: next=always"], "main"),

@@ -115,3 +115,12 @@ async fn a_guest_gets_neither_a_protected_path_by_a_canary_nor_the_certificate_o
     let routes = Routes::of(&scene.catalog, &Routes::default());
     assert_eq!(routes.certificates(Some("a.example")).next().unwrap().0, "shop");
 }
+
+#[tokio::test]
+async fn a_foreign_wildcard_certificate_redirects_only_a_host_that_asks_for_tls() {
+    for (tls, expected) in [(json!([]), false), (json!([{"hosts": ["a.example"]}]), true)] {
+        let site = edited(rule("site", "a.example", "/", &[]), |ingress| ingress["spec"]["tls"] = tls);
+        let routes = Routes::of(&serve(vec![site]).await.catalog, &Routes::default());
+        assert_eq!(routes.expects_certificate_of("a.example", "platform"), expected);
+    }
+}
