@@ -33,7 +33,8 @@ fn row(arg: &Arg) -> String {
     };
     note("env", arg.get_env().iter().map(|name| name.to_string_lossy().into_owned()).collect());
     if arg.get_action().takes_values() {
-        note("default", arg.get_default_values().iter().map(|value| value.to_string_lossy().into_owned()).collect());
+        let defaults = arg.get_default_values().iter().filter(|_| !arg.is_hide_default_value_set());
+        note("default", defaults.map(|value| value.to_string_lossy().into_owned()).collect());
         let values = arg.get_possible_values().into_iter().filter(|value| !value.is_hide_set());
         note("values", values.map(|value| value.get_name().to_owned()).collect());
     }
