@@ -36,6 +36,8 @@ const LOCATES_IN_FLIGHT_MAX: usize = 64;
 /// How long a call still waits after its node's session has ended. The last replies of a node that leaves can arrive
 /// after that news.
 const LAST_REPLY_WAIT: Duration = Duration::from_millis(100);
+/// The same for a node that has announced its leave, and so is probably still alive.
+const LEAVING_REPLY_WAIT: Duration = Duration::from_secs(1);
 
 /// A node's handle to the actors of its cluster. Cheap to clone.
 #[derive(Clone)]
@@ -202,9 +204,15 @@ impl Actors {
 
     /// Resolves shortly after a session has left the table. That is earlier than its connection times out.
     pub(crate) async fn session_ended(&self, node: &str, session: SessionId) {
+        let mut was_leaving = false;
+        let has_ended = |routes: &Routes| {
+            was_leaving |= routes.table.hosts.get(node).is_some_and(|host| host.is_leaving);
+            !routes.table.has_session(node, session)
+        };
+
         // The channel cannot close, because `self` holds its sender.
-        let _ = self.routes().wait_for(|routes| !routes.table.has_session(node, session)).await;
-        sleep(LAST_REPLY_WAIT).await;
+        let _ = self.routes().wait_for(has_ended).await;
+        sleep(if was_leaving { LEAVING_REPLY_WAIT } else { LAST_REPLY_WAIT }).await;
     }
 
     pub(crate) fn connect(&self, host: Option<&Arc<host::Shared>>) {

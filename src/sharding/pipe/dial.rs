@@ -14,7 +14,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{FRAME_BYTES_MAX, Frames, LENGTH_BYTES, Outbox, PATH, ToCaller, ToHost, encode};
+use super::{ALL_UNREAD, FLUSH_TIMEOUT, FRAME_BYTES_MAX, Frames, LENGTH_BYTES, Outbox, PATH, ToCaller, ToHost, encode};
 use crate::client::{Actors, Channel};
 use crate::table::SessionId;
 use crate::wire::Outcome;
@@ -170,10 +170,15 @@ async fn connect(actors: &Actors, transport: &Transport, node: &str, session: Se
     let open = Open { actors, node, pipe: Arc::new(Pipe::new()) };
     actors.offer_channel(node, session, Channel::Pipe(open.pipe.clone()));
     actors.topics().subscribe_again(&open.pipe);
+    let writing = async {
+        open.pipe.outbox.write_to(send, transport).await;
+        // A host that stops may refuse a write before its last answers have arrived.
+        sleep(FLUSH_TIMEOUT).await;
+    };
     tokio::select! {
         biased;
         () = open.read(frames) => {}
-        () = open.pipe.outbox.write_to(send, transport) => {}
+        () = writing => {}
     }
     Some(())
 }
@@ -190,6 +195,12 @@ impl Open<'_> {
         while let Some(frame) = frames.next().await {
             match frame {
                 ToCaller::Welcome => {}
+                ToCaller::Answer(ALL_UNREAD, outcome) => {
+                    let callers = self.pipe.callers.lock().take().unwrap_or_default();
+                    for caller in callers.into_values() {
+                        let _ = caller.send(outcome.clone());
+                    }
+                }
                 ToCaller::Answer(number, outcome) => {
                     if let Some(caller) = self.pipe.take_caller(number) {
                         // The caller may just have given up.

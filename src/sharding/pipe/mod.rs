@@ -14,6 +14,8 @@ pub(crate) mod dial;
 mod outbox;
 pub(crate) mod serve;
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures::StreamExt;
 use phalanx_transport::{RecvStream, Transport};
@@ -30,6 +32,10 @@ pub(crate) const PATH: &str = "sharding/pipe";
 /// The largest message, with room for its envelope.
 const FRAME_BYTES_MAX: usize = MESSAGE_BYTES_MAX + (64 << 10);
 const LENGTH_BYTES: usize = 4;
+/// The number in a host's last answer, which stands for all calls that it has not read. Earlier versions ignore it.
+const ALL_UNREAD: u64 = u64::MAX;
+/// How long a host that stops may take to write its last answers.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Serialize, Deserialize)]
 pub(crate) enum ToHost<R = Request> {

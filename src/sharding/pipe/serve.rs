@@ -2,14 +2,13 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use phalanx_transport::{NodeName, RecvStream, SendStream};
 use tokio::time::sleep;
 
-use super::{Frames, Outbox, ToCaller, ToHost, encode};
+use super::{ALL_UNREAD, FLUSH_TIMEOUT, Frames, Outbox, ToCaller, ToHost, encode};
 use crate::host::Shared;
 use crate::spans::Caller;
 use crate::ticket::Ticket;
@@ -20,8 +19,6 @@ use crate::wire::{CallId, Outcome, Refusal, Request};
 const TOPICS_MAX: usize = 1 << 20;
 /// A reply of up to this many bytes is sent even to a node that does not keep up.
 const SMALL_REPLY_BYTES: usize = 1 << 10;
-/// How long a host that stops may take to write its last answers.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Serves a pipe until it is lost, or the host stops.
 pub(crate) async fn run(host: Arc<Shared>, node: NodeName, send: SendStream, receive: RecvStream) {
@@ -33,19 +30,21 @@ pub(crate) async fn run(host: Arc<Shared>, node: NodeName, send: SendStream, rec
     let answers = Arc::new(Answers::default());
     answers.outbox.push(encode(&ToCaller::Welcome), None);
     let listener = Listener { node, outbox: answers.outbox.clone() };
-    let frames = Frames::new(receive, host.link.transport.clone());
+    let mut frames = Frames::new(receive, host.link.transport.clone());
     let mut served = Served { host: &host, listener, answers: answers.clone(), topics: HashSet::new() };
 
-    let stopped = async {
-        host.stopped.cancelled().await;
-        answers.outbox.close();
+    let serving = async {
+        tokio::select! {
+            biased;
+            () = host.stopped.cancelled() => answers.close(host.link.transport.node()),
+            () = served.read(&mut frames) => return,
+        }
         sleep(FLUSH_TIMEOUT).await;
     };
     tokio::select! {
         biased;
         () = answers.outbox.write_to(send, &host.link.transport) => {}
-        () = served.read(frames) => {}
-        () = stopped => {}
+        () = serving => {}
     }
 }
 
@@ -58,14 +57,26 @@ struct Answers {
 
 impl Answers {
     fn send(&self, number: u64, mut outcome: Outcome) {
-        let mut tickets = self.tickets.lock();
-        let is_alone = tickets.remove(&number).is_some() && tickets.is_empty();
-        drop(tickets);
-
+        let is_alone = self.tickets.lock().keys().eq([&number]);
         if outcome.as_ref().is_ok_and(|reply| reply.len() > SMALL_REPLY_BYTES) && self.outbox.is_congested() {
             outcome = Err(Refusal::BadReply("the calling node does not receive large replies fast enough".into()));
         }
         self.outbox.push_call(encode(&ToCaller::Answer(number, outcome)), None, is_alone);
+
+        // Only now, or `close` could count this call as unread.
+        self.tickets.lock().remove(&number);
+    }
+
+    /// Answers all calls after the host has stopped reading. Those still on their way can go to the next owner.
+    fn close(&self, node: &str) {
+        let reason = format!("node {node} has stopped");
+        let unanswered: Vec<u64> = self.tickets.lock().keys().copied().collect();
+        for number in unanswered {
+            self.outbox.push(encode(&ToCaller::Answer(number, Err(Refusal::Failed(reason.clone())))), None);
+        }
+
+        self.outbox.push(encode(&ToCaller::Answer(ALL_UNREAD, Err(Refusal::Retry(reason)))), None);
+        self.outbox.close();
     }
 }
 
@@ -78,7 +89,7 @@ struct Served<'a> {
 }
 
 impl Served<'_> {
-    async fn read(&mut self, mut frames: Frames) {
+    async fn read(&mut self, frames: &mut Frames) {
         while let Some(frame) = frames.next().await {
             match frame {
                 ToHost::Call(number, request) => self.call(number, request),
