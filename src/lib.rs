@@ -48,7 +48,7 @@
 //! }
 //! ```
 //!
-//! In the repository, `docs/embedding.md` leads from `cargo new` to three machines, and `docs/entities.md` states the
+//! [`guide::embedding`] leads from `cargo new` to three machines, and [`guide::entities`] states the
 //! guarantees of entities. The [`runtime`] module has the traits for custom container runtimes.
 //! The supervision and transport layers are also available on their own, as `phalanx-actors` and `phalanx-transport`.
 //!
@@ -105,26 +105,26 @@ pub use phalanx_scheduler::profiles::Candidate;
 #[doc = include_str!("../README.md")]
 mod readme {}
 
-#[cfg(doctest)]
-#[doc = include_str!("../docs/actors.md")]
-mod actors_guide {}
+/// The guides for embedding Phalanx. Begin with [`embedding`](guide::embedding).
+///
+/// Links to `.md` files refer to the folder `docs` of the repository.
+#[cfg(any(doc, doctest))]
+pub mod guide {
+    #[doc = include_str!("../docs/actors.md")]
+    pub mod actors {}
 
-#[cfg(doctest)]
-#[doc = include_str!("../docs/controllers.md")]
-mod controllers_guide {}
+    #[doc = include_str!("../docs/controllers.md")]
+    pub mod controllers {}
 
-#[cfg(doctest)]
-#[doc = include_str!("../docs/embedding.md")]
-mod embedding_guide {}
+    #[doc = include_str!("../docs/embedding.md")]
+    pub mod embedding {}
 
-#[cfg(doctest)]
-#[doc = include_str!("../docs/entities.md")]
-mod entities_guide {}
+    #[doc = include_str!("../docs/entities.md")]
+    pub mod entities {}
 
-#[cfg(doctest)]
-#[doc = include_str!("../docs/tasks.md")]
-mod tasks_guide {}
+    #[doc = include_str!("../docs/tasks.md")]
+    pub mod tasks {}
 
-#[cfg(doctest)]
-#[doc = include_str!("../docs/testing.md")]
-mod testing_guide {}
+    #[doc = include_str!("../docs/testing.md")]
+    pub mod testing {}
+}

@@ -10,12 +10,13 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::call::TIMEOUT_MAX;
 use crate::client::KEY_BYTES_MAX;
+use crate::entity::queries;
 use crate::host::Shared;
 use crate::shard::Shard;
 use crate::spans::Caller;
 use crate::table::Mode;
 use crate::ticket::{Envelope, Ticket, Work};
-use crate::wire::{Deliver, HOST_PATH, Locate, Outcome, Refusal, Request, Wait, Waits};
+use crate::wire::{Deliver, HOST_PATH, Locate, Origin, Outcome, Refusal, Request, Wait, Waits};
 use crate::{cycles, inspect, pipe};
 
 /// Registers the host's handlers with its transport.
@@ -51,8 +52,12 @@ where
 impl Shared {
     /// Queues a call from the node `from`. After an error, the ticket is unanswered.
     pub fn submit(&self, from: &str, request: Request, caller: Caller, ticket: Arc<Ticket>) -> Result<(), Refusal> {
-        let Request { kind, key, timeout_ms, is_nested, is_one_way, idempotency_key, trace, message, .. } = request;
+        let Request { kind, key, timeout_ms, is_nested, is_one_way, idempotency_key, trace, message, origin, .. } =
+            request;
         let shard = self.shard_for_caller(from, kind, &key)?;
+        if message.name() == queries::QUERY && shard.site.storage.is_some() {
+            return queries::submit(&shard, key, &message, ticket);
+        }
 
         if let Some(idempotency_key) = &idempotency_key {
             check_length(idempotency_key)?;
@@ -63,7 +68,7 @@ impl Shared {
 
         // Nobody waits for a one-way message, so it does not expire.
         let timeout = if is_one_way { TIMEOUT_MAX } else { Duration::from_millis(timeout_ms).min(TIMEOUT_MAX) };
-        let envelope = Envelope { message, idempotency_key, deadline: Instant::now() + timeout, caller, trace };
+        let envelope = Envelope { message, idempotency_key, deadline: Instant::now() + timeout, origin, caller, trace };
         let queued = shard.submit(key_in(&shard, &key), is_nested, (ticket, Work::Message(Box::new(envelope))));
         if matches!(queued, Err(Refusal::Busy(_))) {
             shard.site.counters.count_rejection();
@@ -112,6 +117,7 @@ impl Shared {
             span: None,
             trace: Trace::current(),
             message,
+            origin: Origin::default(),
         };
 
         let (ticket, answer) = Ticket::awaited(None);

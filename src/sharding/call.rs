@@ -18,6 +18,7 @@ use tracing::Span;
 
 use crate::client::{Actors, CALL_TIMEOUT, Channel, KEY_BYTES_MAX, MESSAGE_BYTES_MAX, Routes};
 use crate::cycles::Waiting;
+use crate::entity::Scope;
 use crate::error::CallError;
 use crate::host;
 use crate::pipe::dial::Pipe;
@@ -25,7 +26,7 @@ use crate::pipe::{self, ToHost};
 use crate::spans::{self, Caller};
 use crate::table::{Mode, SessionId, describe};
 use crate::ticket::Ticket;
-use crate::wire::{CallId, Deliver, HOST_PATH, Locate, Outcome, Refusal, Request, Wait};
+use crate::wire::{CallId, Deliver, HOST_PATH, Locate, Origin, Outcome, Refusal, Request, Wait};
 
 /// The backoff before a refused call is repeated. A new table ends the delay.
 const RETRY: Backoff = Backoff::doubling(Duration::from_millis(1), Duration::from_millis(100));
@@ -41,8 +42,11 @@ pub(crate) struct Target {
     key: String,
 }
 
+#[derive(Clone, PartialEq, Eq)]
 pub(crate) enum Style {
     Ask,
+    /// An ask that fails at the first refusal, and so takes no place among the waiting calls.
+    Once,
     /// An ask that may be handled more than once.
     Repeatable,
     /// An ask with this idempotency key.
@@ -104,6 +108,10 @@ impl Target {
         &self.key
     }
 
+    pub fn actors(&self) -> &Actors {
+        &self.actors
+    }
+
     /// Sends a message. The future is boxed, so that it is compiled here and not for each type of message.
     pub fn call(
         &self,
@@ -111,13 +119,31 @@ impl Target {
         style: Style,
         limit: Duration,
     ) -> BoxFuture<'_, Result<Replied<'_>, CallError>> {
+        self.call_from(Origin::default(), message, style, limit)
+    }
+
+    pub fn call_from(
+        &self,
+        origin: Origin,
+        message: Result<Packed, AskError>,
+        style: Style,
+        limit: Duration,
+    ) -> BoxFuture<'_, Result<Replied<'_>, CallError>> {
         Box::pin(async move {
-            let is_idempotent = matches!(style, Style::Repeatable | Style::Idempotent(_));
-            let request = self.request(message, style)?;
+            if Scope::of_transaction(&self.actors).is_some() {
+                // When a handler first waits, its entity saves the earlier calls whose changes the handler has seen.
+                tokio::task::yield_now().await;
+            }
+
+            let request = self.request(origin, message, &style)?;
             let deadline = Instant::now() + limit.min(TIMEOUT_MAX);
 
-            let attempt = |route| self.send(route, request.clone(), deadline);
-            let (reply, transport) = self.repeat(attempt, deadline, is_idempotent).await?;
+            let attempt = |route, was_sent| {
+                let mut request = request.clone();
+                request.origin.is_repeated = was_sent;
+                self.send(route, request, deadline)
+            };
+            let (reply, transport) = self.repeat(attempt, deadline, &style).await?;
             Ok(Replied { target: self, reply, transport })
         })
     }
@@ -129,16 +155,16 @@ impl Target {
             let locate = &Locate { kind: self.kind.clone(), key: self.key.clone() };
             let deadline = Instant::now() + CALL_TIMEOUT;
 
-            let attempt = |route: Route| async move {
+            let attempt = |route: Route, _| async move {
                 // A request holds a place in the transport, which Raft needs too.
                 let _slot = self.reserve(self.actors.locate_slots(), 1, deadline).await?;
                 self.ask_host(&route, locate, deadline).await
             };
-            self.repeat(attempt, deadline, false).await
+            self.repeat(attempt, deadline, &Style::Ask).await
         })
     }
 
-    fn request(&self, message: Result<Packed, AskError>, style: Style) -> Result<Request, CallError> {
+    fn request(&self, origin: Origin, message: Result<Packed, AskError>, style: &Style) -> Result<Request, CallError> {
         check_length(&self.key)?;
         let message = message.map_err(|error| self.bad_message(error))?;
         let bytes = message.body().len();
@@ -151,8 +177,8 @@ impl Target {
 
         let is_one_way = matches!(style, Style::Tell);
         let idempotency_key = match style {
-            Style::Idempotent(key) => Some(check_length(&key).map(|()| key)?),
-            Style::Ask | Style::Repeatable | Style::Tell => None,
+            Style::Idempotent(key) => Some(check_length(key).map(|()| key.clone())?),
+            Style::Ask | Style::Once | Style::Repeatable | Style::Tell => None,
         };
         Ok(Request {
             kind: self.kind.clone(),
@@ -165,19 +191,21 @@ impl Target {
             span: None,
             trace: Trace::current(),
             message,
+            origin,
         })
     }
 
-    /// Makes attempts until one has a result that is final.
+    /// Makes attempts until one has a result that is final. Each is told whether an earlier one may have been handled.
     async fn repeat<T, F>(
         &self,
-        attempt: impl Fn(Route) -> F,
+        attempt: impl Fn(Route, bool) -> F,
         deadline: Instant,
-        is_idempotent: bool,
+        style: &Style,
     ) -> Result<(T, Transport), CallError>
     where
         F: Future<Output = Result<T, Attempt>>,
     {
+        let is_idempotent = matches!(style, Style::Repeatable | Style::Idempotent(_));
         let mut routes = self.actors.routes();
         let mut turn = if self.mode == Mode::Replicated { self.actors.next_turn() } else { 0 };
         let mut full_delays = 0_u32;
@@ -188,7 +216,7 @@ impl Target {
             let outcome = match route {
                 Ok(route) => {
                     let transport = route.transport.clone();
-                    attempt(route).await.map(|reply| (reply, transport))
+                    attempt(route, was_sent).await.map(|reply| (reply, transport))
                 }
                 Err(refused) => Err(refused),
             };
@@ -203,7 +231,7 @@ impl Target {
             };
 
             let delay = RETRY.delay(full_delays, 0.0);
-            if Instant::now() + delay + RETRY.initial >= deadline {
+            if *style == Style::Once || Instant::now() + delay + RETRY.initial >= deadline {
                 break error;
             }
             let _waiting = match self.actors.begin_waiting() {

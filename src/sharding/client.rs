@@ -11,7 +11,7 @@ use phalanx_actors::{Erased, Handler, Message};
 use phalanx_transport::{Packed, Remote, RemoteActor, RemoteRef, Transport};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::call::{Style, Target};
 use crate::cycles::WaitTable;
@@ -66,6 +66,8 @@ pub(crate) struct Routes {
     pub is_forbidden: bool,
     /// How calls reach each other host, and the session for which that holds.
     pub channels: BTreeMap<String, (SessionId, Channel)>,
+    /// The sessions to which there is no channel, and since when.
+    unreached: BTreeMap<SessionId, Instant>,
     /// Why the table may be outdated.
     pub problem: Option<String>,
 }
@@ -122,8 +124,14 @@ impl Actors {
         EntityRef::new(Target::new(self.clone(), Mode::Sharded, E::NAME, key.to_string()))
     }
 
-    /// Returns a reference to the entity `key` of those registered as `name`. The entity starts with its first call.
+    /// The former name of [`Actors::sharded`].
+    #[deprecated(note = "use `sharded` for what `App::sharded` registers, and `get` for what `App::entity` registers")]
     pub fn entity<A: RemoteActor>(&self, name: &str, key: impl fmt::Display) -> ActorRef<A> {
+        self.sharded(name, key)
+    }
+
+    /// Returns a reference to the sharded actor `key` of those registered as `name`. It starts with its first call.
+    pub fn sharded<A: RemoteActor>(&self, name: &str, key: impl fmt::Display) -> ActorRef<A> {
         self.reference(Mode::Sharded, name, key.to_string())
     }
 
@@ -155,6 +163,31 @@ impl Actors {
 
     pub(crate) fn nested(&self) -> Self {
         Self { shared: self.shared.clone(), is_nested: true }
+    }
+
+    pub(crate) fn unnested(&self) -> Self {
+        Self { shared: self.shared.clone(), is_nested: false }
+    }
+
+    pub(crate) fn is_same_node(&self, other: &Self) -> bool {
+        std::ptr::eq::<Shared>(&*self.shared, &*other.shared)
+    }
+
+    /// Returns a node that has shards, and to which this one has had no channel for longer than `limit`.
+    pub(crate) fn unreached_owner(&self, limit: Duration) -> Option<String> {
+        let routes = self.shared.routes.borrow();
+        let mut overdue = routes.unreached.iter().filter(|(_, since)| since.elapsed() > limit);
+        let owner =
+            overdue.find_map(|(session, _)| routes.table.assignments().find(|(.., owner)| owner.session == *session));
+        owner.map(|(.., owner)| owner.node.clone())
+    }
+
+    /// Notes that this node tries to get a channel to a session.
+    pub(crate) fn note_unreached(&self, session: SessionId) {
+        self.shared.routes.send_if_modified(|routes| {
+            routes.unreached.entry(session).or_insert_with(Instant::now);
+            false
+        });
     }
 
     pub(crate) fn routes(&self) -> watch::Receiver<Routes> {
@@ -225,6 +258,7 @@ impl Actors {
             // A pipe removes itself.
             let is_needed = |node: &str, channel: &Channel| table.hosts.contains_key(node) || channel.pipe().is_some();
             routes.channels.retain(|node, (_, channel)| is_needed(node, channel));
+            routes.unreached.retain(|session, _| table.hosts.values().any(|host| host.session == *session));
 
             routes.table = Arc::new(table);
             routes.is_forbidden = false;
@@ -239,6 +273,7 @@ impl Actors {
     /// Sets how calls reach a session of a host, unless there is a better way already.
     pub(crate) fn offer_channel(&self, node: &str, session: SessionId, channel: Channel) {
         self.shared.routes.send_if_modified(|routes| {
+            routes.unreached.remove(&session);
             let known = routes.channels.get(node).map(|(known, _)| *known);
             let is_better =
                 routes.table.has_session(node, session) && (known != Some(session) || channel.pipe().is_some());

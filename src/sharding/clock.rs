@@ -1,6 +1,7 @@
 //! The clocks of a host: the time of day for alarms, and an uptime for the lease.
 
 use std::fmt::Debug;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use nix::time::clock_gettime;
@@ -26,6 +27,29 @@ impl Clock for SystemClock {
     fn uptime(&self) -> Duration {
         // `Instant` stops during a suspend, while the leader's clock goes on.
         clock_gettime(WITH_SUSPEND).expect("every supported kernel has this clock").into()
+    }
+}
+
+/// The machine's clocks, with a time of day that a test can move ahead.
+#[derive(Debug, Default)]
+pub struct SkippingClock {
+    ahead_ms: AtomicU64,
+}
+
+impl SkippingClock {
+    /// Moves the time of day ahead. Leases and timeouts are not affected.
+    pub fn skip(&self, duration: Duration) {
+        self.ahead_ms.fetch_add(duration_ms(duration), Ordering::SeqCst);
+    }
+}
+
+impl Clock for SkippingClock {
+    fn now(&self) -> SystemTime {
+        SystemClock.now() + Duration::from_millis(self.ahead_ms.load(Ordering::SeqCst))
+    }
+
+    fn uptime(&self) -> Duration {
+        SystemClock.uptime()
     }
 }
 

@@ -75,11 +75,12 @@ struct Step {
     has_begun: bool,
 }
 
-/// Breaks the cycles through `key` for as long as it is polled.
+/// Breaks the cycles through `key`, and drops the calls that nobody waits for, for as long as it is polled.
 pub(crate) async fn watch(shard: &Arc<Shard>, key: &str) -> Infallible {
     let mut retry = Retry::new(&SEARCH);
     loop {
         sleep(retry.next_delay()).await;
+        shard.drop_canceled(key);
         if shard.gate.lock().blocks_callers(key) {
             // Boxed, because few calls get here.
             Box::pin(break_cycle(shard, key)).await;

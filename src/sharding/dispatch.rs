@@ -1,13 +1,14 @@
 //! Passes the calls of each key from the gate to its actor, on the shard's own thread.
 //!
 //! Only one call at a time waits in the actor's mailbox. If the actor exits before it has begun that call, the call goes
-//! to the next instance. So a panic fails one call, and the others keep their order.
+//! to the next instance. So a panic fails one call, and the others keep their order. An entity takes its calls from the
+//! gate itself, so that several can share a save.
 
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::sync::Arc;
 
-use futures::future::LocalBoxFuture;
+use futures::future::{BoxFuture, LocalBoxFuture};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use phalanx_actors::__private::Delivery;
@@ -20,6 +21,7 @@ use crate::client::MESSAGE_BYTES_MAX;
 use crate::gate::Call;
 use crate::instance::Instance;
 use crate::link::RETRY;
+use crate::report::Failure;
 use crate::shard::Shard;
 use crate::ticket::{Envelope, Work};
 use crate::wire::{Outcome, Refusal};
@@ -35,23 +37,26 @@ pub(crate) struct Dispatcher;
 /// Dispatches the calls of a key until its queue is empty.
 pub(crate) struct Dispatch(pub Arc<Shard>, pub Arc<str>);
 
-/// Wakes the shard's entities whenever they are due.
-pub(crate) struct RunAlarms(pub Arc<Shard>);
+/// Runs a future for as long as the shard does.
+pub(crate) struct Spawn(pub BoxFuture<'static, ()>);
 
-phalanx_actors::messages!(Dispatch => (), RunAlarms => ());
+phalanx_actors::messages!(Dispatch => (), Spawn => ());
 
 impl Actor for Dispatcher {}
 
 impl Handler<Dispatch> for Dispatcher {
     fn handle(&mut self, Dispatch(shard, key): Dispatch, ctx: &mut Ctx<Self>) -> Reply<()> {
-        ctx.spawn(async move { Queue { shard: &shard, key: &key }.dispatch().await });
+        ctx.spawn(async move {
+            let queue = Queue { shard: &shard, key: &key };
+            if shard.site.storage.is_some() { queue.drain().await } else { queue.dispatch().await }
+        });
         ().into()
     }
 }
 
-impl Handler<RunAlarms> for Dispatcher {
-    fn handle(&mut self, RunAlarms(shard): RunAlarms, ctx: &mut Ctx<Self>) -> Reply<()> {
-        ctx.spawn(entity::run_alarms(shard));
+impl Handler<Spawn> for Dispatcher {
+    fn handle(&mut self, Spawn(future): Spawn, ctx: &mut Ctx<Self>) -> Reply<()> {
+        ctx.spawn(future);
         ().into()
     }
 }
@@ -70,6 +75,43 @@ enum Offer {
 }
 
 impl Queue<'_> {
+    /// Lets an entity take the calls, and answers those that it cannot.
+    async fn drain(self) {
+        while self.shard.gate.lock().continue_dispatching(self.key) {
+            let actor = match self.shard.actor(self.key).await {
+                Ok(actor) => actor,
+                Err(refusal) => {
+                    self.refuse_next(refusal).await;
+                    continue;
+                }
+            };
+
+            let drained = tokio::select! {
+                biased;
+                drained = entity::drain(actor, self.shard.clone()) => drained,
+                never = cycles::watch(self.shard, self.key) => match never {},
+            };
+            if let Err(refusal) = drained {
+                let begun = self.shard.gate.lock().begun(self.key);
+                begun.iter().for_each(|call| finish(self.shard, self.key, call, Err(refusal.clone())));
+                // The supervisor may not have noticed the exit yet.
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+
+    async fn refuse_next(self, refusal: Refusal) {
+        // The entity is restarting, or its shard is about to end, which answers all calls.
+        if matches!(refusal, Refusal::Retry(_)) {
+            return sleep(RETRY / 4).await;
+        }
+
+        let next = self.shard.gate.lock().next(self.key, false);
+        if let Some(call) = next {
+            finish(self.shard, self.key, &call, Err(refusal));
+        }
+    }
+
     async fn dispatch(self) {
         let mut replies = FuturesUnordered::new();
         while let Some(call) = self.next() {
@@ -86,23 +128,22 @@ impl Queue<'_> {
 
             match offer {
                 Offer::Begun(reply) => replies.push(self.await_reply(call, reply)),
-                Offer::Ended(outcome) => self.finish(&call, outcome),
+                Offer::Ended(outcome) => finish(self.shard, self.key, &call, outcome),
             }
         }
 
         while replies.next().await.is_some() {}
     }
 
-    fn next(self) -> Option<Call> {
-        self.shard.gate.lock().next(self.key)
+    fn next(self) -> Option<Arc<Call>> {
+        let mut gate = self.shard.gate.lock();
+        gate.continue_dispatching(self.key).then(|| gate.next(self.key, false)).flatten()
     }
 
     /// Returns when the actor has begun the call, or never will.
     async fn offer(self, call: &Call) -> Offer {
-        let site = &self.shard.site;
-        if matches!(call.work, Work::Erase) && site.storage.is_none() {
-            return Offer::Ended(self.erase().await);
-        }
+        // All other kinds of work are only for entities.
+        let Work::Message(envelope) = &call.work else { return Offer::Ended(self.erase().await) };
 
         let delivery = &call.ticket.delivery;
         let mut exits = 0;
@@ -117,7 +158,7 @@ impl Queue<'_> {
                 Err(refusal) => return Offer::Ended(Err(refusal)),
             };
 
-            let mut reply = self.ask(actor, call);
+            let mut reply = self.ask(actor, envelope, delivery.clone());
             let outcome = tokio::select! {
                 biased;
                 outcome = &mut reply => outcome,
@@ -141,21 +182,9 @@ impl Queue<'_> {
         Offer::Ended(Err(Refusal::Timeout))
     }
 
-    fn ask(self, actor: AnyRef, call: &Call) -> LocalBoxFuture<'static, Outcome> {
-        let site = &self.shard.site;
-        let delivery = call.ticket.delivery.clone();
-        let Work::Message(envelope) = &call.work else {
-            let span = crate::spans::Caller::None.handler_span(&site.kind.name, self.key, call.work.name());
-            return entity::ask(actor, &call.work, span, delivery).boxed_local();
-        };
-
-        let span = envelope.caller.handler_span(&site.kind.name, self.key, envelope.message.name());
-        let reply = if site.storage.is_some() {
-            entity::ask(actor, &call.work, span, delivery).boxed_local()
-        } else {
-            delivery.set_span(span);
-            self.ask_actor(actor, envelope, delivery).boxed_local()
-        };
+    fn ask(self, actor: AnyRef, envelope: &Envelope, delivery: Arc<Delivery>) -> LocalBoxFuture<'static, Outcome> {
+        delivery.set_span(envelope.caller.handler_span(&self.shard.site.kind.name, self.key, envelope.message.name()));
+        let reply = self.ask_actor(actor, envelope, delivery).boxed_local();
         match envelope.trace {
             Some(trace) => trace.scope_async(reply).boxed_local(),
             None => reply,
@@ -195,45 +224,14 @@ impl Queue<'_> {
         }
     }
 
-    async fn await_reply(self, call: Call, reply: LocalBoxFuture<'static, Outcome>) {
-        // An entity counts as busy until it has saved, even if nobody waits for it. A deferred reply may never come.
-        let is_entity = self.shard.site.storage.is_some();
+    async fn await_reply(self, call: Arc<Call>, reply: LocalBoxFuture<'static, Outcome>) {
+        // A deferred reply may never come.
         let outcome = tokio::select! {
             biased;
             outcome = reply => outcome,
-            () = call.ticket.over(), if !is_entity => Err(Refusal::Timeout),
+            () = call.ticket.over() => Err(Refusal::Timeout),
         };
-        self.finish(&call, outcome);
-    }
-
-    fn finish(self, call: &Call, outcome: Outcome) {
-        let site = &self.shard.site;
-        let outcome = outcome.and_then(|reply| {
-            if !site.may_run() {
-                // Its thread was blocked or paused, so another instance may have started before this one replied.
-                return Err(Refusal::Failed(format!("the lease of node {} has ended", site.link.transport.node())));
-            }
-            if reply.len() > MESSAGE_BYTES_MAX {
-                let bytes = reply.len();
-                return Err(Refusal::BadReply(format!(
-                    "the reply has {bytes} bytes, and the limit is {MESSAGE_BYTES_MAX}"
-                )));
-            }
-            Ok(reply)
-        });
-        if matches!(call.work, Work::Message(_)) {
-            site.counters.count_call(outcome.is_ok(), call.arrived.elapsed());
-            if let Err(refusal @ (Refusal::Unavailable(_) | Refusal::NotSaved(_))) = &outcome {
-                site.counters.note_failure(&site.shard.kind, self.key, format_args!("has failed a call: {refusal}"));
-            }
-        }
-
-        let is_one_way = call.ticket.is_one_way();
-        if let Some(Err(refusal)) = call.ticket.answer(outcome).filter(|_| is_one_way) {
-            let actor = &site.kind.name;
-            tracing::warn!(actor, key = &**self.key, handles = call.work.name(), %refusal, "a one-way message failed");
-        }
-        self.shard.finish(self.key, call.number);
+        finish(self.shard, self.key, &call, outcome);
     }
 
     /// Deletes what an actor has saved through its [`Instance`], and stops the instance that remembers it.
@@ -251,4 +249,40 @@ impl Queue<'_> {
         }
         Ok(Default::default())
     }
+}
+
+/// Answers a call, and removes it from the gate.
+pub(crate) fn finish(shard: &Shard, key: &str, call: &Call, outcome: Outcome) {
+    let site = &shard.site;
+    let outcome = outcome.and_then(|reply| {
+        if !site.may_run() {
+            // Its thread was blocked or paused, so another instance may have started before this one replied.
+            return Err(Refusal::Failed(format!("the lease of node {} has ended", site.link.transport.node())));
+        }
+        if reply.len() > MESSAGE_BYTES_MAX {
+            let bytes = reply.len();
+            return Err(Refusal::BadReply(format!(
+                "the reply has {bytes} bytes, and the limit is {MESSAGE_BYTES_MAX}"
+            )));
+        }
+        Ok(reply)
+    });
+    if matches!(call.work, Work::Message(_)) {
+        site.counters.count_call(outcome.is_ok(), call.arrived.elapsed());
+        if let Err(refusal @ (Refusal::Unavailable(_) | Refusal::NotSaved(_))) = &outcome {
+            site.counters.note_failure(
+                &site.shard.kind,
+                key,
+                Failure::Call,
+                format_args!("has failed a call: {refusal}"),
+            );
+        }
+    }
+
+    let is_one_way = call.ticket.is_one_way();
+    if let Some(Err(refusal)) = call.ticket.answer(outcome).filter(|_| is_one_way) {
+        let actor = &site.kind.name;
+        tracing::warn!(actor, key, handles = call.work.name(), %refusal, "a one-way message failed");
+    }
+    shard.finish(key, call.number);
 }

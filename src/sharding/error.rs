@@ -34,7 +34,8 @@ pub enum CallError {
     /// The entity's key or the idempotency key is longer than [`KEY_BYTES_MAX`].
     #[error("the key has {0} bytes, and the limit is {KEY_BYTES_MAX}")]
     KeyTooLong(usize),
-    /// The message cannot be encoded, is too large, or is unknown to the receiver's version.
+    /// The message cannot be encoded, is too large, is unknown to the receiver's version, or has the idempotency key of
+    /// another request.
     #[error("{actor} cannot receive the message: {reason}")]
     BadMessage {
         /// The actor's name and key.
@@ -119,14 +120,14 @@ pub enum StateError {
     #[error("the store is unavailable: {0}")]
     Unavailable(String),
     /// An entity's state and alarms are larger than its [storage](crate::Storage) allows. Nothing was saved.
-    #[error("the state and its alarms have {bytes} bytes, and the limit is {limit}; split it, or use another storage")]
+    #[error("the state and its alarms have {bytes} bytes, and the limit is {limit}; split it, or raise `state_limit`")]
     OverLimit {
         /// The encoded size.
         bytes: usize,
         /// The storage's limit.
         limit: usize,
     },
-    /// The storage has reached its quota. Nothing was saved.
+    /// The storage has reached its quota, or an entity has too many undelivered messages. Nothing was saved.
     #[error("{0}")]
     Full(String),
 }

@@ -23,6 +23,8 @@ pub(crate) struct Gate {
     phase: Phase,
     slots: HashMap<Arc<str>, Slot>,
     calls_max: usize,
+    /// Whether the actors are entities, which never defer a reply.
+    has_entities: bool,
     in_flight: usize,
     next_number: u64,
     /// The bytes of calls in all gates of the node.
@@ -46,8 +48,10 @@ struct Slot {
 
 #[derive(Default)]
 struct Activity {
-    calls: BTreeMap<u64, Entry>,
-    queue: VecDeque<(u64, Work)>,
+    calls: BTreeMap<u64, Arc<Call>>,
+    /// The queue of the messages, and that of all other work.
+    messages: VecDeque<Arc<Call>>,
+    chores: VecDeque<Arc<Call>>,
     bytes: usize,
     /// How many of the calls block their callers.
     blocking: usize,
@@ -56,13 +60,6 @@ struct Activity {
     latest: Option<(u64, Instant)>,
 }
 
-struct Entry {
-    ticket: Arc<Ticket>,
-    bytes: usize,
-    arrived: Instant,
-}
-
-/// A call that has left its queue.
 pub(crate) struct Call {
     pub number: u64,
     pub ticket: Arc<Ticket>,
@@ -78,8 +75,16 @@ pub(crate) struct Stalled {
 }
 
 impl Gate {
-    pub fn new(calls_max: usize, node_bytes: Arc<AtomicUsize>) -> Self {
-        Self { phase: Phase::Open, slots: HashMap::new(), calls_max, in_flight: 0, next_number: 0, node_bytes }
+    pub fn new(calls_max: usize, has_entities: bool, node_bytes: Arc<AtomicUsize>) -> Self {
+        Self {
+            phase: Phase::Open,
+            slots: HashMap::new(),
+            calls_max,
+            has_entities,
+            in_flight: 0,
+            next_number: 0,
+            node_bytes,
+        }
     }
 
     /// Notes a use of `key`, unless the shard or that entity is stopping. Returns the key's shared copy.
@@ -123,26 +128,21 @@ impl Gate {
         let activity = slot.activity.get_or_insert_default();
         activity.bytes += bytes;
         activity.blocking += usize::from(ticket.blocking.is_some());
-        activity.calls.insert(self.next_number, Entry { ticket, bytes, arrived: now });
-        if is_message {
-            activity.queue.push_back((self.next_number, work));
-        } else {
-            // An alarm must not be late because its entity is busy.
-            activity.queue.push_front((self.next_number, work));
-        }
+        let call = Arc::new(Call { number: self.next_number, ticket, work, arrived: now });
+        activity.calls.insert(call.number, call.clone());
+        if is_message { &mut activity.messages } else { &mut activity.chores }.push_back(call);
 
         let was_dispatching = std::mem::replace(&mut activity.is_dispatching, true);
         Ok((!was_dispatching).then_some(key))
     }
 
     /// Frees the places of the oldest calls whose callers have given up.
-    fn drop_canceled(&mut self, key: &str, now: Instant) {
+    pub fn drop_canceled(&mut self, key: &str, now: Instant) {
         while let Some(activity) = self.activity_mut(key)
-            && let Some(&(number, _)) = activity.queue.front()
-            && activity.calls[&number].ticket.is_over()
+            && activity.messages.front().is_some_and(|call| call.ticket.is_over())
+            && let Some(call) = activity.messages.pop_front()
         {
-            activity.queue.pop_front();
-            self.finish(key, number, now);
+            self.finish(key, call.number, now);
         }
     }
 
@@ -161,18 +161,33 @@ impl Gate {
         }
     }
 
-    /// Takes the next call of a key. After `None`, the next call needs a new dispatcher.
-    pub fn next(&mut self, key: &str) -> Option<Call> {
-        let slot = self.slots.get_mut(key)?;
-        let activity = slot.activity.as_mut()?;
-        let Some((number, work)) = activity.queue.pop_front() else {
-            activity.is_dispatching = false;
-            slot.activity.take_if(|activity| activity.calls.is_empty());
-            return None;
-        };
+    /// Takes the next call of a key. Without `prefers_messages`, an alarm goes first, so that it is not late.
+    pub fn next(&mut self, key: &str, prefers_messages: bool) -> Option<Arc<Call>> {
+        let Activity { messages, chores, .. } = self.activity_mut(key)?;
+        let [first, second] = if prefers_messages { [messages, chores] } else { [chores, messages] };
+        first.pop_front().or_else(|| second.pop_front())
+    }
 
-        let entry = &activity.calls[&number];
-        Some(Call { number, ticket: entry.ticket.clone(), work, arrived: entry.arrived })
+    pub fn has_queued(&self, key: &str) -> bool {
+        self.activity(key).is_some_and(|activity| !activity.messages.is_empty() || !activity.chores.is_empty())
+    }
+
+    /// Returns whether the key has queued calls. If not, the next one needs a new dispatcher.
+    pub fn continue_dispatching(&mut self, key: &str) -> bool {
+        let has_queued = self.has_queued(key);
+        if let Some(slot) = self.slots.get_mut(key)
+            && let Some(activity) = &mut slot.activity
+        {
+            activity.is_dispatching = has_queued;
+            slot.activity.take_if(|activity| activity.calls.is_empty());
+        }
+        has_queued
+    }
+
+    /// Returns the unanswered calls of a key whose handlers have begun.
+    pub fn begun(&self, key: &str) -> Vec<Arc<Call>> {
+        let calls = self.activity(key).into_iter().flat_map(|activity| activity.calls.values());
+        calls.filter(|call| call.ticket.delivery.has_begun()).cloned().collect()
     }
 
     /// Notes that the handler of a call has begun.
@@ -188,12 +203,12 @@ impl Gate {
         let Some(activity) = &mut slot.activity else { return };
         let Some(entry) = activity.calls.remove(&number) else { return };
 
-        activity.bytes -= entry.bytes;
+        activity.bytes -= entry.work.bytes();
         activity.blocking -= usize::from(entry.ticket.blocking.is_some());
         slot.activity.take_if(|activity| activity.calls.is_empty() && !activity.is_dispatching);
         slot.last_call = now;
         self.in_flight -= 1;
-        self.node_bytes.fetch_sub(entry.bytes, Ordering::Relaxed);
+        self.node_bytes.fetch_sub(entry.work.bytes(), Ordering::Relaxed);
     }
 
     /// Marks the entities that have had no call for `timeout` as stopping, and returns their keys in order.
@@ -232,7 +247,9 @@ impl Gate {
         for (key, slot) in self.slots.drain() {
             let Some(activity) = slot.activity else { continue };
             self.node_bytes.fetch_sub(activity.bytes, Ordering::Relaxed);
-            calls.extend(activity.calls.into_iter().map(|(number, entry)| (number, (key.clone(), entry.ticket))));
+            calls.extend(
+                activity.calls.into_iter().map(|(number, entry)| (number, (key.clone(), entry.ticket.clone()))),
+            );
         }
         calls.into_values().collect()
     }
@@ -257,9 +274,10 @@ impl Gate {
         self.slots.len()
     }
 
-    /// Returns whether an actor waits for one of the calls to `key`.
+    /// Returns whether an actor waits for one of the calls to `key`, and not all of them have begun.
     pub fn blocks_callers(&self, key: &str) -> bool {
-        self.activity(key).is_some_and(|activity| activity.blocking > 0)
+        let Some(activity) = self.activity(key).filter(|activity| activity.blocking > 0) else { return false };
+        activity.calls.values().rev().any(|call| !call.ticket.delivery.has_begun())
     }
 
     /// Returns the ticket of a blocking call whose answer depends on what the actor is waiting for: it has not begun,
@@ -270,7 +288,8 @@ impl Gate {
 
         let is_latest = activity.latest.is_some_and(|(latest, _)| latest == *number);
         let delivery = &entry.ticket.delivery;
-        let is_held_up = !entry.ticket.is_over() && (!delivery.has_begun() || (is_latest && delivery.has_waited()));
+        let has_waited = self.has_entities || delivery.has_waited();
+        let is_held_up = !entry.ticket.is_over() && (!delivery.has_begun() || (is_latest && has_waited));
         is_held_up.then(|| entry.ticket.clone())
     }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use phalanx_store::{Compare, Consistency, Op, RangeRequest, Store, StoreError, Txn};
+use phalanx_store::{Compare, Consistency, Op, Store, StoreError, Txn};
 use phalanx_transport::{AskError, Peer, Remote, Transport};
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +20,7 @@ use crate::host::Shared;
 use crate::placement::Placement;
 use crate::records::{self, RecordError, StateRecord};
 use crate::report::HostReport;
-use crate::storage::{BUILT_IN, Record};
+use crate::storage::{BUILT_IN, Record, stored_keys};
 use crate::table::{Mode, Table, name_of, shard_of};
 use crate::ticket::{Ticket, Work};
 use crate::wire::{HOST_PATH, Refusal, ShardToken, requests};
@@ -197,7 +197,7 @@ impl Inspector {
             let shard = placed.shard(number);
             let room = limit - keys.len();
             keys.extend(if placed.is_built_in {
-                self.stored_keys(&shard, after.take(), room).await?
+                stored_keys(&*self.store, &shard, after.take(), room).await?
             } else {
                 let request = ListKeys { kind: placed.kind.clone(), shard: number, after: after.take(), limit: room };
                 self.ask_owner(&placed, &shard, &request).await?
@@ -210,44 +210,20 @@ impl Inspector {
         Ok(SavedKeys { keys, next: None })
     }
 
-    async fn stored_keys(
-        &self,
-        shard: &ShardToken,
-        after: Option<String>,
-        limit: usize,
-    ) -> Result<Vec<(String, u64)>, InspectError> {
-        let prefix = records::state_key(shard, "");
-        let mut range = RangeRequest::prefix(&prefix).limit(PAGE_KEYS_MAX);
-        if let Some(after) = after {
-            range = range.after(&records::state_key(shard, &after));
-        }
-
-        let mut keys = Vec::new();
-        while keys.len() < limit {
-            let page = self.store.range(range.clone(), Consistency::Local).await?;
-            for kv in &page.kvs {
-                let bytes = records::decode::<StateRecord>(kv)?.value.len() as u64;
-                keys.extend((bytes > 0).then(|| (kv.key[prefix.len()..].to_owned(), bytes)));
-            }
-
-            let Some(last) = page.kvs.last().filter(|_| page.more) else { break };
-            range = range.after(&last.key);
-        }
-        keys.truncate(limit);
-        Ok(keys)
-    }
-
     /// Returns what is saved for a key. That of a singleton is empty.
     pub async fn read(&self, name: &str, key: &str) -> Result<Saved, InspectError> {
         let placed = self.find(name, Some(key)).await?;
         let Record { state, meta, .. } = self.record(&placed, key).await?;
+        if state.is_empty() {
+            return Err(InspectError::NotSaved { name: name.to_owned(), key: key.to_owned() });
+        }
 
         let meta = Meta::decode(&meta).unwrap_or_default();
         let alarms = meta.alarms.into_iter().map(|(name, alarm)| (name, alarm.at_ms)).collect();
         Ok(Saved { state, version: meta.version, alarms })
     }
 
-    /// Deletes the state and the alarms of a key. A running actor forgets them too.
+    /// Deletes the state, the alarms and the undelivered messages of a key. A running actor forgets them too.
     pub async fn delete(&self, name: &str, key: &str) -> Result<(), InspectError> {
         let placed = self.find(name, Some(key)).await?;
         let record = self.record(&placed, key).await?;
@@ -277,7 +253,7 @@ impl Inspector {
         Ok(())
     }
 
-    /// Returns a record that has state.
+    /// Returns a record that has state or undelivered messages.
     async fn record(&self, placed: &Placed, key: &str) -> Result<Record, InspectError> {
         let shard = placed.shard_of(key);
         let record = if placed.is_built_in {
@@ -288,7 +264,8 @@ impl Inspector {
         };
 
         let not_saved = || InspectError::NotSaved { name: name_of(&placed.kind).to_owned(), key: key.to_owned() };
-        record.filter(|record| !record.state.is_empty()).ok_or_else(not_saved)
+        let has_letters = |record: &Record| Meta::decode(&record.meta).is_ok_and(|meta| !meta.letters.is_empty());
+        record.filter(|record| !record.state.is_empty() || has_letters(record)).ok_or_else(not_saved)
     }
 
     async fn table(&self) -> Result<Table, InspectError> {

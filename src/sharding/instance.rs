@@ -19,6 +19,7 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::client::Actors;
+use crate::entity::encoding;
 use crate::error::StateError;
 use crate::link::RETRY;
 use crate::shard::Site;
@@ -166,7 +167,7 @@ impl Instance {
         let loaded = self.request(load, &mut false).await?;
         // A leader of an earlier version returns a tombstone as if it were state.
         let saved = loaded.as_ref().filter(|(_, value)| !value.is_empty());
-        let state = saved.map(|(_, value)| rmp_serde::from_slice(value)).transpose();
+        let state = saved.map(|(_, value)| encoding::decode(value)).transpose();
         let state = state.map_err(|error| StateError::Encoding(error.to_string()))?;
         let found = loaded.map_or_else(Known::default, |(revision, value)| Known::new(revision, &value));
         if std::mem::replace(&mut *known, found).revision != found.revision {

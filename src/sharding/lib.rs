@@ -62,11 +62,11 @@ mod wire;
 mod tests;
 
 pub use client::{ActorRef, Actors, CALL_TIMEOUT, CALLS_WAITING_MAX, KEY_BYTES_MAX, MESSAGE_BYTES_MAX, ShardInfo};
-pub use clock::Clock;
+pub use clock::{Clock, SkippingClock};
 pub use coordinator::{Access, Coordinator};
 pub use entity::{
-    Ask, BoxError, Context, Entity, EntityOptions, EntityRef, Handle, HasMessage, HasMessages, Messages,
-    REMEMBERED_REPLY_BYTES_MAX, SavedState,
+    Ask, BoxError, Context, Entity, EntityOptions, EntityRef, Handle, HasMessage, HasMessages, MessageOf, Messages,
+    REMEMBERED_REPLY_BYTES_MAX, SavedState, UNDELIVERED_BYTES_MAX,
 };
 pub use error::{CallError, HostError, StateError, TopicError};
 pub use gate::QUEUE_BYTES_MAX;
@@ -83,6 +83,9 @@ pub use topics::{EVENT_BYTES_MAX, Subscription, TOPIC_BYTES_MAX};
 pub mod __private {
     pub use phalanx_actors::Message;
     pub use phalanx_transport::{Protocol, Remote, RemoteActor};
+
+    /// Every entity lists it. With only one listed type, the compiler would take any other message for a type mismatch.
+    pub enum NoMessage {}
 }
 
 /// Declares the messages that an actor accepts from other nodes, with their reply types.
@@ -91,14 +94,15 @@ pub mod __private {
 /// version, or to send it to several actor types, implement `Message`, `Remote` and `RemoteActor` by hand.
 ///
 /// ```
-/// use phalanx_actors::{Actor, Ctx, Handler, Reply};
+/// # mod phalanx { pub use {phalanx_actors as actors, phalanx_sharding::remote_actor}; }
+/// use phalanx::actors::{Actor, Ctx, Handler, Reply};
 ///
 /// #[derive(serde::Serialize, serde::Deserialize)]
 /// struct Add(u64);
 ///
 /// struct Counter(u64);
 /// impl Actor for Counter {}
-/// phalanx_sharding::remote_actor!(Counter { Add => u64 });
+/// phalanx::remote_actor!(Counter { Add => u64 });
 ///
 /// impl Handler<Add> for Counter {
 ///     fn handle(&mut self, Add(n): Add, _: &mut Ctx<Self>) -> Reply<u64> {

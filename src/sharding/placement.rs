@@ -7,8 +7,12 @@
 //! Only [`Change`]s are stored. Whether a shard is moving or released is known only in memory: the next coordinator
 //! decides again, and hosts repeat their reports.
 //!
+//! A shard that has been on a later version of an entity may have state that earlier ones cannot load. It goes to those
+//! only while no host with its version is available.
+//!
 //! Must never reassign a shard that its host may still run.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use crate::records::{HostRecord, ShardRecord};
@@ -33,6 +37,8 @@ pub(crate) enum Change {
 pub(crate) struct Placement {
     hosts: BTreeMap<String, Host>,
     shards: BTreeMap<String, Vec<Option<Assignment>>>,
+    /// For each shard, see [`ShardRecord::version`].
+    versions: BTreeMap<String, BTreeMap<u16, u32>>,
     /// The nodes that wait for a session.
     applicants: BTreeMap<String, HostRecord>,
     ended_sessions: u64,
@@ -62,6 +68,10 @@ impl Host {
         let is_available = self.has_renewed && !(self.has_ended || self.is_leaving || self.is_cordoned);
         is_available && self.record.kinds.iter().any(|spec| spec.kind == kind)
     }
+
+    fn version(&self, kind: &str) -> u32 {
+        self.record.kinds.iter().find(|spec| spec.kind == kind).map_or(0, |spec| spec.version)
+    }
 }
 
 impl Placement {
@@ -87,6 +97,9 @@ impl Placement {
         let is_news = !host.has_renewed || host.is_cordoned != is_cordoned || (renew.is_leaving && !host.is_leaving);
         host.extend(is_cordoned, now_ms);
         host.is_leaving |= renew.is_leaving;
+        for (spec, version) in host.record.kinds.iter_mut().zip(&renew.versions) {
+            spec.version = *version;
+        }
         for released in &renew.released {
             let shards = self.shards.get_mut(&released.kind);
             if let Some(shard) = shards.and_then(|shards| shards.get_mut(usize::from(released.number))) {
@@ -138,7 +151,7 @@ impl Placement {
             }
         }
         for (kind, shards) in &mut self.shards {
-            place(kind, shards, &self.hosts, &mut totals, &mut changes);
+            place(kind, shards, self.versions.entry(kind.clone()).or_default(), &self.hosts, &mut totals, &mut changes);
         }
         // Sessions come first, so no shard is reassigned in the store before its old session is gone there.
         changes.truncate(CHANGES_MAX);
@@ -165,7 +178,8 @@ impl Placement {
             }
             Change::Close(node) => self.ended_sessions += u64::from(self.hosts.remove(&node).is_some()),
             Change::AddKind(spec) => drop(self.shards.insert(spec.kind, vec![None; usize::from(spec.shards)])),
-            Change::Assign(ShardRecord { kind, number, node, session }) => {
+            Change::Assign(ShardRecord { kind, number, node, session, version }) => {
+                self.versions.entry(kind.clone()).or_default().insert(number, version);
                 if let Some(shard) = self.shards.get_mut(&kind).and_then(|all| all.get_mut(usize::from(number))) {
                     *shard = Some(Assignment { node, session, token: revision, is_moving: false });
                 }
@@ -187,44 +201,71 @@ impl Placement {
 fn place(
     kind: &str,
     shards: &mut [Option<Assignment>],
+    versions: &BTreeMap<u16, u32>,
     hosts: &BTreeMap<String, Host>,
     totals: &mut BTreeMap<String, usize>,
     changes: &mut Vec<Change>,
 ) {
     let accepting = hosts.iter().filter(|(_, host)| host.accepts(kind));
     let mut loads: BTreeMap<&str, usize> = accepting.map(|(node, _)| (node.as_str(), 0)).collect();
-    let mut moving = 0;
-    for owner in shards.iter_mut().flatten() {
+    let latest = loads.keys().map(|node| hosts[*node].version(kind)).max().unwrap_or_default();
+    let version_of = |number: u16| versions.get(&number).copied().unwrap_or_default();
+    let can_run = |node: &str, number: u16| hosts[node].version(kind) >= version_of(number).min(latest);
+
+    let mut moving = Vec::new();
+    for (number, owner) in owned(shards) {
         let host = &hosts[&owner.node];
-        owner.is_moving |= host.is_leaving || (host.is_cordoned && !loads.is_empty());
+        let is_outdated = host.has_renewed && !can_run(&owner.node, number);
+        let has_successor = !loads.is_empty() && (latest == 0 || latest >= host.version(kind));
+        owner.is_moving |= host.is_leaving || (host.is_cordoned && has_successor) || is_outdated;
         if owner.is_moving {
-            moving += 1;
+            moving.push(number);
         } else if let Some(load) = loads.get_mut(owner.node.as_str()) {
             *load += 1;
         }
     }
+
     for (number, _) in (0..).zip(shards.iter()).filter(|(_, shard)| shard.is_none()) {
-        let least = loads.iter_mut().min_by_key(|(node, load)| (**load, totals.get(**node).copied()));
-        let Some((node, load)) = least else { return };
+        let able = loads.iter_mut().filter(|(node, _)| can_run(node, number));
+        let Some((node, load)) = able.min_by_key(|(node, load)| (**load, totals.get(**node).copied())) else { return };
         *load += 1;
         *totals.entry((*node).to_owned()).or_default() += 1;
-        let (node, session) = ((*node).to_owned(), hosts[*node].session);
-        changes.push(Change::Assign(ShardRecord { kind: kind.to_owned(), number, node, session }));
+
+        let session = hosts[*node].session;
+        let version = version_of(number).max(hosts[*node].version(kind));
+        changes.push(Change::Assign(ShardRecord {
+            kind: kind.to_owned(),
+            number,
+            node: (*node).into(),
+            session,
+            version,
+        }));
     }
-    // A moving shard will go to the host with the fewest, so count it there.
-    let add_to_least = |loads: &mut BTreeMap<&str, usize>| {
-        if let Some(load) = loads.values_mut().min() {
+
+    // A moving shard will go to the host with the fewest that can run it, so count it there.
+    let add_to_least = |loads: &mut BTreeMap<&str, usize>, number: u16| {
+        if let Some(load) = loads.iter_mut().filter(|(node, _)| can_run(node, number)).map(|(_, load)| load).min() {
             *load += 1;
         }
     };
-    (0..moving).for_each(|_| add_to_least(&mut loads));
-    for _ in moving..REBALANCING_MAX {
+    moving.iter().for_each(|number| add_to_least(&mut loads, *number));
+
+    for _ in moving.len()..REBALANCING_MAX {
         let least = loads.values().copied().min().unwrap_or_default();
-        let Some((node, load)) = loads.iter_mut().max_by_key(|(_, load)| **load) else { return };
-        let surplus = shards.iter_mut().flatten().find(|owner| owner.node == **node && !owner.is_moving);
-        let Some(owner) = surplus.filter(|_| *load > least + 1) else { return };
+        let surplus = owned(shards).filter_map(|(number, owner)| {
+            let (&node, &load) = loads.get_key_value(owner.node.as_str())?;
+            let is_better = |(other, other_load): (&&str, &usize)| load > other_load + 1 && can_run(other, number);
+            let should_move = !owner.is_moving && load > least + 1 && loads.iter().any(is_better);
+            should_move.then_some(((load, node, Reverse(number)), owner))
+        });
+        let Some(((load, node, Reverse(number)), owner)) = surplus.max_by_key(|(rank, _)| *rank) else { return };
+
         owner.is_moving = true;
-        *load -= 1;
-        add_to_least(&mut loads);
+        loads.insert(node, load - 1);
+        add_to_least(&mut loads, number);
     }
+}
+
+fn owned(shards: &mut [Option<Assignment>]) -> impl Iterator<Item = (u16, &mut Assignment)> {
+    (0..).zip(shards).filter_map(|(number, shard)| Some((number, shard.as_mut()?)))
 }

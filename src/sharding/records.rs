@@ -51,6 +51,9 @@ pub(crate) struct ShardRecord {
     pub number: u16,
     pub node: String,
     pub session: SessionId,
+    /// The highest version of the entity that the shard has been assigned to.
+    #[serde(default)]
+    pub version: u32,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

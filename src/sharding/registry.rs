@@ -79,7 +79,7 @@ impl Registrations {
         self.0.push(Arc::new(Kind {
             name: E::NAME.to_owned(),
             mode: Mode::Sharded,
-            spec: KindSpec { kind: Mode::Sharded.kind(E::NAME), shards: options.sharding.shards },
+            spec: KindSpec { kind: Mode::Sharded.kind(E::NAME), shards: options.sharding.shards, version: E::VERSION },
             options: options.sharding,
             entity: Some(Arc::new(EntityKind::of::<E>(options))),
             make: Box::new(entity::child),
@@ -127,13 +127,18 @@ impl Registrations {
             let make = make.clone();
             ChildSpec::actor(id, move || make(Instance::new(site.clone(), key.clone())))
         });
-        let spec = KindSpec { kind: mode.kind(&name), shards: options.shards };
+        let spec = KindSpec { kind: mode.kind(&name), shards: options.shards, version: 0 };
         self.0.push(Arc::new(Kind { name, mode, spec, options, entity: None, make, share: Transport::share::<A> }));
     }
 
     /// Returns whether nothing is registered.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    /// Returns the names of the [entities](Entity).
+    pub fn entity_names(&self) -> Vec<String> {
+        self.0.iter().filter(|kind| kind.entity.is_some()).map(|kind| kind.name.clone()).collect()
     }
 
     /// Checks the names and options.
@@ -154,6 +159,8 @@ impl Registrations {
                 format!("the actor {name} is registered twice")
             } else if kind.mode == Mode::Sharded && !(1..=SHARDS_MAX).contains(&kind.spec.shards) {
                 format!("{name} must have 1 to {SHARDS_MAX} shards, not {}", kind.spec.shards)
+            } else if let Some(problem) = kind.entity.as_ref().and_then(|entity| entity.problem()) {
+                format!("{name} {problem}")
             } else {
                 continue;
             };

@@ -41,10 +41,12 @@ pub struct HostReport {
     pub actors: Vec<ActorReport>,
     /// The actors that make no progress, the oldest first.
     pub stuck: Vec<StuckActor>,
-    /// For each name, the latest recent failure to load or save an entity, or to run its alarm.
+    /// For each name, the latest recent failures to load or save an entity, to run its alarm, and to deliver its sends.
     pub failures: Vec<EntityFailure>,
     /// The node's subscriptions to topics.
     pub subscribers: u64,
+    /// Whether the problem is [`HostProblem::Unreachable`].
+    pub lacks_link: bool,
 }
 
 /// The actors of one name on one node. The totals count from the node's start.
@@ -126,6 +128,12 @@ pub enum HostProblem {
     /// The leader grants no lease, so the node runs no entity or singleton, and cannot call any actor.
     #[error("this node gets no lease for its actors; check its connection to the leader, and the leader's log")]
     NoLease,
+    /// Another node runs actors and reaches the leader, but this one has no connection to it.
+    #[error("this node cannot reach the actors on node {node}; check the network and the firewalls between the two")]
+    Unreachable {
+        /// The other node.
+        node: String,
+    },
 }
 
 impl HostProblem {
@@ -133,6 +141,15 @@ impl HostProblem {
     pub fn is_fatal(&self) -> bool {
         matches!(self, Self::OutOfThreads { .. })
     }
+}
+
+/// The sorts of [`EntityFailure`]. They are kept apart, so that a frequent one does not hide a rare one.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Failure {
+    SetAside,
+    Delivery,
+    Alarm,
+    Call,
 }
 
 /// The totals of one name on one node.
@@ -145,8 +162,8 @@ pub(crate) struct Counters {
     saves: AtomicU64,
     alarms: AtomicU64,
     alarm_failures: AtomicU64,
-    /// The latest failure with its time, and when one was last logged.
-    failure: Mutex<Option<(String, Instant, Instant)>>,
+    /// The latest failure of each sort with its time, and when one was last logged.
+    latest_failures: Mutex<BTreeMap<Failure, (String, Instant, Instant)>>,
 }
 
 impl Counters {
@@ -173,24 +190,30 @@ impl Counters {
     }
 
     /// Records a failure for reports, and logs it.
-    pub fn note_failure(&self, kind: &str, key: &str, what: impl Display) {
+    pub fn note_failure(&self, kind: &str, key: &str, failure: Failure, what: impl Display) {
         let description = format!("{} {what}", describe(kind, key));
         let now = Instant::now();
 
-        let mut failure = self.failure.lock();
-        let logged = failure.as_ref().map(|(.., logged)| *logged).filter(|logged| now - *logged < FAILURE_LOGGED_EVERY);
-        *failure = Some((description.clone(), now, logged.unwrap_or(now)));
-        drop(failure);
+        let mut latest = self.latest_failures.lock();
+        let logged =
+            latest.get(&failure).map(|(.., logged)| *logged).filter(|logged| now - *logged < FAILURE_LOGGED_EVERY);
+        latest.insert(failure, (description.clone(), now, logged.unwrap_or(now)));
+        drop(latest);
 
         if logged.is_none() {
             tracing::warn!("{description}");
         }
     }
 
-    fn recent_failure(&self, kind: &str) -> Option<EntityFailure> {
-        let (description, at, _) =
-            self.failure.lock().clone().filter(|(_, at, _)| at.elapsed() < FAILURE_REPORTED_FOR)?;
-        Some(EntityFailure { name: name_of(kind).to_owned(), ago_ms: duration_ms(at.elapsed()), description })
+    fn recent_failures(&self, kind: &str) -> Vec<EntityFailure> {
+        let latest = self.latest_failures.lock();
+        let recent = latest.values().filter(|(_, at, _)| at.elapsed() < FAILURE_REPORTED_FOR);
+        let failures = recent.map(|(description, at, _)| EntityFailure {
+            name: name_of(kind).to_owned(),
+            ago_ms: duration_ms(at.elapsed()),
+            description: description.clone(),
+        });
+        failures.collect()
     }
 
     fn report(&self, kind: &str) -> ActorReport {
@@ -227,7 +250,12 @@ impl Shared {
             None if self.kinds.is_empty() => return None,
             None => self.started.elapsed().saturating_sub(self.lease),
         };
-        (lapsed_for > LAPSE_TOLERATED).then_some(HostProblem::NoLease)
+        if lapsed_for > LAPSE_TOLERATED {
+            return Some(HostProblem::NoLease);
+        }
+
+        // A node that is dead loses its session sooner, and must not make all the others look unwell.
+        self.actors.unreached_owner(self.lease + LAPSE_TOLERATED).map(|node| HostProblem::Unreachable { node })
     }
 
     pub fn report(&self) -> HostReport {
@@ -253,10 +281,11 @@ impl Shared {
         let problem = self.problem();
         HostReport {
             lacks_lease: problem == Some(HostProblem::NoLease),
+            lacks_link: matches!(problem, Some(HostProblem::Unreachable { .. })),
             problem: problem.map(|problem| problem.to_string()),
             actors: actors.into_values().collect(),
             stuck,
-            failures: self.counters.iter().filter_map(|(kind, counters)| counters.recent_failure(kind)).collect(),
+            failures: self.counters.iter().flat_map(|(kind, counters)| counters.recent_failures(kind)).collect(),
             subscribers: self.actors.topics().subscriber_count() as u64,
         }
     }

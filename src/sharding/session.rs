@@ -114,7 +114,12 @@ impl Lease for SessionLease {
         let host = self.host.clone();
         Box::pin(async move {
             let valid_until = valid_until(&host);
-            let renew = Renew { session: token, is_leaving: *host.is_leaving.borrow(), released: Vec::new() };
+            let renew = Renew {
+                session: token,
+                is_leaving: *host.is_leaving.borrow(),
+                released: Vec::new(),
+                versions: versions(&host),
+            };
             match host.link.ask(&renew, host.lease).await {
                 Ok(()) => {}
                 Err(Denial::Ended) => {
@@ -141,6 +146,10 @@ impl Lease for SessionLease {
 /// Returns the uptime until which actors may run if a request that is sent now is granted.
 fn valid_until(host: &Shared) -> Duration {
     host.clock.uptime() + host.lease - host.lease / MARGIN_DIVISOR
+}
+
+fn versions(host: &Shared) -> Vec<u32> {
+    host.kinds.values().map(|kind| kind.spec.version).collect()
 }
 
 fn lease_of(host: &Shared, id: SessionId) -> Option<Arc<Validity>> {
@@ -232,7 +241,10 @@ impl Keeper {
         let is_known_leaving = table.hosts.values().any(|host| host.session == session.id && host.is_leaving);
         // The next renewal would report the leave too, but later.
         if (!released.is_empty() || is_leaving != is_known_leaving) && !self.is_reporting {
-            let (host, renew) = (self.host.clone(), Renew { session: session.id, is_leaving, released });
+            let (host, renew) = (
+                self.host.clone(),
+                Renew { session: session.id, is_leaving, released, versions: versions(&self.host) },
+            );
             self.is_reporting = true;
             self.jobs.push(Box::pin(async move {
                 // It is repeated until the table shows the result.

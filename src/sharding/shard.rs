@@ -19,8 +19,8 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 use crate::client::Actors;
-use crate::dispatch::{Dispatch, Dispatcher, RunAlarms};
-use crate::entity::ShardStorage;
+use crate::dispatch::{Dispatch, Dispatcher, Spawn};
+use crate::entity::{ShardStorage, run_alarms};
 use crate::gate::Gate;
 use crate::host::Shared;
 use crate::lease::Validity;
@@ -100,7 +100,7 @@ impl Shard {
         arbiter: usize,
     ) -> Result<Arc<Self>, ChildError> {
         let id = format!("{}-{}", site.shard.kind, site.shard.number);
-        // Its mailbox has at most one message for each key.
+        // Its mailbox has at most one message for each key, errand and query.
         let dispatcher = ChildSpec::actor(DISPATCHER, || Dispatcher).mailbox(MAILBOX_MAX_MESSAGES);
         let mut spec = SupervisorSpec::new(id.clone(), Strategy::Dynamic).unlimited();
         if let Some(lease) = &site.lease {
@@ -117,7 +117,7 @@ impl Shard {
         };
 
         let shard = Arc::new(Self {
-            gate: Mutex::new(Gate::new(site.kind.options.queue, host.queued_bytes.clone())),
+            gate: Mutex::new(Gate::new(site.kind.options.queue, site.storage.is_some(), host.queued_bytes.clone())),
             site: Arc::new(site),
             system: host.system.clone(),
             supervisor,
@@ -132,10 +132,14 @@ impl Shard {
         let watching = shard.clone();
         shard.dispatcher_exit.get_or_init(|| shard.dispatcher.pid().on_exit(move |exit| watching.end(exit)));
         if shard.site.storage.is_some() {
-            // If it fails, the shard has ended.
-            let _ = shard.dispatcher.tell(RunAlarms(shard.clone()));
+            shard.spawn(run_alarms(shard.clone()));
         }
         Ok(shard)
+    }
+
+    /// Runs a future on the shard's thread. It is dropped when the shard ends.
+    pub fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
+        let _ = self.dispatcher.tell(Spawn(Box::pin(future)));
     }
 
     pub fn is_alive(&self) -> bool {
@@ -167,8 +171,16 @@ impl Shard {
 
     /// Removes a call from the gate.
     pub fn finish(&self, key: &str, number: u64) {
+        self.remove_calls(|gate| gate.finish(key, number, Instant::now()));
+    }
+
+    pub fn drop_canceled(&self, key: &str) {
+        self.remove_calls(|gate| gate.drop_canceled(key, Instant::now()));
+    }
+
+    fn remove_calls(&self, remove: impl FnOnce(&mut Gate)) {
         let mut gate = self.gate.lock();
-        gate.finish(key, number, Instant::now());
+        remove(&mut gate);
         if gate.is_drained() {
             self.drained.notify_one();
         }

@@ -14,6 +14,9 @@ pub(crate) struct KindSpec {
     pub kind: String,
     /// The number of shards, which counts only when the cluster first sees the kind. 0 for replicas.
     pub shards: u16,
+    /// The [version](crate::Entity::VERSION) of the host's code. 0 if it is no entity, or the version is not known.
+    #[serde(default)]
+    pub version: u32,
 }
 
 /// How the instances of a kind are placed.

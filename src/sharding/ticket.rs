@@ -10,8 +10,9 @@ use phalanx_transport::Packed;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
+use crate::entity::{Errand, Finding};
 use crate::spans::Caller;
-use crate::wire::{CallId, Outcome, Refusal};
+use crate::wire::{CallId, Origin, Outcome, Refusal};
 
 /// What a call is charged besides its message, in bytes.
 const OVERHEAD_BYTES: usize = 512;
@@ -28,6 +29,8 @@ pub(crate) enum Work {
     },
     /// Deletes the saved state for an administrator.
     Erase,
+    /// Gives an entity the result of its errand.
+    Returned(Box<(Finding, Errand)>),
 }
 
 pub(crate) struct Envelope {
@@ -35,6 +38,7 @@ pub(crate) struct Envelope {
     pub idempotency_key: Option<String>,
     /// The handler does not begin after this.
     pub deadline: Instant,
+    pub origin: Origin,
     pub caller: Caller,
     pub trace: Option<Trace>,
 }
@@ -43,7 +47,7 @@ impl Work {
     pub fn bytes(&self) -> usize {
         match self {
             Self::Message(envelope) => OVERHEAD_BYTES + envelope.message.body().len(),
-            Self::Wake { .. } | Self::Erase => OVERHEAD_BYTES,
+            Self::Wake { .. } | Self::Erase | Self::Returned(_) => OVERHEAD_BYTES,
         }
     }
 
@@ -52,6 +56,7 @@ impl Work {
             Self::Message(envelope) => envelope.message.name(),
             Self::Wake { .. } => "an alarm",
             Self::Erase => "a deletion",
+            Self::Returned(_) => "a confirmation",
         }
     }
 }

@@ -5,7 +5,9 @@ use phalanx_actors::{Exit, Trace};
 use phalanx_transport::{Packed, RemoteAddress};
 use serde::{Deserialize, Serialize};
 
+use crate::entity::Cause;
 use crate::error::StateError;
+use crate::storage::StorageError;
 use crate::table::{KindSpec, SessionId, Table};
 
 /// The path of the coordinator and of saved state, on every server.
@@ -63,6 +65,18 @@ pub(crate) enum Refusal {
 }
 
 impl Refusal {
+    pub fn of_read(error: StorageError) -> Self {
+        match error {
+            // The next owner can load it, or has begun to.
+            StorageError::Fenced | StorageError::Unavailable(_) => Self::Retry(error.to_string()),
+            _ => Self::Unavailable(format!("cannot load its state: {error}")),
+        }
+    }
+
+    pub fn undecodable(error: &dyn std::fmt::Display) -> Self {
+        Self::Unavailable(format!("cannot decode its saved state: {error}; deploy code that can, or delete the state"))
+    }
+
     /// Returns the closest refusal that a caller before 0.1.4 can read.
     pub fn for_earlier_versions(self) -> Self {
         match self {
@@ -93,6 +107,9 @@ pub(crate) struct Renew {
     pub is_leaving: bool,
     /// The shards that have stopped, and will not start again under the same token.
     pub released: Vec<ShardToken>,
+    /// The version of each of the [`Open::kinds`], which an earlier leader has not stored.
+    #[serde(default)]
+    pub versions: Vec<u32>,
 }
 
 /// One assignment of a shard.
@@ -157,6 +174,22 @@ pub(crate) struct Request {
     pub span: Option<String>,
     pub trace: Option<Trace>,
     pub message: Packed,
+    #[serde(default)]
+    pub origin: Origin,
+}
+
+/// What an entity needs to know about a call that may be repeated.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Origin {
+    /// A hash of the message's content, which a repetition must match.
+    pub digest: Option<u64>,
+    /// The idempotency key is derived from what the calling handler handles.
+    pub is_derived: bool,
+    /// The receipt must be kept while this is pending, and for at least `window_ms`.
+    pub cause: Option<Cause>,
+    pub window_ms: u64,
+    /// An earlier attempt was lost with its node.
+    pub is_repeated: bool,
 }
 
 /// Identifies a call in the cluster.

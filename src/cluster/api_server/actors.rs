@@ -122,7 +122,7 @@ fn node_json(node: &str, report: &Result<HostReport, String>, with_keys: bool) -
         Err(error) => return json!({"node": node, "error": error}),
     };
 
-    let problem = report.problem.as_ref().map(|problem| match (with_keys, report.lacks_lease) {
+    let problem = report.problem.as_ref().map(|problem| match (with_keys || report.lacks_link, report.lacks_lease) {
         (true, _) => problem.clone(),
         (false, true) => HostProblem::NoLease.to_string(),
         (false, false) => "a handler blocks a thread; fix it, and restart the program".to_owned(),

@@ -11,7 +11,7 @@ use phalanx_objects::Registry;
 use phalanx_runtime::task::{TaskContext, TaskRegistry, TaskRuntime};
 use phalanx_sharding::{
     Actors, BLOCK_LIMIT_DEFAULT, Entity, EntityOptions, Host, HostConfig, Instance, LEASE_DEFAULT, Registrations,
-    STATE_QUOTA_DEFAULT, ShardOptions,
+    STATE_QUOTA_DEFAULT, ShardOptions, SkippingClock,
 };
 use phalanx_transport::RemoteActor;
 use serde::de::DeserializeOwned;
@@ -39,21 +39,27 @@ pub struct App {
     version: Option<String>,
     tasks: Vec<RegisterTask>,
     declarations: Vec<Declaration>,
-    actors: Registrations,
+    pub(super) actors: Registrations,
     controllers: Vec<(String, controller::Run)>,
 }
 
-/// The limits of a node's actors. Each is documented in [`HostConfig`].
-#[derive(Clone, Copy, Debug)]
+/// The limits and the clock of a node's actors. Each is documented in [`HostConfig`].
+#[derive(Clone, Debug)]
 pub(super) struct ActorLimits {
     pub lease: Duration,
     pub block_limit: Duration,
     pub state_quota: u64,
+    pub clock: Arc<SkippingClock>,
 }
 
 impl Default for ActorLimits {
     fn default() -> Self {
-        Self { lease: LEASE_DEFAULT, block_limit: BLOCK_LIMIT_DEFAULT, state_quota: STATE_QUOTA_DEFAULT }
+        Self {
+            lease: LEASE_DEFAULT,
+            block_limit: BLOCK_LIMIT_DEFAULT,
+            state_quota: STATE_QUOTA_DEFAULT,
+            clock: Arc::default(),
+        }
     }
 }
 
@@ -281,6 +287,7 @@ impl App {
         config.lease = limits.lease;
         config.block_limit = limits.block_limit;
         config.state_quota = limits.state_quota;
+        config.clock = limits.clock;
         let servers = member.roster.servers();
         config.is_server = Arc::new(move |node: &str| is_among(&servers, node));
 

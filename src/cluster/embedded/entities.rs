@@ -1,13 +1,14 @@
 //! Durable entities: actors with async handlers, saved state and alarms.
 //!
 //! Implement [`Entity`] and [`Handle`], list the messages in [`handles!`], register the entity with
-//! [`App::entity`](super::App::entity), and call it through [`Actors::get`]. In the repository, `docs/entities.md` states
+//! [`App::entity`](super::App::entity), and call it through [`Actors::get`]. The guide `phalanx::guide::entities` states
 //! the guarantees.
 
 pub use phalanx_sharding::{
     Actors, Ask, BoxError, CALL_TIMEOUT, CallError, Context, EVENT_BYTES_MAX, Entity, EntityOptions, EntityRef, Handle,
-    HasMessage, HasMessages, KEY_BYTES_MAX, MESSAGE_BYTES_MAX, Messages, QUEUE_BYTES_MAX, REMEMBERED_REPLY_BYTES_MAX,
-    STATE_BYTES_MAX, SavedState, StateError, Subscription, TOPIC_BYTES_MAX, TopicError, handles,
+    HasMessage, HasMessages, KEY_BYTES_MAX, MESSAGE_BYTES_MAX, MessageOf, Messages, QUEUE_BYTES_MAX,
+    REMEMBERED_REPLY_BYTES_MAX, STATE_BYTES_MAX, SavedState, StateError, Subscription, TOPIC_BYTES_MAX, TopicError,
+    UNDELIVERED_BYTES_MAX, handles,
 };
 
 /// What an implementation of [`Storage`](storage::Storage) needs.

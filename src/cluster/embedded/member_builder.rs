@@ -324,7 +324,7 @@ async fn start(
         }
         node.supervise(children).await?;
         let leader = app::connect(&node, &tasks).await?;
-        app.start_host(&node, leader, actors.clone(), settings.actor_limits, placement.program.clone()).await
+        app.start_host(&node, leader, actors.clone(), settings.actor_limits.clone(), placement.program.clone()).await
     };
     let installed = unfinished.over(installed.await).await;
     match installed {

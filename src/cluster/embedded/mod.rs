@@ -60,7 +60,7 @@ use phalanx_api::{Kinds, Object, Status};
 use phalanx_gateway::{LogRequest, NodeAccess};
 use phalanx_objects::Registry;
 use phalanx_security::{JoinToken, TokenRole};
-use phalanx_sharding::Actors;
+use phalanx_sharding::{Actors, CallError, Clock};
 use phalanx_store::Store;
 
 pub use self::app::App;
@@ -351,6 +351,23 @@ impl Cluster {
     /// Fails if the cluster has no node of this name.
     pub fn actors(&self, node: &str) -> Result<Actors, ClusterError> {
         Ok(self.inner.node(node)?.actors.clone())
+    }
+
+    /// Moves the time of day of all entities ahead, and waits until the alarms that are then due have run.
+    ///
+    /// The time jumps, so a periodic alarm fires once. Leases, timeouts and Kubernetes objects keep the real time.
+    ///
+    /// # Errors
+    /// Fails if the entities cannot be reached, or their alarms have not run within a minute.
+    pub async fn advance_clock(&self, duration: Duration) -> Result<(), CallError> {
+        let settings = &self.inner.nodes[0].settings;
+        let clock = &settings.actor_limits.clock;
+        clock.skip(duration);
+
+        // Through all nodes, since the test may have killed or partitioned any of them.
+        let names = settings.app.actors.entity_names();
+        let waits = self.inner.nodes.iter().map(|node| Box::pin(node.actors.catch_up(&names, clock.now())));
+        futures::future::select_ok(waits).await.map(drop)
     }
 
     /// Returns the current log of a pod's container.

@@ -80,7 +80,7 @@ pub(super) struct Node {
     cluster: String,
     /// The pod and Service ranges, if they were specified.
     network: Option<ClusterNetwork>,
-    settings: Settings,
+    pub settings: Settings,
     /// Serializes starts and stops.
     turn: Arc<tokio::sync::Mutex<()>>,
     running: Mutex<Option<Running>>,
@@ -269,7 +269,11 @@ impl Node {
                 if !settings.app.has_actors() {
                     return Ok(None);
                 }
-                settings.app.start_host(&member, leader, actors, settings.actor_limits, tasks_on).await.map(Some)
+                settings
+                    .app
+                    .start_host(&member, leader, actors, settings.actor_limits.clone(), tasks_on)
+                    .await
+                    .map(Some)
             };
             let host: Result<_, MemberError> = host.await;
             match host {

@@ -246,7 +246,7 @@ impl MemberSettings {
             peers,
             secret,
             cluster,
-            actor_limits: ActorLimits { lease, block_limit, state_quota },
+            actor_limits: ActorLimits { lease, block_limit, state_quota, ..defaults },
             start_timeout: self.start_timeout_ms.map_or(START_TIMEOUT, Duration::from_millis),
             shutdown_grace: self.shutdown_grace_ms.map_or(SHUTDOWN_GRACE, Duration::from_millis),
         })

@@ -3,7 +3,7 @@
 //! The storage has the wakes of all entities, ordered by time. Only the earliest are in memory, so a million pending
 //! alarms cost a node one timer and one page for each shard, and a move need not read them all.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +17,7 @@ use tokio::time::sleep;
 
 use super::ShardStorage;
 use crate::clock::duration_ms;
+use crate::report::Failure;
 use crate::shard::{Shard, Site};
 use crate::storage::Wake;
 use crate::ticket::{Ticket, Work};
@@ -52,6 +53,11 @@ impl Wakes {
         known.insert(wake);
     }
 
+    /// Makes the schedule read the clock now.
+    pub fn recheck(&self) {
+        self.changed.notify_one();
+    }
+
     pub fn remove(&self, key: &str, at_ms: u64) {
         self.known.lock().remove(&Wake { at_ms, key: key.to_owned() });
     }
@@ -70,13 +76,20 @@ struct Schedule<'a> {
     /// The entities whose wake has failed: when to repeat it, and the number of failures.
     retries: BTreeSet<(Wake, u32)>,
     retried_keys: HashSet<String>,
+    /// The entities that are being woken, each with whether it has become due again meanwhile.
+    waking: HashMap<String, bool>,
 }
 
 /// Wakes the shard's entities for as long as it runs.
 pub(crate) async fn run(shard: Arc<Shard>) {
     let storage = ShardStorage::of(&shard.site);
-    let mut schedule =
-        Schedule { storage, horizon: Horizon::Nothing, retries: BTreeSet::new(), retried_keys: HashSet::new() };
+    let mut schedule = Schedule {
+        storage,
+        horizon: Horizon::Nothing,
+        retries: BTreeSet::new(),
+        retried_keys: HashSet::new(),
+        waking: HashMap::new(),
+    };
     let mut waking = FuturesUnordered::new();
     let mut failed_reads = 0;
 
@@ -93,7 +106,10 @@ pub(crate) async fn run(shard: Arc<Shard>) {
         while waking.len() < WAKING_MAX
             && let Some((key, failures)) = schedule.take_due()
         {
-            waking.push(wake(&shard, key, failures));
+            let is_due_again = schedule.waking.entry(key.clone()).and_modify(|is_due| *is_due = true).or_default();
+            if !*is_due_again {
+                waking.push(wake(&shard, key, failures));
+            }
         }
 
         let delay = schedule.delay().filter(|_| waking.len() < WAKING_MAX);
@@ -112,6 +128,7 @@ pub(super) fn note_failure(site: &Site, key: &str, error: impl Display) {
     site.counters.note_failure(
         &site.shard.kind,
         key,
+        Failure::Alarm,
         format_args!("has an alarm that failed, and is repeated: {error}"),
     );
 }
@@ -201,7 +218,9 @@ impl Schedule<'_> {
     }
 
     fn woken(&mut self, shard: &Shard, key: String, failures: u32, refusal: Option<Refusal>) {
+        let is_due_again = self.waking.remove(&key) == Some(true);
         let (delay, failures) = match refusal {
+            None if is_due_again => (Duration::ZERO, 0),
             None => return,
             Some(Refusal::Retry(_)) => (REFUSED_DELAY, failures),
             Some(refusal) => {
@@ -211,7 +230,7 @@ impl Schedule<'_> {
             }
         };
 
-        if self.retried_keys.insert(key.clone()) {
+        if delay.is_zero() || self.retried_keys.insert(key.clone()) {
             self.retries.insert((Wake { at_ms: self.storage.now_ms() + duration_ms(delay), key }, failures));
         }
     }

@@ -1,108 +1,158 @@
 //! [`Context`]: what a handler can do besides changing its entity.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use bytes::Bytes;
+use phalanx_transport::{AskError, Packed};
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 
+use super::encoding::EncodingError;
+use super::fingerprint::{Fingerprint, Ignoring};
+use super::letters::Address;
 use super::record::Alarm;
-use super::{Entity, EntityRef, ShardStorage};
+use super::scope::Scope;
+use super::{BoxError, Entity, EntityRef, MessageOf};
 use crate::client::Actors;
 use crate::clock::{from_ms, to_ms};
-use crate::shard::Site;
+use crate::error::StateError;
 use crate::topics::encode_event;
+use crate::wire::Refusal;
 
-/// The context of an [`Entity`]'s handler. Alarms, events and a deletion take effect when the entity is saved.
+/// The context of an [`Entity`]'s handler. Alarms, events, sends and a deletion take effect when the entity is saved.
 pub struct Context {
-    pub(super) site: Arc<Site>,
-    pub(super) key: Arc<str>,
-    pub(super) alarms: BTreeMap<String, Alarm>,
-    pub(super) have_alarms_changed: bool,
-    /// Each with its topic. `None` stands for an event that could not be encoded.
-    pub(super) events: Vec<(String, Option<Bytes>)>,
-    pub(super) is_deleted: bool,
+    pub(super) scope: Arc<Scope>,
 }
 
 impl Context {
-    pub(super) fn new(site: Arc<Site>, key: Arc<str>, alarms: BTreeMap<String, Alarm>) -> Self {
-        Self { site, key, alarms, have_alarms_changed: false, events: Vec::new(), is_deleted: false }
+    pub(super) fn new(scope: Arc<Scope>) -> Self {
+        Self { scope }
     }
 
     /// Returns the entity's key.
     pub fn key(&self) -> &str {
-        &self.key
+        &self.scope.key
     }
 
     /// Returns the name of the node that runs the entity.
     pub fn node(&self) -> &str {
-        self.site.link.transport.node()
+        self.scope.site.link.transport.node()
     }
 
     /// Returns the fencing token; see [`Instance::token`](crate::Instance::token).
     pub fn token(&self) -> u64 {
-        self.site.shard.token
+        self.scope.site.shard.token
     }
 
     /// Returns this node's time of day, by which alarms fire.
     pub fn now(&self) -> SystemTime {
-        ShardStorage::of(&self.site).clock.now()
+        self.scope.storage().clock.now()
     }
 
     /// Returns a reference to another entity.
     pub fn get<E: Entity>(&self, key: impl fmt::Display) -> EntityRef<E> {
-        self.site.actors.get(key)
+        self.scope.site.actors.get(key)
     }
 
     /// Returns the handle for calling any actor.
     pub fn actors(&self) -> &Actors {
-        &self.site.actors
+        &self.scope.site.actors
     }
 
     /// Returns the value of this type that was added with [`EntityOptions::resource`](super::EntityOptions::resource).
     pub fn resource<T: 'static>(&self) -> Option<&T> {
-        ShardStorage::of(&self.site).kind.options.resources.iter().find_map(|resource| resource.downcast_ref())
+        self.scope.storage().kind.options.resources.iter().find_map(|resource| resource.downcast_ref())
     }
 
     /// Sets an alarm, or moves the one with this name. [`Entity::alarm`] is called at that time or later, at least once,
     /// even if the entity is idle or has moved by then.
-    pub fn set_alarm(&mut self, name: impl Into<String>, at: SystemTime) {
-        let alarm = Alarm { at_ms: to_ms(at), failures: 0 };
-        self.have_alarms_changed |= self.alarms.insert(name.into(), alarm) != Some(alarm);
+    pub fn set_alarm(&self, name: impl Into<String>, at: SystemTime) {
+        let name = name.into();
+        let storage = self.scope.storage();
+        let mut effects = self.scope.effects.lock();
+        if effects.is_deleted {
+            let problem = format!("the alarm {name:?} is set after `ctx.delete()`; reset the entity's fields instead");
+            if storage.kind.is_transactional {
+                effects.error = Some(StateError::Encoding(problem));
+            } else {
+                tracing::warn!(actor = self.scope.site.kind.name, key = self.key(), "{problem}");
+            }
+        }
+
+        // An alarm that is only moved keeps its id, or the calls of its failed attempts would take effect again.
+        let id = match effects.alarms.get(&name) {
+            _ if !storage.kind.is_transactional => 0,
+            Some(pending) => pending.identified(&name).id,
+            None => storage.new_id(),
+        };
+        Arc::make_mut(&mut effects.alarms).insert(name, Alarm { at_ms: to_ms(at), failures: 0, id });
     }
 
     /// Removes an alarm. Returns whether it was pending.
-    pub fn cancel_alarm(&mut self, name: &str) -> bool {
-        let was_pending = self.alarms.remove(name).is_some();
-        self.have_alarms_changed |= was_pending;
-        was_pending
+    pub fn cancel_alarm(&self, name: &str) -> bool {
+        Arc::make_mut(&mut self.scope.effects.lock().alarms).remove(name).is_some()
     }
 
     /// Returns the time of a pending alarm.
     pub fn alarm(&self, name: &str) -> Option<SystemTime> {
-        self.alarms.get(name).map(|alarm| from_ms(alarm.at_ms))
+        self.scope.effects.lock().alarms.get(name).map(|alarm| from_ms(alarm.at_ms))
+    }
+
+    /// Sends a message to an entity. It is saved with this entity's state, and then takes effect exactly once, after the
+    /// messages that this entity has sent there before. Its reply is dropped.
+    ///
+    /// If the receiver is unavailable or rolls back, the message is repeated with delays of up to a minute. If it cannot
+    /// be encoded or exceeds [`UNDELIVERED_BYTES_MAX`](super::UNDELIVERED_BYTES_MAX), nothing of this handler is saved.
+    pub fn send<E: Entity>(&self, key: impl fmt::Display, message: impl MessageOf<E>) {
+        let to = Address(E::NAME.to_owned(), key.to_string());
+        if let Err(error) = self.pack(&message).and_then(|message| Ok(self.scope.send(to, message)?)) {
+            let problem = format!("a message to {} cannot be sent: {error}", E::NAME);
+            self.scope.effects.lock().error = Some(StateError::Encoding(problem));
+        }
+    }
+
+    /// Encodes a message and reads it back, since one that is unreadable would hold up all later ones.
+    fn pack<E: Entity, M: MessageOf<E>>(&self, message: &M) -> Result<Packed, BoxError> {
+        let sent = Fingerprint::of(message, Ignoring::Order)?;
+        let packed = Packed::named(M::MESSAGE_NAME, message)?;
+
+        let received: M = self.unpack(packed.body())?;
+        if Fingerprint::of(&received, Ignoring::Order)?.hash != sent.hash {
+            return Err(EncodingError::Altered.into());
+        }
+        Ok(packed)
+    }
+
+    pub(super) fn unpack<M: DeserializeOwned>(&self, body: &[u8]) -> Result<M, Refusal> {
+        self.scope.site.link.transport.unpack(body).map_err(|error| match error {
+            AskError::BadReply { reason, .. } => Refusal::Unreadable(reason),
+            other => Refusal::Unreadable(other.to_string()),
+        })
     }
 
     /// Publishes an event once the entity is saved; see [`Actors::subscribe`]. If the event cannot be encoded or is too
     /// large, that is logged, and the subscribers learn that they have missed it.
-    pub fn publish(&mut self, topic: impl Into<String>, event: &impl Serialize) {
+    pub fn publish(&self, topic: impl Into<String>, event: &impl Serialize) {
         let topic = topic.into();
         let encoded = encode_event(&topic, event).inspect_err(|error| {
-            tracing::warn!(actor = self.site.kind.name, key = self.key(), topic, %error, "cannot publish an event");
+            tracing::warn!(actor = self.scope.site.kind.name, key = self.key(), topic, %error, "cannot publish an event");
         });
-        self.events.push((topic, encoded.ok()));
+        self.scope.effects.lock().events.push((topic, encoded.ok()));
     }
 
     /// Deletes the entity's state and all its alarms when the handler has returned. The next call finds a new entity.
+    /// Its events and the messages that it has sent are still delivered.
     pub fn delete(&mut self) {
-        self.is_deleted = true;
+        self.scope.effects.lock().is_deleted = true;
     }
 }
 
 impl fmt::Debug for Context {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Context").field("name", &self.site.kind.name).field("key", &self.key).finish_non_exhaustive()
+        f.debug_struct("Context")
+            .field("name", &self.scope.site.kind.name)
+            .field("key", &self.scope.key)
+            .finish_non_exhaustive()
     }
 }

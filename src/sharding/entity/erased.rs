@@ -1,18 +1,29 @@
 //! Hides the type of an entity, so that the runner is compiled only once.
 
+use std::cmp::Ordering;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use futures::future::LocalBoxFuture;
-use phalanx_transport::{AskError, Packed};
+use phalanx_transport::Packed;
 use serde::de::DeserializeOwned;
 
+use super::encoding::{self, Encoded, EncodingError};
+use super::fingerprint::{Fingerprint, Ignoring};
 use super::{BoxError, Context, Entity, Handle, HasMessage, SavedState};
 use crate::wire::{Outcome, Refusal};
 
 /// Decodes a message, and returns the future that handles it and encodes the reply.
 type Handler<E> = for<'a> fn(&'a mut E, &[u8], &'a mut Context) -> Handling<'a>;
-type Handling<'a> = Result<LocalBoxFuture<'a, Outcome>, Refusal>;
+type Handling<'a> = Result<LocalBoxFuture<'a, Replied>, Refusal>;
+
+/// How the encoding of a `Result::Err` begins.
+const ERR_PREFIX: &[u8] = b"\x81\xa3Err";
+
+pub(super) struct Replied {
+    pub outcome: Outcome,
+    /// Whether the reply is a `Result::Err`, or cannot be encoded.
+    pub is_err: bool,
+}
 
 /// The messages of an entity, as [`handles!`](crate::handles) lists them.
 pub struct Messages<E>(Vec<(&'static str, Handler<E>)>);
@@ -32,14 +43,21 @@ fn handle<'a, E: Handle<M>, M: DeserializeOwned + 'static>(
     body: &[u8],
     ctx: &'a mut Context,
 ) -> Handling<'a> {
-    let message: M = ctx.site.link.transport.unpack(body).map_err(|error| match error {
-        AskError::BadReply { reason, .. } => Refusal::Unreadable(reason),
-        other => Refusal::Unreadable(other.to_string()),
-    })?;
+    let message: M = ctx.unpack(body)?;
 
     Ok(Box::pin(async move {
-        let reply = rmp_serde::to_vec_named(&entity.handle(message, ctx).await);
-        reply.map(Bytes::from).map_err(|error| Refusal::BadReply(format!("cannot encode the reply: {error}")))
+        let reply = entity.handle(message, ctx).await;
+        match rmp_serde::to_vec_named(&reply) {
+            Ok(bytes) => {
+                // A map with the key `Err` has the same encoding.
+                let is_err = bytes.starts_with(ERR_PREFIX)
+                    && Fingerprint::of(&reply, Ignoring::Nothing).is_ok_and(|reply| reply.is_err);
+                Replied { outcome: Ok(bytes.into()), is_err }
+            }
+            Err(error) => {
+                Replied { outcome: Err(Refusal::BadReply(format!("cannot encode the reply: {error}"))), is_err: true }
+            }
+        }
     }))
 }
 
@@ -48,30 +66,36 @@ pub(super) trait AnyEntity {
     /// Fails if the message is unknown or unreadable.
     fn handle<'a>(&'a mut self, message: &Packed, ctx: &'a mut Context) -> Handling<'a>;
     fn alarm<'a>(&'a mut self, name: &'a str, ctx: &'a mut Context) -> LocalBoxFuture<'a, Result<(), BoxError>>;
-    fn encode(&self) -> Result<Bytes, rmp_serde::encode::Error>;
+    fn encode(&self) -> Result<Encoded, EncodingError>;
+    /// See [`encoding::verify`].
+    fn verify(&self, bytes: &[u8], hash: Option<u64>) -> Result<(), EncodingError>;
 }
 
 /// Creates an entity from its saved state, or else from its default.
 pub(super) type Create = Box<dyn Fn(Option<SavedState>) -> Result<Box<dyn AnyEntity>, BoxError> + Send + Sync>;
 
-pub(super) fn creator<E: Entity>() -> Create {
+/// Also returns the names of the entity's messages.
+pub(super) fn creator<E: Entity>() -> (Create, Vec<&'static str>) {
     let mut messages = Messages(Vec::new());
     E::messages(&mut messages);
+    let names = messages.0.iter().map(|(name, _)| *name).collect();
     let messages = Arc::new(messages);
 
-    Box::new(move |saved| {
-        let entity = match saved {
-            None => E::default(),
-            Some(saved) if saved.version == E::VERSION => saved.decode()?,
-            Some(saved) if saved.version < E::VERSION => E::migrate(saved)?,
-            Some(saved) => {
-                return Err(
-                    format!("it has version {}, and this node's code has only {}", saved.version, E::VERSION).into()
-                );
-            }
-        };
+    let create: Create = Box::new(move |saved| {
+        let entity = saved.map_or_else(|| Ok(E::default()), restore)?;
         Ok(Box::new(Typed { entity, messages: messages.clone() }))
-    })
+    });
+    (create, names)
+}
+
+pub(super) fn restore<E: Entity>(saved: SavedState) -> Result<E, BoxError> {
+    match saved.version.cmp(&E::VERSION) {
+        Ordering::Equal => saved.decode(),
+        Ordering::Less => E::migrate(saved),
+        Ordering::Greater => {
+            Err(format!("it has version {}, and this node's code has only {}", saved.version, E::VERSION).into())
+        }
+    }
 }
 
 struct Typed<E> {
@@ -95,7 +119,11 @@ impl<E: Entity> AnyEntity for Typed<E> {
         Box::pin(self.entity.alarm(name, ctx))
     }
 
-    fn encode(&self) -> Result<Bytes, rmp_serde::encode::Error> {
-        rmp_serde::to_vec_named(&self.entity).map(Bytes::from)
+    fn encode(&self) -> Result<Encoded, EncodingError> {
+        encoding::encode(&self.entity)
+    }
+
+    fn verify(&self, bytes: &[u8], hash: Option<u64>) -> Result<(), EncodingError> {
+        encoding::verify::<E>(bytes, hash)
     }
 }

@@ -1,21 +1,34 @@
 //! [`Entity`]: a durable actor with async handlers, on the same shards and supervised actors as any other.
 //!
 //! ```text
-//!  dispatch ──▶ runner ── load ──▶ handler ──▶ save ──▶ publish ──▶ reply      one turn, inside `ctx.wait`
-//!     ▲           │                             │
-//!  alarms ◀───────┴──── the next wake ──────────┴──▶ storage: state, alarms and receipts in one write
+//!  gate ──▶ runner ──▶ turns: handler ──▶ live: read back ──▶ books: commit, write ──▶ events, replies
+//!   ▲ ▲                                                         │   state, alarms, letters and receipts in one write
+//!   │ └── alarms ◀── the next wake ─────────────────────────────┤
+//!   └──── errands ◀── letters to deliver, receipts to audit ────┘
 //! ```
-//! `record` and `receipts` decide what is saved and when an entity is woken; they read no clock and do no I/O.
+//! `record`, `receipts`, `letters` and `suspects` decide what is saved and when an entity is woken; they read no clock
+//! and do no I/O.
 
 mod alarms;
+mod books;
 mod context;
+pub(crate) mod encoding;
 mod erased;
+mod errands;
+mod fingerprint;
+mod letters;
+mod live;
 mod options;
+pub(crate) mod queries;
 mod receipts;
 mod record;
 mod reference;
 mod runner;
+mod scope;
 mod shard_storage;
+mod suspects;
+mod turns;
+mod unknown_fields;
 
 use std::error::Error;
 
@@ -26,13 +39,17 @@ use serde::de::DeserializeOwned;
 pub(crate) use self::alarms::run as run_alarms;
 pub use self::context::Context;
 pub use self::erased::Messages;
+pub(crate) use self::errands::{Errand, Finding};
+pub(crate) use self::letters::Cause;
+pub use self::letters::UNDELIVERED_BYTES_MAX;
 pub(crate) use self::options::EntityKind;
 pub use self::options::EntityOptions;
 pub(crate) use self::receipts::PARTS_DELETED_MAX;
 pub use self::receipts::REMEMBERED_REPLY_BYTES_MAX;
 pub(crate) use self::record::Meta;
 pub use self::reference::{Ask, EntityRef};
-pub(crate) use self::runner::{ask, child};
+pub(crate) use self::runner::{child, drain};
+pub(crate) use self::scope::Scope;
 pub(crate) use self::shard_storage::ShardStorage;
 
 /// Any error, as [`Entity::alarm`] and [`Entity::migrate`] return it.
@@ -44,8 +61,8 @@ pub type BoxError = Box<dyn Error + Send + Sync>;
 /// handler awaits. If a handler has changed it, it is saved before the reply leaves.
 ///
 /// ```
-/// # use phalanx_sharding as phalanx;
-/// use phalanx::{Context, Entity, Handle};
+/// # mod phalanx { pub use phalanx_sharding::{self as entities, handles}; }
+/// use phalanx::entities::{Context, Entity, Handle};
 /// use serde::{Deserialize, Serialize};
 ///
 /// #[derive(Default, Serialize, Deserialize)]
@@ -58,6 +75,7 @@ pub type BoxError = Box<dyn Error + Send + Sync>;
 ///
 /// impl Entity for Counter {
 ///     const NAME: &'static str = "counter";
+///     const TRANSACTIONAL: bool = true;
 /// }
 ///
 /// phalanx::handles!(Counter { Add });
@@ -81,6 +99,16 @@ pub trait Entity: HasMessages + Default + Serialize + DeserializeOwned + 'static
     /// lower version refuses to load the state, and so cannot damage it.
     const VERSION: u32 = 1;
 
+    /// Makes each handler a transaction. Set it for every new entity; it is off only for the sake of existing programs.
+    ///
+    /// - An `Err` from a handler or an alarm discards its changes, alarms, events and sends.
+    /// - A handler's `tell` to an entity is a [`Context::send`]. Its `ask` gets an idempotency key, so that it takes effect
+    ///   once even if the handler runs again.
+    /// - An idempotency key is refused if it is empty, or was used for another request.
+    /// - A change is refused if it would be loaded as another value, or would drop a field of another version.
+    /// - Queued calls share a save.
+    const TRANSACTIONAL: bool = false;
+
     /// Converts state that was saved with a lower [`Entity::VERSION`]. By default it is decoded as it is.
     fn migrate(saved: SavedState) -> Result<Self, BoxError> {
         saved.decode()
@@ -88,8 +116,8 @@ pub trait Entity: HasMessages + Default + Serialize + DeserializeOwned + 'static
 
     /// Handles an alarm that was set with [`Context::set_alarm`].
     ///
-    /// The alarm is removed in the same write that saves the handler's changes. After an error those are saved too, and
-    /// the alarm fires again after a second, then with doubling delays of up to five minutes.
+    /// The alarm is removed in the same write that saves the handler's changes. After an error it fires again after a
+    /// second, then with doubling delays of up to five minutes; see also [`Entity::TRANSACTIONAL`].
     async fn alarm(&mut self, name: &str, _ctx: &mut Context) -> Result<(), BoxError> {
         Err(format!("{} has set the alarm {name:?}, but does not implement `Entity::alarm`", Self::NAME).into())
     }
@@ -105,7 +133,8 @@ pub trait Handle<M>: Entity {
     /// The type of the reply.
     type Reply: Serialize + DeserializeOwned + Send + 'static;
 
-    /// Handles one message. Every change is saved, even if the reply is an `Err`. A panic discards the changes.
+    /// Handles one message. A panic discards the changes, and so does an `Err` if the entity is
+    /// [transactional](Entity::TRANSACTIONAL).
     async fn handle(&mut self, message: M, ctx: &mut Context) -> Self::Reply;
 }
 
@@ -129,19 +158,39 @@ pub trait HasMessage<M> {
     const MESSAGE: &'static str;
 }
 
-/// Lists the messages of an [`Entity`]. They are identified by the names of their types, so renaming one changes the
-/// protocol.
+/// A message that the entity `E` handles and lists. It is implemented for all of them.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a message of `{E}`",
+    note = "implement `Handle<{Self}> for {E}`, and add it to `phalanx::handles!({E} {{ .. }})`"
+)]
+pub trait MessageOf<E>: Serialize + DeserializeOwned {
+    /// See [`HasMessage::MESSAGE`].
+    const MESSAGE_NAME: &'static str;
+}
+
+impl<E: Handle<M> + HasMessage<M>, M: Serialize + DeserializeOwned> MessageOf<E> for M {
+    const MESSAGE_NAME: &'static str = E::MESSAGE;
+}
+
+/// Lists the messages of an [`Entity`]. They are identified by the names of their types without the module, so renaming
+/// one changes the protocol.
 #[macro_export]
 macro_rules! handles {
-    ($entity:ty { $($message:ident),* $(,)? }) => {
+    ($entity:ty { $($($segment:ident)::+),* $(,)? }) => {
         impl $crate::HasMessages for $entity {
             fn messages(_messages: &mut $crate::Messages<Self>) {
-                $(_messages.add::<$message>();)*
+                $(_messages.add::<$($segment)::+>();)*
             }
         }
+        impl $crate::HasMessage<$crate::__private::NoMessage> for $entity {
+            const MESSAGE: &'static str = "";
+        }
         $(
-            impl $crate::HasMessage<$message> for $entity {
-                const MESSAGE: &'static str = stringify!($message);
+            impl $crate::HasMessage<$($segment)::+> for $entity {
+                const MESSAGE: &'static str = {
+                    let [.., name] = [$(stringify!($segment)),+];
+                    name
+                };
             }
         )*
     };
@@ -162,6 +211,6 @@ impl SavedState {
 
     /// Decodes the state, usually as a copy of the entity's former definition.
     pub fn decode<T: DeserializeOwned>(&self) -> Result<T, BoxError> {
-        Ok(rmp_serde::from_slice(&self.state)?)
+        Ok(encoding::decode(&self.state)?)
     }
 }

@@ -1,6 +1,7 @@
 //! The options of a kind of entity.
 
 use std::any::Any;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use std::time::Duration;
 use super::Entity;
 use super::erased::{Create, creator};
 use crate::registry::ShardOptions;
-use crate::storage::Storage;
+use crate::storage::{STATE_LIMIT_MAX, Storage};
 
 /// The options of an [`Entity`].
 #[derive(Clone)]
@@ -18,6 +19,7 @@ pub struct EntityOptions {
     pub(super) handler_timeout: Duration,
     pub(super) idempotency_window: Duration,
     pub(super) expire_after: Option<Duration>,
+    pub(super) state_limit: Option<usize>,
     pub(super) storage: Option<Arc<dyn Storage>>,
     pub(super) resources: Vec<Arc<dyn Any + Send + Sync>>,
 }
@@ -29,6 +31,7 @@ impl Default for EntityOptions {
             handler_timeout: Duration::from_secs(30),
             idempotency_window: Duration::from_secs(300),
             expire_after: None,
+            state_limit: None,
             storage: None,
             resources: Vec::new(),
         }
@@ -69,6 +72,12 @@ impl EntityOptions {
         Self { expire_after: Some(unchanged_for), ..self }
     }
 
+    /// Sets how many bytes an entity's state and alarms may have. In the built-in store that is 64 KiB by default, and up
+    /// to 1 MiB. Each change saves the whole state, so a large one is slow.
+    pub fn state_limit(self, bytes: usize) -> Self {
+        Self { state_limit: Some(bytes), ..self }
+    }
+
     /// Keeps the state in `storage` instead of the cluster's own store. All nodes must use the same one.
     pub fn storage(self, storage: impl Storage) -> Self {
         Self { storage: Some(Arc::new(storage)), ..self }
@@ -88,6 +97,7 @@ impl fmt::Debug for EntityOptions {
             .field("handler_timeout", &self.handler_timeout)
             .field("idempotency_window", &self.idempotency_window)
             .field("expire_after", &self.expire_after)
+            .field("state_limit", &self.state_limit)
             .field("storage", &self.storage.as_ref().map(|storage| storage.name()))
             .finish_non_exhaustive()
     }
@@ -97,11 +107,26 @@ impl fmt::Debug for EntityOptions {
 pub(crate) struct EntityKind {
     pub(super) options: EntityOptions,
     pub(super) version: u32,
+    pub(super) is_transactional: bool,
     pub(super) create: Create,
+    messages: Vec<&'static str>,
 }
 
 impl EntityKind {
     pub fn of<E: Entity>(options: EntityOptions) -> Self {
-        Self { options, version: E::VERSION, create: creator::<E>() }
+        let (create, messages) = creator::<E>();
+        Self { options, version: E::VERSION, is_transactional: E::TRANSACTIONAL, create, messages }
+    }
+
+    /// Returns what is wrong with the registration.
+    pub fn problem(&self) -> Option<String> {
+        let mut seen = BTreeSet::new();
+        if let Some(twice) = self.messages.iter().find(|name| !seen.insert(**name)) {
+            return Some(format!("has two messages named {twice}; rename one"));
+        }
+
+        let allowed = self.options.storage.as_ref().map_or(STATE_LIMIT_MAX, |storage| storage.state_bytes_max());
+        let limit = self.options.state_limit.filter(|limit| *limit > allowed)?;
+        Some(format!("has a `state_limit` of {limit} bytes, and its storage allows {allowed}"))
     }
 }

@@ -3,6 +3,8 @@
 //! The latest receipts are in the entity's record, which every save rewrites. Once they fill a few kilobytes they move
 //! to a numbered *part*, which is written once and deleted when all its receipts have expired. So a save stays small,
 //! however busy the entity is. A receipt is never dropped early to make room.
+//!
+//! One that has a [`Cause`] outlives its time until an *audit* has found that the cause is no longer pending.
 
 use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
@@ -10,33 +12,44 @@ use std::ops::Range;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::letters::{Address, Cause};
+
 /// The largest reply that an entity remembers. A repeated call whose reply was larger fails, and is not handled again.
 pub const REMEMBERED_REPLY_BYTES_MAX: usize = 48 << 10;
 /// How many parts one write deletes.
 pub(crate) const PARTS_DELETED_MAX: u64 = 64;
 /// The latest receipts move to a part once they have this many bytes.
 const LATEST_BYTES_MAX: usize = 4 << 10;
+/// No further turn is added to a write whose part has this many bytes, and no further part to an audit.
+const PART_BYTES: usize = 32 << 10;
 /// How many bytes of receipts an entity may have. Further idempotent calls fail until some expire.
 const BYTES_MAX: usize = 32 << 20;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Receipt {
-    /// The name of the message, and the idempotency key.
+    /// The name of the message, and the idempotency key. A letter has no name here, and its id as the key.
     pub id: String,
     pub until_ms: u64,
     /// `None` if it was too large, or could not be encoded.
     pub reply: Option<Bytes>,
+    /// A hash of the message's content.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub digest: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<Cause>,
 }
 
 impl Receipt {
     fn bytes(&self) -> usize {
-        self.id.len() + self.reply.as_ref().map_or(0, Bytes::len) + 32
+        let cause = self.cause.as_ref().map_or(0, |Cause(Address(name, key), _)| name.len() + key.len() + 24);
+        self.id.len() + self.reply.as_ref().map_or(0, Bytes::len) + self.digest.map_or(0, |_| 16) + cause + 32
     }
 }
 
 #[derive(Default)]
 pub(super) struct Receipts {
-    replies: HashMap<String, Option<Bytes>>,
+    /// A receipt that was renewed is in several parts, and this has its last form.
+    by_id: HashMap<String, Box<Receipt>>,
     latest: Vec<Receipt>,
     /// The parts from `first_part` on.
     parts: VecDeque<Part>,
@@ -62,9 +75,13 @@ impl Receipts {
         receipts
     }
 
-    /// Returns the reply of a call that is remembered.
-    pub fn find(&self, id: &str) -> Option<&Option<Bytes>> {
-        self.replies.get(id)
+    /// Returns the receipt of a call that is remembered.
+    pub fn find(&self, id: &str) -> Option<&Receipt> {
+        self.by_id.get(id).map(Box::as_ref)
+    }
+
+    pub fn fills_part(&self) -> bool {
+        self.latest.iter().map(Receipt::bytes).sum::<usize>() >= PART_BYTES
     }
 
     pub fn is_full(&self) -> bool {
@@ -74,7 +91,7 @@ impl Receipts {
     pub fn add(&mut self, mut receipt: Receipt) {
         receipt.reply.take_if(|reply| reply.len() > REMEMBERED_REPLY_BYTES_MAX);
         self.bytes += receipt.bytes();
-        self.replies.insert(receipt.id.clone(), receipt.reply.clone());
+        self.by_id.insert(receipt.id.clone(), Box::new(receipt.clone()));
         self.latest.push(receipt);
     }
 
@@ -92,23 +109,75 @@ impl Receipts {
         latest.max(self.parts.back().map(|part| part.until_ms))
     }
 
-    /// Forgets what has expired. Returns the numbers of the parts to delete.
+    /// Forgets what has expired and needs no audit. Returns the numbers of the parts to delete.
     pub fn expire(&mut self, now_ms: u64) -> Range<u64> {
         let first = self.first_part;
         while self.first_part - first < PARTS_DELETED_MAX
             && self.parts.front().is_some_and(|part| part.until_ms <= now_ms)
+            && self.parts[0].ids.iter().all(|id| self.unaudited(id, now_ms).is_none())
             && let Some(part) = self.parts.pop_front()
         {
-            part.ids.iter().for_each(|id| drop(self.replies.remove(id)));
+            part.ids.iter().for_each(|id| self.forget(id, now_ms));
             self.bytes -= part.bytes;
             self.first_part += 1;
         }
 
-        for receipt in self.latest.extract_if(.., |receipt| receipt.until_ms <= now_ms) {
-            self.replies.remove(&receipt.id);
-            self.bytes -= receipt.bytes();
+        for receipt in std::mem::take(&mut self.latest) {
+            if receipt.until_ms > now_ms || self.unaudited(&receipt.id, now_ms).is_some() {
+                self.latest.push(receipt);
+            } else {
+                self.forget(&receipt.id, now_ms);
+                self.bytes -= receipt.bytes();
+            }
         }
         first..self.first_part
+    }
+
+    fn forget(&mut self, id: &str, now_ms: u64) {
+        if self.find(id).is_some_and(|receipt| receipt.until_ms <= now_ms) {
+            self.by_id.remove(id);
+        }
+    }
+
+    /// Returns the cause of a receipt that only an audit can remove.
+    fn unaudited(&self, id: &str, now_ms: u64) -> Option<&Cause> {
+        self.find(id).filter(|receipt| receipt.until_ms <= now_ms)?.cause.as_ref()
+    }
+
+    /// Returns the ids and causes of the oldest receipts that wait for an audit. It takes whole parts, because only the
+    /// deletion of a part saves the result.
+    fn oldest_unaudited(&self, now_ms: u64) -> impl Iterator<Item = (&String, &Cause)> {
+        let mut bytes = 0;
+        let parts = self.parts.iter().take_while(move |part| {
+            bytes += part.bytes;
+            part.until_ms <= now_ms && bytes <= PART_BYTES.max(part.bytes)
+        });
+
+        // The latest are audited together, or a steady stream of letters would cost an audit and a write each.
+        let are_latest_over = self.latest.iter().all(|receipt| receipt.until_ms <= now_ms);
+        let latest = self.latest.iter().filter(move |_| are_latest_over).map(|receipt| &receipt.id);
+        parts.flat_map(|part| &part.ids).chain(latest).filter_map(move |id| Some((id, self.unaudited(id, now_ms)?)))
+    }
+
+    pub fn needs_audit(&self, now_ms: u64) -> bool {
+        self.oldest_unaudited(now_ms).next().is_some()
+    }
+
+    pub fn to_audit(&self, now_ms: u64) -> Vec<(String, Cause)> {
+        self.oldest_unaudited(now_ms).map(|(id, cause)| (id.clone(), cause.clone())).collect()
+    }
+
+    /// Renews the receipts that are still needed, and lets the others expire.
+    pub fn apply_audit(&mut self, verdicts: &[(String, bool)], now_ms: u64, until_ms: u64) {
+        for (id, is_needed) in verdicts {
+            let Some(receipt) = self.by_id.get_mut(id).filter(|receipt| receipt.until_ms <= now_ms) else { continue };
+            if *is_needed {
+                let renewed = Receipt { until_ms, ..Receipt::clone(receipt) };
+                self.add(renewed);
+            } else {
+                receipt.cause = None;
+            }
+        }
     }
 
     /// Moves the latest receipts to a new part if they are too large for the record, and returns that part.

@@ -1,19 +1,25 @@
 //! [`EntityRef`] and [`Ask`]: calls to an [`Entity`].
 
 use std::fmt;
-use std::future::IntoFuture;
 use std::marker::PhantomData;
+use std::pin::Pin;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use phalanx_transport::{AskError, Packed};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{Entity, Handle, HasMessage};
+use super::erased::restore;
+use super::fingerprint::{Fingerprint, Ignoring};
+use super::letters::Address;
+use super::{Entity, Handle, HasMessage, Scope, queries};
 use crate::call::{Style, Target};
 use crate::client::CALL_TIMEOUT;
 use crate::error::CallError;
+use crate::wire::{Origin, Refusal};
 
 /// A reference to an [`Entity`], wherever it runs. Creating one sends nothing.
 pub struct EntityRef<E> {
@@ -36,24 +42,48 @@ impl<E: Entity> EntityRef<E> {
     where
         E: Handle<M> + HasMessage<M>,
     {
+        let digest = |ignoring| Fingerprint::of(&message, ignoring).ok().map(|fingerprint| fingerprint.hash);
         Ask {
+            digest: E::TRANSACTIONAL.then(|| digest(Ignoring::Nothing)).flatten(),
+            nested_digest: Scope::of_transaction(self.target.actors()).and_then(|_| digest(Ignoring::Times)),
+            sent: Mutex::default(),
             target: self.target.clone(),
             message: Packed::named(E::MESSAGE, &message),
             style: Style::Ask,
             timeout: CALL_TIMEOUT,
-            reply: PhantomData,
         }
     }
 
     /// Sends a message, and returns when it is in the entity's queue. It is handled at most once, and after the messages
     /// that were queued before it. It is lost if the node fails or the shard stops before then.
+    ///
+    /// In the handler of a [transactional](Entity::TRANSACTIONAL) entity, it is a [`send`](super::Context::send).
     pub fn tell<M: Serialize>(&self, message: M) -> impl Future<Output = Result<(), CallError>> + Send + use<E, M>
     where
         E: Handle<M> + HasMessage<M>,
     {
         let target = self.target.clone();
         let message = Packed::named(E::MESSAGE, &message);
-        async move { target.call(message, Style::Tell, CALL_TIMEOUT).await.map(drop) }
+        let to = Address(E::NAME.to_owned(), self.key().to_owned());
+        async move {
+            match (Scope::of_transaction(target.actors()), message) {
+                (Some(scope), Ok(message)) => scope.send(to, message),
+                (_, message) => target.call(message, Style::Tell, CALL_TIMEOUT).await.map(drop),
+            }
+        }
+    }
+
+    /// Returns the entity as it was last saved, or `None` if it has no saved state. That includes every change that was
+    /// acknowledged before. It does not wait for a running handler, and is repeated across failures.
+    pub fn saved(&self) -> impl Future<Output = Result<Option<E>, CallError>> + Send + use<E> {
+        let target = self.target.clone();
+        async move {
+            let saved = queries::saved_state(&target).await?;
+            saved.map(restore).transpose().map_err(|error| CallError::Unavailable {
+                actor: target.to_string(),
+                reason: Refusal::undecodable(&error).to_string(),
+            })
+        }
     }
 }
 
@@ -76,7 +106,11 @@ pub struct Ask<R> {
     message: Result<Packed, AskError>,
     style: Style,
     timeout: Duration,
-    reply: PhantomData<fn() -> R>,
+    /// The hashes of the message for an idempotency key of the caller, and for a derived one.
+    digest: Option<u64>,
+    nested_digest: Option<u64>,
+    /// The lock only makes the call `Sync`.
+    sent: Mutex<Option<BoxFuture<'static, Result<R, CallError>>>>,
 }
 
 impl<R> Ask<R> {
@@ -84,7 +118,8 @@ impl<R> Ask<R> {
     ///
     /// The entity saves the key and its reply together with its state. Within its
     /// [window](super::EntityOptions::idempotency_window), a message of the same type with the same key gets that reply
-    /// and is not handled again. The key may have up to 128 bytes.
+    /// and is not handled again. The key may have up to 128 bytes. If the message has other content, a
+    /// [transactional](Entity::TRANSACTIONAL) entity refuses it with [`CallError::BadMessage`].
     pub fn idempotency_key(self, key: impl fmt::Display) -> Self {
         Self { style: Style::Idempotent(key.to_string()), ..self }
     }
@@ -101,12 +136,33 @@ impl<R> Ask<R> {
     }
 }
 
-impl<R: DeserializeOwned + 'static> IntoFuture for Ask<R> {
-    type Output = Result<R, CallError>;
-    type IntoFuture = BoxFuture<'static, Self::Output>;
+impl<R: DeserializeOwned + 'static> Ask<R> {
+    /// Returns the call as a boxed future.
+    pub fn into_future(self) -> BoxFuture<'static, Result<R, CallError>> {
+        Box::pin(self)
+    }
 
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(async move { self.target.call(self.message, self.style, self.timeout).await?.decode() })
+    fn send(&self) -> BoxFuture<'static, Result<R, CallError>> {
+        let (style, origin) = match (&self.style, &self.message, Scope::of_transaction(self.target.actors())) {
+            (Style::Ask, Ok(message), Some(scope)) => {
+                let (key, origin) = scope.derive_key(&self.target.to_string(), message.name(), self.nested_digest);
+                (Style::Idempotent(key), origin)
+            }
+            _ => (self.style.clone(), Origin { digest: self.digest, ..Origin::default() }),
+        };
+
+        let target = self.target.clone();
+        let message = self.message.clone();
+        let timeout = self.timeout;
+        Box::pin(async move { target.call_from(origin, message, style, timeout).await?.decode() })
+    }
+}
+
+impl<R: DeserializeOwned + 'static> Future for Ask<R> {
+    type Output = Result<R, CallError>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        self.sent.lock().get_or_insert_with(|| self.send()).as_mut().poll(cx)
     }
 }
 

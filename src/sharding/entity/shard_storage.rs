@@ -1,23 +1,29 @@
 //! A shard's access to its storage: it claims the shard, and repeats requests.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt, stream};
+use parking_lot::Mutex;
 use phalanx_actors::{Backoff, Retry};
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::EntityKind;
 use super::alarms::Wakes;
+use super::errands::Errands;
+use super::fingerprint::{combine, hash_bytes};
+use super::queries::QUERIES_MAX;
 use super::receipts::{Receipt, Receipts};
 use super::record::{Meta, Retention};
 use crate::clock::{Clock, duration_ms, now_ms};
 use crate::host::Shared;
+use crate::instance::STATE_BYTES_MAX;
 use crate::shard::Site;
 use crate::storage::{BuiltIn, Claim, Record, Storage, StorageError, Write};
-use crate::table::name_of;
+use crate::table::{name_of, shard_of};
 use crate::wire::ShardToken;
 
 const RETRY: Backoff = Backoff::doubling(Duration::from_millis(5), Duration::from_millis(250));
@@ -33,7 +39,12 @@ pub(crate) struct ShardStorage {
     pub(super) kind: Arc<EntityKind>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) retention: Retention,
+    pub(super) started_ms: u64,
     pub(super) wakes: Wakes,
+    pub(super) errands: Arc<Mutex<Errands>>,
+    pub(super) query_slots: Arc<Semaphore>,
+    /// For each message that has been handled, whether its handler has ever awaited something.
+    has_awaited: Mutex<BTreeMap<String, bool>>,
     storage: Arc<dyn Storage>,
     built_in: Arc<BuiltIn>,
     /// Without the cluster's number, which only `claimed` has.
@@ -57,7 +68,11 @@ impl ShardStorage {
             kind,
             clock: host.clock.clone(),
             retention,
+            started_ms: now_ms(&*host.clock),
             wakes: Wakes::default(),
+            errands: Arc::default(),
+            query_slots: Arc::new(Semaphore::new(QUERIES_MAX)),
+            has_awaited: Mutex::default(),
             built_in: host.built_in.clone(),
             claim: Claim {
                 name: name_of(&shard.kind).to_owned(),
@@ -79,8 +94,38 @@ impl ShardStorage {
         now_ms(&*self.clock)
     }
 
-    pub(super) fn state_bytes_max(&self) -> usize {
+    /// Returns the limit for an entity's state and alarms.
+    pub(super) fn state_limit(&self) -> usize {
+        let options = &self.kind.options;
+        options.state_limit.unwrap_or(if options.storage.is_some() { self.record_limit() } else { STATE_BYTES_MAX })
+    }
+
+    /// Returns the limit for those together with its letters.
+    pub(super) fn record_limit(&self) -> usize {
         self.storage.state_bytes_max()
+    }
+
+    pub(super) fn owns(&self, key: &str) -> bool {
+        shard_of(key, self.claim.shards.into()) == self.claim.shard
+    }
+
+    /// Returns an id for a letter, an alarm or a call. It is not random, so that simulations stay reproducible.
+    pub(super) fn new_id(&self) -> u64 {
+        let Claim { name, shard, token, .. } = &self.claim;
+        let sequence = self.sequence.fetch_add(1, Ordering::Relaxed);
+        [u64::from(*shard), *token, self.started_ms, sequence].into_iter().fold(hash_bytes(name), combine)
+    }
+
+    pub(super) fn never_awaits(&self, message: &str) -> bool {
+        self.has_awaited.lock().get(message) == Some(&false)
+    }
+
+    pub(super) fn note_handler(&self, message: &str, has_awaited: bool) {
+        let mut known = self.has_awaited.lock();
+        match known.get_mut(message) {
+            Some(known) => *known |= has_awaited,
+            None => _ = known.insert(message.to_owned(), has_awaited),
+        }
     }
 
     /// Claims the shard if necessary, and repeats a read for a while.

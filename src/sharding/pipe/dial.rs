@@ -138,6 +138,7 @@ async fn keep(actors: Actors, transport: Transport, node: String, session: Sessi
     let dialing = async {
         let mut retry = Retry::new(&REDIAL);
         loop {
+            actors.note_unreached(session);
             if connect(&actors, &transport, &node, session).await.is_some() {
                 retry = Retry::new(&REDIAL);
             }

@@ -6,17 +6,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join};
 use futures::stream::FuturesUnordered;
 use tokio::sync::{Mutex, mpsc, oneshot};
 
 use super::server::{Answer, Batch, Operation};
 use super::{Claim, Record, Storage, StorageError, Wake, Write};
-use crate::instance::STATE_BYTES_MAX;
+use crate::entity::UNDELIVERED_BYTES_MAX;
 use crate::link::Link;
 
 /// The [name](Storage::name) of the built-in storage.
 pub const BUILT_IN: &str = "built-in";
+/// The largest [state limit](crate::EntityOptions::state_limit). A batch with such a write fits an entry of the log.
+pub(crate) const STATE_LIMIT_MAX: usize = 1 << 20;
 
 /// How many reads, and again writes, may be queued. Further ones wait; an entity has one write at a time.
 const QUEUED_MAX: usize = 1_024;
@@ -34,6 +36,8 @@ pub(crate) struct BuiltIn {
     /// Reads are apart from writes, because they need not wait for a disk.
     reads: Queue,
     writes: Queue,
+    /// Lists of keys are apart too, because an earlier leader refuses a whole batch that has one.
+    lists: Queue,
 }
 
 struct Queue {
@@ -98,11 +102,11 @@ async fn send(link: &Link, queued: Vec<Queued>) {
 
 impl BuiltIn {
     pub fn new(link: Arc<Link>) -> Self {
-        Self { link, reads: Queue::new(), writes: Queue::new() }
+        Self { link, reads: Queue::new(), writes: Queue::new(), lists: Queue::new() }
     }
 
     pub async fn send_reads(&self) {
-        self.reads.send_batches(&self.link).await;
+        join(self.reads.send_batches(&self.link), self.lists.send_batches(&self.link)).await;
     }
 
     pub async fn send_writes(&self) {
@@ -128,7 +132,7 @@ impl Storage for BuiltIn {
     }
 
     fn state_bytes_max(&self) -> usize {
-        STATE_BYTES_MAX
+        STATE_LIMIT_MAX + UNDELIVERED_BYTES_MAX
     }
 
     /// The store has recorded the token when it assigned the shard.
@@ -177,13 +181,17 @@ impl Storage for BuiltIn {
         })
     }
 
-    /// An [`Inspector`](crate::Inspector) reads the keys from its server's store instead.
     fn keys<'a>(
         &'a self,
-        _: &'a Claim,
-        _: Option<&'a str>,
-        _: usize,
+        claim: &'a Claim,
+        after: Option<&'a str>,
+        limit: usize,
     ) -> BoxFuture<'a, Result<Vec<(String, u64)>, StorageError>> {
-        Box::pin(std::future::ready(Err(StorageError::Failed("only servers list the built-in store".into()))))
+        Box::pin(async move {
+            match self.lists.request(claim, Operation::Keys(after.map(str::to_owned), limit)).await? {
+                Answer::Keys(keys) => Ok(keys),
+                other => unexpected(other),
+            }
+        })
     }
 }

@@ -11,9 +11,9 @@ use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 
 pub use self::built_in::BUILT_IN;
-pub(crate) use self::built_in::BuiltIn;
+pub(crate) use self::built_in::{BuiltIn, STATE_LIMIT_MAX};
 pub(crate) use self::quota::Quota;
-pub(crate) use self::server::{Batch, Server};
+pub(crate) use self::server::{Batch, Server, stored_keys};
 
 /// A place for the state of entities, in place of the built-in store. See
 /// [`EntityOptions::storage`](crate::EntityOptions::storage).
@@ -29,7 +29,8 @@ pub trait Storage: Send + Sync + 'static {
     /// one that it first ran on.
     fn name(&self) -> &str;
 
-    /// Returns the maximum size of an entity's encoded state and alarms. A record's `meta` can add 8 KiB.
+    /// Returns the maximum size of an entity's encoded state, alarms and undelivered messages. A record's `meta` can add
+    /// 8 KiB.
     fn state_bytes_max(&self) -> usize;
 
     /// Records the token of a shard, and is called before any other method with that claim. Once it has returned, no
@@ -99,7 +100,7 @@ pub struct Claim {
 pub struct Record {
     /// The entity as MessagePack. It is empty if the entity has no state, but still remembers calls.
     pub state: Bytes,
-    /// The entity's version, alarms and latest idempotent calls.
+    /// The entity's version, alarms, undelivered messages and latest idempotent calls.
     pub meta: Bytes,
     /// When the entity must next be woken, in milliseconds since 1970. It fits an `i64`.
     pub wake_ms: Option<u64>,

@@ -8,9 +8,10 @@ use bytes::Bytes;
 use phalanx_store::{Compare, Consistency, Op, RangeRequest, Store, StoreError, Txn};
 use serde::{Deserialize, Serialize};
 
-use super::{BUILT_IN, Claim, Quota, Record, StorageError, Wake, Write};
+use super::{BUILT_IN, Claim, Quota, Record, STATE_LIMIT_MAX, StorageError, Wake, Write};
 use crate::client::KEY_BYTES_MAX;
-use crate::entity::PARTS_DELETED_MAX;
+use crate::entity::{PARTS_DELETED_MAX, UNDELIVERED_BYTES_MAX};
+use crate::inspect::PAGE_KEYS_MAX;
 use crate::instance::STATE_BYTES_MAX;
 use crate::records::{self, CLUSTER_KEY, EPOCH_KEY, RecordError, StateRecord};
 use crate::state::check_owner;
@@ -18,7 +19,7 @@ use crate::table::Mode;
 use crate::wire::{Denial, Save, ShardToken, requests};
 
 /// The most that one write may have: a state, its meta data and a part.
-const WRITE_BYTES_MAX: usize = 3 * STATE_BYTES_MAX;
+const WRITE_BYTES_MAX: usize = STATE_LIMIT_MAX + UNDELIVERED_BYTES_MAX + 4 * STATE_BYTES_MAX;
 /// Once the answers to a batch have this many bytes, its remaining reads must be repeated.
 const ANSWER_BYTES_MAX: usize = 2 << 20;
 const WAKES_MAX: usize = 1_024;
@@ -41,6 +42,7 @@ pub(super) enum Operation {
     LoadPart(String, u64),
     Wakes(Option<Wake>, usize),
     Save(Write),
+    Keys(Option<String>, usize),
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -50,6 +52,7 @@ pub(crate) enum Answer {
     Record(Option<Record>),
     Part(Option<Bytes>),
     Wakes(Vec<Wake>),
+    Keys(Vec<(String, u64)>),
 }
 
 impl Operation {
@@ -66,6 +69,7 @@ impl Answer {
             Self::Record(Some(record)) => record.state.len() + record.meta.len(),
             Self::Part(Some(part)) => part.len(),
             Self::Wakes(wakes) => wakes.iter().map(|wake| wake.key.len() + 16).sum(),
+            Self::Keys(keys) => keys.iter().map(|(key, _)| key.len() + 16).sum(),
             Self::Done | Self::Cluster(_) | Self::Record(None) | Self::Part(None) => 0,
         }
     }
@@ -163,6 +167,8 @@ impl Server {
                 Answer::Part(found.map(|kv| kv.value))
             }
             Operation::Wakes(after, limit) => Answer::Wakes(self.wakes(&shard, after, limit).await?),
+            Operation::Keys(_, limit) if limit > PAGE_KEYS_MAX => return Err(beyond_limits()),
+            Operation::Keys(after, limit) => Answer::Keys(stored_keys(&*self.store, &shard, after, limit).await?),
             Operation::Save(_) if operation.bytes() > WRITE_BYTES_MAX => return Err(beyond_limits()),
             Operation::Save(write) => return self.save(&shard, write, quota).await,
         };
@@ -242,7 +248,10 @@ impl Server {
         }
         let bytes = record.as_ref().map(|record| record.state.len());
         let bytes_before = before.as_ref().map(|before| before.value.len());
-        if bytes > bytes_before || (bytes == bytes_before && put_part.is_some()) {
+        // Letters count in coarse steps, so that a full store can still save what delivers them.
+        let steps = record.as_ref().map(|record| record.meta.len() / STATE_BYTES_MAX);
+        let has_more_letters = steps > before.as_ref().map(|before| before.meta.len() / STATE_BYTES_MAX);
+        if bytes > bytes_before || has_more_letters || (bytes == bytes_before && put_part.is_some()) {
             self.quota.check(&*self.store, quota).await?;
         }
 
@@ -281,6 +290,34 @@ impl Server {
         let has_grown = value.len() > before.map_or(0, |(_, before)| before.value.len());
         if has_grown { Err(Denial::Failed(reason)) } else { Ok(()) }
     }
+}
+
+/// Returns up to `limit` keys of a shard that follow `after` and have state, each with its size.
+pub(crate) async fn stored_keys(
+    store: &dyn Store,
+    shard: &ShardToken,
+    after: Option<String>,
+    limit: usize,
+) -> Result<Vec<(String, u64)>, RecordError> {
+    let prefix = records::state_key(shard, "");
+    let mut range = RangeRequest::prefix(&prefix).limit(limit);
+    if let Some(after) = after {
+        range = range.after(&records::state_key(shard, &after));
+    }
+
+    let mut keys = Vec::new();
+    while keys.len() < limit {
+        let page = store.range(range.clone(), Consistency::Local).await?;
+        for kv in &page.kvs {
+            let bytes = records::decode::<StateRecord>(kv)?.value.len() as u64;
+            keys.extend((bytes > 0).then(|| (kv.key[prefix.len()..].to_owned(), bytes)));
+        }
+
+        let Some(last) = page.kvs.last().filter(|_| page.more) else { break };
+        range = range.after(&last.key);
+    }
+    keys.truncate(limit);
+    Ok(keys)
 }
 
 fn beyond_limits() -> StorageError {

@@ -150,7 +150,7 @@ impl Handler<Do> for Plain {
             Do::Hold => ctx.wait(async move { stage.hold().await }, |_, (), _| replier.reply(Done::default())),
             Do::Chain(_, keys) => {
                 let call =
-                    async move { actors.entity::<Plain>("plain", &keys[0]).ask_timeout(Do::Nothing, TIMEOUT).await };
+                    async move { actors.sharded::<Plain>("plain", &keys[0]).ask_timeout(Do::Nothing, TIMEOUT).await };
                 ctx.wait(call, |_, reply, _| replier.reply(Done { error: reply.err(), ..Done::default() }));
             }
             Do::Park => self.parked = Some(replier),
@@ -186,7 +186,7 @@ async fn fields_keep_their_values_also_beside_earlier_versions() {
     let contact = Contact { email: None, phone: Some("555".into()) };
 
     let plain = world.node("caller", |_| ()).await;
-    let reference = plain.actors.entity::<Plain>("plain", "k");
+    let reference = plain.actors.sharded::<Plain>("plain", "k");
     assert_eq!(reference.ask(contact.clone()).await.as_ref(), Ok(&contact));
     assert_eq!(reference.resolve().await.expect("a reference").ask(contact.clone()).await.as_ref(), Ok(&contact));
 
@@ -203,7 +203,7 @@ async fn fields_keep_their_values_also_beside_earlier_versions() {
     // An earlier host has no pipes, and would ignore an idempotency key.
     host.transport.unserve(pipe::PATH);
     let late = world.node("late", |_| ()).await;
-    assert_eq!(late.actors.entity::<Plain>("plain", "k").ask(contact.clone()).await, Ok(contact));
+    assert_eq!(late.actors.sharded::<Plain>("plain", "k").ask(contact.clone()).await, Ok(contact));
     let keyed = late.actors.get::<Worker>("k").ask(Do::Nothing).idempotency_key(1).timeout(Duration::from_millis(500));
     assert!(keyed.await.expect_err("refused").to_string().contains("node a must be upgraded"));
     world.end().await;
@@ -279,7 +279,7 @@ async fn many_chains_of_calls_complete_and_only_a_cycle_fails() {
     assert_eq!(cycle_of(chain("x", false, keys(&["x"])).await).as_deref(), Some("worker x,worker x"));
     let long = cycle_of(chain("x", false, keys(&["y", "z", "w", "x"])).await);
     assert_eq!(long.as_deref(), Some("worker x,worker y,worker z,worker w,worker x"));
-    let plain = node.actors.entity::<Plain>("plain", "p").ask(Do::Chain(false, keys(&["p"]))).await;
+    let plain = node.actors.sharded::<Plain>("plain", "p").ask(Do::Chain(false, keys(&["p"]))).await;
     assert_eq!(cycle_of(plain).as_deref(), Some("plain p,plain p"));
 
     // 300 independent chains, and two requests that lock the same entities in opposite orders.
@@ -308,7 +308,7 @@ async fn a_panic_fails_one_call_and_the_queue_keeps_its_order() {
         worker.tell(message).await.expect("queued");
     }
 
-    let plain = caller.actors.entity::<Plain>("plain", "k");
+    let plain = caller.actors.sharded::<Plain>("plain", "k");
     plain.tell(Do::Hold).await.expect("queued");
     let messages = std::iter::once(Do::Panic).chain(vec![Do::Nothing; 20]);
     let release = async {
@@ -362,7 +362,7 @@ async fn nothing_runs_after_a_suspend_until_the_lease_is_renewed() {
     let stage = Stage::default();
     let lease = |config: &mut HostConfig| config.lease = LEASE_MAX;
     let node = world.node_with("a", register(&stage, one_shard()), lease).await;
-    let plain = node.actors.entity::<Plain>("plain", "k");
+    let plain = node.actors.sharded::<Plain>("plain", "k");
     plain.ask(Do::Nothing).await.expect("a reply");
     until(|| stage.ticks.load(Ordering::SeqCst) > 0).await;
 
@@ -399,7 +399,7 @@ async fn a_reply_from_stopping_reaches_its_caller_after_a_handover() {
     let mut world = World::new().await;
     let host = world.node("a", register(&Stage::default(), one_shard())).await;
     let caller = world.node("caller", |_| ()).await;
-    let plain = caller.actors.entity::<Plain>("plain", "k");
+    let plain = caller.actors.sharded::<Plain>("plain", "k");
 
     let handover = async {
         until(|| host.unanswered() == 1).await;

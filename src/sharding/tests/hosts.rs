@@ -105,7 +105,7 @@ impl Handler<Relay> for Counter {
         ctx.spawn(async move {
             census.relays.send_modify(|(waiting, _)| *waiting += 1);
             drop(census.relays.subscribe().wait_for(|(_, is_released)| *is_released).await);
-            replier.reply(actors.entity::<Counter>("counter", key).ask(Where).await.is_ok());
+            replier.reply(actors.sharded::<Counter>("counter", key).ask(Where).await.is_ok());
         });
         reply
     }
@@ -136,7 +136,7 @@ impl World {
 
 impl Node {
     fn counter(&self, key: impl std::fmt::Display) -> ActorRef<Counter> {
-        self.actors.entity("counter", key)
+        self.actors.sharded("counter", key)
     }
 
     fn shards_on(&self, node: &str) -> usize {
@@ -217,7 +217,7 @@ async fn an_activation_writes_nothing_and_any_text_is_a_key() {
 async fn an_idle_or_crashed_entity_starts_again_from_its_saved_state() {
     let mut world = World::new().await;
     let (_host, caller) = (world.host("a").await, world.caller("caller").await);
-    let brief = caller.actors.entity::<Counter>("brief", "idle");
+    let brief = caller.actors.sharded::<Counter>("brief", "idle");
     for expected in 1..=5 {
         assert_eq!(brief.ask(Add(1)).await, Ok(expected));
         until(|| world.census.instance("idle").is_none()).await;
@@ -345,7 +345,7 @@ async fn a_message_from_a_later_version_is_an_error_for_its_sender() {
     let mut world = World::new().await;
     let (_host, caller) = (world.host("a").await, world.caller("caller").await);
     let instance = caller.counter("k").resolve().await.expect("a reference");
-    let later = caller.actors.entity::<Later>("counter", "k");
+    let later = caller.actors.sharded::<Later>("counter", "k");
     let unknown = later.ask(Reset).await.expect_err("unknown");
     assert!(unknown.to_string().contains("on node a does not know the message Reset in version 1"), "{unknown}");
     assert!(matches!(later.ask(Add("one".into())).await, Err(CallError::BadMessage { .. })));

@@ -13,7 +13,12 @@ const KIND: &str = "sharded.cart";
 const LEASE_MS: u64 = 1_000;
 
 fn record(serial: u64) -> HostRecord {
-    HostRecord { incarnation: 1, serial, lease_ms: LEASE_MS, kinds: vec![KindSpec { kind: KIND.into(), shards: 60 }] }
+    HostRecord {
+        incarnation: 1,
+        serial,
+        lease_ms: LEASE_MS,
+        kinds: vec![KindSpec { kind: KIND.into(), shards: 60, version: 0 }],
+    }
 }
 
 #[derive(Default)]
@@ -198,7 +203,7 @@ async fn records_of_the_first_format_are_read() {
     store.txn(Txn { success: stored.map(put).into(), ..Txn::default() }).await.expect("written");
 
     let read: Vec<Change> = records::read(&store).await.expect("read").into_iter().map(|(change, _)| change).collect();
-    let shard = ShardRecord { kind: KIND.into(), number: 7, node: "a".into(), session: 5 };
+    let shard = ShardRecord { kind: KIND.into(), number: 7, node: "a".into(), session: 5, version: 0 };
     assert_eq!(
         read,
         [Change::Open("a".into(), record(0)), Change::AddKind(record(0).kinds[0].clone()), Change::Assign(shard)]

@@ -1,0 +1,273 @@
+//! A hash of a value as serde sees it. Unlike its encoding, it tells `Some(None)` from `None`, and does not depend on
+//! the order of a hash map. Pure.
+//!
+//! Receipts store these hashes, so they must never change.
+
+use std::any::type_name;
+
+use rmp_serde::encode::Error;
+use serde::ser::{self, Serialize, Serializer};
+use siphasher::sip::SipHasher13;
+
+/// How deeply a value may be nested. The decoder refuses more.
+const DEPTH_MAX: usize = 1_000;
+/// The stack that one level may need, and by how much it grows if less is left.
+const LEVEL_STACK_BYTES: usize = 128 << 10;
+const STACK_STEP_BYTES: usize = 2 << 20;
+
+/// What does not count, besides the order of maps and sets.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Ignoring {
+    Nothing,
+    /// The order of all sequences, since any of them may come from a hash table.
+    Order,
+    /// Each `SystemTime`, which differs when a handler runs again.
+    Times,
+}
+
+#[derive(Clone, Copy, Default)]
+pub(super) struct Fingerprint {
+    pub hash: u64,
+    pub depth: usize,
+    /// Whether the value is a `Result::Err`.
+    pub is_err: bool,
+}
+
+impl Fingerprint {
+    pub fn of(value: &impl Serialize, ignoring: Ignoring) -> Result<Self, Error> {
+        value.serialize(Hashing { ignoring, level: 0 })
+    }
+}
+
+/// Returns a hash that is the same in all versions and on all machines.
+pub(super) fn hash_bytes(bytes: impl AsRef<[u8]>) -> u64 {
+    SipHasher13::new().hash(bytes.as_ref())
+}
+
+/// Combines two hashes in order, with the finalizer of SplitMix64.
+pub(super) fn combine(first: u64, second: u64) -> u64 {
+    let scramble = |value: u64| {
+        let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        value ^ (value >> 31)
+    };
+    scramble(scramble(!first) ^ second)
+}
+
+type Hashed = Result<Fingerprint, Error>;
+
+fn leaf(hash: u64) -> Hashed {
+    Ok(Fingerprint { hash, ..Fingerprint::default() })
+}
+
+#[derive(Clone, Copy)]
+struct Hashing {
+    ignoring: Ignoring,
+    level: usize,
+}
+
+impl Hashing {
+    fn open(self, label: &str) -> Result<Container, Error> {
+        if self.level >= DEPTH_MAX {
+            return Err(ser::Error::custom(format_args!("it is nested more than {DEPTH_MAX} levels deep")));
+        }
+
+        Ok(Container {
+            inner: Self { level: self.level + 1, ..self },
+            sum: Fingerprint { hash: hash_bytes(label), depth: 1, is_err: false },
+            place: 0,
+            is_ordered: true,
+            is_ignored: false,
+        })
+    }
+}
+
+struct Container {
+    inner: Hashing,
+    sum: Fingerprint,
+    /// The index of the next element, or the hash of its key.
+    place: u64,
+    is_ordered: bool,
+    is_ignored: bool,
+}
+
+impl Container {
+    fn visit<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<u64, Error> {
+        let visited = stacker::maybe_grow(LEVEL_STACK_BYTES, STACK_STEP_BYTES, || value.serialize(self.inner))?;
+        self.sum.depth = self.sum.depth.max(visited.depth + 1);
+        Ok(visited.hash)
+    }
+
+    fn add<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
+        let hash = self.visit(value)?;
+        if !self.is_ignored {
+            self.sum.hash = self.sum.hash.wrapping_add(combine(self.place, hash));
+        }
+        self.place = self.place.wrapping_add(self.is_ordered.into());
+        Ok(())
+    }
+}
+
+/// The width of an integer does not count, because a dynamic value may come back with another.
+macro_rules! integers {
+    ($($method:ident($integer:ty)),*) => {$(
+        fn $method(self, value: $integer) -> Hashed {
+            self.serialize_i128(value.into())
+        }
+    )*};
+}
+
+impl Serializer for Hashing {
+    type Ok = Fingerprint;
+    type Error = Error;
+    type SerializeSeq = Container;
+    type SerializeTuple = Container;
+    type SerializeTupleStruct = Container;
+    type SerializeTupleVariant = Container;
+    type SerializeMap = Container;
+    type SerializeStruct = Container;
+    type SerializeStructVariant = Container;
+
+    integers!(serialize_i8(i8), serialize_i16(i16), serialize_i32(i32), serialize_i64(i64), serialize_bool(bool));
+    integers!(serialize_u8(u8), serialize_u16(u16), serialize_u32(u32), serialize_u64(u64));
+
+    fn is_human_readable(&self) -> bool {
+        false
+    }
+
+    fn serialize_i128(self, value: i128) -> Hashed {
+        self.serialize_u128(value.cast_unsigned())
+    }
+
+    fn serialize_u128(self, value: u128) -> Hashed {
+        leaf(combine((value >> 64) as u64, value as u64))
+    }
+
+    fn serialize_f32(self, value: f32) -> Hashed {
+        self.serialize_f64(value.into())
+    }
+
+    fn serialize_f64(self, value: f64) -> Hashed {
+        leaf(value.to_bits())
+    }
+
+    fn serialize_char(self, value: char) -> Hashed {
+        self.serialize_str(value.encode_utf8(&mut [0; 4]))
+    }
+
+    fn serialize_str(self, value: &str) -> Hashed {
+        leaf(hash_bytes(value))
+    }
+
+    fn serialize_bytes(self, value: &[u8]) -> Hashed {
+        leaf(hash_bytes(value))
+    }
+
+    fn serialize_none(self) -> Hashed {
+        self.serialize_unit()
+    }
+
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Hashed {
+        value.serialize(self).map(|inner| Fingerprint { hash: combine(1, inner.hash), ..inner })
+    }
+
+    fn serialize_unit(self) -> Hashed {
+        leaf(1)
+    }
+
+    fn serialize_unit_struct(self, _: &'static str) -> Hashed {
+        self.serialize_unit()
+    }
+
+    fn serialize_unit_variant(self, _: &'static str, _: u32, variant: &'static str) -> Hashed {
+        self.serialize_str(variant)
+    }
+
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &'static str, value: &T) -> Hashed {
+        value.serialize(self)
+    }
+
+    fn serialize_newtype_variant<T: Serialize + ?Sized>(self, name: &str, _: u32, variant: &str, value: &T) -> Hashed {
+        let mut container = self.open(variant)?;
+        container.add(value)?;
+        Ok(Fingerprint { is_err: (name, variant) == ("Result", "Err"), ..container.sum })
+    }
+
+    fn serialize_seq(self, _: Option<usize>) -> Result<Container, Error> {
+        Ok(Container { is_ordered: self.ignoring != Ignoring::Order, ..self.open("[")? })
+    }
+
+    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Hashed {
+        // To serde a set is a sequence, so only its type shows that its order is accidental.
+        let is_hash_set = type_name::<I>().split('<').next().is_some_and(|name| name.ends_with("HashSet"));
+
+        let mut container = self.serialize_seq(None)?;
+        container.is_ordered &= !is_hash_set;
+        items.into_iter().try_for_each(|item| container.add(&item))?;
+        Ok(container.sum)
+    }
+
+    fn serialize_tuple(self, _: usize) -> Result<Container, Error> {
+        self.open("(")
+    }
+
+    fn serialize_tuple_struct(self, _: &str, _: usize) -> Result<Container, Error> {
+        self.open("(")
+    }
+
+    fn serialize_tuple_variant(self, _: &str, _: u32, variant: &str, _: usize) -> Result<Container, Error> {
+        self.open(variant)
+    }
+
+    fn serialize_map(self, _: Option<usize>) -> Result<Container, Error> {
+        self.open("{")
+    }
+
+    fn serialize_struct(self, name: &str, _: usize) -> Result<Container, Error> {
+        Ok(Container { is_ignored: self.ignoring == Ignoring::Times && name == "SystemTime", ..self.open("{")? })
+    }
+
+    fn serialize_struct_variant(self, _: &str, _: u32, variant: &str, _: usize) -> Result<Container, Error> {
+        self.open(variant)
+    }
+}
+
+macro_rules! containers {
+    ($($kind:ident::$method:ident($($name:ident)?)),*) => {$(
+        impl ser::$kind for Container {
+            type Ok = Fingerprint;
+            type Error = Error;
+
+            fn $method<T: Serialize + ?Sized>(&mut self, $($name: &'static str,)? value: &T) -> Result<(), Error> {
+                $(self.place = hash_bytes($name);)?
+                self.add(value)
+            }
+
+            fn end(self) -> Hashed {
+                Ok(self.sum)
+            }
+        }
+    )*};
+}
+
+containers!(SerializeSeq::serialize_element(), SerializeTuple::serialize_element());
+containers!(SerializeTupleStruct::serialize_field(), SerializeTupleVariant::serialize_field());
+containers!(SerializeStruct::serialize_field(name), SerializeStructVariant::serialize_field(name));
+
+impl ser::SerializeMap for Container {
+    type Ok = Fingerprint;
+    type Error = Error;
+
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Error> {
+        self.place = self.visit(key)?;
+        Ok(())
+    }
+
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
+        self.add(value)
+    }
+
+    fn end(self) -> Hashed {
+        Ok(self.sum)
+    }
+}

@@ -1,0 +1,217 @@
+//! Requests that a shard answers from its storage. They start no entity, and wait for no handler.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use futures::future::try_join_all;
+use phalanx_transport::Packed;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use super::letters::Address;
+use super::{Entity, Meta, SavedState, ShardStorage};
+use crate::call::{Style, Target};
+use crate::client::{Actors, CALL_TIMEOUT};
+use crate::clock::to_ms;
+use crate::error::CallError;
+use crate::inspect::PAGE_KEYS_MAX;
+use crate::link::RETRY;
+use crate::records::encode;
+use crate::shard::Shard;
+use crate::storage::StorageError;
+use crate::table::{Mode, describe, shard_of};
+use crate::ticket::Ticket;
+use crate::wire::Refusal;
+
+/// The name of a [`Query`] as a message. No type has this name.
+pub(crate) const QUERY: &str = "phalanx/query";
+/// How many queries a shard may have.
+pub(super) const QUERIES_MAX: usize = 10_000;
+/// How many keys a shard is asked for beyond twice its share of a page, so that one round is nearly always enough.
+const SPARE_KEYS: usize = 8;
+/// How long [`Actors::catch_up`] waits for alarms, and then for what they have set in motion, which may never end.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Serialize, Deserialize)]
+enum Query {
+    /// Returns the key's version and state.
+    State,
+    /// Returns the ids of the key's letters and alarms.
+    Pending,
+    /// Returns the shard's keys that follow `after`, or else begin at `prefix`.
+    Keys { prefix: String, after: Option<String>, limit: usize },
+    /// Makes the shard read its clock. Returns a key that was due by this time, and whether work is under way.
+    Due(u64),
+}
+
+async fn ask<T: DeserializeOwned>(target: &Target, query: &Query, style: Style) -> Result<T, CallError> {
+    target.call(Packed::named(QUERY, query), style, CALL_TIMEOUT).await?.decode()
+}
+
+pub(super) async fn saved_state(target: &Target) -> Result<Option<SavedState>, CallError> {
+    let (version, state): (u32, Bytes) = ask(target, &Query::State, Style::Repeatable).await?;
+    Ok((!state.is_empty()).then_some(SavedState { version, state }))
+}
+
+pub(super) async fn pending(actors: &Actors, Address(name, key): &Address) -> Result<BTreeSet<u64>, CallError> {
+    ask(&Target::new(actors.clone(), Mode::Sharded, name, key.clone()), &Query::Pending, Style::Once).await
+}
+
+impl Actors {
+    /// Returns up to `limit` keys of `E` that have saved state, begin with `prefix` and follow `after`, ordered by their
+    /// bytes. Fewer than `limit` means that there are no more. For the next page, pass the last key as `after`.
+    ///
+    /// Each page asks all shards, and is not a snapshot.
+    pub async fn keys<E: Entity>(
+        &self,
+        prefix: &str,
+        after: Option<&str>,
+        limit: usize,
+    ) -> Result<Vec<String>, CallError> {
+        let shards = self.each_shard(E::NAME).await?;
+        let mut keys: Vec<String> = Vec::new();
+
+        while keys.len() < limit {
+            let share = ((limit - keys.len()) / shards.len()).min(PAGE_KEYS_MAX);
+            let asked = (2 * share + SPARE_KEYS).min(PAGE_KEYS_MAX);
+            let after = keys.last().map(String::as_str).or(after).filter(|after| *after >= prefix);
+            let query = Query::Keys { prefix: prefix.to_owned(), after: after.map(str::to_owned), limit: asked };
+            let pages: Vec<Vec<String>> = ask_all(&shards, &query).await?;
+
+            // Beyond the end of a full page, its shard may have further keys.
+            let end = pages.iter().filter(|page| page.len() >= asked).filter_map(|page| page.last()).min().cloned();
+            keys.extend(pages.into_iter().flatten().filter(|key| end.as_ref().is_none_or(|end| key <= end)));
+            keys.sort_unstable();
+            if end.is_none() {
+                break;
+            }
+        }
+
+        keys.truncate(limit);
+        Ok(keys)
+    }
+
+    /// Waits until the entities with these names have done what was due by `time`. Call it after their clocks have jumped.
+    #[doc(hidden)]
+    pub async fn catch_up(&self, names: &[String], time: SystemTime) -> Result<(), CallError> {
+        let shards = try_join_all(names.iter().map(|name| self.each_shard(name))).await?.concat();
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+        let mut last_due = Instant::now();
+        let mut was_quiet = false;
+
+        loop {
+            let answers: Vec<(Option<String>, bool)> = ask_all(&shards, &Query::Due(to_ms(time))).await?;
+            let is_quiet = answers.iter().all(|answer| *answer == (None, false));
+            match answers.into_iter().find_map(|(due, _)| due) {
+                Some(actor) if Instant::now() >= deadline => return Err(CallError::Timeout { actor }),
+                Some(_) => last_due = Instant::now(),
+                // Twice, since work can pass to a shard that has just answered.
+                None if (is_quiet && was_quiet) || last_due.elapsed() >= SETTLE_TIMEOUT => return Ok(()),
+                None => {}
+            }
+
+            was_quiet = is_quiet;
+            sleep(RETRY / 4).await;
+        }
+    }
+
+    /// Returns one entity of each shard, through which a query reaches that shard.
+    async fn each_shard(&self, name: &str) -> Result<Vec<Target>, CallError> {
+        let target = |key: String| Target::new(self.clone(), Mode::Sharded, name, key);
+        let count = loop {
+            if let Some(shards) = self.table().shards.get(&Mode::Sharded.kind(name)) {
+                break shards.len();
+            }
+            // It waits for the table, or explains why the name is unknown.
+            saved_state(&target(String::new())).await?;
+        };
+
+        let mut targets = BTreeMap::new();
+        let mut keys = (0_u64..).map(|number| number.to_string());
+        while targets.len() < count
+            && let Some(key) = keys.next()
+        {
+            targets.entry(shard_of(&key, count)).or_insert_with(|| target(key));
+        }
+        Ok(targets.into_values().collect())
+    }
+}
+
+async fn ask_all<T: DeserializeOwned>(shards: &[Target], query: &Query) -> Result<Vec<T>, CallError> {
+    try_join_all(shards.iter().map(|shard| ask(shard, query, Style::Repeatable))).await
+}
+
+/// Begins to answer a query.
+pub(crate) fn submit(shard: &Arc<Shard>, key: String, query: &Packed, ticket: Arc<Ticket>) -> Result<(), Refusal> {
+    let site = &shard.site;
+    let query = site.link.transport.unpack(query.body()).map_err(|error| Refusal::Unreadable(error.to_string()))?;
+    let slot = ShardStorage::of(site).query_slots.clone().try_acquire_owned();
+    let slot = slot.map_err(|_| Refusal::Busy(format!("its shard has {QUERIES_MAX} unanswered reads")))?;
+
+    let unanswered = Unanswered(ticket);
+    let answering = shard.clone();
+    shard.spawn(async move {
+        let outcome = answer(&answering, &key, query).await;
+        // Without the lease, a later owner may have saved more.
+        if answering.site.may_run() {
+            unanswered.0.answer(outcome.map_err(Refusal::of_read));
+        }
+        drop(slot);
+    });
+    Ok(())
+}
+
+/// Sends the caller to the next owner if the shard stops first.
+struct Unanswered(Arc<Ticket>);
+
+impl Drop for Unanswered {
+    fn drop(&mut self) {
+        self.0.answer(Err(Refusal::Retry("its shard has stopped".into())));
+    }
+}
+
+async fn answer(shard: &Shard, key: &str, query: Query) -> Result<Bytes, StorageError> {
+    let storage = ShardStorage::of(&shard.site);
+    let load = async || {
+        let record = storage.load(key).await?.unwrap_or_default();
+        let meta = Meta::decode(&record.meta).map_err(|error| StorageError::Failed(error.to_string()))?;
+        Ok::<_, StorageError>((meta, record.state))
+    };
+
+    Ok(match query {
+        Query::State => load().await.map(|(meta, state)| encode(&(meta.version, state)))?,
+        Query::Pending => encode(&load().await?.0.pending()),
+        Query::Keys { prefix, after, limit } => encode(&keys(storage, &prefix, after.as_deref(), limit).await?),
+        Query::Due(time_ms) => {
+            storage.wakes.recheck();
+            let first = storage.read(|storage, claim| storage.wakes(claim, None, 1)).await?.pop();
+            let due = first.filter(|wake| wake.at_ms <= time_ms.max(storage.now_ms()));
+
+            let is_busy = due.is_some() || shard.gate.lock().in_flight() > 0 || !storage.errands.lock().is_empty();
+            let overdue = due.filter(|wake| wake.at_ms <= time_ms);
+            encode(&(overdue.map(|wake| describe(&shard.site.shard.kind, &wake.key)), is_busy))
+        }
+    })
+}
+
+async fn keys(
+    storage: &ShardStorage,
+    prefix: &str,
+    after: Option<&str>,
+    limit: usize,
+) -> Result<Vec<String>, StorageError> {
+    // A storage lists only what follows a key, and the prefix itself may be one.
+    let mut keys = Vec::new();
+    if after.is_none() && storage.owns(prefix) && storage.load(prefix).await?.is_some_and(|own| !own.state.is_empty()) {
+        keys.push(prefix.to_owned());
+    }
+
+    let start = after.or(Some(prefix));
+    let page = storage.read(|storage, claim| storage.keys(claim, start, limit.min(PAGE_KEYS_MAX))).await?;
+    keys.extend(page.into_iter().map(|(key, _)| key).take_while(|key| key.starts_with(prefix)));
+    Ok(keys)
+}

@@ -1,0 +1,80 @@
+//! Sets aside an alarm or a message whose handler ends the process, as by a stack overflow. Pure.
+//!
+//! Nothing can be saved after such a death. So work that may be running again after one is saved as a *suspect* before
+//! its handler begins, and is cleared when that ends in any way. What is still a suspect at the next attempt was cut off.
+
+use std::time::Duration;
+
+use phalanx_actors::Backoff;
+use serde::{Deserialize, Serialize};
+
+use super::fingerprint::combine;
+use crate::clock::duration_ms;
+
+/// Over how long the second and the third recorded attempts of all suspects are spread. That separates the culprit from
+/// work that only ran beside it.
+const SPREADS_MS: [u64; 2] = [500, 3_000];
+/// The delays before further attempts. They go on, since the code or the data may have been repaired.
+const SET_ASIDE: Backoff = Backoff::doubling(Duration::from_secs(300), Duration::from_secs(86_400));
+const FORGOTTEN_AFTER_MS: u64 = 2 * 86_400_000;
+const SUSPECTS_MAX: usize = 16;
+
+/// Those of one entity, the latest last.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Suspects(Vec<Suspect>);
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct Suspect {
+    /// A hash that identifies the work.
+    work: u64,
+    pub attempts: u32,
+    /// When the last attempt began.
+    at_ms: u64,
+}
+
+impl Suspect {
+    pub fn is_set_aside(self) -> bool {
+        self.attempts as usize > SPREADS_MS.len()
+    }
+
+    /// Returns when it may run again in a shard that has started at `started_ms`.
+    pub fn not_before_ms(self, started_ms: u64) -> u64 {
+        let repetitions = self.attempts.saturating_sub(1);
+        match SPREADS_MS.get(repetitions as usize) {
+            Some(spread_ms) => started_ms + combine(self.work, self.at_ms) % spread_ms,
+            None => self.at_ms + duration_ms(SET_ASIDE.delay(repetitions - SPREADS_MS.len() as u32, 0.0)),
+        }
+    }
+}
+
+impl Suspects {
+    pub fn note_attempt(&mut self, work: u64, now_ms: u64) {
+        let attempts = self.find(work).map_or(0, |suspect| suspect.attempts).saturating_add(1);
+        self.clear(work);
+        if self.0.len() >= SUSPECTS_MAX {
+            self.0.remove(0);
+        }
+        self.0.push(Suspect { work, attempts, at_ms: now_ms });
+    }
+
+    pub fn clear(&mut self, work: u64) {
+        self.0.retain(|suspect| suspect.work != work);
+    }
+
+    pub fn expire(&mut self, now_ms: u64) {
+        self.0.retain(|suspect| suspect.at_ms + FORGOTTEN_AFTER_MS > now_ms);
+    }
+
+    pub fn find(&self, work: u64) -> Option<Suspect> {
+        self.0.iter().copied().find(|suspect| suspect.work == work)
+    }
+
+    /// Returns when the last one is forgotten.
+    pub fn until_ms(&self) -> Option<u64> {
+        self.0.last().map(|suspect| suspect.at_ms + FORGOTTEN_AFTER_MS)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
