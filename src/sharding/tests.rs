@@ -4,5 +4,7 @@ mod calls;
 mod entities;
 mod hosts;
 mod placement;
+mod shapes;
 mod topics;
+mod transactions;
 mod world;

@@ -16,7 +16,7 @@ mod actors_admin;
 mod dependent;
 mod failed_handover;
 mod helm;
-mod member;
+pub mod member;
 mod member_app;
 mod member_lifecycle;
 mod member_operations;
@@ -24,6 +24,7 @@ mod recordings;
 mod released;
 mod tasks_api;
 mod token_key;
+mod transactions;
 mod types;
 mod why;
 

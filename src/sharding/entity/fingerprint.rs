@@ -271,3 +271,22 @@ impl ser::SerializeMap for Container {
         Ok(self.sum)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, SystemTime};
+
+    use super::*;
+
+    #[test]
+    fn a_hash_never_changes_and_ignores_times_only_on_request() {
+        let hash = |seconds, ignoring| {
+            let value = ("ada", vec![Some(-1), None], SystemTime::UNIX_EPOCH + Duration::from_secs(seconds));
+            Fingerprint::of(&value, ignoring).expect("hashed").hash
+        };
+
+        assert_eq!(hash(1, Ignoring::Times), hash(2, Ignoring::Times));
+        assert_ne!(hash(1, Ignoring::Nothing), hash(2, Ignoring::Nothing));
+        assert_eq!(hash(1, Ignoring::Nothing), 16_245_876_819_040_409_700);
+    }
+}

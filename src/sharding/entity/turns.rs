@@ -346,8 +346,8 @@ impl Loaded {
             let attempts = suspect.attempts;
             if seconds > 0 && suspect.is_set_aside() {
                 let reason = format!(
-                    "has set {what} aside for {seconds} s, because its process has died in {attempts} attempts to handle \
-                     it; fix the handler or the state, or run `phalanx actors delete`"
+                    "has set {what} aside for {seconds} s, because {attempts} attempts were cut off, probably by ending their \
+                     process; fix the handler or the state, or run `phalanx actors delete`"
                 );
                 self.books.report(Failure::SetAside, &reason);
                 return Ok(Some((until_ms, Refusal::Unavailable(format!("it {reason}")))));
@@ -421,7 +421,7 @@ impl Loaded {
 fn repeated_reply(receipt: Receipt, origin: &Origin) -> Outcome {
     if receipt.digest.zip(origin.digest).is_some_and(|(first, repeated)| first != repeated) {
         return Err(Refusal::Unreadable(if origin.is_derived {
-            "an earlier run of the calling handler has sent other content; use `ctx.send`, or an idempotency key".into()
+            "an earlier run of the calling handler has sent other content; use `ctx.send`, or `repeatable`".into()
         } else {
             "its idempotency key was used for another request; use a new key for each request".into()
         }));

@@ -477,3 +477,21 @@ fn invalid_registrations_are_named() {
     assert_eq!(problem(&["a", "a"], 1), "the actor a is registered twice");
     assert_eq!(problem(&["a"], 0), "a must have 1 to 1024 shards, not 0");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_call_that_is_on_its_way_when_its_host_stops_is_refused_and_not_lost() {
+    let mut world = World::new().await;
+    let host = world.host("a").await;
+    let caller = world.caller("caller").await;
+    assert_eq!(caller.counter("k").ask_timeout(Add(1), TIMEOUT).await, Ok(1));
+
+    // No frame is written, so the host never reads this call.
+    let sent = caller.actors.pipes()[0].request(caller.actors.next_number(), Default::default(), None);
+    host.host.drain().await;
+    until(|| caller.actors.table().hosts["a"].is_leaving).await;
+    host.host.stop().await;
+
+    let answer = sent.expect("an open pipe").answer().await;
+    assert_eq!(answer, Some(Err(wire::Refusal::Retry("node a has stopped".into()))));
+    world.end().await;
+}

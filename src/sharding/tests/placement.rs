@@ -217,3 +217,35 @@ async fn records_of_the_first_format_are_read() {
     );
     store.shutdown().await;
 }
+
+#[test]
+fn a_shard_returns_to_an_earlier_version_only_while_there_is_no_other() {
+    let mut world = World::with(&["a", "b"]);
+    let shards_on = |world: &World, node: &str| {
+        let table = world.placement.table();
+        Vec::from_iter(table.assignments().filter(|(.., owner)| owner.node == node).map(|(_, number, _)| number))
+    };
+    let join_upgraded = |world: &mut World, node| {
+        world.join(node);
+        world.renew(node, Renew { versions: vec![2], ..Renew::default() }, false);
+        while world.release_moving() > 0 {}
+    };
+    let leave = |world: &mut World, node| {
+        world.renew(node, Renew { is_leaving: true, ..Renew::default() }, false);
+        while world.release_moving() > 0 {}
+    };
+
+    join_upgraded(&mut world, "c");
+    let upgraded = shards_on(&world, "c");
+    assert_eq!(upgraded.len(), 20);
+    leave(&mut world, "c");
+    assert_eq!(world.loads(), loads(&[("a", 30), ("b", 30)]));
+
+    join_upgraded(&mut world, "d");
+    assert!(upgraded.iter().all(|number| shards_on(&world, "d").contains(number)));
+
+    join_upgraded(&mut world, "e");
+    let upgraded = [shards_on(&world, "d"), shards_on(&world, "e")].concat();
+    leave(&mut world, "d");
+    assert!(upgraded.iter().all(|number| shards_on(&world, "e").contains(number)));
+}
