@@ -44,7 +44,7 @@ pub enum ActorsCommand {
     },
     /// Print the saved state of an actor, with its version and alarms
     Show(Target),
-    /// Delete the saved state and the alarms of an actor. A running actor forgets them too
+    /// Delete the saved state, alarms and undelivered sends of an actor. A running actor forgets them too
     Delete {
         /// The actor
         #[command(flatten)]
@@ -236,7 +236,7 @@ fn confirm(actor: &str) -> Result<(), CliError> {
     if !std::io::stdin().is_terminal() {
         return Err(CliError::new("nothing was deleted; confirm with --yes"));
     }
-    warn(&format!("Delete the saved state and the alarms of {actor}? [y/N]"));
+    warn(&format!("Delete the saved state, alarms and undelivered sends of {actor}? [y/N]"));
 
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer)?;
