@@ -31,7 +31,8 @@
 //! singleton, with the shortest lease. Clients increment them through all machines (see `program`). No key may have two
 //! live instances, and no acknowledged increment may be lost or applied twice. Durable entities get idempotent calls,
 //! set alarms and publish events, each of which must take effect as promised. Programs are also paused and suspended,
-//! and an instance that was replaced meanwhile must do nothing more.
+//! and an instance that was replaced meanwhile must do nothing more. A bank of transactional entities runs in an older
+//! or a newer edition at each boot. Its money must add up, and every transfer must end.
 //!
 //! # Limits
 //!
@@ -104,6 +105,7 @@ use tokio::time::{sleep, timeout};
 
 use chance::Chance;
 use invariants::alarms::every_alarm_has_its_effect;
+use invariants::bank::every_transfer_ends;
 use invariants::converges::{agree, lose_leader, run_pods, take_writes};
 use invariants::events::every_event_arrives;
 use invariants::instances::every_key_answers;
@@ -216,12 +218,14 @@ async fn play(world: &Arc<World>, plan: Plan) -> Result<(), String> {
     settle_entities(world).await
 }
 
-/// Waits for the last calls, alarms and events, after the clients were told to end.
+/// Waits for the last calls, alarms, events and transfers, after the clients were told to end.
 async fn settle_entities(world: &World) -> Result<(), String> {
     let Some(program) = world.program() else { return Ok(()) };
     program.answered().await;
     every_alarm_has_its_effect(world).await;
-    every_event_arrives(world).await
+    every_event_arrives(world).await?;
+    every_transfer_ends(world, async || program.audit_all().await).await;
+    Ok(())
 }
 
 /// Alternates storms and calm periods until `end`. `next` is the first unused server ID.

@@ -1,10 +1,12 @@
 //! A program on the real `phalanx_sharding`: a coordinator on every server, a host on every machine, and clients that
 //! call through any of them.
 //!
-//! It has counters, which are actors that save through an `Instance`, and durable entities (`journal`). Instances report
-//! only their own lives and callbacks, and clients only what they are told (see `invariants`). The actor systems are
-//! local, so this must run in a `LocalSet`.
+//! It has counters, which are actors that save through an `Instance`, and durable entities (`journal`, `account`).
+//! Instances report only their own lives and callbacks, and clients only what they are told (see `invariants`). The actor
+//! systems are local, so this must run in a `LocalSet`.
 
+mod account;
+mod bank;
 mod callers;
 mod journal;
 mod life;
@@ -31,6 +33,8 @@ use tokio::sync::{RwLock, broadcast, watch};
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep, sleep_until};
 
+use self::account::Mail;
+use self::bank::Edition;
 use self::journal::Journal;
 use self::life::Life;
 use self::pauses::{Pause, VirtualClock};
@@ -57,6 +61,7 @@ const TICK: Duration = Duration::from_millis(25);
 
 const CLIENTS: u64 = 6;
 const JOURNAL_CLIENTS: u64 = 4;
+const BANK_CLIENTS: u64 = 3;
 /// The timeout of a client's call: some end during a failover, and some outlast it.
 const TIMEOUT_MS: RangeInclusive<u64> = 50..=1_500;
 
@@ -66,6 +71,9 @@ pub struct Program {
     pub lease: Mutex<Duration>,
     /// The idempotency window on those hosts.
     window: Mutex<Duration>,
+    /// The machines whose edition of the account is not chosen by the seed at each boot.
+    editions: Mutex<BTreeMap<&'static str, Edition>>,
+    mail: Arc<Mail>,
     notes: Arc<Notes>,
     seed: u64,
     started: Instant,
@@ -98,6 +106,8 @@ impl Program {
         Program {
             lease: Mutex::new(LEASE_MIN),
             window: Mutex::new(callers::WINDOW),
+            editions: Mutex::default(),
+            mail: Arc::new(Mail::new(notes.clone())),
             notes,
             seed,
             started: Instant::now(),
@@ -157,6 +167,7 @@ impl Program {
         registrations.sharded(BRIEF, ShardOptions::default().shards(1).idle_timeout(BRIEF_IDLE), make.clone());
         registrations.singleton(SINGLETON, make);
         registrations.entity::<Journal>(Journal::options(self.notes.clone(), *self.window.lock()));
+        self.register_accounts(transport.node(), &mut registrations);
 
         let mut config = HostConfig::new(transport, leader, registrations, process.actors.clone());
         config.lease = process.lease;
@@ -225,8 +236,8 @@ impl Program {
     pub async fn increment(&self, through: &Actors, key: &str, limit: Duration) -> Result<u64, CallError> {
         let counter = match key {
             SINGLETON => through.singleton::<Counter>(SINGLETON),
-            BRIEF => through.entity::<Counter>(BRIEF, key),
-            _ => through.entity::<Counter>(COUNTER, key),
+            BRIEF => through.sharded::<Counter>(BRIEF, key),
+            _ => through.sharded::<Counter>(COUNTER, key),
         };
         let before = self.notes.invariants.lock().instances.called(key);
         let reply = counter.ask_timeout(Increment, limit).await;
@@ -264,6 +275,9 @@ pub fn start_clients(world: &Arc<World>) {
     }
     for n in 0..JOURNAL_CLIENTS {
         tokio::task::spawn_local(callers::call(world.clone(), Chance::of(program.seed, 500 + n)));
+    }
+    for n in 0..BANK_CLIENTS {
+        tokio::task::spawn_local(bank::call(world.clone(), Chance::of(program.seed, 700 + n)));
     }
 }
 

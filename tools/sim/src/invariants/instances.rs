@@ -182,7 +182,8 @@ mod tests {
     fn invariants_hold_for_actors_under_faults() {
         let report = crate::run(Plan { nodes: 2, actors: true, ..Plan::new(1, Duration::from_secs(2)) }).unwrap();
         assert!(report.broken.is_empty(), "{report}");
-        for what in ["activations", "actor moves", "actor calls", "repeated idempotent calls", "alarms", "events"] {
+        let of_actors = ["activations", "actor moves", "actor calls", "repeated idempotent calls", "alarms", "events"];
+        for what in of_actors.into_iter().chain(["transfers", "credits"]) {
             assert!(report.counts.contains_key(what), "no {what}: {report}");
         }
     }

@@ -5,6 +5,7 @@
 pub mod acknowledged;
 pub mod alarms;
 pub mod answered;
+pub mod bank;
 pub mod callbacks;
 pub mod converges;
 pub mod events;
@@ -20,6 +21,7 @@ pub mod watches;
 use acknowledged::Acknowledged;
 use alarms::Alarms;
 use answered::Answered;
+use bank::Bank;
 use callbacks::Callbacks;
 use events::Events;
 use exclusive::Exclusive;
@@ -36,6 +38,7 @@ pub struct Invariants {
     pub acknowledged: Acknowledged,
     pub alarms: Alarms,
     pub answered: Answered,
+    pub bank: Bank,
     pub callbacks: Callbacks,
     pub events: Events,
     pub exclusive: Exclusive,
@@ -62,6 +65,7 @@ impl Invariants {
             .chain(of("a replaced instance does nothing", self.callbacks.broken.clone()))
             .chain(of("idempotent calls take effect once", self.idempotent.check()))
             .chain(of("alarms take effect once", self.alarms.broken.clone()))
+            .chain(of("the money adds up and every transfer ends", self.bank.broken.iter().cloned().collect()))
             .chain(of("no event is lost silently", self.events.broken.clone()))
             .chain(of("at most one server leads", self.leader.broken.clone()))
             .chain(of("histories are linearizable", unordered))

@@ -18,11 +18,11 @@ use crate::world::World;
 /// The idempotency window. It is short, so that receipts expire during a run.
 pub const WINDOW: Duration = Duration::from_secs(20);
 /// For how long a call is repeated. With its timeout, that is within the window.
-const REPEAT_MAX: Duration = Duration::from_secs(8);
+pub const REPEAT_MAX: Duration = Duration::from_secs(8);
 /// How far ahead an alarm is set.
 const ALARM_MS: RangeInclusive<u64> = 0..=2_000;
 /// The timeout of an impatient call, which often ends while its handler runs or saves.
-const IMPATIENT_MS: RangeInclusive<u64> = 2..=40;
+pub const IMPATIENT_MS: RangeInclusive<u64> = 2..=40;
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An idempotent call, which may be sent many times.

@@ -13,11 +13,11 @@ use crate::invariants::instances::every_key_answers;
 use crate::nodes::NODE_IDS;
 use crate::servers::name;
 
-const SERVER: ServerId = 1;
-const SECOND: Duration = Duration::from_secs(1);
+pub const SERVER: ServerId = 1;
+pub const SECOND: Duration = Duration::from_secs(1);
 
 /// Runs a scenario on one server and some nodes, without clients. Returns the violations.
-fn scenario(nodes: u64, configure: impl FnOnce(&Program), play: impl AsyncFnOnce(&World, &Program)) -> String {
+pub fn scenario(nodes: u64, configure: impl FnOnce(&Program), play: impl AsyncFnOnce(&World, &Program)) -> String {
     let run = async {
         let world = World::new(&Plan { nodes, actors: true, ..Plan::new(1, Duration::ZERO) }).unwrap();
         let program = world.program().unwrap();
@@ -52,7 +52,7 @@ fn holder_and_other(program: &Program) -> (ServerId, ServerId) {
     if is_on_server { (SERVER, NODE_IDS + 1) } else { (NODE_IDS + 1, SERVER) }
 }
 
-fn assert_has(broken: &str, expected: &str) {
+pub fn assert_has(broken: &str, expected: &str) {
     assert!(broken.contains(expected), "{expected:?} is not in {broken:?}");
 }
 
