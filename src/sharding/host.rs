@@ -25,7 +25,7 @@ use parking_lot::RwLock;
 use phalanx_actors::{Backoff, ChildError, ChildSpec, Erased, Strategy, SupervisorRef, SupervisorSpec, System};
 use phalanx_transport::Transport;
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -139,6 +139,8 @@ pub(crate) struct Shared {
     pub counters: BTreeMap<String, Arc<Counters>>,
     /// The bytes of all unanswered calls.
     pub queued_bytes: Arc<AtomicUsize>,
+    /// Held by the one handler that is making its last attempt before it is set aside.
+    pub solitude: Arc<Semaphore>,
     pub stopped: CancellationToken,
     pub thread_abandoned: Arc<Notify>,
     /// The number of threads in `system`.
@@ -181,6 +183,7 @@ impl Host {
             is_server: config.is_server,
             counters: registrations.0.iter().map(|kind| (kind.spec.kind.clone(), Arc::default())).collect(),
             queued_bytes: Arc::default(),
+            solitude: Arc::new(Semaphore::new(1)),
             stopped: CancellationToken::new(),
             thread_abandoned: Arc::default(),
             system: system.guest_handle(),

@@ -17,6 +17,7 @@ use phalanx_actors::{
 };
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
 
 use crate::client::Actors;
 use crate::dispatch::{Dispatch, Dispatcher, Spawn};
@@ -83,7 +84,8 @@ pub(crate) struct Shard {
     supervisor: SupervisorRef,
     dispatcher: Ref<Dispatcher>,
     dispatcher_exit: OnceLock<Option<ExitWatch>>,
-    is_closed: AtomicBool,
+    /// Canceled when a handover begins.
+    pub closed: CancellationToken,
     /// The drain is over, and no actor is started any more.
     is_stopping: AtomicBool,
     /// Notified when the last call leaves a closed gate.
@@ -123,7 +125,7 @@ impl Shard {
             supervisor,
             dispatcher,
             dispatcher_exit: OnceLock::new(),
-            is_closed: false.into(),
+            closed: CancellationToken::new(),
             is_stopping: false.into(),
             drained: Notify::new(),
             thread_abandoned: host.thread_abandoned.clone(),
@@ -132,13 +134,13 @@ impl Shard {
         let watching = shard.clone();
         shard.dispatcher_exit.get_or_init(|| shard.dispatcher.pid().on_exit(move |exit| watching.end(exit)));
         if shard.site.storage.is_some() {
-            shard.spawn(run_alarms(shard.clone()));
+            shard.spawn_linked(run_alarms(shard.clone()));
         }
         Ok(shard)
     }
 
-    /// Runs a future on the shard's thread. It is dropped when the shard ends.
-    pub fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
+    /// Runs a future on the shard's thread. It is dropped when the shard ends, and its panic ends the shard.
+    pub fn spawn_linked(&self, future: impl Future<Output = ()> + Send + 'static) {
         let _ = self.dispatcher.tell(Spawn(Box::pin(future)));
     }
 
@@ -264,7 +266,9 @@ impl Shard {
     /// Refuses further calls. Returns false if this was called before.
     pub fn close(&self) -> bool {
         self.gate.lock().close();
-        !self.is_closed.swap(true, Ordering::Relaxed)
+        let was_open = !self.closed.is_cancelled();
+        self.closed.cancel();
+        was_open
     }
 
     /// Closes the gate, waits for the calls in flight, and stops all actors.

@@ -185,7 +185,7 @@ pub(crate) struct Origin {
     pub digest: Option<u64>,
     /// The idempotency key is derived from what the calling handler handles.
     pub is_derived: bool,
-    /// The receipt must be kept while this is pending, and for at least `window_ms`.
+    /// The receipt must be kept while this is pending, and for `window_ms`.
     pub cause: Option<Cause>,
     pub window_ms: u64,
     /// An earlier attempt was lost with its node.

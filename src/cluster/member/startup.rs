@@ -123,6 +123,14 @@ pub(super) async fn appear(
     if knows_address && transport.local_addr().ip().is_unspecified() {
         announced.set_ip(advertised.address.filter(|ip| !ports::is_elsewhere(*ip)).unwrap_or(announced.ip()));
     }
+    // A lone server without a default route has only its previous address to go by.
+    if announced.ip().is_unspecified()
+        && let Ok(previous) = node.member.transport.parse::<std::net::SocketAddr>()
+        && !previous.ip().is_loopback()
+        && !ports::is_elsewhere(previous.ip())
+    {
+        announced.set_ip(previous.ip());
+    }
     if announced.ip().is_unspecified() && advertised.address.is_none() {
         tracing::warn!(
             "found no address to advertise for {announced}, so clients and other nodes cannot connect; restart the \

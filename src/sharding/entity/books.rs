@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use super::letters::{UNDELIVERED_BYTES_MAX, lane_bytes};
@@ -38,8 +39,8 @@ pub(super) struct Books {
     answers: Vec<(Arc<Call>, Outcome)>,
     events: Vec<(String, Option<Bytes>)>,
     held_bytes: usize,
-    /// The running work, if it is saved as a suspect.
-    suspect: Option<u64>,
+    /// The running work, if it is saved as a suspect, and its right to run alone.
+    suspect: Option<(u64, Option<OwnedSemaphorePermit>)>,
 }
 
 impl Books {
@@ -100,7 +101,7 @@ impl Books {
             return Err(error);
         }
         if state.is_some() || !effects.letters.is_empty() {
-            self.check_size(state.as_ref().unwrap_or(&self.ledger.state), &effects)?;
+            self.check_size(state_bytes(state.as_ref().unwrap_or(&self.ledger.state), &effects.alarms), &effects)?;
         }
 
         let now_ms = self.storage().now_ms();
@@ -121,8 +122,7 @@ impl Books {
         Ok(())
     }
 
-    fn check_size(&self, state: &[u8], effects: &Effects) -> Result<(), StateError> {
-        let bytes = state_bytes(state, &effects.alarms);
+    fn check_size(&mut self, bytes: usize, effects: &Effects) -> Result<(), StateError> {
         let limit = self.storage().state_limit();
         if bytes > limit {
             return Err(StateError::OverLimit { bytes, limit });
@@ -130,7 +130,11 @@ impl Books {
 
         let new_bytes: usize = effects.letters.iter().map(|(to, letter)| lane_bytes(to) + letter.bytes()).sum();
         let undelivered = self.ledger.letters.bytes() + new_bytes;
-        let room = UNDELIVERED_BYTES_MAX.min(self.storage().record_limit() - bytes);
+        let mut room = self.storage().record_limit() - bytes;
+        // New work is refused first. Otherwise two full entities that answer each other would both wait for room.
+        if new_bytes > 0 && !effects.are_of_letter {
+            room = room.min(UNDELIVERED_BYTES_MAX);
+        }
         if undelivered > room {
             return Err(StateError::Full(format!(
                 "its undelivered messages would have {undelivered} bytes, and the limit is {room}; send less at a time, \
@@ -142,15 +146,19 @@ impl Books {
     }
 
     /// Saves that this work begins, in case the process does not survive it.
-    pub async fn note_suspect(&mut self, work: u64) -> Result<(), Refusal> {
+    pub async fn note_suspect(&mut self, work: u64, solitude: Option<OwnedSemaphorePermit>) -> Result<(), Refusal> {
         let now_ms = self.storage().now_ms();
         self.change().suspects.note_attempt(work, now_ms);
-        self.suspect = Some(work);
+        self.suspect = Some((work, solitude));
         self.flush().await
     }
 
+    pub fn has_suspect(&self) -> bool {
+        self.suspect.is_some()
+    }
+
     pub fn clear_suspect(&mut self) {
-        if let Some(work) = self.suspect.take() {
+        if let Some((work, _)) = self.suspect.take() {
             self.change().suspects.clear(work);
         }
     }

@@ -4,9 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use phalanx_transport::{AskError, Packed};
+use phalanx_transport::Packed;
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 
 use super::encoding::EncodingError;
 use super::fingerprint::{Fingerprint, Ignoring};
@@ -18,7 +17,6 @@ use crate::client::Actors;
 use crate::clock::{from_ms, to_ms};
 use crate::error::StateError;
 use crate::topics::encode_event;
-use crate::wire::Refusal;
 
 /// The context of an [`Entity`]'s handler. Alarms, events, sends and a deletion take effect when the entity is saved.
 pub struct Context {
@@ -105,11 +103,8 @@ impl Context {
     /// If the receiver is unavailable or rolls back, the message is repeated with delays of up to a minute. If it cannot
     /// be encoded or exceeds [`UNDELIVERED_BYTES_MAX`](super::UNDELIVERED_BYTES_MAX), nothing of this handler is saved.
     pub fn send<E: Entity>(&self, key: impl fmt::Display, message: impl MessageOf<E>) {
-        let to = Address(E::NAME.to_owned(), key.to_string());
-        if let Err(error) = self.pack(&message).and_then(|message| Ok(self.scope.send(to, message)?)) {
-            let problem = format!("a message to {} cannot be sent: {error}", E::NAME);
-            self.scope.effects.lock().error = Some(StateError::Encoding(problem));
-        }
+        // The handler fails after an error.
+        let _ = self.scope.send(Address(E::NAME.to_owned(), key.to_string()), self.pack(&message));
     }
 
     /// Encodes a message and reads it back, since one that is unreadable would hold up all later ones.
@@ -117,18 +112,11 @@ impl Context {
         let sent = Fingerprint::of(message, Ignoring::Order)?;
         let packed = Packed::named(M::MESSAGE_NAME, message)?;
 
-        let received: M = self.unpack(packed.body())?;
+        let received: M = self.scope.unpack(packed.body())?;
         if Fingerprint::of(&received, Ignoring::Order)?.hash != sent.hash {
             return Err(EncodingError::Altered.into());
         }
         Ok(packed)
-    }
-
-    pub(super) fn unpack<M: DeserializeOwned>(&self, body: &[u8]) -> Result<M, Refusal> {
-        self.scope.site.link.transport.unpack(body).map_err(|error| match error {
-            AskError::BadReply { reason, .. } => Refusal::Unreadable(reason),
-            other => Refusal::Unreadable(other.to_string()),
-        })
     }
 
     /// Publishes an event once the entity is saved; see [`Actors::subscribe`]. If the event cannot be encoded or is too

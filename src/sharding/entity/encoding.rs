@@ -26,7 +26,9 @@ pub(crate) enum EncodingError {
          UUID inside `flatten`, `tag` or `untagged` must be a string"
     )]
     Undecodable(#[from] rmp_serde::decode::Error),
-    #[error("it would be loaded as another value, as `Some(None)` comes back as `None`; use an enum for such a value")]
+    #[error(
+        "it would be loaded as another value, as `Some(None)` or a field with `skip_deserializing` is; use an enum, or `skip`"
+    )]
     Altered,
     #[error(
         "that would drop the saved field {0}, which this code does not know; finish the upgrade, or raise \

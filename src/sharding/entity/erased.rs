@@ -9,12 +9,14 @@ use serde::de::DeserializeOwned;
 
 use super::encoding::{self, Encoded, EncodingError};
 use super::fingerprint::{Fingerprint, Ignoring};
-use super::{BoxError, Context, Entity, Handle, HasMessage, SavedState};
+use super::{BoxError, Context, Entity, Handle, HasMessage, SavedState, Scope};
 use crate::wire::{Outcome, Refusal};
 
 /// Decodes a message, and returns the future that handles it and encodes the reply.
 type Handler<E> = for<'a> fn(&'a mut E, &[u8], &'a mut Context) -> Handling<'a>;
 type Handling<'a> = Result<LocalBoxFuture<'a, Replied>, Refusal>;
+/// Only decodes a message.
+type Check = fn(&Scope, &[u8]) -> Result<(), Refusal>;
 
 /// How the encoding of a `Result::Err` begins.
 const ERR_PREFIX: &[u8] = b"\x81\xa3Err";
@@ -26,7 +28,7 @@ pub(super) struct Replied {
 }
 
 /// The messages of an entity, as [`handles!`](crate::handles) lists them.
-pub struct Messages<E>(Vec<(&'static str, Handler<E>)>);
+pub struct Messages<E>(Vec<(&'static str, Handler<E>, Check)>);
 
 impl<E: Entity> Messages<E> {
     /// Adds the message `M`.
@@ -34,7 +36,7 @@ impl<E: Entity> Messages<E> {
     where
         E: Handle<M> + HasMessage<M>,
     {
-        self.0.push((E::MESSAGE, handle::<E, M>));
+        self.0.push((E::MESSAGE, handle::<E, M>, |scope, body| scope.unpack::<M>(body).map(drop)));
     }
 }
 
@@ -43,7 +45,7 @@ fn handle<'a, E: Handle<M>, M: DeserializeOwned + 'static>(
     body: &[u8],
     ctx: &'a mut Context,
 ) -> Handling<'a> {
-    let message: M = ctx.unpack(body)?;
+    let message: M = ctx.scope.unpack(body)?;
 
     Ok(Box::pin(async move {
         let reply = entity.handle(message, ctx).await;
@@ -78,7 +80,7 @@ pub(super) type Create = Box<dyn Fn(Option<SavedState>) -> Result<Box<dyn AnyEnt
 pub(super) fn creator<E: Entity>() -> (Create, Vec<&'static str>) {
     let mut messages = Messages(Vec::new());
     E::messages(&mut messages);
-    let names = messages.0.iter().map(|(name, _)| *name).collect();
+    let names = messages.0.iter().map(|(name, ..)| *name).collect();
     let messages = Arc::new(messages);
 
     let create: Create = Box::new(move |saved| {
@@ -86,6 +88,17 @@ pub(super) fn creator<E: Entity>() -> (Create, Vec<&'static str>) {
         Ok(Box::new(Typed { entity, messages: messages.clone() }))
     });
     (create, names)
+}
+
+/// Returns a message if `E` can decode it.
+pub(super) fn checked<E: Entity>(scope: &Scope, message: Packed) -> Result<Packed, BoxError> {
+    let mut messages = Messages(Vec::new());
+    E::messages(&mut messages);
+
+    if let Some((.., check)) = messages.0.iter().find(|(name, ..)| *name == message.name()) {
+        check(scope, message.body())?;
+    }
+    Ok(message)
 }
 
 pub(super) fn restore<E: Entity>(saved: SavedState) -> Result<E, BoxError> {
@@ -106,7 +119,7 @@ struct Typed<E> {
 impl<E: Entity> AnyEntity for Typed<E> {
     fn handle<'a>(&'a mut self, message: &Packed, ctx: &'a mut Context) -> Handling<'a> {
         let name = message.name();
-        let Some((_, handler)) = self.messages.0.iter().find(|(known, _)| *known == name) else {
+        let Some((_, handler, _)) = self.messages.0.iter().find(|(known, ..)| *known == name) else {
             return Err(Refusal::Unreadable(format!(
                 "its code on node {} does not know the message {name}",
                 ctx.node()

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
-use parking_lot::Mutex;
 use phalanx_transport::Packed;
 
 use super::letters::{Accepted, Address, Cause, Letter, PARCEL, Parcel};
@@ -14,7 +13,7 @@ use super::record::Ledger;
 use super::{ShardStorage, queries};
 use crate::call::{Style, Target};
 use crate::report::Failure;
-use crate::shard::Shard;
+use crate::shard::{Shard, Site};
 use crate::table::Mode;
 use crate::ticket::{Ticket, Work};
 
@@ -23,6 +22,8 @@ const BYTES_MAX: usize = 4 << 20;
 const OVERHEAD_BYTES: usize = 4 << 10;
 /// How many of them may go to one receiver, so that a stuck one leaves room for the others. Audits count as one receiver.
 const PER_RECEIVER_MAX: usize = 64;
+/// Further errands without room wait for their next attempt.
+const WAITING_MAX: usize = 10_000;
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// An unreachable receiver is reported after this many failures, which take longer than a failover.
 const FAILURES_TOLERATED: u32 = 3;
@@ -34,9 +35,24 @@ pub(super) struct Errands {
     /// The keys that have one, by its receiver.
     running: BTreeMap<Option<Address>, BTreeSet<Arc<str>>>,
     bytes: usize,
+    /// The keys whose errands had no room. One is woken whenever there is some again.
+    waiting: BTreeSet<(Limit, Arc<str>)>,
+}
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Limit {
+    Bytes,
+    Receiver(Option<Address>),
 }
 
 impl Errands {
+    /// Removes the key that follows `previous` among those that wait for this limit, so that all get their turn.
+    fn take_waiting(&mut self, limit: Limit, previous: &Arc<str>) -> Option<Arc<str>> {
+        let first_from = |key| self.waiting.range((limit.clone(), key)..).next().filter(|(found, _)| *found == limit);
+        let next = first_from(previous.clone()).or_else(|| first_from(Arc::default()))?.clone();
+        self.waiting.take(&next).map(|(_, key)| key)
+    }
+
     pub fn is_empty(&self) -> bool {
         self.running.is_empty()
     }
@@ -44,7 +60,7 @@ impl Errands {
 
 /// An errand's entry in [`Errands`], which is removed on drop.
 pub(crate) struct Errand {
-    errands: Arc<Mutex<Errands>>,
+    site: Arc<Site>,
     to: Option<Address>,
     key: Arc<str>,
     bytes: usize,
@@ -60,20 +76,24 @@ pub(crate) enum Finding {
 
 impl Errand {
     fn reserve(shard: &Shard, key: &Arc<str>, to: Option<Address>, bytes: usize) -> Option<Self> {
-        let shared = &ShardStorage::of(&shard.site).errands;
-        let mut errands = shared.lock();
-        if errands.bytes >= BYTES_MAX {
+        let mut errands = ShardStorage::of(&shard.site).errands.lock();
+        let reached = match errands.running.get(&to) {
+            Some(keys) if keys.contains(key) => return None,
+            Some(keys) if keys.len() >= PER_RECEIVER_MAX => Some(Limit::Receiver(to.clone())),
+            _ => (errands.bytes >= BYTES_MAX).then_some(Limit::Bytes),
+        };
+        if let Some(limit) = reached {
+            if errands.waiting.len() < WAITING_MAX {
+                errands.waiting.insert((limit, key.clone()));
+            }
             return None;
         }
 
-        let keys = errands.running.entry(to.clone()).or_default();
-        if keys.len() >= PER_RECEIVER_MAX || !keys.insert(key.clone()) {
-            return None;
-        }
-
+        errands.waiting.remove(&(Limit::Receiver(to.clone()), key.clone()));
+        errands.running.entry(to.clone()).or_default().insert(key.clone());
         let bytes = bytes + OVERHEAD_BYTES;
         errands.bytes += bytes;
-        Some(Self { errands: shared.clone(), to, key: key.clone(), bytes })
+        Some(Self { site: shard.site.clone(), to, key: key.clone(), bytes })
     }
 
     fn report(self, shard: &Arc<Shard>, finding: Finding) {
@@ -86,10 +106,17 @@ impl Errand {
 
 impl Drop for Errand {
     fn drop(&mut self) {
-        let mut errands = self.errands.lock();
+        let storage = ShardStorage::of(&self.site);
+        let mut errands = storage.errands.lock();
         errands.bytes -= self.bytes;
         if errands.running.get_mut(&self.to).is_some_and(|keys| keys.remove(&self.key) && keys.is_empty()) {
             errands.running.remove(&self.to);
+        }
+
+        for limit in [Limit::Receiver(self.to.take()), Limit::Bytes] {
+            if let Some(key) = errands.take_waiting(limit, &self.key) {
+                storage.wakes.add(&key, 0);
+            }
         }
     }
 }
@@ -99,14 +126,14 @@ pub(super) fn start(shard: &Arc<Shard>, key: &Arc<str>, ledger: &mut Ledger, now
     for (to, lane) in ledger.letters.ready() {
         if let Some(errand) = Errand::reserve(shard, key, Some(to.clone()), lane.parcel_bytes()) {
             let parcel = lane.begin_delivery(Address(shard.site.kind.name.clone(), key.to_string()));
-            shard.spawn(deliver(shard.clone(), errand, to.clone(), parcel));
+            shard.spawn_linked(deliver(shard.clone(), errand, to.clone(), parcel));
         }
     }
 
     if ledger.receipts.needs_audit(now_ms)
         && let Some(errand) = Errand::reserve(shard, key, None, 0)
     {
-        shard.spawn(audit(shard.clone(), errand, ledger.receipts.to_audit(now_ms)));
+        shard.spawn_linked(audit(shard.clone(), errand, ledger.receipts.to_audit(now_ms)));
     }
 }
 

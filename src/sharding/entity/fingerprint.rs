@@ -15,7 +15,8 @@ const DEPTH_MAX: usize = 1_000;
 const LEVEL_STACK_BYTES: usize = 128 << 10;
 const STACK_STEP_BYTES: usize = 2 << 20;
 
-/// What does not count, besides the order of maps and sets.
+/// What does not count, besides the order of maps and sets. Except with `Order`, blank fields do not count either, so
+/// that a request stays the same when a new version of the program adds one.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Ignoring {
     Nothing,
@@ -31,6 +32,8 @@ pub(super) struct Fingerprint {
     pub depth: usize,
     /// Whether the value is a `Result::Err`.
     pub is_err: bool,
+    /// Whether it is `None`, zero, false or empty, like a field that `#[serde(default)]` has filled in.
+    is_blank: bool,
 }
 
 impl Fingerprint {
@@ -56,8 +59,8 @@ pub(super) fn combine(first: u64, second: u64) -> u64 {
 
 type Hashed = Result<Fingerprint, Error>;
 
-fn leaf(hash: u64) -> Hashed {
-    Ok(Fingerprint { hash, ..Fingerprint::default() })
+fn leaf(hash: u64, is_blank: bool) -> Hashed {
+    Ok(Fingerprint { hash, is_blank, ..Fingerprint::default() })
 }
 
 #[derive(Clone, Copy)]
@@ -74,10 +77,11 @@ impl Hashing {
 
         Ok(Container {
             inner: Self { level: self.level + 1, ..self },
-            sum: Fingerprint { hash: hash_bytes(label), depth: 1, is_err: false },
+            sum: Fingerprint { hash: hash_bytes(label), depth: 1, is_err: false, is_blank: matches!(label, "[" | "{") },
             place: 0,
             is_ordered: true,
             is_ignored: false,
+            skips_blanks: false,
         })
     }
 }
@@ -89,18 +93,20 @@ struct Container {
     place: u64,
     is_ordered: bool,
     is_ignored: bool,
+    skips_blanks: bool,
 }
 
 impl Container {
-    fn visit<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<u64, Error> {
+    fn visit<T: Serialize + ?Sized>(&mut self, value: &T) -> Hashed {
         let visited = stacker::maybe_grow(LEVEL_STACK_BYTES, STACK_STEP_BYTES, || value.serialize(self.inner))?;
         self.sum.depth = self.sum.depth.max(visited.depth + 1);
-        Ok(visited.hash)
+        Ok(visited)
     }
 
     fn add<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), Error> {
-        let hash = self.visit(value)?;
-        if !self.is_ignored {
+        let Fingerprint { hash, is_blank, .. } = self.visit(value)?;
+        if !(self.is_ignored || (is_blank && self.skips_blanks)) {
+            self.sum.is_blank = false;
             self.sum.hash = self.sum.hash.wrapping_add(combine(self.place, hash));
         }
         self.place = self.place.wrapping_add(self.is_ordered.into());
@@ -140,7 +146,7 @@ impl Serializer for Hashing {
     }
 
     fn serialize_u128(self, value: u128) -> Hashed {
-        leaf(combine((value >> 64) as u64, value as u64))
+        leaf(combine((value >> 64) as u64, value as u64), value == 0)
     }
 
     fn serialize_f32(self, value: f32) -> Hashed {
@@ -148,7 +154,7 @@ impl Serializer for Hashing {
     }
 
     fn serialize_f64(self, value: f64) -> Hashed {
-        leaf(value.to_bits())
+        leaf(value.to_bits(), value == 0.0)
     }
 
     fn serialize_char(self, value: char) -> Hashed {
@@ -156,11 +162,11 @@ impl Serializer for Hashing {
     }
 
     fn serialize_str(self, value: &str) -> Hashed {
-        leaf(hash_bytes(value))
+        leaf(hash_bytes(value), value.is_empty())
     }
 
     fn serialize_bytes(self, value: &[u8]) -> Hashed {
-        leaf(hash_bytes(value))
+        leaf(hash_bytes(value), value.is_empty())
     }
 
     fn serialize_none(self) -> Hashed {
@@ -168,11 +174,16 @@ impl Serializer for Hashing {
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Hashed {
-        value.serialize(self).map(|inner| Fingerprint { hash: combine(1, inner.hash), ..inner })
+        value.serialize(self).map(|inner| Fingerprint {
+            hash: combine(1, inner.hash),
+            is_err: false,
+            is_blank: false,
+            ..inner
+        })
     }
 
     fn serialize_unit(self) -> Hashed {
-        leaf(1)
+        leaf(1, true)
     }
 
     fn serialize_unit_struct(self, _: &'static str) -> Hashed {
@@ -184,7 +195,7 @@ impl Serializer for Hashing {
     }
 
     fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &'static str, value: &T) -> Hashed {
-        value.serialize(self)
+        value.serialize(self).map(|inner| Fingerprint { is_err: false, ..inner })
     }
 
     fn serialize_newtype_variant<T: Serialize + ?Sized>(self, name: &str, _: u32, variant: &str, value: &T) -> Hashed {
@@ -239,7 +250,10 @@ macro_rules! containers {
             type Error = Error;
 
             fn $method<T: Serialize + ?Sized>(&mut self, $($name: &'static str,)? value: &T) -> Result<(), Error> {
-                $(self.place = hash_bytes($name);)?
+                $(
+                    self.place = hash_bytes($name);
+                    self.skips_blanks = self.inner.ignoring != Ignoring::Order;
+                )?
                 self.add(value)
             }
 
@@ -259,7 +273,7 @@ impl ser::SerializeMap for Container {
     type Error = Error;
 
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Result<(), Error> {
-        self.place = self.visit(key)?;
+        self.place = self.visit(key)?.hash;
         Ok(())
     }
 
@@ -287,6 +301,26 @@ mod tests {
 
         assert_eq!(hash(1, Ignoring::Times), hash(2, Ignoring::Times));
         assert_ne!(hash(1, Ignoring::Nothing), hash(2, Ignoring::Nothing));
-        assert_eq!(hash(1, Ignoring::Nothing), 16_245_876_819_040_409_700);
+        assert_eq!(hash(1, Ignoring::Times), 9_853_952_114_535_377_416);
+    }
+
+    #[test]
+    fn a_blank_new_field_leaves_a_request_the_same_and_only_a_result_is_an_error() {
+        #[derive(serde::Serialize)]
+        struct Old {
+            cents: u8,
+        }
+        #[derive(serde::Serialize)]
+        struct New {
+            cents: u8,
+            tip: Option<u8>,
+        }
+        fn of(value: impl Serialize) -> Fingerprint {
+            Fingerprint::of(&value, Ignoring::Nothing).expect("hashed")
+        }
+
+        assert_eq!(of(Old { cents: 5 }).hash, of(New { cents: 5, tip: None }).hash);
+        assert_ne!(of(Old { cents: 5 }).hash, of(New { cents: 5, tip: Some(0) }).hash);
+        assert!(of(Err::<(), _>(1)).is_err && !of(Some(Err::<(), _>(1))).is_err);
     }
 }

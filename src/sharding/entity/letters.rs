@@ -19,7 +19,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::clock::duration_ms;
 
-/// How many bytes of [sent](super::Context::send) messages an entity may have that are not delivered yet.
+/// How many bytes of [sent](super::Context::send) messages an entity may have that are not delivered yet, before its
+/// calls and alarms cannot send more.
 pub const UNDELIVERED_BYTES_MAX: usize = 512 << 10;
 /// The name of a [`Parcel`] as a message. No type has this name, so earlier versions refuse it.
 pub(super) const PARCEL: &str = "phalanx/send";
@@ -75,7 +76,13 @@ pub(super) struct Accepted {
 
 /// The letters of one sender, by their receivers.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Letters(BTreeMap<Address, Lane>);
+#[serde(transparent)]
+pub(crate) struct Letters {
+    lanes: BTreeMap<Address, Lane>,
+    /// Their size, if it has been counted since the last removal.
+    #[serde(skip)]
+    bytes: Option<usize>,
+}
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Lane {
@@ -86,17 +93,26 @@ pub(super) struct Lane {
     /// Whether a delivery should begin.
     #[serde(skip)]
     is_ready: bool,
+    /// Whether the oldest letter has only waited for its turn so far, however often it was due.
+    #[serde(skip)]
+    is_untried: bool,
 }
 
 impl Lane {
+    /// After a failure the oldest goes alone, so that the next failure is known to be its own.
+    fn next_letters(&self) -> impl Iterator<Item = &Letter> {
+        self.letters.iter().take(if self.failures > 0 && !self.is_untried { 1 } else { PARCEL_LETTERS_MAX })
+    }
+
     pub fn parcel_bytes(&self) -> usize {
-        self.letters.iter().take(PARCEL_LETTERS_MAX).map(Letter::bytes).sum()
+        self.next_letters().map(Letter::bytes).sum()
     }
 
     pub fn begin_delivery(&mut self, from: Address) -> Parcel {
         self.is_ready = false;
-        let letters = self.letters.iter().take(PARCEL_LETTERS_MAX).cloned().collect();
-        Parcel { from, letters, failures: self.failures }
+        let letters = self.next_letters().cloned().collect();
+        let failures = if std::mem::take(&mut self.is_untried) { 0 } else { self.failures };
+        Parcel { from, letters, failures }
     }
 }
 
@@ -111,13 +127,23 @@ pub(super) fn lane_bytes(Address(name, key): &Address) -> usize {
 
 impl Letters {
     pub(super) fn add(&mut self, to: Address, letter: Letter, now_ms: u64) {
-        let new = || Lane { letters: VecDeque::new(), at_ms: retry_ms(0, now_ms), failures: 0, is_ready: true };
-        self.0.entry(to).or_insert_with(new).letters.push_back(letter);
+        if let Some(bytes) = &mut self.bytes {
+            *bytes += letter.bytes() + if self.lanes.contains_key(&to) { 0 } else { lane_bytes(&to) };
+        }
+
+        let new = || Lane {
+            letters: VecDeque::new(),
+            at_ms: retry_ms(0, now_ms),
+            failures: 0,
+            is_ready: true,
+            is_untried: true,
+        };
+        self.lanes.entry(to).or_insert_with(new).letters.push_back(letter);
     }
 
     /// Makes the lanes ready whose time has come.
     pub(super) fn retry_due(&mut self, now_ms: u64) {
-        for lane in self.0.values_mut().filter(|lane| lane.at_ms <= now_ms) {
+        for lane in self.lanes.values_mut().filter(|lane| lane.at_ms <= now_ms) {
             lane.failures = lane.failures.saturating_add(1);
             lane.at_ms = retry_ms(lane.failures, now_ms);
             lane.is_ready = true;
@@ -125,38 +151,41 @@ impl Letters {
     }
 
     pub(super) fn ready(&mut self) -> impl Iterator<Item = (&Address, &mut Lane)> {
-        self.0.iter_mut().filter(|(_, lane)| lane.is_ready)
+        self.lanes.iter_mut().filter(|(_, lane)| lane.is_ready)
     }
 
     /// Removes the letters to a receiver up to the id `last`. Returns whether they had needed several attempts.
     pub(super) fn confirm(&mut self, to: &Address, last: u64, now_ms: u64) -> bool {
-        let Some(lane) = self.0.get_mut(to) else { return false };
+        let Some(lane) = self.lanes.get_mut(to) else { return false };
         let Some(position) = lane.letters.iter().position(|letter| letter.0 == last) else { return false };
 
+        self.bytes = None;
         lane.letters.drain(..=position);
         lane.at_ms = retry_ms(0, now_ms);
         lane.is_ready = true;
         let had_failed = std::mem::take(&mut lane.failures) > 0;
 
         if lane.letters.is_empty() {
-            self.0.remove(to);
+            self.lanes.remove(to);
         }
         had_failed
     }
 
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.lanes.is_empty()
     }
 
     pub(super) fn ids(&self) -> impl Iterator<Item = u64> {
-        self.0.values().flat_map(|lane| &lane.letters).map(|letter| letter.0)
+        self.lanes.values().flat_map(|lane| &lane.letters).map(|letter| letter.0)
     }
 
     pub(super) fn next_retry_ms(&self) -> Option<u64> {
-        self.0.values().map(|lane| lane.at_ms).min()
+        self.lanes.values().map(|lane| lane.at_ms).min()
     }
 
-    pub(super) fn bytes(&self) -> usize {
-        self.0.iter().map(|(to, lane)| lane_bytes(to) + lane.letters.iter().map(Letter::bytes).sum::<usize>()).sum()
+    pub(super) fn bytes(&mut self) -> usize {
+        let lanes = self.lanes.iter();
+        let sizes = lanes.map(|(to, lane)| lane_bytes(to) + lane.letters.iter().map(Letter::bytes).sum::<usize>());
+        *self.bytes.get_or_insert_with(|| sizes.sum())
     }
 }

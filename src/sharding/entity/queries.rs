@@ -107,7 +107,12 @@ impl Actors {
             let answers: Vec<(Option<String>, bool)> = ask_all(&shards, &Query::Due(to_ms(time))).await?;
             let is_quiet = answers.iter().all(|answer| *answer == (None, false));
             match answers.into_iter().find_map(|(due, _)| due) {
-                Some(actor) if Instant::now() >= deadline => return Err(CallError::Timeout { actor }),
+                Some(actor) if Instant::now() >= deadline => {
+                    let reason =
+                        "it is still due after a minute; it cannot be loaded, or sets alarms without `ctx.now()`"
+                            .into();
+                    return Err(CallError::Unavailable { actor, reason });
+                }
                 Some(_) => last_due = Instant::now(),
                 // Twice, since work can pass to a shard that has just answered.
                 None if (is_quiet && was_quiet) || last_due.elapsed() >= SETTLE_TIMEOUT => return Ok(()),
@@ -154,7 +159,7 @@ pub(crate) fn submit(shard: &Arc<Shard>, key: String, query: &Packed, ticket: Ar
 
     let unanswered = Unanswered(ticket);
     let answering = shard.clone();
-    shard.spawn(async move {
+    shard.spawn_linked(async move {
         let outcome = answer(&answering, &key, query).await;
         // Without the lease, a later owner may have saved more.
         if answering.site.may_run() {

@@ -12,14 +12,14 @@ use phalanx_transport::{AskError, Packed};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::erased::restore;
+use super::erased::{checked, restore};
 use super::fingerprint::{Fingerprint, Ignoring};
 use super::letters::Address;
 use super::{Entity, Handle, HasMessage, Scope, queries};
 use crate::call::{Style, Target};
 use crate::client::CALL_TIMEOUT;
 use crate::error::CallError;
-use crate::wire::{Origin, Refusal};
+use crate::wire::Origin;
 
 /// A reference to an [`Entity`], wherever it runs. Creating one sends nothing.
 pub struct EntityRef<E> {
@@ -66,9 +66,9 @@ impl<E: Entity> EntityRef<E> {
         let message = Packed::named(E::MESSAGE, &message);
         let to = Address(E::NAME.to_owned(), self.key().to_owned());
         async move {
-            match (Scope::of_transaction(target.actors()), message) {
-                (Some(scope), Ok(message)) => scope.send(to, message),
-                (_, message) => target.call(message, Style::Tell, CALL_TIMEOUT).await.map(drop),
+            match Scope::of_transaction(target.actors()) {
+                Some(scope) => scope.send(to, message.map_err(Into::into).and_then(|sent| checked::<E>(&scope, sent))),
+                None => target.call(message, Style::Tell, CALL_TIMEOUT).await.map(drop),
             }
         }
     }
@@ -81,7 +81,7 @@ impl<E: Entity> EntityRef<E> {
             let saved = queries::saved_state(&target).await?;
             saved.map(restore).transpose().map_err(|error| CallError::Unavailable {
                 actor: target.to_string(),
-                reason: Refusal::undecodable(&error).to_string(),
+                reason: format!("this node cannot decode its saved state: {error}; upgrade it, or use `ask`"),
             })
         }
     }

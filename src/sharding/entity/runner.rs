@@ -55,20 +55,20 @@ impl Handler<Drain> for Runner {
 }
 
 async fn take_turns(shard: Arc<Shard>, key: Arc<str>, mut loaded: Option<Box<Loaded>>) -> Option<Box<Loaded>> {
-    // After an alarm, calls get as much time as it has taken, and at least one turn.
+    // After an alarm or other work, calls get as much time as it has taken, and at least one turn.
     let mut calls_first_until = None;
 
     loop {
         let begun = Instant::now();
         let next = shard.gate.lock().next(&key, calls_first_until.is_some());
         let Some(call) = next else { break };
-        let is_wake = matches!(call.work, Work::Wake { .. });
+        let is_chore = !matches!(call.work, Work::Message(_));
 
         loaded = turn(&shard, &key, loaded, call).await;
 
         let ended = Instant::now();
         calls_first_until =
-            if is_wake { Some(ended + (ended - begun)) } else { calls_first_until.filter(|until| *until > ended) };
+            if is_chore { Some(ended + (ended - begun)) } else { calls_first_until.filter(|until| *until > ended) };
         if !shard.gate.lock().has_queued(&key) {
             break;
         }

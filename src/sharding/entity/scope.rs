@@ -5,16 +5,17 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use phalanx_transport::Packed;
+use phalanx_transport::{AskError, Packed};
+use serde::de::DeserializeOwned;
 
-use super::ShardStorage;
 use super::fingerprint::{combine, hash_bytes};
 use super::letters::{Address, Cause, Letter};
 use super::record::Alarms;
+use super::{BoxError, ShardStorage};
 use crate::client::{Actors, KEY_BYTES_MAX};
 use crate::error::{CallError, StateError};
 use crate::shard::Site;
-use crate::wire::Origin;
+use crate::wire::{Origin, Refusal};
 
 tokio::task_local! {
     /// The handler that is being polled. A call finds it here, wherever its reference has come from.
@@ -44,6 +45,8 @@ pub(super) struct Effects {
     pub events: Vec<(String, Option<Bytes>)>,
     pub letters: Vec<(Address, Letter)>,
     pub is_deleted: bool,
+    /// Whether the handler has handled a letter, and so continues work that was accepted before.
+    pub are_of_letter: bool,
     /// Why none of this can be saved.
     pub error: Option<StateError>,
     /// How many calls the handler has made, by a hash of their receiver and type.
@@ -61,13 +64,26 @@ impl Scope {
         ShardStorage::of(&self.site)
     }
 
-    pub(super) fn send(&self, to: Address, message: Packed) -> Result<(), CallError> {
-        if to.1.len() > KEY_BYTES_MAX {
-            return Err(CallError::KeyTooLong(to.1.len()));
-        }
+    pub(super) fn unpack<M: DeserializeOwned>(&self, body: &[u8]) -> Result<M, Refusal> {
+        self.site.link.transport.unpack(body).map_err(|error| match error {
+            AskError::BadReply { reason, .. } => Refusal::Unreadable(reason),
+            other => Refusal::Unreadable(other.to_string()),
+        })
+    }
 
-        self.effects.lock().letters.push((to, Letter(self.storage().new_id(), message)));
-        Ok(())
+    /// Adds a letter. If that fails, nothing of the handler is saved, even if it ignores the error.
+    pub(super) fn send(&self, to: Address, message: Result<Packed, BoxError>) -> Result<(), CallError> {
+        let error = match message {
+            _ if to.1.len() > KEY_BYTES_MAX => CallError::KeyTooLong(to.1.len()),
+            Err(error) => CallError::BadMessage { actor: to.to_string(), reason: error.to_string() },
+            Ok(message) => {
+                self.effects.lock().letters.push((to, Letter(self.storage().new_id(), message)));
+                return Ok(());
+            }
+        };
+
+        self.effects.lock().error = Some(StateError::Encoding(format!("a message cannot be sent: {error}")));
+        Err(error)
     }
 
     /// Returns the idempotency key and the origin of the handler's next call of this type to this entity.

@@ -11,9 +11,10 @@ use serde::{Deserialize, Serialize};
 use super::fingerprint::combine;
 use crate::clock::duration_ms;
 
-/// Over how long the second and the third recorded attempts of all suspects are spread. That separates the culprit from
-/// work that only ran beside it.
-const SPREADS_MS: [u64; 2] = [500, 3_000];
+/// Over how long the next attempts of all suspects are spread, which separates most from the culprit.
+const SPREAD_MS: u64 = 500;
+/// After this many attempts, work is set aside.
+const ATTEMPTS_MAX: u32 = 3;
 /// The delays before further attempts. They go on, since the code or the data may have been repaired.
 const SET_ASIDE: Backoff = Backoff::doubling(Duration::from_secs(300), Duration::from_secs(86_400));
 const FORGOTTEN_AFTER_MS: u64 = 2 * 86_400_000;
@@ -34,16 +35,25 @@ pub(super) struct Suspect {
 
 impl Suspect {
     pub fn is_set_aside(self) -> bool {
-        self.attempts as usize > SPREADS_MS.len()
+        self.attempts >= ATTEMPTS_MAX
+    }
+
+    /// Returns whether its next attempt can set it aside. A node makes one such attempt at a time, so that no work is
+    /// blamed which has only run beside the culprit.
+    pub fn must_run_alone(self) -> bool {
+        self.attempts >= ATTEMPTS_MAX - 1
     }
 
     /// Returns when it may run again in a shard that has started at `started_ms`.
     pub fn not_before_ms(self, started_ms: u64) -> u64 {
-        let repetitions = self.attempts.saturating_sub(1);
-        match SPREADS_MS.get(repetitions as usize) {
-            Some(spread_ms) => started_ms + combine(self.work, self.at_ms) % spread_ms,
-            None => self.at_ms + duration_ms(SET_ASIDE.delay(repetitions - SPREADS_MS.len() as u32, 0.0)),
+        match self.attempts.checked_sub(ATTEMPTS_MAX) {
+            Some(repetitions) => self.at_ms + duration_ms(SET_ASIDE.delay(repetitions, 0.0)),
+            None => self.soon_after(started_ms),
         }
+    }
+
+    pub fn soon_after(self, time_ms: u64) -> u64 {
+        time_ms + 1 + combine(self.work, time_ms) % SPREAD_MS
     }
 }
 

@@ -30,6 +30,8 @@ use crate::wire::{Origin, Outcome, Refusal};
 
 /// After this long, the rest of a parcel waits for the calls that have arrived meanwhile.
 const PARCEL_TIME_MAX: Duration = Duration::from_millis(50);
+/// The encodings of `()` and `Ok(())`.
+const EMPTY_REPLIES: [&[u8]; 2] = [b"\xc0", b"\x81\xa2Ok\xc0"];
 /// How much of an error reply is reported.
 const REPORTED_CHARS_MAX: usize = 200;
 
@@ -52,7 +54,7 @@ struct Incoming<'a> {
 struct Handled {
     outcome: Outcome,
     is_rolled_back: bool,
-    /// Whether it has changed something, or has awaited something that may have.
+    /// Whether it has changed something, or has awaited something and is no read.
     has_effect: bool,
 }
 
@@ -113,7 +115,7 @@ impl Loaded {
             message,
             id: idempotency_key.as_ref().map(|key| format!("{}/{key}", message.name())),
             origin,
-            window_ms: duration_ms(kind.options.idempotency_window).max(origin.window_ms),
+            window_ms: if origin.is_derived { origin.window_ms } else { duration_ms(kind.options.idempotency_window) },
         };
         if let Some(receipt) = self.recall(&call).await? {
             return repeated_reply(receipt, origin);
@@ -178,7 +180,11 @@ impl Loaded {
     /// Returns the receipt of a message that was handled before. Otherwise ensures that there is room for one.
     async fn recall(&mut self, incoming: &Incoming<'_>) -> Result<Option<Receipt>, Refusal> {
         let Some(id) = &incoming.id else { return Ok(None) };
-        if let Some(receipt) = self.books.ledger.receipts.find(id).cloned() {
+
+        // Once the outer call's key may be used again, the keys that are derived from it must be free too.
+        let is_strict = incoming.origin.is_derived && incoming.origin.cause.is_none();
+        let is_valid = |receipt: &&Receipt| !is_strict || receipt.until_ms > self.now_ms();
+        if let Some(receipt) = self.books.ledger.receipts.find(id).filter(is_valid).cloned() {
             // Its audit must not come before the last copy of the message that is still on its way.
             if incoming.origin.cause.is_some() {
                 let until_ms = receipt.until_ms.max(self.now_ms() + RECEIPT_KEPT_MS);
@@ -224,6 +230,7 @@ impl Loaded {
         let mut live = self.take_live()?;
         let id = id.unwrap_or_else(|| self.books.storage().new_id());
         let scope = self.scope(Occasion { id, cause: origin.cause.clone(), window_ms: *window_ms });
+        scope.effects.lock().are_of_letter = origin.cause.is_some() && !origin.is_derived;
         let mut ctx = Context::new(scope.clone());
         let ran = match live.entity.handle(message, &mut ctx) {
             Ok(handling) => self.run(name, &scope, handling).await,
@@ -246,7 +253,8 @@ impl Loaded {
             return Ok(Handled { outcome, is_rolled_back: true, has_effect: false });
         }
         let has_changed = self.commit(live, &scope)?;
-        Ok(Handled { outcome, is_rolled_back: false, has_effect: has_changed || has_awaited })
+        let is_command = outcome.as_deref().is_ok_and(|reply| EMPTY_REPLIES.contains(&reply));
+        Ok(Handled { outcome, is_rolled_back: false, has_effect: has_changed || (has_awaited && is_command) })
     }
 
     /// Repeats the letters that are due, runs one alarm that is due, and removes what has expired.
@@ -339,6 +347,7 @@ impl Loaded {
         // A new version of the code gets new attempts.
         let work = combine(combine(work, hash_bytes(&*self.books.key)), self.books.storage().kind.version.into());
         let suspect = self.books.ledger.suspects.find(work);
+        let mut solitude = None;
 
         if let Some(suspect) = suspect {
             let until_ms = suspect.not_before_ms(self.books.storage().started_ms);
@@ -352,7 +361,10 @@ impl Loaded {
                 self.books.report(Failure::SetAside, &reason);
                 return Ok(Some((until_ms, Refusal::Unavailable(format!("it {reason}")))));
             }
-            if seconds > 0 {
+
+            solitude = suspect.must_run_alone().then(|| self.books.storage().solitude.clone().try_acquire_owned().ok());
+            if seconds > 0 || matches!(solitude, Some(None)) {
+                let until_ms = if seconds > 0 { until_ms } else { suspect.soon_after(self.now_ms()) };
                 return Ok(Some((until_ms, Refusal::Retry(format!("its last attempt to handle {what} was cut off")))));
             }
 
@@ -366,7 +378,7 @@ impl Loaded {
         }
 
         if may_have_run || suspect.is_some() {
-            self.books.note_suspect(work).await?;
+            self.books.note_suspect(work, solitude.flatten()).await?;
         }
         Ok(None)
     }
@@ -397,7 +409,17 @@ impl Loaded {
 
         let limit = self.books.storage().kind.options.handler_timeout;
         let overdue = |_| Refusal::Exited(Exit::Error(format!("its handler of {what} was canceled after {limit:?}")));
-        Ok((timeout(limit, handler).await.map_err(overdue)?, true))
+        let mut handler = pin!(timeout(limit, handler));
+        if self.books.has_suspect() {
+            // A handover may cut the handler off, but that is no death.
+            tokio::select! {
+                biased;
+                result = &mut handler => return Ok((result.map_err(overdue)?, true)),
+                () = self.books.shard.closed.cancelled() => self.books.clear_suspect(),
+            }
+            self.books.flush().await?;
+        }
+        Ok((handler.await.map_err(overdue)?, true))
     }
 
     /// Enters what a handler has done in the books. Returns whether that is anything.

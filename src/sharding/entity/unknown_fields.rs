@@ -3,12 +3,16 @@
 //! A field of the entity itself is carried along. One further down survives only while the entity's field that contains
 //! it stays as it is: after a change, nothing shows which element of a list it belonged to.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use rmpv::Value;
 
 use super::encoding::with_stack_for;
+
+/// How many nested fields one load examines, each with a decoding. Further missing ones count as unknown.
+const PROBES_MAX: usize = 100;
+const TAG_CHARS_MAX: usize = 64;
 
 pub(super) struct UnknownFields(Vec<Kept>);
 
@@ -28,15 +32,25 @@ impl UnknownFields {
             let loaded = fields(encoded)?;
             let by_name: BTreeMap<_, _> = loaded.iter().map(|(name, value)| (name.to_string(), value)).collect();
 
-            let kept = fields(saved)?.into_iter().filter_map(|(name, saved)| {
+            let all = fields(saved)?;
+
+            // A field is also missing if it has an `alias`, or is skipped for its value. Only an unknown one takes junk.
+            let mut probes = 0;
+            let mut is_unknown = |at: usize, route: &[usize]| {
+                let mut probe = all.clone();
+                *route.iter().fold(&mut probe[at].1, |value, step| child(value, *step)) = junk();
+                probes += 1;
+                (probes > PROBES_MAX && !route.is_empty()) || is_equivalent(&encode(probe))
+            };
+
+            let kept = all.iter().cloned().enumerate().filter_map(|(at, (name, saved))| {
                 let Some(&known) = by_name.get(&name.to_string()) else {
-                    // The former name of a field with an `alias` is missing too, but it is not unknown.
-                    let extended = loaded.iter().cloned().chain([(name.clone(), saved.clone())]).collect();
-                    return is_equivalent(&encode(extended)).then_some(Kept { name, saved, known: None });
+                    return is_unknown(at, &[]).then_some(Kept { name, saved, known: None });
                 };
 
-                let path = missing_path(name.as_str().unwrap_or_default(), &saved, known)?;
-                Some(Kept { name, saved, known: Some((known.clone(), path)) })
+                let missing = missing_fields(name.as_str().unwrap_or_default(), &saved, known);
+                let unknown = missing.into_iter().find(|field| is_unknown(at, &field.route))?;
+                Some(Kept { name, saved, known: Some((known.clone(), unknown.path)) })
             });
             Some(Self(kept.collect())).filter(|unknown| !unknown.0.is_empty())
         })
@@ -53,7 +67,7 @@ impl UnknownFields {
                 match (current, &kept.known) {
                     (None, None) => fields.push((kept.name.clone(), kept.saved.clone())),
                     (Some(current), Some((known, _))) if current == known => *current = kept.saved.clone(),
-                    // This code knows the field after all, and had only skipped its value.
+                    // The entity is an enum, and its new variant has this field.
                     (Some(_), None) => return false,
                     (_, Some((_, path))) => {
                         dropped = Some(path.clone());
@@ -86,27 +100,64 @@ fn encode(mut fields: Vec<(Value, Value)>) -> Bytes {
     bytes.into()
 }
 
-/// Returns the path of a field that occurs more often in `saved`. Paths have no indices, since sets change their order.
-fn missing_path(root: &str, saved: &Value, known: &Value) -> Option<String> {
-    if saved == known {
-        return None;
-    }
-
-    let mut counts = BTreeMap::new();
-    count_paths(root, saved, 1, &mut counts);
-    count_paths(root, known, -1, &mut counts);
-    counts.into_iter().find(|(_, count)| *count > 0).map(|(path, _)| path)
+fn junk() -> Value {
+    Value::Map(vec![(Value::Nil, Value::Nil)])
 }
 
-fn count_paths(path: &str, value: &Value, step: isize, counts: &mut BTreeMap<String, isize>) {
-    match value {
-        Value::Array(items) => items.iter().for_each(|item| count_paths(path, item, step, counts)),
+/// One occurrence of a nested field.
+struct Field {
+    /// It has no indices, since sets change their order.
+    path: String,
+    /// The steps to its value; see [`child`].
+    route: Vec<usize>,
+    /// Its name, and what tells its parent's type: its size, and its first text, which may be the tag of an enum.
+    sort: (String, usize, Option<String>),
+}
+
+/// The children of a map are its keys and values in turn.
+fn child(parent: &mut Value, step: usize) -> &mut Value {
+    match parent {
+        Value::Array(items) => &mut items[step],
         Value::Map(fields) => {
-            for (name, value) in fields {
-                let path = format!("{path}.{}", name.as_str().unwrap_or("*"));
-                count_paths(&path, name, step, counts);
-                count_paths(&path, value, step, counts);
-                *counts.entry(path).or_default() += step;
+            let (name, value) = &mut fields[step / 2];
+            if step.is_multiple_of(2) { name } else { value }
+        }
+        leaf => leaf,
+    }
+}
+
+/// Returns one of each sort of field whose path occurs more often in `saved`.
+fn missing_fields(root: &str, saved: &Value, known: &Value) -> Vec<Field> {
+    if saved == known {
+        return Vec::new();
+    }
+
+    let mut surplus = BTreeMap::<String, isize>::new();
+    let mut fields = Vec::new();
+    visit(root, &[], known, &mut |field| *surplus.entry(field.path).or_default() -= 1);
+    visit(root, &[], saved, &mut |field| {
+        *surplus.entry(field.path.clone()).or_default() += 1;
+        fields.push(field);
+    });
+
+    let mut sorts = BTreeSet::new();
+    fields.retain(|field| surplus[&field.path] > 0 && sorts.insert(field.sort.clone()));
+    fields
+}
+
+fn visit(path: &str, route: &[usize], value: &Value, found: &mut dyn FnMut(Field)) {
+    let below = |step: usize| [route, &[step]].concat();
+    match value {
+        Value::Array(items) => items.iter().enumerate().for_each(|(at, item)| visit(path, &below(at), item, found)),
+        Value::Map(fields) => {
+            for (at, (key, value)) in fields.iter().enumerate() {
+                let name = key.as_str().unwrap_or("*");
+                let path = format!("{path}.{name}");
+                let tag = fields[0].1.as_str().map(|text| text.chars().take(TAG_CHARS_MAX).collect());
+                found(Field { path: path.clone(), route: below(2 * at + 1), sort: (name.into(), fields.len(), tag) });
+
+                visit(&path, &below(2 * at), key, found);
+                visit(&path, &below(2 * at + 1), value, found);
             }
         }
         _ => {}

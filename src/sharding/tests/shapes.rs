@@ -212,6 +212,13 @@ struct OldItem {
 struct RenamedCart {
     #[serde(alias = "owner")]
     customer: String,
+    items: Vec<RenamedItem>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct RenamedItem {
+    #[serde(alias = "count")]
+    quantity: u8,
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -242,6 +249,7 @@ async fn earlier_code_keeps_unknown_fields_or_says_that_it_cannot() {
     released.0.leave().await;
 
     let renamed = Program::<RenamedCart, true>::start(&mut world, "d").await;
+    renamed.change(|state| state.items[0].quantity = 3).await.expect("saved");
     renamed.change(|state| state.customer.push('!')).await.expect("saved");
     assert_eq!(renamed.saved::<RenamedCart>().await.customer, "eve!");
     world.end().await;

@@ -51,6 +51,10 @@ enum Step {
     FailIfClosed,
     WaitIfClosed,
     Panic,
+    /// Tells another entity what it cannot decode.
+    TellNonsense,
+    #[serde(skip_deserializing)]
+    Nonsense,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -90,7 +94,8 @@ impl Handle<Run> for Log {
                 FailIfClosed if !is_open => return Err("closed".into()),
                 FailIfClosed | Carry(_) => {}
                 WaitIfClosed => drop(outside.is_open.subscribe().wait_for(|is_open| *is_open).await),
-                Panic => panic!("planned"),
+                Panic | Nonsense => panic!("planned"),
+                TellNonsense => drop(ctx.get::<Log>("to").tell(Run(vec![Nonsense])).await),
             }
         }
         Ok(())
@@ -244,6 +249,7 @@ async fn nothing_is_saved_of_a_handler_whose_send_or_alarm_cannot_be() {
     let cases = [
         ([Push(1), large], "its undelivered messages would have"),
         ([Push(1), send(&"k".repeat(129), 1)], "the key has 129 bytes"),
+        ([Push(1), TellNonsense], "unknown variant `Nonsense`"),
         ([Delete, Again], "is set after `ctx.delete()`"),
     ];
 
@@ -401,5 +407,61 @@ async fn letters_and_receipts_of_the_third_format_are_read() {
     }
 
     host(&mut world, "a", &Arc::default()).await.until_entries("k", &[2]).await;
+    world.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_handover_does_not_count_against_the_alarm_that_it_cuts_off() {
+    let (mut world, node, outside) = start().await;
+    node.succeed("k", [Later(vec![WaitIfClosed])]).await;
+    until(|| outside.visits() == 1).await;
+    node.host.stop().await;
+
+    let node = host(&mut world, "b", &outside).await;
+    until(|| outside.visits() == 2).await;
+    let is_suspect = async || {
+        let range = phalanx_store::RangeRequest::prefix(&records::states_of("sharded.log"));
+        let page = phalanx_store::Store::range(&world.store, range, phalanx_store::Consistency::Local).await;
+        String::from_utf8_lossy(&page.expect("read").kvs[0].value).contains("suspects")
+    };
+    assert!(is_suspect().await);
+
+    node.leave().await;
+    assert!(!is_suspect().await);
+    world.end().await;
+}
+
+/// A time of day that stands still, so that no send is repeated.
+#[derive(Debug)]
+struct Standstill;
+
+impl Clock for Standstill {
+    fn now(&self) -> std::time::SystemTime {
+        clock::from_ms(1_000)
+    }
+
+    fn uptime(&self) -> std::time::Duration {
+        clock::SystemClock.uptime()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn many_senders_to_one_key_need_no_retry_and_a_full_entity_still_answers_sends() {
+    let mut world = World::new().await;
+    let outside = Arc::<Outside>::default();
+    let options = EntityOptions::default().shards(1).resource(outside.clone());
+    let register = |registrations: &mut Registrations| registrations.entity::<Log>(options);
+    let node = world.node_with("a", register, |config| config.clock = Arc::new(Standstill)).await;
+
+    let large = || SendTo("to".into(), vec![WaitIfClosed, Carry(["x".repeat(300_000)].into()), Push(1)]);
+    node.succeed("full", [large()]).await;
+    assert!(matches!(node.steps("full", [large()]).await, Err(CallError::NotSaved { .. })));
+    node.succeed("k", [SendTo("full".into(), vec![large(), Push(2)])]).await;
+    node.until_entries("full", &[2]).await;
+
+    let senders = Vec::from_iter((0..200).map(|number| number.to_string()));
+    join_all(senders.iter().map(|key| node.succeed(key, [send("to", 1)]))).await;
+    outside.is_open.send_replace(true);
+    node.until_entries("to", &[1; 202]).await;
     world.end().await;
 }
