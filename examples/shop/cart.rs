@@ -1,4 +1,4 @@
-//! A cart is an entity: one actor for each key, on whichever node has its shard.
+//! A cart is a sharded actor: one for each key, on whichever node has its shard.
 //!
 //! Its state is small, so it is saved in the cluster's own store. A save beyond `STATE_BYTES_MAX` (64 KiB) fails.
 

@@ -1,4 +1,4 @@
-//! A web shop that is its own cluster: carts are entities, billing is a singleton, and a Deployment runs a worker.
+//! A web shop that is its own cluster: carts are sharded, billing is a singleton, and a Deployment runs a worker.
 //!
 //! To see it run as three processes, of which one is killed under load:
 //!

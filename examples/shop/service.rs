@@ -95,7 +95,7 @@ fn routes(actors: Actors) -> Router {
 type Failure = (StatusCode, String);
 
 async fn list_items(State(actors): State<Actors>, Path(cart): Path<String>) -> Result<String, Failure> {
-    json(&actors.entity::<Cart>("cart", cart).ask(List).await.map_err(failure)?)
+    json(&actors.sharded::<Cart>("cart", cart).ask(List).await.map_err(failure)?)
 }
 
 async fn add_item(
@@ -103,7 +103,7 @@ async fn add_item(
     Path((cart, request)): Path<(String, u64)>,
     item: String,
 ) -> Result<String, Failure> {
-    json(&actors.entity::<Cart>("cart", cart).ask(Add { request, item }).await.map_err(failure)?)
+    json(&actors.sharded::<Cart>("cart", cart).ask(Add { request, item }).await.map_err(failure)?)
 }
 
 async fn pay(State(actors): State<Actors>, Path(request): Path<u64>, cents: String) -> Result<String, Failure> {

@@ -107,7 +107,7 @@ fn a_member_joins_a_binary_server_and_hosts_entities_once_labeled() {
     cluster.wait_for("the task's log", || cluster.run(&["logs", "p"]).stdout == b"working\n");
     assert_eq!(cluster.listed("pods")[0]["spec"]["nodeName"], NAME);
 
-    let entity = member.actors().entity::<Entity>("entity", "a");
+    let entity = member.actors().sharded::<Entity>("entity", "a");
     let refused = runtime.block_on(entity.ask(Locate));
     assert!(matches!(refused, Err(CallError::Forbidden { .. })), "{refused:?}");
     cluster.must(&["label", "node", NAME, "node-restriction.kubernetes.io/phalanx-actors=true"]);

@@ -279,7 +279,7 @@ async fn saved_state_is_encrypted_at_rest_while_its_actors_keep_running() {
         contains(Path::new(backup["path"].as_str().expect("a path")), marker)
     };
 
-    let counter = server.actors().entity::<Counter>("counter", "a");
+    let counter = server.actors().sharded::<Counter>("counter", "a");
     raise(&counter, 1).await;
     append(&server, "a", EARLIER).await;
     assert!(backup_has(EARLIER).await && contains(&dir.store(), EARLIER));

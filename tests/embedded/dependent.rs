@@ -81,7 +81,7 @@ async fn main() {
         timeout(DEADLINE, authenticated.notified()).await.expect("the task runs, and its token is accepted");
         timeout(DEADLINE, reconciled.notified()).await.expect("the controller runs");
 
-        let value = member.actors().entity::<Counter>("counter", "a").ask(Increment).await;
+        let value = member.actors().sharded::<Counter>("counter", "a").ask(Increment).await;
         assert_eq!(value.expect("the entity answers"), start, "its state survives a restart");
 
         let mut health = member.health();

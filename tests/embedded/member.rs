@@ -103,6 +103,7 @@ async fn an_agent_takes_part_in_actors_only_with_the_secret_or_the_label() {
     let peers = Peers::new(1);
     let server = peers.start(&counters()).await.remove(0);
     let agent = |name: &str| peers.unlisted(name).role(Role::Agent).app(counters());
+    #[allow(deprecated, reason = "the released name of `sharded` must keep working")]
     let counter = |member: &Member| member.actors().entity::<Counter>("counter", "a");
 
     let trusted = agent("trusted").peers(&peers.addresses).secret(SECRET).start().await.expect("joins");
@@ -136,12 +137,12 @@ async fn a_shutdown_moves_tasks_and_entities_and_the_next_start_takes_them_again
     let hosts = |member: &Member| member.actors().shards().iter().any(|shard| shard.node == node);
     eventually("it has shards", async || hosts(&leaving)).await;
     for key in 0..20 {
-        raise(&leaving.actors().entity("counter", key), key).await;
+        raise(&leaving.actors().sharded("counter", key), key).await;
     }
 
     leaving.drain().await;
     for key in 0..20 {
-        let (value, host) = leaving.actors().entity::<Counter>("counter", key).ask(Raise(0)).await.expect("answered");
+        let (value, host) = leaving.actors().sharded::<Counter>("counter", key).ask(Raise(0)).await.expect("answered");
         assert!(value == key && host != node, "{value} on {host}");
     }
     let pods = Api::<Pod>::default_namespaced(leaving.client().await.expect("a client"));

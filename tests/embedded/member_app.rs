@@ -63,10 +63,10 @@ async fn entities_and_singletons_keep_their_state_across_a_kill_and_a_partition(
     let from = |node: &str| cluster.actors(node).expect("a node");
     let other = |node: &str| if node == "n1" { "n2" } else { "n1" };
 
-    let (_, owner) = raise(&from("n4").entity("counter", "a"), 7).await;
-    let through_owner = from(&owner).entity::<Counter>("counter", "a");
+    let (_, owner) = raise(&from("n4").sharded("counter", "a"), 7).await;
+    let through_owner = from(&owner).sharded::<Counter>("counter", "a");
     cluster.kill_node(&owner).await.expect("killed");
-    let (value, successor) = raise(&from(other(&owner)).entity("counter", "a"), 0).await;
+    let (value, successor) = raise(&from(other(&owner)).sharded("counter", "a"), 0).await;
     assert!(value == 7 && successor != owner, "{value} on {successor}");
     cluster.start_node(&owner).await.expect("started");
     assert_eq!(raise(&through_owner, 0).await.0, 7, "a reference survives the restart of its node");
@@ -100,12 +100,12 @@ async fn a_controller_reconciles_again_after_a_panic() {
 #[tokio::test(flavor = "multi_thread")]
 async fn tasks_and_controllers_call_actors_in_a_cluster_and_in_a_member() {
     async fn task(context: TaskContext, actors: Actors) -> Result<(), CallError> {
-        actors.entity::<Counter>("counter", "task").ask(Raise(1)).await?;
+        actors.sharded::<Counter>("counter", "task").ask(Raise(1)).await?;
         context.stopped().await;
         Ok(())
     }
     async fn reconcile(_: Arc<Node>, _: Client, actors: Actors) -> Result<Action, CallError> {
-        actors.entity::<Counter>("counter", "controller").ask(Raise(1)).await?;
+        actors.sharded::<Counter>("counter", "controller").ask(Raise(1)).await?;
         Ok(Action::await_change())
     }
     let app = counters().task_with_actors("caller", task).deployment(TaskDeployment::new("caller"));
@@ -116,7 +116,7 @@ async fn tasks_and_controllers_call_actors_in_a_cluster_and_in_a_member() {
     let cluster = Cluster::builder().app(app).start().await.expect("started");
     for actors in [member.actors(), cluster.actors("n1").expect("a node")] {
         for key in ["task", "controller"] {
-            eventually(key, async || raise(&actors.entity("counter", key), 0).await.0 == 1).await;
+            eventually(key, async || raise(&actors.sharded("counter", key), 0).await.0 == 1).await;
         }
     }
 }

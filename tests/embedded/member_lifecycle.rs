@@ -43,7 +43,7 @@ async fn term(member: &Member) -> u64 {
 }
 
 async fn saved(member: &Member) -> u64 {
-    raise(&member.actors().entity("counter", "a"), 0).await.0
+    raise(&member.actors().sharded("counter", "a"), 0).await.0
 }
 
 async fn refusal(member: Member) -> (Member, MemberError) {
@@ -71,7 +71,7 @@ fn a_blocked_program_keeps_its_leadership_and_an_ended_one_stops_its_member() {
         let (unblock, blocked) = mpsc::channel::<()>();
         programs[index].spawn(async move { blocked.recv() });
         tokio::time::sleep(BLOCKED_FOR).await;
-        assert_eq!(raise(&follower.actors().entity("counter", "a"), value).await.0, value);
+        assert_eq!(raise(&follower.actors().sharded("counter", "a"), value).await.0, value);
         let has_stayed = term(follower).await == before && leader(follower) == Some(name);
         drop(unblock);
         has_stayed
@@ -129,7 +129,7 @@ fn a_blocked_handler_degrades_its_member_and_too_many_stop_it() {
     let member = test.block_on(starting).expect("started");
 
     let block = |key: String| {
-        let parser = member.actors().entity::<Parser>("parser", key);
+        let parser = member.actors().sharded::<Parser>("parser", key);
         test.spawn(async move { parser.ask(Parse).await.is_ok() });
     };
     let until = |what: &str, check: &dyn Fn(&Health) -> bool| {
@@ -181,7 +181,7 @@ async fn a_cluster_starts_without_errors_and_returns_when_all_its_addresses_chan
     assert!(log.contains("change_membership"), "the node logs to a thread-local subscriber");
     assert!(!log.contains("undergoing a configuration change"), "{log}");
 
-    raise(&members[0].actors().entity("counter", "a"), 7).await;
+    raise(&members[0].actors().sharded("counter", "a"), 7).await;
     drop(members);
     let members = start_on(&peers, 2).await;
     for member in &members {
@@ -198,7 +198,7 @@ async fn a_cluster_grows_shrinks_and_replaces_a_server_through_its_members() {
     let member = |name: &str| peers.unlisted(name).app(counters());
     let with_secret = |name: &str| member(name).peers(&peers.addresses).secret(SECRET);
     let founder = peers.start(&counters()).await.remove(0);
-    raise(&founder.actors().entity("counter", "a"), 7).await;
+    raise(&founder.actors().sharded("counter", "a"), 7).await;
     let (founder, reason) = refusal(founder).await;
     assert!(matches!(reason, MemberError::LastServer(_)), "{reason}");
 

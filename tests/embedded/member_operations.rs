@@ -141,7 +141,7 @@ async fn an_agent_whose_certificate_has_expired_returns_only_with_the_secret() {
     let error = agent().start().await.expect_err("it has no secret").to_string();
     assert!(error.contains("expired"), "{error}");
     let returned = with_secret().start().await.expect("returns");
-    assert_eq!(raise(&returned.actors().entity("counter", "a"), 3).await.0, 3);
+    assert_eq!(raise(&returned.actors().sharded("counter", "a"), 3).await.0, 3);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -150,10 +150,10 @@ async fn a_restored_member_has_the_state_of_the_backup_and_greater_tokens() {
     let member = peers.start(&counters()).await.remove(0);
     let tokens = |member: &Member| member.actors().shards().iter().map(|shard| shard.token).collect::<Vec<u64>>();
     let (dir, file) = (NodeDir(member.dir().into()), peers.dir.path().join("backup"));
-    raise(&member.actors().entity("counter", "a"), 5).await;
+    raise(&member.actors().sharded("counter", "a"), 5).await;
     let made = admin::call(&dir, &AdminRequest::Backup).await.expect("a backup");
     backup::keep(Path::new(made["path"].as_str().expect("a path")), &file, None).expect("kept");
-    raise(&member.actors().entity("counter", "a"), 9).await;
+    raise(&member.actors().sharded("counter", "a"), 9).await;
     let mut greatest = tokens(&member).into_iter().max().expect("a shard");
     drop(member);
 
@@ -162,7 +162,7 @@ async fn a_restored_member_has_the_state_of_the_backup_and_greater_tokens() {
         let dir = NodeDir(peers.dir.path().join(name));
         backup::restore(&file, None, None, &dir, None, &system_clock()).await.expect("restored");
         let member = peers.listed(0).dir(&dir.0).app(counters()).start().await.expect("started");
-        assert_eq!(raise(&member.actors().entity("counter", "a"), 0).await.0, 5);
+        assert_eq!(raise(&member.actors().sharded("counter", "a"), 0).await.0, 5);
         let are_greater = || tokens(&member).into_iter().min().is_some_and(|least| least > greatest);
         eventually("all tokens are greater", async || are_greater()).await;
         greatest = tokens(&member).into_iter().max().expect("a shard");

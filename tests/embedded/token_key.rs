@@ -16,7 +16,7 @@ use super::member_app::{counters, raise};
 /// Starts a member whose store has this key, and a counter with the value 5.
 async fn member_with_key(peers: &Peers, key: String) -> Member {
     let member = peers.start(&counters()).await.remove(0);
-    raise(&member.actors().entity("counter", "a"), 5).await;
+    raise(&member.actors().sharded("counter", "a"), 5).await;
     let made = admin::call(&NodeDir(member.dir().into()), &AdminRequest::Backup).await.unwrap();
     let mut copy = StoreCopy::read(made["path"].as_str().unwrap().as_ref()).unwrap();
     member.shutdown().await.unwrap();
@@ -44,7 +44,7 @@ async fn a_cluster_with_a_p384_token_key_recovers_with_its_data() {
 
     issue_token(&member).await.unwrap();
     eventually("it is healthy", async || *member.health().borrow() == Health::Healthy).await;
-    assert_eq!(raise(&member.actors().entity("counter", "a"), 0).await.0, 5);
+    assert_eq!(raise(&member.actors().sharded("counter", "a"), 0).await.0, 5);
 }
 
 #[tokio::test(flavor = "multi_thread")]
