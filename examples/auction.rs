@@ -1,4 +1,4 @@
-//! An auction house: auctions and wallets are durable entities, alarms close and settle, and viewers get live updates.
+//! An auction house: auctions and wallets are entities, an alarm ends the bidding, and viewers get live updates.
 //!
 //!     AUCTION_DIR=auction-state cargo run --example auction
 //!
@@ -11,12 +11,10 @@
 //! On three machines, add `AUCTION_PEERS=a:7443,b:7443,c:7443` and `AUCTION_SECRET_FILE`. `AUCTION_HTTP` sets the
 //! address of the API, which has no authentication. After status 503 or no response, repeat a request with its key.
 //!
-//! No write spans two entities, and a node can fail between any two. The money still adds up, because:
-//! - A wallet saves a hold, and an alarm to settle it, *before* the auction gets the bid.
-//! - A wallet pays and releases in one write, after it has read that the auction is closed. That is final.
-//! - Wallets only read auctions, and auctions call nobody. So a lost handler leaves no trace, and no calls deadlock.
+//! A bid carries its money from the wallet to the auction, which keeps the highest bid and refunds all others. Each
+//! handler is a transaction, and what it sends arrives exactly once, so the money adds up after any failure. Status 202
+//! means that a bid is on its way. The auction's events show whether it leads.
 
-use std::collections::BTreeMap;
 use std::env;
 use std::time::{Duration, SystemTime};
 
@@ -88,16 +86,13 @@ struct Open(Duration);
 struct Bid {
     user: String,
     cents: u64,
-    is_covered: bool,
 }
 
-#[derive(Serialize, Deserialize)]
-struct Read;
-
-phalanx::handles!(Auction { Open, Bid, Read });
+phalanx::handles!(Auction { Open, Bid });
 
 impl Entity for Auction {
     const NAME: &'static str = "auction";
+    const TRANSACTIONAL: bool = true;
 
     async fn alarm(&mut self, _: &str, ctx: &mut Context) -> Result<(), BoxError> {
         self.is_closed = true;
@@ -122,108 +117,61 @@ impl Handle<Open> for Auction {
 }
 
 impl Handle<Bid> for Auction {
-    type Reply = Result<(), Error>;
+    type Reply = ();
 
-    async fn handle(&mut self, bid: Bid, ctx: &mut Context) -> Self::Reply {
+    async fn handle(&mut self, bid: Bid, ctx: &mut Context) {
         // An alarm can be late, for example after a failover.
-        if ctx.now() >= self.ends_at.ok_or(Error::Unknown)? || self.is_closed {
-            return Err(Error::Closed);
-        }
-        if bid.cents <= self.price {
-            return Err(Error::TooLow(self.price));
-        }
-        if !bid.is_covered {
-            return Err(Error::NotCovered);
+        let is_open = !self.is_closed && self.ends_at.is_some_and(|ends_at| ctx.now() < ends_at);
+        if !is_open || bid.cents <= self.price {
+            ctx.send::<Wallet>(&bid.user, Deposit(bid.cents));
+            return;
         }
 
+        if let Some(outbid) = self.leader.replace(bid.user) {
+            ctx.send::<Wallet>(&outbid, Deposit(self.price));
+        }
         self.bids += 1;
         self.price = bid.cents;
-        self.leader = Some(bid.user);
         ctx.publish(topic(ctx.key()), self);
-        Ok(())
     }
 }
 
-impl Handle<Read> for Auction {
-    type Reply = Self;
-
-    async fn handle(&mut self, _: Read, _: &mut Context) -> Self {
-        self.clone()
-    }
-}
-
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 struct Wallet {
-    /// Includes what is held.
     cents: u64,
-    /// The user's highest bid in each auction that is not settled yet. Each has an alarm with the auction's name.
-    holds: BTreeMap<String, u64>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Deposit(u32);
+struct Deposit(u64);
 
-/// Raises the hold for an auction to `cents`, so it is harmless to repeat. Returns whether that much is held.
 #[derive(Serialize, Deserialize)]
-struct Hold {
+struct PlaceBid {
     auction: String,
     cents: u64,
 }
 
-phalanx::handles!(Wallet { Deposit, Hold, Read });
+phalanx::handles!(Wallet { Deposit, PlaceBid });
 
 impl Entity for Wallet {
     const NAME: &'static str = "wallet";
-
-    /// Settles the hold for one auction. After an error or a crash, the alarm fires again.
-    async fn alarm(&mut self, name: &str, ctx: &mut Context) -> Result<(), BoxError> {
-        let auction = ctx.get::<Auction>(name).ask(Read).repeatable().await?;
-        if !auction.is_closed {
-            ctx.set_alarm(name, ctx.now() + Duration::from_secs(1));
-            return Ok(());
-        }
-
-        self.holds.remove(name);
-        if auction.leader.as_deref() == Some(ctx.key()) {
-            self.cents -= auction.price;
-        }
-        Ok(())
-    }
+    const TRANSACTIONAL: bool = true;
 }
 
 impl Handle<Deposit> for Wallet {
     type Reply = ();
 
     async fn handle(&mut self, Deposit(cents): Deposit, _: &mut Context) {
-        self.cents += u64::from(cents);
+        self.cents += cents;
     }
 }
 
-impl Handle<Hold> for Wallet {
-    type Reply = Result<bool, CallError>;
+impl Handle<PlaceBid> for Wallet {
+    type Reply = Result<(), Error>;
 
-    async fn handle(&mut self, Hold { auction: name, cents }: Hold, ctx: &mut Context) -> Self::Reply {
-        // A new hold for a closed auction would make its winner pay twice.
-        let auction = ctx.get::<Auction>(&name).ask(Read).repeatable().await?;
-        let Some(ends_at) = auction.ends_at.filter(|_| !auction.is_closed) else { return Ok(false) };
-
-        let held = self.holds.get(&name).copied().unwrap_or(0);
-        let free = self.cents - self.holds.values().sum::<u64>();
-        if cents <= auction.price || cents > held + free {
-            return Ok(false);
-        }
-
-        self.holds.insert(name.clone(), cents.max(held));
-        ctx.set_alarm(name, ends_at);
-        Ok(true)
-    }
-}
-
-impl Handle<Read> for Wallet {
-    type Reply = Self;
-
-    async fn handle(&mut self, _: Read, _: &mut Context) -> Self {
-        self.clone()
+    async fn handle(&mut self, PlaceBid { auction, cents }: PlaceBid, ctx: &mut Context) -> Self::Reply {
+        self.cents = self.cents.checked_sub(cents).ok_or(Error::NotCovered)?;
+        ctx.send::<Auction>(&auction, Bid { user: ctx.key().to_owned(), cents });
+        Ok(())
     }
 }
 
@@ -239,7 +187,7 @@ struct Service {
 }
 
 async fn balance(State(service): State<Service>, Path(user): Path<String>) -> Result<String, Error> {
-    let wallet = service.actors.get::<Wallet>(user).ask(Read).repeatable().await?;
+    let wallet = service.actors.get::<Wallet>(user).saved().await?.unwrap_or_default();
     Ok(json!(wallet).to_string())
 }
 
@@ -248,7 +196,7 @@ async fn deposit(
     Path((user, cents)): Path<(String, u32)>,
     headers: HeaderMap,
 ) -> Result<(), Error> {
-    Ok(service.actors.get::<Wallet>(user).ask(Deposit(cents)).idempotency_key(key(&headers)?).await?)
+    Ok(service.actors.get::<Wallet>(user).ask(Deposit(cents.into())).idempotency_key(key(&headers)?).await?)
 }
 
 async fn open(
@@ -262,18 +210,13 @@ async fn open(
 
 async fn bid(
     State(service): State<Service>,
-    Path((name, user, cents)): Path<(String, String, u64)>,
+    Path((auction, user, cents)): Path<(String, String, u64)>,
     headers: HeaderMap,
-) -> Result<(), Error> {
-    // Two users may choose the same key.
-    let key = format!("{user}/{}", key(&headers)?);
+) -> Result<StatusCode, Error> {
+    service.actors.get::<Auction>(&auction).saved().await?.ok_or(Error::Unknown)?;
 
-    // A hold is harmless to repeat. With a key, a repeated request would get a remembered error.
-    let hold = Hold { auction: name.clone(), cents };
-    let is_covered = service.actors.get::<Wallet>(&user).ask(hold).repeatable().await??;
-
-    // The auction decides even if the bid is not covered, so that all requests with this key get the same answer.
-    service.actors.get::<Auction>(name).ask(Bid { user, cents, is_covered }).idempotency_key(key).await?
+    service.actors.get::<Wallet>(user).ask(PlaceBid { auction, cents }).idempotency_key(key(&headers)?).await??;
+    Ok(StatusCode::ACCEPTED)
 }
 
 /// Sends the auction's state now, and whenever it changes, until it is closed.
@@ -281,8 +224,7 @@ async fn watch(State(service): State<Service>, Path(name): Path<String>) -> Resu
     // Subscribe before reading, or a change in between would be lost.
     let events = service.actors.subscribe::<Auction>(topic(&name)).await?;
     let auction = service.actors.get::<Auction>(name);
-    let first = auction.ask(Read).repeatable().await?;
-    first.ends_at.ok_or(Error::Unknown)?;
+    let first = auction.saved().await?.ok_or(Error::Unknown)?;
 
     let later = stream::unfold((first.clone(), events, auction), |(shown, mut events, auction)| async move {
         if shown.is_closed {
@@ -291,7 +233,7 @@ async fn watch(State(service): State<Service>, Path(name): Path<String>) -> Resu
         loop {
             let state = match events.recv().await {
                 Ok(state) => state,
-                Err(_missed) => auction.ask(Read).repeatable().await.ok()?,
+                Err(_missed) => auction.saved().await.ok()??,
             };
             // An event can be older than what was read.
             if state.bids > shown.bids || state.is_closed {
@@ -306,7 +248,7 @@ async fn watch(State(service): State<Service>, Path(name): Path<String>) -> Resu
 }
 
 fn key(headers: &HeaderMap) -> Result<&str, Error> {
-    headers.get("idempotency-key").and_then(|key| key.to_str().ok()).filter(|key| !key.is_empty()).ok_or(Error::NoKey)
+    headers.get("idempotency-key").and_then(|key| key.to_str().ok()).ok_or(Error::NoKey)
 }
 
 #[derive(Debug, Serialize, Deserialize, thiserror::Error)]
@@ -317,10 +259,6 @@ enum Error {
     Unknown,
     #[error("the auction exists already")]
     Exists,
-    #[error("the auction is closed")]
-    Closed,
-    #[error("bid more than {0} cents")]
-    TooLow(u64),
     #[error("the wallet does not cover the bid")]
     NotCovered,
     #[error(transparent)]
@@ -332,11 +270,11 @@ enum Error {
 impl IntoResponse for Error {
     fn into_response(self) -> Response {
         let status = match self {
-            Self::NoKey | Self::Call(CallError::KeyTooLong(_)) | Self::Topic(TopicError::NameTooLong(_)) => {
-                StatusCode::BAD_REQUEST
-            }
+            Self::NoKey
+            | Self::Call(CallError::KeyTooLong(_) | CallError::BadMessage { .. })
+            | Self::Topic(TopicError::NameTooLong(_)) => StatusCode::BAD_REQUEST,
             Self::Unknown => StatusCode::NOT_FOUND,
-            Self::Exists | Self::Closed | Self::TooLow(_) | Self::NotCovered => StatusCode::CONFLICT,
+            Self::Exists | Self::NotCovered => StatusCode::CONFLICT,
             Self::Call(_) | Self::Topic(_) => StatusCode::SERVICE_UNAVAILABLE,
         };
         (status, self.to_string()).into_response()

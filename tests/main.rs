@@ -5,6 +5,8 @@
 mod agent;
 mod ask;
 mod bad_input;
+#[cfg(feature = "postgres")]
+mod bank;
 mod cluster;
 #[cfg(feature = "containerd")]
 mod containerd;

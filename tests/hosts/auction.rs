@@ -6,7 +6,7 @@
 #[path = "../../examples/auction.rs"]
 mod example;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::process::Child;
@@ -45,6 +45,8 @@ const LATEST: usize = 7;
 /// What each bid adds to the previous one. Deposits are so small that some bids are not covered.
 const RAISE_CENTS: u64 = 10;
 const DEPOSIT_CENTS: u64 = 50;
+/// An auction that outlasts the test. No bid can be late for it, so its highest one must lead.
+const ENDLESS: &str = "/auctions/endless";
 /// How long a user waits for a machine that has been hit.
 const GIVE_UP_AFTER: Duration = Duration::from_millis(500);
 
@@ -72,7 +74,7 @@ fn auctions_close_and_the_money_adds_up_through_kills_a_freeze_and_an_upgrade() 
 fn entities_of_the_last_release_lose_no_call_in_an_upgrade_and_a_rollback() {
     let Some(mut house) = House::open(Version::Released) else { return };
 
-    for version in [Version::Current, Version::Released] {
+    for version in [Version::Rebuilt, Version::Released] {
         house.version = version;
         for (machine, _) in faults::upgrade_order(&house.world, MACHINES.len()) {
             house.upgrade(machine);
@@ -95,6 +97,8 @@ fn node_process() {
 #[derive(Clone, Copy)]
 enum Version {
     Released,
+    /// The released example with the current library. The current example may have other messages.
+    Rebuilt,
     Current,
 }
 
@@ -114,7 +118,8 @@ impl House {
         world.running = MACHINES.map(|machine| launch(&world, machine, version)).into();
 
         let addresses = world.machines.iter().map(|machine| format!("{}:{HTTP_PORT}", machine.address)).collect();
-        let load = Arc::new(Load { addresses, ..Load::default() });
+        let endless = matches!(version, Version::Current).then(Mutex::default);
+        let load = Arc::new(Load { addresses, endless, ..Load::default() });
         let mut house = Self { version, world, load: load.clone(), clients: None };
         MACHINES.into_iter().for_each(|machine| house.until_up(machine));
 
@@ -203,30 +208,25 @@ impl House {
         let clients = self.clients.take().expect("they were started");
         assert!(clients.join().is_ok(), "a client failed\n{}", self.logs());
 
-        let mut balances = self.load.deposits.lock().clone();
         let lots = self.load.lots.lock();
-        for (number, lot) in lots.iter().enumerate() {
-            let highest = lot.accepted.iter().max();
-            let expected = State {
-                is_closed: true,
-                bids: lot.accepted.len(),
-                price: highest.map_or(0, |(cents, _)| *cents),
-                leader: highest.map(|(_, user)| user.to_string()),
-            };
-            assert_eq!(lot.last_states, MACHINES.map(|_| expected.clone()), "auction {number}: {:?}", lot.accepted);
-
-            if let Some((cents, user)) = highest {
-                let balance = balances.entry(*user).or_default();
-                *balance = balance.checked_sub(*cents).expect("no user wins more than was deposited");
-            }
+        let mut winners: Vec<Bid> = lots.iter().filter_map(Lot::verified_winner).collect();
+        assert!(winners.len() > LATEST, "only {} of {} auctions had a bid", winners.len(), lots.len());
+        if let Some(endless) = &self.load.endless {
+            winners.push(*endless.lock().placed.iter().max().expect("a bid in the endless auction"));
         }
-        let sold = lots.iter().filter(|lot| !lot.accepted.is_empty()).count();
-        assert!(sold > LATEST, "only {sold} of {} auctions had a bid", lots.len());
 
+        let mut balances = self.load.deposits.lock().clone();
+        for (cents, user) in winners {
+            let balance = balances.entry(user).or_default();
+            *balance = balance.checked_sub(cents).expect("no user wins more than was deposited");
+        }
+
+        // The wallets of an earlier release have holds.
+        let is_settled = |wallet: &Value| wallet.get("holds").is_none_or(|holds| *holds == json!({}));
         for user in USERS {
-            let expected = json!({"cents": balances.get(user).unwrap_or(&0), "holds": {}});
+            let expected = balances.get(user).copied().unwrap_or(0);
             self.world.wait_until_gone("the wallet settled", |_| match self.wallet(0, user) {
-                Some(wallet) if wallet == expected => String::new(),
+                Some(wallet) if wallet["cents"] == expected && is_settled(&wallet) => String::new(),
                 other => format!("{user} has {other:?}, not {expected}"),
             });
         }
@@ -243,19 +243,63 @@ struct Load {
     answered: Mutex<BTreeMap<&'static str, Instant>>,
     deposits: Mutex<BTreeMap<&'static str, u64>>,
     lots: Mutex<Vec<Lot>>,
+    endless: Option<Mutex<Lot>>,
     stop: CancellationToken,
 }
 
+/// The cents and the user.
+type Bid = (u64, &'static str);
+
 /// What the clients know of one auction. Its name is its index.
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct Lot {
     offered_cents: u64,
-    accepted: Vec<(u64, &'static str)>,
-    /// The last event of each viewer.
-    last_states: Vec<State>,
+    /// The bids with status 202, which have left their wallets.
+    placed: Vec<Bid>,
+    /// The bids with status 200, by which an earlier release reports that they lead.
+    accepted: Vec<Bid>,
+    /// All events of all viewers.
+    shown: BTreeSet<State>,
 }
 
-#[derive(Clone, Debug, PartialEq, Deserialize)]
+impl Lot {
+    fn raise(&mut self, cents: u64) -> u64 {
+        self.offered_cents += cents;
+        self.offered_cents
+    }
+
+    fn record(&mut self, bid: Bid, status: u16) {
+        match status {
+            200 => self.accepted.push(bid),
+            202 => self.placed.push(bid),
+            _ => {}
+        }
+    }
+
+    /// Checks that all viewers saw one history of acknowledged bids, with one end.
+    fn verified_winner(&self) -> Option<Bid> {
+        let bids = || self.placed.iter().chain(&self.accepted).copied();
+        let leading = |state: &State| bids().find(|bid| bid.0 == state.price && state.leader.as_deref() == Some(bid.1));
+        for state in &self.shown {
+            assert_eq!(leading(state).is_some(), state.bids > 0, "an unknown bid leads: {self:?}");
+        }
+
+        for (before, after) in self.shown.iter().zip(self.shown.iter().skip(1)) {
+            let between = bids().filter(|(cents, _)| before.price < *cents && *cents <= after.price).count();
+            let is_raised = (before.bids + 1..=before.bids + between).contains(&after.bids);
+            let is_closing = *after == State { is_closed: true, ..before.clone() };
+            assert!(!before.is_closed && (is_raised || is_closing), "{after:?} follows {before:?}: {self:?}");
+        }
+
+        let last = self.shown.last().expect("it had viewers");
+        assert!((self.accepted.len()..=bids().count()).contains(&last.bids), "a wrong number of bids: {self:?}");
+        assert!(leading(last).as_ref() >= self.accepted.iter().max(), "the highest bid lost: {self:?}");
+        leading(last)
+    }
+}
+
+/// Later states of an auction are greater.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 struct State {
     is_closed: bool,
     bids: usize,
@@ -266,11 +310,12 @@ struct State {
 impl Load {
     /// Runs until it is stopped, and all requests and streams have ended.
     async fn run(&self) {
+        assert_eq!(self.post(0, &format!("{ENDLESS}/open/86400")).await, 200);
+
         let users = USERS.into_iter().enumerate().map(|(at, user)| self.user(user, at % MACHINES.len()));
         let opened = stream::unfold(0, |number| async move { self.open(number).await.map(|()| (number, number + 1)) });
         let viewers = opened.for_each_concurrent(None, |number| async move {
-            let last_states = join_all(MACHINES.map(|machine| self.view(machine, number))).await;
-            self.lots.lock()[number].last_states = last_states;
+            join_all(MACHINES.map(|machine| self.view(machine, number))).await;
         });
         join(join_all(users), viewers).await;
     }
@@ -280,7 +325,7 @@ impl Load {
         self.stop.run_until_cancelled(sleep(OPEN_EVERY)).await?;
 
         let path = format!("/auctions/{number}/open/{OPEN_SECONDS}");
-        assert!(self.post(number % MACHINES.len(), &path).await, "{path} was rejected");
+        assert_eq!(self.post(number % MACHINES.len(), &path).await, 200, "{path} was rejected");
         self.lots.lock().push(Lot::default());
         Some(())
     }
@@ -293,8 +338,12 @@ impl Load {
 
             if lots == 0 || rand::random_ratio(1, 4) {
                 let path = format!("/wallets/{user}/deposit/{DEPOSIT_CENTS}");
-                assert!(self.post(machine, &path).await, "{path} was rejected");
+                assert_eq!(self.post(machine, &path).await, 200, "{path} was rejected");
                 *self.deposits.lock().entry(user).or_default() += DEPOSIT_CENTS;
+            } else if let Some(endless) = self.endless.as_ref().filter(|_| rand::random_ratio(1, 5)) {
+                let cents = endless.lock().raise(1);
+                let status = self.post(machine, &format!("{ENDLESS}/bid/{user}/{cents}")).await;
+                endless.lock().record((cents, user), status);
             } else {
                 self.bid(user, machine, rand::random_range(lots.saturating_sub(LATEST)..lots)).await;
             }
@@ -303,26 +352,20 @@ impl Load {
     }
 
     async fn bid(&self, user: &'static str, machine: usize, number: usize) {
-        let cents = {
-            let lot = &mut self.lots.lock()[number];
-            lot.offered_cents += RAISE_CENTS;
-            lot.offered_cents
-        };
-
-        if self.post(machine, &format!("/auctions/{number}/bid/{user}/{cents}")).await {
-            self.lots.lock()[number].accepted.push((cents, user));
-        }
+        let cents = self.lots.lock()[number].raise(RAISE_CENTS);
+        let status = self.post(machine, &format!("/auctions/{number}/bid/{user}/{cents}")).await;
+        self.lots.lock()[number].record((cents, user), status);
     }
 
-    /// Returns whether a request was accepted. Some are sent twice, as if their response had been lost.
-    async fn post(&self, machine: usize, path: &str) -> bool {
+    /// Returns the status of a request. Some are sent twice, as if their response had been lost.
+    async fn post(&self, machine: usize, path: &str) -> u16 {
         let key = Uuid::new_v4();
         let response = self.post_with(machine, path, key).await;
 
         if rand::random_ratio(1, 8) {
             assert_eq!(self.post_with(next(machine), path, key).await, response, "{path} was repeated");
         }
-        response.0 == 200
+        response.0
     }
 
     async fn post_with(&self, mut machine: usize, path: &str, key: Uuid) -> (u16, String) {
@@ -337,7 +380,7 @@ impl Load {
 
             tokio::select! {
                 response = self.send(machine, "POST", path, key) => match response {
-                    Ok(response @ (200 | 409, _)) => return response,
+                    Ok(response @ (200 | 202 | 409, _)) => return response,
                     failed => assert!(!self.has_stayed_up(machine, begun), "{path} on machine {machine}: {failed:?}"),
                 },
                 () = give_up => {}
@@ -346,20 +389,21 @@ impl Load {
         }
     }
 
-    /// Follows an auction until it closes, and returns the last event. It stays with a frozen machine.
-    async fn view(&self, mut machine: usize, number: usize) -> State {
+    /// Follows an auction until it closes, and records its events. It stays with a frozen machine.
+    async fn view(&self, mut machine: usize, number: usize) {
         let path = format!("/auctions/{number}");
         loop {
             let begun = Instant::now();
             let response = self.send(machine, "GET", &path, Uuid::nil()).await;
 
             let lines = response.iter().flat_map(|(_, body)| body.lines());
-            let mut states: Vec<State> =
+            let states: Vec<State> =
                 lines.filter_map(|line| serde_json::from_str(line.strip_prefix("data: ")?).ok()).collect();
             assert!(states.is_sorted_by_key(|state| state.price), "{path} went backward: {states:?}");
 
-            if let Some(last) = states.pop().filter(|last| last.is_closed) {
-                return last;
+            self.lots.lock()[number].shown.extend(states.iter().cloned());
+            if states.last().is_some_and(|last| last.is_closed) {
+                return;
             }
             assert!(!self.has_stayed_up(machine, begun), "{path} on machine {machine} ended early: {response:?}");
             machine = next(machine);
@@ -394,6 +438,7 @@ fn launch(world: &World, machine: usize, version: Version) -> Child {
 
     let mut node = match version {
         Version::Released => host.command(faults::released("auction")),
+        Version::Rebuilt => host.command(faults::released("auction-rebuilt")),
         Version::Current => {
             let mut test = host.command(std::env::current_exe().expect("this binary"));
             test.args(["--exact", "hosts::auction::node_process", "--ignored", "--nocapture"]);

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::world::World;
 
-/// Returns a program of the last release: `phalanx`, or `auction` for that example with the release's library.
+/// Returns a program of the last release: `phalanx`, its example `auction`, or `auction-rebuilt` with our library.
 pub fn released(program: &str) -> PathBuf {
     let dir = std::env::var_os("PHALANX_LAST_RELEASE").expect("run this with `cargo xtask release-check upgrade`");
     PathBuf::from(dir).join(program)

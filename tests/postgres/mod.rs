@@ -9,7 +9,7 @@ use phalanx_test_support::Poller;
 mod connecting;
 mod contract;
 mod entities;
-mod server;
+pub mod server;
 
 const WITHIN: Duration = Duration::from_secs(60);
 const POLLER: Poller = Poller::new(WITHIN, 20);

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::Check;
-use crate::{Missing, Result, cargo, cargo_of, check_demo, output, root, run, target_dir};
+use crate::{Missing, Result, cargo, cargo_of, check_demo, output, root, run, target_dir, workspace};
 
 /// The commit of the last release.
 const LAST_RELEASE: &str = "ae132e89";
@@ -69,4 +69,20 @@ pub fn last_release() -> Result<PathBuf> {
     fs::rename(built, &programs)?;
     fs::remove_dir_all(work)?;
     Ok(programs)
+}
+
+/// Builds the last release's example `auction` with the current library, as `auction-rebuilt` in `programs`.
+pub fn rebuild_auction(programs: &Path) -> Result {
+    let object = format!("{LAST_RELEASE}:examples/auction.rs");
+    let source = output(Command::new("git").args(["show", &object]).current_dir(root()))?;
+
+    // As one of our examples, it shares the libraries of the tests.
+    let example = root().join("examples/auction-rebuilt.rs");
+    fs::write(&example, source)?;
+    let built = run(&mut workspace("build --example auction-rebuilt"));
+    fs::remove_file(example)?;
+    built?;
+
+    fs::copy(target_dir().join("debug/examples/auction-rebuilt"), programs.join("auction-rebuilt"))?;
+    Ok(())
 }

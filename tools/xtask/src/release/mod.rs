@@ -17,12 +17,13 @@ struct Part {
     run: fn(&mut Check) -> Result,
 }
 
-const PARTS: [Part; 16] = [
+const PARTS: [Part; 17] = [
     Part { name: "doc", about: "rustdoc of the packaged crates", run: |_| package::document() },
     Part { name: "macos", about: "the library type-checks for macOS", run: |_| macos::check() },
     Part { name: "oldest-rust", about: "everything type-checks with the oldest Rust", run: builds::oldest_rust },
     Part { name: "install", about: "`cargo install` without the lock file, and its demo", run: builds::install },
     Part { name: "upgrade", about: "an upgrade from the last release, and a rollback", run: trials::upgrade },
+    Part { name: "bank", about: "transfers between entities under kills and freezes", run: trials::bank },
     Part { name: "long", about: "long outages and bad networks", run: trials::long },
     Part { name: "simulator", about: "fixed seeds in each mode of the simulator", run: trials::simulator },
     Part { name: "storm", about: "random operations under random faults and power cuts", run: trials::programs },
@@ -108,6 +109,6 @@ mod tests {
         let tests = crate::ignored::all().unwrap();
         let parts: std::collections::BTreeSet<_> = tests.iter().filter_map(|test| test.part()).collect();
 
-        assert_eq!(Vec::from_iter(parts), ["kernel", "long", "upgrade"]);
+        assert_eq!(Vec::from_iter(parts), ["bank", "kernel", "long", "upgrade"]);
     }
 }

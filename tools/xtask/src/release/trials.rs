@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::Check;
-use super::builds::last_release;
+use super::builds::{last_release, rebuild_auction};
 use crate::dist::{binary_for, is_installed};
 use crate::one_build::artifacts;
 use crate::{Missing, Result, ignored, output, root, run, target_dir, workspace};
@@ -46,12 +46,20 @@ const VIRTUAL_MACHINE: &Tools =
 pub fn upgrade(check: &mut Check) -> Result {
     require(&[("pg_ctlcluster", "postgresql")])?;
     let release = last_release()?;
+    rebuild_auction(&release)?;
 
     ignored_tests(check, |binary| {
         let mut command = Command::new(binary);
         command.env("PHALANX_LAST_RELEASE", &release);
         command
     })
+}
+
+pub fn bank(check: &mut Check) -> Result {
+    if !is_installed("pg_ctlcluster") {
+        return Err(Missing("`apt-get install postgresql`".to_owned()).into());
+    }
+    ignored_tests(check, |binary| Command::new(binary))
 }
 
 pub fn long(check: &mut Check) -> Result {
