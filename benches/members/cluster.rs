@@ -24,8 +24,8 @@ pub struct Cluster {
     peers: Vec<String>,
     secret: String,
     lease: Duration,
-    /// The idle timeout of the app's `Entity`, if it has one.
-    durable_idle: Option<Duration>,
+    /// The environment variable that adds an `Entity` to the app, and its value.
+    entity: Option<(&'static str, String)>,
 }
 
 /// What all members agree on.
@@ -43,13 +43,19 @@ impl Cluster {
 
     /// Like [`Cluster::start`] with the default lease, and adds an `Entity` to the app.
     pub async fn start_durable(nodes: usize, idle_timeout: Duration) -> Result<Self> {
-        Self::start_with(nodes, LEASE_DEFAULT, Some(idle_timeout)).await
+        Self::start_with(nodes, LEASE_DEFAULT, Some((member::DURABLE_IDLE_MS, idle_timeout.as_millis().to_string())))
+            .await
     }
 
-    async fn start_with(nodes: usize, lease: Duration, durable_idle: Option<Duration>) -> Result<Self> {
+    /// Like [`Cluster::start`] with the default lease, and adds transactional accounts to the app.
+    pub async fn start_bank(nodes: usize) -> Result<Self> {
+        Self::start_with(nodes, LEASE_DEFAULT, Some((member::BANK, "1".into()))).await
+    }
+
+    async fn start_with(nodes: usize, lease: Duration, entity: Option<(&'static str, String)>) -> Result<Self> {
         let peers = free_addresses(nodes)?.iter().map(SocketAddr::to_string).collect();
         let secret = format!("{:032x}", rand::random::<u128>());
-        let mut cluster = Self { members: Vec::new(), dir: tempfile::tempdir()?, peers, secret, lease, durable_idle };
+        let mut cluster = Self { members: Vec::new(), dir: tempfile::tempdir()?, peers, secret, lease, entity };
         for at in 0..nodes {
             let process = cluster.spawn(at)?;
             cluster.members.push(process);
@@ -128,7 +134,7 @@ impl Cluster {
                 .env(variable("PEERS"), self.peers.join(","))
                 .env(variable("SECRET"), &self.secret)
                 .env(variable("ACTOR_LEASE_MS"), self.lease.as_millis().to_string())
-                .envs(self.durable_idle.map(|idle| (member::DURABLE_IDLE_MS, idle.as_millis().to_string()))),
+                .envs(self.entity.clone()),
         )
     }
 }

@@ -109,7 +109,7 @@ async fn chains(actors: &Actors, count: usize, node: &str) -> Result<Vec<f64>> {
     let begun = Instant::now();
     let calls = entities.chunks(CHAIN_LENGTH).map(|chain| {
         let rest = chain[1..].iter().map(|entity| entity.key().to_owned()).collect();
-        chain[0].ask(Relay { wait: CHAIN_WAIT, rest }).into_future()
+        chain[0].ask(Relay { wait: CHAIN_WAIT, rest })
     });
     let failed = join_all(calls).await.iter().filter(|reply| !matches!(reply, Ok(Ok(())))).count();
     Ok(vec![begun.elapsed().as_secs_f64(), failed as f64])

@@ -1,6 +1,6 @@
-//! Measures a cluster of embedded members: calls, failover, saves, alarms, topics, and memory.
+//! Measures a cluster of embedded members: calls, failover, saves, transfers, alarms, topics, and memory.
 //!
-//! Run with `cargo bench -p phalanx --bench members` on an idle Linux machine. It takes about seven minutes. Arguments after `--`
+//! Run with `cargo bench -p phalanx --bench members` on an idle Linux machine. It takes about nine minutes. Arguments after `--`
 //! select rows by name, and `--smoke` runs them at a tiny size. Add `--no-default-features` to measure the lean
 //! library. `--alarms ENTITIESxEACH`, such as `1000000x1`, sets the pending alarms.
 //!
@@ -36,8 +36,13 @@
 //! - `saves`: 256 callers, a third on each member, each replace 200 bytes in an `Entity` of their own and wait until it
 //!   is saved. They take turns with pgbench, whose clients each update a row of their own with a prepared statement.
 //!   PostgreSQL has a primary and two standbys in quorum commit (`ANY 1`), also in `TMPDIR`, and uses Unix sockets
-//!   without encryption. The first two seconds of each pgbench do not count. Figures are medians over the turns, after
-//!   one to warm up.
+//!   without encryption. The first two seconds of each pgbench do not count, nor does the callers' first turn.
+//!   Figures are medians over the turns.
+//! - `transfers`: as `saves`, but each call moves a cent between two random ones of 10,000 transactional entities: the
+//!   payer debits itself and sends the credit. A turn lasts until the last credit is handled. Then all saved states are
+//!   read, and the turn goes on if they lack a credit. PostgreSQL updates both rows with one prepared statement, so a
+//!   transaction takes one round trip. Neither side has idempotency keys.
+//! - `one-key`: as `transfers`, but all callers credit the same entity, and all clients update the same row.
 //! - `alarms`: 100,000 entities get 10 alarms each, which are due from the next day on, and stop after 2 s without
 //!   a call. Only an entity's earliest alarm is in the store's index. Idle CPU time and memory are summed over the
 //!   members, before and afterwards. Then 1,000 more entities, stopped too, have alarms that are due within one second.
@@ -45,6 +50,7 @@
 //! - `topics`: 10,000 tasks, a third on each member, subscribe to one topic. The members take turns to publish the time
 //!   of day, and each subscriber compares it with its own.
 
+mod bank;
 mod cluster;
 mod durable;
 mod durable_rows;
@@ -71,7 +77,8 @@ type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>
 /// The measurements of one row of the table, each with its result.
 type Lines = Vec<(String, String)>;
 
-const ROWS: [&str; 9] = ["ask", "failover", "entities", "idle", "start", "hot", "saves", "alarms", "topics"];
+const ROWS: [&str; 11] =
+    ["ask", "failover", "entities", "idle", "start", "hot", "saves", "transfers", "one-key", "alarms", "topics"];
 const NODES: usize = 3;
 /// The number of callers when throughput is measured.
 const CALLERS: usize = 64;
@@ -93,6 +100,8 @@ struct Sizes {
     chains: usize,
     save_turns: usize,
     save_seconds: usize,
+    /// With few, PostgreSQL's clients would wait for each other's locks.
+    accounts: usize,
     /// The entities with pending alarms, and the alarms of each.
     alarms: [usize; 2],
     /// The alarms whose lateness is measured.
@@ -111,6 +120,7 @@ const FULL: Sizes = Sizes {
     chains: 200,
     save_turns: 3,
     save_seconds: 3,
+    accounts: 10_000,
     alarms: [100_000, 10],
     due: 1_000,
     subscribers: 10_000,
@@ -126,6 +136,7 @@ const SMOKE: Sizes = Sizes {
     chains: 5,
     save_turns: 1,
     save_seconds: 1,
+    accounts: 500,
     alarms: [300, 10],
     due: 20,
     subscribers: 100,
@@ -205,6 +216,8 @@ async fn table(rows: &[&str], sizes: &Sizes, ractor: Option<&Path>) -> ExitCode 
             "start" => start(sizes, &mut lines).await,
             "hot" => durable_rows::hot(sizes, &mut lines).await,
             "saves" => durable_rows::saves(sizes, &mut lines).await,
+            "transfers" => durable_rows::transfers(sizes, &mut lines).await,
+            "one-key" => durable_rows::one_key(sizes, &mut lines).await,
             "alarms" => durable_rows::alarms(sizes, &mut lines).await,
             _ => durable_rows::topics(sizes, &mut lines).await,
         };

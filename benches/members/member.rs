@@ -10,7 +10,7 @@
 //! | `live` | the number of entities in this process |
 //! | `revision` | the store's revision |
 //!
-//! `durable.rs` has further commands.
+//! `bank.rs` and `durable.rs` have further commands.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -28,6 +28,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
+use crate::bank::{self, Account};
 use crate::durable::{self, Durable};
 use crate::{Result, quantile};
 
@@ -37,6 +38,8 @@ pub const FLAG: &str = "--member";
 pub const PREFIX: &str = "PHALANX_BENCH";
 /// If this variable is set, the app also has an `Entity`, with this idle timeout in milliseconds.
 pub const DURABLE_IDLE_MS: &str = "PHALANX_BENCH_DURABLE_IDLE_MS";
+/// If this variable is set, the app also has transactional accounts.
+pub const BANK: &str = "PHALANX_BENCH_BANK";
 
 const ENTITY: &str = "entity";
 const SHARDS: u16 = 64;
@@ -79,6 +82,9 @@ pub async fn run() -> Result<()> {
         let options = EntityOptions::default().shards(SHARDS).idle_timeout(Duration::from_millis(idle_ms.parse()?));
         app = app.entity_with::<Durable>(options);
     }
+    if std::env::var_os(BANK).is_some() {
+        app = app.entity_with::<Account>(EntityOptions::default().shards(SHARDS).idle_timeout(IDLE_TIMEOUT));
+    }
     let builder = Member::builder().settings(MemberSettings::from_env(PREFIX)?);
     let member = builder.start_timeout(START_TIMEOUT).app(app).start().await?;
     println!();
@@ -112,6 +118,7 @@ async fn execute(member: &Member, command: &str) -> Result<Vec<f64>> {
             let list = Api::<Namespace>::all(member.client().await?).list(&ListParams::default()).await?;
             Ok(vec![list.metadata.resource_version.ok_or("the list has no resourceVersion")?.parse::<f64>()?])
         }
+        ["bank", ref words @ ..] => bank::execute(&actors, words).await,
         _ => durable::execute(&actors, &words).await,
     }
 }
@@ -122,7 +129,9 @@ fn view(member: &Member, nodes: usize) -> Option<Vec<f64>> {
     let count = |at: usize, prefix: &str| {
         shards.iter().filter(|shard| shard.node == name(at) && shard.name.starts_with(prefix)).count()
     };
-    let kinds: &[&str] = if std::env::var_os(DURABLE_IDLE_MS).is_some() { &[ENTITY, Durable::NAME] } else { &[ENTITY] };
+    let mut kinds = vec![ENTITY];
+    kinds.extend(std::env::var_os(DURABLE_IDLE_MS).map(|_| Durable::NAME));
+    kinds.extend(std::env::var_os(BANK).map(|_| Account::NAME));
     let share = usize::from(SHARDS) / nodes;
     let is_balanced = *member.health().borrow() == Health::Healthy
         && members.iter().filter(|one| one.connected).count() == nodes
@@ -164,7 +173,7 @@ async fn activate(actors: &Actors, from: usize, to: usize) -> Result<Vec<f64>> {
     async fn every_nth(actors: Actors, from: usize, to: usize) -> Result<usize> {
         let mut repeated = 0;
         for key in (from..to).step_by(ACTIVATORS) {
-            repeated += until_answered(&actors.entity::<Probe>(ENTITY, key), None).await?;
+            repeated += until_answered(&actors.sharded::<Probe>(ENTITY, key), None).await?;
         }
         Ok(repeated)
     }
@@ -176,7 +185,7 @@ async fn activate(actors: &Actors, from: usize, to: usize) -> Result<Vec<f64>> {
 /// Returns a running entity on `node`.
 async fn entity_on(actors: &Actors, node: &str) -> Result<ActorRef<Probe>> {
     for key in 0..KEYS_TRIED_MAX {
-        let entity = actors.entity::<Probe>(ENTITY, key);
+        let entity = actors.sharded::<Probe>(ENTITY, key);
         if entity.ask(Locate).await? == node {
             return Ok(entity);
         }

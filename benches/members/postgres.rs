@@ -39,8 +39,8 @@ pub struct Postgres {
 }
 
 impl Postgres {
-    /// Creates a row with `row_bytes` for each client. Returns `None` if PostgreSQL is not installed.
-    pub async fn start(clients: usize, row_bytes: usize) -> Result<Option<Self>> {
+    /// Runs `create`, and keeps `script` for pgbench. Returns `None` if PostgreSQL is not installed.
+    pub async fn start(clients: usize, create: &str, script: &str) -> Result<Option<Self>> {
         let installed = std::fs::read_dir(RELEASES).into_iter().flatten().flatten();
         let releases = installed.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
         let Some(release) = releases.filter(|release| program(*release, "postgres").exists()).max() else {
@@ -63,13 +63,14 @@ impl Postgres {
         }
         postgres.until("select count(*) from pg_stat_replication where sync_state = 'quorum'", "2").await?;
 
-        postgres.create_rows(clients, row_bytes).await?;
+        postgres.query(create).await?;
+        postgres.write_script(script)?;
         Ok(Some(postgres))
     }
 
-    /// Runs pgbench, each of whose clients updates a row of its own. Its own total would include the time in which the
-    /// new sessions fill their caches, so this uses its report for each second.
-    pub async fn updates_per_second(&self, clients: usize, seconds: usize) -> Result<f64> {
+    /// Runs pgbench. Its own total would include the time in which the new sessions fill their caches, so this uses its
+    /// report for each second.
+    pub async fn transactions_per_second(&self, clients: usize, seconds: usize) -> Result<f64> {
         let threads = std::thread::available_parallelism()?;
         let flags =
             format!("--no-vacuum --protocol=prepared -f {SCRIPT} -c {clients} -j {threads} -P 1 -T {RUN_S_MAX}");
@@ -102,19 +103,9 @@ impl Postgres {
         Ok(())
     }
 
-    async fn create_rows(&self, count: usize, bytes: usize) -> Result<()> {
-        let create = format!(
-            "create table saves (id int primary key, updates bigint, payload text); \
-             insert into saves select id, 0, repeat('0', {bytes}) from generate_series(0, {count} - 1) as id"
-        );
-        self.query(&create).await?;
-
-        let update = format!(
-            "\\set digit random(1, 9)\n\
-             update saves set updates = updates + 1, payload = repeat(:digit, {bytes}) where id = :client_id;\n"
-        );
+    fn write_script(&self, text: &str) -> Result<()> {
         let script = self.dir.path().join(SCRIPT);
-        std::fs::write(&script, update)?;
+        std::fs::write(&script, text)?;
         if geteuid().is_root() {
             chown(script, Some(NOBODY), Some(NOBODY))?;
         }
