@@ -100,6 +100,10 @@ async fn entities_survive_a_node_the_database_and_their_cluster() {
     let cluster = start(3, &storage, &reminded).await;
     set_alarms(&cluster, &reminded).await;
 
+    let actors = cluster.actors("n1").expect("a node");
+    assert_eq!(actors.keys::<Cart>("", Some("1"), 3).await.expect("listed"), ["2", "3", "4"]);
+    assert_eq!(actors.keys::<Cart>("5", None, 3).await.expect("listed"), ["5"]);
+
     // Each cart is called without a pause, until the faults have set the last item.
     let added = AtomicU64::new(0);
     let last_item = AtomicU64::new(u64::MAX);

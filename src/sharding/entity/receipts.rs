@@ -23,7 +23,10 @@ const LATEST_BYTES_MAX: usize = 4 << 10;
 /// No further turn is added to a write whose part has this many bytes, and no further part to an audit.
 const PART_BYTES: usize = 32 << 10;
 /// How many bytes of receipts an entity may have. Further idempotent calls fail until some expire.
-const BYTES_MAX: usize = 32 << 20;
+const BYTES_MAX: usize = 48 << 20;
+/// Beyond this many, only small replies are remembered, so that large ones do not make the entity refuse its calls.
+const CROWDED_BYTES: usize = 32 << 20;
+const SMALL_REPLY_BYTES: usize = 256;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Receipt {
@@ -88,8 +91,12 @@ impl Receipts {
         self.bytes >= BYTES_MAX
     }
 
-    pub fn add(&mut self, mut receipt: Receipt) {
-        receipt.reply.take_if(|reply| reply.len() > REMEMBERED_REPLY_BYTES_MAX);
+    /// Returns the size of the largest reply that a new receipt may have.
+    pub fn reply_bytes_max(&self) -> usize {
+        if self.bytes < CROWDED_BYTES { REMEMBERED_REPLY_BYTES_MAX } else { SMALL_REPLY_BYTES }
+    }
+
+    pub fn add(&mut self, receipt: Receipt) {
         self.bytes += receipt.bytes();
         self.by_id.insert(receipt.id.clone(), Box::new(receipt.clone()));
         self.latest.push(receipt);

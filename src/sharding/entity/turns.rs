@@ -207,6 +207,7 @@ impl Loaded {
     fn remember(&mut self, Incoming { id, origin, window_ms, .. }: Incoming<'_>, reply: Option<Bytes>) {
         let Some(id) = id else { return };
         let until_ms = self.now_ms().saturating_add(window_ms);
+        let reply = reply.filter(|reply| reply.len() <= self.books.ledger.receipts.reply_bytes_max());
         let receipt = Receipt { id, until_ms, reply, digest: origin.digest, cause: origin.cause.clone() };
         self.books.change().add_receipt(receipt);
     }

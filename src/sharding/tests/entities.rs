@@ -279,6 +279,13 @@ async fn a_reply_that_is_too_large_to_remember_is_not_produced_again() {
     assert!(memo(REMEMBERED_REPLY_BYTES_MAX).await.is_ok());
     let repeated = memo(REMEMBERED_REPLY_BYTES_MAX).await.expect_err("forgotten");
     assert!(repeated.may_have_been_handled() && repeated.to_string().contains("it was handled before"), "{repeated}");
+
+    // These exceed the room for large replies.
+    for bytes in 48_000..48_710 {
+        assert!(memo(bytes).timeout(TIMEOUT).await.is_ok());
+    }
+    assert!(memo(48_000).await.is_ok());
+    assert_eq!(memo(48_709).await, Err(repeated));
     world.end().await;
 }
 
