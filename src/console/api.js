@@ -290,15 +290,21 @@ export function query(parameters) {
 // ---- kinds -----------------------------------------------------------------------------------------------------------------------
 
 let kinds = null;
+let stale = [];
 
-/** All discovered kinds: {group, version, plural, kind, namespaced, verbs, subresources}. */
+/** @type {() => string[]} The API groups whose server did not respond, so that `discover` may lack their kinds. */
+export const staleGroups = () => stale;
+
+/** All discovered kinds: {group, version, plural, kind, namespaced, verbs, shortNames, subresources}. */
 export async function discover(again = false) {
   if (kinds && !again) return kinds;
   const as = 'application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList';
   const found = await Promise.all(['/api', '/apis'].map((path) => get(path, { as })));
   const all = new Map();
+  stale = [];
   for (const group of found.flatMap((list) => list.items ?? [])) {
     const name = group.metadata?.name ?? '';
+    if (group.versions?.some(({ freshness }) => freshness === 'Stale')) stale.push(name);
     for (const version of group.versions ?? []) {
       for (const resource of version.resources ?? []) {
         // The version that the server prefers comes first.
@@ -310,6 +316,7 @@ export async function discover(again = false) {
           kind: resource.responseKind?.kind ?? resource.resource,
           namespaced: resource.scope === 'Namespaced',
           verbs: resource.verbs ?? [],
+          shortNames: resource.shortNames ?? [],
           subresources: (resource.subresources ?? []).map((sub) => sub.subresource),
         });
       }
@@ -336,6 +343,9 @@ export function pathOf(kind, space, name) {
 export function pageOf(kind, space, name) {
   return `#/object/${[kind.group || 'core', kind.plural, space || '-', name].map(encodeURIComponent).join('/')}`;
 }
+
+/** @type {(kind: {group: string, plural: string}) => string} The console's page of a kind's objects. */
+export const listPageOf = ({ group, plural }) => `#/list/${encodeURIComponent(group || 'core')}/${encodeURIComponent(plural)}`;
 
 export const POD = { group: '', version: 'v1', plural: 'pods', kind: 'Pod', namespaced: true };
 export const NODE = { group: '', version: 'v1', plural: 'nodes', kind: 'Node', namespaced: false };

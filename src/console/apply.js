@@ -2,7 +2,7 @@
 
 import { accept, ApiError, credentials, fetchWithRetry, kindOf, namespace, pageOf, pathOf } from "./api.js";
 import { act, fill, h } from "./dom.js";
-import { documents } from "./yaml.js";
+import { documents, isCompose } from "./yaml.js";
 
 const TYPE = 'application/apply-patch+yaml';
 const PARAMETERS = 'fieldManager=console&fieldValidation=Strict';
@@ -19,11 +19,17 @@ function send(path, body, isDryRun) {
 
 /** Applies one document and returns a list item with the result. */
 async function one({ text, apiVersion, kind: name, name: called, namespace: space }, isDryRun) {
-  const about = `${name || 'An object without a kind'} ${called}`;
+  if (!name && isCompose(text)) {
+    return h('li', { class: 'trouble' }, 'This is a Compose file, and the console applies only Kubernetes manifests. Save it as compose.yaml, and run ',
+      h('code', null, 'phalanx apply -f compose.yaml'), ' in its directory.');
+  }
+
+  const about = `${name || 'Not a manifest'} ${called}`.trim();
   try {
+    if (!name || !apiVersion) throw new Error(`it needs a line that starts with “${name ? 'apiVersion' : 'kind'}:”`);
     const [version, group = ''] = apiVersion.split('/').reverse();
     const known = await kindOf(group, name);
-    if (!known) throw new Error(`the cluster serves no ${name || 'object without a kind'} of ${apiVersion || 'no apiVersion'}`);
+    if (!known) throw new Error(`the cluster serves no ${name} of ${apiVersion}`);
     if (!called) throw new Error('metadata.name is missing');
     const place = known.namespaced ? space || namespace() || 'default' : '';
     // Use the manifest's API version, not the preferred one.
@@ -36,7 +42,7 @@ async function one({ text, apiVersion, kind: name, name: called, namespace: spac
 }
 
 export async function apply(place) {
-  const result = h('ul', { 'aria-live': 'polite' });
+  const result = h('ul', { class: 'applied', 'aria-live': 'polite' });
   const area = h('textarea', { class: 'yaml', 'aria-label': 'Manifests', spellcheck: 'false', rows: 24,
     placeholder: 'apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: settings\n---\n…', oninput: () => fill(result) });
   const each = (isDryRun) => async () => {
@@ -47,6 +53,6 @@ export async function apply(place) {
     for (const document of all) result.append(await one(document, isDryRun));
   };
   place.append(h('div', { class: 'row' }, h('h1', null, 'Apply'), act('Check', each(true)), act('Apply', each(false), { class: 'main' })),
-    h('p', { class: 'hint' }, 'Manifests as YAML, separated by ---. Existing objects are updated to match.'), area, result);
+    h('p', { class: 'hint' }, 'Manifests as YAML, separated by ---. Existing objects are updated to match.'), result, area);
   area.focus();
 }

@@ -12,7 +12,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 
 /// All files, with the entry page first.
-const PAGES: [&str; 38] = [
+const PAGES: [&str; 42] = [
     "index.html",
     "style.css",
     "icon.svg",
@@ -21,8 +21,10 @@ const PAGES: [&str; 38] = [
     "main.js",
     "api.js",
     "apply.js",
+    "catalog.js",
     "cells.js",
     "clusters.js",
+    "details.js",
     "diff.js",
     "dom.js",
     "edit.js",
@@ -39,8 +41,10 @@ const PAGES: [&str; 38] = [
     "pod_grid.js",
     "probe.js",
     "rollout.js",
+    "routes.js",
     "rows.js",
     "screen.js",
+    "search.js",
     "shards.js",
     "stopwatch.js",
     "tasks.js",

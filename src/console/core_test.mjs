@@ -1,16 +1,91 @@
 // Tests of the pure modules. Run with `node core_test.mjs`. `cargo test` runs them if node is installed.
 import assert from 'node:assert/strict';
 
+import { Catalog, OBJECTS_MAX, REQUESTS_MAX } from './catalog.js';
 import { displayName, columnAt, compare, firstOf, markOf, podOf, rowOf, secondsOf, selectorText } from './cells.js';
 import { pathsOf, pitchOf, shapeOf } from './pod_grid.js';
 import { diff, hunks } from './diff.js';
 import { Frames } from './frames.js';
 import { between, summarizeLinks } from './mesh.js';
 import { fromEvents, loadFailures, newest, others, storeFailures } from './failure_history.js';
+import { routesOf } from './routes.js';
 import { Stopwatch } from './stopwatch.js';
-import { documents, sameButStatus, withoutManagedFields, withVersionOf } from './yaml.js';
+import { documents, isCompose, sameButStatus, withoutManagedFields, withVersionOf } from './yaml.js';
+
+/** @type {(host?: string, path?: string, options?: object) => string | undefined} The link of an Ingress with one route. */
+function linkOf(host, path, { pathType = 'Prefix', address = { ip: '192.0.2.1' }, tls, annotations } = {}) {
+  const spec = { tls, rules: [{ host, http: { paths: [{ path, pathType, backend: {} }] } }] };
+  return routesOf({ metadata: { annotations }, spec, status: { loadBalancer: { ingress: [address] } } })[0].url?.href;
+}
+
+/** @type {(namespace: string, names: string[], read: (path: string) => object) => Promise<Catalog>} */
+async function catalogOf(namespace, names, read) {
+  const kinds = names.map((kind) => ({ group: '', version: 'v1', kind, plural: `${kind.toLowerCase()}s`, namespaced: true, shortNames: [] }));
+  const catalog = new Catalog(namespace, async (path) => ({ kind: 'Table', ...read(path) }));
+  await catalog.load(kinds, new AbortController().signal, () => {});
+  return catalog;
+}
+
+/** @type {(name: string) => object} A table row of a server that ignores `brief`. */
+const namedRow = (name) => ({ object: { kind: 'PartialObjectMetadata', metadata: { name, namespace: 'shop' } } });
 
 const tests = {
+  'a route links to the scheme and port that serve it'() {
+    const address = { ip: '2001:db8::1', ports: [{ port: 8080 }, { port: 8443 }] };
+    const tls = [{ hosts: ['*.a.test'] }];
+    assert.equal(linkOf('a.test', '/c++'), 'http://a.test/c++');
+    assert.equal(linkOf('b.a.test', '/', { address, tls }), 'https://b.a.test:8443/');
+    assert.equal(linkOf('c.b.a.test', '/', { address, tls }), 'http://c.b.a.test:8080/');
+    assert.equal(linkOf(undefined, undefined, { address, tls }), 'http://[2001:db8::1]:8080/');
+    assert.equal(linkOf('a.test', '/', { address: { ports: [{ port: 443 }, { port: 80 }] } }), 'http://a.test/');
+    assert.equal(linkOf('a.test', '/', { address: null }), undefined);
+  },
+
+  'wildcards, patterns and disguised hosts get no link, and a path stays a path'() {
+    for (const host of ['*.a.test', 'javascript:alert(1)', 'a.test@b.test', 'a.test/b', '0x7f.1', 'a.1', '<b>']) {
+      assert.equal(linkOf(host, '/'), undefined, host);
+    }
+    assert.equal(linkOf('a.test', '/*', { pathType: 'ImplementationSpecific' }), undefined);
+    assert.equal(linkOf('a.test', '/(.*)', { annotations: { 'nginx.ingress.kubernetes.io/rewrite-target': '/$1' } }), undefined);
+    assert.equal(linkOf('a.test', '//b.test/?#<'), 'http://a.test//b.test/%3F%23%3C');
+    assert.equal(linkOf('a.test', '@b.test'), 'http://a.test/@b.test');
+  },
+
+  async 'a search is bounded, reads small kinds beside huge ones, and reports its gaps'() {
+    for (const rows of [[], Array(500).fill(namedRow('a-web'))]) {
+      let requests = 0;
+      const catalog = await catalogOf('shop', ['Pod', 'Role', 'Service'], (path) => {
+        requests += 1;
+        if (path.includes('/roles')) throw Object.assign(new Error('forbidden'), { code: 403 });
+        return path.includes('/pods') ? { rows, metadata: { continue: 'more' } } : { rows: [namedRow('web')] };
+      });
+
+      assert.ok(requests <= REQUESTS_MAX && catalog.entries.length <= OBJECTS_MAX + rows.length);
+      assert.match(catalog.gaps.map(({ kind, reason }) => `${kind.kind}: ${reason}`).join(), /^Role: No permission,Pod: Too many/);
+      assert.equal(catalog.find('WEB', 1).first[0].kind.kind, 'Service');
+      assert.equal(catalog.find('shop service/web', 1).count, 1);
+    }
+  },
+
+  async 'a server that ignores `brief` is never asked for the metadata of Secrets'() {
+    const kinds = ['Secret', 'Pod', 'Role', 'Service', 'Job', 'Lease'];
+    const asked = [];
+    const read = (path) => {
+      if (!path.includes('/secrets')) return { rows: [namedRow('web')] };
+      asked.push(path);
+      return { rows: [{ cells: ['login'], object: null }] };
+    };
+
+    assert.equal((await catalogOf('', kinds, read)).gaps[0].kind.kind, 'Secret');
+    assert.equal((await catalogOf('shop', kinds, read)).find('login', 1).first[0].namespace, 'shop');
+    assert.deepEqual(asked, ['/api/v1/namespaces/shop/secrets?limit=500&brief=true&includeObject=None']);
+  },
+
+  'Compose files are told from manifests'() {
+    for (const text of ['name: a\nservices:\n  kind:\n', '  services: {}', '{"services": {}}', 'include:\n- a.yaml']) assert.ok(isCompose(text), text);
+    for (const text of ['apiVersion: v1\ndata:\n  services: a', '{"kind":"A","services":1}', 'a: b']) assert.ok(!isCompose(text), text);
+  },
+
   'a row keeps its cells and metadata'() {
     const columns = ['Name', 'Ready', 'Status', 'Node'].map((name) => ({ name }));
     const row = (status, ready = '1/1', more = {}) => rowOf(columns, {

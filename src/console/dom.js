@@ -17,8 +17,8 @@ function made(element, attributes, children) {
   for (const [name, value] of Object.entries(attributes ?? {})) {
     if (name.startsWith('on')) {
       if (typeof value === 'function') element.addEventListener(name.slice(2), value);
-    } else if (name === 'href' && !/^[#?]/.test(value)) {
-      // Allow only links within the console, because user input could be a `javascript:` URL.
+    } else if (name === 'href' && !(value instanceof URL ? /^https?:$/.test(value.protocol) : /^[#?]/.test(value))) {
+      // User input could be a `javascript:` URL. So text links only within the console, and a `URL` only to a website.
     } else if (name === 'value' || name === 'checked') {
       element[name] = value;
     } else if (value === true) {
@@ -46,6 +46,45 @@ export function refill(element, children) {
     if (child === at) at = at.nextElementSibling;
     else element.insertBefore(child, at);
   }
+}
+
+/**
+ * Replaces an element's content only if its text or links differ, and keeps the focus on the same link.
+ * @param {HTMLElement} element
+ * @param {HTMLElement} content
+ */
+export function renew(element, content) {
+  const targets = (parent) => [...parent.querySelectorAll('a')].map((link) => link.getAttribute('href'));
+  if (element.textContent === content.textContent && targets(element).join() === targets(content).join()) return;
+
+  const focused = element.contains(document.activeElement) && document.activeElement.getAttribute('href');
+  fill(element, content);
+  if (focused) element.querySelectorAll('a')[targets(element).indexOf(focused)]?.focus({ preventScroll: true });
+}
+
+/**
+ * A list of names and values. Falsy rows are omitted.
+ * @param {([string, unknown] | false | undefined)[]} rows
+ * @returns {HTMLElement}
+ */
+export function definitions(rows) {
+  return h('dl', null, rows.filter(Boolean).map(([name, value]) => [h('dt', null, name), h('dd', null, value)]));
+}
+
+/**
+ * A card with a table.
+ * @param {string} title
+ * @param {string[]} columns
+ * @param {unknown[][]} rows
+ * @param {{style?: string, hint?: unknown}} [options] the table's class, and a note below it
+ * @returns {HTMLElement}
+ */
+export function rowsOf(title, columns, rows, { style, hint } = {}) {
+  const table = h('table', { class: style },
+    h('thead', null, h('tr', null, columns.map((name) => h('th', { scope: 'col' }, name)))),
+    h('tbody', null, rows.map(([first, ...rest]) => h('tr', null, h('th', { scope: 'row' }, first), rest.map((cell) => h('td', null, cell))))));
+  return h('section', { class: 'card' }, h('h2', null, title),
+    rows.length > 0 && h('div', { class: 'scroll' }, table), hint && h('p', { class: 'hint' }, hint));
 }
 
 function flat(children) {

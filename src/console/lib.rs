@@ -13,6 +13,8 @@
 //!     ├── lists.js        kinds, and the objects of one kind
 //!     ├── object.js       one object; uses rollout.js, logs.js, exec.js, edit.js, versions.js and tasks.js
 //!     │                   screen.js: the terminal; terminal.js: its emulator; keys.js: its key sequences
+//!     │                   details.js: cards for Ingresses, claims and Secrets; routes.js: an Ingress's URLs
+//!     ├── search.js       finds objects of any kind; catalog.js: reads and matches their names
 //!     ├── apply.js        applies manifests
 //!     ├── tree.js         the supervision tree; shards.js: the actors of embedding programs
 //!     └── usage.js        resource usage of nodes and pods, and their processes

@@ -1,6 +1,6 @@
 // Live tables of objects of any kind.
 
-import { discover, kindOf, namespace, NODE, pageOf, pathOf } from "./api.js";
+import { discover, kindOf, listPageOf, namespace, NODE, pageOf, pathOf } from "./api.js";
 import { columnAt, compare, firstOf, markOf, secondsOf } from "./cells.js";
 import { age, fill, h, refill, text } from "./dom.js";
 import { follow } from "./live.js";
@@ -38,6 +38,7 @@ export async function table(place, signal, kind, {
   const count = h('span', { class: 'count' });
   const trouble = h('p', { class: 'trouble', hidden: true });
   const filter = h('input', { type: 'search', placeholder: 'Filter', 'aria-label': `Filter ${title}`, oninput: () => draw() });
+  const isEvent = kind.kind === 'Event' && ['', 'events.k8s.io'].includes(kind.group);
   const head = h('thead');
   const body = h('tbody', null, h('tr', null, h('td', { class: 'hint' }, 'Loading …')));
   const more = h('button', { type: 'button', hidden: true, onclick: () => {
@@ -46,7 +47,7 @@ export async function table(place, signal, kind, {
   } }, 'Show more');
   place.append(h('section', { class: 'card' },
     h('div', { class: 'row' }, h(level, null, title, ' ', count), filter), trouble,
-    h('div', { class: 'scroll' }, h('table', null, head, body)), more));
+    h('div', { class: 'scroll' }, h('table', { class: isEvent && 'stacked with-object' }, head, body)), more));
 
   const isSpaced = kind.namespaced && !space;
 
@@ -111,7 +112,7 @@ export async function table(place, signal, kind, {
     const link = body.contains(focused) ? focused.getAttribute('href') : null;
     const lineOf = (row) => h('tr', { class: row.ending && 'ending' }, titles.map(({ name, at }) => {
       if (at === 0) {
-        return h('th', { scope: 'row' }, isSpaced && isNarrow && h('small', null, `${row.namespace}/`),
+        return h('th', { scope: 'row' }, isSpaced && isNarrow && h('small', null, row.namespace, isEvent ? ' · ' : '/'),
           h('a', { href: pageOf(kind, row.namespace, row.name) }, cellText(row, 0)));
       }
       return cell(row, name, at);
@@ -201,7 +202,7 @@ export async function kinds(place) {
   place.append(h('h1', null, 'All kinds'), h('div', { class: 'groups' }, [...groups].map(([group, members]) => h('section', { class: 'card' },
     h('h2', null, group || 'core'),
     h('ul', null, members.map((kind) => h('li', null,
-      h('a', { href: `#/list/${encodeURIComponent(kind.group || 'core')}/${kind.plural}` }, kind.kind))))))));
+      h('a', { href: listPageOf(kind) }, kind.kind))))))));
 }
 
 export async function list(place, signal, group, plural) {

@@ -7,14 +7,15 @@ import { fill, h, notify, refill, text } from "./dom.js";
 import { poll } from "./live.js";
 import { events, kinds, list, nodes, pods, services, workloads } from "./lists.js";
 import { object } from "./object.js";
+import { isSearchKey, search } from "./search.js";
 import { tree } from "./tree.js";
 import { wall } from "./wall.js";
 
 /** Each page renders into an element and runs until its signal is aborted. */
-const PAGES = { wall, workloads, pods, nodes, services, events, kinds, apply, tree, list, object };
+const PAGES = { wall, workloads, pods, nodes, services, events, kinds, apply, tree, list, object, search };
 const MENU = {
   wall: 'Wall', workloads: 'Workloads', pods: 'Pods', nodes: 'Nodes', services: 'Services', events: 'Events', kinds: 'All kinds',
-  apply: 'Apply', tree: 'Supervision',
+  apply: 'Apply', tree: 'Supervision', search: 'Search',
 };
 const THEMES = { '': 'System theme', light: 'Light', dark: 'Dark' };
 const HEARTBEAT_MS = 2_000;
@@ -34,7 +35,7 @@ function show() {
   const page = PAGES[name] ?? wall;
   const current = name in PAGES ? name : 'wall';
   fill(at('menu'), Object.entries(MENU).map(([key, title]) =>
-    h('a', { href: `#/${key}`, 'aria-current': key === current && 'page' }, title)));
+    h('a', { href: `#/${key}`, 'aria-current': key === current && 'page', 'aria-keyshortcuts': key === 'search' && '/' }, title)));
   at('menu').querySelector('[aria-current]')?.scrollIntoView({ block: 'nearest', inline: 'center' });
   document.title = `${rest.at(-1) || MENU[current] || 'Phalanx'} · ${context ?? 'Phalanx'}`;
   const place = h('div', { class: `page ${current}` });
@@ -220,6 +221,17 @@ addEventListener('hashchange', () => {
   if (location.hash.startsWith('#key=')) arrive();
   // Other fragments are anchors within the current page.
   else if (location.hash.startsWith('#/') && isInCluster) show();
+});
+addEventListener('keydown', (event) => {
+  if (!isInCluster || !isSearchKey(event)) return;
+  event.preventDefault();
+  // `hashchange` would come too late for the next key.
+  if (!at('search')) {
+    history.pushState(null, '', '#/search');
+    show();
+  }
+  at('search').focus();
+  at('search').select();
 });
 matchMedia('(prefers-color-scheme: dark)').addEventListener('change', tellColours);
 paint(localStorage.getItem('phalanx-theme') ?? '');

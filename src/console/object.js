@@ -2,7 +2,8 @@
 
 import { get, kindOf, NODE, pageOf, patch, pathOf, POD, query, remove } from "./api.js";
 import { selectorText } from "./cells.js";
-import { act, age, askToConfirm, fill, h } from "./dom.js";
+import { details } from "./details.js";
+import { act, age, askToConfirm, definitions, fill, h, renew, rowsOf } from "./dom.js";
 import { yaml } from "./edit.js";
 import { exec } from "./exec.js";
 import { table } from "./lists.js";
@@ -16,6 +17,8 @@ import { versions } from "./versions.js";
 const REFRESH_MS = 1_500;
 /** How often resource usage is fetched. */
 const USED_MS = 10_000;
+/** How often problems are fetched for an unchanged object. Their cause may be another object. */
+const PROBLEMS_MS = 10_000;
 const EVENTS_SHOWN = 100;
 const PAST_SHOWN = 5;
 /** The maximum number of a Service's pods whose commands are shown. */
@@ -36,7 +39,9 @@ export async function object(place, signal, group, plural, space, name) {
   const why = h('section', { class: 'card why', hidden: true }, obstacle, answer);
   const gone = h('p', { class: 'trouble', role: 'alert', hidden: true }, 'This object no longer exists.');
   fill(place, h('div', { class: 'row' }, h('h1', null, h('small', null, `${kind.kind} ${namespace && `${namespace}/`}`), name),
-    ...actions(kind, path, () => known)), gone, why, facts);
+    ...actions(kind, path, () => known)), gone, why);
+  details(place, signal, kind, () => known);
+  place.append(facts);
   if (kind.kind === 'Pod' && !kind.group) place.append(logs(known, signal), exec(known, signal));
   place.append(behind, happened, states, yaml(path, kind.verbs.includes('update'), kind.subresources.includes('status')),
     versions(path, `${namespace && `-n ${namespace} `}${kind.plural}${kind.group && `.${kind.group}`}/${name}`));
@@ -45,23 +50,30 @@ export async function object(place, signal, group, plural, space, name) {
   if (namespace && selectorText(selector)) place.append(allLogs(namespace, selectorText(selector), signal));
   const more = related(kind, known, behind, signal);
 
-  let last = '';
-  const draw = async () => {
-    // Skip the redraw if nothing changed, so that a text selection survives.
-    const now = JSON.stringify(known.status ?? null) + known.metadata.resourceVersion;
-    if (now === last) return;
-    last = now;
-    fill(facts, ...summary(kind, known));
-    fill(states, known.status?.conditions?.length > 0 && conditions(known.status.conditions));
+  let explainedAt = 0;
+  const explain = async () => {
+    explainedAt = Date.now();
     try {
-      const diagnosis = await get(`/phalanx/v1/why${path}`, { signal });
-      obstacle.hidden = diagnosis.obstacles.length === 0;
-      fill(answer, diagnosis.obstacles.map(({ says, evidence }) => [h('p', null, says), lines(evidence)]), diagnosis.well && h('p', null, diagnosis.well),
-        lines(diagnosis.past.slice(-PAST_SHOWN).map(({ at, message }) => `${age(at)} ago: ${message}`)));
+      const { obstacles, well, past } = await get(`/phalanx/v1/why${path}`, { signal });
+      obstacle.hidden = obstacles.length === 0;
+      why.classList.toggle('problems', obstacles.length > 0);
+      renew(answer, h('div', null, obstacles.map(({ says, evidence }) => [h('p', null, says), lines(evidence)]), well && h('p', null, well),
+        lines(past.slice(-PAST_SHOWN).map(({ at, message }) => `${age(at)} ago: ${message}`))));
       why.hidden = false;
     } catch {
       why.hidden = true;
     }
+  };
+
+  let last = '';
+  const draw = () => {
+    const now = JSON.stringify(known.status ?? null) + known.metadata.resourceVersion;
+    if (now !== last || Date.now() - explainedAt >= PROBLEMS_MS) explain();
+    // Skip the redraw if nothing changed, so that a text selection survives.
+    if (now === last) return;
+    last = now;
+    fill(facts, ...summary(kind, known));
+    fill(states, known.status?.conditions?.length > 0 && conditions(known.status.conditions));
   };
   draw();
   const refreshing = poll(REFRESH_MS, signal, async () => {
@@ -154,8 +166,8 @@ function summary(kind, known) {
     Array.isArray(spec.template?.spec?.containers) && ['Images', spec.template.spec.containers.map(({ image }) => image).join(', ')],
     metadata.labels && ['Labels', pairs(metadata.labels)],
     kind.kind === 'Service' && ['Selector', spec.selector ? pairs(spec.selector) : 'none'],
-  ].filter(Boolean);
-  const parts = [h('section', { class: 'card' }, h('dl', null, rows.map(([name, value]) => [h('dt', null, name), h('dd', null, value)])))];
+  ];
+  const parts = [h('section', { class: 'card' }, definitions(rows))];
   if (canRollOut(kind)) parts.unshift(rollout(kind, known));
   if (kind.kind === 'Pod' && !kind.group) parts.push(containers(known));
   return parts;
@@ -168,12 +180,6 @@ function ownerLink(owner, namespace) {
   const [group] = owner.apiVersion.includes('/') ? owner.apiVersion.split('/') : [''];
   kindOf(group, owner.kind).then((kind) => kind && link.setAttribute('href', pageOf(kind, kind.namespaced ? namespace : '', owner.name)), () => {});
   return link;
-}
-
-function rowsOf(title, columns, rows) {
-  return h('section', { class: 'card' }, h('h2', null, title), h('div', { class: 'scroll' }, h('table', null,
-    h('thead', null, h('tr', null, columns.map((name) => h('th', { scope: 'col' }, name)))),
-    h('tbody', null, rows.map((row) => h('tr', null, row.map((cell, at) => h(at === 0 ? 'th' : 'td', at === 0 ? { scope: 'row' } : null, cell))))))));
 }
 
 function containers(pod) {
@@ -195,7 +201,8 @@ function containers(pod) {
 }
 
 const conditions = (all) => rowsOf('Conditions', ['Type', 'Status', 'Since', 'Reason'], all.map((one) =>
-  [one.type, one.status, one.lastTransitionTime ? age(one.lastTransitionTime) : '', [one.reason, one.message && `: ${one.message}`]]));
+  [one.type, one.status, one.lastTransitionTime ? age(one.lastTransitionTime) : '', [one.reason, one.message && `: ${one.message}`]]),
+{ style: 'stacked' });
 
 async function eventsOf(kind, { metadata }, signal) {
   const place = metadata.namespace ? `/namespaces/${encodeURIComponent(metadata.namespace)}` : '';
@@ -210,7 +217,7 @@ async function eventsOf(kind, { metadata }, signal) {
   items.sort((a, b) => Date.parse(time(b)) - Date.parse(time(a)));
   return rowsOf('Events', ['Last seen', 'Reason', 'Message'], items.slice(0, EVENTS_SHOWN).map((event) => [
     [age(time(event)), count(event) > 1 && `, ${count(event)} times`],
-      h('span', { class: event.type === 'Warning' && 'trouble' }, event.reason), event.message]));
+      h('span', { class: event.type === 'Warning' && 'trouble' }, event.reason), event.message]), { style: 'stacked' });
 }
 
 // ---- related objects ----

@@ -43,7 +43,7 @@ const resource = (kind, plural, scope = 'Namespaced', subresources = []) => ({
 const DISCOVERY = {
   '/api': { items: [{ metadata: {},
     versions: [{ version: 'v1', resources: [resource('Pod', 'pods'), resource('Node', 'nodes', 'Cluster'), resource('Service', 'services'),
-    resource('Event', 'events'), resource('ConfigMap', 'configmaps')] }] }] },
+    resource('Event', 'events'), resource('ConfigMap', 'configmaps'), resource('PersistentVolumeClaim', 'persistentvolumeclaims')] }] }] },
   '/apis': { items: [{ metadata: { name: 'apps' },
     versions: [{ version: 'v1', resources: [resource('Deployment', 'deployments', 'Namespaced', ['scale', 'status']),
     resource('StatefulSet', 'statefulsets'), resource('ReplicaSet', 'replicasets')] }] }] },
@@ -93,6 +93,10 @@ const OBJECTS = {
   '/phalanx/v1/actors': {
     names: [{ name: 'wallet', placement: 'sharded', shards: 4, unassigned: 1, instances: 70, unanswered: 2, nodes: { n1: [0, 2], n2: [1] } }],
     nodes: [{ node: 'n1', stuck: [{ description: 'an actor of wallet is waiting', forMs: 7000 }] }, { node: 'n2', error: EVIL }] },
+  '/api/v1/namespaces/shop/persistentvolumeclaims/data': { spec: {}, metadata: meta('data',
+    { namespace: 'shop', annotations: { 'phalanx.dev/backup-status': JSON.stringify({ failure: EVIL, broken: ['b2'] }) } }) },
+  '/phalanx/v1/volume-backups/shop': { items: [
+    { id: 'a1', claimUid: 'other', timeS: 1, bytes: null }, { id: 'b2', claimUid: 'uid-data', timeS: 2, bytes: 1_536 }] },
   '/readyz': 'ok',
 };
 const YAML = 'kind: ConfigMap\nmetadata:\n  managedFields:\n  - manager: x\n  name: a\ndata:\n  a: "1"\n';
@@ -532,10 +536,15 @@ const tests = {
     area.value = 'apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: a\n---\napiVersion: apps/v1\nkind: Deployment\n'
       + 'metadata:\n  name: web # bad\n  namespace: shop\n---\nkind: Nothing\n';
     await press('Check');
-    await has(`ConfigMap a would be created.Deployment web: ${EVIL} is badNothing : the cluster serves no Nothing of no apiVersion`);
+    await has(`ConfigMap a would be created.Deployment web: ${EVIL} is badNothing: it needs a line that starts with “apiVersion:”`);
     await press('Apply');
     await has('ConfigMap a was created.');
     assert.deepEqual(applied, ['/api/v1/namespaces/default/configmaps/a true', '/api/v1/namespaces/default/configmaps/a false']);
+  },
+
+  async 'a claim lists its backups, newest first, with their failures'() {
+    go('#/object/core/persistentvolumeclaims/shop/data');
+    for (const words of [`failed: ${EVIL}`, 'b2 damaged', '1.5 KiBa1 (earlier claim)']) await has(words);
   },
 
   async 'a drain evicts all evictable pods'() {

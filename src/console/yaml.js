@@ -71,3 +71,15 @@ export function documents(text) {
     return found;
   });
 }
+
+/**
+ * Whether a document is a Compose file rather than a manifest.
+ * @param {string} text
+ * @returns {boolean}
+ */
+export function isCompose(text) {
+  const keys = [...text.matchAll(/(?:^|[{,])([ \t]*)["']?(apiVersion|kind|services|include)["']?:/gm)];
+  // Either format may contain the other, so the outermost keys decide.
+  const top = keys.reduce((least, [, indent]) => Math.min(least, indent.length), Infinity);
+  return keys.length > 0 && keys.every(([, indent, key]) => indent.length > top || ['services', 'include'].includes(key));
+}

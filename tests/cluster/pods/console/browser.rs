@@ -212,6 +212,13 @@ impl Browser {
         }
     }
 
+    /// Presses a key: a character, or a name such as `Enter`.
+    pub fn key(&mut self, key: &str) {
+        let typed = if key.len() == 1 { key } else { "" };
+        self.call("Input.dispatchKeyEvent", json!({"type": "keyDown", "key": key, "text": typed}));
+        self.call("Input.dispatchKeyEvent", json!({"type": "keyUp", "key": key}));
+    }
+
     /// Replaces the first occurrence of `old` in the focused editor with `new`.
     pub fn write(&mut self, old: &str, new: &str) {
         self.until(old, &format!("select({})", json!(old)));

@@ -5,6 +5,7 @@
 //! load time of a wall of 1,000 machines and its frame rate with 50,000 pods.
 
 mod browser;
+mod objects;
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};

@@ -195,3 +195,28 @@ function trespass() {
     new Image().src = 'data:,';
   });
 }
+
+/** @type {() => string[]} The results of the search. */
+const results = () => [...document.querySelectorAll('.results a')].map((link) => link.textContent);
+
+/** @type {(selector: string) => string} */
+const border = (selector) => getComputedStyle(document.querySelector(selector)).borderLeftColor;
+
+/** @type {() => string[]} The cells of events, conditions and routes that cannot be read without scrolling sideways. */
+const cutOff = () => [...document.querySelectorAll('section')]
+  .filter((card) => /^(Events|Conditions|Routes)/.test(card.textContent))
+  .flatMap((card) => [...card.querySelectorAll('th, td')])
+  .filter((cell) => cell.getBoundingClientRect().right > innerWidth || cell.scrollWidth > cell.clientWidth)
+  .map((cell) => cell.textContent);
+
+/** @type {string[]} The bodies that the page has fetched since `recordResponses`. */
+const responses = [];
+
+function recordResponses() {
+  const send = fetch;
+  globalThis.fetch = async (...request) => {
+    const response = await send(...request);
+    responses.push(await response.clone().text());
+    return response;
+  };
+}
