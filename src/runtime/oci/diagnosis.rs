@@ -30,7 +30,10 @@ impl ErrorLog {
     }
 
     /// Adds what was logged to libcontainer's message `why`. `cwd` is the container's working directory.
-    pub fn explain(&self, why: String, cwd: &Path) -> String {
+    pub fn explain(&self, mut why: String, cwd: &Path) -> String {
+        // Its cleanup always fails without real cgroups, and the shim cleans up anyway.
+        why.truncate(why.find(". error during cleanup: ").unwrap_or(why.len()));
+
         let mut log = vec![0; LOG_BYTES_MAX];
         let length = self.0.read_at(&mut log, 0).unwrap_or(0);
         match detail(&String::from_utf8_lossy(&log[..length]), cwd) {
@@ -71,6 +74,7 @@ impl Subscriber for ErrorLog {
 }
 
 fn detail(log: &str, cwd: &Path) -> Option<String> {
+    let log = log.split("failed to remove cgroup").next()?;
     let innermost = log.lines().next()?;
     let errno = log.lines().rev().find_map(errno);
     let mount = log.split_once("destination: \"").and_then(|(_, rest)| rest.split('"').next());
@@ -116,6 +120,8 @@ mod tests {
             tracing::error!(err = ?io::Error::from(Errno::EACCES), "failed to prepare rootfs");
         });
         assert_eq!(log.explain("failed".into(), cwd), "failed: cannot mount /a/b: Permission denied");
+        let noisy = "exec: not found. error during cleanup: /sys/fs/cgroup/pids/none: could not delete";
+        assert_eq!(log.explain(noisy.into(), cwd), "exec: not found");
         let chdir = detail("failed to chdir e=ENOTDIR", cwd).unwrap();
         assert_eq!(chdir, "cannot enter the working directory /srv: Not a directory");
     }

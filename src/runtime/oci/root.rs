@@ -89,6 +89,10 @@ pub fn mount_root(
     let flags = if devices { MsFlags::empty() } else { MsFlags::MS_NODEV };
     // The writable layer is discarded after a power failure anyway, so skip syncing it.
     let mounted = overlay(dir, layers, &root, flags, &[&format!("{own},volatile"), &own], users)?;
+    // Overlayfs creates these with mode 000, which would keep a rootless node's user from deleting its directory.
+    for created in ["work", "work/incompat", "work/incompat/volatile"].iter().filter(|_| shim.rootless) {
+        let _ = fs::set_permissions(dir.join(WORK).join(created), Permissions::from_mode(0o700));
+    }
     match mounted {
         Ok(()) => Ok(root),
         // The kernel lacks overlayfs, or cannot use this file system for it. The latter is the case inside a container.
