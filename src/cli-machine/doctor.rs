@@ -1,7 +1,7 @@
-//! `phalanx doctor`: checks a machine before and after installation.
+//! `phalanx doctor`: checks a machine before and after installation, or for a local cluster without root.
 //!
 //! `gather` collects facts, and `core` judges them. The command contacts only the server in the join token and the
-//! servers in the node's directory. Its only writes are temporary files beside that directory.
+//! servers in the node's directory. Its only writes are temporary files.
 
 mod core;
 mod firewall;
@@ -10,6 +10,7 @@ mod gather;
 use clap::Args;
 use phalanx_cli_base::error::{print, warn};
 use phalanx_cli_base::{CliError, Global, Output, text};
+use phalanx_cluster::layout::NodeDir;
 use serde_json::json;
 
 use self::core::{Finding, Level};
@@ -20,6 +21,7 @@ use crate::node::{Flags, Node};
 /// Arguments of `phalanx doctor`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
+  phalanx doctor                           Without root and an installed node, check for `phalanx up`
   sudo phalanx doctor                      Check the installed node, or else for a first server
   sudo phalanx doctor agent --join TOKEN   Also check the way to the cluster, and the clock
 
@@ -40,10 +42,18 @@ pub async fn run(args: DoctorArgs, global: &Global) -> Result<(), CliError> {
         None
     });
     let role = args.role.as_deref().and_then(Role::named).or(installed.as_ref().map(|installed| installed.role));
+    let suits_up = role.is_none() && args.flags.0.suits_up() && !nix::unistd::geteuid().is_root();
     let node = Node::new(role.unwrap_or(Role::Server), args.flags.0, installed.as_ref())?;
-    let (facts, service) = tokio::join!(gather::facts(&node), gather::service(&node, installed.is_some()));
-    let mut findings = core::judge(&facts);
-    findings.extend(service.iter().flat_map(core::judge_service));
+
+    let findings = if suits_up && node.identity.is_none() {
+        let node = Node { dir: NodeDir(std::path::absolute(global.directory_of_up())?), ..node };
+        let scratch = tempfile::tempdir()?;
+        core::judge_rootless(&gather::facts(&node).await, phalanx_rootless::probe(scratch.path()))
+    } else {
+        let (facts, service) = tokio::join!(gather::facts(&node), gather::service(&node, installed.is_some()));
+        core::judge(&facts).into_iter().chain(service.iter().flat_map(core::judge_service)).collect()
+    };
+
     let is_ok = findings.iter().all(|finding| finding.level != Level::Failed);
     let report = json!({"ok": is_ok, "findings": findings});
     print(&match global.output() {

@@ -294,7 +294,7 @@ fn report(node: &Node, status: &Value, is_changed: bool, global: &Global) -> Res
         let result = json!({"name": status["name"], "role": role, "dir": node.dir.0, "changed": is_changed});
         return println(&result.to_string());
     }
-    for why in ["podsPlain", "podsWait"].into_iter().filter_map(|key| status[key].as_str()) {
+    for why in ["noContainers", "podsPlain", "podsWait"].into_iter().filter_map(|key| status[key].as_str()) {
         warn(&format!("warning: {why}"));
     }
     let [name, cluster] = ["name", "cluster"].map(|key| status[key].as_str().unwrap_or_default());

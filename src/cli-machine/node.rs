@@ -32,6 +32,14 @@ pub(crate) struct Given {
     join_file: Option<PathBuf>,
 }
 
+impl Given {
+    /// Whether it has nothing but a directory, which `up` takes too.
+    pub(crate) fn suits_up(&self) -> bool {
+        let joins = self.join.is_some() || self.join_file.is_some();
+        !joins && self.config.is_none() && self.settings.keys().all(|key| key == DIR)
+    }
+}
+
 impl<const IS_SERVER: bool> Flags<IS_SERVER> {
     const ROLE: Role = if IS_SERVER { Role::Server } else { Role::Agent };
 }

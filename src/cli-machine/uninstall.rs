@@ -29,7 +29,7 @@ use crate::{node, sudo_link, systemd, volumes};
 const STATE: [&str; 4] = ["agent", "admin.sock", "api.sock", "run.json"];
 /// The other entries that a node writes. Images are among them, because some may have been loaded from a file.
 /// `node.json` marks the directory as a node's, so it is last.
-const DATA: [&str; 25] = [
+const DATA: [&str; 26] = [
     "images",
     "store",
     "store.next",
@@ -47,6 +47,7 @@ const DATA: [&str; 25] = [
     "pod-encryption.json",
     "domain.json",
     "low-memory.json",
+    "process-fallback.json",
     "process-runtime.json",
     "restored.json",
     "shutdown-grace.json",

@@ -140,6 +140,20 @@ pub fn enter(dir: &Path, make: bool) -> Result<(), String> {
     entered
 }
 
+/// Creates the namespaces in the empty directory `dir` without entering them, and lets them end. Returns whether they
+/// had subordinate IDs. Blocks.
+///
+/// # Errors
+/// As for [`enter`].
+pub fn probe(dir: &Path) -> Result<bool, String> {
+    let to_error = |error: io::Error| format!("cannot use {}: {error}", dir.display());
+    let users = File::create(dir.join(USERS_FILE)).map_err(to_error)?;
+    users.lock_shared().map_err(to_error)?;
+
+    let holder = start_holder(dir)?;
+    Ok(fs::read_to_string(format!("/proc/{holder}/uid_map")).is_ok_and(|map| map.lines().count() > 1))
+}
+
 /// Starts the holder and writes its ID maps, which only a process outside its namespace can do.
 fn start_holder(dir: &Path) -> Result<i32, String> {
     let to_error = |error: io::Error| format!("the user namespace helper cannot start: {error}");
@@ -219,15 +233,34 @@ pub fn run_if_invoked(role: &OsStr, mut args: impl Iterator<Item = OsString>) {
 
 /// Explains why a usable user namespace cannot be created, and which setting to change.
 fn explain_refusal(errno: Errno) -> String {
-    let why = match errno {
-        Errno::ENOSPC => "the system limit has been reached (see the sysctl user.max_user_namespaces)",
-        Errno::EPERM | Errno::EACCES => {
-            "the system forbids it (on Ubuntu and Debian, see the sysctls \
-             kernel.apparmor_restrict_unprivileged_userns and kernel.unprivileged_userns_clone)"
-        }
-        other => other.desc(),
-    };
+    let sysctl = |name: &str| fs::read_to_string(Path::new("/proc/sys").join(name.replace('.', "/"))).ok();
+    let why = cause(errno, |name| sysctl(name)?.trim().parse().ok());
     format!("that user cannot create user namespaces: {why}")
+}
+
+fn cause(errno: Errno, sysctl: impl Fn(&str) -> Option<u64>) -> String {
+    const APPARMOR: &str = "kernel.apparmor_restrict_unprivileged_userns";
+    const CLONE: &str = "kernel.unprivileged_userns_clone";
+    let set =
+        |name: &str, value: u64| format!("`sudo sysctl -w {name}={value}` (a file in /etc/sysctl.d makes it last)");
+
+    match errno {
+        Errno::ENOSPC => {
+            format!("their limit has been reached; raise it with {}", set("user.max_user_namespaces", 1 << 20))
+        }
+        Errno::EPERM | Errno::EACCES if sysctl(CLONE) == Some(0) => format!("they are disabled; run {}", set(CLONE, 1)),
+        Errno::EPERM | Errno::EACCES if sysctl(APPARMOR) == Some(1) => format!(
+            "AppArmor restricts them; install the Debian package of Phalanx, which has a profile, or allow them for all \
+             programs with {}",
+            set(APPARMOR, 0)
+        ),
+        Errno::EPERM | Errno::EACCES => {
+            "a seccomp filter or security module forbids them; run as root, and make a surrounding container privileged"
+                .to_owned()
+        }
+        Errno::EINVAL => "the kernel lacks them; run as root".to_owned(),
+        other => other.desc().to_owned(),
+    }
 }
 
 fn run_holder(dir: &Path) -> Result<(), String> {
@@ -262,7 +295,12 @@ fn run_holder(dir: &Path) -> Result<(), String> {
             fs::write(&map, format!("0 {own} 1")).map_err(unmapped)?;
         }
     }
-    unshare(CloneFlags::CLONE_NEWNET).map_err(explain_refusal)?;
+    unshare(CloneFlags::CLONE_NEWNET).map_err(|errno| match errno {
+        Errno::ENOSPC => "the limit of network namespaces has been reached; raise it with \
+                          `sudo sysctl -w user.max_net_namespaces=1048576`"
+            .to_owned(),
+        errno => explain_refusal(errno),
+    })?;
     let up = LinkClient::new(create_network_client()).and_then(|mut links| links.set_up(LOOPBACK));
     up.map_err(|error| format!("cannot bring up the loopback interface of the pods' network: {error}"))?;
 
@@ -284,6 +322,19 @@ fn run_holder(dir: &Path) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_refusal_names_only_the_setting_that_causes_it() {
+        for (errno, every_sysctl, remedy) in [
+            (Errno::ENOSPC, Some(1), "-w user.max_user_namespaces="),
+            (Errno::EPERM, Some(1), "-w kernel.apparmor_restrict_unprivileged_userns=0`"),
+            (Errno::EPERM, Some(0), "-w kernel.unprivileged_userns_clone=1`"),
+            (Errno::EPERM, None, "seccomp"),
+        ] {
+            let why = cause(errno, |_| every_sysctl);
+            assert!(why.contains(remedy), "{why}");
+        }
+    }
 
     #[test]
     fn id_ranges_match_user_by_name_or_uid() {

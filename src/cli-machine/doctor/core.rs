@@ -170,6 +170,36 @@ pub(super) fn judge(facts: &Facts) -> Vec<Finding> {
     of_pods.iter().chain(&of_all).flat_map(|check| check(facts)).collect()
 }
 
+/// Returns the findings for `phalanx up` without root. `namespaces` is the result of [`phalanx_rootless::probe`].
+pub(super) fn judge_rootless(facts: &Facts, namespaces: Result<bool, String>) -> Vec<Finding> {
+    let mut rootless = Check::new("rootless");
+    match namespaces {
+        Ok(true) => {}
+        Ok(false) => rootless.add(
+            Level::Warning,
+            "this user has no subordinate IDs, so images that switch to another user than root fail",
+            "install the package uidmap, and give the user a range in /etc/subuid and /etc/subgid",
+        ),
+        Err(why) => {
+            let (cause, remedy) = why.split_once("; ").unwrap_or((&why, "run `phalanx up` as root"));
+            rootless.add(Level::Failed, format!("`phalanx up` cannot run containers as this user: {cause}"), remedy);
+        }
+    }
+
+    let mut limits = Check::new("cgroups");
+    if !facts.is_cgroup_v2 {
+        let message = "with cgroup v1, the CPU and memory limits of rootless pods are ignored";
+        limits.add(Level::Warning, message, "to enforce them, run `phalanx up` as root");
+    }
+
+    let rootless = rootless.or(Level::Ok, "`phalanx up` can run containers as this user");
+    let delegate = "limits need a delegated cgroup: `systemd-run --user --scope -p Delegate=yes phalanx up`";
+    [rootless, kernel(facts), limits.or(Level::Skipped, delegate), selinux(facts), disk(facts)]
+        .into_iter()
+        .flatten()
+        .collect()
+}
+
 /// Even where pods cannot swap, the node's own process can, and it handles their Secrets.
 fn swap(facts: &Facts) -> Vec<Finding> {
     let mut check = Check::new("swap");
@@ -447,6 +477,7 @@ pub(super) fn judge_service(service: &Service) -> Vec<Finding> {
     for (key, level) in [
         ("keptOut", Level::Failed),
         ("podsWait", Level::Failed),
+        ("noContainers", Level::Failed),
         ("podsPlain", Level::Warning),
         ("podNetwork", Level::Warning),
     ] {
