@@ -155,6 +155,20 @@ impl ImageStore {
         Ok(())
     }
 
+    /// Removes the layers that have an unwanted directory. No container may be running. They are unpacked again on use.
+    ///
+    /// # Errors
+    /// [`ImageError::Io`].
+    #[doc(hidden)]
+    pub fn discard_layers(&self, is_unwanted: impl Fn(&Path) -> bool) -> Result<(), ImageError> {
+        let mut kept = self.known_layers()?;
+        kept.retain(|hex| {
+            let dir = self.layers().join(hex);
+            !is_unwanted(&dir) && !is_unwanted(&dir.with_extension("dirs"))
+        });
+        self.sweep_layers(&kept).map(drop)
+    }
+
     /// Removes all layers except `used`, and the remains of interrupted unpacks. Returns the number of bytes freed.
     pub(super) fn sweep_layers(&self, used: &BTreeSet<String>) -> Result<u64, ImageError> {
         let layers = self.layers();

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 #[cfg_attr(feature = "clap", derive(clap::ValueEnum))]
 #[serde(rename_all = "lowercase")]
 pub enum DefaultRuntime {
-    /// Isolated containers from images if this user is allowed to, otherwise plain processes
+    /// Like `oci`, but a node that cannot run containers still starts, and pods with images wait
     #[default]
     Auto,
     /// Containers from images, each pod with its own network, file system and limits

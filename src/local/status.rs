@@ -76,6 +76,7 @@ impl NodeAnswer {
 /// - `leaseDenied`: its fenced pods cannot run, because the servers are too far apart.
 /// - `podsWait`: why no new pods are scheduled on the node.
 /// - `diskFault`: how the disk of its pods hangs or fails.
+/// - `noContainers`: why pods with images wait on it, and the remedy.
 /// - `podsPlain`: why its pods run as plain processes although they should be isolated.
 /// - `podNetwork`: why pod traffic between it and other nodes, or to its DNS server, fails.
 /// - `ingressFiltered`: which Ingress ports its firewall blocks.
@@ -144,6 +145,7 @@ pub fn merge(cluster: &str, nodes: &[NodeAnswer], is_elsewhere: impl Fn(&str) ->
                 "delayMs": field("delayMs"),
                 "podsWait": field("podsWait"),
                 "diskFault": field("diskFault"),
+                "noContainers": field("noContainers"),
                 "podsPlain": field("podsPlain"),
                 "podNetwork": field("podNetwork"),
                 "ingressFiltered": field("ingressFiltered"),
@@ -380,8 +382,8 @@ fn invalid_files(status: &Value) -> Vec<String> {
     faults.into_iter().map(|(fault, names)| format!("invalid file on {}: {fault}", names.join(", "))).collect()
 }
 
-/// Explains which nodes cannot isolate their pods: one line for nodes that accept no pods, and one for nodes that run
-/// them as plain processes.
+/// Explains which nodes cannot isolate their pods: one line each for nodes that accept no pods, that run no images, and
+/// that run all pods as plain processes.
 pub fn unisolated(status: &Value) -> Vec<String> {
     let reported = |field: &str| {
         let rows = status["nodes"].as_array().into_iter().flatten();
@@ -394,7 +396,8 @@ pub fn unisolated(status: &Value) -> Vec<String> {
     let plain = reported("podsPlain").map(|(names, why)| {
         format!("pods on {names} are plain processes: {why}. If that is intended, pass --runtime process")
     });
-    waiting.into_iter().chain(plain).collect()
+    let unable = reported("noContainers").map(|(names, why)| format!("pods with images cannot run on {names}: {why}"));
+    waiting.into_iter().chain(unable).chain(plain).collect()
 }
 
 /// Returns the nodes that were queried and did not respond because they are frozen, hung or unreachable.

@@ -12,6 +12,7 @@ use super::crash_loop::CrashLoopTimes;
 use super::eviction;
 use super::pod_setup::Isolated;
 use super::reserved::Reserved;
+use super::unisolated::Fallback;
 use phalanx_network::cni::PluginNetworks;
 use phalanx_network::data_plane::DataPlane;
 use phalanx_network::dns::{CLUSTER_DOMAIN, ClusterDns};
@@ -89,6 +90,9 @@ pub struct AgentOptions {
     pub reserved: Reserved,
     /// Keeps pods from selecting the runtime `process`. The node still adopts and stops the processes that it has.
     pub withholds_process: bool,
+    /// Set if `process` is the default runtime only because the node cannot run containers.
+    #[doc(hidden)]
+    pub fallback: Option<Fallback>,
     /// The path of the image policy. While that file exists, only containers from images start.
     pub image_policy: Option<PathBuf>,
     /// Where new local-path volumes are created. Set only if the node can save and move them.

@@ -115,6 +115,7 @@ pub use reserved::{Reserved, ReservedError};
 pub use services::{Services, ServicesActor};
 pub use shutdown::{OfflineError, ShutdownGrace, ShutdownReport, shut_down_offline};
 pub use sync::{Fence, SyncActor, Unfence, is_exclusive};
+pub use unisolated::Fallback;
 
 use self::addresses::PodAddresses;
 use self::data_plane::DataPlaneActor;

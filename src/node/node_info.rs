@@ -33,7 +33,7 @@ use super::report::Recorder;
 use super::status::kube_time;
 use super::tasks;
 use super::volumes::csi::Drivers;
-use super::{AgentConfig, AgentOptions};
+use super::{AgentConfig, AgentOptions, Fallback};
 pub use phalanx_agent_api::keep_transitions;
 use phalanx_api::discovery::go_arch;
 use phalanx_api::failover::CONFIRMS_FEATURE;
@@ -45,7 +45,7 @@ use phalanx_network::encryption::POD_TRAFFIC_ENCRYPTED;
 use phalanx_network::ingress::{CHALLENGES_FEATURE, INGRESS_LABEL, INGRESS_READY, IngressPorts};
 use phalanx_network::load_balancer::{Networks, ON_NETWORKS, PUBLIC_ADDRESS_READY};
 use phalanx_network::paths::{self, POD_NETWORK_READY};
-use phalanx_pods::needs::Need;
+use phalanx_pods::needs::{CONTAINERS_LABEL, NO_CONTAINERS, Need};
 use phalanx_runtime::Runtimes;
 use phalanx_runtime::privileges::Feature;
 
@@ -208,6 +208,9 @@ impl NodeInfo {
         for runtime in self.runtimes.names().filter(|name| self.options.offers(name)) {
             labels.insert(format!("{}{runtime}", runtime_class::NODE_LABEL_PREFIX), "true".to_owned());
         }
+        if self.options.fallback == Some(Fallback::Refused) {
+            labels.insert(CONTAINERS_LABEL.to_owned(), "false".to_owned());
+        }
         let network = config.isolated.as_ref().map(|isolated| &isolated.network);
         let ranges: Vec<String> =
             network.into_iter().flat_map(|of| of.ranges()).map(|range| range.to_string()).collect();
@@ -349,7 +352,14 @@ impl NodeInfo {
             ),
             match (&self.config.not_isolated, &self.config.isolated) {
                 (Some(why), _) if isolates => condition("PodsIsolated", false, "Refused", why),
-                (Some(why), _) => condition("PodsIsolated", false, "PlainProcesses", why),
+                (Some(why), _) => {
+                    let reason = match self.options.fallback {
+                        Some(Fallback::Refused) => NO_CONTAINERS,
+                        Some(Fallback::Kept) => "Fallback",
+                        None => "PlainProcesses",
+                    };
+                    condition("PodsIsolated", false, reason, why)
+                }
                 (None, Some(_)) => {
                     let reason = if self.config.pod_reach.is_apart() { "Rootless" } else { "Isolated" };
                     let limits = self.config.privileges.lack(Feature::Limits).is_none();

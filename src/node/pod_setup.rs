@@ -8,6 +8,8 @@
 //! ```
 //! Must never decide whether a container runs. Called before each container start, and by the Pod actor at the end.
 mod docker;
+mod host;
+mod limits;
 #[cfg(feature = "containers")]
 mod pull;
 mod renewal;
@@ -273,6 +275,7 @@ impl Base {
         runtime: &dyn Runtime,
         stop: &Stop,
     ) -> Result<ContainerSpec, RuntimeError> {
+        self.check_memory_limits()?;
         let mut volumes = self.ready(runtime).await?;
         if !are_there(volumes.persistent_paths(container)).await {
             // A volume became unavailable while the pod ran. Only containers that mount it wait.
@@ -461,6 +464,9 @@ impl Base {
             error => self.no_sandbox(&error),
         })?;
         self.has_init()?;
+        if sandbox.created {
+            self.warn_of_ignored_limits();
+        }
         if let Some(namespace) = sandbox.network_namespace
             && (sandbox.created || known.is_none())
         {
@@ -583,8 +589,14 @@ impl Base {
         let machine = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
         let dns = &self.agent.config.cluster_dns;
         let resolv_conf = ResolvConf::for_pod(&self.pod, &ResolvConf::of_machine(machine), dns);
+        let aliased = host::address(&self.agent.config).map(|address| host::with_aliases(&self.pod, address));
         PodFiles {
-            hosts: Some(hosts(&self.pod, &self.addresses(), &machine("/etc/hosts"), &dns.domain)),
+            hosts: Some(hosts(
+                aliased.as_ref().unwrap_or(&self.pod),
+                &self.addresses(),
+                &machine("/etc/hosts"),
+                &dns.domain,
+            )),
             // An invalid hostname is rejected when the sandbox is created.
             hostname: isolation::host_name(&self.pod, &dns.domain).ok().map(|name| name + "\n"),
             resolv_conf: Some(resolv_conf.text()),
@@ -702,6 +714,10 @@ mod pull {
     }
 
     impl Base {
+        pub(crate) async fn known_digest(&self, _: &Container, _: &dyn Runtime) -> Option<String> {
+            None
+        }
+
         pub(crate) async fn has_image(&self, _: &Container, _: &dyn Runtime) -> bool {
             false
         }

@@ -6,10 +6,43 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use nix::unistd::{getegid, geteuid};
 
 use super::Agent;
-use phalanx_api::runtime_class::TASK;
-use phalanx_pods::needs::handler;
+use phalanx_api::runtime_class::{PROCESS, TASK};
+use phalanx_pods::needs::{CANNOT_RUN_CONTAINERS, NO_IMAGE, handler, has_image};
 
 const USER: &str = "phalanx.dev/user";
+
+/// What happens to a pod with an image on a node that should run containers, but cannot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fallback {
+    /// It waits.
+    Refused,
+    /// Its commands run on the machine with a warning, because an earlier version of the node ran them there.
+    Kept,
+}
+
+impl Agent {
+    /// Why pods with images wait on this node, if they do, and the remedy.
+    #[doc(hidden)]
+    pub fn no_containers(&self) -> Option<&str> {
+        self.config.not_isolated.as_deref().filter(|_| self.node.options.fallback == Some(Fallback::Refused))
+    }
+
+    /// Returns what to do and why, if a container would be a plain process although nobody chose that.
+    pub(crate) fn fallback_for(&self, runtime: &str, pod: &Pod, container: &Container) -> Option<(Fallback, String)> {
+        // All containers of a pod wait together: a pod with one running process keeps this runtime forever.
+        let expects_image = has_image(pod) || container.image.as_deref() != Some(NO_IMAGE);
+        if runtime != PROCESS || handler(pod).is_some() || !expects_image {
+            return None;
+        }
+
+        if let Some((fallback, why)) = self.node.options.fallback.zip(self.config.not_isolated.as_deref()) {
+            return Some((fallback, format!("{CANNOT_RUN_CONTAINERS}{why}")));
+        }
+
+        let is_added = self.runtimes.default_name() != PROCESS && !has_image(pod);
+        is_added.then(|| (Fallback::Refused, "this pod runs as plain processes; replace it to use an image".to_owned()))
+    }
+}
 
 /// One of these runtimes on this node.
 #[derive(Clone, Copy)]

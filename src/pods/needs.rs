@@ -11,6 +11,24 @@ const ISOLATING: &str = "oci";
 /// Lower ports are privileged.
 const PORTS_FROM: i32 = 1024;
 
+/// The image of a container that has none, and expects to be a plain process.
+pub const NO_IMAGE: &str = "none";
+/// The reason of `PodsIsolated=False` on a node whose pods wait unless they choose to be plain processes.
+pub const NO_CONTAINERS: &str = "NoContainers";
+/// The label that is `false` on such a node.
+pub const CONTAINERS_LABEL: &str = "runtime.phalanx.dev/oci";
+/// Begins the message of a container that waits there. The cause and the remedy follow.
+pub const CANNOT_RUN_CONTAINERS: &str = "this node cannot run containers: ";
+/// The reason for such a node in a FailedScheduling message.
+pub const NO_CONTAINERS_REFUSAL: &str = "node(s) could not run containers (condition PodsIsolated)";
+
+/// Whether a container or an init container of the pod names an image, and so expects a file system of its own.
+pub fn has_image(pod: &Pod) -> bool {
+    let Some(spec) = &pod.spec else { return false };
+    let mut containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
+    containers.any(|container| container.image.as_deref() != Some(NO_IMAGE))
+}
+
 /// The runtime handler of a pod: the name of its RuntimeClass, unless the control plane has resolved the class to
 /// another handler.
 pub fn handler(pod: &Pod) -> Option<&str> {

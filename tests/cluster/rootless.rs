@@ -62,6 +62,17 @@ impl Cluster {
         command.output().unwrap()
     }
 
+    /// Runs a command that cannot create user namespaces, and returns all its output. The limit applies only to it.
+    fn restricted(&self, args: &[&str]) -> String {
+        let script = r#"echo 1 >/proc/sys/user/max_user_namespaces && exec unshare --map-user $0 --map-group $0 "$@""#;
+        let mut command = Command::new("unshare");
+        command.args(["--map-root-user", "sh", "-c", script, &USER.to_string()]);
+        command.arg(self.dir.path().join("phalanx")).env("TMPDIR", self.home()).uid(USER).gid(USER);
+
+        let output = self.output(command, args);
+        String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
+    }
+
     /// Starts one node in the user's cgroup.
     fn up_in(&self, group: &Delegated) {
         let output = self.output(group.program(&self.dir.path().join("phalanx")), &["up", "--detach", "--nodes", "1"]);
@@ -251,6 +262,16 @@ fn rootless_pods_have_addresses_services_and_dns() {
         let said = ask(&pods[0].0, &format!("{} | od -t x1", by_name("kubernetes", 443)));
         said.starts_with("0000000 15 03")
     });
+    for (address, is_reached) in [("0.0.0.0:0", true), ("127.0.0.1:0", false)] {
+        let server = std::net::TcpListener::bind(address).unwrap();
+        server.set_nonblocking(true).unwrap();
+        let port = server.local_addr().unwrap().port();
+        let connect = format!("timeout 1 nc $(grep host.docker.internal /etc/hosts | cut -f 1) {port}");
+        cluster.wait_for("only a server on all addresses of the host is reached", || {
+            ask(&pods[0].0, &connect);
+            server.accept().is_ok() == is_reached
+        });
+    }
     // From outside the pod network.
     let services = cluster.list("services");
     let service = services.iter().find(|service| service["metadata"]["name"] == "web").expect("it was made");
@@ -272,7 +293,9 @@ fn rootless_pods_have_addresses_services_and_dns() {
     let mut door = pod("door", &json!({}));
     door["spec"]["containers"][0]["command"] = json!(["sh", "-c", serve]);
     door["spec"]["containers"][0]["ports"] = json!([{"containerPort": 8080, "hostPort": port}]);
+    door["spec"]["containers"][0]["resources"] = json!({"limits": {"memory": "32Mi"}});
     cluster.apply(&door);
+    cluster.wait_for("a warning", || cluster.list("events").iter().any(|event| event["reason"] == "LimitsNotEnforced"));
     cluster.wait_for("the host port answers", || get(port).is_ok_and(|said| said.contains("door")));
 
     cluster.apply(&pod("mighty", &json!({"privileged": true})));
@@ -302,6 +325,47 @@ fn rootless_pods_have_addresses_services_and_dns() {
 
     cluster.must(&["down"]);
     cluster.wait_for("nothing left", || cluster.processes().is_empty());
+    let removed = Command::new("rm").arg("-rf").arg(cluster.home().join("cluster")).uid(USER).gid(USER).output();
+    assert_eq!(String::from_utf8_lossy(&removed.unwrap().stderr), "", "the owner can delete the cluster");
+}
+
+#[test]
+fn without_user_namespaces_only_pods_that_chose_it_run_on_the_machine() {
+    let Some(cluster) = Cluster::new() else { return };
+    let up = || cluster.restricted(&["up", "--detach", "--nodes", "1"]);
+    let remedy = "sysctl -w user.max_user_namespaces=";
+    for output in [cluster.restricted(&["doctor"]), up(), cluster.must(&["status"])] {
+        assert!(output.contains(remedy), "{output}");
+    }
+
+    // The second start finds an agent's directory, like the first one after an upgrade.
+    cluster.must(&["down"]);
+    up();
+    let has_run = |name: &str| cluster.home().join(name).exists();
+    let touch = |name: &str, image: &str| json!([{"name": name, "image": image, "command": ["touch", cluster.home().join(name)]}]);
+    for (name, spec) in [
+        ("image", json!({"containers": touch("image", "site")})),
+        ("mixed", json!({"initContainers": touch("mixed", "none"), "containers": touch("main", "site")})),
+        ("none", json!({"containers": touch("none", "none")})),
+        ("class", json!({"runtimeClassName": "process", "containers": touch("class", "site")})),
+    ] {
+        cluster.apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}));
+    }
+    cluster.wait_for("two processes, and two pods that name the remedy", || {
+        let waiting = cluster.list("pods").into_iter().filter(|pod| pod["status"].to_string().contains(remedy));
+        waiting.count() == 2 && has_run("none") && has_run("class")
+    });
+    assert!(!has_run("image") && !has_run("mixed"));
+
+    // A node of an earlier version lacks this file.
+    cluster.must(&["down", "--now"]);
+    let record = cluster.home().join("cluster/nodes/n1/process-fallback.json");
+    assert_eq!(std::fs::read_to_string(&record).unwrap().trim(), "false");
+    std::fs::remove_file(record).unwrap();
+    assert!(up().contains("pods on n1 are plain processes"));
+    cluster.wait_for("a process with a warning", || {
+        has_run("image") && cluster.list("events").iter().any(|event| event["reason"] == "NotIsolated")
+    });
 }
 
 #[test]

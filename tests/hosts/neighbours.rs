@@ -41,8 +41,7 @@ impl Cluster<'_> {
 fn check_reports_why_pods_are_not_isolated(cluster: &Cluster<'_>) {
     let machine = &cluster.world.machines[0];
     machine.must("ip route add 10.0.0.0/8 dev eth0");
-    let wanted =
-        "pods on n1 are plain processes: 10.96.0.0/12 is the service range, but this machine has a route to 10.0.0.0/8";
+    let wanted = "pods with images cannot run on n1: 10.96.0.0/12 is the service range, but this machine has a route to 10.0.0.0/8";
     let up = |more: &[&str]| {
         let started = cluster.world.run_in(0, &cluster.dir, &[&["up", "--detach", "--nodes", "1"][..], more].concat());
         let stderr = String::from_utf8_lossy(&started.stderr).into_owned();

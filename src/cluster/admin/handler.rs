@@ -241,6 +241,7 @@ impl Shared {
             "podsWait": self.pods_wait.get(),
             "diskFault": self.agent.get().and_then(|agent| agent.upgrade()?.disk_fault()),
             "clones": self.clones.lock().warnings(std::time::Instant::now()),
+            "noContainers": self.agent.get().and_then(|agent| agent.upgrade()?.no_containers().map(str::to_owned)),
             "podsPlain": self.pods_plain.get(),
             "podNetwork": *self.pod_network.lock(),
             "ingressFiltered": *self.ingress_filtered.lock(),

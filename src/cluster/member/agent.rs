@@ -23,7 +23,7 @@ use phalanx_network::Protocol;
 use phalanx_network::dns::ClusterDns;
 use phalanx_network::pods::Gate;
 use phalanx_network::services::ServiceFilter;
-use phalanx_node::{Agent, AgentConfig, PodNetwork};
+use phalanx_node::{Agent, AgentConfig, Fallback, PodNetwork};
 use phalanx_sessions::agent::session::RemoteControlPlane;
 use phalanx_sessions::server::session::SERVER_LABEL;
 
@@ -44,26 +44,32 @@ pub(crate) async fn start(
     let starter = if config.of_up { Some("up") } else { is_given.then_some("program") };
     let started_by = starter.map(|starter| (STARTED_BY.to_owned(), starter.to_owned()));
     let allows_process = config.of_up || is_given || settings.allows_process_runtime(dir)?;
+    let fallback = containers::fallback(config)?;
     let pod_clients = if is_given { Vec::new() } else { settings.pod_clients(dir)? };
     let listen = config.transport.unwrap_or_else(|| member.transport.local_addr()).ip();
     let ingress_addresses = if is_given { Vec::new() } else { settings.ingress_addresses(dir, listen)? };
     settings.note_shutdown_grace(dir);
     #[cfg(feature = "containers")]
-    let volume_directory = super::volumes::directory(dir, starter.is_none())?;
+    let volume_directory = super::volumes::directory(dir, !is_given)?;
     let nodes =
         member.roster.members().borrow().iter().filter_map(super::pod_paths::node).map(|node| node.route).collect();
     let Isolation { runtimes, privileges, network } =
         containers::prepare(config, node, host_ip, Gate::new(pod_clients, nodes)).await.map_err(MemberError::Agent)?;
+    let fallback = fallback.filter(|_| runtimes.default_name() == PROCESS);
     let (network, not_isolated) = match network {
         Ok(network) => (Some(network), None),
+        Err(Some(why)) if fallback == Some(Fallback::Refused) => (None, Some(containers::with_remedy(config, &why))),
         Err(why) => (None, why),
     };
     if let Some(why) = &not_isolated {
         let waits = runtimes.select(None).is_some_and(|one| one.isolates());
         if waits {
             let _ = member.pods_wait.set(why.clone());
-        } else if containers::are_to_be_isolated(config) {
+        } else if fallback == Some(Fallback::Kept) {
+            tracing::warn!(why, "the commands of all pods run directly on this machine");
             let _ = member.pods_plain.set(why.clone());
+        } else if fallback.is_some() {
+            tracing::warn!(why, "pods with images cannot run on this node");
         }
     }
     // Rootless pods are in a network that the host cannot reach.
@@ -99,6 +105,7 @@ pub(crate) async fn start(
         RemoteControlPlane::sized(transport.clone(), &member.leases, roster.servers(), move || members.borrow().len());
     let mut options = settings.agent_options();
     options.withholds_process = !allows_process && runtimes.default_name() != PROCESS;
+    options.fallback = fallback;
     options.ingress_addresses = ingress_addresses;
     options.image_policy = Some(images(&dir.0).join("policy.yaml"));
     #[cfg_attr(not(feature = "containers"), expect(unused_mut, reason = "there is no separate data plane"))]

@@ -1,18 +1,23 @@
 //! Chooses how a member runs containers: isolated from images, or as plain processes.
 //!
 //! The machine is prepared for isolation before the agent starts. If that fails, or an address range is in use, pods
-//! run as plain processes and the node reports why. A node that has isolated pods before never falls back: it still
-//! starts, because it may be a server, but its pods wait.
+//! with images wait and the node reports why. It still starts, because it may be a server, and runs the pods that choose
+//! to be plain processes. Only a node that an earlier version created, and that never isolated a pod, runs all as such.
 //!
 //! The machine's network is changed only if the member isolates pods.
 #[cfg(feature = "containers")]
 mod isolated;
+#[cfg(feature = "containers")]
+mod removable;
 
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 pub(crate) use self::isolated::forget;
+#[cfg(feature = "containers")]
+pub use self::removable::make_removable;
+use super::node_settings::keeps_old_default;
 use super::predecessors::owner;
 use super::{MemberConfig, MemberError};
 use crate::layout::NodeFile;
@@ -21,7 +26,7 @@ use phalanx_network::pods::{self, Gate, NetworkError, PodReach};
 use phalanx_network::policies::PolicyFilter;
 use phalanx_network::services::ServiceFilter;
 use phalanx_network::{ClusterNetwork, ServiceTable};
-use phalanx_node::{Agent, Isolated};
+use phalanx_node::{Agent, Fallback, Isolated};
 use phalanx_runtime::Runtimes;
 use phalanx_runtime::privileges::Privileges;
 use phalanx_runtime::process::ProcessRuntime;
@@ -32,8 +37,7 @@ pub(crate) const GATEWAY: [u8; 4] = [169, 254, 1, 1];
 /// Returns the pod and Service ranges of a new cluster: the configured ones, or else the first free defaults.
 ///
 /// # Errors
-/// Fails if a configured range is in use on this machine. A user who chooses ranges does not want the fallback to plain
-/// processes.
+/// Fails if a configured range is in use on this machine.
 pub(crate) async fn ranges(config: &MemberConfig) -> Result<ClusterNetwork, MemberError> {
     use NetworkError::{ClusterHere, RangeTaken, ServicesTaken};
     // Rootless pods have a private network, so no range can conflict.
@@ -144,9 +148,28 @@ pub(crate) async fn prepare(
     }
 }
 
-/// Returns whether isolation is expected here. It is not for users who are not allowed to isolate pods at all.
-pub(crate) fn are_to_be_isolated(config: &MemberConfig) -> bool {
-    config.containers.are_isolated() && isolated::is_allowed(&config.dir.0)
+/// Returns what happens to pods with images if isolation fails, or `None` if the runtime was chosen. Must be called
+/// before the agent's directory is created.
+pub(crate) fn fallback(config: &MemberConfig) -> Result<Option<Fallback>, MemberError> {
+    let Containers::Own(wanted) = config.containers else { return Ok(None) };
+    let is_kept = keeps_old_default(&config.dir, "process-fallback.json", false)?;
+    let fallback = if is_kept { Fallback::Kept } else { Fallback::Refused };
+    Ok((wanted == DefaultRuntime::Auto).then_some(fallback))
+}
+
+/// Adds what to do to the reason why a node cannot run containers.
+pub(crate) fn with_remedy(config: &MemberConfig, why: &str) -> String {
+    let restart = match config.dir.0.ancestors().nth(2).filter(|_| config.of_up) {
+        Some(cluster) => {
+            let dir = cluster.to_string_lossy().replace('\'', r"'\''");
+            format!("run `phalanx down --dir '{dir}' && phalanx up --detach --dir '{dir}'`")
+        }
+        None => "restart the node".to_owned(),
+    };
+    format!(
+        "{why}. Once that is fixed, {restart}. Add --runtime process only if all pods should run directly on the machine, \
+         with access to its files"
+    )
 }
 
 /// Removes the node's network state when it stops with its pods. The next start recreates it.
@@ -195,10 +218,6 @@ mod isolated {
             return Err(MISSING.into());
         }
         Ok(Isolation::refused(Runtimes::new(process), MISSING.to_owned()))
-    }
-
-    pub(super) fn is_allowed(_: &Path) -> bool {
-        false
     }
 
     pub(crate) async fn forget(dir: &Path, _: &NodeFile) -> Result<(), Refusal> {

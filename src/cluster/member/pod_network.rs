@@ -54,9 +54,10 @@ pub(super) fn child(member: &Shared, agent: &Arc<Agent>, filter: Option<ServiceF
     ];
     if agent.pod_reach().is_apart() {
         let proxy = Proxy::new(Handle::current(), agent.layout().host_port_addresses(), agent.pod_reach().clone());
+        let proxy = Arc::new(proxy);
+        agent.services().observe_host_ports(proxy.clone());
         children.push(task("host-port-listeners", proxy.link(), ListenerLink::supervise));
-        children
-            .push(task("host-ports", (network, Arc::new(proxy)), |(network, proxy)| network.proxy_host_ports(proxy)));
+        children.push(task("host-ports", (network, proxy), |(network, proxy)| network.proxy_host_ports(proxy)));
     } else {
         children.push(task("connections", network.clone(), |network| {
             connections::run(network.member.clone(), network.agent.clone(), network.isolated.network.cluster)

@@ -7,8 +7,8 @@
 //! default route with its own metric; when a node dies, the kernel removes its route and uses another. This needs
 //! neither a TAP device nor a userspace network stack.
 //!
-//! Must never forward to the host's loopback interface, except to Service endpoints there. Created by `cluster`
-//! together with the agent.
+//! Must never reach a server that listens only on the host's loopback interface, except for Service endpoints. Created
+//! by `cluster` together with the agent.
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::AsRawFd;
@@ -16,6 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
+use nix::ifaddrs::getifaddrs;
+use nix::net::if_::InterfaceFlags;
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::runtime::Handle;
@@ -45,6 +47,8 @@ const UDP: u8 = 17;
 const UDP_IDLE: Duration = Duration::from_secs(25);
 /// The first port that represents an endpoint on the host's loopback interface.
 const STAND_INS_FROM: u16 = 1_024;
+/// Stands for a host without a network. Unlike 127.0.0.1, it reaches only the servers that listen on all addresses.
+const OFFLINE_HOST: Ipv4Addr = Ipv4Addr::new(127, 0, 254, 254);
 
 /// A node's egress proxy. Dropping it closes all its connections.
 #[derive(Debug)]
@@ -68,6 +72,8 @@ impl Drop for EgressProxy {
 struct StandIns {
     ports: HashMap<SocketAddr, u16>,
     meant: HashMap<u16, SocketAddr>,
+    /// Whether [`EgressProxy::HOST`] represents the host.
+    has_host: bool,
 }
 
 impl StandIns {
@@ -88,11 +94,26 @@ impl StandIns {
         if to.ip() == own {
             return self.meant.get(&to.port()).copied();
         }
+        if to.ip() == EgressProxy::HOST && self.has_host {
+            return Some((host_address(), to.port()).into());
+        }
         (!to.ip().is_loopback() && !to.ip().is_unspecified()).then_some(to)
     }
 }
 
+/// A current address of the host, at which pods can reach it anyway. That of a laptop changes while they run.
+fn host_address() -> Ipv4Addr {
+    let interfaces = getifaddrs().into_iter().flatten().filter(|of| of.flags.contains(InterfaceFlags::IFF_UP));
+    let external = interfaces.filter(|of| !of.flags.contains(InterfaceFlags::IFF_LOOPBACK));
+    let mut addresses = external.filter_map(|of| Some(of.address?.as_sockaddr_in()?.ip()));
+    addresses.find(|address| !address.is_loopback()).unwrap_or(OFFLINE_HOST)
+}
+
 impl EgressProxy {
+    /// The address that represents the host after [`Self::name_host`]. It is between the gateways and the proxies.
+    #[doc(hidden)]
+    pub const HOST: Ipv4Addr = Ipv4Addr::new(169, 254, 2, 1);
+
     /// Routes all traffic that is not for a pod or Service through the proxy.
     ///
     /// # Errors
@@ -135,6 +156,12 @@ impl EgressProxy {
         let (link, runtime) = (ListenerLink::default(), Handle::current());
         let listeners = [link.start(&runtime, "UDP egress", udp), link.start(&runtime, "TCP egress", tcp)];
         Ok(Self { address, stand_ins, _network: network, _end: end.drop_guard(), link, listeners })
+    }
+
+    /// Gives the host a fixed address. Only for local clusters.
+    #[doc(hidden)]
+    pub fn name_host(&self) {
+        self.stand_ins.lock().has_host = true;
     }
 
     /// The link that reports the panics of this proxy's listeners.
@@ -241,6 +268,15 @@ async fn pass_on(mut pod: TcpStream, to: Option<SocketAddr>) -> std::io::Result<
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_host_has_an_address_only_on_request_and_never_localhost() {
+        let to = SocketAddr::from((EgressProxy::HOST, 80));
+        let meant = |has_host| StandIns { has_host, ..StandIns::default() }.meant(to, Ipv4Addr::UNSPECIFIED).unwrap();
+
+        assert_eq!(meant(false), to);
+        assert!(![to, (Ipv4Addr::LOCALHOST, 80).into()].contains(&meant(true)));
+    }
 
     #[test]
     fn each_loopback_address_maps_to_one_stand_in_port() {

@@ -13,7 +13,7 @@ use crate::env::{self, SourceKind, Sources};
 use crate::env_files;
 use crate::pod_setup::{Base, has_own_images};
 use crate::sync::own_grace;
-use crate::{EventType, tasks, unisolated, volumes};
+use crate::{EventType, Fallback, tasks, unisolated, volumes};
 use phalanx_api::landlock::{self, Landlock};
 use phalanx_api::runtime_class::{PROCESS, TASK};
 use phalanx_api::{typed, typed_text};
@@ -31,6 +31,15 @@ impl Slot {
         attempt: u32,
         container: ContainerV1,
     ) -> Result<ContainerSpec, RuntimeError> {
+        match self.agent.fallback_for(self.runtime.name(), &self.pod, &container) {
+            Some((Fallback::Refused, why)) => return Err(RuntimeError::Config(why)),
+            Some((Fallback::Kept, why)) => {
+                let message = format!("The command runs directly on the machine, without its image, because {why}");
+                self.event(EventType::Warning, "NotIsolated", message);
+            }
+            None => {}
+        }
+
         let is_task = self.runtime.tasks().is_some();
         // This error is clearer than that of a container whose files are missing.
         let mounts = self.spec.volume_mounts.iter().flatten().filter(|mount| !is_task && !volumes::is_automatic(mount));

@@ -1,7 +1,8 @@
 //! Admits only the nodes that have the runtime of a pod's RuntimeClass. If no node has it, the pod goes to any node and
 //! waits there, as in Kubernetes, whose scheduler ignores runtimes. A process pod stays unscheduled instead.
 //!
-//! Also rejects the nodes on which the pod's runtime would violate its namespace's Pod Security level.
+//! Also rejects the nodes on which the pod's runtime would violate its namespace's Pod Security level, and those
+//! that cannot run its images. If no node can, the pod waits on one of them, which reports the cause.
 //!
 //! [`Runtimes`] is the plugin's part of the snapshot: the runtimes that exist in the cluster.
 
@@ -29,7 +30,7 @@ pub const PLUGIN: Plugin = Plugin {
         Event::NodeGone | Event::Namespace => true,
         _ => false,
     },
-    pod_note: label,
+    pod_note: note,
     ..Plugin::SILENT
 };
 
@@ -37,10 +38,15 @@ pub const PLUGIN: Plugin = Plugin {
 #[derive(Debug, Default)]
 pub struct Runtimes {
     nodes: HashMap<String, usize>,
+    total: usize,
+    without_containers: usize,
 }
 
 impl Runtimes {
     pub fn add(&mut self, node: &BTreeMap<String, String>) {
+        self.total += 1;
+        self.without_containers += usize::from(lacks_containers(node));
+
         for label in labels(node) {
             *self.nodes.entry(label.clone()).or_default() += 1;
         }
@@ -48,6 +54,9 @@ impl Runtimes {
 
     /// Removes a node that was added with these labels.
     pub fn remove(&mut self, node: &BTreeMap<String, String>) {
+        self.total -= 1;
+        self.without_containers -= usize::from(lacks_containers(node));
+
         for label in labels(node) {
             if let Some(nodes) = self.nodes.get_mut(label) {
                 *nodes -= 1;
@@ -64,9 +73,22 @@ fn labels(node: &BTreeMap<String, String>) -> impl Iterator<Item = &String> {
     own.map(|(label, _)| label)
 }
 
-/// The label of the nodes that have the pod's runtime.
-fn label(pod: &Pod) -> Option<String> {
-    needs::handler(pod).map(|handler| format!("{NODE_LABEL_PREFIX}{handler}"))
+/// The label of the nodes that have the pod's runtime, or else that the pod has no image. Most pods need no note.
+fn note(pod: &Pod) -> Option<String> {
+    match needs::handler(pod) {
+        Some(handler) => Some(format!("{NODE_LABEL_PREFIX}{handler}")),
+        None => (!needs::has_image(pod)).then(|| needs::NO_IMAGE.to_owned()),
+    }
+}
+
+fn lacks_containers(node: &BTreeMap<String, String>) -> bool {
+    node.get(needs::CONTAINERS_LABEL).is_some_and(|value| value == "false")
+}
+
+/// Whether the pod has images but no RuntimeClass, and only some nodes run such pods.
+fn must_check_containers(snapshot: &Snapshot, pod: &PodInfo) -> bool {
+    let runtimes = &snapshot.runtimes;
+    (1..runtimes.total).contains(&runtimes.without_containers) && !pod.constraints.notes.contains_key(NAME)
 }
 
 /// The label that the pod's node must have, if any.
@@ -99,6 +121,9 @@ fn filter(snapshot: &Snapshot, pod: &PodInfo, left: &mut Vec<NodeIndex>) {
     if let Some(label) = wanted(snapshot, pod) {
         left.retain(|&node| has(&snapshot.nodes[node as usize], label));
     }
+    if must_check_containers(snapshot, pod) {
+        left.retain(|&node| !lacks_containers(&snapshot.nodes[node as usize].labels));
+    }
     if must_check_isolation(snapshot, pod) {
         left.retain(|&node| !is_privileged(pod, &snapshot.nodes[node as usize]));
     }
@@ -108,6 +133,8 @@ fn explain(snapshot: &Snapshot, pod: &PodInfo, node: NodeIndex, add_reason: Say<
     if wanted(snapshot, pod).is_some_and(|label| !has(&snapshot.nodes[node as usize], label)) {
         let reason = if handler(pod) == Some(PROCESS) { Reason::NoProcessRuntime } else { Reason::NoRuntime };
         add_reason(&reason.text());
+    } else if must_check_containers(snapshot, pod) && lacks_containers(&snapshot.nodes[node as usize].labels) {
+        add_reason(needs::NO_CONTAINERS_REFUSAL);
     } else if must_check_isolation(snapshot, pod) && is_privileged(pod, &snapshot.nodes[node as usize]) {
         add_reason(&Reason::NotIsolated.text());
     }
@@ -157,6 +184,20 @@ mod tests {
             snapshot.set_namespace("default", Some(&[(super::ENFORCE.to_owned(), level.to_owned())].into()));
             assert_eq!(place(&mut snapshot, &web) == "a", fits, "{level}");
         }
+    }
+
+    #[test]
+    fn pod_with_an_image_avoids_nodes_without_containers_if_there_are_others() {
+        let unable = with(node("a", "4", 9), "/metadata/labels", json!({"runtime.phalanx.dev/oci": "false"}));
+        let cordoned = with(node("b", "4", 9), "/spec/unschedulable", json!(true));
+        let of = |image: &str| pod(image, json!({"containers": [{"name": "c", "image": image}]}));
+
+        let mut snapshot = cluster(&[unable, cordoned]);
+        assert!(place(&mut snapshot, &of("web")).contains("could not run containers"));
+        assert_eq!(place(&mut snapshot, &of("none")), "a");
+
+        assert_ne!(snapshot.remove_node("b"), crate::fit::Causes::NONE);
+        assert_eq!(place(&mut snapshot, &of("web")), "a");
     }
 
     #[test]

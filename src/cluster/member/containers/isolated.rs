@@ -37,7 +37,7 @@ const ISOLATION_RETRY: Duration = Duration::from_secs(1);
 const EXIT_POLLS: u32 = 100;
 const EXIT_POLL: Duration = Duration::from_millis(10);
 
-/// Isolates pods if possible. Otherwise falls back to `process`, unless `wanted` forbids that.
+/// Isolates pods if possible. Otherwise offers only `process`, unless `wanted` forbids that.
 pub(super) async fn prepare(
     config: &MemberConfig,
     node: &NodeFile,
@@ -66,11 +66,6 @@ pub(super) async fn prepare(
             Ok(Isolation::refused(runtimes, refusal))
         }
     }
-}
-
-/// Returns whether this user may isolate the pods of the node in `dir`.
-pub(super) fn is_allowed(dir: &Path) -> bool {
-    host(dir).is_ok()
 }
 
 /// Returns the runtimes and the message for a node that cannot isolate pods. If it has done so before, its pods wait
@@ -153,6 +148,9 @@ async fn isolate(
     // No other host can reach this network.
     let inside = beside_pods(Some(&side), || open(config, node, node_ip, None)).await?;
     let way_out = EgressProxy::open(inside.isolated.interfaces().await?).await?;
+    if config.of_up {
+        way_out.name_host();
+    }
     let reach = PodReach::from_inside(side, node.network.pods);
     let kept = Layout::new(config.dir.agent()).service_addresses();
     let proxy = Proxy::new(Handle::current(), kept, reach.clone());
