@@ -122,7 +122,10 @@ pub struct Payload<'a> {
 impl ApiClient {
     /// Connects as configured by the flags, the environment and the kubeconfig.
     pub async fn connect(global: &Global) -> Result<Self, CliError> {
-        let all = global.kubeconfigs();
+        let selection = global.select()?;
+        selection.warn_of_empty_directory();
+
+        let all = selection.kubeconfigs;
         // Joined as in `$KUBECONFIG`.
         let shown = all.iter().map(|file| file.display().to_string()).collect::<Vec<_>>().join(":");
         let is_needed = !global.reach.names_server();

@@ -7,6 +7,8 @@
 //!
 //! **Kubeconfig**, in order of precedence: `--kubeconfig`; `kubeconfig` in `--dir`; the files in `$KUBECONFIG`, merged;
 //! `kubeconfig` in the directory above, as written by `phalanx up`.
+//!
+//! [`Global::select`] decides between the two.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -18,6 +20,7 @@ use phalanx_local::installed;
 use phalanx_local::layout::{ClusterDir, NodeDir};
 
 use crate::reach::Reach;
+use crate::selection::Target;
 use crate::template::{FORMATS, Template};
 
 /// The output format.
@@ -123,7 +126,7 @@ impl Global {
     /// The directory of the cluster.
     pub fn directory(&self) -> PathBuf {
         let chosen = self.directory_without_installed();
-        let is_named = self.dir.is_some() || std::env::var_os("PHALANX_DIR").is_some_and(|dir| !dir.is_empty());
+        let is_named = self.dir.is_some() || variable("PHALANX_DIR").is_some();
         if is_named || chosen.exists() { chosen } else { installed::directory().unwrap_or(chosen) }
     }
 
@@ -146,7 +149,7 @@ impl Global {
     fn directory_or(&self, around_kubeconfig: Option<PathBuf>) -> PathBuf {
         choose_directory(
             self.dir.clone(),
-            std::env::var_os("PHALANX_DIR").filter(|d| !d.is_empty()).map(PathBuf::from),
+            variable("PHALANX_DIR"),
             around_kubeconfig,
             has_own(Path::new(".phalanx"), std::env::home_dir().as_deref()),
             std::env::home_dir(),
@@ -165,29 +168,14 @@ impl Global {
         if self.kubeconfig.is_some() { "--kubeconfig" } else { "$KUBECONFIG" }
     }
 
-    /// Returns whether a flag selects a cluster other than the one in the directory.
+    /// Returns whether a flag selects another cluster than the directory's, or credentials from outside of it.
     pub fn names_another(&self) -> bool {
-        let is_named = self.kubeconfig.is_some() || self.context.is_some();
-        let is_elsewhere = || around(&self.kubeconfigs()).is_none_or(|dir| !is_same(&dir, &self.directory()));
-        self.reach.names_server() || (is_named && is_elsewhere())
-    }
-
-    /// Returns a warning for commands that use only the directory, if `$PHALANX_DIR` or a flag would send most other
-    /// commands to a different cluster.
-    pub fn disagreement(&self) -> Option<String> {
-        if self.dir.is_some() {
-            return None;
-        }
-        let selected = self.directory();
-        let Some(asked) = self.around_kubeconfig() else {
-            let selected = selected.display();
-            let line =
-                || format!("using the cluster in {selected}; only --dir selects another cluster for this command");
-            return self.names_another().then(line);
-        };
-        let is_asked = is_same(&selected, &asked);
-        let (selected, asked, namer) = (selected.display(), asked.display(), self.namer());
-        (!is_asked).then(|| format!("using the cluster in {selected} ($PHALANX_DIR), not the one in {asked} ({namer})"))
+        let is_named = self.kubeconfig.is_some() || self.context.is_some() || self.reach.names_server();
+        is_named
+            && self.select().is_ok_and(|selection| {
+                let is_inside = around(&selection.kubeconfigs).is_some_and(|dir| is_same(&dir, &selection.dir));
+                selection.target == Target::Elsewhere || !is_inside
+            })
     }
 
     /// Returns the kubeconfig files in order of precedence, whether or not they exist. The list is never empty.
@@ -208,7 +196,11 @@ impl Global {
     }
 }
 
-fn is_same(one: &Path, other: &Path) -> bool {
+pub(crate) fn variable(name: &str) -> Option<PathBuf> {
+    std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
+}
+
+pub(crate) fn is_same(one: &Path, other: &Path) -> bool {
     one.canonicalize().ok() == other.canonicalize().ok()
 }
 
@@ -230,7 +222,7 @@ fn has_own(here: &Path, home: Option<&Path>) -> bool {
 }
 
 /// Returns the cluster or node directory that contains the kubeconfig, if exactly one file is given.
-fn around(files: &[PathBuf]) -> Option<PathBuf> {
+pub(crate) fn around(files: &[PathBuf]) -> Option<PathBuf> {
     let [file] = files else { return None };
     let dir = file.parent().map(|dir| if dir.as_os_str().is_empty() { Path::new(".") } else { dir })?;
     let known = [ClusterDir(dir.into()).cluster_file(), NodeDir(dir.into()).node_file()];

@@ -11,12 +11,14 @@ pub mod error;
 #[doc(hidden)]
 pub mod fuzzing;
 pub mod global;
+pub mod images;
 pub mod input;
 pub mod interrupts;
 pub mod own;
 pub mod past;
 pub mod progress;
 pub mod reach;
+pub mod selection;
 pub mod template;
 pub mod text;
 pub mod volumes;

@@ -165,6 +165,15 @@ pub fn ms(span: Duration) -> String {
     }
 }
 
+/// Quotes a path, if a shell needs that.
+pub fn shell_word(path: &std::path::Path) -> String {
+    let text = path.to_string_lossy();
+    match text.chars().all(|c| c.is_alphanumeric() || "/._-+@,".contains(c)) {
+        true => text.into_owned(),
+        false => format!("'{}'", harmless(&text).replace('\'', r"'\''")),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;

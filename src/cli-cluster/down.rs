@@ -1,15 +1,22 @@
 //! `phalanx down`: stops a cluster started by `up`, or cleans up after a single stopped node.
 
+mod delete;
+
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use phalanx_api::volume_data::DEFAULT_DIRECTORY;
 use phalanx_cli_base::error::warn;
 use phalanx_cli_base::interrupts::Interrupts;
 use phalanx_cli_base::progress::Progress;
+use phalanx_cli_base::selection::Target;
 use phalanx_cli_base::{CliError, Global, text};
 use phalanx_cluster::launcher::{Ended, LocalCluster};
+use phalanx_cluster::member::containers::make_removable;
 use phalanx_node::Ending;
+
+use crate::clusters;
 
 /// Maximum number of terminating pods to list by name.
 const PODS_NAMED_MAX: usize = 3;
@@ -28,6 +35,77 @@ pub struct DownArgs {
     /// Kill pods immediately, without a grace period
     #[arg(long)]
     pub now: bool,
+}
+
+/// Further flags of `phalanx down`. [`DownArgs`] cannot gain fields, because programs construct it.
+#[derive(Args, Clone, Debug, Default)]
+pub struct DownFlags {
+    /// Stop the cluster with this name; see `phalanx cluster list`
+    #[arg(long, value_name = "NAME")]
+    pub name: Option<String>,
+
+    /// Also delete the cluster, with its volumes and images. Your own files in its directory are kept
+    #[arg(long)]
+    pub delete: bool,
+}
+
+impl DownFlags {
+    /// Adds the flags to `phalanx down`.
+    pub fn add_to(down: clap::Command) -> clap::Command {
+        down.args(Self::augment_args(clap::Command::new("flags")).get_arguments().cloned())
+    }
+}
+
+/// Runs `down --delete`.
+pub async fn run_delete(args: DownArgs, global: &Global) -> Result<(), CliError> {
+    let dir = global.directory_without_installed();
+    let cluster = LocalCluster::open(&dir).or_else(|error| LocalCluster::unfinished(&dir).ok_or(error));
+    let cluster = cluster.map_err(CliError::new)?;
+    check_is_meant(&cluster, global)?;
+    stop_nodes(&cluster, hurry(&args)?, global.json()).await?;
+
+    let is_older =
+        cluster.nodes().iter().any(|node| node.dir.join("agent").exists() && !node.dir.join("volumes").exists());
+    let mut done = format!("deleted cluster {}", cluster.name());
+    let deleted = phalanx_sys::spawn_blocking(move || delete::delete(&cluster)).await.map_err(CliError::new)?;
+    let kept = deleted.map_err(CliError::new)?;
+    clusters::forget_deleted();
+
+    if !kept.is_empty() {
+        done += &format!("; kept the other files in {}", dir.display());
+    }
+    if is_older && std::path::Path::new(DEFAULT_DIRECTORY).exists() {
+        done += &format!("; kept its volumes in {DEFAULT_DIRECTORY}, which other clusters may share");
+    }
+    if !global.json() {
+        warn(&done);
+    }
+    Ok(())
+}
+
+/// Fails if the flags or the environment may mean another cluster, even one that no longer exists.
+fn check_is_meant(cluster: &LocalCluster, global: &Global) -> Result<(), CliError> {
+    // kind's short form of `--name`.
+    if global.namespace.is_some() {
+        return Err(CliError::new("-n selects a namespace; select the cluster to delete with --name"));
+    }
+
+    let is_in_doubt = match global.select() {
+        Ok(selection) => selection.target == Target::Elsewhere,
+        Err(_) => global.kubeconfig().with_file_name("cluster.json").exists(),
+    };
+    if is_in_doubt {
+        return Err(CliError::new(format!(
+            "the kubeconfig in use does not select the cluster {}, so nothing was deleted; `phalanx down --delete --dir {}` deletes it",
+            cluster.name(),
+            text::shell_word(&cluster.place())
+        )));
+    }
+
+    if let Some(which) = global.disagreement() {
+        warn(&which);
+    }
+    Ok(())
 }
 
 /// Runs the command.
@@ -57,18 +135,35 @@ pub async fn run(args: DownArgs, global: &Global) -> Result<(), CliError> {
             (None, None) => return Err(CliError::new(error)),
         },
     };
+    stop(&cluster, hurry(&args)?, global.json()).await
+}
+
+/// Returns a future that resolves when the pods get no more time.
+fn hurry(args: &DownArgs) -> Result<impl Future<Output = ()>, CliError> {
     let mut interrupts = Interrupts::listen()?;
-    let hurry = async {
+    Ok(async move {
         if !args.now {
             interrupts.next().await;
         }
-    };
-    stop(&cluster, hurry, global.json()).await
+    })
 }
 
 /// Stops the cluster and reports what it is waiting for. Once `hurry` resolves, the remaining pods are killed.
 pub async fn stop(cluster: &LocalCluster, hurry: impl Future<Output = ()>, quiet: bool) -> Result<(), CliError> {
-    let running = cluster.nodes().iter().filter(|n| n.pid.is_some()).count();
+    stop_nodes(cluster, hurry, quiet).await?;
+
+    if let Some(path) = make_removable(&cluster.place()).await.filter(|_| !quiet) {
+        warn(&format!(
+            "rm cannot delete {}, which a container created; `phalanx down --delete --dir {}` deletes the cluster",
+            text::shell_word(&path),
+            text::shell_word(&cluster.place())
+        ));
+    }
+    Ok(())
+}
+
+async fn stop_nodes(cluster: &LocalCluster, hurry: impl Future<Output = ()>, quiet: bool) -> Result<(), CliError> {
+    let running = clusters::running_nodes(cluster);
     let (name, place) = (cluster.name(), cluster.place());
     let what = match running {
         0 => format!("no node of cluster {name} is running in {}", place.display()),

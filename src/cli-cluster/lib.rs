@@ -12,6 +12,7 @@ pub mod agent;
 pub mod authority;
 pub mod backup;
 pub mod chaos;
+pub mod clusters;
 pub mod config;
 pub mod down;
 pub mod encryption;

@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use clap::Args;
 use futures::FutureExt;
+use futures::future::OptionFuture;
 use phalanx_cli_base::error::print;
 use phalanx_cli_base::interrupts::Interrupts;
 use phalanx_cli_base::{CliError, Global};
 use phalanx_cluster::addresses::{Advertised, ApiEndpoint, is_of_another_machine};
+use phalanx_cluster::launcher::lifeline::Lifeline;
 use phalanx_cluster::launcher::restart::{self, Restarts};
 use phalanx_cluster::layout::NodeDir;
 use phalanx_cluster::member::containers::{CniDirs, Containers, DefaultRuntime};
@@ -363,8 +365,14 @@ async fn run_to_its_end(
 ) -> Result<(), CliError> {
     // Resolve this now: after an upgrade replaces the file, the kernel reports it as deleted.
     let program = std::env::current_exe()?;
+    let lifeline = args.own_session.then(|| Lifeline::of(&global.directory_of_member())).flatten();
     if args.own_session {
         *restarts = Restarts::wait(&NodeDir(global.directory_of_member()), &program).await;
+        let has_run = restarts.as_ref().is_none_or(Restarts::is_successor);
+        if let Some(lifeline) = lifeline.as_ref().filter(|lifeline| has_run && lifeline.is_cut()) {
+            lifeline.clean_up(None).await;
+            return Ok(());
+        }
         if restarts.is_none() {
             return Ok(());
         }
@@ -433,7 +441,10 @@ async fn run_to_its_end(
     // The start has succeeded, so later errors are not retried as failed starts.
     let restarts = restarts.take();
     let record = member.record();
-    print_ready(record)?;
+    // If `up` was killed in the meantime, the pods must end too.
+    if !lifeline.as_ref().is_some_and(Lifeline::is_cut) {
+        print_ready(record)?;
+    }
     tracing::info!(name = record.name, transport = record.transport, api = ?record.api, "ready");
     // A signal or a crash ends only this process. Its containers keep running, and the next start (by the service
     // manager, after a crash) adopts them.
@@ -442,9 +453,14 @@ async fn run_to_its_end(
         pods = member.stop_requested() => (Some(pods), None, None),
         why = member.crashed() => (None, Some(why), None),
         address = member.moved() => (None, None, Some(address)),
+        Some(()) = OptionFuture::from(lifeline.as_ref().map(Lifeline::cut)) => (None, None, None),
         () = reaping => (None, None, None),
         never = readiness::while_running(member.shared().leases.in_touch()) => match never {},
     };
+    if let Some(lifeline) = lifeline.filter(Lifeline::is_cut) {
+        Box::pin(lifeline.end(member)).await;
+        return Ok(());
+    }
     if pods.is_none() {
         member.leave();
     }

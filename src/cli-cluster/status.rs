@@ -4,9 +4,11 @@
 mod volumes;
 
 use std::io::IsTerminal;
+use std::time::Duration;
 
 use clap::Args;
 use comfy_table::{Table, presets};
+use futures::{FutureExt, TryFutureExt};
 use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::error::{print, println, warn};
 use phalanx_cli_base::{CliError, Global};
@@ -18,6 +20,9 @@ use phalanx_sys::AS_ITS_USER;
 use serde_json::Value;
 
 use crate::tree::Source;
+
+/// How long the command waits for the list of pods.
+const PODS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Arguments of `phalanx status`.
 #[derive(Args, Clone, Debug)]
@@ -31,11 +36,11 @@ pub async fn run(_: StatusArgs, global: &Global) -> Result<(), CliError> {
     let (status, place) = match Source::find(global).await {
         Ok(Source::Local(cluster)) => {
             let own = Global { kubeconfig: Some(cluster.kubeconfig_path()), ..global.clone() };
-            let status = with_volumes(cluster.status().await, ApiClient::connect(&own)).await;
+            let status = with_workloads(cluster.status().await, ApiClient::connect(&own)).await;
             (status, format!("in {}", cluster.place().display()))
         }
         Ok(Source::Server(client)) => match client.get("/phalanx/v1/status").await {
-            Ok(status) => (with_volumes(status, async { Ok(client.clone()) }).await, format!("at {}", client.server)),
+            Ok(status) => (with_workloads(status, async { Ok(client.clone()) }).await, format!("at {}", client.server)),
             Err(error @ CliError::Server { .. }) => return Err(error),
             Err(error) => return Err(down(global).await.map_or(error, CliError::new)),
         },
@@ -60,11 +65,22 @@ pub async fn run(_: StatusArgs, global: &Global) -> Result<(), CliError> {
     }
 }
 
-/// Adds the field `volumes`, unless the cluster has no leader.
-async fn with_volumes(mut status: Value, client: impl Future<Output = Result<ApiClient, CliError>>) -> Value {
-    if status["leader"].is_string() {
-        status["volumes"] = volumes::read(client).await;
-        status["advice"] = advice(&status).into();
+/// Adds the fields `volumes` and `failingPods`, unless the cluster has no leader.
+async fn with_workloads(mut status: Value, client: impl Future<Output = Result<ApiClient, CliError>>) -> Value {
+    if !status["leader"].is_string() {
+        return status;
+    }
+
+    let client = client.map_err(|error| error.to_string()).shared();
+    let volumes = volumes::read(client.clone().map_err(CliError::Message));
+    // The user may lack the permission to list pods.
+    let pods = async { phalanx_why::failing_pods(&client.await.ok()?).await.ok()? };
+    let (volumes, pods) = tokio::join!(volumes, tokio::time::timeout(PODS_TIMEOUT, pods));
+
+    status["volumes"] = volumes;
+    status["advice"] = advice(&status).into();
+    if let Ok(Some(failing)) = pods {
+        status["failingPods"] = failing.into();
     }
     status
 }
@@ -230,6 +246,7 @@ fn render(status: &Value) -> String {
         remarks.insert(0, format!("the virtual IP {address} is held by {holder}"));
     }
     remarks.extend(advice(status));
+    remarks.extend(status["failingPods"].as_str().map(str::to_owned));
     let mut lines: Vec<String> = table.lines().map(|line| line.trim().to_owned()).collect();
     lines.append(&mut remarks);
     lines.join("\n")

@@ -8,8 +8,9 @@ use clap::Args;
 use phalanx_actors::{ActorInfo, Exit, State};
 use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::columns::Columns;
-use phalanx_cli_base::error::{draws, print};
+use phalanx_cli_base::error::{draws, print, warn};
 use phalanx_cli_base::progress::Progress;
+use phalanx_cli_base::selection::Target;
 use phalanx_cli_base::text::{self, human_duration, query};
 use phalanx_cli_base::{CliError, Global, Output};
 use phalanx_cluster::admin::AdminRequest;
@@ -26,8 +27,8 @@ const EXIT_CHARS_MAX: usize = 60;
 /// Arguments of `phalanx tree`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
+  phalanx tree agent/pods         Show only the pods and their containers
   phalanx tree                    Show all actors on all nodes
-  phalanx tree agent/pods         Show one subtree on every node
   phalanx tree --node n1 --watch  Watch one node
   phalanx tree -o wide            Include types, message counts and queue limits
 
@@ -120,13 +121,19 @@ pub enum Source {
 }
 
 impl Source {
-    /// Uses the kubeconfig, context or server selected by flags, or else the cluster in the directory, if there is one.
+    /// Queries the selected cluster: directly if it is local and no flag names other credentials.
     pub async fn find(global: &Global) -> Result<Self, CliError> {
+        let selection = global.select()?;
         if global.kubeconfig.is_none()
             && !global.names_another()
-            && let Ok(Some(cluster)) = LocalCluster::asked(&global.directory())
+            && let Ok(Some(cluster)) = LocalCluster::asked(&selection.dir)
         {
-            return Ok(Self::Local(cluster));
+            if matches!(selection.target, Target::Directory | Target::SameCluster) {
+                return Ok(Self::Local(cluster));
+            }
+            if let Some(note) = Global::shell_selects_other_than(&selection.dir) {
+                warn(&note);
+            }
         }
         Ok(Self::Server(ApiClient::connect(global).await?))
     }

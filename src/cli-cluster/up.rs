@@ -1,40 +1,51 @@
 //! `phalanx up`: starts a local cluster, with one process per node.
 
+mod changes;
+mod ports;
+mod volumes;
+
 use std::io::IsTerminal;
+use std::path::Path;
 
 use clap::Args;
 use phalanx_cli_base::error::{complain, print, warn};
 pub use phalanx_cli_base::interrupts::Interrupts;
-use phalanx_cli_base::{CliError, Global, text};
-use phalanx_cluster::admin::status::unisolated;
-use phalanx_cluster::launcher::{LocalCluster, UpOptions, UpProgress};
-use phalanx_cluster::layout::{ClusterDir, NodeDir};
+use phalanx_cli_base::{CliError, Global, selection, text};
+use phalanx_cluster::admin::status::{silent, unisolated};
+use phalanx_cluster::launcher::lifeline::{self, Lifeline};
+use phalanx_cluster::launcher::{LocalCluster, LocalError, UpOptions, UpProgress, processes};
+use phalanx_cluster::layout::{ClusterDir, ClusterFile, NodeDir};
 use phalanx_cluster::member::containers::DefaultRuntime;
 use phalanx_network::ingress::IngressPorts;
 use phalanx_network::load_balancer::AddressPool;
 use serde_json::json;
 
+pub use self::changes::Given;
 use crate::server::RangeArgs;
-use crate::{simulate, traces};
+use crate::{clusters, simulate, traces};
+
+const NODES: u32 = 3;
+const NAME: &str = "phalanx";
 
 /// Arguments of `phalanx up`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
   phalanx up                                Run until Ctrl-C or until the terminal closes
   phalanx up --nodes 5 --servers 3 --detach Run in the background until `phalanx down`
+  phalanx up --name second --detach         Run another cluster beside the first
 
-If the directory already holds a cluster, that cluster is resumed.")]
+If the directory already holds a cluster, that cluster is resumed with its earlier settings, except for the flags that you pass.")]
 pub struct UpArgs {
-    /// Number of nodes; ignored for an existing cluster
-    #[arg(long, value_name = "N", default_value_t = 3)]
+    /// Number of nodes of a new cluster
+    #[arg(long, value_name = "N", default_value_t = NODES)]
     pub nodes: u32,
 
     /// Number of nodes that are servers, preferably odd [default: 3 with three or more nodes, else 1]
     #[arg(long, value_name = "M")]
     pub servers: Option<u32>,
 
-    /// Name of a new cluster
-    #[arg(long, value_name = "NAME", default_value = "phalanx")]
+    /// Name of the cluster. If the default directory holds another, this one is in ~/.phalanx/NAME
+    #[arg(long, value_name = "NAME", default_value = NAME)]
     pub name: String,
 
     /// Runtime for pods without a runtime class; with `auto`, an existing cluster keeps its setting
@@ -45,13 +56,12 @@ pub struct UpArgs {
     #[command(flatten)]
     pub ranges: RangeArgs,
 
-    /// HTTP and HTTPS ports for Ingress traffic, or `off`. One node at a time opens them while Ingresses exist. An
-    /// existing cluster keeps its setting
-    #[arg(long, value_name = "HTTP,HTTPS", default_value_t)]
+    /// HTTP and HTTPS ports for Ingress traffic, or `off`. One node at a time opens them while Ingresses exist
+    /// [default: 80,443; without root, 18080,18443 or the next free pair]
+    #[arg(long, value_name = "HTTP,HTTPS", default_value_t, hide_default_value = true)]
     pub ingress_ports: IngressPorts,
 
-    /// Serve the kubelet API on this port on the first node, and on consecutive ports on the others. An existing
-    /// cluster keeps its setting
+    /// Serve the kubelet API on this port on the first node, and on consecutive ports on the others
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub kubelet_port: Option<u16>,
 
@@ -75,6 +85,12 @@ pub struct UpArgs {
 
 /// Runs the command.
 pub async fn run(args: UpArgs, global: &Global) -> Result<(), CliError> {
+    let given = Given::inferred(&args);
+    run_with(args, given, global).await
+}
+
+/// Runs the command, and applies the flags that were `given` to an existing cluster.
+pub async fn run_with(args: UpArgs, given: Given, global: &Global) -> Result<(), CliError> {
     let dir = std::path::absolute(global.directory_of_up())?;
     let servers = args.servers.unwrap_or(if args.nodes >= 3 { 3 } else { 1 });
     if let Some(url) = args.traces.as_deref().filter(|url| !url.is_empty()) {
@@ -85,19 +101,42 @@ pub async fn run(args: UpArgs, global: &Global) -> Result<(), CliError> {
         dir: dir.clone(),
         nodes: args.nodes,
         servers,
-        cluster: args.name,
+        cluster: args.name.clone(),
         runtime: args.runtime,
         network: args.ranges.network()?,
         ingress: args.ingress_ports,
         kubelet_port: args.kubelet_port,
-        load_balancer: args.load_balancer_addresses,
-        traces: args.traces,
+        load_balancer: args.load_balancer_addresses.clone(),
+        traces: args.traces.clone(),
         binary: None,
     };
     let quiet = global.json();
     if !quiet && dir != std::path::absolute(global.directory_of_member())? {
         warn(&format!("{} selects the cluster in {}; use --dir to select another", global.namer(), dir.display()));
     }
+
+    let existing = LocalCluster::open(&dir).ok();
+    if let Some(cluster) = existing.as_ref().filter(|cluster| clusters::running_nodes(cluster) > 0)
+        && args.detach
+        && let Some(_lock) = ClusterDir(dir.clone()).lock().map_err(CliError::new)?
+    {
+        complete(cluster, &args, given).await?;
+        return announce(cluster, quiet).await;
+    }
+
+    // The nodes end when this file is closed.
+    let mut foreground = None;
+    let prepare = |file: &mut ClusterFile| {
+        if let Some(why) = impossible(&args, given, file, &dir) {
+            warn(&format!("warning: {why}"));
+        }
+        let is_second = existing.is_none() && given.name && clusters::is_in_home(&dir) && dir.ends_with(&args.name);
+        set_ports(file, &args, given, is_second, global);
+
+        let tied = lifeline::tie(&ClusterDir(dir.clone()), !args.detach);
+        foreground = tied.map_err(|error| LocalError::Other(format!("cannot lock {}: {error}", dir.display())))?;
+        Ok(())
+    };
     let report = |progress: UpProgress| {
         if !quiet {
             warn(&match progress {
@@ -131,27 +170,21 @@ pub async fn run(args: UpArgs, global: &Global) -> Result<(), CliError> {
     }
     // Ctrl-C during startup must not leave anything running.
     let cluster = tokio::select! {
-        cluster = LocalCluster::up(options, report) => cluster.map_err(CliError::new)?,
+        cluster = LocalCluster::up_with(options, prepare, report) => cluster.map_err(CliError::new)?,
         code = interrupts.next_exit_code() => {
             LocalCluster::abandon(&dir).await;
             return Err(CliError::interrupted(code));
         }
     };
-    if quiet {
-        let names: Vec<String> = cluster.nodes().into_iter().map(|n| n.name).collect();
-        print(&format!("{}\n", json!({"dir": dir, "kubeconfig": cluster.kubeconfig_path(), "nodes": names})))?;
-    } else {
-        let (d, k) = (dir.display(), cluster.kubeconfig_path());
-        print(&format!(
-            "The cluster {} is up, with {}.\n  phalanx status --dir {d}\n  phalanx console --dir {d}\n  \
-             phalanx chaos kill n1 --dir {d}\n  export KUBECONFIG={}\n",
-            cluster.name(),
-            text::counted(cluster.nodes().len(), "node"),
-            k.display()
-        ))?;
-    }
-    for line in unisolated(&cluster.status().await) {
-        warn(&line);
+    announce(&cluster, quiet).await?;
+
+    // The user may have switched to another context in that file.
+    let context = Some(cluster.name().to_owned());
+    let own = Global { kubeconfig: Some(cluster.kubeconfig_path()), context, ..global.clone() };
+    if existing.is_some() {
+        for line in volumes::misplaced(&cluster, &own).await {
+            warn(&format!("warning: {}", text::harmless(&line)));
+        }
     }
     if args.detach {
         return Ok(());
@@ -161,15 +194,111 @@ pub async fn run(args: UpArgs, global: &Global) -> Result<(), CliError> {
     }
     let mut simulated = Ok(());
     if let Some((nodes, interrupts)) = simulation {
-        // The user may have switched to another context in that file.
-        let (kubeconfig, context) = (Some(cluster.kubeconfig_path()), Some(cluster.name().to_owned()));
-        let own = Global { kubeconfig, context, ..global.clone() };
         simulated = simulate::beside(nodes, interrupts, &own).await.map_err(|error| {
             // The cluster keeps running without them. The exit code reports the failure later.
             complain(&error);
             error.reported()
         });
     }
-    interrupts.next().await;
-    crate::down::stop(&cluster, interrupts.next(), quiet).await.and(simulated)
+    let lifelines: Vec<_> = cluster.nodes().iter().filter_map(|node| Lifeline::of(&node.dir)).collect();
+    tokio::select! {
+        () = interrupts.next() => {}
+        _ = futures::future::join_all(lifelines.iter().map(Lifeline::cut)), if !lifelines.is_empty() => {
+            warn(&format!("the cluster in {} was deleted", dir.display()));
+            return simulated;
+        }
+    }
+    let stopped = crate::down::stop(&cluster, interrupts.next(), quiet).await;
+    drop(foreground);
+    stopped.and(simulated)
+}
+
+/// Checks that a running cluster is as the flags describe it, and starts its stopped nodes.
+async fn complete(cluster: &LocalCluster, args: &UpArgs, given: Given) -> Result<(), CliError> {
+    let file = cluster.view().file;
+    cluster.check_ranges(args.ranges.network()?).map_err(CliError::new)?;
+    if let Some(why) = impossible(args, given, &file, &cluster.place()) {
+        return Err(CliError::new(why));
+    }
+
+    let dir = text::shell_word(&cluster.place());
+    let nodes = cluster.nodes();
+    let running = nodes.iter().filter_map(|node| processes::process(node.pid?));
+    let started_with: Vec<String> = running.flat_map(|process| process.args).collect();
+    let changed = changes::at_restart(args, given, &file, &started_with).join(", ");
+    if !changed.is_empty() {
+        return Err(CliError::new(format!(
+            "cannot change {changed} while the cluster is running; run `phalanx down --dir {dir}`, which keeps its data, and repeat this command"
+        )));
+    }
+
+    let starts = nodes.iter().filter(|node| node.pid.is_none()).map(|node| cluster.restart(&node.name));
+    futures::future::try_join_all(starts).await.map_err(CliError::new)?;
+    cluster.settle().await;
+    match silent(&cluster.status().await).into_iter().find(|name| cluster.node(name).is_ok()) {
+        Some(node) => Err(CliError::new(format!("{node} does not respond; see `phalanx status --dir {dir}`"))),
+        None => Ok(()),
+    }
+}
+
+/// Explains the flags that the existing cluster cannot follow, if there are any.
+fn impossible(args: &UpArgs, given: Given, file: &ClusterFile, dir: &Path) -> Option<String> {
+    let flags = changes::impossible(args, given, file).join(", ");
+    let dir = text::shell_word(dir);
+    (!flags.is_empty()).then(|| {
+        format!(
+            "the existing cluster cannot change {flags}; create another with a different --dir, or first delete this one and its data with `phalanx down --delete --dir {dir}`"
+        )
+    })
+}
+
+/// Applies the port flags to a cluster that is about to start.
+fn set_ports(file: &mut ClusterFile, args: &UpArgs, given: Given, is_second: bool, global: &Global) {
+    file.kubelet_port = args.kubelet_port.or(file.kubelet_port);
+    if given.ingress_ports {
+        file.ingress = args.ingress_ports;
+    } else if file.ingress == IngressPorts::default() {
+        let others: Vec<_> = clusters::all(global).iter().map(|other| other.view().file.ingress).collect();
+        file.ingress = ports::choose(&others, is_second, ports::probe);
+        return;
+    }
+
+    if let Some((port, why)) = ports::numbers(file.ingress).find_map(|port| Some((port, ports::probe(port).err()?))) {
+        warn(&format!("warning: Ingresses cannot use port {port}: {why}; choose others with --ingress-ports"));
+    }
+}
+
+/// Records the running cluster, and prints how to use it.
+async fn announce(cluster: &LocalCluster, is_json: bool) -> Result<(), CliError> {
+    let dir = cluster.place();
+    if let Err(error) = clusters::record(&dir) {
+        tracing::warn!(%error, "cannot record the cluster for `phalanx cluster list`");
+    }
+
+    let names: Vec<String> = cluster.nodes().into_iter().map(|node| node.name).collect();
+    let ingress = cluster.view().file.ingress;
+    if is_json {
+        let kubeconfig = cluster.kubeconfig_path();
+        print(&format!(
+            "{}\n",
+            json!({"dir": dir, "kubeconfig": kubeconfig, "nodes": names, "ingressPorts": ingress})
+        ))?;
+    } else {
+        let mut lines = format!("The cluster {} is up, with {}.\n", cluster.name(), text::counted(names.len(), "node"));
+        if let IngressPorts::On { http: http @ 1.., https: https @ 1.. } = ingress {
+            lines += &format!("Ingresses are served at http://127.0.0.1:{http} and https://127.0.0.1:{https}.\n");
+        }
+        for command in ["status", "console", "chaos kill n1"] {
+            lines += &format!("  phalanx {command} --dir {}\n", text::shell_word(&dir));
+        }
+        print(&format!("{lines}To use it with kubectl and other tools:\n  {}\n", selection::export(&dir)))?;
+    }
+
+    if let Some(note) = Global::shell_selects_other_than(&dir) {
+        warn(&format!("warning: {note}"));
+    }
+    for line in unisolated(&cluster.status().await) {
+        warn(&line);
+    }
+    Ok(())
 }

@@ -58,6 +58,7 @@ use crate::plan::{Action, Plan, Step};
 /// Arguments of `phalanx cluster`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
+  phalanx cluster list                       List the local clusters
   phalanx cluster plan                       Show what differs from cluster.yaml
   phalanx cluster apply                      Create, extend or upgrade the cluster
   phalanx cluster apply -f prod.yaml --yes   Also remove nodes without asking

@@ -12,8 +12,8 @@ use phalanx_cli_check as check;
 use phalanx_cli_cluster::image;
 use phalanx_cli_cluster::traces;
 use phalanx_cli_cluster::{
-    actors, agent, authority, backup, chaos, down, encryption, kubeconfig, node, server, shutdown, simulate, status,
-    token, tree, up, volume,
+    actors, agent, authority, backup, chaos, clusters, down, encryption, kubeconfig, node, server, shutdown, simulate,
+    status, token, tree, up, volume,
 };
 #[cfg(feature = "demo")]
 use phalanx_cli_demo::{bench, demo, demo_server};
@@ -67,6 +67,40 @@ pub struct Cli {
     pub command: Command,
 }
 
+impl Cli {
+    /// Turns `--name` into a directory, and checks the selection for the commands that would not notice a conflict.
+    fn select(&mut self) -> Result<(), CliError> {
+        let global = &mut self.global;
+        let mut warning = None;
+        match &self.command {
+            Command::UpWith(args, given) if given.name => {
+                global.dir = clusters::directory_for_up(&args.name, global)?.or(global.dir.take());
+            }
+            Command::DownWith(_, down::DownFlags { name: Some(name), .. }) => {
+                global.dir = Some(clusters::directory_of(name, global)?);
+            }
+            // These pin the current context, which would pass for a flag.
+            #[cfg(feature = "ui")]
+            Command::Console(_) | Command::Watch(_) => global.select()?.warn_of_empty_directory(),
+            #[cfg(feature = "kubectl")]
+            Command::Proxy(_) => global.select()?.warn_of_empty_directory(),
+            // It can resolve the conflict.
+            #[cfg(feature = "kubectl")]
+            Command::Config(_) => warning = global.select().err().map(|conflict| format!("Warning: {conflict}")),
+            Command::Kubeconfig(_) | Command::Recover(_) => warning = global.disagreement(),
+            command if matches!(command.setting(), Setting::Member) && global.select().is_err() => {
+                warning = global.disagreement();
+            }
+            _ => {}
+        }
+
+        if let Some(warning) = warning {
+            error::warn(&warning);
+        }
+        Ok(())
+    }
+}
+
 /// The commands.
 #[derive(Subcommand, Debug)]
 #[allow(clippy::large_enum_variant, reason = "a process has one")]
@@ -76,9 +110,18 @@ pub enum Command {
     Demo(demo::DemoArgs),
     /// Start a local cluster, with one process per node
     Up(up::UpArgs),
-    /// Stop a cluster started by `up`, including its pods
+    /// `up`, with the flags that were given
+    #[command(skip)]
+    UpWith(up::UpArgs, up::Given),
+    /// Stop or delete a cluster started by `up`, including its pods
     Down(down::DownArgs),
-    /// Set up, extend and upgrade the machines of a cluster file over ssh
+    /// `down` with `--name` and `--delete`
+    #[command(skip)]
+    DownWith(down::DownArgs, down::DownFlags),
+    /// `cluster list`
+    #[command(skip)]
+    ClusterList,
+    /// Set up and upgrade the machines of a cluster file over ssh; list local clusters
     #[cfg(feature = "kubectl")]
     Cluster(provision::ClusterArgs),
     /// `cluster` with `--restore` or `--move-volumes-to`
@@ -149,6 +192,10 @@ pub enum Command {
     /// Create or update objects from manifests
     #[cfg(feature = "kubectl")]
     Apply(apply::ApplyArgs),
+    /// `apply` with `--progress`
+    #[cfg(feature = "kubectl")]
+    #[command(skip)]
+    ApplyWithProgress(apply::ApplyArgs, bool),
     /// Create objects from manifests or flags
     #[cfg(feature = "kubectl")]
     Create(create::CreateArgs),
@@ -324,7 +371,7 @@ impl Command {
     /// Returns whether the command starts nodes or pods, which may outlive its caller.
     fn starts_processes(&self) -> bool {
         match self {
-            Self::Up(_) | Self::Chaos(_) => true,
+            Self::Up(_) | Self::UpWith(..) | Self::Chaos(_) => true,
             #[cfg(feature = "demo")]
             Self::Demo(_) | Self::Bench(_) => true,
             _ => matches!(self.setting(), Setting::Member),
@@ -354,9 +401,13 @@ impl Command {
             Self::Server(args) if args.command.is_some() => return None,
             Self::Server(args) => args.member.runtime,
             Self::Agent(args) => args.member.runtime,
-            Self::Up(args) => args.runtime,
+            Self::Up(args) | Self::UpWith(args, _) => args.runtime,
             Self::Image(args) => return (!args.is_for_cluster(global)).then_some(true),
-            Self::Down(_) | Self::Chaos(_) => return Some(false),
+            // Only there can it remove the files of the containers' users.
+            Self::Down(_) | Self::DownWith(..) => {
+                return Some(phalanx_cluster::layout::pod_host(&self.directory(global)).exists());
+            }
+            Self::Chaos(_) => return Some(false),
             _ => return None,
         };
         (runtime != DefaultRuntime::Process).then_some(true)
@@ -366,7 +417,7 @@ impl Command {
     fn directory(&self, global: &Global) -> PathBuf {
         let dir = match self {
             Self::Server(_) | Self::Agent(_) => global.directory_of_member(),
-            Self::Up(_) => global.directory_of_up(),
+            Self::Up(_) | Self::UpWith(..) => global.directory_of_up(),
             _ => global.directory(),
         };
         std::path::absolute(&dir).unwrap_or(dir)
@@ -378,7 +429,7 @@ pub fn main() -> ExitCode {
     #[cfg(target_os = "linux")]
     phalanx_data_plane::run_if_invoked();
 
-    let cli = match line::parse(std::env::args_os().collect()) {
+    let mut cli = match line::parse(std::env::args_os().collect()) {
         Ok(cli) => cli,
         Err(error) => {
             // clap returns help and version as errors with exit code 0. A closed pipe is ignored.
@@ -390,6 +441,9 @@ pub fn main() -> ExitCode {
             return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2));
         }
     };
+    if let Err(error) = cli.select() {
+        return error::report(Err(error));
+    }
     let setting = cli.command.setting();
     if cli.command.starts_processes() {
         phalanx_sys::keep_files();
@@ -454,7 +508,10 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
         #[cfg(feature = "demo")]
         Command::Demo(args) => demo::run(args, global).await,
         Command::Up(args) => up::run(args, global).await,
-        Command::Down(args) => down::run(args, global).await,
+        Command::UpWith(args, given) => up::run_with(args, given, global).await,
+        Command::DownWith(args, flags) if flags.delete => down::run_delete(args, global).await,
+        Command::Down(args) | Command::DownWith(args, _) => down::run(args, global).await,
+        Command::ClusterList => clusters::list(global),
         #[cfg(feature = "kubectl")]
         Command::Cluster(args) => provision::run(args, global).await,
         #[cfg(feature = "kubectl")]
@@ -494,6 +551,8 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
         Command::Why(args) => why::run(args, global).await,
         #[cfg(feature = "kubectl")]
         Command::Apply(args) => apply::run(args, global).await,
+        #[cfg(feature = "kubectl")]
+        Command::ApplyWithProgress(args, progress) => apply::run_with(args, Some(progress), global).await,
         #[cfg(feature = "kubectl")]
         Command::Create(args) => create::run(args, global).await,
         #[cfg(feature = "kubectl")]

@@ -6,13 +6,16 @@
 use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{CommandFactory, FromArgMatches};
-use phalanx_cli_cluster::config;
+use clap::{ArgMatches, CommandFactory, FromArgMatches};
+use phalanx_cli_cluster::down::DownFlags;
+use phalanx_cli_cluster::{config, up};
+#[cfg(feature = "kubectl")]
+use phalanx_cli_kubectl::apply;
 #[cfg(feature = "kubectl")]
 use phalanx_cli_provision::DataFlags;
 
 use super::reach::{self, Reach};
-use super::{Cli, Output, help};
+use super::{Cli, Command, Global, Output, compose_hint, help};
 
 /// The verbosity level from which kubectl logs requests and responses.
 const VERY_VERBOSE: u8 = 6;
@@ -34,9 +37,11 @@ pub fn command() -> clap::Command {
 
 /// Returns the command tree with each command's own flags.
 pub fn without_connection_flags() -> clap::Command {
-    let program = Cli::command();
+    let program = Cli::command().mut_subcommand("down", DownFlags::add_to);
     #[cfg(feature = "kubectl")]
-    let program = program.mut_subcommand("cluster", DataFlags::add_to);
+    let program = program.mut_subcommand("apply", apply::add_progress_flag).mut_subcommand("cluster", |cluster| {
+        DataFlags::add_to(cluster).subcommand(phalanx_cli_cluster::clusters::list_command())
+    });
     program
 }
 
@@ -54,6 +59,9 @@ pub fn parse(mut words: Vec<OsString>) -> Result<Cli, clap::Error> {
         match rewrite_flag(&error, &words) {
             Some((at, Some(switch))) => words[at] = switch.into(),
             Some((at, None)) => drop(words.remove(at)),
+            None if context(&error, ContextKind::InvalidSubcommand) == Some("compose") => {
+                return Err(compose_hint::error(&words));
+            }
             None => return Err(with_groups(error, &words)),
         }
     }
@@ -77,18 +85,38 @@ fn read(words: &[OsString]) -> Result<Cli, clap::Error> {
     if !added.is_empty() {
         matches = command.try_get_matches_from_mut(words.iter().cloned().chain(added.into_iter().map(Into::into)))?;
     }
-    let mut cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
-    #[cfg(feature = "kubectl")]
-    if let super::Command::Cluster(args) = &cli.command
-        && let Some(flags) = matches.subcommand_matches("cluster").and_then(DataFlags::of)
-    {
-        cli.command = super::Command::ClusterWithData(args.clone(), flags);
-    }
+    let parsed =
+        command_of(&matches).and_then(|command| Ok(Cli { global: Global::from_arg_matches(&matches)?, command }));
+    let mut cli = parsed.map_err(|error| error.format(&mut command))?;
     cli.global.reach = Reach::of(&matches).map_err(|why| command.error(ErrorKind::ArgumentConflict, why))?;
     if let Some(template) = cli.global.reach.template() {
         cli.global.output = Some(Output::Template(template));
     }
     Ok(cli)
+}
+
+/// Reads the command, including the flags and subcommands that its released argument struct lacks.
+fn command_of(matches: &ArgMatches) -> Result<Command, clap::Error> {
+    let (name, own) = matches.subcommand().unwrap_or(("", matches));
+    if name == "cluster" && own.subcommand_name() == Some("list") {
+        return Ok(Command::ClusterList);
+    }
+
+    Ok(match Command::from_arg_matches(matches)? {
+        Command::Up(args) => Command::UpWith(args, up::Given::of(own)),
+        Command::Down(args) => Command::DownWith(args, DownFlags::from_arg_matches(own)?),
+        #[cfg(feature = "kubectl")]
+        Command::Cluster(args) => match DataFlags::of(own) {
+            Some(flags) => Command::ClusterWithData(args, flags),
+            None => Command::Cluster(args),
+        },
+        #[cfg(feature = "kubectl")]
+        Command::Apply(args) => match apply::progress_flag(own) {
+            Some(progress) => Command::ApplyWithProgress(args, *progress),
+            None => Command::Apply(args),
+        },
+        command => command,
+    })
 }
 
 fn context(error: &clap::Error, kind: ContextKind) -> Option<&str> {
@@ -166,7 +194,6 @@ fn short(letters: &str, value: &str) -> Option<Option<String>> {
 #[cfg(all(test, feature = "kubectl"))]
 mod tests {
     use super::*;
-    use crate::cli::Command;
 
     fn read(line: &str) -> Result<Command, clap::Error> {
         parse(line.split(' ').map(OsString::from).collect()).map(|cli| cli.command)
@@ -194,6 +221,17 @@ mod tests {
         assert!(matches!(form, Output::Template(_)));
         let listed = reach::options();
         assert!(listed.contains("-s, --server <URL>") && listed.contains("--context <NAME>"), "{listed}");
+    }
+
+    #[test]
+    fn a_compose_command_names_its_equivalent() {
+        for (line, advice) in [("phalanx compose up -d", "apply"), ("phalanx compose down", "delete")] {
+            let error = read(line).expect_err("no command");
+            assert!(
+                error.exit_code() == 2 && error.to_string().contains(&format!("`phalanx {advice} -f .`")),
+                "{error}"
+            );
+        }
     }
 
     #[test]

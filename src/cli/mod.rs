@@ -6,6 +6,7 @@
 //! ([`error::report`]).
 
 mod commands;
+mod compose_hint;
 mod help;
 mod line;
 mod log_writer;

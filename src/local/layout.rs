@@ -4,6 +4,7 @@
 //! DIR/cluster.json              the cluster that `phalanx up` created here, and its nodes
 //! DIR/beginning.json            the same during the first start; if that is interrupted, there is no cluster
 //! DIR/lock                      held while a process starts the cluster, or runs it embedded
+//! DIR/foreground.lock           held by a foreground `up`, with which its nodes end
 //! DIR/kubeconfig                for kubectl and the CLI
 //! DIR/audit-policy.yaml         optional: which requests the servers log
 //! DIR/encryption.yaml           optional: encryption at rest
@@ -23,6 +24,7 @@
 //!                 /pod-encryption.json  the WireGuard keys, if pod traffic was ever encrypted; owner only
 //!                 /domain.json       the cluster domain, unless it is the default
 //!                 /process-runtime.json  `false` if the node offers `process` only with --allow-process-runtime
+//!                 /process-fallback.json  `false` if pods with images wait while the node cannot isolate them
 //!                 /ingress-addresses.json  `false` if --listen 0.0.0.0 opens the Ingress at all addresses
 //!                 /pod-clients.json  `false` if the node admits other hosts to pods only with --pod-clients
 //!                 /shutdown-grace.json  --shutdown-grace, if the last start had it
@@ -33,6 +35,7 @@
 //!                 /audit.log         servers: the audit log, rotated to audit-TIME.log
 //!                 /store/            servers: Raft log and snapshots; owner only
 //!                 /agent/            assignments, containers and pod logs; owner only
+//!                 /volumes/          local-path volumes, if volume-directory.json is `true`; owner only
 //!                 /manifests/        static pods
 //! ```
 //! A directory with a newer format, or one that belongs to another cluster, is rejected.
@@ -270,6 +273,11 @@ impl ClusterDir {
     /// `kubeconfig`.
     pub fn kubeconfig(&self) -> PathBuf {
         self.0.join("kubeconfig")
+    }
+
+    /// The empty file that a foreground `up` keeps locked.
+    pub fn foreground(&self) -> PathBuf {
+        self.0.join("foreground.lock")
     }
 
     /// A node's directory.

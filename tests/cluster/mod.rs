@@ -23,6 +23,7 @@ mod embedded_member;
 mod formats;
 mod images;
 mod into_containers;
+mod life_cycle;
 mod machine;
 mod open_files;
 mod permissions;

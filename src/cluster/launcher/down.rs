@@ -86,7 +86,7 @@ impl LocalCluster {
     }
 
     /// Terminates the pods of these nodes.
-    async fn end_pods(&self, nodes: &[String], hurry: impl Future<Output = ()>, report: impl Fn(&[Ending])) {
+    pub(super) async fn end_pods(&self, nodes: &[String], hurry: impl Future<Output = ()>, report: impl Fn(&[Ending])) {
         let (at_once, hurried) = watch::channel(false);
         let left: Mutex<BTreeMap<&str, Vec<Ending>>> = Mutex::default();
         let report_node = |node, ending: Vec<Ending>| {

@@ -206,7 +206,7 @@ impl NodeSettings {
 
 /// Returns whether a node keeps a default of the version that created it, which it does until a setting
 /// `ends` that. Must be called before the agent's directory is created: a node that has one but no `record` is such a node.
-fn keeps_old_default(dir: &NodeDir, record: &str, ends: bool) -> Result<bool, layout::LayoutError> {
+pub(super) fn keeps_old_default(dir: &NodeDir, record: &str, ends: bool) -> Result<bool, layout::LayoutError> {
     let file = dir.0.join(record);
     let recorded: Option<bool> = layout::load(&file)?;
     let keeps = !ends && recorded.unwrap_or_else(|| dir.agent().exists());

@@ -4,7 +4,7 @@ use std::any::Any;
 use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
@@ -16,6 +16,8 @@ use phalanx_runtime::ExecRequest;
 use phalanx_transport::Gate;
 use phalanx_volumes::leader::Cluster;
 use phalanx_volumes::worker::{self, Execution, Machine, Reserve};
+use rustix::fs::{Access, access};
+use rustix::io::Errno;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use super::{MemberConfig, Shared};
@@ -29,10 +31,17 @@ const OUTPUT_BYTES: usize = 500;
 
 /// Returns the directory of the node's new volumes. Must be called before the agent's directory is created: a node
 /// that has one but no record is from a version that always used the default, where a disk may be mounted for them.
-pub(super) fn directory(dir: &NodeDir, is_installation: bool) -> Result<PathBuf, LayoutError> {
+/// It keeps the default unless it may not write there. Existing volumes have their own paths, and stay.
+pub(super) fn directory(dir: &NodeDir, is_own_process: bool) -> Result<PathBuf, LayoutError> {
+    let nearest = Path::new(DEFAULT_DIRECTORY).ancestors().find(|path| path.exists());
+    let is_denied = nearest.is_some_and(|path| access(path, Access::WRITE_OK) == Err(Errno::ACCESS));
+    choose(dir, is_own_process, is_denied)
+}
+
+fn choose(dir: &NodeDir, is_own_process: bool, is_default_denied: bool) -> Result<PathBuf, LayoutError> {
     let file = dir.0.join("volume-directory.json");
     let recorded: Option<bool> = layout::load(&file)?;
-    let is_own = recorded.unwrap_or_else(|| is_installation && !dir.agent().exists());
+    let is_own = recorded.unwrap_or_else(|| is_own_process && (is_default_denied || !dir.agent().exists()));
     if !is_own {
         return Ok(DEFAULT_DIRECTORY.into());
     }
@@ -43,7 +52,11 @@ pub(super) fn directory(dir: &NodeDir, is_installation: bool) -> Result<PathBuf,
     // Backup tools can mount it only if it exists. If this fails, the first volume reports why.
     let own = dir.0.join("volumes");
     let _ = DirBuilder::new().mode(0o700).create(&own);
-    Ok(std::path::absolute(&own).unwrap_or(own))
+
+    // The API rejects a volume's path with `..`.
+    let has_parent_step = own.components().any(|part| part == Component::ParentDir);
+    let whole = if has_parent_step { own.canonicalize() } else { std::path::absolute(&own) };
+    Ok(whole.unwrap_or(own))
 }
 
 /// Lets the leader run jobs on this node.
@@ -155,19 +168,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_new_installation_keeps_volumes_in_its_own_directory() {
+    fn a_node_keeps_volumes_in_its_own_directory_if_it_is_new_or_cannot_use_the_default() {
+        let directory = |dir: &NodeDir, is_own_process| choose(dir, is_own_process, false);
         let place = tempfile::tempdir().unwrap();
         let node = |name: &str| {
             fs::create_dir(place.path().join(name)).unwrap();
             NodeDir(place.path().join(name))
         };
-        let [new, upgraded, local] = ["new", "upgraded", "local"].map(node);
+        let [new, upgraded, embedded] = ["new", "upgraded", "embedded"].map(node);
         fs::create_dir(upgraded.agent()).unwrap();
 
         assert_eq!(directory(&new, true).unwrap(), new.0.join("volumes"));
         fs::create_dir(new.agent()).unwrap();
         assert_eq!(directory(&new, true).unwrap(), new.0.join("volumes"));
         assert_eq!(directory(&upgraded, true).unwrap(), Path::new(DEFAULT_DIRECTORY));
-        assert_eq!(directory(&local, false).unwrap(), Path::new(DEFAULT_DIRECTORY));
+        assert_eq!(directory(&embedded, false).unwrap(), Path::new(DEFAULT_DIRECTORY));
+        assert_eq!(
+            directory(&NodeDir(new.0.join("../new")), true).unwrap(),
+            new.0.join("volumes").canonicalize().unwrap()
+        );
+        assert_eq!(choose(&upgraded, true, true).unwrap(), upgraded.0.join("volumes"));
     }
 }
