@@ -4,16 +4,25 @@
 //! gets a three-way patch (see [`three_way`]). `--server-side` lets the server merge; [`take_over`] migrates field
 //! ownership to it. A failed document does not stop the others: each failure is reported, and the exit code is 1.
 
-use clap::Args;
+mod nodes;
+mod release;
+mod urls;
+mod verdict;
+
+use std::io::IsTerminal;
+use std::time::{Duration, Instant};
+
+use clap::{Arg, ArgMatches, Args};
 use phalanx_api::patch::three_way::{self, LAST_APPLIED};
 use phalanx_cli_base::client::{APPLY_PATCH, ApiClient, JSON, MERGE_PATCH, Payload, STRATEGIC_PATCH};
-use phalanx_cli_base::error::warn;
+use phalanx_cli_base::error::{remark, warn};
 use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::text::{self, query};
 use phalanx_cli_base::{CliError, Global};
-use phalanx_compose::live;
+use phalanx_compose::{Need, live};
 use serde_json::Value;
 
+use self::release::Release;
 use crate::compose::Projects;
 use crate::discovery::{Resource, Resources};
 use crate::last_applied::ApplyCommand;
@@ -48,6 +57,7 @@ pub(crate) const SERVERS_METADATA: [&str; 8] = [
   phalanx apply -f web.yaml                     Apply a file with any number of documents
   phalanx apply -f deploy/ -R                   Apply a directory recursively
   phalanx apply -f compose.yaml                 Run a Compose project or a Swarm stack
+  phalanx apply -f web.yaml --progress          Wait until it is up, and print its URLs
   phalanx apply -k overlays/prod                Apply a kustomization
   phalanx apply -f web.yaml --dry-run=server    Preview the changes
   phalanx apply -f deploy/ --prune -l app=web   Also delete objects no longer in the manifests
@@ -117,8 +127,29 @@ pub struct ApplyArgs {
     pub validation: Validation,
 }
 
+/// Adds `--progress` to the command. It is not in [`ApplyArgs`], because programs construct that struct.
+pub fn add_progress_flag(apply: clap::Command) -> clap::Command {
+    let help = "Wait until the new pods stay up and answer, and print the URLs or why they do not [default: true for a \
+                Compose project that you apply at a terminal, or that has `build` without `image`]";
+    let flag = Arg::new("progress").long("progress").value_name("BOOL").value_parser(clap::value_parser!(bool));
+    let flag = flag.num_args(0..=1).require_equals(true).default_missing_value("true").help(help);
+
+    let timeout = "How long to wait, such as 30s or 10m [default: 5m for --progress; no limit for a deletion]";
+    apply.arg(flag).mut_arg("timeout", |flag| flag.help(timeout))
+}
+
+/// Returns the value of `--progress`, if it was given.
+pub fn progress_flag(apply: &ArgMatches) -> Option<&bool> {
+    apply.get_one("progress")
+}
+
 /// Runs the command.
 pub async fn run(args: ApplyArgs, global: &Global) -> Result<(), CliError> {
+    run_with(args, None, global).await
+}
+
+/// Runs the command with this value of `--progress`.
+pub async fn run_with(args: ApplyArgs, progress_flag: Option<bool>, global: &Global) -> Result<(), CliError> {
     if let Some(command) = &args.command {
         return last_applied::run(command, global).await;
     }
@@ -131,7 +162,7 @@ pub async fn run(args: ApplyArgs, global: &Global) -> Result<(), CliError> {
     if args.prune && args.manifests.selector.is_empty() && !args.all {
         return Err(CliError::new("--prune requires a label selector (-l) or --all"));
     }
-    let documents = args.manifests.documents()?;
+    let (documents, builds) = args.manifests.documents_and_builds()?;
     if documents.is_empty() {
         return Err(args.manifests.empty("apply"));
     }
@@ -142,8 +173,23 @@ pub async fn run(args: ApplyArgs, global: &Global) -> Result<(), CliError> {
     let mut outcomes = Outcomes::new(trial, global.output());
     let mut applied = Vec::new();
     let mut projects = Projects::find(&client, &resources, &documents, global).await?;
+    let is_compose = projects.is_whole;
+    let is_real = args.dry_run == DryRun::None;
+    // Scripts rely on `apply` returning at once, but no earlier version accepted a build without an image.
+    let lacks_image = builds.iter().any(|build| build.need == Need::OnlySource);
+    let waits = is_real && progress_flag.unwrap_or_else(|| is_compose && (is_typed() || lacks_image));
+
     projects.is_whole |= args.whole_project;
     projects.check(&client).await?;
+    if is_real && documents.iter().flatten().any(|document| nodes::needs_containers(&document.object)) {
+        nodes::warn_without_containers(&client).await;
+    }
+    projects.resolve_images(&client, &builds, args.dry_run, &progress).await?;
+
+    let timeout = Some(Duration::from_secs(args.removal.timeout)).filter(|timeout| waits && !timeout.is_zero());
+    projects.deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+    let mut release = Release::new(&client, projects.deadline);
+    let mut has_changed = false;
     for document in documents {
         let result = match document {
             Err(error) => Err(CliError::new(error)),
@@ -161,6 +207,10 @@ pub async fn run(args: ApplyArgs, global: &Global) -> Result<(), CliError> {
         };
         progress.suspend(|| match result {
             Ok((intent, object, done)) => {
+                has_changed |= done != "unchanged";
+                if waits {
+                    release.add(intent.path(), &object, projects.pull_grace(&intent.object));
+                }
                 outcomes.done(&intent.resource, object, done)?;
                 applied.push(intent);
                 Ok(())
@@ -175,7 +225,24 @@ pub async fn run(args: ApplyArgs, global: &Global) -> Result<(), CliError> {
     if args.prune && outcomes.are_good() {
         prune::run(&client, &resources, &applied, &args, global, &progress, &mut outcomes).await?;
     }
+
+    if !outcomes.are_good() {
+        release.explain_failures().await?;
+    } else if waits {
+        release.wait(&progress).await?;
+        drop(progress);
+        release.report(global.output.is_some()).await?;
+    } else if is_compose && is_real && has_changed && progress_flag.is_none() {
+        remark("To wait until the services are up and see their URLs, add --progress.");
+    }
     outcomes.end()
+}
+
+/// Whether a person typed the command. Unlike a script, an interactive shell starts it in a process group of its own.
+fn is_typed() -> bool {
+    std::io::stdout().is_terminal()
+        && std::io::stderr().is_terminal()
+        && nix::unistd::getpgrp() == nix::unistd::getpid()
 }
 
 async fn one(

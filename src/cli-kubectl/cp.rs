@@ -10,7 +10,6 @@ use clap::Args;
 use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::error::warn;
 use phalanx_cli_base::{CliError, Global};
-use phalanx_sys::percent;
 use tokio::io::{AsyncWrite, sink};
 use tokio::net::unix::pipe;
 use tokio_util::io::InspectWriter;
@@ -110,23 +109,23 @@ fn is_broken(error: &CliError) -> bool {
 
 /// Runs the command.
 pub async fn run(args: CpArgs, global: &Global) -> Result<(), CliError> {
-    let client = ApiClient::connect(global).await?;
+    let mut client = ApiClient::connect(global).await?;
     let (from, to) = (remote(&args.from), remote(&args.to));
     let (Some(there), true) = (from.or(to), from.is_none() || to.is_none()) else {
         return Err(CliError::new("exactly one of source and destination must be POD:PATH"));
     };
-    let namespace = there.namespace.unwrap_or(&client.namespace);
-    let mut pod = None;
-    if args.container.is_empty() {
-        let path = format!("/api/v1/namespaces/{}/pods/{}", percent::encode(namespace), percent::encode(there.pod));
-        // If the pod is missing or cannot be read, the exec request reports the error.
-        pod = client.get(&path).await.ok();
+    if let Some(namespace) = there.namespace {
+        client.namespace = namespace.to_owned();
     }
+
+    // If the pod is missing or cannot be read, the exec request reports the error.
+    let pod = pod::choose(&client, there.pod, pod::Search::default()).await.ok().map(|chosen| chosen.pod);
     let container = match &pod {
-        Some(pod) => pod::container(pod, "", false)?,
-        None => args.container.as_str(),
+        Some(pod) if args.container.is_empty() => pod::container(pod, "", false)?,
+        _ => args.container.as_str(),
     };
-    let place = Place { client: &client, namespace, pod: there.pod, container };
+    let pod = pod.as_ref().map_or(there.pod, phalanx_api::meta::name);
+    let place = Place { client: &client, namespace: &client.namespace, pod, container };
     match from {
         None => upload(&place, Path::new(&args.from), there.path, args.no_preserve).await,
         Some(_) => download(&place, there.path, Path::new(&args.to), args.retries).await,

@@ -12,7 +12,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use phalanx_api::{generate_name, yaml};
 use phalanx_cli_base::client::{ApiClient, Payload, STRATEGIC_PATCH};
-use phalanx_cli_base::error::{println, warn};
+use phalanx_cli_base::error::println;
 use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::text::query;
 use phalanx_cli_base::{CliError, Global, text};
@@ -441,7 +441,7 @@ async fn attach_when_running(client: &ApiClient, pod: &str, container: &str, arg
             match session::interactive(client, &path, &wanted).await {
                 // The container may have exited in the meantime.
                 Err(CliError::Server { message, .. }) => {
-                    warn(&format!("warning: couldn't attach to pod/{pod}, falling back to its log: {message}"));
+                    pod::warn_unless_exited(client, pod, container, &message).await;
                 }
                 ended => return ended,
             }

@@ -1,4 +1,4 @@
-//! Resolves `web-1`, `pod/web-1`, `deploy/web` or `svc/web` to a pod, and selects one of its containers.
+//! Resolves `web-1`, `pod/web-1`, `web`, `deploy/web` or `svc/web` to a pod, and selects one of its containers.
 //!
 //! Shared by `logs`, `exec`, `attach`, `cp`, `run`, `debug` and `port-forward`, so that all accept the same names.
 
@@ -17,6 +17,11 @@ use crate::discovery::{Resources, Target, select};
 
 /// Polling interval while waiting for a pod.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a node may take to report that a container has exited.
+const EXIT_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The groups and resources that a name is looked up in if no pod has it.
+const WORKLOADS: [(&str, &str); 4] =
+    [("apps", "deployments"), ("apps", "statefulsets"), ("apps", "daemonsets"), ("batch", "jobs")];
 /// kubectl's annotation for a pod's default container.
 const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
 /// A pod's container lists, with the suffixes that kubectl adds to their names.
@@ -72,15 +77,20 @@ pub async fn all(client: &ApiClient, what: &str) -> Result<(Vec<Value>, Value), 
         return Err(CliError::new("resource name may not be empty"));
     }
     let pods_path = format!("/api/v1/namespaces/{}/pods", percent::encode(&client.namespace));
-    let Some((kind, name)) = what.split_once('/') else {
-        let pod = client.get(&format!("{pods_path}/{}", percent::encode(what))).await?;
-        return Ok((vec![pod.clone()], pod));
+    let named = match what.split_once('/') {
+        None => match client.get(&format!("{pods_path}/{}", percent::encode(what))).await {
+            Ok(pod) => return Ok((vec![pod.clone()], pod)),
+            Err(error) if error.is_not_found() => workload(client, what).await.ok_or(error)?,
+            Err(error) => return Err(error),
+        },
+        Some((kind, name)) => {
+            let resources = Resources::discover(client).await?;
+            let target = Target::new(resources.resolve(kind)?.clone(), vec![name.to_owned()]);
+            let mut found = select(client, std::slice::from_ref(&target), "", "", false).await?;
+            found.pop().ok_or_else(|| CliError::new(format!("{what} not found")))?.1
+        }
     };
-    let resources = Resources::discover(client).await?;
-    let target = Target::new(resources.resolve(kind)?.clone(), vec![name.to_owned()]);
-    let mut found = select(client, std::slice::from_ref(&target), "", "", false).await?;
-    let Some((resource, named)) = found.pop() else { return Err(CliError::new(format!("{what} not found"))) };
-    if resource.kind == "Pod" {
+    if named["kind"] == "Pod" {
         return Ok((vec![named.clone()], named));
     }
     let selector = selector_text(&named["spec"]["selector"])
@@ -89,6 +99,33 @@ pub async fn all(client: &ApiClient, what: &str) -> Result<(Vec<Value>, Value), 
     let mut pods = text::list_at(&list, "/items").to_vec();
     pods.sort_by_key(usefulness);
     Ok((pods, named))
+}
+
+/// Finds the workload of this name, among the kinds that the user may read.
+async fn workload(client: &ApiClient, name: &str) -> Option<Value> {
+    let namespace = percent::encode(&client.namespace);
+    // The Compose service `my_db` is the workload `my-db`.
+    let name = name.replace('_', "-");
+
+    for (group, plural) in WORKLOADS {
+        let path = format!("/apis/{group}/v1/namespaces/{namespace}/{plural}/{}", percent::encode(&name));
+        if let Ok(workload) = client.get(&path).await {
+            return Some(workload);
+        }
+    }
+    None
+}
+
+/// Warns that attaching failed, unless the new container has merely exited. A short command usually has, and its
+/// node then reports an internal error, as a kubelet does.
+pub(crate) async fn warn_unless_exited(client: &ApiClient, name: &str, container: &str, error: &str) {
+    let pods = format!("/api/v1/namespaces/{}/pods", percent::encode(&client.namespace));
+    let has_exited = |now: &Value| ends(now, container).next().is_some();
+
+    let exited = tokio::time::timeout(EXIT_REPORT_TIMEOUT, crate::run::once(client, &pods, name, has_exited)).await;
+    if !matches!(exited, Ok(Ok(_))) {
+        warn(&format!("warning: couldn't attach to pod/{name}, falling back to its log: {error}"));
+    }
 }
 
 /// Selects a container: the named one, else the annotated default, else the first (with a notice if there are others).

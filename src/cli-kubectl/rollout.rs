@@ -1,14 +1,17 @@
 //! `phalanx rollout`: manages the rollouts of Deployments, DaemonSets and StatefulSets, with kubectl's messages.
 
+pub(crate) mod pods;
 mod revisions;
-mod status;
+pub(crate) mod rolled_back;
+pub(crate) mod status;
 
+use std::convert::Infallible;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
 use phalanx_cli_base::client::{ApiClient, JSON, MERGE_PATCH, STRATEGIC_PATCH};
-use phalanx_cli_base::error::{print, println};
+use phalanx_cli_base::error::{print, println, remark};
 use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::text::{self, query};
 use phalanx_cli_base::{CliError, Global};
@@ -27,6 +30,8 @@ const MANAGER: &str = "rollout";
 const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
 /// The kinds that have rollouts.
 const KINDS: [&str; 3] = ["Deployment", "DaemonSet", "StatefulSet"];
+/// How often `status` looks for crashed pods.
+const TROUBLE_POLL: Duration = Duration::from_millis(500);
 
 /// Arguments of `phalanx rollout`.
 #[derive(Args, Clone, Debug)]
@@ -120,7 +125,8 @@ pub struct What {
 
 /// Runs the command.
 pub async fn run(args: RolloutArgs, global: &Global) -> Result<(), CliError> {
-    let progress = Progress::start("Querying the server");
+    let is_status = matches!(args.command, RolloutCommand::Status { .. });
+    let progress = Progress::start(if is_status { "Waiting for the rollout" } else { "Querying the server" });
     let mut client = ApiClient::connect(global).await?;
     let what = match &args.command {
         RolloutCommand::Status { what, .. }
@@ -181,7 +187,12 @@ async fn one(
     };
     let line = match command {
         RolloutCommand::Status { no_wait, watch, timeout, revision, .. } => {
-            let follow = follow(client, resource, object.clone(), *revision, *no_wait || !*watch, progress);
+            let follow = async {
+                tokio::select! {
+                    ended = follow(client, resource, object.clone(), *revision, *no_wait || !*watch, progress) => ended,
+                    never = report_troubles(client, &path) => match never {},
+                }
+            };
             let late = |s: u64| Err(CliError::new(format!("timed out after {s} s waiting for the rollout")));
             return match *timeout {
                 0 => follow.await,
@@ -243,6 +254,10 @@ async fn follow(
     let (objects, name) = (resource.list_path(Some(&client.namespace)), text::name(&object).to_owned());
     let mut version = text::str_at(&object, "/metadata/resourceVersion").to_owned();
     let (mut last_status, named) = (String::new(), format!("metadata.name={name}"));
+    if let Some(why) = rolled_back::last(&object).filter(|_| !status::is_unseen(&object)) {
+        remark(&text::harmless(&format!("Warning: the last new revision of {name} was rolled back: {why}")));
+    }
+
     loop {
         if print_status(&object, revision, &mut last_status, progress)? || no_wait {
             return Ok(());
@@ -255,6 +270,7 @@ async fn follow(
                     if kind == "DELETED" {
                         return Err(CliError::new("object has been deleted"));
                     }
+                    check_rollback(client, &object, &changed).await?;
                     object = changed;
                     if print_status(&object, revision, &mut last_status, progress)? || no_wait {
                         return Ok(());
@@ -266,7 +282,36 @@ async fn follow(
         }
         let (now, from) = client.listed(&objects, &name).await?;
         let now = now.ok_or_else(|| CliError::new("object has been deleted"))?;
-        (object, version) = (with_type(now, resource), from);
+        let now = with_type(now, resource);
+        check_rollback(client, &object, &now).await?;
+        (object, version) = (now, from);
+    }
+}
+
+async fn check_rollback(client: &ApiClient, before: &Value, now: &Value) -> Result<(), CliError> {
+    match rolled_back::between(client, before, now).await {
+        Some(why) => Err(CliError::new(format!("{} was rolled back: {why}", phalanx_why::named(now)))),
+        None => Ok(()),
+    }
+}
+
+/// Names the containers of the new revision that crash or cannot start, for as long as it is polled.
+async fn report_troubles(client: &ApiClient, path: &str) -> Infallible {
+    let mut last = String::new();
+    let mut pause = TROUBLE_POLL;
+    loop {
+        tokio::time::sleep(pause).await;
+        // A long rollout may have many pods to list.
+        pause = (pause + pause / 10).min(TROUBLE_POLL * 10);
+
+        // Watching a rollout needs no right to read pods.
+        let Ok(workload) = client.get(path).await else { continue };
+        let pods = pods::Pods::of(client, &workload).await.unwrap_or_default();
+        if let Some(trouble) = pods.trouble().filter(|trouble| trouble.message != last) {
+            let advice = format!("phalanx why -n {} pod/{}", client.namespace, text::name(trouble.pod));
+            remark(&text::harmless(&format!("Warning: {}; see `{advice}`", trouble.message)));
+            last = trouble.message;
+        }
     }
 }
 

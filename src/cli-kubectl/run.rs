@@ -174,7 +174,7 @@ async fn attached(client: &ApiClient, args: &RunArgs) -> Result<(), CliError> {
         match session::interactive(client, &way, &wanted).await {
             // The container may have exited in the meantime.
             Err(CliError::Server { message, .. }) => {
-                warn(&format!("warning: couldn't attach to pod/{}, falling back to its log: {message}", args.name));
+                crate::pod::warn_unless_exited(client, &args.name, container, &message).await;
             }
             ended if wanted.stdin && !wanted.tty && crate::pod::keeps_stdin_open(&pod, container) => return ended,
             ended => {

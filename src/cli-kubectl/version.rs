@@ -2,7 +2,7 @@
 
 use clap::Args;
 use phalanx_cli_base::client::ApiClient;
-use phalanx_cli_base::error::{complain, print};
+use phalanx_cli_base::error::{complain, print, warn};
 use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::text;
 use phalanx_cli_base::{CliError, Global, Output};
@@ -20,6 +20,9 @@ pub struct VersionArgs {
 pub async fn run(args: VersionArgs, global: &Global) -> Result<(), CliError> {
     let own = env!("CARGO_PKG_VERSION");
     let server = if args.client {
+        None
+    } else if has_no_cluster(global) {
+        warn("There is no cluster yet; `phalanx up` starts one on this machine.");
         None
     } else {
         let _progress = Progress::start("Querying the server");
@@ -49,4 +52,18 @@ pub async fn run(args: VersionArgs, global: &Global) -> Result<(), CliError> {
             Err(CliError::Reported)
         }
     }
+}
+
+/// Whether there is no cluster and the user has named none. Scripts use `version` to test whether theirs responds.
+fn has_no_cluster(global: &Global) -> bool {
+    let has_flag = global.kubeconfig.is_some() || global.context.is_some() || global.dir.is_some();
+    let directory = global.directory();
+    let is_default =
+        !has_flag && !global.reach.names_server() && global.kubeconfigs() == [directory.join("kubeconfig")];
+
+    is_default
+        && match std::fs::read_dir(directory) {
+            Ok(mut entries) => entries.next().is_none(),
+            Err(error) => error.kind() == std::io::ErrorKind::NotFound,
+        }
 }

@@ -13,6 +13,7 @@ use phalanx::{Cluster, ClusterError, LogOptions, TaskContext, WatchEvent};
 use phalanx_test_support::Poller;
 
 mod actors_admin;
+mod apply;
 mod dependent;
 mod failed_handover;
 mod helm;

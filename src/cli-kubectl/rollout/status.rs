@@ -44,7 +44,13 @@ pub fn deployment_status(deployment: &Value) -> RolloutProgress {
     Ok((format!("deployment \"{name}\" successfully rolled out"), true))
 }
 
-fn is_unseen(workload: &Value) -> bool {
+/// The condition of this type, if it has this status.
+pub(crate) fn condition<'a>(object: &'a Value, kind: &str, status: &str) -> Option<&'a Value> {
+    text::list_at(object, "/status/conditions").iter().find(|it| it["type"] == kind && it["status"] == status)
+}
+
+/// Whether the status describes an earlier spec.
+pub(crate) fn is_unseen(workload: &Value) -> bool {
     int_at(workload, "/metadata/generation") > int_at(workload, "/status/observedGeneration")
 }
 
@@ -84,6 +90,10 @@ fn stateful_set_status(set: &Value) -> RolloutProgress {
     let (ready, updated) = (int_at(set, "/status/readyReplicas"), int_at(set, "/status/updatedReplicas"));
     if ready < wanted {
         return Ok((format!("Waiting for {} pods to be ready...", wanted - ready), false));
+    }
+    let available = int_at(set, "/status/availableReplicas");
+    if super::rolled_back::is_wanted(set) && available < wanted {
+        return Ok((format!("Waiting for {} pods to be available...", wanted - available), false));
     }
     // Pods below the partition are not updated.
     let partition = int_at(set, "/spec/updateStrategy/rollingUpdate/partition");

@@ -1,0 +1,374 @@
+//! `apply --progress`: observes the applied objects until [`verdict`] has decided, then prints their URLs or what `why`
+//! finds.
+//!
+//! It only reads, and never connects to a pod: a proxy would accept for a dead program, and this machine may have no
+//! route to the nodes. Instead, the nodes report which ports listen.
+
+use std::time::{Duration, Instant};
+
+use jiff::Timestamp;
+use phalanx_api::meta;
+use phalanx_cli_base::CliError;
+use phalanx_cli_base::client::ApiClient;
+use phalanx_cli_base::error::{println, remark};
+use phalanx_cli_base::progress::Progress;
+use phalanx_cli_base::text::{harmless, int_at, list_at, query, str_at};
+use phalanx_why::{Reachability, named};
+use serde_json::Value;
+
+use super::urls;
+use super::verdict::{self, Judge, Moment, Observation, Verdict, is_workload};
+use crate::rollout::pods::{Pods, containers};
+use crate::rollout::rolled_back;
+use crate::rollout::status::condition;
+
+const TIMEOUT_DEFAULT: Duration = Duration::from_secs(300);
+/// The pause between observations grows from the first to the second, because a pod that crashes at once may be rolled
+/// back and deleted, with its log, within a second.
+const PAUSE_MIN: Duration = Duration::from_millis(25);
+const PAUSE_MAX: Duration = Duration::from_millis(500);
+/// How long a load balancer gets for its address, before its node ports are printed instead.
+const ADDRESS_WAIT: Duration = Duration::from_secs(5);
+/// How much of a crashed container's log is kept.
+const LOG_LINES: &str = "15";
+const LOG_BYTES: &str = "8192";
+
+/// The applied objects that run pods or lead to them.
+pub struct Release<'a> {
+    client: &'a ApiClient,
+    /// When the user's `--timeout` ends.
+    deadline: Option<Instant>,
+    workloads: Vec<Part>,
+    /// The Ingresses, and the Services that are reached from outside.
+    routes: Vec<Part>,
+}
+
+impl<'a> Release<'a> {
+    pub fn new(client: &'a ApiClient, deadline: Option<Instant>) -> Self {
+        Self { client, deadline, workloads: Vec::new(), routes: Vec::new() }
+    }
+
+    /// Adds an object as the server returned it.
+    pub fn add(&mut self, path: String, object: &Value, pull_grace: Duration) {
+        let is_exposed = matches!(str_at(object, "/spec/type"), "NodePort" | "LoadBalancer")
+            || !list_at(object, "/spec/externalIPs").is_empty();
+        let parts = match (meta::api_version(object), meta::kind(object)) {
+            ("networking.k8s.io/v1", "Ingress") => &mut self.routes,
+            ("v1", "Service") if is_exposed => &mut self.routes,
+            _ if is_workload(object) => &mut self.workloads,
+            _ => return,
+        };
+
+        parts.retain(|part| part.path != path);
+        parts.push(Part {
+            path,
+            judge: Judge::new(object, self.deadline.is_some(), pull_grace),
+            seen: Observation {
+                object: object.clone(),
+                pods: Pods::default(),
+                event: Value::Null,
+                reachability: Reachability::Answers,
+            },
+            verdict: Verdict::Starting("it was just applied".to_owned()),
+            crash_log: None,
+        });
+    }
+
+    /// Waits until everything is up.
+    ///
+    /// # Errors
+    /// An object has failed, or the time is over. The diagnosis has then been printed.
+    pub async fn wait(&mut self, progress: &Progress) -> Result<(), CliError> {
+        let begun = Instant::now();
+        let deadline = self.deadline.unwrap_or(begun + TIMEOUT_DEFAULT);
+
+        loop {
+            self.observe_workloads(begun.elapsed()).await?;
+            if self.workloads.iter().all(|part| part.pending().is_none()) {
+                self.observe_routes(begun.elapsed()).await?;
+            }
+
+            let pending = self.parts().filter_map(|part| Some((part, part.pending()?)));
+            let Some((part, (_, why))) = pending.min_by_key(|(_, (rank, _))| *rank) else { return Ok(()) };
+            let name = named(&part.seen.object);
+            let error = match part.verdict {
+                Verdict::Failed(_) => format!("{name} failed: {why}"),
+                _ if Instant::now() >= deadline => {
+                    format!(
+                        "timed out waiting for {name}: {why}; if it is only slow, apply again with a longer --timeout"
+                    )
+                }
+                _ => {
+                    progress.set(harmless(&format!("Waiting for {name}: {why}")));
+                    tokio::time::sleep((begun.elapsed() / 20).clamp(PAUSE_MIN, PAUSE_MAX)).await;
+                    continue;
+                }
+            };
+
+            for other in self.parts().filter(|other| other.path == part.path || other.is_in_trouble()) {
+                other.explain(self.client).await;
+            }
+            return Err(CliError::new(error));
+        }
+    }
+
+    /// Explains the workloads that are failing now, such as a migration that kept other services from being applied.
+    pub async fn explain_failures(&mut self) -> Result<(), CliError> {
+        self.observe_workloads(Duration::ZERO).await?;
+
+        let is_late = self.deadline.is_some_and(|deadline| Instant::now() >= deadline);
+        let is_unhealthy = |pod: &Value| pod["status"]["phase"] == "Running" && !is_ready(pod);
+        for part in self.workloads.iter().filter(|part| part.pending().is_some()) {
+            if is_late || part.is_in_trouble() || part.seen.pods.new.iter().any(is_unhealthy) {
+                part.explain(self.client).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Prints the result. It goes to standard error if standard output has a format that programs read.
+    pub async fn report(&self, is_output_formatted: bool) -> Result<(), CliError> {
+        // Without the right to list nodes, the pods' host addresses are used.
+        let nodes = self.client.get("/api/v1/nodes").await.unwrap_or_default();
+        let nodes = list_at(&nodes, "/items");
+        let pods: Vec<&Value> = self.workloads.iter().flat_map(|part| &part.seen.pods.new).collect();
+
+        let mut lines = Vec::new();
+        for part in self.parts() {
+            let object = &part.seen.object;
+            let name = named(object);
+            let has_completed = object["kind"] == "Job" || object["status"]["phase"] == "Succeeded";
+            match &part.verdict {
+                Verdict::Settled(note) => remark(&harmless(&format!("Warning: {name}: {note}"))),
+                _ if has_completed => lines.push(format!("{name} has completed")),
+                _ if is_workload(object) => lines.push(format!("{name} is up")),
+                _ => {}
+            }
+
+            let urls = match meta::kind(object) {
+                "Service" if self.is_idle(object) => Vec::new(),
+                "Service" => urls::of_service(object, &pods, nodes),
+                "Ingress" => urls::of_ingress(object, nodes),
+                _ => part
+                    .seen
+                    .pods
+                    .new
+                    .iter()
+                    .filter(|pod| is_ready(pod))
+                    .flat_map(|pod| urls::of_pod(pod, nodes))
+                    .collect(),
+            };
+            lines.extend(urls.iter().map(|url| format!("{name}: {url}")));
+        }
+
+        lines.dedup();
+        for line in &lines {
+            match is_output_formatted {
+                true => remark(&harmless(line)),
+                false => println(&harmless(line))?,
+            }
+        }
+        Ok(())
+    }
+
+    async fn observe_workloads(&mut self, elapsed: Duration) -> Result<(), CliError> {
+        let has_crash = self.workloads.iter().any(|part| matches!(part.verdict, Verdict::Retrying(_)));
+        let mut starting = Vec::new();
+        for (index, part) in self.workloads.iter().enumerate() {
+            if matches!(part.verdict, Verdict::Starting(_)) && part.judge.is_new()
+                || has_crash && part.is_warming_up(self.client, elapsed).await
+            {
+                starting.push(index);
+            }
+        }
+
+        for (index, part) in self.workloads.iter_mut().enumerate() {
+            let is_other_starting = starting.iter().any(|other| *other != index);
+            part.verdict =
+                part.observe(self.client, Moment { elapsed, now: Timestamp::now(), is_other_starting }).await?;
+        }
+        Ok(())
+    }
+
+    async fn observe_routes(&mut self, elapsed: Duration) -> Result<(), CliError> {
+        // A route to a workload that is on hold may lead nowhere on purpose.
+        let is_strict = self.workloads.iter().all(|part| part.verdict == Verdict::Up);
+
+        for part in &mut self.routes {
+            let object = self.client.get(&part.path).await?;
+            let is_covered = self.workloads.iter().any(|workload| verdict::selects(&object, &workload.seen.object));
+            let is_balancer =
+                object["spec"]["type"] == "LoadBalancer" && object["spec"]["loadBalancerClass"] != urls::ON_NODES;
+            let lacks_address = (is_balancer || object["kind"] == "Ingress") && !verdict::has_address(&object);
+            let no_address = || vec!["It has no address yet.".to_owned()];
+
+            part.seen.reachability = if object["kind"] == "Ingress" {
+                let facts = phalanx_why::ask(self.client, &part.path).await?;
+                let problems: Vec<String> =
+                    phalanx_why::explain(&facts).iter().map(|told| told.finding.says()).collect();
+                match problems.is_empty() {
+                    true if lacks_address => Reachability::Silent(no_address()),
+                    true => Reachability::Answers,
+                    false if is_strict || lacks_address => Reachability::Fails(problems),
+                    false => Reachability::Partly(problems),
+                }
+            } else if lacks_address {
+                if elapsed < ADDRESS_WAIT {
+                    Reachability::Silent(no_address())
+                } else {
+                    Reachability::Partly(no_address())
+                }
+            } else if is_covered {
+                Reachability::Answers
+            } else {
+                phalanx_why::reachability(self.client, &part.path).await?
+            };
+
+            part.seen.object = object;
+            part.verdict =
+                part.judge.decide(&part.seen, Moment { elapsed, now: Timestamp::now(), is_other_starting: false });
+        }
+        Ok(())
+    }
+
+    /// Whether a Service leads only to workloads without replicas.
+    fn is_idle(&self, service: &Value) -> bool {
+        let workloads = self.workloads.iter().map(|part| &part.seen.object);
+        workloads.filter(|workload| verdict::selects(service, workload)).map(verdict::replicas).max() == Some(0)
+    }
+
+    fn parts(&self) -> impl Iterator<Item = &Part> {
+        self.workloads.iter().chain(&self.routes)
+    }
+}
+
+/// One applied object.
+struct Part {
+    path: String,
+    judge: Judge,
+    seen: Observation,
+    verdict: Verdict,
+    /// The output of the first crash, which is kept because a rollback deletes the pod and its log.
+    crash_log: Option<Vec<String>>,
+}
+
+impl Part {
+    /// Observes and judges a workload.
+    async fn observe(&mut self, client: &ApiClient, moment: Moment) -> Result<Verdict, CliError> {
+        let before = &self.seen.object;
+        let Some(object) = client.find(&self.path).await?.filter(|object| !meta::is_terminating(object)) else {
+            return Ok(match before["spec"]["ttlSecondsAfterFinished"].is_number() {
+                true if self.verdict == Verdict::Up => Verdict::Up,
+                true if !self.is_in_trouble() => {
+                    Verdict::Settled("it was deleted before its result was read".to_owned())
+                }
+                _ => Verdict::Failed("it was deleted".to_owned()),
+            });
+        };
+        if let Some(why) = rolled_back::between(client, before, &object).await {
+            return Ok(Verdict::Failed(format!("it was rolled back: {why}")));
+        }
+        // Controllers change only the template's annotations.
+        if before["spec"]["template"]["spec"] != object["spec"]["template"]["spec"] {
+            return Ok(Verdict::Failed("another change has replaced its pod template".to_owned()));
+        }
+
+        let pods = Pods::of(client, &object).await?;
+        for pod in &pods.new {
+            if self.crash_log.is_none() && self.judge.is_new() {
+                self.crash_log = crash_log(client, pod).await;
+            }
+        }
+
+        let event = match pods.new.iter().find(|pod| pod["status"]["phase"] == "Pending") {
+            Some(pod) => last_event(client, pod).await,
+            None if pods.new.is_empty() && verdict::replicas(&object) > 0 => last_event(client, &object).await,
+            None => Value::Null,
+        };
+        let reachability = match object["kind"] != "Job" && pods.new.iter().any(is_ready) {
+            true => phalanx_why::reachability(client, &self.path).await?,
+            false => Reachability::Answers,
+        };
+
+        self.seen = Observation { object, pods, event, reachability };
+        Ok(self.judge.decide(&self.seen, moment))
+    }
+
+    /// Why this part is not up, with a rank that puts the worst first.
+    fn pending(&self) -> Option<(u8, &str)> {
+        match &self.verdict {
+            Verdict::Failed(why) => Some((0, why)),
+            Verdict::Retrying(why) => Some((1, why)),
+            Verdict::Starting(why) => Some((2, why)),
+            Verdict::Up | Verdict::Settled(_) => None,
+        }
+    }
+
+    fn is_in_trouble(&self) -> bool {
+        match self.verdict {
+            Verdict::Failed(_) | Verdict::Retrying(_) => true,
+            Verdict::Starting(_) => self.judge.has_problem(),
+            Verdict::Up | Verdict::Settled(_) => false,
+        }
+    }
+
+    /// Whether this may be a server without a probe or declared ports, which counts as up before it listens.
+    async fn is_warming_up(&self, client: &ApiClient, elapsed: Duration) -> bool {
+        let Some(pod) = self.seen.pods.new.first() else { return false };
+        self.pending().is_none()
+            && self.judge.may_warm_up(&self.seen.object, elapsed)
+            && phalanx_why::listens(client, pod).await != Some(true)
+    }
+
+    /// Prints what `why` finds now, and a crash that it can no longer see.
+    async fn explain(&self, client: &ApiClient) {
+        let facts = phalanx_why::ask(client, &self.path).await;
+        let found = facts.as_ref().map(phalanx_why::explain).unwrap_or_default();
+
+        let has_log = found.iter().any(|told| told.finding.words.is_some());
+        let mut lines = self.crash_log.clone().filter(|_| !has_log).unwrap_or_default();
+        for told in &found {
+            lines.push(told.line());
+            lines.extend(told.finding.evidence.iter().map(|evidence| format!("  {evidence}")));
+        }
+        if let (true, Reachability::Fails(why) | Reachability::Silent(why)) =
+            (found.is_empty(), &self.seen.reachability)
+        {
+            lines.extend(why.iter().cloned());
+        }
+        for line in lines {
+            remark(&harmless(&line));
+        }
+    }
+}
+
+/// Reads the end of the log of a container that has exited. One request must do, since the pod may be about to go.
+async fn crash_log(client: &ApiClient, pod: &Value) -> Option<Vec<String>> {
+    let has_failed = |status: &Value| int_at(status, "/state/terminated/exitCode") != 0;
+    let status = containers(pod).find(|status| has_failed(status) || status["lastState"]["terminated"].is_object())?;
+    let container = str_at(status, "/name");
+    let previous = if status["state"]["running"].is_object() { "true" } else { "" };
+
+    let which =
+        query(&[("container", container), ("previous", previous), ("tailLines", LOG_LINES), ("limitBytes", LOG_BYTES)]);
+    let path = format!("/api/v1/namespaces/{}/pods/{}/log{which}", meta::namespace(pod), meta::name(pod));
+    let log = phalanx_why::Api::text(client, &path).await.ok().filter(|log| !log.trim().is_empty())?;
+
+    let heading = format!("pod/{}: Container {container} exited. Last log output:", meta::name(pod));
+    Some(std::iter::once(heading).chain(log.lines().map(|line| format!("  {line}"))).collect())
+}
+
+/// The latest event of an object, or null if there is none or the user may not read events.
+async fn last_event(client: &ApiClient, about: &Value) -> Value {
+    let fields = query(&[("fieldSelector", &format!("involvedObject.uid={}", meta::uid(about)))]);
+    let list = client.get(&format!("/api/v1/namespaces/{}/events{fields}", meta::namespace(about))).await;
+
+    let mut events = list_at(&list.unwrap_or_default(), "/items").to_vec();
+    events.retain(|event| event["reason"] != "Scheduled");
+    phalanx_why::events::sort(&mut events);
+    events.pop().unwrap_or_default()
+}
+
+fn is_ready(pod: &Value) -> bool {
+    condition(pod, "Ready", "True").is_some()
+}

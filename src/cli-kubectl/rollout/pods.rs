@@ -1,0 +1,135 @@
+//! Finds the pods of a workload's newest revision, and names what keeps their containers from running.
+
+use phalanx_api::meta;
+use phalanx_cli_base::CliError;
+use phalanx_cli_base::client::ApiClient;
+use phalanx_cli_base::text::{int_at, list_at, query, str_at};
+use phalanx_why::text::{one_line, selector_text};
+use serde_json::Value;
+
+use super::REVISION;
+use super::status::is_unseen;
+
+/// The pods of a workload.
+#[derive(Default)]
+pub(crate) struct Pods {
+    /// Those of the newest revision that are not being deleted.
+    pub new: Vec<Value>,
+    /// Whether a pod is being deleted. It may still hold a port or resources that its successor needs.
+    pub is_one_terminating: bool,
+}
+
+impl Pods {
+    /// Reads the pods of a Deployment, StatefulSet, DaemonSet or Job. A pod stands for itself.
+    pub async fn of(client: &ApiClient, workload: &Value) -> Result<Self, CliError> {
+        let kind = meta::kind(workload);
+        if kind == "Pod" {
+            return Ok(Self { new: vec![workload.clone()], is_one_terminating: false });
+        }
+        if kind != "Job" && is_unseen(workload) {
+            return Ok(Self::default());
+        }
+
+        let namespace = meta::namespace(workload);
+        let labels = query(&[("labelSelector", &selector_text(&workload["spec"]["selector"]).unwrap_or_default())]);
+        let sets = match kind {
+            "Deployment" => client.get(&format!("/apis/apps/v1/namespaces/{namespace}/replicasets{labels}")).await?,
+            _ => Value::Null,
+        };
+        let pods = client.get(&format!("/api/v1/namespaces/{namespace}/pods{labels}")).await?;
+
+        let pods = list_at(&pods, "/items");
+        let new = pods.iter().filter(|pod| is_new(pod, workload, list_at(&sets, "/items")));
+        Ok(Self { new: new.cloned().collect(), is_one_terminating: pods.iter().any(meta::is_terminating) })
+    }
+
+    /// The first container that has crashed or cannot start.
+    pub fn trouble(&self) -> Option<Trouble<'_>> {
+        self.new.iter().find_map(|pod| containers(pod).find_map(|status| Trouble::of(pod, status)))
+    }
+}
+
+/// A container that should be running and is not.
+pub(crate) struct Trouble<'a> {
+    pub pod: &'a Value,
+    /// Why it cannot start, such as `ErrImagePull`. `None` if it ran and exited.
+    pub start_error: Option<&'a str>,
+    pub message: String,
+}
+
+impl<'a> Trouble<'a> {
+    fn of(pod: &'a Value, status: &'a Value) -> Option<Self> {
+        let reason = str_at(status, "/state/waiting/reason");
+        let exit = match reason {
+            "CrashLoopBackOff" => Some(&status["lastState"]["terminated"]),
+            "ContainerCreating" | "PodInitializing" => return None,
+            "" => Some(status.pointer("/state/terminated").filter(|exit| exit["exitCode"] != 0)?),
+            _ => None,
+        };
+
+        let cause = exit.unwrap_or(&status["state"]["waiting"]);
+        let reason = str_at(cause, "/reason");
+        let start_error = (exit.is_none() || reason == "StartError").then_some(reason);
+        let what = match start_error {
+            Some(_) => one_line(&format!("cannot start ({reason}): {}", str_at(cause, "/message"))),
+            None => format!("exited with code {} ({reason})", int_at(cause, "/exitCode")),
+        };
+
+        let message = format!("container {} of pod {} {what}", str_at(status, "/name"), meta::name(pod));
+        Some(Self { pod, start_error, message })
+    }
+}
+
+/// The statuses of a pod's containers, those of its init containers first.
+pub(crate) fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
+    list_at(pod, "/status/initContainerStatuses").iter().chain(list_at(pod, "/status/containerStatuses"))
+}
+
+/// The highest restart count of a pod's containers.
+pub(crate) fn restarts(pod: &Value) -> i64 {
+    containers(pod).map(|status| int_at(status, "/restartCount")).max().unwrap_or(0)
+}
+
+fn is_new(pod: &Value, workload: &Value, sets: &[Value]) -> bool {
+    let owns = |owner: &Value, child: &Value| meta::controller(child).is_some_and(|it| it["uid"] == meta::uid(owner));
+
+    match meta::kind(workload) {
+        _ if meta::is_terminating(pod) => false,
+        "Job" => owns(workload, pod),
+        // An evicted pod remains beside its replacement.
+        _ if matches!(str_at(pod, "/status/phase"), "Failed" | "Succeeded") => false,
+        "Deployment" => {
+            let revision = meta::annotation(workload, REVISION);
+            sets.iter().any(|set| owns(workload, set) && owns(set, pod) && meta::annotation(set, REVISION) == revision)
+        }
+        "StatefulSet" => meta::label(pod, "controller-revision-hash") == workload["status"]["updateRevision"].as_str(),
+        _ => {
+            let generation = meta::annotation(workload, "deprecated.daemonset.template.generation");
+            owns(workload, pod) && meta::label(pod, "pod-template-generation") == generation
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn pods_of_an_earlier_revision_and_evicted_pods_are_not_new() {
+        let child = |uid: &str, owner: &str, revision: &str| {
+            json!({"metadata": {"uid": uid, "annotations": {REVISION: revision},
+                "ownerReferences": [{"uid": owner, "controller": true}]}})
+        };
+        let web = json!({"kind": "Deployment", "metadata": {"uid": "web", "annotations": {REVISION: "2"}}});
+        let sets = [child("old", "web", "1"), child("new", "web", "2"), child("foreign", "other", "2")];
+
+        let found = ["old", "new", "foreign"].map(|set| is_new(&child("p", set, ""), &web, &sets));
+        assert_eq!(found, [false, true, false]);
+
+        let mut evicted = child("p", "new", "");
+        evicted["status"]["phase"] = "Failed".into();
+        assert!(!is_new(&evicted, &web, &sets));
+    }
+}
