@@ -34,6 +34,7 @@ mod implied;
 mod layers;
 pub mod layout;
 pub mod load;
+pub mod loaded;
 mod locks;
 #[cfg(test)]
 mod mock;

@@ -17,6 +17,7 @@ use serde::Deserialize;
 use tar::EntryType;
 
 use super::archive::{self, BLOCK_BYTES, Entries};
+use super::loaded::replaced_name;
 use super::peers::Held;
 use super::platform::{self, is_index};
 use super::store::{Locked, PIECE_BYTES};
@@ -46,6 +47,25 @@ pub struct Loaded {
 /// See [`ImageError`]. On an error, no image is loaded.
 pub fn load(store: &ImageStore, path: &Path, name: Option<&str>) -> Result<Vec<Loaded>, ImageError> {
     let (locked, loaded) = put(store, path, name)?;
+    name_all(&locked, loaded)
+}
+
+/// Like [`load`], for the store of a server: an image that loses its name is [kept](crate::loaded) until the server
+/// frees it.
+///
+/// # Errors
+/// See [`ImageError`].
+pub fn load_keeping_replaced(store: &ImageStore, path: &Path, name: Option<&str>) -> Result<Vec<Loaded>, ImageError> {
+    let (locked, loaded) = put(store, path, name)?;
+    for (name, old) in store.loaded_here()? {
+        if loaded.iter().any(|new| new.digest != old.manifest && new.names.contains(&name)) {
+            locked.name(&old.manifest, old.index.as_ref(), replaced_name(&name, &old.manifest))?;
+        }
+    }
+    name_all(&locked, loaded)
+}
+
+fn name_all(locked: &Locked<'_>, loaded: Vec<Loaded>) -> Result<Vec<Loaded>, ImageError> {
     for image in &loaded {
         locked.mark_loaded(&image.digest)?;
         locked.name(&image.digest, image.index.as_ref(), image.names.iter().cloned())?;

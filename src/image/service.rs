@@ -7,7 +7,7 @@
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
@@ -139,6 +139,8 @@ struct Inner {
     /// Limits concurrent pulls to [`CONCURRENT_PULLS`].
     pulls: Semaphore,
     peers: OnceLock<Arc<dyn Peers>>,
+    /// See [`ImageService::prefer_loaded`].
+    prefers_loaded: AtomicBool,
 }
 
 /// Runs blocking work off the async threads.
@@ -163,12 +165,29 @@ impl ImageService {
     pub fn open(dir: &Path, settings: Settings) -> Result<Self, ImageError> {
         let store = ImageStore::open(dir)?;
         let pulls = Semaphore::new(CONCURRENT_PULLS);
-        Ok(Self(Arc::new(Inner { store, settings, turns: Mutex::default(), pulls, peers: OnceLock::new() })))
+        Ok(Self(Arc::new(Inner {
+            store,
+            settings,
+            turns: Mutex::default(),
+            pulls,
+            peers: OnceLock::new(),
+            prefers_loaded: false.into(),
+        })))
     }
 
     /// Makes the service use the other machines of a cluster. Only the first call has an effect.
     pub fn connect(&self, peers: Arc<dyn Peers>) {
         let _ = self.0.peers.set(peers);
+    }
+
+    /// Makes images that were loaded into the store take the place of their registry with every pull policy, as those
+    /// of a cluster do.
+    pub fn prefer_loaded(&self) {
+        self.0.prefers_loaded.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn prefers_loaded(&self) -> bool {
+        self.0.prefers_loaded.load(Ordering::Relaxed)
     }
 
     pub(super) fn peers(&self) -> Option<&dyn Peers> {
@@ -192,7 +211,7 @@ impl ImageService {
         if let Some(ready) = Box::pin(self.of_cluster(&name, &needs, &request.meter)).await? {
             return Ok(ready);
         }
-        if request.policy != PullPolicy::Always
+        if (request.policy != PullPolicy::Always || self.known_digest(&name, request.policy).await.is_some())
             && let Some(ready) = self.present(&name, &needs).await?
         {
             return Ok(ready);

@@ -309,6 +309,17 @@ impl ImageStore {
         near.map(|(other, named)| self.image(&named.manifest, vec![other], vec![])).collect()
     }
 
+    /// Lists the images that were loaded from files into this store, by full name.
+    pub(super) fn loaded_here(&self) -> Result<BTreeMap<String, Held>, ImageError> {
+        let loaded = self.names()?.into_iter().filter(|(_, named)| self.is_loaded_here(&named.manifest, named.origin));
+        let describe = |(name, named): (String, Named)| {
+            // Another process may just have removed it.
+            let image = self.image(&named.manifest, vec![], vec![]).ok()?;
+            Some((name, Held { index: named.index, ..Held::of(self, &image) }))
+        };
+        Ok(loaded.filter_map(describe).collect())
+    }
+
     /// Lists the images of a catalog of which this store has no permanent copy.
     pub(super) fn missing(&self, catalog: &Catalog) -> Result<BTreeMap<String, Held>, ImageError> {
         let (names, mut missing) = (self.names()?, catalog.images.clone());

@@ -5,8 +5,11 @@
 //! ```
 //! The catalog is one key of the store. The images themselves are in the image store of every server, and a server that
 //! is new or was down copies them later. An agent fetches an image when a pod needs it.
+//!
+//! The nodes of a local cluster share one store, into which `image load` also writes while they are stopped. There, that
+//! store takes the place of the catalog, so that the latest load wins whichever way it came.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -15,13 +18,14 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures::future::join_all;
-use k8s_openapi::api::core::v1::Pod;
+use futures::future::{Either, join_all};
+use k8s_openapi::api::core::v1::{Node, Pod};
 use phalanx_actors::ChildSpec;
 use phalanx_api::Status;
 use phalanx_gateway::ImageRequest;
+use phalanx_image::loaded::{Listing, is_replaced};
 use phalanx_image::peers::{Catalog, Held};
-use phalanx_image::{Disk, ImageError, ImageService, full_name, load};
+use phalanx_image::{Disk, ImageError, ImageService, full_name, load, reference};
 use phalanx_objects::{ApiObject, ListOptions, Registry, from_object};
 use phalanx_store::{Consistency, Store, Txn};
 use phalanx_sys::errors::{Cause, in_one_line};
@@ -33,7 +37,8 @@ use uuid::Uuid;
 
 use super::peers::{ASK_TIMEOUT, Edition, Known, Latest, Link};
 use super::sharing::uses;
-use super::{LOAD_TIMEOUT, Manage, PATH};
+use super::{LOAD_TIMEOUT, Manage, PATH, replaced};
+use crate::layout::{self, NodeDir};
 use crate::member::server::Server;
 use crate::member::tree::task;
 use crate::membership::roster::for_servers;
@@ -100,6 +105,10 @@ async fn copy_missing(
 ) -> Result<(), ImageError> {
     let (missing, mut outcome) = (images.missing(catalog.clone()).await?, Ok(()));
     link.copies.store(catalog.images.len() - missing.len(), Ordering::Relaxed);
+
+    // A replaced image needs its new name before it loses the old one.
+    let mut missing = Vec::from_iter(missing);
+    missing.sort_by_key(|(name, held)| !is_replaced(name, held));
     for (name, held) in &missing {
         // An outdated catalog would restore a version that was just replaced.
         if known.has_changed().unwrap_or(true) {
@@ -129,9 +138,11 @@ fn remove_abandoned(dir: &Path) {
 }
 
 /// A server's part in loading images.
-struct Loader {
-    link: Arc<Link>,
-    server: Arc<Server>,
+pub(super) struct Loader {
+    pub link: Arc<Link>,
+    pub server: Arc<Server>,
+    /// See [`siblings`].
+    siblings: Option<PathBuf>,
     /// `None` if the server does not isolate pods.
     images: Option<ImageService>,
     /// By upload. A load does not end with the request that started it.
@@ -144,11 +155,25 @@ struct Job {
     outcome: Option<(Result<Value, String>, Instant)>,
 }
 
-/// `member/images/loads`. Registers a server's handlers.
-pub(super) fn loader(link: &Arc<Link>, server: &Arc<Server>, images: Option<ImageService>) -> ChildSpec {
+/// The parent directory of the nodes that share their image store with this one, if it belongs to a local cluster.
+pub(super) fn siblings(dir: &NodeDir) -> Option<PathBuf> {
+    dir.0.parent().filter(|_| !layout::images(&dir.0).starts_with(&dir.0)).map(Path::to_owned)
+}
+
+/// `member/images/loads` and `replaced`. Registers a server's handlers.
+pub(super) fn loader(
+    link: &Arc<Link>,
+    server: &Arc<Server>,
+    images: Option<ImageService>,
+    dir: &NodeDir,
+) -> Vec<ChildSpec> {
     let jobs = watch::Sender::default();
-    let loader = Arc::new(Loader { link: link.clone(), server: server.clone(), images, jobs });
-    let child = task("loads", loader.clone(), Loader::work);
+    let loader = Arc::new(Loader { link: link.clone(), server: server.clone(), siblings: siblings(dir), images, jobs });
+    let mut children = vec![task("loads", loader.clone(), Loader::work)];
+    if let Some(images) = loader.images.clone() {
+        children.push(task("replaced", (loader.clone(), images), |(loader, images)| replaced::free(loader, images)));
+    }
+
     let own = loader.clone();
     link.transport.serve(PATH, move |_, Latest { known }: Latest| {
         let own = own.clone();
@@ -173,7 +198,7 @@ pub(super) fn loader(link: &Arc<Link>, server: &Arc<Server>, images: Option<Imag
             Ok(own.manage(request).await.map(|reply| reply.to_string()).map_err(|error| in_one_line(&*error)))
         }
     });
-    child
+    children
 }
 
 impl Loader {
@@ -217,7 +242,7 @@ impl Loader {
 
     async fn manage(&self, request: ImageRequest) -> Result<Value, Cause> {
         match request {
-            ImageRequest::List => Ok(json!(self.read().await?.catalog)),
+            ImageRequest::List => Ok(json!(self.list().await?)),
             ImageRequest::Append { upload, offset, bytes } => self.append(upload, offset, bytes).await,
             ImageRequest::Load { upload, name } => self.await_load(upload, name).await,
             ImageRequest::Remove { name } => self.remove(&name).await,
@@ -225,10 +250,47 @@ impl Loader {
         }
     }
 
+    async fn list(&self) -> Result<Listing, Cause> {
+        let mut listing = Listing { is_local: self.is_local().await?, ..Listing::default() };
+        let is_alone = self.link.roster.members().borrow().len() == 1;
+        if let Some(images) = &self.images {
+            if listing.is_local {
+                listing.images = images.loaded_here().await?;
+            } else if is_alone {
+                listing.on_node = images.loaded_here().await?;
+            }
+
+            // containerd has its own store, in which the same name may have another digest.
+            listing.keeps_digests = true;
+            each(&self.server.registry(), |node: Node| {
+                let info = node.status.and_then(|status| status.node_info).unwrap_or_default();
+                listing.keeps_digests &= !info.container_runtime_version.starts_with("containerd:");
+            })
+            .await?;
+        }
+
+        listing.images.extend(self.read().await?.catalog.images);
+        Ok(listing)
+    }
+
+    /// Whether all members share this server's image store.
+    async fn is_local(&self) -> Result<bool, Cause> {
+        let Some(siblings) = self.siblings.clone() else { return Ok(false) };
+        let members = self.link.roster.members().borrow().clone();
+        let are_here = move || members.iter().all(|member| siblings.join(&*member.name).exists());
+        Ok(phalanx_sys::spawn_blocking(are_here).await?)
+    }
+
+    /// Whether the shared store takes the place of the catalog. Names that are already in the catalog would hide it.
+    async fn needs_no_catalog(&self) -> Result<bool, Cause> {
+        Ok(self.is_local().await? && self.read().await?.catalog.images.is_empty())
+    }
+
     async fn append(&self, upload: String, offset: u64, bytes: Bytes) -> Result<Value, Cause> {
         let (is_new, me) = (upload.is_empty(), self.link.transport.node().to_string());
         let upload = if is_new { format!("{me}:{}", Uuid::new_v4()) } else { upload };
         let (path, dir, link) = (self.upload(&upload)?, uploads(self.images()?), self.link.clone());
+        let is_local = self.siblings.is_some();
         let write = move || -> Result<(), Cause> {
             fs::create_dir_all(&dir)?;
             let file = File::options().write(true).create_new(is_new).mode(0o600).open(&path);
@@ -238,7 +300,7 @@ impl Loader {
             }
             // The store of the cluster is usually on the same disk.
             let (disk, size) = (Disk::of(&dir)?, offset + bytes.len() as u64);
-            let reserve = link.reserve_bytes(disk.total());
+            let reserve = if is_local { 0 } else { link.reserve_bytes(disk.total()) };
             if disk.available() < reserve.saturating_add(size * SPACE_FACTOR) {
                 fs::remove_file(&path)?;
                 let free_mib = disk.available() >> 20;
@@ -258,14 +320,25 @@ impl Loader {
 
     async fn load(&self, upload: &str, name: String) -> Result<Value, Cause> {
         let (path, store) = (self.upload(upload)?, self.images()?.store().clone());
+        let needs_no_catalog = self.needs_no_catalog().await?;
         let import = move || {
-            let imported = load::import(&store, &path, Some(name.as_str()).filter(|name| !name.is_empty()));
+            let name = Some(name.as_str()).filter(|name| !name.is_empty());
+            let imported = match needs_no_catalog {
+                true => load::load_keeping_replaced(&store, &path, name).map(Either::Left),
+                false => load::import(&store, &path, name).map(Either::Right),
+            };
             let _ = fs::remove_file(&path);
             imported.map_err(|error| in_one_line(&error).replace(&path.display().to_string(), "the archive"))
         };
-        let (images, _used) = phalanx_sys::spawn_blocking(import).await??;
+        let (images, _used) = match phalanx_sys::spawn_blocking(import).await?? {
+            Either::Left(loaded) => {
+                return Ok(json!({"names": Vec::from_iter(loaded.iter().flat_map(|image| &image.names))}));
+            }
+            Either::Right(imported) => imported,
+        };
+
         self.change(&images, |catalog| {
-            catalog.images.extend(images.clone());
+            catalog.load(&images);
             match catalog.images.len() > NAMES_MAX {
                 true => Err(format!("a cluster holds at most {NAMES_MAX} loaded images; remove some with `image rm`")),
                 false => Ok(()),
@@ -296,10 +369,23 @@ impl Loader {
     }
 
     async fn remove(&self, name: &str) -> Result<Value, Cause> {
-        let (name, mut user) = (full_name(name)?, None);
+        let name = full_name(name)?;
+        let mut catalog = self.read().await?.catalog;
+        let held = catalog.images.remove(&name);
+        if held.is_none() && self.list().await?.images.contains_key(&name) {
+            self.images()?.remove(name.clone()).await?;
+            return Ok(json!({"names": [name]}));
+        }
+
+        // A pod that names the digest needs only some name of the repository.
+        let named = reference(&name)?;
+        let by_digest = held.map(|held| format!("{}/{}@{}", named.registry(), named.repository(), held.manifest));
+        let by_digest = by_digest.filter(|by_digest| catalog.get(by_digest).is_none());
+        let mut user = None;
         each(&self.server.registry(), |pod: Pod| {
             let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
-            if !matches!(phase, Some("Succeeded" | "Failed")) && uses(&pod, &name) {
+            let needs_it = by_digest.iter().chain([&name]).any(|name| uses(&pod, name));
+            if !matches!(phase, Some("Succeeded" | "Failed")) && needs_it {
                 user = pod.metadata.namespace.zip(pod.metadata.name);
             }
         })
@@ -316,6 +402,15 @@ impl Loader {
         Ok(json!({"names": [name]}))
     }
 
+    /// Removes names from the catalog.
+    pub(super) async fn unlist(&self, names: &BTreeSet<String>) -> Result<(), Cause> {
+        self.change(&BTreeMap::new(), |catalog| {
+            catalog.images.retain(|name, _| !names.contains(name));
+            Ok(())
+        })
+        .await
+    }
+
     /// Changes the catalog, and waits until the nodes know. `added` must be in this server's store.
     async fn change(
         &self,
@@ -324,6 +419,7 @@ impl Loader {
     ) -> Result<(), Cause> {
         for _ in 0..WRITE_TRIES_MAX {
             let Edition { changed, mut catalog, .. } = self.read().await?;
+            let before = catalog.clone();
             change(&mut catalog)?;
             let written = self.server.store.txn(Txn::replace(KEY, serde_json::to_vec(&catalog)?, changed)).await?;
             if !written.succeeded {
@@ -331,6 +427,12 @@ impl Loader {
             }
             let edition = Edition { changed: written.revision, read: written.revision, catalog };
             self.link.learn(edition.clone());
+
+            // A replaced image needs its new name before it loses the old one. After a restore, no server has it.
+            let mut renamed = edition.catalog.images.clone();
+            renamed.retain(|name, held| !before.images.contains_key(name) && is_replaced(name, held));
+            let _ = self.hold(&renamed).await;
+
             // The others request the images as soon as they know them.
             self.hold(added).await?;
             let (transport, members) = (&self.link.transport, self.link.roster.members().borrow().clone());
@@ -375,7 +477,7 @@ impl Loader {
 }
 
 /// Visits all objects of a kind, without holding them all in memory.
-async fn each<K: ApiObject>(registry: &Registry, mut visit: impl FnMut(K)) -> Result<(), Status> {
+pub(super) async fn each<K: ApiObject>(registry: &Registry, mut visit: impl FnMut(K)) -> Result<(), Status> {
     let kind = registry.api::<K>().kind()?.clone();
     let mut options = ListOptions { limit: PAGE_OBJECTS, ..ListOptions::default() };
     loop {

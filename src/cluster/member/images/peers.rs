@@ -105,12 +105,15 @@ pub(crate) fn child(member: &Shared, agent: &Arc<Agent>, config: &MemberConfig) 
     let mut children = Vec::new();
     if let Some(images) = &images {
         link.share(images);
+        if loaded::siblings(&member.me.dir).is_some() {
+            images.prefer_loaded();
+        }
         children.push(task("catalog", link.clone(), Link::follow));
         children.push(task("copies", (link.clone(), images.clone()), |(link, images)| loaded::keep(link, images)));
         children.push(warm::keeper(&link, images, settings.map_or(BUDGET_BYTES, |kept| kept.budget_bytes)));
     }
     if let Some(server) = &member.server {
-        children.push(loaded::loader(&link, server, images));
+        children.extend(loaded::loader(&link, server, images, &member.me.dir));
         children.push(planner::child(&link, server));
     }
     Ok(subtree(retrying("images", children)))
