@@ -1,5 +1,6 @@
 //! `phalanx image`: manages the container images of a cluster, or those on this machine.
 
+mod builder;
 mod cluster;
 mod scan;
 
@@ -23,6 +24,7 @@ use serde_json::{Value, json};
 #[command(after_help = "Examples:
   phalanx image build-layout busybox            Build a busybox image without a registry
   phalanx image load busybox                    Load an OCI layout (directory or tar archive)
+  phalanx image load web:1                      Load an image of docker, podman or buildah
   docker save web:1 | gzip > web.tgz; phalanx image load web.tgz
   phalanx image load web.tgz --kubeconfig prod.yaml    Load into that cluster, for all its nodes
   phalanx image pull registry.example/team/web:1
@@ -47,9 +49,9 @@ pub struct ImageArgs {
 /// The subcommands of `phalanx image`.
 #[derive(Subcommand, Clone, Debug)]
 pub enum ImageCommand {
-    /// Load images from an OCI layout or a `docker save` archive
+    /// Load images from docker, podman, buildah, an OCI layout or a `docker save` archive
     Load {
-        /// A directory or an archive, optionally compressed with gzip or zstd, or - for standard input
+        /// An image's name, a directory or an archive, optionally compressed with gzip or zstd, or - for standard input
         path: PathBuf,
         /// Name for the image, if there is only one
         #[arg(long, value_name = "NAME")]
@@ -102,7 +104,12 @@ impl ImageArgs {
 }
 
 /// Runs the command.
-pub async fn run(args: ImageArgs, global: &Global) -> Result<(), CliError> {
+pub async fn run(mut args: ImageArgs, global: &Global) -> Result<(), CliError> {
+    let _archive = match &mut args.command {
+        ImageCommand::Load { path, name } => builder::export(path, name).await?,
+        _ => None,
+    };
+
     if args.is_for_cluster(global) {
         return cluster::run(args.command, global).await;
     }
@@ -218,7 +225,10 @@ fn execute(command: ImageCommand, dir: &Path, form: Output) -> Result<String, Cl
         }
         ImageCommand::Load { path, name } => {
             let path = if path.as_os_str() == "-" { PathBuf::from("/dev/stdin") } else { path };
-            let loaded = load::load(&store, &path, name.as_deref()).map_err(CliError::new)?;
+            // Only a server frees replaced images.
+            let has_server = dir.parent().is_some_and(|dir| has_nodes(dir) && dir.join("kubeconfig").exists());
+            let load = if has_server { load::load_keeping_replaced } else { load::load };
+            let loaded = load(&store, &path, name.as_deref()).map_err(CliError::new)?;
             for image in &loaded {
                 // Unpack now, so that the first pod does not have to wait.
                 let image = store.find(image.digest.as_ref()).map_err(CliError::new)?;

@@ -5,6 +5,10 @@
 //! annotations, so it also works on the output of `convert`. Manifests may be only a part of a project, so objects count
 //! as obsolete only if a Compose file was given.
 
+mod build;
+mod images;
+
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -15,12 +19,14 @@ use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::text::{self, name, query, str_at};
 use phalanx_cli_base::{CliError, Global};
 use phalanx_compose::live::{self, Dependency};
-use phalanx_compose::{Converted, PROJECT, SERVICE, Selection, Variables, is_compose, upgrade};
+use phalanx_compose::{Build, Converted, PROJECT, SERVICE, Selection, Variables, digests, is_compose, upgrade};
+use phalanx_image::loaded::Listing;
 use serde_json::{Value, json};
 
+pub(crate) use self::images::warn_of_replaced_images;
 use crate::delete::remove;
 use crate::discovery::{Resource, Resources, with_type};
-use crate::manifest::{Document, DryRun, Intent, ManifestError, Place, read, split};
+use crate::manifest::{Document, Documents, DryRun, Intent, ManifestError, Place, read, split};
 
 /// The annotation that tells apart unnamed projects whose directories have the same name, such as `deploy`.
 const DIRECTORY: &str = "phalanx.dev/compose-directory";
@@ -65,7 +71,10 @@ pub async fn run(args: ConvertArgs, global: &Global) -> Result<(), CliError> {
         }
         sources.extend(found);
     }
-    let objects = convert(&sources, environment, true)?.0.objects;
+    let Converted { objects, builds, .. } = convert(&sources, environment, true)?.0;
+    if !builds.is_empty() {
+        warn("Warning: build takes effect only if the Compose file itself is applied with `phalanx apply`");
+    }
     if objects.iter().any(|object| !Dependency::all_of(object).is_empty()) {
         warn("Warning: depends_on takes effect only if these manifests are applied with `phalanx apply`");
     }
@@ -141,7 +150,8 @@ impl Inputs {
         Ok(())
     }
 
-    pub fn into_documents(mut self, warns: bool) -> Result<Vec<Result<Document, ManifestError>>, CliError> {
+    pub fn into_documents(mut self, warns: bool) -> Result<(Documents, Vec<Build>), CliError> {
+        let mut builds = Vec::new();
         if !self.project.is_empty() {
             // The invalid file may have been meant to override the project.
             if let Some(Err(error)) = self.documents.iter().find(|document| document.is_err()) {
@@ -149,6 +159,7 @@ impl Inputs {
             }
             let (converted, directory) = convert(&self.project, self.environment, warns)?;
             let place = Place { file: self.project[0].0.clone(), document: 0, line: 0 };
+            builds = converted.builds;
             for mut object in converted.objects {
                 if !converted.is_named && (live::is_workload(&object) || live::is_volume(&object)) {
                     object["metadata"]["annotations"][DIRECTORY] = directory.display().to_string().into();
@@ -156,7 +167,7 @@ impl Inputs {
                 self.documents.push(Ok(Document { place: place.clone(), object }));
             }
         }
-        Ok(self.documents)
+        Ok((self.documents, builds))
     }
 }
 
@@ -198,8 +209,13 @@ pub(crate) struct Projects {
     live: Vec<Intent>,
     /// Whether the documents come from a Compose file.
     pub is_whole: bool,
+    /// When to stop waiting for dependencies.
+    pub deadline: Option<Instant>,
     /// The services that were not applied.
     failed: Vec<String>,
+    listing: Listing,
+    /// The digests that each workload records, by its path.
+    digests: BTreeMap<String, digests::Loaded>,
 }
 
 impl Projects {
@@ -343,7 +359,6 @@ impl Projects {
                 )));
             }
         }
-        self.warn_of_localhost();
         Ok(())
     }
 
@@ -383,8 +398,12 @@ impl Projects {
         }
     }
 
-    /// Undoes the changes of an object that would separate a running service from its data.
+    /// Records the digests of an object's images, and undoes the changes that would separate a service from its data.
     pub fn adapt(&self, mut intent: Intent) -> Intent {
+        if let Some(loaded) = self.digests.get(&intent.path()) {
+            digests::record(&mut intent.object, loaded);
+        }
+
         let own = self.live.iter().filter(|old| old.namespace == intent.namespace).map(|old| &old.object);
         let own: Vec<&Value> = own.filter(|old| live::project(old) == live::project(&intent.object)).collect();
         for warning in upgrade::adapt(&mut intent.object, &own) {
@@ -467,16 +486,15 @@ impl Projects {
             let Some(other) = self.wanted.iter().filter(|it| live::is_workload(&it.object)).find(is_it) else {
                 continue;
             };
-            let failure = match self.failed.contains(&on.service) {
-                true => Some("it was not applied".to_owned()),
-                false => wait(client, other, &on, progress).await?,
+            let advice = format!("see `phalanx why -n {} {}`", other.namespace, other.resource.display(&other.name));
+            let failure = if self.failed.contains(&on.service) {
+                Some("it was not applied".to_owned())
+            } else {
+                let failure = wait(self, client, other, &on, progress).await?;
+                failure.map(|why| format!("{why}; {advice}"))
             };
             let Some(why) = failure else { continue };
-            let (shown, namespace) = (other.resource.display(&other.name), &other.namespace);
-            let why = format!(
-                "it depends on {} ({}), but {why}; see `phalanx why -n {namespace} {shown}`",
-                on.service, on.condition
-            );
+            let why = format!("it depends on {} ({}), but {why}", on.service, on.condition);
             if on.is_required && (!on.is_only_order() || self.failed.contains(&on.service)) {
                 return Err(held(&why));
             }
@@ -526,22 +544,28 @@ impl Projects {
 
 /// Waits for a dependency's condition, and returns why it failed, if it did.
 async fn wait(
+    projects: &Projects,
     client: &ApiClient,
     other: &Intent,
     on: &Dependency,
     progress: &Progress,
 ) -> Result<Option<String>, CliError> {
     let pods = format!("/api/v1/namespaces/{}/pods", other.namespace);
+    let pull_grace = projects.pull_grace(&other.object);
     let (begun, mut running) = (Instant::now(), None::<Instant>);
     loop {
         let workload = client.get(&other.path()).await?;
         let pods = list(client, &pods, &format!("{SERVICE}={}", other.name)).await?;
         match on.progress(&workload, &pods, running.map_or(0, |since| since.elapsed().as_secs())) {
             live::Progress::Met => return Ok(None),
+            live::Progress::Failed(_) if begun.elapsed() < pull_grace && pods.iter().any(live::lacks_image) => {}
             live::Progress::Failed(why) => return Ok(Some(why)),
             live::Progress::Running => running = running.or(Some(Instant::now())),
             _ if begun.elapsed() > START_MAX => return Ok(Some(format!("it has not started in {START_MAX:?}"))),
             _ => {}
+        }
+        if projects.deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+            return Ok(Some("the time of --timeout is over".to_owned()));
         }
         progress.set(format!("Waiting for {} ({})", other.resource.display(&other.name), on.condition));
         tokio::time::sleep(POLL).await;

@@ -84,7 +84,7 @@ pub async fn run(args: CreateArgs, global: &Global) -> Result<(), CliError> {
     if let Some(path) = &args.raw {
         return raw::send("POST", path, &args.manifests.files, global).await;
     }
-    let documents = args.manifests.documents()?;
+    let (documents, builds) = args.manifests.documents_and_builds()?;
     if documents.is_empty() {
         return Err(args.manifests.empty("create"));
     }
@@ -92,12 +92,15 @@ pub async fn run(args: CreateArgs, global: &Global) -> Result<(), CliError> {
     let client = ApiClient::connect(global).await?;
     let resources = Resources::discover(&client).await?;
     let outcomes = Outcomes::new(args.trial(), global.output());
-    let projects = crate::compose::Projects::find(&client, &resources, &documents, global).await?;
+    let mut projects = crate::compose::Projects::find(&client, &resources, &documents, global).await?;
     projects.check(&client).await?;
+    projects.resolve_images(&client, &builds, args.trial().dry_run, &progress).await?;
     let work = async |document: &Document| {
         if phalanx_compose::live::project(&document.object).is_some() {
             let intent = Intent::of(document, &resources, global.namespace.as_deref(), &client.namespace)?;
             projects.await_dependencies(&client, &intent, args.trial().dry_run, &progress).await?;
+            let adapted = Document { place: document.place.clone(), object: projects.adapt(intent).object };
+            return one(&client, &resources, &adapted, &args, global).await;
         }
         one(&client, &resources, document, &args, global).await
     };

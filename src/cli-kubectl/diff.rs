@@ -9,6 +9,7 @@ use clap::Args;
 use phalanx_api::patch::three_way::LAST_APPLIED;
 use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::error::{complain, warn};
+use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::{CliError, Global, past, text};
 use serde_json::Value;
 
@@ -91,10 +92,11 @@ async fn differ(args: DiffArgs, global: &Global) -> Result<bool, CliError> {
     if args.manifests.files.is_empty() {
         return Err(CliError::new("no manifest to compare: specify -f FILE, -f DIR, or -f - for standard input"));
     }
-    let documents = args.manifests.documents()?;
+    let (documents, builds) = args.manifests.documents_and_builds()?;
     let client = ApiClient::connect(global).await?;
     let resources = Resources::discover(&client).await?;
-    let projects = crate::compose::Projects::find(&client, &resources, &documents, global).await?;
+    let mut projects = crate::compose::Projects::find(&client, &resources, &documents, global).await?;
+    projects.resolve_images(&client, &builds, DryRun::Server, &Progress::start("Comparing")).await?;
     let (live, merged) = (folder("LIVE-")?, folder("MERGED-")?);
     let (shows_owners, shows_secrets) = (args.show_managed_fields, args.show_secrets);
     let hidden = |now, then| if shows_secrets { (now, then) } else { masked(now, then) };

@@ -11,6 +11,7 @@ use phalanx_cli_base::input::limited;
 pub use phalanx_cli_base::input::{INPUT_BYTES_MAX, read};
 use phalanx_cli_base::text::{name, str_at};
 use phalanx_cli_base::{CliError, Global};
+use phalanx_compose::{Build, live};
 use phalanx_sys::percent;
 use serde_json::{Value, json};
 
@@ -20,6 +21,9 @@ use crate::{fetch, kustomize, refusal};
 
 /// The file extensions read from a directory.
 const EXTENSIONS: [&str; 3] = ["json", "yaml", "yml"];
+
+/// The valid and invalid documents of all manifests, in order.
+pub(crate) type Documents = Vec<Result<Document, ManifestError>>;
 
 /// The flags that select manifests.
 #[derive(Args, Clone, Debug, Default)]
@@ -59,7 +63,14 @@ pub struct Chosen {
 impl Chosen {
     /// Like [`Filename::documents_with`], and prints the warnings about Compose files.
     pub fn documents(&self) -> Result<Vec<Result<Document, ManifestError>>, CliError> {
-        self.files.matching(&self.selector, true)
+        Ok(self.documents_and_builds()?.0)
+    }
+
+    /// Like [`Chosen::documents`], with the images that their Compose services build.
+    pub(crate) fn documents_and_builds(&self) -> Result<(Documents, Vec<Build>), CliError> {
+        let (documents, mut builds) = self.files.matching(&self.selector, true)?;
+        builds.retain(|build| documents.iter().flatten().any(|it| live::service(&it.object) == Some(&build.workload)));
+        Ok((documents, builds))
     }
 
     /// Returns the error for manifests that contain no matching object.
@@ -189,12 +200,12 @@ impl Filename {
 
     /// Returns all documents in order. An unreadable file fails the whole call; an invalid document fails only itself.
     pub fn documents(&self) -> Result<Vec<Result<Document, ManifestError>>, CliError> {
-        self.load(false)
+        Ok(self.load(false)?.0)
     }
 
-    fn load(&self, warns: bool) -> Result<Vec<Result<Document, ManifestError>>, CliError> {
+    fn load(&self, warns: bool) -> Result<(Documents, Vec<Build>), CliError> {
         if let Some(directory) = &self.kustomize {
-            return Ok(kustomize::documents(directory)?.into_iter().map(Ok).collect());
+            return Ok((kustomize::documents(directory)?.into_iter().map(Ok).collect(), Vec::new()));
         }
         let mut inputs = Inputs::default();
         for source in self.filename.iter().flat_map(|source| named(source)) {
@@ -234,17 +245,17 @@ impl Filename {
     /// # Errors
     /// As for [`Filename::documents`], or the selector is invalid.
     pub fn documents_with(&self, labels: &str) -> Result<Vec<Result<Document, ManifestError>>, CliError> {
-        self.matching(labels, false)
+        Ok(self.matching(labels, false)?.0)
     }
 
-    fn matching(&self, labels: &str, warns: bool) -> Result<Vec<Result<Document, ManifestError>>, CliError> {
+    fn matching(&self, labels: &str, warns: bool) -> Result<(Documents, Vec<Build>), CliError> {
         let wanted = selector(labels)?;
-        let mut documents = self.load(warns)?;
+        let (mut documents, builds) = self.load(warns)?;
         documents.retain(|document| match document {
             Ok(document) => wanted.matches(document.object["metadata"]["labels"].as_object()),
             Err(_) => true,
         });
-        Ok(documents)
+        Ok((documents, builds))
     }
 
     /// Returns the targets named by the manifests or by `words`. The client switches to the manifests' namespace, so

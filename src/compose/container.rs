@@ -8,7 +8,7 @@ use crate::key::Key;
 use crate::mounts::Mounts;
 use crate::project::{Project, Service, name};
 use crate::words::split;
-use crate::{Error, Variables, network, stack, variables};
+use crate::{Error, Variables, builds, network, stack, variables};
 
 /// Docker's default for `start_interval`.
 const START_INTERVAL_S: u32 = 5;
@@ -24,6 +24,9 @@ pub(crate) fn of(project: &Project, service: &Service, mounts: &mut Mounts) -> R
     };
     let policy = key.get("pull_policy");
     let policy = match policy.word()?.as_deref() {
+        // A registry's image of that name would be a stranger's.
+        _ if builds::is_only_source(service)? => "Never",
+        Some("build") if key.get("build").is_set() => "IfNotPresent",
         Some("always") => "Always",
         Some("never") => "Never",
         None | Some("missing" | "if_not_present") => "IfNotPresent",
@@ -51,7 +54,7 @@ pub(crate) fn of(project: &Project, service: &Service, mounts: &mut Mounts) -> R
     let signal = key.get("stop_signal").word()?;
     Ok(json!({
         "name": name(service.written),
-        "image": image(project, service)?,
+        "image": builds::image(project, service)?,
         "imagePullPolicy": policy,
         "command": entrypoint,
         "args": command,
@@ -68,28 +71,6 @@ pub(crate) fn of(project: &Project, service: &Service, mounts: &mut Mounts) -> R
         "stdin": key.get("stdin_open").flag()?.filter(|is_on| *is_on),
         "tty": key.get("tty").flag()?.filter(|is_on| *is_on),
     }))
-}
-
-fn image(project: &Project, service: &Service) -> Result<String, Error> {
-    let (image, build) = (service.key.get("image"), service.key.get("build"));
-    build.skip();
-    let context = build.value.get("context").unwrap_or(build.value).as_str().unwrap_or(".");
-    let steps = |image: &str| {
-        format!("run `docker build -t {image} {context}`, then push the image or load it with `phalanx image load`")
-    };
-    match image.word()? {
-        Some(image) if build.is_set() => {
-            build.warn(format!("ignored: Phalanx builds no images; {}", steps(&image)));
-            Ok(image)
-        }
-        Some(image) => Ok(image),
-        None if build.is_set() => {
-            let image = format!("{}-{}", project.name, name(service.written));
-            Err(build
-                .error(format!("Phalanx builds no images; add `image: {image}` to the service, {}", steps(&image))))
-        }
-        None => Err(image.error("a value is required")),
-    }
 }
 
 /// Reads a command, which is a list or a string that is split.

@@ -7,15 +7,18 @@
 //! The document is read through `key::Key`, which records what was read. Every other key gets a warning, so none is
 //! dropped silently. The same input gives the same objects.
 //!
-//! Must never contact a cluster. What depends on one is in [`live`] and [`upgrade`], as pure decisions for the command
-//! that applies.
+//! Must never contact a cluster. What depends on one is in [`live`], [`digests`] and [`upgrade`], as pure decisions for
+//! the command that applies.
 #![forbid(unsafe_code)]
 
+mod builds;
 mod container;
 mod copies;
+pub mod digests;
 #[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]
 pub mod fuzzing;
+mod handover;
 mod key;
 mod layer;
 pub mod live;
@@ -29,6 +32,8 @@ mod mounts;
 mod network;
 mod node_paths;
 mod project;
+#[cfg(test)]
+mod release_tests;
 mod select;
 mod shared_pod;
 mod stack;
@@ -42,6 +47,7 @@ mod workload;
 use std::collections::BTreeMap;
 use std::path::Path;
 
+pub use builds::{Build, Need, Recipe};
 pub use layer::is_compose;
 use phalanx_yaml::{MESSAGE_BYTES_MAX, shortened};
 pub use select::{Selection, select};
@@ -84,6 +90,8 @@ impl Error {
 pub struct Converted {
     /// The objects, without a namespace. Each comes after those that it needs.
     pub objects: Vec<Value>,
+    /// The images that the services build.
+    pub builds: Vec<Build>,
     /// What is ignored, or behaves differently than with Docker.
     pub warnings: Vec<String>,
     /// Whether the project was given a name. Otherwise it has that of its directory.
@@ -100,7 +108,7 @@ pub fn convert(files: &[(String, String)], directory: &Path, environment: &Varia
     let report = key::Report::new(names.join(", "));
     let loaded = load::project(files, directory, environment, &report)?;
     let root = report.root(&loaded.document);
-    let objects = project::objects(&root, &loaded, directory)?;
+    let (objects, builds) = project::objects(&root, &loaded, directory)?;
     root.warn_of_unread();
-    Ok(Converted { objects, warnings: report.into_warnings(), is_named: loaded.is_named })
+    Ok(Converted { objects, builds, warnings: report.into_warnings(), is_named: loaded.is_named })
 }

@@ -18,9 +18,9 @@ pub const KINDS: [(&str, &str); 8] = [
     ("v1", "Secret"),
     ("v1", "PersistentVolumeClaim"),
 ];
-/// The reasons for which a waiting container will not start without help.
-const STUCK: [&str; 5] =
-    ["ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull", "InvalidImageName", "CreateContainerError"];
+/// The reasons for which a waiting container will not start without help: a missing image, and others.
+const NO_IMAGE: [&str; 3] = ["ErrImagePull", "ImagePullBackOff", "ErrImageNeverPull"];
+const STUCK: [&str; 2] = ["InvalidImageName", "CreateContainerError"];
 
 /// The project that an object belongs to. Pods and other objects that merely inherit the label have none.
 pub fn project(object: &Value) -> Option<&str> {
@@ -68,6 +68,11 @@ pub fn is_same(one: &Value, other: &Value) -> bool {
 /// Whether a Job must be deleted before `wanted` is applied: it differs, or it failed and gets another try.
 pub fn must_rerun(live: &Value, wanted: &Value) -> bool {
     live["kind"] == "Job" && (revision(live) != revision(wanted) || has_condition(live, "Failed"))
+}
+
+/// Whether a container of a pod waits for its image.
+pub fn lacks_image(pod: &Value) -> bool {
+    statuses(pod).any(|status| NO_IMAGE.iter().any(|reason| status["state"]["waiting"]["reason"] == *reason))
 }
 
 /// A claim that both workloads mount.
@@ -161,11 +166,13 @@ impl Dependency {
         if has_condition(workload, "Failed") {
             return Progress::Failed("it exited with an error".to_owned());
         }
+        if workload["spec"]["template"].is_object() && revision(&workload["spec"]["template"]) != revision(workload) {
+            return Progress::Failed("it was rolled back".to_owned());
+        }
         let is_current =
             |pod: &&Value| revision(pod) == revision(workload) && pod["metadata"]["deletionTimestamp"].is_null();
         let current = || pods.iter().filter(is_current);
-        let statuses = |list: &'static str| current().flat_map(move |pod| items(&pod["status"][list]));
-        let containers = || statuses("initContainerStatuses").chain(statuses("containerStatuses"));
+        let containers = || current().flat_map(statuses);
         let has_started = containers().any(|of| of["state"]["waiting"].is_null() || of["restartCount"] != 0);
         // A pod whose container has completed can be ready without it.
         let is_ready = current().any(|pod| {
@@ -177,7 +184,8 @@ impl Dependency {
         }
         for waiting in containers().map(|of| &of["state"]["waiting"]) {
             let reason = waiting["reason"].as_str().unwrap_or_default();
-            if STUCK.contains(&reason)
+            if NO_IMAGE.contains(&reason)
+                || STUCK.contains(&reason)
                 || reason == "CrashLoopBackOff" && self.condition != COMPLETED && self.seconds.is_none()
             {
                 return Progress::Failed(format!("{reason}: {}", waiting["message"].as_str().unwrap_or_default()));
@@ -193,6 +201,11 @@ impl Dependency {
 
 fn revision(object: &Value) -> &Value {
     &object["metadata"]["annotations"][REVISION]
+}
+
+/// The statuses of all containers of a pod.
+pub(crate) fn statuses(pod: &Value) -> impl Iterator<Item = &Value> {
+    items(&pod["status"]["initContainerStatuses"]).chain(items(&pod["status"]["containerStatuses"]))
 }
 
 fn has_condition(object: &Value, kind: &str) -> bool {

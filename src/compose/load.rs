@@ -14,7 +14,7 @@ use crate::layer::{self, Layer, Tags};
 use crate::merge::{self, list};
 use crate::mounts::LOCAL;
 use crate::workload::STARTED;
-use crate::{Error, Variables, variables};
+use crate::{Error, Variables, builds, variables};
 
 /// The longest chain of `extends` or `include`. A longer one is reported as a cycle.
 const CHAIN_MAX: usize = 16;
@@ -173,6 +173,8 @@ impl<'a> Loader<'a> {
             for (key, value) in service.as_object_mut().into_iter().flatten() {
                 match key.as_str() {
                     "environment" | "labels" | "annotations" | "sysctls" | "networks" => to_map(value, &Value::Null),
+                    "build" if value.is_string() => *value = json!({"context": value.take()}),
+                    "build" => value.get_mut("args").into_iter().for_each(|args| to_map(args, &Value::Null)),
                     "depends_on" => to_map(value, &started),
                     "deploy" => value.get_mut("labels").into_iter().for_each(|labels| to_map(labels, &Value::Null)),
                     "env_file" | "dns" | "dns_search" | "tmpfs" if value.is_string() => *value = json!([value.take()]),
@@ -289,6 +291,10 @@ fn mark_relative(volume: &mut Value) {
 fn rebase_service(service: &mut Value, directory: &Path) {
     for file in service.get_mut("env_file").and_then(Value::as_array_mut).into_iter().flatten() {
         rebase(if file.is_object() { file.get_mut("path") } else { Some(file) }, directory);
+    }
+    if let Some(Value::Object(keys)) = service.get_mut("build") {
+        let context = keys.entry("context").or_insert_with(|| ".".into());
+        rebase(Some(context).filter(|context| !context.as_str().is_some_and(builds::is_url)), directory);
     }
     for source in mount_sources(service) {
         // A bind mount stays relative, which marks it as a path on this machine instead of on the node.

@@ -128,6 +128,12 @@ pub(crate) fn ports(service: &Key) -> Result<BTreeSet<Port>, Error> {
     Ok(ports)
 }
 
+/// The TCP ports of a service's container that are published, or those that are only exposed.
+pub(crate) fn tcp_targets(service: &Key, is_published: bool) -> Result<BTreeSet<u16>, Error> {
+    let tcp = ports(service)?.into_iter().filter(|port| port.protocol == "TCP");
+    Ok(tcp.filter(|port| (port.reach != Reach::Pods) == is_published).map(|port| port.target).collect())
+}
+
 fn range(key: &Key, text: &str) -> Result<RangeInclusive<u16>, Error> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     match (first.parse(), last.parse()) {

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::key::Key;
 use crate::load::Loaded;
 use crate::mounts::Mounts;
-use crate::{Error, PROJECT, SERVICE, Variables, network, node_paths, shared_pod, workload};
+use crate::{Build, Error, PROJECT, SERVICE, Variables, builds, network, node_paths, shared_pod, workload};
 
 /// The longest name. A label has 63 characters, and controllers append up to 11 to a workload's name.
 const NAME_MAX: usize = 52;
@@ -70,7 +70,11 @@ impl Project<'_> {
     }
 }
 
-pub(crate) fn objects<'a>(root: &Key<'a>, loaded: &'a Loaded, directory: &'a Path) -> Result<Vec<Value>, Error> {
+pub(crate) fn objects<'a>(
+    root: &Key<'a>,
+    loaded: &'a Loaded,
+    directory: &'a Path,
+) -> Result<(Vec<Value>, Vec<Build>), Error> {
     root.get("version");
     root.get("name").text()?;
     let services = services(root, &loaded.variables)?;
@@ -102,7 +106,12 @@ pub(crate) fn objects<'a>(root: &Key<'a>, loaded: &'a Loaded, directory: &'a Pat
         count(service, own.iter())?;
         objects.extend(own);
     }
-    Ok(objects)
+
+    let mut builds = Vec::new();
+    for service in project.services.iter().flat_map(Service::members) {
+        builds.extend(builds::of(&project, service)?);
+    }
+    Ok((objects, builds))
 }
 
 /// Counts a service's objects as expansion, because every service may copy the same files and variables.

@@ -244,13 +244,12 @@ fn errors_name_the_file_the_service_and_the_key() {
         ("depends_on: [web]", "services: depends_on has a cycle"),
         ("extends: web", "services.web.extends: the services extend each other"),
         ("user: '${UNSET:?who}'", "services.web.user: the variable UNSET is required: who"),
+        ("build: {dockerfile: a, dockerfile_inline: b}", "services.web.build: dockerfile and"),
         ("deploy: [a]", "services.web.deploy: expected a map"),
     ] {
         let error = web(keys).unwrap_err().to_string();
         assert!(error.starts_with(&format!("compose.yaml: {start}")), "{error}");
     }
-    let error = project(&[("compose.yaml", "services: {web: {build: ./app}}")]).unwrap_err().to_string();
-    assert!(error.contains("docker build -t shop-web ./app"), "{error}");
 }
 
 #[test]

@@ -3,6 +3,7 @@
 
 use serde_json::{Value, json};
 
+use crate::handover;
 use crate::live::{is_same, is_volume, items};
 use crate::node_paths::NODE_PATHS;
 use crate::workload::MAY_COMPLETE;
@@ -13,6 +14,11 @@ const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 /// Undoes the changes in `wanted` that would separate it from its data, and returns a warning for each. `live` are the
 /// project's objects in its namespace.
 pub fn adapt(wanted: &mut Value, live: &[&Value]) -> Vec<String> {
+    let old = live.iter().find(|old| is_same(old, wanted));
+    if let Some(old) = old {
+        handover::postpone(wanted, old);
+    }
+
     let mut warnings = Vec::new();
     if wanted["kind"] != "StatefulSet" {
         return warnings;
@@ -22,7 +28,6 @@ pub fn adapt(wanted: &mut Value, live: &[&Value]) -> Vec<String> {
     // Earlier versions gave all replicas one claim, with the name that its template has now. A Job's claim has that
     // name too, so it counts only if the replicas have none of their own.
     let has_claim = |claim: &str| live.iter().any(|old| is_volume(old) && name(old) == claim);
-    let old = live.iter().find(|old| is_same(old, wanted));
     let is_in_use = |claim: &str| match old {
         Some(old) => templates(old).any(|template| name(template) == claim),
         None => has_claim(&format!("{claim}-{service}-0")),

@@ -1,14 +1,14 @@
 //! A service's workload and pod: its kind, replicas, update strategy, placement and dependencies.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use serde_json::{Value, json};
 
 use crate::key::Key;
 use crate::mounts::Mounts;
 use crate::project::{Project, Service, digest, name};
-use crate::{DEPENDS_ON, Error, REVISION, container, node_paths, shared_pod, stack};
+use crate::{DEPENDS_ON, Error, REVISION, container, handover, node_paths, shared_pod, stack};
 
 pub(crate) const STARTED: &str = "service_started";
 pub(crate) const HEALTHY: &str = "service_healthy";
@@ -33,6 +33,9 @@ const SAFE_SYSCTLS: [&str; 9] = [
     "net.ipv4.tcp_syncookies",
     "net.ipv4.tcp_wmem",
 ];
+/// The address and the name at which every pod reaches its node.
+const HOST_GATEWAY: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 1, 1));
+const DOCKER_HOST: &str = "host.docker.internal";
 /// Docker's default for `stop_grace_period`.
 const GRACE_SECONDS: u32 = 10;
 /// The longest hostname that a pod keeps whole.
@@ -84,6 +87,7 @@ pub(crate) fn objects(
         template["metadata"]["annotations"][MAY_COMPLETE] = "true".into();
     }
     let selector = json!({"matchLabels": project.labels(service)});
+    let rolls_back = deploy.value["update_config"]["failure_action"] == "rollback";
     let (kind, mut spec) = match (restart, replicas) {
         (Restart::Job(retries), Some(count)) => {
             template["spec"]["restartPolicy"] = if retries == 0 { "Never" } else { "OnFailure" }.into();
@@ -105,8 +109,8 @@ pub(crate) fn objects(
             let step = if step == 0 { json!("100%") } else { json!(step) };
             let is_first = |order: &str| ["stop-first", "start-first"].iter().position(|known| *known == order);
             let order = update.get("order").parsed("stop-first or start-first", is_first)?;
-            // Compose never runs two containers of a service that has one.
-            let strategy = match order {
+            // Compose never runs two containers of a service that has one. A rollback needs the old pod, though.
+            let strategy = match order.or(rolls_back.then_some(1)) {
                 Some(1) if !holds_ports => json!({"rollingUpdate": {"maxSurge": step, "maxUnavailable": 0}}),
                 _ => json!({"rollingUpdate": {"maxSurge": 0, "maxUnavailable": step}}),
             };
@@ -130,9 +134,15 @@ pub(crate) fn objects(
         digest(&if kind == Kind::Job { &workload["spec"] } else { &workload["spec"]["template"] }.to_string());
     workload["spec"]["template"]["metadata"]["annotations"][REVISION] = revision.as_str().into();
     let mut annotations = json!({REVISION: revision, DEPENDS_ON: dependencies(project, service)?});
-    if kind != Kind::Job && deploy.value["update_config"]["failure_action"] == "rollback" {
+    if kind != Kind::Job && (rolls_back || deploy.value["update_config"]["order"] == "start-first") {
+        handover::add(service, &mut workload["spec"]["template"], rolls_back)?;
+    }
+    if kind != Kind::Job && rolls_back {
         deploy.get("update_config").get("failure_action");
         annotations["phalanx.dev/auto-rollback"] = "true".into();
+        // To Swarm, zero means the default.
+        let monitor = deploy.get("update_config").get("monitor").seconds()?.filter(|seconds| *seconds > 0);
+        annotations["phalanx.dev/rollback-monitor"] = monitor.map(|seconds| seconds.to_string()).into();
     }
     // `maxSurge: 0` only stands for the order of an update here, and these replicas store nothing.
     if kind == Kind::Deployment && replicas > Some(1) {
@@ -363,6 +373,9 @@ fn hosts(key: &Key) -> Result<Vec<Value>, Error> {
     for (host, address) in pairs {
         match address.trim_matches(['[', ']']).parse() {
             Ok(address) => names.entry(address).or_default().push(host.to_lowercase()),
+            // It resolves anyway, and an entry would replace the pods that earlier versions have started.
+            Err(_) if address == "host-gateway" && host == DOCKER_HOST => {}
+            Err(_) if address == "host-gateway" => names.entry(HOST_GATEWAY).or_default().push(host.to_lowercase()),
             Err(_) => key.warn(format!("{host} is ignored, because {address} is not an IP address")),
         }
     }

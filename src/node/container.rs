@@ -12,6 +12,7 @@
 //! pod must stop, the actor stops the container but stays alive, so that the supervisor does not restart it.
 mod once;
 mod pause;
+mod ports;
 mod probes;
 mod restarts;
 mod run;
@@ -53,6 +54,8 @@ const CONFIG_RETRY: Backoff = Backoff::doubling(Duration::from_millis(500), Dura
 const PULL_RETRY: Backoff = Backoff::doubling(Duration::from_secs(10), Duration::from_secs(300));
 /// How often to check during that backoff whether the image has appeared locally.
 const IMAGE_POLL: Duration = Duration::from_secs(5);
+/// How often to check whether it has been loaded, which costs much less.
+const LOAD_POLL: Duration = Duration::from_millis(500);
 /// Kubernetes' termination reason for a container whose program could not be executed.
 const START_ERROR: &str = "StartError";
 /// The timeout of a hook. The grace period may end it earlier.
@@ -249,6 +252,7 @@ impl ContainerActor {
         let pause = waits.pause(tries);
         let Waits { reason, message, is_pull } = waits;
         let of_volume = self.slot.base.as_ref().and_then(|base| base.missing_volume_image(&self.slot.spec.name));
+        let lacks_own_image = of_volume.is_none() && is_image_reason(reason);
         let image = of_volume.or_else(|| self.slot.run.lock().view().image.clone()).unwrap_or_default();
         // The Pod actor reports a new sandbox.
         let is_renewed = self.slot.base.as_ref().is_some_and(|base| base.is_renewed());
@@ -257,18 +261,22 @@ impl ContainerActor {
         }
         self.update(|run| run.waits(reason, message.clone()));
         if !is_pull {
-            ctx.pipe(tokio::time::sleep(pause), |actor, (), ctx| actor.begin(ctx));
+            ctx.pipe(back_off(self.slot.clone(), pause, lacks_own_image), |actor, _, ctx| actor.begin(ctx));
             return;
         }
         let shown_for = shown_for(pause);
-        ctx.pipe(tokio::time::sleep(shown_for), move |actor, (), ctx| {
+        ctx.pipe(back_off(self.slot.clone(), shown_for, lacks_own_image), move |actor, has_appeared, ctx| {
+            if has_appeared {
+                return actor.begin(ctx);
+            }
             if !actor.must_stop() {
                 let backs_off = format!("Back-off pulling image {image:?}");
                 actor.slot.event(EventType::Normal, "BackOff", backs_off.clone());
                 actor.slot.event(EventType::Warning, "Failed", "Error: ImagePullBackOff".to_owned());
                 actor.update(|run| run.waits("ImagePullBackOff", format!("{backs_off}: {reason}: {message}")));
             }
-            ctx.pipe(back_off(actor.slot.clone(), pause.saturating_sub(shown_for)), |actor, (), ctx| actor.begin(ctx));
+            let rest = back_off(actor.slot.clone(), pause.saturating_sub(shown_for), lacks_own_image);
+            ctx.pipe(rest, |actor, _, ctx| actor.begin(ctx));
         });
     }
 
@@ -454,21 +462,31 @@ impl Waits {
     }
 }
 
-/// Waits until the pull backoff ends or the image appears locally, which the kubelet also checks on each sync.
-async fn back_off(slot: Arc<Slot>, pause: Duration) {
-    let until = Instant::now() + pause;
-    let is_here = async || match &slot.base {
-        Some(base) => base.has_image(&slot.manifest(), &*slot.runtime).await,
-        None => false,
+/// Waits until the backoff ends or the container's missing image appears locally, which the kubelet also checks on each
+/// sync. Returns whether it has appeared.
+async fn back_off(slot: Arc<Slot>, pause: Duration, lacks_own_image: bool) -> bool {
+    let Some(base) = slot.base.as_ref().filter(|_| lacks_own_image) else {
+        tokio::time::sleep(pause).await;
+        return false;
     };
-    // If the image is already here, the missing one is a volume's image.
-    let was_here = is_here().await;
+
+    let until = Instant::now() + pause;
+    let mut checked_at = Instant::now();
+    let mut checked = None;
     while Instant::now() < until {
-        tokio::time::sleep_until(until.min(Instant::now() + IMAGE_POLL)).await;
-        if !was_here && is_here().await {
-            return;
+        tokio::time::sleep_until(until.min(Instant::now() + LOAD_POLL)).await;
+
+        let manifest = slot.manifest();
+        let digest = base.known_digest(&manifest, &*slot.runtime).await;
+        if digest != checked || checked_at.elapsed() >= IMAGE_POLL {
+            if base.has_image(&manifest, &*slot.runtime).await {
+                return true;
+            }
+            checked = digest;
+            checked_at = Instant::now();
         }
     }
+    false
 }
 
 /// The message of the `Failed` event for a waiting container. Returns `None` if the pod lacks a sandbox, volume or

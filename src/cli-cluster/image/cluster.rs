@@ -5,40 +5,30 @@ use std::path::{Path, PathBuf};
 
 use phalanx_cli_base::client::{ApiClient, JSON, Payload};
 use phalanx_cli_base::columns::align;
-use phalanx_cli_base::error::{draws, print, warn};
+use phalanx_cli_base::error::{draws, print};
+use phalanx_cli_base::images::{PATH, Upload};
 use phalanx_cli_base::progress::Progress;
+use phalanx_cli_base::selection::Target;
 use phalanx_cli_base::text::{self, query};
 use phalanx_cli_base::{CliError, Global, Output};
-use phalanx_cluster::layout::ClusterDir;
 use phalanx_image::peers::Catalog;
 use phalanx_image::{full_name, load};
 use serde_json::{Value, json};
 
 use super::{ImageCommand, has_nodes, size};
 
-const PATH: &str = "/phalanx/v1/images";
-/// An archive is sent in pieces of this size, each in its own request.
-const PIECE_BYTES: u64 = 2 << 20;
-
 /// Whether the flags and the environment select a cluster, and not the directory of a node or of `phalanx up`.
 pub(super) fn is_selected(global: &Global) -> bool {
-    if global.context.is_some() || global.reach.names_server() {
-        return true;
-    }
-    let is_set = |variable: &str| std::env::var_os(variable).is_some_and(|value| !value.is_empty());
-    let by_variable = is_set("KUBECONFIG") && global.dir.is_none() && !is_set("PHALANX_DIR");
-    let is_named = by_variable || global.kubeconfig.is_some();
-    selects(&global.directory(), &global.kubeconfigs(), is_named)
+    // Connecting reports a conflict.
+    global.select().ok().is_none_or(|selection| selects(&selection.dir, selection.target))
 }
 
-fn selects(dir: &Path, kubeconfigs: &[PathBuf], is_named: bool) -> bool {
-    if !is_named {
-        // With `$PHALANX_DIR`, these may be the files of `$KUBECONFIG`, which belong to another cluster.
-        return !has_nodes(dir) && matches!(kubeconfigs, [file] if *file == dir.join("kubeconfig") && file.exists());
+fn selects(dir: &Path, target: Target) -> bool {
+    match target {
+        Target::SameCluster | Target::Elsewhere => true,
+        Target::EmptyDirectory => false,
+        Target::Directory => !has_nodes(dir) && dir.join("kubeconfig").exists(),
     }
-    // The nodes of `phalanx up` share the store in its directory.
-    let own = dir.join("kubeconfig").canonicalize().ok().filter(|_| ClusterDir(dir.into()).cluster_file().exists());
-    !matches!(kubeconfigs, [file] if own.is_some() && file.canonicalize().ok() == own)
 }
 
 pub(super) async fn run(command: ImageCommand, global: &Global) -> Result<(), CliError> {
@@ -61,7 +51,7 @@ async fn upload(client: &ApiClient, path: PathBuf, name: Option<String>) -> Resu
     let name = name.as_deref().map(full_name).transpose().map_err(CliError::new)?.unwrap_or_default();
     let unreadable = |error: io::Error| CliError::new(format!("{}: {error}", path.display()));
     let mut packing = None;
-    let mut source: Box<dyn Read + Send> = if path.as_os_str() == "-" {
+    let source: Box<dyn Read + Send> = if path.as_os_str() == "-" {
         Box::new(io::stdin())
     } else if path.is_dir() {
         let ((reader, writer), dir) = (io::pipe()?, path.clone());
@@ -71,42 +61,20 @@ async fn upload(client: &ApiClient, path: PathBuf, name: Option<String>) -> Resu
         Box::new(std::fs::File::open(&path).map_err(unreadable)?)
     };
     let progress = Progress::start(format!("sending {} to {}", path.display(), client.server));
-    // The first piece is empty, so that a user without permission gets the error before anything is sent.
-    let (mut upload, mut offset, mut body) = (String::new(), 0_u64, Vec::new());
-    loop {
-        let at = format!("{PATH}{}", query(&[("upload", &upload), ("offset", &offset.to_string())]));
-        offset += body.len() as u64;
-        let stored = client.request("PUT", &at, JSON, Payload { media_type: "application/octet-stream", body }).await?;
-        stored["upload"].as_str().unwrap_or_default().clone_into(&mut upload);
+    let show = |bytes| {
         if draws(&io::stderr()) {
-            progress.set(format!("sending {} to {}: {}", path.display(), client.server, size(offset)));
+            progress.set(format!("sending {} to {}: {}", path.display(), client.server, size(bytes)));
         }
-        let read = phalanx_sys::spawn_blocking(move || {
-            let mut piece = Vec::new();
-            source.by_ref().take(PIECE_BYTES).read_to_end(&mut piece).map(|_| (source, piece))
-        });
-        (source, body) = read.await.map_err(CliError::new)?.map_err(unreadable)?;
-        if body.is_empty() {
-            break;
-        }
-    }
+    };
+    let mut upload = Upload::begin(client).await?;
+    upload.send(source, show).await?;
     if let Some(packing) = packing {
         packing.await.map_err(CliError::new)?.map_err(CliError::new)?;
     }
     progress.set("verifying the images and copying them to all servers");
-    let at = format!("{PATH}{}", query(&[("upload", &upload), ("name", &name)]));
-    let loaded = loop {
-        let loaded = client.request("POST", &at, JSON, Payload::default()).await?;
-        if loaded["pending"] != true {
-            break loaded;
-        }
-    };
+    let names = upload.load(&name).await?;
     drop(progress);
-    for warning in texts(&loaded["warnings"]) {
-        warn(&format!("warning: {warning}"));
-    }
-    texts(&loaded["names"])
-        .try_for_each(|name| print(&format!("{name} loaded into the cluster at {}\n", client.server)))
+    names.iter().try_for_each(|name| print(&format!("{name} loaded into the cluster at {}\n", client.server)))
 }
 
 async fn remove(client: &ApiClient, images: &[String]) -> Result<(), CliError> {
@@ -158,18 +126,17 @@ mod tests {
             std::fs::write(dir.join(file), "{}").unwrap();
             std::fs::write(dir.join("kubeconfig"), "").unwrap();
         }
-        for (dir, of, is_named, expected) in [
-            (&up, &up, false, false),
-            (&up, &up, true, false),
-            (&up, &laptop, true, true),
-            (&node, &node, false, false),
-            (&node, &node, true, true),
-            (&laptop, &laptop, false, true),
-            (&empty, &laptop, true, true),
-            (&empty, &laptop, false, false),
-            (&empty, &empty, false, false),
+        for (dir, target, expected) in [
+            (&up, Target::Directory, false),
+            (&up, Target::Elsewhere, true),
+            (&node, Target::Directory, false),
+            (&node, Target::SameCluster, true),
+            (&laptop, Target::Directory, true),
+            (&empty, Target::Elsewhere, true),
+            (&empty, Target::EmptyDirectory, false),
+            (&empty, Target::Directory, false),
         ] {
-            assert_eq!(selects(dir, &[of.join("kubeconfig")], is_named), expected, "{dir:?} {of:?} {is_named}");
+            assert_eq!(selects(dir, target), expected, "{dir:?} {target:?}");
         }
     }
 }

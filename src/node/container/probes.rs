@@ -8,9 +8,9 @@ use phalanx_actors::{Ctx, Step};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::ContainerActor;
 use super::restarts::Follows;
 use super::run::Ending;
+use super::{ContainerActor, ports};
 use crate::control_plane::EventType;
 use crate::probe::{ProbeKind, ProbeState, ProbeTimes};
 use crate::prober::{Found, ProbeAction};
@@ -72,8 +72,12 @@ impl ContainerActor {
         let readiness = probe(ProbeKind::Readiness, &spec.readiness_probe, before.ready.then_some(true));
         let liveness = probe(ProbeKind::Liveness, &spec.liveness_probe, None);
         let (started_at, starts, is_asked) = (container.started_at(), startup.is_some(), readiness.is_some());
-        if !self.update(|run| run.up(started_at, starts, is_asked)) {
+        let ports = if starts || is_asked || before.ready { Vec::new() } else { ports::awaited(&self.slot) };
+        if !self.update(|run| run.up(started_at, starts, is_asked || !ports.is_empty())) {
             return;
+        }
+        if !ports.is_empty() {
+            self.await_ports(container.clone(), ports, ctx);
         }
         self.probes = Some(Probes { container, age: Age::since(started_at), startup, readiness, liveness });
         if starts || is_asked && !before.ready {
@@ -85,6 +89,21 @@ impl ContainerActor {
             self.schedule_first(ProbeKind::Readiness, ctx);
             self.schedule_first(ProbeKind::Liveness, ctx);
         }
+    }
+
+    fn await_ports(&mut self, container: Arc<dyn Container>, ports: Vec<i32>, ctx: &mut Ctx<Self>) {
+        ctx.pipe(ports::wait(self.slot.clone(), container.clone(), ports), move |actor, closed, _| {
+            // This run may have ended meanwhile.
+            if actor.probes.as_ref().is_none_or(|probes| !Arc::ptr_eq(&probes.container, &container)) {
+                return;
+            }
+
+            for port in closed {
+                let message = format!("Port {port} accepts no connections, but the container now counts as ready");
+                actor.slot.event(EventType::Warning, "ProbeWarning", message);
+            }
+            actor.update(|run| run.set_ready(true));
+        });
     }
 
     /// Applies the container's own readiness reports as they arrive.

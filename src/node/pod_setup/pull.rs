@@ -25,6 +25,14 @@ pub(super) fn is_latest(name: &str) -> bool {
     phalanx_image::reference(name).is_ok_and(|of| of.digest().is_none() && of.tag().is_none_or(|tag| tag == "latest"))
 }
 
+fn pull_policy(written: Option<&str>) -> PullPolicy {
+    match written {
+        Some("Always") => PullPolicy::Always,
+        Some("Never") => PullPolicy::Never,
+        _ => PullPolicy::IfNotPresent,
+    }
+}
+
 /// The event and status for a missing image, in the words of the kubelet's `images` package.
 struct ImageFailure {
     /// The event's reason. `event_message` is its message.
@@ -83,9 +91,17 @@ impl Image {
 }
 
 impl Base {
+    /// The digest of a container's image, if the node's own store needs no registry for it. Cheap enough to poll.
+    pub(crate) async fn known_digest(&self, container: &Container, runtime: &dyn Runtime) -> Option<String> {
+        let isolated = self.isolated().ok().filter(|_| !has_own_images(runtime))?;
+        let policy = pull_policy(container.image_pull_policy.as_deref());
+        isolated.images.known_digest(container.image.as_deref()?, policy).await
+    }
+
     /// Whether a container's image is present locally. It may have been loaded by hand during a pull back-off.
     pub(crate) async fn has_image(&self, container: &Container, runtime: &dyn Runtime) -> bool {
-        if container.image_pull_policy.as_deref() == Some("Always") {
+        let is_always = container.image_pull_policy.as_deref() == Some("Always");
+        if is_always && self.known_digest(container, runtime).await.is_none() {
             return false;
         }
         let image = container.image.clone().unwrap_or_default();
@@ -104,22 +120,19 @@ impl Base {
         field: &str,
         runtime: &dyn Runtime,
     ) -> Result<Image, RuntimeError> {
-        let policy = match policy {
-            Some("Always") => PullPolicy::Always,
-            Some("Never") => PullPolicy::Never,
-            _ => PullPolicy::IfNotPresent,
-        };
+        let policy = pull_policy(policy);
         let (asked, pulling) = (Instant::now(), Arc::new(Mutex::new(None)));
         let (agent, pod, field) = (self.agent.clone(), self.pod.clone(), field.to_owned());
         let event = move |kind, reason: &'static str, message| {
             agent.recorder.pod(&pod, Some(field.clone()), kind, reason, message)
         };
-        let failed = |error: ImageError| {
+        let failed = |error: ImageError, similar: Option<String>| {
+            let hint = similar.map(|name| format!("; a loaded image has a similar name: {name}")).unwrap_or_default();
             let ImageFailure { event: reason, event_message, message } = ImageFailure::of(&name, &error);
-            event(EventType::Warning, reason, event_message);
-            RuntimeError::Waiting { reason: error.reason(), message }
+            event(EventType::Warning, reason, format!("{event_message}{hint}"));
+            RuntimeError::Waiting { reason: error.reason(), message: format!("{message}{hint}") }
         };
-        let credentials = self.credentials().await.map_err(failed)?;
+        let credentials = self.credentials().await.map_err(|error| failed(error, None))?;
         let (began, record_event, image) = (pulling.clone(), event.clone(), name.clone());
         let meter = Meter::new(move |now| {
             // Empty progress is reported twice: when the pull is queued, and when it starts.
@@ -139,7 +152,9 @@ impl Base {
         if let Some(began) = began {
             self.agent.counts.pull_image.ended(began.elapsed(), ensured.is_ok());
         }
-        let ready = ensured.map_err(failed)?;
+        let is_missing = matches!(ensured, Err(ImageError::Pull { .. } | ImageError::NeverPulled(_)));
+        let similar = if is_missing && !has_own_images(runtime) { own.similar_name(&name).await } else { None };
+        let ready = ensured.map_err(|error| failed(error, similar))?;
         let message = match began {
             Some(began) => format!(
                 "Successfully pulled image {name:?} in {} ({} including waiting). Image size: {} bytes.",

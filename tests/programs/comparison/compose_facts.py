@@ -70,7 +70,7 @@ class Docker:
             entrypoint, command = command, None
 
         facts = {
-            "image": service.get("image"),
+            "image": service.get("image") or f"{self.model['name']}-{name}",
             "entrypoint": entrypoint,
             "command": command,
             "working_dir": service.get("working_dir"),
@@ -82,7 +82,11 @@ class Docker:
             "privileged": service.get("privileged", False),
             "read_only": service.get("read_only", False),
             "host network": service.get("network_mode") == "host",
-            "extra_hosts": {host.lower() for host in service.get("extra_hosts", []) if "host-gateway" not in host},
+            "extra_hosts": {
+                host.lower().replace("host-gateway", "169.254.1.1")
+                for host in service.get("extra_hosts", [])
+                if host != "host.docker.internal=host-gateway"
+            },
             "ports": self.ports(service),
             "depends_on": self.dependencies(name),
         }
