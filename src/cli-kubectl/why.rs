@@ -2,7 +2,7 @@
 //!
 //! The diagnosis is in `phalanx-why`, which the console also uses.
 
-use clap::Args;
+use clap::{Arg, ArgAction, Args};
 use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::error::{print, warn};
 use phalanx_cli_base::progress::Progress;
@@ -12,17 +12,37 @@ use serde_json::Value;
 
 use crate::discovery::Resources;
 
+/// Stands for `-A` in [`WhyArgs::what`], because a released struct can get no further field.
+const ALL: &str = "--all-namespaces";
+/// The resources in which a name without a type is sought. The first match wins.
+const BY_NAME: [&str; 11] = [
+    "pods",
+    "deployments",
+    "statefulsets",
+    "daemonsets",
+    "jobs",
+    "cronjobs",
+    "services",
+    "ingresses",
+    "persistentvolumeclaims",
+    "nodes",
+    "namespaces",
+];
+
 /// Arguments of `phalanx why`.
 #[derive(Args, Clone, Debug)]
+#[command(arg = Arg::new("all_namespaces").short('A').long("all-namespaces").action(ArgAction::SetTrue)
+    .conflicts_with("what").help("List what is broken in all namespaces"))]
 #[command(after_help = "Examples:
+  phalanx why                   What is broken in the namespace and on the nodes
   phalanx why web-1             Why a pod is pending, crashing, unresponsive or was moved
   phalanx why deploy/web        Why a Deployment lacks pods, and what happened earlier
   phalanx why svc/web           A Service's endpoints and ports, and the policies that apply
   phalanx why node/n1           Whether a node is lost, and what blocks its drain
-  phalanx why namespace/shop    What blocks the deletion of a namespace")]
+  phalanx why namespace/shop    What is broken in a namespace, or blocks its deletion")]
 pub struct WhyArgs {
-    /// The objects, as POD, TYPE/NAME... or TYPE NAME...
-    #[arg(value_name = "OBJECT", required = true)]
+    /// The objects, as NAME, TYPE/NAME... or TYPE NAME...; without any, all that are broken
+    #[arg(value_name = "OBJECT", default_value_if("all_namespaces", "true", ALL))]
     pub what: Vec<String>,
 }
 
@@ -30,25 +50,12 @@ pub struct WhyArgs {
 pub async fn run(args: WhyArgs, global: &Global) -> Result<(), CliError> {
     let progress = Progress::start("Querying the server");
     let client = ApiClient::connect(global).await?;
-    let mut what = args.what;
-    if let [pod] = what.as_mut_slice()
-        && !pod.contains('/')
-    {
-        *pod = format!("pod/{pod}");
-    }
-    let targets = Resources::discover(&client).await?.targets(&what)?;
-    if let Some(all) = targets.iter().find(|target| target.names.is_empty()) {
-        return Err(CliError::new(format!(
-            "no {} selected: specify a name, such as {}/NAME",
-            all.resource.plural, all.resource.singular
-        )));
-    }
-    let mut answers: Vec<Facts> = Vec::new();
-    for target in &targets {
-        for name in &target.names {
-            answers.push(phalanx_why::ask(&client, &target.resource.path(&client.namespace, name)).await?);
-        }
-    }
+    let answers = match args.what.as_slice() {
+        [] => vec![phalanx_why::survey(&client, Some(&client.namespace)).await?],
+        [all] if all == ALL => vec![phalanx_why::survey(&client, None).await?],
+        [name] if !name.contains('/') => vec![by_name(&client, name).await?],
+        what => by_type(&client, what).await?,
+    };
     drop(progress);
     for line in answers.iter().flat_map(|facts| &facts.unseen) {
         warn(&format!("Warning: {}", text::harmless(line)));
@@ -61,4 +68,42 @@ pub async fn run(args: WhyArgs, global: &Global) -> Result<(), CliError> {
         print(&format!("{}\n", text::harmless(&line)))?;
     }
     Ok(())
+}
+
+async fn by_type(client: &ApiClient, what: &[String]) -> Result<Vec<Facts>, CliError> {
+    let targets = Resources::discover(client).await?.targets(what)?;
+    if let Some(all) = targets.iter().find(|target| target.names.is_empty()) {
+        return Err(CliError::new(format!(
+            "no {} selected: specify a name, such as {}/NAME",
+            all.resource.plural, all.resource.singular
+        )));
+    }
+
+    let mut answers = Vec::new();
+    for target in &targets {
+        for name in &target.names {
+            answers.push(phalanx_why::ask(client, &target.resource.path(&client.namespace, name)).await?);
+        }
+    }
+    Ok(answers)
+}
+
+async fn by_name(client: &ApiClient, name: &str) -> Result<Facts, CliError> {
+    let resources = Resources::discover(client).await?;
+    let mut paths = Vec::new();
+    for resource in BY_NAME {
+        let targets = resources.targets(&[format!("{resource}/{name}")])?;
+        paths.extend(targets.iter().map(|target| target.resource.path(&client.namespace, name)));
+    }
+
+    for path in &paths {
+        match client.get(path).await {
+            Ok(_) => return phalanx_why::ask(client, path).await,
+            Err(CliError::Server { code: 403 | 404, .. }) => {}
+            Err(error) => return Err(error),
+        }
+    }
+
+    // The history may know a pod that no longer exists.
+    phalanx_why::ask(client, &paths[0]).await
 }

@@ -6,12 +6,14 @@ mod actors;
 pub(crate) mod fail_fast;
 pub(crate) mod kubelet_port;
 pub mod logs;
+mod observed;
 mod security;
 pub(crate) mod shared_address;
 pub mod streams;
 pub(crate) mod usable;
 pub(crate) mod virtual_ip;
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,6 +29,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
+use self::observed::PortsRequest;
 use super::addresses::ports;
 use super::admin::ANSWER_DEADLINE;
 use super::admin::status::{NodeAnswer, merge};
@@ -47,6 +50,7 @@ use super::membership::{Membership, MembershipError};
 use super::pki::credentials::Credentials;
 use super::pki::roots::RootsNow;
 use phalanx_api::Status;
+use phalanx_api::reports::{FailedBind, PodPorts, Protocol};
 use phalanx_controllers::autoscaler::Meter;
 use phalanx_failover::endpoint::LeaseEndpoint;
 use phalanx_gateway::{
@@ -140,8 +144,9 @@ pub(super) fn serve_status(member: &Shared, system: &System) {
     security::serve(member);
 }
 
-/// Answers [`UsageRequest`], [`PastUsageRequest`] and [`SummaryRequest`] to servers. Called on every member.
+/// Answers the servers' requests for usage and ports. Called on every member.
 pub fn serve_usage(transport: &Transport, agent: &Arc<Agent>, servers: &watch::Receiver<Vec<String>>) {
+    observed::serve(transport, agent.clone(), servers.clone());
     let (of, known) = (agent.clone(), servers.clone());
     transport.serve(MEMBERSHIP_PATH, move |peer, PastUsageRequest| {
         let text = || serde_json::to_string(&of.past_usage()).map_err(|e| e.to_string());
@@ -541,6 +546,16 @@ impl NodeAccess for View {
 
     async fn summary(&self, node: &str) -> Result<Value, Status> {
         self.measured(node, &SummaryRequest).await
+    }
+
+    async fn pod_ports(&self, node: &str, uid: &str, ports: BTreeSet<(Protocol, u16)>) -> Result<PodPorts, Status> {
+        PortsRequest::Pod { uid: uid.to_owned(), ports }.ask(&self.transport, node).await
+    }
+
+    async fn failed_binds(&self, node: &str, namespace: &str, name: &str) -> Result<Vec<FailedBind>, Status> {
+        PortsRequest::Service { namespace: namespace.to_owned(), name: name.to_owned() }
+            .ask(&self.transport, node)
+            .await
     }
 
     async fn figures(&self, node: &str) -> Result<String, Status> {

@@ -42,6 +42,7 @@
 //! certificate or a token, a client can only check health, join a machine, and load the console's static files.
 #![forbid(unsafe_code)]
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -56,6 +57,7 @@ use tokio::sync::watch::Receiver;
 
 use phalanx_agent_api::usage::{NodeUsage, PastUsage};
 use phalanx_api::Status;
+use phalanx_api::reports::{FailedBind, PodPorts, Protocol};
 use phalanx_objects::Registry;
 use phalanx_runtime::{ExecRequest, Input, Output};
 use phalanx_security::renewal::{Clock, system_clock};
@@ -97,6 +99,7 @@ mod node_authorizer;
 mod oidc;
 mod openid;
 mod origin;
+mod ports;
 mod pretty;
 mod process;
 mod protobuf;
@@ -203,6 +206,18 @@ pub trait NodeAccess: Send + Sync + 'static {
 
     /// The node's detailed usage, as a kubelet `Summary`.
     async fn summary(&self, node: &str) -> Result<serde_json::Value, Status>;
+
+    /// Checks these ports of the pod with this UID. Returns within a bounded time.
+    #[doc(hidden)]
+    async fn pod_ports(&self, _node: &str, _uid: &str, _ports: BTreeSet<(Protocol, u16)>) -> Result<PodPorts, Status> {
+        Err(Status::method_not_allowed())
+    }
+
+    /// The ports that the node could not open for a Service. Returns within a bounded time.
+    #[doc(hidden)]
+    async fn failed_binds(&self, _node: &str, _namespace: &str, _service: &str) -> Result<Vec<FailedBind>, Status> {
+        Err(Status::method_not_allowed())
+    }
 
     /// The live supervision tree of one machine, below `path`.
     async fn tree(&self, node: &str, path: &str) -> Result<serde_json::Value, Status>;

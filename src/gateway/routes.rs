@@ -35,8 +35,8 @@ use super::request::{self, Query, ResourceRequest, Target, Verb};
 use super::requests::{Counted, Requests};
 use super::user::User;
 use super::{
-    ClusterView, JoinHandler, NodeAccess, Patience, actors, bearer, health, history, images, openid, origin, pretty,
-    process, protobuf, proxy, respond, state, volume_backups, why,
+    ClusterView, JoinHandler, NodeAccess, Patience, actors, bearer, health, history, images, openid, origin, ports,
+    pretty, process, protobuf, proxy, respond, state, volume_backups, why,
 };
 use phalanx_api::Status;
 use phalanx_api::rbac::Ask;
@@ -520,6 +520,9 @@ async fn page(
     }
     if is_now && let Some(namespace) = volume_backups::namespace(path) {
         return Box::pin(volume_backups::answer(gate, user, namespace, query)).await.map(Some);
+    }
+    if is_now && let Some(object) = ports::object(path) {
+        return Box::pin(ports::answer(gate, user, object)).await.map(Some);
     }
     Ok(None)
 }

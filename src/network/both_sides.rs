@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use phalanx_api::reports::FailedBind;
 
 use super::pods::EgressProxy;
 use super::proxy::Proxy;
@@ -56,6 +57,10 @@ impl ServiceTable for BothSides {
 
     fn announced(&self, port: &str) -> Option<SocketAddr> {
         self.machine.announced(port)
+    }
+
+    async fn failed_binds(&self, port: &str) -> Vec<FailedBind> {
+        self.machine.failed_binds(port).await
     }
 
     fn links(&self) -> Vec<ListenerLink> {

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
+use phalanx_api::reports;
 
 /// The transport protocol of a Service port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -10,6 +11,18 @@ pub enum Protocol {
     Tcp,
     Udp,
     Sctp,
+}
+
+impl Protocol {
+    /// This protocol in a node's reports, which omit SCTP.
+    #[doc(hidden)]
+    pub fn observable(self) -> Option<reports::Protocol> {
+        match self {
+            Self::Tcp => Some(reports::Protocol::Tcp),
+            Self::Udp => Some(reports::Protocol::Udp),
+            Self::Sctp => None,
+        }
+    }
 }
 
 /// One Service port and its endpoints. Lists are sorted and deduplicated, so that equal ports compare equal.

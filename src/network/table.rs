@@ -8,6 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use async_trait::async_trait;
 use ipnet::IpNet;
+use phalanx_api::reports::FailedBind;
 
 use super::{ListenerLink, ServicePort};
 
@@ -44,6 +45,12 @@ pub trait ServiceTable: Debug + Send + Sync + 'static {
     /// The address at which pods on the host's network reach a port. `None` means the Service's own addresses.
     fn announced(&self, _port: &str) -> Option<SocketAddr> {
         None
+    }
+
+    /// The node port and external addresses of a port that could not be opened. May be called at any time.
+    #[doc(hidden)]
+    async fn failed_binds(&self, _port: &str) -> Vec<FailedBind> {
+        Vec::new()
     }
 
     /// The links of this data plane's userspace listeners, for the caller to supervise.

@@ -19,6 +19,7 @@ mod balancers;
 #[cfg(feature = "networking")]
 mod dns;
 mod guard;
+mod observed;
 mod relay;
 mod reserved;
 mod ssh;
@@ -103,6 +104,8 @@ pub struct Services {
     /// The catalog on disk, for a start without a control plane: the latest copy, and the fsynced copy.
     files: [PathBuf; 2],
     table: Arc<dyn ServiceTable>,
+    /// See [`Services::observe_host_ports`].
+    host_ports: OnceLock<Arc<dyn ServiceTable>>,
     catalog: RwLock<Catalog>,
     /// Serves nothing if there is a `plane`, and then only shows what the Ingresses need.
     ingress: Erased<IngressProxy>,
@@ -179,6 +182,7 @@ impl Services {
         let health = Health::new(config.node.clone(), config.host_ip, runtime.clone());
         let services = Self {
             table,
+            host_ports: OnceLock::new(),
             ingress: Erased::new(ingress),
             plane,
             public_address: watch::Sender::default(),

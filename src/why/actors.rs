@@ -5,19 +5,15 @@
 use std::time::Duration;
 
 use phalanx_api::quantity::human_duration;
-use serde_json::Value;
+use phalanx_api::reports::{ActorsOverview, NodeActors, StuckActor};
 
 use crate::facts::{Facts, Finding};
 use crate::gather::Api;
-use crate::text::{list_at, str_at};
 
 /// The API path of the overview that `phalanx actors` shows. It contains no keys.
 pub const ACTORS_PATH: &str = "/phalanx/v1/actors";
 /// The API path of the same overview with keys. Saved state is below it.
 pub const ACTOR_STATE_PATH: &str = "/phalanx/v1/actor-state";
-
-/// The entry of [`Facts::others`] with the node's report.
-const REPORT: &str = "Actors";
 
 /// Adds the report of a node to `facts`, or a line to `unseen` if it cannot be read.
 pub(crate) async fn gather<A: Api>(api: &A, node: &str, facts: &mut Facts, unseen: &mut Vec<String>) {
@@ -26,68 +22,70 @@ pub(crate) async fn gather<A: Api>(api: &A, node: &str, facts: &mut Facts, unsee
         Err(error) if matches!(A::code(&error), Some(403 | 404)) => return,
         Err(error) => return unseen.push(format!("Actors were not checked: {error}")),
     };
-    let Some(mut report) = report_of(&overview, node) else { return };
+    let overview: ActorsOverview = match serde_json::from_value(overview) {
+        Ok(overview) => overview,
+        Err(error) => return facts.malformed.push(Finding::malformed("The report about its actors", &error)),
+    };
 
-    if let Some(error) = report["error"].as_str() {
-        if !list_at(&overview, "/names").is_empty() {
-            unseen.push(format!("Actors were not checked: {error}"));
+    let has_actors = !overview.names.is_empty();
+    let mut report = match report_of(overview, node) {
+        Some(NodeActors::Reported(report)) => report,
+        Some(NodeActors::Silent { error, .. }) if has_actors => {
+            return unseen.push(format!("Actors were not checked: {error}"));
         }
-        return;
-    }
+        _ => return,
+    };
 
     // Few users may see keys, and the others still learn the name.
-    if ["/stuck", "/failures"].iter().any(|list| !list_at(&report, list).is_empty())
-        && let Ok(overview) = api.get(ACTOR_STATE_PATH).await
-        && let Some(with_keys) = report_of(&overview, node).filter(|report| report["error"].is_null())
+    if !(report.stuck.is_empty() && report.failures.is_empty())
+        && let Ok(Ok(overview)) = api.get(ACTOR_STATE_PATH).await.map(serde_json::from_value)
+        && let Some(NodeActors::Reported(with_keys)) = report_of(overview, node)
     {
         report = with_keys;
     }
-    facts.others.insert(REPORT, vec![report]);
+    facts.actors = Some(report);
 }
 
-fn report_of(overview: &Value, node: &str) -> Option<Value> {
-    list_at(overview, "/nodes").iter().find(|report| report["node"] == node).cloned()
+fn report_of(overview: ActorsOverview, name: &str) -> Option<NodeActors> {
+    overview.nodes.into_iter().find(|report| match report {
+        NodeActors::Silent { node, .. } => node == name,
+        NodeActors::Reported(report) => report.node == name,
+    })
 }
 
 pub(crate) fn findings(facts: &Facts) -> Vec<Finding> {
-    let Some([report]) = facts.others(REPORT) else { return Vec::new() };
-    let stuck = list_at(report, "/stuck").iter();
-    let (blocking, waiting): (Vec<_>, Vec<_>) = stuck.partition(|actor| actor["blocksThread"] == true);
+    let Some(report) = &facts.actors else { return Vec::new() };
+    let (blocking, waiting): (Vec<_>, Vec<_>) = report.stuck.iter().partition(|actor| actor.blocks_thread);
 
     let mut found = Vec::new();
-    if report["lacksLease"] == true {
+    if report.lacks_lease {
         let finding =
             Finding::new("It has no lease for its actors: it runs no entity or singleton, and can call none.");
         found.push(finding.helped_by("check its connection to the leader, and the leader's log"));
-    } else if let Some(problem) = report["problem"].as_str().filter(|_| blocking.is_empty()) {
+    } else if let Some(problem) = report.problem.as_ref().filter(|_| blocking.is_empty()) {
         found.push(Finding::new(format!("Its actors have a problem: {problem}.")));
     }
 
     found.extend(stuck_finding(&blocking, "fix the handler, and restart the program to free the thread"));
     found.extend(stuck_finding(&waiting, "check what it is waiting for, and give that a timeout in the handler"));
-    found.extend(list_at(report, "/failures").iter().map(|failure| {
-        let finding = Finding::new(format!("{} ago, {}.", age(&failure["agoMs"]), description(failure)));
+    found.extend(report.failures.iter().map(|failure| {
+        let finding = Finding::new(format!("{} ago, {}.", age(failure.ago_ms), failure.description));
         finding.helped_by("read the program's log on this node; `phalanx actors show` prints an entity's state")
     }));
     found
 }
 
 /// Names the first actor, and lists the others as evidence.
-fn stuck_finding(actors: &[&Value], help: &str) -> Option<Finding> {
+fn stuck_finding(actors: &[&StuckActor], help: &str) -> Option<Finding> {
     let (first, others) = actors.split_first()?;
 
-    let finding =
-        Finding::new(format!("An actor has been stuck for {}: {}.", age(&first["forMs"]), description(first)));
-    let others = others.iter().map(|actor| format!("also stuck for {}: {}", age(&actor["forMs"]), description(actor)));
+    let finding = Finding::new(format!("An actor has been stuck for {}: {}.", age(first.for_ms), first.description));
+    let others = others.iter().map(|actor| format!("also stuck for {}: {}", age(actor.for_ms), actor.description));
     Some(finding.helped_by(help).by(others))
 }
 
-fn description(actor: &Value) -> &str {
-    str_at(actor, "/description")
-}
-
-fn age(ms: &Value) -> String {
-    let age = Duration::from_millis(ms.as_u64().unwrap_or_default());
+fn age(ms: u64) -> String {
+    let age = Duration::from_millis(ms);
     human_duration(i64::try_from(age.as_secs()).unwrap_or(i64::MAX))
 }
 
@@ -97,7 +95,8 @@ mod tests {
     use std::task::{Context, Poll, Waker};
 
     use async_trait::async_trait;
-    use serde_json::json;
+    use phalanx_api::reports::ActorHealth;
+    use serde_json::{Value, json};
 
     use super::*;
 
@@ -129,11 +128,13 @@ mod tests {
         let polled = pin!(gather(&server, "n1", &mut facts, &mut lines)).poll(&mut Context::from_waker(Waker::noop()));
         assert_eq!(polled, Poll::Ready(()));
 
-        lines.extend(findings(&facts).iter().map(Finding::says));
+        lines.extend(findings(&facts).iter().chain(&facts.malformed).map(Finding::says));
         lines
     }
 
-    fn lines_for(report: Value) -> Vec<String> {
+    fn lines_for(fields: Value) -> Vec<String> {
+        let mut report = json!(ActorHealth::default());
+        report.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
         lines(Ok(json!({"names": [{"name": "wallet"}], "nodes": [report]})))
     }
 
@@ -154,8 +155,18 @@ mod tests {
     }
 
     #[test]
+    fn a_renamed_field_is_a_finding() {
+        for field in ["problem", "lacksLease", "stuck"] {
+            let report = json!({"names": [], "nodes": [ActorHealth::default()]}).to_string().replace(field, "renamed");
+            assert!(lines(Ok(report.parse().unwrap())).concat().contains("cannot be read"), "{field}");
+        }
+    }
+
+    #[test]
     fn a_recent_failure_of_an_entity_is_a_finding() {
-        let found = lines_for(json!({"node": "n1", "failures": [{"agoMs": 3_000, "description": "it failed"}]}));
+        let found = lines_for(
+            json!({"node": "n1", "failures": [{"name": "wallet", "agoMs": 3_000, "description": "it failed"}]}),
+        );
         assert!(matches!(&found[..], [line] if line.starts_with("3s ago, it failed.")), "{found:?}");
     }
 
@@ -164,7 +175,7 @@ mod tests {
         let found = lines_for(json!({"node": "n1", "lacksLease": true, "problem": "no lease"}));
         assert!(matches!(&found[..], [line] if line.starts_with("It has no lease for its actors")), "{found:?}");
 
-        let stuck = json!({"forMs": 7_000, "blocksThread": true, "description": "it blocks"});
+        let stuck = json!({"name": "wallet", "forMs": 7_000, "blocksThread": true, "description": "it blocks"});
         let found = lines_for(json!({"node": "n1", "problem": "blocked", "stuck": [stuck, stuck]}));
         let expected = "An actor has been stuck for 7s: it blocks. What would help: fix the handler";
         assert!(matches!(&found[..], [line] if line.starts_with(expected)), "{found:?}");

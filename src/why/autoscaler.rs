@@ -4,8 +4,8 @@
 
 use serde_json::Value;
 
-use crate::facts::{Finding, condition, stated, written};
-use crate::text::{because, int_at, str_at};
+use crate::facts::{Finding, condition, flag, stated, written};
+use crate::text::{because, int_at, quoted, str_at};
 
 /// Prefixes that precede the cause in a condition's message.
 const PREFIXES: [&str; 4] = [
@@ -35,7 +35,7 @@ pub fn findings(object: &Value) -> Vec<Finding> {
         let why = cause(inactive);
         found.push(match str_at(inactive, "/reason") {
             "ScalingDisabled" => Finding::new(format!("It is inactive because {target} is scaled to zero."))
-                .helped_by(format!("`phalanx scale {target} --replicas 1`")),
+                .helped_by(format!("`phalanx scale {}{} --replicas 1`", quoted(&target), flag(object))),
             _ => {
                 let finding = Finding::new(because(&format!("It cannot compute how many pods {target} needs"), why));
                 match why.contains("missing request for") {

@@ -48,6 +48,8 @@ const GOOD: &[&str] = &[
 const NOUNS: &[&str] = &["Refs", "Schema"];
 /// Words before `Available` that make it an offer, as in `UpdateAvailable`.
 const OFFERS: &[&str] = &["Update", "Updates", "Upgrade", "Upgrades", "Version"];
+/// Conditions that can look like an error without being one. Other modules report them while they apply.
+const JUDGED: &[&str] = &["ModifyVolumeError", crate::node::INGRESS_READY, crate::rollback::ROLLED_BACK];
 const NEGATIONS: &[&str] = &["No", "Non", "Not", "Without"];
 
 /// One finding for each condition that reports an error. Includes the conditions in lists of the status, such as a
@@ -60,8 +62,7 @@ pub fn findings(object: &Value) -> Vec<Finding> {
     let status = &object["status"];
     let parts = status.as_object().into_iter().flat_map(|fields| fields.values()).filter_map(Value::as_array).flatten();
     let all = std::iter::once(status).chain(parts).flat_map(|part| list_at(part, "/conditions"));
-    // This error stays after its change is reverted. `storage` reports it while it applies.
-    all.filter(|condition| condition["type"] != "ModifyVolumeError" && is_error(condition)).map(finding).collect()
+    all.filter(|condition| !JUDGED.contains(&str_at(condition, "/type")) && is_error(condition)).map(finding).collect()
 }
 
 fn finding(condition: &Value) -> Finding {

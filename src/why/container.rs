@@ -2,19 +2,30 @@
 //!
 //! Pure. Reads the same reasons and events that the kubelet writes.
 
+use jiff::Timestamp;
 use phalanx_api::kinds::{CUT_OFF, KILLED_WITH, NODE_STOPPED};
+use phalanx_api::meta;
 use phalanx_api::quantity::{age, human_duration};
+use phalanx_pods::needs::CANNOT_RUN_CONTAINERS;
 use serde_json::Value;
 
-use crate::events;
-use crate::facts::{Facts, Finding};
+use crate::facts::{Facts, Finding, flag};
 use crate::text::{self, because, int_at, list_at, parse_time, str_at};
+use crate::{events, pod};
 
 /// Exit codes after SIGTERM and after SIGKILL.
 const TERMINATED: i64 = 143;
 const KILLED: i64 = 137;
 /// The longest expected delay before an event is recorded, in seconds.
 const EVENT_LATE_S: i64 = 5;
+/// A run that fails sooner is part of a crash loop, in seconds.
+const SHORT_RUN_S: i64 = 60;
+/// How much longer than its previous run a container must last to have left that loop, in seconds.
+const RECOVERY_S: i64 = 2;
+const WILL_RESTART: &str = " It will be restarted.";
+const HAS_RESTARTED: &str = " It has been restarted ";
+/// The ports on which a pod without probes must listen to become ready.
+const AWAIT_PORTS: &str = "phalanx.dev/await-ports";
 /// A process terminated by signal N has the exit code 128 + N.
 const BY_SIGNAL: i64 = 128;
 /// Fatal signals and their usual meaning.
@@ -33,6 +44,31 @@ const SIGNALS: [(i64, &str); 13] = [
     (25, "SIGXFSZ: file size limit exceeded"),
     (31, "SIGSYS: forbidden system call"),
 ];
+
+/// The statuses of a pod's init containers and containers.
+pub fn statuses(pod: &Value) -> impl Iterator<Item = &Value> {
+    list_at(pod, "/status/initContainerStatuses").iter().chain(list_at(pod, "/status/containerStatuses"))
+}
+
+/// Whether a container is running only between two crashes.
+pub fn is_relapsing(pod: &Value, now: Timestamp) -> bool {
+    statuses(pod).any(|status| relapses(status, now))
+}
+
+fn relapses(status: &Value, now: Timestamp) -> bool {
+    let last = &status["lastState"]["terminated"];
+    let times = [&last["startedAt"], &last["finishedAt"], &status["state"]["running"]["startedAt"]];
+    let [Some(began), Some(ended), Some(again)] = times.map(parse_time) else { return false };
+
+    let lasted_s = ended.duration_since(began).as_secs();
+    let is_looping = failed(last) && int_at(status, "/restartCount") > 1 && lasted_s < SHORT_RUN_S;
+    is_looping && now.duration_since(again).as_secs() <= lasted_s + RECOVERY_S
+}
+
+/// An obstacle without its sentence about restarts.
+pub fn without_restarts(obstacle: &str) -> &str {
+    obstacle.split_once(HAS_RESTARTED).map_or(obstacle, |(cause, _)| cause).trim_end_matches(WILL_RESTART)
+}
 
 /// The containers whose logs are worth reading, each with whether to read the log of the previous run.
 pub fn speakers(pod: &Value) -> Vec<(&str, bool)> {
@@ -84,7 +120,10 @@ pub fn findings(pod: &Value, facts: &Facts) -> Vec<Finding> {
         let found = each.filter_map(|status| {
             let name = str_at(status, "/name");
             let spec = list_at(pod, specs).iter().find(|spec| spec["name"] == name).unwrap_or(&Value::Null);
-            Container { pod, facts, spec, status, name, is_init }.finding()
+            let container = Container { pod, facts, spec, status, name, is_init };
+            let finding = container.finding()?;
+            let help = container.memory_help().filter(|_| finding.obstacle.contains("memory"));
+            Some(Finding { help: help.or(finding.help), ..finding })
         });
         found.collect()
     };
@@ -117,7 +156,9 @@ impl Container<'_> {
         match state(self.status) {
             State::Waits(reason, message) => self.waits(reason, message),
             State::Ended(ended) if int_at(ended, "/exitCode") != 0 => Some(self.ended(ended)),
+            State::Ended(ended) if !self.is_init && self.is_always_restarted() => Some(self.ended(ended)),
             State::Ended(_) => None,
+            State::Runs if relapses(self.status, self.facts.now) => self.waits("CrashLoopBackOff", ""),
             State::Runs if self.status["started"] == false && self.spec["startupProbe"].is_object() => Some(
                 self.probe("Startup", &format!("Container {name} is running but has not passed its startup probe")),
             ),
@@ -128,8 +169,36 @@ impl Container<'_> {
             State::Runs if self.status["ready"] == false && self.spec["readinessProbe"].is_object() => {
                 Some(self.probe("Readiness", &format!("Container {name} is running but not ready")))
             }
-            State::Runs => None,
+            State::Runs => self.awaited_ports(),
         }
+    }
+
+    /// Returns a finding if the container is not ready because it does not listen where its pod requires.
+    fn awaited_ports(&self) -> Option<Finding> {
+        let ports = meta::annotation(self.pod, AWAIT_PORTS).filter(|_| self.status["ready"] == false)?;
+        let ports = ports.trim_start_matches("required:").replace(',', " or ");
+
+        let what = format!("Container {} is not ready until it accepts connections on port {ports}", self.name);
+        let finding = Finding::new(because(&what, &self.facts.observed.listeners(self.pod).unwrap_or_default()));
+        Some(
+            finding
+                .helped_by("unless it is still starting, make it listen on that port of 0.0.0.0, or correct the port"),
+        )
+    }
+
+    fn is_always_restarted(&self) -> bool {
+        self.spec["restartPolicy"].as_str().unwrap_or(str_at(self.pod, "/spec/restartPolicy")) == "Always"
+    }
+
+    /// Advice for a memory limit in thousandths of a byte, such as `128m`.
+    fn memory_help(&self) -> Option<String> {
+        let number: u32 = str_at(self.spec, "/resources/limits/memory").strip_suffix('m')?.parse().ok()?;
+        let advice = format!("write {number}Mi, because {number}m means thousandths of a byte");
+
+        let is_settable = |owner: &String| ["deployment/", "daemonset/"].iter().any(|kind| owner.starts_with(kind));
+        let Some(owner) = pod::owner(self.pod).filter(is_settable) else { return Some(advice) };
+        let owner = text::quoted(&owner) + &flag(self.pod);
+        Some(format!("{advice}: `phalanx set resources {owner} -c {} --limits memory={number}Mi`", self.name))
     }
 
     /// Explains a failing probe. The cause is recorded only in events.
@@ -145,6 +214,7 @@ impl Container<'_> {
         Finding::new(because(what, why))
             .helped_by(format!("make the container pass its {field}{asked}, or correct the probe"))
             .by(self.describe_event(failed))
+            .by(self.facts.observed.listeners(self.pod))
     }
 
     fn waits(&self, reason: &str, message: &str) -> Option<Finding> {
@@ -173,20 +243,34 @@ impl Container<'_> {
                 }
                 let mut finding = self.ended(last);
                 finding.obstacle.push_str(&match int_at(self.status, "/restartCount") {
-                    0 => " It will be restarted.".to_owned(),
-                    count => format!(" It has been restarted {}, with increasing back-off.", times(count)),
+                    0 => WILL_RESTART.to_owned(),
+                    count => format!("{HAS_RESTARTED}{}, with increasing back-off.", times(count)),
                 });
                 finding
             }
-            "ErrImagePull" | "ImagePullBackOff" | "RegistryUnavailable" => about_image().helped_by(pull_help(message)),
-            "ErrImageNeverPull" => about_image().helped_by(
-                "load the image on the node (`phalanx image load`), or change imagePullPolicy to allow pulling",
-            ),
+            "ErrImagePull" | "ImagePullBackOff" | "ErrImageNeverPull" if message.contains("has a similar name") => {
+                about_image().helped_by("use that name for the image")
+            }
+            "ErrImagePull" | "ImagePullBackOff" | "RegistryUnavailable" => {
+                about_image().helped_by(pull_help(message).map_or_else(
+                    || {
+                        format!(
+                            "check the image's name and that the node can reach the registry, or {}",
+                            loading(other.unwrap_or(image))
+                        )
+                    },
+                    str::to_owned,
+                ))
+            }
+            "ErrImageNeverPull" => {
+                about_image().helped_by(format!("change imagePullPolicy to allow pulling, or {}", loading(image)))
+            }
             "InvalidImageName" => about_image().helped_by("correct the image name"),
             "SignatureValidationFailed" => about_image().helped_by("sign the image with a key that the node trusts"),
             "CreateContainerConfigError" => {
                 let finding = Finding::new(because(&format!("Container {name} cannot be created"), why));
-                match config_help(message) {
+                // That message has its own advice.
+                match config_help(message).filter(|_| !message.contains(CANNOT_RUN_CONTAINERS)) {
                     Some(help) => finding.helped_by(help),
                     None => finding,
                 }
@@ -334,38 +418,47 @@ fn usual(image: &str) -> &str {
     image.strip_suffix(":latest").unwrap_or(image)
 }
 
-/// Advice for a failed pull, chosen by the registry's error.
-fn pull_help(message: &str) -> &'static str {
+/// Advice for an image that was built locally.
+fn loading(image: &str) -> String {
+    match image.split_once('@') {
+        Some(_) => "build or load the image, and apply again".to_owned(),
+        None => format!("if you built it here, run `phalanx image load {}`", text::quoted(image)),
+    }
+}
+
+/// Advice for a failed pull, chosen by the registry's error. `None` if the registry is unreachable.
+fn pull_help(message: &str) -> Option<&'static str> {
     let message = message.to_lowercase();
     let mentions = |words: &[&str]| words.iter().any(|word| message.contains(word));
     if mentions(&["/policy.yaml: "]) {
-        return "correct the node's images/policy.yaml; no image can run there while it is invalid";
+        return Some("correct the node's images/policy.yaml; no image can run there while it is invalid");
     }
     if mentions(&["/registries.yaml: "]) && !mentions(&["/registries.yaml: ignoring "]) {
-        return "correct the node's images/registries.yaml";
+        return Some("correct the node's images/registries.yaml");
     }
     if mentions(&["the image policy of this machine rejects"]) {
-        return "use an image that the node's images/policy.yaml allows, or change that file; `phalanx status` shows \
-                whether it is valid";
+        return Some(
+            "use an image that the node's images/policy.yaml allows, or change that file; `phalanx status` shows \
+                whether it is valid",
+        );
     }
     if mentions(&["no space left on device", "disk quota exceeded"]) {
-        return "free disk space on the node";
+        return Some("free disk space on the node");
     }
     if mentions(&["read-only file system"]) {
-        return "look for disk errors with `dmesg` on the node's machine, and repair the file system";
+        return Some("look for disk errors with `dmesg` on the node's machine, and repair the file system");
     }
     // The second is containerd's wording.
     if mentions(&["invalid peer certificate", "x509: "]) {
-        return "give the registry a valid certificate for its name, and make the node trust its CA";
+        return Some("give the registry a valid certificate for its name, and make the node trust its CA");
     }
     if mentions(&["refused", "timed out", "timeout", "unreachable", "dns", "resolve", "lookup address"]) {
-        return "check that the node can reach the registry, or load the image there (`phalanx image load`) and set \
-                imagePullPolicy: IfNotPresent";
+        return None;
     }
     // Some registries deny access to images that do not exist.
     let is_denied = mentions(&["unauthorized", "denied", "forbidden", "401", "403"]);
     match mentions(&["not found", "manifest unknown", "name unknown", "no such"]) && !is_denied {
-        true => "correct the image name or tag",
-        false => "correct the image name or tag, or add the registry's credentials to imagePullSecrets",
+        true => Some("correct the image name or tag"),
+        false => Some("correct the image name or tag, or add the registry's credentials to imagePullSecrets"),
     }
 }

@@ -6,7 +6,7 @@ use phalanx_api::{LabelSelector, meta};
 use phalanx_pods::unschedulable::{AWAY_FROM_PEERS, Reason, TIE, insufficient_resource};
 use serde_json::Value;
 
-use crate::facts::{Facts, Finding, named, stated, written};
+use crate::facts::{Facts, Finding, flag, named, stated, written};
 use crate::text::{self, int_at, list_at, str_at};
 use crate::{placement, pod, workload};
 
@@ -47,7 +47,8 @@ pub fn outdated(pod: &Value, facts: &Facts) -> Option<Finding> {
         "It has an outdated template and is not ready, and {} replaces a running pod only when it is ready.",
         named(set)
     );
-    let help = format!("`phalanx delete pod {}` to recreate it from the current template", text::name(pod));
+    let help =
+        format!("`phalanx delete pod {}{}` to recreate it from the current template", text::name(pod), flag(pod));
     Some(Finding::new(obstacle).helped_by(help))
 }
 

@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::facts::{Facts, Finding, condition};
-use crate::text::{int_at, list_at, listed, str_at};
+use crate::text::{int_at, listed, str_at};
 use crate::{pod, schedule};
 
 /// Whether the object has fewer pods or jobs than desired, and the existing pods do not explain why.
@@ -35,17 +35,14 @@ pub fn wanted(object: &Value) -> usize {
 
 /// Returns a finding if the leader's disk is too full for new objects, or too few servers can write at all.
 pub fn finding(facts: &Facts) -> Option<Finding> {
-    let servers = facts.others("Server")?.first()?;
-    let full: Vec<&str> = match int_at(servers, "/spare") < 0 {
-        true => list_at(servers, "/stuck").iter().filter_map(Value::as_str).collect(),
-        false => servers["full"].as_str().into_iter().collect(),
-    };
+    let writers = facts.writers.as_ref()?;
+    let full = if writers.spare < 0 { writers.stuck.as_slice() } else { writers.full.as_slice() };
     if full.is_empty() {
         return None;
     }
     let what = if facts.object["kind"] == "CronJob" { "jobs" } else { "pods" };
     let finding = Finding::new(format!("It cannot create new {what}: the servers' disks are full."));
-    Some(finding.helped_by(format!("free disk space on {}; see `phalanx status` for details", listed(&full))))
+    Some(finding.helped_by(format!("free disk space on {}; see `phalanx status` for details", listed(full))))
 }
 
 #[cfg(test)]
@@ -85,14 +82,17 @@ mod tests {
     #[test]
     fn names_servers_needing_disk_space_unless_others_are_missing() {
         let told = |servers: Value| {
-            let facts = Facts { others: [("Server", vec![servers])].into(), ..Facts::default() };
+            let facts = Facts { writers: serde_json::from_value(servers).unwrap(), ..Facts::default() };
             finding(&facts).and_then(|finding| finding.help)
         };
         let help = |names: &str| Some(format!("free disk space on {names}; see `phalanx status` for details"));
         assert_eq!(told(json!({"spare": -1, "stuck": ["n1", "n2"], "full": null})), help("n1 and n2"));
         assert_eq!(told(json!({"spare": 0, "stuck": ["n3"], "full": "n1"})), help("n1"));
-        for well in [json!({"spare": -1, "stuck": []}), json!({"spare": 1, "stuck": ["n3"], "full": null}), Value::Null]
-        {
+        for well in [
+            json!({"spare": -1, "stuck": [], "full": null}),
+            json!({"spare": 1, "stuck": ["n3"], "full": null}),
+            Value::Null,
+        ] {
             assert_eq!(told(well), None);
         }
     }

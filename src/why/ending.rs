@@ -6,7 +6,7 @@ use phalanx_api::lifecycle::{PV_PROTECTION, PVC_PROTECTION, SERVICE_CIDR_PROTECT
 use phalanx_api::meta;
 use serde_json::Value;
 
-use crate::facts::{Facts, Finding, condition, named, written};
+use crate::facts::{Facts, Finding, argument, condition, named, written};
 use crate::pod;
 use crate::text::{self, because, list_at, listed, str_at};
 
@@ -34,12 +34,11 @@ pub fn ending(object: &Value, facts: &Facts) -> Option<Finding> {
     let found = match first {
         FOREGROUND => match facts.others(DEPENDENT).and_then(<[Value]>::first) {
             Some(dependent) => {
-                let (shown, namespace) = (named(dependent), text::namespace(dependent));
-                let flag = if namespace.is_empty() { String::new() } else { format!(" -n {namespace}") };
+                let shown = named(dependent);
                 let own = meta::finalizers(dependent).into_iter().find(|own| *own != FOREGROUND);
                 let own = own.map_or_else(String::new, |own| format!(", which has the finalizer {own}"));
                 held(format!("its dependents must be deleted first, such as {shown}{own}."))
-                    .helped_by(format!("run `phalanx why {shown}{flag}`"))
+                    .helped_by(format!("run `phalanx why {}`", argument(dependent)))
             }
             None => held("its dependents must be deleted first.".to_owned()),
         },
@@ -75,7 +74,7 @@ pub fn ending(object: &Value, facts: &Facts) -> Option<Finding> {
                     held(text::sentence(why)).helped_by(failure_help(why))
                 }
                 None => held("its objects must be deleted first.".to_owned())
-                    .helped_by(format!("run `phalanx why` on the objects in `phalanx get {} -A`", text::name(object))),
+                    .helped_by(format!("ask about the objects in `phalanx get {} -A`", text::name(object))),
             };
             finding.by(cleanup.map(written))
         }
@@ -84,7 +83,7 @@ pub fn ending(object: &Value, facts: &Facts) -> Option<Finding> {
             let all = finalizers.join(", ");
             let verb = if finalizers.len() == 1 { "is" } else { "are" };
             held(format!("{all} {verb} still among its finalizers{by}.")).helped_by(format!(
-                "check that the controller for {first} is running; if it was uninstalled, remove the finalizer with `phalanx edit`"
+                "check that the controller for {first} is running; if it was uninstalled, remove the finalizer with `phalanx edit {}`", argument(object)
             ))
         }
     };
@@ -126,7 +125,7 @@ pub fn namespace(object: &Value) -> Vec<Finding> {
         ("NamespaceDeletionContentFailure", failure_help(failure)),
         (
             "NamespaceFinalizersRemaining",
-            "check that the controllers for these finalizers are running; if they were uninstalled, remove the finalizers with `phalanx edit`",
+            "check that the controllers for these finalizers are running; if they were uninstalled, remove the finalizers from those objects",
         ),
     ];
     let found: Vec<Finding> = causes.iter().filter_map(of).collect();

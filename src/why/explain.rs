@@ -7,32 +7,40 @@ use phalanx_api::meta;
 use serde_json::Value;
 
 use crate::facts::{Facts, Finding, Told, condition, named};
-use crate::text::{counted, str_at};
+use crate::text::{counted, quoted, str_at};
 use crate::{
-    actors, autoscaler, conditions, disk_space, ending, history, ingress, limits, node, pod, schedule, service,
-    storage, volume_data, webhook, workload,
+    actors, autoscaler, conditions, container, disk_space, ending, history, ingress, limits, node, pod, ports,
+    rollback, schedule, service, storage, volume_data, webhook, workload,
 };
 
 /// Returns all findings, the object's own first. The result is empty for a healthy object.
 pub fn explain(facts: &Facts) -> Vec<Told> {
     let object = &facts.object;
     let mut all: Vec<Told> = Vec::new();
+    let mut causes = Vec::new();
     let mut add_finding = |of: &Value, finding: Finding| {
-        // Pods of one template usually have the same problem, so equal findings are merged.
-        let alike = |told: &&mut Told| told.finding.obstacle == finding.obstacle && told.finding.help == finding.help;
-        match all.iter_mut().find(alike) {
-            Some(told) => told.objects.push(named(of)),
-            None => all.push(Told { objects: vec![named(of)], finding }),
+        // Pods of one template usually have the same problem, so findings with the same cause are merged.
+        let cause = (cause(&finding.obstacle, of), finding.help.clone());
+        match causes.iter().position(|known| *known == cause) {
+            Some(index) => {
+                let told: &mut Told = &mut all[index];
+                told.objects.push(named(of));
+                told.finding.words = told.finding.words.take().or(finding.words);
+            }
+            None => {
+                causes.push(cause);
+                all.push(Told { objects: vec![named(of)], finding });
+            }
         }
     };
-    for finding in own(facts) {
+    for finding in [own(facts), ports::findings(facts), facts.malformed.clone()].concat() {
         add_finding(object, finding);
     }
     for pod in counting(facts) {
         let found = match str_at(object, "/kind") {
             "Pod" | "PersistentVolumeClaim" => Vec::new(),
             "Node" => limits::held_on_node(pod, facts).into_iter().collect(),
-            _ if pod::is_well(pod) => pod::reported(pod),
+            _ if pod::is_well(pod) && !container::is_relapsing(pod, facts.now) => pod::reported(pod),
             _ => pod::findings(pod, facts),
         };
         for finding in found {
@@ -43,7 +51,16 @@ pub fn explain(facts: &Facts) -> Vec<Told> {
         let told = |finding| Told { objects: vec![named(object)], finding };
         all.extend(conditions::findings(object).into_iter().map(told));
     }
+    all.extend(facts.inside.iter().cloned());
     all
+}
+
+/// An obstacle without what differs between replicas: the restart count, the node and the address.
+fn cause(obstacle: &str, pod: &Value) -> String {
+    let obstacle = container::without_restarts(obstacle);
+    let node = str_at(pod, "/spec/nodeName");
+    let obstacle = obstacle.replace(&format!("start on {node}"), "").replace(&format!("starting on {node}"), "");
+    obstacle.replace(str_at(pod, "/status/podIP"), "")
 }
 
 /// The pods that determine the object's health. Terminating pods from before a rollout are ignored once enough other
@@ -74,7 +91,12 @@ fn own(facts: &Facts) -> Vec<Finding> {
     }
     match kind {
         "Pod" => pod::findings(object, facts),
-        "Node" => [node::findings(object), actors::findings(facts)].concat(),
+        "Node" => [
+            node::findings(object),
+            Vec::from_iter(node::ingress(object, facts.others(node::PEERS).unwrap_or_default())),
+            actors::findings(facts),
+        ]
+        .concat(),
         "PersistentVolumeClaim" => {
             let first = volume_data::claim(object, facts).or_else(|| storage::claim(object, facts));
             first.into_iter().chain(volume_data::failures(object)).collect()
@@ -89,7 +111,7 @@ fn own(facts: &Facts) -> Vec<Finding> {
         "PodDisruptionBudget" => limits::budget(object, facts).into_iter().collect(),
         "ValidatingWebhookConfiguration" | "MutatingWebhookConfiguration" => webhook::findings(object, facts),
         "CustomResourceDefinition" => webhook::conversion(object, facts).into_iter().collect(),
-        _ => workload::findings(object, facts),
+        _ => rollback::finding(object, facts).into_iter().chain(workload::findings(object, facts)).collect(),
     }
 }
 
@@ -103,18 +125,25 @@ fn unsigned(object: &Value) -> Option<Finding> {
         true => Finding::new(format!("It is waiting for the signer {}.", str_at(object, "/spec/signerName")))
             .helped_by("check that this signer is running, or request another"),
         false => Finding::new("It is waiting for approval.")
-            .helped_by(format!("review it, then run `phalanx certificate approve {}`", meta::name(object))),
+            .helped_by(format!("review it, then run `phalanx certificate approve {}`", quoted(meta::name(object)))),
     })
 }
 
 /// The summary for an object without findings.
 pub fn well(facts: &Facts) -> String {
+    let unchecked = if facts.observed.gap.is_some() { " Its ports could not be checked." } else { "" };
+    summary(facts) + unchecked
+}
+
+fn summary(facts: &Facts) -> String {
     let object = &facts.object;
     let kind = str_at(object, "/kind");
     // Resources that the user could not read may still hide a problem.
     let nothing = if facts.unseen.is_empty() { "No problems found" } else { "No known problems" };
     let more = match kind {
         "Pod" => return pod::well(facts, nothing),
+        "Namespace" | "Cluster" if facts.unseen.is_empty() => return format!("{nothing}."),
+        "Namespace" | "Cluster" => Some("Some objects could not be checked.".to_owned()),
         "CronJob" => schedule::well(object, facts.now),
         "Service" => service::well(facts),
         _ => None,

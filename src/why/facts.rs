@@ -6,8 +6,10 @@ use std::collections::{BTreeMap, HashMap};
 
 use jiff::Timestamp;
 use phalanx_api::disruption;
+use phalanx_api::reports::{ActorHealth, Writers};
 use serde_json::{Value, json};
 
+use crate::ports::Observed;
 use crate::text::{self, list_at, str_at};
 
 /// Everything gathered about an object. A list is empty if there are no such objects or the user may not read them.
@@ -34,6 +36,18 @@ pub struct Facts {
     pub past: Vec<Value>,
     /// One line for each kind of resource that the user may not read.
     pub unseen: Vec<String>,
+    /// What the nodes observe of the object's ports.
+    pub observed: Observed,
+    /// Whether the servers can write, if they were asked.
+    pub writers: Option<Writers>,
+    /// The state of a node's actors.
+    pub actors: Option<ActorHealth>,
+    /// The reports that could not be parsed.
+    pub malformed: Vec<Finding>,
+    /// The problems of the objects in a namespace.
+    pub inside: Vec<Told>,
+    /// A sentence about other namespaces.
+    pub remark: Option<String>,
     pub now: Timestamp,
 }
 
@@ -66,7 +80,7 @@ impl Facts {
 }
 
 /// One problem.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Finding {
     /// The problem, in complete sentences.
     pub obstacle: String,
@@ -76,11 +90,23 @@ pub struct Finding {
     pub help: Option<String>,
     /// The supporting conditions and events, one line each.
     pub evidence: Vec<String>,
+    /// How it appears among the problems of a whole namespace.
+    pub role: Role,
 }
 
 impl Finding {
     pub fn new(obstacle: impl Into<String>) -> Finding {
-        Finding { obstacle: obstacle.into(), words: None, help: None, evidence: Vec::new() }
+        Finding { obstacle: obstacle.into(), ..Finding::default() }
+    }
+
+    /// The finding for a report that cannot be parsed, and so may hide any problem.
+    pub(crate) fn malformed(what: &str, error: &serde_json::Error) -> Finding {
+        Finding::new(text::because(&format!("{what} cannot be read"), &error.to_string()))
+            .helped_by("use the version of phalanx that the servers run")
+    }
+
+    pub(crate) fn with_role(self, role: Role) -> Finding {
+        Finding { role, ..self }
     }
 
     pub fn saying(self, words: Option<String>) -> Finding {
@@ -103,6 +129,19 @@ impl Finding {
         self.evidence.extend(evidence);
         self
     }
+}
+
+/// What a finding means for a whole namespace.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Role {
+    #[default]
+    Cause,
+    /// A cause that several objects report in the same words. It is listed once.
+    SharedCause,
+    /// It follows from the problem of another object, and is listed only if no cause is.
+    Effect,
+    /// It explains a state in which nothing is broken, and is not listed.
+    Normal,
 }
 
 /// A finding and the objects that it applies to.
@@ -129,7 +168,7 @@ impl Told {
     /// Returns the finding as JSON. `own` names the object being explained: a finding about that object alone omits the
     /// name from its `says` field.
     pub fn json(&self, own: &str) -> Value {
-        let Finding { obstacle, words, help, evidence } = &self.finding;
+        let Finding { obstacle, words, help, evidence, .. } = &self.finding;
         let says = if self.objects == [own] { self.finding.says() } else { self.line() };
         json!({
             "objects": self.objects, "obstacle": obstacle, "lastWords": words, "help": help, "evidence": evidence,
@@ -140,7 +179,23 @@ impl Told {
 
 /// Formats an object as `kind/name`, for example `pod/web-1`.
 pub fn named(object: &Value) -> String {
-    format!("{}/{}", str_at(object, "/kind").to_lowercase(), text::name(object))
+    match (str_at(object, "/kind"), text::name(object)) {
+        ("Cluster", "") => "cluster".to_owned(),
+        (kind, name) => format!("{}/{name}", kind.to_lowercase()),
+    }
+}
+
+/// Formats an object for a command: `pod/web-1 -n shop`.
+pub(crate) fn argument(object: &Value) -> String {
+    text::quoted(&named(object)) + &flag(object)
+}
+
+/// The flag that selects an object's namespace, after a space. Empty if it has none.
+pub(crate) fn flag(object: &Value) -> String {
+    match text::namespace(object) {
+        "" => String::new(),
+        namespace => format!(" -n {namespace}"),
+    }
 }
 
 /// Whether a node or pod is Ready and not suspect.

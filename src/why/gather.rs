@@ -3,30 +3,33 @@
 //! Must never modify anything, and never report an object as healthy if its pods could not be read. Other resources
 //! that the user may not read are skipped and listed in `Facts::unseen`.
 
+pub mod observe;
+pub mod survey;
+
 use std::collections::BTreeSet;
 use std::fmt::Display;
 
 use async_trait::async_trait;
 use jiff::Timestamp;
 use phalanx_api::meta;
+use phalanx_api::reports::Writers;
 use phalanx_sys::percent;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::facts::Facts;
+use crate::facts::{Facts, Finding};
 use crate::text::{self, query, selector_text, str_at};
 use crate::{
-    actors, container, daemonset, deadlock, disk_space, ending, events, history, ingress, network, placement, pod,
-    service, storage, volume_data, webhook, workload,
+    actors, container, daemonset, deadlock, disk_space, ending, events, history, ingress, last_words, network, node,
+    placement, pod, service, storage, volume_data, webhook, workload,
 };
 
 /// The API path of the cluster status that `phalanx status` shows.
 pub const STATUS_PATH: &str = "/phalanx/v1/status";
 /// The maximum number of pods whose logs are read. Pods of one template usually log the same.
 const SPEAKING_PODS_MAX: usize = 3;
-/// How many log lines are fetched, and how much of them is shown.
-const LOG_LINES: &str = "10";
-const WORDS_LINES: usize = 3;
-const WORDS_CHARS_MAX: usize = 300;
+/// How many log lines are fetched. A stack trace may follow the message.
+const LOG_LINES: &str = "60";
 /// The maximum number of Services fetched for one webhook configuration.
 const HOOKS_MAX: usize = 10;
 /// The maximum number of objects of one kind that are searched for a dependent or a volume.
@@ -68,17 +71,21 @@ pub async fn ask<A: Api>(api: &A, path: &str) -> Result<Facts, A::Error> {
         }
         Err(error) => return Err(error),
     };
+    if facts.object["kind"] == "Namespace" && !meta::is_terminating(&facts.object) {
+        match Box::pin(seen.inside(text::name(&facts.object), Vec::new())).await {
+            Ok(inside) => facts.inside = inside,
+            Err(error) => seen.note(format!("Its objects were not checked: {error}")),
+        }
+    }
     facts.unseen = seen.unseen;
     Ok(facts)
 }
 
-/// The end of a log as one line, or `None` if the log is empty.
-fn last_words(log: &str) -> Option<String> {
-    let lines: Vec<&str> = log.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
-    let words = lines[lines.len().saturating_sub(WORDS_LINES)..].join(" / ");
-    let left_out = words.chars().count().saturating_sub(WORDS_CHARS_MAX);
-    let words: String = words.chars().skip(left_out).collect();
-    (!words.is_empty()).then_some(words)
+/// The part of the cluster status that a diagnosis uses.
+#[derive(Deserialize)]
+struct ClusterStatus {
+    #[serde(deserialize_with = "Option::deserialize")]
+    servers: Option<Writers>,
 }
 
 /// The user's view of the cluster.
@@ -93,7 +100,9 @@ impl<A: Api> Seen<'_, A> {
         let troubled: Vec<&Value> = match str_at(&object, "/kind") {
             "Pod" => vec![&object],
             "Node" | "PersistentVolumeClaim" => Vec::new(),
-            _ => facts.pods.iter().filter(|pod| !pod::is_well(pod)).collect(),
+            _ => {
+                facts.pods.iter().filter(|pod| !pod::is_well(pod) || container::is_relapsing(pod, facts.now)).collect()
+            }
         };
         let mut events = self.events(&object, text::name(&object)).await?;
         if object["kind"] != "Pod"
@@ -108,7 +117,7 @@ impl<A: Api> Seen<'_, A> {
             .map(|pod| placement::waits_for(pod).unwrap_or_else(|| str_at(pod, "/spec/nodeName")))
             .filter(|node| !node.is_empty())
             .collect();
-        let asks_all = troubled.iter().copied().any(placement::lacks_network);
+        let asks_all = troubled.iter().copied().any(placement::needs_nodes);
         let nodes = match on.iter().collect::<Vec<_>>().as_slice() {
             _ if object["kind"] == "Node" => Some(vec![object.clone()]),
             [] if !asks_all => None,
@@ -131,7 +140,12 @@ impl<A: Api> Seen<'_, A> {
         let mut logs = Vec::new();
         for pod in speaking {
             for (container, is_before) in container::speakers(pod) {
-                if let Some(words) = self.words(pod, container, is_before).await? {
+                // The container may have restarted since its status was read.
+                let words = match self.words(pod, container, is_before).await? {
+                    None if !is_before => self.words(pod, container, true).await?,
+                    words => words,
+                };
+                if let Some(words) = words {
                     logs.push(((text::name(pod).to_owned(), container.to_owned()), words));
                 }
             }
@@ -196,10 +210,25 @@ impl<A: Api> Seen<'_, A> {
         // Few users may read the server status, and it is not needed if a rejection already explains the missing pods.
         let is_refused = facts.object["kind"] != "CronJob" && workload::refusal(&facts.object, &facts).is_some();
         if !is_refused && disk_space::lacks_some(&facts.object, &facts.pods, facts.now) {
-            let status = self.answer(STATUS_PATH, "Server").await?;
-            facts.others.extend(status.map(|status| ("Server", vec![status["servers"].clone()])));
+            match self.answer(STATUS_PATH, "Server").await?.map(serde_json::from_value) {
+                Some(Ok(ClusterStatus { servers })) => facts.writers = servers,
+                Some(Err(error)) => facts.malformed.push(Finding::malformed("The status of the servers", &error)),
+                None => {}
+            }
+        }
+
+        facts.observed = self.observe(&facts).await;
+        if let Some(gap) = &facts.observed.gap {
+            self.note(format!("Ports were not checked: {gap}"));
         }
         Ok(facts)
+    }
+
+    /// Records something that was not checked.
+    fn note(&mut self, line: String) {
+        if !self.unseen.contains(&line) {
+            self.unseen.push(line);
+        }
     }
 
     /// Fetches the related objects that only some kinds need.
@@ -207,6 +236,15 @@ impl<A: Api> Seen<'_, A> {
         let within = within(text::namespace(object));
         let is_selecting = selector_text(&object["spec"]["selector"]).is_some();
         let wanted = match str_at(object, "/kind") {
+            "Service" if is_selecting && facts.pods.is_empty() => {
+                for (resource, kind) in [("deployments", "Deployment"), ("statefulsets", "StatefulSet")] {
+                    let mut all =
+                        self.search(&format!("/apis/apps/v1{within}/{resource}"), kind).await.unwrap_or_default();
+                    all.retain(|workload| service::selects(object, &workload["spec"]["template"]));
+                    facts.others.entry(service::WORKLOADS).or_default().extend(all);
+                }
+                return Ok(());
+            }
             "Service" if is_selecting => {
                 ("NetworkPolicy", format!("/apis/networking.k8s.io/v1{within}/networkpolicies"))
             }
@@ -225,6 +263,9 @@ impl<A: Api> Seen<'_, A> {
             }
             "Node" => {
                 actors::gather(self.api, text::name(object), facts, &mut self.unseen).await;
+                if node::closed_ingress(object).is_some() {
+                    facts.others.extend(self.search("/api/v1/nodes", "Node").await.map(|all| (node::PEERS, all)));
+                }
                 return Ok(());
             }
             "Ingress" => return self.behind_ingress(object, facts).await,
@@ -475,10 +516,7 @@ impl<A: Api> Seen<'_, A> {
             Ok(answer) => Ok(Some(answer)),
             Err(error) => match A::code(&error) {
                 Some(403) => {
-                    let line = format!("{} were not checked: {error}", several(kind));
-                    if !self.unseen.contains(&line) {
-                        self.unseen.push(line);
-                    }
+                    self.note(format!("{} were not checked: {error}", several(kind)));
                     Ok(None)
                 }
                 Some(404) => Ok(None),
@@ -493,7 +531,7 @@ impl<A: Api> Seen<'_, A> {
         let previous = if is_before { "true" } else { "" };
         let of = query(&[("container", container), ("tailLines", LOG_LINES), ("previous", previous)]);
         match self.api.text(&format!("/api/v1{within}/pods/{}/log{of}", percent::encode(text::name(pod)))).await {
-            Ok(log) => Ok(last_words(&log)),
+            Ok(log) => Ok(last_words::of(&log)),
             // Logs disappear with their pod or node, and the user may lack permission to read them.
             Err(error) if A::code(&error).is_some() => Ok(None),
             Err(error) => Err(error),
@@ -702,13 +740,5 @@ mod tests {
             ["NetworkPolicy", "IngressClass", "Node"].map(several),
             ["NetworkPolicies", "IngressClasses", "Nodes"]
         );
-    }
-
-    #[test]
-    fn last_log_lines_skip_empty_lines() {
-        assert_eq!(last_words("a\nb\n\n  c\nd\n\n").as_deref(), Some("b / c / d"));
-        assert_eq!(last_words("\n \n"), None);
-        let long = "ü".repeat(WORDS_CHARS_MAX + 9);
-        assert_eq!(last_words(&long).map(|words| words.chars().count()), Some(WORDS_CHARS_MAX));
     }
 }

@@ -12,9 +12,9 @@ use phalanx_api::ingress::{
 };
 use serde_json::Value;
 
-use crate::facts::{Facts, Finding};
+use crate::facts::{Facts, Finding, Role, argument, flag};
 use crate::text::{because, list_at, listed, name, namespace, scalar, str_at};
-use crate::{acme, events, network, webhook};
+use crate::{acme, events, network, node, webhook};
 
 /// The event reason when no node serves the Ingress.
 const NOT_SERVED: &str = "NotServed";
@@ -23,7 +23,7 @@ const NOT_SERVED: &str = "NotServed";
 /// advice.
 const COMPLAINTS: [(&str, &str, &str, &str); 5] = [
     (INCOMPLETE[0], INCOMPLETE[1], "A protection refuses requests", COMPLETION),
-    (NOT_SERVED, "Served", "No node serves it", "free these ports on the nodes, or choose others (`--ingress-ports`)"),
+    (NOT_SERVED, "Served", "No node serves it", ""),
     (
         "BadCertificate",
         "GoodCertificate",
@@ -94,7 +94,7 @@ fn closed_by_neighbor(object: &Value, facts: &Facts) -> Option<Finding> {
         .find(|other| unmet(other, classes, &[]).iter().any(|unmet| overlaps(object, other, unmet.is_host_wide)))?;
     let neighbor = name(neighbor);
     let finding = Finding::new(format!("The routes that it shares with the closed Ingress {neighbor} answer 503."));
-    Some(finding.helped_by(format!("run `phalanx why ingress/{neighbor}`")))
+    Some(finding.helped_by(format!("run `phalanx why ingress/{neighbor}{}`", flag(object))))
 }
 
 /// Whether two Ingresses have a host in common and, unless `any_path` is set, a path of it.
@@ -137,7 +137,7 @@ fn unserved(object: &Value, facts: &Facts) -> Option<Finding> {
         "It has no address yet: {controller}, which serves the IngressClass {class}, has not published one."
     ));
     Some(finding.helped_by(match controller {
-        OWN_CONTROLLER => "enable Ingress on a ready node (`--ingress-ports`)",
+        OWN_CONTROLLER => "check that a ready node runs without --ingress-ports off",
         _ => "check that this controller is running, or use another IngressClass",
     }))
 }
@@ -155,7 +155,16 @@ fn complained(object: &Value, facts: &Facts, complaint: &(&str, &str, &str, &str
     if acme::explains(object, str_at(last, "/message"), facts) {
         return None;
     }
-    let finding = Finding::new(because(what, str_at(last, "/message"))).helped_by(help);
+
+    let finding = Finding::new(because(what, str_at(last, "/message")));
+    let finding = match wrong {
+        NOT_SERVED => {
+            let mut nodes = facts.others(network::NODES).unwrap_or_default().iter();
+            let node = nodes.find(|node| node::closed_ingress(node).is_some());
+            finding.helped_by(node::other_ingress_ports(node)).with_role(Role::SharedCause)
+        }
+        _ => finding.helped_by(help),
+    };
     Some(finding.by([events::describe(last, facts.now)]))
 }
 
@@ -206,7 +215,7 @@ fn unanswered(what: &str, service: &Value, facts: &Facts) -> Option<Finding> {
     }
     let finding =
         Finding::new(format!("{what} does not work: there are no ready endpoints for the Service {service_name}."));
-    Some(finding.helped_by(format!("run `phalanx why service/{service_name}`")))
+    Some(finding.helped_by(format!("run `phalanx why {}`", argument(service))).with_role(Role::Effect))
 }
 
 #[cfg(test)]

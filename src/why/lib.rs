@@ -4,8 +4,8 @@
 //!   Api ──gather──▶ Facts ──explain──▶ Told ──▶ lines, JSON
 //!                              │
 //!                              ├── pod, placement, container
-//!                              ├── workload, daemonset, deadlock, schedule, autoscaler
-//!                              ├── service, ingress, webhook
+//!                              ├── workload, rollback, daemonset, deadlock, schedule, autoscaler
+//!                              ├── service, ingress, ports, webhook
 //!                              ├── storage, volume_data
 //!                              └── node, actors, limits, disk_space, ending, conditions, symptoms
 //! ```
@@ -31,14 +31,18 @@ mod facts;
 mod gather;
 mod history;
 mod ingress;
+mod last_words;
 mod limits;
 mod network;
 mod node;
 mod placement;
 mod pod;
+mod ports;
+mod rollback;
 mod schedule;
 mod service;
 mod storage;
+mod suspects;
 mod symptoms;
 pub mod text;
 mod volume_data;
@@ -48,8 +52,11 @@ mod workload;
 pub use actors::{ACTOR_STATE_PATH, ACTORS_PATH};
 pub use explain::{explain, well};
 pub use facts::{Facts, Finding, Told, named};
+pub use gather::observe::{Reachability, listens, reachability};
+pub use gather::survey::{failing_pods, survey};
 pub use gather::{Api, STATUS_PATH, ask};
 pub use placement::tied_to;
+pub use ports::ports_in_use;
 use serde_json::{Value, json};
 
 /// Formats the diagnosis as text: one line for each finding with its evidence below it, then the object's history.
@@ -63,6 +70,7 @@ pub fn lines(facts: &Facts) -> Vec<String> {
         lines.push(format!("{}: {}", named(&facts.object), well(facts)));
     }
     lines.extend(history::lines(&facts.past, facts.now).into_iter().map(|line| format!("  {line}")));
+    lines.extend(facts.remark.iter().map(|remark| format!("{remark}.")));
     lines
 }
 
@@ -77,6 +85,7 @@ pub fn json(facts: &Facts) -> Value {
         "obstacles": obstacles,
         "well": well,
         "past": history::json(&facts.past),
+        "remark": facts.remark,
         "notSeen": facts.unseen,
     })
 }

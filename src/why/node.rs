@@ -3,12 +3,16 @@
 //! Pure.
 
 use phalanx_api::meta::{self, OUT_OF_SERVICE};
+use phalanx_pods::needs::NO_CONTAINERS;
 use serde_json::Value;
 
-use crate::facts::{Finding, condition, is_ready, stated, written};
-use crate::network;
+use crate::facts::{Finding, Role, condition, is_ready, stated, written};
 use crate::text::{self, because, list_at, sentence, str_at};
+use crate::{conditions, network};
 
+/// The key in `Facts::others` of the nodes that may share a node's machine.
+pub const PEERS: &str = "PeerNode";
+pub const INGRESS_READY: &str = "IngressReady";
 /// Taints with this key prefix only mirror conditions, except for [`OUT_OF_SERVICE`].
 const OWN_TAINTS: &str = "node.kubernetes.io/";
 /// The `Ready` message during a graceful node shutdown, the same as the kubelet's.
@@ -17,7 +21,7 @@ const SHUTTING_DOWN: &str = "node is shutting down";
 /// Advice for recovering a lost node that `phalanx up` started. `None` for other nodes.
 fn started(node: &Value) -> Option<String> {
     let name = text::name(node);
-    (meta::label(node, meta::STARTED_BY) == Some("up"))
+    is_local(node)
         .then(|| format!("`phalanx chaos start {name}`, or `phalanx chaos heal {name}` if you partitioned it"))
 }
 
@@ -76,6 +80,7 @@ pub fn findings(object: &Value) -> Vec<Finding> {
         }
     }
     found.extend(network::of_node(object));
+    found.extend(isolation(object));
     if object["spec"]["unschedulable"] == true {
         let finding = Finding::new("It is cordoned: no new pods are scheduled on it.");
         found.push(finding.helped_by(format!("`phalanx uncordon {name}` to accept pods again")));
@@ -93,7 +98,69 @@ pub fn findings(object: &Value) -> Vec<Finding> {
         let finding = Finding::new(format!(
             "It has the taint {key}{between}{value}: only pods that tolerate it are scheduled on it."
         ));
-        found.push(finding.helped_by(format!("`phalanx taint node {name} {key}:{effect}-` to allow other pods")));
+        found.push(
+            finding
+                .with_role(Role::Normal)
+                .helped_by(format!("`phalanx taint node {name} {key}:{effect}-` to allow other pods")),
+        );
     }
     found
+}
+
+/// Whether a node has a problem. A taint is a choice.
+pub fn is_troubled<'a>(node: &Value, peers: impl IntoIterator<Item = &'a Value>) -> bool {
+    findings(node).iter().any(|finding| finding.role != Role::Normal)
+        || ingress(node, peers).is_some()
+        || !conditions::findings(node).is_empty()
+}
+
+/// The condition of a node that cannot open its Ingress ports.
+pub fn closed_ingress(node: &Value) -> Option<&Value> {
+    stated(node, INGRESS_READY).filter(|state| state["status"] == "False")
+}
+
+/// Returns a finding if no node of this node's machine has the Ingress ports. Only one of them can.
+pub fn ingress<'a>(node: &Value, peers: impl IntoIterator<Item = &'a Value>) -> Option<Finding> {
+    let state = closed_ingress(node)?;
+    let is_beside = |peer: &Value| (is_local(node) && is_local(peer)) || address(peer) == address(node);
+    if peers.into_iter().any(|peer| is_beside(peer) && condition(peer, INGRESS_READY).is_some()) {
+        return None;
+    }
+
+    // A local cluster has one machine, so its Ingresses report the same.
+    let role = if is_local(node) { Role::Effect } else { Role::SharedCause };
+    let finding = Finding::new(because("It cannot serve Ingresses", str_at(state, "/message")));
+    Some(finding.helped_by(other_ingress_ports(Some(node))).with_role(role).by([written(state)]))
+}
+
+/// Advice for a node that cannot open its Ingress ports.
+pub fn other_ingress_ports(node: Option<&Value>) -> String {
+    let Some(state) = node.filter(|node| is_local(node)).and_then(closed_ingress) else {
+        return "free these ports on the nodes, or restart the nodes with other --ingress-ports".to_owned();
+    };
+
+    let ports = if str_at(state, "/message").contains("port 28") { "29080,29443" } else { "28080,28443" };
+    format!("restart the cluster with other ports: `phalanx down && phalanx up --detach --ingress-ports {ports}`")
+}
+
+/// Returns a finding if the node cannot run containers although nobody chose plain processes. Its message has the advice.
+pub fn isolation(node: &Value) -> Option<Finding> {
+    let state = stated(node, "PodsIsolated").filter(|state| state["status"] == "False")?;
+    let what = match str_at(state, "/reason") {
+        NO_CONTAINERS => "It cannot run containers",
+        "Fallback" => "It runs the commands of images directly on its machine",
+        _ => return None,
+    };
+    // Such a node still runs plain processes, and a pod that waits there repeats the message.
+    let role = if state["reason"] == NO_CONTAINERS { Role::Effect } else { Role::SharedCause };
+    Some(Finding::new(because(what, str_at(state, "/message"))).with_role(role))
+}
+
+/// Whether `phalanx up` started the node.
+fn is_local(node: &Value) -> bool {
+    meta::label(node, meta::STARTED_BY) == Some("up")
+}
+
+fn address(node: &Value) -> Option<&Value> {
+    list_at(node, "/status/addresses").iter().find(|address| address["type"] == "InternalIP")
 }

@@ -4,10 +4,11 @@
 //! Pure. Unknown reasons are passed through unchanged.
 
 use phalanx_api::priority::SYSTEM_CLASSES;
+use phalanx_pods::needs::NO_CONTAINERS_REFUSAL;
 use phalanx_pods::unschedulable::{ADVICE, AVAILABLE, ClaimWait, Reason, TIE, insufficient_resource};
 use serde_json::Value;
 
-use crate::facts::{Facts, Finding, condition, stated, written};
+use crate::facts::{Facts, Finding, condition, flag, stated, written};
 use crate::pod::claims;
 use crate::text::{self, because, int_at, list_at, listed, str_at};
 use crate::{events, node, storage};
@@ -21,9 +22,10 @@ const LOST: Reason<'static> = Reason::Taint { key: UNREACHABLE, value: "" };
 /// The maximum number of budgets that a finding names.
 const BUDGETS_MAX: usize = 3;
 
-/// Whether the pod is unscheduled because nodes have no pod network.
-pub fn lacks_network(pod: &Value) -> bool {
-    stated(pod, "PodScheduled").is_some_and(|condition| str_at(condition, "/message").contains(NO_NETWORK))
+/// Whether the pod is unscheduled for a reason whose details or remedy only the nodes have.
+pub fn needs_nodes(pod: &Value) -> bool {
+    let message = stated(pod, "PodScheduled").map_or("", |condition| str_at(condition, "/message"));
+    message.contains(NO_NETWORK) || message.contains(NO_CONTAINERS_REFUSAL) || Reason::Cordoned.is_in(message)
 }
 
 /// Whether the pod lacks capacity, and has a raised priority that lets it preempt only within budgets.
@@ -75,7 +77,7 @@ pub fn finding(pod: &Value, facts: &Facts) -> Finding {
     {
         // The scheduler has chosen a node and reports nothing until the volume exists.
         return Finding::new(format!("It will start when the volume for its claim {claim} has been provisioned."))
-            .helped_by(format!("run `phalanx why pvc/{claim}`"));
+            .helped_by(format!("run `phalanx why pvc/{claim}{}`", flag(pod)));
     }
     if message.is_empty() {
         return match str_at(pod, "/spec/schedulerName") {
@@ -123,6 +125,10 @@ pub fn finding(pod: &Value, facts: &Facts) -> Finding {
         finding.obstacle.push_str(&sentence);
         finding.evidence.push(written(why));
     }
+    if reasons.contains(NO_CONTAINERS_REFUSAL) {
+        let explained = |node: &Value| Some(format!("node {}: {}", text::name(node), node::isolation(node)?.obstacle));
+        finding.evidence.extend(facts.nodes.iter().find_map(explained));
+    }
     match advice.trim_end_matches('.') {
         "" if matches!(wait, Some(ClaimWait::NotFound(_))) => {
             finding.helped_by("create that claim, or use an existing one")
@@ -131,8 +137,21 @@ pub fn finding(pod: &Value, facts: &Facts) -> Finding {
             Some(name) => finding.helped_by(node::return_of(name, facts.node(name))),
             None => finding,
         },
-        advice => finding.helped_by(advice),
+        advice => {
+            let choices = advice.split(", or ").map(|choice| uncordon(choice, facts).unwrap_or_else(|| choice.into()));
+            finding.helped_by(Vec::from_iter(choices).join(", or "))
+        }
     }
+}
+
+/// Turns the scheduler's advice to uncordon a node into a command, if it is certain which node would do.
+fn uncordon(advice: &str, facts: &Facts) -> Option<String> {
+    let wanted = advice.strip_prefix("uncordon ")?;
+    let cordoned = facts.nodes.iter().filter(|node| node["spec"]["unschedulable"] == true);
+    let cordoned: Vec<&str> = cordoned.map(text::name).collect();
+
+    let is_any = wanted == format!("one of {} nodes", cordoned.len());
+    cordoned.iter().find(|name| is_any || **name == wanted).map(|name| format!("`phalanx uncordon {name}`"))
 }
 
 /// The lost node that the pod is waiting for.

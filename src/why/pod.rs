@@ -12,7 +12,7 @@ use phalanx_api::quantity::human_duration;
 use phalanx_pods::unschedulable::ADVICE;
 use serde_json::Value;
 
-use crate::facts::{Facts, Finding, condition, is_ready, is_responsive, stated, written};
+use crate::facts::{Facts, Finding, Role, condition, flag, is_ready, is_responsive, stated, written};
 use crate::text::{self, because, counted, list_at, str_at};
 use crate::{conditions, container, deadlock, ending, events, limits, network, node, placement, storage, volume_data};
 
@@ -48,6 +48,19 @@ pub fn but_replaced(pods: &[Value]) -> Vec<&Value> {
 fn replica_set(pod: &Value) -> Option<&str> {
     let maker = meta::controller(pod)?;
     matches!(str_at(maker, "/kind"), "ReplicaSet" | "ReplicationController").then(|| str_at(maker, "/uid"))
+}
+
+/// The workload that controls a pod, such as `deployment/web`. `None` for other objects.
+pub fn owner(pod: &Value) -> Option<String> {
+    let owner = meta::controller(pod).filter(|owner| pod["kind"] == "Pod" && owner["kind"] != "Node")?;
+    let name = str_at(owner, "/name");
+    let deployment =
+        meta::label(pod, deadlock::TEMPLATE_HASH).and_then(|hash| name.strip_suffix(hash)?.strip_suffix('-'));
+
+    Some(match deployment {
+        Some(name) => format!("deployment/{name}"),
+        None => format!("{}/{name}", str_at(owner, "/kind").to_lowercase()),
+    })
 }
 
 /// Whether the pod is terminating and still within its grace period.
@@ -160,7 +173,8 @@ fn leaves(pod: &Value, facts: &Facts) -> Finding {
         .map_or(0, |until| facts.now.as_second() - until.as_second());
     if late_s <= 0 {
         let left = human_duration(-late_s);
-        return Finding::new(format!("It is terminating, with {left} of its grace period left."));
+        return Finding::new(format!("It is terminating, with {left} of its grace period left."))
+            .with_role(Role::Normal);
     }
     let late = human_duration(late_s);
     match facts.node(node).is_some_and(|node| !is_responsive(node)) {
@@ -212,8 +226,11 @@ fn lost_node(pod: &Value, facts: &Facts) -> Option<Finding> {
         if must_run_once(pod) {
             let stays =
                 format!("There is no node {name}. The pod is kept because the machine may still be running it.");
-            let delete =
-                format!("`phalanx delete pod {} --force`, once you are sure that it has stopped", text::name(pod));
+            let delete = format!(
+                "`phalanx delete pod {}{} --force`, once you are sure that it has stopped",
+                text::name(pod),
+                flag(pod)
+            );
             return Some(Finding::new(stays).helped_by(delete));
         }
         let finding = Finding::new(format!("There is no node {name}: the pod will be deleted soon."));
@@ -322,16 +339,16 @@ fn begins(pod: &Value, facts: &Facts) -> Finding {
             let why = because(&format!("It cannot start on {node}"), reasons);
             let finding = Finding::new(why).by([events::describe(event, facts.now)]);
             match str_at(event, "/reason") {
-                _ if !advice.is_empty() => finding.helped_by(advice),
+                _ if !advice.is_empty() => finding.helped_by(storage::in_namespace(advice, pod)),
                 "FailedMount" if message.ends_with("but is specified in volumeMounts") => {
                     finding.helped_by("list it in volumeDevices, or claim a volume with the volumeMode Filesystem")
                 }
                 "FailedMount" if message.ends_with("but is specified in volumeDevices") => {
                     finding.helped_by("list it in volumeMounts, or claim a volume with the volumeMode Block")
                 }
-                "FailedMount" => finding.helped_by(
-                    "create the objects that its volumes reference, or check that their storage is reachable",
-                ),
+                "FailedMount" => finding.helped_by(storage::directory_help(message).unwrap_or_else(|| {
+                    "create the objects that its volumes reference, or check that their storage is reachable".to_owned()
+                })),
                 _ => finding,
             }
         }

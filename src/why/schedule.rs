@@ -10,13 +10,13 @@ use phalanx_api::quantity::human_duration;
 use serde_json::Value;
 
 use crate::disk_space;
-use crate::facts::{Facts, Finding, condition, named, written};
+use crate::facts::{Facts, Finding, argument, condition, named, written};
 use crate::text::{self, because, list_at, parse_time, sentence, str_at};
 use crate::workload::{refusal, suspended};
 
 pub fn findings(object: &Value, facts: &Facts) -> Vec<Finding> {
     if object["spec"]["suspend"] == true {
-        return vec![suspended("It is suspended and starts no jobs.", &named(object))];
+        return vec![suspended("It is suspended and starts no jobs.", &argument(object))];
     }
     let (schedule, zone) = match times(object, jiff::tz::db()) {
         Ok(times) => times,
@@ -95,7 +95,7 @@ fn last_failure(object: &Value, facts: &Facts) -> Option<Finding> {
     let job = named(newest);
     Some(
         Finding::new(because(&format!("Its last job, {job}, has failed"), str_at(failed, "/message")))
-            .helped_by(format!("run `phalanx why {job}`"))
+            .helped_by(format!("run `phalanx why {}`", argument(newest)))
             .by([written(failed)]),
     )
 }

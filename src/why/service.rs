@@ -11,11 +11,15 @@ use phalanx_api::{LabelSelector, meta};
 use serde_json::Value;
 
 use crate::events;
-use crate::facts::{Facts, Finding, is_ready};
+use crate::facts::{Facts, Finding, Role, argument, is_ready, named};
 use crate::text::{self, because, int_at, list_at, listed, scalar, str_at};
 
 /// The `loadBalancerClass` of the built-in load balancer.
 const OWN_CLASS: &str = "phalanx.dev/load-balancer";
+/// The key in [`Facts::others`] of the workloads whose pods a Service would select.
+pub const WORKLOADS: &str = "SelectedWorkload";
+/// Marks a Service that forwards every port, and lists one only because it must.
+const ALL_PORTS: &str = "phalanx.dev/all-ports";
 /// Name suggestions tolerate one typo for this many letters.
 const LETTERS_PER_MISTAKE: usize = 3;
 
@@ -71,20 +75,35 @@ pub fn findings(object: &Value, facts: &Facts) -> Vec<Finding> {
     let mut found = Vec::new();
     if selector.is_empty() {
         found.extend(unselected(facts));
+    } else if let Some([workload, ..]) = facts.others(WORKLOADS) {
+        let why = if workload["spec"]["replicas"] == 0 { "is scaled to zero" } else { "has no pods" };
+        let finding = Finding::new(format!("It has no ready endpoints: {} {why}.", named(workload)));
+        found.push(finding.helped_by(format!("run `phalanx why {}`", argument(workload))).with_role(Role::Effect));
     } else if facts.pods.is_empty() {
         let finding = Finding::new(format!("It has no ready endpoints: no pod has the labels {selector}."));
         found.push(finding.helped_by("correct its selector or the pod labels"));
     } else {
-        found.extend(unready(object, facts));
-        // Clients of a headless Service connect directly to the pods, on any port.
-        let is_headless = object["spec"]["clusterIP"] == "None";
-        for port in list_at(object, "/spec/ports").iter().filter(|_| !is_headless) {
+        found.extend(unready(object, facts).map(|finding| finding.with_role(Role::Effect)));
+        for port in list_at(object, "/spec/ports").iter().filter(|_| forwards_ports(object)) {
             found.extend(misnamed(port, facts).or_else(|| closed(port, facts)));
         }
     }
     found.extend(outside(object, facts));
     found.extend(withheld(object, facts));
     found
+}
+
+/// Whether the nodes forward the Service's listed ports. Clients of a headless one connect directly, on any port.
+pub fn forwards_ports(service: &Value) -> bool {
+    service["spec"]["clusterIP"] != "None"
+        && service["spec"]["type"] != "ExternalName"
+        && meta::annotation(service, ALL_PORTS) != Some("true")
+}
+
+/// Whether a Service selects a pod, or the pods of a template.
+pub fn selects(service: &Value, pod: &Value) -> bool {
+    let selector = service["spec"]["selector"].as_object().filter(|selector| !selector.is_empty());
+    selector.is_some_and(|selector| selector.iter().all(|(key, value)| pod["metadata"]["labels"][key] == *value))
 }
 
 /// Returns a finding if a node has reported that it does not serve one of the Service's addresses.
@@ -140,7 +159,7 @@ fn unready(object: &Value, facts: &Facts) -> Option<Finding> {
 }
 
 /// The ports that a pod's containers declare.
-fn ports_of(pod: &Value) -> impl Iterator<Item = &Value> {
+pub fn ports_of(pod: &Value) -> impl Iterator<Item = &Value> {
     let stays = list_at(pod, "/spec/initContainers").iter().filter(|container| container["restartPolicy"] == "Always");
     list_at(pod, "/spec/containers").iter().chain(stays).flat_map(|container| list_at(container, "/ports"))
 }
@@ -156,7 +175,7 @@ fn target(port: &Value) -> &Value {
 }
 
 /// Resolves the target of a Service port to a number in one pod.
-fn number_in(pod: &Value, port: &Value) -> Option<i64> {
+pub fn number_in(pod: &Value, port: &Value) -> Option<i64> {
     let target = target(port);
     let mut named = ports_of(pod).filter(|own| own["name"] == *target && protocol(own) == protocol(port));
     target.as_i64().or_else(|| named.next()?["containerPort"].as_i64())
@@ -164,6 +183,12 @@ fn number_in(pod: &Value, port: &Value) -> Option<i64> {
 
 /// Returns a finding if no container declares the target port.
 fn misnamed(port: &Value, facts: &Facts) -> Option<Finding> {
+    // Where the pods really listen matters more.
+    let mut observed = facts.observed.targets().into_iter().filter(|target| target.port == port);
+    if observed.any(|target| target.is_open() == Some(true) || target.sockets().next().is_some()) {
+        return None;
+    }
+
     let target = target(port);
     let mut known: Vec<String> = facts
         .pods

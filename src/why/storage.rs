@@ -9,9 +9,9 @@ use phalanx_pods::unschedulable::ADVICE;
 use phalanx_pods::volumes::SELECTED_NODE;
 use serde_json::Value;
 
-use crate::facts::{Facts, Finding, condition, named, stated, written};
+use crate::facts::{Facts, Finding, Role, condition, flag, named, stated, written};
 use crate::text::{self, because, list_at, scalar, str_at};
-use crate::{events, node};
+use crate::{container, events, node};
 
 /// The node label that local volumes use in their node affinity.
 pub const HOSTNAME: &str = "kubernetes.io/hostname";
@@ -20,7 +20,8 @@ const REUSE: &str = "to bind a claim to that volume and its old data, remove spe
 pub fn claim(object: &Value, facts: &Facts) -> Option<Finding> {
     let phase = str_at(object, "/status/phase");
     if phase == "Bound" {
-        let unreachable = missing(object, facts).or_else(|| out_of_reach(object, facts));
+        let unreachable =
+            missing(object, facts).or_else(|| unwritable(object, facts)).or_else(|| out_of_reach(object, facts));
         return unreachable.or_else(|| attributes(object)).or_else(|| expansion(object, facts));
     }
     if phase == "Lost" {
@@ -30,9 +31,10 @@ pub fn claim(object: &Value, facts: &Facts) -> Option<Finding> {
         let finding = facts.pods.iter().find_map(|pod| bypassed(object, pod, facts));
         let finding = finding.unwrap_or_else(|| match facts.pods.first().map(named) {
             Some(pod) => Finding::new(format!("Its volume will be provisioned when {pod} is scheduled."))
-                .helped_by(format!("run `phalanx why {pod}`")),
+                .helped_by(format!("run `phalanx why {pod}{}`", flag(object))),
             None => Finding::new("Its volume will be provisioned when the first pod uses it.")
-                .helped_by("start a pod that uses it"),
+                .helped_by("start a pod that uses it")
+                .with_role(Role::Normal),
         });
         return Some(finding.by(facts.events_of(object).last().map(|event| events::describe(event, facts.now))));
     }
@@ -184,9 +186,7 @@ pub fn bypassed(claim: &Value, pod: &Value, facts: &Facts) -> Option<Finding> {
 fn missing(object: &Value, facts: &Facts) -> Option<Finding> {
     let needle = format!("the data of the claim {} is not on this machine", text::name(object));
     let (pod, message) = facts.pods.iter().find_map(|pod| {
-        let first = list_at(pod, "/status/initContainerStatuses").iter();
-        let states = first.chain(list_at(pod, "/status/containerStatuses"));
-        let mut messages = states.map(|of| str_at(of, "/state/waiting/message"));
+        let mut messages = container::statuses(pod).map(|of| str_at(of, "/state/waiting/message"));
         Some((pod, messages.find(|message| message.contains(&needle))?))
     })?;
     let (_, advice) = message.split_once(ADVICE)?;
@@ -199,8 +199,36 @@ fn missing(object: &Value, facts: &Facts) -> Option<Finding> {
         Some([other]) if *other != node => {
             Some(finding.helped_by(format!("its volume is on {other}; recreate the pod without nodeName")))
         }
-        _ => Some(finding.helped_by(advice)),
+        _ => Some(finding.helped_by(in_namespace(advice, pod))),
     }
+}
+
+/// Adds the pod's namespace to the command in a node's advice.
+pub fn in_namespace(advice: &str, pod: &Value) -> String {
+    advice.replace("`phalanx volume restore", &format!("`phalanx volume restore{}", flag(pod)))
+}
+
+/// Returns a finding if a pod's node cannot create the claim's directory.
+fn unwritable(object: &Value, facts: &Facts) -> Option<Finding> {
+    let volume = format!("/{}", object["spec"]["volumeName"].as_str()?);
+    facts.pods.iter().find_map(|pod| {
+        let mut messages = container::statuses(pod).map(|status| str_at(status, "/state/waiting/message"));
+        let message = messages.find(|message| message.contains(&volume))?;
+
+        let what = format!("Its directory cannot be created on {}", str_at(pod, "/spec/nodeName"));
+        Some(Finding::new(because(&what, message.split_once(" : ")?.1)).helped_by(directory_help(message)?))
+    })
+}
+
+/// Advice for a message such as `MountVolume.SetUp failed for volume "data" : /a/b: Permission denied (os error 13)`.
+pub fn directory_help(message: &str) -> Option<String> {
+    let (path, error) = message.split_once(" : /")?.1.split_once(": ")?;
+    let parent = path.rsplit_once('/').map_or("", |(parent, _)| parent);
+
+    Some(match error.starts_with("No space") || error.contains("uota exceeded") {
+        true => format!("free disk space in /{parent} on the node"),
+        false => format!("make /{parent} a directory in which the node's user can write"),
+    })
 }
 
 /// Returns a finding if the volume is on a machine that is lost or not in the cluster.

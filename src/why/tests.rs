@@ -1,2 +1,3 @@
+mod observed;
 mod stuck;
 mod troubles;

@@ -75,6 +75,14 @@ pub fn query(parameters: &[(&str, &str)]) -> String {
     if set.is_empty() { String::new() } else { format!("?{}", set.join("&")) }
 }
 
+/// Quotes a word for a shell, if it needs that.
+pub(crate) fn quoted(word: &str) -> String {
+    match word.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_./:@=".contains(letter)) {
+        true => word.to_owned(),
+        false => format!("'{}'", word.replace('\'', "'\\''")),
+    }
+}
+
 /// Collapses a message into one line and removes a trailing colon.
 pub fn one_line(text: &str) -> String {
     let line = text.split_whitespace().collect::<Vec<_>>().join(" ");

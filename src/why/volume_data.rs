@@ -6,6 +6,7 @@ use phalanx_api::meta;
 use phalanx_api::volume_data::{
     BACKUP, BACKUP_STATUS, BACKUP_STOP, BackupStatus, DATA_STATUS, DataState, DataStatus, PAUSED,
 };
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::facts::{Facts, Finding};
@@ -32,6 +33,8 @@ pub fn of_pod(pod: &Value, facts: &Facts) -> Option<Finding> {
 /// The failures that do not keep a pod from starting: of a move or restore of a bound claim, and of a backup.
 pub fn failures(claim: &Value) -> Vec<Finding> {
     let mut found = Vec::new();
+    found.extend(malformed::<DataStatus>(claim, DATA_STATUS));
+    found.extend(malformed::<BackupStatus>(claim, BACKUP_STATUS));
 
     if let Some(data) = data_status(claim).filter(|data| data.state == DataState::Failed && is_bound(claim)) {
         let finding = Finding::new(because("Its last move or restore has failed", &data.message));
@@ -91,6 +94,11 @@ fn data_status(claim: &Value) -> Option<DataStatus> {
     serde_json::from_str(meta::annotation(claim, DATA_STATUS)?).ok()
 }
 
+fn malformed<T: DeserializeOwned>(claim: &Value, key: &str) -> Option<Finding> {
+    let error = serde_json::from_str::<T>(meta::annotation(claim, key)?).err()?;
+    Some(Finding::malformed(&format!("Its annotation {key}"), &error))
+}
+
 fn is_bound(claim: &Value) -> bool {
     str_at(claim, "/status/phase") == "Bound"
 }
@@ -127,6 +135,8 @@ mod tests {
         assert_eq!(of(data("Pending", "Copying")), ["It is being copied: details."]);
         assert_eq!(of(data("Pending", "Failed")), ["It has no data yet: details."]);
         assert_eq!(of(data("Bound", "Failed")), ["Its last move or restore has failed: details."]);
+
+        assert!(of(data("Bound", "Renamed")).concat().contains("cannot be read"));
 
         let mut claim = data("Bound", "Done");
         assert!(of(claim.clone()).is_empty());

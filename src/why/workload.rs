@@ -10,9 +10,9 @@ use serde_json::Value;
 
 use crate::daemonset;
 use crate::events;
-use crate::facts::{Facts, Finding, condition, named, written};
+use crate::facts::{Facts, Finding, argument, condition, flag, named, written};
 use crate::text::{self, because, counted, int_at, list_at, str_at};
-use crate::{conditions, deadlock, disk_space, pod, symptoms};
+use crate::{conditions, deadlock, disk_space, pod, rollback, symptoms};
 
 /// The condition reason of a Deployment whose rollout has made no progress for too long.
 const TIMED_OUT: &str = "ProgressDeadlineExceeded";
@@ -24,7 +24,8 @@ pub const NAMESAKE: &str = "Namesake";
 const OVER_QUOTA: &str = "exceeded quota: ";
 
 pub fn findings(object: &Value, facts: &Facts) -> Vec<Finding> {
-    let (spec, shown) = (&object["spec"], named(object));
+    let spec = &object["spec"];
+    let shown = argument(object);
     let mut found = Vec::new();
     found.extend(refusal(object, facts).or_else(|| disk_space::finding(facts)));
     found.extend(condition(object, "Failed").map(|failed| end(object, failed)));
@@ -111,7 +112,7 @@ fn taken(object: &Value, facts: &Facts) -> Option<Finding> {
     let name = text::name(pod);
     let finding = Finding::new(format!("It cannot create the pod {name}: a pod of that name exists and {whose}."));
     Some(finding.helped_by(match meta::is_terminating(pod) {
-        true => format!("run `phalanx why pod/{name}`"),
+        true => format!("run `phalanx why pod/{name}{}`", flag(object)),
         false => "delete that pod if it is no longer needed, or use another name for the StatefulSet".to_owned(),
     }))
 }
@@ -143,6 +144,8 @@ fn end(object: &Value, failed: &Value) -> Finding {
 fn rollout(object: &Value, facts: &Facts) -> Option<Finding> {
     let wanted = object["spec"]["replicas"].as_i64().unwrap_or(1);
     let progress = list_at(object, "/status/conditions").iter().find(|c| c["type"] == "Progressing");
+    // After an automatic rollback, `rollout undo` would deploy the failed revision again.
+    let progress = progress.filter(|_| condition(object, rollback::ROLLED_BACK).is_none());
     if let Some(late) = progress.filter(|c| c["reason"] == TIMED_OUT) {
         let (new, good) = (int_at(object, "/status/updatedReplicas"), int_at(object, "/status/availableReplicas"));
         let obstacle = format!(
@@ -151,7 +154,10 @@ fn rollout(object: &Value, facts: &Facts) -> Option<Finding> {
             if new == 1 { "has" } else { "have" },
             if good == 1 { "is" } else { "are" }
         );
-        let help = format!("fix the new pods' problems, or `phalanx rollout undo {}`", named(object));
+        let help = match meta::annotation(object, "deployment.kubernetes.io/revision") {
+            Some("1") => "fix its pods' problems".to_owned(),
+            _ => format!("fix the new pods' problems, or `phalanx rollout undo {}`", argument(object)),
+        };
         return Some(Finding::new(obstacle).helped_by(help).by([written(late)]));
     }
     let status = |field: &str| &object["status"][field];
@@ -211,7 +217,9 @@ pub fn to_come(facts: &Facts) -> Option<Finding> {
     let (set, first) = (named(set), named(first));
     let finding =
         Finding::new(format!("It has not been created yet: {set} starts its next pod when {first} is ready."));
-    (start..start + wanted).contains(&own).then(|| finding.helped_by(format!("run `phalanx why {first}`")))
+    (start..start + wanted)
+        .contains(&own)
+        .then(|| finding.helped_by(format!("run `phalanx why {first}{}`", flag(&facts.object))))
 }
 
 /// Explains why the last creation of a pod, or of a CronJob's job, was rejected, from a condition or from events.
@@ -237,7 +245,7 @@ pub fn refusal(object: &Value, facts: &Facts) -> Option<Finding> {
     if let Some((cause, help)) = named_after(OVER_QUOTA, why).and_then(|quota| deadlock::quota(object, quota)) {
         return Some(Finding { obstacle: format!("{} {cause}", finding.obstacle), ..finding }.helped_by(help));
     }
-    Some(match remedy(why) {
+    Some(match remedy(why, object) {
         Some(help) => finding.helped_by(help),
         None => finding,
     })
@@ -262,7 +270,7 @@ fn named_after<'a>(mark: &str, why: &'a str) -> Option<&'a str> {
 }
 
 /// Advice for a rejection, chosen by its message.
-fn remedy(why: &str) -> Option<String> {
+fn remedy(why: &str, object: &Value) -> Option<String> {
     if let Some(quota) = named_after(OVER_QUOTA, why) {
         return Some(format!("raise the ResourceQuota {quota}, or request less"));
     }
@@ -270,6 +278,10 @@ fn remedy(why: &str) -> Option<String> {
         return Some(format!(
             "set the container resources that the ResourceQuota {quota} tracks, or create a LimitRange"
         ));
+    }
+    let account = str_at(object, "/spec/template/spec/serviceAccountName");
+    if why.contains(&format!("serviceaccount {account:?} not found")) {
+        return Some(format!("`phalanx create serviceaccount {}{}`", text::quoted(account), flag(object)));
     }
     let known = [
         ("violates PodSecurity", "comply with that standard, or change the namespace's pod-security labels"),

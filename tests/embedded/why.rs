@@ -69,6 +69,8 @@ spec:
 ---
 {apiVersion: policy/v1, kind: PodDisruptionBudget, metadata: {name: web}, spec: {minAvailable: 1, selector: {matchLabels: {app: web}}}}
 ---
+{apiVersion: v1, kind: Service, metadata: {name: refused}, spec: {selector: {app: web}, ports: [{port: 80, targetPort: 1}]}}
+---
 {apiVersion: v1, kind: Service, metadata: {name: nobody}, spec: {selector: {app: wbe}, ports: [{port: 80}]}}
 ---
 {apiVersion: v1, kind: Service, metadata: {name: misnamed}, spec: {selector: {app: web}, ports: [{port: 80, targetPort: http}]}}
@@ -253,6 +255,12 @@ async fn why_explains_each_injected_problem() {
     let is_late = |(path, _): &&(&str, &str)| path.contains("/horizontalpodautoscalers/");
     for (path, expected) in SENTENCES.iter().filter(|sentence| !is_late(sentence)) {
         says(&client, path, expected).await;
+    }
+
+    says(&client, "/api/v1/namespaces/small", "raise the ResourceQuota none").await;
+    if cfg!(target_os = "linux") {
+        let refused = "sends port 80 to the pod's port 1, where it is refused";
+        says(&client, "/api/v1/namespaces/default/services/refused", refused).await;
     }
 
     let running = |pod: &Pod| container(pod).is_some_and(|c| c.ready);

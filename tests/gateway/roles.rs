@@ -81,6 +81,8 @@ async fn service_account_is_limited_to_its_role() {
         ("DELETE", "/phalanx/v1/history/api/v1/namespaces/default/configmaps/m"),
         // `why` does not read objects that the caller cannot read.
         ("GET", "/phalanx/v1/why/api/v1/namespaces/default/secrets/s"),
+        ("GET", "/phalanx/v1/ports/default/pods/web"),
+        ("GET", "/phalanx/v1/ports/default/services/web"),
         ("GET", "/metrics"),
         ("GET", "/metrics/state"),
         ("GET", "/api/v1/nodes/n1/proxy/metrics"),

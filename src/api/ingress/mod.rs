@@ -38,6 +38,19 @@ pub const INCOMPLETE: [&str; 2] = ["IncompleteProtection", "CompleteProtection"]
 /// What to do about it.
 pub const COMPLETION: &str = "create or correct that object, or name another in the annotation";
 
+/// The ports for HTTP and HTTPS at an address that lists none.
+pub const DEFAULT_PORTS: [u16; 2] = [80, 443];
+
+/// The ports for HTTP and HTTPS of an entry of `status.loadBalancer.ingress`.
+pub fn served_ports(entry: &Value) -> [u16; 2] {
+    let ports = items(&entry["ports"]).iter().filter_map(|port| u16::try_from(port["port"].as_u64()?).ok());
+    match ports.collect::<Vec<_>>()[..] {
+        // Another controller may list its ports in any order.
+        [http, https] if http != 443 && https != 80 => [http, https],
+        _ => DEFAULT_PORTS,
+    }
+}
+
 /// A protection that is asked for and not applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]

@@ -170,7 +170,8 @@ fn cells(row: &Row<'_>) -> Vec<Value> {
         .map(|rule| text_or(&rule["host"], "").to_owned())
         .filter(|host| !host.is_empty())
         .collect();
-    let ports = if items(&spec["tls"]).is_empty() { "80" } else { "80, 443" };
+    let [http, https] = crate::ingress::served_ports(&object["status"]["loadBalancer"]["ingress"][0]);
+    let ports = if items(&spec["tls"]).is_empty() { http.to_string() } else { format!("{http}, {https}") };
     vec![
         row.name(),
         text_or(&spec["ingressClassName"], NONE).into(),

@@ -6,11 +6,10 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use futures::future::join_all;
 use jiff::Timestamp;
+use phalanx_api::reports::{self, ActorHealth, ActorsOverview, NodeActors};
 use phalanx_api::{Reason, Status};
 use phalanx_gateway::ActorsRequest;
-use phalanx_sharding::{
-    EntityFailure, HostProblem, HostReport, InspectError, Inspector, Overview, PAGE_KEYS_MAX, StuckActor,
-};
+use phalanx_sharding::{HostProblem, HostReport, InspectError, Inspector, Overview, PAGE_KEYS_MAX, StuckActor};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -50,8 +49,9 @@ async fn execute(view: &View, inspector: &Inspector, request: ActorsRequest) -> 
     Ok(match request {
         ActorsRequest::Overview { with_keys } => {
             let overview = overview(view, inspector).await?;
-            let nodes = overview.nodes.iter().map(|(node, report)| node_json(node, report, with_keys));
-            json!({"names": names(&overview), "nodes": nodes.collect::<Vec<_>>()})
+            let nodes = overview.nodes.iter().map(|(node, report)| of_node(node, report, with_keys));
+            let names = names(&overview).iter().map(|name| json!(name)).collect();
+            json!(ActorsOverview { names, nodes: nodes.collect() })
         }
         ActorsRequest::Keys { name, after, limit } => {
             let page = inspector.keys(&name, after.as_deref(), limit.unwrap_or(PAGE_KEYS_MAX)).await?;
@@ -116,10 +116,10 @@ fn names(overview: &Overview) -> Vec<Name<'_>> {
 }
 
 /// Lists each field, so that one which is added to the report is not shown before it is known to have no keys.
-fn node_json(node: &str, report: &Result<HostReport, String>, with_keys: bool) -> Value {
+fn of_node(node: &str, report: &Result<HostReport, String>, with_keys: bool) -> NodeActors {
     let report = match report {
         Ok(report) => report,
-        Err(error) => return json!({"node": node, "error": error}),
+        Err(error) => return NodeActors::Silent { node: node.to_owned(), error: error.clone() },
     };
 
     let problem = report.problem.as_ref().map(|problem| match (with_keys || report.lacks_link, report.lacks_lease) {
@@ -127,30 +127,32 @@ fn node_json(node: &str, report: &Result<HostReport, String>, with_keys: bool) -
         (false, true) => HostProblem::NoLease.to_string(),
         (false, false) => "a handler blocks a thread; fix it, and restart the program".to_owned(),
     });
-    let stuck = report.stuck.iter().map(|actor| if with_keys { json!(actor) } else { without_key(actor) });
     let failures = report.failures.iter().map(|failure| {
         // An error's text can contain a key, or part of a state.
         let private = || format!("an entity of {} has failed a call or an alarm", failure.name);
-        json!(EntityFailure {
-            description: if with_keys { failure.description.clone() } else { private() },
-            ..failure.clone()
-        })
+        let description = if with_keys { failure.description.clone() } else { private() };
+        reports::EntityFailure { name: failure.name.clone(), ago_ms: failure.ago_ms, description }
     });
-    json!({
-        "node": node,
-        "problem": problem,
-        "lacksLease": report.lacks_lease,
-        "actors": report.actors,
-        "stuck": stuck.collect::<Vec<_>>(),
-        "failures": failures.collect::<Vec<_>>(),
-        "subscribers": report.subscribers,
+    NodeActors::Reported(ActorHealth {
+        node: node.to_owned(),
+        problem,
+        lacks_lease: report.lacks_lease,
+        actors: json!(report.actors),
+        stuck: report.stuck.iter().map(|actor| stuck(actor, with_keys)).collect(),
+        failures: failures.collect(),
+        subscribers: report.subscribers,
     })
 }
 
-fn without_key(actor: &StuckActor) -> Value {
+fn stuck(actor: &StuckActor, with_key: bool) -> reports::StuckActor {
     let doing = if actor.blocks_thread { "blocks a thread" } else { "is waiting, and answers no calls" };
-    let description = format!("an actor of {} {doing}", actor.name);
-    json!({"name": actor.name, "forMs": actor.for_ms, "blocksThread": actor.blocks_thread, "description": description})
+    reports::StuckActor {
+        name: actor.name.clone(),
+        key: with_key.then(|| actor.key.clone()),
+        for_ms: actor.for_ms,
+        blocks_thread: actor.blocks_thread,
+        description: if with_key { actor.description.clone() } else { format!("an actor of {} {doing}", actor.name) },
+    }
 }
 
 /// Formats milliseconds since 1970 as in RFC 3339. A time beyond the year 9999 stays a number.
@@ -161,6 +163,8 @@ fn time(at_ms: u64) -> Value {
 
 #[cfg(test)]
 mod tests {
+    use phalanx_sharding::EntityFailure;
+
     use super::*;
 
     #[test]
@@ -175,8 +179,8 @@ mod tests {
             ..HostReport::default()
         });
 
-        assert_eq!(node_json("n1", &report, true).to_string().matches(key).count(), 4);
-        let public = node_json("n1", &report, false);
+        assert_eq!(json!(of_node("n1", &report, true)).to_string().matches(key).count(), 4);
+        let public = json!(of_node("n1", &report, false));
         assert!(!public.to_string().contains(key) && public["problem"].is_string(), "{public}");
     }
 }

@@ -7,17 +7,19 @@ use std::net::Ipv4Addr;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, Secret};
-use k8s_openapi::api::networking::v1::{IngressLoadBalancerIngress, IngressLoadBalancerStatus, IngressStatus};
+use k8s_openapi::api::networking::v1::{
+    IngressLoadBalancerIngress, IngressLoadBalancerStatus, IngressPortStatus, IngressStatus,
+};
 
 use phalanx_api::Object;
-use phalanx_api::ingress::APPROVAL_LABEL;
-use phalanx_network::ingress::{Clearance, INGRESS_LABEL, INGRESS_READY, certified, expiry};
+use phalanx_api::ingress::{APPROVAL_LABEL, DEFAULT_PORTS};
+use phalanx_network::ingress::{Clearance, INGRESS_LABEL, INGRESS_READY, Scheme, certified, expiry};
 use phalanx_network::load_balancer::PUBLIC_ADDRESS_READY;
 
 const LOOPBACK: &str = "127.0.0.1";
 
-/// The address on which a node serves Ingresses, or why it cannot.
-pub type Front = Result<String, String>;
+/// The address and the ports on which a node serves Ingresses, or why it cannot.
+pub type Front = Result<(String, [u16; 2]), String>;
 
 /// A node's [`Front`]; `None` if it does not serve Ingresses, or is unreachable.
 pub fn front(node: &Node) -> Option<Front> {
@@ -33,7 +35,10 @@ pub fn front(node: &Node) -> Option<Front> {
     // itself.
     let range = node.spec.as_ref().and_then(|spec| spec.pod_cidr.as_deref()).unwrap_or_default();
     let is_inner = range.split_once('/').is_some_and(|(first, _)| first == address.as_str());
-    Some(Ok(if is_inner { LOOPBACK.to_owned() } else { address.clone() }))
+
+    let port = |scheme: Scheme| Some(scheme.reported_in(open.message.as_deref()?)?.port());
+    let ports = port(Scheme::Http).zip(port(Scheme::Https)).map_or(DEFAULT_PORTS, Into::into);
+    Some(Ok((if is_inner { LOOPBACK.to_owned() } else { address.clone() }, ports)))
 }
 
 /// Whether a server can hold the public address, or why not.
@@ -72,10 +77,16 @@ pub fn cleared(nodes: &BTreeMap<String, (Front, Clearance)>, required: Option<Cl
 
 /// `status` of an Ingress. Nodes that share a machine have one address.
 pub fn status(fronts: &BTreeMap<String, Front>) -> IngressStatus {
-    let mut addresses: Vec<&String> = fronts.values().flatten().collect();
+    let mut addresses: Vec<_> = fronts.values().flatten().collect();
     addresses.sort();
-    addresses.dedup();
-    let ingress = |ip: &String| IngressLoadBalancerIngress { ip: Some(ip.clone()), ..Default::default() };
+    addresses.dedup_by(|one, other| one.0 == other.0);
+
+    let port = |number: u16| IngressPortStatus { port: number.into(), protocol: "TCP".to_owned(), error: None };
+    let ingress = |(ip, ports): &(String, [u16; 2])| IngressLoadBalancerIngress {
+        ip: Some(ip.clone()),
+        ports: (*ports != DEFAULT_PORTS).then(|| ports.map(port).into()),
+        hostname: None,
+    };
     let ingress: Vec<_> = addresses.into_iter().map(ingress).collect();
     let balancer = IngressLoadBalancerStatus { ingress: (!ingress.is_empty()).then_some(ingress) };
     IngressStatus { load_balancer: Some(balancer) }
@@ -84,7 +95,7 @@ pub fn status(fronts: &BTreeMap<String, Front>) -> IngressStatus {
 /// Replaces the addresses of the nodes by the public one.
 pub fn behind(mut fronts: BTreeMap<String, Front>, public: Option<Ipv4Addr>) -> BTreeMap<String, Front> {
     if let Some(public) = public {
-        fronts.values_mut().flatten().for_each(|address| *address = public.to_string());
+        fronts.values_mut().flatten().for_each(|(address, _)| *address = public.to_string());
     }
     fronts
 }
@@ -137,14 +148,14 @@ mod tests {
 
     #[test]
     fn an_address_is_published_only_while_it_serves() {
-        let address = Ok("10.0.0.1".to_owned());
+        let address = Ok(("10.0.0.1".to_owned(), DEFAULT_PORTS));
         assert_eq!(front(&node("True", Some("True"))), Some(address.clone()));
         assert_eq!(front(&node("True", Some("False"))), Some(Err("taken".to_owned())));
         assert_eq!((front(&node("True", None)), front(&node("Unknown", Some("True")))), (None, None));
 
         let mut alone = node("True", Some("True"));
         alone.spec.get_or_insert_default().pod_cidr = Some("10.0.0.1/32".to_owned());
-        assert_eq!(front(&alone), Some(Ok("127.0.0.1".to_owned())), "known to its pods alone");
+        assert_eq!(front(&alone), Some(Ok(("127.0.0.1".to_owned(), DEFAULT_PORTS))), "known to its pods alone");
 
         let fronts = |all: &[Front]| -> BTreeMap<String, Front> {
             all.iter().enumerate().map(|(n, front)| (format!("n{n}"), front.clone())).collect()
@@ -156,6 +167,16 @@ mod tests {
         assert_eq!(status(&none).load_balancer.and_then(|of| of.ingress), None);
         assert_eq!(complaint(&none).as_deref(), Some("no node is listening on the ingress ports; n0: taken"));
         assert_eq!(complaint(&fronts(&[])), None);
+    }
+
+    #[test]
+    fn other_ports_than_the_default_are_published() {
+        let mut node = node("True", Some("True"));
+        let conditions = node.status.as_mut().unwrap().conditions.as_mut().unwrap();
+        conditions[1].message = Some("Http at 10.0.0.1:8080, Https at 10.0.0.1:8443".to_owned());
+
+        let status = json!(status(&[("n1".to_owned(), front(&node).unwrap())].into()));
+        assert_eq!(phalanx_api::ingress::served_ports(&status["loadBalancer"]["ingress"][0]), [8080, 8443]);
     }
 
     #[test]

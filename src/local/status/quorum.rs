@@ -4,6 +4,7 @@
 //! These are pure functions of the nodes' status reports. The leader's report takes precedence,
 //! because a lagging server could make the cluster look safer than it is.
 
+use phalanx_api::reports::Writers;
 use phalanx_store::RESERVE_BYTES;
 use serde_json::{Value, json};
 
@@ -27,9 +28,7 @@ pub fn witnesses(answer: Option<&Value>) -> Vec<&str> {
 /// - `silent`: voters that do not respond or are rejected by the cluster.
 /// - `startable`: whether all silent voters are local nodes of `up`.
 /// - `frozen`: the pids of silent voters whose process is still running.
-/// - `stuck`: voters that respond but cannot write their log.
-/// - `full`: the leader, if its disk is too full for new writes.
-/// - `spare`: how many more voters can fail before the quorum is lost; negative if it is lost.
+/// - the fields of [`Writers`].
 /// - `led`: whether there is a leader.
 /// - `outdated`: without a leader, the servers that cannot be elected; see [`outdated`].
 /// - `behind`: the lag, in log entries, of each lagging server.
@@ -64,7 +63,7 @@ pub fn stand(leading: Option<&Value>, nodes: &[NodeAnswer]) -> Value {
     let stuck: Vec<&str> = voters.iter().copied().filter(|name| stuck.contains(name)).collect();
     // A leader that cannot write its log transfers leadership, so it is not reported as full.
     let full = leading.filter(|answer| answer["store"]["readOnly"].is_string() && !is_stuck(answer));
-    let full = full.map(|answer| &answer["name"]);
+    let full = full.and_then(|answer| answer["name"].as_str()).map(str::to_owned);
     let members = knows.and_then(|answer| answer["members"].as_array()).into_iter().flatten();
     let servers = members.filter(|member| !member["serverId"].is_null()).filter_map(|member| member["name"].as_str());
     let voteless: Vec<&str> = servers.filter(|name| !voters.contains(name) && !is_silent(name)).collect();
@@ -92,21 +91,24 @@ pub fn stand(leading: Option<&Value>, nodes: &[NodeAnswer]) -> Value {
     let is_asked = |name: &&str| nodes.iter().any(|node| node.name == **name);
     let is_led = is_any(false) || !is_any(true) || !voters.iter().all(is_asked);
     let outdated = if is_led { Vec::new() } else { outdated(&voters, &witnesses, &silent, nodes) };
-    json!({
+    let mut stand = json!({
         "voters": voters,
         "voteless": voteless,
         "witnesses": witnesses,
         "silent": silent,
         "startable": down.len() == silent.len(),
         "frozen": frozen,
-        "stuck": stuck,
-        "full": full,
-        "spare": spare,
         "led": is_led,
         "outdated": outdated,
         "behind": behind,
         "freeMiB": short,
-    })
+    });
+
+    let writers = json!(Writers { spare, stuck: stuck.into_iter().map(str::to_owned).collect(), full });
+    for (field, value) in writers.as_object().into_iter().flatten() {
+        stand[field] = value.clone();
+    }
+    stand
 }
 
 /// Returns a node's report, unless the cluster rejects the node as an old copy of a member, whose view is stale.

@@ -1,8 +1,11 @@
-//! The value of `--ingress-ports`.
+//! The value of `--ingress-ports`, and how a node reports the ports that it has opened.
 use std::fmt;
+use std::net::SocketAddr;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+
+use super::Scheme;
 
 /// The ports that a node opens once an Ingress exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,5 +57,20 @@ impl fmt::Display for IngressPorts {
             Self::Off => f.write_str("off"),
             Self::On { http, https } => write!(f, "{http},{https}"),
         }
+    }
+}
+
+impl Scheme {
+    /// One part of the message of the condition `IngressReady`. Parts are separated by `, `.
+    #[doc(hidden)]
+    pub fn report(self, address: SocketAddr) -> String {
+        format!("{self:?} at {address}")
+    }
+
+    /// The first address for this scheme in such a message.
+    #[doc(hidden)]
+    pub fn reported_in(self, message: &str) -> Option<SocketAddr> {
+        let prefix = format!("{self:?} at ");
+        message.split(", ").find_map(|part| part.strip_prefix(&prefix)?.parse().ok())
     }
 }

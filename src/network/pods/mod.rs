@@ -24,6 +24,7 @@ mod firewall;
 mod gate;
 mod inventory;
 pub(super) mod links;
+mod listening;
 #[cfg_attr(not(feature = "networking"), allow(dead_code))]
 mod names;
 mod namespace;
@@ -54,6 +55,7 @@ use tokio::sync::{Mutex, Semaphore};
 pub use self::claim::{Claim, is_alive, is_taken_over};
 pub use self::egress::EgressProxy;
 pub use self::gate::Gate;
+pub use self::listening::listening;
 pub(crate) use self::names::VXLAN_PORT;
 pub use self::namespace::{PodReach, PodSide, dial};
 #[cfg(feature = "networking")]

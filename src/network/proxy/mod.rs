@@ -28,6 +28,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use parking_lot::Mutex;
+use phalanx_api::reports::{BindError, FailedBind, Socket};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
@@ -46,16 +47,24 @@ pub const CONNECTIONS_MAX: usize = 8_192;
 /// the socket until it calls `exec`.
 const REBIND_TRIES: u32 = 50;
 const REBIND_PAUSE: Duration = Duration::from_millis(5);
+/// The retry interval for a node port or external address that could not be bound.
+const BIND_RETRY: Duration = Duration::from_secs(1);
 
 /// A node's userspace Service proxy.
 pub struct Proxy {
-    runtime: Handle,
-    link: ListenerLink,
-    shared: Arc<Shared>,
+    opener: Opener,
     /// The lock serializes changes.
     ports: tokio::sync::Mutex<BTreeMap<String, Port>>,
     places: Mutex<Places>,
     _end: DropGuard,
+}
+
+/// Starts listeners.
+#[derive(Clone)]
+struct Opener {
+    runtime: Handle,
+    link: ListenerLink,
+    shared: Arc<Shared>,
 }
 
 /// What all connections share.
@@ -78,19 +87,23 @@ struct Frontend {
 }
 
 /// Accepts connections until it is dropped. Accepted ones continue.
-struct Listener(JoinHandle<()>);
+struct Listener {
+    task: JoinHandle<()>,
+    /// Why it is still waiting for its address.
+    error: Arc<Mutex<Option<BindError>>>,
+}
 
 impl Listener {
     /// Returns when the address is free.
     async fn close(mut self) {
-        self.0.abort();
-        let _ = (&mut self.0).await;
+        self.task.abort();
+        let _ = (&mut self.task).await;
     }
 }
 
 impl Drop for Listener {
     fn drop(&mut self) {
-        self.0.abort();
+        self.task.abort();
     }
 }
 
@@ -106,9 +119,7 @@ impl Proxy {
         let end = CancellationToken::new();
         let shared = Shared { pods, connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)), end: end.clone() };
         Self {
-            runtime,
-            link: ListenerLink::default(),
-            shared: Arc::new(shared),
+            opener: Opener { runtime, link: ListenerLink::default(), shared: Arc::new(shared) },
             ports: tokio::sync::Mutex::default(),
             places: Mutex::new(Places::load(kept)),
             _end: end.drop_guard(),
@@ -117,7 +128,7 @@ impl Proxy {
 
     /// The link that reports the panics of this proxy's listeners.
     pub fn link(&self) -> ListenerLink {
-        self.link.clone()
+        self.opener.link.clone()
     }
 
     async fn change(&self, mut changed: Vec<ServicePort>, gone: impl Fn(&str) -> bool) {
@@ -165,16 +176,20 @@ impl Proxy {
     /// Opens the port's missing listeners. `released` are the addresses that this change has released.
     async fn open(&self, port: &ServicePort, entry: &mut Port, released: &BTreeSet<SocketAddr>) {
         for frontend in frontends(port) {
-            if entry.listeners.contains_key(&frontend) {
+            if entry.listeners.get(&frontend).is_some_and(|listener| listener.error.lock().is_none()) {
                 continue;
             }
-            let listen = || self.listen(port.protocol, frontend.at, frontend.via, &entry.balancer);
+            let listen = || self.opener.listen(port.protocol, frontend.at, frontend.via, &entry.balancer);
             let listening = if released.contains(&frontend.at) { when_free(listen).await } else { listen() };
             match listening {
                 Ok((_, listener)) => drop(entry.listeners.insert(frontend, listener)),
                 // This is normal for cluster IPs, and for node ports that another node on this machine has bound.
                 Err(error) => {
-                    tracing::debug!(port = port.name, at = %frontend.at, %error, "cannot listen on a service address")
+                    tracing::debug!(port = port.name, at = %frontend.at, %error, "cannot listen on a service address");
+                    if let Some(error) = bind_error(&error).filter(|_| frontend.via != Via::Cluster) {
+                        let retry = || self.opener.retry(port.protocol, frontend, &entry.balancer, error);
+                        entry.listeners.entry(frontend).or_insert_with(retry);
+                    }
                 }
             }
         }
@@ -195,9 +210,11 @@ impl Proxy {
                 );
             }
             None => {
-                let candidates = self.places.lock().candidates(&port.name, port.port);
+                let mut candidates = self.places.lock().candidates(&port.name, port.port);
+                // Such a listener would keep the node port from ever being bound.
+                candidates.retain(|at| at.port() == 0 || Some(at.port()) != port.node_port);
                 for at in candidates {
-                    if let Ok((at, listener)) = self.listen(port.protocol, at, Via::Announced, &entry.balancer) {
+                    if let Ok((at, listener)) = self.opener.listen(port.protocol, at, Via::Announced, &entry.balancer) {
                         entry.listeners.insert(Frontend { via: Via::Announced, at }, listener);
                         self.places.lock().set(&port.name, at);
                         return;
@@ -209,6 +226,29 @@ impl Proxy {
                 );
             }
         }
+    }
+}
+
+impl Opener {
+    /// Returns a listener that binds its address as soon as it can.
+    fn retry(&self, protocol: Protocol, frontend: Frontend, balancer: &Arc<Balancer>, error: BindError) -> Listener {
+        let error = Arc::new(Mutex::new(Some(error)));
+        let state = (self.clone(), balancer.clone(), error.clone());
+
+        let task = self.link.start(&self.runtime, "waiting proxy", move || {
+            let (opener, balancer, error) = state.clone();
+            async move {
+                loop {
+                    tokio::time::sleep(BIND_RETRY).await;
+                    let bound = opener.listen(protocol, frontend.at, frontend.via, &balancer);
+                    *error.lock() = bound.as_ref().err().and_then(bind_error);
+                    if let Ok(_listener) = bound {
+                        return std::future::pending().await;
+                    }
+                }
+            }
+        });
+        Listener { task, error }
     }
 
     fn listen(
@@ -239,7 +279,17 @@ impl Proxy {
             }
             Protocol::Sctp => return Err(io::Error::new(io::ErrorKind::Unsupported, "SCTP needs the packet filter")),
         };
-        Ok((at, Listener(task)))
+        Ok((at, Listener { task, error: Arc::default() }))
+    }
+}
+
+/// Returns `None` for the address of another machine, and for SCTP.
+fn bind_error(error: &io::Error) -> Option<BindError> {
+    match error.kind() {
+        io::ErrorKind::AddrNotAvailable | io::ErrorKind::Unsupported => None,
+        io::ErrorKind::AddrInUse => Some(BindError::InUse),
+        io::ErrorKind::PermissionDenied => Some(BindError::Denied),
+        _ => Some(BindError::Other(error.to_string())),
     }
 }
 
@@ -279,6 +329,21 @@ impl ServiceTable for Proxy {
 
     fn announced(&self, port: &str) -> Option<SocketAddr> {
         self.places.lock().get(port)
+    }
+
+    async fn failed_binds(&self, port: &str) -> Vec<FailedBind> {
+        let ports = self.ports.lock().await;
+        let Some(Port { balancer, listeners }) = ports.get(port) else { return Vec::new() };
+        let Some(protocol) = balancer.port().protocol.observable() else { return Vec::new() };
+
+        // A node port covers the external addresses that have its number.
+        let node_port = listeners.keys().find(|frontend| frontend.via == Via::Node).map(|frontend| frontend.at.port());
+        let failed = listeners.iter().filter_map(|(frontend, listener)| {
+            let is_covered = frontend.via != Via::Node && node_port == Some(frontend.at.port());
+            let error = listener.error.lock().clone().filter(|_| !is_covered)?;
+            Some(FailedBind { socket: Socket { protocol, address: frontend.at }, error })
+        });
+        failed.collect()
     }
 
     fn links(&self) -> Vec<ListenerLink> {

@@ -153,3 +153,24 @@ async fn datagrams_reach_the_current_endpoint_and_replies_return() {
     let read = timeout(Duration::from_secs(60), client.recv(&mut buffer)).await.unwrap().unwrap();
     assert_eq!(&buffer[..read], b"b3");
 }
+
+#[tokio::test]
+async fn an_address_in_use_is_reported_until_it_is_free_and_then_served() {
+    let dir = tempfile::tempdir().unwrap();
+    let proxy = proxy(&dir);
+    let (a, _a) = endpoint("a").await;
+    // No other test uses this address, so none can take the port in between.
+    let ip = if cfg!(target_os = "linux") { "127.0.7.1" } else { "127.0.0.1" };
+    let other = TcpListener::bind((ip, 0)).await.unwrap();
+    let at = other.local_addr().unwrap();
+
+    let port = ServicePort { port: at.port(), external_ips: vec![at.ip()], ..test_port("shop/web", &[a]) };
+    proxy.replace(vec![port]).await.unwrap();
+    let failed = proxy.failed_binds("shop/web").await;
+    assert!(matches!(&failed[..], [FailedBind { error: BindError::InUse, socket }] if socket.address == at));
+
+    drop(other);
+    let bound = async || proxy.failed_binds("shop/web").await.pop().map_or(Ok(()), |bind| Err(format!("{bind:?}")));
+    phalanx_test_support::Poller::new(Duration::from_secs(60), 10).until_async("the address is bound", bound).await;
+    assert_eq!(ask(TcpStream::connect(at).await.unwrap(), "x").await.unwrap(), "a:x");
+}

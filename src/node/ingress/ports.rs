@@ -146,7 +146,7 @@ impl IngressActor {
                 retry: if error.kind() == io::ErrorKind::AddrInUse { IN_USE_RETRY } else { BIND_RETRY },
                 entrance: *entrance,
             })?;
-            addresses.push(format!("{scheme:?} at {bound}"));
+            addresses.push(scheme.report(bound));
         }
         Ok(addresses)
     }

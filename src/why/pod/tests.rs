@@ -117,7 +117,7 @@ fn each_problem_has_a_message_and_remedy() {
             ),
             vec![],
             "cannot get its image web:1: docker.io: failed to lookup",
-            "check that the node can reach the registry, or load the image there",
+            "check the image's name and that the node can reach the registry, or if you built it here, run `phalanx",
         ),
         (
             waiting("CreateContainerConfigError", "secret \"s\" not found"),

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use super::{is_meant, isolates, letting, number_in, protocol, target};
 use crate::facts::{Facts, Finding};
 use crate::ingress::is_built_in;
+use crate::ports::Route;
 use crate::text::{int_at, list_at, name, namespace, str_at};
 
 /// Returns a finding for each port of a Service that the Ingress cannot reach from all of its nodes.
@@ -20,16 +21,25 @@ pub fn findings(ingress: &Value, facts: &Facts) -> Vec<Finding> {
         return Vec::new();
     }
 
+    let mut found = Vec::new();
+    for Route { service, ports } in routes(ingress, facts) {
+        found.extend(ports.iter().filter_map(|port| blocked(ingress, &service, port, facts)));
+    }
+    found
+}
+
+/// The Services of an Ingress, with the ports that it uses.
+pub fn routes(ingress: &Value, facts: &Facts) -> Vec<Route> {
     let paths = list_at(ingress, "/spec/rules").iter().flat_map(|rule| list_at(rule, "/http/paths"));
     let backends: Vec<&Value> =
         paths.map(|path| &path["backend"]).chain([&ingress["spec"]["defaultBackend"]]).collect();
-    let mut found = Vec::new();
-    for service in facts.others("Service").unwrap_or_default() {
+
+    let route = |service: &Value| {
         let is_used = |port: &&Value| backends.iter().any(|backend| leads_to(&backend["service"], service, port));
-        let ports = list_at(service, "/spec/ports").iter().filter(is_used);
-        found.extend(ports.filter_map(|port| blocked(ingress, service, port, facts)));
-    }
-    found
+        let ports: Vec<Value> = list_at(service, "/spec/ports").iter().filter(is_used).cloned().collect();
+        (!ports.is_empty()).then(|| Route { service: service.clone(), ports })
+    };
+    facts.others("Service").unwrap_or_default().iter().filter_map(route).collect()
 }
 
 fn leads_to(backend: &Value, service: &Value, port: &Value) -> bool {
@@ -42,8 +52,8 @@ fn leads_to(backend: &Value, service: &Value, port: &Value) -> bool {
 
 fn blocked(ingress: &Value, service: &Value, port: &Value, facts: &Facts) -> Option<Finding> {
     let selector = service["spec"]["selector"].as_object().filter(|selector| !selector.is_empty())?;
-    let is_selected = |pod: &Value| selector.iter().all(|(key, value)| pod["metadata"]["labels"][key] == *value);
-    let mut pods = facts.others("Pod")?.iter().filter(|pod| is_selected(pod) && is_served_elsewhere(ingress, pod));
+    let mut pods =
+        facts.others("Pod")?.iter().filter(|pod| super::selects(service, pod) && is_served_elsewhere(ingress, pod));
 
     let all = facts.others("NetworkPolicy")?;
     let policies = pods.find_map(|pod| {

@@ -254,7 +254,7 @@ fn pods() -> Vec<(Facts, Vec<&'static str>)> {
             later_pod(),
             vec![
                 "pod/db-4: It has not been created yet: statefulset/db starts its next pod when pod/db-1 is ready. \
-                 What would help: run `phalanx why pod/db-1`.",
+                 What would help: run `phalanx why pod/db-1 -n shop`.",
             ],
         ),
         (
@@ -366,7 +366,7 @@ fn services() -> Vec<(Facts, Vec<&'static str>)> {
             deserted,
             vec![
                 "ingress/shop: Its route shop.example.org/ does not work: there are no ready endpoints for the Service web. \
-                 What would help: run `phalanx why service/web`.",
+                 What would help: run `phalanx why service/web -n shop`.",
             ],
         ),
         (
@@ -420,13 +420,13 @@ fn workloads() -> Vec<(Facts, Vec<&'static str>)> {
     let target = json!({"scaleTargetRef": {"kind": "Deployment", "name": "web"}, "maxReplicas": 3});
     let drivers = json!({"template": {"spec": {"nodeSelector": {"gpu": "yes"}}}});
     let nodes = [("Node", vec![object("Node", "n1", json!({}), json!({"conditions": ready()}))])].into();
-    let servers = [("Server", vec![json!({"spare": 1, "stuck": [], "full": "n1"})])].into();
+    let servers = serde_json::from_value(json!({"spare": 1, "stuck": [], "full": "n1"})).unwrap();
     vec![
         (
             of(object("Deployment", "web", json!({"replicas": 3}), status)),
             vec![
                 "deployment/web: Its rollout has stalled: 1 of 3 pods has the new template, and 3 are available. \
-                 What would help: fix the new pods' problems, or `phalanx rollout undo deployment/web`.",
+                 What would help: fix the new pods' problems, or `phalanx rollout undo deployment/web -n shop`.",
             ],
         ),
         (
@@ -437,7 +437,7 @@ fn workloads() -> Vec<(Facts, Vec<&'static str>)> {
             ],
         ),
         (
-            Facts { others: servers, ..of(object("StatefulSet", "db", json!({"replicas": 3}), json!({}))) },
+            Facts { writers: servers, ..of(object("StatefulSet", "db", json!({"replicas": 3}), json!({}))) },
             vec![
                 "statefulset/db: It cannot create new pods: the servers' disks are full. \
                  What would help: free disk space on n1; see `phalanx status` for details.",
@@ -502,7 +502,7 @@ fn others() -> Vec<(Facts, Vec<&'static str>)> {
             vec![
                 "configmap/x: Its deletion is pending: x.org/keep is still among its finalizers, which keeper set. \
                  What would help: check that the controller for x.org/keep is running; if it was uninstalled, remove the finalizer with \
-                 `phalanx edit`.",
+                 `phalanx edit configmap/x -n shop`.",
             ],
         ),
         (
@@ -510,7 +510,7 @@ fn others() -> Vec<(Facts, Vec<&'static str>)> {
             vec![
                 "namespace/shop: Its deletion is pending: Some content in the namespace has finalizers remaining: \
                  x.org/keep in 1 resource instances. What would help: check that the controllers for these finalizers are running; \
-                 if they were uninstalled, remove the finalizers with `phalanx edit`.",
+                 if they were uninstalled, remove the finalizers from those objects.",
             ],
         ),
         (
@@ -657,7 +657,10 @@ fn each_problem_has_its_message() {
 fn unobserved_object_is_never_reported_missing() {
     type Hide = fn(&mut Facts);
     let hide: [Hide; 6] = [
-        |facts| facts.others.clear(),
+        |facts| {
+            facts.others.clear();
+            facts.writers = None;
+        },
         |facts| facts.events.clear(),
         |facts| facts.nodes.clear(),
         |facts| facts.budgets.clear(),

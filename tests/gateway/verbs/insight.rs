@@ -23,6 +23,9 @@ async fn why_reports_what_blocks_an_object() {
     let full = "deployment/web: It cannot create new pods: the servers' disks are full. What would help: \
                 free disk space on n1; see `phalanx status` for details.\n";
     phalanx.says("why deploy/web", full).await;
+    phalanx.says("why web", full).await;
+    assert!(phalanx.ok("why").await.contains("deployment/web: It cannot create new pods"));
+    assert!(phalanx.ok("why -A").await.contains("deployment/web -n default: It cannot create new pods"));
     phalanx.fails("why nope", "pods \"nope\" not found").await;
     phalanx.fails("why deploy/", "has no name").await;
     server.end().await;

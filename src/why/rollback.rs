@@ -1,0 +1,36 @@
+//! Explains a workload that looks healthy only because its latest release was rolled back automatically.
+//!
+//! Pure. The finding ends when somebody applies a template again.
+
+use phalanx_api::meta;
+use serde_json::Value;
+
+use crate::events;
+use crate::facts::{Facts, Finding, condition};
+use crate::text::{because, list_at, parse_time, str_at};
+
+/// The condition of such a Deployment. Other workloads have only an event in their history.
+pub const ROLLED_BACK: &str = "RolledBack";
+
+pub fn finding(object: &Value, facts: &Facts) -> Option<Finding> {
+    let reason = format!("{}Rollback", meta::kind(object));
+    let is_it = |event: &&Value| event["reason"] == reason && event["involvedObject"]["uid"] == meta::uid(object);
+    let event = facts.past.iter().rfind(is_it);
+
+    let message = match meta::kind(object) {
+        "Deployment" => str_at(condition(object, ROLLED_BACK)?, "/message"),
+        _ => str_at(event?, "/message"),
+    };
+    let mut revisions = facts.pods.iter().filter_map(|pod| meta::label(pod, "controller-revision-hash"));
+    let is_superseded = revisions.any(|revision| !message.contains(revision))
+        || event.is_some_and(|event| event["message"] == message && is_applied_after(object, event));
+
+    let finding = Finding::new(because("Its latest release was rolled back", message));
+    (!is_superseded).then(|| finding.helped_by("correct the release, and apply it again"))
+}
+
+fn is_applied_after(object: &Value, event: &Value) -> bool {
+    let at = parse_time(&events::last_seen(event));
+    let mut edits = list_at(object, "/metadata/managedFields").iter();
+    edits.any(|edit| edit["fieldsV1"]["f:spec"]["f:template"].is_object() && parse_time(&edit["time"]) > at)
+}
