@@ -96,6 +96,12 @@ pub enum ImageCommand {
 }
 
 impl ImageArgs {
+    /// Whether the process must enter the user namespace of rootless nodes. There, a builder would take itself for root.
+    pub fn needs_user_namespace(&self, global: &Global) -> bool {
+        let calls_builder = matches!(&self.command, ImageCommand::Load { path, .. } if builder::is_image(path));
+        !calls_builder && !self.is_for_cluster(global)
+    }
+
     /// Whether the command acts on a cluster through its API, and not on a store on this machine.
     pub fn is_for_cluster(&self, global: &Global) -> bool {
         let can = matches!(self.command, ImageCommand::Load { .. } | ImageCommand::Ls | ImageCommand::Rm { .. });
@@ -105,8 +111,8 @@ impl ImageArgs {
 
 /// Runs the command.
 pub async fn run(mut args: ImageArgs, global: &Global) -> Result<(), CliError> {
-    let _archive = match &mut args.command {
-        ImageCommand::Load { path, name } => builder::export(path, name).await?,
+    let exported = match &mut args.command {
+        ImageCommand::Load { path, name } if builder::is_image(path) => Some(builder::export(path, name).await?),
         _ => None,
     };
 
@@ -125,6 +131,13 @@ pub async fn run(mut args: ImageArgs, global: &Global) -> Result<(), CliError> {
         warn(&format!("warning: this command uses {} on this machine, not the cluster", images(&cluster).display()));
     }
     let dir = args.store.unwrap_or_else(|| images(&cluster));
+    if let ImageCommand::Load { path, name: Some(name) } = &args.command
+        && exported.is_some()
+        && !nix::unistd::geteuid().is_root()
+    {
+        return builder::load_as_user(path, name, &cluster, &dir).await;
+    }
+
     let form = global.output();
     if let ImageCommand::Pull { images, docker_config } = args.command {
         pull(&dir, images, docker_config).await?;

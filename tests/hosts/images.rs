@@ -69,6 +69,7 @@ fn a_loaded_image_reaches_a_new_node_after_its_server_is_lost() {
     let said = image(&world, 0, &["load", &second]);
     assert!(said.contains("loaded into the cluster") && said.contains("warning: server h3"), "{said}");
     assert!(run_on(&world, "h4", "second", spec("app", "IfNotPresent")).ends_with(&second_digest));
+    assert!(run_on(&world, "h4", "replaced", spec(&format!("app@{first_digest}"), "Always")).ends_with(&first_digest));
     assert!(image(&world, 0, &["ls", "-o", "wide"]).contains(&second_digest));
     assert!(image(&world, 0, &["rm", "app"]).contains("is in use by pod default/"));
 }

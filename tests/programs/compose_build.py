@@ -36,7 +36,10 @@ services:
 def check(machine: Machine) -> str:
     if not shutil.which("buildah"):
         raise Skip("buildah is not installed")
-    os.environ.update(STORAGE_DRIVER="vfs", BUILDAH_ISOLATION="chroot", DOCKER_HOST=f"unix://{machine.work}/none")
+    storage = machine.work / "storage.conf"
+    storage.write_text(f'[storage]\ndriver = "vfs"\ngraphroot = "{machine.work}/builder"\nrunroot = "/run/builder"\n')
+    os.environ["CONTAINERS_STORAGE_CONF"] = str(storage)
+    os.environ.update(BUILDAH_ISOLATION="chroot", DOCKER_HOST=f"unix://{machine.work}/none")
     Path("app").mkdir()
     shutil.copy("/bin/busybox", "app")
     Path("app/Dockerfile").write_text(DOCKERFILE)
@@ -76,7 +79,7 @@ def releases(cluster: Cluster, url: str) -> None:
 
     assert not apply("broken", check=False) and not cluster.get("deployments,jobs")["items"]
     apply("one", "--progress")
-    assert is_unchanged(apply("one")) and is_unchanged(apply("two", "--dry-run=server"))
+    assert is_unchanged(apply("one", "--progress=false")) and is_unchanged(apply("two", "--dry-run=server"))
     cluster.phalanx("diff", "-f", "compose.yaml")
 
     # A user who may neither list nor load images builds nothing, and restarts nothing.
