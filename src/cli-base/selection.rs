@@ -50,13 +50,13 @@ pub enum Target {
 /// `$PHALANX_DIR` and `$KUBECONFIG` select different clusters.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "$PHALANX_DIR selects the cluster in {}, but $KUBECONFIG selects the one {other}; run `{}` to use the first, or `unset PHALANX_DIR` to use the second",
-    dir.display(),
-    export(dir)
+    "$PHALANX_DIR selects the cluster in {}, but $KUBECONFIG selects the one {other}; run `{remedy}` to use the first, or `unset PHALANX_DIR` to use the second",
+    dir.display()
 )]
 pub struct Conflict {
     dir: PathBuf,
     other: String,
+    remedy: String,
 }
 
 impl From<Conflict> for CliError {
@@ -72,7 +72,7 @@ impl Global {
         let (facts, other) = self.facts(&dir);
         match decide(facts) {
             Some(target) => Ok(Selection { dir, kubeconfigs: self.kubeconfigs(), target }),
-            None => Err(Conflict { dir, other }),
+            None => Err(Conflict { remedy: self.way_back(&dir), dir, other }),
         }
     }
 
@@ -105,9 +105,21 @@ impl Global {
         };
         Some(format!(
             "this shell selects another cluster, the one {other}; `{}` selects the one in {}",
-            export(dir),
+            shell.way_back(dir),
             dir.display()
         ))
+    }
+
+    /// Returns the command that selects `dir`. Another tool may have switched the context in its own kubeconfig.
+    fn way_back(&self, dir: &Path) -> String {
+        let local = ClusterDir(dir.into());
+        let is_switched = is_same(&self.kubeconfig(), &local.kubeconfig()) && is_same(&self.directory(), dir);
+        match local.load() {
+            Ok(Some(file)) if is_switched => {
+                format!("phalanx config use-context {}", shell_word(file.cluster.as_ref()))
+            }
+            _ => export(dir),
+        }
     }
 
     fn facts(&self, dir: &Path) -> (Facts, String) {

@@ -12,7 +12,7 @@ use phalanx_cli_base::interrupts::Interrupts;
 use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::selection::Target;
 use phalanx_cli_base::{CliError, Global, text};
-use phalanx_cluster::launcher::{Ended, LocalCluster};
+use phalanx_cluster::launcher::{Ended, LocalCluster, LocalError};
 use phalanx_cluster::member::containers::make_removable;
 use phalanx_node::Ending;
 
@@ -60,7 +60,12 @@ impl DownFlags {
 pub async fn run_delete(args: DownArgs, global: &Global) -> Result<(), CliError> {
     let dir = global.directory_without_installed();
     let cluster = LocalCluster::open(&dir).or_else(|error| LocalCluster::unfinished(&dir).ok_or(error));
-    let cluster = cluster.map_err(CliError::new)?;
+    let cluster = cluster.map_err(|error| match error {
+        LocalError::Other(why) if dir.join("nodes/n1").exists() => {
+            CliError::new(format!("{why}; deleting that one also removes the remains of an earlier cluster"))
+        }
+        error => CliError::new(error),
+    })?;
     check_is_meant(&cluster, global)?;
     stop_nodes(&cluster, hurry(&args)?, global.json()).await?;
 

@@ -4,7 +4,7 @@ mod changes;
 mod ports;
 mod volumes;
 
-use std::io::IsTerminal;
+use std::io::{ErrorKind, IsTerminal};
 use std::path::Path;
 
 use clap::Args;
@@ -18,6 +18,7 @@ use phalanx_cluster::layout::{ClusterDir, ClusterFile, NodeDir};
 use phalanx_cluster::member::containers::DefaultRuntime;
 use phalanx_network::ingress::IngressPorts;
 use phalanx_network::load_balancer::AddressPool;
+use phalanx_network::{ClusterNetwork, pods};
 use serde_json::json;
 
 pub use self::changes::Given;
@@ -97,7 +98,7 @@ pub async fn run_with(args: UpArgs, given: Given, global: &Global) -> Result<(),
         // Validate the URL here: the nodes would report it only in their logs.
         traces::open(url, "")?;
     }
-    let options = UpOptions {
+    let mut options = UpOptions {
         dir: dir.clone(),
         nodes: args.nodes,
         servers,
@@ -118,10 +119,17 @@ pub async fn run_with(args: UpArgs, given: Given, global: &Global) -> Result<(),
     let existing = LocalCluster::open(&dir).ok();
     if let Some(cluster) = existing.as_ref().filter(|cluster| clusters::running_nodes(cluster) > 0)
         && args.detach
+        && !ClusterDir(dir.clone()).foreground().exists()
         && let Some(_lock) = ClusterDir(dir.clone()).lock().map_err(CliError::new)?
     {
         complete(cluster, &args, given).await?;
         return announce(cluster, quiet).await;
+    }
+
+    let is_second = existing.is_none() && given.name && clusters::is_in_home(&dir) && dir.ends_with(&args.name);
+    let others: Vec<_> = clusters::all(global).into_iter().filter(|other| other.place() != dir).collect();
+    if is_second && options.network.is_none() {
+        options.network = unused_ranges(&others).await;
     }
 
     // The nodes end when this file is closed.
@@ -130,8 +138,7 @@ pub async fn run_with(args: UpArgs, given: Given, global: &Global) -> Result<(),
         if let Some(why) = impossible(&args, given, file, &dir) {
             warn(&format!("warning: {why}"));
         }
-        let is_second = existing.is_none() && given.name && clusters::is_in_home(&dir) && dir.ends_with(&args.name);
-        set_ports(file, &args, given, is_second, global);
+        set_ports(file, &args, given, is_second, &others);
 
         let tied = lifeline::tie(&ClusterDir(dir.clone()), !args.detach);
         foreground = tied.map_err(|error| LocalError::Other(format!("cannot lock {}: {error}", dir.display())))?;
@@ -252,13 +259,24 @@ fn impossible(args: &UpArgs, given: Given, file: &ClusterFile, dir: &Path) -> Op
     })
 }
 
+/// Returns address ranges that no other cluster has. A node would notice only those that are running.
+async fn unused_ranges(others: &[LocalCluster]) -> Option<ClusterNetwork> {
+    let taken: Vec<ClusterNetwork> = others.iter().filter_map(LocalCluster::network).collect();
+    for ranges in ClusterNetwork::usual().filter(|ranges| !taken.iter().any(|other| other.overlaps(ranges))) {
+        if pods::check_free(&ranges).await.is_ok() {
+            return Some(ranges);
+        }
+    }
+    None
+}
+
 /// Applies the port flags to a cluster that is about to start.
-fn set_ports(file: &mut ClusterFile, args: &UpArgs, given: Given, is_second: bool, global: &Global) {
+fn set_ports(file: &mut ClusterFile, args: &UpArgs, given: Given, is_second: bool, others: &[LocalCluster]) {
     file.kubelet_port = args.kubelet_port.or(file.kubelet_port);
     if given.ingress_ports {
         file.ingress = args.ingress_ports;
     } else if file.ingress == IngressPorts::default() {
-        let others: Vec<_> = clusters::all(global).iter().map(|other| other.view().file.ingress).collect();
+        let others: Vec<_> = others.iter().map(|other| other.view().file.ingress).collect();
         file.ingress = ports::choose(&others, is_second, ports::probe);
         return;
     }
@@ -285,7 +303,9 @@ async fn announce(cluster: &LocalCluster, is_json: bool) -> Result<(), CliError>
         ))?;
     } else {
         let mut lines = format!("The cluster {} is up, with {}.\n", cluster.name(), text::counted(names.len(), "node"));
-        if let IngressPorts::On { http: http @ 1.., https: https @ 1.. } = ingress {
+        if let IngressPorts::On { http: http @ 1.., https: https @ 1.. } = ingress
+            && !ports::probe(http).is_err_and(|why| why.kind() == ErrorKind::PermissionDenied)
+        {
             lines += &format!("Ingresses are served at http://127.0.0.1:{http} and https://127.0.0.1:{https}.\n");
         }
         for command in ["status", "console", "chaos kill n1"] {

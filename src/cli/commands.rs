@@ -402,7 +402,7 @@ impl Command {
             Self::Server(args) => args.member.runtime,
             Self::Agent(args) => args.member.runtime,
             Self::Up(args) | Self::UpWith(args, _) => args.runtime,
-            Self::Image(args) => return (!args.is_for_cluster(global)).then_some(true),
+            Self::Image(args) => return args.needs_user_namespace(global).then_some(true),
             // Only there can it remove the files of the containers' users.
             Self::Down(_) | Self::DownWith(..) => {
                 return Some(phalanx_cluster::layout::pod_host(&self.directory(global)).exists());

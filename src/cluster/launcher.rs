@@ -250,6 +250,7 @@ impl LocalCluster {
         cluster.check_nodes(resumed.is_some())?;
         if resumed.is_none() {
             lifeline::await_predecessors(&cluster.dir, &cluster.file).await;
+            cluster.clear_remains().await?;
         }
 
         prepare(&mut cluster.file)?;
@@ -273,10 +274,14 @@ impl LocalCluster {
         Ok(cluster)
     }
 
+    /// Returns the cluster's address ranges, once a node has joined it.
+    pub fn network(&self) -> Option<ClusterNetwork> {
+        self.file.nodes.iter().find_map(|node| Some(self.dir.node(&node.name).known().ok()??.network))
+    }
+
     /// Fails if the cluster has address ranges other than `wanted`.
     pub fn check_ranges(&self, wanted: Option<ClusterNetwork>) -> Result<(), LocalError> {
-        let known = self.file.nodes.iter().find_map(|node| self.dir.node(&node.name).known().ok()?);
-        if wanted.zip(known).is_none_or(|(wanted, known)| wanted == known.network) {
+        if wanted.zip(self.network()).is_none_or(|(wanted, known)| wanted == known) {
             return Ok(());
         }
 

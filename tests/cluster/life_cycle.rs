@@ -93,10 +93,13 @@ fn two_clusters_are_named_selected_and_deleted() {
 fn up_applies_a_changed_flag_or_explains_why_it_cannot() {
     let mut shell = Shell::new();
     shell.variables = vec![("PHALANX_DIR", shell.path("c")), ("KUBECONFIG", shell.path("c/kubeconfig"))];
+    // The remains of a deleted cluster do not make this an old one.
+    std::fs::create_dir_all(shell.path("c/nodes/n1/agent/pods")).unwrap();
     for _ in 0..2 {
         let text = shell.run(0, &format!("{UP} --ingress-ports off"));
         assert!(!text.contains("selects") && !text.contains("arning"), "{text}");
     }
+    assert!(shell.path("c/nodes/n1/volumes").exists());
     shell.prints(1, "up --detach --ingress-ports 80,443", "cannot change --ingress-ports while");
     shell.prints(1, "up --detach --nodes 3", "cannot change --nodes (it has 1)");
 
@@ -126,6 +129,7 @@ fn nodes_and_pods_end_with_a_killed_up_and_with_their_directory() {
     BufReader::new(up.stdout.as_mut().unwrap()).read_line(&mut String::new()).unwrap();
     cluster.apply(POD);
     cluster.settled(1);
+    assert!(cluster.refused(&["up", "--detach"]).contains("is running already"));
     up.kill().unwrap();
     up.wait().unwrap();
     all_end();

@@ -39,7 +39,9 @@ fn warning(object: &Value, cluster: &LocalCluster) -> Option<String> {
     let before = shell_word(path.ancestors().nth(4)?);
     match path.canonicalize() {
         Ok(used) if used == actual => None,
-        Ok(_) => Some(format!("this cluster is a copy, and its pods use the volumes in {before}")),
+        Ok(_) => {
+            Some(format!("this cluster is a copy, but it changes and deletes the volumes of the original in {before}"))
+        }
         Err(_) => Some(format!("the cluster was moved; its pods find their volumes after `ln -sT {here} {before}`")),
     }
 }

@@ -2,7 +2,9 @@
 //!
 //! Handles nodes of `up` and standalone servers and agents, and reports whatever it cannot remove. Never touches a
 //! running node.
+use std::fs::Metadata;
 use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use phalanx_sys::errors::in_one_line;
@@ -13,6 +15,7 @@ use super::processes;
 use super::{LocalCluster, LocalError};
 use crate::member::{containers, identity};
 use phalanx_node::has_isolated;
+use phalanx_node::volumes::remove_tree;
 
 /// A stopped standalone member (`phalanx server` or `phalanx agent`), whose containers may still be running.
 #[derive(Debug)]
@@ -53,6 +56,26 @@ impl Ended {
 }
 
 impl LocalCluster {
+    /// Removes the pod state that an incomplete `rm -r` has left. With it, a new node would pass for one of an earlier
+    /// version, and keep that version's defaults.
+    pub(super) async fn clear_remains(&self) -> Result<(), LocalError> {
+        for dir in self.file.nodes.iter().map(|node| self.dir.node(&node.name)) {
+            // A link or a mounted disk was put there on purpose.
+            let device = |path: &Path| path.symlink_metadata().ok().filter(Metadata::is_dir).map(|meta| meta.dev());
+            let has_remains = device(&dir.agent()).is_some_and(|own| Some(own) == device(&dir.0));
+            if !has_remains || dir.node_file().exists() {
+                continue;
+            }
+
+            let agent = dir.agent();
+            let removed = phalanx_sys::spawn_blocking(move || remove_tree(&agent.canonicalize()?)).await;
+            if let Ok(Err(source)) = removed {
+                return Err(LayoutError::from(FileError { verb: "remove", path: dir.agent(), source }).into());
+            }
+        }
+        Ok(())
+    }
+
     /// Removes a former member from `cluster.json`, even if its cleanup (`ended`) was incomplete. Otherwise the next
     /// `up` would fail on a node that the cluster rejects.
     pub(super) fn remove_from_file(&mut self, name: &str, ended: Result<(), LocalError>) -> Result<(), LocalError> {
