@@ -54,6 +54,9 @@ pub mod quota;
 pub mod rbac;
 #[doc(hidden)]
 pub mod replicas;
+#[doc(hidden)]
+pub mod reports;
+pub mod rollback;
 pub mod runtime_class;
 pub mod schema;
 pub mod selector;

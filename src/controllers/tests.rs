@@ -39,6 +39,7 @@ mod job;
 mod load_balancers;
 mod policies;
 mod ranges;
+mod rollback;
 mod workloads;
 
 const WITHIN: Duration = Duration::from_secs(30);

@@ -103,6 +103,7 @@ fn prepare_update(old: &Object, new: &mut Object) {
 }
 
 fn validate(set: &Object, causes: &mut Causes) {
+    crate::rollback::validate(set, causes);
     if let Some(text) = malformed_generation(set) {
         causes.invalid(format_args!("metadata.annotations[{TEMPLATE_GENERATION}]"), &text.into(), "must be an integer");
     }

@@ -62,6 +62,7 @@ fn defaults(obj: &mut Object) {
 }
 
 fn validate(obj: &Object, causes: &mut Causes) {
+    crate::rollback::validate(obj, causes);
     let spec = &obj["spec"];
     workload::selector_and_template(spec, causes);
     strategy(&spec["strategy"], causes);

@@ -100,6 +100,7 @@ fn validate_create(set: &Object, causes: &mut Causes) {
 }
 
 fn validate(set: &Object, causes: &mut Causes) {
+    crate::rollback::validate(set, causes);
     let spec = &set["spec"];
     let policies = ["OrderedReady", "Parallel"];
     if !policies.contains(&text(spec, "podManagementPolicy")) {

@@ -20,6 +20,7 @@ use crate::deployment::resolve;
 use crate::pods;
 use crate::replicaset::core::BURST_REPLICAS;
 use crate::revisions::core::POD_REVISION;
+use crate::revisions::probation;
 use crate::revisions::rollback::{self, Rollback};
 
 /// The input of a pass.
@@ -147,7 +148,16 @@ impl<'a> Pass<'a> {
     }
 
     fn is_available(&self, pod: &Pod) -> bool {
-        pods::is_available(pod, self.spec.min_ready_seconds.unwrap_or(0), self.view.now)
+        pods::is_available(pod, self.min_ready_seconds(pod), self.view.now)
+    }
+
+    /// The pods of a revision that can be rolled back must stay up for longer.
+    fn min_ready_seconds(&self, pod: &Pod) -> i32 {
+        let own = self.spec.min_ready_seconds;
+        let is_new = self.view.way.is_some() && self.is_new(pod);
+        let seconds = if is_new { probation::min_ready_seconds(&self.view.set.metadata, own) } else { own };
+
+        seconds.unwrap_or(0)
     }
 
     /// A node's new and old pod, among those that stay; `None` if there are several of either, or one has finished.
@@ -226,9 +236,11 @@ impl<'a> Pass<'a> {
     fn go_back(&mut self, way: &Way) {
         let there = self.places.iter().filter(|place| place.fit == Fit::Runs);
         let new = there.flat_map(|place| &place.pods).map(|pod| &***pod).filter(|pod| self.is_new(pod));
-        let (rollback, later) =
-            rollback::decide(new, &way.from, (&way.to, &way.template), (self.view.since, self.view.now));
-        self.plan.rollback = rollback;
+        let to = (way.to.as_str(), &way.template);
+
+        let crashed = rollback::after_crash(&self.view.set.metadata, new.clone(), &way.from, to, self.view.now);
+        let (late, later) = rollback::decide(new, &way.from, to, (self.view.since, self.view.now));
+        self.plan.rollback = crashed.or(late);
         self.plan.again_at = self.plan.again_at.into_iter().chain(later).min();
     }
 
@@ -236,7 +248,6 @@ impl<'a> Pass<'a> {
     fn count(&mut self) {
         let (mut ready, mut available, mut updated) = (0, 0, 0);
         let (mut desired, mut current, mut misplaced) = (0, 0, 0);
-        let min_ready_seconds = self.spec.min_ready_seconds.unwrap_or(0);
         for place in &self.places {
             let first = place.pods.first();
             if place.fit != Fit::Runs {
@@ -250,7 +261,7 @@ impl<'a> Pass<'a> {
             ready += i32::from(pods::is_ready(pod));
             available += i32::from(self.is_available(pod));
             for pod in &place.pods {
-                let at = pods::available_at(pod, min_ready_seconds).filter(|at| *at > self.view.now);
+                let at = pods::available_at(pod, self.min_ready_seconds(pod)).filter(|at| *at > self.view.now);
                 self.plan.again_at = self.plan.again_at.into_iter().chain(at).min();
             }
         }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use jiff::Timestamp;
-use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, DaemonSetSpec};
+use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, DaemonSetSpec, DaemonSetStatus};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use parking_lot::Mutex;
 
@@ -22,6 +22,7 @@ use crate::pods::tasks::NodeTasks;
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::revisions::Revisions;
 use crate::revisions::core::{POD_REVISION, name};
+use crate::revisions::probation::Probation;
 use crate::watches::{Synced, Watches, feed};
 use crate::writer::{Writer, until};
 use phalanx_api::Status;
@@ -129,10 +130,17 @@ impl DaemonSets {
         let nodes: Vec<Arc<Node>> = self.nodes.lock().all().cloned().collect();
         let (way, now) = (rollback::way(set, &newest, &known), Timestamp::now());
         let (pods, way, since) = (claimed.own.as_slice(), way.as_ref(), self.since);
-        let plan = core::plan(&View { set, hash: &hash, pods, nodes: &nodes, way, collisions, since, now });
-        if rollback::is_complete(set, &newest, &plan.status) {
-            self.revisions.note_complete(&newest).await?;
+        let mut plan = core::plan(&View { set, hash: &hash, pods, nodes: &nodes, way, collisions, since, now });
+
+        if let Some(probation) = Probation::of(&set.metadata).filter(|_| plan.rollback.is_none())
+            && let Some(revision) = rolled_out(set, &newest, &known, pods, &plan.status)
+        {
+            let own = pods.iter().filter(|pod| core::is_of(pod, hash_of(revision)));
+            let due = probation.completes_at(revision, &newest, &known, own, now);
+            let later = self.revisions.complete_at(revision, due).await?;
+            plan.again_at = plan.again_at.into_iter().chain(later).min();
         }
+
         Ok((plan, hash))
     }
 
@@ -155,6 +163,24 @@ impl DaemonSets {
         }
         (due, later)
     }
+}
+
+/// The revision that runs on all nodes: the newest, or the one that it is about to replace.
+fn rolled_out<'a>(
+    set: &DaemonSet,
+    newest: &'a ControllerRevision,
+    known: &'a [Arc<ControllerRevision>],
+    pods: &[Arc<Pod>],
+    status: &DaemonSetStatus,
+) -> Option<&'a ControllerRevision> {
+    if rollback::is_complete(set, newest, status) {
+        return Some(newest);
+    }
+
+    let previous = known.iter().rfind(|revision| name(revision) != name(newest))?;
+    let ready = pods.iter().filter(|pod| core::is_of(pod, hash_of(previous)) && crate::pods::is_ready(pod));
+
+    (ready.count() >= status.desired_number_scheduled as usize).then_some(&**previous)
 }
 
 /// The hash label of a revision's pods.

@@ -1,16 +1,15 @@
-//! Automatic rollback to the last revision that reached all nodes, if an updated pod does not become ready and the
-//! DaemonSet opts in.
+//! Automatic rollback to the last revision that reached all nodes, if an updated pod crashes or does not become ready,
+//! and the DaemonSet opts in.
 //!
-//! Pure. A revision is marked once it has reached all nodes, and is never rolled back after that.
+//! Pure. A complete revision is never rolled back; `revisions/probation` decides when it is complete.
 
 use std::sync::Arc;
 
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, DaemonSetStatus};
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 
-use crate::deployment::COMPLETE;
-use crate::deployment::template::annotation;
 use crate::revisions::core::{name, template};
+use crate::revisions::probation::{last_good, was_complete};
 use crate::revisions::rollback::is_wanted;
 
 /// A possible rollback, from the newest revision to the last good one, both by name.
@@ -22,17 +21,9 @@ pub struct Way {
     pub template: PodTemplateSpec,
 }
 
-fn was_complete(revision: &ControllerRevision) -> bool {
-    annotation(&revision.metadata, COMPLETE).is_some()
-}
-
 /// The possible rollback, if the DaemonSet opts in. `known` are its revisions, with or without the newest.
 pub fn way(set: &DaemonSet, newest: &ControllerRevision, known: &[Arc<ControllerRevision>]) -> Option<Way> {
-    if !is_wanted(&set.metadata) || was_complete(newest) {
-        return None;
-    }
-    let good = known.iter().filter(|revision| was_complete(revision) && name(revision) != name(newest));
-    let good = good.max_by_key(|revision| revision.revision)?;
+    let good = last_good(newest, known).filter(|_| is_wanted(&set.metadata))?;
     Some(Way { from: name(newest).to_owned(), to: name(good).to_owned(), template: template(good)? })
 }
 
@@ -40,7 +31,7 @@ pub fn way(set: &DaemonSet, newest: &ControllerRevision, known: &[Arc<Controller
 pub fn is_complete(set: &DaemonSet, newest: &ControllerRevision, status: &DaemonSetStatus) -> bool {
     let wanted = Some(status.desired_number_scheduled).filter(|wanted| *wanted > 0);
     let is_everywhere = status.updated_number_scheduled == wanted && status.number_available == wanted;
-    is_wanted(&set.metadata) && wanted.is_some() && is_everywhere && !was_complete(newest)
+    is_wanted(&set.metadata) && wanted.is_some() && is_everywhere && !was_complete(&newest.metadata)
 }
 
 #[cfg(test)]

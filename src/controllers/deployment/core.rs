@@ -61,7 +61,7 @@ pub(super) struct Pass<'a> {
     /// Index of the set for the current template.
     pub new: Option<usize>,
     scaled: Vec<String>,
-    pods: &'a [Arc<Pod>],
+    pub pods: &'a [Arc<Pod>],
     /// When the controller started.
     pub since: Timestamp,
     pub now: Timestamp,
@@ -76,7 +76,7 @@ pub(super) struct Member {
 }
 
 /// Plans one pass. `candidates` are the Deployment's ReplicaSets and the orphans of its namespace. `pods` are the pods
-/// of those sets; only Recreate needs them. `since` is when the controller started.
+/// of those sets; only Recreate and automatic rollback need them. `since` is when the controller started.
 pub fn plan(
     deployment: &Deployment,
     candidates: &[Arc<ReplicaSet>],
@@ -260,7 +260,7 @@ impl Pass<'_> {
         let newest_old = self.old_by_age().into_iter().map(|at| revision(&self.members[at].set.metadata)).max();
         let next = newest_old.unwrap_or(0).saturating_add(1);
         let now = self.now;
-        let min_ready_seconds = self.deployment.spec.as_ref().and_then(|spec| spec.min_ready_seconds);
+        let min_ready_seconds = self.min_ready_seconds();
         match self.new {
             Some(at) => {
                 let member = &mut self.members[at];
@@ -288,6 +288,7 @@ impl Pass<'_> {
                 let (wanted, surge) = (desired(&self.deployment), max_surge(&self.deployment));
                 let size = new_replicas(&self.deployment, self.total(), 0);
                 set.spec.get_or_insert_default().replicas = Some(size);
+                set.spec.get_or_insert_default().min_ready_seconds = min_ready_seconds;
                 annotate_current(&self.deployment, &mut set, next);
                 annotate_replicas(&mut set, wanted, wanted.saturating_add(surge));
                 let name = set.metadata.name.clone().unwrap_or_default();

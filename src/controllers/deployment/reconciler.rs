@@ -18,6 +18,8 @@ use super::template::{REVISION, same_template};
 use crate::index::{Index, concerned};
 use crate::ownership::{controller_of, is_controlled_by, selects};
 use crate::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler, Urgency};
+use crate::revisions::probation::was_complete;
+use crate::revisions::rollback::is_wanted;
 use crate::watches::{Synced, Watches, feed};
 use crate::writer::{Writer, is_namespace_terminating, until};
 use phalanx_api::{Patch, Status};
@@ -74,24 +76,35 @@ impl Deployments {
         }
     }
 
-    /// Only the end of a pod matters, and only for Recreate. Everything else arrives through the status of the
-    /// ReplicaSets.
+    /// The end of a pod matters for Recreate, and each change for automatic rollback. Everything else arrives through
+    /// the status of the ReplicaSets.
     fn on_pod(&self, event: &InformerEvent<Pod>, keys: &mut Vec<Key>) {
         match event {
             InformerEvent::Applied { new, .. } => {
                 self.pods.lock().applied(new);
+
+                // A set has the annotations of its Deployment.
+                if let Some(set) =
+                    self.set_of(new).filter(|set| is_wanted(&set.metadata) && !was_complete(&set.metadata))
+                {
+                    self.concerned(&set, keys);
+                }
             }
             InformerEvent::Deleted(old) => {
                 self.pods.lock().deleted(old);
-                let Some(owner) = controller_of(&old.metadata) else { return };
-                let namespace = old.metadata.namespace.as_deref().unwrap_or_default();
-                let set = self.sets.lock().get(&format!("{namespace}/{}", owner.name)).cloned();
-                if let Some(set) = set {
+                if let Some(set) = self.set_of(old) {
                     self.concerned(&set, keys);
                 }
             }
             InformerEvent::Resynced => self.synced.mark(2),
         }
+    }
+
+    fn set_of(&self, pod: &Pod) -> Option<Arc<ReplicaSet>> {
+        let owner = controller_of(&pod.metadata)?;
+        let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+
+        self.sets.lock().get(&format!("{namespace}/{}", owner.name)).cloned()
     }
 
     fn concerned(&self, set: &ReplicaSet, keys: &mut Vec<Key>) {

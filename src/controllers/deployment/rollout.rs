@@ -72,6 +72,13 @@ pub fn max_unavailable(deployment: &Deployment) -> i32 {
     most.min(wanted)
 }
 
+/// Whether `maxUnavailable` has its default value.
+pub fn has_default_budget(deployment: &Deployment) -> bool {
+    let value = rolling(deployment).and_then(|rolling| rolling.max_unavailable.as_ref());
+
+    matches!(value, Some(IntOrString::String(share)) if share == "25%")
+}
+
 /// The replica count of the new set, given the total of all sets.
 pub fn new_replicas(deployment: &Deployment, total: i32, current: i32) -> i32 {
     let wanted = desired(deployment);
@@ -109,7 +116,8 @@ impl Pass<'_> {
         if old.iter().all(|&at| replicas(&self.members[at].set) == 0) {
             return false;
         }
-        let least = desired(&self.deployment) - max_unavailable(&self.deployment);
+        let budget = if self.keeps_old_pods() { 0 } else { max_unavailable(&self.deployment) };
+        let least = desired(&self.deployment) - budget;
         let new_unavailable = self.new.map_or(0, |new| {
             let set = &self.members[new].set;
             replicas(set) - serving(set)

@@ -7,6 +7,7 @@ use k8s_openapi::api::apps::v1::{Deployment, DeploymentCondition, DeploymentStat
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::rollout::{desired, max_unavailable, replicas};
+use crate::revisions::probation::Probation;
 
 pub const AVAILABLE: &str = "Available";
 pub const PROGRESSING: &str = "Progressing";
@@ -59,7 +60,11 @@ pub fn remove_condition(status: &mut DeploymentStatus, type_: &str) {
 
 pub fn progress_deadline(deployment: &Deployment) -> Option<SignedDuration> {
     let seconds = deployment.spec.as_ref()?.progress_deadline_seconds?;
-    (seconds != i32::MAX).then(|| SignedDuration::from_secs(i64::from(seconds)))
+    let deadline = (seconds != i32::MAX).then(|| SignedDuration::from_secs(i64::from(seconds)))?;
+
+    // A good revision must not run out of time while its pods only have to stay up.
+    let monitor = Probation::of(&deployment.metadata).map(Probation::monitor);
+    Some(deadline + monitor.filter(|monitor| *monitor >= deadline).unwrap_or_default())
 }
 
 pub fn has_progress_deadline(deployment: &Deployment) -> bool {

@@ -4,11 +4,13 @@
 //! writes, and [`rollback`] decides on automatic rollbacks.
 
 pub mod core;
+pub(crate) mod probation;
 pub mod rollback;
 
 use std::sync::Arc;
 use std::time::Instant;
 
+use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::ControllerRevision;
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
@@ -119,6 +121,19 @@ impl Revisions {
         annotate(&mut complete.metadata, COMPLETE, "true".to_owned());
         self.keep(self.writer.update(&complete).await?);
         Ok(())
+    }
+
+    /// Marks a revision as complete if that is `due`. Returns when to reconcile again.
+    pub(crate) async fn complete_at(
+        &self,
+        revision: &ControllerRevision,
+        due: Option<Timestamp>,
+    ) -> Result<Option<Timestamp>, Status> {
+        if due.is_some_and(|due| due <= Timestamp::now()) {
+            self.note_complete(revision).await?;
+        }
+
+        Ok(due)
     }
 
     /// Rolls a workload back, using `put` to set its template. `seen` is the version that was decided on; a later

@@ -1,4 +1,4 @@
-//! Automatic rollback to the previous revision, if an updated pod does not become ready and the workload opts in.
+//! Automatic rollback to the previous revision, if an updated pod crashes or does not become ready.
 //!
 //! Pure. Used by StatefulSets and DaemonSets, which have no field for a progress deadline. Deployments have one, and
 //! share only the annotation and [`Rollback`].
@@ -6,12 +6,12 @@
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use phalanx_api::rollback::AUTO_ROLLBACK;
 
+use super::probation::Probation;
 use crate::deployment::template::annotation;
 use crate::pods;
 
-/// The annotation by which a workload opts in, with the value `"true"`.
-const AUTO_ROLLBACK: &str = "phalanx.dev/auto-rollback";
 /// How long a new pod may be unready. The default progress deadline of Deployments.
 const DEADLINE: SignedDuration = SignedDuration::from_mins(10);
 
@@ -58,6 +58,20 @@ pub fn decide<'a>(
         Some((late_at, _)) => (None, Some(late_at)),
         None => (None, None),
     }
+}
+
+/// Returns the rollback for a revision that has exceeded its restart intensity. The arguments are those of [`decide`].
+pub(crate) fn after_crash<'a>(
+    workload: &ObjectMeta,
+    mut new: impl Iterator<Item = &'a Pod>,
+    from: &str,
+    (to, template): (&str, &PodTemplateSpec),
+    now: Timestamp,
+) -> Option<Rollback> {
+    let probation = Probation::of(workload)?;
+    let crash = new.find_map(|pod| probation.crash(pod, now))?;
+
+    Some(Rollback { template: template.clone(), message: crash.message(from, to) })
 }
 
 #[cfg(test)]

@@ -26,6 +26,8 @@ use crate::deployment::resolve;
 use crate::ownership::{self, Claimed};
 use crate::pods;
 use crate::replicaset::core::BURST_REPLICAS;
+use crate::revisions::probation;
+use crate::revisions::rollback::is_wanted;
 
 /// A revision of the set: the name that pods carry, and the template that it stands for.
 #[derive(Clone, Debug, PartialEq)]
@@ -105,7 +107,7 @@ fn rolling(spec: &StatefulSetSpec) -> Option<&RollingUpdateStatefulSetStrategy> 
     spec.update_strategy.as_ref()?.rolling_update.as_ref()
 }
 
-fn is_rolling(spec: &StatefulSetSpec) -> bool {
+pub(super) fn is_rolling(spec: &StatefulSetSpec) -> bool {
     spec.update_strategy.as_ref().and_then(|strategy| strategy.type_.as_deref()) != Some("OnDelete")
 }
 
@@ -142,7 +144,7 @@ impl<'a> Pass<'a> {
         let mut members = BTreeMap::new();
         for pod in view.pods {
             let Some(ordinal) = ordinal_of(view.set, pod) else { continue };
-            let at = pods::available_at(pod, spec.min_ready_seconds.unwrap_or(0)).filter(|_| is_healthy(pod));
+            let at = pods::available_at(pod, min_ready_seconds(view, pod)).filter(|_| is_healthy(pod));
             if let Some(at) = at.filter(|at| *at > view.now) {
                 plan.again_at = Some(plan.again_at.map_or(at, |soonest: Timestamp| soonest.min(at)));
             }
@@ -298,23 +300,32 @@ impl<'a> Pass<'a> {
     }
 }
 
+/// How long a pod must be ready to be available. With automatic rollback, the pods of an update must stay up for longer.
+fn min_ready_seconds(view: &View<'_>, pod: &Pod) -> i32 {
+    let own = view.set.spec.as_ref().and_then(|spec| spec.min_ready_seconds);
+    let is_new = view.update.name != view.current.name && revision_of(pod) == view.update.name;
+    let seconds = if is_new { probation::min_ready_seconds(&view.set.metadata, own) } else { own };
+
+    seconds.unwrap_or(0)
+}
+
 /// Computes the status from the current pods.
 fn status(view: &View<'_>) -> StatefulSetStatus {
-    let min_ready_seconds = view.set.spec.as_ref().and_then(|spec| spec.min_ready_seconds).unwrap_or(0);
     let count = |holds: &dyn Fn(&Pod) -> bool| {
         i32::try_from(view.pods.iter().filter(|pod| holds(pod)).count()).unwrap_or(i32::MAX)
     };
     let is_ready = |pod: &Pod| pods::phase(pod) == "Running" && pods::is_ready(pod);
     let replicas = count(&|_| true);
     let ready = count(&is_ready);
-    let available = count(&|pod| is_ready(pod) && pods::is_available(pod, min_ready_seconds, view.now));
+    let available = count(&|pod| is_ready(pod) && pods::is_available(pod, min_ready_seconds(view, pod), view.now));
     let of = |revision: &Revision| count(&|pod| !pods::is_terminating(pod) && revision_of(pod) == revision.name);
     let (mut on_current, updated) = (of(view.current), of(view.update));
     let mut current = &view.current.name;
     // The update is complete only when no pod is missing: a lost pod below the partition must return with its old
     // revision.
     let is_whole = |spec: &StatefulSetSpec| is_rolling(spec) && spec.replicas.unwrap_or(1) == replicas;
-    if view.set.spec.as_ref().is_some_and(is_whole) && updated == replicas && ready == replicas {
+    let up = if is_wanted(&view.set.metadata) { available } else { ready };
+    if view.set.spec.as_ref().is_some_and(is_whole) && updated == replicas && up == replicas {
         (on_current, current) = (updated, &view.update.name);
     }
     let some = |count: i32| (count > 0).then_some(count);

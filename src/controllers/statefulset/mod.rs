@@ -2,7 +2,7 @@
 //! one name.
 //!
 //! The pod of a silent node is recreated only after `nodes` has removed it, which requires fencing or proof of the
-//! node's death. An update whose pods do not become ready is rolled back if the set opts in (`rollback`).
+//! node's death. An update whose pods crash or stay unready is rolled back if the set opts in (`rollback`).
 
 pub mod core;
 mod identity;

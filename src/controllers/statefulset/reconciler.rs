@@ -21,6 +21,7 @@ use crate::ownership::{key_of, selects};
 use crate::pauses::Pauses;
 use crate::pods::is_finished;
 use crate::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler, Urgency};
+use crate::revisions::probation::{Probation, was_complete};
 use crate::revisions::{self, Revisions};
 use crate::watches::{Synced, Watches, feed};
 use crate::writer::{Writer, is_namespace_terminating, until};
@@ -142,16 +143,37 @@ impl StatefulSets {
         self.claims.lock().expire(Instant::now());
         let namespace = set.metadata.namespace.as_deref().unwrap_or_default();
         let claim = |name: &str| self.claims.lock().get(&format!("{namespace}/{name}")).cloned();
-        Ok(core::plan(&View {
-            set,
-            current: &current,
-            update: &update,
-            pods: &pods,
-            claim: &claim,
-            collisions,
-            since: self.since,
-            now: Timestamp::now(),
-        }))
+
+        let unproven = Probation::of(&set.metadata).zip(before.filter(|before| !was_complete(&before.metadata)));
+        let now = Timestamp::now();
+        let mut plan = {
+            let view = View {
+                set,
+                current: &current,
+                update: &update,
+                pods: &pods,
+                claim: &claim,
+                collisions,
+                since: self.since,
+                now,
+            };
+            let mut plan = core::plan(&view);
+            if unproven.is_some() {
+                let (rollback, later) = super::rollback::to_last_good(&view, &newest, &known).unwrap_or_default();
+                plan.rollback = rollback;
+                plan.again_at = plan.again_at.into_iter().chain(later).min();
+            }
+            plan
+        };
+
+        if let Some((probation, before)) = unproven {
+            let own = pods.iter().filter(|pod| revision_of(pod) == current.name);
+            let due = probation.completes_at(before, &newest, &known, own, now).filter(|_| plan.rollback.is_none());
+            let later = self.revisions.complete_at(before, due).await?;
+            plan.again_at = plan.again_at.into_iter().chain(later).min();
+        }
+
+        Ok(plan)
     }
 
     /// Removes from `delete` the finished pods that are still in their backoff. Returns when the first is due.

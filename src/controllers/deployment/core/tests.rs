@@ -368,7 +368,8 @@ fn a_stalled_rollout_exceeds_its_deadline_and_recovers_after_undo() {
 
 #[test]
 fn a_rollout_past_its_deadline_rolls_back_once_if_auto_rollback_is_enabled() {
-    let mut sim = Sim::new(json!({}));
+    // With this budget an old pod goes, so that the return to its revision can stall too.
+    let mut sim = Sim::new(json!({"strategy": {"rollingUpdate": {"maxUnavailable": 1, "maxSurge": 1}}}));
     let image =
         |sim: &Sim| sim.deployment.spec.as_ref().unwrap().template.spec.clone().unwrap().containers[0].image.clone();
     let told = |sim: &Sim| condition(sim.deployment.status.as_ref().unwrap(), "RolledBack").cloned();
