@@ -1,0 +1,1 @@
+"""The parts of the check `first_day`."""
