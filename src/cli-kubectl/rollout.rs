@@ -211,6 +211,8 @@ async fn one(
             return Err(CliError::new(done("is paused; resume it first (phalanx rollout resume)")));
         }
         RolloutCommand::Restart { trial, .. } => {
+            crate::compose::warn_of_replaced_images(client, object).await;
+
             // The annotation has a resolution of one second, so two restarts within a second count as one.
             let now = Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
             let patch = json!({"spec": {"template": {"metadata": {"annotations": {RESTARTED_AT: now}}}}});

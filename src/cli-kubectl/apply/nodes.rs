@@ -9,7 +9,9 @@ use serde_json::Value;
 use crate::rollout::status::condition;
 
 /// The reasons of the condition `PodsIsolated=False` on a node for which nobody chose plain processes.
-const UNCHOSEN: [&str; 3] = [NO_CONTAINERS, "Refused", "Fallback"];
+const UNCHOSEN: [&str; 3] = [NO_CONTAINERS, "Refused", FALLBACK];
+/// The reason of a node that runs the commands of images as plain processes anyway.
+const FALLBACK: &str = "Fallback";
 
 /// Prints the nodes' cause and remedy. A user who may not list nodes is not warned.
 pub async fn warn_without_containers(client: &ApiClient) {
@@ -17,7 +19,11 @@ pub async fn warn_without_containers(client: &ApiClient) {
     if common_cause(client, "/api/v1/nodes?limit=1").await.is_some()
         && let Some(cause) = common_cause(client, "/api/v1/nodes").await
     {
-        remark(&format!("Warning: no node can run these pods as containers: {}", harmless(&cause)));
+        let effect = match str_at(&cause, "/reason") {
+            FALLBACK => "these pods run directly on the machine, with access to its files",
+            _ => "no node can run these pods as containers",
+        };
+        remark(&format!("Warning: {effect}: {}", harmless(str_at(&cause, "/message"))));
     }
 }
 
@@ -29,10 +35,10 @@ pub fn needs_containers(object: &Value) -> bool {
         && list_at(pod, "/containers").iter().any(|container| container["image"] != NO_IMAGE)
 }
 
-async fn common_cause(client: &ApiClient, path: &str) -> Option<String> {
+async fn common_cause(client: &ApiClient, path: &str) -> Option<Value> {
     let nodes = client.get(path).await.ok()?;
     let cause = |node| condition(node, "PodsIsolated", "False").filter(|it| UNCHOSEN.contains(&str_at(it, "/reason")));
 
     let causes: Vec<&Value> = list_at(&nodes, "/items").iter().map(cause).collect::<Option<_>>()?;
-    Some(str_at(causes.first()?, "/message").to_owned())
+    causes.first().copied().cloned()
 }

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use phalanx_api::meta;
+use phalanx_api::reports::{PORTS_PATH, PodPorts, Socket};
 use phalanx_cli_base::CliError;
 use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::error::{println, remark};
@@ -67,10 +68,12 @@ impl<'a> Release<'a> {
                 object: object.clone(),
                 pods: Pods::default(),
                 event: Value::Null,
+                sockets: Vec::new(),
                 reachability: Reachability::Answers,
             },
             verdict: Verdict::Starting("it was just applied".to_owned()),
             crash_log: None,
+            is_rolled_back: false,
         });
     }
 
@@ -250,6 +253,7 @@ struct Part {
     verdict: Verdict,
     /// The output of the first crash, which is kept because a rollback deletes the pod and its log.
     crash_log: Option<Vec<String>>,
+    is_rolled_back: bool,
 }
 
 impl Part {
@@ -266,6 +270,7 @@ impl Part {
             });
         };
         if let Some(why) = rolled_back::between(client, before, &object).await {
+            self.is_rolled_back = true;
             return Ok(Verdict::Failed(format!("it was rolled back: {why}")));
         }
         // Controllers change only the template's annotations.
@@ -285,12 +290,13 @@ impl Part {
             None if pods.new.is_empty() && verdict::replicas(&object) > 0 => last_event(client, &object).await,
             None => Value::Null,
         };
+        let sockets = sockets_of_unready(client, &pods).await.unwrap_or_default();
         let reachability = match object["kind"] != "Job" && pods.new.iter().any(is_ready) {
             true => phalanx_why::reachability(client, &self.path).await?,
             false => Reachability::Answers,
         };
 
-        self.seen = Observation { object, pods, event, reachability };
+        self.seen = Observation { object, pods, event, sockets, reachability };
         Ok(self.judge.decide(&self.seen, moment))
     }
 
@@ -323,7 +329,11 @@ impl Part {
     /// Prints what `why` finds now, and a crash that it can no longer see.
     async fn explain(&self, client: &ApiClient) {
         let facts = phalanx_why::ask(client, &self.path).await;
-        let found = facts.as_ref().map(phalanx_why::explain).unwrap_or_default();
+        let mut found = facts.as_ref().map(phalanx_why::explain).unwrap_or_default();
+        if self.is_rolled_back {
+            // The rollout may still look stalled, and the advice to undo it would bring the bad revision back.
+            found.retain(|told| !told.objects.contains(&named(&self.seen.object)));
+        }
 
         let has_log = found.iter().any(|told| told.finding.words.is_some());
         let mut lines = self.crash_log.clone().filter(|_| !has_log).unwrap_or_default();
@@ -356,6 +366,14 @@ async fn crash_log(client: &ApiClient, pod: &Value) -> Option<Vec<String>> {
 
     let heading = format!("pod/{}: Container {container} exited. Last log output:", meta::name(pod));
     Some(std::iter::once(heading).chain(log.lines().map(|line| format!("  {line}"))).collect())
+}
+
+async fn sockets_of_unready(client: &ApiClient, pods: &Pods) -> Option<Vec<Socket>> {
+    let pod = pods.new.iter().find(|pod| verdict::required_ports(pod).is_some())?;
+    let report = client.get(&format!("{PORTS_PATH}/{}/pods/{}", meta::namespace(pod), meta::name(pod))).await.ok()?;
+
+    let report: PodPorts = serde_json::from_value(report).ok()?;
+    report.is_complete.then_some(report.listening)
 }
 
 /// The latest event of an object, or null if there is none or the user may not read events.

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use phalanx_api::meta;
+use phalanx_api::reports::{Protocol, Socket};
 use phalanx_cli_base::text::{int_at, list_at, str_at};
 use phalanx_compose::live;
 use phalanx_why::Reachability;
@@ -22,6 +23,8 @@ use crate::rollout::status::{condition, is_unseen, status_of};
 
 /// How long new containers must run.
 const STAY_UP: Duration = Duration::from_secs(5);
+/// The longest run whose end counts as a failed start.
+const EARLY_EXIT: Duration = Duration::from_secs(60);
 /// The grace period of a container that cannot start. Its status may be older than the fix that was just applied.
 const START_GRACE: Duration = Duration::from_secs(5);
 /// The grace period of a problem that is usually a mistake, but can also be a phase of a slow start.
@@ -43,6 +46,8 @@ pub struct Observation {
     pub pods: Pods,
     /// The latest event of a pending pod, or of a workload without pods.
     pub event: Value,
+    /// The sockets of a pod that stays unready until it listens on its [`required_ports`].
+    pub sockets: Vec<Socket>,
     pub reachability: Reachability,
 }
 
@@ -155,14 +160,21 @@ impl Judge {
             return self.suspect(why);
         }
 
+        if listens_elsewhere(seen) {
+            return self.suspect("it does not answer".to_owned());
+        }
+
         if object["kind"] == "Job" {
             let is_service = live::project(object).is_some() && !self.has_timeout && uptime >= COMPOSE_JOB_WAIT;
             let verdict = if is_service { Verdict::Settled } else { Verdict::Starting };
             return Finding::Verdict(verdict("it has not finished yet".to_owned()));
         }
 
+        // A container that has exited must outlive that run, or it may exit at the same point again.
+        let last_runs = seen.pods.new.iter().flat_map(containers).filter_map(last_run);
+        let stay_up = STAY_UP + last_runs.filter(|run| self.is_new && *run <= EARLY_EXIT).max().unwrap_or_default();
         // Two workloads that both crash must not excuse each other.
-        let waiting = if attempt > 1 && uptime < STAY_UP { Verdict::Retrying } else { Verdict::Starting };
+        let waiting = if attempt > 1 && uptime < stay_up { Verdict::Retrying } else { Verdict::Starting };
         let ready = seen.pods.new.iter().filter(|pod| condition(pod, "Ready", "True").is_some()).count();
         if ready < seen.pods.new.len() || object["kind"] != "Pod" && !is_rolled_out(object) {
             return Finding::Verdict(waiting(format!("{ready} of {} new pods are ready", replicas(object))));
@@ -171,7 +183,7 @@ impl Judge {
             return Finding::Verdict(Verdict::Settled("it has no pods to run".to_owned()));
         }
 
-        let is_young = uptime < STAY_UP && !seen.pods.new.is_empty();
+        let is_young = uptime < stay_up && !seen.pods.new.is_empty();
         let old = usize::try_from(replicas(object)).unwrap_or(0).saturating_sub(seen.pods.new.len());
         match self.answer(seen) {
             Finding::Verdict(_) if is_young => Finding::Verdict(waiting("checking that its pods stay up".to_owned())),
@@ -266,6 +278,27 @@ fn obstacle(seen: &Observation) -> Option<String> {
     let refused = condition(&seen.object, "ReplicaFailure", "True");
     let late = condition(&seen.object, "Progressing", "False");
     unscheduled.or(event).or(refused).or(late).map(|report| str_at(report, "/message").to_owned())
+}
+
+/// The ports, separated by commas, on one of which a running pod must yet listen to become ready.
+pub fn required_ports(pod: &Value) -> Option<&str> {
+    let is_waiting = pod["status"]["phase"] == "Running" && condition(pod, "Ready", "True").is_none();
+    meta::annotation(pod, "phalanx.dev/await-ports").filter(|_| is_waiting)?.strip_prefix("required:")
+}
+
+/// Whether such a pod listens only on loopback or on other ports.
+fn listens_elsewhere(seen: &Observation) -> bool {
+    let Some(ports) = seen.pods.new.iter().find_map(required_ports) else { return false };
+    let is_required = |port: u16| ports.split(',').any(|required| required == port.to_string());
+
+    let mut tcp = seen.sockets.iter().filter(|socket| socket.protocol == Protocol::Tcp).peekable();
+    tcp.peek().is_some() && tcp.all(|socket| socket.address.ip().is_loopback() || !is_required(socket.address.port()))
+}
+
+/// How long a container ran before its last restart.
+fn last_run(status: &Value) -> Option<Duration> {
+    let exit = &status["lastState"]["terminated"];
+    parse_time(&exit["finishedAt"])?.duration_since(parse_time(&exit["startedAt"])?).try_into().ok()
 }
 
 fn is_rolled_out(workload: &Value) -> bool {

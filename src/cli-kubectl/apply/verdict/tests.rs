@@ -16,7 +16,7 @@ fn web(state: Value, restarts: u64) -> Observation {
         "observedGeneration": 1, "replicas": 1, "updatedReplicas": 1, "availableReplicas": 1, "readyReplicas": 1}});
 
     let pods = Pods { new: vec![pod], is_one_terminating: false };
-    Observation { object, pods, event: Value::Null, reachability: Reachability::Answers }
+    Observation { object, pods, event: Value::Null, sockets: Vec::new(), reachability: Reachability::Answers }
 }
 
 fn running(restarts: u64) -> Observation {
@@ -67,6 +67,17 @@ fn new_pods_must_stay_up_and_unchanged_ones_pass_at_once() {
 }
 
 #[test]
+fn a_restarted_container_must_outlive_its_last_run() {
+    let restarted = |_| {
+        let mut seen = running(1);
+        let exit = json!({"startedAt": STARTED, "finishedAt": "2026-01-01T00:00:10Z"});
+        seen.pods.new[0]["status"]["containerStatuses"][0]["lastState"]["terminated"] = exit;
+        seen
+    };
+    assert_eq!(alone(restarted), Some((15, "up")));
+}
+
+#[test]
 fn a_crash_is_excused_until_the_database_has_started() {
     let recovering = |second| if second < 36 { crashing(second) } else { running(3) };
     assert_eq!(play(new_judge(false), 20, recovering), Some((41, "up")));
@@ -87,6 +98,21 @@ fn a_slow_listener_gets_its_time_and_a_wrong_port_only_on_request() {
     assert_eq!(alone(|_| with(Reachability::Fails(Vec::new()))), Some((15, "failed")));
     assert_eq!(play(new_judge(true), 0, |_| with(Reachability::Fails(Vec::new()))), None);
     assert_eq!(alone(|_| with(Reachability::Unknown(String::new()))), Some((5, "settled")));
+}
+
+#[test]
+fn a_pod_that_is_unready_because_it_listens_elsewhere_fails() {
+    let failed = Some((15, "failed"));
+    for (address, expected) in [("127.0.0.1:80", failed), ("0.0.0.0:81", failed), ("0.0.0.0:80", None), ("", None)] {
+        let unready = |_| {
+            let mut seen = running(0);
+            seen.pods.new[0]["status"]["conditions"] = Value::Null;
+            seen.pods.new[0]["metadata"]["annotations"]["phalanx.dev/await-ports"] = "required:80,443".into();
+            seen.sockets.extend(address.parse().ok().map(|address| Socket { protocol: Protocol::Tcp, address }));
+            seen
+        };
+        assert_eq!(alone(unready), expected, "{address}");
+    }
 }
 
 #[test]
