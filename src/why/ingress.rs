@@ -64,7 +64,7 @@ pub fn findings(object: &Value, facts: &Facts) -> Vec<Finding> {
     found
 }
 
-/// Whether a controller has published an address. If so, the Ingress is served, whatever its class.
+/// Whether a controller has published an address.
 pub fn has_address(object: &Value) -> bool {
     !list_at(object, "/status/loadBalancer/ingress").is_empty()
 }
@@ -114,7 +114,7 @@ fn overlaps(one: &Value, other: &Value, any_path: bool) -> bool {
 fn unserved(object: &Value, facts: &Facts) -> Option<Finding> {
     // Without the classes, nothing can be concluded.
     let classes = facts.others("IngressClass")?;
-    if has_address(object) {
+    if has_address(object) && !is_abandoned(object, classes) {
         return None;
     }
     let known: Vec<&str> = classes.iter().map(name).collect();
@@ -140,6 +140,15 @@ fn unserved(object: &Value, facts: &Facts) -> Option<Finding> {
         OWN_CONTROLLER => "check that a ready node runs without --ingress-ports off",
         _ => "check that this controller is running, or use another IngressClass",
     }))
+}
+
+/// Whether the address is only what the built-in controller left when the class changed to one that does not exist.
+/// Unlike other controllers, it records no field manager for the status.
+fn is_abandoned(object: &Value, classes: &[Value]) -> bool {
+    let edits = list_at(object, "/metadata/managedFields");
+    let is_own_address = !edits.is_empty() && edits.iter().all(|edit| edit["subresource"] != "status");
+
+    is_own_address && classes.iter().all(|class| class_name(object) != Some(name(class)))
 }
 
 /// Returns a finding if the controller has reported this problem and not its resolution.
@@ -251,6 +260,19 @@ mod tests {
         let expected = "No known controller serves it: it specifies no IngressClass. What would help: set ingressClassName (available: phalanx and other).";
         assert_eq!(none, expected);
         assert_eq!(said(&facts("gone", json!([{"ip": "192.0.2.1"}]), &[])), "");
+    }
+
+    #[test]
+    fn an_address_from_before_a_change_of_class_hides_nothing() {
+        let said_after = |class: &str, edit: Value| {
+            let mut facts = facts(class, json!([{"ip": "192.0.2.1"}]), &[]);
+            facts.object["metadata"]["managedFields"] = json!([edit]);
+            said(&facts)
+        };
+
+        assert!(said_after("gone", json!({})).contains("there is no IngressClass gone"));
+        assert_eq!(said_after("gone", json!({"subresource": "status"})), "");
+        assert_eq!(said_after("phalanx", json!({})), "");
     }
 
     #[test]

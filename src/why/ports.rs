@@ -1,6 +1,6 @@
 //! Explains what the nodes observe: ports that refuse connections, and ports of the machine that could not be opened.
 //!
-//! Pure. Only a port that a Service or a host port leads to must be open, and only while its pod is ready.
+//! Pure. Only a port to which traffic is sent must be open, and only while its pod is ready.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -9,7 +9,8 @@ use phalanx_api::reports::{BindError, FailedBind, PodPorts, Protocol, Socket};
 use phalanx_api::service::ON_NODES_CLASS;
 use serde_json::{Value, json};
 
-use crate::facts::{Facts, Finding, Role, argument, is_ready};
+use crate::facts::{Facts, Finding, Role, argument, is_ready, named};
+use crate::pod;
 use crate::service::{number_in, ports_of, selects};
 use crate::text::{self, int_at, list_at, listed, str_at};
 
@@ -28,12 +29,21 @@ pub struct Observed {
 impl Observed {
     /// Each port to which traffic is sent, in each ready pod.
     pub fn targets(&self) -> Vec<Target<'_>> {
-        let mut all = Vec::new();
+        let mut all: Vec<Target<'_>> = Vec::new();
         for (pod, report) in self.pods.iter().filter(|(pod, _)| is_ready(pod)) {
             for Route { service, ports } in self.routes.iter().filter(|route| selects(&route.service, pod)) {
                 all.extend(ports.iter().filter_map(|port| Target::new(pod, report, Some(service), port)));
             }
             all.extend(host_ports(pod).filter_map(|port| Target::new(pod, report, None, port)));
+
+            // A declared port may be unused, or meant for a sidecar, but a pod with a name should answer somewhere.
+            let is_named = self.routes.iter().any(|route| route.ports.is_empty() && selects(&route.service, pod));
+            if is_named && report.is_complete && !all.iter().any(|target| target.pod == pod) {
+                let declared = ports_of(pod).filter_map(|port| Target::new(pod, report, None, port));
+                all.extend(declared.filter(|target| {
+                    !target.addresses().is_empty() && target.sockets().all(|socket| socket.address.ip().is_loopback())
+                }));
+            }
         }
         all
     }
@@ -72,7 +82,7 @@ pub struct Route {
 pub struct Target<'a> {
     pub pod: &'a Value,
     pub report: &'a PodPorts,
-    /// `None` for a host port.
+    /// `None` for a host port, and for a port to which clients connect directly.
     pub service: Option<&'a Value>,
     /// The entry of the Service's or container's `ports`.
     pub port: &'a Value,
@@ -110,6 +120,9 @@ impl<'a> Target<'a> {
 
         let from = match self.service {
             Some(service) => format!("The Service {} sends port {}", text::name(service), self.port["port"]),
+            None if self.port["hostPort"].is_null() => {
+                format!("Traffic for {} goes", pod::owner(self.pod).unwrap_or_else(|| named(self.pod)))
+            }
             None => format!("The node sends the host port {}", self.port["hostPort"]),
         };
         let udp = if self.protocol == Protocol::Udp { "UDP " } else { "" };

@@ -100,6 +100,11 @@ pub fn forwards_ports(service: &Value) -> bool {
         && meta::annotation(service, ALL_PORTS) != Some("true")
 }
 
+/// Whether a Service only gives its pods a name, as for a Compose service.
+pub fn is_name(service: &Value) -> bool {
+    service["spec"]["clusterIP"] == "None" && list_at(service, "/spec/ports").is_empty()
+}
+
 /// Whether a Service selects a pod, or the pods of a template.
 pub fn selects(service: &Value, pod: &Value) -> bool {
     let selector = service["spec"]["selector"].as_object().filter(|selector| !selector.is_empty());

@@ -64,10 +64,13 @@ pub fn among(objects: &[Value], now: Timestamp) -> Vec<&Value> {
         "Job" if condition(object, "Complete").is_some() => false,
         _ => failing.contains(&key(object)) || is_short(object),
     };
+    let names: Vec<&Value> = of_kind("Service").filter(|service| service::is_name(service)).collect();
+    let is_named =
+        |pod: &Value| service::ports_of(pod).next().is_some() && names.iter().any(|name| service::selects(name, pod));
     let may_hide_problem = |object: &&Value| match str_at(object, "/kind") {
         "Service" => service::forwards_ports(object),
         "Ingress" | "CronJob" => true,
-        "Pod" => ports::host_ports(object).next().is_some() && pod::is_well(object),
+        "Pod" => (ports::host_ports(object).next().is_some() || is_named(object)) && pod::is_well(object),
         _ => meta::annotation(object, AUTO_ROLLBACK).is_some(),
     };
 

@@ -64,7 +64,7 @@ fn verdict(facts: &Facts) -> Reachability {
     }
 
     let targets = observed.targets();
-    if facts.object["kind"] == "Service" && !observed.routes.is_empty() && targets.is_empty() {
+    if facts.object["kind"] == "Service" && service::forwards_ports(&facts.object) && targets.is_empty() {
         let own = says(service::findings(&facts.object, facts));
         let is_starting = !facts.pods.is_empty() && !facts.pods.iter().any(is_serving);
         if is_starting {
@@ -160,14 +160,16 @@ impl<A: Api> Seen<'_, A> {
 }
 
 fn route(service: Value) -> Option<Route> {
-    service::forwards_ports(&service).then(|| Route { ports: list_at(&service, "/spec/ports").to_vec(), service })
+    (service::forwards_ports(&service) || service::is_name(&service))
+        .then(|| Route { ports: list_at(&service, "/spec/ports").to_vec(), service })
 }
 
 /// The newest pods that get traffic or fail a probe.
 fn sample(pods: &[Value], routes: &[Route]) -> Vec<Value> {
     let is_wanted = |pod: &&Value| match is_ready(pod) {
         true => {
-            let is_target = routes.iter().any(|route| selects(&route.service, pod));
+            let has_ports = |route: &&Route| !route.ports.is_empty() || service::ports_of(pod).next().is_some();
+            let is_target = routes.iter().filter(has_ports).any(|route| selects(&route.service, pod));
             is_serving(pod) && (is_target || ports::host_ports(pod).next().is_some())
         }
         false => {

@@ -16,15 +16,15 @@ const LISTED_MAX: &str = "1000";
 /// The most objects that are diagnosed, and how many at once.
 const DIAGNOSED_MAX: usize = 100;
 const DIAGNOSED_AT_ONCE: usize = 4;
-/// Causes come before their effects.
+/// A problem that several objects share is listed under the first.
 const KINDS: [(&str, &str); 9] = [
     ("/apis/apps/v1", "Deployment"),
     ("/apis/apps/v1", "StatefulSet"),
     ("/apis/apps/v1", "DaemonSet"),
     ("/apis/batch/v1", "Job"),
-    ("/api/v1", "Pod"),
     ("/api/v1", "PersistentVolumeClaim"),
     ("/api/v1", "Service"),
+    ("/api/v1", "Pod"),
     ("/apis/networking.k8s.io/v1", "Ingress"),
     ("/apis/batch/v1", "CronJob"),
 ];

@@ -286,7 +286,7 @@ fn exclusive_pod_stays_although_its_node_is_gone() {
     };
     let stays = of(json!({"statefulset.kubernetes.io/pod-name": "p"}));
     assert!(
-        stays.contains("There is no node n1. The pod is kept") && stays.contains("delete pod p --force"),
+        stays.contains("There is no node n1. The pod is kept") && stays.contains("delete pod p -n d --force"),
         "{stays}"
     );
     assert!(of(json!({})).contains("There is no node n1: the pod will be deleted soon."));

@@ -192,3 +192,16 @@ fn a_claim_reports_that_its_directory_cannot_be_created() {
     let said = lines(&crate::Facts { object, pods, ..Default::default() }).concat();
     assert!(said.contains("cannot be created on n1: /disk/pvc-1") && said.contains("make /disk a directory"), "{said}");
 }
+
+#[test]
+fn a_pod_that_is_reached_by_name_must_not_listen_only_on_loopback() {
+    let problems = |listening: &[&str]| {
+        let name = json!({"spec": {"clusterIP": "None", "selector": {"app": "web"}}});
+        let mut server = Server::new(listening).with("/api/v1/namespaces/shop/services", json!({"items": [name]}));
+        server.0[PODS]["items"][0]["spec"]["containers"] = json!([{"ports": [{"containerPort": 8000}]}]);
+        server.problems().concat()
+    };
+
+    assert!(problems(&["127.0.0.1:8000"]).contains("listens only on 127.0.0.1"));
+    assert_eq!(problems(&[]) + &problems(&["127.0.0.1:8000", "0.0.0.0:8443"]) + &problems(&["127.0.0.1:9229"]), "");
+}

@@ -502,7 +502,7 @@ fn others() -> Vec<(Facts, Vec<&'static str>)> {
             vec![
                 "configmap/x: Its deletion is pending: x.org/keep is still among its finalizers, which keeper set. \
                  What would help: check that the controller for x.org/keep is running; if it was uninstalled, remove the finalizer with \
-                 `phalanx edit configmap/x -n shop`.",
+                 `phalanx edit configmap/x`.",
             ],
         ),
         (
