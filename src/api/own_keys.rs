@@ -56,6 +56,7 @@ const KEYS: &[Key] = &[
     key("phalanx.dev/gang", Label, "Pod", Users),
     key("phalanx.dev/gang-size", Label, "Pod", Users),
     key("phalanx.dev/dns-spellings", Annotation, "Service", Users),
+    key("phalanx.dev/retry-refused", Annotation, "Service", Users),
     key("phalanx.dev/all-ports", Annotation, "Service", Users),
     key("phalanx.dev/resolves-to", Annotation, "Service", Users),
     key("phalanx.dev/may-complete", Annotation, "Pod", Users),

@@ -22,6 +22,8 @@ const SPELLINGS: &str = "phalanx.dev/dns-spellings";
 /// The annotations that lead a name to another Service's cluster IP, and make that forward every port.
 const RESOLVES_TO: &str = "phalanx.dev/resolves-to";
 const ALL_PORTS: &str = "phalanx.dev/all-ports";
+/// The annotation of a Service whose connections go to another pod if one has just crashed.
+const RETRY_REFUSED: &str = "phalanx.dev/retry-refused";
 /// The ports that nodes keep for themselves.
 const RESERVED: [u16; 8] = [22, 4789, 6443, 7443, 7444, 7445, 10_250, 10_256];
 /// The most ports of one service. More are an error, because each is an entry in two objects.
@@ -215,7 +217,12 @@ pub(crate) fn services(project: &Project) -> Result<Vec<Value>, Error> {
             }
             spec["ports"] = ports.into();
             let name = format!("{}-{suffix}", service.name);
-            if all.insert(name.clone(), object(service, &name, spec)).is_some() {
+            let mut published = object(service, &name, spec);
+            if service.key.value["deploy"]["update_config"]["failure_action"] == "rollback" {
+                published["metadata"]["annotations"][RETRY_REFUSED] = "true".into();
+            }
+
+            if all.insert(name.clone(), published).is_some() {
                 return Err(key.error(format!("these ports need the name {name}, which a service has; rename it")));
             }
         }

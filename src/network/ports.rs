@@ -35,6 +35,8 @@ const NODES_OWN_PORTS: [u16; 8] = [22, 4789, 6443, 7443, 7444, 7445, 10_250, 10_
 const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 /// With `true`, a Service's cluster IP also forwards the ports that it does not list.
 const ALL_PORTS: &str = "phalanx.dev/all-ports";
+/// The annotation of a Service whose refused connections go to another endpoint, as after the crash of a pod.
+const RETRY_REFUSED: &str = "phalanx.dev/retry-refused";
 
 /// A change for the data plane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -129,7 +131,9 @@ impl ServicePorts {
             let mut names = Vec::new();
             let at = Place { node: &self.node, zone: self.zone.as_deref(), unreachable: &catalog.unreachable };
             for mut port in ports_at(key, service, &slices, at) {
-                restrict(key, service, &mut port);
+                if !port.lists_retried() {
+                    restrict(key, service, &mut port);
+                }
                 let name = port.name.clone();
                 let rank = (age, name.clone());
                 for (claim, basis) in claims(&port, Some(service)) {
@@ -289,6 +293,14 @@ fn ports_at(key: &ServiceKey, service: &Service, slices: &[&EndpointSlice], at: 
     let annotated = service.metadata.annotations.as_ref().and_then(|all| all.get(ALL_PORTS));
     let all = ports.first().filter(|_| annotated.is_some_and(|value| value == "true"));
     let all = all.map(|first| all_ports(key, first));
+
+    let retries = service.metadata.annotations.as_ref().and_then(|all| all.get(RETRY_REFUSED));
+    if retries.is_some_and(|value| value == "true") {
+        let replicated = ports.iter().filter(|port| port.protocol == Protocol::Tcp && port.endpoints.len() > 1);
+        let retried = Vec::from_iter(replicated.map(ServicePort::retried));
+        ports.extend(retried);
+    }
+
     ports.extend(all);
     ports
 }

@@ -5,6 +5,9 @@ use std::net::{IpAddr, SocketAddr};
 use ipnet::IpNet;
 use phalanx_api::reports;
 
+/// No name of a Service or a port contains a space.
+const RETRIED: &str = " (retried)";
+
 /// The transport protocol of a Service port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Protocol {
@@ -57,6 +60,25 @@ impl ServicePort {
     /// none. With any other name, port 0 lets the proxy choose one.
     pub(crate) fn is_all_ports(&self) -> bool {
         self.port == 0 && self.name.ends_with(":*")
+    }
+
+    /// Returns an entry without addresses, which asks that a connection is tried again if an endpoint of this port
+    /// refuses it. The struct is released, so it cannot get a field for that.
+    pub(crate) fn retried(&self) -> Self {
+        Self {
+            name: format!("{}{RETRIED}", self.name),
+            port: 0,
+            cluster_ips: Vec::new(),
+            external_ips: Vec::new(),
+            node_port: None,
+            affinity_s: None,
+            ..self.clone()
+        }
+    }
+
+    /// Whether this is the result of [`Self::retried`].
+    pub(crate) fn lists_retried(&self) -> bool {
+        self.name.ends_with(RETRIED)
     }
 
     /// Whether `source_ranges` also apply to the node port. They do if it has the Service's own port number, because

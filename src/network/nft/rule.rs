@@ -90,6 +90,8 @@ pub mod state {
 
 /// Bits of [`Field::ConnectionStatus`].
 pub mod status {
+    /// The handshake is complete.
+    pub(crate) const ASSURED: u32 = 0x4;
     /// The source was translated.
     pub const SNAT: u32 = 0x10;
     /// The destination was translated.
@@ -182,6 +184,19 @@ impl Rule {
         };
         self.payload(KEY, NETWORK, offset, 1);
         self.cmp(EQUAL, &[limit]);
+        self
+    }
+
+    /// A TCP packet has the flag RST.
+    #[must_use]
+    pub(crate) fn is_reset(mut self) -> Self {
+        const TRANSPORT: u32 = 2;
+        const FLAGS_OFFSET: u32 = 13;
+        const RST: u8 = 0x4;
+
+        self.payload(KEY, TRANSPORT, FLAGS_OFFSET, 1);
+        self.bitwise(&[RST], &[0]);
+        self.cmp(EQUAL, &[RST]);
         self
     }
 

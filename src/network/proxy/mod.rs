@@ -133,7 +133,7 @@ impl Proxy {
 
     async fn change(&self, mut changed: Vec<ServicePort>, gone: impl Fn(&str) -> bool) {
         // Only the packet filter can serve every port.
-        changed.retain(|port| !port.is_all_ports());
+        changed.retain(|port| !port.is_all_ports() && !port.lists_retried());
         let mut ports = self.ports.lock().await;
         // Close first, so that an address can move to another port.
         let mut closing = Vec::new();

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 
-use crate::nft::{Element, Field, Ip, LOCAL, Memory, Rule, Set, Type, Value, Verdict};
+use crate::nft::{Element, Field, Ip, LOCAL, Memory, ORIGINAL, Rule, Set, Type, Value, Verdict, status};
 use crate::{Protocol, ServicePort};
 
 /// The packet mark bit that requests masquerading. It is kube-proxy's, which other programs already avoid.
@@ -61,10 +61,12 @@ pub enum Place {
     /// The cluster IPs that forward all ports, and their endpoints.
     AllPorts,
     AllPortsEndpoints,
+    /// The endpoints whose refusal of a connection is hidden, so that the client tries again.
+    Retried,
 }
 
 impl Place {
-    pub const ALL: [Self; 18] = [
+    pub const ALL: [Self; 19] = [
         Self::Services,
         Self::Endpoints,
         Self::NodePorts,
@@ -83,7 +85,13 @@ impl Place {
         Self::NearNodePortMembers,
         Self::AllPorts,
         Self::AllPortsEndpoints,
+        Self::Retried,
     ];
+
+    /// Whether several Service ports can need the same element.
+    pub fn is_shared(self) -> bool {
+        matches!(self, Self::Selves | Self::Retried)
+    }
 
     /// A table and its sets outlive the agent, so a set whose types change needs a new name.
     pub fn name(self) -> &'static str {
@@ -106,6 +114,7 @@ impl Place {
             Self::NearNodePortMembers => "node-port-members-near",
             Self::AllPorts => "all-ports",
             Self::AllPortsEndpoints => "all-ports-endpoints",
+            Self::Retried => "retried",
         }
     }
 
@@ -124,6 +133,7 @@ impl Place {
             Self::GuardedNodePorts => Set::new(self.name(), &key[1..]),
             Self::NodePortSources => Set::new(self.name(), &[Type::Protocol, Type::Port, address]).with_ranges(),
             Self::Sources => Set::new(self.name(), &[address, Type::Protocol, Type::Port, address]).with_ranges(),
+            Self::Retried => Set::new(self.name(), &endpoint),
             Self::Selves => Set::new(self.name(), &[address, address]),
             Self::Members | Self::NearMembers => Set::new(self.name(), &[&key[..], &endpoint].concat()),
             Self::NodePortMembers | Self::NearNodePortMembers => {
@@ -332,7 +342,7 @@ impl ChainSpec {
 /// The table content for one or more Service ports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Content {
-    /// Sorted; an element of [`Place::Selves`] may belong to several services.
+    /// Sorted; an element of a [shared](Place::is_shared) place may belong to several services.
     pub elements: BTreeSet<(Place, Element)>,
     pub chain_specs: BTreeSet<ChainSpec>,
 }
@@ -389,6 +399,11 @@ pub fn content(port: &ServicePort, ip: Ip) -> Content {
         let selves = local.map(|address| (Place::Selves, Element::new(&[Value::Ip(address), Value::Ip(address)])));
         content.elements.extend(selves);
     }
+    if port.lists_retried() {
+        let retried = all.iter().flat_map(|all| &all.slots);
+        let element = |at: &SocketAddr| Element::new(&[Value::Ip(at.ip()), Value::Port(at.port())]);
+        content.elements.extend(retried.map(|at| (Place::Retried, element(at))));
+    }
     content
 }
 
@@ -439,6 +454,19 @@ impl Content {
             }
         }
     }
+}
+
+/// Drops the reset with which an endpoint in [`Place::Retried`] refuses a connection. Conntrack has seen that reset and
+/// forgotten the connection, so the client's next SYN picks an endpoint again.
+pub fn hide_refusal(ip: Ip) -> Rule {
+    Rule::new(ip)
+        .lacks(Field::ConnectionStatus, status::ASSURED)
+        .has(Field::ConnectionStatus, status::DNAT)
+        .is_not(Field::ConnectionDirection, ORIGINAL)
+        .is(Field::Protocol, Value::Protocol(number(Protocol::Tcp)))
+        .is_reset()
+        .in_set(&[Field::Source, Field::SourcePort], Place::Retried.name())
+        .verdict(&Verdict::Drop)
 }
 
 pub fn number(protocol: Protocol) -> u8 {

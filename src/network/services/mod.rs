@@ -271,7 +271,7 @@ struct Tables {
 #[derive(Debug, Default)]
 struct Known {
     ports: HashMap<String, ServicePort>,
-    /// How many ports need each element of [`Place::Selves`].
+    /// How many ports need each element of a [shared](Place::is_shared) place.
     selves: HashMap<Element, u32>,
     /// The existing chains, by IP version. Unused ones stay until the next agent starts, because there are few.
     chain_specs: HashSet<(Ip, ChainSpec)>,
@@ -544,6 +544,7 @@ impl Tables {
         // For the pods of other nodes, their own node's table decides what is refused.
         let others = to_services.clone().and_then(|rule| self.ranges(ip).of_others(rule));
         rules.extend(others.map(|others| (REFUSE, others.verdict(&Verdict::Return))));
+        rules.push((REFUSE, core::hide_refusal(ip)));
         for chain in [REFUSE, REFUSE_OWN] {
             rules.extend(severed.iter().map(|rule| (chain, rule.clone())));
             rules.push((chain, new().verdict_from(address, Place::Refused.name())));
@@ -708,7 +709,7 @@ fn difference(
         let Content { elements, chain_specs: needed } = content(port, ip);
         chain_specs.extend(needed);
         for (place, element) in elements {
-            if place == Place::Selves {
+            if place.is_shared() {
                 let count = selves.entry(element.clone()).or_default();
                 *count += 1;
                 if *count > 1 {
@@ -719,7 +720,7 @@ fn difference(
         }
     }
     for (place, element) in old.iter().flat_map(|port| content(port, ip).elements) {
-        if place == Place::Selves {
+        if place.is_shared() {
             let count = selves.entry(element.clone()).or_default();
             *count = count.saturating_sub(1);
             if *count > 0 {

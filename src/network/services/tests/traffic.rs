@@ -439,6 +439,23 @@ fn no_service_takes_a_port_of_localhost() {
 }
 
 #[test]
+fn only_a_service_that_asks_for_it_hides_a_refusal() {
+    let Some(node) = Node::new() else { return };
+    let crashed = ServicePort { endpoints: vec!["10.244.1.3:9".parse().unwrap()], ..service("") };
+
+    node.replace(vec![crashed.clone()]);
+    assert_eq!(node.pods[0].ask(VIP).unwrap_err(), ErrorKind::ConnectionRefused);
+
+    node.apply(vec![crashed.retried()], &[]);
+    assert_eq!(node.pods[0].ask_soon(VIP).unwrap_err(), ErrorKind::TimedOut);
+    // Probes, the Ingress and others who address the pod itself still see it.
+    assert_eq!(node.pods[0].ask("10.244.1.3:9").unwrap_err(), ErrorKind::ConnectionRefused);
+
+    node.replace(vec![service("b"), service("b").retried()]);
+    assert_eq!(node.pods[0].ask(VIP).unwrap().0, "b");
+}
+
+#[test]
 fn a_cluster_ip_can_forward_all_ports() {
     let Some(node) = Node::new() else { return };
     let all = |pods| ServicePort {
