@@ -16,7 +16,7 @@ use phalanx_cluster::launcher::{Ended, LocalCluster, LocalError};
 use phalanx_cluster::member::containers::make_removable;
 use phalanx_node::Ending;
 
-use crate::clusters;
+use crate::{clusters, origin};
 
 /// Maximum number of terminating pods to list by name.
 const PODS_NAMED_MAX: usize = 3;
@@ -174,8 +174,13 @@ async fn stop_nodes(cluster: &LocalCluster, hurry: impl Future<Output = ()>, qui
         0 => format!("no node of cluster {name} is running in {}", place.display()),
         n => format!("stopping {} of cluster {name} in {}", text::counted(n, "node"), place.display()),
     };
+    let finish = |()| {
+        if running > 0 {
+            origin::kill_left_behind(cluster);
+        }
+    };
     if quiet {
-        return cluster.down_with(hurry, |_| ()).await.map_err(CliError::new);
+        return cluster.down_with(hurry, |_| ()).await.map(finish).map_err(CliError::new);
     }
     cluster.may_stop().map_err(CliError::new)?;
     warn(&what);
@@ -187,7 +192,7 @@ async fn stop_nodes(cluster: &LocalCluster, hurry: impl Future<Output = ()>, qui
             progress.set(waits_for(left));
         }
     };
-    cluster.down_with(hurry, report).await.map_err(CliError::new)
+    cluster.down_with(hurry, report).await.map(finish).map_err(CliError::new)
 }
 
 fn waits_for(left: &[Ending]) -> String {

@@ -20,6 +20,7 @@ pub mod encryption;
 pub mod image;
 pub mod kubeconfig;
 pub mod node;
+mod origin;
 mod readiness;
 pub mod rehearse;
 pub mod server;

@@ -23,7 +23,7 @@ use serde_json::json;
 
 pub use self::changes::Given;
 use crate::server::RangeArgs;
-use crate::{clusters, simulate, traces};
+use crate::{clusters, origin, simulate, traces};
 
 const NODES: u32 = 3;
 const NAME: &str = "phalanx";
@@ -135,6 +135,7 @@ pub async fn run_with(args: UpArgs, given: Given, global: &Global) -> Result<(),
     // The nodes end when this file is closed.
     let mut foreground = None;
     let prepare = |file: &mut ClusterFile| {
+        origin::claim(&ClusterDir(dir.clone()), file)?;
         if let Some(why) = impossible(&args, given, file, &dir) {
             warn(&format!("warning: {why}"));
         }

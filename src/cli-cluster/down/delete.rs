@@ -100,6 +100,7 @@ impl Plan {
         plan.if_empty.push(nodes);
 
         plan.whole.extend((!has_standalone_node).then(|| dir.0.join("pod-host")));
+        plan.whole.push(dir.0.join(crate::origin::FILE));
         plan.whole.extend([dir.foreground(), dir.0.join("beginning.json"), dir.cluster_file(), dir.0.join("lock")]);
         Ok(plan)
     }
