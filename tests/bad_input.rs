@@ -403,7 +403,7 @@ fn bad_manifests_and_wrong_names_get_one_line_and_change_nothing() {
     }
     cluster.refuses(&format!("logs {}", pods().trim()), &["is not scheduled yet", "`phalanx describe pod web-"]);
     for (line, wanted) in [
-        ("up --detach --nodes 1", &["is running already (n1 is process ", "`phalanx down --dir "][..]),
+        ("up --nodes 1", &["is running already (n1 is process ", "`phalanx down --dir "][..]),
         ("chaos kill n9", &["there is no node n9 in this cluster; its nodes are n1"]),
         ("chaos start n1", &["n1 is running already"]),
         ("node remove n1", &["n1 is the only voting server"]),

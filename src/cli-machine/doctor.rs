@@ -21,7 +21,7 @@ use crate::node::{Flags, Node};
 /// Arguments of `phalanx doctor`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
-  phalanx doctor                           Without root and an installed node, check for `phalanx up`
+  phalanx doctor                           As an ordinary user, check for `phalanx up`
   sudo phalanx doctor                      Check the installed node, or else for a first server
   sudo phalanx doctor agent --join TOKEN   Also check the way to the cluster, and the clock
 

@@ -189,7 +189,7 @@ impl Rule {
 
     /// A TCP packet has the flag RST.
     #[must_use]
-    pub(crate) fn is_reset(mut self) -> Self {
+    pub(crate) fn has_reset_flag(mut self) -> Self {
         const TRANSPORT: u32 = 2;
         const FLAGS_OFFSET: u32 = 13;
         const RST: u8 = 0x4;

@@ -464,7 +464,7 @@ pub fn hide_refusal(ip: Ip) -> Rule {
         .has(Field::ConnectionStatus, status::DNAT)
         .is_not(Field::ConnectionDirection, ORIGINAL)
         .is(Field::Protocol, Value::Protocol(number(Protocol::Tcp)))
-        .is_reset()
+        .has_reset_flag()
         .in_set(&[Field::Source, Field::SourcePort], Place::Retried.name())
         .verdict(&Verdict::Drop)
 }
