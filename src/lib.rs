@@ -110,21 +110,21 @@ mod readme {}
 /// Links to `.md` files refer to the folder `docs` of the repository.
 #[cfg(any(doc, doctest))]
 pub mod guide {
-    #[doc = include_str!("../docs/actors.md")]
+    #[doc = include_str!("../docs/embed/actors.md")]
     pub mod actors {}
 
-    #[doc = include_str!("../docs/controllers.md")]
+    #[doc = include_str!("../docs/embed/controllers.md")]
     pub mod controllers {}
 
-    #[doc = include_str!("../docs/embedding.md")]
+    #[doc = include_str!("../docs/embed/embedding.md")]
     pub mod embedding {}
 
-    #[doc = include_str!("../docs/entities.md")]
+    #[doc = include_str!("../docs/embed/entities.md")]
     pub mod entities {}
 
-    #[doc = include_str!("../docs/tasks.md")]
+    #[doc = include_str!("../docs/embed/tasks.md")]
     pub mod tasks {}
 
-    #[doc = include_str!("../docs/testing.md")]
+    #[doc = include_str!("../docs/embed/testing.md")]
     pub mod testing {}
 }

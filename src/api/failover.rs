@@ -1,4 +1,4 @@
-//! Failover settings, and the values of the annotation `phalanx.dev/exclusive`. `docs/failover.md` describes both for users.
+//! Failover settings, and the values of the annotation `phalanx.dev/exclusive`. `docs/operate/failover.md` describes both for users.
 //!
 //! Pure. Invalid values are rejected when a user writes them, and ignored when they are found in a stored object.
 

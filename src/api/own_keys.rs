@@ -1,4 +1,4 @@
-//! Every annotation, label, taint and class below `phalanx.dev`, with who may write it. `docs/annotations.md` has the
+//! Every annotation, label, taint and class below `phalanx.dev`, with who may write it. `docs/reference/annotations.md` has the
 //! same table for users.
 //!
 //! Pure. A change that the writer may not make is undone instead of rejected, like a status that is sent with its
@@ -297,12 +297,12 @@ mod tests {
 
         // A name with a version is an API group.
         found.retain(|name| !name.ends_with("/v1") && !KEYS.iter().any(|key| key.matches(name)));
-        assert!(found.is_empty(), "add these to `KEYS` and to docs/annotations.md: {found:?}");
+        assert!(found.is_empty(), "add these to `KEYS` and to docs/reference/annotations.md: {found:?}");
     }
 
     #[test]
     fn the_manual_has_the_same_table() {
-        let page = fs::read_to_string(Path::new(HERE).join("../../docs/annotations.md")).unwrap();
+        let page = fs::read_to_string(Path::new(HERE).join("../../docs/reference/annotations.md")).unwrap();
         let mut documented = BTreeSet::new();
         for row in page.lines().filter(|line| line.starts_with("| `")) {
             let cells: Vec<&str> = row.split(" | ").collect();

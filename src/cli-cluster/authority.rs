@@ -43,7 +43,7 @@ pub enum AuthorityCommand {
 restarting, after which the old CA is no longer trusted. Both CAs are valid until the command completes, so run it again if it is interrupted.
 
 Everything issued by the old CA becomes invalid: copies of kubeconfigs, user certificates, join tokens and service account tokens. \
-Pods get new tokens, but programs in them that use the API may need a restart. docs/encryption.md lists what else may be compromised.
+Pods get new tokens, but programs in them that use the API may need a restart. docs/operate/encryption.md lists what else may be compromised.
 
 Examples:
   phalanx node remove n3 --force       Remove the compromised server n3
@@ -228,7 +228,7 @@ fn outcome(done: &Value) -> String {
 - create new join tokens, and issue new certificates to users who had one
 - restart programs in pods that can no longer reach the API: `phalanx rollout restart`
 - make a new backup: restoring an old one would bring back the old CA
-- see docs/encryption.md for what else was on the disk, such as Secrets"
+- see docs/operate/encryption.md for what else was on the disk, such as Secrets"
         .to_owned();
     if done["tokenKey"].is_object() {
         text += "\n- reissue service account tokens that are used outside of pods: the old ones are no longer valid";

@@ -1,7 +1,7 @@
 //! Failure detection and recovery: node leases, and every decision about a silent node and its pods.
 //!
 //! Silence does not distinguish a dead node from a slow one. So Phalanx takes reversible steps at once, and removes a
-//! pod only when it has provably stopped. `docs/failover.md` describes the model for users.
+//! pod only when it has provably stopped. `docs/operate/failover.md` describes the model for users.
 //!
 //! ```text
 //!  NODE                                   LEADER

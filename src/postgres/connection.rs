@@ -71,7 +71,7 @@ impl Connection {
             ))),
             None => Err(StorageError::Failed(format!(
                 "another cluster has claimed {name} in PostgreSQL; give this cluster its own database or schema, or stop \
-                 both and follow \"Move the data to a new cluster\" in docs/postgres.md"
+                 both and follow \"Move the data to a new cluster\" in docs/embed/postgres.md"
             ))),
         }
     }

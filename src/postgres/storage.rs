@@ -31,7 +31,7 @@ const STATE_BYTES_MAX: usize = 2 << 20;
 /// # }
 /// ```
 ///
-/// In the repository, `docs/postgres.md` describes the URL, TLS and the tables.
+/// In the repository, `docs/embed/postgres.md` describes the URL, TLS and the tables.
 #[derive(Clone)]
 pub struct Postgres(Arc<Shared>);
 

@@ -135,7 +135,7 @@ fn an_administrator_decides_which_nodes_get_tls_keys() {
 
 /// Returns the audit policy on a page of the manual.
 fn audit_policy(page: &str) -> String {
-    let page = std::fs::read_to_string(format!("{}/docs/{page}", env!("CARGO_MANIFEST_DIR"))).expect("a page");
+    let page = std::fs::read_to_string(format!("{}/docs/operate/{page}", env!("CARGO_MANIFEST_DIR"))).expect("a page");
     let start = page.find("apiVersion: audit.k8s.io/v1").expect("a policy");
     page[start..].split("```").next().expect("its end").to_owned()
 }

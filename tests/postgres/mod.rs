@@ -29,6 +29,6 @@ fn write(key: &str, sequence: u64, record: Option<Record>) -> Write {
 /// Returns the block of SQL in the manual that contains `word`.
 fn manual_sql(word: &str) -> &'static str {
     let mut blocks =
-        include_str!("../../docs/postgres.md").split("```").filter_map(|block| block.strip_prefix("sql\n"));
+        include_str!("../../docs/embed/postgres.md").split("```").filter_map(|block| block.strip_prefix("sql\n"));
     blocks.find(|sql| sql.contains(word)).expect("the manual has the statement")
 }

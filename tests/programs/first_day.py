@@ -60,7 +60,7 @@ def readme(shell: Shell) -> None:
 
 
 def tutorial(shell: Shell) -> None:
-    steps = scripts("docs/tutorial.md")
+    steps = scripts("docs/start/tutorial.md")
     # The binary under test stands in for this step.
     del steps["Install Phalanx"]
 
@@ -129,5 +129,5 @@ def ci_job(shell: Shell) -> None:
             >deploy/app.yaml
     """
 
-    output = shell.run(project + scripts("docs/ci.md")["The job"] + "phalanx get pods")
+    output = shell.run(project + scripts("docs/start/ci.md")["The job"] + "phalanx get pods")
     assert "Running" in output, output

@@ -1,6 +1,6 @@
 """Sends the same mistakes and changes to a real kube-apiserver and to Phalanx, and compares the answers.
 
-Fails on any difference of verdict or stored object that docs/differences.md does not list. That page also describes
+Fails on any difference of verdict or stored object that docs/reference/differences.md does not list. That page also describes
 the COMPARE_* environment variables.
 """
 
@@ -19,7 +19,7 @@ KUBERNETES = reference.PACKAGES
 YAML = Debian("python3-yaml")
 NEEDS = [KUBERNETES, YAML]
 
-PAGE = Path(__file__).resolve().parents[2] / "docs/differences.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/reference/differences.md"
 SERVICE_CIDR = "10.96.0.0/16"
 # Relative paths start where the runner was called. A check runs in a temporary directory.
 START = Path(os.environ.get("PWD", "/"))
@@ -44,7 +44,7 @@ def check(machine: Machine) -> str:
             tally.report()
     assert tally.compared, "no case was compared"
     machine.logs.clear()  # The reference's logs do not explain a difference.
-    assert not tally.unlisted, f"{len(tally.unlisted)} groups of differences are not listed in docs/differences.md"
+    assert not tally.unlisted, f"{len(tally.unlisted)} groups of differences are not listed in docs/reference/differences.md"
     return f"kube-apiserver {KUBERNETES.version('kubernetes-server')}, etcd {KUBERNETES.version('etcd')}"
 
 

@@ -1,4 +1,4 @@
-"""Follows docs/production.md from step 3: writes its files and runs its commands, on machines with systemd and sshd.
+"""Follows docs/operate/production.md from step 3: writes its files and runs its commands, on machines with systemd and sshd.
 
 Without WireGuard in the kernel, the setting that needs it is left out. The certificate authority is pebble, and the
 bucket is in SeaweedFS. Unlike in `disaster`, the only backup of the cluster is its first one, an agent survives, and

@@ -31,7 +31,7 @@ NFT = Debian("nftables")
 H2 = Debian("python3-h2", "python3-hpack", "python3-hyperframe")
 NEEDS = [NGINX, NFT, H2, OPENSSL]
 
-MANUAL = Path(__file__).resolve().parents[2] / "docs/ingress.md"
+MANUAL = Path(__file__).resolve().parents[2] / "docs/operate/ingress.md"
 PORTS = {"nginx": (8080, 8443), "phalanx": (80, 443)}
 HTTP1_POD, HTTP2_POD, LOSSY_POD, FILES_POD, HTTP2_FILES_POD, HANGING_POD = range(9000, 9006)
 CONCURRENT_EXCHANGES = 40

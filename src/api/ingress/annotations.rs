@@ -4,7 +4,7 @@
 //! the route. Below other prefixes, only the well-known names of protections count.
 //!
 //! The tables are names without a prefix, separated by spaces. A `*` at either end matches any text. Keep
-//! `docs/ingress-protections.md` in step with them.
+//! `docs/operate/ingress-protections.md` in step with them.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
 //! The size of every buffer and window of the proxy, and what `budget` charges for them.
 //!
-//! hyper, h2 and rustls must not apply a default of their own. `docs/ingress.md` lists these sizes for users.
+//! hyper, h2 and rustls must not apply a default of their own. `docs/operate/ingress.md` lists these sizes for users.
 use std::time::Duration;
 
 use hyper::client::conn as client;

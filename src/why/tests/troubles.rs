@@ -1,4 +1,4 @@
-//! The expected sentence for each kind of problem. `docs/why.md` lists the same sentences in a table.
+//! The expected sentence for each kind of problem. `docs/reference/why.md` lists the same sentences in a table.
 
 use serde_json::{Value, json};
 
@@ -751,9 +751,9 @@ fn healthy_object_shows_useful_details() {
 
 #[test]
 fn manual_lists_every_message() {
-    let manual = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/why.md"));
+    let manual = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/why.md"));
     let manual = manual.expect("the manual is in the repository");
     for sentence in all().iter().filter_map(|(_, expected)| expected.first()?.split_once(": ")).map(|(_, says)| says) {
-        assert!(manual.contains(&format!("| {sentence} |")), "docs/why.md lacks: {sentence}");
+        assert!(manual.contains(&format!("| {sentence} |")), "docs/reference/why.md lacks: {sentence}");
     }
 }

@@ -1,6 +1,6 @@
 """Describes a service in the same terms, from Docker's resolved model and from the objects of `phalanx convert`.
 
-The differences that docs/compose.md lists are left out, such as that a copied file is read-only.
+The differences that docs/start/compose.md lists are left out, such as that a copied file is read-only.
 """
 
 import base64

@@ -1,11 +1,11 @@
-"""Extracts the files and commands of docs/production.md, and runs them in the working directory."""
+"""Extracts the files and commands of docs/operate/production.md, and runs them in the working directory."""
 
 import os
 import re
 import subprocess
 from pathlib import Path
 
-PAGE = Path(__file__).resolve().parents[3] / "docs/production.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs/operate/production.md"
 # The directory `images/N` is what `docker save` would write for N's names.
 DOCKER = 'docker() { shift; tar -C "images/$(echo "$*" | tr " /:" _)" -c .; }\n'
 

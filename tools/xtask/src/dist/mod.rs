@@ -1,4 +1,4 @@
-//! Builds the release files that `docs/installing.md` describes.
+//! Builds the release files that `docs/start/installing.md` describes.
 //!
 //! The man pages and completions come from the packaged binary, which QEMU runs if it is for another architecture.
 //! Owners, modes and times are fixed, so the same binary and commit give the same files.
