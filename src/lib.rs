@@ -70,10 +70,12 @@
 //! | `containerd` | no | A runtime that uses the host's containerd; building it requires `protoc` |
 //! | `postgres` | no | `Postgres`, which keeps the state of entities in PostgreSQL |
 #![forbid(unsafe_code)]
+#![warn(missing_docs)]
 
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod cli;
+#[allow(missing_docs, reason = "hidden, except for `runtime`")]
 mod compat;
 
 pub use compat::runtime;
@@ -107,24 +109,30 @@ mod readme {}
 
 /// The guides for embedding Phalanx. Begin with [`embedding`](guide::embedding).
 ///
-/// Links to `.md` files refer to the folder `docs` of the repository.
+/// The other pages that they mention are in the folder `docs` of the repository.
 #[cfg(any(doc, doctest))]
 pub mod guide {
     #[doc = include_str!("../docs/embed/actors.md")]
+    #[doc = include_str!("guide_links.html")]
     pub mod actors {}
 
     #[doc = include_str!("../docs/embed/controllers.md")]
+    #[doc = include_str!("guide_links.html")]
     pub mod controllers {}
 
     #[doc = include_str!("../docs/embed/embedding.md")]
+    #[doc = include_str!("guide_links.html")]
     pub mod embedding {}
 
     #[doc = include_str!("../docs/embed/entities.md")]
+    #[doc = include_str!("guide_links.html")]
     pub mod entities {}
 
     #[doc = include_str!("../docs/embed/tasks.md")]
+    #[doc = include_str!("guide_links.html")]
     pub mod tasks {}
 
     #[doc = include_str!("../docs/embed/testing.md")]
+    #[doc = include_str!("guide_links.html")]
     pub mod testing {}
 }

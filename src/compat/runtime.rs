@@ -1,4 +1,5 @@
 //! The built-in container runtimes, and the traits for custom ones.
+#![warn(missing_docs)]
 
 #[cfg(feature = "containers")]
 pub use phalanx_runtime::Images;

@@ -14,6 +14,7 @@
 //! machine has.
 #![cfg(feature = "cri")]
 #![forbid(unsafe_code)]
+#![warn(missing_docs)]
 
 pub mod cni;
 mod container;

@@ -26,8 +26,11 @@ const HEAD_BYTES: usize = 5;
 /// The stream that a frame belongs to, numbered as in Kubernetes' remote command protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Channel {
+    /// Input for the process.
     Stdin = 0,
+    /// The process's standard output.
     Stdout = 1,
+    /// The process's standard error.
     Stderr = 2,
     /// The exit status, as JSON. This is the last frame of a session.
     Status = 3,
@@ -46,14 +49,17 @@ impl Channel {
     }
 }
 
+/// One message between a shim and an attached client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
+    /// Determines the meaning of the payload.
     pub channel: Channel,
     /// At most [`FRAME_BYTES_MAX`].
     pub payload: Bytes,
 }
 
 impl Frame {
+    /// Creates a frame that carries `payload` on `channel`.
     pub fn new(channel: Channel, payload: impl Into<Bytes>) -> Self {
         Self { channel, payload: payload.into() }
     }

@@ -25,13 +25,17 @@ pub const FILES_MAX: usize = 5;
 /// The suffix of a compressed file.
 const COMPRESSED: &str = ".gz";
 
+/// The output stream that a log record comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stream {
+    /// Standard output.
     Stdout,
+    /// Standard error.
     Stderr,
 }
 
 impl Stream {
+    /// Returns the stream's name in a record: `stdout` or `stderr`.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Stdout => "stdout",
@@ -40,9 +44,12 @@ impl Stream {
     }
 }
 
+/// The limits on a container's log files.
 #[derive(Clone, Copy, Debug)]
 pub struct Rotation {
+    /// The size at which a new file is started.
     pub file_bytes_max: u64,
+    /// How many files are kept, including the current one.
     pub files_max: usize,
 }
 
@@ -61,6 +68,7 @@ pub struct Lines {
 }
 
 impl Lines {
+    /// Creates a splitter whose records name `stream`.
     pub fn new(stream: Stream) -> Self {
         Self { stream, pending: Vec::new() }
     }

@@ -18,20 +18,27 @@ pub const WRITABLE_LAYER: &str = "upper";
 /// [`Runtime::create_sandbox`](super::Runtime::create_sandbox).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SandboxSpec {
+    /// The pod's Kubernetes namespace.
     pub namespace: String,
+    /// The pod's name.
     pub pod: String,
+    /// The pod's `metadata.uid`.
     pub pod_uid: String,
     /// State of the sandbox; owned by the runtime, removed by [`Runtime::remove_sandbox`](super::Runtime::remove_sandbox).
     pub dir: PathBuf,
     /// The hostname that the containers see. Ignored on the host network.
     pub hostname: String,
+    /// The pod uses the host's network namespace.
     pub host_network: bool,
+    /// The pod uses the host's IPC namespace.
     pub host_ipc: bool,
+    /// The pod sees the host's processes.
     pub host_pid: bool,
     /// All containers of the pod see each other's processes.
     pub share_processes: bool,
     /// The host IDs that map to 0 and up inside the pod. `None` means no user namespace.
     pub user_ids: Option<IdRange>,
+    /// The names and values of the kernel parameters to set in the pod's namespaces.
     pub sysctls: Vec<(String, String)>,
     /// The pod's cgroup, relative to the root of each hierarchy: `phalanx/<node>/burstable/pod<uid>`.
     pub cgroup: PathBuf,
@@ -50,7 +57,9 @@ pub struct SandboxSpec {
 /// A contiguous range of user and group ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdRange {
+    /// The lowest ID.
     pub first: u32,
+    /// The number of IDs.
     pub count: u32,
 }
 
@@ -59,6 +68,7 @@ pub struct IdRange {
 pub struct Tmpfs {
     /// The mount point: an empty host directory. The mount is visible only in the sandbox.
     pub path: PathBuf,
+    /// The capacity. `None` is the kernel's default.
     pub size_bytes: Option<u64>,
     /// Permission bits of its root.
     pub mode: u32,
@@ -78,6 +88,7 @@ pub struct NfsMount {
     pub server: String,
     /// The absolute path that the server exports.
     pub export: String,
+    /// Mounts the export read-only.
     pub read_only: bool,
     /// `mount.nfs` options. Each entry may be a comma-separated list.
     pub options: Vec<String>,
@@ -105,8 +116,11 @@ pub struct Isolation {
     /// root, and are removed with the container. Absolute, with parents before children. containerd creates its own.
     #[serde(default)]
     pub image_volumes: Vec<PathBuf>,
+    /// The limits of this container, within those of its pod.
     pub resources: Resources,
+    /// The user and groups of the main process.
     pub user: User,
+    /// What the container's processes may do.
     pub privileges: Privileges,
     /// `terminationMessagePath`: an absolute path in the container.
     pub termination_log: Option<PathBuf>,
@@ -167,9 +181,11 @@ pub struct Mount {
     pub create_sub_path: bool,
     /// The absolute path in the container.
     pub destination: PathBuf,
+    /// The container may not write to it.
     pub read_only: bool,
     /// Makes submounts read-only too (`recursiveReadOnly`).
     pub recursive_read_only: bool,
+    /// Whether later mounts below it are shared with the host.
     pub propagation: Propagation,
 }
 
@@ -185,9 +201,12 @@ pub struct ImageFiles {
 /// `mountPropagation`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Propagation {
+    /// Neither the host nor the container sees the other's later mounts.
     #[default]
     None,
+    /// The container sees the host's later mounts.
     HostToContainer,
+    /// The host and the container see each other's later mounts.
     Bidirectional,
 }
 
@@ -198,7 +217,9 @@ pub struct Resources {
     pub cpu_shares: Option<u64>,
     /// CPU time in each period of 100 ms, in microseconds.
     pub cpu_quota_us: Option<i64>,
+    /// The memory usage above which the kernel kills processes.
     pub memory_limit_bytes: Option<u64>,
+    /// The maximum number of processes and threads.
     pub pids_max: Option<u64>,
     /// The requested value. If this process may not set it, the closest permitted value is used.
     pub oom_score_adj: i32,
@@ -233,13 +254,16 @@ pub struct Privileges {
     pub drop_capabilities: Vec<String>,
     /// `allowPrivilegeEscalation: false`.
     pub no_new_privileges: bool,
+    /// Mounts the root file system read-only (`readOnlyRootFilesystem`).
     pub read_only_root: bool,
     /// `procMount: Unmasked`.
     pub unmasked_proc: bool,
+    /// The filter for system calls.
     pub seccomp: Seccomp,
     /// Landlock rules for files, ports and processes. They apply regardless of the other privileges.
     #[serde(default)]
     pub landlock: Option<Landlock>,
+    /// The AppArmor profile that confines the process.
     #[serde(default)]
     pub apparmor: AppArmor,
 }
@@ -250,6 +274,7 @@ pub enum AppArmor {
     /// Not specified. `oci` applies no profile, and containerd behaves as with `RuntimeDefault`.
     #[default]
     Unsaid,
+    /// No profile applies.
     Unconfined,
     /// The runtime's default profile. A privileged container gets none.
     RuntimeDefault,
@@ -260,6 +285,7 @@ pub enum AppArmor {
 /// The seccomp profile of a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Seccomp {
+    /// System calls are not filtered.
     #[default]
     Unconfined,
     /// The default profile that container runtimes commonly use.

@@ -15,6 +15,7 @@
 //! ```
 // Unsafe code is allowed in `signal`, `reap`, `oci::seccomp::install` and `oci::syscalls`, whose headers explain why.
 #![deny(unsafe_code)]
+#![warn(missing_docs)]
 
 #[doc(hidden)]
 pub mod added;
@@ -105,22 +106,29 @@ pub const SHIM_KILLED: &str = "the shim that held the container was killed, and 
 pub struct ContainerSpec {
     /// Unique on the node: pod uid, container name and attempt.
     pub id: String,
+    /// The pod's Kubernetes namespace.
     pub namespace: String,
+    /// The pod's name.
     pub pod: String,
+    /// The pod's `metadata.uid`.
     pub pod_uid: String,
+    /// The container's name in the pod spec.
     pub container: String,
     /// 0 for the first run; equals the restart count.
     pub attempt: u32,
     /// The container's `command`, or the image's entrypoint if that is empty.
     pub command: Vec<String>,
+    /// The arguments that follow `command`.
     pub args: Vec<String>,
     /// The environment from the pod spec, in order. A runtime may add variables but must not override these.
     pub env: Vec<(String, String)>,
+    /// The directory in which the command starts. With `None`, the runtime chooses it.
     pub working_dir: Option<PathBuf>,
     /// State of this attempt; owned by the runtime, removed by [`Container::cleanup`].
     pub dir: PathBuf,
     /// Where stdout and stderr go, in CRI format.
     pub log_path: PathBuf,
+    /// The image to run. For the `task` runtime, it names the task.
     pub image: String,
     /// The pod's address, which the container should listen on.
     pub pod_ip: Option<IpAddr>,
@@ -160,11 +168,14 @@ pub struct ContainerSpec {
 pub struct ExitStatus {
     /// The exit code, or 128 + the signal number if a signal killed the container.
     pub code: i32,
+    /// The signal that killed the container, if that is known.
     pub signal: Option<i32>,
+    /// When the container exited.
     #[serde(with = "rfc3339")]
     pub finished_at: Timestamp,
     /// The Kubernetes reason, if the runtime knows more than the exit code shows (`StartError`, `OOMKilled`).
     pub reason: Option<String>,
+    /// An explanation for the container's status.
     pub message: Option<String>,
     /// Peak memory usage. It comes from the container's cgroup and then includes kernel memory. If no cgroup reports
     /// it, it is the peak of the largest process.
@@ -173,20 +184,24 @@ pub struct ExitStatus {
 }
 
 impl ExitStatus {
+    /// Creates the status of a container that has just exited with `code`.
     pub fn exited(code: i32) -> Self {
         Self { code, signal: None, finished_at: Timestamp::now(), reason: None, message: None, memory_peak_bytes: None }
     }
 
+    /// Creates the status of a container that `signal` has just killed.
     pub fn signalled(signal: i32) -> Self {
         Self { code: 128 + signal, signal: Some(signal), ..Self::exited(0) }
     }
 
+    /// Sets the reason and the message.
     pub fn because(mut self, reason: &str, message: impl Into<String>) -> Self {
         self.reason = Some(reason.to_owned());
         self.message = Some(message.into());
         self
     }
 
+    /// Returns whether the exit code is 0.
     pub fn success(&self) -> bool {
         self.code == 0
     }
@@ -195,6 +210,7 @@ impl ExitStatus {
 /// The result of a command that ran in a container.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExecResult {
+    /// The command's exit code.
     pub code: i32,
     /// Interleaved stdout and stderr, truncated to [`EXEC_OUTPUT_BYTES_MAX`].
     pub output: Vec<u8>,
@@ -203,7 +219,9 @@ pub struct ExecResult {
 /// The user that a container's main process started as, with IDs as the container sees them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProcessUser {
+    /// The user ID.
     pub uid: u32,
+    /// The ID of the primary group.
     pub gid: u32,
     /// All of its groups.
     pub groups: Vec<u32>,
@@ -212,6 +230,7 @@ pub struct ProcessUser {
 /// Exec output beyond this size is read and discarded. (The kubelet limits a probe's output to 10 KiB.)
 pub const EXEC_OUTPUT_BYTES_MAX: usize = 16 * 1024;
 
+/// Why an operation on a container or a sandbox failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RuntimeError {
     /// The container's configuration is invalid. Reported as `CreateContainerConfigError`.
@@ -224,18 +243,49 @@ pub enum RuntimeError {
     /// Something that the container needs is not available, and the start will be retried. `reason` is the Kubernetes
     /// waiting reason.
     #[error("{message}")]
-    Waiting { reason: &'static str, message: String },
+    Waiting {
+        /// The reason in the container's status, such as `CreateContainerError`.
+        reason: &'static str,
+        /// What is not available.
+        message: String,
+    },
     /// A volume that the sandbox mounts itself is currently unavailable.
     #[error("cannot mount the volume {volume:?}: {why}")]
-    Volume { volume: String, why: String },
+    Volume {
+        /// The volume's name in the pod spec.
+        volume: String,
+        /// The cause of the failure.
+        why: String,
+    },
+    /// The runtime does not implement the operation.
     #[error("the runtime {runtime} cannot {what}")]
-    Unsupported { runtime: &'static str, what: &'static str },
+    Unsupported {
+        /// The runtime's name.
+        runtime: &'static str,
+        /// The operation, as words that follow "cannot".
+        what: &'static str,
+    },
+    /// A command in the container did not finish in time.
     #[error("command {command:?} timed out after {after:?}")]
-    Timeout { command: Vec<String>, after: Duration },
+    Timeout {
+        /// The program and its arguments.
+        command: Vec<String>,
+        /// The timeout that expired.
+        after: Duration,
+    },
+    /// The operation needs a running container.
     #[error("the container is not running")]
     NotRunning,
+    /// An operation on a file failed.
     #[error("{what} {path}")]
-    Io { what: &'static str, path: PathBuf, source: std::io::Error },
+    Io {
+        /// What failed, as words that precede the path.
+        what: &'static str,
+        /// The file or directory.
+        path: PathBuf,
+        /// The operating system's error.
+        source: std::io::Error,
+    },
 }
 
 impl RuntimeError {
@@ -244,6 +294,7 @@ impl RuntimeError {
         Self::Waiting { reason: "CreateContainerError", message: message.into() }
     }
 
+    /// Returns a function for `map_err` that creates [`RuntimeError::Io`].
     pub fn io(what: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> Self + use<> {
         let path = path.to_owned();
         move |source| Self::Io { what, path, source }
@@ -327,9 +378,11 @@ pub trait Images: Send + Sync {
 /// One attempt of a container. Dropping it does not stop the container.
 #[async_trait]
 pub trait Container: Send + Sync {
+    /// Returns the ID of this attempt, which is unique on the node.
     fn id(&self) -> &str;
     /// The PID, if the container is a process.
     fn pid(&self) -> Option<u32>;
+    /// Returns when this attempt started.
     fn started_at(&self) -> Timestamp;
     /// Resolves when the container has exited and none of its processes remain. May be called any number of times.
     async fn wait(&self) -> ExitStatus;
@@ -431,15 +484,18 @@ impl Runtimes {
         Self { default: default.name(), by_name: [(default.name(), default)].into_iter().collect() }
     }
 
+    /// Adds a runtime, or replaces the one with the same name.
     pub fn with(mut self, runtime: Arc<dyn Runtime>) -> Self {
         self.by_name.insert(runtime.name(), runtime);
         self
     }
 
+    /// Returns the name of the runtime for pods that select none.
     pub fn default_name(&self) -> &'static str {
         self.default
     }
 
+    /// Returns the names of all runtimes, in alphabetical order.
     pub fn names(&self) -> impl Iterator<Item = &'static str> + '_ {
         self.by_name.keys().copied()
     }
@@ -461,10 +517,12 @@ pub mod rfc3339 {
     use jiff::Timestamp;
     use serde::{Deserialize, Deserializer, Serializer, de::Error};
 
+    /// Writes a timestamp, for `#[serde(with)]`.
     pub fn serialize<S: Serializer>(at: &Timestamp, to: S) -> Result<S::Ok, S::Error> {
         to.collect_str(at)
     }
 
+    /// Parses a timestamp, for `#[serde(with)]`.
     pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Timestamp, D::Error> {
         String::deserialize(from)?.parse().map_err(D::Error::custom)
     }

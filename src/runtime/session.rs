@@ -18,6 +18,7 @@ pub type Output = Pin<Box<dyn AsyncRead + Send>>;
 /// A request to run a command in a container with live streams.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExecRequest {
+    /// The program and its arguments.
     pub command: Vec<String>,
     /// Allocates a terminal, which merges stderr into stdout.
     pub tty: bool,
@@ -30,7 +31,9 @@ pub struct ExecRequest {
 /// A terminal size in characters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TerminalSize {
+    /// The number of columns.
     pub width: u16,
+    /// The number of rows.
     pub height: u16,
 }
 
@@ -39,9 +42,11 @@ pub struct TerminalSize {
 pub struct Session {
     /// Closing it sends EOF to the process.
     pub stdin: Option<Input>,
+    /// The process's standard output, or all output of its terminal.
     pub stdout: Option<Output>,
     /// `None` with a terminal.
     pub stderr: Option<Output>,
+    /// Resizes the terminal and waits for the exit.
     pub control: Arc<dyn SessionControl>,
 }
 

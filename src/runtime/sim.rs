@@ -14,6 +14,7 @@ use super::{Container, ContainerSpec, ExecResult, ExitStatus, Runtime, RuntimeEr
 
 const SIGKILL: i32 = 9;
 
+/// A runtime whose containers exist only in memory and run no code.
 #[derive(Clone, Debug, Default)]
 pub struct SimRuntime {
     /// How long a container takes to start.

@@ -36,26 +36,71 @@ pub const CANCEL: u32 = 5;
 /// Names in lower case.
 pub type Headers = Vec<(String, String)>;
 
+/// A SPDY frame, with its headers uncompressed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Frame {
-    SynStream { stream: u32, fin: bool, headers: Headers },
-    SynReply { stream: u32, fin: bool, headers: Headers },
-    Reset { stream: u32, status: u32 },
+    /// Opens a stream.
+    SynStream {
+        /// The new stream's ID.
+        stream: u32,
+        /// This is the sender's last frame on the stream.
+        fin: bool,
+        /// They describe the purpose of the stream.
+        headers: Headers,
+    },
+    /// Accepts a stream that the peer has opened.
+    SynReply {
+        /// The stream's ID.
+        stream: u32,
+        /// This is the sender's last frame on the stream.
+        fin: bool,
+        /// The headers of the response.
+        headers: Headers,
+    },
+    /// Aborts a stream.
+    Reset {
+        /// The stream's ID.
+        stream: u32,
+        /// The reason, such as [`CANCEL`] or [`REFUSED_STREAM`].
+        status: u32,
+    },
+    /// Asks the peer to return this ID, or returns it.
     Ping(u32),
+    /// The sender accepts no more streams.
     GoAway,
-    Headers { stream: u32, fin: bool, headers: Headers },
-    Data { stream: u32, fin: bool, bytes: Bytes },
+    /// Adds headers to an open stream.
+    Headers {
+        /// The stream's ID.
+        stream: u32,
+        /// This is the sender's last frame on the stream.
+        fin: bool,
+        /// The additional headers.
+        headers: Headers,
+    },
+    /// Carries a part of a stream's contents.
+    Data {
+        /// The stream's ID.
+        stream: u32,
+        /// This is the sender's last frame on the stream.
+        fin: bool,
+        /// The payload, which may be empty.
+        bytes: Bytes,
+    },
 }
 
 /// A peer sent invalid SPDY/3.1 or exceeded a limit.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SpdyError {
+    /// A control frame has this version instead of 3.
     #[error("SPDY version {0} is not supported, only 3")]
     Version(u16),
+    /// A frame has this length, which exceeds [`FRAME_BYTES_MAX`].
     #[error("a SPDY frame of {0} bytes is longer than {FRAME_BYTES_MAX}")]
     FrameTooLong(usize),
+    /// A frame's headers exceed [`HEADERS_BYTES_MAX`].
     #[error("SPDY headers are longer than {HEADERS_BYTES_MAX} bytes")]
     HeadersTooLong,
+    /// A frame is malformed.
     #[error("a SPDY frame is malformed")]
     Damaged,
 }
@@ -73,6 +118,7 @@ impl Default for Decoder {
 }
 
 impl Decoder {
+    /// Appends bytes from the connection, which may end within a frame.
     pub fn push(&mut self, bytes: &[u8]) {
         self.buffer.extend_from_slice(bytes);
     }

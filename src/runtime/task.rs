@@ -50,6 +50,7 @@ struct Registered {
 }
 
 impl TaskRegistry {
+    /// Creates a registry without tasks.
     pub fn new() -> Self {
         Self::default()
     }
@@ -101,10 +102,12 @@ pub struct TaskContext {
 }
 
 impl TaskContext {
+    /// Returns the name of the pod that runs this task.
     pub fn pod(&self) -> &str {
         &self.spec.pod
     }
 
+    /// Returns the pod's namespace.
     pub fn namespace(&self) -> &str {
         &self.spec.namespace
     }

@@ -69,23 +69,29 @@ pub struct Candidate<'a> {
 #[deprecated(note = "renamed to `Candidate`")]
 pub type Offer<'a> = Candidate<'a>;
 
+#[warn(missing_docs)]
 impl Candidate<'_> {
+    /// Returns the name of the pod that is being scheduled.
     pub fn pod(&self) -> &str {
         &self.pod.name
     }
 
+    /// Returns the pod's namespace.
     pub fn pod_namespace(&self) -> &str {
         &self.pod.namespace
     }
 
+    /// Returns the pod's labels.
     pub fn pod_labels(&self) -> &BTreeMap<String, String> {
         &self.pod.peer.labels
     }
 
+    /// Returns the name of the node to score.
     pub fn node(&self) -> &str {
         &self.node.name
     }
 
+    /// Returns the node's labels.
     pub fn node_labels(&self) -> &BTreeMap<String, String> {
         &self.node.labels
     }

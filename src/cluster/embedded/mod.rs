@@ -8,6 +8,7 @@
 //! ```
 //! Each node is the same member that `phalanx server` or `phalanx agent` runs, with its disk, certificates, QUIC and
 //! HTTPS. Only the program's own requests skip HTTPS. Clusters share no state, so one process can run several.
+#![warn(missing_docs)]
 
 pub mod actors;
 mod app;

@@ -49,10 +49,12 @@ impl Fanout {
         Ok(())
     }
 
+    /// Returns the number of attached clients.
     pub fn len(&self) -> usize {
         self.clients.len()
     }
 
+    /// Returns whether no client is attached.
     pub fn is_empty(&self) -> bool {
         self.clients.is_empty()
     }
@@ -165,6 +167,7 @@ impl Stdin {
         Self { to, waiting: BytesMut::new(), closing: false }
     }
 
+    /// Returns whether less than [`STDIN_WAITING_BYTES_MAX`] is buffered.
     pub fn has_room(&self) -> bool {
         self.waiting.len() < STDIN_WAITING_BYTES_MAX
     }
@@ -174,6 +177,7 @@ impl Stdin {
         self.to.as_ref().filter(|_| !self.waiting.is_empty()).map(|to| (to.as_fd(), PollFlags::POLLOUT))
     }
 
+    /// Writes input, and buffers what the process does not accept yet. Input after closing is discarded.
     pub fn push(&mut self, bytes: &[u8]) {
         if self.to.is_some() && !self.closing {
             self.waiting.extend_from_slice(bytes);

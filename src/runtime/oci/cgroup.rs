@@ -109,6 +109,7 @@ impl Cgroup {
         Self { path: self.path.join(name), hierarchies: self.hierarchies.clone() }
     }
 
+    /// Returns the cgroup's path within each hierarchy.
     pub fn path(&self) -> &Path {
         &self.path
     }

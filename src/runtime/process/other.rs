@@ -21,10 +21,12 @@ impl ProcessRuntime {
         Err(io::Error::new(io::ErrorKind::Unsupported, UNSUPPORTED))
     }
 
+    /// Creates a runtime that cannot start containers.
     pub fn with_binary(_binary: PathBuf) -> Self {
         Self
     }
 
+    /// Has no effect on this system.
     #[must_use]
     pub fn owned_by(self, _owner: String) -> Self {
         self

@@ -51,15 +51,18 @@ impl Deadline {
     /// The deadline of a pod that is no longer fenced.
     pub const NEVER: Self = Self(!MONOTONIC_FLAG);
 
+    /// Returns a deadline that expires now.
     pub fn now() -> Self {
         Self(now_ms(WITH_SUSPEND))
     }
 
+    /// Returns the deadline that is `time` later.
     #[must_use]
     pub fn after(self, time: Duration) -> Self {
         Self(self.0.saturating_add(u64::try_from(time.as_millis()).unwrap_or(u64::MAX)).min(Self::NEVER.0))
     }
 
+    /// Returns the time until the deadline.
     pub fn left(self) -> Duration {
         Duration::from_millis(left_of(self.0))
     }
@@ -206,6 +209,7 @@ pub struct Bound<'a> {
 }
 
 impl<'a> Bound<'a> {
+    /// Returns the lock and the lease that `spec` names.
     pub fn of(spec: &'a ContainerSpec) -> Self {
         Self { lock: spec.bound_to.as_deref(), lease: spec.lease.as_deref() }
     }

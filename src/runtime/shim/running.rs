@@ -19,7 +19,9 @@ pub(crate) const POD_SHIM_COMMAND: &str = "pod-shim";
 /// A running shim.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RunningShim {
+    /// The shim's process ID.
     pub pid: i32,
+    /// Its start time in clock ticks, which distinguishes it from a later process with the same ID.
     pub start_ticks: u64,
     /// The directory of its container or sandbox, at the time it was started.
     pub dir: PathBuf,

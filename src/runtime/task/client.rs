@@ -32,7 +32,10 @@ pub(super) type Endpoints = watch::Receiver<Vec<SocketAddr>>;
 pub enum ClientError {
     /// The pod does not mount its service account token.
     #[error("the pod {pod} has no service account token; set automountServiceAccountToken: true in its spec")]
-    NoToken { pod: String },
+    NoToken {
+        /// The pod's name.
+        pod: String,
+    },
     /// The node knows no API server.
     #[error("this node knows no API server; check that it can reach the cluster's servers")]
     NoServer,
