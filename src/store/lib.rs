@@ -475,6 +475,7 @@ mod state;
 mod transport;
 mod types;
 mod watch;
+mod wire;
 mod witness_log;
 
 pub use copy::{Remains, StoreCopy};

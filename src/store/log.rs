@@ -44,7 +44,7 @@ use super::disk;
 use super::faults::StoreFaults;
 use super::panics::Panics;
 use super::rows::{damaged, decode, encode, encode_sized};
-use super::types::{CommittedLeaderId, Entry, LogId, TypeConfig, Vote, encoded_bytes, log_index};
+use super::types::{Entry, LogId, TypeConfig, Vote, encoded_bytes, log_index};
 
 const LOG: TableDefinition<u64, &[u8]> = TableDefinition::new("log");
 const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
@@ -262,14 +262,6 @@ impl LogStore {
     pub fn has_kept(&self, id: LogId) -> bool {
         let tail = self.shared.tail.lock();
         Some(id.index) <= tail.flushed && tail.has(id)
-    }
-
-    /// The last entry before those of the new `leader`, or the last entry that the follower `reported`, if that is
-    /// earlier and in this log.
-    pub fn before(&self, leader: CommittedLeaderId, reported: Option<LogId>) -> Option<LogId> {
-        let tail = self.shared.tail.lock();
-        let before = tail.before(leader)?;
-        Some(reported.filter(|reported| *reported < before && tail.has(*reported)).unwrap_or(before))
     }
 
     /// Registers `on_vote` to be called when this vote is cast, before it reaches the disk. It must not block, and
@@ -533,7 +525,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.read(start, end, APPEND_BYTES_MAX).await
     }
 
-    // Used for applying entries. A long catch-up must not be in memory all at once.
+    // For checking and recovering a log, which must not be in memory all at once.
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,

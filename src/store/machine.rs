@@ -12,13 +12,12 @@ use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine, S
 use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::watch;
 
-use super::ServerId;
 use super::interval;
 use super::log::LogStore;
 use super::packed::Packed;
 use super::snapshot::{KEY_OVERHEAD_BYTES, SnapshotDir, SnapshotFile};
 use super::state::{Command, Response};
-use super::types::{CommittedLeaderId, LogId, Peer, SnapshotMeta, StoredMembership, TypeConfig, log_index};
+use super::types::{CommittedLeaderId, LogId, Membership, SnapshotMeta, StoredMembership, TypeConfig, log_index};
 use super::watch::{Copying, Replica};
 
 pub struct Machine {
@@ -41,7 +40,7 @@ pub struct Builder {
     snapshots: SnapshotDir,
 }
 
-type RaftSnapshot = Snapshot<CommittedLeaderId, ServerId, Peer, SnapshotFile>;
+type RaftSnapshot = Snapshot<CommittedLeaderId, Membership, SnapshotFile>;
 
 impl RaftSnapshotBuilder<TypeConfig> for Builder {
     type SnapshotData = SnapshotFile;

@@ -2,7 +2,7 @@
 //!
 //! The store encodes its requests. A transport moves bytes to a named peer and back, and streams snapshots: in memory
 //! for tests, and over phalanx-transport in a real server. Input that does not decode is rejected. A connection looks
-//! up its peer's address for each request, because openraft keeps the connection when only the address changes.
+//! up its peer's address for each request (see [`AddressBook`]).
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -20,22 +20,24 @@ use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError
 use openraft::network::v2::RaftNetworkV2;
 use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
+    VoteResponse,
 };
 use openraft::storage::Snapshot;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncRead;
 
-use super::agreement::{Agreement, Ends, Search};
+use super::agreement::Ends;
 use super::disk::Room;
 use super::log::LogStore;
 use super::lost_entries::{LACKS_ENTRIES, LostEntries};
-use super::raft_runtime::RESPONSE_TIMEOUT;
 use super::snapshot::{SnapshotDir, SnapshotFile};
 use super::state::{Command, Response};
-use super::types::{CommittedLeaderId, LogId, Peer, SnapshotMeta, TypeConfig, Vote, encoded_bytes, log_index};
+use super::types::{
+    CommittedLeaderId, LogId, Membership, Peer, SnapshotMeta, TypeConfig, Vote, encoded_bytes, log_index,
+};
+use super::wire::{AppendResponse, Candidacy};
 use super::witness_log::LogKeys;
 use super::{ServerId, StoreError, StoreFaults, is_witness};
 
@@ -103,8 +105,8 @@ pub trait RaftService: Send + Sync + 'static {
 #[serde(bound = "")]
 pub enum Request {
     Append(AppendEntriesRequest<TypeConfig>),
-    Vote(VoteRequest<TypeConfig>),
-    PreVote(VoteRequest<TypeConfig>),
+    Vote(Candidacy),
+    PreVote(Candidacy),
     TransferLeader(TransferLeaderRequest<TypeConfig>),
     /// Forwarded to the leader.
     Propose(Command),
@@ -168,7 +170,7 @@ pub enum Admin {
 #[derive(Serialize, Deserialize)]
 #[serde(bound = "")]
 pub enum Answer {
-    Append(AppendEntriesResponse<TypeConfig>),
+    Append(AppendResponse),
     Vote(VoteResponse<TypeConfig>),
     TransferLeader(TransferLeaderResponse<TypeConfig>),
     Proposed(Result<Proposed, Refusal>),
@@ -271,8 +273,8 @@ pub async fn ask(
     decode(&answer).map_err(lost)
 }
 
-/// The latest known address of each server. openraft keeps its connections when only an address changes, so they would
-/// otherwise use the old address forever.
+/// The latest known address of each server. openraft learns of a new address through a membership change, for which
+/// the leader may first need that server's acknowledgment.
 #[derive(Clone, Default)]
 pub struct AddressBook(Arc<Mutex<HashMap<ServerId, Peer>>>);
 
@@ -317,7 +319,6 @@ pub struct Connection {
     snapshots: SnapshotDir,
     ends: Ends,
     lost: LostEntries,
-    agreement: Agreement,
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {
@@ -338,7 +339,6 @@ impl RaftNetworkFactory<TypeConfig> for Network {
             snapshots: self.snapshots.clone(),
             ends: self.ends.clone(),
             lost: self.lost.clone(),
-            agreement: Agreement::default(),
         }
     }
 }
@@ -386,13 +386,13 @@ impl Connection {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let Some(last) = rpc.entries.last().map(|entry| entry.log_id) else {
+    ) -> Result<AppendResponse, RPCError<TypeConfig>> {
+        if rpc.entries.is_empty() {
             return match self.beat(&Request::Append(rpc), option.hard_ttl()).await? {
                 Answer::Append(answer) => Ok(answer),
                 _ => Err(self.unexpected()),
             };
-        };
+        }
         if self.log.withholds(rpc.prev_log_id) {
             // openraft retains the log for any follower that is reading it, however slowly. An error makes it
             // reevaluate what the follower needs.
@@ -401,18 +401,10 @@ impl Connection {
         }
         // Send entries only once: a retry would add to the load of a slow disk.
         let option = RPCOption::new(option.hard_ttl().max(APPEND_TIMEOUT));
-        let known = self.search(&rpc, last, &option).await?;
-        let answer = match known {
-            Some(answer) => answer,
-            None => match self.send_entries(rpc, &option).await? {
-                Answer::Append(answer) => answer,
-                _ => return Err(self.unexpected()),
-            },
-        };
-        if answer.is_success() {
-            self.agreement.mark_reported(last);
+        match self.send_entries(rpc, &option).await? {
+            Answer::Append(answer) => Ok(answer),
+            _ => Err(self.unexpected()),
         }
-        Ok(answer)
     }
 
     /// Tells the peer that it has lost entries up to `last`. Raft must not send them again before the peer knows.
@@ -420,7 +412,6 @@ impl Connection {
         self.ask_before(&Request::Lost(last)).await?;
         tracing::warn!(server = self.first.name, index = last.index, "a server has lost entries; sending them again");
         self.lost.forget(self.first.id);
-        self.agreement.forget();
         Ok(())
     }
 
@@ -441,40 +432,6 @@ impl Connection {
             }
         }
         self.ask(&Request::Append(rpc), option).await
-    }
-
-    /// Answers an append up to `last` locally if it only probes the follower's log (see `agreement`). `None` means that
-    /// it must be sent.
-    async fn search(
-        &mut self,
-        rpc: &AppendEntriesRequest<TypeConfig>,
-        last: LogId,
-        option: &RPCOption,
-    ) -> Result<Option<AppendEntriesResponse<TypeConfig>>, RPCError<TypeConfig>> {
-        let (leader, reported) = (rpc.vote.leader_id, self.ends.of(self.first.id));
-        let end = || self.log.before(leader, reported);
-        let end = match self.agreement.search(rpc.vote, rpc.prev_log_id, last, end) {
-            Search::Send => return Ok(None),
-            Search::Known(prev) => return Ok(Some(AppendEntriesResponse::PartialSuccess(Some(prev)))),
-            Search::Ask(end) => end,
-        };
-        let (vote, leader_commit) = (rpc.vote, rpc.leader_commit);
-        let question = AppendEntriesRequest { vote, prev_log_id: Some(end), entries: Vec::new(), leader_commit };
-        let answer = self.ask(&Request::Append(question), option).await;
-        match answer {
-            Ok(Answer::Append(AppendEntriesResponse::Success)) => {
-                self.agreement.found(end);
-                Ok(Some(AppendEntriesResponse::Success))
-            }
-            Ok(Answer::Append(higher @ AppendEntriesResponse::HigherVote(_))) => Ok(Some(higher)),
-            // The follower lacks entries, and openraft searches for how many.
-            Ok(Answer::Append(_)) => Ok(None),
-            Ok(_) => Err(self.unexpected()),
-            Err(error) => {
-                self.agreement.forget();
-                Err(error)
-            }
-        }
     }
 
     /// Sends a request that precedes a snapshot or a repair; `None` if the peer does not support it.
@@ -505,7 +462,7 @@ impl Connection {
     async fn send_snapshot(
         &self,
         vote: Vote,
-        snapshot: Snapshot<CommittedLeaderId, ServerId, Peer, SnapshotFile>,
+        snapshot: Snapshot<CommittedLeaderId, Membership, SnapshotFile>,
         cancel: impl Future<Output = ReplicationClosed> + Send,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let broken = |reason: String| StreamingError::Network(NetworkError::from_string(reason));
@@ -562,7 +519,7 @@ fn rpc_error(error: TransportError) -> RPCError<TypeConfig> {
 }
 
 /// The responses of a [`Connection`] to a stream of appends.
-type Appended<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
+type Appended<'s> = BoxStream<'s, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>;
 
 impl RaftNetworkV2<TypeConfig> for Connection {
     type SnapshotData = SnapshotFile;
@@ -593,20 +550,22 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let leader = rpc.vote;
         let prev = rpc.prev_log_id;
-        let last = rpc.entries.last().map(|entry| entry.log_id).or(prev);
+        let last = rpc.last_log_id();
         // Read before sending, because responses can overtake each other.
         let confirmed = self.lost.confirmed(self.first.id, leader);
 
         let answer = self.append(rpc, option).await?;
         match (&answer, last, confirmed) {
-            (AppendEntriesResponse::Success, Some(last), _) => self.lost.confirm(self.first.id, leader, last),
-            (AppendEntriesResponse::Conflict, _, Some(lost)) if prev <= confirmed => self.report_loss(lost).await?,
+            (AppendResponse::Success, Some(last), _) => self.lost.confirm(self.first.id, leader, last),
+            (AppendResponse::Conflict, _, Some(lost)) if prev <= confirmed => self.report_loss(lost).await?,
             _ => {}
         }
-        Ok(answer)
+        answer
+            .into_result(prev, last, |missing| self.ends.hint(self.first.id, leader, missing))
+            .ok_or_else(|| self.unexpected())
     }
 
     async fn vote(
@@ -617,9 +576,12 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         if self.lost.rules_out(rpc.last_log_id) {
             return Err(RPCError::Network(NetworkError::from_string(LACKS_ENTRIES)));
         }
-        match self.ask_with_long_timeout(&Request::Vote(rpc), &option).await? {
+        let candidate = rpc.vote;
+        match self.ask_with_long_timeout(&Request::Vote(rpc.into()), &option).await? {
             Answer::Vote(answer) => {
-                self.ends.note(self.first.id, answer.last_log_id);
+                if let Some(last) = answer.last_log_id {
+                    self.ends.note(self.first.id, candidate, last);
+                }
                 Ok(answer)
             }
             _ => Err(self.unexpected()),
@@ -636,7 +598,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         }
         // Ask anyway, because that prompts a witness with the lost entries to lead.
         let is_ruled_out = self.lost.rules_out(rpc.last_log_id);
-        match self.ask_with_long_timeout(&Request::PreVote(rpc), &option).await? {
+        match self.ask_with_long_timeout(&Request::PreVote(rpc.into()), &option).await? {
             _ if is_ruled_out => Err(RPCError::Network(NetworkError::from_string(LACKS_ENTRIES))),
             Answer::Vote(answer) => Ok(answer),
             _ => Err(self.unexpected()),
@@ -646,7 +608,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: Snapshot<CommittedLeaderId, ServerId, Peer, SnapshotFile>,
+        snapshot: Snapshot<CommittedLeaderId, Membership, SnapshotFile>,
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
@@ -688,6 +650,8 @@ pub const ELECTION_RUNNING: &str = "the previous election is still waiting for s
 /// The number of intervals, or of round trips if they are longer, after which a heartbeat counts as lost. A later
 /// response would be older than the leader's lease.
 pub const BEATS: u32 = 3;
+/// The minimum timeout for votes and transfers. On an overloaded machine, every response is later than Raft suggests.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often to yield to Raft so that it processes a response before the next request is built.
 const ANSWER_TURNS: usize = 2;
 /// Timeout for a follower to write entries to disk.

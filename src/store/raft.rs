@@ -25,6 +25,7 @@ mod members;
 mod operations;
 mod reads;
 mod rewrite;
+mod roles;
 mod succession;
 mod term;
 mod upkeep;
@@ -106,6 +107,8 @@ pub(super) struct Inner {
     runtime: Handle,
     applied: watch::Receiver<u64>,
     leadership: watch::Receiver<Leadership>,
+    /// See `roles`.
+    role_changes: watch::Receiver<()>,
     requests: Requests,
     transport: Arc<dyn RaftTransport>,
     addresses: AddressBook,
@@ -164,8 +167,8 @@ impl ReplicatedStore {
             election_timeout_min: timings.min_ms,
             election_timeout_max: timings.max_ms,
             enable_pre_vote: Some(true),
-            // See `Inner::silent_until`. A witness starts elections only on demand (see `witness`).
-            enable_elect: !config.known && !is_witness(config.server_id),
+            // See `Inner::allow_elections`.
+            enable_elect: false,
             // A restarted leader must be reelected, because linearizable reads wait for its first entry of the new
             // term. Without one, it would read at the commit position on its disk, which may be older than what it
             // acknowledged.
@@ -241,6 +244,7 @@ impl ReplicatedStore {
         let (leadership_to, leadership) = watch::channel(Leadership::default());
         let inner = Arc::new(Inner {
             me: Peer { id: config.server_id, name: config.name, addr: config.addr },
+            role_changes: roles::changes(&raft),
             raft,
             replica,
             snapshots,
@@ -575,8 +579,7 @@ impl Inner {
     /// Waits until the leader differs from `known`, or for [`RETRY_PAUSE`]. Hundreds of requests may be waiting for an
     /// election, and must not take CPU time from it.
     async fn pause(&self, known: Option<ServerId>, left: Duration) {
-        let mut metrics = self.raft.server_metrics();
-        let changed = metrics.wait_until(|now| now.current_leader != known);
+        let changed = self.leader_becomes(|now| now != known);
         // The next attempt detects it.
         if let Ok(Err(_)) = tokio::time::timeout(RETRY_PAUSE.min(left), changed).await {
             self.note_end();
@@ -602,10 +605,7 @@ impl Inner {
             Request::Admin(_) => left,
             _ => left.min(time_limit + self.distance.timeout()),
         };
-        // These metrics change only with the leader or the membership, and close when Raft stops. The full metrics
-        // would wake hundreds of waiters for each entry.
-        let mut metrics = self.raft.server_metrics();
-        let replaced = metrics.wait_until(|now| now.current_leader.is_some_and(|now| now != leader));
+        let replaced = self.leader_becomes(|now| now.is_some_and(|now| now != leader));
         tokio::select! {
             biased;
             answer = network::ask(&*self.transport, &peer, request, attempt) => answer,

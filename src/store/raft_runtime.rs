@@ -1,10 +1,4 @@
-//! The async runtime for openraft: tokio with longer response timeouts.
-//!
-//! Raft abandons a vote request after the minimum election timeout, and a heartbeat after one interval. On an
-//! overloaded machine every response is later than that, and no leader would be elected. A late response is still
-//! valid: a vote until its candidate starts a new election, and a heartbeat as of when it was due. `network` sets each
-//! request's timeout, up to [`RESPONSE_TIMEOUT`]. Must never change when something is sent, only how long its response is
-//! awaited.
+//! The async runtime for openraft: tokio with a clock that can be slowed (`time`).
 //!
 //! In simulations, Raft's randomness is derived from a seed.
 
@@ -19,9 +13,6 @@ use openraft::{AsyncRuntime, OptionalSend};
 
 pub use self::time::RaftClock;
 use self::time::RaftInstant;
-
-/// The maximum timeout for Raft's short requests.
-pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 // The replacement is in a separate crate, which has nothing else that we need.
 #[allow(deprecated)]
@@ -40,7 +31,7 @@ pub fn chance_from(seed: u64) {
     SEED.set(Some(seed));
 }
 
-/// Tokio with longer response timeouts.
+/// Tokio with a [`RaftClock`].
 #[derive(Debug)]
 pub struct RaftRuntime(Tokio);
 
@@ -77,7 +68,7 @@ impl AsyncRuntime for RaftRuntime {
     }
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Self::Timeout<R, F> {
-        <Tokio as AsyncRuntime>::timeout(duration.max(RESPONSE_TIMEOUT), future)
+        <Tokio as AsyncRuntime>::timeout(duration, future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F> {

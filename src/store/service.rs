@@ -16,6 +16,7 @@ use super::network::{
 use super::raft::Inner;
 use super::snapshot::SnapshotFile;
 use super::state::Response;
+use super::wire::AppendResponse;
 
 const SILENT: &str = "this server has just started, and cannot vote yet";
 
@@ -60,13 +61,13 @@ impl RaftService for Service {
         }
         let answer = match request {
             Request::Append(rpc) if rpc.entries.is_empty() => {
-                Answer::Append(inner.heard(rpc).await.map_err(|e| in_one_line(&e))?)
+                Answer::Append(inner.heard(rpc).await.map_err(|e| in_one_line(&e))?.into())
             }
             Request::Append(mut rpc) => {
                 if !inner.is_witness() {
                     inner.log_keys.open(&mut rpc.entries, inner.last_applied())?;
                 }
-                Answer::Append(inner.raft.append_entries(rpc).await.map_err(|e| in_one_line(&e))?)
+                Answer::Append(inner.raft.append_entries(rpc).await.map_err(|e| in_one_line(&e))?.into())
             }
             // An election that the leader itself requested cannot violate its lease.
             Request::Vote(rpc) if !rpc.leadership_transfer && !inner.has_vote() => return Err(SILENT.to_owned()),
@@ -74,10 +75,16 @@ impl RaftService for Service {
             Request::Vote(rpc) | Request::PreVote(rpc) if inner.lost.rules_out(rpc.last_log_id) => {
                 return Err(LACKS_ENTRIES.to_owned());
             }
-            Request::Vote(rpc) => Answer::Vote(inner.raft.vote(rpc).await.map_err(|e| in_one_line(&e))?),
+            Request::Vote(rpc) => {
+                let current = match rpc.leadership_transfer {
+                    true => inner.raft.with_raft_state(|state| *state.vote_ref()).await.ok(),
+                    false => None,
+                };
+                Answer::Vote(inner.raft.vote(rpc.into_request(current)).await.map_err(|e| in_one_line(&e))?)
+            }
             Request::PreVote(rpc) => {
                 let has = rpc.last_log_id;
-                let answer = inner.raft.pre_vote(rpc).await.map_err(|e| in_one_line(&e))?;
+                let answer = inner.raft.pre_vote(rpc.into_request(None)).await.map_err(|e| in_one_line(&e))?;
                 // Checked afterward, because Raft may have cast a vote while this request was queued.
                 if answer.vote_granted && inner.log.awaits_election() {
                     return Err(ELECTION_RUNNING.to_owned());
@@ -122,9 +129,7 @@ impl RaftService for Service {
                 Answer::Lost
             }
         };
-        if let (Some(leader), Answer::Append(answer)) = (leader, &answer)
-            && answer.is_success()
-        {
+        if let (Some(leader), Answer::Append(AppendResponse::Success)) = (leader, &answer) {
             inner.note_followed(leader, came);
         }
         encode(&answer)

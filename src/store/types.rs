@@ -25,8 +25,9 @@ pub type CommittedLeaderId = <LeaderId as RaftLeaderId>::Committed;
 pub type LogId = openraft::LogId<CommittedLeaderId>;
 pub type Vote = <TypeConfig as RaftTypeConfig>::Vote;
 pub type Entry = <TypeConfig as RaftTypeConfig>::Entry;
-pub type StoredMembership = openraft::StoredMembership<CommittedLeaderId, ServerId, Peer>;
-pub type SnapshotMeta = openraft::storage::SnapshotMeta<CommittedLeaderId, ServerId, Peer>;
+pub type Membership = <TypeConfig as RaftTypeConfig>::Membership;
+pub type StoredMembership = openraft::StoredMembership<CommittedLeaderId, Membership>;
+pub type SnapshotMeta = openraft::storage::SnapshotMeta<CommittedLeaderId, Membership>;
 
 /// The size of an entry without its command.
 const ENTRY_OVERHEAD_BYTES: usize = 64;

@@ -7,10 +7,8 @@ use std::io;
 
 use super::{TAIL_BYTES_MAX, entry_at};
 use crate::rows::decode;
-use crate::types::{CommittedLeaderId, Entry, LogId, Vote, log_index};
+use crate::types::{Entry, LogId, Vote, log_index};
 
-/// A leader with this many entries of its own no longer probes a follower for earlier ones.
-const NEW_LEADER_ENTRIES: usize = 256;
 /// How many bytes and entries stay in memory after they are fully replicated. The next leader may need them, and
 /// heartbeats refer to one of the last.
 const SETTLED_BYTES_MIN: usize = 1024 * 1024;
@@ -98,14 +96,6 @@ impl Tail {
     /// Whether exactly this entry is in memory.
     pub fn has(&self, id: LogId) -> bool {
         self.last == Some(id) || self.entries.get(&id.index).is_some_and(|(entry, _)| entry.log_id == id)
-    }
-
-    /// The last entry before this leader's entries at the end of the log. `None` if it has none, or so many that it is
-    /// not new.
-    pub fn before(&self, leader: CommittedLeaderId) -> Option<LogId> {
-        let is_own = |id: &LogId| *id.committed_leader_id() == leader;
-        let mut newest = self.entries.values().rev().map(|(entry, _)| entry.log_id).take(NEW_LEADER_ENTRIES);
-        if self.last.is_some_and(|last| is_own(&last)) { newest.find(|id| !is_own(id)) } else { None }
     }
 
     /// Drops the oldest entries that can be reread, until `bytes` remain.

@@ -11,6 +11,7 @@ use crate::HistoryLimits;
 use crate::machine::Machine;
 use crate::snapshot::SnapshotDir;
 use crate::state::{Command, State};
+use crate::types::CommittedLeaderId;
 use crate::watch::Replica;
 
 /// Builds a log on disk or in memory, with or without a journal.

@@ -6,8 +6,7 @@
 //!               (none if it is the only server)
 //!   neither   ─► running; also during a leadership transfer, and after voting for another server
 //! ```
-//! A running timer ticks five times per heartbeat and wakes every observer of Raft's state, which would be most of an
-//! idle server's work. Nothing else in Raft depends on ticks.
+//! The timer is Raft's two switches, for its own heartbeats and elections. Their timeouts are fixed at startup.
 //!
 //! A leader that can send but not receive would keep the others from electing a working leader. It therefore alternates
 //! between pausing and sending heartbeats, doubling both periods each time. It resumes at once when a quorum answers a
@@ -58,6 +57,8 @@ pub(super) struct Led {
     last: Option<(ServerId, Instant)>,
     /// A leader that is transferring leadership. Its further messages no longer delay an election.
     leaving: Option<Vote>,
+    /// See [`Inner::allow_elections`].
+    may_elect: bool,
 }
 
 impl Led {
@@ -68,7 +69,8 @@ impl Led {
     }
 
     fn leave(&mut self, leader: Vote) {
-        *self = Led { last: None, leaving: Some(leader) };
+        self.last = None;
+        self.leaving = Some(leader);
     }
 
     /// Whether the leader of this term has announced a transfer.
@@ -95,7 +97,24 @@ impl Inner {
     pub fn expect_election(&self, leader: Vote) {
         let mut led = self.led.lock();
         led.leave(leader);
-        self.raft.runtime_config().tick(true);
+        self.set_timer(&led, true);
+    }
+
+    /// Sets whether the running timer starts elections. At first it does not.
+    pub(super) fn allow_elections(&self, may_elect: bool) {
+        let mut led = self.led.lock();
+        led.may_elect = may_elect;
+        self.set_timer(&led, self.raft.runtime_config().is_tick_enabled());
+    }
+
+    fn set_timer(&self, led: &Led, runs: bool) {
+        let switches = self.raft.runtime_config();
+        let elects = runs && led.may_elect;
+        // Setting a switch wakes Raft and all its observers, even if the value is the same.
+        if switches.is_tick_enabled() != runs || switches.is_elect_enabled() != elects {
+            switches.tick(runs);
+            switches.elect(elects);
+        }
     }
 
     /// Starts the next term after a transfer in this one, by voting for a nonexistent server, which does not keep
@@ -113,7 +132,7 @@ impl Inner {
         if timeout(time_limit, self.transport.is_gone(&peer)).await.unwrap_or(false) {
             let mut led = self.led.lock();
             led.last = led.last.filter(|(last, _)| *last != leader);
-            self.raft.runtime_config().tick(true);
+            self.set_timer(&led, true);
         }
     }
 
@@ -173,7 +192,8 @@ pub async fn drive(inner: Arc<Inner>) {
     let beat = Duration::from_millis(inner.distance.timings().heartbeat_ms.max(1));
     // Stagger servers that time out together, so that they do not all become candidates at once.
     let later = beat * u32::try_from(inner.me.id % TURNS).unwrap_or(0);
-    let mut server = inner.raft.server_metrics();
+    let server = inner.raft.server_metrics();
+    let mut role_changes = inner.role_changes.clone();
     // Both values include the term.
     let mut led_by: Option<(u64, ServerId)> = None;
     let mut leads_since: Option<(u64, Instant)> = None;
@@ -221,7 +241,7 @@ pub async fn drive(inner: Arc<Inner>) {
             let led = inner.led.lock();
             let usually = leader_rest.or_else(|| led.still(leader, now, max));
             let still = usually.or_else(|| led.still(leader, now, time_limit));
-            inner.raft.runtime_config().tick(still.is_none());
+            inner.set_timer(&led, still.is_none());
             (still, usually.is_none() && still.is_some())
         };
         if is_late
@@ -254,7 +274,7 @@ pub async fn drive(inner: Arc<Inner>) {
         }
         // Wake at once when the leader changes. A closed channel means that Raft has stopped.
         let rest = still.map_or(beat, |still| if is_late { still.min(beat) } else { still });
-        if let Ok(Err(_)) = timeout(rest, server.changed()).await {
+        if let Ok(Err(_)) = timeout(rest, role_changes.changed()).await {
             return;
         }
     }
@@ -317,7 +337,7 @@ mod tests {
         sleep(Duration::from_secs(1)).await;
         stores[2].abort().await;
         // Like a witness, it starts no elections.
-        stores[1].inner.raft.runtime_config().elect(false);
+        stores[1].inner.allow_elections(false);
         network.cut(1, [2]);
         sleep(Duration::from_secs(60)).await;
         assert!(!stores[0].is_heard());

@@ -10,12 +10,13 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use openraft::async_runtime::WatchReceiver;
-use openraft::raft::{TransferLeaderRequest, VoteRequest};
+use openraft::raft::TransferLeaderRequest;
 use openraft::{Instant as _, RaftMetrics};
 
 use super::{HANDOVER_DEADLINE, Inner, RETRY_PAUSE, ReplicatedStore};
 use crate::network::{self, Refusal, Request};
 use crate::types::{LogId, TypeConfig, Vote};
+use crate::wire::Candidacy;
 use crate::{ServerId, Store, StoreError, is_witness};
 
 /// How many entries a successor may lag. They replicate in a moment.
@@ -166,7 +167,7 @@ impl Inner {
 
     async fn canvass(&self, vote: Vote, last: Option<LogId>) {
         let membership = self.raft.metrics().borrow_watched().membership_config.clone();
-        let request = Request::Vote(VoteRequest { leadership_transfer: true, ..VoteRequest::new(vote, last) });
+        let request = Request::Vote(Candidacy { vote, last_log_id: last, leadership_transfer: true });
         let others = membership.membership().voter_ids().filter(|id| *id != self.me.id);
         let asked = others.filter_map(|id| self.peer(id)).map(|peer| {
             let request = &request;

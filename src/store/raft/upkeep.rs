@@ -52,7 +52,7 @@ pub async fn supervise(inner: Arc<Inner>, leadership: watch::Sender<Leadership>,
     let mut succession = Succession::default();
     loop {
         if !election_delay_over && Instant::now() >= elections_start {
-            inner.raft.runtime_config().elect(true);
+            inner.allow_elections(true);
             election_delay_over = true;
         }
         // Check this first, so that leadership is published one last time.

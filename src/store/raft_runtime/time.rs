@@ -99,6 +99,14 @@ impl openraft::Instant for RaftInstant {
     fn elapsed(&self) -> Duration {
         self.real.elapsed()
     }
+
+    fn checked_add(&self, duration: Duration) -> Option<RaftInstant> {
+        Some(RaftInstant { paced: self.paced.checked_add(duration)?, real: self.real.checked_add(duration)? })
+    }
+
+    fn checked_sub(&self, duration: Duration) -> Option<RaftInstant> {
+        Some(RaftInstant { paced: self.paced.checked_sub(duration)?, real: self.real.checked_sub(duration)? })
+    }
 }
 
 impl Add<Duration> for RaftInstant {

@@ -1,6 +1,6 @@
 //! What the store assumes about openraft beyond its documentation. Each test names the module that relies on it.
 //!
-//! `agreement`'s search, `log`'s deferred vote and `lost_entries` are tested beside their code.
+//! `wire`'s encodings, `log`'s deferred vote and `lost_entries` are tested beside their code.
 
 use futures::FutureExt;
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
@@ -29,7 +29,7 @@ impl Quiet {
         let disk = StoreFaults::default();
         let stores = three(&network, dir.path(), &disk).await;
         sleep(1_000 * MS).await;
-        stores.iter().for_each(|store| store.inner.raft.runtime_config().elect(false));
+        stores.iter().for_each(|store| store.inner.allow_elections(false));
         Quiet { network, disk, stores, _dir: dir }
     }
 
@@ -74,7 +74,7 @@ fn lease() -> Duration {
 async fn a_follower_withholds_its_vote_for_exactly_the_longest_election_timeout() {
     let quiet = Quiet::start().await;
     quiet.isolate_all();
-    assert!(quiet.raft(2).append_entries(quiet.heartbeat()).await.unwrap().is_success());
+    assert!(quiet.raft(2).append_entries(quiet.heartbeat()).await.unwrap().is_ok());
 
     sleep(lease() - 2 * MS).await;
     assert!(!quiet.raft(2).pre_vote(quiet.candidacy(3)).await.unwrap().vote_granted);
@@ -135,7 +135,7 @@ async fn a_leader_without_a_timer_sends_no_heartbeats_by_itself() {
     quiet.end().await;
 }
 
-/// For `raft_runtime`, and for the age that `heard_ago` reports.
+/// For `network`, and for the age that `heard_ago` reports.
 #[tokio::test(start_paused = true)]
 async fn a_late_response_to_a_heartbeat_counts_from_when_it_was_requested() {
     let quiet = Quiet::start().await;
@@ -196,6 +196,41 @@ async fn an_external_request_runs_after_earlier_appends_without_waiting_for_the_
     let seen = quiet.raft(2).with_raft_state(|state| state.log_ids.last().copied());
     assert_eq!(timeout(MS, seen).await.unwrap().unwrap(), Some(next));
     assert!(timeout(100 * MS, response).await.is_err());
+    quiet.end().await;
+}
+
+/// For `agreement`.
+#[tokio::test(start_paused = true)]
+async fn a_new_leader_finds_the_end_of_a_lagging_log_without_a_search() {
+    let quiet = Quiet::start().await;
+    for written in 0..1_000 {
+        if written == 995 {
+            quiet.network.cut(3, [1, 2]);
+        }
+        quiet.stores[0].txn(Txn::put("a", "1")).await.unwrap();
+    }
+    quiet.stores[0].abort().await;
+    sleep(2 * lease()).await;
+
+    let round_trip = 10 * MS;
+    quiet.network.heal();
+    quiet.network.delay(round_trip / 2);
+    quiet.raft(2).trigger().elect(false).await.unwrap();
+    // The vote, the rejected first entry, and the missing entries.
+    sleep(4 * round_trip).await;
+    assert!(quiet.stores[1].is_heard());
+    quiet.end().await;
+}
+
+/// For `roles`.
+#[tokio::test(start_paused = true)]
+async fn entries_and_heartbeats_signal_no_change_of_roles() {
+    let quiet = Quiet::start().await;
+    let mut changes = quiet.stores[1].inner.role_changes.clone();
+    changes.mark_unchanged();
+
+    quiet.stores[1].txn(Txn::put("a", "1")).await.unwrap();
+    assert!(timeout(lease(), changes.changed()).await.is_err());
     quiet.end().await;
 }
 

@@ -92,7 +92,7 @@ async fn server_catches_up_from_witness_even_if_key_of_old_entries_is_gone() {
 async fn witness_may_vote_but_not_act_as_a_server() {
     let servers = with_witness(10_000).await;
     let service = Service { inner: Arc::downgrade(&servers[1].inner) };
-    let vote = Request::Vote(VoteRequest::new(Vote::new(1, WITNESS), None));
+    let vote = Request::Vote(VoteRequest::new(Vote::new(1, WITNESS), None).into());
     let lead = Request::Admin(network::Admin::TransferLeadership(2));
     let asked = [vote, Request::ReadIndex, lead].map(|request| network::encode(&request).unwrap());
     let refused = |name: &str| {
@@ -215,7 +215,8 @@ async fn witness_and_stale_server_roll_back_nothing() {
     servers.restart(outdated).await;
 
     // This holds whatever the candidate claims about the last leader.
-    let asks = VoteRequest { vote: Vote::new(99, outdated), last_log_id: has, leadership_transfer: true };
+    let leadership_transfer_from = servers[WITNESS].inner.raft.with_raft_state(|state| *state.vote_ref()).await.ok();
+    let asks = VoteRequest { vote: Vote::new(99, outdated), last_log_id: has, leadership_transfer_from };
     assert!(!servers[WITNESS].inner.raft.vote(asks).await.unwrap().vote_granted);
     let lacks_some = |id: ServerId| servers[id].status().log_ends < servers[WITNESS].status().log_begins;
     assert!(lacks_some(outdated), "people can be told why nobody leads");
