@@ -5,10 +5,11 @@
 mod cache_test;
 mod dist;
 mod ignored;
-mod licenses;
 mod macos;
 mod one_build;
 mod package;
+#[cfg(test)]
+mod publishing_test;
 mod release;
 mod scripts;
 mod suite;
@@ -29,13 +30,16 @@ Tasks:
                  Run the tests, with cargo-nextest if it is installed, and list those that were skipped
   examples       Run the examples and the demo
   one-build      Check that `cargo build`, `run` and `test` share their libraries
-  scripts        Lint Python, shell and JavaScript with ruff, mypy, shellcheck and oxlint
-  lint           Check formatting, the rules of tests/tidy.rs, the licenses of dependencies, and Clippy
+  scripts        Lint scripts and workflows with ruff, mypy, shellcheck, oxlint and actionlint
+  lint           Check formatting, the rules of tests/tidy.rs, dependencies with cargo-deny, and Clippy
   release-check [PART]
                  Run the checks that are too slow for .ci/run; --help lists the parts
   package        Build and run a crate that depends on the packaged crates, with a new lock file
+    --no-run       Only build it, as target/debug/dependent
   doc            Document the packaged crates, and fail on a warning
   macos          Type-check the library without its default features for macOS
+  github JOB     Prepare one of GitHub's runners, and run a job of the workflows
+  binary         Build the binary of a release for this machine, and print its path
   dist           Build the release files in target/dist, for x86_64 and aarch64
     --arch ARCH    Build only for this architecture
     --binary FILE  Package this binary instead of building one; can be given for each architecture";
@@ -71,7 +75,10 @@ fn main() -> ExitCode {
         ["examples"] => examples(),
         ["scripts"] => scripts::check(root()),
         ["lint"] => lint(),
-        ["package"] => package::check(),
+        ["package"] => package::check("run"),
+        ["package", "--no-run"] => package::check("build"),
+        ["github", job] => run(Command::new(root().join(".ci/github")).args([job, env!("CARGO_PKG_VERSION")])),
+        ["binary"] => dist::binary_for(env::consts::ARCH, None).map(|binary| println!("{}", binary.display())),
         ["doc"] => package::document(),
         ["macos"] => macos::check(),
         ["dist", options @ ..] if !options.contains(&"--help") => dist::build(options),
@@ -118,10 +125,19 @@ fn check_demo(phalanx: &mut Command) -> Result {
 fn lint() -> Result {
     run(&mut cargo("fmt --all --check"))?;
     tidy()?;
-    licenses::check()?;
+    dependencies()?;
     run(workspace("clippy --all-targets --keep-going").args(["--", "-D", "warnings"]))?;
     // In the whole workspace, other crates enable every feature.
     run(&mut cargo("clippy --locked --package phalanx --no-default-features -- -D warnings"))
+}
+
+/// Checks the rules of `deny.toml`. Advisories need the internet, so a workflow checks those.
+fn dependencies() -> Result {
+    if !requires_all() && output(&mut cargo("deny --version")).is_err() {
+        eprintln!("== skipped the check of dependencies, which needs cargo-deny");
+        return Ok(());
+    }
+    run(&mut cargo("deny --locked check bans licenses sources"))
 }
 
 /// Runs `tests/tidy.rs` within seconds. Cargo would first build all of Phalanx.

@@ -47,9 +47,9 @@ const NOT_IN_LIBRARY: &[&str] = &[
     "tokio-postgres",
 ];
 
-/// Compares the dependencies that a dependent crate gets with ours. Then builds it without our lock file and runs it,
-/// which finds changes in new releases of dependencies.
-pub fn check() -> Result {
+/// Compares the dependencies that a dependent crate gets with ours. Then builds it without our lock file, which
+/// finds changes in new releases of dependencies. `subcommand` is Cargo's `build` or `run`.
+pub fn check(subcommand: &str) -> Result {
     let dependent = create_dependent()?;
 
     let ours = packages(cargo(TREE).arg("--locked"))?;
@@ -65,7 +65,7 @@ pub fn check() -> Result {
     }
 
     fs::remove_file(dependent.join("Cargo.lock"))?;
-    run(&mut cargo_in(&dependent, "run --no-default-features"))
+    run(cargo_in(&dependent, subcommand).arg("--no-default-features"))
 }
 
 /// Documents the packaged crates with their default features, and fails on a warning.

@@ -1,4 +1,4 @@
-//! Lints the repository's Python, shell and JavaScript files, except those in [`EXEMPT`]. Needs no git history.
+//! Lints Python, shell and JavaScript files and GitHub's workflows, except those in [`EXEMPT`]. Needs no git history.
 
 use std::fs::{self, File};
 use std::io::Read;
@@ -19,6 +19,7 @@ const RUFF: &str = "ruff check --quiet --no-cache --config .config/ruff.toml";
 const MYPY: &str = "mypy --strict --follow-imports=silent --ignore-missing-imports --cache-dir=/dev/null";
 const SHELLCHECK: &str = "shellcheck --norc --external-sources --source-path=SCRIPTDIR";
 const OXLINT: &str = "oxlint --deny-warnings --config .config/oxlint.json";
+const ACTIONLINT: &str = "actionlint";
 
 /// Lints the scripts below `top`, and reports all failures.
 pub fn check(top: &Path) -> Result {
@@ -71,6 +72,7 @@ fn linters(file: &Path, first_line: &str) -> &'static [&'static str] {
             "python" | "py" | "pyi" => return &[RUFF, MYPY],
             "sh" | "ash" | "bash" | "dash" | "ksh" => return &[SHELLCHECK],
             "node" | "js" | "cjs" | "mjs" => return &[OXLINT],
+            "yml" | "yaml" if file.starts_with(".github/workflows") => return &[ACTIONLINT],
             _ => {}
         }
     }
@@ -108,7 +110,7 @@ mod tests {
 
     #[test]
     fn each_linter_rejects_a_planted_fault_unless_the_file_is_exempt() -> Result {
-        for linter in ["ruff", "mypy", "shellcheck", "oxlint"] {
+        for linter in ["ruff", "mypy", "shellcheck", "oxlint", "actionlint"] {
             if let Err(error) = output(Command::new(linter).arg("--version")) {
                 skip(format_args!("{linter} ({error})"));
                 return Ok(());
@@ -125,6 +127,8 @@ mod tests {
             ("src/a.js", "console.log(document.title);\n", None),
             ("tools/a", "#!/usr/bin/env node\nconsole.log(misspelled);\n", Some("oxlint")),
             ("tools/a", "#!/usr/bin/env node\nconsole.log(process.argv);\n", None),
+            (".github/workflows/a.yml", "on: push\n", Some("actionlint")),
+            ("examples/a.yml", "on: push\n", None),
         ] {
             let dir = tempfile::tempdir()?;
             for (name, text) in [(name, text), (EXEMPT, "")] {

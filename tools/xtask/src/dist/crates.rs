@@ -9,7 +9,6 @@ use serde_json::{Value, json};
 use spdx::{Expression, ParseMode};
 
 use super::VERSION;
-use crate::licenses::ALLOWED;
 use crate::{Result, cargo, output};
 
 /// How the names of files with license terms begin, in upper case.
@@ -189,7 +188,12 @@ fn read_licenses(dir: &Path, texts: &mut BTreeSet<String>) -> Result<bool> {
 fn standard_texts(license: &str) -> Vec<String> {
     let Ok(expression) = Expression::parse_mode(license, ParseMode::LAX) else { return Vec::new() };
     let named = expression.requirements().filter_map(|required| required.req.license.id());
-    named.filter(|id| ALLOWED.contains(&id.name)).map(|id| id.text().trim_matches('\n').to_owned()).collect()
+    named.filter(|id| is_allowed(id.name)).map(|id| id.text().trim_matches('\n').to_owned()).collect()
+}
+
+/// Returns whether `deny.toml` has a line with only this license, as in the list of those that every crate may have.
+fn is_allowed(license: &str) -> bool {
+    include_str!("../../../../deny.toml").lines().any(|line| line.trim() == format!("\"{license}\","))
 }
 
 #[cfg(test)]

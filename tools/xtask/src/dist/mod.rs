@@ -144,15 +144,17 @@ fn last_commit(format: &str) -> Option<String> {
 }
 
 fn compile(arch: &Arch) -> Result<PathBuf> {
-    let (mut build, mut dir) = (cargo("build --release --locked --package phalanx --bin phalanx"), target_dir());
+    // In the usual target directory, Cargo would build this profile in `dist`, which is for the release files.
+    let mut dir = target_dir().join("dist-build");
+    let mut build = cargo("build --profile dist --locked --package phalanx --bin phalanx");
     build.arg("--target-dir").arg(&dir);
-    // Without --target, the native build reuses that of `cargo build --release`.
+
     if !arch.is_native() {
         build.args(["--target", &arch.target()]).env(arch.linker_variable(), arch.linker());
         dir.push(arch.target());
     }
     run(&mut build)?;
-    Ok(dir.join("release/phalanx"))
+    Ok(dir.join("dist/phalanx"))
 }
 
 /// Fills `tree` with the files to install below a prefix such as `/usr`.

@@ -17,7 +17,7 @@ struct Part {
     run: fn(&mut Check) -> Result,
 }
 
-const PARTS: [Part; 17] = [
+const PARTS: [Part; 18] = [
     Part { name: "doc", about: "rustdoc of the packaged crates", run: |_| package::document() },
     Part { name: "macos", about: "the library type-checks for macOS", run: |_| macos::check() },
     Part { name: "oldest-rust", about: "everything type-checks with the oldest Rust", run: builds::oldest_rust },
@@ -33,6 +33,7 @@ const PARTS: [Part; 17] = [
     Part { name: "production", about: "the production guide and the disaster drill", run: trials::programs },
     Part { name: "kernel", about: "cgroup v2, AppArmor, NFS and quotas in a virtual machine", run: trials::kernel },
     Part { name: "dist", about: "the release files", run: builds::dist },
+    Part { name: "costs", about: "instructions, allocations and system calls of a request", run: trials::costs },
     Part { name: "wireguard", about: "encrypted pod traffic in a virtual machine", run: trials::wireguard },
     Part { name: "debian", about: "the Debian package in a virtual machine", run: trials::debian },
 ];
@@ -89,7 +90,7 @@ fn usage() -> String {
     let parts: String = PARTS.iter().map(|part| format!("\n  {:<12} {}", part.name, part.about)).collect();
     format!(
         "Usage: cargo xtask release-check [PART]... [--binary FILE]\n\n\
-         With --binary, the last three parts use that file instead of a release build.\n\nParts:{parts}"
+         With --binary, the last four parts use that file instead of a release build.\n\nParts:{parts}"
     )
 }
 

@@ -12,7 +12,7 @@ use crate::{Missing, Result, ignored, output, root, run, target_dir, workspace};
 
 /// The slow checks of `tests/programs/` by part. All others belong to the part `programs`.
 const SLOW_PROGRAMS: [(&str, &[&str]); 4] = [
-    ("kubernetes", &["kubernetes"]),
+    ("kubernetes", &["admission", "kubernetes"]),
     ("machines", &["cluster_file", "install", "public_address", "virtual_ip"]),
     ("production", &["disaster", "production", "volume_faults"]),
     ("storm", &["storm"]),
@@ -74,6 +74,13 @@ pub fn kernel(check: &mut Check) -> Result {
     let binary = test_binaries("--test e2e")?.pop().ok_or("Cargo built no end-to-end tests")?;
     check.report.step("oci_runtime", || run(in_virtual_machine(&binary).arg("oci_runtime::")));
     Ok(())
+}
+
+pub fn costs(check: &mut Check) -> Result {
+    require(&[("perf", "linux-perf"), ("python3", "python3"), ("valgrind", "valgrind")])?;
+    let binary = binary_for(std::env::consts::ARCH, check.binary.as_deref())?;
+
+    run(Command::new(root().join("benches/costs/run")).arg("--phalanx").arg(binary))
 }
 
 pub fn wireguard(check: &mut Check) -> Result {
