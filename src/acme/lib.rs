@@ -68,7 +68,7 @@ fn checksum<'a>(values: impl IntoIterator<Item = &'a [u8]>) -> String {
         hash.update(&(value.len() as u64).to_be_bytes());
         hash.update(value);
     }
-    hash.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+    phalanx_sys::hex(hash.finish())
 }
 
 /// Formats seconds since the epoch for a message.

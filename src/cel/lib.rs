@@ -259,8 +259,8 @@ impl Program {
     }
 }
 
-/// Reserved words, which must be escaped in field names.
-const RESERVED: [&str; 21] = [
+/// Reserved words, which cannot be variable names and must be escaped in field names.
+pub const RESERVED: [&str; 21] = [
     "true",
     "false",
     "null",

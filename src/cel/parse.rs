@@ -3,8 +3,8 @@
 //! This is a custom parser because existing ones recurse as deeply as the input asks, which can overflow the stack.
 //! Here the tree's height is limited, whichever construct adds to it. Pure. Called by `check`.
 
-use super::Fault;
 use super::lex::{Word, words};
+use super::{Fault, RESERVED};
 
 /// The maximum height of a tree, which bounds the stack needed to traverse it.
 pub(super) const HEIGHT_MAX: u16 = 128;
@@ -65,27 +65,6 @@ pub(super) enum Literal {
     String(String),
     Bytes(Vec<u8>),
 }
-
-/// Reserved words, which cannot be variable names.
-const RESERVED: [&str; 17] = [
-    "as",
-    "break",
-    "const",
-    "continue",
-    "else",
-    "for",
-    "function",
-    "if",
-    "import",
-    "let",
-    "loop",
-    "package",
-    "namespace",
-    "return",
-    "var",
-    "void",
-    "while",
-];
 
 /// Binary operators, from the lowest precedence. All are left-associative.
 const BINARY: [(&str, u8); 12] = [

@@ -43,23 +43,8 @@ pub fn span(text: &str) -> Result<Duration, String> {
     if let Ok(seconds) = text.parse() {
         return Ok(Duration::from_secs(seconds));
     }
-    let (mut rest, mut sum_s) = (text, 0.0);
-    while !rest.is_empty() {
-        let number = rest.len() - rest.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.').len();
-        let unit = rest[number..].find(|c: char| c.is_ascii_digit()).map_or(rest.len(), |at| number + at);
-        let unit_s = match &rest[number..unit] {
-            "ns" => 1e-9,
-            "us" | "µs" => 1e-6,
-            "ms" => 1e-3,
-            "s" => 1.0,
-            "m" => 60.0,
-            "h" => 3600.0,
-            "d" => 86_400.0,
-            _ => return Err(expected()),
-        };
-        sum_s += rest[..number].parse::<f64>().map_err(|_| expected())? * unit_s;
-        rest = &rest[unit..];
-    }
+
+    let sum_s = phalanx_sys::durations::sum_s(text, &[("d", 86_400.0)]).map_err(|_| expected())?;
     // A thousand years, in seconds.
     match sum_s {
         0.0 if !text.is_empty() => Ok(Duration::ZERO),

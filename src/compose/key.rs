@@ -11,9 +11,6 @@ use serde_json::Value;
 
 use crate::Error;
 
-const SECONDS: [(&str, f64); 7] =
-    [("", 1.0), ("ns", 1e-9), ("us", 1e-6), ("ms", 1e-3), ("s", 1.0), ("m", 60.0), ("h", 3600.0)];
-
 /// The most memory that a conversion may fill with what it reads and copies. Variables, `include` and `extends` can
 /// each multiply a few lines beyond any machine's memory.
 const EXPANDED_BYTES_MAX: usize = 128 << 20;
@@ -183,15 +180,9 @@ impl<'a> Key<'a> {
 
     /// A duration such as `1m30s`, rounded up to seconds.
     pub fn seconds(&self) -> Result<Option<u32>, Error> {
-        self.parsed("a duration such as 1m30s", |mut text| {
-            let mut sum = 0.0;
-            while !text.is_empty() {
-                let (number, rest) = number(text)?;
-                let (unit, rest) = rest.split_at(rest.find(|c: char| c.is_ascii_digit()).unwrap_or(rest.len()));
-                sum += number * SECONDS.iter().find(|(name, _)| *name == unit)?.1;
-                text = rest;
-            }
-            Some(sum.ceil() as u32)
+        self.parsed("a duration such as 1m30s", |text| {
+            let sum_s = phalanx_sys::durations::sum_s(text, &[("", 1.0)]).ok()?;
+            Some(sum_s.ceil() as u32)
         })
     }
 

@@ -251,11 +251,7 @@ impl Hash {
     }
 
     pub(crate) fn finish(self) -> Result<Digest, ImageError> {
-        use std::fmt::Write;
-        let mut text = String::from("sha256:");
-        for byte in self.0.finish().as_ref() {
-            let _ = write!(text, "{byte:02x}");
-        }
+        let text = format!("sha256:{}", phalanx_sys::hex(self.0.finish()));
         text.parse().map_err(|e| ImageError::damaged(&text, e))
     }
 }

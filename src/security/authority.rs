@@ -371,7 +371,7 @@ pub(super) fn beginning_after(second: i64) -> Life {
 
 /// SHA-256 of a certificate's DER, hexadecimal: what a join token pins.
 pub fn fingerprint(der: &[u8]) -> String {
-    ring::digest::digest(&ring::digest::SHA256, der).as_ref().iter().map(|b| format!("{b:02x}")).collect()
+    phalanx_sys::hex(ring::digest::digest(&ring::digest::SHA256, der))
 }
 
 /// A certificate's start and end of validity, in seconds since the epoch.

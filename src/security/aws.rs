@@ -66,7 +66,7 @@ impl AwsRequest<'_> {
         let text = format!("{ALGORITHM}\n{time}\n{scope}\n{}", fingerprint(request.as_bytes()));
         let first = format!("AWS4{}", keys.secret).into_bytes();
         let key = [date, region, "s3", "aws4_request"].iter().fold(first, |key, part| tag(&key, part));
-        let signature: String = tag(&key, &text).iter().map(|byte| format!("{byte:02x}")).collect();
+        let signature = phalanx_sys::hex(tag(&key, &text));
         format!("{ALGORITHM} Credential={}/{scope},SignedHeaders={names},Signature={signature}", keys.id)
     }
 }

@@ -1,6 +1,6 @@
 //! Operating system helpers and small utilities for every layer: atomic file replacement, user IDs, the boot ID,
 //! clocks, Landlock rules, error formatting, percent-encoding, bounded durations, allocator tuning, file descriptors, process
-//! priorities, spawning tasks, the metrics recorder, and the syntax of quantities and DNS names.
+//! priorities, spawning tasks, the metrics recorder, and the syntax of quantities, durations and DNS names.
 //!
 //! This is the lowest crate. It must never refer to nodes, pods or clusters, nor add a dependency that is slow to
 //! build.
@@ -9,9 +9,11 @@
 mod boot;
 pub mod clock;
 pub mod dns_names;
+pub mod durations;
 pub mod errors;
 pub mod files;
 pub mod footprint;
+mod hex;
 mod inherited;
 pub mod journal;
 pub mod landlock;
@@ -29,6 +31,7 @@ mod tasks;
 mod users;
 
 pub use boot::boot_id;
+pub use hex::hex;
 pub use inherited::keep_files;
 pub use memory::{give_back, keep_little};
 pub use seconds::seconds;

@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 
+use phalanx_cel::RESERVED;
 use serde_json::{Map, Value};
 
 use super::parse_group_version;
@@ -14,30 +15,6 @@ pub(super) const REINVOCATION_POLICIES: [&str; 2] = ["IfNeeded", "Never"];
 const OPERATIONS: [&str; 5] = ["*", "CONNECT", "CREATE", "DELETE", "UPDATE"];
 const SCOPES: [&str; 3] = ["*", "Cluster", "Namespaced"];
 const CONDITIONS_MAX: usize = 64;
-/// Reserved words, which cannot be variable names.
-const RESERVED: [&str; 21] = [
-    "true",
-    "false",
-    "null",
-    "in",
-    "as",
-    "break",
-    "const",
-    "continue",
-    "else",
-    "for",
-    "function",
-    "if",
-    "import",
-    "let",
-    "loop",
-    "package",
-    "namespace",
-    "return",
-    "var",
-    "void",
-    "while",
-];
 
 /// A rule's scope defaults to `*`.
 pub(super) fn default_rules(of: &mut Map<String, Value>, list: &str) {

@@ -237,35 +237,15 @@ fn descriptor(text: &str) -> Result<Times, String> {
 /// Go's message for an invalid duration.
 pub fn duration(text: &str) -> Result<Duration, String> {
     let invalid = || format!("invalid duration {text:?}");
-    let mut rest = text.strip_prefix(['-', '+']).unwrap_or(text);
+    let rest = text.strip_prefix(['-', '+']).unwrap_or(text);
     if rest == "0" {
         return Ok(Duration::ZERO);
     }
-    let mut total_s = 0.0;
     if rest.is_empty() {
         return Err(invalid());
     }
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
-        if !rest[..digits].contains(|c: char| c.is_ascii_digit()) || rest[..digits].matches('.').count() > 1 {
-            return Err(invalid());
-        }
-        let number: f64 = rest[..digits].parse().map_err(|_| invalid())?;
-        rest = &rest[digits..];
-        let letters = rest.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(rest.len());
-        let unit_s = match &rest[..letters] {
-            "" => return Err(format!("missing unit in duration {text:?}")),
-            "ns" => 1e-9,
-            "us" | "µs" | "μs" => 1e-6,
-            "ms" => 1e-3,
-            "s" => 1.0,
-            "m" => 60.0,
-            "h" => 3600.0,
-            unit => return Err(format!("unknown unit {unit:?} in duration {text:?}")),
-        };
-        rest = &rest[letters..];
-        total_s += number * unit_s;
-    }
+
+    let total_s = phalanx_sys::durations::sum_s(rest, &[]).map_err(|error| format!("{error} {text:?}"))?;
     let total_s = if text.starts_with('-') { 0.0 } else { total_s };
     Duration::try_from_secs_f64(total_s).map_err(|_| invalid())
 }

@@ -254,7 +254,6 @@ fn format_with<'a>(form: &str, items: &Items<'a>, meter: &mut Meter) -> Done<'a>
 }
 
 fn clause_of(clause: char, precision: usize, value: &Value<'_>, meter: &mut Meter) -> Result<Option<String>, RunError> {
-    let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let signed = |number: i64, digits: String| if number < 0 { format!("-{digits}") } else { digits };
     Ok(Some(match (clause, value) {
         ('s', value) => return shown(value, false, meter).map(Some),
@@ -280,8 +279,8 @@ fn clause_of(clause: char, precision: usize, value: &Value<'_>, meter: &mut Mete
         ('o', Value::Uint(number)) => format!("{number:o}"),
         ('x', Value::Int(number)) => signed(*number, format!("{:x}", number.unsigned_abs())),
         ('x', Value::Uint(number)) => format!("{number:x}"),
-        ('x', Value::String(text)) => hex(text.as_bytes()),
-        ('x', Value::Bytes(bytes)) => hex(bytes),
+        ('x', Value::String(text)) => phalanx_sys::hex(text.as_bytes()),
+        ('x', Value::Bytes(bytes)) => phalanx_sys::hex(&bytes[..]),
         ('X', value) => return Ok(clause_of('x', precision, value, meter)?.map(|text| text.to_uppercase())),
         _ => return Ok(None),
     }))

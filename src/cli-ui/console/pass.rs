@@ -50,7 +50,7 @@ fn same(a: &str, b: &str) -> bool {
 fn random() -> String {
     let mut raw = [0; RANDOM_BYTES];
     rand::RngCore::fill_bytes(&mut rand::rng(), &mut raw);
-    raw.iter().map(|b| format!("{b:02x}")).collect()
+    phalanx_sys::hex(raw)
 }
 
 #[cfg(test)]

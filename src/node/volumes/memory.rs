@@ -35,7 +35,7 @@ pub fn directory(agent: &Path) -> PathBuf {
 fn elsewhere(agent: &Path) -> Option<PathBuf> {
     let agent = agent.canonicalize().unwrap_or_else(|_| agent.to_owned());
     let hash = ring::digest::digest(&ring::digest::SHA256, agent.as_os_str().as_encoded_bytes());
-    let name: String = hash.as_ref().iter().take(8).map(|byte| format!("{byte:02x}")).collect();
+    let name = phalanx_sys::hex(&hash.as_ref()[..8]);
     bases().next().map(|base| base.join(format!("{MEMORY_PREFIX}{name}")))
 }
 

@@ -72,7 +72,7 @@ impl VolumeData {
         Situation {
             every_s: wants_backups.then(|| settings.map_or(0, |settings| settings.every_s)),
             request: request.map(str::to_owned),
-            circumstances: crate::vault::hex(&checksum.as_ref()[..4]),
+            circumstances: phalanx_sys::hex(&checksum.as_ref()[..4]),
             created_s: claim.metadata.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second()),
             lineage: Lineage::of(&subject.volume).id,
             is_terminating: subject.claim.is_none(),

@@ -91,10 +91,6 @@ pub(super) fn is_id(name: &str) -> bool {
     name.len() == ID_CHARS && name.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
-pub(crate) fn hex(bytes: impl AsRef<[u8]>) -> String {
-    bytes.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 /// The files of one repository. The config's ID is ignored.
 #[derive(Clone)]
 pub(super) struct Files {

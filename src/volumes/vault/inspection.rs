@@ -9,7 +9,7 @@ use phalanx_api::volume_data::Snapshot;
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 
-use super::destination::{File, Kind, hex};
+use super::destination::{File, Kind};
 use super::keys::Password;
 use super::repository::Vault;
 use super::session::{Rights, View};
@@ -165,6 +165,6 @@ impl Vault {
             };
             hash = phalanx_sys::spawn_blocking(update).await.map_err(|error| VaultError::Cluster(error.to_string()))?;
         }
-        Ok(hex(hash.finish()) == file.name)
+        Ok(phalanx_sys::hex(hash.finish()) == file.name)
     }
 }

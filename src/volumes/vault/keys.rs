@@ -8,7 +8,7 @@ use ring::hmac;
 use serde_json::Value;
 
 use super::VaultError;
-use super::destination::{File, Kind, hex};
+use super::destination::{File, Kind};
 use super::repository::Vault;
 use super::session::Rights;
 use crate::restic::ResticError;
@@ -157,5 +157,5 @@ impl Vault {
 }
 
 fn sign(secret: &[u8], text: &[u8]) -> String {
-    hex(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), text))
+    phalanx_sys::hex(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), text))
 }

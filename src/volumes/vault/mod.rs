@@ -38,7 +38,6 @@ use phalanx_sys::dns_names::{LABEL_LEN_MAX, SUBDOMAIN_LEN_MAX, is_label, is_subd
 use serde::{Deserialize, Serialize};
 
 pub use self::client::{Grant, Vaults, forget, list};
-pub(crate) use self::destination::hex;
 pub use self::destination::{Destination, Directory, File};
 pub use self::inspection::{Inspection, Verdict};
 pub use self::protocol::Selection;

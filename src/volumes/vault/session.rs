@@ -30,7 +30,7 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::VaultError;
-use super::destination::{Files, Kind, hex, is_id};
+use super::destination::{Files, Kind, is_id};
 use super::protocol::{self, CONNECTIONS_MAX, USER};
 use super::repository::LockNotes;
 
@@ -434,7 +434,7 @@ impl Session {
         };
         tokio::time::timeout(BODY_TIMEOUT, read).await.unwrap_or(Err(StatusCode::REQUEST_TIMEOUT))?;
 
-        if kind != Kind::Config && hex(hash.finish()) != id {
+        if kind != Kind::Config && phalanx_sys::hex(hash.finish()) != id {
             return Err(StatusCode::BAD_REQUEST);
         }
         Ok(Bytes::from_owner(Counted { content: content.into(), _memory: memory }))

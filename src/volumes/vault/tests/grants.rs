@@ -6,10 +6,9 @@ use base64::Engine;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
-use crate::vault::destination::hex;
 
 fn id(content: &str) -> String {
-    hex(ring::digest::digest(&ring::digest::SHA256, content.as_bytes()))
+    phalanx_sys::hex(ring::digest::digest(&ring::digest::SHA256, content.as_bytes()))
 }
 
 /// Sends requests as a node's restic would.
