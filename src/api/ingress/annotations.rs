@@ -15,7 +15,7 @@ pub const NGINX_PREFIX: &str = "nginx.ingress.kubernetes.io/";
 pub(super) const UNKNOWN: &str = "a setting that may restrict access";
 
 /// What the proxy applies below [`NGINX_PREFIX`], besides [`Protections`].
-pub(super) const APPLIED: &str = "allowlist-source-range app-root backend-protocol force-ssl-redirect permanent-redirect \
+const APPLIED: &str = "allowlist-source-range app-root backend-protocol force-ssl-redirect permanent-redirect \
     permanent-redirect-code proxy-body-size proxy-read-timeout rewrite-target ssl-redirect temporal-redirect \
     temporal-redirect-code upstream-vhost use-regex whitelist-source-range";
 

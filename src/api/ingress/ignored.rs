@@ -1,26 +1,6 @@
 //! Names the annotations that the proxy ignores, for the warnings of `apply`. Pure.
-use super::annotations::{APPLIED, is_among, is_for_a_controller};
-use super::{Demands, NGINX_PREFIX, Protections, annotations_of};
-use crate::Object;
-
-/// What the proxy applies below [`NGINX_PREFIX`] besides [`APPLIED`], with the annotation that must be set for that.
-const ALSO_APPLIED: [(&str, &str); 4] = [
-    ("proxy-connect-timeout proxy-request-buffering x-forwarded-prefix canary enable-cors affinity", ""),
-    (
-        "canary-by-cookie canary-by-header canary-by-header-pattern canary-by-header-value canary-weight \
-         canary-weight-total",
-        "canary",
-    ),
-    (
-        "cors-allow-credentials cors-allow-headers cors-allow-methods cors-allow-origin cors-expose-headers cors-max-age",
-        "enable-cors",
-    ),
-    (
-        "affinity-mode session-cookie-change-on-failure session-cookie-domain session-cookie-expires \
-         session-cookie-max-age session-cookie-name session-cookie-path session-cookie-samesite session-cookie-secure",
-        "affinity",
-    ),
-];
+use super::annotations::{is_among, is_for_a_controller};
+use super::{Annotations, Demands, NGINX_PREFIX};
 
 /// The names, below the prefix of any controller, that decide where a request goes, and what happens without them.
 const ROUTING: [(&str, &str); 9] = [
@@ -40,18 +20,14 @@ const ROUTING: [(&str, &str); 9] = [
 
 /// A warning for each ignored annotation that decides where requests go, and one for the other ignored annotations of
 /// ingress-nginx. Those that close the Ingress are left out.
-pub fn ignored(ingress: &Object) -> Vec<String> {
-    let annotations = annotations_of(ingress);
-    let closing = Demands::of(&annotations).unmet;
-    let is_on = |name: &str| {
-        let value = annotations.get(format!("{NGINX_PREFIX}{name}").as_str());
-        name.is_empty() || value.is_some_and(|value| is_among(&value.trim().to_ascii_lowercase(), "true t 1 cookie"))
-    };
+///
+/// `is_read` returns whether the proxy's parser has read a name below [`NGINX_PREFIX`].
+pub fn ignored(annotations: &Annotations<'_>, is_read: impl Fn(&str) -> bool) -> Vec<String> {
+    let closing = Demands::of(annotations).unmet;
     let is_applied = |name: &str, value: &str| match name {
         "backend-protocol" => is_among(&value.trim().to_ascii_lowercase(), "http https grpc grpcs"),
         "x-forwarded-prefix" => !value.contains('$'),
-        _ if is_among(name, APPLIED) || Protections::reads(name) => true,
-        _ => ALSO_APPLIED.iter().any(|(names, switch)| is_among(name, names) && is_on(switch)),
+        _ => is_read(name),
     };
 
     let mut warnings = Vec::new();

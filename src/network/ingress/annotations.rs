@@ -16,7 +16,7 @@ use hyper::{StatusCode, Uri};
 use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::Ingress;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use phalanx_api::ingress::{Annotations, Demands, NGINX_PREFIX as PREFIX, Protections, Unmet};
+use phalanx_api::ingress::{Annotations, Demands, NGINX_PREFIX as PREFIX, Protections, Unmet, ignored};
 use regex::bytes::{Regex, RegexBuilder};
 
 use super::canary::Canary;
@@ -293,15 +293,18 @@ impl Parser<'_> {
     }
 }
 
-/// The warnings of `apply` about annotations that the proxy knows, but cannot apply as they are written.
+/// The warnings of `apply` about annotations that the proxy ignores, or cannot apply as they are written.
 pub fn warnings_of(ingress: &Ingress) -> Vec<String> {
-    let (options, Parser { mut faults, .. }) = Options::parse(ingress);
+    let (options, Parser { left, mut faults }) = Options::parse(ingress);
     if options.canary.is_some() && !options.unmet.is_empty() {
         faults.push("a closed canary gets no requests; they stay with its main Ingress".to_owned());
     } else if options.canary.is_some() && options.is_protected() {
         faults.push("a canary has the protections of its main Ingress, not its own".to_owned());
     }
-    faults
+
+    let mut warnings = ignored(&annotations_of(&ingress.metadata), |name| !left.contains_key(name));
+    warnings.extend(faults);
+    warnings
 }
 
 pub(super) fn annotations_of(metadata: &ObjectMeta) -> Annotations<'_> {

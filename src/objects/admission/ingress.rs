@@ -107,8 +107,7 @@ async fn unmet(registry: &Registry, namespace: &str, object: &Object) -> Result<
         if let Some((problem, remedy)) = Withheld::of_object(object).explain_hosts(namespace) {
             registry.warn(format!("Ingress {name}: {problem}; {remedy}"));
         }
-        let of_values = typed_of::<Ingress>(object).as_ref().map(registry.ingress_warnings).unwrap_or_default();
-        for warning in ingress::ignored(object).into_iter().chain(of_values) {
+        for warning in typed_of::<Ingress>(object).as_ref().map(registry.ingress_warnings).unwrap_or_default() {
             registry.warn(format!("Ingress {name}: {warning}"));
         }
         for requirement in ingress::protections(object).0.requirements() {

@@ -48,7 +48,8 @@ fn apply_names_exactly_the_annotations_that_the_proxy_does_not_use() {
             else {
                 unreachable!()
             };
-            let warnings = phalanx_api::ingress::ignored(&json!(ingress));
+            let mut warnings = crate::ingress::warnings_of(&ingress);
+            warnings.retain(|warning| warning.contains(" is ignored: ") || warning.contains(" have no effect: "));
             assert_eq!(warnings.len(), faults_of(&ingress).len(), "{annotation}: {warnings:?}");
             assert!(warnings.iter().all(|warning| warning.contains(name)), "{warnings:?}");
         }
