@@ -22,11 +22,8 @@ use phalanx_test_support::skip;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
+use crate::cluster::support::{PHALANX, TIMEOUT, assert_stopped};
 use crate::gateway::fixture;
-
-const PHALANX: &str = env!("CARGO_BIN_EXE_phalanx");
-/// The timeout for every wait.
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 const CONFIG_MAP: &str = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: first}\ndata: {a: b}\n";
 const DEPLOYMENT: &str = "apiVersion: apps/v1
@@ -154,14 +151,7 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         let _ = self.run(&["down"]);
-        let table = phalanx::cluster::launcher::processes::table();
-        let named = |p: &phalanx::cluster::launcher::processes::Process| {
-            p.args.iter().any(|a| Path::new(a).starts_with(self.dir()))
-        };
-        let left: Vec<String> = table.into_values().filter(named).map(|p| p.args.join(" ")).collect();
-        if !std::thread::panicking() {
-            assert_eq!(left, Vec::<String>::new(), "processes left behind");
-        }
+        assert_stopped(self.dir());
     }
 }
 

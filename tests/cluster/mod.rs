@@ -31,7 +31,7 @@ mod pods;
 mod rootless;
 mod services;
 mod supervision;
-mod support;
+pub mod support;
 
 use crate::ask::connect;
 use support::{Cluster, PHALANX, is_ready, node_of, processes_in, state, text};

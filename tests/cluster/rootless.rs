@@ -122,8 +122,7 @@ impl Cluster {
 
     /// Processes whose command line names the cluster's directory.
     fn processes(&self) -> Vec<String> {
-        let named = |p: &processes::Process| p.args.iter().any(|a| Path::new(a).starts_with(self.dir.path()));
-        processes::table().into_values().filter(named).map(|p| p.args.join(" ")).collect()
+        super::processes_in(self.dir.path())
     }
 }
 

@@ -202,17 +202,22 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         let _ = self.run(&["down"]);
-        let left = processes_in(self.dir());
-        for node in std::fs::read_dir(self.dir().join("nodes")).into_iter().flatten().flatten() {
-            processes::kill_node(None, &node.path());
-        }
-        // Kill the commands that a failed test left running.
-        for process in processes::table().into_values().filter(|process| has_arg_in(process, self.dir())) {
-            let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(process.pid), nix::sys::signal::Signal::SIGKILL);
-        }
-        if !std::thread::panicking() {
-            assert_eq!(left, Vec::<String>::new(), "processes left behind");
-        }
+        assert_stopped(self.dir());
+    }
+}
+
+/// Kills whatever still runs in the cluster directory `dir`, and fails the test if there was anything.
+pub fn assert_stopped(dir: &Path) {
+    let left = processes_in(dir);
+    for node in std::fs::read_dir(dir.join("nodes")).into_iter().flatten().flatten() {
+        processes::kill_node(None, &node.path());
+    }
+    // Kill the commands that a failed test left running.
+    for process in processes::table().into_values().filter(|process| has_arg_in(process, dir)) {
+        let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(process.pid), nix::sys::signal::Signal::SIGKILL);
+    }
+    if !std::thread::panicking() {
+        assert_eq!(left, Vec::<String>::new(), "processes left behind");
     }
 }
 
