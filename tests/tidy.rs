@@ -4,6 +4,7 @@
 //! This file must have no dependencies, so that a contributor who breaks a rule can easily read it. Each rule is also
 //! tested with a deliberate violation. The order of the layers comes only from the code map in `ARCHITECTURE.md`.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 /// The maximum number of lines in a source file, unless its header justifies more.
@@ -170,6 +171,7 @@ fn check(sources: &[Source]) -> Vec<String> {
     }
     supervision(&spawned, &mut found);
     independence(sources, &mut found);
+    roles(sources, &mut found);
     found
 }
 
@@ -347,6 +349,21 @@ fn layering(source: &Source, code: &str, layers: &[String], crates: &[&str], fou
             let what = format!("`{own}` uses `{module}`, which is below it in the map of ARCHITECTURE.md");
             report(found, &source.path, line, what);
         }
+    }
+}
+
+/// Checks that `src/README.md` links to each directory of `src/`, and to no other.
+fn roles(sources: &[Source], found: &mut Vec<String>) {
+    // If the page is missing, the links to it are reported.
+    let Some(map) = sources.iter().find(|source| source.path == "src/README.md") else { return };
+    let named: BTreeSet<&str> =
+        map.text.split("](").skip(1).filter_map(|rest| rest.split_once(')')?.0.strip_suffix('/')).collect();
+    let present: BTreeSet<&str> =
+        sources.iter().filter_map(|source| Some(source.path.strip_prefix("src/")?.split_once('/')?.0)).collect();
+
+    for name in named.symmetric_difference(&present) {
+        let what = if present.contains(name) { "is not in this map" } else { "does not exist" };
+        report(found, &map.path, 1, format_args!("`src/{name}/` {what}"));
     }
 }
 
@@ -659,6 +676,13 @@ fn tidy_detects_layering_violation() {
     );
     finds("src/api/x.rs", "//! X.\n#[cfg(test)]\nmod tests {}\nuse crate::store::Store;\n", 4, "`api` uses `store`");
     finds("src/api/x.rs", "//! X.\n#[cfg(test)]\nmod x_test;\nuse crate::store::Store;\n", 4, "`api` uses `store`");
+}
+
+#[test]
+fn tidy_detects_outdated_map_of_roles() {
+    finds("src/README.md", "Our own code.\n", 1, "`src/own/` is not in this map");
+    finds("src/README.md", "[own](own/), [old](old/)\n", 1, "`src/old/` does not exist");
+    passes("src/README.md", "[own](own/)\n");
 }
 
 #[test]
