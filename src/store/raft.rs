@@ -242,9 +242,10 @@ impl ReplicatedStore {
             let _ = raft.trigger().elect(false).await;
         }
         let (leadership_to, leadership) = watch::channel(Leadership::default());
+        let (role_changed, role_changes) = watch::channel(());
         let inner = Arc::new(Inner {
             me: Peer { id: config.server_id, name: config.name, addr: config.addr },
-            role_changes: roles::changes(&raft),
+            role_changes,
             raft,
             replica,
             snapshots,
@@ -282,7 +283,9 @@ impl ReplicatedStore {
             keeps_quiet: AtomicBool::new(false),
         });
         inner.transport.serve(Arc::new(Service { inner: Arc::downgrade(&inner) }));
-        tokio::spawn(upkeep::supervise(inner.clone(), leadership_to, timings));
+        // One task, because the same changes of Raft's metrics wake both.
+        let roles = roles::signal(inner.raft.clone(), role_changed);
+        tokio::spawn(futures::future::join(roles, upkeep::supervise(inner.clone(), leadership_to, timings)));
         tokio::spawn(inner.log.panics().monitor(inner.clone().run_timers()));
         Ok(ReplicatedStore { inner: Erased::new(inner), term: None, groups: Arc::default() })
     }

@@ -9,23 +9,19 @@ use tokio::sync::watch;
 use super::{Inner, Raft};
 use crate::ServerId;
 
-/// Subscribes to the changes. The channel closes when Raft stops.
-pub fn changes(raft: &Raft) -> watch::Receiver<()> {
-    let (changed, changes) = watch::channel(());
+/// Signals each change, and closes the channel when Raft stops.
+pub async fn signal(raft: Raft, changed: watch::Sender<()>) {
     let mut metrics = raft.server_metrics();
-    tokio::spawn(async move {
-        let mut last = None;
-        while metrics.changed().await.is_ok() {
-            let roles = {
-                let now = metrics.borrow_watched();
-                (now.current_leader, now.vote, now.state, *now.membership_config.log_id())
-            };
-            if last.replace(roles) != Some(roles) {
-                changed.send_replace(());
-            }
+    let mut last = None;
+    while metrics.changed().await.is_ok() {
+        let roles = {
+            let now = metrics.borrow_watched();
+            (now.current_leader, now.vote, now.state, *now.membership_config.log_id())
+        };
+        if last.replace(roles) != Some(roles) {
+            changed.send_replace(());
         }
-    });
-    changes
+    }
 }
 
 impl Inner {
