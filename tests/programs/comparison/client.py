@@ -48,9 +48,10 @@ class Client:
 
     def request(self, method: str, path: str, body: Object | None = None) -> Answer:
         data = None if body is None else json.dumps(body).encode()
+        headers = HEADERS | {"Content-Type": "application/strategic-merge-patch+json"} if method == "PATCH" else HEADERS
         for _ in range(2):  # The server may have closed an idle connection.
             try:
-                self.connection.request(method, path, data, HEADERS)
+                self.connection.request(method, path, data, headers)
                 response = self.connection.getresponse()
                 text = response.read().decode(errors="replace")
                 return Answer(response.status, json.loads(text) if text.startswith("{") else {"message": text})
@@ -67,9 +68,10 @@ class Client:
 
     def wait(self, path: str, condition: Callable[[Answer], object]) -> None:
         deadline = time.monotonic() + TIMEOUT_SECONDS
+        pause = 0.005
         while not condition(answer := self.request("GET", path)):
             assert time.monotonic() < deadline, f"timed out waiting for {path}; last answer: {answer}"
-            time.sleep(0.2)
+            time.sleep(pause := min(2 * pause, 0.2))
 
 
 def tls_of(config: Object) -> ssl.SSLContext:

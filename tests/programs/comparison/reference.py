@@ -1,4 +1,4 @@
-"""Starts the reference: kube-apiserver and etcd on loopback, without controllers or nodes.
+"""Starts the reference: kube-apiserver and etcd on loopback, without nodes, and with controllers only on request.
 
 benches/kubernetes builds its control plane from the same parts.
 """
@@ -40,6 +40,20 @@ def start(machine: Machine, service_cidr: str) -> Client:
     client = Client.from_kubeconfig(kubeconfig)
     client.wait("/readyz", lambda answer: answer.accepted)
     return client
+
+
+def start_controllers(machine: Machine, *names: str) -> None:
+    directory = machine.work / "reference"
+    machine.start(
+        PACKAGES.bin("kube-controller-manager"),
+        f"--kubeconfig={directory}/kubeconfig",
+        f"--root-ca-file={directory}/ca.crt",
+        f"--controllers={','.join(names)}",
+        "--leader-elect=false",
+        "--secure-port=0",
+        "--kube-api-qps=1000",
+        "--pvclaimbinder-sync-period=2s",
+    )
 
 
 def prepare(directory: Path) -> Path:
