@@ -218,6 +218,11 @@ impl ContainerActor {
     }
 
     fn begun(&mut self, outcome: Result<Arc<dyn Container>, RuntimeError>, ctx: &mut Ctx<Self>) {
+        let is_first = !matches!(self.slot.part, Part::Ephemeral) && self.slot.run.lock().attempt() == 0;
+        if let Some(base) = self.slot.base.as_ref().filter(|_| is_first && outcome.is_err() && !self.must_stop()) {
+            base.user_namespaced.failed(&self.slot.agent.counts);
+        }
+
         match outcome {
             Ok(container) => {
                 self.waited = None;

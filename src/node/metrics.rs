@@ -1,6 +1,7 @@
 //! Container and pod metrics, under the kubelet's metric names.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use metrics::{Counter, Histogram};
@@ -107,15 +108,29 @@ impl Counts {
         }
     }
 
-    /// Records an attempt to create the sandbox of a pod with `hostUsers: false`.
-    pub(crate) fn user_namespaced(&self, is_done: bool) {
-        self.user_namespaced.increment(1);
-        self.user_namespaced_errors.increment(u64::from(!is_done));
-    }
-
     /// Records that a container's program could not be started.
     pub(crate) fn failed(&self, part: Part) {
         self.of_part(part)[1].increment(1);
+    }
+}
+
+/// The start of a pod with `hostUsers: false`. It fails at most once: with its sandbox, or with a container.
+#[derive(Default)]
+pub(crate) struct UserNamespacedStart {
+    can_fail: AtomicBool,
+}
+
+impl UserNamespacedStart {
+    /// Records an attempt to create the sandbox.
+    pub(crate) fn began(&self, counts: &Counts, has_sandbox: bool) {
+        counts.user_namespaced.increment(1);
+        counts.user_namespaced_errors.increment(u64::from(!has_sandbox));
+        self.can_fail.store(has_sandbox, Ordering::Relaxed);
+    }
+
+    /// Records that a container's first start failed. Does nothing for other pods.
+    pub(crate) fn failed(&self, counts: &Counts) {
+        counts.user_namespaced_errors.increment(u64::from(self.can_fail.swap(false, Ordering::Relaxed)));
     }
 }
 
@@ -149,8 +164,8 @@ mod tests {
         counts.failed(Part::Ephemeral);
         counts.start_container.ended(Duration::from_millis(3), true);
         counts.start_container.ended(Duration::from_millis(3), false);
-        counts.user_namespaced(true);
-        counts.user_namespaced(false);
+        UserNamespacedStart::default().began(&counts, true);
+        UserNamespacedStart::default().began(&counts, false);
         for line in [
             "kubelet_started_user_namespaced_pods_total 2",
             "kubelet_started_user_namespaced_pods_errors_total 1",
@@ -165,5 +180,19 @@ mod tests {
         ] {
             assert!(registry.says(line), "{line}\n{}", registry.text());
         }
+    }
+
+    #[test]
+    fn a_failed_container_fails_the_start_of_a_pod_with_a_user_namespace_once() {
+        let registry = Metrics::default();
+        let counts = Counts::of(&registry);
+        UserNamespacedStart::default().failed(&counts);
+
+        let start = UserNamespacedStart::default();
+        start.began(&counts, true);
+        start.failed(&counts);
+        start.failed(&counts);
+
+        assert!(registry.says("kubelet_started_user_namespaced_pods_errors_total 1"), "{}", registry.text());
     }
 }

@@ -31,6 +31,7 @@ use self::renewal::Renewal;
 use super::control_plane::EventType;
 use super::devices::{Devices, Edits, Plugged};
 use super::isolation::{self, ImageDefaults, Machine, Place};
+use super::metrics::UserNamespacedStart;
 use super::volumes::{Cause, PodFiles, PodVolumes, VolumeError, are_there};
 use super::{Agent, RETRY_BACKOFF};
 use phalanx_actors::{Retry, Step};
@@ -161,6 +162,7 @@ pub(crate) struct Base {
     /// The images for the starts after a pause, each with its name in the spec, by container name.
     reserved_images: Mutex<HashMap<String, (String, Image)>>,
     renewal: Renewal,
+    pub(crate) user_namespaced: UserNamespacedStart,
 }
 
 impl Base {
@@ -175,6 +177,7 @@ impl Base {
             missing_volume_images: Mutex::default(),
             reserved_images: Mutex::default(),
             renewal: Renewal::new(dir.join(".new-sandbox")),
+            user_namespaced: UserNamespacedStart::default(),
         })
     }
 
@@ -453,7 +456,7 @@ impl Base {
         if sandbox.as_ref().map_or(true, |sandbox| sandbox.created) {
             self.agent.counts.run_sandbox.ended(asked.elapsed(), sandbox.is_ok());
             if self.pod.spec.as_ref().is_some_and(|spec| spec.host_users == Some(false)) {
-                self.agent.counts.user_namespaced(sandbox.is_ok());
+                self.user_namespaced.began(&self.agent.counts, sandbox.is_ok());
             }
         }
         let sandbox = sandbox.map_err(|error| match error {
