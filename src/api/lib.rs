@@ -20,6 +20,7 @@ mod conversion;
 pub mod custom;
 pub mod decode;
 mod decode_time;
+pub mod default_class;
 pub mod defaults;
 pub mod devices;
 pub mod discovery;

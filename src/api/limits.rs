@@ -14,6 +14,8 @@ use super::{Object, meta};
 
 /// The pod annotation that lists the defaults that were applied.
 const ANNOTATION: &str = "kubernetes.io/limit-ranger";
+const CONTAINERS: [&str; 2] = ["containers", "initContainers"];
+const STATUSES: [&str; 2] = ["containerStatuses", "initContainerStatuses"];
 
 /// Applies the default requests and limits to a new pod's containers. Returns whether anything changed.
 pub fn complete(pod: &mut Object, ranges: &[Object]) -> bool {
@@ -68,14 +70,16 @@ pub fn check(object: &Object, ranges: &[Object]) -> Result<(), String> {
         for limit in items(&range["spec"]["limits"]) {
             match (text(limit, "type"), text(object, "kind")) {
                 ("Container", "Pod") => {
-                    for list in ["containers", "initContainers"] {
+                    for list in CONTAINERS {
                         for container in items(&object["spec"][list]) {
                             let own = |part: &str, name: &str| amount(&container["resources"][part][name]);
                             against(limit, &own, &mut faults);
                         }
                     }
                 }
-                ("Pod", "Pod") => against(limit, &|part, name| total(&object["spec"], part, name), &mut faults),
+                ("Pod", "Pod") => {
+                    against(limit, &|part, name| total(&object["spec"], &Value::Null, part, name), &mut faults)
+                }
                 ("PersistentVolumeClaim", "PersistentVolumeClaim") => claim(limit, object, &mut faults),
                 _ => {}
             }
@@ -157,21 +161,37 @@ fn claim(limit: &Value, claim: &Object, faults: &mut Vec<String>) {
     }
 }
 
+/// Whether the resources of a pod or of one of its containers have changed.
+pub fn is_resized(old: &Object, new: &Object) -> bool {
+    !resources(&old["spec"], CONTAINERS).eq(resources(&new["spec"], CONTAINERS))
+}
+
+/// The `resources` of a pod's spec or status, and of the containers in its `lists`.
+fn resources<'a>(of: &'a Value, lists: [&'static str; 2]) -> impl Iterator<Item = &'a Value> {
+    lists.into_iter().flat_map(move |list| items(&of[list])).chain([of]).map(|each| &each["resources"])
+}
+
 /// The resources that a pod or one of its containers names.
-pub(crate) fn names<'a>(spec: &'a Value, part: &str) -> BTreeSet<&'a str> {
-    let containers = ["containers", "initContainers"].into_iter().flat_map(|list| items(&spec[list]));
-    containers.chain([spec]).flat_map(|of| entries(&of["resources"][part]).keys().map(String::as_str)).collect()
+pub(crate) fn names<'a>(pod: &'a Object, part: &str) -> BTreeSet<&'a str> {
+    let all = resources(&pod["spec"], CONTAINERS).chain(resources(&pod["status"], STATUSES));
+    all.flat_map(|of| entries(&of[part]).keys().map(String::as_str)).collect()
 }
 
 /// A pod's effective request or limit: the pod-level value if set. Otherwise, the greater of all containers plus
-/// sidecars, and any init container plus the sidecars before it.
-pub(crate) fn total(spec: &Value, part: &str, name: &str) -> Option<Quantity> {
-    if matches!(name, "cpu" | "memory")
-        && let Some(whole) = amount(&spec["resources"][part][name])
-    {
-        return Some(whole);
+/// sidecars, and any init container plus the sidecars before it. During a resize, a greater amount in `status` counts.
+pub(crate) fn total(spec: &Value, status: &Value, part: &str, name: &str) -> Option<Quantity> {
+    let greatest = |spec: &Value, status: &Value| {
+        let allocated = amount(&status["allocatedResources"][name]).filter(|_| part == "requests");
+        allocated.max(amount(&status["resources"][part][name])).max(amount(&spec["resources"][part][name]))
+    };
+    if !spec["resources"][part][name].is_null() {
+        return greatest(spec, status);
     }
-    let of = |container: &Value| amount(&container["resources"][part][name]);
+
+    let of = |container: &Value| {
+        let mut statuses = STATUSES.into_iter().flat_map(|list| items(&status[list]));
+        greatest(container, statuses.find(|own| own["name"] == container["name"]).unwrap_or(&Value::Null))
+    };
     let sum = |one: Option<Quantity>, other: Option<Quantity>| match (one, other) {
         (Some(one), Some(other)) => Some(one.plus(&other)),
         (one, other) => one.or(other),

@@ -20,7 +20,7 @@ pub fn class(spec: &Value) -> &'static str {
     for resources in all {
         for resource in ["cpu", "memory"] {
             let limit = quantity(&resources["limits"][resource]);
-            let request = quantity(&resources["requests"][resource]).or(limit);
+            let request = resources["requests"].get(resource).map_or(limit, quantity);
             any |= limit.is_some() || request.is_some();
             guaranteed &= limit.is_some() && request == limit;
         }
@@ -50,5 +50,11 @@ mod tests {
         assert_eq!(of(&json!({}), &json!({})), "BestEffort");
         assert_eq!(of(&equal, &some), "Guaranteed");
         assert_eq!(of(&some, &equal), "Burstable");
+    }
+
+    #[test]
+    fn a_request_of_zero_does_not_default_to_the_limit() {
+        let resources = json!({"requests": {"cpu": "0"}, "limits": {"cpu": "1", "memory": "1Gi"}});
+        assert_eq!(class(&json!({"containers": [{"resources": resources}]})), "Burstable");
     }
 }

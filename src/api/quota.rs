@@ -5,12 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use jiff::Timestamp;
 use serde_json::{Map, Value};
 
 use super::fields::{entries, items, text};
 use super::kinds::pod_has_ended;
 use super::quantity::Quantity;
-use super::{Kind, Object, limits, meta, qos};
+use super::{Kind, Object, default_class, limits, meta, qos};
 
 /// Amounts by quota resource name.
 pub type Usage = BTreeMap<String, Quantity>;
@@ -28,12 +29,37 @@ const COUNTED: [(&str, &str); 7] = [
 /// Resources that every container must specify if a quota tracks them.
 const EXPLICIT: [&str; 6] = ["cpu", "memory", "requests.cpu", "requests.memory", "limits.cpu", "limits.memory"];
 const OF_CLASS: &str = ".storageclass.storage.k8s.io/";
+const OF_DEVICE_CLASS: &str = ".deviceclass.resource.k8s.io/devices";
+/// Followed by a DeviceClass, another name for its devices.
+const DEVICE_REQUESTS: &str = "requests.deviceclass.resource.kubernetes.io/";
+/// A request for all devices of a class is charged for the most that a claim can get.
+const DEVICES_MAX: i64 = 32;
 /// The scope that selects claims.
 const ATTRIBUTES: &str = "VolumeAttributesClass";
 
-/// Whether quotas can track a kind. Events and leases are transient and are not tracked.
+/// Whether quotas can track a kind. Events are transient and are not tracked.
 pub fn counts(kind: &Kind) -> bool {
-    kind.namespaced && !kind.is_another_version() && !matches!(kind.kind.as_str(), "Event" | "Lease")
+    kind.namespaced && !kind.is("", "Event") && !kind.is("events.k8s.io", "Event")
+}
+
+/// The quota's names that objects of a kind can use, each with the amount zero.
+pub fn tracked(quota: &Object, kind: &Kind) -> Usage {
+    let of_every_object = usage(kind, &Value::Null);
+    let depends_on_spec = |name: &str| match (kind.group.as_str(), kind.kind.as_str()) {
+        ("", "Pod") => {
+            let has_prefix = ["requests.", "limits.", "hugepages-"].iter().any(|prefix| name.starts_with(prefix));
+            (has_prefix && name != "requests.storage") || matches!(name, "cpu" | "memory" | "ephemeral-storage")
+        }
+        ("", "PersistentVolumeClaim") => {
+            matches!(name.split_once(OF_CLASS), Some((_, "requests.storage" | "persistentvolumeclaims")))
+        }
+        ("resource.k8s.io", "ResourceClaim") => name.ends_with(OF_DEVICE_CLASS) || name.starts_with(DEVICE_REQUESTS),
+        _ => false,
+    };
+
+    let names = entries(&quota["spec"]["hard"]).keys();
+    let names = names.filter(|name| of_every_object.contains_key(*name) || depends_on_spec(name));
+    names.map(|name| (name.clone(), Quantity::ZERO)).collect()
 }
 
 /// Whether an update can increase the usage of an object of this kind.
@@ -43,70 +69,113 @@ pub fn grows(kind: &Kind) -> bool {
 
 /// The usage of one object.
 pub fn usage(kind: &Kind, object: &Object) -> Usage {
+    usage_at(kind, object, Timestamp::MIN)
+}
+
+/// Like [`usage`], but a pod that is stuck in termination at `now` counts as ended.
+pub fn usage_at(kind: &Kind, object: &Object, now: Timestamp) -> Usage {
     let one = Quantity::from_whole(1);
-    let mut usage = Usage::new();
-    usage.insert(format!("count/{}", kind.group_resource()), one);
-    if !kind.group.is_empty() {
+    let mut usage = Usage::from([(format!("count/{}", kind.group_resource()), one)]);
+    if kind.is("", "Pod") && is_over(object, now) {
         return usage;
     }
-    if let Some((_, name)) = COUNTED.iter().find(|(of, _)| *of == kind.kind)
-        && !(kind.kind == "Pod" && is_over(object))
-    {
+
+    if let Some((_, name)) = COUNTED.iter().find(|(of, _)| kind.is("", of)) {
         usage.insert((*name).to_owned(), one);
     }
-    let spec = &object["spec"];
-    match kind.kind.as_str() {
-        "Pod" if !is_over(object) => pod(spec, &mut usage),
-        "Service" => service(spec, &mut usage),
-        "PersistentVolumeClaim" => {
-            let storage = Quantity::from_value(&spec["resources"]["requests"]["storage"]).unwrap_or(Quantity::ZERO);
-            usage.insert("requests.storage".to_owned(), storage);
-            let class = text(spec, "storageClassName");
-            if !class.is_empty() {
-                usage.insert(format!("{class}{OF_CLASS}requests.storage"), storage);
-                usage.insert(format!("{class}{OF_CLASS}persistentvolumeclaims"), one);
-            }
-        }
+    match (kind.group.as_str(), kind.kind.as_str()) {
+        ("", "Pod") => pod(object, &mut usage),
+        ("", "Service") => service(&object["spec"], &mut usage),
+        ("", "PersistentVolumeClaim") => storage(object, &mut usage),
+        ("resource.k8s.io", "ResourceClaim") => devices(&object["spec"], &mut usage),
         _ => {}
     }
     usage
 }
 
-/// A terminated pod counts only toward the object count.
-fn is_over(pod: &Object) -> bool {
-    pod_has_ended(text(&pod["status"], "phase"))
+/// Whether a pod has ended, or is a further grace period past its deletion time, as on a lost node.
+fn is_over(pod: &Object, now: Timestamp) -> bool {
+    let grace_s = pod["metadata"]["deletionGracePeriodSeconds"].as_i64().unwrap_or(i64::MAX);
+    let is_stuck = meta::deletion_timestamp(pod).is_some_and(|at| now.as_second() - at.as_second() >= grace_s);
+    is_stuck || pod_has_ended(text(&pod["status"], "phase"))
 }
 
 /// Adds a pod's usage, including its overhead. The overhead does not create a limit for a resource that has none.
-fn pod(spec: &Value, usage: &mut Usage) {
-    let overhead = entries(&spec["overhead"]);
+fn pod(pod: &Object, usage: &mut Usage) {
+    let overhead = &pod["spec"]["overhead"];
     for part in ["requests", "limits"] {
-        let mut names = limits::names(spec, part);
+        let mut names = limits::names(pod, part);
         if part == "requests" {
-            names.extend(overhead.keys().map(String::as_str));
+            names.extend(entries(overhead).keys().map(String::as_str));
         }
+
         for name in names {
-            let beside = overhead.get(name).and_then(|amount| Quantity::from_value(amount).ok());
-            let amount = match (limits::total(spec, part, name), beside) {
-                (Some(amount), Some(beside)) => amount.plus(&beside),
-                (Some(amount), None) | (None, Some(amount)) => amount,
-                (None, None) => continue,
-            };
-            usage.insert(format!("{part}.{name}"), amount);
+            let mut total = limits::total(&pod["spec"], &pod["status"], part, name).unwrap_or(Quantity::ZERO);
+            if part == "requests" || !total.is_zero() {
+                total = total.plus(&amount_of(overhead, name));
+            }
+            usage.insert(format!("{part}.{name}"), total);
             if part == "requests" && !name.contains('/') {
-                usage.insert(name.to_owned(), amount);
+                usage.insert(name.to_owned(), total);
             }
         }
     }
 }
 
 fn service(spec: &Value, usage: &mut Usage) {
-    let ports = i64::try_from(items(&spec["ports"]).len()).unwrap_or(i64::MAX);
-    let (of, own_ports) = (text(spec, "type"), spec["allocateLoadBalancerNodePorts"] != false);
-    let own_ports = own_ports || spec["loadBalancerClass"] == crate::service::ON_NODES_CLASS;
-    let node_ports = if of == "NodePort" || (of == "LoadBalancer" && own_ports) { ports } else { 0 };
+    let of = text(spec, "type");
+    let opens_all =
+        spec["allocateLoadBalancerNodePorts"] != false || spec["loadBalancerClass"] == crate::service::ON_NODES_CLASS;
+    let is_open = |port: &Value| match of {
+        "LoadBalancer" => opens_all || port["nodePort"].as_i64().is_some_and(|number| number != 0),
+        _ => of == "NodePort",
+    };
+
+    let node_ports = items(&spec["ports"]).iter().map(|port| i64::from(is_open(port))).sum();
     usage.insert("services.nodeports".to_owned(), Quantity::from_whole(node_ports));
     usage.insert("services.loadbalancers".to_owned(), Quantity::from_whole(i64::from(of == "LoadBalancer")));
+}
+
+/// Adds a claim's usage in whole bytes. Lowering its request does not free what an expansion has been allocated.
+fn storage(claim: &Object, usage: &mut Usage) {
+    let requested = amount_of(&claim["spec"]["resources"]["requests"], "storage");
+    let size = amount_of(&claim["status"]["allocatedResources"], "storage").max(requested);
+    let size = if size.is_whole() { size } else { Quantity::from_whole(size.value()) };
+    usage.insert("requests.storage".to_owned(), size);
+
+    if let Some(class) = default_class::STORAGE.chosen_by(claim).filter(|class| !class.is_empty()) {
+        usage.insert(format!("{class}{OF_CLASS}requests.storage"), size);
+        usage.insert(format!("{class}{OF_CLASS}persistentvolumeclaims"), Quantity::from_whole(1));
+    }
+}
+
+/// Adds the most devices of each class that a ResourceClaim can get, whichever alternatives are chosen.
+fn devices(spec: &Value, usage: &mut Usage) {
+    for request in items(&spec["devices"]["requests"]) {
+        let mut by_class: BTreeMap<&str, i64> = BTreeMap::new();
+        for wanted in items(&request["firstAvailable"]).iter().chain(request.get("exactly")) {
+            let is_for_all = wanted["allocationMode"] == "All";
+            let count = if is_for_all { DEVICES_MAX } else { wanted["count"].as_i64().unwrap_or(1) };
+            let most = by_class.entry(text(wanted, "deviceClassName")).or_default();
+            *most = count.max(*most);
+        }
+
+        for (class, count) in by_class {
+            for name in [format!("{class}{OF_DEVICE_CLASS}"), format!("{DEVICE_REQUESTS}{class}")] {
+                let sum = usage.entry(name).or_insert(Quantity::ZERO);
+                *sum = sum.plus(&Quantity::from_whole(count));
+            }
+        }
+    }
+}
+
+fn amount_of(amounts: &Value, name: &str) -> Quantity {
+    Quantity::from_value(&amounts[name]).unwrap_or(Quantity::ZERO)
+}
+
+/// Whether an update changes what a pod asks of quotas: its resources, or its scope.
+pub fn asks_again(old: &Object, new: &Object) -> bool {
+    limits::is_resized(old, new) || has_scope(old, "Terminating") != has_scope(new, "Terminating")
 }
 
 /// Whether a quota's scopes match this object.
@@ -129,7 +198,7 @@ pub fn is_for(quota: &Object, kind: &Kind, object: &Object) -> bool {
             match text(term, "operator") {
                 "In" if scope == "PriorityClass" => values.contains(class),
                 "NotIn" if scope == "PriorityClass" => !values.contains(class),
-                "DoesNotExist" => !has_scope(object, scope),
+                "DoesNotExist" if scope == "PriorityClass" => !has_scope(object, scope),
                 _ => has_scope(object, scope),
             }
         })
@@ -184,15 +253,16 @@ pub fn counted(quota: &Object, usage: &Usage) -> Usage {
     usage.iter().filter(|(name, _)| hard.contains_key(*name)).map(|(name, amount)| (name.clone(), *amount)).collect()
 }
 
-/// The status of a quota with this usage.
+/// The status of a quota with this usage. A name that nothing counts has no usage, so that it does not look enforced.
 pub fn status(quota: &Object, used: &Usage) -> Value {
-    let hard = entries(&quota["spec"]["hard"]);
-    let amount = |name: &String| used.get(name).copied().unwrap_or(Quantity::ZERO).to_string();
-    let used: Map<String, Value> = hard.keys().map(|name| (name.clone(), amount(name).into())).collect();
+    let hard = entries(&quota["spec"]["hard"]).clone();
+    let used = counted(quota, used).into_iter().map(|(name, amount)| (name, Value::from(amount.to_string())));
+
     let mut status = Map::new();
-    if !hard.is_empty() {
-        status.insert("hard".to_owned(), Value::Object(hard.clone()));
-        status.insert("used".to_owned(), Value::Object(used));
+    for (field, amounts) in [("hard", hard), ("used", used.collect())] {
+        if !amounts.is_empty() {
+            status.insert(field.to_owned(), Value::Object(amounts));
+        }
     }
     Value::Object(status)
 }
@@ -206,12 +276,12 @@ pub fn corrected(read: &Object, counted: &Value, now: &Object) -> Option<Value> 
     if !is_counted(read) || !is_counted(now) || read["spec"] != now["spec"] || meta::uid(read) != meta::uid(now) {
         return None;
     }
-    let amount = |status: &Value, name: &str| Quantity::from_value(&status["used"][name]).unwrap_or(Quantity::ZERO);
     let corrected = |name: &String| {
-        let charged = amount(&now["status"], name).minus(&amount(&read["status"], name));
-        (name.clone(), amount(counted, name).plus(&charged))
+        let charged = amount_of(&now["status"]["used"], name).minus(&amount_of(&read["status"]["used"], name));
+        let is_tracked = !counted["used"][name].is_null() || !charged.is_zero();
+        is_tracked.then(|| (name.clone(), amount_of(&counted["used"], name).plus(&charged)))
     };
-    let used: Usage = entries(&now["spec"]["hard"]).keys().map(corrected).collect();
+    let used: Usage = entries(&now["spec"]["hard"]).keys().filter_map(corrected).collect();
     Some(status(now, &used))
 }
 
@@ -224,12 +294,11 @@ pub fn charge(quota: &Object, kind: &Kind, object: &Object, more: &Usage) -> Res
     if kind.is("", "Pod") {
         explicit(quota, &object["spec"]).map_err(|why| format!("failed quota: {name}: must specify {why}"))?;
     }
-    let read = |of: &Value, name: &str| Quantity::from_value(&of[name]).unwrap_or(Quantity::ZERO);
     let (status, hard) = (&quota["status"]["used"], &quota["spec"]["hard"]);
-    let mut used: Usage = entries(hard).keys().map(|name| (name.clone(), read(status, name))).collect();
+    let mut used: Usage = entries(status).keys().map(|name| (name.clone(), amount_of(status, name))).collect();
     let mut over = [Vec::new(), Vec::new(), Vec::new()];
     for (resource, amount) in more {
-        let (before, most) = (read(status, resource), read(hard, resource));
+        let (before, most) = (amount_of(status, resource), amount_of(hard, resource));
         let after = before.plus(amount);
         if after > most {
             for (list, amount) in over.iter_mut().zip([*amount, before, most]) {
@@ -247,12 +316,11 @@ pub fn charge(quota: &Object, kind: &Kind, object: &Object, more: &Usage) -> Res
 
 /// Whether a quota would now admit the request that [`charge`] rejected with this message.
 pub fn has_room(quota: &Object, refusal: &str) -> bool {
-    let read = |of: &Value, name: &str| Quantity::from_value(&of[name]).unwrap_or(Quantity::ZERO);
     let (used, hard) = (&quota["status"]["used"], &quota["spec"]["hard"]);
     let fits = |part: &str| {
         let Some((name, amount)) = part.split_once('=') else { return false };
-        let after = Quantity::parse(amount).map(|amount| read(used, name).plus(&amount));
-        hard[name].is_null() || after.is_ok_and(|after| after <= read(hard, name))
+        let after = Quantity::parse(amount).map(|amount| amount_of(used, name).plus(&amount));
+        hard[name].is_null() || after.is_ok_and(|after| after <= amount_of(hard, name))
     };
     let requested = refusal.split_once(", requested: ").and_then(|(_, rest)| rest.split_once(", used: "));
     requested.is_some_and(|(requested, _)| requested.split(',').all(fits))
@@ -402,5 +470,74 @@ mod tests {
         let scoped = |scope: &str| is_for(&json!({"spec": {"scopes": [scope]}}), &claims, &changing);
         assert!(scoped("VolumeAttributesClass") && !scoped("BestEffort"));
         assert!(is_for(&json!({"spec": {}}), &claims, &plain));
+
+        let term = json!({"scopeName": "VolumeAttributesClass", "operator": "DoesNotExist"});
+        assert!(!is_for(&json!({"spec": {"scopeSelector": {"matchExpressions": [term]}}}), &kind("pods"), &plain));
+    }
+
+    /// Also checks that a recount looks for this name in this kind.
+    fn used(kind_name: &str, object: &Object, name: &str) -> String {
+        let kind = kind(kind_name);
+        assert!(tracked(&quota(json!({name: "1"}), json!({})), &kind).contains_key(name), "{name}");
+        usage(&kind, object)[name].to_string()
+    }
+
+    #[test]
+    fn a_claim_for_devices_is_charged_for_its_worst_case() {
+        let gpus = |count: u8| json!({"deviceClassName": "gpu", "count": count});
+        let nics = json!({"deviceClassName": "nic", "allocationMode": "All"});
+        let requests = json!([{"exactly": gpus(2)}, {"firstAvailable": [gpus(3), gpus(1), nics]}]);
+        let claim = json!({"spec": {"devices": {"requests": requests}}});
+
+        assert_eq!(used("resourceclaims", &claim, "gpu.deviceclass.resource.k8s.io/devices"), "5");
+        assert_eq!(used("resourceclaims", &claim, "requests.deviceclass.resource.kubernetes.io/gpu"), "5");
+        assert_eq!(used("resourceclaims", &claim, "nic.deviceclass.resource.k8s.io/devices"), "32");
+    }
+
+    #[test]
+    fn a_named_node_port_counts_without_allocation() {
+        let ports = json!([{"nodePort": 30080}, {}]);
+        let spec = json!({"type": "LoadBalancer", "allocateLoadBalancerNodePorts": false, "ports": ports});
+        assert_eq!(used("services", &json!({"spec": spec}), "services.nodeports"), "1");
+    }
+
+    #[test]
+    fn storage_counts_in_whole_bytes_as_allocated_and_for_the_annotated_class() {
+        let mut claim = json!({"spec": {"resources": {"requests": {"storage": "1500m"}}}});
+        assert_eq!(used("pvc", &claim, "requests.storage"), "2");
+
+        claim["metadata"] = json!({"annotations": {"volume.beta.kubernetes.io/storage-class": "fast"}});
+        claim["status"] = json!({"allocatedResources": {"storage": "4Gi"}});
+        assert_eq!(used("pvc", &claim, "fast.storageclass.storage.k8s.io/requests.storage"), "4Gi");
+    }
+
+    #[test]
+    fn a_shrinking_pod_is_charged_for_what_it_still_has() {
+        let mut pod = pod(json!({"requests": {"cpu": "1"}, "limits": {"cpu": "1"}}));
+        let applied = json!({"requests": {"cpu": "2"}, "limits": {"cpu": "2"}});
+        pod["status"]["containerStatuses"] =
+            json!([{"name": "c", "resources": applied, "allocatedResources": {"cpu": "3"}}]);
+
+        assert_eq!(["cpu", "limits.cpu"].map(|name| used("pods", &pod, name)), ["3", "2"]);
+    }
+
+    #[test]
+    fn pod_level_huge_pages_count_and_a_limit_of_zero_gets_no_overhead() {
+        let mut pod = pod(json!({"limits": {"cpu": "0"}}));
+        pod["spec"]["overhead"] = json!({"cpu": "1"});
+        pod["spec"]["resources"] = json!({"requests": {"hugepages-2Mi": "8Mi"}});
+
+        assert_eq!(["hugepages-2Mi", "limits.cpu"].map(|name| used("pods", &pod, name)), ["8Mi", "0"]);
+    }
+
+    #[test]
+    fn a_pod_that_is_stuck_in_termination_counts_only_as_an_object() {
+        let pod = json!({"metadata": {"deletionTimestamp": "1970-01-01T00:01:00Z", "deletionGracePeriodSeconds": 30}});
+        let names = |second: i64| -> Vec<String> {
+            usage_at(&kind("pods"), &pod, Timestamp::from_second(second).unwrap()).into_keys().collect()
+        };
+
+        assert_eq!(names(89), ["count/pods", "pods"]);
+        assert_eq!(names(90), ["count/pods"]);
     }
 }

@@ -8,6 +8,7 @@
 
 use serde_json::{Map, Value, json};
 
+use super::fields::text;
 use super::quantity::Quantity;
 use super::{Object, meta};
 
@@ -122,11 +123,26 @@ fn tolerate(pod: &mut Object, more: &[Value]) {
     }
     let own = meta::child_mut(pod, "spec").entry("tolerations").or_insert_with(|| json!([]));
     let Some(own) = own.as_array_mut() else { return };
-    for toleration in more {
-        if !own.contains(toleration) {
+    for toleration in std::mem::take(own).iter().chain(more) {
+        if !own.iter().any(|kept| covers(kept, toleration)) {
+            own.retain(|kept| !covers(toleration, kept));
             own.push(toleration.clone());
         }
     }
+}
+
+/// Whether one toleration tolerates all that another does, for at least as long.
+fn covers(wide: &Value, narrow: &Value) -> bool {
+    let is_same = |field: &str| text(wide, field) == text(narrow, field);
+    let seconds = |of: &Value| of["tolerationSeconds"].as_i64().unwrap_or(i64::MAX);
+
+    let has_taint = match text(wide, "operator") {
+        "Exists" => is_same("key") || text(wide, "key").is_empty(),
+        "Equal" | "" => is_same("key") && is_same("value") && text(narrow, "operator") == "Equal",
+        _ => false,
+    };
+    let has_effect = is_same("effect") || text(wide, "effect").is_empty();
+    wide == narrow || (has_taint && has_effect && seconds(wide) >= seconds(narrow))
 }
 
 #[cfg(test)]
@@ -191,5 +207,17 @@ mod tests {
         let kinds = crate::Kinds::builtin();
         own_keys::enforce(kinds.by_kind("", "v1", "Pod").unwrap(), Writer::User, &pod, &mut changed);
         assert_eq!(changed, pod);
+    }
+
+    #[test]
+    fn the_wider_of_two_tolerations_is_kept() {
+        let lasting = |seconds: u32| json!({"key": "vm", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": seconds});
+        let class = json!({"scheduling": {"tolerations": [lasting(60)]}});
+        let all = json!({"operator": "Exists"});
+
+        for (own, kept) in [(lasting(30), lasting(60)), (lasting(90), lasting(90)), (all.clone(), all)] {
+            let pod = admitted(json!({"tolerations": [own]}), &class).unwrap();
+            assert_eq!(pod["spec"]["tolerations"], json!([kept]));
+        }
     }
 }

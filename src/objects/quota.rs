@@ -9,6 +9,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use jiff::Timestamp;
 use serde_json::Value;
 use tokio::sync::{Mutex, MutexGuard};
 
@@ -20,12 +21,6 @@ use phalanx_store::{Compare, Consistency, Op, RangeRequest, Txn, Watch, WatchEve
 
 /// The key range of all objects.
 const OBJECTS: (&str, &str) = ("/registry/", "/registry0");
-/// The terminal pod phases, as they appear in stored text.
-const ENDED: [&[u8]; 2] = [b"\"phase\":\"Succeeded\"", b"\"phase\":\"Failed\""];
-/// A pod that gets this field leaves the scope `NotTerminating`.
-const DEADLINE: &[u8] = b"\"activeDeadlineSeconds\":";
-/// Appears in the stored text of an object that has a controller.
-const CONTROLLED: &[u8] = b"\"controller\":true";
 
 /// Locks, selected by namespace, that serialize writes after a conflict on a quota. Without them, all but one
 /// concurrent write would fail in each round, and creating five hundred pods would flood the log. Evictions use these
@@ -96,7 +91,7 @@ impl Registry {
         for mut quota in all.into_iter().filter(|quota| quota::is_for(quota, kind, new)) {
             // A new quota may have no status yet.
             quota["status"] = self.count(&quota, &ListOptions::default()).await?;
-            let freed = if quota::is_for(&quota, kind, old) { quota::usage(kind, old) } else { Usage::new() };
+            let freed = if quota::is_for(&quota, kind, old) { usage(kind, old) } else { Usage::new() };
 
             let mut more = quota::counted(&quota, &increase(kind, None, new));
             for (name, amount) in &mut more {
@@ -129,7 +124,9 @@ impl Registry {
             Some(_) if !was_counted => quota::counted(&quota, &increase(kind, None, new)),
             _ => quota::counted(&quota, more),
         };
-        if !quota::is_for(&quota, kind, new) || (more.is_empty() && (was_counted || !kind.is("", "Pod"))) {
+        let must_specify =
+            || kind.is("", "Pod") && (!was_counted || old.is_some_and(|old| quota::asks_again(old, new)));
+        if !quota::is_for(&quota, kind, new) || (more.is_empty() && !must_specify()) {
             return Ok(Txn::default());
         }
         if !quota::is_counted(&quota) {
@@ -159,12 +156,11 @@ impl Registry {
     async fn count(&self, quota: &Object, options: &ListOptions) -> Result<Value, Status> {
         let mut used = Usage::new();
         let (served, mut seen) = (self.served(), BTreeSet::new());
-        // All versions of a custom kind share the same objects.
-        for kind in served.iter().filter(|kind| quota::counts(kind) && seen.insert(kind.storage_prefix())) {
-            // The usage of an empty object shows whether the quota tracks this kind.
-            let names = quota::usage(kind, &Value::Null);
-            let storage = kind.is("", "PersistentVolumeClaim");
-            if quota::counted(quota, &names).is_empty() && !kind.is("", "Pod") && !storage {
+        // All versions of a kind share the same objects.
+        let stored = served.iter().filter(|kind| !kind.is_another_version() && seen.insert(kind.storage_prefix()));
+        for kind in stored {
+            let names = quota::tracked(quota, kind);
+            if names.is_empty() || !quota::counts(kind) {
                 continue;
             }
             let objects = match kind.custom {
@@ -172,7 +168,8 @@ impl Registry {
                 Some(_) => vec![Value::Null; self.stored_count(kind, meta::namespace(quota), options).await?],
                 None => self.list(kind, Some(meta::namespace(quota)), options).await?.items,
             };
-            for usage in usages(kind, objects.iter().filter(|object| quota::is_for(quota, kind, object))) {
+            let each = usages(kind, objects.iter().filter(|object| quota::is_for(quota, kind, object)));
+            for usage in each.into_iter().chain([names]) {
                 for (name, amount) in quota::counted(quota, &usage) {
                     let sum = used.get(&name).map_or(amount, |sum| sum.plus(&amount));
                     used.insert(name, sum);
@@ -241,16 +238,20 @@ impl Registry {
     }
 }
 
+fn usage(kind: &Kind, object: &Object) -> Usage {
+    quota::usage_at(kind, object, Timestamp::now())
+}
+
 /// The usage of each object. A pod and its extra replicas count once, with the largest amount of each resource.
 fn usages<'a>(kind: &Kind, objects: impl Iterator<Item = &'a Object>) -> Vec<Usage> {
     if !kind.is("", "Pod") {
-        return objects.map(|object| quota::usage(kind, object)).collect();
+        return objects.map(|object| usage(kind, object)).collect();
     }
 
     let mut replicas: HashMap<(&str, &str), Usage> = HashMap::new();
     for pod in objects {
         let largest = replicas.entry(Candidate::of(pod).replica()).or_default();
-        for (name, amount) in quota::usage(kind, pod) {
+        for (name, amount) in usage(kind, pod) {
             if largest.get(&name).is_none_or(|known| amount > *known) {
                 largest.insert(name, amount);
             }
@@ -261,8 +262,8 @@ fn usages<'a>(kind: &Kind, objects: impl Iterator<Item = &'a Object>) -> Vec<Usa
 
 /// The usage that the new state adds to the old one.
 fn increase(kind: &Kind, old: Option<&Object>, new: &Object) -> Usage {
-    let before = old.map(|old| quota::usage(kind, old)).unwrap_or_default();
-    let mut more = quota::usage(kind, new);
+    let before = old.map(|old| usage(kind, old)).unwrap_or_default();
+    let mut more = usage(kind, new);
     more.retain(|name, amount| before.get(name).is_none_or(|before| *amount > *before));
     for (name, amount) in &mut more {
         if let Some(before) = before.get(name) {
@@ -303,29 +304,34 @@ impl QuotaChanges {
         let mut parts = event.kv.key.rsplit('/').skip(1);
         let (namespace, plural) = (parts.next()?, parts.next()?);
         let is_core = parts.next() == Some("registry");
-        if is_core && plural == "resourcequotas" && event.kind == WatchEventKind::Put {
-            self.namespaces.insert(namespace.to_owned());
-            let kind = self.kinds.by_kind("", "v1", "ResourceQuota")?;
-            let quota = codec::legible(kind, &event.kv)?;
-            return (!quota::is_counted(&quota)).then(|| namespace.to_owned());
-        }
-        let has = |value: &[u8], text: &[u8]| value.windows(text.len()).any(|part| part == text);
-        let ended = |value: &[u8]| ENDED.iter().any(|phase| has(value, phase));
-        let got_deadline =
-            || has(&event.kv.value, DEADLINE) && event.prev.as_ref().is_some_and(|prev| !has(&prev.value, DEADLINE));
-        // A pod that leaves its controller may leave a pair, and then counts separately.
-        let was_released = || {
-            event.prev.as_ref().is_some_and(|prev| has(&prev.value, CONTROLLED) && !has(&event.kv.value, CONTROLLED))
+        let states = |kind: &str| {
+            let kind = self.kinds.by_kind("", "v1", kind)?;
+            Some((kind, codec::legible(kind, event.prev.as_ref()?)?, codec::legible(kind, &event.kv)?))
         };
+        if is_core && plural == "resourcequotas" && event.kind == WatchEventKind::Put {
+            let is_current = states("ResourceQuota")
+                .is_some_and(|(_, old, new)| old["spec"] == new["spec"] && quota::is_counted(&new));
+            self.namespaces.insert(namespace.to_owned());
+            return (!is_current).then(|| namespace.to_owned());
+        }
         let less = || match plural {
             // No quota counts Events, and thousands expire at a time.
             "events" if is_core => false,
             _ if event.kind == WatchEventKind::Delete => true,
-            "pods" => is_core && (ended(&event.kv.value) || got_deadline() || was_released()),
+            "pods" => is_core && states("Pod").is_some_and(|(kind, old, new)| counts_differently(kind, &old, &new)),
             // An update may have removed ports or lowered a request.
             "services" | "persistentvolumeclaims" => is_core && event.prev.is_some(),
             _ => false,
         };
         (self.namespaces.contains(namespace) && less()).then(|| namespace.to_owned())
     }
+}
+
+/// Whether an update of a pod may have changed the usage of a quota.
+fn counts_differently(kind: &Kind, old: &Object, new: &Object) -> bool {
+    // The old state may have been counted before it was stuck in termination.
+    quota::usage(kind, old) != usage(kind, new)
+        || quota::asks_again(old, new)
+        // A pod that leaves its controller may leave a pair, and then counts separately.
+        || Candidate::of(old).replica() != Candidate::of(new).replica()
 }

@@ -3,6 +3,7 @@ mod kinds;
 mod own_keys;
 mod pod_security;
 mod policies;
+mod quotas;
 mod services;
 mod stored;
 mod typed;

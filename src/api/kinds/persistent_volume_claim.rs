@@ -131,6 +131,8 @@ fn validate_update(old: &Object, new: &Object, causes: &mut Causes) {
     for field in ["volumeName", "storageClassName"] {
         if before[field].is_null()
             && let (Some(before), Some(value)) = (before.as_object_mut(), after.get(field))
+            // Quotas have counted the claim for the class in its annotation.
+            && (field == "volumeName" || annotation(old, CLASS).is_none_or(|class| value == class))
         {
             before.insert(field.to_owned(), value.clone());
         }

@@ -8,7 +8,7 @@ use super::{KindDef, Rules};
 use crate::fields::{absent, entries, items, text, text_or, words};
 use crate::table::{AGE, Column, NAME, Row};
 use crate::validate::{Causes, names};
-use crate::{Object, meta};
+use crate::{Object, default_class, meta};
 
 pub static KIND: KindDef = KindDef {
     short_names: &["sc"],
@@ -115,7 +115,7 @@ fn validate_update(old: &Object, new: &Object, causes: &mut Causes) {
 
 fn cells(row: &Row<'_>) -> Vec<Value> {
     let object = row.object;
-    let default = meta::annotation(object, "storageclass.kubernetes.io/is-default-class") == Some("true");
+    let default = default_class::STORAGE.is_marked(object);
     let name = if default { format!("{} (default)", meta::name(object)).into() } else { row.name() };
     vec![
         name,

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::{LimitRange, ResourceQuota};
@@ -17,6 +18,9 @@ use super::reconcile::{Feed, Key, Next, ReconcileError, Reconciler, WATCH_BACKOF
 use super::watches::{Watches, feed};
 use super::writer::Writer;
 use phalanx_objects::QuotaChanges;
+
+/// No write announces that a pod is stuck in termination. Kubernetes recounts equally often.
+const RECOUNT_PERIOD: Duration = Duration::from_secs(300);
 
 pub struct Quotas {
     writer: Writer,
@@ -76,7 +80,7 @@ impl Reconciler for Quotas {
 
     async fn reconcile(self: Arc<Self>, key: Key) -> Result<Next, ReconcileError> {
         if self.writer.registry().recount(&key).await? {
-            return Ok(Next::Settled);
+            return Ok(Next::After(RECOUNT_PERIOD));
         }
         self.namespaces.lock().remove(&key);
         Ok(Next::Gone)

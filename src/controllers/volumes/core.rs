@@ -128,7 +128,11 @@ pub fn claim_step(
             }
             Some(volume) if is_being_filled(volume) && !completed => ClaimStep::Settled,
             Some(volume) if refers_to(volume, claim) || (free(volume) && !completed) => {
-                match mismatch(volume, spec).filter(|_| !completed) {
+                // Quotas count the claim for the class in its annotation.
+                let is_other_class = |class: &&str| free(volume) && *class != class_of_volume(volume);
+                let other_class = annotation(&claim.metadata, LEGACY_CLASS).filter(is_other_class);
+                let why = mismatch(volume, spec).or(other_class.map(|_| "storageClassName does not match"));
+                match why.filter(|_| !completed) {
                     Some(why) => {
                         ClaimStep::Wait("VolumeMismatch", format!("Cannot bind to requested volume {name:?}: {why}"))
                     }

@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{LocalVolumeSource, Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
+use phalanx_api::default_class::STORAGE;
 use phalanx_api::volume_data::{
     DataSource, NODE_DIRECTORY, Phase, Place, Purpose, RESTORE, Transfer, annotate, annotation,
 };
 use phalanx_pods::volumes::MADE;
-
-const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
+use serde_json::{Value, json};
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("node {0} cannot fill a volume with data; upgrade it to version 0.1.6, or run the pod on another node")]
@@ -48,7 +48,7 @@ pub fn adapted(
     Ok(volume)
 }
 
-/// The claim with the default class, if it was created while there was none. Of several, the newest applies.
+/// The claim with the default class, if it was created while there was none.
 pub fn with_default_class(
     claim: &PersistentVolumeClaim,
     classes: &[Arc<StorageClass>],
@@ -61,10 +61,10 @@ pub fn with_default_class(
         return None;
     }
 
-    let defaults = classes.iter().filter(|class| annotation(&class.metadata, DEFAULT_CLASS) == Some("true"));
-    let class = defaults.max_by_key(|class| (&class.metadata.creation_timestamp, &class.metadata.name))?;
+    let classes: Vec<Value> = classes.iter().map(|class| json!({"metadata": class.metadata})).collect();
+    let name = STORAGE.default_among(&classes)?;
     let mut next = claim.clone();
-    next.spec.get_or_insert_default().storage_class_name.clone_from(&class.metadata.name);
+    next.spec.get_or_insert_default().storage_class_name = Some(name.to_owned());
     Some(next)
 }
 
@@ -72,7 +72,7 @@ pub fn with_default_class(
 mod tests {
     use phalanx_api::volume_data::is_being_filled;
     use phalanx_pods::volumes::is_made;
-    use serde_json::{Value, from_value, json};
+    use serde_json::from_value;
 
     use super::*;
 
@@ -106,16 +106,17 @@ mod tests {
     #[test]
     fn only_a_claim_that_has_not_chosen_gets_a_later_default_class() {
         let class = |name: &str, is_default: &str| {
-            let metadata = json!({"name": name, "annotations": {DEFAULT_CLASS: is_default}});
+            let metadata =
+                json!({"name": name, "annotations": {"storageclass.kubernetes.io/is-default-class": is_default}});
             Arc::new(from_value(json!({"metadata": metadata, "provisioner": "x"})).unwrap())
         };
-        let classes = [class("default", "true"), class("other", "false")];
+        let classes = [class("default", "true"), class("tied", "true"), class("other", "false")];
         let assigned = |spec: Value, classes| {
             with_default_class(&from_value(json!({"spec": spec})).unwrap(), classes)?.spec?.storage_class_name
         };
 
         assert_eq!(assigned(json!({}), &classes[..]).as_deref(), Some("default"));
-        assert_eq!(assigned(json!({}), &classes[1..]), None);
+        assert_eq!(assigned(json!({}), &classes[2..]), None);
         assert_eq!(assigned(json!({"storageClassName": ""}), &classes[..]), None);
         assert_eq!(assigned(json!({"volumeName": "pv"}), &classes[..]), None);
     }

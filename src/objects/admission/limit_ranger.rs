@@ -7,22 +7,24 @@ use super::Request;
 use crate::{ListOptions, Registry};
 use phalanx_api::{Object, Status, limits, meta, set_defaults};
 
-/// # Errors
-/// 403 if the object requests too little or too much.
-pub(super) async fn admit(registry: &Registry, request: &Request<'_>, object: &mut Object) -> Result<(), Status> {
+/// Applies the defaults to a new pod. A webhook may still bring it within the bounds, so they are checked later.
+pub(super) async fn admit(registry: &Registry, request: &Request<'_>, pod: &mut Object) -> Result<(), Status> {
     let known = ranges(registry, request).await?;
     if known.is_empty() {
         return Ok(());
     }
-    let given = object.clone();
-    if complete(request, object, &known).is_ok() {
-        return Ok(());
+
+    let given = pod.clone();
+    complete(request, pod, &known);
+    if limits::check(pod, &known).is_err() {
+        *pod = given;
+        complete(request, pod, &newest(registry, request).await?);
     }
-    *object = given;
-    complete(request, object, &newest(registry, request).await?)
+    Ok(())
 }
 
-/// Like [`admit`], for an existing object.
+/// # Errors
+/// 403 if the pod or claim requests too little or too much.
 pub(super) async fn check(registry: &Registry, request: &Request<'_>, object: &Object) -> Result<(), Status> {
     if refuse(request, object, &ranges(registry, request).await?).is_ok() {
         return Ok(());
@@ -41,13 +43,12 @@ async fn newest(registry: &Registry, request: &Request<'_>) -> Result<Vec<Object
     Ok(registry.list(kind, Some(request.namespace), &ListOptions::default()).await?.items)
 }
 
-fn complete(request: &Request<'_>, object: &mut Object, ranges: &[Object]) -> Result<(), Status> {
-    if request.kind.is("", "Pod") && limits::complete(object, ranges) {
+fn complete(request: &Request<'_>, pod: &mut Object, ranges: &[Object]) {
+    if limits::complete(pod, ranges) {
         // The QoS class depends on the requests and limits, so it must be recomputed.
-        meta::child_mut(object, "status").remove("qosClass");
-        set_defaults(request.kind, object);
+        meta::child_mut(pod, "status").remove("qosClass");
+        set_defaults(request.kind, pod);
     }
-    refuse(request, object, ranges)
 }
 
 fn refuse(request: &Request<'_>, object: &Object, ranges: &[Object]) -> Result<(), Status> {

@@ -22,15 +22,13 @@ mod volume_growth;
 
 use std::sync::Arc;
 
-use serde_json::Value;
-
 pub(super) use policies::{Policies, Rights, Written};
 
 use super::decoded::Decoded;
 use super::{Registry, WriteOptions, codec};
 use phalanx_api::own_keys::Writer;
 use phalanx_api::pod_security::Policy;
-use phalanx_api::{Cause, Kind, Object, Status, failover, meta, warnings};
+use phalanx_api::{Cause, Kind, Object, Status, failover, limits, meta, warnings};
 use phalanx_store::{Consistency, RangeRequest};
 
 /// Caches of the objects that admission reads.
@@ -78,7 +76,6 @@ impl Registry {
                 Box::pin(admitted).await
             }
             ("", "PersistentVolumeClaim") => {
-                Box::pin(limit_ranger::admit(self, request, object)).await?;
                 Box::pin(default_class::admit(self, &default_class::STORAGE, object)).await
             }
             ("networking.k8s.io", "Ingress") => {
@@ -119,6 +116,10 @@ impl Registry {
             return Err(Status::invalid(kind, meta::name(new), causes));
         }
         let request = &Request { kind, namespace, by_user: options.by_user };
+        let has_bounds = kind.is("", "PersistentVolumeClaim") || (kind.is("", "Pod") && !self.is_mirror(request, new));
+        if old.is_none() && has_bounds {
+            Box::pin(limit_ranger::check(self, request, new)).await?;
+        }
         if old.is_none() && kind.group == "resource.k8s.io" {
             Box::pin(admin_access::check_requests(self, request, new)).await?;
         }
@@ -149,7 +150,7 @@ impl Registry {
             ("", "Pod") if changed("ephemeralContainers") => {
                 Box::pin(mountable_secrets::check_update(self, request, new)).await
             }
-            ("", "Pod") if asked(old) != asked(new) => Box::pin(limit_ranger::check(self, request, new)).await,
+            ("", "Pod") if limits::is_resized(old, new) => Box::pin(limit_ranger::check(self, request, new)).await,
             ("", "PersistentVolumeClaim") if changed("resources") => {
                 Box::pin(volume_growth::check(self, request, old, new)).await?;
                 Box::pin(limit_ranger::check(self, request, new)).await
@@ -184,10 +185,4 @@ impl Registry {
         let read = self.store.range(range, Consistency::Local).await.map_err(codec::store_status)?.kvs;
         self.consulted.lists.of(&read, || Ok(read.iter().filter_map(|kv| codec::legible(kind, kv)).collect()))
     }
-}
-
-/// The `resources` of a pod's containers.
-fn asked(pod: &Object) -> Vec<&Value> {
-    let containers = pod["spec"]["containers"].as_array();
-    containers.into_iter().flatten().map(|container| &container["resources"]).collect()
 }

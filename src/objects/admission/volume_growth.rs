@@ -4,7 +4,7 @@
 use super::Request;
 use crate::Registry;
 use phalanx_api::quantity::Quantity;
-use phalanx_api::{Object, Status, meta};
+use phalanx_api::{Object, Status, default_class, meta};
 
 /// # Errors
 /// 403 if the claim cannot be expanded.
@@ -20,7 +20,7 @@ pub(super) async fn check(
     if asked(new) <= asked(old) {
         return Ok(());
     }
-    let class = new["spec"]["storageClassName"].as_str().filter(|class| !class.is_empty());
+    let class = default_class::STORAGE.chosen_by(new).filter(|class| !class.is_empty());
     let grows = |class: Result<Object, Status>| {
         Status::found(class).map(|class| class.is_some_and(|class| class["allowVolumeExpansion"] == true))
     };

@@ -320,3 +320,15 @@ fn selectors_parameters_and_the_legacy_class_are_not_ignored() {
     let legacy = annotated(claim(json!({})), "volume.beta.kubernetes.io/storage-class", "safe");
     assert!(is_refused(&step(&legacy, &[volume("classless", "1Gi", json!({}))], None), "storageClassName: safe"));
 }
+
+#[test]
+fn a_claim_cannot_name_a_volume_of_another_class_than_its_annotation() {
+    let volumes = [volume("v", "1Gi", json!({"storageClassName": "fast"}))];
+    let with = |class: &str| {
+        let naming = claim(json!({"storageClassName": "fast", "volumeName": "v"}));
+        step(&annotated(naming, LEGACY_CLASS, class), &volumes, None)
+    };
+
+    assert!(matches!(with("fast"), ClaimStep::Bind(_)));
+    assert!(matches!(with("slow"), ClaimStep::Wait("VolumeMismatch", _)));
+}

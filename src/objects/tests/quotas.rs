@@ -1,0 +1,92 @@
+//! Quotas and LimitRanges across several writes.
+
+use serde_json::{Value, json};
+
+use super::{Cluster, WAIT, code, pod};
+use crate::WriteOptions;
+use phalanx_api::{Object, Patch, Status};
+
+fn object(api_version: &str, kind: &str, spec: Value) -> Object {
+    json!({"apiVersion": api_version, "kind": kind, "metadata": {"name": "a"}, "spec": spec})
+}
+
+fn with_sidecar(cpu: &str) -> Object {
+    let mut pod = pod("a");
+    let resources = json!({"requests": {"cpu": cpu}, "limits": {"cpu": cpu}});
+    pod["spec"]["containers"][0]["resources"] = json!({"limits": {"cpu": "1"}});
+    pod["spec"]["initContainers"] =
+        json!([{"name": "s", "image": "x", "restartPolicy": "Always", "resources": resources}]);
+    pod
+}
+
+async fn resize_sidecar(cluster: &Cluster, cpu: &str) -> Result<Object, Status> {
+    let patch = Patch::Merge(json!({"spec": {"initContainers": with_sidecar(cpu)["spec"]["initContainers"]}}));
+    let options = WriteOptions::default();
+    cluster.registry.patch(&cluster.kind("pods"), Some("default"), "a", Some("resize"), &patch, &options).await
+}
+
+async fn recounted(cluster: &Cluster) -> Value {
+    cluster.registry.recount("default").await.unwrap();
+    cluster.get("quota", "a").await.unwrap()["status"]["used"].take()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_name_with_a_usage_is_enforced() {
+    let cluster = Cluster::start().await;
+    let mut hard = json!({
+        "gpu.deviceclass.resource.k8s.io/devices": "0",
+        "count/leases.coordination.k8s.io": "0",
+        "count/horizontalpodautoscalers.autoscaling": "0",
+    });
+    let used = hard.clone();
+    hard["count/misspelled"] = "0".into();
+    cluster.create(object("v1", "ResourceQuota", json!({"hard": hard}))).await.unwrap();
+    assert_eq!(recounted(&cluster).await, used);
+
+    let request = json!({"name": "r", "exactly": {"deviceClassName": "gpu"}});
+    let target = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"});
+    for refused in [
+        object("resource.k8s.io/v1", "ResourceClaim", json!({"devices": {"requests": [request]}})),
+        object("coordination.k8s.io/v1", "Lease", json!({})),
+        object("autoscaling/v1", "HorizontalPodAutoscaler", json!({"maxReplicas": 2, "scaleTargetRef": target})),
+    ] {
+        assert_eq!(code(cluster.create(refused).await), 403);
+    }
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_smaller_pod_and_a_new_selector_cause_a_recount() {
+    let cluster = Cluster::start().await;
+    cluster.create(object("v1", "ResourceQuota", json!({"hard": {"cpu": "9"}}))).await.unwrap();
+    cluster.create(with_sidecar("3")).await.unwrap();
+
+    let mut changes = cluster.registry.quota_changes().await.unwrap();
+    let namespaces = changes.next().await;
+    resize_sidecar(&cluster, "1").await.unwrap();
+    assert_eq!(tokio::time::timeout(WAIT, changes.next()).await.unwrap(), namespaces);
+    assert_eq!(recounted(&cluster).await, json!({"cpu": "2"}));
+
+    let selector = json!({"matchExpressions": [{"scopeName": "Terminating", "operator": "Exists"}]});
+    cluster.patch("quota", "a", json!({"spec": {"scopeSelector": selector}})).await.unwrap();
+    assert_eq!(tokio::time::timeout(WAIT, changes.next()).await.unwrap(), namespaces);
+    assert_eq!(recounted(&cluster).await, json!({"cpu": "0"}));
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_limit_range_applies_after_validation_and_to_resized_sidecars() {
+    let cluster = Cluster::start().await;
+    let limits = json!({"limits": [{"type": "Container", "max": {"cpu": "2"}}]});
+    cluster.create(object("v1", "LimitRange", limits)).await.unwrap();
+
+    let mut above_its_default_limit = pod("a");
+    above_its_default_limit["spec"]["containers"][0]["resources"] = json!({"requests": {"cpu": "3"}});
+    assert_eq!(code(cluster.create(above_its_default_limit).await), 422);
+    assert_eq!(code(cluster.create(with_sidecar("3")).await), 403);
+
+    cluster.create(with_sidecar("1")).await.unwrap();
+    assert_eq!(code(resize_sidecar(&cluster, "3").await), 403);
+    resize_sidecar(&cluster, "2").await.unwrap();
+    cluster.end().await;
+}
