@@ -264,6 +264,13 @@ impl LogStore {
         Some(id.index) <= tail.flushed && tail.has(id)
     }
 
+    /// Whether an entry that this server sends as `leader` is known to be committed. Always false after a later vote,
+    /// because another leader may have replaced the entry.
+    pub fn is_committed(&self, leader: Vote, id: LogId) -> bool {
+        let tail = self.shared.tail.lock();
+        tail.vote == Some(leader) && Some(id) <= tail.committed
+    }
+
     /// Registers `on_vote` to be called when this vote is cast, before it reaches the disk. It must not block, and
     /// replaces any earlier callback.
     pub fn before_vote(&self, vote: Vote, on_vote: impl FnOnce(Option<LogId>) + Send + 'static) {
@@ -525,7 +532,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.read(start, end, APPEND_BYTES_MAX).await
     }
 
-    // For checking and recovering a log, which must not be in memory all at once.
+    // For checking and recovering a log, which must not be in memory all at once. openraft also reads the entries
+    // to apply here, but collects them first.
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,

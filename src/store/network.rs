@@ -548,7 +548,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
 
     async fn append_entries(
         &mut self,
-        rpc: AppendEntriesRequest<TypeConfig>,
+        mut rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let leader = rpc.vote;
@@ -556,6 +556,11 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         let last = rpc.last_log_id();
         // Read before sending, because responses can overtake each other.
         let confirmed = self.lost.confirmed(self.first.id, leader);
+
+        // A restarted leader announces no commit until a quorum has its whole log. A lagging follower would then apply
+        // its backlog as one range, which openraft loads into memory.
+        let committed = last.filter(|last| self.log.is_committed(leader, *last));
+        rpc.leader_commit = rpc.leader_commit.max(committed);
 
         let answer = self.append(rpc, option).await?;
         match (&answer, last, confirmed) {

@@ -163,7 +163,8 @@ impl ReplicatedStore {
         let timings = config.timings;
         let raft_config = Config {
             cluster_name: config.cluster.clone(),
-            heartbeat_interval: timings.heartbeat_ms,
+            // Released versions accept 0 here and for the snapshot policy, but openraft does not.
+            heartbeat_interval: timings.heartbeat_ms.max(1),
             election_timeout_min: timings.min_ms,
             election_timeout_max: timings.max_ms,
             enable_pre_vote: Some(true),
@@ -176,7 +177,7 @@ impl ReplicatedStore {
             // `clock` sends the heartbeats, and pauses them when they are unanswered.
             quorum_loss_probe_interval: None,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(
-                config.snapshot_entries
+                config.snapshot_entries.max(1)
                     + config.server_id % SNAPSHOT_STEPS * (config.snapshot_entries / SNAPSHOT_STEP_PART),
             ),
             // `upkeep` decides what is purged, because the snapshot interval grows with the state.

@@ -222,6 +222,55 @@ async fn a_new_leader_finds_the_end_of_a_lagging_log_without_a_search() {
     quiet.end().await;
 }
 
+fn first_config(network: &MemoryNetwork, dir: &std::path::Path) -> StoreConfig {
+    let config = StoreConfig::new("test", 1, "s1", "memory", dir.join("1"), network.transport(1));
+    config.faults.virtual_time();
+    config
+}
+
+/// For `network`.
+#[tokio::test(start_paused = true)]
+async fn a_follower_applies_the_backlog_of_a_restarted_leader_as_it_arrives() {
+    let dir = tempfile::tempdir().unwrap();
+    let network = MemoryNetwork::new();
+    let stores = three(&network, dir.path(), &StoreFaults::default()).await;
+
+    network.cut(3, [1, 2]);
+    let first = stores[0].inner.last_applied() + 1;
+    for _ in 0..20 {
+        stores[0].txn(Txn::put("a", vec![0_u8; crate::log::APPEND_BYTES_MAX / 6])).await.unwrap();
+    }
+    let last = stores[0].inner.last_applied();
+    stores[0].abort().await;
+    stores[1].abort().await;
+    sleep(2 * lease()).await;
+
+    network.heal();
+    network.delay(5 * MS);
+    let config = StoreConfig { known: true, ..first_config(&network, dir.path()) };
+    let leader = ReplicatedStore::start(config).await.unwrap();
+
+    let follower = &stores[2];
+    timeout(60_000 * MS, follower.inner.wait_applied(first)).await.unwrap().unwrap();
+    assert!(follower.inner.log.flushed() < last);
+    timeout(60_000 * MS, follower.inner.wait_applied(last)).await.unwrap().unwrap();
+
+    leader.abort().await;
+    follower.abort().await;
+}
+
+/// For `start`.
+#[tokio::test(start_paused = true)]
+async fn zero_is_a_valid_interval_for_heartbeats_and_snapshots() {
+    let dir = tempfile::tempdir().unwrap();
+    let network = MemoryNetwork::new();
+    let mut config = first_config(&network, dir.path());
+    config.timings.heartbeat_ms = 0;
+    config.snapshot_entries = 0;
+
+    ReplicatedStore::start(config).await.unwrap().abort().await;
+}
+
 /// For `roles`.
 #[tokio::test(start_paused = true)]
 async fn entries_and_heartbeats_signal_no_change_of_roles() {
