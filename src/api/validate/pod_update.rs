@@ -145,7 +145,8 @@ pub fn resize(old: &Object, new: &Object, causes: &mut Causes) {
     if old["spec"]["os"]["name"] == "windows" {
         return causes.forbidden("", "windows pods cannot be resized");
     }
-    if text(&old["status"], "qosClass") != qos::class(&new["spec"]) {
+    // Earlier versions stored Guaranteed for a Burstable pod with a request of zero.
+    if ![text(&old["status"], "qosClass"), qos::class(&old["spec"])].contains(&qos::class(&new["spec"])) {
         causes.invalid("spec", &old["status"]["qosClass"], "Pod QOS Class may not change as a result of resizing");
     }
     let mut same_order = true;

@@ -360,6 +360,18 @@ fn a_resize_changes_cpu_and_memory_and_nothing_else() {
 }
 
 #[test]
+fn a_pod_with_the_qos_class_of_an_earlier_version_can_be_resized() {
+    let resources = json!({"requests": {"cpu": "0"}, "limits": {"cpu": "1", "memory": "1Gi"}});
+    let (kind, mut old) = create(pod(json!({"containers": [{"name": "c", "image": "nginx", "resources": resources}]})));
+    old["status"]["qosClass"] = "Guaranteed".into();
+
+    let mut new = old.clone();
+    new["spec"]["containers"][0]["resources"]["limits"]["cpu"] = "2".into();
+    prepare_update(&kind, "resize", &old, &mut new, now());
+    assert_eq!(validate_update(&kind, "resize", &old, &new), []);
+}
+
+#[test]
 fn a_resize_can_change_pod_level_resources() {
     let whole = |cpu: &str| json!({"requests": {"cpu": cpu}, "limits": {"memory": "1Gi"}});
     let mut old = pod(json!({"containers": [{"name": "c", "image": "nginx"}]}));
