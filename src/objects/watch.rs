@@ -139,7 +139,10 @@ impl Registry {
                 self.select(kind, namespace, &list, &mut take).await?.resource_version
             }
         };
-        let watch = self.store.watch(start, end, from.saturating_add(1)).map_err(codec::store_status)?;
+        let mut watch = self.store.watch(start, end, from.saturating_add(1)).map_err(codec::store_status)?;
+        if let Some(name) = options.field.required("metadata.name") {
+            watch.require_suffix(format!("/{name}"));
+        }
         let mut watch = ObjectWatch {
             kind: kind.clone(),
             changing: kind.custom.is_some().then(|| self.clone()),

@@ -1,7 +1,7 @@
 //! A key, its revisions and its value in a single allocation, shared by the state, its history and its copies.
 //!
 //! ```text
-//! width │ create revision, mod revision, version, key length (`width` bytes each) │ key │ value
+//! key length (4 bytes) │ key │ width │ create revision, mod revision, version (`width` bytes each) │ value
 //! ```
 //! A [`KeyValue`] has several allocations, and its value may pin a larger buffer, which more than doubles the size of a
 //! small object. Long-lived data is therefore copied into this form once, when it is applied. Readers get a
@@ -18,45 +18,52 @@ use bytes::{Buf, Bytes};
 
 use super::{KeyValue, Revision};
 
+/// The key comes first, because a lookup compares dozens of keys and reads nothing else.
+const KEY_AT: usize = size_of::<u32>();
+
 /// A packed key and value. Cheap to clone.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Packed(Arc<[u8]>);
 
 impl Packed {
     pub fn new(key: &str, value: &[u8], create_revision: Revision, mod_revision: Revision, version: u64) -> Packed {
-        let numbers = [create_revision, mod_revision, version, key.len() as u64];
+        let key_len = u32::try_from(key.len()).expect("invariant: the size of a transaction is limited");
+        let numbers = [create_revision, mod_revision, version];
         // The width that the largest number needs.
         let width = 8 - numbers.into_iter().fold(0_u64, |all, number| all | number).leading_zeros() as usize / 8;
-        let mut bytes = Vec::with_capacity(1 + numbers.len() * width + key.len() + value.len());
+
+        let mut bytes = Vec::with_capacity(KEY_AT + key.len() + 1 + numbers.len() * width + value.len());
+        bytes.extend_from_slice(&key_len.to_le_bytes());
+        bytes.extend_from_slice(key.as_bytes());
         bytes.push(width as u8);
         for number in numbers {
             bytes.extend_from_slice(&number.to_le_bytes()[..width]);
         }
-        bytes.extend_from_slice(key.as_bytes());
         bytes.extend_from_slice(value);
         Packed(bytes.into())
     }
 
-    fn width(&self) -> usize {
-        usize::from(self.0[0])
+    fn key_end(&self) -> usize {
+        KEY_AT + self.0.first_chunk().map_or(0, |len| u32::from_le_bytes(*len) as usize)
+    }
+
+    fn number_at(&self, which: usize) -> usize {
+        let width = usize::from(self.0[self.key_end()]);
+        self.key_end() + 1 + which * width
     }
 
     fn number(&self, which: usize) -> u64 {
-        let bytes = &self.0[1 + which * self.width()..][..self.width()];
+        let bytes = &self.0[self.number_at(which)..self.number_at(which + 1)];
         bytes.iter().rev().fold(0, |number, byte| (number << 8) | u64::from(*byte))
     }
 
-    fn key_at(&self) -> usize {
-        1 + 4 * self.width()
-    }
-
     fn value_at(&self) -> usize {
-        self.key_at() + self.number(3) as usize
+        self.number_at(3)
     }
 
     /// The key as bytes, which sort like the string.
     pub fn key(&self) -> &[u8] {
-        &self.0[self.key_at()..self.value_at()]
+        &self.0[KEY_AT..self.key_end()]
     }
 
     pub fn key_text(&self) -> &str {
@@ -82,7 +89,7 @@ impl Packed {
 
     /// Bytes of key and value.
     pub fn size(&self) -> usize {
-        self.0.len() - self.key_at()
+        self.key().len() + self.value().len()
     }
 
     /// Without its value.

@@ -8,8 +8,8 @@
 //! Called by `machine` (apply, install) and by every reader.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::Notify;
@@ -30,6 +30,8 @@ const COPY_KEYS: usize = 1_024;
 struct Cursor {
     start: String,
     end: String,
+    /// See [`Watch::require_suffix`].
+    suffix: OnceLock<String>,
     /// Events before this revision are skipped.
     from: Revision,
     /// The first revision that may hold unread events for this watcher; 0 if it has read everything.
@@ -41,7 +43,7 @@ struct Cursor {
 
 impl Cursor {
     fn wants(&self, key: &[u8]) -> bool {
-        self.meets((key, key))
+        self.meets((key, key)) && self.suffix.get().is_none_or(|suffix| key.ends_with(suffix.as_bytes()))
     }
 
     /// Whether the watched range overlaps the keys from `first` to `last`.
@@ -186,6 +188,7 @@ impl Replica {
         let cursor = Arc::new(Cursor {
             start,
             end,
+            suffix: OnceLock::new(),
             from,
             pending: AtomicU64::new(pending),
             replaced: AtomicBool::new(false),
@@ -231,6 +234,12 @@ pub struct Watch {
 }
 
 impl Watch {
+    /// Skips the keys that do not end with `suffix`, so that their changes wake nobody. Only the first call counts.
+    #[doc(hidden)]
+    pub fn require_suffix(&mut self, suffix: String) {
+        self.cursor.suffix.get_or_init(|| suffix);
+    }
+
     /// Waits for the next batch. After an error, the watch has ended and this returns `None`. Cancel safe.
     pub async fn next(&mut self) -> Option<Result<WatchBatch, WatchError>> {
         loop {
