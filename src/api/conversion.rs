@@ -11,6 +11,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use crate::json::utf8;
 use crate::to_text;
 
 /// Deserializes JSON into a type in one pass.
@@ -19,7 +20,7 @@ use crate::to_text;
 /// The text is not JSON, or does not match the type.
 #[inline(never)]
 pub fn typed<T: DeserializeOwned>(text: &[u8]) -> serde_json::Result<T> {
-    serde_json::from_slice(text)
+    serde_json::from_str(utf8(text)?)
 }
 
 /// Converts a value to a type through its JSON text, which needs no second decoder.

@@ -239,7 +239,7 @@ pub(crate) fn keep_default(old: &Object, new: &mut Object) {
 pub fn validate(kind: &Kind, old: Option<&Object>, new: &Object) -> Vec<Cause> {
     let mut causes = Causes::default();
     let mut check = |pointer: &str, key: &str, parse: &dyn Fn(&str) -> Result<(), String>| {
-        let value = |object: &Object| object.pointer(pointer).and_then(|map| map.get(key)).cloned();
+        let value = |object: &Object| crate::fields::nested(object, pointer).and_then(|map| map.get(key)).cloned();
         let Some(written) = value(new).filter(|written| old.and_then(value).as_ref() != Some(written)) else { return };
         if let Err(why) = parse(written.as_str().unwrap_or_default()) {
             causes.invalid(format_args!("{}[{key}]", pointer[1..].replace('/', ".")), &written, &why);

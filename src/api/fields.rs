@@ -28,6 +28,11 @@ pub fn entries(value: &Value) -> &Map<String, Value> {
     value.as_object().unwrap_or(&NONE)
 }
 
+/// Like [`Value::pointer`], which allocates for each step, for a path through maps that needs no escapes.
+pub fn nested<'a>(value: &'a Value, path: &str) -> Option<&'a Value> {
+    path.split('/').skip(1).try_fold(value, |value, field| value.get(field))
+}
+
 /// The string at `field`, or `""`.
 pub fn text<'a>(value: &'a Value, field: &str) -> &'a str {
     value[field].as_str().unwrap_or_default()

@@ -18,7 +18,12 @@ const DEPTH_MAX: usize = 127;
 /// # Errors
 /// The text is not valid JSON.
 pub fn from_text(text: &[u8]) -> serde_json::Result<Value> {
-    serde_json::from_slice(text)
+    serde_json::from_str(utf8(text)?)
+}
+
+/// Checks a whole text, which is much faster than serde_json's check of each string.
+pub(crate) fn utf8(text: &[u8]) -> serde_json::Result<&str> {
+    std::str::from_utf8(text).map_err(serde::de::Error::custom)
 }
 
 /// Encodes a value as JSON; see [`from_text`].
@@ -34,7 +39,16 @@ pub fn to_text(value: &Value) -> serde_json::Result<Vec<u8>> {
 /// # Errors
 /// The first syntax error, with line and column; also nesting deeper than 128.
 pub fn parse(text: &[u8]) -> Result<(Value, Vec<String>), serde_json::Error> {
-    let mut deserializer = serde_json::Deserializer::from_slice(text);
+    match utf8(text) {
+        Ok(text) => parse_all(serde_json::Deserializer::from_str(text)),
+        // This finds the line and the column.
+        Err(_) => parse_all(serde_json::Deserializer::from_slice(text)),
+    }
+}
+
+fn parse_all<'de>(
+    mut deserializer: serde_json::Deserializer<impl serde_json::de::Read<'de>>,
+) -> Result<(Value, Vec<String>), serde_json::Error> {
     let parsed = with_duplicates(&mut deserializer)?;
     deserializer.end()?;
     Ok(parsed)

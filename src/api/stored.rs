@@ -26,6 +26,8 @@ pub struct Canonical<'a> {
     type_fields: [Range<usize>; 2],
     /// The JSON of `metadata.labels`, or empty.
     labels: &'a str,
+    /// Where the value of `metadata.managedFields` is.
+    managed_fields: Option<Range<usize>>,
     /// Where the `resourceVersion` belongs.
     version_at: usize,
 }
@@ -39,13 +41,22 @@ impl<'a> Canonical<'a> {
 
     /// Like [`Canonical::of`], for an object of any kind and version.
     pub fn parse(text: &'a [u8]) -> Option<Self> {
+        Self::scan(text, |_| ())
+    }
+
+    /// Like [`Canonical::parse`], for a text that was just encoded. Reads nothing after the metadata.
+    pub fn of_encoded(text: &'a [u8]) -> Option<Self> {
+        Self::scan(text, Scan::skip_to_last_byte)
+    }
+
+    fn scan(text: &'a [u8], after_metadata: fn(&mut Scan<'a>)) -> Option<Self> {
         let text = std::str::from_utf8(text).ok()?;
         let mut found = Canonical { text, ..Canonical::default() };
         let (mut scan, mut last) = (Scan::new(text), None);
         scan.fields(|scan, name, from| {
             (last.replace(name) < Some(name)).then_some(())?;
             if name == "metadata" {
-                return found.scan_metadata(scan);
+                return found.scan_metadata(scan).map(|()| after_metadata(scan));
             }
             scan.value()?;
             match name {
@@ -66,8 +77,10 @@ impl<'a> Canonical<'a> {
                 next_field.get_or_insert(from);
             }
             let value = scan.value()?;
-            if name == "labels" {
-                self.labels = value;
+            match name {
+                "labels" => self.labels = value,
+                "managedFields" => self.managed_fields = Some(scan.position() - value.len()..scan.position()),
+                _ => {}
             }
             Some(())
         })?;
@@ -129,8 +142,14 @@ struct Metadata {
 /// The text is not JSON, or not an object.
 pub fn labels(text: &[u8]) -> serde_json::Result<Value> {
     // serde_json does not check the UTF-8 of values that it skips.
-    let text = std::str::from_utf8(text).map_err(<serde_json::Error as serde::de::Error>::custom)?;
-    serde_json::from_str(text).map(|Labelled { metadata }| metadata.labels)
+    serde_json::from_str(crate::json::utf8(text)?).map(|Labelled { metadata }| metadata.labels)
+}
+
+/// The text with `null` as its `managedFields`, which take longer to decode than the rest. `None` if it has none, or
+/// is not canonical.
+pub fn without_managed_fields(text: &[u8]) -> Option<Vec<u8>> {
+    let omitted = Canonical::of_encoded(text)?.managed_fields?;
+    Some([&text[..omitted.start], b"null", &text[omitted.end..]].concat())
 }
 
 /// Whether the text may contain `name` as a string. This search is much faster than decoding the object.
@@ -180,6 +199,21 @@ mod tests {
                 fields.remove("kind");
                 assert_eq!(told(&stored.to_string(), true), Some(shown.to_string()));
             }
+        }
+    }
+
+    #[test]
+    fn only_the_objects_own_managed_fields_are_omitted() {
+        let metadata = json!({"annotations": {"managedFields": "a"}, "managedFields": [{"b": "]"}], "name": "c"});
+        for mut stored in [json!({"metadata": metadata}), json!({"metadata": metadata, "spec": {"metadata": metadata}})]
+        {
+            let text = without_managed_fields(stored.to_string().as_bytes());
+
+            stored["metadata"]["managedFields"] = Value::Null;
+            assert_eq!(text, Some(stored.to_string().into_bytes()));
+        }
+        for text in [r#"{"metadata":{}}"#, r#"{"metadata":{"managedFields":[]}"#, "{"] {
+            assert_eq!(without_managed_fields(text.as_bytes()), None, "{text}");
         }
     }
 

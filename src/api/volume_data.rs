@@ -433,8 +433,9 @@ pub(crate) fn misplaced<'a>(
         return Vec::new();
     }
 
+    let written = crate::fields::nested(new, annotations);
     let added = |key: &str| {
-        let value = new.pointer(annotations)?.get(key)?;
+        let value = written?.get(key)?;
         let is_known = old.and_then(|old| old.pointer(annotations)?.get(key)) == Some(value);
         (!is_known && value != "false").then(|| (format!("{}[{key}]", annotations[1..].replace('/', ".")), value))
     };

@@ -108,7 +108,7 @@ pub fn claimed(
 pub fn key_of(meta: &ObjectMeta) -> String {
     let name = meta.name.as_deref().unwrap_or_default();
     match meta.namespace.as_deref() {
-        Some(namespace) if !namespace.is_empty() => format!("{namespace}/{name}"),
+        Some(namespace) if !namespace.is_empty() => [namespace, "/", name].concat(),
         _ => name.to_owned(),
     }
 }

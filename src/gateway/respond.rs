@@ -38,14 +38,12 @@ pub fn value(code: u16, encoding: Encoding, value: &Value) -> Response {
     }
 }
 
-/// Sends an object as stored, as JSON. Returns `None` if the stored text must be decoded first.
+/// Sends an object that was just written, as JSON. Returns `None` if the stored text must be decoded first.
 pub fn stored(code: u16, text: &[u8], revision: u64) -> Option<Response> {
     /// Space for the revision field and the final newline.
     const MORE_BYTES: usize = 48;
     let mut body = Vec::with_capacity(text.len() + MORE_BYTES);
-    if !stored::tell(text, revision, false, &mut body) {
-        return None;
-    }
+    stored::Canonical::of_encoded(text)?.write(revision, false, &mut body);
     body.push(b'\n');
     Some(of(code, JSON, body))
 }

@@ -316,7 +316,9 @@ impl Model for LeanPods {
     }
 
     fn stored(&self, kind: &Kind, kv: &KeyValue) -> Option<Decoded> {
-        Some(compact(&lean(legible_stored(kind, kv)?)))
+        let shorter = phalanx_api::stored::without_managed_fields(&kv.value);
+        let shorter = shorter.map(|text| KeyValue { value: text.into(), ..kv.clone() });
+        Some(compact(&lean(legible_stored(kind, shorter.as_ref().unwrap_or(kv))?)))
     }
 
     fn served(&self, object: &Object) -> Option<Decoded> {

@@ -58,6 +58,11 @@ impl<'a> Scan<'a> {
         self.at
     }
 
+    /// Skips the remaining fields of the outermost map, without validating them.
+    pub fn skip_to_last_byte(&mut self) {
+        self.at = self.at.max(self.text.len().saturating_sub(1));
+    }
+
     fn between(&mut self, open: u8, close: u8, mut each: impl FnMut(&mut Self) -> Option<()>) -> Option<()> {
         self.byte(open).filter(|()| self.depth < DEPTH_MAX)?;
         self.depth += 1;
