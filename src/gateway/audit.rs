@@ -18,7 +18,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use axum::body::Body;
-use axum::http::{HeaderMap, Uri, header};
+use axum::http::{HeaderMap, HeaderName, Uri, header};
 use axum::response::Response;
 use bytes::Bytes;
 use http_body_util::BodyExt;
@@ -34,7 +34,7 @@ use phalanx_api::rbac::Ask;
 use phalanx_api::{Status, meta};
 
 /// The header that identifies a request in the log. A client may set it.
-pub const ID: &str = "audit-id";
+pub const ID: HeaderName = HeaderName::from_static("audit-id");
 const ID_BYTES_MAX: usize = 64;
 
 /// The body of a larger response is not recorded.
@@ -102,7 +102,7 @@ impl Audit {
 pub fn id_of(headers: &HeaderMap) -> String {
     let given = headers.get(ID).and_then(|id| id.to_str().ok());
     let given = given.filter(|id| !id.is_empty() && id.len() <= ID_BYTES_MAX);
-    given.map_or_else(|| in_groups(rand::rng().random()), str::to_owned)
+    given.map_or_else(|| uuid::Uuid::from_u128(rand::rng().random()).to_string(), str::to_owned)
 }
 
 /// An incoming request.
@@ -299,20 +299,6 @@ fn event(came: &Came<'_>, level: Level, now: jiff::Timestamp) -> Value {
     event
 }
 
-/// Formats an ID like a UUID.
-fn in_groups(id: u128) -> String {
-    const DIGITS: [u8; 16] = *b"0123456789abcdef";
-    const LEN: usize = 36;
-    let mut text = String::with_capacity(LEN);
-    for (at, byte) in id.to_be_bytes().into_iter().enumerate() {
-        if matches!(at, 4 | 6 | 8 | 10) {
-            text.push('-');
-        }
-        text.extend([byte >> 4, byte & 0xf].map(|digit| char::from(DIGITS[usize::from(digit)])));
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
     use phalanx_sys::metrics::Metrics;
@@ -397,10 +383,10 @@ mod tests {
 
     #[test]
     fn client_may_set_the_audit_id() {
-        let of = |id: &str| id_of(&HeaderMap::from_iter([(ID.parse().unwrap(), id.parse().unwrap())]));
+        let of = |id: &str| id_of(&HeaderMap::from_iter([(ID, id.parse().unwrap())]));
         assert_eq!(of("mine"), "mine");
         assert_eq!(id_of(&HeaderMap::new()).len(), 36);
-        assert_eq!(in_groups(0x1234_5678_9abc_def0_0123_4567_89ab_cdef), "12345678-9abc-def0-0123-456789abcdef");
+        assert!(id_of(&HeaderMap::new()).parse::<uuid::Uuid>().is_ok());
         assert_eq!(of(&"x".repeat(65)).len(), 36, "a name is no place for a text");
     }
 

@@ -163,7 +163,7 @@ pub fn may_have(path: &str) -> bool {
         Some("apis") => 2,
         first => return first == Some("openapi"),
     };
-    parts.count() <= most
+    parts.nth(most).is_none()
 }
 
 /// Serves the discovery, version and OpenAPI paths; `None` for any other path.

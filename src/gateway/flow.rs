@@ -17,7 +17,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::http::HeaderValue;
+use axum::http::{HeaderName, HeaderValue};
 use k8s_openapi::api::flowcontrol::v1::{FlowSchema, PriorityLevelConfiguration};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
@@ -47,7 +47,10 @@ const RESTORE_PAUSE: Duration = Duration::from_secs(5);
 /// The priority level of requests that no FlowSchema matches.
 const CATCH_ALL: &str = "catch-all";
 /// The response headers that identify a request's FlowSchema and priority level.
-pub const UID_HEADERS: [&str; 2] = ["x-kubernetes-pf-flowschema-uid", "x-kubernetes-pf-prioritylevel-uid"];
+pub const UID_HEADERS: [HeaderName; 2] = [
+    HeaderName::from_static("x-kubernetes-pf-flowschema-uid"),
+    HeaderName::from_static("x-kubernetes-pf-prioritylevel-uid"),
+];
 
 /// A 429 with the message of Kubernetes.
 pub fn full() -> Status {

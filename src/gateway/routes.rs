@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use axum::extract::{Path, Request, State};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderValue, Uri, header};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri, header};
 use axum::response::Response;
 use axum::routing::{any, delete, get, post};
 use axum::{Extension, Router};
@@ -56,7 +56,7 @@ const LISTING_BACKUPS_MAX: usize = 8;
 /// Largest join request, in bytes: a signing request and some names.
 const JOIN_BYTES_MAX: usize = 64 * 1024;
 /// The header with the sender's trace (W3C Trace Context).
-const TRACEPARENT: &str = "traceparent";
+const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
 /// The state that all requests share.
 pub struct Gate {

@@ -21,7 +21,7 @@ use std::time::Duration;
 use axum::Router;
 use futures::future::{BoxFuture, Either, ready};
 use futures::stream::{self, FuturesUnordered};
-use futures::{StreamExt, TryFutureExt};
+use futures::{FutureExt, StreamExt, TryFutureExt};
 use hyper::body::Incoming;
 use hyper::header::{CONNECTION, HeaderValue};
 use hyper::{Request, Version};
@@ -554,24 +554,35 @@ pub(super) async fn connection(
         }
     };
     // HTTP/2 has GOAWAY, which loses no request. With HTTP/1, the next response closes the connection.
-    let draining_http2 = async {
+    let draining = async {
         leaving.cancelled().await;
         if !multiplexes.load(Ordering::Relaxed) {
-            std::future::pending::<()>().await;
+            stopping.cancelled().await;
         }
     };
-    let drained = async {
+
+    // Unlike `select!`, this does not poll each of them whenever the connection has work.
+    let mut closings = FuturesUnordered::from_iter([
+        draining.map(|()| Closing::Graceful).boxed(),
+        match is_anonymous {
+            true => unknown.map(|()| Closing::Immediate).boxed(),
+            false => tls.removed(known.as_deref(), clients).map(|()| Closing::Immediate).boxed(),
+        },
+    ]);
+    loop {
         tokio::select! {
+            biased;
+            Some(closing) = closings.next() => match closing {
+                Closing::Graceful => serving.as_mut().graceful_shutdown(),
+                Closing::Immediate => return Ok(()),
+            },
             ended = serving.as_mut() => return ended,
-            () = draining_http2 => serving.as_mut().graceful_shutdown(),
-            () = stopping.cancelled() => serving.as_mut().graceful_shutdown(),
         }
-        serving.await
-    };
-    tokio::select! {
-        ended = drained => ended,
-        () = unknown, if is_anonymous => Ok(()),
-        // Close immediately, including requests in flight.
-        () = tls.removed(known.as_deref(), clients), if !is_anonymous => Ok(()),
     }
+}
+
+/// Whether the requests in flight may finish when a connection is closed.
+enum Closing {
+    Graceful,
+    Immediate,
 }

@@ -8,12 +8,12 @@ use axum::body::Body;
 use axum::http::request::Parts;
 use axum::response::Response;
 use bytes::Bytes;
-use futures::StreamExt;
 use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use rand::Rng;
 use serde_json::{Value, json};
 use tokio::time::{Instant, Sleep, sleep_until};
-use tokio_util::sync::CancellationToken;
 
 use super::flow::Place;
 use super::messages::Messages;
@@ -36,8 +36,8 @@ struct Stream {
     request: ResourceRequest,
     form: Form,
     timeout: Pin<Box<Sleep>>,
-    stopping: CancellationToken,
-    stale: BoxFuture<'static, ()>,
+    /// Each ends the watch. They are polled only when they are woken, not for each event.
+    ends: FuturesUnordered<BoxFuture<'static, ()>>,
     bookmarks: bool,
     /// An object has been sent, and with it a table's column definitions.
     has_columns: bool,
@@ -87,8 +87,7 @@ pub async fn serve(
         request: wanted,
         form,
         timeout: Box::pin(sleep_until(until)),
-        stopping,
-        stale,
+        ends: FuturesUnordered::from_iter([stopping.cancelled_owned().boxed(), stale]),
         bookmarks,
         has_columns: false,
         ended: false,
@@ -166,8 +165,7 @@ impl Stream {
         };
         let mut next = tokio::select! {
             biased;
-            () = self.stopping.cancelled() => None,
-            () = &mut self.stale => {
+            _ = self.ends.next() => {
                 self.ended = true;
                 None
             }
