@@ -302,6 +302,8 @@ fn key_of(object: &Object) -> String {
 enum Change {
     /// An object in its stored form. It may already have been seen.
     Stored(KeyValue),
+    /// The same from a list, with its cache key.
+    Listed(String, KeyValue),
     Applied(Object),
     /// A deletion, with the last stored state at the revision of the deletion.
     Removed(String, Option<KeyValue>),
@@ -334,6 +336,7 @@ impl Follower {
         let model = self.shared.model;
         match change {
             Change::Stored(kv) => self.apply(self.read(kind, &kv)?, kv),
+            Change::Listed(key, kv) => self.apply(self.unchanged(&key, &kv).or_else(|| self.read(kind, &kv))?, kv),
             Change::Applied(object) => self.apply(model.served(&object)?, without_text(&object)),
             Change::Removed(key, last) => self.delete(&key, last.and_then(|kv| model.stored(kind, &kv))),
             Change::Deleted(key, last) => self.delete(&key, model.served(&last)),
@@ -343,6 +346,12 @@ impl Follower {
                 Some(AnyEvent::Resynced)
             }
         }
+    }
+
+    /// The cached object, if it was decoded from `kv`. Consumers get no event for it and keep sharing it, so decoding
+    /// it again would leave two copies in memory.
+    fn unchanged(&self, key: &str, kv: &KeyValue) -> Option<Decoded> {
+        self.shared.objects.get(key).filter(|kept| kept.stored == *kv)?.decoded()
     }
 
     fn read(&self, kind: &Kind, kv: &KeyValue) -> Option<Decoded> {
@@ -516,7 +525,10 @@ impl Driver {
             let prefix = codec::prefix(kind, None);
             let stored = self.registry.store.range(RangeRequest::prefix(&prefix), Consistency::Local).await;
             let stored = stored.map_err(codec::store_status)?;
-            let of_key = |kv: KeyValue| (key_below(&prefix, &kv.key), Change::Stored(kv));
+            let of_key = |kv: KeyValue| {
+                let key = key_below(&prefix, &kv.key);
+                (key.clone(), Change::Listed(key, kv))
+            };
             return Ok((stored.kvs.into_iter().map(of_key).collect(), stored.revision));
         }
         let list = ListOptions {

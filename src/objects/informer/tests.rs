@@ -1,11 +1,12 @@
-//! Events and reads for objects that the informer does not hold decoded. Tests against a store are in the crate's
-//! `tests` module.
+//! Which objects an informer holds decoded, and the events and reads for the others. Tests of its watch are in the
+//! crate's `tests` module.
 
 use k8s_openapi::api::core::v1::ConfigMap;
 use phalanx_api::Kinds;
 use serde_json::json;
 
 use super::*;
+use crate::tests::{Cluster, config_map};
 
 fn state(name: &str, revision: u64) -> Change {
     let metadata = json!({"name": name, "namespace": "default", "creationTimestamp": "2026-01-01T00:00:00Z"});
@@ -53,4 +54,28 @@ async fn serialized_objects_are_notified_and_returned_like_decoded_ones() {
     assert_eq!(order, ["7", "2", "5", "6"]);
     assert_eq!((informer.objects().len(), informer.snapshot().len()), (4, 4));
     assert_eq!(informer.some(|map| at(map) == "5").len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn listing_again_decodes_only_the_objects_that_have_changed() {
+    let cluster = Cluster::start().await;
+    for name in ["same", "changed"] {
+        cluster.create(config_map(name, json!({"at": "1"}))).await.unwrap();
+    }
+
+    let kind = cluster.kind("ConfigMap");
+    let shared = Arc::new(Shared::new(Some(kind.clone()), model::<ConfigMap>(), Cache::default()));
+    let follower = Follower { shared: shared.clone(), events: mpsc::channel(1).0, ahead: Mutex::default() };
+    let registry = cluster.registry.clone();
+    let driver = Driver { registry, name: "ConfigMap", options: InformerOptions::default(), follower };
+    let cached = |key: &str| typed::<ConfigMap>(shared.objects.get(key).unwrap().decoded().unwrap());
+
+    driver.replace(&kind, driver.present(&kind).await.unwrap().0).await;
+    let of_consumer = cached("default/same");
+
+    cluster.patch("ConfigMap", "changed", json!({"data": {"at": "2"}})).await.unwrap();
+    driver.replace(&kind, driver.present(&kind).await.unwrap().0).await;
+    assert!(Arc::ptr_eq(&of_consumer, &cached("default/same")));
+    assert_eq!(at(&cached("default/changed")), "2");
+    cluster.end().await;
 }
