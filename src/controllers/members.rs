@@ -21,7 +21,7 @@ use super::replicaset::core::{Failure, batches};
 use super::writer::{Writer, is_namespace_terminating};
 use phalanx_api::Status;
 use phalanx_failover::surge::is_unscheduled_extra;
-use phalanx_objects::{ApiObject, DeleteOptions, Deleted, EventType, InformerEvent};
+use phalanx_objects::{ApiObject, DeleteOptions, Deleted, EventType, InformerEvent, lean_pod};
 
 /// When to reconcile a workload again whose writes the informer has not reported, in case it never does.
 pub const AHEAD_CHECK: Duration = Duration::from_secs(6);
@@ -122,9 +122,10 @@ impl Members {
         Ok(())
     }
 
-    /// Caches a pod that was just written.
+    /// Caches a pod that was just written. During a large scale-up, thousands of these wait for the informer.
     pub fn keep(&self, pod: Pod) {
-        self.pods.lock().wrote(Arc::new(pod), Instant::now());
+        let pod = lean_pod(pod);
+        self.pods.lock().wrote(pod, Instant::now());
     }
 
     /// Creates a pod, and returns its name.
@@ -240,6 +241,10 @@ mod tests {
             pod.metadata.name = Some(name.to_owned());
             pod.metadata.annotations = Some([(REPLACES.to_owned(), format!("original-of-{name}"))].into());
             members.create(&pod).await.unwrap();
+
+            let cached = members.get(&format!("default/{name}")).unwrap();
+            let volumes = cached.spec.as_ref().unwrap().volumes.as_ref().unwrap();
+            assert_eq!(volumes.capacity(), 0, "own writes are cached as lean pods");
         }
 
         // Both originals are gone, and the cache shows both extra pods without a node.

@@ -197,7 +197,8 @@ impl Object {
             "Namespace" => Self::Namespace(Arc::new(typed_of(&object)?)),
             "Node" => Self::Node(Arc::new(typed_of(&object)?)),
             "Service" => Self::Service(Arc::new(typed_of(&object)?)),
-            "EndpointSlice" => Self::EndpointSlice(Arc::new(typed_of(&object)?)),
+            // Every node keeps every endpoint, and the lists of a copy have no spare capacity.
+            "EndpointSlice" => Self::EndpointSlice(Arc::new(typed_of::<EndpointSlice>(&object)?.clone())),
             "NetworkPolicy" => Self::NetworkPolicy(Arc::new(typed_of(&object)?)),
             "Ingress" => Self::Ingress(Arc::new(typed_of(&object)?)),
             "IngressClass" => Self::IngressClass(Arc::new(typed_of(&object)?)),

@@ -23,6 +23,11 @@ const PATCHING_OWNERS: [&str; 3] = ["ReplicaSet", "DaemonSet", "Job"];
 static STANDARD: LazyLock<Volume> =
     LazyLock::new(|| phalanx_api::typed_of(&token_volume("")).expect("invariant: a constant volume"));
 
+/// Returns the lean form of a pod for a cache. It is a copy, whose lists have no spare capacity.
+pub fn lean_pod(pod: Pod) -> Arc<Pod> {
+    Arc::new(Pod::clone(&lean(pod)))
+}
+
 /// Returns the lean form of a pod.
 pub(super) fn lean(mut pod: Pod) -> Pod {
     pod.metadata.managed_fields = None;

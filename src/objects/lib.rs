@@ -108,7 +108,7 @@ pub use guard::{Guard, Write};
 pub use hub::{Hub, Synced};
 pub use informer::{AnyEvent, AnyInformer, Informer, InformerEvent, InformerEvents, InformerOptions, object_key};
 pub use keyring::{KEY as ACCOUNT_KEY, forget_secret_tokens, remember_secret_token};
-pub use lean::whole_pod;
+pub use lean::{lean_pod, whole_pod};
 pub use quota::QuotaChanges;
 pub use read::{ListOptions, ObjectList, VersionMatch, check_continue_age, continue_now, parse_resource_version};
 pub use scale::selector_text;

@@ -81,7 +81,9 @@ pub(super) enum Frame<O> {
 impl<O: Serialize> Frame<O> {
     pub fn encode(&self) -> Bytes {
         // Strings and JSON values always encode.
-        serde_json::to_vec(self).unwrap_or_default().into()
+        let text = serde_json::to_vec(self).unwrap_or_default();
+        // The journal keeps frames, and a copy has no spare capacity.
+        Bytes::copy_from_slice(&text)
     }
 }
 
