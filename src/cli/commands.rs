@@ -455,8 +455,6 @@ pub fn main() -> ExitCode {
     trace(&setting, cli.global.verbose, recorder);
     if matches!(setting, Setting::Member) {
         phalanx_sys::keep_little();
-        // Parsing the command line has freed megabytes. New heaps would keep them resident, however little they hold.
-        mimalloc::collect(true);
     }
     let mut before = None;
     #[cfg(target_os = "linux")]
