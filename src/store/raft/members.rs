@@ -186,7 +186,22 @@ impl Inner {
         let changes = ChangeMembers::AddVoterIds(BTreeSet::from([id]));
         let changed = self.raft.change_membership(changes, true).await;
         drop(turn);
-        changed.map(drop).map_err(refused)
+
+        let index = changed.map_err(refused)?.log_id.index;
+        if is_witness(id) { self.wait_until_known(id, index).await } else { Ok(()) }
+    }
+
+    /// Waits until most other voters have the entry that gave a witness its vote. The leader and the witness can commit
+    /// it alone, but a witness helps only a candidate that knows of it.
+    async fn wait_until_known(&self, witness: ServerId, index: u64) -> Result<(), Refusal> {
+        let mut metrics = self.raft.metrics();
+        let known = metrics.wait_until(move |now| {
+            let Some(matched) = &now.replication else { return true };
+            let others = || now.membership_config.membership().voter_ids().filter(|id| *id != witness);
+            let knowing = others().filter(|id| log_index(matched.get(id).copied().flatten()) >= Some(index));
+            2 * knowing.count() > others().count()
+        });
+        known.await.map(drop).map_err(|_| Refusal::Undecided)
     }
 
     /// Waits until a new learner is near enough to the end of the log to need no snapshot.

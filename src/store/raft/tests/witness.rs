@@ -13,6 +13,10 @@ async fn with_witness(snapshot_entries: u64) -> Servers {
     let mut servers = Servers::with_snapshots(2, snapshot_entries).await;
     servers.restart(WITNESS).await;
     servers[1].add_server(WITNESS, &format!("s{WITNESS}"), "memory").await.unwrap();
+
+    // Otherwise, the second server would not ask for the witness's vote if the first one died now.
+    let promotion = servers[1].inner.raft.metrics().borrow_watched().membership_config.log_id().unwrap();
+    assert!(servers[2].inner.log.flushed() >= promotion.index);
     servers
 }
 
