@@ -1,4 +1,4 @@
-"""A disaster drill by docs/operate/production.md, on three machines, with PostgreSQL under writes and backups to SeaweedFS.
+"""A drill by docs/operate/production.md, on three machines, with PostgreSQL under writes and backups to SeaweedFS.
 
 The database's machine is retired, and every acknowledged row moves. Then all machines are lost, and the three commands
 of step 9 bring back every row that was acknowledged before the last backup. So does plain restic.
