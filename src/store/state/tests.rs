@@ -220,6 +220,22 @@ async fn a_watcher_slower_than_the_history_ends_with_lagged() {
     );
 }
 
+#[test]
+fn a_watcher_of_one_name_neither_sees_nor_lags_behind_other_names() {
+    let limits = HistoryLimits { revisions_max: 10, ..HistoryLimits::default() };
+    let replica = Replica::new(State::new(limits));
+    let mut command = commands();
+    let mut watch = replica.watch("pods/".into(), "pods0".into(), 0).unwrap();
+    watch.require_suffix("/web".into());
+
+    for key in ["pods/a/my-web"; 20].into_iter().chain(["pods/a/web", "pods/web/db", "pods/b/web"]) {
+        replica.apply(&command(vec![Txn::put(key, "v")]));
+    }
+
+    let batch = watch.try_next().unwrap().unwrap();
+    assert_eq!(Vec::from_iter(batch.events.iter().map(|event| event.kv.mod_revision)), [21, 23]);
+}
+
 #[tokio::test]
 async fn a_snapshot_installed_under_a_watcher_ends_it() {
     let replica = Replica::new(State::new(HistoryLimits::default()));
