@@ -3,7 +3,7 @@
 use std::env;
 use std::fs::File;
 use std::io::Read;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::is_installed;
@@ -78,10 +78,10 @@ impl Arch {
         needs.into_iter().filter(|(present, _)| !present).map(|(_, package)| package).collect()
     }
 
-    pub fn has_standard_library(&self) -> Result<bool> {
-        let mut rustc = Command::new(env::var_os("RUSTC").unwrap_or_else(|| "rustc".into()));
-        let dir = output(rustc.args(["--print", "target-libdir", "--target", &self.target()]).current_dir(root()))?;
-        Ok(Path::new(dir.trim_end()).exists())
+    /// Returns the directory of the standard library, which exists only if that is installed.
+    pub fn standard_library(&self) -> Result<PathBuf> {
+        let dir = output(rustc().args(["--print", "target-libdir", "--target", &self.target()]))?;
+        Ok(PathBuf::from(dir.trim_end()))
     }
 
     fn emulator(&self) -> String {
@@ -91,4 +91,11 @@ impl Arch {
     fn libraries(&self) -> String {
         format!("/usr/{}-linux-gnu", self.name)
     }
+}
+
+/// Returns a command for the compiler that Cargo uses.
+pub fn rustc() -> Command {
+    let mut command = Command::new(env::var_os("RUSTC").unwrap_or_else(|| "rustc".into()));
+    command.current_dir(root());
+    command
 }

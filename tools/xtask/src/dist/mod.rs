@@ -4,6 +4,7 @@
 //! Owners, modes and times are fixed, so the same binary and commit give the same files.
 
 mod arch;
+mod binary;
 mod crates;
 #[cfg(test)]
 mod tests;
@@ -14,7 +15,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use self::arch::{ARCHES, Arch};
-use crate::{Missing, Result, cargo, output, root, run, target_dir};
+use self::binary::{PROFDATA_REMEDY, compile, profdata};
+use crate::{Missing, Result, output, root, target_dir};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const DOC: &str = "share/doc/phalanx";
@@ -92,15 +94,18 @@ fn parse(options: &[&str]) -> Result<Vec<(&'static Arch, Option<PathBuf>)>> {
     Ok(if wanted.is_empty() { ARCHES.iter().map(|arch| (arch, None)).collect() } else { wanted })
 }
 
-/// Reports everything that is missing at once, before a build that takes half an hour.
+/// Reports everything that is missing at once, before a build that may take hours.
 fn check_tools(wanted: &[(&Arch, Option<PathBuf>)]) -> Result {
     let mut packages: Vec<String> =
         TOOLS.iter().filter(|(tool, _)| !is_installed(tool)).map(|(_, package)| (*package).to_owned()).collect();
     let mut remedies = Vec::new();
     for (arch, binary) in wanted {
         packages.extend(arch.missing_packages(binary.is_none()));
-        if binary.is_none() && !arch.has_standard_library()? {
+        if binary.is_none() && !arch.standard_library()?.exists() {
             remedies.push(format!("rustup target add {}", arch.target()));
+        }
+        if binary.is_none() && arch.is_native() && profdata(arch)?.is_none() {
+            remedies.push(PROFDATA_REMEDY.to_owned());
         }
     }
     if !packages.is_empty() {
@@ -141,20 +146,6 @@ fn maintainer(name: Option<String>, address: Option<String>) -> Result<String> {
 fn last_commit(format: &str) -> Option<String> {
     let text = output(Command::new("git").args(["log", "-1", &format!("--format={format}")]).current_dir(root()));
     text.ok().map(|text| text.trim().to_owned())
-}
-
-fn compile(arch: &Arch) -> Result<PathBuf> {
-    // In the usual target directory, Cargo would build this profile in `dist`, which is for the release files.
-    let mut dir = target_dir().join("dist-build");
-    let mut build = cargo("build --profile dist --locked --package phalanx --bin phalanx");
-    build.arg("--target-dir").arg(&dir);
-
-    if !arch.is_native() {
-        build.args(["--target", &arch.target()]).env(arch.linker_variable(), arch.linker());
-        dir.push(arch.target());
-    }
-    run(&mut build)?;
-    Ok(dir.join("dist/phalanx"))
 }
 
 /// Fills `tree` with the files to install below a prefix such as `/usr`.
