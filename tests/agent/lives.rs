@@ -69,17 +69,15 @@ async fn container_restart_policy_overrides_pod_policy() {
 
 #[tokio::test]
 async fn restart_rule_restarts_all_containers() {
-    let node = Node::start().await;
+    let mut node = Node::stopped();
+    node.crash_loop.step = node.crash_loop.max;
+    node.boot().await;
+
     let dir = node.dir.path().display().to_string();
     let rules = json!([{"action": "RestartAllContainers", "exitCodes": {"operator": "In", "values": [88]}}]);
-    let mut watcher = step(
-        "watcher",
-        format!(
-            "test -e {dir}/seen && exec sleep 1000; while ! test -e {dir}/sick; do sleep 0.01; done; touch {dir}/seen; exit 88"
-        ),
-    );
+    let mut watcher = step("watcher", format!("until rm {dir}/sick 2>/dev/null; do sleep 0.01; done; exit 88"));
     (watcher["restartPolicy"], watcher["restartPolicyRules"]) = ("Always".into(), rules);
-    let main = format!("echo main >> {dir}/order; touch {dir}/sick; exec sleep 1000");
+    let main = format!("echo main >> {dir}/order; mkdir {dir}/once && touch {dir}/sick; exec sleep 1000");
     let mut spec = policy(
         sh_with(&main, json!({"lifecycle": {"preStop": {"exec": {"command": ["touch", format!("{dir}/hook")]}}}})),
         "Never",
@@ -101,8 +99,13 @@ async fn restart_rule_restarts_all_containers() {
     let restarting = |status: &k8s_openapi::api::core::v1::PodStatus| {
         status.conditions.iter().flatten().any(|of| of.type_ == "AllContainersRestarting" && of.status == "True")
     };
+    assert!(!restarting(&node.control.status("u1").unwrap()));
+
+    // Only the newest status is sent, so the immediate first restart may never show. The second one backs off.
+    std::fs::write(format!("{dir}/sick"), "").unwrap();
+    node.control.until("it reports the restart", |control| control.status("u1").filter(restarting)).await;
+
     let history = node.control.history("u1");
-    assert!(history.iter().any(restarting) && !restarting(history.last().unwrap()));
     assert!(history.iter().all(|status| status.phase.as_deref() != Some("Failed")), "{history:#?}");
 }
 
