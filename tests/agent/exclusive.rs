@@ -90,7 +90,7 @@ async fn fenced_pod_is_unready_and_keeps_data_and_logs_until_removed() {
 async fn pod_gets_sigterm_before_its_lease_expires_and_restarts_on_renewal() {
     let node = Node::start().await;
     let signalled = node.dir.path().join("signalled");
-    let script = format!("trap 'touch {}' TERM; touch armed; while :; do sleep 0.02; done", signalled.display());
+    let script = format!("trap ': > {}' TERM; touch armed; while :; do sleep 1 & wait; done", signalled.display());
     let spec = sh_with(&script, json!({"readinessProbe": probe("test -e armed", 1)}));
     node.control.apply_with("db", "u1", spec, json!({"phalanx.dev/exclusive": "4s"}));
     node.control.ready("u1").await;

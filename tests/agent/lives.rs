@@ -16,7 +16,8 @@ async fn later_containers_wait_for_post_start_hook() {
     proxy["lifecycle"] = hook(format!("touch {dir}/asked; while ! test -e {dir}/go; do sleep 0.01; done"));
     // A failing hook blocks the following containers only until it fails.
     let mut sick = step("sick", format!("echo sick >> {dir}/order; exec sleep 1000"));
-    sick["lifecycle"] = hook(format!("test -e {dir}/failed || {{ touch {dir}/failed; exit 1; }}"));
+    let written = format!("until test -s {dir}/order; do sleep 0.01; done");
+    sick["lifecycle"] = hook(format!("{written}; test -e {dir}/failed || {{ touch {dir}/failed; exit 1; }}"));
     let app = step("app", format!("test -e {dir}/failed && echo app >> {dir}/order; exec sleep 1000"));
     node.control.apply("web", "u1", json!({"containers": [proxy, sick, app], "terminationGracePeriodSeconds": 1}));
     node.control.until("the hook runs", |_| std::fs::exists(format!("{dir}/asked")).unwrap().then_some(())).await;
@@ -140,6 +141,7 @@ async fn running_pod_accepts_new_image_and_deadline() {
     spec["activeDeadlineSeconds"] = 1.into();
     node.control.apply("web", "u1", spec);
     assert_eq!(node.control.phase("u1", "Failed").await.reason.as_deref(), Some("DeadlineExceeded"));
+    super::dies(node.pid("u1", 1)).await;
 }
 
 #[tokio::test]

@@ -471,9 +471,7 @@ async fn readiness_probe_controls_ready_and_liveness_failure_restarts() {
 #[tokio::test]
 async fn an_http_server_that_starts_late_is_ready_soon_after() {
     let node = Node::start().await;
-    // Reserve the port without listening on it yet.
-    let server = tokio::net::TcpSocket::new_v4().unwrap();
-    server.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let server = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = server.local_addr().unwrap().port();
     node.control.apply(
         "web",
@@ -483,10 +481,10 @@ async fn an_http_server_that_starts_late_is_ready_soon_after() {
             json!({"readinessProbe": {"httpGet": {"port": port, "host": "127.0.0.1", "path": "/ready"}, "periodSeconds": 600}}),
         ),
     );
-    node.control.phase("u1", "Running").await;
-    let server = server.listen(16).unwrap();
     let serving = tokio::spawn(async move {
         use tokio::io::{AsyncReadExt, AsyncWriteExt};
+        // The first probe fails, so only an early retry can succeed.
+        drop(server.accept().await.unwrap());
         loop {
             let (mut stream, _) = server.accept().await.unwrap();
             let _ = stream.read(&mut [0; 1024]).await;
@@ -702,7 +700,7 @@ async fn failing_actors_leave_the_containers_alone() {
     node.control.ready("u1").await;
     let pid = node.pid("u1", 0);
     for path in ["agent/pods/default_web", "agent/reporter", "agent/sync", "agent/pods/default_web/containers/c"] {
-        let victim = node.system().whereis(path).unwrap();
+        let victim = node.control.until(&format!("{path} runs"), |_| node.system().whereis(path)).await;
         victim.kill();
         node.control
             .until(&format!("{path} is back"), |_| {
@@ -767,6 +765,9 @@ async fn a_pod_past_its_active_deadline_fails() {
     node.control.apply("web", "u1", spec);
     let status = node.control.phase("u1", "Failed").await;
     assert_eq!(status.reason.as_deref(), Some("DeadlineExceeded"));
-    node.control.until("it is stopped", |_| (!alive(node.pid("u1", 0))).then_some(())).await;
+    // On a slow disk, the deadline passes before the container starts.
+    if let Some(state) = node.state("u1", "c", 0) {
+        dies(state.pid).await;
+    }
     assert!(node.control.exists("u1"));
 }
