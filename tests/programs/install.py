@@ -27,9 +27,11 @@ spec:
 """
 # The machines share a disk that may be nearly full.
 EVICTION = "--eviction-hard 'nodefs.available<100Mi'"
+# The options of the root mount change with a reboot, and name the checkout, which may be called phalanx.
 TRACES = """
 find /etc /run /usr/local /var/lib /var/log /sys/fs/cgroup -iname '*phalanx*' -o -name kubelet -o -path /var/log/pods
-ls /sys/class/net; ip route; ip rule; grep phalanx /proc/mounts; pgrep -lx 'phalanx|sleep'; true
+ls /sys/class/net; ip route; ip rule; grep -v '^overlay / ' /proc/mounts | grep phalanx
+pgrep -lx 'phalanx|sleep'; true
 """
 
 
@@ -90,7 +92,7 @@ def check(machine: Machine) -> str:
         report = server.run("phalanx uninstall --yes --delete-data")
         assert "kept in" not in report, report
         for host, before in zip(hosts.all, traces):
-            assert (after := host.run(TRACES)) == before, after
+            assert (after := host.run(TRACES)) == before, f"{host.name} has changed from\n{before}to\n{after}"
         return server.run("systemctl --version").splitlines()[0]
 
 
