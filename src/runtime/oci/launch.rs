@@ -29,7 +29,7 @@ use super::root::{OPEN_DIR, Users};
 use super::sandbox::CGROUPS;
 use super::seccomp::{self, Filter};
 use super::wire::{SANDBOX_FILE, SHIM_FILE, Shim, TERMINATION_LOG_FILE, read_json, read_spec, write_json};
-use super::{SHM_DIR, exec, landlock, late, root, start, stdio, user};
+use super::{SHM_DIR, core_link, exec, landlock, late, root, start, stdio, user};
 use crate::{ContainerSpec, Isolation, Mount, Resources, SandboxSpec, Seccomp, proc};
 
 /// The outcome of the launch, read by the shim.
@@ -312,6 +312,7 @@ fn run(dir: &Path) -> Result<i32, Failure> {
         let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
         return Err(format!("the process is not in its cgroup {}", group.path().display()).into());
     }
+    core_link::rename(pid, &late);
     if let Err(error) = late::mount(pid, &late) {
         let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
         return Err(error.into());

@@ -19,6 +19,7 @@ mod client;
 mod config;
 mod container;
 mod copy;
+mod core_link;
 mod creation_lock;
 mod delegation;
 mod devices;
