@@ -271,7 +271,7 @@ pub struct Privileges {
 /// The AppArmor profile of a container.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AppArmor {
-    /// Not specified. `oci` applies no profile, and containerd behaves as with `RuntimeDefault`.
+    /// Not specified. This means `RuntimeDefault` if the node can apply that profile, and otherwise `Unconfined`.
     #[default]
     Unsaid,
     /// No profile applies.

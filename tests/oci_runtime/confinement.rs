@@ -218,7 +218,9 @@ async fn attempts_to_escape_are_refused() {
         echo 0 > /proc/sys/kernel/panic; echo b > /proc/sysrq-trigger; cat /proc/kcore | head -c 1
         mknod /dev/disk b 254 0; head -c 1 /dev/disk; mount -t proc proc /tmp
         ls /proc | grep -c '^[0-9]'; touch /made 2>&1; exit 0";
-    let (_, said) = node.run(script, |_, spec| isolation(spec).privileges.read_only_root = true).await;
+    // AppArmor would refuse first, and hide a gap on machines without it.
+    let privileges = Privileges { read_only_root: true, apparmor: AppArmor::Unconfined, ..Privileges::default() };
+    let (_, said) = node.run(script, |_, spec| isolation(spec).privileges = privileges).await;
     for refused in
         ["x': Read-only", "kernel/panic: Read-only", "sysrq-trigger: ", "mount: permission denied", "/made: Read-only"]
     {
