@@ -94,7 +94,8 @@ async fn a_terminal_has_a_size_that_changes() {
 async fn slow_attached_client_does_not_block_main_process() {
     let Some(node) = node() else { return };
     node.runtime.create_sandbox(node.pod("p")).await.unwrap();
-    let script = "while read word; do [ $word = flood ] && seq 1000000; echo got $word; done; echo end";
+    let script =
+        "while read word; do [ $word = flood ] && head -c 7000000 /dev/zero && echo; echo got $word; done; echo end";
     let spec = ContainerSpec { stdin: true, ..node.spec("p", "c", script) };
     let container = node.start(spec).await;
     let (mut active, stalled) = (container.attach().await.unwrap(), container.attach().await.unwrap());
