@@ -39,7 +39,7 @@ mod linux {
         }
         let listener = TcpListener::bind(ENDPOINT).expect("a port");
         std::thread::spawn(move || listener.incoming().for_each(drop));
-        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         println!("connect without a service: {}", median(connects(ENDPOINT)));
         println!(
             "{:>8}  {:>10}  {:>10}  {:>10}  {:>12}  {:>10}",
