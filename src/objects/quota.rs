@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -32,6 +32,9 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 /// The number of attempts to write a recount before it is discarded and redone. Each conflict means that a create
 /// succeeded.
 const CORRECTIONS_MAX: usize = 64;
+/// For this long after a quota changes, creates cause a recount too. They may have been admitted without the change,
+/// before it or on a lagging server, and so have not been charged.
+const SETTLING_TIME: Duration = Duration::from_secs(15);
 
 impl Registry {
     /// Takes the namespace's lock until the returned guard is dropped.
@@ -129,7 +132,10 @@ impl Registry {
         if !quota::is_for(&quota, kind, new) || (more.is_empty() && !must_specify()) {
             return Ok(Txn::default());
         }
-        if !quota::is_counted(&quota) {
+
+        // A kind that was not served during the last count has no usage, although it may have objects.
+        let is_unknown = |name: &String| quota["status"]["used"][name].is_null();
+        if !quota::is_counted(&quota) || more.keys().any(is_unknown) {
             quota["status"] = self.count(&quota, &ListOptions::default()).await?;
         }
         let used =
@@ -209,6 +215,12 @@ impl Registry {
         let _turn = self.turn(namespace).await;
         for _ in 0..CORRECTIONS_MAX {
             let mut quota = self.get(kind, Some(namespace), name).await?;
+            // A write that adds a name has counted everything again, so the difference is more than its charge.
+            let is_new = |name: &String| read["status"]["used"][name].is_null();
+            if quota["status"]["used"].as_object().is_some_and(|used| used.keys().any(is_new)) {
+                break;
+            }
+
             let Some(status) = quota::corrected(read, counted, &quota) else { break };
             let revision = meta::resource_version(&quota).unwrap_or(0);
             quota["status"] = status;
@@ -234,7 +246,13 @@ impl Registry {
         }
         let (start, end) = (OBJECTS.0.to_owned(), OBJECTS.1.to_owned());
         let watch = self.store.watch(start, end, from + 1).map_err(codec::store_status)?;
-        Ok(QuotaChanges { first: Some(namespaces.clone()), namespaces, watch, kinds: Arc::clone(&self.kinds) })
+        Ok(QuotaChanges {
+            first: Some(namespaces.clone()),
+            namespaces,
+            changed_at: HashMap::new(),
+            watch,
+            kinds: Arc::clone(&self.kinds),
+        })
     }
 }
 
@@ -279,6 +297,8 @@ pub struct QuotaChanges {
     first: Option<BTreeSet<String>>,
     /// The namespaces that have quotas.
     namespaces: BTreeSet<String>,
+    /// When a quota last changed, by namespace.
+    changed_at: HashMap<String, Instant>,
     watch: Watch,
     kinds: Arc<phalanx_api::Kinds>,
 }
@@ -312,18 +332,25 @@ impl QuotaChanges {
             let is_current = states("ResourceQuota")
                 .is_some_and(|(_, old, new)| old["spec"] == new["spec"] && quota::is_counted(&new));
             self.namespaces.insert(namespace.to_owned());
-            return (!is_current).then(|| namespace.to_owned());
+            if is_current {
+                return None;
+            }
+
+            self.changed_at.retain(|_, at| at.elapsed() < SETTLING_TIME);
+            self.changed_at.insert(namespace.to_owned(), Instant::now());
+            return Some(namespace.to_owned());
         }
-        let less = || match plural {
+        let may_differ = || match plural {
             // No quota counts Events, and thousands expire at a time.
             "events" if is_core => false,
             _ if event.kind == WatchEventKind::Delete => true,
+            _ if event.prev.is_none() => self.changed_at.get(namespace).is_some_and(|at| at.elapsed() < SETTLING_TIME),
             "pods" => is_core && states("Pod").is_some_and(|(kind, old, new)| counts_differently(kind, &old, &new)),
             // An update may have removed ports or lowered a request.
-            "services" | "persistentvolumeclaims" => is_core && event.prev.is_some(),
+            "services" | "persistentvolumeclaims" => is_core,
             _ => false,
         };
-        (self.namespaces.contains(namespace) && less()).then(|| namespace.to_owned())
+        (self.namespaces.contains(namespace) && may_differ()).then(|| namespace.to_owned())
     }
 }
 

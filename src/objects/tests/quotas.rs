@@ -3,8 +3,9 @@
 use serde_json::{Value, json};
 
 use super::{Cluster, WAIT, code, pod};
-use crate::WriteOptions;
+use crate::{WriteOptions, codec};
 use phalanx_api::{Object, Patch, Status};
+use phalanx_store::Txn;
 
 fn object(api_version: &str, kind: &str, spec: Value) -> Object {
     json!({"apiVersion": api_version, "kind": kind, "metadata": {"name": "a"}, "spec": spec})
@@ -71,6 +72,43 @@ async fn a_smaller_pod_and_a_new_selector_cause_a_recount() {
     cluster.patch("quota", "a", json!({"spec": {"scopeSelector": selector}})).await.unwrap();
     assert_eq!(tokio::time::timeout(WAIT, changes.next()).await.unwrap(), namespaces);
     assert_eq!(recounted(&cluster).await, json!({"cpu": "0"}));
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_create_that_missed_a_new_quota_causes_a_recount() {
+    let cluster = Cluster::start().await;
+    let mut admitted = cluster.create(pod("a")).await.unwrap();
+    admitted["metadata"]["name"] = "late".into();
+    admitted["metadata"]["uid"] = "late".into();
+
+    let mut changes = cluster.registry.quota_changes().await.unwrap();
+    changes.next().await.unwrap();
+    cluster.create(object("v1", "ResourceQuota", json!({"hard": {"pods": "2"}}))).await.unwrap();
+    let namespaces = changes.next().await;
+    assert_eq!(recounted(&cluster).await, json!({"pods": "1"}));
+
+    let pods = cluster.kind("pods");
+    let uncharged = Txn::create(codec::key(&pods, Some("default"), "late"), codec::encode(&pods, &admitted).unwrap());
+    assert!(cluster.registry.store.txn(uncharged).await.unwrap().succeeded);
+    assert_eq!(tokio::time::timeout(WAIT, changes.next()).await.unwrap(), namespaces);
+    assert_eq!(recounted(&cluster).await, json!({"pods": "2"}));
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_missing_usage_is_counted_instead_of_taken_as_zero() {
+    let cluster = Cluster::start().await;
+    cluster.create(object("v1", "ResourceQuota", json!({"hard": {"pods": "1"}}))).await.unwrap();
+    cluster.create(pod("a")).await.unwrap();
+
+    let quotas = cluster.kind("quota");
+    let patch = Patch::Merge(json!({"status": {"used": null}}));
+    let options = WriteOptions::default();
+    let quota = cluster.registry.patch(&quotas, Some("default"), "a", Some("status"), &patch, &options).await.unwrap();
+    assert_eq!(quota["status"], json!({"hard": {"pods": "1"}}));
+
+    assert_eq!(code(cluster.create(pod("b")).await), 403);
     cluster.end().await;
 }
 
