@@ -5,7 +5,8 @@
 //!
 //! In addition to Kubernetes' schedule (`initialDelaySeconds` + k * `periodSeconds`), a startup or readiness probe that
 //! has not succeeded yet is retried early, with a growing delay. A server that needs 30 ms to listen then becomes Ready
-//! without waiting a whole period. Early retries can succeed, but never count as failures.
+//! without waiting a whole period. Early retries can succeed, but never count as failures. Probes over the network
+//! are cheap, so theirs go on until the first success: see [`ProbeState::spaced_by_age`].
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Probe;
@@ -15,6 +16,8 @@ use phalanx_actors::Backoff;
 const EAGER: Backoff = Backoff::doubling(Duration::from_millis(10), Duration::from_secs(1));
 /// The maximum number of early retries. After that, only the regular schedule applies.
 const EAGER_TRIES_MAX: u32 = 7;
+/// The container's age over the pause between two early probes. That makes about 50 of them in ten seconds.
+const AGE_PER_PAUSE: u32 = 8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ProbeKind {
@@ -83,6 +86,9 @@ pub struct ProbeState {
     tick: Duration,
     /// The number of early retries so far.
     eager: u32,
+    is_spaced_by_age: bool,
+    /// Whether the pending probe is such an early one, which may end after a regular one became due.
+    is_early: bool,
 }
 
 impl ProbeState {
@@ -94,7 +100,22 @@ impl ProbeState {
             ProbeKind::Liveness => Some(true),
         });
         let eager = if kind == ProbeKind::Liveness || verdict == Some(true) { EAGER_TRIES_MAX } else { 0 };
-        Self { kind, times, verdict, last: None, run: 0, tick: times.initial_delay, eager }
+        Self {
+            kind,
+            times,
+            verdict,
+            last: None,
+            run: 0,
+            tick: times.initial_delay,
+            eager,
+            is_spaced_by_age: false,
+            is_early: false,
+        }
+    }
+
+    /// Retries early for as long as the container starts, so that the wait adds only a fraction to its starting time.
+    pub(crate) fn spaced_by_age(self) -> Self {
+        Self { is_spaced_by_age: true, ..self }
     }
 
     /// How long until the first probe of a container that started `since` ago.
@@ -115,7 +136,7 @@ impl ProbeState {
 
     /// Returns whether a regular probe was due, and if so advances the schedule.
     fn on_tick(&mut self, since: Duration) -> bool {
-        let on_tick = since >= self.tick;
+        let on_tick = since >= self.tick && !self.is_early;
         if on_tick {
             // A probe that takes longer than a period skips ticks instead of catching up.
             let periods = (since - self.tick).as_millis() / self.times.period.as_millis().max(1) + 1;
@@ -152,6 +173,12 @@ impl ProbeState {
 
     fn next_delay(&mut self, since: Duration) -> Duration {
         let regular = self.tick.saturating_sub(since);
+        if self.is_spaced_by_age {
+            let pause = (since / AGE_PER_PAUSE).max(EAGER.delay(0, 0.0));
+            self.is_early = self.eager < EAGER_TRIES_MAX && pause < regular;
+            return if self.is_early { pause } else { regular };
+        }
+
         let pause = EAGER.delay(self.eager, 0.0);
         if self.eager >= EAGER_TRIES_MAX || pause >= regular {
             return regular;
@@ -179,7 +206,10 @@ mod tests {
 
     /// Runs a probe whose target is up in the given spans; gives the times (ms) of verdict changes.
     fn changes(kind: ProbeKind, times: ProbeTimes, up: impl Fn(u64) -> bool, until_ms: u64) -> Vec<(u64, bool)> {
-        let mut state = ProbeState::new(kind, times, None);
+        changes_of(ProbeState::new(kind, times, None), up, until_ms)
+    }
+
+    fn changes_of(mut state: ProbeState, up: impl Fn(u64) -> bool, until_ms: u64) -> Vec<(u64, bool)> {
         let mut now = state.first(Duration::ZERO);
         let mut seen = Vec::new();
         while now.as_millis() as u64 <= until_ms {
@@ -201,6 +231,35 @@ mod tests {
         assert_eq!(changes(ProbeKind::Readiness, times(0, 10, 1, 3), |_| true, 30_000), [(0, true)]);
         let slow = changes(ProbeKind::Readiness, times(5, 10, 1, 3), |_| true, 30_000);
         assert_eq!(slow, [(5_000, true)], "never before the initial delay");
+    }
+
+    #[test]
+    fn a_network_probe_adds_at_most_an_eighth_to_the_starting_time() {
+        for kind in [ProbeKind::Startup, ProbeKind::Readiness] {
+            let delayed_by = |seconds| ProbeState::new(kind, times(seconds, 10, 1, 30), None).spaced_by_age();
+
+            for listens_ms in [100, 1_500, 4_000, 10_001, 45_000] {
+                let seen = changes_of(delayed_by(0), |ms| ms >= listens_ms, 100_000);
+                assert!(matches!(seen[..], [(at, true)] if at <= listens_ms * 9 / 8), "{listens_ms}: {seen:?}");
+            }
+            assert_eq!(changes_of(delayed_by(5), |_| true, 100_000), [(5_000, true)]);
+        }
+    }
+
+    #[test]
+    fn early_network_probes_never_count_as_failures() {
+        let state = |kind| ProbeState::new(kind, times(0, 10, 1, 2), None).spaced_by_age();
+        for kind in [ProbeKind::Startup, ProbeKind::Liveness] {
+            assert_eq!(changes_of(state(kind), |_| false, 100_000), [(10_000, false)]);
+        }
+
+        let mut slow = state(ProbeKind::Startup);
+        slow.result(false, Duration::ZERO);
+        assert_eq!(slow.result(false, SEC * 11), Outcome { changed: None, report: false, next: Some(Duration::ZERO) });
+
+        let mut ready = state(ProbeKind::Readiness);
+        assert_eq!(ready.result(true, SEC).next, Some(SEC * 9));
+        assert_eq!(ready.result(false, SEC * 10).next, Some(SEC * 10));
     }
 
     #[test]

@@ -65,7 +65,8 @@ impl ContainerActor {
         let probe = |kind: ProbeKind, probe: &Option<Probe>, verdict: Option<bool>| {
             probe.as_ref().map(|probe| {
                 let action = ProbeAction::of_probe(probe, spec, self.slot.pod_ip());
-                (ProbeState::new(kind, ProbeTimes::from(probe), verdict), action)
+                let state = ProbeState::new(kind, ProbeTimes::from(probe), verdict);
+                (if probe.exec.is_some() { state } else { state.spaced_by_age() }, action)
             })
         };
         let startup = probe(ProbeKind::Startup, &spec.startup_probe, None).filter(|_| !before.started);
