@@ -24,8 +24,14 @@ pub const STATEFUL_NAME: &str = "statefulset.kubernetes.io/pod-name";
 /// The declared feature of a node that reports its pods again when it returns.
 pub const CONFIRMS_FEATURE: &str = "PhalanxConfirmsPods";
 
+/// The declared feature of a node that ends its side of the connections that another node has reset.
+pub const RESETS_FEATURE: &str = "PhalanxCompletesResets";
+
 /// The default of the setting `notReadyAfter`: Kubernetes' `node-monitor-grace-period`.
 pub const NOT_READY_AFTER_DEFAULT: Duration = Duration::from_secs(50);
+
+/// The default of the setting `replaceAfter`.
+pub const REPLACE_AFTER_DEFAULT: Duration = Duration::from_secs(15);
 
 /// The default of the setting `heartbeatsPerSecond`. At that rate, agents rest in a cluster of more than 150 nodes.
 pub const HEARTBEATS_PER_SECOND_DEFAULT: u32 = 500;
@@ -161,8 +167,8 @@ impl Settings {
             "keepEndpointsFor" => self.keep_endpoints_for = duration(value, Duration::ZERO)?,
             "evictAfter" => self.evict_after = duration(value, Duration::ZERO)?,
             "surgeInterval" => self.surge_interval = duration(value, Duration::ZERO)?,
-            // These two are not fields, because programs construct this struct. Each has a function of its own.
-            "notReadyAfter" => duration(value, Duration::ZERO).map(drop)?,
+            // These three are not fields, because programs construct this struct. Each has a function of its own.
+            "notReadyAfter" | "replaceAfter" => duration(value, Duration::ZERO).map(drop)?,
             "heartbeatsPerSecond" => heartbeats_per_second(value).map(drop).ok_or("must be a whole number above 0")?,
             "exclusive" => self.exclusive = Fencing::parse(value).map_err(|error| error.to_string())?,
             "brakePercent" => {
@@ -171,7 +177,8 @@ impl Settings {
             }
             _ => {
                 return Err("unknown setting; the settings are suspectAfter, suspectAfterMax, keepEndpointsFor, \
-                            notReadyAfter, evictAfter, brakePercent, surgeInterval, heartbeatsPerSecond and exclusive"
+                            replaceAfter, notReadyAfter, evictAfter, brakePercent, surgeInterval, \
+                            heartbeatsPerSecond and exclusive"
                     .to_owned());
             }
         }
@@ -181,6 +188,11 @@ impl Settings {
 
 /// Parses the setting `notReadyAfter`, or the annotation [`NOT_READY_AFTER`].
 pub fn not_ready_after(text: &str) -> Option<Duration> {
+    duration(text, Duration::ZERO).ok()
+}
+
+/// Parses the setting `replaceAfter`.
+pub fn replace_after(text: &str) -> Option<Duration> {
     duration(text, Duration::ZERO).ok()
 }
 

@@ -44,6 +44,8 @@ pub const KILLED: &str = "phalanx-killed";
 /// The label, with the value `up`, of a node that `phalanx up` started. `phalanx chaos` can restart such a node.
 /// An embedded node has the value `program`.
 pub const STARTED_BY: &str = "phalanx.dev/started-by";
+/// The label of the objects that were converted from a Compose file, with the name of its project.
+pub const COMPOSE_PROJECT: &str = "phalanx.dev/compose-project";
 /// The annotation with the values of `--node-label` that were last applied to a Node, as `a=1,b=2`.
 pub const NODE_LABEL_FLAGS: &str = "phalanx.dev/node-labels";
 

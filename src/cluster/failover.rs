@@ -7,12 +7,14 @@
 
 pub(crate) mod fencing;
 mod pod_probes;
+mod single_probes;
 
 use std::collections::HashMap;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
 use phalanx_actors::{Actor, Backoff, ChildSpec, Ctx, Exit};
+use tokio::sync::watch;
 
 use super::layout::NodeDir;
 use phalanx_api::failover::Settings;
@@ -22,6 +24,7 @@ use phalanx_failover::endpoint::LeaseEndpoint;
 use phalanx_failover::taints::is_out_of_service;
 use phalanx_failover::timeout::TimeoutRange;
 use phalanx_objects::{InformerEvent, Registry};
+use phalanx_security::join::MemberRecord;
 
 /// How often the directories of silent nodes are checked for proof.
 const PROOF_POLL: Duration = Duration::from_millis(50);
@@ -32,6 +35,7 @@ pub(super) struct Detector {
     pub registry: Registry,
     pub watches: Watches,
     pub leases: LeaseEndpoint,
+    pub members: watch::Receiver<Vec<MemberRecord>>,
     /// This server's own directory.
     pub dir: Option<NodeDir>,
 }
@@ -91,7 +95,7 @@ impl Detector {
 impl Actor for Detector {
     fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
         ctx.pipe(self.clone().follow_settings(), |_, (), ctx| ctx.stop(Exit::Error("the watches ended".to_owned())));
-        ctx.spawn(pod_probes::run(self.leases.clone(), self.watches.clone()));
+        ctx.spawn(pod_probes::run(self.clone()));
         if let Some(own) = self.dir.clone().filter(NodeDir::is_in_cluster) {
             ctx.spawn(self.clone().follow_proofs(own));
         }

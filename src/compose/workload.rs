@@ -144,7 +144,7 @@ pub(crate) fn objects(
         let monitor = deploy.get("update_config").get("monitor").seconds()?.filter(|seconds| *seconds > 0);
         annotations["phalanx.dev/rollback-monitor"] = monitor.map(|seconds| seconds.to_string()).into();
     }
-    // `maxSurge: 0` only stands for the order of an update here, and these replicas store nothing.
+    // Servers up to 0.1.11 do not know that `maxSurge: 0` only stands for the order of an update here.
     if kind == Kind::Deployment && replicas > Some(1) {
         annotations["phalanx.dev/extra-replica"] = "true".into();
     }

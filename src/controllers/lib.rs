@@ -31,6 +31,7 @@
 pub mod autoscaler;
 mod backlog;
 pub mod bootstraptokens;
+mod classes;
 pub mod clusterroles;
 pub mod configuration;
 pub mod cronjob;

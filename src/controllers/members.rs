@@ -138,13 +138,24 @@ impl Members {
 
     /// Deletes a pod with its own grace period. A pod that is already gone is not an error.
     pub async fn delete(&self, pod: &Pod) -> Result<(), Status> {
-        self.delete_if(pod, None).await.map(drop)
+        self.delete_if(&self.writer, pod, None).await.map(drop)
+    }
+
+    /// Deletes a single replica in favor of its replacement, unless it has changed. Skips webhooks, which may run on
+    /// its silent node.
+    pub(crate) async fn delete_superseded<O: ApiObject>(&self, owner: &O, pod: &Pod) -> Result<(), Status> {
+        if self.delete_if(&self.writer.unasked(), pod, pod.metadata.resource_version.clone()).await? {
+            let name = pod.metadata.name.as_deref().unwrap_or_default();
+            let message = format!("Deleted pod: {name}, which did not answer and has been replaced");
+            self.writer.note_once(owner, "SuccessfulDelete", message);
+        }
+        Ok(())
     }
 
     /// Like [`Members::delete`], but returns false and deletes nothing if the pod no longer has `resource_version`.
-    async fn delete_if(&self, pod: &Pod, resource_version: Option<String>) -> Result<bool, Status> {
+    async fn delete_if(&self, writer: &Writer, pod: &Pod, resource_version: Option<String>) -> Result<bool, Status> {
         let is_conditional = resource_version.is_some();
-        match self.writer.delete(pod, DeleteOptions { resource_version, ..DeleteOptions::default() }).await? {
+        match writer.delete(pod, DeleteOptions { resource_version, ..DeleteOptions::default() }).await? {
             // The pod has changed or is gone. The informer will report which, and that triggers another pass.
             None if is_conditional => return Ok(false),
             Some(Deleted::Terminating(object)) => {
@@ -190,7 +201,7 @@ impl Members {
     /// Deletes pods concurrently, and records events. An unscheduled extra pod is deleted only if it is unchanged.
     pub async fn delete_all<O: ApiObject>(&self, owner: &O, pods: &[Arc<Pod>]) -> Option<Failure> {
         let precondition = |pod: &Pod| pod.metadata.resource_version.clone().filter(|_| is_unscheduled_extra(pod));
-        let deleted = join_all(pods.iter().map(|pod| self.delete_if(pod, precondition(pod)))).await;
+        let deleted = join_all(pods.iter().map(|pod| self.delete_if(&self.writer, pod, precondition(pod)))).await;
         let mut failure = None;
         for (pod, result) in pods.iter().zip(deleted) {
             match result {

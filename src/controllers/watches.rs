@@ -104,6 +104,9 @@ pub struct Watches {
     /// The pods of silent nodes that still accept connections.
     #[doc(hidden)]
     pub answers: crate::nodes::Answers,
+    /// The single replicas of silent nodes.
+    #[doc(hidden)]
+    pub singles: crate::nodes::Singles,
     /// Wakes objects whose writes a quota rejected.
     pub(crate) room: Room,
     others: Arc<Others>,
@@ -165,6 +168,7 @@ impl Watches {
             dns_settings: Hub::start_with(registry, runtime, one(settings::NAMESPACE, settings::NAME)),
             ingress_hosts: Hub::start_with(registry, runtime, one(hosts::RECORD_NAMESPACE, hosts::RECORD)),
             budgets: Hub::start(registry, runtime),
+            singles: crate::nodes::Singles::default(),
             answers: crate::nodes::Answers::default(),
             room: Room::default(),
             others: Arc::new(Others { registry: registry.clone(), runtime: runtime.clone(), hubs: Mutex::default() }),

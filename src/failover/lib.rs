@@ -17,6 +17,7 @@
 //!    ▼                                      ▼
 //!  fenced pods stop                       verdict, for each pod
 //!    ▲                                      ├─ suspect ───────▶ no traffic; surge: an extra replica (reversible)
+//!    │                                      ├─ silent for 15 s ▶ single: replaced for good
 //!    │ its own lease ends                   ├─ lost, fenced ──▶ removed after its lease has ended
 //!  pod_lease                                ├─ lost for long ─▶ not Ready, then evicted, as in Kubernetes
 //!                                           └─ proven dead ───▶ removed
@@ -28,10 +29,10 @@
 //! | driver | runs on | cores | carries out |
 //! |---|---|---|---|
 //! | [`endpoint`] | every member | [`renewal`], `rest`, `neighbors`, [`lease`], [`timeout`], `overload`, [`promise`] | sends the datagrams of [`wire`]; reports [`endpoint::NodeEvent`] and [`endpoint::LeaseStatus`] |
-//! | `phalanx_cluster::failover` | the leader | [`timeout`], [`taints`] | passes settings and proofs of death to the endpoint; probes the pods of overdue nodes |
+//! | `phalanx_cluster::failover` | the leader | [`timeout`], [`taints`], [`single`] | passes settings and proofs of death to the endpoint; probes the pods of overdue nodes |
 //! | `phalanx_cluster::member::roles` | the leader | [`lost_nodes`] | stores which nodes are lost |
 //! | `phalanx_sessions::server::node` | the leader | [`taints`], [`verdict`] | taints the Node, and removes pods fenced by its lease, through `phalanx_controllers::nodes` |
-//! | `phalanx_controllers::nodes` | the leader | [`outage`], [`verdict`], [`taints`] | marks, evicts and removes pods |
+//! | `phalanx_controllers::nodes` | the leader | [`outage`], [`verdict`], [`single`], [`taints`] | marks, evicts and removes pods |
 //! | `phalanx_controllers::replicaset` | the leader | [`surge`] | creates and deletes extra replicas |
 //! | `phalanx_cluster::failover::fencing` | every node | [`endpoint::LeaseStatus`] | notifies the agent when the node's lease lapses or returns |
 //! | `phalanx_node::sync::fencing` | every node | [`pod_lease`] | renews the leases of pods; stops and resumes fenced pods |
@@ -54,6 +55,7 @@ pub mod pod_lease;
 pub mod promise;
 pub mod renewal;
 mod rest;
+pub mod single;
 mod sleep;
 pub mod surge;
 pub mod taints;

@@ -148,6 +148,12 @@ impl Outages {
         self.nodes.get(node).map(|node| node.contact).unwrap_or_default()
     }
 
+    /// Whether so many nodes are silent that this one has more likely lost its network than died.
+    pub fn is_in_mass_failure(&self, node: &str) -> bool {
+        let zone = self.nodes.get(node).map(|tracked| self.zone(&tracked.zone)).unwrap_or_default();
+        self.is_all_silent() || self.is_many(&self.cluster) || self.is_partly_cut_off(&zone)
+    }
+
     /// Requests permission to start extra replicas for the pods of a silent node.
     ///
     /// # Errors

@@ -9,26 +9,8 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{NodeSelectorRequirement, NodeSelectorTerm, Pod};
 
-use phalanx_pods::copies::writes_lasting_data;
 use phalanx_pods::failover::{Doubt, REPLACES, is_displaced, is_reachable, replaces};
 use phalanx_pods::{is_ready, node_name};
-
-/// The facts about a pod's workload that decide whether an extra replica can be taken back.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Workload {
-    /// The value of the annotation `phalanx.dev/extra-replica`.
-    pub choice: Option<bool>,
-    pub replicas: i32,
-    /// Whether its author allows no more pods than `replicas`, even in a rollout.
-    pub forbids_surge: bool,
-}
-
-impl Workload {
-    /// Whether a second copy of `pod` may start. Data that such a copy accepts is lost when it is deleted again.
-    pub fn allows_extra(&self, pod: &Pod) -> bool {
-        self.choice.unwrap_or_else(|| !self.forbids_surge && (self.replicas > 1 || !writes_lasting_data(pod)))
-    }
-}
 
 /// An extra pod that is to be created.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -110,6 +92,12 @@ impl Slot {
         }
         surplus
     }
+
+    /// For a single replica: the first pod, if its replacement is Ready and has to take over.
+    pub fn superseded(&self) -> Option<&Arc<Pod>> {
+        let has_successor = self.0[1..].iter().any(|pod| is_reachable(pod) && !is_displaced(pod));
+        Some(self.first()).filter(|first| has_successor && (is_displaced(first) || !is_ready(first)))
+    }
 }
 
 /// Whether a pod is an extra one that has no node yet.
@@ -135,30 +123,6 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-
-    fn mounting(mut volume: Value, read_only: bool) -> Pod {
-        volume["name"] = "v".into();
-        let mount = json!({"name": "v", "mountPath": "/v", "readOnly": read_only});
-        let spec = json!({"containers": [{"name": "c", "volumeMounts": [mount]}], "volumes": [volume]});
-        serde_json::from_value(json!({"metadata": {}, "spec": spec})).unwrap()
-    }
-
-    #[test]
-    fn a_single_writer_gets_an_extra_replica_only_if_it_asks() {
-        let single = Workload { replicas: 1, ..Workload::default() };
-        for volume in [json!({"hostPath": {"path": "/v"}}), json!({"persistentVolumeClaim": {"claimName": "v"}})] {
-            let writer = mounting(volume.clone(), false);
-            assert!(!single.allows_extra(&writer));
-            assert!(single.allows_extra(&mounting(volume, true)));
-            assert!(Workload { replicas: 2, ..single }.allows_extra(&writer));
-            assert!(Workload { choice: Some(true), forbids_surge: true, ..single }.allows_extra(&writer));
-        }
-
-        let stateless = mounting(json!({"emptyDir": {}}), false);
-        assert!(single.allows_extra(&stateless));
-        assert!(!Workload { forbids_surge: true, ..single }.allows_extra(&stateless));
-        assert!(!Workload { choice: Some(false), ..single }.allows_extra(&stateless));
-    }
 
     #[test]
     fn the_only_ready_pod_of_a_pair_is_kept() {

@@ -14,11 +14,10 @@ use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::Pod;
 use phalanx_api::failover::Settings;
-use phalanx_pods::requests::Tolerates;
 
 use crate::outage::Contact;
-use crate::taints::{NO_EXECUTE, UNREACHABLE, is_in_doubt};
-use phalanx_pods::failover::{Doubt, Fencing, fencing, is_displaced};
+use crate::taints::is_in_doubt;
+use phalanx_pods::failover::{Doubt, Fencing, fencing, is_displaced, unreachable_toleration};
 use phalanx_pods::{self as pods, is_exclusive};
 
 /// How long a node without [`Contact::confirms_pods`] must be back before its replicas count again. After a reboot it
@@ -94,7 +93,7 @@ pub fn verdict(pod: &Pod, node: &Contact, settings: &Settings, not_ready_after: 
         Fencing::Lease(length) => Some(length),
     };
     let is_fenced = clock.has_passed(node.lost_since, lease);
-    let toleration = toleration(pod);
+    let toleration = unreachable_toleration(pod);
     let is_bound_to_stay = toleration == Some(None);
     let is_going = pods::is_terminating(pod);
     let not_ready_after = pods::failover::not_ready_after(pod).unwrap_or(not_ready_after);
@@ -125,16 +124,6 @@ pub fn verdict(pod: &Pod, node: &Contact, settings: &Settings, not_ready_after: 
     Verdict { action, marks, until: clock.next }
 }
 
-/// How long the pod tolerates an unreachable node: `None` without a matching toleration, `Some(None)` if forever.
-fn toleration(pod: &Pod) -> Option<Option<Duration>> {
-    let all = pod.spec.iter().flat_map(|spec| spec.tolerations.iter().flatten());
-    let mut matching =
-        all.filter(|toleration| Tolerates::of(toleration).covers(UNREACHABLE, "", NO_EXECUTE)).peekable();
-    matching.peek()?;
-    let shortest = matching.filter_map(|toleration| toleration.toleration_seconds).min();
-    Some(shortest.map(|seconds| Duration::from_secs(u64::try_from(seconds).unwrap_or(0))))
-}
-
 #[cfg(test)]
 mod tests {
     use jiff::Timestamp;
@@ -143,6 +132,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::taints::UNREACHABLE;
 
     fn pod(annotations: Value, tolerations: Value) -> Pod {
         let status = json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]});

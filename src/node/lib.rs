@@ -109,7 +109,7 @@ pub use phalanx_agent_api::{
 };
 pub use pod::PodActor;
 pub use pod_setup::Isolated;
-pub use prober::remote::passes_readiness_probes;
+pub use prober::remote::{passes_readiness_probes, readiness_port};
 pub use report::{EVENTS_WAITING_MAX, Reporter};
 pub use reserved::{Reserved, ReservedError};
 pub use services::{Services, ServicesActor};

@@ -28,7 +28,7 @@ use super::manifests::core::MIRROR;
 use super::pod::{PodActor, Wake, WhichUid};
 use super::status::lost_pod_status;
 use super::{Agent, RETRY_BACKOFF, manifests, resize};
-use phalanx_pods::copies::starts_offline;
+use phalanx_pods::class::starts_offline;
 use phalanx_pods::failover::awaits_report;
 pub use phalanx_pods::is_exclusive;
 use phalanx_pods::{has_ended, must_run_once};

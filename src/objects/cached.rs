@@ -95,6 +95,11 @@ impl Cache {
         self.objects.read().iter().map(|(name, kept)| (Arc::clone(name), Arc::clone(kept))).collect()
     }
 
+    /// Whether any object matches, by its name and entry. Holds the lock meanwhile.
+    pub fn any(&self, matches: impl Fn(&str, &CacheEntry) -> bool) -> bool {
+        self.objects.read().iter().any(|(name, kept)| matches(name, kept))
+    }
+
     /// All objects, oldest first. Those created in the same second are sorted by name, ignoring the namespace.
     pub fn in_order(&self) -> Vec<Arc<CacheEntry>> {
         let mut all: Vec<(i64, Arc<str>, Arc<CacheEntry>)> = self

@@ -33,6 +33,16 @@ impl Registry {
         Ok(configured.unwrap_or(failover::NOT_READY_AFTER_DEFAULT))
     }
 
+    /// The setting `replaceAfter`, from this server's own replica.
+    ///
+    /// # Errors
+    /// The store cannot be read.
+    pub async fn replace_after(&self) -> Result<Duration, Status> {
+        let settings = self.failover_config_map().await?;
+        let configured = settings["data"]["replaceAfter"].as_str().and_then(failover::replace_after);
+        Ok(configured.unwrap_or(failover::REPLACE_AFTER_DEFAULT))
+    }
+
     /// The setting `heartbeatsPerSecond`, from this server's own replica.
     ///
     /// # Errors

@@ -257,6 +257,14 @@ impl<K: ApiObject> Informer<K> {
         all.filter_map(|(_, kept)| self.get_or_decode(&kept)).filter(|object| is_wanted(object)).collect()
     }
 
+    /// Whether any object matches whose key starts with `prefix`. The predicate must not use this informer.
+    #[doc(hidden)]
+    pub fn any(&self, prefix: &str, matches: impl Fn(&K) -> bool) -> bool {
+        let objects = &self.any.shared.objects;
+        objects
+            .any(|key, kept| key.starts_with(prefix) && self.get_or_decode(kept).is_some_and(|object| matches(&object)))
+    }
+
     fn get_or_decode(&self, kept: &CacheEntry) -> Option<Arc<K>> {
         self.any.shared.get_or_decode(kept).map(typed)
     }

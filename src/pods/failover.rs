@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 
+use crate::requests::Tolerates;
 use crate::state::{condition, is_ready, is_terminating};
 pub use phalanx_api::failover::{Fencing, STATEFUL_NAME};
 pub use phalanx_api::meta::{DISPLACED, REPLACES};
@@ -96,6 +97,17 @@ pub fn awaits_report(pod: &Pod) -> bool {
 /// The pod's own value of the setting `notReadyAfter`.
 pub fn not_ready_after(pod: &Pod) -> Option<Duration> {
     annotation(pod, NOT_READY_AFTER).and_then(phalanx_api::failover::not_ready_after)
+}
+
+/// How long the pod tolerates an unreachable node: `None` without a matching toleration, `Some(None)` if forever.
+pub fn unreachable_toleration(pod: &Pod) -> Option<Option<Duration>> {
+    let all = pod.spec.iter().flat_map(|spec| spec.tolerations.iter().flatten());
+    let mut matching =
+        all.filter(|one| Tolerates::of(one).covers("node.kubernetes.io/unreachable", "", "NoExecute")).peekable();
+    matching.peek()?;
+
+    let shortest = matching.filter_map(|toleration| toleration.toleration_seconds).min();
+    Some(shortest.map(|seconds| Duration::from_secs(u64::try_from(seconds).unwrap_or(0))))
 }
 
 /// Returns one pod of each replica, see [`replicas::one_each`]. A terminating pod is never healthy.

@@ -5,7 +5,7 @@
 #![forbid(unsafe_code)]
 
 mod capacities;
-pub mod copies;
+pub mod class;
 pub mod devices;
 pub mod failover;
 mod free_volumes;

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 use jiff::Timestamp;
 use phalanx_api::disruption;
 use phalanx_api::reports::{ActorHealth, Writers};
+use phalanx_pods::class::Reason;
 use serde_json::{Value, json};
 
 use crate::ports::Observed;
@@ -30,6 +31,8 @@ pub struct Facts {
     pub budgets: Vec<Value>,
     /// Related objects by kind. A kind is absent if it was not requested or the user may not read it.
     pub others: BTreeMap<&'static str, Vec<Value>>,
+    /// Why the replicas on silent nodes have their class, if that is known, by the UID of their set.
+    pub classes: HashMap<String, Option<Reason>>,
     /// The last log output, by pod and container name.
     pub logs: HashMap<(String, String), String>,
     /// The object's history events, oldest first.

@@ -3,6 +3,7 @@
 //! Must never modify anything, and never report an object as healthy if its pods could not be read. Other resources
 //! that the user may not read are skipped and listed in `Facts::unseen`.
 
+mod classes;
 pub mod observe;
 pub mod survey;
 
@@ -217,6 +218,7 @@ impl<A: Api> Seen<'_, A> {
             }
         }
 
+        facts.classes = Box::pin(self.classes(&facts)).await;
         facts.observed = self.observe(&facts).await;
         if let Some(gap) = &facts.observed.gap {
             self.note(format!("Ports were not checked: {gap}"));

@@ -5,10 +5,11 @@
 use std::collections::HashMap;
 
 use jiff::Timestamp;
-use phalanx_api::failover::{Fencing, fencing, is_stateful};
+use phalanx_api::failover::{Fencing, REPLACE_AFTER_DEFAULT, fencing, is_stateful};
 use phalanx_api::kinds::pod_has_ended;
 use phalanx_api::meta;
 use phalanx_api::quantity::human_duration;
+use phalanx_pods::class::{Class, Reason};
 use phalanx_pods::unschedulable::ADVICE;
 use serde_json::Value;
 
@@ -45,7 +46,7 @@ pub fn but_replaced(pods: &[Value]) -> Vec<&Value> {
 }
 
 /// The UID of the ReplicaSet or ReplicationController that controls the pod.
-fn replica_set(pod: &Value) -> Option<&str> {
+pub(crate) fn replica_set(pod: &Value) -> Option<&str> {
     let maker = meta::controller(pod)?;
     matches!(str_at(maker, "/kind"), "ReplicaSet" | "ReplicationController").then(|| str_at(maker, "/uid"))
 }
@@ -267,9 +268,30 @@ fn on_silent_node(pod: &Value, silent: &str, facts: &Facts) -> Finding {
     if matches!(kind, Some("DaemonSet" | "Node")) {
         return Finding::new(silent).helped_by(node::return_of(node, facts.node(node)));
     }
-    if meta::annotation(pod, meta::DISPLACED).is_some() {
-        return stays("It may still be running there, so it is kept and an extra replica runs in its place.");
+
+    let reason = replica_set(pod).and_then(|set| *facts.classes.get(set)?);
+    let opt_in = format!("If two copies may run at once, annotate its workload with {}=true", meta::EXTRA_REPLICA);
+    match (reason.map(|reason| (reason.class(), reason)), meta::annotation(pod, meta::DISPLACED)) {
+        (Some((Class::Single, _)), Some(_)) => {
+            return stays("It has not answered either, so it is replaced for good as soon as the new pod is Ready.");
+        }
+        (_, Some(_)) => {
+            return stays("It may still be running there, so it is kept and an extra replica runs in its place.");
+        }
+        (Some((Class::Single, reason)), None) => {
+            let wait = REPLACE_AFTER_DEFAULT.as_secs();
+            return stays(&format!(
+                "Because {reason}, it is kept while it or its machine answers, or many nodes are silent. Otherwise it \
+                 is replaced, by default after {wait} s."
+            ))
+            .helped_by(format!("{}. {opt_in}", node::proof_of_death(node)));
+        }
+        (Some((Class::Interchangeable, reason)), None) => {
+            return stays(&format!("An extra replica is about to start, because {reason}."));
+        }
+        (Some((Class::Stationary, _)) | None, None) => {}
     }
+
     match fencing(pod) {
         Fencing::Off if is_stateful(pod) => stays("It may still be running there, so it is not started elsewhere.")
             .helped_by(format!(
@@ -279,16 +301,19 @@ fn on_silent_node(pod: &Value, silent: &str, facts: &Facts) -> Finding {
             )),
         Fencing::Off => {
             let mut help = node::proof_of_death(node);
-            if matches!(kind, Some("ReplicaSet" | "ReplicationController")) {
-                help += &format!(
-                    ". If two copies may run at once, annotate its workload with {}=true; that has no effect with \
-                     the Recreate strategy or a ReadWriteOnce claim",
-                    meta::EXTRA_REPLICA
-                );
+            match reason {
+                Some(Reason::WritableVolume | Reason::NoSurge | Reason::OptedOut) => help += &format!(". {opt_in}"),
+                None if replica_set(pod).is_some() => {
+                    help +=
+                        &format!(". {opt_in}; that has no effect with the Recreate strategy or a ReadWriteOnce claim");
+                }
+                _ => {}
             }
-            stays(
-                "It may still be running there, so it is kept until it is evicted, by default after about six minutes.",
-            )
+
+            let also = reason.map(|reason| format!(" and {reason}")).unwrap_or_default();
+            stays(&format!(
+                "It may still be running there{also}, so it is kept until it is evicted, by default after about six minutes."
+            ))
             .helped_by(help)
         }
         _ => stays("It is fenced: it will be replaced when its lease and tolerations expire."),

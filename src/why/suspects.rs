@@ -37,7 +37,7 @@ pub fn is_failing(pod: &Value, now: Timestamp) -> bool {
     let is_unschedulable = stated(pod, "PodScheduled").is_some_and(|state| state["reason"] == "Unschedulable");
     let since = stated(pod, "Ready").and_then(|ready| parse_time(&ready["lastTransitionTime"]));
     let is_late = since.or(meta::creation_timestamp(pod)).is_some_and(|since| now.duration_since(since) > START_MAX);
-    has_error || is_unschedulable || is_late
+    has_error || is_unschedulable || is_late || phalanx_api::failover::is_suspect(pod)
 }
 
 /// The objects to diagnose: first those that show a problem, then those that may hide one.

@@ -28,6 +28,8 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::{StreamExt, StreamMap};
 
+use super::{Detector, single_probes};
+
 /// Most late nodes answer the leader's ping within this time, and their pods are then left alone.
 const GRACE: Duration = Duration::from_millis(15);
 /// How often the set of overdue nodes is read while pods are probed, and while none are.
@@ -44,11 +46,12 @@ const REACTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// answers before its node has the current routes.
 const FAILURES_MAX: u32 = 3;
 /// These two bound the open sockets. Further nodes and pods count as not answering.
-const NODES_MAX: usize = 16;
-const PODS_MAX: usize = 128;
+pub(super) const NODES_MAX: usize = 16;
+pub(super) const PODS_MAX: usize = 128;
 
-/// Keeps [`Watches::answers`] current. Never returns.
-pub(super) async fn run(leases: LeaseEndpoint, watches: Watches) {
+/// Keeps [`Watches::answers`] and [`Watches::singles`] current. Never returns.
+pub(super) async fn run(detector: Detector) {
+    let Detector { leases, watches, .. } = &detector;
     let slices = Mutex::new(SlicesByNode::default());
     let mut events = watches.endpoint_slices.subscribe();
     // A node's targets are found only once, so the caches must be complete.
@@ -61,7 +64,7 @@ pub(super) async fn run(leases: LeaseEndpoint, watches: Watches) {
             slices.lock().follow(&event);
         }
     };
-    tokio::join!(index, probe_overdue(&leases, &watches, &slices));
+    tokio::join!(index, probe_overdue(leases, watches, &slices), single_probes::run(&detector, &slices));
 }
 
 async fn probe_overdue(leases: &LeaseEndpoint, watches: &Watches, slices: &Mutex<SlicesByNode>) {
@@ -87,7 +90,7 @@ async fn probe_overdue(leases: &LeaseEndpoint, watches: &Watches, slices: &Mutex
         let new = overdue.iter().filter(|name| !probing.contains_key(*name) && is_due(name));
         let new: Vec<&String> = new.take(NODES_MAX - probing.len()).collect();
         for node in new {
-            let pods = targets(watches, node, slices.lock().of(node));
+            let pods = targets(watches, node, slices.lock().of(node), is_ready);
             let probes = Probes { node: node.clone(), answers: watches.answers.clone(), reacted: Notify::new() };
             probing.insert(node.clone(), Box::pin(futures::stream::once(probes.run(pods))));
         }
@@ -103,7 +106,7 @@ async fn probe_overdue(leases: &LeaseEndpoint, watches: &Watches, slices: &Mutex
 
 /// The keys of the EndpointSlices that have an endpoint on each node.
 #[derive(Default)]
-struct SlicesByNode(HashMap<String, HashSet<Arc<str>>>);
+pub(super) struct SlicesByNode(HashMap<String, HashSet<Arc<str>>>);
 
 impl SlicesByNode {
     fn follow(&mut self, event: &InformerEvent<EndpointSlice>) {
@@ -128,7 +131,7 @@ impl SlicesByNode {
         }
     }
 
-    fn of(&self, node: &str) -> Vec<Arc<str>> {
+    pub fn of(&self, node: &str) -> Vec<Arc<str>> {
         self.0.get(node).into_iter().flatten().cloned().collect()
     }
 }
@@ -140,8 +143,8 @@ fn nodes_of(slice: Option<&EndpointSlice>) -> HashSet<&str> {
 /// The pods of a node by UID, each with one of its addresses.
 type Targets = BTreeMap<String, (Arc<Pod>, SocketAddr)>;
 
-/// Finds the pods of a node that are behind a TCP port of these slices.
-fn targets(watches: &Watches, node: &str, slices: Vec<Arc<str>>) -> Targets {
+/// Finds the wanted pods of a node that are behind a TCP port of these slices.
+pub(super) fn targets(watches: &Watches, node: &str, slices: Vec<Arc<str>>, is_wanted: fn(&Pod) -> bool) -> Targets {
     let mut targets = Targets::new();
     for slice in slices.iter().filter_map(|key| watches.endpoint_slices.informer().get(key)) {
         let namespace = slice.metadata.namespace.as_deref().unwrap_or_default();
@@ -156,6 +159,9 @@ fn targets(watches: &Watches, node: &str, slices: Vec<Arc<str>>) -> Targets {
             let name = endpoint.target_ref.as_ref().and_then(|target| target.name.as_deref()).unwrap_or_default();
             // Users can write slices, so the address comes from the pod.
             let Some(pod) = watches.pods.informer().get(&format!("{namespace}/{name}")) else { continue };
+            if !is_wanted(&pod) {
+                continue;
+            }
             targets.extend(
                 pod.metadata.uid.clone().zip(address(&pod, node).map(|ip| (pod.clone(), SocketAddr::new(ip, port)))),
             );
@@ -164,13 +170,13 @@ fn targets(watches: &Watches, node: &str, slices: Vec<Arc<str>>) -> Targets {
     targets
 }
 
-/// The address of a Ready pod on `node`, if an accepted connection there means that the pod is alive.
-fn address(pod: &Pod, node: &str) -> Option<IpAddr> {
+/// The address of a pod on `node`, if an accepted connection there means that the pod is alive.
+pub(super) fn address(pod: &Pod, node: &str) -> Option<IpAddr> {
     // A task runs inside its agent, and the kernel accepts connections for a frozen process.
     let is_task = pod.spec.as_ref()?.runtime_class_name.as_deref() == Some(tasks::RUNTIME);
     let ip: IpAddr = pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()?;
     // A node reports the address, and must not direct the leader's requests to services that trust this machine.
-    (is_ready(pod) && node_name(pod) == Some(node) && !is_task && phalanx_gateway::is_remote(ip)).then_some(ip)
+    (node_name(pod) == Some(node) && !is_task && phalanx_gateway::is_remote(ip)).then_some(ip)
 }
 
 /// The probes of one node. Their results are forgotten when they end.

@@ -399,7 +399,13 @@ impl Leadership {
         });
         let control = SupervisorSpec::new("control", Strategy::RestForOne).intensity(CONTROL_INTENSITY, CONTROL_PERIOD);
         let (leases, dir) = (self.leases.clone(), self.dir.clone());
-        let detector = Detector { registry: registry.clone(), watches: watches.clone(), leases, dir };
+        let detector = Detector {
+            registry: registry.clone(),
+            watches: watches.clone(),
+            leases,
+            members: self.roster.members(),
+            dir,
+        };
         let children = [nodes].into_iter().chain(children).chain([detector.child()]);
         #[cfg(feature = "containers")]
         let children = children.chain(

@@ -10,4 +10,3 @@ pub mod template;
 pub use reconciler::Deployments;
 pub use rollback::COMPLETE;
 pub use rollout::resolve;
-pub(crate) use rollout::{is_recreate, max_surge};

@@ -4,7 +4,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
+use std::time::Duration;
 
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     EndpointAddress, EndpointPort as LegacyPort, EndpointSubset, Endpoints, ObjectReference, Pod, Service, ServicePort,
 };
@@ -14,11 +16,12 @@ use k8s_openapi::api::discovery::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
+use super::failover::{Role, Roles};
 use super::topology::{self, Zones};
 use crate::ownership::{Labels, controller_of, controller_reference};
-use crate::pods::copies::is_interchangeable;
-use crate::pods::failover::{Doubt, is_reachable, replaces};
-use crate::pods::{is_finished, is_ready, is_terminating, node_name};
+use crate::pods::class::Listed;
+use crate::pods::failover::{Doubt, is_reachable};
+use crate::pods::{is_active, is_finished, is_ready, is_terminating, node_name};
 use phalanx_api::meta::SILENT_REPLICAS;
 use phalanx_api::service::Family;
 pub use phalanx_api::service::SERVICE_NAME;
@@ -255,23 +258,25 @@ pub fn plan(
     zone: &dyn Fn(&str) -> Option<String>,
     slices: &[Arc<EndpointSlice>],
 ) -> Plan {
-    plan_with_zones(service, pods, zone, slices, &Zones::new())
+    let roles = Roles::new(pods, &Listed::default(), Duration::ZERO, Timestamp::MAX);
+    plan_with_zones(service, pods, zone, slices, &Zones::new(), &roles)
 }
 
-/// Like [`plan`], with the capacities that automatic topology hints need.
+/// Like [`plan`], with the capacities that automatic topology hints need, and the roles in a failover.
 pub(super) fn plan_with_zones(
     service: &Service,
     pods: &[Arc<Pod>],
     zone: &dyn Fn(&str) -> Option<String>,
     slices: &[Arc<EndpointSlice>],
     zones: &Zones,
+    roles: &Roles,
 ) -> Plan {
     let mut whole = Plan::default();
     let mut rest = slices.to_vec();
     for family in families(service) {
         let (own, others) = rest.into_iter().partition(|slice| slice.address_type == family.name());
         rest = others;
-        let part = plan_family(service, family, pods, zone, &own, zones);
+        let part = plan_family(service, family, pods, zone, &own, zones, roles);
         whole.create.extend(part.create);
         whole.update.extend(part.update);
         whole.delete.extend(part.delete);
@@ -287,23 +292,28 @@ fn plan_family(
     zone: &dyn Fn(&str) -> Option<String>,
     slices: &[Arc<EndpointSlice>],
     zones: &Zones,
+    roles: &Roles,
 ) -> Plan {
     let is_auto = topology::is_auto(service);
     let mut groups: BTreeMap<Ports, BTreeMap<&str, Endpoint>> = BTreeMap::new();
-    let serving = pods.iter().filter(|pod| is_reachable(pod) && !is_terminating(pod) && !is_finished(pod));
-    let serving: HashSet<&str> = serving.map(|pod| pod.metadata.name.as_deref().unwrap_or_default()).collect();
-    let has_ready = !serving.is_empty();
+    let has_ready = pods.iter().any(|pod| is_reachable(pod) && is_active(pod) && roles.of(pod).is_none());
     let mut silent = HashSet::new();
     for pod in pods.iter().filter(|pod| !is_finished(pod)) {
         let Some(address) = address(pod, family) else { continue };
         let ports = ports_of(service, pod);
         let uid = pod.metadata.uid.as_deref().unwrap_or_default();
         let mut endpoint = endpoint(service, pod, address, has_ready, zone);
-        // An extra replica gets no new traffic while its original serves, so that nothing is lost with it.
-        if replaces(pod).is_some_and(|original| serving.contains(original)) {
-            endpoint.conditions.get_or_insert_default().ready = Some(false);
+        let role = roles.of(pod);
+        let conditions = endpoint.conditions.get_or_insert_default();
+        match role {
+            Some(Role::Standby) => conditions.ready = Some(false),
+            Some(Role::Successor | Role::Superseded) => {
+                conditions.ready = Some(false);
+                conditions.serving = Some(false);
+            }
+            Some(Role::Silent) | None => {}
         }
-        if has_ready && Doubt::of(pod).is_some() && is_withdrawn(&endpoint) && is_interchangeable(pod) {
+        if role == Some(Role::Superseded) || role == Some(Role::Silent) && has_ready && is_withdrawn(&endpoint) {
             silent.insert(address);
         }
         endpoint.hints = hints(service, &endpoint).filter(|_| !is_auto);

@@ -11,6 +11,7 @@
 mod api;
 pub mod core;
 mod dns;
+mod failover;
 mod fixed;
 mod legacy;
 mod mirror;

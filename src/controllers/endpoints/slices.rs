@@ -13,6 +13,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use parking_lot::Mutex;
 
 use super::core::{self, Plan};
+use super::failover::Roles;
 use super::topology::{self, Capacity, Zones};
 use super::turns::Turns;
 use crate::index::Index;
@@ -22,11 +23,14 @@ use crate::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler};
 use crate::watches::{Synced, Watches, feed};
 use crate::writer::Writer;
 use phalanx_api::Status;
+use phalanx_api::failover::REPLACE_AFTER_DEFAULT;
 use phalanx_objects::{DeleteOptions, Deleted, InformerEvent};
 use phalanx_scheduler::state::ZONE_LABEL;
 
 /// When to reconcile a Service again whose slice writes the informer has not reported.
 const AHEAD_CHECK: Duration = Duration::from_secs(6);
+/// When to reconcile a Service again that withholds traffic from an extra replica.
+const ROLES_CHECK: Duration = Duration::from_secs(1);
 
 /// The controller of EndpointSlices.
 pub struct EndpointSlices {
@@ -167,9 +171,13 @@ impl EndpointSlices {
             true => topology::zones(self.capacities.lock().values()),
             false => Zones::new(),
         };
-        let plan = core::plan_with_zones(&service, &pods, &zone, &slices, &zones);
+        let roles = Roles::new(&pods, &self.watches, REPLACE_AFTER_DEFAULT, jiff::Timestamp::now());
+        let plan = core::plan_with_zones(&service, &pods, &zone, &slices, &zones, &roles);
         if !plan.is_empty() {
             self.carry_out(plan).await?;
+        }
+        if roles.is_provisional() {
+            return Ok(Next::After(ROLES_CHECK));
         }
         Ok(if self.slices.lock().is_ahead() { Next::After(AHEAD_CHECK) } else { Next::Settled })
     }
@@ -217,7 +225,7 @@ impl Reconciler for EndpointSlices {
 
     async fn reconcile(self: Arc<Self>, key: Key) -> Result<Next, ReconcileError> {
         self.synced.wait().await;
-        self.watches.nodes.informer().synced().await;
+        self.watches.classes_synced().await;
         self.turns.run(self.size(&key), self.write(&key)).await
     }
 }

@@ -6,12 +6,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod, Taint};
+use k8s_openapi::api::core::v1::{Node, Pod, Taint};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::{Value, json};
 
 use crate::pods;
 pub use phalanx_failover::taints::*;
+pub use phalanx_pods::class::is_shared;
 use phalanx_pods::requests::{MEMORY_PRESSURE, Tolerates};
 
 /// The pressure conditions of a node, each with the taint that keeps new pods away.
@@ -96,12 +97,6 @@ impl Seen {
     fn name_of(taint: &Taint) -> (String, Option<String>) {
         (taint.key.clone(), taint.value.clone())
     }
-}
-
-/// Whether pods on several nodes may use a claim at once.
-pub fn is_shared(claim: &PersistentVolumeClaim) -> bool {
-    let modes = claim.spec.as_ref().and_then(|spec| spec.access_modes.as_deref()).unwrap_or_default();
-    !modes.iter().any(|mode| mode.starts_with("ReadWriteOnce"))
 }
 
 fn time_added(taint: &Taint) -> Option<Timestamp> {

@@ -7,11 +7,13 @@
 mod answers;
 mod bound;
 pub mod core;
-pub(crate) mod extras;
 mod reconciler;
+mod singles;
 
 #[doc(hidden)]
 pub use answers::Answers;
 pub use bound::Bound;
 pub use phalanx_node_control::liveness::{LEFT, Loss, node_away, node_back, node_dead, node_lost, remember_loss};
 pub use reconciler::Nodes;
+#[doc(hidden)]
+pub use singles::Singles;

@@ -15,9 +15,9 @@ use serde_json::json;
 
 use super::bound::Bound;
 use super::core::{self, Seen};
-use super::extras::may_run_twice;
 use crate::index::Index;
 use crate::ownership::key_of;
+use crate::pods::class::{Class, Reason, classify, is_replica};
 use crate::pods::failover::is_displaced;
 use crate::pods::{is_terminating, node_name};
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
@@ -26,12 +26,14 @@ use crate::writer::{Writer, until};
 use phalanx_api::failover::Settings;
 use phalanx_api::{Patch, Status};
 use phalanx_failover::outage::{Contact, Outages};
-use phalanx_failover::verdict::{Action, verdict};
+use phalanx_failover::verdict::{Action, Marks, verdict};
 use phalanx_node_control::liveness::{Part, evict_from, node_not_ready, remember_loss, write};
 use phalanx_objects::{DeleteOptions, EventType, InformerEvent};
 
 /// How often a pod without an extra replica is checked again, because its workload may have opted in.
 const OPT_IN_POLL: Duration = Duration::from_secs(5);
+/// How often the results of probing single replicas are read.
+const SINGLES_POLL: Duration = Duration::from_millis(250);
 
 /// The node lifecycle controller.
 pub struct Nodes {
@@ -43,6 +45,18 @@ pub struct Nodes {
     first_seen: Mutex<HashMap<Key, Seen>>,
     outages: Mutex<Outages>,
     synced: Synced,
+}
+
+/// One pass over the pods of a node.
+struct Pass<'a> {
+    node: &'a Node,
+    name: &'a str,
+    contact: &'a Contact,
+    surge_interval: Duration,
+    replace_after: Duration,
+    now: Instant,
+    /// The pods to probe.
+    singles: Vec<Arc<Pod>>,
 }
 
 impl Nodes {
@@ -79,6 +93,7 @@ impl Nodes {
             InformerEvent::Deleted(old) => {
                 self.nodes.lock().deleted(old);
                 let key = key_of(&old.metadata);
+                self.watches.singles.watch(&key, Vec::new());
                 keys.extend(self.outages.lock().forget(&key, Instant::now()).into_iter().map(Key::from));
                 keys.push(key.into());
             }
@@ -124,8 +139,15 @@ impl Nodes {
         let not_ready_after = self.writer.registry().not_ready_after().await?;
         let (now, time) = (Instant::now(), Timestamp::now());
         let (mut removed, mut evicted, mut marked, mut deadlines) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-        // Once the brake has refused this node, the workloads of its other pods need not be read.
-        let mut braked_until = None;
+        let mut pass = Pass {
+            node,
+            name: &name,
+            contact,
+            surge_interval: settings.surge_interval,
+            replace_after: self.writer.registry().replace_after().await?,
+            now,
+            singles: Vec::new(),
+        };
         for pod in pods {
             let verdict = verdict(pod, contact, &settings, not_ready_after, now);
             deadlines.extend(verdict.until);
@@ -138,25 +160,14 @@ impl Nodes {
                 Action::Evict if deferred_until.is_none() => evicted.push(pod),
                 Action::Evict | Action::Keep => {
                     let mut marks = verdict.marks;
-                    if marks.is_displaced && !is_displaced(pod) {
-                        let permission = if let Some(until) = braked_until {
-                            Err(until)
-                        } else if may_run_twice(self.writer.registry(), pod).await {
-                            let claimed = self.outages.lock().claim_surge(&name, settings.surge_interval, now);
-                            braked_until = claimed.err();
-                            claimed
-                        } else {
-                            Err(now + OPT_IN_POLL)
-                        };
-                        marks.is_displaced = permission.is_ok();
-                        deadlines.extend(permission.err());
-                    }
-                    marks.is_not_ready |= marks.is_displaced && core::is_not_ready_at_once(node);
+                    deadlines.extend(self.apply_class(pod, &mut marks, &mut pass));
                     marks.answers = self.watches.answers.contains(&name, pod);
                     marked.extend(phalanx_failover::taints::judged(pod, marks, time));
                 }
             }
         }
+        self.watches.singles.watch(&name, pass.singles);
+
         let (api, options) = (self.writer.registry().unasked().api::<Pod>(), self.writer.options());
         let marking = join_all(marked.iter().map(|pod| api.update_status(pod, &options)));
         let unasked = self.writer.unasked();
@@ -166,6 +177,47 @@ impl Nodes {
         remember_loss(self.writer.registry(), self.writer.recorder(), &removed).await;
         marked.into_iter().map(|result| result.map(drop)).chain(evicted).chain([gone]).collect::<Result<(), _>>()?;
         Ok(deadlines.into_iter().min())
+    }
+
+    /// Limits a verdict's marks to what the pod's class allows. Returns when that may change.
+    fn apply_class(&self, pod: &Arc<Pod>, marks: &mut Marks, pass: &mut Pass<'_>) -> Option<Instant> {
+        let was_displaced = is_displaced(pod);
+        if !marks.is_displaced && !was_displaced {
+            return None;
+        }
+
+        let reason = classify(pod, &self.watches);
+        if !marks.is_displaced {
+            // The mark keeps a replaced pod out of its Services while it terminates.
+            marks.is_displaced = is_terminating(pod) && reason.class() == Class::Single;
+            return None;
+        }
+
+        let (displaces, until) = match reason.class() {
+            // The node is back, but has not reported the pod yet.
+            Class::Single if pass.contact.silent_since.is_none() => (true, None),
+            Class::Single if self.outages.lock().is_in_mass_failure(pass.name) => (false, Some(pass.now + OPT_IN_POLL)),
+            Class::Single => {
+                pass.singles.push(Arc::clone(pod));
+                let silence = self.watches.singles.silence(pass.name, pod);
+                let displaces = |since| silence.displaces(was_displaced, pass.now - since, pass.replace_after);
+                (pass.contact.lost_since.is_some_and(displaces), Some(pass.now + SINGLES_POLL))
+            }
+            _ if was_displaced => (true, None),
+            Class::Interchangeable => {
+                let turn = self.outages.lock().claim_surge(pass.name, pass.surge_interval, pass.now);
+                (turn.is_ok(), turn.err())
+            }
+            Class::Stationary => (false, Some(pass.now + OPT_IN_POLL)),
+        };
+        if displaces != was_displaced {
+            tracing::debug!(pod = key_of(&pod.metadata), displaces, %reason, "decided on a pod of a silent node");
+        }
+
+        marks.is_displaced = displaces;
+        let is_pinned_replica = reason == Reason::Pinned && is_replica(pod);
+        marks.is_not_ready |= (displaces || is_pinned_replica) && core::is_not_ready_at_once(pass.node);
+        until
     }
 
     /// Makes a node not Ready if it is dead or has been silent for long enough. Otherwise returns when it will have.
@@ -235,9 +287,11 @@ impl Reconciler for Nodes {
 
     async fn reconcile(self: Arc<Self>, key: Key) -> Result<Next, ReconcileError> {
         self.synced.wait().await;
+        self.watches.classes_synced().await;
         let now = Timestamp::now();
         let Some(node) = self.nodes.lock().get(&key).cloned() else {
             self.first_seen.lock().remove(&key);
+            self.watches.singles.watch(&key, Vec::new());
             return Ok(Next::Gone);
         };
         // Never older than the node, on whose revision removals are conditional.

@@ -17,11 +17,10 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference, Time};
 use phalanx_actors::Backoff;
 
-use crate::deployment::template::{DESIRED_REPLICAS, MAX_REPLICAS, replicas_annotation};
+use crate::deployment::template::{DESIRED_REPLICAS, replicas_annotation};
 use crate::ownership::{Claim, Labels, claim};
 use crate::pods;
 use crate::pods::failover::{DISPLACED, REPLACES, is_reachable, one_each};
-use phalanx_api::meta::{EXTRA_REPLICA, OFFLINE_START};
 use phalanx_failover::surge::{self, Extra, Slot};
 
 /// The maximum number of pods that one pass creates or deletes for a ReplicaSet, as in Kubernetes.
@@ -113,11 +112,7 @@ fn replaced(owned: &[Arc<Pod>], wanted: usize) -> Vec<Arc<Pod>> {
 
 /// Whether the set's template names one node, so that an extra pod could run nowhere else.
 fn is_pinned(set: &ReplicaSet) -> bool {
-    let spec = set.spec.as_ref().and_then(|spec| spec.template.as_ref()?.spec.as_ref());
-    spec.is_some_and(|spec| {
-        spec.node_name.as_ref().is_some_and(|node| !node.is_empty())
-            || spec.node_selector.as_ref().is_some_and(|labels| labels.contains_key("kubernetes.io/hostname"))
-    })
+    set.spec.as_ref().and_then(|spec| spec.template.as_ref()).is_some_and(pods::class::is_pinned)
 }
 
 /// When the next pods may be created, if not now. Pods that nodes reject are kept for inspection, so without a backoff
@@ -150,13 +145,6 @@ pub fn new_pod(set: &ReplicaSet, owner: OwnerReference) -> Pod {
     // A template may have been copied from a pod.
     if let Some(annotations) = &mut meta.annotations {
         annotations.retain(|key, _| key != DISPLACED && key != REPLACES);
-    }
-
-    // A node cannot see that the Deployment allows no second copy, as with the strategy `Recreate`.
-    let [desired, most] = [DESIRED_REPLICAS, MAX_REPLICAS].map(|key| replicas_annotation(&set.metadata, key));
-    let choice = [&set.metadata, &meta].into_iter().find_map(|of| of.annotations.as_ref()?.get(EXTRA_REPLICA));
-    if choice.map_or(desired.is_some() && desired == most, |choice| choice != "true") {
-        meta.annotations.get_or_insert_default().entry(OFFLINE_START.to_owned()).or_insert_with(|| "false".to_owned());
     }
 
     Pod {

@@ -1,5 +1,6 @@
 //! The ReplicaSet controller: maintains the desired number of pods. Also serves ReplicationControllers.
 
+mod classes;
 pub mod core;
 mod reconciler;
 

@@ -11,13 +11,14 @@ use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 
-use super::{Replicated, core};
+use super::{Replicated, classes, core};
 use crate::index::{Index, concerned};
 use crate::members::{AHEAD_CHECK, Members};
 use crate::ownership::{controller_of, controller_reference};
 use crate::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler, Urgency};
 use crate::watches::{Synced, Watches, feed};
 use crate::writer::{Writer, until};
+use phalanx_api::Status;
 use phalanx_objects::InformerEvent;
 
 /// The controller of one kind that keeps a number of pods.
@@ -67,6 +68,19 @@ impl<K: Replicated> Replicas<K> {
         let plan = core::plan(&set, &candidates, related);
         Some((object, set, plan))
     }
+
+    /// Records in running pods that they must not start without the control plane.
+    async fn annotate(&self, plan: &core::Plan) -> Result<(), Status> {
+        // A large set that shrinks has more pods to delete first.
+        if !plan.delete.is_empty() {
+            return Ok(());
+        }
+
+        for pod in classes::reclassified(plan, &self.watches) {
+            self.pods.keep(self.writer.unasked().update_status(&pod).await?);
+        }
+        Ok(())
+    }
 }
 
 impl<K: Replicated> Reconciler for Replicas<K> {
@@ -96,6 +110,7 @@ impl<K: Replicated> Reconciler for Replicas<K> {
 
     async fn reconcile(self: Arc<Self>, key: Key) -> Result<Next, ReconcileError> {
         self.synced.wait().await;
+        self.watches.classes_synced().await;
         let Some((object, set, plan)) = self.plan(&key) else { return Ok(Next::Gone) };
         self.pods.claim(&*object, &plan.adopt, &plan.release).await.map_err(ReconcileError::from)?;
         let (allowed, paced) = crate::pacing::allowance(plan.create, &plan.owned, Timestamp::now());
@@ -104,11 +119,15 @@ impl<K: Replicated> Reconciler for Replicas<K> {
         let mut failure = None;
         if creates && held.is_none() {
             let pod = core::new_pod(&set, controller_reference(K::API_VERSION, K::KIND, object.metadata()));
+            let pod = classes::kept_from_offline_start(&pod, &self.watches).unwrap_or(pod);
             let extras: Vec<Pod> = plan.extras.iter().map(|extra| extra.apply(pod.clone())).collect();
             let pods: Vec<&Pod> = std::iter::repeat_n(&pod, allowed).chain(&extras).collect();
             failure = self.pods.create_all(&*object, &pods).await;
         }
         let failure = self.pods.delete_all(&*object, &plan.delete).await.or(failure);
+        for pod in classes::superseded(&plan, &self.watches) {
+            self.pods.delete_superseded(&*object, &pod).await?;
+        }
         let now = Timestamp::now();
         // The pods just created or deleted are in the index, and appear in the status in the next pass.
         let (status, next) = core::status(&set, &plan.owned, failure.as_ref(), now);
@@ -119,6 +138,7 @@ impl<K: Replicated> Reconciler for Replicas<K> {
         if let Some(failure) = failure {
             return Err(failure.into());
         }
+        self.annotate(&plan).await?;
         Ok(match next.into_iter().chain(held).chain(paced).min() {
             Some(at) => Next::After(until(at, now)),
             None if self.pods.is_ahead() => Next::After(AHEAD_CHECK),

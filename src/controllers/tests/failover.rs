@@ -3,11 +3,12 @@
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{ConfigMap, ResourceQuota};
 use phalanx_api::failover::{SETTINGS_NAME, SETTINGS_NAMESPACE};
+use phalanx_failover::single::{Reply, Round};
 use phalanx_objects::failover::UNFENCED_KEY;
 use phalanx_store::{Op, Txn};
 
 use super::*;
-use crate::pods::failover::{Fencing, fencing, is_reachable, replaces};
+use crate::pods::failover::{Fencing, fencing, is_displaced, is_reachable, replaces};
 
 async fn set(cluster: &Cluster, data: Value) {
     let settings: ConfigMap =
@@ -55,9 +56,9 @@ async fn open(cluster: &Cluster, node: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_returning_node_keeps_its_pods_and_only_plain_replicas_had_replacements() {
     let (cluster, originals) = workloads().await;
-    let offline = originals.iter().filter(|pod| pods::copies::starts_offline(pod));
+    let offline = originals.iter().filter(|pod| pods::class::starts_offline(pod));
     let offline: Vec<_> = offline.map(|pod| &pod.metadata.name.as_ref().unwrap()[..3]).collect();
-    assert_eq!(offline, ["bar", "cla", "web", "web"], "no container mounts the claim");
+    assert_eq!(offline, ["bar", "web", "web"]);
 
     let all = originals.iter().cloned().map(Arc::new).collect();
     assert_eq!(nodes::node_lost(&cluster.registry, "node-0", all).await.unwrap().evicted, 0);
@@ -118,6 +119,12 @@ async fn a_cluster_of_an_earlier_version_keeps_fencing_the_pods_that_can_move() 
     cluster.stop().await;
 }
 
+fn interchangeable() -> Value {
+    let mut manifest = deployment("web", 1);
+    manifest["metadata"]["annotations"] = json!({"phalanx.dev/extra-replica": "true"});
+    manifest
+}
+
 /// Cuts off the node of a Deployment's only pod. Returns that pod.
 async fn suspect_replica(cluster: &Cluster, manifest: Value) -> Pod {
     cluster.create::<Deployment>(manifest).await;
@@ -132,7 +139,7 @@ async fn a_pair_counts_once_in_a_quota_and_in_a_budget() {
     cluster.create::<ResourceQuota>(json!({"metadata": {"name": "one"}, "spec": {"hard": {"pods": "1"}}})).await;
     let budget = json!({"minAvailable": 1, "selector": {}});
     cluster.create::<PodDisruptionBudget>(json!({"metadata": {"name": "all"}, "spec": budget})).await;
-    let original = suspect_replica(&cluster, deployment("web", 1)).await;
+    let original = suspect_replica(&cluster, interchangeable()).await;
     let pair = cluster.ready_pods(2).await;
 
     let used = |count: &'static str| {
@@ -172,7 +179,7 @@ async fn an_extra_replica_gets_the_traffic_only_while_its_original_does_not_answ
     let cluster = Cluster::start(2).await;
     let service = json!({"selector": {"app": "web"}, "ports": [{"port": 80}]});
     cluster.create::<Service>(json!({"metadata": {"name": "web"}, "spec": service})).await;
-    let original = suspect_replica(&cluster, deployment("web", 1)).await;
+    let original = suspect_replica(&cluster, interchangeable()).await;
     let node = pods::node_name(&original).unwrap();
 
     for answers in [false, true, false] {
@@ -204,5 +211,63 @@ async fn scaling_down_keeps_the_replica_that_serves() {
     let left = cluster.until::<Pod>("one replica", |pods| active(pods).len() == 1).await;
 
     assert_eq!(active(&left), [true]);
+    cluster.stop().await;
+}
+
+async fn probe(cluster: &Cluster, pod: &Pod, machine: Reply) {
+    cluster.watches.singles.until_wanted().await;
+    cluster.watches.singles.record(pods::node_name(pod).unwrap(), pod, Round { machine, ..Round::default() });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_single_replica_is_replaced_for_good_once_nothing_answers() {
+    let cluster = Cluster::start(2).await;
+    set(&cluster, json!({"replaceAfter": "0s"})).await;
+    let original = suspect_replica(&cluster, deployment("web", 1)).await;
+    let during = cluster.until::<Pod>("a suspect pod", |pods| !pods.iter().all(is_reachable)).await;
+    assert!(!during.iter().any(is_displaced), "it has not been probed");
+
+    probe(&cluster, &original, Reply::None).await;
+    cluster.event("SuccessfulDelete", "has been replaced").await;
+    nodes::node_back(&cluster.registry, pods::node_name(&original).unwrap()).await.unwrap();
+
+    assert_eq!(replaces(&cluster.ready_pods(1).await[0]), original.metadata.name.as_deref());
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_answer_or_a_mass_failure_cancels_a_replacement_that_is_not_ready() {
+    let cluster = Cluster::start(4).await;
+    set(&cluster, json!({"replaceAfter": "0s"})).await;
+    open(&cluster, "node-0").await;
+    let mut manifest = deployment("web", 1);
+    manifest["spec"]["template"]["spec"]["nodeSelector"] = json!({"open": "yes"});
+    let original = suspect_replica(&cluster, manifest).await;
+    let is_alone =
+        |pods: &[Pod]| matches!(pods, [pod] if pod.metadata.uid == original.metadata.uid && pods::is_active(pod));
+
+    probe(&cluster, &original, Reply::None).await;
+    cluster.until::<Pod>("a replacement without a node", |pods| pods.len() == 2).await;
+    probe(&cluster, &original, Reply::Refused).await;
+    cluster.until::<Pod>("only the original", is_alone).await;
+
+    probe(&cluster, &original, Reply::None).await;
+    cluster.until::<Pod>("another replacement", |pods| pods.len() == 2).await;
+    for node in ["node-1", "node-2"] {
+        nodes::node_lost(&cluster.registry, node, Vec::new()).await.unwrap();
+    }
+    cluster.until::<Pod>("only the original", is_alone).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_last_replica_of_a_shrunken_workload_waits_for_the_control_plane_after_a_reboot() {
+    let cluster = Cluster::start(2).await;
+    cluster.create::<Deployment>(deployment("web", 2)).await;
+    assert!(cluster.ready_pods(2).await.iter().all(pods::class::starts_offline));
+
+    cluster.patch::<Deployment>("web", json!({"spec": {"replicas": 1}})).await;
+
+    cluster.until::<Pod>("one pod that waits", |pods| matches!(pods, [pod] if !pods::class::starts_offline(pod))).await;
     cluster.stop().await;
 }

@@ -11,7 +11,7 @@ const USER: &str = "phalanx.dev/user";
 /// The volumes that get the image's files while they are empty, separated by commas.
 const FILL_VOLUMES: &str = "phalanx.dev/fill-volumes";
 /// The label of a Compose project's pods.
-const PROJECT: &str = "phalanx.dev/compose-project";
+const PROJECT: &str = phalanx_api::meta::COMPOSE_PROJECT;
 
 /// Lets a project's pod reach the cluster's name server at Docker's address. Few pods need that, so it starts anyway.
 pub(super) async fn serve_resolver(pod: &Pod, namespace: PathBuf, addresses: &[IpAddr], servers: &[IpAddr]) {

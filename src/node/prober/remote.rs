@@ -19,6 +19,20 @@ pub async fn passes_readiness_probes(pod: &Pod, ip: IpAddr) -> Option<bool> {
     results.iter().flatten().map(|found| matches!(found, Found::Success | Found::Warning(_))).min()
 }
 
+/// A port on the pod's own address that is open while the pod is Ready, because a readiness probe connects to it.
+pub fn readiness_port(pod: &Pod) -> Option<u16> {
+    let ip: IpAddr = pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()?;
+
+    pod.spec.as_ref()?.containers.iter().find_map(|container| {
+        match ProbeAction::of_probe(container.readiness_probe.as_ref()?, container, Some(ip)) {
+            ProbeAction::Http { host, port, .. }
+            | ProbeAction::Grpc { host, port, .. }
+            | ProbeAction::Tcp { host, port } => (host.parse() == Ok(ip)).then_some(port),
+            _ => None,
+        }
+    })
+}
+
 async fn run(container: &Container, ip: IpAddr) -> Option<Found> {
     let probe = container.readiness_probe.as_ref()?;
     let action = ProbeAction::of_probe(probe, container, Some(ip));

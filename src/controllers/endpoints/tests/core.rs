@@ -269,8 +269,8 @@ fn automatic_hints_take_precedence_and_follow_the_zones_cpu() {
     service.metadata.annotations = Some([("service.kubernetes.io/topology-mode".to_owned(), "Auto".to_owned())].into());
     let hints = |zones: &[&str]| {
         let zones = zones.iter().map(|zone| ((*zone).to_owned(), 1_000)).collect();
-        let slices = carried_out(&[], plan_with_zones(&service, &pods(2), &zone, &[], &zones));
-        assert!(plan_with_zones(&service, &pods(2), &zone, &slices, &zones).is_empty());
+        let slices = carried_out(&[], plan_with_zones(&service, &pods(2), &zone, &[], &zones, &Default::default()));
+        assert!(plan_with_zones(&service, &pods(2), &zone, &slices, &zones, &Default::default()).is_empty());
         json!(endpoints(&slices).into_iter().map(|endpoint| endpoint.hints).collect::<Vec<_>>())
     };
     assert_eq!(hints(&["z1", "z2"]), json!([{"forZones": [{"name": "z1"}]}, {"forZones": [{"name": "z2"}]}]));

@@ -18,9 +18,10 @@ use serde_json::{Value, from_value, json};
 
 use crate::autoscaler::metrics::{Tolerance, Usages, propose};
 use crate::autoscaler::pairs::counted_once;
+use crate::pods::class::{Class, Listed, classify};
 use crate::pods::failover::{is_displaced, one_each, replaces};
 use crate::pods::{is_ready, node_name};
-use crate::{daemonset, deployment, disruption, nodes, replicaset};
+use crate::{daemonset, deployment, disruption, replicaset};
 
 pub const NODES: usize = 4;
 /// The autoscaler's target, in bytes for each pod. The total load is this much for each initial replica.
@@ -124,12 +125,14 @@ impl World {
     }
 
     fn judge_pods(&mut self) {
-        let workload = nodes::extras::of_deployment(&self.deployment).unwrap();
+        let replica_sets = self.sets.iter().map(|set| (**set).clone()).collect();
+        let objects = Listed { replica_sets, deployments: vec![self.deployment.clone()], ..Listed::default() };
         self.pods.retain_mut(|pod| {
             let Some(node) = node_name(pod) else { return true };
             let contact = self.outages.contact(node);
             let mut verdict = verdict(pod, &contact, &Settings::default(), self.not_ready_after, self.instant);
-            verdict.marks.is_displaced &= is_displaced(pod) || (is_of(pod, "web") && workload.allows_extra(pod));
+            verdict.marks.is_displaced &=
+                is_displaced(pod) || classify(pod, &objects).class() == Class::Interchangeable;
             if let Some(judged) = judged(pod, verdict.marks, self.now) {
                 *pod = Arc::new(judged);
             }

@@ -18,7 +18,7 @@ use crate::catalog::ServiceKey;
 pub(super) const SPELLINGS: &str = "phalanx.dev/dns-spellings";
 /// The annotation of a headless Service that names another, whose cluster IP its name resolves to.
 const RESOLVES_TO: &str = "phalanx.dev/resolves-to";
-const PROJECT: &str = "phalanx.dev/compose-project";
+const PROJECT: &str = phalanx_api::meta::COMPOSE_PROJECT;
 const SERVICE: &str = "phalanx.dev/compose-service";
 const TASKS: &str = "tasks";
 
