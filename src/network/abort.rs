@@ -2,10 +2,11 @@
 //! that only waits for data. Needs a kernel with `CONFIG_INET_DIAG_DESTROY`.
 //!
 //! The message formats are those of `sock_diag(7)`.
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use nix::errno::Errno;
+use serde::{Deserialize, Serialize};
 
 use crate::kernel::SockProtocol;
 use crate::nft::{ACKNOWLEDGE, Attributes, Connection, Message, NftError, Socket, Writer};
@@ -22,7 +23,24 @@ const INFO: u16 = 2;
 /// Matches any socket with the given addresses.
 const NO_COOKIE: [u8; 8] = [0xff; 8];
 
-/// The recent traffic of a client's socket.
+/// One side of a connection, with the addresses that its socket has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Side {
+    pub local: SocketAddr,
+    pub remote: SocketAddr,
+}
+
+impl Side {
+    pub fn client(connection: &Connection) -> Self {
+        Self { local: connection.from, remote: connection.to }
+    }
+
+    pub fn server(connection: &Connection) -> Self {
+        Self { local: connection.answers, remote: connection.client }
+    }
+}
+
+/// The recent traffic of a socket.
 #[derive(Clone, Copy, Debug)]
 pub struct Activity {
     pub has_unacknowledged_data: bool,
@@ -30,17 +48,17 @@ pub struct Activity {
     pub since_received: Duration,
 }
 
-/// Aborts those of the `connections` whose client is in the calling thread's network namespace and `is_due`.
+/// Aborts those of the `sides` that are in the calling thread's network namespace and `is_due`.
 /// Returns their number.
 ///
 /// # Errors
 /// The kernel does not support this, or the process lacks `CAP_NET_ADMIN`.
-pub fn abort(connections: &[Connection], mut is_due: impl FnMut(Activity) -> bool) -> Result<usize, NftError> {
+pub fn abort(sides: &[Side], mut is_due: impl FnMut(Side, Activity) -> bool) -> Result<usize, NftError> {
     let mut socket = Socket::to(SockProtocol::NetlinkSockDiag)?;
     let mut aborted = 0;
-    for &Connection { from, to, .. } in connections {
+    for &side in sides {
         let mut ask = |kind, cookie| {
-            let body = |writer: &mut Writer| writer.0.extend(request(from, to, cookie));
+            let body = |writer: &mut Writer| writer.0.extend(request(side.local, side.remote, cookie));
             let read = |message: &Message<'_>, into: &mut Vec<_>| into.extend(established(message.body));
             match socket.ask("to abort a connection", kind, ACKNOWLEDGE, body, read) {
                 Err(NftError::Refused { errno: Errno::ENOENT | Errno::ESTALE, .. }) => Ok(None),
@@ -48,15 +66,28 @@ pub fn abort(connections: &[Connection], mut is_due: impl FnMut(Activity) -> boo
             }
         };
 
-        // Without a match, the kernel takes a listener on the client's port. The state and the cookie rule that out.
+        // Without a match, the kernel takes a listener on the local port. The state and the cookie rule that out.
         if let Some((cookie, activity)) = ask(FIND, NO_COOKIE)?
-            && is_due(activity)
+            && is_due(side, activity)
         {
             ask(DESTROY, cookie)?;
             aborted += 1;
         }
     }
     Ok(aborted)
+}
+
+/// Whether [`abort`] works here. Tries it on the loopback interface, because a kernel without the module reports only
+/// that it finds no socket. Blocks.
+pub fn is_supported() -> bool {
+    let trial = || -> Result<usize, NftError> {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+        let remote = listener.local_addr()?;
+        let client = TcpStream::connect_timeout(&remote, Duration::from_secs(1))?;
+
+        abort(&[Side { local: client.local_addr()?, remote }], |_, _| true)
+    };
+    matches!(trial(), Ok(1))
 }
 
 /// Encodes `inet_diag_req_v2`.

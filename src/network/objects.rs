@@ -8,6 +8,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass, NetworkPolicy};
+use phalanx_api::failover::RESETS_FEATURE;
 use phalanx_api::meta::{self, SILENT_REPLICAS};
 use phalanx_api::typed_of;
 use serde::{Deserialize, Serialize};
@@ -113,6 +114,10 @@ impl Followed {
         }
         if let Some(list) = meta::annotation(object, SILENT_REPLICAS).filter(|_| self.kind == "EndpointSlice") {
             reduced["metadata"]["annotations"][SILENT_REPLICAS] = list.into();
+        }
+        let mut features = object["status"]["declaredFeatures"].as_array().into_iter().flatten();
+        if self.kind == "Node" && features.any(|feature| feature == RESETS_FEATURE) {
+            reduced["status"]["declaredFeatures"] = [RESETS_FEATURE].into();
         }
         if let Some(Value::Object(spec)) = reduced.get_mut("spec").filter(|_| self.kind == "Node") {
             omit_unused_taints(spec);

@@ -1,20 +1,39 @@
 //! Decides to which endpoints open connections may be ended if they do not respond. Pure.
 //!
 //! The endpoint controller lists the interchangeable pods that have left a Service because their node is silent, while
-//! another is ready. A connection need not have passed a Service's address, so all Services of an endpoint must agree.
+//! another is ready, and the single ones that have been replaced. A connection need not have passed a Service's
+//! address, so all Services of an endpoint must agree.
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Service;
-use k8s_openapi::api::discovery::v1::EndpointSlice;
-use phalanx_api::failover::{RESET_AFTER_DEFAULT, reset_after};
+use k8s_openapi::api::discovery::v1::{EndpointPort, EndpointSlice};
+use k8s_openapi::api::networking::v1::{IngressServiceBackend, IngressSpec, ServiceBackendPort};
+use phalanx_api::failover::{RESET_AFTER_DEFAULT, RESETS_FEATURE, reset_after};
 use phalanx_api::meta::{RESET_AFTER, SILENT_REPLICAS};
 
 use crate::catalog::{Catalog, endpoints};
 
-/// Returns such endpoints, each with how long this node must have found it silent.
-pub fn replicas(catalog: &Catalog) -> BTreeMap<SocketAddr, Duration> {
+const HTTP_PROTOCOLS: [&str; 7] = ["http", "https", "http2", "h2c", "grpc", "ws", "wss"];
+
+/// How the connections to an endpoint end.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Reset {
+    /// How long this node must have found the endpoint silent.
+    pub after: Duration,
+    /// Whether a connection ends even if one of its sides may never learn of that.
+    pub may_be_one_sided: bool,
+}
+
+/// Whether a node can end its side of a connection, also on behalf of another node.
+pub fn completes_resets(catalog: &Catalog, node: &str) -> bool {
+    let features = catalog.nodes.get(node).and_then(|node| node.status.as_ref()?.declared_features.as_ref());
+    features.is_some_and(|features| features.iter().any(|feature| feature == RESETS_FEATURE))
+}
+
+/// Returns such endpoints.
+pub fn replicas(catalog: &Catalog) -> BTreeMap<SocketAddr, Reset> {
     let slices =
         || catalog.services().flat_map(|(key, service)| catalog.slices(key).map(move |slice| (service, slice)));
     let candidates: BTreeSet<&str> = slices().flat_map(|(_, slice)| listed(slice)).collect();
@@ -22,7 +41,7 @@ pub fn replicas(catalog: &Catalog) -> BTreeMap<SocketAddr, Duration> {
         return BTreeMap::new();
     }
 
-    let mut waits: BTreeMap<SocketAddr, Option<Duration>> = BTreeMap::new();
+    let mut waits: BTreeMap<SocketAddr, Option<Reset>> = BTreeMap::new();
     for (service, slice) in slices() {
         let addresses = endpoints(slice).filter_map(|endpoint| Some((endpoint.addresses.first()?, endpoint)));
         for (address, endpoint) in addresses.filter(|(address, _)| candidates.contains(address.as_str())) {
@@ -31,9 +50,17 @@ pub fn replicas(catalog: &Catalog) -> BTreeMap<SocketAddr, Duration> {
             let is_withdrawn = endpoint.conditions.as_ref().is_some_and(|of| of.serving == Some(false));
             let wait = wait_of(service).filter(|_| is_withdrawn && listed(slice).any(|listed| listed == address));
 
-            for port in tcp_ports(slice) {
-                let agreed = waits.entry(SocketAddr::new(ip, port)).or_insert(wait);
-                *agreed = agreed.zip(wait).map(|(agreed, wait)| agreed.max(wait));
+            let is_terminating = endpoint.conditions.as_ref().is_some_and(|of| of.terminating == Some(true));
+            let asks = service.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(RESET_AFTER));
+
+            for (number, port) in tcp_ports(slice) {
+                let may_be_one_sided = is_terminating || asks || is_http(catalog, service, port);
+                let reset = wait.map(|after| Reset { after, may_be_one_sided });
+                let agreed = waits.entry(SocketAddr::new(ip, number)).or_insert(reset);
+                *agreed = agreed.zip(reset).map(|(agreed, reset)| Reset {
+                    after: agreed.after.max(reset.after),
+                    may_be_one_sided: agreed.may_be_one_sided || reset.may_be_one_sided,
+                });
             }
         }
     }
@@ -49,9 +76,34 @@ fn wait_of(service: &Service) -> Option<Duration> {
     text.map_or(Some(RESET_AFTER_DEFAULT), |text| reset_after(text))
 }
 
-fn tcp_ports(slice: &EndpointSlice) -> impl Iterator<Item = u16> {
+fn tcp_ports(slice: &EndpointSlice) -> impl Iterator<Item = (u16, &EndpointPort)> {
     let ports = slice.ports.iter().flatten().filter(|port| port.protocol.as_deref().is_none_or(|name| name == "TCP"));
-    ports.filter_map(|port| u16::try_from(port.port?).ok())
+    ports.filter_map(|port| Some((u16::try_from(port.port?).ok()?, port)))
+}
+
+/// Whether a port declares HTTP, by its `appProtocol` or a name such as `http-web`, or is the backend of an Ingress.
+fn is_http(catalog: &Catalog, service: &Service, port: &EndpointPort) -> bool {
+    let name = port.name.as_deref().unwrap_or_default();
+    let protocol = port.app_protocol.as_deref().or(name.split('-').next()).unwrap_or_default();
+    if HTTP_PROTOCOLS.iter().any(|known| known.eq_ignore_ascii_case(protocol.trim_start_matches("kubernetes.io/"))) {
+        return true;
+    }
+
+    let mut ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+    let Some(own) = ports.find(|own| own.name.as_deref().unwrap_or_default() == name) else { return false };
+    let is_own =
+        |port: &ServiceBackendPort| port.number == Some(own.port) || port.name.is_some() && port.name == own.name;
+
+    let ingresses =
+        catalog.ingresses.values().filter(|ingress| ingress.metadata.namespace == service.metadata.namespace);
+    ingresses.filter_map(|ingress| ingress.spec.as_ref()).flat_map(backends).any(|backend| {
+        service.metadata.name.as_ref() == Some(&backend.name) && backend.port.as_ref().is_some_and(is_own)
+    })
+}
+
+fn backends(ingress: &IngressSpec) -> impl Iterator<Item = &IngressServiceBackend> {
+    let paths = ingress.rules.iter().flatten().flat_map(|rule| &rule.http).flat_map(|http| &http.paths);
+    paths.map(|path| &path.backend).chain(&ingress.default_backend).filter_map(|backend| backend.service.as_ref())
 }
 
 #[cfg(test)]
@@ -81,7 +133,34 @@ mod tests {
             });
             catalog.apply([applied("Service", service), applied("EndpointSlice", slice)]);
         }
-        replicas(&catalog).values().map(Duration::as_secs).collect()
+        replicas(&catalog).values().map(|reset| reset.after.as_secs()).collect()
+    }
+
+    #[test]
+    fn only_http_and_services_that_ask_may_end_on_one_side() {
+        for (name, protocol, annotations, backend_port, expected) in [
+            ("sql", None, json!({}), 81, false),
+            ("http", Some("postgresql"), json!({}), 81, false),
+            ("http-web", None, json!({}), 81, true),
+            ("main", Some("kubernetes.io/h2c"), json!({}), 81, true),
+            ("sql", None, json!({RESET_AFTER: "3s"}), 81, true),
+            ("", None, json!({}), 80, true),
+        ] {
+            let ports = json!([{"name": name, "port": 80, "appProtocol": protocol}]);
+            let service = json!({"metadata": {"name": "s", "annotations": annotations}, "spec": {"ports": ports}});
+            let slice = json!({
+                "metadata": {"name": "s", "labels": {SERVICE_NAME_LABEL: "s"}, "annotations": {SILENT_REPLICAS: "10.0.0.1"}},
+                "endpoints": [{"addresses": ["10.0.0.1"], "conditions": {"serving": false}}],
+                "ports": ports,
+            });
+            let backend = json!({"service": {"name": "s", "port": {"number": backend_port}}});
+            let ingress = json!({"metadata": {"name": "i"}, "spec": {"defaultBackend": backend}});
+
+            let mut catalog = Catalog::default();
+            catalog.apply([applied("Service", service), applied("EndpointSlice", slice), applied("Ingress", ingress)]);
+
+            assert!(replicas(&catalog).values().map(|reset| reset.may_be_one_sided).eq([expected]), "{name}");
+        }
     }
 
     #[test]

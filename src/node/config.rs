@@ -101,6 +101,9 @@ pub struct AgentOptions {
     pub data_plane: Option<Arc<dyn DataPlane>>,
     /// Where Ingresses are served besides [`AgentConfig::host_ip`]. An unspecified address is all of its IP version.
     pub ingress_addresses: Vec<IpAddr>,
+    /// Whether the node ends its side of the connections that another node has reset.
+    #[doc(hidden)]
+    pub completes_resets: bool,
 }
 
 impl AgentOptions {

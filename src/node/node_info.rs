@@ -36,7 +36,7 @@ use super::volumes::csi::Drivers;
 use super::{AgentConfig, AgentOptions, Fallback};
 pub use phalanx_agent_api::keep_transitions;
 use phalanx_api::discovery::go_arch;
-use phalanx_api::failover::CONFIRMS_FEATURE;
+use phalanx_api::failover::{CONFIRMS_FEATURE, RESETS_FEATURE};
 use phalanx_api::meta::NODE_LABEL_FLAGS;
 use phalanx_api::runtime_class;
 use phalanx_api::service::ANNOUNCED_FEATURE;
@@ -276,8 +276,10 @@ impl NodeInfo {
             conditions: Some(self.conditions()),
             declared_features: Some(
                 [CHALLENGES_FEATURE, ANNOUNCED_FEATURE, CONFIRMS_FEATURE, volume_data::PAUSES_FEATURE]
+                    .into_iter()
+                    .chain(self.options.completes_resets.then_some(RESETS_FEATURE))
                     .map(str::to_owned)
-                    .into(),
+                    .collect(),
             ),
             node_info: Some(NodeSystemInfo {
                 architecture: go_arch().to_owned(),

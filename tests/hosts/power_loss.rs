@@ -3,20 +3,27 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use crate::hosts::api_connections::{has_ended, in_pod, output};
-use crate::hosts::faults::{apart, declare_dead, start_again, stop};
+use crate::hosts::faults::{apart, configure, declare_dead, restart, start_again, stop};
 use crate::hosts::world::{World, condition};
 use crate::hosts::{client, ready};
 
 /// Starts a client on h1, and on h2 one replica each behind the Services `plain`, `patient` and `sole`.
 fn start() -> Option<World> {
+    start_with(
+        Some("true"),
+        &[("plain", Some("1s"), None), ("patient", Some("never"), None), ("sole", Some("0s"), Some("Recreate"))],
+    )
+}
+
+/// Takes the value of `extra-replica`, and each workload's name, `reset-connections-after` and strategy.
+fn start_with(extra: Option<&str>, workloads: &[(&str, Option<&str>, Option<&str>)]) -> Option<World> {
     let mut world = World::of(2)?;
     world.found(1);
     world.load_busybox();
     world.apply(&client("client", "h1"));
     world.phalanx(0, &["cordon", "h1"]);
 
-    for (name, after, strategy) in [("plain", "1s", None), ("patient", "never", None), ("sole", "0s", Some("Recreate"))]
-    {
+    for (name, after, strategy) in workloads {
         let container = json!({
             "name": "c", "image": "busybox", "imagePullPolicy": "Never",
             "command": ["sh", "-c", "nc -ll -p 8080 -e sh -c 'echo open; cat' & wait"],
@@ -25,18 +32,19 @@ fn start() -> Option<World> {
         let labels = json!({"app": name});
         let template = json!({"metadata": {"labels": labels}, "spec": {"terminationGracePeriodSeconds": 1, "containers": [container]}});
         let deployment = json!({
-            "apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": name},
+            "apiVersion": "apps/v1", "kind": "Deployment",
+            "metadata": {"name": name, "annotations": extra.map(|extra| json!({"phalanx.dev/extra-replica": extra}))},
             "spec": {"selector": {"matchLabels": labels}, "strategy": {"type": strategy}, "template": template},
         });
         let service = json!({
             "apiVersion": "v1", "kind": "Service",
-            "metadata": {"name": name, "annotations": {"phalanx.dev/reset-connections-after": after}},
+            "metadata": {"name": name, "annotations": after.map(|after| json!({"phalanx.dev/reset-connections-after": after}))},
             "spec": {"selector": labels, "ports": [{"port": 8080}]},
         });
         world.apply(&format!("{deployment}\n---\n{service}"));
     }
 
-    world.wait_for("all pods", |world| ready(world).len() == 4);
+    world.wait_for("all pods", |world| ready(world).len() == 1 + workloads.len());
     world.phalanx(0, &["uncordon", "h1"]);
     Some(world)
 }
@@ -71,6 +79,71 @@ fn suspicion_ends_connections_to_replicas_and_the_taint_ends_all() {
 #[test]
 fn removing_a_node_ends_all_connections_to_it() {
     connections_end_with(|world| drop(world.phalanx(0, &["node", "remove", "h2", "--force"])));
+}
+
+/// The connections of the only server on a machine.
+fn served_connections(world: &World, machine: usize) -> usize {
+    let list = "nsenter --net --target $(pgrep -of '^nc -ll') ss -Htn state established";
+    world.machines[machine].must(list).lines().count()
+}
+
+#[test]
+fn a_reset_reaches_a_returning_machine_although_the_client_is_gone_and_its_node_has_restarted() {
+    let Some(mut world) = start_with(Some("true"), &[("pool", None, None)]) else { return };
+    subscribe(&world, "pool");
+
+    world.machines[1].must(
+        "nft 'add table ip cut; add chain ip cut in { type filter hook prerouting priority -400; policy drop; }'",
+    );
+    world.machines[1].must("nft 'add chain ip cut out { type filter hook postrouting priority 400; policy drop; }'");
+    world.wait_for("the end of the client's side", |world| has_ended(world, "pool"));
+    world.phalanx(0, &["delete", "pod", "client", "--now"]);
+    restart(&mut world, 0, "server");
+    assert_eq!(served_connections(&world, 1), 1);
+
+    world.machines[1].must("nft delete table ip cut");
+    world.wait_for("the end of the server's side", |world| served_connections(world, 1) == 0);
+}
+
+#[test]
+fn proof_of_death_ends_the_connections_from_a_node() {
+    let Some(world) = start_with(None, &[("db", None, Some("Recreate"))]) else { return };
+    in_pod(&world, "busybox nc -ll -p 8080 -e cat >/dev/null 2>&1 &");
+    let server = world.phalanx(0, &["get", "pod", "client", "-o", "jsonpath={.status.podIP}"]);
+    let connect = format!("until exec 3</dev/tcp/{}/8080; do sleep 0.1; done; cat <&3", server.trim());
+    for network in ["nsenter --net --target $(pgrep -of '^nc -ll')", ""] {
+        world.machines[1].must(&format!("{network} bash -c '{connect}' >/dev/null 2>&1 &"));
+    }
+    let connections = |world: &World| in_pod(world, "ss -Htn state established").lines().count();
+    world.wait_for("a connection from a pod, and one from the host's network", |world| connections(world) == 2);
+
+    let _silence = apart(&world, &[1]);
+    declare_dead(&world, 1);
+
+    world.wait_for("the end of both", |world| connections(world) == 0);
+}
+
+#[test]
+fn a_single_replica_outlives_its_agent_and_is_replaced_for_good_when_its_machine_is_silent() {
+    let Some(mut world) = start_with(None, &[("queue", None, None)]) else { return };
+    let nodes = |world: &World| {
+        world.phalanx(0, &["get", "pods", "-l", "app=queue", "-o", "jsonpath={.items[*].spec.nodeName}"])
+    };
+    configure(&world, &json!({"replaceAfter": "5s", "notReadyAfter": "10s"}));
+    subscribe(&world, "queue");
+
+    stop(&mut world, &[1], Signal::SIGKILL);
+    world.wait_for("Kubernetes' timeout", |world| !world.list("nodes").iter().all(|node| condition(node, "Ready")));
+    assert_eq!(nodes(&world).trim(), "h2");
+    let why = String::from_utf8(world.run(0, &["why"]).stdout).unwrap();
+    assert!(why.contains("Because it is the only replica"), "{why}");
+
+    let silence = apart(&world, &[1]);
+    world.wait_for("the end of the old pod's connection", |world| has_ended(world, "queue"));
+    drop(silence);
+    start_again(&mut world, &[1], "agent");
+
+    world.wait_for("only the replacement", |world| nodes(world).trim() == "h1");
 }
 
 #[test]

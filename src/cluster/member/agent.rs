@@ -20,6 +20,7 @@ use crate::layout::{images, seccomp};
 use crate::membership::domain;
 use crate::pki::token_key;
 use phalanx_network::Protocol;
+use phalanx_network::abort;
 use phalanx_network::dns::ClusterDns;
 use phalanx_network::pods::Gate;
 use phalanx_network::services::ServiceFilter;
@@ -74,6 +75,7 @@ pub(crate) async fn start(
     }
     // Rootless pods are in a network that the host cannot reach.
     let near = network.as_ref().filter(|network| !network.reach.is_apart());
+    let completes_resets = near.is_some() && phalanx_sys::spawn_blocking(abort::is_supported).await.unwrap_or(false);
     let agent_config = AgentConfig {
         host_ip,
         inner_ip: near.and_then(|network| network.isolated.network.inner_ip()),
@@ -105,6 +107,7 @@ pub(crate) async fn start(
         RemoteControlPlane::sized(transport.clone(), &member.leases, roster.servers(), move || members.borrow().len());
     let mut options = settings.agent_options();
     options.withholds_process = !allows_process && runtimes.default_name() != PROCESS;
+    options.completes_resets = completes_resets;
     options.fallback = fallback;
     options.ingress_addresses = ingress_addresses;
     options.image_policy = Some(images(&dir.0).join("policy.yaml"));

@@ -2,7 +2,10 @@
 //!
 //! The cluster must have given the peer up (`targets`), and it must be silent from this node too. A busy or stalled
 //! process or a partition elsewhere therefore ends nothing. Even so the machine may return, so only a proof of death
-//! ends a request at once.
+//! ends a request at once, and the connections from its pods too. If it does return, `far_side` ends its side.
+mod far_side;
+mod outbox;
+mod sockets;
 mod targets;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,20 +17,24 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::{OptionFuture, join_all};
-use ipnet::IpNet;
-use phalanx_network::abort::{Activity, TCP, abort};
+use phalanx_actors::ChildSpec;
+use phalanx_network::abort::{Activity, Side, TCP};
 use phalanx_network::ingress::IngressPorts;
 use phalanx_network::nft::{Connection, NftError, Socket};
 use phalanx_network::pods::PodSide;
 use phalanx_network::policies::identify_ingress;
-use phalanx_network::{ClusterNetwork, reaction};
+use phalanx_network::reaction;
 use phalanx_node::Agent;
+use phalanx_security::join::MemberRecord;
 use phalanx_sys::spawn_blocking;
 use tokio::net::TcpSocket;
 use tokio::time::{sleep, timeout};
 
-use self::targets::{Answer, Cause, Facts};
+use self::far_side::{FarSides, machine_of};
+use self::sockets::Sockets;
+use self::targets::{Answer, Cause, Dead, Facts};
 use super::Shared;
+use super::tree::task;
 
 /// The pause between two rounds. A silent peer is probed in each, so that packet loss is not mistaken for silence.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -43,20 +50,32 @@ const DETECTION: Duration = Duration::from_secs(1);
 /// What a client sends this soon after receiving may be HTTP/2 flow control instead of a request.
 const REACTION: Duration = Duration::from_millis(100);
 
+/// The loops that end the two sides of connections.
+pub(super) fn children(member: &Shared, agent: &Arc<Agent>) -> [ChildSpec; 2] {
+    let far_sides = Arc::new(FarSides::new(member, agent));
+    [task("connections", far_sides.clone(), run), task("resets", far_sides, FarSides::run)]
+}
+
 /// The loop `infra/pod-network/connections`.
-pub(super) async fn run(member: Shared, agent: Arc<Agent>, network: ClusterNetwork) {
+async fn run(far_sides: Arc<FarSides>) {
+    let FarSides { member, agent, .. } = &*far_sides;
+    let addresses_of = |other: &MemberRecord| {
+        let machine = machine_of(other);
+        member.me.node.network.parts(other.index).map(move |range| (range, machine))
+    };
+
     let mut changes = agent.services().changes();
     let mut members = member.roster.members();
     let mut known = Facts::default();
     let mut peers = BTreeMap::new();
     let mut table = None;
     loop {
-        let ranges = members.borrow_and_update().iter().flat_map(|member| network.parts(member.index)).collect();
+        let ranges = members.borrow_and_update().iter().flat_map(addresses_of).collect();
         let facts = agent.services().look(|catalog| Facts::new(catalog, ranges));
         peers.extend(facts.withdrawn_since(&known).into_iter().map(|(peer, cause)| (peer, Peer::new(cause))));
         peers.retain(|address, peer| facts.still_hold(*address, peer.cause));
 
-        if let Err(error) = round(&mut peers, &mut table, &facts.dead_since(&known), &member, &agent).await {
+        if let Err(error) = round(&mut peers, &mut table, &facts.dead_since(&known), &far_sides).await {
             tracing::warn!(%error, "cannot end connections to silent machines; their clients must time out");
             peers.clear();
         }
@@ -74,13 +93,12 @@ pub(super) async fn run(member: Shared, agent: Arc<Agent>, network: ClusterNetwo
     }
 }
 
-/// Checks the peers that are due, and those in the ranges that are newly `dead`. Removes those that are done.
+/// Checks the peers that are due, and those on the nodes that are newly `dead`. Removes those that are done.
 async fn round(
     peers: &mut BTreeMap<SocketAddr, Peer>,
     table: &mut Option<(Instant, Vec<Connection>)>,
-    dead: &[IpNet],
-    member: &Shared,
-    agent: &Agent,
+    dead: &Dead,
+    far_sides: &FarSides,
 ) -> Result<(), NftError> {
     if dead.is_empty() && !peers.values().any(Peer::is_due) {
         return Ok(());
@@ -91,26 +109,25 @@ async fn round(
     table.take_if(|(read_at, _)| has_new_peers || read_at.elapsed() >= CHECK_INTERVAL);
     let (_, tracked) = &*match table {
         Some(table) => table,
-        None => {
-            let all = spawn_blocking(|| Socket::open()?.connections(TCP)).await.map_err(io::Error::from)??;
-            table.insert((Instant::now(), all))
-        }
+        None => table.insert((Instant::now(), tracked_connections().await?)),
     };
 
-    let doomed = tracked.iter().filter(|connection| dead.iter().any(|range| range.contains(&connection.answers.ip())));
-    peers.extend(doomed.map(|connection| (connection.answers, Peer::new(Cause::Dead))));
+    let doomed = tracked.iter().filter_map(|connection| dead.peer_of(connection));
+    peers.extend(doomed.map(|(peer, cause)| (peer, Peer::new(cause))));
 
+    let FarSides { member, agent, resetting, .. } = far_sides;
+    let _resetting = resetting.lock().await;
     let round_trip_ms = member.transport.peers().iter().filter_map(|peer| peer.rtt_ms).fold(0.0, f64::max);
     let within = CONNECT_TIMEOUT + 2 * Duration::from_secs_f64(round_trip_ms / 1_000.0);
     let due = peers.iter_mut().filter(|(_, peer)| peer.is_due());
     let checks = due.map(async |(address, peer)| {
-        (*address, peer.check(*address, ingress_beside(address.ip(), member, agent), tracked, within, agent).await)
+        (*address, peer.check(*address, ingress_beside(address.ip(), member, agent), tracked, within, far_sides).await)
     });
 
     let mut ended = BTreeSet::new();
     for (address, progress) in join_all(checks.collect::<Vec<_>>()).await {
-        if progress == Progress::Ended {
-            ended.insert(address);
+        if let Progress::Ended(clients) = &progress {
+            ended.extend(clients.iter().copied());
         }
         if progress != Progress::Waiting {
             peers.remove(&address);
@@ -121,7 +138,7 @@ async fn round(
     }
 
     // A client on another machine has no socket here. Its next packet now reaches another endpoint, which resets it.
-    let is_ended = move |connection: &Connection| ended.contains(&connection.answers);
+    let is_ended = move |connection: &Connection| ended.contains(&Side::client(connection));
     spawn_blocking(move || Socket::open()?.forget_connections(TCP, is_ended)).await.map_err(io::Error::from)?
 }
 
@@ -131,8 +148,8 @@ fn ingress_beside(pod: IpAddr, member: &Shared, agent: &Agent) -> Option<SocketA
     let has_pod = |index| member.me.node.network.parts(index).any(|range| range.contains(&pod));
 
     let members = member.roster.members();
-    let node: SocketAddr = members.borrow().iter().find(|node| has_pod(node.index))?.transport.parse().ok()?;
-    Some(SocketAddr::new(node.ip(), http))
+    let machine = machine_of(members.borrow().iter().find(|node| has_pod(node.index))?)?;
+    Some(SocketAddr::new(machine, http))
 }
 
 /// A peer that the cluster has given up.
@@ -147,7 +164,8 @@ enum Progress {
     /// There is nothing to end.
     Spared,
     Waiting,
-    Ended,
+    /// The clients' sides of the connections that have ended.
+    Ended(Vec<Side>),
 }
 
 impl Peer {
@@ -166,79 +184,73 @@ impl Peer {
         ingress: Option<SocketAddr>,
         tracked: &[Connection],
         within: Duration,
-        agent: &Agent,
+        far_sides: &FarSides,
     ) -> Progress {
+        let network = &far_sides.member.me.node.network;
         let now = *self.checked_at.insert(Instant::now());
-        let connections: Vec<_> = tracked.iter().filter(|of| self.cause.covers(address, of)).copied().collect();
+        let connections: Vec<_> =
+            tracked.iter().filter(|of| self.cause.covers(address, of, network)).copied().collect();
         if connections.is_empty() {
             return Progress::Spared;
         }
 
         // A NetworkPolicy may admit a client pod, but not its node.
         let answered: Vec<_> = connections.iter().filter(|connection| connection.answered).copied().collect();
-        let namespaces = namespaces_of(&answered, agent).await;
-        let origins = namespaces.first().cloned().map(Some).into_iter().chain([None]);
+        let near_sides = answered.iter().map(|connection| self.cause.near_side(connection)).collect();
+        let sockets = Sockets::of(near_sides, &far_sides.agent).await;
+        let origins = sockets.namespaces.first().cloned().map(Some).into_iter().chain([None]);
         let of_peer = join_all(origins.map(|origin| probe(address, origin, within)));
         let of_machine = OptionFuture::from(ingress.map(|ingress| probe(ingress, None, within)));
         let (of_peer, of_machine) = tokio::join!(of_peer, of_machine);
         if !self.cause.is_silent(of_peer.into_iter().max().unwrap_or_default(), of_machine.unwrap_or_default()) {
             self.silent_since = None;
             // A network plugin may have given an address from the dead node's range to another node's pod.
-            return if self.cause == Cause::Dead { Progress::Spared } else { Progress::Waiting };
+            return if matches!(self.cause, Cause::Dead | Cause::DeadClient) {
+                Progress::Spared
+            } else {
+                Progress::Waiting
+            };
         }
 
         let silent_for = self.silent_since.get_or_insert(now).elapsed();
-        let (quiet_for, ends_all) = match self.cause {
-            Cause::ApiServer => (Duration::ZERO, silent_for >= REQUEST_TIMEOUT),
-            Cause::Replica(wait) if silent_for < wait => return Progress::Waiting,
-            Cause::Replica(wait) => (wait.max(within), true),
-            Cause::Dead => (Duration::ZERO, true),
-        };
-        let is_due = move |activity| ends_all || !awaits_response(activity, silent_for);
+        let mut spared = BTreeSet::new();
+        if let Cause::Replica(reset) = self.cause {
+            if silent_for < reset.after {
+                return Progress::Waiting;
+            }
 
-        let work = spawn_blocking(move || end(&answered, &namespaces, quiet_for, is_due));
-        match work.await.unwrap_or_else(|panic| Err(io::Error::from(panic).into())) {
-            Ok(None) => {
+            // A peer whose accept queue is full ignores probes, but is alive.
+            let found = sockets.find().await.unwrap_or_default();
+            if found.values().any(|activity| activity.since_received < reset.after.max(within)) {
                 self.silent_since = None;
                 return Progress::Waiting;
             }
-            Ok(Some(0)) => {}
-            Ok(Some(ended)) => tracing::info!(peer = %address, ended, "ended connections to a silent machine"),
+
+            let can_end = |one: &&Connection| reset.may_be_one_sided || found.contains_key(&Side::client(one));
+            let recorded = far_sides.record(address.ip(), answered.iter().filter(can_end).copied().collect()).await;
+            if !reset.may_be_one_sided {
+                let recorded: BTreeSet<Side> = recorded.iter().map(Side::client).collect();
+                spared.extend(answered.iter().map(Side::client).filter(|side| !recorded.contains(side)));
+            }
+        }
+
+        let ends_all = self.cause != Cause::ApiServer || silent_for >= REQUEST_TIMEOUT;
+        let due = connections.iter().map(Side::client).filter(|side| !spared.contains(side)).collect();
+        let is_due =
+            move |side, activity| !spared.contains(&side) && (ends_all || !awaits_response(activity, silent_for));
+
+        match sockets.abort(is_due).await {
+            Ok(0) => {}
+            Ok(ended) => tracing::info!(peer = %address, ended, "ended connections to a silent machine"),
             Err(error) if ends_all => tracing::warn!(peer = %address, %error, "cannot end idle connections"),
             Err(_) => {}
         }
-        if ends_all { Progress::Ended } else { Progress::Waiting }
+        if ends_all { Progress::Ended(due) } else { Progress::Waiting }
     }
 }
 
-/// Aborts the connections that are due, and returns their number. Returns `None` instead if any has received data within
-/// `quiet_for`: a peer whose accept queue is full ignores probes, but is alive. Blocks.
-fn end(
-    connections: &[Connection],
-    namespaces: &[PathBuf],
-    quiet_for: Duration,
-    is_due: impl Fn(Activity) -> bool + Sync,
-) -> Result<Option<usize>, NftError> {
-    let mut is_alive = false;
-    abort_everywhere(connections, namespaces, |activity| {
-        is_alive |= activity.since_received < quiet_for;
-        false
-    })?;
-
-    if is_alive { Ok(None) } else { abort_everywhere(connections, namespaces, &is_due).map(Some) }
-}
-
-fn abort_everywhere(
-    connections: &[Connection],
-    namespaces: &[PathBuf],
-    mut is_due: impl FnMut(Activity) -> bool + Send,
-) -> Result<usize, NftError> {
-    let mut ended = abort(connections, &mut is_due)?;
-    // A pod may have ended meanwhile.
-    for namespace in namespaces.iter().flat_map(File::open) {
-        ended += PodSide::new(namespace).run(|| abort(connections, &mut is_due))??;
-    }
-    Ok(ended)
+async fn tracked_connections() -> Result<Vec<Connection>, NftError> {
+    spawn_blocking(|| Socket::open()?.connections(TCP)).await.map_err(io::Error::from)?
 }
 
 /// Probes from a pod's network namespace, or from the node's. A refusal counts as a response: a peer that stops
@@ -261,19 +273,6 @@ async fn probe(peer: SocketAddr, namespace: Option<PathBuf>, within: Duration) -
             Err(_) => Answer::OnlyKernel,
         },
     }
-}
-
-/// The network namespaces of the pods that may be the clients of `connections`.
-async fn namespaces_of(connections: &[Connection], agent: &Agent) -> Vec<PathBuf> {
-    let clients: BTreeSet<IpAddr> = connections.iter().map(|connection| connection.from.ip()).collect();
-
-    let mut namespaces = Vec::new();
-    for pod in agent.networked_pods() {
-        if agent.pod_ips(&pod.uid).iter().any(|ip| clients.contains(ip)) {
-            namespaces.extend(agent.network_namespace(&pod.uid).await);
-        }
-    }
-    namespaces
 }
 
 /// Estimates whether a request is in flight. The traffic is encrypted, so only its timing is known.

@@ -59,9 +59,7 @@ pub(super) fn child(member: &Shared, agent: &Arc<Agent>, filter: Option<ServiceF
         children.push(task("host-port-listeners", proxy.link(), ListenerLink::supervise));
         children.push(task("host-ports", (network, proxy), |(network, proxy)| network.proxy_host_ports(proxy)));
     } else {
-        children.push(task("connections", network.clone(), |network| {
-            connections::run(network.member.clone(), network.agent.clone(), network.isolated.network.cluster)
-        }));
+        children.extend(connections::children(member, agent));
         children.push(task("routes", network.clone(), PodNetwork::route));
         children.push(task("load-balancer", network, PodNetwork::hold_addresses));
     }

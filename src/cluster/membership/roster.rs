@@ -213,7 +213,6 @@ impl Roster {
     }
 
     /// Keeps this member connected to `name` from now on.
-    #[cfg(any(test, feature = "containers"))]
     pub(crate) fn connect(&self, name: &str) {
         let mut dialed = self.dialed.lock();
         if !dialed.addresses.contains_key(name) {

@@ -1,13 +1,17 @@
 //! Which peers this node watches for silence, and how patient it is with each. Pure.
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
-use std::time::Duration;
+use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
+use phalanx_network::ClusterNetwork;
+use phalanx_network::abort::Side;
 use phalanx_network::catalog::{Catalog, ServiceKey};
 use phalanx_network::nft::Connection;
 use phalanx_network::ports::service_ports;
-use phalanx_network::silent;
+use phalanx_network::silent::{self, Reset};
+
+/// The port at which a client is probed. Its kernel answers there if it is alive, although nothing listens.
+const DISCARD_PORT: u16 = 9;
 
 /// Why connections to a peer may end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,9 +19,11 @@ pub(super) enum Cause {
     /// A server has left the Service `kubernetes`.
     ApiServer,
     /// See [`silent::replicas`].
-    Replica(Duration),
+    Replica(Reset),
     /// Its node is proven dead.
     Dead,
+    /// The same, for a client of this node. The peer stands for all ports of its address.
+    DeadClient,
 }
 
 /// The result of a probe.
@@ -35,14 +41,15 @@ pub(super) enum Answer {
 #[derive(Default)]
 pub(super) struct Facts {
     api_servers: BTreeSet<SocketAddr>,
-    replicas: BTreeMap<SocketAddr, Duration>,
+    replicas: BTreeMap<SocketAddr, Reset>,
     out_of_service: BTreeSet<IpNet>,
     /// The pod ranges of all members. Unlike deleting a Node, removing a member proves its death.
-    members: BTreeSet<IpNet>,
+    /// Each has the address of its machine, from which the pods on the host's network connect.
+    members: BTreeMap<IpNet, Option<IpAddr>>,
 }
 
 impl Facts {
-    pub fn new(catalog: &Catalog, members: BTreeSet<IpNet>) -> Self {
+    pub fn new(catalog: &Catalog, members: BTreeMap<IpNet, Option<IpAddr>>) -> Self {
         let key = ServiceKey::new("default", "kubernetes");
         let slices: Vec<_> = catalog.slices(&key).collect();
         let ports = catalog.service(&key).into_iter().flat_map(|service| service_ports(&key, service, &slices, ""));
@@ -58,23 +65,54 @@ impl Facts {
     /// The peers that have left their Service since `before`.
     pub fn withdrawn_since(&self, before: &Self) -> Vec<(SocketAddr, Cause)> {
         let servers = before.api_servers.difference(&self.api_servers).map(|server| (*server, Cause::ApiServer));
-        let replicas = self.replicas.iter().filter(|(peer, wait)| before.replicas.get(peer) != Some(wait));
-        servers.chain(replicas.map(|(peer, wait)| (*peer, Cause::Replica(*wait)))).collect()
+        let replicas = self.replicas.iter().filter(|(peer, reset)| before.replicas.get(peer) != Some(reset));
+        servers.chain(replicas.map(|(peer, reset)| (*peer, Cause::Replica(*reset)))).collect()
     }
 
-    /// The pod ranges of the nodes that were proven dead since `before`.
-    pub fn dead_since(&self, before: &Self) -> Vec<IpNet> {
-        let removed = before.members.difference(&self.members);
-        self.out_of_service.difference(&before.out_of_service).chain(removed).copied().collect()
+    /// The nodes that were proven dead since `before`.
+    pub fn dead_since(&self, before: &Self) -> Dead {
+        let removed = before.members.keys().filter(|range| !self.members.contains_key(range));
+        let ranges: Vec<_> = self.out_of_service.difference(&before.out_of_service).chain(removed).copied().collect();
+
+        let machines = ranges.iter().filter_map(|range| *self.members.get(range).or(before.members.get(range))?);
+        Dead { machines: machines.filter(|machine| !self.is_alive(*machine)).collect(), ranges }
     }
 
     pub fn still_hold(&self, peer: SocketAddr, cause: Cause) -> bool {
-        let has_peer = |ranges: &BTreeSet<IpNet>| ranges.iter().any(|range| range.contains(&peer.ip()));
         match cause {
             Cause::ApiServer => !self.api_servers.contains(&peer),
             Cause::Replica(_) => self.replicas.contains_key(&peer),
-            Cause::Dead => has_peer(&self.out_of_service) || !has_peer(&self.members),
+            Cause::Dead | Cause::DeadClient => !self.is_alive(peer.ip()),
         }
+    }
+
+    /// Whether the address belongs to a member that is not proven dead. Members may share a machine.
+    fn is_alive(&self, address: IpAddr) -> bool {
+        let mut alive = self.members.iter().filter(|(range, _)| !self.out_of_service.contains(range));
+        alive.any(|(range, machine)| range.contains(&address) || *machine == Some(address))
+    }
+}
+
+/// The addresses of dead nodes.
+pub(super) struct Dead {
+    ranges: Vec<IpNet>,
+    machines: Vec<IpAddr>,
+}
+
+impl Dead {
+    pub fn is_empty(&self) -> bool {
+        self.ranges.is_empty()
+    }
+
+    /// The dead end of a connection, if it has one.
+    pub fn peer_of(&self, connection: &Connection) -> Option<(SocketAddr, Cause)> {
+        let has_pod = |address: IpAddr| self.ranges.iter().any(|range| range.contains(&address));
+        let client = connection.from.ip();
+
+        if has_pod(connection.answers.ip()) {
+            return Some((connection.answers, Cause::Dead));
+        }
+        (has_pod(client) || self.machines.contains(&client)).then(|| ((client, DISCARD_PORT).into(), Cause::DeadClient))
     }
 }
 
@@ -87,13 +125,25 @@ impl Cause {
                 (peer, ingress),
                 (Answer::None, Answer::None) | (Answer::None | Answer::OnlyKernel, Answer::OnlyKernel)
             ),
-            Self::ApiServer | Self::Dead => peer == Answer::None,
+            Self::ApiServer | Self::Dead | Self::DeadClient => peer == Answer::None,
         }
     }
 
-    /// A client that has chosen a server's own address has no other to turn to.
-    pub fn covers(self, peer: SocketAddr, connection: &Connection) -> bool {
-        connection.answers == peer && (self != Self::ApiServer || connection.to != peer)
+    pub fn covers(self, peer: SocketAddr, connection: &Connection, network: &ClusterNetwork) -> bool {
+        let is_pod = |end: SocketAddr| network.pods().any(|range| range.contains(&end.ip()));
+
+        match self {
+            // A client that has chosen a server's own address has no other to turn to.
+            Self::ApiServer => connection.answers == peer && connection.to != peer,
+            Self::Replica(_) | Self::Dead => connection.answers == peer,
+            // A removed machine may live on, with connections to this one that are not the cluster's.
+            Self::DeadClient => connection.from.ip() == peer.ip() && (is_pod(peer) || is_pod(connection.answers)),
+        }
+    }
+
+    /// The side of a connection that is not the peer's.
+    pub fn near_side(self, connection: &Connection) -> Side {
+        if self == Self::DeadClient { Side::server(connection) } else { Side::client(connection) }
     }
 }
 
@@ -112,7 +162,7 @@ mod tests {
             ("busy behind a firewall", OnlyKernel, None, false),
             ("only the Ingress hangs", Alive, OnlyKernel, false),
         ] {
-            assert_eq!(Cause::Replica(Duration::ZERO).is_silent(peer, ingress), is_silent, "{what}");
+            assert_eq!(Cause::Replica(Reset::default()).is_silent(peer, ingress), is_silent, "{what}");
         }
     }
 }
