@@ -30,6 +30,8 @@ pub const OFFLINE_START: &str = "phalanx.dev/offline-start";
 pub const RESET_AFTER: &str = "phalanx.dev/reset-connections-after";
 /// The annotation of an EndpointSlice with the addresses of those replicas, separated by commas.
 pub const SILENT_REPLICAS: &str = "phalanx.dev/silent-replicas";
+/// That list has the address of a pod that was replaced for good a second time, with this prefix.
+pub const REPLACED_PREFIX: &str = "replaced:";
 /// The annotation by which a pod chooses how soon the silence of its node makes it not Ready.
 pub const NOT_READY_AFTER: &str = "phalanx.dev/not-ready-after";
 /// The annotation of a Node that is not Ready as soon as it is suspect, like those of its pods that get an extra replica.

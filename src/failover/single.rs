@@ -15,7 +15,7 @@ pub enum Reply {
     #[default]
     None,
     Refused,
-    /// The kernel has accepted a connection, as that of a hung machine does too.
+    /// The kernel has accepted a connection or a ping, as that of a hung machine does too.
     Accepted,
     /// A program has sent data, or closed the connection.
     Reacted,

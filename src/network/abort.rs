@@ -16,6 +16,8 @@ pub const TCP: u8 = 6;
 const IPV4: u8 = 2;
 const IPV6: u8 = 10;
 const ESTABLISHED: u8 = 1;
+/// The program has closed the socket, for example after a timeout, but the peer may not know that.
+const FIN_WAIT_1: u8 = 4;
 const FIND: u16 = 20;
 const DESTROY: u16 = 21;
 /// The attribute that holds `tcp_info`.
@@ -111,7 +113,7 @@ fn request(from: SocketAddr, to: SocketAddr, cookie: [u8; 8]) -> Vec<u8> {
     bytes
 }
 
-/// Decodes `inet_diag_msg` and `tcp_info` into the cookie and the activity of an established socket.
+/// Decodes `inet_diag_msg` and `tcp_info` into the cookie and the activity of a socket whose peer sees it as established.
 fn established(body: &[u8]) -> Option<([u8; 8], Activity)> {
     let number = |bytes: &[u8], at: usize| Some(u32::from_ne_bytes(*bytes.get(at..)?.first_chunk()?));
     let state = *body.get(1)?;
@@ -123,5 +125,5 @@ fn established(body: &[u8]) -> Option<([u8; 8], Activity)> {
         since_sent: Duration::from_millis(number(info, 44)?.into()),
         since_received: Duration::from_millis(number(info, 52)?.into()),
     };
-    (state == ESTABLISHED).then_some((cookie, activity))
+    matches!(state, ESTABLISHED | FIN_WAIT_1).then_some((cookie, activity))
 }

@@ -43,6 +43,7 @@ pub mod nft;
 mod notifications;
 pub mod objects;
 pub mod paths;
+mod ping;
 mod plan;
 pub mod pods;
 pub mod policies;
@@ -58,6 +59,7 @@ mod table;
 
 pub use both_sides::BothSides;
 pub use link::ListenerLink;
+pub use ping::ping;
 pub use plan::{ClusterNetwork, PlanError};
 pub use reaction::reaction;
 pub use service::{Protocol, ServicePort};

@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::{EndpointPort, EndpointSlice};
 use k8s_openapi::api::networking::v1::{IngressServiceBackend, IngressSpec, ServiceBackendPort};
 use phalanx_api::failover::{RESET_AFTER_DEFAULT, RESETS_FEATURE, reset_after};
-use phalanx_api::meta::{RESET_AFTER, SILENT_REPLICAS};
+use phalanx_api::meta::{REPLACED_PREFIX, RESET_AFTER, SILENT_REPLICAS};
 
 use crate::catalog::{Catalog, endpoints};
 
@@ -24,6 +24,8 @@ pub struct Reset {
     pub after: Duration,
     /// Whether a connection ends even if one of its sides may never learn of that.
     pub may_be_one_sided: bool,
+    /// Whether another pod has taken over for good. Connections then end at once, even if this one answers.
+    pub is_replaced: bool,
 }
 
 /// Whether a node can end its side of a connection, also on behalf of another node.
@@ -51,15 +53,17 @@ pub fn replicas(catalog: &Catalog) -> BTreeMap<SocketAddr, Reset> {
             let wait = wait_of(service).filter(|_| is_withdrawn && listed(slice).any(|listed| listed == address));
 
             let is_terminating = endpoint.conditions.as_ref().is_some_and(|of| of.terminating == Some(true));
+            let is_replaced = listed(slice).any(|entry| entry.strip_prefix(REPLACED_PREFIX) == Some(address));
             let asks = service.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(RESET_AFTER));
 
             for (number, port) in tcp_ports(slice) {
                 let may_be_one_sided = is_terminating || asks || is_http(catalog, service, port);
-                let reset = wait.map(|after| Reset { after, may_be_one_sided });
+                let reset = wait.map(|after| Reset { after, may_be_one_sided, is_replaced });
                 let agreed = waits.entry(SocketAddr::new(ip, number)).or_insert(reset);
                 *agreed = agreed.zip(reset).map(|(agreed, reset)| Reset {
                     after: agreed.after.max(reset.after),
                     may_be_one_sided: agreed.may_be_one_sided || reset.may_be_one_sided,
+                    is_replaced: agreed.is_replaced && reset.is_replaced,
                 });
             }
         }

@@ -20,6 +20,7 @@ fn a_pod_of_a_frozen_agent_keeps_its_traffic_until_it_stops_answering() {
     world.load_busybox();
     world.phalanx(0, &["cordon", "h1"]);
     world.apply(&web(1, "v1"));
+    world.phalanx(0, &["annotate", "deployment", "web", "phalanx.dev/extra-replica=true"]);
     world.apply(SERVICE);
     world.wait_for("the pod on the agent", |world| serving(world) == ["h2"]);
     world.phalanx(0, &["uncordon", "h1"]);

@@ -3,7 +3,7 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use crate::hosts::api_connections::{has_ended, in_pod, output};
-use crate::hosts::faults::{apart, configure, declare_dead, restart, start_again, stop};
+use crate::hosts::faults::{apart, configure, declare_dead, freeze, restart, start_again, stop};
 use crate::hosts::world::{World, condition};
 use crate::hosts::{client, ready};
 
@@ -129,12 +129,12 @@ fn a_single_replica_outlives_its_agent_and_is_replaced_for_good_when_its_machine
     let nodes = |world: &World| {
         world.phalanx(0, &["get", "pods", "-l", "app=queue", "-o", "jsonpath={.items[*].spec.nodeName}"])
     };
-    configure(&world, &json!({"replaceAfter": "5s", "notReadyAfter": "10s"}));
-    subscribe(&world, "queue");
+    configure(&world, &json!({"replaceAfter": "5s", "notReadyAfter": "10s", "keepEndpointsFor": "1s"}));
 
     stop(&mut world, &[1], Signal::SIGKILL);
     world.wait_for("Kubernetes' timeout", |world| !world.list("nodes").iter().all(|node| condition(node, "Ready")));
     assert_eq!(nodes(&world).trim(), "h2");
+    subscribe(&world, "queue");
     let why = String::from_utf8(world.run(0, &["why"]).stdout).unwrap();
     assert!(why.contains("Because it is the only replica"), "{why}");
 
@@ -144,6 +144,30 @@ fn a_single_replica_outlives_its_agent_and_is_replaced_for_good_when_its_machine
     start_again(&mut world, &[1], "agent");
 
     world.wait_for("only the replacement", |world| nodes(world).trim() == "h1");
+}
+
+#[test]
+fn connections_to_a_replaced_pod_end_although_its_kernel_answers() {
+    let Some(world) = start_with(None, &[("queue", None, None)]) else { return };
+    configure(&world, &json!({"replaceAfter": "3s"}));
+    subscribe(&world, "queue");
+
+    world.machines[1].must("kill -STOP $(pgrep -f '^nc -ll')");
+    let _hang = freeze(&world, 1);
+
+    world.wait_for("the end of the connection", |world| has_ended(world, "queue"));
+}
+
+#[test]
+fn a_single_replica_that_cannot_be_probed_stays_while_its_machine_answers_pings() {
+    let Some(world) = start_with(None, &[("queue", None, None)]) else { return };
+    configure(&world, &json!({"replaceAfter": "4s", "notReadyAfter": "10s"}));
+
+    let chain = "add chain ip wall in { type filter hook prerouting priority -400; }";
+    world.machines[1].must(&format!("nft 'add table ip wall; {chain}; add rule ip wall in ip protocol != icmp drop'"));
+    world.wait_for("Kubernetes' timeout", |world| !world.list("nodes").iter().all(|node| condition(node, "Ready")));
+
+    assert_eq!(world.list("pods").len(), 2);
 }
 
 #[test]

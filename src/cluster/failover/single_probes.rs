@@ -15,7 +15,7 @@ use phalanx_controllers::pods::failover::Doubt;
 use phalanx_controllers::pods::is_ready;
 use phalanx_failover::single::{Reply, Round, Silence};
 use phalanx_gateway::is_remote;
-use phalanx_network::reaction;
+use phalanx_network::{ping, reaction};
 use phalanx_node::readiness_port;
 use tokio::io::Interest;
 use tokio::net::{TcpStream, UdpSocket};
@@ -27,8 +27,6 @@ use crate::layout::NodeDir;
 
 /// For a pod without a known port. Its kernel refuses the connection, also behind the host's firewall.
 const DISCARD_PORT: u16 = 9;
-/// The Ingress outlives its agent, and usually listens here.
-const HTTP_PORT: u16 = 80;
 
 /// Keeps the silence of the wanted pods current. Never returns.
 pub(super) async fn run(detector: &Detector, slices: &Mutex<SlicesByNode>) {
@@ -83,11 +81,11 @@ impl Machine {
 
         let mut ports: BTreeSet<SocketAddr> = pods.iter().filter_map(|pod| port_of(pod)).take(PODS_MAX).collect();
         ports.extend(served.values().map(|(_, port)| *port));
-        ports.extend(remote.map(|transport| SocketAddr::new(transport.ip(), HTTP_PORT)));
-        let (replies, of_transport) = tokio::join!(self.probe_ports(ports), OptionFuture::from(remote.map(probe_udp)));
+        let (replies, of_machine) =
+            tokio::join!(self.probe_ports(ports), OptionFuture::from(remote.map(probe_machine)));
 
         // A node without a remote address runs on this machine, or cannot be probed at all.
-        let machine = replies.values().copied().fold(of_transport.unwrap_or(Reply::Refused), Reply::max);
+        let machine = replies.values().copied().fold(of_machine.unwrap_or(Reply::Refused), Reply::max);
         for pod in pods {
             let reply = port_of(pod).and_then(|port| replies.get(&port).copied()).unwrap_or_default();
             let should_listen = readiness_port(pod).is_some() && (is_ready(pod) || Doubt::of(pod).is_some());
@@ -124,6 +122,16 @@ async fn probe_tcp(port: SocketAddr, earlier: Option<TcpStream>) -> (Reply, Opti
     match timeout_at(deadline, reaction(&mut stream)).await {
         Ok(()) => (Reply::Reacted, None),
         Err(_) => (without_reaction, Some(stream)),
+    }
+}
+
+/// Uses no TCP port, because this node's rules may lead that to a Service's pod on another machine.
+async fn probe_machine(transport: SocketAddr) -> Reply {
+    match tokio::join!(probe_udp(transport), timeout(Silence::ROUND, ping(transport.ip()))) {
+        // The node's process has ended, so its silence is no sign that the machine hangs.
+        (Reply::Refused | Reply::Reacted, _) => Reply::Reacted,
+        (_, Ok(Ok(()))) => Reply::Accepted,
+        _ => Reply::None,
     }
 }
 

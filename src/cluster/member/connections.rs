@@ -3,6 +3,7 @@
 //! The cluster must have given the peer up (`targets`), and it must be silent from this node too. A busy or stalled
 //! process or a partition elsewhere therefore ends nothing. Even so the machine may return, so only a proof of death
 //! ends a request at once, and the connections from its pods too. If it does return, `far_side` ends its side.
+//! Connections to a single replica end as soon as it is replaced, or its clients would write to two copies.
 mod far_side;
 mod outbox;
 mod sockets;
@@ -129,7 +130,9 @@ async fn round(
         if let Progress::Ended(clients) = &progress {
             ended.extend(clients.iter().copied());
         }
-        if progress != Progress::Waiting {
+        // A connection to a replaced pod may have opened before this node's rules changed.
+        let is_replaced = peers.get(&address).is_some_and(|peer| peer.cause.is_replaced());
+        if progress == Progress::Spared || progress != Progress::Waiting && !is_replaced {
             peers.remove(&address);
         }
     }
@@ -194,10 +197,16 @@ impl Peer {
             return Progress::Spared;
         }
 
-        // A NetworkPolicy may admit a client pod, but not its node.
         let answered: Vec<_> = connections.iter().filter(|connection| connection.answered).copied().collect();
         let near_sides = answered.iter().map(|connection| self.cause.near_side(connection)).collect();
         let sockets = Sockets::of(near_sides, &far_sides.agent).await;
+        if self.cause.is_replaced() {
+            far_sides.record(address.ip(), answered).await;
+            log_abort(address, sockets.abort(|_, _| true).await);
+            return Progress::Ended(connections.iter().map(Side::client).collect());
+        }
+
+        // A NetworkPolicy may admit a client pod, but not its node.
         let origins = sockets.namespaces.first().cloned().map(Some).into_iter().chain([None]);
         let of_peer = join_all(origins.map(|origin| probe(address, origin, within)));
         let of_machine = OptionFuture::from(ingress.map(|ingress| probe(ingress, None, within)));
@@ -239,13 +248,19 @@ impl Peer {
         let is_due =
             move |side, activity| !spared.contains(&side) && (ends_all || !awaits_response(activity, silent_for));
 
-        match sockets.abort(is_due).await {
-            Ok(0) => {}
-            Ok(ended) => tracing::info!(peer = %address, ended, "ended connections to a silent machine"),
-            Err(error) if ends_all => tracing::warn!(peer = %address, %error, "cannot end idle connections"),
-            Err(_) => {}
+        let result = sockets.abort(is_due).await;
+        if ends_all || result.is_ok() {
+            log_abort(address, result);
         }
         if ends_all { Progress::Ended(due) } else { Progress::Waiting }
+    }
+}
+
+fn log_abort(peer: SocketAddr, result: Result<usize, NftError>) {
+    match result {
+        Ok(0) => {}
+        Ok(ended) => tracing::info!(%peer, ended, "ended connections to a silent machine"),
+        Err(error) => tracing::warn!(%peer, %error, "cannot end idle connections"),
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Pure. Conditions, labels and the grouping by ports are those of Kubernetes' EndpointSlice controller.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use crate::ownership::{Labels, controller_of, controller_reference};
 use crate::pods::class::Listed;
 use crate::pods::failover::{Doubt, is_reachable};
 use crate::pods::{is_active, is_finished, is_ready, is_terminating, node_name};
-use phalanx_api::meta::SILENT_REPLICAS;
+use phalanx_api::meta::{REPLACED_PREFIX, SILENT_REPLICAS};
 use phalanx_api::service::Family;
 pub use phalanx_api::service::SERVICE_NAME;
 
@@ -297,7 +297,7 @@ fn plan_family(
     let is_auto = topology::is_auto(service);
     let mut groups: BTreeMap<Ports, BTreeMap<&str, Endpoint>> = BTreeMap::new();
     let has_ready = pods.iter().any(|pod| is_reachable(pod) && is_active(pod) && roles.of(pod).is_none());
-    let mut silent = HashSet::new();
+    let mut silent = HashMap::new();
     for pod in pods.iter().filter(|pod| !is_finished(pod)) {
         let Some(address) = address(pod, family) else { continue };
         let ports = ports_of(service, pod);
@@ -307,15 +307,18 @@ fn plan_family(
         let conditions = endpoint.conditions.get_or_insert_default();
         match role {
             Some(Role::Standby) => conditions.ready = Some(false),
-            Some(Role::Successor | Role::Superseded) => {
+            Some(Role::Successor | Role::Retired | Role::Replaced) => {
                 conditions.ready = Some(false);
                 conditions.serving = Some(false);
             }
             Some(Role::Silent) | None => {}
         }
-        if role == Some(Role::Superseded) || role == Some(Role::Silent) && has_ready && is_withdrawn(&endpoint) {
-            silent.insert(address);
-        }
+        let entry = match role {
+            Some(Role::Replaced) => Some(format!("{address},{REPLACED_PREFIX}{address}")),
+            Some(Role::Silent | Role::Retired) if has_ready && is_withdrawn(&endpoint) => Some(address.to_owned()),
+            _ => None,
+        };
+        silent.extend(entry.map(|entry| (address, entry)));
         endpoint.hints = hints(service, &endpoint).filter(|_| !is_auto);
         groups.entry(ports).or_default().insert(uid, endpoint);
     }
@@ -335,10 +338,10 @@ fn is_withdrawn(endpoint: &Endpoint) -> bool {
     endpoint.conditions.as_ref().is_some_and(|of| of.ready == Some(false) && of.serving == Some(false))
 }
 
-/// A slice's annotations, with those of its addresses that are `silent`. Nodes may end their connections to these.
-fn annotations(draft: &Draft, silent: &HashSet<&str>) -> Option<BTreeMap<String, String>> {
+/// A slice's annotations, with the entries of its `silent` addresses. Nodes may end their connections to these.
+fn annotations(draft: &Draft, silent: &HashMap<&str, String>) -> Option<BTreeMap<String, String>> {
     let addresses = draft.endpoints.iter().flat_map(|endpoint| &endpoint.addresses).map(String::as_str);
-    let listed: Vec<&str> = addresses.filter(|address| silent.contains(address)).collect();
+    let listed: Vec<&str> = addresses.filter_map(|address| silent.get(address)).map(String::as_str).collect();
 
     let mut annotations = draft.old.as_ref().and_then(|old| old.metadata.annotations.clone());
     if listed.is_empty() {
@@ -389,7 +392,7 @@ fn place(ports: Ports, mut new: Vec<Endpoint>, drafts: &mut Vec<Draft>) {
     }
 }
 
-fn finish(service: &Service, family: Family, mut drafts: Vec<Draft>, silent: &HashSet<&str>) -> Plan {
+fn finish(service: &Service, family: Family, mut drafts: Vec<Draft>, silent: &HashMap<&str, String>) -> Plan {
     let labels = labels(service);
     let mut plan = Plan::default();
     // Keep one slice, so that clients can see that the Service has no endpoints.

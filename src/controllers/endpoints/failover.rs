@@ -21,8 +21,10 @@ pub(super) enum Role {
     Standby,
     /// The replacement of a single replica that has not been deleted yet.
     Successor,
-    /// A single replica that has been replaced. It never serves again.
-    Superseded,
+    /// A single replica that was deleted while it was displaced. It never serves again.
+    Retired,
+    /// The same beside its replacement, so that its connections must end even if it answers.
+    Replaced,
     /// An interchangeable replica that does not answer.
     Silent,
 }
@@ -39,7 +41,11 @@ impl Roles {
         for pod in pods.iter().filter(|pod| is_displaced(pod) || Doubt::of(pod).is_some()) {
             match classify(pod, objects).class() {
                 Class::Interchangeable if Doubt::of(pod).is_some() => roles.set(pod, Role::Silent),
-                Class::Single if is_displaced(pod) && is_terminating(pod) => roles.set(pod, Role::Superseded),
+                Class::Single if is_displaced(pod) && is_terminating(pod) => {
+                    let succeeds =
+                        |other: &Arc<Pod>| is_active(other) && surge::original(other) == surge::original(pod);
+                    roles.set(pod, if pods.iter().any(succeeds) { Role::Replaced } else { Role::Retired });
+                }
                 _ => {}
             }
         }

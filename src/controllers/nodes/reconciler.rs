@@ -18,7 +18,7 @@ use super::core::{self, Seen};
 use crate::index::Index;
 use crate::ownership::key_of;
 use crate::pods::class::{Class, Reason, classify, is_replica};
-use crate::pods::failover::is_displaced;
+use crate::pods::failover::{Doubt, is_displaced};
 use crate::pods::{is_terminating, node_name};
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::watches::{Synced, Watches, feed};
@@ -194,16 +194,21 @@ impl Nodes {
         }
 
         let (displaces, until) = match reason.class() {
-            // The node is back, but has not reported the pod yet.
-            Class::Single if pass.contact.silent_since.is_none() => (true, None),
+            Class::Single if pass.contact.silent_since.is_none() => (false, None),
             Class::Single if self.outages.lock().is_in_mass_failure(pass.name) => (false, Some(pass.now + OPT_IN_POLL)),
             Class::Single => {
                 pass.singles.push(Arc::clone(pod));
                 let silence = self.watches.singles.silence(pass.name, pod);
                 let displaces = |since| silence.displaces(was_displaced, pass.now - since, pass.replace_after);
-                (pass.contact.lost_since.is_some_and(displaces), Some(pass.now + SINGLES_POLL))
+                let displaces = pass.contact.lost_since.is_some_and(displaces);
+
+                // It gets no replacement while it may be serving, so it keeps its traffic beyond `keepEndpointsFor`.
+                if !displaces {
+                    marks.doubt = Some(Doubt::NodeSuspect);
+                }
+                (displaces, Some(pass.now + SINGLES_POLL))
             }
-            _ if was_displaced => (true, None),
+            _ if was_displaced && reason != Reason::OptedOut => (true, None),
             Class::Interchangeable => {
                 let turn = self.outages.lock().claim_surge(pass.name, pass.surge_interval, pass.now);
                 (turn.is_ok(), turn.err())

@@ -141,6 +141,10 @@ impl Cause {
         }
     }
 
+    pub fn is_replaced(self) -> bool {
+        matches!(self, Self::Replica(reset) if reset.is_replaced)
+    }
+
     /// The side of a connection that is not the peer's.
     pub fn near_side(self, connection: &Connection) -> Side {
         if self == Self::DeadClient { Side::server(connection) } else { Side::client(connection) }

@@ -58,10 +58,10 @@ fn only_the_deletion_of_a_single_replica_moves_its_traffic_and_nothing_moves_it_
 
     let mut old = silent(1);
     old["metadata"]["deletionTimestamp"] = "1970-01-01T00:01:00Z".into();
-    assert_eq!(routes(1, &[old.clone(), extra()], 60), ["9", "10.0.0.1"]);
+    assert_eq!(routes(1, &[old.clone(), extra()], 60), ["9", "10.0.0.1,replaced:10.0.0.1"]);
 
     old["status"] = pod(1)["status"].clone();
-    assert_eq!(routes(1, &[old], 60), ["", "10.0.0.1"]);
+    assert_eq!(routes(1, &[old], 60), ["", ""]);
 }
 
 #[test]
