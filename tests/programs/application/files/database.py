@@ -7,12 +7,13 @@ from functools import cache
 from psycopg2.extensions import cursor
 from psycopg2.pool import ThreadedConnectionPool
 
-ADDRESS = "host=pgbouncer port=6432 user=postgres connect_timeout=5 keepalives_idle=30 tcp_user_timeout=30000"
+ADDRESS = "host=pgbouncer port=6432 user=postgres connect_timeout=5"
+KEEPALIVE = {"keepalives_idle": 30, "keepalives_interval": 5, "tcp_user_timeout": 60_000}
 
 
 @cache
 def pool() -> ThreadedConnectionPool:
-    return ThreadedConnectionPool(minconn=3, maxconn=32, dsn=ADDRESS)
+    return ThreadedConnectionPool(minconn=3, maxconn=32, dsn=ADDRESS, **KEEPALIVE)
 
 
 @contextmanager

@@ -8,7 +8,8 @@ import database
 import psycopg2
 from celery.beat import BeatLazyFunc
 
-KEEPALIVE = {socket.TCP_KEEPIDLE: 30, socket.TCP_KEEPINTVL: 5, socket.TCP_USER_TIMEOUT: 30_000}
+# The timeout includes the idle time. Without a margin, one lost probe would end the connection on this side only.
+KEEPALIVE = {socket.TCP_KEEPIDLE: 30, socket.TCP_KEEPINTVL: 5, socket.TCP_USER_TIMEOUT: 60_000}
 
 
 def tick() -> str:
