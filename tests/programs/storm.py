@@ -1,7 +1,8 @@
 """Random operations under random faults, on five machines with systemd, containers and disks of their own.
 
-After each round, every machine is compared with the API. Then one machine falls silent under visitors. STORM_SEED fixes
-the plan, but not the timing, and STORM_ROUNDS sets the length. The directory STORM_LOGS receives the logs.
+First, a real application goes through false alarms and a power loss. After each round, every machine is compared with
+the API. Then one machine falls silent under visitors. STORM_SEED fixes the plan, but not the timing, and STORM_ROUNDS
+sets the length. The directory STORM_LOGS receives the logs. STORM_PLANT plants a fault that the check must catch.
 """
 
 import os
@@ -13,20 +14,24 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from random import Random
 
+from application.image import PROGRAMS
 from harness import Machine, wait
 from harness.hosts import ROOT, Hosts
 from harness.images import BUSYBOX
-from storms import visitors, workloads
-from storms.cluster import PUBLIC, Cluster, new
+from storms import planted, visitors, workloads
+from storms.alarms import raise_false_alarms
+from storms.cluster import PUBLIC, Cluster, new, url
 from storms.faults import FAULTS, SILENT_FAULTS, power_cut
 from storms.history import History
 from storms.machines import Node
 from storms.operations import OPERATIONS
+from storms.outage import lose_power
 from storms.state import State
+from storms.store import Store
 
 # Without kubectl from conda-forge, which the gate could not install.
 BASE = [BUSYBOX]
-NEEDS = [ROOT]
+NEEDS = [ROOT, PROGRAMS]
 ROUND_SECONDS = 30
 OPERATIONS_PER_ROUND = 16
 FAULTS_PER_ROUND = 8
@@ -41,25 +46,45 @@ def check(machine: Machine) -> str:
     seed = int(os.environ.get("STORM_SEED", "1"))
     rounds = int(os.environ.get("STORM_ROUNDS", "4"))
     dice = Random(seed)
+    planted_settings = planted.settings()
 
     with Hosts(machine) as hosts:
         cluster = Cluster(hosts)
         try:
-            cluster.apply("kube-system", new("ConfigMap", "phalanx-failover", data=SETTINGS[seed % len(SETTINGS)]))
+            configure(cluster, planted_settings)
             history = History(cluster)
+            store = Store(cluster, history)
+            store.load_image()
+            store.create()
+            raise_false_alarms(store)
+            lose_power(store)
+
+            # Not earlier, because quick evictions would make a real failure of every false alarm.
+            configure(cluster, SETTINGS[seed % len(SETTINGS)] | planted_settings)
             workloads.create_lasting(cluster)
             converge(cluster, history, "the start")
 
             for number in range(1, rounds + 1):
-                rage(cluster, history, dice)
+                with store.customers.writing("orders"):
+                    rage(cluster, history, dice)
                 converge(cluster, history, f"round {number}")
                 fall_silent(cluster, dice)
                 converge(cluster, history, "the return")
+                wait("the application to have all orders", store.assert_orders, CONVERGENCE_SECONDS_MAX)
         finally:
             if logs := os.environ.get("STORM_LOGS"):
                 shutil.copytree(cluster.shared, logs, ignore=shutil.ignore_patterns("image"), dirs_exist_ok=True)
 
-    return f"seed {seed}, {rounds} rounds, {len(history.acknowledged)} acknowledged writes"
+    orders = len(store.customers.acknowledged["orders"])
+    return f"seed {seed}, {rounds} rounds, {len(history.acknowledged)} acknowledged writes, {orders} orders"
+
+
+def configure(cluster: Cluster, settings: dict[str, str]) -> None:
+    def is_applied() -> bool:
+        cluster.apply("kube-system", new("ConfigMap", "phalanx-failover", data=settings))
+        return cluster.ask("GET", url("ConfigMap", "kube-system", "phalanx-failover")).body.get("data", {}) == settings
+
+    wait("the settings", is_applied)
 
 
 def rage(cluster: Cluster, history: History, dice: Random) -> None:

@@ -51,6 +51,13 @@ def hang(_: Cluster, node: Node) -> Iterator[None]:
 
 
 @contextmanager
+def pause(cluster: Cluster, node: Node) -> Iterator[None]:
+    """As with a paused virtual machine, not even the kernel answers."""
+    with hang(cluster, node), partition(cluster, node):
+        yield
+
+
+@contextmanager
 def stall(_: Cluster, node: Node) -> Iterator[None]:
     node.signal(node.role, signal.SIGSTOP)
     yield

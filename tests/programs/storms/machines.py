@@ -51,7 +51,7 @@ class Node(Host):
             (directory / file).write_text(text + "\n")
 
         shared.mkdir(exist_ok=True)
-        run("mkfs.ext4", "-q", "-m0", "-Jsize=16", "-N20000", self.image, "8G")
+        run("mkfs.ext4", "-q", "-m0", "-Jsize=16", "-N40000", self.image, "8G")
         self.mount()
         super().__init__(hosts, name, address)
 

@@ -6,6 +6,7 @@ import socket
 from collections.abc import Callable, Iterator
 from functools import partial
 
+from application.manifests import NAMESPACE
 from comparison.values import Object
 from harness.machine import is_ready
 
@@ -146,14 +147,14 @@ class State:
         yield from in_network(f"/proc/{client}/ns/net", lambda: list(self.from_pod()))
         yield from in_network(f"/run/netns/{node.name}", lambda: list(self.mounted_files(node)))
 
-        for item in self.all["Ingress"]:
+        for item in synthetic(self.all["Ingress"]):
             wanted = set(map(uid, self.behind(key(item)))) or {"!503"}
             yield from sample(f"the Ingress {key(item)}", partial(get, node.address, host=name(item)), wanted)
 
     def from_pod(self) -> Problems:
         strict = [policy for policy in self.all["NetworkPolicy"] if "nobody" in str(policy["spec"])]
         denied = {uid(pod) for policy in strict for pod in self.of_app(SPACE, name(policy))}
-        for pod in self.live:
+        for pod in synthetic(self.live):
             is_allowed = uid(pod) not in denied
             answer = get(pod["status"]["podIP"], 8080, timeout=3 if is_allowed else 0.2)
             yield from differ(f"whether {key(pod)} answers", answer == uid(pod), is_allowed)
@@ -170,10 +171,15 @@ class State:
 
     def mounted_files(self, node: Node) -> Problems:
         values = {space(item): item["data"]["v"] for item in self.all["ConfigMap"] if name(item) == "config"}
-        for pod in self.on(node):
+        for pod in synthetic(self.on(node)):
             yield from differ(
                 f"the ConfigMap of {key(pod)}", get(pod["status"]["podIP"], 8080, "/v"), values[space(pod)]
             )
+
+
+def synthetic(items: list[Object]) -> list[Object]:
+    """Leaves out the real application, whose pods do not answer with their UID."""
+    return [item for item in items if space(item) != NAMESPACE]
 
 
 def differ(what: str, found: object, wanted: object) -> Problems:
