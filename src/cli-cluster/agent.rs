@@ -4,7 +4,7 @@ use clap::Args;
 use phalanx_cli_base::{CliError, Global};
 use phalanx_security::TokenRole;
 
-use crate::server::{MemberArgs, ServerPart, run_member};
+use crate::server::{MemberArgs, ServerOptions, run_member};
 
 /// Arguments of `phalanx agent`. `--dir` is this node's own directory.
 #[derive(Args, Clone, Debug)]
@@ -21,6 +21,5 @@ pub struct AgentArgs {
 
 /// Runs the command.
 pub async fn run(args: AgentArgs, global: &Global) -> Result<(), CliError> {
-    let none = ServerPart { api: None, shared_api: None, load_balancer: None, round_trip: std::time::Duration::ZERO };
-    run_member(args.member, TokenRole::Agent, none, (String::new(), None), global).await
+    run_member(args.member, TokenRole::Agent, ServerOptions::default(), global).await
 }

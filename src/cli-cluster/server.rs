@@ -10,7 +10,7 @@ use futures::future::OptionFuture;
 use phalanx_cli_base::error::print;
 use phalanx_cli_base::interrupts::Interrupts;
 use phalanx_cli_base::{CliError, Global};
-use phalanx_cluster::addresses::{Advertised, ApiEndpoint, is_of_another_machine};
+use phalanx_cluster::addresses::{ApiEndpoint, is_of_another_machine};
 use phalanx_cluster::launcher::lifeline::Lifeline;
 use phalanx_cluster::launcher::restart::{self, Restarts};
 use phalanx_cluster::layout::NodeDir;
@@ -25,7 +25,6 @@ use phalanx_network::ingress::IngressPorts;
 use phalanx_network::load_balancer::AddressPool;
 use phalanx_node::eviction::{self, thresholds, thresholds::ThresholdError};
 use phalanx_security::join::MemberRecord;
-use phalanx_security::renewal::system_clock;
 use phalanx_security::{JoinToken, TokenRole};
 use phalanx_store::ROUND_TRIP_MS_MAX;
 use phalanx_sys::errors::in_one_line;
@@ -288,16 +287,18 @@ impl EvictionArgs {
     }
 }
 
-/// The settings that only servers have.
-pub struct ServerPart {
-    /// The API address, if one was given.
+/// The settings that only servers have. See [`ServerArgs`].
+#[derive(Default)]
+#[non_exhaustive]
+pub struct ServerOptions {
     pub api: Option<SocketAddr>,
-    /// The API address shared with other servers.
     pub shared_api: Option<SocketAddr>,
-    /// Addresses for load balancers.
     pub load_balancer: Option<AddressPool>,
-    /// The round-trip time to other servers.
     pub round_trip: Duration,
+    pub cluster: String,
+    pub network: Option<ClusterNetwork>,
+    advertise_api: Option<OrNone<ApiEndpoint>>,
+    tls_san: Vec<OrNone<String>>,
 }
 
 /// Runs the command.
@@ -307,15 +308,18 @@ pub async fn run(mut args: ServerArgs, global: &Global) -> Result<(), CliError> 
     }
     args.member.settings.virtual_ip = args.virtual_ip.map(|given| given.0);
     args.member.pod_paths = args.member.pod_paths.encrypting(args.encrypt_pod_traffic);
-    let beginning = (args.cluster, args.ranges.network()?);
-    let server = ServerPart {
+    let server = ServerOptions {
         api: args.api,
         shared_api: args.shared_api,
         load_balancer: args.load_balancer_addresses,
         round_trip: Duration::from_millis(args.round_trip),
+        cluster: args.cluster,
+        network: args.ranges.network()?,
+        advertise_api: args.advertise_api,
+        tls_san: args.tls_san,
     };
     let role = if args.witness { TokenRole::Witness } else { TokenRole::Server };
-    run_named(args.member, role, (server, args.advertise_api, args.tls_san), beginning, global).await
+    run_member(args.member, role, server, global).await
 }
 
 /// Runs a node until it is asked to stop. It prints one line to standard output: that it is ready or, if it was
@@ -323,26 +327,12 @@ pub async fn run(mut args: ServerArgs, global: &Global) -> Result<(), CliError> 
 pub async fn run_member(
     args: MemberArgs,
     role: TokenRole,
-    server: ServerPart,
-    beginning: (String, Option<ClusterNetwork>),
-    global: &Global,
-) -> Result<(), CliError> {
-    run_named(args, role, (server, None, Vec::new()), beginning, global).await
-}
-
-/// With `--advertise-api` and `--tls-san`.
-type NamedServer = (ServerPart, Option<OrNone<ApiEndpoint>>, Vec<OrNone<String>>);
-
-async fn run_named(
-    args: MemberArgs,
-    role: TokenRole,
-    server: NamedServer,
-    beginning: (String, Option<ClusterNetwork>),
+    server: ServerOptions,
     global: &Global,
 ) -> Result<(), CliError> {
     let is_awaited = args.own_session;
     let mut restarts = None;
-    let ended = run_to_its_end(args, role, server, beginning, global, &mut restarts).await;
+    let ended = run_to_its_end(args, role, server, global, &mut restarts).await;
     if let Some(restarts) = restarts.filter(|restarts| ended.is_err() && restarts.is_successor()) {
         restarts.start_successor().await;
     }
@@ -358,8 +348,7 @@ async fn run_named(
 async fn run_to_its_end(
     args: MemberArgs,
     role: TokenRole,
-    (server, endpoint, tls_sans): NamedServer,
-    (cluster, network): (String, Option<ClusterNetwork>),
+    server: ServerOptions,
     global: &Global,
     restarts: &mut Option<Restarts>,
 ) -> Result<(), CliError> {
@@ -380,48 +369,14 @@ async fn run_to_its_end(
     }
     priority::take();
     let dir = NodeDir(std::path::absolute(global.directory_of_member())?);
-    let name = args.node(&dir)?;
-    args.pod_paths.keep(&dir).map_err(CliError::new)?;
-    args.warm_images.keep(&dir).map_err(CliError::new)?;
-    let join = args.join.as_deref().map(JoinToken::parse).transpose().map_err(CliError::new)?;
-    let advertised = addresses::advertised(&dir, args.advertise_address, endpoint, tls_sans)?;
-    let config = MemberConfig {
-        name,
-        dir,
-        role,
-        join,
-        cluster,
-        network,
-        transport: args.listen,
-        api: server.api,
-        shared_api: server.shared_api,
-        containers: Containers::Own(args.runtime),
-        eviction: args.eviction.settings().map_err(CliError::new)?,
-        cni: args.cni.map(|networks| CniDirs { networks, plugins: args.cni_plugins }),
-        ingress: args.ingress_ports,
-        kubelet_port: kubelet_port(args.kubelet_port, args.own_session || role == TokenRole::Witness),
-        manifests: args.manifests.map(std::path::absolute).transpose()?,
-        #[cfg(feature = "containerd")]
-        containerd: args.containerd,
-        #[cfg(not(feature = "containerd"))]
-        containerd: None,
-        load_balancer: server.load_balancer,
-        round_trip: server.round_trip,
-        profiles: Vec::new(),
-        of_up: args.own_session,
-    };
+    let config = configure(args, role, server, dir)?;
     if role == TokenRole::Witness {
-        return run_witness(config, advertised, &program).await;
-    }
-    let mut settings = args.settings;
-    settings.has_data_plane = cfg!(target_os = "linux");
-    if role == TokenRole::Server {
-        settings.store_runtime = Some(store_runtime()?);
+        return run_witness(config, &program).await;
     }
     let reaping = addresses::reap_earlier_children();
     let mut interrupts = Interrupts::listen()?;
     let started = tokio::select! {
-        started = Member::start_with_settings(config, advertised, settings, system_clock()) => started,
+        started = Member::start(config) => started,
         never = readiness::while_starting() => match never {},
         code = interrupts.next_exit_code() => {
             *restarts = None;
@@ -474,6 +429,42 @@ async fn run_to_its_end(
     finish(why, moved, &mut interrupts, &program)
 }
 
+/// Converts the flags to the member's configuration, and stores those that later starts remember.
+fn configure(args: MemberArgs, role: TokenRole, server: ServerOptions, dir: NodeDir) -> Result<MemberConfig, CliError> {
+    let name = args.node(&dir)?;
+    args.pod_paths.keep(&dir).map_err(CliError::new)?;
+    args.warm_images.keep(&dir).map_err(CliError::new)?;
+
+    let mut config = MemberConfig::new(name, dir, role, Containers::Own(args.runtime));
+    config.join = args.join.as_deref().map(JoinToken::parse).transpose().map_err(CliError::new)?;
+    config.advertised =
+        addresses::advertised(&config.dir, args.advertise_address, server.advertise_api, server.tls_san)?;
+    config.transport = args.listen;
+    config.eviction = args.eviction.settings().map_err(CliError::new)?;
+    config.cni = args.cni.map(|networks| CniDirs { networks, plugins: args.cni_plugins });
+    config.ingress = args.ingress_ports;
+    config.kubelet_port = kubelet_port(args.kubelet_port, args.own_session || role == TokenRole::Witness);
+    config.manifests = args.manifests.map(std::path::absolute).transpose()?;
+    config.of_up = args.own_session;
+    config.settings = args.settings;
+    config.settings.has_data_plane = cfg!(target_os = "linux");
+    #[cfg(feature = "containerd")]
+    {
+        config.containerd = args.containerd;
+    }
+
+    config.cluster = server.cluster;
+    config.network = server.network;
+    config.api = server.api;
+    config.shared_api = server.shared_api;
+    config.load_balancer = server.load_balancer;
+    config.round_trip = server.round_trip;
+    if role == TokenRole::Server {
+        config.settings.store_runtime = Some(store_runtime()?);
+    }
+    Ok(config)
+}
+
 /// Parses `--kubelet-port`. `off` is 0.
 fn parse_kubelet_port(text: &str) -> Result<u16, &'static str> {
     match text {
@@ -524,10 +515,10 @@ fn store_runtime() -> std::io::Result<Handle> {
 }
 
 /// Runs a witness until it is asked to stop.
-async fn run_witness(config: MemberConfig, advertised: Option<Advertised>, program: &Path) -> Result<(), CliError> {
+async fn run_witness(config: MemberConfig, program: &Path) -> Result<(), CliError> {
     let mut interrupts = Interrupts::listen()?;
     let witness = tokio::select! {
-        witness = Witness::start_with(config, advertised, system_clock()) => witness.map_err(|error| CliError::new(in_one_line(&error)))?,
+        witness = Witness::start(config) => witness.map_err(|error| CliError::new(in_one_line(&error)))?,
         never = readiness::while_starting() => match never {},
         code = interrupts.next_exit_code() => return Err(CliError::interrupted(code)),
     };

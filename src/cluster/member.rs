@@ -10,6 +10,7 @@
 //! and by embedded clusters.
 pub(crate) mod agent;
 pub(crate) mod clones;
+mod config;
 mod connections;
 pub mod containers;
 mod contexts;
@@ -39,7 +40,6 @@ mod volumes;
 pub mod witness;
 
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -53,18 +53,16 @@ use phalanx_sys::metrics::Metrics;
 use phalanx_transport::Transport;
 use tokio::sync::watch;
 
+pub use self::config::{KUBELET_PORT_AUTO, MemberConfig};
 pub use self::error::MemberError;
-use self::node_settings::NodeSettings;
 pub(crate) use self::startup::Unfinished;
 use self::startup::{Startup, appear};
 use self::supervision::Supervision;
 use self::tree::{INFRA, MEMBER, Tasks};
 use super::addresses::reachability::Reachability;
-use super::addresses::{self, Advertised, ports};
+use super::addresses::{self, ports};
 use super::admin::handler::Administration;
 use super::api_server::{self, View, kubelet_port, virtual_ip};
-use super::layout::NodeDir;
-use super::member::containers::{CniDirs, Containers};
 use super::member::identity::NodeIdentity;
 use super::member::roles::api_address;
 use super::member::server::Server;
@@ -73,73 +71,21 @@ use super::membership::removal::RemovalWatcher;
 use super::membership::roster::{self, Roster};
 use super::pki::renewal::{self, Renewing};
 use super::pki::{ca_rotation, roots};
-use phalanx_controllers::Profile;
 use phalanx_failover::endpoint::{Heard, LeaseEndpoint};
 use phalanx_gateway::GatewayHandle;
-use phalanx_network::ClusterNetwork;
 use phalanx_network::ingress::IngressPorts;
-use phalanx_network::load_balancer::{self, AddressPool};
+use phalanx_network::load_balancer;
 use phalanx_network::services::ServiceFilter;
-use phalanx_node::{Agent, eviction};
+use phalanx_node::Agent;
 use phalanx_objects::Registry;
+use phalanx_security::TokenRole;
 use phalanx_security::join::MemberRecord;
-use phalanx_security::renewal::{Clock, system_clock};
-use phalanx_security::{JoinToken, TokenRole};
 
 /// The grace period for containers when their node stops with them.
 const CONTAINER_GRACE: Duration = Duration::from_secs(10);
 /// How long a new cluster waits for its initial objects before it reports ready anyway, and the poll interval.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(10);
 const BOOTSTRAP_POLL: Duration = Duration::from_millis(10);
-
-/// The configuration of a member.
-#[derive(Clone)]
-pub struct MemberConfig {
-    /// The member's name, which is unique in the cluster.
-    pub name: String,
-    /// The member's directory.
-    pub dir: NodeDir,
-    /// Server, agent or witness (see [`super::member::witness::Witness`]). An existing member keeps its role.
-    pub role: TokenRole,
-    /// The token for the first start of a joining machine. A server without one creates a new cluster.
-    pub join: Option<JoinToken>,
-    /// The name of a new cluster.
-    pub cluster: String,
-    /// The pod and Service ranges of a new cluster. `None` picks the first free default ranges.
-    pub network: Option<ClusterNetwork>,
-    /// The transport's listen address. Port 0 picks a port, which later starts reuse. `None` means the previous
-    /// address, or a default at the first start.
-    pub transport: Option<SocketAddr>,
-    /// The API server's listen address, with the same rules as `transport`. Servers only.
-    pub api: Option<SocketAddr>,
-    /// An API address that all servers on this machine share. Servers only.
-    pub shared_api: Option<SocketAddr>,
-    /// The container runtimes.
-    pub containers: Containers,
-    /// The thresholds for node-pressure eviction.
-    pub eviction: eviction::Settings,
-    /// The CNI plugins for isolated pods. `None` uses the built-in pod network.
-    pub cni: Option<CniDirs>,
-    /// The ports for Ingress traffic.
-    pub ingress: IngressPorts,
-    /// The kubelet port, [`KUBELET_PORT_AUTO`], or `None` to disable it.
-    pub kubelet_port: Option<u16>,
-    /// The directory of static pod manifests. Defaults to one in the member's directory.
-    pub manifests: Option<PathBuf>,
-    /// The socket of containerd, for programs that include that runtime. `None` uses the default socket if it exists.
-    pub containerd: Option<PathBuf>,
-    /// The address pool for LoadBalancer Services. `None` keeps the cluster's current pool. Servers only.
-    pub load_balancer: Option<AddressPool>,
-    /// The expected round-trip time between distant servers.
-    pub round_trip: Duration,
-    /// The custom schedulers of an embedding program. Servers only.
-    pub profiles: Vec<Profile>,
-    /// Whether `phalanx up` started the member, which is recorded as a label on its Node.
-    pub of_up: bool,
-}
-
-/// As [`MemberConfig::kubelet_port`]: port 10250 if the member runs as root and the port is free, otherwise none.
-pub const KUBELET_PORT_AUTO: u16 = 0;
 
 /// A running member.
 pub struct Member {
@@ -197,42 +143,13 @@ pub struct Shared {
 
 impl Member {
     /// Starts a member, and returns once it has joined its cluster and is serving.
-    pub async fn start(config: MemberConfig) -> Result<Member, MemberError> {
-        Self::start_by(config, system_clock()).await
+    pub fn start(config: MemberConfig) -> BoxFuture<'static, Result<Member, MemberError>> {
+        // Boxed, so that it is compiled here and not in each calling crate.
+        Box::pin(Self::begin(config))
     }
 
-    /// Like [`Member::start`], with a custom clock for certificates.
-    pub fn start_by(config: MemberConfig, clock: Clock) -> BoxFuture<'static, Result<Member, MemberError>> {
-        Self::start_with(config, None, clock)
-    }
-
-    /// Like [`Member::start_by`], and replaces the advertised addresses if they are given. Returns a boxed future, so
-    /// that it is compiled here and not in each calling crate.
-    pub fn start_with(
-        config: MemberConfig,
-        advertised: Option<Advertised>,
-        clock: Clock,
-    ) -> BoxFuture<'static, Result<Member, MemberError>> {
-        Self::start_with_settings(config, advertised, NodeSettings::default(), clock)
-    }
-
-    /// Like [`Member::start_with`], with further settings.
-    pub fn start_with_settings(
-        config: MemberConfig,
-        advertised: Option<Advertised>,
-        settings: NodeSettings,
-        clock: Clock,
-    ) -> BoxFuture<'static, Result<Member, MemberError>> {
-        Box::pin(Self::begin(config, advertised, settings, clock))
-    }
-
-    async fn begin(
-        config: MemberConfig,
-        advertised: Option<Advertised>,
-        settings: NodeSettings,
-        clock: Clock,
-    ) -> Result<Member, MemberError> {
-        settings.check(&config)?;
+    async fn begin(config: MemberConfig) -> Result<Member, MemberError> {
+        config.settings.check(&config)?;
         let limit = phalanx_sys::open_files::raise();
         if limit < phalanx_sys::open_files::RECOMMENDED_MIN {
             tracing::warn!(
@@ -245,9 +162,9 @@ impl Member {
                 "only Linux nodes measure memory: this one refuses no write and evicts no pod when it is low"
             );
         }
-        let (me, entry, transport) = appear(&config, advertised, settings.cluster_domain.as_deref(), clock).await?;
+        let (me, entry, transport) = appear(&config).await?;
         let unfinished = Unfinished::new(&transport);
-        let outcome = Self::assemble(config, &settings, me, entry, transport).await;
+        let outcome = Self::assemble(config, me, entry, transport).await;
         if let Ok(member) = &outcome
             && entry == Entry::Founds
         {
@@ -258,12 +175,11 @@ impl Member {
 
     async fn assemble(
         mut config: MemberConfig,
-        settings: &NodeSettings,
         mut me: NodeIdentity,
         entry: Entry,
         transport: Transport,
     ) -> Result<Member, MemberError> {
-        virtual_ip::check_flag(&me, entry, settings.virtual_ip).await?;
+        virtual_ip::check_flag(&me, entry, config.settings.virtual_ip).await?;
         // Bind the ports first, so that nothing has started yet if one is in use.
         let https = match me.node.member.server_id {
             Some(_) => Some(ports::https(&config, &me.node, entry).await?),
@@ -280,8 +196,7 @@ impl Member {
         config.kubelet_port = kubelet.as_ref().and_then(|listener| listener.local_addr().ok()).map(|at| at.port());
         me.node.member.api = https.as_ref().map(|(api, _)| api.to_string());
         let startup = Startup::new(me, entry, transport)?;
-        let (shared, removal_watcher) =
-            open_parts(startup, &config, settings, https.as_ref().map(|(api, _)| *api)).await?;
+        let (shared, removal_watcher) = open_parts(startup, &config, https.as_ref().map(|(api, _)| *api)).await?;
         let mut supervision = Supervision::new(&shared)?;
         shared.serve_peers(supervision.system());
 
@@ -301,7 +216,8 @@ impl Member {
         }
 
         supervision.start(tree::member(&shared, config.profiles.clone())).await?;
-        let (agent, filter) = agent::start(&shared, &mut supervision, &config, settings).await?;
+        let (agent, filter) = agent::start(&shared, &mut supervision, &config).await?;
+        let settings = &config.settings;
         settings.note_taints(&shared.me.dir, entry, shared.name(), &agent);
         if let (Some(server), Some(gateway)) = (&shared.server, &gateway) {
             let child = virtual_ip::child(&shared, server, gateway.floating(), settings.virtual_ip);
@@ -589,12 +505,11 @@ impl Shared {
 async fn open_parts(
     startup: Startup,
     config: &MemberConfig,
-    settings: &NodeSettings,
     api: Option<SocketAddr>,
 ) -> Result<(Shared, RemovalWatcher), MemberError> {
     let Some((id, api)) = startup.me.node.member.server_id.zip(api) else { return startup.finish(None) };
     let store_config = startup.store_config(id, config).await;
-    let runtime = settings.store_runtime.as_ref();
+    let runtime = config.settings.store_runtime.as_ref();
     if let Some(runtime) = runtime {
         phalanx_store::QuicTransport::answer_on(&startup.transport, runtime.clone());
     }

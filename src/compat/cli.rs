@@ -15,7 +15,6 @@ modules! {
     image { ImageArgs, ImageCommand, run }
     kubeconfig { KubeconfigArgs, run }
     node { NodeArgs, NodeCommand, run }
-    server { EvictionArgs, MemberArgs, RangeArgs, ServerArgs, ServerPart, run, run_member }
     shutdown { ShutdownArgs, run }
     simulate { SimulateArgs, run }
     status { StatusArgs, run }
@@ -184,3 +183,5 @@ pub mod proxy {
         http { check_origin, error_response, text, value, with_type }
     }
 }
+
+pub mod server;

@@ -76,21 +76,7 @@ pub mod launcher {
     }
 }
 
-pub mod member {
-    pub use phalanx_cluster::member::{KUBELET_PORT_AUTO, Member, MemberConfig, MemberError, Shared};
-
-    modules! {
-        from phalanx_cluster::member;
-        containers { CniDirs, Containers, DefaultRuntime }
-        identity { NodeIdentity }
-        images { WarmImageArgs }
-        node_settings { NodeSettings }
-        pod_paths { PodPathArgs }
-        roles { Leadership, Refresh, api_address }
-        server { Server }
-        witness { Witness }
-    }
-}
+pub mod member;
 
 pub mod membership {
     pub use phalanx_cluster::membership::{

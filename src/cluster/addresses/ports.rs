@@ -288,7 +288,7 @@ mod tests {
         let world = World::new();
         let config =
             MemberConfig { api: Some(([0, 0, 0, 0], 0).into()), ..world.config("n1", TokenRole::Server, None) };
-        let server = Member::start_by(config, world.clock()).await.expect("a new cluster");
+        let server = Member::start(config).await.expect("a new cluster");
         let join = JoinToken::parse(&token(&server, TokenRole::Agent, 1).await).expect("a token");
         assert!(join.address.starts_with("127.0.0.1:"), "{join:?}");
         let kubeconfig = server.shared().kubeconfig().expect("a kubeconfig");

@@ -57,7 +57,7 @@ fn names_for_certificates_and_endpoints_are_checked() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_keeps_its_advertised_address_until_it_is_unset() {
     let world = World::new();
-    let start = |advertised| Member::start_with(world.config("n1", TokenRole::Server, None), advertised, world.clock());
+    let start = |advertised| Member::start(MemberConfig { advertised, ..world.config("n1", TokenRole::Server, None) });
     let named = |server: &Member| {
         let credentials = &server.shared().me.credentials;
         let given = GivenCertificate::read(&credentials.identity().chain_pem, &credentials.trusted().borrow());
@@ -94,7 +94,7 @@ async fn raft_learns_the_new_address_of_a_server() {
         let mut file = config.dir.known().expect("read").expect("a member");
         file.member.transport = "127.0.0.2:0".into();
         config.dir.save(&file).expect("saved");
-        Member::start_by(config, world.clock())
+        Member::start(config)
     };
     let knows = async |server: &Member, of: &Member| {
         let store = &server.shared().as_server().expect("a server").store;

@@ -192,7 +192,7 @@ mod tests {
         let address = listener.local_addr().expect("an address");
         let mut config = world.config("w2", TokenRole::Agent, Some(&join));
         config.kubelet_port = Some(address.port());
-        let taken = Member::start_by(config, world.clock()).await.err().expect("the port is taken").to_string();
+        let taken = Member::start(config).await.err().expect("the port is taken").to_string();
         assert!(taken.contains("choose another with --kubelet-port"), "{taken}");
         assert!(bind_if_free(worker.record(), address.port()).await.is_none());
         assert!(bind_if_free(worker.record(), 0).await.is_some());

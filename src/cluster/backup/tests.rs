@@ -82,7 +82,7 @@ async fn a_lost_cluster_is_restored_from_a_backup_and_its_agents_rejoin() {
     let mut config = world.config("new/n1", TokenRole::Server, None);
     let before: SocketAddr = begun.transport.parse().expect("an address");
     config.transport = Some(SocketAddr::new([127, 0, 0, 2].into(), before.port()));
-    let n1 = Member::start_by(config, world.clock()).await.expect("begins");
+    let n1 = Member::start(config).await.expect("begins");
     assert_ne!(n1.record().transport, begun.transport);
     assert_eq!(read_back(&n1).await.as_deref(), Some(&b"1"[..]));
     let store = &n1.shared().as_server().expect("a server").store;

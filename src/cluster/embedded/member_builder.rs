@@ -10,8 +10,6 @@ use futures::future::{BoxFuture, join_all};
 use k8s_openapi::api::core::v1::Node;
 use parking_lot::Mutex;
 use phalanx_actors::Restart;
-use phalanx_network::ingress::IngressPorts;
-use phalanx_node::eviction;
 use phalanx_runtime::Runtimes;
 use phalanx_runtime::task::{TaskRegistry, TaskRuntime};
 use phalanx_security::JoinToken;
@@ -386,8 +384,9 @@ async fn start_node(
             },
         }
         progress.waiting_for("its node to start".into());
-        let config = config(settings, tasks, join, known.is_some());
-        match NodeMember::start_with(config, Some(advertised), system_clock()).await {
+        let mut config = config(settings, tasks, join, known.is_some());
+        config.advertised = Some(advertised);
+        match NodeMember::start(config).await {
             Ok(node) => return Ok((node, voters)),
             Err(NodeError::Join(error @ JoinError::Unreachable { .. })) if discovery.is_some() => {
                 progress.waiting_for(format!("a server to join through ({error})"));
@@ -425,28 +424,14 @@ fn config(settings: &Checked, tasks: &Arc<TaskRuntime>, join: Option<JoinToken>,
         // Port 0 means the recorded port, or else any free one.
         SocketAddr::new(listen.ip(), free.unwrap_or(0))
     };
-    MemberConfig {
-        name: settings.name.clone(),
-        dir: settings.dir.clone(),
-        role: settings.role.into(),
-        join,
-        cluster: settings.cluster.clone(),
-        network: None,
-        transport: settings.listen,
-        api: settings.api.or_else(|| settings.listen.map(default_api)),
-        shared_api: None,
-        cni: None,
-        containerd: None,
-        containers: Containers::Given(Runtimes::new(tasks.clone())),
-        eviction: eviction::Settings::local(),
-        ingress: IngressPorts::Off,
-        kubelet_port: None,
-        manifests: None,
-        load_balancer: None,
-        round_trip: Duration::ZERO,
-        profiles: Vec::new(),
-        of_up: false,
-    }
+
+    let containers = Containers::Given(Runtimes::new(tasks.clone()));
+    let mut config = MemberConfig::new(settings.name.clone(), settings.dir.clone(), settings.role.into(), containers);
+    config.join = join;
+    config.cluster = settings.cluster.clone();
+    config.transport = settings.listen;
+    config.api = settings.api.or_else(|| settings.listen.map(default_api));
+    config
 }
 
 async fn until_ready(member: &Member, voters: &[String], has_secret: bool, progress: &Progress) {

@@ -37,7 +37,6 @@ use crate::layout::{ClusterFile, ClusterNode, NodeDir};
 use crate::member::containers::{Containers, DefaultRuntime};
 use crate::member::{Member, MemberConfig, MemberError, Shared};
 use phalanx_network::ClusterNetwork;
-use phalanx_network::ingress::IngressPorts;
 use phalanx_node::crash_loop::CrashLoop;
 use phalanx_node::{Layout, eviction};
 use phalanx_runtime::process::kill_node_processes;
@@ -220,32 +219,16 @@ impl Node {
         let (control, on) = threads(self.name.clone())?;
         let (tasks, tasks_on) = threads(format!("{}-tasks", self.name))?;
         let task_runtime = self.settings.tasks(tasks_on.clone(), &self.actors);
-        let config = MemberConfig {
-            name: self.name.clone(),
-            dir: self.dir.clone(),
-            role: if self.server { TokenRole::Server } else { TokenRole::Agent },
-            join,
-            cluster: self.cluster.clone(),
-            network: self.network,
-            transport: None,
-            api: None,
-            shared_api: None,
-            cni: None,
-            containerd: None,
-            containers: self
-                .settings
-                .runtimes(task_runtime.clone())
-                .map_or(Containers::Own(DefaultRuntime::Process), Containers::Given),
-            eviction: eviction::Settings::local(),
-            // A library should not bind well-known ports.
-            ingress: IngressPorts::Off,
-            kubelet_port: None,
-            manifests: None,
-            load_balancer: None,
-            round_trip: Duration::ZERO,
-            profiles: self.settings.profiles(),
-            of_up: false,
-        };
+
+        let role = if self.server { TokenRole::Server } else { TokenRole::Agent };
+        let runtimes = self.settings.runtimes(task_runtime.clone());
+        let containers = runtimes.map_or(Containers::Own(DefaultRuntime::Process), Containers::Given);
+        let mut config = MemberConfig::new(self.name.clone(), self.dir.clone(), role, containers);
+        config.join = join;
+        config.cluster = self.cluster.clone();
+        config.network = self.network;
+        config.profiles = self.settings.profiles();
+
         let start = |config| {
             let starting = Spawned(on.spawn(Member::start(config)));
             async {

@@ -11,7 +11,6 @@ use phalanx_api::runtime_class::PROCESS;
 
 use super::containers::{self, Containers, Isolation};
 use super::metrics;
-use super::node_settings::NodeSettings;
 use super::supervision::Supervision;
 use super::{MemberConfig, MemberError, Shared};
 use crate::api_server::serve_usage;
@@ -33,8 +32,8 @@ pub(crate) async fn start(
     member: &Shared,
     supervision: &mut Supervision,
     config: &MemberConfig,
-    settings: &NodeSettings,
 ) -> Result<(Arc<Agent>, Option<ServiceFilter>), MemberError> {
+    let settings = &config.settings;
     let (node, dir) = (&member.me.node, &member.me.dir);
     let address = node.member.transport.parse::<SocketAddr>().map(|transport| transport.ip());
     let base = AgentConfig::new(member.name(), dir.agent());

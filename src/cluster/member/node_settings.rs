@@ -1,5 +1,5 @@
-//! The settings of a member that [`MemberConfig`] lacks, such as labels, taints and capacity. They apply to one start,
-//! except the cluster domain and the virtual IP.
+//! The part of [`MemberConfig`] that is parsed directly from flags, such as labels, taints and capacity. A field here is
+//! a flag of `server`, `agent` and `install`, and a key of their configuration files.
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -293,7 +293,6 @@ fn parse_provider_id(text: &str) -> Result<String, &'static str> {
 mod tests {
     use clap::{Args, FromArgMatches};
     use k8s_openapi::api::core::v1::Node;
-    use phalanx_security::renewal::Clock;
     use phalanx_security::{GivenCertificate, TokenRole};
 
     use super::*;
@@ -306,8 +305,8 @@ mod tests {
         NodeSettings::from_arg_matches(&command.try_get_matches_from(line.split_whitespace())?)
     }
 
-    async fn start(config: MemberConfig, line: &str, clock: Clock) -> Result<Member, MemberError> {
-        Member::start_with_settings(config, None, flags(line).expect("valid flags"), clock).await
+    async fn start(config: MemberConfig, line: &str) -> Result<Member, MemberError> {
+        Member::start(MemberConfig { settings: flags(line).expect("valid flags"), ..config }).await
     }
 
     #[test]
@@ -337,16 +336,16 @@ mod tests {
         let world = World::new();
         let first = || world.config("n1", TokenRole::Server, None);
         for wrong in ["--max-pods 255", "--node-taint a=1:NoExecute,a=2:NoExecute", "--kube-reserved memory=1Pi"] {
-            assert!(start(first(), wrong, world.clock()).await.is_err(), "{wrong}");
+            assert!(start(first(), wrong).await.is_err(), "{wrong}");
         }
-        let n1 = start(first(), "--cluster-domain Corp.Example.", world.clock()).await.expect("a new cluster");
+        let n1 = start(first(), "--cluster-domain Corp.Example.").await.expect("a new cluster");
         let join = token(&n1, TokenRole::Server, 1).await;
         let second = || world.config("n2", TokenRole::Server, Some(&join));
-        let refused = start(second(), "--cluster-domain other.example", world.clock()).await.err().expect("refused");
+        let refused = start(second(), "--cluster-domain other.example").await.err().expect("refused");
         assert!(refused.to_string().contains("corp.example"), "{refused}");
         let line = "--node-label disk=ssd --node-taint gpu:NoSchedule --max-pods 20 --system-reserved cpu=1m \
                     --provider-id test://2";
-        let n2 = start(second(), line, world.clock()).await.expect("joins");
+        let n2 = start(second(), line).await.expect("joins");
 
         let me = &n2.shared().me;
         assert_eq!(domain::load(&me.dir).expect("readable"), "corp.example");

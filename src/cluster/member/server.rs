@@ -493,7 +493,7 @@ mod tests {
         n1.stop(true).await;
 
         let config = world.config("n2", TokenRole::Server, None);
-        let n2 = Member::start_by(config, world.clock()).await.expect("its pods wait for it");
+        let n2 = Member::start(config).await.expect("its pods wait for it");
         let n1 = world.start("n1", TokenRole::Server, None).await.expect("leads");
         eventually("n2 holds its lease", || async { !n2.shared().leases.status().borrow().fenced }).await;
         assert!(!votes(&n1) && !votes(&n2));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use phalanx_actors::Erased;
 use phalanx_failover::endpoint::{Heard, LeaseEndpoint};
 use phalanx_failover::lease::LeaseTimes;
-use phalanx_security::renewal::{Clock, now_s};
+use phalanx_security::renewal::now_s;
 use phalanx_store::StoreConfig;
 use phalanx_sys::files::remove_unfinished;
 use phalanx_sys::metrics::Metrics;
@@ -14,7 +14,7 @@ use phalanx_transport::Transport;
 use super::containers::Containers;
 use super::identity::{self, NodeIdentity};
 use super::{MemberConfig, MemberError, Shared, predecessors, server};
-use crate::addresses::{self, AddressFile, Advertised, ports};
+use crate::addresses::{self, AddressFile, ports};
 use crate::backup::takeover::Guard;
 use crate::layout::make_directory;
 use crate::membership::check_name;
@@ -90,12 +90,7 @@ impl Startup {
 }
 
 /// Loads the member's identity, or founds or joins a cluster to get one, and opens its transport.
-pub(super) async fn appear(
-    config: &MemberConfig,
-    advertised: Option<Advertised>,
-    domain: Option<&str>,
-    clock: Clock,
-) -> Result<(NodeIdentity, Entry, Transport), MemberError> {
+pub(super) async fn appear(config: &MemberConfig) -> Result<(NodeIdentity, Entry, Transport), MemberError> {
     check_name(&config.name)?;
     make_directory(&config.dir.0)?;
     reject_if_running(config)?;
@@ -105,8 +100,8 @@ pub(super) async fn appear(
     for dir in [&config.dir.0, &config.dir.pki()] {
         remove_unfinished(dir);
     }
-    let (mut node, entry, advertised) = enroll::enter(config, advertised, domain, &clock).await?;
-    let credentials = Arc::new(Credentials::open(&config.dir, &node, clock)?);
+    let (mut node, entry, advertised) = enroll::enter(config).await?;
+    let credentials = Arc::new(Credentials::open(&config.dir, &node, config.clock.clone())?);
     let takeover = Guard::open(&config.dir, &node, &credentials).await?;
     let incarnation = config.dir.next_incarnation(now_s(&credentials.clock))?;
     let transport = ports::transport(config, &node, entry, incarnation, &credentials, &takeover).await?;

@@ -13,7 +13,6 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use phalanx_actors::System;
 use phalanx_security::join::MemberRecord;
-use phalanx_security::renewal::{Clock, system_clock};
 use phalanx_store as store;
 use phalanx_transport::Transport;
 use serde_json::{Value, json};
@@ -24,8 +23,8 @@ use super::startup::{Startup, Unfinished, appear};
 use super::supervision::Supervision;
 use super::tree::{self, INFRA, MEMBER, Tasks};
 use super::{MemberConfig, MemberError, Shared, server};
+use crate::addresses;
 use crate::addresses::reachability::Reachability;
-use crate::addresses::{self, Advertised};
 use crate::admin::handler::crash_actor;
 use crate::admin::{AdminRequest, AdminResponse};
 use crate::membership::enroll::Entry;
@@ -41,28 +40,13 @@ pub struct Witness {
 }
 
 impl Witness {
-    /// Starts a witness, and returns once it votes. Uses only the name, directory, token, transport and round trip of
-    /// `config`.
-    pub async fn start(config: MemberConfig) -> Result<Witness, MemberError> {
-        Self::start_by(config, system_clock()).await
+    /// Starts a witness, and returns once it votes. It ignores the settings for pods and for the API.
+    pub fn start(config: MemberConfig) -> BoxFuture<'static, Result<Witness, MemberError>> {
+        Box::pin(Self::begin(config))
     }
 
-    /// Like [`Witness::start`], with a custom clock for certificates.
-    pub fn start_by(config: MemberConfig, clock: Clock) -> BoxFuture<'static, Result<Witness, MemberError>> {
-        Self::start_with(config, None, clock)
-    }
-
-    /// See [`Member::start_with`](super::Member::start_with).
-    pub fn start_with(
-        config: MemberConfig,
-        advertised: Option<Advertised>,
-        clock: Clock,
-    ) -> BoxFuture<'static, Result<Witness, MemberError>> {
-        Box::pin(Self::begin(config, advertised, clock))
-    }
-
-    async fn begin(config: MemberConfig, advertised: Option<Advertised>, clock: Clock) -> Result<Witness, MemberError> {
-        let (me, entry, transport) = appear(&config, advertised, None, clock).await?;
+    async fn begin(config: MemberConfig) -> Result<Witness, MemberError> {
+        let (me, entry, transport) = appear(&config).await?;
         let unfinished = Unfinished::new(&transport);
         let outcome = Self::assemble(&config, me, entry, transport).await;
         unfinished.over(outcome).await

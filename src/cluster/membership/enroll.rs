@@ -37,15 +37,14 @@ pub(crate) enum Entry {
 }
 
 /// Loads or creates the member's identity, and ensures that its certificate is valid.
-pub(crate) async fn enter(
-    config: &MemberConfig,
-    advertised: Option<Advertised>,
-    domain: Option<&str>,
-    clock: &Clock,
-) -> Result<(NodeFile, Entry, Advertised), MemberError> {
+pub(crate) async fn enter(config: &MemberConfig) -> Result<(NodeFile, Entry, Advertised), MemberError> {
+    let clock = &config.clock;
+    // A witness serves no DNS, so it ignores the flag.
+    let domain = config.settings.cluster_domain.as_deref().filter(|_| config.role != TokenRole::Witness);
+
     let mut known = config.dir.load(&config.name)?;
     let last = AddressFile::load(&config.dir)?;
-    let advertised = advertised.unwrap_or_else(|| last.advertised.clone());
+    let advertised = config.advertised.clone().unwrap_or_else(|| last.advertised.clone());
     if let Some(node) = &mut known {
         last.follow(&mut node.member, &config.dir.members()?);
     }

@@ -61,7 +61,7 @@ async fn a_restored_server_gets_no_node_until_the_live_cluster_is_gone() {
     restore(made["path"].as_str().unwrap().as_ref(), None, None, &config.dir, None, &world.clock()).await.unwrap();
     config.transport = Some(([127, 0, 0, 2], live[0].shared().transport.local_addr().port()).into());
     config.api = Some(std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap());
-    let start = || Member::start_by(config.clone(), world.clock());
+    let start = || Member::start(config.clone());
 
     for _ in 0..2 {
         let error = start().await.err().unwrap().to_string();

@@ -25,7 +25,7 @@ async fn a_server_and_a_witness_keep_serving_when_the_other_server_is_lost() {
     let n1 = world.found("n1").await;
     let (servers, votes) = (token(&n1, TokenRole::Server, 1).await, token(&n1, TokenRole::Witness, 1).await);
     let n2 = world.start("n2", TokenRole::Server, Some(&servers)).await.expect("joins");
-    let start = |token: Option<&str>| Witness::start_by(world.config("w", TokenRole::Witness, token), world.clock());
+    let start = |token: Option<&str>| Witness::start(world.config("w", TokenRole::Witness, token));
     let witness = start(Some(&votes)).await.expect("joins");
     assert!(!witness.shared.me.dir.pki().join("ca.key").exists(), "it may let nobody in");
     witness.stop().await;
@@ -58,7 +58,7 @@ async fn a_member_whose_store_panics_requests_a_restart() {
     let world = World::new();
     let n1 = world.found("n1").await;
     let votes = token(&n1, TokenRole::Witness, 1).await;
-    let start = |token: Option<&str>| Witness::start_by(world.config("w", TokenRole::Witness, token), world.clock());
+    let start = |token: Option<&str>| Witness::start(world.config("w", TokenRole::Witness, token));
     let witness = start(Some(&votes)).await.expect("joins");
     witness.store.crash().await;
     assert!(witness.crashed().await.to_string().starts_with("the store on w panicked"));

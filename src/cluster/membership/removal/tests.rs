@@ -278,7 +278,7 @@ async fn a_member_that_lost_its_boot_number_rejoins_and_a_stale_copy_reports_rej
     world.start("w1", TokenRole::Agent, None).await.expect("comes back").stop(true).await;
 
     std::fs::write(&number, "2").expect("written");
-    let copy = Member::start_by(config(), world.clock()).await.expect("starts");
+    let copy = Member::start(config()).await.expect("starts");
     let kept_out = || copy.shared().status()["keptOut"].as_str().map(str::to_owned);
     eventually("it says why", || async { kept_out().is_some() }).await;
     let why = kept_out().unwrap_or_default();

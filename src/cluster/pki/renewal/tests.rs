@@ -20,8 +20,6 @@ use crate::member::containers::Containers;
 use crate::member::server::AddServer;
 use crate::member::{Member, MemberConfig};
 use phalanx_gateway::LogRequest;
-use phalanx_network::ingress::IngressPorts;
-use phalanx_node::eviction;
 use phalanx_runtime::Runtimes;
 use phalanx_runtime::task::{TaskRegistry, TaskRuntime};
 use phalanx_security::renewal::Clock;
@@ -67,32 +65,18 @@ impl World {
 
     pub fn config(&self, path: &str, role: TokenRole, token: Option<&str>) -> MemberConfig {
         let tasks = TaskRuntime::new(TaskRegistry::new(), tokio::runtime::Handle::current());
+        let name = path.rsplit('/').next().unwrap_or_default().into();
+        let containers = Containers::Given(Runtimes::new(Arc::new(tasks)));
         MemberConfig {
-            name: path.rsplit('/').next().unwrap_or_default().into(),
-            dir: NodeDir(self.dir.path().join(path)),
-            role,
             join: token.map(|token| JoinToken::parse(token).expect("a token")),
             cluster: "years".into(),
-            network: None,
-            transport: None,
-            api: None,
-            shared_api: None,
-            containers: Containers::Given(Runtimes::new(Arc::new(tasks))),
-            eviction: eviction::Settings::local(),
-            cni: None,
-            ingress: IngressPorts::Off,
-            kubelet_port: None,
-            manifests: None,
-            containerd: None,
-            load_balancer: None,
-            round_trip: std::time::Duration::ZERO,
-            profiles: Vec::new(),
-            of_up: false,
+            clock: self.clock(),
+            ..MemberConfig::new(name, NodeDir(self.dir.path().join(path)), role, containers)
         }
     }
 
     pub async fn start(&self, path: &str, role: TokenRole, token: Option<&str>) -> Result<Member, MemberError> {
-        let member = Member::start_by(self.config(path, role, token), self.clock.clone()).await?;
+        let member = Member::start(self.config(path, role, token)).await?;
         eventually("it is granted its lease", || async { !member.shared().leases.status().borrow().fenced }).await;
         Ok(member)
     }
