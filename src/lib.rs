@@ -92,9 +92,9 @@ pub use compat::{
 pub use compat::{image, rootless};
 pub use k8s_openapi;
 pub use kube;
-pub use phalanx_cluster::embedded::actors::remote_actor;
-pub use phalanx_cluster::embedded::entities::handles;
-pub use phalanx_cluster::embedded::{
+pub use phalanx_embedded::actors::remote_actor;
+pub use phalanx_embedded::entities::handles;
+pub use phalanx_embedded::{
     App, Cluster, ClusterBuilder, ClusterError, Health, LeaveError, LogOptions, Member, MemberBuilder, MemberError,
     MemberInfo, MemberSettings, NodeFailure, NodeInfo, Role, TaskDeployment, Watch, WatchEvent, actors, entities,
 };

@@ -35,7 +35,7 @@ const MACHINE_PATHS: [&str; 2] = ["/tmp/", "/root/"];
 /// The tasks and threads that may be spawned outside the supervision tree: path prefix, number of spawns, and reason.
 /// The first matching prefix applies. Any other loop is a `ChildSpec::task`, a `ctx.spawn` or a `spawn_linked`.
 const SPAWNS: &[(&str, usize, &str)] = &[
-    ("src/cluster/embedded/", 12, "supervises embedded nodes, and runs calls on their threads or freezes them"),
+    ("src/embedded/", 12, "supervises embedded nodes, and runs calls on their threads or freezes them"),
     ("src/cluster/", 3, "per connection, request or child process"),
     ("src/containerd/", 6, "per container or stream; the poll of the optional containerd runtime"),
     ("src/data-plane/", 8, "a process with its threads and its link, all of which agent/data-plane supervises"),

@@ -4,7 +4,7 @@
 //! A member moves only to another address of the same interface, so that a VPN that comes up late does not move it to
 //! the machine's public address. It never leaves an address that the machine still has, or one that was set by a flag.
 
-pub(crate) mod ports;
+pub mod ports;
 pub(crate) mod reachability;
 
 use std::net::{IpAddr, SocketAddr};

@@ -10,7 +10,7 @@ mod observed;
 mod security;
 pub(crate) mod shared_address;
 pub mod streams;
-pub(crate) mod usable;
+pub mod usable;
 pub(crate) mod virtual_ip;
 
 use std::collections::BTreeSet;

@@ -6,7 +6,7 @@
 mod down;
 mod leftovers;
 pub mod lifeline;
-pub(crate) mod node_set;
+pub mod node_set;
 pub mod processes;
 pub mod restart;
 mod selection;

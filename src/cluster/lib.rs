@@ -1,4 +1,4 @@
-//! Assembles nodes from the other crates, and runs clusters of them: as processes on one machine, or inside a program.
+//! Assembles nodes from the other crates, and runs clusters of them as processes on one machine.
 //!
 //! ```text
 //! member        one server or agent: start-up, its supervision tree (`member::tree`), shutdown; `member::witness` only votes
@@ -12,7 +12,6 @@
 //! encryption    encryption at rest: loads keys and re-encrypts
 //! backup        backup, restore and scheduled backups
 //! launcher      a cluster of local processes: `phalanx up`, `down` and `chaos`
-//! embedded      a node, or a whole cluster, inside the calling process
 //! retry         retries with a deadline
 //! ```
 //! The files on disk and the socket's protocol, which clients need too, are in [`phalanx_local`].
@@ -20,7 +19,7 @@
 //! How a node ends:
 //! ```text
 //! SIGTERM, SIGINT        its containers keep running and the next start adopts them. Without a start within ten seconds, its pods are replaced
-//! it gives up            the same, with a non-zero exit code. `launcher` and `embedded` restart their nodes
+//! it gives up            the same, with a non-zero exit code. `launcher` and `phalanx_embedded` restart their nodes
 //! `down`, `chaos stop`   its containers are stopped too
 //! `chaos kill`           like a power cut: the node and everything it runs are killed
 //! `shutdown`             its pods are terminated and replaced before the machine is switched off
@@ -28,7 +27,7 @@
 //! A node chooses its ports at its first start and binds the same ones later, so that nodes find each other after all of them were stopped. If
 //! another program has taken such a port, the start fails with an error that names it.
 //!
-//! This is the top layer below the CLI. It may use every other crate; only the CLI and embedding programs may use it.
+//! It may use every other crate of a node; only the CLI and `phalanx_embedded` may use it.
 #![forbid(unsafe_code)]
 
 pub mod addresses;
@@ -36,14 +35,13 @@ pub mod admin;
 pub mod api_server;
 pub mod backup;
 pub mod configuration;
-pub mod embedded;
 mod encryption;
 mod failover;
 pub mod launcher;
 pub mod member;
 pub mod membership;
 pub mod pki;
-mod retry;
+pub mod retry;
 pub mod shutdown;
 
 #[doc(hidden)]

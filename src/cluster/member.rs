@@ -16,6 +16,7 @@ pub mod containers;
 mod contexts;
 #[cfg(feature = "containers")]
 mod data_plane;
+pub mod embedding;
 mod error;
 pub mod identity;
 pub mod images;
@@ -31,10 +32,10 @@ pub(crate) mod public_address;
 pub mod roles;
 pub mod server;
 pub(crate) mod settings;
-pub(crate) mod sharding;
+pub mod sharding;
 mod startup;
 pub(crate) mod supervision;
-pub(crate) mod tree;
+pub mod tree;
 #[cfg(feature = "containers")]
 mod volumes;
 pub mod witness;
@@ -55,7 +56,7 @@ use tokio::sync::watch;
 
 pub use self::config::{KUBELET_PORT_AUTO, MemberConfig};
 pub use self::error::MemberError;
-pub(crate) use self::startup::Unfinished;
+pub use self::startup::Unfinished;
 use self::startup::{Startup, appear};
 use self::supervision::Supervision;
 use self::tree::{INFRA, MEMBER, Tasks};
@@ -276,7 +277,7 @@ impl Member {
     }
 
     /// Adds children to the root `member`.
-    pub(crate) async fn supervise(&self, children: Vec<ChildSpec>) -> Result<(), MemberError> {
+    pub async fn supervise(&self, children: Vec<ChildSpec>) -> Result<(), MemberError> {
         self.supervision.add(MEMBER, children).await
     }
 
@@ -303,7 +304,7 @@ impl Member {
     }
 
     /// Like [`Member::crashed`], without borrowing the member.
-    pub(crate) fn failure(&self) -> BoxFuture<'static, MemberError> {
+    pub fn failure(&self) -> BoxFuture<'static, MemberError> {
         self.supervision.crashed()
     }
 

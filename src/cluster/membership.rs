@@ -14,13 +14,13 @@
 //! ```
 //! Two members never have the same index or the same name.
 pub(crate) mod deleted;
-pub(super) mod departed;
+pub mod departed;
 pub(crate) mod domain;
-pub(crate) mod enroll;
+pub mod enroll;
 pub mod follow;
 pub(super) mod list;
 mod readmission;
-pub(crate) mod removal;
+pub mod removal;
 pub mod roster;
 pub(super) mod sole_server;
 pub(super) mod votes;

@@ -5,4 +5,4 @@ pub mod credentials;
 pub(crate) mod csr_signer;
 pub(crate) mod renewal;
 pub(crate) mod roots;
-pub(crate) mod token_key;
+pub mod token_key;

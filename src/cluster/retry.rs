@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 /// Calls `work` until it succeeds, fails permanently, or `timeout` has elapsed, sleeping for `pause` between attempts.
 /// Returns the last result.
-pub(super) async fn retry<T, E, Fut: Future<Output = Result<T, E>>>(
+pub async fn retry<T, E, Fut: Future<Output = Result<T, E>>>(
     (timeout, pause): (Duration, Duration),
     is_transient: impl Fn(&E) -> bool,
     mut work: impl FnMut() -> Fut,

@@ -58,7 +58,7 @@ pub mod backup {
 
 pub mod embedded {
     pub use crate::actors;
-    pub use phalanx_cluster::embedded::{
+    pub use phalanx_embedded::{
         App, Cluster, ClusterBuilder, ClusterError, Health, LogOptions, Member, MemberBuilder, MemberError, MemberInfo,
         MemberSettings, NodeFailure, NodeInfo, Role, TaskDeployment, Watch, WatchEvent,
     };

@@ -54,7 +54,7 @@ fn place(known: Option<SocketAddr>, flag: Option<SocketAddr>) -> SocketAddr {
 
 /// Resolves the `host:port` of a join token to an address that this machine has a route to, preferring IPv4. Returns an
 /// empty string if there is none; the join then reports the error.
-pub(crate) async fn resolve(server: &str) -> String {
+pub async fn resolve(server: &str) -> String {
     let found = tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(server)).await;
     let routed = found.into_iter().flatten().flatten().filter(|at| source_for(*at).is_some());
     routed.min_by_key(SocketAddr::is_ipv6).map(|at| at.to_string()).unwrap_or_default()
@@ -86,7 +86,7 @@ pub(crate) fn sources(old: IpAddr, members: &[MemberRecord]) -> Vec<IpAddr> {
 }
 
 /// Returns the source address of the route to `to`.
-pub(crate) fn source_for(to: SocketAddr) -> Option<IpAddr> {
+pub fn source_for(to: SocketAddr) -> Option<IpAddr> {
     route_source(if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }, to)
 }
 
@@ -116,7 +116,7 @@ fn route_source(any: IpAddr, to: SocketAddr) -> Option<IpAddr> {
 }
 
 /// Returns whether `ip` is not an address of this machine. Always false if the machine allows non-local binds.
-pub(crate) fn is_elsewhere(ip: IpAddr) -> bool {
+pub fn is_elsewhere(ip: IpAddr) -> bool {
     let here = UdpSocket::bind((ip.to_canonical(), 0));
     here.is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
 }

@@ -7,7 +7,7 @@ use crate::member::Shared;
 
 /// A subscription to both conditions.
 #[derive(Clone)]
-pub(crate) struct Usable {
+pub struct Usable {
     pub in_touch: watch::Receiver<bool>,
     pub stale: watch::Receiver<Option<Stale>>,
 }

@@ -89,7 +89,7 @@ pub fn kill_node(node: Option<(i32, u64)>, dir: &Path) -> usize {
 }
 
 /// Sends SIGSTOP to all processes of a node, so that they fall silent with their sockets open. Returns their number.
-pub(crate) fn freeze_node(node: Option<(i32, u64)>, dir: &Path) -> usize {
+pub fn freeze_node(node: Option<(i32, u64)>, dir: &Path) -> usize {
     let deadline = Instant::now() + EXIT_TIMEOUT;
     let mut frozen = BTreeSet::new();
     loop {

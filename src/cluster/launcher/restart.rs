@@ -22,7 +22,7 @@ use crate::layout::NodeDir;
 use crate::member::MemberError;
 
 /// The first restart is immediate, later ones wait twice as long each time. Embedded nodes use the same back-off.
-pub(crate) const BACKOFF: CrashLoopTimes = CrashLoopTimes {
+pub const BACKOFF: CrashLoopTimes = CrashLoopTimes {
     step: Duration::from_secs(1),
     max: Duration::from_secs(60),
     reset_after: Duration::from_secs(600),

@@ -12,7 +12,7 @@ use crate::addresses::AddressFile;
 use crate::backup::takeover::Guard;
 use crate::layout::{NodeDir, NodeFile};
 use crate::pki::credentials::Credentials;
-pub(crate) use phalanx_local::process::{record_running, running};
+pub use phalanx_local::process::{record_running, running};
 use phalanx_security::join::MemberRecord;
 
 /// The identity of a running member.

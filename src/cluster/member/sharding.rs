@@ -20,7 +20,7 @@ use super::{Shared, tree};
 use crate::membership::roster::is_among;
 
 /// The label, with the value `true`, that lets an agent host and call actors. No node can set it on itself.
-pub(crate) const ACCESS_LABEL: &str = "node-restriction.kubernetes.io/phalanx-actors";
+pub const ACCESS_LABEL: &str = "node-restriction.kubernetes.io/phalanx-actors";
 
 /// `member/sharding`. Registers the coordinator's handlers.
 pub(super) fn child(member: &Shared, server: &Server) -> ChildSpec {
@@ -42,7 +42,7 @@ fn access(is_server: bool, node: Option<&Node>) -> Access {
 }
 
 /// Gives a node the right to take part. Fails if its Node does not exist yet.
-pub(crate) async fn allow(registry: &Registry, node: &str) -> Result<(), Status> {
+pub async fn allow(registry: &Registry, node: &str) -> Result<(), Status> {
     let patch = Patch::Merge(json!({"metadata": {"labels": {ACCESS_LABEL: "true"}}}));
     registry.api::<Node>().write_patch(None, node, None, &patch, &WriteOptions::default()).await
 }

@@ -139,15 +139,15 @@ pub(super) async fn appear(config: &MemberConfig) -> Result<(NodeIdentity, Entry
 }
 
 /// Aborts the transport if a start is canceled. The transport's own handlers would otherwise keep it alive.
-pub(crate) struct Unfinished(Option<Transport>);
+pub struct Unfinished(Option<Transport>);
 
 impl Unfinished {
-    pub(crate) fn new(transport: &Transport) -> Self {
+    pub fn new(transport: &Transport) -> Self {
         Self(Some(transport.clone()))
     }
 
     /// Completes the start, and closes the transport if it failed.
-    pub(crate) async fn over<T>(mut self, outcome: Result<T, MemberError>) -> Result<T, MemberError> {
+    pub async fn over<T>(mut self, outcome: Result<T, MemberError>) -> Result<T, MemberError> {
         let transport = self.0.take().filter(|_| outcome.is_err());
         if let Some(transport) = transport {
             transport.close().await;

@@ -211,7 +211,7 @@ where
 }
 
 /// A child that runs `run` on the current tokio runtime. Every incarnation gets a clone of `state`.
-pub(crate) fn task<S, F>(id: &str, state: S, run: impl Fn(S) -> F + Send + Sync + 'static) -> ChildSpec
+pub fn task<S, F>(id: &str, state: S, run: impl Fn(S) -> F + Send + Sync + 'static) -> ChildSpec
 where
     S: Clone + Send + Sync + 'static,
     F: Future<Output = ()> + Send + 'static,

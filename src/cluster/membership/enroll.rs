@@ -358,7 +358,7 @@ fn local_authority(dir: &NodeDir, node: &NodeFile, clock: &Clock) -> Result<Opti
     Ok(None)
 }
 
-pub(crate) fn read_identity(dir: &NodeDir) -> Result<ClientIdentity, MemberError> {
+pub fn read_identity(dir: &NodeDir) -> Result<ClientIdentity, MemberError> {
     let pki = dir.pki();
     let identity = ClientIdentity::load(&pki).map_err(LayoutError::of_needed)?;
     let damaged = |file: &str, error: &AuthorityError| LayoutError::Damaged {

@@ -49,7 +49,7 @@ const RETRY: Duration = Duration::from_millis(100);
 const VERDICT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What a server needs to remove a member.
-pub(crate) struct Removal {
+pub struct Removal {
     pub me: String,
     pub store: ReplicatedStore,
     pub registry: Registry,

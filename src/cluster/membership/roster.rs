@@ -345,7 +345,7 @@ pub(crate) fn serve_whereabouts(transport: &Transport, voters: watch::Receiver<V
 }
 
 /// Returns whether `member` is currently in `names`.
-pub(crate) fn is_among(names: &watch::Receiver<Vec<String>>, member: &str) -> bool {
+pub fn is_among(names: &watch::Receiver<Vec<String>>, member: &str) -> bool {
     names.borrow().iter().any(|name| name == member)
 }
 

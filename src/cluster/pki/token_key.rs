@@ -46,7 +46,7 @@ impl Remote for TokenKeyNews {
 
 /// Asks a server why it cannot issue tokens. Any member may ask, because its token requests return the same text.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct TokenKeyProblem;
+pub struct TokenKeyProblem;
 
 impl Remote for TokenKeyProblem {
     const NAME: &'static str = "TokenKeyProblem";

@@ -13,7 +13,7 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The crates and modules that define the documented API.
 const PUBLIC_API: [&str; 10] = [
     "actors/src/lib.rs",
-    "src/cluster/embedded/mod.rs",
+    "src/embedded/lib.rs",
     "src/compat/runtime.rs",
     "src/containerd/lib.rs",
     "src/lib.rs",

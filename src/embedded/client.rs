@@ -10,8 +10,8 @@ use phalanx_sys::errors::in_one_line;
 use tokio::sync::Mutex;
 use tower::BoxError;
 
-use crate::member::Shared;
-use crate::pki::credentials::Credentials;
+use phalanx_cluster::member::{Shared, embedding};
+use phalanx_cluster::pki::credentials::Credentials;
 
 /// The server's certificate chain and trusted roots, as PEM.
 type Basis = (String, Arc<str>);
@@ -29,7 +29,7 @@ pub(super) async fn administrator(member: &Shared) -> Result<Client, String> {
     let renewing = Arc::new(Renewing {
         credentials: member.me.credentials.clone(),
         cluster: member.me.node.cluster.clone(),
-        url: member.as_server()?.url(),
+        url: embedding::url(embedding::server(member)?),
         current: Mutex::default(),
     });
     let namespace = renewing.client().await?.default_namespace().to_owned();
@@ -51,7 +51,8 @@ impl Renewing {
         if let Some((_, client)) = current.as_ref().filter(|(known, _)| *known == basis) {
             return Ok(client.clone());
         }
-        let kubeconfig = self.credentials.kubeconfig(&self.cluster, &self.url).map_err(|error| in_one_line(&error))?;
+        let kubeconfig =
+            embedding::kubeconfig(&self.credentials, &self.cluster, &self.url).map_err(|error| in_one_line(&error))?;
         let client = super::client_of(&kubeconfig).await?;
         *current = Some((basis, client.clone()));
         Ok(client)

@@ -12,10 +12,10 @@ use tempfile::TempDir;
 
 use super::app::ActorLimits;
 use super::{App, Cluster, ClusterError};
-use crate::launcher::node_set::{self, Impossible, NODES_MAX, Turn};
-use crate::layout::{ClusterDir, ClusterFile, FORMAT, LayoutError};
-use crate::member::containers::DefaultRuntime;
-use crate::membership::check_name;
+use phalanx_cluster::launcher::node_set::{self, Impossible, NODES_MAX, Turn};
+use phalanx_cluster::layout::{ClusterDir, ClusterFile, FORMAT, LayoutError};
+use phalanx_cluster::member::containers::DefaultRuntime;
+use phalanx_cluster::membership::check_name;
 use phalanx_controllers::{Candidate, Profile};
 use phalanx_network::ClusterNetwork;
 use phalanx_network::ingress::IngressPorts;

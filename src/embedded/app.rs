@@ -21,8 +21,8 @@ use super::apply::{self, Intent};
 use super::controller::{self, ControllerActor};
 use super::deployment::TaskDeployment;
 use super::health;
-use crate::member::{Member as NodeMember, MemberError as NodeError};
-use crate::membership::roster::is_among;
+use phalanx_cluster::member::{Member as NodeMember, MemberError as NodeError, embedding};
+use phalanx_cluster::membership::roster::is_among;
 
 /// How often a starting node checks whether it has been given the right to take part in actors.
 const ACCESS_POLL: Duration = Duration::from_millis(20);
@@ -282,7 +282,7 @@ impl App {
             }
         }
         // Any member may call any other.
-        member.roster.connect_all();
+        embedding::connect_all(member);
         let mut config = HostConfig::new(member.transport.clone(), leader, registrations, actors);
         config.lease = limits.lease;
         config.block_limit = limits.block_limit;
@@ -292,7 +292,7 @@ impl App {
         config.is_server = Arc::new(move |node: &str| is_among(&servers, node));
 
         let host = Arc::new(Host::start(config).await.map_err(|error| NodeError::Actors(error.into()))?);
-        member.host.get_or_init(|| Arc::downgrade(&host));
+        embedding::register_host(member, &host);
         Ok(host)
     }
 }

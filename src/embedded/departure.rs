@@ -22,10 +22,10 @@ use super::discovery::Peers;
 use super::health::Health;
 use super::member::Member;
 use super::member_error::{LeaveError, MemberError};
-use crate::member::Shared;
-use crate::member::identity::NodeIdentity;
-use crate::member::roles::api_address;
-use crate::membership::departed::Obstacle;
+use phalanx_cluster::member::identity::NodeIdentity;
+use phalanx_cluster::member::roles::api_address;
+use phalanx_cluster::member::{Shared, embedding};
+use phalanx_cluster::membership::departed::Obstacle;
 
 /// How long a member that has stopped asks for its removal. After a power failure, a new leader declares no member lost
 /// for [`RESTART_MS`].
@@ -126,7 +126,7 @@ impl Member {
 /// Removes the stopped member `name`, through the server `member`.
 pub(super) async fn remove(member: &Shared, name: &str) -> Result<(), MemberError> {
     let server = member.server.as_ref().ok_or_else(|| MemberError::NotServer(member.name().to_owned()))?;
-    let removal = server.removal(member.name(), &member.me.credentials);
+    let removal = embedding::removal(member, server);
 
     match removal.obstacle(name, false, Vec::new()).await.map_err(unavailable)? {
         Some(obstacle) => Err(refusal(obstacle)),
@@ -137,7 +137,7 @@ pub(super) async fn remove(member: &Shared, name: &str) -> Result<(), MemberErro
 /// Checks that the cluster can do without this server.
 async fn check_server(member: &Shared) -> Result<(), MemberError> {
     let Some(server) = &member.server else { return Ok(()) };
-    let removal = server.removal(member.name(), &member.me.credentials);
+    let removal = embedding::removal(member, server);
 
     // A voter that has just failed is not lost yet.
     let mut down = member.roster.voters().borrow().clone();
@@ -177,7 +177,8 @@ impl Remover {
         match self {
             Self::Peer(peers, peer) => peers.remove(peer, me.name()).await?,
             Self::Api(address) => {
-                let kubeconfig = me.credentials.kubeconfig(&me.node.cluster, &format!("https://{address}"))?;
+                let kubeconfig =
+                    embedding::kubeconfig(&me.credentials, &me.node.cluster, &format!("https://{address}"))?;
                 let client = super::client_of(&kubeconfig).await?;
                 let request = Request::new("/phalanx/v1/members").delete(me.name(), &DeleteParams::default())?;
                 client.request_text(request).await?;

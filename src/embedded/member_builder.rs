@@ -30,13 +30,15 @@ use super::member::{Member, Placement, Role};
 use super::member_error::MemberError;
 use super::node_runtime::NodeRuntime;
 use super::settings::{Checked, MemberSettings};
-use crate::addresses::{API_PORT, Advertised, TRANSPORT_PORT, ports};
-use crate::layout::{NodeDir, make_directory};
-use crate::member::containers::Containers;
-use crate::member::sharding::ACCESS_LABEL;
-use crate::member::{Member as NodeMember, MemberConfig, MemberError as NodeError, Unfinished, identity, tree};
-use crate::membership::enroll::read_identity;
-use crate::retry::retry;
+use phalanx_cluster::addresses::{API_PORT, Advertised, TRANSPORT_PORT, ports};
+use phalanx_cluster::layout::{NodeDir, make_directory};
+use phalanx_cluster::member::containers::Containers;
+use phalanx_cluster::member::sharding::ACCESS_LABEL;
+use phalanx_cluster::member::{
+    Member as NodeMember, MemberConfig, MemberError as NodeError, Unfinished, identity, tree,
+};
+use phalanx_cluster::membership::enroll::read_identity;
+use phalanx_cluster::retry::retry;
 
 /// How often a starting member checks whether it is ready.
 const READY_POLL: Duration = Duration::from_millis(10);
@@ -365,7 +367,8 @@ async fn start_node(
     loop {
         let known = settings.dir.load(&settings.name).map_err(|error| MemberError::Start(Box::new(error)))?;
         let (mut join, mut voters) = (settings.join.clone(), Vec::new());
-        let mut advertised = Advertised { address: settings.advertise, ..Advertised::default() };
+        let mut advertised = Advertised::default();
+        advertised.address = settings.advertise;
         if known.is_some() && advertised.address.is_none() {
             advertised.address = address_after_move(settings).await;
         }

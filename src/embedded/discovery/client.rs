@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::tls::{self, Tls};
 use super::{EXCHANGE_TIMEOUT, Location, POLL_MAX, POLL_MIN, Request, read_line, write_line};
-use crate::member::Shared;
+use phalanx_cluster::member::Shared;
 
 /// The listed peers, and the key for talking to them.
 pub struct Peers {

@@ -13,9 +13,9 @@ use serde::Deserialize;
 use super::app::ActorLimits;
 use super::member::Role;
 use super::member_error::MemberError;
-use crate::addresses::{TRANSPORT_PORT, is_of_another_machine};
-use crate::layout::NodeDir;
-use crate::membership::check_name;
+use phalanx_cluster::addresses::{TRANSPORT_PORT, is_of_another_machine};
+use phalanx_cluster::layout::NodeDir;
+use phalanx_cluster::membership::check_name;
 
 /// The minimum length of the shared secret.
 const SECRET_BYTES_MIN: usize = 16;

@@ -13,10 +13,10 @@ use phalanx_store::{Stale, Store};
 use tokio::sync::watch;
 
 use super::member::Role;
-use crate::member::roles::api_address;
-use crate::member::{Shared, tree};
-use crate::membership::roster::MEMBERSHIP_PATH;
-use crate::pki::token_key::TokenKeyProblem;
+use phalanx_cluster::member::roles::api_address;
+use phalanx_cluster::member::{Shared, tree};
+use phalanx_cluster::membership::roster::MEMBERSHIP_PATH;
+use phalanx_cluster::pki::token_key::TokenKeyProblem;
 
 /// A lapsed lease starts to count as a lost quorum after a while, without an event.
 const RECHECK_EVERY: Duration = Duration::from_millis(500);

@@ -8,6 +8,7 @@
 //! ```
 //! Each node is the same member that `phalanx server` or `phalanx agent` runs, with its disk, certificates, QUIC and
 //! HTTPS. Only the program's own requests skip HTTPS. Clusters share no state, so one process can run several.
+#![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
 pub mod actors;
@@ -52,12 +53,12 @@ use self::apply::{DEFAULT_NAMESPACE, Intent};
 use self::builder::{Home, Settings};
 use self::calls::{CALL_RETRY, CALL_TIMEOUT};
 use self::node::{Access, End, Node};
-use super::admin::{self, AdminRequest};
-use super::launcher::node_set::{starts, stops};
-use super::layout::ClusterDir;
-use super::member::sharding;
-use super::retry::retry;
 use phalanx_api::{Kinds, Object, Status};
+use phalanx_cluster::admin::{self, AdminRequest};
+use phalanx_cluster::launcher::node_set::{starts, stops};
+use phalanx_cluster::layout::ClusterDir;
+use phalanx_cluster::member::{embedding, sharding};
+use phalanx_cluster::retry::retry;
 use phalanx_gateway::{LogRequest, NodeAccess};
 use phalanx_objects::Registry;
 use phalanx_security::{JoinToken, TokenRole};
@@ -97,7 +98,7 @@ const FAILURES_KEPT: usize = 64;
 /// # Examples
 ///
 /// ```no_run
-/// # mod phalanx { pub use {k8s_openapi, phalanx_cluster::embedded::Cluster, phalanx_runtime::task::TaskContext}; }
+/// # mod phalanx { pub use {k8s_openapi, phalanx_embedded::Cluster, phalanx_runtime::task::TaskContext}; }
 /// use std::time::Duration;
 /// use phalanx::k8s_openapi::api::{apps::v1::Deployment, core::v1::Pod};
 /// use phalanx::{Cluster, TaskContext};
@@ -405,7 +406,7 @@ impl Cluster {
             ..LogRequest::default()
         };
         let bytes = self.inner.call_server(move |server| {
-            let (view, node, request) = (server.shared.view(), node.clone(), request.clone());
+            let (view, node, request) = (embedding::view(&server.shared), node.clone(), request.clone());
             async move {
                 let pieces = NodeAccess::logs(&view, &node, request).await?;
                 let all = pieces.try_fold(Vec::new(), |mut all, piece| async move {
@@ -670,8 +671,8 @@ fn is_ready(node: &NodeObject) -> bool {
 
 async fn client_of(kubeconfig: &str) -> Result<kube::Client, String> {
     let invalid = |e: &dyn fmt::Display| format!("cannot create a client: {e}");
-    let kubeconfig = crate::kubeconfig::parse(kubeconfig).map_err(|e| invalid(&e))?;
-    let config = crate::kubeconfig::way(kubeconfig).await.map_err(|e| invalid(&e))?;
+    let kubeconfig = phalanx_cluster::kubeconfig::parse(kubeconfig).map_err(|e| invalid(&e))?;
+    let config = phalanx_cluster::kubeconfig::way(kubeconfig).await.map_err(|e| invalid(&e))?;
     // kube panics if the program links several crypto providers (as with `reqwest`) and has not chosen one.
     let _ = rustls::crypto::ring::default_provider().install_default();
     kube::Client::try_from(config).map_err(|e| invalid(&e))

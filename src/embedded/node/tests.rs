@@ -9,7 +9,7 @@ use phalanx_runtime::{Container, ContainerSpec, Runtime, RuntimeError};
 use phalanx_test_support::Poller;
 
 use super::*;
-use crate::embedded::Cluster;
+use crate::Cluster;
 
 /// Over ten times what any step takes on an idle machine.
 const WITHIN: Duration = Duration::from_secs(60);

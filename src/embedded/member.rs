@@ -11,7 +11,6 @@
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
@@ -36,7 +35,7 @@ use super::health::{self, Health, MemberInfo};
 use super::member_builder::MemberBuilder;
 use super::member_error::MemberError;
 use super::node_runtime::{KeepAlive, NodeRuntime};
-use crate::member::{Member as NodeMember, Shared};
+use phalanx_cluster::member::{Member as NodeMember, Shared, embedding};
 
 /// The lifetime of a token from [`Member::create_token`].
 const TOKEN_TTL_S: u64 = 3600;
@@ -61,7 +60,7 @@ const TASK_GRACE: Duration = Duration::from_secs(2);
 /// # Examples
 ///
 /// ```no_run
-/// # mod phalanx { pub use phalanx_cluster::embedded::{App, Member}; }
+/// # mod phalanx { pub use phalanx_embedded::{App, Member}; }
 /// # async fn example(app: phalanx::App) -> Result<(), Box<dyn std::error::Error>> {
 /// let member = phalanx::Member::builder()
 ///     .dir("/var/lib/shop")
@@ -222,7 +221,7 @@ impl Member {
     /// # Errors
     /// Fails on an agent.
     pub fn kubeconfig(&self) -> Result<String, MemberError> {
-        self.parts.shared.as_server().map_err(|_| MemberError::NotServer(self.name().to_owned()))?;
+        embedding::server(&self.parts.shared).map_err(|_| MemberError::NotServer(self.name().to_owned()))?;
         self.parts.shared.kubeconfig().map_err(MemberError::Unavailable)
     }
 
@@ -232,7 +231,7 @@ impl Member {
     /// # Errors
     /// Fails on an agent.
     pub async fn client(&self) -> Result<kube::Client, MemberError> {
-        self.parts.shared.as_server().map_err(|_| MemberError::NotServer(self.name().to_owned()))?;
+        embedding::server(&self.parts.shared).map_err(|_| MemberError::NotServer(self.name().to_owned()))?;
         super::client::administrator(&self.parts.shared).await.map_err(MemberError::Unavailable)
     }
 
@@ -243,8 +242,8 @@ impl Member {
     pub async fn create_token(&self, role: Role) -> Result<String, MemberError> {
         let shared = self.parts.shared.clone();
         self.on_node(async move {
-            let server = shared.as_server().map_err(|_| MemberError::NotServer(shared.name().to_owned()))?;
-            let token = server.create_token(&shared.me.credentials, role.into(), TOKEN_TTL_S).await;
+            let server = embedding::server(&shared).map_err(|_| MemberError::NotServer(shared.name().to_owned()))?;
+            let token = embedding::create_token(&shared, server, role.into(), TOKEN_TTL_S).await;
             token.map_err(|error| MemberError::Unavailable(in_one_line(&error)))
         })
         .await
@@ -343,7 +342,7 @@ impl Parts {
 
     async fn hand_over(self) {
         let Self { shared, agent, host, system, .. } = &self;
-        shared.shut_down.store(true, Ordering::Relaxed);
+        embedding::mark_shut_down(shared);
         let is_successor = |other: &MemberInfo| other.name != shared.name() && other.role != Role::Witness;
         let has_successor = self.members.borrow().iter().any(is_successor);
         let handover = if has_successor { self.grace / 2 } else { Duration::ZERO };
@@ -436,7 +435,7 @@ impl Parts {
         }
         self.kill();
         if let Some(server) = &self.shared.server {
-            server.abort().await;
+            embedding::abort(server).await;
         }
         self.shared.transport.close().await;
     }

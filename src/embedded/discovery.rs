@@ -42,9 +42,9 @@ use super::departure;
 use super::member::Role;
 use super::member_builder::Progress;
 use super::member_error::MemberError;
-use crate::layout::NodeDir;
-use crate::member::{Shared, sharding};
-use crate::retry::retry;
+use phalanx_cluster::layout::{NodeDir, entries};
+use phalanx_cluster::member::{Shared, embedding, sharding};
+use phalanx_cluster::retry::retry;
 
 /// The maximum number of concurrent connections. Others wait in the listen backlog.
 const CONNECTIONS_MAX: usize = 64;
@@ -60,7 +60,7 @@ const POLL_MAX: Duration = Duration::from_secs(1);
 /// How long the previous process may hold the port.
 const REBIND_TIMEOUT: Duration = Duration::from_secs(3);
 /// The file that records the [`State`] of a member that is no longer new.
-const STATE_FILE: &str = "discovery";
+const STATE_FILE: &str = entries::DISCOVERY;
 const FOUNDING: &[u8] = b"founding\n";
 const JOINING: &[u8] = b"joining\n";
 
@@ -261,17 +261,17 @@ impl Discovery {
             Request::Token { role } => {
                 let member = member()?;
                 let token =
-                    member.as_server()?.create_token(&member.me.credentials, TokenRole::from(role), TOKEN_TTL_S);
+                    embedding::create_token(member, embedding::server(member)?, TokenRole::from(role), TOKEN_TTL_S);
                 Ok(token.await.map_err(|error| in_one_line(&error))?.into())
             }
             Request::AllowActors { node } => {
-                let registry = member()?.as_server()?.registry();
+                let registry = embedding::server(member()?)?.registry();
                 sharding::allow(&registry, &node).await.map_err(|status| status.to_string())?;
                 Ok(serde_json::Value::Null)
             }
             Request::Locate => {
                 let me = &member()?.me;
-                let record = me.record();
+                let record = embedding::advertised_record(me);
                 let cluster_id = me.node.cluster_id.clone();
                 Ok(serde_json::json!(Location { cluster_id, name: record.name, transport: record.transport }))
             }

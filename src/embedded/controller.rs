@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::member::Shared;
+use phalanx_cluster::member::Shared;
 
 /// The backoff before a failed reconcile is repeated.
 const BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(50), Duration::from_secs(300));
