@@ -13,6 +13,7 @@ use phalanx_cli_base::{CliError, Global};
 use phalanx_cli_cluster::shutdown::killed;
 use phalanx_cluster::launcher::{Ended, processes};
 use phalanx_cluster::layout::NodeDir;
+use phalanx_cluster::layout::entries::{self, Lifetime};
 use phalanx_cluster::shutdown;
 use phalanx_node::volumes::remove_tree;
 use phalanx_runtime::proc;
@@ -25,38 +26,6 @@ use crate::installed::{self, Installed};
 use crate::service::{self, BINARY, CONFIG_DIR, CONFIG_FILE, JOIN_FILE, SHUTDOWN_UNIT_FILE, UNIT, UNIT_FILE, UNITS};
 use crate::{node, sudo_link, systemd, volumes};
 
-/// The entries of a node's directory that a later start recreates.
-const STATE: [&str; 4] = ["agent", "admin.sock", "api.sock", "run.json"];
-/// The other entries that a node writes. Images are among them, because some may have been loaded from a file.
-/// `node.json` marks the directory as a node's, so it is last.
-const DATA: [&str; 26] = [
-    "images",
-    "store",
-    "store.next",
-    "backup.tmp",
-    "pki",
-    "kubeconfig",
-    "audit.log",
-    "entering",
-    "incarnation",
-    "members.json",
-    "addresses.json",
-    "pod-network.json",
-    "pod-clients.json",
-    "ingress-addresses.json",
-    "pod-encryption.json",
-    "domain.json",
-    "low-memory.json",
-    "process-fallback.json",
-    "process-runtime.json",
-    "restored.json",
-    "shutdown-grace.json",
-    "taints.json",
-    "virtual-ip.json",
-    volumes::RECORD,
-    "warm-images.json",
-    "node.json",
-];
 /// Exists if `install.sh` has installed the binary, which then stays, like that of a package.
 const RELEASE_DOCS: &str = "/usr/local/share/doc/phalanx";
 const KUBELET_SOCKET: &str = "/var/lib/kubelet/device-plugins/kubelet.sock";
@@ -242,18 +211,15 @@ fn confirm() -> Result<(), CliError> {
 
 /// Removes what a node has written to its directory. Backups and the user's own files stay.
 fn remove_entries(dir: &Path, deletes_data: bool) -> Result<(), CliError> {
-    STATE.iter().try_for_each(|name| remove(&dir.join(name)))?;
+    entries::with(Lifetime::State).try_for_each(|name| remove(&dir.join(name)))?;
     if deletes_data {
         // They may hold keys.
         remove_unfinished(dir);
-        // Rotated audit logs, and the stores that `phalanx recover` has replaced.
-        let is_rotated =
-            |name: &str| name.starts_with("store.before-") || (name.starts_with("audit-") && name.ends_with(".log"));
-        let is_last_valid = |name: &str| name.starts_with('.') && name.ends_with(".yaml.valid");
         let names = std::fs::read_dir(dir)?.flatten().filter_map(|entry| entry.file_name().into_string().ok());
-        let rotated: Vec<String> = names.filter(|name| is_rotated(name) || is_last_valid(name)).collect();
-        rotated.iter().map(String::as_str).chain(DATA).try_for_each(|name| remove(&dir.join(name)))?;
-        let _ = std::fs::remove_dir(dir.join("manifests"));
+        let earlier: Vec<String> = names.filter(|name| entries::is_earlier_version(name)).collect();
+        earlier.iter().try_for_each(|name| remove(&dir.join(name)))?;
+        entries::with(Lifetime::Data).try_for_each(|name| remove(&dir.join(name)))?;
+        let _ = std::fs::remove_dir(dir.join(entries::MANIFESTS));
         let _ = std::fs::remove_dir(dir);
     }
     Ok(())
@@ -314,7 +280,7 @@ mod tests {
         };
         assert_eq!(left(false), ["audit-1.log", "backups", "encryption.yaml", "node.json", "photos", "store"]);
         let records = ["process-runtime.json", "restored.json", "low-memory.json", ".audit-policy.yaml.valid"];
-        for file in ["store.before-1", "pod-encryption.json.1-0.tmp"].into_iter().chain(records) {
+        for file in ["generation.json", "store.before-1", "pod-encryption.json.1-0.tmp"].into_iter().chain(records) {
             std::fs::write(place.path().join(file), "").expect("written");
         }
         assert_eq!(left(true), ["backups", "encryption.yaml", "photos"]);

@@ -3,9 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use phalanx_api::volume_data::DEFAULT_DIRECTORY;
-
-/// In a node's directory: `true` if its volumes are below that directory. Earlier versions did not write it.
-pub(crate) const RECORD: &str = "volume-directory.json";
+use phalanx_cluster::layout::entries::{VOLUME_DIRECTORY as RECORD, VOLUMES};
 
 /// The directory of the volumes of a node that has been started.
 pub(crate) fn of_existing(node_dir: &Path) -> PathBuf {
@@ -15,7 +13,7 @@ pub(crate) fn of_existing(node_dir: &Path) -> PathBuf {
 
 /// The directory that a node chooses at its first start.
 pub(crate) fn of_new(node_dir: &Path) -> PathBuf {
-    node_dir.join("volumes")
+    node_dir.join(VOLUMES)
 }
 
 #[cfg(test)]

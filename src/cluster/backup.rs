@@ -46,13 +46,14 @@ use serde_json::{Value, json};
 use self::target::{Target, read_key_file};
 use super::encryption;
 use super::launcher::LocalCluster;
-use super::layout::{ClusterDir, FORMAT, LayoutError, NodeDir, NodeFile};
+use super::layout::{ClusterDir, FORMAT, LayoutError, NodeDir, NodeFile, entries};
 use super::member::identity;
 use super::member::{MemberError, Shared};
 use super::membership::sole_server::{Alone, cast_out, leave_alone, members};
 use super::membership::{API_NAMES, CLUSTER_KEY, ClusterRecord, MembershipError, ROOTS_KEY};
 use super::pki::credentials::{reset_roots_revision, write_trusted};
 use phalanx_gateway::FRONT_PROXY_KEY;
+use phalanx_local::generation::Generation;
 use phalanx_objects::ACCOUNT_KEY;
 use phalanx_security::join::MemberRecord;
 use phalanx_security::renewal::{Clock, now_s};
@@ -405,7 +406,8 @@ async fn fill(mut copy: StoreCopy, dir: &NodeDir, name: Option<&str>, clock: &Cl
     begin_store(copy, &cluster.id, peer, &store).await?;
     dir.save_members(&members)?;
     // Other members reject an incarnation lower than the last one they saw. The current time is higher.
-    write_atomic(&dir.0.join("incarnation"), now_s.to_string().as_bytes()).map_err(LayoutError::from)?;
+    write_atomic(&dir.0.join(entries::INCARNATION), now_s.to_string().as_bytes()).map_err(LayoutError::from)?;
+    Generation::load_or_record(dir)?;
     let transport = me.transport.clone();
     let (cluster_id, network) = (cluster.id, cluster.network);
     dir.save(&NodeFile { format: FORMAT, cluster_id, cluster: cluster.name.clone(), network, member: me })?;
@@ -564,7 +566,7 @@ impl Left {
 }
 
 fn next_store(dir: &NodeDir) -> PathBuf {
-    dir.0.join("store.next")
+    dir.0.join(entries::STORE_NEXT)
 }
 
 /// Moves the new store into place. Also completes an attempt that was interrupted between the two renames.

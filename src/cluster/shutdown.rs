@@ -10,7 +10,7 @@ use serde::Deserialize;
 
 use crate::admin::{self, AdminError, AdminRequest};
 use crate::launcher::Ended;
-use crate::layout::{self, LayoutError, NodeDir};
+use crate::layout::{self, LayoutError, NodeDir, entries};
 
 /// The default of `--shutdown-grace`, in seconds.
 const TOTAL_S: u64 = 300;
@@ -106,7 +106,7 @@ pub(crate) fn record_grace(dir: &NodeDir, total_s: Option<u64>) -> Result<(), La
 }
 
 fn grace_file(dir: &NodeDir) -> PathBuf {
-    dir.0.join("shutdown-grace.json")
+    dir.0.join(entries::SHUTDOWN_GRACE)
 }
 
 #[cfg(test)]

@@ -12,33 +12,11 @@
 //! DIR/authentication.yaml       optional: trusted OIDC issuers
 //! DIR/images/                   images, shared by all nodes in this directory
 //! DIR/seccomp/                  seccomp profiles for rootless pods; root uses the kubelet's directory
-//! DIR/nodes/<name>/node.json         the member's identity, written when it joins
-//!                 /pki/              certificates and keys, see `pki::credentials`
-//!                 /entering          exists until the first start writes node.json; the store is disposable until then
-//!                 /incarnation       the number of the last start
-//!                 /members.json      the last known members, for finding them after a full shutdown
-//!                 /addresses.json    advertised addresses, and the last interface and machine, see `addresses`
-//!                 /run.json          the running process; absent after a graceful stop
-//!                 /admin.sock        the admin socket
-//!                 /pod-network.json  --overlay and --mtu, if they were ever given
-//!                 /pod-encryption.json  the WireGuard keys, if pod traffic was ever encrypted; owner only
-//!                 /domain.json       the cluster domain, unless it is the default
-//!                 /process-runtime.json  `false` if the node offers `process` only with --allow-process-runtime
-//!                 /process-fallback.json  `false` if pods with images wait while the node cannot isolate them
-//!                 /ingress-addresses.json  `false` if --listen 0.0.0.0 opens the Ingress at all addresses
-//!                 /pod-clients.json  `false` if the node admits other hosts to pods only with --pod-clients
-//!                 /shutdown-grace.json  --shutdown-grace, if the last start had it
-//!                 /taints.json       --node-taint at the last start, if it was ever given
-//!                 /virtual-ip.json   servers: the cluster's virtual IP, if it ever had one
-//!                 /api.sock          servers of `up`: passes the sockets of the shared API address to other servers
-//!                 /log               the process log
-//!                 /audit.log         servers: the audit log, rotated to audit-TIME.log
-//!                 /store/            servers: Raft log and snapshots; owner only
-//!                 /agent/            assignments, containers and pod logs; owner only
-//!                 /volumes/          local-path volumes, if volume-directory.json is `true`; owner only
-//!                 /manifests/        static pods
+//! DIR/nodes/<name>/             a node's directory, see `entries`
 //! ```
 //! A directory with a newer format, or one that belongs to another cluster, is rejected.
+
+pub mod entries;
 
 use std::fs::{File, TryLockError};
 use std::net::SocketAddr;
@@ -127,6 +105,7 @@ fn remedy(path: &Path) -> &'static str {
         Some("pod-network.json") => "remove this file, and repeat --overlay and --mtu",
         Some("pod-clients.json") => "remove this file, and start the node with --pod-clients, for example `none`",
         Some("ingress-addresses.json") => "remove this file, and start the node with --ingress-addresses",
+        Some(entries::GENERATION) => "remove this file, and it will be derived from the others",
         Some("addresses.json") => "remove this file, and repeat --advertise-address, --advertise-api and --tls-san",
         Some("node.key" | "node.crt") => {
             "restore a copy of node.key and node.crt, which identify this node; without a copy, replace the node, see `phalanx node remove --help`"
@@ -356,47 +335,47 @@ pub struct NodeDir(pub PathBuf);
 impl NodeDir {
     /// `node.json`.
     pub fn node_file(&self) -> PathBuf {
-        self.0.join("node.json")
+        self.0.join(entries::NODE)
     }
 
     /// Keys and certificates.
     pub fn pki(&self) -> PathBuf {
-        self.0.join("pki")
+        self.0.join(entries::PKI)
     }
 
     /// `addresses.json`.
     pub fn addresses(&self) -> PathBuf {
-        self.0.join("addresses.json")
+        self.0.join(entries::ADDRESSES)
     }
 
     /// The admin socket.
     pub fn admin_socket(&self) -> PathBuf {
-        self.0.join("admin.sock")
+        self.0.join(entries::ADMIN_SOCKET)
     }
 
     /// The socket through which other local servers receive the listeners of the shared API address.
     pub fn api_socket(&self) -> PathBuf {
-        self.0.join("api.sock")
+        self.0.join(entries::API_SOCKET)
     }
 
     /// The process log.
     pub fn log(&self) -> PathBuf {
-        self.0.join("log")
+        self.0.join(entries::LOG)
     }
 
     /// Raft log and snapshots.
     pub fn store(&self) -> PathBuf {
-        self.0.join("store")
+        self.0.join(entries::STORE)
     }
 
     /// The agent's state.
     pub fn agent(&self) -> PathBuf {
-        self.0.join("agent")
+        self.0.join(entries::AGENT)
     }
 
     /// The directory for static pod manifests.
     pub fn manifests(&self) -> PathBuf {
-        self.0.join("manifests")
+        self.0.join(entries::MANIFESTS)
     }
 
     /// The audit policy, shared by all servers in a cluster directory.
@@ -421,7 +400,7 @@ impl NodeDir {
 
     /// `run.json`.
     pub fn run_file(&self) -> PathBuf {
-        self.0.join("run.json")
+        self.0.join(entries::RUN)
     }
 
     /// Returns the paths of the kubeconfigs that a server maintains: in its own directory and in the cluster's.
@@ -484,7 +463,7 @@ impl NodeDir {
     }
 
     fn entering(&self) -> PathBuf {
-        self.0.join("entering")
+        self.0.join(entries::ENTERING)
     }
 
     /// Marks a first start as in progress, and deletes the store of an interrupted one.
@@ -524,7 +503,7 @@ impl NodeDir {
                 _ => Ok(()),
             }
         };
-        let known = [self.0.join("members.json"), self.run_file(), self.admin_socket(), self.pki(), self.store()];
+        let known = [self.0.join(entries::MEMBERS), self.run_file(), self.admin_socket(), self.pki(), self.store()];
         known.into_iter().chain([self.api_socket(), self.node_file()]).try_for_each(remove).map_err(LayoutError::from)
     }
 
@@ -572,28 +551,28 @@ impl NodeDir {
 
     /// The empty file that exists while `chaos unplug` keeps the node's processes frozen.
     pub fn unplugged_file(&self) -> PathBuf {
-        self.0.join("unplugged")
+        self.0.join(entries::UNPLUGGED)
     }
 
     /// The file that proves that the node was killed.
     pub fn killed_file(&self) -> PathBuf {
-        self.0.join("killed")
+        self.0.join(entries::KILLED)
     }
 
     /// Loads the last known members.
     pub fn members(&self) -> Result<Vec<MemberRecord>, LayoutError> {
-        Ok(load(&self.0.join("members.json"))?.unwrap_or_default())
+        Ok(load(&self.0.join(entries::MEMBERS))?.unwrap_or_default())
     }
 
     /// Saves the known members.
     pub fn save_members(&self, members: &[MemberRecord]) -> Result<(), LayoutError> {
-        save(&self.0.join("members.json"), &members)
+        save(&self.0.join(entries::MEMBERS), &members)
     }
 
     /// Increments and returns the incarnation number. It is synced to disk first, because other members could not
     /// distinguish two starts with the same number. `now_s` is in seconds since the epoch.
     pub fn next_incarnation(&self, now_s: i64) -> Result<u64, LayoutError> {
-        let path = self.0.join("incarnation");
+        let path = self.0.join(entries::INCARNATION);
         let next = match load::<u64>(&path) {
             Ok(Some(last)) => last + 1,
             Ok(None) if !self.holds_member() => 1,

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! layout       the files of a node or cluster on disk
+//! generation   a node's age, and the defaults that depend on it
 //! installed    finds the node that `phalanx install` has set up
 //! kubeconfig   reads kubeconfig files
 //! process      the record of the process that runs a node
@@ -14,6 +15,7 @@
 
 pub mod admin;
 mod default_runtime;
+pub mod generation;
 pub mod installed;
 pub mod kubeconfig;
 pub mod layout;

@@ -356,10 +356,11 @@ fn without_user_namespaces_only_pods_that_chose_it_run_on_the_machine() {
     });
     assert!(!has_run("image") && !has_run("mixed"));
 
-    // A node of an earlier version lacks this file.
+    // A node of an earlier version lacks these files.
     cluster.must(&["down", "--now"]);
     let record = cluster.home().join("cluster/nodes/n1/process-fallback.json");
     assert_eq!(std::fs::read_to_string(&record).unwrap().trim(), "false");
+    std::fs::remove_file(record.with_file_name("generation.json")).unwrap();
     std::fs::remove_file(record).unwrap();
     assert!(up().contains("pods on n1 are plain processes"));
     cluster.wait_for("a process with a warning", || {

@@ -79,12 +79,14 @@ fn a_neighbor_reaches_only_what_is_published_unless_it_is_admitted() {
     let listed = printed(&world, &["check"]);
     assert!(listed.contains("30080/tcp (node port of default/web)") && !listed.contains("--pod-clients"), "{listed}");
 
-    // Without its record, the node is like one that an earlier version created.
+    // Without its records, the node is like one that an earlier version created.
     let restart = |world: &mut World, flags: &[&str]| {
         faults::stop(world, &[0], Signal::SIGTERM);
         world.running[0] = world.launch(0, "server", None, flags);
     };
-    std::fs::remove_file(world.node_dir(0).join("pod-clients.json")).unwrap();
+    for record in ["generation.json", "pod-clients.json"] {
+        std::fs::remove_file(world.node_dir(0).join(record)).unwrap();
+    }
     restart(&mut world, &[]);
     world.wait_for("the old routes", |world| is_open(world, &pod) && is_open(world, &service));
     world.wait_for("the finding", |world| printed(world, &["check"]).contains("restart h1 with `--pod-clients none`"));

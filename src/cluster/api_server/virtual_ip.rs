@@ -29,7 +29,7 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 use super::usable::Usable;
-use crate::layout::{self, NodeDir};
+use crate::layout::{self, NodeDir, entries};
 use crate::member::identity::NodeIdentity;
 use crate::member::server::Server;
 use crate::member::tree::{retrying, subtree, task};
@@ -250,7 +250,7 @@ impl Holder {
         }
         // A full disk must not keep the server from holding the address.
         let saved = layout::save(&file(dir), &address).map_err(|error| in_one_line(&error));
-        let written = if dir.0.join("kubeconfig").exists() { self.member.write_kubeconfig() } else { Ok(()) };
+        let written = if dir.0.join(entries::KUBECONFIG).exists() { self.member.write_kubeconfig() } else { Ok(()) };
         if let Err(error) = saved.and(written) {
             tracing::warn!(error, "cannot record the virtual IP in the server's directory");
         }
@@ -309,7 +309,7 @@ fn remembered(dir: &NodeDir) -> Option<SocketAddrV4> {
 }
 
 fn file(dir: &NodeDir) -> PathBuf {
-    dir.0.join("virtual-ip.json")
+    dir.0.join(entries::VIRTUAL_IP)
 }
 
 #[cfg(test)]

@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 
 use self::core::{Allegiance, Contact};
 use super::{refused, survivors};
-use crate::layout::{self, LayoutError, NodeDir, NodeFile};
+use crate::layout::{self, LayoutError, NodeDir, NodeFile, entries};
 use crate::member::{MemberError, Shared};
 use crate::pki::credentials::Credentials;
 
@@ -34,7 +34,7 @@ pub(crate) const JOIN_FIELD: &str = "firstTerm";
 /// The start of the name under which a restored server asks the old members.
 pub(crate) const PROBE_PREFIX: &str = "phalanx-restored-";
 /// In `store/` on the restored server, so that it is replaced together with the store. In `pki/` on voters that joined.
-const FILE: &str = "restored.json";
+const FILE: &str = entries::RESTORED;
 /// Connections come and go without a change of the lease.
 const OBSERVE_EVERY: Duration = Duration::from_millis(250);
 

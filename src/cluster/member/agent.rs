@@ -11,6 +11,7 @@ use phalanx_api::runtime_class::PROCESS;
 
 use super::containers::{self, Containers, Isolation};
 use super::metrics;
+use super::node_settings::defaults::Resolved;
 use super::supervision::Supervision;
 use super::{MemberConfig, MemberError, Shared};
 use crate::api_server::serve_usage;
@@ -43,19 +44,16 @@ pub(crate) async fn start(
     let is_given = matches!(config.containers, Containers::Given(_));
     let starter = if config.of_up { Some("up") } else { is_given.then_some("program") };
     let started_by = starter.map(|starter| (STARTED_BY.to_owned(), starter.to_owned()));
-    let allows_process = config.of_up || is_given || settings.allows_process_runtime(dir)?;
-    let fallback = containers::fallback(config)?;
-    let pod_clients = if is_given { Vec::new() } else { settings.pod_clients(dir)? };
     let listen = config.transport.unwrap_or_else(|| member.transport.local_addr()).ip();
-    let ingress_addresses = if is_given { Vec::new() } else { settings.ingress_addresses(dir, listen)? };
+    let resolved = Resolved::new(config, member.me.generation, listen)?;
     settings.note_shutdown_grace(dir);
-    #[cfg(feature = "containers")]
-    let volume_directory = super::volumes::directory(dir, !is_given)?;
     let nodes =
         member.roster.members().borrow().iter().filter_map(super::pod_paths::node).map(|node| node.route).collect();
+    let gate = Gate::new(resolved.pod_clients.clone(), nodes);
     let Isolation { runtimes, privileges, network } =
-        containers::prepare(config, node, host_ip, Gate::new(pod_clients, nodes)).await.map_err(MemberError::Agent)?;
-    let fallback = fallback.filter(|_| runtimes.default_name() == PROCESS);
+        containers::prepare(config, node, host_ip, gate).await.map_err(MemberError::Agent)?;
+    member.me.old_defaults.get_or_init(|| resolved.after_isolation(dir));
+    let fallback = resolved.fallback.filter(|_| runtimes.default_name() == PROCESS);
     let (network, not_isolated) = match network {
         Ok(network) => (Some(network), None),
         Err(Some(why)) if fallback == Some(Fallback::Refused) => (None, Some(containers::with_remedy(config, &why))),
@@ -105,17 +103,14 @@ pub(crate) async fn start(
     let control =
         RemoteControlPlane::sized(transport.clone(), &member.leases, roster.servers(), move || members.borrow().len());
     let mut options = settings.agent_options();
-    options.withholds_process = !allows_process && runtimes.default_name() != PROCESS;
+    options.withholds_process = !resolved.allows_process && runtimes.default_name() != PROCESS;
     options.completes_resets = completes_resets;
     options.fallback = fallback;
-    options.ingress_addresses = ingress_addresses;
+    options.ingress_addresses = resolved.ingress_addresses;
+    options.volume_directory = resolved.volume_directory;
     options.image_policy = Some(images(&dir.0).join("policy.yaml"));
     #[cfg_attr(not(feature = "containers"), expect(unused_mut, reason = "there is no separate data plane"))]
     let mut inherited_dns = None;
-    #[cfg(feature = "containers")]
-    {
-        options.volume_directory = Some(volume_directory);
-    }
     #[cfg(feature = "containers")]
     if settings.has_data_plane {
         let keeper = super::data_plane::keeper(&node.cluster_id, &agent_config).await;

@@ -17,7 +17,6 @@ use std::sync::Arc;
 pub(crate) use self::isolated::forget;
 #[cfg(feature = "containers")]
 pub use self::removable::make_removable;
-use super::node_settings::keeps_old_default;
 use super::predecessors::owner;
 use super::{MemberConfig, MemberError};
 use crate::layout::NodeFile;
@@ -26,7 +25,7 @@ use phalanx_network::pods::{self, Gate, NetworkError, PodReach};
 use phalanx_network::policies::PolicyFilter;
 use phalanx_network::services::ServiceFilter;
 use phalanx_network::{ClusterNetwork, ServiceTable};
-use phalanx_node::{Agent, Fallback, Isolated};
+use phalanx_node::{Agent, Isolated};
 use phalanx_runtime::Runtimes;
 use phalanx_runtime::privileges::Privileges;
 use phalanx_runtime::process::ProcessRuntime;
@@ -146,15 +145,6 @@ pub(crate) async fn prepare(
         }
         _ => isolated::prepare(config, node, node_ip, gate, wanted, process).await,
     }
-}
-
-/// Returns what happens to pods with images if isolation fails, or `None` if the runtime was chosen. Must be called
-/// before the agent's directory is created.
-pub(crate) fn fallback(config: &MemberConfig) -> Result<Option<Fallback>, MemberError> {
-    let Containers::Own(wanted) = config.containers else { return Ok(None) };
-    let is_kept = keeps_old_default(&config.dir, "process-fallback.json", false)?;
-    let fallback = if is_kept { Fallback::Kept } else { Fallback::Refused };
-    Ok((wanted == DefaultRuntime::Auto).then_some(fallback))
 }
 
 /// Adds what to do to the reason why a node cannot run containers.

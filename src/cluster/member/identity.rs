@@ -3,9 +3,10 @@
 //! The identity is fixed while the member runs, except for the credentials, which `pki::renewal` renews.
 
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
+use phalanx_local::generation::{ChangedDefault, Generation};
 use phalanx_transport::NodeName;
 
 use crate::addresses::AddressFile;
@@ -34,6 +35,10 @@ pub struct NodeIdentity {
     pub(crate) pinned: Vec<IpAddr>,
     /// Refuses restored copies of the cluster.
     pub(crate) takeover: Arc<Guard>,
+    /// The set of defaults with which the node was created.
+    pub(crate) generation: Generation,
+    /// The old defaults that affect the node, once its agent has started.
+    pub(crate) old_defaults: OnceLock<Vec<ChangedDefault>>,
 }
 
 impl NodeIdentity {

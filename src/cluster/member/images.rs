@@ -34,7 +34,7 @@ use serde_json::Value;
 
 #[cfg(feature = "containers")]
 pub(super) use self::peers::child;
-use crate::layout::{self, LayoutError, NodeDir};
+use crate::layout::{self, LayoutError, NodeDir, entries};
 
 /// The transport path of the messages and streams.
 const PATH: &str = "images";
@@ -69,7 +69,7 @@ struct Settings {
 }
 
 fn settings_file(dir: &NodeDir) -> PathBuf {
-    dir.0.join("warm-images.json")
+    dir.0.join(entries::WARM_IMAGES)
 }
 
 #[cfg_attr(not(feature = "clap"), allow(dead_code))]

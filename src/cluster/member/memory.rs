@@ -24,8 +24,9 @@ use tokio::sync::watch;
 
 use self::core::{Guard, Marker, Sample};
 use super::Shared;
+use crate::layout::entries;
 
-const MARKER_FILE: &str = "low-memory.json";
+const MARKER_FILE: &str = entries::LOW_MEMORY;
 const CALM_INTERVAL: Duration = Duration::from_millis(250);
 /// The interval from a use of [`ALERT_PERCENT`], where caches that are loading can take the rest within a second.
 const ALERT_INTERVAL: Duration = Duration::from_millis(20);

@@ -1,9 +1,11 @@
 //! The part of [`MemberConfig`] that is parsed directly from flags, such as labels, taints and capacity. A field here is
 //! a flag of `server`, `agent` and `install`, and a key of their configuration files.
-use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+pub(super) mod defaults;
 
-use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
+
+use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Taint;
 use phalanx_api::validate::{label_key, label_value};
 use phalanx_node::{Agent, AgentOptions, PODS_MAX, PodNetwork, Reserved};
@@ -11,7 +13,7 @@ use phalanx_sessions::server::restriction::is_restricted;
 use tokio::runtime::Handle;
 
 use super::{MemberConfig, MemberError};
-use crate::layout::{self, NodeDir};
+use crate::layout::{self, NodeDir, entries};
 use crate::membership::MembershipError;
 use crate::membership::enroll::Entry;
 use crate::shutdown;
@@ -80,6 +82,16 @@ pub struct NodeSettings {
         arg(long, value_name = "ADDRESS,...", value_delimiter = ',', value_parser = parse_ingress_address)
     )]
     ingress_addresses: Vec<IngressAddress>,
+
+    /// On a node from before 0.1.10, let pods with images wait while it cannot isolate them, instead of running them as
+    /// plain processes. Remembered for later starts
+    #[cfg_attr(any(test, feature = "clap"), arg(long))]
+    no_process_fallback: bool,
+
+    /// On a node from before 0.1.6, create new volumes in its own directory instead of /var/lib/phalanx/volumes. Remembered
+    /// for later starts
+    #[cfg_attr(any(test, feature = "clap"), arg(long))]
+    own_volume_directory: bool,
 
     /// Longest time that pods get to stop when the machine shuts down, in seconds [default: 300]
     #[cfg_attr(any(test, feature = "clap"), arg(long, value_name = "SECONDS"))]
@@ -153,30 +165,6 @@ impl NodeSettings {
         options
     }
 
-    /// Whether the node offers `process` beside an isolating runtime.
-    pub(super) fn allows_process_runtime(&self, dir: &NodeDir) -> Result<bool, layout::LayoutError> {
-        let default = keeps_old_default(dir, "process-runtime.json", self.allow_process_runtime == Some(false))?;
-        Ok(self.allow_process_runtime.unwrap_or(default))
-    }
-
-    /// The networks besides the nodes that may connect to pods and cluster IPs.
-    pub(super) fn pod_clients(&self, dir: &NodeDir) -> Result<Vec<IpNet>, layout::LayoutError> {
-        Ok(match keeps_old_default(dir, "pod-clients.json", !self.pod_clients.is_empty())? {
-            true => vec![Ipv4Net::default().into(), Ipv6Net::default().into()],
-            false => self.pod_clients.iter().filter_map(|client| client.0).collect(),
-        })
-    }
-
-    /// The addresses besides the node's own at which Ingresses are served. `listen` is that of the transport.
-    pub(super) fn ingress_addresses(&self, dir: &NodeDir, listen: IpAddr) -> Result<Vec<IpAddr>, layout::LayoutError> {
-        let is_given = !self.ingress_addresses.is_empty();
-        let is_upgraded = keeps_old_default(dir, "ingress-addresses.json", is_given)?;
-        if !is_given && !is_upgraded && listen.is_unspecified() {
-            return Ok(vec![Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()]);
-        }
-        Ok(self.ingress_addresses.iter().filter_map(|address| address.0).collect())
-    }
-
     /// Leaves `--shutdown-grace` for `phalanx shutdown`, which also works while the node is stopped.
     pub(super) fn note_shutdown_grace(&self, dir: &NodeDir) {
         if let Err(error) = shutdown::record_grace(dir, self.shutdown_grace) {
@@ -186,7 +174,7 @@ impl NodeSettings {
 
     /// Warns if the taints differ from those of the last start, because a node may not change its own taints.
     pub(super) fn note_taints(&self, dir: &NodeDir, entry: Entry, name: &str, agent: &Agent) {
-        let file = dir.0.join("taints.json");
+        let file = dir.0.join(entries::TAINTS);
         let before: Vec<Taint> = layout::load(&file).ok().flatten().unwrap_or_default();
         let changes = taint_changes(&before, &self.node_taint);
         if changes.is_empty() {
@@ -202,20 +190,6 @@ impl NodeSettings {
         // At worst, the next start warns again.
         let _ = layout::save(&file, &self.node_taint);
     }
-}
-
-/// Returns whether a node keeps a default of the version that created it, which it does until a setting
-/// `ends` that. Must be called before the agent's directory is created: a node that has one but no `record` is such a node.
-pub(super) fn keeps_old_default(dir: &NodeDir, record: &str, ends: bool) -> Result<bool, layout::LayoutError> {
-    let file = dir.0.join(record);
-    let recorded: Option<bool> = layout::load(&file)?;
-    let keeps = !ends && recorded.unwrap_or_else(|| dir.agent().exists());
-
-    // An upgraded node needs no record, so it starts even if its disk is full.
-    if !keeps && recorded != Some(false) {
-        layout::save(&file, &false)?;
-    }
-    Ok(keeps)
 }
 
 #[cfg_attr(not(feature = "clap"), allow(dead_code))]
@@ -300,7 +274,7 @@ mod tests {
     use crate::membership::domain;
     use crate::pki::renewal::tests::{World, eventually, token};
 
-    fn flags(line: &str) -> Result<NodeSettings, clap::Error> {
+    pub(super) fn flags(line: &str) -> Result<NodeSettings, clap::Error> {
         let command = NodeSettings::augment_args(clap::Command::new("node").no_binary_name(true));
         NodeSettings::from_arg_matches(&command.try_get_matches_from(line.split_whitespace())?)
     }
@@ -362,73 +336,5 @@ mod tests {
         assert!(node["status"]["allocatable"]["cpu"].as_str().is_some_and(|cpu| cpu.ends_with("999m")), "{node}");
         n2.stop(true).await;
         n1.stop(true).await;
-    }
-
-    #[test]
-    fn only_an_upgraded_node_offers_processes_without_the_flag() {
-        for is_upgraded in [false, true] {
-            let temporary = tempfile::tempdir().unwrap();
-            let dir = NodeDir(temporary.path().into());
-            if is_upgraded {
-                std::fs::create_dir(dir.agent()).unwrap();
-            }
-
-            let starts = ["--allow-process-runtime", "", "--allow-process-runtime=false", ""].map(|line| {
-                let allowed = flags(line).unwrap().allows_process_runtime(&dir).unwrap();
-                std::fs::create_dir_all(dir.agent()).unwrap();
-                allowed
-            });
-            assert_eq!(starts, [true, is_upgraded, false, false]);
-        }
-    }
-
-    #[test]
-    fn only_an_upgraded_node_admits_all_hosts_and_only_until_it_gets_the_flag() {
-        for (is_upgraded, at_first) in [(false, "[]"), (true, "[0.0.0.0/0, ::/0]")] {
-            let temporary = tempfile::tempdir().unwrap();
-            let dir = NodeDir(temporary.path().into());
-            if is_upgraded {
-                std::fs::create_dir(dir.agent()).unwrap();
-            }
-
-            let starts = ["", "", "--pod-clients 192.0.2.0/24,192.0.2.9", "", "--pod-clients none"].map(|line| {
-                let clients = flags(line).unwrap().pod_clients(&dir).unwrap();
-                std::fs::create_dir_all(dir.agent()).unwrap();
-                format!("{clients:?}")
-            });
-            assert_eq!(starts, [at_first, at_first, "[192.0.2.0/24, 192.0.2.9/32]", "[]", "[]"]);
-            assert_eq!(std::fs::read_to_string(dir.0.join("pod-clients.json")).unwrap().trim(), "false");
-        }
-    }
-
-    #[test]
-    fn an_upgrade_opens_no_further_address_for_the_ingress() {
-        for (is_upgraded, at_first) in [(false, "[0.0.0.0, ::]"), (true, "[]")] {
-            let temporary = tempfile::tempdir().unwrap();
-            let dir = NodeDir(temporary.path().into());
-            if is_upgraded {
-                std::fs::create_dir(dir.agent()).unwrap();
-            }
-
-            let starts = ["", "", "--ingress-addresses 192.0.2.9,::", "--ingress-addresses none"].map(|line| {
-                let addresses = flags(line).unwrap().ingress_addresses(&dir, Ipv4Addr::UNSPECIFIED.into()).unwrap();
-                std::fs::create_dir_all(dir.agent()).unwrap();
-                format!("{addresses:?}")
-            });
-            assert_eq!(starts, [at_first, at_first, "[192.0.2.9, ::]", "[]"]);
-            assert_eq!(std::fs::read_to_string(dir.0.join("ingress-addresses.json")).unwrap().trim(), "false");
-            assert!(NodeSettings::default().ingress_addresses(&dir, [192, 0, 2, 1].into()).unwrap().is_empty());
-        }
-    }
-
-    #[test]
-    fn the_stored_choice_about_the_process_runtime_is_read() {
-        let root = tempfile::tempdir().unwrap();
-        let dir = NodeDir(root.path().to_owned());
-        std::fs::create_dir(dir.agent()).unwrap();
-        assert!(NodeSettings::default().allows_process_runtime(&dir).unwrap(), "a node of 0.1.0");
-
-        std::fs::write(dir.0.join("process-runtime.json"), "false\n").unwrap();
-        assert!(!NodeSettings::default().allows_process_runtime(&dir).unwrap());
     }
 }

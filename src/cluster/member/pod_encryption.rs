@@ -31,7 +31,7 @@ use self::core::{Directory, Mode, Report, address, condition, is_expired, next_s
 use self::server::{Exchange, PATH};
 use super::Shared;
 use super::tree::{retrying, subtree, task};
-use crate::layout::{self, NodeDir};
+use crate::layout::{self, NodeDir, entries};
 
 /// How often a node checks its tunnel, and its pause between two requests to a server.
 const POLL: Duration = Duration::from_secs(1);
@@ -131,7 +131,7 @@ impl Saved {
     }
 
     fn path(dir: &NodeDir) -> PathBuf {
-        dir.0.join("pod-encryption.json")
+        dir.0.join(entries::POD_ENCRYPTION)
     }
 }
 

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, watch};
 
 use super::Shared;
-use crate::layout::{self, LayoutError, NodeDir};
+use crate::layout::{self, LayoutError, NodeDir, entries};
 
 /// The transport path of the messages.
 const PATH: &str = "/pod-paths";
@@ -45,7 +45,7 @@ impl Settings {
 }
 
 fn file(dir: &NodeDir) -> PathBuf {
-    dir.0.join("pod-network.json")
+    dir.0.join(entries::POD_NETWORK)
 }
 
 /// The flags of `server` and `agent` for pod traffic between machines.

@@ -1,10 +1,11 @@
 //! The start-up steps that servers, agents and witnesses share: identity, transport, roster and lease.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use phalanx_actors::Erased;
 use phalanx_failover::endpoint::{Heard, LeaseEndpoint};
 use phalanx_failover::lease::LeaseTimes;
+use phalanx_local::generation::Generation;
 use phalanx_security::renewal::now_s;
 use phalanx_store::StoreConfig;
 use phalanx_sys::files::remove_unfinished;
@@ -133,9 +134,23 @@ pub(super) async fn appear(config: &MemberConfig) -> Result<(NodeIdentity, Entry
         );
     }
     node.member.transport = announced.to_string();
+    let generation = Generation::at_start(&config.dir)?;
+    let old_defaults = OnceLock::new();
     let (dir, kept_out) = (config.dir.clone(), Arc::default());
     let (addresses, pinned) = (AddressFile::record(&dir, advertised, &node.member)?, addresses::pinned(config));
-    Ok((NodeIdentity { node, dir, incarnation, kept_out, credentials, addresses, pinned, takeover }, entry, transport))
+    let me = NodeIdentity {
+        node,
+        dir,
+        incarnation,
+        kept_out,
+        credentials,
+        addresses,
+        pinned,
+        takeover,
+        generation,
+        old_defaults,
+    };
+    Ok((me, entry, transport))
 }
 
 /// Aborts the transport if a start is canceled. The transport's own handlers would otherwise keep it alive.

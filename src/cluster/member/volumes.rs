@@ -1,14 +1,13 @@
 //! Connects a member to `phalanx_volumes`: the node's worker, and the leader's controller.
 
 use std::any::Any;
-use std::fs::{self, DirBuilder};
+use std::fs;
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
-use std::path::{Component, Path, PathBuf};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
-use phalanx_api::volume_data::DEFAULT_DIRECTORY;
 use phalanx_node::Agent;
 use phalanx_node::eviction::thresholds::{Signal, Threshold};
 use phalanx_node::streams::PodRef;
@@ -16,48 +15,15 @@ use phalanx_runtime::ExecRequest;
 use phalanx_transport::Gate;
 use phalanx_volumes::leader::Cluster;
 use phalanx_volumes::worker::{self, Execution, Machine, Reserve};
-use rustix::fs::{Access, access};
-use rustix::io::Errno;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use super::{MemberConfig, Shared};
-use crate::layout::{self, LayoutError, NodeDir};
 use crate::membership::roster::{Roster, is_among};
 
 /// What stays free on a disk that has only volumes, unless that is more than a twentieth of it.
 const RESERVE_BYTES: u64 = 1 << 30;
 /// How much of a backup command's output is kept for its error message.
 const OUTPUT_BYTES: usize = 500;
-
-/// Returns the directory of the node's new volumes. Must be called before the agent's directory is created: a node
-/// that has one but no record is from a version that always used the default, where a disk may be mounted for them.
-/// It keeps the default unless it may not write there. Existing volumes have their own paths, and stay.
-pub(super) fn directory(dir: &NodeDir, is_own_process: bool) -> Result<PathBuf, LayoutError> {
-    let nearest = Path::new(DEFAULT_DIRECTORY).ancestors().find(|path| path.exists());
-    let is_denied = nearest.is_some_and(|path| access(path, Access::WRITE_OK) == Err(Errno::ACCESS));
-    choose(dir, is_own_process, is_denied)
-}
-
-fn choose(dir: &NodeDir, is_own_process: bool, is_default_denied: bool) -> Result<PathBuf, LayoutError> {
-    let file = dir.0.join("volume-directory.json");
-    let recorded: Option<bool> = layout::load(&file)?;
-    let is_own = recorded.unwrap_or_else(|| is_own_process && (is_default_denied || !dir.agent().exists()));
-    if !is_own {
-        return Ok(DEFAULT_DIRECTORY.into());
-    }
-    if recorded.is_none() {
-        layout::save(&file, &true)?;
-    }
-
-    // Backup tools can mount it only if it exists. If this fails, the first volume reports why.
-    let own = dir.0.join("volumes");
-    let _ = DirBuilder::new().mode(0o700).create(&own);
-
-    // The API rejects a volume's path with `..`.
-    let has_parent_step = own.components().any(|part| part == Component::ParentDir);
-    let whole = if has_parent_step { own.canonicalize() } else { std::path::absolute(&own) };
-    Ok(whole.unwrap_or(own))
-}
 
 /// Lets the leader run jobs on this node.
 pub(super) fn serve(member: &Shared, agent: &Arc<Agent>, config: &MemberConfig) {
@@ -161,32 +127,4 @@ async fn last_output(stream: Option<impl AsyncRead + Unpin>) -> String {
     }
 
     String::from_utf8_lossy(&last).trim().to_owned()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_node_keeps_volumes_in_its_own_directory_if_it_is_new_or_cannot_use_the_default() {
-        let directory = |dir: &NodeDir, is_own_process| choose(dir, is_own_process, false);
-        let place = tempfile::tempdir().unwrap();
-        let node = |name: &str| {
-            fs::create_dir(place.path().join(name)).unwrap();
-            NodeDir(place.path().join(name))
-        };
-        let [new, upgraded, embedded] = ["new", "upgraded", "embedded"].map(node);
-        fs::create_dir(upgraded.agent()).unwrap();
-
-        assert_eq!(directory(&new, true).unwrap(), new.0.join("volumes"));
-        fs::create_dir(new.agent()).unwrap();
-        assert_eq!(directory(&new, true).unwrap(), new.0.join("volumes"));
-        assert_eq!(directory(&upgraded, true).unwrap(), Path::new(DEFAULT_DIRECTORY));
-        assert_eq!(directory(&embedded, false).unwrap(), Path::new(DEFAULT_DIRECTORY));
-        assert_eq!(
-            directory(&NodeDir(new.0.join("../new")), true).unwrap(),
-            new.0.join("volumes").canonicalize().unwrap()
-        );
-        assert_eq!(choose(&upgraded, true, true).unwrap(), upgraded.0.join("volumes"));
-    }
 }

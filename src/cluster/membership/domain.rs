@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::{Membership, MembershipError, decoded, encoded};
 use crate::addresses::parse_san;
-use crate::layout::{self, LayoutError, NodeDir};
+use crate::layout::{self, LayoutError, NodeDir, entries};
 
 const KEY: &str = "/phalanx/domain";
 /// The field of a join response's `network`.
@@ -52,7 +52,7 @@ pub(crate) fn restore(dir: &NodeDir, copy: &StoreCopy) -> Result<(), crate::memb
 }
 
 fn file(dir: &NodeDir) -> PathBuf {
-    dir.0.join("domain.json")
+    dir.0.join(entries::DOMAIN)
 }
 
 impl Membership {
