@@ -8,6 +8,7 @@
 //! objects          the API objects that nodes receive; `catalog` indexes them by Service
 //! service          one Service port and its endpoints; `ports` derives them from the catalog
 //! table            the data plane interface: `services` (nftables), `proxy` (userspace) or `both_sides`
+//! silent           decides which connections to silent or dead peers end
 //! health           health checks for external load balancers
 //! ingress          routes external HTTP requests to pods by host and path
 //! load_balancer    assigns and announces LoadBalancer addresses on the local network

@@ -3,6 +3,8 @@
 //! The endpoint controller lists the interchangeable pods that have left a Service because their node is silent, while
 //! another is ready, and the single ones that have been replaced. A connection need not have passed a Service's
 //! address, so all Services of an endpoint must agree.
+pub mod targets;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;

@@ -1,13 +1,12 @@
 //! Ends this node's connections to peers whose machine has stopped responding, so that their clients turn to another.
 //!
-//! The cluster must have given the peer up (`targets`), and it must be silent from this node too. A busy or stalled
+//! The cluster must have given the peer up ([`Facts`]), and it must be silent from this node too. A busy or stalled
 //! process or a partition elsewhere therefore ends nothing. Even so the machine may return, so only a proof of death
 //! ends a request at once, and the connections from its pods too. If it does return, `far_side` ends its side.
 //! Connections to a single replica end as soon as it is replaced, or its clients would write to two copies.
 mod far_side;
 mod outbox;
 mod sockets;
-mod targets;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -25,6 +24,7 @@ use phalanx_network::nft::{Connection, NftError, Socket};
 use phalanx_network::pods::PodSide;
 use phalanx_network::policies::identify_ingress;
 use phalanx_network::reaction;
+use phalanx_network::silent::targets::{Answer, Cause, Dead, Facts};
 use phalanx_node::Agent;
 use phalanx_security::join::MemberRecord;
 use phalanx_sys::spawn_blocking;
@@ -33,7 +33,6 @@ use tokio::time::{sleep, timeout};
 
 use self::far_side::{FarSides, machine_of};
 use self::sockets::Sockets;
-use self::targets::{Answer, Cause, Dead, Facts};
 use super::Shared;
 use super::tree::task;
 

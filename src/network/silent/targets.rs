@@ -3,19 +3,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
-use phalanx_network::ClusterNetwork;
-use phalanx_network::abort::Side;
-use phalanx_network::catalog::{Catalog, ServiceKey};
-use phalanx_network::nft::Connection;
-use phalanx_network::ports::service_ports;
-use phalanx_network::silent::{self, Reset};
+
+use crate::ClusterNetwork;
+use crate::abort::Side;
+use crate::catalog::{Catalog, ServiceKey};
+use crate::nft::Connection;
+use crate::ports::service_ports;
+use crate::silent::{self, Reset};
 
 /// The port at which a client is probed. Its kernel answers there if it is alive, although nothing listens.
 const DISCARD_PORT: u16 = 9;
 
 /// Why connections to a peer may end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Cause {
+#[non_exhaustive]
+pub enum Cause {
     /// A server has left the Service `kubernetes`.
     ApiServer,
     /// See [`silent::replicas`].
@@ -28,7 +30,8 @@ pub(super) enum Cause {
 
 /// The result of a probe.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Answer {
+#[non_exhaustive]
+pub enum Answer {
     #[default]
     None,
     /// The connection was accepted, but no program has reacted.
@@ -39,7 +42,7 @@ pub(super) enum Answer {
 
 /// What the cluster has recorded at one time.
 #[derive(Default)]
-pub(super) struct Facts {
+pub struct Facts {
     api_servers: BTreeSet<SocketAddr>,
     replicas: BTreeMap<SocketAddr, Reset>,
     out_of_service: BTreeSet<IpNet>,
@@ -94,7 +97,7 @@ impl Facts {
 }
 
 /// The addresses of dead nodes.
-pub(super) struct Dead {
+pub struct Dead {
     ranges: Vec<IpNet>,
     machines: Vec<IpAddr>,
 }
