@@ -24,11 +24,6 @@ use serde_json::json;
 const CLUSTERS: &str = ".phalanx";
 const LINKS: &str = ".local/state/phalanx/clusters";
 
-/// Returns the definition of `phalanx cluster list`.
-pub fn list_command() -> clap::Command {
-    clap::Command::new("list").visible_alias("ls").about("List the local clusters that `up` has created")
-}
-
 /// Runs `phalanx cluster list`.
 pub fn list(global: &Global) -> Result<(), CliError> {
     let selected = global.select().ok().filter(|selection| selection.target != Target::Elsewhere);

@@ -23,7 +23,7 @@ const PODS_NAMED_MAX: usize = 3;
 /// Interval between progress updates.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Arguments of `phalanx down`. The cluster's directory is kept, so `up` can resume it.
+/// Arguments of `phalanx down`. By default, the cluster's directory is kept, so `up` can resume it.
 #[derive(Args, Clone, Debug)]
 #[command(
     after_help = "Each pod gets its terminationGracePeriodSeconds to terminate. Ctrl-C kills the remaining pods immediately.
@@ -35,29 +35,22 @@ pub struct DownArgs {
     /// Kill pods immediately, without a grace period
     #[arg(long)]
     pub now: bool,
-}
 
-/// Further flags of `phalanx down`. [`DownArgs`] cannot gain fields, because programs construct it.
-#[derive(Args, Clone, Debug, Default)]
-pub struct DownFlags {
     /// Stop the cluster with this name; see `phalanx cluster list`
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", display_order = 0)]
     pub name: Option<String>,
 
     /// Also delete the cluster, with its volumes and images. Your own files in its directory are kept
-    #[arg(long)]
+    #[arg(long, display_order = 1)]
     pub delete: bool,
 }
 
-impl DownFlags {
-    /// Adds the flags to `phalanx down`.
-    pub fn add_to(down: clap::Command) -> clap::Command {
-        down.args(Self::augment_args(clap::Command::new("flags")).get_arguments().cloned())
-    }
+/// Runs the command. `global` must already select the cluster of `--name`, which also decides the user namespace.
+pub async fn run(args: DownArgs, global: &Global) -> Result<(), CliError> {
+    if args.delete { stop_and_delete(args, global).await } else { stop_and_keep(args, global).await }
 }
 
-/// Runs `down --delete`.
-pub async fn run_delete(args: DownArgs, global: &Global) -> Result<(), CliError> {
+async fn stop_and_delete(args: DownArgs, global: &Global) -> Result<(), CliError> {
     let dir = global.directory_without_installed();
     let cluster = LocalCluster::open(&dir).or_else(|error| LocalCluster::unfinished(&dir).ok_or(error));
     let cluster = cluster.map_err(|error| match error {
@@ -113,8 +106,7 @@ fn check_is_meant(cluster: &LocalCluster, global: &Global) -> Result<(), CliErro
     Ok(())
 }
 
-/// Runs the command.
-pub async fn run(args: DownArgs, global: &Global) -> Result<(), CliError> {
+async fn stop_and_keep(args: DownArgs, global: &Global) -> Result<(), CliError> {
     if let Some(which) = global.disagreement() {
         warn(&which);
     }

@@ -1,6 +1,7 @@
 //! `phalanx up`: starts a local cluster, with one process per node.
 
 mod changes;
+mod defaulted;
 mod ports;
 mod volumes;
 
@@ -8,8 +9,9 @@ use std::io::{ErrorKind, IsTerminal};
 use std::path::Path;
 
 use clap::Args;
+use clap::builder::StringValueParser;
 use phalanx_cli_base::error::{complain, print, warn};
-pub use phalanx_cli_base::interrupts::Interrupts;
+use phalanx_cli_base::interrupts::Interrupts;
 use phalanx_cli_base::{CliError, Global, selection, text};
 use phalanx_cluster::admin::status::{silent, unisolated};
 use phalanx_cluster::launcher::lifeline::{self, Lifeline};
@@ -21,12 +23,10 @@ use phalanx_network::load_balancer::AddressPool;
 use phalanx_network::{ClusterNetwork, pods};
 use serde_json::json;
 
-pub use self::changes::Given;
+pub use self::defaulted::Defaulted;
+use self::defaulted::DefaultedParser;
 use crate::server::RangeArgs;
 use crate::{clusters, origin, simulate, traces};
-
-const NODES: u32 = 3;
-const NAME: &str = "phalanx";
 
 /// Arguments of `phalanx up`.
 #[derive(Args, Clone, Debug)]
@@ -38,16 +38,16 @@ const NAME: &str = "phalanx";
 If the directory already holds a cluster, that cluster is resumed with its earlier settings, except for the flags that you pass.")]
 pub struct UpArgs {
     /// Number of nodes of a new cluster
-    #[arg(long, value_name = "N", default_value_t = NODES)]
-    pub nodes: u32,
+    #[arg(long, value_name = "N", default_value = "3", value_parser = DefaultedParser(clap::value_parser!(u32)))]
+    pub nodes: Defaulted<u32>,
 
     /// Number of nodes that are servers, preferably odd [default: 3 with three or more nodes, else 1]
     #[arg(long, value_name = "M")]
     pub servers: Option<u32>,
 
     /// Name of the cluster. If the default directory holds another, this one is in ~/.phalanx/NAME
-    #[arg(long, value_name = "NAME", default_value = NAME)]
-    pub name: String,
+    #[arg(long, value_name = "NAME", default_value = "phalanx", value_parser = DefaultedParser(StringValueParser::new()))]
+    pub name: Defaulted<String>,
 
     /// Runtime for pods without a runtime class; with `auto`, an existing cluster keeps its setting
     #[arg(long, value_name = "NAME", value_enum, default_value_t)]
@@ -60,7 +60,8 @@ pub struct UpArgs {
     /// HTTP and HTTPS ports for Ingress traffic, or `off`. One node at a time opens them while Ingresses exist
     /// [default: 80,443; without root, 18080,18443 or the next free pair]
     #[arg(long, value_name = "HTTP,HTTPS", default_value_t, hide_default_value = true)]
-    pub ingress_ports: IngressPorts,
+    #[arg(value_parser = DefaultedParser(str::parse::<IngressPorts>))]
+    pub ingress_ports: Defaulted<IngressPorts>,
 
     /// Serve the kubelet API on this port on the first node, and on consecutive ports on the others
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
@@ -86,26 +87,20 @@ pub struct UpArgs {
 
 /// Runs the command.
 pub async fn run(args: UpArgs, global: &Global) -> Result<(), CliError> {
-    let given = Given::inferred(&args);
-    run_with(args, given, global).await
-}
-
-/// Runs the command, and applies the flags that were `given` to an existing cluster.
-pub async fn run_with(args: UpArgs, given: Given, global: &Global) -> Result<(), CliError> {
     let dir = std::path::absolute(global.directory_of_up())?;
-    let servers = args.servers.unwrap_or(if args.nodes >= 3 { 3 } else { 1 });
+    let servers = args.servers.unwrap_or(if args.nodes.value >= 3 { 3 } else { 1 });
     if let Some(url) = args.traces.as_deref().filter(|url| !url.is_empty()) {
         // Validate the URL here: the nodes would report it only in their logs.
         traces::open(url, "")?;
     }
     let mut options = UpOptions {
         dir: dir.clone(),
-        nodes: args.nodes,
+        nodes: args.nodes.value,
         servers,
-        cluster: args.name.clone(),
+        cluster: args.name.value.clone(),
         runtime: args.runtime,
         network: args.ranges.network()?,
-        ingress: args.ingress_ports,
+        ingress: args.ingress_ports.value,
         kubelet_port: args.kubelet_port,
         load_balancer: args.load_balancer_addresses.clone(),
         traces: args.traces.clone(),
@@ -122,11 +117,12 @@ pub async fn run_with(args: UpArgs, given: Given, global: &Global) -> Result<(),
         && !ClusterDir(dir.clone()).foreground().exists()
         && let Some(_lock) = ClusterDir(dir.clone()).lock().map_err(CliError::new)?
     {
-        complete(cluster, &args, given).await?;
+        complete(cluster, &args).await?;
         return announce(cluster, quiet).await;
     }
 
-    let is_second = existing.is_none() && given.name && clusters::is_in_home(&dir) && dir.ends_with(&args.name);
+    let is_second =
+        existing.is_none() && args.name.given().is_some_and(|name| clusters::is_in_home(&dir) && dir.ends_with(name));
     let others: Vec<_> = clusters::all(global).into_iter().filter(|other| other.place() != dir).collect();
     if is_second && options.network.is_none() {
         options.network = unused_ranges(&others).await;
@@ -136,10 +132,10 @@ pub async fn run_with(args: UpArgs, given: Given, global: &Global) -> Result<(),
     let mut foreground = None;
     let prepare = |file: &mut ClusterFile| {
         origin::claim(&ClusterDir(dir.clone()), file)?;
-        if let Some(why) = impossible(&args, given, file, &dir) {
+        if let Some(why) = impossible(&args, file, &dir) {
             warn(&format!("warning: {why}"));
         }
-        set_ports(file, &args, given, is_second, &others);
+        set_ports(file, &args, is_second, &others);
 
         let tied = lifeline::tie(&ClusterDir(dir.clone()), !args.detach);
         foreground = tied.map_err(|error| LocalError::Other(format!("cannot lock {}: {error}", dir.display())))?;
@@ -222,10 +218,10 @@ pub async fn run_with(args: UpArgs, given: Given, global: &Global) -> Result<(),
 }
 
 /// Checks that a running cluster is as the flags describe it, and starts its stopped nodes.
-async fn complete(cluster: &LocalCluster, args: &UpArgs, given: Given) -> Result<(), CliError> {
+async fn complete(cluster: &LocalCluster, args: &UpArgs) -> Result<(), CliError> {
     let file = cluster.view().file;
     cluster.check_ranges(args.ranges.network()?).map_err(CliError::new)?;
-    if let Some(why) = impossible(args, given, &file, &cluster.place()) {
+    if let Some(why) = impossible(args, &file, &cluster.place()) {
         return Err(CliError::new(why));
     }
 
@@ -233,7 +229,7 @@ async fn complete(cluster: &LocalCluster, args: &UpArgs, given: Given) -> Result
     let nodes = cluster.nodes();
     let running = nodes.iter().filter_map(|node| processes::process(node.pid?));
     let started_with: Vec<String> = running.flat_map(|process| process.args).collect();
-    let changed = changes::at_restart(args, given, &file, &started_with).join(", ");
+    let changed = changes::at_restart(args, &file, &started_with).join(", ");
     if !changed.is_empty() {
         return Err(CliError::new(format!(
             "cannot change {changed} while the cluster is running; run `phalanx down --dir {dir}`, which keeps its data, and repeat this command"
@@ -250,8 +246,8 @@ async fn complete(cluster: &LocalCluster, args: &UpArgs, given: Given) -> Result
 }
 
 /// Explains the flags that the existing cluster cannot follow, if there are any.
-fn impossible(args: &UpArgs, given: Given, file: &ClusterFile, dir: &Path) -> Option<String> {
-    let flags = changes::impossible(args, given, file).join(", ");
+fn impossible(args: &UpArgs, file: &ClusterFile, dir: &Path) -> Option<String> {
+    let flags = changes::impossible(args, file).join(", ");
     let dir = text::shell_word(dir);
     (!flags.is_empty()).then(|| {
         format!(
@@ -272,10 +268,10 @@ async fn unused_ranges(others: &[LocalCluster]) -> Option<ClusterNetwork> {
 }
 
 /// Applies the port flags to a cluster that is about to start.
-fn set_ports(file: &mut ClusterFile, args: &UpArgs, given: Given, is_second: bool, others: &[LocalCluster]) {
+fn set_ports(file: &mut ClusterFile, args: &UpArgs, is_second: bool, others: &[LocalCluster]) {
     file.kubelet_port = args.kubelet_port.or(file.kubelet_port);
-    if given.ingress_ports {
-        file.ingress = args.ingress_ports;
+    if let Some(ports) = args.ingress_ports.given() {
+        file.ingress = *ports;
     } else if file.ingress == IngressPorts::default() {
         let others: Vec<_> = others.iter().map(|other| other.view().file.ingress).collect();
         file.ingress = ports::choose(&others, is_second, ports::probe);

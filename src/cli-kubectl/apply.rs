@@ -12,7 +12,7 @@ mod verdict;
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
-use clap::{Arg, ArgMatches, Args};
+use clap::Args;
 use phalanx_api::patch::three_way::{self, LAST_APPLIED};
 use phalanx_cli_base::client::{APPLY_PATCH, ApiClient, JSON, MERGE_PATCH, Payload, STRATEGIC_PATCH};
 use phalanx_cli_base::error::{remark, warn};
@@ -37,6 +37,9 @@ use crate::{last_applied, refusal, replace};
 const FIELD_MANAGER: &str = "phalanx-client-side-apply";
 const FIELD_MANAGER_SERVER_SIDE: &str = "phalanx";
 
+/// `replace` shares `--timeout`, but waits only for deletions.
+const TIMEOUT_HELP: &str = "How long to wait, such as 30s or 10m [default: 5m for --progress; no limit for a deletion]";
+
 /// Metadata that only a server writes.
 pub(crate) const SERVERS_METADATA: [&str; 8] = [
     "creationTimestamp",
@@ -53,6 +56,7 @@ pub(crate) const SERVERS_METADATA: [&str; 8] = [
 #[derive(Args, Clone, Debug)]
 #[command(
     args_conflicts_with_subcommands = true,
+    mut_arg("timeout", |flag| flag.help(TIMEOUT_HELP)),
     after_help = "Examples:
   phalanx apply -f web.yaml                     Apply a file with any number of documents
   phalanx apply -f deploy/ -R                   Apply a directory recursively
@@ -125,31 +129,15 @@ pub struct ApplyArgs {
 
     #[command(flatten)]
     pub validation: Validation,
-}
 
-/// Adds `--progress` to the command. It is not in [`ApplyArgs`], because programs construct that struct.
-pub fn add_progress_flag(apply: clap::Command) -> clap::Command {
-    let help = "Wait until the new pods stay up and answer, and print the URLs or why they do not [default: true for a \
-                Compose project that you apply at a terminal, or that has `build` without `image`]";
-    let flag = Arg::new("progress").long("progress").value_name("BOOL").value_parser(clap::value_parser!(bool));
-    let flag = flag.num_args(0..=1).require_equals(true).default_missing_value("true").help(help);
-
-    let timeout = "How long to wait, such as 30s or 10m [default: 5m for --progress; no limit for a deletion]";
-    apply.arg(flag).mut_arg("timeout", |flag| flag.help(timeout))
-}
-
-/// Returns the value of `--progress`, if it was given.
-pub fn progress_flag(apply: &ArgMatches) -> Option<&bool> {
-    apply.get_one("progress")
+    /// Wait until the new pods stay up and answer, and print the URLs or why they do not [default: true for a Compose
+    /// project that you apply at a terminal, or that has `build` without `image`]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub progress: Option<bool>,
 }
 
 /// Runs the command.
 pub async fn run(args: ApplyArgs, global: &Global) -> Result<(), CliError> {
-    run_with(args, None, global).await
-}
-
-/// Runs the command with this value of `--progress`.
-pub async fn run_with(args: ApplyArgs, progress_flag: Option<bool>, global: &Global) -> Result<(), CliError> {
     if let Some(command) = &args.command {
         return last_applied::run(command, global).await;
     }
@@ -177,7 +165,7 @@ pub async fn run_with(args: ApplyArgs, progress_flag: Option<bool>, global: &Glo
     let is_real = args.dry_run == DryRun::None;
     // Scripts rely on `apply` returning at once, but no earlier version accepted a build without an image.
     let lacks_image = builds.iter().any(|build| build.need == Need::OnlySource);
-    let waits = is_real && progress_flag.unwrap_or_else(|| is_compose && (is_typed() || lacks_image));
+    let waits = is_real && args.progress.unwrap_or_else(|| is_compose && (is_typed() || lacks_image));
 
     projects.is_whole |= args.whole_project;
     projects.check(&client).await?;
@@ -232,7 +220,7 @@ pub async fn run_with(args: ApplyArgs, progress_flag: Option<bool>, global: &Glo
         release.wait(&progress).await?;
         drop(progress);
         release.report(global.output.is_some()).await?;
-    } else if is_compose && is_real && has_changed && progress_flag.is_none() {
+    } else if is_compose && is_real && has_changed && args.progress.is_none() {
         remark("To wait until the services are up and see their URLs, add --progress.");
     }
     outcomes.end()

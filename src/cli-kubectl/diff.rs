@@ -103,6 +103,7 @@ async fn differ(args: DiffArgs, global: &Global) -> Result<bool, CliError> {
     let own = |object: Value| if shows_owners { object } else { text::without_managed_fields(object) };
     let applied = ApplyArgs {
         whole_project: false,
+        progress: None,
         command: None,
         force: false,
         removal: Removal { grace_period: None, timeout: 0, cascade: Cascade::Background },

@@ -2,7 +2,7 @@
 //!
 //! The diagnosis is in `phalanx-why`, which the console also uses.
 
-use clap::{Arg, ArgAction, Args};
+use clap::Args;
 use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::error::{print, warn};
 use phalanx_cli_base::progress::Progress;
@@ -12,8 +12,6 @@ use serde_json::Value;
 
 use crate::discovery::Resources;
 
-/// Stands for `-A` in [`WhyArgs::what`], because a released struct can get no further field.
-const ALL: &str = "--all-namespaces";
 /// The resources in which a name without a type is sought. The first match wins.
 const BY_NAME: [&str; 11] = [
     "pods",
@@ -31,8 +29,6 @@ const BY_NAME: [&str; 11] = [
 
 /// Arguments of `phalanx why`.
 #[derive(Args, Clone, Debug)]
-#[command(arg = Arg::new("all_namespaces").short('A').long("all-namespaces").action(ArgAction::SetTrue)
-    .conflicts_with("what").help("List what is broken in all namespaces"))]
 #[command(after_help = "Examples:
   phalanx why                   What is broken in the namespace and on the nodes
   phalanx why web-1             Why a pod is pending, crashing, unresponsive or was moved
@@ -42,8 +38,12 @@ const BY_NAME: [&str; 11] = [
   phalanx why namespace/shop    What is broken in a namespace, or blocks its deletion")]
 pub struct WhyArgs {
     /// The objects, as NAME, TYPE/NAME... or TYPE NAME...; without any, all that are broken
-    #[arg(value_name = "OBJECT", default_value_if("all_namespaces", "true", ALL))]
+    #[arg(value_name = "OBJECT")]
     pub what: Vec<String>,
+
+    /// List what is broken in all namespaces
+    #[arg(short = 'A', long, conflicts_with = "what")]
+    pub all_namespaces: bool,
 }
 
 /// Runs the command.
@@ -51,8 +51,8 @@ pub async fn run(args: WhyArgs, global: &Global) -> Result<(), CliError> {
     let progress = Progress::start("Querying the server");
     let client = ApiClient::connect(global).await?;
     let answers = match args.what.as_slice() {
+        [] if args.all_namespaces => vec![phalanx_why::survey(&client, None).await?],
         [] => vec![phalanx_why::survey(&client, Some(&client.namespace)).await?],
-        [all] if all == ALL => vec![phalanx_why::survey(&client, None).await?],
         [name] if !name.contains('/') => vec![by_name(&client, name).await?],
         what => by_type(&client, what).await?,
     };

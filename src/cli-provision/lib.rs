@@ -15,7 +15,6 @@
 #![forbid(unsafe_code)]
 
 mod contents;
-mod data_flags;
 mod dry_run;
 mod execute;
 mod file;
@@ -37,7 +36,7 @@ mod ssh;
 mod status;
 
 use std::io::{IsTerminal, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
@@ -46,7 +45,6 @@ use phalanx_cli_base::interrupts::Interrupts;
 use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::{CliError, Global, Output, text};
 
-pub use crate::data_flags::DataFlags;
 use crate::dry_run::DryRun;
 use crate::execute::Executor;
 use crate::file::ClusterFile;
@@ -79,6 +77,7 @@ pub struct ClusterArgs {
 
     /// The cluster file
     #[arg(short, long = "filename", value_name = "FILE", default_value = "cluster.yaml", global = true)]
+    #[arg(display_order = 2)]
     pub file: PathBuf,
 }
 
@@ -86,12 +85,36 @@ pub struct ClusterArgs {
 #[derive(Subcommand, Clone, Debug)]
 pub enum ClusterCommand {
     /// Show the steps that `apply` would take; changes nothing
-    Plan,
+    Plan(PlanArgs),
     /// Make the machines match the file; repeat it after an interruption
-    Apply(ApplyOptions),
+    Apply(ApplyArgs),
+    /// List the local clusters that `up` has created
+    #[command(visible_alias = "ls")]
+    List,
+}
+
+/// Arguments of `phalanx cluster plan`, which decide the steps.
+#[derive(Args, Clone, Debug)]
+pub struct PlanArgs {
+    /// Restore the cluster on fresh machines, from a name at the destination of backup.yaml, s3://BUCKET/KEY or a local
+    /// file [default: the latest backup]
+    #[arg(long, value_name = "BACKUP", display_order = 0)]
+    restore: Option<Option<String>>,
+    /// Move the local volumes of the hosts that are removed to this node
+    #[arg(long, value_name = "NODE", display_order = 1)]
+    move_volumes_to: Option<String>,
 }
 
 /// Arguments of `phalanx cluster apply`.
+#[derive(Args, Clone, Debug)]
+pub struct ApplyArgs {
+    #[command(flatten)]
+    pub options: ApplyOptions,
+    #[command(flatten)]
+    plan: PlanArgs,
+}
+
+/// How `phalanx cluster apply` carries out the steps.
 #[derive(Args, Clone, Copy, Debug)]
 pub struct ApplyOptions {
     /// Remove nodes, and replace keys and passphrases, without asking
@@ -125,12 +148,13 @@ fn limit(given: &str) -> Result<u64, String> {
 
 /// Runs the command.
 pub async fn run(args: ClusterArgs, global: &Global) -> Result<(), CliError> {
-    run_with(args, DataFlags::default(), global).await
-}
+    let (flags, options) = match args.command {
+        ClusterCommand::Plan(flags) => (flags, None),
+        ClusterCommand::Apply(apply) => (apply.plan, Some(apply.options)),
+        ClusterCommand::List => return phalanx_cli_cluster::clusters::list(global),
+    };
 
-/// Runs the command with `--restore` or `--move-volumes-to`.
-pub async fn run_with(args: ClusterArgs, flags: DataFlags, global: &Global) -> Result<(), CliError> {
-    match Box::pin(run_command(args, &flags, global)).await {
+    match Box::pin(run_command(&args.file, &flags, options, global)).await {
         // The usual report would join the lines.
         Err(CliError::Message(lines)) if lines.contains('\n') => {
             warn(&format!("error: {}", text::harmless(&lines)));
@@ -140,20 +164,26 @@ pub async fn run_with(args: ClusterArgs, flags: DataFlags, global: &Global) -> R
     }
 }
 
-async fn run_command(args: ClusterArgs, flags: &DataFlags, global: &Global) -> Result<(), CliError> {
-    let file = ClusterFile::read(&args.file)?;
+/// Shows the plan, and applies it if there are `options`.
+async fn run_command(
+    path: &Path,
+    flags: &PlanArgs,
+    options: Option<ApplyOptions>,
+    global: &Global,
+) -> Result<(), CliError> {
+    let file = ClusterFile::read(path)?;
     refuse(contents::check(&file).refusals)?;
     let manifests = file.manifests.iter().map(|source| Manifest::read(&file, source));
     let manifests = manifests.collect::<Result<Vec<_>, _>>()?;
     let mut interrupts = Interrupts::listen()?;
     let mut fleet = Fleet::new(&file)?;
     let work = Box::pin(async {
-        match args.command {
-            ClusterCommand::Plan => match restore::plan(&mut fleet, flags, global).await? {
+        match options {
+            None => match restore::plan(&mut fleet, flags, global).await? {
                 Some(_) => Ok(()),
                 None => show_plan(&mut fleet, &manifests, flags, global).await.map(drop),
             },
-            ClusterCommand::Apply(options) => apply(&mut fleet, &manifests, options, flags, global).await,
+            Some(options) => apply(&mut fleet, &manifests, options, flags, global).await,
         }
     });
     let result = tokio::select! {
@@ -170,7 +200,7 @@ async fn apply(
     fleet: &mut Fleet<'_>,
     manifests: &[Manifest],
     options: ApplyOptions,
-    flags: &DataFlags,
+    flags: &PlanArgs,
     global: &Global,
 ) -> Result<(), CliError> {
     let started = Instant::now();
@@ -234,7 +264,7 @@ async fn apply(
 async fn show_plan(
     fleet: &mut Fleet<'_>,
     manifests: &[Manifest],
-    flags: &DataFlags,
+    flags: &PlanArgs,
     global: &Global,
 ) -> Result<Plan, CliError> {
     let file = fleet.file;

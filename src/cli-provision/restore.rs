@@ -21,7 +21,7 @@ use serde_json::json;
 use tokio::io::BufReader;
 
 use self::destination::{Backup, Destination, Source};
-use crate::DataFlags;
+use crate::PlanArgs;
 use crate::execute::Executor;
 use crate::file::{ClusterFile, Host};
 use crate::fleet::Fleet;
@@ -62,7 +62,7 @@ enum Unpacked {
 
 /// Checks the machines, and prints the step that restores them. Returns `None` without `--restore`, or if an earlier run
 /// has taken that step.
-pub async fn plan(fleet: &mut Fleet<'_>, flags: &DataFlags, global: &Global) -> Result<Option<Backup>, CliError> {
+pub async fn plan(fleet: &mut Fleet<'_>, flags: &PlanArgs, global: &Global) -> Result<Option<Backup>, CliError> {
     let Some(wanted) = flags.restore.as_ref().map(Option::as_deref) else { return Ok(None) };
     let progress = Progress::start(format!("Inspecting {}", text::counted(fleet.file.hosts.len(), "machine")));
     fleet.observe().await?;

@@ -58,7 +58,7 @@ use super::log_writer::LogWriter;
 Exit codes: 0 success, 1 failure, 2 invalid command line, 129 terminal closed, 130 interrupted by Ctrl-C, \
 143 terminated by SIGTERM. exec and attach return the exit code of the remote command."
 )]
-pub struct Cli {
+pub(crate) struct Cli {
     /// The global flags.
     #[command(flatten)]
     pub global: Global,
@@ -73,10 +73,12 @@ impl Cli {
         let global = &mut self.global;
         let mut warning = None;
         match &self.command {
-            Command::UpWith(args, given) if given.name => {
-                global.dir = clusters::directory_for_up(&args.name, global)?.or(global.dir.take());
+            Command::Up(args) => {
+                if let Some(name) = args.name.given() {
+                    global.dir = clusters::directory_for_up(name, global)?.or(global.dir.take());
+                }
             }
-            Command::DownWith(_, down::DownFlags { name: Some(name), .. }) => {
+            Command::Down(down::DownArgs { name: Some(name), .. }) => {
                 global.dir = Some(clusters::directory_of(name, global)?);
             }
             // These pin the current context, which would pass for a flag.
@@ -104,30 +106,17 @@ impl Cli {
 /// The commands.
 #[derive(Subcommand, Debug)]
 #[allow(clippy::large_enum_variant, reason = "a process has one")]
-pub enum Command {
+pub(crate) enum Command {
     /// Start five nodes, kill one, kill the leader, and measure the recovery
     #[cfg(feature = "demo")]
     Demo(demo::DemoArgs),
     /// Start a local cluster, with one process per node
     Up(up::UpArgs),
-    /// `up`, with the flags that were given
-    #[command(skip)]
-    UpWith(up::UpArgs, up::Given),
     /// Stop or delete a cluster started by `up`, including its pods
     Down(down::DownArgs),
-    /// `down` with `--name` and `--delete`
-    #[command(skip)]
-    DownWith(down::DownArgs, down::DownFlags),
-    /// `cluster list`
-    #[command(skip)]
-    ClusterList,
     /// Set up and upgrade the machines of a cluster file over ssh; list local clusters
     #[cfg(feature = "kubectl")]
     Cluster(provision::ClusterArgs),
-    /// `cluster` with `--restore` or `--move-volumes-to`
-    #[cfg(feature = "kubectl")]
-    #[command(skip)]
-    ClusterWithData(provision::ClusterArgs, provision::DataFlags),
     /// Show the cluster's nodes, leader and leases
     Status(status::StatusArgs),
     /// Show the live supervision tree of the cluster
@@ -192,10 +181,6 @@ pub enum Command {
     /// Create or update objects from manifests
     #[cfg(feature = "kubectl")]
     Apply(apply::ApplyArgs),
-    /// `apply` with `--progress`
-    #[cfg(feature = "kubectl")]
-    #[command(skip)]
-    ApplyWithProgress(apply::ApplyArgs, bool),
     /// Create objects from manifests or flags
     #[cfg(feature = "kubectl")]
     Create(create::CreateArgs),
@@ -371,7 +356,7 @@ impl Command {
     /// Returns whether the command starts nodes or pods, which may outlive its caller.
     fn starts_processes(&self) -> bool {
         match self {
-            Self::Up(_) | Self::UpWith(..) | Self::Chaos(_) => true,
+            Self::Up(_) | Self::Chaos(_) => true,
             #[cfg(feature = "demo")]
             Self::Demo(_) | Self::Bench(_) => true,
             _ => matches!(self.setting(), Setting::Member),
@@ -401,10 +386,10 @@ impl Command {
             Self::Server(args) if args.command.is_some() => return None,
             Self::Server(args) => args.member.runtime,
             Self::Agent(args) => args.member.runtime,
-            Self::Up(args) | Self::UpWith(args, _) => args.runtime,
+            Self::Up(args) => args.runtime,
             Self::Image(args) => return args.needs_user_namespace(global).then_some(true),
             // Only there can it remove the files of the containers' users.
-            Self::Down(_) | Self::DownWith(..) => {
+            Self::Down(_) => {
                 return Some(phalanx_cluster::layout::pod_host(&self.directory(global)).exists());
             }
             Self::Chaos(_) => return Some(false),
@@ -417,7 +402,7 @@ impl Command {
     fn directory(&self, global: &Global) -> PathBuf {
         let dir = match self {
             Self::Server(_) | Self::Agent(_) => global.directory_of_member(),
-            Self::Up(_) | Self::UpWith(..) => global.directory_of_up(),
+            Self::Up(_) => global.directory_of_up(),
             _ => global.directory(),
         };
         std::path::absolute(&dir).unwrap_or(dir)
@@ -508,14 +493,9 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
         #[cfg(feature = "demo")]
         Command::Demo(args) => demo::run(args, global).await,
         Command::Up(args) => up::run(args, global).await,
-        Command::UpWith(args, given) => up::run_with(args, given, global).await,
-        Command::DownWith(args, flags) if flags.delete => down::run_delete(args, global).await,
-        Command::Down(args) | Command::DownWith(args, _) => down::run(args, global).await,
-        Command::ClusterList => clusters::list(global),
+        Command::Down(args) => down::run(args, global).await,
         #[cfg(feature = "kubectl")]
         Command::Cluster(args) => provision::run(args, global).await,
-        #[cfg(feature = "kubectl")]
-        Command::ClusterWithData(args, flags) => provision::run_with(args, flags, global).await,
         Command::Status(args) => status::run(args, global).await,
         Command::Tree(args) => tree::run(args, global).await,
         Command::Actors(args) => actors::run(args, global).await,
@@ -551,8 +531,6 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
         Command::Why(args) => why::run(args, global).await,
         #[cfg(feature = "kubectl")]
         Command::Apply(args) => apply::run(args, global).await,
-        #[cfg(feature = "kubectl")]
-        Command::ApplyWithProgress(args, progress) => apply::run_with(args, Some(progress), global).await,
         #[cfg(feature = "kubectl")]
         Command::Create(args) => create::run(args, global).await,
         #[cfg(feature = "kubectl")]
@@ -695,7 +673,7 @@ mod tests {
 
     #[test]
     fn the_command_tree_is_consistent() {
-        line::without_connection_flags().debug_assert();
+        Cli::command().debug_assert();
     }
 
     #[test]
@@ -739,6 +717,14 @@ mod tests {
         for (flag, value) in [("--api", "192.0.2.3:6443"), ("--kubelet-port", "10250")] {
             assert_eq!(server(&["--witness", flag, value]), Err(2), "a witness has no {flag}");
         }
+    }
+
+    #[test]
+    fn up_distinguishes_a_default_from_the_same_value_on_the_command_line() {
+        let cli = Cli::try_parse_from(["phalanx", "up", "--nodes", "3"]).expect("parsed");
+        let Command::Up(args) = cli.command else { panic!("another command") };
+        assert_eq!(args.nodes.given(), Some(&3));
+        assert_eq!(args.name.given(), None);
     }
 
     #[test]

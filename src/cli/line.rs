@@ -6,16 +6,13 @@
 use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{ArgMatches, CommandFactory, FromArgMatches};
-use phalanx_cli_cluster::down::DownFlags;
-use phalanx_cli_cluster::{config, up};
-#[cfg(feature = "kubectl")]
-use phalanx_cli_kubectl::apply;
-#[cfg(feature = "kubectl")]
-use phalanx_cli_provision::DataFlags;
+use clap::{CommandFactory, FromArgMatches};
+use phalanx_cli_base::Output;
+use phalanx_cli_base::reach::{self, Reach};
+use phalanx_cli_cluster::config;
 
-use super::reach::{self, Reach};
-use super::{Cli, Command, Global, Output, compose_hint, help};
+use super::commands::Cli;
+use super::{compose_hint, help};
 
 /// The verbosity level from which kubectl logs requests and responses.
 const VERY_VERBOSE: u8 = 6;
@@ -32,17 +29,7 @@ const IGNORED_FLAGS: [(&str, &str); 6] = [
 
 /// Returns the command tree with all flags.
 pub fn command() -> clap::Command {
-    reach::known_to(without_connection_flags())
-}
-
-/// Returns the command tree with each command's own flags.
-pub fn without_connection_flags() -> clap::Command {
-    let program = Cli::command().mut_subcommand("down", DownFlags::add_to);
-    #[cfg(feature = "kubectl")]
-    let program = program.mut_subcommand("apply", apply::add_progress_flag).mut_subcommand("cluster", |cluster| {
-        DataFlags::add_to(cluster).subcommand(phalanx_cli_cluster::clusters::list_command())
-    });
-    program
+    reach::known_to(Cli::command())
 }
 
 /// Parses a command line that starts with the program name.
@@ -85,38 +72,12 @@ fn read(words: &[OsString]) -> Result<Cli, clap::Error> {
     if !added.is_empty() {
         matches = command.try_get_matches_from_mut(words.iter().cloned().chain(added.into_iter().map(Into::into)))?;
     }
-    let parsed =
-        command_of(&matches).and_then(|command| Ok(Cli { global: Global::from_arg_matches(&matches)?, command }));
-    let mut cli = parsed.map_err(|error| error.format(&mut command))?;
+    let mut cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
     cli.global.reach = Reach::of(&matches).map_err(|why| command.error(ErrorKind::ArgumentConflict, why))?;
     if let Some(template) = cli.global.reach.template() {
         cli.global.output = Some(Output::Template(template));
     }
     Ok(cli)
-}
-
-/// Reads the command, including the flags and subcommands that its released argument struct lacks.
-fn command_of(matches: &ArgMatches) -> Result<Command, clap::Error> {
-    let (name, own) = matches.subcommand().unwrap_or(("", matches));
-    if name == "cluster" && own.subcommand_name() == Some("list") {
-        return Ok(Command::ClusterList);
-    }
-
-    Ok(match Command::from_arg_matches(matches)? {
-        Command::Up(args) => Command::UpWith(args, up::Given::of(own)),
-        Command::Down(args) => Command::DownWith(args, DownFlags::from_arg_matches(own)?),
-        #[cfg(feature = "kubectl")]
-        Command::Cluster(args) => match DataFlags::of(own) {
-            Some(flags) => Command::ClusterWithData(args, flags),
-            None => Command::Cluster(args),
-        },
-        #[cfg(feature = "kubectl")]
-        Command::Apply(args) => match apply::progress_flag(own) {
-            Some(progress) => Command::ApplyWithProgress(args, *progress),
-            None => Command::Apply(args),
-        },
-        command => command,
-    })
 }
 
 fn context(error: &clap::Error, kind: ContextKind) -> Option<&str> {
@@ -194,6 +155,7 @@ fn short(letters: &str, value: &str) -> Option<Option<String>> {
 #[cfg(all(test, feature = "kubectl"))]
 mod tests {
     use super::*;
+    use crate::cli::commands::Command;
 
     fn read(line: &str) -> Result<Command, clap::Error> {
         parse(line.split(' ').map(OsString::from).collect()).map(|cli| cli.command)

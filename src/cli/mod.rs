@@ -1,9 +1,11 @@
 //! The `phalanx` command line.
 //!
 //! The commands live in the `phalanx-cli-*` crates. Each has an argument struct, a function
-//! `run(args, &Global) -> Result<(), CliError>`, a variant in [`Command`] and a line in `dispatch`. A command must
-//! never panic on input from a user, a file or a server. A failure becomes one line on standard error
+//! `run(args, &Global) -> Result<(), CliError>`, a variant in `commands::Command` and a line in `dispatch`. A command
+//! must never panic on input from a user, a file or a server. A failure becomes one line on standard error
 //! ([`error::report`]).
+//!
+//! That command tree is private. The exported [`Cli`] and [`Command`] are frozen, and the binary does not use them.
 
 mod commands;
 mod compose_hint;
@@ -14,5 +16,5 @@ mod log_writer;
 mod reference;
 mod unused_pod_host;
 
-pub use self::commands::{Cli, Command, main};
+pub use self::commands::main;
 pub use crate::compat::cli::*;

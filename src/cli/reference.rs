@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use clap::{Arg, Command};
+use clap::{Arg, Command, CommandFactory};
+use phalanx_cli_base::reach;
 
-use super::{help, line, reach};
+use super::commands::Cli;
+use super::help;
 
 /// Set this variable to rewrite the pages instead of checking them.
 const UPDATE: &str = "PHALANX_UPDATE_DOCS";
@@ -77,7 +79,7 @@ fn section(page: &mut String, parent: &str, command: &Command) {
 }
 
 fn pages() -> BTreeMap<String, String> {
-    let mut program = line::without_connection_flags();
+    let mut program = Cli::command();
     program.build();
     let mut index = format!("{GENERATED}# CLI reference\n\n`phalanx COMMAND --help` prints the same information.\n");
     let mut pages = BTreeMap::new();

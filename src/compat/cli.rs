@@ -1,6 +1,25 @@
 //! The released items of the command line's crates.
 
+#[cfg(feature = "kubectl")]
+pub mod apply;
+mod command;
+pub mod down;
+#[cfg(feature = "ui")]
+pub mod failover;
+mod frozen;
+#[cfg(feature = "kubectl")]
+pub mod provision;
+#[cfg(feature = "kubectl")]
+pub mod prune;
+#[cfg(all(test, feature = "kubectl"))]
+mod tests;
+pub mod up;
+#[cfg(feature = "kubectl")]
+pub mod why;
+
 pub use phalanx_cli_base::{CliError, Global, Output};
+
+pub use self::command::{Cli, Command};
 
 modules! {
     from phalanx_cli_cluster;
@@ -9,7 +28,6 @@ modules! {
     authority { AuthorityArgs, AuthorityCommand, run }
     backup { BackupArgs, PassphraseArgs, RecoverArgs, RestoreArgs, StoreArgs, recover, restore, run }
     chaos { ChaosArgs, ChaosCommand, run }
-    down { DownArgs, run, stop }
     encryption { EncryptionArgs, run }
     #[cfg(target_os = "linux")]
     image { ImageArgs, ImageCommand, run }
@@ -20,7 +38,6 @@ modules! {
     status { StatusArgs, run }
     token { Role, TokenArgs, TokenCommand, run, servers }
     tree { Source, TreeArgs, run }
-    up { Interrupts, UpArgs, run }
     votes { ServerCommand, run }
 }
 
@@ -29,7 +46,6 @@ modules! {
     from phalanx_cli_kubectl;
     api_resources { ApiResourcesArgs, SortBy, run }
     api_versions { ApiVersionsArgs, run }
-    apply { ApplyArgs, applied, run }
     auth { AuthArgs, AuthCommand, run }
     autoscale { AutoscaleArgs, run }
     certificate { CertificateArgs, CertificateCommand, Requests, run }
@@ -64,7 +80,6 @@ modules! {
     patch { Form, PatchArgs, run }
     pod { Chosen, Search, all, choose, connect, container, ended, exit_code, keeps_stdin_open, selector_text }
     port_forward { PortForwardArgs, Ports, run }
-    prune { left_over, run }
     reconcile { ReconcileArgs, run }
     refusal { of, of_patch }
     replace { Removal, ReplaceArgs, run }
@@ -79,7 +94,6 @@ modules! {
     top { METRICS, SortBy, TopArgs, Used, What, Which, run, used }
     version { VersionArgs, run }
     wait { WaitArgs, Wanted, run, until }
-    why { WhyArgs, run }
 }
 
 modules! {
@@ -163,14 +177,6 @@ pub mod demo {
         lines { HONESTY, line, table }
         view { run }
     }
-}
-
-#[cfg(feature = "ui")]
-pub mod failover;
-
-#[cfg(feature = "kubectl")]
-pub mod provision {
-    pub use phalanx_cli_provision::{ApplyOptions, ClusterArgs, ClusterCommand, run};
 }
 
 #[cfg(feature = "kubectl")]
