@@ -19,6 +19,7 @@ mod linux {
     use std::time::{Duration, Instant};
 
     use nix::sched::{CloneFlags, unshare};
+    use phalanx_network::ports::TableChange;
     use phalanx_network::services::{ServiceFilter, ServiceFilterConfig};
     use phalanx_network::{ClusterNetwork, Protocol, ServicePort, ServiceTable};
 
@@ -50,16 +51,21 @@ mod linux {
             let config = ServiceFilterConfig { cluster, range: cluster.node(1).expect("a range") };
             let filter = ServiceFilter::open(config).expect("the packet filter");
             let all: Vec<ServicePort> = (0..count).map(|n| service(n, ENDPOINTS)).collect();
-            let load = timed(|| runtime.block_on(filter.replace(all.clone())).expect("loaded"));
-            let again = timed(|| runtime.block_on(filter.replace(all.clone())).expect("compared"));
+            let load = timed(|| runtime.block_on(filter.replace_ports(all.clone())).expect("loaded"));
+            let again = timed(|| runtime.block_on(filter.replace_ports(all.clone())).expect("compared"));
             let mut changes: Vec<Duration> = (0..CHANGES)
                 .map(|n| service(count / 2, ENDPOINTS - u32::from(n % 2 == 0)))
-                .map(|port| timed(|| runtime.block_on(filter.apply(vec![port], vec![])).expect("changed")))
+                .map(|port| {
+                    timed(|| {
+                        runtime.block_on(filter.apply_change(TableChange::new(vec![port], vec![]))).expect("changed")
+                    })
+                })
                 .collect();
             changes.sort_unstable();
-            let last = ServicePort { endpoints: vec![ENDPOINT], ..service(count - 1, 0) };
+            let mut last = service(count - 1, 0);
+            last.endpoints = vec![ENDPOINT];
             let address = SocketAddr::new(last.cluster_ips[0], last.port);
-            runtime.block_on(filter.apply(vec![last], vec![])).expect("changed");
+            runtime.block_on(filter.apply_change(TableChange::new(vec![last], vec![]))).expect("changed");
             let connect = median(connects(address));
             let slowest = format!("{:.1?}", changes[CHANGES - 1]);
             let (load, again, change) = (format!("{load:.1?}"), format!("{again:.1?}"), median(changes));
@@ -72,20 +78,10 @@ mod linux {
         let first = u32::from(Ipv4Addr::new(10, 96, 1, 0));
         let pod =
             |k: u32| SocketAddr::new(Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 245, 0, 0)) + n * 4 + k).into(), 8080);
-        ServicePort {
-            name: format!("default/service-{n}:http"),
-            protocol: Protocol::Tcp,
-            port: 80,
-            cluster_ips: vec![Ipv4Addr::from(first + n).into()],
-            external_ips: vec![],
-            node_port: None,
-            endpoints: (0..endpoints).map(pod).collect(),
-            local_endpoints: vec![],
-            internal_local: false,
-            external_local: false,
-            affinity_s: None,
-            source_ranges: vec![],
-        }
+        let mut port = ServicePort::new(format!("default/service-{n}:http"), Protocol::Tcp, 80);
+        port.cluster_ips = vec![Ipv4Addr::from(first + n).into()];
+        port.endpoints = (0..endpoints).map(pod).collect();
+        port
     }
 
     fn connects(to: SocketAddr) -> Vec<Duration> {

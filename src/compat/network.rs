@@ -1,7 +1,8 @@
 //! The released items of `phalanx_network`.
 
+pub use phalanx_network::compat::ServicePort;
 pub use phalanx_network::{
-    BothSides, ClusterNetwork, ListenerLink, PlanError, Protocol, ServicePort, ServiceTable, ServiceTableError,
+    BothSides, ClusterNetwork, ListenerLink, PlanError, Protocol, ServiceTable, ServiceTableError,
 };
 
 modules! {
@@ -20,7 +21,6 @@ modules! {
         PodNetworkConfig, PodReach, PodSide, WayOut, check_free, dial, is_alive, is_taken_over,
     }
     policies { Objects, PolicyFilter, is_at }
-    ports { OTHER_PROXY_LABEL, ServicePorts, TableChange, is_ready, port_name, service_ports }
     proxy { CONNECTIONS_MAX, Proxy }
     service_links { variables }
     services { ServiceFilter, ServiceFilterConfig, remove_all }
@@ -28,6 +28,11 @@ modules! {
 
 renamed! {
     keeper => crate::network::drift;
+}
+
+pub mod ports {
+    pub use phalanx_network::compat::{ServicePorts, TableChange, service_ports};
+    pub use phalanx_network::ports::{OTHER_PROXY_LABEL, is_ready, port_name};
 }
 
 pub mod dns {

@@ -9,9 +9,10 @@ use async_trait::async_trait;
 use phalanx_api::reports::FailedBind;
 
 use super::pods::EgressProxy;
+use super::ports::TableChange;
 use super::proxy::Proxy;
 use super::services::ServiceFilter;
-use super::{ListenerLink, ServicePort, ServiceTable, ServiceTableError};
+use super::{ListenerLink, ServicePort, ServiceTable, ServiceTableError, compat};
 
 /// Both data planes of a node.
 #[derive(Debug)]
@@ -45,14 +46,15 @@ fn for_machine(mut ports: Vec<ServicePort>) -> Vec<ServicePort> {
 
 #[async_trait]
 impl ServiceTable for BothSides {
-    async fn replace(&self, all: Vec<ServicePort>) -> Result<(), ServiceTableError> {
-        self.machine.replace(for_machine(all.clone())).await?;
-        self.pods.replace(self.for_pods(all)).await
+    async fn replace_ports(&self, all: Vec<ServicePort>) -> Result<(), ServiceTableError> {
+        self.machine.replace_ports(for_machine(all.clone())).await?;
+        self.pods.replace_ports(self.for_pods(all)).await
     }
 
-    async fn apply(&self, changed: Vec<ServicePort>, removed: Vec<String>) -> Result<(), ServiceTableError> {
-        self.machine.apply(for_machine(changed.clone()), removed.clone()).await?;
-        self.pods.apply(self.for_pods(changed), removed).await
+    async fn apply_change(&self, change: TableChange) -> Result<(), ServiceTableError> {
+        let TableChange { changed, removed, .. } = change;
+        self.machine.apply_change(TableChange::new(for_machine(changed.clone()), removed.clone())).await?;
+        self.pods.apply_change(TableChange::new(self.for_pods(changed), removed)).await
     }
 
     fn announced(&self, port: &str) -> Option<SocketAddr> {
@@ -65,5 +67,13 @@ impl ServiceTable for BothSides {
 
     fn links(&self) -> Vec<ListenerLink> {
         vec![self.machine.link(), self.egress.link()]
+    }
+
+    async fn replace(&self, all: Vec<compat::ServicePort>) -> Result<(), ServiceTableError> {
+        self.replace_ports(compat::decode(all)).await
+    }
+
+    async fn apply(&self, changed: Vec<compat::ServicePort>, removed: Vec<String>) -> Result<(), ServiceTableError> {
+        self.apply_change(TableChange::new(compat::decode(changed), removed)).await
     }
 }

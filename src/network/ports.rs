@@ -45,9 +45,15 @@ pub struct TableChange {
     pub changed: Vec<ServicePort>,
     /// Names of ports that are gone.
     pub removed: Vec<String>,
+    /// The previous versions of the changed and removed ports, if they are known.
+    pub(crate) previous: Vec<ServicePort>,
 }
 
 impl TableChange {
+    pub fn new(changed: Vec<ServicePort>, removed: Vec<String>) -> Self {
+        Self { changed, removed, previous: Vec::new() }
+    }
+
     pub fn is_empty(&self) -> bool {
         self.changed.is_empty() && self.removed.is_empty()
     }
@@ -131,9 +137,7 @@ impl ServicePorts {
             let mut names = Vec::new();
             let at = Place { node: &self.node, zone: self.zone.as_deref(), unreachable: &catalog.unreachable };
             for mut port in ports_at(key, service, &slices, at) {
-                if !port.lists_retried() {
-                    restrict(key, service, &mut port);
-                }
+                restrict(key, service, &mut port);
                 let name = port.name.clone();
                 let rank = (age, name.clone());
                 for (claim, basis) in claims(&port, Some(service)) {
@@ -153,11 +157,15 @@ impl ServicePorts {
         for name in concerned {
             match self.granted(&name) {
                 Some(port) if self.published.get(&name) != Some(&port) => {
-                    self.published.insert(name, port.clone());
+                    change.previous.extend(self.published.insert(name, port.clone()));
                     change.changed.push(port);
                 }
                 Some(_) => {}
-                None => change.removed.extend(self.published.remove(&name).map(|port| port.name)),
+                None => {
+                    let Some(port) = self.published.remove(&name) else { continue };
+                    change.previous.push(port);
+                    change.removed.push(name);
+                }
             }
         }
         change
@@ -263,6 +271,8 @@ fn ports_at(key: &ServiceKey, service: &Service, slices: &[&EndpointSlice], at: 
         (exposed || !external_ips.is_empty()) && spec.external_traffic_policy.as_deref() == Some("Local");
     let mut slices = slices.to_vec();
     slices.retain(|slice| slice.metadata.labels.as_ref().is_none_or(|labels| !labels.contains_key(HEADLESS_LABEL)));
+    let annotations = service.metadata.annotations.as_ref();
+    let asks_for = |name: &str| annotations.and_then(|all| all.get(name)).is_some_and(|value| value == "true");
     let mut ports = Vec::new();
     for port in spec.ports.iter().flatten() {
         let Some((leading, near)) = leading(key, spec, port, &slices, at) else { continue };
@@ -287,20 +297,11 @@ fn ports_at(key: &ServiceKey, service: &Service, slices: &[&EndpointSlice], at: 
         // If every endpoint is on this node, replies return through it, so clients can keep their addresses.
         port.external_local |=
             on_nodes.is_some() && !port.endpoints.is_empty() && port.endpoints == port.local_endpoints;
+        port.retries_refused = asks_for(RETRY_REFUSED) && port.protocol == Protocol::Tcp && port.endpoints.len() > 1;
         ports.push(port);
     }
 
-    let annotated = service.metadata.annotations.as_ref().and_then(|all| all.get(ALL_PORTS));
-    let all = ports.first().filter(|_| annotated.is_some_and(|value| value == "true"));
-    let all = all.map(|first| all_ports(key, first));
-
-    let retries = service.metadata.annotations.as_ref().and_then(|all| all.get(RETRY_REFUSED));
-    if retries.is_some_and(|value| value == "true") {
-        let replicated = ports.iter().filter(|port| port.protocol == Protocol::Tcp && port.endpoints.len() > 1);
-        let retried = Vec::from_iter(replicated.map(ServicePort::retried));
-        ports.extend(retried);
-    }
-
+    let all = ports.first().filter(|_| asks_for(ALL_PORTS)).map(|first| all_ports(key, first));
     ports.extend(all);
     ports
 }
@@ -320,6 +321,8 @@ fn all_ports(key: &ServiceKey, first: &ServicePort) -> ServicePort {
         endpoints: without_ports(&first.endpoints),
         local_endpoints: without_ports(&first.local_endpoints),
         affinity_s: None,
+        is_all_ports: true,
+        retries_refused: false,
         ..first.clone()
     }
 }
@@ -360,18 +363,10 @@ fn leading(
     let (endpoints, near) = (backends.everywhere(), backends.near());
     let near = Some(near).filter(|near| *near != endpoints);
     let port = ServicePort {
-        name: port_name(key, port),
-        protocol,
-        port: number(port.port)?,
-        cluster_ips: Vec::new(),
-        external_ips: Vec::new(),
-        node_port: None,
         endpoints,
         local_endpoints: backends.here(),
-        internal_local: false,
-        external_local: false,
         affinity_s: affinity_s(spec),
-        source_ranges: Vec::new(),
+        ..ServicePort::new(port_name(key, port), protocol, number(port.port)?)
     };
     Some((port, near))
 }

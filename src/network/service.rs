@@ -5,9 +5,6 @@ use std::net::{IpAddr, SocketAddr};
 use ipnet::IpNet;
 use phalanx_api::reports;
 
-/// No name of a Service or a port contains a space.
-const RETRIED: &str = " (retried)";
-
 /// The transport protocol of a Service port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Protocol {
@@ -30,6 +27,7 @@ impl Protocol {
 
 /// One Service port and its endpoints. Lists are sorted and deduplicated, so that equal ports compare equal.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ServicePort {
     /// `namespace/name:port`.
     pub name: String,
@@ -53,32 +51,32 @@ pub struct ServicePort {
     pub affinity_s: Option<u32>,
     /// `loadBalancerSourceRanges`. Empty allows all clients.
     pub source_ranges: Vec<IpNet>,
+    /// Whether this stands for every port of every protocol. Connections then keep their port, and the endpoints have
+    /// none. Otherwise, port 0 lets the proxy choose one.
+    pub is_all_ports: bool,
+    /// Whether a connection is tried again if an endpoint refuses it.
+    pub retries_refused: bool,
 }
 
 impl ServicePort {
-    /// Whether this stands for every port of every protocol. Connections then keep their port, and the endpoints have
-    /// none. With any other name, port 0 lets the proxy choose one.
-    pub(crate) fn is_all_ports(&self) -> bool {
-        self.port == 0 && self.name.ends_with(":*")
-    }
-
-    /// Returns an entry without addresses, which asks that a connection is tried again if an endpoint of this port
-    /// refuses it. The struct is released, so it cannot get a field for that.
-    pub(crate) fn retried(&self) -> Self {
+    /// Creates a port without addresses and endpoints.
+    pub fn new(name: impl Into<String>, protocol: Protocol, port: u16) -> Self {
         Self {
-            name: format!("{}{RETRIED}", self.name),
-            port: 0,
+            name: name.into(),
+            protocol,
+            port,
             cluster_ips: Vec::new(),
             external_ips: Vec::new(),
             node_port: None,
+            endpoints: Vec::new(),
+            local_endpoints: Vec::new(),
+            internal_local: false,
+            external_local: false,
             affinity_s: None,
-            ..self.clone()
+            source_ranges: Vec::new(),
+            is_all_ports: false,
+            retries_refused: false,
         }
-    }
-
-    /// Whether this is the result of [`Self::retried`].
-    pub(crate) fn lists_retried(&self) -> bool {
-        self.name.ends_with(RETRIED)
     }
 
     /// Whether `source_ranges` also apply to the node port. They do if it has the Service's own port number, because

@@ -10,7 +10,8 @@ use async_trait::async_trait;
 use ipnet::IpNet;
 use phalanx_api::reports::FailedBind;
 
-use super::{ListenerLink, ServicePort};
+use super::ports::TableChange;
+use super::{ListenerLink, ServicePort, compat};
 
 /// Why a change could not be applied, as a one-line message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -22,22 +23,33 @@ pub struct ServiceTableError(pub String);
 pub trait ServiceTable: Debug + Send + Sync + 'static {
     /// Replaces all ports, including any that an earlier process left. This is the first call, and the first after an
     /// error.
-    async fn replace(&self, all: Vec<ServicePort>) -> Result<(), ServiceTableError>;
+    async fn replace_ports(&self, all: Vec<ServicePort>) -> Result<(), ServiceTableError> {
+        self.replace(compat::encode_sorted(all)).await
+    }
 
     /// Applies new or changed ports, and removes ports by name. Returns once new connections use the new state; the
     /// node then reports that the removed endpoints are withdrawn. An address may move from a removed port to a new one
     /// in the same call.
-    async fn apply(&self, changed: Vec<ServicePort>, removed: Vec<String>) -> Result<(), ServiceTableError>;
+    async fn apply_change(&self, change: TableChange) -> Result<(), ServiceTableError> {
+        let change = compat::encode_change(change);
+        self.apply(change.changed, change.removed).await
+    }
+
+    /// The released form of [`Self::replace_ports`], which a program's own table implements.
+    async fn replace(&self, all: Vec<compat::ServicePort>) -> Result<(), ServiceTableError>;
+
+    /// The released form of [`Self::apply_change`].
+    async fn apply(&self, changed: Vec<compat::ServicePort>, removed: Vec<String>) -> Result<(), ServiceTableError>;
 
     /// Resets connections to these ranges of lost machines as soon as their clients send, because no reply will come.
     /// Connections from those ranges continue. Replaces the previous ranges, and stays in effect across
-    /// [`ServiceTable::replace`].
+    /// [`ServiceTable::replace_ports`].
     async fn sever(&self, _lost: BTreeSet<IpNet>) -> Result<(), ServiceTableError> {
         Ok(())
     }
 
     /// Refuses connections to these load balancer addresses except at Service ports, so that the machine's own ports do
-    /// not answer there. Replaces the previous addresses, and stays in effect across [`ServiceTable::replace`].
+    /// not answer there. Replaces the previous addresses, and stays in effect across [`ServiceTable::replace_ports`].
     async fn dedicate(&self, _addresses: BTreeSet<IpAddr>) -> Result<(), ServiceTableError> {
         Ok(())
     }

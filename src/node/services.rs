@@ -615,7 +615,7 @@ impl<'a> Follower<'a> {
     async fn apply(&mut self, change: TableChange) {
         if self.replace_at.is_none()
             && !change.is_empty()
-            && let Err(error) = self.services.table.apply(change.changed, change.removed).await
+            && let Err(error) = self.services.table.apply_change(change).await
         {
             self.refused(&error);
         }
@@ -638,7 +638,7 @@ impl<'a> Follower<'a> {
         self.dedicate().await;
         self.sever().await;
         let services = self.services;
-        match services.table.replace(self.ports.all()).await {
+        match services.table.replace_ports(self.ports.all()).await {
             Ok(()) => {
                 let all: Vec<ServiceKey> = services.look(|of| of.services().map(|(key, _)| key.clone()).collect());
                 #[cfg(feature = "networking")]

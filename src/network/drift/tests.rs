@@ -9,6 +9,7 @@ use serde_json::json;
 use super::*;
 use crate::pods::{Adopted, Attachment, HostPort, NodeRoute, Overlay, PodNetworkConfig};
 use crate::policies::Objects;
+use crate::ports::TableChange;
 use crate::services::ServiceFilterConfig;
 use crate::tests::namespace::{Namespace, Server};
 use crate::{ClusterNetwork, Protocol, ServicePort, ServiceTable};
@@ -70,7 +71,7 @@ impl Machine {
         let cluster = ClusterNetwork::default();
         let range = cluster.node(1).unwrap();
         let services = host.run(|| ServiceFilter::open(ServiceFilterConfig { cluster, range })).unwrap();
-        services.replace(vec![service()]).await.unwrap();
+        services.replace_ports(vec![service()]).await.unwrap();
         let policies = host.run(|| PolicyFilter::open(range)).unwrap();
         let policy: NetworkPolicy = serde_json::from_value(json!({
             "metadata": {"namespace": "x", "name": "p"},
@@ -103,18 +104,10 @@ impl Machine {
 fn service() -> ServicePort {
     let endpoints = vec!["10.244.1.3:8080".parse().unwrap()];
     ServicePort {
-        name: "default/web".into(),
-        protocol: Protocol::Tcp,
-        port: 80,
         cluster_ips: vec!["10.96.0.20".parse().unwrap()],
-        external_ips: vec![],
-        node_port: None,
         local_endpoints: endpoints.clone(),
         endpoints,
-        internal_local: false,
-        external_local: false,
-        affinity_s: None,
-        source_ranges: vec![],
+        ..ServicePort::new("default/web", Protocol::Tcp, 80)
     }
 }
 
@@ -234,7 +227,7 @@ async fn table_created_after_a_notification_is_not_reported_as_removed() {
         endpoints,
         ..service()
     };
-    machine.services.apply(vec![six], vec![]).await.unwrap();
+    machine.services.apply_change(TableChange::new(vec![six], vec![])).await.unwrap();
     assert!(machine.host.command("nft", "list tables").contains("ip6 phalanx-services-10.244.1.0"));
     assert!(!machine.services.repair(found.clone()).await.unwrap());
     assert!(!machine.interfaces.repair(found.clone()).await.unwrap());
@@ -247,7 +240,7 @@ async fn updates_succeed_right_after_external_flush() {
     let Some(machine) = Machine::new().await else { return };
     machine.host.command("nft", "flush ruleset");
     let more = ServicePort { name: "default/more".into(), port: 81, ..service() };
-    machine.services.apply(vec![more], vec![]).await.unwrap();
+    machine.services.apply_change(TableChange::new(vec![more], vec![])).await.unwrap();
     for port in [80, 81] {
         assert_eq!(machine.host.ask(&format!("10.96.0.20:{port}")).unwrap().0, "b");
     }
@@ -303,8 +296,8 @@ fn only_external_deletions_mark_a_table_damaged() {
     let ours =
         host.run(|| ServiceFilter::open(ServiceFilterConfig { cluster: ClusterNetwork::default(), range })).unwrap();
     runtime.block_on(async {
-        ours.replace(vec![service()]).await.unwrap();
-        ours.apply(vec![], vec!["default/web".into()]).await.unwrap();
+        ours.replace_ports(vec![service()]).await.unwrap();
+        ours.apply_change(TableChange::new(vec![], vec!["default/web".into()])).await.unwrap();
         host.command("nft", "add table ip x");
         host.command("nft", "delete table ip x");
         host.command("nft", "flush chain ip phalanx-services-10.244.1.0 output");

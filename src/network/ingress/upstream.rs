@@ -130,20 +130,7 @@ impl Upstream {
 
 /// A port without endpoints.
 fn empty_port() -> ServicePort {
-    ServicePort {
-        name: String::new(),
-        protocol: Protocol::Tcp,
-        port: 0,
-        cluster_ips: Vec::new(),
-        external_ips: Vec::new(),
-        node_port: None,
-        endpoints: Vec::new(),
-        local_endpoints: Vec::new(),
-        internal_local: false,
-        external_local: false,
-        affinity_s: None,
-        source_ranges: Vec::new(),
-    }
+    ServicePort::new(String::new(), Protocol::Tcp, 0)
 }
 
 #[cfg(test)]

@@ -146,21 +146,14 @@ pub struct HostPort {
 
 impl HostPort {
     /// Represents the host port as a Service port without other addresses, for the userspace proxy.
-    pub fn service(&self, pod: IpAddr) -> ServicePort {
+    pub fn service_port(&self, pod: IpAddr) -> ServicePort {
         let endpoints = vec![SocketAddr::new(pod, self.container_port)];
         ServicePort {
-            name: format!("{pod}:{:?}:{}", self.protocol, self.host_port),
-            protocol: self.protocol,
-            port: self.host_port,
-            cluster_ips: Vec::new(),
             external_ips: self.host_ip.into_iter().collect(),
             node_port: self.host_ip.is_none().then_some(self.host_port),
             local_endpoints: endpoints.clone(),
             endpoints,
-            internal_local: false,
-            external_local: false,
-            affinity_s: None,
-            source_ranges: Vec::new(),
+            ..ServicePort::new(format!("{pod}:{:?}:{}", self.protocol, self.host_port), self.protocol, self.host_port)
         }
     }
 }

@@ -65,7 +65,7 @@ fn plain_service_routes_to_its_ready_endpoints() {
 fn refusals_are_retried_only_on_request_and_with_another_endpoint() {
     let spec = json!({"clusterIP": "10.96.0.20", "ports": [{"name": "http", "port": 80}]});
     let metadata = json!({"name": "web", "namespace": "shop", "annotations": {RETRY_REFUSED: "true"}});
-    let is_retried = |node: &Node| node.ports.all().iter().any(ServicePort::lists_retried);
+    let is_retried = |node: &Node| node.ports.all().iter().any(|port| port.retries_refused);
 
     let mut node = Node::with([web(json!({})), slice("a", "web", json!([ready("10.0.0.1"), ready("10.0.0.2")]))]);
     assert!(!is_retried(&node));

@@ -136,20 +136,7 @@ impl State {
 
 #[cfg(test)]
 pub(super) fn test_port(name: &str, endpoints: &[SocketAddr]) -> ServicePort {
-    ServicePort {
-        name: name.into(),
-        protocol: crate::Protocol::Tcp,
-        port: 80,
-        cluster_ips: Vec::new(),
-        external_ips: Vec::new(),
-        node_port: None,
-        endpoints: endpoints.to_vec(),
-        local_endpoints: Vec::new(),
-        internal_local: false,
-        external_local: false,
-        affinity_s: None,
-        source_ranges: Vec::new(),
-    }
+    ServicePort { endpoints: endpoints.to_vec(), ..ServicePort::new(name, crate::Protocol::Tcp, 80) }
 }
 
 #[cfg(test)]

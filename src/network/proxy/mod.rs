@@ -38,7 +38,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use self::addresses::Places;
 use self::balancer::{Balancer, Via};
 use super::pods::PodReach;
-use super::{ListenerLink, Protocol, ServicePort, ServiceTable, ServiceTableError};
+use super::ports::TableChange;
+use super::{ListenerLink, Protocol, ServicePort, ServiceTable, ServiceTableError, compat};
 
 /// The limit of concurrent TCP connections through one node's proxy. Further ones wait in the listen queue.
 pub const CONNECTIONS_MAX: usize = 8_192;
@@ -133,7 +134,7 @@ impl Proxy {
 
     async fn change(&self, mut changed: Vec<ServicePort>, gone: impl Fn(&str) -> bool) {
         // Only the packet filter can serve every port.
-        changed.retain(|port| !port.is_all_ports() && !port.lists_retried());
+        changed.retain(|port| !port.is_all_ports);
         let mut ports = self.ports.lock().await;
         // Close first, so that an address can move to another port.
         let mut closing = Vec::new();
@@ -315,15 +316,15 @@ fn frontends(port: &ServicePort) -> BTreeSet<Frontend> {
 
 #[async_trait]
 impl ServiceTable for Proxy {
-    async fn replace(&self, all: Vec<ServicePort>) -> Result<(), ServiceTableError> {
+    async fn replace_ports(&self, all: Vec<ServicePort>) -> Result<(), ServiceTableError> {
         let names: BTreeSet<String> = all.iter().map(|port| port.name.clone()).collect();
         self.change(all, |name| !names.contains(name)).await;
         Ok(())
     }
 
-    async fn apply(&self, changed: Vec<ServicePort>, removed: Vec<String>) -> Result<(), ServiceTableError> {
-        let removed: BTreeSet<String> = removed.into_iter().collect();
-        self.change(changed, |name| removed.contains(name)).await;
+    async fn apply_change(&self, change: TableChange) -> Result<(), ServiceTableError> {
+        let removed: BTreeSet<String> = change.removed.into_iter().collect();
+        self.change(change.changed, |name| removed.contains(name)).await;
         Ok(())
     }
 
@@ -348,6 +349,14 @@ impl ServiceTable for Proxy {
 
     fn links(&self) -> Vec<ListenerLink> {
         vec![self.link()]
+    }
+
+    async fn replace(&self, all: Vec<compat::ServicePort>) -> Result<(), ServiceTableError> {
+        self.replace_ports(compat::decode(all)).await
+    }
+
+    async fn apply(&self, changed: Vec<compat::ServicePort>, removed: Vec<String>) -> Result<(), ServiceTableError> {
+        self.apply_change(TableChange::new(compat::decode(changed), removed)).await
     }
 }
 

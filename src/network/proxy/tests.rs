@@ -43,17 +43,17 @@ async fn open_connections_survive_updates_and_new_ones_follow_them() {
     let dir = tempfile::tempdir().unwrap();
     let (proxy, (a, _a), (b, _b)) = (proxy(&dir), endpoint("a").await, endpoint("b").await);
     let port = |endpoints: &[SocketAddr]| ServicePort { port: 0, ..test_port("shop/web", endpoints) };
-    proxy.replace(vec![port(&[a])]).await.unwrap();
+    proxy.replace_ports(vec![port(&[a])]).await.unwrap();
     let open = connect(&proxy, "shop/web").await;
     // Accepted and connected to its endpoint before anything changes.
     open.writable().await.unwrap();
     let mut open = open;
     open.write_all(b"first").await.unwrap();
     assert_eq!(ask(connect(&proxy, "shop/web").await, "x").await.unwrap(), "a:x");
-    proxy.apply(vec![port(&[b])], vec![]).await.unwrap();
+    proxy.apply_change(TableChange::new(vec![port(&[b])], vec![])).await.unwrap();
     assert_eq!(ask(connect(&proxy, "shop/web").await, "y").await.unwrap(), "b:y");
     let at = proxy.announced("shop/web").unwrap();
-    proxy.apply(vec![], vec!["shop/web".into()]).await.unwrap();
+    proxy.apply_change(TableChange::new(vec![], vec!["shop/web".into()])).await.unwrap();
     assert!(TcpStream::connect(at).await.is_err(), "nobody listens");
     assert_eq!(ask(open, " and last").await.unwrap(), "a:first and last");
 }
@@ -64,11 +64,11 @@ async fn just_removed_endpoint_is_skipped_and_no_endpoint_is_an_error() {
     let (proxy, (gone, task), (b, _b)) = (proxy(&dir), endpoint("a").await, endpoint("b").await);
     task.abort();
     let _ = task.await;
-    proxy.replace(vec![test_port("shop/web", &[gone, b])]).await.unwrap();
+    proxy.replace_ports(vec![test_port("shop/web", &[gone, b])]).await.unwrap();
     for _ in 0..4 {
         assert_eq!(ask(connect(&proxy, "shop/web").await, "x").await.unwrap(), "b:x");
     }
-    proxy.apply(vec![test_port("shop/web", &[])], vec![]).await.unwrap();
+    proxy.apply_change(TableChange::new(vec![test_port("shop/web", &[])], vec![])).await.unwrap();
     let answer = ask(connect(&proxy, "shop/web").await, "x").await;
     assert!(answer.is_err(), "not an empty answer that looks like one: {answer:?}");
 }
@@ -78,18 +78,18 @@ async fn service_address_is_stable_across_restart_and_beside_another_node() {
     let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (a, _a) = endpoint("a").await;
     let first = proxy(&dir);
-    first.replace(vec![test_port("shop/own:http", &[a]), test_port("shop/own:tls", &[a])]).await.unwrap();
+    first.replace_ports(vec![test_port("shop/own:http", &[a]), test_port("shop/own:tls", &[a])]).await.unwrap();
     let at = first.announced("shop/own:http").unwrap();
     assert!(at.ip().is_loopback() && at.ip() == first.announced("shop/own:tls").unwrap().ip());
     let second = proxy(&other);
-    second.replace(vec![test_port("shop/own:http", &[a])]).await.unwrap();
+    second.replace_ports(vec![test_port("shop/own:http", &[a])]).await.unwrap();
     assert_ne!(second.announced("shop/own:http"), Some(at));
     drop(first);
     let again = proxy(&dir);
     // A process that another test is starting holds a copy of the socket for a moment.
     let poller = phalanx_test_support::Poller::new(Duration::from_secs(60), 5);
     poller.until_async("the first proxy's socket closed", async || TcpStream::connect(at).await.is_err()).await;
-    again.replace(vec![test_port("shop/own:http", &[a])]).await.unwrap();
+    again.replace_ports(vec![test_port("shop/own:http", &[a])]).await.unwrap();
     assert_eq!(again.announced("shop/own:http"), Some(at));
     assert_eq!(ask(connect(&again, "shop/own:http").await, "x").await.unwrap(), "a:x");
 }
@@ -105,11 +105,11 @@ async fn cluster_ip_is_used_if_the_host_has_it() {
     let own = (10_000..30_000).map(|port| SocketAddr::from(([127, 254, 254, 253], port)));
     let own = own.skip(std::process::id() as usize % 10_000).find(|at| kept.bind(*at).is_ok()).unwrap();
     let with = |name: &str| ServicePort { cluster_ips: vec![own.ip()], port: own.port(), ..test_port(name, &[a]) };
-    proxy.replace(vec![with("shop/old")]).await.unwrap();
+    proxy.replace_ports(vec![with("shop/old")]).await.unwrap();
     assert_eq!(proxy.announced("shop/old"), None);
     assert_eq!(ask(TcpStream::connect(own).await.unwrap(), "x").await.unwrap(), "a:x");
     // The address moves to another port within one change.
-    proxy.apply(vec![with("shop/new")], vec!["shop/old".into()]).await.unwrap();
+    proxy.apply_change(TableChange::new(vec![with("shop/new")], vec!["shop/old".into()])).await.unwrap();
     assert_eq!(proxy.announced("shop/new"), None);
     assert_eq!(ask(TcpStream::connect(own).await.unwrap(), "y").await.unwrap(), "a:y");
 }
@@ -139,7 +139,7 @@ async fn datagrams_reach_the_current_endpoint_and_replies_return() {
         });
     }
     let port = |at| ServicePort { protocol: Protocol::Udp, ..test_port("shop/dns", &[at]) };
-    proxy.replace(vec![port(at[0])]).await.unwrap();
+    proxy.replace_ports(vec![port(at[0])]).await.unwrap();
     let client = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     client.connect(proxy.announced("shop/dns").unwrap()).await.unwrap();
     let mut buffer = [0; 100];
@@ -148,7 +148,7 @@ async fn datagrams_reach_the_current_endpoint_and_replies_return() {
         let read = timeout(Duration::from_secs(60), client.recv(&mut buffer)).await.unwrap().unwrap();
         assert_eq!(&buffer[..read], answer.as_bytes());
     }
-    proxy.apply(vec![port(at[1])], vec![]).await.unwrap();
+    proxy.apply_change(TableChange::new(vec![port(at[1])], vec![])).await.unwrap();
     client.send(b"3").await.unwrap();
     let read = timeout(Duration::from_secs(60), client.recv(&mut buffer)).await.unwrap().unwrap();
     assert_eq!(&buffer[..read], b"b3");
@@ -165,7 +165,7 @@ async fn an_address_in_use_is_reported_until_it_is_free_and_then_served() {
     let at = other.local_addr().unwrap();
 
     let port = ServicePort { port: at.port(), external_ips: vec![at.ip()], ..test_port("shop/web", &[a]) };
-    proxy.replace(vec![port]).await.unwrap();
+    proxy.replace_ports(vec![port]).await.unwrap();
     let failed = proxy.failed_binds("shop/web").await;
     assert!(matches!(&failed[..], [FailedBind { error: BindError::InUse, socket }] if socket.address == at));
 

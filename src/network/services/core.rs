@@ -371,7 +371,7 @@ pub fn content(port: &ServicePort, ip: Ip) -> Content {
     for address in port.cluster_ips.iter().filter(of) {
         let pick = if port.internal_local { &near } else { &all };
         let key = [Value::Ip(*address), protocol.clone(), Value::Port(port.port)];
-        if port.is_all_ports() {
+        if port.is_all_ports {
             // Without endpoints, it is refused like any unknown address in the Service range.
             content.lead(Place::AllPorts, Face::AllPorts, &key[..1], pick.as_ref(), pick.as_ref());
         } else {
@@ -399,7 +399,7 @@ pub fn content(port: &ServicePort, ip: Ip) -> Content {
         let selves = local.map(|address| (Place::Selves, Element::new(&[Value::Ip(address), Value::Ip(address)])));
         content.elements.extend(selves);
     }
-    if port.lists_retried() {
+    if port.retries_refused {
         let retried = all.iter().flat_map(|all| &all.slots);
         let element = |at: &SocketAddr| Element::new(&[Value::Ip(at.ip()), Value::Port(at.port())]);
         content.elements.extend(retried.map(|at| (Place::Retried, element(at))));
@@ -491,18 +491,10 @@ mod tests {
 
     fn port() -> ServicePort {
         ServicePort {
-            name: "default/web:http".into(),
-            protocol: Protocol::Tcp,
-            port: 80,
             cluster_ips: vec!["10.96.0.20".parse().unwrap()],
-            external_ips: vec![],
-            node_port: None,
             endpoints: vec!["10.244.1.2:8080".parse().unwrap(), "10.244.2.2:8080".parse().unwrap()],
             local_endpoints: vec!["10.244.1.2:8080".parse().unwrap()],
-            internal_local: false,
-            external_local: false,
-            affinity_s: None,
-            source_ranges: vec![],
+            ..ServicePort::new("default/web:http", Protocol::Tcp, 80)
         }
     }
 

@@ -41,7 +41,8 @@ use super::nft::{
     Base, Batch, Connection, Element, Family, Field, Hook, Ip, Kind, LOCAL, NftError, ORIGINAL, Rule, Socket, Table,
     Value, Verdict, state,
 };
-use super::{ClusterNetwork, Protocol, ServicePort, ServiceTable, ServiceTableError};
+use super::ports::TableChange;
+use super::{ClusterNetwork, Protocol, ServicePort, ServiceTable, ServiceTableError, compat};
 
 const DNS_PORT: u16 = 53;
 const ICMP: Value = Value::Protocol(1);
@@ -201,7 +202,7 @@ impl ServiceFilter {
 /// Each call is one transaction: no connection sees a partial change, and an error changes nothing.
 #[async_trait]
 impl ServiceTable for ServiceFilter {
-    async fn replace(&self, all: Vec<ServicePort>) -> Result<(), ServiceTableError> {
+    async fn replace_ports(&self, all: Vec<ServicePort>) -> Result<(), ServiceTableError> {
         self.with(move |tables| {
             let all = tables.permitted(all);
             tables.replace(all)
@@ -211,13 +212,13 @@ impl ServiceTable for ServiceFilter {
         Ok(())
     }
 
-    async fn apply(&self, changed: Vec<ServicePort>, removed: Vec<String>) -> Result<(), ServiceTableError> {
+    async fn apply_change(&self, change: TableChange) -> Result<(), ServiceTableError> {
         self.with(move |tables| -> Result<(), Cause> {
             // The state stays unknown unless the kernel accepts the whole change.
             let known =
                 tables.known.take().ok_or("the kernel's state is unknown, so all services must be replaced first")?;
-            let changed = tables.permitted(changed);
-            Ok(tables.apply(known, changed, &removed)?)
+            let changed = tables.permitted(change.changed);
+            Ok(tables.apply(known, changed, &change.removed)?)
         })
         .await?;
         self.forget_unanswered();
@@ -241,6 +242,14 @@ impl ServiceTable for ServiceFilter {
             tables.remake().inspect_err(|_| tables.dedicated = before)
         })
         .await
+    }
+
+    async fn replace(&self, all: Vec<compat::ServicePort>) -> Result<(), ServiceTableError> {
+        self.replace_ports(compat::decode(all)).await
+    }
+
+    async fn apply(&self, changed: Vec<compat::ServicePort>, removed: Vec<String>) -> Result<(), ServiceTableError> {
+        self.apply_change(TableChange::new(compat::decode(changed), removed)).await
     }
 }
 

@@ -17,11 +17,11 @@ impl Places {
     /// Takes ports, each with whether it still exists. Later ones take precedence.
     pub fn of<'a>(protocol: Protocol, ports: impl Iterator<Item = (&'a ServicePort, bool)>) -> Self {
         let mut places = Self::default();
-        for (port, is_there) in ports.filter(|(port, _)| port.protocol == protocol || port.is_all_ports()) {
+        for (port, is_there) in ports.filter(|(port, _)| port.protocol == protocol || port.is_all_ports) {
             let endpoints =
                 || if is_there { [&port.endpoints[..], &port.local_endpoints].concat() } else { Vec::new() };
             for address in port.cluster_ips.iter().chain(&port.external_ips) {
-                if port.is_all_ports() {
+                if port.is_all_ports {
                     places.all_ports.insert(*address, endpoints());
                 } else {
                     places.addresses.insert(SocketAddr::new(*address, port.port), endpoints());

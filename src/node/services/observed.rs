@@ -64,7 +64,7 @@ impl Agent {
 
         if let Some((table, ip)) = self.services.host_ports.get().zip(known.ip) {
             for port in pod_setup::host_ports(&known.pod) {
-                report.failed_binds.extend(table.failed_binds(&port.service(ip).name).await);
+                report.failed_binds.extend(table.failed_binds(&port.service_port(ip).name).await);
             }
         }
         Some(report)

@@ -46,12 +46,12 @@ impl Node {
     }
 
     fn replace(&self, ports: Vec<ServicePort>) {
-        self.runtime.block_on(self.filter.replace(ports)).unwrap();
+        self.runtime.block_on(self.filter.replace_ports(ports)).unwrap();
     }
 
     fn apply(&self, changed: Vec<ServicePort>, removed: &[&str]) {
         let removed = removed.iter().map(|name| (*name).to_owned()).collect();
-        self.runtime.block_on(self.filter.apply(changed, removed)).unwrap();
+        self.runtime.block_on(self.filter.apply_change(TableChange::new(changed, removed))).unwrap();
     }
 }
 
@@ -60,18 +60,12 @@ fn service(pods: &str) -> ServicePort {
     let chosen = PODS.iter().filter(|(name, _)| pods.contains(name));
     let endpoints: Vec<SocketAddr> = chosen.map(|(_, address)| format!("{address}:8080").parse().unwrap()).collect();
     ServicePort {
-        name: "default/web:http".into(),
-        protocol: Protocol::Tcp,
-        port: 80,
         cluster_ips: vec!["10.96.0.20".parse().unwrap()],
         external_ips: vec!["203.0.113.7".parse().unwrap()],
         node_port: Some(30_080),
         local_endpoints: endpoints.clone(),
         endpoints,
-        internal_local: false,
-        external_local: false,
-        affinity_s: None,
-        source_ranges: vec![],
+        ..ServicePort::new("default/web:http", Protocol::Tcp, 80)
     }
 }
 
@@ -206,7 +200,7 @@ fn session_affinity_survives_service_changes() {
         }
         node.apply(vec![sticky("abc")], &[]);
         let next = node.host.run(|| ServiceFilter::open(config())).unwrap();
-        node.runtime.block_on(next.replace(vec![sticky("abc")])).unwrap();
+        node.runtime.block_on(next.replace_ports(vec![sticky("abc")])).unwrap();
         for address in [VIP, NODE_PORT] {
             assert_eq!(names(&answers(&node.host, address, 5)), first, "{address}");
         }
@@ -230,11 +224,11 @@ fn session_affinity_survives_table_deletion() {
     for first in ["a", "b", "c"] {
         let filter = node.host.run(|| ServiceFilter::open(config())).unwrap();
         let repair = |found| node.runtime.block_on(filter.repair(found)).unwrap();
-        node.runtime.block_on(filter.replace(vec![sticky(first)])).unwrap();
+        node.runtime.block_on(filter.replace_ports(vec![sticky(first)])).unwrap();
         for address in [VIP, NODE_PORT] {
             assert_eq!(names(&answers(&node.host, address, 2)), first);
         }
-        node.runtime.block_on(filter.apply(vec![sticky("abc")], vec![])).unwrap();
+        node.runtime.block_on(filter.apply_change(TableChange::new(vec![sticky("abc")], vec![]))).unwrap();
         assert!(!repair(Found::default()));
         node.host.command("nft", "flush ruleset");
         assert!(repair(Found::default()));
@@ -403,7 +397,7 @@ fn dns_client_reusing_one_port_reaches_the_restarted_agents_resolver() {
     let next = host.run(|| ServiceFilter::open(config())).unwrap();
     // The DNS server may be set before any Service is known.
     runtime.block_on(next.answer_dns(at(5354))).unwrap();
-    runtime.block_on(next.replace(vec![])).unwrap();
+    runtime.block_on(next.replace_ports(vec![])).unwrap();
     assert!(askers.iter().all(|asker| asker.ask().unwrap().0 == "next"));
 }
 
@@ -417,9 +411,9 @@ fn node_ports_work_on_node_address_even_if_loopback() {
     node.replace(vec![service("ab")]);
     assert_eq!(node.host.ask("127.0.0.1:30080").unwrap_err(), ErrorKind::ConnectionRefused);
     let filter = node.host.run(|| ServiceFilter::open(config())).unwrap().at("127.0.0.1".parse().unwrap());
-    node.runtime.block_on(filter.replace(vec![service("ab")])).unwrap();
+    node.runtime.block_on(filter.replace_ports(vec![service("ab")])).unwrap();
     assert_eq!(names(&answers(&node.host, "127.0.0.1:30080", 40)), "ab");
-    node.runtime.block_on(filter.apply(vec![service("")], vec![])).unwrap();
+    node.runtime.block_on(filter.apply_change(TableChange::new(vec![service("")], vec![]))).unwrap();
     assert_eq!(node.host.ask("127.0.0.1:30080").unwrap_err(), ErrorKind::ConnectionRefused);
 }
 
@@ -446,12 +440,12 @@ fn only_a_service_that_asks_for_it_hides_a_refusal() {
     node.replace(vec![crashed.clone()]);
     assert_eq!(node.pods[0].ask(VIP).unwrap_err(), ErrorKind::ConnectionRefused);
 
-    node.apply(vec![crashed.retried()], &[]);
+    node.apply(vec![ServicePort { retries_refused: true, ..crashed }], &[]);
     assert_eq!(node.pods[0].ask_soon(VIP).unwrap_err(), ErrorKind::TimedOut);
     // Probes, the Ingress and others who address the pod itself still see it.
     assert_eq!(node.pods[0].ask("10.244.1.3:9").unwrap_err(), ErrorKind::ConnectionRefused);
 
-    node.replace(vec![service("b"), service("b").retried()]);
+    node.replace(vec![ServicePort { retries_refused: true, ..service("b") }]);
     assert_eq!(node.pods[0].ask(VIP).unwrap().0, "b");
 }
 
@@ -460,6 +454,7 @@ fn a_cluster_ip_can_forward_all_ports() {
     let Some(node) = Node::new() else { return };
     let all = |pods| ServicePort {
         name: "default/web:*".to_owned(),
+        is_all_ports: true,
         port: 0,
         node_port: None,
         external_ips: vec![],
@@ -487,7 +482,7 @@ fn pods_are_served_and_refused_by_the_table_of_their_own_node() {
     // A partitioned node still knows a stale endpoint.
     let dead = ServicePort { endpoints: vec!["10.244.1.3:9".parse().unwrap()], ..service("") };
     let nothing_near = ServicePort { internal_local: true, local_endpoints: vec![], ..service("b") };
-    let replace = |filter: &ServiceFilter, port| node.runtime.block_on(filter.replace(vec![port])).unwrap();
+    let replace = |filter: &ServiceFilter, port| node.runtime.block_on(filter.replace_ports(vec![port])).unwrap();
     for own_first in [true, false] {
         let mut tables = [(&node.filter, service("b")), (&other, dead.clone())];
         if !own_first {
@@ -529,9 +524,9 @@ fn table_survives_agent_restart_and_only_differences_are_applied() {
     let before = node.host.command("nft", "-a list tables");
     let next = node.host.run(|| ServiceFilter::open(config())).unwrap();
     assert_eq!(names(&answers(&node.pods[0], VIP, 40)), "ab");
-    let error = node.runtime.block_on(next.apply(vec![], vec![])).unwrap_err();
+    let error = node.runtime.block_on(next.apply_change(TableChange::new(vec![], vec![]))).unwrap_err();
     assert!(error.to_string().contains("must be replaced first"), "{error}");
-    node.runtime.block_on(next.replace(vec![service("bc")])).unwrap();
+    node.runtime.block_on(next.replace_ports(vec![service("bc")])).unwrap();
     assert_eq!(names(&answers(&node.pods[0], VIP, 40)), "bc");
     assert_eq!(node.pods[0].ask("10.96.0.20:81").unwrap_err(), ErrorKind::ConnectionRefused);
     // The same table, not a new one of that name.
@@ -545,7 +540,7 @@ fn table_survives_agent_restart_and_only_differences_are_applied() {
     node.host.command("nft", "delete table ip phalanx-services-10.244.1.0");
     node.host.command("nft", "add table ip phalanx-services-10.244.1.0");
     node.host.command("nft", "add set ip phalanx-services-10.244.1.0 services { type mark ; }");
-    node.runtime.block_on(next.replace(vec![service("ab")])).unwrap();
+    node.runtime.block_on(next.replace_ports(vec![service("ab")])).unwrap();
     assert_eq!(names(&answers(&node.pods[0], VIP, 40)), "ab");
 
     let mut socket = node.host.run(Socket::open).unwrap();
@@ -591,7 +586,7 @@ fn ipv6_services_have_their_own_table() {
     for (number, port) in [(1, six), (2, dead)] {
         let range = cluster.node(number).unwrap();
         let filter = node.host.run(|| ServiceFilter::open(ServiceFilterConfig { cluster, range })).unwrap();
-        node.runtime.block_on(filter.replace(vec![port])).unwrap();
+        node.runtime.block_on(filter.replace_ports(vec![port])).unwrap();
     }
     let connected = connect();
     assert!(connected.is_ok(), "{connected:?}");
