@@ -73,7 +73,7 @@ async fn report(member: &Shared) -> Value {
         // Without root, listeners serve the published ports, and the firewall applies to those.
         let is_forwarding = agent.isolated().is_some() && !agent.pod_reach().is_apart();
         let host_ports =
-            agent.host_ports().into_iter().filter(|port| !port.external_ips.iter().any(|ip| ip.is_loopback()));
+            agent.host_service_ports().into_iter().filter(|port| !port.external_ips.iter().any(|ip| ip.is_loopback()));
         let host_ports = host_ports.map(|port| format!("{}/{:?}", port.port, port.protocol).to_lowercase());
         report["firewall"] = json!({
             "forwards": is_forwarding,

@@ -154,9 +154,9 @@ impl PodNetwork {
         self.adopt().await;
         let mut known = None;
         loop {
-            let wanted = self.agent.host_ports();
+            let wanted = self.agent.host_service_ports();
             if known.as_ref() != Some(&wanted) {
-                match proxy.replace(wanted.clone()).await {
+                match proxy.replace_ports(wanted.clone()).await {
                     Ok(()) => known = Some(wanted),
                     Err(error) => tracing::warn!(%error, "cannot forward host ports to their pods"),
                 }
