@@ -59,10 +59,7 @@ pub fn check(subcommand: &str) -> Result {
         return Err(format!("a dependent crate gets other dependencies than the workspace: {difference:?}").into());
     }
 
-    let lean = packages(&mut cargo_in(&dependent, LEAN_TREE))?;
-    if let Some((name, _)) = lean.iter().find(|(name, _)| NOT_IN_LIBRARY.contains(&name.as_str())) {
-        return Err(format!("`phalanx` depends on {name} even without its default features").into());
-    }
+    check_lean(&mut cargo_in(&dependent, LEAN_TREE))?;
 
     fs::remove_file(dependent.join("Cargo.lock"))?;
     run(cargo_in(&dependent, subcommand).arg("--no-default-features"))
@@ -76,6 +73,14 @@ pub fn document() -> Result {
 
     let mut doc = cargo_in(&dependent, "doc --no-deps --lib --keep-going");
     run(doc.env("RUSTDOCFLAGS", "-D warnings").args(ours.map(|name| format!("--package={name}"))))
+}
+
+/// Fails if a `cargo tree` command lists a crate that only features need.
+fn check_lean(tree: &mut Command) -> Result {
+    match packages(tree)?.iter().find(|(name, _)| NOT_IN_LIBRARY.contains(&name.as_str())) {
+        Some((name, _)) => Err(format!("`phalanx` depends on {name} even without its default features").into()),
+        None => Ok(()),
+    }
 }
 
 /// Creates a crate that depends on the packaged crates, and returns its directory.
@@ -145,4 +150,14 @@ fn packages(tree: &mut Command) -> Result<BTreeSet<(String, String)>> {
         words.next().zip(words.next())
     };
     Ok(output(tree)?.lines().filter_map(package).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lean_library_has_no_dependency_of_a_feature() -> Result {
+        check_lean(cargo(LEAN_TREE).args(["--locked", "--package", "phalanx"]))
+    }
 }
