@@ -225,8 +225,29 @@ fn fourth_release_cluster_and_its_backup_open_with_all_data() {
     opens_with_its_backup("cluster-ae132e89.tar.xz", uids);
 }
 
-fn opens_with_its_backup(archive: &str, uids: [(&str, &str); 8]) {
-    let Some(cluster) = unpacked(archive) else { return };
+#[test]
+fn fifth_release_cluster_and_its_backup_open_with_all_data_and_ingress_hosts() {
+    let uids = [
+        ("configmap/settings", "e235a1ac-144c-4891-84eb-2497c935de0f"),
+        ("secret/key", "77c760ae-42e3-4963-a30c-838795144f18"),
+        ("deployment/web", "b1cdb80c-d77f-45aa-b934-781f48638c8f"),
+        ("statefulset/db", "7045f68c-772e-462c-9833-77306f96f300"),
+        ("job/once", "f9e2dab5-2070-4219-aaac-d04e26d57f18"),
+        ("boat/dinghy", "7d0a45d6-b2a5-4ef5-ae70-72ad220bfac7"),
+        ("rolebinding/reader", "3abdef24-a79b-4a49-9935-cdc658b5087e"),
+        ("service/web", "b6c78bf3-0ddf-467e-a7a8-00d63e6fc8fb"),
+    ];
+    let Some(cluster) = opens_with_its_backup("cluster-441a0afe.tar.xz", uids) else { return };
+
+    let hosts = cluster.must(&["get", "configmap/ingress-hosts", "-n", "kube-system", "-o", "json"]);
+    let hosts: Value = serde_json::from_str(&hosts).expect("JSON");
+    assert_eq!(hosts["metadata"]["uid"], "27a6219c-b830-45ed-8d3c-b83bf1337854");
+    assert_eq!(hosts["data"], serde_json::json!({"_": "shop"}));
+}
+
+/// Returns the running cluster, or `None` if the test is skipped.
+fn opens_with_its_backup(archive: &str, uids: [(&str, &str); 8]) -> Option<Cluster> {
+    let cluster = unpacked(archive)?;
     let file = |name: &str| cluster.dir().join(name).display().to_string();
     Cluster::empty().must(&["restore", &file("backup.sealed"), "--passphrase-file", &file("backup.passphrase")]);
 
@@ -247,6 +268,7 @@ fn opens_with_its_backup(archive: &str, uids: [(&str, &str); 8]) {
     cluster.wait_for("the old pods and a new one ready", || {
         object("pods")["items"].as_array().is_some_and(|pods| pods.iter().filter(|pod| is_ready(pod)).count() == 6)
     });
+    Some(cluster)
 }
 
 #[test]
