@@ -32,6 +32,7 @@ mod power_loss;
 mod process_runtime;
 mod protections;
 mod public_address;
+mod reinstall;
 mod resize;
 mod restore;
 mod secrets;
