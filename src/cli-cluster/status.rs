@@ -12,7 +12,7 @@ use futures::{FutureExt, TryFutureExt};
 use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::error::{print, println, warn};
 use phalanx_cli_base::{CliError, Global};
-use phalanx_cluster::admin::status::{advice, can_write, is_missed, silent};
+use phalanx_cluster::admin::status::{ClusterStatus, Kind, NodeRow, OldDefault};
 use phalanx_cluster::admin::{self, AdminError, AdminRequest};
 use phalanx_cluster::launcher::LocalCluster;
 use phalanx_cluster::layout::NodeDir;
@@ -33,7 +33,7 @@ pub struct StatusArgs {}
 
 /// Runs the command.
 pub async fn run(_: StatusArgs, global: &Global) -> Result<(), CliError> {
-    let (status, place) = match Source::find(global).await {
+    let (mut json, place) = match Source::find(global).await {
         Ok(Source::Local(cluster)) => {
             let own = Global { kubeconfig: Some(cluster.kubeconfig_path()), ..global.clone() };
             let status = with_workloads(cluster.status().await, ApiClient::connect(&own)).await;
@@ -51,23 +51,31 @@ pub async fn run(_: StatusArgs, global: &Global) -> Result<(), CliError> {
         // The user most likely meant the directory.
         Err(error) => return Err(LocalCluster::open(&global.directory()).map_or_else(CliError::new, |_| error)),
     };
+
+    // The JSON is passed on, because a newer server may have added fields.
+    let status = ClusterStatus::read(&json).map_err(|error| {
+        CliError::new(format!("the status cannot be read: {error}; use the version of phalanx that the servers run"))
+    })?;
+    status.write_problems(&mut json);
     match global.json() {
-        true => print(&format!("{}\n", serde_json::to_string_pretty(&status)?))?,
+        true => print(&format!("{}\n", serde_json::to_string_pretty(&json)?))?,
         false => println(&shown(&status, &place, std::io::stdout().is_terminal()))?,
     }
-    if let Some(why) = status["volumes"]["unread"].as_str().filter(|_| !global.json()) {
-        warn(&format!("Warning: cannot check the volumes: {why}"));
+
+    let problems = status.problems();
+    if let Some(unread) = problems.iter().find(|problem| problem.kind == Kind::VolumesUnread && !global.json()) {
+        warn(&format!("Warning: cannot check the volumes: {}", unread.cause));
     }
-    let lacks_pods = status["volumes"]["stopped"].get(0).is_some();
-    match silent(&status).is_empty() && hidden(&status).is_empty() && !lacks_pods {
-        true => Ok(()),
-        false => Err(CliError::Reported),
+    let fails = problems.iter().any(|problem| matches!(problem.kind, Kind::VolumePodsStopped | Kind::UnreadableStatus));
+    match fails || status.nodes.iter().any(|node| node.is_silent() || node.hidden) {
+        true => Err(CliError::Reported),
+        false => Ok(()),
     }
 }
 
 /// Adds the fields `volumes` and `failingPods`, unless the cluster has no leader.
 async fn with_workloads(mut status: Value, client: impl Future<Output = Result<ApiClient, CliError>>) -> Value {
-    if !status["leader"].is_string() {
+    if !ClusterStatus::read(&status).is_ok_and(|status| status.leader.is_some()) {
         return status;
     }
 
@@ -78,7 +86,6 @@ async fn with_workloads(mut status: Value, client: impl Future<Output = Result<A
     let (volumes, pods) = tokio::join!(volumes, tokio::time::timeout(PODS_TIMEOUT, pods));
 
     status["volumes"] = volumes;
-    status["advice"] = advice(&status).into();
     if let Ok(Some(failing)) = pods {
         status["failingPods"] = failing.into();
     }
@@ -114,142 +121,86 @@ async fn down(global: &Global) -> Option<String> {
     }
 }
 
-/// Returns the nodes that belong to another user.
-fn hidden(status: &Value) -> Vec<&str> {
-    let nodes = status["nodes"].as_array().into_iter().flatten();
-    nodes.filter(|node| node["hidden"] == true).filter_map(|node| node["name"].as_str()).collect()
-}
-
-/// Explains why a node is missing and what to do, unless another remark already covers it.
-fn absence(status: &Value, node: &Value, name: &str) -> Option<String> {
-    // Removing a node requires a writable cluster.
-    let can_go = can_write(status);
-    if node["castOut"] == true {
-        let free = if can_go { format!(". `phalanx node remove {name}` frees its name") } else { String::new() };
-        return Some(format!(
-            "{name} cannot rejoin: the cluster was restored or recovered without it, or its removal is incomplete{free}"
-        ));
-    }
-    // Other nodes do not talk to an outdated copy of a server.
-    let is_apart = status["servers"].is_null()
-        && status["nodes"].as_array().into_iter().flatten().any(|node| node["keptOut"].is_string());
-    if is_apart {
-        return None;
-    }
-    if node["running"] == false {
-        // If no node is running, one command starts them all.
-        let is_explained = is_missed(status, name) || status["start"].is_string();
-        return (!is_explained).then(|| format!("{name} is not running: start it with `phalanx chaos start {name}`"));
-    }
-    if node["answers"] != false {
-        return None;
-    }
-    let (why, remedy) = match node["pid"].as_i64() {
-        // The PID is known only for nodes started by `up`.
-        Some(pid) => (
-            format!("its process {pid} is frozen or hung"),
-            format!(". Stop it with `kill -9 {pid}`, then run `phalanx chaos start {name}`"),
-        ),
-        None => {
-            let or = if can_go {
-                format!(", or run `phalanx node remove {name}` if it is permanently lost")
-            } else {
-                String::new()
-            };
-            ("it is down, unreachable or frozen".to_owned(), format!(". Start it again{or}"))
-        }
-    };
-    let remedy = if is_missed(status, name) { "" } else { &remedy };
-    Some(format!("{name} does not respond: {why}{remedy}"))
-}
-
 /// Formats the status. A terminal also gets the cluster's location, since most clusters share a name. Scripts get only
 /// the table, whose lines they count.
-fn shown(status: &Value, place: &str, is_interactive: bool) -> String {
-    let (table, name) = (render(status), status["cluster"].as_str().unwrap_or_default());
-    if is_interactive { format!("Cluster {name} {place}\n{table}") } else { table }
+fn shown(status: &ClusterStatus, place: &str, is_interactive: bool) -> String {
+    let table = render(status);
+    if is_interactive { format!("Cluster {} {place}\n{table}", status.cluster) } else { table }
 }
 
-fn render(status: &Value) -> String {
+fn render(status: &ClusterStatus) -> String {
+    let nodes = || status.nodes.iter().chain(&status.elsewhere);
     let mut table = Table::new();
-    let mut remarks = Vec::new();
     table.load_style(presets::NOTHING);
     table.set_header(["NAME", "ROLES", "LEADER", "STATE", "PODS", "LEASE AGE", "PID", "ADDRESS", "BOOT"]);
-    for node in [&status["nodes"], &status["elsewhere"]].into_iter().filter_map(Value::as_array).flatten() {
-        let text = |key: &str| match &node[key] {
-            Value::String(s) => s.clone(),
-            Value::Null => "-".into(),
-            other => other.to_string(),
-        };
-        let roles: Vec<&str> = node["roles"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
-        let mut state = text("state");
-        let name = text("name");
-        if node["answers"] == false {
-            state.push_str(",NotAnswering");
-        }
-        remarks.extend(absence(status, node, &name));
-        if node["fenced"] == true {
-            state.push_str(",Fenced");
-        }
-        if node["stale"].is_string() {
-            state.push_str(",Stale");
-        }
-        if node["shutDown"] == true {
-            state.push_str(",ShutDown");
-        }
-        if node["cutOff"] == true {
-            remarks.push(format!("{name} has an injected partition; `phalanx chaos heal {name}` removes it"));
-        }
-        if let Some(ms) = node["delayMs"].as_u64().filter(|ms| *ms > 0) {
-            remarks.push(format!(
-                "{name} has an injected delay of {ms} ms on everything it sends; `phalanx chaos heal {name}` removes it"
-            ));
-        }
-        if let Some(reason) = node["readOnly"].as_str() {
-            state.push_str(",ReadOnly");
-            remarks.push(format!("{name} is read-only: {reason}"));
-        }
-        if let Some(problem) = node["lowMemory"].as_str() {
-            state.push_str(",LowMemory");
-            remarks.push(problem.to_owned());
-        }
-        if node["diskFilled"] == true {
-            remarks.push(format!("{name} has a simulated full disk; `phalanx chaos heal {name}` removes it"));
-        }
-        let age = node["leaseAgeMs"].as_u64().map_or("-".into(), |ms| format!("{ms} ms"));
-        let leader = if node["leader"] == true { "yes".into() } else { String::new() };
-        table.add_row([
-            text("name"),
-            roles.join(","),
-            leader,
-            state,
-            text("pods"),
-            age,
-            text("pid"),
-            text("address"),
-            text("incarnation"),
-        ]);
-    }
-    let hidden = hidden(status);
-    if !hidden.is_empty() {
-        let names = hidden.join(", ");
-        remarks.push(format!("permission denied for {names}, which another user runs; {AS_ITS_USER}"));
-    }
-    if let Some(address) = status["publicAddress"]["address"].as_str() {
-        let is_unused = status["publicAddress"]["isUnused"] == true;
-        let nobody = if is_unused { "no server until an Ingress exists" } else { "no server that responds" };
-        let holder = status["publicAddress"]["holder"].as_str().unwrap_or(nobody);
-        remarks.insert(0, format!("the public address {address} is held by {holder}"));
-    }
-    if let Some(address) = status["virtualIp"]["address"].as_str() {
-        let holder = status["virtualIp"]["holder"].as_str().unwrap_or("no server that responds");
-        remarks.insert(0, format!("the virtual IP {address} is held by {holder}"));
-    }
-    remarks.extend(advice(status));
-    remarks.extend(status["failingPods"].as_str().map(str::to_owned));
+    table.add_rows(nodes().map(cells));
     let mut lines: Vec<String> = table.lines().map(|line| line.trim().to_owned()).collect();
-    lines.append(&mut remarks);
+
+    for (what, floating) in [("virtual IP", &status.virtual_ip), ("public address", &status.public_address)] {
+        if let Some(floating) = floating
+            && let Some(address) = &floating.address
+        {
+            let nobody =
+                if floating.is_unused { "no server until an Ingress exists" } else { "no server that responds" };
+            lines.push(format!("the {what} {address} is held by {}", floating.holder.as_deref().unwrap_or(nobody)));
+        }
+    }
+    lines.extend(nodes().flat_map(|node| remarks(status, node)));
+
+    let hidden: Vec<&str> = status.nodes.iter().filter(|node| node.hidden).map(|node| node.name.as_str()).collect();
+    if !hidden.is_empty() {
+        lines.push(format!("permission denied for {}, which another user runs; {AS_ITS_USER}", hidden.join(", ")));
+    }
+    lines.extend(status.advice());
+    lines.extend(status.failing_pods.clone());
+
+    for NodeRow { name, old_defaults, .. } in nodes() {
+        for OldDefault { flag, effect, .. } in old_defaults {
+            lines.push(format!("{name} keeps an earlier version's default: {effect}. To change that, set {flag}."));
+        }
+    }
     lines.join("\n")
+}
+
+fn cells(node: &NodeRow) -> [String; 9] {
+    fn cell(value: Option<impl ToString>) -> String {
+        value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+    }
+
+    let mut state = vec![node.state.to_string()];
+    state.extend(node.is_silent().then(|| "NotAnswering".to_owned()));
+    state.extend((node.fenced == Some(true)).then(|| "Fenced".to_owned()));
+    let marks = [Kind::Stale, Kind::ShutDown, Kind::ReadOnly, Kind::LowMemory, Kind::UnreadableStatus];
+    state.extend(marks.iter().filter(|kind| node.problems.has(kind)).map(Kind::to_string));
+
+    [
+        node.name.clone(),
+        node.roles.join(","),
+        if node.leader { "yes".into() } else { String::new() },
+        state.join(","),
+        cell(node.pods),
+        cell(node.lease_age_ms.map(|ms| format!("{ms} ms"))),
+        cell(node.pid),
+        cell(node.address.as_ref()),
+        cell(node.incarnation),
+    ]
+}
+
+/// Returns the lines about a node that are not part of the advice.
+fn remarks(status: &ClusterStatus, node: &NodeRow) -> impl Iterator<Item = String> {
+    let NodeRow { name, faults, .. } = node;
+    let injected = |fault: &str| format!("{name} has {fault}; `phalanx chaos heal {name}` removes it");
+    let delay_ms = faults.delay_ms.filter(|ms| *ms > 0);
+
+    let lines = [
+        status.absence(node).map(|problem| problem.message),
+        (faults.cut_off == Some(true)).then(|| injected("an injected partition")),
+        delay_ms.map(|ms| injected(&format!("an injected delay of {ms} ms on everything it sends"))),
+        node.message(&Kind::ReadOnly),
+        node.message(&Kind::LowMemory),
+        (faults.disk_filled == Some(true)).then(|| injected("a simulated full disk")),
+    ];
+    lines.into_iter().flatten()
 }
 
 #[cfg(test)]
@@ -259,6 +210,22 @@ mod tests {
     use phalanx_network::ClusterNetwork;
     use phalanx_security::join::MemberRecord;
     use serde_json::json;
+
+    fn parse(status: &Value) -> ClusterStatus {
+        serde_json::from_value(status.clone()).expect("a status")
+    }
+
+    fn render(status: &Value) -> String {
+        super::render(&parse(status))
+    }
+
+    #[test]
+    fn an_old_default_is_shown_but_is_not_a_problem() {
+        let status = json!({"nodes": [{"name": "n1", "oldDefaults": [{"flag": "--door", "effect": "it is open"}]}]});
+        let note = "n1 keeps an earlier version's default: it is open. To change that, set --door.";
+        assert_eq!(render(&status).lines().last(), Some(note));
+        assert!(parse(&status).problems().is_empty());
+    }
 
     #[test]
     fn an_unresponsive_node_is_shown_with_its_known_state() {
@@ -283,7 +250,7 @@ mod tests {
 
     #[test]
     fn the_cluster_header_is_shown_only_in_interactive_mode() {
-        let status = json!({"cluster": "shop", "nodes": [{"name": "n1"}]});
+        let status = parse(&json!({"cluster": "shop", "nodes": [{"name": "n1"}]}));
         let first = |is_interactive| shown(&status, "in /c", is_interactive).lines().next().map(str::to_owned);
         assert_eq!(first(true).as_deref(), Some("Cluster shop in /c"));
         assert!(first(false).is_some_and(|line| line.starts_with("NAME ")));

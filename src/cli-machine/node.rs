@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use phalanx_cli_base::{CliError, input};
+use phalanx_cluster::admin::status::NodeStatus;
 use phalanx_cluster::admin::{self, AdminRequest};
 use phalanx_cluster::launcher::processes;
 use phalanx_cluster::layout::{NodeDir, NodeFile};
@@ -160,7 +161,7 @@ pub(crate) async fn status(dir: &NodeDir) -> Option<Value> {
 
 /// Returns whether the node with this status holds a lease from a leader.
 pub(crate) fn is_ready(status: &Value) -> bool {
-    status["leader"].is_string() && status["fenced"] == false
+    NodeStatus::read(status).working_leader().is_some()
 }
 
 fn read_token(file: &Path) -> Result<String, CliError> {

@@ -33,7 +33,7 @@ pub async fn wait(fleet: &Fleet<'_>, not_before: Instant) -> Result<(), CliError
             None => vec!["it has no leader; see `phalanx status` on a server".to_owned()],
         };
         if found.is_empty() {
-            for line in answer.iter().flat_map(|(_, status)| &status.filtered_ingress) {
+            for line in answer.iter().flat_map(|(_, status)| &status.warnings) {
                 remark(&format!("warning: {}", harmless(line)));
             }
             return Ok(());
@@ -97,8 +97,15 @@ mod tests {
     fn found(settings: &str, backups: Option<&str>, condition: &Value) -> String {
         let hosts = "[{name: s, address: 192.0.2.1, role: server}, {name: a, address: 192.0.2.2, role: agent}]";
         let file = ClusterFile::parse(&format!("name: prod\nsettings: {{{settings}}}\nhosts: {hosts}")).expect("valid");
-        let row = |name: &str| json!({"name": name, "state": "Ready", "answers": true, "podNetwork": null});
-        let status = json!({"leader": "s", "nodes": [row("s"), row("a")], "backups": backups, "inheritsFencing": true});
+        let row = |name: &str| {
+            json!({
+                "name": name, "state": "Ready", "answers": true, "fenced": false,
+                "keptOut": null, "readOnly": null, "podNetwork": null,
+            })
+        };
+        let rows = [row("s"), row("a")];
+        let status =
+            json!({"leader": "s", "nodes": rows, "servers": null, "backups": backups, "inheritsFencing": true});
         let nodes = ["s", "a"].map(|name| (name.to_owned(), json!({"status": {"conditions": [condition]}})));
         problems(&file, &Status::of(&status).expect("a leader"), &nodes.into()).join("\n")
     }

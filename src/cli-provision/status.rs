@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use phalanx_cli_base::text::{list_at, str_at};
+use phalanx_cluster::admin::status::{ClusterStatus, Kind, NodeRow, Severity};
 use phalanx_security::TokenRole as Role;
 use serde_json::Value;
 
@@ -14,8 +14,8 @@ pub struct Status {
     pub members: BTreeMap<String, Member>,
     /// The lines of `status` that mean that something does not work.
     pub problems: Vec<String>,
-    /// The lines about firewalls that block the Ingress, which may be intended.
-    pub filtered_ingress: Vec<String>,
+    /// The lines that need attention but fail nothing, such as a firewall that blocks the Ingress.
+    pub warnings: Vec<String>,
     /// Whether this version probes the paths of pod traffic.
     pub has_probes: bool,
 }
@@ -36,37 +36,29 @@ pub struct Member {
 }
 
 impl Status {
-    /// Returns `None` if the cluster has no leader.
+    /// Returns `None` if the cluster has no leader, or its status cannot be parsed.
     pub fn of(status: &Value) -> Option<Self> {
-        let member = |node: &Value| {
-            let name = str_at(node, "/name");
-            let role = match str_at(node, "/roles/0") {
-                "server" => Role::Server,
-                "witness" => Role::Witness,
+        let status = ClusterStatus::read(status).ok()?;
+        let member = |node: &NodeRow| Member {
+            role: match node.roles.first().map(String::as_str) {
+                Some("server") => Role::Server,
+                Some("witness") => Role::Witness,
                 _ => Role::Agent,
-            };
-            let is_in = |list: &str| list_at(status, list).iter().any(|one| one == name);
-            let is_alive = node["answers"] == true && node["keptOut"].is_null();
-            let is_current = status["servers"]["behind"][name].is_null() && !is_in("/servers/stuck");
-            let is_healthy = is_alive && node["state"] == "Ready" && node["fenced"] != true && is_current;
-            let (votes, is_cast_out) = (is_in("/servers/voters"), node["castOut"] == true);
-            let image_copies = node["imageCopies"].as_u64().unwrap_or(0);
-            (name.to_owned(), Member { role, votes, is_alive, is_healthy, is_cast_out, image_copies })
+            },
+            votes: status.servers.as_ref().is_some_and(|servers| servers.voters.contains(&node.name)),
+            is_alive: node.is_alive(),
+            is_healthy: status.is_healthy(node),
+            is_cast_out: node.cast_out,
+            image_copies: node.image_copies.unwrap_or(0),
         };
-        let leader = status["leader"].as_str()?.to_owned();
-        let nodes = list_at(status, "/nodes");
-        let has_probes = nodes.iter().any(|node| node.get("podNetwork").is_some());
 
-        let mut problems = phalanx_cluster::admin::status::problems(status);
-        let unread = status["volumes"]["unread"].as_str();
-        problems.extend(unread.map(|why| format!("the claims cannot be read, so some may lack their data: {why}")));
-        for node in nodes {
-            let name = str_at(node, "/name");
-            problems.extend(node["readOnly"].as_str().map(|why| format!("{name} is read-only: {why}")));
-            problems.extend(node["lowMemory"].as_str().map(str::to_owned));
-        }
-        let filtered_ingress = phalanx_cluster::admin::status::filtered_ingress(status);
-        Some(Self { leader, members: nodes.iter().map(member).collect(), problems, filtered_ingress, has_probes })
+        Some(Self {
+            leader: status.leader.clone()?,
+            members: status.nodes.iter().map(|node| (node.name.clone(), member(node))).collect(),
+            problems: status.messages(|problem| problem.severity == Severity::Error),
+            warnings: status.messages(|problem| problem.severity == Severity::Warning && problem.kind.is_advice()),
+            has_probes: status.nodes.iter().any(|node| node.problems.has_field(&Kind::PodNetwork)),
+        })
     }
 
     /// Returns whether `name` is a healthy member.
@@ -89,10 +81,14 @@ mod tests {
 
     #[test]
     fn a_restarted_node_is_healthy_only_with_its_lease_and_the_current_data() {
-        let node =
-            |name, answers, fenced| json!({"name": name, "state": "Ready", "answers": answers, "fenced": fenced});
+        let node = |name, answers, fenced| {
+            json!({
+                "name": name, "state": "Ready", "answers": answers, "fenced": fenced, "keptOut": null, "readOnly": null,
+            })
+        };
+        let servers = json!({"voters": ["a"], "spare": 0, "led": true, "stuck": [], "behind": {"d": 5000}});
         let nodes = [node("a", true, false), node("b", false, false), node("c", true, true), node("d", true, false)];
-        let mut answer = json!({"leader": "a", "nodes": nodes, "servers": {"voters": ["a"], "behind": {"d": 5000}}});
+        let mut answer = json!({"leader": "a", "nodes": nodes, "servers": servers});
         let status = Status::of(&answer).expect("a leader");
         assert_eq!(["a", "b", "c", "d", "e"].map(|name| status.is_healthy(name)), [true, false, false, false, false]);
         answer["leader"] = Value::Null;
@@ -101,7 +97,8 @@ mod tests {
 
     #[test]
     fn claims_that_cannot_be_read_are_a_problem() {
-        let status = Status::of(&json!({"leader": "a", "volumes": {"unread": "no response"}})).expect("a leader");
+        let status =
+            Status::of(&json!({"leader": "a", "nodes": [], "volumes": {"unread": "no response"}})).expect("a leader");
         assert!(status.problems.iter().any(|line| line.ends_with("lack their data: no response")));
     }
 

@@ -32,7 +32,7 @@ use tokio::sync::watch;
 use self::observed::PortsRequest;
 use super::addresses::ports;
 use super::admin::ANSWER_DEADLINE;
-use super::admin::status::{NodeAnswer, merge};
+use super::admin::status::{ClusterStatus, NodeAnswer};
 use super::api_server::shared_address::Sockets;
 use super::api_server::usable::Usable;
 use super::backup::takeover;
@@ -442,7 +442,8 @@ impl ClusterView for View {
             }
         });
         // Every member was queried, so none counts as elsewhere.
-        Ok(merge(&self.cluster, &futures::future::join_all(asked).await, |_| false))
+        let answers = futures::future::join_all(asked).await;
+        Ok(ClusterStatus::merge(&self.cluster, &answers, &|_| false).to_json())
     }
 
     async fn tree(&self, path: &str) -> Result<Value, Status> {

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use phalanx_gateway::{Audit, Issuers};
+use phalanx_local::status::Kind;
 use phalanx_sys::errors::{Cause, in_one_line};
 use phalanx_sys::files::{last_valid_path, or_last_valid};
 
@@ -89,7 +90,7 @@ pub(crate) async fn follow(member: Shared) {
         let is_server = member.server.is_some();
         let found = phalanx_sys::spawn_blocking(move || faults(&dir, is_server)).await.unwrap_or_default();
 
-        let before = std::mem::replace(&mut *member.invalid_files.lock(), found.clone());
+        let before = member.problems.set(Kind::InvalidFile, found.clone());
         for fault in found.iter().filter(|fault| !before.contains(fault)) {
             tracing::warn!("{fault}");
         }

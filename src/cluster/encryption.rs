@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use phalanx_api::Kinds;
 use phalanx_api::validate::{dns_label, dns_subdomain};
+use phalanx_local::status::{Kind, MissingKey};
 use phalanx_objects::VERSIONS_PREFIX;
 use phalanx_security::at_rest::{EncryptionFile, KeyError};
 use phalanx_sharding::DATA_PREFIXES;
@@ -155,7 +156,7 @@ async fn poll(member: &Shared, rewrites: bool) -> Result<(), String> {
     let server = member.as_server()?;
     let store = &server.store;
     let taken = load_keys(&member.me.dir, store).await;
-    *server.encryption.lock() = fault(&taken).cloned();
+    member.problems.set(Kind::Encryption, fault(&taken).cloned());
     // This precedes the keys, so that a new cluster encrypts everything in one step.
     let readiness =
         if encrypts(&taken) { mark(store, &announcement_key(store.status().server_id)).await } else { Ok(()) };
@@ -256,9 +257,9 @@ fn prefixes(resources: &[String]) -> Result<Vec<String>, String> {
     Ok([now, before].concat())
 }
 
-/// Returns `{"id", "with"}`: the key that this server lacks, and the servers that have it. Null if no key is missing.
-pub(super) fn lacks_key(store: &ReplicatedStore) -> Value {
-    store.lacking_key().map_or(Value::Null, |id| json!({"id": id, "with": store.holders(&id)}))
+/// Returns the key that this server lacks, if any.
+pub(super) fn lacks_key(store: &ReplicatedStore) -> Option<MissingKey> {
+    store.lacking_key().map(|id| MissingKey::new(id.clone(), store.holders(&id)))
 }
 
 /// Returns the report for `phalanx encryption`. With `forget`, first deletes the objects that can no longer be

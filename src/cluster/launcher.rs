@@ -33,6 +33,7 @@ use super::member::identity;
 use super::pki::credentials::write_kubeconfig;
 use super::retry::retry;
 pub use phalanx_local::LocalNode;
+use phalanx_local::status::NodeState;
 use phalanx_network::ClusterNetwork;
 use phalanx_network::ingress::IngressPorts;
 use phalanx_network::load_balancer::AddressPool;
@@ -440,9 +441,7 @@ impl LocalCluster {
     pub async fn settle(&self) {
         let settled = async {
             loop {
-                let status = self.status().await;
-                let nodes = status["nodes"].as_array().into_iter().flatten();
-                if nodes.map(|node| &node["state"]).all(|state| state == "Ready") {
+                if self.view().report().await.nodes.iter().all(|node| node.state == NodeState::Ready) {
                     return;
                 }
                 tokio::time::sleep(SETTLE_POLL).await;

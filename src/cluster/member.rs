@@ -118,24 +118,14 @@ pub struct Shared {
     pub leases: LeaseEndpoint,
     /// The member's metrics registry.
     pub figures: Metrics,
-    /// Why the node accepts no pods, if it can no longer isolate them.
-    pub(super) pods_wait: Arc<OnceLock<String>>,
+    /// The problems that the member's parts have raised.
+    pub(super) problems: phalanx_local::status::RaisedProblems,
     /// The agent, once it has started.
     pub(super) agent: Erased<OnceLock<std::sync::Weak<Agent>>>,
     /// The host of an embedding program's actors, once it has started.
     pub(super) host: Erased<OnceLock<std::sync::Weak<phalanx_sharding::Host>>>,
     /// On a server, the nodes that run twice.
     pub(super) clones: Arc<Mutex<clones::Clones>>,
-    /// Why pods run as plain processes, if they should be isolated.
-    pub(super) pods_plain: Arc<OnceLock<String>>,
-    /// Why pod traffic to other nodes fails, if it does.
-    pub(super) pod_network: Arc<Mutex<Option<String>>>,
-    /// Which Ingress ports the machine's firewall blocks.
-    pub(super) ingress_filtered: Arc<Mutex<Option<String>>>,
-    /// Which nodes cannot encrypt pod traffic although they should, one line each.
-    pub(super) pod_encryption: Arc<Mutex<Vec<String>>>,
-    /// The errors in the node's configuration files.
-    pub(super) invalid_files: Arc<Mutex<Vec<String>>>,
     /// Whether `phalanx shutdown` has terminated the pods. The node accepts no new ones until its next start.
     pub(super) shut_down: Arc<AtomicBool>,
     /// On a server, the number of the cluster's loaded images of which it has a copy.

@@ -1,5 +1,9 @@
 //! The released items of `phalanx_cluster`.
 
+// `status` is the name of a released module.
+#[path = "cluster/status.rs"]
+mod json_status;
+
 modules! {
     from phalanx_cluster;
     addresses { API_PORT, AddressError, Advertised, ApiEndpoint, TRANSPORT_PORT, is_of_another_machine, parse_san }
@@ -32,9 +36,9 @@ pub mod admin {
         ANSWER_DEADLINE, AdminError, AdminRequest, AdminResponse, call, call_any, listen, serve,
     };
 
-    modules! {
-        from phalanx_cluster::admin;
-        status { NodeAnswer, advice, can_write, is_missed, links, merge, silent, unisolated, unreadable }
+    pub mod status {
+        pub use super::super::json_status::{advice, can_write, is_missed, links, merge};
+        pub use phalanx_cluster::admin::status::{NodeAnswer, silent, unisolated, unreadable};
     }
 }
 

@@ -28,6 +28,7 @@ use tokio::task::JoinSet;
 
 pub use self::socket::short_path;
 use super::layout::NodeDir;
+use super::status::NodeStatus;
 use phalanx_agent_api::ShutdownGrace;
 use phalanx_security::TokenRole;
 
@@ -321,7 +322,7 @@ pub async fn call_any(dirs: Vec<NodeDir>, request: &AdminRequest) -> Result<Valu
     let (mut fenced, mut why) = (Vec::new(), None);
     while let Some((dir, answer)) = alive.next().await {
         let done = match answer {
-            Ok(status) if status["fenced"] == true => {
+            Ok(status) if NodeStatus::read(&status).fenced == Some(true) => {
                 fenced.push(dir);
                 continue;
             }

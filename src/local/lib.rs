@@ -7,7 +7,7 @@
 //! kubeconfig   reads kubeconfig files
 //! process      the record of the process that runs a node
 //! admin        the admin socket: its protocol, client and accept loop
-//! status       merges the nodes' answers into the data behind `phalanx status`
+//! status       the status of a node and of a cluster, with their problems
 //! ```
 //! [`ClusterView`] combines them for a cluster that `phalanx up` created. This crate starts no node, so a client can use
 //! it without building a server.

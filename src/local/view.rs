@@ -4,12 +4,12 @@
 
 use std::path::{Path, PathBuf};
 
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::admin::{self, AdminError, AdminRequest};
 use crate::layout::{ClusterDir, ClusterFile, ClusterNode, LayoutError, NodeDir};
 use crate::process;
-use crate::status::{NodeAnswer, advice, led_from_elsewhere, merge};
+use crate::status::{ClusterStatus, NodeAnswer, NodeStatus, led_from_elsewhere};
 
 /// A local cluster, without the means to start or stop its nodes.
 #[derive(Clone, Debug)]
@@ -37,11 +37,16 @@ impl ClusterView {
         self.file.nodes.iter().map(|node| LocalNode::of(&self.dir, node)).collect()
     }
 
-    /// Returns the status of the local nodes and of the members on other machines; see [`merge`].
+    /// Returns [`Self::report`] as JSON.
+    pub async fn status(&self) -> Value {
+        self.report().await.to_json()
+    }
+
+    /// Returns the status of the local nodes and of the members on other machines.
     ///
     /// Nodes that the current user may not query are marked `hidden`. If no node is running, `start` holds the command
     /// that starts them.
-    pub async fn status(&self) -> Value {
+    pub async fn report(&self) -> ClusterStatus {
         let queries = self.nodes().into_iter().map(|node| async move {
             let dir = self.dir.node(&node.name);
             let (mut pid, mut answer, mut is_hidden) = (node.pid, None, false);
@@ -68,14 +73,14 @@ impl ClusterView {
         nodes.extend(leader);
         // Use `cluster.json`, not the directories: a removed node's directory remains, and its name may be reused.
         let is_elsewhere = |name: &str| self.file.nodes.iter().all(|node| node.name != name);
-        let mut status = merge(&self.file.cluster, &nodes, is_elsewhere);
-        for (row, _) in status["nodes"].as_array_mut().into_iter().flatten().zip(hidden).filter(|(_, hidden)| *hidden) {
+        let mut status = ClusterStatus::merge(&self.file.cluster, &nodes, &is_elsewhere);
+        for (row, _) in status.nodes.iter_mut().zip(hidden).filter(|(_, hidden)| *hidden) {
             // It is unknown whether a hidden node would respond.
-            (row["answers"], row["hidden"]) = (Value::Null, true.into());
+            row.answers = None;
+            row.hidden = true;
         }
         if nodes.iter().all(|node| node.running == Some(false)) {
-            status["start"] = format!("phalanx up --dir {}", self.dir.0.display()).into();
-            status["advice"] = json!(advice(&status));
+            status.start = Some(format!("phalanx up --dir {}", self.dir.0.display()));
         }
         status
     }
@@ -85,8 +90,9 @@ impl ClusterView {
         let relay = self.dir.node(led_from_elsewhere(nodes)?);
         let answer = admin::call(&relay, &AdminRequest::Leader).await.ok()?;
         // A local node may have become the leader in the meantime.
-        let name = answer["name"].as_str().filter(|name| nodes.iter().all(|node| node.name != *name))?.to_owned();
-        Some(NodeAnswer { name, server: true, running: None, pid: None, answer: Some(answer) })
+        let name = NodeStatus::read(&answer).name;
+        let is_remote = !name.is_empty() && nodes.iter().all(|node| node.name != name);
+        is_remote.then_some(NodeAnswer { name, server: true, running: None, pid: None, answer: Some(answer) })
     }
 }
 

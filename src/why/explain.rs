@@ -95,6 +95,7 @@ fn own(facts: &Facts) -> Vec<Finding> {
             node::findings(object),
             Vec::from_iter(node::ingress(object, facts.others(node::PEERS).unwrap_or_default())),
             actors::findings(facts),
+            facts.reported.clone(),
         ]
         .concat(),
         "PersistentVolumeClaim" => {

@@ -45,6 +45,8 @@ pub struct Facts {
     pub writers: Option<Writers>,
     /// The state of a node's actors.
     pub actors: Option<ActorHealth>,
+    /// The problems that a node reports in its status.
+    pub reported: Vec<Finding>,
     /// The reports that could not be parsed.
     pub malformed: Vec<Finding>,
     /// The problems of the objects in a namespace.

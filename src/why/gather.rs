@@ -22,7 +22,7 @@ use crate::facts::{Facts, Finding};
 use crate::text::{self, query, selector_text, str_at};
 use crate::{
     actors, container, daemonset, deadlock, disk_space, ending, events, history, ingress, last_words, network, node,
-    placement, pod, service, storage, volume_data, webhook, workload,
+    placement, pod, reported, service, storage, volume_data, webhook, workload,
 };
 
 /// The API path of the cluster status that `phalanx status` shows.
@@ -79,6 +79,8 @@ pub async fn ask<A: Api>(api: &A, path: &str) -> Result<Facts, A::Error> {
         }
     }
     facts.unseen = seen.unseen;
+    // A survey omits this, because each request queries all nodes.
+    reported::gather(api, &mut facts).await;
     Ok(facts)
 }
 

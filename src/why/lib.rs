@@ -38,6 +38,7 @@ mod node;
 mod placement;
 mod pod;
 mod ports;
+mod reported;
 mod rollback;
 mod schedule;
 mod service;

@@ -7,15 +7,14 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use phalanx_cluster::admin::status::{Kind, NodeStatus, Severity};
 use phalanx_runtime::oci::KernelVerdict;
 use phalanx_security::join::CLOCK_SKEW_MAX_S;
 use phalanx_store::RESERVE_BYTES;
 use phalanx_volumes::ResticVersion;
 use serde::Serialize;
-use serde_json::Value;
 
 use super::firewall::{Firewall, firewall};
-use crate::node::is_ready;
 use crate::service::JOIN_FILE;
 
 /// The median time of a flushed write above which the store is noticeably slow.
@@ -138,7 +137,7 @@ pub(super) struct Service {
     pub has_token: bool,
     /// Whether an earlier version has written the units.
     pub has_old_units: bool,
-    pub status: Option<Value>,
+    pub status: Option<NodeStatus>,
 }
 
 /// The findings of one check.
@@ -460,9 +459,8 @@ pub(super) fn judge_service(service: &Service) -> Vec<Finding> {
         }
         return check.or(Level::Skipped, "running; run as root for its status");
     };
-    let down = status["links"]["downTo"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    let down = down.collect::<Vec<_>>().join(", ");
-    if !is_ready(status) {
+    let down = status.unreached().join(", ");
+    if status.working_leader().is_none() {
         check.add(
             Level::Failed,
             "not Ready: it reaches no leader",
@@ -470,33 +468,37 @@ pub(super) fn judge_service(service: &Service) -> Vec<Finding> {
         );
     }
     if !down.is_empty() {
-        let own = status["transport"].as_str().unwrap_or_default();
+        let own = status.transport.as_deref().unwrap_or_default();
         let remedy = format!("if those nodes run, allow UDP between them and {own} in both directions");
         check.add(Level::Warning, format!("no connection to {down}"), remedy);
     }
-    for (key, level) in [
-        ("keptOut", Level::Failed),
-        ("podsWait", Level::Failed),
-        ("noContainers", Level::Failed),
-        ("podsPlain", Level::Warning),
-        ("podNetwork", Level::Warning),
+    for (kind, level) in [
+        (Kind::KeptOut, Level::Failed),
+        (Kind::PodsWait, Level::Failed),
+        (Kind::NoContainers, Level::Failed),
+        (Kind::PodsPlain, Level::Warning),
+        (Kind::PodNetwork, Level::Warning),
     ] {
-        if let Some(why) = status[key].as_str() {
+        if let Some(why) = status.problems.cause(&kind) {
             check.add(level, why, log);
         }
     }
-    if let Some(why) = status["ingressFiltered"].as_str() {
+    if let Some(why) = status.problems.cause(&Kind::IngressFiltered) {
         let why = why.split(';').next().unwrap_or(why);
         check.add(Level::Warning, why, "open these ports in the firewall, or pass `--ingress-ports off`");
     }
-    if status["admitsAllHosts"] == true {
+    if status.admits_all_hosts {
         let message = "any host on its network can reach pods and cluster IPs, whatever the firewall";
         check.add(Level::Warning, message, "set --pod-clients to `none`, or to the networks that you route to pods");
     }
-    if status["shutDown"] == true {
+    if status.problems.has(&Kind::ShutDown) {
         check.add(Level::Warning, "takes no pods after `phalanx shutdown`", "run `systemctl restart phalanx`");
     }
-    check.or(Level::Ok, format!("{} is Ready", status["name"].as_str().unwrap_or_default()))
+    for problem in status.problems.iter().filter(|one| one.kind.is_generic() && one.severity != Severity::Note) {
+        let level = if problem.severity == Severity::Warning { Level::Warning } else { Level::Failed };
+        check.add(level, problem.cause.as_str(), problem.remedy.as_str());
+    }
+    check.or(Level::Ok, format!("{} is Ready", status.name))
 }
 
 #[cfg(test)]
@@ -650,7 +652,8 @@ mod tests {
 
     #[test]
     fn an_installed_node_is_judged_by_its_own_status() {
-        let judged = |status| {
+        let judged = |status: Option<serde_json::Value>| {
+            let status = status.map(|status| serde_json::from_value(status).expect("a status"));
             let service = Service { is_root: true, is_enabled: true, has_state: true, status, ..Service::default() };
             problems(judge_service(&service))
         };

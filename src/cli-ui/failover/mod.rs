@@ -130,8 +130,8 @@ pub async fn use_production_timing(cluster: &ClusterView, clients: &[(String, Ap
 pub async fn leader(cluster: &ClusterView, not: Option<&str>) -> Result<String, CliError> {
     let deadline = tokio::time::Instant::now() + ANSWER_DEADLINE;
     loop {
-        let status = cluster.status().await;
-        if let Some(leader) = status["leader"].as_str().filter(|l| !l.is_empty() && Some(*l) != not) {
+        let status = cluster.report().await;
+        if let Some(leader) = status.leader.as_deref().filter(|l| !l.is_empty() && Some(*l) != not) {
             return Ok(leader.to_owned());
         }
         if tokio::time::Instant::now() > deadline {

@@ -12,7 +12,7 @@ use phalanx_transport::{Direction, Target};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use super::status::links;
+use super::status::{Kind, Lease, Links, NodeState, NodeStatus, Problem, Replica};
 use super::{ANSWER_DEADLINE, AdminRequest, AdminResponse};
 use crate::api_server::StatusRequest;
 use crate::member::Shared;
@@ -20,6 +20,7 @@ use crate::member::sharding::program_tree;
 use crate::membership::roster::MEMBERSHIP_PATH;
 use crate::pki::{ca_rotation, token_key};
 use crate::{backup, encryption};
+use phalanx_failover::endpoint::LeaseView;
 use phalanx_failover::lease::LeaseState;
 use phalanx_node::Agent;
 use phalanx_store::Store;
@@ -151,21 +152,32 @@ impl Shared {
     /// Like [`Self::status`], but shows a node as lost only once that is committed, because it cannot be removed
     /// earlier. Adds `castOut`, the members that can never rejoin.
     pub async fn status_as_written(&self) -> Value {
-        let mut status = self.status();
+        json!(self.report_as_written().await)
+    }
+
+    /// The typed form of [`Self::status_as_written`].
+    pub(crate) async fn report_as_written(&self) -> NodeStatus {
+        let mut status = self.report();
         let Some(server) = &self.server else { return status };
-        status["virtualIp"] = server.virtual_ip.status();
-        status["publicAddress"] = crate::member::public_address::status(server).await;
-        let membership = server.membership();
+        status.virtual_ip = server.virtual_ip.status();
+        status.public_address = crate::member::public_address::status(server).await;
+
+        let mut problems = Vec::new();
         // Only on the leader: a lagging server would mistake any cluster for an old one.
-        if !self.leases.leases().is_empty() {
-            status["tokenKey"] = server.registry().token_key_problem().await.into();
-            status["inheritsFencing"] = server.registry().inherits_fencing().await.unwrap_or(false).into();
+        if !status.leases.is_empty() {
+            problems.extend(server.registry().token_key_problem().await.map(|why| Problem::new(Kind::TokenKey, why)));
+            if server.registry().inherits_fencing().await.unwrap_or(false) {
+                problems.push(Problem::of(Kind::InheritsFencing));
+            }
         }
-        status["castOut"] = json!(membership.outcasts().await.unwrap_or_default());
+        status.add_problems(problems);
+
+        let membership = server.membership();
+        status.cast_out = membership.outcasts().await.unwrap_or_default();
         let Ok(lost) = membership.lost().await else { return status };
-        for lease in status["leases"].as_array_mut().into_iter().flatten() {
-            if lease["state"] == "Lost" && !lost.iter().any(|node| lease["node"] == *node) {
-                lease["state"] = "Suspect".into();
+        for lease in &mut status.leases {
+            if lease.state == NodeState::Lost && !lost.contains(&lease.node) {
+                lease.state = NodeState::Suspect;
             }
         }
         status
@@ -181,78 +193,80 @@ impl Shared {
 
     /// Returns this member's report for `phalanx status`. On the leader, it includes the lease table.
     pub fn status(&self) -> Value {
-        let (node, server) = (&self.me.node, self.server.as_ref());
-        let lease = self.leases.status().borrow().clone();
-        let leases: Vec<Value> = self
-            .leases
-            .leases()
-            .into_iter()
-            .map(|view| {
-                let state = match view.state {
-                    LeaseState::Held => "Ready",
-                    LeaseState::Suspect => "Suspect",
-                    LeaseState::Lost => "Lost",
-                };
-                let pods = server.and_then(|server| server.sessions.pods(&view.node));
-                json!({"node": view.node, "state": state, "leaseAgeMs": view.age_ms, "timeoutMs": view.timeout_ms, "pods": pods})
-            })
-            .collect();
-        let witness = self.witness.as_ref();
-        let store = server.map(|server| server.store.status()).or_else(|| witness.map(|witness| witness.status()));
-        let store = store.map(|status| {
-            let role = if witness.is_some() { "witness".to_owned() } else { status.role.to_string() };
-            json!({
-                "role": role, "term": status.term, "revision": status.revision,
-                "readOnly": status.read_only, "stuck": status.is_stuck,
-                "voters": status.members.iter().filter(|m| m.voter).count(),
-                "applied": status.applied_index, "freeBytes": status.free_bytes,
-                "votes": status.members.iter().filter(|m| m.voter).map(|m| m.name.as_str()).collect::<Vec<_>>(),
-                "logBegins": status.log_begins, "logEnds": status.log_ends,
-            })
-        });
+        json!(self.report())
+    }
+
+    fn report(&self) -> NodeStatus {
+        let node = &self.me.node;
+        let mut status = NodeStatus::default();
+        status.cluster.clone_from(&node.cluster);
+        status.name.clone_from(&node.member.name);
+        status.server = self.server.is_some();
+        status.agent = node.member.agent;
+        status.pid = Some(std::process::id().into());
+        status.incarnation = Some(self.me.incarnation);
+        status.transport = Some(node.member.transport.clone());
+        status.api.clone_from(&node.member.api);
+        status.admits_all_hosts = self.admits_all_hosts();
+        status.generation = None;
+        status.old_defaults = Vec::new();
+
+        status.leader = self.leases.status().borrow().leader.as_ref().map(|(name, _)| name.clone());
+        status.fenced = Some(self.leases.is_cut_off());
+        status.leases = self.leases.leases().into_iter().map(|view| self.lease(view)).collect();
+        status.members = self.roster.members().borrow().iter().cloned().map(Into::into).collect();
+        status.links = Some(Links::of(self.name(), &self.roster.linked(), &self.transport.peers()));
+        status.clones = self.clones.lock().warnings(std::time::Instant::now());
+
         let (cut_off, delay) = self.transport.faults().global_status();
-        let members = self.roster.members().borrow().clone();
-        json!({
-            "cluster": node.cluster,
-            "name": self.name(),
-            "server": server.is_some(),
-            "agent": node.member.agent,
-            "pid": std::process::id(),
-            "incarnation": self.me.incarnation,
-            "transport": node.member.transport,
-            "api": node.member.api,
-            "leader": lease.leader.as_ref().map(|(name, _)| name),
-            "fenced": self.leases.is_cut_off(),
-            "leaseDenied": self.leases.is_denied(),
-            "store": store,
-            "stale": server.and_then(|server| server.store.staleness().borrow().map(|stale| stale.to_string())),
-            "controlPaused": server.is_some_and(|server| server.memory.is_paused()),
-            "lowMemory": server.and_then(|server| server.memory.problem()),
-            "memory": server.and_then(|server| server.memory.sample()),
-            "backups": server.and_then(|server| server.backups.lock().clone()),
-            "encryption": server.and_then(|server| server.encryption.lock().clone()),
-            "lacksKey": server.map_or(Value::Null, |server| encryption::lacks_key(&server.store)),
-            "replacingAuthority": self.is_replacing_authority(),
-            "leases": leases,
-            "links": links(self.name(), &self.roster.linked(), &self.transport.peers()),
-            "cutOff": cut_off,
-            "diskFilled": server.is_some_and(|server| server.faults.disk_low()),
-            "delayMs": u64::try_from(delay.as_millis()).unwrap_or(u64::MAX),
-            "podsWait": self.pods_wait.get(),
-            "diskFault": self.agent.get().and_then(|agent| agent.upgrade()?.disk_fault()),
-            "clones": self.clones.lock().warnings(std::time::Instant::now()),
-            "noContainers": self.agent.get().and_then(|agent| agent.upgrade()?.no_containers().map(str::to_owned)),
-            "podsPlain": self.pods_plain.get(),
-            "podNetwork": *self.pod_network.lock(),
-            "ingressFiltered": *self.ingress_filtered.lock(),
-            "admitsAllHosts": self.admits_all_hosts(),
-            "podEncryption": *self.pod_encryption.lock(),
-            "invalidFiles": *self.invalid_files.lock(),
-            "imageCopies": server.map(|_| self.image_copies.load(Ordering::Relaxed)),
-            "shutDown": self.shut_down.load(Ordering::Relaxed),
-            "keptOut": self.me.kept_out.lock().as_ref().map(|(_, why)| why.clone()),
-            "members": members,
-        })
+        status.faults.cut_off = Some(cut_off);
+        status.faults.delay_ms = Some(u64::try_from(delay.as_millis()).unwrap_or(u64::MAX));
+        status.faults.disk_filled = Some(self.server.as_ref().is_some_and(|server| server.faults.disk_low()));
+
+        status.store = self.witness.as_ref().map(|witness| Replica::of_witness(witness.status()));
+        if let Some(server) = &self.server {
+            status.store = Some(Replica::of_server(server.store.status()));
+            status.control_paused = server.memory.is_paused();
+            status.memory = json!(server.memory.sample());
+            status.lacks_key = encryption::lacks_key(&server.store);
+            status.image_copies = Some(self.image_copies.load(Ordering::Relaxed) as u64);
+        }
+
+        status.add_problems(self.current_problems());
+        status
+    }
+
+    /// Returns the raised problems, and those that follow from the state of the member's parts.
+    fn current_problems(&self) -> Vec<Problem> {
+        let mut all = self.problems.list();
+        all.extend(self.leases.is_denied().then(|| Problem::of(Kind::LeaseDenied)));
+        all.extend(self.is_replacing_authority().then(|| Problem::of(Kind::ReplacingAuthority)));
+        all.extend(self.shut_down.load(Ordering::Relaxed).then(|| Problem::of(Kind::ShutDown)));
+        all.extend(self.me.kept_out.lock().as_ref().map(|(_, why)| Problem::new(Kind::KeptOut, why)));
+
+        if let Some(agent) = self.agent.get().and_then(std::sync::Weak::upgrade) {
+            all.extend(agent.disk_fault().map(|why| Problem::new(Kind::DiskFault, why)));
+            all.extend(agent.no_containers().map(|why| Problem::new(Kind::NoContainers, why)));
+        }
+        if let Some(server) = &self.server {
+            all.extend(server.store.staleness().borrow().map(|why| Problem::new(Kind::Stale, why.to_string())));
+            all.extend(server.memory.problem().map(|why| Problem::new(Kind::LowMemory, why)));
+        }
+        all
+    }
+
+    fn lease(&self, view: LeaseView) -> Lease {
+        let mut lease = Lease::default();
+        lease.state = match view.state {
+            LeaseState::Held => NodeState::Ready,
+            LeaseState::Suspect => NodeState::Suspect,
+            LeaseState::Lost => NodeState::Lost,
+        };
+        lease.lease_age_ms = Some(view.age_ms);
+        lease.timeout_ms = Some(view.timeout_ms);
+        lease.pods = self.server.as_ref().and_then(|server| server.sessions.pods(&view.node));
+        lease.node = view.node;
+        lease
     }
 
     /// Returns whether any host that routes pod addresses and cluster IPs to this node can connect to them.

@@ -3,6 +3,7 @@
 //! Each node reports on its own files, because they can differ between machines. A report contains facts and paths,
 //! never a secret, and only servers may ask for it.
 
+use phalanx_local::status::Kind;
 use phalanx_sys::errors::in_one_line;
 use phalanx_transport::Remote;
 use serde::{Deserialize, Serialize};
@@ -105,7 +106,7 @@ async fn encryption(member: &Shared, server: &Server) -> Value {
     let now = server.store.encryption().await;
     part(now.map(|now| {
         let secrets = now.key.is_some() && now.prefixes.iter().any(|prefix| SECRETS.starts_with(prefix.as_str()));
-        let (file, trouble) = (shown(&member.me.dir.encryption()), server.encryption.lock().clone());
+        let (file, trouble) = (shown(&member.me.dir.encryption()), member.problems.cause(&Kind::Encryption));
         let has_key = !now.held.is_empty();
         json!({"file": file, "secrets": secrets, "hasKey": has_key, "behind": now.behind, "trouble": trouble})
     }))

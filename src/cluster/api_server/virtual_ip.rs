@@ -19,12 +19,12 @@ use phalanx_api::Status;
 use phalanx_api::selector::FieldSelector;
 use phalanx_controllers::loadbalancers::{POOL_NAMESPACE, VIRTUAL_IP, VIRTUAL_IP_KEY, virtual_ip_in};
 use phalanx_gateway::FloatingAddress;
+use phalanx_local::status::AddressReport;
 use phalanx_network::load_balancer::{FloatingHolder, FloatingIp, Purpose, is_answered};
 use phalanx_objects::{Informer, InformerOptions, Registry};
 use phalanx_security::join::MemberRecord;
 use phalanx_security::{GivenCertificate, NodeRequest};
 use phalanx_sys::errors::in_one_line;
-use serde_json::{Value, json};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
@@ -65,10 +65,10 @@ impl State {
         let _ = tokio::time::timeout(LEAVE_TIMEOUT, self.leaving.closed()).await;
     }
 
-    /// This server's part of the status. Null without a virtual IP.
-    pub fn status(&self) -> Value {
+    /// This server's part of the status. `None` without a virtual IP.
+    pub fn status(&self) -> Option<AddressReport> {
         let (address, holds) = (*self.address.borrow(), self.holds.lock().clone().unwrap_or(Ok(false)));
-        address.map_or(Value::Null, |at| json!({"address": at, "holds": holds == Ok(true), "problem": holds.err()}))
+        address.map(|at| AddressReport::new(at.to_string(), holds))
     }
 }
 

@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jiff::{SignedDuration, Timestamp};
+use phalanx_local::status::Kind;
 use phalanx_objects::{EventType, ObjectRef, Recorder};
 use phalanx_security::renewal::now_s;
 use phalanx_store::{Consistency, ReplicatedStore, Store, Txn};
@@ -269,14 +270,10 @@ pub(crate) async fn facts(member: &Shared, server: &Server) -> Result<Value, Str
 
 /// Publishes the current problem, if any, for `phalanx status`.
 fn report(member: &Shared, trouble: Option<String>) {
-    let Some(server) = &member.server else { return };
-    let mut known = server.backups.lock();
-    if *known != trouble
-        && let Some(why) = &trouble
-    {
+    let known = member.problems.set(Kind::Backup, trouble.clone());
+    if let Some(why) = trouble.filter(|why| !known.contains(why)) {
         tracing::warn!(why, "backup.yaml");
     }
-    *known = trouble;
 }
 
 /// Creates a backup if one is due on this server, and returns the current problem, if any. `last` is the local state.

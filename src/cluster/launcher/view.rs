@@ -91,7 +91,8 @@ mod tests {
             place.path().display()
         );
         assert_eq!((&status["nodes"][0]["state"], &status["advice"]), (&json!("Stopped"), &json!([line])));
-        let status = status_with(|_| json!({"name": "n1"})).await;
+        let own = json!({"name": "n1", "leader": null, "fenced": true, "store": null, "leases": [], "members": []});
+        let status = status_with(move |_| own.clone()).await;
         assert_eq!((&status["start"], &status["advice"]), (&Value::Null, &json!([])), "it runs");
     }
 

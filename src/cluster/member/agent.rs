@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use phalanx_api::meta::STARTED_BY;
 use phalanx_api::runtime_class::PROCESS;
+use phalanx_local::status::Kind;
 
 use super::containers::{self, Containers, Isolation};
 use super::metrics;
@@ -62,10 +63,10 @@ pub(crate) async fn start(
     if let Some(why) = &not_isolated {
         let waits = runtimes.select(None).is_some_and(|one| one.isolates());
         if waits {
-            let _ = member.pods_wait.set(why.clone());
+            member.problems.set(Kind::PodsWait, [why.clone()]);
         } else if fallback == Some(Fallback::Kept) {
             tracing::warn!(why, "the commands of all pods run directly on this machine");
-            let _ = member.pods_plain.set(why.clone());
+            member.problems.set(Kind::PodsPlain, [why.clone()]);
         } else if fallback.is_some() {
             tracing::warn!(why, "pods with images cannot run on this node");
         }

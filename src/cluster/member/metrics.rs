@@ -15,6 +15,7 @@ use phalanx_actors::System;
 use phalanx_failover::endpoint::{LeaseStatus, LeaseView, NodeEvent};
 use phalanx_failover::lease::LeaseState;
 use phalanx_gateway::process_metrics;
+use phalanx_local::status::{Kind, Problems};
 use phalanx_node::Agent;
 use phalanx_store::{Role, Store, StoreStatus};
 use phalanx_sys::metrics::Metrics;
@@ -90,8 +91,9 @@ fn answer<R: Remote>(member: &Shared, system: &System, agent: &Arc<Agent>, encod
         let (of, system, agent) = (of.clone(), system.clone(), agent.clone());
         async move {
             allowed?;
+            let problems = of.report_as_written().await.problems;
             // Keep the work off the thread that renews leases.
-            let reply = phalanx_sys::spawn_blocking(move || encode(text(&of, &system, &agent))).await;
+            let reply = phalanx_sys::spawn_blocking(move || encode(text(&of, &system, &agent, &problems))).await;
             reply.unwrap_or_else(|error| Err(error.into())).map_err(|error| error.to_string())
         }
     });
@@ -113,7 +115,7 @@ fn decompress(compressed: &[u8]) -> io::Result<String> {
     Ok(text)
 }
 
-fn text(member: &Shared, system: &System, agent: &Agent) -> String {
+fn text(member: &Shared, system: &System, agent: &Agent, own_problems: &Problems) -> String {
     // Clone it: holding the borrow would block lease updates.
     let mut own = member.leases.status().borrow().clone();
     // An alert on the lease must not fire for a node that needs none.
@@ -128,6 +130,7 @@ fn text(member: &Shared, system: &System, agent: &Agent) -> String {
         gauge!(description: "How much overload lengthens the leader's timeouts for nodes", OVERLOAD_DELAY)
             .set(member.leases.overload_delay().unwrap_or_default());
         links(&member.transport.peers());
+        problems(own_problems);
         if let Some(host) = member.host.get().and_then(Weak::upgrade) {
             sharding::metrics::record(&host.report());
         }
@@ -137,6 +140,16 @@ fn text(member: &Shared, system: &System, agent: &Agent) -> String {
         }
     });
     member.figures.text() + &process_metrics()
+}
+
+/// Exports every kind, so that a problem that has ended reads as 0.
+fn problems(own: &Problems) {
+    for kind in Kind::of_nodes() {
+        let count = own.iter().filter(|problem| problem.kind == *kind).count();
+        let severity = kind.severity().to_string();
+        gauge!(description: "Problems of this node", "phalanx_problems", "kind" => kind.to_string(), "severity" => severity)
+            .set(count as f64);
+    }
 }
 
 /// Creates the counters of [`note`]. Prometheus sees no increase in a series that starts at 1.

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use phalanx_actors::ChildSpec;
+use phalanx_local::status::Kind;
 use phalanx_network::encryption::{KeyPair, Reach, Stage, Tunnel};
 use phalanx_network::paths::Condition;
 use phalanx_network::pods::{NetworkError, PodInterfaces};
@@ -217,7 +218,7 @@ impl Node<'_> {
         loop {
             let latest = directories.borrow_and_update().clone();
             if let Some(directory) = &latest {
-                *self.member.pod_encryption.lock() = directory.advice();
+                self.member.problems.set(Kind::PodEncryption, directory.advice());
                 // Most clusters never turn encryption on, and need no file.
                 self.is_saved &= self.saved.stage == Stage::Off || self.saved.directory == latest;
                 self.saved.directory.clone_from(&latest);

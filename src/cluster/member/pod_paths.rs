@@ -8,6 +8,7 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use bytes::Bytes;
+use phalanx_local::status::Kind;
 use phalanx_network::ingress::IngressPorts;
 use phalanx_network::paths::{self, Control, INGRESS_FILTERED, Listeners, Member, Report};
 use phalanx_network::pods::{NodeRoute, Overlay, PodInterfaces};
@@ -122,14 +123,14 @@ pub(crate) async fn maintain(member: &Shared, agent: &Agent, interfaces: &PodInt
     });
     let publish = |report: &Report| {
         let problem = report.condition.as_ref().filter(|of| !of.is_ready).map(|of| of.message.clone());
-        let before = std::mem::replace(&mut *member.pod_network.lock(), problem.clone());
+        let before = member.problems.set(Kind::PodNetwork, problem.clone()).pop();
         match problem {
             Some(problem) if before.as_ref() != Some(&problem) => tracing::warn!("{problem}"),
             None if before.is_some() => tracing::info!("pod traffic is flowing again"),
             _ => {}
         }
         let remark = report.condition.as_ref().filter(|of| of.reason == INGRESS_FILTERED);
-        *member.ingress_filtered.lock() = remark.map(|of| of.message.clone());
+        member.problems.set(Kind::IngressFiltered, remark.map(|of| of.message.clone()));
         agent.set_pod_paths(report);
     };
     let mut records = member.roster.members();

@@ -14,13 +14,13 @@ use parking_lot::Mutex;
 use phalanx_actors::ChildSpec;
 use phalanx_api::ingress::APPROVAL_LABEL;
 use phalanx_api::ingress::settings::CLASS;
+use phalanx_local::status::AddressReport;
 use phalanx_network::ingress::{Clearance, INGRESS_LABEL, IngressPorts, settings_of};
 use phalanx_network::load_balancer::{FloatingHolder, FloatingIp, FloatingIpError, Purpose};
 use phalanx_node::{Agent, PublicAddress};
 use phalanx_sys::errors::in_one_line;
 use phalanx_sys::spawn_blocking;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::Shared;
@@ -81,14 +81,15 @@ pub(super) fn child(member: &Shared, server: &Arc<Server>, agent: &Arc<Agent>, p
     subtree(retrying("public-address", vec![task("holder", candidacy, Candidacy::run)]))
 }
 
-/// A server's part of the status. Null without a public address.
-pub(crate) async fn status(server: &Server) -> Value {
+/// A server's part of the status. `None` without a public address.
+pub(crate) async fn status(server: &Server) -> Option<AddressReport> {
     let class = server.registry().api::<IngressClass>().get_local(None, CLASS).await.ok();
-    let Some(address) = settings_of(class.as_ref()).public_address else { return Value::Null };
+    let address = settings_of(class.as_ref()).public_address?;
 
     let state = server.public_address.0.lock().clone();
-    let problem = state.as_ref().and_then(|state| state.as_ref().err());
-    json!({"address": address, "isUsed": state.is_some(), "holds": state == Some(Ok(true)), "problem": problem})
+    let mut report = AddressReport::new(address.to_string(), state.clone().unwrap_or(Ok(false)));
+    report.is_used = Some(state.is_some());
+    Some(report)
 }
 
 /// Removes the address and its packet filter, if the agent with this directory has set them up. Blocks.

@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use phalanx_actors::Erased;
 use phalanx_sys::errors::in_one_line;
 use phalanx_sys::metrics::Metrics;
@@ -80,10 +79,6 @@ pub struct Server {
     pub(crate) memory: super::memory::Memory,
     /// The watches of the current term, while this server leads.
     pub(super) watches: Erased<watch::Sender<Weak<Watches>>>,
-    /// The current problem with scheduled backups, if any.
-    pub(crate) backups: Mutex<Option<String>>,
-    /// The current problem with `encryption.yaml`, if any.
-    pub(crate) encryption: Mutex<Option<String>>,
     /// Whether its audit policy records anything. Unset if it started without one.
     pub(crate) audits: std::sync::OnceLock<bool>,
     /// The sensitive resources whose use its audit policy does not record.
@@ -190,7 +185,7 @@ impl Server {
         let feed = FeedServer::new(transport, roster.servers(), Arc::new(held));
         let sessions = SessionServer::with_feed(transport, feed.clone());
         phalanx_sessions::server::relay::serve(transport, sessions.clone(), status, roster.servers());
-        let (metrics, backups) = (metrics.clone(), Mutex::default());
+        let metrics = metrics.clone();
         let members = Arc::new(MemberList::new(Membership::new(Arc::new(store.clone()))));
         let server = Self {
             store,
@@ -207,8 +202,6 @@ impl Server {
             metrics,
             memory: Default::default(),
             watches: Erased::default(),
-            backups,
-            encryption: Mutex::default(),
             audits: std::sync::OnceLock::new(),
             audit_omissions: std::sync::OnceLock::new(),
             feed: Erased::new(feed),

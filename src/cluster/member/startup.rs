@@ -77,12 +77,7 @@ impl Startup {
             agent: Erased::default(),
             host: Erased::default(),
             clones: Arc::default(),
-            pods_wait: Arc::default(),
-            pods_plain: Arc::default(),
-            pod_network: Arc::default(),
-            ingress_filtered: Arc::default(),
-            pod_encryption: Arc::default(),
-            invalid_files: Arc::default(),
+            problems: Default::default(),
             shut_down: Arc::default(),
             image_copies: Arc::default(),
         };

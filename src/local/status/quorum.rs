@@ -4,170 +4,303 @@
 //! These are pure functions of the nodes' status reports. The leader's report takes precedence,
 //! because a lagging server could make the cluster look safer than it is.
 
-use phalanx_api::reports::Writers;
-use phalanx_store::RESERVE_BYTES;
-use serde_json::{Value, json};
+use std::collections::BTreeMap;
 
-use super::NodeAnswer;
+use phalanx_store::RESERVE_BYTES;
+use serde::{Deserialize, Serialize};
+
+use super::merge::{Asked, answers};
+use super::{Kind, NodeState, NodeStatus, Problem};
 
 /// The replication lag, in log entries, up to which no warning is shown.
 const BEHIND_MAX: u64 = 1_000;
 /// A server with less free disk space than this gets a warning.
 const FREE_MIB_MIN: u64 = 256;
 
-/// Returns the witnesses in a node's member list.
-pub fn witnesses(answer: Option<&Value>) -> Vec<&str> {
-    let members = answer.and_then(|answer| answer["members"].as_array()).into_iter().flatten();
-    members.filter(|member| !member["witnessId"].is_null()).filter_map(|member| member["name"].as_str()).collect()
+/// The state of the servers. It includes the fields of [`phalanx_api::reports::Writers`].
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+#[non_exhaustive]
+pub struct Quorum {
+    pub voters: Vec<String>,
+    witnesses: Vec<String>,
+    /// Live servers without a vote.
+    voteless: Vec<String>,
+    /// Voters that do not respond or are rejected by the cluster.
+    silent: Vec<String>,
+    /// Whether all silent voters are local nodes of `up`.
+    startable: bool,
+    /// The pids of silent voters whose process is still running.
+    frozen: Vec<i64>,
+    spare: Option<i64>,
+    pub(super) stuck: Vec<String>,
+    full: Option<String>,
+    /// Whether there is a leader.
+    led: Option<bool>,
+    /// Without a leader, the servers that cannot be elected.
+    outdated: Vec<String>,
+    /// The lag, in log entries, of each lagging server.
+    pub(super) behind: BTreeMap<String, u64>,
+    /// The free space of each server that is low on it.
+    #[serde(rename = "freeMiB")]
+    free_mib: BTreeMap<String, u64>,
+    /// Whether a server's control plane is paused for lack of memory.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    paused: bool,
 }
 
-/// Summarizes the quorum as a JSON object, or null if no server has reported the voters.
-///
-/// - `voters`, `witnesses`: their names.
-/// - `voteless`: live servers without a vote.
-/// - `silent`: voters that do not respond or are rejected by the cluster.
-/// - `startable`: whether all silent voters are local nodes of `up`.
-/// - `frozen`: the pids of silent voters whose process is still running.
-/// - the fields of [`Writers`].
-/// - `led`: whether there is a leader.
-/// - `outdated`: without a leader, the servers that cannot be elected; see [`outdated`].
-/// - `behind`: the lag, in log entries, of each lagging server.
-/// - `freeMiB`: the free space of each server that is low on it.
-pub fn stand(leading: Option<&Value>, nodes: &[NodeAnswer]) -> Value {
-    // Without a leader, use the report with the highest term.
-    let answers = || nodes.iter().filter_map(report_of);
-    let knows = leading.or_else(|| answers().max_by_key(|answer| answer["store"]["term"].as_u64()));
-    let Some(voters) = knows.and_then(|answer| answer["store"]["votes"].as_array()) else { return Value::Null };
-    let voters: Vec<&str> = voters.iter().filter_map(Value::as_str).collect();
-    if voters.is_empty() {
-        return Value::Null;
-    }
-    let witnesses: Vec<&str> = witnesses(knows).into_iter().filter(|name| voters.contains(name)).collect();
-    // Servers on other machines were not queried, so use the leader's lease table for them.
-    let leases = leading.and_then(|answer| answer["leases"].as_array());
-    let is_lost =
-        |name: &str| leases.is_some_and(|all| all.iter().any(|one| one["node"] == name && one["state"] == "Lost"));
-    let is_silent = |name: &str| match nodes.iter().find(|node| node.name == name) {
-        Some(node) if !node.is_hidden() => report_of(node).is_none(),
-        _ => is_lost(name),
-    };
-    let silent: Vec<&str> = voters.iter().copied().filter(|name| is_silent(name)).collect();
-    // The process state is known only for local nodes of `up`.
-    let is_down = |node: &&NodeAnswer| node.running.is_some() && node.answer.is_none() && silent.contains(&&*node.name);
-    let down: Vec<&NodeAnswer> = nodes.iter().filter(is_down).collect();
-    let hanging = down.iter().filter(|node| node.running == Some(true));
-    let frozen: Vec<i64> = hanging.filter_map(|node| node.pid).collect();
-    let is_stuck = |answer: &Value| answer["store"]["stuck"] == true;
-    let stuck: Vec<&str> =
-        answers().filter(|answer| is_stuck(answer)).filter_map(|answer| answer["name"].as_str()).collect();
-    let stuck: Vec<&str> = voters.iter().copied().filter(|name| stuck.contains(name)).collect();
-    // A leader that cannot write its log transfers leadership, so it is not reported as full.
-    let full = leading.filter(|answer| answer["store"]["readOnly"].is_string() && !is_stuck(answer));
-    let full = full.and_then(|answer| answer["name"].as_str()).map(str::to_owned);
-    let members = knows.and_then(|answer| answer["members"].as_array()).into_iter().flatten();
-    let servers = members.filter(|member| !member["serverId"].is_null()).filter_map(|member| member["name"].as_str());
-    let voteless: Vec<&str> = servers.filter(|name| !voters.contains(name) && !is_silent(name)).collect();
-    let (all, able) = (signed(voters.len()), signed(voters.len() - silent.len() - stuck.len()));
-    let last = leading.and_then(|answer| answer["store"]["applied"].as_u64());
-    let behind: serde_json::Map<String, Value> = nodes
-        .iter()
-        .filter_map(|node| {
-            // A server that cannot write its log is not catching up.
-            let answer = report_of(node).filter(|answer| !is_stuck(answer))?;
-            let behind = last?.saturating_sub(answer["store"]["applied"].as_u64()?);
-            (behind > BEHIND_MAX).then(|| (node.name.clone(), behind.into()))
-        })
-        .collect();
-    let short: serde_json::Map<String, Value> = nodes
-        .iter()
-        .filter_map(|node| {
-            let free = node.answer.as_ref()?["store"]["freeBytes"].as_u64()? >> 20;
-            (free < FREE_MIB_MIN).then(|| (node.name.clone(), free.into()))
-        })
-        .collect();
-    let spare = able - (all / 2 + 1);
-    // A node with a lease has a leader. A voter that was not queried may have one that the local nodes cannot reach.
-    let is_any = |fenced: bool| answers().any(|answer| answer["fenced"] == fenced);
-    let is_asked = |name: &&str| nodes.iter().any(|node| node.name == **name);
-    let is_led = is_any(false) || !is_any(true) || !voters.iter().all(is_asked);
-    let outdated = if is_led { Vec::new() } else { outdated(&voters, &witnesses, &silent, nodes) };
-    let mut stand = json!({
-        "voters": voters,
-        "voteless": voteless,
-        "witnesses": witnesses,
-        "silent": silent,
-        "startable": down.len() == silent.len(),
-        "frozen": frozen,
-        "led": is_led,
-        "outdated": outdated,
-        "behind": behind,
-        "freeMiB": short,
-    });
+impl Quorum {
+    /// Returns `None` if no server has reported the voters.
+    pub(super) fn of(leading: Option<&NodeStatus>, nodes: &[Asked]) -> Option<Self> {
+        // Without a leader, use the report with the highest term.
+        let reports = || nodes.iter().filter_map(report_of);
+        let knows = leading.or_else(|| reports().max_by_key(|status| status.term()))?;
+        let voters = knows.store.as_ref().map(|store| &store.votes).filter(|voters| !voters.is_empty())?;
+        let witnesses = knows.witnesses().into_iter().map(str::to_owned).filter(|name| voters.contains(name));
 
-    let writers = json!(Writers { spare, stuck: stuck.into_iter().map(str::to_owned).collect(), full });
-    for (field, value) in writers.as_object().into_iter().flatten() {
-        stand[field] = value.clone();
+        let is_silent = |name: &str| match nodes.iter().find(|node| node.name == name) {
+            Some(node) if !node.is_hidden => report_of(node).is_none(),
+            // Servers on other machines were not queried, so use the leader's lease table for them.
+            _ => leading.and_then(|status| status.lease(name)).is_some_and(|lease| lease.state == NodeState::Lost),
+        };
+        let silent: Vec<String> = voters.iter().filter(|name| is_silent(name)).cloned().collect();
+        // The process state is known only for local nodes of `up`.
+        let is_down = |node: &&Asked| node.running.is_some() && node.status.is_none() && silent.contains(&node.name);
+        let down: Vec<&Asked> = nodes.iter().filter(is_down).collect();
+        let servers = knows.members.iter().filter(|member| member.server_id.is_some()).map(|member| &member.name);
+
+        let is_stuck = |name: &&String| reports().any(|status| status.name == **name && status.is_stuck());
+        let stuck: Vec<String> = voters.iter().filter(is_stuck).cloned().collect();
+        // A leader that cannot write its log transfers leadership, so it is not reported as full.
+        let full = leading.filter(|status| status.problems.has(&Kind::ReadOnly) && !status.is_stuck());
+        let behind = nodes.iter().filter_map(|node| {
+            // A server that cannot write its log is not catching up.
+            let status = report_of(node).filter(|status| !status.is_stuck())?;
+            let behind = leading?.store.as_ref()?.applied?.saturating_sub(status.store.as_ref()?.applied?);
+            (behind > BEHIND_MAX).then(|| (node.name.clone(), behind))
+        });
+        let short = answers(nodes).filter_map(|(name, status)| {
+            let free = status.store.as_ref()?.free_bytes? >> 20;
+            (free < FREE_MIB_MIN).then(|| (name.to_owned(), free))
+        });
+
+        // A node with a lease has a leader. A voter that was not queried may have one that the local nodes cannot reach.
+        let is_any = |fenced: bool| reports().any(|status| status.fenced == Some(fenced));
+        let is_asked = |name: &String| nodes.iter().any(|node| node.name == *name);
+        let is_led = is_any(false) || !is_any(true) || !voters.iter().all(is_asked);
+
+        let mut quorum = Self {
+            voters: voters.clone(),
+            witnesses: witnesses.collect(),
+            voteless: servers.filter(|name| !voters.contains(name) && !is_silent(name)).cloned().collect(),
+            startable: down.len() == silent.len(),
+            frozen: down.iter().filter(|node| node.running == Some(true)).filter_map(|node| node.pid).collect(),
+            spare: Some(signed(voters.len() - silent.len() - stuck.len()) - signed(voters.len() / 2 + 1)),
+            silent,
+            stuck,
+            full: full.map(|status| status.name.clone()),
+            led: Some(is_led),
+            outdated: Vec::new(),
+            behind: behind.collect(),
+            free_mib: short.collect(),
+            paused: answers(nodes).any(|(_, status)| status.control_paused),
+        };
+        if !is_led {
+            quorum.outdated = quorum.unelectable(nodes);
+        }
+        Some(quorum)
     }
-    stand
+
+    /// Returns false if the cluster is known to reject writes.
+    pub(super) fn can_write(&self) -> bool {
+        self.led != Some(false) && self.spare.is_none_or(|spare| spare >= 0)
+    }
+
+    /// Returns whether [`Self::problems`] already explains how to bring back this unresponsive voter.
+    pub(super) fn is_missed(&self, name: &str) -> bool {
+        let is_reported = match self.spare {
+            Some(..0) => true,
+            Some(_) if !self.can_write() => !self.outdated.is_empty(),
+            spare => spare == Some(0),
+        };
+        is_reported && self.silent.iter().any(|one| one == name)
+    }
+
+    pub(super) fn problems(&self) -> Vec<Problem> {
+        let can_write = self.can_write();
+        let mut all = Vec::new();
+        for (name, entries) in &self.behind {
+            let cause = format!("{name} is {entries} writes behind and is catching up");
+            all.push(Problem::new(Kind::ServerBehind, cause).on(name));
+        }
+
+        // Servers that get a more specific line below get no low-space warning.
+        let full = self.full.as_ref().filter(|_| can_write);
+        let reports_stuck =
+            self.spare.is_some_and(|spare| spare < 0 || (spare == 0 && can_write && self.silent.is_empty()));
+        let is_reported = |name: &String| full == Some(name) || (reports_stuck && self.stuck.contains(name));
+        for (name, free) in self.free_mib.iter().filter(|(name, _)| !is_reported(name)) {
+            let reserve = RESERVE_BYTES >> 20;
+            let cause = format!(
+                "the disk of {name}'s store has {free} MiB left, and should have {FREE_MIB_MIN}: below {reserve} MiB it rejects new data"
+            );
+            all.push(Problem::new(Kind::StoreDiskLow, cause).on(name));
+        }
+        if let Some(leader) = full {
+            let cause = format!(
+                "nothing new can be written, only deletions and small changes: the disk of the leader {leader} is full"
+            );
+            all.push(Problem::new(Kind::StoreDiskFull, cause).on(leader));
+        }
+        all.extend(self.majority());
+
+        let able: Vec<_> =
+            self.with_data().filter(|name| !self.silent.contains(name) && !self.stuck.contains(name)).collect();
+        if let [alone] = able[..]
+            && can_write
+            && self.with_data().count() > 1
+            && !self.witnesses.is_empty()
+        {
+            let cause = format!("new writes are stored only on the disk of {alone}: a witness keeps no data");
+            all.push(Problem::new(Kind::SingleCopy, cause));
+        }
+        all.extend(self.note());
+        all
+    }
+
+    /// Returns a problem if the servers have no working majority, or would lose it with one more failure.
+    fn majority(&self) -> Option<Problem> {
+        let start = self.start();
+        let at_risk = Problem::new(Kind::QuorumAtRisk, "losing one more server would stop all writes");
+
+        Some(match self.spare? {
+            ..0 => self.no_quorum(),
+            _ if !self.outdated.is_empty() => {
+                let own = self.outdated.join(", ");
+                let witness = self.witnesses.join(", ");
+                let whole: Vec<_> = self.silent.iter().filter(|name| !self.witnesses.contains(name)).cloned().collect();
+                let whole = whole.join(", ");
+                let cause = format!("nothing can be written: {own} lacks writes that only {whole} has");
+                let remedy = format!(
+                    "{start}. Only if {whole} is permanently lost, stop {witness} and {own}, and run `phalanx recover` on {own}"
+                );
+                Problem::new(Kind::NoLeader, cause).remedied("; ", remedy)
+            }
+            // A leader that is paused for lack of memory grants no leases, but accepts writes.
+            _ if !self.can_write() && self.paused => return None,
+            _ if !self.can_write() => {
+                let cause = "nothing can be written without a leader: servers that can reach each other elect one within seconds";
+                Problem::new(Kind::NoLeader, cause).remedied(". If this persists, ", "check the network between them")
+            }
+            0 if !self.silent.is_empty() => {
+                let or = if self.startable { "" } else { ", or replace it, see `phalanx node remove`" };
+                at_risk.remedied(": ", format!("{start}{or}"))
+            }
+            0 if !self.stuck.is_empty() => at_risk.remedied(": ", unwritable(&self.stuck)),
+            _ => return None,
+        })
+    }
+
+    fn no_quorum(&self) -> Problem {
+        let all = self.voters.len();
+        let able = all.saturating_sub(self.silent.len() + self.stuck.len());
+        let does = if self.stuck.is_empty() { "answer" } else { "can write" };
+        let cause =
+            format!("nothing can be written: {able} of {all} voting servers {does}, and a quorum needs more than half");
+        let problem = Problem::new(Kind::NoQuorum, cause);
+
+        let separator = if self.startable { "; " } else { ". " };
+        let mut start = self.start();
+        if !self.startable {
+            start = format!(
+                "Check the network between the servers first, then {start}; only if they are permanently lost, see `phalanx recover`"
+            );
+        }
+
+        match (&self.stuck[..], &self.silent[..]) {
+            ([], []) => problem,
+            ([], _) => problem.remedied(separator, start),
+            (stuck, []) => problem.remedied("; ", unwritable(stuck)),
+            (stuck, _) => problem.remedied("; ", format!("{}{separator}{start}", unwritable(stuck))),
+        }
+    }
+
+    /// Returns advice on the number of voters, unless there is something more urgent.
+    fn note(&self) -> Option<Problem> {
+        let has_no_spare = self.spare == Some(0);
+        let is_any_out = !self.silent.is_empty() || !self.stuck.is_empty();
+        if !self.can_write() || !self.outdated.is_empty() || (has_no_spare && is_any_out) {
+            return None;
+        }
+
+        let voters = self.voters.join(" and ");
+        let may_promote = has_no_spare && !self.voteless.is_empty();
+        let promote = format!("give {} a vote with `phalanx server promote`", self.voteless.join(" or "));
+        let note = |cause: &str, remedy: &str| Some(Problem::new(Kind::Voters, cause).remedied(": ", remedy));
+        match self.voters.len() {
+            1 if may_promote => note(&format!("only {voters} votes, and without it nothing can be written"), &promote),
+            2 if may_promote => note(&format!("only {voters} vote, and writes need both"), &promote),
+            2 if has_no_spare && self.witnesses.is_empty() => note(
+                "two servers vote, and writes need both",
+                "add a third, or a witness on a small machine with `phalanx server --witness`",
+            ),
+            count if !self.witnesses.is_empty() && count.is_multiple_of(2) => {
+                let witnesses = self.witnesses.join(", ");
+                note(
+                    &format!("{count} voters tolerate no more failures than {}", count.saturating_sub(1)),
+                    &format!("a witness ({witnesses}) is meant for two servers; add a server, or remove the witness"),
+                )
+            }
+            _ => None,
+        }
+    }
+
+    /// Explains how to restart the silent servers. Frozen processes must be killed first.
+    fn start(&self) -> String {
+        let with = match &self.silent[..] {
+            _ if !self.startable => String::new(),
+            [one] => format!(" with `phalanx chaos start {one}`"),
+            _ => ", each with `phalanx chaos start NODE`".to_owned(),
+        };
+        let start = format!("start {} again{with}", self.silent.join(", "));
+
+        let frozen: Vec<String> = self.frozen.iter().map(i64::to_string).collect();
+        match frozen.is_empty() {
+            true => start,
+            false => format!("kill what is frozen or hung with `kill -9 {}`, and {start}", frozen.join(" ")),
+        }
+    }
+
+    /// Returns the responding servers if none of them can be elected, because each lacks entries that a witness has
+    /// acknowledged and since discarded. A server that has those entries, or can get them from the witness, is elected
+    /// shortly.
+    fn unelectable(&self, nodes: &[Asked]) -> Vec<String> {
+        let store = |name: &str| nodes.iter().find(|node| node.name == name)?.status.as_ref()?.store.as_ref();
+        let kept_from = self.witnesses.iter().filter_map(|name| store(name)?.log_begins).max();
+        let lacks_some =
+            |name: &String| store(name).and_then(|store| store.log_ends).is_some_and(|ends| Some(ends) < kept_from);
+
+        let servers: Vec<String> = self.with_data().filter(|name| !self.silent.contains(name)).cloned().collect();
+        if servers.iter().all(lacks_some) { servers } else { Vec::new() }
+    }
+
+    /// Returns the voters that are not witnesses.
+    fn with_data(&self) -> impl Iterator<Item = &String> {
+        self.voters.iter().filter(|name| !self.witnesses.contains(name))
+    }
 }
 
 /// Returns a node's report, unless the cluster rejects the node as an old copy of a member, whose view is stale.
-fn report_of(node: &NodeAnswer) -> Option<&Value> {
-    node.answer.as_ref().filter(|answer| answer["keptOut"].is_null())
-}
-
-/// Returns the responding servers if none of them can be elected, because each lacks entries that a witness has
-/// acknowledged and since discarded. A server that has those entries, or can get them from the witness, is elected
-/// shortly.
-fn outdated<'a>(voters: &[&'a str], witnesses: &[&str], silent: &[&str], nodes: &[NodeAnswer]) -> Vec<&'a str> {
-    let end = |name: &str, of_log: &str| -> Option<Vec<u64>> {
-        let answer = nodes.iter().find(|node| node.name == name)?.answer.as_ref()?;
-        answer["store"][of_log].as_array()?.iter().map(Value::as_u64).collect()
-    };
-    let kept_from = witnesses.iter().filter_map(|name| end(name, "logBegins")).max();
-    let lacks_some = |name: &&str| end(name, "logEnds").is_some_and(|ends| Some(ends) < kept_from);
-    let servers = voters.iter().copied().filter(|name| !witnesses.contains(name) && !silent.contains(name));
-    let servers: Vec<&str> = servers.collect();
-    if servers.iter().all(lacks_some) { servers } else { Vec::new() }
-}
-
-/// Returns false if the cluster is known to reject writes.
-pub fn can_write(stand: &Value) -> bool {
-    stand["led"] != false && stand["spare"].as_i64().is_none_or(|spare| spare >= 0)
-}
-
-/// Returns whether [`problems`] already explains how to bring back this unresponsive voter.
-pub fn is_missed(stand: &Value, name: &str) -> bool {
-    let each = |key: &str| stand[key].as_array().into_iter().flatten();
-    let is_reported = match stand["spare"].as_i64() {
-        Some(spare) if spare < 0 => true,
-        Some(_) if !can_write(stand) => each("outdated").next().is_some(),
-        spare => spare == Some(0),
-    };
-    is_reported && each("silent").any(|one| one == name)
+fn report_of(node: &Asked) -> Option<&NodeStatus> {
+    node.status.as_ref().filter(|status| !status.problems.has(&Kind::KeptOut))
 }
 
 fn signed(count: usize) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
 }
 
-/// Explains how to restart unresponsive servers. The `frozen` processes must be killed first. `is_startable` means that
-/// all are local nodes of `up`.
-fn start(silent: &[&str], frozen: &[String], is_startable: bool) -> String {
-    let with = match silent {
-        _ if !is_startable => String::new(),
-        [one] => format!(" with `phalanx chaos start {one}`"),
-        _ => ", each with `phalanx chaos start NODE`".to_owned(),
-    };
-    let start = format!("start {} again{with}", silent.join(", "));
-    match frozen {
-        [] => start,
-        frozen => format!("kill what is frozen or hung with `kill -9 {}`, and {start}", frozen.join(" ")),
-    }
-}
-
 /// Returns the advice for servers that cannot write their log.
-fn unwritable(stuck: &[&str]) -> String {
+fn unwritable(stuck: &[String]) -> String {
     match stuck {
         [one] => format!("the disk of {one} hangs or rejects writes: free up space there, or repair it"),
         several => {
@@ -176,119 +309,24 @@ fn unwritable(stuck: &[&str]) -> String {
     }
 }
 
-/// Returns one line of advice per quorum problem.
-pub fn problems(stand: &Value) -> Vec<String> {
-    let names = |key: &str| stand[key].as_array().into_iter().flatten().filter_map(Value::as_str).collect::<Vec<_>>();
-    let each = |key: &str| stand[key].as_object().into_iter().flatten();
-    let (voters, witnesses, silent, stuck) = (names("voters"), names("witnesses"), names("silent"), names("stuck"));
-    let behind = each("behind").map(|(name, entries)| format!("{name} is {entries} writes behind and is catching up"));
-    let (can_write, outdated, spare) = (can_write(stand), names("outdated"), stand["spare"].as_i64());
-    // Servers that get a more specific line below get no low-space warning.
-    let reports_stuck = spare.is_some_and(|spare| spare < 0 || (spare == 0 && can_write && silent.is_empty()));
-    let is_reported = |name: &str| (can_write && stand["full"] == name) || (reports_stuck && stuck.contains(&name));
-    let reserve = RESERVE_BYTES >> 20;
-    let short = each("freeMiB").filter(|(name, _)| !is_reported(name)).map(|(name, free)| {
-        format!(
-            "the disk of {name}'s store has {free} MiB left, and should have {FREE_MIB_MIN}: below {reserve} MiB it rejects new data; free up space there"
-        )
-    });
-    let mut lines: Vec<String> = behind.chain(short).collect();
-    let frozen = stand["frozen"].as_array().into_iter().flatten().map(Value::to_string).collect::<Vec<_>>();
-    let is_startable = stand["startable"] == true;
-    let start = start(&silent, &frozen, is_startable);
-    if let (Some(leader), true) = (stand["full"].as_str(), can_write) {
-        lines.push(format!(
-            "nothing new can be written, only deletions and small changes: the disk of the leader {leader} is full; free up space there"
-        ));
-    }
-    match spare {
-        Some(spare) if spare < 0 => {
-            let (able, all) = (voters.len() - silent.len() - stuck.len(), voters.len());
-            let does = if stuck.is_empty() { "answer" } else { "can write" };
-            let mut line =
-                format!("nothing can be written: {able} of {all} voting servers {does}, and a quorum needs more than half");
-            if !stuck.is_empty() {
-                line.push_str(&format!("; {}", unwritable(&stuck)));
-            }
-            if !silent.is_empty() {
-                line.push_str(&match is_startable {
-                    true => format!("; {start}"),
-                    false => format!(
-                        ". Check the network between the servers first, then {start}; only if they are permanently lost, see `phalanx recover`"
-                    ),
-                });
-            }
-            lines.push(line);
-        }
-        Some(_) if !outdated.is_empty() => {
-            let (own, witness) = (outdated.join(", "), witnesses.join(", "));
-            let whole = silent.iter().copied().filter(|name| !witnesses.contains(name)).collect::<Vec<_>>().join(", ");
-            lines.push(format!(
-                "nothing can be written: {own} lacks writes that only {whole} has; {start}. Only if {whole} is permanently lost, stop {witness} and {own}, and run `phalanx recover` on {own}"
-            ));
-        }
-        // A leader that is paused for lack of memory grants no leases, but accepts writes.
-        Some(_) if !can_write && stand["paused"] == true => {}
-        Some(_) if !can_write => lines.push(
-            "nothing can be written without a leader: servers that can reach each other elect one within seconds. If this persists, check the network between them".into(),
-        ),
-        Some(0) if !silent.is_empty() => {
-            let or = if is_startable { "" } else { ", or replace it, see `phalanx node remove`" };
-            lines.push(format!("losing one more server would stop all writes: {start}{or}"));
-        }
-        Some(0) if !stuck.is_empty() => {
-            lines.push(format!("losing one more server would stop all writes: {}", unwritable(&stuck)));
-        }
-        _ => {}
-    }
-    let whole: Vec<&str> = voters.into_iter().filter(|name| !witnesses.contains(name)).collect();
-    let able: Vec<&str> =
-        whole.iter().copied().filter(|name| !silent.contains(name) && !stuck.contains(name)).collect();
-    if let ([alone], true) = (&able[..], can_write && whole.len() > 1 && !witnesses.is_empty()) {
-        lines.push(format!("new writes are stored only on the disk of {alone}: a witness keeps no data"));
-    }
-    lines
-}
-
-/// Returns advice on the number of voters, unless [`problems`] has something more urgent.
-pub fn note(stand: &Value) -> Option<String> {
-    let names = |key: &str| stand[key].as_array().into_iter().flatten().filter_map(Value::as_str).collect::<Vec<_>>();
-    let has_no_spare = stand["spare"] == 0;
-    let is_any_out = !names("silent").is_empty() || !names("stuck").is_empty();
-    if !can_write(stand) || !names("outdated").is_empty() || (has_no_spare && is_any_out) {
-        return None;
-    }
-
-    let voters = names("voters");
-    let witnesses = names("witnesses");
-    let voteless = names("voteless").join(" or ");
-    Some(match voters.len() {
-        1 if has_no_spare && !voteless.is_empty() => format!(
-            "only {} votes, and without it nothing can be written: give {voteless} a vote with `phalanx server promote`",
-            voters[0]
-        ),
-        2 if has_no_spare && !voteless.is_empty() => format!(
-            "only {} vote, and writes need both: give {voteless} a vote with `phalanx server promote`",
-            voters.join(" and ")
-        ),
-        2 if has_no_spare && witnesses.is_empty() => {
-            "two servers vote, and writes need both: add a third, or a witness on a small machine with `phalanx server --witness`".into()
-        }
-        count if !witnesses.is_empty() && count.is_multiple_of(2) => format!(
-            "{count} voters tolerate no more failures than {}: a witness ({}) is meant for two servers; add a server, or remove the witness",
-            count - 1,
-            witnesses.join(", ")
-        ),
-        _ => return None,
-    })
-}
-
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use super::*;
+    use crate::status::{ClusterStatus, NodeAnswer};
+
+    fn stand(leading: Option<&Value>, nodes: &[NodeAnswer]) -> Value {
+        let nodes: Vec<Asked> = nodes.iter().map(Asked::read).collect();
+        json!(Quorum::of(leading.map(NodeStatus::read).as_ref(), &nodes))
+    }
+
+    fn status(stand: &Value) -> ClusterStatus {
+        serde_json::from_value(json!({"servers": stand})).expect("a status")
+    }
 
     fn advice(stand: &Value) -> Vec<String> {
-        problems(stand).into_iter().chain(note(stand)).collect()
+        status(stand).advice()
     }
 
     /// `behind` is both the lag of `n2` and its free space in MiB.
@@ -476,7 +514,7 @@ mod tests {
                 answer,
             };
             let stand = stand(None, &answers.map(node));
-            (can_write(&stand), advice(&stand))
+            (status(&stand).can_write(), advice(&stand))
         };
         let lacking = "nothing can be written: n1 lacks writes that only n2 has; start n2 again. Only if n2 is permanently lost, stop w and n1, and run `phalanx recover` on n1";
         assert_eq!(says(true, 699), (false, vec![lacking.to_owned()]));
