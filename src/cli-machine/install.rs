@@ -22,9 +22,10 @@ use phalanx_cli_base::error::{println, warn};
 use phalanx_cli_base::interrupts::Interrupts;
 use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::{CliError, Global, text};
+use phalanx_cluster::admin::status::{Kind, NodeState, NodeStatus};
 use phalanx_cluster::admin::{self, AdminRequest};
 use phalanx_security::{JoinToken, TokenRole};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use self::changes::Changes;
 use crate::config::{Role, Settings};
@@ -99,10 +100,7 @@ pub async fn run(args: InstallArgs, global: &Global) -> Result<(), CliError> {
     let machine = plan::Machine {
         installed_in: installed.is_some().then_some(earlier_dir),
         is_first_start: Path::new(JOIN_FILE).exists(),
-        other_process: status
-            .as_ref()
-            .and_then(|status| status["pid"].as_u64())
-            .filter(|own| Some(*own) != pid.map(u64::from)),
+        other_process: status.as_ref().and_then(|status| status.pid).filter(|own| Some(*own) != pid.map(i64::from)),
         roots: node.roots(),
     };
     plan::check(&node, &machine).map_err(CliError::new)?;
@@ -187,7 +185,7 @@ pub async fn run(args: InstallArgs, global: &Global) -> Result<(), CliError> {
 async fn start(
     node: &Node,
     installed: Option<&Installed>,
-    status: Option<&Value>,
+    status: Option<&NodeStatus>,
     changes: &mut Changes,
 ) -> Result<bool, CliError> {
     // Where `/usr/sbin` is `/usr/bin`, the link for sudo has the path of a package's binary.
@@ -228,11 +226,11 @@ async fn start(
 }
 
 /// Returns whether the running node is Ready, runs `binary`, and has started since the configuration was last edited.
-fn is_current(node: &Node, status: &Value, binary: &str) -> bool {
+fn is_current(node: &Node, status: &NodeStatus, binary: &str) -> bool {
     let modified = |path: &Path| path.metadata().and_then(|file| file.modified()).ok();
     node::is_ready(status)
-        && status["shutDown"] != true
-        && is_same_file(&format!("/proc/{}/exe", status["pid"]), binary)
+        && !status.problems.has(&Kind::ShutDown)
+        && status.pid.is_some_and(|pid| is_same_file(&format!("/proc/{pid}/exe"), binary))
         && modified(Path::new(CONFIG_FILE)) <= modified(&node.dir.run_file())
 }
 
@@ -242,7 +240,7 @@ fn is_same_file(one: &str, other: &str) -> bool {
 }
 
 /// Waits until the node is Ready, and returns its status. Fails if its process ends.
-async fn ready(node: &Node) -> Result<Value, CliError> {
+async fn ready(node: &Node) -> Result<NodeStatus, CliError> {
     let pid = systemd::main_pid().await;
     while pid.is_some() && systemd::main_pid().await == pid {
         if let Some(status) = node::status(&node.dir).await.filter(node::is_ready)
@@ -256,15 +254,14 @@ async fn ready(node: &Node) -> Result<Value, CliError> {
 }
 
 /// Returns whether the leader sees the node as Ready, and a server has written its kubeconfig.
-async fn is_usable(node: &Node, status: &Value) -> bool {
+async fn is_usable(node: &Node, status: &NodeStatus) -> bool {
     match node.member_role() {
         TokenRole::Witness => return true,
         TokenRole::Server if !node.dir.0.join("kubeconfig").exists() => return false,
         _ => {}
     }
     let leader = admin::call(&node.dir, &AdminRequest::Leader).await.unwrap_or_default();
-    let mut leases = leader["leases"].as_array().into_iter().flatten();
-    leases.any(|lease| lease["node"] == status["name"] && lease["state"] == "Ready")
+    NodeStatus::read(&leader).leases.iter().any(|lease| lease.node == status.name && lease.state == NodeState::Ready)
 }
 
 /// Restores the files, and the state of the unit.
@@ -288,16 +285,18 @@ async fn undo(changes: Changes, was_installed: bool, was_running: bool) -> Resul
 }
 
 /// Prints the result and the next steps.
-fn report(node: &Node, status: &Value, is_changed: bool, global: &Global) -> Result<(), CliError> {
+fn report(node: &Node, status: &NodeStatus, is_changed: bool, global: &Global) -> Result<(), CliError> {
     let (role, dir) = (node::role_name(node.member_role()), node.dir.0.display());
     if global.json() {
-        let result = json!({"name": status["name"], "role": role, "dir": node.dir.0, "changed": is_changed});
+        let result = json!({"name": status.name, "role": role, "dir": node.dir.0, "changed": is_changed});
         return println(&result.to_string());
     }
-    for why in ["noContainers", "podsPlain", "podsWait"].into_iter().filter_map(|key| status[key].as_str()) {
+    for why in
+        [Kind::NoContainers, Kind::PodsPlain, Kind::PodsWait].iter().filter_map(|kind| status.problems.cause(kind))
+    {
         warn(&format!("warning: {why}"));
     }
-    let [name, cluster] = ["name", "cluster"].map(|key| status[key].as_str().unwrap_or_default());
+    let NodeStatus { name, cluster, .. } = status;
     let unchanged = if is_changed { "" } else { "; nothing has changed" };
     println(&format!("{role} {name} of cluster {cluster} is Ready{unchanged}"))?;
     if node.identity.is_some() {

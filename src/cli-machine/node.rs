@@ -10,7 +10,6 @@ use phalanx_cluster::admin::{self, AdminRequest};
 use phalanx_cluster::launcher::processes;
 use phalanx_cluster::layout::{NodeDir, NodeFile};
 use phalanx_security::{JoinToken, TokenRole, certificates, fingerprint};
-use serde_json::Value;
 
 use crate::config::{DIR, JOIN, Role, Settings};
 use crate::installed::{self, Installed};
@@ -155,13 +154,13 @@ pub(crate) fn role_name(role: TokenRole) -> &'static str {
 }
 
 /// Returns the status of the node in `dir`, if it answers.
-pub(crate) async fn status(dir: &NodeDir) -> Option<Value> {
-    admin::call(dir, &AdminRequest::Status).await.ok()
+pub(crate) async fn status(dir: &NodeDir) -> Option<NodeStatus> {
+    admin::call(dir, &AdminRequest::Status).await.ok().as_ref().map(NodeStatus::read)
 }
 
 /// Returns whether the node with this status holds a lease from a leader.
-pub(crate) fn is_ready(status: &Value) -> bool {
-    NodeStatus::read(status).working_leader().is_some()
+pub(crate) fn is_ready(status: &NodeStatus) -> bool {
+    status.working_leader().is_some()
 }
 
 fn read_token(file: &Path) -> Result<String, CliError> {

@@ -11,6 +11,7 @@ use phalanx_cli_base::error::{println, warn};
 use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::{CliError, Global};
 use phalanx_cli_cluster::shutdown::killed;
+use phalanx_cluster::admin::status::{Kind, NodeStatus};
 use phalanx_cluster::launcher::{Ended, processes};
 use phalanx_cluster::layout::NodeDir;
 use phalanx_cluster::layout::entries::{self, Lifetime};
@@ -18,7 +19,6 @@ use phalanx_cluster::shutdown;
 use phalanx_node::volumes::remove_tree;
 use phalanx_runtime::proc;
 use phalanx_sys::files::remove_unfinished;
-use serde_json::Value;
 
 use crate::config::DIR;
 use crate::install::{ENVIRONMENT_FILE, SAVED_UNIT};
@@ -75,8 +75,10 @@ pub async fn run(args: UninstallArgs, global: &Global) -> Result<(), CliError> {
         return println(&format!("no node is installed on this machine, and {} has no data of one", dir.0.display()));
     }
     let status = node::status(&dir).await.unwrap_or_default();
-    if !status.is_null() && status["pid"].as_u64() != systemd::main_pid().await.map(u64::from) {
-        let (place, pid) = (dir.0.display(), &status["pid"]);
+    if let Some(pid) = status.pid
+        && Some(pid) != systemd::main_pid().await.map(i64::from)
+    {
+        let place = dir.0.display();
         return Err(CliError::new(format!("the node in {place} was started by hand; stop it with `kill {pid}` first")));
     }
     let has_others = dir.members().is_ok_and(|members| members.len() > 1);
@@ -95,7 +97,7 @@ pub async fn run(args: UninstallArgs, global: &Global) -> Result<(), CliError> {
     }
 
     let progress = Progress::start("stopping the pods");
-    if status["agent"] == true || Ended::find(&dir.0).is_some() {
+    if status.agent || Ended::find(&dir.0).is_some() {
         let grace = shutdown::grace(&dir);
         let warning = match shutdown::terminate_pods(&dir, grace).await {
             Ok(report) => killed(&report, grace),
@@ -179,16 +181,21 @@ fn consequences(dir: &Path, volumes: &Path, deletes_data: bool) -> String {
 }
 
 /// Fails if other servers would be left without a quorum. Returns a warning if no other server runs.
-fn quorum_without(status: &Value) -> Result<Option<String>, String> {
-    let voters = status["store"]["votes"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let Some(name) = status["name"].as_str().filter(|_| voters.contains(&status["name"])) else { return Ok(None) };
-    let down = status["links"]["downTo"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let left = voters.iter().filter(|voter| **voter != name && !down.contains(voter)).count();
+fn quorum_without(status: &NodeStatus) -> Result<Option<String>, String> {
+    if let Some(why) = status.problems.cause(&Kind::UnreadableStatus) {
+        return Err(format!("the quorum may need this node, but {why}; use the node's own version of phalanx"));
+    }
+
+    let name = &status.name;
+    let voters = status.store.as_ref().map(|store| &store.votes);
+    let Some(voters) = voters.filter(|voters| voters.contains(name)) else { return Ok(None) };
+
+    let left = voters.iter().filter(|voter| *voter != name && !status.unreached().contains(voter)).count();
     if left == 0 {
         return Ok(Some(format!("{name} is the only running voter, so its cluster stops")));
     }
     if left * 2 <= voters.len() {
-        let first = if status["server"] == true { "server demote" } else { "node remove --force" };
+        let first = if status.server { "server demote" } else { "node remove --force" };
         return Err(format!(
             "the cluster loses its quorum without {name}; first run `phalanx {first} {name}` on a server"
         ));
@@ -287,11 +294,17 @@ mod tests {
     }
 
     #[test]
+    fn a_node_whose_status_cannot_be_read_is_refused() {
+        let renamed = NodeStatus::read(&json!({"name": "a", "replica": {"votes": ["a", "b"]}}));
+        assert!(quorum_without(&renamed).expect_err("refused").contains("cannot be read"));
+    }
+
+    #[test]
     fn a_node_that_the_quorum_needs_is_refused() {
         let asked = |is_server: bool, votes: &[&str]| {
             let status =
                 json!({"name": "a", "server": is_server, "store": {"votes": votes}, "links": {"downTo": ["x"]}});
-            quorum_without(&status)
+            quorum_without(&serde_json::from_value(status).expect("a status"))
         };
         let refused = |is_server: bool, votes: &[&str]| asked(is_server, votes).expect_err("refused");
         assert!(asked(true, &["a"]).expect("allowed").expect("a warning").contains("only running voter"));

@@ -13,7 +13,6 @@ use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use nix::sys::statvfs::{FsFlags, statvfs};
 use nix::unistd::{AccessFlags, access, geteuid};
 use phalanx_cluster::addresses::{API_PORT, TRANSPORT_PORT};
-use phalanx_cluster::admin::status::NodeStatus;
 use phalanx_cluster::member::roles::api_address;
 use phalanx_network::dns::ResolvConf;
 use phalanx_network::ingress::IngressPorts;
@@ -87,7 +86,7 @@ pub(super) async fn facts(node: &Node) -> Facts {
 }
 
 pub(super) async fn service(node: &Node, is_installed: bool) -> Option<Service> {
-    let status = node::status(&node.dir).await.as_ref().map(NodeStatus::read);
+    let status = node::status(&node.dir).await;
     if !is_installed && status.is_none() {
         return None;
     }

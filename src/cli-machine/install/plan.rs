@@ -15,7 +15,7 @@ pub(super) struct Machine {
     /// Whether an earlier installation has not finished the node's first start.
     pub is_first_start: bool,
     /// A node that runs in the directory, but not under the unit.
-    pub other_process: Option<u64>,
+    pub other_process: Option<i64>,
     /// The fingerprints of the root certificates in the directory.
     pub roots: Vec<String>,
 }

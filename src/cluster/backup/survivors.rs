@@ -11,8 +11,8 @@ use phalanx_security::join::MemberRecord;
 use phalanx_security::renewal::{Clock, now_s};
 use phalanx_security::{NodeRequest, certificates};
 use phalanx_transport::{Identity, PeerEvent, Refusal, Transport, TransportConfig, server_name};
-use serde_json::Value;
 
+use crate::admin::status::NodeStatus;
 use crate::api_server::StatusRequest;
 use crate::layout::{NodeDir, NodeFile};
 use crate::member::MemberError;
@@ -98,12 +98,11 @@ async fn until_led(transport: &Transport, member: &str, address: SocketAddr) -> 
 
     loop {
         let answer = transport.ask(member, MEMBERSHIP_PATH, &StatusRequest, PROBE_TIMEOUT).await;
-        let status: Value = answer.ok().and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
-        let is_down = |name: &str| status["links"]["downTo"].as_array().is_some_and(|all| all.contains(&name.into()));
+        let status = read(&answer.unwrap_or_default());
+        let is_down = |name: &str| status.unreached().iter().any(|other| other == name);
 
         // The others need a moment to notice that their leader is gone.
-        if let Some(leader) = status["leader"].as_str()
-            && status["fenced"] == false
+        if let Some(leader) = status.working_leader()
             && (leader == member || (begun.elapsed() >= PROBE_TIMEOUT / 2 && !is_down(leader)))
         {
             return format!("{member} at {address} reports that {leader} is the leader");
@@ -136,8 +135,10 @@ fn start(
 }
 
 fn last_entry(status: &str) -> (u64, u64) {
-    let status: Value = serde_json::from_str(status).unwrap_or_default();
-    // Term, leader and index.
-    let part = |at: usize| status["store"]["logEnds"][at].as_u64().unwrap_or(0);
-    (part(0), part(2))
+    let [term, _leader, index] = read(status).store.and_then(|store| store.log_ends).unwrap_or_default();
+    (term, index)
+}
+
+fn read(status: &str) -> NodeStatus {
+    NodeStatus::read(&serde_json::from_str(status).unwrap_or_default())
 }
