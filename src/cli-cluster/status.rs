@@ -3,6 +3,7 @@
 
 mod volumes;
 
+use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::time::Duration;
 
@@ -153,13 +154,26 @@ fn render(status: &ClusterStatus) -> String {
     }
     lines.extend(status.advice());
     lines.extend(status.failing_pods.clone());
+    lines.extend(old_defaults(nodes()));
+    lines.join("\n")
+}
 
-    for NodeRow { name, old_defaults, .. } in nodes() {
-        for OldDefault { flag, effect, .. } in old_defaults {
-            lines.push(format!("{name} keeps an earlier version's default: {effect}. To change that, set {flag}."));
+/// Returns one line for each default that nodes keep from the version that created them.
+fn old_defaults<'a>(nodes: impl Iterator<Item = &'a NodeRow>) -> impl Iterator<Item = String> {
+    let mut names: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    for node in nodes {
+        for OldDefault { flag, effect, .. } in &node.old_defaults {
+            let line = match node.running {
+                Some(_) => format!("{effect}. A new local cluster has today's default, as if with {flag}"),
+                None => format!("{effect}. To change that, start the node once with {flag}"),
+            };
+            names.entry(line).or_default().push(&node.name);
         }
     }
-    lines.join("\n")
+
+    names
+        .into_iter()
+        .map(|(line, names)| format!("an earlier version's default applies on {}: {line}", names.join(", ")))
 }
 
 fn cells(node: &NodeRow) -> [String; 9] {
@@ -221,8 +235,9 @@ mod tests {
 
     #[test]
     fn an_old_default_is_shown_but_is_not_a_problem() {
-        let status = json!({"nodes": [{"name": "n1", "oldDefaults": [{"flag": "--door", "effect": "it is open"}]}]});
-        let note = "n1 keeps an earlier version's default: it is open. To change that, set --door.";
+        let node = |name| json!({"name": name, "oldDefaults": [{"flag": "--door", "effect": "it is open"}]});
+        let status = json!({"nodes": [node("n1"), node("n2")]});
+        let note = "an earlier version's default applies on n1, n2: it is open. To change that, start the node once with --door";
         assert_eq!(render(&status).lines().last(), Some(note));
         assert!(parse(&status).problems().is_empty());
     }

@@ -1,8 +1,8 @@
 //! The internals that releases exported, item by item, at their released paths.
 //!
 //! These lists never grow: an item that is not here is not part of this crate, and may change freely. When a listed item
-//! is renamed or moved, point its line at the new place. When its signature must change, define the old function here,
-//! as `cli::failover` does.
+//! is renamed or moved, point its line at the new place. When it must change, keep its released definition here with a
+//! conversion, as `cluster::member` does.
 #![allow(deprecated)]
 
 /// Declares modules that each re-export the listed items of the module with the same name.

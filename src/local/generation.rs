@@ -30,28 +30,28 @@ pub const PROCESS_RUNTIME: ChangedDefault = ChangedDefault {
 };
 
 pub const PROCESS_FALLBACK: ChangedDefault = ChangedDefault {
-    effect: "pods with images run as plain processes while it cannot isolate them",
+    effect: "pods with images run as plain processes while they cannot be isolated",
     flag: "--no-process-fallback",
     since: Generation(1),
     record: (entries::PROCESS_FALLBACK, false),
 };
 
 pub const POD_CLIENTS: ChangedDefault = ChangedDefault {
-    effect: "any host may connect to its pods and cluster IPs",
+    effect: "any host may connect to pods and cluster IPs",
     flag: "--pod-clients none",
     since: Generation(1),
     record: (entries::POD_CLIENTS, false),
 };
 
 pub const INGRESS_ADDRESSES: ChangedDefault = ChangedDefault {
-    effect: "Ingresses are served only at its own address",
+    effect: "Ingresses are served only at the node's own address",
     flag: "--ingress-addresses 0.0.0.0,::",
     since: Generation(1),
     record: (entries::INGRESS_ADDRESSES, false),
 };
 
 pub const VOLUME_DIRECTORY: ChangedDefault = ChangedDefault {
-    effect: "new volumes are created in /var/lib/phalanx/volumes, outside its directory",
+    effect: "new volumes are created in /var/lib/phalanx/volumes, outside the node's directory",
     flag: "--own-volume-directory",
     since: Generation(1),
     record: (entries::VOLUME_DIRECTORY, true),

@@ -12,7 +12,7 @@ use phalanx_transport::{Direction, Target};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use super::status::{Kind, Lease, Links, NodeState, NodeStatus, Problem, Replica};
+use super::status::{Kind, Lease, Links, NodeState, NodeStatus, OldDefault, Problem, Replica};
 use super::{ANSWER_DEADLINE, AdminRequest, AdminResponse};
 use crate::api_server::StatusRequest;
 use crate::member::Shared;
@@ -208,8 +208,9 @@ impl Shared {
         status.transport = Some(node.member.transport.clone());
         status.api.clone_from(&node.member.api);
         status.admits_all_hosts = self.admits_all_hosts();
-        status.generation = None;
-        status.old_defaults = Vec::new();
+        status.generation = Some(self.me.generation.number());
+        let old_defaults = self.me.old_defaults.get().into_iter().flatten();
+        status.old_defaults = old_defaults.map(|old| OldDefault::new(old.flag, old.effect)).collect();
 
         status.leader = self.leases.status().borrow().leader.as_ref().map(|(name, _)| name.clone());
         status.fenced = Some(self.leases.is_cut_off());
