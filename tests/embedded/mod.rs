@@ -22,7 +22,6 @@ mod member_app;
 mod member_lifecycle;
 mod member_operations;
 mod recordings;
-mod released;
 mod tasks_api;
 mod token_key;
 mod transactions;
