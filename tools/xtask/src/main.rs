@@ -36,7 +36,6 @@ Tasks:
   release-check [PART]
                  Run the checks that are too slow for .ci/run; --help lists the parts
   package        Build and run a crate that depends on the packaged crates, with a new lock file
-    --no-run       Only build it, as target/debug/dependent
   pin-api COMMIT Generate the code that checks the API of this release
   doc            Document the packaged crates, and fail on a warning
   macos          Type-check the library without its default features for macOS
@@ -77,8 +76,7 @@ fn main() -> ExitCode {
         ["examples"] => examples(),
         ["scripts"] => scripts::check(root()),
         ["lint"] => lint(),
-        ["package"] => package::check("run"),
-        ["package", "--no-run"] => package::check("build"),
+        ["package"] => package::check(),
         ["github", job] => run(Command::new(root().join(".ci/github")).args([job, env!("CARGO_PKG_VERSION")])),
         ["binary"] => dist::binary_for(env::consts::ARCH, None).map(|binary| println!("{}", binary.display())),
         ["pin-api", commit] => pins::renew(commit),

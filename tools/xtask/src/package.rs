@@ -48,8 +48,8 @@ const NOT_IN_LIBRARY: &[&str] = &[
 ];
 
 /// Compares the dependencies that a dependent crate gets with ours. Then builds it without our lock file, which
-/// finds changes in new releases of dependencies. `subcommand` is Cargo's `build` or `run`.
-pub fn check(subcommand: &str) -> Result {
+/// finds changes in new releases of dependencies.
+pub fn check() -> Result {
     let dependent = create_dependent()?;
 
     let ours = packages(cargo(TREE).arg("--locked"))?;
@@ -62,7 +62,7 @@ pub fn check(subcommand: &str) -> Result {
     check_lean(&mut cargo_in(&dependent, LEAN_TREE))?;
 
     fs::remove_file(dependent.join("Cargo.lock"))?;
-    run(cargo_in(&dependent, subcommand).arg("--no-default-features"))
+    run(cargo_in(&dependent, "run").arg("--no-default-features"))
 }
 
 /// Documents the packaged crates with their default features, and fails on a warning.

@@ -18,7 +18,7 @@ struct Part {
 }
 
 const PARTS: [Part; 19] = [
-    Part { name: "package", about: "a program that depends on the packaged crates", run: |_| package::check("run") },
+    Part { name: "package", about: "a program that depends on the packaged crates", run: |_| package::check() },
     Part { name: "doc", about: "rustdoc of the packaged crates", run: |_| package::document() },
     Part { name: "macos", about: "the library type-checks for macOS", run: |_| macos::check() },
     Part { name: "oldest-rust", about: "everything type-checks with the oldest Rust", run: builds::oldest_rust },
