@@ -421,12 +421,12 @@ impl View {
         };
         Ok(actors.into_iter().filter(inside).collect())
     }
-}
 
-#[async_trait]
-impl ClusterView for View {
-    async fn status(&self) -> Result<Value, Status> {
-        let members = self.roster.members().borrow().clone();
+    /// Queries one member, or all of them.
+    async fn merged_status(&self, only: Option<&str>) -> ClusterStatus {
+        let mut members = self.roster.members().borrow().clone();
+        members.retain(|member| only.is_none_or(|name| member.name == name));
+
         let asked = members.into_iter().map(|member| {
             let deadline = answer_deadline(&self.transport, &member.name);
             let asked = self.transport.ask(&member.name, MEMBERSHIP_PATH, &StatusRequest, deadline);
@@ -441,9 +441,22 @@ impl ClusterView for View {
                 }
             }
         });
-        // Every member was queried, so none counts as elsewhere.
+        // Every member can be queried, so none counts as elsewhere.
         let answers = futures::future::join_all(asked).await;
-        Ok(ClusterStatus::merge(&self.cluster, &answers, &|_| false).to_json())
+        ClusterStatus::merge(&self.cluster, &answers, &|_| false)
+    }
+}
+
+#[async_trait]
+impl ClusterView for View {
+    async fn status(&self) -> Result<Value, Status> {
+        Ok(self.merged_status(None).await.to_json())
+    }
+
+    async fn status_of_node(&self, node: &str) -> Result<Value, Status> {
+        // One node's answer says nothing about the quorum.
+        let nodes = self.merged_status(Some(node)).await.nodes;
+        Ok(json!({"nodes": nodes}))
     }
 
     async fn tree(&self, path: &str) -> Result<Value, Status> {

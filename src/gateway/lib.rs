@@ -235,6 +235,12 @@ pub trait ClusterView: Send + Sync + 'static {
     /// `/phalanx/v1/status`.
     async fn status(&self) -> Result<serde_json::Value, Status>;
 
+    /// `/phalanx/v1/status?node=`: needs only that node's entry of `nodes`, so it need not wait for the others.
+    async fn status_of_node(&self, node: &str) -> Result<serde_json::Value, Status> {
+        let _ = node;
+        self.status().await
+    }
+
     /// `/phalanx/v1/tree?path=`; an empty path is the whole tree of all machines.
     async fn tree(&self, path: &str) -> Result<serde_json::Value, Status>;
 

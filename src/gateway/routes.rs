@@ -247,10 +247,15 @@ pub async fn cluster_status(
     State(gate): State<Arc<Gate>>,
     Extension(peer): Extension<Peer>,
     headers: HeaderMap,
+    uri: Uri,
 ) -> Response {
     let answer = async {
         let _permit = allowed(&gate, &peer, &headers, "get", "/phalanx/v1/status").await?;
-        gate.cluster_view.status().await
+        let query = Query::parse(uri.query());
+        match query.text("node") {
+            "" => gate.cluster_view.status().await,
+            node => gate.cluster_view.status_of_node(node).await,
+        }
     };
     answer_value(answer.await)
 }

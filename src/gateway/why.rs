@@ -82,8 +82,11 @@ impl Own {
         *request.headers_mut() = self.headers.clone();
         request.headers_mut().insert(header::ACCEPT, HeaderValue::from_static(accept));
         let (gate, peer) = (State(Arc::clone(&self.gate)), Extension(self.peer.clone()));
+        let uri = request.uri().clone();
         let answer = match path {
-            phalanx_why::STATUS_PATH => routes::cluster_status(gate, peer, self.headers.clone()).await,
+            _ if uri.path() == phalanx_why::STATUS_PATH => {
+                routes::cluster_status(gate, peer, self.headers.clone(), uri).await
+            }
             actors::PATH => actors::overview(gate, peer, self.headers.clone()).await,
             actors::STATE_PATH => actors::overview_with_keys(gate, peer, self.headers.clone()).await,
             _ => routes::anything(gate, peer, request).await,

@@ -79,7 +79,7 @@ pub async fn ask<A: Api>(api: &A, path: &str) -> Result<Facts, A::Error> {
         }
     }
     facts.unseen = seen.unseen;
-    // A survey omits this, because each request queries all nodes.
+    // A survey omits this, because it takes a request for each node.
     reported::gather(api, &mut facts).await;
     Ok(facts)
 }

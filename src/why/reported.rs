@@ -2,11 +2,22 @@
 //!
 //! It says nothing if the server does not know the path, or if the user may not read it.
 
-use phalanx_local::status::{ClusterStatus, Problem, Severity};
+use phalanx_local::status::{ClusterStatus, Kind, Problem, Severity};
 
 use crate::facts::{Facts, Finding, stated};
 use crate::gather::{Api, STATUS_PATH};
-use crate::text::{self, because};
+use crate::text::{self, because, query};
+
+/// The kinds that other modules explain from the node's conditions.
+const IN_CONDITIONS: [Kind; 7] = [
+    Kind::DiskFault,
+    Kind::IngressFiltered,
+    Kind::NoContainers,
+    Kind::PodNetwork,
+    Kind::PodsPlain,
+    Kind::PodsWait,
+    Kind::ShutDown,
+];
 
 /// Adds the problems of the object to `facts`, if it is a node.
 pub(crate) async fn gather<A: Api>(api: &A, facts: &mut Facts) {
@@ -16,7 +27,8 @@ pub(crate) async fn gather<A: Api>(api: &A, facts: &mut Facts) {
         return;
     }
 
-    match api.get(STATUS_PATH).await.map(|status| ClusterStatus::read(&status)) {
+    let path = format!("{STATUS_PATH}{}", query(&[("node", text::name(node))]));
+    match api.get(&path).await.map(serde_json::from_value::<ClusterStatus>) {
         Ok(Ok(status)) => facts.reported = findings(&status, text::name(node)),
         Ok(Err(error)) => facts.malformed.push(Finding::malformed("The status of the cluster", &error)),
         Err(error) if matches!(A::code(&error), Some(403 | 404)) => {}
@@ -25,12 +37,14 @@ pub(crate) async fn gather<A: Api>(api: &A, facts: &mut Facts) {
 }
 
 fn findings(status: &ClusterStatus, node: &str) -> Vec<Finding> {
-    let is_shown = |problem: &Problem| {
-        problem.kind.is_generic() && problem.severity != Severity::Note && problem.nodes.iter().any(|name| name == node)
-    };
-    let finding =
-        |problem: Problem| Finding::new(because("It has a problem", &problem.cause)).helped_by(problem.remedy);
-    status.problems().into_iter().filter(is_shown).map(finding).collect()
+    status
+        .nodes
+        .iter()
+        .filter(|row| row.name == node)
+        .flat_map(|row| row.problems.iter())
+        .filter(|problem| problem.severity != Severity::Note && !IN_CONDITIONS.contains(&problem.kind))
+        .map(|Problem { cause, remedy, .. }| Finding::new(because("It has a problem", cause)).helped_by(remedy.clone()))
+        .collect()
 }
 
 #[cfg(test)]
@@ -47,5 +61,13 @@ mod tests {
 
         assert_eq!(findings(&status, "n1"), [Finding::new("It has a problem: it is hot.").helped_by("cool it")]);
         assert!(findings(&status, "n2").is_empty());
+    }
+
+    #[test]
+    fn an_earlier_versions_problem_without_a_condition_is_explained() {
+        let status = json!({"nodes": [{"name": "n1", "invalidFiles": ["backup.yaml is empty"]}]});
+        let expected = Finding::new("It has a problem: backup.yaml is empty.").helped_by("correct the file");
+
+        assert_eq!(findings(&serde_json::from_value(status).expect("a status"), "n1"), [expected]);
     }
 }

@@ -53,6 +53,7 @@ async fn anonymous_clients_reach_only_health_and_join() {
         "pods is forbidden: User \"eve\" cannot list resource \"pods\" in API group \"\" in the namespace \"default\""
     );
     assert_eq!(user.get("/phalanx/v1/status").await.code, 403);
+    assert_eq!(user.get("/phalanx/v1/status?node=n1").await.code, 403);
     assert_eq!(user.get("/").await.code, 403);
 
     let stranger = Authority::create("other").unwrap().issue_client("admin", &["system:masters".to_owned()]).unwrap();

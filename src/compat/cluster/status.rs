@@ -35,6 +35,8 @@ pub fn links(me: &str, members: &[MemberRecord], peers: &[PeerInfo]) -> Value {
 /// Ignores the fields that cannot be parsed.
 fn parse(status: &Value) -> ClusterStatus {
     let mut fields = without_nulls(status).as_object().cloned().unwrap_or_default();
+    // Programs may have changed the fields from which the list was derived.
+    fields.remove("problems");
     fields.retain(|name, value| serde_json::from_value::<ClusterStatus>(json!({name: value})).is_ok());
     serde_json::from_value(fields.into()).unwrap_or_default()
 }

@@ -57,6 +57,9 @@ impl ClusterStatus {
         let mut status = Self::deserialize(json)?;
         require(json, &["leader", "nodes"])?;
 
+        // Versions up to 0.1.11 write this in place of null if no server has reported the voters.
+        let servers = if json["servers"] == json!({"paused": true}) { &Value::Null } else { &json["servers"] };
+
         for (at, node) in status.nodes.iter_mut().enumerate() {
             // The first release has few of these fields, and without `answers` no node is healthy.
             if node.answers.is_none() && json.get("advice").is_none() {
@@ -65,7 +68,7 @@ impl ClusterStatus {
 
             let checked = require(&json["nodes"][at], &["name", "state", "answers", "fenced", "keptOut", "readOnly"])
                 .and_then(|()| require(json, &["servers"]))
-                .and_then(|()| require(&json["servers"], &["voters", "spare", "led", "stuck", "behind"]));
+                .and_then(|()| require(servers, &["voters", "spare", "led", "stuck", "behind"]));
             if let Err(error) = checked {
                 node.problems.mark_unreadable(&error);
             }
@@ -116,6 +119,11 @@ impl ClusterStatus {
                 );
             }
         }
+
+        // An error that the writer lists counts even if this version cannot find it in the other fields.
+        let is_missed = |one: &&Problem| one.severity == Severity::Error && all.iter().all(|own| own.kind != one.kind);
+        let missed: Vec<Problem> = self.received.iter().filter(is_missed).cloned().collect();
+        all.extend(missed);
 
         all.sort_by_key(|problem| (problem.severity != Severity::Error, problem.kind.clone()));
         all.into_iter().map(Problem::worded).collect()

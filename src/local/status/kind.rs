@@ -101,7 +101,7 @@ impl Kind {
         self.spec().severity
     }
 
-    /// Whether every command shows it as its cause and its remedy. Each command selects and words the other kinds itself.
+    /// Whether it is shown as its cause and its remedy. `status` and `doctor` have their own words for the other kinds.
     pub fn is_generic(&self) -> bool {
         self.spec().line.is_none()
     }

@@ -119,7 +119,8 @@ fn check(answer: &Value) -> Result<(), serde_json::Error> {
 
     // The first release has no more than those.
     if answer.get("links").is_some() || answer.get("problems").is_some() {
-        require(answer, &["keptOut"])?;
+        require(answer, &["keptOut", "links"])?;
+        require(&answer["links"], &["downTo"])?;
         require(&answer["store"], &["term", "readOnly", "stuck", "applied", "votes"])?;
     }
     Ok(())

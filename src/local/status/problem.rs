@@ -15,7 +15,9 @@ pub struct Problem {
     pub kind: Kind,
     #[serde(default)]
     pub severity: Severity,
+    #[serde(default)]
     pub cause: String,
+    #[serde(default)]
     pub remedy: String,
     /// In the cluster's list, the nodes that have it. Empty for a problem of the whole cluster.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -123,3 +123,13 @@ fn a_raised_problem_lasts_until_it_is_cleared() {
     assert_eq!(raised.set(Kind::Backup, None), ["it failed"]);
     assert!(raised.list().is_empty());
 }
+
+#[test]
+fn a_listed_error_counts_although_its_field_was_renamed() {
+    let mut status =
+        ClusterStatus::read(&json!({"leader": "n1", "nodes": [], "backups": "no space"})).unwrap().to_json();
+    assert_eq!(ClusterStatus::read(&status).unwrap().advice(), ["backups: no space"]);
+
+    status["backupError"] = status.as_object_mut().unwrap().remove("backups").unwrap();
+    assert_eq!(ClusterStatus::read(&status).unwrap().advice(), ["backups: no space"]);
+}
