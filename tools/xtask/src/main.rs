@@ -129,6 +129,10 @@ fn lint() -> Result {
     dependencies()?;
     pins::lint_generator()?;
     run(workspace("clippy --all-targets --keep-going").args(["--", "-D", "warnings"]))?;
+    if requires_all() {
+        // `--all-targets` would skip the pins silently if one of their features were off.
+        run(workspace("clippy --bench released").args(["--", "-D", "warnings"]))?;
+    }
     // In the whole workspace, other crates enable every feature.
     run(&mut cargo("clippy --locked --package phalanx --no-default-features -- -D warnings"))
 }
