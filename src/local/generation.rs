@@ -1,7 +1,7 @@
 //! A node's age, and the defaults that depend on it.
 //!
 //! A node keeps the defaults of the version that created it, each until it is started with that default's flag. Its
-//! generation is recorded once, and lasts as long as its identity. Generation 0 is any version up to 0.1.11.
+//! generation is recorded once, and lasts as long as its identity. Generation 1 began with 0.1.10.
 //!
 //! To change a default for new nodes only, raise [`Generation::CURRENT`] and add a [`ChangedDefault`].
 
@@ -37,7 +37,7 @@ pub const PROCESS_FALLBACK: ChangedDefault = ChangedDefault {
 };
 
 pub const POD_CLIENTS: ChangedDefault = ChangedDefault {
-    effect: "any host may connect to pods and cluster IPs",
+    effect: "any host may connect to pods and cluster IPs, and not only the networks in --pod-clients",
     flag: "--pod-clients none",
     since: Generation(1),
     record: (entries::POD_CLIENTS, false),
@@ -56,6 +56,10 @@ pub const VOLUME_DIRECTORY: ChangedDefault = ChangedDefault {
     since: Generation(1),
     record: (entries::VOLUME_DIRECTORY, true),
 };
+
+/// The defaults that changed before generations were recorded.
+const UNVERSIONED: [ChangedDefault; 5] =
+    [PROCESS_RUNTIME, PROCESS_FALLBACK, POD_CLIENTS, INGRESS_ADDRESSES, VOLUME_DIRECTORY];
 
 impl ChangedDefault {
     /// Whether the node has the new default according to its record, if it has a record.
@@ -79,7 +83,6 @@ pub struct Generation(u32);
 impl Generation {
     /// The generation of the nodes that this version creates.
     pub const CURRENT: Self = Self(1);
-    const UNRECORDED: Self = Self(0);
 
     /// Returns the generation of a starting node. A first start calls it before it saves the node's identity.
     pub fn at_start(dir: &NodeDir) -> Result<Self, LayoutError> {
@@ -106,11 +109,16 @@ impl Generation {
             PROCESS_FALLBACK.adopt(dir)?;
         }
 
+        // The nodes of `up` always offer `process`, and have no record of that.
+        let is_exempt = |default: &ChangedDefault| *default == PROCESS_RUNTIME && dir.is_of_local_cluster();
+        let has_all = UNVERSIONED.iter().all(|one| is_exempt(one) || matches!(one.is_adopted(dir), Ok(Some(true))));
+        let generation = if has_all { Self(1) } else { Self(0) };
+
         // An upgraded node must start on a full disk. Its next start comes to the same result.
-        if let Err(error) = Self::UNRECORDED.save(dir) {
+        if let Err(error) = generation.save(dir) {
             tracing::warn!(%error, "cannot record the node's generation");
         }
-        Ok(Self::UNRECORDED)
+        Ok(generation)
     }
 
     /// Returns whether the node keeps the old default. `ends` is whether this start has the flag.
@@ -150,9 +158,6 @@ mod tests {
 
     use super::*;
 
-    const ALL: [ChangedDefault; 5] =
-        [PROCESS_RUNTIME, PROCESS_FALLBACK, POD_CLIENTS, INGRESS_ADDRESSES, VOLUME_DIRECTORY];
-
     fn node(files: &[&str]) -> (TempDir, NodeDir) {
         let place = tempfile::tempdir().unwrap();
         for file in files {
@@ -170,15 +175,18 @@ mod tests {
         fs::write(dir.node_file(), "").unwrap();
         fs::write(dir.agent(), "").unwrap();
 
-        ALL.into_iter().filter(|default| generation.keeps(dir, default, false).unwrap()).collect()
+        UNVERSIONED.into_iter().filter(|default| generation.keeps(dir, default, false).unwrap()).collect()
     }
 
     #[test]
     fn a_reinstalled_node_has_the_defaults_that_it_had() {
         for (files, kept) in [
             (&[][..], &[][..]),
-            (&["node.json", "agent"][..], &ALL[..]),
-            (&["node.json", "agent", "process-runtime.json=false", "volume-directory.json=true"][..], &ALL[1..4]),
+            (&["node.json", "agent"][..], &UNVERSIONED[..]),
+            (
+                &["node.json", "agent", "process-runtime.json=false", "volume-directory.json=true"][..],
+                &UNVERSIONED[1..4],
+            ),
         ] {
             let (_place, dir) = node(files);
             assert_eq!(start(&dir), kept, "{files:?}");
@@ -194,6 +202,16 @@ mod tests {
             let (_place, dir) = node(files);
             assert_eq!(start(&dir), [PROCESS_RUNTIME, POD_CLIENTS, INGRESS_ADDRESSES, VOLUME_DIRECTORY]);
         }
+    }
+
+    #[test]
+    fn a_node_with_all_records_is_of_generation_one() {
+        let (_place, dir) = node(&["node.json", "agent"]);
+        for default in UNVERSIONED {
+            default.adopt(&dir).unwrap();
+        }
+
+        assert_eq!(Generation::at_start(&dir).unwrap(), Generation(1));
     }
 
     #[test]

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use phalanx_actors::System;
+use phalanx_local::generation::POD_CLIENTS;
 use phalanx_sys::errors::in_one_line;
 use phalanx_transport::{Direction, Target};
 use serde_json::{Value, json};
@@ -209,7 +210,10 @@ impl Shared {
         status.api.clone_from(&node.member.api);
         status.admits_all_hosts = self.admits_all_hosts();
         status.generation = Some(self.me.generation.number());
+
+        // No other host can reach the pods of a rootless node.
         let old_defaults = self.me.old_defaults.get().into_iter().flatten();
+        let old_defaults = old_defaults.filter(|old| **old != POD_CLIENTS || status.admits_all_hosts);
         status.old_defaults = old_defaults.map(|old| OldDefault::new(old.flag, old.effect)).collect();
 
         status.leader = self.leases.status().borrow().leader.as_ref().map(|(name, _)| name.clone());

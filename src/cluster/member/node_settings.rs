@@ -1,6 +1,6 @@
 //! The part of [`MemberConfig`] that is parsed directly from flags, such as labels, taints and capacity. A field here is
 //! a flag of `server`, `agent` and `install`, and a key of their configuration files.
-pub(super) mod defaults;
+pub mod defaults;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};

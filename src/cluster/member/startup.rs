@@ -5,7 +5,6 @@ use std::sync::{Arc, OnceLock};
 use phalanx_actors::Erased;
 use phalanx_failover::endpoint::{Heard, LeaseEndpoint};
 use phalanx_failover::lease::LeaseTimes;
-use phalanx_local::generation::Generation;
 use phalanx_security::renewal::now_s;
 use phalanx_store::StoreConfig;
 use phalanx_sys::files::remove_unfinished;
@@ -14,6 +13,7 @@ use phalanx_transport::Transport;
 
 use super::containers::Containers;
 use super::identity::{self, NodeIdentity};
+use super::node_settings::defaults::record_generation;
 use super::{MemberConfig, MemberError, Shared, predecessors, server};
 use crate::addresses::{self, AddressFile, ports};
 use crate::backup::takeover::Guard;
@@ -129,7 +129,7 @@ pub(super) async fn appear(config: &MemberConfig) -> Result<(NodeIdentity, Entry
         );
     }
     node.member.transport = announced.to_string();
-    let generation = Generation::at_start(&config.dir)?;
+    let generation = record_generation(&config.dir)?;
     let old_defaults = OnceLock::new();
     let (dir, kept_out) = (config.dir.clone(), Arc::default());
     let (addresses, pinned) = (AddressFile::record(&dir, advertised, &node.member)?, addresses::pinned(config));

@@ -15,12 +15,19 @@ use rustix::fs::{Access, access};
 use rustix::io::Errno;
 
 use crate::layout::{LayoutError, NodeDir, entries};
-use crate::member::MemberConfig;
 use crate::member::containers::{Containers, DefaultRuntime};
+use crate::member::{MemberConfig, MemberError};
+use crate::membership::MembershipError;
+
+/// Returns the node's generation, after recording what only the agent's directory shows of the node's past.
+pub fn record_generation(dir: &NodeDir) -> Result<Generation, LayoutError> {
+    record_isolation(dir);
+    Generation::at_start(dir)
+}
 
 /// The values of those settings for one start.
 #[derive(Debug, Default)]
-pub struct Resolved {
+pub(crate) struct Resolved {
     /// Whether the node offers `process` beside an isolating runtime.
     pub allows_process: bool,
     /// What happens to pods with images if isolation fails, or `None` if the runtime was chosen.
@@ -37,7 +44,7 @@ pub struct Resolved {
 
 impl Resolved {
     /// `listen` is the address of the transport.
-    pub fn new(config: &MemberConfig, generation: Generation, listen: IpAddr) -> Result<Self, LayoutError> {
+    pub fn new(config: &MemberConfig, generation: Generation, listen: IpAddr) -> Result<Self, MemberError> {
         let mut resolved = Self { allows_process: true, ..Self::default() };
 
         if let Containers::Own(runtime) = config.containers {
@@ -55,16 +62,7 @@ impl Resolved {
 
     /// Returns the old defaults that affect the node, now that it has tried to isolate pods.
     pub fn after_isolation(&self, dir: &NodeDir) -> Vec<ChangedDefault> {
-        let has_isolated = has_isolated(&dir.agent());
-
-        // Such a node never falls back. The record keeps it so after `uninstall` has deleted the agent's directory.
-        if has_isolated
-            && !matches!(PROCESS_FALLBACK.is_adopted(dir), Ok(Some(true)))
-            && let Err(error) = PROCESS_FALLBACK.adopt(dir)
-        {
-            tracing::warn!(%error, "cannot record that this node isolates pods");
-        }
-
+        let has_isolated = record_isolation(dir);
         let idle: &[ChangedDefault] = if has_isolated { &[PROCESS_FALLBACK] } else { &[PROCESS_RUNTIME, POD_CLIENTS] };
         self.old.iter().filter(|default| !idle.contains(default)).copied().collect()
     }
@@ -107,10 +105,11 @@ impl Resolved {
             self.pod_clients = settings.pod_clients.iter().filter_map(|client| client.0).collect();
         }
 
-        let is_given = !settings.ingress_addresses.is_empty();
-        let is_old = generation.keeps(dir, &INGRESS_ADDRESSES, is_given)?;
-        if is_given || !listen.is_unspecified() {
-            self.ingress_addresses = settings.ingress_addresses.iter().filter_map(|address| address.0).collect();
+        // Naming single addresses once is no consent to open all of them later.
+        let given: Vec<IpAddr> = settings.ingress_addresses.iter().filter_map(|address| address.0).collect();
+        let is_old = generation.keeps(dir, &INGRESS_ADDRESSES, given.iter().any(IpAddr::is_unspecified))?;
+        if !settings.ingress_addresses.is_empty() || !listen.is_unspecified() {
+            self.ingress_addresses = given;
         } else if is_old {
             self.old.push(INGRESS_ADDRESSES);
         } else {
@@ -125,13 +124,17 @@ impl Resolved {
         config: &MemberConfig,
         generation: Generation,
         is_denied: bool,
-    ) -> Result<(), LayoutError> {
+    ) -> Result<(), MemberError> {
         let MemberConfig { dir, settings, .. } = config;
         let own = dir.0.join(entries::VOLUMES);
 
         let is_shared = match config.containers {
             Containers::Given(_) => VOLUME_DIRECTORY.is_adopted(dir)? != Some(true),
             Containers::Own(_) => {
+                if settings.own_volume_directory && generation.keeps(dir, &VOLUME_DIRECTORY, false)? {
+                    refuse_occupied(&own)?;
+                }
+
                 let is_old = generation.keeps(dir, &VOLUME_DIRECTORY, settings.own_volume_directory || is_denied)?;
                 self.old.extend((is_old && own != Path::new(DEFAULT_DIRECTORY)).then_some(VOLUME_DIRECTORY));
                 is_old
@@ -141,6 +144,30 @@ impl Resolved {
         self.volume_directory = Some(if is_shared { DEFAULT_DIRECTORY.into() } else { prepare_volumes(own) });
         Ok(())
     }
+}
+
+/// Returns whether the node has ever isolated pods. It then never falls back, even after `uninstall`.
+fn record_isolation(dir: &NodeDir) -> bool {
+    let has_isolated = has_isolated(&dir.agent());
+    if has_isolated
+        && !matches!(PROCESS_FALLBACK.is_adopted(dir), Ok(Some(true)))
+        && let Err(error) = PROCESS_FALLBACK.adopt(dir)
+    {
+        tracing::warn!(%error, "cannot record that this node isolates pods");
+    }
+    has_isolated
+}
+
+/// Refuses to take over a directory with the user's files, which `uninstall --delete-data` would then delete.
+fn refuse_occupied(own: &Path) -> Result<(), MembershipError> {
+    let is_shared = own.canonicalize().ok() == Path::new(DEFAULT_DIRECTORY).canonicalize().ok();
+    let mut entries = own.read_dir().into_iter().flatten().flatten();
+    if is_shared || entries.all(|entry| entry.file_name() == "lost+found") {
+        return Ok(());
+    }
+
+    let own = own.display();
+    Err(MembershipError::Refused(format!("{own} is not empty; move its files away, or omit --own-volume-directory")))
 }
 
 fn prepare_volumes(own: PathBuf) -> PathBuf {
@@ -182,7 +209,7 @@ mod tests {
 
         fn start(&self, line: &str) -> Resolved {
             let config = MemberConfig { settings: flags(line).unwrap(), ..self.config.clone() };
-            let generation = Generation::at_start(&config.dir).unwrap();
+            let generation = record_generation(&config.dir).unwrap();
             fs::write(config.dir.node_file(), "").unwrap();
             fs::create_dir_all(config.dir.agent()).unwrap();
 
@@ -240,6 +267,39 @@ mod tests {
 
         fs::remove_dir_all(dir.agent()).unwrap();
         assert_eq!(node.start("").fallback, Some(Fallback::Refused));
+    }
+
+    #[tokio::test]
+    async fn isolation_is_recorded_even_if_the_upgraded_node_fails_to_start() {
+        let node = Node::new(true);
+        let dir = &node.config.dir;
+        fs::write(dir.node_file(), "").unwrap();
+        phalanx_node::keep_cgroups_in(&dir.agent(), Path::new("")).unwrap();
+
+        record_generation(dir).unwrap();
+        fs::remove_dir_all(dir.agent()).unwrap();
+        assert_eq!(node.start("").fallback, Some(Fallback::Refused));
+    }
+
+    #[tokio::test]
+    async fn single_ingress_addresses_do_not_end_the_old_default() {
+        let node = Node::new(true);
+        for line in ["--ingress-addresses none", "--ingress-addresses 192.0.2.9"] {
+            node.start(line);
+            assert!(node.start("").ingress_addresses.is_empty(), "{line}");
+        }
+    }
+
+    #[tokio::test]
+    async fn the_users_directory_does_not_become_that_of_the_volumes() {
+        let mut node = Node::new(true);
+        fs::create_dir_all(node.path("volumes/photos")).unwrap();
+        node.config.settings = flags("--own-volume-directory").unwrap();
+
+        let generation = record_generation(&node.config.dir).unwrap();
+        let refusal = Resolved::default().choose_volumes(&node.config, generation, false).unwrap_err();
+        assert!(refusal.to_string().contains("is not empty"), "{refusal}");
+        assert!(!node.path("volume-directory.json").exists());
     }
 
     #[tokio::test]
