@@ -202,7 +202,7 @@ async fn an_interrupted_server_join_resumes_on_restart() {
     let join = token(&n1, TokenRole::Server, 1).await;
     let config = world.config("n2", TokenRole::Server, Some(&join));
     // The server is admitted, and crashes before it saves its identity.
-    let (node, _, _) = enroll::enter(&config, None, None, &world.clock()).await.expect("let in");
+    let (node, _, _) = enroll::enter(&config).await.expect("let in");
     // The same, with a store that the cluster does not know about.
     config.dir.enter().expect("written");
     std::fs::create_dir_all(config.dir.store()).expect("made");
@@ -225,9 +225,7 @@ async fn admitted_servers_that_never_started_can_be_removed_one_by_one() {
     let n1 = world.found("n1").await;
     let join = token(&n1, TokenRole::Server, 1).await;
     for name in ["n2", "n3"] {
-        enroll::enter(&world.config(name, TokenRole::Server, Some(&join)), None, None, &world.clock())
-            .await
-            .expect("let in");
+        enroll::enter(&world.config(name, TokenRole::Server, Some(&join))).await.expect("let in");
     }
     let removal = removal(&n1);
     for name in ["n2", "n3"] {
