@@ -224,15 +224,19 @@ pub mod statefulset {
 pub mod volumes {
     pub use phalanx_controllers::volumes::{Attachments, AttributesClasses, Claims, EphemeralVolumes, Volumes};
 
+    pub mod core {
+        pub use phalanx_controllers::volumes::core::{
+            ClaimStep, DIRECTORY, VolumeStep, asked, bound_claim, bound_volume, claim_step, ephemeral_claims, grown,
+            held, holds, is_doomed, node_of, refers_to, released, released_volume, unselected, volume_step,
+            with_bound_status,
+        };
+        pub use phalanx_pods::volumes::{LOCAL_PATH, is_provisioned};
+    }
+
     modules! {
         from phalanx_controllers::volumes;
         attach {
             attached, attachment, attachment_name, detached_after, is_attachable, is_own, is_shared, name_on_nodes,
-        }
-        core {
-            ClaimStep, DIRECTORY, VolumeStep, asked, bound_claim, bound_volume, claim_step, ephemeral_claims, grown,
-            held, holds, is_doomed, node_of, refers_to, released, released_volume, unselected, volume_step,
-            with_bound_status,
         }
     }
 }

@@ -106,6 +106,10 @@ pub struct AgentOptions {
     pub completes_resets: bool,
 }
 
+// Earlier releases had these traits, which `data_plane` would remove.
+impl std::panic::UnwindSafe for AgentOptions {}
+impl std::panic::RefUnwindSafe for AgentOptions {}
+
 impl AgentOptions {
     /// Whether pods may select this one of the node's runtimes.
     pub(crate) fn offers(&self, runtime: &str) -> bool {

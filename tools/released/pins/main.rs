@@ -40,3 +40,10 @@ macro_rules! pass_to {
 }
 
 pass_to!(A B C D E F G H I J K L);
+
+/// What earlier releases had, but the last one lacked. Remove this when the pins are renewed.
+fn restored(options: phalanx::node::AgentOptions) -> impl UnwindSafe + RefUnwindSafe {
+    use phalanx::controllers::volumes::core::{LOCAL_PATH, is_provisioned};
+
+    options
+}
