@@ -9,7 +9,7 @@ use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::text::{self, query};
 use phalanx_cli_base::{CliError, Global, Output};
 use phalanx_sys::percent;
-use phalanx_why::events::last_seen;
+pub use phalanx_why::events::last_seen;
 pub use phalanx_why::events::sort;
 use serde_json::{Value, json};
 

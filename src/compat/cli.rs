@@ -61,7 +61,7 @@ modules! {
     discovery { Resource, Resources, Target, select, select_each, select_in, selector, with_type }
     drain { DrainArgs, run }
     edit { EditArgs, run }
-    events { EventsArgs, run, seen, sort }
+    events { EventsArgs, last_seen, run, seen, sort }
     exec { AttachArgs, ExecArgs, attach, pod_name, run }
     explain { ExplainArgs, run }
     expose { ExposeArgs, run }
@@ -70,7 +70,7 @@ modules! {
     kustomize { KustomizeArgs, appended, documents, run }
     label { AnnotateArgs, LabelArgs, run_annotate, run_label }
     last_applied { ApplyCommand, EditArgs, SetArgs, ViewArgs, run }
-    logs { LogsArgs, run }
+    logs { LogsArgs, run; pub use super::pod::selector_text; }
     manifest {
         Chosen, Document, DryRun, Filename, INPUT_BYTES_MAX, Intent, Local, ManifestError, Place, Validate, Validation,
         at, read, split,
@@ -100,7 +100,11 @@ modules! {
     from phalanx_cli_base;
     client {
         ACCEPT_TABLE, APPLY_PATCH, ApiClient, BOOKMARKS, Connection, JSON, JSON_PATCH, KnownContext, MERGE_PATCH,
-        Payload, Pieces, STRATEGIC_PATCH, Watch, elsewhere,
+        Payload, Pieces, STRATEGIC_PATCH, Watch, elsewhere;
+
+        pub fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
+            phalanx_sys::errors::root_cause(error).to_string()
+        }
     }
     columns { Columns, align, line_width }
     error { CliError, EXIT_FAILURE, complain, draws, print, println, remark, report, warn }
@@ -112,7 +116,9 @@ modules! {
     template { FORMATS, Template, field_path }
     text {
         NONE, UNKNOWN, age, counted, harmless, human_duration, int_at, json, labels, list_at, long_time, ms, name,
-        namespace, pairs, parse_time, query, scalar, span, span_s, str_at, without_managed_fields, words, yaml,
+        namespace, pairs, parse_time, query, scalar, span, span_s, str_at, without_managed_fields, words, yaml;
+
+        pub use phalanx_sys::percent::encode as escape;
     }
 }
 

@@ -5,13 +5,14 @@
 //! conversion, as `cluster::member` does.
 #![allow(deprecated)]
 
-/// Declares modules that each re-export the listed items of the module with the same name.
+/// Declares modules that each re-export the listed items of the module with the same name. Further items follow a `;`.
 macro_rules! modules {
     (from $($parent:ident)::+;) => {};
-    (from $($parent:ident)::+; $(#[$attribute:meta])* $name:ident { $($item:ident),+ $(,)? } $($rest:tt)*) => {
+    (from $($parent:ident)::+; $(#[$attribute:meta])* $name:ident { $($item:ident),+ $(,)? $(; $($more:item)+)? } $($rest:tt)*) => {
         $(#[$attribute])*
         pub mod $name {
             pub use $($parent)::+::$name::{$($item),+};
+            $($($more)+)?
         }
 
         modules! { from $($parent)::+; $($rest)* }

@@ -13,7 +13,12 @@ modules! {
     drift { Keeper }
     encryption { KeyPair, POD_TRAFFIC_ENCRYPTED, PORT, Peer, PublicKey, Reach, Stage, Tunnel }
     health { Health }
-    load_balancer { AddressPool, Held, Networks, ON_NETWORKS, VirtualIp, hold }
+    load_balancer {
+        AddressPool, Held, Networks, ON_NETWORKS, VirtualIp, hold;
+
+        pub use phalanx_api::service::{BALANCED as ADDRESS_ANNOTATION, BALANCED_BY as NODE_ANNOTATION};
+        pub const CLASS: &str = "phalanx.dev/load-balancer";
+    }
     objects { Change, FOLLOWED, Followed, OUT_OF_SERVICE, Object, ObjectKey, SERVICE_NAME_LABEL, UNREACHABLE }
     paths { Condition, Control, Member, POD_NETWORK_READY, Report, maintain }
     pods {

@@ -11,6 +11,7 @@ use phalanx_cluster::addresses::Advertised;
 use phalanx_cluster::layout::NodeDir;
 use phalanx_cluster::member as working;
 pub use phalanx_cluster::member::{KUBELET_PORT_AUTO, MemberError, Shared};
+pub use phalanx_cluster::membership::roster::MEMBERSHIP_PATH;
 use phalanx_controllers::Profile;
 use phalanx_network::ClusterNetwork;
 use phalanx_network::ingress::IngressPorts;

@@ -42,8 +42,17 @@ macro_rules! pass_to {
 pass_to!(A B C D E F G H I J K L);
 
 /// What earlier releases had, but the last one lacked. Remove this when the pins are renewed.
-fn restored(options: phalanx::node::AgentOptions) -> impl UnwindSafe + RefUnwindSafe {
+fn restored(
+    values: (phalanx::node::AgentOptions, phalanx::network::dns::DnsServer),
+) -> impl UnwindSafe + RefUnwindSafe {
+    use phalanx::cluster::member::MEMBERSHIP_PATH;
     use phalanx::controllers::volumes::core::{LOCAL_PATH, is_provisioned};
+    use phalanx::network::load_balancer::{ADDRESS_ANNOTATION, CLASS, NODE_ANNOTATION};
+    use serde_json::Value;
 
-    options
+    let _: fn(&(dyn std::error::Error + 'static)) -> String = phalanx::cli::client::root_cause;
+    let _: fn(&Value) -> Value = phalanx::cli::events::last_seen;
+    let _: fn(&Value) -> Option<String> = phalanx::cli::logs::selector_text;
+    let _: fn(&str) -> String = phalanx::cli::text::escape;
+    values
 }
