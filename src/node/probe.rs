@@ -6,7 +6,7 @@
 //! In addition to Kubernetes' schedule (`initialDelaySeconds` + k * `periodSeconds`), a startup or readiness probe that
 //! has not succeeded yet is retried early, with a growing delay. A server that needs 30 ms to listen then becomes Ready
 //! without waiting a whole period. Early retries can succeed, but never count as failures. Probes over the network
-//! are cheap, so theirs go on until the first success: see [`ProbeState::spaced_by_age`].
+//! are cheap, so theirs go on until the first success: see `ProbeState::spaced_by_age`.
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Probe;

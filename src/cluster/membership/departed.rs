@@ -83,7 +83,7 @@ pub enum Obstacle {
 /// Checks that the member `name` can be removed safely, and returns its record.
 ///
 /// `lost` has the members that the leader has declared lost; a member that never reported an address also counts as
-/// down. `voteless` has the [non-voters](votes::without_vote), which no quorum needs.
+/// down. `voteless` has the non-voters (`votes::without_vote`), which no quorum needs.
 pub fn may_go<'a>(
     name: &str,
     members: &'a [MemberRecord],
