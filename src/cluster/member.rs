@@ -1,6 +1,7 @@
 //! One node of a cluster, a server or an agent: assembles its parts and starts its supervision tree.
 //!
 //! ```text
+//! config        what one start depends on; `node_settings` has its flags, and the defaults that depend on age
 //! startup       identity (found, join or resume), transport, roster, lease
 //! server        on servers: the store, and what is served from it
 //! tree          the supervision tree: `infra`, `member`, `agent`
