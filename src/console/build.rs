@@ -12,7 +12,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 
 /// All files, with the entry page first.
-const PAGES: [&str; 42] = [
+const PAGES: &[&str] = &[
     "index.html",
     "style.css",
     "icon.svg",
@@ -21,6 +21,7 @@ const PAGES: [&str; 42] = [
     "main.js",
     "api.js",
     "apply.js",
+    "armed.js",
     "catalog.js",
     "cells.js",
     "clusters.js",
@@ -61,7 +62,7 @@ fn main() {
     let folder = env::var_os("OUT_DIR").expect("Cargo sets OUT_DIR");
     let folder = Path::new(&folder);
     let mut list = String::new();
-    for name in PAGES {
+    for &name in PAGES {
         // `all.js` is generated, and its modules are tracked individually.
         if name != join::ALL {
             println!("cargo::rerun-if-changed={name}");

@@ -20,6 +20,7 @@
 //!     └── usage.js        resource usage of nodes and pods, and their processes
 //!   live.js        list and watch; cells.js: interprets table columns
 //!   api.js         requests and streams, with the user's token; tunnel.js: requests to one of several clusters
+//!   armed.js       the "Break things" switch
 //!   dom.js         creates elements, never parsing text as markup
 //!   stopwatch.js, diff.js, yaml.js   pure helpers
 //!   core_test.mjs, terminal_test.mjs `node` tests of the pure modules
