@@ -89,21 +89,9 @@ struct ConsoleState {
 
 /// Runs the command, until it is interrupted.
 pub async fn run(args: ConsoleArgs, global: &Global) -> Result<(), CliError> {
-    let clusters = Clusters::open(global).await?;
-    let title = clusters.title();
-    let address = (Ipv4Addr::LOCALHOST, args.port);
-    let listener = TcpListener::bind(address).await;
-    let listener = listener.map_err(|e| CliError::new(format!("cannot listen on port {}: {e}", args.port)))?;
-    let port = listener.local_addr()?.port();
-    let (pass, key) = Pass::create();
-    let state = ConsoleState {
-        pass,
-        clusters,
-        assets: args.assets,
-        hosts: [format!("127.0.0.1:{port}"), format!("localhost:{port}")],
-    };
-    // Browsers never send the fragment, so the key appears in no log.
-    let url = format!("http://127.0.0.1:{port}{}#key={key}", phalanx_console::PATH);
+    let console = Console::bind(&args, global).await?;
+    let title = console.state.clusters.title();
+    let url = console.url();
     let mut interrupts = Interrupts::listen()?;
     if global.json() {
         print(&format!("{}\n", json!({ "url": url })))?;
@@ -112,17 +100,55 @@ pub async fn run(args: ConsoleArgs, global: &Global) -> Result<(), CliError> {
         warn("This URL works only once. Press Ctrl-C to stop the console.");
     }
     let is_seen = !args.no_open && !global.json() && std::io::stdout().is_terminal();
-    let _launcher = if is_seen { open(&url) } else { None };
-    let router = Router::new().fallback(answer).with_state(Arc::new(state));
+    let _launcher = if is_seen { open(url) } else { None };
     tokio::select! {
-        ended = proxy::serve(proxy::Clients::Port(listener), router) => ended.map_err(CliError::from),
+        ended = console.serve() => ended,
         () = interrupts.next() => Ok(()),
+    }
+}
+
+/// A console that has its port.
+pub struct Console {
+    listener: TcpListener,
+    state: ConsoleState,
+    url: String,
+}
+
+impl Console {
+    /// Opens the port for the clusters that `global` selects.
+    pub async fn bind(args: &ConsoleArgs, global: &Global) -> Result<Self, CliError> {
+        let clusters = Clusters::open(global).await?;
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port)).await;
+        let listener = listener.map_err(|e| CliError::new(format!("cannot listen on port {}: {e}", args.port)))?;
+        let port = listener.local_addr()?.port();
+
+        let (pass, key) = Pass::create();
+        let state = ConsoleState {
+            pass,
+            clusters,
+            assets: args.assets.clone(),
+            hosts: [format!("127.0.0.1:{port}"), format!("localhost:{port}")],
+        };
+        // Browsers never send the fragment, so the key appears in no log.
+        let url = format!("http://127.0.0.1:{port}{}#key={key}", phalanx_console::PATH);
+        Ok(Self { listener, state, url })
+    }
+
+    /// Returns the single-use URL, which contains the secret key.
+    pub fn url(&self) -> &str {
+        &self.url
+    }
+
+    /// Accepts connections until the future is dropped.
+    pub async fn serve(self) -> Result<(), CliError> {
+        let router = Router::new().fallback(answer).with_state(Arc::new(self.state));
+        proxy::serve(proxy::Clients::Port(self.listener), router).await.map_err(CliError::from)
     }
 }
 
 /// Opens the browser, if there is one, through a file that redirects to the URL. On a command line, other users could
 /// read the key.
-fn open(url: &str) -> Option<NamedTempFile> {
+pub fn open(url: &str) -> Option<NamedTempFile> {
     let has_screen = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some());
     let program = match std::env::consts::OS {
         "macos" => "open",
