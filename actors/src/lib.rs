@@ -64,6 +64,7 @@ mod any;
 mod arbiter;
 mod core;
 mod ctx;
+mod decisions;
 mod delivery;
 mod erased;
 mod error;
@@ -102,6 +103,7 @@ pub mod docs;
 /// For Phalanx's own crates. A module keeps these names out of programs' glob imports.
 #[doc(hidden)]
 pub mod __private {
+    pub use crate::decisions::{Budget, Decision, TreeRow};
     pub use crate::delivery::Delivery;
     pub use crate::fence::Fence;
 }

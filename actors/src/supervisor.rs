@@ -45,7 +45,7 @@ pub(crate) fn launch(
     restart: bool,
 ) -> SupervisorRef {
     pid.set_fence(spec.fence.clone());
-    let post = Post::new(pid.clone());
+    let post = Post::new(pid.clone(), spec.intensity);
     let handle = SupervisorRef(post.clone());
     pid.set_arbiter(arbiter::current());
     let inbox: AnyInbox = Arc::new(handle.clone());
@@ -195,6 +195,16 @@ impl Driver {
         let now = if event.timed() { self.epoch.elapsed() } else { Duration::ZERO };
         let mut all = ACTIONS.take();
         self.core.handle(event, now, &mut all);
+
+        // Before the actions, so that the log has a cause before its effects.
+        for verdict in self.core.take_verdicts() {
+            let at = self.epoch + now;
+            if let Some(meter) = &self.post.meter {
+                meter.count(at);
+            }
+            self.system.decisions.record(self.pid.arc_path().clone(), verdict, at);
+        }
+
         let mut actions = all.drain(..);
         while let Some(action) = actions.next() {
             match action {

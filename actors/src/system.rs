@@ -6,6 +6,7 @@ use crate::actor::Actor;
 use crate::any::AnyRef;
 use crate::arbiter::{self, Arbiter, Heartbeat};
 use crate::core::intensity::Intensity;
+use crate::decisions::Decisions;
 use crate::error::{BuildError, StartError};
 use crate::exit::Exit;
 use crate::groups::Groups;
@@ -85,6 +86,7 @@ pub struct System {
 pub(crate) struct Inner {
     name: String,
     pub(crate) registry: Registry,
+    pub(crate) decisions: Decisions,
     /// An abandoned thread is replaced in its slot.
     arbiters: RwLock<Vec<Arc<Arbiter>>>,
     /// There are no threads: everything runs on the `LocalSet` that the system was built in.
@@ -261,6 +263,7 @@ impl SystemBuilder {
             tolerates_io_wait: self.tolerates_io_wait,
             next_arbiter: AtomicUsize::new(0),
             next_pid: AtomicU64::new(1),
+            decisions: Decisions::default(),
             events: OnceLock::new(),
             tops: Mutex::default(),
             down: AtomicBool::new(false),

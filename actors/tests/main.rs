@@ -2,6 +2,7 @@
 //! concurrently.
 
 mod actors;
+mod decisions;
 mod examples;
 mod groups;
 mod messages;

@@ -1,10 +1,12 @@
 //! `phalanx tree`: shows the cluster's live supervision tree. It queries local nodes directly, and otherwise goes
 //! through a server.
 
+use std::borrow::Borrow;
 use std::collections::HashMap;
 use std::time::Duration;
 
 use clap::Args;
+use phalanx_actors::__private::TreeRow;
 use phalanx_actors::{ActorInfo, Exit, State};
 use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::columns::Columns;
@@ -148,7 +150,7 @@ impl Source {
         let nodes = cluster.nodes();
         let asked = nodes.iter().map(|node| async move {
             let answer = cluster.ask(&node.name, &AdminRequest::Tree).await.map_err(|e| in_one_line(&e));
-            let actors = answer.and_then(|v| phalanx_yaml::of_value::<Vec<ActorInfo>>(v).map_err(|e| in_one_line(&e)));
+            let actors = answer.and_then(|v| phalanx_yaml::of_value::<Vec<TreeRow>>(v).map_err(|e| in_one_line(&e)));
             match actors {
                 Ok(actors) => json!({"node": node.name, "error": null, "actors": below(actors, path)}),
                 Err(error) => json!({"node": node.name, "error": error, "actors": []}),
@@ -158,8 +160,9 @@ impl Source {
     }
 }
 
-fn below(actors: Vec<ActorInfo>, path: &str) -> Vec<ActorInfo> {
-    let inside = |actor: &ActorInfo| {
+fn below<R: Borrow<ActorInfo>>(actors: Vec<R>, path: &str) -> Vec<R> {
+    let inside = |row: &R| {
+        let actor: &ActorInfo = row.borrow();
         path.is_empty() || actor.path.strip_prefix(path).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     };
     actors.into_iter().filter(inside).collect()

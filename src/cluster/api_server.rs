@@ -21,7 +21,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use phalanx_actors::{ActorInfo, ChildSpec, System};
+use phalanx_actors::__private::TreeRow;
+use phalanx_actors::{ChildSpec, System};
 use phalanx_sys::errors::in_one_line;
 use phalanx_transport::{Gate, Remote, Transport};
 use serde::de::DeserializeOwned;
@@ -411,13 +412,14 @@ impl View {
         serde_json::from_str(&text).map_err(Status::internal)
     }
 
-    async fn node_tree(&self, node: &str, path: &str) -> Result<Vec<ActorInfo>, String> {
+    async fn node_tree(&self, node: &str, path: &str) -> Result<Vec<TreeRow>, String> {
         let text =
             self.transport.ask(node, MEMBERSHIP_PATH, &TreeRequest, answer_deadline(&self.transport, node)).await;
-        let actors: Vec<ActorInfo> =
+        let actors: Vec<TreeRow> =
             serde_json::from_str(&text.map_err(|e| e.to_string())?).map_err(|e| e.to_string())?;
-        let inside = |a: &ActorInfo| {
-            path.is_empty() || a.path.strip_prefix(path).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+        let inside = |a: &TreeRow| {
+            path.is_empty()
+                || a.info.path.strip_prefix(path).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
         };
         Ok(actors.into_iter().filter(inside).collect())
     }

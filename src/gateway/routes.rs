@@ -269,7 +269,13 @@ async fn cluster_tree(
     let answer = async {
         let _permit = allowed(&gate, &peer, &headers, "get", "/phalanx/v1/tree").await?;
         let query = Query::parse(uri.query());
-        gate.cluster_view.tree(query.text("path")).await
+        match query.text("node") {
+            "" => gate.cluster_view.tree(query.text("path")).await,
+            node => {
+                let actors = gate.node_access.tree(node, query.text("path")).await?;
+                Ok(serde_json::json!({"nodes": [{"node": node, "error": null, "actors": actors}]}))
+            }
+        }
     };
     answer_value(answer.await)
 }

@@ -71,6 +71,7 @@ async fn anonymous_clients_reach_only_health_and_join() {
     assert!(paths.as_array().unwrap().contains(&json!("/apis/apps/v1")), "{paths}");
     assert_eq!(admin.send("GET", "/version", &["audit-id: mine"], "").await.header("audit-id"), "mine");
     assert_eq!(admin.get("/phalanx/v1/tree?path=a%2Fb").await.json()["path"], "a/b");
+    assert_eq!(admin.get("/phalanx/v1/tree?node=n2").await.json()["nodes"][0]["actors"]["node"], "n2");
     server.end().await;
 }
 

@@ -105,6 +105,7 @@ async fn service_account_is_limited_to_its_role() {
         .await;
     until(&mut robot, &bearer, "/phalanx/v1/status", 200).await;
     assert_eq!(robot.send("GET", "/phalanx/v1/tree", &bearer, "").await.code, 403);
+    assert_eq!(robot.send("GET", "/phalanx/v1/tree?node=n1", &bearer, "").await.code, 403);
 
     // Prometheus sees only the resources that it may list.
     let rules = json!([{"apiGroups": [""], "resources": ["nodes"], "verbs": ["list"]},

@@ -91,6 +91,17 @@ pub(crate) enum Action<D> {
     Exit(Exit),
 }
 
+/// A restart that the core counted, for observers.
+#[derive(Debug)]
+pub(crate) struct Verdict {
+    pub(crate) child: Arc<str>,
+    pub(crate) exit: Exit,
+    /// The other children that are restarted with it.
+    pub(crate) siblings: Vec<Arc<str>>,
+    /// The restart exceeded the intensity, and is not made.
+    pub(crate) gave_up: bool,
+}
+
 /// Timers are never canceled. The core recognizes and ignores stale ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Timer {

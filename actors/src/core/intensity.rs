@@ -27,6 +27,12 @@ impl Intensity {
         self.restarts.push_back(now);
         self.restarts.len() <= limit as usize
     }
+
+    /// Returns how many restarts still count.
+    pub(crate) fn used(&self, now: Duration) -> usize {
+        let Some((_, period)) = self.limit else { return 0 };
+        self.restarts.len() - self.restarts.partition_point(|at| now.saturating_sub(*at) > period)
+    }
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ mod commands;
 
 use super::child::{Child, ChildState, Spec, Why};
 use super::children::Children;
-pub(crate) use super::event::{Action, Asker, Event, Inc, Key, Timer};
+pub(crate) use super::event::{Action, Asker, Event, Inc, Key, Timer, Verdict};
 use super::intensity::Intensity;
 use crate::error::ChildError;
 use crate::exit::Exit;
@@ -28,6 +28,9 @@ use crate::spec::{AutoShutdown, Restart, Shutdown, Strategy};
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
+
+/// How many siblings a [`Verdict`] names. Further ones are omitted.
+const SIBLINGS_NAMED: usize = 64;
 
 #[derive(Debug)]
 enum Op {
@@ -60,6 +63,8 @@ pub(crate) struct Supervisor<D> {
     waiters: BTreeMap<Key, Vec<Asker>>,
     /// Children that exited, or whose retry came due, during an operation, in order of arrival.
     kept: VecDeque<(Key, Inc)>,
+    /// The driver takes them after each event.
+    verdicts: Vec<Verdict>,
     next_key: Key,
     next_inc: Inc,
     /// Counts group backoffs, to recognize stale timers.
@@ -85,6 +90,7 @@ impl<D: Spec> Supervisor<D> {
             alive: 0,
             waiters: BTreeMap::new(),
             kept: VecDeque::new(),
+            verdicts: Vec::new(),
             next_key: 0,
             next_inc: 0,
             turn: 0,
@@ -100,6 +106,10 @@ impl<D: Spec> Supervisor<D> {
         }
         self.insert(data, ChildState::Queued);
         Ok(())
+    }
+
+    pub(crate) fn take_verdicts(&mut self) -> Vec<Verdict> {
+        std::mem::take(&mut self.verdicts)
     }
 
     /// Returns whether an operation is running, so that commands must wait. Stop and kill never wait.
@@ -326,7 +336,14 @@ impl<D: Spec> Supervisor<D> {
 
     /// Counts a restart. Returns false, and gives up, if it exceeds the restart intensity.
     fn counted(&mut self, key: Key, exit: Exit, now: Duration, out: &mut Vec<Action<D>>) -> bool {
-        if self.intensity.allow(now) {
+        let is_allowed = self.intensity.allow(now);
+        if let Some(child) = self.children.get(key) {
+            let child = child.data.id().clone();
+            let siblings = if is_allowed { self.restarted_with(key) } else { Vec::new() };
+            self.verdicts.push(Verdict { child, exit: exit.clone(), siblings, gave_up: !is_allowed });
+        }
+
+        if is_allowed {
             return true;
         }
         let Some(child) = self.children.get_mut(key) else { return false };
@@ -335,6 +352,22 @@ impl<D: Spec> Supervisor<D> {
         out.push(Action::Idle { key });
         self.close(reason, now, out);
         false
+    }
+
+    /// Returns the ids of the siblings that the strategy restarts together with a child.
+    fn restarted_with(&self, key: Key) -> Vec<Arc<str>> {
+        let from = match self.strategy {
+            Strategy::OneForOne | Strategy::Dynamic => return Vec::new(),
+            Strategy::OneForAll => 0,
+            Strategy::RestForOne => key,
+        };
+
+        self.children
+            .range(from, self.next_key)
+            .filter(|(other, child)| *other != key && child.data.policy().restart != Restart::Temporary)
+            .take(SIBLINGS_NAMED)
+            .map(|(_, child)| child.data.id().clone())
+            .collect()
     }
 
     fn delay(&mut self, key: Key) -> Duration {

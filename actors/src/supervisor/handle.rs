@@ -1,6 +1,7 @@
 //! [`SupervisorRef`], and the inbox that carries commands, queries and reports to a supervisor's driver.
 
 use crate::core::supervisor::{Inc, Key};
+use crate::decisions::{Budget, Meter};
 use crate::error::ChildError;
 use crate::exit::Exit;
 use crate::inspect::Kind;
@@ -10,6 +11,7 @@ use crate::spec::ChildSpec;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::{Semaphore, TryAcquireError, oneshot};
 
 /// How many commands can be queued at a supervisor. Further callers wait.
@@ -72,6 +74,8 @@ pub(super) struct Post {
     pub(super) waiting: Mutex<Waiting>,
     /// Bounds the queued commands and queries.
     pub(super) room: Semaphore,
+    /// `None` if the supervisor never gives up.
+    pub(super) meter: Option<Box<Meter>>,
 }
 
 #[derive(Default)]
@@ -91,8 +95,9 @@ impl Waiting {
 }
 
 impl Post {
-    pub(super) fn new(pid: Pid) -> Arc<Self> {
-        Arc::new(Post { pid, waiting: Mutex::default(), room: Semaphore::new(COMMANDS_WAITING) })
+    pub(super) fn new(pid: Pid, intensity: Option<(u32, Duration)>) -> Arc<Self> {
+        let meter = intensity.map(|(limit, period)| Box::new(Meter::new(limit, period)));
+        Arc::new(Post { pid, waiting: Mutex::default(), room: Semaphore::new(COMMANDS_WAITING), meter })
     }
 
     /// Queues an input. Returns false, and queues nothing, if the supervisor has exited.
@@ -116,6 +121,10 @@ impl Post {
 }
 
 impl SupervisorRef {
+    pub(crate) fn budget(&self) -> Budget {
+        self.0.meter.as_deref().map_or(Budget::Unlimited, Meter::budget)
+    }
+
     /// Returns the supervisor's pid.
     pub fn pid(&self) -> Pid {
         self.0.pid.clone()

@@ -17,6 +17,8 @@ use crate::failover::REQUESTS_FILE;
 const FAULTS: [&str; 7] = ["kill", "unplug", "stop", "start", "partition", "delay", "heal"];
 /// The subcommand that applies to a pod.
 const CRASH: &str = "crash";
+/// The subcommand that applies to an actor.
+pub(super) const CRASH_ACTOR: &str = "crash-actor";
 
 /// The directory of the cluster, if it is local.
 pub struct Machines {
@@ -57,7 +59,7 @@ impl Machines {
     pub async fn status(&self) -> Result<Value, Status> {
         let cluster = self.cluster()?;
         let mut status = cluster.status().await;
-        let faults: Vec<&str> = FAULTS.into_iter().chain([CRASH]).collect();
+        let faults: Vec<&str> = FAULTS.into_iter().chain([CRASH, CRASH_ACTOR]).collect();
         status["faults"] = json!(faults);
 
         // Only the demo's cluster has this file.
@@ -92,6 +94,15 @@ impl Machines {
     pub async fn crash(&self, namespace: &str, pod: &str) -> Result<Value, Status> {
         // `--` keeps the pod name from being parsed as a flag.
         self.call(&["chaos", CRASH, &format!("--namespace={namespace}"), "--", pod]).await
+    }
+
+    /// Kills the actor at `path` on the node `name`.
+    pub(super) async fn crash_actor(&self, name: &str, path: &str) -> Result<Value, Status> {
+        if !self.cluster()?.nodes().iter().any(|node| node.name == name) {
+            return Err(Status::unknown_resource());
+        }
+
+        self.call(&["chaos", CRASH_ACTOR, "--", name, path]).await
     }
 
     async fn call(&self, words: &[&str]) -> Result<Value, Status> {

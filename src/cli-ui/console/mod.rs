@@ -40,6 +40,7 @@ use tempfile::NamedTempFile;
 use tokio::net::TcpListener;
 
 use self::clusters::{Cluster, Clusters};
+use self::machines::CRASH_ACTOR;
 use self::pass::Pass;
 
 /// The path for exchanging the key.
@@ -233,6 +234,7 @@ async fn serve_cluster(cluster: &Cluster, request: Request) -> Result<Response, 
     let answer = match (&method, parts.as_slice()) {
         (&Method::GET, [MACHINES]) => cluster.machines.status().await?,
         (&Method::POST, [MACHINES, name, fault]) => cluster.machines.inject_fault(name, fault).await?,
+        (&Method::POST, [MACHINES, name, CRASH_ACTOR, path]) => cluster.machines.crash_actor(name, path).await?,
         (&Method::POST, [PODS, namespace, pod, "crash"]) => cluster.machines.crash(namespace, pod).await?,
         _ => return Err(Status::unknown_resource()),
     };

@@ -11,6 +11,7 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use phalanx_actors::__private::TreeRow;
 use phalanx_actors::System;
 use phalanx_security::join::MemberRecord;
 use phalanx_store as store;
@@ -167,7 +168,7 @@ impl Witness {
 fn answer(shared: &Shared, system: &System, stopping: &watch::Sender<bool>, request: &AdminRequest) -> AdminResponse {
     AdminResponse::Ok(match request {
         AdminRequest::Status => shared.status(),
-        AdminRequest::Tree => match serde_json::to_value(system.tree()) {
+        AdminRequest::Tree => match serde_json::to_value(TreeRow::all(system)) {
             Ok(tree) => tree,
             Err(error) => return AdminResponse::Error(error.to_string()),
         },

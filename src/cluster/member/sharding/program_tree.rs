@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 use std::sync::Weak;
 
+use phalanx_actors::__private::TreeRow;
 use phalanx_actors::{ActorInfo, Exit, Kind, State, System};
 use phalanx_sharding::Host;
 use tokio::task::JoinError;
@@ -30,12 +31,12 @@ struct Folded {
 }
 
 /// Returns the node's own tree, followed by that of its program's actors.
-pub(crate) async fn rows(system: &System, host: Option<&Weak<Host>>) -> Result<Vec<ActorInfo>, JoinError> {
-    let mut rows = system.tree();
+pub(crate) async fn rows(system: &System, host: Option<&Weak<Host>>) -> Result<Vec<TreeRow>, JoinError> {
+    let mut rows = TreeRow::all(system);
 
     if let Some(system) = host.and_then(Weak::upgrade).map(|host| host.system().guest_handle()) {
-        // It visits every entity.
-        rows.extend(phalanx_sys::spawn_blocking(move || fold(system.tree())).await?);
+        // It visits every entity. The decisions of its supervisors are left out, because they name keys.
+        rows.extend(phalanx_sys::spawn_blocking(move || fold(system.tree())).await?.into_iter().map(TreeRow::new));
     }
     Ok(rows)
 }
