@@ -15,6 +15,7 @@ use flate2::write::GzEncoder;
 const PAGES: &[&str] = &[
     "index.html",
     "style.css",
+    "tree.css",
     "icon.svg",
     "load.js",
     join::ALL,
