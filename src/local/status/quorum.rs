@@ -111,6 +111,14 @@ impl Quorum {
         Some(quorum)
     }
 
+    /// Returns the number of voters that work without this member, or `None` if they could not accept writes.
+    pub fn without(&self, name: &str) -> Option<usize> {
+        let works = |voter: &&String| *voter != name && !self.silent.contains(voter) && !self.stuck.contains(voter);
+        let working = self.voters.iter().filter(works).count();
+
+        (working > self.voters.len() / 2 && self.with_data().any(|voter| works(&voter))).then_some(working)
+    }
+
     /// Returns false if the cluster is known to reject writes.
     pub(super) fn can_write(&self) -> bool {
         self.led != Some(false) && self.spare.is_none_or(|spare| spare >= 0)
