@@ -61,7 +61,9 @@ fn relapses(status: &Value, now: Timestamp) -> bool {
     let [Some(began), Some(ended), Some(again)] = times.map(parse_time) else { return false };
 
     let lasted_s = ended.duration_since(began).as_secs();
-    let is_looping = failed(last) && int_at(status, "/restartCount") > 1 && lasted_s < SHORT_RUN_S;
+    let [killed_with_node, _] = KILLED_WITH;
+    let has_crashed = failed(last) && last["message"] != killed_with_node;
+    let is_looping = has_crashed && int_at(status, "/restartCount") > 1 && lasted_s < SHORT_RUN_S;
     is_looping && now.duration_since(again).as_secs() <= lasted_s + RECOVERY_S
 }
 

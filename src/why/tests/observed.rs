@@ -135,6 +135,28 @@ fn a_missing_or_malformed_report_never_counts_as_an_answer() {
 }
 
 #[test]
+fn a_pod_that_returns_with_its_node_is_not_failing() {
+    let is_failing_after = |reason: &str, message: &str| {
+        let ended = json!({
+            "exitCode": 137, "reason": reason, "message": message,
+            "startedAt": "2026-01-01T00:00:00Z", "finishedAt": "2026-01-01T00:00:20Z",
+        });
+        let container = json!({
+            "name": "c", "restartCount": 2,
+            "state": {"running": {"startedAt": "2026-01-01T00:00:21Z"}}, "lastState": {"terminated": ended},
+        });
+        let conditions = json!([{"type": "Ready", "status": "True"}]);
+        let status = json!({"phase": "Running", "conditions": conditions, "containerStatuses": [container]});
+
+        crate::suspects::is_failing(&pod(1, status), "2026-01-01T00:00:22Z".parse().unwrap())
+    };
+
+    assert!(is_failing_after("Error", ""));
+    assert!(!is_failing_after("Error", "killed together with its node"));
+    assert!(!is_failing_after("NodeStopped", ""));
+}
+
+#[test]
 fn crashing_replicas_are_one_entry() {
     let crashing = |number| {
         let status = json!({
