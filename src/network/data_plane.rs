@@ -62,6 +62,9 @@ pub trait DataPlane: Debug + Send + Sync {
     /// Closes all other entrances, including those of the previous agent.
     fn keep_open(&self, entrances: &[Entrance]);
 
+    /// Leaves the entrances to the machine's other nodes for good, unnoticed by the clients that are connected.
+    async fn vacate(&self) -> io::Result<()>;
+
     /// Notifies when an open entrance may have been lost.
     fn losses(&self) -> watch::Receiver<()>;
 

@@ -123,7 +123,9 @@ impl Health {
         for port in wanted {
             let state = self.state.clone();
             let serve = move || listen(port, state.clone());
-            ports.entry(port).or_insert_with(|| Listener(self.link.start(&self.runtime, "health check", serve)));
+            ports
+                .entry(port)
+                .or_insert_with(|| Listener(self.link.start_contested(&self.runtime, "health check", serve)));
         }
     }
 

@@ -21,7 +21,11 @@ const UNSUPERVISED_DELAY: Duration = Duration::from_millis(100);
 
 /// Reports the panics of a group of listeners to a supervisor, which then decides when they restart.
 #[derive(Clone, Debug, Default)]
-pub struct ListenerLink(watch::Sender<State>);
+pub struct ListenerLink {
+    state: watch::Sender<State>,
+    /// Each contested listener holds a receiver until its socket is closed.
+    is_vacated: watch::Sender<bool>,
+}
 
 #[derive(Debug, Default)]
 struct State {
@@ -38,8 +42,8 @@ impl ListenerLink {
     /// # Panics
     /// When a listener panics. The message names the listener and includes the original message.
     pub async fn supervise(self) {
-        let mut state = self.0.subscribe();
-        self.0.send_modify(|state| *state = State { incarnation: state.incarnation + 1, panic: None });
+        let mut state = self.state.subscribe();
+        self.state.send_modify(|state| *state = State { incarnation: state.incarnation + 1, panic: None });
         // The channel stays open, because `self` is a sender.
         while state.changed().await.is_ok() {
             let panic = state.borrow_and_update().panic.clone();
@@ -49,32 +53,62 @@ impl ListenerLink {
         }
     }
 
+    /// Permanently closes the listeners whose ports other nodes of this machine wait for. Their connections continue.
+    #[doc(hidden)]
+    pub async fn vacate(&self) {
+        self.is_vacated.send_replace(true);
+        self.is_vacated.closed().await;
+    }
+
     /// Runs the future that `make` creates until it completes, and creates a new one for each restart. Abort the
     /// returned task to close the listener.
     pub(crate) fn start<F>(
         &self,
         runtime: &Handle,
         listener: &'static str,
-        mut make: impl FnMut() -> F + Send + 'static,
+        make: impl FnMut() -> F + Send + 'static,
     ) -> JoinHandle<()>
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let link = self.clone();
+        runtime.spawn(self.clone().run(listener, make))
+    }
+
+    /// Like [`Self::start`], for a port that only one node of a machine can have. [`Self::vacate`] closes it.
+    pub(crate) fn start_contested<F>(
+        &self,
+        runtime: &Handle,
+        listener: &'static str,
+        make: impl FnMut() -> F + Send + 'static,
+    ) -> JoinHandle<()>
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let mut is_vacated = self.is_vacated.subscribe();
+        let running = self.clone().run(listener, make);
+
         runtime.spawn(async move {
-            loop {
-                let Err(payload) = AssertUnwindSafe(make()).catch_unwind().await else { return };
-                let panic = message(payload);
-                tracing::error!(listener, %panic, "a listener panicked");
-                link.report(format!("the {listener} listener panicked: {panic}")).await;
+            tokio::select! {
+                biased;
+                _ = is_vacated.wait_for(|is_vacated| *is_vacated) => {}
+                () = running => {}
             }
         })
     }
 
+    async fn run<F: Future<Output = ()>>(self, listener: &'static str, mut make: impl FnMut() -> F) {
+        loop {
+            let Err(payload) = AssertUnwindSafe(make()).catch_unwind().await else { return };
+            let panic = message(payload);
+            tracing::error!(listener, %panic, "a listener panicked");
+            self.report(format!("the {listener} listener panicked: {panic}")).await;
+        }
+    }
+
     /// Reports a panic, and returns when the listener may restart.
     async fn report(&self, panic: String) {
-        let (mut state, mut failed) = (self.0.subscribe(), 0);
-        self.0.send_modify(|state| {
+        let (mut state, mut failed) = (self.state.subscribe(), 0);
+        self.state.send_modify(|state| {
             failed = state.incarnation;
             state.panic.get_or_insert(panic);
         });

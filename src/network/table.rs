@@ -65,6 +65,15 @@ pub trait ServiceTable: Debug + Send + Sync + 'static {
         Vec::new()
     }
 
+    /// Leaves to the machine's other nodes what the exit of this process would. May be called at any time.
+    #[doc(hidden)]
+    async fn vacate(&self) -> Result<(), ServiceTableError> {
+        for link in self.links() {
+            link.vacate().await;
+        }
+        Ok(())
+    }
+
     /// The links of this data plane's userspace listeners, for the caller to supervise.
     fn links(&self) -> Vec<ListenerLink> {
         Vec::new()

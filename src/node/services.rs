@@ -236,6 +236,23 @@ impl Services {
         }
     }
 
+    /// Leaves the machine's ports to its other nodes, without closing a connection. Only for a node that is about to be
+    /// frozen for good.
+    #[doc(hidden)]
+    pub async fn vacate(&self) -> io::Result<()> {
+        self.table.vacate().await.map_err(io::Error::other)?;
+        if let Some(table) = self.host_ports.get() {
+            table.vacate().await.map_err(io::Error::other)?;
+        }
+        self.health.link().vacate().await;
+
+        match &self.plane {
+            Some(plane) => plane.vacate().await?,
+            None => self.ingress.link().vacate().await,
+        }
+        Ok(())
+    }
+
     /// Watches whether this node can serve the cluster's public address.
     pub fn public_address(&self) -> watch::Receiver<PublicAddress> {
         self.public_address.subscribe()

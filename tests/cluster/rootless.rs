@@ -329,6 +329,60 @@ fn rootless_pods_have_addresses_services_and_dns() {
 }
 
 #[test]
+fn no_unplugged_node_takes_a_port_or_the_egress_along() {
+    let Some(cluster) = Cluster::new() else { return };
+    let is_free = |port: &u16| std::net::TcpListener::bind(("0.0.0.0", *port)).is_ok();
+    // Below those of the other tests.
+    let mut free = (17_100..17_400).filter(is_free);
+    let published = free.next().unwrap();
+    let ingress = free.next().unwrap();
+
+    cluster.must(&["up", "--detach", "--nodes", "3", "--servers", "3", "--ingress-ports", &format!("{ingress},0")]);
+    let layout = cluster.home().join("busybox");
+    cluster.must(&["image", "build-layout", layout.to_str().unwrap()]);
+    cluster.must(&["image", "load", layout.to_str().unwrap()]);
+
+    let serve = "mkdir /www; echo hello > /www/index.html; trap 'exit 0' TERM; httpd -f -p 8080 -h /www & wait";
+    for node in ["n1", "n2", "n3"] {
+        let mut web = pod(node, &json!({}));
+        web["metadata"]["labels"] = json!({"app": "web"});
+        web["spec"]["nodeName"] = json!(node);
+        web["spec"]["containers"][0]["command"] = json!(["sh", "-c", serve]);
+        cluster.apply(&web);
+    }
+    cluster.apply(&json!({
+        "apiVersion": "v1", "kind": "Service", "metadata": {"name": "web"},
+        "spec": {
+            "type": "LoadBalancer", "loadBalancerClass": "phalanx.dev/nodes",
+            "selector": {"app": "web"}, "ports": [{"port": published, "targetPort": 8080}],
+        },
+    }));
+    cluster.apply(&json!({
+        "apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "metadata": {"name": "web"},
+        "spec": {"defaultBackend": {"service": {"name": "web", "port": {"number": published}}}},
+    }));
+    cluster.wait_for("three pods", || cluster.ready().len() == 3);
+
+    // The pod leaves its network, and comes back through the published port.
+    let host = "$(grep host.docker.internal /etc/hosts | cut -f 1)";
+    let fetch = format!("timeout 3 wget -qO- http://{host}:{published}");
+    let all_answer = |client: &str| {
+        for (what, port) in [("the published port answers", published), ("the Ingress answers", ingress)] {
+            cluster.wait_for(what, || get(port).is_ok_and(|said| said.contains("hello")));
+        }
+        cluster.wait_for("egress works", || cluster.run(&["exec", client, "--", "sh", "-c", &fetch]).status.success());
+    };
+
+    // A port stays with its node, so one of the turns hits its holder.
+    for (victim, client) in [("n1", "n2"), ("n2", "n3"), ("n3", "n1")] {
+        all_answer(client);
+        cluster.must(&["chaos", "unplug", victim]);
+        all_answer(client);
+        cluster.must(&["chaos", "start", victim]);
+    }
+}
+
+#[test]
 fn without_user_namespaces_only_pods_that_chose_it_run_on_the_machine() {
     let Some(cluster) = Cluster::new() else { return };
     let up = || cluster.restricted(&["up", "--detach", "--nodes", "1"]);

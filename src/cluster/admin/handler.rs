@@ -98,6 +98,10 @@ impl Administration {
             AdminRequest::Kubeconfig => Value::String(member.kubeconfig()?),
             AdminRequest::Partition => {
                 faults.cut(Target::All, Direction::Both);
+                // `launcher::unplug` freezes this process next.
+                if member.me.dir.unplugged_file().exists() {
+                    self.agent.services().vacate().await.map_err(|error| in_one_line(&error))?;
+                }
                 Value::Null
             }
             AdminRequest::Delay { ms } => {

@@ -2,7 +2,26 @@
 //!
 //! The kernel closes the sockets of a killed process, which a machine without power cannot do. So the node's processes
 //! are frozen instead. They never run again, and are killed when the node is next started, stopped or killed.
-use super::{LocalCluster, LocalError, processes, running};
+//!
+//! Local nodes share one machine, so the node must not take along what the others need:
+//! 1. It is partitioned. Finding itself marked as unplugged, it also gives up the published ports and those of the Ingress,
+//!    which another node then binds, as after a kill.
+//! 2. It is frozen.
+//! 3. Its Service rules, host ports and egress route are removed. A running node would restore them.
+//!
+//! The nodes do not share these sockets, as they do the API's: a frozen node would keep a deleted Service's port bound,
+//! and the datagrams of one client would reach different pods.
+use std::time::Duration;
+
+use phalanx_sys::errors::in_one_line;
+
+use super::{LocalCluster, LocalError, SETTLE_POLL, has_isolated, processes, retry, running};
+use crate::admin::{self, AdminError, AdminRequest};
+use crate::layout::NodeDir;
+use crate::member::containers;
+
+/// How long a busy node has to give up its ports. Then it is frozen with them.
+const VACATE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl LocalCluster {
     /// Silences a node and everything that it runs, without closing a connection or informing the cluster. Returns the
@@ -18,7 +37,14 @@ impl LocalCluster {
         let failed = |error| LocalError::Other(format!("cannot write {}: {error}", file.display()));
         std::fs::write(&file, "").map_err(failed)?;
 
-        Ok(processes::freeze_node(running(&dir), &dir.0))
+        // The caller's thread may be driving a runtime.
+        let run = || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            runtime.map(|runtime| runtime.block_on(silence(name, &dir)))
+        };
+        let frozen = std::thread::scope(|scope| scope.spawn(run).join());
+        let frozen = frozen.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        frozen.map_err(|error| LocalError::Other(format!("cannot unplug {name}: {error}")))
     }
 
     /// Removes what [`Self::unplug`] has left of a node, if anything.
@@ -34,4 +60,23 @@ impl LocalCluster {
         let _ = phalanx_sys::spawn_blocking(move || cluster.kill_processes(&node)).await;
         self.forget(name).await
     }
+}
+
+/// Returns the number of frozen processes.
+async fn silence(node: &str, dir: &NodeDir) -> usize {
+    let is_busy = |error: &AdminError| matches!(error, AdminError::NoAnswer { .. });
+    let partition = || admin::call(dir, &AdminRequest::Partition);
+    if let Err(error) = retry((VACATE_TIMEOUT, SETTLE_POLL), is_busy, partition).await {
+        tracing::warn!(node, %error, "published ports may hang until the unplugged node is started");
+    }
+
+    let frozen = processes::freeze_node(running(dir), &dir.0);
+
+    if has_isolated(&dir.agent())
+        && let Ok(Some(known)) = dir.known()
+        && let Err(error) = containers::bypass(&dir.0, &known).await
+    {
+        tracing::warn!(node, error = %in_one_line(&*error), "traffic may still be routed through the unplugged node");
+    }
+    frozen
 }

@@ -14,7 +14,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-pub(crate) use self::isolated::forget;
+pub(crate) use self::isolated::{bypass, forget};
 #[cfg(feature = "containers")]
 pub use self::removable::make_removable;
 use super::predecessors::owner;
@@ -208,6 +208,10 @@ mod isolated {
             return Err(MISSING.into());
         }
         Ok(Isolation::refused(Runtimes::new(process), MISSING.to_owned()))
+    }
+
+    pub(crate) async fn bypass(_: &Path, _: &NodeFile) -> Result<(), Refusal> {
+        Err(MISSING.into())
     }
 
     pub(crate) async fn forget(dir: &Path, _: &NodeFile) -> Result<(), Refusal> {

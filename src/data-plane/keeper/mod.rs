@@ -35,6 +35,7 @@ use tokio::sync::{OnceCell, watch};
 
 use self::figures::Figures;
 use self::state::State;
+use crate::protocol::Role;
 
 /// How long a change waits for the processes. A stuck one must not hold up the node's Services.
 const SETTLE: Duration = Duration::from_millis(250);
@@ -195,6 +196,18 @@ impl DataPlane for Keeper {
 
     fn keep_open(&self, entrances: &[Entrance]) {
         self.0.wish(|state| state.sockets.keep_entrances(entrances));
+    }
+
+    async fn vacate(&self) -> io::Result<()> {
+        // The next holder of the ports binds the same handover socket, so that must be closed first.
+        self.0.wish(|state| {
+            let before = state.sockets.version();
+            state.sockets.remove(|role| matches!(role, Role::Handover(_)));
+            state.version += state.sockets.version() - before;
+        });
+        self.settled().await;
+
+        self.0.state.lock().sockets.shut_down_entrances()
     }
 
     fn losses(&self) -> watch::Receiver<()> {

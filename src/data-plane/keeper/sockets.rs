@@ -9,7 +9,7 @@ use std::time::Duration;
 use phalanx_network::data_plane::Freshness;
 use phalanx_network::dns::DnsSockets;
 use phalanx_network::ingress::{Entrance, Scheme};
-use rustix::net::{getsockname, sockopt};
+use rustix::net::{Shutdown, getsockname, shutdown, sockopt};
 
 use super::Inner;
 use crate::handover;
@@ -73,6 +73,13 @@ impl Sockets {
         };
         let open: Vec<_> = self.roles().filter_map(http).collect();
         self.remove(|role| matches!(role, Role::Handover(ip) if !open.contains(ip)));
+    }
+
+    /// Frees the ports, in every process that has a copy. Removing them would also make the process dismiss its clients.
+    pub fn shut_down_entrances(&self) -> io::Result<()> {
+        // HTTP goes last, because the node that gets it binds HTTPS next.
+        let mut entrances = self.files.iter().rev().filter(|(role, _)| matches!(role, Role::Ingress(_)));
+        Ok(entrances.try_for_each(|(_, file)| shutdown(file, Shutdown::Read))?)
     }
 
     pub fn dns_address(&self) -> Option<SocketAddr> {

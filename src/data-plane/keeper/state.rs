@@ -34,7 +34,7 @@ pub struct State {
     pub name_servers: Vec<SocketAddr>,
     pub access_log: Option<Arc<File>>,
     pub freshness: Freshness,
-    /// Counts the changes of objects.
+    /// Counts the changes that a caller can wait for.
     pub version: u64,
     default_memory_limit: u64,
     /// The linked processes, by their ids.

@@ -329,7 +329,8 @@ impl IngressProxy {
         let at = listener.local_addr()?;
         let retiring = self.shared.stopping.child_token();
         let door = Arc::new(Door { port: at.port(), tls, retiring: retiring.clone(), shared: self.shared.clone() });
-        let accepting = self.link.start(&self.runtime, "Ingress", move || door.clone().accept(listener.clone()));
+        let accepting =
+            self.link.start_contested(&self.runtime, "Ingress", move || door.clone().accept(listener.clone()));
 
         if scheme == Scheme::Https {
             self.shared.https_port.store(at.port(), Ordering::Relaxed);

@@ -158,6 +158,15 @@ impl EgressProxy {
         Ok(Self { address, stand_ins, _network: network, _end: end.drop_guard(), link, listeners })
     }
 
+    /// Removes the route to a frozen node's proxy, as the kernel does when a node dies.
+    ///
+    /// # Errors
+    /// The kernel rejects a change.
+    #[doc(hidden)]
+    pub async fn bypass(interfaces: &PodInterfaces) -> Result<(), NetworkError> {
+        interfaces.detach(UID).await
+    }
+
     /// Gives the host a fixed address. Only for local clusters.
     #[doc(hidden)]
     pub fn name_host(&self) {

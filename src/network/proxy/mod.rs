@@ -48,8 +48,9 @@ pub const CONNECTIONS_MAX: usize = 8_192;
 /// the socket until it calls `exec`.
 const REBIND_TRIES: u32 = 50;
 const REBIND_PAUSE: Duration = Duration::from_millis(5);
-/// The retry interval for a node port or external address that could not be bound.
-const BIND_RETRY: Duration = Duration::from_secs(1);
+/// The retry interval for a node port or external address that could not be bound. This bounds the outage when the node
+/// that has the port dies and another shares its machine.
+const BIND_RETRY: Duration = Duration::from_millis(100);
 
 /// A node's userspace Service proxy.
 pub struct Proxy {
@@ -236,7 +237,7 @@ impl Opener {
         let error = Arc::new(Mutex::new(Some(error)));
         let state = (self.clone(), balancer.clone(), error.clone());
 
-        let task = self.link.start(&self.runtime, "waiting proxy", move || {
+        let task = self.link.start_contested(&self.runtime, "waiting proxy", move || {
             let (opener, balancer, error) = state.clone();
             async move {
                 loop {
@@ -268,7 +269,7 @@ impl Opener {
                 let listener = Arc::new(TcpListener::from_std(listener)?);
                 let at = listener.local_addr()?;
                 let accept = move || tcp::accept(listener.clone(), via, balancer.clone(), shared.clone());
-                (at, self.link.start(&self.runtime, "TCP proxy", accept))
+                (at, self.start(via, "TCP proxy", accept))
             }
             Protocol::Udp => {
                 let socket = std::net::UdpSocket::bind(at)?;
@@ -276,11 +277,21 @@ impl Opener {
                 let socket = Arc::new(UdpSocket::from_std(socket)?);
                 let at = socket.local_addr()?;
                 let relay = move || udp::relay(socket.clone(), via, balancer.clone(), shared.clone());
-                (at, self.link.start(&self.runtime, "UDP proxy", relay))
+                (at, self.start(via, "UDP proxy", relay))
             }
             Protocol::Sctp => return Err(io::Error::new(io::ErrorKind::Unsupported, "SCTP needs the packet filter")),
         };
         Ok((at, Listener { task, error: Arc::default() }))
+    }
+
+    fn start<F>(&self, via: Via, listener: &'static str, make: impl FnMut() -> F + Send + 'static) -> JoinHandle<()>
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        match via {
+            Via::Cluster | Via::Announced => self.link.start(&self.runtime, listener, make),
+            Via::External | Via::Node => self.link.start_contested(&self.runtime, listener, make),
+        }
     }
 }
 

@@ -174,3 +174,37 @@ async fn an_address_in_use_is_reported_until_it_is_free_and_then_served() {
     phalanx_test_support::Poller::new(Duration::from_secs(60), 10).until_async("the address is bound", bound).await;
     assert_eq!(ask(TcpStream::connect(at).await.unwrap(), "x").await.unwrap(), "a:x");
 }
+
+#[tokio::test]
+async fn vacating_frees_a_port_despite_its_clients_and_ends_no_connection() {
+    let dir = tempfile::tempdir().unwrap();
+    let proxy = proxy(&dir);
+    let tcp_pod = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let udp_pod = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    // No other test uses this address, and the port is below the ephemeral range.
+    let ip = if cfg!(target_os = "linux") { [127, 0, 7, 2] } else { [127, 0, 0, 1] };
+    let at = SocketAddr::from((ip, 16_072));
+
+    let port = |name: &str, protocol: Protocol, pod: SocketAddr| ServicePort {
+        protocol,
+        port: at.port(),
+        external_ips: vec![at.ip()],
+        ..test_port(name, &[pod])
+    };
+    let tcp = port("shop/web", Protocol::Tcp, tcp_pod.local_addr().unwrap());
+    let udp = port("shop/dns", Protocol::Udp, udp_pod.local_addr().unwrap());
+    proxy.replace_ports(vec![tcp, udp]).await.unwrap();
+
+    let mut client = TcpStream::connect(at).await.unwrap();
+    let (mut served, _) = tcp_pod.accept().await.unwrap();
+    let sender = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    sender.send_to(b"x", at).await.unwrap();
+    udp_pod.recv_from(&mut [0; 1]).await.unwrap();
+
+    proxy.vacate().await.unwrap();
+    when_free(|| std::net::TcpListener::bind(at)).await.unwrap();
+    when_free(|| std::net::UdpSocket::bind(at)).await.unwrap();
+
+    served.write_u8(7).await.unwrap();
+    assert_eq!(client.read_u8().await.unwrap(), 7);
+}

@@ -4,7 +4,7 @@
 //! too.
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::net::UdpSocket;
@@ -62,7 +62,7 @@ pub(crate) async fn pass_on(
             }
             let Some(endpoint) = choose(from) else { continue };
             let (datagrams, waiting) = mpsc::channel(WAITING_MAX);
-            let (replies, end, pods) = (socket.clone(), end.clone(), pods.clone());
+            let (replies, end, pods) = (Arc::downgrade(&socket), end.clone(), pods.clone());
             phalanx_sys::spawn(async move {
                 tokio::select! {
                     ended = converse(replies, from, endpoint, waiting, idle, pods) => if let Err(error) = ended {
@@ -79,8 +79,9 @@ pub(crate) async fn pass_on(
     }
 }
 
+/// `replies` is weak, so that a client does not keep the port of a closed listener bound.
 async fn converse(
-    replies: Arc<UdpSocket>,
+    replies: Weak<UdpSocket>,
     client: SocketAddr,
     endpoint: SocketAddr,
     mut waiting: mpsc::Receiver<Vec<u8>>,
@@ -97,7 +98,10 @@ async fn converse(
                 // The client has moved to another endpoint. Still deliver replies that are in flight.
                 None => open = false,
             },
-            read = socket.recv(&mut buffer) => drop(replies.send_to(&buffer[..read?], client).await?),
+            read = socket.recv(&mut buffer) => {
+                let Some(replies) = replies.upgrade() else { return Ok(()) };
+                replies.send_to(&buffer[..read?], client).await?;
+            }
             () = tokio::time::sleep(idle) => return Ok(()),
         }
     }

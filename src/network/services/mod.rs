@@ -225,6 +225,14 @@ impl ServiceTable for ServiceFilter {
         Ok(())
     }
 
+    async fn vacate(&self) -> Result<(), ServiceTableError> {
+        self.with(|tables| {
+            tables.dns = None;
+            tables.name()
+        })
+        .await
+    }
+
     async fn sever(&self, lost: BTreeSet<IpNet>) -> Result<(), ServiceTableError> {
         self.with(move |tables| {
             if tables.lost == lost {

@@ -212,6 +212,30 @@ pub(crate) async fn forget(dir: &Path, node: &NodeFile) -> Result<(), Refusal> {
     Ok(undone?)
 }
 
+/// Removes the rules and the route by which the frozen node in `dir` would still direct the traffic of others. Its pods
+/// keep their interfaces, so their connections stay silent.
+pub(crate) async fn bypass(dir: &Path, node: &NodeFile) -> Result<(), Refusal> {
+    let cluster = node.network;
+    let Some(range) = cluster.node(node.member.index) else { return Ok(()) };
+    let host = host(dir)?;
+    let network = host.as_ref().map(PodHost::network).transpose()?.map(PodSide::new);
+
+    let remove = || async move {
+        ServiceFilter::open(ServiceFilterConfig { cluster, range })?.remove().await?;
+        // This also closes all host ports, because these interfaces know of no pod.
+        Ok(EgressProxy::bypass(&interfaces_left(node, false)?).await?)
+    };
+    beside_pods(network.as_ref(), remove).await
+}
+
+/// The interfaces of a node that no longer runs.
+fn interfaces_left(node: &NodeFile, plugins: bool) -> Result<PodInterfaces, pods::NetworkError> {
+    let cluster = node.network;
+    let number = node.member.index;
+    let node_ip = std::net::Ipv4Addr::LOCALHOST.into();
+    PodInterfaces::left(PodNetworkConfig { cluster, number, node_ip, mtu: None, overlay: Overlay::Auto, plugins })
+}
+
 /// Returns whether the node is still running, which means that it runs from another directory.
 async fn is_running_elsewhere(node: &NodeFile) -> Result<bool, Refusal> {
     for _ in 0..EXIT_POLLS {
@@ -229,9 +253,7 @@ async fn clear(node: &NodeFile, plugins: bool) -> Result<(), Refusal> {
     if pods::is_taken_over(&cluster, &node.cluster_id, number)? {
         return Ok(());
     }
-    let node_ip = std::net::Ipv4Addr::LOCALHOST.into();
-    let network = PodNetworkConfig { cluster, number, node_ip, mtu: None, overlay: Overlay::Auto, plugins };
-    PodInterfaces::left(network)?.close().await?;
+    interfaces_left(node, plugins)?.close().await?;
     let filter = ServiceFilter::open(ServiceFilterConfig { cluster, range })?;
     filter.remove().await?;
     Ok(PolicyFilter::open(range)?.remove()?)
