@@ -4,5 +4,7 @@
 #![forbid(unsafe_code)]
 
 pub mod bench;
+mod cadence;
 pub mod demo;
 pub mod demo_server;
+pub mod proof;

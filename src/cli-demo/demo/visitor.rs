@@ -20,18 +20,15 @@ use parking_lot::Mutex;
 use phalanx_cli_ui::failover::APP;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::tally::Tally;
+use crate::cadence;
+pub(super) use crate::cadence::TIMEOUT;
 
 /// The time between two requests.
 pub(super) const PERIOD: Duration = Duration::from_millis(10);
-/// A request has failed if its response is not complete this long after it was due.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
-/// Further requests wait, and are still timed from when they were due. Only a stalled demo has that many.
-const IN_FLIGHT_MAX: usize = 600;
 /// The number of failures that are reported one by one. The others are only counted.
 const REPORTED_MAX: u64 = 20;
 
@@ -95,25 +92,8 @@ impl Visitor {
 
     /// Sends requests until `stop` is canceled, and then waits for the outcome of each.
     pub async fn run(self: &Arc<Self>, stop: &CancellationToken, report: impl Fn(Failure)) {
-        // An interval makes up for missed ticks, and returns the time at which each was due.
-        let mut schedule = tokio::time::interval(PERIOD);
-        let mut in_flight = JoinSet::new();
-        let mut turn = 0;
-
-        while !stop.is_cancelled() || !in_flight.is_empty() {
-            tokio::select! {
-                due = schedule.tick(), if !stop.is_cancelled() && in_flight.len() < IN_FLIGHT_MAX => {
-                    in_flight.spawn(self.clone().visit(turn, due));
-                    turn += 1;
-                }
-                Some(joined) = in_flight.join_next() => match joined {
-                    Ok(None) => {}
-                    Ok(Some(failure)) => report(failure),
-                    Err(error) => std::panic::resume_unwind(error.into_panic()),
-                },
-                else => break,
-            }
-        }
+        let report = move |failure: Option<Failure>| failure.into_iter().for_each(&report);
+        cadence::run(PERIOD, stop, |turn, due| self.clone().visit(turn, due), report).await;
     }
 
     /// Sends and counts one request. Returns its failure, if that is to be reported.
@@ -220,6 +200,7 @@ async fn verify(address: SocketAddr, response: Response<Incoming>) -> Result<(),
 mod tests {
     use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
     use tokio::net::{TcpListener, TcpSocket};
+    use tokio::task::JoinSet;
 
     use super::*;
 
