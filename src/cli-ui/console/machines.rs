@@ -2,13 +2,16 @@
 //!
 //! Each fault runs `phalanx chaos` as the user would, and only ever on the cluster that is being shown.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
+use jiff::Timestamp;
 use phalanx_api::Status;
 use phalanx_cli_base::{CliError, Global, own};
 use phalanx_local::ClusterView;
 use serde_json::{Value, json};
+use tokio::io::AsyncReadExt;
 use tokio::process::Command;
 
 use crate::failover::REQUESTS_FILE;
@@ -63,7 +66,8 @@ impl Machines {
         status["faults"] = json!(faults);
 
         // Only the demo's cluster has this file.
-        if let Ok(counts) = tokio::fs::read(cluster.dir.0.join(REQUESTS_FILE)).await {
+        if let Ok((counts, written)) = read_with_time(&cluster.dir.0.join(REQUESTS_FILE)).await {
+            status["requestsAtMs"] = json!(written.as_millisecond());
             status["requests"] = serde_json::from_slice(&counts).unwrap_or_default();
         }
         Ok(status)
@@ -117,4 +121,14 @@ impl Machines {
             false => Err(failed(String::from_utf8_lossy(&output.stderr).into_owned())),
         }
     }
+}
+
+/// Returns a file's content and the time at which it was written, which the wall needs to compute a rate.
+async fn read_with_time(path: &Path) -> io::Result<(Vec<u8>, Timestamp)> {
+    let mut file = tokio::fs::File::open(path).await?;
+    let written = Timestamp::try_from(file.metadata().await?.modified()?).map_err(io::Error::other)?;
+
+    let mut content = Vec::new();
+    file.read_to_end(&mut content).await?;
+    Ok((content, written))
 }
