@@ -11,7 +11,7 @@ use super::keys::{call, column};
 use super::page::{Page, Source};
 use super::probe::Probe;
 use super::typed::Lines;
-use super::wall::Wall;
+use super::wall::{Wall, cause_of};
 
 /// A side effect for the caller to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -151,8 +151,10 @@ impl Screen {
                 return Vec::new();
             }
             for effect in &effects {
-                if let Effect::Fault { machine, fault: "kill" } = effect {
-                    self.wall.died(machine, "killed", now);
+                if let Effect::Fault { machine, fault } = effect
+                    && let Some(cause) = cause_of(fault)
+                {
+                    self.wall.died(machine, cause, now);
                 }
             }
             return effects;
@@ -253,6 +255,7 @@ impl Screen {
                 return self.text(machine, words);
             }
             KeyCode::Char('k') if ctrl => ("kill", format!("Kill {machine} and its containers?")),
+            KeyCode::Char('u') => ("unplug", format!("Unplug {machine}, as in a power failure?")),
             KeyCode::Char('x') => ("partition", format!("Partition {machine} from all other nodes?")),
             KeyCode::Char('z') => return vec![Effect::Fault { machine, fault: "delay" }],
             KeyCode::Char('h') => return vec![Effect::Fault { machine, fault: "heal" }],
@@ -403,6 +406,16 @@ mod tests {
         ctrl(&mut screen, 'd');
         assert_eq!(press(&mut screen, "y"), [Effect::Fault { machine: "n2".into(), fault: "stop" }]);
         assert_eq!(ctrl(&mut screen, 'c'), [Effect::Quit]);
+    }
+
+    #[test]
+    fn unplugging_a_node_starts_the_stopwatch() {
+        let (mut screen, _) = Screen::new(None, None);
+        screen.wall.change(Change::Node { name: "n1".into(), ready: true, version: 1 }, Duration::ZERO);
+
+        assert!(press(&mut screen, "u").is_empty());
+        assert_eq!(press(&mut screen, "y"), [Effect::Fault { machine: "n1".into(), fault: "unplug" }]);
+        assert_eq!(screen.wall.runs[0].how, "unplugged");
     }
 
     #[test]

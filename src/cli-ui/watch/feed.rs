@@ -89,21 +89,24 @@ pub async fn follow(shown: Shown, global: Global, path: &'static str, pods: bool
 pub async fn leases(shown: Shown, global: Global, machines: Arc<Machines>) {
     loop {
         let (status, pause) = match machines.status().await {
-            Ok(status) => (Some(status), STATUS_PERIOD),
+            Ok(status) => (Ok(status), STATUS_PERIOD),
             // The nodes are not local, so query a server.
             Err(_) => {
                 let status = match ApiClient::connect(&global).await {
-                    Ok(client) => client.get("/phalanx/v1/status").await.ok(),
-                    Err(_) => None,
+                    Ok(client) => client.get("/phalanx/v1/status").await,
+                    Err(error) => Err(error),
                 };
                 let count = status.as_ref().map_or(0, |status| text::list_at(status, "/nodes").len());
                 let each = GATHERED_PERIOD_EACH.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
                 (status, GATHERED_PERIOD + each)
             }
         };
-        if let Some(status) = status {
-            shown.wall(|wall, now| wall.status(&status, now));
-        }
+        shown.wall(|wall, now| match status {
+            Ok(status) => wall.status(&status, now),
+            // The user may not read the status, or the cluster is not Phalanx.
+            Err(CliError::Server { code: 403 | 404, .. }) => wall.stale = None,
+            Err(_) => wall.unanswered(),
+        });
         tokio::time::sleep(pause).await;
     }
 }

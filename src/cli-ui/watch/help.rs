@@ -37,6 +37,7 @@ const PARTS: [(&str, &[(&str, &str)]); 11] = [
             ("Ctrl-K", "kill it"),
             ("Ctrl-L", "kill the leader"),
             ("Ctrl-D", "stop it"),
+            ("u", "unplug it"),
             ("x", "partition it"),
             ("z", "delay it"),
             ("h", "heal it"),

@@ -131,7 +131,7 @@ async fn show(args: WatchArgs, global: &Global) -> Result<(), CliError> {
                     let notice = match machines.inject_fault(&machine, fault).await {
                         Ok(done) => done["done"].as_str().unwrap_or_default().to_owned(),
                         Err(status) => {
-                            if fault == "kill" {
+                            if wall::cause_of(fault).is_some() {
                                 shown.screen.lock().wall.spared(&machine);
                             }
                             match status.http_code() {

@@ -134,23 +134,26 @@ fn draw(frame: &mut Frame<'_>, screen: &Screen, now: Duration) {
 /// Returns the title line. If it is too long, the parts about nodes are dropped first.
 fn title(screen: &Screen, now: Duration, width: usize) -> Line<'static> {
     let (wall, page) = (&screen.wall, screen.top());
-    let (ready, all) = (wall.board.ready(), wall.board.replicas());
+    let (ready, all) = (wall.board.ready(), wall.replicas());
     let color = if ready >= all { Color::Green } else { Color::Yellow };
     let spans = vec![
         Span::styled(" PHALANX ", Style::new().fg(Color::Black).bg(Color::Cyan).add_modifier(Modifier::BOLD)),
-        Span::styled(format!("  {ready}/{all} Ready"), bold(color)),
+        match wall.stale {
+            Some(why) => Span::styled(format!("  {why}: pods unknown"), bold(Color::Red)),
+            None => Span::styled(format!("  {ready}/{all} Ready"), bold(color)),
+        },
     ];
     let mut machines = vec![Span::raw(match wall.leader.as_str() {
         "" => String::new(),
         leader => format!("  {leader} leads"),
     })];
     if let Some(run) = wall.runs.front() {
-        let (time, color) = match run.took {
-            Some(took) => (took, Color::Green),
-            None => (now.saturating_sub(run.at), Color::Red),
+        let (time, color, relation) = match run.took {
+            Some(took) => (took, Color::Green, "to recover after"),
+            None => (now.saturating_sub(run.at), Color::Red, "since"),
         };
         machines.push(Span::styled(format!("  {}", ms(time)), bold(color)));
-        machines.push(Span::raw(format!(" since {}", run.summary())));
+        machines.push(Span::raw(format!(" {relation} {}", run.summary())));
     }
     let mut own = Vec::new();
     if page.source != Source::Wall {
@@ -264,7 +267,8 @@ fn draw_wall(frame: &mut Frame<'_>, screen: &Screen, now: Duration, area: Rect) 
             };
             let steps = Some(run.steps()).filter(|steps| !steps.is_empty());
             let steps = steps.map_or_else(String::new, |steps| format!("; {steps}"));
-            let what = format!("  {} → all Ready again{steps}", run.summary());
+            let outcome = if run.took.is_some() { " → all Ready again" } else { "" };
+            let what = format!("  {}{outcome}{steps}", run.summary());
             Line::from(vec![Span::styled(format!("{time:>10}"), bold(color)), Span::raw(what)])
         })
         .chain(screen.wall.past.iter().map(|death| {
@@ -278,8 +282,14 @@ fn draw_wall(frame: &mut Frame<'_>, screen: &Screen, now: Duration, area: Rect) 
 fn draw_machine(frame: &mut Frame<'_>, screen: &Screen, name: &str, is_chosen: bool, area: Rect) {
     let wall = &screen.wall;
     let lives = wall.board.node_ready(name) && !wall.stopped.contains(name);
-    let color = if lives { Color::Green } else { Color::Red };
+    let is_unknown = lives && wall.stale.is_some();
+    let color = match (is_unknown, lives) {
+        (true, _) => Color::Yellow,
+        (_, true) => Color::Green,
+        _ => Color::Red,
+    };
     let lease = match wall.leases.get(name) {
+        _ if is_unknown => "unknown ".to_owned(),
         Some(age_ms) if lives => format!("{age_ms} ms "),
         _ if lives => String::new(),
         _ => "DEAD ".to_owned(),
@@ -297,6 +307,7 @@ fn draw_machine(frame: &mut Frame<'_>, screen: &Screen, name: &str, is_chosen: b
     };
     let cells = wall.board.on(name).into_iter().map(|pod| match (lives, pod.terminating, pod.ready) {
         (false, ..) => Span::styled("✗ ", Style::new().fg(Color::Red)),
+        _ if is_unknown => Span::styled("? ", Style::new().fg(Color::Yellow)),
         (_, true, _) => Span::styled("○ ", Style::new().fg(Color::DarkGray)),
         (_, _, true) => Span::styled("● ", Style::new().fg(Color::Green)),
         (_, _, false) => Span::styled("◐ ", Style::new().fg(Color::Yellow)),
@@ -381,6 +392,36 @@ mod tests {
         has(&picture(&mut screen, 120, 24), &[" everywhere ", "any key closes this help"]);
         screen.key(KeyCode::Char('q'), false, Duration::ZERO);
         assert!(screen.help.is_none());
+    }
+
+    #[test]
+    fn nothing_is_shown_as_ready_without_a_quorum() {
+        let (mut screen, _) = Screen::new(None, None);
+        let pod = PodSeen { uid: "u".into(), node: "n1".into(), ready: true, version: 2, ..PodSeen::default() };
+        screen.wall.change(Change::Node { name: "n1".into(), ready: true, version: 1 }, Duration::ZERO);
+        screen.wall.change(Change::Pod(pod), Duration::ZERO);
+        let nodes = json!([{"name": "n1", "state": "Ready"}]);
+
+        screen.wall.status(&json!({"leader": null, "nodes": nodes, "servers": {"spare": -1}}), Duration::ZERO);
+        let stale = picture(&mut screen, 80, 20);
+        has(&stale, &["no quorum: pods unknown", "n1 unknown"]);
+        assert!(!stale.contains("Ready") && !stale.contains('●'), "{stale}");
+
+        screen.wall.unanswered();
+        has(&picture(&mut screen, 80, 20), &["cluster unavailable: pods unknown"]);
+
+        screen.wall.status(&json!({"leader": "n1", "nodes": nodes, "servers": {"spare": 0}}), Duration::ZERO);
+        has(&picture(&mut screen, 80, 20), &["1/1 Ready", "●"]);
+    }
+
+    #[test]
+    fn a_stopped_stopwatch_shows_the_recovery_time() {
+        let (mut screen, _) = Screen::new(None, None);
+        screen.wall.change(Change::Node { name: "n1".into(), ready: true, version: 1 }, Duration::ZERO);
+        screen.wall.died("n1", "killed", Duration::ZERO);
+        screen.wall.change(Change::Node { name: "n1".into(), ready: false, version: 2 }, Duration::from_millis(528));
+
+        has(&picture(&mut screen, 80, 20), &["528 ms to recover after n1 was killed"]);
     }
 
     #[test]

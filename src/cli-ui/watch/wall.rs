@@ -9,6 +9,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use phalanx_cli_base::text;
 use phalanx_cli_base::text::ms;
+use phalanx_local::status::ClusterStatus;
 use serde_json::Value;
 
 use crate::failover::board::{Board, Change, News};
@@ -24,6 +25,15 @@ const SEEN_LATE: Duration = Duration::from_secs(3);
 
 /// The cause shown for a node that was not killed from this UI.
 const LOST: &str = "lost";
+
+/// Returns the cause to show for a fault that ends a node at once, and so starts a stopwatch.
+pub fn cause_of(fault: &str) -> Option<&'static str> {
+    match fault {
+        "kill" => Some("killed"),
+        "unplug" => Some("unplugged"),
+        _ => None,
+    }
+}
 
 /// A node failure and the recovery from it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -102,6 +112,8 @@ struct Loss {
 pub struct Wall {
     pub board: Board,
     pub leader: String,
+    /// Why the pods and nodes on the board may be out of date, such as `no quorum`.
+    pub stale: Option<&'static str>,
     /// How old each lease is, in milliseconds.
     pub leases: BTreeMap<String, u64>,
     /// A short status note for each node.
@@ -149,6 +161,7 @@ impl Wall {
     /// Applies the result of `phalanx status`.
     pub fn status(&mut self, status: &Value, now: Duration) {
         self.leader = text::str_at(status, "/leader").to_owned();
+        self.stale = ClusterStatus::read(status).is_ok_and(|status| lacks_quorum(&status)).then_some("no quorum");
         self.leases.clear();
         self.notes.clear();
         self.stopped.clear();
@@ -156,10 +169,11 @@ impl Wall {
         for node in text::list_at(status, "/nodes") {
             let name = text::str_at(node, "/name");
             self.notes.insert(name.to_owned(), note(node));
-            if node["state"] == "Stopped" {
+            if node["state"] == "Stopped" || node["running"] == false {
                 self.stopped.insert(name.to_owned());
+                continue;
             }
-            if node["state"] != "Ready" {
+            if node["state"] != "Ready" || self.stale.is_some() {
                 continue;
             }
             if let Some(age_ms) = node["leaseAgeMs"].as_u64() {
@@ -175,6 +189,13 @@ impl Wall {
             }
         }
         self.check_recovery(now);
+    }
+
+    /// Records that no server returned the status.
+    pub fn unanswered(&mut self) {
+        self.stale = Some("cluster unavailable");
+        self.leader.clear();
+        self.notes.clear();
     }
 
     /// Loads the Events about lost nodes. `at` is the current wall clock time.
@@ -239,6 +260,16 @@ impl Wall {
         self.board.nodes().collect()
     }
 
+    /// Returns the number of pods, without those that remain on a silent node after they were replaced.
+    pub fn replicas(&self) -> usize {
+        let mut seen = BTreeSet::new();
+        let latest = self.runs.iter().filter(|run| seen.insert(run.machine.as_str()));
+        let recovered = latest.filter(|run| run.took.is_some() && self.board.is_killed(&run.machine));
+        let remaining = recovered.flat_map(|run| self.board.on(&run.machine));
+
+        self.board.replicas().saturating_sub(remaining.filter(|pod| !pod.stays && !pod.terminating).count())
+    }
+
     fn pods(&self) -> Pods {
         self.board.wanted().filter(|pod| !pod.stays).fold(Pods::default(), |Pods { there, ready }, pod| Pods {
             there: there + 1,
@@ -268,6 +299,13 @@ impl Wall {
             }
         }
     }
+}
+
+/// Returns whether the cluster cannot record what happens to its pods and nodes.
+fn lacks_quorum(status: &ClusterStatus) -> bool {
+    // Another user's nodes cannot be queried, so their silence means nothing.
+    let is_silent = status.servers.is_none() && status.leader.is_none() && !status.nodes.iter().any(|node| node.hidden);
+    is_silent || !status.can_write()
 }
 
 /// Returns a node's status note from `phalanx status`: its problems, or else its links to other nodes.
@@ -341,6 +379,7 @@ mod tests {
         assert_eq!((wall.runs.len(), wall.runs[0].lost, wall.runs[0].took), (1, 2, None));
         wall.change(pod("c", "n1", false, 8), ms(900));
         assert_eq!(wall.runs[0].took, Some(ms(800)), "nobody replaces the daemon");
+        assert_eq!(wall.replicas(), 3, "the replaced pod no longer counts");
         assert_eq!(wall.runs[0].steps(), "noticed after 500 ms, replaced after 800 ms");
         wall.change(node("n2", true, 9), ms(2_000));
         wall.change(node("n2", false, 10), ms(3_000));
