@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   one observer per server ── list, watch ──▶ Change ──▶ Board (newest version wins) ──▶ Ready pods per node
-//!   one prober per server ── create a ConfigMap every WRITE_PERIOD ──▶ the first acknowledged write
+//!   one prober per server ── create a ConfigMap, with retries ──▶ the first acknowledged write
 //! ```
 //! All servers are watched at once, so the result is when a client can first see the recovery, not when one watch has
 //! reconnected. Times are this process's wall clock, starting just before the fault.
