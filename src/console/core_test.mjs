@@ -8,8 +8,12 @@ import { diff, hunks } from './diff.js';
 import { Frames } from './frames.js';
 import { between, summarizeLinks } from './mesh.js';
 import { fromEvents, loadFailures, newest, others, storeFailures } from './failure_history.js';
+import { Liveness } from './liveness.js';
+import { barsOf, placeMarks } from './plot.js';
+import { portsOf } from './probe.js';
 import { routesOf } from './routes.js';
 import { Stopwatch } from './stopwatch.js';
+import { Visits } from './visits.js';
 import { documents, isCompose, sameButStatus, withoutManagedFields, withVersionOf } from './yaml.js';
 
 /** @type {(host?: string, path?: string, options?: object) => string | undefined} The link of an Ingress with one route. */
@@ -28,6 +32,9 @@ async function catalogOf(namespace, names, read) {
 
 /** @type {(name: string) => object} A table row of a server that ignores `brief`. */
 const namedRow = (name) => ({ object: { kind: 'PartialObjectMetadata', metadata: { name, namespace: 'shop' } } });
+
+/** @type {(fields?: object) => object} The status of a cluster in which n2 has these fields. */
+const statusWith = (fields) => ({ leader: 'n1', nodes: [{ name: 'n2', state: 'Ready', running: true, answers: true, ...fields }] });
 
 const tests = {
   'a route links to the scheme and port that serve it'() {
@@ -256,6 +263,85 @@ const tests = {
       kept.set('phalanx-deaths', strange);
       assert.ok((await loadFailures()).failures.every(({ machine, lost }) => typeof machine === 'string' && (lost === null || lost >= 0)), strange);
     }
+  },
+
+  'a click holds only until a status that was requested after it'() {
+    const watch = new Stopwatch();
+    const liveness = new Liveness(watch);
+    const run = watch.died('n2', 'kill', 100);
+    liveness.doubt('n2', 150);
+
+    liveness.status(statusWith(), 140, 160);
+    assert.equal(liveness.state('n2'), 'lost');
+    liveness.status(statusWith({ running: false }), 200, 210);
+    assert.equal(liveness.state('n2'), 'lost', 'its lease has outlived it');
+    liveness.status(statusWith(), 300, 310);
+    assert.deepEqual([liveness.state('n2'), run.noticed, run.ready], ['ready', null, 210]);
+  },
+
+  'whatever happened before, a healthy status leaves no machine down and no stopwatch running'() {
+    const reports = [{ state: 'Lost' }, { state: 'Stopped' }, { running: false }, { cutOff: true }, {}];
+    const events = [
+      ...reports.map((fields) => (liveness, at) => liveness.status(statusWith(fields), at, at)),
+      ...[true, false].map((isReady) => (liveness, at) => liveness.listed('n2', isReady, at)),
+      (liveness, at) => liveness.status({ ...statusWith(), servers: { spare: -1 } }, at, at),
+      (liveness, at) => liveness.watch.died('n2', 'kill', at),
+      (liveness) => liveness.unanswered('no response'),
+    ];
+    const stories = (length) => (length === 0 ? [[]] : stories(length - 1).flatMap((story) => events.map((_, next) => [...story, next])));
+
+    for (const story of stories(4)) {
+      const liveness = new Liveness(new Stopwatch());
+      story.forEach((event, at) => events[event](liveness, at));
+      liveness.status(statusWith(), 10, 10);
+      assert.deepEqual([liveness.state('n2'), liveness.watch.open()], ['ready', []], story.join());
+    }
+  },
+
+  'the Node object decides about a machine that cannot be queried'() {
+    const liveness = new Liveness(new Stopwatch());
+    liveness.listed('n2', false, 0);
+    liveness.status({ leader: null, nodes: [{ name: 'n2', state: 'Unknown', hidden: true }] }, 1, 1);
+    liveness.listed('n2', true, 2);
+    assert.equal(liveness.state('n2'), 'ready');
+  },
+
+  'a replaced pod on a silent machine is neither counted nor awaited'() {
+    const watch = new Stopwatch();
+    const podOn = (node) => ({ uid: node, node, state: 'ready', owner: { kind: 'ReplicaSet', uid: 'rs' } });
+    watch.desired.set('rs', 2);
+    watch.reset([podOn('n1'), podOn('n2')], 0);
+
+    for (const [silent, next] of [['n1', 'n3'], ['n2', 'n4']]) {
+      watch.died(silent, 'unplug', 1);
+      assert.deepEqual(watch.counts(), { ready: 1, all: 2 });
+      watch.pod(podOn(next));
+      watch.check(2);
+      assert.deepEqual([watch.counts(), watch.open()], [{ ready: 2, all: 2 }, []]);
+    }
+  },
+
+  'the totals of the demo become even bars, however late they are read'() {
+    const visits = new Visits();
+    for (const [at, late, failed] of [[0, 400, 0], [500, 0, 0], [500, 600, 0], [1_500, 200, 3], [2_500, 450, 3]]) {
+      visits.add({ sent: at / 10, failed }, 90_000 + at, at + late);
+    }
+    assert.deepEqual(barsOf(visits, 3_000), [{ at: 0, all: 100, failed: 0 }, { at: 1_000, all: 100, failed: 3 }]);
+    assert.deepEqual(visits.between(1_000, Infinity), { all: 150, failed: 3 });
+
+    visits.add({ sent: 0, failed: 0 }, 93_000, 3_000);
+    assert.deepEqual(visits.between(0, Infinity), { all: 0, failed: 0 }, 'a reset makes no count negative');
+  },
+
+  'the labels of marks never overlap, and old marks are dropped'() {
+    const marks = [99_000, 98_000, 97_000, 70_000, 1_000].map((at) => ({ at, label: 'n1 killed' }));
+    assert.deepEqual(placeMarks(marks, 100_000, 600).map(({ lane }) => lane), [0, 1, -1, 0]);
+  },
+
+  'the probe offers no placeholder port'() {
+    const spec = { ports: [{ port: 1 }, { port: 80 }, { port: 53, protocol: 'UDP' }] };
+    assert.deepEqual(portsOf({ metadata: { annotations: { 'phalanx.dev/all-ports': 'true' } }, spec }), [{ port: 80 }]);
+    assert.equal(portsOf({ metadata: {}, spec }).length, 2);
   },
 
   'pods are counted incrementally'() {

@@ -73,7 +73,7 @@ const storedOf = (cluster) => (stored().find(([name]) => name === cluster)?.[1] 
 /** Merges this page's measurements into local storage. Does nothing if the cluster's identity is unknown. */
 export function storeFailures(cluster, failures) {
   // A failure that has not been detected yet may still be retracted.
-  const noticed = failures.filter((failure) => failure.noticed !== null).map(failureOf);
+  const noticed = failures.filter((failure) => failure.noticed !== null || failure.isBack).map(failureOf);
   if (!cluster || noticed.length === 0) return;
   const all = newest([...noticed, ...others(storedOf(cluster), noticed)]);
   const rest = stored().filter(([name]) => name !== cluster).slice(1 - CLUSTERS_MAX);

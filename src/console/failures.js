@@ -11,11 +11,12 @@ const POLL_MS = 1_000;
 const COLUMNS = ['Machine', 'Cause', 'Pods lost', 'Detected after', 'Replaced after', 'All Ready after', 'Requests failed', 'When'];
 
 /**
- * Creates the stopwatch and the failure list. `requests` is the probe of the selected Service.
+ * Creates the stopwatch and the failure list. `requests` counts the requests of the demo and the probe.
  *
  * In the result, `stopwatch` and `list` are elements. `paint()` draws all changes, and `paintList()` only the list.
- * `hint(words)` sets the text shown until a machine fails. `announce(words)` sends text to screen readers. `areKnown()`
- * returns whether the list has entries.
+ * `hint(words)` sets the text shown until a machine fails, and `outcome(words)` the text that follows a recovery.
+ * `announce(words)` sends text to screen readers. `areKnown()` returns whether the list has entries. `load()` adds
+ * the earlier failures.
  */
 export function failures(watch, requests, signal) {
   const clock = h('strong', { class: 'clock' }, '0.00 s');
@@ -28,6 +29,7 @@ export function failures(watch, requests, signal) {
       past)));
   let painted = '';
   let listed = '';
+  let outcome = '';
   let ticking = false;
   let checkedAt = 0;
   let before = { cluster: '', failures: [] };
@@ -53,7 +55,8 @@ export function failures(watch, requests, signal) {
   }
 
   function paint() {
-    const last = watch.runs[0];
+    // A failure that is still being timed comes before a later one that is over.
+    const last = watch.open()[0] ?? watch.runs[0];
     if (!last) {
       // The attempt to kill a machine failed, so reset the stopwatch.
       text(clock, '0.00 s');
@@ -61,21 +64,22 @@ export function failures(watch, requests, signal) {
       painted = '';
       return;
     }
+    const pods = `${last.lost || 'no'} ${last.lost === 1 ? 'pod' : 'pods'}`;
+    const what = `${last.machine} was ${CAUSES[last.how]} with ${pods}`;
+    const result = last.lost === 0 ? 'There was nothing to replace.' : outcome;
+    text(caption, last.ready === null && !last.gaveUp ? `${what}.` : `${what}. ${result}`);
+
     const state = watch.runs.map((run) => [run.machine, run.how, run.noticed, run.replaced, run.ready, run.gaveUp].join()).join();
     if (state === painted) return;
     painted = state;
     paintList();
-    const pods = `${last.lost || 'no'} ${last.lost === 1 ? 'pod' : 'pods'}`;
-    const what = `${last.machine} was ${CAUSES[last.how]} with ${pods}`;
     clock.classList.toggle('runs', last.ready === null && !last.gaveUp);
     if (last.ready === null) {
-      text(caption, `${what}.`);
       text(liveRegion, last.gaveUp ? `${what}. Not all pods were Ready again within 5 minutes.` : `${what}.`);
       if (!ticking) tick();
       return;
     }
     text(clock, duration(last.ready));
-    text(caption, `${what}. All pods are Ready again.`);
     text(liveRegion, `${what}. All pods were Ready again after ${duration(last.ready)}.`);
   }
 
@@ -94,20 +98,24 @@ export function failures(watch, requests, signal) {
     requestAnimationFrame(tick);
   }
 
-  loadFailures(signal).then((found) => {
-    before = found;
+  async function load() {
+    before = await loadFailures(signal);
     // Also store the failures that happened during the request.
     listed = '';
     paintList();
-  });
+  }
 
   return {
     stopwatch: h('div', { class: 'wide' }, clock, caption, liveRegion),
     list,
+    load,
     paint,
     paintList,
     hint(words) {
       if (watch.runs.length === 0) text(caption, words);
+    },
+    outcome(words) {
+      outcome = words;
     },
     announce: (words) => text(liveRegion, words),
     areKnown: () => !list.hidden,

@@ -15,6 +15,8 @@ let edited = 0;
 let crashed = '';
 /** Called while a request for the status is in flight; the response waits for it. */
 let duringStatus = null;
+/** Replaces fields of the status. */
+let statusFields = {};
 /** The tabs that have presented the key. */
 const visitors = [];
 /** URLs whose first response has been aborted. */
@@ -137,7 +139,7 @@ function cluster(method, url, body, headers) {
     const nodes = [node('n1', 'Ready', 1), dead ? node('n2', 'Lost', null) : node('n2', 'Ready', 2)];
     const status = { leader: 'n1', faults: ['kill', 'start', 'crash'], nodes, advice: dead ? ['start n2 again'] : [] };
     if (dead) status.requests = { sent: 900, failed: 2, repeated: 0, slowestMs: 41.3 };
-    return Promise.resolve(duringStatus?.()).then(() => status);
+    return Promise.resolve(duringStatus?.()).then(() => ({ ...status, ...statusFields }));
   }
   // The Service responds while n2 is alive.
   if (path.endsWith('/services/web:80/proxy/')) return new Response('', { status: dead ? 503 : 200 });
@@ -264,7 +266,7 @@ const tests = {
     await has('2/2pods Ready');
     await until('a watch', () => streams['/api/v1/pods']);
     const emit = (type, ...given) => streams['/api/v1/pods'].push({ type, object: table(POD_COLUMNS, [podRow('web-9', ...given)]) });
-    const queue = page.all().find((element) => element.textContent.startsWith('Waiting for a node'));
+    const queue = page.querySelectorAll('section').find((element) => element.textContent.startsWith('Waiting for a node'));
     emit('ADDED', '<none>', '0/1', 'Pending');
     await has('2/3pods Ready');
     await until('its name', () => !queue.hidden && queue.textContent === 'Waiting for a node 1 podweb-9', () => queue.textContent);
@@ -610,6 +612,48 @@ const tests = {
     };
     await until('the next status', () => seen.length > 3);
     assert.ok(seen[3].includes('1/2machines up'), seen[3]);
+  },
+
+  async 'the wall shows nothing as Ready without a quorum, and recovers from a death that was never detected'() {
+    dead = false;
+    go('#/apply');
+    go('#/wall');
+    await has('2/2pods Ready2/2machines up');
+    const nodes = [{ name: 'n1', state: 'Ready', answers: true }, { name: 'n2', state: 'Stopped', running: false }];
+    await until('its buttons', () => button('Kill n2'));
+    statusFields = { leader: null, nodes, servers: { spare: -1 } };
+    await press('Kill n2');
+    await has('?/2pods: no quorum1/2machines up');
+    await until('no Ready pod', () => !page.textContent.includes('pods Ready'), () => page.textContent);
+
+    dead = false;
+    statusFields = {};
+    await has('2/2pods Ready2/2machines up');
+    await has('All pods are Ready again.');
+  },
+
+  async 'the requests of the demo are plotted, and count towards a failure'() {
+    go('#/apply');
+    statusFields = { requests: { sent: 100, failed: 0, slowestMs: 1 } };
+    go('#/wall');
+    await has('100requests sent');
+    await has('2/2pods Ready');
+    await press('Kill n2');
+    statusFields = { requests: { sent: 200, failed: 7, slowestMs: 1 } };
+    await has('……7 of ');
+    await until('a mark', () => page.querySelectorAll('text').some((label) => label.textContent === 'n2 killed'));
+    dead = false;
+    statusFields = {};
+  },
+
+  async 'a completed pod is not counted on its machine'() {
+    go('#/apply');
+    delete streams['/api/v1/pods'];
+    go('#/wall');
+    await until('a watch', () => streams['/api/v1/pods']);
+    const pods = [podRow('migrate', 'n1', '0/1', 'Completed'), podRow('web-2', 'n1')];
+    streams['/api/v1/pods'].push({ type: 'ADDED', object: table(POD_COLUMNS, pods) });
+    await has('2 of 2 pods Ready');
   },
 };
 

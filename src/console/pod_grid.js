@@ -75,22 +75,18 @@ export class RenderMode {
 export class PodGrid {
   /** `place` is the element to draw into. */
   constructor(place) {
-    Object.assign(this, { place, all: [], ready: 0, changed: new Set(), gone: [], mode: null, picture: null, isShown: false, pitch: 0, drawn: 0 });
+    Object.assign(this, { place, all: [], changed: new Set(), gone: [], mode: null, picture: null, isShown: false, pitch: 0, drawn: 0 });
   }
 
   /** Adds a cell (`{pod}`), and sets its index and element. */
   add(cell) {
     cell.at = this.all.push(cell) - 1;
     cell.element = null;
-    if (cell.pod.state === 'ready') this.ready += 1;
     this.changed.add(cell);
   }
 
   change(cell, pod) {
-    if (cell.pod.state !== pod.state) {
-      this.ready += (pod.state === 'ready') - (cell.pod.state === 'ready');
-      this.changed.add(cell);
-    }
+    if (cell.pod.state !== pod.state) this.changed.add(cell);
     cell.pod = pod;
   }
 
@@ -103,7 +99,6 @@ export class PodGrid {
       this.changed.add(last);
     }
     this.changed.delete(cell);
-    if (cell.pod.state === 'ready') this.ready -= 1;
     if (cell.element) this.gone.push(cell.element);
   }
 

@@ -10,10 +10,20 @@ const DEADLINE_MS = 2_000;
 const SECOND_MS = 1_000;
 /** The number of requests recorded: ten minutes' worth. */
 const KEPT = 6_000;
+/** Marks a Service that forwards every port. If it has no port to list, it lists the placeholder. */
+const ALL_PORTS = 'phalanx.dev/all-ports';
+const PLACEHOLDER_PORT = 1;
+
+/** @type {(service: {metadata: object, spec: object}) => {port: number}[]} The ports that can be probed. */
+export function portsOf({ metadata, spec }) {
+  const isPlaceholder = ({ port }) => port === PLACEHOLDER_PORT && metadata.annotations?.[ALL_PORTS] === 'true';
+  return (spec.ports ?? []).filter((port) => (port.protocol ?? 'TCP') === 'TCP' && !isPlaceholder(port));
+}
 
 /**
  * Returns `element`, the Service selector with its statistics, and `between(from, to)`, which counts the requests
- * started in that interval and how many of them failed. Stops when the signal is aborted.
+ * started in that interval and how many of them failed. `span()` is the interval of all requests, and `isOn()` whether
+ * a Service is selected. Stops when the signal is aborted.
  */
 export function probe(signal) {
   const asked = [];
@@ -30,7 +40,7 @@ export function probe(signal) {
     const service = (await discover()).find((kind) => kind.group === '' && kind.plural === 'services');
     if (!service) return;
     const { items } = await get(pathOf(service, namespace()));
-    const options = items.flatMap(({ metadata, spec }) => (spec.ports ?? []).filter((port) => (port.protocol ?? 'TCP') === 'TCP')
+    const options = items.flatMap(({ metadata, spec }) => portsOf({ metadata, spec })
       .map((port) => [`${pathOf(service, metadata.namespace)}/${metadata.name}:${port.port}/proxy/`,
         `${metadata.namespace}/${metadata.name}:${port.port}`]));
     // Do not disturb an open dropdown if nothing changed.
@@ -94,6 +104,8 @@ export function probe(signal) {
   refresh();
   return {
     element: h('span', { class: 'probe' }, choice, stats),
+    isOn: () => Boolean(choice.value),
+    span: () => [asked[0]?.at ?? Infinity, performance.now()],
     between(from, to) {
       const then = asked.filter(({ at }) => at >= from && at <= to);
       return { all: then.length, failed: then.filter(({ isLost }) => isLost).length };

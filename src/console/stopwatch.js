@@ -49,10 +49,12 @@ export class Stopwatch {
     this.tally = new Tally();
     /** The tally of each owner's pods, by the owner's UID. */
     this.owned = new Map();
+    /** The number of pods that each ReplicaSet should have, by its UID. */
+    this.desired = new Map();
     this.dead = new Set();
     /** For each machine, the pods that vanished without terminating first: {at, lost, wanted}, as in a run. */
     this.falls = new Map();
-    /** Newest first: {machine, how, at, lost, wanted, noticed, replaced, ready, gaveUp}. Times are in ms since `at`. */
+    /** Newest first: {machine, how, at, lost, wanted, noticed, replaced, ready, gaveUp, isBack}. Times are in ms since `at`. */
     this.runs = [];
   }
 
@@ -114,7 +116,7 @@ export class Stopwatch {
     this.falls.delete(machine);
     const failure = fall && how === 'lost' && at - fall.at <= SEEN_LATE_MS ? fall : { at, lost: 0, wanted: new Map() };
     for (const pod of this.pods.values()) if (pod.node === machine && isWanted(pod)) this.lose(pod, failure);
-    const run = { machine, how, ...failure, noticed: null, replaced: null, ready: null, gaveUp: false };
+    const run = { machine, how, ...failure, noticed: null, replaced: null, ready: null, gaveUp: false, isBack: false };
     this.runs.unshift(run);
     this.runs.length = Math.min(this.runs.length, KEPT);
     return run;
@@ -122,7 +124,7 @@ export class Stopwatch {
 
   /** Records whether the cluster considers a machine alive. */
   machine(name, lives, at) {
-    const run = this.runs.find((run) => run.machine === name && run.noticed === null);
+    const run = this.undetected(name);
     if (!lives) {
       const seen = run ?? this.died(name, 'lost', at);
       if (seen && seen.noticed === null) seen.noticed = at - seen.at;
@@ -133,10 +135,35 @@ export class Stopwatch {
     this.check(at);
   }
 
+  /** @type {(name: string, at: number) => void} Records that a machine is up, even if its failure was never detected. */
+  returned(name, at) {
+    if (!this.dead.delete(name)) return;
+    for (const run of this.runs) run.isBack ||= run.machine === name;
+    this.check(at);
+  }
+
+  /** @type {(name: string) => object | undefined} The run of a machine that is down without the cluster knowing. */
+  undetected(name) {
+    return this.runs.find((run) => run.machine === name && run.noticed === null && !run.isBack);
+  }
+
+  /** @type {() => {ready: number, all: number}} A silent machine keeps its pods, which do not count once they are replaced. */
+  counts() {
+    let all = this.tally.all;
+    for (const [owner, own] of this.dead.size > 0 ? this.owned : []) {
+      const surplus = own.all - (this.desired.get(owner) ?? Infinity);
+      if (surplus <= 0) continue;
+      const unreachable = [...this.dead].reduce((sum, machine) => sum + (own.on.get(machine)?.all ?? 0), 0);
+      all -= Math.min(surplus, unreachable);
+    }
+    return { ready: this.tally.alive('ready', this.dead), all };
+  }
+
   /** Cancels the run of a machine that was not killed after all. */
   spared(name) {
     this.dead.delete(name);
-    this.runs = this.runs.filter((run) => run.machine !== name || run.noticed !== null);
+    const cancelled = this.undetected(name);
+    this.runs = this.runs.filter((run) => run !== cancelled);
   }
 
   /** The unfinished runs. */
@@ -147,13 +174,13 @@ export class Stopwatch {
   check(at) {
     for (const run of this.open()) {
       const whole = (what) => [...run.wanted].every(([owner, wanted]) =>
-        (this.owned.get(owner)?.alive(what, this.dead) ?? 0) >= wanted[what]);
+        (this.owned.get(owner)?.alive(what, this.dead) ?? 0) >= Math.min(wanted[what], this.desired.get(owner) ?? Infinity));
       // With no pods to replace, the run lasts until the failure is detected.
-      if (run.noticed === null && run.wanted.size === 0) continue;
+      if (run.noticed === null && !run.isBack && run.wanted.size === 0) continue;
       if (run.replaced === null && whole('all')) run.replaced = at - run.at;
       if (run.replaced !== null && whole('ready')) {
         run.ready = at - run.at;
-        run.noticed ??= run.replaced;
+        if (!run.isBack) run.noticed ??= run.replaced;
       }
       if (run.ready === null && at - run.at > GIVE_UP_MS) run.gaveUp = true;
     }

@@ -2,16 +2,18 @@
 // Ready again.
 
 import { get, namespace, NODE, pageOf, pathOf, POD, post } from "./api.js";
-import { columnAt, podOf, rowOf } from "./cells.js";
+import { armSwitch, isArmed } from "./armed.js";
+import { columnAt, displayName, podOf, rowOf } from "./cells.js";
 import { PodGrid, RenderMode } from "./pod_grid.js";
 import { CAUSES, failures } from "./failures.js";
 import { act, askToConfirm, duration, fill, h, notify, refill, text } from "./dom.js";
 import { Frames } from "./frames.js";
 import { follow, poll } from "./live.js";
+import { Liveness } from "./liveness.js";
 import { between, summarizeLinks, mesh } from "./mesh.js";
-import { probe } from "./probe.js";
 import { Rows } from "./rows.js";
 import { isWanted, Stopwatch } from "./stopwatch.js";
+import { traffic } from "./traffic.js";
 
 /** How often the machines' leases are polled. */
 const STATUS_MS = 500;
@@ -22,7 +24,7 @@ const GATHERED_MS_EACH = 10;
 const MANY = 48;
 /** Up to this number of pods, each cell is an element. Above it, and on small panels, cells are drawn as pictures. */
 const ELEMENTS_MAX = 600;
-/** Up to this number of pods, cells are labeled. */
+/** Up to this number of pods, cells are labeled, unless a single workload has them all. */
 const NAMED_MAX = 150;
 /** The maximum number of unscheduled pods listed by name. */
 const QUEUED_NAMED_MAX = 50;
@@ -41,8 +43,8 @@ const FAULTS = {
   start: ['Start', ''],
   crash: ['Kill a container', 'Simulates a crash in one of its pods'],
 };
-/** Labels for a machine that is not Ready. */
-const STATE_LABELS = { lost: 'lost', stopped: 'stopped', unknown: 'unknown' };
+const NO_RESPONSE = 'no response';
+const REPLICA_SET = { group: 'apps', version: 'v1', plural: 'replicasets', namespaced: true };
 const STATES = { ready: 'Ready', waiting: 'starting', ending: 'terminating', failed: 'failing', done: 'done' };
 
 /** The index that a key moves to in a grid `columns()` wide, or null if it does not move. */
@@ -74,6 +76,7 @@ export function linksOf(links) {
 
 export async function wall(place, signal) {
   const watch = new Stopwatch();
+  const liveness = new Liveness(watch);
   const machines = new Map();
   /** The panels, sorted by name. */
   const order = [];
@@ -85,50 +88,38 @@ export async function wall(place, signal) {
   /** Pods whose containers the user killed, by UID: the time, and the restart count before. */
   const hit = new Map();
   let faults = [];
-  let armed = false;
   let leader = '';
-  let hasLeases = false;
+  let hasListed = false;
 
   const stats = Object.fromEntries(['ready', 'machines', 'leader'].map((name) => [name, h('strong', null, '–')]));
   stats.links = h('span');
-  const visits = Object.fromEntries(['sent', 'failed', 'slowest'].map((name) => [name, h('strong')]));
-  visits.element = h('section', { class: 'stats visits', 'aria-label': 'The requests of the demo', hidden: true },
-    h('div', null, visits.sent, h('span', null, 'requests sent')),
-    h('div', null, visits.failed, h('span', null, 'failed')),
-    h('div', null, visits.slowest, h('span', null, 'slowest request')));
+  stats.pods = h('span', null, 'pods Ready');
   const board = h('div', { class: 'machines', role: 'list', 'aria-label': 'Machines' });
-  const arm = h('label', { class: 'arm', hidden: true },
-    h('input', { type: 'checkbox', onchange: (event) => {
-      armed = event.target.checked;
-      board.classList.toggle('armed', armed);
-      killLeader.hidden = !armed;
-      aim.hidden = !armed || !faults.includes('crash');
-    } }), ' Break things');
+  const arm = armSwitch(paintArmed);
   const aim = h('span', { class: 'hint', hidden: true }, 'Click a pod to kill its containers.');
   const advice = h('p', { class: 'trouble advice', role: 'status', hidden: true });
   const links = mesh();
-  const requests = probe(signal);
+  const requests = traffic(watch, signal);
   const failureView = failures(watch, requests, signal);
   const queue = { count: h('span', { class: 'count' }), names: h('p', { class: 'names' }), rest: h('span', { class: 'hint' }) };
-  queue.element = h('section', { class: 'card', hidden: true }, h('h2', null, 'Waiting for a node ', queue.count), queue.names);
+  queue.element = h('section', { class: 'card queue', hidden: true }, h('h2', null, 'Waiting for a node ', queue.count), queue.names);
   const killLeader = act('Kill the leader', () => injectFault(leader, 'kill'), { class: 'danger', hidden: true });
   const ring = h('div', { class: 'ring', hidden: true }, links.element, stats.links);
   const samples = Object.keys(STATES).map((state) => h('i', { class: 'cell', 'data-state': state }));
   fill(place,
     h('h1', { class: 'unseen' }, 'The wall'),
     h('section', { class: 'stats', 'aria-label': 'The cluster' },
-      h('div', null, stats.ready, h('span', null, 'pods Ready')),
+      h('div', null, stats.ready, stats.pods),
       h('div', null, stats.machines, h('span', null, 'machines up')),
       h('div', null, stats.leader, h('span', null, 'leader')),
       ring,
       failureView.stopwatch),
-    visits.element,
+    requests.element,
     // Nothing in this row may wrap when its text grows, or a click could hit the wrong control.
-    h('div', { class: 'row' }, arm, killLeader, requests.element, aim),
+    h('div', { class: 'row' }, arm, killLeader, requests.selector, aim),
     board,
-    // Placed below the machines, so that showing or hiding it does not move the controls.
-    queue.element,
-    advice,
+    // Placed below the machines, so that showing or hiding them does not move the controls.
+    h('div', { class: 'notes' }, advice, queue.element),
     h('p', { class: 'legend', 'aria-hidden': 'true' },
       Object.values(STATES).map((title, at) => [samples[at], title])),
     failureView.list);
@@ -174,6 +165,14 @@ export async function wall(place, signal) {
     frames.soon(...order);
   }
 
+  function paintArmed() {
+    arm.hidden = faults.length === 0;
+    const armed = isArmed() && !arm.hidden;
+    board.classList.toggle('armed', armed);
+    killLeader.hidden = !armed;
+    aim.hidden = !armed || !faults.includes('crash');
+  }
+
   /** Chooses the rendering mode for the current number of machines and pods. */
   function arrange() {
     const isMany = machines.size >= MANY;
@@ -181,7 +180,8 @@ export async function wall(place, signal) {
     const isDense = isMany || cells.size > (mode.isDense ? ELEMENTS_MAX / 2 : ELEMENTS_MAX);
     board.classList.toggle('many', isMany);
     board.classList.toggle('dense', isDense);
-    board.classList.toggle('named', !isDense && cells.size <= NAMED_MAX);
+    const labels = !isDense && cells.size <= NAMED_MAX ? [...cells.values()].map(({ pod }) => displayName(pod)) : [];
+    board.classList.toggle('named', labels.length === 1 || new Set(labels).size > 1);
     if (!isLaidOut || isMany !== mode.isSmall) rows.lay(order, isMany, width);
     isLaidOut = true;
     if (isMany === mode.isSmall && isDense === mode.isDense) return;
@@ -193,7 +193,7 @@ export async function wall(place, signal) {
 
   function machine(name) {
     if (machines.has(name)) return machines.get(name);
-    const panel = { name, state: 'unknown', lives: null, row: null };
+    const panel = { name, wasDead: false, row: null };
     panel.badge = h('span', { class: 'badge', hidden: true }, 'leader');
     panel.facts = h('p', { class: 'facts' });
     panel.cells = h('div', { class: 'cells', 'aria-hidden': 'true' });
@@ -216,18 +216,29 @@ export async function wall(place, signal) {
   }
 
   function paintMachine(panel) {
-    // Show a machine that the user killed as failed before the cluster detects it.
-    const isHit = panel.state === 'ready' && watch.dead.has(panel.name);
-    const [count, isReady] = [panel.grid.all.length, panel.state === 'ready' && !isHit];
-    const how = isHit && watch.runs.find((run) => run.machine === panel.name)?.how;
-    const parts = [isHit ? `${CAUSES[how] ?? CAUSES.lost}, not detected yet` : STATE_LABELS[panel.state]];
-    if (isReady && Number.isFinite(panel.lease)) parts.push(`lease ${panel.lease} ms`);
-    if (!isHit) parts.push(panel.note);
-    if (panel.delayMs) parts.push(`delayed by ${panel.delayMs} ms`);
-    const shown = isHit ? 'lost' : panel.state;
+    const isDead = watch.dead.has(panel.name);
+    if (panel.wasDead && !isDead) {
+      failureView.announce(`${panel.name} is up again.`);
+      requests.mark(`${panel.name} up`);
+    }
+    panel.wasDead = isDead;
+
+    const shown = liveness.state(panel.name);
     if (panel.element.dataset.state !== shown) panel.element.dataset.state = shown;
-    const lost = `${count} ${count === 1 ? 'pod' : 'pods'} unreachable`;
-    const pods = count === 0 ? 'no pods' : isReady ? `${panel.grid.ready} of ${count} pods Ready` : lost;
+    const isReady = shown === 'ready';
+    const run = shown === 'lost' && watch.undetected(panel.name);
+    const parts = [];
+    if (run) parts.push(`${CAUSES[run.how]}, not detected yet`);
+    else if (shown === 'unknown' && liveness.stale) parts.push(liveness.stale);
+    else parts.push(isReady ? Number.isFinite(panel.lease) && `lease ${panel.lease} ms` : shown, panel.note);
+    if (panel.delayMs) parts.push(`delayed by ${panel.delayMs} ms`);
+
+    const { all = 0, ready } = watch.tally.on.get(panel.name) ?? {};
+    const lost = `${all} ${all === 1 ? 'pod' : 'pods'} ${shown === 'unknown' ? 'last seen here' : 'unreachable'}`;
+    const none = hasListed ? 'no pods' : 'pods unknown';
+    const pods = all === 0 ? none : isReady ? `${ready} of ${all} pods Ready` : lost;
+    // A machine that returns stays empty, which looks like a failed recovery.
+    panel.cells.classList.toggle('vacant', isReady && cells.size > 0 && !mode.isDense);
     const state = parts.filter(Boolean).join(' · ');
     // Small panels show links only if some are down. Large panels always do, so that their height is stable.
     const links = machines.size < MANY || panel.links?.down > 0 ? linksOf(panel.links) : '';
@@ -258,6 +269,7 @@ export async function wall(place, signal) {
     if (fault === 'stop' && !await askToConfirm(`Stop ${name} and everything that runs on it?`, 'Stop it')) return null;
     // If the machine was already dead, `run` is null and an error below does not revive it.
     const run = fault in CAUSES && watch.died(name, fault, performance.now());
+    if (run) liveness.doubt(name, Infinity);
     const paint = () => {
       if (machines.has(name)) frames.soon(machines.get(name));
       nextSummary = 0;
@@ -266,13 +278,12 @@ export async function wall(place, signal) {
     paint();
     try {
       const { done } = await post(`/console/machines/${encodeURIComponent(name)}/${fault}`);
-      // The partition was healed before the cluster detected it.
-      if (fault === 'heal' && machines.get(name)?.lives) watch.spared(name);
       return done;
     } catch (error) {
       if (run) watch.spared(name);
       throw error;
     } finally {
+      if (run) liveness.doubt(name, performance.now());
       paint();
     }
   }
@@ -308,7 +319,8 @@ export async function wall(place, signal) {
   let source = '/console/machines';
   let next = 0;
   async function pollStatus() {
-    if (performance.now() < next) return;
+    const askedAt = performance.now();
+    if (askedAt < next) return;
     let status;
     try {
       status = await get(source, { signal });
@@ -316,20 +328,24 @@ export async function wall(place, signal) {
       if (error.code === 404 && source === '/console/machines') source = '/phalanx/v1/status';
       // Stop polling if the user lacks permission, or if the cluster is not Phalanx.
       else if (error.code === 403 || error.code === 404) next = Infinity;
+      liveness.unanswered(error.code === 403 || error.code === 404 ? '' : NO_RESPONSE);
+      leader = '';
+      text(stats.leader, '–');
+      frames.soon(...order);
       throw error;
     }
     // The server queries every machine for this, so poll less often.
     if (source !== '/console/machines') next = performance.now() + GATHERED_MS + machines.size * GATHERED_MS_EACH;
-    hasLeases = true;
+    liveness.status(status, askedAt, performance.now());
     faults = status.faults ?? [];
-    arm.hidden = faults.length === 0;
-    paintVisits(status.requests);
+    paintArmed();
+    requests.status(status);
     const lines = status.advice ?? [];
     text(advice, lines.join('\n'));
     advice.hidden = lines.length === 0;
     const away = status.elsewhere ?? [];
     // List them here, because without a leader nothing marks them as lost.
-    const gone = [...(status.nodes ?? []), ...away].filter(({ state }) => state === 'Lost' || state === 'Stopped');
+    const gone = [...(status.nodes ?? []), ...away].filter(({ name }) => watch.dead.has(name));
     if (gone.length > 0) failureView.hint(`Not up: ${gone.map(({ name }) => name).join(', ')}.`);
     else if (faults.length > 0) failureView.hint(`${failureView.areKnown() ? '' : 'No machine has failed yet. '}Choose “Break things”, and kill a machine.`);
     else failureView.hint('No machine has failed since this page was opened.');
@@ -341,11 +357,8 @@ export async function wall(place, signal) {
       panel.lease = node.state === 'Ready' && !node.fenced ? node.leaseAgeMs : null;
       panel.runs = node.state === 'Stopped' || (source === '/console/machines' && node.pid === null) ? false : undefined;
       panel.note = noteOf(node);
+      if (node.delayMs && panel.delayMs === 0) requests.mark(`${node.name} slowed`);
       [panel.delayMs, panel.links] = [node.delayMs, node.links];
-      // One response that was in flight when the node was lost must not revive it.
-      panel.times = node.state === 'Ready' ? (panel.times ?? 0) + 1 : 0;
-      if (node.state === 'Lost' || (node.state === 'Ready' && (panel.lives !== false || panel.times > 1))) alive(panel, node.state === 'Ready');
-      else if (node.state === 'Stopped') panel.state = 'stopped';
       paintButtons(panel);
       frames.soon(panel);
     }
@@ -353,18 +366,6 @@ export async function wall(place, signal) {
     paintLinks();
     // Requests can fail some time after they were sent, so refresh the counts.
     failureView.paintList();
-  }
-
-  function alive(panel, lives) {
-    panel.state = lives ? 'ready' : 'lost';
-    if (panel.lives === lives) return;
-    // Only responses from now on count towards its return.
-    if (!lives) panel.times = 0;
-    // Do not time a failure that happened before this page was opened.
-    if (panel.lives !== null || lives) watch.machine(panel.name, lives, performance.now());
-    else watch.dead.add(panel.name);
-    if (panel.lives === false) failureView.announce(`${panel.name} is up again.`);
-    panel.lives = lives;
   }
 
   // ---- pods ----
@@ -377,6 +378,7 @@ export async function wall(place, signal) {
     const panel = gone || !pod.node ? null : machine(pod.node);
     if (old && old.panel === panel) {
       if (old.pod.state !== pod.state) frames.soon(panel);
+      if (pod.restarts > old.pod.restarts) requests.mark('container restarted');
       panel.grid.change(old, pod);
     } else {
       if (old) {
@@ -416,6 +418,7 @@ export async function wall(place, signal) {
   }
 
   function changedPods(_, pods, changes) {
+    loadRest();
     const now = performance.now();
     if (changes === null) {
       watch.reset(pods.values(), now);
@@ -433,6 +436,7 @@ export async function wall(place, signal) {
   }
 
   function changedNodes(columns, rows, changes) {
+    loadRest();
     const status = columnAt(columns, 'Status');
     const seen = changes ?? [...rows.values()].map((row) => ({ row, gone: false }));
     for (const { row, gone } of seen) {
@@ -441,16 +445,35 @@ export async function wall(place, signal) {
         if (!panel) continue;
         order.splice(order.indexOf(panel), 1);
         machines.delete(row.name);
+        liveness.known.delete(row.name);
         isLaidOut = false;
         continue;
       }
-      const panel = machine(row.name);
-      frames.soon(panel);
-      const lives = /^Ready\b/.test(String(row.cells[status]));
-      // Detect a recovery from the lease if possible: it changes first, and the status is written in several steps.
-      if (!lives || !hasLeases || panel.lives === null) alive(panel, lives);
+      frames.soon(machine(row.name));
+      liveness.listed(row.name, /^Ready\b/.test(String(row.cells[status])), performance.now());
     }
     arrange();
+    frames.soon();
+  }
+
+  /** Runs after the first list. Without a quorum, reads hang, and would leave the status none of the browser's connections. */
+  function loadRest() {
+    if (hasListed) return;
+    hasListed = true;
+    failureView.load();
+    // For a user who may not list these, replaced pods count until they are deleted.
+    follow(pathOf(REPLICA_SET, namespace()), { signal, changed: changedReplicaSets });
+  }
+
+  function changedReplicaSets(columns, rows, changes) {
+    const desired = columnAt(columns, 'Desired');
+    if (desired < 0) return;
+
+    if (changes === null) watch.desired.clear();
+    for (const { row, gone } of changes ?? [...rows.values()].map((row) => ({ row }))) {
+      if (gone) watch.desired.delete(row.uid);
+      else watch.desired.set(row.uid, Number(row.cells[desired]));
+    }
     frames.soon();
   }
 
@@ -458,21 +481,15 @@ export async function wall(place, signal) {
 
   function paintSummary() {
     nextSummary = performance.now() + SUMMARY_MS;
-    text(stats.ready, `${watch.tally.alive('ready', watch.dead)}/${watch.tally.all}`);
+    const { ready, all } = watch.counts();
+    text(stats.ready, liveness.stale ? `?/${all || '?'}` : `${ready}/${all}`);
+    text(stats.pods, liveness.stale ? `pods: ${liveness.stale}` : 'pods Ready');
+    const missing = `${all - ready} ${all - ready === 1 ? 'pod is' : 'pods are'} not Ready.`;
+    failureView.outcome(liveness.stale ? '' : ready < all ? missing : 'All pods are Ready again.');
     stats.ready.classList.toggle('long', watch.tally.all >= 1_000);
-    text(stats.machines, `${order.filter(isUp).length}/${order.length}`);
+    text(stats.machines, `${liveness.stale === NO_RESPONSE ? '?' : order.filter(isUp).length}/${order.length}`);
     stats.machines.classList.toggle('long', order.length >= 1_000);
     paintQueue();
-  }
-
-  /** Draws the counts of the requests that `phalanx demo` sends. Other clusters have none. */
-  function paintVisits(counts) {
-    visits.element.hidden = !counts;
-    if (!counts) return;
-    text(visits.sent, String(counts.sent));
-    text(visits.failed, String(counts.failed));
-    visits.failed.classList.toggle('trouble', counts.failed > 0);
-    text(visits.slowest, duration(counts.slowestMs));
   }
 
   /** Draws the list of unscheduled pods. */
@@ -487,7 +504,7 @@ export async function wall(place, signal) {
     refill(queue.names, [...named.map(({ link }) => link), queue.rest]);
   }
 
-  const isUp = (panel) => panel.state === 'ready' && !watch.dead.has(panel.name);
+  const isUp = (panel) => liveness.isUp(panel.name);
 
   function paintLinks() {
     ring.hidden = order.length < 2 || order.length >= MANY || !order.some((panel) => panel.links?.rttMs);
@@ -520,14 +537,15 @@ export async function wall(place, signal) {
   board.addEventListener('click', (event) => {
     const pod = podAt(event);
     if (!pod) return;
-    if (!armed || !faults.includes('crash')) {
+    if (!isArmed() || !faults.includes('crash')) {
       location.hash = pageOf(POD, pod.namespace, pod.name);
       return;
     }
     crash(pod).then((done) => done && notify(done), (error) => notify(error.message, true));
   });
 
-  const failed = (error) => error && notify(error.message, true);
+  // The wall already shows why its data is stale, and a notice would cover the advice.
+  const failed = (error) => error && !liveness.stale && notify(error.message, true);
   poll(STATUS_MS, signal, pollStatus);
   await Promise.all([
     follow(pathOf(NODE), { signal, changed: changedNodes, failed }),

@@ -69,8 +69,13 @@ impl Session {
     /// Starts a cluster with a Deployment for each of `workloads` (name and replicas), and opens the wall once their
     /// pods are Ready. Returns `None` if the test is skipped for lack of a browser.
     fn start(nodes: u32, workloads: &[(&str, u32)]) -> Option<Self> {
+        Self::with_servers(nodes, 1, workloads)
+    }
+
+    /// Like [`Self::start`], with this many of the nodes as servers.
+    fn with_servers(nodes: u32, servers: u32, workloads: &[(&str, u32)]) -> Option<Self> {
         let mut browser = Browser::start()?;
-        let cluster = Cluster::with_nodes(nodes, 1);
+        let cluster = Cluster::with_nodes(nodes, servers);
         for (name, replicas) in workloads {
             cluster.apply(&super::deployment(*replicas).replace("web", name));
         }
@@ -157,6 +162,34 @@ fn console_kills_a_node_and_times_the_recovery() {
     );
     browser.picture("wall-healed");
     assert_eq!(browser.lost.len(), LOST.len(), "the console loads despite aborted responses: {:?}", browser.lost);
+    session.assert_same_origin();
+}
+
+#[test]
+fn console_fits_a_projector_without_a_quorum_and_recovers_with_the_cluster() {
+    let Some(mut session) = Session::with_servers(MACHINES, 3, &[("web", 5)]) else { return };
+    let browser = &mut session.browser;
+    // Show all that can take up room: the demo's requests, a pod without a node, the buttons and the advice.
+    let requests = json!({"sent": 900, "failed": 0, "repeated": 0, "slowestMs": 41.3});
+    std::fs::write(session.cluster.dir().join("requests.json"), requests.to_string()).expect("written");
+    let spec = json!({"nodeSelector": {"disk": "none"}, "containers": [{"name": "c", "image": "x"}]});
+    let waiting = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "db"}, "spec": spec});
+    session.cluster.apply(&waiting.to_string());
+    browser.shows("900requests sent");
+    browser.shows("5/6pods Ready");
+    browser.press("Break things");
+
+    // Nobody is left to detect the second death.
+    session.cluster.must(&["chaos", "kill", "n1"]);
+    browser.press("Kill n2");
+    browser.until("no stale state", "control('Start n2') && shows('pods: no quorum') && !shows('pods Ready')");
+    browser.until("the advice", "shows('nothing can be written') && !document.getElementById('banner').hidden");
+    browser.until("a marked fault", "Boolean(document.querySelector('.plot line'))");
+    assert_eq!(browser.evaluate("offScreen()"), json!([]));
+
+    browser.press("Start n2");
+    session.cluster.must(&["chaos", "start", "n1"]);
+    browser.until("the recovery", "shows('5/6pods Ready5/5machines up') && !document.querySelector('.clock.runs')");
     session.assert_same_origin();
 }
 
@@ -271,7 +304,7 @@ fn console_is_accessible_on_a_phone_in_both_themes() {
     ] {
         browser.go(page);
         if page == "#/wall" {
-            browser.press("Break things");
+            browser.until("the switch, which is still on", "control('Break things').control.checked");
             browser.until("the failure from before this page was opened", "failure()[1] === 'n4'");
         }
         browser.until(page, &format!("Boolean({is_there})"));

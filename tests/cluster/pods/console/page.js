@@ -1,6 +1,7 @@
 // Helpers for the browser tests. They are loaded before the page's own scripts.
 
 const TIMEOUT_MS = 60_000;
+const PROJECTOR_HEIGHT = 720;
 
 /** The violations of the content security policy. */
 const forbidden = [];
@@ -219,4 +220,15 @@ function recordResponses() {
     responses.push(await response.clone().text());
     return response;
   };
+}
+
+/** @type {() => string[]} The parts of the wall that overlap, or end below a projector's screen. */
+function offScreen() {
+  scrollTo(0, 0);
+  const parts = [...document.querySelectorAll('.wide, .traffic, .machine, .advice, .queue')].filter((part) => part.checkVisibility());
+  const boxes = parts.map((part) => part.getBoundingClientRect());
+  const overlap = (a, b) => a !== b && a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom;
+
+  return parts.filter((_, at) => boxes[at].bottom > PROJECTOR_HEIGHT || boxes.some((other) => overlap(boxes[at], other)))
+    .map((part) => part.textContent.slice(0, 20));
 }
