@@ -35,6 +35,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 
+use crate::profile;
+
 /// The benchmark fails if a recovery takes longer.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(60);
 /// Polling interval for a killed container.
@@ -180,7 +182,11 @@ pub async fn run(args: BenchArgs, global: &Global) -> Result<(), CliError> {
     drop(progress);
     let removed = remove(dir);
     let samples = measured?;
-    print(&if global.json() { text::json(&summary_json(&samples))? } else { summary_text(&samples, &args, &load) })?;
+    print(&if global.json() {
+        text::json(&profile::with_marked_rows(summary_json(&samples)))?
+    } else {
+        summary_text(&samples, &args, &load) + profile::NOTE
+    })?;
     stopped.and(removed)
 }
 

@@ -7,4 +7,5 @@ pub mod bench;
 mod cadence;
 pub mod demo;
 pub mod demo_server;
+mod profile;
 pub mod proof;

@@ -3,6 +3,8 @@
 #[cfg(feature = "kubectl")]
 pub mod apply;
 mod command;
+#[cfg(feature = "demo")]
+pub mod demo;
 pub mod down;
 #[cfg(feature = "ui")]
 pub mod failover;
@@ -170,18 +172,6 @@ pub mod create {
         data { Data, Hash, Secret }
         made { Container, Made }
         rights { Rules, Subjects, binding, role }
-    }
-}
-
-#[cfg(feature = "demo")]
-pub mod demo {
-    pub use phalanx_cli_demo::demo::{DemoArgs, run};
-
-    modules! {
-        from phalanx_cli_demo::demo;
-        core { Event, FEED_MAX, Goal, Node, Show, Stopwatch, ms }
-        lines { HONESTY, line, table }
-        view { run }
     }
 }
 

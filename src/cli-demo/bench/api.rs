@@ -35,6 +35,7 @@ pub use self::objects::ObjectKind;
 use self::objects::{PREFIX, name};
 use super::percentile;
 use super::results::{Used, known, mib, per_second, rounded};
+use crate::profile;
 
 /// The number of list requests, and how many run concurrently.
 const LISTS: u32 = 20;
@@ -139,7 +140,11 @@ pub async fn run(args: ApiArgs, global: &Global) -> Result<(), CliError> {
         complain(error);
     }
     let rows = measured?;
-    print(&if global.json() { text::json(&rows_json(&rows))? } else { rows_text(&rows, args, &client.server) })?;
+    print(&if global.json() {
+        text::json(&profile::with_marked_rows(rows_json(&rows)))?
+    } else {
+        rows_text(&rows, args, &client.server) + profile::NOTE
+    })?;
     removed
 }
 

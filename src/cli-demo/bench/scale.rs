@@ -50,6 +50,7 @@ use self::drivers::Drivers;
 use self::load::{Load, cores};
 use self::report::{Report, Row, Sample, ServerSample, Step};
 use super::results::{Used, metric};
+use crate::profile;
 
 /// A pod range with a subnet for 32,767 nodes. The default has 1,023.
 const POD_RANGE: &str = "10.128.0.0/9";
@@ -143,7 +144,9 @@ pub async fn run(args: ScaleArgs, global: &Global) -> Result<(), CliError> {
     report.stopped = measured.as_ref().err().map(ToString::to_string);
     if !report.rows.is_empty() {
         let cores = cores();
-        print(&if global.json() { text::json(&report.json(&args, cores))? } else { report.text(&args, cores) })?;
+        let mut document = report.json(&args, cores);
+        profile::mark(&mut document);
+        print(&if global.json() { text::json(&document)? } else { report.text(&args, cores) + profile::NOTE })?;
     }
     measured.and(removed)
 }

@@ -36,6 +36,7 @@ use tokio::task::JoinSet;
 
 use super::results::{Used, known, mib, per_second, rounded};
 use super::{directory, remove};
+use crate::profile;
 
 /// Number of concurrent creates.
 const WRITERS: u32 = 64;
@@ -81,7 +82,13 @@ pub struct ScheduleArgs {
 /// Runs the command.
 pub async fn run(args: ScheduleArgs, global: &Global) -> Result<(), CliError> {
     let measured = async |bed: &Bed, progress: &Progress| bed.measure(args, progress).await;
-    let show = |rows: Vec<Row>| if global.json() { text::json(&rows_json(&rows)) } else { Ok(rows_text(&rows, args)) };
+    let show = |rows: Vec<Row>| {
+        if global.json() {
+            text::json(&profile::with_marked_rows(rows_json(&rows)))
+        } else {
+            Ok(rows_text(&rows, args) + profile::NOTE)
+        }
+    };
     Bed::lend(measured, show).await
 }
 

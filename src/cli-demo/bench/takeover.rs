@@ -26,6 +26,7 @@ use serde_json::{Map, Value, json};
 
 use super::results::{Used, known, mib, rounded};
 use super::schedule::{Bed, ScheduleArgs, control_deps, node};
+use crate::profile;
 
 const NAMESPACE: &str = "default";
 /// Pods per application.
@@ -48,7 +49,13 @@ pub struct TakeoverArgs {
 /// Runs the command.
 pub async fn run(args: TakeoverArgs, global: &Global) -> Result<(), CliError> {
     let measured = async |bed: &Bed, progress: &Progress| measure(bed, args, progress).await;
-    let show = |rows: Vec<Row>| if global.json() { text::json(&rows_json(&rows)) } else { Ok(rows_text(&rows, args)) };
+    let show = |rows: Vec<Row>| {
+        if global.json() {
+            text::json(&profile::with_marked_rows(rows_json(&rows)))
+        } else {
+            Ok(rows_text(&rows, args) + profile::NOTE)
+        }
+    };
     Bed::lend(measured, show).await
 }
 

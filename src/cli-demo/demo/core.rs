@@ -150,7 +150,7 @@ impl Show {
         messages
     }
 
-    fn start(&mut self, title: &str, until: String, goal: Goal, pods: usize, now: Duration) {
+    pub(super) fn start(&mut self, title: &str, until: String, goal: Goal, pods: usize, now: Duration) {
         self.stopwatches.push(Stopwatch { title: title.to_owned(), until, goal, pods, started: now, took: None });
     }
 

@@ -1,12 +1,18 @@
 //! `phalanx demo`: shows a cluster recovering from failures, in one command, without root or kubectl.
 //!
-//! `core` holds the state, `view` and `lines` display it, and `run` performs the steps. Meanwhile, `visitor`
+//! `core` and `scene` hold the state, `stage` shares it, and `view` and `lines` display it. `run` starts the cluster,
+//! `steps` injects the faults, `supervision` explains each recovery, and `speaker` waits between them. Meanwhile, `visitor`
 //! sends requests to the application that `site` serves, `tally` counts them, and `verdict` decides the result.
 
 pub mod core;
 pub mod lines;
 pub mod run;
+mod scene;
 mod site;
+mod speaker;
+mod stage;
+mod steps;
+mod supervision;
 mod tally;
 mod verdict;
 pub mod view;
@@ -20,10 +26,11 @@ use phalanx_cli_base::{CliError, Global};
 #[command(after_help = "A visitor sends 100 requests a second through the Ingress, and counts those that fail.
 The demo uses a temporary directory, and removes it and stops all its processes at the end.
 The exit code is 0 only if no request failed, and all replicas became Ready again after each failure.
-With PHALANX_DEMO_STAY=1 it keeps running after the last step, so that you can kill nodes in the web console.
+In the live view, Space pauses before the next step, c opens the web console, and q quits.
 
 Examples:
   phalanx demo              Show a live view on a terminal, plain lines otherwise
+  phalanx demo --stay       Keep running, and kill nodes yourself in the web console
   phalanx demo --plain      Print plain lines, even on a terminal
   phalanx demo -o json      Print the measurements as JSON")]
 pub struct DemoArgs {
@@ -42,6 +49,10 @@ pub struct DemoArgs {
     /// Print plain lines even on a terminal
     #[arg(long)]
     pub plain: bool,
+
+    /// Keep running after the last step, until you quit; PHALANX_DEMO_STAY=1 does the same
+    #[arg(long)]
+    pub stay: bool,
 }
 
 /// Runs the command.

@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 use tokio::time::{Instant, sleep};
 
+use super::stage::Stage;
 use super::tally::Tally;
 use super::visitor::Visitor;
 
@@ -68,21 +69,27 @@ pub(super) async fn until_served(
     Ok(())
 }
 
-/// Keeps the visitor's addresses up to date. Never returns.
-pub(super) async fn keep_resolving(clients: &Clients, visitor: &Visitor) {
+/// Keeps the visitor's addresses and the speaker's URL up to date. Never returns.
+pub(super) async fn keep_resolving(clients: &Clients, stage: &Stage) {
+    let mut entrances = Vec::new();
     loop {
-        sleep(REFRESH).await;
         // Without a control plane, the known addresses remain.
-        let _ = resolve(clients, visitor).await;
+        entrances = resolve(clients, &stage.visitor).await.unwrap_or(entrances);
+        stage.update(|scene| scene.choose_entrance(&entrances));
+        sleep(REFRESH).await;
     }
 }
 
-async fn resolve(clients: &Clients, visitor: &Visitor) -> Result<(), CliError> {
+/// Gives the visitor the address of each node, and returns them.
+async fn resolve(clients: &Clients, visitor: &Visitor) -> Result<Vec<(String, SocketAddr)>, CliError> {
     let nodes = any(clients, async |client: &ApiClient| client.get("/api/v1/nodes").await).await?;
+
+    let mut entrances = Vec::new();
     for (node, address) in list_at(&nodes, "/items").iter().filter_map(entrance) {
         visitor.set_address(node, address);
+        entrances.push((node.to_owned(), address));
     }
-    Ok(())
+    Ok(entrances)
 }
 
 /// Returns a node's name and the address of its HTTP port, if that is open.

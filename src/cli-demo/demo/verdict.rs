@@ -1,8 +1,12 @@
-//! Decides whether the demo has failed, and whether a lack of CPU time explains that.
+//! Decides whether the demo has failed, and whether a lack of CPU time explains that. Keeps the evidence.
 
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use phalanx_cli_base::CliError;
+use phalanx_cluster::launcher::LocalError;
 use procfs::process::Process;
 
 use super::tally::Tally;
@@ -51,6 +55,26 @@ pub(super) fn judge(steps: Result<(), CliError>, tally: Tally, wait: CpuWait) ->
     )))
 }
 
+/// If an error names a log, names a copy instead, which outlives the demo's directory.
+pub(super) fn with_kept_log(mut error: LocalError) -> CliError {
+    if let LocalError::Start { node, why, log } = &mut error {
+        match keep(node, log) {
+            Ok(copy) => *log = copy,
+            Err(cause) => {
+                return CliError::new(format!("node {node} did not start: {why} (cannot keep its log: {cause})"));
+            }
+        }
+    }
+    CliError::new(error)
+}
+
+/// Copies a log to a file that only its owner can read.
+fn keep(node: &str, log: &Path) -> io::Result<PathBuf> {
+    let mut copy = tempfile::Builder::new().prefix(&format!("phalanx-demo-{node}-")).suffix(".log").tempfile()?;
+    io::copy(&mut File::open(log)?, &mut copy)?;
+    Ok(copy.into_temp_path().keep()?)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -73,6 +97,20 @@ mod tests {
         assert!(verdict(Ok(()), 3, 80).unwrap().starts_with(&format!("3 of 900 requests failed. {overload}")));
         assert!(verdict(Err(CliError::new("timed out")), 0, 80).unwrap().contains(overload));
         assert_eq!(verdict(Ok(()), 0, 80), None);
+    }
+
+    #[test]
+    fn the_log_that_an_error_names_outlives_the_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = dir.path().join("log");
+        std::fs::write(&log, "boom").unwrap();
+
+        let message = with_kept_log(LocalError::Start { node: "n1".into(), why: "it exited".into(), log }).to_string();
+        dir.close().unwrap();
+
+        let kept = message.split_once("its log: ").unwrap().1.trim_end_matches(')');
+        assert_eq!(std::fs::read_to_string(kept).unwrap(), "boom");
+        std::fs::remove_file(kept).unwrap();
     }
 
     #[test]

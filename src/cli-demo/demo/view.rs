@@ -1,36 +1,66 @@
-//! The demo's live view: nodes with their pods, requests, stopwatches and events.
+//! The demo's live view: nodes with their pods, requests, recoveries, stopwatches, events and URLs.
 //!
-//! Only draws a [`Show`] and the visitor's counts. Always restores the terminal on exit.
+//! Draws the demo's state, and reads the speaker's keys. Always restores the terminal on exit.
 
 use std::io;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use phalanx_cli_ui::console;
 use ratatui::Frame;
 use ratatui::crossterm::event::{self, Event as Input, KeyCode, KeyEventKind, KeyModifiers};
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Span};
-use ratatui::widgets::{Block, Borders, Paragraph};
+use ratatui::widgets::{Block, Borders, Paragraph, Wrap};
 use tokio_util::sync::CancellationToken;
 
 use super::core::{Node, Show, ms};
+use super::scene::{Mode, Scene};
+use super::stage::Stage;
 use super::tally::Tally;
+use crate::profile;
 
 /// Time between two frames.
 const FRAME: Duration = Duration::from_millis(40);
 /// Total spacing between and around the words in a node's title.
 const TITLE_SPACES: usize = 3;
+/// The number of stopwatches on the screen. Earlier ones scroll away.
+const STOPWATCHES_SHOWN: usize = 4;
 
 /// Draws until `done`; `q`, Esc and Ctrl-C cancel `quit`. Blocks: needs a thread of its own.
 pub fn run(show: &Mutex<Show>, begun: Instant, quit: &CancellationToken, done: &CancellationToken) -> io::Result<()> {
-    run_with_requests(show, Tally::default, begun, quit, done)
+    run_with(|| (Scene::new(show.lock().clone()), Tally::default()), |_| {}, begun, quit, done)
 }
 
-/// Like [`run`], and also draws the counts that `tally` returns.
-pub(super) fn run_with_requests(
-    show: &Mutex<Show>,
-    tally: impl Fn() -> Tally,
+/// Like [`run`], with the whole scene and the speaker's keys.
+pub(super) fn run_on(stage: &Stage, done: &CancellationToken) -> io::Result<()> {
+    // The browser reads this file some time after it has started.
+    let mut launcher = None;
+    let pressed = |key| {
+        stage.update(|scene| match key {
+            KeyCode::Char(' ') => {
+                scene.toggle_pause();
+                None
+            }
+            KeyCode::Char('c') => {
+                launcher = console::open(scene.console.as_ref()?);
+                launcher.is_none().then(|| "cannot open a browser; copy the console's URL".to_owned())
+            }
+            _ => None,
+        });
+    };
+
+    let picture = || {
+        let tally = stage.visitor.tally();
+        (stage.scene.lock().clone(), tally)
+    };
+    run_with(picture, pressed, stage.begun, &stage.quit, done)
+}
+
+fn run_with(
+    picture: impl Fn() -> (Scene, Tally),
+    mut pressed: impl FnMut(KeyCode),
     begun: Instant,
     quit: &CancellationToken,
     done: &CancellationToken,
@@ -39,8 +69,8 @@ pub(super) fn run_with_requests(
     let result: io::Result<()> = (|| {
         while !done.is_cancelled() {
             // Draw from a copy, so that the lock is not held meanwhile.
-            let picture = show.lock().clone();
-            terminal.draw(|frame| draw(frame, &picture, tally(), begun.elapsed(), quit.is_cancelled()))?;
+            let (scene, tally) = picture();
+            terminal.draw(|frame| draw(frame, &scene, tally, begun.elapsed(), quit.is_cancelled()))?;
             if event::poll(FRAME)?
                 && let Input::Key(key) = event::read()?
                 && key.kind == KeyEventKind::Press
@@ -48,6 +78,8 @@ pub(super) fn run_with_requests(
                 let ctrl_c = key.code == KeyCode::Char('c') && key.modifiers.contains(KeyModifiers::CONTROL);
                 if ctrl_c || matches!(key.code, KeyCode::Char('q') | KeyCode::Esc) {
                     quit.cancel();
+                } else {
+                    pressed(key.code);
                 }
             }
         }
@@ -57,24 +89,36 @@ pub(super) fn run_with_requests(
     result.and(ratatui::try_restore())
 }
 
-fn draw(frame: &mut Frame<'_>, show: &Show, tally: Tally, now: Duration, quitting: bool) {
-    let watches = u16::try_from(show.stopwatches.len()).unwrap_or(u16::MAX).clamp(1, 6);
-    let [head, requests, nodes, clocks, feed, foot] = Layout::vertical([
-        Constraint::Length(1),
-        Constraint::Length(1),
-        Constraint::Min(8),
-        Constraint::Length(watches + 2),
-        Constraint::Min(5),
-        Constraint::Length(1),
+fn draw(frame: &mut Frame<'_>, scene: &Scene, tally: Tally, now: Duration, quitting: bool) {
+    let show = &scene.show;
+    let links = links(scene);
+    let width = usize::from(frame.area().width).max(1);
+    let rows = |count: usize| Constraint::Length(u16::try_from(count).unwrap_or(u16::MAX));
+    let [head, requests, nodes, recoveries, clocks, feed, addresses, foot] = Layout::vertical([
+        rows(1),
+        rows(1),
+        Constraint::Min(4),
+        // A title, and a line for each of the four faults.
+        rows(5),
+        rows(1 + STOPWATCHES_SHOWN),
+        Constraint::Fill(1),
+        rows(links.iter().map(|line| line.width().div_ceil(width)).sum()),
+        rows(1),
     ])
     .areas(frame.area());
 
     let ready = show.board.ready();
-    let color = if ready >= show.replicas { Color::Green } else { Color::Yellow };
+    let (health, color) = match scene.why_stale() {
+        Some(why) => (format!("{why}: the pods' state is unknown"), Color::Red),
+        None => (
+            format!("{ready}/{} Ready", show.replicas),
+            if ready >= show.replicas { Color::Green } else { Color::Yellow },
+        ),
+    };
     let title = Line::from(vec![
         Span::styled(" PHALANX ", Style::new().fg(Color::Black).bg(Color::Cyan).add_modifier(Modifier::BOLD)),
         Span::raw(format!("  {:>6.1} s  ", now.as_secs_f64())),
-        Span::styled(format!("{ready}/{} Ready", show.replicas), Style::new().fg(color).add_modifier(Modifier::BOLD)),
+        Span::styled(health, Style::new().fg(color).add_modifier(Modifier::BOLD)),
         Span::raw(format!("  {}", show.act)),
     ]);
     frame.render_widget(Paragraph::new(title), head);
@@ -82,12 +126,32 @@ fn draw(frame: &mut Frame<'_>, show: &Show, tally: Tally, now: Duration, quittin
 
     let columns = Layout::horizontal(show.nodes.iter().map(|_| Constraint::Fill(1))).split(nodes);
     for (node, area) in show.nodes.iter().zip(columns.iter()) {
-        draw_node(frame, show, node, *area);
+        draw_node(frame, scene, node, *area);
     }
+    let lines: Vec<Line<'_>> = scene.recoveries.iter().map(|recovery| Line::raw(&recovery.summary)).collect();
+    frame.render_widget(Paragraph::new(lines).block(section("Supervision")), recoveries);
     draw_clocks(frame, show, now, clocks);
     draw_feed(frame, show, feed);
-    let help = if quitting { " stopping everything ..." } else { " q quits and cleans up" };
-    frame.render_widget(Paragraph::new(Line::styled(help, Style::new().fg(Color::DarkGray))), foot);
+    frame.render_widget(Paragraph::new(links).style(Color::Cyan).wrap(Wrap { trim: false }), addresses);
+
+    let (help, color) = match scene.mode {
+        _ if quitting => (" stopping everything ...", Color::DarkGray),
+        Mode::Paused => (" PAUSED: Space continues, c opens the console, q quits and cleans up", Color::Yellow),
+        _ if scene.console.is_none() => (" q quits and cleans up", Color::DarkGray),
+        Mode::Playing => (" Space pauses, c opens the console, q quits and cleans up", Color::DarkGray),
+        Mode::Staying { .. } => (" c opens the console, q quits and cleans up", Color::DarkGray),
+    };
+    frame.render_widget(Paragraph::new(Line::styled(help, color)), foot);
+}
+
+/// The console's URL has no label, so that it can be copied as whole lines where it wraps.
+fn links(scene: &Scene) -> Vec<Line<'static>> {
+    let application = scene.application.map(|address| format!("http://{address}/ is the application"));
+    [scene.command.clone(), application, scene.console.clone()].into_iter().flatten().map(Line::raw).collect()
+}
+
+fn section(title: &str) -> Block<'static> {
+    Block::new().borders(Borders::TOP).title(format!("─ {title} "))
 }
 
 fn draw_requests(frame: &mut Frame<'_>, tally: Tally, area: Rect) {
@@ -100,12 +164,15 @@ fn draw_requests(frame: &mut Frame<'_>, tally: Tally, area: Rect) {
     frame.render_widget(Paragraph::new(line), area);
 }
 
-fn draw_node(frame: &mut Frame<'_>, show: &Show, node: &Node, area: Rect) {
+fn draw_node(frame: &mut Frame<'_>, scene: &Scene, node: &Node, area: Rect) {
+    let show = &scene.show;
+    let is_stale = scene.why_stale().is_some();
     let killed = show.board.is_killed(&node.name);
     let (state, color) = match (killed, show.board.node_ready(&node.name)) {
         (true, _) => ("KILLED", Color::Red),
+        _ if is_stale => ("unknown", Color::DarkGray),
         (false, true) => ("Ready", Color::Green),
-        (false, false) if !show.board.on(&node.name).is_empty() => ("suspect", Color::Yellow),
+        (false, false) if show.board.nodes().any(|known| known == node.name) => ("suspect", Color::Yellow),
         (false, false) => ("starting", Color::Yellow),
     };
     let star = if show.leader.as_deref() == Some(node.name.as_str()) { "★ " } else { "" };
@@ -124,6 +191,7 @@ fn draw_node(frame: &mut Frame<'_>, show: &Show, node: &Node, area: Rect) {
         .map(|pod| {
             let (sign, color) = match (killed, pod.terminating, pod.ready) {
                 (true, _, _) => ("✗", Color::Red),
+                _ if is_stale => ("?", Color::DarkGray),
                 (_, true, _) => ("○", Color::DarkGray),
                 (_, _, true) => ("●", Color::Green),
                 (_, _, false) => ("◐", Color::Yellow),
@@ -133,7 +201,14 @@ fn draw_node(frame: &mut Frame<'_>, show: &Show, node: &Node, area: Rect) {
             Line::from(vec![Span::styled(sign, Style::new().fg(color)), Span::raw(format!(" {short}"))])
         })
         .collect();
-    frame.render_widget(Paragraph::new(lines).block(block), area);
+
+    let mut paragraph = Paragraph::new(lines.clone());
+    if lines.len() > usize::from(block.inner(area).height) {
+        // Drop the names rather than some of the pods.
+        let signs: Line<'_> = lines.iter().flat_map(|line| [line.spans[0].clone(), Span::raw(" ")]).collect();
+        paragraph = Paragraph::new(signs).wrap(Wrap { trim: true });
+    }
+    frame.render_widget(paragraph.block(block), area);
 }
 
 fn draw_clocks(frame: &mut Frame<'_>, show: &Show, now: Duration, area: Rect) {
@@ -141,6 +216,7 @@ fn draw_clocks(frame: &mut Frame<'_>, show: &Show, now: Duration, area: Rect) {
     let lines: Vec<Line<'_>> = show
         .stopwatches
         .iter()
+        .skip(show.stopwatches.len().saturating_sub(STOPWATCHES_SHOWN))
         .map(|watch| {
             let (span, style) = match watch.took {
                 Some(took) => (took, bold(Color::Green)),
@@ -152,12 +228,13 @@ fn draw_clocks(frame: &mut Frame<'_>, show: &Show, now: Duration, area: Rect) {
             ])
         })
         .collect();
-    let block = Block::new().borders(Borders::ALL).title(" Stopwatch ");
+    let block =
+        section(if profile::IS_DEVELOPMENT { "Stopwatch (development build, not optimized)" } else { "Stopwatch" });
     frame.render_widget(Paragraph::new(lines).block(block), area);
 }
 
 fn draw_feed(frame: &mut Frame<'_>, show: &Show, area: Rect) {
-    let room = usize::from(area.height.saturating_sub(2));
+    let room = usize::from(area.height.saturating_sub(1));
     let skip = show.feed.len().saturating_sub(room);
     let lines: Vec<Line<'_>> = show
         .feed
@@ -171,7 +248,7 @@ fn draw_feed(frame: &mut Frame<'_>, show: &Show, area: Rect) {
             ])
         })
         .collect();
-    let block = Block::new().borders(Borders::ALL).title(" Events ");
+    let block = section("Events");
     frame.render_widget(Paragraph::new(lines).block(block), area);
 }
 
@@ -186,7 +263,9 @@ mod tests {
     fn picture(show: &Show, width: u16, height: u16) -> String {
         let mut terminal = Terminal::new(TestBackend::new(width, height)).expect("backend");
         let tally = Tally { sent: 150, ..Tally::default() };
-        terminal.draw(|frame| draw(frame, show, tally, Duration::from_millis(1500), false)).expect("drawn");
+        terminal
+            .draw(|frame| draw(frame, &Scene::new(show.clone()), tally, Duration::from_millis(1500), false))
+            .expect("drawn");
         terminal.backend().to_string()
     }
 
@@ -230,6 +309,21 @@ mod tests {
         {
             assert!(text.contains(part), "missing {part}:\n{text}");
         }
+    }
+
+    #[test]
+    fn nothing_is_ready_without_a_quorum() {
+        let mut show = Show::new(1);
+        show.nodes = ["n1", "n2", "n3"].map(|name| Node { name: name.into(), server: true }).to_vec();
+        show.board.apply(Change::Node { name: "n3".into(), ready: true, version: 1 });
+        show.board.apply(Change::Pod(PodSeen { node: "n3".into(), ready: true, version: 2, ..PodSeen::default() }));
+
+        show.board.kill("n1");
+        assert!(picture(&show, 80, 24).contains("1/1 Ready"));
+
+        show.board.kill("n2");
+        let text = picture(&show, 80, 24);
+        assert!(text.contains("No quorum") && !text.contains("Ready") && !text.contains('●'), "{text}");
     }
 
     #[test]

@@ -8,6 +8,8 @@ use super::{Cli, Command};
 #[derive(Parser, Debug)]
 #[allow(dead_code, clippy::large_enum_variant, reason = "a test has one, and only prints it")]
 enum Working {
+    #[cfg(feature = "demo")]
+    Demo(phalanx_cli_demo::demo::DemoArgs),
     Up(phalanx_cli_cluster::up::UpArgs),
     Down(phalanx_cli_cluster::down::DownArgs),
     Why(phalanx_cli_kubectl::why::WhyArgs),
@@ -18,6 +20,10 @@ enum Working {
 #[test]
 fn converted_arguments_equal_those_that_the_binary_parses() {
     for line in [
+        #[cfg(feature = "demo")]
+        "phalanx demo",
+        #[cfg(feature = "demo")]
+        "phalanx demo --nodes 7 --servers 5 --replicas 9 --plain",
         "phalanx up",
         "phalanx up --nodes 5 --servers 3 --name second --runtime process --ingress-ports off --detach",
         "phalanx up --pod-cidr 10.8.0.0/14 --kubelet-port 10250 --traces http://t --nodes-simulated 2",
@@ -34,6 +40,8 @@ fn converted_arguments_equal_those_that_the_binary_parses() {
         "phalanx cluster apply --yes --timeout 1m",
     ] {
         let converted = match Cli::try_parse_from(line.split(' ')).expect(line).command {
+            #[cfg(feature = "demo")]
+            Command::Demo(args) => Working::Demo(args.into_working()),
             Command::Up(args) => Working::Up(args.into_working()),
             Command::Down(args) => Working::Down(args.into_working()),
             Command::Why(args) => Working::Why(args.into_working()),

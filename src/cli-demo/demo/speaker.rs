@@ -1,0 +1,102 @@
+//! Serves a speaker: the console, the pauses between steps, and the faults that the speaker injects.
+
+use std::time::Duration;
+
+use phalanx_cli_base::{CliError, Global};
+use phalanx_cli_ui::console::{Console, ConsoleArgs};
+use phalanx_cluster::launcher::LocalCluster;
+use tokio::time::sleep;
+
+use super::core::Event;
+use super::scene::Mode;
+use super::stage::Stage;
+
+/// Lets the audience see the state before the next fault.
+const PAUSE: Duration = Duration::from_millis(1500);
+/// How often the nodes' processes are checked. A stopwatch starts up to this long after the speaker's fault.
+const PROCESS_POLL: Duration = Duration::from_millis(25);
+/// How often the nodes are asked for their leader and their leases.
+const STATUS_POLL: Duration = Duration::from_millis(250);
+
+/// Serves the console of the demo's cluster, whatever the user's flags and kubeconfig select.
+pub(super) async fn serve_console(stage: &Stage, cluster: &LocalCluster) -> Result<(), CliError> {
+    let global = Global { dir: Some(cluster.place()), ..Global::default() };
+    let console = Console::bind(&ConsoleArgs { port: 0, no_open: true, assets: None }, &global).await?;
+
+    stage.scene.lock().console = Some(console.url().to_owned());
+    stage.note(format!("this URL opens the console once: {}", console.url()));
+    console.serve().await
+}
+
+/// Waits between two steps: briefly, and then for as long as the speaker pauses.
+pub(super) async fn breathe(stage: &Stage, cluster: &LocalCluster) -> Result<(), CliError> {
+    stage.unless_quit(sleep(PAUSE)).await?;
+    stage.note(stage.visitor.tally().to_string());
+    hold(stage, cluster).await
+}
+
+/// Waits while the speaker pauses, and until the speaker's faults are over, so that the next step measures only its own.
+pub(super) async fn hold(stage: &Stage, cluster: &LocalCluster) -> Result<(), CliError> {
+    let earlier = stage.scene.lock().clone();
+    if earlier.mode != Mode::Paused {
+        return Ok(());
+    }
+
+    let resumed = async {
+        stage.wait(|scene| scene.mode == Mode::Playing).await;
+        stage.emit(Event::Act("Waiting until you have undone your faults".into()));
+
+        let needed = || earlier.show.board.nodes().filter(|node| earlier.show.board.node_ready(node));
+        stage
+            .wait(|scene| {
+                let is_whole = needed().all(|node| scene.show.board.node_ready(node));
+                is_whole && scene.show.all_stopped() && !scene.is_leaderless
+            })
+            .await;
+    };
+    tokio::select! {
+        result = stage.unless_quit(resumed) => result,
+        () = follow(stage, cluster) => Ok(()),
+    }
+}
+
+/// Lets the speaker inject faults, until the demo is quit.
+pub(super) async fn stay(stage: &Stage, cluster: &LocalCluster) {
+    stage.measurements();
+    let scripted = stage.scene.lock().show.stopwatches.len();
+    stage.scene.lock().mode = Mode::Staying { scripted };
+
+    stage.emit(Event::Act("Running until you quit".into()));
+    stage.note(format!("now kill a node: phalanx console --dir {}", cluster.place().display()));
+    stage.quit.run_until_cancelled(follow(stage, cluster)).await;
+}
+
+/// Follows the nodes without the API, which reports nothing new without a quorum. Never returns.
+async fn follow(stage: &Stage, cluster: &LocalCluster) {
+    let deaths = async {
+        loop {
+            for node in cluster.nodes().iter().filter(|node| node.pid.is_none()) {
+                stage.update(|scene| scene.node_down(&node.name, stage.begun.elapsed()));
+            }
+            stage.scene.lock().time_missing_pods(stage.begun.elapsed());
+            sleep(PROCESS_POLL).await;
+        }
+    };
+
+    let returns = async {
+        loop {
+            let status = cluster.view().report().await;
+            for row in status.nodes.iter().filter(|row| row.fenced == Some(false)) {
+                // It may have died since it responded.
+                if cluster.node(&row.name).is_ok_and(|node| node.pid.is_some()) {
+                    stage.update(|scene| scene.node_up(&row.name));
+                }
+            }
+
+            stage.scene.lock().is_leaderless = status.leader.is_none();
+            stage.emit(Event::Leader(status.leader));
+            sleep(STATUS_POLL).await;
+        }
+    };
+    tokio::join!(deaths, returns);
+}
