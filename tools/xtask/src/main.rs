@@ -46,7 +46,8 @@ Tasks:
     --binary FILE  Package this binary instead of building one; can be given for each architecture";
 
 /// Those that end by themselves. `auction` serves until it is stopped, so `tests/hosts/auction.rs` runs it.
-const EXAMPLES: [&str; 7] = ["embedded", "task_pods", "operator", "shop", "pool", "pipeline", "connections"];
+const EXAMPLES: [&str; 8] =
+    ["embedded", "supervision", "task_pods", "operator", "shop", "pool", "pipeline", "connections"];
 
 /// Selecting this crate enables the features of the whole workspace.
 const FEATURES_CRATE: &str = "phalanx-features";
@@ -116,7 +117,14 @@ fn examples() -> Result {
 fn check_demo(phalanx: &mut Command) -> Result {
     let summary = output(phalanx.args(["demo", "--output", "json"]))?;
     eprintln!("{summary}");
-    let requests = &serde_json::from_str::<serde_json::Value>(&summary)?["requests"];
+    let summary: serde_json::Value = serde_json::from_str(&summary)?;
+
+    let faults = summary["supervision"].as_array().into_iter().flatten().filter_map(|step| step["fault"].as_str());
+    if faults.ne(["container", "scheduler", "node", "leader"]) {
+        return Err("the demo must explain the recovery from each of its faults".into());
+    }
+
+    let requests = &summary["requests"];
     if requests["sent"] == 0 || requests["failed"] != 0 {
         return Err(format!("the demo must send requests, and none may fail: {requests}").into());
     }
