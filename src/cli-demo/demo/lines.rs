@@ -47,6 +47,8 @@ pub(super) fn requests(tally: Tally) -> String {
     )
 }
 
+pub(super) const SUSPENDED: &str = "The demo was suspended, and measured no requests meanwhile.";
+
 /// Explains what the measurements do and do not show.
 pub const HONESTY: &str = "\
 Each result is one run on this machine: elapsed time from just before the fault\n\

@@ -10,12 +10,13 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use phalanx_cli_base::client::ApiClient;
-use phalanx_cli_base::error::{draws, print, warn};
+use phalanx_cli_base::error::{draws, print, println, warn};
 use phalanx_cli_base::interrupts::Interrupts;
 use phalanx_cli_base::{CliError, Global, text};
 use phalanx_cli_ui::failover::observe::{CHANGES_QUEUE, observe};
 use phalanx_cli_ui::failover::{NAMESPACE, any, clients, leader, use_production_timing, workload};
 use phalanx_cluster::launcher::{LocalCluster, UpOptions, UpProgress};
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -72,6 +73,7 @@ pub async fn run(args: DemoArgs, global: &Global) -> Result<(), CliError> {
         profile::mark(&mut document);
         document["requests"] = tally.json();
         document["ok"] = result.is_ok().into();
+        document["suspended"] = stage.visitor.was_suspended().into();
         document["overloaded"] = wait.is_overload().into();
         print(&text::json(&document)?)?;
     } else if !scene.recoveries.is_empty() {
@@ -85,6 +87,9 @@ pub async fn run(args: DemoArgs, global: &Global) -> Result<(), CliError> {
         let recoveries: Vec<&str> = scene.recoveries.iter().map(|recovery| recovery.summary.as_str()).collect();
         print(&format!("\nWho noticed each fault, and who restarted what:\n{}\n", recoveries.join("\n")))?;
         print(&format!("\n{}\n{}", lines::table(&scene.show, columns), profile::NOTE))?;
+        if stage.visitor.was_suspended() {
+            println(lines::SUSPENDED)?;
+        }
         print(&format!("{}\n\n{}\n", lines::requests(tally), lines::HONESTY))?;
     }
     result
@@ -157,6 +162,14 @@ async fn play(stage: &Arc<Stage>, cluster: &LocalCluster, stays: bool) -> Result
     stage.note(format!("other commands: {command}"));
     stage.scene.lock().command = Some(command);
 
+    let mut continued = signal(SignalKind::from_raw(nix::libc::SIGCONT))?;
+    let suspensions = async {
+        while continued.recv().await.is_some() {
+            stage.visitor.resume();
+            stage.note(lines::SUSPENDED);
+        }
+    };
+
     let finished = CancellationToken::new();
     let steps = async {
         let _finish = finished.drop_guard_ref();
@@ -176,7 +189,12 @@ async fn play(stage: &Arc<Stage>, cluster: &LocalCluster, stays: bool) -> Result
         }
     };
     let updates = finished.run_until_cancelled(async {
-        tokio::join!(site::keep_resolving(&clients, stage), site::keep_publishing(&dir, &stage.visitor), console)
+        tokio::join!(
+            site::keep_resolving(&clients, stage),
+            site::keep_publishing(&dir, &stage.visitor),
+            console,
+            suspensions
+        )
     });
     tokio::join!(steps, requests, updates).0
 }

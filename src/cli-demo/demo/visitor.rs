@@ -3,6 +3,8 @@
 //! It recovers only from the loss of the node at which a request entered, as a load balancer does. If a connection is
 //! refused, it tries the next node. If the connection closes before the response, or the cluster reports that node as
 //! silent, it repeats the request once. It never repeats after a response or a timeout.
+//!
+//! Time in which the demo was suspended (SIGSTOP, Ctrl-Z) counts against no request. Time without a CPU does.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -20,7 +22,7 @@ use parking_lot::Mutex;
 use phalanx_cli_ui::failover::APP;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::tally::Tally;
@@ -31,6 +33,8 @@ pub(super) use crate::cadence::TIMEOUT;
 pub(super) const PERIOD: Duration = Duration::from_millis(10);
 /// The number of failures that are reported one by one. The others are only counted.
 const REPORTED_MAX: u64 = 20;
+/// After a suspension, timers may fire this long before the signal that explains their delay arrives.
+const SIGNAL_DELAY_MAX: Duration = Duration::from_millis(500);
 
 /// Why a request has failed.
 #[derive(Debug, thiserror::Error)]
@@ -55,6 +59,8 @@ pub(super) struct Visitor {
     entrances: Mutex<BTreeMap<String, Arc<Entrance>>>,
     silent: watch::Sender<BTreeSet<String>>,
     tally: Mutex<Tally>,
+    /// When the last suspension ended.
+    resumed: watch::Sender<Option<Instant>>,
 }
 
 /// One node's Ingress.
@@ -84,6 +90,15 @@ impl Visitor {
         self.silent.send_replace(nodes);
     }
 
+    /// Records that the demo continues after a suspension.
+    pub fn resume(&self) {
+        self.resumed.send_replace(Some(Instant::now()));
+    }
+
+    pub fn was_suspended(&self) -> bool {
+        self.resumed.borrow().is_some()
+    }
+
     /// Checks that a node serves the application. This request is not counted.
     pub async fn check(&self, node: &str) -> Result<(), Failure> {
         let entrance = self.entrances.lock().get(node).cloned();
@@ -98,17 +113,33 @@ impl Visitor {
 
     /// Sends and counts one request. Returns its failure, if that is to be reported.
     async fn visit(self: Arc<Self>, turn: usize, due: Instant) -> Option<Failure> {
+        if self.is_suspended_since(due).await {
+            return None;
+        }
+
         let mut entrances: Vec<_> = self.entrances.lock().values().cloned().collect();
         let first = turn.checked_rem(entrances.len()).unwrap_or_default();
         entrances.rotate_left(first);
 
         self.tally.lock().sent += 1;
         let outcome = self.get(&entrances, due).await;
+        let took = due.elapsed();
+        if matches!(outcome, Ok(()) | Err(Failure::TimedOut)) && self.is_suspended_since(due).await {
+            return None;
+        }
 
         let mut tally = self.tally.lock();
-        tally.slowest = tally.slowest.max(due.elapsed());
+        tally.slowest = tally.slowest.max(took);
         tally.failed += u64::from(outcome.is_err());
         outcome.err().filter(|_| tally.failed <= REPORTED_MAX)
+    }
+
+    /// Waits for a late signal only if the request is lost anyway.
+    async fn is_suspended_since(&self, due: Instant) -> bool {
+        if due.elapsed() >= TIMEOUT {
+            let _ = timeout(SIGNAL_DELAY_MAX, self.resumed.subscribe().wait_for(|at| *at > Some(due))).await;
+        }
+        *self.resumed.borrow() > Some(due)
     }
 
     async fn get(&self, entrances: &[Arc<Entrance>], due: Instant) -> Result<(), Failure> {
@@ -284,6 +315,24 @@ mod tests {
 
         let tally = visitor.tally();
         assert_eq!((tally.sent, tally.failed, tally.repeated), (2, 0, 1));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_overdue_request_fails_unless_the_demo_was_suspended() {
+        for (is_suspended, counted) in [(false, 1), (true, 0)] {
+            let (visitor, _tasks) = visitor_of(&[Mock::Hangs]);
+            let due = Instant::now();
+            tokio::time::advance(TIMEOUT * 2).await;
+
+            let mut visit = std::pin::pin!(visitor.clone().visit(0, due));
+            assert!(futures::poll!(&mut visit).is_pending());
+            if is_suspended {
+                visitor.resume();
+            }
+            visit.await;
+
+            assert_eq!((visitor.tally().sent, visitor.tally().failed), (counted, counted));
+        }
     }
 
     #[tokio::test(start_paused = true)]
