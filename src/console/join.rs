@@ -12,16 +12,23 @@ use std::path::Path;
 pub const ALL: &str = "all.js";
 /// The entry module.
 const MAIN: &str = "main.js";
+/// The only style sheet that browsers load, and the file that is appended to it.
+const STYLES: [&str; 2] = ["style.css", "tree.css"];
 /// Keywords that can precede the name in a declaration.
 const DECLARES: [&str; 4] = ["async", "class", "const", "function"];
 
-/// Returns the content of the file `name` in `dir`, or the bundle for `all.js`.
+/// Returns the content of the file `name` in `dir`, or the bundle for `all.js` or `style.css`.
 ///
 /// # Errors
 /// Returns an error that names the file if it cannot be read.
 pub fn read(dir: &Path, name: &str) -> io::Result<String> {
+    let file =
+        |name: &str| fs::read_to_string(dir.join(name)).map_err(|e| io::Error::new(e.kind(), format!("{name}: {e}")));
+    if name == STYLES[0] {
+        return STYLES.into_iter().map(file).collect();
+    }
     if name != ALL {
-        return fs::read_to_string(dir.join(name)).map_err(|e| io::Error::new(e.kind(), format!("{name}: {e}")));
+        return file(name);
     }
     let mut all = String::new();
     add(dir, MAIN, &mut Vec::new(), &mut all)?;

@@ -2,7 +2,7 @@
 //! a bundle of all modules, `all.js` (see `join.rs`), which is what browsers load.
 //!
 //! ```text
-//!   index.html, style.css, icon.svg
+//!   index.html, style.css, tree.css, icon.svg
 //!   load.js        bootstrap: loads `all.js`, with retries
 //!   main.js        entry point: routing, sign-in, the menu
 //!     ├── clusters.js     the overview of several clusters, and the switcher
@@ -17,13 +17,15 @@
 //!     ├── search.js       finds objects of any kind; catalog.js: reads and matches their names
 //!     ├── apply.js        applies manifests
 //!     ├── tree.js         the supervision tree; shards.js: the actors of embedding programs
+//!     │                   tree_layout.js: folds it; tree_drawing.js: draws it; tree_table.js: lists it;
+//!     │                   tree_replay.js: replays its supervisors' decisions
 //!     └── usage.js        resource usage of nodes and pods, and their processes
 //!   live.js        list and watch; cells.js: interprets table columns
 //!   api.js         requests and streams, with the user's token; tunnel.js: requests to one of several clusters
 //!   armed.js       the "Break things" switch
 //!   dom.js         creates elements, never parsing text as markup
 //!   stopwatch.js, diff.js, yaml.js   pure helpers
-//!   core_test.mjs, terminal_test.mjs `node` tests of the pure modules
+//!   core_test.mjs, terminal_test.mjs, tree_test.mjs   `node` tests of the pure modules
 //!   pages_test.mjs                   `node` tests of all pages against a mock cluster;
 //!                                    `tests/cluster/pods/console/` tests them in a browser
 //! ```
@@ -201,7 +203,7 @@ mod tests {
     fn the_javascript_module_tests_pass() {
         let all = Path::new(env!("OUT_DIR")).join("all.mjs");
         fs::write(&all, page("/console/all.js").expect("the page").text()).expect("written");
-        for test in ["core_test.mjs", "terminal_test.mjs", "pages_test.mjs"] {
+        for test in ["core_test.mjs", "terminal_test.mjs", "tree_test.mjs", "pages_test.mjs"] {
             let mut node = Command::new("node");
             node.arg(test).arg(&all).current_dir(env!("CARGO_MANIFEST_DIR"));
             let Ok(output) = node.output() else {

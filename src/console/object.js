@@ -11,6 +11,7 @@ import { poll } from "./live.js";
 import { allLogs, logs } from "./logs.js";
 import { canRollOut, revisions, rollout, undo } from "./rollout.js";
 import { drain, runNow } from "./tasks.js";
+import { treePageOf } from "./tree_table.js";
 import { processes, usage, uses } from "./usage.js";
 import { versions } from "./versions.js";
 
@@ -158,6 +159,8 @@ function summary(kind, known) {
     ['Age', h('span', { title: metadata.creationTimestamp }, age(metadata.creationTimestamp))],
     owner && ['Owner', ownerLink(owner, metadata.namespace)],
     kind.kind === 'Pod' && spec.nodeName && ['Node', h('a', { href: pageOf(NODE, '', spec.nodeName) }, spec.nodeName)],
+    kind.kind === 'Pod' && spec.nodeName && ['Supervision',
+      h('a', { href: treePageOf(spec.nodeName, `agent/pods/${metadata.namespace}_${metadata.name}`) }, 'Its branch of the tree')],
     kind.kind === 'Pod' && ['State', [status.phase, status.reason && `: ${status.reason}`, status.message && `: ${status.message}`]],
     spec.unschedulable && ['Scheduling', 'disabled (cordoned)'],
     kind.kind === 'Service' && !kind.group && ['DNS name', h('code', null, `${metadata.name}.${metadata.namespace}.svc`)],

@@ -1,94 +1,238 @@
-// The live supervision tree of the whole cluster: every actor on every machine, with its restarts, queue length and
-// last exit.
+// The Supervision page, at `#/tree/NODE/PATH`: a drawing of one node's tree, in which actors can be crashed, and below it
+// the tables of all nodes.
 
-import { get } from "./api.js";
-import { duration, fill, h, text } from "./dom.js";
+import { get, post, query } from "./api.js";
+import { armSwitch, isArmed } from "./armed.js";
+import { act, askToConfirm, fill, h, notify, text } from "./dom.js";
 import { poll } from "./live.js";
 import { shards } from "./shards.js";
+import { drawing } from "./tree_drawing.js";
+import { isWithin, layOut, nameOf, parentOf } from "./tree_layout.js";
+import { Replay } from "./tree_replay.js";
+import { factsOf, tables, treePageOf } from "./tree_table.js";
 
-const REFRESH_MS = 2_000;
+/** @typedef {import('./tree_layout.js').Box} Box */
+
+const TREE = '/phalanx/v1/tree';
+/** How often all trees are read, how often the drawn one is, and how often it is drawn. */
+const CLUSTER_MS = 2_000;
+const NODE_MS = 400;
+const DRAW_MS = 250;
 /** After a response, wait this many times its duration. With 1,000 machines the response is very large. */
 const REST = 5;
-const COLUMNS = ['Actor', 'State', 'Uptime', 'Restarts', 'Queued', 'Handled', 'Last exit'];
+/** Only the leader has this branch. */
+const CONTROL = 'member/leadership/control';
+/** The root of an embedding program's actors, which `chaos crash-actor` does not reach. */
+const PROGRAM = 'actors';
+const FAULT = 'crash-actor';
 
-/** Formats an exit reason: its name, and its details if it has any. */
-export function exitOf(exit) {
-  if (!exit) return '';
-  if (typeof exit === 'string') return exit;
-  const [[name, more]] = Object.entries(exit);
-  if (typeof more === 'string') return `${name}: ${more}`;
-  return [name, more?.child, more?.message ?? exitOf(more?.last ?? more?.reason), more?.location].filter(Boolean).join(': ');
+/** @type {(place: HTMLElement, signal: AbortSignal, node?: string, ...path: string[]) => Promise<void>} */
+export async function tree(place, signal, node = '', ...path) {
+  const page = new TreePage(signal, node, path.join('/'));
+  fill(place, page.stage, shards(signal), page.tables.element);
+
+  await Promise.all([
+    poll(CLUSTER_MS, signal, rested(() => page.readCluster())),
+    poll(NODE_MS, signal, rested(() => page.readNode())),
+    poll(DRAW_MS, signal, () => page.draw()),
+    page.readFaults(),
+  ]);
 }
 
-const stateOf = (state) => (typeof state === 'string' ? state.toLowerCase() : `restarting in ${duration(Object.values(state)[0].in_ms)}`);
-
-/** Sorts actors so that each follows its supervisor. */
-export function inOrder(actors) {
-  const key = new Map(actors.map((actor) => [actor, actor.path.replaceAll('/', '\u0001')]));
-  return [...actors].sort((a, b) => (key.get(a) < key.get(b) ? -1 : 1));
-}
-
-export async function tree(place, signal) {
-  const machines = new Map();
-  const filter = h('input', { type: 'search', placeholder: 'Path, such as agent/pods', 'aria-label': 'Filter by path', oninput: () => draw() });
-  const troubled = h('input', { type: 'checkbox', onchange: () => draw() });
-  const board = h('div', { class: 'stack' });
-  fill(place, h('div', { class: 'row' }, h('h1', null, 'Supervision'), filter,
-    h('label', null, troubled, ' only actors that restarted, have queued messages or are not running')),
-  h('p', { class: 'hint' }, 'The components of each machine are actors. When an actor fails, its supervisor restarts it.'),
-  shards(signal), board);
-
-  const isTroubled = (actor) => actor.restarts > 0 || actor.queue_len > 0 || actor.state !== 'Running';
-
-  function draw() {
-    for (const machine of machines.values()) {
-      const found = machine.actors.filter((actor) => actor.path.includes(filter.value) && (!troubled.checked || isTroubled(actor)));
-      const restarts = machine.actors.reduce((sum, actor) => sum + actor.restarts, 0);
-      text(machine.count, machine.error ?? `${machine.actors.length} actors, ${restarts} restarts`);
-      machine.count.className = machine.error ? 'trouble' : 'count';
-      // Do not draw collapsed machines.
-      if (!machine.details.open) continue;
-      const whole = filter.value !== '' || troubled.checked;
-      fill(machine.body, found.map((actor) => {
-        const parts = actor.path.split('/');
-        const name = h('th', { scope: 'row', title: actor.type_name }, whole ? actor.path : parts.at(-1));
-        // The content security policy forbids styles in markup, but not those set from a script.
-        if (!whole) name.style.paddingInlineStart = `${parts.length}em`;
-        return h('tr', { class: isTroubled(actor) && 'noted' }, name,
-          [stateOf(actor.state), actor.uptime_ms ? duration(actor.uptime_ms) : '', actor.restarts,
-          `${actor.queue_len}${actor.queue_max ? `/${actor.queue_max}` : ''}`, actor.messages,
-            exitOf(actor.last_exit)].map((cell) => h('td', null, cell)));
-      }));
-    }
-  }
-
+/** @type {(read: () => Promise<void>) => () => Promise<void>} Skips the calls that come too soon after a slow one. */
+function rested(read) {
   let next = 0;
-  await poll(REFRESH_MS, signal, async () => {
+  return async () => {
     const begun = performance.now();
     if (begun < next) return;
-    let answer;
-    try {
-      answer = await get('/phalanx/v1/tree', { signal });
-    } catch (error) {
-      const why = error.code === 404 ? 'Only Phalanx clusters have a supervision tree.' : error.message;
-      if (machines.size === 0) fill(board, h('p', { class: 'trouble', role: 'alert' }, why));
-      throw error;
-    }
+
+    await read();
     next = performance.now() + REST * (performance.now() - begun);
-    if (machines.size === 0) fill(board);
-    for (const { node, error, actors } of answer.nodes ?? []) {
-      if (!machines.has(node)) {
-        const count = h('span', { class: 'count' });
-        const body = h('tbody');
-        const details = h('details', { class: 'card', open: machines.size === 0, ontoggle: () => draw() },
-          h('summary', null, h('h2', null, node, ' ', count)),
-          h('div', { class: 'scroll' }, h('table', null,
-            h('thead', null, h('tr', null, COLUMNS.map((name) => h('th', { scope: 'col' }, name)))), body)));
-        machines.set(node, { count, body, details });
-        board.append(details);
-      }
-      Object.assign(machines.get(node), { error, actors: inOrder(actors ?? []) });
-    }
-    draw();
-  });
+  };
 }
+
+class TreePage {
+  /** @type {import('./tree_layout.js').Machine[]} */
+  machines = [];
+  /** @type {string[]} The nodes whose actors can be crashed. */
+  breakable = [];
+  /** @type {Map<string, number>} */
+  pages = new Map();
+  /** @type {Box[]} */
+  boxes = [];
+  replay = new Replay();
+  /** Why there is no tree to draw. */
+  error = '';
+  /** Count the requests for the node's tree, so that an overtaken response is ignored. */
+  asked = 0;
+  answered = 0;
+
+  /**
+   * @param {AbortSignal} signal
+   * @param {string} node empty for the leader
+   * @param {string} path
+   */
+  constructor(signal, node, path) {
+    this.signal = signal;
+    this.node = node;
+    this.branch = path || CONTROL;
+    this.chosen = path;
+
+    this.tables = tables();
+    this.drawing = drawing({ press: (box) => this.press(box), toggle: (box) => this.open(box.isOpen ? parentOf(box.key) : box.key) });
+    this.arm = armSwitch(() => this.draw());
+    this.escalation = act('', () => this.escalate(), { class: 'danger', hidden: true });
+    this.story = h('p', { class: 'tree-story', role: 'status' });
+    this.facts = h('p', { class: 'tree-facts' });
+    this.stage = h('div', { class: 'tree-stage' },
+      h('div', { class: 'row' }, h('h1', null, 'Supervision'), this.escalation, this.arm), this.story, this.drawing.element, this.facts);
+  }
+
+  async readFaults() {
+    // Only the console of a local cluster has this path.
+    const status = await get('/console/machines', { signal: this.signal }).catch(() => ({}));
+    if (status.faults?.includes(FAULT)) this.breakable = status.nodes.map(({ name }) => name);
+    this.arm.hidden = this.breakable.length === 0;
+  }
+
+  async readCluster() {
+    const { nodes = [] } = await get(TREE, { signal: this.signal }).catch((error) => {
+      if (!this.node) this.error = messageOf(error);
+      throw error;
+    });
+
+    this.tables.update(nodes);
+    this.machines = nodes.map(({ node, error, actors }) => ({ name: node, error, isLeader: actors.some(({ path }) => path === CONTROL) }));
+    if (!this.node && nodes.length > 0) this.switchTo((this.machines.find(({ isLeader }) => isLeader) ?? this.machines[0]).name);
+  }
+
+  async readNode() {
+    const { node, signal } = this;
+    if (!node) return;
+
+    this.asked += 1;
+    const request = this.asked;
+    // A server of an earlier release ignores the parameter, and returns all nodes.
+    const { error, actors } = await get(TREE + query({ node }), { signal }).then(
+      ({ nodes }) => nodes.find((tree) => tree.node === node) ?? { error: 'the cluster has no such node' },
+      (failure) => ({ error: messageOf(failure) }));
+    if (node !== this.node || request < this.answered) return;
+
+    this.answered = request;
+    this.error = error ? `Cannot read the tree of ${node}: ${error}` : '';
+    if (error) this.replay = new Replay();
+    else this.replay.update(actors, (supervisor) => this.boxes.some((box) => box.isOpen && box.key === supervisor));
+    this.draw();
+
+    // A timeout is no reason to rest.
+    if (error) throw Object.assign(new Error(error), { code: 503 });
+  }
+
+  /** @param {Box} box */
+  press(box) {
+    if (box.machine) {
+      this.switchTo(box.machine.name);
+      this.open(this.branch, '');
+    } else if (box.more) {
+      this.pages.set(box.more.column, box.more.page);
+    } else if (this.isTarget(box.key)) {
+      this.chosen = box.key;
+      this.crash(box.key).catch((error) => notify(error.message, true));
+    } else {
+      this.open(box.key);
+    }
+    this.draw();
+  }
+
+  /** @param {string} node */
+  switchTo(node) {
+    Object.assign(this, { node, replay: new Replay(), error: '' });
+    this.refresh();
+  }
+
+  /** Reads the node's tree ahead of the next poll. The page shows any error. */
+  refresh() {
+    return this.readNode().catch(() => {});
+  }
+
+  /** @type {(branch: string, chosen?: string) => void} */
+  open(branch, chosen = branch) {
+    Object.assign(this, { branch, chosen });
+    this.pages.clear();
+    history.replaceState(null, '', treePageOf(this.node, branch));
+    this.draw();
+  }
+
+  /** @param {string} path */
+  async crash(path) {
+    const { node } = this;
+    if (!await mayEnd(node, path)) return;
+
+    notify((await kill(node, path)).done);
+    await this.refresh();
+  }
+
+  /** Crashes the chosen actor until its supervisor is gone, which takes more clicks than a person has time for. */
+  async escalate() {
+    const { node, chosen } = this;
+    const supervisor = this.replay.live.get(parentOf(chosen));
+    const { limit, period_ms } = supervisor.budget.Limited;
+    if (!await mayEnd(node, supervisor.path)) return null;
+
+    for (let crashes = 0; crashes <= limit; crashes += 1) {
+      await kill(node, chosen);
+      await this.refresh();
+
+      const { id, state } = this.replay.live.get(supervisor.path) ?? {};
+      if (id !== supervisor.id || state !== 'Running' || node !== this.node || !isArmed() || this.signal.aborted) return null;
+      if (this.replay.live.get(chosen)?.state.Restarting?.in_ms > 0) return `${nameOf(supervisor.path)} backs off instead of giving up.`;
+    }
+    return `${nameOf(supervisor.path)} has not given up: the crashes took more than ${period_ms / 1000} s.`;
+  }
+
+  draw() {
+    const { node, branch, pages, chosen, error } = this;
+    const { words, tone, marks, actors } = this.replay.frame(performance.now());
+    const isListed = !node || this.machines.some(({ name }) => name === node);
+    const machines = isListed ? this.machines : [...this.machines, { name: node, isLeader: false, error }];
+
+    const layout = layOut({ machines, node, actors, branch, pages });
+    this.boxes = layout.boxes;
+    this.drawing.draw({ layout, marks, chosen, isTarget: (box) => Boolean(box.actor) && this.isTarget(box.key) });
+
+    text(this.story, error || words || this.hint());
+    this.story.dataset.mark = error ? 'exited' : tone;
+
+    const { live } = this.replay;
+    const missing = chosen && live.size > 0 ? `${node} has no actor at ${chosen}.` : '';
+    text(this.facts, live.has(chosen) ? factsOf(live.get(chosen)) : missing);
+
+    this.escalation.hidden = !(live.has(chosen) && this.isTarget(chosen) && live.get(parentOf(chosen))?.budget?.Limited);
+    text(this.escalation, `Crash ${nameOf(chosen)} until ${nameOf(parentOf(chosen))} gives up`);
+  }
+
+  /** @returns {string} */
+  hint() {
+    const actors = [...this.replay.live.values()];
+    if (actors.length === 0) return 'Reading the tree…';
+    if (!actors.some((actor) => actor.budget)) return `${this.node} or its server runs an earlier release, which does not report its supervisors' decisions.`;
+    if (this.isTarget('')) return 'Click an actor to crash it. The number beside a box opens its children.';
+    return 'The components of each node are actors. When one fails, its supervisor restarts it.';
+  }
+
+  /** @type {(path: string) => boolean} Whether a click crashes the actor. */
+  isTarget(path) {
+    return isArmed() && this.breakable.includes(this.node) && !isWithin(path, PROGRAM);
+  }
+}
+
+/** @type {(node: string, path: string) => Promise<{done: string}>} */
+const kill = (node, path) => post(`/console/machines/${encodeURIComponent(node)}/${FAULT}/${encodeURIComponent(path)}`);
+
+/** @type {(node: string, path: string) => Promise<boolean>} Asks before a root is ended. */
+async function mayEnd(node, path) {
+  return parentOf(path) !== '' || askToConfirm(`${path} has no supervisor, so the process of ${node} will exit. Continue?`, 'Crash it');
+}
+
+/** @type {(error: Error & {code?: number}) => string} */
+const messageOf = (error) => (error.code === 404 ? 'Only Phalanx clusters have a supervision tree.' : error.message);

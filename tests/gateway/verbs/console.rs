@@ -97,6 +97,8 @@ async fn console_requires_its_key_and_static_pages_contain_no_data() {
     assert_eq!(ask(port, "GET /console/machines", &[&token], "").await.0, 404);
     assert_eq!(ask(port, "POST /console/machines/n1/kill", &[&token], "").await.0, 404);
     assert_eq!(ask(port, "POST /console/pods/default/web/crash", &[&token], "").await.0, 404);
+    assert_eq!(ask(port, "POST /console/machines/n1/crash-actor/agent%2Fpods", &[&token], "").await.0, 404);
+    assert_eq!(ask(port, "POST /console/machines/n1/crash-actor/agent%2Fpods", &[], "").await.0, 401);
     child.kill().await.unwrap();
     phalanx.fails("watch", "requires a terminal").await;
     // A dumb terminal gets the same error.

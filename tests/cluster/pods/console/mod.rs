@@ -6,6 +6,7 @@
 
 mod browser;
 mod objects;
+mod tree;
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
