@@ -19,7 +19,8 @@ const CLUSTER_MS = 2_000;
 const NODE_MS = 400;
 const DRAW_MS = 250;
 /** After a response, wait this many times its duration. With 1,000 machines the response is very large. */
-const REST = 5;
+const CLUSTER_REST = 5;
+const NODE_REST = 2;
 /** Only the leader has this branch. */
 const CONTROL = 'member/leadership/control';
 /** The root of an embedding program's actors, which `chaos crash-actor` does not reach. */
@@ -32,22 +33,22 @@ export async function tree(place, signal, node = '', ...path) {
   fill(place, page.stage, shards(signal), page.tables.element);
 
   await Promise.all([
-    poll(CLUSTER_MS, signal, rested(() => page.readCluster())),
-    poll(NODE_MS, signal, rested(() => page.readNode())),
+    poll(CLUSTER_MS, signal, rested(() => page.readCluster(), CLUSTER_REST)),
+    poll(NODE_MS, signal, rested(() => page.readNode(), NODE_REST)),
     poll(DRAW_MS, signal, () => page.draw()),
     page.readFaults(),
   ]);
 }
 
-/** @type {(read: () => Promise<void>) => () => Promise<void>} Skips the calls that come too soon after a slow one. */
-function rested(read) {
+/** @type {(read: () => Promise<void>, rest: number) => () => Promise<void>} Skips the calls that come too soon after a slow one. */
+function rested(read, rest) {
   let next = 0;
   return async () => {
     const begun = performance.now();
     if (begun < next) return;
 
     await read();
-    next = performance.now() + REST * (performance.now() - begun);
+    next = performance.now() + rest * (performance.now() - begun);
   };
 }
 
@@ -123,9 +124,6 @@ class TreePage {
     if (error) this.replay = new Replay();
     else this.replay.update(actors, (supervisor) => this.boxes.some((box) => box.isOpen && box.key === supervisor));
     this.draw();
-
-    // A timeout is no reason to rest.
-    if (error) throw Object.assign(new Error(error), { code: 503 });
   }
 
   /** @param {Box} box */
@@ -147,12 +145,7 @@ class TreePage {
   /** @param {string} node */
   switchTo(node) {
     Object.assign(this, { node, replay: new Replay(), error: '' });
-    this.refresh();
-  }
-
-  /** Reads the node's tree ahead of the next poll. The page shows any error. */
-  refresh() {
-    return this.readNode().catch(() => {});
+    this.readNode();
   }
 
   /** @type {(branch: string, chosen?: string) => void} */
@@ -168,8 +161,10 @@ class TreePage {
     const { node } = this;
     if (!await mayEnd(node, path)) return;
 
-    notify((await kill(node, path)).done);
-    await this.refresh();
+    const { done } = await kill(node, path);
+    await this.readNode();
+    // There is no replay of a temporary child's exit, or on a node of an earlier release.
+    if (!this.story.dataset.mark) notify(done);
   }
 
   /** Crashes the chosen actor until its supervisor is gone, which takes more clicks than a person has time for. */
@@ -181,7 +176,7 @@ class TreePage {
 
     for (let crashes = 0; crashes <= limit; crashes += 1) {
       await kill(node, chosen);
-      await this.refresh();
+      await this.readNode();
 
       const { id, state } = this.replay.live.get(supervisor.path) ?? {};
       if (id !== supervisor.id || state !== 'Running' || node !== this.node || !isArmed() || this.signal.aborted) return null;

@@ -13,6 +13,9 @@ import { stateOf } from "./tree_table.js";
 
 /** A larger budget is drawn to scale. */
 const PIPS_MAX = 10;
+/** A long name is shortened in the middle, because replicas differ only at the end. */
+const SHORT_CHARS_MAX = 16;
+const TAIL_CHARS = 5;
 
 /**
  * @param {{press: (box: Box) => void, toggle: (box: Box) => void}} actions
@@ -48,11 +51,12 @@ export function drawing(actions) {
 /** @type {(actions: Parameters<typeof drawing>[0]) => Parts} */
 function partsOf({ press, toggle }) {
   const parts = {
-    name: h('strong'), tag: h('span', { class: 'tree-tag' }), note: h('small'), budget: h('small'), pips: h('span', { class: 'tree-pips' }),
+    head: h('span'), tail: h('span'), tag: h('span', { class: 'tree-tag' }), note: h('small'), budget: h('small'),
+    pips: h('span', { class: 'tree-pips' }),
     handle: h('button', { type: 'button', class: 'tree-handle', onclick: () => toggle(parts.box) }),
   };
   parts.button = h('button', { type: 'button', class: 'tree-face', onclick: () => press(parts.box) },
-    h('span', null, parts.name, parts.tag), parts.note, parts.budget, parts.pips);
+    h('span', null, h('strong', null, parts.head, parts.tail), parts.tag), parts.note, parts.budget, parts.pips);
   parts.frame = h('div', { class: 'tree-box' }, parts.button, parts.handle);
   return parts;
 }
@@ -64,7 +68,10 @@ function paint(parts, { mark, isChosen, isTarget }) {
 
   Object.assign(frame.style, { left: `${box.x}em`, top: `${box.y}em`, width: `${box.width}em`, height: `${box.height}em` });
   Object.assign(frame.dataset, { kind, key: box.key, mark: mark ?? '', open: Boolean(box.isOpen), down: isDown, target: isTarget });
-  text(parts.name, name);
+
+  const cut = name.length > SHORT_CHARS_MAX ? -TAIL_CHARS : name.length;
+  text(parts.head, name.slice(0, cut));
+  text(parts.tail, name.slice(cut));
   text(parts.tag, mark ?? tag);
   text(parts.note, note);
   text(parts.budget, budget);

@@ -6,7 +6,7 @@
  * @typedef {string | Record<string, any>} Exit
  * @typedef {'Unlimited' | {Limited: {left: number, limit: number, period_ms: number}}} Budget
  * @typedef {{number: number, ago_ms: number, supervisor: string, child: string, exit: Exit, siblings: string[], gave_up: boolean}} Decision
- * @typedef {{path: string, kind: string, type_name: string, state: string | object, id: ?number, restarts: number,
+ * @typedef {{path: string, kind: string, type_name: string, state: string | object, id: ?number, restarts: number, uptime_ms: number,
  *   budget?: Budget, decisions?: Decision[], firstId?: ?number}} Actor A row of `/phalanx/v1/tree`, and the first id seen there.
  * @typedef {{name: string, isLeader: boolean, error: ?string}} Machine
  * @typedef {{key: string, height: number, isOpen?: boolean, machine?: Machine, actor?: Actor, children?: number,
@@ -20,7 +20,8 @@ const MACHINE_WIDTH = 6;
 const BOX_WIDTH_MIN = 11.6;
 const BOX_WIDTH_MAX = 14.5;
 const COLUMN_GAP_MIN = 2.4;
-const COLUMN_GAP_MAX = 6;
+/** Fewer columns of actors are not spread out, so that boxes stay in place when a branch exits. */
+const COLUMNS_MIN = 4;
 const ONE_LINE = 1.75;
 const TWO_LINES = 2.8;
 const THREE_LINES = 4.4;
@@ -52,7 +53,7 @@ export function layOut({ machines, node, actors, branch, pages }) {
   while (families.has(parent)) {
     const family = families.get(parent);
     const items = family.map((actor) => {
-      const isOpen = isWithin(branch, actor.path) || family.length === 1;
+      const isOpen = isWithin(branch, actor.path) || (family.length === 1 && !branch.startsWith(`${parent}/`));
       return { key: actor.path, actor, isOpen, height: heightOf(actor, isOpen), children: families.get(actor.path)?.length ?? 0 };
     });
     columns.push(fold(items, parent, pages));
@@ -111,9 +112,9 @@ function fold(items, column, turned) {
 /** @type {(columns: Item[][]) => {boxes: Box[], width: number}} */
 function place(columns) {
   // One em is left for the last column's buttons, which overhang.
-  const share = (WIDTH - MACHINE_WIDTH - 1) / Math.max(1, columns.length - 1);
+  const share = (WIDTH - MACHINE_WIDTH - 1) / Math.max(COLUMNS_MIN, columns.length - 1);
   const boxWidth = clamp(share - COLUMN_GAP_MIN, BOX_WIDTH_MIN, BOX_WIDTH_MAX);
-  const columnGap = clamp(share - boxWidth, COLUMN_GAP_MIN, COLUMN_GAP_MAX);
+  const columnGap = Math.max(share - boxWidth, COLUMN_GAP_MIN);
 
   const boxes = [];
   let x = 0;

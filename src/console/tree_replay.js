@@ -22,6 +22,8 @@ const SCENES_MAX = 5;
 /** Older decisions, such as those made while the tab was hidden, are not replayed. */
 const AGE_MS_MAX = 30_000;
 const NAMES_MAX = 5;
+/** It runs as long as the node's process. */
+const FIRST_ROOT = 'infra';
 
 export class Replay {
   /** @type {Actors} The node's latest snapshot. */
@@ -32,8 +34,8 @@ export class Replay {
   #seen = Infinity;
   /** @type {?number} When the current step was first shown. */
   #since = null;
-  /** @type {?{scene: Scene, step: Step}} Its words stay after the replay. */
-  #last = null;
+  /** @type {() => string} The words that stay after the replay. */
+  #last = () => '';
 
   /**
    * Takes a snapshot, and queues the new decisions of the supervisors that are shown.
@@ -44,13 +46,21 @@ export class Replay {
     const before = this.live;
     this.live = new Map(rows.map((actor) => [actor.path, { ...actor, firstId: before.get(actor.path)?.firstId ?? actor.id }]));
 
+    if (this.live.get(FIRST_ROOT)?.uptime_ms < before.get(FIRST_ROOT)?.uptime_ms) {
+      this.#scenes = [];
+      this.#seen = 0;
+      this.#since = null;
+      this.#last = () => "The node's process exited, and was started again with a new tree.";
+    }
+
     const decisions = rows.flatMap((actor) => actor.decisions ?? []).sort((a, b) => a.number - b.number);
     const fresh = decisions.filter(({ number, ago_ms, supervisor }) => number > this.#seen && ago_ms < AGE_MS_MAX && isShown(supervisor));
     this.#seen = decisions.at(-1)?.number ?? 0;
     if (fresh.length === 0) return;
 
     // By now, a supervisor that gave up is gone or has a successor. Its scenes show it as it was.
-    const actors = new Map([...before, ...this.live]);
+    const escalating = this.#scenes.at(-1)?.gave_up ? this.#scenes.at(-1).actors : [];
+    const actors = new Map([...escalating, ...before, ...this.live]);
     for (const { supervisor } of fresh.filter((decision) => decision.gave_up)) {
       for (const [path, actor] of before) if (isWithin(path, supervisor)) actors.set(path, actor);
 
@@ -73,11 +83,12 @@ export class Replay {
     }
 
     const [scene] = this.#scenes;
-    if (!scene) return { words: this.#last?.step(this.#last.scene, this.live).words ?? '', tone: '', marks: new Map(), actors: this.live };
+    if (!scene) return { words: this.#last(), tone: '', marks: new Map(), actors: this.live };
 
     this.#since ??= now;
-    this.#last = { scene, step: scene.steps[0] };
-    return scene.steps[0](scene, this.live);
+    const [step] = scene.steps;
+    this.#last = () => step(scene, this.live).words;
+    return step(scene, this.live);
   }
 
   /** @type {(decision: Decision, actors: Actors) => void} */
@@ -108,10 +119,10 @@ function exited(scene) {
 
 /** @type {Step} */
 function stopped(scene) {
-  const { actors, child, path, siblings, supervisor } = scene;
+  const { actors, path, siblings, supervisor } = scene;
   const strategy = actors.get(supervisor)?.type_name;
-  const which = strategy === 'rest_for_one' ? `what started after ${child}` : 'its other children';
-  const words = `${nameOf(supervisor)} is ${strategy}, so it also stops ${which}: ${listOf(siblings)}.`;
+  const which = strategy === 'rest_for_one' ? 'later' : 'other';
+  const words = `${nameOf(supervisor)} is ${strategy}, so it also stops its ${which} children: ${listOf(siblings)}.`;
   return { words, tone: 'stopped', marks: marksOf(actors, groupOf(scene), 'stopped').set(path, 'exited'), actors };
 }
 

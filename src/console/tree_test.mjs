@@ -54,7 +54,7 @@ const tests = {
     const frames = play(snapshot([]), snapshot([CRASH]), snapshot([CRASH]));
     assert.deepEqual(frames.map(({ words }) => words), [
       'b was killed. Its supervisor, group, notices.',
-      'group is rest_for_one, so it also stops what started after b: a.',
+      'group is rest_for_one, so it also stops its later children: a.',
       'b was killed. group restarted it and a.',
     ]);
     assert.deepEqual(Object.fromEntries(frames[1].marks), { 'top/group/b': 'exited', 'top/group/a': 'stopped' });
@@ -79,6 +79,14 @@ const tests = {
     assert.deepEqual(play(snapshot([CRASH])), []);
     assert.deepEqual(play(snapshot([]), snapshot([{ ...CRASH, ago_ms: 60_000 }, { ...CRASH, supervisor: 'folded' }])), []);
     assert.deepEqual(play([actor('top')], [actor('top', { restarts: 1 })]), []);
+  },
+
+  'a new process ends the replay of the old one'() {
+    const replay = new Replay();
+    for (const [uptime_ms, decisions] of [[500, []], [900, [CRASH]], [100, []]]) {
+      replay.update([actor('infra', { uptime_ms }), ...snapshot(decisions)], () => true);
+    }
+    assert.match(replay.frame(0).words, /process exited/);
   },
 
   'a storm of crashes leaves a short queue that ends with the latest'() {
