@@ -65,6 +65,11 @@ impl ServiceTable for BothSides {
         self.machine.failed_binds(port).await
     }
 
+    async fn vacate(&self) -> Result<(), ServiceTableError> {
+        self.machine.vacate().await?;
+        self.pods.vacate().await
+    }
+
     fn links(&self) -> Vec<ListenerLink> {
         vec![self.machine.link(), self.egress.link()]
     }

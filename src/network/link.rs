@@ -71,7 +71,7 @@ impl ListenerLink {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        runtime.spawn(self.clone().run(listener, make))
+        spawn_until(runtime, self.clone().run(listener, make), None)
     }
 
     /// Like [`Self::start`], for a port that only one node of a machine can have. [`Self::vacate`] closes it.
@@ -84,16 +84,7 @@ impl ListenerLink {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        let mut is_vacated = self.is_vacated.subscribe();
-        let running = self.clone().run(listener, make);
-
-        runtime.spawn(async move {
-            tokio::select! {
-                biased;
-                _ = is_vacated.wait_for(|is_vacated| *is_vacated) => {}
-                () = running => {}
-            }
-        })
+        spawn_until(runtime, self.clone().run(listener, make), Some(self.is_vacated.subscribe()))
     }
 
     async fn run<F: Future<Output = ()>>(self, listener: &'static str, mut make: impl FnMut() -> F) {
@@ -117,6 +108,22 @@ impl ListenerLink {
         }
         let _ = state.wait_for(|state| state.incarnation != failed).await;
     }
+}
+
+/// Drops `is_vacated` only after the listener.
+fn spawn_until(
+    runtime: &Handle,
+    listener: impl Future<Output = ()> + Send + 'static,
+    is_vacated: Option<watch::Receiver<bool>>,
+) -> JoinHandle<()> {
+    runtime.spawn(async move {
+        let Some(mut is_vacated) = is_vacated else { return listener.await };
+        tokio::select! {
+            biased;
+            _ = is_vacated.wait_for(|is_vacated| *is_vacated) => {}
+            () = listener => {}
+        }
+    })
 }
 
 fn message(payload: Box<dyn Any + Send>) -> String {

@@ -79,7 +79,11 @@ impl Sockets {
     pub fn shut_down_entrances(&self) -> io::Result<()> {
         // HTTP goes last, because the node that gets it binds HTTPS next.
         let mut entrances = self.files.iter().rev().filter(|(role, _)| matches!(role, Role::Ingress(_)));
-        Ok(entrances.try_for_each(|(_, file)| shutdown(file, Shutdown::Read))?)
+        entrances.try_for_each(|(_, file)| match shutdown(file, Shutdown::Read) {
+            // An earlier call has done it.
+            Err(rustix::io::Errno::NOTCONN) => Ok(()),
+            result => Ok(result?),
+        })
     }
 
     pub fn dns_address(&self) -> Option<SocketAddr> {
