@@ -378,7 +378,7 @@ export async function wall(place, signal) {
     const panel = gone || !pod.node ? null : machine(pod.node);
     if (old && old.panel === panel) {
       if (old.pod.state !== pod.state) frames.soon(panel);
-      if (pod.restarts > old.pod.restarts) requests.mark('container restarted');
+      if (pod.restarts > old.pod.restarts && !watch.dead.has(pod.node)) requests.mark('container restarted');
       panel.grid.change(old, pod);
     } else {
       if (old) {
