@@ -65,7 +65,11 @@ fn with_groups(error: clap::Error, words: &[OsString]) -> clap::Error {
 }
 
 fn read(words: &[OsString]) -> Result<Cli, clap::Error> {
-    let mut command = command();
+    let mut command = match words {
+        #[cfg(feature = "demo")]
+        [_, name] if name == "demo-server" => only_demo_server(),
+        _ => command(),
+    };
     let mut matches = command.try_get_matches_from_mut(words)?;
     let added = config::added_arguments(&matches);
     let added = added.map_err(|why| clap::Error::raw(ErrorKind::InvalidValue, format!("{why}\n")))?;
@@ -78,6 +82,15 @@ fn read(words: &[OsString]) -> Result<Cli, clap::Error> {
         cli.global.output = Some(Output::Template(template));
     }
     Ok(cli)
+}
+
+/// The part of the command tree that the demo's pods need. Building all of it would delay each failover.
+#[cfg(feature = "demo")]
+fn only_demo_server() -> clap::Command {
+    use clap::Args;
+
+    let server = phalanx_cli_demo::demo_server::DemoServerArgs::augment_args(clap::Command::new("demo-server"));
+    phalanx_cli_base::Global::augment_args(clap::Command::new("phalanx")).subcommand(server)
 }
 
 fn context(error: &clap::Error, kind: ContextKind) -> Option<&str> {
@@ -183,6 +196,17 @@ mod tests {
         assert!(matches!(form, Output::Template(_)));
         let listed = reach::options();
         assert!(listed.contains("-s, --server <URL>") && listed.contains("--context <NAME>"), "{listed}");
+    }
+
+    #[cfg(feature = "demo")]
+    #[test]
+    fn the_demo_server_is_parsed_as_by_the_whole_command_tree() {
+        let parsed = |tree: clap::Command| {
+            let matches = tree.try_get_matches_from(["phalanx", "demo-server"]).expect("understood");
+            format!("{:?}", Cli::from_arg_matches(&matches).expect("complete"))
+        };
+
+        assert_eq!(parsed(only_demo_server()), parsed(command()));
     }
 
     #[test]
