@@ -22,7 +22,7 @@ use crate::ownership::{Labels, controller_of, controller_reference};
 use crate::pods::class::Listed;
 use crate::pods::failover::{Doubt, is_reachable};
 use crate::pods::{is_active, is_finished, is_ready, is_terminating, node_name};
-use phalanx_api::meta::{REPLACED_PREFIX, SILENT_REPLICAS};
+use phalanx_api::meta::{COMPOSE_PROJECT, REPLACED_PREFIX, SILENT_REPLICAS};
 use phalanx_api::service::Family;
 pub use phalanx_api::service::SERVICE_NAME;
 
@@ -179,6 +179,9 @@ fn endpoint(
     let hostname = hostname.filter(|_| subdomain.is_some() && subdomain == service.metadata.name.as_deref());
     let is_irreplaceable = !has_ready || hostname.is_some() && is_headless(service);
     let (serving, terminating) = (is_reachable(pod) || is_suspect(pod) && is_irreplaceable, is_terminating(pod));
+    // A Compose name includes unhealthy pods, as Docker's does, but must not send clients to a dead machine.
+    let is_compose = service.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(COMPOSE_PROJECT));
+    let publishes = publishes && !(is_compose && has_ready && Doubt::of(pod).is_some());
     Endpoint {
         addresses: vec![address.to_owned()],
         conditions: Some(EndpointConditions {

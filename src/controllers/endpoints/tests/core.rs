@@ -117,6 +117,24 @@ fn a_pod_on_a_suspect_node_stays_only_if_no_other_endpoint_can_serve() {
     }
 }
 
+#[test]
+fn a_compose_name_keeps_unhealthy_pods_but_drops_those_of_a_silent_node() {
+    let silent = json!({"type": "Ready", "status": "False", "reason": "NodeNotReady"});
+    let unhealthy = pod(1, &[("/status/conditions/0/status", json!("False"))]);
+    let pods = [pod(0, &[("/status/conditions/0", silent)]), unhealthy, pod(2, &[])];
+
+    let plain = service(json!({"clusterIP": "None", "publishNotReadyAddresses": true}));
+    let mut compose = plain.clone();
+    compose.metadata.labels.get_or_insert_default().insert(phalanx_api::meta::COMPOSE_PROJECT.into(), "shop".into());
+    let published = |service, pods| -> Vec<bool> {
+        endpoints(&settled(service, pods, &[])).iter().map(|endpoint| conditions(endpoint)[0].unwrap()).collect()
+    };
+
+    assert_eq!(published(&compose, &pods[..]), [false, true, true]);
+    assert_eq!(published(&compose, &pods[..2]), [true, true], "no other pod could answer");
+    assert_eq!(published(&plain, &pods[..]), [true, true, true], "as in Kubernetes");
+}
+
 /// The recorded result of Kubernetes for two pods, one of which is not ready.
 #[test]
 fn a_service_has_the_endpoints_that_kubernetes_gives_it() {
