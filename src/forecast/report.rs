@@ -1,5 +1,6 @@
 //! The result of a forecast. Its serialization is the JSON of `phalanx drill`.
 
+use std::cmp::Reverse;
 use std::fmt;
 
 use serde::Serialize;
@@ -14,6 +15,27 @@ pub struct Forecast {
     pub not_seen: Vec<String>,
     /// What no forecast can know.
     pub limits: Vec<String>,
+}
+
+impl Forecast {
+    /// Drops the lines of other namespaces. Those about the cluster stay.
+    pub fn limit_to(&mut self, namespace: &str) {
+        for loss in &mut self.nodes {
+            loss.lines.retain(|line| line.subject.namespace.is_empty() || line.subject.namespace == namespace);
+        }
+        self.sort();
+    }
+
+    pub(crate) fn sort(&mut self) {
+        for loss in &mut self.nodes {
+            loss.lines.sort_by(|a, b| b.outcome.cmp(&a.outcome).then_with(|| a.subject.cmp(&b.subject)));
+        }
+
+        self.nodes.sort_by_cached_key(|loss| {
+            let outages = loss.lines.iter().map(|line| line.outcome).filter(|one| *one != Outcome::KeepsServing);
+            (Reverse(Vec::from_iter(outages)), loss.name.clone())
+        });
+    }
 }
 
 /// The effects of one machine's loss. A workload without a line is not affected.
@@ -36,14 +58,30 @@ pub struct Line {
     pub remedy: Option<Remedy>,
 }
 
+impl Line {
+    pub(crate) fn new(subject: &Subject, outcome: Outcome, cause: Cause, reason: impl Into<String>) -> Self {
+        Self { subject: subject.clone(), outcome, cause, reason: reason.into(), remedy: None }
+    }
+
+    pub(crate) fn remedied(self, remedy: impl Into<Option<Remedy>>) -> Self {
+        Self { remedy: remedy.into(), ..self }
+    }
+}
+
 /// A workload, a Service, or a part of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub struct Subject {
     /// Empty for a part of the cluster.
     pub namespace: String,
     pub name: String,
-    /// The kind of an object, `ControlPlane` or `Address`.
+    /// The kind of an object, `ControlPlane`, `Address` or `Webhook`.
     pub kind: String,
+}
+
+impl Subject {
+    pub fn new(kind: &str, namespace: &str, name: &str) -> Self {
+        Self { namespace: namespace.to_owned(), name: name.to_owned(), kind: kind.to_owned() }
+    }
 }
 
 impl fmt::Display for Subject {
@@ -107,4 +145,18 @@ pub struct Remedy {
     pub text: String,
     /// The arguments of the `phalanx` command that makes the change. Empty if no single command does.
     pub command: Vec<String>,
+}
+
+impl Remedy {
+    pub(crate) fn manual(text: impl Into<String>) -> Self {
+        Self { text: text.into(), command: Vec::new() }
+    }
+
+    /// A command on one object.
+    pub(crate) fn command(text: &str, verb: &str, object: &Subject, arguments: &[&str]) -> Self {
+        let name = format!("{}/{}", object.kind.to_lowercase(), object.name);
+        let words = [&[verb, &name, "-n", &object.namespace], arguments].concat();
+
+        Self { text: text.to_owned(), command: words.into_iter().map(str::to_owned).collect() }
+    }
 }

@@ -1,0 +1,202 @@
+//! Words the fate of a replica that its workload depends on: the reason, and the remedy. Pure.
+
+use phalanx_api::meta::{COMPOSE_PROJECT, EXCLUSIVE, EXTRA_REPLICA};
+use phalanx_failover::taints::UNREACHABLE;
+use phalanx_pods::class::{Class, Reason, classify};
+use phalanx_pods::failover::unreachable_toleration;
+use phalanx_pods::is_exclusive;
+use phalanx_pods::requests::Requests;
+use phalanx_pods::unschedulable::{ADVICE, Reason as Rejection};
+use phalanx_scheduler::fit::{Causes, Unschedulable};
+use serde_json::json;
+
+use crate::cluster::{Replica, ReplicaId, key, label};
+use crate::recovery::{Fate, Obstacle, Planner};
+use crate::scenario::Scenario;
+use crate::{Cause, Line, Outcome, Remedy, Subject, volumes};
+
+pub fn outcome(scenario: &Scenario<'_>, id: ReplicaId, fate: &Fate) -> Outcome {
+    let replica = &scenario.cluster.replicas[id];
+    let stopped_at = fate.preempted.filter(|_| replica.node != scenario.name).map(|(at, _)| at).unwrap_or_default();
+
+    match (fate.ready_at, &fate.obstacle) {
+        (Some(at), _) => scenario.down_for(at.saturating_sub(stopped_at)),
+        (None, Some(Obstacle::RareImage(_) | Obstacle::Unpredictable(_))) => Outcome::Unknown,
+        (None, _) if has_operator(replica) => Outcome::Unknown,
+        (None, _) => Outcome::DownUntilReturn,
+    }
+}
+
+pub fn line(scenario: &Scenario<'_>, id: ReplicaId, fate: &Fate, planner: &mut Planner) -> Line {
+    let replica = &scenario.cluster.replicas[id];
+    let outcome = outcome(scenario, id, fate);
+    let line = |cause: Cause, reason: &str| Line::new(&replica.workload, outcome, cause, reason);
+
+    if let Some((_, by)) = fate.preempted {
+        let reason = format!("{} has a higher priority, and takes its room", scenario.cluster.replicas[by].workload);
+        return line(Cause::Capacity, &reason).remedied(more_room());
+    }
+    if let Some(line) = volume(scenario, replica) {
+        return line;
+    }
+
+    match replica.workload.kind.as_str() {
+        _ if has_operator(replica) => return line(Cause::NotSeen, "its own controller decides on a replacement"),
+        "DaemonSet" => {
+            let remedy = Remedy::manual("let it run on a second node");
+            return line(Cause::Replicas, "its only Ready pod is there").remedied(remedy);
+        }
+        "Pod" => {
+            let reason = "no controller replaces it, and an eviction deletes it for good";
+            return line(Cause::Class, reason).remedied(Remedy::manual("run it as a Deployment"));
+        }
+        _ => {}
+    }
+
+    // No other remedy helps a pod that no other node can run.
+    let is_hindered = fate.ready_at.is_none() || matches!(fate.obstacle, Some(Obstacle::Rejected(_)));
+    let basic = if is_hindered { planner.obstacle(scenario, id) } else { None };
+
+    match basic.as_ref().or(fate.obstacle.as_ref()) {
+        None => {
+            let (reason, remedy) = class(scenario, replica);
+            line(Cause::Class, &reason).remedied(remedy)
+        }
+        Some(Obstacle::Pinned) => line(Cause::Placement, "its template names that node")
+            .remedied(Remedy::manual("remove nodeName from its template")),
+        Some(Obstacle::Rejected(why)) => {
+            let cause = if why.causes.meets(Causes::RESOURCES) { Cause::Capacity } else { Cause::Placement };
+            line(cause, &rejection(replica, why)).remedied(advice(why, cause))
+        }
+        Some(Obstacle::Webhook(name, backend)) => {
+            line(Cause::Webhook, &format!("its replacement waits for the webhook {name}"))
+                .remedied(for_webhook(scenario, *backend))
+        }
+        Some(Obstacle::MissingImage(image)) => {
+            let reason = format!("the next node may not pull {image}, so it can stay down even after the return");
+            line(Cause::Image, &reason).remedied(load())
+        }
+        Some(Obstacle::RareImage(image)) => {
+            let reason = format!("only that node has {image}; unless a registry does, it can stay down for good");
+            line(Cause::Image, &reason).remedied(load())
+        }
+        Some(Obstacle::Attachment) => line(Cause::Volume, "its volume must be detached first"),
+        Some(Obstacle::Unpredictable(reason)) => line(Cause::NotSeen, reason),
+    }
+}
+
+/// The line of a replica whose data is on the machine.
+pub fn volume(scenario: &Scenario<'_>, replica: &Replica<'_>) -> Option<Line> {
+    let claims = Some(volumes::local_claims(scenario, replica.pod)).filter(|claims| !claims.is_empty())?;
+    let reason = format!("its volume is there, {}", volumes::last_backup(&claims, scenario.cluster.facts.now));
+    let remedy = Remedy::manual("let the program replicate its data, or keep the data on network storage");
+
+    Some(Line::new(&replica.workload, Outcome::DownUntilReturn, Cause::Volume, reason).remedied(remedy))
+}
+
+pub fn for_webhook(scenario: &Scenario<'_>, backend: Option<ReplicaId>) -> Remedy {
+    match backend {
+        Some(id) => second_node(scenario, &scenario.cluster.replicas[id]),
+        None => Remedy::manual("repair the webhook, which has no Ready pod now"),
+    }
+}
+
+pub fn more_room() -> Remedy {
+    Remedy::manual("add a node, or lower the requests")
+}
+
+fn load() -> Remedy {
+    Remedy::manual("load the image into the whole cluster with `phalanx image load`")
+}
+
+fn has_operator(replica: &Replica<'_>) -> bool {
+    replica.template.is_none() && !matches!(replica.workload.kind.as_str(), "Pod" | "DaemonSet")
+}
+
+fn class(scenario: &Scenario<'_>, replica: &Replica<'_>) -> (String, Option<Remedy>) {
+    let reason = classify(replica.pod, scenario.cluster);
+    let workload = &replica.workload;
+
+    if scenario.timing.is_mass_failure && reason.class() != Class::Interchangeable && !is_exclusive(replica.pod) {
+        let remedy = Remedy::manual("start or remove the nodes that are down");
+        return ("so many nodes are then silent that replacements pause".to_owned(), Some(remedy));
+    }
+    if reason.class() != Class::Stationary {
+        let is_alone = scenario.cluster.workloads[workload].len() == 1;
+        let reason = if is_alone { "one replica" } else { "all its Ready replicas are there" };
+        return (reason.to_owned(), Some(second_node(scenario, replica)));
+    }
+
+    let toleration = unreachable_toleration(replica.pod);
+    let remedy = match reason {
+        _ if toleration == Some(None) => Remedy::manual(format!("remove its toleration of {UNREACHABLE}")),
+        _ if is_exclusive(replica.pod) => return ("it is replaced once its fencing has stopped it".to_owned(), None),
+        Reason::WritableVolume | Reason::NoSurge | Reason::OptedOut => {
+            let text = "allow an extra replica, if two copies may run at once, each with its own files";
+            Remedy::command(text, "annotate", workload, &["--overwrite", &format!("{EXTRA_REPLICA}=true")])
+        }
+        _ => {
+            let patch = json!({"spec": {"template": {"metadata": {"annotations": {EXCLUSIVE: "10s"}}}}});
+            let text = "fence it, if it may also stop during a partition";
+            Remedy::command(text, "patch", workload, &["--type=merge", "-p", &patch.to_string()])
+        }
+    };
+    (reason.to_string(), Some(remedy))
+}
+
+/// Gets a replica of the same workload onto another node.
+fn second_node(scenario: &Scenario<'_>, replica: &Replica<'_>) -> Remedy {
+    let workload = &replica.workload;
+    let replicas = &scenario.cluster.workloads[workload];
+    let (namespace, name) = key(&replica.pod.metadata);
+
+    match classify(replica.pod, scenario.cluster) {
+        reason if reason.class() == Class::Stationary => Remedy::manual(format!("run {workload} on a second node")),
+        Reason::Autoscaled => Remedy::manual(format!("set minReplicas: 2 in the autoscaler of {workload}")),
+        // Deleting a pod could then take the workload down.
+        _ if replicas.iter().any(|id| !scenario.cluster.replicas[*id].is_serving) => {
+            Remedy::manual(format!("get all replicas of {workload} Ready"))
+        }
+        _ if replicas.len() > 1 => {
+            let pod = Subject::new("Pod", namespace, name);
+            Remedy::command("restart one replica, so that the scheduler spreads them", "delete", &pod, &[])
+        }
+        Reason::Replicated => Remedy::manual(format!("get all replicas of {workload} scheduled")),
+        // The next `apply` would undo a command.
+        _ if label(&replica.pod.metadata, COMPOSE_PROJECT).is_some() => {
+            Remedy::manual("set `deploy: {replicas: 2}` in the Compose file, if two copies may run at once")
+        }
+        _ => Remedy::command("add a replica, if two copies may run at once", "scale", workload, &["--replicas=2"]),
+    }
+}
+
+fn rejection(replica: &Replica<'_>, why: &Unschedulable) -> String {
+    let is_failure = |text: &str| {
+        matches!(Rejection::parse(text), Some(Rejection::NotReady | Rejection::Taint { key: UNREACHABLE, .. }))
+    };
+    let mut reasons: Vec<_> = why.reasons.iter().filter(|(text, _)| !is_failure(text)).collect();
+    reasons.sort();
+
+    let requests = Requests::held(replica.pod);
+    let parsed: Vec<_> = reasons.iter().map(|(text, _)| Rejection::parse(text)).collect();
+    match (&parsed[..], requests.memory_bytes >> 20) {
+        ([], _) => "no other node is Ready".to_owned(),
+        ([Some(Rejection::Insufficient("cpu"))], _) => format!("no other node has {}m of CPU free", requests.cpu_milli),
+        ([Some(Rejection::Insufficient("memory"))], mebibytes) if mebibytes % 1024 == 0 => {
+            format!("no other node has {} GiB free", mebibytes / 1024)
+        }
+        ([Some(Rejection::Insufficient("memory"))], mebibytes) => format!("no other node has {mebibytes} MiB free"),
+        _ => {
+            let counted: Vec<_> = reasons.iter().map(|(text, count)| format!("{count} {text}")).collect();
+            format!("no other node fits: {}", counted.join(", "))
+        }
+    }
+}
+
+fn advice(why: &Unschedulable, cause: Cause) -> Remedy {
+    match why.advice().split_once(ADVICE) {
+        Some((_, advice)) => Remedy::manual(advice.trim_end_matches('.')),
+        None if cause == Cause::Capacity => more_room(),
+        None => Remedy::manual("relax its constraints, or add a node that meets them"),
+    }
+}

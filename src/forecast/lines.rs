@@ -1,0 +1,199 @@
+//! Derives the lines about workloads, Services and webhooks from the fates of their pods. Pure.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use phalanx_api::webhook::Operation;
+use phalanx_pods::{STATEFUL_NAME, is_exclusive};
+
+use crate::cluster::{Backends, ReplicaId, key};
+use crate::explain::{self, outcome};
+use crate::platform::more_servers;
+use crate::recovery::{Planner, Recovery};
+use crate::scenario::Scenario;
+use crate::webhooks::{self, LostHook};
+use crate::{Cause, Line, Outcome, Remedy, Subject};
+
+pub fn of_pods(scenario: &Scenario<'_>, planner: &mut Planner) -> Vec<Line> {
+    if !scenario.has_quorum {
+        return without_quorum(scenario);
+    }
+
+    let cluster = scenario.cluster;
+    let recovery = planner.recover(scenario, scenario.lost);
+    let affected = || recovery.fates.keys().map(|id| &cluster.replicas[*id]);
+    let workloads: BTreeSet<_> = affected().map(|replica| &replica.workload).collect();
+    let services: BTreeSet<_> = affected().flat_map(|replica| &replica.services).collect();
+
+    let hooks = webhooks::lost(scenario).into_iter().filter(|lost| !lost.hook.is_optional).collect();
+    let lines = Lines { scenario, recovery: &recovery, hooks };
+
+    let mut all: Vec<Line> = workloads.into_iter().map(|workload| lines.workload(workload, planner)).collect();
+    all.extend(services.into_iter().filter_map(|service| lines.service(&cluster.backends[service], planner)));
+    all.extend(lines.hooks.iter().filter_map(|lost| lines.webhook(lost)));
+    all
+}
+
+struct Lines<'a> {
+    scenario: &'a Scenario<'a>,
+    recovery: &'a Recovery,
+    /// The lost webhooks that fail closed.
+    hooks: Vec<LostHook<'a>>,
+}
+
+impl Lines<'_> {
+    fn workload(&self, workload: &Subject, planner: &mut Planner) -> Line {
+        let cluster = self.scenario.cluster;
+        let replicas = &cluster.workloads[workload];
+        if !replicas.iter().any(|id| cluster.replicas[*id].is_serving) {
+            let Subject { kind, namespace, name } = workload;
+            let advice = format!("see `phalanx why {}/{name} -n {namespace}`", kind.to_lowercase());
+            return Line::new(workload, Outcome::Unknown, Cause::Replicas, "no replica is Ready now")
+                .remedied(Remedy::manual(advice));
+        }
+
+        let remaining = replicas.iter().filter(|id| self.survives(**id)).count();
+        let line = match self.first_back(self.recovery, replicas) {
+            Some((_, id)) if remaining == 0 => self.replaced(id, planner),
+            _ => self.serving(workload, remaining),
+        };
+
+        self.stale_endpoints(workload).filter(|stale| stale.outcome > line.outcome).unwrap_or(line)
+    }
+
+    fn serving(&self, workload: &Subject, remaining: usize) -> Line {
+        let line = remain(workload, remaining, self.scenario.cluster.workloads[workload].len());
+
+        match self.scenario.down_for(Duration::ZERO) {
+            Outcome::DownFor { seconds: ..=1 } => line,
+            outcome => {
+                let reason = format!("{}, but the others get requests until the node is suspect", line.reason);
+                Line { outcome, reason, ..line }.remedied(Remedy::manual("lower the setting suspectAfter"))
+            }
+        }
+    }
+
+    /// The line of a workload that depends on the replacement of this replica.
+    fn replaced(&self, id: ReplicaId, planner: &mut Planner) -> Line {
+        let scenario = self.scenario;
+        let fate = &self.recovery.fates[&id];
+        let line = explain::line(scenario, id, fate, planner);
+        if !self.recovery.is_contested {
+            return line;
+        }
+
+        // Controllers race, so a winner may come last, and a loser first.
+        let mut order = scenario.lost.to_vec();
+        order.sort_by_key(|other| {
+            (scenario.cluster.replicas[*other].workload == line.subject) == fate.obstacle.is_none()
+        });
+        let reordered = planner.recover(scenario, &order);
+
+        match self.first_back(&reordered, &scenario.cluster.workloads[&line.subject]) {
+            Some((other, _)) if other == outcome(scenario, id, fate) => line,
+            _ => Line::new(&line.subject, Outcome::Unknown, Cause::Capacity, "it competes for room with other pods")
+                .remedied(explain::more_room()),
+        }
+    }
+
+    /// A webhook for EndpointSlices keeps lost pods in their Services.
+    fn stale_endpoints(&self, workload: &Subject) -> Option<Line> {
+        let cluster = self.scenario.cluster;
+        let blocks = |lost: &&LostHook<'_>| {
+            let replicas = cluster.workloads[workload].iter();
+            let affected = replicas.filter(|id| self.recovery.fates.contains_key(id) && !lost.replicas.contains(id));
+            affected.flat_map(|id| &cluster.replicas[*id].services).any(|service| {
+                cluster.webhooks.is_called(lost.hook, Operation::Update, cluster.backends[service].slice)
+            })
+        };
+
+        let lost = self.hooks.iter().filter(blocks).max_by_key(|lost| self.outage(lost))?;
+        let reason = format!("the webhook {} blocks changes to its endpoints", lost.hook.name);
+        let remedy = explain::for_webhook(self.scenario, lost.replicas.first().copied());
+        Some(Line::new(workload, self.outage(lost), Cause::Webhook, reason).remedied(remedy))
+    }
+
+    /// A Service has a line only if it fares worse than its workload.
+    fn service(&self, backends: &Backends<'_>, planner: &mut Planner) -> Option<Line> {
+        let cluster = self.scenario.cluster;
+        let (namespace, name) = key(&backends.service.metadata);
+        let subject = Subject::new("Service", namespace, name);
+        let spec = backends.service.spec.as_ref()?;
+        let (_, id) = self.first_back(self.recovery, &backends.replicas)?;
+
+        if spec.publish_not_ready_addresses == Some(true) && spec.cluster_ip.as_deref() != Some("None") {
+            let line = Line::new(&subject, Outcome::DownUntilReturn, Cause::Address, "lost pods keep getting requests");
+            return Some(line.remedied(Remedy::manual("remove publishNotReadyAddresses")));
+        }
+
+        let siblings = &cluster.workloads[&cluster.replicas[id].workload];
+        if backends.replicas.iter().any(|id| self.survives(*id)) || !siblings.iter().any(|id| self.survives(*id)) {
+            return None;
+        }
+
+        if spec.selector.as_ref().is_some_and(|selector| selector.contains_key(STATEFUL_NAME)) {
+            return Some(Line { subject, ..explain::line(self.scenario, id, &self.recovery.fates[&id], planner) });
+        }
+        let reason = "all its endpoints are there, so it depends on the program's own failover";
+        Some(Line::new(&subject, Outcome::Unknown, Cause::NotSeen, reason))
+    }
+
+    fn webhook(&self, lost: &LostHook<'_>) -> Option<Line> {
+        let (outcome, id) = self.first_back(self.recovery, lost.replicas)?;
+        let subject = Subject::new("Webhook", "", &lost.hook.name);
+        let line = Line::new(&subject, outcome, Cause::Webhook, "the writes that this webhook checks are rejected");
+
+        Some(line.remedied(explain::for_webhook(self.scenario, Some(id))))
+    }
+
+    fn outage(&self, lost: &LostHook<'_>) -> Outcome {
+        self.first_back(self.recovery, lost.replicas).map_or(Outcome::DownUntilReturn, |(outcome, _)| outcome)
+    }
+
+    fn survives(&self, id: ReplicaId) -> bool {
+        self.scenario.spares(id) && !self.recovery.fates.contains_key(&id)
+    }
+
+    /// The replica that is replaced first. A copy of one that is not Ready would not be either.
+    fn first_back<'r>(
+        &self,
+        recovery: &Recovery,
+        replicas: impl IntoIterator<Item = &'r ReplicaId>,
+    ) -> Option<(Outcome, ReplicaId)> {
+        let serving = replicas.into_iter().filter(|id| self.scenario.cluster.replicas[**id].is_serving);
+        serving.filter_map(|id| Some((outcome(self.scenario, *id, recovery.fates.get(id)?), *id))).min()
+    }
+}
+
+/// Without a leader, nothing is replaced, no endpoint changes, and fenced pods stop everywhere.
+fn without_quorum(scenario: &Scenario<'_>) -> Vec<Line> {
+    let cluster = scenario.cluster;
+    let mut lines = Vec::new();
+
+    for (workload, ids) in &cluster.workloads {
+        let replicas = ids.iter().map(|id| &cluster.replicas[*id]);
+        let (stopped, running): (Vec<_>, Vec<_>) =
+            replicas.partition(|replica| replica.node == scenario.name || is_exclusive(replica.pod));
+        let Some(first) = stopped.first() else { continue };
+        let remaining = running.iter().filter(|replica| replica.is_serving).count();
+
+        let down = |reason: &str| {
+            Line::new(workload, Outcome::DownUntilReturn, Cause::Quorum, reason).remedied(more_servers(scenario))
+        };
+        lines.push(if stopped.iter().any(|replica| replica.node != scenario.name) {
+            down("fenced pods stop without a quorum")
+        } else if remaining == 0 {
+            explain::volume(scenario, first).unwrap_or_else(|| down("nothing is replaced without a quorum"))
+        } else if stopped.iter().any(|replica| !replica.services.is_empty()) {
+            down("in part: without a quorum, its lost replicas keep getting requests")
+        } else {
+            remain(workload, remaining, ids.len())
+        });
+    }
+    lines
+}
+
+fn remain(workload: &Subject, remaining: usize, all: usize) -> Line {
+    let verb = if remaining == 1 { "remains" } else { "remain" };
+    Line::new(workload, Outcome::KeepsServing, Cause::Replicas, format!("{remaining} of {all} replicas {verb}"))
+}

@@ -1,0 +1,187 @@
+//! Forecasts of small clusters, read through a mock of the API.
+
+mod world;
+
+use serde_json::{Value, json};
+
+use self::world::World;
+use crate::Outcome::{DownFor, DownUntilReturn, KeepsServing, Unknown};
+use crate::{Cause, forecast};
+
+fn memory(amount: &str) -> Value {
+    json!({"containers": [{"name": "main", "resources": {"requests": {"memory": amount}}}]})
+}
+
+#[test]
+fn the_class_decides_the_time_and_the_worst_comes_first() {
+    let mut world = World::new();
+    world.deploy("web", &["n1", "n2", "n3"], json!({}));
+    world.deploy("crowded", &["n2", "n2"], json!({}));
+    world.deploy("beat", &["n2"], json!({}));
+    world.deploy("queue", &["n2"], json!({}));
+    world.last("deployments")["spec"]["strategy"] = json!({"type": "Recreate"});
+
+    let worst = forecast(&world.facts()).nodes.remove(0);
+    let lines = worst.lines.iter().map(|line| format!("{}: {}", line.subject, line.outcome.text("n2")));
+    let expected = [
+        "shop/queue: down for about 6 min",
+        "shop/beat: down for about 15 s",
+        "shop/crowded: down for about 1 s",
+        "control plane: keeps serving",
+        "shop/web: keeps serving",
+    ];
+    assert_eq!(worst.name, "n2");
+    assert_eq!(Vec::from_iter(lines), expected);
+
+    world.set("phalanx-failover", json!({"data": {"replaceAfter": "4s", "evictAfter": "10s"}}));
+    assert_eq!(world.outcome("n2", "beat"), DownFor { seconds: 4 });
+    assert_eq!(world.outcome("n2", "queue"), DownFor { seconds: 60 });
+}
+
+#[test]
+fn a_replica_that_is_not_ready_does_not_count() {
+    let mut world = World::new();
+    world.deploy("web", &["n1", "n2"], json!({}));
+    world.last("pods")["status"]["conditions"][0]["status"] = "False".into();
+
+    assert_eq!(world.outcome("n1", "web"), DownFor { seconds: 1 });
+    assert!(world.line("n1", "web").remedy.unwrap().command.is_empty(), "its only working pod must not be deleted");
+    assert_eq!(world.outcome("n2", "web"), KeepsServing);
+}
+
+#[test]
+fn without_a_quorum_lost_replicas_keep_their_requests_and_fenced_pods_stop() {
+    let mut world = World::new();
+    world.deploy("web", &["n1", "n2"], json!({}));
+    world.expose("web", &["web-0", "web-1"]);
+    world.deploy("worker", &["n1", "n2"], json!({}));
+    world.deploy("fenced", &["n2"], json!({}));
+    world.last("pods")["metadata"]["annotations"] = json!({"phalanx.dev/exclusive": "10s"});
+    assert_eq!(world.outcome("n2", "fenced"), DownFor { seconds: 10 });
+
+    world.get_mut("status")["servers"]["silent"] = json!(["n3"]);
+    for name in ["control plane", "web", "fenced"] {
+        assert_eq!(world.outcome("n1", name), DownUntilReturn, "{name}");
+    }
+    assert_eq!(world.outcome("n1", "worker"), KeepsServing);
+}
+
+#[test]
+fn a_replacement_needs_room_and_a_higher_priority_takes_it_from_others() {
+    let mut world = World::new();
+    world.deploy("other", &["n1"], memory("3Gi"));
+    world.last("pods")["spec"]["priority"] = 9.into();
+    world.deploy("batch", &["n3"], memory("3Gi"));
+    world.deploy("search", &["n2"], memory("2Gi"));
+
+    assert_eq!(world.outcome("n2", "search"), DownUntilReturn);
+    assert_eq!(world.line("n2", "search").reason, "no other node has 2 GiB free");
+
+    // An extra replica preempts nothing, so this happens only after the eviction.
+    world.last("pods")["spec"]["priority"] = 5.into();
+    assert_eq!(world.outcome("n2", "search"), DownFor { seconds: 350 });
+    assert_eq!(world.outcome("n2", "batch"), DownUntilReturn);
+}
+
+#[test]
+fn no_competitor_for_the_same_room_gets_a_promise() {
+    let mut world = World::new();
+    world.deploy("other", &["n1", "n3"], memory("3Gi"));
+    world.deploy("small", &["n2"], json!({}));
+    for name in ["a", "b", "c"] {
+        world.deploy(name, &["n2"], memory("1Gi"));
+    }
+
+    assert_eq!(["a", "b", "c"].map(|name| world.outcome("n2", name)), [Unknown; 3]);
+    assert_eq!(world.outcome("n2", "small"), DownFor { seconds: 15 });
+}
+
+#[test]
+fn a_local_volume_waits_for_its_node_and_names_its_backup() {
+    let mut world = World::new();
+    let node = json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["n2"]}]});
+    world.add("persistentvolumes", "", "pv", json!({"nodeAffinity": {"required": {"nodeSelectorTerms": [node]}}}));
+    world.add("persistentvolumeclaims", "shop", "data", json!({"volumeName": "pv", "accessModes": ["ReadWriteOnce"]}));
+    world.last("persistentvolumeclaims")["status"] = json!({"phase": "Bound"});
+    world.deploy("db", &["n2"], json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]}));
+
+    assert_eq!(world.outcome("n2", "db"), DownUntilReturn);
+    assert_eq!(world.line("n2", "db").reason, "its volume is there, no backup");
+
+    let made_s = jiff::Timestamp::now().as_second() - 9 * 3600;
+    let backup = json!({"madeS": made_s, "verifiedS": made_s}).to_string();
+    world.last("persistentvolumeclaims")["metadata"]["annotations"] = json!({"phalanx.dev/backup-status": backup});
+    assert_eq!(world.line("n2", "db").reason, "its volume is there, last verified backup 9h ago");
+}
+
+#[test]
+fn an_image_of_one_node_is_missing_unless_a_registry_has_it() {
+    let mut world = World::new();
+    world.last("nodes")["status"]["images"] = json!([{"names": ["example.test/site:1"]}]);
+
+    let cases = [("Never", DownUntilReturn), ("IfNotPresent", Unknown), ("Always", DownFor { seconds: 15 })];
+    for (policy, outcome) in cases {
+        let container = json!({"name": "main", "image": "example.test/site:1", "imagePullPolicy": policy});
+        world.deploy(policy, &["n3"], json!({"containers": [container]}));
+        assert_eq!(world.outcome("n3", policy), outcome, "{policy}");
+    }
+}
+
+#[test]
+fn a_lost_webhook_blocks_replacements_and_endpoints() {
+    let mut world = World::new();
+    world.deploy("beat", &["n2"], json!({}));
+    world.deploy("web", &["n1", "n2"], json!({}));
+    world.expose("web", &["web-0", "web-1"]);
+    world.deploy("policy", &["n2"], json!({"nodeName": "n2"}));
+    world.expose("policy", &["policy-0"]);
+
+    for (resource, web) in [("pods", KeepsServing), ("*", DownUntilReturn)] {
+        world.add("validatingwebhookconfigurations", "", resource, json!({}))["webhooks"] = json!([{
+            "name": "policy.test",
+            "clientConfig": {"service": {"namespace": "shop", "name": "policy"}},
+            "rules": [{"operations": ["*"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": [resource]}],
+        }]);
+
+        assert_eq!(world.line("n2", "beat").cause, Cause::Webhook);
+        assert_eq!(world.outcome("n2", "beat"), DownUntilReturn);
+        assert_eq!(world.outcome("n2", "web"), web);
+        assert_eq!(world.outcome("n1", "web"), KeepsServing);
+    }
+}
+
+#[test]
+fn the_primary_of_a_database_is_unknown_although_replicas_remain() {
+    let mut world = World::new();
+    world.deploy("db", &["n1", "n2"], json!({}));
+    world.expose("primary", &["db-1"]);
+
+    assert_eq!(world.outcome("n2", "primary"), Unknown);
+}
+
+#[test]
+fn the_public_address_needs_another_server() {
+    let mut world = World::new();
+    world.get_mut("status")["publicAddress"] = json!({"address": "192.0.2.80", "holder": "n1"});
+    assert_eq!(world.outcome("n1", "public address"), DownUntilReturn);
+
+    world.get_mut("status")["nodes"] = json!([{"name": "n2", "answers": true, "api": "https://192.0.2.2"}]);
+    assert_eq!(world.outcome("n1", "public address"), DownFor { seconds: 1 });
+}
+
+#[test]
+fn whatever_a_user_may_not_read_is_named_and_voids_every_promise() {
+    let mut world = World::new();
+    world.deploy("web", &["n1", "n2"], json!({}));
+    world.deploy("beat", &["n2"], json!({}));
+
+    for (path, not_seen) in [
+        ("/api/v1/pods", "namespaces other than shop"),
+        ("/api/v1/nodes", "nodes"),
+        ("/phalanx/v1/status", "/phalanx/v1/status"),
+    ] {
+        world.forbidden = path;
+        assert_eq!(forecast(&world.facts()).not_seen, [not_seen]);
+        assert_eq!(["web", "beat"].map(|name| world.outcome("n2", name)), [Unknown; 2]);
+    }
+}

@@ -1,0 +1,87 @@
+//! When the control plane acts on the pods of a node that has fallen silent. Pure.
+
+use std::time::{Duration, Instant};
+
+use k8s_openapi::api::core::v1::{Node, Pod};
+use phalanx_api::failover::{self, NOT_READY_AFTER_DEFAULT, REPLACE_AFTER_DEFAULT, Settings};
+use phalanx_api::volume_data::annotation;
+use phalanx_failover::outage::{Contact, Outages};
+use phalanx_failover::verdict::{Action, verdict};
+use phalanx_pods::class::Class;
+
+use crate::Facts;
+use crate::cluster::key;
+
+/// The timers of one node. All times count from its suspicion.
+pub struct Timing {
+    pub settings: Settings,
+    pub not_ready_after: Duration,
+    pub is_mass_failure: bool,
+    replace_after: Duration,
+    contact: Contact,
+    start: Instant,
+}
+
+impl Timing {
+    /// Takes a node that is marked as suspect, and that `outages` has observed.
+    pub fn new(facts: &Facts, node: &Node, outages: &Outages) -> Self {
+        let (_, name) = key(&node.metadata);
+        let setting = |key: &str| facts.settings["data"][key].as_str();
+
+        Self {
+            settings: settings(facts).for_node(|key| annotation(&node.metadata, key)),
+            not_ready_after: setting("notReadyAfter")
+                .and_then(failover::not_ready_after)
+                .unwrap_or(NOT_READY_AFTER_DEFAULT),
+            is_mass_failure: outages.is_in_mass_failure(name),
+            replace_after: setting("replaceAfter").and_then(failover::replace_after).unwrap_or(REPLACE_AFTER_DEFAULT),
+            contact: outages.contact(name),
+            start: facts.instant,
+        }
+    }
+
+    /// When a pod gets an extra replica.
+    pub fn extra(&self, class: Class) -> Option<Duration> {
+        match class {
+            Class::Interchangeable => Some(Duration::ZERO),
+            Class::Single if !self.is_mass_failure => Some(self.replace_after),
+            Class::Single | Class::Stationary => None,
+        }
+    }
+
+    /// When and how a pod is deleted.
+    pub fn deletion(&self, pod: &Pod) -> Option<(Duration, Action)> {
+        let mut now = self.start;
+        loop {
+            let verdict = verdict(pod, &self.contact, &self.settings, self.not_ready_after, now);
+            match verdict.action {
+                Action::Keep => now = verdict.until?,
+                action => return Some((now - self.start, action)),
+            }
+        }
+    }
+}
+
+/// The leader's view of the nodes before any failure.
+pub fn outages(facts: &Facts) -> Outages {
+    let mut outages = Outages::new(facts.instant);
+    outages.set_brake_percent(settings(facts).brake_percent, facts.instant);
+
+    for node in &facts.nodes {
+        outages.observe(node, facts.instant);
+    }
+    outages
+}
+
+/// How long the probes of a new pod wait before they can make it Ready.
+pub fn probe_delay(pod: &Pod) -> Duration {
+    let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
+    let probes = containers.flat_map(|container| container.startup_probe.iter().chain(&container.readiness_probe));
+    let seconds = probes.filter_map(|probe| u64::try_from(probe.initial_delay_seconds?).ok()).max();
+
+    Duration::from_secs(seconds.unwrap_or(0))
+}
+
+fn settings(facts: &Facts) -> Settings {
+    Settings::default().with_config_map(&facts.settings)
+}
