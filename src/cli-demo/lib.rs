@@ -1,4 +1,4 @@
-//! The Phalanx demo and benchmarks.
+//! The Phalanx demo, the drill and the benchmarks.
 //!
 //! These commands inject faults or generate load, and report what they measure.
 #![forbid(unsafe_code)]
@@ -7,5 +7,6 @@ pub mod bench;
 mod cadence;
 pub mod demo;
 pub mod demo_server;
+pub mod drill;
 mod profile;
-pub mod proof;
+mod proof;

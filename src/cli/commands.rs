@@ -16,7 +16,7 @@ use phalanx_cli_cluster::{
     status, token, tree, up, volume,
 };
 #[cfg(feature = "demo")]
-use phalanx_cli_demo::{bench, demo, demo_server};
+use phalanx_cli_demo::{bench, demo, demo_server, drill};
 #[cfg(feature = "kubectl")]
 use phalanx_cli_kubectl::{
     api_resources, api_versions, apply, auth, autoscale, certificate, cluster_info, compose, config, cordon, cp,
@@ -110,6 +110,9 @@ pub(crate) enum Command {
     /// Start five nodes, kill one, kill the leader, and measure the recovery
     #[cfg(feature = "demo")]
     Demo(demo::DemoArgs),
+    /// Forecast what happens if each machine loses power, and try it in a local cluster
+    #[cfg(feature = "demo")]
+    Drill(drill::DrillArgs),
     /// Start a local cluster, with one process per node
     Up(up::UpArgs),
     /// Stop or delete a cluster started by `up`, including its pods
@@ -358,7 +361,7 @@ impl Command {
         match self {
             Self::Up(_) | Self::Chaos(_) => true,
             #[cfg(feature = "demo")]
-            Self::Demo(_) | Self::Bench(_) => true,
+            Self::Demo(_) | Self::Drill(_) | Self::Bench(_) => true,
             _ => matches!(self.setting(), Setting::Member),
         }
     }
@@ -492,6 +495,8 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
     match cli.command {
         #[cfg(feature = "demo")]
         Command::Demo(args) => demo::run(args, global).await,
+        #[cfg(feature = "demo")]
+        Command::Drill(args) => drill::run(args, global).await,
         Command::Up(args) => up::run(args, global).await,
         Command::Down(args) => down::run(args, global).await,
         #[cfg(feature = "kubectl")]

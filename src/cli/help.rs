@@ -18,7 +18,7 @@ pub const GROUPS: [(&str, &[&str]); 10] = [
         &["backup", "rehearse", "restore", "recover", "check", "auth", "certificate", "authority", "encryption"],
     ),
     ("Advanced commands", &["patch", "replace", "label", "annotate", "kustomize", "convert", "proxy"]),
-    ("Faults and benchmarks", &["chaos", "simulate", "bench", "demo-server"]),
+    ("Faults and benchmarks", &["drill", "chaos", "simulate", "bench", "demo-server"]),
     (
         "Settings and information",
         &["kubeconfig", "config", "options", "completions", "cluster-info", "api-resources", "api-versions", "version"],
