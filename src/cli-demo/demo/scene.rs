@@ -110,7 +110,7 @@ impl Scene {
             self.show.stopwatches.remove(scripted);
         }
 
-        let until = format!("{0}/{0} pods Ready", self.show.replicas);
+        let until = format!("recovery to {}", counted(self.show.replicas, "pod"));
         self.show.start(title, until, Goal::Replicas, pods, now);
     }
 

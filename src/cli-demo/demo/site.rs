@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use phalanx_cli_base::CliError;
 use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::text::list_at;
@@ -71,13 +72,24 @@ pub(super) async fn until_served(
 
 /// Keeps the visitor's addresses and the speaker's URL up to date. Never returns.
 pub(super) async fn keep_resolving(clients: &Clients, stage: &Stage) {
-    let mut entrances = Vec::new();
-    loop {
-        // Without a control plane, the known addresses remain.
-        entrances = resolve(clients, &stage.visitor).await.unwrap_or(entrances);
-        stage.update(|scene| scene.choose_entrance(&entrances));
-        sleep(REFRESH).await;
-    }
+    let entrances = Mutex::new(Vec::new());
+    let resolving = async {
+        loop {
+            // Without a control plane, this takes long, and the known addresses remain.
+            if let Ok(found) = resolve(clients, &stage.visitor).await {
+                *entrances.lock() = found;
+            }
+            sleep(REFRESH).await;
+        }
+    };
+
+    let choosing = async {
+        loop {
+            stage.update(|scene| scene.choose_entrance(&entrances.lock()));
+            sleep(REFRESH).await;
+        }
+    };
+    tokio::join!(resolving, choosing);
 }
 
 /// Gives the visitor the address of each node, and returns them.

@@ -8,7 +8,7 @@ use phalanx_cluster::launcher::LocalCluster;
 use tokio::time::sleep;
 
 use super::core::Event;
-use super::scene::Mode;
+use super::scene::{Mode, Scene};
 use super::stage::Stage;
 
 /// Lets the audience see the state before the next fault.
@@ -42,17 +42,18 @@ pub(super) async fn hold(stage: &Stage, cluster: &LocalCluster) -> Result<(), Cl
         return Ok(());
     }
 
+    let is_whole = |scene: &Scene| {
+        let board = &earlier.show.board;
+        let are_back =
+            board.nodes().filter(|node| board.node_ready(node)).all(|node| scene.show.board.node_ready(node));
+        are_back && scene.show.all_stopped() && !scene.is_leaderless
+    };
     let resumed = async {
         stage.wait(|scene| scene.mode == Mode::Playing).await;
-        stage.emit(Event::Act("Waiting until you have undone your faults".into()));
-
-        let needed = || earlier.show.board.nodes().filter(|node| earlier.show.board.node_ready(node));
-        stage
-            .wait(|scene| {
-                let is_whole = needed().all(|node| scene.show.board.node_ready(node));
-                is_whole && scene.show.all_stopped() && !scene.is_leaderless
-            })
-            .await;
+        if !is_whole(&stage.scene.lock()) {
+            stage.emit(Event::Act("Waiting until you have undone your faults".into()));
+            stage.wait(is_whole).await;
+        }
     };
     tokio::select! {
         result = stage.unless_quit(resumed) => result,
