@@ -28,6 +28,7 @@ mod machine;
 mod open_files;
 mod permissions;
 mod pods;
+mod proof;
 mod rootless;
 mod services;
 mod supervision;
