@@ -6,6 +6,7 @@ selects some of `readme tutorial ci mistakes`.
 
 import json
 import os
+import re
 import select
 import socket
 import threading
@@ -23,6 +24,7 @@ BASE = [BUSYBOX]
 NEEDS: list[Package] = []
 
 SITE = "http://127.0.0.1:8100"
+SHOP = "http://127.0.0.1:8200"
 # The tutorial tells a reader who is too quick after a kill to try again.
 PATIENT_CURL = 'curl() { command curl --fail --max-time 5 --retry 20 --retry-delay 1 --retry-all-errors "$@"; }\n'
 
@@ -71,6 +73,8 @@ def tutorial(shell: Shell) -> None:
         "Deploy your own application": [SITE, "Hello"],
         "Release a change": [SITE, "Hello again"],
         "Release a bug": ["no database", "Hello again"],
+        "Drill your application": ["down for about", f"{SHOP}/  down for"],
+        "Fix the weakness": ["keeps serving", "was unplugged"],
     }
 
     for heading, script in steps.items():
@@ -87,6 +91,9 @@ def tutorial(shell: Shell) -> None:
         if heading == "Release a bug":
             shell.run("phalanx rollout undo deploy/site --to-revision 1")
             wait("the first build", lambda: http(SITE) == "Hello\n")
+
+        if heading == "Fix the weakness":
+            assert re.search(f"{SHOP}/  (kept serving|disturbed for)", output), output
 
     assert not expected, f"the tutorial lacks the steps {list(expected)}"
 
