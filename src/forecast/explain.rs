@@ -22,7 +22,7 @@ pub fn outcome(scenario: &Scenario<'_>, id: ReplicaId, fate: &Fate) -> Outcome {
     match (fate.ready_at, &fate.obstacle) {
         (Some(at), _) => scenario.down_for(at.saturating_sub(stopped_at)),
         (None, Some(Obstacle::RareImage(_) | Obstacle::Unpredictable(_))) => Outcome::Unknown,
-        (None, _) if has_operator(replica) => Outcome::Unknown,
+        (None, _) if has_operator(replica) || scenario.cluster.nodes.is_empty() => Outcome::Unknown,
         (None, _) => Outcome::DownUntilReturn,
     }
 }

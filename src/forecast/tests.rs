@@ -183,5 +183,6 @@ fn whatever_a_user_may_not_read_is_named_and_voids_every_promise() {
         world.forbidden = path;
         assert_eq!(forecast(&world.facts()).not_seen, [not_seen]);
         assert_eq!(["web", "beat"].map(|name| world.outcome("n2", name)), [Unknown; 2]);
+        assert!(!world.line("n2", "beat").reason.contains("until"), "what is hidden is not missing");
     }
 }
