@@ -43,18 +43,18 @@ pub async fn run(args: CheckArgs, global: &Global) -> Result<(), CliError> {
     let client = ApiClient::connect(global).await?;
     let facts = facts::gather(&client).await?;
     let report = Report::new(&client.server, rules::judge(&facts), &args.skip, args.fail_on);
-    print(&match global.output() {
+    let printed = print(&match global.output() {
         Output::Json => text::json(&serde_json::to_value(&report)?)?,
         Output::Yaml => text::yaml(&serde_json::to_value(&report)?)?,
         Output::Template(template) => template.render(&serde_json::to_value(&report)?, true)?,
         Output::Wide => report.text(usize::MAX),
         Output::Text | Output::Name => report.text(report::LISTED_MAX),
-    })?;
+    });
     for skip in report.unused(&args.skip) {
         warn(&format!("Warning: --skip {skip} matches no finding"));
     }
     match report.exit_code() {
-        0 => Ok(()),
+        0 => printed,
         code => Err(CliError::Exit(code)),
     }
 }

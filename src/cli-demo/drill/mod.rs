@@ -89,16 +89,17 @@ pub async fn run(args: DrillArgs, global: &Global) -> Result<(), CliError> {
     let verdict = args.tolerate.map(|tolerated| Verdict::of(&forecast, measured, tolerated));
     let report = Report { forecast, proof, ok: verdict.is_none_or(|verdict| verdict == Verdict::Passed) };
 
-    print(&match global.output() {
+    let printed = print(&match global.output() {
         Output::Json => json(&serde_json::to_value(&report)?)?,
         Output::Yaml => yaml(&serde_json::to_value(&report)?)?,
         Output::Template(template) => template.render(&serde_json::to_value(&report)?, true)?,
         Output::Wide => text::report(&report, verdict, usize::MAX),
         Output::Text | Output::Name => text::report(&report, verdict, text::SERVING_MAX),
-    })?;
+    });
 
+    // A closed pipe ends a command with 0, which must not hide the verdict.
     match verdict {
-        None | Some(Verdict::Passed) => Ok(()),
+        None | Some(Verdict::Passed) => printed,
         Some(Verdict::Unknown) => Err(CliError::Exit(EXIT_UNKNOWN)),
         Some(Verdict::Failed) => Err(CliError::Exit(EXIT_FAILURE)),
     }
