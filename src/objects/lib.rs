@@ -117,6 +117,7 @@ pub use spans::{request_step, requested_uid};
 pub use tokens::{AccountToken, AccountUser, Bearer, Tie, TokenOrder};
 pub use typed::{Api, ApiObject, TypedEvent, TypedWatch, from_object, to_object};
 pub use update::Patched;
+pub use update::pod_statuses::replace_pod_statuses;
 pub use versions::{Moment, PREFIX as VERSIONS_PREFIX, PastList, Point, Version};
 pub use warm_cache::ReadAhead;
 pub use watch::{INITIAL_EVENTS_END, ObjectEvent, ObjectWatch, WatchOptions};

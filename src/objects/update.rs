@@ -1,5 +1,7 @@
 //! Changes existing objects by update, patch or server-side apply. All three go through `modify`.
 
+pub(super) mod pod_statuses;
+
 use std::borrow::Cow;
 
 use bytes::Bytes;

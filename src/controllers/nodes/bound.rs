@@ -4,6 +4,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
+use std::time::Instant;
 
 use k8s_openapi::api::core::v1::Pod;
 
@@ -25,6 +26,11 @@ impl Bound {
         self.index.applied(pod);
         let key = self.index.shared_key(&key_of(&pod.metadata));
         self.by_node.entry(node.to_owned()).or_default().insert(key)
+    }
+
+    /// Records an own change of a known pod, so that the next pass does not repeat it.
+    pub(super) fn wrote(&mut self, pod: Arc<Pod>, now: Instant) {
+        self.index.wrote(pod, now);
     }
 
     pub fn deleted(&mut self, pod: &Pod) {

@@ -28,7 +28,7 @@ use phalanx_api::{Patch, Status};
 use phalanx_failover::outage::{Contact, Outages};
 use phalanx_failover::verdict::{Action, Marks, verdict};
 use phalanx_node_control::liveness::{Part, evict_from, node_not_ready, remember_loss, write};
-use phalanx_objects::{DeleteOptions, EventType, InformerEvent};
+use phalanx_objects::{DeleteOptions, EventType, InformerEvent, lean_pod, replace_pod_statuses};
 
 /// How often a pod without an extra replica is checked again, because its workload may have opted in.
 const OPT_IN_POLL: Duration = Duration::from_secs(5);
@@ -168,15 +168,28 @@ impl Nodes {
         }
         self.watches.singles.watch(&name, pass.singles);
 
-        let (api, options) = (self.writer.registry().unasked().api::<Pod>(), self.writer.options());
-        let marking = join_all(marked.iter().map(|pod| api.update_status(pod, &options)));
+        let marking = self.mark(&marked);
         let unasked = self.writer.unasked();
         let evicting = join_all(evicted.iter().map(|pod| self.evict(pod, &unasked, time)));
         let (marked, evicted, gone) =
             futures::join!(marking, evicting, evict_from(self.writer.registry(), node, &removed));
         remember_loss(self.writer.registry(), self.writer.recorder(), &removed).await;
-        marked.into_iter().map(|result| result.map(drop)).chain(evicted).chain([gone]).collect::<Result<(), _>>()?;
+        [marked].into_iter().chain(evicted).chain([gone]).collect::<Result<(), _>>()?;
         Ok(deadlines.into_iter().min())
+    }
+
+    /// Writes the marks of a node's pods together, so that their workloads and Services react in one pass each.
+    async fn mark(&self, pods: &[Pod]) -> Result<(), Status> {
+        let outcomes = replace_pod_statuses(self.writer.registry(), pods, self.writer.options().field_manager).await?;
+
+        let mut result = Ok(());
+        for outcome in outcomes {
+            match outcome {
+                Ok(pod) => self.pods.lock().wrote(lean_pod(pod), Instant::now()),
+                Err(status) => result = result.and(Err(status)),
+            }
+        }
+        result
     }
 
     /// Limits a verdict's marks to what the pod's class allows. Returns when that may change.
