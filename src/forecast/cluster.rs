@@ -34,6 +34,8 @@ pub struct Cluster<'a> {
     pub by_uid: HashMap<&'a str, ReplicaId>,
     pub by_node: HashMap<&'a str, Vec<ReplicaId>>,
     pub workloads: HashMap<Subject, Vec<ReplicaId>>,
+    /// The workloads that should serve, but have no Ready replica now.
+    pub unready: BTreeSet<Subject>,
     pub backends: HashMap<Key<'a>, Backends<'a>>,
     pub nodes: BTreeMap<&'a str, &'a Node>,
     pub claims: ByName<'a, PersistentVolumeClaim>,
@@ -72,6 +74,7 @@ impl<'a> Cluster<'a> {
             by_uid: HashMap::new(),
             by_node: HashMap::new(),
             workloads: HashMap::new(),
+            unready: BTreeSet::new(),
             backends: HashMap::new(),
             nodes: facts.nodes.iter().map(|node| (key(&node.metadata).1, &**node)).collect(),
             claims: ByName::new(&facts.claims),
@@ -87,6 +90,7 @@ impl<'a> Cluster<'a> {
             cluster.add(pod);
         }
         cluster.add_backends();
+        cluster.unready = cluster.find_unready();
         cluster
     }
 
@@ -99,6 +103,34 @@ impl<'a> Cluster<'a> {
     /// Whether `phalanx up` has started all nodes, which then share their addresses.
     pub fn is_local(&self) -> bool {
         !self.nodes.is_empty() && self.nodes.values().all(|node| label(&node.metadata, STARTED_BY) == Some("up"))
+    }
+
+    pub fn stateful_set(&self, workload: &Subject) -> Option<&'a StatefulSet> {
+        let set = self.stateful_sets.get(&workload.namespace, &workload.name)?;
+        (workload.kind == "StatefulSet").then_some(set)
+    }
+
+    /// Includes the workloads whose pods are all pending, evicted or refused.
+    fn find_unready(&self) -> BTreeSet<Subject> {
+        let facts = self.facts;
+        let wanted = |kind: &str, metadata: &ObjectMeta, replicas: Option<i32>| {
+            let (namespace, name) = key(metadata);
+            (replicas != Some(0) && metadata.deletion_timestamp.is_none()).then(|| Subject::new(kind, namespace, name))
+        };
+        let deployments = facts.deployments.iter();
+        let sets = facts.stateful_sets.iter();
+
+        let mut all: BTreeSet<_> = self.workloads.keys().cloned().collect();
+        all.extend(deployments.filter_map(|one| wanted("Deployment", &one.metadata, one.spec.as_ref()?.replicas)));
+        all.extend(sets.filter_map(|one| wanted("StatefulSet", &one.metadata, one.spec.as_ref()?.replicas)));
+
+        for replica in self.replicas.iter().filter(|replica| replica.is_serving) {
+            all.remove(&replica.workload);
+        }
+        for task in facts.pods.iter().filter(|pod| is_active(pod) && has_completed(pod)) {
+            all.remove(&self.workload_of(task));
+        }
+        all
     }
 
     fn add(&mut self, pod: &'a Pod) {
@@ -221,10 +253,10 @@ pub fn label<'a>(metadata: &'a ObjectMeta, key: &str) -> Option<&'a str> {
     metadata.labels.as_ref()?.get(key).map(String::as_str)
 }
 
-/// Jobs come and go, so they would make the forecast depend on the minute in which it is taken.
+/// Jobs and one-off pods come and go, so they would make the forecast depend on the minute in which it is taken.
 fn is_lasting(pod: &Pod) -> bool {
-    let is_job = controller_of(&pod.metadata).is_some_and(|owner| owner.kind == "Job");
-    is_active(pod) && !is_leaving(pod) && !is_job && !has_completed(pod)
+    let may_end = pod.spec.as_ref().and_then(|spec| spec.restart_policy.as_ref()).is_some_and(|when| when != "Always");
+    is_active(pod) && !is_leaving(pod) && !may_end && !has_completed(pod)
 }
 
 /// The pod of a Compose task stays `Running` after that.

@@ -5,12 +5,14 @@ use phalanx_failover::taints::UNREACHABLE;
 use phalanx_pods::class::{Class, Reason, classify};
 use phalanx_pods::failover::unreachable_toleration;
 use phalanx_pods::is_exclusive;
+use phalanx_pods::peers::Peer;
 use phalanx_pods::requests::Requests;
 use phalanx_pods::unschedulable::{ADVICE, Reason as Rejection};
 use phalanx_scheduler::fit::{Causes, Unschedulable};
 use serde_json::json;
 
 use crate::cluster::{Replica, ReplicaId, key, label};
+use crate::platform::{has_spare_server, more_servers};
 use crate::recovery::{Fate, Obstacle, Planner};
 use crate::scenario::Scenario;
 use crate::{Cause, Line, Outcome, Remedy, Subject, volumes};
@@ -53,6 +55,15 @@ pub fn line(scenario: &Scenario<'_>, id: ReplicaId, fate: &Fate, planner: &mut P
         _ => {}
     }
 
+    // A faster failover would only start the program without its files sooner.
+    if let Some(path) = volumes::host_path(replica.pod)
+        && classify(replica.pod, scenario.cluster).class() == Class::Stationary
+    {
+        let reason = format!("its files in {path} stay there, and a replacement would lack them");
+        return Line::new(&replica.workload, outcome.max(Outcome::Unknown), Cause::Volume, reason)
+            .remedied(replicate());
+    }
+
     // No other remedy helps a pod that no other node can run.
     let is_hindered = fate.ready_at.is_none() || matches!(fate.obstacle, Some(Obstacle::Rejected(_)));
     let basic = if is_hindered { planner.obstacle(scenario, id) } else { None };
@@ -66,7 +77,8 @@ pub fn line(scenario: &Scenario<'_>, id: ReplicaId, fate: &Fate, planner: &mut P
             .remedied(Remedy::manual("remove nodeName from its template")),
         Some(Obstacle::Rejected(why)) => {
             let cause = if why.causes.meets(Causes::RESOURCES) { Cause::Capacity } else { Cause::Placement };
-            line(cause, &rejection(replica, why)).remedied(advice(why, cause))
+            let prefix = if fate.ready_at.is_some() { "at first, " } else { "" };
+            line(cause, &format!("{prefix}{}", rejection(replica, why))).remedied(advice(why, cause))
         }
         Some(Obstacle::Webhook(name, backend)) => {
             line(Cause::Webhook, &format!("its replacement waits for the webhook {name}"))
@@ -89,9 +101,8 @@ pub fn line(scenario: &Scenario<'_>, id: ReplicaId, fate: &Fate, planner: &mut P
 pub fn volume(scenario: &Scenario<'_>, replica: &Replica<'_>) -> Option<Line> {
     let claims = Some(volumes::local_claims(scenario, replica.pod)).filter(|claims| !claims.is_empty())?;
     let reason = format!("its volume is there, {}", volumes::last_backup(&claims, scenario.cluster.facts.now));
-    let remedy = Remedy::manual("let the program replicate its data, or keep the data on network storage");
 
-    Some(Line::new(&replica.workload, Outcome::DownUntilReturn, Cause::Volume, reason).remedied(remedy))
+    Some(Line::new(&replica.workload, Outcome::DownUntilReturn, Cause::Volume, reason).remedied(replicate()))
 }
 
 pub fn for_webhook(scenario: &Scenario<'_>, backend: Option<ReplicaId>) -> Remedy {
@@ -103,6 +114,10 @@ pub fn for_webhook(scenario: &Scenario<'_>, backend: Option<ReplicaId>) -> Remed
 
 pub fn more_room() -> Remedy {
     Remedy::manual("add a node, or lower the requests")
+}
+
+fn replicate() -> Remedy {
+    Remedy::manual("let the program replicate its data, or keep the data on network storage")
 }
 
 fn load() -> Remedy {
@@ -135,9 +150,18 @@ fn class(scenario: &Scenario<'_>, replica: &Replica<'_>) -> (String, Option<Reme
             let text = "allow an extra replica, if two copies may run at once, each with its own files";
             Remedy::command(text, "annotate", workload, &["--overwrite", &format!("{EXTRA_REPLICA}=true")])
         }
+        // A fenced pod would then also stop with a server.
+        _ if !has_spare_server(scenario) => {
+            Remedy::manual(format!("{}, so that it can be fenced", more_servers(scenario).text))
+        }
         _ => {
             let patch = json!({"spec": {"template": {"metadata": {"annotations": {EXCLUSIVE: "10s"}}}}});
-            let text = "fence it, if it may also stop during a partition";
+            let strategy =
+                scenario.cluster.stateful_set(workload).and_then(|set| set.spec.as_ref()?.update_strategy.as_ref());
+            let text = match strategy.and_then(|strategy| strategy.type_.as_deref()) {
+                Some("OnDelete") => "fence it and then delete its pod, if it may also stop during a partition",
+                _ => "fence it, if it may also stop during a partition",
+            };
             Remedy::command(text, "patch", workload, &["--type=merge", "-p", &patch.to_string()])
         }
     };
@@ -152,6 +176,9 @@ fn second_node(scenario: &Scenario<'_>, replica: &Replica<'_>) -> Remedy {
 
     match classify(replica.pod, scenario.cluster) {
         reason if reason.class() == Class::Stationary => Remedy::manual(format!("run {workload} on a second node")),
+        _ if !Peer::of(replica.pod).near.is_empty() => {
+            Remedy::manual(format!("run {workload} and the pods that its affinity requires on a second node"))
+        }
         Reason::Autoscaled => Remedy::manual(format!("set minReplicas: 2 in the autoscaler of {workload}")),
         // Deleting a pod could then take the workload down.
         _ if replicas.iter().any(|id| !scenario.cluster.replicas[*id].is_serving) => {

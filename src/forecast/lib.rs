@@ -66,6 +66,7 @@ fn doubt(line: &mut Line, node: &str) {
 fn limits(cluster: &Cluster<'_>) -> Vec<String> {
     let mut limits = Vec::from_iter(platform::limit(cluster));
     limits.push("which workloads need each other, and how long a program takes to start");
+    limits.push("whether a quota, a policy, or a missing ConfigMap or Secret stops a new pod");
     limits.push("a database's own failover, and anything outside the cluster, such as a registry");
     limits.extend(cluster.webhooks.limit());
 

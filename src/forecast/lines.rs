@@ -3,10 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use phalanx_api::meta::COMPOSE_PROJECT;
 use phalanx_api::webhook::Operation;
+use phalanx_failover::surge::original;
+use phalanx_failover::verdict::Action;
 use phalanx_pods::{STATEFUL_NAME, is_exclusive};
 
-use crate::cluster::{Backends, ReplicaId, key};
+use crate::cluster::{Backends, ReplicaId, key, label};
 use crate::explain::{self, outcome};
 use crate::platform::more_servers;
 use crate::recovery::{Planner, Recovery};
@@ -15,29 +18,37 @@ use crate::webhooks::{self, LostHook};
 use crate::{Cause, Line, Outcome, Remedy, Subject};
 
 pub fn of_pods(scenario: &Scenario<'_>, planner: &mut Planner) -> Vec<Line> {
-    if !scenario.has_quorum {
-        return without_quorum(scenario);
-    }
+    let unready = &scenario.cluster.unready;
+    let mut lines = if scenario.has_quorum { with_quorum(scenario, planner) } else { without_quorum(scenario) };
 
+    lines.retain(|line| !unready.contains(&line.subject));
+    lines.extend(unready.iter().map(|workload| {
+        let Subject { kind, namespace, name } = workload;
+        let advice = Remedy::manual(format!("see `phalanx why {}/{name} -n {namespace}`", kind.to_lowercase()));
+        Line::new(workload, Outcome::Unknown, Cause::Replicas, "no replica is Ready now").remedied(advice)
+    }));
+    lines
+}
+
+fn with_quorum(scenario: &Scenario<'_>, planner: &mut Planner) -> Vec<Line> {
     let cluster = scenario.cluster;
     let recovery = planner.recover(scenario, scenario.lost);
     let affected = || recovery.fates.keys().map(|id| &cluster.replicas[*id]);
     let workloads: BTreeSet<_> = affected().map(|replica| &replica.workload).collect();
     let services: BTreeSet<_> = affected().flat_map(|replica| &replica.services).collect();
 
-    let hooks = webhooks::lost(scenario).into_iter().filter(|lost| !lost.hook.is_optional).collect();
+    let hooks = webhooks::lost(scenario);
     let lines = Lines { scenario, recovery: &recovery, hooks };
 
     let mut all: Vec<Line> = workloads.into_iter().map(|workload| lines.workload(workload, planner)).collect();
     all.extend(services.into_iter().filter_map(|service| lines.service(&cluster.backends[service], planner)));
-    all.extend(lines.hooks.iter().filter_map(|lost| lines.webhook(lost)));
+    all.extend(lines.hooks.iter().filter(|lost| !lost.hook.is_optional).filter_map(|lost| lines.webhook(lost)));
     all
 }
 
 struct Lines<'a> {
     scenario: &'a Scenario<'a>,
     recovery: &'a Recovery,
-    /// The lost webhooks that fail closed.
     hooks: Vec<LostHook<'a>>,
 }
 
@@ -45,13 +56,6 @@ impl Lines<'_> {
     fn workload(&self, workload: &Subject, planner: &mut Planner) -> Line {
         let cluster = self.scenario.cluster;
         let replicas = &cluster.workloads[workload];
-        if !replicas.iter().any(|id| cluster.replicas[*id].is_serving) {
-            let Subject { kind, namespace, name } = workload;
-            let advice = format!("see `phalanx why {}/{name} -n {namespace}`", kind.to_lowercase());
-            return Line::new(workload, Outcome::Unknown, Cause::Replicas, "no replica is Ready now")
-                .remedied(Remedy::manual(advice));
-        }
-
         let remaining = replicas.iter().filter(|id| self.survives(**id)).count();
         let line = match self.first_back(self.recovery, replicas) {
             Some((_, id)) if remaining == 0 => self.replaced(id, planner),
@@ -62,7 +66,14 @@ impl Lines<'_> {
     }
 
     fn serving(&self, workload: &Subject, remaining: usize) -> Line {
-        let line = remain(workload, remaining, self.scenario.cluster.workloads[workload].len());
+        let line = remain(self.scenario, workload, remaining);
+
+        let lost = self.scenario.cluster.workloads[workload].iter().filter(|id| self.scenario.lost.contains(id));
+        if let Some(outcome) = lost.filter_map(|id| self.stays_in_dns(*id)).max() {
+            let reason = format!("in part: {}, but its headless Service keeps the lost address", line.reason);
+            let remedy = Remedy::manual("give its clients a Service with a cluster IP");
+            return Line::new(workload, outcome, Cause::Address, reason).remedied(remedy);
+        }
 
         match self.scenario.down_for(Duration::ZERO) {
             Outcome::DownFor { seconds: ..=1 } => line,
@@ -70,6 +81,30 @@ impl Lines<'_> {
                 let reason = format!("{}, but the others get requests until the node is suspect", line.reason);
                 Line { outcome, reason, ..line }.remedied(Remedy::manual("lower the setting suspectAfter"))
             }
+        }
+    }
+
+    /// How long all Services of a lost replica resolve to it. If one does not, the others are taken to be for its peers.
+    fn stays_in_dns(&self, id: ReplicaId) -> Option<Outcome> {
+        let scenario = self.scenario;
+        let replica = &scenario.cluster.replicas[id];
+
+        let stays = replica.services.iter().map(|service| {
+            let service = scenario.cluster.backends[service].service;
+            let spec = service.spec.as_ref().filter(|spec| spec.cluster_ip.as_deref() == Some("None"))?;
+            let pod = replica.pod.spec.as_ref()?;
+
+            if spec.publish_not_ready_addresses == Some(true) && label(&service.metadata, COMPOSE_PROJECT).is_none() {
+                return Some(Outcome::DownUntilReturn);
+            }
+            let has_own_name = pod.hostname.is_some() && pod.subdomain == service.metadata.name;
+            has_own_name.then(|| scenario.down_for(scenario.timing.settings.keep_endpoints_for))
+        });
+        let stay = stays.min()??;
+
+        match scenario.timing.deletion(replica.pod) {
+            Some((at, Action::Remove)) => Some(stay.min(scenario.down_for(at))),
+            _ => Some(stay),
         }
     }
 
@@ -147,7 +182,13 @@ impl Lines<'_> {
     }
 
     fn outage(&self, lost: &LostHook<'_>) -> Outcome {
-        self.first_back(self.recovery, lost.replicas).map_or(Outcome::DownUntilReturn, |(outcome, _)| outcome)
+        match self.first_back(self.recovery, lost.replicas) {
+            // A call to a Service without endpoints fails at once.
+            None if lost.hook.is_optional => Outcome::KeepsServing,
+            None => Outcome::DownUntilReturn,
+            Some(_) if lost.hook.is_optional => self.scenario.down_for(lost.hook.timeout),
+            Some((outcome, _)) => outcome,
+        }
     }
 
     fn survives(&self, id: ReplicaId) -> bool {
@@ -187,13 +228,18 @@ fn without_quorum(scenario: &Scenario<'_>) -> Vec<Line> {
         } else if stopped.iter().any(|replica| !replica.services.is_empty()) {
             down("in part: without a quorum, its lost replicas keep getting requests")
         } else {
-            remain(workload, remaining, ids.len())
+            remain(scenario, workload, remaining)
         });
     }
     lines
 }
 
-fn remain(workload: &Subject, remaining: usize, all: usize) -> Line {
+fn remain(scenario: &Scenario<'_>, workload: &Subject, remaining: usize) -> Line {
+    let cluster = scenario.cluster;
+    // A pod and its extra replica count as one.
+    let slots: BTreeSet<_> = cluster.workloads[workload].iter().map(|id| original(cluster.replicas[*id].pod)).collect();
+    let all = slots.len().max(remaining);
+
     let verb = if remaining == 1 { "remains" } else { "remain" };
     Line::new(workload, Outcome::KeepsServing, Cause::Replicas, format!("{remaining} of {all} replicas {verb}"))
 }

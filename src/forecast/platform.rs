@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use phalanx_controllers::loadbalancers::{address, can_answer, holder};
+use phalanx_controllers::loadbalancers::{address, can_answer, holder, networks};
 use phalanx_local::status::{FloatingAddress, Kind, NodeRow};
 
 use crate::cluster::{Cluster, key};
@@ -24,10 +24,18 @@ pub fn lines(scenario: &Scenario<'_>) -> Vec<Line> {
 pub fn limit(cluster: &Cluster<'_>) -> Option<&'static str> {
     let facts = cluster.facts;
     let is_held = facts.status.public_address.as_ref().is_some_and(|address| address.holder.is_some());
-    let limit = "how visitors reach the Ingress: no server holds a public address (phalanx.dev/public-address), \
-                 and a node's own address is lost with it";
+    let mut ports = facts.services.iter().filter_map(|service| service.spec.as_ref()?.ports.as_ref()).flatten();
+    let uses_nodes = facts.has_ingress && !is_held || ports.any(|port| port.node_port.is_some());
+    let limit = "whether visitors use a node's own address, which is lost with it; \
+                 an Ingress can have a public address instead";
 
-    (facts.has_ingress && !is_held && !cluster.is_local()).then_some(limit)
+    (uses_nodes && !cluster.is_local()).then_some(limit)
+}
+
+/// Whether the quorum survives the loss of any one voter.
+pub fn has_spare_server(scenario: &Scenario<'_>) -> bool {
+    let servers = scenario.cluster.facts.status.servers.as_ref();
+    servers.is_some_and(|servers| servers.voters.iter().all(|voter| servers.without(voter).is_some()))
 }
 
 pub fn more_servers(scenario: &Scenario<'_>) -> Remedy {
@@ -84,10 +92,14 @@ fn load_balancers(scenario: &Scenario<'_>) -> impl Iterator<Item = Line> {
 
         Some(if !scenario.has_quorum {
             line(Outcome::DownUntilReturn, "cannot move without a quorum").remedied(more_servers(scenario))
-        } else if scenario.other_nodes().any(can_answer) {
+        } else if scenario
+            .other_nodes()
+            .any(|node| can_answer(node) && networks(node).is_none_or(|all| all.have(address)))
+        {
             line(scenario.down_for(Duration::ZERO), "moves to another node")
         } else {
-            line(Outcome::DownUntilReturn, "can move to no other node").remedied(Remedy::manual("add a node with root"))
+            line(Outcome::DownUntilReturn, "can move to no other node")
+                .remedied(Remedy::manual("add a node with root in its network"))
         })
     })
 }

@@ -18,7 +18,7 @@ use phalanx_scheduler::fit::Unschedulable;
 use phalanx_scheduler::preemption::{Fruitless, Preemption};
 use phalanx_scheduler::profiles::{self, CONFIG_KEY, Profiles};
 
-use crate::cluster::{Replica, ReplicaId, key};
+use crate::cluster::{Replica, ReplicaId, key, label};
 use crate::scenario::Scenario;
 use crate::timing::probe_delay;
 use crate::webhooks::{self, LostHook};
@@ -280,6 +280,12 @@ impl<'a> Run<'a> {
         let mut replacement = self.planner.replacement(self.scenario, id)?;
         replacement.preempts &= may_preempt;
 
+        if self.has_newer_template(id) {
+            return Err(Obstacle::Unpredictable(
+                "its replacement gets a newer template, which may not work".to_owned(),
+            ));
+        }
+
         let created_at = self.admit(id, now)?;
         let node = self.place(id, &replacement, now)?;
         // The pod stays on that node, although it cannot start.
@@ -300,6 +306,14 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
+    fn has_newer_template(&self, id: ReplicaId) -> bool {
+        let Replica { pod, workload, .. } = &self.scenario.cluster.replicas[id];
+        let set = self.scenario.cluster.stateful_set(workload);
+        let newest = set.and_then(|set| set.status.as_ref()?.update_revision.as_deref());
+
+        newest.is_some() && newest != label(&pod.metadata, "controller-revision-hash")
+    }
+
     /// Returns when the webhooks have let a replacement pass.
     fn admit(&mut self, id: ReplicaId, now: Duration) -> Result<Duration, Obstacle> {
         let cluster = self.scenario.cluster;
@@ -315,7 +329,8 @@ impl<'a> Run<'a> {
 
             let obstacle = Obstacle::Webhook(hook.name.clone(), replicas.first().copied());
             let hangs = now < emptied_at && !replicas.is_empty();
-            if hook.is_optional && hangs {
+            // Later calls fail quickly, because the server knows that the pod does not answer.
+            if hook.is_optional && hangs && now.is_zero() {
                 admitted_at += hook.timeout;
                 self.fates.entry(id).or_default().obstacle = Some(obstacle);
             } else if !hook.is_optional && (hangs || !replicas.contains(&id)) {

@@ -186,3 +186,48 @@ fn whatever_a_user_may_not_read_is_named_and_voids_every_promise() {
         assert!(!world.line("n2", "beat").reason.contains("until"), "what is hidden is not missing");
     }
 }
+
+#[test]
+fn a_workload_that_is_down_already_never_passes() {
+    let mut world = World::new();
+    world.deploy("pending", &[""], json!({}));
+    world.deploy("stopped", &[], json!({}));
+    world.add("pods", "shop", "debug", json!({"nodeName": "n1", "restartPolicy": "Never"}));
+
+    for loss in forecast(&world.facts()).nodes {
+        let lines = loss.lines.iter().map(|line| (line.subject.name.as_str(), line.outcome));
+        assert_eq!(Vec::from_iter(lines), [("pending", Unknown), ("control plane", KeepsServing)]);
+    }
+}
+
+#[test]
+fn clients_that_have_only_a_headless_service_keep_the_lost_address() {
+    let mut world = World::new();
+    world.deploy("db", &["n1", "n2"], json!({"hostname": "db", "subdomain": "peers"}));
+    world.expose("peers", &["db-0", "db-1"]);
+    world.last("services")["spec"]["clusterIP"] = "None".into();
+    assert_eq!(world.outcome("n2", "db"), DownFor { seconds: 50 });
+
+    world.last("services")["spec"]["publishNotReadyAddresses"] = true.into();
+    assert_eq!(world.outcome("n2", "db"), DownUntilReturn);
+
+    world.expose("clients", &["db-0", "db-1"]);
+    assert_eq!(world.outcome("n2", "db"), KeepsServing);
+}
+
+#[test]
+fn no_command_separates_a_pod_from_its_files_or_ties_it_to_the_only_server() {
+    let mut world = World::new();
+    let container = json!({"name": "main", "volumeMounts": [{"name": "v"}]});
+    let volume = json!({"name": "v", "hostPath": {"path": "/srv"}});
+    world.deploy("files", &["n2"], json!({"containers": [container], "volumes": [volume]}));
+    world.deploy("queue", &["n2"], json!({}));
+    world.last("deployments")["spec"]["strategy"] = json!({"type": "Recreate"});
+    let has_command = |world: &World, name| !world.line("n2", name).remedy.unwrap().command.is_empty();
+
+    assert!(!has_command(&world, "files"));
+    assert!(has_command(&world, "queue"));
+
+    world.get_mut("status")["servers"]["voters"] = json!(["n1"]);
+    assert!(!has_command(&world, "queue"));
+}

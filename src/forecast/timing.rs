@@ -75,11 +75,16 @@ pub fn outages(facts: &Facts) -> Outages {
 
 /// How long the probes of a new pod wait before they can make it Ready.
 pub fn probe_delay(pod: &Pod) -> Duration {
-    let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
+    let containers = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten().chain(&spec.containers));
     let probes = containers.flat_map(|container| container.startup_probe.iter().chain(&container.readiness_probe));
-    let seconds = probes.filter_map(|probe| u64::try_from(probe.initial_delay_seconds?).ok()).max();
 
-    Duration::from_secs(seconds.unwrap_or(0))
+    let number = |field: Option<i32>| u64::from(field.unwrap_or(0).unsigned_abs());
+    let delays = probes.map(|probe| {
+        let repetitions = number(probe.success_threshold).saturating_sub(1);
+        number(probe.initial_delay_seconds) + repetitions * number(probe.period_seconds)
+    });
+
+    Duration::from_secs(delays.max().unwrap_or(0))
 }
 
 fn settings(facts: &Facts) -> Settings {

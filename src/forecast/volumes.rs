@@ -22,6 +22,17 @@ pub fn local_claims<'a>(scenario: &Scenario<'a>, pod: &Pod) -> Vec<&'a Persisten
     local.map(|(claim, _)| claim).collect()
 }
 
+/// A directory or file of the machine that the pod may write to.
+pub fn host_path(pod: &Pod) -> Option<&str> {
+    let spec = pod.spec.as_ref()?;
+    let mounts = spec.containers.iter().flat_map(|container| container.volume_mounts.iter().flatten());
+
+    mounts.filter(|mount| mount.read_only != Some(true)).find_map(|mount| {
+        let volume = spec.volumes.iter().flatten().find(|volume| volume.name == mount.name)?;
+        Some(volume.host_path.as_ref()?.path.as_str())
+    })
+}
+
 /// When the last of a pod's volumes can be attached to another node.
 pub fn detached_at(scenario: &Scenario<'_>, pod: &Pod) -> Duration {
     let names = bound(scenario, pod).filter_map(|(_, volume)| name_on_nodes(volume).filter(|_| !is_shared(volume)));

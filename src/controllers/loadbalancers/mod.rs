@@ -19,7 +19,7 @@ use k8s_openapi::api::networking::v1::IngressClass;
 use parking_lot::Mutex;
 
 use self::core::{Nodes, Plan, View};
-pub use self::core::{address, can_answer, holder};
+pub use self::core::{address, can_answer, holder, networks};
 use super::index::Index;
 use super::ownership::key_of;
 use super::pods::failover::Doubt;
