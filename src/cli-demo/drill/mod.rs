@@ -77,9 +77,10 @@ impl Verdict {
 /// Runs the command.
 pub async fn run(args: DrillArgs, global: &Global) -> Result<(), CliError> {
     let client = ApiClient::connect(global).await?;
-    let current = async || Box::pin(forecast(&client, &args.nodes, global.namespace.as_deref())).await;
+    // A URL may depend on any namespace.
+    let current = async || Box::pin(forecast(&client, &args.nodes, None)).await;
 
-    let forecast = current().await?;
+    let forecast = Box::pin(forecast(&client, &args.nodes, global.namespace.as_deref())).await?;
     let proof = match args.proof.is_requested() {
         true => Some(Box::pin(proof::run(&args.proof, global, &client, &args.nodes, current)).await?),
         false => None,

@@ -25,7 +25,11 @@ pub(super) struct Hold {
 impl Hold {
     pub fn of(loss: &Loss) -> Self {
         let outage = short_outage(loss);
-        Self { min: outage + STEADY, max: outage * 2 + MARGIN }
+        // The effects of a lasting outage can begin late, as when a lease or a cache expires.
+        let short = Outcome::DownFor { seconds: SHORT_OUTAGE_MAX.as_secs() };
+        let floor = if loss.lines.iter().any(|line| line.outcome > short) { MARGIN } else { Duration::ZERO };
+
+        Self { min: floor.max(outage + STEADY), max: outage * 2 + MARGIN }
     }
 }
 
@@ -120,6 +124,7 @@ mod tests {
     #[test]
     fn only_a_short_outage_is_waited_for() {
         assert_eq!(Hold::of(&loss("n1", &[Outcome::DownUntilReturn, Outcome::Unknown, LONG])).max, MARGIN);
+        assert_eq!(Hold::of(&loss("n1", &[Outcome::DownUntilReturn])).min, MARGIN);
 
         let hold = Hold::of(&loss("n1", &[LONG, SHORT]));
         assert_eq!((hold.min.as_secs(), hold.max.as_secs()), (20, 50));
