@@ -124,7 +124,11 @@ impl Scene {
         let servers = || self.show.nodes.iter().filter(|node| node.server);
         let dead = servers().filter(|node| self.show.board.is_killed(&node.name)).count();
 
-        if dead * 2 > servers().count() { Some("No quorum") } else { self.is_leaderless.then_some("No leader") }
+        if dead > 0 && dead * 2 >= servers().count() {
+            Some("No quorum")
+        } else {
+            self.is_leaderless.then_some("No leader")
+        }
     }
 
     /// Returns the results. `measured` has only the stopwatches of the steps.

@@ -1,5 +1,6 @@
 //! Serves a speaker: the console, the pauses between steps, and the faults that the speaker injects.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use phalanx_cli_base::{CliError, Global};
@@ -10,6 +11,7 @@ use tokio::time::sleep;
 use super::core::Event;
 use super::scene::{Mode, Scene};
 use super::stage::Stage;
+use super::visitor::TIMEOUT;
 
 /// Lets the audience see the state before the next fault.
 const PAUSE: Duration = Duration::from_millis(1500);
@@ -42,6 +44,7 @@ pub(super) async fn hold(stage: &Stage, cluster: &LocalCluster) -> Result<(), Cl
         return Ok(());
     }
 
+    let failed_before = stage.visitor.tally().failed;
     let is_whole = |scene: &Scene| {
         let board = &earlier.show.board;
         let are_back =
@@ -53,6 +56,13 @@ pub(super) async fn hold(stage: &Stage, cluster: &LocalCluster) -> Result<(), Cl
         if !is_whole(&stage.scene.lock()) {
             stage.emit(Event::Act("Waiting until you have undone your faults".into()));
             stage.wait(is_whole).await;
+        }
+
+        let had_faults = stage.scene.lock().show.stopwatches.len() > earlier.show.stopwatches.len();
+        if had_faults {
+            // Their last requests may still time out.
+            sleep(TIMEOUT).await;
+            stage.excused.fetch_add(stage.visitor.tally().failed - failed_before, Ordering::SeqCst);
         }
     };
     tokio::select! {

@@ -1,6 +1,6 @@
 //! The state that the demo's tasks share. It prints each change, and wakes those that wait for one.
 
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -24,6 +24,8 @@ pub(super) struct Stage {
     pub begun: Instant,
     /// The measurements before the user began to inject faults, which do not count against the demo.
     before_stay: OnceLock<(Tally, CpuWait)>,
+    /// The requests that failed because of the faults that the user injected during a pause.
+    pub excused: AtomicU64,
     changed: watch::Sender<()>,
     pub quit: CancellationToken,
     /// The exit code if the demo is quit early.
@@ -46,6 +48,7 @@ impl Stage {
             visitor: Arc::default(),
             begun: Instant::now(),
             before_stay: OnceLock::new(),
+            excused: AtomicU64::new(0),
             changed: watch::Sender::new(()),
             quit: CancellationToken::new(),
             // In the live view, quitting is a key press such as Ctrl-C. Otherwise it means that the output was closed.
@@ -115,7 +118,11 @@ impl Stage {
 
     /// Returns the measurements that decide the result. The first call fixes them.
     pub fn measurements(&self) -> (Tally, CpuWait) {
-        *self.before_stay.get_or_init(|| (self.visitor.tally(), CpuWait::measure(self.begun.elapsed())))
+        *self.before_stay.get_or_init(|| {
+            let mut tally = self.visitor.tally();
+            tally.failed -= self.excused.load(Ordering::SeqCst);
+            (tally, CpuWait::measure(self.begun.elapsed()))
+        })
     }
 
     pub fn interrupted(&self) -> CliError {

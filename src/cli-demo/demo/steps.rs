@@ -37,8 +37,10 @@ pub(super) async fn fail_and_recover(
 
     // Pick an agent, so that the control plane keeps its quorum after the second kill.
     let agents: Vec<&str> = nodes.iter().filter(|n| !n.server).map(|n| n.name.as_str()).collect();
-    let victim = stage.scene.lock().show.board.busiest(agents).map(str::to_owned);
-    let victim = victim.ok_or_else(|| CliError::new("no node to kill: no agent runs a pod"))?;
+    let busiest = stage.scene.lock().show.board.busiest(agents.iter().copied()).map(str::to_owned);
+    // An agent that the speaker has killed returns without pods.
+    let victim = busiest.or_else(|| agents.first().map(ToString::to_string));
+    let victim = victim.ok_or_else(|| CliError::new("no node to kill: the cluster has no agent"))?;
     stage.emit(Event::Act(format!("Unplugging node {victim}")));
     let before = read_trees(stage, cluster, Some).await?;
     unplug(stage, cluster, &victim, false).await?;
