@@ -95,7 +95,7 @@ impl Comparison<'_> {
         let pods = counted(restarted.len(), "pod");
         Some(Recovery {
             fault: "node",
-            summary: format!("node {lost}: the leader {leader} noticed, and its ReplicaSet actor replaced {pods}"),
+            summary: format!("node {lost}: the leader {leader} noticed, and its ReplicaSet actor created {pods}"),
             noticed_by: format!("{}@{leader}", watcher.path),
             restarted_by: format!("{}@{leader}", replica_set.path),
             restarted,
