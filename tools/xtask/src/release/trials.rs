@@ -11,7 +11,8 @@ use crate::one_build::artifacts;
 use crate::{Missing, Result, ignored, output, root, run, target_dir, workspace};
 
 /// The slow checks of `tests/programs/` by part. All others belong to the part `programs`.
-const SLOW_PROGRAMS: [(&str, &[&str]); 4] = [
+const SLOW_PROGRAMS: [(&str, &[&str]); 5] = [
+    ("drill", &["drill", "drill_application"]),
     ("kubernetes", &["admission", "kubernetes"]),
     ("machines", &["cluster_file", "install", "public_address", "virtual_ip"]),
     ("production", &["disaster", "production", "volume_faults"]),
