@@ -10,7 +10,7 @@ from collections import Counter
 
 from drills import planted, remedies
 from drills.cluster import Cluster
-from drills.forecast import Forecast
+from drills.forecast import Forecast, Outcome
 from drills.loss import observe
 from drills.plan import Plan, Shape
 from drills.scene import Scene
@@ -68,7 +68,7 @@ class Judge:
 
     def compare(self, scene: Scene, case: str) -> Forecast:
         forecast = scene.forecast()
-        loss = observe(scene, max(forecast[name].seconds for name in scene.workloads))
+        loss = observe(scene, [name for name in scene.workloads if forecast[name].outcome is Outcome.DOWN_FOR])
 
         print(f"{case}: {len(scene.workloads)} workloads, a lag of {loss.lag_seconds:.1f} s", flush=True)
         for name, seen in loss.workloads.items():

@@ -36,28 +36,26 @@ def check(machine: Machine) -> str:
     for kind in ("orders", "carts"):
         wait(f"the application to accept {kind}", partial(customers.write, kind))
 
-    arguments = ["drill", "--yes", "--output=json", *(f"--prove={url}" for url in URLS)]
-    proof = json.loads(run(machine.phalanx, "--dir", cluster.directory, *arguments, timeout=PROOF_SECONDS_MAX))["proof"]
-    assert sorted(trial["name"] for trial in proof["nodes"]) == cluster.shape.nodes
-
     outcomes = set()
     failures = []
-    for trial in proof["nodes"]:
-        lines = forecast.parse(proof, trial["name"], NAMESPACE)
-        measurements = {measured["url"]: measured for measured in trial["urls"]}
-        for url, tiers in URLS.items():
+    # One at a time, because requests that wait for a lost tier occupy all threads of the web tier.
+    for url, tiers in URLS.items():
+        proof = prove(cluster, url)
+        for trial in proof["nodes"]:
+            lines = forecast.parse(proof, trial["name"], NAMESPACE)
             line = max((lines[tier] for tier in tiers), key=Line.severity)
             outcomes.add(line.outcome)
 
-            text = f"{trial['name']}: the forecast was {line}, and the measurement {measurements[url]}"
+            (measured,) = trial["urls"]
+            text = f"{trial['name']}: the forecast was {line}, and the measurement {measured}"
             print(text, flush=True)
-            if not matches(line, measurements[url]):
+            if not matches(line, measured):
                 failures.append(text)
 
     assert not failures, "\n".join(failures)
     assert outcomes == set(Outcome) - {Outcome.UNKNOWN}, f"only these outcomes occurred: {outcomes}"
     wait("the order to be there", lambda: not list(customers.problems("orders")))
-    return f"{len(URLS)} URLs, {len(proof['nodes'])} nodes"
+    return f"{len(URLS)} URLs, {len(cluster.shape.nodes)} nodes"
 
 
 def deploy(cluster: Cluster) -> None:
@@ -72,6 +70,15 @@ def deploy(cluster: Cluster) -> None:
 
     replicas = sum(tier.replicas for tier in TIERS.values())
     wait("the application", lambda: sum(map(is_ready, cluster.items("v1", "Pod", NAMESPACE))) == replicas, 300)
+
+
+def prove(cluster: Cluster, url: str) -> Object:
+    arguments = ["drill", "--prove", url, "--yes", "--output=json"]
+    output = run(cluster.machine.phalanx, "--dir", cluster.directory, *arguments, timeout=PROOF_SECONDS_MAX)
+
+    proof: Object = json.loads(output)["proof"]
+    assert sorted(trial["name"] for trial in proof["nodes"]) == cluster.shape.nodes
+    return proof
 
 
 def matches(line: Line, measured: Object) -> bool:

@@ -15,7 +15,7 @@ from .manifests import new
 from .plan import IMAGE, RARE_IMAGE, Shape
 
 # In seconds. The first is above its default, to avoid false alarms on a busy machine.
-SETTINGS = {"suspectAfter": 0.75, "replaceAfter": 8, "notReadyAfter": 12, "evictAfter": 7}
+SETTINGS = {"suspectAfter": 1, "replaceAfter": 8, "notReadyAfter": 12, "evictAfter": 7}
 EVICTION_SECONDS = SETTINGS["notReadyAfter"] + SETTINGS["evictAfter"]
 REQUEST_SECONDS_MAX = 5
 
@@ -32,7 +32,7 @@ class Cluster(harness.Cluster):
         self.phalanx("up", "--detach", "--runtime=oci", f"--nodes={len(shape.nodes)}", f"--servers={shape.servers}")
 
     def prepare(self) -> None:
-        data = {key: f"{seconds * 1000:.0f}ms" for key, seconds in SETTINGS.items()}
+        data = {key: f"{seconds}s" for key, seconds in SETTINGS.items()}
         self.put("kube-system", new("v1", "ConfigMap", "phalanx-failover", data=data))
         self.put("", new("scheduling.k8s.io/v1", "PriorityClass", "high", value=1000))
         self.phalanx("annotate", "nodes", "--all", "--overwrite", "phalanx.dev/not-ready-at-once=false")

@@ -4,10 +4,13 @@ import re
 import time
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import datetime
 
+from comparison.values import Object
 from harness import wait
+from harness.machine import is_ready
 
-from .cluster import EVICTION_SECONDS
+from .cluster import EVICTION_SECONDS, SETTINGS
 from .plan import FIRST, LAST
 from .scene import Scene, app
 from .visitor import Request, Visitor
@@ -16,8 +19,6 @@ from .visitor import Request, Visitor
 STREAK = 10
 # How much an outage may differ from its forecast on an idle machine.
 SLACK_SECONDS = 3
-# A later recovery is not waited for.
-WATCH_SECONDS_MAX = 90
 
 
 @dataclass(frozen=True)
@@ -44,12 +45,12 @@ class Seen:
 class Loss:
     workloads: dict[str, Seen]
     accepted_writes: bool
-    # How long the slower sentinel took for the detection and its start.
+    # The longest time that the detection and the start of a replacement took.
     lag_seconds: float
 
 
-def observe(scene: Scene, longest_seconds: float) -> Loss:
-    """Watches beyond the eviction, and beyond the longest outage that is forecast to end."""
+def observe(scene: Scene, recovering: list[str]) -> Loss:
+    """Watches beyond the eviction, and until the workloads serve that are forecast to recover."""
     cluster = scene.cluster
     victim = scene.plan.victim
     visitor = Visitor({name: scene.addresses[name] for name in scene.workloads})
@@ -69,14 +70,21 @@ def observe(scene: Scene, longest_seconds: float) -> Loss:
         if accepted_writes:
             detected = replacement(visitor, FIRST, unplugged)
             lag = max(detected, replacement(visitor, LAST, unplugged) - EVICTION_SECONDS) - unplugged
+            assert lag < EVICTION_SECONDS, f"a sentinel was {lag:.0f} s late, so no outcomes can be told apart"
 
-        watch_seconds = min(max(longest_seconds, EVICTION_SECONDS + lag), WATCH_SECONDS_MAX) + lag + SLACK_SECONDS
-        ended = finish(visitor, unplugged + watch_seconds)
+        with suppress(AssertionError):  # The verdict reports those that stay down.
+            wait_for_service(visitor, set(recovering), count=2)
+        ended = finish(visitor, max(time.monotonic(), unplugged + EVICTION_SECONDS + 2 * lag + SLACK_SECONDS))
+
+        if accepted_writes:
+            # A sentinel may have been at the front of a long queue.
+            started = [pod for pod in scene.pods() if is_ready(pod) and pod["metadata"]["uid"] not in old]
+            lag = max([lag, *(SETTINGS["suspectAfter"] + start_seconds(pod) for pod in started)])
 
         cluster.start(victim)
         hopeless = beyond_recovery(scene)
         down = set(scene.workloads) - hopeless
-        with suppress(AssertionError):  # The verdict reports those that remain.
+        with suppress(AssertionError):
             wait_for_service(visitor, down, STREAK)
 
     def seen(name: str) -> Seen:
@@ -87,6 +95,11 @@ def observe(scene: Scene, longest_seconds: float) -> Loss:
         return Seen(kept_serving, outage(requests), name not in down | hopeless)
 
     return Loss({name: seen(name) for name in scene.workloads}, accepted_writes, lag)
+
+
+def start_seconds(pod: Object) -> float:
+    times = {condition["type"]: condition["lastTransitionTime"] for condition in pod["status"]["conditions"]}
+    return (datetime.fromisoformat(times["Ready"]) - datetime.fromisoformat(times["PodScheduled"])).total_seconds()
 
 
 def beyond_recovery(scene: Scene) -> set[str]:

@@ -1,6 +1,6 @@
 """Generates a cluster from a seed, and the workloads for the loss of each of its nodes."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from random import Random
 
 from comparison.values import Object
@@ -54,6 +54,8 @@ class Workload:
     shares: dict[str, float] = field(default_factory=dict)
     has_claim: bool = False
     is_guarded: bool = False
+    # Two if its replacement may have to wait for another pod to start or to end.
+    steps: int = 1
     # Only takes up room, so a remedy may delete it.
     is_ballast: bool = False
     # The cause for which nobody can know its outcome.
@@ -129,7 +131,7 @@ class Plan:
             Workload("affine", home, pod={"affinity": affinity}, annotations=self.any_class()),
             Workload("apart", [self.victim, self.spare], pod=rule("podAntiAffinity", "apart")),
             Workload("repelled", home, pool=[self.victim, self.spare], pod=rule("podAntiAffinity", "cpu-ballast-0")),
-            Workload("follower", home, pod=rule("podAffinity", self.dice.choice([FIRST, LAST]))),
+            Workload("follower", home, pod=rule("podAffinity", self.dice.choice([FIRST, LAST])), steps=2),
         ]
 
     def capacity(self, resource: str, others: list[str]) -> list[Workload]:
@@ -148,12 +150,15 @@ class Plan:
             case "full":
                 return [*ballast, sized("large", self.victim, 0.4, self.any_class())]
             case "rivals":
-                # Between rivals of one class, chance would decide.
-                classes = enumerate(self.dice.sample([EXTRA, {}, NO_EXTRA], 2))
-                return [*ballast, *(sized(f"rival-{index}", self.victim, 0.2, each) for index, each in classes)]
+                rivals = [sized(f"rival-{index}", self.victim, 0.2, self.any_class()) for index in range(2)]
+                # Chance decides between equals.
+                if rivals[0].annotations == rivals[1].annotations:
+                    rivals = [replace(rival, unknowable="capacity") for rival in rivals]
+                return [*ballast, *rivals]
             case _:
                 urgent = sized("urgent", self.victim, 0.4, self.any_class())
                 urgent.pod = {"priorityClassName": "high"}
+                urgent.steps = 2
                 ballast[0].pod = {}
                 return [*ballast, urgent]
 
@@ -163,7 +168,7 @@ class Plan:
             Workload(WEBHOOK, [self.victim]),
             Workload(WEBHOOK, [self.spare]),
         ]
-        guarded = Workload("guarded", [self.victim], annotations=self.any_class(), is_guarded=True)
+        guarded = Workload("guarded", [self.victim], annotations=self.any_class(), is_guarded=True, steps=2)
         return [*self.dice.choices(backends, weights=[2, 2, 1]), guarded]
 
     def images(self) -> list[Workload]:

@@ -30,9 +30,13 @@ def matches(line: Line, seen: Seen, workload: Workload, lag_seconds: float) -> b
         case Outcome.DOWN_FOR:
             if seen.kept_serving or seen.outage_seconds is None or not seen.is_back:
                 return False
-            # A busy machine only lengthens an outage.
-            return -SLACK_SECONDS <= seen.outage_seconds - line.seconds <= SLACK_SECONDS + lag_seconds
+            return -SLACK_SECONDS <= seen.outage_seconds - line.seconds <= lateness_max(workload, lag_seconds)
         case Outcome.UNKNOWN:
             return line.cause == workload.unknowable
         case Outcome.DOWN_UNTIL_RETURN:
             return seen.outage_seconds is None and (seen.is_back or bool(LASTING.search(line.reason)))
+
+
+def lateness_max(workload: Workload, lag_seconds: float) -> float:
+    """A busy machine only lengthens an outage, so the lower bound does not depend on the lag."""
+    return workload.steps * (SLACK_SECONDS + lag_seconds)
