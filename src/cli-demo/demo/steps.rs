@@ -12,7 +12,7 @@ use phalanx_cluster::launcher::LocalCluster;
 use super::core::{Event, Node, Show};
 use super::speaker::breathe;
 use super::stage::Stage;
-use super::supervision::{Fault, SCHEDULER, Trees};
+use super::supervision::{Fault, SCHEDULER, Trees, leader_of};
 use super::verdict::with_kept_log;
 
 /// Timeout for each recovery.
@@ -95,11 +95,10 @@ async fn crash_container(stage: &Stage, cluster: &LocalCluster) -> Result<(), Cl
 }
 
 async fn crash_scheduler(stage: &Stage, cluster: &LocalCluster) -> Result<(), CliError> {
-    let node = leader(&cluster.view(), None).await?;
+    let (node, before) = read_trees(stage, cluster, |trees| Some((leader_of(&trees)?.to_owned(), trees))).await?;
     stage.emit(Event::Leader(Some(node.clone())));
     stage.emit(Event::Act(format!("Killing the scheduler's actor on {node}")));
 
-    let before = read_trees(stage, cluster, Some).await?;
     cluster.ask(&node, &AdminRequest::CrashActor { path: SCHEDULER.into() }).await.map_err(CliError::new)?;
     explain(stage, cluster, Fault::Scheduler { node: &node }, &before).await
 }

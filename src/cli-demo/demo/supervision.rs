@@ -43,7 +43,13 @@ impl Fault<'_> {
             Self::Container { node, pod } => {
                 change.restart("container", node, &format!("{PODS}/{NAMESPACE}_{pod}/containers/web"))
             }
-            Self::Scheduler { node } => change.restart("scheduler", node, SCHEDULER),
+            Self::Scheduler { node } => change.restart("scheduler", node, SCHEDULER).or_else(|| {
+                // An overload can cause an election, which replaces the scheduler's supervisor too.
+                let leader = leader_of(after)?;
+                let summary =
+                    format!("scheduler: an election intervened, and {leader} restarted the whole control plane");
+                Some(Recovery { fault: "scheduler", summary, ..change.takeover(node)? })
+            }),
             Self::Node(lost) => change.replacement(lost),
             Self::Leader(lost) => change.takeover(lost),
         }
@@ -86,7 +92,7 @@ impl Comparison<'_> {
     }
 
     fn replacement(&self, lost: &str) -> Option<Recovery> {
-        let leader = self.leader()?;
+        let leader = leader_of(self.after)?;
         let watcher = find(self.after, leader, &format!("{CONTROL}/nodes/{lost}"))?;
         let replica_set = self.children(leader, REPLICA_SETS).max_by_key(|actor| actor.messages)?;
         let by_node = self.after.keys().map(|node| self.new_children(node, PODS));
@@ -103,7 +109,7 @@ impl Comparison<'_> {
     }
 
     fn takeover(&self, lost: &str) -> Option<Recovery> {
-        let leader = self.leader()?;
+        let leader = leader_of(self.after)?;
         let (parent, _) = CONTROL.rsplit_once('/')?;
         let restarted = self.new_children(leader, parent).filter(|control| !control.is_empty())?;
         let actors = self.after[leader].iter().filter(|actor| actor.path.starts_with(CONTROL)).count();
@@ -118,10 +124,6 @@ impl Comparison<'_> {
             restarted_by: format!("{parent}@{leader}"),
             restarted,
         })
-    }
-
-    fn leader(&self) -> Option<&str> {
-        self.after.keys().map(String::as_str).find(|node| find(self.after, node, CONTROL).is_some())
     }
 
     /// Returns the children that have started since `before`, in that order, or `None` unless all children run.
@@ -140,6 +142,12 @@ impl Comparison<'_> {
         let actors = self.after.get(node).into_iter().flatten();
         actors.filter(move |actor| actor.path.rsplit_once('/').is_some_and(|(above, _)| above == parent))
     }
+}
+
+/// Returns the node whose control plane runs.
+pub(super) fn leader_of(trees: &Trees) -> Option<&str> {
+    let leads = |node: &&str| find(trees, node, CONTROL).is_some_and(|control| control.state == State::Running);
+    trees.keys().map(String::as_str).find(leads)
 }
 
 fn find<'a>(trees: &'a Trees, node: &str, path: &str) -> Option<&'a ActorInfo> {
@@ -176,6 +184,15 @@ mod tests {
 
         after.get_mut("n1").unwrap()[1].state = State::Starting;
         assert!(fault.explain(&before, &after).is_none());
+    }
+
+    #[test]
+    fn an_election_is_not_reported_as_a_supervisors_restart() {
+        let before = control(&[("", 1), ("/scheduler", 2)]);
+        let after = control(&[("", 3), ("/scheduler", 4)]);
+
+        let recovery = Fault::Scheduler { node: "n1" }.explain(&before, &after).unwrap();
+        assert!(recovery.summary.starts_with("scheduler: an election intervened"), "{recovery:?}");
     }
 
     #[test]
