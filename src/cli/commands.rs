@@ -107,7 +107,7 @@ impl Cli {
 #[derive(Subcommand, Debug)]
 #[allow(clippy::large_enum_variant, reason = "a process has one")]
 pub(crate) enum Command {
-    /// Start five nodes, kill one, kill the leader, and measure the recovery
+    /// Start five nodes, break them in four ways, and measure each recovery
     #[cfg(feature = "demo")]
     Demo(demo::DemoArgs),
     /// Forecast what happens if each machine loses power, and try it in a local cluster
