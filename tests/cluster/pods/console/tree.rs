@@ -39,6 +39,8 @@ fn console_links_a_pod_to_its_branch_and_crashes_nothing_unasked() {
     let browser = &mut session.browser;
     browser.go("#/pods");
     browser.until("a pod", "(document.querySelector('.page.pods tbody th a').click(), true)");
+    // The diagnosis arrives later than the link, and moves it.
+    browser.shows("No problems found");
     browser.click("Its branch of the tree");
     browser.shows("containersone_for_oneunlimited restarts");
 
