@@ -109,6 +109,14 @@ impl ResolvConf {
         if let Some(more) = spec.and_then(|spec| spec.dns_config.as_ref()) {
             conf.add(more);
         }
+
+        // The machine may get its servers after the pod has started, and the cluster DNS then forwards to them.
+        if conf.nameservers.is_empty() && policy != "None" {
+            // Without a server, the host's own programs use this one.
+            conf.nameservers.extend(on_host.then(|| "127.0.0.1".to_owned()));
+            conf.nameservers.extend(cluster.addresses.iter().map(ToString::to_string));
+        }
+
         conf.limit();
         conf
     }
@@ -280,8 +288,9 @@ mod tests {
         }
         let mixed = [(MACHINE, "nameserver fe80::1%3\nnameserver 192.0.2.1")];
         assert_eq!(told(&mixed, own.clone()), ["192.0.2.1"]);
-        assert_eq!(told(&mixed, of_host), ["fe80::1%3", "192.0.2.1"]);
-        assert_eq!(told(&[], own), Vec::<String>::new());
+        assert_eq!(told(&mixed, of_host.clone()), ["fe80::1%3", "192.0.2.1"]);
+        assert_eq!(told(&[], own), ["10.96.0.10"]);
+        assert_eq!(told(&[], of_host), ["127.0.0.1", "10.96.0.10"]);
     }
 
     #[test]
