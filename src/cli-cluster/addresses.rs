@@ -89,7 +89,7 @@ pub fn restart(program: &Path) -> CliError {
     let mut arguments = std::env::args_os();
     let mut command = std::process::Command::new(program);
     let error = command.arg0(arguments.next().unwrap_or_default()).args(arguments).env(RESTARTED_ENV, "1").exec();
-    CliError::new(format!("cannot restart {} at the machine's new address: {error}; start it again", program.display()))
+    CliError::new(format!("cannot restart {}: {error}; start it again", program.display()))
 }
 
 /// Whether [`restart`] has started this process.

@@ -1,5 +1,7 @@
 //! `phalanx server`, and the code that it shares with `phalanx agent`: runs one node in this process.
 
+mod next_start;
+
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -111,6 +113,26 @@ pub struct ServerArgs {
     /// The address ranges of a new cluster.
     #[command(flatten)]
     pub ranges: RangeArgs,
+}
+
+impl ServerArgs {
+    fn into_parts(mut self) -> Result<(MemberArgs, TokenRole, ServerOptions), CliError> {
+        self.member.settings.virtual_ip = self.virtual_ip.map(|given| given.0);
+        self.member.pod_paths = self.member.pod_paths.encrypting(self.encrypt_pod_traffic);
+
+        let server = ServerOptions {
+            api: self.api,
+            shared_api: self.shared_api,
+            load_balancer: self.load_balancer_addresses,
+            round_trip: Duration::from_millis(self.round_trip),
+            cluster: self.cluster,
+            network: self.ranges.network()?,
+            advertise_api: self.advertise_api,
+            tls_san: self.tls_san,
+        };
+        let role = if self.witness { TokenRole::Witness } else { TokenRole::Server };
+        Ok((self.member, role, server))
+    }
 }
 
 /// The address ranges of a new cluster. Joining nodes receive them from the cluster.
@@ -302,24 +324,12 @@ pub struct ServerOptions {
 }
 
 /// Runs the command.
-pub async fn run(mut args: ServerArgs, global: &Global) -> Result<(), CliError> {
+pub async fn run(args: ServerArgs, global: &Global) -> Result<(), CliError> {
     if let Some(command) = args.command {
         return votes::run(*command, global).await;
     }
-    args.member.settings.virtual_ip = args.virtual_ip.map(|given| given.0);
-    args.member.pod_paths = args.member.pod_paths.encrypting(args.encrypt_pod_traffic);
-    let server = ServerOptions {
-        api: args.api,
-        shared_api: args.shared_api,
-        load_balancer: args.load_balancer_addresses,
-        round_trip: Duration::from_millis(args.round_trip),
-        cluster: args.cluster,
-        network: args.ranges.network()?,
-        advertise_api: args.advertise_api,
-        tls_san: args.tls_san,
-    };
-    let role = if args.witness { TokenRole::Witness } else { TokenRole::Server };
-    run_member(args.member, role, server, global).await
+    let (member, role, server) = args.into_parts()?;
+    run_member(member, role, server, global).await
 }
 
 /// Runs a node until it is asked to stop. It prints one line to standard output: that it is ready or, if it was
@@ -403,11 +413,12 @@ async fn run_to_its_end(
     tracing::info!(name = record.name, transport = record.transport, api = ?record.api, "ready");
     // A signal or a crash ends only this process. Its containers keep running, and the next start (by the service
     // manager, after a crash) adopts them.
-    let (pods, crashed, moved) = tokio::select! {
+    let (pods, crashed, change) = tokio::select! {
         _ = interrupts.next() => (None, None, None),
         pods = member.stop_requested() => (Some(pods), None, None),
         why = member.crashed() => (None, Some(why), None),
-        address = member.moved() => (None, None, Some(address)),
+        address = member.moved() => (None, None, Some(Change::Address(address))),
+        () = member.can_isolate() => (None, None, Some(Change::Isolation)),
         Some(()) = OptionFuture::from(lifeline.as_ref().map(Lifeline::cut)) => (None, None, None),
         () = reaping => (None, None, None),
         never = readiness::while_running(member.shared().leases.in_touch()) => match never {},
@@ -426,15 +437,30 @@ async fn run_to_its_end(
     if let Some(restarts) = restarts.filter(|_| why.as_ref().is_some_and(restart::needs_restart)) {
         restarts.start_successor().await;
     }
-    finish(why, moved, &mut interrupts, &program)
+    finish(why, change, &mut interrupts, &program)
 }
 
 /// Converts the flags to the member's configuration, and stores those that later starts remember.
 fn configure(args: MemberArgs, role: TokenRole, server: ServerOptions, dir: NodeDir) -> Result<MemberConfig, CliError> {
-    let name = args.node(&dir)?;
+    let mut config = member_config(args.clone(), role, server, dir.clone())?;
     args.pod_paths.keep(&dir).map_err(CliError::new)?;
     args.warm_images.keep(&dir).map_err(CliError::new)?;
 
+    config.settings_check = Some(next_start::settings_check(args, dir));
+    if role == TokenRole::Server {
+        config.settings.store_runtime = Some(store_runtime()?);
+    }
+    Ok(config)
+}
+
+/// The part of [`configure`] that changes nothing.
+fn member_config(
+    args: MemberArgs,
+    role: TokenRole,
+    server: ServerOptions,
+    dir: NodeDir,
+) -> Result<MemberConfig, CliError> {
+    let name = args.node(&dir)?;
     let mut config = MemberConfig::new(name, dir, role, Containers::Own(args.runtime));
     config.join = args.join.as_deref().map(JoinToken::parse).transpose().map_err(CliError::new)?;
     config.advertised =
@@ -459,9 +485,6 @@ fn configure(args: MemberArgs, role: TokenRole, server: ServerOptions, dir: Node
     config.shared_api = server.shared_api;
     config.load_balancer = server.load_balancer;
     config.round_trip = server.round_trip;
-    if role == TokenRole::Server {
-        config.settings.store_runtime = Some(store_runtime()?);
-    }
     Ok(config)
 }
 
@@ -490,17 +513,29 @@ fn print_ready(record: &MemberRecord) -> Result<(), CliError> {
     print(&format!("{ready}\n"))
 }
 
-/// Finishes the command after the node has stopped, or restarts it if the machine has `moved` to another address.
+/// A change of the machine that only a restart of the node applies.
+#[derive(Clone, Copy)]
+enum Change {
+    Address(IpAddr),
+    Isolation,
+}
+
+/// Finishes the command after the node has stopped, or restarts it after a `change`.
 fn finish(
     failure: Option<MemberError>,
-    moved: Option<IpAddr>,
+    change: Option<Change>,
     interrupts: &mut Interrupts,
     program: &Path,
 ) -> Result<(), CliError> {
-    match (failure, moved) {
+    match (failure, change) {
         (Some(why), _) => Err(CliError::new(in_one_line(&why))),
-        (None, Some(address)) if interrupts.next().now_or_never().is_none() => {
-            tracing::warn!(%address, "the machine's address changed; restarting the node while its containers keep running");
+        (None, Some(change)) if interrupts.next().now_or_never().is_none() => {
+            match change {
+                Change::Address(address) => {
+                    tracing::warn!(%address, "the machine's address changed; restarting the node while its containers keep running");
+                }
+                Change::Isolation => tracing::warn!("pods can be isolated again; restarting the node"),
+            }
             Err(addresses::restart(program))
         }
         (None, _) => Ok(()),
@@ -525,17 +560,17 @@ async fn run_witness(config: MemberConfig, program: &Path) -> Result<(), CliErro
     let record = witness.record();
     print_ready(record)?;
     tracing::info!(name = record.name, transport = record.transport, "ready, as a witness");
-    let (crashed, moved) = tokio::select! {
+    let (crashed, change) = tokio::select! {
         _ = interrupts.next() => (None, None),
         () = witness.stop_requested() => (None, None),
         why = witness.crashed() => (Some(why), None),
-        address = witness.moved() => (None, Some(address)),
+        address = witness.moved() => (None, Some(Change::Address(address))),
         never = readiness::while_running(witness.in_touch()) => match never {},
     };
     tracing::info!("stopping");
     let why = crashed.or_else(|| witness.removed());
     witness.stop().await;
-    finish(why, moved, &mut interrupts, program)
+    finish(why, change, &mut interrupts, program)
 }
 
 fn host_name() -> Result<String, CliError> {

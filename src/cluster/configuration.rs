@@ -1,5 +1,5 @@
 //! The files that users put into a node's directory: checks them with the parsers that read them, and reports the
-//! invalid ones in `status`.
+//! invalid ones in `status`. The same loop reports what would refuse the next start, and overlapping networks.
 //!
 //! While a file is invalid, the node uses its last valid version, which is kept beside it as `.NAME.valid`.
 
@@ -14,6 +14,7 @@ use phalanx_sys::files::{last_valid_path, or_last_valid};
 
 use crate::layout::{self, NodeDir};
 use crate::member::Shared;
+use crate::member::next_start::{self, SettingsCheck};
 use crate::{backup, encryption};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -84,18 +85,36 @@ fn load(name: &str, path: &Path) -> Result<Option<InvalidFile>, InvalidFile> {
 }
 
 /// Keeps the last valid versions current, and publishes the errors for `status`.
-pub(crate) async fn follow(member: Shared) {
+pub(crate) async fn follow(member: Shared, settings: Option<SettingsCheck>) {
     loop {
-        let dir = member.me.dir.clone();
-        let is_server = member.server.is_some();
-        let found = phalanx_sys::spawn_blocking(move || faults(&dir, is_server)).await.unwrap_or_default();
-
-        let before = member.problems.set(Kind::InvalidFile, found.clone());
-        for fault in found.iter().filter(|fault| !before.contains(fault)) {
-            tracing::warn!("{fault}");
+        if member.witness.is_none() {
+            let dir = member.me.dir.clone();
+            let is_server = member.server.is_some();
+            let found = phalanx_sys::spawn_blocking(move || faults(&dir, is_server)).await.unwrap_or_default();
+            report(&member, Kind::InvalidFile, found);
         }
+
+        let me = member.me.clone();
+        let settings = settings.clone();
+        let obstacle = phalanx_sys::spawn_blocking(move || next_start::obstacle(&me, settings.as_ref())).await;
+        report(&member, Kind::StartBlocked, obstacle.unwrap_or_default().into_iter().collect());
+
+        report(&member, Kind::RangeOverlap, overlaps(&member).unwrap_or_default());
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Replaces the problems of a kind, and logs the new ones.
+fn report(member: &Shared, kind: Kind, causes: Vec<String>) {
+    let before = member.problems.set(kind, causes.clone());
+    for cause in causes.into_iter().filter(|cause| !before.contains(cause)) {
+        tracing::warn!("{cause}");
+    }
+}
+
+fn overlaps(member: &Shared) -> Option<Vec<String>> {
+    let isolated = member.agent.get()?.upgrade()?.isolated()?;
+    Some(isolated.opened()?.overlaps().iter().map(ToString::to_string).collect())
 }
 
 /// Returns each error with its consequence. `encryption` reports its own file, and static pods have events.

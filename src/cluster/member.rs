@@ -23,6 +23,7 @@ pub mod identity;
 pub mod images;
 mod memory;
 pub(crate) mod metrics;
+pub mod next_start;
 pub mod node_settings;
 mod permissions;
 mod pod_encryption;
@@ -54,6 +55,7 @@ use phalanx_sys::errors::in_one_line;
 use phalanx_sys::metrics::Metrics;
 use phalanx_transport::Transport;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 pub use self::config::{KUBELET_PORT_AUTO, MemberConfig};
 pub use self::error::MemberError;
@@ -127,6 +129,8 @@ pub struct Shared {
     pub(super) host: Erased<OnceLock<std::sync::Weak<phalanx_sharding::Host>>>,
     /// On a server, the nodes that run twice.
     pub(super) clones: Arc<Mutex<clones::Clones>>,
+    /// Canceled once a node that has started without isolation could isolate its pods.
+    can_isolate: CancellationToken,
     /// Whether `phalanx shutdown` has terminated the pods. The node accepts no new ones until its next start.
     pub(super) shut_down: Arc<AtomicBool>,
     /// On a server, the number of the cluster's loaded images of which it has a copy.
@@ -177,15 +181,8 @@ impl Member {
             Some(_) => Some(ports::https(&config, &me.node, entry).await?),
             None => None,
         };
-        let kubelet = match config.kubelet_port {
-            Some(KUBELET_PORT_AUTO) if nix::unistd::geteuid().is_root() && !phalanx_sys::is_rootless() => {
-                kubelet_port::bind_if_free(&me.node.member, kubelet_port::DEFAULT).await
-            }
-            Some(KUBELET_PORT_AUTO) | None => None,
-            Some(port) => Some(kubelet_port::bind(&me.node.member, port, entry).await?),
-        };
-        // The Node reports only a port that is open.
-        config.kubelet_port = kubelet.as_ref().and_then(|listener| listener.local_addr().ok()).map(|at| at.port());
+        let kubelet = kubelet_port::open(&me.node.member, config.kubelet_port, entry).await?;
+        config.kubelet_port = kubelet.as_ref().map(kubelet_port::Port::number);
         me.node.member.api = https.as_ref().map(|(api, _)| api.to_string());
         let startup = Startup::new(me, entry, transport)?;
         let (shared, removal_watcher) = open_parts(startup, &config, https.as_ref().map(|(api, _)| *api)).await?;
@@ -219,10 +216,16 @@ impl Member {
 
         // The remaining children need the agent.
         let kubelet_for_pods = match &kubelet {
-            Some(listener) => kubelet_port::bind_inside(listener, agent.node_ip()).await,
+            Some(port) => kubelet_port::bind_inside(port, agent.node_ip()).await,
             None => None,
         };
-        let tasks = Tasks { rejoins, kubelet, kubelet_for_pods, load_balancer: config.load_balancer };
+        let tasks = Tasks {
+            rejoins,
+            kubelet,
+            kubelet_for_pods,
+            load_balancer: config.load_balancer,
+            settings_check: config.settings_check,
+        };
         supervision.add(MEMBER, vec![tree::renewal(&shared, Some(agent.clone())), tree::tasks(&shared, tasks)]).await?;
         let stopping = watch::Sender::new(None);
         let administration = Administration {
@@ -303,6 +306,15 @@ impl Member {
     /// pods, to listen there.
     pub async fn moved(&self) -> IpAddr {
         addresses::moved(&self.shared.me, &self.shared.roster).await
+    }
+
+    /// Resolves when the member could isolate the pods that wait for that. Restart it, without stopping its pods.
+    pub async fn can_isolate(&self) {
+        self.shared.can_isolate.cancelled().await;
+        if self.shared.shut_down.load(Ordering::Relaxed) {
+            // A restart would undo `phalanx shutdown`.
+            std::future::pending::<()>().await;
+        }
     }
 
     /// Returns the member's agent.

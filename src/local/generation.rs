@@ -121,6 +121,12 @@ impl Generation {
         Ok(generation)
     }
 
+    /// Checks that a start could read the records of the generation and its defaults.
+    pub fn check_records(dir: &NodeDir) -> Result<(), LayoutError> {
+        layout::load::<Self>(&dir.0.join(entries::GENERATION))?;
+        UNVERSIONED.iter().try_for_each(|default| default.is_adopted(dir).map(drop))
+    }
+
     /// Returns whether the node keeps the old default. `ends` is whether this start has the flag.
     pub fn keeps(self, dir: &NodeDir, default: &ChangedDefault, ends: bool) -> Result<bool, LayoutError> {
         let recorded = default.is_adopted(dir)?;

@@ -40,8 +40,11 @@ impl Cluster<'_> {
 /// Checks a cluster without explicit ranges when all candidate ranges are in use.
 fn check_reports_why_pods_are_not_isolated(cluster: &Cluster<'_>) {
     let machine = &cluster.world.machines[0];
-    machine.must("ip route add 10.0.0.0/8 dev eth0");
-    let wanted = "pods with images cannot run on n1: 10.96.0.0/12 is the service range, but this machine has a route to 10.0.0.0/8";
+    let routes = |verb: &str| {
+        machine.must(&format!("for n in $(seq 96 16 192); do ip route {verb} 10.$n.0.0/16 dev eth0; done"))
+    };
+    routes("add");
+    let wanted = "pods with images cannot run on n1: 10.96.0.0/12 is the service range, but this machine has a route to 10.96.0.0/16";
     let up = |more: &[&str]| {
         let started = cluster.world.run_in(0, &cluster.dir, &[&["up", "--detach", "--nodes", "1"][..], more].concat());
         let stderr = String::from_utf8_lossy(&started.stderr).into_owned();
@@ -52,7 +55,7 @@ fn check_reports_why_pods_are_not_isolated(cluster: &Cluster<'_>) {
     };
     assert_eq!(up(&[]), [true; 2]);
     assert_eq!(up(&["--runtime", "process"]), [false; 2], "no warning if plain processes were requested");
-    machine.must("ip route del 10.0.0.0/8 dev eth0");
+    routes("del");
 }
 
 /// Checks a cluster without explicit ranges when another cluster has the default ones.
@@ -81,6 +84,8 @@ fn two_clusters_with_ranges_of_their_own_share_a_machine() {
     };
     let (one, two, three, four) = (cluster("one"), cluster("two"), cluster("three"), cluster("four"));
     check_reports_why_pods_are_not_isolated(&cluster("plain"));
+    // A wider route takes no range.
+    world.machines[0].must("ip route add 10.0.0.0/8 dev eth0");
     let up = ["up", "--detach", "--runtime", "oci", "--nodes", "2", "--servers", "1"];
     // The next cluster gets the same ranges, because this one is not running.
     let stopped = cluster("stopped");

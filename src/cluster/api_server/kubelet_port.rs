@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use phalanx_gateway::Kubelets;
+use phalanx_local::status::Kind;
 use phalanx_security::join::MemberRecord;
 use phalanx_transport::Transport;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -20,9 +21,8 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use super::{unreachable, with_liveness_check};
-use crate::member::{MemberError, Shared};
+use crate::member::{KUBELET_PORT_AUTO, MemberError, Shared};
 use crate::membership::enroll::Entry;
-use crate::retry::retry;
 
 /// The port at which monitoring tools expect a kubelet.
 pub(crate) const DEFAULT: u16 = 10_250;
@@ -32,9 +32,8 @@ const KUBELETS_PATH: &str = "server/kubelets";
 const CONNECTIONS_MAX: usize = 32;
 /// The size of the read buffer. Requests are short.
 const PIECE_BYTES: usize = 4 << 10;
-/// How long, and at which interval, a bind is retried while a killed process still holds the port.
-const REBIND_TIMEOUT: Duration = Duration::from_secs(3);
-const LISTEN_RETRY: Duration = Duration::from_millis(10);
+/// The delay after a failed bind.
+const LISTEN_RETRY: Duration = Duration::from_millis(250);
 /// The delay after a failed accept, which usually means that file descriptors ran out.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
@@ -51,44 +50,96 @@ pub(crate) fn serve(transport: &Transport, kubelets: Kubelets) {
     });
 }
 
-/// Binds the port on the member's transport address.
-///
-/// # Errors
-/// Fails if the port is in use. A restarting member retries for a while, because its previous process may still hold
-/// the port.
-pub(crate) async fn bind(member: &MemberRecord, port: u16, entry: Entry) -> Result<TcpListener, MemberError> {
-    let transport = member.transport.parse::<SocketAddr>();
-    let addr = SocketAddr::new(transport.map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |at| at.ip()), port);
-    let retry_for = if entry == Entry::Returns { REBIND_TIMEOUT } else { Duration::ZERO };
-    let is_taken = |error: &io::Error| error.kind() == io::ErrorKind::AddrInUse;
-    let bound = retry((retry_for, LISTEN_RETRY), is_taken, || TcpListener::bind(addr)).await;
-    bound.map_err(|source| MemberError::Listen { addr, what: "kubelet", source, flag: "--kubelet-port" })
+/// A node's kubelet port.
+#[derive(Clone)]
+pub(crate) struct Port {
+    address: SocketAddr,
+    /// `None` if it could not be bound at the start.
+    listener: Option<Arc<TcpListener>>,
 }
 
-/// Binds a port that the user did not ask for. Another node or a kubelet may have it, which must not stop this node.
-pub(crate) async fn bind_if_free(member: &MemberRecord, port: u16) -> Option<TcpListener> {
-    // No retries: they would delay every restart of a node that shares its machine.
-    let bound = bind(member, port, Entry::Joins).await;
-    let warn = |error: &MemberError| {
-        let error = phalanx_sys::errors::in_one_line(error);
-        tracing::warn!(%error, "starting without a kubelet port, so monitoring tools cannot scrape this node directly");
+impl Port {
+    async fn bind(address: SocketAddr) -> io::Result<Self> {
+        let listener = TcpListener::bind(address).await?;
+        Ok(Self { address: listener.local_addr()?, listener: Some(Arc::new(listener)) })
+    }
+
+    pub fn number(&self) -> u16 {
+        self.address.port()
+    }
+
+    /// Serves the port, and reports it while it cannot be bound.
+    pub async fn run(mut self, member: Shared) {
+        loop {
+            if let Some(listener) = self.listener {
+                return listen(member, listener).await;
+            }
+
+            match Self::bind(self.address).await {
+                Ok(bound) => {
+                    member.problems.set(Kind::KubeletPort, None);
+                    self = bound;
+                }
+                Err(error) => {
+                    let cause = format!("cannot open the kubelet port {}: {error}", self.address);
+                    member.problems.set(Kind::KubeletPort, [cause]);
+                    tokio::time::sleep(LISTEN_RETRY).await;
+                }
+            }
+        }
+    }
+}
+
+/// Opens the port of the member's `setting` on its transport address. An existing member may bind it later.
+///
+/// # Errors
+/// A new member cannot bind the port that the user asked for.
+pub(crate) async fn open(
+    member: &MemberRecord,
+    setting: Option<u16>,
+    entry: Entry,
+) -> Result<Option<Port>, MemberError> {
+    let ip = member.transport.parse::<SocketAddr>().map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |at| at.ip());
+    let address = match setting {
+        Some(KUBELET_PORT_AUTO) if nix::unistd::geteuid().is_root() && !phalanx_sys::is_rootless() => {
+            return Ok(bind_if_free(SocketAddr::new(ip, DEFAULT)).await);
+        }
+        Some(KUBELET_PORT_AUTO) | None => return Ok(None),
+        Some(port) => SocketAddr::new(ip, port),
     };
-    bound.inspect_err(warn).ok()
+
+    match Port::bind(address).await {
+        Ok(port) => Ok(Some(port)),
+        Err(_) if entry == Entry::Returns => Ok(Some(Port { address, listener: None })),
+        Err(source) => Err(MemberError::Listen { addr: address, what: "kubelet", source, flag: "--kubelet-port" }),
+    }
+}
+
+/// Binds a port that the user did not ask for. Another node or a kubelet may have it, and then keeps it.
+async fn bind_if_free(address: SocketAddr) -> Option<Port> {
+    let warn = |error: &io::Error| {
+        tracing::warn!(
+            %address,
+            %error,
+            "starting without a kubelet port, so monitoring tools cannot scrape this node directly; choose another with --kubelet-port"
+        );
+    };
+    Port::bind(address).await.inspect_err(warn).ok()
 }
 
 /// Also binds the port on the address at which pods reach the node, if that differs. In-cluster monitoring uses it.
-pub(crate) async fn bind_inside(outside: &TcpListener, node_ip: IpAddr) -> Option<TcpListener> {
-    let at = outside.local_addr().ok()?;
+pub(crate) async fn bind_inside(outside: &Port, node_ip: IpAddr) -> Option<Port> {
+    let at = outside.address;
     let inside = SocketAddr::new(node_ip, at.port());
     if inside == at || at.ip().is_unspecified() {
         return None;
     }
-    let bound = TcpListener::bind(inside).await;
+    let bound = Port::bind(inside).await;
     bound.inspect_err(|error| tracing::warn!(%inside, %error, "pods cannot reach this node's kubelet port")).ok()
 }
 
 /// Accepts and forwards connections for as long as the member runs.
-pub(crate) async fn listen(member: Shared, listener: Arc<TcpListener>) {
+async fn listen(member: Shared, listener: Arc<TcpListener>) {
     let (permits, mut connections) = (Arc::new(Semaphore::new(CONNECTIONS_MAX)), JoinSet::new());
     while let Ok(place) = Arc::clone(&permits).acquire_owned().await {
         while connections.try_join_next().is_some() {}
@@ -188,14 +239,14 @@ mod tests {
         let server = world.found("n1").await;
         let join = token(&server, TokenRole::Agent, 1).await;
         let worker = world.start("w1", TokenRole::Agent, Some(&join)).await.expect("joins");
-        let listener = bind(worker.record(), 0, Entry::Joins).await.expect("a free port");
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("an address");
         let mut config = world.config("w2", TokenRole::Agent, Some(&join));
         config.kubelet_port = Some(address.port());
         let taken = Member::start(config).await.err().expect("the port is taken").to_string();
         assert!(taken.contains("choose another with --kubelet-port"), "{taken}");
-        assert!(bind_if_free(worker.record(), address.port()).await.is_none());
-        assert!(bind_if_free(worker.record(), 0).await.is_some());
+        assert!(bind_if_free(address).await.is_none());
+        assert!(bind_if_free(SocketAddr::new(address.ip(), 0)).await.is_some());
         let listening = tokio::spawn(listen(worker.shared().clone(), Arc::new(listener)));
 
         // The same certificates, with another address.

@@ -25,7 +25,7 @@ use phalanx_network::abort;
 use phalanx_network::dns::ClusterDns;
 use phalanx_network::pods::Gate;
 use phalanx_network::services::ServiceFilter;
-use phalanx_node::{Agent, AgentConfig, Fallback, PodNetwork};
+use phalanx_node::{Agent, AgentConfig, Fallback, PodNetwork, Reserved};
 use phalanx_sessions::agent::session::RemoteControlPlane;
 use phalanx_sessions::server::session::SERVER_LABEL;
 
@@ -52,7 +52,7 @@ pub(crate) async fn start(
         member.roster.members().borrow().iter().filter_map(super::pod_paths::node).map(|node| node.route).collect();
     let gate = Gate::new(resolved.pod_clients.clone(), nodes);
     let Isolation { runtimes, privileges, network } =
-        containers::prepare(config, node, host_ip, gate).await.map_err(MemberError::Agent)?;
+        containers::prepare(config, node, host_ip, gate.clone()).await.map_err(MemberError::Agent)?;
     member.me.old_defaults.get_or_init(|| resolved.after_isolation(dir));
     let fallback = resolved.fallback.filter(|_| runtimes.default_name() == PROCESS);
     let (network, not_isolated) = match network {
@@ -64,6 +64,8 @@ pub(crate) async fn start(
         let waits = runtimes.select(None).is_some_and(|one| one.isolates());
         if waits {
             member.problems.set(Kind::PodsWait, [why.clone()]);
+            #[cfg(feature = "containers")]
+            supervision.add(super::tree::MEMBER, vec![containers::retry(member, config, host_ip, gate)]).await?;
         } else if fallback == Some(Fallback::Kept) {
             tracing::warn!(why, "the commands of all pods run directly on this machine");
             member.problems.set(Kind::PodsPlain, [why.clone()]);
@@ -104,6 +106,11 @@ pub(crate) async fn start(
     let control =
         RemoteControlPlane::sized(transport.clone(), &member.leases, roster.servers(), move || members.borrow().len());
     let mut options = settings.agent_options();
+    if let Err(why) = options.reserved.check(&dir.0, &config.eviction) {
+        tracing::warn!(%why, "starting without reservations");
+        member.problems.set(Kind::ReservationsIgnored, [why.to_string()]);
+        options.reserved = Reserved::default();
+    }
     options.withholds_process = !resolved.allows_process && runtimes.default_name() != PROCESS;
     options.completes_resets = completes_resets;
     options.fallback = fallback;
@@ -141,7 +148,7 @@ pub(crate) async fn start(
     agent.remove_leftovers();
     agent.collect_networks().await;
     #[cfg(feature = "containers")]
-    supervision.add(super::tree::MEMBER, vec![super::images::child(member, &agent, config)?]).await?;
+    supervision.add(super::tree::MEMBER, vec![super::images::child(member, &agent, config)]).await?;
     #[cfg(feature = "containers")]
     super::volumes::serve(member, &agent, config);
     supervision.start(agent.tree()).await?;

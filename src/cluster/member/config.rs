@@ -13,6 +13,7 @@ use phalanx_security::renewal::{Clock, system_clock};
 use phalanx_security::{JoinToken, TokenRole};
 
 use super::containers::{CniDirs, Containers};
+use super::next_start::SettingsCheck;
 use super::node_settings::NodeSettings;
 use crate::addresses::Advertised;
 use crate::layout::NodeDir;
@@ -69,6 +70,8 @@ pub struct MemberConfig {
     pub advertised: Option<Advertised>,
     /// The part that is parsed directly from flags.
     pub settings: NodeSettings,
+    /// Lets `status` warn about settings that the next start would refuse.
+    pub settings_check: Option<SettingsCheck>,
     /// The clock for certificates.
     pub clock: Clock,
 }
@@ -99,6 +102,7 @@ impl MemberConfig {
             of_up: false,
             advertised: None,
             settings: NodeSettings::default(),
+            settings_check: None,
             clock: system_clock(),
         }
     }

@@ -1,6 +1,6 @@
 //! Chooses how a member runs containers: isolated from images, or as plain processes.
 //!
-//! The machine is prepared for isolation before the agent starts. If that fails, or an address range is in use, pods
+//! The machine is prepared for isolation before the agent starts. If that fails, or a new node's range is in use, pods
 //! with images wait and the node reports why. It still starts, because it may be a server, and runs the pods that choose
 //! to be plain processes. Only a node that an earlier version created, and that never isolated a pod, runs all as such.
 //!
@@ -14,6 +14,8 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+#[cfg(feature = "containers")]
+pub(crate) use self::isolated::retry;
 pub(crate) use self::isolated::{bypass, forget};
 #[cfg(feature = "containers")]
 pub use self::removable::make_removable;

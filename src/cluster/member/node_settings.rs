@@ -142,6 +142,11 @@ impl NodeSettings {
                 return Err(refused(format!("--node-taint has {key} twice with the effect {effect}; remove one")));
             }
         }
+
+        // An existing node's machine may have shrunk. Its agent then starts without reservations.
+        if config.dir.node_file().exists() {
+            return Ok(());
+        }
         self.reserved().check(&config.dir.0, &config.eviction).map_err(|why| refused(why.to_string()))
     }
 
@@ -264,7 +269,7 @@ fn parse_provider_id(text: &str) -> Result<String, &'static str> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use clap::{Args, FromArgMatches};
     use k8s_openapi::api::core::v1::Node;
     use phalanx_security::{GivenCertificate, TokenRole};
@@ -274,7 +279,7 @@ mod tests {
     use crate::membership::domain;
     use crate::pki::renewal::tests::{World, eventually, token};
 
-    pub(super) fn flags(line: &str) -> Result<NodeSettings, clap::Error> {
+    pub(crate) fn flags(line: &str) -> Result<NodeSettings, clap::Error> {
         let command = NodeSettings::augment_args(clap::Command::new("node").no_binary_name(true));
         NodeSettings::from_arg_matches(&command.try_get_matches_from(line.split_whitespace())?)
     }

@@ -78,6 +78,7 @@ impl Startup {
             host: Erased::default(),
             clones: Arc::default(),
             problems: Default::default(),
+            can_isolate: Default::default(),
             shut_down: Arc::default(),
             image_copies: Arc::default(),
         };

@@ -20,6 +20,7 @@
 //! ├── leadership (S)        on the leader: node actors, scheduler, controllers; see `roles`
 //! ├── virtual-ip (S)        follows the setting, and holds the address of the API or stands by
 //! ├── public-address (S)    holds the address of the Ingress, or stands by to take it over
+//! ├── isolation (P)         only while pods cannot be isolated: tries again
 //! ├── images (P)            the catalog of loaded images, their copies, and warm images
 //! ├── tasks                 revocations, encryption keys, backups, kubeconfig, kubelet port ...
 //! └── endpoints, discovery, peers, actors-access     only in embedding programs; see `embedded`
@@ -35,9 +36,9 @@ use phalanx_actors::{Backoff, ChildSpec, Restart, Strategy, SupervisorSpec};
 use phalanx_controllers::Profile;
 use phalanx_network::load_balancer::AddressPool;
 use phalanx_node::Agent;
-use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 
+use super::next_start::SettingsCheck;
 use super::roles::{Leadership, Refresh};
 use super::supervision::{CONTROL_THREAD, Fatal, Supervision};
 use super::{MemberError, Shared, server, settings, sharding};
@@ -135,18 +136,19 @@ pub(super) fn renewal(member: &Shared, agent: Option<Arc<Agent>>) -> ChildSpec {
 pub(super) struct Tasks {
     /// The other servers have yet to take this one back into Raft.
     pub rejoins: bool,
-    pub kubelet: Option<TcpListener>,
+    pub kubelet: Option<kubelet_port::Port>,
     /// The kubelet port at the address by which pods reach the node.
-    pub kubelet_for_pods: Option<TcpListener>,
+    pub kubelet_for_pods: Option<kubelet_port::Port>,
     pub load_balancer: Option<AddressPool>,
+    pub settings_check: Option<SettingsCheck>,
 }
 
 /// `member/tasks`.
 pub(super) fn tasks(member: &Shared, wanted: Tasks) -> ChildSpec {
     let mut children = vec![task("revocations", member.clone(), removal::follow_revocations)];
-    if member.witness.is_none() {
-        children.push(task("configuration", member.clone(), crate::configuration::follow));
-    }
+    children.push(task("configuration", (member.clone(), wanted.settings_check), |(member, settings)| {
+        crate::configuration::follow(member, settings)
+    }));
     if let Some(server) = &member.server {
         children.push(task("member-list", server.members.clone(), |list| list.follow()));
         children.push(task("encryption", member.clone(), encryption::follow));
@@ -161,10 +163,8 @@ pub(super) fn tasks(member: &Shared, wanted: Tasks) -> ChildSpec {
         // It ends with the store.
         children.push(follow.restart(Restart::Transient));
     }
-    for (id, listener) in [("kubelet-port", wanted.kubelet), ("kubelet-port-for-pods", wanted.kubelet_for_pods)] {
-        children.extend(listener.map(|listener| {
-            task(id, (member.clone(), Arc::new(listener)), |(member, listener)| kubelet_port::listen(member, listener))
-        }));
+    for (id, port) in [("kubelet-port", wanted.kubelet), ("kubelet-port-for-pods", wanted.kubelet_for_pods)] {
+        children.extend(port.map(|port| task(id, (member.clone(), port), |(member, port)| port.run(member))));
     }
     if wanted.rejoins {
         children.push(task("rejoin", member.clone(), server::rejoin_raft).restart(Restart::Transient));

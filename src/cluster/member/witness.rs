@@ -92,7 +92,11 @@ impl Witness {
         }
 
         supervision.start(tree::member(&shared, Vec::new())).await?;
-        let tasks = Tasks { rejoins: server::has_moved(&shared.me, &store.status().members), ..Tasks::default() };
+        let tasks = Tasks {
+            rejoins: server::has_moved(&shared.me, &store.status().members),
+            settings_check: config.settings_check.clone(),
+            ..Tasks::default()
+        };
         supervision.add(MEMBER, vec![tree::renewal(&shared, None), tree::tasks(&shared, tasks)]).await?;
         let stopping = watch::Sender::new(false);
         let (of, system, stop) = (shared.clone(), supervision.system().guest_handle(), stopping.clone());

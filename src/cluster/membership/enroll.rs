@@ -39,8 +39,6 @@ pub(crate) enum Entry {
 /// Loads or creates the member's identity, and ensures that its certificate is valid.
 pub(crate) async fn enter(config: &MemberConfig) -> Result<(NodeFile, Entry, Advertised), MemberError> {
     let clock = &config.clock;
-    // A witness serves no DNS, so it ignores the flag.
-    let domain = config.settings.cluster_domain.as_deref().filter(|_| config.role != TokenRole::Witness);
 
     let mut known = config.dir.load(&config.name)?;
     let last = AddressFile::load(&config.dir)?;
@@ -66,14 +64,12 @@ pub(crate) async fn enter(config: &MemberConfig) -> Result<(NodeFile, Entry, Adv
         (None, None) if config.role == TokenRole::Server => {
             refuse_full_disk(&config.dir.0, free_bytes(&config.dir.0))?;
             let network = containers::ranges(config).await?;
-            domain::save(&config.dir, domain)?;
+            domain::save(&config.dir, config.settings.cluster_domain.as_deref())?;
             (found(config, network, clock)?, Entry::Founds)
         }
         (None, None) => return Err(MemberError::NoCluster { dir: config.dir.0.display().to_string() }),
     };
-    refuse_other_role(config, &node)?;
-    refuse_other_ranges(config, &node)?;
-    refuse_other_domain(config, &node, domain)?;
+    refuse_changes(config, &node)?;
     ensure_valid_certificate(config, &node, token, clock).await?;
     certify_names(config, &node, (&last.advertised, &advertised), clock)?;
     Ok((node, entry, advertised))
@@ -283,7 +279,7 @@ fn certify_names(
     wanted.extend(API_NAMES.into_iter().chain(["localhost"]).map(str::to_owned).chain(advertised.names()));
     wanted.push(domain::api_name(&domain::load(&config.dir)?));
 
-    let (given, before) = (own_certificate(config)?, before.names());
+    let (given, before) = (own_certificate(&config.dir)?, before.names());
     let present: BTreeSet<String> = given.names().into_iter().collect();
     let names: BTreeSet<String> = present.iter().filter(|name| !before.contains(name)).cloned().chain(wanted).collect();
     if names == present {
@@ -313,15 +309,15 @@ fn refuse_unreachable(
 }
 
 /// Loads the member's certificate.
-fn own_certificate(config: &MemberConfig) -> Result<GivenCertificate, MemberError> {
-    let chain_pem = own_chain(&config.dir)?;
+pub(crate) fn own_certificate(dir: &NodeDir) -> Result<GivenCertificate, MemberError> {
+    let chain_pem = own_chain(dir)?;
     // The member's own certificate is trusted regardless of its issuer.
-    Ok(GivenCertificate::read(&chain_pem, &trusted_by(&config.dir.pki(), &chain_pem)?)?)
+    Ok(GivenCertificate::read(&chain_pem, &trusted_by(&dir.pki(), &chain_pem)?)?)
 }
 
 /// Issues the member's next certificate with a local CA.
 fn sign_again(config: &MemberConfig, node: &NodeFile, authority: &Authority) -> Result<(), MemberError> {
-    sign_as(config, node, authority, &own_certificate(config)?)
+    sign_as(config, node, authority, &own_certificate(&config.dir)?)
 }
 
 /// Like [`sign_again`], with the names of `given`.
@@ -373,6 +369,16 @@ pub fn read_identity(dir: &NodeDir) -> Result<ClientIdentity, MemberError> {
 /// Reads the member's PEM certificate chain, even if its key is missing.
 fn own_chain(dir: &NodeDir) -> Result<String, MemberError> {
     Ok(read_to_string(&dir.pki().join("node.crt")).map_err(LayoutError::of_needed)?)
+}
+
+/// Rejects settings that contradict what is fixed about a member or its cluster.
+pub(crate) fn refuse_changes(config: &MemberConfig, node: &NodeFile) -> Result<(), MemberError> {
+    refuse_other_role(config, node)?;
+    refuse_other_ranges(config, node)?;
+
+    // A witness serves no DNS, so it ignores the flag.
+    let domain = config.settings.cluster_domain.as_deref().filter(|_| config.role != TokenRole::Witness);
+    refuse_other_domain(config, node, domain)
 }
 
 /// Rejects starting a witness as a server or agent, and vice versa.

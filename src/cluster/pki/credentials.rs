@@ -387,17 +387,21 @@ pub(crate) fn quic(identity: &ClientIdentity) -> Result<Identity, AuthorityError
 /// Loads the CA from a directory. A root that expired while the whole cluster was down is reissued with the same name
 /// and key, so existing trust keeps working.
 pub(crate) fn authority(pki: &Path, clock: &Clock) -> Result<Authority, MemberError> {
-    let authority = Authority::load(pki).map_err(|error| match error {
-        AuthorityError::File(error) => LayoutError::of_needed(error),
-        error => LayoutError::Damaged { path: pki.join("ca.key"), why: in_one_line(&error) },
-    });
-    let authority = authority?.by_clock(clock.clone());
+    let authority = stored_authority(pki)?.by_clock(clock.clone());
     if !authority.life().has_ended(now_s(clock)) {
         return Ok(authority);
     }
     let authority = authority.prolonged()?;
     authority.save(pki)?;
     Ok(authority)
+}
+
+/// Loads the CA as it is on disk.
+pub(crate) fn stored_authority(pki: &Path) -> Result<Authority, LayoutError> {
+    Authority::load(pki).map_err(|error| match error {
+        AuthorityError::File(error) => LayoutError::of_needed(error),
+        error => LayoutError::Damaged { path: pki.join("ca.key"), why: in_one_line(&error) },
+    })
 }
 
 /// Returns whether roots at revision `as_of` are older than the known ones.

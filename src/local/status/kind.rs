@@ -89,6 +89,10 @@ kinds! {
     IngressFiltered => Spec::new(Warning, "open these ports in the firewall, or pass `--ingress-ports off`")
         .worded(SameCause, "{nodes}: {cause}"),
     UnreadableStatus => Spec::new(Error, "use the same version of phalanx on all machines"),
+    StartBlocked => Spec::new(Warning, "correct that before the node or its machine restarts"),
+    RangeOverlap => Spec::new(Warning, "renumber that network, or remove its route"),
+    KubeletPort => Spec::new(Warning, "the node keeps trying; free the port, or choose another with --kubelet-port"),
+    ReservationsIgnored => Spec::new(Error, "the node runs without reservations; lower them, and restart it"),
 }
 
 impl Kind {

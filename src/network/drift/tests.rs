@@ -309,3 +309,20 @@ fn only_external_deletions_mark_a_table_damaged() {
         assert_eq!(names, ["x", "phalanx-services-10.244.1.0"]);
     });
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_starts_beside_overlapping_routes_and_reports_the_harmful_one() {
+    let Some((host, outside)) = Namespace::new().zip(Namespace::new()) else { return };
+    host.ip("route add blackhole 10.0.0.0/8");
+    host.join(&outside, "docker0", "10.100.0.1", "10.100.0.2");
+    let handle = tokio::runtime::Handle::current();
+    let open = || host.run(|| handle.block_on(PodInterfaces::open_behind(network(), None)));
+    let interfaces = tokio::task::block_in_place(open).unwrap();
+
+    interfaces.repair(Found::default()).await.unwrap();
+    assert_eq!(interfaces.overlaps().len(), 1);
+
+    host.ip("link del docker0");
+    interfaces.repair(Found::default()).await.unwrap();
+    assert_eq!(interfaces.overlaps(), []);
+}

@@ -31,6 +31,7 @@ mod namespace;
 #[cfg_attr(not(feature = "networking"), path = "netlink/disabled.rs")]
 pub(super) mod netlink;
 mod nodes;
+mod overlap;
 pub(crate) mod probe;
 #[cfg(feature = "networking")]
 mod rate;
@@ -62,6 +63,7 @@ pub use self::namespace::{PodReach, PodSide, dial};
 pub use self::netlink::lacks_wireguard;
 pub use self::nodes::NodeRoute;
 pub(crate) use self::nodes::Path;
+pub use self::overlap::{Overlap, check_free, check_free_for_node};
 
 use self::inventory::{Known, Living};
 use self::links::{Link, Route, is};
@@ -69,7 +71,6 @@ use self::netlink::Netlink;
 use super::drift::Found;
 use super::encryption::Stage;
 use super::nft::NftError;
-use super::plan::overlap;
 use super::{ClusterNetwork, Protocol, ServicePort};
 
 /// The former name of [`EgressProxy`].
@@ -80,8 +81,6 @@ pub type WayOut = EgressProxy;
 const CHANGES_MAX: usize = 16;
 /// The MTU that is assumed if the node has only a loopback address.
 const ETHERNET_MTU: u32 = 1500;
-/// A route with a shorter prefix is a part of a default route, not a network. VPNs add `0.0.0.0/1` and `128.0.0.0/1`.
-const NETWORK_PREFIX_MIN: u8 = 8;
 /// The network namespace's IP forwarding settings.
 const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
 const FORWARDING_V6: &str = "/proc/sys/net/ipv6/conf/all/forwarding";
@@ -262,8 +261,10 @@ struct Node {
     /// Whether any node is reached through a tunnel, which reduces the MTU.
     tunnelled: AtomicBool,
     encryption: parking_lot::Mutex<Stage>,
-    /// See [`network_inside`].
+    /// See [`overlap::network_inside`].
     network_inside: Option<IpNet>,
+    /// As of the last repair.
+    overlaps: parking_lot::Mutex<Vec<Overlap>>,
     living: parking_lot::Mutex<Living>,
     firewall: parking_lot::Mutex<firewall::Checks>,
 }
@@ -287,6 +288,7 @@ impl Node {
             tunnelled,
             encryption,
             network_inside,
+            overlaps: Default::default(),
             living,
             firewall,
         })
@@ -359,10 +361,12 @@ impl PodInterfaces {
     /// # Errors
     /// [`NetworkError::NotAllowed`] without the privileges, or an error for ranges that cannot be used here.
     pub async fn open(config: PodNetworkConfig) -> Result<Self, NetworkError> {
+        check_free_for_node(&config).await?;
         Self::open_behind(config, None).await
     }
 
-    /// Like [`Self::open`], but other hosts reach pods and cluster IPs only if `gate` admits them.
+    /// Like [`Self::open`], but other hosts reach pods and cluster IPs only if `gate` admits them. It accepts
+    /// overlapping routes, so call [`check_free_for_node`] first for a new node.
     ///
     /// # Errors
     /// As for [`Self::open`].
@@ -475,6 +479,11 @@ impl PodInterfaces {
         self.node_routes.lock().await.ceilings.clone()
     }
 
+    /// The machine's networks that conflict with the cluster's ranges. `drift` keeps them current.
+    pub fn overlaps(&self) -> Vec<Overlap> {
+        self.node.overlaps.lock().clone()
+    }
+
     pub(crate) fn config(&self) -> &PodNetworkConfig {
         &self.node.config
     }
@@ -561,65 +570,15 @@ fn on_this_thread<T>(work: impl AsyncFnOnce() -> Result<T, NetworkError>) -> Res
     runtime.doing(|| "start a runtime for netlink calls".into())?.block_on(work())
 }
 
-/// Checks that a new cluster can use these ranges on this machine.
-///
-/// # Errors
-/// The machine or another cluster on it uses one of them.
-pub async fn check_free(plan: &ClusterNetwork) -> Result<(), NetworkError> {
-    claim::refuse_others(plan, "")?;
-    let doing = || "list the routes".into();
-    // Open the socket here, so that it is in the caller's network namespace.
-    let net = Netlink::open().doing(doing)?;
-    let listed = phalanx_sys::spawn_blocking(move || on_this_thread(async move || net.routes().await.doing(doing)));
-    let routes = listed.await.map_err(io::Error::from).doing(doing)??;
-    refuse_taken(&routes, None, plan.services(), plan.pods())
-}
-
-/// Rejects ranges that other programs have routes to. Routes that agents created are taken over. So is the route to the
-/// node's `own` address, which the kernel creates for an IPv6 address and a killed agent leaves behind.
-fn refuse_taken(
-    routes: &[Route],
-    own: Option<IpAddr>,
-    services: impl Iterator<Item = IpNet>,
-    pods: impl Iterator<Item = IpNet>,
-) -> Result<(), NetworkError> {
-    let own = own.map(IpNet::from);
-    let is_theirs = |of: &&Route| !of.ours && Some(of.to) != own && of.to.prefix_len() >= NETWORK_PREFIX_MIN;
-    let theirs = |taken: &dyn Fn(&IpNet) -> bool| routes.iter().filter(is_theirs).map(|of| of.to).find(|to| taken(to));
-    for services in services {
-        if let Some(taken) = theirs(&|to| overlap(&services, to)) {
-            return Err(NetworkError::ServicesTaken { services, taken });
-        }
-    }
-    for range in pods {
-        // A route to a larger range is harmless, because ours is more specific.
-        if let Some(taken) = theirs(&|to| range.contains(to)) {
-            return Err(NetworkError::RangeTaken { range, taken });
-        }
-    }
-    Ok(())
-}
-
-/// Finds a directly connected network inside the cluster's pod range, which the routes to pods may hide.
-fn network_inside(routes: &[Route], pods: Ipv4Net) -> Option<IpNet> {
-    let connected = routes.iter().filter(|of| !of.ours && of.via.is_none() && of.link.is_some());
-    connected.map(|of| of.to).find(|to| IpNet::V4(pods).contains(to))
-}
-
 async fn prepare(mut node: Node, gate: Option<Gate>) -> Result<Node, NetworkError> {
+    // Rootless pods have no gate, and their rules do not apply to the machine.
+    if gate.is_some() {
+        overlap::refuse_lockout(&node.config)?;
+    }
     repair::switch_on(&node)?;
     let net = Netlink::open().doing(|| "open a netlink socket".into())?;
     let routes = net.routes().await.doing(|| "list the routes".into())?;
-    let own = node.ranges_of(node.config.number).filter(|_| !node.config.plugins);
-    refuse_taken(&routes, node.own_v6(), node.config.cluster.services(), own)?;
-    let pods = node.config.cluster.pods;
-    node.network_inside = network_inside(&routes, pods);
-    if let Some(taken) = node.network_inside.filter(|_| !node.config.plugins) {
-        tracing::warn!(
-            "{pods} is the pod range, but this machine has a route to {taken}, whose hosts may become unreachable: \
-             renumber that network, or create the cluster with another range (--pod-cidr)"
-        );
-    }
+    node.network_inside = overlap::network_inside(&routes, node.config.cluster.pods);
     let ip = node.config.node_ip;
     let own = net
         .route_to(ip)
@@ -746,30 +705,4 @@ async fn connect(
         }
     }
     if pod.host_ports.is_empty() { Ok(()) } else { filter::open_ports(node, pod) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn foreign(to: &str) -> [Route; 1] {
-        [Route { ours: false, ..Route::new(to.parse().unwrap(), Some(2)) }]
-    }
-
-    #[test]
-    fn parts_of_a_default_route_do_not_take_a_range() {
-        let plan = ClusterNetwork::default();
-        let is_free = |to: &str| refuse_taken(&foreign(to), None, plan.services(), plan.pods()).is_ok();
-        assert_eq!(["0.0.0.0/1", "8.0.0.0/6", "10.0.0.0/8", "10.100.0.0/16"].map(is_free), [true, true, false, false]);
-    }
-
-    #[test]
-    fn connected_network_inside_the_pod_range_is_found() {
-        let pods = ClusterNetwork::default().pods;
-        let [lan] = foreign("10.244.0.0/23");
-        assert_eq!(network_inside(&[lan], pods), Some(lan.to));
-        let routed = Route { via: Some(Ipv4Addr::new(192, 0, 2, 1).into()), ..lan };
-        assert_eq!(network_inside(&[routed, Route { ours: true, ..lan }], pods), None);
-        assert_eq!(network_inside(&foreign("192.0.2.0/24"), pods), None);
-    }
 }

@@ -190,6 +190,8 @@ impl Netlink {
         message.attributes.push(RouteAttribute::Destination(to.into()));
         match self.query(Request::GetRoute(message), ACKNOWLEDGE, route) {
             Ok(found) => Ok(found.into_iter().map(|(_, route)| route).find(|route| route.link.is_some())),
+            // The error of a blackhole route.
+            Err(e) if is(&e, Errno::EINVAL) => Ok(None),
             Err(e) if [Errno::EHOSTUNREACH, Errno::ENETUNREACH, Errno::EACCES].iter().any(|none| is(&e, *none)) => {
                 Ok(None)
             }

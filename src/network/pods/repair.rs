@@ -14,7 +14,7 @@ use super::links::{Link, Route, Sources, is};
 use super::netlink::Netlink;
 use super::nodes::{self, NodeRoutes};
 use super::{
-    Adopted, BRIDGED, Doing, FORWARDING, FORWARDING_V6, NetworkError, Node, filter, names, settings, wireguard,
+    Adopted, BRIDGED, Doing, FORWARDING, FORWARDING_V6, NetworkError, Node, filter, names, overlap, settings, wireguard,
 };
 use crate::drift::Found;
 
@@ -34,6 +34,7 @@ pub(super) async fn repair(node: &Node, node_routes: &mut NodeRoutes, found: &Fo
     let net = Netlink::open().doing(|| "open a netlink socket".into())?;
     let list = async || net.all_routes().await.doing(|| "list the routes".into());
     let mut routes = list().await?;
+    *node.overlaps.lock() = overlap::harmful(&routes, &node.config, node_routes.nodes.as_deref().unwrap_or_default());
     repaired |= stand(node, &net, &routes).await?;
     repaired |= connect(node, &net, &routes).await?;
     if repaired {

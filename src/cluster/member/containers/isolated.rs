@@ -4,13 +4,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use phalanx_actors::{ChildSpec, Restart};
 use phalanx_sys::errors::in_one_line;
 use tokio::runtime::Handle;
 
 use super::{CniDirs, DefaultRuntime, IsolatedNetwork, Isolation, Refusal};
 use crate::layout::{NodeDir, NodeFile, images, pod_host};
 use crate::member::predecessors::owner;
-use crate::member::{MemberConfig, pod_encryption, pod_paths};
+use crate::member::tree::task;
+use crate::member::{MemberConfig, Shared, pod_encryption, pod_paths};
 use phalanx_image::{ImageService, Settings};
 use phalanx_network::BothSides;
 use phalanx_network::cni::{self, PluginConfig, PluginNetworks};
@@ -32,6 +34,8 @@ use phalanx_runtime::process::ProcessRuntime;
 const ISOLATION_TRIES: u32 = 5;
 /// The delay between attempts.
 const ISOLATION_RETRY: Duration = Duration::from_secs(1);
+/// The delay between further attempts, after the node has started without isolation.
+const ISOLATION_POLL: Duration = Duration::from_secs(5);
 /// How many times, and at which interval, to check whether a stopped node has released its network claim. A killed
 /// process releases it with its last thread, which load or a slow disk can delay.
 const EXIT_POLLS: u32 = 100;
@@ -60,10 +64,47 @@ pub(super) async fn prepare(
             };
             Ok(Isolation { runtimes, privileges, network: Ok(network) })
         }
-        Err(refusal) if wanted == DefaultRuntime::Oci => Err(refusal),
+        // A node that has isolated pods never falls back, and the quorum may need it. `up` has a user to tell.
+        Err(refusal) if wanted == DefaultRuntime::Oci && (config.of_up || !has_isolated(&config.dir.agent())) => {
+            Err(refusal)
+        }
         Err(refusal) => {
             let (runtimes, refusal) = unisolated(&config.dir.agent(), process, in_one_line(&*refusal))?;
             Ok(Isolation::refused(runtimes, refusal))
+        }
+    }
+}
+
+/// `member/isolation`, on a node whose pods wait: keeps trying to isolate them, and asks for a restart once it can.
+pub(crate) fn retry(member: &Shared, config: &MemberConfig, node_ip: IpAddr, gate: Gate) -> ChildSpec {
+    let state = (member.clone(), config.clone(), gate);
+    let child = task("isolation", state, move |(member, config, gate)| async move {
+        if becomes_possible(&config, &member.me.node, node_ip, &gate).await {
+            member.can_isolate.cancel();
+        }
+    });
+    child.restart(Restart::Transient)
+}
+
+/// Waits until pods can be isolated. Returns false if waiting cannot help.
+async fn becomes_possible(config: &MemberConfig, node: &NodeFile, node_ip: IpAddr, gate: &Gate) -> bool {
+    // A process enters the user namespace of rootless pods only at its start.
+    if !nix::unistd::geteuid().is_root() || phalanx_sys::is_rootless() {
+        return false;
+    }
+    let dir = config.dir.0.clone();
+    if !matches!(phalanx_sys::spawn_blocking(move || check_kernel(&dir)).await, Ok(Ok(()))) {
+        return false;
+    }
+
+    loop {
+        tokio::time::sleep(ISOLATION_POLL).await;
+        let Err(refusal) = isolate(config, node, node_ip, gate).await else { return true };
+        tracing::debug!(%refusal, "pods still cannot be isolated");
+
+        // A later attempt would take the ranges from that cluster's pods while their node restarts.
+        if matches!(refusal.downcast_ref(), Some(pods::NetworkError::ClusterHere { .. })) {
+            return false;
         }
     }
 }
@@ -75,7 +116,7 @@ fn unisolated(agent: &Path, process: Arc<ProcessRuntime>, refusal: String) -> st
         return Ok((Runtimes::new(process), refusal));
     }
     let why = format!(
-        "pods cannot be isolated as before: {refusal}. Fix the cause if it persists, and start this node's agent again, because it checks only at startup. --runtime process runs pods without isolation"
+        "pods cannot be isolated as before: {refusal}. Fix the cause, and start this node's agent again if it does not recover. --runtime process runs pods without isolation"
     );
     Ok((Runtimes::new(Arc::new(OciRuntime::new()?)).with(process), why))
 }
@@ -169,6 +210,9 @@ async fn open(
     let plugins = config.cni.is_some();
     let pod_paths::Settings { overlay, mtu, .. } = pod_paths::Settings::load(&config.dir)?;
     let network = PodNetworkConfig { cluster, number, node_ip, mtu, overlay, plugins };
+    if !has_isolated(&config.dir.agent()) {
+        pods::check_free_for_node(&network).await?;
+    }
     let images = ImageService::open(&images(&config.dir.0), Settings::default())?;
     let plugins = config.cni.clone().map(|CniDirs { networks, plugins }| {
         let (records, ranges) = (plugin_records(&config.dir), network.ranges().collect());
@@ -270,7 +314,6 @@ mod tests {
             let process = Arc::new(ProcessRuntime::new().expect("this program"));
             let (runtimes, why) = unisolated(agent.path(), process, "there is no nftables".to_owned()).expect("found");
             assert!(runtimes.select(Some("process")).is_some() && why.contains("there is no nftables"), "{why}");
-            // The pods keep waiting even if the cause has gone away.
             (runtimes.default_name(), why.contains("start this node's agent again"))
         };
         assert_eq!(refused(), ("process", false), "a new node");

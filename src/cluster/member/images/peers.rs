@@ -27,7 +27,7 @@ use super::sharing::{self, Claim, Fetch, Has, Resolve, uses};
 use super::{PATH, Settings, loaded, planner, settings_file, warm};
 use crate::layout;
 use crate::member::tree::{retrying, subtree, task};
-use crate::member::{MemberConfig, MemberError, Shared};
+use crate::member::{MemberConfig, Shared};
 use crate::membership::roster::{Roster, for_servers, is_among};
 
 /// The default of `--warm-image-budget`.
@@ -98,8 +98,11 @@ pub(super) struct Link {
 }
 
 /// `member/images`. Registers the handlers, and connects the agent's image service to the cluster.
-pub(crate) fn child(member: &Shared, agent: &Arc<Agent>, config: &MemberConfig) -> Result<ChildSpec, MemberError> {
-    let settings: Option<Settings> = layout::load(&settings_file(&member.me.dir))?;
+pub(crate) fn child(member: &Shared, agent: &Arc<Agent>, config: &MemberConfig) -> ChildSpec {
+    let settings: Option<Settings> = layout::load(&settings_file(&member.me.dir)).unwrap_or_else(|error| {
+        tracing::warn!(%error, "using the default of --warm-image-budget");
+        None
+    });
     let link = Link::new(member, agent, config.eviction.thresholds.clone());
     let images = agent.isolated().map(|isolated| isolated.images.clone());
     let mut children = Vec::new();
@@ -116,7 +119,7 @@ pub(crate) fn child(member: &Shared, agent: &Arc<Agent>, config: &MemberConfig) 
         children.extend(loaded::loader(&link, server, images, &member.me.dir));
         children.push(planner::child(&link, server));
     }
-    Ok(subtree(retrying("images", children)))
+    subtree(retrying("images", children))
 }
 
 impl Link {
