@@ -301,10 +301,16 @@ impl Container<'_> {
         let is_killed_with = KILLED_WITH.contains(&message);
         let (how, help) = match code {
             _ if reason == "OOMKilled" => {
-                let limit = text::scalar(&self.spec["resources"]["limits"]["memory"]);
-                let limit = if limit == text::NONE { String::new() } else { format!(" of {limit}") };
+                let limit = |spec: &Value| spec.pointer("/resources/limits/memory").map(text::scalar);
                 let help = "raise its memory limit, or reduce its memory usage";
-                (format!("was killed because it exceeded its memory limit{limit}"), help)
+                match (limit(self.spec), limit(&self.pod["spec"])) {
+                    (Some(own), _) => (format!("was killed because it exceeded its memory limit of {own}"), help),
+                    (_, Some(all)) => (format!("was killed because its pod exceeded its memory limit of {all}"), help),
+                    (None, None) => (
+                        "was killed because its node ran out of memory".to_owned(),
+                        "request the memory that it needs, reduce its memory usage, or add memory to the node",
+                    ),
+                }
             }
             _ if is_cut_off => (format!("was stopped: {CUT_OFF}"), ""),
             _ if reason == NODE_STOPPED => ("was stopped with its node".to_owned(), ""),

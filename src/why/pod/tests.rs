@@ -171,6 +171,17 @@ fn each_problem_has_a_message_and_remedy() {
 }
 
 #[test]
+fn a_memory_limit_is_blamed_only_if_there_is_one() {
+    let mut killed = crashed(json!({"exitCode": 137, "reason": "OOMKilled"}));
+    let resources = std::mem::replace(&mut killed["spec"]["containers"][0]["resources"], json!({}));
+    let said = why(killed.clone(), &[]);
+    assert!(said.contains("its node ran out of memory") && !said.contains("limit"), "{said}");
+
+    killed["spec"]["resources"] = resources;
+    assert!(why(killed, &[]).contains("its pod exceeded its memory limit of 64Mi"));
+}
+
+#[test]
 fn image_is_named_once_before_its_error() {
     let unsigned = "image pull failed for web:1 because the signature validation failed: it has no signature";
     for (reason, message, expected, help) in [
