@@ -31,7 +31,7 @@ pub const BURST_REPLICAS: usize = 500;
 pub const SLOW_START_INITIAL: usize = 16;
 
 /// A failed pod younger than this has most likely never run, because its node rejected it.
-const YOUNG: SignedDuration = SignedDuration::from_mins(10);
+pub(crate) const YOUNG: SignedDuration = SignedDuration::from_mins(10);
 /// The backoff for replacing such pods.
 const REFUSED: Backoff = Backoff::doubling(Duration::from_secs(1), Duration::from_secs(60));
 
