@@ -29,6 +29,8 @@ pub const AMOUNT_MAX: i64 = 1 << 53;
 
 /// The taint of a node under memory pressure. As in Kubernetes, it repels only BestEffort pods.
 pub const MEMORY_PRESSURE: &str = "node.kubernetes.io/memory-pressure";
+/// The reason of a node's pressure condition that was true a short while ago.
+pub const RECENT_PRESSURE: &str = "RecentPressure";
 
 /// Everything that the scheduler needs to know about a pending pod.
 #[derive(Clone, Debug, PartialEq)]

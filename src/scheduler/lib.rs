@@ -38,6 +38,7 @@ pub mod gangs;
 mod grants;
 pub mod plugins;
 pub mod preemption;
+mod pressure;
 pub mod profiles;
 pub mod queue;
 pub mod ranking;

@@ -523,6 +523,7 @@ impl NodeFacts {
             labels: node.metadata.labels.clone().unwrap_or_default(),
             taints: taints
                 .map(|taint| (taint.key.clone(), taint.value.clone().unwrap_or_default(), taint.effect.clone()))
+                .chain(super::pressure::taint(conditions))
                 .collect(),
             lacks: Need::lacking(conditions),
             notes: BTreeMap::new(),

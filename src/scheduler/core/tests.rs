@@ -170,6 +170,15 @@ fn memory_pressure_rejects_best_effort_and_disk_pressure_rejects_all() {
 }
 
 #[test]
+fn a_node_with_recent_pressure_is_the_last_choice() {
+    let recent = json!({"type": "MemoryPressure", "status": "False", "reason": "RecentPressure"});
+    let pressed = with(node("a", "4", 9), "/status/conditions", json!([{"type": "Ready", "status": "True"}, recent]));
+    let mut snapshot = cluster(&[pressed, node("b", "4", 2)]);
+
+    assert_eq!(["p", "q", "r"].map(|name| place(&mut snapshot, &pod(name, json!({})))), ["b", "b", "a"]);
+}
+
+#[test]
 fn toleration_applies_only_to_its_taint() {
     let taint = json!([{"key": "k", "value": "v", "effect": "NoSchedule"}]);
     let mut snapshot = cluster(&[with(node("a", "4", 9), "/spec/taints", taint)]);
