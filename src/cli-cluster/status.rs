@@ -28,7 +28,7 @@ const PODS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Arguments of `phalanx status`.
 #[derive(Args, Clone, Debug)]
 #[command(
-    after_help = "Problems and their remedies are listed below the table. Exits with 1 if a node does not respond or belongs to another user, or if a pod has not returned from a volume's backup, move or restore."
+    after_help = "Problems and their remedies are listed below the table. Exits with 1 if a node does not respond, is under pressure or belongs to another user, or if a pod has not returned from a volume's backup, move or restore."
 )]
 pub struct StatusArgs {}
 
@@ -67,7 +67,9 @@ pub async fn run(_: StatusArgs, global: &Global) -> Result<(), CliError> {
     if let Some(unread) = problems.iter().find(|problem| problem.kind == Kind::VolumesUnread && !global.json()) {
         warn(&format!("Warning: cannot check the volumes: {}", unread.cause));
     }
-    let fails = problems.iter().any(|problem| matches!(problem.kind, Kind::VolumePodsStopped | Kind::UnreadableStatus));
+    let fails = problems
+        .iter()
+        .any(|problem| matches!(problem.kind, Kind::Pressure | Kind::VolumePodsStopped | Kind::UnreadableStatus));
     match fails || status.nodes.iter().any(|node| node.is_silent() || node.hidden) {
         true => Err(CliError::Reported),
         false => Ok(()),
@@ -184,7 +186,7 @@ fn cells(node: &NodeRow) -> [String; 9] {
     let mut state = vec![node.state.to_string()];
     state.extend(node.is_silent().then(|| "NotAnswering".to_owned()));
     state.extend((node.fenced == Some(true)).then(|| "Fenced".to_owned()));
-    let marks = [Kind::Stale, Kind::ShutDown, Kind::ReadOnly, Kind::LowMemory, Kind::UnreadableStatus];
+    let marks = [Kind::Stale, Kind::ShutDown, Kind::ReadOnly, Kind::LowMemory, Kind::Pressure, Kind::UnreadableStatus];
     state.extend(marks.iter().filter(|kind| node.problems.has(kind)).map(Kind::to_string));
 
     [

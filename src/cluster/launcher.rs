@@ -37,7 +37,6 @@ use phalanx_local::status::NodeState;
 use phalanx_network::ClusterNetwork;
 use phalanx_network::ingress::IngressPorts;
 use phalanx_network::load_balancer::AddressPool;
-use phalanx_node::eviction::thresholds::HARD_LOCAL;
 use phalanx_node::has_isolated;
 use phalanx_security::TokenRole;
 use phalanx_store::free_bytes;
@@ -541,7 +540,6 @@ impl LocalCluster {
         command.arg(if server { "server" } else { "agent" });
         command.arg("--dir").arg(&dir.0).args(["--name", name, "--runtime", self.file.runtime.name()]);
         command.args(["--ingress-ports", &self.file.ingress.to_string()]);
-        command.args(["--eviction-hard", HARD_LOCAL]);
         if let Some(port) = self.file.kubelet_port_of(name) {
             command.args(["--kubelet-port", &port.to_string()]);
         }

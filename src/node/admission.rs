@@ -96,12 +96,9 @@ impl Refusal {
 pub fn admit(pod: &Pod, others: &[&Pod], here: &Place<'_>) -> Result<(), Refusal> {
     let spec = pod.spec.clone().unwrap_or_default();
     let (requests, constraints) = (Requests::of(&spec), Constraints::of(&spec));
-    if !here.pressures.is_empty() && !is_critical(pod) {
-        let copes = constraints.tolerates(MEMORY_PRESSURE, "", "NoSchedule");
-        if !(copes && here.pressures.iter().eq([&Pressure::Memory])) {
-            let conditions: Vec<_> = here.pressures.iter().map(|of| of.condition()).collect();
-            return Err(Refusal::new(EVICTED, format!("The node had condition: [{}]. ", conditions.join(" "))));
-        }
+    if is_repelled(pod, here.pressures) {
+        let conditions: Vec<_> = here.pressures.iter().map(|of| of.condition()).collect();
+        return Err(Refusal::new(EVICTED, format!("The node had condition: [{}]. ", conditions.join(" "))));
     }
     if let Some(why) = forbidden_sysctl(&spec) {
         return Err(Refusal::new("SysctlForbidden", format!("forbidden sysctl: {why}")));
@@ -143,6 +140,13 @@ pub fn admit(pod: &Pod, others: &[&Pod], here: &Place<'_>) -> Result<(), Refusal
         Some(why) => Err(Refusal::new("AppArmor", format!("Cannot enforce AppArmor: {why}"))),
         None => Ok(()),
     }
+}
+
+/// Whether these pressures keep the pod away.
+pub(crate) fn is_repelled(pod: &Pod, pressures: &BTreeSet<Pressure>) -> bool {
+    let copes =
+        || pod.spec.as_ref().is_some_and(|spec| Constraints::of(spec).tolerates(MEMORY_PRESSURE, "", "NoSchedule"));
+    pressures.iter().any(|pressure| *pressure != Pressure::Memory || !copes()) && !is_critical(pod)
 }
 
 #[cfg(test)]

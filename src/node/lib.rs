@@ -338,7 +338,7 @@ impl Agent {
                     images: self.images.clone(),
                     running_containers: self.running_containers.clone(),
                     recorder: self.recorder.clone(),
-                    pressures: self.node.pressures.clone(),
+                    node: self.node.clone(),
                 },
             ))
             .child(child("volumes", self.refresher()))
@@ -438,6 +438,16 @@ impl Agent {
     /// Describes the fault of the agent's disk, if it hangs or fails.
     pub fn disk_fault(&self) -> Option<String> {
         self.node.disk_health.fault().map(|fault| fault.message)
+    }
+
+    /// Describes each of the node's disks that is running out of space or inodes.
+    pub fn filling_disks(&self) -> Vec<String> {
+        self.node.filling_disks.lock().clone()
+    }
+
+    /// The pressures that keep new pods away.
+    pub fn pressures(&self) -> BTreeSet<eviction::Pressure> {
+        self.node.pressures()
     }
 
     /// The lease file that fences exclusive pods while the agent is stalled. The task that renews the node's lease

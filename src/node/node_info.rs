@@ -17,6 +17,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use parking_lot::Mutex;
 use phalanx_actors::{Actor, Ctx, Exit};
 use tokio::sync::{Notify, watch};
 
@@ -26,7 +27,7 @@ use super::devices::Plugins;
 use super::disk::Layout;
 use super::disk::health::DiskHealth;
 use super::env::NodeFacts;
-use super::eviction::Pressure;
+use super::eviction::{Pressure, Pressures};
 use super::images::Images;
 use super::ingress::Openings;
 use super::report::Recorder;
@@ -37,7 +38,7 @@ use super::{AgentConfig, AgentOptions, Fallback};
 pub use phalanx_agent_api::keep_transitions;
 use phalanx_api::discovery::go_arch;
 use phalanx_api::failover::{CONFIRMS_FEATURE, RESETS_FEATURE};
-use phalanx_api::meta::NODE_LABEL_FLAGS;
+use phalanx_api::meta::{NODE_LABEL_FLAGS, STARTED_BY};
 use phalanx_api::runtime_class;
 use phalanx_api::service::ANNOUNCED_FEATURE;
 use phalanx_api::volume_data;
@@ -46,6 +47,7 @@ use phalanx_network::ingress::{CHALLENGES_FEATURE, INGRESS_LABEL, INGRESS_READY,
 use phalanx_network::load_balancer::{Networks, ON_NETWORKS, PUBLIC_ADDRESS_READY};
 use phalanx_network::paths::{self, POD_NETWORK_READY};
 use phalanx_pods::needs::{CONTAINERS_LABEL, NO_CONTAINERS, Need};
+use phalanx_pods::requests::RECENT_PRESSURE;
 use phalanx_runtime::Runtimes;
 use phalanx_runtime::privileges::Feature;
 
@@ -122,7 +124,9 @@ pub(crate) struct NodeInfo {
     disk: PathBuf,
     pub(super) disk_health: Arc<DiskHealth>,
     /// The current and recent pressures, from the `eviction` actor.
-    pub(super) pressures: watch::Sender<BTreeSet<Pressure>>,
+    pub(super) pressures: watch::Sender<Pressures>,
+    /// The warnings about filling disks, from the same actor.
+    pub(super) filling_disks: Mutex<Vec<String>>,
     pub(super) openings: Arc<Openings>,
     /// Notified when a registration may have overwritten a newer status.
     overwritten: Notify,
@@ -155,6 +159,7 @@ impl NodeInfo {
             disk: layout.root().to_owned(),
             disk_health: Arc::new(DiskHealth::new(layout)),
             pressures: watch::Sender::default(),
+            filling_disks: Mutex::default(),
             openings: Arc::default(),
             overwritten: Notify::new(),
             pod_paths: watch::Sender::default(),
@@ -185,7 +190,12 @@ impl NodeInfo {
     }
 
     pub(super) fn pressures(&self) -> BTreeSet<Pressure> {
-        self.pressures.borrow().clone()
+        self.pressures.borrow().current.clone()
+    }
+
+    /// Whether `phalanx up` or an embedding program has started the node.
+    pub(super) fn shares_its_machine(&self) -> bool {
+        self.config.labels.contains_key(STARTED_BY)
     }
 
     /// The Node object to register.
@@ -312,7 +322,7 @@ impl NodeInfo {
     }
 
     fn conditions(&self) -> Vec<NodeCondition> {
-        let pressures = self.pressures();
+        let pressures = self.pressures.borrow().clone();
         let now = kube_time(Timestamp::now());
         let condition = |kind: &str, holds: bool, reason: &str, message: &str| NodeCondition {
             type_: kind.to_owned(),
@@ -323,8 +333,14 @@ impl NodeInfo {
             last_transition_time: Some(now.clone()),
         };
         let pressure = |kind: Pressure, yes: (&str, &str), no: (&str, &str)| {
-            let holds = pressures.contains(&kind);
-            let (reason, message) = if holds { yes } else { no };
+            let holds = pressures.current.contains(&kind);
+            let (reason, message) = match holds {
+                true => yes,
+                false if pressures.recent.contains(&kind) => {
+                    (RECENT_PRESSURE, "the pressure has ended, but new pods still prefer other nodes")
+                }
+                false => no,
+            };
             condition(kind.condition(), holds, reason, message)
         };
         let ingress = self.openings.state().map(|state| match state {

@@ -104,8 +104,8 @@ impl Reserved {
             let all = if resource == CPU { milli(amount) } else { whole(amount) }.unsigned_abs();
             let Some(limit) = self.limit(resource, all) else { continue };
             let less = |signal: Signal| {
-                let hard = eviction.thresholds.iter().find(|of| of.signal == signal && of.grace.is_zero());
-                limit.saturating_sub(hard.map_or(0, |hard| hard.value.of(all)))
+                let hard = eviction.thresholds.iter().filter(|of| of.signal == signal && of.grace.is_zero());
+                limit.saturating_sub(hard.map(|hard| hard.value.of(all)).min().unwrap_or(0))
             };
             amount.0 = match resource.as_str() {
                 CPU if limit.is_multiple_of(1_000) => (limit / 1_000).to_string(),
@@ -132,7 +132,7 @@ mod tests {
         let capacity = amounts([(CPU, "4"), (MEMORY, "8Gi"), (STORAGE, "100Gi"), ("pods", "110")]);
         let flags = ["cpu=500m, memory=1Gi,pid=100", "cpu=1,memory=924Mi,ephemeral-storage=10Gi"];
         let reserved: Reserved = flags.map(|flag| flag.parse::<Reserved>().unwrap()).iter().sum();
-        let left = amounts([(CPU, "2500m"), (MEMORY, "6291456Ki"), (STORAGE, "83886080Ki"), ("pods", "110")]);
+        let left = amounts([(CPU, "2500m"), (MEMORY, "6291456Ki"), (STORAGE, "93323264Ki"), ("pods", "110")]);
         assert_eq!(reserved.allocatable(capacity.clone(), &Settings::default()), left);
         assert_eq!(Reserved::default().allocatable(capacity.clone(), &Settings::default()), capacity);
     }

@@ -62,9 +62,9 @@ pub fn findings(object: &Value) -> Vec<Finding> {
         found.push(finding.by([written(suspect)]));
     }
     for (kind, help) in [
-        ("MemoryPressure", "remove pods from the node, or add memory"),
+        ("MemoryPressure", "stop pods or other processes on its machine, or add memory"),
         ("DiskPressure", "free disk space on the node"),
-        ("PIDPressure", "remove pods that run many processes"),
+        ("PIDPressure", "stop pods or other programs that run many processes"),
         ("NetworkUnavailable", "fix the reported network problem"),
     ] {
         if let Some(pressed) = condition(object, kind) {

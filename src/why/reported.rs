@@ -9,13 +9,14 @@ use crate::gather::{Api, STATUS_PATH};
 use crate::text::{self, because, query};
 
 /// The kinds that other modules explain from the node's conditions.
-const IN_CONDITIONS: [Kind; 7] = [
+const IN_CONDITIONS: [Kind; 8] = [
     Kind::DiskFault,
     Kind::IngressFiltered,
     Kind::NoContainers,
     Kind::PodNetwork,
     Kind::PodsPlain,
     Kind::PodsWait,
+    Kind::Pressure,
     Kind::ShutDown,
 ];
 

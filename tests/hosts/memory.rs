@@ -84,4 +84,7 @@ fn a_node_in_a_container_reports_pressure_at_the_containers_limit() {
          echo anon 490000000 > memory.stat && echo 500000000 > memory.max",
     );
     world.wait_for("pressure", |world| world.list("nodes").iter().any(|node| condition(node, "MemoryPressure")));
+
+    assert!(status(&world).contains("h1: low on memory"));
+    assert!(!world.run(0, &["status"]).status.success());
 }

@@ -19,7 +19,7 @@ use crate::service::JOIN_FILE;
 
 /// The median time of a flushed write above which the store is noticeably slow.
 const FLUSH_MAX: Duration = Duration::from_millis(25);
-/// The free share of the disk below which a node evicts pods by default.
+/// The free share of the disk below which `status` warns too.
 const FREE_PERCENT_MIN: u64 = 15;
 /// The clock difference that is worth a warning. An HTTP date has whole seconds.
 const SKEW_S_MAX: i64 = 5;
@@ -336,7 +336,7 @@ fn disk(facts: &Facts) -> Vec<Finding> {
         if free < RESERVE_BYTES {
             check.add(Level::Failed, format!("{path} is full"), remedy);
         } else if facts.isolates_pods && free < total / 100 * FREE_PERCENT_MIN {
-            let message = format!("{summary}; by default, pods are evicted below {FREE_PERCENT_MIN}%");
+            let message = format!("{summary}, which is less than {FREE_PERCENT_MIN}%");
             check.add(Level::Warning, message, remedy);
         }
     }

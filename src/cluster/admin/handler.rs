@@ -24,6 +24,7 @@ use crate::{backup, encryption};
 use phalanx_failover::endpoint::LeaseView;
 use phalanx_failover::lease::LeaseState;
 use phalanx_node::Agent;
+use phalanx_node::eviction::Pressure;
 use phalanx_store::Store;
 
 /// How long to wait for the control plane to get the pods' final status. Less than [`ANSWER_DEADLINE`].
@@ -255,6 +256,8 @@ impl Shared {
 
         if let Some(agent) = self.agent.get().and_then(std::sync::Weak::upgrade) {
             all.extend(agent.disk_fault().map(|why| Problem::new(Kind::DiskFault, why)));
+            all.extend(agent.filling_disks().into_iter().map(|why| Problem::new(Kind::DiskFilling, why)));
+            all.extend(agent.pressures().into_iter().map(pressure_problem));
             all.extend(agent.no_containers().map(|why| Problem::new(Kind::NoContainers, why)));
         }
         if let Some(server) = &self.server {
@@ -290,6 +293,24 @@ impl Shared {
         let credentials = &self.me.credentials;
         credentials.roots().is_some_and(|roots| matches!(roots.haste(&credentials.clock), Ok(Some(_))))
     }
+}
+
+fn pressure_problem(pressure: Pressure) -> Problem {
+    let (cause, remedy) = match pressure {
+        Pressure::Disk => {
+            ("low on disk space or inodes, so new pods are rejected", "free up space there, or enlarge the disk")
+        }
+        Pressure::Memory => {
+            ("low on memory, so new pods without requests are rejected", "stop what uses the memory, or add more")
+        }
+        Pressure::Pid => {
+            ("low on process IDs, so new pods are rejected", "stop what runs many processes, or raise kernel.pid_max")
+        }
+    };
+
+    let mut problem = Problem::new(Kind::Pressure, format!("{cause} ({})", pressure.condition()));
+    remedy.clone_into(&mut problem.remedy);
+    problem
 }
 
 #[cfg(test)]

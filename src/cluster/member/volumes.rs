@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 
 use async_trait::async_trait;
 use phalanx_node::Agent;
-use phalanx_node::eviction::thresholds::{Signal, Threshold};
+use phalanx_node::eviction::thresholds::{Signal, Threshold, reserve};
 use phalanx_node::streams::PodRef;
 use phalanx_runtime::ExecRequest;
 use phalanx_transport::Gate;
@@ -77,9 +77,8 @@ impl Machine for Node {
             return Ok(Reserve { eviction_bytes: 0, margin_bytes });
         }
 
-        let is_of_disk = |one: &&Threshold| matches!(one.signal, Signal::NodefsAvailable | Signal::ImagefsAvailable);
-        let evicting = self.thresholds.iter().filter(is_of_disk).map(|one| one.value.of(total_bytes)).max();
-        Ok(Reserve { eviction_bytes: evicting.unwrap_or(0), margin_bytes })
+        let signals = [Signal::NodefsAvailable, Signal::ImagefsAvailable];
+        Ok(Reserve { eviction_bytes: reserve(&self.thresholds, &signals, total_bytes), margin_bytes })
     }
 
     fn check_image(&self, image: &str) -> io::Result<()> {

@@ -88,6 +88,8 @@ kinds! {
     Volumes => Spec::derived(Note, "see `phalanx volume list -A`"),
     IngressFiltered => Spec::new(Warning, "open these ports in the firewall, or pass `--ingress-ports off`")
         .worded(SameCause, "{nodes}: {cause}"),
+    DiskFilling => Spec::new(Warning, "delete files, run `phalanx image prune`, or enlarge the disk"),
+    Pressure => Spec::new(Error, "free some on its machine, or add more"),
     UnreadableStatus => Spec::new(Error, "use the same version of phalanx on all machines"),
     StartBlocked => Spec::new(Warning, "correct that before the node or its machine restarts"),
     RangeOverlap => Spec::new(Warning, "renumber that network, or remove its route"),

@@ -2,25 +2,29 @@
 //!
 //! A restart loses nothing important, because the next incarnation observes the same shortages. Must never stop a
 //! container itself: it asks the pod's actor to do so.
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Container;
 use parking_lot::Mutex;
 use phalanx_actors::{Actor, Ctx, Exit, System};
-use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::core::{Candidate, ContainerUse, GRACE_SECONDS, Observations, Shortage, Use, Watch, message, victim};
+use super::core::{
+    Candidate, ContainerUse, GRACE_SECONDS, Observations, Pressures, Shortage, Use, Watch, message, victim,
+};
+use super::filling::{Machine, warnings};
 use super::limits::{exceeded, has_limits};
 use super::measure::PodDisk;
-use super::observe::observe;
+use super::observe::{is_same_disk, observe, observe_disks};
+use super::relief::worth_evicting;
 use super::thresholds::{Pressure, Settings, Signal};
 use super::{EVICTED, is_critical};
 use crate::disk::{Assignments, containers};
 use crate::housekeeping::{remove_dead_containers, remove_forgotten};
 use crate::images::Images;
+use crate::node_info::NodeInfo;
 use crate::pod::{Fail, PodActor};
 use crate::report::Recorder;
 use crate::status::Failure;
@@ -35,7 +39,9 @@ use phalanx_runtime::{Runtimes, Stats};
 /// The interval between observations. The kubelet uses 10 s plus kernel notifications for memory; disks fill fast and
 /// an observation is cheap.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The delay before images and pods are examined again, if nothing could be freed on a full disk.
+/// The interval between checks for a filling disk.
+const FILLING_INTERVAL: Duration = Duration::from_secs(5);
+/// The longest delay before images and pods are examined again while a shortage lasts.
 const NOTHING_FREED_DELAY: Duration = Duration::from_secs(10);
 /// How long to wait for an evicted pod to go before evicting another (the kubelet's `podCleanupTimeout`).
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -61,8 +67,8 @@ pub struct EvictionActor {
     pub(crate) images: Arc<Images>,
     pub(crate) running_containers: Arc<RunningContainers>,
     pub(crate) recorder: Arc<Recorder>,
-    /// The node's current pressures. Only this actor writes them.
-    pub(crate) pressures: watch::Sender<BTreeSet<Pressure>>,
+    /// Only this actor writes its pressures and its filling disks.
+    pub(crate) node: Arc<NodeInfo>,
 }
 
 impl Actor for EvictionActor {
@@ -78,6 +84,7 @@ impl Actor for EvictionActor {
         if let Some(all_pods) = self.all_pods.clone() {
             ctx.spawn(limit_all_pods(all_pods));
         }
+        ctx.spawn(warn_of_filling_disks(self.clone()));
         ctx.spawn(enforce_limits(evictor.clone()));
         ctx.spawn(handle_shortages(evictor));
         Ok(())
@@ -99,15 +106,44 @@ async fn handle_shortages(evictor: Evictor) {
     let (here, started) = (&evictor.here, Instant::now());
     remove_forgotten(&here.assignments, &here.runtimes).await;
     let mut watch = Watch::new(here.settings.clone());
+    let mut reclaim_due = started;
+    // When to measure the pods again for a signal for which no eviction helped.
+    let mut relief_due: BTreeMap<Signal, Instant> = BTreeMap::new();
     loop {
+        let mut observed = here.observe();
+        let is_reported = here.node.pressures().contains(&Pressure::Disk);
+        if watch.lacks_disk(&observed) && (!is_reported || reclaim_due <= Instant::now()) {
+            here.reclaim_disk().await;
+            reclaim_due = Instant::now() + NOTHING_FREED_DELAY;
+            observed = here.observe();
+        }
+
         let now = started.elapsed();
-        let shortage = watch.update(&here.observe(), now);
+        let mut shortages = watch.update(&observed, now);
         here.report_pressures(watch.pressures(now));
-        let pause = match shortage {
-            Some(shortage) => evictor.relieve(&watch, &shortage).await,
-            None => POLL_INTERVAL,
-        };
-        tokio::time::sleep(pause).await;
+
+        relief_due.retain(|_, at| *at > Instant::now());
+        shortages.retain(|shortage| !relief_due.contains_key(&shortage.threshold.signal));
+        for shortage in shortages {
+            let began = Instant::now();
+            if evictor.relieve(&watch, &shortage).await {
+                break;
+            }
+            let pause = (began.elapsed() * MEASURE_SHARE).min(NOTHING_FREED_DELAY);
+            relief_due.insert(shortage.threshold.signal, Instant::now() + pause);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Keeps the warnings about filling disks up to date. A hanging disk of volumes delays nothing else.
+async fn warn_of_filling_disks(here: EvictionActor) {
+    loop {
+        let own = here.clone();
+        if let Ok(found) = phalanx_sys::spawn_blocking(move || own.filling_disks()).await {
+            *here.node.filling_disks.lock() = found;
+        }
+        tokio::time::sleep(FILLING_INTERVAL).await;
     }
 }
 
@@ -151,33 +187,35 @@ async fn enforce_limits(evictor: Evictor) {
 }
 
 impl Evictor {
-    /// Reclaims unused resources first, then evicts a pod. Returns when to check again.
-    async fn relieve(&self, watch: &Watch, shortage: &Shortage) -> Duration {
-        let (here, signal) = (&self.here, shortage.threshold.signal);
-        let is_disk = signal.pressure() == Pressure::Disk;
-        if is_disk {
-            here.reclaim_disk().await;
-            if watch.is_over(&here.observe()) {
-                return POLL_INTERVAL;
-            }
+    /// Evicts a pod if that helps, and returns whether it did.
+    async fn relieve(&self, watch: &Watch, shortage: &Shortage) -> bool {
+        let here = &self.here;
+        let signal = shortage.threshold.signal;
+
+        // Pods write nothing to a disk that has only images.
+        let is_of_images = matches!(signal, Signal::ImagefsAvailable | Signal::ImagefsInodesFree);
+        if is_of_images && here.images.dir().is_some_and(|dir| !is_same_disk(dir, here.assignments.layout().root())) {
+            return false;
         }
+
         let mut pods = here.assignments.all();
         pods.retain(|known| here.is_active(known));
-        let candidates = here.candidates(signal, &pods).await;
+        let candidates = worth_evicting(shortage, here.candidates(signal, &pods).await);
         let Some(chosen) = victim(signal, &candidates) else {
-            tracing::debug!(signal = signal.name(), "the node is under pressure, but no pod can be evicted");
-            return if is_disk { NOTHING_FREED_DELAY } else { POLL_INTERVAL };
+            tracing::debug!(signal = signal.name(), "the node is under pressure, but no eviction would help");
+            return false;
         };
+
         let message = format!("Attempting to reclaim {}", signal.resource());
         here.recorder.node(EventType::Warning, "EvictionThresholdMet", message);
-        let Some(known) = pods.iter().find(|known| known.uid() == chosen.uid) else { return POLL_INTERVAL };
+        let Some(known) = pods.iter().find(|known| known.uid() == chosen.uid) else { return false };
         let grace = watch.grace_seconds(&shortage.threshold, own_grace(&known.pod));
         self.evict(known, self::message(shortage, chosen), true, grace);
         let deadline = Instant::now() + CLEANUP_TIMEOUT;
         while Instant::now() < deadline && !here.is_cleared(known) {
             tokio::time::sleep(CLEANUP_POLL).await;
         }
-        POLL_INTERVAL
+        true
     }
 
     fn evict(&self, known: &Assignment, message: String, disruption: bool, grace_seconds: u64) {
@@ -203,12 +241,23 @@ impl EvictionActor {
         seen
     }
 
-    fn report_pressures(&self, now: BTreeSet<Pressure>) {
-        let before = self.pressures.borrow().clone();
-        if before != now {
-            // Send only on a change, so that receivers are not woken needlessly.
-            self.pressures.send_replace(now.clone());
+    /// Blocks.
+    fn filling_disks(&self) -> Vec<String> {
+        let machine = if self.node.shares_its_machine() { Machine::Shared } else { Machine::Dedicated };
+        let volumes = self.node.options.volume_directory.as_deref();
+        let disks = observe_disks(self.assignments.layout().root(), self.images.dir(), volumes);
+
+        disks.iter().flat_map(|(dir, disk)| warnings(dir, disk, &self.settings.thresholds, machine)).collect()
+    }
+
+    fn report_pressures(&self, pressures: Pressures) {
+        // Send only on a change, so that receivers are not woken needlessly.
+        if *self.node.pressures.borrow() == pressures {
+            return;
         }
+
+        let now = pressures.current.clone();
+        let before = self.node.pressures.send_replace(pressures).current;
         for changed in before.symmetric_difference(&now) {
             let reason = match (changed, now.contains(changed)) {
                 (Pressure::Memory, true) => "NodeHasInsufficientMemory",
@@ -295,12 +344,19 @@ fn candidate(signal: Signal, known: &Assignment, disk: Option<&PodDisk>, stats: 
         Some(total) => Some(amount(signal, total.bytes, total.inodes)),
         None => containers(&known.pod).map(used).sum(),
     };
+    let requested = u64::try_from(requested).unwrap_or(0);
+    let ordinary = match signal {
+        Signal::MemoryAvailable => requested,
+        Signal::NodefsAvailable | Signal::ImagefsAvailable => disk.map_or(0, PodDisk::ordinary_log_bytes),
+        _ => 0,
+    };
     let described = containers(&known.pod).filter(|_| matches!(signal.resource(), "memory" | "ephemeral-storage"));
     Candidate {
         uid: uid.to_owned(),
         priority: spec.priority.unwrap_or(0),
         critical: is_critical(&known.pod),
-        of: total.map(|used| Use { used, requested: u64::try_from(requested).unwrap_or(0) }),
+        of: total.map(|used| Use { used, requested }),
+        ordinary,
         containers: described
             .filter_map(|container| {
                 let of = Use { used: used(container)?, requested: request(container, signal.resource()) };

@@ -1,11 +1,11 @@
 //! Eviction decisions: which pressures to report, when to reclaim, and which pod to evict.
 //!
 //! ```text
-//! observations ─▶ Watch::update ─▶ pressures of the Node
-//!                     └────────▶ a shortage ─▶ reclaim ─▶ Watch::is_over? ─▶ victim ─▶ message
+//! observations ─▶ Watch::lacks_disk? ─▶ reclaim ─▶ Watch::update ─▶ pressures of the Node
+//!                                                      └─▶ shortages ─▶ relief ─▶ victim ─▶ message
 //! ```
-//! Pure: it takes observations and a time, and returns decisions. The rules are the kubelet's (`eviction_manager`).
-//! Driven by the actor.
+//! Pure: it takes observations and a time, and returns decisions. The thresholds and the order of victims follow the
+//! kubelet (`eviction_manager`). Driven by the actor.
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -30,6 +30,18 @@ pub struct Shortage {
     pub observed: Observed,
 }
 
+/// What the Node's conditions report.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Pressures {
+    /// These keep new pods away.
+    pub current: BTreeSet<Pressure>,
+    /// These only make the scheduler prefer other nodes.
+    pub recent: BTreeSet<Pressure>,
+}
+
+/// How long a pressure counts as recent (the kubelet's `evictionPressureTransitionPeriod`).
+const RECENT: Duration = Duration::from_secs(300);
+
 /// The state kept between observations.
 #[derive(Debug)]
 pub struct Watch {
@@ -42,22 +54,15 @@ pub struct Watch {
     seen: BTreeMap<Pressure, Duration>,
 }
 
-fn is_short(of: &Threshold, observed: &Observations, with_reclaim: bool) -> bool {
-    let Some(seen) = observed.get(&of.signal) else { return false };
-    let more = of.reclaim.filter(|_| with_reclaim).map_or(0, |more| more.of(seen.capacity));
-    seen.available < of.value.of(seen.capacity).saturating_add(more)
-}
-
 impl Watch {
     pub fn new(settings: Settings) -> Self {
         Self { settings, since: BTreeMap::new(), driving: BTreeSet::new(), seen: BTreeMap::new() }
     }
 
-    /// Processes an observation and returns the most urgent shortage, if any. `now` is measured from any fixed point.
-    pub fn update(&mut self, observed: &Observations, now: Duration) -> Option<Shortage> {
+    /// Processes an observation and returns the shortages, the most urgent first. `now` is measured from any fixed point.
+    pub fn update(&mut self, observed: &Observations, now: Duration) -> Vec<Shortage> {
         let thresholds = &self.settings.thresholds;
-        let passed = |(at, of): &(usize, &Threshold)| is_short(of, observed, self.driving.contains(at));
-        let passed: BTreeSet<usize> = thresholds.iter().enumerate().filter(passed).map(|(at, _)| at).collect();
+        let passed = self.passed(observed);
         self.since.retain(|at, _| passed.contains(at));
         for at in &passed {
             self.since.entry(*at).or_insert(now);
@@ -66,19 +71,36 @@ impl Watch {
         let ripe = |at: &usize| now.saturating_sub(self.since[at]) >= thresholds[*at].grace;
         self.driving = passed.into_iter().filter(ripe).collect();
         // The thresholds are sorted by priority.
-        let threshold = thresholds[*self.driving.first()?];
-        Some(Shortage { threshold, observed: *observed.get(&threshold.signal)? })
+        let driving = self.driving.iter().map(|at| thresholds[*at]);
+        driving
+            .filter_map(|threshold| Some(Shortage { threshold, observed: *observed.get(&threshold.signal)? }))
+            .collect()
     }
 
-    /// The pressures that the Node reports: those observed within the transition period.
-    pub fn pressures(&self, now: Duration) -> BTreeSet<Pressure> {
-        let recent = |at: &Duration| *at == now || now.saturating_sub(*at) < self.settings.transition;
-        self.seen.iter().filter(|(_, at)| recent(at)).map(|(pressure, _)| *pressure).collect()
+    /// A pressure stays current for the transition period after it was last observed.
+    pub fn pressures(&self, now: Duration) -> Pressures {
+        let within = |period: Duration| {
+            let seen = self.seen.iter().filter(|(_, at)| **at == now || now.saturating_sub(**at) < period);
+            seen.map(|(pressure, _)| *pressure).collect()
+        };
+        Pressures { current: within(self.settings.transition), recent: within(RECENT) }
     }
 
-    /// Whether reclaiming has ended all shortages.
-    pub fn is_over(&self, observed: &Observations) -> bool {
-        !self.settings.thresholds.iter().any(|of| is_short(of, observed, true))
+    /// Whether this observation would cause disk pressure.
+    pub fn lacks_disk(&self, observed: &Observations) -> bool {
+        self.passed(observed).iter().any(|at| self.settings.thresholds[*at].signal.pressure() == Pressure::Disk)
+    }
+
+    /// Returns the indexes of the thresholds that are crossed.
+    fn passed(&self, observed: &Observations) -> BTreeSet<usize> {
+        let thresholds = &self.settings.thresholds;
+        let is_passed = |at: &usize| {
+            let of = &thresholds[*at];
+            let Some(seen) = observed.get(&of.signal) else { return false };
+            let more = of.reclaim.filter(|_| self.driving.contains(at)).map_or(0, |more| more.of(seen.capacity));
+            of.applies(thresholds, seen.capacity) && seen.available < of.value.of(seen.capacity).saturating_add(more)
+        };
+        (0..thresholds.len()).filter(is_passed).collect()
     }
 
     /// The grace period, in seconds, of a pod that is evicted because of this threshold.
@@ -114,6 +136,8 @@ pub struct Candidate {
     pub critical: bool,
     /// `None`: it cannot be measured.
     pub of: Option<Use>,
+    /// What a replacement would rightly use again: the requested memory, or logs within the limits of their rotation.
+    pub ordinary: u64,
     pub containers: Vec<ContainerUse>,
 }
 
@@ -171,26 +195,26 @@ mod tests {
     #[test]
     fn a_hard_threshold_acts_at_once_and_memory_comes_first() {
         let mut watch = watch("nodefs.available<10%,memory.available<100Mi", "", "");
-        assert_eq!(watch.update(&seen(&[(MemoryAvailable, 100), (NodefsAvailable, 100)]), at(0)), None);
-        assert!(watch.pressures(at(0)).is_empty());
-        let short = watch.update(&seen(&[(MemoryAvailable, 99), (NodefsAvailable, 99)]), at(1)).unwrap();
+        assert_eq!(watch.update(&seen(&[(MemoryAvailable, 100), (NodefsAvailable, 100)]), at(0)), []);
+        assert!(watch.pressures(at(0)).current.is_empty());
+        let short = watch.update(&seen(&[(MemoryAvailable, 99), (NodefsAvailable, 99)]), at(1))[0];
         assert_eq!(short.threshold.signal, MemoryAvailable);
-        assert_eq!(watch.pressures(at(1)), [Pressure::Memory, Pressure::Disk].into());
-        let short = watch.update(&seen(&[(MemoryAvailable, 500), (NodefsAvailable, 99)]), at(2)).unwrap();
+        assert_eq!(watch.pressures(at(1)).current, [Pressure::Memory, Pressure::Disk].into());
+        let short = watch.update(&seen(&[(MemoryAvailable, 500), (NodefsAvailable, 99)]), at(2))[0];
         assert_eq!(short.threshold.signal, NodefsAvailable);
-        assert_eq!(watch.update(&Observations::new(), at(3)), None, "what cannot be read is not short");
+        assert_eq!(watch.update(&Observations::new(), at(3)), [], "what cannot be read is not short");
     }
 
     #[test]
     fn a_soft_threshold_waits_for_its_period_and_a_moment_of_relief_restarts_it() {
         let mut watch = watch("", "memory.available<200Mi", "");
         let (short, enough) = (seen(&[(MemoryAvailable, 150)]), seen(&[(MemoryAvailable, 250)]));
-        assert_eq!(watch.update(&short, at(0)), None);
-        assert_eq!(watch.pressures(at(0)), [Pressure::Memory].into(), "reported before any pod is evicted");
-        assert_eq!(watch.update(&short, at(29)), None);
-        assert_eq!(watch.update(&enough, at(30)), None);
-        assert_eq!(watch.update(&short, at(31)), None);
-        let threshold = watch.update(&short, at(61)).unwrap().threshold;
+        assert_eq!(watch.update(&short, at(0)), []);
+        assert_eq!(watch.pressures(at(0)).current, [Pressure::Memory].into(), "reported before any pod is evicted");
+        assert_eq!(watch.update(&short, at(29)), []);
+        assert_eq!(watch.update(&enough, at(30)), []);
+        assert_eq!(watch.update(&short, at(31)), []);
+        let threshold = watch.update(&short, at(61))[0].threshold;
         assert_eq!([3, 60].map(|own| watch.grace_seconds(&threshold, own)), [3, 5]);
         let hard = Threshold { grace: Duration::ZERO, ..threshold };
         assert_eq!(watch.grace_seconds(&hard, 60), 1);
@@ -200,11 +224,10 @@ mod tests {
     fn pressure_ends_when_minimum_reclaim_is_reached() {
         let mut watch = watch("memory.available<100Mi", "", "memory.available=50Mi");
         let update =
-            |watch: &mut Watch, mib, second| watch.update(&seen(&[(MemoryAvailable, mib)]), at(second)).is_some();
+            |watch: &mut Watch, mib, second| !watch.update(&seen(&[(MemoryAvailable, mib)]), at(second)).is_empty();
         assert!(!update(&mut watch, 120, 0), "nothing was short before");
         assert!(update(&mut watch, 90, 1));
         assert!(update(&mut watch, 149, 2));
-        assert!(!watch.is_over(&seen(&[(MemoryAvailable, 149)])) && watch.is_over(&seen(&[(MemoryAvailable, 150)])));
         assert!(!update(&mut watch, 150, 3));
         assert!(!update(&mut watch, 120, 4));
     }
@@ -214,14 +237,32 @@ mod tests {
         let mut watch = watch("imagefs.available<15%", "", "");
         watch.update(&seen(&[(ImagefsAvailable, 100)]), at(10));
         watch.update(&seen(&[(ImagefsAvailable, 900)]), at(11));
-        assert_eq!(watch.pressures(at(69)), [Pressure::Disk].into());
-        assert!(watch.pressures(at(70)).is_empty());
+        assert_eq!(watch.pressures(at(69)).current, [Pressure::Disk].into());
+        assert!(watch.pressures(at(70)).current.is_empty());
+    }
+
+    #[test]
+    fn by_default_a_moment_of_pressure_is_soon_only_recent() {
+        let mut watch = Watch::new(Settings::default());
+        watch.update(&seen(&[(MemoryAvailable, 50)]), at(0));
+
+        assert_eq!(watch.pressures(at(10)), Pressures { current: [].into(), recent: [Pressure::Memory].into() });
+        assert_eq!(watch.pressures(at(300)), Pressures::default());
+    }
+
+    #[test]
+    fn a_shortage_that_reclaiming_ends_is_never_reported() {
+        let mut watch = Watch::new(Settings::default());
+
+        assert!(watch.lacks_disk(&seen(&[(ImagefsAvailable, 99)])));
+        assert_eq!(watch.update(&seen(&[(ImagefsAvailable, 140)]), at(0)), []);
+        assert_eq!(watch.pressures(at(0)), Pressures::default());
     }
 
     fn pod(uid: &str, priority: i32, used: u64, requested: u64) -> Candidate {
         let of = Use { used: used * MIB, requested: requested * MIB };
         let containers = vec![ContainerUse { name: "c".to_owned(), of }];
-        Candidate { uid: uid.to_owned(), priority, critical: false, of: Some(of), containers }
+        Candidate { uid: uid.to_owned(), priority, critical: false, of: Some(of), ordinary: 0, containers }
     }
 
     /// The order in which the pods are evicted.

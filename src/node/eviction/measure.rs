@@ -1,7 +1,7 @@
 //! Measures a pod's disk usage: writable layers, logs and volumes.
 //!
 //! Walks the directory trees, at about two microseconds per cached file. The caller decides how often: a pod with
-//! limits is measured every second, using at most 5% of a CPU; a pod without limits only when some pod must be evicted.
+//! limits is measured every second, using at most 5% of a CPU; a pod without limits only under disk pressure.
 //! Blocks, and never follows a symlink that a container created.
 use std::collections::BTreeMap;
 
@@ -9,6 +9,7 @@ use crate::Assignment;
 use crate::disk::{Layout, containers};
 use crate::volumes::{DiskUse, Volumes, usage};
 use phalanx_runtime::WRITABLE_LAYER;
+use phalanx_runtime::container_log::{FILE_BYTES_MAX, FILES_MAX};
 
 /// The disk usage of one container.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -48,6 +49,11 @@ impl PodDisk {
             volumes: volumes.disk_usage(&known.pod),
             containers: containers(&known.pod).map(|of| (of.name.clone(), container(&of.name))).collect(),
         }
+    }
+
+    /// The size of the logs, as far as rotation allows it.
+    pub fn ordinary_log_bytes(&self) -> u64 {
+        self.containers.values().map(|of| of.logs.bytes.min(FILE_BYTES_MAX * FILES_MAX as u64)).sum()
     }
 
     pub fn total(&self) -> DiskUse {

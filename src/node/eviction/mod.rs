@@ -1,19 +1,22 @@
 //! Evicts pods when the machine is short of resources, or when they exceed their disk limits.
 //!
 //! ```text
-//! observe ─▶ core (thresholds) ─▶ pressures: the Node's conditions, admission
-//!                 └─▶ reclaim unused resources ──▶ select the pod to evict ──────┐
+//! observe ─▶ filling: a warning in `status`
+//!    └─▶ reclaim ─▶ core (thresholds) ─▶ pressures: the Node's conditions, admission
+//!                     └─▶ relief (would it help?) ─▶ select the pod to evict ────┐
 //! measure ─▶ limits (emptyDir, ephemeral-storage) ───────────────────────────────┴─▶ its actor ends it: Failed, Evicted
 //! ```
-//! `core`, `limits` and `thresholds` are pure. Must never evict a critical pod. An evicted pod's controller replaces
-//! it.
+//! `core`, `filling`, `limits`, `relief` and `thresholds` are pure. Must never evict a critical pod. An evicted pod's
+//! controller replaces it.
 mod actor;
 #[cfg(feature = "containers")]
 mod all_pods;
 mod core;
+mod filling;
 pub(super) mod limits;
 pub(super) mod measure;
 mod observe;
+mod relief;
 pub mod thresholds;
 
 use k8s_openapi::api::core::v1::Pod;
@@ -21,6 +24,7 @@ use k8s_openapi::api::core::v1::Pod;
 pub use self::actor::EvictionActor;
 #[cfg(feature = "containers")]
 pub(super) use self::all_pods::AllPods;
+pub(super) use self::core::Pressures;
 pub use self::thresholds::{Pressure, Settings};
 use super::manifests::core::{MIRROR, SOURCE};
 

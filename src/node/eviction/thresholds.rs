@@ -1,7 +1,6 @@
 //! Eviction thresholds, in the kubelet's syntax (`memory.available<100Mi`).
 //!
-//! A node with a dedicated machine uses the kubelet's defaults. A node on a personal machine (`phalanx up`, embedded
-//! clusters) evicts later: such disks are often so full that requiring 10% and 15% free would reject every pod.
+//! The defaults keep a much smaller reserve than the kubelet's, because a small cluster has no other node for its pods.
 //!
 //! Pure. Read once, from the node's flags or from [`Settings::default`].
 use std::fmt;
@@ -134,6 +133,7 @@ pub struct Threshold {
 /// The eviction settings of a node.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Settings {
+    /// Of several with the same signal and grace period, the lowest applies.
     pub thresholds: Vec<Threshold>,
     /// How long the Node keeps reporting pressure after a shortage, so that pods do not return at once.
     pub transition: Duration,
@@ -141,13 +141,29 @@ pub struct Settings {
     pub soft_grace: Duration,
 }
 
-/// kubelet's `evictionHard`.
-pub const HARD: &str =
-    "memory.available<100Mi,nodefs.available<10%,nodefs.inodesFree<5%,imagefs.available<15%,imagefs.inodesFree<5%";
-/// The hard thresholds for a node on a personal machine, whose disk may be nearly full.
-pub const HARD_LOCAL: &str = "memory.available<100Mi,nodefs.available<1Gi,nodefs.inodesFree<1%";
-/// kubelet's `evictionPressureTransitionPeriod`.
-pub const TRANSITION: &str = "5m";
+/// The default of `--eviction-hard`. The percentages apply only to small disks, where they are the lower value. On
+/// a disk of 1 GB, the reserve is about three times the one at which the store becomes read-only.
+pub const HARD: &str = "memory.available<100Mi,\
+    nodefs.available<1Gi,nodefs.available<10%,nodefs.inodesFree<20k,nodefs.inodesFree<5%,\
+    imagefs.available<1Gi,imagefs.available<10%,imagefs.inodesFree<20k,imagefs.inodesFree<5%";
+/// The same as [`HARD`].
+pub const HARD_LOCAL: &str = HARD;
+/// The default of `--eviction-pressure-transition-period`: just long enough that a condition does not flap.
+pub const TRANSITION: &str = "10s";
+
+impl Threshold {
+    /// Whether no lower threshold among `all` has the same signal and grace period.
+    pub(crate) fn applies(&self, all: &[Self], capacity: u64) -> bool {
+        let mut alike = all.iter().filter(|other| other.signal == self.signal && other.grace == self.grace);
+        alike.all(|other| other.value.of(capacity) >= self.value.of(capacity))
+    }
+}
+
+/// Returns how much of `capacity` must be available so that none of `signals` causes pressure.
+pub fn reserve(thresholds: &[Threshold], signals: &[Signal], capacity: u64) -> u64 {
+    let applying = thresholds.iter().filter(|of| signals.contains(&of.signal) && of.applies(thresholds, capacity));
+    applying.map(|of| of.value.of(capacity)).max().unwrap_or(0)
+}
 
 impl Default for Settings {
     fn default() -> Self {
@@ -156,9 +172,9 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// The settings for a node on a personal machine.
+    /// The same as the default.
     pub fn local() -> Self {
-        Self::hard(HARD_LOCAL)
+        Self::default()
     }
 
     fn hard(text: &str) -> Self {
@@ -260,19 +276,24 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
-    fn defaults_match_kubelet() {
-        let settings = Settings::default();
-        let hard = |signal, value| Threshold { signal, value, grace: Duration::ZERO, reclaim: None };
-        let expected = [
-            hard(Signal::MemoryAvailable, Amount::Units(100 * MIB)),
-            hard(Signal::NodefsAvailable, Amount::Percent(10.0)),
-            hard(Signal::NodefsInodesFree, Amount::Percent(5.0)),
-            hard(Signal::ImagefsAvailable, Amount::Percent(15.0)),
-            hard(Signal::ImagefsInodesFree, Amount::Percent(5.0)),
-        ];
-        assert_eq!(settings.thresholds, expected);
-        assert_eq!(settings.transition, Duration::from_secs(300));
-        assert_eq!(Settings::local().thresholds.len(), 3);
+    fn the_default_reserve_is_small_on_disks_of_every_size() {
+        let thresholds = Settings::default().thresholds;
+
+        for signal in [Signal::NodefsAvailable, Signal::ImagefsAvailable] {
+            let reserves = [1_000, 100_000, 10_000_000].map(|mib| reserve(&thresholds, &[signal], mib * MIB) / MIB);
+            assert_eq!(reserves, [100, 1024, 1024]);
+        }
+        for signal in [Signal::NodefsInodesFree, Signal::ImagefsInodesFree] {
+            assert_eq!([60_000, 600_000_000].map(|all| reserve(&thresholds, &[signal], all)), [3_000, 20_000]);
+        }
+        assert_eq!(reserve(&thresholds, &[Signal::MemoryAvailable], 8_000 * MIB), 100 * MIB);
+    }
+
+    #[test]
+    fn a_lower_hard_threshold_does_not_replace_a_soft_one() {
+        let settings = Settings::parse(HARD, "nodefs.available<20%", "nodefs.available=1m", "", "5m", 0).unwrap();
+
+        assert_eq!(reserve(&settings.thresholds, &[Signal::NodefsAvailable], 1_000), 200);
     }
 
     #[test]

@@ -17,7 +17,7 @@ use phalanx_image::peers::{Body, Catalog, Held, Peers};
 use phalanx_image::warm::Wanted;
 use phalanx_image::{Disk, ImageService};
 use phalanx_node::Agent;
-use phalanx_node::eviction::thresholds::{Signal, Threshold};
+use phalanx_node::eviction::thresholds::{Signal, Threshold, reserve};
 use phalanx_transport::{PeerEvent, Remote, Transport};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
@@ -201,9 +201,8 @@ impl Link {
 
     /// The free space that optional data must leave on a disk of this size: a third more than the eviction thresholds.
     pub(super) fn reserve_bytes(&self, total_bytes: u64) -> u64 {
-        let is_of_disk = |one: &&Threshold| matches!(one.signal, Signal::NodefsAvailable | Signal::ImagefsAvailable);
-        let highest = self.thresholds.iter().filter(is_of_disk).map(|one| one.value.of(total_bytes)).max();
-        (highest.unwrap_or(0) / 3).saturating_mul(4)
+        let signals = [Signal::NodefsAvailable, Signal::ImagefsAvailable];
+        (reserve(&self.thresholds, &signals, total_bytes) / 3).saturating_mul(4)
     }
 
     /// [`Self::reserve_bytes`] for the disk of an image store.
