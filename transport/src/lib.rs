@@ -106,6 +106,7 @@ mod groups;
 mod guard;
 mod handshakes;
 mod hello;
+mod identify;
 mod inbox;
 mod lane;
 mod link;

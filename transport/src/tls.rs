@@ -18,6 +18,7 @@ use crate::{
     config::Identity,
     error::{IdentityError, StartError},
     event::Refusal,
+    identify::AnyNode,
     renewal::Window,
 };
 
@@ -42,6 +43,8 @@ pub(crate) struct Tls {
     pub(crate) server: Arc<QuicServerConfig>,
     pub(crate) identity: Identity,
     pub(crate) trust: Vec<CertificateDer<'static>>,
+    /// What `client` was made from.
+    client_settings: rustls::ClientConfig,
     of_dialers: Arc<dyn ClientCertVerifier>,
     of_acceptors: Arc<WebPkiServerVerifier>,
     clock: Clock,
@@ -100,6 +103,7 @@ impl Tls {
         client.resumption = Resumption::disabled();
 
         Ok(Self {
+            client_settings: client.clone(),
             client: Arc::new(QuicClientConfig::try_from(client).map_err(|e| unusable("QUIC client", &e))?),
             server: Arc::new(QuicServerConfig::try_from(server).map_err(|e| unusable("QUIC server", &e))?),
             identity,
@@ -108,6 +112,14 @@ impl Tls {
             of_acceptors,
             clock,
         })
+    }
+
+    /// Returns a client configuration that accepts every node of the cluster, whichever name is dialed.
+    pub(crate) fn client_of_any_node(&self, cluster: &str) -> Option<Arc<QuicClientConfig>> {
+        let verifier = AnyNode { cluster: cluster.to_owned(), verifier: self.of_acceptors.clone() };
+        let mut client = self.client_settings.clone();
+        client.dangerous().set_certificate_verifier(Arc::new(verifier));
+        QuicClientConfig::try_from(client).ok().map(Arc::new)
     }
 
     /// Checks that peers with the same roots would accept this identity for `node`, as both client and server.
