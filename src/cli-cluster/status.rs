@@ -13,7 +13,7 @@ use futures::{FutureExt, TryFutureExt};
 use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::error::{print, println, warn};
 use phalanx_cli_base::{CliError, Global};
-use phalanx_cluster::admin::status::{ClusterStatus, Kind, NodeRow, OldDefault};
+use phalanx_cluster::admin::status::{ClusterStatus, Kind, NodeRow, NodeStatus, OldDefault, peer_remedy};
 use phalanx_cluster::admin::{self, AdminError, AdminRequest};
 use phalanx_cluster::launcher::LocalCluster;
 use phalanx_cluster::layout::NodeDir;
@@ -47,6 +47,9 @@ pub async fn run(_: StatusArgs, global: &Global) -> Result<(), CliError> {
         },
         // In the directory of a single node, the error already explains where to run the command.
         Err(error) if global.kubeconfig().exists() || NodeDir(global.directory()).known_alone().is_some() => {
+            if let Some(advice) = cut_off(&NodeDir(global.directory())).await {
+                warn(&advice);
+            }
             return Err(error);
         }
         // The user most likely meant the directory.
@@ -122,6 +125,18 @@ async fn down(global: &Global) -> Option<String> {
         }
         _ => None,
     }
+}
+
+/// Returns advice if the node in `dir` runs, but has no contact with a leader.
+async fn cut_off(dir: &NodeDir) -> Option<String> {
+    let status = NodeStatus::read(&admin::call(dir, &AdminRequest::Status).await.ok()?);
+    let name = &status.name;
+    if let Some(missing) = status.problems.iter().find(|problem| problem.kind == Kind::AddressMissing) {
+        return Some(format!("{name}: {}; {}", missing.cause, missing.remedy));
+    }
+
+    let remedy = peer_remedy(status.agent && !status.server, "SERVER_ADDRESS");
+    (status.fenced == Some(true)).then(|| format!("{name} has no contact with a leader. {remedy}"))
 }
 
 /// Formats the status. A terminal also gets the cluster's location, since most clusters share a name. Scripts get only

@@ -1,31 +1,26 @@
 //! The addresses that a member advertises from behind NAT or a load balancer, and how it follows a change of its
 //! machine's address. Both are stored in `addresses.json`, so later starts need no flags.
 //!
-//! A member moves only to another address of the same interface, so that a VPN that comes up late does not move it to
-//! the machine's public address. It never leaves an address that the machine still has, or one that was set by a flag.
+//! `choice` decides which address a member has, `placement` applies that, and `hints` finds others that have moved.
 
+mod choice;
+pub(crate) mod hints;
+pub(crate) mod placement;
 pub mod ports;
 pub(crate) mod reachability;
 
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
 
-use nix::ifaddrs::{InterfaceAddress, getifaddrs};
-use nix::sys::socket::SockaddrStorage;
 use phalanx_security::fingerprint;
 use phalanx_security::join::MemberRecord;
 use rustls::pki_types::DnsName;
 use serde::{Deserialize, Serialize};
 
+use self::choice::Interface;
+pub(crate) use self::placement::moved;
 use super::layout::{self, LayoutError, NodeDir};
-use super::member::MemberConfig;
-use super::member::identity::NodeIdentity;
-use super::membership::roster::Roster;
 
 pub use super::addresses::ports::{API_PORT, TRANSPORT_PORT};
-
-/// How often a running member checks that the machine still has its address.
-const CHECK_EVERY: Duration = Duration::from_millis(500);
 
 /// The addresses at which others reach a member, if they differ from those that it listens on.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -130,10 +125,13 @@ pub fn parse_san(text: &str) -> Result<String, AddressError> {
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct AddressFile {
     pub advertised: Advertised,
-    /// The interface that had the member's address at its last start.
+    /// The interface that last had the member's address.
     interface: Option<Interface>,
-    /// SHA-256 of the machine's id at that start.
+    /// SHA-256 of the machine's id at the last start.
     machine: Option<String>,
+    /// Whether the address was chosen without a route, and gives way to one that has a route.
+    #[serde(rename = "provisional", skip_serializing_if = "std::ops::Not::not")]
+    is_provisional: bool,
 }
 
 impl AddressFile {
@@ -141,13 +139,11 @@ impl AddressFile {
         Ok(layout::load(&dir.addresses())?.unwrap_or_default())
     }
 
-    /// Records the advertised addresses, interface and machine of this start. `local` has the bound addresses.
-    pub(super) fn record(dir: &NodeDir, advertised: Advertised, local: &MemberRecord) -> Result<Self, LayoutError> {
-        let own = local.transport.parse::<SocketAddr>().ok().map(|at| at.ip()).filter(|ip| !ip.is_loopback());
-        let interface = own.and_then(|own| assigned().into_iter().find(|(ip, _)| *ip == own));
+    /// Saves the file as that of this machine.
+    pub(super) fn record(self, dir: &NodeDir) -> Result<Self, LayoutError> {
         // The nodes of `up` always get explicit names, and never move to another machine.
         let machine = machine().filter(|_| !dir.is_of_local_cluster());
-        let file = Self { advertised, interface: interface.map(|(_, interface)| interface), machine };
+        let file = Self { machine, ..self };
         if file != Self::load(dir)? {
             layout::save(&dir.addresses(), &file)?;
         }
@@ -156,28 +152,6 @@ impl AddressFile {
 
     fn is_of_another_machine(&self) -> bool {
         self.machine.is_some() && machine().is_some_and(|here| Some(&here) != self.machine.as_ref())
-    }
-
-    /// Moves a starting member from an address that its machine no longer has to the address that replaced it.
-    pub(super) fn follow(&self, member: &mut MemberRecord, members: &[MemberRecord]) {
-        let Ok(old) = member.transport.parse::<SocketAddr>().map(|at| at.ip()) else { return };
-        // A cloned machine must not take over the node of its original.
-        if !ports::is_elsewhere(old) || self.is_of_another_machine() {
-            return;
-        }
-        let Some(new) = self.successor(old, members) else { return };
-        tracing::info!(%old, %new, "the address of this machine has changed");
-        for place in [Some(&mut member.transport), member.api.as_mut()].into_iter().flatten() {
-            if let Some(at) = place.parse::<SocketAddr>().ok().filter(|at| at.ip() == old) {
-                *place = SocketAddr::new(new, at.port()).to_string();
-            }
-        }
-    }
-
-    fn successor(&self, old: IpAddr, members: &[MemberRecord]) -> Option<IpAddr> {
-        let routed = ports::sources(old, members);
-        // An IPv6 address cannot be bound until duplicate address detection has finished.
-        successor(old, self.interface.as_ref(), &assigned(), &routed).filter(|new| !ports::is_elsewhere(*new))
     }
 }
 
@@ -189,91 +163,6 @@ pub fn is_of_another_machine(dir: &NodeDir) -> bool {
 fn machine() -> Option<String> {
     let id = std::fs::read_to_string("/etc/machine-id").ok().filter(|id| !id.trim().is_empty())?;
     Some(fingerprint(id.trim().as_bytes()))
-}
-
-/// How an address is assigned.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Interface {
-    name: String,
-    /// An IPv4 address with a /32 mask. Load balancer addresses have one, and a node must not adopt those.
-    single: bool,
-}
-
-/// The addresses of this machine at which other machines may reach it.
-fn assigned() -> Vec<(IpAddr, Interface)> {
-    let ip = |address: Option<&SockaddrStorage>| match address?.as_sockaddr_in() {
-        Some(v4) => Some(IpAddr::V4(v4.ip())),
-        None => Some(IpAddr::V6(address?.as_sockaddr_in6()?.ip())),
-    };
-    let is_global = |ip: &IpAddr| match ip {
-        IpAddr::V4(ip) => !ip.is_loopback() && !ip.is_link_local(),
-        IpAddr::V6(ip) => !ip.is_loopback() && !ip.is_unicast_link_local(),
-    };
-    let assignment = |of: InterfaceAddress| {
-        let single = ip(of.netmask.as_ref()) == Some([u8::MAX; 4].into());
-        Some((ip(of.address.as_ref()).filter(is_global)?, Interface { name: of.interface_name, single }))
-    };
-    getifaddrs().into_iter().flatten().filter_map(assignment).collect()
-}
-
-/// Returns the first address in the family of `any`, preferring those that cannot be a load balancer's.
-fn first_address(any: IpAddr, assigned: &[(IpAddr, Interface)]) -> Option<IpAddr> {
-    let fitting = assigned.iter().filter(|(ip, _)| ip.is_ipv4() == any.is_ipv4());
-    fitting.min_by_key(|(_, on)| on.single).map(|(ip, _)| *ip)
-}
-
-/// Returns the address that replaces `old`. `routed` has the source addresses that the routing table selects, best
-/// first. They break ties between the addresses of the interface, and are the only candidates if the interface is
-/// unknown.
-fn successor(
-    old: IpAddr,
-    interface: Option<&Interface>,
-    assigned: &[(IpAddr, Interface)],
-    routed: &[IpAddr],
-) -> Option<IpAddr> {
-    if assigned.iter().any(|(ip, _)| *ip == old) {
-        return None;
-    }
-    let fitting =
-        assigned.iter().filter(|(ip, on)| ip.is_ipv4() == old.is_ipv4() && interface.is_none_or(|was| was == on));
-    let fitting: Vec<IpAddr> = fitting.map(|(ip, _)| *ip).collect();
-    routed.iter().find(|ip| fitting.contains(ip)).or(interface.and(fitting.first())).copied()
-}
-
-/// The addresses that were set by the member's flags.
-pub(super) fn pinned(config: &MemberConfig) -> Vec<IpAddr> {
-    [config.transport, config.api, config.shared_api].into_iter().flatten().map(|at| at.ip()).collect()
-}
-
-/// Resolves when the member's address has been replaced by one that a restart would move to.
-pub(super) async fn moved(me: &NodeIdentity, roster: &Roster) -> IpAddr {
-    let own = me.node.member.transport.parse::<SocketAddr>().ok().map(|at| at.ip());
-    let Some(old) = own.filter(|ip| !ip.is_loopback() && !ip.is_unspecified()) else {
-        return std::future::pending().await;
-    };
-    let mut was_gone = false;
-    loop {
-        tokio::time::sleep(CHECK_EVERY).await;
-        let is_gone = ports::is_elsewhere(old);
-        let pinned = me.pinned.iter().find(|ip| is_gone && ports::is_elsewhere(**ip));
-        if is_gone
-            && pinned.is_none()
-            && let Some(new) = me.addresses.successor(old, &roster.members().borrow())
-        {
-            return new;
-        }
-        match (std::mem::replace(&mut was_gone, is_gone), is_gone, pinned) {
-            (false, true, Some(named)) => tracing::error!(
-                "this machine no longer has the address {named} given in --listen or --api; restart the node with its new address, or with 0.0.0.0 to follow such changes"
-            ),
-            (false, true, None) => {
-                tracing::warn!("this machine no longer has the address {old}; waiting for its interface to get one");
-            }
-            (true, false, _) => tracing::info!("this machine has the address {old} again"),
-            _ => {}
-        }
-    }
 }
 
 #[cfg(test)]

@@ -31,7 +31,7 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use self::observed::PortsRequest;
-use super::addresses::ports;
+use super::addresses::{placement, ports};
 use super::admin::ANSWER_DEADLINE;
 use super::admin::status::{ClusterStatus, NodeAnswer};
 use super::api_server::shared_address::Sockets;
@@ -256,6 +256,10 @@ pub(super) fn open(
     let (gateway, loops) = Gateway::prepare(config, credentials.clock.clone(), extras)?;
     credentials.serve_https(gateway.certificates())?;
     kubelet_port::serve(&member.transport, gateway.kubelets());
+    let bound = gateway.local_addr();
+    if !bound.ip().is_unspecified() && !bound.ip().is_loopback() {
+        tasks.push(task("loopback", gateway.floating(), move |gateway| placement::serve_fallback(gateway, bound)));
+    }
     for one in loops {
         let children = if one.is_listener { &mut essential } else { &mut tasks };
         children.push(task(one.name, Arc::new(one), |one| one.run()));

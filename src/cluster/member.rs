@@ -178,10 +178,12 @@ impl Member {
         virtual_ip::check_flag(&me, entry, config.settings.virtual_ip).await?;
         // Bind the ports first, so that nothing has started yet if one is in use.
         let https = match me.node.member.server_id {
-            Some(_) => Some(ports::https(&config, &me.node, entry).await?),
+            Some(_) => Some(ports::https(&config, &me.node, &me.placement, entry).await?),
             None => None,
         };
-        let kubelet = kubelet_port::open(&me.node.member, config.kubelet_port, entry).await?;
+        // Without the node's address, the port opens at the restart that follows its arrival.
+        let is_offline = me.node.member.transport.parse::<SocketAddr>().is_ok_and(|at| me.placement.awaits(at.ip()));
+        let kubelet = kubelet_port::open(&me.node.member, config.kubelet_port.filter(|_| !is_offline), entry).await?;
         config.kubelet_port = kubelet.as_ref().map(kubelet_port::Port::number);
         me.node.member.api = https.as_ref().map(|(api, _)| api.to_string());
         let startup = Startup::new(me, entry, transport)?;
@@ -489,9 +491,8 @@ impl Shared {
             crate::membership::follow::serve_revocations(transport, &me.credentials);
             #[cfg(feature = "containers")]
             crate::backup::volumes::serve(self);
-        } else if self.witness.is_none() {
-            roster::serve_whereabouts(transport, self.roster.voters());
         }
+        roster::serve_whereabouts(transport, self.roster.voters());
     }
 
     /// Returns the dependencies of credential renewal.

@@ -5,6 +5,7 @@
 //! generation   a node's age, and the defaults that depend on it
 //! installed    finds the node that `phalanx install` has set up
 //! kubeconfig   reads kubeconfig files
+//! address      reaches a server whose address is missing
 //! process      the record of the process that runs a node
 //! admin        the admin socket: its protocol, client and accept loop
 //! status       the status of a node and of a cluster, with their problems
@@ -13,6 +14,7 @@
 //! it without building a server.
 #![forbid(unsafe_code)]
 
+pub mod address;
 pub mod admin;
 mod default_runtime;
 pub mod generation;

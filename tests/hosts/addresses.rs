@@ -194,3 +194,29 @@ fn an_agent_joins_a_server_behind_nat_and_reports_that_udp_is_blocked() {
     // curl exits with 60 if the certificate is not valid for the name.
     assert_eq!([OUTER, "api.example.org", "other.example.org"].map(ask_as), [Some(0), Some(0), Some(60)]);
 }
+
+#[test]
+fn a_server_works_on_its_own_machine_without_its_address() {
+    let Some(mut world) = World::of(1) else { return };
+    let dir = world.node_dir(0);
+    let command = |ip| ["server", "--name", "h1", "--runtime", "process", "--listen", ip, "--api", ip];
+    let ask_anonymously = |world: &World| {
+        let curl = "curl -sk --noproxy '*' -o /dev/null -w '%{http_code}' https://127.0.0.1:6443/api/v1/secrets";
+        String::from_utf8_lossy(&world.machines[0].sh(curl).stdout).into_owned()
+    };
+    let server = start(&world, 0, &dir, &command("10.20.0.1"));
+    assert_eq!(ask_anonymously(&world), "000", "loopback is closed while the address exists");
+
+    world.machines[0].must("ip addr flush dev eth0");
+    world.wait_for("a local command", |world| world.run(0, &["get", "nodes"]).status.success());
+    assert_eq!(ask_anonymously(&world), "401");
+    stop(&world, 0, &dir, server);
+
+    let server = start(&world, 0, &dir, &command("0.0.0.0"));
+    world.running.push(server);
+    let nodes = world.phalanx(0, &["get", "nodes", "-o", "wide"]);
+    assert!(nodes.contains("10.20.0.1 "), "{nodes}");
+
+    world.machines[0].must("ip addr add 10.20.0.11/24 dev eth0");
+    wait_until_ready_at(&world, "h1", "10.20.0.11");
+}

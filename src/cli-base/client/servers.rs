@@ -25,6 +25,7 @@ use kube::client::Body;
 use kube::config::{Cluster, Kubeconfig};
 use parking_lot::RwLock;
 use phalanx_local::ClusterView;
+use phalanx_local::address::{fallback, is_elsewhere};
 use phalanx_local::layout::{NodeDir, api_address};
 use phalanx_security::{certificates, is_cluster_root};
 use phalanx_sys::errors::root_cause;
@@ -491,13 +492,17 @@ fn local(cluster: &ClusterView, named: &[Uri]) -> Vec<Uri> {
     nodes.iter().filter_map(|node| node.api_url.as_ref()?.parse().ok()).collect()
 }
 
-/// Returns the configured servers, then the others that this server last knew of.
+/// Returns the configured servers, then the others that this server last knew of, then loopback if the machine lacks
+/// this server's address.
 fn members(dir: &NodeDir, named: &[Uri]) -> Vec<Uri> {
     if named.is_empty() {
         return Vec::new();
     }
     let members = dir.members().unwrap_or_default();
     let servers = members.iter().filter(|member| member.server_id.is_some()).filter_map(api_address);
+    let own = dir.known().ok().flatten().and_then(|node| api_address(&node.member));
+    let servers = servers.chain(own.filter(|api| is_elsewhere(api.ip())).map(fallback));
+
     let mut all = named.to_vec();
     for url in servers.filter_map(|address| format!("https://{address}").parse::<Uri>().ok()) {
         if all.iter().all(|known| known.authority() != url.authority()) {

@@ -12,8 +12,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
+use phalanx_local::address::fallback;
+pub use phalanx_local::address::is_elsewhere;
 use phalanx_transport::{StartError, Transport, TransportConfig};
 
+use super::placement::Placement;
 use crate::backup::takeover::Guard;
 use crate::layout::NodeFile;
 use crate::member::{MemberConfig, MemberError};
@@ -43,10 +46,15 @@ pub(crate) fn places(config: &MemberConfig, member: &MemberRecord) -> [SocketAdd
     [place(known(&member.transport), config.transport), place(api, config.api)]
 }
 
-/// Combines the recorded address with the flag. A flag that is equal to [`LOOPBACK`] counts as unset.
+/// Returns whether a flag only repeats the default, [`LOOPBACK`].
+pub(super) fn is_unset(flag: SocketAddr) -> bool {
+    flag.port() == 0 && flag.ip().is_loopback()
+}
+
+/// Combines the recorded address with the flag.
 fn place(known: Option<SocketAddr>, flag: Option<SocketAddr>) -> SocketAddr {
     match (known, flag) {
-        (Some(known), Some(flag)) if flag.port() == 0 && flag.ip().is_loopback() => known,
+        (Some(known), Some(flag)) if is_unset(flag) => known,
         (Some(known), Some(flag)) if flag.port() == 0 => SocketAddr::new(flag.ip(), known.port()),
         (known, flag) => flag.or(known).unwrap_or(LOOPBACK),
     }
@@ -74,15 +82,6 @@ pub(crate) fn first_places(config: &MemberConfig, server: &str, members: &[Membe
 fn at_default<'a>(at: SocketAddr, port: u16, mut taken: impl Iterator<Item = &'a str>) -> SocketAddr {
     let default = SocketAddr::new(at.ip(), port);
     if at.ip().is_loopback() || taken.any(|taken| taken.parse() == Ok(default)) { at } else { default }
-}
-
-/// For a member that had the address `old`, returns the source addresses of the routes to the servers, of the route to
-/// `old`, and of the default route.
-pub(crate) fn sources(old: IpAddr, members: &[MemberRecord]) -> Vec<IpAddr> {
-    let servers = members.iter().filter(|member| member.server_id.is_some());
-    let targets =
-        servers.filter_map(|server| server.transport.parse().ok()).chain([SocketAddr::new(old, TRANSPORT_PORT)]);
-    targets.filter_map(source_for).chain(default_route_address()).collect()
 }
 
 /// Returns the source address of the route to `to`.
@@ -115,12 +114,6 @@ fn route_source(any: IpAddr, to: SocketAddr) -> Option<IpAddr> {
     towards.local_addr().ok().map(|here| here.ip())
 }
 
-/// Returns whether `ip` is not an address of this machine. Always false if the machine allows non-local binds.
-pub fn is_elsewhere(ip: IpAddr) -> bool {
-    let here = UdpSocket::bind((ip.to_canonical(), 0));
-    here.is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
-}
-
 /// Explains why a remote machine cannot join through the server `own`: its transport, or that of every server, listens
 /// on loopback. Returns `None` unless the join is certain to fail.
 pub(crate) fn apart(request: &JoinRequest, own: &MemberRecord, members: &[MemberRecord]) -> Option<String> {
@@ -150,14 +143,8 @@ pub(crate) fn reached(bound: SocketAddr) -> Option<IpAddr> {
     if ip.is_unspecified() { default_route_address().filter(|own| own.is_ipv4() == ip.is_ipv4()) } else { Some(ip) }
 }
 
-/// Like [`reached`], for the first start of a new cluster, which takes the machine's first address if it has no default
-/// route. A later start must not: the network may not be up yet, and only a local bridge may have an address.
-pub(crate) fn reached_at_founding(bound: SocketAddr) -> Option<IpAddr> {
-    reached(bound).or_else(|| super::first_address(bound.ip(), &super::assigned()))
-}
-
 /// Returns the address of the default route's interface, which is how Kubernetes chooses a node address.
-fn default_route_address() -> Option<IpAddr> {
+pub(super) fn default_route_address() -> Option<IpAddr> {
     if !cfg!(target_os = "linux") {
         // Only the default route leads to an address that is reserved for documentation. No packet is sent.
         return source_for((Ipv4Addr::new(192, 0, 2, 1), TRANSPORT_PORT).into());
@@ -182,28 +169,6 @@ fn default_interface(routes: &str) -> Option<&str> {
     routes.min_by_key(|(metric, _)| *metric).map(|(_, interface)| interface)
 }
 
-/// Returns the address to announce for a socket bound to `bound`. A wildcard address is replaced by the source address
-/// of the route to the servers, or by [`reached`] on the first server. Sends no packet.
-pub(crate) fn announced(bound: SocketAddr, members: &[MemberRecord]) -> SocketAddr {
-    announced_by(bound, members, reached)
-}
-
-fn announced_by(
-    bound: SocketAddr,
-    members: &[MemberRecord],
-    reached: impl Fn(SocketAddr) -> Option<IpAddr>,
-) -> SocketAddr {
-    let reaches = |server: &MemberRecord| route_source(bound.ip(), server.transport.parse().ok()?);
-    let mut servers = members.iter().filter(|member| member.server_id.is_some());
-    match bound.ip().is_unspecified() {
-        true => {
-            let own = servers.find_map(reaches).or_else(|| reached(bound));
-            SocketAddr::new(own.unwrap_or(bound.ip()), bound.port())
-        }
-        false => bound,
-    }
-}
-
 /// Binds a port. A restarting member retries for a while, because a killed process holds its ports until its last
 /// thread has exited, as does a child that it was spawning. A joining member falls back to a free port if the default
 /// one is in use and was not `named` by a flag.
@@ -225,10 +190,11 @@ async fn listen<T>(
     }
 }
 
-/// Starts the transport on the member's listen address.
+/// Starts the transport on the member's listen address, and records its port.
 pub(crate) async fn transport(
     config: &MemberConfig,
-    node: &NodeFile,
+    node: &mut NodeFile,
+    placement: &Placement,
     entry: Entry,
     incarnation: u64,
     credentials: &Credentials,
@@ -255,13 +221,22 @@ pub(crate) async fn transport(
             other => other.into(),
         })
     };
-    listen(entry, (at, config.transport.is_some()), start).await
+    if placement.awaits(at.ip()) {
+        return start(LOOPBACK);
+    }
+
+    let transport = listen(entry, (at, config.transport.is_some()), start).await?;
+    let bound = transport.local_addr();
+    let own = node.member.transport.parse::<SocketAddr>().ok().filter(|_| bound.ip().is_unspecified());
+    node.member.transport = own.map_or(bound, |own| SocketAddr::new(own.ip(), bound.port())).to_string();
+    Ok(transport)
 }
 
-/// Binds a server's HTTPS listener.
+/// Binds a server's HTTPS listener. Also returns the address to record.
 pub(crate) async fn https(
     config: &MemberConfig,
     node: &NodeFile,
+    placement: &Placement,
     entry: Entry,
 ) -> Result<(SocketAddr, TcpListener), MemberError> {
     let [_, at] = places(config, &node.member);
@@ -272,6 +247,10 @@ pub(crate) async fn https(
         });
         bound.map_err(|source| MemberError::Listen { addr, what: "HTTPS", source, flag: "--api" })
     };
+    if placement.awaits(at.ip()) {
+        let (_, listener) = listen(entry, (fallback(at), true), bind).await?;
+        return Ok((at, listener));
+    }
     listen(entry, (at, config.api.is_some()), bind).await
 }
 
@@ -361,19 +340,6 @@ mod tests {
         assert_eq!(why(&far, &["127.0.0.1:5", "192.0.2.1:5"]), "", "it reaches another server");
         assert_eq!(why(&near[..1], &["192.0.2.1:5"]), "", "its transport may listen on all addresses");
         assert!(!is_elsewhere([127, 0, 0, 1].into()));
-    }
-
-    #[test]
-    fn a_node_on_a_wildcard_address_advertises_the_one_that_reaches_the_servers() {
-        let all = servers(&["", "0.0.0.0:5", "127.0.0.1:5"]);
-        let told = |bound: &str, members, own: Option<&str>| {
-            let own = own.map(|own| own.parse().expect("an address"));
-            announced_by(bound.parse().expect("an address"), members, |_| own).to_string()
-        };
-        assert_eq!(told("0.0.0.0:7", &all, Some("192.0.2.9")), "127.0.0.1:7");
-        assert_eq!(told("0.0.0.0:7", &all[..2], Some("192.0.2.9")), "192.0.2.9:7", "the first server");
-        assert_eq!(told("0.0.0.0:7", &all[..2], None), "0.0.0.0:7");
-        assert_eq!(told("192.0.2.1:7", &all, None), "192.0.2.1:7");
     }
 
     #[test]

@@ -2,31 +2,11 @@ use phalanx_security::{GivenCertificate, JoinToken, TokenRole};
 use phalanx_store::Store;
 
 use super::*;
-use crate::member::Member;
+use crate::member::{Member, MemberConfig};
 use crate::pki::renewal::tests::{World, eventually, token};
 
 fn ip(text: &str) -> IpAddr {
     text.parse().expect("an address")
-}
-
-#[test]
-fn a_member_moves_only_to_a_new_address_on_its_own_interface() {
-    let on = |name: &str, single| Interface { name: name.into(), single };
-    let mut assigned = vec![
-        (ip("192.0.2.240"), on("eth0", true)),
-        (ip("fd00::2"), on("eth0", false)),
-        (ip("198.51.100.2"), on("eth1", false)),
-    ];
-    let (old, eth0, other) = (ip("192.0.2.1"), on("eth0", false), [ip("198.51.100.2")]);
-    assert_eq!(successor(old, Some(&eth0), &assigned, &other), None, "not a load balancer's, nor another network");
-    assert_eq!(successor(old, Some(&on("wg0", false)), &assigned, &other), None, "the VPN is not up yet");
-    assert_eq!(successor(old, None, &assigned, &other), Some(other[0]), "as after a restore");
-    assert_eq!(successor(old, None, &assigned, &[]), None);
-    assigned.extend([ip("192.0.2.2"), ip("192.0.2.3")].map(|new| (new, eth0.clone())));
-    assert_eq!(successor(old, Some(&eth0), &assigned, &other), Some(ip("192.0.2.2")));
-    assert_eq!(successor(old, Some(&eth0), &assigned, &[ip("192.0.2.3")]), Some(ip("192.0.2.3")));
-    assigned.push((old, on("br0", false)));
-    assert_eq!(successor(old, Some(&eth0), &assigned, &other), None, "the machine still has it");
 }
 
 #[test]
@@ -117,17 +97,105 @@ fn a_directory_copied_to_another_machine_is_detected() {
     let place = tempfile::tempdir().expect("a directory");
     let dir = NodeDir(place.path().into());
     assert!(!is_of_another_machine(&dir), "earlier versions did not record it");
-    let file = AddressFile::record(&dir, Advertised::default(), &MemberRecord::default()).expect("written");
+    let file = AddressFile::default().record(&dir).expect("written");
     assert!(!is_of_another_machine(&dir));
     layout::save(&dir.addresses(), &AddressFile { machine: Some("another".into()), ..file }).expect("written");
     assert_eq!(is_of_another_machine(&dir), machine().is_some());
 }
 
-#[test]
-fn a_founder_without_a_default_route_takes_the_first_address_of_its_family() {
-    let all = [("198.51.100.1", true), ("2001:db8::1", false), ("192.0.2.1", false), ("172.17.0.1", false)]
-        .map(|(address, single)| (ip(address), Interface { name: "eth0".to_owned(), single }));
-    assert_eq!(first_address(ip("0.0.0.0"), &all), Some(ip("192.0.2.1")));
-    assert_eq!(first_address(ip("::"), &all), Some(ip("2001:db8::1")));
-    assert_eq!(first_address(ip("::"), &all[..1]), None);
+/// Returns the configuration of a stopped member, as if it had last run at `address`.
+fn last_at(world: &World, name: &str, address: &str) -> MemberConfig {
+    let mut config = world.config(name, TokenRole::Server, None);
+    let mut file = config.dir.known().expect("read").expect("a member");
+    config.role = file.member.role();
+    file.member.transport = address.to_owned();
+    config.dir.save(&file).expect("saved");
+    config
+}
+
+/// Creates a cluster of `n1` and `w1`, stops it, and returns their addresses.
+async fn stopped_pair(world: &World) -> [String; 2] {
+    let n1 = world.found("n1").await;
+    let join = token(&n1, TokenRole::Agent, 1).await;
+    let w1 = world.start("w1", TokenRole::Agent, Some(&join)).await.expect("joins");
+    meet(&n1, &w1).await;
+
+    let addresses = [&n1, &w1].map(|member| member.record().transport.clone());
+    w1.stop(true).await;
+    n1.stop(true).await;
+    addresses
+}
+
+/// Waits until each member has the other's current record.
+async fn meet(one: &Member, other: &Member) {
+    let knows = |one: &Member, other: &Member| one.shared().roster.members().borrow().contains(other.record());
+    eventually("they know each other's addresses", || async { knows(one, other) && knows(other, one) }).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hint_leads_only_to_a_member_of_the_same_cluster() {
+    let world = World::new();
+    stopped_pair(&world).await;
+    // Its cluster and its node have the same names.
+    let stranger = world.found("other/n1").await;
+    let n1 = Member::start(last_at(&world, "n1", "127.0.0.2:0")).await.expect("starts");
+
+    let mut config = last_at(&world, "w1", "127.0.0.3:0");
+    config.settings.peer = [&stranger, &n1].map(|member| member.record().transport.parse().expect("a hint")).into();
+    let w1 = Member::start(config).await.expect("starts");
+    meet(&n1, &w1).await;
+
+    let foreign = &stranger.shared().transport;
+    assert_eq!(w1.shared().transport.identify(foreign.local_addr()).await, None);
+    assert!(foreign.peers().is_empty());
+    for member in [w1, n1, stranger] {
+        member.stop(true).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_token_that_admits_nobody_is_still_a_hint() {
+    let world = World::new();
+    let [server, _] = stopped_pair(&world).await;
+    let n1 = Member::start(last_at(&world, "n1", &server.replace("127.0.0.1", "127.0.0.2"))).await.expect("starts");
+
+    let (root, _) = n1.shared().me.credentials.fingerprints().expect("a CA");
+    let (expired, _) = JoinToken::create("127.0.0.2:6443", &root, TokenRole::Agent, 0);
+    let config = MemberConfig { join: Some(expired), ..last_at(&world, "w1", "127.0.0.3:0") };
+    let w1 = Member::start(config).await.expect("starts");
+    meet(&n1, &w1).await;
+
+    w1.stop(true).await;
+    n1.stop(true).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_that_have_swapped_addresses_need_no_hint() {
+    let world = World::new();
+    let [server, agent] = stopped_pair(&world).await;
+
+    let n1 = Member::start(last_at(&world, "n1", &agent)).await.expect("starts");
+    let w1 = Member::start(last_at(&world, "w1", &server)).await.expect("starts");
+    meet(&n1, &w1).await;
+
+    w1.stop(true).await;
+    n1.stop(true).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_starts_on_loopback_without_its_address_but_not_with_a_mistyped_one() {
+    const ABSENT: &str = "203.0.113.77:7443";
+    let world = World::new();
+    world.found("n1").await.stop(true).await;
+    let start =
+        |flag: &str| Member::start(MemberConfig { transport: flag.parse().ok(), ..last_at(&world, "n1", ABSENT) });
+
+    let n1 = start(ABSENT).await.expect("starts");
+    assert_eq!(n1.record().transport, ABSENT);
+    assert!(n1.shared().transport.local_addr().ip().is_loopback());
+    assert!(n1.shared().status().to_string().contains("AddressMissing"));
+    n1.stop(true).await;
+
+    let refused = start("203.0.113.78:7443").await.err().expect("a mistake").to_string();
+    assert!(refused.contains("--listen"), "{refused}");
 }

@@ -253,6 +253,9 @@ impl Shared {
         all.extend(self.is_replacing_authority().then(|| Problem::of(Kind::ReplacingAuthority)));
         all.extend(self.shut_down.load(Ordering::Relaxed).then(|| Problem::of(Kind::ShutDown)));
         all.extend(self.me.kept_out.lock().as_ref().map(|(_, why)| Problem::new(Kind::KeptOut, why)));
+        if let Some(ip) = crate::addresses::placement::missing(&self.me.node.member) {
+            all.push(Problem::new(Kind::AddressMissing, format!("its machine does not have the address {ip}")));
+        }
 
         if let Some(agent) = self.agent.get().and_then(std::sync::Weak::upgrade) {
             all.extend(agent.disk_fault().map(|why| Problem::new(Kind::DiskFault, why)));

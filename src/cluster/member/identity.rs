@@ -2,14 +2,14 @@
 //!
 //! The identity is fixed while the member runs, except for the credentials, which `pki::renewal` renews.
 
-use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use phalanx_local::generation::{ChangedDefault, Generation};
 use phalanx_transport::NodeName;
 
-use crate::addresses::AddressFile;
+use crate::addresses::placement::Placement;
+use crate::addresses::{AddressFile, ApiEndpoint};
 use crate::backup::takeover::Guard;
 use crate::layout::{NodeDir, NodeFile};
 use crate::pki::credentials::Credentials;
@@ -31,8 +31,10 @@ pub struct NodeIdentity {
     pub credentials: Arc<Credentials>,
     /// The advertised addresses, and the interface of the bound address.
     pub(crate) addresses: AddressFile,
-    /// The addresses that were set by flags.
-    pub(crate) pinned: Vec<IpAddr>,
+    /// How the member got its address.
+    pub(crate) placement: Placement,
+    /// Where to look for members that have moved.
+    pub(crate) hints: Vec<ApiEndpoint>,
     /// Refuses restored copies of the cluster.
     pub(crate) takeover: Arc<Guard>,
     /// The set of defaults with which the node was created.

@@ -27,6 +27,11 @@ const OWN_LABELS: [&str; 3] = ["kubernetes.io/hostname", "kubernetes.io/os", "ku
 #[cfg_attr(any(test, feature = "clap"), derive(clap::Args))]
 #[non_exhaustive]
 pub struct NodeSettings {
+    /// Where to look for other members of this node's cluster after their addresses have changed; can be repeated. A new
+    /// node needs --join instead [default port: the one that the member had]
+    #[cfg_attr(any(test, feature = "clap"), arg(long, value_name = "HOST[:PORT]", value_delimiter = ','))]
+    pub(crate) peer: Vec<crate::addresses::ApiEndpoint>,
+
     /// Label of this node; can be repeated. A new or changed one is applied at the next start, and none is removed
     #[cfg_attr(
         any(test, feature = "clap"),

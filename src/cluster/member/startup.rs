@@ -15,7 +15,7 @@ use super::containers::Containers;
 use super::identity::{self, NodeIdentity};
 use super::node_settings::defaults::record_generation;
 use super::{MemberConfig, MemberError, Shared, predecessors, server};
-use crate::addresses::{self, AddressFile, ports};
+use crate::addresses::{hints, ports};
 use crate::backup::takeover::Guard;
 use crate::layout::make_directory;
 use crate::membership::check_name;
@@ -97,43 +97,20 @@ pub(super) async fn appear(config: &MemberConfig) -> Result<(NodeIdentity, Entry
     for dir in [&config.dir.0, &config.dir.pki()] {
         remove_unfinished(dir);
     }
-    let (mut node, entry, advertised) = enroll::enter(config).await?;
+    let (mut node, entry, addresses, placement) = enroll::enter(config).await?;
     let credentials = Arc::new(Credentials::open(&config.dir, &node, config.clock.clone())?);
     let takeover = Guard::open(&config.dir, &node, &credentials).await?;
     let incarnation = config.dir.next_incarnation(now_s(&credentials.clock))?;
-    let transport = ports::transport(config, &node, entry, incarnation, &credentials, &takeover).await?;
+    let transport =
+        ports::transport(config, &mut node, &placement, entry, incarnation, &credentials, &takeover).await?;
     if matches!(config.containers, Containers::Own(_)) {
         predecessors::stop(&config.dir, &node).await?;
     }
-    let mut announced = ports::announced(transport.local_addr(), &config.dir.members()?);
-    if entry == Entry::Founds {
-        announced.set_ip(ports::reached_at_founding(announced).unwrap_or(announced.ip()));
-    }
-    // An embedded member that founds or has moved knows which of its addresses reaches its peers, while the default
-    // route may use another.
-    let knows_address = entry != Entry::Joins && matches!(config.containers, Containers::Given(_));
-    if knows_address && transport.local_addr().ip().is_unspecified() {
-        announced.set_ip(advertised.address.filter(|ip| !ports::is_elsewhere(*ip)).unwrap_or(announced.ip()));
-    }
-    // A lone server without a default route has only its previous address to go by.
-    if announced.ip().is_unspecified()
-        && let Ok(previous) = node.member.transport.parse::<std::net::SocketAddr>()
-        && !previous.ip().is_loopback()
-        && !ports::is_elsewhere(previous.ip())
-    {
-        announced.set_ip(previous.ip());
-    }
-    if announced.ip().is_unspecified() && advertised.address.is_none() {
-        tracing::warn!(
-            "found no address to advertise for {announced}, so clients and other nodes cannot connect; restart the \
-             node once the machine has a default route, or give an address in --listen and --api, such as 127.0.0.1"
-        );
-    }
-    node.member.transport = announced.to_string();
     let generation = record_generation(&config.dir)?;
     let old_defaults = OnceLock::new();
     let (dir, kept_out) = (config.dir.clone(), Arc::default());
-    let (addresses, pinned) = (AddressFile::record(&dir, advertised, &node.member)?, addresses::pinned(config));
+    let addresses = addresses.record(&dir)?;
+    let hints = hints::collect(config, &addresses.advertised.record(&node.member), &dir.members()?);
     let me = NodeIdentity {
         node,
         dir,
@@ -141,7 +118,8 @@ pub(super) async fn appear(config: &MemberConfig) -> Result<(NodeIdentity, Entry
         kept_out,
         credentials,
         addresses,
-        pinned,
+        placement,
+        hints,
         takeover,
         generation,
         old_defaults,

@@ -6,6 +6,7 @@
 //! ├── store (S, W)          monitor, likewise
 //! ├── removal               notices that this node was removed from the cluster
 //! ├── takeover              tracks whether the leader works, for refusing restored copies of the cluster
+//! ├── hints                 looks for members whose addresses have changed
 //! ├── clones (S)            notices nodes that run twice
 //! ├── memory (S)            limits the store's growth when memory is low
 //! ├── service-feed (S)      Services and endpoints, for all agents
@@ -72,6 +73,7 @@ pub(super) fn infra(member: &Shared, removal_watcher: &RemovalWatcher, supervisi
         }),
         task("removal", removal_watcher.clone(), RemovalWatcher::listen),
         task("takeover", member.clone(), backup::takeover::observe),
+        task("hints", member.clone(), crate::addresses::hints::follow),
     ];
     if let Some(witness) = member.witness.clone() {
         children.push(supervision.monitor("store", Fatal::Store, move || {

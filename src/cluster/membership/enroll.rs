@@ -7,6 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 
 use super::{API_NAMES, MembershipError, domain};
+use crate::addresses::placement::Placement;
 use crate::addresses::ports::{self, reached};
 use crate::addresses::{AddressFile, Advertised};
 use crate::backup::takeover;
@@ -37,23 +38,23 @@ pub(crate) enum Entry {
 }
 
 /// Loads or creates the member's identity, and ensures that its certificate is valid.
-pub(crate) async fn enter(config: &MemberConfig) -> Result<(NodeFile, Entry, Advertised), MemberError> {
+pub(crate) async fn enter(config: &MemberConfig) -> Result<(NodeFile, Entry, AddressFile, Placement), MemberError> {
     let clock = &config.clock;
 
-    let mut known = config.dir.load(&config.name)?;
-    let last = AddressFile::load(&config.dir)?;
-    let advertised = config.advertised.clone().unwrap_or_else(|| last.advertised.clone());
-    if let Some(node) = &mut known {
-        last.follow(&mut node.member, &config.dir.members()?);
+    let known = config.dir.load(&config.name)?;
+    let mut addresses = AddressFile::load(&config.dir)?;
+    let advertised_before = addresses.advertised.clone();
+    if let Some(advertised) = &config.advertised {
+        addresses.advertised = advertised.clone();
     }
-    refuse_unreachable(config, known.as_ref(), &advertised)?;
+    refuse_unreachable(config, known.as_ref(), &addresses.advertised)?;
     if known.is_none() && config.role == TokenRole::Server {
         // Only new servers are checked, before they join. An existing server is needed for the quorum, even if its file
         // is invalid.
         encryption::check_at_first_start(&config.dir).await?;
     }
     let mut token = config.join.as_ref();
-    let (node, entry) = match (known, token) {
+    let (mut node, entry) = match (known, token) {
         (Some(node), given) => {
             if let Some(given) = given {
                 token = current_token(config, &node, given, clock).await?;
@@ -70,9 +71,10 @@ pub(crate) async fn enter(config: &MemberConfig) -> Result<(NodeFile, Entry, Adv
         (None, None) => return Err(MemberError::NoCluster { dir: config.dir.0.display().to_string() }),
     };
     refuse_changes(config, &node)?;
+    let placement = Placement::settle(config, entry, &mut node.member, &mut addresses)?;
     ensure_valid_certificate(config, &node, token, clock).await?;
-    certify_names(config, &node, (&last.advertised, &advertised), clock)?;
-    Ok((node, entry, advertised))
+    certify_names(config, &node, (&advertised_before, &addresses.advertised), clock)?;
+    Ok((node, entry, addresses, placement))
 }
 
 /// Returns the join token of a restarting member, or `None` if it refers to a previous CA.
@@ -114,7 +116,7 @@ fn found(config: &MemberConfig, network: ClusterNetwork, clock: &Clock) -> Resul
     names.extend(API_NAMES.map(str::to_owned));
     let mut ips = vec![[127, 0, 0, 1].into(), network.api_service().into()];
     let places = ports::places(config, &MemberRecord::default());
-    ips.extend(places.into_iter().filter_map(ports::reached_at_founding).filter(|ip| !ip.is_loopback()));
+    ips.extend(places.into_iter().filter_map(reached).filter(|ip| !ip.is_loopback()));
     let issued = authority.sign_node(&request.csr_pem()?, &config.name, &names, &ips)?;
     request.accept(issued).save(&pki).map_err(LayoutError::from)?;
     let member = MemberRecord {
@@ -272,8 +274,8 @@ fn certify_names(
         return Ok(());
     }
     let places = ports::places(config, &node.member);
-    let announced_ip = ports::announced(places[0], &config.dir.members()?).ip();
-    let here = places.into_iter().filter_map(reached).chain([announced_ip]).filter(|ip| !ip.is_unspecified());
+    let own = node.member.transport.parse::<SocketAddr>().ok();
+    let here = places.into_iter().chain(own).filter_map(reached);
     let always = [Ipv4Addr::LOCALHOST, node.network.api_service()].map(IpAddr::from);
     let mut wanted: Vec<String> = here.chain(always).map(|ip| ip.to_string()).collect();
     wanted.extend(API_NAMES.into_iter().chain(["localhost"]).map(str::to_owned).chain(advertised.names()));

@@ -80,8 +80,8 @@ impl Remote for Hello {
     type Reply = Option<Vec<MemberRecord>>;
 }
 
-/// Asks another agent for the servers' addresses. Sent by an agent that cannot reach any server: a restored server may
-/// have a new address, and does not know agents that joined after its backup.
+/// Asks another member for the voters' addresses. Sent by a voter without a leader, and by an agent that cannot reach any
+/// server: a restored server may have a new address, and does not know agents that joined after its backup.
 #[derive(Serialize, Deserialize)]
 pub struct Whereabouts;
 
@@ -334,7 +334,7 @@ pub(crate) fn serve(transport: &Transport, membership: Membership, list: Arc<Mem
     });
 }
 
-/// Answers [`Whereabouts`] with the addresses of the connected servers. Called on agents.
+/// Answers [`Whereabouts`] with the addresses of the connected voters.
 pub(crate) fn serve_whereabouts(transport: &Transport, voters: watch::Receiver<Vec<String>>) {
     let own = transport.clone();
     transport.serve(MEMBERSHIP_PATH, move |_, Whereabouts| {

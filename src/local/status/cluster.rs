@@ -1,6 +1,7 @@
 //! The status of a whole cluster, and its list of problems. Pure.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 
 use phalanx_network::paths::POD_NETWORK_READY;
 use serde::{Deserialize, Serialize};
@@ -234,16 +235,40 @@ impl ClusterStatus {
             Some(pid) => absent(&format!("does not respond: its process {pid} is frozen or hung")),
             None => absent("does not respond: it is down, unreachable or frozen"),
         };
-        let remedy = match node.pid {
+        let hint = self.reachable_server().map(|server| {
+            let is_agent = node.roles.first().is_none_or(|role| role == "agent");
+            peer_remedy(is_agent, &server.to_string())
+        });
+        let remedy = match (node.pid, hint) {
+            (None, Some(hint)) if self.is_missed(name) => hint,
             _ if self.is_missed(name) => return Some(problem),
-            Some(pid) => format!("Stop it with `kill -9 {pid}`, then run `phalanx chaos start {name}`"),
-            None if self.can_write() => {
+            (Some(pid), _) => format!("Stop it with `kill -9 {pid}`, then run `phalanx chaos start {name}`"),
+            (None, Some(hint)) if self.can_write() => {
+                format!("Start it again. {hint}. Run `phalanx node remove {name}` only if it is permanently lost")
+            }
+            (None, Some(hint)) => format!("Start it again. {hint}"),
+            (None, None) if self.can_write() => {
                 format!("Start it again, or run `phalanx node remove {name}` if it is permanently lost")
             }
-            None => "Start it again".to_owned(),
+            (None, None) => "Start it again".to_owned(),
         };
         Some(problem.remedied(". ", remedy))
     }
+
+    /// Returns the address of a server that responds, if other machines can reach it.
+    fn reachable_server(&self) -> Option<SocketAddr> {
+        let servers = self.nodes.iter().filter(|node| node.api.is_some() && !node.problems.has(&Kind::AddressMissing));
+        let mut addresses = servers.filter_map(|node| node.address.as_ref()?.parse::<SocketAddr>().ok());
+        addresses.find(|at| !at.ip().is_loopback() && !at.ip().is_unspecified())
+    }
+}
+
+/// Explains how a node finds its cluster again, whose server is at `address`.
+pub fn peer_remedy(is_agent: bool, address: &str) -> String {
+    let command = if is_agent { "agent" } else { "server" };
+    format!(
+        "If addresses have changed, run `phalanx install {command} --peer {address}` on its machine, or restart it with that flag"
+    )
 }
 
 /// One node of the cluster status.

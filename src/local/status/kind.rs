@@ -67,6 +67,7 @@ kinds! {
     ShutDown => Spec::new(Error, "power off the machine, or restart the node to undo the shutdown")
         .caused_by("`phalanx shutdown` has stopped its pods")
         .worded(All, "no new pods are scheduled on {nodes} after `phalanx shutdown`: {remedy}"),
+    AddressMissing => Spec::new(Error, "restore its network, or restart it with its new address in `--listen`, and a server also in `--api`"),
     NeverConnected => Spec::derived(Error, "allow UDP between the node and the servers"),
     FloatingAddress => Spec::new(Error, "check the address and the server's network").worded(Field, "{cause}"),
     PodsWait => Spec::new(Error, DOCTOR).worded(All, "no new pods are scheduled on {nodes}: {cause}"),

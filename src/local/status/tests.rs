@@ -235,3 +235,15 @@ fn a_server_that_lacks_loaded_images_is_named() {
     let lines = advice(&json!({"nodes": [node("n1", Some(2)), node("n2", Some(1)), node("w1", None)]}));
     assert!(matches!(&lines[..], [line] if line.starts_with("n2 has only 1 of 2 loaded images")), "{lines:?}");
 }
+
+#[test]
+fn an_unreachable_member_gets_a_servers_address_before_the_advice_to_remove_it() {
+    let status = parse(&json!({"nodes": [
+        {"name": "s1", "roles": ["server"], "answers": true, "address": "192.0.2.1:7443", "api": "0.0.0.0:6443"},
+        {"name": "a1", "roles": ["agent"], "answers": false},
+    ]}));
+
+    let line = status.absence(&status.nodes[1]).expect("a problem").message;
+    let (before, _) = line.split_once("node remove").expect("the last resort");
+    assert!(before.contains("`phalanx install agent --peer 192.0.2.1:7443`"), "{line}");
+}

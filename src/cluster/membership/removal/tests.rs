@@ -202,7 +202,7 @@ async fn an_interrupted_server_join_resumes_on_restart() {
     let join = token(&n1, TokenRole::Server, 1).await;
     let config = world.config("n2", TokenRole::Server, Some(&join));
     // The server is admitted, and crashes before it saves its identity.
-    let (node, _, _) = enroll::enter(&config).await.expect("let in");
+    let (node, ..) = enroll::enter(&config).await.expect("let in");
     // The same, with a store that the cluster does not know about.
     config.dir.enter().expect("written");
     std::fs::create_dir_all(config.dir.store()).expect("made");
