@@ -25,6 +25,8 @@ use crate::status::Status;
 
 /// How long a node that has started gets to become a healthy member.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a node may take to start without a leader, for which it waits a while before it reports its start.
+const LEADERLESS_START_S: u64 = 60;
 /// A binary may take this long over a slow link. ssh itself notices a dead one.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(3600);
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(900);
@@ -232,7 +234,8 @@ impl<'a> Executor<'a> {
                 }
             }
             Action::Update { .. } if is_leaderless => {
-                fleet.call(name, prepared()?).await?;
+                let timeout = self.options.start_timeout.max(LEADERLESS_START_S);
+                fleet.call(name, prepared()?.set("start_timeout", &timeout.to_string())).await?;
             }
             Action::Update { .. } => self.update(name, prepared()?).await?,
             Action::Move { to, .. } => moves::run(fleet, &self.healthy_cluster().await?.0, name, to).await?,

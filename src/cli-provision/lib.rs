@@ -31,6 +31,7 @@ mod node_files;
 mod plan;
 mod readiness;
 mod release;
+mod renumbering;
 mod restore;
 mod ssh;
 mod status;

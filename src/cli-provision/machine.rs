@@ -15,6 +15,7 @@ use serde_json::Value;
 
 use crate::file::{ClusterFile, Host};
 use crate::release::sha256;
+use crate::renumbering::{self, PEER};
 
 /// The first line of a configuration that a cluster file owns.
 const MANAGED: &str = "# `phalanx cluster apply` overwrites this file.\n";
@@ -234,8 +235,11 @@ impl Machine {
 
     /// Returns the files that the machine should have, for the binary whose `server --help` is `help`.
     pub fn wanted_files(&self, file: &ClusterFile, host: &Host, help: &str) -> Result<Files, String> {
-        let settings = self.wanted_settings(file, host);
+        let mut settings = self.wanted_settings(file, host);
         let knows = |key: &str| has_flag(help, key);
+        if !knows(PEER) && file.settings_of(host).get(PEER).is_none() {
+            settings.remove(PEER);
+        }
         let is_set = |key: &&str| settings.get(key).is_some_and(|value| value != false);
         if let Some(key) = settings.keys().filter(is_set).find(|key| !knows(key)) {
             return Err(format!("the binary to install does not have the setting {key}"));
@@ -283,6 +287,10 @@ impl Machine {
         settings.set("listen", address("listen", member.map(|member| member.transport.as_str()), TRANSPORT_PORT));
         if host.role == Role::Server {
             settings.set("api", address("api", member.and_then(|member| member.api.as_deref()), API_PORT));
+        }
+        // Hints stay after they have served, because removing them would take another restart.
+        if let Some(hints) = renumbering::hints(file, host, self).map(Value::from).or(current.get(PEER).cloned()) {
+            settings.set(PEER, hints);
         }
         let mut settings = settings.merged(&file.settings_of(host));
         settings.set(DIR, self.dir.as_str());

@@ -21,6 +21,7 @@ use crate::lasting::{self, LABEL, TAINT};
 use crate::machine::Machine;
 use crate::moves;
 use crate::node_files::needs_restart;
+use crate::renumbering::has_moved;
 use crate::status::{Member, Status};
 
 /// What was observed.
@@ -186,6 +187,7 @@ pub fn plan(file: &ClusterFile, facts: &Facts) -> Result<Plan, String> {
     match (planner.check_one_cluster()?, &facts.status) {
         (false, _) => planner.create(),
         (true, None) => planner.revive(),
+        (true, Some(status)) if planner.is_leader_unreachable(status) => planner.revive(),
         (true, Some(status)) => planner.converge(status),
     }
 }
@@ -243,7 +245,21 @@ impl Planner<'_> {
         Ok(self.plan)
     }
 
-    /// Without a leader, the members are unknown. So this only starts the voters that are down.
+    /// Returns whether a sole voter leads at an outdated address, where no other member reaches it.
+    fn is_leader_unreachable(&self, status: &Status) -> bool {
+        let mut others = status.members.iter().filter(|(name, _)| **name != status.leader);
+        let is_isolated = status.members.len() > 1 && others.all(|(_, member)| !member.is_alive);
+
+        is_isolated
+            && self.hosts.iter().any(|(host, machine)| {
+                host.name == status.leader
+                    && has_moved(self.file, host, machine)
+                    && !machine.changed_settings(self.file, host).is_empty()
+            })
+    }
+
+    /// Without a leader, the members are unknown. So this only starts the voters that are down, and restarts those whose
+    /// address has changed.
     fn revive(mut self) -> Result<Plan, String> {
         let is_own = |(host, machine): &&(&Host, &Machine)| {
             machine
@@ -255,8 +271,12 @@ impl Planner<'_> {
         if !own.iter().any(|(host, _)| host.role == Role::Server) {
             return Err("the cluster exists, but none of its servers is listed with its name and role; keep an existing server in the file until the new ones have joined. If all servers are lost, pass --restore".into());
         }
-        for (host, machine) in own.into_iter().filter(|(host, machine)| host.role != Role::Agent && !machine.is_up) {
-            let action = if can_start(machine) { Some(Action::Start) } else { self.update(host, machine, false)? };
+        for (host, machine) in own.into_iter().filter(|(host, _)| host.role != Role::Agent) {
+            let action = match has_moved(self.file, host, machine) {
+                false if machine.is_up => None,
+                false if can_start(machine) => Some(Action::Start),
+                _ => self.update(host, machine, machine.is_up)?,
+            };
             self.plan.steps.extend(action.map(|action| Step::new(host, action)));
         }
         if self.plan.steps.is_empty() {

@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::*;
 
-const HELP: &str = "--config --dir --name --listen --api --cluster --witness --runtime";
+const HELP: &str = "--config --dir --name --listen --api --cluster --witness --runtime --peer";
 
 fn role_of(name: &str) -> Role {
     match &name[..1] {
@@ -363,4 +363,45 @@ fn a_new_taint_is_applied_before_the_restart() {
     let tainted = file("s1", "settings: {node-taint: 'use=db:NoSchedule'}");
     assert!(steps_of(&tainted, &facts).starts_with("taint s1 (use=db:NoSchedule); restart server s1"));
     assert!(plan(&tainted, &facts).expect("a plan").warnings[0].starts_with("every node has a taint"));
+}
+
+/// Returns the file after all hosts have moved to another subnet, and the facts from before.
+fn renumbered(names: &str) -> (ClusterFile, Facts) {
+    let mut file = file(names, "");
+    let mut facts = cluster(names);
+    for host in &mut file.hosts {
+        let mut record = facts.machines[&host.name].identity.clone().expect("a node").member;
+        record.transport = format!("{}:7443", host.address);
+        facts.machines.values_mut().for_each(|machine| machine.members.push(record.clone()));
+        host.address = format!("198.51.100.{}", &host.name[1..]).parse().expect("an address");
+    }
+    (file, facts)
+}
+
+#[test]
+fn renumbered_voters_restart_with_each_others_addresses() {
+    let (file, facts) = renumbered("s1 s2 w3 a4");
+    let plan = plan(&file, &facts.with_down("s2", true).without_leader()).expect("a plan");
+
+    assert!(plan.is_partial && plan.steps.len() == 3, "{plan:?}");
+    assert!(plan.steps.iter().all(|step| matches!(step.action, Action::Update { .. })), "{plan:?}");
+    let first = plan.steps[0].to_string();
+    assert!(first.ends_with(r#"listen=198.51.100.1:7443, peer=["198.51.100.2","198.51.100.3"])"#), "{first}");
+}
+
+#[test]
+fn a_renumbered_sole_server_restarts_before_its_agent_and_neither_does_twice() {
+    let (file, facts) = renumbered("s1 a2");
+    let updated = |facts: Facts, name: &str| {
+        facts.with(name, |machine| {
+            machine.files = machine.wanted_files(&file, file.host(name).expect("a host"), HELP).expect("files");
+            machine.members.clear();
+        })
+    };
+
+    let facts = facts.with_silent("a2");
+    assert_eq!(steps_of(&file, &facts), "restart server s1 (api=198.51.100.1:6443, listen=198.51.100.1:7443)");
+    let facts = updated(facts, "s1");
+    assert_eq!(steps_of(&file, &facts), r#"restart agent a2 (listen=198.51.100.2:7443, peer=["198.51.100.1"])"#);
+    assert_eq!(steps_of(&file, &updated(facts, "a2")), "");
 }

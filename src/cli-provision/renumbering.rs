@@ -1,0 +1,34 @@
+//! Compares the addresses in the file with those that a machine's node remembers. Does no I/O.
+
+use std::net::{IpAddr, SocketAddr};
+
+use phalanx_security::TokenRole as Role;
+
+use crate::file::{ClusterFile, Host};
+use crate::machine::Machine;
+
+/// The setting with a node's address hints.
+pub const PEER: &str = "peer";
+
+/// Returns whether `machine` remembers `host` at another address than the file gives it.
+pub fn has_moved(file: &ClusterFile, host: &Host, machine: &Machine) -> bool {
+    machine.address_of(&host.name).is_some_and(|known| known != address(file, host))
+}
+
+/// Returns the new addresses of the other voters, if the host has moved too. A member that has stayed needs none,
+/// because those that have moved connect to it.
+pub fn hints(file: &ClusterFile, host: &Host, machine: &Machine) -> Option<Vec<String>> {
+    let voters = file.hosts.iter().filter(|other| other.role != Role::Agent && other.name != host.name);
+    let moved = voters.filter(|other| has_moved(file, other, machine));
+    let hints: Vec<String> = moved.map(|other| address(file, other).to_string()).collect();
+
+    (has_moved(file, host, machine) && !hints.is_empty()).then_some(hints)
+}
+
+/// Returns the address at which other members reach a host.
+fn address(file: &ClusterFile, host: &Host) -> IpAddr {
+    let settings = file.settings_of(host);
+    let ip = |text: &str| text.parse::<IpAddr>().or_else(|_| text.parse::<SocketAddr>().map(|at| at.ip())).ok();
+    let mut given = ["advertise-address", "listen"].into_iter().filter_map(|key| ip(settings.text(key)?));
+    given.find(|ip| !ip.is_unspecified()).unwrap_or(host.address)
+}
