@@ -32,7 +32,7 @@ const PARTS: [Part; 20] = [
     Part { name: "programs", about: "third-party programs as pods and as clients", run: trials::programs },
     Part { name: "kubernetes", about: "the API beside a real control plane", run: trials::programs },
     Part { name: "machines", about: "installing and upgrading under systemd", run: trials::programs },
-    Part { name: "production", about: "the production guide and the disaster drill", run: trials::programs },
+    Part { name: "production", about: "the production guide, disasters and 300 releases", run: trials::programs },
     Part { name: "kernel", about: "cgroup v2, AppArmor, NFS and quotas in a virtual machine", run: trials::kernel },
     Part { name: "dist", about: "the release files", run: builds::dist },
     Part { name: "costs", about: "instructions, allocations and system calls of a request", run: trials::costs },

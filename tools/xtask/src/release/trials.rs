@@ -15,7 +15,7 @@ const SLOW_PROGRAMS: [(&str, &[&str]); 5] = [
     ("drill", &["drill", "drill_application"]),
     ("kubernetes", &["admission", "kubernetes"]),
     ("machines", &["cluster_file", "install", "public_address", "virtual_ip"]),
-    ("production", &["disaster", "production", "volume_faults"]),
+    ("production", &["disaster", "production", "releases", "volume_faults"]),
     ("storm", &["storm"]),
 ];
 /// The exit code of `tests/programs/run` if a check could not run.
