@@ -2,6 +2,7 @@
 
 mod builder;
 mod cluster;
+mod removal;
 mod scan;
 
 use std::io;
@@ -19,6 +20,8 @@ use phalanx_image::{
 };
 use serde_json::{Value, json};
 
+pub use self::scan::ScanArgs;
+
 /// Arguments of `phalanx image`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
@@ -29,11 +32,12 @@ use serde_json::{Value, json};
   phalanx image load web.tgz --kubeconfig prod.yaml    Load into that cluster, for all its nodes
   phalanx image pull registry.example/team/web:1
   phalanx image ls
+  phalanx image prune --dry-run                 List the loaded images that nothing uses
   phalanx image inspect busybox
   phalanx image scan busybox --db osv --fail-on high
 
-With a kubeconfig, `load`, `ls` and `rm` act on the cluster. With --store, or the directory of a node or of `phalanx \
-up`, they act on the store on this machine, as the other subcommands always do.
+With a kubeconfig, `load`, `ls`, `rm` and `prune` act on the cluster. With --store, or the directory of a node or of \
+`phalanx up`, they act on the store on this machine, as the other subcommands always do; `prune` then acts on both.
 
 Two optional files in the image store configure it: `registries.yaml` (mirrors and certificates, in the k3s format) and \
 `policy.yaml` (which images may run).")]
@@ -75,13 +79,18 @@ pub enum ImageCommand {
         image: String,
     },
     /// List an image's packages and their known vulnerabilities
-    Scan(scan::ScanArgs),
+    Scan(ScanArgs),
     /// Remove image names; an image is deleted with its last name
     Rm {
         /// Image names, digests or digest prefixes
         #[arg(required = true, value_name = "IMAGE")]
         images: Vec<String>,
+        /// Remove a loaded image even if an object names it, or if the cluster cannot be asked
+        #[arg(long)]
+        force: bool,
     },
+    /// Remove the loaded images that no pod, workload, revision, ConfigMap or custom resource names
+    Prune(removal::PruneArgs),
     /// Build an OCI layout with a minimal busybox image
     BuildLayout {
         /// Directory to create
@@ -104,7 +113,10 @@ impl ImageArgs {
 
     /// Whether the command acts on a cluster through its API, and not on a store on this machine.
     pub fn is_for_cluster(&self, global: &Global) -> bool {
-        let can = matches!(self.command, ImageCommand::Load { .. } | ImageCommand::Ls | ImageCommand::Rm { .. });
+        let can = matches!(
+            self.command,
+            ImageCommand::Load { .. } | ImageCommand::Ls | ImageCommand::Rm { .. } | ImageCommand::Prune(_)
+        );
         can && self.store.is_none() && cluster::is_selected(global)
     }
 }
@@ -139,14 +151,16 @@ pub async fn run(mut args: ImageArgs, global: &Global) -> Result<(), CliError> {
     }
 
     let form = global.output();
-    if let ImageCommand::Pull { images, docker_config } = args.command {
-        pull(&dir, images, docker_config).await?;
-    } else {
-        // These subcommands do blocking file I/O.
-        let text = phalanx_sys::spawn_blocking(move || execute(args.command, &dir, form)).await;
-        print(&text.map_err(CliError::new)??)?;
+    match args.command {
+        ImageCommand::Pull { images, docker_config } => pull(&dir, images, docker_config).await,
+        ImageCommand::Rm { images, force } => removal::remove_from_store(dir, &images, force, global).await,
+        ImageCommand::Prune(prune) => prune.run_in_store(&dir, global).await,
+        command => {
+            // These subcommands do blocking file I/O.
+            let text = phalanx_sys::spawn_blocking(move || execute(command, &dir, form)).await;
+            print(&text.map_err(CliError::new)??)
+        }
     }
-    Ok(())
 }
 
 /// Whether `dir` is a node's directory or that of a local cluster.
@@ -227,7 +241,10 @@ fn execute(command: ImageCommand, dir: &Path, form: Output) -> Result<String, Cl
     let store = ImageStore::open(dir).map_err(CliError::new)?;
     match command {
         // Handled by the caller.
-        ImageCommand::BuildLayout { .. } | ImageCommand::Pull { .. } => Ok(String::new()),
+        ImageCommand::BuildLayout { .. }
+        | ImageCommand::Pull { .. }
+        | ImageCommand::Rm { .. }
+        | ImageCommand::Prune(_) => Ok(String::new()),
         ImageCommand::Scan(args) => {
             let (printed, failure) = scan::scan(&store, args, form)?;
             match failure {
@@ -268,20 +285,6 @@ fn execute(command: ImageCommand, dir: &Path, form: Output) -> Result<String, Cl
                 Output::Yaml => text::yaml(&all),
                 _ => text::json(&all),
             }
-        }
-        ImageCommand::Rm { images } => {
-            let locked = store.lock().map_err(CliError::new)?;
-            let mut printed = String::new();
-            for image in images {
-                let (names, freed) = locked.remove(&image).map_err(CliError::new)?;
-                for name in names {
-                    printed.push_str(&format!("{name} removed\n"));
-                }
-                if freed > 0 {
-                    printed.push_str(&format!("{} free\n", size(freed)));
-                }
-            }
-            Ok(printed)
         }
     }
 }

@@ -9,6 +9,8 @@ pub mod down;
 #[cfg(feature = "ui")]
 pub mod failover;
 mod frozen;
+#[cfg(target_os = "linux")]
+pub mod image;
 #[cfg(feature = "kubectl")]
 pub mod provision;
 #[cfg(feature = "kubectl")]
@@ -31,8 +33,6 @@ modules! {
     backup { BackupArgs, PassphraseArgs, RecoverArgs, RestoreArgs, StoreArgs, recover, restore, run }
     chaos { ChaosArgs, ChaosCommand, run }
     encryption { EncryptionArgs, run }
-    #[cfg(target_os = "linux")]
-    image { ImageArgs, ImageCommand, run }
     kubeconfig { KubeconfigArgs, run }
     node { NodeArgs, NodeCommand, run }
     shutdown { ShutdownArgs, run }

@@ -88,7 +88,7 @@ impl Images for CriImages {
         let place = places.image_filesystems.into_iter().find_map(|of| of.fs_id).unwrap_or_default().mountpoint;
         let disk = || Disk::of(Path::new(&place));
         let (before, mut collected) = (disk()?, Collected::default());
-        let excess = before.excess(&settings);
+        let excess = self.policy.without_reserve(before).excess(&settings);
         for image in idle {
             if collected.freed_bytes >= excess {
                 break;

@@ -4,23 +4,29 @@
 //! GET                            lists them
 //! PUT ?upload=ID&offset=BYTES    stores the next piece of an archive; without an ID it starts one and returns its ID
 //! POST ?upload=ID&name=NAME      loads the archive; repeat it while the response has `pending: true`
-//! DELETE ?name=NAME              removes a name
+//! DELETE ?name=NAME              removes a name, unless it is in use and `force` is not set
+//! DELETE ?unused=NAME            the same, but 0.1.11, which checks only pods, rejects it
+//! DELETE ?prune=SECONDS          removes the unused names with this minimum age; `dryRun` only lists them
+//! GET ?references                lists the image names in all objects
 //! ```
 //! Allowed for administrators, and by roles that name the path. A loaded image replaces that name for all namespaces.
+//! Only a user who may list everything learns which objects use an image.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Extension;
 use axum::extract::{Request, State};
+use axum::http::HeaderMap;
 use axum::response::Response;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::origin;
 use super::request::{Query, body_within};
-use super::routes::{Gate, Peer, allowed, answer_value};
+use super::routes::{Gate, Peer, allowed_with_query, answer_value, shown};
 use phalanx_api::Status;
+use phalanx_api::rbac::Ask;
 
 pub const PATH: &str = "/phalanx/v1/images";
 /// The largest piece of an archive, as for any other request body.
@@ -37,8 +43,14 @@ pub enum ImageRequest {
     Append { upload: String, offset: u64, bytes: Bytes },
     /// Loads an uploaded archive. `name` replaces the name of its only image, unless it is empty.
     Load { upload: String, name: String },
-    /// Removes a name.
+    /// Removes a name, even if objects refer to it.
     Remove { name: String },
+    /// Removes a name unless an object refers to it. With `shows_user`, the error names that object.
+    RemoveUnused { name: String, shows_user: bool },
+    /// Removes all unused names, except new ones that may be about to be deployed.
+    Prune { age_min: Duration, is_dry_run: bool },
+    /// Lists the image names in all objects.
+    References,
 }
 
 pub async fn answer(State(gate): State<Arc<Gate>>, Extension(peer): Extension<Peer>, request: Request) -> Response {
@@ -48,10 +60,15 @@ pub async fn answer(State(gate): State<Arc<Gate>>, Extension(peer): Extension<Pe
             origin::check(&head)?;
         }
         let verb = head.method.as_str().to_ascii_lowercase();
-        let _permit = allowed(&gate, &peer, &head.headers, &verb, PATH).await?;
+        let audited = head.uri.query().filter(|_| verb == "delete");
+        let _permit = allowed_with_query(&gate, &peer, &head.headers, &verb, PATH, audited).await?;
         let query = Query::parse(head.uri.query());
         let (upload, name) = (query.text("upload").to_owned(), query.text("name").to_owned());
         let request = match verb.as_str() {
+            "get" if query.has("references") => {
+                may_list_everything(&gate, &peer, &head.headers).await?;
+                ImageRequest::References
+            }
             "get" => ImageRequest::List,
             "put" => {
                 let offset = u64::try_from(query.number("offset")?.unwrap_or(0));
@@ -59,10 +76,31 @@ pub async fn answer(State(gate): State<Arc<Gate>>, Extension(peer): Extension<Pe
                 ImageRequest::Append { upload, offset, bytes: body_within(body, PIECE_BYTES_MAX, PIECE_TIMEOUT).await? }
             }
             "post" => ImageRequest::Load { upload, name },
-            "delete" => ImageRequest::Remove { name },
+            "delete" if query.has("prune") => {
+                let age_min_s = query.text("prune").parse();
+                let age_min_s = age_min_s.map_err(|_| Status::bad_request("prune must be a number of seconds"))?;
+                ImageRequest::Prune { age_min: Duration::from_secs(age_min_s), is_dry_run: query.flag("dryRun") }
+            }
+            "delete" if query.flag("dryRun") => return Err(Status::bad_request("only prune has a dry run")),
+            "delete" if query.flag("force") => ImageRequest::Remove { name },
+            "delete" => ImageRequest::RemoveUnused {
+                name: query.all("unused").next().map_or(name, str::to_owned),
+                shows_user: may_list_everything(&gate, &peer, &head.headers).await.is_ok(),
+            },
             _ => return Err(Status::method_not_allowed()),
         };
         gate.cluster_view.images(request).await
     };
     answer_value(answer.await)
+}
+
+async fn may_list_everything(gate: &Gate, peer: &Peer, headers: &HeaderMap) -> Result<(), Status> {
+    let sender = shown(gate, peer, headers).await?;
+    let user = gate.authorizer.effective_user(sender, headers).await?;
+
+    let ask = Ask::Resource { verb: "list", group: "*", resource: "*", subresource: "", namespace: "", name: "" };
+    match gate.authorizer.decide(&user, &ask).await?.allowed {
+        true => Ok(()),
+        false => Err(user.refused(&ask, "the users of images can be objects of any kind")),
+    }
 }

@@ -562,7 +562,7 @@ async fn authorized_registry(
 }
 
 /// Authenticates a request by its certificate, or else by its token.
-async fn shown(gate: &Gate, peer: &Peer, headers: &HeaderMap) -> Result<Arc<User>, Status> {
+pub async fn shown(gate: &Gate, peer: &Peer, headers: &HeaderMap) -> Result<Arc<User>, Status> {
     match &peer.client {
         Some(client) => Ok(Arc::clone(&client.user)),
         None => Box::pin(by_token(gate, peer, headers)).await.map(Arc::new),

@@ -3,6 +3,8 @@
 //!
 //! ```text
 //! service           the agent's interface; `uses` tracks which images are in use
+//! cleanup           removes unused images when the disk fills
+//! references        which loaded images the objects of a cluster still name
 //! pull, remote      registries, with `access` (authentication), `failure` and `referrers` (signatures, reports)
 //! peers, warm       copies from other machines of the cluster, for pods and in advance
 //! providers         the machine's own credentials, from credential providers and helpers
@@ -20,6 +22,7 @@
 
 mod access;
 mod archive;
+pub mod cleanup;
 mod clients;
 pub mod configuration;
 mod credentials;
@@ -48,6 +51,7 @@ mod providers;
 pub mod pull;
 #[doc(hidden)]
 pub mod redirects;
+pub mod references;
 mod referrers;
 mod registries;
 mod remote;

@@ -87,10 +87,11 @@ pub fn import(
     let used = loaded.iter().map(|image| store.begin_use(&image.digest)).collect::<Result<Vec<_>, _>>()?;
     drop(locked);
     let mut images = BTreeMap::new();
+    let loaded_ms = jiff::Timestamp::now().as_millisecond();
     for Loaded { names, digest, index } in loaded {
         let image = store.image(&digest, vec![], vec![])?;
         store.unpack(&image)?;
-        let held = Held { index, ..Held::of(store, &image) };
+        let held = Held { index, loaded_ms, ..Held::of(store, &image) };
         images.extend(names.into_iter().map(|name| (name, held.clone())));
     }
     Ok((images, used))

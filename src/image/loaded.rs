@@ -13,6 +13,7 @@ use oci_spec::image::Digest;
 use serde::{Deserialize, Serialize};
 
 use super::peers::{Catalog, Held};
+use super::references::Images;
 use super::service::blocking;
 use super::store::Origin;
 use super::{ImageError, ImageService, ImageStore, PullPolicy, full_name, reference};
@@ -32,6 +33,8 @@ pub struct Listing {
     pub keeps_digests: bool,
     /// Whether all nodes share one directory, as those of `phalanx up` do.
     pub is_local: bool,
+    /// Whether the server checks more than pods before it removes an image.
+    pub checks_templates: bool,
 }
 
 /// Whether an image has this full name only because it was replaced.
@@ -82,6 +85,29 @@ impl ImageService {
     pub async fn remove(&self, name: String) -> Result<(), ImageError> {
         let store = self.store().clone();
         blocking(move || store.lock()?.remove(&name).map(drop)).await
+    }
+
+    /// Removes images of [`Self::loaded_here`], unless a container has them or they have been loaded again since.
+    /// Returns the removed ones.
+    ///
+    /// # Errors
+    /// [`ImageError::Io`]; [`ImageError::Damaged`].
+    pub async fn remove_loaded(&self, mut images: Images) -> Result<Images, ImageError> {
+        if images.is_empty() {
+            return Ok(images);
+        }
+
+        let store = self.store().clone();
+        blocking(move || {
+            let locked = store.lock()?;
+            let now = store.loaded_here()?;
+            images.retain(|name, held| now.get(name) == Some(held));
+
+            let removed = locked.remove_unused(images.keys().cloned().collect())?;
+            images.retain(|name, _| removed.contains(name));
+            Ok(images)
+        })
+        .await
     }
 
     /// Returns the digest that a name has without asking a registry, if the policy allows that. Sends no request.
@@ -158,6 +184,19 @@ mod tests {
         assert!(catalog.get(&image).is_some());
         let ready = images.ensure(PullRequest { image, policy: PullPolicy::Never, ..PullRequest::default() }).await;
         assert_eq!(ready.unwrap().digest, digests[0]);
+    }
+
+    #[tokio::test]
+    async fn removing_loaded_images_frees_their_files_and_spares_a_later_load() {
+        let fixture = Fixture::new();
+        let images = service(&fixture);
+        load_version(&fixture, &images, "one");
+        let outdated = images.loaded_here().await.unwrap();
+        load_version(&fixture, &images, "two");
+        assert!(images.remove_loaded(outdated).await.unwrap().is_empty());
+
+        assert_eq!(images.remove_loaded(images.loaded_here().await.unwrap()).await.unwrap().len(), 2);
+        assert_eq!(std::fs::read_dir(images.dir().join("blobs/sha256")).unwrap().count(), 0);
     }
 
     #[tokio::test]

@@ -87,6 +87,14 @@ pub struct Held {
     pub platform: String,
     /// Whether its registry served it without credentials.
     pub public: bool,
+    /// When it was loaded, in milliseconds since 1970. 0 if that is unknown, as with earlier versions.
+    #[serde(default, skip_serializing_if = "is_unknown")]
+    pub loaded_ms: i64,
+}
+
+/// An earlier version's catalog must shrink with each removal, because a full disk allows no other change.
+fn is_unknown(loaded_ms: &i64) -> bool {
+    *loaded_ms == 0
 }
 
 impl Held {
@@ -98,6 +106,7 @@ impl Held {
             unpacked_bytes: store.unpacked_bytes(image).unwrap_or(image.bytes()),
             platform: format!("{}/{}", image.config.os(), image.config.architecture()),
             public: false,
+            loaded_ms: 0,
         }
     }
 
@@ -380,7 +389,10 @@ impl ImageService {
         match local {
             Some((_, known)) if known == origin => return Ok(()),
             Some(_) => {}
-            None => meter.change(|_| {}),
+            None => {
+                meter.change(|_| {});
+                self.make_room(held.disk_bytes()).await;
+            }
         }
         let peers = self.peers().ok_or_else(|| ImageError::NotFound(name.to_owned()))?;
         Sources::new(self.store(), peers, name, ONLY_SOURCE_TIMEOUT).image(held, origin, u64::MAX).await.map(drop)

@@ -19,10 +19,12 @@ use super::registries::Registries;
 use super::remote::Remote;
 use super::service::blocking;
 use super::store::Origin;
-use super::{Credentials, Image, ImageError, ImageStore, Use, clients, providers, reference};
+use super::{Credentials, Image, ImageError, ImageService, ImageStore, Use, clients, providers, reference};
 
 /// The maximum number of an image's layers that are downloaded concurrently.
 const CONCURRENT_LAYERS: usize = 3;
+/// The disk space that a layer is expected to take, as a multiple of its blob, which stays beside the unpacked files.
+const SPACE_FACTOR: u64 = 4;
 
 /// The progress of a pull.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -70,6 +72,7 @@ impl std::fmt::Debug for Meter {
 
 /// A pull of one image from any registry that has it.
 pub(super) struct Pull<'a> {
+    pub service: &'a ImageService,
     pub store: &'a ImageStore,
     /// The full name.
     pub name: &'a str,
@@ -122,6 +125,7 @@ impl Pull<'_> {
         })
         .await?;
         let shared = Arc::new(image);
+        self.make_room(shared.clone()).await?;
         let layers = shared.manifest.layers().iter().zip(shared.config.rootfs().diff_ids());
         stream::iter(layers.map(Ok::<_, Failure>))
             .try_for_each_concurrent(CONCURRENT_LAYERS, |(layer, diff_id)| {
@@ -148,6 +152,19 @@ impl Pull<'_> {
         })
         .await?;
         Ok((image, used))
+    }
+
+    /// Frees disk space for the layers that are missing. The image must be in use, so that its other layers stay.
+    async fn make_room(&self, image: Arc<Image>) -> Result<(), ImageError> {
+        let store = self.store.clone();
+        let missing_bytes = blocking(move || {
+            let is_missing = |layer: &&Descriptor| store.blob(layer.digest()).is_ok_and(|path| !path.exists());
+            Ok(image.manifest.layers().iter().filter(is_missing).map(Descriptor::size).fold(0, u64::saturating_add))
+        });
+
+        let bytes = missing_bytes.await?.saturating_mul(SPACE_FACTOR);
+        self.service.make_room(bytes).await;
+        Ok(())
     }
 
     /// Marks the local image as in use if the name still resolves to it.

@@ -9,13 +9,14 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use jiff::Timestamp;
 use oci_spec::image::{Digest, ImageConfiguration};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
+use super::cleanup::Demand;
 use super::peers::{self, Peers, Sources};
 use super::policy::{Needs, Policy};
 use super::pull::Pull;
@@ -92,11 +93,11 @@ impl ReadyImage {
 /// Image garbage collection settings.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Collection starts when disk usage exceeds this percentage.
+    /// Collection starts when disk usage exceeds this percentage. A node's eviction reserve counts as used.
     pub high_percent: u8,
     /// Collection stops when disk usage falls to this percentage.
     pub low_percent: u8,
-    /// An image that was used within this time is kept.
+    /// An image that was used within this time is kept, except for an earlier release on a nearly full disk.
     pub idle_min: Duration,
 }
 
@@ -112,6 +113,10 @@ impl Settings {
     #[must_use]
     pub fn for_all(self) -> Self {
         Self { high_percent: 0, low_percent: 0, ..self }
+    }
+
+    pub(super) fn is_for_all(&self) -> bool {
+        self.high_percent == 0
     }
 }
 
@@ -141,6 +146,10 @@ struct Inner {
     peers: OnceLock<Arc<dyn Peers>>,
     /// See [`ImageService::prefer_loaded`].
     prefers_loaded: AtomicBool,
+    demand: Mutex<Option<Arc<dyn Demand>>>,
+    opened: Instant,
+    /// The last use of any image before that.
+    previous_use: Option<SystemTime>,
 }
 
 /// Runs blocking work off the async threads.
@@ -166,6 +175,9 @@ impl ImageService {
         let store = ImageStore::open(dir)?;
         let pulls = Semaphore::new(CONCURRENT_PULLS);
         Ok(Self(Arc::new(Inner {
+            demand: Mutex::default(),
+            opened: Instant::now(),
+            previous_use: store.latest_use(),
             store,
             settings,
             turns: Mutex::default(),
@@ -178,6 +190,20 @@ impl ImageService {
     /// Makes the service use the other machines of a cluster. Only the first call has an effect.
     pub fn connect(&self, peers: Arc<dyn Peers>) {
         let _ = self.0.peers.set(peers);
+    }
+
+    /// Makes the cleanup serve a node. Pulls then also make room for themselves.
+    pub fn clean_for(&self, node: Arc<dyn Demand>) {
+        *self.0.demand.lock() = Some(node);
+    }
+
+    pub(super) fn demand(&self) -> Option<Arc<dyn Demand>> {
+        self.0.demand.lock().clone()
+    }
+
+    /// The last use of any image before the service was opened, unless it has been open for longer than `grace`.
+    pub(super) fn previous_use(&self, grace: Duration) -> Option<SystemTime> {
+        self.0.previous_use.filter(|_| self.0.opened.elapsed() < grace)
     }
 
     /// Makes images that were loaded into the store take the place of their registry with every pull policy, as those
@@ -248,6 +274,7 @@ impl ImageService {
         let PullRequest { credentials, meter, policy, .. } = request;
         let store = &self.0.store;
         let pull = Pull {
+            service: self,
             store,
             name: &name,
             credentials: &credentials,
@@ -337,9 +364,7 @@ impl ImageService {
     /// # Errors
     /// As [`ImageService::collect`].
     pub async fn collect_unused(&self) -> Result<Collected, ImageError> {
-        let settings = self.0.settings.clone().for_all();
-        let store = self.0.store.clone();
-        blocking(move || collect(&store, &settings, Disk::of(store.root())?)).await
+        self.clean(self.0.settings.clone().for_all()).await
     }
 
     /// Collects garbage. Unused data without a name is always removed. If the disk is too full, unused named images are
@@ -349,8 +374,7 @@ impl ImageService {
     /// # Errors
     /// [`ImageError::Io`]; [`ImageError::Damaged`].
     pub async fn collect(&self) -> Result<Collected, ImageError> {
-        let (store, settings) = (self.0.store.clone(), self.0.settings.clone());
-        blocking(move || collect(&store, &settings, Disk::of(store.root())?)).await
+        self.clean(self.0.settings.clone()).await
     }
 }
 
@@ -382,8 +406,8 @@ fn ready(store: &ImageStore, name: String, image: &Image, used: Use, needs: &Nee
 /// The size and usage of a disk, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct Disk {
-    total: u64,
-    available: u64,
+    pub(super) total: u64,
+    pub(super) available: u64,
 }
 
 impl Disk {
@@ -410,52 +434,6 @@ impl Disk {
             false => 0,
         }
     }
-}
-
-fn collect(store: &ImageStore, settings: &Settings, disk: Disk) -> Result<Collected, ImageError> {
-    // This writes files, so it fails on a full disk, when images must be removed most urgently.
-    if let Err(error) = store.settle() {
-        tracing::warn!(%error, "cannot mark layers as synced, so they are unpacked again after a reboot");
-    }
-    let locked = store.lock()?;
-    let mut collected = Collected { freed_bytes: locked.sweep()?, ..Collected::default() };
-    let excess = disk.excess(settings).saturating_sub(collected.freed_bytes);
-    if excess == 0 {
-        return Ok(collected);
-    }
-    let used = locked.used()?;
-    let warm = store.warm()?;
-    let idle = |image: &Image| {
-        let is_warm = warm.iter().any(|warm| warm.digest == image.digest);
-        // Without disk pressure, the node would copy it again at once.
-        if is_warm && settings.high_percent > 0 {
-            return None;
-        }
-        let last = if is_warm { SystemTime::UNIX_EPOCH } else { store.last_use(&image.digest) };
-        let idle = SystemTime::now().duration_since(last).is_ok_and(|idle| idle >= settings.idle_min);
-        (idle && !used.contains(image.digest.digest()) && !store.is_loaded(&image.digest)).then_some(last)
-    };
-    let mut idle: Vec<(SystemTime, Image)> =
-        store.list()?.into_iter().filter_map(|image| Some((idle(&image)?, image))).collect();
-    idle.sort_by_key(|(last, _)| *last);
-    let mut freed = 0;
-    for (_, image) in idle {
-        if freed >= excess {
-            break;
-        }
-        match locked.remove(image.digest.as_ref()) {
-            Ok((names, bytes)) => {
-                collected.removed.extend(names);
-                freed += bytes;
-            }
-            // The image has just come into use.
-            Err(ImageError::InUse(_)) => {}
-            Err(error) => return Err(error),
-        }
-    }
-    collected.freed_bytes += freed;
-    collected.missing_bytes = excess.saturating_sub(freed);
-    Ok(collected)
 }
 
 #[cfg(test)]

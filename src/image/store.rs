@@ -24,6 +24,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
+use jiff::Timestamp;
 use oci_spec::image::{Descriptor, Digest, DigestAlgorithm, ImageConfiguration, ImageManifest};
 use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;
@@ -85,6 +86,12 @@ impl Image {
         let from = reference(name)?;
         let known_by = self.indexes.first().unwrap_or(&self.digest);
         Ok(format!("{}/{}@{known_by}", from.registry(), from.repository()))
+    }
+
+    /// Returns the names that removing `name` takes from the image: that one, or all for a digest.
+    pub fn names_meant_by(&self, name: &str) -> Vec<String> {
+        let full = full_name(name).ok().filter(|full| self.names.contains(full));
+        full.map_or_else(|| self.names.clone(), |full| vec![full])
     }
 
     /// Returns the stored size of the configuration and layers.
@@ -311,11 +318,26 @@ impl ImageStore {
 
     /// Lists the images that were loaded from files into this store, by full name.
     pub(super) fn loaded_here(&self) -> Result<BTreeMap<String, Held>, ImageError> {
-        let loaded = self.names()?.into_iter().filter(|(_, named)| self.is_loaded_here(&named.manifest, named.origin));
+        self.describe(|named| self.is_loaded_here(&named.manifest, named.origin))
+    }
+
+    /// Lists the images that may exist nowhere else, by full name: the loaded ones, and a server's copies of them.
+    ///
+    /// # Errors
+    /// [`ImageError::Io`]; [`ImageError::Damaged`].
+    pub fn irreplaceable(&self) -> Result<BTreeMap<String, Held>, ImageError> {
+        self.describe(|named| self.is_loaded(&named.manifest))
+    }
+
+    fn describe(&self, is_selected: impl Fn(&Named) -> bool) -> Result<BTreeMap<String, Held>, ImageError> {
+        let loaded = self.names()?.into_iter().filter(|(_, named)| is_selected(named));
         let describe = |(name, named): (String, Named)| {
             // Another process may just have removed it.
             let image = self.image(&named.manifest, vec![], vec![]).ok()?;
-            Some((name, Held { index: named.index, ..Held::of(self, &image) }))
+            let marked = fs::metadata(self.loaded().join(named.manifest.digest())).and_then(|mark| mark.modified());
+            let loaded_ms =
+                marked.ok().and_then(|at| Timestamp::try_from(at).ok()).map_or(0, Timestamp::as_millisecond);
+            Some((name, Held { index: named.index, loaded_ms, ..Held::of(self, &image) }))
         };
         Ok(loaded.filter_map(describe).collect())
     }
@@ -353,13 +375,7 @@ impl ImageStore {
             return Ok(());
         }
         let locked = self.lock()?;
-        for name in selected()? {
-            match locked.remove(&name) {
-                Ok(_) | Err(ImageError::InUse(_)) => {}
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(())
+        locked.remove_unused(selected()?).map(drop)
     }
 
     /// Finds an image by full name, short name, digest or digest prefix (at least six digits).
@@ -493,16 +509,48 @@ impl Locked<'_> {
     /// [`ImageError::NotFound`], or [`ImageError::InUse`] if this is the last name of an image that a container needs.
     pub fn remove(&self, name: &str) -> Result<(Vec<String>, u64), ImageError> {
         let image = self.store.find(name)?;
-        let full = full_name(name).ok().filter(|full| image.names.contains(full));
-        let all = image.names.len();
-        let gone = full.map_or(image.names, |full| vec![full]);
-        if gone.len() == all && self.used()?.contains(image.digest.digest()) {
+        let gone = image.names_meant_by(name);
+        if gone.len() == image.names.len() && self.used()?.contains(image.digest.digest()) {
             return Err(ImageError::InUse(name.into()));
         }
         let mut names = self.store.names()?;
         names.retain(|name, _| !gone.contains(name));
-        self.replace_names(&names)?;
-        Ok((gone, self.sweep()?))
+        Ok((gone, self.reduce_to(&names)?))
+    }
+
+    /// Removes full names, except the last one of an image in use. Returns the removed ones.
+    pub(super) fn remove_unused(&self, mut selected: Vec<String>) -> Result<Vec<String>, ImageError> {
+        let used = self.used()?;
+        let mut names = self.store.names()?;
+        selected.retain(|name| {
+            let Some(Named { manifest, .. }) = names.get(name) else { return false };
+            let is_last = || names.values().filter(|other| other.manifest == *manifest).count() == 1;
+            let is_needed = used.contains(manifest.digest()) && is_last();
+            !is_needed && names.remove(name).is_some()
+        });
+
+        if !selected.is_empty() {
+            self.reduce_to(&names)?;
+        }
+        Ok(selected)
+    }
+
+    /// Keeps only these names, and the files that they or containers need. Returns the number of bytes freed.
+    fn reduce_to(&self, names: &Names) -> Result<u64, ImageError> {
+        let mut freed = 0;
+        match self.replace_names(names) {
+            // The new list needs space too. Unpacked layers may go before their name, because the blobs restore them.
+            Err(ImageError::Io { source, .. }) if source.kind() == io::ErrorKind::StorageFull => {
+                let mut staying = self.store.list()?;
+                staying.retain(|image| image.names.iter().any(|name| names.contains_key(name)));
+
+                let (_, layers) = self.needed(staying)?;
+                freed = self.store.sweep_layers(&layers)?;
+                self.replace_names(names)?;
+            }
+            written => written?,
+        }
+        Ok(freed + self.sweep()?)
     }
 
     /// See [`ImageStore::is_loaded`].
@@ -545,7 +593,23 @@ impl Locked<'_> {
     /// [`ImageError::Io`], or [`ImageError::Damaged`] if an image cannot be read. Its blobs are then unknown, so
     /// nothing is removed.
     pub fn sweep(&self) -> Result<u64, ImageError> {
-        let mut images = self.store.list()?;
+        let (blobs, layers) = self.needed(self.store.list()?)?;
+        let mut freed = self.store.sweep_layers(&layers)? + self.store.sweep_parts(&blobs)?;
+        for dir in [self.store.blobs(), self.store.attachments(), self.store.loaded()] {
+            for entry in fs::read_dir(&dir).map_err(ImageError::io(&dir))? {
+                let entry = entry.map_err(ImageError::io(&dir))?;
+                if !entry.file_name().to_str().is_some_and(|name| blobs.contains(name)) {
+                    let path = entry.path();
+                    freed += entry.metadata().map_or(0, |metadata| metadata.len());
+                    fs::remove_file(&path).map_err(ImageError::io(&path))?;
+                }
+            }
+        }
+        Ok(freed)
+    }
+
+    /// Returns the hex digests of the blobs and of the layers of these images, and of all that are in use.
+    fn needed(&self, mut images: Vec<Image>) -> Result<(BTreeSet<String>, BTreeSet<String>), ImageError> {
         for digits in self.used()? {
             let digest: Digest = format!("sha256:{digits}").parse().map_err(|e| ImageError::damaged(&digits, e))?;
             // A user of the image may be just about to discover that it has been removed.
@@ -560,18 +624,7 @@ impl Locked<'_> {
             blobs.extend(image.manifest.layers().iter().map(|layer| layer.digest().digest().to_owned()));
             layers.extend(stack(&image.config)?.iter().map(|layer| layer.digest().to_owned()));
         }
-        let mut freed = self.store.sweep_layers(&layers)? + self.store.sweep_parts(&blobs)?;
-        for dir in [self.store.blobs(), self.store.attachments(), self.store.loaded()] {
-            for entry in fs::read_dir(&dir).map_err(ImageError::io(&dir))? {
-                let entry = entry.map_err(ImageError::io(&dir))?;
-                if !entry.file_name().to_str().is_some_and(|name| blobs.contains(name)) {
-                    let path = entry.path();
-                    freed += entry.metadata().map_or(0, |metadata| metadata.len());
-                    fs::remove_file(&path).map_err(ImageError::io(&path))?;
-                }
-            }
-        }
-        Ok(freed)
+        Ok((blobs, layers))
     }
 }
 

@@ -92,6 +92,12 @@ impl ImageStore {
         used.unwrap_or(SystemTime::UNIX_EPOCH)
     }
 
+    /// Returns the last use of any image. Each round of the cleanup records the running ones.
+    pub(super) fn latest_use(&self) -> Option<SystemTime> {
+        let records = fs::read_dir(self.uses()).ok()?.flatten().filter(|entry| entry.path().extension().is_none());
+        records.filter_map(|entry| entry.metadata().ok()?.modified().ok()).max()
+    }
+
     /// Returns the hex manifest digests of all images in use. Deletes the records of unused images that are not in
     /// `named`.
     pub(super) fn used(&self, named: &BTreeSet<String>) -> Result<BTreeSet<String>, ImageError> {

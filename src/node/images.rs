@@ -34,7 +34,11 @@ impl Images {
 /// Without the feature `containers` there is no image store.
 #[cfg(not(feature = "containers"))]
 impl Images {
-    pub(crate) fn new(_: &crate::AgentConfig, _: &phalanx_runtime::Runtimes) -> Self {
+    pub(crate) fn new(
+        _: &crate::AgentConfig,
+        _: &phalanx_runtime::Runtimes,
+        _: &std::sync::Arc<crate::disk::Assignments>,
+    ) -> Self {
         Self { largest: Mutex::default(), changed: Notify::new() }
     }
 

@@ -232,7 +232,7 @@ impl Agent {
         let mirrors = Arc::new(Mirrors::new(assignments.clone()));
         let running_containers =
             Arc::new(RunningContainers::new(assignments.clone(), mirrors.clone(), runtimes.clone()));
-        let images = Arc::new(Images::new(&config, &runtimes));
+        let images = Arc::new(Images::new(&config, &runtimes, &assignments));
         let volumes = Arc::new(Volumes::new(layout.root().to_owned(), layout.volumes(), control.clone()));
         let summaries = Summaries {
             node: config.node.clone(),

@@ -72,6 +72,34 @@ fn a_loaded_image_reaches_a_new_node_after_its_server_is_lost() {
     assert!(run_on(&world, "h4", "replaced", spec(&format!("app@{first_digest}"), "Always")).ends_with(&first_digest));
     assert!(image(&world, 0, &["ls", "-o", "wide"]).contains(&second_digest));
     assert!(image(&world, 0, &["rm", "app"]).contains("is in use by pod default/"));
+
+    for name in ["nightly:1", "nightly:2", "nightly:3"] {
+        image(&world, 0, &["load", &first, "--name", name]);
+    }
+    for command in [
+        "create cronjob dump --image=nightly:2 --schedule=@yearly",
+        "create clusterrole ci --verb=get,delete --non-resource-url=/phalanx/v1/images",
+        "create clusterrolebinding ci --clusterrole=ci --user=ci",
+    ] {
+        world.phalanx(0, &Vec::from_iter(command.split(' ')));
+    }
+    world.wait_for("the role", |world| !image(world, 0, &["ls", "--as=ci"]).contains("Forbidden"));
+
+    let store = format!("--store={}/images", world.node_dir(0).display());
+    for (args, expected) in [
+        (&["rm", "nightly:2"][..], "is in use by cronjob default/dump"),
+        (&["rm", "nightly:2", "--as=ci"], "is in use by an object that"),
+        (&["rm", "nightly:2", &store], "is in use by cronjob default/dump"),
+        (&["rm", "nightly:2", &store, "--as=ci"], "Forbidden"),
+        (&["prune", "--as=jane"], "Forbidden"),
+        (&["prune", "--dry-run"], "nightly:1 removed (dry run)"),
+        (&["prune", "--as=ci"], "nightly:1 removed"),
+        (&["rm", "nightly:3"], "nightly:3 removed"),
+        (&["rm", "nightly:2", "--force"], "nightly:2 removed"),
+    ] {
+        let said = image(&world, 0, args);
+        assert!(said.contains(expected), "{args:?}: {said}");
+    }
 }
 
 /// Serves a layout as `registry.test/app:1` from the first machine. Returns the server's process ID there.

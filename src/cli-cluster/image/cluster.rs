@@ -1,21 +1,20 @@
-//! `image load`, `ls` and `rm` for a cluster that a kubeconfig selects.
+//! `image load`, `ls`, `rm` and `prune` for a cluster that a kubeconfig selects.
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use phalanx_cli_base::client::{ApiClient, JSON, Payload};
+use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::columns::align;
 use phalanx_cli_base::error::{draws, print};
 use phalanx_cli_base::images::{PATH, Upload};
 use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::selection::Target;
-use phalanx_cli_base::text::{self, query};
-use phalanx_cli_base::{CliError, Global, Output};
+use phalanx_cli_base::{CliError, Global, Output, text};
 use phalanx_image::peers::Catalog;
 use phalanx_image::{full_name, load};
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::{ImageCommand, has_nodes, size};
+use super::{ImageCommand, has_nodes, removal, size};
 
 /// Whether the flags and the environment select a cluster, and not the directory of a node or of `phalanx up`.
 pub(super) fn is_selected(global: &Global) -> bool {
@@ -35,7 +34,8 @@ pub(super) async fn run(command: ImageCommand, global: &Global) -> Result<(), Cl
     let client = ApiClient::connect(global).await?;
     let done = match command {
         ImageCommand::Load { path, name } => upload(&client, path, name).await,
-        ImageCommand::Rm { images } => remove(&client, &images).await,
+        ImageCommand::Rm { images, force } => removal::remove_from_cluster(&client, &images, force).await,
+        ImageCommand::Prune(prune) => prune.run_in_cluster(&client, global.output()).await,
         _ => list(&client, global.output()).await,
     };
     done.map_err(|error| match error {
@@ -77,16 +77,6 @@ async fn upload(client: &ApiClient, path: PathBuf, name: Option<String>) -> Resu
     names.iter().try_for_each(|name| print(&format!("{name} loaded into the cluster at {}\n", client.server)))
 }
 
-async fn remove(client: &ApiClient, images: &[String]) -> Result<(), CliError> {
-    for image in images {
-        let at = format!("{PATH}{}", query(&[("name", image)]));
-        let removed = client.request("DELETE", &at, JSON, Payload::default()).await?;
-        texts(&removed["names"])
-            .try_for_each(|name| print(&format!("{name} removed from the cluster at {}\n", client.server)))?;
-    }
-    Ok(())
-}
-
 async fn list(client: &ApiClient, form: Output) -> Result<(), CliError> {
     let Catalog { images, .. } = serde_json::from_value(client.get(PATH).await?)?;
     let mut rows = vec![["LOADED IMAGE", "DIGEST", "SIZE", "UNPACKED", "PLATFORM"].map(str::to_owned).to_vec()];
@@ -106,10 +96,6 @@ async fn list(client: &ApiClient, form: Output) -> Result<(), CliError> {
         Output::Name => images.keys().map(|name| format!("{name}\n")).collect(),
         Output::Text | Output::Wide | Output::Template(_) => align(&rows),
     })
-}
-
-fn texts(list: &Value) -> impl Iterator<Item = &str> {
-    list.as_array().into_iter().flatten().filter_map(Value::as_str)
 }
 
 #[cfg(test)]

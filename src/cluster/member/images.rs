@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! loaded    on servers: receives archives, and keeps the catalog and a copy of every loaded image
+//! removal   on servers: removes the loaded images that no object names, on request
 //! replaced  on servers: frees the images that a later load has replaced
 //! peers     on every node: follows the catalog, and requests blobs for `phalanx_image`
 //! sharing   serves blobs to other nodes; on servers, decides who may have them
@@ -15,6 +16,8 @@ mod loaded;
 mod peers;
 #[cfg(feature = "containers")]
 mod planner;
+#[cfg(feature = "containers")]
+mod removal;
 #[cfg(feature = "containers")]
 mod replaced;
 #[cfg(feature = "containers")]

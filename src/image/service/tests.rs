@@ -4,10 +4,15 @@ use oci_spec::image::{Arch, MediaType, Os, PlatformBuilder};
 use serde_json::json;
 
 use super::*;
+use crate::cleanup::{self, Kept};
 use crate::fixture::{Fixture, layer_with};
 
 fn wanted(image: &str, policy: PullPolicy) -> PullRequest {
     PullRequest { image: image.into(), policy, ..PullRequest::default() }
+}
+
+fn collect(store: &ImageStore, settings: &Settings, disk: Disk) -> Result<Collected, ImageError> {
+    cleanup::collect(store, settings, disk, &Kept::default())
 }
 
 impl Fixture {
@@ -16,7 +21,7 @@ impl Fixture {
     }
 
     /// Stores a one-layer image as if it had been pulled, and sets its last use to this Unix time.
-    fn used_at(&self, name: &str, seconds: u64) {
+    pub(crate) fn used_at(&self, name: &str, seconds: u64) {
         let image = self.image(name, &[layer_with("x", name)]);
         self.index(name, &[(image.clone(), name)]);
         self.load(name).expect("whole");

@@ -1,6 +1,7 @@
 //! Lists and removes the images in the node's own store and in the stores of runtimes.
 use std::cmp::Reverse;
 use std::path::Path;
+use std::sync::{Arc, Weak};
 
 use k8s_openapi::api::core::v1::ContainerImage;
 use parking_lot::Mutex;
@@ -8,7 +9,10 @@ use tokio::sync::Notify;
 
 use super::Images;
 use crate::AgentConfig;
+use crate::disk::{Assignments, containers};
+use crate::eviction::thresholds::{Signal, Threshold, reserve};
 use phalanx_api::meta::WARM_PREFIX;
+use phalanx_image::cleanup::Demand;
 use phalanx_image::{Collected, Image, ImageError, ImageService};
 use phalanx_runtime::Runtimes;
 use phalanx_sys::errors::in_one_line;
@@ -17,8 +21,13 @@ use phalanx_sys::errors::in_one_line;
 const IMAGES_MAX: usize = 50;
 
 impl Images {
-    pub(crate) fn new(config: &AgentConfig, runtimes: &Runtimes) -> Self {
+    pub(crate) fn new(config: &AgentConfig, runtimes: &Runtimes, assignments: &Arc<Assignments>) -> Self {
         let own = config.isolated.as_ref().map(|isolated| isolated.images.clone());
+        if let Some(own) = &own {
+            let thresholds = config.eviction.thresholds.clone();
+            own.clean_for(Arc::new(NodeDemand { thresholds, assignments: Arc::downgrade(assignments) }));
+        }
+
         Self { own, runtimes: runtimes.clone(), largest: Mutex::default(), changed: Notify::new() }
     }
 
@@ -81,5 +90,28 @@ impl Images {
                 log_result(images.collect(all).await);
             }
         }
+    }
+}
+
+struct NodeDemand {
+    thresholds: Vec<Threshold>,
+    /// Weak, because the image service can outlive the agent.
+    assignments: Weak<Assignments>,
+}
+
+impl Demand for NodeDemand {
+    fn reserve_bytes(&self, total_bytes: u64) -> u64 {
+        reserve(&self.thresholds, &[Signal::NodefsAvailable, Signal::ImagefsAvailable], total_bytes)
+    }
+
+    fn images(&self) -> Vec<String> {
+        let Some(assignments) = self.assignments.upgrade() else { return Vec::new() };
+        let mut names = Vec::new();
+        for known in assignments.all().iter().filter(|known| !assignments.is_over(known.uid())) {
+            let volumes = known.pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+            names.extend(volumes.filter_map(|volume| volume.image.as_ref()?.reference.clone()));
+            names.extend(containers(&known.pod).filter_map(|container| container.image.clone()));
+        }
+        names
     }
 }

@@ -9,7 +9,7 @@
 //! The nodes of a local cluster share one store, into which `image load` also writes while they are stopped. There, that
 //! store takes the place of the catalog, so that the latest load wins whichever way it came.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -19,13 +19,14 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::future::{Either, join_all};
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::Node;
 use phalanx_actors::ChildSpec;
 use phalanx_api::Status;
 use phalanx_gateway::ImageRequest;
 use phalanx_image::loaded::{Listing, is_replaced};
 use phalanx_image::peers::{Catalog, Held};
-use phalanx_image::{Disk, ImageError, ImageService, full_name, load, reference};
+use phalanx_image::references::References;
+use phalanx_image::{Disk, ImageError, ImageService, load};
 use phalanx_objects::{ApiObject, ListOptions, Registry, from_object};
 use phalanx_store::{Consistency, Store, Txn};
 use phalanx_sys::errors::{Cause, in_one_line};
@@ -36,7 +37,6 @@ use tokio::sync::watch;
 use uuid::Uuid;
 
 use super::peers::{ASK_TIMEOUT, Edition, Known, Latest, Link};
-use super::sharing::uses;
 use super::{LOAD_TIMEOUT, Manage, PATH, replaced};
 use crate::layout::{self, NodeDir};
 use crate::member::server::Server;
@@ -62,7 +62,7 @@ const SPACE_FACTOR: u64 = 3;
 const ROUND: Duration = Duration::from_secs(60);
 const ROUND_RETRY: Duration = Duration::from_secs(5);
 /// The number of objects that are decoded at once.
-const PAGE_OBJECTS: usize = 100;
+pub(super) const PAGE_OBJECTS: usize = 100;
 
 /// Asks a server to copy these images now. Only servers may send it.
 #[derive(Serialize, Deserialize)]
@@ -245,13 +245,19 @@ impl Loader {
             ImageRequest::List => Ok(json!(self.list().await?)),
             ImageRequest::Append { upload, offset, bytes } => self.append(upload, offset, bytes).await,
             ImageRequest::Load { upload, name } => self.await_load(upload, name).await,
-            ImageRequest::Remove { name } => self.remove(&name).await,
+            ImageRequest::Remove { name } => self.remove(&name, &References::default(), false).await,
+            ImageRequest::RemoveUnused { name, shows_user } => {
+                let references = self.references().await?;
+                self.remove(&name, &references, shows_user).await
+            }
+            ImageRequest::Prune { age_min, is_dry_run } => Ok(json!(self.prune(age_min, is_dry_run).await?)),
+            ImageRequest::References => Ok(json!({"references": self.references().await?})),
             _ => Err("this server does not know the request".into()),
         }
     }
 
     async fn list(&self) -> Result<Listing, Cause> {
-        let mut listing = Listing { is_local: self.is_local().await?, ..Listing::default() };
+        let mut listing = Listing { is_local: self.is_local().await?, checks_templates: true, ..Listing::default() };
         let is_alone = self.link.roster.members().borrow().len() == 1;
         if let Some(images) = &self.images {
             if listing.is_local {
@@ -274,7 +280,7 @@ impl Loader {
     }
 
     /// Whether all members share this server's image store.
-    async fn is_local(&self) -> Result<bool, Cause> {
+    pub(super) async fn is_local(&self) -> Result<bool, Cause> {
         let Some(siblings) = self.siblings.clone() else { return Ok(false) };
         let members = self.link.roster.members().borrow().clone();
         let are_here = move || members.iter().all(|member| siblings.join(&*member.name).exists());
@@ -308,7 +314,7 @@ impl Loader {
                 return Err(format!(
                     "server {me} has {free_mib} MiB of free disk space, and loading the image would leave less than \
                      the {reserve_mib} MiB that it keeps free to stay above its eviction threshold; free some space \
-                     there, or lower nodefs.available and imagefs.available in its setting --eviction-hard"
+                     there, for example with `phalanx image prune`, or lower the threshold with --eviction-hard"
                 )
                 .into());
             }
@@ -340,7 +346,7 @@ impl Loader {
         self.change(&images, |catalog| {
             catalog.load(&images);
             match catalog.images.len() > NAMES_MAX {
-                true => Err(format!("a cluster holds at most {NAMES_MAX} loaded images; remove some with `image rm`")),
+                true => Err(format!("a cluster holds at most {NAMES_MAX} loaded images; run `phalanx image prune`")),
                 false => Ok(()),
             }
         })
@@ -368,51 +374,8 @@ impl Loader {
         Ok(json!({"names": hold.0.keys().collect::<Vec<_>>(), "warnings": warnings}))
     }
 
-    async fn remove(&self, name: &str) -> Result<Value, Cause> {
-        let name = full_name(name)?;
-        let mut catalog = self.read().await?.catalog;
-        let held = catalog.images.remove(&name);
-        if held.is_none() && self.list().await?.images.contains_key(&name) {
-            self.images()?.remove(name.clone()).await?;
-            return Ok(json!({"names": [name]}));
-        }
-
-        // A pod that names the digest needs only some name of the repository.
-        let named = reference(&name)?;
-        let by_digest = held.map(|held| format!("{}/{}@{}", named.registry(), named.repository(), held.manifest));
-        let by_digest = by_digest.filter(|by_digest| catalog.get(by_digest).is_none());
-        let mut user = None;
-        each(&self.server.registry(), |pod: Pod| {
-            let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
-            let needs_it = by_digest.iter().chain([&name]).any(|name| uses(&pod, name));
-            if !matches!(phase, Some("Succeeded" | "Failed")) && needs_it {
-                user = pod.metadata.namespace.zip(pod.metadata.name);
-            }
-        })
-        .await?;
-        let removed = name.clone();
-        self.change(&BTreeMap::new(), move |catalog| match (catalog.images.remove(&removed), &user) {
-            (None, _) => Err(format!("no image {removed} is loaded into the cluster")),
-            (_, Some((namespace, pod))) => {
-                Err(format!("image {removed} is in use by pod {namespace}/{pod}: delete the pods that need it first"))
-            }
-            _ => Ok(()),
-        })
-        .await?;
-        Ok(json!({"names": [name]}))
-    }
-
-    /// Removes names from the catalog.
-    pub(super) async fn unlist(&self, names: &BTreeSet<String>) -> Result<(), Cause> {
-        self.change(&BTreeMap::new(), |catalog| {
-            catalog.images.retain(|name, _| !names.contains(name));
-            Ok(())
-        })
-        .await
-    }
-
     /// Changes the catalog, and waits until the nodes know. `added` must be in this server's store.
-    async fn change(
+    pub(super) async fn change(
         &self,
         added: &BTreeMap<String, Held>,
         change: impl Fn(&mut Catalog) -> Result<(), String>,
@@ -450,7 +413,7 @@ impl Loader {
     }
 
     /// Reads the catalog. A stale one would make nodes delete the latest images.
-    async fn read(&self) -> Result<Edition, Cause> {
+    pub(super) async fn read(&self) -> Result<Edition, Cause> {
         let (found, read) = self.server.store.get(KEY, Consistency::Linearizable).await?;
         let Some(found) = found else { return Ok(Edition { changed: 0, read, catalog: Catalog::default() }) };
         Ok(Edition { changed: found.mod_revision, read, catalog: serde_json::from_slice(&found.value)? })
@@ -464,7 +427,7 @@ impl Loader {
         Ok(())
     }
 
-    fn images(&self) -> Result<&ImageService, String> {
+    pub(super) fn images(&self) -> Result<&ImageService, String> {
         let me = self.link.transport.node();
         self.images.as_ref().ok_or_else(|| format!("server {me} runs pods as plain processes and has no image store"))
     }
@@ -477,7 +440,7 @@ impl Loader {
 }
 
 /// Visits all objects of a kind, without holding them all in memory.
-pub(super) async fn each<K: ApiObject>(registry: &Registry, mut visit: impl FnMut(K)) -> Result<(), Status> {
+async fn each<K: ApiObject>(registry: &Registry, mut visit: impl FnMut(K)) -> Result<(), Status> {
     let kind = registry.api::<K>().kind()?.clone();
     let mut options = ListOptions { limit: PAGE_OBJECTS, ..ListOptions::default() };
     loop {

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use phalanx_actors::ChildSpec;
-use phalanx_image::ImageService;
 use phalanx_image::warm::Wanted;
+use phalanx_image::{Disk, ImageService};
 use phalanx_sys::errors::in_one_line;
 use phalanx_transport::Remote;
 use serde::{Deserialize, Serialize};
@@ -54,7 +54,8 @@ async fn keep(link: Arc<Link>, images: ImageService, budget_bytes: u64, cold: Ar
     let mut changes = link.wanted.subscribe();
     loop {
         let wanted = changes.borrow_and_update().clone();
-        match images.keep_warm(&wanted, budget_bytes, link.reserve_for(&images)).await {
+        let margin_bytes = Disk::of(images.dir()).map_or(u64::MAX, Disk::margin_bytes);
+        match images.keep_warm(&wanted, budget_bytes, link.reserve_for(&images).saturating_add(margin_bytes)).await {
             Ok(names) => *cold.lock() = names,
             Err(error) => tracing::warn!(error = in_one_line(&error), "cannot update the warm images"),
         }

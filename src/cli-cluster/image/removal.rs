@@ -1,0 +1,225 @@
+//! `image rm` and `image prune`, for a cluster and for a store on this machine.
+//!
+//! A loaded image may be the only copy. Without `--force`, it leaves a node's store only if the node's cluster confirms
+//! that no object names it.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Args;
+use jiff::Timestamp;
+use phalanx_cli_base::client::{ApiClient, JSON, Payload};
+use phalanx_cli_base::error::{print, remark};
+use phalanx_cli_base::images::PATH;
+use phalanx_cli_base::selection::Target;
+use phalanx_cli_base::text::{self, query};
+use phalanx_cli_base::{CliError, Global, Output};
+use phalanx_image::loaded::Listing;
+use phalanx_image::references::{Images, InUse, Pruned, References};
+use phalanx_image::{ImageError, ImageService, ImageStore, Settings, full_name};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::{has_nodes, size};
+
+/// Arguments of `phalanx image prune`.
+#[derive(Args, Clone, Copy, Debug)]
+pub struct PruneArgs {
+    /// Only print what would be removed
+    #[arg(long)]
+    dry_run: bool,
+    /// Keep an image for this long after its load, unless a later one of its repository is in use
+    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = text::span)]
+    min_age: Duration,
+}
+
+const OLD_SERVER: &str = "the server runs an earlier version, which checks only pods; upgrade it";
+
+pub(super) async fn remove_from_cluster(client: &ApiClient, images: &[String], force: bool) -> Result<(), CliError> {
+    for image in images {
+        let name = full_name(image).map_err(CliError::new)?;
+        if force {
+            let at = format!("{PATH}{}", query(&[("name", &name), ("force", "true")]));
+            client.request("DELETE", &at, JSON, Payload::default()).await?;
+        } else {
+            delete_unused(client, &[("unused", &name)]).await?;
+        }
+        print(&format!("{name} removed from the cluster at {}\n", client.server))?;
+    }
+    Ok(())
+}
+
+pub(super) async fn remove_from_store(
+    dir: PathBuf,
+    images: &[String],
+    force: bool,
+    global: &Global,
+) -> Result<(), CliError> {
+    let store = ImageStore::open(&dir).map_err(CliError::new)?;
+    if let Some(owner) = owner(&dir).filter(|_| !force) {
+        let (names, mut loaded) = only_copies(&store, images).map_err(CliError::new)?;
+        if !names.is_empty() {
+            let (_, references) = ask_cluster(owner, global).await.map_err(unknown_use)?;
+            for name in names {
+                if let Some(user) = references.user(&name, &loaded) {
+                    return Err(CliError::new(InUse::new(&name, user)));
+                }
+                loaded.remove(&name);
+            }
+        }
+    }
+
+    let images = images.to_vec();
+    let remove = move || {
+        let locked = store.lock().map_err(CliError::new)?;
+        for image in images {
+            let (names, freed) = locked.remove(&image).map_err(CliError::new)?;
+            names.iter().try_for_each(|name| print(&format!("{name} removed\n")))?;
+            if freed > 0 {
+                print(&format!("{} free\n", size(freed)))?;
+            }
+        }
+        Ok(())
+    };
+    phalanx_sys::spawn_blocking(remove).await.map_err(CliError::new)?
+}
+
+impl PruneArgs {
+    pub(super) async fn run_in_cluster(self, client: &ApiClient, form: Output) -> Result<(), CliError> {
+        self.report(&self.request(client).await?, form)
+    }
+
+    /// Prunes the cluster too, because a server must keep a copy of each of its images.
+    pub(super) async fn run_in_store(self, dir: &Path, global: &Global) -> Result<(), CliError> {
+        let no_node = || unknown_use(format!("{} belongs to no node; select one with --dir", dir.display()));
+        let owner = owner(dir).ok_or_else(no_node)?;
+        let service = ImageService::open(dir, Settings::default()).map_err(CliError::new)?;
+        let loaded = service.loaded_here().await.map_err(CliError::new)?;
+        let (client, references) = ask_cluster(owner, global).await.map_err(unknown_use)?;
+
+        let mut pruned = references.prune(&loaded, self.min_age, Timestamp::now().as_millisecond());
+        if !self.dry_run {
+            pruned.removed = service.remove_loaded(pruned.removed).await.map_err(CliError::new)?;
+        }
+
+        match self.request(&client).await {
+            Ok(of_cluster) => pruned.merge(of_cluster),
+            Err(error) if pruned.removed.is_empty() => return Err(error),
+            Err(error) => return self.report(&pruned, global.output()).and(Err(error)),
+        }
+        self.report(&pruned, global.output())
+    }
+
+    async fn request(self, client: &ApiClient) -> Result<Pruned, CliError> {
+        let age_min_s = self.min_age.as_secs().to_string();
+        let reply = delete_unused(client, &[("prune", &age_min_s), ("dryRun", &self.dry_run.to_string())]).await?;
+        Ok(serde_json::from_value(reply)?)
+    }
+
+    fn report(self, pruned: &Pruned, form: Output) -> Result<(), CliError> {
+        let names = Vec::from_iter(pruned.removed.keys());
+        let summary = json!({"removed": names, "recent": pruned.recent, "dryRun": self.dry_run});
+        let suffix = match form {
+            Output::Json => return print(&text::json(&summary)?),
+            Output::Yaml => return print(&text::yaml(&summary)?),
+            Output::Name => "",
+            _ if self.dry_run => " removed (dry run)",
+            _ => " removed",
+        };
+
+        names.iter().try_for_each(|name| print(&format!("{name}{suffix}\n")))?;
+        for name in &pruned.recent {
+            remark(&format!("{name} stays, because it is new and may be about to be deployed; --min-age 0 removes it"));
+        }
+        if names.is_empty() && pruned.recent.is_empty() {
+            remark("No unused loaded images found");
+        }
+        Ok(())
+    }
+}
+
+/// Sends a request without `name`, which an earlier server rejects.
+async fn delete_unused(client: &ApiClient, parameters: &[(&str, &str)]) -> Result<Value, CliError> {
+    let reply = client.request("DELETE", &format!("{PATH}{}", query(parameters)), JSON, Payload::default()).await;
+    if matches!(reply, Err(CliError::Server { code: 400, .. }))
+        && let Ok(listing) = client.get(PATH).await
+        && !Listing::deserialize(listing)?.checks_templates
+    {
+        return Err(unknown_use(OLD_SERVER));
+    }
+    reply
+}
+
+/// The directory of the node or local cluster that uses this store.
+fn owner(store: &Path) -> Option<PathBuf> {
+    // The store may be a link to another disk, or be reached through one.
+    let paths = [std::path::absolute(store), store.canonicalize()];
+    let stores = paths.iter().flatten().filter(|store| store.ends_with("images"));
+    stores.filter_map(|store| store.parent()).find(|dir| has_nodes(dir)).map(Path::to_owned)
+}
+
+/// Returns the names that removing `images` would take from images that cannot be fetched again, and all of those.
+fn only_copies(store: &ImageStore, images: &[String]) -> Result<(Vec<String>, Images), ImageError> {
+    let loaded = store.irreplaceable()?;
+    let mut names = Vec::new();
+    for image in images {
+        names.extend(store.find(image)?.names_meant_by(image));
+    }
+
+    names.retain(|name| loaded.contains_key(name));
+    Ok((names, loaded))
+}
+
+/// Reads the references of the cluster in `dir`, and never those of another that the environment selects.
+async fn ask_cluster(dir: PathBuf, global: &Global) -> Result<(ApiClient, References), CliError> {
+    let global = Global { dir: Some(dir.clone()), ..global.clone() };
+    if global.kubeconfig.is_none() && !global.kubeconfig().exists() {
+        let store = text::shell_word(&dir.join("images"));
+        return Err(CliError::new(format!("this node has no kubeconfig; add `--store {store} --kubeconfig FILE`")));
+    }
+
+    // Naming the file makes its current context count, which another tool may have switched.
+    let named = Global { kubeconfig: Some(global.kubeconfig()), ..global.clone() };
+    if !matches!(named.select()?.target, Target::Directory | Target::SameCluster) {
+        return Err(CliError::new(format!("the kubeconfig does not select the cluster of {}", dir.display())));
+    }
+
+    let client = ApiClient::connect(&global).await?;
+    let reply = client.get(&format!("{PATH}?references")).await?;
+    let references = reply.get("references").ok_or_else(|| CliError::new(OLD_SERVER))?;
+    Ok((client, References::deserialize(references)?))
+}
+
+fn unknown_use(why: impl std::fmt::Display) -> CliError {
+    CliError::new(format!("cannot tell which images are in use: {why}\n`image rm --force NAME` skips this check."))
+}
+
+#[cfg(test)]
+mod tests {
+    use phalanx_image::load;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_loaded_image_stays_if_its_cluster_cannot_be_asked() {
+        let node = tempfile::tempdir().unwrap();
+        let config = json!({"os": "linux", "architecture": "amd64", "rootfs": {"type": "layers", "diff_ids": []}});
+        let saved = json!([{"Config": "config.json", "RepoTags": ["web:1"], "Layers": []}]);
+        for (file, content) in [("config.json", config), ("manifest.json", saved), ("node.json", json!({}))] {
+            std::fs::write(node.path().join(file), content.to_string()).unwrap();
+        }
+        let dir = node.path().join("images");
+        let store = ImageStore::open(&dir).unwrap();
+        let digest = [load::load(&store, node.path(), None).unwrap()[0].digest.to_string()];
+
+        let global = Global::default();
+        let removed = remove_from_store(dir.clone(), &digest, false, &global).await;
+        let pruned = PruneArgs { dry_run: false, min_age: Duration::ZERO }.run_in_store(&dir, &global).await;
+        for refused in [removed, pruned] {
+            assert!(refused.is_err_and(|error| error.to_string().contains("has no kubeconfig")));
+        }
+
+        remove_from_store(dir, &digest, true, &global).await.unwrap();
+        assert!(store.list().unwrap().is_empty());
+    }
+}

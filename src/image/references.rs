@@ -1,0 +1,159 @@
+//! Decides which loaded images are in use, for `image rm`, `image prune` and the removal of replaced images.
+//!
+//! An image is in use while an object names it. Operators keep names in fields, arguments and variables of their own, so
+//! a name with a tag or a digest counts in any text. One without them counts only in a field for images, because `web`
+//! is usually a label.
+//!
+//! Pure. A server selects and reads the objects.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use oci_spec::image::Digest;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::loaded::is_replaced;
+use super::peers::{Held, is_same_repository};
+use super::reference;
+
+/// Loaded images by full name.
+pub type Images = BTreeMap<String, Held>;
+
+/// The full names and the digests that objects refer to, each with one such object.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct References(BTreeMap<String, String>);
+
+impl References {
+    /// Records the images that an object names. `user` describes the object in messages.
+    pub fn add(&mut self, user: &str, object: &Value) {
+        self.add_field(user, "", object);
+    }
+
+    /// Returns an object that would lose its image if `name` were removed from `images`.
+    pub fn user(&self, name: &str, images: &Images) -> Option<&str> {
+        let held = images.get(name)?;
+        let by_digest = || digests(held).find_map(|digest| self.user_of_digest(name, digest, images));
+        self.0.get(name).or_else(by_digest).map(String::as_str)
+    }
+
+    /// Returns the candidates that can all be removed from `images`.
+    pub fn unused(&self, images: &Images, is_candidate: impl Fn(&str, &Held) -> bool) -> Images {
+        // If a digest needs one of several names, the user's own stays.
+        let mut candidates = Vec::from_iter(images.iter().filter(|(name, held)| is_candidate(name, held)));
+        candidates.sort_by_cached_key(|(name, held)| !is_replaced(name, held));
+
+        let mut staying = images.clone();
+        let mut unused = Images::new();
+        for (name, _) in candidates {
+            if self.user(name, &staying).is_none() {
+                unused.extend(staying.remove_entry(name));
+            }
+        }
+        unused
+    }
+
+    /// Selects the images to prune. One that is younger than `age_min` may be about to be deployed, unless a later image
+    /// of its repository is already in use.
+    pub fn prune(&self, images: &Images, age_min: Duration, now_ms: i64) -> Pruned {
+        let unused = self.unused(images, |_, _| true);
+        let mut used = images.clone();
+        used.retain(|name, held| !unused.contains_key(name) && held.loaded_ms <= now_ms);
+
+        let is_recent = |name: &str, held: &Held| {
+            Duration::from_millis(now_ms.abs_diff(held.loaded_ms)) < age_min
+                && !used.iter().any(|(other, its)| its.loaded_ms > held.loaded_ms && is_same_repository(name, other))
+        };
+        let (recent, removed): (Images, Images) = unused.into_iter().partition(|(name, held)| is_recent(name, held));
+        Pruned { removed, recent: recent.into_keys().collect() }
+    }
+
+    /// A digest needs only one name. The cluster looks for it in its repository, and a node's store everywhere.
+    fn user_of_digest(&self, name: &str, digest: &Digest, images: &Images) -> Option<&String> {
+        let aliases = || images.iter().filter(|(other, held)| *other != name && digests(held).any(|its| its == digest));
+        let named = reference(name).ok()?;
+
+        let in_repository = self.0.get(&format!("{}/{}@{digest}", named.registry(), named.repository()));
+        let in_repository = in_repository.filter(|_| !aliases().any(|(other, _)| is_same_repository(name, other)));
+        in_repository.or_else(|| self.0.get(&digest.to_string()).filter(|_| aliases().next().is_none()))
+    }
+
+    fn add_field(&mut self, user: &str, key: &str, value: &Value) {
+        match value {
+            Value::String(text) => {
+                let is_separator = |c: char| !c.is_ascii_alphanumeric() && !"._-/:@".contains(c);
+                let words = text.split("://").flat_map(|part| part.split(is_separator));
+                let whole = is_for_images(key).then_some(text.as_str());
+                for name in words.filter(|word| word.contains(':')).chain(whole) {
+                    self.add_name(user, key, name);
+                }
+            }
+            Value::Array(items) => items.iter().for_each(|item| self.add_field(user, key, item)),
+            Value::Object(fields) => {
+                // Custom resources often have the tag in a field of its own.
+                let tag = ["tag", "imageTag", "version"].into_iter().find_map(|key| value[key].as_str());
+                for (key, value) in fields {
+                    self.add_field(user, key, value);
+                    if let Some((repository, tag)) = value.as_str().zip(tag).filter(|_| is_for_images(key)) {
+                        self.add_name(user, key, &format!("{repository}:{tag}"));
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn add_name(&mut self, user: &str, key: &str, name: &str) {
+        let Ok(named) = reference(name) else { return };
+
+        // A container's status names the repository in which its image was really found.
+        let digest = named.digest().filter(|_| key != "imageID").map(str::to_owned);
+        for name in digest.into_iter().chain([named.whole()]) {
+            self.0.entry(name).or_insert_with(|| user.to_owned());
+        }
+    }
+}
+
+/// The reason why `image rm` keeps an image.
+#[derive(Debug, thiserror::Error)]
+#[error("image {image} is in use by {user}: change or delete that first, or use --force")]
+pub struct InUse {
+    image: String,
+    user: String,
+}
+
+impl InUse {
+    /// `user` is the result of [`References::user`].
+    pub fn new(image: &str, user: &str) -> Self {
+        Self { image: image.to_owned(), user: user.to_owned() }
+    }
+}
+
+/// What `image prune` does with the unused images.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Pruned {
+    /// The images that it removes.
+    pub removed: Images,
+    /// The names that stay, because they may be about to be deployed.
+    pub recent: BTreeSet<String>,
+}
+
+impl Pruned {
+    /// Adds the result for another set of images.
+    pub fn merge(&mut self, other: Self) {
+        self.removed.extend(other.removed);
+        self.recent.extend(other.recent);
+    }
+}
+
+fn digests(held: &Held) -> impl Iterator<Item = &Digest> {
+    held.index.iter().chain([&held.manifest])
+}
+
+/// `reference` is the field of an image volume.
+fn is_for_images(key: &str) -> bool {
+    key.contains("image") || key.contains("Image") || matches!(key, "reference" | "repository")
+}
+
+#[cfg(test)]
+mod tests;
