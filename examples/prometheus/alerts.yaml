@@ -54,7 +54,7 @@ groups:
       summary: "A node is lost."
       description: Run `phalanx status` for the cause and the remedy.
   - alert: PhalanxError
-    expr: phalanx_problems{severity="error"} > 0
+    expr: phalanx_problems{severity="error", kind!="Pressure"} > 0
     for: 10m
     labels: {severity: critical}
     annotations:

@@ -10,6 +10,7 @@ use phalanx_api::volume_data::{
     BACKUP, BACKUP_STATUS, BackupStatus, DATA_STATUS, DataState, DataStatus, MOVE_TO, STOPPED_PODS, StoppedPods,
     TRANSFER, Transfer,
 };
+use phalanx_local::status::dates::is_volume_backup_overdue;
 use phalanx_pods::volumes::{LOCAL_PATH, MADE, PROVISIONED_BY};
 use serde::Serialize;
 use serde_json::Value;
@@ -23,8 +24,6 @@ pub const CLASSES_PATH: &str = "/apis/storage.k8s.io/v1/storageclasses";
 
 /// The annotation of a claim that waits for an outside provisioner, or got its volume from one.
 const PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
-/// The time beyond two intervals after which a backup is overdue. Backups wait for each other, and may take long.
-const GRACE_S: i64 = 3_600;
 /// A line names at most this many claims.
 pub const NAMED_MAX: usize = 5;
 
@@ -196,7 +195,6 @@ impl LocalClaim {
 
     pub fn schedule(&self, now_s: i64) -> Schedule {
         let backup = &self.backup;
-        let age_s_max = backup.every_s.saturating_mul(2).saturating_add(GRACE_S);
 
         if self.wants_backups != Some(true) {
             Schedule::Off
@@ -204,7 +202,7 @@ impl LocalClaim {
             Schedule::Failing
         } else if backup.made_s == 0 {
             Schedule::Waiting
-        } else if backup.every_s > 0 && now_s.saturating_sub(backup.made_s) > age_s_max {
+        } else if is_volume_backup_overdue(backup, now_s) {
             Schedule::Overdue
         } else {
             Schedule::Current

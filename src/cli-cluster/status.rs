@@ -1,6 +1,7 @@
 //! `phalanx status`: shows the cluster's nodes, leader and leases. It queries local nodes directly, and otherwise goes
-//! through a server.
+//! through a server, or through the agent on this machine.
 
+mod own_node;
 mod volumes;
 
 use std::collections::BTreeMap;
@@ -13,7 +14,7 @@ use futures::{FutureExt, TryFutureExt};
 use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::error::{print, println, warn};
 use phalanx_cli_base::{CliError, Global};
-use phalanx_cluster::admin::status::{ClusterStatus, Kind, NodeRow, NodeStatus, OldDefault, peer_remedy};
+use phalanx_cluster::admin::status::{ClusterStatus, Kind, NodeRow, NodeStatus, OldDefault, dates, peer_remedy};
 use phalanx_cluster::admin::{self, AdminError, AdminRequest};
 use phalanx_cluster::launcher::LocalCluster;
 use phalanx_cluster::layout::NodeDir;
@@ -34,7 +35,17 @@ pub struct StatusArgs {}
 
 /// Runs the command.
 pub async fn run(_: StatusArgs, global: &Global) -> Result<(), CliError> {
-    let (mut json, place) = match Source::find(global).await {
+    let source = Source::find(global).await;
+    let certificate_ends_s = match &source {
+        Ok(Source::Server(client)) => client.certificate_ends_s,
+        _ => None,
+    };
+    let without_api = async |error: CliError| {
+        let status = own_node::status_or(error, global).await?;
+        Ok::<_, CliError>((status.to_json(), format!("in {}", global.directory().display())))
+    };
+
+    let (mut json, place) = match source {
         Ok(Source::Local(cluster)) => {
             let own = Global { kubeconfig: Some(cluster.kubeconfig_path()), ..global.clone() };
             let status = with_workloads(cluster.status().await, ApiClient::connect(&own)).await;
@@ -43,23 +54,25 @@ pub async fn run(_: StatusArgs, global: &Global) -> Result<(), CliError> {
         Ok(Source::Server(client)) => match client.get("/phalanx/v1/status").await {
             Ok(status) => (with_workloads(status, async { Ok(client.clone()) }).await, format!("at {}", client.server)),
             Err(error @ CliError::Server { .. }) => return Err(error),
-            Err(error) => return Err(down(global).await.map_or(error, CliError::new)),
+            Err(error) => without_api(down(global).await.map_or(error, CliError::new)).await?,
         },
         // In the directory of a single node, the error already explains where to run the command.
         Err(error) if global.kubeconfig().exists() || NodeDir(global.directory()).known_alone().is_some() => {
             if let Some(advice) = cut_off(&NodeDir(global.directory())).await {
                 warn(&advice);
             }
-            return Err(error);
+            without_api(error).await?
         }
         // The user most likely meant the directory.
         Err(error) => return Err(LocalCluster::open(&global.directory()).map_or_else(CliError::new, |_| error)),
     };
 
     // The JSON is passed on, because a newer server may have added fields.
-    let status = ClusterStatus::read(&json).map_err(|error| {
+    let mut status = ClusterStatus::read(&json).map_err(|error| {
         CliError::new(format!("the status cannot be read: {error}; use the version of phalanx that the servers run"))
     })?;
+    let now_s = jiff::Timestamp::now().as_second();
+    status.kubeconfig = certificate_ends_s.and_then(|ends_s| dates::kubeconfig_certificate(ends_s, now_s));
     status.write_problems(&mut json);
     match global.json() {
         true => print(&format!("{}\n", serde_json::to_string_pretty(&json)?))?,
@@ -73,7 +86,8 @@ pub async fn run(_: StatusArgs, global: &Global) -> Result<(), CliError> {
     let fails = problems
         .iter()
         .any(|problem| matches!(problem.kind, Kind::Pressure | Kind::VolumePodsStopped | Kind::UnreadableStatus));
-    match fails || status.nodes.iter().any(|node| node.is_silent() || node.hidden) {
+    let is_cut_off = |node: &NodeRow| status.seen_from.as_ref() == Some(&node.name) && node.fenced == Some(true);
+    match fails || status.nodes.iter().any(|node| node.is_silent() || node.hidden || is_cut_off(node)) {
         true => Err(CliError::Reported),
         false => Ok(()),
     }
@@ -136,7 +150,8 @@ async fn cut_off(dir: &NodeDir) -> Option<String> {
     }
 
     let remedy = peer_remedy(status.agent && !status.server, "SERVER_ADDRESS");
-    (status.fenced == Some(true)).then(|| format!("{name} has no contact with a leader. {remedy}"))
+    let is_unexplained = status.fenced == Some(true) && status.date_refusals.is_empty();
+    is_unexplained.then(|| format!("{name} has no contact with a leader. {remedy}"))
 }
 
 /// Formats the status. A terminal also gets the cluster's location, since most clusters share a name. Scripts get only
@@ -172,6 +187,9 @@ fn render(status: &ClusterStatus) -> String {
     lines.extend(status.advice());
     lines.extend(status.failing_pods.clone());
     lines.extend(old_defaults(nodes()));
+    if let Some(name) = &status.seen_from {
+        lines.push(format!("this is what {name} can see; on a server, the command also checks pods and claims"));
+    }
     lines.join("\n")
 }
 

@@ -36,9 +36,9 @@ pub struct Member {
 }
 
 impl Status {
-    /// Returns `None` if the cluster has no leader, or its status cannot be parsed.
+    /// Returns `None` if the cluster has no leader, or its status cannot be parsed or is not a server's.
     pub fn of(status: &Value) -> Option<Self> {
-        let status = ClusterStatus::read(status).ok()?;
+        let status = ClusterStatus::read(status).ok().filter(|status| status.seen_from.is_none())?;
         let member = |node: &NodeRow| Member {
             role: match node.roles.first().map(String::as_str) {
                 Some("server") => Role::Server,

@@ -25,6 +25,7 @@ mod memory;
 pub(crate) mod metrics;
 pub mod next_start;
 pub mod node_settings;
+pub(crate) mod outlook;
 mod permissions;
 mod pod_encryption;
 mod pod_network;
@@ -123,6 +124,8 @@ pub struct Shared {
     pub figures: Metrics,
     /// The problems that the member's parts have raised.
     pub(super) problems: phalanx_local::status::RaisedProblems,
+    /// What the checks of its clock, certificates and backups have found.
+    outlook: Arc<Mutex<outlook::Outlook>>,
     /// The agent, once it has started.
     pub(super) agent: Erased<OnceLock<std::sync::Weak<Agent>>>,
     /// The host of an embedding program's actors, once it has started.
@@ -484,6 +487,7 @@ impl Shared {
     fn serve_peers(&self, system: &System) {
         let Self { me, transport, .. } = self;
         api_server::serve_status(self, system);
+        outlook::serve(self);
         ca_rotation::serve(&self.renewing());
         if let Some(server) = &self.server {
             renewal::serve(transport, &me.credentials, &server.membership());

@@ -51,7 +51,8 @@ const BACKUP_TIMEOUT: Duration = Duration::from_secs(900);
 pub enum AdminRequest {
     /// Returns the node's status.
     Status,
-    /// Returns the status of the leader, which has the lease table and may be on another machine.
+    /// Returns the status of the leader, which has the lease table and may be on another machine. An agent of a
+    /// small cluster adds `peers`, the statuses of the other members that respond.
     Leader,
     /// Returns the supervision tree.
     Tree,

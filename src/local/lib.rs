@@ -26,4 +26,4 @@ pub mod status;
 mod view;
 
 pub use default_runtime::DefaultRuntime;
-pub use view::{ClusterView, LocalNode};
+pub use view::{ClusterView, LocalNode, seen_from};

@@ -11,6 +11,7 @@
 //! `read` functions report a missing field if its default would look healthy.
 
 mod cluster;
+pub mod dates;
 mod kind;
 mod list;
 mod merge;

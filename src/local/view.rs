@@ -1,4 +1,5 @@
-//! A cluster that `phalanx up` created, as a client sees it: its nodes, and the status that they report.
+//! A cluster that `phalanx up` created, as a client sees it: its nodes, and the status that they report. Also
+//! the status of any cluster as one local node sees it.
 //!
 //! The leader may be on another machine. A node that was not queried is never reported as unresponsive.
 
@@ -94,6 +95,34 @@ impl ClusterView {
         let is_remote = !name.is_empty() && nodes.iter().all(|node| node.name != name);
         is_remote.then_some(NodeAnswer { name, server: true, running: None, pid: None, answer: Some(answer) })
     }
+}
+
+/// Returns the status that the node in `dir` can collect without the API.
+pub async fn seen_from(dir: &NodeDir) -> Result<ClusterStatus, AdminError> {
+    let mut answers = vec![admin::call(dir, &AdminRequest::Status).await?];
+    let own = NodeStatus::read(&answers[0]);
+
+    let mut unreached = own.unreached().to_vec();
+    if let Ok(leader) = admin::call(dir, &AdminRequest::Leader).await {
+        // Two agents need no connection to each other, so the leader knows better who is missing.
+        unreached = NodeStatus::read(&leader).unreached().to_vec();
+        answers.extend(leader["peers"].as_array().into_iter().flatten().cloned());
+        answers.push(leader);
+    }
+
+    let mut nodes = Vec::new();
+    for member in &own.members {
+        let answer = answers.iter().find(|answer| answer["name"] == member.name).cloned();
+        if answer.is_some() || unreached.contains(&member.name) {
+            let pid = answer.as_ref().and_then(|answer| answer["pid"].as_i64());
+            let server = member.server_id.is_some();
+            nodes.push(NodeAnswer { name: member.name.clone(), server, running: None, pid, answer });
+        }
+    }
+
+    let mut status = ClusterStatus::merge(&own.cluster, &nodes, &|name| nodes.iter().all(|node| node.name != name));
+    status.seen_from = Some(own.name);
+    Ok(status)
 }
 
 /// One node of the cluster.

@@ -16,8 +16,8 @@ use tokio::sync::watch;
 use super::status::{Kind, Lease, Links, NodeState, NodeStatus, OldDefault, Problem, Replica};
 use super::{ANSWER_DEADLINE, AdminRequest, AdminResponse};
 use crate::api_server::StatusRequest;
-use crate::member::Shared;
 use crate::member::sharding::program_tree;
+use crate::member::{Shared, outlook};
 use crate::membership::roster::MEMBERSHIP_PATH;
 use crate::pki::{ca_rotation, token_key};
 use crate::{backup, encryption};
@@ -29,6 +29,8 @@ use phalanx_store::Store;
 
 /// How long to wait for the control plane to get the pods' final status. Less than [`ANSWER_DEADLINE`].
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
+/// In a cluster up to this size, an agent collects the status of all members. Each status lists all of them.
+const PEERS_MAX: usize = 32;
 
 /// The handler of a member's admin socket.
 #[derive(Clone)]
@@ -52,7 +54,14 @@ impl Administration {
         let (member, faults) = (&self.member, self.member.transport.faults());
         Ok(match request {
             AdminRequest::Status => member.status_as_written().await,
-            AdminRequest::Leader => member.status_of_leader().await?,
+            AdminRequest::Leader => {
+                let (leader, peers) = tokio::join!(member.status_of_leader(), member.status_of_peers());
+                let mut leader = leader?;
+                if let Some(fields) = leader.as_object_mut() {
+                    fields.insert("peers".to_owned(), peers.into());
+                }
+                leader
+            }
             AdminRequest::Tree => {
                 json!(program_tree::rows(&self.system, member.host.get()).await.map_err(|e| e.to_string())?)
             }
@@ -197,6 +206,27 @@ impl Shared {
         serde_json::from_str(&answer.map_err(|e| e.to_string())?).map_err(|e| e.to_string())
     }
 
+    /// On an agent, which has no API server to collect them, returns the statuses of the members that respond in time.
+    async fn status_of_peers(&self) -> Vec<Value> {
+        if self.server.is_some() || self.roster.members().borrow().len() > PEERS_MAX {
+            return Vec::new();
+        }
+
+        let mut peers = self.roster.linked();
+        peers.retain(|peer| peer.name != self.name() && self.transport.is_connected(&peer.name));
+        let asked = peers
+            .iter()
+            .map(|peer| self.transport.ask(&peer.name, MEMBERSHIP_PATH, &StatusRequest, ANSWER_DEADLINE / 2));
+        let answers = futures::future::join_all(asked).await;
+
+        let statuses = peers.iter().zip(answers).filter_map(|(peer, answer)| {
+            let status: Value = serde_json::from_str(&answer.ok()?).ok()?;
+            // A member speaks only for itself.
+            (status["name"] == peer.name).then_some(status)
+        });
+        statuses.collect()
+    }
+
     /// Returns this member's report for `phalanx status`. On the leader, it includes the lease table.
     pub fn status(&self) -> Value {
         json!(self.report())
@@ -226,6 +256,7 @@ impl Shared {
         status.leases = self.leases.leases().into_iter().map(|view| self.lease(view)).collect();
         status.members = self.roster.members().borrow().iter().cloned().map(Into::into).collect();
         status.links = Some(Links::of(self.name(), &self.roster.linked(), &self.transport.peers()));
+        status.date_refusals = outlook::refusals(self);
         status.clones = self.clones.lock().warnings(std::time::Instant::now());
 
         let (cut_off, delay) = self.transport.faults().global_status();
@@ -249,6 +280,7 @@ impl Shared {
     /// Returns the raised problems, and those that follow from the state of the member's parts.
     fn current_problems(&self) -> Vec<Problem> {
         let mut all = self.problems.list();
+        all.extend(outlook::problems(self));
         all.extend(self.leases.is_denied().then(|| Problem::of(Kind::LeaseDenied)));
         all.extend(self.is_replacing_authority().then(|| Problem::of(Kind::ReplacingAuthority)));
         all.extend(self.shut_down.load(Ordering::Relaxed).then(|| Problem::of(Kind::ShutDown)));

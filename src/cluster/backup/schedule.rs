@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jiff::{SignedDuration, Timestamp};
-use phalanx_local::status::Kind;
+use phalanx_local::status::{Kind, Problem};
 use phalanx_objects::{EventType, ObjectRef, Recorder};
 use phalanx_security::renewal::now_s;
 use phalanx_store::{Consistency, ReplicatedStore, Store, Txn};
@@ -104,6 +104,22 @@ pub(super) struct Last {
     reached: Value,
 }
 
+impl Last {
+    fn newest(&self) -> String {
+        match Timestamp::from_second(self.made_s) {
+            Ok(made) if self.made_s > 0 => format!("the latest backup is from {made}"),
+            _ => "there is none yet".to_owned(),
+        }
+    }
+}
+
+/// The cluster's latest backup, judged by one server's schedule.
+pub(crate) struct Latest {
+    /// In seconds since the epoch, or 0.
+    pub made_s: i64,
+    pub overdue: Option<Problem>,
+}
+
 fn daily() -> String {
     "24h".to_owned()
 }
@@ -161,18 +177,25 @@ impl Schedule {
         Ok(is_over || last.followed != json!(self))
     }
 
+    /// A future timestamp comes from a clock that was ahead, and does not prove that backups are running.
+    fn is_late(&self, since_s: i64, now_s: i64) -> bool {
+        (now_s - since_s).abs() > self.every_s().unwrap_or_default().saturating_mul(2).max(RETRY_S)
+    }
+
+    /// Returns a problem if no backup has succeeded for two intervals. The first counts from the file's last change.
+    fn overdue(&self, last: &Last, written_s: i64, now_s: i64) -> Option<Problem> {
+        let since_s = if last.made_s > 0 { last.made_s } else { written_s };
+        let cause = format!("the cluster's backup is overdue: {}", last.newest());
+        self.is_late(since_s, now_s).then(|| Problem::new(Kind::BackupOverdue, cause))
+    }
+
     /// Returns the problem to show in `phalanx status`, if any.
     fn trouble(&self, last: &Last, now_s: i64) -> Option<String> {
-        let newest = match Timestamp::from_second(last.made_s) {
-            Ok(made) if last.made_s > 0 => format!("the latest backup is from {made}"),
-            _ => "there is none yet".to_owned(),
-        };
-        let late_s = self.every_s().unwrap_or_default().saturating_mul(2).max(RETRY_S);
+        let newest = last.newest();
         // A server that died during a backup never clears `maker`.
         let is_in_progress = !last.maker.is_empty() && (now_s - last.tried_s).abs() < IN_PROGRESS_S;
         match last.failure.as_str() {
-            // A future timestamp comes from a clock that was ahead, and does not prove that backups are running.
-            "" if !is_in_progress && (now_s - last.made_s).abs() > late_s => {
+            "" if !is_in_progress && self.is_late(last.made_s, now_s) => {
                 let by = self.by.as_deref().unwrap_or("the leader");
                 Some(format!("no backups are being created: {newest}; check that {by} is running and has backup.yaml"))
             }
@@ -266,6 +289,22 @@ pub(crate) async fn facts(member: &Shared, server: &Server) -> Result<Value, Str
         }),
         Err(why) => json!({"invalid": why}),
     })
+}
+
+/// Returns `None` unless the member is a server with a schedule. Needs no quorum, and does not wait for a running backup.
+pub(crate) async fn latest(member: &Shared) -> Option<Latest> {
+    let (found, _) = member.server.as_ref()?.store.get(LAST_KEY, Consistency::Local).await.ok()?;
+    let last: Last = found.and_then(|kv| serde_json::from_slice(&kv.value).ok()).unwrap_or_default();
+
+    let path = member.me.dir.backup();
+    let read = blocking(move || {
+        let text = phalanx_yaml::file(&crate::configuration::in_force(&path)).map_err(|error| error.to_string())?;
+        Ok((Schedule::parse(&text)?, changed_s(&path)))
+    });
+    let (schedule, written_s) = read.await.ok()?;
+
+    let overdue = schedule.overdue(&last, written_s, now_s(&member.me.credentials.clock));
+    Some(Latest { made_s: last.made_s, overdue })
 }
 
 /// Publishes the current problem, if any, for `phalanx status`.

@@ -79,6 +79,7 @@ impl Startup {
             clones: Arc::default(),
             problems: Default::default(),
             can_isolate: Default::default(),
+            outlook: Arc::default(),
             shut_down: Arc::default(),
             image_copies: Arc::default(),
         };

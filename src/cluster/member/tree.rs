@@ -23,7 +23,7 @@
 //! ├── public-address (S)    holds the address of the Ingress, or stands by to take it over
 //! ├── isolation (P)         only while pods cannot be isolated: tries again
 //! ├── images (P)            the catalog of loaded images, their copies, and warm images
-//! ├── tasks                 revocations, encryption keys, backups, kubeconfig, kubelet port ...
+//! ├── tasks                 revocations, outlook, encryption keys, backups, kubeconfig, kubelet port ...
 //! └── endpoints, discovery, peers, actors-access     only in embedding programs; see `embedded`
 //! agent (P)                 pods and their containers; see `phalanx_node`
 //! ```
@@ -151,6 +151,7 @@ pub(super) fn tasks(member: &Shared, wanted: Tasks) -> ChildSpec {
     children.push(task("configuration", (member.clone(), wanted.settings_check), |(member, settings)| {
         crate::configuration::follow(member, settings)
     }));
+    children.push(task("outlook", member.clone(), super::outlook::follow));
     if let Some(server) = &member.server {
         children.push(task("member-list", server.members.clone(), |list| list.follow()));
         children.push(task("encryption", member.clone(), encryption::follow));

@@ -7,6 +7,7 @@ use phalanx_network::paths::POD_NETWORK_READY;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::dates::FailedHandshake;
 use super::kind::Merge;
 use super::{
     Faults, FloatingAddress, Kind, Links, NodeState, OldDefault, Problem, Problems, Quorum, Severity, require,
@@ -35,6 +36,12 @@ pub struct ClusterStatus {
     /// A line about failing pods, which the command `status` adds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failing_pods: Option<String>,
+    /// Set if this is only what one node can see without the API.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub seen_from: Option<String>,
+    /// A problem of the kubeconfig in use, which the command `status` adds.
+    #[serde(skip)]
+    pub kubeconfig: Option<Problem>,
 
     // Readers get the rest through `problems`.
     pub(super) backups: Option<String>,
@@ -109,6 +116,7 @@ impl ClusterStatus {
 
         all.extend(self.servers.iter().flat_map(Quorum::problems));
         all.extend(self.problems_in_fields());
+        all.extend(self.kubeconfig.clone());
         all.extend(self.nodes.iter().chain(&self.elsewhere).filter_map(|node| self.absence(node)));
 
         let most = self.nodes.iter().filter_map(|node| node.image_copies).max().unwrap_or(0);
@@ -230,6 +238,16 @@ impl ClusterStatus {
             return None;
         }
 
+        let is_server = node.roles.iter().any(|role| role == "server");
+        if let Some(problem) = node.failed_handshake.as_ref().and_then(|failed| failed.explain(name, is_server)) {
+            return Some(problem);
+        }
+        // A node without a leader may itself be the one that is cut off.
+        if let Some(observer) = self.seen_from.as_ref().filter(|_| self.leader.is_none()) {
+            let remedy = "Check that it runs, and the network between them";
+            return Some(absent(&format!("does not respond to {observer}")).remedied(". ", remedy));
+        }
+
         // The PID is known only for nodes started by `up`.
         let problem = match node.pid {
             Some(pid) => absent(&format!("does not respond: its process {pid} is frozen or hung")),
@@ -289,6 +307,8 @@ pub struct NodeRow {
     pub hidden: bool,
     /// Whether it can never rejoin.
     pub cast_out: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) failed_handshake: Option<FailedHandshake>,
 
     // From the leader's lease table.
     pub state: NodeState,

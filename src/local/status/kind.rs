@@ -96,6 +96,9 @@ kinds! {
     RangeOverlap => Spec::new(Warning, "renumber that network, or remove its route"),
     KubeletPort => Spec::new(Warning, "the node keeps trying; free the port, or choose another with --kubelet-port"),
     ReservationsIgnored => Spec::new(Error, "the node runs without reservations; lower them, and restart it"),
+    ClockWrong => Spec::new(Warning, "set the clock, and keep it synchronized, for example with `timedatectl set-ntp true`"),
+    CertificateExpiring => Spec::new(Warning, "replace the certificate"),
+    BackupOverdue => Spec::new(Warning, "check that all servers have backup.yaml, and see the log of the one that creates backups"),
 }
 
 impl Kind {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
+use super::dates::FailedHandshake;
 use super::{ClusterStatus, FloatingAddress, Kind, NodeRow, NodeState, NodeStatus, Quorum, network};
 
 /// A node and its response to a status request.
@@ -81,6 +82,9 @@ impl ClusterStatus {
         for row in &mut rows {
             row.leader = leader.as_ref() == Some(&row.name);
             row.cast_out = knows.is_some_and(|status| status.cast_out.contains(&row.name));
+            if row.is_silent() {
+                row.failed_handshake = failed_handshake(&row.name, &nodes);
+            }
             if row.roles == ["agent"] && witnesses.contains(&row.name.as_str()) {
                 row.roles = vec!["witness".to_owned()];
             }
@@ -146,6 +150,13 @@ fn row(node: &Asked, leading: Option<&NodeStatus>) -> NodeRow {
         problems: own.problems.for_row(),
         ..NodeRow::default()
     }
+}
+
+/// Returns why a node that responds, preferably a server, cannot connect to the member `name`.
+fn failed_handshake(name: &str, nodes: &[Asked]) -> Option<FailedHandshake> {
+    let observers = answers(nodes).filter(|(_, status)| status.date_refusals.contains_key(name));
+    let (observer, status) = observers.min_by_key(|(_, status)| !status.server)?;
+    Some(FailedHandshake { seen_by: observer.to_owned(), reason: *status.date_refusals.get(name)? })
 }
 
 /// If the leader is not among `nodes`, returns a node that can query it: one that holds its lease.

@@ -8,6 +8,7 @@ use phalanx_store::StoreStatus;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::dates::DateRefusal;
 use super::{AddressReport, Kind, Links, Problem, Problems, require};
 
 /// A node's own status. Parse it with [`Self::read`].
@@ -35,6 +36,9 @@ pub struct NodeStatus {
     /// Empty except on the leader.
     pub leases: Vec<Lease>,
     pub links: Option<Links>,
+    /// The members to which it cannot connect because of a certificate's validity period.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub date_refusals: BTreeMap<String, DateRefusal>,
     #[serde(flatten)]
     pub faults: Faults,
     /// A warning for each node that runs on two machines.

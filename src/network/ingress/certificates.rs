@@ -39,6 +39,11 @@ impl Certificates {
         }
     }
 
+    /// Returns the first certificate of each chain.
+    pub(super) fn leaves(&self) -> Vec<(SecretRef, CertificateDer<'static>)> {
+        self.0.read().iter().filter_map(|(secret, key)| Some((secret.clone(), key.cert.first()?.clone()))).collect()
+    }
+
     /// Removes the certificates of all other Secrets.
     pub fn retain(&self, named: &BTreeSet<SecretRef>) {
         self.0.write().retain(|secret, _| named.contains(secret));

@@ -268,6 +268,11 @@ impl IngressProxy {
         self.shared.certificates.set(secret, key);
     }
 
+    /// Returns the server certificates in use, without their chains and keys.
+    pub fn certificates(&self) -> Vec<(SecretRef, rustls_pki_types::CertificateDer<'static>)> {
+        self.shared.certificates.leaves()
+    }
+
     /// Uses the content of a Secret that [`Needs`] names, or stops using one that no longer exists.
     ///
     /// # Errors

@@ -262,3 +262,13 @@ async fn a_new_leader_starts_no_backup_while_one_is_in_progress() {
     }
     n1.stop(true).await;
 }
+
+#[test]
+fn a_backup_is_overdue_after_two_intervals_whatever_was_tried_since() {
+    let hourly = Schedule::parse("to: /backups\nevery: 1h\n").expect("a schedule");
+    let now_s = 10 * HOUR_S;
+    for (made, written, is_overdue) in [(8, 1, false), (7, 10, true), (20, 1, true), (0, 9, false), (0, 7, true)] {
+        let last = Last { made_s: made * HOUR_S, tried_s: now_s, maker: "n1".to_owned(), ..Last::default() };
+        assert_eq!(hourly.overdue(&last, written * HOUR_S, now_s).is_some(), is_overdue, "{made} {written}");
+    }
+}
