@@ -68,6 +68,7 @@ use super::addresses::reachability::Reachability;
 use super::addresses::{self, ports};
 use super::admin::handler::Administration;
 use super::api_server::{self, View, kubelet_port, virtual_ip};
+use super::layout::entries;
 use super::member::identity::NodeIdentity;
 use super::member::roles::api_address;
 use super::member::server::Server;
@@ -398,10 +399,10 @@ impl Member {
         self.shared.transport.close().await;
         self.supervision.system().shutdown().await;
         let dir = &self.shared.me.dir;
-        let _ = std::fs::remove_file(dir.admin_socket());
-        let _ = std::fs::remove_file(dir.api_socket());
+        dir.recycle(entries::ADMIN_SOCKET);
+        dir.recycle(entries::API_SOCKET);
         let _ = std::fs::remove_file(memory::marker_file(&self.shared));
-        let _ = std::fs::remove_file(dir.run_file());
+        dir.recycle(entries::RUN);
     }
 
     /// Stops the member abruptly, as if its process had died.

@@ -26,6 +26,7 @@ use std::sync::atomic::AtomicU64;
 
 use jiff::Timestamp;
 use oci_spec::image::{Descriptor, Digest, DigestAlgorithm, ImageConfiguration, ImageManifest};
+use phalanx_sys::spares;
 use serde::{Deserialize, Serialize};
 use tempfile::NamedTempFile;
 
@@ -499,7 +500,14 @@ impl Locked<'_> {
     fn replace_names(&self, names: &Names) -> Result<(), ImageError> {
         let path = self.store.root.join("names.json");
         let text = serde_json::to_vec_pretty(names).map_err(|e| ImageError::damaged(path.display(), e))?;
-        self.store.replace(&path, &text)
+        // Removing an image must work on a full disk.
+        spares::stock(&self.store.root, 1, text.len());
+        self.store.replace(&path, &text).or_else(|error| match &error {
+            ImageError::Io { source, .. } if spares::is_full(source) => {
+                spares::replace(&path, &text).map_err(|_| error)
+            }
+            _ => Err(error),
+        })
     }
 
     /// Removes a name, and the image if that was its last name. A digest removes all names. Returns the removed names

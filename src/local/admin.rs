@@ -223,7 +223,7 @@ pub fn listen_at(path: &Path) -> io::Result<UnixListener> {
         Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
         _ => {}
     }
-    socket::listen(path)
+    phalanx_sys::spares::with_inode(path, || socket::listen(path))
 }
 
 /// Serves the socket until the future is dropped.

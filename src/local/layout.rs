@@ -31,11 +31,13 @@ use phalanx_network::ingress::IngressPorts;
 use phalanx_security::TokenRole;
 use phalanx_security::join::MemberRecord;
 use phalanx_store::{RESERVE_BYTES, free_bytes};
-use phalanx_sys::files::{FileError, Survives, read_to_string, replace, sync_directory};
-use phalanx_sys::{boot_id, of_another_user};
+use phalanx_sys::files::{FileError, Survives, holds, read_to_string, replace, sync_directory};
+use phalanx_sys::{boot_id, of_another_user, spares};
 
 /// The version of this layout. A directory with a higher one was written by a newer Phalanx.
 pub const FORMAT: u32 = 1;
+/// A start needs two spare files. The rest make up for inodes that another process takes before the admin socket does.
+const SPARES: usize = 16;
 
 /// Why a directory cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -512,6 +514,16 @@ impl NodeDir {
         save(&self.node_file(), file)
     }
 
+    /// Sets aside what a later start needs if the disk is full by then.
+    pub fn stock_spares(&self) {
+        spares::stock(&self.0, SPARES, 0);
+    }
+
+    /// Removes a file that exists only while the node runs. The next start copes with one that remains.
+    pub fn recycle(&self, entry: &str) {
+        let _ = spares::recycle(&self.0.join(entry), SPARES);
+    }
+
     /// Records the running process.
     pub fn save_running(&self, run: &RunFile) -> Result<(), LayoutError> {
         save(&self.run_file(), run)
@@ -660,11 +672,14 @@ fn load_versioned<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, LayoutE
     }
 }
 
-/// Replaces a JSON file atomically and durably.
+/// Replaces a JSON file atomically and durably, unless it is unchanged.
 pub fn save<T: Serialize>(path: &Path, value: &T) -> Result<(), LayoutError> {
     let mut text =
         serde_json::to_vec_pretty(value).map_err(|e| LayoutError::Damaged { path: path.into(), why: e.to_string() })?;
     text.push(b'\n');
+    if holds(path, &text, 0o644) {
+        return Ok(());
+    }
     Ok(replace(path, &text, 0o644, Survives::PowerCut)?)
 }
 

@@ -111,8 +111,9 @@ const CGROUP_BASE_FILE: &str = "cgroup";
 
 /// Makes the agent with this directory create its cgroups below `base` from now on.
 pub fn keep_cgroups_in(agent: &Path, base: &Path) -> std::io::Result<()> {
-    std::fs::create_dir_all(agent)?;
-    std::fs::write(agent.join(CGROUP_BASE_FILE), base.as_os_str().as_encoded_bytes())
+    let path = agent.join(CGROUP_BASE_FILE);
+    let base = base.as_os_str().as_encoded_bytes();
+    if std::fs::read(&path).is_ok_and(|known| known == base) { Ok(()) } else { crate::disk::replace(&path, base, true) }
 }
 
 /// Whether an agent with this directory has ever isolated pods. Every such agent records its parent cgroup.

@@ -248,19 +248,12 @@ impl Registry {
             while !writes.is_empty() {
                 let chunk = writes.drain(..writes.len().min(BULK_TXNS_MAX));
                 let (chunk, txns): (Vec<_>, Vec<_>) = chunk.map(|(at, object, txn)| ((at, object), txn)).unzip();
-                match self.store.txn_many(txns).await {
-                    Ok(answers) => {
-                        for ((at, object), answer) in chunk.into_iter().zip(answers) {
-                            match settle_one(kind, &items[at], object, &answer) {
-                                Ok(Settled::Written(object)) => results[at] = Some(Ok(object)),
-                                Ok(Settled::Stale(object)) => newest[at] = Some(object),
-                                Err(status) => results[at] = Some(Err(status)),
-                            }
-                        }
-                    }
-                    Err(error) => {
-                        let status = codec::store_status(error);
-                        chunk.into_iter().for_each(|(at, _)| results[at] = Some(Err(status.clone())));
+                let answers = self.commit_changes(kind, chunk.iter().map(|(_, object)| object).collect(), txns).await;
+                for ((at, object), answer) in chunk.into_iter().zip(answers) {
+                    match answer.and_then(|answer| settle_one(kind, &items[at], object, &answer)) {
+                        Ok(Settled::Written(object)) => results[at] = Some(Ok(object)),
+                        Ok(Settled::Stale(object)) => newest[at] = Some(object),
+                        Err(status) => results[at] = Some(Err(status)),
                     }
                 }
             }

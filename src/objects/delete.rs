@@ -169,7 +169,7 @@ impl Registry {
             }
             let _step = spans::writing(None);
             let result = match &next {
-                Some(_) => self.store.txn(txn).await,
+                Some(next) => self.commit_change(kind, &current.object, Some(next), txn).await,
                 None => self.replace_and_keep(kind, &current, None, "", txn).await,
             };
             let result = result.map_err(codec::store_status)?;

@@ -63,6 +63,7 @@ mod events;
 mod evict;
 pub mod failover;
 mod followed;
+mod full_disk;
 mod guard;
 mod hub;
 mod informer;

@@ -386,7 +386,7 @@ impl Registry {
                     let next = (!gone).then_some(&wanted);
                     self.replace_and_keep(kind, &current, next, asked.manager, txn).await
                 }
-                false => self.store.txn(txn).await,
+                false => self.commit_change(kind, &current.object, Some(&wanted), txn).await,
             };
             let result = result.map_err(codec::store_status)?;
             if result.succeeded {

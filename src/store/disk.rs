@@ -5,9 +5,9 @@
 //! users free it. Used by `raft`, `log` and `machine`.
 
 use std::fs::File;
-use std::io;
 use std::path::Path;
 
+pub use phalanx_sys::spares::is_full;
 use serde::{Deserialize, Serialize};
 
 use super::Op;
@@ -23,7 +23,7 @@ pub const GROWTH_BYTES_MAX: usize = 1_024;
 /// Which writes the free space allows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Room {
-    /// Only deletions.
+    /// Only deletions, the small changes that come with one, and changes that shorten a value.
     Least,
     /// Also small changes to existing values.
     Little,
@@ -44,14 +44,15 @@ impl Room {
     /// Whether this command is allowed.
     pub fn takes(self, command: &Command, state: &State) -> bool {
         let Command::Txns { txns, .. } = command else { return true };
-        let fits = |op: &Op| match op {
-            Op::Get { .. } | Op::Delete { .. } => true,
-            Op::Put { key, value } => {
-                let present = state.get(key).map(|kv| kv.value().len());
-                self == Room::Little && present.is_some_and(|bytes| value.len() <= bytes + GROWTH_BYTES_MAX)
-            }
+        let fits = |ops: &[Op]| {
+            let may_grow = self == Room::Little || ops.iter().any(|op| matches!(op, Op::Delete { .. }));
+            ops.iter().all(|op| {
+                let Op::Put { key, value } = op else { return true };
+                let Some(bytes) = state.get(key).map(|kv| kv.value().len()) else { return false };
+                value.len() < bytes || (may_grow && value.len() <= bytes + GROWTH_BYTES_MAX)
+            })
         };
-        self == Room::Enough || txns.iter().flat_map(|txn| txn.success.iter().chain(&txn.failure)).all(fits)
+        self == Room::Enough || txns.iter().all(|txn| fits(&txn.success) && fits(&txn.failure))
     }
 }
 
@@ -62,9 +63,12 @@ pub fn free_bytes(dir: &Path) -> Option<u64> {
     (disk.f_blocks > 0).then(|| disk.f_bavail * disk.f_frsize)
 }
 
-/// Whether the error means that the disk is full or a quota is exceeded.
-pub fn is_full(error: &io::Error) -> bool {
-    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+/// Allocates the first `bytes` of a file without changing its length. Returns whether that worked.
+pub fn allocate(file: &File, bytes: u64) -> bool {
+    #[cfg(target_os = "linux")]
+    return rustix::fs::fallocate(file, rustix::fs::FallocateFlags::KEEP_SIZE, 0, bytes).is_ok();
+    #[cfg(not(target_os = "linux"))]
+    return file.metadata().is_ok_and(|found| found.len() >= bytes);
 }
 
 /// Drops a file from the page cache. After a failed fsync, Linux may keep serving pages that never reached the disk.
@@ -126,5 +130,22 @@ mod tests {
         std::fs::write(&path, vec![7; 100_000]).unwrap();
         forget_cached(&path);
         assert_eq!(std::fs::read(&path).unwrap(), vec![7; 100_000]);
+    }
+
+    #[test]
+    fn a_full_disk_takes_the_updates_that_free_space_but_no_renewal() {
+        let mut state = State::new(HistoryLimits::default());
+        state.apply(&command([Txn::put("a", "11")]));
+        let takes = |txn| Room::Least.takes(&command([txn]), &state);
+        let with_deletion = |mut txn: Txn| {
+            txn.success.push(Op::Delete { key: "b".to_owned() });
+            txn
+        };
+
+        assert!(takes(Txn::put("a", "1")));
+        assert!(takes(with_deletion(Txn::put("a", "111"))));
+        assert!(!takes(Txn::put("a", "22")));
+        assert!(!takes(with_deletion(Txn::put("a", vec![0; 5_000]))));
+        assert!(!takes(with_deletion(Txn::put("new", "1"))));
     }
 }

@@ -16,7 +16,7 @@ use openraft::RaftLogReader;
 use phalanx_sys::errors::Cause;
 use phalanx_sys::files::{Survives, keep_private, replace};
 use phalanx_sys::metrics::Metrics;
-use phalanx_sys::of_another_user;
+use phalanx_sys::{of_another_user, spares};
 use serde::{Deserialize, Serialize};
 
 use super::encryption::envelope::SecretKey;
@@ -241,6 +241,8 @@ pub fn open(config: &StoreConfig) -> Result<(LogStore, SnapshotDir), StartError>
         Err(error) => return Err(failed(error)),
     }
     let (log, snapshots) = config.figures.record(|| open_files(&config.dir, config.known, &config.faults))?;
+    // For the identity file, which changes at each start.
+    spares::stock(&config.dir, 1, 0);
     // The previous holder of the log's lock may have changed it.
     let mut identity = Identity::read(&config.dir).map_err(failed)?;
     if identity.format < FORMAT {
@@ -367,13 +369,13 @@ pub async fn close(log: &LogStore, dir: &Path) {
     log.close_after(settled).await;
 }
 
-/// Removes the merged journal and restores the earlier format. Blocking.
+/// Retires the merged journal and restores the earlier format. Blocking.
 fn settle(dir: &Path) -> io::Result<()> {
     let mut identity = Identity::read(dir)?;
     let Some(format) = identity.settled.take() else { return Ok(()) };
     identity.format = format;
     identity.write(dir)?;
-    fs::remove_file(dir.join(JOURNAL))
+    journal::retire(dir)
 }
 
 #[cfg(test)]

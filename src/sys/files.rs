@@ -8,6 +8,8 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use crate::spares;
+
 /// A file that could not be read or written.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {verb} {}", path.display())]
@@ -37,6 +39,8 @@ static NEXT: AtomicU64 = AtomicU64::new(0);
 /// partial file. The file gets `mode` minus the umask, regardless of its previous mode. A failure leaves no temporary
 /// file; [`remove_unfinished`] removes those of a killed process.
 ///
+/// On a full disk, this succeeds if nothing changes, or if the mode is 0644 and the directory has [`spares`].
+///
 /// # Errors
 /// Any I/O error. The old content remains, unless only flushing the directory failed.
 pub fn replace(path: &Path, bytes: &[u8], mode: u32, survives: Survives) -> Result<(), FileError> {
@@ -50,15 +54,26 @@ pub fn replace(path: &Path, bytes: &[u8], mode: u32, survives: Survives) -> Resu
     let replaced = write(&beside, bytes, mode, survives)
         .map_err(fail("write"))
         .and_then(|()| fs::rename(&beside, path).map_err(fail("rename")));
-    if replaced.is_err() {
+    if let Err(error) = replaced {
         // The temporary file may not exist.
         let _ = fs::remove_file(&beside);
-        return replaced;
+        let by_spare = || mode == spares::MODE && spares::replace(path, bytes).is_ok();
+        let is_done = spares::is_full(&error.source) && (holds(path, bytes, mode) || by_spare());
+        return if is_done { Ok(()) } else { Err(error) };
     }
     match survives {
         Survives::Process => Ok(()),
         Survives::PowerCut => sync_directory(parent).map_err(fail("flush the directory of")),
     }
+}
+
+/// Whether `path` durably holds `bytes`, and permits no more than `mode`.
+pub fn holds(path: &Path, bytes: &[u8], mode: u32) -> bool {
+    fs::metadata(path).is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o777 & !mode == 0)
+        && fs::read(path).is_ok_and(|found| found == bytes)
+        // Its writer may have been killed before it flushed.
+        && File::open(path).and_then(|file| file.sync_all()).is_ok()
+        && path.parent().is_some_and(|parent| sync_directory(parent).is_ok())
 }
 
 /// Removes the temporary files that [`replace`] left in `directory` when its process was killed. The directory's only

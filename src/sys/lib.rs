@@ -25,6 +25,7 @@ pub mod percent;
 pub mod priority;
 pub mod quantity;
 mod seconds;
+pub mod spares;
 #[cfg(target_os = "macos")]
 pub mod sysctl;
 mod tasks;

@@ -17,6 +17,7 @@ mod false_alarm;
 mod faults;
 mod fencing;
 mod firewalls;
+mod full_disk;
 mod images;
 mod ingress;
 mod joining;

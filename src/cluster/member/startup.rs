@@ -59,6 +59,7 @@ impl Startup {
     pub fn finish(self, heard: Option<Heard>) -> Result<(Shared, RemovalWatcher), MemberError> {
         let Self { me, roster, entry, transport, metrics, removal_watcher } = self;
         me.dir.save(&me.node)?;
+        me.dir.stock_spares();
         me.dir.entered()?;
         // A member with a vote learns from its own Raft which server leads.
         let servers = if me.node.member.raft_id().is_some() { roster.voters() } else { roster.leaders() };

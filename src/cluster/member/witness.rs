@@ -28,6 +28,7 @@ use crate::addresses;
 use crate::addresses::reachability::Reachability;
 use crate::admin::handler::crash_actor;
 use crate::admin::{AdminRequest, AdminResponse};
+use crate::layout::entries;
 use crate::membership::enroll::Entry;
 use crate::membership::removal::RemovalWatcher;
 
@@ -163,8 +164,8 @@ impl Witness {
         if tokio::time::timeout(supervision.stop_timeout(), in_order).await.is_err() {
             tracing::warn!("the witness did not stop in time after its failure; abandoning it");
         }
-        let _ = std::fs::remove_file(shared.me.dir.admin_socket());
-        let _ = std::fs::remove_file(shared.me.dir.run_file());
+        shared.me.dir.recycle(entries::ADMIN_SOCKET);
+        shared.me.dir.recycle(entries::RUN);
     }
 }
 

@@ -29,6 +29,8 @@ entries! {
     API_SOCKET = "api.sock", State;
     /// The running process; absent after a graceful stop.
     RUN = "run.json", State;
+    /// Files that let the node start on a full disk, see [`phalanx_sys::spares`]; owner only.
+    SPARES = ".spare", State;
 
     /// Static pods.
     MANIFESTS = "manifests", Kept;

@@ -132,14 +132,16 @@ impl Registry {
     ) -> Result<TxnResult, StoreError> {
         let ops = self.version_ops(kind, current, next, manager, &txn).await;
         if ops.is_empty() {
-            return self.store.txn(txn).await;
+            return self.commit_change(kind, &current.object, next, txn).await;
         }
         let added: usize = ops.iter().map(value_bytes).sum();
         let mut both = txn.clone();
         both.success.extend(ops);
         match self.store.txn(both).await {
             // Nothing was written.
-            Err(StoreError::DiskFull { .. } | StoreError::Encrypted { .. }) => self.store.txn(txn).await,
+            Err(StoreError::DiskFull { .. } | StoreError::Encrypted { .. }) => {
+                self.commit_change(kind, &current.object, next, txn).await
+            }
             result => {
                 self.count_added(added);
                 result

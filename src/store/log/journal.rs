@@ -15,9 +15,12 @@
 //! a later generation follows it, which means that the disk lost data here or in redb. User data cannot look like a
 //! record, because each block starts with a mark.
 //!
+//! The file is also the store's reserve. Its blocks are allocated in advance, and kept while the server is stopped. On a
+//! full disk, where redb cannot grow, it is not merged and takes the votes and deletions that get the server out of that.
+//!
 //! Used only by the writer. Must never hold more than redb can merge in one transaction.
 
-use std::fs::{File, OpenOptions};
+use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
@@ -31,6 +34,8 @@ use crate::rows::{decode_summed, encode_sized};
 
 /// The file name, in the log's directory.
 pub const JOURNAL: &str = "log.journal";
+/// Its name after a clean shutdown, when it holds only zeros.
+const RESERVE: &str = "log.reserve";
 
 const BLOCK_BYTES: usize = 4_096;
 /// The marks of a record's first block and of its other blocks. Newly extended space contains zeros.
@@ -38,6 +43,8 @@ const FIRST: u8 = 1;
 const NEXT: u8 = 2;
 /// The journal's capacity: a few hundred unbatched writes, which redb merges in a few milliseconds.
 const JOURNAL_BYTES_MAX: u64 = 1024 * 1024;
+/// Its capacity on a full disk.
+const ALLOCATED_BYTES: u64 = 8 * 1024 * 1024;
 /// A larger group goes directly to redb.
 const RECORD_BYTES_MAX: usize = 128 * 1024;
 /// The file grows in steps of this size, because each extension also needs a metadata write.
@@ -67,6 +74,8 @@ pub struct Journal {
     file: File,
     /// The file's length.
     file_bytes: u64,
+    /// Whether it has [`ALLOCATED_BYTES`].
+    is_allocated: bool,
     generation: u64,
     /// The number and the offset of the next record.
     number: u64,
@@ -77,7 +86,22 @@ pub struct Journal {
 /// Creates an empty journal in `dir` unless one exists. The caller must sync the directory to make it durable.
 pub fn make(dir: &Path) -> io::Result<()> {
     let path = dir.join(JOURNAL);
+    if !path.try_exists()? && fs::rename(dir.join(RESERVE), &path).is_ok() {
+        return Ok(());
+    }
     OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(path).map(drop)
+}
+
+/// Empties a merged journal, and keeps its blocks for [`make`]. Records that survive a crash are ignored as merged.
+pub fn retire(dir: &Path) -> io::Result<()> {
+    let path = dir.join(JOURNAL);
+    let keep = || {
+        let file = OpenOptions::new().write(true).open(&path)?;
+        let bytes = usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?;
+        file.write_all_at(&vec![0; bytes], 0)?;
+        fs::rename(&path, dir.join(RESERVE))
+    };
+    keep().or_else(|_| fs::remove_file(&path))
 }
 
 impl Journal {
@@ -94,8 +118,16 @@ impl Journal {
         let mut bytes = vec![0; usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?];
         file.read_exact_at(&mut bytes, 0)?;
         let file_bytes = bytes.len() as u64;
-        let mut journal =
-            Journal { file, file_bytes, generation: taken + 1, number: 0, at: 0, recent: Recent::default() };
+        let is_allocated = disk::allocate(&file, ALLOCATED_BYTES);
+        let mut journal = Journal {
+            file,
+            file_bytes,
+            is_allocated,
+            generation: taken + 1,
+            number: 0,
+            at: 0,
+            recent: Recent::default(),
+        };
         journal.load(&bytes)?;
         Ok(Some(journal))
     }
@@ -124,10 +156,11 @@ impl Journal {
     }
 
     /// Whether a group can be written to the journal.
-    pub(super) fn takes(&self, group: &[Job]) -> bool {
+    pub(super) fn takes(&self, group: &[Job], is_disk_full: impl FnOnce() -> bool) -> bool {
         let is_added = group.iter().all(|job| matches!(job, Job::Append { .. } | Job::Vote(..)));
         let bytes: usize = group.iter().map(Job::bytes).sum();
-        is_added && bytes <= RECORD_BYTES_MAX && self.at < JOURNAL_BYTES_MAX
+        let is_usual = bytes <= RECORD_BYTES_MAX && self.at < JOURNAL_BYTES_MAX;
+        is_added && (is_usual || (self.at + (bytes as u64) < ALLOCATED_BYTES && is_disk_full()))
     }
 
     /// Writes and syncs a group, along with the deferred vote (which precedes the group's own votes) and the committed
@@ -181,7 +214,7 @@ impl Journal {
 
     /// Accepts no more writes until the next merge.
     pub fn pause(&mut self) {
-        self.at = JOURNAL_BYTES_MAX;
+        self.at = ALLOCATED_BYTES;
     }
 
     /// The generation that redb records when it merges the journal.
@@ -194,6 +227,7 @@ impl Journal {
         self.generation += 1;
         (self.number, self.at) = (0, 0);
         self.recent = Recent::default();
+        self.is_allocated = self.is_allocated || disk::allocate(&self.file, ALLOCATED_BYTES);
     }
 }
 
@@ -339,5 +373,25 @@ mod tests {
             assert_eq!(open(dir.path(), 0).unwrap().number, 0);
             (journal.number, journal.at) = (0, 0);
         }
+    }
+
+    #[test]
+    fn the_reserve_is_used_only_on_a_full_disk_and_is_emptied_by_a_shutdown() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut journal = filled(dir.path());
+        journal.write(&[vote(&"x".repeat(1 << 20))], None, None).unwrap();
+        let late = [vote("late")];
+        assert!(!journal.takes(&late, || false));
+        assert!(journal.takes(&late, || true));
+
+        journal.write(&late, None, None).unwrap();
+        assert_eq!(open(dir.path(), 0).unwrap().recent.vote.as_deref(), Some(&b"late"[..]));
+        journal.pause();
+        assert!(!journal.takes(&late, || true));
+
+        retire(dir.path()).unwrap();
+        make(dir.path()).unwrap();
+        let again = open(dir.path(), 0).unwrap();
+        assert_eq!((again.file_bytes, again.recent), (journal.file_bytes, Recent::default()));
     }
 }

@@ -81,6 +81,11 @@ pub(super) async fn write_all(shared: Arc<Shared>, mut jobs: mpsc::Receiver<Job>
         if !matches!(group.last(), Some(Job::Close(..) | Job::Purge { .. })) {
             group.extend(begun);
         }
+        // Saving memory needs a merge, and all writes would wait if that found no space.
+        group.retain(|job| !(matches!(job, Job::Rest) && shared.is_disk_full()));
+        if group.is_empty() {
+            continue;
+        }
         let (result, is_left) = match shared.commit(&mut group) {
             Ok(is_left) => (Ok(()), is_left),
             Err(error) => (Err(error), false),
@@ -173,6 +178,11 @@ impl Shared {
             self.wait_for_room(&error, pause)?;
             pause = (pause * 2).min(ROOM_TRY_PAUSE_MAX);
         }
+    }
+
+    /// Whether merging the journal may fail for lack of space.
+    fn is_disk_full(&self) -> bool {
+        disk::free_bytes(&self.path).is_some_and(|free| free < disk::LAST_RESERVE_BYTES)
     }
 
     fn is_ending(&self) -> bool {
@@ -290,7 +300,7 @@ impl Shared {
         }
         let committed = self.committed_by(group).map(|committed| encode(&committed)).transpose()?;
         let mut journal = self.journal.lock();
-        if let Some(journal) = journal.as_mut().filter(|journal| journal.takes(group)) {
+        if let Some(journal) = journal.as_mut().filter(|journal| journal.takes(group, || self.is_disk_full())) {
             let began = Instant::now();
             match journal.write(group, elected.as_deref(), committed.clone()) {
                 Ok(()) => {
