@@ -11,8 +11,9 @@ use phalanx_node::{ShutdownGrace, ShutdownReport};
 /// The value of `--grace` if it is omitted.
 const AS_THE_NODE: u64 = u64::MAX;
 
-/// Arguments of `phalanx shutdown`. Regular pods terminate first, then critical ones. They are replaced on other nodes,
-/// and this node accepts no pods until it restarts. It also stops the pods that a stopped node has left running.
+/// Arguments of `phalanx shutdown`. Regular pods terminate first, then critical ones. They are replaced on other nodes, if
+/// there are any, and this node accepts no pods until it restarts.
+/// It also stops the pods that a stopped node has left running.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
   phalanx shutdown --dir /var/lib/phalanx && poweroff    Shut down this machine's node

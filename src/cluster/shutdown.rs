@@ -4,7 +4,8 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use phalanx_node::{OfflineError, ShutdownGrace, ShutdownReport, shut_down_offline};
+use phalanx_node::{OfflineError, OtherNodes, ShutdownGrace, ShutdownReport, shut_down_offline};
+use phalanx_security::join::MemberRecord;
 use phalanx_sys::files::FileError;
 use serde::Deserialize;
 
@@ -85,11 +86,21 @@ async fn first_answer(dir: &NodeDir) -> Result<(), AdminError> {
 
 async fn attempt(dir: &NodeDir, grace: ShutdownGrace) -> Result<ShutdownReport, ShutdownError> {
     if Ended::find(&dir.0).is_some() {
-        return Ok(shut_down_offline(&dir.agent(), grace).await?);
+        let others = match (dir.known(), dir.members()) {
+            (Ok(Some(node)), Ok(members)) => other_nodes(&node.member, &members),
+            _ => OtherNodes::Exist,
+        };
+        return Ok(shut_down_offline(&dir.agent(), grace, others).await?);
     }
 
     let response = admin::call(dir, &AdminRequest::Shutdown { grace }).await?;
     Ok(ShutdownReport::deserialize(response)?)
+}
+
+/// Returns whether a member besides `me` runs pods. An agent's server does, even if its list is incomplete.
+pub(crate) fn other_nodes(me: &MemberRecord, members: &[MemberRecord]) -> OtherNodes {
+    let exist = me.server_id.is_none() || members.iter().any(|member| member.agent && member.name != me.name);
+    if exist { OtherNodes::Exist } else { OtherNodes::Absent }
 }
 
 /// Records the node's setting, or that it has none.

@@ -88,6 +88,8 @@ pub struct AgentOptions {
     pub provider_id: Option<String>,
     /// The resources that pods must leave to the machine.
     pub reserved: Reserved,
+    /// The limit of processes and threads of each pod; none if it is not positive. The default follows the machine's.
+    pub pod_pids_max: Option<i64>,
     /// Keeps pods from selecting the runtime `process`. The node still adopts and stops the processes that it has.
     pub withholds_process: bool,
     /// Set if `process` is the default runtime only because the node cannot run containers.

@@ -3,10 +3,12 @@
 //!
 //! The pods stay assigned, are not replaced, and run again when the node is back. Pods that never restart fail with a
 //! reason. A halt cannot be canceled. `cluster` orders it with [`Agent::halt`](super::Agent::halt), and the Pod actors
-//! carry it out.
+//! carry it out. The shutdown of a cluster's only node halts pods one by one.
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use phalanx_actors::System;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
@@ -18,9 +20,13 @@ use super::shutdown::POLL_INTERVAL;
 /// How long to wait for the final statuses to be saved. A node with a full disk stops anyway.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Whether all pods must stop.
+/// Which pods must stop with the node.
 #[derive(Debug, Default)]
-pub(crate) struct Halt(AtomicU8);
+pub(crate) struct Halt {
+    all: AtomicU8,
+    /// The grace periods of single pods in seconds, by UID.
+    pods: Mutex<HashMap<String, u64>>,
+}
 
 const IN_TIME: u8 = 1;
 const AT_ONCE: u8 = 2;
@@ -28,15 +34,30 @@ const AT_ONCE: u8 = 2;
 impl Halt {
     /// Orders all current and future pods to stop. A later order cannot undo `at_once`.
     pub(crate) fn order(&self, at_once: bool) {
-        self.0.fetch_max(if at_once { AT_ONCE } else { IN_TIME }, Ordering::SeqCst);
+        self.all.fetch_max(if at_once { AT_ONCE } else { IN_TIME }, Ordering::SeqCst);
+    }
+
+    /// Orders one pod to stop until the next start of the agent.
+    pub(crate) fn order_pod(&self, uid: &str, grace_s: u64) {
+        self.pods.lock().insert(uid.to_owned(), grace_s);
+    }
+
+    /// The grace period from [`Halt::order_pod`].
+    pub(crate) fn grace_of(&self, uid: &str) -> Option<u64> {
+        self.pods.lock().get(uid).copied()
+    }
+
+    /// Whether this pod must stop, alone or with all others.
+    pub(crate) fn includes(&self, uid: &str) -> bool {
+        self.is_ordered() || self.grace_of(uid).is_some()
     }
 
     pub(crate) fn is_ordered(&self) -> bool {
-        self.0.load(Ordering::SeqCst) >= IN_TIME
+        self.all.load(Ordering::SeqCst) >= IN_TIME
     }
 
     pub(crate) fn is_at_once(&self) -> bool {
-        self.0.load(Ordering::SeqCst) >= AT_ONCE
+        self.all.load(Ordering::SeqCst) >= AT_ONCE
     }
 }
 

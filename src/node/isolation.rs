@@ -399,14 +399,7 @@ pub(crate) fn sandbox(pod: &Pod, place: &Place<'_>) -> Result<SandboxSpec, Runti
     }
     let asked = spec.security_context.iter().flat_map(|of| of.sysctls.iter().flatten());
     sysctls.extend(asked.map(|sysctl| (sysctl_name(&sysctl.name), sysctl.value.clone())));
-    let class = match qos(pod) {
-        "Guaranteed" => None,
-        "Burstable" => Some("burstable"),
-        _ => Some("besteffort"),
-    };
-    let mut cgroup = place.cgroup.to_owned();
-    cgroup.extend(class);
-    cgroup.push(format!("pod{uid}"));
+    let cgroup = pod_cgroup(pod, place.cgroup);
     let resources = pod_resources(&spec);
     let first = place.slot.checked_add(1).and_then(|slot| slot.checked_mul(USER_IDS));
     let user_ids = match (spec.host_users, first) {
@@ -436,6 +429,19 @@ pub(crate) fn sandbox(pod: &Pod, place: &Place<'_>) -> Result<SandboxSpec, Runti
         nfs: Vec::new(),
         address: None,
     })
+}
+
+/// The cgroup of a pod, below that of its node.
+pub(crate) fn pod_cgroup(pod: &Pod, node: &Path) -> PathBuf {
+    let class = match qos(pod) {
+        "Guaranteed" => None,
+        "Burstable" => Some("burstable"),
+        _ => Some("besteffort"),
+    };
+    let mut cgroup = node.to_owned();
+    cgroup.extend(class);
+    cgroup.push(format!("pod{}", pod.metadata.uid.as_deref().unwrap_or_default()));
+    cgroup
 }
 
 #[cfg(test)]

@@ -60,6 +60,7 @@ pub mod manifests;
 mod metrics;
 pub mod node_info;
 mod periodic;
+mod pids;
 mod pod;
 mod pod_leases;
 mod pod_setup;
@@ -113,7 +114,7 @@ pub use prober::remote::{passes_readiness_probes, readiness_port};
 pub use report::{EVENTS_WAITING_MAX, Reporter};
 pub use reserved::{Reserved, ReservedError};
 pub use services::{Services, ServicesActor};
-pub use shutdown::{OfflineError, ShutdownGrace, ShutdownReport, shut_down_offline};
+pub use shutdown::{OfflineError, OtherNodes, ShutdownGrace, ShutdownReport, shut_down_offline};
 pub use sync::{Fence, SyncActor, Unfence, is_exclusive};
 pub use unisolated::Fallback;
 
@@ -185,6 +186,8 @@ pub struct Agent {
     pub(crate) volumes: Erased<Arc<Volumes>>,
     pub(crate) running_containers: Arc<RunningContainers>,
     pub(crate) halt: Halt,
+    /// The limit of processes and threads of each pod.
+    pub(crate) pod_pids_max: Option<u64>,
     pub(crate) pauses: container::Pauses,
     pub(crate) counts: Counts,
     pub(crate) leases: PodLeases,
@@ -245,6 +248,7 @@ impl Agent {
             disks: Disks::default(),
         };
         let device_plugins = Arc::new(devices::Plugins::new(layout.root(), devices::DEVICE_PLUGINS.into()));
+        let pod_pids_max = pids::of_each_pod(&options);
         let plane = options.data_plane.clone();
         let node = NodeInfo::new(
             config.clone(),
@@ -278,6 +282,7 @@ impl Agent {
             volumes: Erased::new(volumes),
             running_containers,
             halt: Halt::default(),
+            pod_pids_max,
             pauses: container::Pauses::default(),
             images,
             _lock: lock,
@@ -297,6 +302,8 @@ impl Agent {
             images: self.images.clone(),
             running_containers: self.running_containers.clone(),
             recorder: self.recorder.clone(),
+            #[cfg(feature = "containers")]
+            isolates: self.config.isolated.is_some(),
             past: self.summaries.meter.past.clone(),
             storage: self.config.isolated.is_some().then(|| self.volumes.drivers.clone()),
         };
@@ -305,7 +312,7 @@ impl Agent {
             .child(child(
                 "reporter",
                 Reporter {
-                    layout: self.layout.clone(),
+                    assignments: self.assignments.clone(),
                     disk_health: self.node.disk_health.clone(),
                     board: self.board.clone(),
                     recorder: self.recorder.clone(),
@@ -327,11 +334,9 @@ impl Agent {
                 EvictionActor {
                     settings: self.config.eviction.clone(),
                     #[cfg(feature = "containers")]
-                    all_pods: self
-                        .config
-                        .isolated
-                        .is_some()
-                        .then(|| eviction::AllPods::new(&self.cgroup(), &self.node.options.reserved)),
+                    all_pods: self.config.isolated.is_some().then(|| {
+                        eviction::AllPods::new(&self.cgroup(), &self.node.options.reserved, &self.config.privileges)
+                    }),
                     assignments: self.assignments.clone(),
                     volumes: Arc::clone(&self.volumes),
                     runtimes: self.runtimes.clone(),
@@ -624,7 +629,13 @@ impl Agent {
 
     /// Like [`Agent::shut_down`], and names the pods that had to be killed.
     pub async fn shut_down_with_report(&self, system: &System, grace: ShutdownGrace) -> ShutdownReport {
-        shutdown::shut_down(system, grace, &self.node, &self.assignments, &self.board, &*self.control).await
+        self.shut_down_among(system, grace, OtherNodes::Exist).await
+    }
+
+    /// Like [`Agent::shut_down_with_report`]. Without other nodes, pods that always restart run again at the next start.
+    #[doc(hidden)]
+    pub async fn shut_down_among(&self, system: &System, grace: ShutdownGrace, others: OtherNodes) -> ShutdownReport {
+        shutdown::shut_down(self, system, grace, others).await
     }
 
     /// Like [`Agent::shut_down`], but first keeps the ready pods of ReplicaSets running until they are replaced, for at

@@ -14,9 +14,6 @@ use phalanx_runtime::Resources;
 const CPU_SHARES_MIN: u64 = 2;
 /// The kubelet's minimum CPU quota per 100 ms period.
 const CPU_QUOTA_US_MIN: i64 = 1_000;
-/// The limit of processes and threads per pod, so that a fork bomb cannot take down the node. This is OpenShift's
-/// default; the kubelet has none.
-const POD_PIDS_MAX: u64 = 4_096;
 
 /// Requests and limits: CPU in millicores and memory in bytes. `None` if unset.
 #[derive(Clone, Copy, Default)]
@@ -171,7 +168,7 @@ pub(crate) fn pod_resources(spec: &PodSpec) -> Resources {
     together = beside.into_iter().fold(together, Asked::plus);
     together = beginning.into_iter().fold(together, |all, beginning| all.with(beginning, i64::max));
     let asked = spec.overhead.iter().map(Asked::of_overhead).fold(Asked::shared(spec).or(together), Asked::plus);
-    Resources { pids_max: Some(POD_PIDS_MAX), ..asked.resources() }
+    asked.resources()
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! The agent's tasks that run every ten seconds: rotating logs, listing images, detecting OOM kills and sampling usage.
+//! The agent's tasks that run every ten seconds: rotating logs, listing images, detecting OOM kills and refused
+//! processes, and sampling usage.
 //!
 //! Must never stop a container.
 use std::collections::HashMap;
@@ -36,6 +37,9 @@ pub(crate) struct Rounds {
     pub running_containers: Arc<RunningContainers>,
     pub recorder: Arc<Recorder>,
     pub past: Past,
+    /// Whether pods have cgroups.
+    #[cfg(feature = "containers")]
+    pub isolates: bool,
     /// `None` if this node mounts no volumes.
     pub storage: Option<Arc<csi::Drivers>>,
 }
@@ -61,6 +65,10 @@ impl OomKillCounts {
 impl Actor for Rounds {
     fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
         ctx.spawn(self.clone().keep());
+        #[cfg(feature = "containers")]
+        if self.isolates {
+            ctx.spawn(super::pids::refusals::report(self.assignments.clone(), self.recorder.clone(), ROUND));
+        }
         Ok(())
     }
 }

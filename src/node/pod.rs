@@ -87,6 +87,12 @@ impl Message for WhichUid {
     type Reply = String;
 }
 
+/// Asks whether the pod was ordered to stop and has done so. Its status is then up to date.
+pub(crate) struct HasStopped;
+impl Message for HasStopped {
+    type Reply = bool;
+}
+
 /// Runs one pod.
 pub struct PodActor {
     agent: Arc<Agent>,
@@ -492,7 +498,7 @@ impl PodActor {
         let known = self.status.as_ref().and_then(|status| status.phase.as_deref());
         let (is_idle, is_over) = (self.is_idle(), known.is_some_and(has_ended));
         // A halting node starts nothing more.
-        let halts = self.agent.halt.is_ordered() && self.stop.borrow().is_some() && is_idle && !is_over;
+        let halts = self.agent.halt.includes(&self.uid) && self.stop.borrow().is_some() && is_idle && !is_over;
         let stays = |view: ContainerView| if halts { view.with_its_node() } else { view };
         let views = |slots: &[Arc<Slot>], specs: usize| -> Vec<ContainerView> {
             if slots.is_empty() {
@@ -590,6 +596,16 @@ impl Handler<BacksOff> for PodActor {
             actor.evaluate(ctx);
         });
         ().into()
+    }
+}
+
+impl Handler<HasStopped> for PodActor {
+    fn handle(&mut self, _: HasStopped, ctx: &mut Ctx<Self>) -> Reply<bool> {
+        // Only an evaluation notices the order.
+        if self.phase == Phase::Running {
+            self.evaluate(ctx);
+        }
+        (self.phase >= Phase::Released).into()
     }
 }
 

@@ -445,6 +445,7 @@ impl Base {
         let cgroup = self.agent.cgroup();
         let mut spec = isolation::sandbox(&self.present(), &self.place(&cgroup))?;
         (spec.tmpfs, spec.nfs) = (volumes.tmpfs(), volumes.nfs());
+        spec.resources.pids_max = self.agent.pod_pids_max;
         spec.address = self.addresses().first().copied();
         let asked = Instant::now();
         let sandbox = if self.has_begun() {

@@ -17,7 +17,7 @@ use tokio::sync::{Notify, watch};
 use super::RETRY_BACKOFF;
 use super::control_plane::{ControlPlane, EventRecord, EventType, PodReport, ReportOutcome};
 use super::disk::health::DiskHealth;
-use super::disk::{Layout, must_survive_power_loss};
+use super::disk::{Assignments, must_survive_power_loss};
 use super::manifests::Mirrors;
 use super::sync::{Gone, SyncActor};
 
@@ -204,13 +204,14 @@ pub struct Reporter {
     pub(crate) recorder: Arc<Recorder>,
     pub(crate) mirrors: Arc<Mirrors>,
     pub(crate) control: Arc<dyn ControlPlane>,
-    pub(crate) layout: Layout,
+    pub(crate) assignments: Arc<Assignments>,
     pub(crate) disk_health: Arc<DiskHealth>,
 }
 
 impl Actor for Reporter {
     fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
-        let Self { board, recorder, mirrors, control, layout, disk_health } = self.clone();
+        let Self { board, recorder, mirrors, control, assignments, disk_health } = self.clone();
+        let layout = assignments.layout().clone();
         let parent = ctx.path().rsplit_once('/').map_or("", |(parent, _)| parent);
         let sync = ctx.system().named::<SyncActor>(&format!("{parent}/sync"));
         ctx.spawn(async move {
@@ -223,8 +224,17 @@ impl Actor for Reporter {
                 layout.is_saved(&report.uid)
                     || disk_health.fault().is_some() && !must_survive_power_loss(&report.status)
             };
+            let is_deleted = |report: &PodReport| {
+                assignments.find(&report.uid).is_some_and(|known| known.pod.metadata.deletion_timestamp.is_some())
+            };
+            let mut has_failed = false;
             loop {
-                let batch = board.take(is_due);
+                // A store on a full disk accepts only the statuses of deleted pods, which must not wait for the others.
+                let only_deleted = std::mem::take(&mut has_failed);
+                let batch = board.take(|report| is_due(report) && (!only_deleted || is_deleted(report)));
+                if batch.is_empty() && only_deleted {
+                    continue;
+                }
                 if batch.is_empty() {
                     tokio::select! {
                         () = board.filled.notified() => {}
@@ -250,6 +260,7 @@ impl Actor for Reporter {
                     Err(error) => {
                         tracing::debug!(%error, "pod statuses could not be reported");
                         board.give_back(batch);
+                        has_failed = !only_deleted;
                         tokio::select! {
                             () = tokio::time::sleep(retry.next_delay()) => {}
                             () = control.leader_returned() => retry.reset(),

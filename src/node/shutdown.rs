@@ -7,6 +7,9 @@
 //! time that the other does not need. Each pod is removed from its Services before it is stopped, and is replaced
 //! elsewhere meanwhile. Must never delay the machine beyond the given time.
 //!
+//! A cluster's only node halts the pods that always restart, instead of failing them. No node could take their
+//! replacements, not even this one if it returns cordoned or under pressure.
+//!
 //! Called by `cluster` when the machine is switched off. If it keeps running, the node admits pods again after the agent
 //! restarts. Without a running agent, `offline` stops the pods.
 //!
@@ -31,9 +34,8 @@ use super::control_plane::ControlPlane;
 use super::disk::{Assignment, Assignments};
 use super::leftovers::KILL_TIMEOUT;
 use super::node_info::NodeInfo;
-use super::pod::{AwaitReplacement, Fail, PodActor, WhichUid, ordered_grace};
-use super::report::StatusBoard;
-use super::status::Failure;
+use super::pod::{AwaitReplacement, Fail, HasStopped, PodActor, WhichUid, ordered_grace};
+use super::status::{Failure, RestartPolicy, may_complete};
 use super::sync::{Close, SyncActor, own_grace};
 
 /// How long to wait for a report to reach the control plane. The shutdown continues without it.
@@ -69,6 +71,22 @@ impl ShutdownReport {
         if outcome != Outcome::Stopped {
             self.killed.push(key.replacen('_', "/", 1));
         }
+    }
+}
+
+/// Whether the cluster has other nodes that run pods.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OtherNodes {
+    Exist,
+    Absent,
+}
+
+impl OtherNodes {
+    /// Whether a pod runs again when its node is back. One that can complete never does, because its exit at the stop
+    /// signal would pass for its result.
+    fn keeps(self, pod: &Pod) -> bool {
+        let always_restarts = pod.spec.as_ref().is_some_and(|spec| RestartPolicy::of(spec) == RestartPolicy::Always);
+        self == Self::Absent && always_restarts && !may_complete(pod)
     }
 }
 
@@ -113,15 +131,13 @@ fn group(pods: &[Assignment], grace: ShutdownGrace, critical: bool, spent: Durat
 
 /// Stops all pods in order.
 pub(crate) async fn shut_down(
+    agent: &Agent,
     system: &System,
     grace: ShutdownGrace,
-    node: &NodeInfo,
-    assignments: &Assignments,
-    board: &StatusBoard,
-    control: &dyn ControlPlane,
+    others: OtherNodes,
 ) -> ShutdownReport {
-    close(system, node, control).await;
-    stop_pods(system, grace, node.begin_shutdown(), assignments, board).await
+    close(system, &agent.node, &*agent.control).await;
+    stop_pods(agent, system, grace, others).await
 }
 
 /// See [`Agent::drain`].
@@ -135,7 +151,7 @@ pub(crate) async fn drain(agent: &Agent, system: &System, grace: Duration, hando
     }
     let total_s = grace.saturating_sub(began.elapsed()).as_secs_f64().ceil() as u64;
     let grace = ShutdownGrace { total_s, critical_s: total_s.div_ceil(3) };
-    stop_pods(system, grace, agent.node.begin_shutdown(), assignments, &agent.board).await;
+    stop_pods(agent, system, grace, OtherNodes::Exist).await;
     // A deleted pod stays `Terminating` until its node has confirmed that it stopped.
     let is_unconfirmed = |known: &Assignment| {
         let meta = &known.pod.metadata;
@@ -186,14 +202,10 @@ async fn close(system: &System, node: &NodeInfo, control: &dyn ControlPlane) -> 
     is_reported
 }
 
-/// `since` is the start of the shutdown, which can be an earlier request whose caller got no answer.
-async fn stop_pods(
-    system: &System,
-    grace: ShutdownGrace,
-    since: Timestamp,
-    assignments: &Assignments,
-    board: &StatusBoard,
-) -> ShutdownReport {
+async fn stop_pods(agent: &Agent, system: &System, grace: ShutdownGrace, others: OtherNodes) -> ShutdownReport {
+    // The shutdown may have begun with an earlier request, whose caller got no answer.
+    let since = agent.node.begin_shutdown();
+    let assignments = &agent.assignments;
     let pods = assignments.all();
     let began = Instant::now();
     let mut report = ShutdownReport::default();
@@ -204,7 +216,11 @@ async fn stop_pods(
 
         let deadline = Instant::now() + seconds(group.seconds) + KILL_TIMEOUT;
         let stops = group.pods.iter().map(async |(key, uid, grace_s)| {
-            let stopped = timeout_at(deadline, stop_pod(system, assignments, key, uid, *grace_s, since)).await;
+            let stopped = if assignments.find(uid).is_some_and(|known| others.keeps(&known.pod)) {
+                timeout_at(deadline, halt_pod(agent, system, key, uid, *grace_s, since)).await
+            } else {
+                timeout_at(deadline, stop_pod(system, assignments, key, uid, *grace_s, since)).await
+            };
             (key, grace_s, stopped.unwrap_or(Outcome::Late))
         });
         for (key, grace_s, outcome) in join_all(stops.collect::<Vec<_>>()).await {
@@ -215,12 +231,27 @@ async fn stop_pods(
         }
     }
 
-    if timeout(REPORT_TIMEOUT, board.delivered()).await.is_err() {
+    if timeout(REPORT_TIMEOUT, agent.board.delivered()).await.is_err() {
         tracing::warn!("the final statuses of some pods have not reached the control plane");
     }
     report
 }
 
+/// Stops a pod until the next start of the agent.
+async fn halt_pod(agent: &Agent, system: &System, key: &str, uid: &str, grace_s: u64, since: Timestamp) -> Outcome {
+    agent.halt.order_pod(uid, grace_s);
+    let actor = system.named::<PodActor>(&format!("agent/pods/{key}"));
+    // A pod that waits for a lease or for the control plane has no actor.
+    while !actor.ask(HasStopped).await.unwrap_or_else(|_| !agent.layout.is_running(uid)) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+
+    agent.layout.saved(uid).await;
+    let was_killed = agent.layout.read_status(uid).is_some_and(|status| was_killed_since(&status, since));
+    if was_killed { Outcome::Killed } else { Outcome::Stopped }
+}
+
+/// Stops a pod for good.
 async fn stop_pod(
     system: &System,
     assignments: &Assignments,
@@ -319,5 +350,14 @@ mod tests {
         assert_eq!(times(&pods, 30, true, 25), (10, vec![10]));
         assert_eq!(times(&pods, 5, false, 0), (0, vec![0, 0]));
         assert_eq!(times(&pods, 5, true, 0), (5, vec![5]));
+    }
+
+    #[test]
+    fn only_a_lone_node_keeps_pods_and_only_those_that_cannot_complete() {
+        for (policy, is_kept) in [("Always", true), ("OnFailure", false), ("Never", false)] {
+            let pod = serde_json::from_value(json!({"spec": {"restartPolicy": policy, "containers": []}})).unwrap();
+            assert_eq!(OtherNodes::Absent.keeps(&pod), is_kept);
+            assert!(!OtherNodes::Exist.keeps(&pod));
+        }
     }
 }

@@ -107,3 +107,21 @@ fn pods_of_a_stopped_node_get_their_hooks_and_grace_periods_and_do_not_pass_for_
         world.list("pods").iter().filter(|pod| is_terminated(pod)).count() == 2
     });
 }
+
+#[test]
+fn the_only_node_runs_the_same_pod_after_a_shutdown_although_it_is_cordoned() {
+    let Some(mut world) = World::of(1) else { return };
+    world.found(1);
+    world.load_busybox();
+    world.apply(&web(1, "v1"));
+    world.wait_for("the pod", |world| ready(world).len() == 1);
+    world.phalanx(0, &["cordon", &world.machines[0].name]);
+
+    world.phalanx(0, &["shutdown"]);
+    world.wait_for("its stop", |world| ready(world).is_empty());
+    super::faults::stop(&mut world, &[0], nix::sys::signal::Signal::SIGTERM);
+    world.start(0, "server", None);
+
+    world.wait_for("the pod again", |world| ready(world).len() == 1);
+    assert_eq!(world.list("pods").len(), 1);
+}

@@ -55,6 +55,13 @@ pub struct NodeSettings {
     #[cfg_attr(any(test, feature = "clap"), arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..)))]
     max_pods: Option<u32>,
 
+    /// Maximum number of processes and threads in each pod, or -1 for no limit [default: 81% of the machine's maximum]
+    #[cfg_attr(
+        any(test, feature = "clap"),
+        arg(long, value_name = "N", allow_negative_numbers = true, value_parser = clap::value_parser!(i64).range(-1..))
+    )]
+    pod_max_pids: Option<i64>,
+
     /// Resources that pods must leave to the operating system, such as cpu=500m,memory=1Gi; also ephemeral-storage and
     /// pid
     #[cfg_attr(any(test, feature = "clap"), arg(long, value_name = "RESOURCE=AMOUNT,..."))]
@@ -172,6 +179,7 @@ impl NodeSettings {
         options.labels = self.node_label.iter().cloned().collect::<BTreeMap<_, _>>();
         options.provider_id.clone_from(&self.provider_id);
         options.reserved = self.reserved();
+        options.pod_pids_max = self.pod_max_pids;
         options
     }
 

@@ -108,7 +108,7 @@ impl Slot {
         // A container that was stopped with its node has not failed, and has not completed if it would be restarted.
         let is_done = exit.code == 0 && self.restarts.after(0) == Follows::Nothing;
         let by_code = match exit.code {
-            _ if self.agent.halt.is_ordered() && !is_done => NODE_STOPPED,
+            _ if self.agent.halt.includes(self.uid()) && !is_done => NODE_STOPPED,
             0 => "Completed",
             _ => "Error",
         };

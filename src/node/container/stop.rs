@@ -120,7 +120,7 @@ impl Slot {
             Fencing::NodeLease => self.agent.leases.node.is_over() || self.is_fenced(),
             Fencing::Lease(_) => self.agent.leases.left(self.uid()).is_zero() || self.is_fenced(),
         };
-        if was_killed && was_watched && !self.agent.halt.is_ordered() && is_cut_off() {
+        if was_killed && was_watched && !self.agent.halt.includes(self.uid()) && is_cut_off() {
             self.event(EventType::Warning, NODE_STOPPED, format!("Container {} was stopped: {CUT_OFF}", self.name()));
             return exit.because(NODE_STOPPED, CUT_OFF);
         }

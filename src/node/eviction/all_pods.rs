@@ -6,11 +6,13 @@ use std::path::Path;
 
 use phalanx_runtime::Resources;
 use phalanx_runtime::oci::cgroup::Cgroup;
+use phalanx_runtime::privileges::{Feature, Privileges};
 
 use super::core::{Observations, Observed};
 use super::thresholds::Signal;
 use crate::kernel::processes;
 use crate::node_info::meminfo_bytes;
+use crate::pids;
 use crate::reserved::{MEMORY, PID, Reserved};
 
 /// The cgroup that contains a node's pods, and its limits.
@@ -21,10 +23,12 @@ pub(crate) struct AllPods {
 }
 
 impl AllPods {
-    pub fn new(cgroup: &Path, reserved: &Reserved) -> Self {
+    pub fn new(cgroup: &Path, reserved: &Reserved, privileges: &Privileges) -> Self {
+        let can_limit = privileges.lack(Feature::Limits).is_none();
+        let pids_max = |all| if can_limit { Some(pids::of_all_pods(reserved, all)) } else { reserved.limit(PID, all) };
         let limits = Resources {
             memory_limit_bytes: meminfo_bytes("MemTotal").and_then(|all| reserved.limit(MEMORY, all)),
-            pids_max: processes().and_then(|(_, all)| reserved.limit(PID, all)),
+            pids_max: processes().and_then(|(_, all)| pids_max(all)),
             ..Resources::default()
         };
         Self { group: Cgroup::at(cgroup), limits }

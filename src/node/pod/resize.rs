@@ -108,7 +108,7 @@ impl PodActor {
         let shared = whole_pod(&pod).filter(|granted| whole_pod(&before).as_ref() != Some(granted));
         let slots = self.slots().filter(|slot| slot.part != Part::Ephemeral);
         let due: Vec<Due> = slots.filter_map(|slot| due(slot, assignment, shared.is_some())).collect();
-        let wanted = pod_resources(spec);
+        let wanted = Resources { pids_max: self.agent.pod_pids_max, ..pod_resources(spec) };
         if !due.is_empty() && !self.resizing.under_way {
             self.record_event(assignment, EventType::Normal, "ResizeStarted", "Pod resize started", None);
         }

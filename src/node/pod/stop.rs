@@ -94,7 +94,10 @@ impl PodActor {
         // A CSI driver's pod stops after the pods that use its volumes, as long as time remains.
         let is_due = halt.is_at_once() || halt.is_ordered() && !self.agent.volumes.drivers.need(&assignment.pod);
         let halted = is_due.then(|| own_grace(&assignment.pod));
-        let Some(grace) = ordered_grace(assignment).into_iter().chain(halted).min() else { return };
+        let Some(grace) = ordered_grace(assignment).into_iter().chain(halted).chain(halt.grace_of(&self.uid)).min()
+        else {
+            return;
+        };
         if halt.is_at_once() || grace == 0 && is_exclusive(&assignment.pod) {
             if !std::mem::replace(&mut self.at_once, true) {
                 // Wake every task that waits for a container, even if its deadline had already passed.

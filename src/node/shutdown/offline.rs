@@ -1,7 +1,7 @@
 //! Shuts down the pods that a stopped agent has left running.
 //!
-//! They get their `preStop` commands, stop signals and grace periods in the usual order. Each is recorded as terminated
-//! first, so that the next agent does not take a clean exit for a pod's success.
+//! They get their `preStop` commands, stop signals and grace periods in the usual order. Unless it runs again, each is
+//! recorded as terminated first, so that the next agent does not take a clean exit for a pod's success.
 use std::fs::{File, TryLockError};
 use std::io;
 use std::path::Path;
@@ -16,7 +16,7 @@ use phalanx_runtime::process::ProcessRuntime;
 use phalanx_sys::seconds;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::{KILLED, MESSAGE, Outcome, REASON, ShutdownGrace, ShutdownReport, group};
+use super::{KILLED, MESSAGE, OtherNodes, Outcome, REASON, ShutdownGrace, ShutdownReport, group};
 use crate::container::AFTER_SIGNAL_MIN;
 use crate::disk::{Assignment, Assignments, Layout};
 use crate::leftovers::KILL_TIMEOUT;
@@ -36,7 +36,11 @@ pub enum OfflineError {
 ///
 /// # Errors
 /// See [`OfflineError`]. No pod has been stopped then.
-pub async fn shut_down_offline(agent: &Path, grace: ShutdownGrace) -> Result<ShutdownReport, OfflineError> {
+pub async fn shut_down_offline(
+    agent: &Path,
+    grace: ShutdownGrace,
+    others: OtherNodes,
+) -> Result<ShutdownReport, OfflineError> {
     let layout = Layout::new(std::path::absolute(agent)?);
     let mut report = ShutdownReport::default();
 
@@ -59,7 +63,7 @@ pub async fn shut_down_offline(agent: &Path, grace: ShutdownGrace) -> Result<Shu
         let group = group(&pods, grace, critical, began.elapsed());
         let stops = group.pods.iter().map(async |(key, uid, grace_s)| {
             let known = assignments.find(uid)?;
-            Some((key, stop_pod(&assignments, &runtimes, &known, *grace_s).await?))
+            Some((key, stop_pod(&assignments, &runtimes, &known, *grace_s, others).await?))
         });
         for (key, outcome) in join_all(stops.collect::<Vec<_>>()).await.into_iter().flatten() {
             report.add(key, outcome);
@@ -80,7 +84,13 @@ fn runtimes() -> io::Result<Runtimes> {
 }
 
 /// Returns `None` if nothing of the pod was running.
-async fn stop_pod(assignments: &Assignments, runtimes: &Runtimes, known: &Assignment, grace_s: u64) -> Option<Outcome> {
+async fn stop_pod(
+    assignments: &Assignments,
+    runtimes: &Runtimes,
+    known: &Assignment,
+    grace_s: u64,
+    others: OtherNodes,
+) -> Option<Outcome> {
     let layout = assignments.layout();
     let runtime = assignments.runtime_of(runtimes, &known.pod)?;
     let spec = known.pod.spec.as_ref()?;
@@ -96,7 +106,9 @@ async fn stop_pod(assignments: &Assignments, runtimes: &Runtimes, known: &Assign
     if main.iter().chain(&init).all(Option::is_none) {
         return None;
     }
-    record_termination(layout, known.uid());
+    if !others.keeps(&known.pod) {
+        record_termination(layout, known.uid());
+    }
 
     // Sidecars stop after the main containers, the last one first. Their hooks start at once.
     let deadline = Instant::now() + seconds(grace_s);

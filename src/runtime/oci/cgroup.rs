@@ -372,6 +372,28 @@ impl Cgroup {
         fs::read_to_string(file).ok().and_then(|text| field(&text, "oom_kill")).unwrap_or(0)
     }
 
+    /// Returns the limit of processes and threads, if there is one.
+    pub fn pids_max(&self) -> Option<u64> {
+        self.read_pids("pids.max")?.trim().parse().ok()
+    }
+
+    /// Returns a number that grows when this cgroup or a child reaches a limit of processes and threads.
+    pub fn pids_limit_hits(&self) -> u64 {
+        let Some((dir, _)) = self.dir("pids") else { return 0 };
+        // Depending on the kernel, a refusal counts where the limit is or where the process is.
+        let groups = children(&dir).into_iter().chain([dir]);
+        let refusals = groups.filter_map(|group| field(&fs::read_to_string(group.join("pids.events")).ok()?, "max"));
+
+        // The peak outlasts a child that has crashed at the limit.
+        let peak = self.read_pids("pids.peak").and_then(|text| text.trim().parse::<u64>().ok());
+        let was_reached = peak.zip(self.pids_max()).is_some_and(|(peak, limit)| peak >= limit);
+        refusals.sum::<u64>() + u64::from(was_reached)
+    }
+
+    fn read_pids(&self, file: &str) -> Option<String> {
+        self.read("pids", file, file)
+    }
+
     /// Returns the peak memory usage. Cgroup v2 reports it since Linux 5.19.
     pub fn memory_peak_bytes(&self) -> Option<u64> {
         let (dir, v2) = self.dir("memory")?;
