@@ -8,7 +8,8 @@
 //! elsewhere meanwhile. Must never delay the machine beyond the given time.
 //!
 //! A cluster's only node halts the pods that always restart, instead of failing them. No node could take their
-//! replacements, not even this one if it returns cordoned or under pressure.
+//! replacements, not even this one if it returns cordoned or under pressure. Any node does the same with the pods
+//! that its current pressure would keep away, because they may be tied to it.
 //!
 //! Called by `cluster` when the machine is switched off. If it keeps running, the node admits pods again after the agent
 //! restarts. Without a running agent, `offline` stops the pods.
@@ -17,6 +18,7 @@
 //! their ReplicaSets have replaced and deleted them. So the node needs no right to read other nodes' pods.
 mod offline;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -30,8 +32,10 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 pub use self::offline::{OfflineError, shut_down_offline};
 use super::Agent;
+use super::admission::is_repelled;
 use super::control_plane::ControlPlane;
 use super::disk::{Assignment, Assignments};
+use super::eviction::Pressure;
 use super::leftovers::KILL_TIMEOUT;
 use super::node_info::NodeInfo;
 use super::pod::{AwaitReplacement, Fail, HasStopped, PodActor, WhichUid, ordered_grace};
@@ -137,7 +141,7 @@ pub(crate) async fn shut_down(
     others: OtherNodes,
 ) -> ShutdownReport {
     close(system, &agent.node, &*agent.control).await;
-    stop_pods(agent, system, grace, others).await
+    stop_pods(agent, system, grace, others, &agent.node.pressures()).await
 }
 
 /// See [`Agent::drain`].
@@ -151,7 +155,7 @@ pub(crate) async fn drain(agent: &Agent, system: &System, grace: Duration, hando
     }
     let total_s = grace.saturating_sub(began.elapsed()).as_secs_f64().ceil() as u64;
     let grace = ShutdownGrace { total_s, critical_s: total_s.div_ceil(3) };
-    stop_pods(agent, system, grace, OtherNodes::Exist).await;
+    stop_pods(agent, system, grace, OtherNodes::Exist, &BTreeSet::new()).await;
     // A deleted pod stays `Terminating` until its node has confirmed that it stopped.
     let is_unconfirmed = |known: &Assignment| {
         let meta = &known.pod.metadata;
@@ -202,7 +206,15 @@ async fn close(system: &System, node: &NodeInfo, control: &dyn ControlPlane) -> 
     is_reported
 }
 
-async fn stop_pods(agent: &Agent, system: &System, grace: ShutdownGrace, others: OtherNodes) -> ShutdownReport {
+async fn stop_pods(
+    agent: &Agent,
+    system: &System,
+    grace: ShutdownGrace,
+    others: OtherNodes,
+    pressures: &BTreeSet<Pressure>,
+) -> ShutdownReport {
+    let keeps = |pod: &Pod| others.keeps(pod) || is_repelled(pod, pressures) && OtherNodes::Absent.keeps(pod);
+
     // The shutdown may have begun with an earlier request, whose caller got no answer.
     let since = agent.node.begin_shutdown();
     let assignments = &agent.assignments;
@@ -216,7 +228,7 @@ async fn stop_pods(agent: &Agent, system: &System, grace: ShutdownGrace, others:
 
         let deadline = Instant::now() + seconds(group.seconds) + KILL_TIMEOUT;
         let stops = group.pods.iter().map(async |(key, uid, grace_s)| {
-            let stopped = if assignments.find(uid).is_some_and(|known| others.keeps(&known.pod)) {
+            let stopped = if assignments.find(uid).is_some_and(|known| keeps(&known.pod)) {
                 timeout_at(deadline, halt_pod(agent, system, key, uid, *grace_s, since)).await
             } else {
                 timeout_at(deadline, stop_pod(system, assignments, key, uid, *grace_s, since)).await

@@ -77,6 +77,31 @@ async fn memory_pressure_evicts_pods_over_request_first_and_rejects_new_pods() {
 }
 
 #[tokio::test]
+async fn a_small_pod_survives_lasting_disk_pressure_and_a_clean_reboot() {
+    let mut node = Node::start().await;
+    node.control.apply("web", "u1", sh(SLEEP));
+    node.control.ready("u1").await;
+    let first = node.pid("u1", 0);
+
+    node.kill_agent();
+    node.tune = |config| config.eviction = Settings::parse("nodefs.available<1Ei", "", "", "", "5m", 0).unwrap();
+    node.boot().await;
+    let pressure = |control: &Control| {
+        let conditions = control.node()?.status?.conditions?;
+        conditions.iter().any(|of| of.type_ == "DiskPressure" && of.status == "True").then_some(())
+    };
+    node.control.until("the pressure", pressure).await;
+
+    let grace = phalanx::node::ShutdownGrace { total_s: 30, critical_s: 10 };
+    assert_eq!(node.agent().shut_down(node.system(), grace).await, (1, 0));
+    assert!(!alive(first));
+
+    node.kill_agent();
+    node.boot().await;
+    node.control.container("u1", "it runs again", |of| of.restart_count == 1 && of.ready).await;
+}
+
+#[tokio::test]
 async fn a_pod_that_does_not_fit_is_refused_with_a_kubelets_reason() {
     let mut node = Node::stopped();
     node.tune = |config| drop(config.capacity.insert("cpu".to_owned(), "2".to_owned()));
