@@ -61,7 +61,8 @@ Examples:
     /// Replace the key that signs service account tokens. Run on a server
     #[command(
         after_help = "Pods and token Secrets get new tokens within seconds. All other tokens stay valid for a day, or as set by --keep: \
-reissue them before then. If the key may be compromised, --now revokes all old tokens immediately and closes their connections. \
+reissue them before then, and restart programs that read their token only once. \
+If the key may be compromised, --now revokes all old tokens immediately and closes their connections. \
 `phalanx authority replace` also does this.
 
 Examples:
@@ -176,7 +177,7 @@ async fn replace(servers: Vec<NodeDir>, force: bool, wait: Duration, global: &Gl
 fn token_outcome(done: &Value) -> String {
     let mut text = match done["until"].as_str() {
         Some(until) => format!(
-            "The service account signing key was replaced. Pods and Secrets get new tokens within seconds. Reissue all other tokens: the old ones are valid until {until}"
+            "The service account signing key was replaced. Pods and Secrets get new tokens within seconds. Reissue all other tokens, and restart programs that read theirs only once: the old ones are valid until {until}"
         ),
         None => "The service account signing key was replaced, and old tokens are no longer valid. Pods and Secrets get new tokens within seconds. Reissue all other tokens, and restart programs in pods that keep using an old one".to_owned(),
     };

@@ -6,6 +6,7 @@ mod policies;
 mod quotas;
 mod services;
 mod stored;
+mod tokens;
 mod typed;
 mod versions;
 mod webhooks;

@@ -21,6 +21,10 @@ use phalanx_store::Consistency;
 const SECONDS: i64 = 3_600;
 const SECONDS_MIN: i64 = 600;
 const SECONDS_MAX: i64 = 1 << 32;
+/// The lifetime that a pod's standard token requests. The odd number marks it for extension, as in Kubernetes.
+pub(crate) const POD_TOKEN_SECONDS: i64 = 3_607;
+/// How long that token is really valid, because many programs read it only once.
+const EXTENDED_SECONDS: i64 = 365 * 24 * 3_600;
 /// How many seconds a token stays valid after its pod's deletion time, so that a graceful shutdown can still use it.
 const AFTER_POD_S: i64 = 60;
 
@@ -90,10 +94,19 @@ pub struct TokenOrder {
     pub pod: Option<(String, String)>,
 }
 
+impl TokenOrder {
+    /// Kubernetes' rule for `--service-account-extend-token-expiration`. Other audiences cannot see that a pod is gone.
+    fn is_extended(&self) -> bool {
+        let is_for_api = self.audiences.iter().all(|audience| audience == ISSUER);
+        self.pod.is_some() && self.seconds == Some(POD_TOKEN_SECONDS) && is_for_api
+    }
+}
+
 /// A token and its expiration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AccountToken {
     pub token: String,
+    /// The requested expiration, also of an extended token, so that nodes still rotate it every hour.
     pub expires: Timestamp,
 }
 
@@ -178,8 +191,13 @@ impl Registry {
             nbf: now.as_second(),
             sub: format!("system:serviceaccount:{namespace}:{name}"),
         };
-        let token = self.keyring().await?.signing().sign(&claims).map_err(Status::internal)?;
-        Ok(AccountToken { token, expires })
+
+        let keyring = self.keyring().await?;
+        let signed = match order.is_extended() {
+            true => keyring.signing().sign_extended(&claims, claims.iat + EXTENDED_SECONDS),
+            false => keyring.signing().sign(&claims),
+        };
+        Ok(AccountToken { token: signed.map_err(Status::internal)?, expires })
     }
 
     /// Like [`Registry::issue_token`], but takes and returns a `TokenRequest`.

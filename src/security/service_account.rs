@@ -208,6 +208,18 @@ impl AccountKey {
         self.sign_claims(claims)
     }
 
+    /// Signs a token that outlives its requested expiration, which the claim `warnafter` records.
+    ///
+    /// # Errors
+    /// When signing fails.
+    pub fn sign_extended(&self, claims: &TokenClaims, extended_exp: i64) -> Result<String, AccountTokenError> {
+        // The released `TokenSubject` cannot gain a field, and only other systems read this one.
+        let mut extended = json!(claims);
+        extended["exp"] = extended_exp.into();
+        extended["kubernetes.io"]["warnafter"] = claims.exp.into();
+        self.sign_claims(&extended)
+    }
+
     /// Signs a token to be stored in a Secret.
     ///
     /// # Errors

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use super::Request;
 use crate::Registry;
+use crate::tokens::POD_TOKEN_SECONDS;
 use crate::write::NamespaceState;
 use phalanx_api::{Object, Status, generate_name, meta};
 
@@ -14,8 +15,6 @@ const DEFAULT_ACCOUNT: &str = "default";
 /// The name prefix by which agents recognize the token volume.
 pub(crate) const TOKEN_VOLUME: &str = "kube-api-access-";
 const TOKEN_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-/// One hour plus a few seconds that identify these tokens, as in Kubernetes.
-const TOKEN_SECONDS: i64 = 3_607;
 
 /// # Errors
 /// 403 if the pod's account does not exist.
@@ -89,7 +88,7 @@ fn mount_token(pod: &mut Object, volume: &str, is_new: bool) {
 pub(crate) fn token_volume(name: &str) -> Value {
     // Built in one expression, because `json!` would copy parts that were built separately.
     json!({"name": name, "projected": {"defaultMode": 0o644, "sources": [
-        {"serviceAccountToken": {"expirationSeconds": TOKEN_SECONDS, "path": "token"}},
+        {"serviceAccountToken": {"expirationSeconds": POD_TOKEN_SECONDS, "path": "token"}},
         {"configMap": {"name": "kube-root-ca.crt", "items": [{"key": "ca.crt", "path": "ca.crt"}]}},
         {"downwardAPI": {"items": [
             {"path": "namespace", "fieldRef": {"apiVersion": "v1", "fieldPath": "metadata.namespace"}},
