@@ -58,8 +58,8 @@ const IMAGE_POLL: Duration = Duration::from_secs(5);
 const LOAD_POLL: Duration = Duration::from_millis(500);
 /// Kubernetes' termination reason for a container whose program could not be executed.
 const START_ERROR: &str = "StartError";
-/// The timeout of a hook. The grace period may end it earlier.
-const HOOK_MAX: Duration = Duration::from_secs(3600);
+/// The timeout of a hook, which is effectively none, as in Kubernetes: one that drains may use a grace period of days.
+pub(crate) const HOOK_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// The state of a run that no actor was watching.
 enum Found {

@@ -282,3 +282,13 @@ async fn a_grpc_probe_asks_the_health_service() {
     assert!(matches!(&answers[2], Found::Failure(why) if why.contains(lacks)), "{:?}", answers[2]);
     serving.await.unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_hook_may_drain_for_a_week() {
+    let week = Duration::from_secs(7 * 24 * 3_600);
+    let container = any_container().await;
+    let began = tokio::time::Instant::now();
+
+    ProbeAction::Sleep(week).run(&container, crate::container::HOOK_MAX, &PodReach::default()).await.unwrap();
+    assert!(began.elapsed() >= week);
+}
