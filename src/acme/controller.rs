@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures::{FutureExt, StreamExt, stream};
 use jiff::Timestamp;
 use parking_lot::Mutex;
+use phalanx_controllers::pods::clock::is_ahead_s;
 use phalanx_controllers::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler};
 use phalanx_controllers::watches::feed;
 use phalanx_network::ingress::certified;
@@ -313,7 +314,7 @@ impl Certificates {
         let certificate = held.certificate().filter(|certificate| certificate.directory == wish.issuer.directory)?;
         let known = self.suggestions.lock().get(key).filter(|known| known.certificate == *certificate).cloned();
         let mut renewal_s = known.as_ref().and_then(|known| known.renewal_s);
-        if known.is_some_and(|known| now_s() < known.ask_again_s) {
+        if known.is_some_and(|known| !is_due(known.ask_again_s, ASK_EVERY_S)) {
             return renewal_s;
         }
 
@@ -348,7 +349,7 @@ impl Certificates {
         // An Ingress that has joined the wish needs the event too.
         let state = format!("{} {message}", wish.since_s);
         let mut reported = self.reported.lock();
-        if reported.get(key).is_none_or(|(last, again_s)| *last != state || now_s() >= *again_s) {
+        if reported.get(key).is_none_or(|(last, again_s)| *last != state || is_due(*again_s, REMIND_S)) {
             reported.insert(key.clone(), (state, now_s() + REMIND_S));
             self.note(key, wish, reason, message);
         }
@@ -365,6 +366,11 @@ impl Certificates {
 
 fn listed(hosts: &Hosts) -> String {
     Vec::from_iter(hosts.iter().map(String::as_str)).join(", ")
+}
+
+/// Whether a wait of `interval_s` that ends at `due_s` is over.
+fn is_due(due_s: i64, interval_s: i64) -> bool {
+    now_s() >= due_s || is_ahead_s(due_s - interval_s, now_s())
 }
 
 fn now_s() -> i64 {

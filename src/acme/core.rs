@@ -2,6 +2,7 @@
 //!
 //! Pure. Times are in seconds since the epoch.
 
+use phalanx_controllers::pods::clock::is_ahead_s;
 use serde::{Deserialize, Serialize};
 
 use crate::certificate::Certificate;
@@ -45,7 +46,8 @@ impl Issuance {
     /// When a missing Secret may be replaced again, if not yet.
     pub fn blocks_until_s(&self, hosts: &Hosts, now_s: i64) -> Option<i64> {
         let until_s = self.at_s + REPLACEMENT_INTERVAL_S;
-        (self.hosts == *hosts && self.replacements >= REPLACEMENTS_MAX && now_s < until_s).then_some(until_s)
+        let is_recent = now_s < until_s && !is_ahead_s(self.at_s, now_s);
+        (self.hosts == *hosts && self.replacements >= REPLACEMENTS_MAX && is_recent).then_some(until_s)
     }
 }
 
@@ -72,6 +74,8 @@ pub struct Record {
     pub message: String,
     pub failed_hosts: Hosts,
     pub order: Option<Placed>,
+    /// The time of the last failure; 0 in the records of 0.1.11.
+    pub failed_s: i64,
 }
 
 /// An order that the CA has accepted. Not `Debug`, because of the key.
@@ -123,6 +127,7 @@ impl Record {
             Failure::Busy { until_s: Some(until_s), .. } => (until_s - now_s).clamp(backoff_s, RETRY_AFTER_S_MAX),
             _ => backoff_s,
         };
+        self.failed_s = now_s;
         self.retry_s = now_s + delay_s;
 
         // Each failure allows one order for the other hosts, and that allows no further one.
@@ -135,6 +140,11 @@ impl Record {
         }
         self.message = format!("{failure}{next}. To fix it, {}", failure.remedy());
     }
+
+    fn may_retry(&self, now_s: i64) -> bool {
+        let failed_s = self.failed_s.max(self.retry_s.saturating_sub(RETRY_AFTER_S_MAX));
+        now_s >= self.retry_s || is_ahead_s(failed_s, now_s)
+    }
 }
 
 /// `suggested_s` is when the CA suggests renewing the held certificate.
@@ -146,7 +156,7 @@ pub fn decide(wish: &Wish, held: &Held, record: &Record, suggested_s: Option<i64
         // A host that was added later must not let the certificate of the others expire.
         let due = held.certificate().filter(|certificate| now_s >= certificate.renewal_s(suggested_s));
         return match due.map(|certificate| &certificate.hosts & &wish.allowed).filter(|hosts| !hosts.is_empty()) {
-            Some(hosts) if now_s >= record.retry_s => Step::Order(hosts),
+            Some(hosts) if record.may_retry(now_s) => Step::Order(hosts),
             Some(_) => Step::Wait { until_s: record.retry_s },
             None => Step::Refuse(obstacle.clone()),
         };
@@ -165,7 +175,7 @@ pub fn decide(wish: &Wish, held: &Held, record: &Record, suggested_s: Option<i64
     if (wish.since_s..wish.since_s + SETTLE_S).contains(&now_s) && record.failures == 0 {
         return Step::Wait { until_s: wish.since_s + SETTLE_S };
     }
-    if now_s >= record.retry_s {
+    if record.may_retry(now_s) {
         return Step::Order(wish.hosts.clone());
     }
 
@@ -291,5 +301,16 @@ mod tests {
         assert_eq!(step(&held("a"), false, 60 * DAY), Some(hosts("a")));
         assert_eq!(step(&held("a b"), false, 60 * DAY), None, "b keeps its valid certificate");
         assert_eq!(step(&held("a b"), false, 81 * DAY), Some(hosts("a")));
+    }
+
+    #[test]
+    fn a_failure_while_the_clock_was_ahead_delays_no_order() {
+        let step = |record: &Record, now_s| decide(&wish("a"), &Held::Nothing, record, None, now_s);
+        let mut record = Record::default();
+        record.fail(&invalid("a"), false, 300 * DAY);
+
+        assert_eq!(step(&record, 300 * DAY - 5), Step::Wait { until_s: record.retry_s });
+        assert_eq!(step(&record, 299 * DAY), Step::Order(hosts("a")));
+        assert_eq!(step(&Record { failed_s: 0, ..record }, DAY), Step::Order(hosts("a")));
     }
 }

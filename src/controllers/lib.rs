@@ -64,6 +64,7 @@ pub mod replicaset;
 pub mod replicationcontroller;
 pub mod revisions;
 pub mod serviceaccounts;
+mod starts;
 pub mod statefulset;
 pub mod volumes;
 pub mod watches;

@@ -7,6 +7,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use super::pods::clock::is_ahead;
 use jiff::{SignedDuration, Timestamp};
 use phalanx_actors::Backoff;
 
@@ -26,7 +27,7 @@ impl Pauses {
     /// When the finished pod in a place may be replaced. `None` means now, and counts as a replacement.
     pub fn replace(&mut self, set: &Key, place: &str, now: Timestamp) -> Option<Timestamp> {
         let (times, last) = self.replaced.entry((Key::clone(set), place.to_owned())).or_insert((0, now));
-        if now.duration_since(*last) > FORGOTTEN_AFTER {
+        if now.duration_since(*last) > FORGOTTEN_AFTER || is_ahead(*last, now) {
             *times = 0;
         }
         if let Some(before) = times.checked_sub(1) {
@@ -58,6 +59,7 @@ mod tests {
         assert_eq!((replace(0), replace(0), replace(1)), (None, Some(at(1)), None));
         assert_eq!((replace(2), replace(3), replace(6)), (Some(at(3)), None, Some(at(7))));
         assert_eq!((replace(4000), replace(4000)), (None, Some(at(4001))));
+        assert_eq!((replace(9), replace(9)), (None, Some(at(10))), "the clock was set back");
         assert_eq!(pauses.replace(&set, "m", at(0)), None, "each place for itself");
         pauses.forget(&set);
         assert_eq!(pauses.replace(&set, "n", at(4000)), None);

@@ -6,6 +6,7 @@
 
 mod capacities;
 pub mod class;
+pub mod clock;
 pub mod devices;
 pub mod failover;
 mod free_volumes;
@@ -23,6 +24,7 @@ pub use failover::{STATEFUL_NAME, is_exclusive, must_run_once};
 pub use phalanx_api::disruption::DISRUPTION_TARGET;
 pub use phalanx_api::kinds::pod_has_ended as has_ended;
 pub use state::{
-    AWAITS_REPLACEMENT, available_at, awaits_replacement, condition, disruption, is_active, is_available, is_finished,
-    is_given_up, is_leaving, is_ready, is_stopped, is_terminating, node_name, phase, to_delete,
+    AWAITS_REPLACEMENT, available_at, available_from, awaits_replacement, condition, disruption, is_active,
+    is_available, is_finished, is_given_up, is_leaving, is_ready, is_stopped, is_terminating, node_name, phase,
+    to_delete,
 };

@@ -100,8 +100,14 @@ pub fn available_at(pod: &Pod, min_ready_seconds: i32) -> Option<Timestamp> {
     since.checked_add(jiff::SignedDuration::from_secs(i64::from(min_ready_seconds))).ok()
 }
 
+/// Like [`available_at`], but a pod whose readiness is dated in the future does not wait for that date.
+pub fn available_from(pod: &Pod, min_ready_seconds: i32, now: Timestamp) -> Option<Timestamp> {
+    let is_ahead = min_ready_seconds > 0 && ready_since(pod).is_some_and(|since| crate::clock::is_ahead(since, now));
+    if is_ahead { Some(now) } else { available_at(pod, min_ready_seconds) }
+}
+
 pub fn is_available(pod: &Pod, min_ready_seconds: i32, now: Timestamp) -> bool {
-    available_at(pod, min_ready_seconds).is_some_and(|at| at <= now)
+    available_from(pod, min_ready_seconds, now).is_some_and(|at| at <= now)
 }
 
 /// The `count` pods of `pods` to delete first. `related` are all pods of the same workload; nodes with more of them
@@ -260,5 +266,7 @@ mod tests {
         assert!(is_available(&pod, 0, at("2026-01-01T00:00:10Z")));
         assert!(!is_available(&pod, 5, at("2026-01-01T00:00:14Z")));
         assert!(is_available(&pod, 5, at("2026-01-01T00:00:15Z")));
+        assert!(!is_available(&pod, 5, at("2026-01-01T00:00:00Z")), "skew");
+        assert!(is_available(&pod, 5, at("2025-01-01T00:00:00Z")), "a clock was ahead");
     }
 }

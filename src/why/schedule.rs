@@ -7,6 +7,7 @@ use jiff::tz::{TimeZone, TimeZoneDatabase};
 use phalanx_api::kinds::{Schedule, ZoneError, time_zone};
 use phalanx_api::meta;
 use phalanx_api::quantity::human_duration;
+use phalanx_pods::clock::is_ahead;
 use serde_json::Value;
 
 use crate::disk_space;
@@ -28,7 +29,7 @@ pub fn findings(object: &Value, facts: &Facts) -> Vec<Finding> {
     }
     let mut found = Vec::new();
     let last = parse_time(&object["status"]["lastScheduleTime"]);
-    let is_due = last.is_some_and(|last| schedule.last(last, facts.now, &zone).is_some());
+    let is_due = last.is_some_and(|last| is_ahead(last, facts.now) || schedule.last(last, facts.now, &zone).is_some());
     if let Some(running) = list_at(object, "/status/active").first()
         && is_due
         && object["spec"]["concurrencyPolicy"] == "Forbid"
@@ -47,17 +48,24 @@ pub fn findings(object: &Value, facts: &Facts) -> Vec<Finding> {
 /// Whether a job is due and none is running.
 pub fn is_late(object: &Value, now: Timestamp) -> bool {
     let Ok((schedule, zone)) = times(object, jiff::tz::db()) else { return false };
-    let last = parse_time(&object["status"]["lastScheduleTime"]);
-    let last = last.or_else(|| parse_time(&object["metadata"]["creationTimestamp"]));
-    let is_due = last.is_some_and(|last| schedule.last(last, now, &zone).is_some());
+    let is_due = done_until(object).is_some_and(|last| schedule.last(last, now, &zone).is_some());
     is_due && object["spec"]["suspend"] != true && list_at(object, "/status/active").is_empty()
 }
 
 /// A sentence that reports when the next job starts.
 pub fn well(object: &Value, now: Timestamp) -> Option<String> {
     let (schedule, zone) = times(object, jiff::tz::db()).ok()?;
-    let next = schedule.next(now, &zone)?;
+
+    // The controller does not repeat a time that a server with a slightly faster clock has served.
+    let done = done_until(object).filter(|done| !is_ahead(*done, now));
+    let next = done.and_then(|done| schedule.next(done, &zone)).filter(|next| *next > now);
+    let next = next.or_else(|| schedule.next(now, &zone))?;
     Some(format!("Its next job starts in {}.", human_duration(next.as_second() - now.as_second())))
+}
+
+/// The recorded time up to which the schedule needs no job.
+fn done_until(object: &Value) -> Option<Timestamp> {
+    parse_time(&object["status"]["lastScheduleTime"]).or_else(|| parse_time(&object["metadata"]["creationTimestamp"]))
 }
 
 /// Parses the schedule and its time zone, which defaults to UTC.
@@ -89,8 +97,9 @@ fn last_failure(object: &Value, facts: &Facts) -> Option<Finding> {
     let uid = str_at(object, "/metadata/uid");
     let is_own = |job: &&Value| meta::controller(job).is_some_and(|owner| owner["uid"] == uid);
     let jobs = facts.others("Job")?.iter().filter(is_own);
-    let newest =
-        jobs.max_by_key(|job| (parse_time(&job["metadata"]["creationTimestamp"]), text::name(job).to_owned()))?;
+    let created =
+        |job: &Value| parse_time(&job["metadata"]["creationTimestamp"]).filter(|at| !is_ahead(*at, facts.now));
+    let newest = jobs.max_by_key(|job| (created(job), text::name(job).to_owned()))?;
     let failed = condition(newest, "Failed")?;
     let job = named(newest);
     Some(
@@ -118,5 +127,16 @@ mod tests {
             said.contains("this machine has no") && said.contains("tzdata") && !said.contains("timeZone"),
             "{said}"
         );
+    }
+
+    #[test]
+    fn the_next_start_is_the_one_that_the_controller_will_choose() {
+        let next = |last: &str| {
+            let object = json!({"spec": {"schedule": "0 * * * *"}, "status": {"lastScheduleTime": last}});
+            well(&object, "2026-01-01T11:59:00Z".parse().unwrap()).unwrap()
+        };
+
+        assert_eq!(next("2026-01-01T12:00:00Z"), "Its next job starts in 61m.");
+        assert_eq!(next("2027-01-01T12:00:00Z"), "Its next job starts in 60s.");
     }
 }

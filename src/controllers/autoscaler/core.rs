@@ -14,6 +14,7 @@ use k8s_openapi::api::autoscaling::v2::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::metrics::{Proposal, Tolerance, Unknown};
+use crate::pods::clock::is_ahead;
 use crate::pods::requests::milli;
 
 /// The default stabilization window for scaling down.
@@ -41,7 +42,7 @@ impl History {
 
     fn forget(&mut self, now: Timestamp) {
         for list in [&mut self.recommended, &mut self.changed] {
-            list.retain(|(at, _)| now.duration_since(*at) <= MEMORY);
+            list.retain(|(at, _)| now.duration_since(*at) <= MEMORY && !is_ahead(*at, now));
         }
     }
 

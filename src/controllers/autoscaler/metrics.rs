@@ -15,6 +15,7 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use phalanx_agent_api::usage::{ContainerUsage, NodeUsage};
 
+use crate::pods::clock::is_ahead;
 use crate::pods::{self, pod_level, requests::milli};
 
 /// Within this time of its start, a pod counts only while it is ready, because startup usage is not representative.
@@ -228,7 +229,7 @@ fn works(pod: &Pod, measured: Option<&Measured>, now: Timestamp) -> bool {
     let Some((ready, start)) = pods::condition(pod, "Ready").zip(start) else { return false };
     let is_ready = ready.status == "True";
     let changed = ready.last_transition_time.as_ref().map_or(start, |at| at.0);
-    if now.duration_since(start) < STARTING {
+    if now.duration_since(start) < STARTING && !is_ahead(start, now) {
         return is_ready && measured.is_some_and(|measured| measured.since >= changed);
     }
     is_ready || changed.duration_since(start) > NEVER_READY

@@ -18,6 +18,7 @@ use phalanx_objects::EventType;
 
 use crate::job::facts::over;
 use crate::ownership::{controller_reference, revision_of};
+use crate::pods::clock::is_ahead;
 
 /// The annotation with a Job's scheduled time.
 pub const SCHEDULED: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
@@ -40,13 +41,13 @@ pub struct Plan {
     pub again_at: Option<Timestamp>,
 }
 
-/// Plans one pass. `jobs` are the CronJob's own. `changed` is when its schedule last changed, if known; earlier times
-/// do not count as missed.
+/// Plans one pass. `jobs` are the CronJob's own. `changed` is when its schedule last changed, or when its record was
+/// found to be in the future. Earlier times do not count as missed.
 pub fn plan(cron: &CronJob, jobs: &[Arc<Job>], changed: Option<Timestamp>, now: Timestamp) -> Plan {
-    let mut plan = Plan { delete: surplus(&cron.spec, jobs), ..Plan::default() };
+    let mut plan = Plan { delete: surplus(&cron.spec, jobs, now), ..Plan::default() };
     // A Job that was created manually (`kubectl create job --from`) neither blocks the schedule nor is replaced.
     let running: Vec<&Arc<Job>> = jobs.iter().filter(|job| over(job).is_none() && made_for(job).is_some()).collect();
-    plan.status = status(cron, jobs, &running);
+    plan.status = status(cron, jobs, &running, changed, now);
     for active in cron.status.iter().flat_map(|status| status.active.iter().flatten()) {
         if !jobs.iter().any(|job| job.metadata.name == active.name && job.metadata.uid == active.uid) {
             let message = format!("Active job went missing: {}", active.name.as_deref().unwrap_or_default());
@@ -71,9 +72,8 @@ pub fn plan(cron: &CronJob, jobs: &[Arc<Job>], changed: Option<Timestamp>, now: 
             return plan;
         }
     };
-    let done = plan.status.last_schedule_time.as_ref().or(cron.metadata.creation_timestamp.as_ref());
-    let done = done.map_or(now, |at| at.0);
-    let done = changed.map_or(done, |changed| changed.max(done));
+    let done = done_until(cron, Some(&plan.status)).filter(|done| !is_ahead(*done, now));
+    let done = done.max(changed).unwrap_or(now);
     let last = schedule.last(done, now, &zone);
     plan.again_at = schedule.next(last.unwrap_or(done), &zone);
     let start = cron.spec.starting_deadline_seconds.and_then(|seconds| {
@@ -109,27 +109,52 @@ pub fn plan(cron: &CronJob, jobs: &[Arc<Job>], changed: Option<Timestamp>, now: 
     plan
 }
 
+/// The recorded time up to which the schedule needs no Job.
+pub(super) fn done_until(cron: &CronJob, status: Option<&CronJobStatus>) -> Option<Timestamp> {
+    let scheduled = status.and_then(|status| status.last_schedule_time.as_ref());
+    scheduled.or(cron.metadata.creation_timestamp.as_ref()).map(|at| at.0)
+}
+
 /// The CronJob's time zone. The default is UTC, because servers may be in different zones.
 fn zone(spec: &CronJobSpec) -> Result<TimeZone, String> {
     let Some(name) = &spec.time_zone else { return Ok(TimeZone::UTC) };
     time_zone(jiff::tz::db(), name).map_err(|why| format!("invalid timeZone: {name:?}: {why}"))
 }
 
-fn status(cron: &CronJob, jobs: &[Arc<Job>], running: &[&Arc<Job>]) -> CronJobStatus {
+fn status(
+    cron: &CronJob,
+    jobs: &[Arc<Job>],
+    running: &[&Arc<Job>],
+    changed: Option<Timestamp>,
+    now: Timestamp,
+) -> CronJobStatus {
     let old = cron.status.clone().unwrap_or_default();
-    let ends = jobs.iter().filter_map(|job| job.status.as_ref()?.completion_time.clone());
+    let ends = jobs.iter().filter_map(|job| job.status.as_ref()?.completion_time.as_ref()).map(|at| at.0);
+    let scheduled = jobs.iter().filter_map(|job| made_for(job)).filter(|at| *at <= now);
     let mut running = running.to_vec();
     running.sort_by_key(|job| (job.metadata.creation_timestamp.as_ref().map(|at| at.0), job.metadata.name.clone()));
     let active: Vec<ObjectReference> = running.into_iter().map(|job| reference(job)).collect();
     CronJobStatus {
         active: (!active.is_empty()).then_some(active),
-        last_schedule_time: later(old.last_schedule_time, jobs.iter().filter_map(|job| made_for(job).map(Time))),
-        last_successful_time: later(old.last_successful_time, ends),
+        last_schedule_time: later(old.last_schedule_time, scheduled, changed, now),
+        last_successful_time: later(old.last_successful_time, ends, changed, now),
     }
 }
 
-fn later(known: Option<Time>, more: impl Iterator<Item = Time>) -> Option<Time> {
-    known.into_iter().chain(more).max_by_key(|time| time.0)
+/// The latest time. One in the future stays until a time after `changed` replaces it: if it is the clock that is wrong,
+/// the last Job must not run again after the correction.
+fn later(
+    known: Option<Time>,
+    more: impl Iterator<Item = Timestamp>,
+    changed: Option<Timestamp>,
+    now: Timestamp,
+) -> Option<Time> {
+    let latest = more.filter(|at| !is_ahead(*at, now)).max();
+
+    match known.map(|at| at.0) {
+        Some(known) if is_ahead(known, now) && latest > changed => latest.map(Time),
+        known => known.max(latest).map(Time),
+    }
 }
 
 fn reference(job: &Job) -> ObjectReference {
@@ -149,7 +174,7 @@ fn made_for(job: &Job) -> Option<Timestamp> {
 }
 
 /// The oldest finished Jobs beyond the history limits.
-fn surplus(spec: &CronJobSpec, jobs: &[Arc<Job>]) -> Vec<Arc<Job>> {
+fn surplus(spec: &CronJobSpec, jobs: &[Arc<Job>], now: Timestamp) -> Vec<Arc<Job>> {
     let mut surplus = Vec::new();
     for (end, limit) in [("Complete", spec.successful_jobs_history_limit), ("Failed", spec.failed_jobs_history_limit)] {
         let Some(limit) = limit else { continue };
@@ -159,8 +184,9 @@ fn surplus(spec: &CronJobSpec, jobs: &[Arc<Job>]) -> Vec<Arc<Job>> {
             .collect();
         over.sort_by_key(|job| {
             let start = job.status.as_ref().and_then(|status| status.start_time.as_ref()).map(|at| at.0);
-            // Jobs that never started are deleted last.
-            (start.is_none(), start, revision_of(&job.metadata))
+            // Jobs that never started are deleted last. Those from the future would push out every new one.
+            let is_past = start.is_some_and(|start| !is_ahead(start, now));
+            (start.is_none(), is_past, start, revision_of(&job.metadata))
         });
         let count = over.len().saturating_sub(usize::try_from(limit).unwrap_or(0));
         surplus.extend(over.into_iter().take(count).cloned());
@@ -299,6 +325,45 @@ mod tests {
         let plan = plan(&cron, &jobs, at("2026-01-01T00:20:00Z"));
         assert_eq!(names(&plan.delete), ["1", "2", "4"]);
         assert_eq!(plan.status.last_successful_time, Some(Time(at("2026-01-01T00:03:00Z"))));
+    }
+
+    #[test]
+    fn the_schedule_continues_after_a_clock_was_ahead() {
+        let future = at("2026-06-01T00:00:00Z");
+        let mut cron = cron(json!({"successfulJobsHistoryLimit": 1}));
+        let early = Arc::new(ended(job(&cron, future, &TimeZone::UTC), "Complete", future));
+        let noticed = at("2025-01-01T00:05:00Z");
+        let due = at("2025-01-01T00:10:00Z");
+
+        // First with only its creation in the future, and then with a run as well.
+        for mut jobs in [vec![], vec![early]] {
+            cron.status = Some(plan(&cron, &jobs, future).status);
+            let waiting = super::plan(&cron, &jobs, Some(noticed), noticed);
+            assert_eq!((waiting.create, waiting.again_at), (None, Some(due)));
+
+            let from_the_future = jobs.clone();
+            let created = super::plan(&cron, &jobs, Some(noticed), due).create.unwrap();
+            jobs.push(Arc::new(ended(created, "Complete", due)));
+            let next = super::plan(&cron, &jobs, Some(noticed), due);
+            assert_eq!((next.create, next.delete), (None, from_the_future));
+            assert_eq!(next.status.last_schedule_time, Some(Time(due)));
+            assert_eq!(next.status.last_successful_time, Some(Time(due)));
+        }
+    }
+
+    #[test]
+    fn neither_skew_nor_a_clock_that_is_briefly_behind_repeats_a_job() {
+        let ran = at("2026-02-01T00:00:00Z");
+
+        for behind in ["2026-01-31T23:58:00Z", "2026-01-20T12:00:00Z", "1970-01-01T00:00:20Z"].map(at) {
+            let mut cron = cron(json!({"schedule": "@daily"}));
+            let jobs = [Arc::new(job(&cron, at("2026-01-10T00:00:00Z"), &TimeZone::UTC))];
+            cron.status = Some(CronJobStatus { last_schedule_time: Some(Time(ran)), ..CronJobStatus::default() });
+
+            let wrong = super::plan(&cron, &jobs, is_ahead(ran, behind).then_some(behind), behind);
+            cron.status = Some(wrong.status);
+            assert_eq!((wrong.create, plan(&cron, &jobs, ran).create), (None, None), "{behind}");
+        }
     }
 
     #[test]

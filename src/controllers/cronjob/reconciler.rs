@@ -11,13 +11,15 @@ use parking_lot::Mutex;
 use super::core::{self, Plan};
 use crate::index::Index;
 use crate::ownership::{controller_of, key_of};
+use crate::pods::clock::is_ahead;
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
+use crate::starts::Starts;
 use crate::watches::{Synced, Watches, feed};
 use crate::writer::{Writer, is_namespace_terminating, until};
 use phalanx_objects::{DeleteOptions, Deleted, EventType, InformerEvent, Propagation};
 
 /// The longest wait for the next scheduled time, because timers do not notice a clock change or a suspend.
-const CLOCK_CHECK: Duration = Duration::from_secs(60);
+const CLOCK_CHECK: Duration = Duration::from_secs(10);
 
 /// The controller of CronJobs.
 pub struct CronJobs {
@@ -28,13 +30,14 @@ pub struct CronJobs {
     /// When each schedule was changed. A new leader does not know that, and may start a Job for an earlier time, as
     /// Kubernetes does.
     changed: Mutex<HashMap<Key, Timestamp>>,
+    starts: Starts,
     synced: Synced,
 }
 
 impl CronJobs {
     pub fn new(writer: Writer, watches: Watches) -> CronJobs {
         let (crons, jobs, changed) = (Mutex::default(), Mutex::default(), Mutex::default());
-        CronJobs { writer, watches, crons, jobs, changed, synced: Synced::of(2) }
+        CronJobs { writer, watches, crons, jobs, changed, starts: Starts::default(), synced: Synced::of(2) }
     }
 
     fn on_cron(&self, event: &InformerEvent<CronJob>, keys: &mut Vec<Key>) {
@@ -149,6 +152,7 @@ impl Reconciler for CronJobs {
         let cron = self.crons.lock().get(&key).cloned();
         let Some(cron) = cron else {
             self.changed.lock().remove(&key);
+            self.starts.forget(&key);
             return Ok(Next::Gone);
         };
         let jobs = {
@@ -156,8 +160,17 @@ impl Reconciler for CronJobs {
             jobs.expire(Instant::now());
             jobs.owned_by(cron.metadata.uid.as_deref().unwrap_or_default())
         };
-        let (changed, now) = (self.changed.lock().get(&key).copied(), Timestamp::now());
-        let plan = core::plan(&cron, &jobs, changed, now);
+
+        let now = Timestamp::now();
+        let changed = self.changed.lock().get_mut(&key).map(|changed| {
+            if is_ahead(*changed, now) {
+                *changed = now;
+            }
+            *changed
+        });
+        let restarted = self.starts.replacement(&key, core::done_until(&cron, cron.status.as_ref()), now);
+
+        let plan = core::plan(&cron, &jobs, changed.max(restarted), now);
         let again_at = plan.again_at;
         self.carry_out(&cron, plan).await?;
         Ok(again_at.map_or(Next::Settled, |at| Next::After(until(at, now).min(CLOCK_CHECK))))

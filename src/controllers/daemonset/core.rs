@@ -261,7 +261,8 @@ impl<'a> Pass<'a> {
             ready += i32::from(pods::is_ready(pod));
             available += i32::from(self.is_available(pod));
             for pod in &place.pods {
-                let at = pods::available_at(pod, self.min_ready_seconds(pod)).filter(|at| *at > self.view.now);
+                let at = pods::available_from(pod, self.min_ready_seconds(pod), self.view.now)
+                    .filter(|at| *at > self.view.now);
                 self.plan.again_at = self.plan.again_at.into_iter().chain(at).min();
             }
         }

@@ -23,6 +23,8 @@ use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::revisions::Revisions;
 use crate::revisions::core::{POD_REVISION, name};
 use crate::revisions::probation::Probation;
+use crate::revisions::rollback::waits_since;
+use crate::starts::{Starts, wall_time};
 use crate::watches::{Synced, Watches, feed};
 use crate::writer::{Writer, until};
 use phalanx_api::Status;
@@ -40,7 +42,8 @@ pub struct DaemonSets {
     revisions: Revisions,
     pauses: Mutex<Pauses>,
     /// When the controller started.
-    since: Timestamp,
+    since: Instant,
+    starts: Starts,
     synced: Synced,
 }
 
@@ -54,7 +57,8 @@ impl DaemonSets {
             sets: Mutex::default(),
             nodes: Mutex::default(),
             pauses: Mutex::default(),
-            since: Timestamp::now(),
+            since: Instant::now(),
+            starts: Starts::default(),
             synced: Synced::of(4),
         }
     }
@@ -129,7 +133,9 @@ impl DaemonSets {
         self.revisions.prune(&known, spec.revision_history_limit, in_use).await?;
         let nodes: Vec<Arc<Node>> = self.nodes.lock().all().cloned().collect();
         let (way, now) = (rollback::way(set, &newest, &known), Timestamp::now());
-        let (pods, way, since) = (claimed.own.as_slice(), way.as_ref(), self.since);
+        let (pods, way) = (claimed.own.as_slice(), way.as_ref());
+        let restarted = self.starts.replacement(&key_of(&set.metadata).into(), waits_since(pods), now);
+        let since = restarted.unwrap_or_else(|| wall_time(self.since, now));
         let mut plan = core::plan(&View { set, hash: &hash, pods, nodes: &nodes, way, collisions, since, now });
 
         if let Some(probation) = Probation::of(&set.metadata).filter(|_| plan.rollback.is_none())
@@ -211,6 +217,7 @@ impl Reconciler for DaemonSets {
         self.synced.wait().await;
         let Some(set) = self.sets.lock().get(&key).cloned() else {
             self.pauses.lock().forget(&key);
+            self.starts.forget(&key);
             return Ok(Next::Gone);
         };
         let Some(spec) = set.spec.as_ref().filter(|_| set.metadata.deletion_timestamp.is_none()) else {

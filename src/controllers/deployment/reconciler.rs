@@ -20,6 +20,7 @@ use crate::ownership::{controller_of, is_controlled_by, selects};
 use crate::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler, Urgency};
 use crate::revisions::probation::was_complete;
 use crate::revisions::rollback::is_wanted;
+use crate::starts::wall_time;
 use crate::watches::{Synced, Watches, feed};
 use crate::writer::{Writer, is_namespace_terminating, until};
 use phalanx_api::{Patch, Status};
@@ -34,7 +35,7 @@ pub struct Deployments {
     sets: Mutex<Index<ReplicaSet>>,
     pods: Mutex<Index<Pod>>,
     /// When the controller started.
-    since: Timestamp,
+    since: Instant,
     synced: Synced,
 }
 
@@ -46,7 +47,7 @@ impl Deployments {
             deployments: Mutex::default(),
             sets: Mutex::default(),
             pods: Mutex::default(),
-            since: Timestamp::now(),
+            since: Instant::now(),
             synced: Synced::of(3),
         }
     }
@@ -123,7 +124,7 @@ impl Deployments {
         let pods = self.pods.lock();
         let pods: Vec<Arc<Pod>> =
             candidates.iter().flat_map(|set| pods.owned_by(set.metadata.uid.as_deref().unwrap_or_default())).collect();
-        let plan = core::plan(&deployment, &candidates, &pods, (self.since, now));
+        let plan = core::plan(&deployment, &candidates, &pods, (wall_time(self.since, now), now));
         Some((deployment, plan))
     }
 

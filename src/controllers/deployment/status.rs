@@ -7,6 +7,7 @@ use k8s_openapi::api::apps::v1::{Deployment, DeploymentCondition, DeploymentStat
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::rollout::{desired, max_unavailable, replicas};
+use crate::pods::clock::is_ahead;
 use crate::revisions::probation::Probation;
 
 pub const AVAILABLE: &str = "Available";
@@ -190,9 +191,23 @@ pub fn after_rollout(
         let message = format!("{subject} has timed out progressing.");
         set_condition(&mut status, PROGRESSING, "False", TIMED_OUT, message, now);
     }
+    restart_future_wait(deployment, &mut status, now);
     adopt_replica_failure(&mut status, sets, new, now);
     status.conditions = status.conditions.filter(|conditions| !conditions.is_empty());
     status
+}
+
+/// Starts the progress deadline or the probation again, if it would count from a time in the future.
+fn restart_future_wait(deployment: &Deployment, status: &mut DeploymentStatus, now: Timestamp) {
+    if stuck_at(deployment, status).is_none() && Probation::of(&deployment.metadata).is_none() {
+        return;
+    }
+
+    let progressing = status.conditions.iter_mut().flatten().find(|condition| condition.type_ == PROGRESSING);
+    let updated = progressing.and_then(|condition| condition.last_update_time.as_mut());
+    if let Some(updated) = updated.filter(|updated| is_ahead(updated.0, now)) {
+        *updated = Time(now);
+    }
 }
 
 /// Copies the ReplicaFailure condition of the new set, or else of any set, to the Deployment.

@@ -15,19 +15,22 @@ use crate::index::Index;
 use crate::ownership::key_of;
 use crate::pods::DISRUPTION_TARGET;
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
+use crate::starts::Starts;
 use crate::watches::{Watches, feed};
 use crate::writer::{Writer, until};
+use phalanx_api::disruption::EVICTION_WAIT;
 use phalanx_objects::InformerEvent;
 
 pub struct SparedPods {
     writer: Writer,
     watches: Watches,
     pods: Mutex<Index<Pod>>,
+    starts: Starts,
 }
 
 impl SparedPods {
     pub fn new(writer: Writer, watches: Watches) -> SparedPods {
-        SparedPods { writer, watches, pods: Mutex::default() }
+        SparedPods { writer, watches, pods: Mutex::default(), starts: Starts::default() }
     }
 
     fn on_pod(&self, event: &InformerEvent<Pod>, keys: &mut Vec<Key>) {
@@ -42,6 +45,7 @@ impl SparedPods {
             pods.applied(pod);
         } else if pods.contains(&key) {
             pods.deleted(pod);
+            self.starts.forget(&key);
         } else {
             return;
         }
@@ -65,6 +69,8 @@ impl Reconciler for SparedPods {
         let Some(pod) = self.pods.lock().get(&key).cloned() else { return Ok(Next::Gone) };
         let Some(at) = spared_at(&pod) else { return Ok(Next::Settled) };
         let now = Timestamp::now();
+        let restarted = self.starts.replacement(&key, at.checked_sub(EVICTION_WAIT).ok(), now);
+        let at = restarted.map_or(at, |since| since + EVICTION_WAIT);
         if now < at {
             return Ok(Next::After(until(at, now)));
         }

@@ -13,6 +13,7 @@ use futures::{FutureExt, StreamExt};
 use jiff::{SignedDuration, Timestamp};
 
 use super::requests;
+use crate::pods::clock::is_ahead;
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::writer::Writer;
 use phalanx_api::{Kind, Object, Status, meta};
@@ -81,7 +82,7 @@ impl OldEvents {
     }
 }
 
-/// Whether an event has expired, by its latest timestamp.
+/// Whether an event has expired, by its latest timestamp that is not in the future.
 fn is_over(event: &Object, now: Timestamp) -> bool {
     let times = [
         &event["lastTimestamp"],
@@ -89,8 +90,8 @@ fn is_over(event: &Object, now: Timestamp) -> bool {
         &event["eventTime"],
         &event["metadata"]["creationTimestamp"],
     ];
-    let last = times.into_iter().filter_map(|time| time.as_str()?.parse::<Timestamp>().ok()).max();
-    last.is_some_and(|last| now.duration_since(last) > KEPT)
+    let mut times = times.into_iter().filter_map(|time| time.as_str()?.parse::<Timestamp>().ok()).peekable();
+    times.peek().is_some() && times.all(|time| now.duration_since(time) > KEPT || is_ahead(time, now))
 }
 
 impl Reconciler for OldEvents {
@@ -134,6 +135,8 @@ mod tests {
         });
         assert!(!is_over(&event, at("2026-01-01T06:00:00Z")));
         assert!(is_over(&event, at("2026-01-01T06:00:01Z")));
+        assert!(!is_over(&event, at("2026-01-01T00:30:00Z")), "only its reporter's clock is ahead");
+        assert!(is_over(&event, at("2025-01-01T00:00:00Z")), "it would look recent for a year");
         assert!(!is_over(&json!({"metadata": {}}), at("2026-01-01T06:00:00Z")), "nobody knows how old it is");
     }
 }

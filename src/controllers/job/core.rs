@@ -27,6 +27,7 @@ use super::indexes::Indexes;
 use super::policy::{Verdict, judge, success};
 use super::tally::Tally;
 use crate::pods;
+use crate::pods::clock::is_ahead;
 
 /// The maximum number of pods that one pass creates or deletes for a Job, as in Kubernetes.
 const BURST_PODS: usize = 500;
@@ -90,6 +91,11 @@ impl End {
 
 /// Plans one pass for a Job that has not finished. `all` are its pods.
 pub fn plan(job: &Job, all: &[Arc<Pod>], now: Timestamp) -> Plan {
+    plan_from(job, all, None, now)
+}
+
+/// Like [`plan`]. `restarted` replaces the Job's start time for its deadline, because that field is immutable.
+pub(super) fn plan_from(job: &Job, all: &[Arc<Pod>], restarted: Option<Timestamp>, now: Timestamp) -> Plan {
     let mut plan = Plan { status: job.status.clone().unwrap_or_default(), ..Plan::default() };
     let Some(spec) = &job.spec else { return plan };
     let is_suspended = spec.suspend == Some(true);
@@ -98,7 +104,7 @@ pub fn plan(job: &Job, all: &[Arc<Pod>], now: Timestamp) -> Plan {
     }
     let tally = Tally::of(job, spec, all);
     let running: Vec<Arc<Pod>> = all.iter().filter(|pod| pods::is_active(pod) && is_tracked(pod)).cloned().collect();
-    let deadline = if is_suspended { None } else { deadline(spec, &plan.status) };
+    let deadline = if is_suspended { None } else { deadline(spec, &plan.status, restarted) };
     let is_late = deadline.is_some_and(|at| at <= now);
     let mut kept = HashMap::new();
     let end = End::known(job).or_else(|| ended(spec, &tally, &running, is_late));
@@ -134,8 +140,8 @@ pub fn plan(job: &Job, all: &[Arc<Pod>], now: Timestamp) -> Plan {
 }
 
 /// When the Job exceeds `activeDeadlineSeconds`.
-fn deadline(spec: &JobSpec, status: &JobStatus) -> Option<Timestamp> {
-    let start = status.start_time.as_ref()?.0;
+fn deadline(spec: &JobSpec, status: &JobStatus, restarted: Option<Timestamp>) -> Option<Timestamp> {
+    let start = restarted.unwrap_or(status.start_time.as_ref()?.0);
     start.checked_add(SignedDuration::from_secs(spec.active_deadline_seconds?)).ok()
 }
 
@@ -234,14 +240,14 @@ fn manage(
         }
         None => true,
     };
-    let may_any = spec.backoff_limit_per_index.is_some() || may_start(pause(all));
+    let may_any = spec.backoff_limit_per_index.is_some() || may_start(pause(all, now));
     if may_any && is_indexed(spec) {
         let taken = tally.completed.with(running.iter().chain(ending).filter_map(|pod| index_of(pod)));
         let open = taken.missing(spec.completions.unwrap_or(0)).filter(|index| !tally.failed_indexes.contains(*index));
         let attempts = open.filter_map(|index| {
             let before = to_replace.get(&index);
             let failures = spec.backoff_limit_per_index.map(|_| before.map_or((0, 0), |pod| failures(spec, pod)));
-            may_start(before.and_then(|pod| pause_of(pod))).then_some(Attempt { index: Some(index), failures })
+            may_start(before.and_then(|pod| pause_of(pod, now))).then_some(Attempt { index: Some(index), failures })
         });
         plan.create = attempts.take(missing).collect();
     } else if may_any {
@@ -282,19 +288,25 @@ fn failures(spec: &JobSpec, pod: &Pod) -> (i32, i32) {
 }
 
 /// The end of the backoff for the failures since the last success.
-fn pause(all: &[Arc<Pod>]) -> Option<Timestamp> {
+fn pause(all: &[Arc<Pod>], now: Timestamp) -> Option<Timestamp> {
     let ends = |phase| all.iter().filter(move |pod| pods::phase(pod) == phase);
-    let last_success = ends("Succeeded").filter_map(|pod| ended_at(pod)).max();
-    let failures = ends("Failed").filter(|pod| !is_disrupted(pod)).filter_map(|pod| ended_at(pod));
+    let last_success = ends("Succeeded").filter_map(|pod| past_end(pod, now)).max();
+    let failures = ends("Failed").filter(|pod| !is_disrupted(pod)).filter_map(|pod| past_end(pod, now));
     let failures: Vec<Timestamp> = failures.filter(|at| last_success.is_none_or(|success| *at > success)).collect();
     after(failures.iter().max().copied()?, failures.len() - 1)
 }
 
 /// The end of the backoff for a failed pod's index.
-fn pause_of(pod: &Pod) -> Option<Timestamp> {
+fn pause_of(pod: &Pod, now: Timestamp) -> Option<Timestamp> {
     let (counted, ignored) = failures_before(pod);
     let before = usize::try_from(counted.saturating_add(ignored)).unwrap_or(0);
-    if is_disrupted(pod) { None } else { after(ended_at(pod)?, before) }
+    if is_disrupted(pod) { None } else { after(past_end(pod, now)?, before) }
+}
+
+/// When a pod ended. If only its node's clock is ahead, its creation time still provides a backoff.
+fn past_end(pod: &Pod, now: Timestamp) -> Option<Timestamp> {
+    let created = pod.metadata.creation_timestamp.as_ref().map(|at| at.0);
+    ended_at(pod).into_iter().chain(created).find(|at| !is_ahead(*at, now))
 }
 
 fn after(end: Timestamp, failures_before: usize) -> Option<Timestamp> {
@@ -350,10 +362,24 @@ fn set_condition(
     !is_same
 }
 
+/// The recorded time from which a finished Job's TTL counts, or a running Job's deadline.
+pub(super) fn waits_since(job: &Job) -> Option<Timestamp> {
+    let since = match over(job) {
+        Some(end) => &end.last_transition_time,
+        None => &job.status.as_ref()?.start_time,
+    };
+    since.as_ref().map(|at| at.0)
+}
+
 /// When a finished Job is to be deleted.
 pub fn expires_at(job: &Job) -> Option<Timestamp> {
+    expires_from(job, None)
+}
+
+/// Like [`expires_at`]. `restarted` replaces the time at which the Job finished.
+pub(super) fn expires_from(job: &Job, restarted: Option<Timestamp>) -> Option<Timestamp> {
     let ttl = job.spec.as_ref()?.ttl_seconds_after_finished?;
-    let end = over(job)?.last_transition_time.as_ref()?.0;
+    let end = restarted.unwrap_or(over(job)?.last_transition_time.as_ref()?.0);
     end.checked_add(SignedDuration::from_secs(i64::from(ttl))).ok()
 }
 

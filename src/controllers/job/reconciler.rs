@@ -24,6 +24,7 @@ use crate::ownership::{Claim, claim, controller_reference, is_controlled_by, key
 use crate::pods;
 use crate::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler};
 use crate::replicaset::core::Failure;
+use crate::starts::Starts;
 use crate::watches::{Synced, Watches, feed};
 use crate::writer::{Writer, until};
 use phalanx_api::{LabelSelector, Patch, Status};
@@ -42,13 +43,22 @@ pub struct Jobs {
     pods: Members,
     /// The pods with the finalizer, by the Job that must count them, whether or not it exists.
     tracked: Mutex<HashMap<String, HashSet<String>>>,
+    starts: Starts,
     synced: Synced,
 }
 
 impl Jobs {
     pub fn new(writer: Writer, watches: Watches) -> Jobs {
         let pods = Members::new(writer.clone(), "Job");
-        Jobs { writer, watches, jobs: Mutex::default(), pods, tracked: Mutex::default(), synced: Synced::of(2) }
+        Jobs {
+            writer,
+            watches,
+            jobs: Mutex::default(),
+            pods,
+            tracked: Mutex::default(),
+            starts: Starts::default(),
+            synced: Synced::of(2),
+        }
     }
 
     fn on_job(&self, event: &InformerEvent<Job>, keys: &mut Vec<Key>) {
@@ -258,8 +268,8 @@ impl Jobs {
     }
 
     /// Deletes a Job whose `ttlSecondsAfterFinished` has passed, or returns when it will.
-    async fn expire(&self, job: &Job, now: Timestamp) -> Result<Next, ReconcileError> {
-        match core::expires_at(job) {
+    async fn expire(&self, job: &Job, restarted: Option<Timestamp>, now: Timestamp) -> Result<Next, ReconcileError> {
+        match core::expires_from(job, restarted) {
             _ if job.metadata.deletion_timestamp.is_some() => Ok(Next::Settled),
             None => Ok(Next::Settled),
             Some(at) if at > now => Ok(Next::After(until(at, now))),
@@ -305,14 +315,16 @@ impl Reconciler for Jobs {
         self.synced.wait().await;
         let job = self.jobs.lock().get(&key).cloned();
         let Some(job) = job else {
+            self.starts.forget(&key);
             return self.free(&key).await;
         };
         let now = Timestamp::now();
+        let restarted = self.starts.replacement(&key, core::waits_since(&job), now);
         if over(&job).is_some() {
             if !is_foreign(&job) {
                 self.untrack(&self.strays(&key, Some(&job))).await?;
             }
-            return self.expire(&job, now).await;
+            return self.expire(&job, restarted, now).await;
         }
         if is_foreign(&job) {
             return Ok(Next::Settled);
@@ -320,7 +332,7 @@ impl Reconciler for Jobs {
         let owned = self.claim(&job).await?;
         self.untrack(&self.strays(&key, Some(&job))).await?;
         let owned = self.certain(&job, owned).await?;
-        let mut plan = core::plan(&job, &owned, now);
+        let mut plan = core::plan_from(&job, &owned, restarted, now);
         let (allowed, paced) = crate::pacing::allowance(plan.create.len(), &owned, now);
         plan.create.truncate(allowed);
         self.carry_out(&job, &plan).await?;

@@ -11,6 +11,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use serde_json::{Value, json};
 
 use crate::pods;
+use crate::pods::clock::Start;
 pub use phalanx_failover::taints::*;
 pub use phalanx_pods::class::is_shared;
 use phalanx_pods::requests::{MEMORY_PRESSURE, Tolerates};
@@ -71,7 +72,7 @@ pub struct Evictions {
 
 /// Since when the NoExecute taints of a node count, by key and value.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Seen(HashMap<(String, Option<String>), Timestamp>);
+pub struct Seen(HashMap<(String, Option<String>), Start>);
 
 impl Seen {
     /// Records a node's current taints. If the node was seen before (`is_known`), a new taint counts from now, because
@@ -82,12 +83,12 @@ impl Seen {
             .collect();
         self.0.retain(|taint, _| present.contains_key(taint));
         for (taint, since) in present {
-            self.0.entry(taint).or_insert(since);
+            self.0.entry(taint).or_insert(Start::new(since)).observe(now);
         }
     }
 
     pub fn since(&self, taint: &Taint) -> Option<Timestamp> {
-        self.0.get(&Self::name_of(taint)).copied()
+        self.0.get(&Self::name_of(taint)).map(Start::effective)
     }
 
     pub fn is_empty(&self) -> bool {
@@ -290,5 +291,8 @@ mod tests {
         seen.note(&tainted, false, at(0));
         seen.note(&tainted, true, at(1));
         assert_eq!(since(&seen, &tainted), [Some(at(-60))]);
+        seen.note(&tainted, true, at(-9_000));
+        seen.note(&tainted, true, at(-8_000));
+        assert_eq!(since(&seen, &tainted), [Some(at(-9_000))], "the clock was set back");
     }
 }

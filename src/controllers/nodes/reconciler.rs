@@ -312,6 +312,8 @@ impl Reconciler for Nodes {
             self.watches.singles.watch(&key, Vec::new());
             return Ok(Next::Gone);
         };
+        // The clock may have been set back since the last event.
+        self.note_taints(&key, &node, true, now);
         // Never older than the node, on whose revision removals are conditional.
         let contact = Contact { confirms_pods: core::confirms_pods(&node), ..self.outages.lock().contact(&key) };
         if core::marked_short(&node, now).is_some() {

@@ -7,6 +7,7 @@ pub mod core;
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Instant;
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -17,6 +18,7 @@ use super::nodes::Bound;
 use super::ownership::key_of;
 use super::pods::node_name;
 use super::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
+use super::starts::wall_time;
 use super::watches::{Synced, Watches, feed};
 use super::writer::{Writer, until};
 use phalanx_api::Status;
@@ -29,7 +31,7 @@ pub struct Orphans {
     nodes: Mutex<Index<Node>>,
     pods: Mutex<Bound>,
     /// When each node was first found missing. Resets when the controller restarts, as in Kubernetes.
-    absent: Mutex<HashMap<Key, Timestamp>>,
+    absent: Mutex<HashMap<Key, Instant>>,
     absent_max: SignedDuration,
     synced: Synced,
 }
@@ -117,8 +119,8 @@ impl Reconciler for Orphans {
             return Ok(Next::Gone);
         }
         let now = Timestamp::now();
-        let since = *self.absent.lock().entry(Arc::clone(&key)).or_insert(now);
-        let due = since.saturating_add(self.absent_max).unwrap_or(Timestamp::MAX);
+        let since = *self.absent.lock().entry(Arc::clone(&key)).or_insert_with(Instant::now);
+        let due = wall_time(since, now).saturating_add(self.absent_max).unwrap_or(Timestamp::MAX);
         if now < due {
             return Ok(Next::After(until(due, now)));
         }

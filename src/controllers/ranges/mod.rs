@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::pods::clock::is_ahead;
 use futures::StreamExt;
 use jiff::Timestamp;
 use parking_lot::Mutex;
@@ -157,7 +158,7 @@ impl Reconciler for Ranges {
             }
             return Ok(Next::After(CHECK_AGAIN));
         }
-        if !left.is_zero() {
+        if !left.is_zero() && !is_ahead(deleted, now) {
             return Ok(Next::After(left));
         }
         let kept: Vec<&str> = finalizers.into_iter().filter(|own| *own != SERVICE_CIDR_PROTECTION).collect();

@@ -20,6 +20,7 @@ use phalanx_actors::Backoff;
 use crate::deployment::template::{DESIRED_REPLICAS, replicas_annotation};
 use crate::ownership::{Claim, Labels, claim};
 use crate::pods;
+use crate::pods::clock::is_ahead;
 use crate::pods::failover::{DISPLACED, REPLACES, is_reachable, one_each};
 use phalanx_failover::surge::{self, Extra, Slot};
 
@@ -121,7 +122,7 @@ fn is_pinned(set: &ReplicaSet) -> bool {
 pub fn held_until(set: &ReplicaSet, owned: &[Arc<Pod>], now: Timestamp) -> Option<Timestamp> {
     let failed = owned.iter().filter(|pod| pods::phase(pod) == "Failed" && !pods::is_terminating(pod));
     let made = failed.filter_map(|pod| pod.metadata.creation_timestamp.as_ref().map(|at| at.0));
-    let made: Vec<Timestamp> = made.filter(|at| now.duration_since(*at) < YOUNG).collect();
+    let made: Vec<Timestamp> = made.filter(|at| now.duration_since(*at) < YOUNG && !is_ahead(*at, now)).collect();
     let rounds = made.len() / desired(set).max(1);
     let pause = REFUSED.delay(u32::try_from(rounds.checked_sub(2)?).unwrap_or(u32::MAX), 0.0);
     let until = made.into_iter().max()?.checked_add(SignedDuration::try_from(pause).ok()?).ok()?;
@@ -200,7 +201,7 @@ pub fn status(
         replicas += 1;
         labelled += i32::from(has_labels(pod, &template_labels));
         ready += i32::from(pods::is_ready(pod));
-        match pods::available_at(pod, min_ready_seconds) {
+        match pods::available_from(pod, min_ready_seconds, now) {
             Some(at) if at <= now => available += 1,
             Some(at) => next = Some(next.map_or(at, |soonest| soonest.min(at))),
             None => {}
@@ -375,6 +376,7 @@ mod tests {
         assert_eq!(held(1, &[0, 0, 1, 3, 7], 7), Some(at(15)));
         assert_eq!(held(1, &[0; 200], 0), Some(at(60)));
         assert_eq!((held(3, &[0; 3], 0), held(3, &[0; 6], 0)), (None, Some(at(1))));
+        assert_eq!(held(1, &[9_000; 200], 0), None, "a clock was ahead");
         assert_eq!(held(1, &[0; 200], 600), None, "those that fell ill later are replaced at once");
     }
 

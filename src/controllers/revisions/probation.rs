@@ -22,6 +22,7 @@ use super::rollback::is_wanted;
 use crate::deployment::COMPLETE;
 use crate::deployment::template::annotation;
 use crate::pods;
+use crate::pods::clock::is_ahead;
 
 /// The period of the restart intensity, and how long a revision can still fail after its rollout.
 pub(crate) const PERIOD: SignedDuration = SignedDuration::from_mins(1);
@@ -89,7 +90,7 @@ impl Probation {
         let up = pods.clone().filter(|pod| self.is_up(pod, now));
         let created = up.filter_map(|pod| pod.metadata.creation_timestamp.as_ref()).min()?;
 
-        match name(rolled_out) == name(newest) {
+        match name(rolled_out) == name(newest) && !is_ahead(created.0, now) {
             true => created.0.checked_add(self.monitor() + PERIOD).ok(),
             // It may be replaced because it crashes. It is then only better than none.
             false => (pods.all(|pod| self.is_steady(pod, now)) || last_good(newest, known).is_none()).then_some(now),
@@ -120,7 +121,8 @@ impl Probation {
 
         let period = PERIOD.max(self.monitor());
         let finished = exit.finished_at.as_ref()?.0;
-        let has_recovered = state.running.is_some() && now.duration_since(finished) > period;
+        let is_old = now.duration_since(finished) > period || is_ahead(finished, now);
+        let has_recovered = state.running.is_some() && is_old;
         if has_recovered {
             return None;
         }

@@ -3,6 +3,8 @@
 //! Pure. Used by StatefulSets and DaemonSets, which have no field for a progress deadline. Deployments have one, and
 //! share only the annotation and [`Rollback`].
 
+use std::sync::Arc;
+
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -11,6 +13,7 @@ use phalanx_api::rollback::AUTO_ROLLBACK;
 use super::probation::Probation;
 use crate::deployment::template::annotation;
 use crate::pods;
+use crate::pods::clock::is_ahead;
 
 /// How long a new pod may be unready. The default progress deadline of Deployments.
 const DEADLINE: SignedDuration = SignedDuration::from_mins(10);
@@ -36,9 +39,14 @@ fn unready_since(pod: &Pod) -> Option<Timestamp> {
     since.map(|at| at.0)
 }
 
+/// The latest recorded time from which the deadline of one of these pods may count.
+pub(crate) fn waits_since(all: &[Arc<Pod>]) -> Option<Timestamp> {
+    all.iter().filter(|pod| !pods::is_ready(pod)).filter_map(|pod| unready_since(pod)).max()
+}
+
 /// Returns the rollback to perform now, if any, and when to check again. `new` are the pods of the revision `from`, and
 /// `to` is the previous revision with its template. `since` is when the controller started; earlier time does not
-/// count, because the whole cluster may have been off.
+/// count, because the whole cluster may have been off. If a pod's time is in the future, it is when that was noticed.
 pub fn decide<'a>(
     new: impl Iterator<Item = &'a Pod>,
     from: &str,
@@ -46,7 +54,8 @@ pub fn decide<'a>(
     (since, now): (Timestamp, Timestamp),
 ) -> (Option<Rollback>, Option<Timestamp>) {
     let unready = new.filter(|pod| !pods::is_terminating(pod) && !pods::is_ready(pod));
-    let late = unready.filter_map(|pod| Some((unready_since(pod)?.max(since).checked_add(DEADLINE).ok()?, pod)));
+    let start = |pod| unready_since(pod).map(|at| if is_ahead(at, now) { since } else { at.max(since) });
+    let late = unready.filter_map(|pod| Some((start(pod)?.checked_add(DEADLINE).ok()?, pod)));
     match late.min_by_key(|(late_at, _)| *late_at) {
         Some((late_at, pod)) if late_at <= now => {
             let (pod, minutes) = (pod.metadata.name.as_deref().unwrap_or_default(), DEADLINE.as_mins());
@@ -98,6 +107,8 @@ mod tests {
         assert_eq!(decided(unready(Value::Null)), (false, None), "nobody knows since when");
         assert_eq!(decided(json!([])), (true, None), "its node has never said anything");
         let restarted: Timestamp = "2026-01-01T23:55:00Z".parse().unwrap();
+        let ahead = unready(json!("2027-01-01T00:00:00Z"));
+        assert_eq!(decided_by(restarted, ahead), (false, Some("2026-01-02T00:05:00Z".to_owned())));
         assert_eq!(decided_by(restarted, json!([])), (false, Some("2026-01-02T00:05:00Z".to_owned())));
     }
 }

@@ -144,7 +144,7 @@ impl<'a> Pass<'a> {
         let mut members = BTreeMap::new();
         for pod in view.pods {
             let Some(ordinal) = ordinal_of(view.set, pod) else { continue };
-            let at = pods::available_at(pod, min_ready_seconds(view, pod)).filter(|_| is_healthy(pod));
+            let at = pods::available_from(pod, min_ready_seconds(view, pod), view.now).filter(|_| is_healthy(pod));
             if let Some(at) = at.filter(|at| *at > view.now) {
                 plan.again_at = Some(plan.again_at.map_or(at, |soonest: Timestamp| soonest.min(at)));
             }

@@ -22,7 +22,9 @@ use crate::pauses::Pauses;
 use crate::pods::is_finished;
 use crate::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler, Urgency};
 use crate::revisions::probation::{Probation, was_complete};
+use crate::revisions::rollback::waits_since;
 use crate::revisions::{self, Revisions};
+use crate::starts::{Starts, wall_time};
 use crate::watches::{Synced, Watches, feed};
 use crate::writer::{Writer, is_namespace_terminating, until};
 use phalanx_api::Status;
@@ -42,7 +44,8 @@ pub struct StatefulSets {
     revisions: Revisions,
     pauses: Mutex<Pauses>,
     /// When the controller started.
-    since: Timestamp,
+    since: Instant,
+    starts: Starts,
     synced: Synced,
 }
 
@@ -56,7 +59,8 @@ impl StatefulSets {
             sets: Mutex::default(),
             claims: Mutex::default(),
             pauses: Mutex::default(),
-            since: Timestamp::now(),
+            since: Instant::now(),
+            starts: Starts::default(),
             synced: Synced::of(4),
         }
     }
@@ -146,6 +150,7 @@ impl StatefulSets {
 
         let unproven = Probation::of(&set.metadata).zip(before.filter(|before| !was_complete(&before.metadata)));
         let now = Timestamp::now();
+        let restarted = self.starts.replacement(&key_of(&set.metadata).into(), waits_since(&pods), now);
         let mut plan = {
             let view = View {
                 set,
@@ -154,7 +159,7 @@ impl StatefulSets {
                 pods: &pods,
                 claim: &claim,
                 collisions,
-                since: self.since,
+                since: restarted.unwrap_or_else(|| wall_time(self.since, now)),
                 now,
             };
             let mut plan = core::plan(&view);
@@ -285,6 +290,7 @@ impl Reconciler for StatefulSets {
         self.synced.wait().await;
         let Some(set) = self.sets.lock().get(&key).cloned() else {
             self.pauses.lock().forget(&key);
+            self.starts.forget(&key);
             return Ok(Next::Gone);
         };
         let Some(spec) = set.spec.as_ref().filter(|_| set.metadata.deletion_timestamp.is_none()) else {

@@ -54,16 +54,30 @@ pub fn is_shared(volume: &PersistentVolume) -> bool {
 /// The delay after which a volume that no pod of a node needs may be detached; `None` to wait until the node reports
 /// that it has unmounted it.
 pub fn detached_after(node: Option<&Node>, volume: &str, now: Timestamp) -> Option<Duration> {
+    detached_from(node, volume, None, now)
+}
+
+/// Like [`detached_after`]. `restarted` replaces the time since which the node has not been ready.
+pub(super) fn detached_from(
+    node: Option<&Node>,
+    volume: &str,
+    restarted: Option<Timestamp>,
+    now: Timestamp,
+) -> Option<Duration> {
     let Some(node) = node else { return Some(Duration::ZERO) };
     let status = node.status.as_ref();
     let uses = status.and_then(|status| status.volumes_in_use.as_deref()).unwrap_or_default();
     if !uses.iter().any(|used| used == volume) || is_out_of_service(node) {
         return Some(Duration::ZERO);
     }
-    let mut conditions = status.iter().flat_map(|status| status.conditions.iter().flatten());
-    let ready = conditions.find(|condition| condition.type_ == "Ready").filter(|ready| ready.status != "True")?;
-    let since = ready.last_transition_time.as_ref()?.0;
+    let since = restarted.unwrap_or(unready_since(node)?);
     Some(until(since.checked_add(SILENT_MAX).ok()?, now))
+}
+
+pub(super) fn unready_since(node: &Node) -> Option<Timestamp> {
+    let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    let ready = conditions.find(|condition| condition.type_ == "Ready").filter(|ready| ready.status != "True")?;
+    ready.last_transition_time.as_ref().map(|at| at.0)
 }
 
 /// The value of a node's `status.volumesAttached`.

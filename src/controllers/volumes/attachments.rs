@@ -15,12 +15,15 @@ use k8s_openapi::api::storage::v1::{CSINode, VolumeAttachment};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::attach::{attached, attachment, detached_after, is_attachable, is_own, is_shared, name_on_nodes};
+use super::attach::{
+    attached, attachment, detached_from, is_attachable, is_own, is_shared, name_on_nodes, unready_since,
+};
 use super::core::holds;
 use crate::index::Index;
 use crate::ownership::key_of;
 use crate::pods::node_name;
 use crate::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler};
+use crate::starts::Starts;
 use crate::watches::{Synced, Watches, feed};
 use crate::writer::Writer;
 use phalanx_objects::{DeleteOptions, EventType, InformerEvent};
@@ -41,6 +44,7 @@ pub struct Attachments {
     held: Mutex<HashMap<Key, BTreeSet<String>>>,
     /// Notified once some node has a driver.
     begun: Notify,
+    starts: Starts,
     synced: Synced,
 }
 
@@ -60,6 +64,7 @@ impl Attachments {
             pods: Mutex::default(),
             held: Mutex::default(),
             begun: Notify::new(),
+            starts: Starts::default(),
             synced: Synced::of(2),
         }
     }
@@ -223,6 +228,8 @@ impl Reconciler for Attachments {
         self.watches.claims.informer().synced().await;
         self.watches.csi_drivers.informer().synced().await;
         let node = self.watches.nodes.informer().get(&key);
+        let now = Timestamp::now();
+        let restarted = self.starts.replacement(&key, node.as_deref().and_then(unready_since), now);
         // Even if the Node object is gone: the node may be alive and about to register again.
         let (wanted, is_whole) = self.wanted(&key);
         let mut again = (!is_whole).then_some(AGAIN);
@@ -235,7 +242,7 @@ impl Reconciler for Attachments {
                 continue;
             }
             let volume = self.volume_name(old).unwrap_or_default();
-            match detached_after(node.as_deref(), &volume, Timestamp::now()) {
+            match detached_from(node.as_deref(), &volume, restarted, now) {
                 Some(Duration::ZERO) => drop(self.writer.delete(&**old, DeleteOptions::default()).await?),
                 Some(time) => sooner(time),
                 None => {}
@@ -288,7 +295,10 @@ impl Reconciler for Attachments {
         }
         Ok(match again {
             Some(time) => Next::After(time),
-            None if !self.exists(&key) => Next::Gone,
+            None if !self.exists(&key) => {
+                self.starts.forget(&key);
+                Next::Gone
+            }
             None => Next::Settled,
         })
     }

@@ -8,6 +8,7 @@ use std::path::Path;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ServiceAccountTokenProjection;
+use phalanx_pods::clock::is_ahead_s;
 use serde::{Deserialize, Serialize};
 
 use crate::control_plane::IssuedToken;
@@ -17,6 +18,8 @@ const EXPIRATION_SECONDS: i64 = 3600;
 /// Like the kubelet, rotate a token after this share of its lifetime, and after a day at the latest.
 const ROTATE_AT_PERCENT: i64 = 80;
 const ROTATE_AFTER_SECONDS: i64 = 24 * 3600;
+/// The age at which a token from a server whose clock was ahead is replaced. Not zero, because it may still be ahead.
+const AHEAD_RETRY_SECONDS: i64 = 60;
 
 /// Identifies one of the tokens that a pod can request.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -66,8 +69,9 @@ impl Tokens {
             let (issued, age) = (kept.issued_at.as_second(), now.as_second() - kept.issued_at.as_second());
             let life = kept.expires_at.as_second() - issued;
             let is_of_key = beginning.is_none_or(|beginning| kept.token.starts_with(beginning));
-            // The token was issued while the clock was ahead, and servers reject it until its issue time.
-            let is_early = age < 0;
+            // The token was issued while a clock was ahead, and servers reject it until its issue time.
+            let signed = kept.expires_at.as_second().saturating_sub(key.expiration_seconds);
+            let is_early = age < 0 || (age >= AHEAD_RETRY_SECONDS && is_ahead_s(signed, now.as_second()));
             !is_of_key || is_early || age * 100 >= life * ROTATE_AT_PERCENT || age >= ROTATE_AFTER_SECONDS
         })
     }
@@ -120,5 +124,16 @@ mod tests {
         assert!(!tokens.any_due(at(8), None) && tokens.any_due(at(0), None));
         tokens.put(key, IssuedToken { token: "next".into(), expires_at: at(1) }, at(0));
         assert!(!tokens.any_due(at(0), None));
+    }
+
+    #[test]
+    fn a_token_from_a_server_whose_clock_was_ahead_is_replaced_after_a_minute() {
+        let at = |second| Timestamp::from_second(second).unwrap();
+        let key = TokenKey { audience: None, expiration_seconds: 3_607 };
+        let mut tokens = Tokens::default();
+        tokens.put(key, IssuedToken { token: "t".to_owned(), expires_at: at(90_000) }, at(0));
+
+        assert!(!tokens.any_due(at(59), None));
+        assert!(tokens.any_due(at(60), None));
     }
 }

@@ -10,6 +10,7 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use phalanx_api::kinds::parse_group_version;
 use phalanx_api::volume_data::{Controller, STOPPED_PODS, StoppedPod, StoppedPods, annotate};
 use phalanx_api::{Object, Status, meta};
+use phalanx_pods::clock::is_ahead_s;
 use phalanx_pods::volumes::claims_of;
 use phalanx_pods::{is_finished, is_ready};
 use tokio::time::{Instant, sleep};
@@ -108,7 +109,7 @@ impl VolumeData {
         let Some(known) = StoppedPods::of(claim) else { return Ok(()) };
         self.watches.pods.informer().synced().await;
 
-        let next = match known.is_held {
+        let next = match known.is_held || is_ahead_s(known.due_s, self.after(RETURN_TIMEOUT)) {
             true => Some(StoppedPods { is_held: false, due_s: self.after(RETURN_TIMEOUT), ..known.clone() }),
             false if self.have_returned(claim, &known).await? => None,
             false => return Ok(()),

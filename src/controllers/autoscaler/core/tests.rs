@@ -121,3 +121,13 @@ fn failures_are_reported_only_after_the_first_15_seconds() {
         assert_eq!(findings.len(), reported, "after {age} s");
     }
 }
+
+#[test]
+fn the_stabilization_window_restarts_after_the_clock_was_set_back() {
+    let spec = spec(Value::Null);
+    let mut history = History::default();
+
+    assert_eq!(step(&spec, 4, 8, &mut history, 90_000), 8);
+    assert_eq!(step(&spec, 8, 3, &mut history, 0), 8);
+    assert_eq!(step(&spec, 8, 3, &mut history, 300), 3);
+}

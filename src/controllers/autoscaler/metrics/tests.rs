@@ -81,3 +81,8 @@ fn a_missing_request_is_named() {
     bare.spec.as_mut().unwrap().resources = serde_json::from_value(json!({"requests": {"cpu": "100m"}})).unwrap();
     assert_eq!(wanted(&[Arc::new(bare)], &[("a", 100)]), 2);
 }
+
+#[test]
+fn a_pod_that_started_while_a_clock_was_ahead_counts() {
+    assert_eq!(wanted(&[pod("a", true, "2027-01-01T00:00:00Z")], &[("a", 100)]), 2);
+}

@@ -600,3 +600,21 @@ proptest! {
         prop_assert_eq!((sim.total(), sim.available()), (wanted, wanted));
     }
 }
+
+#[test]
+fn the_progress_deadline_restarts_after_the_clock_was_set_back() {
+    let mut sim = Sim::new(json!({}));
+    sim.settle();
+    sim.image("broken");
+    for _ in 0..5 {
+        sim.pass();
+        sim.replica_sets();
+    }
+
+    sim.now -= SignedDuration::from_hours(9);
+    for (seconds, progressing) in [(0, "True"), (600, "True"), (1, "False")] {
+        sim.now += SignedDuration::from_secs(seconds);
+        sim.pass();
+        assert_eq!(sim.progressing().0, progressing);
+    }
+}

@@ -358,3 +358,20 @@ proptest! {
         prop_assert!(sim.pods.values().all(|pod| !is_tracked(pod) && !pods::is_active(pod)));
     }
 }
+
+#[test]
+fn a_clock_that_was_set_back_ends_the_backoff_and_restarts_the_deadline_and_the_ttl() {
+    let minute = SignedDuration::from_mins(1);
+    let mut sim = Sim::new(json!({"activeDeadlineSeconds": 60, "ttlSecondsAfterFinished": 60}));
+    sim.pass(usize::MAX);
+    sim.end("p0", "Failed");
+    assert_eq!(waits_since(&sim.job), Some(sim.now));
+
+    let now = sim.now - SignedDuration::from_hours(9);
+    let plan = plan_from(&sim.job, &[Arc::new(sim.pods["p0"].clone())], Some(now), now);
+    assert_eq!((plan.create.len(), plan.again_at), (1, Some(now + minute)));
+
+    sim.settle();
+    assert_eq!(waits_since(&sim.job), Some(sim.now));
+    assert_eq!(expires_from(&sim.job, Some(now)), Some(now + minute));
+}
