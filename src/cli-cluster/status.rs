@@ -14,7 +14,7 @@ use futures::{FutureExt, TryFutureExt};
 use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::error::{print, println, warn};
 use phalanx_cli_base::{CliError, Global};
-use phalanx_cluster::admin::status::{ClusterStatus, Kind, NodeRow, NodeStatus, OldDefault, dates, peer_remedy};
+use phalanx_cluster::admin::status::{ClusterStatus, Kind, NodeRow, OldDefault, dates};
 use phalanx_cluster::admin::{self, AdminError, AdminRequest};
 use phalanx_cluster::launcher::LocalCluster;
 use phalanx_cluster::layout::NodeDir;
@@ -29,7 +29,7 @@ const PODS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Arguments of `phalanx status`.
 #[derive(Args, Clone, Debug)]
 #[command(
-    after_help = "Problems and their remedies are listed below the table. Exits with 1 if a node does not respond, is under pressure or belongs to another user, or if a pod has not returned from a volume's backup, move or restore."
+    after_help = "Problems and their remedies are listed below the table. Exits with 1 if a node does not respond, lacks its address, is under pressure or belongs to another user, or if a pod has not returned from a volume's backup, move or restore."
 )]
 pub struct StatusArgs {}
 
@@ -58,9 +58,6 @@ pub async fn run(_: StatusArgs, global: &Global) -> Result<(), CliError> {
         },
         // In the directory of a single node, the error already explains where to run the command.
         Err(error) if global.kubeconfig().exists() || NodeDir(global.directory()).known_alone().is_some() => {
-            if let Some(advice) = cut_off(&NodeDir(global.directory())).await {
-                warn(&advice);
-            }
             without_api(error).await?
         }
         // The user most likely meant the directory.
@@ -83,9 +80,9 @@ pub async fn run(_: StatusArgs, global: &Global) -> Result<(), CliError> {
     if let Some(unread) = problems.iter().find(|problem| problem.kind == Kind::VolumesUnread && !global.json()) {
         warn(&format!("Warning: cannot check the volumes: {}", unread.cause));
     }
-    let fails = problems
-        .iter()
-        .any(|problem| matches!(problem.kind, Kind::Pressure | Kind::VolumePodsStopped | Kind::UnreadableStatus));
+    let fails = problems.iter().any(|problem| {
+        matches!(problem.kind, Kind::AddressMissing | Kind::Pressure | Kind::VolumePodsStopped | Kind::UnreadableStatus)
+    });
     let is_cut_off = |node: &NodeRow| status.seen_from.as_ref() == Some(&node.name) && node.fenced == Some(true);
     match fails || status.nodes.iter().any(|node| node.is_silent() || node.hidden || is_cut_off(node)) {
         true => Err(CliError::Reported),
@@ -139,19 +136,6 @@ async fn down(global: &Global) -> Option<String> {
         }
         _ => None,
     }
-}
-
-/// Returns advice if the node in `dir` runs, but has no contact with a leader.
-async fn cut_off(dir: &NodeDir) -> Option<String> {
-    let status = NodeStatus::read(&admin::call(dir, &AdminRequest::Status).await.ok()?);
-    let name = &status.name;
-    if let Some(missing) = status.problems.iter().find(|problem| problem.kind == Kind::AddressMissing) {
-        return Some(format!("{name}: {}; {}", missing.cause, missing.remedy));
-    }
-
-    let remedy = peer_remedy(status.agent && !status.server, "SERVER_ADDRESS");
-    let is_unexplained = status.fenced == Some(true) && status.date_refusals.is_empty();
-    is_unexplained.then(|| format!("{name} has no contact with a leader. {remedy}"))
 }
 
 /// Formats the status. A terminal also gets the cluster's location, since most clusters share a name. Scripts get only

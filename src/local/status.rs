@@ -26,7 +26,7 @@ use serde::Deserialize;
 use serde::de::Error;
 use serde_json::Value;
 
-pub use self::cluster::{ClusterStatus, NodeRow, peer_remedy};
+pub use self::cluster::{ClusterStatus, NodeRow};
 pub use self::kind::{Kind, Severity};
 pub use self::list::Problems;
 pub(crate) use self::merge::led_from_elsewhere;

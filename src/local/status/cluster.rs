@@ -244,7 +244,10 @@ impl ClusterStatus {
         }
         // A node without a leader may itself be the one that is cut off.
         if let Some(observer) = self.seen_from.as_ref().filter(|_| self.leader.is_none()) {
-            let remedy = "Check that it runs, and the network between them";
+            let mut remedy = "Check that it runs, and the network between them".to_owned();
+            if let Some(observer) = self.nodes.iter().find(|row| is_server && row.name == *observer) {
+                remedy = format!("{remedy}. {}", peer_remedy(observer, &format!("ADDRESS_OF_{name}")));
+            }
             return Some(absent(&format!("does not respond to {observer}")).remedied(". ", remedy));
         }
 
@@ -253,10 +256,7 @@ impl ClusterStatus {
             Some(pid) => absent(&format!("does not respond: its process {pid} is frozen or hung")),
             None => absent("does not respond: it is down, unreachable or frozen"),
         };
-        let hint = self.reachable_server().map(|server| {
-            let is_agent = node.roles.first().is_none_or(|role| role == "agent");
-            peer_remedy(is_agent, &server.to_string())
-        });
+        let hint = self.reachable_server().map(|server| peer_remedy(node, &server.to_string()));
         let remedy = match (node.pid, hint) {
             (None, Some(hint)) if self.is_missed(name) => hint,
             _ if self.is_missed(name) => return Some(problem),
@@ -282,10 +282,13 @@ impl ClusterStatus {
 }
 
 /// Explains how a node finds its cluster again, whose server is at `address`.
-pub fn peer_remedy(is_agent: bool, address: &str) -> String {
+fn peer_remedy(node: &NodeRow, address: &str) -> String {
+    let name = &node.name;
+    let is_agent = node.roles.first().is_none_or(|role| role == "agent");
     let command = if is_agent { "agent" } else { "server" };
+
     format!(
-        "If addresses have changed, run `phalanx install {command} --peer {address}` on its machine, or restart it with that flag"
+        "If addresses have changed, run `phalanx install {command} --peer {address}` on {name}, or restart it with that flag"
     )
 }
 

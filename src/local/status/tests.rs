@@ -247,3 +247,15 @@ fn an_unreachable_member_gets_a_servers_address_before_the_advice_to_remove_it()
     let (before, _) = line.split_once("node remove").expect("the last resort");
     assert!(before.contains("`phalanx install agent --peer 192.0.2.1:7443`"), "{line}");
 }
+
+#[test]
+fn a_lost_agent_is_told_to_name_its_server() {
+    let mut status = parse(&json!({"nodes": [
+        {"name": "s1", "roles": ["server"], "answers": false},
+        {"name": "a1", "roles": ["agent"], "answers": true},
+    ]}));
+    status.seen_from = Some("a1".to_owned());
+
+    let line = status.absence(&status.nodes[0]).expect("a problem").message;
+    assert!(line.contains("`phalanx install agent --peer ADDRESS_OF_s1` on a1"), "{line}");
+}
