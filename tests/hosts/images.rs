@@ -86,6 +86,7 @@ fn a_loaded_image_reaches_a_new_node_after_its_server_is_lost() {
     world.wait_for("the role", |world| !image(world, 0, &["ls", "--as=ci"]).contains("Forbidden"));
 
     let store = format!("--store={}/images", world.node_dir(0).display());
+    let of_agent = format!("--store={}/images", world.node_dir(3).display());
     for (args, expected) in [
         (&["rm", "nightly:2"][..], "is in use by cronjob default/dump"),
         (&["rm", "nightly:2", "--as=ci"], "is in use by an object that"),
@@ -93,6 +94,7 @@ fn a_loaded_image_reaches_a_new_node_after_its_server_is_lost() {
         (&["rm", "nightly:2", &store, "--as=ci"], "Forbidden"),
         (&["prune", "--as=jane"], "Forbidden"),
         (&["prune", "--dry-run"], "nightly:1 removed (dry run)"),
+        (&["prune", "--dry-run", &of_agent], "nightly:1 removed (dry run)"),
         (&["prune", "--as=ci"], "nightly:1 removed"),
         (&["rm", "nightly:3"], "nightly:3 removed"),
         (&["rm", "nightly:2", "--force"], "nightly:2 removed"),

@@ -11,9 +11,9 @@ use jiff::Timestamp;
 use phalanx_cli_base::client::{ApiClient, JSON, Payload};
 use phalanx_cli_base::error::{print, remark};
 use phalanx_cli_base::images::PATH;
-use phalanx_cli_base::selection::Target;
 use phalanx_cli_base::text::{self, query};
 use phalanx_cli_base::{CliError, Global, Output};
+use phalanx_cluster::layout::NodeDir;
 use phalanx_image::loaded::Listing;
 use phalanx_image::references::{Images, InUse, Pruned, References};
 use phalanx_image::{ImageError, ImageService, ImageStore, Settings, full_name};
@@ -178,20 +178,23 @@ async fn ask_cluster(dir: PathBuf, global: &Global) -> Result<(ApiClient, Refere
         return Err(CliError::new(format!("this node has no kubeconfig; add `--store {store} --kubeconfig FILE`")));
     }
 
-    // Naming the file makes its current context count, which another tool may have switched.
-    let named = Global { kubeconfig: Some(global.kubeconfig()), ..global.clone() };
-    if !matches!(named.select()?.target, Target::Directory | Target::SameCluster) {
-        return Err(CliError::new(format!("the kubeconfig does not select the cluster of {}", dir.display())));
-    }
-
     let client = ApiClient::connect(&global).await?;
     let reply = client.get(&format!("{PATH}?references")).await?;
     let references = reply.get("references").ok_or_else(|| CliError::new(OLD_SERVER))?;
+    if cluster_id(&dir).is_none_or(|id| reply["cluster_id"] != id) {
+        return Err(CliError::new(format!("{} is not the cluster of {}", client.server, dir.display())));
+    }
     Ok((client, References::deserialize(references)?))
 }
 
+/// The ID of the cluster to which the node or the nodes in `dir` belong.
+fn cluster_id(dir: &Path) -> Option<String> {
+    let nodes = std::fs::read_dir(dir.join("nodes")).into_iter().flatten().flatten().map(|node| node.path());
+    nodes.chain([dir.to_owned()]).find_map(|node| Some(NodeDir(node).known().ok()??.cluster_id))
+}
+
 fn unknown_use(why: impl std::fmt::Display) -> CliError {
-    CliError::new(format!("cannot tell which images are in use: {why}\n`image rm --force NAME` skips this check."))
+    CliError::new(format!("cannot tell which images are in use: {why} (`image rm --force NAME` skips this check)"))
 }
 
 #[cfg(test)]

@@ -141,6 +141,7 @@ fn remove_abandoned(dir: &Path) {
 pub(super) struct Loader {
     pub link: Arc<Link>,
     pub server: Arc<Server>,
+    cluster_id: String,
     /// See [`siblings`].
     siblings: Option<PathBuf>,
     /// `None` if the server does not isolate pods.
@@ -166,9 +167,17 @@ pub(super) fn loader(
     server: &Arc<Server>,
     images: Option<ImageService>,
     dir: &NodeDir,
+    cluster_id: &str,
 ) -> Vec<ChildSpec> {
     let jobs = watch::Sender::default();
-    let loader = Arc::new(Loader { link: link.clone(), server: server.clone(), siblings: siblings(dir), images, jobs });
+    let loader = Arc::new(Loader {
+        link: link.clone(),
+        server: server.clone(),
+        cluster_id: cluster_id.to_owned(),
+        siblings: siblings(dir),
+        images,
+        jobs,
+    });
     let mut children = vec![task("loads", loader.clone(), Loader::work)];
     if let Some(images) = loader.images.clone() {
         children.push(task("replaced", (loader.clone(), images), |(loader, images)| replaced::free(loader, images)));
@@ -251,7 +260,10 @@ impl Loader {
                 self.remove(&name, &references, shows_user).await
             }
             ImageRequest::Prune { age_min, is_dry_run } => Ok(json!(self.prune(age_min, is_dry_run).await?)),
-            ImageRequest::References => Ok(json!({"references": self.references().await?})),
+            ImageRequest::References => {
+                let references = self.references().await?;
+                Ok(json!({"cluster_id": self.cluster_id, "references": references}))
+            }
             _ => Err("this server does not know the request".into()),
         }
     }
