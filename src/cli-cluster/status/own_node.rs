@@ -1,13 +1,14 @@
 //! What the node in the selected directory can tell when the API cannot be used.
 
+use phalanx_cli_base::error::warn;
 use phalanx_cli_base::{CliError, Global};
 use phalanx_cluster::admin::status::{ClusterStatus, Kind, dates};
 use phalanx_cluster::layout::NodeDir;
 use phalanx_local::seen_from;
 use phalanx_security::ClientIdentity;
 
-/// Returns the status as an agent or witness sees it, which has no kubeconfig. Otherwise returns `error`, with the
-/// node's own problem if that is a clock or a certificate.
+/// Returns the status as an agent or witness sees it, which has no kubeconfig. Otherwise prints the problems
+/// of clocks and certificates, which may have caused `error`, and returns that.
 pub(super) async fn status_or(error: CliError, global: &Global) -> Result<ClusterStatus, CliError> {
     let dir = NodeDir(global.directory());
     let is_meant = !global.names_another() && global.kubeconfig() == dir.0.join("kubeconfig");
@@ -20,7 +21,10 @@ pub(super) async fn status_or(error: CliError, global: &Global) -> Result<Cluste
         Err(_) if is_server => Vec::new(),
         Err(_) => Vec::from_iter(stopped_agent(&dir, &node.member.name)),
     };
-    Err(if lines.is_empty() { error } else { CliError::new(format!("{}\n{error}", lines.join("\n"))) })
+    for line in lines {
+        warn(&line);
+    }
+    Err(error)
 }
 
 /// An agent does not start with an expired certificate, so only its directory shows that.
