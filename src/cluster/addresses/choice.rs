@@ -40,7 +40,9 @@ impl Network {
             return (routed, false);
         }
 
-        let any = self.assigned.iter().filter(|_| is_alone).min_by_key(|one| (one.interface.single, one.is_tunnel));
+        // A /32 outside a tunnel may be a load balancer's, or the one at which this node's pods reach it.
+        let own = self.assigned.iter().filter(|one| is_alone && (one.is_tunnel || !one.interface.single));
+        let any = own.min_by_key(|one| one.is_tunnel);
         (any.map_or(Ipv4Addr::LOCALHOST.into(), Assigned::ip), true)
     }
 
@@ -49,8 +51,8 @@ impl Network {
         let is_local = member.address.is_loopback();
         // Other members rely on the address at which they have joined.
         let is_provisional = member.is_provisional && (member.is_alone || is_local);
-        if is_provisional && let Some(routed) = self.to_members.or(self.uplink().map(Assigned::ip)) {
-            return (routed, false);
+        if is_provisional && let Some(routed) = self.to_members.and_then(|ip| self.find(ip)).or(self.uplink()) {
+            return (routed.ip(), false);
         }
 
         let new = match is_local {
@@ -200,6 +202,7 @@ mod tests {
     #[test]
     fn a_first_address_without_a_route_is_provisional() {
         let link_local = Network { by_default: Some(ip("169.254.3.4")), ..network("") };
+        assert_eq!(network("lo=10.244.1.0/32").first(true), (ip("127.0.0.1"), true));
         assert_eq!(link_local.first(true), (ip("127.0.0.1"), true));
         assert_eq!(network("docker0=172.17.0.1/16").first(false), (ip("127.0.0.1"), true));
         assert_eq!(network("eth0=198.51.100.1/32 eth0=192.0.2.1/24").first(true), (ip(LAST), true));
