@@ -316,7 +316,7 @@ pub async fn call(dir: &NodeDir, request: &AdminRequest) -> Result<Value, AdminE
 /// if another member has rejected the request.
 pub async fn call_any(dirs: Vec<NodeDir>, request: &AdminRequest) -> Result<Value, AdminError> {
     let alive = dirs.into_iter().map(|dir| async move {
-        let answer = call(&dir, &AdminRequest::Status).await;
+        let answer = status_once_started(&dir).await;
         (dir, answer)
     });
     let mut alive: FuturesUnordered<_> = alive.collect();
@@ -345,6 +345,24 @@ pub async fn call_any(dirs: Vec<NodeDir>, request: &AdminRequest) -> Result<Valu
         }
     }
     Err(why.unwrap_or_else(|| AdminError::Refused("the cluster has no server".into())))
+}
+
+/// Asks for the status. Waits for a starting server, whose API serves a moment before its admin socket does.
+async fn status_once_started(dir: &NodeDir) -> Result<Value, AdminError> {
+    const START_TIMEOUT: Duration = Duration::from_secs(5);
+    const RETRY: Duration = Duration::from_millis(50);
+
+    let deadline = tokio::time::Instant::now() + START_TIMEOUT;
+    loop {
+        let answer = call(dir, &AdminRequest::Status).await;
+        if !matches!(answer, Err(AdminError::NotRunning { .. })) || tokio::time::Instant::now() >= deadline {
+            return answer;
+        }
+        if !tokio::time::timeout_at(deadline, crate::address::is_api_open(dir)).await.unwrap_or(false) {
+            return answer;
+        }
+        tokio::time::sleep(RETRY).await;
+    }
 }
 
 /// Picks the more informative of two errors. A rejection beats a timeout.
@@ -416,6 +434,26 @@ mod tests {
     use super::*;
     use serde_json::json;
     use tokio_util::sync::CancellationToken;
+
+    #[tokio::test]
+    async fn a_request_waits_for_a_server_whose_api_is_already_open() {
+        let place = tempfile::tempdir().expect("a directory");
+        let dir = NodeDir(place.path().into());
+        let api = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let address = api.local_addr().expect("an address");
+        let member = json!({"name": "n1", "index": 1, "agent": true, "transport": "", "serverId": 1, "api": address});
+        let node = json!({"format": 1, "clusterId": "id", "cluster": "c", "member": member});
+        std::fs::write(dir.node_file(), node.to_string()).expect("written");
+
+        let starting = async {
+            let _probe = api.accept().await;
+            Server::new(listen(&dir).expect("a socket"), |_| async { AdminResponse::Ok(Value::Null) }).run().await;
+        };
+        tokio::select! {
+            () = starting => panic!("the server has ended"),
+            answer = call_any(vec![dir.clone()], &AdminRequest::Status) => assert!(answer.is_ok(), "{answer:?}"),
+        }
+    }
 
     fn deep() -> (tempfile::TempDir, NodeDir) {
         let root = tempfile::tempdir().expect("tempdir");
