@@ -20,13 +20,14 @@ use crate::node_files::needs_restart;
 use crate::plan::{Action, Plan, Step, role_name};
 use crate::readiness;
 use crate::release::sha256;
+use crate::renumbering::has_moved;
 use crate::ssh::{Call, Lock};
 use crate::status::Status;
 
 /// How long a node that has started gets to become a healthy member.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a node may take to start without a leader, for which it waits a while before it reports its start.
-const LEADERLESS_START_S: u64 = 60;
+/// How long a node may take to start at a new address. It waits a while for a leader before it reports its start.
+const MOVED_START_S: u64 = 60;
 /// A binary may take this long over a slow link. ssh itself notices a dead one.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(3600);
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(900);
@@ -167,7 +168,8 @@ impl<'a> Executor<'a> {
             let mut names = machine.changed_files(fleet.file, host);
             names.retain(|name| needs_restart(name));
             self.write(name, &names, "stage").await?;
-            let timeout = self.options.start_timeout;
+            let least = if has_moved(fleet.file, host, machine) { MOVED_START_S } else { 0 };
+            let timeout = self.options.start_timeout.max(least);
             let call = with_files("switch").set("files", &names.join(" ")).set("start_timeout", &timeout.to_string());
             return Ok(call.lasting(Duration::from_secs(timeout)));
         }
@@ -234,8 +236,7 @@ impl<'a> Executor<'a> {
                 }
             }
             Action::Update { .. } if is_leaderless => {
-                let timeout = self.options.start_timeout.max(LEADERLESS_START_S);
-                fleet.call(name, prepared()?.set("start_timeout", &timeout.to_string())).await?;
+                fleet.call(name, prepared()?).await?;
             }
             Action::Update { .. } => self.update(name, prepared()?).await?,
             Action::Move { to, .. } => moves::run(fleet, &self.healthy_cluster().await?.0, name, to).await?,

@@ -12,7 +12,11 @@ pub const PEER: &str = "peer";
 
 /// Returns whether `machine` remembers `host` at another address than the file gives it.
 pub fn has_moved(file: &ClusterFile, host: &Host, machine: &Machine) -> bool {
-    machine.address_of(&host.name).is_some_and(|known| known != address(file, host))
+    // Versions up to 0.1.11 may not have saved a node's own address in its list.
+    let own = machine.identity.as_ref().filter(|node| node.member.name == host.name);
+    let bound = own.and_then(|node| node.member.transport.parse::<SocketAddr>().ok());
+
+    machine.address_of(&host.name).or(bound.map(|at| at.ip())).is_some_and(|known| known != address(file, host))
 }
 
 /// Returns the new addresses of the other voters, if the host has moved too. A member that has stayed needs none,

@@ -399,7 +399,10 @@ fn a_renumbered_sole_server_restarts_before_its_agent_and_neither_does_twice() {
         })
     };
 
-    let facts = facts.with_silent("a2");
+    // As left by 0.1.11, whose newest agent has its own address only in its identity.
+    let facts = facts.with_silent("a2").with("a2", |machine| {
+        machine.identity.as_mut().expect("a node").member = machine.members.pop().expect("its record");
+    });
     assert_eq!(steps_of(&file, &facts), "restart server s1 (api=198.51.100.1:6443, listen=198.51.100.1:7443)");
     let facts = updated(facts, "s1");
     assert_eq!(steps_of(&file, &facts), r#"restart agent a2 (listen=198.51.100.2:7443, peer=["198.51.100.1"])"#);

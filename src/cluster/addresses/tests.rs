@@ -119,6 +119,10 @@ async fn stopped_pair(world: &World) -> [String; 2] {
     let join = token(&n1, TokenRole::Agent, 1).await;
     let w1 = world.start("w1", TokenRole::Agent, Some(&join)).await.expect("joins");
     meet(&n1, &w1).await;
+    for member in [&n1, &w1] {
+        let is_saved = || member.shared().me.dir.members().expect("read").contains(member.record());
+        eventually("it has saved its own address", || async { is_saved() }).await;
+    }
 
     let addresses = [&n1, &w1].map(|member| member.record().transport.clone());
     w1.stop(true).await;

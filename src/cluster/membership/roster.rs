@@ -45,6 +45,8 @@ pub struct Roster {
     /// Lock this before `members`.
     dialed: Mutex<Dialed>,
     is_unsaved: AtomicBool,
+    /// Whether this member's own record differs from the saved one, which stays until the cluster knows the new one.
+    is_unconfirmed: AtomicBool,
     /// Held while the members are written.
     saving: Mutex<()>,
 }
@@ -95,6 +97,7 @@ impl Roster {
     /// Loads the last known members, and updates this member's own record.
     pub(crate) fn open(dir: &NodeDir, me: &MemberRecord, transport: &Transport) -> Result<Self, LayoutError> {
         let mut members = dir.members()?;
+        let is_unconfirmed = !members.contains(me);
         match members.iter_mut().find(|member| member.name == me.name) {
             Some(known) => *known = me.clone(),
             None => members.push(me.clone()),
@@ -114,6 +117,7 @@ impl Roster {
             leaders,
             dialed,
             is_unsaved: false.into(),
+            is_unconfirmed: is_unconfirmed.into(),
             saving: Mutex::default(),
         };
         roster.dial(&mut roster.dialed.lock(), &roster.members.borrow());
@@ -156,6 +160,11 @@ impl Roster {
         }
     }
 
+    /// Returns whether the member needs a list from the cluster before it can save its own record.
+    pub(crate) fn is_unconfirmed(&self) -> bool {
+        self.is_unconfirmed.load(Ordering::SeqCst)
+    }
+
     /// Saves the latest list if it has changed. Blocks.
     pub(crate) fn save(&self) {
         let _saving = self.saving.lock();
@@ -172,8 +181,9 @@ impl Roster {
     /// Replaces the list in memory. Returns whether this is the first change since the last save began.
     fn publish(&self, members: Vec<MemberRecord>) -> bool {
         let mut dialed = self.dialed.lock();
+        let was_unconfirmed = self.is_unconfirmed.swap(false, Ordering::SeqCst);
         if *self.members.borrow() == members {
-            return false;
+            return was_unconfirmed && !self.is_unsaved.swap(true, Ordering::SeqCst);
         }
         self.dial(&mut dialed, &members);
         let leaders = leader_names(&self.leaders.borrow(), &self.members.borrow(), &members);

@@ -97,6 +97,7 @@ impl Refresh {
             None => servers[self.next.div_ceil(2) % servers.len()].clone(),
         };
         let (transport, api, knows) = (self.me.transport.clone(), self.me.api.clone(), Some(self.known.checksum()));
+        let knows = knows.filter(|_| !self.roster.is_unconfirmed());
         // A witness sends no index, so that a restored cluster does not readmit it as an agent.
         let hello = Hello { transport, api, index: self.me.agent.then_some(self.me.index), knows };
         let is_near = self.transport.is_connected(&server);
