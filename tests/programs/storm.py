@@ -3,6 +3,8 @@
 First, a real application goes through false alarms and a power loss. After each round, every machine is compared with
 the API. Then one machine falls silent under visitors. STORM_SEED fixes the plan, but not the timing, and STORM_ROUNDS
 sets the length. The directory STORM_LOGS receives the logs. STORM_PLANT plants a fault that the check must catch.
+
+With STORM_EVENTS, it runs the slow events of `storms.slow` instead, on the machines that STORM_MACHINES names.
 """
 
 import os
@@ -26,12 +28,15 @@ from storms.history import History
 from storms.machines import Node
 from storms.operations import OPERATIONS
 from storms.outage import lose_power
+from storms.slow import plan
+from storms.slow.machine import FAKETIME
 from storms.state import State
 from storms.store import Store
 
 # Without kubectl from conda-forge, which the gate could not install.
 BASE = [BUSYBOX]
-NEEDS = [ROOT, PROGRAMS]
+SLOW_EVENTS = os.environ.get("STORM_EVENTS")
+NEEDS = [ROOT, PROGRAMS, FAKETIME] if SLOW_EVENTS else [ROOT, PROGRAMS]
 ROUND_SECONDS = 30
 OPERATIONS_PER_ROUND = 16
 FAULTS_PER_ROUND = 8
@@ -44,6 +49,9 @@ SETTINGS = [{}, {"notReadyAfter": "2s", "evictAfter": "2s"}, {"heartbeatsPerSeco
 
 def check(machine: Machine) -> str:
     seed = int(os.environ.get("STORM_SEED", "1"))
+    if SLOW_EVENTS:
+        return plan.check(machine, SLOW_EVENTS, seed)
+
     rounds = int(os.environ.get("STORM_ROUNDS", "4"))
     dice = Random(seed)
     planted_settings = planted.settings()

@@ -71,6 +71,7 @@ class Hosts:
 class Host:
     def __init__(self, hosts: Hosts, name: str, address: str) -> None:
         self.hosts, self.name, self.address = hosts, name, address
+        self.mac = f"02:00:00:00:00:{int(address.rpartition('.')[2]):02x}"
         self.directory = hosts.directory / name
         self.cgroups = [own / f"{hosts.machine.work.name}-{name}" for own in own_cgroups()]
         etc = self.directory / "upper/etc"
@@ -91,11 +92,9 @@ class Host:
 
     def power_on(self) -> None:
         run("ip", "netns", "add", self.name)
-        mac = f"02:00:00:00:00:{int(self.address.rpartition('.')[2]):02x}"
-        cable = f"link add name {self.name} up master switch type veth peer name eth0 address {mac} netns {self.name}"
-        run("ip", *cable.split())
-        setup = f"link set eth0 up\naddress add {self.address}/24 dev eth0\nroute add default via {ADDRESS}"
-        run("ip", "-netns", self.name, "-batch", "-", stdin=setup)
+        peer = f"name eth0 address {self.mac} netns {self.name}"
+        run("ip", *f"link add name {self.name} up master switch type veth peer {peer}".split())
+        self.connect()
         for cgroup in self.cgroups:
             cgroup.mkdir()
             for file in ("cpuset.cpus", "cpuset.mems"):
@@ -111,6 +110,14 @@ class Host:
         command: list[Word] = ["nsenter", f"--net=/run/netns/{self.name}", *namespaces, "sh", "-ec", enter, "sh"]
         cgroups = {"CGROUPS": " ".join(map(str, self.cgroups))}
         self.process = self.hosts.machine.start(*command, BOOT, self.hosts.root, self.directory, env=cgroups)
+
+    def connect(self) -> None:
+        setup = f"link set eth0 up\naddress replace {self.address}/24 dev eth0\nroute add default via {self.gateway}"
+        run("ip", "-netns", self.name, "-batch", "-", stdin=setup)
+
+    @property
+    def gateway(self) -> str:
+        return f"{self.address.rpartition('.')[0]}.1"
 
     def wait_for_login(self) -> None:
         wait(f"sshd on {self.name}", lambda: self.run("echo up"))

@@ -4,4 +4,6 @@
 `state` (after the faults), `history` (during them) and `visitors`.
 
 `store` runs the real application, which `alarms` and `outage` judge. `planted` has the faults that they must catch.
+
+`slow` has the events that take a machine months to meet, and their invariants.
 """

@@ -7,7 +7,7 @@ from comparison.values import Object
 
 from .cluster import name
 
-PLANTS = ["no-suspicion", "no-resets", "extra-singletons"]
+PLANTS = ["no-suspicion", "no-resets", "extra-singletons", "early-eviction", "no-volume"]
 
 
 def selected() -> str:
@@ -18,6 +18,17 @@ def selected() -> str:
 
 def settings() -> dict[str, str]:
     return {"suspectAfter": "50s", "suspectAfterMax": "50s"} if selected() == "no-suspicion" else {}
+
+
+def flags() -> str:
+    return "--eviction-hard 'nodefs.available<15%'" if selected() == "early-eviction" else ""
+
+
+def replace_claims(item: Object) -> None:
+    if selected() == "no-volume" and item["kind"] == "StatefulSet":
+        claims = item["spec"].pop("volumeClaimTemplates")
+        volumes = [{"name": name(claim), "emptyDir": {"medium": "Memory"}} for claim in claims]
+        item["spec"]["template"]["spec"]["volumes"] = volumes
 
 
 def annotations(item: Object) -> dict[str, str]:

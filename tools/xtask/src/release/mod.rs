@@ -27,7 +27,7 @@ const PARTS: [Part; 20] = [
     Part { name: "bank", about: "transfers between entities under kills and freezes", run: trials::bank },
     Part { name: "long", about: "long outages and bad networks", run: trials::long },
     Part { name: "simulator", about: "fixed seeds in each mode of the simulator", run: trials::simulator },
-    Part { name: "storm", about: "random operations under random faults and power cuts", run: trials::programs },
+    Part { name: "storm", about: "random operations under random faults, and slow events", run: trials::storm },
     Part { name: "drill", about: "the forecast of `phalanx drill` beside what happens", run: trials::programs },
     Part { name: "programs", about: "third-party programs as pods and as clients", run: trials::programs },
     Part { name: "kubernetes", about: "the API beside a real control plane", run: trials::programs },

@@ -124,20 +124,42 @@ pub fn programs(check: &mut Check) -> Result {
 
     for name in programs_of(check.report.part())? {
         check.report.step(&name, || {
-            let mut command = Command::new(root().join("tests/programs/run"));
-            command.arg(&name).arg("--phalanx").arg(&binary).arg("--cache").arg(target_dir().join("programs"));
+            let mut command = program(&name, &binary);
             if name == "cluster_file" {
                 command.env("PHALANX_OLD", last_release()?.join("phalanx"));
             }
 
-            match command.status()?.code() {
-                Some(0) => Ok(()),
-                Some(EXIT_SKIPPED) => Err(Missing("what its line `SKIPPED` above names".to_owned()).into()),
-                _ => Err(format!("`tests/programs/run {name}` failed").into()),
-            }
+            run_program(&name, &mut command)
         });
     }
     Ok(())
+}
+
+/// Runs the storm, and then its slow events on a single machine and on a cluster.
+pub fn storm(check: &mut Check) -> Result {
+    programs(check)?;
+    let binary = build("phalanx")?;
+
+    for machines in ["s1", "s1 s2 s3 a1"] {
+        let name = format!("slow events on {machines}");
+        let settings = [("STORM_EVENTS", "all"), ("STORM_MACHINES", machines)];
+        check.report.step(&name, || run_program("storm", program("storm", &binary).envs(settings)));
+    }
+    Ok(())
+}
+
+fn program(name: &str, binary: &Path) -> Command {
+    let mut command = Command::new(root().join("tests/programs/run"));
+    command.arg(name).arg("--phalanx").arg(binary).arg("--cache").arg(target_dir().join("programs"));
+    command
+}
+
+fn run_program(name: &str, command: &mut Command) -> Result {
+    match command.status()?.code() {
+        Some(0) => Ok(()),
+        Some(EXIT_SKIPPED) => Err(Missing("what its line `SKIPPED` above names".to_owned()).into()),
+        _ => Err(format!("`tests/programs/run {name}` failed").into()),
+    }
 }
 
 fn programs_of(part: &str) -> Result<Vec<String>> {
