@@ -117,7 +117,11 @@ impl ClusterStatus {
         all.extend(self.servers.iter().flat_map(Quorum::problems));
         all.extend(self.problems_in_fields());
         all.extend(self.kubeconfig.clone());
-        all.extend(self.nodes.iter().chain(&self.elsewhere).filter_map(|node| self.absence(node)));
+
+        // No remedy for an agent works before the quorum is back.
+        let mut members: Vec<&NodeRow> = self.nodes.iter().chain(&self.elsewhere).collect();
+        members.sort_by_key(|node| node.is_only_agent());
+        all.extend(members.into_iter().filter_map(|node| self.absence(node)));
 
         let most = self.nodes.iter().filter_map(|node| node.image_copies).max().unwrap_or(0);
         for NodeRow { name, image_copies, .. } in &self.nodes {
@@ -284,8 +288,7 @@ impl ClusterStatus {
 /// Explains how a node finds its cluster again, whose server is at `address`.
 fn peer_remedy(node: &NodeRow, address: &str) -> String {
     let name = &node.name;
-    let is_agent = node.roles.first().is_none_or(|role| role == "agent");
-    let command = if is_agent { "agent" } else { "server" };
+    let command = if node.is_only_agent() { "agent" } else { "server" };
 
     format!(
         "If addresses have changed, run `phalanx install {command} --peer {address}` on {name}, or restart it with that flag"
@@ -344,6 +347,11 @@ impl NodeRow {
     /// Whether it was queried and did not respond, because it is frozen, hung or unreachable.
     pub fn is_silent(&self) -> bool {
         self.answers == Some(false)
+    }
+
+    /// Whether it is neither a server nor a witness.
+    fn is_only_agent(&self) -> bool {
+        self.roles.iter().all(|role| role == "agent")
     }
 
     /// Returns the line for its first problem of a kind.

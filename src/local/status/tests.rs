@@ -249,6 +249,19 @@ fn an_unreachable_member_gets_a_servers_address_before_the_advice_to_remove_it()
 }
 
 #[test]
+fn absent_voters_are_listed_before_absent_agents() {
+    let status = parse(&json!({"nodes": [
+        {"name": "a1", "roles": ["agent"], "answers": false},
+        {"name": "s1", "roles": ["server", "agent"], "answers": false},
+        {"name": "w1", "roles": ["witness"], "answers": false},
+    ]}));
+
+    let lines = status.messages(|problem| problem.kind == Kind::NodeAbsent);
+    let names: Vec<&str> = lines.iter().filter_map(|line| line.split(' ').next()).collect();
+    assert_eq!(names, ["s1", "w1", "a1"]);
+}
+
+#[test]
 fn a_lost_agent_is_told_to_name_its_server() {
     let mut status = parse(&json!({"nodes": [
         {"name": "s1", "roles": ["server"], "answers": false},
