@@ -49,8 +49,10 @@ impl Network {
     /// Returns the address that a member should have now, and whether it is provisional.
     pub fn next(&self, member: Situation<'_>) -> (IpAddr, bool) {
         let is_local = member.address.is_loopback();
+        // A LAN needs no router, and an uplink beside it may not last.
+        let is_on_lan = member.interface.is_some_and(Interface::is_network_card);
         // Other members rely on the address at which they have joined.
-        let is_provisional = member.is_provisional && (member.is_alone || is_local);
+        let is_provisional = member.is_provisional && !is_on_lan && (member.is_alone || is_local);
         if is_provisional && let Some(routed) = self.to_members.and_then(|ip| self.find(ip)).or(self.uplink()) {
             return (routed.ip(), false);
         }
@@ -120,6 +122,13 @@ pub(super) struct Interface {
     pub single: bool,
 }
 
+impl Interface {
+    /// Whether it has a name that the kernel or udev gives to Ethernet and Wi-Fi cards.
+    fn is_network_card(&self) -> bool {
+        ["eth", "en", "wl"].into_iter().any(|prefix| self.name.starts_with(prefix))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -182,6 +191,14 @@ mod tests {
         assert_eq!(machine.next(alone).0, ip("198.51.100.2"));
         assert_eq!(machine.next(member(Some(&eth0))).0, ip(LAST));
         assert_eq!(machine.next(Situation { listens_everywhere: false, ..alone }).0, ip(LAST));
+    }
+
+    #[test]
+    fn a_member_on_a_lan_without_a_router_ignores_a_later_uplink() {
+        let eth0 = eth0();
+        let founder = Situation { is_provisional: true, is_alone: true, ..member(Some(&eth0)) };
+
+        assert_eq!(network("eth0=192.0.2.1/24 *usb0=198.51.100.5/24").next(founder), (ip(LAST), false));
     }
 
     #[test]
