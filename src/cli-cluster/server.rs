@@ -271,8 +271,8 @@ const EVICTION_HEADING: &str = "Eviction options";
 /// The kubelet's flags for node-pressure eviction.
 #[derive(Args, Clone, Debug)]
 pub struct EvictionArgs {
-    /// Thresholds that evict pods immediately, if that helps; of two for one signal, the lower applies; pid.available is
-    /// also supported
+    /// Thresholds that evict pods immediately, if that helps; only the default uses the lower of two values;
+    /// pid.available is also supported
     #[arg(long, value_name = "SIGNAL<AMOUNT,...", default_value = thresholds::HARD, help_heading = EVICTION_HEADING)]
     pub eviction_hard: String,
 

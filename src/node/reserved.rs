@@ -104,8 +104,9 @@ impl Reserved {
             let all = if resource == CPU { milli(amount) } else { whole(amount) }.unsigned_abs();
             let Some(limit) = self.limit(resource, all) else { continue };
             let less = |signal: Signal| {
-                let hard = eviction.thresholds.iter().filter(|of| of.signal == signal && of.grace.is_zero());
-                limit.saturating_sub(hard.map(|hard| hard.value.of(all)).min().unwrap_or(0))
+                let mut hard = eviction.thresholds.iter().filter(|of| of.signal == signal && of.grace.is_zero());
+                let applying = hard.find(|of| of.applies(&eviction.thresholds, all));
+                limit.saturating_sub(applying.map_or(0, |of| of.value.of(all)))
             };
             amount.0 = match resource.as_str() {
                 CPU if limit.is_multiple_of(1_000) => (limit / 1_000).to_string(),

@@ -5,6 +5,7 @@
 //! Pure. Read once, from the node's flags or from [`Settings::default`].
 use std::fmt;
 use std::str::FromStr;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use jiff::SignedDuration;
@@ -133,7 +134,7 @@ pub struct Threshold {
 /// The eviction settings of a node.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Settings {
-    /// Of several with the same signal and grace period, the lowest applies.
+    /// Each one applies, except as described for [`HARD`].
     pub thresholds: Vec<Threshold>,
     /// How long the Node keeps reporting pressure after a shortage, so that pods do not return at once.
     pub transition: Duration,
@@ -152,11 +153,21 @@ pub const HARD_LOCAL: &str = HARD;
 pub const TRANSITION: &str = "10s";
 
 impl Threshold {
-    /// Whether no lower threshold among `all` has the same signal and grace period.
+    /// False only for the higher value of a pair in [`HARD`]. Each of an operator's own thresholds applies.
     pub(crate) fn applies(&self, all: &[Self], capacity: u64) -> bool {
-        let mut alike = all.iter().filter(|other| other.signal == self.signal && other.grace == self.grace);
-        alike.all(|other| other.value.of(capacity) >= self.value.of(capacity))
+        static DEFAULT: LazyLock<Settings> = LazyLock::new(Settings::default);
+
+        let is_default = self.grace.is_zero() && disk_reserve(all).eq(disk_reserve(&DEFAULT.thresholds));
+        let own = self.value.of(capacity);
+        let has_lower = disk_reserve(all).any(|(signal, value)| signal == self.signal && value.of(capacity) < own);
+        !(is_default && has_lower)
     }
+}
+
+/// The hard thresholds for disks.
+fn disk_reserve(all: &[Threshold]) -> impl Iterator<Item = (Signal, Amount)> {
+    let hard = all.iter().filter(|of| of.grace.is_zero() && of.signal.pressure() == Pressure::Disk);
+    hard.map(|of| (of.signal, of.value))
 }
 
 /// Returns how much of `capacity` must be available so that none of `signals` causes pressure.
@@ -287,6 +298,17 @@ mod tests {
             assert_eq!([60_000, 600_000_000].map(|all| reserve(&thresholds, &[signal], all)), [3_000, 20_000]);
         }
         assert_eq!(reserve(&thresholds, &[Signal::MemoryAvailable], 8_000 * MIB), 100 * MIB);
+    }
+
+    #[test]
+    fn both_of_an_operators_values_for_a_signal_apply() {
+        let twice = "nodefs.available<1Gi,nodefs.available<10%";
+
+        for (hard, soft) in [(twice, ""), (HARD, twice)] {
+            let thresholds = Settings::parse(hard, soft, "nodefs.available=1m", "", "5m", 0).unwrap().thresholds;
+            let reserves = [5_000, 100_000].map(|mib| reserve(&thresholds, &[Signal::NodefsAvailable], mib * MIB));
+            assert_eq!(reserves, [1024 * MIB, 10_000 * MIB]);
+        }
     }
 
     #[test]
