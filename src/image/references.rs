@@ -4,7 +4,7 @@
 //! a name with a tag or a digest counts in any text. One without them counts only in a field for images, because `web`
 //! is usually a label.
 //!
-//! Pure. A server selects and reads the objects.
+//! Pure. The caller reads the objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,6 +16,23 @@ use serde_json::Value;
 use super::loaded::is_replaced;
 use super::peers::{Held, is_same_repository};
 use super::reference;
+
+/// The built-in kinds that keep an image, as their keys name them. A message names the first, so owners come early.
+pub const KINDS: [&str; 11] = [
+    "apps/deployments",
+    "apps/statefulsets",
+    "apps/daemonsets",
+    "batch/cronjobs",
+    "batch/jobs",
+    "replicationcontrollers",
+    "apps/replicasets",
+    "apps/controllerrevisions",
+    "podtemplates",
+    "pods",
+    "configmaps",
+];
+/// All custom resources keep images too.
+pub const DEFINITIONS: &str = "/registry/apiextensions.k8s.io/customresourcedefinitions/";
 
 /// Loaded images by full name.
 pub type Images = BTreeMap<String, Held>;
@@ -143,6 +160,16 @@ impl Pruned {
     pub fn merge(&mut self, other: Self) {
         self.removed.extend(other.removed);
         self.recent.extend(other.recent);
+    }
+}
+
+/// Names an object in messages, such as `cronjob default/dump`.
+pub fn describe(object: &Value) -> String {
+    let kind = object["kind"].as_str().unwrap_or("object").to_lowercase();
+    let name = object["metadata"]["name"].as_str().unwrap_or_default();
+    match object["metadata"]["namespace"].as_str() {
+        Some(namespace) => format!("{kind} {namespace}/{name}"),
+        None => format!("{kind} {name}"),
     }
 }
 

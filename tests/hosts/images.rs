@@ -104,6 +104,25 @@ fn a_loaded_image_reaches_a_new_node_after_its_server_is_lost() {
     }
 }
 
+#[test]
+fn a_stopped_server_gives_up_only_unused_images() {
+    let Some(mut world) = World::of(2) else { return };
+    world.start(0, "server", None);
+    let (layout, _) = build(&world, "v1");
+    for name in ["nightly:1", "nightly:2"] {
+        world.phalanx(0, &["image", "load", &layout, "--name", name]);
+    }
+    world.phalanx(0, &["create", "cronjob", "dump", "--image=nightly:2", "--schedule=@yearly"]);
+    world.machines[0].kill();
+
+    let remove = |name: &str| world.run_in(1, &world.node_dir(0), &["image", "rm", name]);
+    let unused = remove("nightly:1");
+    assert!(unused.status.success(), "{unused:?}");
+
+    let used = remove("nightly:2");
+    assert!(String::from_utf8_lossy(&used.stderr).contains("is in use by cronjob default/dump"), "{used:?}");
+}
+
 /// Serves a layout as `registry.test/app:1` from the first machine. Returns the server's process ID there.
 fn serve(world: &World, layout: &str, digest: &str) -> String {
     let root = world.dir().join("www");

@@ -1,7 +1,9 @@
 //! `image rm` and `image prune`, for a cluster and for a store on this machine.
 //!
-//! A loaded image may be the only copy. Without `--force`, it leaves a node's store only if the node's cluster confirms
-//! that no object names it.
+//! A loaded image may be the only copy. Without `--force`, it is removed only if no object names it. The exception is
+//! an agent without a kubeconfig, which cannot read the objects, and removes only its own copy.
+
+mod users;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -9,8 +11,9 @@ use std::time::Duration;
 use clap::Args;
 use jiff::Timestamp;
 use phalanx_cli_base::client::{ApiClient, JSON, Payload};
-use phalanx_cli_base::error::{print, remark};
+use phalanx_cli_base::error::{print, remark, warn};
 use phalanx_cli_base::images::PATH;
+use phalanx_cli_base::selection::Target;
 use phalanx_cli_base::text::{self, query};
 use phalanx_cli_base::{CliError, Global, Output};
 use phalanx_cluster::layout::NodeDir;
@@ -41,12 +44,24 @@ pub(super) async fn remove_from_cluster(client: &ApiClient, images: &[String], f
         if force {
             let at = format!("{PATH}{}", query(&[("name", &name), ("force", "true")]));
             client.request("DELETE", &at, JSON, Payload::default()).await?;
-        } else {
-            delete_unused(client, &[("unused", &name)]).await?;
+        } else if delete_unused(client, &[("unused", &name)]).await?.is_none() {
+            remove_from_earlier_server(client, &name).await?;
         }
         print(&format!("{name} removed from the cluster at {}\n", client.server))?;
     }
     Ok(())
+}
+
+/// An earlier server checks only pods, so this checks the other objects first.
+async fn remove_from_earlier_server(client: &ApiClient, name: &str) -> Result<(), CliError> {
+    let listing = Listing::deserialize(client.get(PATH).await?)?;
+    let references = users::listed(client).await.map_err(unknown_use)?;
+    if let Some(user) = references.user(name, &listing.images) {
+        return Err(CliError::new(InUse::new(name, user)));
+    }
+
+    let at = format!("{PATH}{}", query(&[("name", name)]));
+    client.request("DELETE", &at, JSON, Payload::default()).await.map(drop)
 }
 
 pub(super) async fn remove_from_store(
@@ -59,7 +74,7 @@ pub(super) async fn remove_from_store(
     if let Some(owner) = owner(&dir).filter(|_| !force) {
         let (names, mut loaded) = only_copies(&store, images).map_err(CliError::new)?;
         if !names.is_empty() {
-            let (_, references) = ask_cluster(owner, global).await.map_err(unknown_use)?;
+            let references = find_references(&owner, global).await.map_err(unknown_use)?;
             for name in names {
                 if let Some(user) = references.user(&name, &loaded) {
                     return Err(CliError::new(InUse::new(&name, user)));
@@ -95,7 +110,8 @@ impl PruneArgs {
         let owner = owner(dir).ok_or_else(no_node)?;
         let service = ImageService::open(dir, Settings::default()).map_err(CliError::new)?;
         let loaded = service.loaded_here().await.map_err(CliError::new)?;
-        let (client, references) = ask_cluster(owner, global).await.map_err(unknown_use)?;
+        let (client, references) = ask_cluster(&owner, global).await.map_err(unknown_use)?;
+        let references = references.ok_or_else(|| unknown_use(OLD_SERVER))?;
 
         let mut pruned = references.prune(&loaded, self.min_age, Timestamp::now().as_millisecond());
         if !self.dry_run {
@@ -113,7 +129,7 @@ impl PruneArgs {
     async fn request(self, client: &ApiClient) -> Result<Pruned, CliError> {
         let age_min_s = self.min_age.as_secs().to_string();
         let reply = delete_unused(client, &[("prune", &age_min_s), ("dryRun", &self.dry_run.to_string())]).await?;
-        Ok(serde_json::from_value(reply)?)
+        Ok(serde_json::from_value(reply.ok_or_else(|| unknown_use(OLD_SERVER))?)?)
     }
 
     fn report(self, pruned: &Pruned, form: Output) -> Result<(), CliError> {
@@ -138,16 +154,16 @@ impl PruneArgs {
     }
 }
 
-/// Sends a request without `name`, which an earlier server rejects.
-async fn delete_unused(client: &ApiClient, parameters: &[(&str, &str)]) -> Result<Value, CliError> {
+/// Sends a request without `name`, which an earlier server rejects. Returns `None` in that case.
+async fn delete_unused(client: &ApiClient, parameters: &[(&str, &str)]) -> Result<Option<Value>, CliError> {
     let reply = client.request("DELETE", &format!("{PATH}{}", query(parameters)), JSON, Payload::default()).await;
     if matches!(reply, Err(CliError::Server { code: 400, .. }))
         && let Ok(listing) = client.get(PATH).await
         && !Listing::deserialize(listing)?.checks_templates
     {
-        return Err(unknown_use(OLD_SERVER));
+        return Ok(None);
     }
-    reply
+    reply.map(Some)
 }
 
 /// The directory of the node or local cluster that uses this store.
@@ -170,27 +186,68 @@ fn only_copies(store: &ImageStore, images: &[String]) -> Result<(Vec<String>, Im
     Ok((names, loaded))
 }
 
-/// Reads the references of the cluster in `dir`, and never those of another that the environment selects.
-async fn ask_cluster(dir: PathBuf, global: &Global) -> Result<(ApiClient, References), CliError> {
-    let global = Global { dir: Some(dir.clone()), ..global.clone() };
-    if global.kubeconfig.is_none() && !global.kubeconfig().exists() {
+/// The references that keep `image rm` from removing an image of the node or local cluster in `dir`.
+async fn find_references(dir: &Path, global: &Global) -> Result<References, CliError> {
+    let global = Global { dir: Some(dir.to_owned()), ..global.clone() };
+    let is_agent = matches!(NodeDir(dir.to_owned()).known(), Ok(Some(node)) if node.member.server_id.is_none());
+    if is_agent && lacks_kubeconfig(&global) {
+        warn("warning: an agent without a kubeconfig checks only whether its own containers use an image");
+        return Ok(References::default());
+    }
+
+    match ask_cluster(dir, &global).await {
+        Ok((_, Some(references))) => Ok(references),
+        Ok((client, None)) => {
+            // An earlier server does not report its cluster's ID.
+            if !matches!(global.select()?.target, Target::Directory | Target::SameCluster) {
+                return Err(other_cluster(&client, dir));
+            }
+            users::listed(&client).await
+        }
+        Err(error @ CliError::Unreachable { .. }) => users::stored(server_stores(dir)).await?.ok_or(error),
+        Err(error) => Err(error),
+    }
+}
+
+fn lacks_kubeconfig(global: &Global) -> bool {
+    global.kubeconfig.is_none() && !global.kubeconfig().exists()
+}
+
+/// Reads the references of the cluster in `dir`, and never those of another that the environment selects. An earlier
+/// server reports none.
+async fn ask_cluster(dir: &Path, global: &Global) -> Result<(ApiClient, Option<References>), CliError> {
+    let global = Global { dir: Some(dir.to_owned()), ..global.clone() };
+    if lacks_kubeconfig(&global) {
         let store = text::shell_word(&dir.join("images"));
         return Err(CliError::new(format!("this node has no kubeconfig; add `--store {store} --kubeconfig FILE`")));
     }
 
     let client = ApiClient::connect(&global).await?;
     let reply = client.get(&format!("{PATH}?references")).await?;
-    let references = reply.get("references").ok_or_else(|| CliError::new(OLD_SERVER))?;
-    if cluster_id(&dir).is_none_or(|id| reply["cluster_id"] != id) {
-        return Err(CliError::new(format!("{} is not the cluster of {}", client.server, dir.display())));
+    let Some(references) = reply.get("references") else { return Ok((client, None)) };
+    if cluster_id(dir).is_none_or(|id| reply["cluster_id"] != id) {
+        return Err(other_cluster(&client, dir));
     }
-    Ok((client, References::deserialize(references)?))
+    Ok((client, Some(References::deserialize(references)?)))
 }
 
 /// The ID of the cluster to which the node or the nodes in `dir` belong.
 fn cluster_id(dir: &Path) -> Option<String> {
+    node_dirs(dir).find_map(|node| Some(node.known().ok()??.cluster_id))
+}
+
+fn server_stores(dir: &Path) -> Vec<PathBuf> {
+    let is_server = |node: &NodeDir| matches!(node.known(), Ok(Some(file)) if file.member.server_id.is_some());
+    node_dirs(dir).filter(is_server).map(|node| node.store()).collect()
+}
+
+fn node_dirs(dir: &Path) -> impl Iterator<Item = NodeDir> {
     let nodes = std::fs::read_dir(dir.join("nodes")).into_iter().flatten().flatten().map(|node| node.path());
-    nodes.chain([dir.to_owned()]).find_map(|node| Some(NodeDir(node).known().ok()??.cluster_id))
+    nodes.chain([dir.to_owned()]).map(NodeDir)
+}
+
+fn other_cluster(client: &ApiClient, dir: &Path) -> CliError {
+    CliError::new(format!("{} is not the cluster of {}", client.server, dir.display()))
 }
 
 fn unknown_use(why: impl std::fmt::Display) -> CliError {

@@ -6,32 +6,14 @@
 use std::time::Duration;
 
 use jiff::Timestamp;
-use phalanx_api::meta;
 use phalanx_image::full_name;
-use phalanx_image::references::{Images, InUse, Pruned, References};
+use phalanx_image::references::{DEFINITIONS, Images, InUse, KINDS, Pruned, References, describe};
 use phalanx_node::manifests::core::SOURCE;
 use phalanx_store::{Consistency, KeyValue, RangeRequest, Store};
 use phalanx_sys::errors::Cause;
 use serde_json::{Value, json};
 
 use super::loaded::{Loader, PAGE_OBJECTS};
-
-/// The built-in kinds that keep an image, as their keys name them. A message names the first, so owners come early.
-const KINDS: [&str; 11] = [
-    "apps/deployments",
-    "apps/statefulsets",
-    "apps/daemonsets",
-    "batch/cronjobs",
-    "batch/jobs",
-    "replicationcontrollers",
-    "apps/replicasets",
-    "apps/controllerrevisions",
-    "podtemplates",
-    "pods",
-    "configmaps",
-];
-/// All custom resources keep images too.
-const DEFINITIONS: &str = "/registry/apiextensions.k8s.io/customresourcedefinitions/";
 
 impl Loader {
     /// Reads the image names in all objects.
@@ -157,15 +139,6 @@ fn with_page(mut references: References, page: &[KeyValue]) -> Result<References
         references.add(&describe(&object), &object);
     }
     Ok(references)
-}
-
-/// Such as `cronjob default/dump`.
-fn describe(object: &Value) -> String {
-    let kind = object["kind"].as_str().unwrap_or("object").to_lowercase();
-    match object["metadata"]["namespace"].as_str() {
-        Some(namespace) => format!("{kind} {namespace}/{}", meta::name(object)),
-        None => format!("{kind} {}", meta::name(object)),
-    }
 }
 
 #[cfg(test)]
