@@ -27,7 +27,11 @@ pub fn worth_evicting(shortage: &Shortage, mut pods: Vec<Candidate>) -> Vec<Cand
     let substantial = match signal {
         Signal::NodefsInodesFree | Signal::ImagefsInodesFree => SUBSTANTIAL_COUNT,
         Signal::PidAvailable => SUBSTANTIAL_COUNT.min(threshold),
-        _ => SUBSTANTIAL_BYTES,
+        Signal::MemoryAvailable => SUBSTANTIAL_BYTES,
+        // A growing volume crosses the threshold by a few bytes, which any pod's cache would cover for a moment.
+        Signal::NodefsAvailable | Signal::ImagefsAvailable => {
+            (threshold / 2).clamp(SUBSTANTIAL_BYTES, SUBSTANTIAL_BYTES_MAX)
+        }
     };
     let substantial = substantial.min(capacity / SUBSTANTIAL_SHARE);
     pods.retain(|pod| excess(pod) > substantial / POD_SHARE);
@@ -48,6 +52,8 @@ fn total(pods: &[Candidate], amount: impl Fn(&Candidate) -> u64) -> u64 {
 const SUBSTANTIAL_BYTES: u64 = 64 << 20;
 /// The same for inodes and processes.
 const SUBSTANTIAL_COUNT: u64 = 1_000;
+/// This much of a disk is substantial, however high the threshold is.
+const SUBSTANTIAL_BYTES_MAX: u64 = 512 << 20;
 /// Of a small capacity, this fraction (1/n) is substantial.
 const SUBSTANTIAL_SHARE: u64 = 20;
 /// A pod counts only if it holds more than this fraction (1/n) of a substantial amount.
@@ -86,6 +92,15 @@ mod tests {
                 let shortage = short(Signal::NodefsAvailable, available, reserve, capacity);
                 assert_eq!(worth_evicting(&shortage, pods.clone()), [], "{shortage:?}");
             }
+        }
+    }
+
+    #[test]
+    fn pods_with_caches_stay_while_a_volume_grows_through_the_reserve() {
+        for available in [GIB - 4 * KIB, GIB / 2, 0] {
+            let shortage = short(Signal::NodefsAvailable, available, GIB, 100 * GIB);
+            assert_eq!(worth_evicting(&shortage, vec![pod(100 * MIB, 0); 4]), []);
+            assert_eq!(worth_evicting(&shortage, vec![pod(600 * MIB, 0)]).len(), 1);
         }
     }
 
