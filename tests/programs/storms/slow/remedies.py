@@ -31,11 +31,9 @@ class Operator:
 
     def follow(self, complaints: list[Complaint]) -> bool:
         """Follows the first remedy that applies, and returns whether there was one."""
-        # An agent cannot become Ready without a quorum.
-        servers_first = sorted(complaints, key=lambda complaint: complaint.nodes[0].role != "server")
         before = len(self.followed)
         for pattern, remedy in REMEDIES.items():
-            for complaint in servers_first:
+            for complaint in complaints:
                 if words := re.search(pattern, complaint.text):
                     self.apply_once(remedy, complaint, words[0])
 
