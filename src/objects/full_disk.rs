@@ -12,6 +12,8 @@ use super::{Registry, codec};
 
 /// A key that never exists.
 const NO_KEY: &str = "/phalanx/none";
+/// The key of the taints of a silent node.
+const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 
 impl Registry {
     /// Runs a transaction that replaces `old` by `next`, or deletes it.
@@ -27,7 +29,7 @@ impl Registry {
         };
 
         match self.store.txn(txn.clone()).await {
-            Err(StoreError::DiskFull { .. }) if !is_heartbeat(old, next) => {
+            Err(StoreError::DiskFull { .. }) if !is_heartbeat(old, next) && !leads_to_evictions(old, next) => {
                 txn.success.push(Op::Delete { key: NO_KEY.to_owned() });
                 self.store.txn(txn).await
             }
@@ -70,6 +72,16 @@ fn helps_deletion(kind: &Kind, next: &Object) -> bool {
     meta::is_terminating(next) || (kind.group.is_empty() && kind.kind == "Node")
 }
 
+/// Whether a node gets a taint that costs it pods. The store would accept their deletion, but not their replacements.
+fn leads_to_evictions(old: &Object, next: &Object) -> bool {
+    let mut added = taints(next).iter().filter(|taint| !taints(old).contains(taint));
+    added.any(|taint| taint["key"] == UNREACHABLE || taint["effect"] == "NoExecute")
+}
+
+fn taints(node: &Object) -> &[Value] {
+    node["spec"]["taints"].as_array().map(Vec::as_slice).unwrap_or_default()
+}
+
 fn is_heartbeat(old: &Object, next: &Object) -> bool {
     let timeless = |object: &Object| {
         let mut object = object.clone();
@@ -96,5 +108,18 @@ mod tests {
         let node = |ready, at| json!({"status": {"conditions": [{"status": ready, "lastHeartbeatTime": at}]}});
         assert!(is_heartbeat(&node("True", "1"), &node("True", "2")));
         assert!(!is_heartbeat(&node("False", "1"), &node("True", "2")));
+    }
+
+    #[test]
+    fn a_full_store_lets_a_node_return_but_not_lose_its_pods() {
+        let tainted = |key: &str, effect: &str| json!({"spec": {"taints": [{"key": key, "effect": effect}]}});
+        let plain = json!({});
+        let silent = tainted(UNREACHABLE, "PreferNoSchedule");
+
+        assert!(leads_to_evictions(&plain, &silent));
+        assert!(leads_to_evictions(&plain, &tainted("other", "NoExecute")));
+        assert!(!leads_to_evictions(&plain, &tainted("other", "NoSchedule")));
+        assert!(!leads_to_evictions(&silent, &silent));
+        assert!(!leads_to_evictions(&silent, &plain));
     }
 }
