@@ -14,8 +14,8 @@ fn a_server_starts_on_a_full_disk_deletes_a_pod_and_recovers() {
     let Some(mut world) = World::of(1) else { return };
     let dir = world.node_dir(0).display().to_string();
     world.machines[0].must(&format!("mkdir -p {dir} && mount -t tmpfs -o size=96m,nr_inodes=4000 tmpfs {dir}"));
-    let flags = ["--eviction-hard", "memory.available<1Mi"];
-    world.start_with(0, "server", None, &flags);
+    world.flags = ["--eviction-hard", "memory.available<1Mi"].map(str::to_owned).into();
+    world.start_with(0, "server", None, &[]);
     world.load_busybox();
     world.apply(&web(1, "v1"));
     world.wait_for("the pod", |world| phases(world).as_deref() == Some("Running"));
@@ -25,7 +25,7 @@ fn a_server_starts_on_a_full_disk_deletes_a_pod_and_recovers() {
         world.machines[0].sh(&format!(
             "cd {dir} && {{ cat /dev/zero >>fill; n=0; while true >fill-{signal}-$n; do n=$((n + 1)); done; }}"
         ));
-        world.running[0] = world.launch(0, "server", None, &flags);
+        world.running[0] = world.launch(0, "server", None, &[]);
         world.wait_for("a read", |world| phases(world).as_deref() == Some("Running"));
     }
 
