@@ -5,11 +5,14 @@
 //!   below 15% of the disk   each round removes the least recently used images, until 20% are free
 //!   below the margin        a pull makes room for itself, and earlier releases go however recently they were used
 //! ```
+//! The same shares apply to the disk's inodes.
+//!
 //! An image stays while a container runs it or one of the node's pods names it, and for a while afterwards. The time
 //! during which the node was stopped does not count, because its registry may not be back after a power cut.
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use super::peers::is_same_repository;
@@ -25,6 +28,9 @@ const START_GRACE: Duration = Duration::from_secs(600);
 pub trait Demand: Send + Sync + 'static {
     /// The free space below which the node evicts pods, on a disk of this size.
     fn reserve_bytes(&self, total_bytes: u64) -> u64;
+
+    /// The same for inodes.
+    fn reserve_inodes(&self, total_inodes: u64) -> u64;
 
     /// The names of the images that must stay. May block.
     fn images(&self) -> Vec<String>;
@@ -54,7 +60,8 @@ impl ImageService {
         let service = self.clone();
         blocking(move || {
             let disk = service.without_reserve(Disk::of(service.dir())?);
-            collect(service.store(), &settings, disk, &service.kept())
+            let collected = collect(service.store(), &settings, disk, &service.kept())?;
+            service.free_inodes(collected, inodes_of)
         })
         .await
     }
@@ -66,7 +73,10 @@ impl ImageService {
         }
 
         let service = self.clone();
-        let collected = blocking(move || service.make_room_on(Disk::of(service.dir())?, bytes));
+        let collected = blocking(move || {
+            let collected = service.make_room_on(Disk::of(service.dir())?, bytes)?;
+            service.free_inodes(collected, inodes_of)
+        });
         match collected.await {
             Ok(Collected { removed, .. }) if removed.is_empty() => {}
             Ok(Collected { removed, freed_bytes, .. }) => {
@@ -82,6 +92,34 @@ impl ImageService {
             0 => Ok(Collected::default()),
             bytes => free(self.store(), self.settings(), Goal { bytes, is_urgent: true }, &self.kept()),
         }
+    }
+
+    /// Removes images while a node is short of inodes, and adds them to `collected`. The store does not count an image's
+    /// files, so this measures after each removal.
+    fn free_inodes(
+        &self,
+        mut collected: Collected,
+        measure: impl Fn(&Path) -> Result<Disk, ImageError>,
+    ) -> Result<Collected, ImageError> {
+        let Some(demand) = self.demand() else { return Ok(collected) };
+        let inodes = measure(self.dir())?;
+        let reserve = demand.reserve_inodes(inodes.total);
+        let spare = Disk { available: inodes.available.saturating_sub(reserve), ..inodes };
+        let excess = spare.excess(self.settings());
+        if excess == 0 {
+            return Ok(collected);
+        }
+
+        let wanted = reserve.saturating_add(spare.available + excess);
+        let is_urgent = spare.available < spare.total / 10;
+        let more = remove_until(self.store(), self.settings(), is_urgent, &self.kept(), |_| {
+            Ok(measure(self.dir())?.available >= wanted)
+        })?;
+
+        collected.removed.extend(more.removed);
+        collected.freed_bytes += more.freed_bytes;
+        collected.missing_bytes = collected.missing_bytes.saturating_sub(more.freed_bytes);
+        Ok(collected)
     }
 
     fn reserve_bytes(&self, disk: Disk) -> u64 {
@@ -127,6 +165,18 @@ pub(super) fn collect(
 }
 
 fn free(store: &ImageStore, settings: &Settings, goal: Goal, kept: &Kept) -> Result<Collected, ImageError> {
+    let collected = remove_until(store, settings, goal.is_urgent, kept, |freed_bytes| Ok(freed_bytes >= goal.bytes))?;
+    Ok(Collected { missing_bytes: goal.bytes.saturating_sub(collected.freed_bytes), ..collected })
+}
+
+/// Removes idle images until `is_enough`, which receives the bytes freed so far.
+fn remove_until(
+    store: &ImageStore,
+    settings: &Settings,
+    is_urgent: bool,
+    kept: &Kept,
+    is_enough: impl Fn(u64) -> Result<bool, ImageError>,
+) -> Result<Collected, ImageError> {
     let locked = store.lock()?;
     let mut collected = Collected { freed_bytes: locked.sweep()?, ..Collected::default() };
 
@@ -135,8 +185,8 @@ fn free(store: &ImageStore, settings: &Settings, goal: Goal, kept: &Kept) -> Res
         used.extend(store.named(name)?.map(|image| image.digest.digest().to_owned()));
     }
 
-    for image in idle(store, settings, goal, kept, &used)? {
-        if collected.freed_bytes >= goal.bytes {
+    for image in idle(store, settings, is_urgent, kept, &used)? {
+        if is_enough(collected.freed_bytes)? {
             break;
         }
         match locked.remove(image.digest.as_ref()) {
@@ -150,7 +200,6 @@ fn free(store: &ImageStore, settings: &Settings, goal: Goal, kept: &Kept) -> Res
         }
     }
 
-    collected.missing_bytes = goal.bytes.saturating_sub(collected.freed_bytes);
     Ok(collected)
 }
 
@@ -158,7 +207,7 @@ fn free(store: &ImageStore, settings: &Settings, goal: Goal, kept: &Kept) -> Res
 fn idle(
     store: &ImageStore,
     settings: &Settings,
-    goal: Goal,
+    is_urgent: bool,
     kept: &Kept,
     used: &BTreeSet<String>,
 ) -> Result<Vec<Image>, ImageError> {
@@ -190,11 +239,17 @@ fn idle(
         if kept.stopped.is_some_and(|stopped| last <= stopped && !is_idle(stopped)) {
             return false;
         }
-        is_idle(SystemTime::now()) || (goal.is_urgent && is_earlier_release(last, image))
+        is_idle(SystemTime::now()) || (is_urgent && is_earlier_release(last, image))
     };
 
     let unused = all.iter().filter(|(_, image)| !is_used(image) && !store.is_loaded(&image.digest));
     Ok(unused.filter(|(last, image)| may_go(*last, image)).map(|(_, image)| image.clone()).collect())
+}
+
+/// Measures a disk in inodes instead of bytes. A file system without a limit reports a total of zero.
+fn inodes_of(path: &Path) -> Result<Disk, ImageError> {
+    let found = rustix::fs::statvfs(path).map_err(|error| ImageError::io(path)(error.into()))?;
+    Ok(Disk { total: found.f_files, available: found.f_favail })
 }
 
 fn is_in_repository(image: &Image, of: &Image) -> bool {

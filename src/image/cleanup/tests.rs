@@ -17,6 +17,10 @@ impl Demand for Node {
         GIB
     }
 
+    fn reserve_inodes(&self, _: u64) -> u64 {
+        50
+    }
+
     fn images(&self) -> Vec<String> {
         self.0.iter().map(ToString::to_string).collect()
     }
@@ -45,6 +49,23 @@ fn cleanup_starts_well_before_the_reserve_on_any_disk() {
         fixture.used_at("old", 100);
         assert_eq!(round(&service, Disk { total, available: GIB + total / 6 }), "");
         assert_eq!(round(&service, Disk { total, available: GIB + total / 7 }), "old:latest");
+    }
+}
+
+#[test]
+fn a_shortage_of_inodes_removes_only_as_many_images_as_needed() {
+    let fixture = Fixture::new();
+    let service = start(&fixture, Node(&["db"]));
+    for (name, seconds) in [("db", 100), ("first", 200), ("second", 300), ("third", 400)] {
+        fixture.used_at(name, seconds);
+    }
+
+    for (total, available, expected) in [(0, 0, ""), (1_000, 200, ""), (1_000, 199, "first:latest second:latest")] {
+        let collected = service.free_inodes(Collected::default(), |_| {
+            let gone = 4 - fixture.store.list()?.len() as u64;
+            Ok(Disk { total, available: available + 30 * gone })
+        });
+        assert_eq!(removed(collected), expected);
     }
 }
 

@@ -104,6 +104,10 @@ impl Demand for NodeDemand {
         reserve(&self.thresholds, &[Signal::NodefsAvailable, Signal::ImagefsAvailable], total_bytes)
     }
 
+    fn reserve_inodes(&self, total_inodes: u64) -> u64 {
+        reserve(&self.thresholds, &[Signal::NodefsInodesFree, Signal::ImagefsInodesFree], total_inodes)
+    }
+
     fn images(&self) -> Vec<String> {
         let Some(assignments) = self.assignments.upgrade() else { return Vec::new() };
         let mut names = Vec::new();
