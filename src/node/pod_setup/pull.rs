@@ -14,6 +14,7 @@ use phalanx_actors::Step;
 use phalanx_image::{Credentials, ImageError, Meter, Progress, PullPolicy, PullRequest, ReadyImage};
 use phalanx_runtime::{Runtime, RuntimeError};
 use phalanx_sys::errors::in_one_line;
+use phalanx_sys::spares::is_full;
 
 /// Whether a runtime has its own image store.
 pub(crate) fn has_own_images(runtime: &dyn Runtime) -> bool {
@@ -44,7 +45,12 @@ struct ImageFailure {
 
 impl ImageFailure {
     fn of(image: &str, error: &ImageError) -> Self {
-        let why = in_one_line(error);
+        let why = match error {
+            ImageError::Io { source, .. } if is_full(source) => {
+                format!("the node's disk has no free space or inodes: {}", in_one_line(error))
+            }
+            _ => in_one_line(error),
+        };
         let alike = |event, message: String| Self { event, event_message: message.clone(), message };
         match error {
             ImageError::Name { why, .. } => {
@@ -214,5 +220,12 @@ mod tests {
         let (reason, event, text, message) = describe("web:1", pull);
         assert_eq!((reason, event), ("ErrImagePull", "Failed"));
         assert_eq!(text, format!("Failed to pull image \"web:1\": {message}"));
+    }
+
+    #[test]
+    fn a_pull_onto_a_full_disk_names_the_disk() {
+        let error = ImageError::Io { path: "/images".into(), source: std::io::ErrorKind::StorageFull.into() };
+        let message = ImageFailure::of("web:1", &error).message;
+        assert!(message.starts_with("the node's disk has no free space or inodes: /images: "), "{message}");
     }
 }

@@ -11,6 +11,7 @@ use libcontainer::syscall::linux::{
 use libcontainer::syscall::syscall::create_syscall;
 use nix::libc::{EIO, ENOSYS};
 use nix::sys::statvfs::{FsFlags, statvfs};
+use phalanx_sys::spares::is_full;
 
 /// The directory of the trial overlay.
 const TRIAL_DIR: &str = "overlay-trial";
@@ -32,6 +33,10 @@ pub fn check_kernel(dir: &Path) -> io::Result<()> {
             dir = %dir.display(),
             %error,
             "overlayfs does not work here, so images are copied for each container; use ext4 or XFS"
+        ),
+        Verdict::DiskFull => tracing::warn!(
+            dir = %dir.display(),
+            "the disk has no free space or inodes, so containers cannot start; delete files, or enlarge it"
         ),
         Verdict::Usable => {}
     }
@@ -56,7 +61,7 @@ pub fn try_kernel(dir: &Path) -> io::Result<Verdict> {
     let errno = set.err().map(|error| if let SyscallError::Nix(errno) = error { errno as i32 } else { EIO });
     let overlay = || {
         let trial = dir.join(TRIAL_DIR);
-        let tried = try_overlay(&trial).map_err(|error| error.to_string());
+        let tried = try_overlay(&trial);
         let _ = fs::remove_dir_all(trial);
         tried
     };
@@ -73,15 +78,22 @@ pub enum Verdict {
     CopiesImages(String),
     /// The kernel cannot run containers.
     TooOld,
+    /// The disk is too full to try overlayfs.
+    DiskFull,
 }
 
 /// Judges the kernel by the error of `mount_setattr`, if any, and by a trial of overlayfs.
-fn decide(errno: Option<i32>, overlay: impl FnOnce() -> Result<(), String>) -> Verdict {
+fn decide(errno: Option<i32>, overlay: impl FnOnce() -> Result<(), SyscallError>) -> Verdict {
     match errno {
         Some(ENOSYS) => Verdict::TooOld,
         // A rootless agent may not mount, though its shims may. So neither this error nor a trial proves anything.
         Some(_) => Verdict::Usable,
-        None => overlay().err().map_or(Verdict::Usable, Verdict::CopiesImages),
+        None => match overlay() {
+            Ok(()) => Verdict::Usable,
+            Err(SyscallError::IO(error)) if is_full(&error) => Verdict::DiskFull,
+            Err(SyscallError::Nix(errno)) if is_full(&io::Error::from(errno)) => Verdict::DiskFull,
+            Err(error) => Verdict::CopiesImages(error.to_string()),
+        },
     }
 }
 
@@ -111,11 +123,17 @@ mod tests {
 
     #[test]
     fn only_a_missing_system_call_stops_the_node() {
-        let fails = || Err("EINVAL".to_owned());
+        let fails = || Err(SyscallError::IO(io::Error::other("EINVAL")));
         assert_eq!(decide(Some(ENOSYS), || Ok(())), Verdict::TooOld);
         assert_eq!(decide(Some(nix::libc::EPERM), fails), Verdict::Usable);
         assert_eq!(decide(None, fails), Verdict::CopiesImages("EINVAL".to_owned()));
         assert_eq!(decide(None, || Ok(())), Verdict::Usable);
+    }
+
+    #[test]
+    fn a_full_disk_is_not_blamed_on_overlayfs() {
+        let full = || Err(SyscallError::IO(io::Error::from_raw_os_error(nix::libc::ENOSPC)));
+        assert_eq!(decide(None, full), Verdict::DiskFull);
     }
 
     #[test]
