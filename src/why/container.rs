@@ -130,7 +130,17 @@ pub fn findings(pod: &Value, facts: &Facts) -> Vec<Finding> {
         found.collect()
     };
     let first = of("/status/initContainerStatuses", "/spec/initContainers", true);
-    if first.is_empty() { of("/status/containerStatuses", "/spec/containers", false) } else { first }
+    let mut found = if first.is_empty() { of("/status/containerStatuses", "/spec/containers", false) } else { first };
+    if !found.is_empty() {
+        found.extend(thread_limit(pod, facts));
+    }
+    found
+}
+
+/// Returns a finding if the node has reported that the pod reached its limit of processes and threads.
+pub(crate) fn thread_limit(pod: &Value, facts: &Facts) -> Option<Finding> {
+    let event = facts.events_of(pod).filter(|event| event["reason"] == "PIDLimitReached").last()?;
+    Some(Finding::new(text::sentence(str_at(event, "/message"))).by([events::describe(event, facts.now)]))
 }
 
 /// The restart count and the cause of the last restart, for the first container that has restarted.

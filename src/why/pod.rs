@@ -94,11 +94,15 @@ pub fn well(facts: &Facts, nothing: &str) -> String {
     if is_over(pod) {
         return "It has completed.".to_owned();
     }
+
+    // The event outlasts the shortage, so it does not make a ready pod unhealthy.
+    let limit = container::thread_limit(pod, facts).map_or_else(String::new, |limit| format!(" {}", limit.says()));
     match container::restarted(pod, facts) {
-        None => format!("{nothing}; it is running."),
+        None if limit.is_empty() => format!("{nothing}; it is running."),
+        None => format!("It is running.{limit}"),
         Some((times, why)) => {
             let times = counted(times, "restart");
-            format!("It is running after {times}. {}", why.says())
+            format!("It is running after {times}. {}{limit}", why.says())
         }
     }
 }

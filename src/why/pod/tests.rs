@@ -376,3 +376,16 @@ fn a_budget_that_keeps_a_pod_on_a_cordoned_node_is_named() {
     let drained = Facts { object: node(true), pods: vec![object.clone()], ..facts(true, 0) };
     assert_eq!(explain(&drained).len(), 2, "the node is cordoned, and its pod cannot leave");
 }
+
+#[test]
+fn the_thread_limit_is_named_whether_or_not_the_pod_survives_it() {
+    let events = vec![event("PIDLimitReached", "The pod has reached a limit")];
+    let crash = why(crashed(json!({"exitCode": 1})), &events);
+    assert!(crash.contains("exited with code 1") && crash.contains("pod/p: The pod has reached a limit."), "{crash}");
+
+    let mut object = pod(json!({"name": "c", "ready": true, "state": {"running": {}}}));
+    object["status"]["conditions"] = json!([{"type": "Ready", "status": "True"}]);
+    let facts = Facts { object, events, ..Facts::default() };
+    assert_eq!(said(&facts), "");
+    assert_eq!(well(&facts, "No problems found"), "It is running. The pod has reached a limit.");
+}
