@@ -141,18 +141,18 @@ async fn a_hint_leads_only_to_a_member_of_the_same_cluster() {
     let world = World::new();
     stopped_pair(&world).await;
     // Its cluster and its node have the same names.
-    let stranger = world.found("other/n1").await;
+    let other = world.found("other/n1").await;
     let n1 = Member::start(last_at(&world, "n1", "127.0.0.2:0")).await.expect("starts");
 
     let mut config = last_at(&world, "w1", "127.0.0.3:0");
-    config.settings.peer = [&stranger, &n1].map(|member| member.record().transport.parse().expect("a hint")).into();
+    config.settings.peer = [&other, &n1].map(|member| member.record().transport.parse().expect("a hint")).into();
     let w1 = Member::start(config).await.expect("starts");
     meet(&n1, &w1).await;
 
-    let foreign = &stranger.shared().transport;
+    let foreign = &other.shared().transport;
     assert_eq!(w1.shared().transport.identify(foreign.local_addr()).await, None);
     assert!(foreign.peers().is_empty());
-    for member in [w1, n1, stranger] {
+    for member in [w1, n1, other] {
         member.stop(true).await;
     }
 }

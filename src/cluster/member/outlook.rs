@@ -96,7 +96,7 @@ pub(crate) fn refusals(member: &Shared) -> BTreeMap<String, DateRefusal> {
     refusals
 }
 
-/// An event has a name only if this member has dialed or authenticated the peer, so strangers add no entries.
+/// An event has a name only if this member has dialed or authenticated the peer, so unknown peers add no entries.
 async fn note_refusals(member: &Shared) {
     let mut events = member.transport.events();
     loop {
