@@ -196,7 +196,8 @@ impl Identity {
     }
 
     fn read(dir: &Path) -> io::Result<Identity> {
-        Ok(serde_json::from_slice(&fs::read(dir.join(IDENTITY))?)?)
+        let path = dir.join(IDENTITY);
+        Ok(serde_json::from_slice(&spares::read(&path, || fs::read(&path))?)?)
     }
 
     fn write(&self, dir: &Path) -> io::Result<()> {
@@ -220,7 +221,8 @@ pub fn open(config: &StoreConfig) -> Result<(LogStore, SnapshotDir), StartError>
     if let Err(error) = keep_private(&config.dir) {
         tracing::warn!(dir = dir(), %error, "other users of this machine may be able to read the store");
     }
-    match fs::read(config.dir.join(IDENTITY)) {
+    let identity_file = config.dir.join(IDENTITY);
+    match spares::read(&identity_file, || fs::read(&identity_file)) {
         Ok(bytes) => {
             let found: Identity = serde_json::from_slice(&bytes)
                 .map_err(|error| damaged(format!("identity.json is not readable ({error})")))?;

@@ -70,7 +70,7 @@ pub fn replace(path: &Path, bytes: &[u8], mode: u32, survives: Survives) -> Resu
 /// Whether `path` durably holds `bytes`, and permits no more than `mode`.
 pub fn holds(path: &Path, bytes: &[u8], mode: u32) -> bool {
     fs::metadata(path).is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o777 & !mode == 0)
-        && fs::read(path).is_ok_and(|found| found == bytes)
+        && spares::read(path, || fs::read(path)).is_ok_and(|found| found == bytes)
         // Its writer may have been killed before it flushed.
         && File::open(path).and_then(|file| file.sync_all()).is_ok()
         && path.parent().is_some_and(|parent| sync_directory(parent).is_ok())
@@ -95,7 +95,11 @@ fn is_unfinished(name: &str) -> bool {
 
 /// The content of a text file.
 pub fn read_to_string(path: &Path) -> Result<String, FileError> {
-    fs::read_to_string(path).map_err(|source| FileError { verb: "read", path: path.into(), source })
+    spares::read(path, || fs::read_to_string(path)).map_err(|source| FileError {
+        verb: "read",
+        path: path.into(),
+        source,
+    })
 }
 
 /// Whether every user of this machine can read or write a file, which makes it unfit for a secret. Only regular files

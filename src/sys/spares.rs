@@ -4,7 +4,8 @@
 //! overwritten and atomically exchanged with its target, which becomes a spare in turn. That works any number of times,
 //! except on a copy-on-write file system.
 //!
-//! Must never receive a secret: somebody may still have a spare open under its former name. All functions block.
+//! Somebody may still have a spare open under its former name. So it must never receive a secret, and whoever reads
+//! beside a writer must use [`read`]. All functions block.
 
 use std::fs::{self, DirBuilder, File, Metadata};
 use std::io::{self, ErrorKind, Write};
@@ -20,6 +21,7 @@ pub const DIRECTORY: &str = ".spare";
 /// The mode of a new spare.
 pub(crate) const MODE: u32 = 0o644;
 const BLOCK_BYTES: usize = 4_096;
+const READ_ATTEMPTS: usize = 100;
 
 /// Whether the error means that the disk is full or a quota is exceeded.
 pub fn is_full(error: &io::Error) -> bool {
@@ -74,6 +76,28 @@ pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
         fs::rename(&spare, path)?;
     }
     sync()
+}
+
+/// Runs `load`, which reads `path`, until the file has stayed in place meanwhile. Otherwise it may have become a spare,
+/// and received another file's content. There is no lock, because a stalled reader must not hold up a writer.
+///
+/// # Errors
+/// The error of `load`, or the file keeps changing.
+pub fn read<T>(path: &Path, mut load: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    // The same inode can return to its place, but with a new change time.
+    let version = || {
+        let file = fs::metadata(path).ok().filter(Metadata::is_file)?;
+        Some((file.ino(), file.ctime(), file.ctime_nsec()))
+    };
+
+    for _ in 0..READ_ATTEMPTS {
+        let before = version();
+        let loaded = load();
+        if version() == before || !path.with_file_name(DIRECTORY).exists() {
+            return loaded;
+        }
+    }
+    Err(ErrorKind::ResourceBusy.into())
 }
 
 /// Runs `create`, which needs an inode for `path`. While there is none, deletes a spare and tries again.
@@ -162,6 +186,25 @@ mod tests {
             assert!(!run.exists());
             assert_eq!(count(dir.path()), 1);
         }
+    }
+
+    #[test]
+    fn a_stalled_reader_never_gets_the_content_of_another_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("file");
+        let other = dir.path().join("other");
+        fs::write(&path, "old").unwrap();
+        stock(dir.path(), 1, 0);
+
+        let text = read(&path, || {
+            let opened = File::open(&path)?;
+            if !other.exists() {
+                replace(&path, b"new").unwrap();
+                replace(&other, b"foreign").unwrap();
+            }
+            io::read_to_string(opened)
+        });
+        assert_eq!(text.unwrap(), "new");
     }
 
     #[test]
