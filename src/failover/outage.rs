@@ -39,6 +39,8 @@ pub struct Contact {
     pub back_since: Option<Instant>,
     /// See [`crate::taints::confirms_pods`]. The caller fills this in.
     pub confirms_pods: bool,
+    /// The store accepts deletions, but no new pods. The caller fills this in.
+    pub is_store_full: bool,
 }
 
 #[derive(Debug, Default)]

@@ -8,7 +8,7 @@
 //!   proven dead   removed at once                                                                   it has stopped
 //!   back          suspect and displaced until its node reports it; an extra replica that works stays until it is Ready
 //! ```
-//! Pure. Must never remove a pod that may still run.
+//! Pure. Must never remove a pod that may still run, nor begin a deletion while a full store rejects the replacement.
 
 use std::time::{Duration, Instant};
 
@@ -23,6 +23,8 @@ use phalanx_pods::{self as pods, is_exclusive};
 /// How long a node without [`Contact::confirms_pods`] must be back before its replicas count again. After a reboot it
 /// needs a moment to report that they are not running yet.
 const STEADY_AFTER: Duration = Duration::from_secs(1);
+/// How often a verdict is repeated while the store is full, because no event announces free space.
+const FULL_STORE_POLL: Duration = Duration::from_secs(5);
 
 /// The action to take on a pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,6 +102,9 @@ pub fn verdict(pod: &Pod, node: &Contact, settings: &Settings, not_ready_after: 
     let evict_after = toleration.unwrap_or(Some(settings.evict_after)).map(|wait| wait.saturating_add(not_ready_after));
 
     let action = if pods::is_given_up(pod) || pods::is_finished(pod) && !is_going {
+        Action::Keep
+    } else if node.is_store_full && !is_going {
+        clock.has_passed(Some(now), Some(FULL_STORE_POLL));
         Action::Keep
     } else if node.is_dead && (is_going || !is_bound_to_stay) {
         Action::Remove
@@ -187,6 +192,30 @@ mod tests {
         assert_eq!(lost(&patient), Some((Action::Remove, 20)));
         let suspect = |node: &mut Contact| (node.lost_since, node.evictable_since) = (None, None);
         assert_eq!([fate(&exclusive("true"), suspect), fate(&tolerating(Some(0)), suspect)], [None; 2]);
+    }
+
+    #[test]
+    fn a_full_store_delays_deletions_but_still_takes_traffic_from_a_silent_node() {
+        let began = Instant::now();
+        let since = Some(began);
+        let now = began + Duration::from_secs(1_000);
+        let lost = Contact { silent_since: since, lost_since: since, evictable_since: since, ..Contact::default() };
+
+        for is_dead in [false, true] {
+            let judge = |pod: &Pod, is_store_full| {
+                let node = Contact { is_dead, is_store_full, ..lost };
+                verdict(pod, &node, &Settings::default(), NOT_READY_AFTER_DEFAULT, now)
+            };
+            for pod in [exclusive("false"), exclusive("true")] {
+                let usual = judge(&pod, false);
+                assert_ne!(usual.action, Action::Keep);
+                assert_eq!(
+                    judge(&pod, true),
+                    Verdict { action: Action::Keep, until: Some(now + FULL_STORE_POLL), ..usual }
+                );
+            }
+            assert_eq!(judge(&terminating(exclusive("true")), true).action, Action::Remove);
+        }
     }
 
     #[test]

@@ -44,7 +44,12 @@ pub async fn node_lost(registry: &Registry, node: &str, pods: Vec<Arc<Pod>>) -> 
     let now = Timestamp::now();
     let api: Api<Node> = registry.unasked().api();
     let (mut going, lost) = (pods, Instant::now());
-    let contact = Contact { silent_since: Some(lost), lost_since: Some(lost), ..Contact::default() };
+    let contact = Contact {
+        silent_since: Some(lost),
+        lost_since: Some(lost),
+        is_store_full: is_store_full(registry),
+        ..Contact::default()
+    };
     going.retain(|pod| {
         verdict(pod, &contact, &Settings::default(), NOT_READY_AFTER_DEFAULT, lost).action == Action::Remove
     });
@@ -54,6 +59,11 @@ pub async fn node_lost(registry: &Registry, node: &str, pods: Vec<Arc<Pod>>) -> 
     let (written, (evicted, _)) = futures::join!(status, evict(registry, &going, None));
     let marked = written? || tainted;
     Ok(Loss { marked, evicted })
+}
+
+/// Returns [`Contact::is_store_full`]. Only the leader's answer counts.
+pub fn is_store_full(registry: &Registry) -> bool {
+    registry.store().status().read_only.is_some()
 }
 
 /// Marks the node as suspect, so that it gets no new pods. It keeps its pods, which the node controller marks as

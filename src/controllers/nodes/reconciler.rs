@@ -27,7 +27,7 @@ use phalanx_api::failover::Settings;
 use phalanx_api::{Patch, Status};
 use phalanx_failover::outage::{Contact, Outages};
 use phalanx_failover::verdict::{Action, Marks, verdict};
-use phalanx_node_control::liveness::{Part, evict_from, node_not_ready, remember_loss, write};
+use phalanx_node_control::liveness::{Part, evict_from, is_store_full, node_not_ready, remember_loss, write};
 use phalanx_objects::{DeleteOptions, EventType, InformerEvent, lean_pod, replace_pod_statuses};
 
 /// How often a pod without an extra replica is checked again, because its workload may have opted in.
@@ -315,7 +315,11 @@ impl Reconciler for Nodes {
         // The clock may have been set back since the last event.
         self.note_taints(&key, &node, true, now);
         // Never older than the node, on whose revision removals are conditional.
-        let contact = Contact { confirms_pods: core::confirms_pods(&node), ..self.outages.lock().contact(&key) };
+        let contact = Contact {
+            confirms_pods: core::confirms_pods(&node),
+            is_store_full: is_store_full(self.writer.registry()),
+            ..self.outages.lock().contact(&key)
+        };
         if core::marked_short(&node, now).is_some() {
             let api = self.writer.registry().unasked().api();
             write(&api, &key, Part::Spec, |node| core::marked_short(node, now)).await.map_err(ReconcileError::from)?;
