@@ -9,7 +9,7 @@
 //!
 //! A cluster's only node halts the pods that always restart, instead of failing them. No node could take their
 //! replacements, not even this one if it returns cordoned or under pressure. Any node does the same with the pods
-//! that its current pressure would keep away, because they may be tied to it.
+//! that are tied to it, if its current pressure would keep their replacements away.
 //!
 //! Called by `cluster` when the machine is switched off. If it keeps running, the node admits pods again after the agent
 //! restarts. Without a running agent, `offline` stops the pods.
@@ -17,6 +17,7 @@
 //! A *drain* adds a step before the pods stop: the node marks the pods of ReplicaSets as leaving, and runs them until
 //! their ReplicaSets have replaced and deleted them. So the node needs no right to read other nodes' pods.
 mod offline;
+mod ties;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -213,8 +214,6 @@ async fn stop_pods(
     others: OtherNodes,
     pressures: &BTreeSet<Pressure>,
 ) -> ShutdownReport {
-    let keeps = |pod: &Pod| others.keeps(pod) || is_repelled(pod, pressures) && OtherNodes::Absent.keeps(pod);
-
     // The shutdown may have begun with an earlier request, whose caller got no answer.
     let since = agent.node.begin_shutdown();
     let assignments = &agent.assignments;
@@ -228,7 +227,7 @@ async fn stop_pods(
 
         let deadline = Instant::now() + seconds(group.seconds) + KILL_TIMEOUT;
         let stops = group.pods.iter().map(async |(key, uid, grace_s)| {
-            let stopped = if assignments.find(uid).is_some_and(|known| keeps(&known.pod)) {
+            let stopped = if keeps(agent, uid, others, pressures).await {
                 timeout_at(deadline, halt_pod(agent, system, key, uid, *grace_s, since)).await
             } else {
                 timeout_at(deadline, stop_pod(system, assignments, key, uid, *grace_s, since)).await
@@ -247,6 +246,15 @@ async fn stop_pods(
         tracing::warn!("the final statuses of some pods have not reached the control plane");
     }
     report
+}
+
+/// Whether to halt a pod instead of failing it, because no node would accept its replacement.
+async fn keeps(agent: &Agent, uid: &str, others: OtherNodes, pressures: &BTreeSet<Pressure>) -> bool {
+    let Some(known) = agent.assignments.find(uid) else { return false };
+    let pod = &*known.pod;
+    let is_at_risk = is_repelled(pod, pressures) && OtherNodes::Absent.keeps(pod);
+
+    others.keeps(pod) || is_at_risk && ties::is_tied(pod, agent.node.name(), &*agent.control).await
 }
 
 /// Stops a pod until the next start of the agent.
