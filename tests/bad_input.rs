@@ -115,7 +115,10 @@ impl Cluster {
     }
 
     fn status(&self) -> Value {
-        serde_json::from_str(&self.must(&["status", "-o", "json"])).expect("JSON")
+        let output = self.run(&["status", "-o", "json"]);
+        let text = String::from_utf8_lossy(&output.stdout);
+        assert_eq!(output.status.success(), !text.contains("StoreDiskFull"), "{output:?}");
+        serde_json::from_str(&text).expect("JSON")
     }
 
     fn until(&self, what: &str, wanted: impl Fn(&Value) -> bool) {
@@ -615,7 +618,9 @@ fn a_full_disk_makes_the_cluster_read_only_until_there_is_room() {
     cluster.refuses("chaos fill-disk n2", &["n2 is an agent; only servers have a store"]);
     cluster.must(&["chaos", "fill-disk", "n1"]);
     cluster.until("read-only", |s| s["nodes"][0]["readOnly"].is_string());
-    let shown = cluster.must(&["status"]);
+    let status = cluster.run(&["status"]);
+    let shown = String::from_utf8_lossy(&status.stdout);
+    assert_eq!(status.status.code(), Some(1), "{shown}");
     assert!(shown.contains("ReadOnly") && shown.contains("n1 is read-only: less than 32 MiB are free"), "{shown}");
     assert!(shown.contains("simulated full disk; `phalanx chaos heal n1` removes it"), "{shown}");
 

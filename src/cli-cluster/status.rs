@@ -29,7 +29,7 @@ const PODS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Arguments of `phalanx status`.
 #[derive(Args, Clone, Debug)]
 #[command(
-    after_help = "Problems and their remedies are listed below the table. Exits with 1 if a node does not respond, lacks its address, is under pressure or belongs to another user, or if a pod has not returned from a volume's backup, move or restore."
+    after_help = "Problems and their remedies are listed below the table. Exits with 1 if a node does not respond, lacks its address, is under pressure or belongs to another user, if the store is full, or if a pod has not returned from a volume's backup, move or restore."
 )]
 pub struct StatusArgs {}
 
@@ -80,14 +80,21 @@ pub async fn run(_: StatusArgs, global: &Global) -> Result<(), CliError> {
     if let Some(unread) = problems.iter().find(|problem| problem.kind == Kind::VolumesUnread && !global.json()) {
         warn(&format!("Warning: cannot check the volumes: {}", unread.cause));
     }
-    let fails = problems.iter().any(|problem| {
-        matches!(problem.kind, Kind::AddressMissing | Kind::Pressure | Kind::VolumePodsStopped | Kind::UnreadableStatus)
-    });
+    if fails(&status) { Err(CliError::Reported) } else { Ok(()) }
+}
+
+/// Whether the command exits with 1.
+fn fails(status: &ClusterStatus) -> bool {
+    let problems = status.problems();
+    let has = |kind: &Kind| problems.iter().any(|problem| problem.kind == *kind);
+    let fatal =
+        [Kind::AddressMissing, Kind::Pressure, Kind::StoreDiskFull, Kind::VolumePodsStopped, Kind::UnreadableStatus];
     let is_cut_off = |node: &NodeRow| status.seen_from.as_ref() == Some(&node.name) && node.fenced == Some(true);
-    match fails || status.nodes.iter().any(|node| node.is_silent() || node.hidden || is_cut_off(node)) {
-        true => Err(CliError::Reported),
-        false => Ok(()),
-    }
+
+    fatal.iter().any(has)
+        // Servers without any space still respond, but do not count toward the quorum.
+        || has(&Kind::NoQuorum) && has(&Kind::ReadOnly)
+        || status.nodes.iter().any(|node| node.is_silent() || node.hidden || is_cut_off(node))
 }
 
 /// Adds the fields `volumes` and `failingPods`, unless the cluster has no leader.
@@ -250,6 +257,16 @@ mod tests {
 
     fn render(status: &Value) -> String {
         super::render(&parse(status))
+    }
+
+    #[test]
+    fn a_full_store_fails_the_command_without_any_pressure() {
+        let nodes = json!([{"name": "n1", "readOnly": "no space"}]);
+        let fails_with = |servers: Value| fails(&parse(&json!({"nodes": nodes, "servers": servers})));
+
+        assert!(!fails_with(json!({"voters": ["n1", "n2", "n3"], "spare": 1, "led": true})));
+        assert!(fails_with(json!({"voters": ["n1"], "spare": 0, "led": true, "full": "n1"})));
+        assert!(fails_with(json!({"voters": ["n1"], "spare": -1, "led": true, "stuck": ["n1"]})));
     }
 
     #[test]
