@@ -6,6 +6,7 @@
 //!
 //! Pure. Follows Kubernetes' cronjob controller. Of several missed times, only the last gets a Job.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use jiff::tz::TimeZone;
@@ -27,6 +28,8 @@ const MISSED_MAX: usize = 100;
 /// A Job that did not start is reported only within this time of its schedule, so that later passes do not repeat the
 /// event.
 const FRESH: SignedDuration = SignedDuration::from_secs(1);
+/// How many runs of a CronJob are remembered: a day of the densest cron expression.
+const RUNS_MAX: usize = 1_440;
 
 #[derive(Clone, Debug, Default)]
 pub struct Plan {
@@ -41,9 +44,39 @@ pub struct Plan {
     pub again_at: Option<Timestamp>,
 }
 
+/// The scheduled times that are known to have had a Job. After a step back, the clock passes both times that have run
+/// and times that an earlier step has skipped, and the status cannot tell them apart.
+#[derive(Debug, Default)]
+pub(super) struct Runs(BTreeSet<Timestamp>);
+
+impl Runs {
+    /// Notes the runs on record, and returns the latest known one up to `now`.
+    pub fn observe(&mut self, cron: &CronJob, jobs: &[Arc<Job>], now: Timestamp) -> Option<Timestamp> {
+        let recorded = cron.status.as_ref().and_then(|status| status.last_schedule_time.as_ref());
+        self.0.extend(recorded.map(|at| at.0));
+        self.0.extend(jobs.iter().filter_map(|job| made_for(job)));
+        while self.0.len() > RUNS_MAX {
+            self.0.pop_first();
+        }
+
+        self.0.range(..=now).next_back().copied()
+    }
+}
+
 /// Plans one pass. `jobs` are the CronJob's own. `changed` is when its schedule last changed, or when its record was
 /// found to be in the future. Earlier times do not count as missed.
 pub fn plan(cron: &CronJob, jobs: &[Arc<Job>], changed: Option<Timestamp>, now: Timestamp) -> Plan {
+    plan_after(None, cron, jobs, changed, now)
+}
+
+/// Like [`plan`], but starts no Job for a time up to `ran`, which comes from [`Runs`].
+pub(super) fn plan_after(
+    ran: Option<Timestamp>,
+    cron: &CronJob,
+    jobs: &[Arc<Job>],
+    changed: Option<Timestamp>,
+    now: Timestamp,
+) -> Plan {
     let mut plan = Plan { delete: surplus(&cron.spec, jobs, now), ..Plan::default() };
     // A Job that was created manually (`kubectl create job --from`) neither blocks the schedule nor is replaced.
     let running: Vec<&Arc<Job>> = jobs.iter().filter(|job| over(job).is_none() && made_for(job).is_some()).collect();
@@ -74,6 +107,7 @@ pub fn plan(cron: &CronJob, jobs: &[Arc<Job>], changed: Option<Timestamp>, now: 
     };
     let done = done_until(cron, Some(&plan.status)).filter(|done| !is_ahead(*done, now));
     let done = done.max(changed).unwrap_or(now);
+    let done = ran.map_or(done, |ran| ran.max(done));
     let last = schedule.last(done, now, &zone);
     plan.again_at = schedule.next(last.unwrap_or(done), &zone);
     let start = cron.spec.starting_deadline_seconds.and_then(|seconds| {
@@ -364,6 +398,25 @@ mod tests {
             cron.status = Some(wrong.status);
             assert_eq!((wrong.create, plan(&cron, &jobs, ran).create), (None, None), "{behind}");
         }
+    }
+
+    #[test]
+    fn a_clock_that_stays_behind_runs_only_the_times_that_were_skipped() {
+        let mut cron = cron(json!({"schedule": "@hourly"}));
+        let mut runs = Runs::default();
+        let hour = |hour: i64| at("2026-01-01T00:00:00Z") + SignedDuration::from_hours(hour);
+
+        // Each Job is deleted as soon as the status has recorded it.
+        let mut starts = |now: Timestamp, noticed: Option<Timestamp>| {
+            let created = plan_after(runs.observe(&cron, &[], now), &cron, &[], noticed, now).create;
+            let jobs = Vec::from_iter(created.map(Arc::new));
+            cron.status = Some(super::plan(&cron, &jobs, noticed, now).status);
+            !jobs.is_empty()
+        };
+
+        assert_eq!([1, 2, 3, 5].map(|now| starts(hour(now), None)), [true; 4]);
+        assert_eq!([2, 3, 4].map(|now| starts(hour(now), Some(hour(1)))), [false, false, true]);
+        assert_eq!([5, 6].map(|now| starts(hour(now), None)), [false, true]);
     }
 
     #[test]

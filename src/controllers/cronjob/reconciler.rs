@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use parking_lot::Mutex;
 
-use super::core::{self, Plan};
+use super::core::{self, Plan, Runs};
 use crate::index::Index;
 use crate::ownership::{controller_of, key_of};
 use crate::pods::clock::is_ahead;
@@ -31,13 +31,23 @@ pub struct CronJobs {
     /// Kubernetes does.
     changed: Mutex<HashMap<Key, Timestamp>>,
     starts: Starts,
+    runs: Mutex<HashMap<Key, Runs>>,
     synced: Synced,
 }
 
 impl CronJobs {
     pub fn new(writer: Writer, watches: Watches) -> CronJobs {
         let (crons, jobs, changed) = (Mutex::default(), Mutex::default(), Mutex::default());
-        CronJobs { writer, watches, crons, jobs, changed, starts: Starts::default(), synced: Synced::of(2) }
+        CronJobs {
+            writer,
+            watches,
+            crons,
+            jobs,
+            changed,
+            starts: Starts::default(),
+            runs: Mutex::default(),
+            synced: Synced::of(2),
+        }
     }
 
     fn on_cron(&self, event: &InformerEvent<CronJob>, keys: &mut Vec<Key>) {
@@ -153,6 +163,7 @@ impl Reconciler for CronJobs {
         let Some(cron) = cron else {
             self.changed.lock().remove(&key);
             self.starts.forget(&key);
+            self.runs.lock().remove(&key);
             return Ok(Next::Gone);
         };
         let jobs = {
@@ -169,8 +180,9 @@ impl Reconciler for CronJobs {
             *changed
         });
         let restarted = self.starts.replacement(&key, core::done_until(&cron, cron.status.as_ref()), now);
+        let ran = self.runs.lock().entry(Key::clone(&key)).or_default().observe(&cron, &jobs, now);
 
-        let plan = core::plan(&cron, &jobs, changed.max(restarted), now);
+        let plan = core::plan_after(ran, &cron, &jobs, changed.max(restarted), now);
         let again_at = plan.again_at;
         self.carry_out(&cron, plan).await?;
         Ok(again_at.map_or(Next::Settled, |at| Next::After(until(at, now).min(CLOCK_CHECK))))
