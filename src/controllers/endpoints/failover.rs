@@ -12,6 +12,7 @@ use phalanx_failover::surge::{self, Slot};
 
 use crate::ownership::controller_of;
 use crate::pods::class::{Class, Objects, Reason, classify};
+use crate::pods::clock::is_ahead;
 use crate::pods::failover::{Doubt, is_displaced, is_reachable};
 use crate::pods::{is_active, is_leaving, is_terminating};
 
@@ -82,7 +83,8 @@ impl Roles {
                 has_capacity && reason != Reason::Embedded && Doubt::of(original) == Some(Doubt::NodeSuspect);
 
             for extra in &slot.pods()[1..] {
-                let is_new = extra.metadata.creation_timestamp.as_ref().is_some_and(|at| at.0 > new_since);
+                let created = extra.metadata.creation_timestamp.as_ref();
+                let is_new = created.is_some_and(|at| at.0 > new_since && !is_ahead(at.0, new_since));
                 if reason.class() == Class::Single {
                     self.set(extra, Role::Successor);
                 } else if is_reachable(original) || can_wait && is_new {

@@ -15,6 +15,7 @@ use jiff::{SignedDuration, Timestamp};
 use super::requests;
 use crate::pods::clock::is_ahead;
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
+use crate::starts::Starts;
 use crate::writer::Writer;
 use phalanx_api::{Kind, Object, Status, meta};
 use phalanx_objects::{DeleteOptions, ListOptions, Registry};
@@ -30,22 +31,25 @@ const REST: Duration = Duration::from_millis(5);
 /// The maximum number of concurrent deletions.
 const DELETIONS: usize = 64;
 /// The kinds that expire: group, kind, and whether an object has expired.
-const PASSING: [(&str, &str, IsOver); 2] =
-    [("", "Event", is_over), ("certificates.k8s.io", "CertificateSigningRequest", requests::is_over)];
+const PASSING: [(&str, &str, IsOver); 2] = [
+    ("", "Event", |event, _, now| is_over(event, now)),
+    ("certificates.k8s.io", "CertificateSigningRequest", requests::is_over),
+];
 const ALL: &str = "all";
 
-type IsOver = fn(&Object, Timestamp) -> bool;
+type IsOver = fn(&Object, &Starts, Timestamp) -> bool;
 
 /// The controller that deletes expired objects.
 pub struct OldEvents {
     /// Skips webhooks: in Kubernetes, etcd expires events without admission, and one rejected deletion would block all
     /// later ones.
     registry: Registry,
+    starts: Starts,
 }
 
 impl OldEvents {
     pub fn new(writer: Writer) -> OldEvents {
-        OldEvents { registry: writer.registry().unasked() }
+        OldEvents { registry: writer.registry().unasked(), starts: Starts::default() }
     }
 
     async fn sweep(&self, group: &str, kind: &str, is_over: IsOver, now: Timestamp) -> Result<(), Status> {
@@ -54,7 +58,7 @@ impl OldEvents {
         let mut page = ListOptions { limit: PAGE, ..ListOptions::default() };
         loop {
             let objects = registry.list(&kind, None, &page).await?;
-            let old = objects.items.into_iter().filter(|object| is_over(object, now));
+            let old = objects.items.into_iter().filter(|object| is_over(object, &self.starts, now));
             // Concurrently, so that the store can batch them into one log entry.
             let mut deletions = iter(old.map(|object| self.delete(&kind, object))).buffer_unordered(DELETIONS);
             while let Some(done) = deletions.next().await {

@@ -16,6 +16,8 @@ use phalanx_api::service::{ANNOUNCED, ANNOUNCED_FEATURE, BALANCED, BALANCED_BY};
 use phalanx_failover::taints::{is_not_ready, is_out_of_service, is_silent};
 use phalanx_network::load_balancer::{AddressPool, Networks, ON_NETWORKS};
 
+use crate::pods::clock::is_ahead;
+
 /// The `spec.loadBalancerClass` that this cluster serves, besides Services without a class.
 const CLASS: &str = "phalanx.dev/load-balancer";
 /// How long a suspect node may keep an address. It learns of no change to the endpoints meanwhile.
@@ -90,7 +92,7 @@ pub fn is_briefly_suspect(node: &Node, now: Timestamp) -> bool {
     let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
     // A returning node loses this condition before its taint.
     let since = conditions.find(|of| of.type_ == SUSPECT).and_then(|of| of.last_transition_time.as_ref());
-    let is_recent = since.is_none_or(|since| now.duration_since(since.0) < SUSPECT_MAX);
+    let is_recent = since.is_none_or(|since| now.duration_since(since.0) < SUSPECT_MAX && !is_ahead(since.0, now));
     is_silent(node) && is_recent && !is_not_ready(node) && !is_out_of_service(node)
 }
 
@@ -361,5 +363,13 @@ mod tests {
         let local = json!({"externalTrafficPolicy": "Local"});
         let all = [Some(near), Some(far), Some(far)];
         assert_eq!(with(local, "n1", all, &["n2"]), ("n2".to_owned(), true));
+    }
+
+    #[test]
+    fn a_suspicion_from_the_future_keeps_no_address() {
+        let at = |second| Timestamp::from_second(second).unwrap();
+        let node = phalanx_failover::taints::marked_suspect(&Node::default(), false, at(9_000)).unwrap();
+
+        assert_eq!([10, 8_990, 9_014, 9_015].map(|now| is_briefly_suspect(&node, at(now))), [false, true, true, false]);
     }
 }

@@ -516,17 +516,26 @@ fn wanted_of(object: &Object) -> Object {
 }
 
 /// Selects the versions to remove: the expired ones, then the oldest until at most `bytes_max` remain.
+///
+/// The age of a version from the future is unknown, so it expires with the first later one.
 fn overdue(mut versions: Vec<KeyValue>, now: Timestamp, bytes_max: usize) -> Vec<KeyValue> {
     versions.sort_by_key(|kv| kv.create_revision);
     let size = |kv: &KeyValue| kv.key.len() + kv.value.len();
     let mut bytes: usize = versions.iter().map(size).sum();
     let since_ms = now.as_millisecond() - i64::try_from(KEPT.as_millis()).unwrap_or(i64::MAX);
-    let stays = versions.iter().position(|kv| {
-        let stays = bytes <= bytes_max && ended(kv).is_some_and(|end| end.time_ms >= since_ms);
+    let latest_ms = now.checked_add(AHEAD_MAX).unwrap_or(now).as_millisecond();
+
+    let mut count = 0;
+    for (index, kv) in versions.iter().enumerate() {
+        match ended(kv).filter(|end| bytes <= bytes_max && end.time_ms >= since_ms) {
+            Some(end) if end.time_ms > latest_ms => {}
+            Some(_) => break,
+            None => count = index + 1,
+        }
         bytes -= size(kv);
-        stays
-    });
-    versions.truncate(stays.unwrap_or(versions.len()));
+    }
+
+    versions.truncate(count);
     versions
 }
 
@@ -570,5 +579,19 @@ mod tests {
         assert!(Note::read(&Bytes::from_static(b"{}")).is_none());
         let key = "/phalanx/versions/registry/configmaps/default/a/00000000000000000007";
         assert_eq!(object_key(key), Some("/registry/configmaps/default/a"));
+    }
+
+    #[test]
+    fn a_version_from_the_future_expires_with_a_later_one() {
+        let now = Timestamp::from_second(1_800_000_000).unwrap();
+        let gone = |ages_days: [i64; 3]| {
+            let ends = ages_days.map(|days| now.as_millisecond() - days * 24 * 3_600_000);
+            let versions = (1..).zip(ends).map(|(revision, end)| version(revision, end));
+            overdue(versions.collect(), now, usize::MAX).len()
+        };
+
+        assert_eq!(gone([-300, 31, 1]), 2);
+        assert_eq!(gone([-300, -301, 0]), 0, "the clock may be behind");
+        assert_eq!(gone([2, 300, 1]), 0, "the clock was behind");
     }
 }
