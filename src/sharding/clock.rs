@@ -7,6 +7,9 @@ use std::time::{Duration, SystemTime};
 use nix::time::clock_gettime;
 use phalanx_sys::clock::WITH_SUSPEND;
 
+/// How far the clocks of a healthy cluster may differ.
+const SKEW_MS_MAX: u64 = 300_000;
+
 /// The clocks of a host. A simulation supplies its own.
 pub trait Clock: Debug + Send + Sync + 'static {
     /// Returns the time of day.
@@ -72,4 +75,9 @@ pub(crate) fn now_ms(clock: &dyn Clock) -> u64 {
 /// Returns whole milliseconds, limited so that the sum of two still fits an `i64`.
 pub(crate) fn duration_ms(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX).min(1 << 61)
+}
+
+/// Returns whether a recorded time exceeds the latest possible one by more than skew explains.
+pub(crate) fn is_ahead(recorded_ms: u64, latest_ms: u64) -> bool {
+    recorded_ms.saturating_sub(latest_ms) > SKEW_MS_MAX
 }

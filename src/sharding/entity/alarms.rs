@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use super::ShardStorage;
-use crate::clock::duration_ms;
+use crate::clock::{duration_ms, is_ahead};
 use crate::report::Failure;
 use crate::shard::{Shard, Site};
 use crate::storage::Wake;
@@ -78,6 +78,8 @@ struct Schedule<'a> {
     retried_keys: HashSet<String>,
     /// The entities that are being woken, each with whether it has become due again meanwhile.
     waking: HashMap<String, bool>,
+    /// The time of day at the last pass.
+    seen_ms: u64,
 }
 
 /// Wakes the shard's entities for as long as it runs.
@@ -89,6 +91,7 @@ pub(crate) async fn run(shard: Arc<Shard>) {
         retries: BTreeSet::new(),
         retried_keys: HashSet::new(),
         waking: HashMap::new(),
+        seen_ms: storage.started_ms,
     };
     let mut waking = FuturesUnordered::new();
     let mut failed_reads = 0;
@@ -103,6 +106,7 @@ pub(crate) async fn run(shard: Arc<Shard>) {
         }
         failed_reads = 0;
 
+        schedule.follow_clock();
         while waking.len() < WAKING_MAX
             && let Some((key, failures)) = schedule.take_due()
         {
@@ -150,6 +154,25 @@ async fn wake(shard: &Arc<Shard>, key: String, failures: u32) -> (String, u32, O
 }
 
 impl Schedule<'_> {
+    /// After the clock was set back, wakes every entity that may be waiting for a retry, so that it moves that.
+    fn follow_clock(&mut self) {
+        let now_ms = self.storage.now_ms();
+        let before_ms = std::mem::replace(&mut self.seen_ms, now_ms);
+        if !is_ahead(before_ms, now_ms) {
+            return;
+        }
+
+        let last_retry_ms = before_ms + duration_ms(ALARM_RETRY.max + SLEEP_MAX);
+        let known = self.storage.wakes.known.lock();
+        let near = known.iter().take_while(|wake| wake.at_ms <= last_retry_ms).map(|wake| (wake.clone(), 0));
+        let all = std::mem::take(&mut self.retries).into_iter().chain(near);
+        self.retries = all.map(|(wake, failures)| (Wake { at_ms: now_ms, ..wake }, failures)).collect();
+
+        for is_due_again in self.waking.values_mut() {
+            *is_due_again = true;
+        }
+    }
+
     /// Forgets the later wakes if there are too many. They are read again when their time comes.
     fn trim(&mut self) {
         let mut known = self.storage.wakes.known.lock();

@@ -141,6 +141,11 @@ impl Letters {
         self.lanes.entry(to).or_insert_with(new).letters.push_back(letter);
     }
 
+    /// Returns the time of each lane's next attempt.
+    pub(super) fn retries_ms(&mut self) -> impl Iterator<Item = &mut u64> {
+        self.lanes.values_mut().map(|lane| &mut lane.at_ms)
+    }
+
     /// Makes the lanes ready whose time has come.
     pub(super) fn retry_due(&mut self, now_ms: u64) {
         for lane in self.lanes.values_mut().filter(|lane| lane.at_ms <= now_ms) {

@@ -10,10 +10,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::alarms::ALARM_RETRY;
 use super::fingerprint::{combine, hash_bytes};
 use super::letters::Letters;
 use super::receipts::{Receipt, Receipts};
 use super::suspects::Suspects;
+use crate::clock::{duration_ms, is_ahead};
 use crate::records::encode;
 use crate::storage::{Record, Write};
 
@@ -135,6 +137,25 @@ impl Ledger {
         Arc::make_mut(&mut self.alarms).insert(name, alarm);
     }
 
+    /// Moves the retries to the present that are further away than any backoff, and returns whether there were any.
+    /// The times of receipts and of the expiry guard data, and those of other alarms are the application's.
+    pub fn rewind_retries(&mut self, now_ms: u64) -> bool {
+        let is_too_far = |at_ms: u64| is_ahead(at_ms, now_ms + duration_ms(ALARM_RETRY.max));
+        let mut has_changed = false;
+
+        for at_ms in self.letters.retries_ms().chain(self.suspects.attempts_ms()).filter(|at_ms| is_too_far(**at_ms)) {
+            *at_ms = now_ms;
+            has_changed = true;
+        }
+
+        let alarms = Arc::clone(&self.alarms);
+        for (name, alarm) in alarms.iter().filter(|(_, alarm)| alarm.failures > 0 && is_too_far(alarm.at_ms)) {
+            self.set_alarm(name.clone(), Alarm { at_ms: now_ms, ..alarm.identified(name) });
+            has_changed = true;
+        }
+        has_changed
+    }
+
     pub fn add_receipt(&mut self, receipt: Receipt) {
         self.has_causes |= receipt.cause.is_some();
         self.receipts.add(receipt);
@@ -211,5 +232,26 @@ impl Ledger {
             [alarm_ms.or(self.expiry_ms(retention)), receipts_ms]
         };
         own_ms.into_iter().flatten().chain(self.letters.next_retry_ms()).min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_retries_follow_a_clock_that_was_set_back() {
+        let mut ledger = Ledger::new(Record::default(), Meta::default(), Receipts::default());
+        let chosen = Alarm { at_ms: 9_000_000, failures: 0, id: 7 };
+        ledger.set_alarm("chosen".to_owned(), chosen);
+        ledger.set_alarm("failed".to_owned(), Alarm { failures: 1, ..chosen });
+        for _ in 0..3 {
+            ledger.suspects.note_attempt(1, 8_700_000);
+        }
+
+        assert_eq!([8_400_000, 1_000, 1_000].map(|now_ms| ledger.rewind_retries(now_ms)), [false, true, false]);
+        assert_eq!(ledger.alarms["chosen"], chosen);
+        assert_eq!(ledger.alarms["failed"], Alarm { at_ms: 1_000, failures: 1, id: 7 });
+        assert_eq!(ledger.suspects.find(1).map(|suspect| suspect.not_before_ms(0, 1_000)), Some(301_000));
     }
 }

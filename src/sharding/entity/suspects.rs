@@ -9,7 +9,7 @@ use phalanx_actors::Backoff;
 use serde::{Deserialize, Serialize};
 
 use super::fingerprint::combine;
-use crate::clock::duration_ms;
+use crate::clock::{duration_ms, is_ahead};
 
 /// Over how long the next attempts of all suspects are spread, which separates most from the culprit.
 const SPREAD_MS: u64 = 500;
@@ -45,9 +45,10 @@ impl Suspect {
     }
 
     /// Returns when it may run again in a shard that has started at `started_ms`.
-    pub fn not_before_ms(self, started_ms: u64) -> u64 {
+    pub fn not_before_ms(self, started_ms: u64, now_ms: u64) -> u64 {
         match self.attempts.checked_sub(ATTEMPTS_MAX) {
             Some(repetitions) => self.at_ms + duration_ms(SET_ASIDE.delay(repetitions, 0.0)),
+            None if is_ahead(started_ms, now_ms) => now_ms,
             None => self.soon_after(started_ms),
         }
     }
@@ -65,6 +66,11 @@ impl Suspects {
             self.0.remove(0);
         }
         self.0.push(Suspect { work, attempts, at_ms: now_ms });
+    }
+
+    /// Returns the time of each one's last attempt.
+    pub fn attempts_ms(&mut self) -> impl Iterator<Item = &mut u64> {
+        self.0.iter_mut().map(|suspect| &mut suspect.at_ms)
     }
 
     pub fn clear(&mut self, work: u64) {

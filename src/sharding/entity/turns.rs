@@ -68,6 +68,11 @@ impl Loaded {
             self.apply_expiry()?;
         }
 
+        let now_ms = self.now_ms();
+        if self.books.ledger.rewind_retries(now_ms) {
+            self.books.change();
+        }
+
         // The rare turns are boxed, so that the future of a call stays small.
         match work {
             Work::Message(envelope) if envelope.message.name() == PARCEL => {
@@ -77,7 +82,6 @@ impl Loaded {
             &Work::Wake { has_failed } => Box::pin(self.wake(has_failed)).await?,
             Work::Returned(returned) => self.note(&returned.0).await?,
             Work::Erase => {
-                let now_ms = self.now_ms();
                 self.live = None;
                 self.books.change().erase(now_ms);
             }
@@ -351,7 +355,7 @@ impl Loaded {
         let mut solitude = None;
 
         if let Some(suspect) = suspect {
-            let until_ms = suspect.not_before_ms(self.books.storage().started_ms);
+            let until_ms = suspect.not_before_ms(self.books.storage().started_ms, self.now_ms());
             let seconds = until_ms.saturating_sub(self.now_ms()).div_ceil(1_000);
             let attempts = suspect.attempts;
             if seconds > 0 && suspect.is_set_aside() {

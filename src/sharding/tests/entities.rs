@@ -217,6 +217,20 @@ async fn a_failing_alarm_is_repeated_and_holds_up_no_other() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_failed_alarm_is_repeated_after_the_clock_was_set_back() {
+    let mut world = World::new().await;
+    let fired = Fired::default();
+    skip(&world, 86_400);
+    let node = world.node("a", register(options(&fired))).await;
+    node.remind("error", "fails once", 0).await;
+    until(|| node.host.report().actors[0].alarm_failures_total > 0).await;
+
+    world.clock.time_of_day.store(0, Ordering::SeqCst);
+    until(|| fired.count("fails once") == 2).await;
+    world.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn more_alarms_than_a_shard_keeps_in_memory_all_fire_once() {
     const KEYS: u64 = 1_300;
     let mut world = World::new().await;
