@@ -33,6 +33,8 @@ pub const NAMED_MAX: usize = 5;
 pub struct LocalClaim {
     pub namespace: String,
     pub name: String,
+    #[serde(skip)]
+    pub created_s: Option<i64>,
     /// The requested size.
     pub size: String,
     pub is_bound: bool,
@@ -155,6 +157,7 @@ impl LocalClaim {
         Self {
             namespace: meta::namespace(claim).to_owned(),
             name: meta::name(claim).to_owned(),
+            created_s: meta::creation_timestamp(claim).map(|at| at.as_second()),
             size: str_at(claim, "/spec/resources/requests/storage").to_owned(),
             is_bound: str_at(claim, "/status/phase") == "Bound",
             is_terminating: meta::is_terminating(claim),
@@ -200,10 +203,10 @@ impl LocalClaim {
             Schedule::Off
         } else if self.backup_problem().is_some() {
             Schedule::Failing
+        } else if is_volume_backup_overdue(backup, self.created_s.filter(|_| self.was_used()), now_s) {
+            Schedule::Overdue
         } else if backup.made_s == 0 {
             Schedule::Waiting
-        } else if is_volume_backup_overdue(backup, now_s) {
-            Schedule::Overdue
         } else {
             Schedule::Current
         }

@@ -14,6 +14,7 @@ use futures::future::join_all;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use metrics::gauge;
 use phalanx_api::volume_data::{BACKUP, BackupStatus};
+use phalanx_controllers::pods::volumes::is_made;
 use phalanx_local::status::dates::{self, DateRefusal};
 use phalanx_local::status::{Kind, Problem};
 use phalanx_runtime::blocking::blocking;
@@ -181,10 +182,15 @@ fn check_volumes(member: &Shared, now_s: i64) -> Option<Problem> {
             choice(&class.metadata.annotations)
         })
     };
+    let created_s = |claim: &PersistentVolumeClaim| {
+        let volume = watches.volumes.informer().get(claim.spec.as_ref()?.volume_name.as_ref()?)?;
+        is_made(&volume).then_some(claim.metadata.creation_timestamp.as_ref()?.0.as_second())
+    };
 
     let mut claims = watches.claims.informer().objects();
     claims.retain(|claim| {
-        wants_backups(claim) == Some(true) && dates::is_volume_backup_overdue(&BackupStatus::of(claim), now_s)
+        wants_backups(claim) == Some(true)
+            && dates::is_volume_backup_overdue(&BackupStatus::of(claim), created_s(claim), now_s)
     });
 
     let cause = format!("claims with overdue backups: {}", claims.len());

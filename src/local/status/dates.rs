@@ -118,9 +118,15 @@ pub fn kubeconfig_certificate(ends_s: i64, now_s: i64) -> Option<Problem> {
 }
 
 /// Whether the last backup of a claim that has opted in is too old. One from the future proves nothing.
-pub fn is_volume_backup_overdue(backup: &BackupStatus, now_s: i64) -> bool {
+///
+/// The wait for the first backup counts from `created_s`, the creation of a claim that has data.
+pub fn is_volume_backup_overdue(backup: &BackupStatus, created_s: Option<i64>, now_s: i64) -> bool {
     let age_s_max = backup.every_s.saturating_mul(2).saturating_add(VOLUME_GRACE_S);
-    backup.every_s > 0 && backup.made_s > 0 && now_s.saturating_sub(backup.made_s).saturating_abs() > age_s_max
+    let since_s = match backup.made_s {
+        0 => created_s,
+        made_s => (backup.every_s > 0).then_some(made_s),
+    };
+    since_s.is_some_and(|since_s| now_s.saturating_sub(since_s).saturating_abs() > age_s_max)
 }
 
 fn expiring(what: &str, ends_s: i64, now_s: i64, remedy: &str) -> Problem {
@@ -167,7 +173,17 @@ mod tests {
     #[test]
     fn a_volume_backup_from_the_future_is_overdue() {
         let backup = BackupStatus { made_s: 10 * DAY_S, every_s: DAY_S, ..BackupStatus::default() };
-        assert_eq!([1, 12, 13].map(|day| is_volume_backup_overdue(&backup, day * DAY_S)), [true, false, true]);
+        assert_eq!([1, 12, 13].map(|day| is_volume_backup_overdue(&backup, None, day * DAY_S)), [true, false, true]);
+    }
+
+    #[test]
+    fn a_first_volume_backup_is_overdue_only_if_the_claim_has_data() {
+        let untried = BackupStatus::default();
+        assert_eq!([3_700, 3_701].map(|now_s| is_volume_backup_overdue(&untried, Some(100), now_s)), [false, true]);
+        assert!(!is_volume_backup_overdue(&untried, None, DAY_S));
+
+        let tried = BackupStatus { every_s: DAY_S, ..untried };
+        assert_eq!([2, 3].map(|day| is_volume_backup_overdue(&tried, Some(100), day * DAY_S)), [false, true]);
     }
 
     #[test]
