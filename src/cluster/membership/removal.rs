@@ -30,6 +30,7 @@ use crate::pki::credentials::Credentials;
 use crate::retry::retry;
 use phalanx_api::{FieldSelector, Status};
 use phalanx_failover::lease::RESTART_MS;
+use phalanx_local::status::dates::DateRefusal;
 use phalanx_objects::{DeleteOptions, ListOptions, Registry};
 use phalanx_security::join::MemberRecord;
 use phalanx_security::renewal::now_s;
@@ -361,7 +362,7 @@ impl RemovalWatcher {
 
 /// Whether this node rejected a certificate from the future, as after a boot without a battery-backed clock.
 fn is_not_valid_yet(reason: &Refusal) -> bool {
-    matches!(reason, Refusal::Tls(why) if why.contains("certificate not valid yet"))
+    DateRefusal::of(reason) == Some(DateRefusal::TheirsNotValidYet)
 }
 
 #[cfg(test)]

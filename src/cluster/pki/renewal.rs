@@ -266,8 +266,12 @@ impl Renewal {
                     }
                 }
             }
+            IdentityEvent::Expired if self.renewing.server.is_some() => tracing::warn!(
+                "the certificate of {} has expired by its own clock; check that clock. A server renews its certificate itself",
+                me.name()
+            ),
             IdentityEvent::Expired => tracing::error!(
-                "the certificate of {} has expired and the cluster rejects this node; stop it, and start it once with --join TOKEN, from `phalanx token create` on a server; it keeps its name",
+                "the certificate of {} has expired by its own clock; set that clock if it is wrong. Otherwise the cluster rejects this node: stop it, and start it once with --join TOKEN, from `phalanx token create` on a server; it keeps its name",
                 me.name()
             ),
             IdentityEvent::Changed { .. } | IdentityEvent::Due { .. } => {}

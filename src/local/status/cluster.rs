@@ -261,7 +261,7 @@ impl ClusterStatus {
             None => absent("does not respond: it is down, unreachable or frozen"),
         };
         let hint = self.reachable_server().map(|server| peer_remedy(node, &server.to_string()));
-        let remedy = match (node.pid, hint) {
+        let mut remedy = match (node.pid, hint) {
             (None, Some(hint)) if self.is_missed(name) => hint,
             _ if self.is_missed(name) => return Some(problem),
             (Some(pid), _) => format!("Stop it with `kill -9 {pid}`, then run `phalanx chaos start {name}`"),
@@ -274,6 +274,13 @@ impl ClusterStatus {
             }
             (None, None) => "Start it again".to_owned(),
         };
+
+        // An agent does not start with an expired certificate, and no server records its date.
+        if node.pid.is_none() && !is_server {
+            remedy.push_str(&format!(
+                ". If it does not start, `phalanx status` on {name} shows whether its certificate has expired"
+            ));
+        }
         Some(problem.remedied(". ", remedy))
     }
 

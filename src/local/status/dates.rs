@@ -30,7 +30,7 @@ pub enum DateRefusal {
 }
 
 impl DateRefusal {
-    /// Recognizes the errors of rustls, which QUIC carries only as text.
+    /// Recognizes the errors of rustls, which QUIC carries only as text. Both dates have the same TLS alert.
     pub fn of(refusal: &Refusal) -> Option<Self> {
         let (text, expired, early) = match refusal {
             Refusal::Tls(text) => (text, Self::TheirsExpired, Self::TheirsNotValidYet),
@@ -203,5 +203,6 @@ mod tests {
         let [expired, unknown] = &lines[..] else { panic!("{lines:?}") };
         assert!(expired.contains("has expired by s1's clock") && expired.ends_with(REJOIN), "{expired}");
         assert!(unknown.starts_with("a3 does not respond: it is down"), "{unknown}");
+        assert!(unknown.ends_with("`phalanx status` on a3 shows whether its certificate has expired"), "{unknown}");
     }
 }

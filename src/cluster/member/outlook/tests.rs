@@ -71,6 +71,8 @@ fn only_tls_errors_about_dates_are_recognized() {
     let of = |error: CertificateError| DateRefusal::of(&Refusal::Tls(rustls::Error::from(error).to_string()));
     let early = CertificateError::NotValidYetContext { time: at(1), not_before: at(2) };
     assert_eq!(of(early), Some(DateRefusal::TheirsNotValidYet));
+    let late = CertificateError::ExpiredContext { time: at(2), not_after: at(1) };
+    assert_eq!(of(late), Some(DateRefusal::TheirsExpired));
     assert_eq!(of(CertificateError::UnknownIssuer), None);
 }
 
