@@ -132,6 +132,9 @@ pub(super) struct AddressFile {
     /// Whether the address was chosen without a route, and gives way to one that has a route.
     #[serde(rename = "provisional", skip_serializing_if = "std::ops::Not::not")]
     is_provisional: bool,
+    /// The MTU of the interface that last had the member's address.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mtu: Option<u32>,
 }
 
 impl AddressFile {

@@ -79,6 +79,7 @@ use super::pki::renewal::{self, Renewing};
 use super::pki::{ca_rotation, roots};
 use phalanx_failover::endpoint::{Heard, LeaseEndpoint};
 use phalanx_gateway::GatewayHandle;
+use phalanx_local::address::fallback;
 use phalanx_network::ingress::IngressPorts;
 use phalanx_network::load_balancer;
 use phalanx_network::services::ServiceFilter;
@@ -198,6 +199,12 @@ impl Member {
         supervision.start(tree::infra(&shared, &removal_watcher, &supervision)).await?;
         let (mut gateway, mut rejoins) = (None, false);
         if let (Some(server), Some((_, listener))) = (&shared.server, https) {
+            if api_address(&shared.me.node.member).is_some_and(|api| shared.me.placement.awaits(api.ip()))
+                && let Ok(bound) = listener.local_addr()
+            {
+                server.offline_api.get_or_init(|| fallback(bound));
+            }
+
             let (handle, api_server) = api_server::open(&shared, server, listener, &supervision)?;
             supervision.add(INFRA, vec![api_server]).await?;
             gateway = Some(handle);

@@ -248,7 +248,11 @@ pub(crate) async fn https(
         bound.map_err(|source| MemberError::Listen { addr, what: "HTTPS", source, flag: "--api" })
     };
     if placement.awaits(at.ip()) {
-        let (_, listener) = listen(entry, (fallback(at), true), bind).await?;
+        let (_, listener) = listen(entry, (fallback(at), true), bind).await.or_else(|error| {
+            // The running server did not need this port.
+            tracing::warn!(%error, "local commands fail until the machine has its address");
+            bind(LOOPBACK)
+        })?;
         return Ok((at, listener));
     }
     listen(entry, (at, config.api.is_some()), bind).await

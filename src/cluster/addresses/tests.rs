@@ -1,3 +1,6 @@
+use std::net::TcpListener;
+
+use k8s_openapi::api::core::v1::Endpoints;
 use phalanx_security::{GivenCertificate, JoinToken, TokenRole};
 use phalanx_store::Store;
 
@@ -202,4 +205,29 @@ async fn a_server_starts_on_loopback_without_its_address_but_not_with_a_mistyped
 
     let refused = start("203.0.113.78:7443").await.err().expect("a mistake").to_string();
     assert!(refused.contains("--listen"), "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pods_reach_a_server_without_its_address_even_if_its_loopback_port_is_taken() {
+    let world = World::new();
+    world.found("n1").await.stop(true).await;
+    let other_program = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let taken = other_program.local_addr().expect("an address");
+    let absent = SocketAddr::new(ip("203.0.113.77"), taken.port());
+
+    let config =
+        MemberConfig { transport: Some(absent), api: Some(absent), ..last_at(&world, "n1", &absent.to_string()) };
+    let n1 = Member::start(config).await.expect("starts");
+    let server = n1.shared().server.clone().expect("a server");
+    let api = *server.offline_api.get().expect("a listener");
+    assert!(api.ip().is_loopback() && api != taken, "{api}");
+
+    eventually("the API's Service leads there", || async {
+        let endpoints = server.registry().api::<Endpoints>().get(Some("default"), "kubernetes").await;
+        let endpoints = serde_json::to_value(endpoints.ok()).expect("JSON");
+        let subset = &endpoints["subsets"][0];
+        subset["addresses"][0]["ip"] == "127.0.0.1" && subset["ports"][0]["port"] == api.port()
+    })
+    .await;
+    n1.stop(true).await;
 }

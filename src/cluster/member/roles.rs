@@ -480,6 +480,12 @@ impl Leadership {
         if apis.is_empty() {
             apis = api_addresses(members.iter().filter(held));
         }
+        if let Some(loopback) = self.server.offline_api.get()
+            && apis == BTreeSet::from([self.server.api])
+        {
+            apis = BTreeSet::from([*loopback]);
+        }
+
         self.apis.send_if_modified(|known| {
             let changed = *known != apis;
             *known = apis;

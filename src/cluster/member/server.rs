@@ -63,6 +63,8 @@ pub struct Server {
     pub(crate) faults: StoreFaults,
     /// The API address that others use.
     pub(crate) api: SocketAddr,
+    /// Where this machine reaches the API, if the server has started without the address in `api`.
+    pub(crate) offline_api: std::sync::OnceLock<SocketAddr>,
     /// The API address shared with other local servers.
     pub(crate) shared_api: Option<SocketAddr>,
     /// `host:port` of a load balancer or a DNS name, for kubeconfigs and join tokens.
@@ -192,6 +194,7 @@ impl Server {
             sessions,
             faults,
             api,
+            offline_api: std::sync::OnceLock::new(),
             shared_api,
             endpoint,
             virtual_ip: virtual_ip::State::default(),

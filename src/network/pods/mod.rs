@@ -570,6 +570,21 @@ fn on_this_thread<T>(work: impl AsyncFnOnce() -> Result<T, NetworkError>) -> Res
     runtime.doing(|| "start a runtime for netlink calls".into())?.block_on(work())
 }
 
+/// Returns the MTU of the interface with the address `ip`, or `None` if that is unknown or a loopback address.
+pub async fn mtu_at(ip: IpAddr) -> Option<u32> {
+    let net = Netlink::open().ok()?;
+    uplink(&net, ip).await.ok()?.map(|link| link.mtu)
+}
+
+/// Returns the interface with the address `ip`, unless that is a loopback address.
+async fn uplink(net: &Netlink, ip: IpAddr) -> Result<Option<Link>, NetworkError> {
+    let route = net.route_to(ip).await.doing(|| format!("look up the route to {ip}"))?;
+    let own = route.filter(|route| route.local && !ip.is_loopback());
+    let Some(index) = own.and_then(|route| route.link) else { return Ok(None) };
+
+    net.link_at(index).await.doing(|| format!("find the interface with {ip}"))
+}
+
 async fn prepare(mut node: Node, gate: Option<Gate>) -> Result<Node, NetworkError> {
     // Rootless pods have no gate, and their rules do not apply to the machine.
     if gate.is_some() {
@@ -580,16 +595,10 @@ async fn prepare(mut node: Node, gate: Option<Gate>) -> Result<Node, NetworkErro
     let routes = net.routes().await.doing(|| "list the routes".into())?;
     node.network_inside = overlap::network_inside(&routes, node.config.cluster.pods);
     let ip = node.config.node_ip;
-    let own = net
-        .route_to(ip)
-        .await
-        .doing(|| format!("look up the route to {ip}"))?
-        .filter(|route| route.local && !ip.is_loopback());
-    if let Some(link) = own.and_then(|route| route.link) {
+    if let Some(link) = uplink(&net, ip).await? {
         *node.source.get_mut() = Some(ip);
-        let link = net.link_at(link).await.doing(|| format!("find the interface with {ip}"))?;
-        node.mtu = link.as_ref().map_or(ETHERNET_MTU, |link| link.mtu);
-        node.uplink = link.map(|link| link.name);
+        node.mtu = link.mtu;
+        node.uplink = Some(link.name);
     }
     node.mtu = node.config.mtu.unwrap_or(node.mtu);
     let links = net.links().await.doing(|| "list the interfaces".into())?;

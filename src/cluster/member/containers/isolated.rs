@@ -9,7 +9,9 @@ use phalanx_sys::errors::in_one_line;
 use tokio::runtime::Handle;
 
 use super::{CniDirs, DefaultRuntime, IsolatedNetwork, Isolation, Refusal};
-use crate::layout::{NodeDir, NodeFile, images, pod_host};
+use crate::addresses::AddressFile;
+use crate::addresses::ports::is_elsewhere;
+use crate::layout::{self, NodeDir, NodeFile, images, pod_host};
 use crate::member::predecessors::owner;
 use crate::member::tree::task;
 use crate::member::{MemberConfig, Shared, pod_encryption, pod_paths};
@@ -209,6 +211,9 @@ async fn open(
     let claim = Claim::new(&cluster, &node.cluster_id, number)?;
     let plugins = config.cni.is_some();
     let pod_paths::Settings { overlay, mtu, .. } = pod_paths::Settings::load(&config.dir)?;
+    let found = pods::mtu_at(node_ip).await;
+    let last = remember_mtu(&config.dir, found);
+    let mtu = mtu.or(last.filter(|_| is_elsewhere(node_ip)));
     let network = PodNetworkConfig { cluster, number, node_ip, mtu, overlay, plugins };
     if !has_isolated(&config.dir.agent()) {
         pods::check_free_for_node(&network).await?;
@@ -226,6 +231,18 @@ async fn open(
     let policies = PolicyFilter::open(range)?;
     let table = Arc::new(filter.clone());
     Ok(IsolatedNetwork { isolated: Arc::new(isolated), policies, filter, table, reach: PodReach::default() })
+}
+
+/// Stores the MTU that was `found`, and returns the last known one. Pods that start before the network keep it for life.
+fn remember_mtu(dir: &NodeDir, found: Option<u32>) -> Option<u32> {
+    let mut file = AddressFile::load(dir).ok()?;
+    if found.is_some() && found != file.mtu {
+        file.mtu = found;
+        if let Err(error) = layout::save(&dir.addresses(), &file) {
+            tracing::warn!(error = in_one_line(&error), "cannot record the network's MTU");
+        }
+    }
+    file.mtu
 }
 
 /// Returns the directory that records what CNI plugins have set up for a node's pods.
@@ -306,6 +323,15 @@ async fn clear(node: &NodeFile, plugins: bool) -> Result<(), Refusal> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_start_without_the_network_gets_the_last_mtu() {
+        let place = tempfile::tempdir().expect("tempdir");
+        let dir = NodeDir(place.path().to_owned());
+
+        let known = [None, Some(9000), Some(1400), None].map(|found| remember_mtu(&dir, found));
+        assert_eq!(known, [None, Some(9000), Some(1400), Some(1400)]);
+    }
 
     #[test]
     fn isolated_pods_are_never_downgraded_to_plain_processes() {
