@@ -180,7 +180,7 @@ impl Member {
         entry: Entry,
         transport: Transport,
     ) -> Result<Member, MemberError> {
-        virtual_ip::check_flag(&me, entry, config.settings.virtual_ip).await?;
+        let virtual_ip_flag = virtual_ip::check_flag(&me, entry, config.settings.virtual_ip).await?;
         // Bind the ports first, so that nothing has started yet if one is in use.
         let https = match me.node.member.server_id {
             Some(_) => Some(ports::https(&config, &me.node, &me.placement, entry).await?),
@@ -222,7 +222,7 @@ impl Member {
         let settings = &config.settings;
         settings.note_taints(&shared.me.dir, entry, shared.name(), &agent);
         if let (Some(server), Some(gateway)) = (&shared.server, &gateway) {
-            let child = virtual_ip::child(&shared, server, gateway.floating(), settings.virtual_ip);
+            let child = virtual_ip::child(&shared, server, gateway.floating(), virtual_ip_flag);
             let ports = if settings.has_data_plane { config.ingress } else { IngressPorts::Off };
             supervision.add(MEMBER, vec![child, public_address::child(&shared, server, &agent, ports)]).await?;
         }

@@ -19,7 +19,7 @@ use phalanx_api::Status;
 use phalanx_api::selector::FieldSelector;
 use phalanx_controllers::loadbalancers::{POOL_NAMESPACE, VIRTUAL_IP, VIRTUAL_IP_KEY, virtual_ip_in};
 use phalanx_gateway::FloatingAddress;
-use phalanx_local::status::AddressReport;
+use phalanx_local::status::{AddressReport, Kind};
 use phalanx_network::load_balancer::{FloatingHolder, FloatingIp, Purpose, is_answered};
 use phalanx_objects::{Informer, InformerOptions, Registry};
 use phalanx_security::join::MemberRecord;
@@ -47,6 +47,12 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The value of `--virtual-ip`, if it was given. `Some(None)` clears the address.
 type Flag = Option<Option<Ipv4Addr>>;
 
+/// A `--virtual-ip` that an existing server has started without.
+pub(crate) struct Ignored {
+    ip: Ipv4Addr,
+    why: String,
+}
+
 /// What a server knows about the virtual IP.
 #[derive(Default)]
 pub(crate) struct State {
@@ -72,19 +78,33 @@ impl State {
     }
 }
 
-/// Rejects a flag with a new address that this server could not hold. A known one does not prevent a start, because
-/// the network may not be up yet.
-pub(crate) async fn check_flag(me: &NodeIdentity, entry: Entry, flag: Flag) -> Result<(), MemberError> {
+/// Checks a flag with a new address. If the server could not hold it, a new server fails, and an existing one keeps the
+/// cluster's setting. A known address is not checked, because the network may not be up yet.
+pub(crate) async fn check_flag(
+    me: &NodeIdentity,
+    entry: Entry,
+    flag: Flag,
+) -> Result<Result<Flag, Ignored>, MemberError> {
     let Some(ip) = flag.flatten().filter(|ip| remembered(&me.dir).is_none_or(|known| known.ip() != ip)) else {
-        return Ok(());
+        return Ok(Ok(flag));
     };
-    let refused = |why: String| MemberError::from(MembershipError::Refused(format!("cannot use --virtual-ip: {why}")));
+
     let members = me.dir.members()?;
-    check_unused(me, &members, ip).and_then(|()| open(SocketAddrV4::new(ip, 0))).map_err(refused)?;
+    match check_new(me, entry, &members, ip).await {
+        Ok(()) => Ok(Ok(flag)),
+        Err(why) if entry == Entry::Returns => Ok(Err(Ignored { ip, why })),
+        Err(why) => Err(MembershipError::Refused(format!("cannot use --virtual-ip: {why}")).into()),
+    }
+}
+
+async fn check_new(me: &NodeIdentity, entry: Entry, members: &[MemberRecord], ip: Ipv4Addr) -> Result<(), String> {
+    check_unused(me, members, ip)?;
+    open(SocketAddrV4::new(ip, 0))?;
+
     // In an existing cluster, the machine that answers may be another server. Taking a router's address would cut off
     // the whole network.
-    if is_answered(ip).await && (entry == Entry::Founds || !has_api_port(ip, &members).await) {
-        return Err(refused(format!("another machine has the address {ip}; choose an unused one")));
+    if is_answered(ip).await && (entry == Entry::Founds || !has_api_port(ip, members).await) {
+        return Err(format!("another machine has the address {ip}; choose an unused one"));
     }
     Ok(())
 }
@@ -102,7 +122,19 @@ async fn has_api_port(ip: Ipv4Addr, members: &[MemberRecord]) -> bool {
 }
 
 /// Returns the subtree `member/virtual-ip`. From now on, the server gives the address to clients.
-pub(crate) fn child(member: &Shared, server: &Arc<Server>, gateway: FloatingAddress, flag: Flag) -> ChildSpec {
+pub(crate) fn child(
+    member: &Shared,
+    server: &Arc<Server>,
+    gateway: FloatingAddress,
+    flag: Result<Flag, Ignored>,
+) -> ChildSpec {
+    let flag = flag.unwrap_or_else(|Ignored { ip, why }| {
+        let cause = format!("--virtual-ip {ip} is ignored: {why}");
+        tracing::warn!("{cause}. Correct or remove the flag, and restart the server");
+        member.problems.set(Kind::Other("VirtualIpIgnored".to_owned()), [cause]);
+        None
+    });
+
     let known = remembered(&member.me.dir);
     server.virtual_ip.address.send_replace(flag.map_or(known, |ip| with_port(ip, known, server.api.port())));
     let holder = Holder { member: member.clone(), server: server.clone(), gateway };
@@ -314,7 +346,29 @@ fn file(dir: &NodeDir) -> PathBuf {
 
 #[cfg(test)]
 mod tests {
+    use phalanx_security::TokenRole;
+
     use super::*;
+    use crate::member::Member;
+    use crate::pki::renewal::tests::World;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_unusable_flag_refuses_only_a_new_server() {
+        let world = World::new();
+        let start = |name: &str| {
+            let mut config = world.config(name, TokenRole::Server, None);
+            config.settings.virtual_ip = Some(Some(Ipv4Addr::new(127, 0, 0, 9)));
+            Member::start(config)
+        };
+        let refused = start("other/n1").await.err().expect("refused").to_string();
+        assert!(refused.contains("cannot use --virtual-ip"), "{refused}");
+
+        world.found("n1").await.stop(true).await;
+        let n1 = start("n1").await.expect("starts");
+        assert_eq!(n1.shared().server.as_ref().expect("a server").endpoint(), None);
+        assert!(n1.shared().status().to_string().contains("--virtual-ip 127.0.0.9 is ignored"));
+        n1.stop(true).await;
+    }
 
     #[test]
     fn only_an_explicit_value_clears_the_address() {
