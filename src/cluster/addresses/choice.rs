@@ -42,7 +42,7 @@ impl Network {
 
         // A /32 outside a tunnel may be a load balancer's, or the one at which this node's pods reach it.
         let own = self.assigned.iter().filter(|one| is_alone && (one.is_tunnel || !one.interface.single));
-        let any = own.min_by_key(|one| one.is_tunnel);
+        let any = own.min_by_key(|one| (one.is_tunnel, !one.is_on_lan));
         (any.map_or(Ipv4Addr::LOCALHOST.into(), Assigned::ip), true)
     }
 
@@ -50,7 +50,7 @@ impl Network {
     pub fn next(&self, member: Situation<'_>) -> (IpAddr, bool) {
         let is_local = member.address.is_loopback();
         // A LAN needs no router, and an uplink beside it may not last.
-        let is_on_lan = member.interface.is_some_and(Interface::is_network_card);
+        let is_on_lan = self.assigned.iter().any(|one| one.is_on_lan && member.interface == Some(&one.interface));
         // Other members rely on the address at which they have joined.
         let is_provisional = member.is_provisional && !is_on_lan && (member.is_alone || is_local);
         if is_provisional && let Some(routed) = self.to_members.and_then(|ip| self.find(ip)).or(self.uplink()) {
@@ -59,7 +59,8 @@ impl Network {
 
         let new = match is_local {
             true if is_provisional && member.is_alone => {
-                self.assigned.iter().find(|one| !one.interface.single && !one.is_tunnel).map(Assigned::ip)
+                let own = self.assigned.iter().filter(|one| !one.interface.single && !one.is_tunnel);
+                own.min_by_key(|one| !one.is_on_lan).map(Assigned::ip)
             }
             true => None,
             false => self.successor(member),
@@ -105,6 +106,8 @@ pub(super) struct Assigned {
     pub interface: Interface,
     /// Whether the interface is point-to-point, like that of most VPNs.
     pub is_tunnel: bool,
+    /// Whether the interface leads to a network card, unlike a bridge of containers or virtual machines.
+    pub is_on_lan: bool,
 }
 
 impl Assigned {
@@ -120,13 +123,6 @@ pub(super) struct Interface {
     pub name: String,
     /// An IPv4 address with a /32 mask. Load balancer addresses have one, and a node must not adopt those.
     pub single: bool,
-}
-
-impl Interface {
-    /// Whether it has a name that the kernel or udev gives to Ethernet and Wi-Fi cards.
-    fn is_network_card(&self) -> bool {
-        ["eth", "en", "wl"].into_iter().any(|prefix| self.name.starts_with(prefix))
-    }
 }
 
 #[cfg(test)]
@@ -149,7 +145,8 @@ mod tests {
                 network.by_default = Some(address.addr());
             }
             let interface = Interface { name: name.to_owned(), single: address.prefix_len() == 32 };
-            network.assigned.push(Assigned { address, interface, is_tunnel: name == "wg0" });
+            let is_on_lan = !["docker0", "lo", "tap0", "wg0"].contains(&name);
+            network.assigned.push(Assigned { address, interface, is_tunnel: name == "wg0", is_on_lan });
         }
         network
     }
@@ -199,6 +196,15 @@ mod tests {
         let founder = Situation { is_provisional: true, is_alone: true, ..member(Some(&eth0)) };
 
         assert_eq!(network("eth0=192.0.2.1/24 *usb0=198.51.100.5/24").next(founder), (ip(LAST), false));
+    }
+
+    #[test]
+    fn a_lan_on_a_bridge_comes_before_a_container_bridge_and_a_later_uplink() {
+        assert_eq!(network("docker0=172.17.0.1/16 br0=192.0.2.1/24").first(true), (ip(LAST), true));
+
+        let br0 = Interface { name: "br0".to_owned(), single: false };
+        let founder = Situation { is_provisional: true, is_alone: true, ..member(Some(&br0)) };
+        assert_eq!(network("br0=192.0.2.1/24 *usb0=198.51.100.5/24").next(founder), (ip(LAST), false));
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! loopback, and its record stays as it was.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::Path;
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -233,8 +234,22 @@ fn assigned() -> Vec<Assigned> {
         Some(Assigned {
             address: mask.and_then(|mask| IpNet::with_netmask(own, mask).ok()).unwrap_or(own.into()),
             is_tunnel: of.flags.contains(InterfaceFlags::IFF_POINTOPOINT),
+            is_on_lan: leads_to_card(Path::new("/sys/class/net"), &of.interface_name),
             interface: Interface { name: of.interface_name, single: mask == Some(Ipv4Addr::BROADCAST.into()) },
         })
     };
     getifaddrs().into_iter().flatten().filter_map(assignment).collect()
+}
+
+/// Returns whether an interface is a network card, or a bridge, bond or VLAN on top of one.
+pub(super) fn leads_to_card(sysfs: &Path, name: &str) -> bool {
+    // In a container or without sysfs, a card has only its name.
+    if ["eth", "en", "wl"].into_iter().any(|prefix| name.starts_with(prefix)) {
+        return true;
+    }
+
+    let entries = std::fs::read_dir(sysfs.join(name)).into_iter().flatten().flatten();
+    let mut entries = entries.filter_map(|entry| entry.file_name().into_string().ok());
+    entries
+        .any(|entry| entry == "device" || entry.strip_prefix("lower_").is_some_and(|lower| leads_to_card(sysfs, lower)))
 }

@@ -231,3 +231,14 @@ async fn pods_reach_a_server_without_its_address_even_if_its_loopback_port_is_ta
     .await;
     n1.stop(true).await;
 }
+
+#[test]
+fn a_bridge_is_on_a_lan_only_if_a_card_is_below_it() {
+    let sysfs = tempfile::tempdir().expect("a directory");
+    for entry in ["br0/lower_bond0", "bond0/lower_lan1", "lan1/device", "br1/lower_veth1", "veth1/upper_br1"] {
+        std::fs::create_dir_all(sysfs.path().join(entry)).expect("created");
+    }
+
+    let found = ["br0", "bond0", "eth0", "br1", "gone"].map(|name| placement::leads_to_card(sysfs.path(), name));
+    assert_eq!(found, [true, true, true, false, false]);
+}
