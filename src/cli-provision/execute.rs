@@ -170,7 +170,11 @@ impl<'a> Executor<'a> {
             self.write(name, &names, "stage").await?;
             let least = if has_moved(fleet.file, host, machine) { MOVED_START_S } else { 0 };
             let timeout = self.options.start_timeout.max(least);
-            let call = with_files("switch").set("files", &names.join(" ")).set("start_timeout", &timeout.to_string());
+            let mut call =
+                with_files("switch").set("files", &names.join(" ")).set("start_timeout", &timeout.to_string());
+            if let Some((old, config)) = machine.readdressed(fleet.file, host) {
+                call = call.set("old_address", &old.to_string()).set("readdressed", &config);
+            }
             return Ok(call.lasting(Duration::from_secs(timeout)));
         }
         // On the machine of a removed node, `doctor` would judge that node, which may still run without a cluster.

@@ -352,9 +352,16 @@ end_orphaned_data_plane() {
     return 0
 }
 
+# Whether the machine is known to lack the address $1.
+lacks() { [ -n "$1" ] && found=$(ip -o address show to "$1" 2>/dev/null) && [ -z "$found" ]; }
+
 restore() {
     stop 1
     put previous
+    # No node works at an address that is gone. $readdressed is the previous configuration with the new addresses.
+    if lacks "${old_address-}" && (prepare "$CONFIG_FILE" 600 "$readdressed"); then
+        mv -f "$(beside "$CONFIG_FILE" new)" "$CONFIG_FILE"
+    fi
     end_orphaned_data_plane
     restored="runs with its previous binary and settings again"
     start 60 || restored="does not start with its previous binary and settings either ($why)"

@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use crate::file::{ClusterFile, Host};
 use crate::release::sha256;
-use crate::renumbering::{self, PEER};
+use crate::renumbering::{self, PEER, given_ip};
 
 /// The first line of a configuration that a cluster file owns.
 const MANAGED: &str = "# `phalanx cluster apply` overwrites this file.\n";
@@ -253,6 +253,22 @@ impl Machine {
             unit: text(service::UNIT_FILE),
             shutdown_unit: text(service::SHUTDOWN_UNIT_FILE),
         })
+    }
+
+    /// If the file changes the node's address, returns the old one, and the current configuration with the new addresses.
+    pub fn readdressed(&self, file: &ClusterFile, host: &Host) -> Option<(IpAddr, String)> {
+        let mut settings = Settings::parse(&self.files.config).ok()?;
+        let wanted = self.wanted_settings(file, host);
+        let old = given_ip(&settings, "listen").filter(|old| Some(*old) != given_ip(&wanted, "listen"))?;
+
+        for key in ["listen", "api", "advertise-address", PEER] {
+            if let Some(value) = wanted.get(key).filter(|_| has_flag(&self.help, key)) {
+                settings.set(key, value.clone());
+            }
+        }
+
+        let header = if self.is_managed() { MANAGED } else { "" };
+        Some((old, format!("{header}{}", settings.to_yaml())))
     }
 
     /// Returns the names of the `files` that the machine lacks or has in another version.

@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use phalanx_cli_cluster::config::Settings;
 use phalanx_security::TokenRole as Role;
 
 use crate::file::{ClusterFile, Host};
@@ -32,7 +33,12 @@ pub fn hints(file: &ClusterFile, host: &Host, machine: &Machine) -> Option<Vec<S
 /// Returns the address at which other members reach a host.
 fn address(file: &ClusterFile, host: &Host) -> IpAddr {
     let settings = file.settings_of(host);
-    let ip = |text: &str| text.parse::<IpAddr>().or_else(|_| text.parse::<SocketAddr>().map(|at| at.ip())).ok();
-    let mut given = ["advertise-address", "listen"].into_iter().filter_map(|key| ip(settings.text(key)?));
-    given.find(|ip| !ip.is_unspecified()).unwrap_or(host.address)
+    ["advertise-address", "listen"].into_iter().find_map(|key| given_ip(&settings, key)).unwrap_or(host.address)
+}
+
+/// Returns the address in a setting, unless it is a wildcard.
+pub fn given_ip(settings: &Settings, key: &str) -> Option<IpAddr> {
+    let text = settings.text(key)?;
+    let ip = text.parse::<IpAddr>().or_else(|_| text.parse::<SocketAddr>().map(|at| at.ip()));
+    ip.ok().filter(|ip| !ip.is_unspecified())
 }

@@ -353,6 +353,20 @@ mod tests {
         assert!(is_newer());
     }
 
+    #[test]
+    fn a_rollback_returns_to_the_old_address_unless_it_is_gone() {
+        let dir = tempfile::tempdir().expect("a directory");
+        for (ip, expected) in [("echo eth0", "previous"), ("false", "previous"), ("true", "readdressed")] {
+            let commands = format!(
+                r#"CONFIG_FILE=$dir/config old_address=192.0.2.1 readdressed=readdressed
+                ip() {{ {ip}; }}; start() {{ :; }}; stop() {{ :; }}; replaced() {{ echo "$CONFIG_FILE"; }}
+                printf previous >"$dir/.config.previous"
+                restore >/dev/null; cat "$CONFIG_FILE""#
+            );
+            assert_eq!(run_in(dir.path(), &commands), expected, "{ip}");
+        }
+    }
+
     /// Runs commands after `host.sh`, with a stand-in for systemd and with a binary of version 0.1.1 below `dir`.
     fn run_in(dir: &Path, commands: &str) -> String {
         let script = format!(

@@ -408,3 +408,19 @@ fn a_renumbered_sole_server_restarts_before_its_agent_and_neither_does_twice() {
     assert_eq!(steps_of(&file, &facts), r#"restart agent a2 (listen=198.51.100.2:7443, peer=["198.51.100.1"])"#);
     assert_eq!(steps_of(&file, &updated(facts, "a2")), "");
 }
+
+#[test]
+fn the_rollback_of_a_renumbering_has_the_new_addresses_and_the_old_settings() {
+    let (moved, facts) = renumbered("s1 a2");
+    let facts = facts.with("a2", |machine| machine.files.config.push_str("runtime: process\n"));
+    let machine = &facts.machines["a2"];
+
+    let (old, config) = machine.readdressed(&moved, &moved.hosts[1]).expect("it has moved");
+    assert_eq!(old.to_string(), "192.0.2.2");
+    for part in ["198.51.100.2:7443", "198.51.100.1", "process", "overwrites this file"] {
+        assert!(config.contains(part), "{config}");
+    }
+
+    let unchanged = file("s1 a2", "");
+    assert_eq!(machine.readdressed(&unchanged, &unchanged.hosts[1]), None);
+}
