@@ -24,6 +24,7 @@ const FREE_PERCENT_MIN: u64 = 15;
 /// The clock difference that is worth a warning. An HTTP date has whole seconds.
 const SKEW_S_MAX: i64 = 5;
 pub(super) const NEEDS_ROOT: &str = "run as root to check this";
+const MOVED: &str = "if addresses have changed, `phalanx install` needs a server's new one in --peer";
 const SYNCHRONIZE: &str = "run `timedatectl set-ntp true`, or install chrony";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -422,8 +423,11 @@ fn peers(facts: &Facts) -> Vec<Finding> {
     let mut check = Check::new("peers");
     for peer in &facts.peers {
         if let Err(why) = &peer.answer {
-            let remedy =
-                format!("run `phalanx doctor` on that server, and allow TCP to {} in all firewalls", peer.address);
+            let moved = if peer.is_needed { "if the server's address has changed, create a new token" } else { MOVED };
+            let address = &peer.address;
+            let remedy = format!(
+                "{moved}; otherwise run `phalanx doctor` on that server, and allow TCP to {address} in all firewalls"
+            );
             check.add(if peer.is_needed { Level::Failed } else { Level::Warning }, why, remedy);
         }
     }
@@ -469,7 +473,8 @@ pub(super) fn judge_service(service: &Service) -> Vec<Finding> {
     }
     if !down.is_empty() {
         let own = status.transport.as_deref().unwrap_or_default();
-        let remedy = format!("if those nodes run, allow UDP between them and {own} in both directions");
+        let remedy =
+            format!("{MOVED}; otherwise, if those nodes run, allow UDP between them and {own} in both directions");
         check.add(Level::Warning, format!("no connection to {down}"), remedy);
     }
     for (kind, level) in [
@@ -640,6 +645,14 @@ mod tests {
             Facts { volumes: nearly_full(false), ..healthy() },
         ] {
             assert_eq!(problems(judge(&facts)), "", "{facts:?}");
+        }
+    }
+
+    #[test]
+    fn a_silent_server_may_have_moved() {
+        for (is_new, hint) in [(false, "--peer"), (true, "a new token")] {
+            let found = problems(judge(&Facts { peers: peer(is_new, Err("no route".into())), ..healthy() }));
+            assert!(found.split_once("firewalls").is_some_and(|(before, _)| before.contains(hint)), "{found}");
         }
     }
 
