@@ -1,8 +1,8 @@
 //! Decides which loaded images are in use, for `image rm`, `image prune` and the removal of replaced images.
 //!
-//! An image is in use while an object, or a version in its history, names it. Operators keep names in fields, arguments
-//! and variables of their own, so a name with a tag or a digest counts in any text. One without them counts only in a
-//! field for images, because `web` is usually a label.
+//! An image is in use while an object names it. Operators keep names in fields, arguments and variables of their own, so
+//! a name with a tag or a digest counts in any text. One without them counts only in a field for images, because `web`
+//! is usually a label.
 //!
 //! Pure. The caller reads the objects.
 
@@ -33,8 +33,6 @@ pub const KINDS: [&str; 11] = [
 ];
 /// All custom resources keep images too.
 pub const DEFINITIONS: &str = "/registry/apiextensions.k8s.io/customresourcedefinitions/";
-/// Precedes an object's key in the keys of its earlier versions.
-const VERSIONS: &str = "/phalanx/versions";
 
 /// Loaded images by full name.
 pub type Images = BTreeMap<String, Held>;
@@ -47,26 +45,6 @@ impl References {
     /// Records the images that an object names. `user` describes the object in messages.
     pub fn add(&mut self, user: &str, object: &Value) {
         self.add_field(user, "", object);
-    }
-
-    /// Records the images in an entry of the cluster's store, below one of the [`prefixes`].
-    ///
-    /// # Errors
-    /// The value is encrypted or damaged.
-    pub fn add_stored(&mut self, key: &str, value: &[u8]) -> serde_json::Result<()> {
-        if !key.starts_with(VERSIONS) {
-            let object: Value = serde_json::from_slice(value)?;
-            self.add(&describe(&object), &object);
-            return Ok(());
-        }
-
-        // A version is a line of metadata, followed by the object unless that has expired.
-        let mut parts = serde_json::Deserializer::from_slice(value).into_iter::<Value>();
-        parts.next().transpose()?;
-        if let Some(object) = parts.next().transpose()? {
-            self.add(&format!("the history of {} (see `phalanx history --help`)", describe(&object)), &object);
-        }
-        Ok(())
     }
 
     /// Returns an object that would lose its image if `name` were removed from `images`.
@@ -183,20 +161,6 @@ impl Pruned {
         self.removed.extend(other.removed);
         self.recent.extend(other.recent);
     }
-}
-
-/// Returns the prefixes of the store's keys that keep images, given the keys below [`DEFINITIONS`]. The history is last,
-/// so that a message names a current object if there is one.
-pub fn prefixes(definitions: impl IntoIterator<Item = String>) -> Vec<String> {
-    let mut kinds = KINDS.map(str::to_owned).to_vec();
-    for key in definitions {
-        let name = key.trim_start_matches(DEFINITIONS);
-        kinds.extend(name.split_once('.').map(|(plural, group)| format!("{group}/{plural}")));
-    }
-
-    let current = kinds.iter().map(|kind| format!("/registry/{kind}/"));
-    let earlier = kinds.iter().map(|kind| format!("{VERSIONS}/registry/{kind}/"));
-    current.chain(earlier).collect()
 }
 
 /// Names an object in messages, such as `cronjob default/dump`.

@@ -109,12 +109,10 @@ fn a_stopped_server_gives_up_only_unused_images() {
     let Some(mut world) = World::of(2) else { return };
     world.start(0, "server", None);
     let (layout, _) = build(&world, "v1");
-    for name in ["nightly:1", "nightly:2", "nightly:3"] {
+    for name in ["nightly:1", "nightly:2"] {
         world.phalanx(0, &["image", "load", &layout, "--name", name]);
     }
     world.phalanx(0, &["create", "cronjob", "dump", "--image=nightly:2", "--schedule=@yearly"]);
-    world.phalanx(0, &["create", "cronjob", "deleted", "--image=nightly:3", "--schedule=@yearly"]);
-    world.phalanx(0, &["delete", "cronjob", "deleted"]);
     world.machines[0].kill();
 
     let remove = |name: &str| world.run_in(1, &world.node_dir(0), &["image", "rm", name]);
@@ -123,9 +121,6 @@ fn a_stopped_server_gives_up_only_unused_images() {
 
     let used = remove("nightly:2");
     assert!(String::from_utf8_lossy(&used.stderr).contains("is in use by cronjob default/dump"), "{used:?}");
-
-    let earlier = remove("nightly:3");
-    assert!(String::from_utf8_lossy(&earlier.stderr).contains("the history of cronjob default/deleted"), "{earlier:?}");
 }
 
 /// Serves a layout as `registry.test/app:1` from the first machine. Returns the server's process ID there.

@@ -99,7 +99,5 @@ def releases(cluster: Cluster, url: str) -> None:
     for old in cluster.get("replicasets")["items"]:
         if old["spec"]["replicas"] == 0:
             cluster.kubectl("delete", "replicaset", old["metadata"]["name"])
-    for workload in cluster.kubectl("get", "deployments,jobs", "-o", "name").split():
-        cluster.phalanx("history", workload, "--forget")
     wait("the removal of the unused image", lambda: loaded(cluster).count("site:replaced-") == 1)
     cluster.phalanx("delete", "-f", "compose.yaml")

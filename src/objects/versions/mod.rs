@@ -7,8 +7,6 @@
 //!   {"created":…,"from":…,"until_ms":…,"by":…,"manager":…}\n<the object without its status, as objects are stored>
 //! ```
 //!
-//! `phalanx_image::references` also reads this format, to keep the images that a version names.
-//!
 //! Design:
 //! - *The same transaction*: no version is missed or invented, whichever server leads or fails, and no background task
 //!   is needed. Versions are replicated, snapshotted and backed up like all other keys. Older servers ignore these

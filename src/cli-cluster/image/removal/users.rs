@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use phalanx_cli_base::CliError;
 use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::text::{query, str_at};
-use phalanx_image::references::{DEFINITIONS, KINDS, References, describe, prefixes};
+use phalanx_image::references::{DEFINITIONS, KINDS, References, describe};
 use phalanx_store::{Remains, StoreCopy};
 use serde_json::Value;
 
@@ -94,12 +94,19 @@ fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 fn references_in(copy: &StoreCopy) -> Result<References, CliError> {
+    let mut kinds = KINDS.map(str::to_owned).to_vec();
+    for definition in copy.prefix(DEFINITIONS) {
+        let name = definition.key.trim_start_matches(DEFINITIONS);
+        kinds.extend(name.split_once('.').map(|(plural, group)| format!("{group}/{plural}")));
+    }
+
     let mut references = References::default();
-    for prefix in prefixes(copy.prefix(DEFINITIONS).map(|definition| definition.key.to_string())) {
+    for kind in kinds {
+        let prefix = format!("/registry/{kind}/");
         for entry in copy.prefix(&prefix) {
-            references
-                .add_stored(&entry.key, &entry.value)
+            let object = phalanx_api::from_text(&entry.value)
                 .map_err(|_| CliError::new(format!("{} is encrypted or damaged; start the cluster", entry.key)))?;
+            references.add(&describe(&object), &object);
         }
     }
     Ok(references)

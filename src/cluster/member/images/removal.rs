@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use phalanx_image::full_name;
-use phalanx_image::references::{DEFINITIONS, Images, InUse, Pruned, References, describe, prefixes};
+use phalanx_image::references::{DEFINITIONS, Images, InUse, KINDS, Pruned, References, describe};
 use phalanx_node::manifests::core::SOURCE;
 use phalanx_store::{Consistency, KeyValue, RangeRequest, Store};
 use phalanx_sys::errors::Cause;
@@ -109,11 +109,16 @@ impl Loader {
 async fn stored_references(store: &dyn Store) -> Result<References, Cause> {
     let definitions = RangeRequest { keys_only: true, ..RangeRequest::prefix(DEFINITIONS) };
     let definitions = store.range(definitions, Consistency::Linearizable).await?;
-    let all = prefixes(definitions.kvs.iter().map(|definition| definition.key.to_string()));
+    let mut kinds = KINDS.map(str::to_owned).to_vec();
+    for definition in &definitions.kvs {
+        let name = definition.key.trim_start_matches(DEFINITIONS);
+        kinds.extend(name.split_once('.').map(|(plural, group)| format!("{group}/{plural}")));
+    }
 
     let mut references = References::default();
-    for prefix in all {
-        let mut range = RangeRequest::prefix(&prefix).at(definitions.revision).limit(PAGE_OBJECTS);
+    for kind in kinds {
+        let mut range =
+            RangeRequest::prefix(&format!("/registry/{kind}/")).at(definitions.revision).limit(PAGE_OBJECTS);
         loop {
             let page = store.range(range.clone(), Consistency::Local).await?.kvs;
             let Some(last) = page.last() else { break };
@@ -126,11 +131,12 @@ async fn stored_references(store: &dyn Store) -> Result<References, Cause> {
 
 fn with_page(mut references: References, page: &[KeyValue]) -> Result<References, Cause> {
     for stored in page {
-        references.add_stored(&stored.key, &stored.value).map_err(|error| {
+        let object: Value = phalanx_api::from_text(&stored.value).map_err(|error| {
             // The caller may have no right to know the key.
             tracing::warn!(key = &*stored.key, %error, "cannot read the image names in an object");
             "an object cannot be read; the server's log names it"
         })?;
+        references.add(&describe(&object), &object);
     }
     Ok(references)
 }
@@ -138,7 +144,6 @@ fn with_page(mut references: References, page: &[KeyValue]) -> Result<References
 #[cfg(test)]
 mod tests {
     use phalanx_api::Kinds;
-    use phalanx_objects::VERSIONS_PREFIX;
     use phalanx_store::{Txn, store_of_one};
 
     use super::*;
@@ -163,30 +168,5 @@ mod tests {
 
         store.txn(Txn::put(prefix("cronjob") + "private/a", "{")).await.unwrap();
         assert!(stored_references(&store).await.is_err_and(|error| !error.to_string().contains("private")));
-    }
-
-    #[tokio::test]
-    async fn a_version_keeps_its_image_while_it_can_be_restored() {
-        let dir = tempfile::tempdir().unwrap();
-        let store = store_of_one(dir.path()).await.unwrap();
-        let key = "/registry/batch/cronjobs/default/dump";
-        let cronjob =
-            |image: &str| json!({"kind": "CronJob", "metadata": {"name": "dump"}, "image": image}).to_string();
-        let note = json!({"by": "system:admin"});
-
-        store.txn(Txn::put(key, cronjob("app:2"))).await.unwrap();
-        for (revision, object) in [String::new(), cronjob("app:1"), cronjob("app:2")].into_iter().enumerate() {
-            let version = Txn::put(format!("{VERSIONS_PREFIX}{key}/{revision}"), format!("{note}\n{object}"));
-            store.txn(version).await.unwrap();
-        }
-
-        let expected = json!({
-            "docker.io/library/app:1": "the history of cronjob dump (see `phalanx history --help`)",
-            "docker.io/library/app:2": "cronjob dump",
-        });
-        assert_eq!(json!(stored_references(&store).await.unwrap()), expected);
-
-        store.txn(Txn::put(format!("{VERSIONS_PREFIX}{key}/3"), "encrypted\n")).await.unwrap();
-        assert!(stored_references(&store).await.is_err());
     }
 }
