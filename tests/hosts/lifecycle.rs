@@ -105,10 +105,7 @@ fn agent_killed_at_any_pod_step_duplicates_and_leaks_nothing() {
     for (number, ((step, pattern), starting)) in rounds.enumerate() {
         let (name, notes) = (format!("p{number}"), world.dir().join(format!("notes{number}")));
         if pattern.starts_with("images") {
-            let unchecked = world.run_in(VICTIM, &world.node_dir(VICTIM), &["image", "rm", "busybox"]);
-            assert!(!unchecked.status.success(), "an agent cannot tell what is in use: {unchecked:?}");
-
-            world.phalanx(VICTIM, &["image", "rm", "--force", "busybox"]);
+            world.phalanx(VICTIM, &["image", "rm", "busybox"]);
             world.phalanx(VICTIM, &["image", "load", world.dir().join("busybox").to_str().expect("UTF-8")]);
         }
         let ready = |world: &World| {

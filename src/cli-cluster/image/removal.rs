@@ -1,6 +1,7 @@
 //! `image rm` and `image prune`, for a cluster and for a store on this machine.
 //!
-//! A loaded image may be the only copy. Without `--force`, it is removed only if no object names it.
+//! A loaded image may be the only copy. Without `--force`, it is removed only if no object names it. The exception is
+//! an agent without a kubeconfig, which cannot read the objects, and removes only its own copy.
 
 mod users;
 
@@ -10,7 +11,7 @@ use std::time::Duration;
 use clap::Args;
 use jiff::Timestamp;
 use phalanx_cli_base::client::{ApiClient, JSON, Payload};
-use phalanx_cli_base::error::{print, remark};
+use phalanx_cli_base::error::{print, remark, warn};
 use phalanx_cli_base::images::PATH;
 use phalanx_cli_base::selection::Target;
 use phalanx_cli_base::text::{self, query};
@@ -188,6 +189,12 @@ fn only_copies(store: &ImageStore, images: &[String]) -> Result<(Vec<String>, Im
 /// The references that keep `image rm` from removing an image of the node or local cluster in `dir`.
 async fn find_references(dir: &Path, global: &Global) -> Result<References, CliError> {
     let global = Global { dir: Some(dir.to_owned()), ..global.clone() };
+    let is_agent = matches!(NodeDir(dir.to_owned()).known(), Ok(Some(node)) if node.member.server_id.is_none());
+    if is_agent && lacks_kubeconfig(&global) {
+        warn("warning: an agent without a kubeconfig checks only whether its own containers use an image");
+        return Ok(References::default());
+    }
+
     match ask_cluster(dir, &global).await {
         Ok((_, Some(references))) => Ok(references),
         Ok((client, None)) => {
@@ -202,11 +209,15 @@ async fn find_references(dir: &Path, global: &Global) -> Result<References, CliE
     }
 }
 
+fn lacks_kubeconfig(global: &Global) -> bool {
+    global.kubeconfig.is_none() && !global.kubeconfig().exists()
+}
+
 /// Reads the references of the cluster in `dir`, and never those of another that the environment selects. An earlier
 /// server reports none.
 async fn ask_cluster(dir: &Path, global: &Global) -> Result<(ApiClient, Option<References>), CliError> {
     let global = Global { dir: Some(dir.to_owned()), ..global.clone() };
-    if global.kubeconfig.is_none() && !global.kubeconfig().exists() {
+    if lacks_kubeconfig(&global) {
         let store = text::shell_word(&dir.join("images"));
         return Err(CliError::new(format!("this node has no kubeconfig; add `--store {store} --kubeconfig FILE`")));
     }
