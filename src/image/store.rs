@@ -238,7 +238,7 @@ impl ImageStore {
 
     fn names(&self) -> Result<Names, ImageError> {
         let path = self.root.join("names.json");
-        let text = match fs::read(&path) {
+        let text = match spares::read(&path, || fs::read(&path)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Names::new()),
             read => read.map_err(ImageError::io(&path))?,
         };
