@@ -131,7 +131,7 @@ pub(crate) fn child(
     let flag = flag.unwrap_or_else(|Ignored { ip, why }| {
         let cause = format!("--virtual-ip {ip} is ignored: {why}");
         tracing::warn!("{cause}. Correct or remove the flag, and restart the server");
-        member.problems.set(Kind::Other("VirtualIpIgnored".to_owned()), [cause]);
+        member.problems.set(Kind::VirtualIpIgnored, [cause]);
         None
     });
 

@@ -70,6 +70,7 @@ kinds! {
     AddressMissing => Spec::new(Error, "restore its network, or restart it with its new address in `--listen`, and a server also in `--api`"),
     NeverConnected => Spec::derived(Error, "allow UDP between the node and the servers"),
     FloatingAddress => Spec::new(Error, "check the address and the server's network").worded(Field, "{cause}"),
+    VirtualIpIgnored => Spec::new(Error, "correct or remove the flag, and restart the server"),
     PodsWait => Spec::new(Error, DOCTOR).worded(All, "no new pods are scheduled on {nodes}: {cause}"),
     NoContainers => Spec::new(Error, DOCTOR).worded(All, "pods with images cannot run on {nodes}: {cause}"),
     PodsPlain => Spec::new(Error, DOCTOR)
