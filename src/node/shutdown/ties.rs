@@ -1,4 +1,4 @@
-//! Whether no other node could replace a pod, judging by the pod and its volumes. A node cannot read other nodes.
+//! Whether a pod may have no other node to go to, judging by the pod and its volumes. A node cannot read other nodes.
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{NodeSelector, NodeSelectorRequirement, PersistentVolume, Pod};
@@ -9,11 +9,10 @@ use crate::control_plane::ControlPlane;
 
 /// How long a shutdown waits for the volumes of a pod.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
-const HOSTNAME: &str = "kubernetes.io/hostname";
 
 /// A volume that cannot be looked up counts as local, because a pod that is kept can still fail over.
 pub(super) async fn is_tied(pod: &Pod, node: &str, control: &dyn ControlPlane) -> bool {
-    if is_pod_tied(pod, node) {
+    if is_pod_tied(pod) {
         return true;
     }
 
@@ -28,15 +27,22 @@ pub(super) async fn is_tied(pod: &Pod, node: &str, control: &dyn ControlPlane) -
     false
 }
 
-fn is_pod_tied(pod: &Pod, node: &str) -> bool {
+fn is_pod_tied(pod: &Pod) -> bool {
     let Some(spec) = &pod.spec else { return false };
     let controller = pod.metadata.owner_references.iter().flatten().find(|owner| owner.controller == Some(true));
     let affinity = spec.affinity.as_ref().and_then(|affinity| affinity.node_affinity.as_ref());
     let required = affinity.and_then(|of| of.required_during_scheduling_ignored_during_execution.as_ref());
+    let terms = required.into_iter().flat_map(|selector| &selector.node_selector_terms);
+    let mut rules = terms.flat_map(|term| term.match_expressions.iter().chain(&term.match_fields).flatten());
 
     controller.is_none_or(|owner| matches!(owner.kind.as_str(), "DaemonSet" | "Node"))
-        || spec.node_selector.as_ref().is_some_and(|labels| labels.contains_key(HOSTNAME))
-        || required.is_some_and(|selector| selects_only(selector, node))
+        || spec.node_selector.iter().flatten().any(|(key, _)| !is_platform(key))
+        || rules.any(|rule| !is_platform(&rule.key))
+}
+
+/// Most charts select by these labels. Any other may exist on one node only.
+fn is_platform(label: &str) -> bool {
+    matches!(label.trim_start_matches("beta."), "kubernetes.io/os" | "kubernetes.io/arch")
 }
 
 fn is_volume_tied(volume: &PersistentVolume, node: &str) -> bool {
@@ -71,7 +77,7 @@ mod tests {
             spec["containers"] = json!([]);
             let controls = !kind.is_empty();
             let owner = json!({"apiVersion": "apps/v1", "kind": kind, "name": "o", "uid": "u", "controller": controls});
-            is_pod_tied(&from_value(json!({"metadata": {"ownerReferences": [owner]}, "spec": spec})).unwrap(), "n1")
+            is_pod_tied(&from_value(json!({"metadata": {"ownerReferences": [owner]}, "spec": spec})).unwrap())
         };
         let among = |nodes: &[&str]| {
             let required = json!({"requiredDuringSchedulingIgnoredDuringExecution": selector(nodes)});
@@ -80,9 +86,10 @@ mod tests {
 
         assert!(!is_tied("StatefulSet", json!({})));
         assert!(!is_tied("ReplicaSet", json!({"nodeName": "n1", "nodeSelector": {"kubernetes.io/os": "linux"}})));
-        assert!(!is_tied("ReplicaSet", among(&["n1", "n2"])));
+        assert!(is_tied("ReplicaSet", among(&["attic", "cellar"])));
         assert!(is_tied("ReplicaSet", among(&["n1"])));
-        assert!(is_tied("ReplicaSet", json!({"nodeSelector": {HOSTNAME: "n1"}})));
+        assert!(is_tied("ReplicaSet", json!({"nodeSelector": {"kubernetes.io/hostname": "n1"}})));
+        assert!(is_tied("ReplicaSet", json!({"nodeSelector": {"usb": "zigbee"}})));
         assert!(is_tied("DaemonSet", json!({})));
         assert!(is_tied("", json!({})));
     }
