@@ -21,6 +21,7 @@ use super::{Collected, Disk, Image, ImageError, ImageService, ImageStore, Settin
 
 /// The margin is a tenth of the disk, up to this size.
 const MARGIN_BYTES_MAX: u64 = 5 << 30;
+const MARGIN_INODES_MAX: u64 = 200_000;
 /// How long after a node's start the images of its previous run wait for their pods.
 const START_GRACE: Duration = Duration::from_secs(600);
 
@@ -111,7 +112,7 @@ impl ImageService {
         }
 
         let wanted = reserve.saturating_add(spare.available + excess);
-        let is_urgent = spare.available < spare.total / 10;
+        let is_urgent = spare.available < (spare.total / 10).min(MARGIN_INODES_MAX);
         let more = remove_until(self.store(), self.settings(), is_urgent, &self.kept(), |_| {
             Ok(measure(self.dir())?.available >= wanted)
         })?;

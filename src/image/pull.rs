@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use futures::{TryStreamExt, stream};
 use oci_spec::image::{Descriptor, Digest};
 use parking_lot::Mutex;
+use phalanx_sys::spares::is_full;
 
 use super::failure::Failure;
 use super::peers::Sources;
@@ -136,8 +137,7 @@ impl Pull<'_> {
                     }
                     remote.layer(self.store, layer, self.meter).await?;
                     let diff_id: Digest = diff_id.parse().map_err(|e| ImageError::damaged(diff_id, e))?;
-                    let store = self.store.clone();
-                    blocking(move || store.unpack_layer(&shared, &diff_id, u64::MAX)).await?;
+                    self.unpack(shared, diff_id).await?;
                     self.meter.change(|now| now.layers += 1);
                     Ok(())
                 }
@@ -152,6 +152,21 @@ impl Pull<'_> {
         })
         .await?;
         Ok((image, used))
+    }
+
+    /// A manifest has neither the unpacked size nor the number of files. So if the layer does not fit, this removes all
+    /// idle images, and tries once more.
+    async fn unpack(&self, image: Arc<Image>, diff_id: Digest) -> Result<(), ImageError> {
+        let store = self.store.clone();
+        let attempt = move || store.unpack_layer(&image, &diff_id, u64::MAX).map(drop);
+
+        match blocking(attempt.clone()).await {
+            Err(ImageError::Io { source, .. }) if is_full(&source) => {
+                self.service.make_room(u64::MAX).await;
+                blocking(attempt).await
+            }
+            done => done,
+        }
     }
 
     /// Frees disk space for the layers that are missing. The image must be in use, so that its other layers stay.
