@@ -108,6 +108,8 @@ def check(machine: Machine) -> str:
         file.apply("--yes")
         assert VIRTUAL_IP in Path("prod.kubeconfig").read_text()
         file.assert_matches()
+
+        follows_new_addresses(file)
     result = f"five machines answered after {first_s:.0f} s; {load.count} requests, of which none failed"
     assert first_s < FIRST_APPLY_SECONDS_MAX, result
     return result
@@ -125,6 +127,26 @@ def refuses_mistakes(file: "ClusterFile") -> None:
         assert cause in file.failure()
         Path(name).write_text(before)
     file.assert_matches()
+
+
+def follows_new_addresses(file: "ClusterFile") -> None:
+    """All machines boot with other addresses, so that only the file knows where they are."""
+    for host in file.hosts:
+        host.cut_power()
+
+    for number, host in enumerate(file.hosts, start=150):
+        host.address = f"192.0.2.{number}"
+        host.power_on()
+    for host in file.hosts:
+        host.wait_for_login()
+
+    file.apply()
+    file.assert_matches()
+
+    addresses = [address for node in file.get("nodes") for address in node["status"]["addresses"]]
+    recorded = {address["address"] for address in addresses if address["type"] == "InternalIP"}
+    assert recorded == {host.address for host in file.hosts}, recorded
+    wait("all answers", lambda: all(http(f"http://{address}:{PORT}/version") == "answer" for address in recorded))
 
 
 class ClusterFile:
