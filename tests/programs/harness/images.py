@@ -9,6 +9,7 @@ import re
 import tarfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import Any
 
 from .commands import run
 from .packages import Conda, Debian, Package
@@ -54,6 +55,37 @@ def assemble(
     index = {"schemaVersion": 2, "manifests": [blob("manifest.v1+json", manifest)]}
     (layout / "index.json").write_text(json.dumps(index))
     (layout / "oci-layout").write_text('{"imageLayoutVersion": "1.0.0"}')
+
+
+def extend(layout: Path, files: dict[str, str]) -> None:
+    """Adds a layer to the image of a layout, as a rebuild after a change of its source does."""
+    blobs = layout / "blobs/sha256"
+
+    def read(descriptor: dict[str, str]) -> Any:
+        return json.loads((blobs / descriptor["digest"].removeprefix("sha256:")).read_text())
+
+    def store(content: bytes) -> dict[str, object]:
+        digest = hashlib.sha256(content).hexdigest()
+        (blobs / digest).write_bytes(content)
+        return {"digest": f"sha256:{digest}", "size": len(content)}
+
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w") as archive:
+        for name, text in files.items():
+            entry = tarfile.TarInfo(name.lstrip("/"))
+            entry.size = len(text.encode())
+            archive.addfile(entry, io.BytesIO(text.encode()))
+    layer = store(buffer.getvalue())
+
+    index = json.loads((layout / "index.json").read_text())
+    manifest = read(index["manifests"][0])
+    config = read(manifest["config"])
+
+    config["rootfs"]["diff_ids"].append(layer["digest"])
+    manifest["layers"].append(manifest["layers"][0] | layer)
+    manifest["config"] |= store(json.dumps(config).encode())
+    index["manifests"][0] |= store(json.dumps(manifest).encode())
+    (layout / "index.json").write_text(json.dumps(index))
 
 
 def fill(archive: tarfile.TarFile, packages: Sequence[Package], files: dict[str, str]) -> None:
