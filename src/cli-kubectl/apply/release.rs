@@ -13,13 +13,14 @@ use phalanx_cli_base::CliError;
 use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::error::{println, remark};
 use phalanx_cli_base::progress::Progress;
-use phalanx_cli_base::text::{harmless, int_at, list_at, query, str_at};
+use phalanx_cli_base::text::{harmless, list_at, query, str_at};
+use phalanx_pods::exits::{Cause, Exit};
 use phalanx_why::{Reachability, named};
 use serde_json::Value;
 
 use super::urls;
 use super::verdict::{self, Judge, Moment, Observation, Verdict, is_workload};
-use crate::rollout::pods::{Pods, containers};
+use crate::rollout::pods::{Pods, containers, typed};
 use crate::rollout::rolled_back;
 use crate::rollout::status::condition;
 
@@ -144,6 +145,9 @@ impl<'a> Release<'a> {
             match &part.verdict {
                 Verdict::Settled(note) => remark(&harmless(&format!("Warning: {name}: {note}"))),
                 _ if has_completed => lines.push(format!("{name} has completed")),
+                _ if part.seen.pods.have_completed() => {
+                    lines.push(format!("{name} has completed: it exited with code 0, and is not restarted"));
+                }
                 _ if is_workload(object) => lines.push(format!("{name} is up")),
                 _ => {}
             }
@@ -322,6 +326,7 @@ impl Part {
     async fn is_warming_up(&self, client: &ApiClient, elapsed: Duration) -> bool {
         let Some(pod) = self.seen.pods.new.first() else { return false };
         self.pending().is_none()
+            && !self.seen.pods.have_completed()
             && self.judge.may_warm_up(&self.seen.object, elapsed)
             && phalanx_why::listens(client, pod).await != Some(true)
     }
@@ -354,8 +359,9 @@ impl Part {
 
 /// Reads the end of the log of a container that has exited. One request must do, since the pod may be about to go.
 async fn crash_log(client: &ApiClient, pod: &Value) -> Option<Vec<String>> {
-    let has_failed = |status: &Value| int_at(status, "/state/terminated/exitCode") != 0;
-    let status = containers(pod).find(|status| has_failed(status) || status["lastState"]["terminated"].is_object())?;
+    let parsed = typed(pod);
+    let exit = Exit::all_of(&parsed).find(|exit| !matches!(exit.cause, Cause::Completed | Cause::Interrupted))?;
+    let status = containers(pod).find(|status| status["name"] == exit.container.name)?;
     let container = str_at(status, "/name");
     let previous = if status["state"]["running"].is_object() { "true" } else { "" };
 

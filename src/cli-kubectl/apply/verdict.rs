@@ -2,29 +2,30 @@
 //!
 //! ```text
 //!   Observation, Moment ──▶ Judge ──▶ Verdict
-//!       crashes? ─▶ blocked? ─▶ rolled out? ─▶ answers? ─▶ has stayed up?
+//!       crashes? ─▶ blocked? ─▶ rolled out? ─▶ listens? ─▶ has stayed up?
 //! ```
 //! Pure. A problem fails the release once it has lasted for its grace period. What may be only slow has none, and is
 //! left to the caller's timeout.
 
 use std::time::Duration;
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1::Pod;
 use phalanx_api::meta;
 use phalanx_api::reports::{Protocol, Socket};
+use phalanx_api::rollback::{MONITOR, monitor_seconds};
 use phalanx_cli_base::text::{int_at, list_at, str_at};
 use phalanx_compose::live;
+use phalanx_pods::exits::{Cause, Exit};
 use phalanx_why::Reachability;
 use phalanx_why::text::parse_time;
 use serde_json::Value;
 
-use crate::rollout::pods::{Pods, Trouble, containers, restarts};
+use crate::rollout::pods::{Pods, Trouble, containers, restarts, typed};
 use crate::rollout::status::{condition, is_unseen, status_of};
 
 /// How long new containers must run.
 const STAY_UP: Duration = Duration::from_secs(5);
-/// The longest run whose end counts as a failed start.
-const EARLY_EXIT: Duration = Duration::from_secs(60);
 /// The grace period of a container that cannot start. Its status may be older than the fix that was just applied.
 const START_GRACE: Duration = Duration::from_secs(5);
 /// The grace period of a problem that is usually a mistake, but can also be a phase of a slow start.
@@ -109,7 +110,7 @@ impl Judge {
     pub fn decide(&mut self, seen: &Observation, moment: Moment) -> Verdict {
         let finding = match is_workload(&seen.object) {
             true => self.workload(seen, moment),
-            false => self.answer(seen),
+            false => self.reachability(seen),
         };
 
         let earlier = self.problem.take();
@@ -145,6 +146,14 @@ impl Judge {
             return Finding::Verdict(verdict);
         }
 
+        let pods: Vec<Pod> = seen.pods.new.iter().map(typed).collect();
+        let exits = || pods.iter().flat_map(Exit::all_of);
+        if let Some(exit) = exits().find(|exit| exit.cause == Cause::Quit) {
+            return Finding::Verdict(Verdict::Failed(has_quit(object, &exit)));
+        }
+
+        let monitor = SignedDuration::from_secs(monitor_seconds(meta::annotation(object, MONITOR)).into());
+        let crashes = || exits().filter(move |exit| exit.is_crash(monitor));
         let failed_pods = int_at(object, "/status/failed");
         let attempt = seen.pods.new.iter().map(restarts).max().unwrap_or(0) + failed_pods.max(1);
         if moment.is_other_starting {
@@ -154,14 +163,14 @@ impl Judge {
             // A Job keeps its failed pods while another one tries again.
             let is_retried = failed_pods > 0 && int_at(object, "/status/active") > 0;
             let is_last = attempt >= EXITS_MAX && attempt > self.excused_exits && !is_retried;
-            return self.trouble(trouble, is_last);
+            return self.trouble(trouble, is_last && crashes().next().is_some());
         }
         if let Some(why) = obstacle(seen) {
             return self.suspect(why);
         }
 
         if listens_elsewhere(seen) {
-            return self.suspect("it does not answer".to_owned());
+            return self.suspect("it listens on another address or port".to_owned());
         }
 
         if object["kind"] == "Job" {
@@ -170,9 +179,9 @@ impl Judge {
             return Finding::Verdict(verdict("it has not finished yet".to_owned()));
         }
 
-        // A container that has exited must outlive that run, or it may exit at the same point again.
-        let last_runs = seen.pods.new.iter().flat_map(containers).filter_map(last_run);
-        let stay_up = STAY_UP + last_runs.filter(|run| self.is_new && *run <= EARLY_EXIT).max().unwrap_or_default();
+        // A container that has crashed must outlive that run, or it may crash at the same point again.
+        let runs = crashes().filter(|exit| self.is_new && exit.cause != Cause::NotStarted);
+        let stay_up = STAY_UP + runs.filter_map(|exit| Duration::try_from(exit.ran()).ok()).max().unwrap_or_default();
         // Two workloads that both crash must not excuse each other.
         let waiting = if attempt > 1 && uptime < stay_up { Verdict::Retrying } else { Verdict::Starting };
         let ready = seen.pods.new.iter().filter(|pod| condition(pod, "Ready", "True").is_some()).count();
@@ -183,9 +192,13 @@ impl Judge {
             return Finding::Verdict(Verdict::Settled("it has no pods to run".to_owned()));
         }
 
+        if seen.pods.have_completed() {
+            return Finding::Verdict(Verdict::Up);
+        }
+
         let is_young = uptime < stay_up && !seen.pods.new.is_empty();
         let old = usize::try_from(replicas(object)).unwrap_or(0).saturating_sub(seen.pods.new.len());
-        match self.answer(seen) {
+        match self.reachability(seen) {
             Finding::Verdict(_) if is_young => Finding::Verdict(waiting("checking that its pods stay up".to_owned())),
             Finding::Verdict(Verdict::Up) if old > 0 && keeps_old_pods(object) => {
                 Finding::Verdict(Verdict::Settled(format!("its updateStrategy leaves {old} of its pods as they were")))
@@ -230,13 +243,13 @@ impl Judge {
         }
     }
 
-    fn answer(&self, seen: &Observation) -> Finding {
+    fn reachability(&self, seen: &Observation) -> Finding {
         Finding::Verdict(match &seen.reachability {
             Reachability::Answers => Verdict::Up,
             Reachability::Unknown(why) => Verdict::Settled(format!("its ports were not checked: {why}")),
             Reachability::Partly(why) => Verdict::Settled(why.join(" ")),
-            Reachability::Silent(_) => Verdict::Starting("it does not answer yet".to_owned()),
-            Reachability::Fails(_) => return self.suspect("it does not answer".to_owned()),
+            Reachability::Silent(_) => Verdict::Starting("it does not listen yet".to_owned()),
+            Reachability::Fails(_) => return self.suspect("requests would not reach it".to_owned()),
         })
     }
 
@@ -295,10 +308,15 @@ fn listens_elsewhere(seen: &Observation) -> bool {
     tcp.peek().is_some() && tcp.all(|socket| socket.address.ip().is_loopback() || !is_required(socket.address.port()))
 }
 
-/// How long a container ran before its last restart.
-fn last_run(status: &Value) -> Option<Duration> {
-    let exit = &status["lastState"]["terminated"];
-    parse_time(&exit["finishedAt"])?.duration_since(parse_time(&exit["startedAt"])?).try_into().ok()
+/// Describes a server that stays stopped.
+fn has_quit(workload: &Value, exit: &Exit) -> String {
+    format!(
+        "container {} exited with code 0 and stays stopped, although it has ports or a health check; a server must stay \
+         in the foreground, and `phalanx rollout restart -n {} {}` starts it again",
+        exit.container.name,
+        meta::namespace(workload),
+        phalanx_why::named(workload)
+    )
 }
 
 fn is_rolled_out(workload: &Value) -> bool {

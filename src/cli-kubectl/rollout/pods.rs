@@ -1,10 +1,14 @@
 //! Finds the pods of a workload's newest revision, and names what keeps their containers from running.
 
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Pod;
 use phalanx_api::meta;
 use phalanx_cli_base::CliError;
 use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::text::{int_at, list_at, query, str_at};
+use phalanx_pods::exits::{Cause, Exit};
 use phalanx_why::text::{one_line, selector_text};
+use serde::Deserialize;
 use serde_json::Value;
 
 use super::REVISION;
@@ -47,6 +51,11 @@ impl Pods {
     pub fn trouble(&self) -> Option<Trouble<'_>> {
         self.new.iter().find_map(|pod| containers(pod).find_map(|status| Trouble::of(pod, status)))
     }
+
+    /// Whether the workload is a task that has done its work.
+    pub fn have_completed(&self) -> bool {
+        !self.new.is_empty() && self.new.iter().all(|pod| completed_at(pod).is_some())
+    }
 }
 
 /// A container that should be running and is not.
@@ -78,6 +87,21 @@ impl<'a> Trouble<'a> {
         let message = format!("container {} of pod {} {what}", str_at(status, "/name"), meta::name(pod));
         Some(Self { pod, start_error, message })
     }
+}
+
+/// Parses a pod for [`Exit`]. One that is malformed has no exits.
+pub(crate) fn typed(pod: &Value) -> Pod {
+    Pod::deserialize(pod).unwrap_or_default()
+}
+
+/// When the last container of a pod completed, if all have.
+pub(crate) fn completed_at(pod: &Value) -> Option<Timestamp> {
+    let parsed = typed(pod);
+    let exits: Vec<Exit> = Exit::all_of(&parsed).collect();
+    let have_stopped = containers(pod).all(|status| status["state"]["terminated"].is_object());
+
+    let last = exits.iter().filter_map(|exit| Some(exit.state.finished_at.as_ref()?.0)).max();
+    last.filter(|_| have_stopped && exits.iter().all(|exit| exit.cause == Cause::Completed))
 }
 
 /// The statuses of a pod's containers, those of its init containers first.

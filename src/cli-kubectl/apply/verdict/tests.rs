@@ -70,11 +70,30 @@ fn new_pods_must_stay_up_and_unchanged_ones_pass_at_once() {
 fn a_restarted_container_must_outlive_its_last_run() {
     let restarted = |_| {
         let mut seen = running(1);
-        let exit = json!({"startedAt": STARTED, "finishedAt": "2026-01-01T00:00:10Z"});
+        let exit = json!({"exitCode": 1, "startedAt": STARTED, "finishedAt": "2026-01-01T00:00:10Z"});
         seen.pods.new[0]["status"]["containerStatuses"][0]["lastState"]["terminated"] = exit;
         seen
     };
     assert_eq!(alone(restarted), Some((15, "up")));
+}
+
+#[test]
+fn a_final_exit_completes_a_task_and_fails_a_server() {
+    for (ports, expected) in [(json!([]), "up"), (json!([{"containerPort": 80}]), "failed")] {
+        let stopped = |_| {
+            let mut seen = web(json!({"terminated": {"exitCode": 0, "reason": "Completed", "finishedAt": STARTED}}), 0);
+            seen.pods.new[0]["metadata"]["annotations"]["phalanx.dev/may-complete"] = "true".into();
+            seen.pods.new[0]["spec"]["containers"] = json!([{"name": "c", "ports": ports}]);
+            seen
+        };
+        assert_eq!(alone(stopped), Some((0, expected)));
+    }
+}
+
+#[test]
+fn an_exit_that_the_node_caused_fails_no_release() {
+    let stopped = || web(json!({"terminated": {"exitCode": 143, "reason": "NodeStopped"}}), 5);
+    assert_eq!(alone(|at| if at < 10 { stopped() } else { running(6) }), Some((15, "up")));
 }
 
 #[test]
