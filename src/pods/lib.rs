@@ -8,6 +8,8 @@ mod capacities;
 pub mod class;
 pub mod clock;
 pub mod devices;
+#[doc(hidden)]
+pub mod exits;
 pub mod failover;
 mod free_volumes;
 pub mod needs;

@@ -13,9 +13,10 @@ use std::sync::Arc;
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::apps::v1::ControllerRevision;
-use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
+use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use phalanx_api::rollback::{MONITOR, monitor_seconds};
+use phalanx_pods::exits::{self, Cause, Exit};
 
 use super::core::name;
 use super::rollback::is_wanted;
@@ -25,10 +26,7 @@ use crate::pods;
 use crate::pods::clock::is_ahead;
 
 /// The period of the restart intensity, and how long a revision can still fail after its rollout.
-pub(crate) const PERIOD: SignedDuration = SignedDuration::from_mins(1);
-
-/// The exit codes after SIGKILL and SIGTERM.
-const KILLED: [i32; 2] = [137, 143];
+pub(crate) const PERIOD: SignedDuration = exits::PERIOD;
 
 /// The rules for the new pods of a workload that asks for automatic rollback.
 #[derive(Clone, Copy, Debug)]
@@ -44,6 +42,7 @@ pub(crate) struct Crash<'a> {
     container: &'a str,
     exit_code: i32,
     reason: &'a str,
+    cause: Cause,
     earlier_exits: i32,
     ran: SignedDuration,
 }
@@ -58,9 +57,11 @@ impl Probation {
         SignedDuration::from_secs(self.monitor_seconds.into())
     }
 
-    /// Finds a container of `pod` that fails its revision: it crashed soon after a restart.
+    /// Finds a container of `pod` that fails its revision: it crashed soon after a restart, or gets no restart.
     pub fn crash(self, pod: &Pod, now: Timestamp) -> Option<Crash<'_>> {
-        self.crashes(pod, now).filter(|crash| crash.earlier_exits > 0).min_by_key(Crash::may_be_bad_luck)
+        self.crashes(pod, now)
+            .filter(|crash| crash.earlier_exits > 0 || crash.cause == Cause::Quit)
+            .min_by_key(Crash::may_be_bad_luck)
     }
 
     /// Whether a pod stays, and none of its containers has crashed recently, not even once.
@@ -98,54 +99,29 @@ impl Probation {
     }
 
     fn crashes(self, pod: &Pod, now: Timestamp) -> impl Iterator<Item = Crash<'_>> {
-        let status = pod.status.as_ref().filter(|_| pods::is_active(pod) && pods::disruption(pod).is_none());
-        let init = status.and_then(|status| status.init_container_statuses.as_deref()).unwrap_or_default();
-        let main = status.and_then(|status| status.container_statuses.as_deref()).unwrap_or_default();
-        let last_crash = move |container| self.last_crash(pod, container, now);
+        let counts = pods::is_active(pod) && pods::disruption(pod).is_none();
+        let crashes = Exit::all_of(pod).filter(move |exit| counts && exit.is_crash(self.monitor()));
 
-        init.iter()
-            .filter_map(last_crash)
-            .filter(|crash| crash.exit_code != 0)
-            .chain(main.iter().filter_map(last_crash))
+        crashes.filter_map(move |exit| self.unless_recovered(pod, exit, now))
     }
 
-    /// Returns the container's last exit, if it is recent, ended a short run, and was the program's fault.
-    fn last_crash<'a>(self, pod: &'a Pod, container: &'a ContainerStatus, now: Timestamp) -> Option<Crash<'a>> {
-        let state = container.state.as_ref()?;
-        let exit = match &state.terminated {
-            // It may have completed for good.
-            Some(exit) if exit.exit_code == 0 => return None,
-            Some(exit) => exit,
-            None => container.last_state.as_ref()?.terminated.as_ref()?,
-        };
-
-        let period = PERIOD.max(self.monitor());
-        let finished = exit.finished_at.as_ref()?.0;
-        let is_old = now.duration_since(finished) > period || is_ahead(finished, now);
-        let has_recovered = state.running.is_some() && is_old;
-        if has_recovered {
+    /// Returns the crash, unless the container has been running for long since.
+    fn unless_recovered<'a>(self, pod: &'a Pod, exit: Exit<'a>, now: Timestamp) -> Option<Crash<'a>> {
+        let is_running = exit.container.state.as_ref()?.running.is_some();
+        let finished = exit.state.finished_at.as_ref()?.0;
+        let is_old = now.duration_since(finished) > PERIOD.max(self.monitor()) || is_ahead(finished, now);
+        if is_running && is_old {
             return None;
         }
 
-        let ran = exit.started_at.as_ref().map_or(SignedDuration::ZERO, |started| finished.duration_since(started.0));
-        let reason = exit.reason.as_deref()?;
-        let is_crash = match reason {
-            "StartError" => true,
-            "OOMKilled" => ran <= period,
-            "Error" if !KILLED.contains(&exit.exit_code) || has_fatal_probe(pod, &container.name) => ran <= period,
-            // Some workers exit by design, and people kill containers.
-            "Error" | "Completed" => ran < self.monitor(),
-            // The node ended it.
-            _ => false,
-        };
-
-        is_crash.then_some(Crash {
+        Some(Crash {
             pod: pod.metadata.name.as_deref().unwrap_or_default(),
-            container: &container.name,
-            exit_code: exit.exit_code,
-            reason,
-            earlier_exits: container.restart_count - i32::from(state.running.is_some()),
-            ran,
+            container: &exit.container.name,
+            exit_code: exit.state.exit_code,
+            reason: exit.state.reason.as_deref()?,
+            cause: exit.cause,
+            earlier_exits: exit.container.restart_count - i32::from(is_running),
+            ran: exit.ran(),
         })
     }
 }
@@ -154,7 +130,7 @@ impl Crash<'_> {
     /// Whether both exits fell into the same moment, in which a database may have been restarting. The first restart
     /// of a container has no delay.
     pub fn may_be_bad_luck(&self) -> bool {
-        self.earlier_exits == 1 && self.ran <= SignedDuration::from_secs(1)
+        self.cause != Cause::Quit && self.earlier_exits == 1 && self.ran <= SignedDuration::from_secs(1)
     }
 
     /// Describes the rollback between two revisions that this crash causes.
@@ -186,13 +162,6 @@ pub(crate) fn last_good<'a>(
     let good = known.iter().filter(|revision| was_complete(&revision.metadata) && name(revision) != name(newest));
 
     good.max_by_key(|revision| revision.revision).filter(|_| !was_complete(&newest.metadata))
-}
-
-/// Whether the node kills this container when a probe fails.
-fn has_fatal_probe(pod: &Pod, name: &str) -> bool {
-    let mut containers = pod.spec.iter().flat_map(|spec| &spec.containers);
-
-    containers.any(|own| own.name == name && (own.liveness_probe.is_some() || own.startup_probe.is_some()))
 }
 
 #[cfg(test)]
