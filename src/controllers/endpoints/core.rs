@@ -38,6 +38,7 @@ pub const MIRROR: &str = "endpointslicemirroring-controller.k8s.io";
 const HEADLESS: &str = "service.kubernetes.io/headless";
 pub const LEGACY_MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
+const ALL_PORTS: &str = "phalanx.dev/all-ports";
 
 /// Name, protocol, number and application protocol: what all endpoints of a slice have in common.
 type Ports = Vec<(String, String, Option<i32>, Option<String>)>;
@@ -180,8 +181,7 @@ fn endpoint(
     let is_irreplaceable = !has_ready || hostname.is_some() && is_headless(service);
     let (serving, terminating) = (is_reachable(pod) || is_suspect(pod) && is_irreplaceable, is_terminating(pod));
     // A Compose name includes unhealthy pods, as Docker's does, but must not send clients to a dead machine.
-    let is_compose = service.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(COMPOSE_PROJECT));
-    let publishes = publishes && !(is_compose && has_ready && Doubt::of(pod).is_some());
+    let publishes = publishes && !(is_compose(service) && has_ready && Doubt::of(pod).is_some());
     Endpoint {
         addresses: vec![address.to_owned()],
         conditions: Some(EndpointConditions {
@@ -201,6 +201,23 @@ fn endpoint(
         zone: node_name(pod).and_then(zone),
         ..Endpoint::default()
     }
+}
+
+fn is_compose(service: &Service) -> bool {
+    service.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(COMPOSE_PROJECT))
+}
+
+/// Whether this is a Compose service's stable address while none of its pods is healthy. They may need a connection to
+/// become healthy, from an initialization task or from the peers of a quorum.
+fn admits_unhealthy(service: &Service, pods: &[Arc<Pod>], roles: &Roles) -> bool {
+    let all_ports = service.metadata.annotations.as_ref().and_then(|all| all.get(ALL_PORTS));
+    let serves = |pod: &Arc<Pod>| {
+        (is_reachable(pod) || is_suspect(pod))
+            && !is_finished(pod)
+            && matches!(roles.of(pod), None | Some(Role::Silent))
+    };
+
+    is_compose(service) && all_ports.is_some_and(|value| value == "true") && !pods.iter().any(serves)
 }
 
 /// An endpoint's topology hints, from its Service's `trafficDistribution` (Kubernetes' `trafficdist`).
@@ -300,6 +317,7 @@ fn plan_family(
     let is_auto = topology::is_auto(service);
     let mut groups: BTreeMap<Ports, BTreeMap<&str, Endpoint>> = BTreeMap::new();
     let has_ready = pods.iter().any(|pod| is_reachable(pod) && is_active(pod) && roles.of(pod).is_none());
+    let admits_unhealthy = admits_unhealthy(service, pods, roles);
     let mut silent = HashMap::new();
     for pod in pods.iter().filter(|pod| !is_finished(pod)) {
         let Some(address) = address(pod, family) else { continue };
@@ -314,6 +332,7 @@ fn plan_family(
                 conditions.ready = Some(false);
                 conditions.serving = Some(false);
             }
+            None if admits_unhealthy && is_active(pod) && Doubt::of(pod).is_none() => conditions.ready = Some(true),
             Some(Role::Silent) | None => {}
         }
         let entry = match role {

@@ -135,6 +135,32 @@ fn a_compose_name_keeps_unhealthy_pods_but_drops_those_of_a_silent_node() {
     assert_eq!(published(&plain, &pods[..]), [true, true, true], "as in Kubernetes");
 }
 
+#[test]
+fn a_stable_address_leads_to_unhealthy_pods_only_while_none_is_healthy() {
+    let unready = ("/status/conditions/0/status", json!("False"));
+    let deleted = ("/metadata/deletionTimestamp", json!("1970-01-01T00:00:00Z"));
+    let lost = ("/status/conditions/0", json!({"type": "Ready", "status": "False", "reason": "NodeNotReady"}));
+    let unhealthy = pod(0, std::slice::from_ref(&unready));
+
+    let mut published = service(json!({}));
+    published.metadata.labels.get_or_insert_default().insert(phalanx_api::meta::COMPOSE_PROJECT.into(), "shop".into());
+    let mut stable = published.clone();
+    stable.metadata.annotations.get_or_insert_default().insert("phalanx.dev/all-ports".into(), "true".into());
+
+    for (service, other, expected) in [
+        (&stable, vec![], [false, true]),
+        (&stable, vec![unready.clone()], [true, true]),
+        (&stable, vec![lost], [true, false]),
+        (&stable, vec![deleted.clone()], [false, false]),
+        (&stable, vec![deleted, unready.clone()], [true, false]),
+        (&published, vec![unready], [false, false]),
+    ] {
+        let slices = settled(service, &[unhealthy.clone(), pod(1, &other)], &[]);
+        let ready: Vec<bool> = endpoints(&slices).iter().map(|endpoint| conditions(endpoint)[0].unwrap()).collect();
+        assert_eq!(ready, expected, "{other:?}");
+    }
+}
+
 /// The recorded result of Kubernetes for two pods, one of which is not ready.
 #[test]
 fn a_service_has_the_endpoints_that_kubernetes_gives_it() {
