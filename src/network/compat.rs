@@ -122,7 +122,7 @@ pub(crate) fn decode(entries: Vec<ServicePort>) -> Vec<crate::ServicePort> {
 }
 
 fn extra_entry(port: &crate::ServicePort) -> Option<ServicePort> {
-    port.retries_refused.then(|| ServicePort {
+    (port.retries_refused && !port.is_all_ports).then(|| ServicePort {
         name: format!("{}{RETRIED}", port.name),
         port: 0,
         cluster_ips: Vec::new(),

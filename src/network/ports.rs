@@ -34,7 +34,7 @@ const NODES_OWN_PORTS: [u16; 8] = [22, 4789, 6443, 7443, 7444, 7445, 10_250, 10_
 /// The annotation that applies if `loadBalancerSourceRanges` is empty.
 const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 /// With `true`, a Service's cluster IP also forwards the ports that it does not list.
-const ALL_PORTS: &str = "phalanx.dev/all-ports";
+pub(crate) const ALL_PORTS: &str = "phalanx.dev/all-ports";
 /// The annotation of a Service whose refused connections go to another endpoint, as after the crash of a pod.
 const RETRY_REFUSED: &str = "phalanx.dev/retry-refused";
 
@@ -273,6 +273,9 @@ fn ports_at(key: &ServiceKey, service: &Service, slices: &[&EndpointSlice], at: 
     slices.retain(|slice| slice.metadata.labels.as_ref().is_none_or(|labels| !labels.contains_key(HEADLESS_LABEL)));
     let annotations = service.metadata.annotations.as_ref();
     let asks_for = |name: &str| annotations.and_then(|all| all.get(name)).is_some_and(|value| value == "true");
+    // If every pod is unhealthy, all may refuse, and clients must not wait for one that accepts.
+    let mut all_endpoints = slices.iter().copied().flat_map(endpoints);
+    let retries = asks_for(RETRY_REFUSED) && (!asks_for(ALL_PORTS) || all_endpoints.any(is_serving));
     let mut ports = Vec::new();
     for port in spec.ports.iter().flatten() {
         let Some((leading, near)) = leading(key, spec, port, &slices, at) else { continue };
@@ -297,7 +300,7 @@ fn ports_at(key: &ServiceKey, service: &Service, slices: &[&EndpointSlice], at: 
         // If every endpoint is on this node, replies return through it, so clients can keep their addresses.
         port.external_local |=
             on_nodes.is_some() && !port.endpoints.is_empty() && port.endpoints == port.local_endpoints;
-        port.retries_refused = asks_for(RETRY_REFUSED) && port.protocol == Protocol::Tcp && port.endpoints.len() > 1;
+        port.retries_refused = retries && port.protocol == Protocol::Tcp && port.endpoints.len() > 1;
         ports.push(port);
     }
 
@@ -322,7 +325,6 @@ fn all_ports(key: &ServiceKey, first: &ServicePort) -> ServicePort {
         local_endpoints: without_ports(&first.local_endpoints),
         affinity_s: None,
         is_all_ports: true,
-        retries_refused: false,
         ..first.clone()
     }
 }
@@ -389,6 +391,10 @@ pub fn port_name(key: &ServiceKey, port: &PortV1) -> String {
 /// Whether new connections may go to an endpoint.
 pub fn is_ready(endpoint: &Endpoint) -> bool {
     endpoint.conditions.as_ref().and_then(|of| of.ready) != Some(false)
+}
+
+fn is_serving(endpoint: &Endpoint) -> bool {
+    endpoint.conditions.as_ref().and_then(|of| of.serving) != Some(false)
 }
 
 /// Whether a terminating endpoint is still serving.

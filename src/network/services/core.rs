@@ -63,10 +63,12 @@ pub enum Place {
     AllPortsEndpoints,
     /// The endpoints whose refusal of a connection is hidden, so that the client tries again.
     Retried,
+    /// The same for all ports of an address.
+    RetriedAddresses,
 }
 
 impl Place {
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 20] = [
         Self::Services,
         Self::Endpoints,
         Self::NodePorts,
@@ -86,11 +88,12 @@ impl Place {
         Self::AllPorts,
         Self::AllPortsEndpoints,
         Self::Retried,
+        Self::RetriedAddresses,
     ];
 
     /// Whether several Service ports can need the same element.
     pub fn is_shared(self) -> bool {
-        matches!(self, Self::Selves | Self::Retried)
+        matches!(self, Self::Selves | Self::Retried | Self::RetriedAddresses)
     }
 
     /// A table and its sets outlive the agent, so a set whose types change needs a new name.
@@ -115,6 +118,7 @@ impl Place {
             Self::AllPorts => "all-ports",
             Self::AllPortsEndpoints => "all-ports-endpoints",
             Self::Retried => "retried",
+            Self::RetriedAddresses => "retried-addresses",
         }
     }
 
@@ -134,6 +138,7 @@ impl Place {
             Self::NodePortSources => Set::new(self.name(), &[Type::Protocol, Type::Port, address]).with_ranges(),
             Self::Sources => Set::new(self.name(), &[address, Type::Protocol, Type::Port, address]).with_ranges(),
             Self::Retried => Set::new(self.name(), &endpoint),
+            Self::RetriedAddresses => Set::new(self.name(), &[address]),
             Self::Selves => Set::new(self.name(), &[address, address]),
             Self::Members | Self::NearMembers => Set::new(self.name(), &[&key[..], &endpoint].concat()),
             Self::NodePortMembers | Self::NearNodePortMembers => {
@@ -401,8 +406,10 @@ pub fn content(port: &ServicePort, ip: Ip) -> Content {
     }
     if port.retries_refused {
         let retried = all.iter().flat_map(|all| &all.slots);
-        let element = |at: &SocketAddr| Element::new(&[Value::Ip(at.ip()), Value::Port(at.port())]);
-        content.elements.extend(retried.map(|at| (Place::Retried, element(at))));
+        content.elements.extend(retried.map(|at| match at.port() {
+            0 => (Place::RetriedAddresses, Element::new(&[Value::Ip(at.ip())])),
+            port => (Place::Retried, Element::new(&[Value::Ip(at.ip()), Value::Port(port)])),
+        }));
     }
     content
 }
@@ -458,15 +465,17 @@ impl Content {
 
 /// Drops the reset with which an endpoint in [`Place::Retried`] refuses a connection. Conntrack has seen that reset and
 /// forgotten the connection, so the client's next SYN picks an endpoint again.
-pub fn hide_refusal(ip: Ip) -> Rule {
-    Rule::new(ip)
+pub fn hide_refusals(ip: Ip) -> [Rule; 2] {
+    let refusal = Rule::new(ip)
         .lacks(Field::ConnectionStatus, status::ASSURED)
         .has(Field::ConnectionStatus, status::DNAT)
         .is_not(Field::ConnectionDirection, ORIGINAL)
         .is(Field::Protocol, Value::Protocol(number(Protocol::Tcp)))
-        .has_reset_flag()
-        .in_set(&[Field::Source, Field::SourcePort], Place::Retried.name())
-        .verdict(&Verdict::Drop)
+        .has_reset_flag();
+
+    let of_port = refusal.clone().in_set(&[Field::Source, Field::SourcePort], Place::Retried.name());
+    let of_address = refusal.in_set(&[Field::Source], Place::RetriedAddresses.name());
+    [of_port, of_address].map(|rule| rule.verdict(&Verdict::Drop))
 }
 
 pub fn number(protocol: Protocol) -> u8 {

@@ -561,7 +561,7 @@ impl Tables {
         // For the pods of other nodes, their own node's table decides what is refused.
         let others = to_services.clone().and_then(|rule| self.ranges(ip).of_others(rule));
         rules.extend(others.map(|others| (REFUSE, others.verdict(&Verdict::Return))));
-        rules.push((REFUSE, core::hide_refusal(ip)));
+        rules.extend(core::hide_refusals(ip).map(|rule| (REFUSE, rule)));
         for chain in [REFUSE, REFUSE_OWN] {
             rules.extend(severed.iter().map(|rule| (chain, rule.clone())));
             rules.push((chain, new().verdict_from(address, Place::Refused.name())));

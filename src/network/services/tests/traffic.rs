@@ -470,6 +470,13 @@ fn a_cluster_ip_can_forward_all_ports() {
 
     node.apply(vec![all("b")], &[]);
     assert_eq!(flow.ask().unwrap().0, "b");
+
+    let closed = "10.96.0.20:9";
+    assert_eq!(node.pods[2].ask(closed).unwrap_err(), ErrorKind::ConnectionRefused);
+    let endpoints = vec!["10.244.1.3:0".parse().unwrap()];
+    node.apply(vec![ServicePort { retries_refused: true, endpoints, ..all("") }], &[]);
+    assert_eq!(node.pods[0].ask_soon(closed).unwrap_err(), ErrorKind::TimedOut);
+
     node.apply(vec![all("")], &[]);
     assert_eq!(node.pods[2].ask(unlisted).unwrap_err(), ErrorKind::ConnectionRefused);
 }
