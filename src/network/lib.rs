@@ -58,6 +58,7 @@ pub mod service_links;
 pub mod services;
 pub mod silent;
 mod sockets;
+pub mod stable;
 mod table;
 
 pub use both_sides::BothSides;

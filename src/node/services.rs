@@ -20,6 +20,7 @@ mod balancers;
 mod dns;
 mod guard;
 mod observed;
+mod own_name;
 mod relay;
 mod reserved;
 mod ssh;
@@ -124,6 +125,8 @@ pub struct Services {
     dns_link: ListenerLink,
     /// The catalog's revision, or 0 if it is empty. Set under the catalog's lock, so that readers see a matching pair.
     revision: Mutex<u64>,
+    /// The revision that the rules and the name server have.
+    served: watch::Sender<u64>,
     /// Notified of each change that must be persisted.
     changed: watch::Sender<()>,
     /// Whether the catalog has been loaded from the control plane or from disk, or neither is available.
@@ -196,6 +199,7 @@ impl Services {
             dns: Erased::new(dns::Dns::new(&config.cluster_dns.domain)?),
             dns_link: ListenerLink::default(),
             revision: Mutex::new(kept.revision),
+            served: watch::Sender::new(kept.revision),
             changed: watch::Sender::default(),
             loaded: watch::Sender::new(kept.revision > 0),
             wanted: AtomicU64::new(0),
@@ -602,6 +606,7 @@ impl<'a> Follower<'a> {
         // Update DNS after the data plane, which may have assigned addresses to these Services.
         #[cfg(feature = "networking")]
         services.name(&touched.services);
+        services.served.send_replace(upto);
         services.loaded.send_replace(true);
         if touched != Touched::default() {
             services.changed.send_replace(());

@@ -75,7 +75,9 @@ impl Handler {
             Transport::Tcp => u16::MAX,
         };
         response.queries = query.queries;
-        rotate(&mut response.answers);
+        if !Zone::is_own(client, &response.answers) {
+            rotate(&mut response.answers);
+        }
         encode(response, bytes_max)
     }
 

@@ -6,25 +6,64 @@
 //! tasks.my_db                   its pods, even if the name itself resolves to a stable address
 //! shop-my_db-1, shop_my_db_1    its first pod
 //! ```
-//! All are below the domain of the Service's namespace. Pure.
+//! All are below the domain of the Service's namespace. A service's names resolve to its stable address, except for its
+//! own pods: they listen on these names and find their peers by them. Pure.
 use std::net::IpAddr;
 
-use hickory_proto::rr::{Name, RData, RecordType};
+use hickory_proto::rr::{Name, RData, Record, RecordType};
 
 use super::{Answer, Held, Zone, hostname, labels, record};
-use crate::catalog::ServiceKey;
+use crate::catalog::{ServiceKey, endpoints};
+use crate::stable::{SERVICE, is_address_of};
 
 /// The annotation with other spellings of a Service's name, such as `my_db,my.db` for `my-db`.
 pub(super) const SPELLINGS: &str = "phalanx.dev/dns-spellings";
 /// The annotation of a headless Service that names another, whose cluster IP its name resolves to.
 const RESOLVES_TO: &str = "phalanx.dev/resolves-to";
 const PROJECT: &str = phalanx_api::meta::COMPOSE_PROJECT;
-const SERVICE: &str = "phalanx.dev/compose-service";
 const TASKS: &str = "tasks";
 
 impl Zone {
-    /// Like [`Self::answer`], but a project's pod may leave out the domain, as nginx does with Docker's resolver.
+    /// Like [`Self::answer`], with what depends on the client.
     pub(in crate::dns) fn answer_to(&self, client: IpAddr, name: &Name, kind: RecordType) -> Answer {
+        match self.search(client, name, kind) {
+            Answer::Records(records) => Answer::Records(self.own_pods(client, &records).unwrap_or(records)),
+            other => other,
+        }
+    }
+
+    /// Whether these records are those of [`Self::own_pods`], whose order matters.
+    pub(in crate::dns) fn is_own(client: IpAddr, records: &[Record]) -> bool {
+        records.first().is_some_and(|first| first.ttl == 0 && first.data.ip_addr() == Some(client))
+    }
+
+    /// Replaces the stable address of the client's service with the client and then its peers. No cache may keep that.
+    fn own_pods(&self, client: IpAddr, records: &[Record]) -> Option<Vec<Record>> {
+        let first = records.first()?;
+        let address = first.data.ip_addr().filter(|address| address.is_ipv4() == client.is_ipv4())?;
+        let (key, stable) = self.holders_of(address).find(|(_, held)| held.own.contains(&address))?;
+        let named = self.services.get(&ServiceKey::new(key.namespace.as_str(), stable.label(SERVICE)?))?;
+
+        let mut pods = stable.slices.iter().flat_map(|slice| endpoints(slice)).flat_map(|pod| &pod.addresses);
+        let is_own = is_address_of(&stable.service, &named.service.metadata)
+            && labels(&first.name).last() != Some(&key.name)
+            && pods.any(|pod| pod.parse::<IpAddr>() == Ok(client));
+
+        let peers =
+            named.endpoints().map(|(_, _, ip)| ip).filter(|ip| *ip != client && ip.is_ipv4() == client.is_ipv4());
+        let uncached = |ip: IpAddr| Record::from_rdata(first.name.clone(), 0, RData::from(ip));
+        is_own.then(|| std::iter::once(client).chain(peers).map(uncached).collect())
+    }
+
+    /// The Services that have an address as their own or as an endpoint's.
+    fn holders_of(&self, address: IpAddr) -> impl Iterator<Item = (&ServiceKey, &Held)> {
+        let from = self.holders.range((address, ServiceKey::new("", "").into())..);
+        let keys = from.take_while(move |(held, _)| *held == address).map(|(_, key)| &**key);
+        keys.filter_map(|key| Some((key, self.services.get(key)?)))
+    }
+
+    /// Like [`Self::answer`], but a project's pod may leave out the domain, as nginx does with Docker's resolver.
+    fn search(&self, client: IpAddr, name: &Name, kind: RecordType) -> Answer {
         let answer = self.answer(name, kind);
         if answer != Answer::Foreign {
             return answer;
@@ -48,10 +87,8 @@ impl Zone {
             return None;
         }
 
-        let holders = self.holders.range((client, ServiceKey::new("", "").into())..);
-        let mut keys = holders.take_while(|(address, _)| *address == client).map(|(_, key)| key);
-        let own = keys.clone().find(|key| self.services.get(*key).is_some_and(|held| held.label(PROJECT).is_some()))?;
-        if keys.any(|key| key.namespace != own.namespace) {
+        let (own, _) = self.holders_of(client).find(|(_, held)| held.label(PROJECT).is_some())?;
+        if self.holders_of(client).any(|(key, _)| key.namespace != own.namespace) {
             return None;
         }
 
@@ -59,7 +96,7 @@ impl Zone {
         name.clone().append_domain(&domain).ok()
     }
 
-    /// Like [`Held::records`], following [`RESOLVES_TO`].
+    /// Like [`Held::records`], following [`Self::target`].
     pub(super) fn records(
         &self,
         key: &ServiceKey,
@@ -68,15 +105,27 @@ impl Zone {
         kind: RecordType,
     ) -> Option<Vec<RData>> {
         let is_address = below.is_empty() && matches!(kind, RecordType::A | RecordType::AAAA);
-        let target = held.annotation(RESOLVES_TO).filter(|_| is_address);
-        let target = target.and_then(|name| self.services.get(&ServiceKey::new(key.namespace.as_str(), name)));
 
-        match target {
+        match self.target(key, held).filter(|_| is_address) {
             // The userspace proxy serves only the ports that a Service lists.
             Some(target) if target.own.iter().all(IpAddr::is_loopback) => addresses(target),
             Some(target) => Some(target.own.iter().copied().map(RData::from).collect()),
             None => held.records(&self.host(key)?, below, kind),
         }
+    }
+
+    /// The Service whose cluster IP a name resolves to: the one that it names, or else its service's `NAME-vip`.
+    fn target(&self, key: &ServiceKey, held: &Held) -> Option<&Held> {
+        let beside = |name: &str| self.services.get(&ServiceKey::new(key.namespace.as_str(), name));
+        if let Some(name) = held.annotation(RESOLVES_TO) {
+            return beside(name);
+        }
+
+        // The Service of `expose` inherits the labels, but has ports.
+        let spec = held.service.spec.as_ref()?;
+        let is_name = spec.cluster_ip.as_deref() == Some("None") && spec.ports.as_ref().is_none_or(Vec::is_empty);
+        let stable = beside(&format!("{}-vip", held.label(SERVICE)?))?;
+        (is_name && is_address_of(&stable.service, &held.service.metadata)).then_some(stable)
     }
 
     /// The records of one of the names above, whose labels are in reverse order.
@@ -152,3 +201,6 @@ fn replica(key: &ServiceKey, held: &Held, index: usize) -> Option<Vec<RData>> {
     let is_v4 = all.first()?.is_ipv4();
     all.get(index).filter(|ip| ip.is_ipv4() == is_v4).map(|ip| vec![RData::from(*ip)])
 }
+
+#[cfg(test)]
+mod tests;
