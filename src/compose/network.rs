@@ -1,6 +1,6 @@
 //! The Services that give a Compose service its names and publish its ports.
 //!
-//! Names are headless Services, because containers reach each other on any port, declared or not. A stack's
+//! Names are headless Services, because containers reach each other on any port, declared or not. A
 //! service also has a Service with a cluster IP, to which Phalanx's name server leads these names. They stay headless,
 //! because a cluster IP cannot be added later, and because other nodes would forward only declared ports.
 
@@ -10,18 +10,15 @@ use std::ops::RangeInclusive;
 
 use serde_json::{Value, json};
 
+use crate::addresses::{self, Address};
 use crate::key::Key;
 use crate::project::{Project, Service, name};
-use crate::stack::{self, Address};
-use crate::{Error, SERVICE};
+use crate::{Error, SERVICE, stack};
 
 /// The class of load balancer that every node serves on its own addresses.
 pub(crate) const ON_NODES: &str = "phalanx.dev/nodes";
 /// The annotation that lists spellings of a Service's name that are not valid object names.
 const SPELLINGS: &str = "phalanx.dev/dns-spellings";
-/// The annotations that lead a name to another Service's cluster IP, and make that forward every port.
-const RESOLVES_TO: &str = "phalanx.dev/resolves-to";
-const ALL_PORTS: &str = "phalanx.dev/all-ports";
 /// The annotation of a Service whose connections go to another pod if one has just crashed.
 const RETRY_REFUSED: &str = "phalanx.dev/retry-refused";
 /// The ports that nodes keep for themselves.
@@ -153,23 +150,18 @@ pub(crate) fn services(project: &Project) -> Result<Vec<Value>, Error> {
         object["spec"]["selector"] = project.labels(service);
         object
     };
-    let is_stack = stack::is_stack(project);
+
+    let names = names(project)?;
+    let used: BTreeSet<String> = names.iter().map(|(_, spelling, _)| name(spelling)).collect();
     let mut addresses = BTreeMap::new();
     for service in &project.services {
-        addresses.insert(service.written, Address::of(service, is_stack)?);
+        addresses.insert(service.written, Address::of(service, |name| used.contains(name))?);
     }
 
-    for (service, spelling, key) in names(project)? {
-        let address = addresses[service.written];
+    for (service, spelling, key) in names {
         let (spelling, name) = (spelling.to_ascii_lowercase(), name(&spelling));
-        let object = all.entry(name.clone()).or_insert_with(|| {
-            let spec = json!({"clusterIP": "None", "publishNotReadyAddresses": address != Address::HealthyPods});
-            let mut headless = object(service, &name, spec);
-            if address == Address::Stable {
-                headless["metadata"]["annotations"][RESOLVES_TO] = format!("{}-vip", service.name).into();
-            }
-            headless
-        });
+        let headless = || addresses[service.written].name(service, object(service, &name, json!({})));
+        let object = all.entry(name.clone()).or_insert_with(headless);
         if object["metadata"]["labels"][SERVICE] != service.name.as_str() {
             key.warn(format!("the name {spelling} is ignored, because another service has it"));
         } else if spelling != name {
@@ -180,11 +172,9 @@ pub(crate) fn services(project: &Project) -> Result<Vec<Value>, Error> {
         }
     }
 
-    for service in project.services.iter().filter(|service| addresses[service.written] == Address::Stable) {
-        let name = format!("{}-vip", service.name);
-        // A Service with a cluster IP must list a port.
-        let mut stable = object(service, &name, json!({"ports": [{"name": "any", "port": 1, "protocol": "TCP"}]}));
-        stable["metadata"]["annotations"][ALL_PORTS] = "true".into();
+    for service in &project.services {
+        let Address::Stable(name) = &addresses[service.written] else { continue };
+        let stable = with_retries(service, addresses::stable(object(service, name, json!({}))));
         if all.insert(name.clone(), stable).is_some() {
             return Err(service
                 .key
@@ -217,17 +207,21 @@ pub(crate) fn services(project: &Project) -> Result<Vec<Value>, Error> {
             }
             spec["ports"] = ports.into();
             let name = format!("{}-{suffix}", service.name);
-            let mut published = object(service, &name, spec);
-            if service.key.value["deploy"]["update_config"]["failure_action"] == "rollback" {
-                published["metadata"]["annotations"][RETRY_REFUSED] = "true".into();
-            }
-
+            let published = with_retries(service, object(service, &name, spec));
             if all.insert(name.clone(), published).is_some() {
                 return Err(key.error(format!("these ports need the name {name}, which a service has; rename it")));
             }
         }
     }
     Ok(all.into_values().collect())
+}
+
+/// Lets the old pods take the connections that a release refuses before it is rolled back.
+fn with_retries(service: &Service, mut object: Value) -> Value {
+    if service.key.value["deploy"]["update_config"]["failure_action"] == "rollback" {
+        object["metadata"]["annotations"][RETRY_REFUSED] = "true".into();
+    }
+    object
 }
 
 /// Every name of every service, with its origin. The services' own names come first.

@@ -1,4 +1,4 @@
-//! What Swarm does and Compose does not: templates such as `{{.Task.Slot}}`, and a stable address for each service.
+//! What Swarm does and Compose does not: templates such as `{{.Task.Slot}}`.
 
 use std::collections::BTreeMap;
 
@@ -92,68 +92,4 @@ pub(crate) fn fill_environment(project: &Project, service: &Service, env: &mut V
         |(name, path)| json!({"name": name, "valueFrom": {"fieldRef": {"apiVersion": "v1", "fieldPath": path}}});
     env.splice(..0, needed.into_iter().map(from_pod));
     Ok(())
-}
-
-/// Whether a project has keys that only Swarm acts on. A constraint on the hostname is no such sign, because it also
-/// keeps a Compose service with its data.
-pub(crate) fn is_stack(project: &Project) -> bool {
-    let is_swarms = |service: &Service| {
-        let deploy = &service.key.value["deploy"];
-        let mut constraints = deploy["placement"]["constraints"].as_array().into_iter().flatten();
-        ["update_config", "rollback_config", "endpoint_mode", "labels"].iter().any(|key| deploy.get(key).is_some())
-            || deploy["mode"] == "global"
-            || constraints.any(|constraint| constraint.as_str().is_some_and(|text| !text.contains("node.hostname")))
-    };
-    let mut networks = project.root.value["networks"].as_object().into_iter().flat_map(|all| all.values());
-    networks.any(|network| network["driver"] == "overlay") || project.services.iter().any(is_swarms)
-}
-
-/// What a service's names resolve to.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Address {
-    /// Its pods, also unhealthy ones, as with Compose.
-    Pods,
-    HealthyPods,
-    /// One address in front of its healthy pods.
-    Stable,
-}
-
-impl Address {
-    pub fn of(service: &Service, is_stack: bool) -> Result<Self, Error> {
-        let mode = service.key.get("deploy").get("endpoint_mode");
-        match mode.word()?.as_deref() {
-            Some("dnsrr") => Ok(Self::HealthyPods),
-            Some(other) if other != "vip" => Err(mode.error("expected vip or dnsrr")),
-            _ if !is_stack || service.key.value["network_mode"] == "host" => Ok(Self::Pods),
-            None if uses_own_name(service) => {
-                service.key.warn(
-                    "the service seems to listen or check its health at its own name, so that name resolves to its \
-                     pods; for a stable address as in Swarm, set `deploy.endpoint_mode: vip`",
-                );
-                Ok(Self::Pods)
-            }
-            _ => Ok(Self::Stable),
-        }
-    }
-}
-
-/// A container cannot listen on a stable address, and does not reach itself there before it is healthy.
-fn uses_own_name(service: &Service) -> bool {
-    let keys = service.key.value;
-    let environment = keys["environment"].as_object().into_iter().flatten();
-    let listeners = environment.filter(|(name, _)| name.contains("LISTEN") || name.contains("BIND"));
-    let places = [&keys["command"], &keys["entrypoint"], &keys["healthcheck"]["test"]];
-
-    let is_host = |text: &str| {
-        let is_in_name = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-        text.match_indices(service.written).any(|(at, name)| {
-            let (before, after) = (&text[..at], &text[at + name.len()..]);
-            let option = before.trim_end_matches([' ', '=', '"', ',']);
-            let has_port = after.strip_prefix(':').is_some_and(|port| port.starts_with(|c: char| c.is_ascii_digit()));
-            let is_address = has_port || ["//", "-h", "host", "bind"].iter().any(|end| option.ends_with(end));
-            is_address && !before.ends_with(is_in_name) && !after.starts_with(is_in_name)
-        })
-    };
-    places.into_iter().any(|value| is_host(&value.to_string()))
-        || listeners.filter_map(|(_, value)| value.as_str()).any(|value| value == service.written || is_host(value))
 }
