@@ -340,6 +340,10 @@ impl Projects {
                 )));
             }
         }
+        let [existing, wanted] = [&self.live, &self.wanted].map(|all| Vec::from_iter(all.iter().map(|it| &it.object)));
+        if let Some(warning) = phalanx_compose::addresses::warning(&existing, &wanted) {
+            remark(&format!("Warning: {warning}"));
+        }
         self.warn_of_old_nodes(client).await;
         if self.wanted.iter().all(|new| new.object["spec"]["loadBalancerClass"].is_null()) {
             return Ok(());
@@ -602,10 +606,9 @@ mod tests {
         write("compose.yaml", "services: {web: {image: a}}");
         write("compose.override.yaml", "services: {web: {deploy: {mode: global}}}");
         write("prometheus.yml", "scrape_configs: []");
-        // A global service makes the project a stack, whose services also get a stable address.
         assert_eq!(kinds(""), ["Service", "Service", "DaemonSet"]);
         write("prometheus.yml", "{apiVersion: example.org/v1, kind: Stack, metadata: {name: a}, services: {}}");
         assert_eq!(kinds(""), ["Stack"]);
-        assert_eq!(kinds("compose.yaml"), ["Service", "Deployment"]);
+        assert_eq!(kinds("compose.yaml"), ["Service", "Service", "Deployment"]);
     }
 }

@@ -11,6 +11,7 @@
 //! the command that applies.
 #![forbid(unsafe_code)]
 
+pub mod addresses;
 mod builds;
 mod container;
 mod copies;

@@ -54,7 +54,9 @@ pub fn is_converted(object: &Value) -> bool {
     match object["kind"].as_str() {
         Some("Service") => {
             let suffix = service(object).and_then(|service| name.strip_prefix(service));
-            object["spec"]["clusterIP"] == "None" || matches!(suffix, Some("-published" | "-nodeport" | "-vip"))
+            object["spec"]["clusterIP"] == "None"
+                || matches!(suffix, Some("-published" | "-nodeport"))
+                || crate::addresses::is_stable(object)
         }
         _ => is_copy(object) || is_workload(object) && service(object) == Some(name),
     }

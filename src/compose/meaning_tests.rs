@@ -136,31 +136,6 @@ fn a_starting_service_is_checked_often_and_never_killed() {
 }
 
 #[test]
-fn only_a_stacks_services_have_a_stable_address() {
-    let target = |converted: &Converted, name: &str| {
-        converted.object("Service", name)["metadata"]["annotations"]["phalanx.dev/resolves-to"].clone()
-    };
-    let stack = file(
-        "services:
-          api: {image: a, hostname: alias, deploy: {update_config: {order: start-first}}}
-          db: {image: a, healthcheck: {test: pg_isready -U db}}
-          peers: {image: a, deploy: {endpoint_mode: dnsrr}}
-          own: {image: a, healthcheck: {test: [CMD, curl, 'http://own/']}}",
-    )
-    .unwrap();
-    let targets = ["api", "alias", "db", "peers", "own"].map(|name| target(&stack, name));
-    assert_eq!(json!(targets), json!(["api-vip", "api-vip", "db-vip", null, null]));
-    assert!(warns(&stack, "services.own: the service seems to listen"));
-    // A cluster IP could not be added to the Service of an earlier version.
-    assert_eq!(stack.object("Service", "api")["spec"]["clusterIP"], "None");
-    assert_eq!(stack.object("Service", "api-vip")["metadata"]["annotations"]["phalanx.dev/all-ports"], "true");
-    assert!(stack.objects.iter().all(live::is_converted));
-
-    let placed = web("deploy: {replicas: 2, placement: {constraints: [node.hostname == a]}}").unwrap();
-    assert!(target(&placed, "web").is_null());
-}
-
-#[test]
 fn a_copy_looks_like_a_bind_mount() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::create_dir_all(dir.path().join("jobs/empty")).unwrap();

@@ -17,6 +17,7 @@ pub fn adapt(wanted: &mut Value, live: &[&Value]) -> Vec<String> {
     let old = live.iter().find(|old| is_same(old, wanted));
     if let Some(old) = old {
         handover::postpone(wanted, old);
+        crate::addresses::keep(wanted, old);
     }
 
     let mut warnings = Vec::new();

@@ -484,6 +484,7 @@ impl Base {
             docker::serve_resolver(&self.pod, namespace, &self.addresses(), &self.agent.config.cluster_dns.addresses)
                 .await;
             self.apply_policies().await?;
+            self.agent.services.await_own_name(&self.pod, &self.addresses()).await;
             // The pod's generated files contain its addresses.
             if self.addresses() != old_addresses {
                 volumes = self.prepare_volumes().await?;

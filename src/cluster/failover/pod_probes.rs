@@ -21,6 +21,7 @@ use phalanx_failover::endpoint::LeaseEndpoint;
 use phalanx_failover::taints::{is_not_ready, is_silent};
 use phalanx_network::catalog::endpoints;
 use phalanx_network::reaction;
+use phalanx_network::stable::is_placeholder;
 use phalanx_node::passes_readiness_probes;
 use phalanx_objects::{InformerEvent, object_key};
 use tokio::net::TcpStream;
@@ -148,8 +149,8 @@ pub(super) fn targets(watches: &Watches, node: &str, slices: Vec<Arc<str>>, is_w
     let mut targets = Targets::new();
     for slice in slices.iter().filter_map(|key| watches.endpoint_slices.informer().get(key)) {
         let namespace = slice.metadata.namespace.as_deref().unwrap_or_default();
-        let mut ports =
-            slice.ports.iter().flatten().filter(|port| port.protocol.as_deref().is_none_or(|name| name == "TCP"));
+        let ports = slice.ports.iter().flatten().filter(|port| !is_placeholder(port));
+        let mut ports = ports.filter(|port| port.protocol.as_deref().is_none_or(|name| name == "TCP"));
         let Some(port) = ports.find_map(|port| u16::try_from(port.port?).ok()) else { continue };
 
         for endpoint in endpoints(&slice) {
