@@ -10,6 +10,7 @@
 //! tracks the container, and the actor carries out its decisions. If an incarnation ends for any reason other than the
 //! container's exit (a panic, agent shutdown), the container keeps running and the next incarnation adopts it. When the
 //! pod must stop, the actor stops the container but stays alive, so that the supervisor does not restart it.
+mod completion;
 mod once;
 mod pause;
 mod ports;
@@ -28,6 +29,7 @@ use jiff::Timestamp;
 use phalanx_actors::{Actor, Backoff, Ctx, Exit, Handler, Message, Ref, Reply, Step};
 use tokio::time::Instant;
 
+pub(crate) use self::completion::record_stop;
 pub(crate) use self::pause::Pauses;
 pub use self::pause::{Pause, PauseError};
 use self::probes::Probes;
@@ -40,10 +42,9 @@ use super::control_plane::EventType;
 use super::pod::{BacksOff, PodActor, Wake};
 use super::pod_setup::CREATING;
 use super::prober::ProbeAction;
-use super::status::{Termination, may_complete};
+use super::status::Termination;
 use phalanx_api::kinds::NODE_STOPPED;
 use phalanx_pods::failover::Fencing;
-use phalanx_runtime::signal::SIGTERM;
 use phalanx_runtime::{Container, ExitStatus, Runtime, RuntimeError, SIGKILL_EXIT_CODE, START_ERROR_EXIT_CODE};
 use phalanx_sys::errors::in_one_line;
 
@@ -287,13 +288,17 @@ impl ContainerActor {
 
     /// Determines the state of an existing run. `ran` is set if it is known to have started.
     fn adopt(&mut self, attempt: u32, ran: bool, ctx: &mut Ctx<Self>) {
+        let born = self.born;
         let slot = self.slot.clone();
         ctx.pipe(
             async move {
                 // Removing the sandbox kills the container even if it was never found.
                 let is_late = || slot.stop.borrow().is_some_and(|until| until <= Instant::now());
                 let gives_up = || slot.base.is_some() && is_late();
-                find(&*slot.runtime, &slot.dir(attempt), ran, gives_up).await
+                match find(&*slot.runtime, &slot.dir(attempt), ran, gives_up).await {
+                    Found::Ended(started_at, exit) => Found::Ended(started_at, slot.unless_stopped(exit, born).await),
+                    found => found,
+                }
             },
             move |actor, found, ctx| match found {
                 Found::Running(container) => actor.runs(container, true, ctx),
@@ -316,7 +321,9 @@ impl ContainerActor {
         self.update(|run| run.started(container.clone(), self.slot.container_id(run.attempt()), image));
         let waited = container.clone();
         let started_at = container.started_at();
-        ctx.pipe(async move { waited.wait().await }, move |actor, exit, ctx| {
+        let slot = self.slot.clone();
+        let born = self.born;
+        ctx.pipe(async move { slot.unless_stopped(waited.wait().await, born).await }, move |actor, exit, ctx| {
             actor.ended(Some(started_at), exit, ctx);
         });
         let is_held = self.slot.run.lock().is_held();
@@ -346,27 +353,13 @@ impl ContainerActor {
         });
     }
 
-    /// A server exits with 0 when it is stopped, also by a reboot that this agent did not see. In a pod that may
-    /// complete, that must not leave it stopped.
-    fn unless_interrupted(&self, exit: ExitStatus) -> ExitStatus {
-        if exit.code != 0 || !may_complete(&self.slot.pod) {
-            return exit;
-        }
-
-        let age = Duration::try_from(Timestamp::now().duration_since(exit.finished_at)).unwrap_or_default();
-        if self.must_stop() || age > self.born.elapsed() {
-            return ExitStatus { code: 128 + SIGTERM, signal: Some(SIGTERM), ..exit };
-        }
-        exit
-    }
-
     fn ended(&mut self, started_at: Option<Timestamp>, exit: ExitStatus, ctx: &mut Ctx<Self>) {
         self.probes = None;
         if let Some(step) = self.awaited.take() {
             step.fail(&"the container exited first");
         }
         let slot = &self.slot;
-        let exit = self.unless_interrupted(slot.explain(exit));
+        let exit = slot.explain(exit);
         let (attempt, reported, exit) = {
             let mut run = slot.run.lock();
             if exit.reason.as_deref() == Some(START_ERROR) {

@@ -8,6 +8,7 @@
 //!       pods/<uid>.json                                  the assignment: what this node must run, also without a control plane
 //!       pods/<uid>.status.json                           the status last computed
 //!       containers/<uid>/<container>.sources.json        ConfigMaps last seen, for restarts without a control plane; Secrets: see `volumes`
+//!       containers/<uid>/<container>/<attempt>/stopped   the run was asked to stop, so it has not completed
 //!       containers/<uid>/<container>.start.json          the latest start of a container that must not restart
 //!       containers/<uid>/.new-sandbox                    exists while the init containers have yet to run again
 //!       containers/<uid>/<container>/<attempt>/          state of a run, owned by the runtime
@@ -216,7 +217,9 @@ impl Layout {
 
     /// Like [`Layout::write_status`], but does not block.
     pub(crate) fn queue_status(&self, uid: &str, status: &PodStatus) {
-        self.queue(self.status(uid), typed_text(status), must_survive_power_loss(status));
+        // A task may complete in a pod that keeps running.
+        let has_completed = status.container_statuses.iter().flatten().any(phalanx_pods::completion::has_succeeded);
+        self.queue(self.status(uid), typed_text(status), has_completed || must_survive_power_loss(status));
     }
 
     fn queue(&self, path: PathBuf, encoded: serde_json::Result<Vec<u8>>, sync: bool) {

@@ -35,7 +35,8 @@ use super::status::{
     pod_status,
 };
 use super::sync::own_grace;
-use super::{Agent, crash_loop, handler};
+use super::{Agent, container_id, crash_loop, handler};
+use phalanx_pods::completion::{has_completed, may_complete, tasks};
 use phalanx_pods::has_ended;
 use phalanx_runtime::Runtime;
 use phalanx_sys::errors::in_one_line;
@@ -276,7 +277,7 @@ impl PodActor {
 
     fn slot(&mut self, container: ContainerV1, part: Part, runtime: &Arc<dyn Runtime>) -> Arc<Slot> {
         let pod = self.assignment.as_ref().map(|of| of.pod.clone()).unwrap_or_default();
-        let policy = if crate::status::may_complete(&pod) { RestartPolicy::OnFailure } else { self.policy() };
+        let policy = if may_complete(&pod) { RestartPolicy::OnFailure } else { self.policy() };
         let restarts = Restarts::of(part, &container, policy);
         let stop = match part {
             Part::Sidecar => self.sidecar_stops.entry(container.name.clone()).or_default().subscribe(),
@@ -286,7 +287,17 @@ impl PodActor {
         if let Some(known) = self.known_status(&container.name, part) {
             view.recall(known, now);
         }
-        let on_disk = self.agent.layout.attempts(&self.uid, &container.name).last().copied();
+        let mut on_disk = self.agent.layout.attempts(&self.uid, &container.name).last().copied();
+
+        if tasks(&pod).any(|task| task == container.name) {
+            if on_disk.is_none() && !view.has_succeeded() && has_completed(&pod, &container.name) {
+                let id = container_id::of(&self.uid, &container.name, view.restart_count);
+                view.inherit_completion(format!("{}://{id}", runtime.name()), now);
+            }
+            // The status of a completed task is flushed, but the state of its runs is not.
+            on_disk = on_disk.filter(|last| !view.has_succeeded() || *last > view.restart_count);
+        }
+
         let slot = Arc::new(Slot {
             agent: self.agent.clone(),
             pod,

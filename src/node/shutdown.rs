@@ -40,7 +40,7 @@ use super::eviction::Pressure;
 use super::leftovers::KILL_TIMEOUT;
 use super::node_info::NodeInfo;
 use super::pod::{AwaitReplacement, Fail, HasStopped, PodActor, WhichUid, ordered_grace};
-use super::status::{Failure, RestartPolicy, may_complete};
+use super::status::{Failure, RestartPolicy};
 use super::sync::{Close, SyncActor, own_grace};
 
 /// How long to wait for a report to reach the control plane. The shutdown continues without it.
@@ -87,11 +87,11 @@ pub enum OtherNodes {
 }
 
 impl OtherNodes {
-    /// Whether a pod runs again when its node is back. One that can complete never does, because its exit at the stop
+    /// Whether a pod runs again when its node is back. One that can succeed never does, because its exit at the stop
     /// signal would pass for its result.
     fn keeps(self, pod: &Pod) -> bool {
         let always_restarts = pod.spec.as_ref().is_some_and(|spec| RestartPolicy::of(spec) == RestartPolicy::Always);
-        self == Self::Absent && always_restarts && !may_complete(pod)
+        self == Self::Absent && always_restarts
     }
 }
 

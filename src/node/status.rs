@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use phalanx_api::kinds::NODE_STOPPED;
+use phalanx_pods::completion::{is_server, may_complete};
 use phalanx_pods::{DISRUPTION_TARGET, has_ended, is_stopped, pod_level};
 use phalanx_runtime::SIGKILL_EXIT_CODE;
 
@@ -24,17 +25,6 @@ pub const RESIZE_IN_PROGRESS: &str = "PodResizeInProgress";
 
 /// The condition while all containers restart, beginning with the first init container.
 pub const ALL_RESTARTING: &str = "AllContainersRestarting";
-
-/// The annotation for Docker's `restart: on-failure`. See [`may_complete`].
-const MAY_COMPLETE: &str = "phalanx.dev/may-complete";
-
-/// Whether a container that exits with 0 by itself stays stopped although the pod's policy is `Always`. The pod then
-/// stays `Running`, because its controller would replace one that has succeeded.
-pub(crate) fn may_complete(pod: &Pod) -> bool {
-    let annotation = pod.metadata.annotations.as_ref().and_then(|all| all.get(MAY_COMPLETE));
-    annotation.is_some_and(|value| value == "true")
-        && pod.spec.as_ref().is_some_and(|spec| RestartPolicy::of(spec) == RestartPolicy::Always)
-}
 
 /// Converts a timestamp to a Kubernetes time, which has whole seconds.
 pub fn kube_time(at: Timestamp) -> Time {
@@ -473,9 +463,7 @@ fn outcome(facts: &Facts<'_>) -> &'static str {
 /// Whether a container has completed, and its pod can be ready without it. One with ports or a readiness probe is a
 /// server, whose absence is an outage.
 fn is_done(pod: &Pod, spec: &Container, view: &ContainerView) -> bool {
-    let is_server = spec.readiness_probe.is_some() || spec.ports.iter().flatten().next().is_some();
-    let has_completed = !view.again && view.terminated().is_some_and(|how| how.exit_code == 0);
-    has_completed && !is_server && may_complete(pod)
+    !view.again && view.has_succeeded() && !is_server(spec) && may_complete(pod)
 }
 
 struct Conditions<'a> {
@@ -698,7 +686,10 @@ pub struct Plan {
 /// wait until the hook ends or that container fails to start. Nothing more starts after an init container fails
 /// permanently.
 pub fn plan(init: &[ContainerView], containers: &[ContainerView], hooks: &[bool]) -> Plan {
-    let begun = containers.iter().any(ContainerView::has_begun);
+    // A container that completed in an earlier pod or sandbox does not let the others overtake the sidecars.
+    let is_starting = containers.iter().any(ContainerView::awaits_its_turn);
+    let is_left_over = |view: &ContainerView| is_starting && view.has_succeeded() && !view.again;
+    let begun = containers.iter().any(|view| view.has_begun() && !is_left_over(view));
     let mut plan = Plan::default();
     for (index, view) in init.iter().enumerate() {
         if view.sidecar {

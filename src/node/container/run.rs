@@ -359,7 +359,7 @@ impl<C: Clone> Run<C> {
         }
     }
 
-    fn is_ending(&self) -> bool {
+    pub(super) fn is_ending(&self) -> bool {
         matches!(self.stage, Stage::Running { ending: Some(Ending::Stopped | Ending::Replaced), .. })
     }
 

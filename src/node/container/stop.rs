@@ -27,7 +27,7 @@ pub(crate) const AFTER_SIGNAL_MIN: Duration = Duration::from_secs(2);
 const KILL_RETRY_MS: u64 = 500;
 /// How much of its grace period a container waits for its stop order to be saved. If the agent dies before that, the
 /// next one may restart the container until it has reached the control plane.
-const SAVE_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const SAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Stops the container and restarts it, regardless of the pod's `restartPolicy`.
 pub(crate) struct Replace {
@@ -213,6 +213,8 @@ impl Time {
     pub(crate) async fn run_hook(&mut self, container: &Arc<dyn Container>) {
         let slot = self.slot.clone();
         let Some(hook) = slot.pre_stop().filter(|_| self.deadline() > Instant::now()) else { return };
+        // The hook may stop the container itself.
+        slot.record_stop().await;
         let _step = Step::of_uuid(slot.uid(), "preStop hook", slot.name());
         let pods = slot.agent.config.pod_reach.clone();
         tokio::select! {
@@ -231,6 +233,7 @@ impl Time {
     pub(super) async fn end(mut self, container: Arc<dyn Container>) {
         let _step = Step::of_uuid(self.slot.uid(), "stop container", self.slot.name());
         if !self.slot.must_end_at_once() {
+            self.slot.record_stop().await;
             let signalled = Instant::now();
             if let Err(error) = container.ask_to_end().await {
                 tracing::warn!(error = %in_one_line(&error), container = container.id(), "cannot send the stop signal to a container");

@@ -177,9 +177,9 @@ impl PodActor {
     }
 
     /// Resumes a restart that an earlier agent began. Containers that have exited since then start again, regardless of
-    /// their exit codes.
+    /// their exit codes, except for completed tasks.
     pub(super) fn hold_all(&self) {
-        self.slots().filter(|_| self.is_held()).for_each(|slot| slot.run.lock().hold());
+        self.slots().filter(|slot| self.is_held() && !slot.has_completed()).for_each(|slot| slot.run.lock().hold());
     }
 }
 

@@ -193,7 +193,7 @@ impl PodActor {
         let last_phase = self.status.as_ref().and_then(|status| status.phase.as_deref());
         if !self.done && !last_phase.is_some_and(has_ended) {
             let first = first_reason(&assignment.pod);
-            self.slots().for_each(|slot| slot.run.lock().reset(first));
+            self.slots().filter(|slot| !slot.has_completed()).for_each(|slot| slot.run.lock().reset(first));
         }
         self.current_status(assignment)
     }

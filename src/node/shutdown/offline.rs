@@ -17,7 +17,7 @@ use phalanx_sys::seconds;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{KILLED, MESSAGE, OtherNodes, Outcome, REASON, ShutdownGrace, ShutdownReport, group};
-use crate::container::AFTER_SIGNAL_MIN;
+use crate::container::{AFTER_SIGNAL_MIN, record_stop};
 use crate::disk::{Assignment, Assignments, Layout};
 use crate::leftovers::KILL_TIMEOUT;
 
@@ -97,9 +97,14 @@ async fn stop_pod(
 
     let running = async |container: &Container| {
         let attempt = layout.attempts(known.uid(), &container.name).pop()?;
-        let adopted = runtime.adopt(&layout.attempt(known.uid(), &container.name, attempt)).await.ok()??;
-        let has_exited = adopted.wait().now_or_never().is_some();
-        (!has_exited).then(|| Running { container: adopted, pre_stop: pre_stop(container) })
+        let dir = layout.attempt(known.uid(), &container.name, attempt);
+        let adopted = runtime.adopt(&dir).await.ok()??;
+        if adopted.wait().now_or_never().is_some() {
+            return None;
+        }
+
+        record_stop(&known.pod, &dir).await;
+        Some(Running { container: adopted, pre_stop: pre_stop(container) })
     };
     let main = join_all(spec.containers.iter().map(&running)).await;
     let init = join_all(spec.init_containers.iter().flatten().rev().map(&running)).await;

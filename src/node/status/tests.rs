@@ -401,7 +401,7 @@ proptest::proptest! {
 #[test]
 fn a_pod_that_may_complete_keeps_running_and_is_ready_unless_it_serves() {
     let mut pod = pod("Always", 0, 1);
-    pod.metadata.annotations = Some([(MAY_COMPLETE.to_owned(), "true".to_owned())].into());
+    pod.metadata.annotations = Some([(phalanx_pods::completion::MAY_COMPLETE.to_owned(), "true".to_owned())].into());
     let state = |pod: &Pod, word: &str| {
         let status = status_with(pod, &views("OnFailure", &[word]));
         let ready = status.conditions.unwrap().into_iter().find(|condition| condition.type_ == "Ready").unwrap();
