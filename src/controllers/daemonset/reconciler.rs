@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use super::core::{self, Plan, View};
 use super::placement::new_pod;
 use super::rollback;
+use crate::completions::carry_over;
 use crate::index::{Index, concerned};
 use crate::members::{AHEAD_CHECK, Members};
 use crate::ownership::{claimed, key_of, selects};
@@ -226,7 +227,13 @@ impl Reconciler for DaemonSets {
         let (plan, hash) = self.plan(&set, spec).await?;
         let (mut delete, later) = self.due(&key, &set, &plan.ended);
         delete.extend(plan.delete);
-        let create: Vec<Pod> = plan.create.iter().map(|node| new_pod(&set, &hash, node)).collect();
+        let mut create: Vec<Pod> = plan.create.iter().map(|node| new_pod(&set, &hash, node)).collect();
+
+        let known = self.revisions.of(&*set, &spec.selector).await?;
+        let owned = self.pods.owned_by(&set.metadata);
+        let exists = |node: &str| self.nodes.lock().contains(node);
+        carry_over(&self.writer, &self.revisions, &known, &owned, create.iter_mut().collect(), &exists).await?;
+
         let refused = self.pods.create_all(&*set, &create.iter().collect::<Vec<_>>()).await;
         let kept = self.pods.delete_all(&*set, &delete).await;
         if set.status.as_ref() != Some(&plan.status) {

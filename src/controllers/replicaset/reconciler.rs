@@ -12,6 +12,8 @@ use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 
 use super::{Replicated, classes, core};
+use crate::completions::Completions;
+use crate::deployment::template::{DESIRED_REPLICAS, replicas_annotation};
 use crate::index::{Index, concerned};
 use crate::members::{AHEAD_CHECK, Members};
 use crate::ownership::{controller_of, controller_reference};
@@ -111,8 +113,17 @@ impl<K: Replicated> Reconciler for Replicas<K> {
     async fn reconcile(self: Arc<Self>, key: Key) -> Result<Next, ReconcileError> {
         self.synced.wait().await;
         self.watches.classes_synced().await;
-        let Some((object, set, plan)) = self.plan(&key) else { return Ok(Next::Gone) };
+        let Some((mut object, set, plan)) = self.plan(&key) else { return Ok(Next::Gone) };
         self.pods.claim(&*object, &plan.adopt, &plan.release).await.map_err(ReconcileError::from)?;
+
+        // Only a Deployment's set is a revision. It keeps its record when a rollout scales it down.
+        let wanted = replicas_annotation(&set.metadata, DESIRED_REPLICAS).and_then(|all| usize::try_from(all).ok());
+        let mut completions = Completions::of(&set.metadata, &plan.owned, |_| wanted.unwrap_or(0));
+        if let Some(written) = completions.save(&self.writer, &*object).await? {
+            object = Arc::new(written);
+            self.sets.lock().wrote(Arc::clone(&object), Instant::now());
+        }
+
         let (allowed, paced) = crate::pacing::allowance(plan.create, &plan.owned, Timestamp::now());
         let creates = allowed > 0 || !plan.extras.is_empty();
         let held = if creates { core::held_until(&set, &plan.owned, Timestamp::now()) } else { None };
@@ -120,8 +131,14 @@ impl<K: Replicated> Reconciler for Replicas<K> {
         if creates && held.is_none() {
             let pod = core::new_pod(&set, controller_reference(K::API_VERSION, K::KIND, object.metadata()));
             let pod = classes::kept_from_offline_start(&pod, &self.watches).unwrap_or(pod);
-            let extras: Vec<Pod> = plan.extras.iter().map(|extra| extra.apply(pod.clone())).collect();
-            let pods: Vec<&Pod> = std::iter::repeat_n(&pod, allowed).chain(&extras).collect();
+            let mut distinct: Vec<Pod> = plan.extras.iter().map(|extra| extra.apply(pod.clone())).collect();
+            let alike = if completions.record().is_empty() { allowed } else { 0 };
+            distinct.extend((alike..allowed).map(|_| pod.clone()));
+            for pod in &mut distinct {
+                completions.pass_on(pod);
+            }
+
+            let pods: Vec<&Pod> = std::iter::repeat_n(&pod, alike).chain(&distinct).collect();
             failure = self.pods.create_all(&*object, &pods).await;
         }
         let failure = self.pods.delete_all(&*object, &plan.delete).await.or(failure);

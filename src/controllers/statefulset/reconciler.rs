@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use super::core::{self, Birth, Plan, Revision, View};
 use super::identity::{ordinal_of, revision_of};
 use super::storage::has_claim;
+use crate::completions::carry_over;
 use crate::index::{Index, concerned};
 use crate::members::{AHEAD_CHECK, Members};
 use crate::ownership::{key_of, selects};
@@ -302,6 +303,14 @@ impl Reconciler for StatefulSets {
         let owned = self.pods.owned_by(&set.metadata);
         let (allowed, paced) = crate::pacing::allowance(plan.create.len(), &owned, Timestamp::now());
         plan.create.truncate(allowed);
+
+        let start = spec.ordinals.as_ref().and_then(|ordinals| ordinals.start).unwrap_or(0);
+        let ordinals = start..start.saturating_add(spec.replicas.unwrap_or(1));
+        let is_wanted = |ordinal: &str| ordinal.parse::<i32>().is_ok_and(|ordinal| ordinals.contains(&ordinal));
+        let known = self.revisions.of(&*set, &spec.selector).await?;
+        let new: Vec<&mut Pod> = plan.create.iter_mut().map(|birth| &mut birth.pod).collect();
+        carry_over(&self.writer, &self.revisions, &known, &owned, new, &is_wanted).await?;
+
         let done = self.carry_out(&set, &plan).await.and(replaceable);
         if set.status.as_ref() != Some(&plan.status) {
             let update = StatefulSet { status: Some(plan.status.clone()), ..(*set).clone() };
