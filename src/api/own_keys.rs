@@ -60,6 +60,7 @@ const KEYS: &[Key] = &[
     key("phalanx.dev/all-ports", Annotation, "Service", Users),
     key("phalanx.dev/resolves-to", Annotation, "Service", Users),
     key("phalanx.dev/may-complete", Annotation, "Pod", Users),
+    key("phalanx.dev/completed-tasks", Annotation, ANY_KIND, Users),
     key("phalanx.dev/await-ports", Annotation, "Pod", Users),
     key("phalanx.dev/node-paths", Annotation, "PersistentVolumeClaim", Users),
     key("phalanx.dev/earlier-tokens", Annotation, "Secret", Users),

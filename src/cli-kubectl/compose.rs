@@ -7,6 +7,7 @@
 
 mod build;
 mod images;
+mod reruns;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -452,6 +453,8 @@ impl Projects {
                 progress.set(format!("Replacing {}", old.resource.display(&old.name)));
                 let policy = if keeps_pods { "Orphan" } else { "Foreground" };
                 remove(client, old, &json!({"propagationPolicy": policy})).await?;
+            } else if is_same(old, intent) {
+                reruns::forget_completions(client, &old.object, intent).await?;
             }
         }
         Ok(None)

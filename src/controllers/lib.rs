@@ -22,6 +22,7 @@
 //! | `writer` | API writes and events |
 //! | `members` | adopting, creating and deleting a workload's pods |
 //! | [`revisions`] | the template history of StatefulSets and DaemonSets |
+//! | `completions` | the tasks that must not run again in a new pod |
 //! | `pauses` | the backoff for replacing finished pods |
 //! | `backlog` | the order of work after a start |
 //! | `quota_wakeup` | early retries when a quota has capacity again |
@@ -33,6 +34,7 @@ mod backlog;
 pub mod bootstraptokens;
 mod classes;
 pub mod clusterroles;
+mod completions;
 pub mod configuration;
 pub mod cronjob;
 pub mod daemonset;

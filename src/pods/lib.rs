@@ -7,6 +7,7 @@
 mod capacities;
 pub mod class;
 pub mod clock;
+pub mod completion;
 pub mod devices;
 #[doc(hidden)]
 pub mod exits;

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::facts::{Facts, Finding, flag};
 use crate::text::{self, because, int_at, list_at, parse_time, str_at};
-use crate::{events, pod};
+use crate::{completion, events, pod};
 
 /// Exit codes after SIGTERM and after SIGKILL.
 const TERMINATED: i64 = 143;
@@ -168,7 +168,11 @@ impl Container<'_> {
         match state(self.status) {
             State::Waits(reason, message) => self.waits(reason, message),
             State::Ended(ended) if int_at(ended, "/exitCode") != 0 => Some(self.ended(ended)),
-            State::Ended(ended) if !self.is_init && self.is_always_restarted() => Some(self.ended(ended)),
+            State::Ended(_) if completion::completed(self.pod).iter().any(|task| task == name) => None,
+            State::Ended(ended) if !self.is_init && self.is_always_restarted() => {
+                let stopped = completion::stopped_server(self.pod, self.spec, name);
+                Some(stopped.map_or_else(|| self.ended(ended), |finding| finding.by([self.end(ended)])))
+            }
             State::Ended(_) => None,
             State::Runs if relapses(self.status, self.facts.now) => self.waits("CrashLoopBackOff", ""),
             State::Runs if self.status["started"] == false && self.spec["startupProbe"].is_object() => Some(
@@ -330,10 +334,7 @@ impl Container<'_> {
                 (why.trim_end_matches('.').to_owned(), "make the container pass the probe, or correct the probe")
             }
             _ if hooked.is_some() => ("was stopped because its postStart hook failed".to_owned(), "correct the hook"),
-            0 => (
-                "exited with code 0, but is expected to keep running".to_owned(),
-                "keep the process running, or use a Job",
-            ),
+            0 => ("exited with code 0, but is expected to keep running".to_owned(), completion::loop_help(self.pod)),
             126 => ("exited with code 126: its command is not executable".to_owned(), "correct its command"),
             127 => ("exited with code 127: its command was not found".to_owned(), "correct its command"),
             KILLED => ("was killed (exit code 137)".to_owned(), ""),

@@ -9,8 +9,8 @@ use serde_json::Value;
 use crate::facts::{Facts, Finding, Told, condition, named};
 use crate::text::{counted, quoted, str_at};
 use crate::{
-    actors, autoscaler, conditions, container, disk_space, ending, history, ingress, limits, node, pod, ports,
-    rollback, schedule, service, storage, volume_data, webhook, workload,
+    actors, autoscaler, completion, conditions, container, disk_space, ending, history, ingress, limits, node, pod,
+    ports, rollback, schedule, service, storage, volume_data, webhook, workload,
 };
 
 /// Returns all findings, the object's own first. The result is empty for a healthy object.
@@ -141,6 +141,15 @@ fn summary(facts: &Facts) -> String {
     let kind = str_at(object, "/kind");
     // Resources that the user could not read may still hide a problem.
     let nothing = if facts.unseen.is_empty() { "No problems found" } else { "No known problems" };
+    let completed = match kind {
+        "Pod" => completion::note(object),
+        "Deployment" | "StatefulSet" | "DaemonSet" => counting(facts).into_iter().find_map(completion::note),
+        _ => None,
+    };
+    if let Some(completed) = completed {
+        return format!("{nothing}. {completed}");
+    }
+
     let more = match kind {
         "Pod" => return pod::well(facts, nothing),
         "Namespace" | "Cluster" if facts.unseen.is_empty() => return format!("{nothing}."),

@@ -3,7 +3,7 @@
 //! ```text
 //!   Api ──gather──▶ Facts ──explain──▶ Told ──▶ lines, JSON
 //!                              │
-//!                              ├── pod, placement, container
+//!                              ├── pod, placement, container, completion
 //!                              ├── workload, rollback, daemonset, deadlock, schedule, autoscaler
 //!                              ├── service, ingress, ports, webhook
 //!                              ├── storage, volume_data
@@ -19,6 +19,7 @@
 mod acme;
 mod actors;
 mod autoscaler;
+mod completion;
 mod conditions;
 mod container;
 mod daemonset;

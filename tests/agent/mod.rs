@@ -1,5 +1,6 @@
 //! Tests the agent with real processes and shims against an in-memory control plane.
 mod back_off;
+mod completion;
 mod control;
 mod ends;
 mod exclusive;

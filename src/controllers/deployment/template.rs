@@ -21,7 +21,7 @@ pub const DESIRED_REPLICAS: &str = "deployment.kubernetes.io/desired-replicas";
 pub const MAX_REPLICAS: &str = "deployment.kubernetes.io/max-replicas";
 
 /// The annotations of a Deployment that are not copied to its ReplicaSets.
-const OWN_ANNOTATIONS: [&str; 8] = [
+const OWN_ANNOTATIONS: [&str; 9] = [
     "kubectl.kubernetes.io/last-applied-configuration",
     "deprecated.deployment.rollback.to",
     REVISION,
@@ -29,6 +29,7 @@ const OWN_ANNOTATIONS: [&str; 8] = [
     DESIRED_REPLICAS,
     MAX_REPLICAS,
     COMPLETE,
+    crate::pods::completion::COMPLETED_TASKS,
     CONFIG,
 ];
 /// Kubernetes' bound on the text of the revision history.

@@ -171,7 +171,7 @@ impl Revisions {
         Ok(())
     }
 
-    fn keep(&self, revision: ControllerRevision) -> Arc<ControllerRevision> {
+    pub(crate) fn keep(&self, revision: ControllerRevision) -> Arc<ControllerRevision> {
         let revision = Arc::new(revision);
         self.index.lock().wrote(Arc::clone(&revision), Instant::now());
         revision
