@@ -5,12 +5,13 @@
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::{Container, ContainerStateTerminated, ContainerStatus, Pod};
 
+use crate::completion::{has_succeeded, is_server, may_complete};
+
 /// The longest run whose failure counts against a release, unless its `monitor` is longer.
 pub const PERIOD: SignedDuration = SignedDuration::from_mins(1);
 
 /// The exit codes after SIGKILL and SIGTERM.
 const KILLED: [i32; 2] = [137, 143];
-const MAY_COMPLETE: &str = "phalanx.dev/may-complete";
 
 /// The last exit of a container.
 #[derive(Clone, Copy, Debug)]
@@ -89,14 +90,12 @@ impl Cause {
             return Self::Completed;
         }
 
-        let annotation = pod.metadata.annotations.as_ref().and_then(|all| all.get(MAY_COMPLETE));
-        let is_stopped = container.state.as_ref().is_some_and(|state| state.terminated.is_some());
-        if !is_stopped || annotation.is_none_or(|value| value != "true") {
+        let always_restarts = spec.is_some_and(|own| own.restart_policy.as_deref() == Some("Always"));
+        if always_restarts || !may_complete(pod) || !has_succeeded(container) {
             return Self::Ended;
         }
 
-        let serves = |own: &Container| own.readiness_probe.is_some() || own.ports.iter().flatten().next().is_some();
-        if spec.is_some_and(serves) { Self::Quit } else { Self::Completed }
+        if spec.is_some_and(is_server) { Self::Quit } else { Self::Completed }
     }
 }
 
@@ -106,6 +105,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::completion::MAY_COMPLETE;
 
     #[test]
     fn an_exit_is_a_crash_only_if_the_release_is_to_blame() {

@@ -14,12 +14,14 @@ use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::error::{println, remark};
 use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::text::{harmless, list_at, query, str_at};
+use phalanx_pods::completion::COMPLETED_TASKS;
 use phalanx_pods::exits::{Cause, Exit};
 use phalanx_why::{Reachability, named};
 use serde_json::Value;
 
-use super::urls;
 use super::verdict::{self, Judge, Moment, Observation, Verdict, is_workload};
+use super::{earlier, urls};
+use crate::compose::Projects;
 use crate::rollout::pods::{Pods, containers, typed};
 use crate::rollout::rolled_back;
 use crate::rollout::status::condition;
@@ -40,18 +42,22 @@ pub struct Release<'a> {
     client: &'a ApiClient,
     /// When the user's `--timeout` ends.
     deadline: Option<Instant>,
+    /// When the first wait began.
+    begun: Option<Instant>,
     workloads: Vec<Part>,
     /// The Ingresses, and the Services that are reached from outside.
     routes: Vec<Part>,
+    /// The published ports that other Services keep until the release is up.
+    passing_ports: Vec<u16>,
 }
 
 impl<'a> Release<'a> {
     pub fn new(client: &'a ApiClient, deadline: Option<Instant>) -> Self {
-        Self { client, deadline, workloads: Vec::new(), routes: Vec::new() }
+        Self { client, deadline, workloads: Vec::new(), routes: Vec::new(), passing_ports: Vec::new(), begun: None }
     }
 
-    /// Adds an object as the server returned it.
-    pub fn add(&mut self, path: String, object: &Value, pull_grace: Duration) {
+    /// Adds an object as the server returned it. `had_ended` is whether its last run ended before this `apply`.
+    pub fn add(&mut self, path: String, object: &Value, pull_grace: Duration, had_ended: bool) {
         let is_exposed = matches!(str_at(object, "/spec/type"), "NodePort" | "LoadBalancer")
             || !list_at(object, "/spec/externalIPs").is_empty();
         let parts = match (meta::api_version(object), meta::kind(object)) {
@@ -73,9 +79,22 @@ impl<'a> Release<'a> {
                 reachability: Reachability::Answers,
             },
             verdict: Verdict::Starting("it was just applied".to_owned()),
+            had_ended,
             crash_log: None,
             is_rolled_back: false,
         });
+    }
+
+    /// Takes over the ports of services that have left the project, once everything else is up.
+    pub async fn take_ports(&mut self, projects: &Projects, progress: &Progress) -> Result<(), CliError> {
+        self.passing_ports = projects.passing_ports();
+        if self.passing_ports.is_empty() {
+            return Ok(());
+        }
+
+        self.wait(progress).await?;
+        self.passing_ports.clear();
+        projects.pass_ports(self.client).await
     }
 
     /// Waits until everything is up.
@@ -83,7 +102,7 @@ impl<'a> Release<'a> {
     /// # Errors
     /// An object has failed, or the time is over. The diagnosis has then been printed.
     pub async fn wait(&mut self, progress: &Progress) -> Result<(), CliError> {
-        let begun = Instant::now();
+        let begun = *self.begun.get_or_insert_with(Instant::now);
         let deadline = self.deadline.unwrap_or(begun + TIMEOUT_DEFAULT);
 
         loop {
@@ -142,9 +161,17 @@ impl<'a> Release<'a> {
             let object = &part.seen.object;
             let name = named(object);
             let has_completed = object["kind"] == "Job" || object["status"]["phase"] == "Succeeded";
+            let is_inherited = part.seen.pods.new.iter().all(|pod| meta::annotation(pod, COMPLETED_TASKS).is_some());
             match &part.verdict {
                 Verdict::Settled(note) => remark(&harmless(&format!("Warning: {name}: {note}"))),
+                _ if part.had_ended && (has_completed || part.seen.pods.have_completed()) => {}
+                _ if has_completed && !part.judge.is_new() => {
+                    lines.push(format!("{name} has completed a run that had started earlier"));
+                }
                 _ if has_completed => lines.push(format!("{name} has completed")),
+                _ if part.seen.pods.have_completed() && is_inherited => {
+                    lines.push(earlier::not_run(object, "completed", None));
+                }
                 _ if part.seen.pods.have_completed() => {
                     lines.push(format!("{name} has completed: it exited with code 0, and is not restarted"));
                 }
@@ -191,8 +218,8 @@ impl<'a> Release<'a> {
 
         for (index, part) in self.workloads.iter_mut().enumerate() {
             let is_other_starting = starting.iter().any(|other| *other != index);
-            part.verdict =
-                part.observe(self.client, Moment { elapsed, now: Timestamp::now(), is_other_starting }).await?;
+            let moment = Moment { elapsed, now: Timestamp::now(), is_other_starting };
+            part.verdict = part.observe(self.client, moment, &self.passing_ports).await?;
         }
         Ok(())
     }
@@ -255,6 +282,8 @@ struct Part {
     judge: Judge,
     seen: Observation,
     verdict: Verdict,
+    /// Whether its result is that of an earlier run, which `apply` has reported already.
+    had_ended: bool,
     /// The output of the first crash, which is kept because a rollback deletes the pod and its log.
     crash_log: Option<Vec<String>>,
     is_rolled_back: bool,
@@ -262,7 +291,12 @@ struct Part {
 
 impl Part {
     /// Observes and judges a workload.
-    async fn observe(&mut self, client: &ApiClient, moment: Moment) -> Result<Verdict, CliError> {
+    async fn observe(
+        &mut self,
+        client: &ApiClient,
+        moment: Moment,
+        passing_ports: &[u16],
+    ) -> Result<Verdict, CliError> {
         let before = &self.seen.object;
         let Some(object) = client.find(&self.path).await?.filter(|object| !meta::is_terminating(object)) else {
             return Ok(match before["spec"]["ttlSecondsAfterFinished"].is_number() {
@@ -296,7 +330,7 @@ impl Part {
         };
         let sockets = sockets_of_unready(client, &pods).await.unwrap_or_default();
         let reachability = match object["kind"] != "Job" && pods.new.iter().any(is_ready) {
-            true => phalanx_why::reachability(client, &self.path).await?,
+            true => phalanx_why::reachability_except(client, &self.path, passing_ports).await?,
             false => Reachability::Answers,
         };
 
@@ -338,6 +372,9 @@ impl Part {
         if self.is_rolled_back {
             // The rollout may still look stalled, and the advice to undo it would bring the bad revision back.
             found.retain(|told| !told.objects.contains(&named(&self.seen.object)));
+            // The restored pods may be just starting.
+            let failed: Vec<String> = self.seen.pods.new.iter().map(|pod| format!("pod/{}", meta::name(pod))).collect();
+            found.retain(|told| told.objects.iter().any(|name| !name.starts_with("pod/") || failed.contains(name)));
         }
 
         let has_log = found.iter().any(|told| told.finding.words.is_some());
