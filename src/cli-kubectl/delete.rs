@@ -160,10 +160,9 @@ pub async fn run(args: DeleteArgs, global: &Global) -> Result<(), CliError> {
                 failed = true;
             }
             // As with `docker compose down`, volumes stay, and what was never created is no error.
-            Ok(i) if live::is_volume(&i.object) && projects.exists(&i) => remark(&format!(
-                "The volume {0} is kept; to delete it and its data, run `phalanx delete -n {1} pvc/{0}`",
-                i.name, i.namespace
-            )),
+            Ok(i) if live::is_volume(&i.object) && projects.exists(&i) => {
+                remark(&volume_is_kept(&i.namespace, &i.name))
+            }
             Ok(i) if live::is_volume(&i.object) || live::project(&i.object).is_some() && !projects.exists(&i) => {}
             Ok(i) => selected.push(Selected { resource: i.resource, namespace: i.namespace, name: i.name }),
             Err(error) => {
@@ -178,6 +177,9 @@ pub async fn run(args: DeleteArgs, global: &Global) -> Result<(), CliError> {
             namespace: old.namespace.clone(),
             name: old.name.clone(),
         });
+    }
+    if args.selector.is_empty() {
+        projects.warn_of_remaining();
     }
     if !args.what.is_empty() {
         for found in named(&client, &resources, &args).await? {
@@ -248,6 +250,11 @@ pub async fn run(args: DeleteArgs, global: &Global) -> Result<(), CliError> {
         }
     }
     if failed { Err(CliError::Reported) } else { Ok(()) }
+}
+
+/// The message about a Compose project's volume, which no manifest and no flag deletes.
+pub(crate) fn volume_is_kept(namespace: &str, name: &str) -> String {
+    format!("The volume {name} is kept; to delete it and its data, run `phalanx delete -n {namespace} pvc/{name}`")
 }
 
 /// Asks for confirmation on the terminal. No answer means no.

@@ -2,18 +2,23 @@
 //!
 //! As in kubectl, it considers a fixed list of kinds, in the namespaces just applied to, with the labels of `-l`.
 //! Objects made by controllers or by `create` were never applied and are not deleted.
+//!
+//! Like Docker's `--remove-orphans`, it never deletes a Compose project's data. The objects that were applied do not tell
+//! which volumes the file declares: those of inactive profiles, unused and external ones are not among them.
 
 use std::collections::{BTreeSet, HashSet};
 
 use phalanx_api::patch::three_way::LAST_APPLIED;
 use phalanx_cli_base::client::ApiClient;
-use phalanx_cli_base::error::println;
+use phalanx_cli_base::error::{println, remark};
 use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::text;
 use phalanx_cli_base::{CliError, Global, Output};
+use phalanx_compose::{PROJECT, live};
 use serde_json::{Value, json};
 
 use crate::apply::ApplyArgs;
+use crate::delete::volume_is_kept;
 use crate::discovery::{Resource, Resources, Target, select_in};
 use crate::manifest::{DryRun, Intent};
 use crate::outcome::Outcomes;
@@ -119,6 +124,17 @@ pub async fn left_over(
             all.extend(found);
         }
     }
+
+    let is_compose = applied.iter().any(|intent| live::project(&intent.object).is_some());
+    all.retain(|(resource, object)| match resource.kind.as_str() {
+        "PersistentVolumeClaim" if is_compose || object["metadata"]["labels"][PROJECT].is_string() => {
+            remark(&volume_is_kept(text::namespace(object), text::name(object)));
+            false
+        }
+        // Their claims would go with them.
+        "Namespace" | "PersistentVolume" => !is_compose,
+        _ => true,
+    });
     Ok(all)
 }
 
