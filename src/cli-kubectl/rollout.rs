@@ -111,7 +111,7 @@ pub enum RolloutCommand {
 /// The selected workloads.
 #[derive(Args, Clone, Debug)]
 pub struct What {
-    /// The objects, as TYPE NAME... or TYPE/NAME...
+    /// The objects, as NAME..., TYPE NAME... or TYPE/NAME...
     #[arg(value_name = "RESOURCE", required_unless_present = "manifests")]
     pub words: Vec<String>,
 
@@ -137,7 +137,8 @@ pub async fn run(args: RolloutArgs, global: &Global) -> Result<(), CliError> {
         | RolloutCommand::Resume { what, .. } => what,
     };
     let resources = Resources::discover(&client).await?;
-    let targets = what.files.targets(&what.words, &resources, &mut client, global)?;
+    let words = with_types(&client, &resources, &what.words).await;
+    let targets = what.files.targets(&words, &resources, &mut client, global)?;
     // `undo` and `pause` need explicit names.
     let may_mean_all = !matches!(
         args.command,
@@ -168,6 +169,26 @@ pub async fn run(args: RolloutArgs, global: &Global) -> Result<(), CliError> {
         }
     }
     outcomes.end()
+}
+
+/// Turns the bare names of workloads into TYPE/NAME. Arguments that have a meaning to kubectl keep it.
+pub(crate) async fn with_types(client: &ApiClient, resources: &Resources, words: &[String]) -> Vec<String> {
+    let has_pods = |kind: &Resource| kind.group == "apps" || kind.subresources.iter().any(|name| name == "scale");
+    let is_typed = resources.targets(words).is_ok_and(|all| all.iter().any(|target| has_pods(&target.resource)));
+    if is_typed || words.iter().any(|word| word.is_empty() || word.contains('/')) {
+        return words.to_vec();
+    }
+
+    let mut typed = Vec::new();
+    for word in words {
+        match crate::pod::workload(client, word).await {
+            Some(workload) => typed.push(phalanx_why::named(&workload)),
+            None if typed.is_empty() => return words.to_vec(),
+            // The server reports that this one is missing.
+            None => typed.push(format!("deployment/{word}")),
+        }
+    }
+    typed
 }
 
 /// Runs the subcommand on one workload and prints the result.

@@ -2,10 +2,13 @@
 //!
 //! A Deployment stores its revisions in ReplicaSets; DaemonSets and StatefulSets use ControllerRevisions.
 
+use std::io::IsTerminal;
+
+use jiff::Timestamp;
 use phalanx_cli_base::client::{ApiClient, JSON_PATCH};
 use phalanx_cli_base::columns::align;
 use phalanx_cli_base::text::{self, query};
-use phalanx_cli_base::{CliError, Global};
+use phalanx_cli_base::{CliError, Global, Output};
 use phalanx_sys::percent;
 use serde_json::{Map, Value, json};
 
@@ -86,7 +89,27 @@ pub async fn history(
     }
     let mut rows = vec![vec!["REVISION".to_owned(), "CHANGE-CAUSE".to_owned()]];
     rows.extend(revisions.iter().map(|(number, keeper)| vec![number.to_string(), text::scalar(&cause(keeper))]));
+
+    // Scripts take the rest of a line for the cause, as kubectl prints it.
+    if global.output() == Output::Wide || std::io::stdout().is_terminal() {
+        rows[0].extend(["AGE".to_owned(), "IMAGES".to_owned()]);
+        for (row, (_, keeper)) in rows[1..].iter_mut().zip(&revisions) {
+            row.extend([text::age(&keeper["metadata"]["creationTimestamp"], Timestamp::now()), images(keeper)]);
+        }
+    }
     Ok(format!("{display} \n{}\n", align(&rows)))
+}
+
+/// The images of a revision, with shortened digests.
+fn images(keeper: &Value) -> String {
+    let template = template_of(keeper);
+    let images = text::list_at(&template, "/spec/containers").iter().map(|container| {
+        let image = text::harmless(text::str_at(container, "/image")).into_owned();
+        image
+            .split_once("@sha256:")
+            .map_or_else(|| image.clone(), |(name, digest)| format!("{name}@sha256:{digest:.12}"))
+    });
+    Vec::from_iter(images).join(",")
 }
 
 /// Restores the pod template of an earlier revision, and returns the action taken.
