@@ -36,7 +36,7 @@ enum Obstacle {
     HasDigest,
 }
 
-/// Builds and loads what can be built, and returns the names of those images.
+/// Builds and loads what can be built, and returns the names of those images. One that the cluster has is not sent again.
 pub(super) async fn run(
     projects: &Projects,
     client: &ApiClient,
@@ -64,15 +64,26 @@ pub(super) async fn run(
     for (index, build) in chosen.iter().enumerate() {
         let first = chosen.iter().position(|other| other.recipe == build.recipe).unwrap_or(index);
         let archive = directory.path().join(format!("{first}.tar"));
+        let id_file = archive.with_extension("id");
         if first == index {
             progress.set(format!("Building {} with {builder}", build.image));
-            builder.build(&arguments(build, directory.path())?).await.map_err(|error| failed(build, error))?;
-            builder.save(&build.image, &archive).await.map_err(|error| failed(build, error))?;
+            builder
+                .build(&arguments(build, directory.path(), &id_file)?)
+                .await
+                .map_err(|error| failed(build, error))?;
         }
-        archives.push(archive);
+
+        if is_loaded(projects, build, &id_file) {
+            remark(&format!("{} built with {builder}, and unchanged", build.image));
+            continue;
+        }
+        if !archive.exists() {
+            builder.save(&chosen[first].image, &archive).await.map_err(|error| failed(build, error))?;
+        }
+        archives.push((*build, archive));
     }
 
-    for (build, archive) in chosen.iter().zip(archives) {
+    for (build, archive) in archives {
         progress.set(format!("Loading {}", build.image));
         let mut upload = Upload::begin(client).await?;
         upload.send(Box::new(File::open(archive)?), drop).await?;
@@ -80,6 +91,17 @@ pub(super) async fn run(
         remark(&format!("{} built with {builder}, and loaded into the cluster at {}", build.image, client.server));
     }
     Ok(chosen.iter().map(|build| build.image.clone()).collect())
+}
+
+/// Whether the cluster has the image whose ID the builder wrote to `id_file`, under the build's name.
+fn is_loaded(projects: &Projects, build: &Build, id_file: &Path) -> bool {
+    let Ok(id) = std::fs::read_to_string(id_file) else { return false };
+    let Ok(name) = full_name(&build.image) else { return false };
+
+    // With containerd's image store, Docker's ID is the digest of the manifest or index.
+    let held = projects.listing.images.get(&name).into_iter();
+    let mut digests = held.flat_map(|held| held.index.iter().chain([&held.manifest])).map(ToString::to_string);
+    projects.listing.ids.get(&name).is_some_and(|own| own == id.trim() || digests.any(|own| own == id.trim()))
 }
 
 async fn obstacle(
@@ -165,7 +187,7 @@ fn is_on_path(program: &str) -> bool {
 }
 
 /// The arguments of `docker build`. An inline Dockerfile is written to `directory`.
-fn arguments(build: &Build, directory: &Path) -> Result<Vec<OsString>, CliError> {
+fn arguments(build: &Build, directory: &Path, id_file: &Path) -> Result<Vec<OsString>, CliError> {
     let recipe = &build.recipe;
     let mut dockerfile = recipe.dockerfile.clone();
     if let Some(text) = &recipe.inline {
@@ -173,6 +195,7 @@ fn arguments(build: &Build, directory: &Path) -> Result<Vec<OsString>, CliError>
     }
 
     let mut all = vec![OsString::from(format!("--tag={}", build.image))];
+    all.extend(["--iidfile".into(), id_file.as_os_str().to_owned()]);
     all.extend(recipe.target.iter().map(|target| format!("--target={target}").into()));
     all.extend(recipe.args.iter().map(|(name, value)| format!("--build-arg={name}={value}").into()));
     if let Some(file) = dockerfile {
