@@ -149,13 +149,8 @@ fn hurry(args: &DownArgs) -> Result<impl Future<Output = ()>, CliError> {
 pub async fn stop(cluster: &LocalCluster, hurry: impl Future<Output = ()>, quiet: bool) -> Result<(), CliError> {
     stop_nodes(cluster, hurry, quiet).await?;
 
-    if let Some(path) = make_removable(&cluster.place()).await.filter(|_| !quiet) {
-        warn(&format!(
-            "rm cannot delete {}, which a container created; `phalanx down --delete --dir {}` deletes the cluster",
-            text::shell_word(&path),
-            text::shell_word(&cluster.place())
-        ));
-    }
+    // Volumes may keep files that only `down --delete` can remove, which is no concern of somebody who keeps them.
+    make_removable(&cluster.place()).await;
     Ok(())
 }
 

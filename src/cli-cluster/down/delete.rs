@@ -117,6 +117,8 @@ impl Plan {
             let is_store = images.join("lock").exists();
             self.whole.extend(IMAGES.iter().filter(|_| is_store).map(|name| images.join(name)));
             self.whole.extend(IMAGE_SETTINGS.map(|name| last_valid_path(&images.join(name))));
+            let uploads = Some(images.join("uploads")).filter(|uploads| !uploads.is_symlink());
+            self.whole.extend(uploads.iter().flat_map(|uploads| entries(uploads)).filter(|file| is_upload(file)));
             self.if_empty.extend([images.join("reports"), images.join("uploads"), images]);
         }
     }
@@ -140,6 +142,12 @@ fn partition(nodes: &Path, cluster: &LocalCluster) -> (Vec<PathBuf>, Vec<PathBuf
     })
 }
 
+/// Whether a file is an unfinished upload of an image, whose name is a UUID.
+fn is_upload(file: &Path) -> bool {
+    let name = file.file_name().unwrap_or_default().to_string_lossy();
+    file.is_file() && name.split('-').map(str::len).eq([8, 4, 4, 4, 12])
+}
+
 fn entries(dir: &Path) -> Vec<PathBuf> {
     fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
 }
@@ -154,8 +162,22 @@ mod tests {
     fn the_users_files_and_the_targets_of_links_are_kept() {
         let place = tempfile::tempdir().unwrap();
         let dir = place.path().canonicalize().unwrap();
-        let kept = ["backup.yaml", "disk/data", "images/logo.png", "nodes/n1/manifests/pod.yaml", "nodes/notes/a"];
-        let made = [".backup.yaml.valid", "images/blobs/a", "images/lock", "nodes/n1/store/log", "pod-host/users"];
+        let kept = [
+            "backup.yaml",
+            "disk/data",
+            "images/logo.png",
+            "images/uploads/photo.png",
+            "nodes/n1/manifests/pod.yaml",
+            "nodes/notes/a",
+        ];
+        let made = [
+            ".backup.yaml.valid",
+            "images/blobs/a",
+            "images/lock",
+            "images/uploads/3f2b8c1e-5a47-4d09-9e61-7c0d2a94b5f8",
+            "nodes/n1/store/log",
+            "pod-host/users",
+        ];
         for file in kept.iter().chain(&made).map(|file| dir.join(file)) {
             fs::create_dir_all(file.parent().unwrap()).unwrap();
             fs::write(file, "").unwrap();
