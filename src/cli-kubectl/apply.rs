@@ -4,6 +4,7 @@
 //! gets a three-way patch (see [`three_way`]). `--server-side` lets the server merge; [`take_over`] migrates field
 //! ownership to it. A failed document does not stop the others: each failure is reported, and the exit code is 1.
 
+mod earlier;
 mod nodes;
 mod release;
 mod urls;
@@ -22,6 +23,7 @@ use phalanx_cli_base::{CliError, Global};
 use phalanx_compose::{Need, live};
 use serde_json::Value;
 
+use self::earlier::Earlier;
 use self::release::Release;
 use crate::compose::Projects;
 use crate::discovery::{Resource, Resources};
@@ -130,8 +132,8 @@ pub struct ApplyArgs {
     #[command(flatten)]
     pub validation: Validation,
 
-    /// Wait until the new pods stay up and answer, and print the URLs or why they do not [default: true for a Compose
-    /// project that you apply at a terminal, or that has `build` without `image`]
+    /// Wait until the new pods stay up and listen, and print the URLs or why they do not [default: true for a Compose
+    /// project that you apply at a terminal, that has `build` without `image`, or that renames a published service]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub progress: Option<bool>,
 }
@@ -150,7 +152,7 @@ pub async fn run(args: ApplyArgs, global: &Global) -> Result<(), CliError> {
     if args.prune && args.manifests.selector.is_empty() && !args.all {
         return Err(CliError::new("--prune requires a label selector (-l) or --all"));
     }
-    let (documents, builds) = args.manifests.documents_and_builds()?;
+    let (documents, outline) = args.manifests.documents_and_outline()?;
     if documents.is_empty() {
         return Err(args.manifests.empty("apply"));
     }
@@ -163,20 +165,24 @@ pub async fn run(args: ApplyArgs, global: &Global) -> Result<(), CliError> {
     let mut projects = Projects::find(&client, &resources, &documents, global).await?;
     let is_compose = projects.is_whole;
     let is_real = args.dry_run == DryRun::None;
-    // Scripts rely on `apply` returning at once, but no earlier version accepted a build without an image.
-    let lacks_image = builds.iter().any(|build| build.need == Need::OnlySource);
-    let waits = is_real && args.progress.unwrap_or_else(|| is_compose && (is_typed() || lacks_image));
+    projects.declared = outline.services;
+    projects.may_pass_ports = args.progress != Some(false);
+    // Scripts rely on `apply` returning at once, but no earlier version accepted these projects.
+    let lacks_image = outline.builds.iter().any(|build| build.need == Need::OnlySource);
+    let passes_port = projects.superseded().next().is_some();
+    let waits = is_real && args.progress.unwrap_or_else(|| is_compose && (is_typed() || lacks_image || passes_port));
 
     projects.is_whole |= args.whole_project;
     projects.check(&client).await?;
     if is_real && documents.iter().flatten().any(|document| nodes::needs_containers(&document.object)) {
         nodes::warn_without_containers(&client).await;
     }
-    projects.resolve_images(&client, &builds, args.dry_run, &progress).await?;
+    projects.resolve_images(&client, &outline.builds, args.dry_run, &progress).await?;
 
     let timeout = Some(Duration::from_secs(args.removal.timeout)).filter(|timeout| waits && !timeout.is_zero());
     projects.deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
     let mut release = Release::new(&client, projects.deadline);
+    let earlier = Earlier::read(&client, projects.namespaces()).await;
     let mut has_changed = false;
     for document in documents {
         let result = match document {
@@ -196,10 +202,14 @@ pub async fn run(args: ApplyArgs, global: &Global) -> Result<(), CliError> {
         progress.suspend(|| match result {
             Ok((intent, object, done)) => {
                 has_changed |= done != "unchanged";
+                let note = earlier.note(&object).filter(|_| waits || is_real && live::project(&object).is_some());
                 if waits {
-                    release.add(intent.path(), &object, projects.pull_grace(&intent.object));
+                    release.add(intent.path(), &object, projects.pull_grace(&intent.object), note.is_some());
                 }
                 outcomes.done(&intent.resource, object, done)?;
+                if let Some(note) = note {
+                    warn(&text::harmless(&note));
+                }
                 applied.push(intent);
                 Ok(())
             }
@@ -217,6 +227,7 @@ pub async fn run(args: ApplyArgs, global: &Global) -> Result<(), CliError> {
     if !outcomes.are_good() {
         release.explain_failures().await?;
     } else if waits {
+        release.take_ports(&projects, &progress).await?;
         release.wait(&progress).await?;
         drop(progress);
         release.report(global.output.is_some()).await?;

@@ -7,9 +7,10 @@
 
 mod build;
 mod images;
+mod orphans;
 mod reruns;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -20,11 +21,12 @@ use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::text::{self, name, query, str_at};
 use phalanx_cli_base::{CliError, Global};
 use phalanx_compose::live::{self, Dependency};
-use phalanx_compose::{Build, Converted, PROJECT, SERVICE, Selection, Variables, digests, is_compose, upgrade};
+use phalanx_compose::{Converted, PROJECT, SERVICE, Selection, Variables, digests, is_compose, upgrade};
 use phalanx_image::loaded::Listing;
 use serde_json::{Value, json};
 
 pub(crate) use self::images::warn_of_replaced_images;
+pub(crate) use self::orphans::Outline;
 use crate::delete::remove;
 use crate::discovery::{Resource, Resources, with_type};
 use crate::manifest::{Document, Documents, DryRun, Intent, ManifestError, Place, read, split};
@@ -151,8 +153,8 @@ impl Inputs {
         Ok(())
     }
 
-    pub fn into_documents(mut self, warns: bool) -> Result<(Documents, Vec<Build>), CliError> {
-        let mut builds = Vec::new();
+    pub fn into_documents(mut self, warns: bool) -> Result<(Documents, Outline), CliError> {
+        let mut outline = Outline::default();
         if !self.project.is_empty() {
             // The invalid file may have been meant to override the project.
             if let Some(Err(error)) = self.documents.iter().find(|document| document.is_err()) {
@@ -160,7 +162,9 @@ impl Inputs {
             }
             let (converted, directory) = convert(&self.project, self.environment, warns)?;
             let place = Place { file: self.project[0].0.clone(), document: 0, line: 0 };
-            builds = converted.builds;
+            outline.builds = converted.builds;
+            outline.services.extend(converted.optional);
+            outline.services.extend(converted.objects.iter().filter_map(live::service).map(str::to_owned));
             for mut object in converted.objects {
                 if !converted.is_named && (live::is_workload(&object) || live::is_volume(&object)) {
                     object["metadata"]["annotations"][DIRECTORY] = directory.display().to_string().into();
@@ -168,7 +172,7 @@ impl Inputs {
                 self.documents.push(Ok(Document { place: place.clone(), object }));
             }
         }
-        Ok((self.documents, builds))
+        Ok((self.documents, outline))
     }
 }
 
@@ -210,6 +214,10 @@ pub(crate) struct Projects {
     live: Vec<Intent>,
     /// Whether the documents come from a Compose file.
     pub is_whole: bool,
+    /// See [`Outline::services`].
+    pub declared: BTreeSet<String>,
+    /// Whether the command can wait for a successor, and then [pass ports](Self::pass_ports) to it.
+    pub may_pass_ports: bool,
     /// When to stop waiting for dependencies.
     pub deadline: Option<Instant>,
     /// The services that were not applied.
@@ -232,7 +240,7 @@ impl Projects {
     ) -> Result<Self, CliError> {
         let is_whole = documents.iter().flatten().any(|document| document.place.is_compose());
         let mut all = Self { is_whole, ..Self::default() };
-        let mut projects = std::collections::BTreeSet::new();
+        let mut projects = BTreeSet::new();
         for document in documents.iter().flatten() {
             let Some(project) = live::project(&document.object) else { continue };
             let intent = Intent::of(document, resources, global.namespace.as_deref(), &client.namespace)?;
@@ -324,9 +332,11 @@ impl Projects {
                      it with {removal}"
                 )));
             }
-            remark(&format!(
-                "Warning: {shown} is no longer in the project and keeps running; remove it with {removal}"
-            ));
+            if !self.declares(old) {
+                remark(&format!(
+                    "Warning: {shown} is no longer in the project and keeps running; remove it with {removal}"
+                ));
+            }
         }
         for (old, new) in self.live.iter().flat_map(|old| self.wanted.iter().map(move |new| (old, new))) {
             if old.namespace == new.namespace
@@ -352,7 +362,8 @@ impl Projects {
         // A user who may not see other namespaces is not warned. The older Service keeps the port.
         for other in list(client, "/api/v1/services", PROJECT).await.unwrap_or_default() {
             let is_it = |it: &Intent| it.namespace == text::namespace(&other) && it.name == name(&other);
-            let is_ours = self.wanted.iter().chain(self.obsolete()).any(is_it);
+            let is_ours =
+                self.wanted.iter().chain(self.obsolete()).any(is_it) || self.superseded().any(|(old, _)| is_it(old));
             if let Some(port) =
                 self.wanted.iter().find_map(|new| live::shared_port(&new.object, &other)).filter(|_| !is_ours)
             {
@@ -372,7 +383,7 @@ impl Projects {
         let is_published = |new: &&Intent| new.object["spec"]["loadBalancerClass"].is_string();
         for new in self.wanted.iter().filter(is_published).filter(|new| !self.exists(new)) {
             remark(&format!(
-                "Warning: service/{} answers on the nodes' addresses, and on 127.0.0.1 only in a local cluster; for \
+                "Warning: service/{} is published on the nodes' addresses, and on 127.0.0.1 only in a local cluster; for \
                  a program on the pod's node, publish 127.0.0.1:PORT:PORT",
                 new.name
             ));

@@ -84,7 +84,7 @@ pub async fn run(args: CreateArgs, global: &Global) -> Result<(), CliError> {
     if let Some(path) = &args.raw {
         return raw::send("POST", path, &args.manifests.files, global).await;
     }
-    let (documents, builds) = args.manifests.documents_and_builds()?;
+    let (documents, outline) = args.manifests.documents_and_outline()?;
     if documents.is_empty() {
         return Err(args.manifests.empty("create"));
     }
@@ -94,7 +94,7 @@ pub async fn run(args: CreateArgs, global: &Global) -> Result<(), CliError> {
     let outcomes = Outcomes::new(args.trial(), global.output());
     let mut projects = crate::compose::Projects::find(&client, &resources, &documents, global).await?;
     projects.check(&client).await?;
-    projects.resolve_images(&client, &builds, args.trial().dry_run, &progress).await?;
+    projects.resolve_images(&client, &outline.builds, args.trial().dry_run, &progress).await?;
     let work = async |document: &Document| {
         if phalanx_compose::live::project(&document.object).is_some() {
             let intent = Intent::of(document, &resources, global.namespace.as_deref(), &client.namespace)?;

@@ -92,11 +92,11 @@ async fn differ(args: DiffArgs, global: &Global) -> Result<bool, CliError> {
     if args.manifests.files.is_empty() {
         return Err(CliError::new("no manifest to compare: specify -f FILE, -f DIR, or -f - for standard input"));
     }
-    let (documents, builds) = args.manifests.documents_and_builds()?;
+    let (documents, outline) = args.manifests.documents_and_outline()?;
     let client = ApiClient::connect(global).await?;
     let resources = Resources::discover(&client).await?;
     let mut projects = crate::compose::Projects::find(&client, &resources, &documents, global).await?;
-    projects.resolve_images(&client, &builds, DryRun::Server, &Progress::start("Comparing")).await?;
+    projects.resolve_images(&client, &outline.builds, DryRun::Server, &Progress::start("Comparing")).await?;
     let (live, merged) = (folder("LIVE-")?, folder("MERGED-")?);
     let (shows_owners, shows_secrets) = (args.show_managed_fields, args.show_secrets);
     let hidden = |now, then| if shows_secrets { (now, then) } else { masked(now, then) };

@@ -11,11 +11,11 @@ use phalanx_cli_base::input::limited;
 pub use phalanx_cli_base::input::{INPUT_BYTES_MAX, read};
 use phalanx_cli_base::text::{name, str_at};
 use phalanx_cli_base::{CliError, Global};
-use phalanx_compose::{Build, live};
+use phalanx_compose::live;
 use phalanx_sys::percent;
 use serde_json::{Value, json};
 
-use crate::compose::Inputs;
+use crate::compose::{Inputs, Outline};
 use crate::discovery::{Resource, Resources, Target, selector};
 use crate::{fetch, kustomize, refusal};
 
@@ -63,14 +63,16 @@ pub struct Chosen {
 impl Chosen {
     /// Like [`Filename::documents_with`], and prints the warnings about Compose files.
     pub fn documents(&self) -> Result<Vec<Result<Document, ManifestError>>, CliError> {
-        Ok(self.documents_and_builds()?.0)
+        Ok(self.documents_and_outline()?.0)
     }
 
-    /// Like [`Chosen::documents`], with the images that their Compose services build.
-    pub(crate) fn documents_and_builds(&self) -> Result<(Documents, Vec<Build>), CliError> {
-        let (documents, mut builds) = self.files.matching(&self.selector, true)?;
-        builds.retain(|build| documents.iter().flatten().any(|it| live::service(&it.object) == Some(&build.workload)));
-        Ok((documents, builds))
+    /// Like [`Chosen::documents`], with the outline of their Compose project.
+    pub(crate) fn documents_and_outline(&self) -> Result<(Documents, Outline), CliError> {
+        let (documents, mut outline) = self.files.matching(&self.selector, true)?;
+        outline
+            .builds
+            .retain(|build| documents.iter().flatten().any(|it| live::service(&it.object) == Some(&build.workload)));
+        Ok((documents, outline))
     }
 
     /// Returns the error for manifests that contain no matching object.
@@ -203,9 +205,9 @@ impl Filename {
         Ok(self.load(false)?.0)
     }
 
-    fn load(&self, warns: bool) -> Result<(Documents, Vec<Build>), CliError> {
+    fn load(&self, warns: bool) -> Result<(Documents, Outline), CliError> {
         if let Some(directory) = &self.kustomize {
-            return Ok((kustomize::documents(directory)?.into_iter().map(Ok).collect(), Vec::new()));
+            return Ok((kustomize::documents(directory)?.into_iter().map(Ok).collect(), Outline::default()));
         }
         let mut inputs = Inputs::default();
         for source in self.filename.iter().flat_map(|source| named(source)) {
@@ -248,14 +250,14 @@ impl Filename {
         Ok(self.matching(labels, false)?.0)
     }
 
-    fn matching(&self, labels: &str, warns: bool) -> Result<(Documents, Vec<Build>), CliError> {
+    fn matching(&self, labels: &str, warns: bool) -> Result<(Documents, Outline), CliError> {
         let wanted = selector(labels)?;
-        let (mut documents, builds) = self.load(warns)?;
+        let (mut documents, outline) = self.load(warns)?;
         documents.retain(|document| match document {
             Ok(document) => wanted.matches(document.object["metadata"]["labels"].as_object()),
             Err(_) => true,
         });
-        Ok((documents, builds))
+        Ok((documents, outline))
     }
 
     /// Returns the targets named by the manifests or by `words`. The client switches to the manifests' namespace, so

@@ -102,7 +102,7 @@ pub async fn all(client: &ApiClient, what: &str) -> Result<(Vec<Value>, Value), 
 }
 
 /// Finds the workload of this name, among the kinds that the user may read.
-async fn workload(client: &ApiClient, name: &str) -> Option<Value> {
+pub(crate) async fn workload(client: &ApiClient, name: &str) -> Option<Value> {
     let namespace = percent::encode(&client.namespace);
     // The Compose service `my_db` is the workload `my-db`.
     let name = name.replace('_', "-");

@@ -9,6 +9,7 @@ use phalanx_cli_base::client::{ApiClient, JSON, Payload};
 use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::text::{self, query};
 use phalanx_cli_base::{CliError, Global};
+use phalanx_compose::live;
 use serde_json::{Value, json};
 
 use crate::apply::SERVERS_METADATA;
@@ -153,6 +154,11 @@ pub(crate) async fn recreate(
 ) -> Result<Value, CliError> {
     // Do not bring back an object that was already being deleted.
     let old = client.find(&intent.path()).await?.filter(|old| old["metadata"]["deletionTimestamp"].is_null());
+    if old.as_ref().is_some_and(|old| live::is_volume(old) || live::is_volume(object)) {
+        let kept = delete::volume_is_kept(&intent.namespace, &intent.name);
+        return Err(CliError::new(format!("--force would erase a Compose project's data. {kept}")));
+    }
+
     removal.wait(delete::remove(client, intent, &removal.options())).await?;
     let path = format!("{}{parameters}", intent.list_path());
     let Some(old) = old else { return client.post(&path, object).await };

@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
   phalanx scale deploy/web --replicas 5 --timeout 1m           Wait until it has 5 replicas
   phalanx scale deploy/web --current-replicas 5 --replicas 2   Scale only if it has 5 replicas")]
 pub struct ScaleArgs {
-    /// The objects, as TYPE NAME... or TYPE/NAME...
+    /// The objects, as NAME..., TYPE NAME... or TYPE/NAME...
     #[arg(value_name = "RESOURCE", required_unless_present = "manifests")]
     pub what: Vec<String>,
 
@@ -64,7 +64,8 @@ pub async fn run(args: ScaleArgs, global: &Global) -> Result<(), CliError> {
     let progress = Progress::start("Scaling");
     let mut client = ApiClient::connect(global).await?;
     let resources = Resources::discover(&client).await?;
-    let targets = args.files.targets(&args.what, &resources, &mut client, global)?;
+    let words = crate::rollout::with_types(&client, &resources, &args.what).await;
+    let targets = args.files.targets(&words, &resources, &mut client, global)?;
     for target in &targets {
         if !target.resource.subresources.iter().any(|s| s == "scale") {
             return Err(CliError::new(format!(

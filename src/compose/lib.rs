@@ -93,6 +93,8 @@ pub struct Converted {
     pub objects: Vec<Value>,
     /// The images that the services build.
     pub builds: Vec<Build>,
+    /// The names of the services that have profiles, and so may have no objects.
+    pub optional: Vec<String>,
     /// What is ignored, or behaves differently than with Docker.
     pub warnings: Vec<String>,
     /// Whether the project was given a name. Otherwise it has that of its directory.
@@ -111,5 +113,6 @@ pub fn convert(files: &[(String, String)], directory: &Path, environment: &Varia
     let root = report.root(&loaded.document);
     let (objects, builds) = project::objects(&root, &loaded, directory)?;
     root.warn_of_unread();
-    Ok(Converted { objects, builds, warnings: report.into_warnings(), is_named: loaded.is_named })
+    let optional = project::optional(&loaded.document);
+    Ok(Converted { objects, builds, optional, warnings: report.into_warnings(), is_named: loaded.is_named })
 }

@@ -155,7 +155,6 @@ fn services<'a>(root: &Key<'a>, variables: &Variables) -> Result<Vec<Service<'a>
         let key = key.map()?;
         let profiles = key.get("profiles").texts()?;
         if !profiles.is_empty() && !active.iter().any(|name| *name == "*" || profiles.iter().any(|own| own == name)) {
-            key.warn(format!("skipped; to run it, set COMPOSE_PROFILES={}", profiles[0]));
             key.skip();
             continue;
         }
@@ -193,6 +192,12 @@ fn services<'a>(root: &Key<'a>, variables: &Variables) -> Result<Vec<Service<'a>
         waiting = rest;
     }
     Ok(ordered)
+}
+
+/// The names of the services that have profiles, whether active or not.
+pub(crate) fn optional(document: &Value) -> Vec<String> {
+    let all = document["services"].as_object().into_iter().flatten();
+    all.filter(|(_, service)| !service["profiles"].is_null()).map(|(written, _)| name(written)).collect()
 }
 
 fn dependencies<'a>(service: &Key<'a>) -> Result<Vec<Dependency<'a>>, Error> {

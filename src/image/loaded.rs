@@ -29,6 +29,8 @@ pub struct Listing {
     pub images: BTreeMap<String, Held>,
     /// The images that were loaded into the directory of the cluster's only node. `Always` still asks their registry.
     pub on_node: BTreeMap<String, Held>,
+    /// The digests of the configurations of `images`, by full name. Builders call them image IDs.
+    pub ids: BTreeMap<String, String>,
     /// Whether a pod can name these images by digest, also after they have been replaced.
     pub keeps_digests: bool,
     /// Whether all nodes share one directory, as those of `phalanx up` do.
@@ -76,6 +78,18 @@ impl ImageService {
     pub async fn loaded_here(&self) -> Result<BTreeMap<String, Held>, ImageError> {
         let store = self.store().clone();
         blocking(move || store.loaded_here()).await
+    }
+
+    /// Returns [`Listing::ids`], for those of the images that this store has.
+    pub async fn ids(&self, images: BTreeMap<String, Held>) -> BTreeMap<String, String> {
+        let store = self.store().clone();
+        let stored = blocking(move || store.list()).await.unwrap_or_default();
+
+        let id = |(name, held): (String, Held)| {
+            let image = stored.iter().find(|image| image.digest == held.manifest)?;
+            Some((name, image.manifest.config().digest().to_string()))
+        };
+        images.into_iter().filter_map(id).collect()
     }
 
     /// Removes a name, and its image if that was the last one.

@@ -54,7 +54,7 @@ mod workload;
 pub use actors::{ACTOR_STATE_PATH, ACTORS_PATH};
 pub use explain::{explain, well};
 pub use facts::{Facts, Finding, Told, named};
-pub use gather::observe::{Reachability, listens, reachability};
+pub use gather::observe::{Reachability, listens, reachability, reachability_except};
 pub use gather::survey::{failing_pods, survey};
 pub use gather::{Api, STATUS_PATH, ask};
 pub use placement::tied_to;

@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 
 use futures::future::join_all;
 use phalanx_api::meta;
-use phalanx_api::reports::{PORTS_PATH, PodPorts, Protocol};
+use phalanx_api::reports::{BindError, PORTS_PATH, PodPorts, Protocol};
 use phalanx_sys::percent;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -35,16 +35,27 @@ pub enum Reachability {
     Unknown(String),
 }
 
-/// Asks the nodes whether the pod, workload or Service at `path` answers on the ports to which traffic is sent.
+/// Asks the nodes whether the pod, workload or Service at `path` listens on the ports to which traffic is sent.
 ///
 /// # Errors
 /// The object or its pods cannot be read.
 pub async fn reachability<A: Api>(api: &A, path: &str) -> Result<Reachability, A::Error> {
+    reachability_except(api, path, &[]).await
+}
+
+/// Like [`reachability`], but accepts that another Service still has the `taken` ports.
+///
+/// # Errors
+/// The object or its pods cannot be read.
+pub async fn reachability_except<A: Api>(api: &A, path: &str, taken: &[u16]) -> Result<Reachability, A::Error> {
     let seen = Seen { api, unseen: Vec::new() };
     let object = api.get(path).await?;
     let mut facts = Facts { pods: seen.pods(&object).await?, object, ..Facts::default() };
 
     facts.observed = seen.observe(&facts).await;
+    for failed in facts.observed.failed_binds.values_mut() {
+        failed.retain(|bind| bind.error != BindError::Taken || !taken.contains(&bind.socket.address.port()));
+    }
     Ok(verdict(&facts))
 }
 

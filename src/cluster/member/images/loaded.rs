@@ -288,6 +288,9 @@ impl Loader {
         }
 
         listing.images.extend(self.read().await?.catalog.images);
+        if let Some(images) = &self.images {
+            listing.ids = images.ids(listing.images.clone()).await;
+        }
         Ok(listing)
     }
 
