@@ -11,7 +11,7 @@ use phalanx_cli_base::input::limited;
 pub use phalanx_cli_base::input::{INPUT_BYTES_MAX, read};
 use phalanx_cli_base::text::{name, str_at};
 use phalanx_cli_base::{CliError, Global};
-use phalanx_compose::live;
+use phalanx_compose::{Options, live};
 use phalanx_sys::percent;
 use serde_json::{Value, json};
 
@@ -63,12 +63,20 @@ pub struct Chosen {
 impl Chosen {
     /// Like [`Filename::documents_with`], and prints the warnings about Compose files.
     pub fn documents(&self) -> Result<Vec<Result<Document, ManifestError>>, CliError> {
-        Ok(self.documents_and_outline()?.0)
+        matching(self.files.inputs()?.into_documents(true, &Options::default())?.0, &self.selector)
     }
 
-    /// Like [`Chosen::documents`], with the outline of their Compose project.
-    pub(crate) fn documents_and_outline(&self) -> Result<(Documents, Outline), CliError> {
-        let (documents, mut outline) = self.files.matching(&self.selector, true)?;
+    /// Like [`Chosen::documents`], for running in the cluster, with the outline of their Compose project.
+    pub(crate) async fn documents_and_outline(
+        &self,
+        mount_source: bool,
+        global: &Global,
+    ) -> Result<(Documents, Outline), CliError> {
+        let mut options = Options::default();
+        options.sources.are_mounted = mount_source;
+        let (documents, mut outline) = self.files.inputs()?.for_running(options, global).await?;
+
+        let documents = matching(documents, &self.selector)?;
         outline
             .builds
             .retain(|build| documents.iter().flatten().any(|it| live::service(&it.object) == Some(&build.workload)));
@@ -202,14 +210,16 @@ impl Filename {
 
     /// Returns all documents in order. An unreadable file fails the whole call; an invalid document fails only itself.
     pub fn documents(&self) -> Result<Vec<Result<Document, ManifestError>>, CliError> {
-        Ok(self.load(false)?.0)
+        Ok(self.inputs()?.into_documents(false, &Options::default())?.0)
     }
 
-    fn load(&self, warns: bool) -> Result<(Documents, Outline), CliError> {
-        if let Some(directory) = &self.kustomize {
-            return Ok((kustomize::documents(directory)?.into_iter().map(Ok).collect(), Outline::default()));
-        }
+    /// Reads the files, without converting those of Compose.
+    pub(crate) fn inputs(&self) -> Result<Inputs, CliError> {
         let mut inputs = Inputs::default();
+        if let Some(directory) = &self.kustomize {
+            inputs.documents.extend(kustomize::documents(directory)?.into_iter().map(Ok));
+            return Ok(inputs);
+        }
         for source in self.filename.iter().flat_map(|source| named(source)) {
             if source == "-" {
                 inputs.file(source, limited(std::io::stdin().lock(), source)?)?;
@@ -238,7 +248,7 @@ impl Filename {
                 false => texts.into_iter().try_for_each(|(file, text)| inputs.file(&file, text))?,
             }
         }
-        inputs.into_documents(warns)
+        Ok(inputs)
     }
 
     /// Returns the documents that match a label selector, in order. Invalid documents are included, so that they are
@@ -247,17 +257,26 @@ impl Filename {
     /// # Errors
     /// As for [`Filename::documents`], or the selector is invalid.
     pub fn documents_with(&self, labels: &str) -> Result<Vec<Result<Document, ManifestError>>, CliError> {
-        Ok(self.matching(labels, false)?.0)
+        matching(self.documents()?, labels)
     }
 
-    fn matching(&self, labels: &str, warns: bool) -> Result<(Documents, Outline), CliError> {
-        let wanted = selector(labels)?;
-        let (mut documents, outline) = self.load(warns)?;
-        documents.retain(|document| match document {
-            Ok(document) => wanted.matches(document.object["metadata"]["labels"].as_object()),
-            Err(_) => true,
-        });
-        Ok((documents, outline))
+    /// Like [`Filename::documents_with`], with a Compose project in the form that it has in the cluster.
+    pub(crate) async fn live_documents(&self, labels: &str, global: &Global) -> Result<Documents, CliError> {
+        matching(self.inputs()?.for_lookup(global).await?, labels)
+    }
+
+    /// Like [`Filename::targets`], with a Compose project in the form that it has in the cluster.
+    pub(crate) async fn live_targets(
+        &self,
+        words: &[String],
+        resources: &Resources,
+        client: &mut ApiClient,
+        global: &Global,
+    ) -> Result<Vec<Target>, CliError> {
+        if self.is_empty() || !words.is_empty() {
+            return self.targets(words, resources, client, global);
+        }
+        self.targets_in(self.live_documents("", global).await?, resources, client, global)
     }
 
     /// Returns the targets named by the manifests or by `words`. The client switches to the manifests' namespace, so
@@ -278,8 +297,18 @@ impl Filename {
         if !words.is_empty() {
             return Err(CliError::new("specify either names or manifests (-f), not both"));
         }
+        self.targets_in(self.documents()?, resources, client, global)
+    }
+
+    fn targets_in(
+        &self,
+        documents: Documents,
+        resources: &Resources,
+        client: &mut ApiClient,
+        global: &Global,
+    ) -> Result<Vec<Target>, CliError> {
         let (mut targets, mut within) = (Vec::new(), None);
-        for document in self.documents()? {
+        for document in documents {
             let document = document.map_err(CliError::new)?;
             let intent = Intent::of(&document, resources, global.namespace.as_deref(), &client.namespace)?;
             if intent.name.is_empty() {
@@ -324,6 +353,16 @@ impl Filename {
 
 /// An object as its manifest has it.
 pub type Local = Result<(Resource, Value), CliError>;
+
+/// Keeps the documents that match a label selector, and the invalid ones.
+fn matching(mut documents: Documents, labels: &str) -> Result<Documents, CliError> {
+    let wanted = selector(labels)?;
+    documents.retain(|document| match document {
+        Ok(document) => wanted.matches(document.object["metadata"]["labels"].as_object()),
+        Err(_) => true,
+    });
+    Ok(documents)
+}
 
 /// Splits a comma-separated list of sources, unless a file with that exact name exists.
 fn named(source: &str) -> Vec<&str> {
