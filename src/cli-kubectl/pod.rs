@@ -2,6 +2,8 @@
 //!
 //! Shared by `logs`, `exec`, `attach`, `cp`, `run`, `debug` and `port-forward`, so that all accept the same names.
 
+use std::fs::File;
+use std::os::fd::AsFd;
 use std::time::Duration;
 
 use phalanx_cli_base::client::ApiClient;
@@ -18,7 +20,7 @@ use crate::discovery::{Resources, Target, select};
 /// Polling interval while waiting for a pod.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a node may take to report that a container has exited.
-const EXIT_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const EXIT_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The groups and resources that a name is looked up in if no pod has it.
 const WORKLOADS: [(&str, &str); 4] =
     [("apps", "deployments"), ("apps", "statefulsets"), ("apps", "daemonsets"), ("batch", "jobs")];
@@ -125,6 +127,14 @@ pub(crate) async fn warn_unless_exited(client: &ApiClient, name: &str, container
     let exited = tokio::time::timeout(EXIT_REPORT_TIMEOUT, crate::run::once(client, &pods, name, has_exited)).await;
     if !matches!(exited, Ok(Ok(_))) {
         warn(&format!("warning: couldn't attach to pod/{name}, falling back to its log: {error}"));
+    }
+}
+
+/// Warns if standard input is a file with data. A script's commands often inherit a pipe, so that is no sign.
+pub(crate) fn warn_of_unread_input() {
+    let about = std::io::stdin().as_fd().try_clone_to_owned().and_then(|input| File::from(input).metadata());
+    if about.is_ok_and(|about| about.is_file() && about.len() > 0) {
+        warn("Warning: standard input is a file, which the command does not get; to pass it, add -i");
     }
 }
 
