@@ -207,13 +207,22 @@ pub(crate) enum Command {
     Set(set::SetArgs),
     /// Show what `apply` would change, or what changed since a revision or time
     #[cfg(feature = "kubectl")]
-    Diff(diff::DiffArgs),
+    Diff {
+        #[command(flatten)]
+        args: diff::DiffArgs,
+        /// Compare as for apply --mount-source
+        #[arg(long, conflicts_with = "from")]
+        mount_source: bool,
+    },
     /// Build a kustomization and print its objects
     #[cfg(feature = "kubectl")]
     Kustomize(kustomize::KustomizeArgs),
     /// Print the Kubernetes objects for a Compose file
     #[cfg(feature = "kubectl")]
     Convert(compose::ConvertArgs),
+    /// Run a one-off command as a service of a Compose project
+    #[cfg(feature = "kubectl")]
+    Compose(compose::one_off::ComposeArgs),
     /// List the stored versions of an object
     #[cfg(feature = "kubectl")]
     History(history::HistoryArgs),
@@ -551,11 +560,13 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
         #[cfg(feature = "kubectl")]
         Command::Set(args) => set::run(args, global).await,
         #[cfg(feature = "kubectl")]
-        Command::Diff(args) => diff::run(args, global).await,
+        Command::Diff { args, mount_source } => diff::run_with(args, mount_source, global).await,
         #[cfg(feature = "kubectl")]
         Command::Kustomize(args) => kustomize::run(args, global).await,
         #[cfg(feature = "kubectl")]
         Command::Convert(args) => compose::run(args, global).await,
+        #[cfg(feature = "kubectl")]
+        Command::Compose(args) => compose::one_off::run(args, global).await,
         #[cfg(feature = "kubectl")]
         Command::History(args) => history::run(args, global).await,
         #[cfg(feature = "kubectl")]

@@ -6,7 +6,7 @@ use clap::Command;
 pub const GROUPS: [(&str, &[&str]); 10] = [
     ("Getting started", &["demo", "up", "down", "status", "console", "watch"]),
     ("Basic commands", &["get", "describe", "apply", "create", "delete", "run", "expose", "edit", "explain"]),
-    ("Deploying", &["rollout", "scale", "autoscale", "set", "image", "wait", "diff", "history", "rollback"]),
+    ("Deploying", &["rollout", "scale", "autoscale", "set", "image", "compose", "wait", "diff", "history", "rollback"]),
     (
         "Troubleshooting",
         &["why", "logs", "events", "top", "exec", "attach", "debug", "port-forward", "cp", "tree", "actors"],

@@ -46,10 +46,13 @@ pub fn parse(mut words: Vec<OsString>) -> Result<Cli, clap::Error> {
         match rewrite_flag(&error, &words) {
             Some((at, Some(switch))) => words[at] = switch.into(),
             Some((at, None)) => drop(words.remove(at)),
-            None if context(&error, ContextKind::InvalidSubcommand) == Some("compose") => {
-                return Err(compose_hint::error(&words));
+            None => {
+                let follows_compose =
+                    |verb: &&str| words.iter().take_while(|it| *it != *verb).any(|it| it == "compose");
+                let verb = context(&error, ContextKind::InvalidSubcommand).filter(follows_compose);
+                let hint = verb.map(compose_hint::error);
+                return Err(hint.unwrap_or_else(|| with_groups(error, &words)));
             }
-            None => return Err(with_groups(error, &words)),
         }
     }
 }
