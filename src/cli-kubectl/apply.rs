@@ -136,6 +136,11 @@ pub struct ApplyArgs {
     /// project that you apply at a terminal, that has `build` without `image`, or that renames a published service]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub progress: Option<bool>,
+
+    /// Mount a Compose file's relative paths, such as ./src, instead of copying them; needs a local cluster, and lasts
+    /// until the project is deleted
+    #[arg(long)]
+    pub mount_source: bool,
 }
 
 /// Runs the command.
@@ -152,7 +157,7 @@ pub async fn run(args: ApplyArgs, global: &Global) -> Result<(), CliError> {
     if args.prune && args.manifests.selector.is_empty() && !args.all {
         return Err(CliError::new("--prune requires a label selector (-l) or --all"));
     }
-    let (documents, outline) = args.manifests.documents_and_outline()?;
+    let (documents, outline) = args.manifests.documents_and_outline(args.mount_source, global).await?;
     if documents.is_empty() {
         return Err(args.manifests.empty("apply"));
     }

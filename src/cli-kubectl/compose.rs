@@ -7,8 +7,10 @@
 
 mod build;
 mod images;
+pub mod one_off;
 mod orphans;
 mod reruns;
+mod sources;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -21,7 +23,7 @@ use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::text::{self, name, query, str_at};
 use phalanx_cli_base::{CliError, Global};
 use phalanx_compose::live::{self, Dependency};
-use phalanx_compose::{Converted, PROJECT, SERVICE, Selection, Variables, digests, is_compose, upgrade};
+use phalanx_compose::{Converted, Options, PROJECT, SERVICE, Selection, Variables, digests, is_compose, upgrade};
 use phalanx_image::loaded::Listing;
 use serde_json::{Value, json};
 
@@ -74,7 +76,7 @@ pub async fn run(args: ConvertArgs, global: &Global) -> Result<(), CliError> {
         }
         sources.extend(found);
     }
-    let Converted { objects, builds, .. } = convert(&sources, environment, true)?.0;
+    let Converted { objects, builds, .. } = convert(&sources, environment, true, &Options::default())?.0;
     if !builds.is_empty() {
         warn("Warning: build takes effect only if the Compose file itself is applied with `phalanx apply`");
     }
@@ -107,9 +109,9 @@ fn own_environment() -> Variables {
 }
 
 /// Sorts the files that a command was given into manifests and one Compose project.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Inputs {
-    documents: Vec<Result<Document, ManifestError>>,
+    pub documents: Vec<Result<Document, ManifestError>>,
     project: Vec<Source>,
     /// The project's environment, if it is not that of this process.
     environment: Option<Variables>,
@@ -153,14 +155,14 @@ impl Inputs {
         Ok(())
     }
 
-    pub fn into_documents(mut self, warns: bool) -> Result<(Documents, Outline), CliError> {
+    pub fn into_documents(mut self, warns: bool, options: &Options) -> Result<(Documents, Outline), CliError> {
         let mut outline = Outline::default();
         if !self.project.is_empty() {
             // The invalid file may have been meant to override the project.
             if let Some(Err(error)) = self.documents.iter().find(|document| document.is_err()) {
                 return Err(CliError::new(error.clone()));
             }
-            let (converted, directory) = convert(&self.project, self.environment, warns)?;
+            let (converted, directory) = convert(&self.project, self.environment, warns, options)?;
             let place = Place { file: self.project[0].0.clone(), document: 0, line: 0 };
             outline.builds = converted.builds;
             outline.services.extend(converted.optional);
@@ -177,7 +179,12 @@ impl Inputs {
 }
 
 /// Converts a project, and returns its directory too.
-fn convert(sources: &[Source], environment: Option<Variables>, warns: bool) -> Result<(Converted, PathBuf), CliError> {
+fn convert(
+    sources: &[Source],
+    environment: Option<Variables>,
+    warns: bool,
+    options: &Options,
+) -> Result<(Converted, PathBuf), CliError> {
     let file = sources.first().map_or("-", |(file, _)| file);
     let absolute = std::path::absolute(file)?;
     let directory = absolute.parent().map_or_else(|| Ok(PathBuf::from("/")), Path::canonicalize)?;
@@ -190,7 +197,7 @@ fn convert(sources: &[Source], environment: Option<Variables>, warns: bool) -> R
     }
 
     let environment = environment.unwrap_or_else(own_environment);
-    let converted = phalanx_compose::convert(sources, &directory, &environment).map_err(CliError::new)?;
+    let converted = phalanx_compose::convert_with(sources, &directory, &environment, options).map_err(CliError::new)?;
     for warning in converted.warnings.iter().filter(|_| warns) {
         remark(&format!("Warning: {warning}"));
     }

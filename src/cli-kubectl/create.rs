@@ -84,7 +84,7 @@ pub async fn run(args: CreateArgs, global: &Global) -> Result<(), CliError> {
     if let Some(path) = &args.raw {
         return raw::send("POST", path, &args.manifests.files, global).await;
     }
-    let (documents, outline) = args.manifests.documents_and_outline()?;
+    let (documents, outline) = args.manifests.documents_and_outline(false, global).await?;
     if documents.is_empty() {
         return Err(args.manifests.empty("create"));
     }

@@ -143,7 +143,7 @@ pub async fn run(args: DeleteArgs, global: &Global) -> Result<(), CliError> {
         return raw::send("DELETE", path, &args.files, global).await;
     }
     let mut progress = Progress::start("Deleting");
-    let documents = args.files.documents_with(&args.selector)?;
+    let documents = args.files.live_documents(&args.selector, global).await?;
     let client = ApiClient::connect(global).await?;
     let resources = Resources::discover(&client).await?;
     let mut failed = false;

@@ -94,6 +94,9 @@ pub async fn run(args: ExecArgs, global: &Global) -> Result<(), CliError> {
     let wanted = Wanted { stdin: args.stdin, tty: session::terminal(args.tty, args.stdin) };
     let container = pod::container(&pod, &args.container, args.quiet)?;
     let path = session::path(&client.namespace, text::name(&pod), container, Some(&args.command), &wanted);
+    if !args.stdin && !args.quiet {
+        pod::warn_of_unread_input();
+    }
     session::interactive(&client, &path, &wanted).await
 }
 

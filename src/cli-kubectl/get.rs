@@ -140,7 +140,7 @@ pub async fn run(args: GetArgs, global: &Global) -> Result<(), CliError> {
         return copy(&client, path).await;
     }
     let resources = Resources::discover(&client).await?;
-    let targets = args.files.targets(&args.what, &resources, &mut client, global)?;
+    let targets = args.files.live_targets(&args.what, &resources, &mut client, global).await?;
     if let Some(moment) = &args.at {
         client = client.at(moment);
     }

@@ -30,7 +30,9 @@ pub fn compose(data: &[u8]) {
         return;
     }
     let root = report.root(&loaded.document);
-    let Ok((objects, _)) = project::objects(&root, &loaded, directory.path()) else { return };
+    let Ok((objects, _)) = project::objects(&root, &loaded, directory.path(), &crate::Options::default()) else {
+        return;
+    };
     root.warn_of_unread();
     assert!(objects.iter().all(|object| object["kind"].is_string() && object["metadata"]["name"].is_string()));
 }

@@ -32,11 +32,13 @@ mod merge;
 mod mounts;
 mod network;
 mod node_paths;
+pub mod one_off;
 mod project;
 #[cfg(test)]
 mod release_tests;
 mod select;
 mod shared_pod;
+pub mod sources;
 mod stack;
 #[cfg(test)]
 mod tests;
@@ -101,17 +103,43 @@ pub struct Converted {
     pub is_named: bool,
 }
 
+/// What a conversion depends on besides the files and variables.
+#[derive(Clone, Debug, Default)]
+pub struct Options {
+    /// How relative bind mounts are provided.
+    pub sources: sources::Sources,
+    /// The command for which the project is converted, if it is not applied.
+    pub one_off: Option<one_off::OneOff>,
+}
+
 /// Converts a project. `files` are the names and texts of its Compose files, of which later ones override earlier
 /// ones. Relative paths start at `directory`, which is absolute.
 ///
 /// # Errors
 /// A file is invalid or cannot be read, or a service cannot run as described.
 pub fn convert(files: &[(String, String)], directory: &Path, environment: &Variables) -> Result<Converted, Error> {
+    convert_with(files, directory, environment, &Options::default())
+}
+
+/// Like [`convert`], with options.
+///
+/// # Errors
+/// As for [`convert`], or the service of a one-off command does not exist.
+pub fn convert_with(
+    files: &[(String, String)],
+    directory: &Path,
+    environment: &Variables,
+    options: &Options,
+) -> Result<Converted, Error> {
     let names: Vec<&str> = files.iter().map(|(name, _)| name.as_str()).collect();
     let report = key::Report::new(names.join(", "));
-    let loaded = load::project(files, directory, environment, &report)?;
+    let mut loaded = load::project(files, directory, environment, &report)?;
+    if let Some(one_off) = &options.one_off {
+        one_off.prepare(&mut loaded, &names.join(", "))?;
+    }
+
     let root = report.root(&loaded.document);
-    let (objects, builds) = project::objects(&root, &loaded, directory)?;
+    let (objects, builds) = project::objects(&root, &loaded, directory, options)?;
     root.warn_of_unread();
     let optional = project::optional(&loaded.document);
     Ok(Converted { objects, builds, optional, warnings: report.into_warnings(), is_named: loaded.is_named })

@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use crate::copies::Tree;
 use crate::key::Key;
 use crate::project::{Project, Service, digest, name};
+use crate::sources::{self, Location, PLACEHOLDERS};
 use crate::{Error, PROJECT, node_paths, stack, workload};
 
 /// The prefix of an absolute path on this machine: it was relative in another file, or started with `$PWD`.
@@ -105,7 +106,9 @@ impl Mounts {
 
             let claim = volume["persistentVolumeClaim"]["claimName"].as_str();
             let template = claim.filter(|claim| self.templates.contains_key(*claim));
-            let node_path = volume["hostPath"]["path"].as_str().filter(|path| node_paths::holds_data(path));
+            let is_source = volume["hostPath"].is_object() && local(project, wanted).is_some();
+            let node_path =
+                volume["hostPath"]["path"].as_str().filter(|path| !is_source && node_paths::holds_data(path));
             self.has_state |= template.is_some() || !wanted.read_only && (claim.is_some() || node_path.is_some());
             if let Some(path) = node_path {
                 *self.node_paths.entry(path.to_owned()).or_default() |= !wanted.read_only;
@@ -114,7 +117,9 @@ impl Mounts {
             // A pod must list a claim only once.
             let known = self.volumes.iter().find(|(_, known)| claim.is_some() && **known == volume);
             let short = name(target.rsplit('/').next().unwrap_or_default());
-            let new = || format!("{short}-{}", &digest(&format!("{guest}{target}"))[..6]);
+            let place = format!("{guest}{target}");
+            let new =
+                || if is_source { sources::volume_name(&place) } else { format!("{short}-{}", &digest(&place)[..6]) };
             let id = template.or(known.map(|(id, _)| id.as_str())).map_or_else(new, str::to_owned);
             if wanted.kind == "volume" && wanted.is_filled && !wanted.read_only && volume.get("nfs").is_none() {
                 self.filled.insert(id.clone());
@@ -137,7 +142,7 @@ impl Mounts {
         if wanted.source.is_empty() {
             // Each replica has its own anonymous volume. Compose keeps it across updates, and Swarm does not.
             return match workload::replicas(&service.key)? {
-                Some(0 | 1) => {
+                Some(0 | 1) if !project.is_one_off => {
                     let id = format!("{}-{}{target}", project.name, name(service.written));
                     self.claim(project, service, wanted, &id, None)
                 }
@@ -227,23 +232,43 @@ impl Mounts {
         let shown = shown.display().to_string();
         let failed = |why: io::Error| {
             key.error(format!(
-                "cannot copy {shown} to the cluster: {why}; put the files into the image, or use a named volume or \
-                 an absolute path on the node"
+                "cannot copy {shown} to the cluster: {why}; in a local cluster, add --mount-source; otherwise put \
+                 the files into the image, or use a named volume or an absolute path on the node"
             ))
         };
-        let mut tree =
-            if path.try_exists().map_err(failed)? { Tree::read(&path).map_err(failed)? } else { Tree::default() };
-        let files = &tree.files;
-        if files.iter().all(|file| [".gitkeep", ".keep", ".gitignore"].contains(&file.path.as_str())) {
-            let is_file =
-                Path::new(mount["mountPath"].as_str().unwrap_or_default()).extension().is_some_and(|of| of != "d");
-            let written = written(project)?;
-            let is_refused = key.get("bind").get("create_host_path").flag()? == Some(false);
-            let is_written = written.contains(&path);
-            // Docker would create a directory in place of a missing file too, which no program can use.
-            if !path.exists() && (is_file && path.extension().is_some() || is_refused && !is_written) {
-                return Err(key.error(format!("{shown} does not exist")));
+
+        let is_file =
+            Path::new(mount["mountPath"].as_str().unwrap_or_default()).extension().is_some_and(|of| of != "d");
+        let written = written(project)?;
+        let is_refused = key.get("bind").get("create_host_path").flag()? == Some(false);
+        let is_written = written.contains(&path);
+        let exists = path.try_exists().map_err(failed)?;
+        // Docker would create a directory in place of a missing file too, which no program can use.
+        if !exists && (is_file && path.extension().is_some() || is_refused && !is_written) {
+            return Err(key.error(format!("{shown} does not exist")));
+        }
+
+        let id = if source.starts_with('~') { source } else { &shown };
+        let id = format!("{}-{}-{}", project.name, name(id), &digest(id)[..6]);
+        match sources::locate(project, service, &path, &mount["mountPath"], &name(&id)) {
+            Location::Claim => {
+                key.warn(format!(
+                    "the container keeps the volume that took the place of {shown}, and does not see the directory; \
+                     to change that, fetch its files with `phalanx cp`, then delete the service and pvc/{}",
+                    name(&id)
+                ));
+                return self.claim(project, service, wanted, &id, None);
             }
+            Location::Mounted { has_state } => {
+                self.has_state |= has_state && !wanted.read_only;
+                return Ok(sources::volume(&path));
+            }
+            Location::Copied => {}
+        }
+
+        let mut tree = if exists { Tree::read(&path).map_err(failed)? } else { Tree::default() };
+        let files = &tree.files;
+        if files.iter().all(|file| PLACEHOLDERS.contains(&file.path.as_str())) {
             if !path.exists() && !is_written {
                 key.warn(format!("{shown} does not exist, so the container sees an empty directory"));
                 return Ok(json!({"emptyDir": {}}));
@@ -257,13 +282,14 @@ impl Mounts {
                     inner.display()
                 ));
             }
-            key.warn(format!("{shown} is missing or empty, so a volume in the cluster takes its place"));
-            let id = if source.starts_with('~') { source } else { &shown };
-            let id = format!("{}-{}-{}", project.name, name(id), &digest(id)[..6]);
+            key.warn(format!(
+                "{shown} is missing or empty, so a volume in the cluster takes its place; fetch its files with \
+                 `phalanx cp`, or create the project with --mount-source in a local cluster"
+            ));
             return self.claim(project, service, wanted, &id, None);
         }
         if !wanted.read_only {
-            let remedy = "use a named volume or an absolute path on the node";
+            let remedy = "use a named volume or an absolute path on the node, or --mount-source in a local cluster";
             if files.iter().any(|file| file.content.starts_with(b"SQLite format 3\0")) {
                 return Err(key.error(format!("{shown} has a database, and a copy would be read-only; {remedy}")));
             }

@@ -10,7 +10,8 @@ use serde_json::{Value, json};
 use crate::key::Key;
 use crate::load::Loaded;
 use crate::mounts::Mounts;
-use crate::{Build, Error, PROJECT, SERVICE, Variables, builds, network, node_paths, shared_pod, workload};
+use crate::sources::{self, Sources};
+use crate::{Build, Error, Options, PROJECT, SERVICE, Variables, builds, network, node_paths, shared_pod, workload};
 
 /// The longest name. A label has 63 characters, and controllers append up to 11 to a workload's name.
 const NAME_MAX: usize = 52;
@@ -22,6 +23,9 @@ pub(crate) struct Project<'a> {
     pub root: Key<'a>,
     pub directory: &'a Path,
     pub variables: &'a Variables,
+    pub sources: Sources,
+    /// Whether it is converted for `compose run`, whose anonymous volumes are new, as with Docker.
+    pub is_one_off: bool,
     /// The services that run, each after its dependencies.
     pub services: Vec<Service<'a>>,
     /// The paths on this machine that some service mounts writable, once they are needed.
@@ -74,6 +78,7 @@ pub(crate) fn objects<'a>(
     root: &Key<'a>,
     loaded: &'a Loaded,
     directory: &'a Path,
+    options: &Options,
 ) -> Result<(Vec<Value>, Vec<Build>), Error> {
     root.get("version");
     root.get("name").text()?;
@@ -83,6 +88,8 @@ pub(crate) fn objects<'a>(
         root: root.clone(),
         directory,
         variables: &loaded.variables,
+        sources: options.sources.of_project(&name(&loaded.name), root),
+        is_one_off: options.one_off.is_some(),
         services,
         written: OnceCell::new(),
     };
@@ -107,8 +114,11 @@ pub(crate) fn objects<'a>(
         objects.extend(own);
     }
 
+    objects.iter_mut().for_each(sources::keep_single_writer);
+
     let mut builds = Vec::new();
     for service in project.services.iter().flat_map(Service::members) {
+        sources::warn_of_watch(service);
         builds.extend(builds::of(&project, service)?);
     }
     Ok((objects, builds))

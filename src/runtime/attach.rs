@@ -19,6 +19,9 @@ use tokio_util::codec::{Decoder, Encoder};
 pub use client::{SESSION_LOST, session};
 pub use fanout::{CLIENT_WAITING_BYTES_MAX, Fanout, STDIN_WAITING_BYTES_MAX, Stdin};
 
+/// With this variable and `stdinOnce`, the `oci` runtime holds back a container's output and exit until a client has
+/// attached, and never drops that client for being slow.
+pub const AWAIT_ATTACH: &str = "PHALANX_AWAIT_ATTACH";
 /// Longest payload of a frame.
 pub const FRAME_BYTES_MAX: usize = 64 * 1024;
 const HEAD_BYTES: usize = 5;

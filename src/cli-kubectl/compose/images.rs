@@ -132,7 +132,7 @@ fn without_listing(old: &Intent, new: &Intent, built: &[String]) -> Loaded {
 }
 
 /// Reads the loaded images. There are none for a user who may not list them, or on another kind of server.
-async fn listing(client: &ApiClient) -> Result<Listing, CliError> {
+pub(super) async fn listing(client: &ApiClient) -> Result<Listing, CliError> {
     match client.get(PATH).await {
         Ok(listing) => Ok(serde_json::from_value(listing).unwrap_or_default()),
         Err(CliError::Server { code: 403..=405, .. }) => Ok(Listing::default()),

@@ -61,7 +61,7 @@ pub async fn run(args: DescribeArgs, global: &Global) -> Result<(), CliError> {
     let progress = Progress::start("Querying the server");
     let mut client = ApiClient::connect(global).await?;
     let resources = Resources::discover(&client).await?;
-    let targets = args.files.targets(&args.what, &resources, &mut client, global)?;
+    let targets = args.files.live_targets(&args.what, &resources, &mut client, global).await?;
     let wanted = selector(&args.selector)?;
     let mut pages = Vec::new();
     let mut failed = false;

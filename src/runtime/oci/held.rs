@@ -16,6 +16,7 @@ use rustix::io::ioctl_fionread;
 
 use super::cgroup::Cgroup;
 use super::wire::{self, Answer, Main};
+use crate::attach::AWAIT_ATTACH;
 use crate::container_log::{Lines, LogFile, Rotation, Stream, record_time};
 use crate::{ContainerSpec, ExitStatus, terminal};
 
@@ -54,6 +55,8 @@ pub struct Held {
     pub killed_at: Option<Instant>,
     /// The end of its grace period, once the shim itself has asked it to stop.
     pub stops_by: Option<Instant>,
+    /// Whether a client has ever attached.
+    pub was_attached: bool,
     log: LogFile,
     records: Vec<u8>,
 }
@@ -117,6 +120,7 @@ impl Held {
             dropped: Vec::new(),
             killed_at: None,
             stops_by: None,
+            was_attached: false,
             records: Vec::new(),
         }
     }
@@ -130,7 +134,18 @@ impl Held {
 
     /// Whether the output must not be read until a client has caught up.
     pub fn is_paused(&self) -> bool {
-        self.followers.iter().filter_map(|follower| follower.behind_since).any(|since| since.elapsed() < STALL_TIMEOUT)
+        let mut behind = self.followers.iter().filter_map(|follower| follower.behind_since);
+        self.awaits_client() || behind.any(|since| since.elapsed() < STALL_TIMEOUT || self.is_for_client())
+    }
+
+    /// Whether the output and the exit are held back for the first client. A failed start has neither.
+    pub fn awaits_client(&self) -> bool {
+        let has_failed = matches!(&self.phase, Phase::Ending { exit, .. } if exit.reason.is_some());
+        self.is_for_client() && !self.was_attached && self.killed_at.is_none() && !has_failed
+    }
+
+    fn is_for_client(&self) -> bool {
+        self.spec.stdin_once && self.spec.env.iter().any(|(name, _)| name == AWAIT_ATTACH)
     }
 
     /// Receives the main process's terminal, which was sent before the process became ready.

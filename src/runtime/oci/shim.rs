@@ -591,7 +591,7 @@ impl Shim {
             let in_time = since.elapsed() < LEFTOVERS_TIMEOUT;
             // Check this first; see `end_group`.
             let made = creation_lock::is_idle(dir);
-            if (held.group.kill() || !made) && in_time {
+            if (held.group.kill() || !made) && in_time || held.awaits_client() {
                 continue;
             }
             held.drain(buffer);
@@ -678,11 +678,12 @@ impl Shim {
     }
 
     fn attach(&mut self, client: u64, dir: &Path, files: Vec<OwnedFd>) -> io::Result<Option<OwnedFd>> {
-        let running = self.containers.get_mut(dir).filter(|held| held.main_pid().is_some());
+        let running = self.containers.get_mut(dir).filter(|held| held.main_pid().is_some() || held.awaits_client());
         let held = running.ok_or_else(|| io::Error::other("the container is not running"))?;
         let mut files = files.into_iter().map(|file| nonblocking(file).map(File::from));
         let (stdout, stderr) = (files.next().transpose()?, files.next().transpose()?);
         held.followers.push(Follower { client, stdout, stderr, behind_since: None });
+        held.was_attached = true;
         if held.spec.stdin_once && !held.spec.tty {
             return Ok(held.input.take());
         }
