@@ -9,6 +9,7 @@
 //! Must never decide whether a container runs. Called before each container start, and by the Pod actor at the end.
 mod docker;
 mod host;
+mod image_volumes;
 mod limits;
 #[cfg(feature = "containers")]
 mod pull;
@@ -21,7 +22,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
-use k8s_openapi::api::core::v1::{Container, Pod};
+use k8s_openapi::api::core::v1::{Container, Pod, VolumeMountStatus};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -157,6 +158,8 @@ pub(crate) struct Base {
     devices: tokio::sync::Mutex<Option<Arc<Devices>>>,
     /// The image that each container was started from, by name. This is the `imageID` in its status.
     images: Mutex<HashMap<String, String>>,
+    /// The `VOLUME` paths that no mount of a Compose pod covers, by container name.
+    image_volumes: Mutex<HashMap<String, Vec<VolumeMountStatus>>>,
     /// The volume's image that a container could not get at its last attempt, by container name.
     missing_volume_images: Mutex<HashMap<String, String>>,
     /// The images for the starts after a pause, each with its name in the spec, by container name.
@@ -174,6 +177,7 @@ impl Base {
             volumes: tokio::sync::Mutex::default(),
             devices: tokio::sync::Mutex::default(),
             images: Mutex::default(),
+            image_volumes: Mutex::default(),
             missing_volume_images: Mutex::default(),
             reserved_images: Mutex::default(),
             renewal: Renewal::new(dir.join(".new-sandbox")),
@@ -318,6 +322,8 @@ impl Base {
         if let Some(user) = docker::user(&self.pod, has_own_images(runtime))? {
             user.clone_into(&mut isolation.user.image);
         }
+        let mut filled = self.keep_image_volumes(&container.name, &mut isolation, runtime).await?;
+        filled.extend(docker::filled_mounts(&self.pod, container));
         spec.isolation = Some(isolation);
         (spec.command, spec.args, spec.env) = (start.command, start.args, env);
         spec.working_dir = Some(start.working_dir);
@@ -327,7 +333,7 @@ impl Base {
             spec.image.clone_from(&image.digest);
         }
         self.images.lock().insert(container.name.clone(), image.id.clone());
-        let (dir, filled) = (spec.dir.clone(), docker::filled_mounts(&self.pod, container));
+        let dir = spec.dir.clone();
         let kept = phalanx_sys::spawn_blocking(move || {
             std::fs::create_dir_all(&dir).map_err(RuntimeError::io("cannot create", &dir))?;
             if !filled.is_empty() {
