@@ -7,8 +7,8 @@
 //! The document is read through `key::Key`, which records what was read. Every other key gets a warning, so none is
 //! dropped silently. The same input gives the same objects.
 //!
-//! Must never contact a cluster. What depends on one is in [`live`], [`digests`] and [`upgrade`], as pure decisions for
-//! the command that applies.
+//! Must never contact a cluster. What depends on one is in [`live`], [`digests`], [`image_volumes`] and [`upgrade`], as
+//! pure decisions for the command that applies.
 #![forbid(unsafe_code)]
 
 pub mod addresses;
@@ -20,6 +20,9 @@ pub mod digests;
 #[doc(hidden)]
 pub mod fuzzing;
 mod handover;
+#[cfg(test)]
+mod image_volume_tests;
+pub mod image_volumes;
 mod key;
 mod layer;
 pub mod live;

@@ -24,7 +24,7 @@ const DIRECTORY: &str = "files";
 /// The volume that stands for a copy's empty directories.
 const EMPTY: &str = "empty-directory";
 /// The size of a claim without `x-size`.
-const CLAIM_SIZE: &str = "10Gi";
+pub(crate) const CLAIM_SIZE: &str = "10Gi";
 
 /// What a service mounts.
 #[derive(Default)]

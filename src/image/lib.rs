@@ -26,6 +26,7 @@ pub mod cleanup;
 mod clients;
 pub mod configuration;
 mod credentials;
+pub mod declared;
 mod external_policy;
 mod failure;
 #[cfg(test)]

@@ -1,0 +1,90 @@
+//! Tests of the claims for an image's `VOLUME`.
+
+use serde_json::Value;
+
+use crate::image_volumes::{Volume, claimed_by, mount, plan};
+use crate::tests::web;
+
+const CHANGED: &str = "environment: {A: b}";
+const ROLLBACK: &str = "deploy: {update_config: {failure_action: rollback}}";
+
+/// The workload and the warnings for a service with these keys, whose image declares `paths`.
+fn applied(keys: &str, live: Option<&Value>, paths: &[&str]) -> (Value, String) {
+    let mut workload = web(keys).unwrap().last().clone();
+    let declared = paths.iter().map(|path| Volume { container: "web".to_owned(), path: (*path).to_owned() });
+
+    let plan = plan(&workload, live, &declared.collect());
+    mount(&mut workload, &plan.claimed);
+    mount(&mut workload, &plan.claimed);
+    (workload, plan.warnings.join("\n"))
+}
+
+fn claimed(workload: &Value) -> Vec<String> {
+    claimed_by(workload).into_iter().map(|volume| volume.path).collect()
+}
+
+#[test]
+fn each_replica_gets_a_filled_claim_and_scaling_keeps_the_pods() {
+    let (one, warnings) = applied("restart: always, hostname: mq", None, &["/data"]);
+    assert_eq!(one["kind"], "StatefulSet");
+    assert_eq!(warnings, "");
+
+    let template = &one["spec"]["template"];
+    let claims = one["spec"]["volumeClaimTemplates"].as_array().unwrap();
+    assert_eq!(claims.len(), 1);
+    assert_eq!(claims[0]["metadata"]["name"], template["metadata"]["annotations"]["phalanx.dev/fill-volumes"]);
+    assert_eq!(template["spec"]["hostnameOverride"], "mq");
+
+    let (three, _) = applied("restart: always, hostname: mq, scale: 3", Some(&one), &["/data"]);
+    assert_eq!(three["spec"]["replicas"], 3);
+    assert_eq!(three["spec"]["template"], *template);
+}
+
+#[test]
+fn a_path_at_or_below_a_mount_gets_no_claim() {
+    let paths = ["/a", "/a/b", "/ab", "/ab/c", "/cache"];
+    let (workload, _) = applied("volumes: ['data:/a'], tmpfs: /cache", None, &paths);
+    assert_eq!(claimed(&workload), ["/ab"]);
+}
+
+#[test]
+fn a_claim_stays_until_the_file_mounts_its_path() {
+    let (live, _) = applied("", None, &["/data"]);
+    assert_eq!(applied("", Some(&live), &[]), (live.clone(), String::new()));
+    assert_eq!(claimed(&applied(CHANGED, Some(&live), &["/data/below"]).0), ["/data"]);
+
+    let (workload, warnings) = applied("tmpfs: /data", Some(&live), &["/data"]);
+    assert_eq!(workload["kind"], "Deployment");
+    assert!(warnings.contains("no longer mounts"), "{warnings}");
+}
+
+#[test]
+fn a_running_service_gets_its_claim_only_with_a_change() {
+    let (live, _) = applied("", None, &[]);
+
+    let (same, warnings) = applied("", Some(&live), &["/data"]);
+    assert_eq!(same, live);
+    assert!(warnings.contains("phalanx cp"), "{warnings}");
+
+    let (changed, warnings) = applied(CHANGED, Some(&live), &["/data"]);
+    assert_eq!(claimed(&changed), ["/data"]);
+    assert!(warnings.contains("does not have the data"), "{warnings}");
+}
+
+#[test]
+fn jobs_and_global_and_start_first_services_keep_their_kind() {
+    for deploy in ["mode: replicated-job", "mode: global", "update_config: {order: start-first}"] {
+        let keys = format!("deploy: {{{deploy}}}");
+        let (workload, warnings) = applied(&keys, None, &["/data"]);
+        assert_eq!(workload, applied(&keys, None, &[]).0);
+        assert_eq!(warnings.is_empty(), workload["kind"] == "Job");
+    }
+}
+
+#[test]
+fn rollback_allows_a_claim_unless_that_removes_the_pods_to_return_to() {
+    assert_eq!(claimed(&applied(ROLLBACK, None, &["/data"]).0), ["/data"]);
+
+    let (live, _) = applied(ROLLBACK, None, &[]);
+    assert_eq!(applied(&format!("{ROLLBACK}, {CHANGED}"), Some(&live), &["/data"]).0["kind"], "Deployment");
+}
