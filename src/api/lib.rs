@@ -31,6 +31,8 @@ pub mod flowcontrol;
 #[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]
 pub mod fuzzing;
+#[doc(hidden)]
+pub mod image_volumes;
 pub mod ingress;
 mod json;
 pub mod kinds;

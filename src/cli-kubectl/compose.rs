@@ -11,6 +11,7 @@ pub mod one_off;
 mod orphans;
 mod reruns;
 mod sources;
+mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -232,6 +233,7 @@ pub(crate) struct Projects {
     listing: Listing,
     /// The digests that each workload records, by its path.
     digests: BTreeMap<String, digests::Loaded>,
+    claims: volumes::Claims,
 }
 
 impl Projects {
@@ -246,7 +248,7 @@ impl Projects {
         global: &Global,
     ) -> Result<Self, CliError> {
         let is_whole = documents.iter().flatten().any(|document| document.place.is_compose());
-        let mut all = Self { is_whole, ..Self::default() };
+        let mut all = Self { is_whole, claims: volumes::Claims::new(resources), ..Self::default() };
         let mut projects = BTreeSet::new();
         for document in documents.iter().flatten() {
             let Some(project) = live::project(&document.object) else { continue };
@@ -426,6 +428,7 @@ impl Projects {
         if let Some(loaded) = self.digests.get(&intent.path()) {
             digests::record(&mut intent.object, loaded);
         }
+        self.claims.mount(&mut intent);
 
         let own = self.live.iter().filter(|old| old.namespace == intent.namespace).map(|old| &old.object);
         let own: Vec<&Value> = own.filter(|old| live::project(old) == live::project(&intent.object)).collect();

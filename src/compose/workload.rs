@@ -16,7 +16,7 @@ pub(crate) const COMPLETED: &str = "service_completed_successfully";
 /// The label of pods that must share a node because of their volumes.
 const GROUP: &str = "phalanx.dev/compose-volumes";
 /// Pod annotations that the node implements.
-const FILL_VOLUMES: &str = "phalanx.dev/fill-volumes";
+pub(crate) const FILL_VOLUMES: &str = "phalanx.dev/fill-volumes";
 const USER: &str = "phalanx.dev/user";
 pub(crate) const MAY_COMPLETE: &str = "phalanx.dev/may-complete";
 const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
@@ -117,6 +117,8 @@ pub(crate) fn objects(
             let pause = update.get("delay").seconds()?.filter(|seconds| *seconds > 0);
             let deadline = pause.map(|seconds| seconds.saturating_add(600));
             let mut spec = json!({"replicas": count, "selector": selector, "strategy": strategy});
+            // This is the default. `image_volumes` tells by it that the file asks for the order, not only a rollback.
+            spec["strategy"]["type"] = (order == Some(1)).then_some("RollingUpdate").into();
             (spec["minReadySeconds"], spec["progressDeadlineSeconds"]) = (pause.into(), deadline.into());
             (Kind::Deployment, spec)
         }

@@ -8,6 +8,7 @@
 //! DELETE ?unused=NAME            the same, but 0.1.11, which checks only pods, rejects it
 //! DELETE ?prune=SECONDS          removes the unused names with this minimum age; `dryRun` only lists them
 //! GET ?references                lists the image names in all objects
+//! GET ?volumes=NAME              lists an image's `VOLUME` paths; `registry` may ask its registry, and needs `post`
 //! ```
 //! Allowed for administrators, and by roles that name the path. A loaded image replaces that name for all namespaces.
 //! Only a user who may list everything learns which objects use an image.
@@ -51,6 +52,8 @@ pub enum ImageRequest {
     Prune { age_min: Duration, is_dry_run: bool },
     /// Lists the image names in all objects.
     References,
+    /// Lists the paths that an image declares as a `VOLUME`.
+    Volumes { name: String, asks_registry: bool },
 }
 
 pub async fn answer(State(gate): State<Arc<Gate>>, Extension(peer): Extension<Peer>, request: Request) -> Response {
@@ -61,10 +64,16 @@ pub async fn answer(State(gate): State<Arc<Gate>>, Extension(peer): Extension<Pe
         }
         let verb = head.method.as_str().to_ascii_lowercase();
         let audited = head.uri.query().filter(|_| verb == "delete");
-        let _permit = allowed_with_query(&gate, &peer, &head.headers, &verb, PATH, audited).await?;
         let query = Query::parse(head.uri.query());
+        // The server then connects to a host of the user's choice, which the right to list must not allow.
+        let asks_registry = verb == "get" && query.flag("registry");
+        let needed = if asks_registry { "post" } else { verb.as_str() };
+        let _permit = allowed_with_query(&gate, &peer, &head.headers, needed, PATH, audited).await?;
         let (upload, name) = (query.text("upload").to_owned(), query.text("name").to_owned());
         let request = match verb.as_str() {
+            "get" if asks_registry || query.has("volumes") => {
+                ImageRequest::Volumes { name: query.text("volumes").to_owned(), asks_registry }
+            }
             "get" if query.has("references") => {
                 may_list_everything(&gate, &peer, &head.headers).await?;
                 ImageRequest::References

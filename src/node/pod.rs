@@ -531,7 +531,7 @@ impl PodActor {
             true => last_pod_status,
             false => pod_status,
         };
-        let status = make(&Facts {
+        let mut status = make(&Facts {
             pod,
             init: &views(&self.init, count(spec.and_then(|spec| spec.init_containers.as_ref()))),
             containers: &views(&self.containers, count(spec.map(|spec| &spec.containers))),
@@ -545,6 +545,7 @@ impl PodActor {
             previous: self.status.as_ref(),
             now: Timestamp::now(),
         });
+        Base::report_image_volumes(self.setup.base().as_deref(), &mut status, self.status.as_ref());
         self.with_shared(status, assignment)
     }
 }

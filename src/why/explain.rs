@@ -9,8 +9,8 @@ use serde_json::Value;
 use crate::facts::{Facts, Finding, Told, condition, named};
 use crate::text::{counted, quoted, str_at};
 use crate::{
-    actors, autoscaler, completion, conditions, container, disk_space, ending, history, ingress, limits, node, pod,
-    ports, rollback, schedule, service, storage, volume_data, webhook, workload,
+    actors, autoscaler, completion, conditions, container, disk_space, ending, history, image_volumes, ingress, limits,
+    node, pod, ports, rollback, schedule, service, storage, volume_data, webhook, workload,
 };
 
 /// Returns all findings, the object's own first. The result is empty for a healthy object.
@@ -51,6 +51,9 @@ pub fn explain(facts: &Facts) -> Vec<Told> {
         let told = |finding| Told { objects: vec![named(object)], finding };
         all.extend(conditions::findings(object).into_iter().map(told));
     }
+    all.extend(
+        image_volumes::findings(facts).into_iter().map(|finding| Told { objects: vec![named(object)], finding }),
+    );
     all.extend(facts.inside.iter().cloned());
     all
 }

@@ -31,6 +31,7 @@ mod explain;
 mod facts;
 mod gather;
 mod history;
+mod image_volumes;
 mod ingress;
 mod last_words;
 mod limits;

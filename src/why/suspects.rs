@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::facts::{Facts, Role, Told, condition, flag, named, stated};
 use crate::text::{self, int_at, list_at, parse_time, str_at};
-use crate::{conditions, container, disk_space, node, pod, ports, service, storage, volume_data};
+use crate::{conditions, container, disk_space, image_volumes, node, pod, ports, service, storage, volume_data};
 
 /// How long a pod that reports no error may take to become ready.
 const START_MAX: SignedDuration = SignedDuration::from_secs(60);
@@ -70,6 +70,7 @@ pub fn among(objects: &[Value], now: Timestamp) -> Vec<&Value> {
     let may_hide_problem = |object: &&Value| match str_at(object, "/kind") {
         "Service" => service::forwards_ports(object),
         "Ingress" | "CronJob" => true,
+        "Pod" if !image_volumes::of_pod(object).is_empty() => true,
         "Pod" => (ports::host_ports(object).next().is_some() || is_named(object)) && pod::is_well(object),
         _ => meta::annotation(object, AUTO_ROLLBACK).is_some(),
     };

@@ -85,6 +85,13 @@ fn a_loaded_image_reaches_a_new_node_after_its_server_is_lost() {
     }
     world.wait_for("the role", |world| !image(world, 0, &["ls", "--as=ci"]).contains("Forbidden"));
 
+    // The right to list does not let a user send the server to a registry.
+    for (user, more, is_allowed) in [("ci", "", true), ("ci", "&registry=true", false), ("jane", "", false)] {
+        let path = format!("/phalanx/v1/images?volumes=nightly:1{more}");
+        let output = world.run(0, &["get", "--raw", &path, "--as", user]);
+        assert_eq!(output.status.success(), is_allowed, "{user} {path}: {output:?}");
+    }
+
     let store = format!("--store={}/images", world.node_dir(0).display());
     let of_agent = format!("--store={}/images", world.node_dir(3).display());
     for (args, expected) in [

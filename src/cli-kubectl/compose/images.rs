@@ -13,7 +13,7 @@ use phalanx_image::full_name;
 use phalanx_image::loaded::Listing;
 use serde_json::Value;
 
-use super::{Projects, build, is_same, list};
+use super::{Projects, build, list};
 use crate::manifest::{DryRun, Intent};
 
 /// How long a node may take to notice a loaded image, and to copy it too.
@@ -47,6 +47,7 @@ impl Projects {
             let chosen = self.choose_digests(client, new, &built).await?;
             self.digests.insert(new.path(), chosen);
         }
+        self.resolve_volumes(client).await;
         if !self.listing.is_local {
             self.warn_of_localhost();
         }
@@ -72,7 +73,7 @@ impl Projects {
     }
 
     async fn choose_digests(&self, client: &ApiClient, new: &Intent, built: &[String]) -> Result<Loaded, CliError> {
-        let old = self.live.iter().find(|old| is_same(old, new));
+        let old = self.present_workload(new);
         if !self.listing.keeps_digests {
             return Ok(old.map(|old| without_listing(old, new, built)).unwrap_or_default());
         }

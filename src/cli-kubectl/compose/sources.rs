@@ -8,7 +8,7 @@ use phalanx_compose::{Options, PROJECT, sources};
 use phalanx_sys::percent;
 use serde_json::Value;
 
-use super::{Inputs, Outline, list};
+use super::{Inputs, Outline, list, volumes};
 use crate::manifest::Documents;
 
 /// The API paths and kinds of the objects that show where a project's data is.
@@ -47,12 +47,12 @@ impl Inputs {
         if !self.project.is_empty() {
             self.read_cluster(&mut options, global).await?;
             if let Ok((documents, _)) = self.clone().into_documents(false, &options) {
-                return Ok(documents);
+                return Ok(volumes::as_in_cluster(documents, &options.sources.live));
             }
             // Files that cannot be copied are no obstacle here.
             options.sources.are_mounted = true;
         }
-        Ok(self.into_documents(false, &options)?.0)
+        Ok(volumes::as_in_cluster(self.into_documents(false, &options)?.0, &options.sources.live))
     }
 
     /// Adds the live objects to `options`. If there is no cluster, an error in the files is reported first.

@@ -16,6 +16,7 @@
 //!
 //! Must never follow a symlink that a container created, or keep a pod from running because the control plane is
 //! unreachable.
+mod anonymous;
 mod atomic;
 mod block;
 pub mod csi;
@@ -283,7 +284,7 @@ impl Volumes {
             let path = self.places.disk.join(uid_of(pod)).join(&volume.name);
             Some((volume.name.clone(), tree::usage(&path).ok()?))
         };
-        on_disk.filter_map(used).collect()
+        on_disk.filter_map(used).chain(self.anonymous_usage(uid_of(pod))).collect()
     }
 
     /// The directories and devices of a pod's claims. Omits those that the control plane does not return quickly.

@@ -23,6 +23,7 @@ use k8s_openapi::api::core::v1::Node;
 use phalanx_actors::ChildSpec;
 use phalanx_api::Status;
 use phalanx_gateway::ImageRequest;
+use phalanx_image::declared::Declared;
 use phalanx_image::loaded::{Listing, is_replaced};
 use phalanx_image::peers::{Catalog, Held};
 use phalanx_image::references::References;
@@ -263,6 +264,10 @@ impl Loader {
             ImageRequest::References => {
                 let references = self.references().await?;
                 Ok(json!({"cluster_id": self.cluster_id, "references": references}))
+            }
+            ImageRequest::Volumes { name, asks_registry } => {
+                let volumes = self.images()?.declared_volumes(&name, asks_registry).await?;
+                Ok(json!(Declared { volumes: Some(volumes) }))
             }
             _ => Err("this server does not know the request".into()),
         }
