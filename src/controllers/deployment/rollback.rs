@@ -7,6 +7,7 @@
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{DeploymentStatus, ReplicaSet};
 use k8s_openapi::api::core::v1::Pod;
+use phalanx_api::release::Change;
 
 use super::core::Pass;
 use super::rollout::{desired, has_default_budget, max_surge, replicas};
@@ -18,7 +19,7 @@ use super::template::{HASH_LABEL, annotate, revision};
 use crate::ownership::is_controlled_by;
 use crate::pods;
 use crate::revisions::probation::{PERIOD, Probation, min_ready_seconds, was_complete};
-use crate::revisions::rollback::{Rollback, is_wanted};
+use crate::revisions::rollback::{Rollback, in_release, is_wanted};
 
 /// The annotation of a ReplicaSet or a ControllerRevision that was rolled out, and did not crash.
 pub const COMPLETE: &str = "phalanx.dev/complete";
@@ -26,6 +27,8 @@ pub const COMPLETE: &str = "phalanx.dev/complete";
 pub const ROLLED_BACK: &str = "RolledBack";
 /// The reason of that condition after a crash.
 const CRASHED: &str = "RestartIntensityExceeded";
+/// Its reason after the failure of a project's release.
+const RELEASE_FAILED: &str = "ReleaseFailed";
 
 impl Pass<'_> {
     /// Marks the sets that have proven themselves according to the stored status.
@@ -85,6 +88,12 @@ impl Pass<'_> {
     /// Decides on a rollback from the status after this pass, and records the decision there. If it is too early to
     /// decide, returns when to try again.
     pub(super) fn roll_back(&self, status: &mut DeploymentStatus) -> (Option<Rollback>, Option<Timestamp>) {
+        if let Some(change) = in_release(&self.deployment.metadata) {
+            self.show_verdict(change, status);
+            let ends = self.unproven().and_then(|new| probation_ends(status, new));
+            return (None, ends.filter(|end| *end > self.now));
+        }
+
         let Some(new) = self.unproven() else { return (None, None) };
         remove_condition(status, ROLLED_BACK);
 
@@ -131,6 +140,16 @@ impl Pass<'_> {
         }
 
         (Some(Rollback { template, message }), None)
+    }
+
+    /// Reports the rollback of a whole release like the Deployment's own.
+    fn show_verdict(&self, change: Change, status: &mut DeploymentStatus) {
+        let Change::Returned(report) = change else { return remove_condition(status, ROLLED_BACK) };
+
+        if condition(status, ROLLED_BACK).is_none() {
+            set_condition(status, PROGRESSING, "False", TIMED_OUT, report.clone(), self.now);
+            set_condition(status, ROLLED_BACK, "True", RELEASE_FAILED, report, self.now);
+        }
     }
 
     /// Whether an old set was rolled out when the next revision followed it.

@@ -21,7 +21,7 @@ pub const DESIRED_REPLICAS: &str = "deployment.kubernetes.io/desired-replicas";
 pub const MAX_REPLICAS: &str = "deployment.kubernetes.io/max-replicas";
 
 /// The annotations of a Deployment that are not copied to its ReplicaSets.
-const OWN_ANNOTATIONS: [&str; 9] = [
+const OWN_ANNOTATIONS: [&str; 10] = [
     "kubectl.kubernetes.io/last-applied-configuration",
     "deprecated.deployment.rollback.to",
     REVISION,
@@ -31,6 +31,7 @@ const OWN_ANNOTATIONS: [&str; 9] = [
     COMPLETE,
     crate::pods::completion::COMPLETED_TASKS,
     CONFIG,
+    phalanx_api::release::RELEASE,
 ];
 /// Kubernetes' bound on the text of the revision history.
 const HISTORY_LENGTH_MAX: usize = 2000;

@@ -87,12 +87,17 @@ pub fn new(
     let hash = template_hash(template, Some(collisions).filter(|collisions| *collisions > 0));
     let mut labels = template.metadata.as_ref().and_then(|meta| meta.labels.clone()).unwrap_or_default();
     labels.insert(hash_label.to_owned(), hash.clone());
+    let mut annotations = of.annotations.clone();
+    if let Some(annotations) = &mut annotations {
+        annotations.remove(phalanx_api::release::RELEASE);
+    }
+
     ControllerRevision {
         metadata: ObjectMeta {
             name: Some(format!("{}-{hash}", of.name.as_deref().unwrap_or_default())),
             namespace: of.namespace.clone(),
             labels: Some(labels),
-            annotations: of.annotations.clone(),
+            annotations,
             owner_references: Some(vec![owner]),
             ..ObjectMeta::default()
         },

@@ -147,7 +147,8 @@ impl Revisions {
     ) -> Result<(), Status> {
         let newest = workloads.lock().get(&key_of(seen.metadata())).cloned();
         let same = newest.filter(|newest| newest.metadata().generation == seen.metadata().generation);
-        let Some(workload) = same else { return Ok(()) };
+        let alone = same.filter(|workload| rollback::in_release(workload.metadata()).is_none());
+        let Some(workload) = alone else { return Ok(()) };
         let mut next = (*workload).clone();
         put(&mut next, back.template.clone());
         let written = self.writer.update(&next).await?;

@@ -133,14 +133,21 @@ impl Crash<'_> {
         self.cause != Cause::Quit && self.earlier_exits == 1 && self.ran <= SignedDuration::from_secs(1)
     }
 
+    /// Whether the container has had its third try, or gets none.
+    pub fn is_third(&self) -> bool {
+        self.earlier_exits >= 2 || self.cause == Cause::Quit
+    }
+
     /// Describes the rollback between two revisions that this crash causes.
     pub fn message(&self, from: impl fmt::Display, to: impl fmt::Display) -> String {
-        let Self { pod, container, exit_code, reason, .. } = self;
+        format!("Revision {from} keeps crashing ({self}): rolling back to revision {to}")
+    }
+}
 
-        format!(
-            "Revision {from} keeps crashing (container {container} of pod {pod}: {reason}, exit code {exit_code}): \
-             rolling back to revision {to}"
-        )
+impl fmt::Display for Crash<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { pod, container, exit_code, reason, .. } = self;
+        write!(f, "container {container} of pod {pod}: {reason}, exit code {exit_code}")
     }
 }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Pod, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use phalanx_api::release::{Change, RELEASE, Stamp};
 use phalanx_api::rollback::AUTO_ROLLBACK;
 
 use super::probation::Probation;
@@ -28,6 +29,12 @@ pub struct Rollback {
 /// Whether a workload opts in to automatic rollback.
 pub fn is_wanted(workload: &ObjectMeta) -> bool {
     annotation(workload, AUTO_ROLLBACK) == Some("true")
+}
+
+/// What a project's release did to a workload, if its verdict replaces the workload's own rollback.
+pub(crate) fn in_release(workload: &ObjectMeta) -> Option<Change> {
+    let stamp = Stamp::parse(annotation(workload, RELEASE)?)?;
+    Some(stamp.change).filter(|change| *change != Change::Replaced)
 }
 
 /// Since when a pod has been unready. `None` if its condition has no time, since it may have been ready a moment ago.

@@ -1,0 +1,169 @@
+//! One pass over a project: the next state of its release, or the writes that its state calls for.
+//!
+//! Pure. A verdict is stored before any object is touched, so a new leader finishes what the last one began.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Pod;
+use phalanx_api::release::{Change, Outcome, Record, Stamp, State};
+use phalanx_api::{Object, meta};
+
+use super::member::{Member, is_workload};
+use super::outcome;
+use crate::revisions::probation::PERIOD;
+
+/// How long a command may send no heartbeat before it counts as ended.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
+
+pub(super) struct View<'a> {
+    pub record: Option<&'a Record>,
+    /// The project's workloads, Jobs and Services.
+    pub objects: &'a [Object],
+    pub pods: &'a [Pod],
+    /// For how long this controller has seen neither a change of the record nor the progress of a rollout.
+    pub quiet: Duration,
+    pub now: Timestamp,
+}
+
+/// The writes of a pass, in their order.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct Plan {
+    pub delete: Vec<Object>,
+    /// Objects in their earlier form.
+    pub restore: Vec<Object>,
+    /// Objects of which only the stamp changes.
+    pub restamp: Vec<Object>,
+    pub state: Option<State>,
+}
+
+pub(super) fn plan(view: &View<'_>) -> Plan {
+    let mut plan = Plan::default();
+    let current = view.record.filter(|record| record.state != State::Final);
+    let is_current = |stamp: &Stamp| current.is_some_and(|record| record.id == stamp.id);
+
+    let mut members = Vec::new();
+    for object in view.objects {
+        match Member::of(object, view.pods) {
+            Some(member) if is_current(&member.stamp) => members.push(member),
+            // A migration that ran in a failed attempt is not run again, so it counts until a release succeeds.
+            Some(job) if job.is_job() && !job.has_ended("Failed") && current.is_some() => members.push(job),
+            Some(member) => plan.keep(&member, Change::Closed),
+            None => {
+                let outdated = Stamp::of(object).filter(|stamp| !is_current(stamp) && stamp.change != Change::Closed);
+                plan.restamp.extend(outdated.map(|stamp| stamped(object, &stamp.id, Change::Closed)));
+            }
+        }
+    }
+
+    let Some(record) = current else { return plan };
+    match &record.state {
+        State::Failed { why, blames_unready } => {
+            plan.state = Some(State::Returning(outcome::decide(&members, why, *blames_unready, view.now)));
+        }
+        State::Returning(outcome) if members.iter().all(Member::is_job) => {
+            plan.leave_report(view, &record.id, outcome);
+            plan.state = Some(State::RolledBack(outcome.clone()));
+        }
+        // A write of the command may arrive after the rollback.
+        State::Returning(outcome) | State::RolledBack(outcome) => plan.roll_back(&members, outcome),
+        state => plan.state = judge(view, state, &members),
+    }
+    plan
+}
+
+/// Returns the state that follows one without a final verdict.
+fn judge(view: &View<'_>, state: &State, members: &[Member<'_>]) -> Option<State> {
+    let is_irreversible = members.iter().any(|member| member.has_run() || member.is_retired());
+    match state {
+        State::Succeeded | State::Probation { .. } if is_irreversible || members.is_empty() => {
+            return Some(State::Final);
+        }
+        State::Succeeded => return Some(State::Probation { until: view.now.as_second() + PERIOD.as_secs() }),
+        State::Probation { until } if view.now.as_second() >= *until || view.quiet >= PERIOD.unsigned_abs() => {
+            let is_down = members.iter().any(|member| member.asks_for_rollback() && member.is_down());
+            return Some(if is_down { State::Applied } else { State::Final });
+        }
+        _ => {}
+    }
+
+    // While the command runs, it judges the others. It knows which of them may be waiting for a service.
+    let has_command = matches!(state, State::Applying | State::Watched);
+    let mut judged = members.iter().filter(|member| !has_command || member.asks_for_rollback());
+    if let Some(why) = judged.find_map(|member| member.failure(view.now)) {
+        return Some(State::Returning(outcome::decide(members, &why, false, view.now)));
+    }
+
+    match state {
+        State::Applying if view.quiet >= COMMAND_TIMEOUT => {
+            let why = "`apply` ended before it had applied all services".to_owned();
+            Some(State::Failed { why, blames_unready: false })
+        }
+        State::Watched if view.quiet >= COMMAND_TIMEOUT => Some(State::Applied),
+        State::Applied => {
+            let pending = members.iter().filter(|member| !member.is_up(view.now));
+            let Some(first) = pending.min_by_key(|member| member.deadline()) else { return Some(State::Succeeded) };
+
+            let why = format!("{} made no progress for {} s", first.name(), first.deadline().as_secs());
+            (view.quiet >= first.deadline()).then_some(State::Failed { why, blames_unready: true })
+        }
+        _ => None,
+    }
+}
+
+impl Plan {
+    /// Leaves an object as the release wants it.
+    fn keep(&mut self, member: &Member<'_>, change: Change) {
+        if member.is_retired() {
+            self.remove(member);
+        } else {
+            self.restamp.push(stamped(member.object, &member.stamp.id, change));
+        }
+    }
+
+    fn remove(&mut self, member: &Member<'_>) {
+        if !meta::is_terminating(member.object) {
+            self.delete.push(member.object.clone());
+        }
+    }
+
+    fn roll_back(&mut self, members: &[Member<'_>], outcome: &Outcome) {
+        let stays = |member: &Member<'_>| outcome.staying.contains(&member.name());
+        let has_successor = members.iter().any(|it| is_workload(it.object) && it.before.is_none() && !stays(it));
+
+        for member in members.iter().filter(|member| !member.is_job()) {
+            let report = outcome.report.clone();
+            match &member.before {
+                _ if stays(member) || member.stamp.change == Change::Replaced => {
+                    self.keep(member, Change::Stayed(report));
+                }
+                // Both might write to one volume.
+                Some(before) if has_successor && member.is_retired() && is_workload(before) => {}
+                Some(before) => self.restore.push(stamped(before, &member.stamp.id, Change::Returned(report))),
+                None => self.remove(member),
+            }
+        }
+    }
+
+    /// Puts the report where `why` finds it, if the release has left no workload that has it.
+    fn leave_report(&mut self, view: &View<'_>, id: &str, outcome: &Outcome) {
+        let mut workloads = view.objects.iter().filter(|object| is_workload(object));
+        if workloads.clone().filter_map(Stamp::of).all(|stamp| stamp.id != id) {
+            let change = Change::Stayed(outcome.report.clone());
+            self.restamp.extend(workloads.next().map(|workload| stamped(workload, id, change)));
+        }
+    }
+}
+
+/// Only a workload keeps a stamp, which stops its own controller from rolling it back alone.
+fn stamped(object: &Object, id: &str, change: Change) -> Object {
+    let is_on_its_own = change != Change::Closed && Stamp::of(object).is_some_and(|it| it.change == Change::Replaced);
+
+    let mut object = object.clone();
+    if is_workload(&object) && !is_on_its_own {
+        Stamp { id: id.to_owned(), change }.write_to(&mut object);
+    } else {
+        Stamp::remove_from(&mut object);
+    }
+    object
+}

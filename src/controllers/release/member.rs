@@ -1,0 +1,177 @@
+//! One object that a release has changed, and how its new pods are doing. Pure.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
+use phalanx_api::release::{Change, RELEASE, RETIRED, Stamp};
+use phalanx_api::rollback::{AUTO_ROLLBACK, MONITOR, monitor_seconds};
+use phalanx_api::{Object, meta};
+use serde_json::Value;
+
+use super::{REVISION, SERVICE};
+use crate::deployment::template::annotation;
+use crate::pods;
+use crate::pods::exits::{Cause, Exit};
+use crate::revisions::probation::Probation;
+
+/// The default of Deployments. The other kinds have no such field.
+const PROGRESS_DEADLINE_S: u64 = 600;
+
+pub(super) struct Member<'a> {
+    pub object: &'a Object,
+    pub stamp: Stamp,
+    /// The object before the release, if that is known.
+    pub before: Option<Object>,
+    new_pods: Vec<&'a Pod>,
+    old_pods: Vec<&'a Pod>,
+}
+
+impl<'a> Member<'a> {
+    /// Returns `None` unless the object has an open stamp. `all` are the pods of the project.
+    pub fn of(object: &'a Object, all: &'a [Pod]) -> Option<Self> {
+        let stamp = Stamp::of(object).filter(Stamp::is_open)?;
+        let before = match &stamp.change {
+            Change::Updated(undo) => Some(undo.restore(object)),
+            _ => None,
+        };
+
+        let is_own = |pod: &&Pod| {
+            let service = pod.metadata.labels.as_ref().and_then(|labels| labels.get(SERVICE));
+            service.is_some_and(|service| service == meta::name(object)) && !pods::is_terminating(pod)
+        };
+        let is_new = |pod: &&Pod| annotation(&pod.metadata, REVISION) == revision(object);
+        let (new_pods, old_pods) = all.iter().filter(is_own).partition(is_new);
+        Some(Self { object, stamp, before, new_pods, old_pods })
+    }
+
+    pub fn name(&self) -> String {
+        named(self.object)
+    }
+
+    pub fn service(&self) -> Option<&'a str> {
+        meta::label(self.object, SERVICE)
+    }
+
+    pub fn is_retired(&self) -> bool {
+        meta::label(self.object, RELEASE) == Some(RETIRED)
+    }
+
+    /// Whether it is meant to keep pods running.
+    pub fn runs(&self) -> bool {
+        is_workload(self.object) && !self.is_retired() && !meta::is_terminating(self.object)
+    }
+
+    pub fn asks_for_rollback(&self) -> bool {
+        meta::annotation(self.object, AUTO_ROLLBACK) == Some("true")
+    }
+
+    pub fn is_job(&self) -> bool {
+        meta::kind(self.object) == "Job"
+    }
+
+    /// Whether it is a Job with this condition.
+    pub fn has_ended(&self, how: &str) -> bool {
+        let mut conditions = items(&self.object["status"]["conditions"]);
+        self.is_job() && conditions.any(|condition| condition["type"] == how && condition["status"] == "True")
+    }
+
+    /// Whether it is a Job or another task that has completed, and so may have migrated data.
+    pub fn has_run(&self) -> bool {
+        self.has_ended("Complete") || self.replaces_pods() && self.new_pods.iter().any(|pod| has_completed(pod))
+    }
+
+    /// Why it has failed, if it has.
+    pub fn failure(&self, now: Timestamp) -> Option<String> {
+        if self.has_ended("Failed") {
+            return Some(format!("{} ended with an error", self.name()));
+        }
+
+        // The release is not the cause if it has only scaled these pods.
+        if !self.replaces_pods() {
+            return None;
+        }
+        if revision(self.object) != meta::annotation(self.object, REVISION) {
+            return Some(format!("{} was rolled back", self.name()));
+        }
+
+        // Another try costs nothing while all the old pods are still there.
+        let can_wait = self.old_pods.len() >= self.replicas();
+        self.new_pods.iter().find_map(|pod| {
+            let crash = self.probation().crash(pod, now)?;
+            let gets_another_try = match self.asks_for_rollback() {
+                true => crash.may_be_bad_luck() && (can_wait || pods::is_ready(pod)),
+                false => !crash.is_third(),
+            };
+            (!gets_another_try).then(|| format!("{} keeps crashing ({crash})", self.name()))
+        })
+    }
+
+    /// Whether all its pods are new, and have stayed up.
+    pub fn is_up(&self, now: Timestamp) -> bool {
+        let seconds = self.probation().monitor_seconds;
+        let up = self.new_pods.iter().filter(|pod| pods::is_available(pod, seconds, now) || has_completed(pod));
+        let is_observed = self.object["status"]["observedGeneration"].as_i64() >= Some(meta::generation(self.object));
+
+        !self.runs() || self.object["spec"]["paused"] == true || is_observed && up.count() >= self.replicas()
+    }
+
+    /// Whether it has new pods, and none of them is ready.
+    pub fn is_down(&self) -> bool {
+        let is_well = self.new_pods.iter().any(|pod| pods::is_ready(pod) || has_completed(pod));
+        self.runs() && !self.new_pods.is_empty() && !is_well
+    }
+
+    /// Whether no new pod has found its image.
+    pub fn lacks_image(&self) -> bool {
+        let lacks = |status: &ContainerStatus| {
+            let reason = status.state.as_ref().and_then(|state| state.waiting.as_ref()?.reason.as_deref());
+            matches!(reason, Some("ErrImagePull" | "ImagePullBackOff" | "ErrImageNeverPull" | "InvalidImageName"))
+        };
+        self.is_down() && self.new_pods.iter().all(|pod| containers(pod).iter().any(lacks))
+    }
+
+    /// How long its rollout may make no progress.
+    pub fn deadline(&self) -> Duration {
+        let own = self.object["spec"]["progressDeadlineSeconds"].as_u64().unwrap_or(PROGRESS_DEADLINE_S);
+        Duration::from_secs(own) + self.probation().monitor().unsigned_abs()
+    }
+
+    fn replaces_pods(&self) -> bool {
+        self.runs() && self.before.as_ref().is_none_or(|before| revision(before) != revision(self.object))
+    }
+
+    fn replicas(&self) -> usize {
+        let scheduled = self.object["status"]["desiredNumberScheduled"].as_u64();
+        self.object["spec"]["replicas"].as_u64().or(scheduled).unwrap_or(0) as usize
+    }
+
+    fn probation(&self) -> Probation {
+        Probation { monitor_seconds: monitor_seconds(meta::annotation(self.object, MONITOR)) }
+    }
+}
+
+/// Whether an object is a Deployment, a StatefulSet or a DaemonSet.
+pub(super) fn is_workload(object: &Object) -> bool {
+    !matches!(meta::kind(object), "Service" | "Job")
+}
+
+pub(super) fn named(object: &Object) -> String {
+    format!("{}/{}", meta::kind(object).to_lowercase(), meta::name(object))
+}
+
+pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+fn revision(workload: &Object) -> Option<&str> {
+    meta::annotation(&workload["spec"]["template"], REVISION)
+}
+
+fn containers(pod: &Pod) -> &[ContainerStatus] {
+    pod.status.as_ref().and_then(|status| status.container_statuses.as_deref()).unwrap_or_default()
+}
+
+fn has_completed(pod: &Pod) -> bool {
+    Exit::all_of(pod).any(|exit| exit.cause == Cause::Completed && containers(pod).contains(exit.container))
+}
