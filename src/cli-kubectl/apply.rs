@@ -3,7 +3,9 @@
 //! As in kubectl's client-side apply, a missing object is created with the last-applied annotation, and an existing one
 //! gets a three-way patch (see [`three_way`]). `--server-side` lets the server merge; [`take_over`] migrates field
 //! ownership to it. A failed document does not stop the others: each failure is reported, and the exit code is 1.
+//! Only a Compose project that asks for rollback stops at the first failure, and returns as a whole (`attempt`).
 
+pub(crate) mod attempt;
 mod earlier;
 mod nodes;
 mod release;
@@ -15,6 +17,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use phalanx_api::patch::three_way::{self, LAST_APPLIED};
+use phalanx_api::release::{Membership, State};
 use phalanx_cli_base::client::{APPLY_PATCH, ApiClient, JSON, MERGE_PATCH, Payload, STRATEGIC_PATCH};
 use phalanx_cli_base::error::{remark, warn};
 use phalanx_cli_base::progress::Progress;
@@ -188,52 +191,89 @@ pub async fn run(args: ApplyArgs, global: &Global) -> Result<(), CliError> {
     projects.deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
     let mut release = Release::new(&client, projects.deadline);
     let earlier = Earlier::read(&client, projects.namespaces()).await;
-    let mut has_changed = false;
-    for document in documents {
-        let result = match document {
-            Err(error) => Err(CliError::new(error)),
-            Ok(document) => {
-                // A CRD applied earlier may have added the kind.
-                if resources
-                    .of_manifest(text::str_at(&document.object, "/apiVersion"), text::str_at(&document.object, "/kind"))
-                    .is_none()
-                {
-                    resources = Resources::discover(&client).await?;
-                }
-                let result = one(&client, &resources, &document, &args, global, &projects, &progress).await;
-                result.inspect_err(|_| projects.fail(&document.object))
-            }
-        };
-        progress.suspend(|| match result {
-            Ok((intent, object, done)) => {
-                has_changed |= done != "unchanged";
-                let note = earlier.note(&object).filter(|_| waits || is_real && live::project(&object).is_some());
-                if waits {
-                    release.add(intent.path(), &object, projects.pull_grace(&intent.object), note.is_some());
-                }
-                outcomes.done(&intent.resource, object, done)?;
-                if let Some(note) = note {
-                    warn(&text::harmless(&note));
-                }
-                applied.push(intent);
-                Ok(())
-            }
-            Err(error) => outcomes.failed(error),
-        })?;
-    }
-    if outcomes.are_good() && args.dry_run == DryRun::None && args.manifests.selector.is_empty() {
-        projects.clean(&client).await?;
-    }
-    // After a failure, an object that was not applied would look like one to prune.
-    if args.prune && outcomes.are_good() {
-        prune::run(&client, &resources, &applied, &args, global, &progress, &mut outcomes).await?;
+    if is_real {
+        projects.begin_release(&client, &progress).await?;
     }
 
-    if !outcomes.are_good() {
-        release.explain_failures().await?;
-    } else if waits {
-        release.take_ports(&projects, &progress).await?;
-        release.wait(&progress).await?;
+    let attempt = projects.attempt.clone();
+    let mut has_changed = false;
+    let work = Box::pin(async {
+        for document in documents {
+            let result = match document {
+                Err(error) => Err(CliError::new(error)),
+                Ok(document) => {
+                    // A CRD applied earlier may have added the kind.
+                    if resources
+                        .of_manifest(
+                            text::str_at(&document.object, "/apiVersion"),
+                            text::str_at(&document.object, "/kind"),
+                        )
+                        .is_none()
+                    {
+                        resources = Resources::discover(&client).await?;
+                    }
+                    let result = one(&client, &resources, &document, &args, global, &projects, &progress).await;
+                    result.inspect_err(|_| projects.fail(&document.object))
+                }
+            };
+            if attempt.is_some() && result.is_err() {
+                // The rollback deletes the pods that explain it.
+                release.explain_failures().await?;
+                return result.map(drop);
+            }
+            progress.suspend(|| match result {
+                Ok((intent, object, done)) => {
+                    has_changed |= done != "unchanged";
+                    let note = earlier.note(&object).filter(|_| waits || is_real && live::project(&object).is_some());
+                    if waits {
+                        release.add(intent.path(), &object, projects.pull_grace(&intent.object), note.is_some());
+                    }
+                    outcomes.done(&intent.resource, object, done)?;
+                    if let Some(note) = note {
+                        warn(&text::harmless(&note));
+                    }
+                    applied.push(intent);
+                    Ok(())
+                }
+                Err(error) => outcomes.failed(error),
+            })?;
+        }
+        if outcomes.are_good() && args.dry_run == DryRun::None && args.manifests.selector.is_empty() {
+            projects.clean(&client).await?;
+        }
+        // After a failure, an object that was not applied would look like one to prune.
+        if args.prune && outcomes.are_good() {
+            if attempt.is_some() {
+                let left_over = prune::left_over(&client, &resources, &applied, &args, global).await?;
+                applied.extend(projects.prune_later(&client, left_over).await?);
+            }
+            prune::run(&client, &resources, &applied, &args, global, &progress, &mut outcomes).await?;
+        }
+
+        if !outcomes.are_good() {
+            release.explain_failures().await?;
+            return Err(CliError::Reported);
+        }
+
+        if waits {
+            // Passing a port is a write, without which the release is incomplete.
+            release.take_ports(&projects, &progress).await?;
+            projects.advance_release(&client, State::Watched).await?;
+            release.wait(&progress).await?;
+        }
+        projects.advance_release(&client, if waits { State::Succeeded } else { State::Applied }).await
+    });
+
+    match &attempt {
+        Some(attempt) => {
+            if let Err(error) = attempt.keep_alive(&client, work).await {
+                return Err(attempt.fail(&client, error, &progress).await?);
+            }
+        }
+        None => work.await?,
+    }
+
+    if waits {
         drop(progress);
         release.report(global.output.is_some()).await?;
     } else if is_compose && is_real && has_changed && args.progress.is_none() {
@@ -262,7 +302,10 @@ async fn one(
     let (object, done) = match projects.prepare(client, &intent, args.dry_run, progress).await? {
         Some(live) => (live, "unchanged"),
         None if args.dry_run != DryRun::None && projects.reruns(&intent) => (intent.object.clone(), "configured"),
-        None => applied(client, &intent, &document.place, args).await?,
+        None => {
+            let membership = projects.enlist(client, &intent).await?;
+            write(client, &intent, &document.place, args, membership.as_ref()).await?
+        }
     };
     Ok((intent, object, done))
 }
@@ -274,13 +317,23 @@ pub async fn applied(
     place: &Place,
     args: &ApplyArgs,
 ) -> Result<(Value, &'static str), CliError> {
+    write(client, intent, place, args, None).await
+}
+
+async fn write(
+    client: &ApiClient,
+    intent: &Intent,
+    place: &Place,
+    args: &ApplyArgs,
+    release: Option<&Membership>,
+) -> Result<(Value, &'static str), CliError> {
     let named = |error| at(place, &format!("{} \"{}\"", intent.resource.kind, intent.name), error);
     if intent.name.is_empty() {
         return Err(named(CliError::new("metadata.name is required by apply; `phalanx create -f` can generate one")));
     }
     let applied = match args.server_side {
-        true => server_side(client, intent, args).await,
-        false => client_side(client, intent, args).await,
+        true => server_side(client, intent, args, release).await,
+        false => client_side(client, intent, args, release).await,
     };
     applied.map_err(|error| named(explained(error)))
 }
@@ -311,37 +364,48 @@ fn conflicts(message: &str) -> String {
 }
 
 /// Creates or patches the object, and returns which it did.
-async fn client_side(client: &ApiClient, intent: &Intent, args: &ApplyArgs) -> Result<(Value, &'static str), CliError> {
+async fn client_side(
+    client: &ApiClient,
+    intent: &Intent,
+    args: &ApplyArgs,
+    release: Option<&Membership>,
+) -> Result<(Value, &'static str), CliError> {
     let wanted = Wanted::of(intent);
     let live = match client.find(&intent.path()).await? {
         Some(live) => live,
         None if args.dry_run == DryRun::Client => return Ok((wanted.object, "created")),
-        None => match client.post(&format!("{}{}", intent.list_path(), parameters(args)), &wanted.object).await {
-            // The object was created concurrently, so patch it.
-            Err(error) if error.is_already_exists() => client.get(&intent.path()).await?,
-            other => return Ok((other?, "created")),
-        },
+        None => {
+            match client.post(&format!("{}{}", intent.list_path(), parameters(args, release)), &wanted.object).await {
+                // The object was created concurrently, so patch it.
+                Err(error) if error.is_already_exists() => client.get(&intent.path()).await?,
+                other => return Ok((other?, "created")),
+            }
+        }
     };
-    match patch(client, intent, &wanted, live, args).await {
+    match patch(client, intent, &wanted, live, args, release).await {
         // The manifest is outdated (409 Conflict) or a field is immutable (422 Invalid). An object with a field of the
         // wrong type could not be re-created either.
         Err(CliError::Server { code: 409 | 422, message, .. })
             if args.force && args.dry_run == DryRun::None && refusal::of_patch(&message).is_none() =>
         {
-            let recreate = replace::recreate(client, intent, &wanted.object, &parameters(args), &args.removal).await;
+            let release = release.map(|release| Membership { replaces: true, ..release.clone() });
+            let parameters = parameters(args, release.as_ref());
+            let recreate = replace::recreate(client, intent, &wanted.object, &parameters, &args.removal).await;
             Ok((recreate?, "configured"))
         }
         patched => patched,
     }
 }
 
-fn parameters(args: &ApplyArgs) -> String {
+fn parameters(args: &ApplyArgs, release: Option<&Membership>) -> String {
     let manager = if args.server_side { FIELD_MANAGER_SERVER_SIDE } else { FIELD_MANAGER };
     query(&[
         ("fieldManager", args.field_manager.as_deref().unwrap_or(manager)),
         ("fieldValidation", args.validation.parameter()),
         ("force", if args.force_conflicts { "true" } else { "" }),
         ("dryRun", args.dry_run.parameter()),
+        ("release", release.map_or("", |release| release.id.as_str())),
+        ("releaseReplaces", if release.is_some_and(|release| release.replaces) { "true" } else { "" }),
     ])
 }
 
@@ -401,6 +465,7 @@ async fn patch(
     wanted: &Wanted,
     live: Value,
     args: &ApplyArgs,
+    release: Option<&Membership>,
 ) -> Result<(Value, &'static str), CliError> {
     let mut last = three_way::last_applied(&live);
     if let Some(last) = &mut last {
@@ -423,7 +488,7 @@ async fn patch(
     if args.dry_run == DryRun::Client {
         return Ok((wanted.object.clone(), "configured"));
     }
-    let path = format!("{}{}", intent.path(), parameters(args));
+    let path = format!("{}{}", intent.path(), parameters(args, release));
     let changed = match client.patch(&path, STRATEGIC_PATCH, &wanted.checked(change, &live)).await {
         // Custom resources have no merge keys (415 UnsupportedMediaType).
         Err(CliError::Server { code: 415, .. }) => {
@@ -443,8 +508,13 @@ fn version(object: &Value) -> &str {
     text::str_at(object, "/metadata/resourceVersion")
 }
 
-async fn server_side(client: &ApiClient, intent: &Intent, args: &ApplyArgs) -> Result<(Value, &'static str), CliError> {
-    let path = format!("{}{}", intent.path_of(args.subresource.as_deref()), parameters(args));
+async fn server_side(
+    client: &ApiClient,
+    intent: &Intent,
+    args: &ApplyArgs,
+    release: Option<&Membership>,
+) -> Result<(Value, &'static str), CliError> {
+    let path = format!("{}{}", intent.path_of(args.subresource.as_deref()), parameters(args, release));
     let send = async || {
         let payload = Payload { media_type: APPLY_PATCH, body: serde_json::to_vec(&intent.object)? };
         client.request("PATCH", &path, JSON, payload).await

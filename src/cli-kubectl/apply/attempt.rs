@@ -1,0 +1,199 @@
+//! The command's part in a release with one verdict: it opens the record, sends heartbeats, and proposes a verdict.
+//!
+//! The release controller does the rest, also after the command has ended; see [`phalanx_api::release`].
+
+use std::time::{Duration, Instant};
+
+use phalanx_api::release::{Membership, RECORD_SUFFIX, Record, State};
+use phalanx_cli_base::CliError;
+use phalanx_cli_base::client::{ApiClient, MERGE_PATCH};
+use phalanx_cli_base::error::{complain, remark};
+use phalanx_cli_base::progress::Progress;
+use phalanx_cli_base::text::harmless;
+use serde_json::{Value, json};
+
+const HEARTBEAT: Duration = Duration::from_secs(3);
+const POLL: Duration = Duration::from_millis(100);
+/// How long to wait for the controller to begin a rollback, and to finish it, for which pods may have to stop.
+const BEGIN_WAIT: Duration = Duration::from_secs(15);
+const FINISH_WAIT: Duration = Duration::from_secs(120);
+/// The cause of a failure ends up in annotations.
+const WHY_CHARS_MAX: usize = 600;
+
+/// One command's hold on the release of a project.
+#[derive(Clone)]
+pub(crate) struct Attempt {
+    path: String,
+    id: String,
+    command: String,
+}
+
+impl Attempt {
+    /// The path of a project's record.
+    pub fn path(namespace: &str, project: &str) -> String {
+        format!("/api/v1/namespaces/{namespace}/configmaps/{project}{RECORD_SUFFIX}")
+    }
+
+    /// Begins a release, or continues an undecided one, so that a failure returns to the last good release. Warns and
+    /// returns `None` if the cluster does not allow that.
+    pub async fn begin(client: &ApiClient, path: String, progress: &Progress) -> Result<Option<Self>, CliError> {
+        // Only a server that knows the parameter rejects this value.
+        let obstacle = match client.find(&format!("{path}?release=-")).await {
+            Err(CliError::Server { code: 400 | 403, .. }) => match Self::open(client, path, progress).await {
+                Err(CliError::Server { code: 403, message, .. }) => message,
+                opened => return opened.map(Some),
+            },
+            Err(error) => return Err(error),
+            Ok(_) => "this server is too old; upgrade the cluster".to_owned(),
+        };
+
+        remark(&format!("Warning: a service that fails is rolled back alone, not with its project: {obstacle}"));
+        Ok(None)
+    }
+
+    async fn open(client: &ApiClient, path: String, progress: &Progress) -> Result<Self, CliError> {
+        let command = format!("{:016x}", rand::random::<u64>());
+
+        loop {
+            let stored = await_rollback(client, &path, progress).await?;
+            let id = match Record::of(&stored) {
+                Some(Record { state: State::Returning(_), .. }) => {
+                    return Err(CliError::new(
+                        "the last release is still being rolled back, so nothing was changed; see `phalanx why`, and \
+                         apply again",
+                    ));
+                }
+                Some(earlier) if earlier.state.is_undecided() => earlier.id,
+                _ => command.clone(),
+            };
+
+            let record = Record { id: id.clone(), command: command.clone(), heartbeat: 0, state: State::Applying };
+            if store(client, &path, &stored, &record).await? {
+                return Ok(Self { path, id, command });
+            }
+        }
+    }
+
+    pub fn membership(&self, replaces: bool) -> Membership {
+        Membership { id: self.id.clone(), replaces }
+    }
+
+    /// Runs `work`, and sends heartbeats meanwhile.
+    pub async fn keep_alive<T>(&self, client: &ApiClient, work: impl Future<Output = T>) -> T {
+        let mut work = std::pin::pin!(work);
+
+        loop {
+            let heartbeat = async {
+                tokio::time::sleep(HEARTBEAT).await;
+                self.update(client, None).await
+            };
+            tokio::select! {
+                result = &mut work => return result,
+                // If it has failed, the next one may reach a new leader.
+                _ = heartbeat => {}
+            }
+        }
+    }
+
+    /// Fails if this command must apply nothing more.
+    pub async fn check(&self, client: &ApiClient) -> Result<(), CliError> {
+        let stored = client.find(&self.path).await?.unwrap_or_default();
+        self.own(&stored).filter(|record| record.state.is_undecided()).map(drop).ok_or_else(ended)
+    }
+
+    /// Moves the release on, unless it has failed or was taken over.
+    pub async fn advance(&self, client: &ApiClient, state: State) -> Result<(), CliError> {
+        if self.update(client, Some(state)).await? { Ok(()) } else { Err(ended()) }
+    }
+
+    /// Fails the release because of `error`, unless it has failed already. Returns what has become of it.
+    pub async fn fail(&self, client: &ApiClient, error: CliError, progress: &Progress) -> Result<CliError, CliError> {
+        let (why, blames_unready) = match &error {
+            CliError::Unreachable { .. } => return Ok(error),
+            // The server's message may quote a Secret.
+            CliError::Server { reason, .. } => {
+                complain(&error);
+                (format!("the server rejected a request of `apply` ({reason})"), false)
+            }
+            CliError::Message(message) => (message.chars().take(WHY_CHARS_MAX).collect(), true),
+            other => (other.to_string(), false),
+        };
+        self.update(client, Some(State::Failed { why, blames_unready })).await?;
+
+        let stored = await_rollback(client, &self.path, progress).await?;
+        let report = match self.own(&stored).map(|record| record.state) {
+            Some(State::Returning(outcome) | State::RolledBack(outcome)) => outcome.report,
+            Some(State::Failed { why, .. }) => {
+                format!("{why}. Its rollback has not begun; upgrade all servers, or apply the earlier file.")
+            }
+            Some(_) => return Ok(error),
+            None => return Ok(CliError::new("another command has taken over this release, and gives its verdict")),
+        };
+        Ok(CliError::new(harmless(&format!("the release failed: {report}")).into_owned()))
+    }
+
+    /// Sends a heartbeat, with a new state if there is one. Returns false if the release has failed or was taken over.
+    async fn update(&self, client: &ApiClient, state: Option<State>) -> Result<bool, CliError> {
+        loop {
+            let stored = client.find(&self.path).await?.unwrap_or_default();
+            let Some(mut record) = self.own(&stored) else { return Ok(false) };
+            match record.state {
+                State::Failed { .. } | State::Returning(_) | State::RolledBack(_) => return Ok(false),
+                State::Succeeded | State::Probation { .. } | State::Final => return Ok(true),
+                State::Applying | State::Watched | State::Applied => {}
+            }
+
+            record.heartbeat = record.heartbeat.wrapping_add(1);
+            record.state = state.clone().unwrap_or(record.state);
+            if store(client, &self.path, &stored, &record).await? {
+                return Ok(true);
+            }
+        }
+    }
+
+    fn own(&self, stored: &Value) -> Option<Record> {
+        Record::of(stored).filter(|record| record.command == self.command)
+    }
+}
+
+fn ended() -> CliError {
+    CliError::new("the release has ended")
+}
+
+/// Replaces the `stored` record, which may be null. Returns false if another writer came first.
+async fn store(client: &ApiClient, path: &str, stored: &Value, record: &Record) -> Result<bool, CliError> {
+    let (list, name) = path.rsplit_once('/').unwrap_or_default();
+    let mut object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}});
+    record.write_to(&mut object);
+
+    let written = if stored.is_null() {
+        client.post(list, &object).await
+    } else {
+        object["metadata"]["resourceVersion"] = stored["metadata"]["resourceVersion"].clone();
+        client.patch(path, MERGE_PATCH, &object).await
+    };
+    match written {
+        Err(CliError::Server { code: 409, .. }) => Ok(false),
+        written => written.map(|_| true),
+    }
+}
+
+/// Returns the stored record or null, once no rollback is under way or the time is over.
+async fn await_rollback(client: &ApiClient, path: &str, progress: &Progress) -> Result<Value, CliError> {
+    let begun = Instant::now();
+
+    loop {
+        let stored = client.find(path).await?.unwrap_or_default();
+        let limit = match Record::of(&stored).map(|record| record.state) {
+            Some(State::Failed { .. }) => BEGIN_WAIT,
+            Some(State::Returning(_)) => FINISH_WAIT,
+            _ => Duration::ZERO,
+        };
+        if begun.elapsed() >= limit {
+            return Ok(stored);
+        }
+
+        progress.set("Waiting for the rollback");
+        tokio::time::sleep(POLL).await;
+    }
+}
