@@ -56,6 +56,8 @@ pub mod quantity;
 pub mod quota;
 pub mod rbac;
 #[doc(hidden)]
+pub mod release;
+#[doc(hidden)]
 pub mod replicas;
 #[doc(hidden)]
 pub mod reports;

@@ -181,7 +181,8 @@ fn count_generation(kind: &Kind, old: &Object, new: &mut Object) {
 
 /// A Deployment's annotations, without those that its controllers write.
 fn user_annotations(deployment: &Object) -> impl Iterator<Item = (&String, &Value)> {
-    let system = |key: &str| matches!(key, "deployment.kubernetes.io/revision" | "phalanx.dev/config");
+    let system =
+        |key: &str| matches!(key, "deployment.kubernetes.io/revision" | "phalanx.dev/config" | crate::release::RELEASE);
     entries(&deployment["metadata"]["annotations"]).iter().filter(move |(key, _)| !system(key))
 }
 

@@ -99,6 +99,8 @@ const KEYS: &[Key] = &[
     key("phalanx.dev/compose-directory", Annotation, ANY_KIND, Users),
     key("phalanx.dev/compose-revision", Annotation, ANY_KIND, Users),
     key("phalanx.dev/compose-depends-on", Annotation, ANY_KIND, Users),
+    key("phalanx.dev/release", Annotation, ANY_KIND, Cluster),
+    key("phalanx.dev/release", Label, ANY_KIND, Users),
     key("phalanx.dev/public-address", Annotation, "IngressClass", Users),
     key("phalanx.dev/trusted-proxies", Annotation, "IngressClass", Users),
     key("phalanx.dev/proxy-protocol", Annotation, "IngressClass", Users),

@@ -9,6 +9,7 @@ mod build;
 mod images;
 pub mod one_off;
 mod orphans;
+mod release;
 mod reruns;
 mod sources;
 mod volumes;
@@ -30,6 +31,7 @@ use serde_json::{Value, json};
 
 pub(crate) use self::images::warn_of_replaced_images;
 pub(crate) use self::orphans::Outline;
+use crate::apply::attempt::Attempt;
 use crate::delete::remove;
 use crate::discovery::{Resource, Resources, with_type};
 use crate::manifest::{Document, Documents, DryRun, Intent, ManifestError, Place, read, split};
@@ -228,6 +230,8 @@ pub(crate) struct Projects {
     pub may_pass_ports: bool,
     /// When to stop waiting for dependencies.
     pub deadline: Option<Instant>,
+    /// The release that the writes are part of.
+    pub attempt: Option<Attempt>,
     /// The services that were not applied.
     failed: Vec<String>,
     listing: Listing,
@@ -455,6 +459,7 @@ impl Projects {
             return Ok(None);
         }
         self.await_dependencies(client, intent, dry_run, progress).await?;
+        self.check_release(client).await?;
         for old in self.live.iter().filter(|old| old.namespace == intent.namespace && old.name == intent.name) {
             let keeps_pods = upgrade::must_recreate(&old.object, object);
             let is_replaced = keeps_pods || !is_same(old, intent) || live::must_rerun(&old.object, object);
@@ -473,7 +478,9 @@ impl Projects {
 
                 progress.set(format!("Replacing {}", old.resource.display(&old.name)));
                 let policy = if keeps_pods { "Orphan" } else { "Foreground" };
-                remove(client, old, &json!({"propagationPolicy": policy})).await?;
+                if is_same(old, intent) || !self.retire(client, old).await? {
+                    remove(client, old, &json!({"propagationPolicy": policy})).await?;
+                }
             } else if is_same(old, intent) {
                 reruns::forget_completions(client, &old.object, intent).await?;
             }
@@ -562,6 +569,8 @@ impl Projects {
                 if users.iter().any(|user| user.to_string().contains(&old.name)) {
                     continue;
                 }
+            } else if self.remove_later(client, old).await? {
+                continue;
             }
             remove(client, old, &json!({})).await?;
             remark(&format!("{} deleted", old.resource.display(&old.name)));
@@ -582,6 +591,7 @@ async fn wait(
     let pull_grace = projects.pull_grace(&other.object);
     let (begun, mut running) = (Instant::now(), None::<Instant>);
     loop {
+        projects.check_release(client).await?;
         let workload = client.get(&other.path()).await?;
         let pods = list(client, &pods, &format!("{SERVICE}={}", other.name)).await?;
         match on.progress(&workload, &pods, running.map_or(0, |since| since.elapsed().as_secs())) {

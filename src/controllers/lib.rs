@@ -62,6 +62,7 @@ mod quota_wakeup;
 pub mod quotas;
 pub mod ranges;
 pub mod reconcile;
+mod release;
 pub mod replicaset;
 pub mod replicationcontroller;
 pub mod revisions;
@@ -129,6 +130,10 @@ const CONTROLLERS: &[fn(&Scope) -> ChildSpec] = &[
     |scope| scope.controller("deployment-controller", ConfigFollowers::<Deployment>::new),
     |scope| scope.controller("statefulset-controller", ConfigFollowers::<StatefulSet>::new),
     |scope| scope.controller("daemonset-controller", ConfigFollowers::<DaemonSet>::new),
+    |scope| {
+        let runtime = scope.deps.runtime.clone();
+        scope.controller("release-controller", move |writer, watches| release::Releases::new(writer, watches, &runtime))
+    },
     |scope| scope.controller("cronjob-controller", cronjob::CronJobs::new),
     |scope| {
         let (meter, adapters) = (scope.deps.meter.clone(), scope.deps.adapters.clone());

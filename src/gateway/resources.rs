@@ -11,6 +11,7 @@ use super::negotiate::{Encoding, Form, form};
 use super::request::{self, Query, ResourceRequest, Verb};
 use super::{connect_admission, protobuf, respond};
 use phalanx_api::decode::{decode_as, decode_delete_options};
+use phalanx_api::release::Membership;
 use phalanx_api::validate::not_supported;
 use phalanx_api::{
     Cause, Decoded, FieldValidation, Kind, Object, Patch, Reason, Status, check_patch_type, decode, meta, parse_patch,
@@ -52,6 +53,10 @@ pub async fn serve(
     body: Body,
     whole_bytes_max: usize,
 ) -> Result<Response, Status> {
+    let membership = Membership::parse(query.text("release"), query.text("releaseReplaces"))?;
+    let releasing = membership.map(|membership| Box::new(registry.in_release(membership)));
+    let registry = releasing.as_deref().unwrap_or(registry);
+
     let form = form(headers, query)?;
     let listing =
         || Listing { kind: wanted.kind.clone(), form, as_protobuf: protobuf::is_wanted(headers), whole_bytes_max };

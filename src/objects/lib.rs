@@ -75,6 +75,7 @@ mod orphans;
 mod quota;
 mod ranges;
 mod read;
+mod release;
 mod requester;
 mod roles;
 mod scale;
@@ -163,6 +164,8 @@ pub struct Registry {
     guard: Option<Arc<dyn Guard>>,
     /// The requesting user; see [`Registry::asked_by`].
     user: Option<Arc<Object>>,
+    /// The release that the writes are part of.
+    release: Option<Arc<phalanx_api::release::Membership>>,
     /// The request's warnings and audit annotations.
     notes: Option<Arc<notes::Notes>>,
     /// The admission policies.
@@ -202,6 +205,7 @@ impl Registry {
             keyrings: Arc::default(),
             guard: None,
             user: None,
+            release: None,
             notes: None,
             policies: Erased::new(admission::Policies::default()),
             consulted: Arc::default(),

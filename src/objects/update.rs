@@ -372,6 +372,9 @@ impl Registry {
             if options.dry_run {
                 return Ok((wanted, Bytes::new()));
             }
+            if way.path.is_empty() {
+                self.stamp_release(kind, options, &current.object, &mut wanted);
+            }
             let text = if gone { Bytes::new() } else { self.encode(kind, &wanted).await? };
             let mut txn = match gone {
                 true => Txn::remove(key.clone(), current.revision),

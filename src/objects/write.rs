@@ -191,6 +191,7 @@ impl Registry {
         let has_version = meta::resource_version(&object).is_some_and(|version| version != 0);
         meta::metadata_mut(&mut object).remove("resourceVersion");
         let (mut object, step) = self.complete_new(kind, namespace, object, options, author).await?;
+        self.stamp_release(kind, options, &Value::Null, &mut object);
         let name = meta::name(&object).to_owned();
         let key = kind.storage_key(namespace, &name);
         let mut value = self.encode(kind, &object).await?;

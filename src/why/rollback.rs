@@ -3,6 +3,7 @@
 //! Pure. The finding ends when somebody applies a template again.
 
 use phalanx_api::meta;
+use phalanx_api::release::{Change, Stamp};
 use serde_json::Value;
 
 use crate::events;
@@ -13,6 +14,15 @@ use crate::text::{because, list_at, parse_time, str_at};
 pub const ROLLED_BACK: &str = "RolledBack";
 
 pub fn finding(object: &Value, facts: &Facts) -> Option<Finding> {
+    match Stamp::of(object).map(|stamp| stamp.change) {
+        Some(Change::Returned(report) | Change::Stayed(report)) => {
+            let finding = Finding::new(because("The project's latest release was rolled back", &report));
+            return Some(finding.helped_by("correct the release, and apply it again"));
+        }
+        Some(Change::Replaced) | None => {}
+        Some(_) => return None,
+    }
+
     let reason = format!("{}Rollback", meta::kind(object));
     let is_it = |event: &&Value| event["reason"] == reason && event["involvedObject"]["uid"] == meta::uid(object);
     let event = facts.past.iter().rfind(is_it);

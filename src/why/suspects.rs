@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use jiff::{SignedDuration, Timestamp};
 use phalanx_api::meta;
+use phalanx_api::release::RELEASE;
 use phalanx_api::rollback::AUTO_ROLLBACK;
 use serde_json::Value;
 
@@ -72,7 +73,7 @@ pub fn among(objects: &[Value], now: Timestamp) -> Vec<&Value> {
         "Ingress" | "CronJob" => true,
         "Pod" if !image_volumes::of_pod(object).is_empty() => true,
         "Pod" => (ports::host_ports(object).next().is_some() || is_named(object)) && pod::is_well(object),
-        _ => meta::annotation(object, AUTO_ROLLBACK).is_some(),
+        _ => meta::annotation(object, AUTO_ROLLBACK).or(meta::annotation(object, RELEASE)).is_some(),
     };
 
     let mut known = BTreeSet::new();

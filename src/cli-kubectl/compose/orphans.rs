@@ -62,6 +62,9 @@ impl Projects {
     /// Deletes the [superseded](Self::superseded) Services.
     pub async fn pass_ports(&self, client: &ApiClient) -> Result<(), CliError> {
         for (old, port) in Vec::from_iter(self.superseded()) {
+            if self.remove_later(client, old).await? {
+                continue;
+            }
             remove(client, old, &json!({})).await?;
             remark(&format!("{} deleted, because another service takes port {port}", old.resource.display(&old.name)));
         }

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use phalanx_api::meta;
+use phalanx_api::release::{Change, Stamp};
 use phalanx_api::rollback::AUTO_ROLLBACK;
 use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::text::{list_at, query, str_at};
@@ -27,6 +28,11 @@ pub(crate) fn last(deployment: &Value) -> Option<&str> {
 
 /// Why a workload was rolled back between two of its states, if it was.
 pub(crate) async fn between(client: &ApiClient, before: &Value, now: &Value) -> Option<String> {
+    let stamp = Stamp::of(now).filter(|stamp| Stamp::of(before).as_ref() != Some(stamp));
+    if let Some(Change::Returned(report) | Change::Stayed(report)) = stamp.map(|stamp| stamp.change) {
+        return Some(report);
+    }
+
     let kind = meta::kind(now);
     if kind == "Deployment" {
         return last(now).filter(|why| Some(*why) != last(before)).map(str::to_owned);
