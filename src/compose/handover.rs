@@ -5,7 +5,7 @@
 
 use serde_json::{Value, json};
 
-use crate::digests::revision;
+use crate::live::is_current;
 use crate::project::Service;
 use crate::{Error, network};
 
@@ -35,12 +35,23 @@ pub(crate) fn add(service: &Service, template: &mut Value, rolls_back: bool) -> 
 
 /// Undoes [`add`] if the pods of `live` would otherwise be replaced only for it.
 pub(crate) fn postpone(wanted: &mut Value, live: &Value) {
-    let has_it = |of: &Value| of["spec"]["template"]["metadata"]["annotations"][AWAIT_PORTS].is_string();
-    if !has_it(wanted) || has_it(live) || revision(wanted).is_none() || revision(wanted) != revision(live) {
+    let running = &live["spec"]["template"];
+    if awaited(running).is_none() && is_current(running, wanted) {
+        remove(&mut wanted["spec"]["template"]);
+    }
+}
+
+/// The ports that [`add`] has recorded.
+pub(crate) fn awaited(template: &Value) -> Option<&str> {
+    template["metadata"]["annotations"][AWAIT_PORTS].as_str()
+}
+
+/// Undoes [`add`].
+pub(crate) fn remove(template: &mut Value) {
+    if awaited(template).is_none() {
         return;
     }
 
-    let template = &mut wanted["spec"]["template"];
     if let Some(annotations) = template["metadata"]["annotations"].as_object_mut() {
         annotations.remove(AWAIT_PORTS);
     }

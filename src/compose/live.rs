@@ -1,11 +1,14 @@
 //! Decisions that compare a project's objects with those in a cluster: what conflicts, what is obsolete, and whether
 //! a dependency has come up. Pure: the caller reads the objects.
 
+use std::collections::BTreeSet;
+
 use serde_json::Value;
 
 use crate::network::ON_NODES;
+use crate::upgrade::{is_anchor, templates};
 use crate::workload::{COMPLETED, STARTED, containers};
-use crate::{DEPENDS_ON, PROJECT, REVISION, SERVICE};
+use crate::{DEPENDS_ON, PROJECT, REVISION, SERVICE, restart};
 
 /// The API versions and kinds of a project's objects, in the order in which they are deleted.
 pub const KINDS: [(&str, &str); 8] = [
@@ -72,6 +75,51 @@ pub fn must_rerun(live: &Value, wanted: &Value) -> bool {
     live["kind"] == "Job" && (revision(live) != revision(wanted) || has_condition(live, "Failed"))
 }
 
+/// The claims that a project creates for the data that a task works on: its own, and that of all that it depends on.
+/// The first replica's claims stand for those of the others.
+pub fn reached_claims<'a>(task: &'a Value, objects: &[&'a Value]) -> BTreeSet<String> {
+    let is_created =
+        |claim: &&str| objects.iter().any(|of| is_volume(of) && !is_anchor(of) && of["metadata"]["name"] == *claim);
+
+    let mut reached = BTreeSet::new();
+    let mut seen = BTreeSet::new();
+    let mut waiting = vec![task];
+    while let Some(next) = waiting.pop() {
+        let first = |template: &Value| Some(format!("{}-{}-0", template["metadata"]["name"].as_str()?, service(next)?));
+        reached.extend(claims(next).filter(is_created).map(str::to_owned));
+        reached.extend(templates(next).filter(|template| !is_anchor(template)).filter_map(first));
+
+        for on in Dependency::all_of(next).into_iter().filter(|on| seen.insert(on.service.clone())) {
+            waiting.extend(objects.iter().copied().filter(|other| service(other) == Some(on.service.as_str())));
+        }
+    }
+    reached
+}
+
+/// Whether `live` is a task that has completed, and that applying `wanted` does not run again. `pods` are its own.
+pub fn stays_completed(live: &Value, wanted: &Value, pods: &[Value]) -> bool {
+    let is_done = |pod: &Value| {
+        let mut all = containers(&pod["spec"]);
+        pod["status"]["phase"] == "Running" && all.all(|of| has_completed(pod, of) && !is_server(of))
+    };
+
+    let has_ended = has_condition(live, "Complete") || !pods.is_empty() && pods.iter().all(is_done);
+    has_ended && is_current(&live["spec"]["template"], wanted)
+}
+
+/// Whether a pod, or a pod template, runs what a workload asks for.
+pub fn is_current(pod: &Value, workload: &Value) -> bool {
+    let template = &workload["spec"]["template"];
+    revision(pod).is_string()
+        && revision(pod) == revision(template)
+        && restart::marked(pod) == restart::marked(template)
+}
+
+/// Whether a pod stays unready, because a container with ports or a health check has exited with 0.
+pub fn is_stopped(pod: &Value) -> bool {
+    containers(&pod["spec"]).any(|container| is_server(container) && has_completed(pod, container))
+}
+
 /// Whether a container of a pod waits for its image.
 pub fn lacks_image(pod: &Value) -> bool {
     statuses(pod).any(|status| NO_IMAGE.iter().any(|reason| status["state"]["waiting"]["reason"] == *reason))
@@ -84,10 +132,6 @@ pub fn shared_claim<'a>(one: &'a Value, other: &Value) -> Option<&'a str> {
 
 /// A claim of `one` that another workload mounts in its form `after`, but not in its form `before`.
 pub fn gained_claim<'a>(one: &'a Value, before: &Value, after: &Value) -> Option<&'a str> {
-    fn claims(workload: &Value) -> impl Iterator<Item = &str> {
-        let volumes = items(&workload["spec"]["template"]["spec"]["volumes"]);
-        volumes.filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str())
-    }
     claims(one).find(|claim| claims(after).any(|own| own == *claim) && claims(before).all(|own| own != *claim))
 }
 
@@ -199,6 +243,21 @@ impl Dependency {
             _ => Progress::Pending,
         }
     }
+}
+
+fn is_server(container: &Value) -> bool {
+    container["ports"].is_array() || container["readinessProbe"].is_object()
+}
+
+fn has_completed(pod: &Value, container: &Value) -> bool {
+    let may_complete = restart::marked(pod) == Some(true) && container["restartPolicy"].is_null();
+    may_complete
+        && statuses(pod).any(|of| of["name"] == container["name"] && of["state"]["terminated"]["exitCode"] == 0)
+}
+
+fn claims(workload: &Value) -> impl Iterator<Item = &str> {
+    let volumes = items(&workload["spec"]["template"]["spec"]["volumes"]);
+    volumes.filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str())
 }
 
 fn revision(object: &Value) -> &Value {

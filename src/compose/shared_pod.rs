@@ -122,10 +122,5 @@ fn check(member: &Service, host: &Service) -> Result<(), Error> {
     if user.word()?.is_some_and(|name| container::ids(&name).is_none()) {
         return Err(user.error(format!("{shared}, so the user must be a number")));
     }
-
-    let restart = member.key.get("restart");
-    if restart.word()?.is_some_and(|policy| policy != "always" && policy != "unless-stopped") {
-        restart.warn(format!("ignored: {shared}, so it is restarted whenever it exits"));
-    }
     Ok(())
 }

@@ -3,13 +3,52 @@
 
 use serde_json::{Value, json};
 
-use crate::handover;
-use crate::live::{is_same, is_volume, items};
+use crate::digests::revision;
+use crate::live::{is_current, is_same, is_volume, items};
 use crate::node_paths::NODE_PATHS;
-use crate::workload::MAY_COMPLETE;
+use crate::project::digest;
+use crate::{REVISION, handover, overlap, restart, workload};
 
 /// The annotation with the node on which a claim's volume is to be created.
 const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
+
+/// Undoes what would replace the healthy pods of `live`, although their service has not changed. That may change the
+/// kind of `wanted`.
+pub fn postpone(wanted: &mut Value, live: &Value, pods: &[Value]) {
+    if revision(wanted).is_none() || revision(wanted) != revision(live) {
+        return;
+    }
+
+    let running = &live["spec"]["template"];
+    let is_looping = repeated(wanted, pods).iter().any(|status| status["state"]["running"].is_null());
+    if restart::marked(running).is_none() && !is_looping {
+        restart::unmark(&mut wanted["spec"]["template"]);
+    }
+    handover::postpone(wanted, live);
+
+    let keeps_pods =
+        is_current(running, wanted) && handover::awaited(running) == handover::awaited(&wanted["spec"]["template"]);
+    if keeps_pods && live["kind"] == "StatefulSet" && wanted["kind"] == "Deployment" {
+        overlap::keep_stateful_set(wanted, live);
+    }
+}
+
+/// The statuses of the containers that are restarted after their last success, which `wanted` does not ask for. One
+/// that runs may also be a server that a reboot has stopped.
+pub fn repeated<'a>(wanted: &Value, pods: &'a [Value]) -> Vec<&'a Value> {
+    let is_task = |status: &&Value| {
+        let mut all = items(&wanted["spec"]["template"]["spec"]["containers"]);
+        may_complete(wanted) && all.any(|of| of["name"] == status["name"] && of["restartPolicy"].is_null())
+    };
+    let has_succeeded = |status: &&Value| {
+        let exit = status["state"].get("terminated").unwrap_or(&status["lastState"]["terminated"]);
+        exit["exitCode"] == 0
+    };
+
+    let unmarked = pods.iter().filter(|pod| restart::marked(pod).is_none() && pod["status"]["phase"] == "Running");
+    let staying = unmarked.filter(|pod| pod["metadata"]["deletionTimestamp"].is_null());
+    staying.flat_map(|pod| items(&pod["status"]["containerStatuses"])).filter(is_task).filter(has_succeeded).collect()
+}
 
 /// Undoes the changes in `wanted` that would separate it from its data, and returns a warning for each. `live` are the
 /// project's objects in its namespace.
@@ -75,7 +114,22 @@ pub fn must_recreate(live: &Value, wanted: &Value) -> bool {
 /// The claims that keep the replicas of `wanted` on the nodes to whose paths `live` has written, if it does not have
 /// them yet. `pods` are those of `live`.
 pub fn anchors(live: &Value, wanted: &Value, pods: &[Value]) -> Vec<Value> {
-    let Some(template) = anchor(wanted).filter(|_| anchor(live).is_none()) else { return Vec::new() };
+    anchor(wanted).map(|template| anchors_from(template, live, wanted, pods)).unwrap_or_default()
+}
+
+/// Like [`anchors`], for the one `claim` of a Deployment.
+pub fn shared_anchor(claim: &Value, live: &Value, wanted: &Value, pods: &[Value]) -> Option<Value> {
+    let mut template = claim.clone();
+    template["metadata"]["name"] = overlap::anchor_volume(wanted).into();
+    anchors_from(&template, live, wanted, pods).into_iter().find(|placed| is_same(placed, claim))
+}
+
+fn anchors_from(template: &Value, live: &Value, wanted: &Value, pods: &[Value]) -> Vec<Value> {
+    let has_shared = items(&live["spec"]["template"]["spec"]["volumes"]).any(|of| of["name"] == name(template));
+    if has_shared || anchor(live).is_some() {
+        return Vec::new();
+    }
+
     let paths = |workload: &Value| -> Vec<Value> {
         let volumes = items(&workload["spec"]["template"]["spec"]["volumes"]);
         volumes.filter_map(|volume| volume["hostPath"].get("path")).cloned().collect()
@@ -107,20 +161,54 @@ pub fn anchors(live: &Value, wanted: &Value, pods: &[Value]) -> Vec<Value> {
 
 /// Whether this version of Phalanx is from before 0.1.6, so that it lacks this module and ignores [`may_complete`].
 pub fn is_old(version: &str) -> bool {
+    is_before(version, [0, 1, 6])
+}
+
+fn is_before(version: &str, other: [u64; 3]) -> bool {
     let numbers: Option<Vec<u64>> = version.split(['.', '-', '+']).take(3).map(|part| part.parse().ok()).collect();
-    numbers.is_some_and(|numbers| numbers < vec![0, 1, 6])
+    numbers.is_some_and(|numbers| numbers.as_slice() < other.as_slice())
 }
 
 /// Whether the containers of a workload stay stopped after they have succeeded.
 pub fn may_complete(workload: &Value) -> bool {
-    workload["spec"]["template"]["metadata"]["annotations"][MAY_COMPLETE] == "true"
+    restart::marked(&workload["spec"]["template"]) == Some(true)
+}
+
+/// Whether a converted workload may complete because of `on-failure`, for which alone its revision covers the mark.
+fn is_on_failure(converted: &Value) -> bool {
+    let mut template = converted["spec"]["template"].clone();
+    handover::remove(&mut template);
+    template["metadata"]["annotations"][REVISION].take();
+    workload::prune(&mut template);
+
+    may_complete(converted) && revision(converted) == Some(digest(&template.to_string()).as_str())
+}
+
+/// Gives converted objects their form of 0.1.11 if Phalanx `version` will apply them, and cannot [`postpone`].
+pub fn for_version(objects: &mut [Value], version: &str) {
+    if !is_before(version, [0, 1, 12]) {
+        return;
+    }
+
+    let anchors = Vec::from_iter(objects.iter().filter(|object| is_anchor(object)).cloned());
+    for object in objects.iter_mut().filter(|object| revision(object).is_some()) {
+        if object["kind"] == "Deployment" && !overlap::written(object).is_empty() {
+            let own = anchors.iter().find(|claim| claim["metadata"]["labels"] == object["metadata"]["labels"]);
+            let annotations = own.map(|claim| &claim["metadata"]["annotations"]);
+            let metadata = json!({"name": overlap::anchor_volume(object), "annotations": annotations});
+            overlap::keep_stateful_set(object, &json!({"spec": {"volumeClaimTemplates": [{"metadata": metadata}]}}));
+        }
+        if !is_on_failure(object) {
+            restart::unmark(&mut object["spec"]["template"]);
+        }
+    }
 }
 
 /// The part of a workload that an [old](is_old) version would apply or run wrongly, in the words of a Compose file.
 pub fn too_new(workload: &Value) -> Option<&'static str> {
     let has_hostname = workload["spec"]["template"]["spec"]["hostnameOverride"].is_string();
     let parts = [
-        (may_complete(workload), "`restart: on-failure`"),
+        (is_on_failure(workload), "`restart: on-failure`"),
         (anchor(workload).is_some(), "a writable path on its node"),
         (templates(workload).next().is_some(), "a volume for each replica"),
         (has_hostname, "its `hostname`"),
@@ -137,7 +225,7 @@ fn anchor(set: &Value) -> Option<&Value> {
     templates(set).find(|template| is_anchor(template))
 }
 
-fn templates(set: &Value) -> impl Iterator<Item = &Value> {
+pub(crate) fn templates(set: &Value) -> impl Iterator<Item = &Value> {
     items(&set["spec"]["volumeClaimTemplates"])
 }
 

@@ -8,17 +8,18 @@ use serde_json::{Value, json};
 use crate::key::Key;
 use crate::mounts::Mounts;
 use crate::project::{Project, Service, digest, name};
-use crate::{DEPENDS_ON, Error, REVISION, container, handover, node_paths, shared_pod, stack};
+use crate::restart::{self, Restart};
+use crate::{DEPENDS_ON, Error, REVISION, container, handover, node_paths, overlap, shared_pod, stack};
 
 pub(crate) const STARTED: &str = "service_started";
 pub(crate) const HEALTHY: &str = "service_healthy";
 pub(crate) const COMPLETED: &str = "service_completed_successfully";
 /// The label of pods that must share a node because of their volumes.
 const GROUP: &str = "phalanx.dev/compose-volumes";
+pub(crate) const EXTRA_REPLICA: &str = "phalanx.dev/extra-replica";
 /// Pod annotations that the node implements.
 pub(crate) const FILL_VOLUMES: &str = "phalanx.dev/fill-volumes";
 const USER: &str = "phalanx.dev/user";
-pub(crate) const MAY_COMPLETE: &str = "phalanx.dev/may-complete";
 const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
 const HOSTNAME: &str = "kubernetes.io/hostname";
 /// How the names of the sysctls start that a pod may set.
@@ -49,16 +50,6 @@ pub(crate) enum Kind {
     Deployment,
 }
 
-/// What follows when a service's container exits.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Restart {
-    Always,
-    /// It may be a server or a task. It stays stopped once it has succeeded, but its pod is replaced like a server's.
-    OnFailure,
-    /// It is a task, with this many retries.
-    Job(u32),
-}
-
 /// The number of replicas, or `None` for one on every node.
 pub(crate) fn replicas(service: &Key) -> Result<Option<u32>, Error> {
     let deploy = service.get("deploy").map()?;
@@ -71,7 +62,7 @@ pub(crate) fn replicas(service: &Key) -> Result<Option<u32>, Error> {
     }
 }
 
-/// Returns a service's ConfigMaps and Secrets, and last its workload.
+/// Returns a service's ConfigMaps, Secrets and anchor, and last its workload.
 pub(crate) fn objects(
     project: &Project,
     service: &Service,
@@ -81,11 +72,15 @@ pub(crate) fn objects(
     let (key, deploy) = (&service.key, service.key.get("deploy"));
     let replicas = replicas(key)?;
     let mut template = template(project, service, &mut mounts, group)?;
-    let holds_ports = containers(&template["spec"]).any(has_host_port) || template["spec"]["hostNetwork"] == true;
-    let restart = restart(project, service)?;
+    let holds_ports = overlap::held_port(&template["spec"]).is_some();
+    let restart = Restart::of(project, service)?;
+    let is_job = matches!(restart, Restart::Job(_));
+    let starts_first = !is_job && overlap::starts_first(service, &mounts, &template["spec"])?;
+    // Only this mark has always counted for the revision, which an upgrade must not change.
     if restart == Restart::OnFailure {
-        template["metadata"]["annotations"][MAY_COMPLETE] = "true".into();
+        restart::mark(project, service, &mut template)?;
     }
+
     let selector = json!({"matchLabels": project.labels(service)});
     let rolls_back = deploy.value["update_config"]["failure_action"] == "rollback";
     let (kind, mut spec) = match (restart, replicas) {
@@ -95,7 +90,7 @@ pub(crate) fn objects(
         }
         (_, None) => (Kind::DaemonSet, json!({"selector": selector})),
         // A Deployment would start the replacement of a deleted pod while that still writes to the volume.
-        (_, Some(count)) if mounts.has_state => {
+        (_, Some(count)) if mounts.has_state && !starts_first => {
             if template["spec"]["hostname"].is_string() && template["spec"]["hostnameOverride"].is_null() {
                 key.get("hostname").warn(format!("resolves, but the container's own name is {}-0", service.name));
             }
@@ -123,7 +118,8 @@ pub(crate) fn objects(
             (Kind::Deployment, spec)
         }
     };
-    let anchor = node_paths::anchor(project, service, &mounts, kind);
+    let mut anchor = node_paths::anchor(project, service, &mounts, kind);
+    let shared_anchor = anchor.take_if(|_| kind == Kind::Deployment);
     spec["volumeClaimTemplates"] = mounts.templates.into_values().chain(anchor).collect();
 
     let version = if kind == Kind::Job { "batch/v1" } else { "apps/v1" };
@@ -135,6 +131,11 @@ pub(crate) fn objects(
     let revision =
         digest(&if kind == Kind::Job { &workload["spec"] } else { &workload["spec"]["template"] }.to_string());
     workload["spec"]["template"]["metadata"]["annotations"][REVISION] = revision.as_str().into();
+    let claim = shared_anchor.map(|anchor| overlap::add_anchor(&mut workload, &anchor));
+    if !is_job {
+        restart::mark(project, service, &mut workload["spec"]["template"])?;
+    }
+
     let mut annotations = json!({REVISION: revision, DEPENDS_ON: dependencies(project, service)?});
     if kind != Kind::Job && (rolls_back || deploy.value["update_config"]["order"] == "start-first") {
         handover::add(service, &mut workload["spec"]["template"], rolls_back)?;
@@ -148,12 +149,12 @@ pub(crate) fn objects(
     }
     // Servers up to 0.1.11 do not know that `maxSurge: 0` only stands for the order of an update here.
     if kind == Kind::Deployment && replicas > Some(1) {
-        annotations["phalanx.dev/extra-replica"] = "true".into();
+        annotations[EXTRA_REPLICA] = "true".into();
     }
     prune(&mut annotations);
     workload["metadata"]["annotations"] = annotations;
     describe(&deploy.get("labels"), &mut workload["metadata"])?;
-    Ok(mounts.copies.into_values().chain([workload]).collect())
+    Ok(mounts.copies.into_values().chain(claim).chain([workload]).collect())
 }
 
 /// The containers of a pod, including its sidecar.
@@ -161,59 +162,8 @@ pub(crate) fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
     ["initContainers", "containers"].into_iter().filter_map(|list| pod[list].as_array()).flatten()
 }
 
-fn has_host_port(container: &Value) -> bool {
-    container["ports"].as_array().into_iter().flatten().any(|port| port["hostPort"].is_number())
-}
-
 pub(crate) fn is_job(project: &Project, service: &Service) -> Result<bool, Error> {
-    Ok(matches!(restart(project, service)?, Restart::Job(_)))
-}
-
-fn restart(project: &Project, service: &Service) -> Result<Restart, Error> {
-    let (key, deploy) = (&service.key, service.key.get("deploy"));
-    let policy = deploy.get("restart_policy").map()?;
-    let restart = policy.get("condition").or(key.get("restart"));
-    let unlimited = i32::MAX.unsigned_abs();
-    let mut retries = restart.parsed("no, always, on-failure or unless-stopped", |text| match text {
-        "no" | "none" | "false" => Some(Some(0)),
-        "on-failure" => Some(Some(unlimited)),
-        "always" | "unless-stopped" | "any" => Some(None),
-        _ => text.strip_prefix("on-failure:")?.parse().ok().map(Some),
-    })?;
-    let dependencies = || project.services.iter().flat_map(|other| &other.dependencies);
-    let awaited = || dependencies().filter(|on| on.service == service.written);
-    let has = |names: &[&str]| names.iter().any(|name| key.value.get(name).is_some());
-    let replicas = replicas(key)?;
-    let must_end = awaited().any(|on| on.condition == COMPLETED) || deploy.value["mode"] == "replicated-job";
-    if retries == Some(Some(unlimited)) || must_end && retries == Some(None) {
-        retries = policy.get("max_attempts").count()?.map_or(retries, |most| Some(Some(most)));
-    }
-    let serves =
-        has(&["ports", "expose", "healthcheck"]) || replicas != Some(1) || deploy.value.get("update_config").is_some();
-    let is_shared = !service.guests.is_empty() || service.name != name(service.written);
-
-    match retries {
-        _ if must_end && replicas.is_none() => Err(deploy.get("mode").error("a global service never completes")),
-        _ if must_end && is_shared => Err(key.error("a service that shares its network with another never completes")),
-        _ if is_shared => Ok(Restart::Always),
-        Some(None) if must_end => {
-            restart.warn("ignored: the service must complete, so it is retried only if it fails");
-            Ok(Restart::Job(unlimited))
-        }
-        _ if must_end => Ok(Restart::Job(retries.flatten().unwrap_or(0))),
-        None | Some(None) => Ok(Restart::Always),
-        Some(Some(0)) if serves => {
-            restart.warn("the service looks like a server, so it is restarted whenever it exits");
-            Ok(Restart::Always)
-        }
-        Some(Some(most)) if most == unlimited => Ok(Restart::OnFailure),
-        Some(Some(most @ 1..)) if serves || awaited().next().is_some() => {
-            restart
-                .warn(format!("the limit of {most} attempts is ignored: the service is restarted whenever it fails"));
-            Ok(Restart::OnFailure)
-        }
-        Some(Some(most)) => Ok(Restart::Job(most)),
-    }
+    Ok(matches!(Restart::of(project, service)?, Restart::Job(_)))
 }
 
 /// The value of [`DEPENDS_ON`].
@@ -438,7 +388,7 @@ fn place(project: &Project, service: &Service, spec: &mut Value) -> Result<(), E
 }
 
 /// Removes the fields that are null or empty.
-fn prune(value: &mut Value) {
+pub(crate) fn prune(value: &mut Value) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(prune),
         Value::Object(fields) => fields.retain(|name, value| {

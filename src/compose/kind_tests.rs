@@ -1,0 +1,172 @@
+//! Tests of restarts, of `start-first` with storage, and of both over the workloads of 0.1.11.
+
+use serde_json::{Value, json};
+
+use crate::digests::revision;
+use crate::tests::{project, web};
+use crate::{live, overlap, restart, upgrade};
+
+const START_FIRST: &str = "update_config: {order: start-first}";
+
+fn workload(keys: &str) -> Value {
+    web(keys).unwrap().last().clone()
+}
+
+fn released(keys: &str) -> Value {
+    let mut objects = web(keys).unwrap().objects;
+    upgrade::for_version(&mut objects, "0.1.11");
+    objects.pop().unwrap()
+}
+
+fn applied(keys: &str, live: &Value, pods: &[Value]) -> Value {
+    let mut wanted = workload(keys);
+    upgrade::postpone(&mut wanted, live, pods);
+    wanted
+}
+
+/// A pod whose container is in `state` after an exit.
+fn pod(workload: &Value, state: &str, code: i32) -> Value {
+    let exit = json!({"exitCode": code});
+    let status = json!({"name": "web", "state": {state: exit}, "lastState": {"terminated": exit}});
+    let mut pod = workload["spec"]["template"].clone();
+    pod["status"] = json!({"phase": "Running", "containerStatuses": [status]});
+    pod
+}
+
+#[test]
+fn success_is_final_unless_the_file_or_swarm_asks_for_a_restart() {
+    for (keys, is_final) in [
+        ("", true),
+        ("ports: [80], healthcheck: {test: a}, scale: 2", true),
+        ("restart: 'no', ports: [80]", true),
+        ("restart: 'no', deploy: {mode: global}", true),
+        ("deploy: {restart_policy: {condition: none}, replicas: 2}", true),
+        ("deploy: {labels: {a: b}, resources: {}, placement: {}}", true),
+        ("restart: unless-stopped", false),
+        ("deploy: {replicas: 1}", false),
+        ("deploy: {mode: global}", false),
+        ("deploy: {restart_policy: {delay: 1s}}", false),
+        ("deploy: {update_config: {}}", false),
+    ] {
+        assert_eq!(restart::marked(&workload(keys)["spec"]["template"]), Some(is_final), "{keys}");
+    }
+}
+
+#[test]
+fn each_guest_of_a_pod_has_its_own_policy() {
+    let file = "services:
+      host: {image: a, restart: always}
+      a: {image: a, network_mode: 'service:host', restart: always}
+      b: {image: a, network_mode: 'service:host'}";
+    let converted = project(&[("compose.yaml", file)]).unwrap();
+
+    let policies = Vec::from_iter(live::items(&converted.pod()["containers"]).map(|of| &of["restartPolicy"]));
+    assert_eq!(json!(policies), json!(["Always", null]));
+    assert!(upgrade::may_complete(converted.last()));
+}
+
+#[test]
+fn an_upgrade_replaces_only_a_pod_that_loops() {
+    let old = released("");
+    assert_eq!(revision(&old), Some("408332ea8b"));
+    assert_eq!(revision(&released("restart: on-failure")), Some("e04432745f"));
+    assert!(upgrade::may_complete(&released("restart: on-failure")));
+
+    for (keys, state, code, stays) in [
+        ("", "running", 0, true),
+        ("", "waiting", 1, true),
+        ("restart: always", "waiting", 0, true),
+        ("", "waiting", 0, false),
+        ("", "terminated", 0, false),
+    ] {
+        assert_eq!(applied(keys, &old, &[pod(&old, state, code)]) == old, stays, "{keys} {state} {code}");
+    }
+}
+
+#[test]
+fn a_change_of_the_policy_is_applied() {
+    assert!(upgrade::may_complete(&applied("", &workload("restart: always"), &[])));
+    assert!(!upgrade::may_complete(&applied("restart: always", &workload(""), &[])));
+}
+
+#[test]
+fn a_stopped_server_starts_again_and_a_task_stays_completed() {
+    for (keys, state, outcome) in [
+        ("ports: [80]", "terminated", (true, false)),
+        ("healthcheck: {test: a}", "terminated", (true, false)),
+        ("", "terminated", (false, true)),
+        ("", "running", (false, false)),
+        ("restart: always", "terminated", (false, false)),
+    ] {
+        let own = workload(keys);
+        let pods = [pod(&own, state, 0)];
+        assert_eq!((live::is_stopped(&pods[0]), live::stays_completed(&own, &own, &pods)), outcome, "{keys}");
+    }
+}
+
+#[test]
+fn a_task_works_on_the_claims_of_all_that_it_depends_on() {
+    let file = "{volumes: {a: , b: , c: , d: {external: true}}, services: {
+      db: {image: a, volumes: ['a:/a', 'd:/d', '/srv/e:/e']}, pool: {image: a, depends_on: [db]},
+      other: {image: a, volumes: ['c:/c']}, seed: {image: a, volumes: ['b:/b'], depends_on: [pool]}}}";
+    let converted = project(&[("compose.yaml", &file.replace('\n', ""))]).unwrap();
+
+    let reached = live::reached_claims(converted.last(), &Vec::from_iter(&converted.objects));
+    assert_eq!(Vec::from_iter(reached), ["shop-a", "shop-b"]);
+}
+
+#[test]
+fn only_an_explicit_order_overlaps_two_writers() {
+    for (mount, storage) in [("data:/a", "shop-data"), ("/a", "shop-web-a"), ("/srv/a:/a", "/srv/a")] {
+        let first = workload(&format!("volumes: ['{mount}'], deploy: {{{START_FIRST}}}"));
+        assert_eq!(first["spec"]["strategy"]["rollingUpdate"], json!({"maxSurge": 1, "maxUnavailable": 0}));
+        assert!(overlap::warning(&first, None).unwrap().contains(storage));
+        assert_eq!(overlap::warning(&first, Some(&first)), None);
+
+        let careful = format!("volumes: ['{mount}'], deploy: {{update_config: {{failure_action: rollback}}}}");
+        assert_eq!(workload(&careful)["kind"], "StatefulSet");
+    }
+}
+
+#[test]
+fn what_prevents_start_first_is_named() {
+    for (keys, deploy, obstacle) in [
+        ("volumes: ['data:/a'], ports: ['127.0.0.1:81:80']", "replicas: 1", "port 81"),
+        ("volumes: ['data:/a']", "placement: {max_replicas_per_node: 1}", "shop-data"),
+        ("volumes: ['/srv/a:/a']", "replicas: 2", "/srv/a"),
+    ] {
+        let converted = web(&format!("{keys}, deploy: {{{deploy}, {START_FIRST}}}")).unwrap();
+        assert_eq!(converted.last()["kind"], "StatefulSet");
+        assert!(
+            converted.warnings.iter().any(|text| text.contains("stops first") && text.contains(obstacle)),
+            "{keys}"
+        );
+    }
+}
+
+#[test]
+fn a_stateful_set_stays_until_it_changes_and_then_hands_over_its_pods() {
+    for mount in ["data:/a", "/srv/a:/a"] {
+        let keys = format!("volumes: ['{mount}'], deploy: {{{START_FIRST}}}");
+        let old = released(&format!("volumes: ['{mount}']"));
+        assert_eq!(applied(&keys, &old, &[]), old);
+        assert_eq!(released(&keys), old);
+
+        let changed = applied(&format!("{keys}, command: b"), &old, &[]);
+        let [set, deployment] = overlap::successors(&old, &changed).unwrap();
+        assert_eq!(revision(&deployment), revision(&old));
+        assert_eq!(set["spec"]["template"]["spec"], workload(&keys)["spec"]["template"]["spec"]);
+    }
+}
+
+#[test]
+fn a_deployment_is_anchored_where_it_has_written() {
+    let converted = web(&format!("volumes: ['/srv/a:/a'], deploy: {{{START_FIRST}}}")).unwrap();
+    let claim = converted.object("PersistentVolumeClaim", "shop-node-paths-web-0");
+    let pods = [json!({"metadata": {"name": "web-0"}, "spec": {"nodeName": "n2"}})];
+
+    let pinned = workload("volumes: ['/srv/a:/a'], deploy: {placement: {constraints: [node.hostname == n2]}}");
+    let placed = upgrade::shared_anchor(claim, &pinned, converted.last(), &pods).unwrap();
+    assert_eq!(placed["metadata"]["annotations"]["volume.kubernetes.io/selected-node"], "n2");
+    assert!(upgrade::anchors(converted.last(), &workload("volumes: ['/srv/a:/a']"), &pods).is_empty());
+}
