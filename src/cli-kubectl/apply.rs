@@ -39,7 +39,7 @@ use crate::takeover::take_over;
 use crate::{last_applied, refusal, replace};
 
 /// The default field manager.
-const FIELD_MANAGER: &str = "phalanx-client-side-apply";
+pub(crate) const FIELD_MANAGER: &str = "phalanx-client-side-apply";
 const FIELD_MANAGER_SERVER_SIDE: &str = "phalanx";
 
 /// `replace` shares `--timeout`, but waits only for deletions.
@@ -186,6 +186,9 @@ pub async fn run(args: ApplyArgs, global: &Global) -> Result<(), CliError> {
         nodes::warn_without_containers(&client).await;
     }
     projects.resolve_images(&client, &outline.builds, args.dry_run, &progress).await?;
+    if is_real {
+        projects.make_way(&client).await?;
+    }
 
     let timeout = Some(Duration::from_secs(args.removal.timeout)).filter(|timeout| waits && !timeout.is_zero());
     projects.deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));

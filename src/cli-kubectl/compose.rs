@@ -7,6 +7,7 @@
 
 mod build;
 mod images;
+mod kinds;
 pub mod one_off;
 mod orphans;
 mod release;
@@ -25,6 +26,7 @@ use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::text::{self, name, query, str_at};
 use phalanx_cli_base::{CliError, Global};
 use phalanx_compose::live::{self, Dependency};
+pub use phalanx_compose::upgrade::for_version;
 use phalanx_compose::{Converted, Options, PROJECT, SERVICE, Selection, Variables, digests, is_compose, upgrade};
 use phalanx_image::loaded::Listing;
 use serde_json::{Value, json};
@@ -238,6 +240,8 @@ pub(crate) struct Projects {
     /// The digests that each workload records, by its path.
     digests: BTreeMap<String, digests::Loaded>,
     claims: volumes::Claims,
+    /// The pods of Compose services, if the user may list them.
+    pods: Option<Vec<Value>>,
 }
 
 impl Projects {
@@ -417,8 +421,8 @@ impl Projects {
             let version = str_at(node, "/status/nodeInfo/kubeletVersion").split_once("+phalanx.");
             if let Some((_, version)) = version.filter(|(_, version)| upgrade::is_old(version)) {
                 remark(&format!(
-                    "Warning: the node {} runs Phalanx {version}, which restarts {} even after success, despite \
-                     `restart: on-failure`; upgrade all nodes",
+                    "Warning: the node {} runs Phalanx {version}, which restarts {} even after success; \
+                     upgrade all nodes",
                     name(node),
                     tasks.join(", ")
                 ));
@@ -429,17 +433,22 @@ impl Projects {
 
     /// Records the digests of an object's images, and undoes the changes that would separate a service from its data.
     pub fn adapt(&self, mut intent: Intent) -> Intent {
-        if let Some(loaded) = self.digests.get(&intent.path()) {
-            digests::record(&mut intent.object, loaded);
-        }
-        self.claims.mount(&mut intent);
-
-        let own = self.live.iter().filter(|old| old.namespace == intent.namespace).map(|old| &old.object);
-        let own: Vec<&Value> = own.filter(|old| live::project(old) == live::project(&intent.object)).collect();
-        for warning in upgrade::adapt(&mut intent.object, &own) {
+        for warning in self.adapt_quietly(&mut intent) {
             remark(&format!("Warning: {warning}"));
         }
         intent
+    }
+
+    fn adapt_quietly(&self, intent: &mut Intent) -> Vec<String> {
+        if let Some(loaded) = self.digests.get(&intent.path()) {
+            digests::record(&mut intent.object, loaded);
+        }
+        self.claims.mount(intent);
+        self.postpone(intent);
+
+        let own = self.live.iter().filter(|old| old.namespace == intent.namespace).map(|old| &old.object);
+        let own: Vec<&Value> = own.filter(|old| live::project(old) == live::project(&intent.object)).collect();
+        upgrade::adapt(&mut intent.object, &own)
     }
 
     /// Prepares for applying an object: waits for its dependencies, and deletes what it replaces. Returns the live
@@ -460,6 +469,7 @@ impl Projects {
         }
         self.await_dependencies(client, intent, dry_run, progress).await?;
         self.check_release(client).await?;
+        self.start_stopped(client, intent).await;
         for old in self.live.iter().filter(|old| old.namespace == intent.namespace && old.name == intent.name) {
             let keeps_pods = upgrade::must_recreate(&old.object, object);
             let is_replaced = keeps_pods || !is_same(old, intent) || live::must_rerun(&old.object, object);

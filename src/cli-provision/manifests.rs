@@ -43,8 +43,11 @@ impl Manifest {
         }
         let documents = files.documents()?.into_iter().collect::<Result<Vec<_>, _>>().map_err(CliError::new)?;
         let is_compose = documents.iter().any(|document| document.place.is_compose());
-        let objects: Vec<Value> = documents.into_iter().map(|document| document.object).collect();
+        let mut objects: Vec<Value> = documents.into_iter().map(|document| document.object).collect();
         let version = file.other_version().filter(|_| is_compose);
+        if let Some(version) = version {
+            compose::for_version(&mut objects, version);
+        }
         let unsupported = version.and_then(|version| compose::unsupported(&objects, version));
         Ok(Self { source: source.to_owned(), objects, is_compose, unsupported })
     }

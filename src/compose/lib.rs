@@ -24,6 +24,8 @@ mod handover;
 mod image_volume_tests;
 pub mod image_volumes;
 mod key;
+#[cfg(test)]
+mod kind_tests;
 mod layer;
 pub mod live;
 mod load;
@@ -36,9 +38,11 @@ mod mounts;
 mod network;
 mod node_paths;
 pub mod one_off;
+pub mod overlap;
 mod project;
 #[cfg(test)]
 mod release_tests;
+mod restart;
 mod select;
 mod shared_pod;
 pub mod sources;

@@ -64,7 +64,7 @@ pub(crate) fn anchor(project: &Project, service: &Service, mounts: &Mounts, kind
         key.warn(format!("{paths}: the data is on the node that runs the service"));
         return None;
     }
-    if kind != Kind::StatefulSet {
+    if kind == Kind::Job {
         key.warn(format!("{paths}: the data is on whichever node runs the job; {CHOOSE}"));
         return None;
     }
@@ -72,11 +72,15 @@ pub(crate) fn anchor(project: &Project, service: &Service, mounts: &Mounts, kind
     key.warn(format!("{paths}: the data is on the node that first runs the service, which then stays there; {CHOOSE}"));
     // A backup of the empty claim would look like one of the paths.
     let annotations = json!({NODE_PATHS: written.join(","), "phalanx.dev/backup": "false"});
-    let resources = json!({"requests": {"storage": "1Mi"}});
     Some(json!({
         "metadata": {"name": name(&format!("{}-node-paths", project.name)), "annotations": annotations},
-        "spec": {"accessModes": ["ReadWriteOnce"], "storageClassName": "local-path", "resources": resources},
+        "spec": anchor_spec(),
     }))
+}
+
+pub(crate) fn anchor_spec() -> Value {
+    let resources = json!({"requests": {"storage": "1Mi"}});
+    json!({"accessModes": ["ReadWriteOnce"], "storageClassName": "local-path", "resources": resources})
 }
 
 /// Warns of services that would exchange files through a path, because they may run on different nodes.
@@ -111,7 +115,7 @@ pub(crate) fn warn_of_shared(project: &Project, mounts: &[Mounts]) {
 }
 
 /// The one node that a service's constraints allow.
-fn named_node<'a>(service: &Service<'a>) -> Option<&'a str> {
+pub(crate) fn named_node<'a>(service: &Service<'a>) -> Option<&'a str> {
     let constraints = service.key.value["deploy"]["placement"]["constraints"].as_array()?;
     let mut equalities = constraints.iter().filter_map(|constraint| constraint.as_str()?.split_once("=="));
     equalities.find(|(attribute, _)| attribute.trim() == "node.hostname").map(|(_, node)| node.trim())

@@ -6,8 +6,10 @@ use serde_json::{Value, json};
 
 use crate::live::{self, items};
 use crate::load::Loaded;
+use crate::overlap::anchor_volume;
 use crate::project::name;
-use crate::workload::{MAY_COMPLETE, containers};
+use crate::restart::MAY_COMPLETE;
+use crate::workload::containers;
 use crate::{Error, REVISION, SERVICE};
 
 /// A command to run as a service.
@@ -51,7 +53,9 @@ impl OneOff {
         pod["metadata"]["name"] = id.as_str().into();
 
         let mounts = &pod["spec"]["containers"][0]["volumeMounts"];
-        let is_own = |volume: &&Value| items(mounts).any(|mount| mount["name"] == volume["name"]);
+        let is_own = |volume: &&Value| {
+            volume["name"] == anchor_volume(workload) || items(mounts).any(|mount| mount["name"] == volume["name"])
+        };
         let mut volumes: Vec<Value> = items(&pod["spec"]["volumes"]).filter(is_own).cloned().collect();
 
         let is_mounted = |claim: &Value| {

@@ -94,7 +94,7 @@ fn rollback_starts_first_unless_that_is_excluded() {
 
 #[test]
 fn the_handover_alone_replaces_no_pod() {
-    let ports = "ports: ['81:80', '53:53/udp'], expose: [9]";
+    let ports = "ports: ['81:80', '53:53/udp'], expose: [9], restart: always";
     let live = web(ports).unwrap().last().clone();
     let mut wanted =
         web(&format!("{ports}, deploy: {{update_config: {{order: start-first}}}}")).unwrap().last().clone();

@@ -124,7 +124,7 @@ pub(crate) fn warn_of_watch(service: &Service) {
     }
 }
 
-fn is_source(volume: &Value) -> bool {
+pub(crate) fn is_source(volume: &Value) -> bool {
     volume["hostPath"].is_object() && volume["name"].as_str().is_some_and(|name| name.ends_with(SUFFIX))
 }
 

@@ -48,6 +48,7 @@ impl Projects {
             self.digests.insert(new.path(), chosen);
         }
         self.resolve_volumes(client).await;
+        self.resolve_kinds(client).await?;
         if !self.listing.is_local {
             self.warn_of_localhost();
         }
