@@ -43,9 +43,13 @@ pub fn dist(check: &mut Check) -> Result {
     }
 }
 
-/// Returns a directory with the binary and the example `auction` of the last release. They are built only once.
 pub fn last_release() -> Result<PathBuf> {
-    let programs = target_dir().join("releases").join(LAST_RELEASE);
+    release_at(LAST_RELEASE)
+}
+
+/// Returns a directory with the binary and the example `auction` of a commit. They are built only once.
+pub fn release_at(commit: &str) -> Result<PathBuf> {
+    let programs = target_dir().join("releases").join(commit);
     if programs.exists() {
         return Ok(programs);
     }
@@ -53,8 +57,8 @@ pub fn last_release() -> Result<PathBuf> {
     let work = programs.with_extension("build");
     let archive = work.join("source.tar");
     fs::create_dir_all(&work)?;
-    output(Command::new("git").args(["archive", LAST_RELEASE, "--output"]).arg(&archive).current_dir(root()))
-        .map_err(|_| Missing(format!("a git clone with the commit {LAST_RELEASE}")))?;
+    output(Command::new("git").args(["archive", commit, "--output"]).arg(&archive).current_dir(root()))
+        .map_err(|_| Missing(format!("a git clone with the commit {commit}")))?;
     output(Command::new("tar").arg("-xf").arg(&archive).current_dir(&work))?;
 
     // In our target directory, Cargo could mistake our crates for those of the release.

@@ -17,7 +17,7 @@ struct Part {
     run: fn(&mut Check) -> Result,
 }
 
-const PARTS: [Part; 20] = [
+const PARTS: [Part; 21] = [
     Part { name: "package", about: "a program that depends on the packaged crates", run: |_| package::check() },
     Part { name: "doc", about: "rustdoc of the packaged crates", run: |_| package::document() },
     Part { name: "macos", about: "the library type-checks for macOS", run: |_| macos::check() },
@@ -29,6 +29,7 @@ const PARTS: [Part; 20] = [
     Part { name: "simulator", about: "fixed seeds in each mode of the simulator", run: trials::simulator },
     Part { name: "storm", about: "random operations under random faults, and slow events", run: trials::storm },
     Part { name: "drill", about: "the forecast of `phalanx drill` beside what happens", run: trials::programs },
+    Part { name: "compose", about: "life cycles beside Docker Compose, and ten releases", run: trials::compose },
     Part { name: "programs", about: "third-party programs as pods and as clients", run: trials::programs },
     Part { name: "kubernetes", about: "the API beside a real control plane", run: trials::programs },
     Part { name: "machines", about: "installing and upgrading under systemd", run: trials::programs },

@@ -5,13 +5,14 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::Check;
-use super::builds::{last_release, rebuild_auction};
+use super::builds::{last_release, rebuild_auction, release_at};
 use crate::dist::{binary_for, is_installed};
 use crate::one_build::artifacts;
 use crate::{Missing, Result, ignored, output, root, run, target_dir, workspace};
 
 /// The slow checks of `tests/programs/` by part. All others belong to the part `programs`.
-const SLOW_PROGRAMS: [(&str, &[&str]); 5] = [
+const SLOW_PROGRAMS: [(&str, &[&str]); 6] = [
+    ("compose", &["compose_life", "compose_releases"]),
     ("drill", &["drill", "drill_application"]),
     ("kubernetes", &["admission", "kubernetes"]),
     ("machines", &["cluster_file", "install", "public_address", "virtual_ip"]),
@@ -20,6 +21,8 @@ const SLOW_PROGRAMS: [(&str, &[&str]); 5] = [
 ];
 /// The exit code of `tests/programs/run` if a check could not run.
 const EXIT_SKIPPED: i32 = 77;
+/// A release that ran a Compose task again and again, and lost the data in an image's `VOLUME`.
+const FAULTY_COMPOSE: &str = "441a0afe";
 
 /// The flags of each mode of the simulator, the simulated seconds of one seed, and the number of seeds.
 const SIMULATIONS: [(&str, u32, u32); 6] = [
@@ -145,6 +148,18 @@ pub fn storm(check: &mut Check) -> Result {
         let settings = [("STORM_EVENTS", "all"), ("STORM_MACHINES", machines)];
         check.report.step(&name, || run_program("storm", program("storm", &binary).envs(settings)));
     }
+    Ok(())
+}
+
+/// Runs the checks of Compose projects, and confirms that the comparison with Docker still finds known faults.
+pub fn compose(check: &mut Check) -> Result {
+    programs(check)?;
+
+    check.report.step(&format!("the faults of {FAULTY_COMPOSE}"), || {
+        let binary = release_at(FAULTY_COMPOSE)?.join("phalanx");
+        let mut command = program("compose_life", &binary);
+        run_program("compose_life", command.env("LIFE_MUST_FIND", "repeated-task lost-image-volume"))
+    });
     Ok(())
 }
 
