@@ -10,11 +10,10 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use crate::digests::revision;
-use crate::live::{is_same, items, project};
+use crate::live::{is_current, is_same, items, project};
 use crate::mounts::CLAIM_SIZE;
 use crate::project::digest;
-use crate::workload::{FILL_VOLUMES, containers};
+use crate::workload::{EXTRA_REPLICA, FILL_VOLUMES, containers};
 
 /// A path that the image of a container declares.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -56,7 +55,7 @@ pub fn images(workload: &Value) -> impl Iterator<Item = (&str, &str, bool)> {
 /// Whether applying `wanted` leaves the pods of `live` running.
 pub fn keeps_pods(live: &Value, wanted: &Value) -> bool {
     let is_same_kind = is_same(live, wanted) || wanted["kind"] == "Deployment" && !claimed_by(live).is_empty();
-    is_same_kind && revision(live) == revision(wanted)
+    is_same_kind && is_current(&live["spec"]["template"], wanted)
 }
 
 /// Decides which volumes get claims. `live` is the service's present workload, of any kind.
@@ -168,7 +167,7 @@ fn make_stateful(workload: &mut Value) {
         "serviceName": workload["metadata"]["name"], "podManagementPolicy": "Parallel",
     });
     if let Some(Value::Object(annotations)) = workload["metadata"].get_mut("annotations") {
-        annotations.remove("phalanx.dev/extra-replica");
+        annotations.remove(EXTRA_REPLICA);
     }
 }
 

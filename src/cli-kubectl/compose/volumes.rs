@@ -10,7 +10,7 @@ use phalanx_cli_base::error::remark;
 use phalanx_cli_base::images::PATH;
 use phalanx_cli_base::text::{list_at, name, query};
 use phalanx_compose::image_volumes::{self, Volume};
-use phalanx_compose::{SERVICE, digests, live, upgrade};
+use phalanx_compose::{SERVICE, live};
 use phalanx_image::declared::Declared;
 use serde_json::Value;
 
@@ -68,19 +68,11 @@ impl Projects {
         }
     }
 
-    /// The workload that runs a service now, which may be of another kind.
-    pub(super) fn present_workload(&self, new: &Intent) -> Option<&Intent> {
-        let mut workloads = self.live.iter().filter(|old| live::is_workload(&old.object));
-        workloads.find(|old| old.namespace == new.namespace && old.name == new.name)
-    }
-
     async fn plan_volumes(&self, client: &ApiClient, new: &Intent) -> image_volumes::Plan {
-        let old = self.present_workload(new).map(|old| &old.object);
-        let mut wanted = new.object.clone();
-        if let Some(loaded) = self.digests.get(&new.path()) {
-            digests::record(&mut wanted, loaded);
-        }
-        upgrade::adapt(&mut wanted, old.as_slice());
+        let old = self.predecessor(new).map(|old| &old.object);
+        let mut adapted = super::existing(&new.resource, new.object.clone());
+        self.adapt_quietly(&mut adapted);
+        let wanted = adapted.object;
 
         // Only a registry that the nodes are about to ask anyway gets a request.
         let starts_pods = !old.is_some_and(|old| image_volumes::keeps_pods(old, &wanted));
