@@ -74,7 +74,7 @@ impl Projects {
     }
 
     async fn choose_digests(&self, client: &ApiClient, new: &Intent, built: &[String]) -> Result<Loaded, CliError> {
-        let old = self.present_workload(new);
+        let old = self.predecessor(new);
         if !self.listing.keeps_digests {
             return Ok(old.map(|old| without_listing(old, new, built)).unwrap_or_default());
         }

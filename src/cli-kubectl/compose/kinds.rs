@@ -103,7 +103,7 @@ impl Projects {
     }
 
     /// The workload that runs a service now. One that a release has retired has a label.
-    fn predecessor(&self, new: &Intent) -> Option<&Intent> {
+    pub(super) fn predecessor(&self, new: &Intent) -> Option<&Intent> {
         self.live.iter().find(|old| is_namesake(old, new) && meta::label(&old.object, RELEASE).is_none())
     }
 
