@@ -64,7 +64,6 @@ impl OneOff {
         let mut claims: Vec<Value> =
             objects.iter().copied().filter(|object| live::is_volume(object) && is_mounted(object)).cloned().collect();
 
-        // An anchor is not mounted, but it leads to the node with the service's paths.
         for template in items(&workload["spec"]["volumeClaimTemplates"]) {
             let claim = first_claim(workload, template);
             volumes.push(json!({"name": name_of(template), "persistentVolumeClaim": {"claimName": name_of(&claim)}}));
@@ -169,6 +168,10 @@ fn take_copies(pod: &mut Value, objects: &[&Value], prefix: &str) -> Vec<Value> 
         }
     }
     copies
+}
+
+fn mounts(pod: &Value, volume: &Value) -> bool {
+    containers(pod).flat_map(|of| items(&of["volumeMounts"])).any(|mount| mount["name"] == volume["name"])
 }
 
 fn remove(object: &mut Value, pointer: &str, fields: &[&str]) {

@@ -7,6 +7,7 @@ use std::path::{Component, Path, PathBuf};
 
 use serde_json::{Value, json};
 
+use crate::image_volumes::claimed_by;
 use crate::key::Key;
 use crate::live::{self, items};
 use crate::project::{Project, Service, digest, name};
@@ -75,7 +76,8 @@ pub(crate) fn locate(project: &Project, service: &Service, path: &Path, target: 
 
     // The service fills an empty directory, which must not change its kind.
     match workload.filter(|_| uses_files) {
-        Some(workload) => Location::Mounted { has_state: workload["kind"] == "StatefulSet" },
+        // The claims of an image's volumes change the kind after the conversion.
+        Some(old) => Location::Mounted { has_state: old["kind"] == "StatefulSet" && claimed_by(old).is_empty() },
         None => Location::Mounted { has_state: is_empty(path) },
     }
 }

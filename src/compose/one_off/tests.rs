@@ -18,6 +18,7 @@ services:
     volumes: ['data:/data', /cache]
   guest: {image: b, network_mode: 'service:web'}
   tool: {image: c, profiles: [tools], volumes: ['/srv:/srv']}
+  site: {image: d, volumes: ['/www:/www'], deploy: {update_config: {order: start-first}}}
 volumes: {data: }
 configs: {settings: {content: x}}
 ";
@@ -73,6 +74,14 @@ fn a_service_of_an_inactive_profile_runs_on_the_node_of_its_paths() {
     let claims = plan("tool", OneOff::default()).unwrap().claims;
 
     assert_eq!(Vec::from_iter(claims.iter().map(name_of)), ["shop-node-paths-tool-0"]);
+}
+
+#[test]
+fn the_anchor_of_a_deployment_is_kept() {
+    let Plan { claims, pod, .. } = plan("site", OneOff::default()).unwrap();
+
+    assert!(crate::upgrade::is_anchor(&claims[0]));
+    assert!(items(&pod["spec"]["volumes"]).any(|of| of["persistentVolumeClaim"]["claimName"] == name_of(&claims[0])));
 }
 
 #[test]
