@@ -60,7 +60,14 @@ pub async fn run(
     if args.dry_run == DryRun::Server {
         options["dryRun"] = json!(["All"]);
     }
-    for (resource, object) in left_over(client, resources, applied, args, global).await? {
+    for (resource, object) in not_applied(client, resources, applied, args, global).await? {
+        if is_spared(&resource, &object, applied) {
+            if resource.namespaced {
+                remark(&volume_is_kept(text::namespace(&object), text::name(&object)));
+            }
+            continue;
+        }
+
         let deleted = match args.dry_run {
             DryRun::Client => Ok(Value::Null),
             _ => client.delete(&resource.path_of(&object), &options).await,
@@ -89,11 +96,35 @@ pub async fn run(
     Ok(())
 }
 
-/// Returns the previously applied objects that were not applied now.
+/// Returns the objects that [`run`] deletes.
 ///
 /// # Errors
 /// A list fails, or an allowed kind is unknown.
 pub async fn left_over(
+    client: &ApiClient,
+    resources: &Resources,
+    applied: &[Intent],
+    args: &ApplyArgs,
+    global: &Global,
+) -> Result<Vec<(Resource, Value)>, CliError> {
+    let mut all = not_applied(client, resources, applied, args, global).await?;
+    all.retain(|(resource, object)| !is_spared(resource, object, applied));
+    Ok(all)
+}
+
+/// Whether an object may hold a Compose project's data.
+fn is_spared(resource: &Resource, object: &Value, applied: &[Intent]) -> bool {
+    let is_compose = || applied.iter().any(|intent| live::project(&intent.object).is_some());
+
+    match resource.kind.as_str() {
+        "PersistentVolumeClaim" => object["metadata"]["labels"][PROJECT].is_string() || is_compose(),
+        "Namespace" | "PersistentVolume" => is_compose(),
+        _ => false,
+    }
+}
+
+/// Returns the previously applied objects that were not applied now.
+async fn not_applied(
     client: &ApiClient,
     resources: &Resources,
     applied: &[Intent],
@@ -124,17 +155,6 @@ pub async fn left_over(
             all.extend(found);
         }
     }
-
-    let is_compose = applied.iter().any(|intent| live::project(&intent.object).is_some());
-    all.retain(|(resource, object)| match resource.kind.as_str() {
-        "PersistentVolumeClaim" if is_compose || object["metadata"]["labels"][PROJECT].is_string() => {
-            remark(&volume_is_kept(text::namespace(object), text::name(object)));
-            false
-        }
-        // Their claims would go with them.
-        "Namespace" | "PersistentVolume" => !is_compose,
-        _ => true,
-    });
     Ok(all)
 }
 

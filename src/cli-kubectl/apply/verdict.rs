@@ -149,7 +149,11 @@ impl Judge {
         let pods: Vec<Pod> = seen.pods.new.iter().map(typed).collect();
         let exits = || pods.iter().flat_map(Exit::all_of);
         if let Some(exit) = exits().find(|exit| exit.cause == Cause::Quit) {
-            return Finding::Verdict(Verdict::Failed(has_quit(object, &exit)));
+            return Finding::Verdict(Verdict::Failed(format!(
+                "container {} exited with code 0 and stays stopped; keep a server in the foreground, and give a task \
+                 no ports or health check",
+                exit.container.name
+            )));
         }
 
         let monitor = SignedDuration::from_secs(monitor_seconds(meta::annotation(object, MONITOR)).into());
@@ -306,17 +310,6 @@ fn listens_elsewhere(seen: &Observation) -> bool {
 
     let mut tcp = seen.sockets.iter().filter(|socket| socket.protocol == Protocol::Tcp).peekable();
     tcp.peek().is_some() && tcp.all(|socket| socket.address.ip().is_loopback() || !is_required(socket.address.port()))
-}
-
-/// Describes a server that stays stopped.
-fn has_quit(workload: &Value, exit: &Exit) -> String {
-    format!(
-        "container {} exited with code 0 and stays stopped, although it has ports or a health check; a server must stay \
-         in the foreground, and `phalanx rollout restart -n {} {}` starts it again",
-        exit.container.name,
-        meta::namespace(workload),
-        phalanx_why::named(workload)
-    )
 }
 
 fn is_rolled_out(workload: &Value) -> bool {
