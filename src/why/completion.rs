@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::facts::{Finding, flag};
 use crate::pod;
-use crate::text::quoted;
+use crate::text::{list_at, quoted};
 
 const COMPOSE_SERVICE: &str = "phalanx.dev/compose-service";
 
@@ -19,6 +19,14 @@ pub fn completed(pod: &Value) -> Vec<String> {
     };
 
     completion::tasks(&typed).filter(|task| completion::has_completed(&typed, task)).map(str::to_owned).collect()
+}
+
+/// Whether the pod has nothing left to run, so that it does not matter where it is, or whether it has a node.
+pub fn is_idle(pod: &Value) -> bool {
+    let completed = completed(pod).len();
+    completed > 0
+        && completed == list_at(pod, "/spec/containers").len()
+        && list_at(pod, "/spec/initContainers").is_empty()
 }
 
 /// The sentences for a healthy pod with a completed task.
@@ -83,6 +91,8 @@ mod tests {
 
         pod["metadata"]["annotations"] = json!({MAY_COMPLETE: "true"});
         assert_eq!(help(&pod), None);
+        pod["status"]["phase"] = "Pending".into();
+        assert!(pod::is_well(&pod), "it needs no node");
         assert!(note(&pod).unwrap().contains(restart));
 
         pod["spec"]["containers"][0]["ports"] = json!([{"containerPort": 80}]);

@@ -47,11 +47,14 @@ impl Slot {
     /// Returns the exit of the current run as its restart policy must see it.
     pub(super) async fn unless_stopped(&self, exit: ExitStatus, watched_since: Instant) -> ExitStatus {
         let is_final = exit.code == 0 && may_complete(&self.pod) && self.restarts.after(0) == Follows::Nothing;
-        if is_final && self.was_stopped(exit.finished_at, watched_since).await {
-            return ExitStatus { code: 128 + SIGTERM, signal: Some(SIGTERM), ..exit };
+        if !is_final || !self.was_stopped(exit.finished_at, watched_since).await {
+            return exit;
         }
 
-        exit
+        // Unlike a failed probe, a backup or a deletion is no error of the container. A halt has its own reason.
+        let is_blameless = self.must_stop() && !self.agent.halt.includes(self.uid());
+        let reason = is_blameless.then(|| "Terminated".to_owned());
+        ExitStatus { code: 128 + SIGTERM, signal: Some(SIGTERM), reason, ..exit }
     }
 
     async fn was_stopped(&self, exited_at: Timestamp, watched_since: Instant) -> bool {
