@@ -15,13 +15,16 @@ use serde_json::Value;
 
 use crate::facts::{Facts, Finding, Role, condition, flag, is_ready, is_responsive, stated, written};
 use crate::text::{self, because, counted, list_at, str_at};
-use crate::{conditions, container, deadlock, ending, events, limits, network, node, placement, storage, volume_data};
+use crate::{
+    completion, conditions, container, deadlock, ending, events, limits, network, node, placement, storage, volume_data,
+};
 
-/// Whether the pod is healthy: running and ready, or succeeded, and not being deleted.
+/// Whether the pod is healthy: running and ready, or finished with success, and not being deleted.
 pub fn is_well(pod: &Value) -> bool {
     match str_at(pod, "/status/phase") {
         _ if pod["metadata"]["deletionTimestamp"].is_string() => false,
         "Succeeded" => true,
+        "Pending" | "Running" if completion::is_idle(pod) => true,
         "Running" => is_responsive(pod),
         _ => false,
     }
