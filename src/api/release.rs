@@ -22,6 +22,8 @@ pub const RECORD: &str = "record";
 pub const RETIRED: &str = "retired";
 /// Follows the project's name in that of its record.
 pub const RECORD_SUFFIX: &str = ".release";
+/// The field manager of a rollback.
+pub const CONTROLLER: &str = "release-controller";
 /// The groups and kinds that can be part of a release.
 pub const KINDS: [(&str, &str); 5] =
     [("", "Service"), ("apps", "Deployment"), ("apps", "StatefulSet"), ("apps", "DaemonSet"), ("batch", "Job")];

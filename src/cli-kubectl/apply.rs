@@ -35,7 +35,7 @@ use crate::manifest::{Chosen, DryRun, Intent, Place, Validation, at};
 use crate::outcome::{Outcomes, Trial};
 use crate::prune;
 use crate::replace::Removal;
-use crate::takeover::take_over;
+use crate::takeover::{is_rollback, take_over};
 use crate::{last_applied, refusal, replace};
 
 /// The default field manager.
@@ -522,11 +522,19 @@ async fn server_side(
         let payload = Payload { media_type: APPLY_PATCH, body: serde_json::to_vec(&intent.object)? };
         client.request("PATCH", &path, JSON, payload).await
     };
+    let manager = args.field_manager.as_deref().unwrap_or(FIELD_MANAGER_SERVER_SIDE);
+    // The server maintains the last-applied annotation only for the default field managers.
+    let keeps_note = args.field_manager.is_none();
+
+    if release.is_some()
+        && let Some(live) = client.find(&intent.path()).await?
+        && text::list_at(&live, "/metadata/managedFields").iter().any(is_rollback)
+    {
+        take_over(client, &intent.path(), live, manager, keeps_note).await?;
+    }
+
     let mut applied = send().await?;
     if args.dry_run == DryRun::None && args.subresource.is_none() {
-        let manager = args.field_manager.as_deref().unwrap_or(FIELD_MANAGER_SERVER_SIDE);
-        // The server maintains the last-applied annotation only for the default field managers.
-        let keeps_note = args.field_manager.is_none();
         match take_over(client, &intent.path(), applied.clone(), manager, keeps_note).await {
             Ok(false) => {}
             // Apply again to remove the fields that were dropped from the manifest.

@@ -135,6 +135,16 @@ fn a_workload_of_another_kind_returns_only_when_its_successor_is_gone() {
     assert_eq!(names(&pass(State::Final, &objects, &[], 0).delete), ["deployment/web"]);
 }
 
+#[test]
+fn the_stored_formats_stay_readable() {
+    let text = r#"{"id":"a","command":"a","heartbeat":0,"state":{"Failed":{"why":"no","blamesUnready":false}}}"#;
+    assert_eq!(Record::of(&json!({"data": {"release": text}})), Some(record(failed())));
+
+    let text = r#"{"id":"a","change":{"Updated":{"spec":{"replicas":1},"labels":{},"annotations":{}}}}"#;
+    let scaled = written(&json!({"spec": {"replicas": 1}}), json!({"spec": {"replicas": 2}}));
+    assert_eq!(Stamp::parse(text).unwrap(), Stamp::of(&scaled).unwrap());
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_what_a_release_has_really_written_returns() {
     let cluster = Cluster::start(1).await;
