@@ -5,6 +5,7 @@
 //! annotation.
 
 use phalanx_api::patch::three_way::LAST_APPLIED;
+use phalanx_api::release::CONTROLLER;
 use phalanx_cli_base::CliError;
 use phalanx_cli_base::client::{APPLY_PATCH, ApiClient, JSON, JSON_PATCH, Payload};
 use phalanx_cli_base::text::{list_at, query, str_at};
@@ -55,6 +56,11 @@ pub async fn take_over(
     Err(CliError::new("the object keeps being modified concurrently"))
 }
 
+/// Whether an entry has the fields that the rollback of a release has restored. They are still the applier's.
+pub fn is_rollback(entry: &Value) -> bool {
+    entry["manager"] == CONTROLLER
+}
+
 fn by(manager: &str) -> String {
     query(&[("fieldManager", manager)])
 }
@@ -76,8 +82,11 @@ fn keeps(entry: &Value) -> bool {
 /// none.
 fn entries_after(entries: &[Value], manager: &str) -> Option<Vec<Value>> {
     let name = |entry: &Value| str_at(entry, "/manager").to_owned();
-    let clients: Vec<String> =
-        entries.iter().filter(|entry| is_of_object(entry, "Update") && has_note(entry)).map(name).collect();
+    let clients: Vec<String> = entries
+        .iter()
+        .filter(|entry| is_of_object(entry, "Update") && (has_note(entry) || is_rollback(entry)))
+        .map(name)
+        .collect();
     let is_clients = |entry: &Value| is_of_object(entry, "Update") && clients.contains(&name(entry));
     let is_own = |entry: &Value| is_of_object(entry, "Apply") && str_at(entry, "/manager") == manager;
     let first = entries.iter().find(|entry| is_clients(entry))?;

@@ -132,7 +132,9 @@ const CONTROLLERS: &[fn(&Scope) -> ChildSpec] = &[
     |scope| scope.controller("daemonset-controller", ConfigFollowers::<DaemonSet>::new),
     |scope| {
         let runtime = scope.deps.runtime.clone();
-        scope.controller("release-controller", move |writer, watches| release::Releases::new(writer, watches, &runtime))
+        scope.controller(phalanx_api::release::CONTROLLER, move |writer, watches| {
+            release::Releases::new(writer, watches, &runtime)
+        })
     },
     |scope| scope.controller("cronjob-controller", cronjob::CronJobs::new),
     |scope| {
