@@ -170,10 +170,6 @@ fn take_copies(pod: &mut Value, objects: &[&Value], prefix: &str) -> Vec<Value> 
     copies
 }
 
-fn mounts(pod: &Value, volume: &Value) -> bool {
-    containers(pod).flat_map(|of| items(&of["volumeMounts"])).any(|mount| mount["name"] == volume["name"])
-}
-
 fn remove(object: &mut Value, pointer: &str, fields: &[&str]) {
     if let Some(Value::Object(all)) = object.pointer_mut(pointer) {
         all.retain(|field, _| !fields.contains(&field.as_str()));
