@@ -104,7 +104,7 @@ class Side(ABC):
         # Docker takes `docker kill` for a wish to stop, so the program fails by itself.
         victims = {each for each in running(self.containers()) if each.service in services}
         for victim in victims:
-            self.shell(victim, "kill -USR1 1", check=False)
+            self.shell(victim, "kill -USR1 $(cat /pid)", check=False)
         wait(f"the crashes under {self.name}", lambda: victims.isdisjoint(self.containers()))
 
     def observe(self, step: Step) -> Outcome:
