@@ -13,10 +13,22 @@ use phalanx_cluster::launcher::LocalCluster;
 use phalanx_cluster::layout::{ClusterDir, LayoutError, NodeDir};
 use phalanx_node::volumes::remove_tree;
 use phalanx_sys::files::last_valid_path;
+use phalanx_sys::spares;
 
 /// The entries of the image store.
-const IMAGES: &[&str] =
-    &["attached", "blobs", "incoming", "layers", "loaded", "partial", "uses", "vetted", "names.json", "lock"];
+const IMAGES: &[&str] = &[
+    spares::DIRECTORY,
+    "attached",
+    "blobs",
+    "incoming",
+    "layers",
+    "loaded",
+    "partial",
+    "uses",
+    "vetted",
+    "names.json",
+    "lock",
+];
 /// The files that the user writes. They stay, but the nodes' copies of them go.
 const SETTINGS: [&str; 4] = ["audit-policy.yaml", "authentication.yaml", "backup.yaml", "encryption.yaml"];
 const IMAGE_SETTINGS: [&str; 2] = ["policy.yaml", "registries.yaml"];
@@ -173,6 +185,7 @@ mod tests {
         let made = [
             ".backup.yaml.valid",
             "images/blobs/a",
+            "images/.spare/0",
             "images/lock",
             "images/uploads/3f2b8c1e-5a47-4d09-9e61-7c0d2a94b5f8",
             "nodes/n1/store/log",
