@@ -299,6 +299,8 @@ impl Part {
     ) -> Result<Verdict, CliError> {
         let before = &self.seen.object;
         let Some(object) = client.find(&self.path).await?.filter(|object| !meta::is_terminating(object)) else {
+            // A rollback deletes what its release has created.
+            self.is_rolled_back = true;
             return Ok(match before["spec"]["ttlSecondsAfterFinished"].is_number() {
                 true if self.verdict == Verdict::Up => Verdict::Up,
                 true if !self.is_in_trouble() => {
@@ -367,7 +369,7 @@ impl Part {
 
     /// Prints what `why` finds now, and a crash that it can no longer see.
     async fn explain(&self, client: &ApiClient) {
-        let facts = phalanx_why::ask(client, &self.path).await;
+        let facts = phalanx_why::ask(&client.unwarned(), &self.path).await;
         let mut found = facts.as_ref().map(phalanx_why::explain).unwrap_or_default();
         if self.is_rolled_back {
             // The rollout may still look stalled, and the advice to undo it would bring the bad revision back.
