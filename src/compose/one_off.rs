@@ -78,12 +78,16 @@ impl OneOff {
     /// Overrides the service's keys, and activates its profiles.
     pub(crate) fn prepare(&self, loaded: &mut Loaded, files: &str) -> Result<(), Error> {
         let services = &loaded.document["services"];
-        if !services[&self.service].is_object() {
+        // `apply` and `get` show the service `my_db` as `my-db`.
+        let spellings = services.as_object().into_iter().flat_map(|all| all.keys());
+        let spellings = spellings.filter(|written| **written == self.service || name(written) == self.service);
+        let written = spellings.min_by_key(|written| **written != self.service).unwrap_or(&self.service).clone();
+        if !services[&written].is_object() {
             let known = Vec::from_iter(services.as_object().into_iter().flatten().map(|(name, _)| name.as_str()));
             let why = format!("there is no service {:?}; choose one of {}", self.service, known.join(", "));
             return Err(Error::new(files, why));
         }
-        let service = &mut loaded.document["services"][&self.service];
+        let service = &mut loaded.document["services"][&written];
 
         for profile in items(&service["profiles"]).filter_map(Value::as_str) {
             loaded.variables.entry("COMPOSE_PROFILES".to_owned()).or_default().extend([",", profile]);
