@@ -22,6 +22,9 @@ pub(super) const SPELLINGS: &str = "phalanx.dev/dns-spellings";
 const RESOLVES_TO: &str = "phalanx.dev/resolves-to";
 const PROJECT: &str = phalanx_api::meta::COMPOSE_PROJECT;
 const TASKS: &str = "tasks";
+/// The Service for a longer name has only its start, followed by a digest.
+const NAME_CHARS_MAX: usize = 52;
+const KEPT_CHARS: usize = 41;
 
 impl Zone {
     /// Like [`Self::answer`], with what depends on the client.
@@ -153,9 +156,16 @@ impl Zone {
 
     fn spelled(&self, namespace: &str, name: &str) -> Option<(ServiceKey, &Held)> {
         let key = ServiceKey::new(namespace, dashed(name));
-        let held = self.services.get(&key)?;
-        let is_listed = held.annotation(SPELLINGS).is_some_and(|all| all.split(',').any(|known| known == name));
-        (is_listed || key.name == name).then_some((key, held))
+        let lists =
+            |held: &Held| held.annotation(SPELLINGS).is_some_and(|all| all.split(',').any(|known| known == name));
+        if let Some(held) = self.services.get(&key) {
+            return (lists(held) || key.name == name).then_some((key, held));
+        }
+
+        let start = key.name.get(..KEPT_CHARS).filter(|_| key.name.len() > NAME_CHARS_MAX)?;
+        let from = self.services.range(ServiceKey::new(namespace, start)..);
+        let mut shortened = from.take_while(|(key, _)| key.namespace == namespace && key.name.starts_with(start));
+        shortened.find(|(_, held)| lists(held)).map(|(key, held)| (ServiceKey::clone(key), held))
     }
 
     fn prefixed(&self, namespace: &str, name: &str) -> Option<(ServiceKey, &Held)> {

@@ -54,3 +54,20 @@ fn only_its_own_pods_resolve_a_service_to_its_pods() {
 fn another_projects_address_does_not_take_over_a_name() {
     assert_eq!(ask(&zone("other"), "10.0.0.9", "db"), ["10.0.0.1 5s", "10.0.0.2 5s"]);
 }
+
+#[test]
+fn a_shortened_service_has_only_the_long_names_that_start_like_it() {
+    let [own, foreign] = ["a", "b"].map(|letter| letter.repeat(60));
+    let name = format!("{}-0123456789", "a".repeat(41));
+    let metadata = json!({"name": name, "namespace": "shop", "annotations": {SPELLINGS: format!("{own},{foreign}")}});
+
+    let mut catalog = Catalog::default();
+    let touched =
+        catalog.apply([applied("Service", json!({"metadata": metadata, "spec": {"clusterIP": "10.96.0.9"}}))]);
+    let mut zone = zone("app");
+    zone.update(&catalog, &touched.services, |_| None);
+
+    assert_eq!(ask(&zone, "10.0.0.9", &own), ["10.96.0.9 5s"]);
+    assert!(ask(&zone, "10.0.0.9", &foreign).is_empty());
+    assert!(ask(&zone, "10.0.0.9", &own[1..]).is_empty());
+}
