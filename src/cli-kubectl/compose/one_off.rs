@@ -194,6 +194,11 @@ async fn warn_of_dependencies(client: &ApiClient, projects: &Projects, workload:
     Ok(())
 }
 
+/// Shows progress only to a person, because a script may read the command's standard error.
+fn spinner(message: &str) -> Option<Progress> {
+    std::io::stderr().is_terminal().then(|| Progress::start(message))
+}
+
 /// The objects of a run in the cluster.
 struct Objects<'a> {
     client: &'a ApiClient,
@@ -241,7 +246,7 @@ impl Objects<'_> {
 
     /// Deletes the temporary objects. Another signal ends only the wait for them.
     async fn remove(&self, interrupts: &mut Interrupts) {
-        let _progress = Progress::start("Removing the pod");
+        let _progress = spinner("Removing the pod");
         let options = json!({});
         for object in self.temporary.iter().rev() {
             let removed = tokio::select! {

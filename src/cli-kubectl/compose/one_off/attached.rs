@@ -7,7 +7,6 @@ use futures::StreamExt;
 use phalanx_cli_base::CliError;
 use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::error::{complain, remark};
-use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::text::{list_at, str_at};
 use phalanx_runtime::attach::AWAIT_ATTACH;
 use phalanx_sys::percent;
@@ -61,7 +60,7 @@ pub(super) async fn run(client: &ApiClient, name: &str, tty: bool) -> Result<(),
 
 /// Waits until the pod is no longer pending.
 async fn started(client: &ApiClient, path: &str, name: &str) -> Result<Value, CliError> {
-    let _progress = Progress::start(format!("Starting pod {name}"));
+    let _progress = super::spinner(&format!("Starting pod {name}"));
     let begun = Instant::now();
     let mut advice = Some(format!("The pod has not started yet; see `phalanx why -n {} pod/{name}`", client.namespace));
     loop {
