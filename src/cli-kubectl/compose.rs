@@ -368,6 +368,7 @@ impl Projects {
                 )));
             }
         }
+        self.check_scaling()?;
         let [existing, wanted] = [&self.live, &self.wanted].map(|all| Vec::from_iter(all.iter().map(|it| &it.object)));
         if let Some(warning) = phalanx_compose::addresses::warning(&existing, &wanted) {
             remark(&format!("Warning: {warning}"));
@@ -469,6 +470,7 @@ impl Projects {
         }
         self.await_dependencies(client, intent, dry_run, progress).await?;
         self.check_release(client).await?;
+        self.create_claims(client, intent).await?;
         self.start_stopped(client, intent).await;
         for old in self.live.iter().filter(|old| old.namespace == intent.namespace && old.name == intent.name) {
             let keeps_pods = upgrade::must_recreate(&old.object, object);

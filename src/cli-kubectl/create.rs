@@ -99,7 +99,11 @@ pub async fn run(args: CreateArgs, global: &Global) -> Result<(), CliError> {
         if phalanx_compose::live::project(&document.object).is_some() {
             let intent = Intent::of(document, &resources, global.namespace.as_deref(), &client.namespace)?;
             projects.await_dependencies(&client, &intent, args.trial().dry_run, &progress).await?;
-            let adapted = Document { place: document.place.clone(), object: projects.adapt(intent).object };
+            let intent = projects.adapt(intent);
+            if args.trial().dry_run == DryRun::None {
+                projects.create_claims(&client, &intent).await?;
+            }
+            let adapted = Document { place: document.place.clone(), object: intent.object };
             return one(&client, &resources, &adapted, &args, global).await;
         }
         one(&client, &resources, document, &args, global).await

@@ -72,8 +72,8 @@ fn a_running_service_gets_its_claim_only_with_a_change() {
 }
 
 #[test]
-fn jobs_and_global_and_start_first_services_keep_their_kind() {
-    for deploy in ["mode: replicated-job", "mode: global", "update_config: {order: start-first}"] {
+fn parallel_jobs_and_global_services_get_no_claim() {
+    for deploy in ["mode: replicated-job, replicas: 2", "mode: global"] {
         let keys = format!("deploy: {{{deploy}}}");
         let (workload, warnings) = applied(&keys, None, &["/data"]);
         assert_eq!(workload, applied(&keys, None, &[]).0);
@@ -82,9 +82,15 @@ fn jobs_and_global_and_start_first_services_keep_their_kind() {
 }
 
 #[test]
-fn rollback_allows_a_claim_unless_that_removes_the_pods_to_return_to() {
+fn the_update_strategy_does_not_prevent_a_claim() {
     assert_eq!(claimed(&applied(ROLLBACK, None, &["/data"]).0), ["/data"]);
 
-    let (live, _) = applied(ROLLBACK, None, &[]);
-    assert_eq!(applied(&format!("{ROLLBACK}, {CHANGED}"), Some(&live), &["/data"]).0["kind"], "Deployment");
+    for keys in [ROLLBACK, "deploy: {update_config: {order: start-first}}"] {
+        let (live, _) = applied(keys, None, &[]);
+        assert_eq!(applied(keys, Some(&live), &["/data"]).0, live);
+
+        let (changed, warnings) = applied(&format!("{keys}, {CHANGED}"), Some(&live), &["/data"]);
+        assert_eq!(changed["kind"], "StatefulSet");
+        assert!(warnings.contains("stops first"), "{warnings}");
+    }
 }

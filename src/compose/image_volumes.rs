@@ -1,5 +1,5 @@
-//! Gives each replica a claim for every `VOLUME` of its image that the file does not mount. Pure: the caller reads the
-//! images and the cluster.
+//! Gives each replica a claim for every anonymous volume, and every `VOLUME` of its image that the file does not mount.
+//! Pure: the caller reads the images and the cluster.
 //!
 //! A workload gains claims only when its pods are replaced anyway, so they do not count for its revision. It then keeps
 //! them whatever its image declares, so neither an unreadable image nor a bad release separates it from its data. Where
@@ -10,12 +10,13 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use crate::live::{is_current, is_same, items, project};
+use crate::anonymous;
+use crate::live::{is_current, is_same, items, must_rerun, project, service};
 use crate::mounts::CLAIM_SIZE;
 use crate::project::digest;
 use crate::workload::{EXTRA_REPLICA, FILL_VOLUMES, containers};
 
-/// A path that the image of a container declares.
+/// A path that the image of a container declares, or that the file lists as an anonymous volume.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Volume {
     /// The container's name.
@@ -27,11 +28,24 @@ pub struct Volume {
 impl Volume {
     /// The name of its claim template, by which a later `apply` recognizes it.
     fn id(&self, workload: &Value) -> String {
-        let project = project(workload).unwrap_or_default();
+        self.id_in(project(workload).unwrap_or_default())
+    }
+
+    fn id_in(&self, project: &str) -> String {
         format!("volume-{}", digest(&format!("{project}/{}{}", self.container, self.path)))
     }
 
-    fn is_within(&self, other: &Self) -> bool {
+    /// The name of the first replica's claim. A Job has the same one, so the data survives a change of kind.
+    pub(crate) fn first_claim(&self, project: &str, service: &str) -> String {
+        format!("{}-{service}-0", self.id_in(project))
+    }
+
+    /// What remains of an anonymous volume in the pod. It tells a later `apply` that the file has asked for the claim.
+    fn placeholder(&self, workload: &Value) -> Value {
+        json!({"name": format!("anonymous-{}", self.id(workload)), "emptyDir": {}})
+    }
+
+    pub(crate) fn is_within(&self, other: &Self) -> bool {
         self.container == other.container && Path::new(&self.path).starts_with(&other.path)
     }
 }
@@ -42,6 +56,8 @@ impl Volume {
 pub struct Plan {
     /// The volumes to [`mount`].
     pub claimed: BTreeSet<Volume>,
+    /// Whether it stays a StatefulSet; see [`crate::overlap::single_writer`].
+    pub has_single_writer: bool,
     /// The data that is at risk or left behind.
     pub warnings: Vec<String>,
 }
@@ -55,97 +71,154 @@ pub fn images(workload: &Value) -> impl Iterator<Item = (&str, &str, bool)> {
 /// Whether applying `wanted` leaves the pods of `live` running.
 pub fn keeps_pods(live: &Value, wanted: &Value) -> bool {
     let is_same_kind = is_same(live, wanted) || wanted["kind"] == "Deployment" && !claimed_by(live).is_empty();
-    is_same_kind && is_current(&live["spec"]["template"], wanted)
+    is_same_kind && is_current(&live["spec"]["template"], wanted) && !must_rerun(live, wanted)
 }
 
 /// Decides which volumes get claims. `live` is the service's present workload, of any kind.
 pub fn plan(wanted: &Value, live: Option<&Value>, declared: &BTreeSet<Volume>) -> Plan {
     let service = wanted["metadata"]["name"].as_str().unwrap_or_default();
-    let has_replicas = wanted["kind"] == "Deployment" || wanted["kind"] == "StatefulSet";
+    let can_claim = wanted["kind"] != "DaemonSet" && wanted["spec"]["completions"].as_u64() <= Some(1);
+    let listed = anonymous::unclaimed(wanted);
     let mut covered: Vec<Volume> = mounts(wanted).into_iter().map(|(place, _)| place).collect();
     let mut plan = Plan::default();
 
-    for volume in live.map(claimed_by).unwrap_or_default() {
+    let old = live.unwrap_or(&Value::Null);
+    for volume in claimed_by(old) {
         let has_container = images(wanted).any(|(container, ..)| container == volume.container);
-        if has_replicas && has_container && !covered.contains(&volume) {
+        let is_listed = listed.contains(&volume) || anonymous::has_single_claim(wanted, &volume);
+        let was_listed = !anonymous::source(old, &volume.placeholder(old)).is_null();
+        let is_of_image = !covered.contains(&volume) && (!was_listed || declared.contains(&volume));
+        if can_claim && has_container && (is_listed || is_of_image) {
             covered.push(volume.clone());
             plan.claimed.insert(volume);
             continue;
         }
         plan.warnings.push(format!(
-            "service {service} no longer mounts the data of its image's VOLUME {}; to use it again, mount a volume \
-             with `name: {}-{service}-0`",
+            "service {service} no longer mounts the data of its volume {}; to use it again, mount a volume with \
+             `name: {}-{service}-0`",
             volume.path,
             volume.id(wanted)
         ));
     }
 
-    let has_claims = !plan.claimed.is_empty();
-    if has_claims && is_start_first(wanted) {
-        plan.warnings.push(format!("service {service} stops first, because it has a claim for its image's VOLUME"));
-    }
-
-    // A new kind would replace all pods at once, and without a way back.
-    let needs_old_pods = is_start_first(wanted) || surges(wanted) && live.is_some_and(|live| is_same(live, wanted));
-    for volume in declared.iter().filter(|_| wanted["kind"] != "Job") {
+    // A task that has ended has no data left to lose.
+    let has_pods = live.is_some() && (old["kind"] != "Job" || old["status"]["active"].as_u64() > Some(0));
+    for volume in declared {
         // Below another mount, a new volume would hide what the service has written there.
-        if covered.iter().any(|other| volume.is_within(other)) {
+        let is_covered = !listed.contains(volume) && covered.iter().any(|other| volume.is_within(other));
+        if is_covered || plan.claimed.contains(volume) {
             continue;
         }
         covered.push(volume.clone());
 
-        let subject = format!("service {service}: its image's VOLUME {}", volume.path);
-        if !has_replicas || needs_old_pods && !has_claims {
-            let storage = if has_replicas { "a named volume" } else { "an absolute path" };
-            plan.warnings.push(format!(
-                "{subject} loses its data with each update, as in Swarm; to keep it, mount {storage} there, and \
+        let origin = if listed.contains(volume) { "anonymous volume" } else { "image's VOLUME" };
+        let subject = format!("service {service}: its {origin} {}", volume.path);
+        if !can_claim {
+            let loss = format!(
+                "{subject} loses its data with each update, as in Swarm; to keep it, mount an absolute path there, and \
                  otherwise list the path under `tmpfs`"
-            ));
-        } else if live.is_some_and(|live| keeps_pods(live, wanted)) {
-            plan.warnings.push(format!(
+            );
+            plan.warnings.extend((wanted["kind"] != "Job").then_some(loss));
+        } else if keeps_pods(old, wanted) {
+            let risk = format!(
                 "{subject} has no claim, so its data is lost when the pod is replaced; save it with `phalanx cp` \
-                 before the service's next change, which adds an empty claim"
-            ));
+                 before the service's next change, which stops it first and adds an empty claim"
+            );
+            plan.warnings.extend(has_pods.then_some(risk));
         } else {
             let loss = format!("{subject} gets a claim, which does not have the data of the present pods");
-            plan.warnings.extend(live.map(|_| loss));
+            plan.warnings.extend(has_pods.then_some(loss));
             plan.claimed.insert(volume.clone());
         }
+    }
+
+    if !plan.claimed.is_empty() && (is_start_first(wanted) || surges(wanted) && surges(old)) {
+        let paths = Vec::from_iter(plan.claimed.iter().map(|volume| volume.path.as_str())).join(", ");
+        plan.warnings.push(format!(
+            "service {service} stops first, so that {paths} has one writer; to start first, list that under `tmpfs`, \
+             or mount a named volume there and set `order: start-first`"
+        ));
     }
     plan
 }
 
-/// Adds claims to a workload, which makes it a StatefulSet. Idempotent.
+/// Adds claims to a workload, which makes a Deployment a StatefulSet. Idempotent.
 pub fn mount(workload: &mut Value, claimed: &BTreeSet<Volume>) {
     let present = claimed_by(workload);
     for volume in claimed.difference(&present) {
         make_stateful(workload);
 
         let id = volume.id(workload);
-        let claim = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": CLAIM_SIZE}}});
-        let templates = &mut workload["spec"]["volumeClaimTemplates"];
-        *templates = items(templates).cloned().chain([json!({"metadata": {"name": id}, "spec": claim})]).collect();
+        if workload["kind"] == "Job" {
+            let claim = job_claim(workload, volume);
+            let source = json!({"name": id, "persistentVolumeClaim": {"claimName": claim["metadata"]["name"]}});
+            push(&mut workload["spec"]["template"]["spec"]["volumes"], source);
+        } else {
+            push(
+                &mut workload["spec"]["volumeClaimTemplates"],
+                json!({"metadata": {"name": id}, "spec": claim_spec()}),
+            );
+        }
 
+        let placeholder = volume.placeholder(workload);
         let template = &mut workload["spec"]["template"];
-        let filled = &mut template["metadata"]["annotations"][FILL_VOLUMES];
-        *filled = filled.as_str().map_or_else(|| id.clone(), |others| format!("{others},{id}")).into();
-
-        for list in ["initContainers", "containers"] {
-            let all = template["spec"].get_mut(list).and_then(Value::as_array_mut).into_iter().flatten();
-            for container in all.filter(|container| container["name"] == volume.container.as_str()) {
-                let mut own: Vec<Value> = items(&container["volumeMounts"]).cloned().collect();
-                own.push(json!({"name": id, "mountPath": volume.path}));
-                own.sort_by(|one, other| one["mountPath"].as_str().cmp(&other["mountPath"].as_str()));
-                container["volumeMounts"] = own.into();
-            }
+        let filled = template["metadata"]["annotations"][FILL_VOLUMES].as_str().unwrap_or_default();
+        let mut filled = Vec::from_iter(filled.split_terminator(',').map(str::to_owned));
+        if let Some(replaced) = set_mount(&mut template["spec"], volume, &id) {
+            filled.iter_mut().filter(|name| replaced == **name).for_each(|name| name.clone_from(&id));
+            let volumes = &mut template["spec"]["volumes"];
+            *volumes = items(volumes).filter(|of| of["name"] != replaced).cloned().chain([placeholder]).collect();
+        } else {
+            filled.push(id);
+        }
+        if !filled.is_empty() {
+            template["metadata"]["annotations"][FILL_VOLUMES] = filled.join(",").into();
         }
     }
 }
 
+/// The claims that [`mount`] has added to a Job, which no controller creates.
+pub fn job_claims(workload: &Value) -> Vec<Value> {
+    claimed_by(workload)
+        .iter()
+        .filter(|_| workload["kind"] == "Job")
+        .map(|volume| job_claim(workload, volume))
+        .collect()
+}
+
 /// The volumes that [`mount`] has added to a workload.
 pub fn claimed_by(workload: &Value) -> BTreeSet<Volume> {
-    let own = mounts(workload).into_iter().filter(|(place, name)| place.id(workload) == *name);
+    let own = mounts(workload).into_iter().filter(|(place, mount)| mount["name"] == place.id(workload));
     own.map(|(place, _)| place).collect()
+}
+
+fn job_claim(job: &Value, volume: &Volume) -> Value {
+    let name = volume.first_claim(project(job).unwrap_or_default(), service(job).unwrap_or_default());
+    let metadata = json!({"name": name, "labels": job["metadata"]["labels"]});
+    json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": metadata, "spec": claim_spec()})
+}
+
+fn claim_spec() -> Value {
+    json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": CLAIM_SIZE}}})
+}
+
+fn push(list: &mut Value, item: Value) {
+    *list = items(list).cloned().chain([item]).collect();
+}
+
+/// Mounts `id` at a volume's path, and returns the name of what was mounted there.
+fn set_mount(pod: &mut Value, volume: &Volume, id: &str) -> Option<Value> {
+    let is_it = |container: &Value| container["name"] == volume.container;
+    let list = if items(&pod["containers"]).any(is_it) { "containers" } else { "initContainers" };
+    let container = pod.get_mut(list)?.as_array_mut()?.iter_mut().find(|container| is_it(container))?;
+
+    let own = &mut container["volumeMounts"];
+    if let Some(mount) = own.as_array_mut().into_iter().flatten().find(|mount| mount["mountPath"] == volume.path) {
+        return Some(std::mem::replace(&mut mount["name"], id.into()));
+    }
+    push(own, json!({"name": id, "mountPath": volume.path}));
+    own.as_array_mut()?.sort_by(|one, other| one["mountPath"].as_str().cmp(&other["mountPath"].as_str()));
+    None
 }
 
 fn make_stateful(workload: &mut Value) {
@@ -171,14 +244,14 @@ fn make_stateful(workload: &mut Value) {
     }
 }
 
-/// All mounts of a workload, each with the name of its volume.
-fn mounts(workload: &Value) -> Vec<(Volume, String)> {
+/// All mounts of a workload, each with its place.
+pub(crate) fn mounts(workload: &Value) -> Vec<(Volume, &Value)> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let mut all = Vec::new();
     for container in containers(&workload["spec"]["template"]["spec"]) {
         for mount in items(&container["volumeMounts"]) {
             let place = Volume { container: text(&container["name"]), path: text(&mount["mountPath"]) };
-            all.push((place, text(&mount["name"])));
+            all.push((place, mount));
         }
     }
     all
@@ -190,6 +263,6 @@ fn surges(workload: &Value) -> bool {
 }
 
 /// Whether the file asks for that with `order`. Only then does the conversion state the strategy's type.
-fn is_start_first(wanted: &Value) -> bool {
+pub(crate) fn is_start_first(wanted: &Value) -> bool {
     surges(wanted) && wanted["spec"]["strategy"]["type"].is_string()
 }

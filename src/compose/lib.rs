@@ -12,6 +12,7 @@
 #![forbid(unsafe_code)]
 
 pub mod addresses;
+pub mod anonymous;
 mod builds;
 mod container;
 mod copies;
@@ -47,6 +48,8 @@ mod select;
 mod shared_pod;
 pub mod sources;
 mod stack;
+#[cfg(test)]
+mod storage_tests;
 #[cfg(test)]
 mod tests;
 pub mod upgrade;
@@ -115,6 +118,8 @@ pub struct Converted {
 pub struct Options {
     /// How relative bind mounts are provided.
     pub sources: sources::Sources,
+    /// Whether `sources` has the objects of the cluster for which the project is converted.
+    pub knows_cluster: bool,
     /// The command for which the project is converted, if it is not applied.
     pub one_off: Option<one_off::OneOff>,
 }

@@ -255,7 +255,7 @@ fn has_completed(pod: &Value, container: &Value) -> bool {
         && statuses(pod).any(|of| of["name"] == container["name"] && of["state"]["terminated"]["exitCode"] == 0)
 }
 
-fn claims(workload: &Value) -> impl Iterator<Item = &str> {
+pub(crate) fn claims(workload: &Value) -> impl Iterator<Item = &str> {
     let volumes = items(&workload["spec"]["template"]["spec"]["volumes"]);
     volumes.filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str())
 }

@@ -15,14 +15,14 @@ use crate::copies::Tree;
 use crate::key::Key;
 use crate::project::{Project, Service, digest, name};
 use crate::sources::{self, Location, PLACEHOLDERS};
-use crate::{Error, PROJECT, node_paths, stack, workload};
+use crate::{Error, PROJECT, anonymous, node_paths, stack, workload};
 
 /// The prefix of an absolute path on this machine: it was relative in another file, or started with `$PWD`.
 pub(crate) const LOCAL: &str = "./\0";
 /// The `subPath` of a copied directory. The volume's top has links and hidden directories, which programs would see.
 const DIRECTORY: &str = "files";
 /// The volume that stands for a copy's empty directories.
-const EMPTY: &str = "empty-directory";
+pub(crate) const EMPTY: &str = "empty-directory";
 /// The size of a claim without `x-size`.
 pub(crate) const CLAIM_SIZE: &str = "10Gi";
 
@@ -141,11 +141,8 @@ impl Mounts {
     fn volume(&mut self, project: &Project, service: &Service, wanted: &Wanted, target: &str) -> Result<Value, Error> {
         if wanted.source.is_empty() {
             // Each replica has its own anonymous volume. Compose keeps it across updates, and Swarm does not.
-            return match workload::replicas(&service.key)? {
-                Some(0 | 1) if !project.is_one_off => {
-                    let id = format!("{}-{}{target}", project.name, name(service.written));
-                    self.claim(project, service, wanted, &id, None)
-                }
+            return match (workload::replicas(&service.key)?, anonymous::single_claim(project, service, target)) {
+                (Some(0 | 1), Some(id)) if !project.is_one_off => self.claim(project, service, wanted, &id, None),
                 _ => Ok(json!({"emptyDir": {}})),
             };
         }

@@ -2,16 +2,17 @@
 //!
 //! Its `ReadWriteOnce` claims keep both pods on that node, and rule out extra replicas in a failover. A service that
 //! already runs as a StatefulSet stays one until it changes. Its pods then become the Deployment's first revision, so
-//! that this release too starts first and can be rolled back. Pure.
+//! that this release too starts first and can be rolled back. One that may be a database stays a StatefulSet. Pure.
 
 use serde_json::{Value, json};
 
+use crate::image_volumes::{self, Volume};
 use crate::live::{self, items};
 use crate::mounts::Mounts;
 use crate::project::{Service, name};
 use crate::upgrade::{is_anchor, templates};
 use crate::workload::{containers, replicas};
-use crate::{Error, node_paths, sources};
+use crate::{Error, anonymous, node_paths, sources};
 
 /// The label that assigns a pod to a ReplicaSet, and its value for the former pods of a StatefulSet.
 pub const ADOPTED: (&str, &str) = ("pod-template-hash", "adopted");
@@ -103,11 +104,32 @@ pub fn warning(wanted: &Value, live: Option<&Value>) -> Option<String> {
     ))
 }
 
+/// The path because of which the StatefulSet `live` ignores `start-first`: `wanted` writes to storage at, above or
+/// below one of the `declared` volumes of its images. Up to 0.1.11, that order was harmless for a database.
+pub fn single_writer(wanted: &Value, live: &Value, declared: &[Volume]) -> Option<String> {
+    if live["kind"] != "StatefulSet" || !image_volumes::is_start_first(wanted) {
+        return None;
+    }
+
+    let is_written = |mount: &Value| {
+        let source = anonymous::source(wanted, mount);
+        let is_on_node = source["hostPath"]["path"].as_str().is_some_and(node_paths::holds_data);
+        mount["readOnly"] != true
+            && (is_on_node || source["persistentVolumeClaim"].is_object() || source["nfs"].is_object())
+    };
+    let is_declared = |place: &Volume| declared.iter().any(|volume| volume.is_within(place) || place.is_within(volume));
+    let mut mounts = image_volumes::mounts(wanted).into_iter();
+    mounts.find(|(place, mount)| is_written(mount) && is_declared(place)).map(|(place, _)| place.path)
+}
+
 /// Turns a Deployment into the StatefulSet that it would be without `start-first`. `live` has the claim templates.
 pub fn keep_stateful_set(wanted: &mut Value, live: &Value) {
     let anchor = anchor_volume(wanted);
     let mut spec = wanted["spec"].take();
-    if let Some(Value::Array(volumes)) = spec.pointer_mut("/template/spec/volumes") {
+    // Without a template to take its place, the Deployment's anchor stays.
+    let is_anchored = items(&spec["template"]["spec"]["volumes"]).any(|volume| volume["name"] == anchor);
+    let template = templates(live).find(|template| is_anchored && is_anchor(template));
+    if let Some(Value::Array(volumes)) = spec.pointer_mut("/template/spec/volumes").filter(|_| template.is_some()) {
         volumes.retain(|volume| volume["name"] != anchor);
     }
     if let Some(Value::Object(annotations)) = wanted.pointer_mut("/metadata/annotations") {
@@ -119,7 +141,7 @@ pub fn keep_stateful_set(wanted: &mut Value, live: &Value) {
         "replicas": spec["replicas"], "selector": spec["selector"], "template": spec["template"],
         "serviceName": wanted["metadata"]["name"], "podManagementPolicy": "Parallel",
     });
-    if let Some(anchor) = templates(live).find(|template| is_anchor(template)) {
+    if let Some(anchor) = template {
         let metadata = json!({"name": anchor["metadata"]["name"], "annotations": anchor["metadata"]["annotations"]});
         wanted["spec"]["volumeClaimTemplates"] = json!([{"metadata": metadata, "spec": node_paths::anchor_spec()}]);
     }

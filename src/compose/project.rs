@@ -11,7 +11,9 @@ use crate::key::Key;
 use crate::load::Loaded;
 use crate::mounts::Mounts;
 use crate::sources::{self, Sources};
-use crate::{Build, Error, Options, PROJECT, SERVICE, Variables, builds, network, node_paths, shared_pod, workload};
+use crate::{
+    Build, Error, Options, PROJECT, SERVICE, Variables, builds, live, network, node_paths, shared_pod, workload,
+};
 
 /// The longest name. A label has 63 characters, and controllers append up to 11 to a workload's name.
 const NAME_MAX: usize = 52;
@@ -24,6 +26,8 @@ pub(crate) struct Project<'a> {
     pub directory: &'a Path,
     pub variables: &'a Variables,
     pub sources: Sources,
+    /// See [`Options::knows_cluster`].
+    pub knows_cluster: bool,
     /// Whether it is converted for `compose run`, whose anonymous volumes are new, as with Docker.
     pub is_one_off: bool,
     /// The services that run, each after its dependencies.
@@ -89,6 +93,7 @@ pub(crate) fn objects<'a>(
         directory,
         variables: &loaded.variables,
         sources: options.sources.of_project(&name(&loaded.name), root),
+        knows_cluster: options.knows_cluster,
         is_one_off: options.one_off.is_some(),
         services,
         written: OnceCell::new(),
@@ -107,7 +112,7 @@ pub(crate) fn objects<'a>(
     let mut objects: Vec<Value> = claims.into_values().filter(|claim| !claim.is_null()).cloned().collect();
     objects.extend(network::services(&project)?);
     node_paths::warn_of_shared(&project, &mounts);
-    let groups = groups(&mounts);
+    let groups = groups(&project, &mounts);
     for ((service, mounts), group) in project.services.iter().zip(mounts).zip(groups) {
         let own = workload::objects(&project, service, mounts, group)?;
         count(service, own.iter())?;
@@ -131,7 +136,14 @@ fn count<'a>(service: &Service, objects: impl Iterator<Item = &'a Value>) -> Res
 
 /// For each service, the name of the group with which it must share a node. A volume stays on the node of its first
 /// pod, so a service with two volumes could not run if other services had created them on different nodes.
-fn groups(mounts: &[Mounts]) -> Vec<Option<String>> {
+///
+/// A new name would replace pods. So a group keeps its name, and a service stays as it is until it gains a volume.
+fn groups(project: &Project, mounts: &[Mounts]) -> Vec<Option<String>> {
+    let running = || project.sources.live.iter().filter(|old| live::is_workload(old));
+    let group_of =
+        |old: &Value| old["spec"]["template"]["metadata"]["labels"][workload::GROUP].as_str().map(str::to_owned);
+    let uses = |old: &Value, claim: &str| live::claims(old).any(|own| own == claim);
+
     let created = |service: usize| mounts[service].claims.iter().filter(|(_, new)| !new.is_null()).map(|(id, _)| id);
     let mut users: BTreeMap<&String, Vec<usize>> = BTreeMap::new();
     for service in 0..mounts.len() {
@@ -150,7 +162,17 @@ fn groups(mounts: &[Mounts]) -> Vec<Option<String>> {
 
         let has_several_claims = users.len() < unvisited;
         if has_several_claims && members.len() > 1 {
-            members.into_iter().for_each(|service| groups[service] = Some(name(first)));
+            let mut claims = members.iter().flat_map(|service| created(*service));
+            let known = claims.find_map(|claim| running().filter(|old| uses(old, claim)).find_map(group_of));
+            let group = known.unwrap_or_else(|| name(first));
+            members.iter().for_each(|service| groups[*service] = Some(group.clone()));
+        }
+    }
+
+    for (index, service) in project.services.iter().enumerate().filter(|(index, _)| created(*index).next().is_some()) {
+        let mut own = running().filter(|old| old["metadata"]["name"] == service.name);
+        if let Some(old) = own.find(|old| created(index).all(|claim| uses(old, claim))) {
+            groups[index] = group_of(old);
         }
     }
     groups

@@ -15,7 +15,7 @@ pub(crate) const STARTED: &str = "service_started";
 pub(crate) const HEALTHY: &str = "service_healthy";
 pub(crate) const COMPLETED: &str = "service_completed_successfully";
 /// The label of pods that must share a node because of their volumes.
-const GROUP: &str = "phalanx.dev/compose-volumes";
+pub(crate) const GROUP: &str = "phalanx.dev/compose-volumes";
 pub(crate) const EXTRA_REPLICA: &str = "phalanx.dev/extra-replica";
 /// Pod annotations that the node implements.
 pub(crate) const FILL_VOLUMES: &str = "phalanx.dev/fill-volumes";

@@ -79,6 +79,9 @@ impl Projects {
         let pods = self.pods_of(intent);
 
         upgrade::postpone(&mut intent.object, &old.object, &pods);
+        if intent.object["kind"] == "Deployment" && self.claims.has_single_writer(intent) {
+            overlap::keep_stateful_set(&mut intent.object, &old.object);
+        }
         if is_same(old, intent) {
             intent.resource = old.resource.clone();
         }

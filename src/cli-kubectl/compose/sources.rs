@@ -60,6 +60,7 @@ impl Inputs {
         match live(global).await {
             Ok((client, objects)) => {
                 options.sources.live = objects;
+                options.knows_cluster = true;
                 Ok(client)
             }
             Err(error) => {

@@ -10,7 +10,7 @@ use phalanx_cli_base::error::remark;
 use phalanx_cli_base::images::PATH;
 use phalanx_cli_base::text::{list_at, name, query};
 use phalanx_compose::image_volumes::{self, Volume};
-use phalanx_compose::{SERVICE, live};
+use phalanx_compose::{SERVICE, anonymous, live, overlap};
 use phalanx_image::declared::Declared;
 use serde_json::Value;
 
@@ -26,7 +26,7 @@ const READ_AT_ONCE: usize = 16;
 pub(super) struct Claims {
     stateful_sets: Resource,
     /// By the workload's namespace and name.
-    volumes: BTreeMap<(String, String), BTreeSet<Volume>>,
+    volumes: BTreeMap<(String, String), image_volumes::Plan>,
 }
 
 impl Claims {
@@ -37,15 +37,49 @@ impl Claims {
 
     /// Adds a workload's claims, which may change its kind.
     pub fn mount(&self, intent: &mut Intent) {
-        let Some(claimed) = self.volumes.get(&(intent.namespace.clone(), intent.name.clone())) else { return };
-        if is_service(&intent.object) && !claimed.is_empty() {
-            image_volumes::mount(&mut intent.object, claimed);
-            intent.resource = self.stateful_sets.clone();
+        let Some(plan) = self.volumes.get(&(intent.namespace.clone(), intent.name.clone())) else { return };
+        if is_service(&intent.object) {
+            image_volumes::mount(&mut intent.object, &plan.claimed);
+            if intent.object["kind"] == "StatefulSet" {
+                intent.resource = self.stateful_sets.clone();
+            }
         }
+    }
+
+    /// Whether a workload stays a StatefulSet despite `start-first`.
+    pub fn has_single_writer(&self, intent: &Intent) -> bool {
+        self.volumes.get(&(intent.namespace.clone(), intent.name.clone())).is_some_and(|plan| plan.has_single_writer)
     }
 }
 
 impl Projects {
+    /// Creates the missing claims of an adapted Job.
+    pub async fn create_claims(&self, client: &ApiClient, job: &Intent) -> Result<(), CliError> {
+        let path = format!("/api/v1/namespaces/{}/persistentvolumeclaims", job.namespace);
+        for claim in image_volumes::job_claims(&job.object) {
+            if !self.live.iter().any(|old| old.namespace == job.namespace && live::is_same(&old.object, &claim)) {
+                client.post(&path, &claim).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses to scale a service away from the data of its anonymous volume.
+    pub(super) fn check_scaling(&self) -> Result<(), CliError> {
+        for new in &self.wanted {
+            let Some(old) = self.predecessor(new) else { continue };
+            let Some((path, claim)) = anonymous::hidden_by_scaling(&old.object, &new.object) else { continue };
+            let shown = old.resource.display(&old.name);
+            return Err(CliError::new(format!(
+                "{shown} has a single claim for {path}, whose data several replicas would not see, so nothing was \
+                 changed; to share it, mount a volume with `name: {claim}`, and for an empty volume for each replica, \
+                 run `phalanx delete -n {} {shown}` first",
+                old.namespace
+            )));
+        }
+        Ok(())
+    }
+
     /// Chooses the claims that [`Projects::adapt`] adds. The digests must have been chosen.
     pub(super) async fn resolve_volumes(&mut self, client: &ApiClient) {
         let workloads: Vec<&Intent> = self.wanted.iter().filter(|new| is_service(&new.object)).collect();
@@ -56,7 +90,7 @@ impl Projects {
                 for warning in &plan.warnings {
                     remark(&format!("Warning: {warning}"));
                 }
-                volumes.insert((new.namespace.clone(), new.name.clone()), plan.claimed);
+                volumes.insert((new.namespace.clone(), new.name.clone()), plan);
             }
         }
         self.claims.volumes = volumes;
@@ -76,17 +110,38 @@ impl Projects {
 
         // Only a registry that the nodes are about to ask anyway gets a request.
         let starts_pods = !old.is_some_and(|old| image_volumes::keeps_pods(old, &wanted));
-        let images = Vec::from_iter(image_volumes::images(&wanted).filter(|_| wanted["kind"] != "Job"));
+        let images = Vec::from_iter(image_volumes::images(&wanted));
         let mut declared = BTreeSet::new();
+        let mut unreadable = Vec::new();
         for (container, image, may_pull) in images {
-            let paths = match self.declared_by(client, image, may_pull && starts_pods).await {
+            let read = self.declared_by(client, image, may_pull && starts_pods).await;
+            if read.is_none() {
+                // It may declare any path.
+                unreadable.push(Volume { container: container.to_owned(), path: "/".to_owned() });
+            }
+            let paths = match read {
                 Some(paths) => paths,
                 None if old.is_some() => reported_by_pods(client, new, container).await,
                 None => Vec::new(),
             };
             declared.extend(paths.into_iter().map(|path| Volume { container: container.to_owned(), path }));
         }
-        image_volumes::plan(&wanted, old, &declared)
+
+        let why = if unreadable.is_empty() { "declares a VOLUME there" } else { "cannot be read" };
+        let possible = Vec::from_iter(declared.iter().cloned().chain(unreadable));
+        let guarded = old.and_then(|old| overlap::single_writer(&new.object, old, &possible));
+        declared.extend(anonymous::unclaimed(&wanted).into_iter().filter(|volume| holds_data(&volume.path)));
+
+        let mut plan = image_volumes::plan(&wanted, old, &declared);
+        plan.has_single_writer = guarded.is_some();
+        if let Some(path) = guarded.filter(|_| starts_pods && plan.claimed.is_empty()) {
+            plan.warnings.push(format!(
+                "service {0} still stops first, because {path} may hold a database (its image {why}); if two pods may \
+                 write to it, run `phalanx delete -n {1} statefulset/{0}` and apply again, and it starts first",
+                new.name, new.namespace
+            ));
+        }
+        plan
     }
 
     /// The paths with data that an image declares, if the server can read it for this user.

@@ -7,7 +7,7 @@ use crate::{Converted, Error, Options, Variables, convert_with};
 
 fn convert(dir: &TempDir, volumes: &str, are_mounted: bool, live: &[Value]) -> Result<Converted, Error> {
     let text = format!("name: shop\nservices: {{web: {{image: a, restart: always, volumes: [{volumes}]}}}}");
-    let options = Options { sources: Sources { are_mounted, live: live.to_vec() }, one_off: None };
+    let options = Options { sources: Sources { are_mounted, live: live.to_vec() }, ..Options::default() };
     convert_with(&[("compose.yaml".to_owned(), text)], dir.path(), &Variables::new(), &options)
 }
 
