@@ -7,7 +7,7 @@ use phalanx_api::release::{Change, Stamp};
 use serde_json::Value;
 
 use crate::events;
-use crate::facts::{Facts, Finding, condition};
+use crate::facts::{Facts, Finding, Role, condition};
 use crate::text::{because, list_at, parse_time, str_at};
 
 /// The condition of such a Deployment. Other workloads have only an event in their history.
@@ -17,7 +17,10 @@ pub fn finding(object: &Value, facts: &Facts) -> Option<Finding> {
     match Stamp::of(object).map(|stamp| stamp.change) {
         Some(Change::Returned(report) | Change::Stayed(report)) => {
             let finding = Finding::new(because("The project's latest release was rolled back", &report));
-            return Some(finding.helped_by("correct the release, and apply it again"));
+            return Some(Finding {
+                role: Role::SharedCause,
+                ..finding.helped_by("correct the release, and apply it again")
+            });
         }
         Some(Change::Replaced) | None => {}
         Some(_) => return None,

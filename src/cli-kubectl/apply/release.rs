@@ -374,8 +374,9 @@ impl Part {
         if self.is_rolled_back {
             // The rollout may still look stalled, and the advice to undo it would bring the bad revision back.
             found.retain(|told| !told.objects.contains(&named(&self.seen.object)));
-            // The restored pods may be just starting.
-            let failed: Vec<String> = self.seen.pods.new.iter().map(|pod| format!("pod/{}", meta::name(pod))).collect();
+            // The restored pods may be just starting, and healthy ones are stopped with the rest of their release.
+            let unready = self.seen.pods.new.iter().filter(|pod| !is_ready(pod));
+            let failed: Vec<String> = unready.map(|pod| format!("pod/{}", meta::name(pod))).collect();
             found.retain(|told| told.objects.iter().any(|name| !name.starts_with("pod/") || failed.contains(name)));
         }
 
