@@ -15,6 +15,7 @@ use phalanx_image::declared::Declared;
 use serde_json::Value;
 
 use super::{Projects, list};
+use crate::delete::volume_is_kept;
 use crate::discovery::{Resource, Resources};
 use crate::manifest::{Documents, Intent};
 
@@ -99,6 +100,15 @@ impl Projects {
             let loaded = self.digests.get(&new.path()).cloned();
             self.claims.mount(new);
             self.digests.extend(loaded.map(|loaded| (new.path(), loaded)));
+        }
+    }
+
+    /// Names the claims of the services' replicas, which `delete` keeps although the file does not list them.
+    pub fn name_kept_claims(&self) {
+        for old in self.live.iter().filter(|old| live::is_volume(&old.object) && self.has_service(old)) {
+            if !upgrade::is_anchor(&old.object) {
+                remark(&volume_is_kept(&old.namespace, &old.name));
+            }
         }
     }
 
