@@ -179,6 +179,7 @@ pub async fn run(args: DeleteArgs, global: &Global) -> Result<(), CliError> {
         });
     }
     if args.selector.is_empty() {
+        projects.name_kept_claims();
         projects.warn_of_remaining();
     }
     if !args.what.is_empty() {
