@@ -10,7 +10,7 @@ use phalanx_cli_base::error::remark;
 use phalanx_cli_base::images::PATH;
 use phalanx_cli_base::text::{list_at, name, query};
 use phalanx_compose::image_volumes::{self, Volume};
-use phalanx_compose::{SERVICE, anonymous, live, overlap};
+use phalanx_compose::{SERVICE, anonymous, live, overlap, upgrade};
 use phalanx_image::declared::Declared;
 use serde_json::Value;
 
