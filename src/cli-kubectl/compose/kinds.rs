@@ -155,7 +155,8 @@ impl Projects {
         upgrade::repeated(&new.object, &pods).into_iter().filter_map(remaining).min()
     }
 
-    /// A claim that this `apply` creates, although an unchanged task has completed its work on it.
+    /// One of the claims of an unchanged, completed task, if this `apply` creates all of them. While any exists, another
+    /// run could overwrite its data.
     async fn lost_claim(
         &self,
         client: &ApiClient,
@@ -170,13 +171,14 @@ impl Projects {
         let claims = self.wanted.iter().filter(|it| live::is_volume(&it.object));
         let objects =
             Vec::from_iter(claims.chain(workloads).filter(|it| it.namespace == new.namespace).map(|it| &it.object));
-        for claim in live::reached_claims(&new.object, &objects) {
+        let mut reached = live::reached_claims(&new.object, &objects);
+        for claim in &reached {
             let path = format!("/api/v1/namespaces/{}/persistentvolumeclaims/{claim}", new.namespace);
-            if client.find(&path).await?.is_none() {
-                return Ok(Some(claim));
+            if client.find(&path).await?.is_some() {
+                return Ok(None);
             }
         }
-        Ok(None)
+        Ok(reached.pop_first())
     }
 
     /// Creates a Deployment's anchor on the node to whose paths its predecessor has written.
