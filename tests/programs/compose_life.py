@@ -16,7 +16,8 @@ from life.phalanx import Phalanx
 from life.plan import life_cycle
 
 NEEDS = [DOCKER, COMPOSE]
-SEEDS = "1 2"
+# Together, they need every rule of `differences`.
+SEEDS = "7 2"
 
 
 def check(machine: Machine) -> str:

@@ -31,10 +31,6 @@ class Scene:
     def before(self) -> Outcome:
         return self.history[-1]
 
-    def is_kept_up(self, container: Container) -> bool:
-        keys = self.step.services[container.service].definition()
-        return keys.get("restart") != "no" or any(key in keys for key in ("ports", "expose", "scale"))
-
     def containers(self, *roles: Role) -> list[Container]:
         containers = wait("Docker's containers", self.docker.containers)
         return [each for each in containers if self.step.services[each.service].role in roles]
@@ -48,7 +44,9 @@ def crashed_services(scene: Scene) -> Iterator[str]:
         return
 
     for container in scene.containers(Role.SERVER):
-        if container.exit_code and scene.is_kept_up(container):
+        keys = scene.step.services[container.service].definition()
+        is_job = keys.get("restart") == "no" and keys.keys().isdisjoint(["ports", "expose", "scale"])
+        if container.exit_code and not is_job:
             scene.docker.engine.docker("start", container.id)
             yield container.service
 
@@ -59,7 +57,7 @@ def reboots(scene: Scene) -> Iterator[str]:
 
     interrupted = {each.id for each in running(scene.before.containers)}
     for container in scene.containers(Role.SERVER, Role.PROXY):
-        if container.exit_code is not None and container.id in interrupted and scene.is_kept_up(container):
+        if container.exit_code is not None and container.id in interrupted:
             scene.docker.engine.docker("start", container.id)
             yield container.service
 
@@ -71,6 +69,9 @@ def completed_tasks(scene: Scene) -> Iterator[str]:
     # Docker keeps the container of a service that has not changed.
     completed = {each.id for each in scene.before.containers if each.exit_code == 0}
     repeated = {each.service for each in scene.settle().containers if each.id in completed}
+    # Both sides start a stopped service that has ports, unless it is awaited as a task.
+    repeated = {name for name in repeated if name == "migrate" or "expose" not in scene.step.services[name].unrelated}
+
     runs = scene.docker.ledger.read_text().split()
     scene.docker.ledger.write_text("".join(f"{service}\n" for service in runs if service not in repeated))
     yield from repeated.intersection(runs)

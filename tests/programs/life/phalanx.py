@@ -26,9 +26,9 @@ class Phalanx(Side):
 
     def up(self, step: Step) -> None:
         if step.action is Action.RENAME:
-            # As `apply` advises.
+            # Deleting the pods too would race with their owners, which would start new ones.
             orphans = f"--selector={SERVICE},{SERVICE} notin ({','.join(step.services)})"
-            self.cluster.phalanx("delete", "all,cm,secret", orphans)
+            self.cluster.phalanx("delete", "deployments,statefulsets,jobs,services", "--cascade=foreground", orphans)
 
         self.cluster.phalanx("apply", "-f", self.file, "--progress=false")
 
