@@ -170,13 +170,13 @@ impl Projects {
     }
 }
 
-/// Gives each service the claims that it has in the cluster, and with them its kind.
+/// Gives each service that is a StatefulSet in the cluster that kind, which only `apply` decides.
 pub(super) fn as_in_cluster(mut documents: Documents, existing: &[Value]) -> Documents {
     for document in documents.iter_mut().flatten().filter(|document| document.object["kind"] == "Deployment") {
         let new = &mut document.object;
-        for old in existing {
+        for old in existing.iter().filter(|old| old["kind"] == "StatefulSet") {
             if live::project(old) == live::project(new) && name(old) == name(new) {
-                image_volumes::mount(new, &image_volumes::claimed_by(old));
+                overlap::keep_stateful_set(new, old);
             }
         }
     }
