@@ -81,8 +81,17 @@ pub(super) fn decide(members: &[Member<'_>], why: &str, blames_unready: bool, no
 /// Whether this is the stable address of a service from before the release. A proxy may have resolved it for good.
 fn is_address_in_use(member: &Member<'_>, members: &[Member<'_>]) -> bool {
     let spec = &member.object["spec"];
-    let has_existed = members.iter().any(|other| other.service() == member.service() && other.before.is_some());
+    let own = || members.iter().filter(|other| other.service() == member.service());
+    // A new service comes with its name. An unchanged one has no other member.
+    let is_name_new = own().any(is_added_name);
+    let has_existed = !is_name_new || own().any(|other| other.before.is_some());
+
     spec["type"] == "ClusterIP" && spec["clusterIP"] != "None" && has_existed
+}
+
+fn is_added_name(member: &Member<'_>) -> bool {
+    let is_name = meta::kind(member.object) == "Service" && member.service() == Some(meta::name(member.object));
+    is_name && member.before.is_none()
 }
 
 /// Whether a workload writes to a volume. A Deployment's old and new pods share theirs, so either can read it.

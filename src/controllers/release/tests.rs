@@ -96,6 +96,20 @@ fn a_crash_returns_everything_but_the_database_and_the_migration() {
 }
 
 #[test]
+fn an_unchanged_service_keeps_the_address_that_a_failed_release_gave_it() {
+    let added = |name: &str, service: &str, address: &str| {
+        let metadata = json!({"name": name, "labels": {SERVICE: service}});
+        let spec = json!({"type": "ClusterIP", "clusterIP": address});
+        written(&Value::Null, json!({"kind": "Service", "metadata": metadata, "spec": spec}))
+    };
+    let objects =
+        [added("db-vip", "db", "10.96.0.8"), added("mail", "mail", "None"), added("mail-vip", "mail", "10.96.0.9")];
+
+    let returning = pass(failed(), &objects, &[], 0).state.unwrap();
+    assert_eq!(names(&pass(returning, &objects, &[], 0).delete), ["service/mail", "service/mail-vip"]);
+}
+
+#[test]
 fn success_is_final_after_a_migration_of_any_attempt() {
     let web = || upgraded("Deployment", "web", "site");
     let pods = [crashing("web", "site:2")];
