@@ -9,6 +9,7 @@ pub(crate) mod attempt;
 mod earlier;
 mod nodes;
 mod release;
+mod scope;
 mod urls;
 mod verdict;
 
@@ -28,6 +29,7 @@ use serde_json::Value;
 
 use self::earlier::Earlier;
 use self::release::Release;
+use self::scope::Scope;
 use crate::compose::Projects;
 use crate::discovery::{Resource, Resources};
 use crate::last_applied::ApplyCommand;
@@ -199,6 +201,7 @@ pub async fn run(args: ApplyArgs, global: &Global) -> Result<(), CliError> {
     }
 
     let attempt = projects.attempt.clone();
+    release.scope = attempt.as_ref().map(|attempt| Scope::new(attempt.membership(false).id));
     let mut has_changed = false;
     let work = Box::pin(async {
         for document in documents {

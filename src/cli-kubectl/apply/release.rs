@@ -19,6 +19,7 @@ use phalanx_pods::exits::{Cause, Exit};
 use phalanx_why::{Reachability, named};
 use serde_json::Value;
 
+use super::scope::Scope;
 use super::verdict::{self, Judge, Moment, Observation, Verdict, is_workload};
 use super::{earlier, urls};
 use crate::compose::Projects;
@@ -49,15 +50,29 @@ pub struct Release<'a> {
     routes: Vec<Part>,
     /// The published ports that other Services keep until the release is up.
     passing_ports: Vec<u16>,
+    /// Set if a failure rolls the project back.
+    pub scope: Option<Scope>,
 }
 
 impl<'a> Release<'a> {
     pub fn new(client: &'a ApiClient, deadline: Option<Instant>) -> Self {
-        Self { client, deadline, workloads: Vec::new(), routes: Vec::new(), passing_ports: Vec::new(), begun: None }
+        Self {
+            client,
+            deadline,
+            workloads: Vec::new(),
+            routes: Vec::new(),
+            passing_ports: Vec::new(),
+            begun: None,
+            scope: None,
+        }
     }
 
     /// Adds an object as the server returned it. `had_ended` is whether its last run ended before this `apply`.
     pub fn add(&mut self, path: String, object: &Value, pull_grace: Duration, had_ended: bool) {
+        if let Some(scope) = &mut self.scope {
+            scope.add(object);
+        }
+
         let is_exposed = matches!(str_at(object, "/spec/type"), "NodePort" | "LoadBalancer")
             || !list_at(object, "/spec/externalIPs").is_empty();
         let parts = match (meta::api_version(object), meta::kind(object)) {
@@ -103,15 +118,20 @@ impl<'a> Release<'a> {
     /// An object has failed, or the time is over. The diagnosis has then been printed.
     pub async fn wait(&mut self, progress: &Progress) -> Result<(), CliError> {
         let begun = *self.begun.get_or_insert_with(Instant::now);
-        let deadline = self.deadline.unwrap_or(begun + TIMEOUT_DEFAULT);
 
         loop {
             self.observe_workloads(begun.elapsed()).await?;
-            if self.workloads.iter().all(|part| part.pending().is_none()) {
+            let new_pods: usize = self.workloads.iter().map(|part| part.seen.pods.new.len()).sum();
+            let limit = self.scope.as_mut().map_or(TIMEOUT_DEFAULT, |scope| scope.limit(new_pods, begun.elapsed()));
+            let deadline = self.deadline.unwrap_or(begun + limit);
+
+            if self.workloads.iter().all(|part| part.pending().is_none() || !self.decides(part)) {
+                self.workloads.iter_mut().for_each(Part::pass_over);
                 self.observe_routes(begun.elapsed()).await?;
             }
 
-            let pending = self.parts().filter_map(|part| Some((part, part.pending()?)));
+            let pending =
+                self.parts().filter(|part| self.decides(part)).filter_map(|part| Some((part, part.pending()?)));
             let Some((part, (_, why))) = pending.min_by_key(|(_, (rank, _))| *rank) else { return Ok(()) };
             let name = named(&part.seen.object);
             let error = match part.verdict {
@@ -271,6 +291,10 @@ impl<'a> Release<'a> {
         workloads.filter(|workload| verdict::selects(service, workload)).map(verdict::replicas).max() == Some(0)
     }
 
+    fn decides(&self, part: &Part) -> bool {
+        self.scope.as_ref().is_none_or(|scope| scope.covers(&part.seen.object))
+    }
+
     fn parts(&self) -> impl Iterator<Item = &Part> {
         self.workloads.iter().chain(&self.routes)
     }
@@ -347,6 +371,13 @@ impl Part {
             Verdict::Retrying(why) => Some((1, why)),
             Verdict::Starting(why) => Some((2, why)),
             Verdict::Up | Verdict::Settled(_) => None,
+        }
+    }
+
+    /// Turns the problem of a workload outside the [`Scope`] into a warning.
+    fn pass_over(&mut self) {
+        if let Some((_, why)) = self.pending() {
+            self.verdict = Verdict::Settled(format!("it is unchanged, but not up: {why}; see `phalanx why`"));
         }
     }
 

@@ -242,8 +242,9 @@ impl Reconciler for DaemonSets {
             self.sets.lock().wrote(Arc::new(written), Instant::now());
         }
         if let Some(back) = &plan.rollback {
-            let put = |set: &mut DaemonSet, template| set.spec.get_or_insert_default().template = template;
-            self.revisions.go_back(&self.sets, &set, back, put).await?;
+            self.revisions
+                .go_back(&self.sets, &set, back, |set| &mut set.spec.get_or_insert_default().template)
+                .await?;
         }
         if let Some(failure) = refused.or(kept) {
             return Err(failure.into());

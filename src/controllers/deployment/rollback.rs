@@ -19,7 +19,7 @@ use super::template::{HASH_LABEL, annotate, revision};
 use crate::ownership::is_controlled_by;
 use crate::pods;
 use crate::revisions::probation::{PERIOD, Probation, min_ready_seconds, was_complete};
-use crate::revisions::rollback::{Rollback, in_release, is_wanted};
+use crate::revisions::rollback::{Rollback, in_release, is_wanted, may_return_alone};
 
 /// The annotation of a ReplicaSet or a ControllerRevision that was rolled out, and did not crash.
 pub const COMPLETE: &str = "phalanx.dev/complete";
@@ -88,14 +88,19 @@ impl Pass<'_> {
     /// Decides on a rollback from the status after this pass, and records the decision there. If it is too early to
     /// decide, returns when to try again.
     pub(super) fn roll_back(&self, status: &mut DeploymentStatus) -> (Option<Rollback>, Option<Timestamp>) {
-        if let Some(change) = in_release(&self.deployment.metadata) {
+        let change = in_release(&self.deployment.metadata);
+        let has_returned = matches!(change, Some(Change::Returned(_)));
+        if let Some(change) = change.filter(|_| !self.can_return_alone()) {
             self.show_verdict(change, status);
             let ends = self.unproven().and_then(|new| probation_ends(status, new));
             return (None, ends.filter(|end| *end > self.now));
         }
 
         let Some(new) = self.unproven() else { return (None, None) };
-        remove_condition(status, ROLLED_BACK);
+        // The release's failure would be reported anew.
+        if !has_returned {
+            remove_condition(status, ROLLED_BACK);
+        }
 
         let Some(probation) = Probation::of(&self.deployment.metadata) else { return (None, None) };
         let Some(deadline) = progress_deadline(&self.deployment) else { return (None, None) };
@@ -142,9 +147,20 @@ impl Pass<'_> {
         (Some(Rollback { template, message }), None)
     }
 
+    fn can_return_alone(&self) -> bool {
+        let templates = [self.unproven(), self.last_good()].map(|set| set?.spec.as_ref()?.template.as_ref());
+
+        matches!(templates, [Some(from), Some(to)] if may_return_alone(&self.deployment.metadata, from, to))
+    }
+
     /// Reports the rollback of a whole release like the Deployment's own.
     fn show_verdict(&self, change: Change, status: &mut DeploymentStatus) {
-        let Change::Returned(report) = change else { return remove_condition(status, ROLLED_BACK) };
+        let is_own = condition(status, ROLLED_BACK).is_some_and(|it| it.reason.as_deref() != Some(RELEASE_FAILED));
+        let report = match change {
+            Change::Returned(report) => report,
+            Change::Closed | Change::Stayed(_) if is_own => return,
+            _ => return remove_condition(status, ROLLED_BACK),
+        };
 
         if condition(status, ROLLED_BACK).is_none() {
             set_condition(status, PROGRESSING, "False", TIMED_OUT, report.clone(), self.now);

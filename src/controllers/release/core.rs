@@ -89,7 +89,10 @@ fn judge(view: &View<'_>, state: &State, members: &[Member<'_>]) -> Option<State
 
     // While the command runs, it judges the others. It knows which of them may be waiting for a service.
     let has_command = matches!(state, State::Applying | State::Watched);
-    let mut judged = members.iter().filter(|member| !has_command || member.asks_for_rollback());
+    let mut judged = members
+        .iter()
+        .filter(|member| !has_command || member.asks_for_rollback())
+        .filter(|member| *state != State::Applied || !members.iter().any(|other| other.excuses(member, view.now)));
     if let Some(why) = judged.find_map(|member| member.failure(view.now)) {
         return Some(State::Returning(outcome::decide(members, &why, false, view.now)));
     }

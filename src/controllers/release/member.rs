@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 use phalanx_api::release::{Change, RELEASE, RETIRED, Stamp};
 use phalanx_api::rollback::{AUTO_ROLLBACK, MONITOR, monitor_seconds};
@@ -13,7 +13,7 @@ use super::{REVISION, SERVICE};
 use crate::deployment::template::annotation;
 use crate::pods;
 use crate::pods::exits::{Cause, Exit};
-use crate::revisions::probation::Probation;
+use crate::revisions::probation::{PERIOD, Probation};
 
 /// The default of Deployments. The other kinds have no such field.
 const PROGRESS_DEADLINE_S: u64 = 600;
@@ -101,10 +101,32 @@ impl<'a> Member<'a> {
             let crash = self.probation().crash(pod, now)?;
             let gets_another_try = match self.asks_for_rollback() {
                 true => crash.may_be_bad_luck() && (can_wait || pods::is_ready(pod)),
-                false => !crash.is_third(),
+                // It may have been waiting for another service, and have recovered.
+                false => !crash.is_third() || is_running(pod),
             };
             (!gets_another_try).then(|| format!("{} keeps crashing ({crash})", self.name()))
         })
+    }
+
+    /// Whether it was still starting when the last failed run of `other` began, which may need it.
+    pub fn excuses(&self, other: &Self, now: Timestamp) -> bool {
+        if other.asks_for_rollback() || !other.replaces_pods() || !self.replaces_pods() {
+            return false;
+        }
+
+        let exits = other.new_pods.iter().flat_map(|pod| Exit::all_of(pod));
+        let retried = exits.filter(|exit| matches!(exit.cause, Cause::Failed | Cause::Ended));
+        let Some(tried) = retried.filter_map(|exit| exit.state.started_at.as_ref().map(|at| at.0)).max() else {
+            return false;
+        };
+
+        // A database without a health check is ready before it listens.
+        let warm_up = if meta::kind(self.object) == "StatefulSet" { PERIOD } else { SignedDuration::ZERO };
+        let was_up = |pod: &Pod| {
+            let since = pods::condition(pod, "Ready").and_then(|ready| ready.last_transition_time.as_ref());
+            has_completed(pod) || pods::is_ready(pod) && since.is_none_or(|at| tried.duration_since(at.0) > warm_up)
+        };
+        self.replicas() > 0 && self.failure(now).is_none() && !self.new_pods.iter().copied().any(was_up)
     }
 
     /// Whether all its pods are new, and have stayed up.
@@ -170,6 +192,11 @@ fn revision(workload: &Object) -> Option<&str> {
 
 fn containers(pod: &Pod) -> &[ContainerStatus] {
     pod.status.as_ref().and_then(|status| status.container_statuses.as_deref()).unwrap_or_default()
+}
+
+fn is_running(pod: &Pod) -> bool {
+    let runs = |status: &ContainerStatus| status.state.as_ref().is_some_and(|state| state.running.is_some());
+    pods::is_ready(pod) || !containers(pod).is_empty() && containers(pod).iter().all(runs)
 }
 
 fn has_completed(pod: &Pod) -> bool {

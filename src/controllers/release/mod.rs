@@ -18,4 +18,4 @@ pub(crate) use self::reconciler::Releases;
 const PROJECT: &str = "phalanx.dev/compose-project";
 const SERVICE: &str = "phalanx.dev/compose-service";
 /// The annotation that identifies a pod template, on the template and on the workload that was applied with it.
-const REVISION: &str = "phalanx.dev/compose-revision";
+pub(crate) const REVISION: &str = "phalanx.dev/compose-revision";

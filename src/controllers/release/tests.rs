@@ -122,6 +122,29 @@ fn success_is_final_after_a_migration_of_any_attempt() {
 }
 
 #[test]
+fn a_worker_may_crash_until_its_database_is_up() {
+    let objects = [upgraded("Deployment", "worker", "site"), upgraded("StatefulSet", "db", "sql")];
+    let returns = |state, pods: &[Pod]| matches!(pass(state, &objects, pods, 0).state, Some(State::Returning(_)));
+    let worker = || crashing("worker", "site:2");
+    let db = |ready_at: i64| {
+        let since = Timestamp::from_second(ready_at).unwrap();
+        let status = json!({"conditions": [{"type": "Ready", "status": "True", "lastTransitionTime": since}]});
+        Pod { status: serde_json::from_value(status).unwrap(), ..crashing("db", "sql:2") }
+    };
+
+    assert!(!returns(State::Applied, &[worker()]));
+    assert!(!returns(State::Applied, &[worker(), db(-60)]));
+    assert!(returns(State::Applied, &[worker(), db(-61)]));
+    assert!(returns(State::Applied, &[worker(), crashing("db", "sql:2")]));
+
+    let mut recovered = json!(worker());
+    recovered["status"]["containerStatuses"][0]["state"] = json!({"running": {}});
+    recovered["status"]["containerStatuses"][0]["restartCount"] = 3.into();
+    assert!(!returns(State::Probation { until: 60 }, &[serde_json::from_value(recovered).unwrap()]));
+    assert!(returns(State::Probation { until: 60 }, &[worker()]));
+}
+
+#[test]
 fn a_release_fails_if_it_stalls_or_its_command_ends_halfway() {
     let after = |state, quiet_s| pass(state, &[upgraded("Deployment", "web", "site")], &[], quiet_s).state;
 

@@ -15,6 +15,7 @@ use super::probation::Probation;
 use crate::deployment::template::annotation;
 use crate::pods;
 use crate::pods::clock::is_ahead;
+use crate::release::REVISION;
 
 /// How long a new pod may be unready. The default progress deadline of Deployments.
 const DEADLINE: SignedDuration = SignedDuration::from_mins(10);
@@ -35,6 +36,17 @@ pub fn is_wanted(workload: &ObjectMeta) -> bool {
 pub(crate) fn in_release(workload: &ObjectMeta) -> Option<Change> {
     let stamp = Stamp::parse(annotation(workload, RELEASE)?)?;
     Some(stamp.change).filter(|change| *change != Change::Replaced)
+}
+
+/// Whether a workload's own rollback would undo no part of a release. That of a later restart does not.
+pub(crate) fn may_return_alone(workload: &ObjectMeta, from: &PodTemplateSpec, to: &PodTemplateSpec) -> bool {
+    let revisions = [from, to].map(|template| annotation(template.metadata.as_ref()?, REVISION));
+
+    match in_release(workload) {
+        None => true,
+        Some(Change::Added | Change::Updated(_)) => false,
+        Some(_) => from.spec == to.spec && revisions[0] == revisions[1],
+    }
 }
 
 /// Since when a pod has been unready. `None` if its condition has no time, since it may have been ready a moment ago.
@@ -95,6 +107,29 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+
+    #[test]
+    fn after_a_release_only_a_restart_is_rolled_back_alone() {
+        let template = |revision: &str, image: &str, restart: &str| -> PodTemplateSpec {
+            let metadata = json!({"annotations": {REVISION: revision, "kubectl.kubernetes.io/restartedAt": restart}});
+            let spec = json!({"containers": [{"name": "c", "image": image}]});
+            serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap()
+        };
+
+        for (change, revision, image, expected) in [
+            ("Closed", "2", "new", true),
+            ("Closed", "1", "new", false),
+            ("Closed", "2", "old", false),
+            ("Added", "2", "new", false),
+            ("Replaced", "1", "old", true),
+        ] {
+            let stamp = json!({"id": "a", "change": change}).to_string();
+            let workload: ObjectMeta = serde_json::from_value(json!({"annotations": {RELEASE: stamp}})).unwrap();
+
+            let may = may_return_alone(&workload, &template("2", "new", "now"), &template(revision, image, ""));
+            assert_eq!(may, expected, "{change} {revision} {image}");
+        }
+    }
 
     #[test]
     fn only_a_pod_known_to_be_past_the_deadline_triggers_a_rollback() {

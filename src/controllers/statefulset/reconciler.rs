@@ -318,8 +318,9 @@ impl Reconciler for StatefulSets {
             self.sets.lock().wrote(Arc::new(written), Instant::now());
         }
         if let Some(back) = &plan.rollback {
-            let put = |set: &mut StatefulSet, template| set.spec.get_or_insert_default().template = template;
-            self.revisions.go_back(&self.sets, &set, back, put).await?;
+            self.revisions
+                .go_back(&self.sets, &set, back, |set| &mut set.spec.get_or_insert_default().template)
+                .await?;
         }
         done?;
         Ok(match plan.again_at.into_iter().chain(later).chain(paced).min() {
