@@ -533,6 +533,10 @@ impl Projects {
             let Some(other) = self.wanted.iter().filter(|it| live::is_workload(&it.object)).find(is_it) else {
                 continue;
             };
+            if self.leaves_alone(intent, other) {
+                continue;
+            }
+
             let advice = format!("see `phalanx why -n {} {}`", other.namespace, other.resource.display(&other.name));
             let failure = if self.failed.contains(&on.service) {
                 Some("it was not applied".to_owned())

@@ -57,6 +57,20 @@ impl Projects {
         }
     }
 
+    /// Whether the release starts no pod of a service or of its dependency, whose health then must not fail it.
+    pub(super) fn leaves_alone(&self, adapted: &Intent, dependency: &Intent) -> bool {
+        if self.attempt.is_none() {
+            return false;
+        }
+
+        let mut dependency = existing(&dependency.resource, dependency.object.clone());
+        self.adapt_quietly(&mut dependency);
+
+        let stays =
+            |new: &Intent| self.live.iter().any(|old| is_same(old, new) && keeps_pods(&old.object, &new.object));
+        stays(adapted) && stays(&dependency)
+    }
+
     /// Prepares the write of an object as part of the release, if there is one.
     pub async fn enlist(&self, client: &ApiClient, intent: &Intent) -> Result<Option<Membership>, CliError> {
         let Some(attempt) = &self.attempt else { return Ok(None) };
@@ -130,6 +144,14 @@ impl Projects {
     }
 }
 
+/// Whether applying `new` leaves a running workload with the pods that it has.
+fn keeps_pods(old: &Value, new: &Value) -> bool {
+    let revisions = [old, new].map(|it| meta::annotation(&it["spec"]["template"], "phalanx.dev/compose-revision"));
+    let replicas = [old, new].map(|it| it["spec"]["replicas"].as_i64().unwrap_or(1));
+
+    old["kind"] != "Job" && revisions[0] == revisions[1] && replicas[0] >= replicas[1]
+}
+
 /// The patch that sets or removes the label. A DaemonSet also selects nodes by it, which none has.
 fn mark(object: &Intent, value: Option<&str>) -> Value {
     let mut patch = json!({"metadata": {"labels": {RELEASE: value}}});
@@ -144,5 +166,23 @@ async fn write(client: &ApiClient, attempt: &Attempt, object: &Intent, patch: &V
     match client.patch(&path, MERGE_PATCH, patch).await {
         Err(error) if !error.is_not_found() => Err(error),
         _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_job_a_new_revision_and_more_replicas_start_pods() {
+        let of = |kind: &str, revision: &str, replicas: Option<i64>| {
+            let template = json!({"metadata": {"annotations": {"phalanx.dev/compose-revision": revision}}});
+            json!({"kind": kind, "spec": {"replicas": replicas, "template": template}})
+        };
+
+        assert!(keeps_pods(&of("Deployment", "a", Some(2)), &of("Deployment", "a", None)));
+        assert!(!keeps_pods(&of("Deployment", "a", Some(0)), &of("Deployment", "a", None)));
+        assert!(!keeps_pods(&of("Deployment", "a", Some(1)), &of("Deployment", "b", None)));
+        assert!(!keeps_pods(&of("Job", "a", None), &of("Job", "a", None)));
     }
 }
