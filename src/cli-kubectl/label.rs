@@ -99,7 +99,7 @@ async fn run(args: LabelArgs, field: &str, set: &str, removed: &str, global: &Gl
         false => {
             let mut client = ApiClient::connect(global).await?;
             let resources = Resources::discover(&client).await?;
-            let targets = args.files.targets(&what, &resources, &mut client, global)?;
+            let targets = args.files.live_targets(&what, &resources, &mut client, global).await?;
             let namespace = (!args.all_namespaces).then_some(client.namespace.as_str());
             // Listing changes nothing, so it does not need `--all`.
             let all = args.all || (changes.is_empty() && targets.iter().all(|target| target.names.is_empty()));

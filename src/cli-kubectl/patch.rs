@@ -79,7 +79,7 @@ pub async fn run(args: PatchArgs, global: &Global) -> Result<(), CliError> {
         false => {
             let mut client = ApiClient::connect(global).await?;
             let resources = Resources::discover(&client).await?;
-            let targets = args.files.targets(&args.what, &resources, &mut client, global)?;
+            let targets = args.files.live_targets(&args.what, &resources, &mut client, global).await?;
             let found = select_each(&client, Some(&client.namespace), &targets, "", "", false).await?;
             (Some(client), found)
         }

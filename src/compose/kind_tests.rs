@@ -116,6 +116,26 @@ fn a_task_works_on_the_claims_of_all_that_it_depends_on() {
 }
 
 #[test]
+fn a_task_may_work_on_data_that_is_in_no_claim_of_its_project() {
+    for (mount, expected) in [("a:/a", false), ("/srv/a:/a:ro", false), ("/srv/a:/a", true), ("b:/a", true)] {
+        let services = json!({"db": {"image": "a", "volumes": [mount]}, "seed": {"image": "a", "depends_on": ["db"]}});
+        let file = json!({"services": services, "volumes": {"a": {}, "b": {"external": true}}});
+        let converted = project(&[("compose.yaml", &file.to_string())]).unwrap();
+
+        let objects = Vec::from_iter(&converted.objects);
+        assert_eq!(live::reaches_other_storage(converted.last(), &objects), expected, "{mount}");
+    }
+}
+
+#[test]
+fn start_first_is_applied_with_the_strategy_of_earlier_versions() {
+    let mut first = workload(&format!("deploy: {{{START_FIRST}}}"));
+    upgrade::omit_strategy_type(&mut first);
+
+    assert_eq!(first["spec"]["strategy"], json!({"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 0}}));
+}
+
+#[test]
 fn only_an_explicit_order_overlaps_two_writers() {
     for (mount, storage) in [("data:/a", "shop-data"), ("/a", "shop-web-a"), ("/srv/a:/a", "/srv/a")] {
         let first = workload(&format!("volumes: ['{mount}'], deploy: {{{START_FIRST}}}"));

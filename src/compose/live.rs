@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::network::ON_NODES;
 use crate::upgrade::{is_anchor, templates};
 use crate::workload::{COMPLETED, STARTED, containers};
-use crate::{DEPENDS_ON, PROJECT, REVISION, SERVICE, restart};
+use crate::{DEPENDS_ON, PROJECT, REVISION, SERVICE, anonymous, image_volumes, node_paths, restart};
 
 /// The API versions and kinds of a project's objects, in the order in which they are deleted.
 pub const KINDS: [(&str, &str); 8] = [
@@ -82,13 +82,36 @@ pub fn reached_claims<'a>(task: &'a Value, objects: &[&'a Value]) -> BTreeSet<St
         |claim: &&str| objects.iter().any(|of| is_volume(of) && !is_anchor(of) && of["metadata"]["name"] == *claim);
 
     let mut reached = BTreeSet::new();
-    let mut seen = BTreeSet::new();
-    let mut waiting = vec![task];
-    while let Some(next) = waiting.pop() {
+    for next in with_dependencies(task, objects) {
         let first = |template: &Value| Some(format!("{}-{}-0", template["metadata"]["name"].as_str()?, service(next)?));
         reached.extend(claims(next).filter(is_created).map(str::to_owned));
         reached.extend(templates(next).filter(|template| !is_anchor(template)).filter_map(first));
+    }
+    reached
+}
 
+/// Whether a task, or what it depends on, writes to storage besides its [`reached_claims`], which is never new.
+pub fn reaches_other_storage<'a>(task: &'a Value, objects: &[&'a Value]) -> bool {
+    let created = reached_claims(task, objects);
+    let is_other = |source: &Value| {
+        source["persistentVolumeClaim"]["claimName"].as_str().is_some_and(|claim| !created.contains(claim))
+            || source["hostPath"]["path"].as_str().is_some_and(node_paths::holds_data)
+            || source["nfs"].is_object()
+    };
+
+    with_dependencies(task, objects).into_iter().any(|workload| {
+        let mut mounts = image_volumes::mounts(workload).into_iter();
+        mounts.any(|(_, mount)| mount["readOnly"] != true && is_other(anonymous::source(workload, mount)))
+    })
+}
+
+/// A task, and the objects of all services that it depends on.
+fn with_dependencies<'a>(task: &'a Value, objects: &[&'a Value]) -> Vec<&'a Value> {
+    let mut reached = Vec::new();
+    let mut seen = BTreeSet::new();
+    let mut waiting = vec![task];
+    while let Some(next) = waiting.pop() {
+        reached.push(next);
         for on in Dependency::all_of(next).into_iter().filter(|on| seen.insert(on.service.clone())) {
             waiting.extend(objects.iter().copied().filter(|other| service(other) == Some(on.service.as_str())));
         }

@@ -102,6 +102,15 @@ pub fn adapt(wanted: &mut Value, live: &[&Value]) -> Vec<String> {
     warnings
 }
 
+/// Removes the default by which the conversion marks `start-first`. Up to 0.1.11 it was not applied, so it would count
+/// as a change.
+pub fn omit_strategy_type(wanted: &mut Value) {
+    let is_marked = revision(wanted).is_some() && crate::image_volumes::is_start_first(wanted);
+    if let Some(Value::Object(strategy)) = wanted.pointer_mut("/spec/strategy").filter(|_| is_marked) {
+        strategy.remove("type");
+    }
+}
+
 /// Whether a StatefulSet must be created again, because its claim templates cannot be changed. Its pods can stay.
 pub fn must_recreate(live: &Value, wanted: &Value) -> bool {
     fn claims(set: &Value) -> Vec<(&str, &Value, &Value)> {

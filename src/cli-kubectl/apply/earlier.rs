@@ -70,10 +70,15 @@ impl Earlier {
 pub fn not_run(applied: &Value, outcome: &str, time: Option<Timestamp>) -> String {
     let when = time.map_or("earlier".to_owned(), |time| time.strftime("at %Y-%m-%d %H:%M:%S UTC").to_string());
 
-    let remedy = match (live::project(applied).and(live::service(applied)), meta::namespace(applied)) {
-        (Some(service), "default") => format!("`phalanx compose run {service}` runs it"),
-        (Some(service), namespace) => format!("`phalanx compose run -n {namespace} {service}` runs it"),
-        (None, _) => "to run it, delete it and apply again".to_owned(),
+    let flag = match meta::namespace(applied) {
+        "default" => String::new(),
+        namespace => format!(" -n {namespace}"),
+    };
+    let remedy = match live::project(applied).and(live::service(applied)) {
+        Some(service) if meta::kind(applied) == "Job" => format!("`phalanx compose run{flag} {service}` runs it"),
+        // It may be a database that was shut down, and its name does not lead to a one-off pod.
+        Some(service) => format!("`phalanx rollout restart{flag} {service}` starts it"),
+        None => "to run it, delete it and apply again".to_owned(),
     };
     format!("{} did not run again: it {outcome} {when}; {remedy}", named(applied))
 }
@@ -117,6 +122,12 @@ mod tests {
         let expected = "job/seed did not run again: it completed at 2026-01-02 03:04:05 UTC; \
                         `phalanx compose run -n shop seed` runs it";
         assert_eq!(Earlier::default().note(&job).as_deref(), Some(expected));
+    }
+
+    #[test]
+    fn what_may_be_a_server_is_started_in_its_own_pod() {
+        let set = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": metadata("1")});
+        assert!(not_run(&set, "completed", None).ends_with("`phalanx rollout restart -n shop seed` starts it"));
     }
 
     #[test]

@@ -171,6 +171,10 @@ impl Projects {
         let claims = self.wanted.iter().filter(|it| live::is_volume(&it.object));
         let objects =
             Vec::from_iter(claims.chain(workloads).filter(|it| it.namespace == new.namespace).map(|it| &it.object));
+        if live::reaches_other_storage(&new.object, &objects) {
+            return Ok(None);
+        }
+
         let mut reached = live::reached_claims(&new.object, &objects);
         for claim in &reached {
             let path = format!("/api/v1/namespaces/{}/persistentvolumeclaims/{claim}", new.namespace);
