@@ -161,8 +161,13 @@ async fn prepare(
     let plan = one_off.plan(&workload.object, &objects, &phalanx_sys::hex(rand::random::<[u8; 3]>()));
 
     let container = &plan.pod["spec"]["containers"][0];
-    if container["name"] != workload.name {
-        remark(&format!("Warning: the command has a network of its own, not that of the service {}", workload.name));
+    // The other service may be a VPN, which a network of its own would bypass.
+    if let Some(guest) = container["name"].as_str().filter(|name| *name != workload.name) {
+        return Err(CliError::new(format!(
+            "service {guest} uses the network of {0}, which a new pod cannot join; use `phalanx exec -n {1} {0} -c \
+             {guest} -- COMMAND`",
+            workload.name, workload.namespace
+        )));
     }
     if !args.no_deps {
         warn_of_dependencies(&client, &projects, &workload).await?;
