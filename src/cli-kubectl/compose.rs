@@ -337,7 +337,7 @@ impl Projects {
             self.live.iter().filter(|old| self.is_whole && live::is_workload(&old.object) && !self.has_service(old))
         {
             let (shown, namespace) = (old.resource.display(&old.name), &old.namespace);
-            let removal = format!("`phalanx delete all,cm,secret -n {namespace} -l {SERVICE}={}`", old.name);
+            let removal = orphans::removal(old);
             let gained = |new: &Intent| {
                 let before = self.live.iter().find(|it| is_same(it, new)).map_or(&Value::Null, |it| &it.object);
                 live::gained_claim(&old.object, before, &new.object)

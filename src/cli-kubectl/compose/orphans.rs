@@ -24,6 +24,15 @@ pub(crate) struct Outline {
     pub services: BTreeSet<String>,
 }
 
+/// The command that deletes a service. With `all`, its pods would go first, and their replacements would run once more.
+pub(super) fn removal(workload: &Intent) -> String {
+    let Intent { resource, namespace, name, .. } = workload;
+    format!(
+        "`phalanx delete {},svc,cm,secret --cascade=foreground -n {namespace} -l {SERVICE}={name}`",
+        resource.plural
+    )
+}
+
 impl Projects {
     /// The namespaces of the projects.
     pub fn namespaces(&self) -> BTreeSet<&str> {
@@ -34,11 +43,9 @@ impl Projects {
     pub fn warn_of_remaining(&self) {
         for old in self.others().filter(|old| live::is_workload(&old.object)) {
             remark(&format!(
-                "Warning: {} keeps running, because it is not in the file or its profile is not active; remove it with \
-                 `phalanx delete all,cm,secret -n {} -l {SERVICE}={}`",
+                "Warning: {} keeps running, because it is not in the file or its profile is not active; remove it with {}",
                 old.resource.display(&old.name),
-                old.namespace,
-                old.name
+                removal(old)
             ));
         }
     }
