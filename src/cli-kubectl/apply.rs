@@ -45,7 +45,8 @@ pub(crate) const FIELD_MANAGER: &str = "phalanx-client-side-apply";
 const FIELD_MANAGER_SERVER_SIDE: &str = "phalanx";
 
 /// `replace` shares `--timeout`, but waits only for deletions.
-const TIMEOUT_HELP: &str = "How long to wait, such as 30s or 10m [default: 5m for --progress; no limit for a deletion]";
+const TIMEOUT_HELP: &str = "How long to wait, such as 30s or 10m [default: 5m for --progress, or longer for a Compose \
+                            release with rollback; no limit for a deletion]";
 
 /// Metadata that only a server writes.
 pub(crate) const SERVERS_METADATA: [&str; 8] = [

@@ -56,10 +56,12 @@ async fn a_port_stays_with_its_service_until_a_successor_is_up() {
     phalanx.file("compose.yaml", &PROJECT.replace("my_web", "site"));
     phalanx.fails("apply -f compose.yaml --progress=false", "port 8080 is already published").await;
     // This server has no nodes.
-    phalanx.fails("apply -f compose.yaml --timeout=1", "timed out").await;
+    let waited = phalanx.run("apply -f compose.yaml --timeout=1").await;
+    assert!(waited.code == 1 && waited.err.contains("\nerror: timed out"), "{}", waited.err);
     phalanx.ok("get service/my-web-published").await;
 
     let said = phalanx.run("delete -f compose.yaml --wait=false").await;
     assert!(said.err.contains("my-web keeps running"), "{}", said.err);
+    assert!(said.err.contains("delete deployments,svc,cm,secret --cascade=foreground"), "{}", said.err);
     server.end().await;
 }
