@@ -24,6 +24,7 @@ use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::revisions::Revisions;
 use crate::revisions::core::{POD_REVISION, name};
 use crate::revisions::probation::Probation;
+use crate::revisions::rollback::may_return_alone;
 use crate::revisions::rollback::waits_since;
 use crate::starts::{Starts, wall_time};
 use crate::watches::{Synced, Watches, feed};
@@ -241,10 +242,11 @@ impl Reconciler for DaemonSets {
             let written = self.writer.update_status(&update).await?;
             self.sets.lock().wrote(Arc::new(written), Instant::now());
         }
-        if let Some(back) = &plan.rollback {
-            self.revisions
-                .go_back(&self.sets, &set, back, |set| &mut set.spec.get_or_insert_default().template)
-                .await?;
+        if let Some(back) = &plan.rollback
+            && set.spec.as_ref().is_some_and(|spec| may_return_alone(&set.metadata, &spec.template, &back.template))
+        {
+            let put = |set: &mut DaemonSet, template| set.spec.get_or_insert_default().template = template;
+            self.revisions.go_back(&self.sets, &set, back, put).await?;
         }
         if let Some(failure) = refused.or(kept) {
             return Err(failure.into());

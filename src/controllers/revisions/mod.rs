@@ -136,23 +136,22 @@ impl Revisions {
         Ok(due)
     }
 
-    /// Rolls a workload back, whose template `template` finds. `seen` is the version that was decided on; a later
+    /// Rolls a workload back, using `put` to set its template. `seen` is the version that was decided on; a later
     /// change by a user takes precedence.
     pub async fn go_back<O: ApiObject>(
         &self,
         workloads: &Mutex<Index<O>>,
         seen: &O,
         back: &Rollback,
-        template: fn(&mut O) -> &mut PodTemplateSpec,
+        put: impl FnOnce(&mut O, PodTemplateSpec),
     ) -> Result<(), Status> {
         let newest = workloads.lock().get(&key_of(seen.metadata())).cloned();
         let same = newest.filter(|newest| newest.metadata().generation == seen.metadata().generation);
+        let release = rollback::in_release(seen.metadata());
+        let same = same.filter(|newest| rollback::in_release(newest.metadata()) == release);
         let Some(workload) = same else { return Ok(()) };
         let mut next = (*workload).clone();
-        let failed = std::mem::replace(template(&mut next), back.template.clone());
-        if !rollback::may_return_alone(workload.metadata(), &failed, &back.template) {
-            return Ok(());
-        }
+        put(&mut next, back.template.clone());
 
         let written = self.writer.update(&next).await?;
         workloads.lock().wrote(Arc::new(written), Instant::now());

@@ -23,6 +23,7 @@ use crate::pauses::Pauses;
 use crate::pods::is_finished;
 use crate::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler, Urgency};
 use crate::revisions::probation::{Probation, was_complete};
+use crate::revisions::rollback::may_return_alone;
 use crate::revisions::rollback::waits_since;
 use crate::revisions::{self, Revisions};
 use crate::starts::{Starts, wall_time};
@@ -317,10 +318,11 @@ impl Reconciler for StatefulSets {
             let written = self.writer.update_status(&update).await?;
             self.sets.lock().wrote(Arc::new(written), Instant::now());
         }
-        if let Some(back) = &plan.rollback {
-            self.revisions
-                .go_back(&self.sets, &set, back, |set| &mut set.spec.get_or_insert_default().template)
-                .await?;
+        if let Some(back) = &plan.rollback
+            && set.spec.as_ref().is_some_and(|spec| may_return_alone(&set.metadata, &spec.template, &back.template))
+        {
+            let put = |set: &mut StatefulSet, template| set.spec.get_or_insert_default().template = template;
+            self.revisions.go_back(&self.sets, &set, back, put).await?;
         }
         done?;
         Ok(match plan.again_at.into_iter().chain(later).chain(paced).min() {
