@@ -8,6 +8,7 @@
 pub(crate) mod attempt;
 mod earlier;
 mod nodes;
+mod pass;
 mod release;
 mod scope;
 mod urls;
@@ -18,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use phalanx_api::patch::three_way::{self, LAST_APPLIED};
-use phalanx_api::release::{Membership, State};
+use phalanx_api::release::Membership;
 use phalanx_cli_base::client::{APPLY_PATCH, ApiClient, JSON, MERGE_PATCH, Payload, STRATEGIC_PATCH};
 use phalanx_cli_base::error::{remark, warn};
 use phalanx_cli_base::progress::Progress;
@@ -28,6 +29,7 @@ use phalanx_compose::{Need, live};
 use serde_json::Value;
 
 use self::earlier::Earlier;
+use self::pass::Pass;
 use self::release::Release;
 use self::scope::Scope;
 use crate::compose::Projects;
@@ -35,7 +37,6 @@ use crate::discovery::{Resource, Resources};
 use crate::last_applied::ApplyCommand;
 use crate::manifest::{Chosen, DryRun, Intent, Place, Validation, at};
 use crate::outcome::{Outcomes, Trial};
-use crate::prune;
 use crate::replace::Removal;
 use crate::takeover::{is_rollback, take_over};
 use crate::{last_applied, refusal, replace};
@@ -169,10 +170,9 @@ pub async fn run(args: ApplyArgs, global: &Global) -> Result<(), CliError> {
     }
     let progress = Progress::start("Applying");
     let client = ApiClient::connect(global).await?;
-    let mut resources = Resources::discover(&client).await?;
+    let resources = Resources::discover(&client).await?;
     let trial = Trial { dry_run: args.dry_run, show_managed_fields: args.show_managed_fields, ..Trial::default() };
     let mut outcomes = Outcomes::new(trial, global.output());
-    let mut applied = Vec::new();
     let mut projects = Projects::find(&client, &resources, &documents, global).await?;
     let is_compose = projects.is_whole;
     let is_real = args.dry_run == DryRun::None;
@@ -201,84 +201,23 @@ pub async fn run(args: ApplyArgs, global: &Global) -> Result<(), CliError> {
         projects.begin_release(&client, &progress).await?;
     }
 
-    let attempt = projects.attempt.clone();
-    release.scope = attempt.as_ref().map(|attempt| Scope::new(attempt.membership(false).id));
-    let mut has_changed = false;
-    let work = Box::pin(async {
-        for document in documents {
-            let result = match document {
-                Err(error) => Err(CliError::new(error)),
-                Ok(document) => {
-                    // A CRD applied earlier may have added the kind.
-                    if resources
-                        .of_manifest(
-                            text::str_at(&document.object, "/apiVersion"),
-                            text::str_at(&document.object, "/kind"),
-                        )
-                        .is_none()
-                    {
-                        resources = Resources::discover(&client).await?;
-                    }
-                    let result = one(&client, &resources, &document, &args, global, &projects, &progress).await;
-                    result.inspect_err(|_| projects.fail(&document.object))
-                }
-            };
-            if attempt.is_some() && result.is_err() {
-                // The rollback deletes the pods that explain it.
-                release.explain_failures().await?;
-                return result.map(drop);
-            }
-            progress.suspend(|| match result {
-                Ok((intent, object, done)) => {
-                    has_changed |= done != "unchanged";
-                    let note = earlier.note(&object).filter(|_| waits || is_real && live::project(&object).is_some());
-                    if waits {
-                        release.add(intent.path(), &object, projects.pull_grace(&intent.object), note.is_some());
-                    }
-                    outcomes.done(&intent.resource, object, done)?;
-                    if let Some(note) = note {
-                        warn(&text::harmless(&note));
-                    }
-                    applied.push(intent);
-                    Ok(())
-                }
-                Err(error) => outcomes.failed(error),
-            })?;
-        }
-        if outcomes.are_good() && args.dry_run == DryRun::None && args.manifests.selector.is_empty() {
-            projects.clean(&client).await?;
-        }
-        // After a failure, an object that was not applied would look like one to prune.
-        if args.prune && outcomes.are_good() {
-            if attempt.is_some() {
-                let left_over = prune::left_over(&client, &resources, &applied, &args, global).await?;
-                applied.extend(projects.prune_later(&client, left_over).await?);
-            }
-            prune::run(&client, &resources, &applied, &args, global, &progress, &mut outcomes).await?;
-        }
+    release.scope = projects.attempt.as_ref().map(|attempt| Scope::new(attempt.membership(false).id));
 
-        if !outcomes.are_good() {
-            release.explain_failures().await?;
-            return Err(CliError::Reported);
-        }
-
-        if waits {
-            // Passing a port is a write, without which the release is incomplete.
-            release.take_ports(&projects, &progress).await?;
-            projects.advance_release(&client, State::Watched).await?;
-            release.wait(&progress).await?;
-        }
-        projects.advance_release(&client, if waits { State::Succeeded } else { State::Applied }).await
-    });
-
-    match &attempt {
-        Some(attempt) => {
-            if let Err(error) = attempt.keep_alive(&client, work).await {
-                return Err(attempt.fail(&client, error, &progress).await?);
-            }
-        }
-        None => work.await?,
-    }
+    let mut pass = Pass {
+        client: &client,
+        args: &args,
+        global,
+        projects: &mut projects,
+        progress: &progress,
+        resources,
+        earlier,
+        release: &mut release,
+        outcomes: &mut outcomes,
+        waits,
+        has_changed: false,
+    };
+    pass.run(documents).await?;
+    let has_changed = pass.has_changed;
 
     if waits {
         drop(progress);
