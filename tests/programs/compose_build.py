@@ -1,5 +1,6 @@
 """A Compose project is built, rebuilt and rolled back, in a local cluster and on a server."""
 
+import json
 import os
 import shutil
 from concurrent.futures import ThreadPoolExecutor
@@ -58,7 +59,10 @@ def check(machine: Machine) -> str:
 
 
 def loaded(cluster: Cluster) -> str:
-    return cluster.kubectl("get", "--raw", "/phalanx/v1/images")
+    listing = json.loads(cluster.kubectl("get", "--raw", "/phalanx/v1/images"))
+    # This field repeats the names.
+    del listing["ids"]
+    return json.dumps(listing)
 
 
 def releases(cluster: Cluster, url: str) -> None:
