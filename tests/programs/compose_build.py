@@ -103,5 +103,7 @@ def releases(cluster: Cluster, url: str) -> None:
     for old in cluster.get("replicasets")["items"]:
         if old["spec"]["replicas"] == 0:
             cluster.kubectl("delete", "replicaset", old["metadata"]["name"])
+    # The rollback has restored the second release's annotation, which names its image.
+    cluster.kubectl("annotate", "deployment/web", "kubectl.kubernetes.io/last-applied-configuration-")
     wait("the removal of the unused image", lambda: loaded(cluster).count("site:replaced-") == 1)
     cluster.phalanx("delete", "-f", "compose.yaml")
