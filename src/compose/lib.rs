@@ -8,7 +8,7 @@
 //! dropped silently. The same input gives the same objects.
 //!
 //! Must never contact a cluster. What depends on one is in [`live`], [`digests`], [`image_volumes`] and [`upgrade`], as
-//! pure decisions for the command that applies.
+//! pure decisions for the command that applies. [`one_off`] builds the pod of `compose run`.
 #![forbid(unsafe_code)]
 
 pub mod addresses;

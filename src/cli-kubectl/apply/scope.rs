@@ -21,7 +21,7 @@ pub struct Scope {
     /// The services of which the release has changed an object.
     changed: BTreeSet<String>,
     /// How long a rollout may make no progress.
-    patience: Duration,
+    stall_timeout: Duration,
     /// The highest number of new pods so far, and when it was reached.
     progress: (usize, Duration),
 }
@@ -39,7 +39,7 @@ impl Scope {
 
         let deadline = object["spec"]["progressDeadlineSeconds"].as_u64().unwrap_or(PROGRESS_DEADLINE_S);
         let monitor = monitor_seconds(meta::annotation(object, MONITOR)).unsigned_abs();
-        self.patience = self.patience.max(Duration::from_secs(deadline + u64::from(monitor)));
+        self.stall_timeout = self.stall_timeout.max(Duration::from_secs(deadline + u64::from(monitor)));
     }
 
     /// Whether this object can fail the command. If nothing has changed, a failure undoes nothing, so all can.
@@ -56,7 +56,7 @@ impl Scope {
             self.progress = (new_pods, elapsed);
         }
 
-        self.progress.1 + self.patience
+        self.progress.1 + self.stall_timeout
     }
 }
 

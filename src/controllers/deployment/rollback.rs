@@ -97,7 +97,7 @@ impl Pass<'_> {
         }
 
         let Some(new) = self.unproven() else { return (None, None) };
-        // The release's failure would be reported anew.
+        // The release's failure would be reported again.
         if !has_returned {
             remove_condition(status, ROLLED_BACK);
         }
