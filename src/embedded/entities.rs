@@ -13,5 +13,7 @@ pub use phalanx_sharding::{
 
 /// What an implementation of [`Storage`](storage::Storage) needs.
 pub mod storage {
-    pub use phalanx_sharding::{Claim, Record, Storage, StorageError, Wake, Write};
+    pub use phalanx_sharding::{
+        Claim, History, OutboxChanges, OutboxStorage, Record, Storage, StorageError, Wake, Write,
+    };
 }

@@ -76,7 +76,7 @@ pub use instance::{Instance, STATE_BYTES_MAX};
 pub use records::DATA_PREFIXES;
 pub use registry::{Registrations, SHARDS_MAX, ShardOptions};
 pub use report::{ActorReport, EntityFailure, HostProblem, HostReport, StuckActor};
-pub use storage::{BUILT_IN, Claim, Record, Storage, StorageError, Wake, Write};
+pub use storage::{BUILT_IN, Claim, History, OutboxChanges, OutboxStorage, Record, Storage, StorageError, Wake, Write};
 pub use topics::{EVENT_BYTES_MAX, Subscription, TOPIC_BYTES_MAX};
 
 #[doc(hidden)]

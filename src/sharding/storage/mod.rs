@@ -1,10 +1,12 @@
 //! Where entities keep their state: the [`Storage`] trait, and its implementation on the cluster's own store.
 
 mod built_in;
+mod outbox;
 mod quota;
 mod server;
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -12,6 +14,8 @@ use serde::{Deserialize, Serialize};
 
 pub use self::built_in::BUILT_IN;
 pub(crate) use self::built_in::{BuiltIn, STATE_LIMIT_MAX};
+pub(crate) use self::outbox::{OUTBOX_CHANGE_BYTES_MAX, OUTBOX_CHANGES_MAX};
+pub use self::outbox::{OutboxChanges, OutboxStorage};
 pub(crate) use self::quota::Quota;
 pub(crate) use self::server::{Batch, Server, stored_keys};
 
@@ -78,6 +82,41 @@ pub trait Storage: Send + Sync + 'static {
         after: Option<&'a str>,
         limit: usize,
     ) -> BoxFuture<'a, Result<Vec<(String, u64)>, StorageError>>;
+
+    /// Returns where each pending send gets a record of its own. By default all are part of their sender's [`Record`], and
+    /// share its limit.
+    fn outbox_storage(&self) -> Option<&dyn OutboxStorage> {
+        None
+    }
+
+    /// Returns the storage's current history. The default, `None`, promises that it never goes back in time while a
+    /// member runs.
+    fn current_history(&self) -> BoxFuture<'_, Result<Option<History>, StorageError>> {
+        Box::pin(std::future::ready(Ok(None)))
+    }
+}
+
+/// A period in which a [`Storage`] has lost no write. A failover or a restore begins a new one.
+#[derive(Clone)]
+#[non_exhaustive]
+pub struct History {
+    /// It is the same on all nodes, and differs from that of any other period or database.
+    pub id: u64,
+    /// The storage within this period. Afterward its requests change nothing, and fail with [`StorageError::Rewound`].
+    pub storage: Arc<dyn Storage>,
+}
+
+impl History {
+    /// Creates a history from its fields.
+    pub fn new(id: u64, storage: impl Storage) -> Self {
+        Self { id, storage: Arc::new(storage) }
+    }
+}
+
+impl std::fmt::Debug for History {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("History").field("id", &self.id).finish_non_exhaustive()
+    }
 }
 
 /// One node's right to a shard.
@@ -146,4 +185,7 @@ pub enum StorageError {
     /// The request cannot succeed until somebody intervenes.
     #[error("{0}")]
     Failed(String),
+    /// The [`History`] has ended, for this reason.
+    #[error("its storage may have gone back in time: {0}")]
+    Rewound(String),
 }
