@@ -77,6 +77,10 @@ pub struct ActorReport {
     pub alarms_total: u64,
     /// The failed attempts to run an alarm.
     pub alarm_failures_total: u64,
+    /// The failed attempts to deliver a send.
+    pub delivery_failures_total: u64,
+    /// The sends that were declined.
+    pub declines_total: u64,
 }
 
 /// A failure that needs an operator, because it repeats or no caller sees it.
@@ -162,6 +166,8 @@ pub(crate) struct Counters {
     saves: AtomicU64,
     alarms: AtomicU64,
     alarm_failures: AtomicU64,
+    delivery_failures: AtomicU64,
+    declines: AtomicU64,
     /// The latest failure of each sort with its time, and when one was last logged.
     latest_failures: Mutex<BTreeMap<Failure, (String, Instant, Instant)>>,
 }
@@ -187,6 +193,14 @@ impl Counters {
 
     pub fn count_alarm_failure(&self) {
         self.alarm_failures.fetch_add(1, Relaxed);
+    }
+
+    pub fn count_delivery_failure(&self) {
+        self.delivery_failures.fetch_add(1, Relaxed);
+    }
+
+    pub fn count_decline(&self) {
+        self.declines.fetch_add(1, Relaxed);
     }
 
     /// Records a failure for reports, and logs it.
@@ -227,6 +241,8 @@ impl Counters {
             saves_total: self.saves.load(Relaxed),
             alarms_total: self.alarms.load(Relaxed),
             alarm_failures_total: self.alarm_failures.load(Relaxed),
+            delivery_failures_total: self.delivery_failures.load(Relaxed),
+            declines_total: self.declines.load(Relaxed),
             ..ActorReport::default()
         }
     }

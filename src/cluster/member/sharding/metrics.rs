@@ -35,4 +35,8 @@ fn record_name(actor: &ActorReport, stuck: usize) {
     counter!(description: "Alarms that have fired", "phalanx_app_alarms_total", &labels).absolute(actor.alarms_total);
     counter!(description: "Failed attempts to run an alarm", "phalanx_app_alarm_failures_total", &labels)
         .absolute(actor.alarm_failures_total);
+    counter!(description: "Failed attempts to deliver a send", "phalanx_app_delivery_failures_total", &labels)
+        .absolute(actor.delivery_failures_total);
+    counter!(description: "Sends that were declined", "phalanx_app_declines_total", &labels)
+        .absolute(actor.declines_total);
 }
