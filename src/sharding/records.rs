@@ -2,12 +2,15 @@
 //!
 //! ```text
 //! /phalanx/actors/cluster                     a random number that identifies the cluster to a storage
-//! /phalanx/actors/epoch                       empty; its revision identifies the current coordinator
+//! /phalanx/actors/epoch                       its revision identifies the current coordinator
+//! /phalanx/actors/upgrade                     Upgrade; absent if no node was ever outdated
 //! /phalanx/actors/hosts/<node>                HostRecord; its revision is the id of the session
 //! /phalanx/actors/kinds/<kind>                KindSpec; never changes
 //! /phalanx/actors/shards/<kind>/<n>           ShardRecord; its revision is the fencing token
 //! /phalanx/actors/state/<kind>/<n>/<key>      StateRecord
 //! /phalanx/actors/parts/<kind>/<n>/<p>/<key>  the replies of an entity's earlier idempotent calls; see `entity`
+//! /phalanx/actors/parts/<kind>/<n>/outbox/<length of key>/<key>/<number>
+//!                                             an outbox record; its number has 20 digits
 //! /phalanx/actors/wakes/<kind>/<n>/<ms>/<key> empty; an index of `StateRecord::wake_ms`, with 20 digits
 //! /phalanx/actors/storage/<kind>              the name of the entities' storage, as text; never changes
 //! ```
@@ -26,6 +29,7 @@ use crate::wire::ShardToken;
 pub(crate) const PREFIX: &str = "/phalanx/actors/";
 pub(crate) const CLUSTER_KEY: &str = "/phalanx/actors/cluster";
 pub(crate) const EPOCH_KEY: &str = "/phalanx/actors/epoch";
+pub(crate) const UPGRADE_KEY: &str = "/phalanx/actors/upgrade";
 const HOSTS: &str = "/phalanx/actors/hosts/";
 const KINDS: &str = "/phalanx/actors/kinds/";
 const SHARDS: &str = "/phalanx/actors/shards/";
@@ -104,6 +108,11 @@ pub(crate) fn part_key(shard: &ShardToken, key: &str, part: u64) -> String {
     format!("{PARTS}{}/{}/{part}/{key}", shard.kind, shard.number)
 }
 
+/// Returns the prefix of an entity's outbox records. The length keeps it from matching those of a longer key.
+pub(crate) fn outbox_of(shard: &ShardToken, key: &str) -> String {
+    format!("{PARTS}{}/{}/outbox/{}/{key}/", shard.kind, shard.number, key.len())
+}
+
 /// Returns the prefix of the wake keys of a shard.
 pub(crate) fn wakes_of(shard: &ShardToken) -> String {
     format!("{WAKES}{}/{}/", shard.kind, shard.number)
@@ -133,17 +142,19 @@ pub(crate) fn op(change: &Change) -> Op {
         Change::Close(node) => Op::Delete { key: host_key(node) },
         Change::AddKind(spec) => Op::Put { key: format!("{KINDS}{}", spec.kind), value: encode(spec) },
         Change::Assign(shard) => Op::Put { key: shard_key(&shard.kind, shard.number), value: encode(shard) },
+        Change::Upgrade(upgrade) => Op::Put { key: UPGRADE_KEY.to_owned(), value: encode(upgrade) },
     }
 }
 
 /// Reads the changes that lead to the stored placement, each with its revision. Kinds come before their shards.
 pub(crate) async fn read(store: &dyn Store) -> Result<Vec<(Change, u64)>, RecordError> {
     let mut changes = Vec::new();
-    for prefix in [HOSTS, KINDS, SHARDS] {
+    for prefix in [HOSTS, KINDS, SHARDS, UPGRADE_KEY] {
         for kv in store.range(RangeRequest::prefix(prefix), Consistency::Local).await?.kvs {
             let change = match prefix {
                 HOSTS => Change::Open(kv.key[HOSTS.len()..].to_owned(), decode(&kv)?),
                 KINDS => Change::AddKind(decode(&kv)?),
+                UPGRADE_KEY => Change::Upgrade(decode(&kv)?),
                 _ => Change::Assign(decode(&kv)?),
             };
             changes.push((change, kv.mod_revision));

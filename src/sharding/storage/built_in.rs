@@ -10,15 +10,17 @@ use futures::future::{BoxFuture, join};
 use futures::stream::FuturesUnordered;
 use tokio::sync::{Mutex, mpsc, oneshot};
 
-use super::server::{Answer, Batch, Operation};
-use super::{Claim, Record, Storage, StorageError, Wake, Write};
-use crate::entity::UNDELIVERED_BYTES_MAX;
+use super::server::{Answer, Batch, Operation, OutboxBatch};
+use super::{Claim, OutboxChanges, OutboxStorage, Record, Storage, StorageError, Wake, Write};
+use crate::client::Actors;
 use crate::link::Link;
 
 /// The [name](Storage::name) of the built-in storage.
 pub const BUILT_IN: &str = "built-in";
 /// The largest [state limit](crate::EntityOptions::state_limit). A batch with such a write fits an entry of the log.
 pub(crate) const STATE_LIMIT_MAX: usize = 1 << 20;
+/// The limit for that together with the messages that are part of the record.
+pub(super) const RECORD_BYTES_MAX: usize = STATE_LIMIT_MAX + (512 << 10);
 
 /// How many reads, and again writes, may be queued. Further ones wait; an entity has one write at a time.
 const QUEUED_MAX: usize = 1_024;
@@ -33,11 +35,14 @@ type Queued = (Claim, Operation, oneshot::Sender<Result<Answer, StorageError>>);
 
 pub(crate) struct BuiltIn {
     link: Arc<Link>,
+    actors: Actors,
     /// Reads are apart from writes, because they need not wait for a disk.
     reads: Queue,
     writes: Queue,
     /// Lists of keys are apart too, because an earlier leader refuses a whole batch that has one.
     lists: Queue,
+    /// So are requests for outbox records, while such a server may lead.
+    outboxes: Queue,
 }
 
 struct Queue {
@@ -92,7 +97,14 @@ async fn send(link: &Link, queued: Vec<Queued>) {
     let split = queued.into_iter().map(|(claim, operation, reply_to)| ((claim, operation), reply_to));
     let (operations, reply_to): (Vec<_>, Vec<_>) = split.unzip();
 
-    let answers = link.ask(&Batch { operations, quota: link.quota }, BATCH_TIMEOUT).await;
+    let batch = Batch { operations, quota: link.quota };
+    let has_outboxes = batch.operations.iter().any(|(_, operation)| operation.is_for_outbox());
+    let answers = if has_outboxes {
+        link.ask(&OutboxBatch(batch), BATCH_TIMEOUT).await
+    } else {
+        link.ask(&batch, BATCH_TIMEOUT).await
+    };
+
     let answers = answers.unwrap_or_else(|denial| vec![Err(denial.into()); reply_to.len()]);
     for (reply_to, answer) in reply_to.into_iter().zip(answers) {
         // The entity may have been stopped.
@@ -101,8 +113,14 @@ async fn send(link: &Link, queued: Vec<Queued>) {
 }
 
 impl BuiltIn {
-    pub fn new(link: Arc<Link>) -> Self {
-        Self { link, reads: Queue::new(), writes: Queue::new(), lists: Queue::new() }
+    pub fn new(link: Arc<Link>, actors: Actors) -> Self {
+        Self { link, actors, reads: Queue::new(), writes: Queue::new(), lists: Queue::new(), outboxes: Queue::new() }
+    }
+
+    /// Returns whether all servers and hosts support outbox records. It becomes false again if a node is downgraded,
+    /// and existing records can then still be read and changed.
+    pub fn is_cluster_upgraded(&self) -> bool {
+        self.actors.table().is_upgraded
     }
 
     pub async fn send_reads(&self) {
@@ -110,7 +128,7 @@ impl BuiltIn {
     }
 
     pub async fn send_writes(&self) {
-        self.writes.send_batches(&self.link).await;
+        join(self.writes.send_batches(&self.link), self.outboxes.send_batches(&self.link)).await;
     }
 
     /// Succeeds if the entities have only ever run on a storage with this name. Returns [`Claim::cluster`].
@@ -119,6 +137,10 @@ impl BuiltIn {
             Answer::Cluster(cluster) => Ok(cluster),
             other => unexpected(other),
         }
+    }
+
+    fn outbox_queue<'a>(&'a self, shared: &'a Queue) -> &'a Queue {
+        if self.is_cluster_upgraded() { shared } else { &self.outboxes }
     }
 }
 
@@ -132,7 +154,7 @@ impl Storage for BuiltIn {
     }
 
     fn state_bytes_max(&self) -> usize {
-        STATE_LIMIT_MAX + UNDELIVERED_BYTES_MAX
+        RECORD_BYTES_MAX
     }
 
     /// The store has recorded the token when it assigned the shard.
@@ -193,5 +215,51 @@ impl Storage for BuiltIn {
                 other => unexpected(other),
             }
         })
+    }
+
+    fn outbox_storage(&self) -> Option<&dyn OutboxStorage> {
+        Some(self)
+    }
+}
+
+impl OutboxStorage for BuiltIn {
+    fn load_outbox<'a>(
+        &'a self,
+        claim: &'a Claim,
+        key: &'a str,
+        first: u64,
+    ) -> BoxFuture<'a, Result<Vec<(u64, Bytes)>, StorageError>> {
+        Box::pin(async move {
+            match self.outbox_queue(&self.reads).request(claim, Operation::LoadOutbox(key.to_owned(), first)).await? {
+                Answer::Outbox(page) => Ok(page),
+                other => unexpected(other),
+            }
+        })
+    }
+
+    fn save_with_outbox<'a>(
+        &'a self,
+        claim: &'a Claim,
+        write: &'a Write,
+        changes: &'a OutboxChanges,
+    ) -> BoxFuture<'a, Result<(), StorageError>> {
+        // Any leader accepts a plain save.
+        if changes.put.is_empty() && changes.delete.is_empty() {
+            return self.save(claim, write);
+        }
+
+        let operation = Operation::SaveWithOutbox(write.clone(), changes.clone());
+        Box::pin(async move { self.outbox_queue(&self.writes).request(claim, operation).await.map(drop) })
+    }
+
+    fn stage_outbox<'a>(
+        &'a self,
+        claim: &'a Claim,
+        key: &'a str,
+        sequence: u64,
+        changes: &'a OutboxChanges,
+    ) -> BoxFuture<'a, Result<(), StorageError>> {
+        let operation = Operation::StageOutbox(key.to_owned(), sequence, changes.clone());
+        Box::pin(async move { self.outbox_queue(&self.writes).request(claim, operation).await.map(drop) })
     }
 }

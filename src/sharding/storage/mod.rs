@@ -2,6 +2,7 @@
 
 mod built_in;
 mod outbox;
+mod outbox_records;
 mod quota;
 mod server;
 
@@ -17,7 +18,7 @@ pub(crate) use self::built_in::{BuiltIn, STATE_LIMIT_MAX};
 pub(crate) use self::outbox::{OUTBOX_CHANGE_BYTES_MAX, OUTBOX_CHANGES_MAX};
 pub use self::outbox::{OutboxChanges, OutboxStorage};
 pub(crate) use self::quota::Quota;
-pub(crate) use self::server::{Batch, Server, stored_keys};
+pub(crate) use self::server::{Batch, OutboxBatch, Server, stored_keys};
 
 /// A place for the state of entities, in place of the built-in store. See
 /// [`EntityOptions::storage`](crate::EntityOptions::storage).

@@ -8,9 +8,14 @@ use bytes::Bytes;
 use phalanx_store::{Compare, Consistency, Op, RangeRequest, Store, StoreError, Txn};
 use serde::{Deserialize, Serialize};
 
-use super::{BUILT_IN, Claim, Quota, Record, STATE_LIMIT_MAX, StorageError, Wake, Write};
+use super::built_in::RECORD_BYTES_MAX;
+use super::outbox_records::{CHANGE_OVERHEAD_BYTES, OutboxRecords, are_valid, change_bytes, has_inline_messages};
+use super::{
+    BUILT_IN, Claim, OUTBOX_CHANGE_BYTES_MAX, OUTBOX_CHANGES_MAX, OutboxChanges, Quota, Record, StorageError, Wake,
+    Write,
+};
 use crate::client::KEY_BYTES_MAX;
-use crate::entity::{PARTS_DELETED_MAX, UNDELIVERED_BYTES_MAX};
+use crate::entity::PARTS_DELETED_MAX;
 use crate::inspect::PAGE_KEYS_MAX;
 use crate::instance::STATE_BYTES_MAX;
 use crate::records::{self, CLUSTER_KEY, EPOCH_KEY, RecordError, StateRecord};
@@ -19,20 +24,31 @@ use crate::table::Mode;
 use crate::wire::{Denial, Save, ShardToken, requests};
 
 /// The most that one write may have: a state, its meta data and a part.
-const WRITE_BYTES_MAX: usize = STATE_LIMIT_MAX + UNDELIVERED_BYTES_MAX + 4 * STATE_BYTES_MAX;
+const WRITE_BYTES_MAX: usize = RECORD_BYTES_MAX + 4 * STATE_BYTES_MAX;
+/// The most that it may have together with changes of the outbox. That fits a transaction.
+const OPERATION_BYTES_MAX: usize =
+    WRITE_BYTES_MAX + OUTBOX_CHANGE_BYTES_MAX + OUTBOX_CHANGES_MAX * CHANGE_OVERHEAD_BYTES;
 /// Once the answers to a batch have this many bytes, its remaining reads must be repeated.
 const ANSWER_BYTES_MAX: usize = 2 << 20;
 const WAKES_MAX: usize = 1_024;
 
 /// Requests of one host. Each is answered by itself.
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Batch {
     pub(super) operations: Vec<(Claim, Operation)>,
     /// See [`Save::quota`].
     pub(super) quota: u64,
 }
 
-requests!(Batch => Result<Vec<Result<Answer, StorageError>>, Denial>);
+/// A batch with operations on outboxes. An earlier leader rejects it by its name, and the host then asks its own server.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(transparent)]
+pub(crate) struct OutboxBatch(pub Batch);
+
+requests! {
+    Batch => Result<Vec<Result<Answer, StorageError>>, Denial>,
+    OutboxBatch => Result<Vec<Result<Answer, StorageError>>, Denial>,
+}
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum Operation {
@@ -43,6 +59,10 @@ pub(super) enum Operation {
     Wakes(Option<Wake>, usize),
     Save(Write),
     Keys(Option<String>, usize),
+    LoadOutbox(String, u64),
+    /// The changes are not a field of `Save`, because an earlier leader would ignore that.
+    SaveWithOutbox(Write, OutboxChanges),
+    StageOutbox(String, u64, OutboxChanges),
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -53,13 +73,39 @@ pub(crate) enum Answer {
     Part(Option<Bytes>),
     Wakes(Vec<Wake>),
     Keys(Vec<(String, u64)>),
+    Outbox(Vec<(u64, Bytes)>),
 }
 
 impl Operation {
     pub fn bytes(&self) -> usize {
-        let Self::Save(write) = self else { return 0 };
-        let record = write.record.as_ref().map_or(0, |record| record.state.len() + record.meta.len());
-        record + write.put_part.as_ref().map_or(0, |(_, part)| part.len())
+        self.write().map_or(0, write_bytes) + self.changes().map_or(0, change_bytes)
+    }
+
+    pub fn is_for_outbox(&self) -> bool {
+        matches!(self, Self::LoadOutbox(..)) || self.changes().is_some()
+    }
+
+    /// The store would reject all writes of a batch for one that exceeds its limits.
+    fn is_within_limits(&self) -> bool {
+        let can_be_loaded = |(_, record): &(u64, Bytes)| record.len() <= WRITE_BYTES_MAX;
+
+        self.bytes() <= OPERATION_BYTES_MAX
+            && self.write().is_none_or(|write| write_bytes(write) <= WRITE_BYTES_MAX)
+            && self.changes().is_none_or(|changes| are_valid(changes) && changes.put.iter().all(can_be_loaded))
+    }
+
+    fn write(&self) -> Option<&Write> {
+        match self {
+            Self::Save(write) | Self::SaveWithOutbox(write, _) => Some(write),
+            _ => None,
+        }
+    }
+
+    fn changes(&self) -> Option<&OutboxChanges> {
+        match self {
+            Self::SaveWithOutbox(_, changes) | Self::StageOutbox(_, _, changes) => Some(changes),
+            _ => None,
+        }
     }
 }
 
@@ -70,6 +116,7 @@ impl Answer {
             Self::Part(Some(part)) => part.len(),
             Self::Wakes(wakes) => wakes.iter().map(|wake| wake.key.len() + 16).sum(),
             Self::Keys(keys) => keys.iter().map(|(key, _)| key.len() + 16).sum(),
+            Self::Outbox(page) => page.iter().map(|(_, record)| record.len() + 16).sum(),
             Self::Done | Self::Cluster(_) | Self::Record(None) | Self::Part(None) => 0,
         }
     }
@@ -115,7 +162,7 @@ impl Server {
 
     pub async fn answer(&self, node: &str, batch: Batch) -> Result<Vec<Result<Answer, StorageError>>, Denial> {
         // After this, local reads see every acknowledged write. A save compares revisions instead.
-        if batch.operations.iter().any(|(_, operation)| !matches!(operation, Operation::Save(_))) {
+        if batch.operations.iter().any(|(_, operation)| operation.write().is_none()) {
             self.store.get(EPOCH_KEY, Consistency::Linearizable).await?;
         }
 
@@ -155,6 +202,9 @@ impl Server {
     async fn prepare(&self, node: &str, claim: Claim, operation: Operation, quota: u64) -> Result<Step, StorageError> {
         let shard = ShardToken { kind: Mode::Sharded.kind(&claim.name), number: claim.shard, token: claim.token };
         check_owner(&*self.store, node, &shard).await?;
+        if !operation.is_within_limits() {
+            return Err(beyond_limits());
+        }
 
         let answer = match operation {
             Operation::Choose(storage) => {
@@ -169,8 +219,14 @@ impl Server {
             Operation::Wakes(after, limit) => Answer::Wakes(self.wakes(&shard, after, limit).await?),
             Operation::Keys(_, limit) if limit > PAGE_KEYS_MAX => return Err(beyond_limits()),
             Operation::Keys(after, limit) => Answer::Keys(stored_keys(&*self.store, &shard, after, limit).await?),
-            Operation::Save(_) if operation.bytes() > WRITE_BYTES_MAX => return Err(beyond_limits()),
-            Operation::Save(write) => return self.save(&shard, write, quota).await,
+            Operation::LoadOutbox(key, first) => {
+                Answer::Outbox(OutboxRecords::new(&*self.store, &shard, &key).page(first).await?)
+            }
+            Operation::Save(write) => return self.save(&shard, write, None, quota).await,
+            Operation::SaveWithOutbox(write, changes) => return self.save(&shard, write, Some(changes), quota).await,
+            Operation::StageOutbox(key, sequence, changes) => {
+                return self.stage(&shard, &key, sequence, changes, quota).await;
+            }
         };
         Ok(Step::Answer(answer))
     }
@@ -234,7 +290,13 @@ impl Server {
         Ok(wakes.collect())
     }
 
-    async fn save(&self, shard: &ShardToken, write: Write, quota: u64) -> Result<Step, StorageError> {
+    async fn save(
+        &self,
+        shard: &ShardToken,
+        write: Write,
+        changes: Option<OutboxChanges>,
+        quota: u64,
+    ) -> Result<Step, StorageError> {
         let Write { key, sequence, record, put_part, delete_parts } = write;
         if key.len() > KEY_BYTES_MAX || delete_parts.end.saturating_sub(delete_parts.start) > PARTS_DELETED_MAX {
             return Err(beyond_limits());
@@ -246,16 +308,21 @@ impl Server {
             Some(Ordering::Greater) => return Err(StorageError::Fenced),
             Some(Ordering::Less) | None => {}
         }
+
         let bytes = record.as_ref().map(|record| record.state.len());
         let bytes_before = before.as_ref().map(|before| before.value.len());
-        // Letters count in coarse steps, so that a full store can still save what delivers them.
+        // Messages in `meta` count in coarse steps, so that a full store can still save what delivers them.
         let steps = record.as_ref().map(|record| record.meta.len() / STATE_BYTES_MAX);
-        let has_more_letters = steps > before.as_ref().map(|before| before.meta.len() / STATE_BYTES_MAX);
-        if bytes > bytes_before || has_more_letters || (bytes == bytes_before && put_part.is_some()) {
+        let has_more_steps = steps > before.as_ref().map(|before| before.meta.len() / STATE_BYTES_MAX);
+        let is_draining = changes.as_ref().is_some_and(|changes| !changes.delete.is_empty());
+        if bytes > bytes_before || (has_more_steps && !is_draining) || (bytes == bytes_before && put_part.is_some()) {
             self.quota.check(&*self.store, quota).await?;
         }
 
-        let mut success = Vec::new();
+        let mut success = match changes {
+            Some(changes) => self.change_outbox(shard, &key, before.as_ref(), changes, quota).await?,
+            None => Vec::new(),
+        };
         let wake_before = before.and_then(|before| before.wake_ms);
         let wake = record.as_ref().and_then(|record| record.wake_ms);
         if wake != wake_before {
@@ -274,11 +341,44 @@ impl Server {
             }
             None => Op::Delete { key: state_key.clone() },
         });
-        let compares = vec![
-            Compare::ModRevision { key: records::shard_key(&shard.kind, shard.number), equals: shard.token },
-            Compare::ModRevision { key: state_key, equals: revision.unwrap_or(0) },
-        ];
-        Ok(Step::Write(Txn { compares, success, failure: Vec::new() }))
+        Ok(fenced_write(shard, state_key, revision.unwrap_or(0), success))
+    }
+
+    async fn stage(
+        &self,
+        shard: &ShardToken,
+        key: &str,
+        sequence: u64,
+        changes: OutboxChanges,
+        quota: u64,
+    ) -> Result<Step, StorageError> {
+        let (revision, record) = self.state(shard, key).await?.ok_or(StorageError::Fenced)?;
+        if (record.token, record.write) != (shard.token, sequence) {
+            return Err(StorageError::Fenced);
+        }
+
+        let success = self.change_outbox(shard, key, Some(&record), changes, quota).await?;
+        Ok(fenced_write(shard, records::state_key(shard, key), revision, success))
+    }
+
+    /// Returns the writes for an outbox. A full store refuses only new messages, so that outboxes can drain.
+    async fn change_outbox(
+        &self,
+        shard: &ShardToken,
+        key: &str,
+        before: Option<&StateRecord>,
+        changes: OutboxChanges,
+        quota: u64,
+    ) -> Result<Vec<Op>, StorageError> {
+        let outbox = OutboxRecords::new(&*self.store, shard, key);
+
+        if let Err(refusal) = self.quota.check(&*self.store, quota).await {
+            let is_migrating = before.is_some_and(|before| has_inline_messages(&before.meta));
+            if !is_migrating && outbox.outgrows_reserve(&changes).await? {
+                return Err(refusal);
+            }
+        }
+        Ok(outbox.ops(changes))
     }
 
     /// Fails if the save of an [`Instance`](crate::Instance) would grow its state beyond the quota.
@@ -318,6 +418,20 @@ pub(crate) async fn stored_keys(
     }
     keys.truncate(limit);
     Ok(keys)
+}
+
+/// Returns a write that succeeds only while the shard has its token, and the entity's record has this revision.
+fn fenced_write(shard: &ShardToken, state_key: String, revision: u64, success: Vec<Op>) -> Step {
+    let compares = vec![
+        Compare::ModRevision { key: records::shard_key(&shard.kind, shard.number), equals: shard.token },
+        Compare::ModRevision { key: state_key, equals: revision },
+    ];
+    Step::Write(Txn { compares, success, failure: Vec::new() })
+}
+
+fn write_bytes(write: &Write) -> usize {
+    let record = write.record.as_ref().map_or(0, |record| record.state.len() + record.meta.len());
+    record + write.put_part.as_ref().map_or(0, |(_, part)| part.len())
 }
 
 fn beyond_limits() -> StorageError {
