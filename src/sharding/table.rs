@@ -63,6 +63,9 @@ pub(crate) struct Table {
     /// How many sessions have ended under this coordinator. A host may never have seen some of them in a table.
     #[serde(default)]
     pub ended_sessions: u64,
+    /// Whether all nodes support outbox records; see [`upgrade`](crate::upgrade). An earlier coordinator omits it.
+    #[serde(default)]
+    pub is_upgraded: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
