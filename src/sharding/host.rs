@@ -177,7 +177,7 @@ impl Host {
         };
         let link = Arc::new(Link::new(transport.clone(), leader, config.state_quota));
         let shared = Arc::new(Shared {
-            built_in: Arc::new(BuiltIn::new(link.clone())),
+            built_in: Arc::new(BuiltIn::new(link.clone(), actors.clone())),
             link,
             clock: config.clock,
             is_server: config.is_server,

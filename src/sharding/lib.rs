@@ -56,6 +56,7 @@ mod storage;
 mod table;
 mod ticket;
 mod topics;
+mod upgrade;
 mod wire;
 
 #[cfg(test)]

@@ -8,7 +8,7 @@
 //! decides again, and hosts repeat their reports.
 //!
 //! A shard that has been on a later version of an entity may have state that earlier ones cannot load. It goes to those
-//! only while no host with its version is available.
+//! only while no host with its version is available. The same holds for a host that the [`Upgrade`] has passed.
 //!
 //! Must never reassign a shard that its host may still run.
 
@@ -17,6 +17,7 @@ use std::collections::BTreeMap;
 
 use crate::records::{HostRecord, ShardRecord};
 use crate::table::{Assignment, KindSpec, SessionId, Table, TableHost};
+use crate::upgrade::Upgrade;
 use crate::wire::Renew;
 
 /// How many shards of one kind move at a time for the sake of balance. Calls to a moving shard wait.
@@ -31,6 +32,7 @@ pub(crate) enum Change {
     Close(String),
     AddKind(KindSpec),
     Assign(ShardRecord),
+    Upgrade(Upgrade),
 }
 
 #[derive(Debug, Default)]
@@ -42,6 +44,9 @@ pub(crate) struct Placement {
     /// The nodes that wait for a session.
     applicants: BTreeMap<String, HostRecord>,
     ended_sessions: u64,
+    stored_upgrade: Upgrade,
+    /// The same with what this coordinator has learned since.
+    upgrade: Option<Upgrade>,
 }
 
 #[derive(Debug)]
@@ -116,6 +121,11 @@ impl Placement {
         }
     }
 
+    /// Returns the progress of the upgrade. The next [plan](Self::plan) stores any change of it.
+    pub fn upgrade(&mut self) -> &mut Upgrade {
+        self.upgrade.get_or_insert_with(|| self.stored_upgrade.clone())
+    }
+
     /// Returns when the next lease ends.
     pub fn next_expiry_ms(&self) -> Option<u64> {
         self.hosts.values().map(|host| host.until_ms).min()
@@ -135,6 +145,8 @@ impl Placement {
                 changes.push(Change::Close(node.clone()));
             }
         }
+        let upgrade = self.upgrade().clone();
+        changes.extend((upgrade != self.stored_upgrade).then(|| Change::Upgrade(upgrade.clone())));
         let offered = self.hosts.values().flat_map(|host| &host.record.kinds);
         let new = offered.filter(|spec| spec.shards > 0 && !self.shards.contains_key(&spec.kind));
         let new: BTreeMap<&str, &KindSpec> = new.map(|spec| (spec.kind.as_str(), spec)).collect();
@@ -151,7 +163,8 @@ impl Placement {
             }
         }
         for (kind, shards) in &mut self.shards {
-            place(kind, shards, self.versions.entry(kind.clone()).or_default(), &self.hosts, &mut totals, &mut changes);
+            let versions = self.versions.entry(kind.clone()).or_default();
+            place(kind, shards, versions, &self.hosts, &upgrade, &mut totals, &mut changes);
         }
         // Sessions come first, so no shard is reassigned in the store before its old session is gone there.
         changes.truncate(CHANGES_MAX);
@@ -177,6 +190,7 @@ impl Placement {
                 self.ended_sessions += u64::from(self.hosts.insert(node, host).is_some());
             }
             Change::Close(node) => self.ended_sessions += u64::from(self.hosts.remove(&node).is_some()),
+            Change::Upgrade(upgrade) => self.stored_upgrade = upgrade,
             Change::AddKind(spec) => drop(self.shards.insert(spec.kind, vec![None; usize::from(spec.shards)])),
             Change::Assign(ShardRecord { kind, number, node, session, version }) => {
                 self.versions.entry(kind.clone()).or_default().insert(number, version);
@@ -192,7 +206,12 @@ impl Placement {
             let kinds = host.record.kinds.iter().map(|spec| spec.kind.clone()).collect();
             (node.clone(), TableHost { session: host.session, kinds, is_leaving: host.is_leaving })
         });
-        Table { hosts: hosts.collect(), shards: self.shards.clone(), ended_sessions: self.ended_sessions }
+        Table {
+            hosts: hosts.collect(),
+            shards: self.shards.clone(),
+            ended_sessions: self.ended_sessions,
+            is_upgraded: self.stored_upgrade.is_complete(),
+        }
     }
 }
 
@@ -203,6 +222,7 @@ fn place(
     shards: &mut [Option<Assignment>],
     versions: &BTreeMap<u16, u32>,
     hosts: &BTreeMap<String, Host>,
+    upgrade: &Upgrade,
     totals: &mut BTreeMap<String, usize>,
     changes: &mut Vec<Change>,
 ) {
@@ -210,7 +230,12 @@ fn place(
     let mut loads: BTreeMap<&str, usize> = accepting.map(|(node, _)| (node.as_str(), 0)).collect();
     let latest = loads.keys().map(|node| hosts[*node].version(kind)).max().unwrap_or_default();
     let version_of = |number: u16| versions.get(&number).copied().unwrap_or_default();
-    let can_run = |node: &str, number: u16| hosts[node].version(kind) >= version_of(number).min(latest);
+    // Only entities have a version, and outboxes.
+    let has_upgraded_host =
+        latest > 0 && loads.keys().any(|node| hosts[*node].version(kind) == latest && !upgrade.has_passed(node));
+    let can_run = |node: &str, number: u16| {
+        hosts[node].version(kind) >= version_of(number).min(latest) && !(has_upgraded_host && upgrade.has_passed(node))
+    };
 
     let mut moving = Vec::new();
     for (number, owner) in owned(shards) {

@@ -96,7 +96,7 @@ impl Lease for SessionLease {
         Box::pin(async move {
             let (lease_ms, valid_until) = (host.lease.as_millis() as u64, valid_until(&host));
             let kinds = host.kinds.values().map(|kind| kind.spec.clone()).collect();
-            let open = Open { serial: serial.load(Ordering::Relaxed), lease_ms, kinds };
+            let open = Open { serial: serial.load(Ordering::Relaxed), lease_ms, kinds, is_upgraded: true };
             let id = host.link.ask(&open, host.lease).await.map_err(|denial| {
                 if let Denial::Failed(reason) = &denial {
                     tracing::warn!(reason, "this node cannot host actors");
@@ -119,6 +119,7 @@ impl Lease for SessionLease {
                 is_leaving: *host.is_leaving.borrow(),
                 released: Vec::new(),
                 versions: versions(&host),
+                is_upgraded: true,
             };
             match host.link.ask(&renew, host.lease).await {
                 Ok(()) => {}
@@ -243,7 +244,7 @@ impl Keeper {
         if (!released.is_empty() || is_leaving != is_known_leaving) && !self.is_reporting {
             let (host, renew) = (
                 self.host.clone(),
-                Renew { session: session.id, is_leaving, released, versions: versions(&self.host) },
+                Renew { session: session.id, is_leaving, released, versions: versions(&self.host), is_upgraded: true },
             );
             self.is_reporting = true;
             self.jobs.push(Box::pin(async move {

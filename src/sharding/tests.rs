@@ -3,8 +3,10 @@
 mod calls;
 mod entities;
 mod hosts;
+mod outbox_storage;
 mod placement;
 mod shapes;
 mod topics;
 mod transactions;
+mod upgrade;
 mod world;

@@ -98,6 +98,9 @@ pub(crate) struct Open {
     pub serial: u64,
     pub lease_ms: u64,
     pub kinds: Vec<KindSpec>,
+    /// The host supports outbox records; see [`upgrade`](crate::upgrade).
+    #[serde(default)]
+    pub is_upgraded: bool,
 }
 
 /// Extends the lease of a session, and reports the host's progress.
@@ -110,6 +113,9 @@ pub(crate) struct Renew {
     /// The version of each of the [`Open::kinds`], which an earlier leader has not stored.
     #[serde(default)]
     pub versions: Vec<u32>,
+    /// See [`Open::is_upgraded`].
+    #[serde(default)]
+    pub is_upgraded: bool,
 }
 
 /// One assignment of a shard.

@@ -50,6 +50,9 @@ const VITAL: [&str; 7] = [
 ];
 /// The keys that users can fill. All others are the cluster's own records, such as members and lost nodes.
 const OF_USERS: [&str; 3] = ["/registry/", VERSIONS, "/phalanx/actors/state/"];
+/// Users fill the outboxes of entities too. A record of this size is vital, because delivering one message may send
+/// another.
+const VITAL_MESSAGE_BYTES: usize = 1_024;
 
 /// One measurement.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -183,7 +186,9 @@ impl Guard {
 impl Budget for Guard {
     fn allows(&self, key: &str, value: &[u8], stored_bytes: u64) -> bool {
         let is_among = |prefixes: &[&str]| prefixes.iter().any(|prefix| key.starts_with(prefix));
-        let Some(ceiling) = self.ceiling.filter(|_| is_among(&OF_USERS)) else { return true };
+        let is_message =
+            key.strip_prefix("/phalanx/actors/parts/").is_some_and(|rest| rest.split('/').nth(2) == Some("outbox"));
+        let Some(ceiling) = self.ceiling.filter(|_| is_among(&OF_USERS) || is_message) else { return true };
         let percent = self.sample.percent();
         let is_pod = key.starts_with(PODS);
 
@@ -194,6 +199,10 @@ impl Budget for Guard {
         };
         if has_room && self.is_running() {
             return true;
+        }
+
+        if is_message {
+            return percent < VITAL_PERCENT && value.len() <= VITAL_MESSAGE_BYTES;
         }
 
         // A pod that has started must report its status, and one on a silent node must be replaced.
@@ -291,5 +300,14 @@ mod tests {
             assert_eq!(guard.observe(later, pause + SETTLING), None);
             assert!(!guard.is_low());
         }
+    }
+
+    #[test]
+    fn outboxes_cannot_exhaust_the_memory() {
+        let key = "/phalanx/actors/parts/sharded.cart/7/outbox/1/k/00000000000000000001";
+        let allows = |used_bytes, bytes| guard(used_bytes, 100).allows(key, &vec![0; bytes], 101);
+
+        assert!(allows(690, 2_000) && allows(700, 200));
+        assert!(!allows(700, 2_000) && !allows(900, 200));
     }
 }
