@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use phalanx_actors::Trace;
 use phalanx_transport::{Peer, Remote, RemoteAddress};
 use tokio::time::Instant;
@@ -12,6 +13,7 @@ use crate::call::TIMEOUT_MAX;
 use crate::client::KEY_BYTES_MAX;
 use crate::entity::queries;
 use crate::host::Shared;
+use crate::pipe::order::PipeOrder;
 use crate::shard::Shard;
 use crate::spans::Caller;
 use crate::table::Mode;
@@ -31,8 +33,9 @@ pub(crate) fn serve(host: &Arc<Shared>) {
     inspect::serve(host);
 
     let shared = host.clone();
+    let order = Arc::new(Mutex::new(PipeOrder::default()));
     host.link.transport.serve_stream(pipe::PATH, move |peer, _, send, receive| {
-        let serving = pipe::serve::run(shared.clone(), peer.node, send, receive);
+        let serving = pipe::serve::run(shared.clone(), order.clone(), peer.node, send, receive);
         let serving = AbortOnDropHandle::new(shared.link.transport.spawn(serving));
         async move { drop(serving.await) }
     });
@@ -52,9 +55,32 @@ where
 impl Shared {
     /// Queues a call from the node `from`. After an error, the ticket is unanswered.
     pub fn submit(&self, from: &str, request: Request, caller: Caller, ticket: Arc<Ticket>) -> Result<(), Refusal> {
-        let Request { kind, key, timeout_ms, is_nested, is_one_way, idempotency_key, trace, message, origin, .. } =
-            request;
+        let Request {
+            kind,
+            key,
+            timeout_ms,
+            is_nested,
+            is_one_way,
+            idempotency_key,
+            trace,
+            message,
+            origin,
+            stamp,
+            ..
+        } = request;
         let shard = self.shard_for_caller(from, kind, &key)?;
+        if let Some(storage) = &shard.site.storage {
+            if let Some(error) = storage.binding.error() {
+                return Err(Refusal::Retry(error.to_string()));
+            }
+            if let Some(stamp) = &stamp {
+                storage.binding.admit(self, from, stamp)?;
+            }
+        }
+
+        // Nobody waits for a one-way message, so it does not expire.
+        let timeout = if is_one_way { TIMEOUT_MAX } else { Duration::from_millis(timeout_ms).min(TIMEOUT_MAX) };
+        let deadline = Instant::now() + timeout;
         if message.name() == queries::QUERY && shard.site.storage.is_some() {
             return queries::submit(&shard, key, &message, ticket);
         }
@@ -66,9 +92,7 @@ impl Shared {
             }
         }
 
-        // Nobody waits for a one-way message, so it does not expire.
-        let timeout = if is_one_way { TIMEOUT_MAX } else { Duration::from_millis(timeout_ms).min(TIMEOUT_MAX) };
-        let envelope = Envelope { message, idempotency_key, deadline: Instant::now() + timeout, origin, caller, trace };
+        let envelope = Envelope { message, idempotency_key, deadline, origin, caller, trace };
         let queued = shard.submit(key_in(&shard, &key), is_nested, (ticket, Work::Message(Box::new(envelope))));
         if matches!(queued, Err(Refusal::Busy(_))) {
             shard.site.counters.count_rejection();
@@ -118,6 +142,7 @@ impl Shared {
             trace: Trace::current(),
             message,
             origin: Origin::default(),
+            stamp: None,
         };
 
         let (ticket, answer) = Ticket::awaited(None);

@@ -20,6 +20,7 @@ use crate::client::{Actors, CALL_TIMEOUT, Channel, KEY_BYTES_MAX, MESSAGE_BYTES_
 use crate::cycles::Waiting;
 use crate::entity::Scope;
 use crate::error::CallError;
+use crate::history::Binding;
 use crate::host;
 use crate::pipe::dial::Pipe;
 use crate::pipe::{self, ToHost};
@@ -30,6 +31,8 @@ use crate::wire::{CallId, Deliver, HOST_PATH, Locate, Origin, Outcome, Refusal, 
 
 /// The backoff before a refused call is repeated. A new table ends the delay.
 const RETRY: Backoff = Backoff::doubling(Duration::from_millis(1), Duration::from_millis(100));
+/// How often even [`Style::Once`] waits for its stamp to be confirmed, which takes a new table or a probe.
+const CONFIRMATION_DELAYS_MAX: u32 = 12;
 /// Longer timeouts are shortened to this, about 49 days.
 pub(crate) const TIMEOUT_MAX: Duration = Duration::from_millis(u32::MAX as u64);
 
@@ -76,6 +79,8 @@ struct Route {
     transport: Transport,
     node: String,
     session: SessionId,
+    /// The token of the shard. A replica has 0.
+    token: u64,
     way: Way,
 }
 
@@ -88,6 +93,8 @@ enum Way {
 enum Attempt {
     /// The message was not delivered.
     Refused(String),
+    /// See [`Refusal::Unconfirmed`].
+    Unconfirmed(Option<u64>),
     /// The actor's node or shard was lost, and the message may have been handled.
     Lost(CallError),
     Failed(CallError),
@@ -130,6 +137,7 @@ impl Target {
         limit: Duration,
     ) -> BoxFuture<'_, Result<Replied<'_>, CallError>> {
         Box::pin(async move {
+            let sender = self.actors.sender();
             if Scope::of_transaction(&self.actors).is_some() {
                 // When a handler first waits, its entity saves the earlier calls whose changes the handler has seen.
                 tokio::task::yield_now().await;
@@ -141,7 +149,7 @@ impl Target {
             let attempt = |route, was_sent| {
                 let mut request = request.clone();
                 request.origin.is_repeated = was_sent;
-                self.send(route, request, deadline)
+                self.send(route, request, sender.as_deref(), deadline)
             };
             let (reply, transport) = self.repeat(attempt, deadline, &style).await?;
             Ok(Replied { target: self, reply, transport })
@@ -192,6 +200,7 @@ impl Target {
             trace: Trace::current(),
             message,
             origin,
+            stamp: None,
         })
     }
 
@@ -220,9 +229,14 @@ impl Target {
                 }
                 Err(refused) => Err(refused),
             };
+            let is_early = matches!(outcome, Err(Attempt::Unconfirmed(_))) && full_delays < CONFIRMATION_DELAYS_MAX;
             let error = match outcome {
                 Ok(done) => return Ok(done),
                 Err(Attempt::Refused(reason)) => CallError::Unavailable { actor: self.to_string(), reason },
+                Err(Attempt::Unconfirmed(history)) => CallError::Unavailable {
+                    actor: self.to_string(),
+                    reason: Refusal::Unconfirmed(history).to_string(),
+                },
                 Err(Attempt::Lost(error)) if is_idempotent => {
                     was_sent = true;
                     error
@@ -231,7 +245,7 @@ impl Target {
             };
 
             let delay = RETRY.delay(full_delays, 0.0);
-            if *style == Style::Once || Instant::now() + delay + RETRY.initial >= deadline {
+            if (*style == Style::Once && !is_early) || Instant::now() + delay + RETRY.initial >= deadline {
                 break error;
             }
             let _waiting = match self.actors.begin_waiting() {
@@ -261,12 +275,13 @@ impl Target {
             let replicas = table.hosts.iter().filter(|(node, host)| {
                 !host.is_leaving && host.kinds.contains(&self.kind) && transport.is_connected(node)
             });
-            let replicas: Vec<_> = replicas.map(|(node, host)| (node, host.session)).collect();
+            let replicas: Vec<_> = replicas.map(|(node, host)| (node, host.session, 0)).collect();
             turn.checked_rem(replicas.len()).map(|at| replicas[at])
         } else {
-            table.shard(&self.kind, &self.key).and_then(|(_, owner)| owner).map(|owner| (&owner.node, owner.session))
+            let owner = table.shard(&self.kind, &self.key).and_then(|(_, owner)| owner);
+            owner.map(|owner| (&owner.node, owner.session, owner.token))
         };
-        let Some((node, session)) = found.filter(|(node, session)| table.has_session(node, *session)) else {
+        let Some((node, session, token)) = found.filter(|(node, session, _)| table.has_session(node, *session)) else {
             if table.hosts.values().any(|host| host.kinds.contains(&self.kind)) {
                 return Err(refused(routes, "the nodes that have it are leaving, cordoned or unreachable"));
             }
@@ -280,15 +295,28 @@ impl Target {
             Some((known, channel)) if *known == session && transport.is_connected(node) => Way::Remote(channel.clone()),
             _ => return Err(refused(routes, &format!("there is no connection to node {node}"))),
         };
-        Ok(Route { transport: transport.clone(), node: node.clone(), session, way })
+        Ok(Route { transport: transport.clone(), node: node.clone(), session, token, way })
     }
 
-    async fn send(&self, route: Route, request: Request, deadline: Instant) -> Result<Bytes, Attempt> {
-        match &route.way {
+    async fn send(
+        &self,
+        route: Route,
+        mut request: Request,
+        sender: Option<&Binding>,
+        deadline: Instant,
+    ) -> Result<Bytes, Attempt> {
+        let stamp = sender.map(|sender| sender.stamp(route.token).map(Box::new)).transpose();
+        request.stamp = stamp.map_err(|error| Attempt::Refused(format!("the caller cannot go on, because {error}")))?;
+
+        let outcome = match &route.way {
             Way::Local(host) => self.send_locally(&route, host, request, deadline).await,
             Way::Remote(Channel::Pipe(pipe)) => self.send_by_pipe(&route, pipe, request, deadline).await,
             Way::Remote(Channel::Requests(slots)) => self.send_by_request(&route, slots, request, deadline).await,
+        };
+        if let (Err(Attempt::Unconfirmed(Some(history))), Some(sender)) = (&outcome, sender) {
+            sender.meet(*history);
         }
+        outcome
     }
 
     async fn send_locally(
@@ -414,6 +442,7 @@ impl Target {
             let actor = self.to_string();
             match refusal {
                 Refusal::Retry(reason) => Attempt::Refused(reason),
+                Refusal::Unconfirmed(history) => Attempt::Unconfirmed(history),
                 Refusal::Failed(reason) => Attempt::Lost(CallError::Interrupted { actor, reason }),
                 Refusal::Exited(exit @ (Exit::Shutdown | Exit::Killed | Exit::ArbiterGone)) => {
                     Attempt::Lost(CallError::Exited { actor, exit })

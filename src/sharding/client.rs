@@ -15,8 +15,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::call::{Style, Target};
 use crate::cycles::WaitTable;
-use crate::entity::{Entity, EntityRef};
+use crate::entity::{Entity, EntityRef, ShardStorage};
 use crate::error::CallError;
+use crate::history::Binding;
 use crate::host;
 use crate::pipe::dial::Pipe;
 use crate::table::{Mode, SessionId, Table, name_of};
@@ -45,6 +46,8 @@ pub struct Actors {
     shared: Erased<Shared>,
     /// Whether this handle belongs to an actor; see [`Deliver::is_nested`](crate::wire::Deliver::is_nested).
     is_nested: bool,
+    /// The shard whose own requests this handle makes. A program never gets such a handle, which could outlive it.
+    sender: Option<Erased<Arc<Binding>>>,
 }
 
 struct Shared {
@@ -114,7 +117,7 @@ impl Default for Actors {
             topics: Topics::default(),
             waits: WaitTable::default(),
         };
-        Self { shared: Erased::new(shared), is_nested: false }
+        Self { shared: Erased::new(shared), is_nested: false, sender: None }
     }
 }
 
@@ -162,11 +165,20 @@ impl Actors {
     }
 
     pub(crate) fn nested(&self) -> Self {
-        Self { shared: self.shared.clone(), is_nested: true }
+        Self { is_nested: true, ..self.clone() }
     }
 
     pub(crate) fn unnested(&self) -> Self {
-        Self { shared: self.shared.clone(), is_nested: false }
+        Self { is_nested: false, ..self.clone() }
+    }
+
+    pub(crate) fn with_sender(self, sender: Option<Arc<Binding>>) -> Self {
+        Self { sender: sender.map(Erased::new), ..self }
+    }
+
+    /// Returns the shard of entities on whose behalf a request is made now.
+    pub(crate) fn sender(&self) -> Option<Arc<Binding>> {
+        self.sender.as_deref().cloned().or_else(|| ShardStorage::binding_of_handler(self))
     }
 
     pub(crate) fn is_same_node(&self, other: &Self) -> bool {

@@ -14,6 +14,7 @@ use phalanx_transport::{Peer, Remote, Transport};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use crate::history::built_in_history;
 use crate::host::{LEASE_MAX, LEASE_MIN};
 use crate::placement::Placement;
 use crate::records::{self, EPOCH_KEY, HostRecord, RecordError};
@@ -176,7 +177,7 @@ impl Shared {
         upgrade::take_over(&*self.store).await?;
         let revision = self.store.txn(Txn::put(EPOCH_KEY, EPOCH_VALUE)).await?.revision;
         // The write is applied here, so local reads see everything that earlier epochs wrote.
-        let mut placement = Placement::default();
+        let mut placement = Placement::new(built_in_history(&*self.store).await?);
         for (change, revision) in records::read(&*self.store).await? {
             placement.apply(change, revision, 0);
         }

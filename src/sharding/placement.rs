@@ -47,6 +47,8 @@ pub(crate) struct Placement {
     stored_upgrade: Upgrade,
     /// The same with what this coordinator has learned since.
     upgrade: Option<Upgrade>,
+    /// See [`Table::history`].
+    history: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -80,6 +82,10 @@ impl Host {
 }
 
 impl Placement {
+    pub fn new(history: Option<u64>) -> Self {
+        Self { history, ..Self::default() }
+    }
+
     /// Returns the session that `record` asks for and extends its lease, or queues the request. An earlier session of
     /// the node must end first.
     pub fn open(&mut self, node: &str, record: HostRecord, is_cordoned: bool, now_ms: u64) -> Option<SessionId> {
@@ -211,6 +217,7 @@ impl Placement {
             shards: self.shards.clone(),
             ended_sessions: self.ended_sessions,
             is_upgraded: self.stored_upgrade.is_complete(),
+            history: self.history,
         }
     }
 }

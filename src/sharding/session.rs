@@ -14,7 +14,7 @@ use futures::{FutureExt, StreamExt};
 use parking_lot::RwLock;
 use phalanx_actors::__private::Fence;
 use phalanx_actors::{
-    ChildSpec, Grant, Lease, LeaseError, Singleton, SingletonSettings, Strategy, SupervisorRef, SupervisorSpec,
+    ChildSpec, Exit, Grant, Lease, LeaseError, Singleton, SingletonSettings, Strategy, SupervisorRef, SupervisorSpec,
 };
 use tokio::runtime::Handle;
 use tokio::time::sleep;
@@ -230,6 +230,10 @@ impl Keeper {
             let assignment = table.shards.get(&id.0).and_then(|shards| shards.get(usize::from(id.1))?.as_ref());
             let stays = assignment
                 .is_some_and(|owner| (owner.session, owner.token, owner.is_moving) == (session.id, token, false));
+            // Entities that have a successor, as after a restore, must not answer from memory while they drain.
+            if shard.site.storage.is_some() && assignment.is_some_and(|owner| owner.token > token) {
+                shard.end(&Exit::Shutdown);
+            }
             if !(stays && shard.is_alive()) && shard.close() {
                 let (session, id, shard) = (session.clone(), id.clone(), shard.clone());
                 self.jobs.push(Box::pin(async move {

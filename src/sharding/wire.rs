@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::entity::Cause;
 use crate::error::StateError;
+use crate::history::Stamp;
 use crate::storage::StorageError;
 use crate::table::{KindSpec, SessionId, Table};
 
@@ -62,13 +63,19 @@ pub(crate) enum Refusal {
     /// The message was handled, but its changes are probably lost.
     #[error("{0}")]
     NotSaved(StateError),
+    /// The message was not delivered, because its [`Stamp`] is outdated or not yet known to be current. It has the
+    /// receiver's history if that differs. Earlier versions send no stamps, and so never get this.
+    #[error("it or its sender has just moved, or the storage of one may have gone back in time")]
+    Unconfirmed(Option<u64>),
 }
 
 impl Refusal {
     pub fn of_read(error: StorageError) -> Self {
         match error {
             // The next owner can load it, or has begun to.
-            StorageError::Fenced | StorageError::Unavailable(_) => Self::Retry(error.to_string()),
+            StorageError::Fenced | StorageError::Unavailable(_) | StorageError::Rewound(_) => {
+                Self::Retry(error.to_string())
+            }
             _ => Self::Unavailable(format!("cannot load its state: {error}")),
         }
     }
@@ -182,6 +189,9 @@ pub(crate) struct Request {
     pub message: Packed,
     #[serde(default)]
     pub origin: Origin,
+    /// Set if an entity or its shard has made the request.
+    #[serde(default)]
+    pub stamp: Option<Box<Stamp>>,
 }
 
 /// What an entity needs to know about a call that may be repeated.

@@ -1,10 +1,13 @@
 //! A shard's access to its storage: it claims the shard, and repeats requests.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use phalanx_actors::{Backoff, Retry};
@@ -15,14 +18,18 @@ use super::EntityKind;
 use super::alarms::Wakes;
 use super::errands::Errands;
 use super::fingerprint::{combine, hash_bytes};
+use super::outage::{Purpose, Stalls, Tracked};
 use super::queries::QUERIES_MAX;
 use super::receipts::{Receipt, Receipts};
 use super::record::{Meta, Retention};
+use super::scope::CURRENT;
+use crate::client::Actors;
 use crate::clock::{Clock, duration_ms, now_ms};
+use crate::history::{Binding, NO_ANSWER};
 use crate::host::Shared;
 use crate::instance::STATE_BYTES_MAX;
 use crate::shard::Site;
-use crate::storage::{BuiltIn, Claim, Record, Storage, StorageError, Write};
+use crate::storage::{BuiltIn, Claim, OutboxChanges, Record, Storage, StorageError, Write};
 use crate::table::{name_of, shard_of};
 use crate::wire::ShardToken;
 
@@ -31,6 +38,8 @@ const RETRY: Backoff = Backoff::doubling(Duration::from_millis(5), Duration::fro
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(8);
 /// The timeout of one attempt.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+/// A request without an answer counts as stalled after this long.
+const STALLED_AFTER: Duration = Duration::from_millis(250);
 /// For how long after a shard's start no receipt expires, unless the window is shorter.
 const RECEIPTS_GRACE: Duration = Duration::from_secs(60);
 const PARTS_LOADED_AT_ONCE: usize = 128;
@@ -46,7 +55,10 @@ pub(crate) struct ShardStorage {
     pub(super) query_slots: Arc<Semaphore>,
     /// For each message that has been handled, whether its handler has ever awaited something.
     has_awaited: Mutex<BTreeMap<String, bool>>,
-    storage: Arc<dyn Storage>,
+    pub binding: Arc<Binding>,
+    pub(super) stalls: Stalls,
+    /// The id of the history if the storage names none.
+    default_history: u64,
     built_in: Arc<BuiltIn>,
     /// Without the cluster's number, which only `claimed` has.
     claim: Claim,
@@ -62,10 +74,15 @@ impl ShardStorage {
             expire_after_ms: options.expire_after.map(duration_ms),
             receipts_from_ms: now_ms(&*host.clock) + duration_ms(options.idempotency_window.min(RECEIPTS_GRACE)),
         };
-        let shards = host.actors.table().shards.get(&shard.kind).map_or(0, Vec::len);
+        let table = host.actors.table();
+        let shards = table.shards.get(&shard.kind).map_or(0, Vec::len);
+        let monitor = host.monitors[&shard.kind].clone();
+        let restored = table.history.filter(|_| monitor.is_built_in());
 
         Self {
-            storage: options.storage.clone().unwrap_or_else(|| host.built_in.clone()),
+            default_history: restored.unwrap_or_else(|| hash_bytes(monitor.storage.name())),
+            binding: Arc::new(Binding::new(shard.clone(), monitor)),
+            stalls: Stalls::default(),
             kind,
             clock: host.clock.clone(),
             retention,
@@ -104,7 +121,7 @@ impl ShardStorage {
 
     /// Returns the limit for those together with its letters.
     pub(super) fn record_limit(&self) -> usize {
-        self.storage.state_bytes_max()
+        self.binding.monitor.storage.state_bytes_max()
     }
 
     pub(super) fn owns(&self, key: &str) -> bool {
@@ -130,40 +147,103 @@ impl ShardStorage {
         }
     }
 
+    /// Returns the id of the storage's history, once anything has been loaded. All shards of a storage have the same,
+    /// until that may have gone back in time.
+    pub(super) fn history(&self) -> u64 {
+        self.binding.history().unwrap_or(self.default_history)
+    }
+
+    /// Returns whether each pending send gets a record of its own.
+    pub(super) fn has_outbox_records(&self) -> bool {
+        let storage = self.binding.bound().map_or(&self.binding.monitor.storage, |bound| &bound.storage);
+        storage.outbox_storage().is_some() && self.built_in.is_cluster_upgraded()
+    }
+
+    /// Returns the binding of the shard whose handler is being polled, if that is in the cluster of `actors`.
+    pub fn binding_of_handler(actors: &Actors) -> Option<Arc<Binding>> {
+        let scope = CURRENT.try_with(Arc::clone).ok()?;
+        scope.site.actors.is_same_node(actors).then(|| scope.storage().binding.clone())
+    }
+
     /// Claims the shard if necessary, and repeats a read for a while.
     pub async fn read<'a, T, F>(&'a self, read: impl Fn(&'a dyn Storage, &'a Claim) -> F) -> Result<T, StorageError>
     where
         F: Future<Output = Result<T, StorageError>>,
     {
+        self.read_for(Purpose::List, read).await
+    }
+
+    async fn read_for<'a, T, F>(
+        &'a self,
+        purpose: Purpose<'a>,
+        read: impl Fn(&'a dyn Storage, &'a Claim) -> F,
+    ) -> Result<T, StorageError>
+    where
+        F: Future<Output = Result<T, StorageError>>,
+    {
         let deadline = Instant::now() + READ_TIMEOUT;
         let mut retry = Retry::new(&RETRY);
+        let mut tracked = self.stalls.track(purpose);
         loop {
-            let reading = async { read(&*self.storage, self.claimed().await?).await };
-            match attempt(reading, deadline.saturating_duration_since(Instant::now())).await {
+            let reading = async {
+                let (storage, claim) = self.claimed().await?;
+                read(storage, claim).await
+            };
+            match self.attempt(reading, deadline.saturating_duration_since(Instant::now()), &mut tracked).await {
                 Err(StorageError::Unavailable(_)) if Instant::now() + 2 * RETRY.max < deadline => {}
                 result => return result,
             }
-            sleep(retry.next_delay()).await;
+            self.within_history(sleep(retry.next_delay())).await?;
         }
     }
 
-    async fn claimed(&self) -> Result<&Claim, StorageError> {
+    async fn claimed(&self) -> Result<(&dyn Storage, &Claim), StorageError> {
+        let bound = self.binding.bound()?;
         let claim = || async {
-            let cluster = self.built_in.choose(&self.claim, self.storage.name()).await?;
+            let cluster = self.built_in.choose(&self.claim, self.binding.monitor.storage.name()).await?;
             let claim = Claim { cluster, ..self.claim.clone() };
-            self.storage.claim(&claim).await.map(|()| claim)
+            bound.storage.claim(&claim).await.map(|()| claim)
         };
-        self.claimed.get_or_try_init(claim).await
+        let claim = self.claimed.get_or_try_init(claim).await?;
+        Ok((&*bound.storage, claim))
+    }
+
+    /// Makes one attempt to repeat the shard's claim, which shows whether the storage accepts its writes.
+    pub async fn claim_again(&self) -> Result<(), StorageError> {
+        let claiming = async {
+            let (storage, claim) = self.claimed().await?;
+            storage.claim(claim).await
+        };
+        claiming.await.inspect_err(|error| self.binding.note_error(error))
     }
 
     pub async fn load(&self, key: &str) -> Result<Option<Record>, StorageError> {
-        self.read(|storage, claim| storage.load(claim, key)).await
+        self.read_for(Purpose::Load(key), |storage, claim| storage.load(claim, key)).await
+    }
+
+    /// Returns all outbox records of a key, in order.
+    pub async fn load_outbox(&self, key: &str) -> Result<Vec<(u64, Bytes)>, StorageError> {
+        let mut records: Vec<(u64, Bytes)> = Vec::new();
+        loop {
+            let first = records.last().map_or(0, |(last, _)| last + 1);
+            let reading = self.read_for(Purpose::Load(key), |storage, claim| match storage.outbox_storage() {
+                Some(outbox) => outbox.load_outbox(claim, key, first),
+                None => lacks_outbox(storage),
+            });
+
+            let page = reading.await?;
+            if page.is_empty() {
+                return Ok(records);
+            }
+            records.extend(page);
+        }
     }
 
     /// Takes the latest receipts out of `meta`, and loads the earlier ones.
     pub(super) async fn load_receipts(&self, key: &str, meta: &mut Meta) -> Result<Receipts, StorageError> {
         let load = |number| async move {
-            let Some(part) = self.read(|storage, claim| storage.load_part(claim, key, number)).await? else {
+            let reading = self.read_for(Purpose::Load(key), |storage, claim| storage.load_part(claim, key, number));
+            let Some(part) = reading.await? else {
                 return Ok(Vec::new());
             };
             rmp_serde::from_slice::<Vec<Receipt>>(&part).map_err(|error| StorageError::Failed(error.to_string()))
@@ -174,32 +254,111 @@ impl ShardStorage {
         Ok(Receipts::new(first, parts, std::mem::take(&mut meta.receipts)))
     }
 
-    /// Repeats a write until it is answered. To give up would leave it open whether the write arrives after the next
-    /// load. If the node loses its lease meanwhile, the entity is killed, and its shard gets a new token.
-    pub(super) async fn save(&self, mut write: Write) -> Result<(), StorageError> {
-        let claim = self.claimed().await?;
+    /// Saves a record together with changes of its outbox. Returns the write's sequence number.
+    pub(super) async fn save_with_outbox(
+        &self,
+        mut write: Write,
+        changes: &OutboxChanges,
+    ) -> Result<u64, StorageError> {
         write.sequence = self.sequence.fetch_add(1, Ordering::Relaxed);
 
+        let write = &write;
+        let saving = self.write(&write.key, |storage, claim| match storage.outbox_storage() {
+            _ if changes.put.is_empty() && changes.delete.is_empty() => storage.save(claim, write),
+            Some(outbox) => outbox.save_with_outbox(claim, write, changes),
+            None => lacks_outbox(storage),
+        });
+        saving.await?;
+        Ok(write.sequence)
+    }
+
+    /// Changes the outbox of a key whose last save had this sequence number.
+    pub(super) async fn stage_outbox(
+        &self,
+        key: &str,
+        sequence: u64,
+        changes: &OutboxChanges,
+    ) -> Result<(), StorageError> {
+        let staging = self.write(key, |storage, claim| match storage.outbox_storage() {
+            Some(outbox) => outbox.stage_outbox(claim, key, sequence, changes),
+            None => lacks_outbox(storage),
+        });
+        staging.await
+    }
+
+    /// Repeats a write until it is answered. To give up would leave it open whether the write arrives after the next
+    /// load. If the node loses its lease meanwhile, the entity is killed, and its shard gets a new token.
+    async fn write<'a>(
+        &'a self,
+        key: &'a str,
+        write: impl Fn(&'a dyn Storage, &'a Claim) -> BoxFuture<'a, Result<(), StorageError>>,
+    ) -> Result<(), StorageError> {
+        let (storage, claim) = self.claimed().await?;
+
         let mut retry = Retry::new(&RETRY);
+        let mut tracked = self.stalls.track(Purpose::Save(key));
         let mut is_in_doubt = false;
         loop {
-            match attempt(self.storage.save(claim, &write), ATTEMPT_TIMEOUT).await {
+            let result = self.attempt(write(storage, claim), ATTEMPT_TIMEOUT, &mut tracked).await;
+            self.binding.monitor.note_write(key, &result);
+            match result {
                 Err(StorageError::Unavailable(reason)) => {
-                    tracing::debug!(actor = self.claim.name, key = write.key, reason, "cannot save; retrying");
+                    tracing::debug!(actor = self.claim.name, key, reason, "cannot save; retrying");
                     is_in_doubt = true;
                 }
                 // `Full` would promise that nothing was saved.
                 Err(StorageError::Full(reason)) if is_in_doubt => return Err(StorageError::Failed(reason)),
                 result => return result,
             }
-            sleep(retry.next_delay()).await;
+            self.within_history(sleep(retry.next_delay())).await?;
+        }
+    }
+
+    /// Makes one attempt, and notes what its result says about the storage.
+    async fn attempt<T>(
+        &self,
+        request: impl Future<Output = Result<T, StorageError>>,
+        limit: Duration,
+        tracked: &mut Tracked<'_>,
+    ) -> Result<T, StorageError> {
+        let mut request = pin!(request);
+        let result = 'answer: {
+            if let Ok(result) = timeout(STALLED_AFTER.min(limit), &mut request).await {
+                break 'answer result;
+            }
+
+            let silent = StorageError::Unavailable(format!("{}: {NO_ANSWER}", self.binding.monitor.storage.name()));
+            if !tracked.is_stalled() {
+                tracked.stall(silent.clone());
+            }
+            self.within_history(timeout(limit.saturating_sub(STALLED_AFTER), request)).await?.unwrap_or(Err(silent))
+        };
+
+        if let Err(error) = &result {
+            self.binding.note_error(error);
+            self.binding.monitor.note_failure();
+            tracked.stall(error.clone());
+        }
+        result
+    }
+
+    /// Awaits a future, unless the shard's history ends first.
+    async fn within_history<T>(&self, future: impl Future<Output = T>) -> Result<T, StorageError> {
+        tokio::select! {
+            biased;
+            error = self.binding.ended() => Err(error),
+            output = future => Ok(output),
         }
     }
 }
 
-async fn attempt<T>(
-    request: impl Future<Output = Result<T, StorageError>>,
-    limit: Duration,
-) -> Result<T, StorageError> {
-    timeout(limit, request).await.unwrap_or_else(|_| Err(StorageError::Unavailable("it does not answer".into())))
+impl EntityKind {
+    pub(crate) fn storage_or(&self, built_in: &Arc<BuiltIn>) -> Arc<dyn Storage> {
+        self.options.storage.clone().unwrap_or_else(|| built_in.clone())
+    }
+}
+
+fn lacks_outbox<T: Send + 'static>(storage: &dyn Storage) -> BoxFuture<'static, Result<T, StorageError>> {
+    let reason = format!("it has outbox records, so the storage {} must implement `outbox_storage`", storage.name());
+    Box::pin(std::future::ready(Err(StorageError::Failed(reason))))
 }

@@ -11,6 +11,7 @@
 //! new [`PATH`].
 
 pub(crate) mod dial;
+pub(crate) mod order;
 mod outbox;
 pub(crate) mod serve;
 

@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use phalanx_transport::{NodeName, RecvStream, SendStream};
 use tokio::time::sleep;
 
+use super::order::PipeOrder;
 use super::{ALL_UNREAD, FLUSH_TIMEOUT, Frames, Outbox, ToCaller, ToHost, encode};
 use crate::host::Shared;
 use crate::spans::Caller;
@@ -21,17 +22,24 @@ const TOPICS_MAX: usize = 1 << 20;
 const SMALL_REPLY_BYTES: usize = 1 << 10;
 
 /// Serves a pipe until it is lost, or the host stops.
-pub(crate) async fn run(host: Arc<Shared>, node: NodeName, send: SendStream, receive: RecvStream) {
+pub(crate) async fn run(
+    host: Arc<Shared>,
+    order: Arc<Mutex<PipeOrder>>,
+    node: NodeName,
+    send: SendStream,
+    receive: RecvStream,
+) {
     // Only nodes with the right to take part get a session.
     if !host.actors.table().hosts.contains_key(&*node) {
         return;
     }
 
+    let serial = order.lock().accept(&host.actors.table());
     let answers = Arc::new(Answers::default());
     answers.outbox.push(encode(&ToCaller::Welcome), None);
     let listener = Listener { node, outbox: answers.outbox.clone() };
     let mut frames = Frames::new(receive, host.link.transport.clone());
-    let mut served = Served { host: &host, listener, answers: answers.clone(), topics: HashSet::new() };
+    let mut served = Served { host: &host, order, serial, listener, answers: answers.clone(), topics: HashSet::new() };
 
     let serving = async {
         tokio::select! {
@@ -83,6 +91,9 @@ impl Answers {
 /// A pipe in use. Dropping it cancels the pipe's calls and subscriptions.
 struct Served<'a> {
     host: &'a Shared,
+    order: Arc<Mutex<PipeOrder>>,
+    /// The number of this pipe in `order`.
+    serial: u64,
     listener: Listener,
     answers: Arc<Answers>,
     topics: HashSet<String>,
@@ -111,6 +122,10 @@ impl Served<'_> {
 
     fn call(&self, number: u64, mut request: Request) {
         let node = &self.listener.node;
+        if request.stamp.is_some() && !self.order.lock().admit(node, self.serial) {
+            return self.answers.send(number, Err(Refusal::Unconfirmed(None)));
+        }
+
         let caller = request.span.take().map_or(Caller::None, Caller::Remote);
         if request.is_one_way {
             let queued = self.host.submit(node, request, caller, Ticket::new(None, None));
