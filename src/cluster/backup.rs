@@ -415,7 +415,8 @@ async fn fill(mut copy: StoreCopy, dir: &NodeDir, name: Option<&str>, clock: &Cl
 }
 
 /// Creates the store of a cluster that starts again with a single server.
-async fn begin_store(copy: StoreCopy, cluster_id: &str, server: Peer, store: &Path) -> Result<(), MemberError> {
+async fn begin_store(mut copy: StoreCopy, cluster_id: &str, server: Peer, store: &Path) -> Result<(), MemberError> {
+    phalanx_sharding::begin_history(&mut copy);
     let (_, first_term) = copy.begin_with_term(cluster_id, server, store).await.map_err(failed("write", store))?;
     Ok(takeover::mark_restored(store, first_term)?)
 }

@@ -254,6 +254,14 @@ impl Queue<'_> {
 /// Answers a call, and removes it from the gate.
 pub(crate) fn finish(shard: &Shard, key: &str, call: &Call, outcome: Outcome) {
     let site = &shard.site;
+    let outcome = match site.rewound() {
+        Some(error) if matches!(outcome, Err(Refusal::Retry(_))) || !matches!(call.work, Work::Message(_)) => {
+            Err(Refusal::Retry(error.to_string()))
+        }
+        // Even an error may rest on lost writes. An idempotent call goes on to the next instance.
+        Some(error) => Err(Refusal::Failed(error.to_string())),
+        None => outcome,
+    };
     let outcome = outcome.and_then(|reply| {
         if !site.may_run() {
             // Its thread was blocked or paused, so another instance may have started before this one replied.

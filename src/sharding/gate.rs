@@ -184,6 +184,11 @@ impl Gate {
         has_queued
     }
 
+    /// Returns the unanswered calls of a key.
+    pub fn calls(&self, key: &str) -> Vec<Arc<Call>> {
+        self.activity(key).into_iter().flat_map(|activity| activity.calls.values()).cloned().collect()
+    }
+
     /// Returns the unanswered calls of a key whose handlers have begun.
     pub fn begun(&self, key: &str) -> Vec<Arc<Call>> {
         let calls = self.activity(key).into_iter().flat_map(|activity| activity.calls.values());

@@ -6,6 +6,7 @@
 //! ├── pipes                   keeps a stream to each other host; see `pipe`
 //! ├── topics                  passes events to this node's subscribers
 //! ├── loads, saves            batch the requests of entities to the built-in store
+//! ├── storages                probes the storage of each entity type; see `history`
 //! ├── replicas                one shard for each replicated actor; they need no lease, and outlive the control plane
 //! └── lease                   renews the session; see `session`
 //!     └── session
@@ -33,6 +34,7 @@ use crate::client::Actors;
 use crate::clock::{Clock, SystemClock};
 use crate::coordinator::FOLLOW_WAIT;
 use crate::error::HostError;
+use crate::history::{self, Monitor};
 use crate::lease::Validity;
 use crate::link::{Link, RETRY};
 use crate::registry::{Kind, Registrations};
@@ -136,6 +138,8 @@ pub(crate) struct Shared {
     pub clock: Arc<dyn Clock>,
     pub is_server: IsServer,
     pub built_in: Arc<BuiltIn>,
+    /// One for each kind of entity.
+    pub monitors: BTreeMap<String, Arc<Monitor>>,
     pub counters: BTreeMap<String, Arc<Counters>>,
     /// The bytes of all unanswered calls.
     pub queued_bytes: Arc<AtomicUsize>,
@@ -176,8 +180,10 @@ impl Host {
             }
         };
         let link = Arc::new(Link::new(transport.clone(), leader, config.state_quota));
+        let built_in = Arc::new(BuiltIn::new(link.clone(), actors.clone()));
         let shared = Arc::new(Shared {
-            built_in: Arc::new(BuiltIn::new(link.clone(), actors.clone())),
+            monitors: history::monitors(&registrations, &built_in, &actors),
+            built_in,
             link,
             clock: config.clock,
             is_server: config.is_server,
@@ -291,6 +297,7 @@ fn tree(host: &Arc<Shared>) -> SupervisorSpec {
         task("topics", host, |host| async move { host.actors.topics().distribute().await }),
         task("loads", host, |host| async move { host.built_in.send_reads().await }),
         task("saves", host, |host| async move { host.built_in.send_writes().await }),
+        task("storages", host, history::probe_all),
         ChildSpec::supervisor("replicas", move || replicas.clone()),
         session::child(host),
     ];

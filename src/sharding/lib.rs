@@ -38,6 +38,7 @@ mod dispatch;
 mod entity;
 mod error;
 mod gate;
+mod history;
 mod host;
 mod inspect;
 mod instance;
@@ -71,6 +72,7 @@ pub use entity::{
 };
 pub use error::{CallError, HostError, StateError, TopicError};
 pub use gate::QUEUE_BYTES_MAX;
+pub use history::begin_history;
 pub use host::{BLOCK_LIMIT_DEFAULT, Host, HostConfig, LEASE_DEFAULT, LEASE_MAX, LEASE_MIN, STATE_QUOTA_DEFAULT};
 pub use inspect::{InspectError, Inspector, Overview, PAGE_KEYS_MAX, Saved, SavedKeys};
 pub use instance::{Instance, STATE_BYTES_MAX};

@@ -4,6 +4,7 @@
 //! /phalanx/actors/cluster                     a random number that identifies the cluster to a storage
 //! /phalanx/actors/epoch                       its revision identifies the current coordinator
 //! /phalanx/actors/upgrade                     Upgrade; absent if no node was ever outdated
+//! /phalanx/actors/history                     a random number that each restore replaces; absent before the first
 //! /phalanx/actors/hosts/<node>                HostRecord; its revision is the id of the session
 //! /phalanx/actors/kinds/<kind>                KindSpec; never changes
 //! /phalanx/actors/shards/<kind>/<n>           ShardRecord; its revision is the fencing token
@@ -30,9 +31,10 @@ pub(crate) const PREFIX: &str = "/phalanx/actors/";
 pub(crate) const CLUSTER_KEY: &str = "/phalanx/actors/cluster";
 pub(crate) const EPOCH_KEY: &str = "/phalanx/actors/epoch";
 pub(crate) const UPGRADE_KEY: &str = "/phalanx/actors/upgrade";
+pub(crate) const HISTORY_KEY: &str = "/phalanx/actors/history";
 const HOSTS: &str = "/phalanx/actors/hosts/";
 const KINDS: &str = "/phalanx/actors/kinds/";
-const SHARDS: &str = "/phalanx/actors/shards/";
+pub(crate) const SHARDS: &str = "/phalanx/actors/shards/";
 const STATE: &str = "/phalanx/actors/state/";
 const PARTS: &str = "/phalanx/actors/parts/";
 const WAKES: &str = "/phalanx/actors/wakes/";

@@ -23,7 +23,7 @@ const STALL_LIMIT: Duration = Duration::from_secs(5);
 /// A report lists at most this many stuck actors, the oldest first.
 const STUCK_LISTED_MAX: usize = 20;
 /// A failure is reported for this long, which exceeds the longest delay before an alarm is repeated.
-const FAILURE_REPORTED_FOR: Duration = Duration::from_secs(330);
+pub(crate) const FAILURE_REPORTED_FOR: Duration = Duration::from_secs(330);
 /// The failures of one name are logged at most this often.
 const FAILURE_LOGGED_EVERY: Duration = Duration::from_secs(1);
 /// A lease may lapse for this long before that is a problem, because an election takes less.
@@ -47,6 +47,8 @@ pub struct HostReport {
     pub subscribers: u64,
     /// Whether the problem is [`HostProblem::Unreachable`].
     pub lacks_link: bool,
+    /// Whether the problem is [`HostProblem::Storage`].
+    pub lacks_storage: bool,
 }
 
 /// The actors of one name on one node. The totals count from the node's start.
@@ -137,6 +139,17 @@ pub enum HostProblem {
     Unreachable {
         /// The other node.
         node: String,
+    },
+    /// A storage is down, accepts no writes, or refuses this cluster. The node recovers when the storage does.
+    #[error("the storage {storage} of the entity {entity} is unusable: {reason}")]
+    #[non_exhaustive]
+    Storage {
+        /// The storage's [name](crate::Storage::name).
+        storage: String,
+        /// The name of one entity type that uses it.
+        entity: String,
+        /// The storage's error.
+        reason: String,
     },
 }
 
@@ -270,6 +283,10 @@ impl Shared {
             return Some(HostProblem::NoLease);
         }
 
+        if let Some(problem) = self.monitors.values().find_map(|monitor| monitor.problem()) {
+            return Some(problem);
+        }
+
         // A node that is dead loses its session sooner, and must not make all the others look unwell.
         self.actors.unreached_owner(self.lease + LAPSE_TOLERATED).map(|node| HostProblem::Unreachable { node })
     }
@@ -294,14 +311,17 @@ impl Shared {
         stuck.sort_by_key(|actor| std::cmp::Reverse((actor.blocks_thread, actor.for_ms)));
         stuck.truncate(STUCK_LISTED_MAX);
 
+        let rewinds = self.monitors.values().filter_map(|monitor| monitor.recent_rewind());
+        let failures = self.counters.iter().flat_map(|(kind, counters)| counters.recent_failures(kind));
         let problem = self.problem();
         HostReport {
             lacks_lease: problem == Some(HostProblem::NoLease),
+            lacks_storage: matches!(problem, Some(HostProblem::Storage { .. })),
             lacks_link: matches!(problem, Some(HostProblem::Unreachable { .. })),
             problem: problem.map(|problem| problem.to_string()),
             actors: actors.into_values().collect(),
             stuck,
-            failures: self.counters.iter().flat_map(|(kind, counters)| counters.recent_failures(kind)).collect(),
+            failures: rewinds.chain(failures).collect(),
             subscribers: self.actors.topics().subscriber_count() as u64,
         }
     }

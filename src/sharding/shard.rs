@@ -21,13 +21,14 @@ use tokio_util::sync::CancellationToken;
 
 use crate::client::Actors;
 use crate::dispatch::{Dispatch, Dispatcher, Spawn};
-use crate::entity::{ShardStorage, run_alarms};
+use crate::entity::{ShardStorage, outage, run_alarms};
 use crate::gate::Gate;
 use crate::host::Shared;
 use crate::lease::Validity;
 use crate::link::Link;
 use crate::registry::{Kind, is_plain};
 use crate::report::Counters;
+use crate::storage::StorageError;
 use crate::table::Mode;
 use crate::ticket::{Ticket, Work};
 use crate::wire::{Refusal, ShardToken};
@@ -46,7 +47,10 @@ pub(crate) struct Site {
     pub kind: Arc<Kind>,
     pub shard: ShardToken,
     pub link: Arc<Link>,
+    /// For the shard's own requests. In a shard of entities it stamps them, so they fail once the shard has ended.
     pub actors: Actors,
+    /// For handlers, which may keep it.
+    pub program_actors: Actors,
     pub counters: Arc<Counters>,
     /// `None` for a replica.
     pub lease: Option<Arc<Validity>>,
@@ -59,13 +63,15 @@ pub(crate) struct Site {
 
 impl Site {
     pub fn new(host: &Shared, kind: Arc<Kind>, shard: ShardToken, lease: Option<Arc<Validity>>) -> Self {
+        let storage = kind.entity.as_ref().map(|entity| ShardStorage::new(host, entity.clone(), &shard));
         Self {
-            storage: kind.entity.as_ref().map(|entity| ShardStorage::new(host, entity.clone(), &shard)),
+            actors: host.actors.nested().with_sender(storage.as_ref().map(|storage| storage.binding.clone())),
+            storage,
             counters: host.counters[&shard.kind].clone(),
             kind,
             shard,
             link: host.link.clone(),
-            actors: host.actors.nested(),
+            program_actors: host.actors.nested(),
             lease,
             is_ready: true.into(),
             unanswered: Mutex::default(),
@@ -73,7 +79,12 @@ impl Site {
     }
 
     pub fn may_run(&self) -> bool {
-        self.lease.as_ref().is_none_or(|lease| lease.is_open())
+        self.lease.as_ref().is_none_or(|lease| lease.is_open()) && self.rewound().is_none()
+    }
+
+    /// Returns why the history of the shard's storage has ended, if it has.
+    pub fn rewound(&self) -> Option<&StorageError> {
+        self.storage.as_ref()?.binding.error()
     }
 }
 
@@ -135,6 +146,7 @@ impl Shard {
         shard.dispatcher_exit.get_or_init(|| shard.dispatcher.pid().on_exit(move |exit| watching.end(exit)));
         if shard.site.storage.is_some() {
             shard.spawn_linked(run_alarms(shard.clone()));
+            shard.spawn_linked(outage::watch(shard.clone()));
         }
         Ok(shard)
     }
@@ -293,8 +305,8 @@ impl Shard {
         }
     }
 
-    /// Answers all calls after the dispatcher has exited. Those that have not begun can be sent again.
-    fn end(&self, exit: &Exit) {
+    /// Stops the shard without a drain, and answers all calls. Those that have not begun can be sent again.
+    pub fn end(&self, exit: &Exit) {
         self.supervisor.pid().stop(Exit::Shutdown);
         if matches!(exit, Exit::ArbiterStuck { .. }) {
             self.thread_abandoned.notify_one();
@@ -314,7 +326,10 @@ impl Shard {
             ticket.answer(Err(match exit {
                 _ if is_withdrawn => Refusal::Retry("its shard has stopped".into()),
                 Exit::ArbiterStuck { path, .. } if **path != self.path_of(&key) => Refusal::Failed(exit.to_string()),
-                _ => Refusal::Exited(exit.clone()),
+                _ => match self.site.rewound() {
+                    Some(error) => Refusal::Failed(error.to_string()),
+                    None => Refusal::Exited(exit.clone()),
+                },
             }));
         }
 

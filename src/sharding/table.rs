@@ -66,6 +66,9 @@ pub(crate) struct Table {
     /// Whether all nodes support outbox records; see [`upgrade`](crate::upgrade). An earlier coordinator omits it.
     #[serde(default)]
     pub is_upgraded: bool,
+    /// The id of the store's [history](crate::history), unless it was never restored.
+    #[serde(default)]
+    pub history: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

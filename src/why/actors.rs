@@ -37,7 +37,7 @@ pub(crate) async fn gather<A: Api>(api: &A, node: &str, facts: &mut Facts, unsee
     };
 
     // Few users may see keys, and the others still learn the name.
-    if !(report.stuck.is_empty() && report.failures.is_empty())
+    if !(report.problem.is_none() && report.stuck.is_empty() && report.failures.is_empty())
         && let Ok(Ok(overview)) = api.get(ACTOR_STATE_PATH).await.map(serde_json::from_value)
         && let Some(NodeActors::Reported(with_keys)) = report_of(overview, node)
     {
@@ -67,7 +67,11 @@ pub(crate) fn findings(facts: &Facts) -> Vec<Finding> {
     }
 
     found.extend(stuck_finding(&blocking, "fix the handler, and restart the program to free the thread"));
-    found.extend(stuck_finding(&waiting, "check what it is waiting for, and give that a timeout in the handler"));
+    let help = match &report.problem {
+        Some(_) if blocking.is_empty() => "solve the problem of its node first",
+        _ => "check what it is waiting for, and give that a timeout in the handler",
+    };
+    found.extend(stuck_finding(&waiting, help));
     found.extend(report.failures.iter().map(|failure| {
         let finding = Finding::new(format!("{} ago, {}.", age(failure.ago_ms), failure.description));
         finding.helped_by("read the program's log on this node; `phalanx actors show` prints an entity's state")

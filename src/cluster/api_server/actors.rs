@@ -125,6 +125,8 @@ fn of_node(node: &str, report: &Result<HostReport, String>, with_keys: bool) -> 
     let problem = report.problem.as_ref().map(|problem| match (with_keys || report.lacks_link, report.lacks_lease) {
         (true, _) => problem.clone(),
         (false, true) => HostProblem::NoLease.to_string(),
+        // A storage's error can contain a key.
+        (false, false) if report.lacks_storage => "a storage is unusable; the program's log has its error".to_owned(),
         (false, false) => "a handler blocks a thread; fix it, and restart the program".to_owned(),
     });
     let failures = report.failures.iter().map(|failure| {

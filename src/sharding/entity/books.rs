@@ -230,7 +230,7 @@ impl Books {
         let wake_before = ledger.wake_ms;
         let write = ledger.write(key, storage.retention, storage.now_ms());
 
-        let saved = storage.save(write).await;
+        let saved = storage.save_with_outbox(write, &Default::default()).await;
         // Also after a failure, since the write may have been applied.
         if let Some(wake_ms) = ledger.wake_ms.filter(|wake_ms| Some(*wake_ms) != wake_before) {
             storage.wakes.add(key, wake_ms);

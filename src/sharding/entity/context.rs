@@ -50,12 +50,12 @@ impl Context {
 
     /// Returns a reference to another entity.
     pub fn get<E: Entity>(&self, key: impl fmt::Display) -> EntityRef<E> {
-        self.scope.site.actors.get(key)
+        self.scope.site.program_actors.get(key)
     }
 
     /// Returns the handle for calling any actor.
     pub fn actors(&self) -> &Actors {
-        &self.scope.site.actors
+        &self.scope.site.program_actors
     }
 
     /// Returns the value of this type that was added with [`EntityOptions::resource`](super::EntityOptions::resource).

@@ -19,6 +19,7 @@ mod fingerprint;
 mod letters;
 mod live;
 mod options;
+pub(crate) mod outage;
 pub(crate) mod queries;
 mod receipts;
 mod record;
