@@ -109,7 +109,13 @@ impl Trace {
 
     /// Like [`Trace::scope`], applied to each poll of a future.
     pub fn scope_async<F: Future>(self, future: F) -> impl Future<Output = F::Output> {
-        Scoped { trace: self, future: Box::pin(future) }
+        Self::replace_async(Some(self), future)
+    }
+
+    /// Like [`Trace::scope_async`], but with `None` the future runs outside of any trace.
+    #[doc(hidden)]
+    pub fn replace_async<F: Future>(trace: Option<Self>, future: F) -> impl Future<Output = F::Output> {
+        Scoped { trace, future: Box::pin(future) }
     }
 }
 
@@ -134,7 +140,7 @@ impl Drop for Scope {
 }
 
 struct Scoped<F> {
-    trace: Trace,
+    trace: Option<Trace>,
     future: Pin<Box<F>>,
 }
 
@@ -142,7 +148,7 @@ impl<F: Future> Future for Scoped<F> {
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
-        let _entered = Scope::enter(Some(self.trace));
+        let _entered = Scope::enter(self.trace);
         self.future.as_mut().poll(cx)
     }
 }

@@ -275,6 +275,10 @@ impl Gate {
         self.in_flight
     }
 
+    pub fn has_instance(&self, key: &str) -> bool {
+        self.slots.contains_key(key)
+    }
+
     pub fn instances(&self) -> usize {
         self.slots.len()
     }

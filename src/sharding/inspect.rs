@@ -264,8 +264,8 @@ impl Inspector {
         };
 
         let not_saved = || InspectError::NotSaved { name: name_of(&placed.kind).to_owned(), key: key.to_owned() };
-        let has_letters = |record: &Record| Meta::decode(&record.meta).is_ok_and(|meta| !meta.letters.is_empty());
-        record.filter(|record| !record.state.is_empty() || has_letters(record)).ok_or_else(not_saved)
+        let has_messages = |record: &Record| Meta::decode(&record.meta).is_ok_and(|meta| meta.has_messages());
+        record.filter(|record| !record.state.is_empty() || has_messages(record)).ok_or_else(not_saved)
     }
 
     async fn table(&self) -> Result<Table, InspectError> {

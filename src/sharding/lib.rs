@@ -67,8 +67,8 @@ pub use client::{ActorRef, Actors, CALL_TIMEOUT, CALLS_WAITING_MAX, KEY_BYTES_MA
 pub use clock::{Clock, SkippingClock};
 pub use coordinator::{Access, Coordinator};
 pub use entity::{
-    Ask, BoxError, Context, Entity, EntityOptions, EntityRef, Handle, HasMessage, HasMessages, MessageOf, Messages,
-    REMEMBERED_REPLY_BYTES_MAX, SavedState, UNDELIVERED_BYTES_MAX,
+    Ask, BoxError, Context, DeclineReason, Declined, Entity, EntityOptions, EntityRef, Handle, HasMessage, HasMessages,
+    MessageOf, Messages, REMEMBERED_REPLY_BYTES_MAX, SavedState, UNDELIVERED_BYTES_MAX,
 };
 pub use error::{CallError, HostError, StateError, TopicError};
 pub use gate::QUEUE_BYTES_MAX;

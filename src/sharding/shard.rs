@@ -113,7 +113,7 @@ impl Shard {
         arbiter: usize,
     ) -> Result<Arc<Self>, ChildError> {
         let id = format!("{}-{}", site.shard.kind, site.shard.number);
-        // Its mailbox has at most one message for each key, errand and query.
+        // Its mailbox has at most one message for each key, outgoing request and query.
         let dispatcher = ChildSpec::actor(DISPATCHER, || Dispatcher).mailbox(MAILBOX_MAX_MESSAGES);
         let mut spec = SupervisorSpec::new(id.clone(), Strategy::Dynamic).unlimited();
         if let Some(lease) = &site.lease {

@@ -37,9 +37,9 @@ pub(crate) async fn load(store: &dyn Store, node: &str, load: Load) -> Result<Op
     let Some(state) = state else { return Ok(None) };
     let StateRecord { value, meta, .. } = records::decode(&state)?;
 
-    // The next save of an `Instance` would drop the version, the alarms and the letters.
+    // The next save of an `Instance` would drop the version, the alarms and the outbox.
     let meta = Meta::decode(&meta).unwrap_or_default();
-    if !meta.letters.is_empty() || ((meta.version > 1 || !meta.alarms.is_empty()) && !value.is_empty()) {
+    if meta.has_messages() || ((meta.version > 1 || !meta.alarms.is_empty()) && !value.is_empty()) {
         return Err(Denial::Failed("an `Entity` has saved this state with alarms, sends or a later version".into()));
     }
     Ok((!value.is_empty()).then_some((state.mod_revision, value)))

@@ -5,6 +5,7 @@ mod entities;
 mod hosts;
 mod outbox_storage;
 mod placement;
+mod sends;
 mod shapes;
 mod topics;
 mod transactions;

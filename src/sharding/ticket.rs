@@ -1,5 +1,6 @@
 //! A call at its host, from its arrival until it is answered or canceled.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -10,7 +11,7 @@ use phalanx_transport::Packed;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
-use crate::entity::{Errand, Finding};
+use crate::entity::{Completion, Permit};
 use crate::spans::Caller;
 use crate::wire::{CallId, Origin, Outcome, Refusal};
 
@@ -24,13 +25,15 @@ pub(crate) enum Work {
     Message(Box<Envelope>),
     /// Runs an entity's due alarm, or removes what has expired.
     Wake {
-        /// Whether the previous attempt has failed.
-        has_failed: bool,
+        /// Why the previous attempt has failed.
+        failure: Option<String>,
     },
     /// Deletes the saved state for an administrator.
     Erase,
-    /// Gives an entity the result of its errand.
-    Returned(Box<(Finding, Errand)>),
+    /// Returns which of these ids, or of all, belong to an entity's pending messages and alarms.
+    Audit(Option<BTreeSet<u64>>),
+    /// Gives an entity the result of its delivery or audit.
+    Returned(Box<(Completion, Permit)>),
 }
 
 pub(crate) struct Envelope {
@@ -47,7 +50,7 @@ impl Work {
     pub fn bytes(&self) -> usize {
         match self {
             Self::Message(envelope) => OVERHEAD_BYTES + envelope.message.body().len(),
-            Self::Wake { .. } | Self::Erase | Self::Returned(_) => OVERHEAD_BYTES,
+            Self::Wake { .. } | Self::Erase | Self::Audit(_) | Self::Returned(_) => OVERHEAD_BYTES,
         }
     }
 
@@ -55,6 +58,7 @@ impl Work {
         match self {
             Self::Message(envelope) => envelope.message.name(),
             Self::Wake { .. } => "an alarm",
+            Self::Audit(_) => "an audit",
             Self::Erase => "a deletion",
             Self::Returned(_) => "a confirmation",
         }

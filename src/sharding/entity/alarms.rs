@@ -16,6 +16,7 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use super::ShardStorage;
+use super::message::shortened;
 use crate::clock::{duration_ms, is_ahead};
 use crate::report::Failure;
 use crate::shard::{Shard, Site};
@@ -76,6 +77,8 @@ struct Schedule<'a> {
     /// The entities whose wake has failed: when to repeat it, and the number of failures.
     retries: BTreeSet<(Wake, u32)>,
     retried_keys: HashSet<String>,
+    /// Why their last wake has failed.
+    errors: HashMap<String, String>,
     /// The entities that are being woken, each with whether it has become due again meanwhile.
     waking: HashMap<String, bool>,
     /// The time of day at the last pass.
@@ -90,6 +93,7 @@ pub(crate) async fn run(shard: Arc<Shard>) {
         horizon: Horizon::Nothing,
         retries: BTreeSet::new(),
         retried_keys: HashSet::new(),
+        errors: HashMap::new(),
         waking: HashMap::new(),
         seen_ms: storage.started_ms,
     };
@@ -112,7 +116,8 @@ pub(crate) async fn run(shard: Arc<Shard>) {
         {
             let is_due_again = schedule.waking.entry(key.clone()).and_modify(|is_due| *is_due = true).or_default();
             if !*is_due_again {
-                waking.push(wake(&shard, key, failures));
+                let error = schedule.errors.get(&key).filter(|_| failures > 0).cloned();
+                waking.push(wake(&shard, key, failures, error));
             }
         }
 
@@ -137,8 +142,13 @@ pub(super) fn note_failure(site: &Site, key: &str, error: impl Display) {
     );
 }
 
-/// Returns its arguments, and why the wake has failed.
-async fn wake(shard: &Arc<Shard>, key: String, failures: u32) -> (String, u32, Option<Refusal>) {
+/// Returns the key and its earlier failures, and why the wake has failed.
+async fn wake(
+    shard: &Arc<Shard>,
+    key: String,
+    failures: u32,
+    failure: Option<String>,
+) -> (String, u32, Option<Refusal>) {
     let waking = async {
         // An alarm that blocks its thread would otherwise use up the node's threads.
         if shard.stuck_instances(&key) > 0 {
@@ -146,7 +156,7 @@ async fn wake(shard: &Arc<Shard>, key: String, failures: u32) -> (String, u32, O
         }
 
         let (ticket, answer) = Ticket::awaited(None);
-        shard.submit(&key, false, (ticket, Work::Wake { has_failed: failures > 0 }))?;
+        shard.submit(&key, false, (ticket, Work::Wake { failure }))?;
         answer.await
     };
     let refusal = waking.await.err();
@@ -242,12 +252,17 @@ impl Schedule<'_> {
 
     fn woken(&mut self, shard: &Shard, key: String, failures: u32, refusal: Option<Refusal>) {
         let is_due_again = self.waking.remove(&key) == Some(true);
+        if refusal.is_none() {
+            self.errors.remove(&key);
+        }
+
         let (delay, failures) = match refusal {
             None if is_due_again => (Duration::ZERO, 0),
             None => return,
             Some(Refusal::Retry(_)) => (REFUSED_DELAY, failures),
             Some(refusal) => {
                 note_failure(&shard.site, &key, &refusal);
+                self.errors.insert(key.clone(), shortened(&refusal));
                 // The next attempt only saves the alarm's postponement, so it need not wait.
                 (WAKE_RETRY.delay(failures, 0.0), failures.saturating_add(1))
             }

@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::encoding::EncodingError;
 use super::fingerprint::{Fingerprint, Ignoring};
-use super::letters::Address;
+use super::message::{Address, shortened};
 use super::record::Alarm;
 use super::scope::Scope;
 use super::{BoxError, Entity, EntityRef, MessageOf};
@@ -48,6 +48,30 @@ impl Context {
         self.scope.storage().clock.now()
     }
 
+    /// Returns 1, plus the number of times that this send or alarm has failed. It is always 1 for a call.
+    ///
+    /// A run that was cut off, as by a crash, may not be counted. So even attempt 1 can repeat an effect on another system.
+    pub fn attempt(&self) -> u32 {
+        self.scope.occasion.attempt
+    }
+
+    /// Returns 32 hexadecimal digits that identify this send, alarm or idempotent call, in every attempt and on any node.
+    /// Pass it as the idempotency key of a request to another system, with a suffix if the handler makes several.
+    pub fn request_id(&self) -> String {
+        format!("{:016x}{:016x}", self.scope.entity_hash(), self.scope.occasion.id)
+    }
+
+    /// Makes the `Err` that the handler is about to return final, and returns `reason` for use in it.
+    ///
+    /// The handler's changes are discarded. A [sent](Context::send) message is then not repeated, but returns to its
+    /// sender's [`Entity::declined`]. A call gets the reply as usual. A handler that declines without returning `Err`
+    /// fails, so use `ok_or_else` and not `ok_or`. Alarms and [`Entity::declined`] cannot decline, and are repeated.
+    #[must_use = "return it in an `Err`"]
+    pub fn decline<R: fmt::Display>(&self, reason: R) -> R {
+        self.scope.effects.lock().declined = Some(shortened(&reason));
+        reason
+    }
+
     /// Returns a reference to another entity.
     pub fn get<E: Entity>(&self, key: impl fmt::Display) -> EntityRef<E> {
         self.scope.site.program_actors.get(key)
@@ -84,7 +108,7 @@ impl Context {
             Some(pending) => pending.identified(&name).id,
             None => storage.new_id(),
         };
-        Arc::make_mut(&mut effects.alarms).insert(name, Alarm { at_ms: to_ms(at), failures: 0, id });
+        Arc::make_mut(&mut effects.alarms).insert(name, Alarm { at_ms: to_ms(at), failures: 0, id, due_ms: 0 });
     }
 
     /// Removes an alarm. Returns whether it was pending.
@@ -100,8 +124,9 @@ impl Context {
     /// Sends a message to an entity. It is saved with this entity's state, and then takes effect exactly once, after the
     /// messages that this entity has sent there before. Its reply is dropped.
     ///
-    /// If the receiver is unavailable or rolls back, the message is repeated with delays of up to a minute. If it cannot
-    /// be encoded or exceeds [`UNDELIVERED_BYTES_MAX`](super::UNDELIVERED_BYTES_MAX), nothing of this handler is saved.
+    /// If the receiver is unavailable or rolls back, the message is repeated with delays of up to a minute. If it is
+    /// declined or discarded, or exceeds the [outbox limit](super::EntityOptions::outbox_limit), it returns to
+    /// [`Entity::declined`]. If it cannot be encoded, nothing of this handler is saved.
     pub fn send<E: Entity>(&self, key: impl fmt::Display, message: impl MessageOf<E>) {
         // The handler fails after an error.
         let _ = self.scope.send(Address(E::NAME.to_owned(), key.to_string()), self.pack(&message));

@@ -9,12 +9,12 @@ use serde::de::DeserializeOwned;
 
 use super::encoding::{self, Encoded, EncodingError};
 use super::fingerprint::{Fingerprint, Ignoring};
-use super::{BoxError, Context, Entity, Handle, HasMessage, SavedState, Scope};
+use super::{BoxError, Context, Declined, Entity, Handle, HasMessage, SavedState, Scope};
 use crate::wire::{Outcome, Refusal};
 
 /// Decodes a message, and returns the future that handles it and encodes the reply.
 type Handler<E> = for<'a> fn(&'a mut E, &[u8], &'a mut Context) -> Handling<'a>;
-type Handling<'a> = Result<LocalBoxFuture<'a, Replied>, Refusal>;
+pub(super) type Handling<'a> = Result<LocalBoxFuture<'a, Replied>, Refusal>;
 /// Only decodes a message.
 type Check = fn(&Scope, &[u8]) -> Result<(), Refusal>;
 
@@ -25,6 +25,13 @@ pub(super) struct Replied {
     pub outcome: Outcome,
     /// Whether the reply is a `Result::Err`, or cannot be encoded.
     pub is_err: bool,
+}
+
+impl From<Result<(), BoxError>> for Replied {
+    fn from(result: Result<(), BoxError>) -> Self {
+        let error = result.err().map(|error| error.to_string());
+        Self { is_err: error.is_some(), outcome: Ok(crate::records::encode(&error)) }
+    }
 }
 
 /// The messages of an entity, as [`handles!`](crate::handles) lists them.
@@ -68,6 +75,8 @@ pub(super) trait AnyEntity {
     /// Fails if the message is unknown or unreadable.
     fn handle<'a>(&'a mut self, message: &Packed, ctx: &'a mut Context) -> Handling<'a>;
     fn alarm<'a>(&'a mut self, name: &'a str, ctx: &'a mut Context) -> LocalBoxFuture<'a, Result<(), BoxError>>;
+    fn declined<'a>(&'a mut self, declined: Declined, ctx: &'a mut Context)
+    -> LocalBoxFuture<'a, Result<(), BoxError>>;
     fn encode(&self) -> Result<Encoded, EncodingError>;
     /// See [`encoding::verify`].
     fn verify(&self, bytes: &[u8], hash: Option<u64>) -> Result<(), EncodingError>;
@@ -130,6 +139,14 @@ impl<E: Entity> AnyEntity for Typed<E> {
 
     fn alarm<'a>(&'a mut self, name: &'a str, ctx: &'a mut Context) -> LocalBoxFuture<'a, Result<(), BoxError>> {
         Box::pin(self.entity.alarm(name, ctx))
+    }
+
+    fn declined<'a>(
+        &'a mut self,
+        declined: Declined,
+        ctx: &'a mut Context,
+    ) -> LocalBoxFuture<'a, Result<(), BoxError>> {
+        Box::pin(self.entity.declined(declined, ctx))
     }
 
     fn encode(&self) -> Result<Encoded, EncodingError> {

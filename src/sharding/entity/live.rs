@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::SavedState;
-use super::books::Books;
+use super::commit::Committer;
 use super::encoding::{Encoded, EncodingError};
 use super::erased::AnyEntity;
 use super::record::state_bytes;
@@ -22,10 +22,10 @@ pub(super) struct Live {
 }
 
 impl Live {
-    pub fn create(books: &Books) -> Result<Self, Refusal> {
-        let kind = &books.storage().kind;
-        let state = &books.ledger.state;
-        let version = books.ledger.version;
+    pub fn create(committer: &Committer) -> Result<Self, Refusal> {
+        let kind = &committer.storage().kind;
+        let state = &committer.ledger.state;
+        let version = committer.ledger.version;
         let create = || {
             let saved = (!state.is_empty()).then(|| SavedState { version, state: state.clone() });
             let entity = (kind.create)(saved).map_err(|error| Refusal::undecodable(&error))?;
@@ -50,42 +50,47 @@ impl Live {
     }
 
     /// Returns the state to save after a handler, or `None` if neither it nor the alarms have changed.
-    pub fn changed_state(&mut self, books: &Books, effects: &Effects) -> Result<Option<Bytes>, EncodingError> {
-        let is_transactional = books.storage().kind.is_transactional;
+    pub fn changed_state(&mut self, committer: &Committer, effects: &Effects) -> Result<Option<Bytes>, EncodingError> {
+        let is_transactional = committer.storage().kind.is_transactional;
         let encoded = self.entity.encode()?;
         let is_same =
             |known: &Encoded| known.bytes == encoded.bytes && (known.hash == encoded.hash || !is_transactional);
         let has_same_alarms =
-            Arc::ptr_eq(&effects.alarms, &books.ledger.alarms) || effects.alarms == books.ledger.alarms;
+            Arc::ptr_eq(&effects.alarms, &committer.ledger.alarms) || effects.alarms == committer.ledger.alarms;
         if has_same_alarms && self.unchanged.as_ref().is_some_and(is_same) {
             return Ok(None);
         }
 
-        let state = self.with_unknown_fields(&encoded.bytes, books, effects)?;
+        let state = self.with_unknown_fields(&encoded.bytes, committer, effects)?;
         self.entity.verify(&state, is_transactional.then_some(encoded.hash))?;
         self.unchanged = Some(encoded);
         Ok(Some(state))
     }
 
-    fn with_unknown_fields(&mut self, own: &Bytes, books: &Books, effects: &Effects) -> Result<Bytes, EncodingError> {
+    fn with_unknown_fields(
+        &mut self,
+        own: &Bytes,
+        committer: &Committer,
+        effects: &Effects,
+    ) -> Result<Bytes, EncodingError> {
         let Some(unknown) = &mut self.unknown else { return Ok(own.clone()) };
         let (state, dropped) = unknown.restore(own);
-        if books.storage().kind.is_transactional {
+        if committer.storage().kind.is_transactional {
             return dropped.map_or(Ok(state), |path| Err(EncodingError::UnknownField(path)));
         }
 
         // Other entities have always been able to remove a field without a new version.
         if let Some(path) = dropped {
-            books.report(
+            committer.report(
                 Failure::Call,
                 format_args!("has dropped the saved field {path}, which its code does not know"),
             );
         }
-        if state_bytes(&state, &effects.alarms) <= books.storage().state_limit() {
+        if state_bytes(&state, &effects.alarms) <= committer.storage().state_limit() {
             return Ok(state);
         }
 
-        books.report(Failure::Call, "has dropped the saved fields that its code does not know, for lack of room");
+        committer.report(Failure::Call, "has dropped the saved fields that its code does not know, for lack of room");
         self.unknown = None;
         Ok(own.clone())
     }

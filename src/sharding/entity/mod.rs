@@ -1,27 +1,30 @@
 //! [`Entity`]: a durable actor with async handlers, on the same shards and supervised actors as any other.
 //!
 //! ```text
-//!  gate ──▶ runner ──▶ turns: handler ──▶ live: read back ──▶ books: commit, write ──▶ events, replies
-//!   ▲ ▲                                                         │   state, alarms, letters and receipts in one write
-//!   │ └── alarms ◀── the next wake ─────────────────────────────┤
-//!   └──── errands ◀── letters to deliver, receipts to audit ────┘
+//!  gate ──▶ runner ──▶ turns, receive: handler ──▶ live: read back ──▶ commit ──▶ events, replies
+//!   ▲ ▲                                                                │   state, alarms, outbox and receipts together
+//!   │ └── alarms ◀── the next wake ────────────────────────────────────┤
+//!   └──── outgoing ◀── messages to deliver, receipts to audit ─────────┘
 //! ```
-//! `record`, `receipts`, `letters` and `suspects` decide what is saved and when an entity is woken; they read no clock
+//! `record`, `receipts`, `outbox` and `suspects` decide what is saved and when an entity is woken; they read no clock
 //! and do no I/O.
 
 mod alarms;
-mod books;
+mod commit;
 mod context;
+mod declined;
 pub(crate) mod encoding;
 mod erased;
-mod errands;
 mod fingerprint;
-mod letters;
 mod live;
+mod message;
 mod options;
 pub(crate) mod outage;
+mod outbox;
+mod outgoing;
 pub(crate) mod queries;
 mod receipts;
+mod receive;
 mod record;
 mod reference;
 mod runner;
@@ -39,12 +42,13 @@ use serde::de::DeserializeOwned;
 
 pub(crate) use self::alarms::run as run_alarms;
 pub use self::context::Context;
+pub use self::declined::{DeclineReason, Declined};
 pub use self::erased::Messages;
-pub(crate) use self::errands::{Errand, Finding};
-pub(crate) use self::letters::Cause;
-pub use self::letters::UNDELIVERED_BYTES_MAX;
+pub(crate) use self::message::Cause;
 pub(crate) use self::options::EntityKind;
 pub use self::options::EntityOptions;
+pub use self::outbox::UNDELIVERED_BYTES_MAX;
+pub(crate) use self::outgoing::{Completion, Permit};
 pub(crate) use self::receipts::PARTS_DELETED_MAX;
 pub use self::receipts::REMEMBERED_REPLY_BYTES_MAX;
 pub(crate) use self::record::Meta;
@@ -121,6 +125,18 @@ pub trait Entity: HasMessages + Default + Serialize + DeserializeOwned + 'static
     /// second, then with doubling delays of up to five minutes; see also [`Entity::TRANSACTIONAL`].
     async fn alarm(&mut self, name: &str, _ctx: &mut Context) -> Result<(), BoxError> {
         Err(format!("{} has set the alarm {name:?}, but does not implement `Entity::alarm`", Self::NAME).into())
+    }
+
+    /// Takes back a message that this entity has [sent](Context::send), and that will never take effect. This is the place
+    /// for a refund. Its changes are saved exactly once, and an `Err` discards them.
+    ///
+    /// After an `Err` it is repeated, and listed as stuck work. For [`DeclineReason::Full`] it is instead part of the
+    /// handler that has sent the message, which an `Err` fails. By default it accepts only an operator's discard.
+    async fn declined(&mut self, declined: Declined, _ctx: &mut Context) -> Result<(), BoxError> {
+        match declined.reason() {
+            DeclineReason::Discarded => Ok(()),
+            reason => Err(format!("{} does not implement `Entity::declined`, and {reason}", Self::NAME).into()),
+        }
     }
 }
 

@@ -6,8 +6,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Entity;
 use super::erased::{Create, creator};
+use super::{Entity, UNDELIVERED_BYTES_MAX};
 use crate::registry::ShardOptions;
 use crate::storage::{STATE_LIMIT_MAX, Storage};
 
@@ -20,6 +20,7 @@ pub struct EntityOptions {
     pub(super) idempotency_window: Duration,
     pub(super) expire_after: Option<Duration>,
     pub(super) state_limit: Option<usize>,
+    pub(super) outbox_limit: usize,
     pub(super) storage: Option<Arc<dyn Storage>>,
     pub(super) resources: Vec<Arc<dyn Any + Send + Sync>>,
 }
@@ -32,6 +33,7 @@ impl Default for EntityOptions {
             idempotency_window: Duration::from_secs(300),
             expire_after: None,
             state_limit: None,
+            outbox_limit: UNDELIVERED_BYTES_MAX,
             storage: None,
             resources: Vec::new(),
         }
@@ -78,6 +80,12 @@ impl EntityOptions {
         Self { state_limit: Some(bytes), ..self }
     }
 
+    /// Sets how many bytes of [sent](super::Context::send) messages an entity may have pending for each receiver. Further
+    /// ones return to [`Entity::declined`]. The handler of a send may use twice as much. Defaults to 4 MiB.
+    pub fn outbox_limit(self, bytes: usize) -> Self {
+        Self { outbox_limit: bytes, ..self }
+    }
+
     /// Keeps the state in `storage` instead of the cluster's own store. All nodes must use the same one.
     pub fn storage(self, storage: impl Storage) -> Self {
         Self { storage: Some(Arc::new(storage)), ..self }
@@ -98,6 +106,7 @@ impl fmt::Debug for EntityOptions {
             .field("idempotency_window", &self.idempotency_window)
             .field("expire_after", &self.expire_after)
             .field("state_limit", &self.state_limit)
+            .field("outbox_limit", &self.outbox_limit)
             .field("storage", &self.storage.as_ref().map(|storage| storage.name()))
             .finish_non_exhaustive()
     }

@@ -1,4 +1,4 @@
-//! Requests that a shard answers from its storage. They start no entity, and wait for no handler.
+//! Requests that a shard answers from its storage. Except for an audit, they start no entity and wait for no handler.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
-use super::letters::Address;
+use super::message::Address;
 use super::{Entity, Meta, SavedState, ShardStorage};
 use crate::call::{Style, Target};
 use crate::client::{Actors, CALL_TIMEOUT};
@@ -23,7 +23,7 @@ use crate::records::encode;
 use crate::shard::Shard;
 use crate::storage::StorageError;
 use crate::table::{Mode, describe, shard_of};
-use crate::ticket::Ticket;
+use crate::ticket::{Ticket, Work};
 use crate::wire::Refusal;
 
 /// The name of a [`Query`] as a message. No type has this name.
@@ -40,12 +40,14 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
 enum Query {
     /// Returns the key's version and state.
     State,
-    /// Returns the ids of the key's letters and alarms.
+    /// Returns the ids of the key's messages and alarms.
     Pending,
     /// Returns the shard's keys that follow `after`, or else begin at `prefix`.
     Keys { prefix: String, after: Option<String>, limit: usize },
     /// Makes the shard read its clock. Returns a key that was due by this time, and whether work is under way.
     Due(u64),
+    /// Like `Pending`, but may omit all ids except these.
+    PendingAmong(BTreeSet<u64>),
 }
 
 async fn ask<T: DeserializeOwned>(target: &Target, query: &Query, style: Style) -> Result<T, CallError> {
@@ -57,8 +59,18 @@ pub(super) async fn saved_state(target: &Target) -> Result<Option<SavedState>, C
     Ok((!state.is_empty()).then_some(SavedState { version, state }))
 }
 
-pub(super) async fn pending(actors: &Actors, Address(name, key): &Address) -> Result<BTreeSet<u64>, CallError> {
-    ask(&Target::new(actors.clone(), Mode::Sharded, name, key.clone()), &Query::Pending, Style::Once).await
+/// Returns at least those of the ids that belong to pending messages or alarms.
+pub(super) async fn pending(
+    actors: &Actors,
+    Address(name, key): &Address,
+    ids: BTreeSet<u64>,
+) -> Result<BTreeSet<u64>, CallError> {
+    let target = Target::new(actors.clone(), Mode::Sharded, name, key.clone());
+    match ask(&target, &Query::PendingAmong(ids), Style::Once).await {
+        // Versions up to 0.1.11 know only the other query.
+        Err(CallError::BadMessage { .. }) => ask(&target, &Query::Pending, Style::Once).await,
+        answer => answer,
+    }
 }
 
 impl Actors {
@@ -179,7 +191,7 @@ impl Drop for Unanswered {
     }
 }
 
-async fn answer(shard: &Shard, key: &str, query: Query) -> Result<Bytes, StorageError> {
+async fn answer(shard: &Arc<Shard>, key: &str, query: Query) -> Result<Bytes, StorageError> {
     let storage = ShardStorage::of(&shard.site);
     let load = async || {
         let record = storage.load(key).await?.unwrap_or_default();
@@ -187,16 +199,30 @@ async fn answer(shard: &Shard, key: &str, query: Query) -> Result<Bytes, Storage
         Ok::<_, StorageError>((meta, record.state))
     };
 
+    // Every receiver of a large fan-out asks, and must not have the whole outbox read again.
+    let pending = async |among| {
+        let is_running = shard.gate.lock().has_instance(key);
+        if !is_running && let Some(ids) = load().await?.0.pending() {
+            return Ok(encode(&ids));
+        }
+
+        let unavailable = |refusal: Refusal| StorageError::Unavailable(refusal.to_string());
+        let (ticket, answer) = Ticket::awaited(None);
+        shard.submit(key, false, (ticket, Work::Audit(among))).map_err(unavailable)?;
+        answer.await.map_err(unavailable)
+    };
+
     Ok(match query {
         Query::State => load().await.map(|(meta, state)| encode(&(meta.version, state)))?,
-        Query::Pending => encode(&load().await?.0.pending()),
+        Query::Pending => pending(None).await?,
+        Query::PendingAmong(ids) => pending(Some(ids)).await?,
         Query::Keys { prefix, after, limit } => encode(&keys(storage, &prefix, after.as_deref(), limit).await?),
         Query::Due(time_ms) => {
             storage.wakes.recheck();
             let first = storage.read(|storage, claim| storage.wakes(claim, None, 1)).await?.pop();
             let due = first.filter(|wake| wake.at_ms <= time_ms.max(storage.now_ms()));
 
-            let is_busy = due.is_some() || shard.gate.lock().in_flight() > 0 || !storage.errands.lock().is_empty();
+            let is_busy = due.is_some() || shard.gate.lock().in_flight() > 0 || !storage.outgoing.lock().is_empty();
             let overdue = due.filter(|wake| wake.at_ms <= time_ms);
             encode(&(overdue.map(|wake| describe(&shard.site.shard.kind, &wake.key)), is_busy))
         }

@@ -12,10 +12,12 @@ use std::ops::Range;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::letters::{Address, Cause};
+use super::message::{Address, Cause};
 
 /// The largest reply that an entity remembers. A repeated call whose reply was larger fails, and is not handled again.
 pub const REMEMBERED_REPLY_BYTES_MAX: usize = 48 << 10;
+/// For how long after a delivery its receipt is kept without an audit.
+pub(super) const RECEIPT_KEPT_MS: u64 = 60_000;
 /// How many parts one write deletes.
 pub(crate) const PARTS_DELETED_MAX: u64 = 64;
 /// The latest receipts move to a part once they have this many bytes.
@@ -30,7 +32,7 @@ const SMALL_REPLY_BYTES: usize = 256;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Receipt {
-    /// The name of the message, and the idempotency key. A letter has no name here, and its id as the key.
+    /// The name of the message, and the idempotency key. For a send, its outcome and its id.
     pub id: String,
     pub until_ms: u64,
     /// `None` if it was too large, or could not be encoded.
@@ -40,12 +42,16 @@ pub(super) struct Receipt {
     pub digest: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<Cause>,
+    /// When the message was sent, if its sender is in another storage.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sent_ms: Option<u64>,
 }
 
 impl Receipt {
     fn bytes(&self) -> usize {
         let cause = self.cause.as_ref().map_or(0, |Cause(Address(name, key), _)| name.len() + key.len() + 24);
-        self.id.len() + self.reply.as_ref().map_or(0, Bytes::len) + self.digest.map_or(0, |_| 16) + cause + 32
+        let numbers = self.digest.iter().chain(&self.sent_ms).count() * 16;
+        self.id.len() + self.reply.as_ref().map_or(0, Bytes::len) + numbers + cause + 32
     }
 }
 
@@ -58,6 +64,8 @@ pub(super) struct Receipts {
     parts: VecDeque<Part>,
     first_part: u64,
     bytes: usize,
+    /// The latest [`Receipt::sent_ms`] that was dropped. A restore of the other storage can bring such a message back.
+    pub forgotten_ms: Option<u64>,
 }
 
 struct Part {
@@ -142,7 +150,8 @@ impl Receipts {
 
     fn forget(&mut self, id: &str, now_ms: u64) {
         if self.find(id).is_some_and(|receipt| receipt.until_ms <= now_ms) {
-            self.by_id.remove(id);
+            let sent_ms = self.by_id.remove(id).and_then(|receipt| receipt.sent_ms);
+            self.forgotten_ms = self.forgotten_ms.max(sent_ms);
         }
     }
 
@@ -160,7 +169,7 @@ impl Receipts {
             part.until_ms <= now_ms && bytes <= PART_BYTES.max(part.bytes)
         });
 
-        // The latest are audited together, or a steady stream of letters would cost an audit and a write each.
+        // The latest are audited together, or a steady stream of messages would cost an audit and a write each.
         let are_latest_over = self.latest.iter().all(|receipt| receipt.until_ms <= now_ms);
         let latest = self.latest.iter().filter(move |_| are_latest_over).map(|receipt| &receipt.id);
         parts.flat_map(|part| &part.ids).chain(latest).filter_map(move |id| Some((id, self.unaudited(id, now_ms)?)))

@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use super::alarms::ALARM_RETRY;
 use super::fingerprint::{combine, hash_bytes};
-use super::letters::Letters;
+use super::message::{is_default, shortened};
+use super::outbox::{Changes, Inline, Outbox};
 use super::receipts::{Receipt, Receipts};
 use super::suspects::Suspects;
 use crate::clock::{duration_ms, is_ahead};
@@ -25,8 +26,12 @@ const DELETED_KEPT_MS: u64 = 60_000;
 const ALARM_BYTES: usize = 40;
 /// When an audit is repeated that has been lost.
 const AUDIT_RETRY_MS: u64 = 10_000;
-/// Precedes a [`Meta`] that has letters, or receipts with a cause. It is not MessagePack, so earlier versions refuse the
-/// entity, and cannot lose a letter or its receipt.
+/// When the staged records of a write are deleted if it does not complete.
+const STAGED_KEPT_MS: u64 = 1_000;
+/// How many bytes the last errors of an entity's alarms may have together.
+const ALARM_ERRORS_BYTES_MAX: usize = 2 << 10;
+/// Precedes a [`Meta`] once if it needs format 3 (messages, or receipts with a cause), and twice for format 4 (outbox
+/// records). It is not MessagePack, so earlier versions refuse the entity, and cannot lose a message or its receipt.
 const GUARD: &[u8] = b"\xc1";
 
 pub(super) type Alarms = BTreeMap<String, Alarm>;
@@ -44,12 +49,21 @@ pub(crate) struct Meta {
     pub expires: bool,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub alarms: BTreeMap<String, Alarm>,
+    /// The last error of the alarms that are failing.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub alarm_errors: BTreeMap<String, String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) receipts: Vec<Receipt>,
     /// The number of the first part, and the number after the last.
     pub parts: (u64, u64),
-    #[serde(skip_serializing_if = "Letters::is_empty")]
-    pub letters: Letters,
+    /// See [`Receipts::forgotten_ms`].
+    #[serde(skip_serializing_if = "is_default")]
+    forgotten_ms: Option<u64>,
+    #[serde(rename = "letters", skip_serializing_if = "Inline::is_empty")]
+    pub(super) inline_outbox: Inline,
+    /// The outbox records below this number count. It is 0 if there are none at all.
+    #[serde(skip_serializing_if = "is_default")]
+    pub outbox_end: u64,
     #[serde(skip_serializing_if = "Suspects::is_empty")]
     suspects: Suspects,
 }
@@ -60,15 +74,18 @@ pub(crate) struct Alarm {
     /// How often its handler has returned an error.
     pub failures: u32,
     /// Tells it from earlier and later alarms of its name. It is 0 unless a transaction has set it.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub id: u64,
-}
-
-fn is_zero(id: &u64) -> bool {
-    *id == 0
+    /// The time for which it was set, if it has been postponed since. Otherwise 0.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub due_ms: u64,
 }
 
 impl Alarm {
+    pub fn postponed(self, at_ms: u64) -> Self {
+        Self { at_ms, due_ms: if self.due_ms == 0 { self.at_ms } else { self.due_ms }, ..self }
+    }
+
     /// Returns it with an id, which is the same for each attempt.
     pub fn identified(self, name: &str) -> Self {
         if self.id == 0 { Self { id: combine(hash_bytes(name), self.at_ms), ..self } } else { self }
@@ -82,14 +99,42 @@ pub(super) fn state_bytes(state: &[u8], alarms: &Alarms) -> usize {
 
 impl Meta {
     pub fn decode(bytes: &[u8]) -> Result<Self, rmp_serde::decode::Error> {
-        let bytes = bytes.strip_prefix(GUARD).unwrap_or(bytes);
+        let bytes = (0..2).fold(bytes, |bytes, _| bytes.strip_prefix(GUARD).unwrap_or(bytes));
         if bytes.is_empty() { Ok(Self::default()) } else { rmp_serde::from_slice(bytes) }
     }
 
-    /// Returns the ids of the letters and alarms.
-    pub fn pending(&self) -> BTreeSet<u64> {
-        self.alarms.iter().map(|(name, alarm)| alarm.identified(name).id).chain(self.letters.ids()).collect()
+    fn encode(&self, has_causes: bool) -> Bytes {
+        let guards = if self.outbox_end > 0 { 2 } else { usize::from(has_causes || self.has_messages()) };
+        [&GUARD.repeat(guards)[..], &encode(self)].concat().into()
     }
+
+    pub fn has_messages(&self) -> bool {
+        self.outbox_end > 0 || !self.inline_outbox.is_empty()
+    }
+
+    /// Returns the ids of the messages and alarms, unless some are in outbox records.
+    pub fn pending(&self) -> Option<BTreeSet<u64>> {
+        (self.outbox_end == 0).then(|| alarm_ids(&self.alarms).chain(self.inline_outbox.ids()).collect())
+    }
+}
+
+fn alarm_ids(alarms: &Alarms) -> impl Iterator<Item = u64> {
+    alarms.iter().map(|(name, alarm)| alarm.identified(name).id)
+}
+
+/// Where a write puts the outbox.
+#[derive(Clone, Copy)]
+pub(super) enum Layout {
+    Records,
+    Inline { record_bytes: usize },
+}
+
+/// What saves an entity, in this order.
+pub(super) struct Writes {
+    /// Needed before changes are staged. It repeats the saved record, so that a later load looks for them.
+    pub opening: Option<Write>,
+    pub outbox: Changes,
+    pub last: Write,
 }
 
 /// For how long things are kept.
@@ -108,28 +153,36 @@ pub(super) struct Ledger {
     /// See [`Meta::changed_ms`]. It is 0 until the state is first saved with an expiry.
     pub changed_ms: u64,
     pub alarms: Arc<Alarms>,
-    pub letters: Letters,
+    pub alarm_errors: BTreeMap<String, String>,
+    pub outbox: Outbox,
+    pub has_outbox_records: bool,
     pub receipts: Receipts,
     pub suspects: Suspects,
     /// Whether a receipt may have a cause.
     has_causes: bool,
+    /// What the storage has.
+    saved: Record,
     /// The wake that the storage has.
     pub wake_ms: Option<u64>,
 }
 
 impl Ledger {
-    pub fn new(record: Record, meta: Meta, receipts: Receipts) -> Self {
+    pub fn new(record: Record, meta: Meta, mut receipts: Receipts, outbox: Outbox) -> Self {
+        receipts.forgotten_ms = meta.forgotten_ms;
         Self {
             version: meta.version,
             // Turning the expiry on must not delete an entity in the very call that wants it.
             changed_ms: if meta.expires || record.state.is_empty() { meta.changed_ms } else { 0 },
-            state: record.state,
+            state: record.state.clone(),
             alarms: Arc::new(meta.alarms),
-            letters: meta.letters,
+            alarm_errors: meta.alarm_errors,
+            outbox,
+            has_outbox_records: meta.outbox_end > 0,
             receipts,
             suspects: meta.suspects,
             has_causes: record.meta.starts_with(GUARD),
             wake_ms: record.wake_ms,
+            saved: record,
         }
     }
 
@@ -137,13 +190,32 @@ impl Ledger {
         Arc::make_mut(&mut self.alarms).insert(name, alarm);
     }
 
+    /// Keeps the last error of an alarm, if there is room.
+    pub fn note_alarm_error(&mut self, name: &str, error: impl std::fmt::Display) {
+        self.alarm_errors.insert(name.to_owned(), shortened(error));
+
+        let bytes: usize = self.alarm_errors.iter().map(|(name, error)| name.len() + error.len()).sum();
+        if bytes > ALARM_ERRORS_BYTES_MAX {
+            self.alarm_errors.remove(name);
+        }
+    }
+
+    /// Returns the ids of the alarms, and of the messages `among` these or else of all.
+    pub fn pending(&self, among: Option<&BTreeSet<u64>>) -> BTreeSet<u64> {
+        let alarms = alarm_ids(&self.alarms);
+        match among {
+            Some(ids) => alarms.chain(ids.iter().copied().filter(|id| self.outbox.may_repeat(*id))).collect(),
+            None => alarms.chain(self.outbox.ids()).collect(),
+        }
+    }
+
     /// Moves the retries to the present that are further away than any backoff, and returns whether there were any.
     /// The times of receipts and of the expiry guard data, and those of other alarms are the application's.
     pub fn rewind_retries(&mut self, now_ms: u64) -> bool {
         let is_too_far = |at_ms: u64| is_ahead(at_ms, now_ms + duration_ms(ALARM_RETRY.max));
-        let mut has_changed = false;
+        let mut has_changed = self.outbox.release_distant(is_too_far);
 
-        for at_ms in self.letters.retries_ms().chain(self.suspects.attempts_ms()).filter(|at_ms| is_too_far(**at_ms)) {
+        for at_ms in self.suspects.attempts_ms().filter(|at_ms| is_too_far(**at_ms)) {
             *at_ms = now_ms;
             has_changed = true;
         }
@@ -165,7 +237,7 @@ impl Ledger {
     pub fn erase(&mut self, now_ms: u64) {
         self.state = Bytes::new();
         self.alarms = Arc::default();
-        self.letters = Letters::default();
+        self.outbox.clear();
         self.suspects = Suspects::default();
         self.changed_ms = now_ms;
     }
@@ -184,12 +256,14 @@ impl Ledger {
         retention.expire_after_ms.is_some() && !self.state.is_empty() && self.changed_ms == 0
     }
 
-    /// Returns the write that saves the entity, and from then on assumes that it has succeeded.
-    pub fn write(&mut self, key: &str, retention: Retention, now_ms: u64) -> Write {
+    /// Returns the writes that save the entity, and from then on assumes that they have succeeded.
+    pub fn writes(&mut self, key: &str, layout: Layout, retention: Retention, now_ms: u64) -> Writes {
         let delete_parts = self.receipts.expire(if now_ms < retention.receipts_from_ms { 0 } else { now_ms });
         let put_part = self.receipts.overflow().map(|(number, receipts)| (number, encode(&receipts)));
         self.has_causes &= self.receipts.until_ms().is_some();
         self.suspects.expire(now_ms);
+        self.outbox.release_due(now_ms);
+        self.alarm_errors.retain(|name, _| self.alarms.get(name).is_some_and(|alarm| alarm.due_ms > 0));
         if self.changed_ms == 0 {
             self.changed_ms = now_ms;
         }
@@ -199,24 +273,53 @@ impl Ledger {
         let kept_ms = self.wake_ms.filter(|kept_ms| *kept_ms > now_ms);
         self.wake_ms = needed_ms.map(|needed_ms| kept_ms.map_or(needed_ms, |kept_ms| kept_ms.min(needed_ms)));
 
+        let (meta, outbox) = self.take_meta(layout, retention);
+        let opening = (!outbox.staged.is_empty()).then(|| self.opening(key, now_ms));
+
         let is_needed = !self.state.is_empty() || self.wake_ms.is_some();
-        let record = is_needed.then(|| {
-            let parts = self.receipts.parts();
-            let meta = Meta {
-                version: self.version,
-                changed_ms: self.changed_ms,
-                expires: retention.expire_after_ms.is_some(),
-                alarms: Alarms::clone(&self.alarms),
-                letters: self.letters.clone(),
-                suspects: self.suspects.clone(),
-                receipts: self.receipts.latest().to_vec(),
-                parts: (parts.start, parts.end),
-            };
-            let is_guarded = self.has_causes || !self.letters.is_empty();
-            let meta = if is_guarded { [GUARD, &encode(&meta)].concat().into() } else { encode(&meta) };
-            Record { state: self.state.clone(), meta, wake_ms: self.wake_ms }
-        });
-        Write { key: key.to_owned(), sequence: 0, record, put_part, delete_parts }
+        let record = is_needed.then(|| Record { state: self.state.clone(), meta, wake_ms: self.wake_ms });
+        self.saved = record.clone().unwrap_or_default();
+        Writes { opening, outbox, last: Write { key: key.to_owned(), sequence: 0, record, put_part, delete_parts } }
+    }
+
+    fn take_meta(&mut self, layout: Layout, retention: Retention) -> (Bytes, Changes) {
+        let parts = self.receipts.parts();
+        let mut meta = Meta {
+            version: self.version,
+            changed_ms: self.changed_ms,
+            expires: retention.expire_after_ms.is_some(),
+            alarms: Alarms::clone(&self.alarms),
+            alarm_errors: self.alarm_errors.clone(),
+            suspects: self.suspects.clone(),
+            receipts: self.receipts.latest().to_vec(),
+            parts: (parts.start, parts.end),
+            forgotten_ms: self.receipts.forgotten_ms,
+            ..Meta::default()
+        };
+
+        let Layout::Inline { record_bytes } = layout else {
+            meta.outbox_end = self.outbox.end();
+            self.has_outbox_records = meta.outbox_end > 0;
+            return (meta.encode(self.has_causes), self.outbox.take_changes());
+        };
+
+        meta.inline_outbox = self.outbox.take_inline();
+        let mut encoded = meta.encode(self.has_causes);
+        if self.state.len() + encoded.len() > record_bytes {
+            meta.inline_outbox.drop_statuses();
+            encoded = meta.encode(self.has_causes);
+        }
+        (encoded, Changes::default())
+    }
+
+    fn opening(&self, key: &str, now_ms: u64) -> Write {
+        // Only a deletion gets this far with a record that cannot be decoded.
+        let mut meta = Meta::decode(&self.saved.meta).unwrap_or_default();
+        meta.outbox_end = meta.outbox_end.max(1);
+
+        let wake_ms = self.saved.wake_ms.into_iter().chain([now_ms + STAGED_KEPT_MS]).min();
+        let record = Record { state: self.saved.state.clone(), meta: meta.encode(true), wake_ms };
+        Write { key: key.to_owned(), sequence: 0, record: Some(record), put_part: None, delete_parts: 0..0 }
     }
 
     fn next_wake_ms(&self, retention: Retention, now_ms: u64) -> Option<u64> {
@@ -231,7 +334,7 @@ impl Ledger {
         } else {
             [alarm_ms.or(self.expiry_ms(retention)), receipts_ms]
         };
-        own_ms.into_iter().flatten().chain(self.letters.next_retry_ms()).min()
+        own_ms.into_iter().flatten().chain(self.outbox.next_wake_ms(now_ms)).min()
     }
 }
 
@@ -241,8 +344,8 @@ mod tests {
 
     #[test]
     fn only_retries_follow_a_clock_that_was_set_back() {
-        let mut ledger = Ledger::new(Record::default(), Meta::default(), Receipts::default());
-        let chosen = Alarm { at_ms: 9_000_000, failures: 0, id: 7 };
+        let mut ledger = Ledger::new(Record::default(), Meta::default(), Receipts::default(), Outbox::default());
+        let chosen = Alarm { at_ms: 9_000_000, failures: 0, id: 7, due_ms: 0 };
         ledger.set_alarm("chosen".to_owned(), chosen);
         ledger.set_alarm("failed".to_owned(), Alarm { failures: 1, ..chosen });
         for _ in 0..3 {
@@ -251,7 +354,7 @@ mod tests {
 
         assert_eq!([8_400_000, 1_000, 1_000].map(|now_ms| ledger.rewind_retries(now_ms)), [false, true, false]);
         assert_eq!(ledger.alarms["chosen"], chosen);
-        assert_eq!(ledger.alarms["failed"], Alarm { at_ms: 1_000, failures: 1, id: 7 });
+        assert_eq!(ledger.alarms["failed"], Alarm { at_ms: 1_000, failures: 1, id: 7, due_ms: 0 });
         assert_eq!(ledger.suspects.find(1).map(|suspect| suspect.not_before_ms(0, 1_000)), Some(301_000));
     }
 }

@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 
 use super::erased::{checked, restore};
 use super::fingerprint::{Fingerprint, Ignoring};
-use super::letters::Address;
+use super::message::Address;
 use super::{Entity, Handle, HasMessage, Scope, queries};
 use crate::call::{Style, Target};
 use crate::client::CALL_TIMEOUT;

@@ -4,11 +4,11 @@ use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::Arc;
 
 use futures::FutureExt;
-use phalanx_actors::{Actor, AnyRef, AskError, ChildSpec, Ctx, Handler, Reply};
+use phalanx_actors::{Actor, AnyRef, AskError, ChildSpec, Ctx, Handler, Reply, Trace};
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use super::books::Books;
+use super::commit::Committer;
 use super::turns::Loaded;
 use crate::dispatch::finish;
 use crate::gate::Call;
@@ -77,7 +77,7 @@ async fn take_turns(shard: Arc<Shard>, key: Arc<str>, mut loaded: Option<Box<Loa
     }
 
     let mut loaded = loaded?;
-    loaded.books.flush().await.ok().map(|()| loaded)
+    loaded.committer.flush().await.ok().map(|()| loaded)
 }
 
 /// Returns the entity, unless it must be loaded again.
@@ -93,31 +93,34 @@ async fn turn(shard: &Arc<Shard>, key: &Arc<str>, loaded: Option<Box<Loaded>>, c
     let mut loaded = match loaded {
         Some(loaded) => loaded,
         None => {
-            let books = Books::load(shard.clone(), key.clone(), matches!(call.work, Work::Erase), deadline).await;
-            Box::new(Loaded::new(books.map_err(|refusal| finish(shard, key, &call, Err(refusal))).ok()?))
+            let committer =
+                Committer::load(shard.clone(), key.clone(), matches!(call.work, Work::Erase), deadline).await;
+            Box::new(Loaded::new(committer.map_err(|refusal| finish(shard, key, &call, Err(refusal))).ok()?))
         }
     };
 
     let caller = envelope.map_or(&Caller::None, |envelope| &envelope.caller);
     let span = caller.handler_span(&shard.site.kind.name, key, call.work.name());
     let working = AssertUnwindSafe(loaded.work(&call.work).instrument(span)).catch_unwind();
-    let worked = match envelope.and_then(|envelope| envelope.trace) {
-        Some(trace) => Box::pin(trace.scope_async(working)).await,
-        None => working.await,
+    // The trace of the call that has started the runner must not spread to the others.
+    let trace = envelope.and_then(|envelope| envelope.trace);
+    let worked = match trace == Trace::current() {
+        true => working.await,
+        false => Trace::replace_async(trace, working).await,
     };
-    loaded.books.clear_suspect();
+    loaded.committer.clear_suspect();
 
     match worked {
-        Ok(outcome) => loaded.books.hold(call, outcome),
+        Ok(outcome) => loaded.committer.hold(call, outcome),
         Err(panic) => {
             // The calls before this one must not share its fate.
-            let _ = loaded.books.flush().await;
+            let _ = loaded.committer.flush().await;
             resume_unwind(panic)
         }
     }
 
-    if !loaded.books.can_wait() {
-        loaded.books.flush().await.ok()?;
+    if !loaded.committer.can_wait() {
+        loaded.committer.flush().await.ok()?;
     }
     Some(loaded)
 }

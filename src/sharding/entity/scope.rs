@@ -5,11 +5,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use phalanx_actors::Trace;
 use phalanx_transport::{AskError, Packed};
 use serde::de::DeserializeOwned;
 
 use super::fingerprint::{combine, hash_bytes};
-use super::letters::{Address, Cause, Letter};
+use super::message::{Address, Cause, Message, Stage, Status};
 use super::record::Alarms;
 use super::{BoxError, ShardStorage};
 use crate::client::{Actors, KEY_BYTES_MAX};
@@ -29,12 +30,14 @@ pub(crate) struct Scope {
     pub(super) effects: Mutex<Effects>,
 }
 
-/// Why a handler runs. It is the same each time that it runs for one call, letter or alarm.
+/// Why a handler runs. Only the attempt differs each time that it runs for one call, send or alarm.
+#[derive(Clone)]
 pub(super) struct Occasion {
     pub id: u64,
     pub cause: Option<Cause>,
     /// For how long the call may be repeated.
     pub window_ms: u64,
+    pub attempt: u32,
 }
 
 #[derive(Default)]
@@ -43,10 +46,12 @@ pub(super) struct Effects {
     pub alarms: Arc<Alarms>,
     /// Each with its topic. `None` stands for an event that could not be encoded.
     pub events: Vec<(String, Option<Bytes>)>,
-    pub letters: Vec<(Address, Letter)>,
+    pub messages: Vec<Message>,
+    /// The reason for which the handler has declined its message.
+    pub declined: Option<String>,
     pub is_deleted: bool,
-    /// Whether the handler has handled a letter, and so continues work that was accepted before.
-    pub are_of_letter: bool,
+    /// Whether the handler has handled a send, and so continues work that was accepted before.
+    pub continues_work: bool,
     /// Why none of this can be saved.
     pub error: Option<StateError>,
     /// How many calls the handler has made, by a hash of their receiver and type.
@@ -64,6 +69,10 @@ impl Scope {
         ShardStorage::of(&self.site)
     }
 
+    pub(super) fn entity_hash(&self) -> u64 {
+        combine(hash_bytes(&self.site.kind.name), hash_bytes(&*self.key))
+    }
+
     pub(super) fn unpack<M: DeserializeOwned>(&self, body: &[u8]) -> Result<M, Refusal> {
         self.site.link.transport.unpack(body).map_err(|error| match error {
             AskError::BadReply { reason, .. } => Refusal::Unreadable(reason),
@@ -71,13 +80,21 @@ impl Scope {
         })
     }
 
-    /// Adds a letter. If that fails, nothing of the handler is saved, even if it ignores the error.
+    /// Adds a message. If that fails, nothing of the handler is saved, even if it ignores the error.
     pub(super) fn send(&self, to: Address, message: Result<Packed, BoxError>) -> Result<(), CallError> {
         let error = match message {
             _ if to.1.len() > KEY_BYTES_MAX => CallError::KeyTooLong(to.1.len()),
             Err(error) => CallError::BadMessage { actor: to.to_string(), reason: error.to_string() },
-            Ok(message) => {
-                self.effects.lock().letters.push((to, Letter(self.storage().new_id(), message)));
+            Ok(content) => {
+                let storage = self.storage();
+                let status = Status {
+                    sent_ms: storage.now_ms(),
+                    history: Some(storage.history()),
+                    trace: Trace::current(),
+                    ..Status::default()
+                };
+                let message = Message { id: storage.new_id(), to, stage: Stage::Sending, content, status };
+                self.effects.lock().messages.push(message);
                 return Ok(());
             }
         };
@@ -91,8 +108,8 @@ impl Scope {
         let series = combine(hash_bytes(to), hash_bytes(message));
         let number = *self.effects.lock().calls.entry(series).and_modify(|count| *count += 1).or_default();
 
-        let Occasion { id, cause, window_ms } = &self.occasion;
-        let caller = combine(hash_bytes(&self.site.kind.name), hash_bytes(&*self.key));
+        let Occasion { id, cause, window_ms, .. } = &self.occasion;
+        let caller = self.entity_hash();
         let origin =
             Origin { digest, is_derived: true, cause: cause.clone(), window_ms: *window_ms, is_repeated: false };
         (format!("{caller:x}.{id:x}.{number}"), origin)

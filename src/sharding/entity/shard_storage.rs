@@ -16,9 +16,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::EntityKind;
 use super::alarms::Wakes;
-use super::errands::Errands;
 use super::fingerprint::{combine, hash_bytes};
 use super::outage::{Purpose, Stalls, Tracked};
+use super::outgoing::Outgoing;
 use super::queries::QUERIES_MAX;
 use super::receipts::{Receipt, Receipts};
 use super::record::{Meta, Retention};
@@ -50,7 +50,7 @@ pub(crate) struct ShardStorage {
     pub(super) retention: Retention,
     pub(super) started_ms: u64,
     pub(super) wakes: Wakes,
-    pub(super) errands: Mutex<Errands>,
+    pub(super) outgoing: Mutex<Outgoing>,
     pub(super) solitude: Arc<Semaphore>,
     pub(super) query_slots: Arc<Semaphore>,
     /// For each message that has been handled, whether its handler has ever awaited something.
@@ -88,7 +88,7 @@ impl ShardStorage {
             retention,
             started_ms: now_ms(&*host.clock),
             wakes: Wakes::default(),
-            errands: Mutex::default(),
+            outgoing: Mutex::default(),
             solitude: host.solitude.clone(),
             query_slots: Arc::new(Semaphore::new(QUERIES_MAX)),
             has_awaited: Mutex::default(),
@@ -119,7 +119,7 @@ impl ShardStorage {
         options.state_limit.unwrap_or(if options.storage.is_some() { self.record_limit() } else { STATE_BYTES_MAX })
     }
 
-    /// Returns the limit for those together with its letters.
+    /// Returns the limit for those together with an outbox inside the record, and for one message.
     pub(super) fn record_limit(&self) -> usize {
         self.binding.monitor.storage.state_bytes_max()
     }
@@ -128,7 +128,7 @@ impl ShardStorage {
         shard_of(key, self.claim.shards.into()) == self.claim.shard
     }
 
-    /// Returns an id for a letter, an alarm or a call. It is not random, so that simulations stay reproducible.
+    /// Returns an id for a message, an alarm or a call. It is not random, so that simulations stay reproducible.
     pub(super) fn new_id(&self) -> u64 {
         let Claim { name, shard, token, .. } = &self.claim;
         let sequence = self.sequence.fetch_add(1, Ordering::Relaxed);

@@ -245,9 +245,9 @@ async fn a_rejected_send_is_reported_holds_up_only_its_pair_and_leaves_nothing_b
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_is_saved_of_a_handler_whose_send_or_alarm_cannot_be() {
     let (world, node, _) = start().await;
-    let large = SendTo("to".into(), vec![Carry(["x".repeat(UNDELIVERED_BYTES_MAX)].into())]);
+    let large = SendTo("to".into(), vec![Carry(["x".repeat(2 << 20)].into())]);
     let cases = [
-        ([Push(1), large], "its undelivered messages would have"),
+        ([Push(1), large], "and the limit is 1572864; split it"),
         ([Push(1), send(&"k".repeat(129), 1)], "the key has 129 bytes"),
         ([Push(1), TellNonsense], "unknown variant `Nonsense`"),
         ([Delete, Again], "is set after `ctx.delete()`"),
@@ -449,7 +449,7 @@ impl Clock for Standstill {
 async fn many_senders_to_one_key_need_no_retry_and_a_full_entity_still_answers_sends() {
     let mut world = World::new().await;
     let outside = Arc::<Outside>::default();
-    let options = EntityOptions::default().shards(1).resource(outside.clone());
+    let options = EntityOptions::default().shards(1).outbox_limit(512 << 10).resource(outside.clone());
     let register = |registrations: &mut Registrations| registrations.entity::<Log>(options);
     let node = world.node_with("a", register, |config| config.clock = Arc::new(Standstill)).await;
 

@@ -1,5 +1,5 @@
 //! An entity's ledger between its load and its writes, and everything that waits for the next write: replies, events
-//! and letters. It runs none of the program's code.
+//! and messages. It runs none of the program's code.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -9,17 +9,18 @@ use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
-use super::letters::{UNDELIVERED_BYTES_MAX, lane_bytes};
-use super::record::{Ledger, Meta, state_bytes};
+use super::message::Address;
+use super::outbox::{Limits, Outbox};
+use super::record::{Layout, Ledger, Meta, Writes, state_bytes};
 use super::scope::Effects;
 use super::shard_storage::READ_TIMEOUT;
-use super::{ShardStorage, errands};
+use super::{ShardStorage, outgoing};
 use crate::dispatch::finish;
 use crate::error::StateError;
 use crate::gate::Call;
 use crate::report::Failure;
 use crate::shard::Shard;
-use crate::storage::StorageError;
+use crate::storage::{OutboxChanges, StorageError};
 use crate::ticket::Work;
 use crate::wire::{Outcome, Refusal};
 
@@ -28,7 +29,7 @@ const SHARED_TIME_MAX: Duration = Duration::from_millis(10);
 const SHARED_TURNS_MAX: usize = 1_024;
 const SHARED_BYTES_MAX: usize = 1 << 20;
 
-pub(super) struct Books {
+pub(super) struct Committer {
     pub shard: Arc<Shard>,
     pub key: Arc<str>,
     pub ledger: Ledger,
@@ -43,7 +44,7 @@ pub(super) struct Books {
     suspect: Option<(u64, Option<OwnedSemaphorePermit>)>,
 }
 
-impl Books {
+impl Committer {
     /// With `is_erasing`, a record that cannot be decoded is loaded too.
     pub async fn load(
         shard: Arc<Shard>,
@@ -67,10 +68,19 @@ impl Books {
         };
         let receipts = storage.load_receipts(&key, &mut meta).await.map_err(Refusal::of_read)?;
 
+        let records = match meta.outbox_end {
+            0 => Vec::new(),
+            _ => storage.load_outbox(&key).await.map_err(Refusal::of_read)?,
+        };
+        let outbox = match is_erasing {
+            true => Outbox::erasing(&records),
+            false => Outbox::restore(&mut meta, records).map_err(|error| Refusal::undecodable(&error))?,
+        };
+
         Ok(Self {
             shard,
             key,
-            ledger: Ledger::new(record, meta, receipts),
+            ledger: Ledger::new(record, meta, receipts, outbox),
             unsaved_since: None,
             failure: None,
             answers: Vec::new(),
@@ -82,6 +92,28 @@ impl Books {
 
     pub fn storage(&self) -> &ShardStorage {
         ShardStorage::of(&self.shard.site)
+    }
+
+    pub fn address(&self) -> Address {
+        Address(self.shard.site.kind.name.clone(), self.key.to_string())
+    }
+
+    pub fn outbox_limits(&mut self, continues_work: bool) -> Limits {
+        Limits {
+            is_inline: matches!(self.layout(), Layout::Inline { .. }),
+            receiver_bytes: self.storage().kind.options.outbox_limit,
+            record_bytes: self.storage().record_limit(),
+            continues_work,
+        }
+    }
+
+    /// Once an outbox may have outgrown its entity's record, it stays outside until it is empty.
+    fn layout(&mut self) -> Layout {
+        self.ledger.has_outbox_records |= self.storage().has_outbox_records();
+        match self.ledger.has_outbox_records {
+            true => Layout::Records,
+            false => Layout::Inline { record_bytes: self.storage().record_limit() },
+        }
     }
 
     pub fn report(&self, failure: Failure, what: impl Display) {
@@ -100,7 +132,7 @@ impl Books {
         if let Some(error) = effects.error {
             return Err(error);
         }
-        if state.is_some() || !effects.letters.is_empty() {
+        if state.is_some() || !effects.messages.is_empty() {
             self.check_size(state_bytes(state.as_ref().unwrap_or(&self.ledger.state), &effects.alarms), &effects)?;
         }
 
@@ -113,8 +145,8 @@ impl Books {
             ledger.version = version;
             ledger.changed_ms = now_ms;
         }
-        for (to, letter) in effects.letters {
-            self.change().letters.add(to, letter, now_ms);
+        for message in effects.messages {
+            self.change().outbox.add(message);
         }
 
         self.held_bytes += effects.events.iter().flat_map(|(_, event)| event).map(Bytes::len).sum::<usize>();
@@ -128,21 +160,8 @@ impl Books {
             return Err(StateError::OverLimit { bytes, limit });
         }
 
-        let new_bytes: usize = effects.letters.iter().map(|(to, letter)| lane_bytes(to) + letter.bytes()).sum();
-        let undelivered = self.ledger.letters.bytes() + new_bytes;
-        let mut room = self.storage().record_limit() - bytes;
-        // New work is refused first. Otherwise two full entities that answer each other would both wait for room.
-        if new_bytes > 0 && !effects.are_of_letter {
-            room = room.min(UNDELIVERED_BYTES_MAX);
-        }
-        if undelivered > room {
-            return Err(StateError::Full(format!(
-                "its undelivered messages would have {undelivered} bytes, and the limit is {room}; send less at a time, \
-                 or look for a stuck receiver with `phalanx why node/{}`",
-                self.shard.site.link.transport.node()
-            )));
-        }
-        Ok(())
+        let limits = self.outbox_limits(effects.continues_work);
+        Ok(self.ledger.outbox.check(&effects.messages, bytes, limits)?)
     }
 
     /// Saves that this work begins, in case the process does not survive it.
@@ -197,9 +216,9 @@ impl Books {
         }
 
         self.publish();
-        let mut may_have_errands = must_write;
+        let mut may_have_requests = must_write;
         for (call, outcome) in answers {
-            may_have_errands |= !matches!(call.work, Work::Message(_));
+            may_have_requests |= !matches!(call.work, Work::Message(_));
             // The schedule has taken out a wake, perhaps the current one.
             if let (Work::Wake { .. }, Ok(_), Some(wake_ms)) = (&call.work, &outcome, self.ledger.wake_ms) {
                 self.storage().wakes.add(&self.key, wake_ms);
@@ -207,9 +226,9 @@ impl Books {
             finish(&self.shard, &self.key, &call, outcome);
         }
 
-        if may_have_errands {
+        if may_have_requests {
             let now_ms = self.storage().now_ms();
-            errands::start(&self.shard, &self.key, &mut self.ledger, now_ms);
+            outgoing::start(&self.shard, &self.key, &mut self.ledger, now_ms);
         }
         Ok(())
     }
@@ -225,12 +244,13 @@ impl Books {
     }
 
     async fn write(&mut self) -> Result<(), Refusal> {
+        let layout = self.layout();
         let Self { shard, key, ledger, .. } = self;
         let storage = ShardStorage::of(&shard.site);
         let wake_before = ledger.wake_ms;
-        let write = ledger.write(key, storage.retention, storage.now_ms());
+        let writes = ledger.writes(key, layout, storage.retention, storage.now_ms());
 
-        let saved = storage.save_with_outbox(write, &Default::default()).await;
+        let saved = save(storage, writes).await;
         // Also after a failure, since the write may have been applied.
         if let Some(wake_ms) = ledger.wake_ms.filter(|wake_ms| Some(*wake_ms) != wake_before) {
             storage.wakes.add(key, wake_ms);
@@ -249,7 +269,23 @@ impl Books {
     }
 }
 
-impl Drop for Books {
+async fn save(storage: &ShardStorage, writes: Writes) -> Result<(), StorageError> {
+    let Writes { opening, outbox, last } = writes;
+    if let Some(opening) = opening {
+        if let Some(wake_ms) = opening.record.as_ref().and_then(|record| record.wake_ms) {
+            storage.wakes.add(&last.key, wake_ms);
+        }
+
+        let sequence = storage.save_with_outbox(opening, &OutboxChanges::default()).await?;
+        for changes in outbox.staged {
+            storage.stage_outbox(&last.key, sequence, &changes).await?;
+        }
+    }
+
+    storage.save_with_outbox(last, &outbox.with_write).await.map(drop)
+}
+
+impl Drop for Committer {
     /// A write that has failed or was interrupted may still be applied, so its events count as lost.
     fn drop(&mut self) {
         for (topic, _) in &self.events {

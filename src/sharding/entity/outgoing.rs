@@ -1,0 +1,229 @@
+//! The requests that a shard makes for its entities while they go on with their calls: it delivers their messages, and
+//! audits their receipts. A request makes one attempt and may be lost, because the entity's saved wake repeats it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::{StreamExt, stream};
+use phalanx_actors::{Exit, Trace};
+use phalanx_transport::Packed;
+
+use super::message::{Acknowledgment, Address, Batch, Cause, QueueId, Stage, shortened};
+use super::outbox::{Blame, Delivery, Rejection};
+use super::record::Ledger;
+use super::{ShardStorage, queries};
+use crate::call::{Style, Target};
+use crate::error::CallError;
+use crate::report::Failure;
+use crate::shard::{Shard, Site};
+use crate::table::Mode;
+use crate::ticket::{Ticket, Work};
+
+/// How many bytes the requests of a shard may have, and what each is charged besides its messages.
+const BYTES_MAX: usize = 4 << 20;
+const OVERHEAD_BYTES: usize = 4 << 10;
+/// How many of them may go to one receiver, so that a stuck one leaves room for the others. Audits count as one receiver.
+const PER_RECEIVER_MAX: usize = 64;
+/// Further requests without room wait for their next attempt.
+const WAITING_MAX: usize = 10_000;
+/// It exceeds the default timeout of a handler, so that the sender learns of that.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(35);
+/// An unreachable receiver is reported after this many failures, which take longer than a failover.
+const FAILURES_TOLERATED: u32 = 3;
+const AUDITED_AT_ONCE: usize = 16;
+
+/// The requests of one shard that are under way.
+#[derive(Default)]
+pub(super) struct Outgoing {
+    /// The keys that have one, by its receiver.
+    running: BTreeMap<Option<QueueId>, BTreeSet<Arc<str>>>,
+    bytes: usize,
+    /// The keys whose requests had no room. One is woken whenever there is some again.
+    waiting: BTreeSet<(Limit, Arc<str>)>,
+}
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Limit {
+    Bytes,
+    Receiver(Option<QueueId>),
+}
+
+impl Outgoing {
+    /// Removes the key that follows `previous` among those that wait for this limit, so that all get their turn.
+    fn take_waiting(&mut self, limit: Limit, previous: &Arc<str>) -> Option<Arc<str>> {
+        let first_from = |key| self.waiting.range((limit.clone(), key)..).next().filter(|(found, _)| *found == limit);
+        let next = first_from(previous.clone()).or_else(|| first_from(Arc::default()))?.clone();
+        self.waiting.take(&next).map(|(_, key)| key)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.running.is_empty()
+    }
+}
+
+/// A request's entry in [`Outgoing`], which is removed on drop.
+pub(crate) struct Permit {
+    site: Arc<Site>,
+    to: Option<QueueId>,
+    key: Arc<str>,
+    bytes: usize,
+}
+
+/// The result of a request.
+pub(crate) enum Completion {
+    Delivered(Delivery),
+    /// The ids of receipts, each with whether it may still be needed.
+    Audited(Vec<(String, bool)>),
+}
+
+impl Permit {
+    fn reserve(shard: &Shard, key: &Arc<str>, to: Option<QueueId>, bytes: usize) -> Result<Self, Limit> {
+        let mut outgoing = ShardStorage::of(&shard.site).outgoing.lock();
+        let reached = match outgoing.running.get(&to) {
+            Some(keys) if keys.contains(key) => return Err(Limit::Receiver(to)),
+            Some(keys) if keys.len() >= PER_RECEIVER_MAX => Some(Limit::Receiver(to.clone())),
+            _ => (outgoing.bytes >= BYTES_MAX).then_some(Limit::Bytes),
+        };
+        if let Some(limit) = reached {
+            if outgoing.waiting.len() < WAITING_MAX {
+                outgoing.waiting.insert((limit.clone(), key.clone()));
+            }
+            return Err(limit);
+        }
+
+        outgoing.waiting.remove(&(Limit::Receiver(to.clone()), key.clone()));
+        outgoing.running.entry(to.clone()).or_default().insert(key.clone());
+        let bytes = bytes + OVERHEAD_BYTES;
+        outgoing.bytes += bytes;
+        Ok(Self { site: shard.site.clone(), to, key: key.clone(), bytes })
+    }
+
+    fn report(self, shard: &Arc<Shard>, completion: Completion) {
+        let key = self.key.clone();
+        let ticket = Ticket::new(None, Some(Box::new(drop)));
+        // The entry lasts until the entity has the completion, or it would start the same request again.
+        let _ = shard.submit(&key, false, (ticket, Work::Returned(Box::new((completion, self)))));
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        let storage = ShardStorage::of(&self.site);
+        let mut outgoing = storage.outgoing.lock();
+        outgoing.bytes -= self.bytes;
+        if outgoing.running.get_mut(&self.to).is_some_and(|keys| keys.remove(&self.key) && keys.is_empty()) {
+            outgoing.running.remove(&self.to);
+        }
+
+        for limit in [Limit::Receiver(self.to.take()), Limit::Bytes] {
+            if let Some(key) = outgoing.take_waiting(limit, &self.key) {
+                storage.wakes.add(&key, 0);
+            }
+        }
+    }
+}
+
+/// Starts the requests of an entity. All messages in its outbox must be saved.
+pub(super) fn start(shard: &Arc<Shard>, key: &Arc<str>, ledger: &mut Ledger, now_ms: u64) {
+    let storage = ShardStorage::of(&shard.site);
+    let outbox = &mut ledger.outbox;
+    outbox.release_due(now_ms);
+    if let Some(retry_ms) = outbox.next_retry_ms().filter(|retry_ms| Some(*retry_ms) < ledger.wake_ms) {
+        storage.wakes.add(key, retry_ms);
+    }
+
+    let mut position = 0;
+    while let Some((queue, next)) = outbox.next_ready(position) {
+        position = next;
+        let permit = match Permit::reserve(shard, key, Some(queue.clone()), outbox.next_batch_bytes(&queue)) {
+            Ok(permit) => permit,
+            Err(Limit::Receiver(_)) => continue,
+            Err(Limit::Bytes) => break,
+        };
+
+        let sender = Address(shard.site.kind.name.clone(), key.to_string());
+        let batch = outbox.begin_delivery(&queue, sender, storage.history());
+        let trace = batch.statuses[0].trace;
+        shard.spawn_linked(Trace::replace_async(trace, deliver(shard.clone(), permit, queue, batch)));
+    }
+
+    if ledger.receipts.needs_audit(now_ms)
+        && let Ok(permit) = Permit::reserve(shard, key, None, 0)
+    {
+        shard.spawn_linked(audit(shard.clone(), permit, ledger.receipts.to_audit(now_ms)));
+    }
+}
+
+async fn deliver(shard: Arc<Shard>, permit: Permit, queue: QueueId, batch: Batch) {
+    let site = &shard.site;
+    let (name, key) = match queue.stage {
+        Stage::Sending | Stage::Withdrawing => (&queue.to.0, queue.to.1.clone()),
+        Stage::Declined => (&site.kind.name, permit.key.to_string()),
+    };
+
+    // Not as a nested call, which a shard that is moving would go on accepting.
+    let target = Target::new(site.actors.unnested(), Mode::Sharded, name, key);
+    let replied = target.call(Packed::named(queue.stage.call(), &batch), Style::Once, DELIVERY_TIMEOUT).await;
+    let (count, rejection) = match replied.and_then(|replied| replied.decode::<Acknowledgment>()) {
+        Ok(reply) => (reply.count, rejection_in(reply)),
+        Err(error) => (0, Some(rejection_by(&error, &batch))),
+    };
+
+    let rejected = batch.messages.get(count).zip(rejection);
+    match &rejected {
+        Some((_, Rejection::Declined(_))) => site.counters.count_decline(),
+        Some(((_, message), Rejection::Failed { error: Some(error), .. })) => {
+            let verb = match queue.stage {
+                Stage::Sending => "deliver",
+                Stage::Withdrawing => "discard",
+                Stage::Declined => "take back its declined",
+            };
+            let what = format!("cannot {verb} {} to {}, and keeps trying: {error}", message.name(), queue.to);
+            site.counters.count_delivery_failure();
+            site.counters.note_failure(&site.shard.kind, &permit.key, Failure::Delivery, what);
+        }
+        _ => {}
+    }
+
+    let accepted = batch.messages.iter().take(count).map(|(id, _)| *id).collect();
+    let rejected = rejected.map(|((id, _), rejection)| (*id, rejection));
+    permit.report(&shard, Completion::Delivered(Delivery { queue, accepted, rejected }));
+}
+
+fn rejection_in(Acknowledgment { count, problem, has_run, declined }: Acknowledgment) -> Option<Rejection> {
+    let blame = if has_run { Blame::Handler } else { Blame::Nobody };
+    let has_failed = problem.is_some() || count == 0;
+    declined.map(Rejection::Declined).or(has_failed.then_some(Rejection::Failed { error: problem, blame }))
+}
+
+fn rejection_by(error: &CallError, batch: &Batch) -> Rejection {
+    let has_handler_failed = matches!(error, CallError::Exited { exit: Exit::Panic { .. }, .. });
+    let blame = match batch.messages.len() {
+        1 if has_handler_failed => Blame::Handler,
+        2.. if error.may_have_been_handled() => Blame::Unknown,
+        _ => Blame::Nobody,
+    };
+
+    let is_stuck = blame == Blame::Handler || batch.statuses[0].failures >= FAILURES_TOLERATED;
+    Rejection::Failed { error: is_stuck.then(|| shortened(error)), blame }
+}
+
+/// Asks the entities that have caused these receipts whether they may repeat their requests.
+async fn audit(shard: Arc<Shard>, permit: Permit, receipts: Vec<(String, Cause)>) {
+    let mut holders: BTreeMap<Address, BTreeSet<u64>> = BTreeMap::new();
+    for (_, Cause(holder, id)) in &receipts {
+        holders.entry(holder.clone()).or_default().insert(*id);
+    }
+
+    let actors = &shard.site.actors;
+    let answers = stream::iter(holders).map(|(holder, ids)| async move {
+        let pending = queries::pending(actors, &holder, ids).await.ok();
+        (holder, pending)
+    });
+    let pending: BTreeMap<_, _> = answers.buffered(AUDITED_AT_ONCE).collect().await;
+
+    let is_needed = |Cause(holder, id): &Cause| pending[holder].as_ref().is_none_or(|ids| ids.contains(id));
+    let verdicts = receipts.into_iter().map(|(id, cause)| (id, is_needed(&cause))).collect();
+    permit.report(&shard, Completion::Audited(verdicts));
+}
