@@ -5,6 +5,9 @@ use std::error::Error;
 use phalanx_sharding::StorageError;
 use tokio_postgres::error::{Severity, SqlState};
 
+pub(crate) const INCOMPLETE: &str = "its tables are incomplete; finish restoring them, or see \"Failovers and restores\" \
+    in docs/embed/postgres.md";
+
 /// Why [`Postgres::connect`](crate::Postgres::connect) has failed. It never contains the password.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -34,22 +37,60 @@ pub enum PostgresError {
 /// Returns the message of an error with those of its causes. It omits a server's details, which can quote a row.
 pub(crate) fn describe(error: &tokio_postgres::Error) -> String {
     if let Some(error) = error.as_db_error() {
-        return error.message().to_owned();
+        let message = error.message();
+        // PgBouncer gives all its errors this code, and does not name itself.
+        if *error.code() == SqlState::PROTOCOL_VIOLATION {
+            return format!("{message} (behind a pooler such as PgBouncer, see \"Poolers\" in docs/embed/postgres.md)");
+        }
+        return message.to_owned();
     }
 
     let chain = std::iter::successors(Some(error as &dyn Error), |error| (*error).source());
     chain.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
+/// Returns the messages of all hosts, because the last one is often only a standby's.
+pub(crate) fn describe_all(errors: &[tokio_postgres::Error]) -> String {
+    let mut reasons: Vec<String> = errors.iter().map(describe).collect();
+    reasons.dedup();
+    reasons.join("; ")
+}
+
+/// Classifies a failure to connect. It is temporary unless all hosts agree.
+pub(crate) fn classify_all(errors: &[tokio_postgres::Error]) -> StorageError {
+    match errors {
+        [first, others @ ..] if others.iter().all(|other| classify(other) == classify(first)) => classify(first),
+        _ => StorageError::Unavailable(describe_all(errors)),
+    }
+}
+
+/// Adds the server to the reason of an error.
+pub(crate) fn locate(mut error: StorageError, hosts: &str) -> StorageError {
+    if let StorageError::Unavailable(reason)
+    | StorageError::Full(reason)
+    | StorageError::Failed(reason)
+    | StorageError::Rewound(reason) = &mut error
+    {
+        *reason = format!("PostgreSQL at {hosts}: {reason}");
+    }
+    error
+}
+
 /// Classifies an error. Only an `ERROR` from the server proves that a statement was rolled back.
 pub(crate) fn classify(error: &tokio_postgres::Error) -> StorageError {
-    let reason = format!("PostgreSQL: {}", describe(error));
+    let reason = describe(error);
     let Some(error) = error.as_db_error() else { return StorageError::Unavailable(reason) };
+
+    // The database, a table or its primary key was dropped, which is how a restore begins.
+    let dropped = [SqlState::INVALID_CATALOG_NAME, SqlState::UNDEFINED_TABLE, SqlState::INVALID_COLUMN_REFERENCE];
+    if dropped.contains(error.code()) {
+        return StorageError::Rewound(format!("{reason}, so {INCOMPLETE}"));
+    }
 
     let is_rolled_back = error.parsed_severity() == Some(Severity::Error);
     match error.code().code().get(..2) {
-        // The role or the database was rejected, so no statement has run.
-        Some("28" | "3D") => StorageError::Failed(reason),
+        // The role was rejected, so no statement has run.
+        Some("28") => StorageError::Failed(reason),
         _ if !is_rolled_back => StorageError::Unavailable(reason),
         _ if *error.code() == SqlState::DISK_FULL => StorageError::Full(reason),
         // The connection, a read-only server, a conflict, resources, a lock, a timeout or a shutdown, and I/O.

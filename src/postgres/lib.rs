@@ -5,10 +5,11 @@
 //!
 //!  storage ── request ──▶ a task ──▶ pool ──▶ connection ── one statement ──▶ phalanx_shards    the fencing tokens
 //!                                                                             phalanx_entities  the records
-//!                                                                             phalanx_parts
+//!                                                                             phalanx_parts     receipts, outboxes
 //! ```
 //! An entity's thread can block or end at any time, so it never holds a connection. Each request is one statement that
-//! commits by itself, so a frozen node holds no lock. `statements` explains the fencing, and `schema` has the tables.
+//! commits in the same round trip. `statements` explains the fencing, `history` how a failover or a restore is detected,
+//! and `schema` has the tables.
 //!
 //! This crate must never retry a request, which its caller does, or put the URL in an error.
 #![forbid(unsafe_code)]
@@ -16,7 +17,9 @@
 
 mod connection;
 mod error;
+mod history;
 mod pool;
+mod request;
 mod schema;
 mod settings;
 mod statements;

@@ -1,8 +1,13 @@
 //! The tables, and the version of their format.
 
-use tokio_postgres::{Client, Error};
+use phalanx_sharding::StorageError;
+use tokio_postgres::Error;
+use tokio_postgres::error::SqlState;
+use tokio_postgres::types::Type;
 
-use crate::error::{PostgresError, describe};
+use crate::connection::Connection;
+use crate::error::{INCOMPLETE, PostgresError, describe};
+use crate::statements::Statement;
 
 const VERSION: i32 = 1;
 
@@ -47,29 +52,46 @@ const CREATE: &str = "
         PRIMARY KEY (name, key, part)
     );";
 
-/// Creates the tables unless they exist, and checks their format.
-pub(crate) async fn set_up(client: &Client) -> Result<(), PostgresError> {
-    let failed = |error: Error| PostgresError::Schema(describe(&error));
+/// Creates the tables and their sentinels unless they exist, and checks their format.
+pub(crate) async fn set_up(connection: &mut Connection, hosts: &str) -> Result<(), PostgresError> {
+    let refused = |reason: &str| PostgresError::Schema(format!("{hosts}: {reason}"));
+    let failed = |error: Error| {
+        let lacks_primary_key = error.code() == Some(&SqlState::INVALID_COLUMN_REFERENCE);
+        if lacks_primary_key { refused(INCOMPLETE) } else { refused(&describe(&error)) }
+    };
 
     // The statements are one transaction. If several nodes run it, the others wait for the first one and then fail.
-    if !exists(client).await.map_err(failed)?
-        && let Err(error) = client.batch_execute(CREATE).await
-        && !exists(client).await.map_err(failed)?
+    if !exists(connection).await.map_err(failed)?
+        && let Err(error) = connection.execute_script(CREATE).await
+        && !exists(connection).await.map_err(failed)?
     {
         let reason = describe(&error);
-        return Err(PostgresError::Schema(format!("{reason}; the first connection needs a role that may create them")));
+        return Err(refused(&format!("{reason}; the first connection needs a role that may create them")));
     }
-    check(version(client).await.map_err(failed)?)
+
+    let version = version(connection).await.map_err(failed)?.ok_or_else(|| refused(INCOMPLETE))?;
+    if version > VERSION {
+        return Err(PostgresError::NewerSchema(version));
+    }
+
+    let is_starting = true;
+    connection.query(Statement::AddSentinels, &[(&is_starting, Type::BOOL)]).await.map_err(failed)?;
+    Ok(())
 }
 
-async fn exists(client: &Client) -> Result<bool, Error> {
-    client.query_one("SELECT to_regclass('phalanx_format') IS NOT NULL", &[]).await?.try_get(0)
+async fn exists(connection: &mut Connection) -> Result<bool, Error> {
+    connection.query(Statement::HasTables, &[]).await?[0].try_get(0)
 }
 
-pub(crate) async fn version(client: &Client) -> Result<i32, Error> {
-    client.query_one("SELECT version FROM phalanx_format", &[]).await?.try_get(0)
+pub(crate) async fn version(connection: &mut Connection) -> Result<Option<i32>, Error> {
+    connection.query(Statement::Version, &[]).await?[0].try_get(0)
 }
 
-pub(crate) fn check(version: i32) -> Result<(), PostgresError> {
-    if version > VERSION { Err(PostgresError::NewerSchema(version)) } else { Ok(()) }
+/// Checks the format of tables that were set up earlier.
+pub(crate) fn check(version: Option<i32>) -> Result<(), StorageError> {
+    match version {
+        Some(..=VERSION) => Ok(()),
+        Some(newer) => Err(StorageError::Failed(PostgresError::NewerSchema(newer).to_string())),
+        None => Err(StorageError::Rewound(INCOMPLETE.into())),
+    }
 }

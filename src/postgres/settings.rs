@@ -5,6 +5,7 @@
 use std::net::IpAddr;
 use std::num::NonZeroU16;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use percent_encoding::percent_decode_str;
@@ -12,17 +13,23 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, RootCertStore};
 use tokio_postgres::Config;
-use tokio_postgres::config::{Host, SslMode, TargetSessionAttrs};
+use tokio_postgres::config::{Host, LoadBalanceHosts, SslMode, TargetSessionAttrs};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 use crate::error::{PostgresError, describe};
 
+const PORT_DEFAULT: u16 = 5432;
 const POOL_SIZE_DEFAULT: usize = 16;
 /// How long one address may take to accept a connection, before the next one is tried.
 const CONNECT_TIMEOUT_DEFAULT: Duration = Duration::from_secs(3);
 
 pub(crate) struct Settings {
-    pub config: Config,
+    /// One for each host.
+    configs: Vec<Config>,
+    connections_opened: AtomicUsize,
+    /// The hosts of the URL, for messages.
+    pub hosts: String,
+    pub connect_timeout: Duration,
     pub tls: MakeRustlsConnect,
     pub pool_size: usize,
 }
@@ -36,6 +43,7 @@ impl Settings {
         let mut ssl_mode = None;
         let mut root_file = None;
         let mut pool_size = POOL_SIZE_DEFAULT;
+        let mut host_parameters = Vec::new();
         let mut others = Vec::new();
         for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
             let (name, value) = parameter.split_once('=').ok_or_else(|| invalid("a parameter has no value"))?;
@@ -44,41 +52,93 @@ impl Settings {
                 "sslmode" => ssl_mode = Some(parse_ssl_mode(&value)?),
                 "sslrootcert" => root_file = Some(value.into_owned()),
                 "pool_size" => pool_size = parse_pool_size(&value)?,
+                "host" | "hostaddr" | "port" => host_parameters.push(parameter),
                 _ => others.push(parameter),
             }
         }
 
-        let mut config: Config = format!("{address}?{}", others.join("&")).parse().map_err(|error| {
-            // The driver names an unknown parameter, which could be the rest of a password that contains `&`.
-            if query.contains("password=") { invalid("check its parameters") } else { invalid(&describe(&error)) }
-        })?;
-        if config.get_hosts().is_empty() && config.get_hostaddrs().is_empty() {
-            return Err(invalid("it has no host"));
-        }
+        let parse = |address: &str, parameters: &[&str]| {
+            format!("{address}?{}", parameters.join("&")).parse::<Config>().map_err(|error| {
+                // The driver names an unknown parameter, which could be the rest of a password that contains `&`.
+                if query.contains("password=") { invalid("check its parameters") } else { invalid(&describe(&error)) }
+            })
+        };
+        let servers = parse(address, &host_parameters)?;
+        let mut config = parse(&without_hosts(address), &others)?;
 
-        let needs_tls = root_file.is_some() || !is_local(&config);
+        let needs_tls = root_file.is_some() || !is_local(&servers);
         let ssl_mode = ssl_mode.unwrap_or(if needs_tls { SslMode::Require } else { SslMode::Disable });
-        config.ssl_mode(ssl_mode).target_session_attrs(TargetSessionAttrs::ReadWrite);
-        if config.get_connect_timeout().is_none() {
-            config.connect_timeout(CONNECT_TIMEOUT_DEFAULT);
-        }
+        let connect_timeout = config.get_connect_timeout().copied().unwrap_or(CONNECT_TIMEOUT_DEFAULT);
+        config.ssl_mode(ssl_mode).target_session_attrs(TargetSessionAttrs::ReadWrite).connect_timeout(connect_timeout);
         if config.get_application_name().is_none() {
             config.application_name("phalanx");
         }
 
-        let roots = if ssl_mode == SslMode::Disable { RootCertStore::empty() } else { roots(root_file.as_deref())? };
-        Ok(Self { config, tls: connector(roots), pool_size })
+        let configs = for_each_host(&config, &servers)?;
+        let hosts = configs.iter().map(host_name).collect::<Vec<_>>().join(", ");
+        let roots = match ssl_mode {
+            SslMode::Disable => RootCertStore::empty(),
+            _ => roots(root_file.as_deref(), &hosts)?,
+        };
+        let tls = connector(roots);
+        Ok(Self { configs, connections_opened: AtomicUsize::new(0), hosts, connect_timeout, tls, pool_size })
     }
 
-    /// Returns the hosts of the URL, for messages.
-    pub fn hosts(&self) -> String {
-        let names = self.config.get_hosts().iter().map(|host| match host {
-            Host::Tcp(name) => name.clone(),
-            Host::Unix(path) => path.display().to_string(),
-        });
-        let addresses = self.config.get_hostaddrs().iter().map(IpAddr::to_string);
-        names.chain(addresses).collect::<Vec<_>>().join(", ")
+    /// Returns the configuration of each host, in the order in which the next connection tries them.
+    pub fn configs(&self) -> Vec<Config> {
+        let mut configs = self.configs.clone();
+        if configs[0].get_load_balance_hosts() == LoadBalanceHosts::Random {
+            configs.rotate_left(self.connections_opened.fetch_add(1, Ordering::Relaxed) % self.configs.len());
+        }
+        configs
     }
+}
+
+/// Removes the hosts from a URL without parameters, because the driver can only add hosts to a configuration.
+fn without_hosts(address: &str) -> String {
+    let rest = address.split_once("://").map_or(address, |(_, rest)| rest);
+    let (authority, database) = rest.split_once('/').unwrap_or((rest, ""));
+    let credentials = authority.trim_end_matches(|character: char| character != '@');
+    format!("postgres://{credentials}/{database}")
+}
+
+/// Returns a copy of `common` for each host of `servers`.
+fn for_each_host(common: &Config, servers: &Config) -> Result<Vec<Config>, PostgresError> {
+    let hosts = servers.get_hosts();
+    let addresses = servers.get_hostaddrs();
+    let ports = servers.get_ports();
+    let count = hosts.len().max(addresses.len());
+    if count == 0 {
+        return Err(invalid("it has no host"));
+    }
+    if ![0, count].contains(&hosts.len().min(addresses.len())) || ![0, 1, count].contains(&ports.len()) {
+        return Err(invalid("its numbers of hosts, addresses and ports differ"));
+    }
+
+    let mut configs = vec![common.clone(); count];
+    for (index, config) in configs.iter_mut().enumerate() {
+        match hosts.get(index) {
+            Some(Host::Tcp(name)) => _ = config.host(name),
+            Some(Host::Unix(path)) => _ = config.host_path(path),
+            None => {}
+        }
+        if let Some(address) = addresses.get(index) {
+            config.hostaddr(*address);
+        }
+        config.port(ports.get(index).or(ports.first()).copied().unwrap_or(PORT_DEFAULT));
+    }
+    Ok(configs)
+}
+
+fn host_name(config: &Config) -> String {
+    let host = match config.get_hosts().first() {
+        Some(Host::Unix(path)) => return path.display().to_string(),
+        Some(Host::Tcp(name)) => name.clone(),
+        None => config.get_hostaddrs()[0].to_string(),
+    };
+
+    let port = config.get_ports()[0];
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
 fn invalid(reason: &str) -> PostgresError {
@@ -121,12 +181,12 @@ fn is_local(config: &Config) -> bool {
 }
 
 /// Returns the authorities in a PEM file, or else those of the system.
-fn roots(file: Option<&str>) -> Result<RootCertStore, PostgresError> {
+fn roots(file: Option<&str>, hosts: &str) -> Result<RootCertStore, PostgresError> {
     let file = file.filter(|file| *file != "system");
     let certificates = match file {
         Some(file) => CertificateDer::pem_file_iter(file)
             .and_then(Iterator::collect::<Result<Vec<_>, _>>)
-            .map_err(|error| PostgresError::Certificates(format!("{file}: {error}")))?,
+            .map_err(|error| PostgresError::Certificates(format!("{hosts}: {file}: {error}")))?,
         None => rustls_native_certs::load_native_certs().certs,
     };
 
@@ -134,7 +194,7 @@ fn roots(file: Option<&str>) -> Result<RootCertStore, PostgresError> {
     roots.add_parsable_certificates(certificates);
     if roots.is_empty() {
         let source = file.unwrap_or("the system");
-        return Err(PostgresError::Certificates(format!("{source} has none; set sslrootcert to a PEM file")));
+        return Err(PostgresError::Certificates(format!("{hosts}: {source} has none; set sslrootcert to a PEM file")));
     }
     Ok(roots)
 }

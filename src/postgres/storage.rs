@@ -4,14 +4,17 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::FutureExt;
 use futures::future::BoxFuture;
-use phalanx_sharding::{Claim, Record, Storage, StorageError, Wake, Write};
+use phalanx_sharding::{Claim, History, OutboxChanges, OutboxStorage, Record, Storage, StorageError, Wake, Write};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use crate::connection::Session;
-use crate::error::{PostgresError, describe};
+use crate::connection::Connection;
+use crate::error::{PostgresError, describe_all};
+use crate::history::Fingerprint;
 use crate::pool::{ANSWER_TIMEOUT, Pool};
+use crate::request::Request;
 use crate::schema;
 use crate::settings::Settings;
 
@@ -33,11 +36,10 @@ const STATE_BYTES_MAX: usize = 2 << 20;
 ///
 /// In the repository, `docs/embed/postgres.md` describes the URL, TLS and the tables.
 #[derive(Clone)]
-pub struct Postgres(Arc<Shared>);
-
-struct Shared {
-    hosts: String,
-    pool: Pool,
+pub struct Postgres {
+    pool: Arc<Pool>,
+    /// The history outside of which requests fail, if `current_history` has returned this handle.
+    history: Option<Fingerprint>,
 }
 
 impl Postgres {
@@ -49,15 +51,25 @@ impl Postgres {
         let loaded = spawn_blocking(move || Settings::load(&url)).await;
         let settings = loaded.map_err(|error| PostgresError::Certificates(error.to_string()))??;
 
-        let hosts = settings.hosts();
-        let unreachable = |reason: String| PostgresError::Connect { hosts: hosts.clone(), reason };
+        let unreachable = |reason: String| PostgresError::Connect { hosts: settings.hosts.clone(), reason };
         let set_up = async {
-            let session = Session::open(&settings).await.map_err(|error| unreachable(describe(&error)))?;
-            schema::set_up(&session.client).await
+            let opened = Connection::open(&settings).await;
+            let mut connection = opened.map_err(|errors| unreachable(describe_all(&errors)))?;
+            schema::set_up(&mut connection, &settings.hosts).await
         };
         timeout(ANSWER_TIMEOUT, set_up).await.map_err(|_| unreachable("it does not answer".into()))??;
 
-        Ok(Self(Arc::new(Shared { hosts, pool: Pool::new(Arc::new(settings)) })))
+        Ok(Self { pool: Arc::new(Pool::new(settings)), history: None })
+    }
+
+    fn run<T, F>(&self, claim: &Claim, request: F) -> BoxFuture<'_, Result<T, StorageError>>
+    where
+        T: Send + 'static,
+        F: FnOnce(Request<'_>) -> BoxFuture<'_, Result<T, StorageError>> + Send + 'static,
+    {
+        let claim = claim.clone();
+        let history = self.history.clone();
+        Box::pin(self.pool.run(move |connection| request(Request { connection, claim, history })))
     }
 }
 
@@ -71,14 +83,12 @@ impl Storage for Postgres {
     }
 
     fn claim<'a>(&'a self, claim: &'a Claim) -> BoxFuture<'a, Result<(), StorageError>> {
-        let claim = claim.clone();
-        Box::pin(self.0.pool.run(move |connection| Box::pin(async move { connection.claim(&claim).await })))
+        self.run(claim, |request| Box::pin(request.claim()))
     }
 
     fn load<'a>(&'a self, claim: &'a Claim, key: &'a str) -> BoxFuture<'a, Result<Option<Record>, StorageError>> {
-        let claim = claim.clone();
         let key = key.to_owned();
-        Box::pin(self.0.pool.run(move |connection| Box::pin(async move { connection.load(&claim, &key).await })))
+        self.run(claim, move |request| Box::pin(request.load(key)))
     }
 
     fn load_part<'a>(
@@ -87,17 +97,13 @@ impl Storage for Postgres {
         key: &'a str,
         part: u64,
     ) -> BoxFuture<'a, Result<Option<Bytes>, StorageError>> {
-        let claim = claim.clone();
         let key = key.to_owned();
-        Box::pin(
-            self.0.pool.run(move |connection| Box::pin(async move { connection.load_part(&claim, &key, part).await })),
-        )
+        self.run(claim, move |request| Box::pin(request.load_part(key, part)))
     }
 
     fn save<'a>(&'a self, claim: &'a Claim, write: &'a Write) -> BoxFuture<'a, Result<(), StorageError>> {
-        let claim = claim.clone();
         let write = write.clone();
-        Box::pin(self.0.pool.run(move |connection| Box::pin(async move { connection.save(&claim, &write).await })))
+        self.run(claim, move |request| Box::pin(request.save(write, OutboxChanges::default())))
     }
 
     fn wakes<'a>(
@@ -106,13 +112,8 @@ impl Storage for Postgres {
         after: Option<&'a Wake>,
         limit: usize,
     ) -> BoxFuture<'a, Result<Vec<Wake>, StorageError>> {
-        let claim = claim.clone();
         let after = after.cloned();
-        Box::pin(
-            self.0
-                .pool
-                .run(move |connection| Box::pin(async move { connection.wakes(&claim, after.as_ref(), limit).await })),
-        )
+        self.run(claim, move |request| Box::pin(request.wakes(after, limit)))
     }
 
     fn keys<'a>(
@@ -121,18 +122,65 @@ impl Storage for Postgres {
         after: Option<&'a str>,
         limit: usize,
     ) -> BoxFuture<'a, Result<Vec<(String, u64)>, StorageError>> {
-        let claim = claim.clone();
         let after = after.map(str::to_owned);
-        Box::pin(
-            self.0
-                .pool
-                .run(move |connection| Box::pin(async move { connection.keys(&claim, after.as_deref(), limit).await })),
-        )
+        self.run(claim, move |request| Box::pin(request.keys(after, limit)))
+    }
+
+    fn outbox_storage(&self) -> Option<&dyn OutboxStorage> {
+        Some(self)
+    }
+
+    fn current_history(&self) -> BoxFuture<'_, Result<Option<History>, StorageError>> {
+        let probe = self.pool.run(|connection| Box::pin(Fingerprint::current(connection)));
+        Box::pin(probe.map(move |result: Result<Fingerprint, StorageError>| match result {
+            Ok(fingerprint) => {
+                let id = fingerprint.id();
+                Ok(Some(History::new(id, Self { pool: self.pool.clone(), history: Some(fingerprint) })))
+            }
+            // The next history begins when the restore is complete.
+            Err(StorageError::Rewound(reason)) => Err(StorageError::Unavailable(reason)),
+            Err(error) => Err(error),
+        }))
+    }
+}
+
+impl OutboxStorage for Postgres {
+    fn load_outbox<'a>(
+        &'a self,
+        claim: &'a Claim,
+        key: &'a str,
+        first: u64,
+    ) -> BoxFuture<'a, Result<Vec<(u64, Bytes)>, StorageError>> {
+        let key = key.to_owned();
+        self.run(claim, move |request| Box::pin(request.load_outbox(key, first)))
+    }
+
+    fn save_with_outbox<'a>(
+        &'a self,
+        claim: &'a Claim,
+        write: &'a Write,
+        changes: &'a OutboxChanges,
+    ) -> BoxFuture<'a, Result<(), StorageError>> {
+        let write = write.clone();
+        let changes = changes.clone();
+        self.run(claim, move |request| Box::pin(request.save(write, changes)))
+    }
+
+    fn stage_outbox<'a>(
+        &'a self,
+        claim: &'a Claim,
+        key: &'a str,
+        sequence: u64,
+        changes: &'a OutboxChanges,
+    ) -> BoxFuture<'a, Result<(), StorageError>> {
+        let key = key.to_owned();
+        let changes = changes.clone();
+        self.run(claim, move |request| Box::pin(request.stage(key, sequence, changes)))
     }
 }
 
 impl fmt::Debug for Postgres {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Postgres").field("hosts", &self.0.hosts).finish_non_exhaustive()
+        f.debug_struct("Postgres").field("hosts", &self.pool.hosts()).finish_non_exhaustive()
     }
 }

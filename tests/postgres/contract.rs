@@ -122,7 +122,7 @@ async fn a_key_stays_in_its_shard(storage: &Postgres) {
     assert_eq!(storage.load(&first, "a").await, Ok(record("kept")));
 }
 
-async fn errors_say_whether_a_write_was_applied(server: &Server, storage: &Postgres) {
+pub async fn errors_say_whether_a_write_was_applied(server: &Server, storage: &Postgres) {
     let owner = Claim { name: "failing".into(), ..claim(1) };
     let save = async || storage.save(&owner, &write("a", 1, record("one"))).await;
     let at_commit = async |action: &str| {
@@ -143,7 +143,11 @@ async fn errors_say_whether_a_write_was_applied(server: &Server, storage: &Postg
 
     // As after a restore of the database from before the claim.
     server.execute("DROP TRIGGER fail ON phalanx_entities; DELETE FROM phalanx_shards").await;
-    assert!(matches!(save().await, Err(StorageError::Unavailable(_))));
+    for _ in 0..2 {
+        assert!(matches!(save().await, Err(StorageError::Rewound(_))));
+    }
+    assert_eq!(storage.load(&owner, "a").await, Ok(None));
+    storage.claim(&owner).await.expect("claimed");
     assert_eq!(save().await, Ok(()));
 }
 
@@ -153,13 +157,12 @@ async fn fencing_and_durability_hold_whatever_the_server_defaults_to() {
     server.execute("ALTER DATABASE postgres SET default_transaction_isolation = 'repeatable read'").await;
     server.execute("ALTER DATABASE postgres SET synchronous_commit = off").await;
 
-    claims_and_saves_wait_for_each_other(&server).await;
+    claims_and_saves_wait_for_each_other(&server, &server.storage().await).await;
     a_stuck_caller_holds_nothing(&server).await;
     commits_wait_for_the_disk(&server).await;
 }
 
-async fn claims_and_saves_wait_for_each_other(server: &Server) {
-    let storage = server.storage().await;
+pub async fn claims_and_saves_wait_for_each_other(server: &Server, storage: &Postgres) {
     let blocker = server.session().await;
     let start_save = |token, write: Write| {
         let storage = storage.clone();

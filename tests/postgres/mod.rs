@@ -3,12 +3,15 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use phalanx::entities::storage::{Claim, Record, Write};
+use phalanx::entities::storage::{Claim, OutboxChanges, Record, Write};
 use phalanx_test_support::Poller;
 
 mod connecting;
 mod contract;
 mod entities;
+mod history;
+mod outbox;
+mod pooler;
 pub mod server;
 
 const WITHIN: Duration = Duration::from_secs(60);
@@ -24,6 +27,14 @@ fn record(state: &'static str) -> Option<Record> {
 
 fn write(key: &str, sequence: u64, record: Option<Record>) -> Write {
     Write { key: key.into(), sequence, record, put_part: None, delete_parts: 0..0 }
+}
+
+/// Each new record has its number as its text.
+fn changes(put: &[u64], delete: &[u64]) -> OutboxChanges {
+    let mut changes = OutboxChanges::default();
+    changes.put.extend(put.iter().map(|number| (*number, Bytes::from(number.to_string()))));
+    changes.delete.extend(delete);
+    changes
 }
 
 /// Returns the block of SQL in the manual that contains `word`.

@@ -3,7 +3,7 @@
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
 use nix::sys::signal::{Signal, kill};
@@ -47,7 +47,21 @@ impl Server {
         Some(server)
     }
 
-    fn command(&self, program: &str) -> Command {
+    pub fn dir(&self) -> &Path {
+        self.dir.path()
+    }
+
+    /// Runs a program such as `pg_dump` as the superuser. Spaces separate the arguments.
+    pub fn run_client(&self, line: &str) {
+        let mut words = line.split(' ');
+        let mut command = self.command(words.next().expect("a program"));
+        command.env("PGHOST", self.dir()).env("PGPORT", self.port.to_string()).env("PGUSER", "postgres");
+
+        let output = command.args(words).output().expect(line);
+        assert!(output.status.success(), "{output:?}");
+    }
+
+    pub fn command(&self, program: &str) -> Command {
         let mut command = Command::new(self.programs.join(program));
         command.current_dir(self.dir.path()).env_clear().env("PGDATA", self.dir.path().join("data"));
         if geteuid().is_root() {
