@@ -50,7 +50,7 @@ async fn each_transfer_arrives_once_on_postgresql() {
     let Some(server) = Server::new().await else { return };
     Bank::new(Some(server.url("postgres"))).check().await;
 
-    assert_ne!(server.select("SELECT count(*)::text FROM phalanx_entities").await, "0");
+    assert_ne!(server.select("SELECT count(*)::text FROM phalanx_entities WHERE name <> ''").await, "0");
 }
 
 struct Bank {
