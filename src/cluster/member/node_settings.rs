@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Taint;
 use phalanx_api::validate::{label_key, label_value};
+use phalanx_network::proxy::ServiceListeners;
 use phalanx_node::{Agent, AgentOptions, PODS_MAX, PodNetwork, Reserved};
 use phalanx_sessions::server::restriction::is_restricted;
 use tokio::runtime::Handle;
@@ -130,6 +131,11 @@ pub struct NodeSettings {
     #[doc(hidden)]
     #[cfg_attr(any(test, feature = "clap"), arg(skip))]
     pub has_data_plane: bool,
+
+    /// Which listeners the node opens for Services.
+    #[doc(hidden)]
+    #[cfg_attr(any(test, feature = "clap"), arg(skip))]
+    pub service_listeners: ServiceListeners,
 }
 
 /// A network, or `none`.
@@ -180,6 +186,7 @@ impl NodeSettings {
         options.provider_id.clone_from(&self.provider_id);
         options.reserved = self.reserved();
         options.pod_pids_max = self.pod_max_pids;
+        options.service_listeners = self.service_listeners;
         options
     }
 

@@ -84,7 +84,7 @@ impl Places {
     }
 }
 
-fn service(port: &str) -> &str {
+pub(super) fn service(port: &str) -> &str {
     port.split(':').next().unwrap_or(port)
 }
 

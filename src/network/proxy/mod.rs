@@ -16,6 +16,7 @@
 //! it closes all its connections.
 mod addresses;
 pub(super) mod balancer;
+mod listeners;
 mod tcp;
 pub(super) mod udp;
 
@@ -37,6 +38,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::addresses::Places;
 use self::balancer::{Balancer, Via};
+pub use self::listeners::ServiceListeners;
 use super::pods::PodReach;
 use super::ports::TableChange;
 use super::{ListenerLink, Protocol, ServicePort, ServiceTable, ServiceTableError, compat};
@@ -58,6 +60,7 @@ pub struct Proxy {
     /// The lock serializes changes.
     ports: tokio::sync::Mutex<BTreeMap<String, Port>>,
     places: Mutex<Places>,
+    listeners: ServiceListeners,
     _end: DropGuard,
 }
 
@@ -124,8 +127,15 @@ impl Proxy {
             opener: Opener { runtime, link: ListenerLink::default(), shared: Arc::new(shared) },
             ports: tokio::sync::Mutex::default(),
             places: Mutex::new(Places::load(kept)),
+            listeners: ServiceListeners::All,
             _end: end.drop_guard(),
         }
+    }
+
+    /// Limits the listeners that the proxy opens.
+    #[doc(hidden)]
+    pub fn with_listeners(self, listeners: ServiceListeners) -> Self {
+        Self { listeners, ..self }
     }
 
     /// The link that reports the panics of this proxy's listeners.
@@ -134,6 +144,10 @@ impl Proxy {
     }
 
     async fn change(&self, mut changed: Vec<ServicePort>, gone: impl Fn(&str) -> bool) {
+        if self.listeners == ServiceListeners::Off {
+            return;
+        }
+
         // Only the packet filter can serve every port.
         changed.retain(|port| !port.is_all_ports);
         let mut ports = self.ports.lock().await;
@@ -215,6 +229,9 @@ impl Proxy {
                 let mut candidates = self.places.lock().candidates(&port.name, port.port);
                 // Such a listener would keep the node port from ever being bound.
                 candidates.retain(|at| at.port() == 0 || Some(at.port()) != port.node_port);
+                if !self.listeners.allows_own_port(addresses::service(&port.name)) {
+                    candidates.retain(|at| at.port() != port.port);
+                }
                 for at in candidates {
                     if let Ok((at, listener)) = self.opener.listen(port.protocol, at, Via::Announced, &entry.balancer) {
                         entry.listeners.insert(Frontend { via: Via::Announced, at }, listener);
