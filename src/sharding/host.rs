@@ -16,20 +16,23 @@
 //! The tree has an actor system of its own, so that a slow handler cannot delay the node's pods or controllers. The
 //! lease is renewed on a thread that runs no handler of the program.
 
+pub(crate) mod drain;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
-use futures::future::{BoxFuture, join_all};
+use futures::future::BoxFuture;
 use parking_lot::RwLock;
 use phalanx_actors::{Backoff, ChildError, ChildSpec, Erased, Strategy, SupervisorRef, SupervisorSpec, System};
 use phalanx_transport::Transport;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
+use crate::call::TIMEOUT_MAX;
 use crate::client::Actors;
 use crate::clock::{Clock, SystemClock};
 use crate::coordinator::FOLLOW_WAIT;
@@ -61,8 +64,8 @@ pub const STATE_QUOTA_DEFAULT: u64 = 2 << 30;
 pub(crate) const ROOT: &str = "actors";
 /// The maximum number of threads that run a program's actors.
 const THREADS_MAX: usize = 8;
-/// How long [`Host::drain`] waits for the other nodes. The last nodes of a cluster have no quorum.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
+/// The default of [`HostConfig::grace`].
+const GRACE_DEFAULT: Duration = Duration::from_secs(30);
 /// The longest delay before a denied request is repeated.
 const DENIED_RETRY_MAX: Duration = Duration::from_secs(1);
 /// How often a singleton or replica that failed to start is started again.
@@ -82,6 +85,8 @@ pub struct HostConfig {
     /// How long entities and singletons keep running without contact to the leader, which is also how long they are
     /// unavailable after this node dies. From [`LEASE_MIN`] to [`LEASE_MAX`].
     pub lease: Duration,
+    /// How long the calls and alarms of a shard may take once it has to move. Defaults to 30 seconds.
+    pub grace: Duration,
     /// The actor system to use. By default the host starts one with a thread for each CPU, up to eight.
     pub system: Option<System>,
     /// How long a handler may block its thread. Then the thread is abandoned, and its shards start again on another.
@@ -111,6 +116,7 @@ impl HostConfig {
             registrations,
             actors,
             lease: LEASE_DEFAULT,
+            grace: GRACE_DEFAULT,
             system: None,
             block_limit: BLOCK_LIMIT_DEFAULT,
             state_quota: STATE_QUOTA_DEFAULT,
@@ -132,6 +138,7 @@ pub(crate) struct Shared {
     pub kinds: BTreeMap<String, Arc<Kind>>,
     pub actors: Actors,
     pub lease: Duration,
+    pub grace: Duration,
     pub session: RwLock<Option<Arc<Session>>>,
     pub is_leaving: watch::Sender<bool>,
     pub replicas: RwLock<BTreeMap<String, Arc<Shard>>>,
@@ -196,6 +203,7 @@ impl Host {
             kinds: registrations.0.iter().map(|kind| (kind.spec.kind.clone(), kind.clone())).collect(),
             actors: actors.clone(),
             lease,
+            grace: config.grace.min(TIMEOUT_MAX),
             session: RwLock::default(),
             is_leaving: watch::Sender::new(false),
             replicas: RwLock::default(),
@@ -211,6 +219,7 @@ impl Host {
         actors.connect(Some(&shared));
         // Before there is a session, or other nodes would take this one for an earlier version.
         admission::serve(&shared);
+        drain::serve(&shared);
         host.system.start(tree(&shared)).await.map_err(|error| failed(&error))?;
         Ok(host)
     }
@@ -228,23 +237,6 @@ impl Host {
                 return true;
             }
             sleep(RETRY / 4).await;
-        }
-    }
-
-    /// Hands this node's entities and singletons over to other nodes, and stops its replicas. Calls in flight complete
-    /// first. The node can still call actors afterwards.
-    pub async fn drain(&self) {
-        let shared = &self.shared;
-        shared.is_leaving.send_replace(true);
-        let replicas: Vec<Arc<Shard>> = shared.replicas.read().values().cloned().collect();
-        let handed_over = async {
-            while shared.has_shards() {
-                sleep(RETRY / 4).await;
-            }
-        };
-        let stopped = join_all(replicas.iter().map(|replica| replica.stop()));
-        if timeout(HANDOVER_TIMEOUT, futures::future::join(stopped, handed_over)).await.is_err() {
-            tracing::warn!("the actors were not handed over in time");
         }
     }
 
@@ -401,13 +393,5 @@ impl Shared {
         // The first thread is reserved for the lease.
         let arbiter = 1 + (at + usize::from(shard.number)) % self.arbiters.saturating_sub(1).max(1);
         Shard::start(Site::new(self, kind.clone(), shard, lease), self, parent, arbiter).await
-    }
-
-    /// Returns whether the coordinator may still assign a shard to this node, or waits for it to release one.
-    fn has_shards(&self) -> bool {
-        let Some(session) = self.session.read().clone().filter(|session| session.is_valid()) else { return false };
-        let table = self.actors.table();
-        table.hosts.values().any(|host| host.session == session.id && !host.is_leaving)
-            || table.assignments().any(|(.., owner)| owner.session == session.id)
     }
 }

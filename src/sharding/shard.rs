@@ -2,12 +2,15 @@
 //!
 //! A singleton or a replica is a shard with one permanent actor.
 
+mod handover;
+
 use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures::FutureExt;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use phalanx_actors::__private::Fence;
@@ -19,6 +22,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
+use self::handover::Handover;
 use crate::client::Actors;
 use crate::dispatch::{Dispatch, Dispatcher, Spawn};
 use crate::entity::{ShardStorage, outage, run_alarms};
@@ -33,8 +37,8 @@ use crate::table::Mode;
 use crate::ticket::{Ticket, Work};
 use crate::wire::{Refusal, ShardToken};
 
-/// How long a handover waits for calls in flight. Those that take longer fail.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a closed shard waits for calls that may never end. New calls wait too, so it is half of their timeout.
+const CLOSED_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long it then waits for the calls of the stopped actors to end.
 const LAST_REPLIES_TIMEOUT: Duration = Duration::from_millis(250);
 /// The id of the dispatcher among the shard's actors. No key has it.
@@ -97,6 +101,10 @@ pub(crate) struct Shard {
     dispatcher_exit: OnceLock<Option<ExitWatch>>,
     /// Canceled when a handover begins.
     pub closed: CancellationToken,
+    handover: OnceLock<Handover>,
+    /// See [`HostConfig::grace`](crate::HostConfig::grace).
+    grace: Duration,
+    is_stop_claimed: AtomicBool,
     /// The drain is over, and no actor is started any more.
     is_stopping: AtomicBool,
     /// Notified when the last call leaves a closed gate.
@@ -137,6 +145,9 @@ impl Shard {
             dispatcher,
             dispatcher_exit: OnceLock::new(),
             closed: CancellationToken::new(),
+            handover: OnceLock::new(),
+            grace: host.grace,
+            is_stop_claimed: false.into(),
             is_stopping: false.into(),
             drained: Notify::new(),
             thread_abandoned: host.thread_abandoned.clone(),
@@ -145,7 +156,9 @@ impl Shard {
         let watching = shard.clone();
         shard.dispatcher_exit.get_or_init(|| shard.dispatcher.pid().on_exit(move |exit| watching.end(exit)));
         if shard.site.storage.is_some() {
-            shard.spawn_linked(run_alarms(shard.clone()));
+            // An alarm that has begun goes on. The others are left to the next host, where they have time.
+            let alarms = shard.closed.clone().run_until_cancelled_owned(run_alarms(shard.clone()));
+            shard.spawn_linked(alarms.map(drop));
             shard.spawn_linked(outage::watch(shard.clone()));
         }
         Ok(shard)
@@ -169,6 +182,9 @@ impl Shard {
         // Its caller can still choose another replica, which that of a queued one-way message cannot.
         if self.site.kind.mode == Mode::Replicated && call.0.is_one_way() && !self.is_replica_ready() {
             return Err(Refusal::Retry("no replica is ready".into()));
+        }
+        if !is_nested && self.is_waiting_for(key) {
+            return Err(Refusal::Retry("it is moving to another node".into()));
         }
 
         let undispatched = self.gate.lock().admit(key, is_nested, call, Instant::now())?;
@@ -275,18 +291,27 @@ impl Shard {
         .await;
     }
 
-    /// Refuses further calls. Returns false if this was called before.
-    pub fn close(&self) -> bool {
-        self.gate.lock().close();
-        let was_open = !self.closed.is_cancelled();
-        self.closed.cancel();
-        was_open
+    /// Returns true to the first caller, which must then stop the shard or hand it over.
+    pub fn claim_stop(&self) -> bool {
+        !self.is_stop_claimed.swap(true, Ordering::Relaxed)
     }
 
-    /// Closes the gate, waits for the calls in flight, and stops all actors.
+    /// Refuses further calls.
+    pub fn close(&self) {
+        self.gate.lock().close();
+        self.closed.cancel();
+    }
+
+    /// Stops a shard that can no longer save, so that a grace period would be of no use.
     pub async fn stop(&self) {
         self.close();
-        if timeout(DRAIN_TIMEOUT, self.until_drained()).await.is_err() {
+        let _ = timeout(CLOSED_TIMEOUT, self.until_drained()).await;
+        self.stop_actors().await;
+    }
+
+    /// Stops all actors of a closed shard. The calls in flight fail.
+    async fn stop_actors(&self) {
+        if !self.gate.lock().is_drained() {
             // An actor may reply in `stopping`, and the dispatcher must still run to pass that on.
             self.is_stopping.store(true, Ordering::Relaxed);
             let busy: Vec<String> = self.gate.lock().busy_keys().iter().map(|key| child_id(key)).collect();
