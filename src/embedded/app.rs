@@ -7,6 +7,7 @@ use std::time::Duration;
 use kube::runtime::controller::{Action, Controller};
 use kube::{Client, Resource};
 use phalanx_api::{Kinds, Status};
+use phalanx_network::proxy::ServiceListeners;
 use phalanx_objects::Registry;
 use phalanx_runtime::task::{TaskContext, TaskRegistry, TaskRuntime};
 use phalanx_sharding::{
@@ -21,6 +22,7 @@ use super::apply::{self, Intent};
 use super::controller::{self, ControllerActor};
 use super::deployment::TaskDeployment;
 use super::health;
+use super::settings::SHUTDOWN_GRACE;
 use phalanx_cluster::member::{Member as NodeMember, MemberError as NodeError, embedding};
 use phalanx_cluster::membership::roster::is_among;
 
@@ -47,6 +49,7 @@ pub struct App {
 #[derive(Clone, Debug)]
 pub(super) struct ActorLimits {
     pub lease: Duration,
+    pub grace: Duration,
     pub block_limit: Duration,
     pub state_quota: u64,
     pub clock: Arc<SkippingClock>,
@@ -56,6 +59,7 @@ impl Default for ActorLimits {
     fn default() -> Self {
         Self {
             lease: LEASE_DEFAULT,
+            grace: SHUTDOWN_GRACE,
             block_limit: BLOCK_LIMIT_DEFAULT,
             state_quota: STATE_QUOTA_DEFAULT,
             clock: Arc::default(),
@@ -232,6 +236,11 @@ impl App {
         !self.actors.is_empty() || !self.controllers.is_empty()
     }
 
+    /// Returns which listeners a member needs for Services. Without tasks it gets no pods.
+    pub(super) fn service_listeners(&self) -> ServiceListeners {
+        if self.tasks.is_empty() { ServiceListeners::Off } else { ServiceListeners::Embedded }
+    }
+
     pub(super) fn register_tasks(&self, registry: &TaskRegistry, actors: &Actors) {
         self.tasks.iter().for_each(|register| register(registry, actors));
         if let Some(version) = &self.version {
@@ -285,6 +294,7 @@ impl App {
         embedding::connect_all(member);
         let mut config = HostConfig::new(member.transport.clone(), leader, registrations, actors);
         config.lease = limits.lease;
+        config.grace = limits.grace;
         config.block_limit = limits.block_limit;
         config.state_quota = limits.state_quota;
         config.clock = limits.clock;

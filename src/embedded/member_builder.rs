@@ -180,7 +180,8 @@ impl MemberBuilder {
         self
     }
 
-    /// Sets how long [`Member::drain`] waits for tasks and actors to move and stop. Defaults to 30 seconds.
+    /// Sets how long [`Member::drain`] waits for tasks and actors to move and stop. Running handlers and alarms
+    /// get as long when their shard moves for another reason. Defaults to 30 seconds.
     pub fn shutdown_grace(mut self, grace: Duration) -> Self {
         self.settings.shutdown_grace_ms = Some(millis(grace));
         self
@@ -293,14 +294,14 @@ async fn start(
     let mut peers = None;
     let mut children = Vec::new();
     let (node, voters) = match settings.secret.clone().zip(settings.listen) {
-        None => start_node(settings, &tasks, None, progress).await?,
+        None => start_node(settings, app, &tasks, None, progress).await?,
         Some((secret, listen)) => {
             let (me, key) =
                 ((settings.name.as_str(), settings.role, &settings.dir), (secret, settings.cluster.clone()));
             let discovery = Discovery::bind(listen, me, settings.peers.clone(), key).await?;
             let started = tokio::select! {
                 never = discovery.serve(None) => match never {},
-                started = start_node(settings, &tasks, Some(&*discovery), progress) => started?,
+                started = start_node(settings, app, &tasks, Some(&*discovery), progress) => started?,
             };
             let state = (discovery.clone(), started.0.shared().clone());
             children.push(tree::task("discovery", state, |(discovery, member)| async move {
@@ -360,6 +361,7 @@ fn release(dir: &NodeDir, lock: File) {
 /// Restarts the node from its directory, or else joins or founds a cluster.
 async fn start_node(
     settings: &Checked,
+    app: &App,
     tasks: &Arc<TaskRuntime>,
     discovery: Option<&Discovery>,
     progress: &Progress,
@@ -389,6 +391,7 @@ async fn start_node(
         progress.waiting_for("its node to start".into());
         let mut config = config(settings, tasks, join, known.is_some());
         config.advertised = Some(advertised);
+        config.settings.service_listeners = app.service_listeners();
         match NodeMember::start(config).await {
             Ok(node) => return Ok((node, voters)),
             Err(NodeError::Join(error @ JoinError::Unreachable { .. })) if discovery.is_some() => {

@@ -22,7 +22,7 @@ const SECRET_BYTES_MIN: usize = 16;
 /// The maximum number of listed peers, which all become voting servers.
 const PEERS_MAX: usize = 7;
 const START_TIMEOUT: Duration = Duration::from_secs(300);
-const SHUTDOWN_GRACE: Duration = Duration::from_secs(30);
+pub(super) const SHUTDOWN_GRACE: Duration = Duration::from_secs(30);
 
 /// The settings of a [`Member`](super::Member), for [`MemberBuilder::settings`](super::MemberBuilder::settings).
 ///
@@ -225,6 +225,7 @@ impl MemberSettings {
         }
 
         let defaults = ActorLimits::default();
+        let grace = self.shutdown_grace_ms.map_or(SHUTDOWN_GRACE, Duration::from_millis);
         let lease = self.actor_lease_ms.map_or(defaults.lease, Duration::from_millis);
         if !(LEASE_MIN..=LEASE_MAX).contains(&lease) {
             return Err(invalid(format!("the actors' lease must be {LEASE_MIN:?} to {LEASE_MAX:?}, not {lease:?}")));
@@ -246,9 +247,9 @@ impl MemberSettings {
             peers,
             secret,
             cluster,
-            actor_limits: ActorLimits { lease, block_limit, state_quota, ..defaults },
+            actor_limits: ActorLimits { lease, grace, block_limit, state_quota, ..defaults },
             start_timeout: self.start_timeout_ms.map_or(START_TIMEOUT, Duration::from_millis),
-            shutdown_grace: self.shutdown_grace_ms.map_or(SHUTDOWN_GRACE, Duration::from_millis),
+            shutdown_grace: grace,
         })
     }
 }
