@@ -354,7 +354,8 @@ impl Parts {
                 tracing::warn!(%status, "cannot delete the pods that were stopped");
             }
         };
-        let moved = futures::future::join(pods, host.drain());
+        let voters = shared.roster.voters().borrow().clone();
+        let moved = futures::future::join(pods, host.drain_among(&voters));
         tokio::select! {
             biased;
             _ = self.stopped() => {}

@@ -19,6 +19,7 @@ use phalanx_network::dns::{CLUSTER_DOMAIN, ClusterDns};
 use phalanx_network::ingress::IngressPorts;
 use phalanx_network::pods::PodReach;
 use phalanx_network::policies::PolicyFilter;
+use phalanx_network::proxy::ServiceListeners;
 use phalanx_network::{ClusterNetwork, ServiceTable};
 use phalanx_runtime::privileges::Privileges;
 
@@ -106,6 +107,9 @@ pub struct AgentOptions {
     /// Whether the node ends its side of the connections that another node has reset.
     #[doc(hidden)]
     pub completes_resets: bool,
+    /// Which listeners the node opens for Services.
+    #[doc(hidden)]
+    pub service_listeners: ServiceListeners,
 }
 
 // Earlier releases had these traits, which `data_plane` would remove.

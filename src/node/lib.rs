@@ -250,6 +250,7 @@ impl Agent {
         let device_plugins = Arc::new(devices::Plugins::new(layout.root(), devices::DEVICE_PLUGINS.into()));
         let pod_pids_max = pids::of_each_pod(&options);
         let plane = options.data_plane.clone();
+        let listeners = options.service_listeners;
         let node = NodeInfo::new(
             config.clone(),
             options,
@@ -261,7 +262,7 @@ impl Agent {
         );
         let addresses = Arc::new(PodAddresses::new(&config, assignments.clone()));
         let recorder = Arc::new(Recorder::new(config.node.clone()));
-        let services = Services::new(config.clone(), addresses.clone(), recorder.clone(), &layout, plane)?;
+        let services = Services::new(config.clone(), addresses.clone(), recorder.clone(), &layout, plane, listeners)?;
         Ok(Arc::new(Self {
             services: Erased::new(Arc::new(services)),
             addresses,

@@ -61,7 +61,7 @@ use phalanx_network::objects::{Object, ObjectKey};
 use phalanx_network::paths::Report;
 use phalanx_network::policies::{Objects, is_at, node_addresses};
 use phalanx_network::ports::TableChange;
-use phalanx_network::proxy::Proxy;
+use phalanx_network::proxy::{Proxy, ServiceListeners};
 use phalanx_network::{ListenerLink, Protocol, ServiceTable, service_links};
 use phalanx_sys::errors::in_one_line;
 
@@ -116,6 +116,8 @@ pub struct Services {
     pub(super) is_fresh: watch::Sender<bool>,
     pub(super) runtime: Handle,
     health: Erased<Health>,
+    /// Whether the node answers DNS queries and the health checks of load balancers.
+    is_listening: bool,
     /// The load balancer addresses that this node announces, by Service.
     balanced: watch::Sender<BTreeMap<ServiceKey, Ipv4Addr>>,
     /// Which nodes' pods this node cannot reach.
@@ -160,11 +162,15 @@ impl Services {
         recorder: Arc<Recorder>,
         layout: &Layout,
         plane: Option<Arc<dyn DataPlane>>,
+        listeners: ServiceListeners,
     ) -> Result<Self, AgentError> {
         let runtime = Handle::current();
         let table = match &config.service_table {
             Some(table) => table.clone(),
-            None => Arc::new(Proxy::new(runtime.clone(), layout.service_addresses(), config.pod_reach.clone())),
+            None => {
+                let proxy = Proxy::new(runtime.clone(), layout.service_addresses(), config.pod_reach.clone());
+                Arc::new(proxy.with_listeners(listeners))
+            }
         };
         let files = [layout.services(), layout.services_synced()];
         let read = |file: &PathBuf| serde_json::from_slice(&std::fs::read(file).ok()?).ok();
@@ -192,6 +198,7 @@ impl Services {
             is_fresh: watch::Sender::default(),
             runtime,
             health: Erased::new(health),
+            is_listening: listeners != ServiceListeners::Off,
             balanced: watch::Sender::default(),
             paths: watch::Sender::default(),
             catalog: RwLock::new(catalog),
@@ -388,7 +395,9 @@ impl Actor for ServicesActor {
     fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
         let Self { services, control } = self.clone();
         #[cfg(feature = "networking")]
-        ctx.spawn(dns::start(services.clone()));
+        if services.is_listening {
+            ctx.spawn(dns::start(services.clone()));
+        }
         for is_synced in [false, true] {
             ctx.spawn(save(services.clone(), services.changed.subscribe(), is_synced));
         }
@@ -599,7 +608,9 @@ impl<'a> Follower<'a> {
         OptionFuture::from(relayed).await;
         // Announce addresses only after the data plane forwards their traffic.
         services.balance(&touched.services);
-        services.health.update(&services.catalog.read(), &touched.services, self.replace_at.is_none());
+        if services.is_listening {
+            services.health.update(&services.catalog.read(), &touched.services, self.replace_at.is_none());
+        }
         if touched.policies || touched.nodes {
             self.enforce().await;
         }
@@ -665,7 +676,9 @@ impl<'a> Follower<'a> {
                 let all: Vec<ServiceKey> = services.look(|of| of.services().map(|(key, _)| key.clone()).collect());
                 #[cfg(feature = "networking")]
                 services.name(&all);
-                services.health.update(&services.catalog.read(), &all, true);
+                if services.is_listening {
+                    services.health.update(&services.catalog.read(), &all, true);
+                }
             }
             Err(error) => self.refused(&error),
         }

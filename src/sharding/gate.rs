@@ -267,6 +267,16 @@ impl Gate {
         keys
     }
 
+    /// Returns the number of the latest call.
+    pub fn last_number(&self) -> u64 {
+        self.next_number
+    }
+
+    /// Returns whether a key has an unanswered call with this number or an earlier one.
+    pub fn has_call_up_to(&self, key: &str, number: u64) -> bool {
+        self.activity(key).is_some_and(|activity| activity.calls.range(..=number).next().is_some())
+    }
+
     pub fn is_drained(&self) -> bool {
         self.phase != Phase::Open && self.in_flight == 0
     }

@@ -234,10 +234,14 @@ impl Keeper {
             if shard.site.storage.is_some() && assignment.is_some_and(|owner| owner.token > token) {
                 shard.end(&Exit::Shutdown);
             }
-            if !(stays && shard.is_alive()) && shard.close() {
+            if !(stays && shard.is_alive()) && shard.claim_stop() {
+                let can_save = assignment.is_some_and(|owner| (owner.session, owner.token) == (session.id, token));
                 let (session, id, shard) = (session.clone(), id.clone(), shard.clone());
                 self.jobs.push(Box::pin(async move {
-                    shard.stop().await;
+                    match can_save {
+                        true => shard.hand_over().await,
+                        false => shard.stop().await,
+                    }
                     session.release(id, token);
                     Job::Other
                 }));

@@ -2,6 +2,7 @@
 
 mod calls;
 mod entities;
+mod handover;
 mod hosts;
 mod outbox_storage;
 mod placement;

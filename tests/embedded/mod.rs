@@ -21,6 +21,8 @@ pub mod member;
 mod member_app;
 mod member_lifecycle;
 mod member_operations;
+mod member_ports;
+mod member_stop;
 mod recordings;
 mod tasks_api;
 mod token_key;

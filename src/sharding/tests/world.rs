@@ -18,6 +18,8 @@ use crate::*;
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 /// A lease that a busy machine does not lose.
 const LONG_LEASE: Duration = Duration::from_secs(30);
+/// Some tests leave with a handler that never ends.
+const SHORT_GRACE: Duration = Duration::from_secs(5);
 
 pub struct World {
     authority: Authority,
@@ -96,6 +98,7 @@ impl World {
 
         let mut config = HostConfig::new(transport.clone(), leader, registrations, actors.clone());
         config.lease = LONG_LEASE;
+        config.grace = SHORT_GRACE;
         config.clock = self.clock.clone();
         config.is_server = Arc::new(|node| node == "server");
         change(&mut config);

@@ -131,6 +131,9 @@ pub fn programs(check: &mut Check) -> Result {
             if name == "cluster_file" {
                 command.env("PHALANX_OLD", last_release()?.join("phalanx"));
             }
+            if name == "embedded_service" {
+                run(workspace("build").args(["--example", "auction"]))?;
+            }
 
             run_program(&name, &mut command)
         });
