@@ -3,19 +3,29 @@
 //! The built-in store is read directly, so that state can be listed and deleted even if no node runs its code. Another
 //! storage is reached through the node that has the shard.
 
+mod listing;
+mod paging;
+mod pending;
+mod repair;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use phalanx_store::{Compare, Consistency, Op, Store, StoreError, Txn};
+use phalanx_store::{Compare, Consistency, Op, RangeRequest, Store, StoreError, Txn};
 use phalanx_transport::{AskError, Peer, Remote, Transport};
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::paging::{KeyWindow, Rank};
+pub use self::pending::{PendingFilter, PendingPage, PendingWork, SendStage, WorkId, WorkKind};
+pub use self::repair::Repair;
+pub(crate) use self::repair::{Intervention, RepairError, Repaired};
 use crate::admission::{handle, key_in};
 use crate::client::ShardInfo;
-use crate::entity::Meta;
+use crate::clock::{Clock, SystemClock};
+use crate::entity::{Meta, revision};
 use crate::host::Shared;
 use crate::placement::Placement;
 use crate::records::{self, RecordError, StateRecord};
@@ -35,6 +45,7 @@ const STATE_TIMEOUT: Duration = Duration::from_secs(15);
 pub struct Inspector {
     transport: Transport,
     store: Arc<dyn Store>,
+    clock: Arc<dyn Clock>,
 }
 
 /// The actors of a cluster, as [`Inspector::overview`] returns them.
@@ -59,6 +70,7 @@ pub struct SavedKeys {
 
 /// What is saved for one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Saved {
     /// The state as MessagePack.
     pub state: Bytes,
@@ -66,6 +78,9 @@ pub struct Saved {
     pub version: u32,
     /// The time of each pending alarm, in milliseconds since 1970.
     pub alarms: BTreeMap<String, u64>,
+    /// Identifies the state and its version, for [`Inspector::replace`].
+    #[serde(default)]
+    pub revision: String,
 }
 
 /// Why an [`Inspector`] has no answer.
@@ -86,6 +101,27 @@ pub enum InspectError {
     /// The store, a node or a storage did not answer.
     #[error("{0}")]
     Unavailable(String),
+    /// The send or the alarm has ended, or never existed.
+    #[error("the entity {name} {key:?} has no pending send or alarm {id}; it may have ended, so list them again")]
+    NotPending {
+        /// The entity's name.
+        name: String,
+        /// Its key.
+        key: String,
+        /// The ID of the send or the alarm.
+        id: WorkId,
+    },
+    /// The state no longer has the revision that was read.
+    #[error("the state of the entity {name} {key:?} has changed since it was read; read it again")]
+    Changed {
+        /// The entity's name.
+        name: String,
+        /// Its key.
+        key: String,
+    },
+    /// The request cannot succeed as it is, and has changed nothing.
+    #[error("{0}")]
+    Invalid(String),
 }
 
 impl From<StoreError> for InspectError {
@@ -155,7 +191,12 @@ impl Placed {
 impl Inspector {
     /// Creates the inspector of a server.
     pub fn new(transport: Transport, store: Arc<dyn Store>) -> Self {
-        Self { transport, store }
+        Self { transport, store, clock: Arc::new(SystemClock) }
+    }
+
+    /// Sets the clock from which ages are calculated. It should be that of the hosts.
+    pub fn clock(self, clock: Arc<dyn Clock>) -> Self {
+        Self { clock, ..self }
     }
 
     /// Returns where the shards are, as this server has stored it, and asks each node for its report.
@@ -220,7 +261,7 @@ impl Inspector {
 
         let meta = Meta::decode(&meta).unwrap_or_default();
         let alarms = meta.alarms.into_iter().map(|(name, alarm)| (name, alarm.at_ms)).collect();
-        Ok(Saved { state, version: meta.version, alarms })
+        Ok(Saved { revision: revision(&state, meta.version), state, version: meta.version, alarms })
     }
 
     /// Deletes the state, the alarms and the undelivered messages of a key. A running actor forgets them too.
@@ -239,7 +280,12 @@ impl Inspector {
     async fn delete_stored(&self, shard: &ShardToken, key: &str, record: &Record) -> Result<(), InspectError> {
         let (first_part, parts_end) = Meta::decode(&record.meta).unwrap_or_default().parts;
 
-        let mut keys = vec![records::state_key(shard, key)];
+        // The messages go first, or an interruption would leave them to a later entity with this key.
+        let outbox = RangeRequest { keys_only: true, ..RangeRequest::prefix(&records::outbox_of(shard, key)) };
+        let outbox = self.store.range(outbox, Consistency::Local).await?.kvs;
+        let mut keys: Vec<String> = outbox.iter().rev().map(|kv| kv.key.to_string()).collect();
+
+        keys.push(records::state_key(shard, key));
         keys.extend(record.wake_ms.map(|at_ms| records::wake_key(shard, key, at_ms)));
         keys.extend((first_part..parts_end).map(|part| records::part_key(shard, key, part)));
         for keys in keys.chunks(PAGE_KEYS_MAX) {
@@ -253,7 +299,7 @@ impl Inspector {
         Ok(())
     }
 
-    /// Returns a record that has state or undelivered messages.
+    /// Returns a record that has state, or may have undelivered messages.
     async fn record(&self, placed: &Placed, key: &str) -> Result<Record, InspectError> {
         let shard = placed.shard_of(key);
         let record = if placed.is_built_in {
@@ -264,7 +310,7 @@ impl Inspector {
         };
 
         let not_saved = || InspectError::NotSaved { name: name_of(&placed.kind).to_owned(), key: key.to_owned() };
-        let has_messages = |record: &Record| Meta::decode(&record.meta).is_ok_and(|meta| meta.has_messages());
+        let has_messages = |record: &Record| Meta::decode(&record.meta).ok().is_none_or(|meta| meta.has_messages());
         record.filter(|record| !record.state.is_empty() || has_messages(record)).ok_or_else(not_saved)
     }
 
@@ -314,7 +360,7 @@ impl Inspector {
         let reason = match self.transport.ask(node, HOST_PATH, request, timeout).await {
             Ok(Ok(reply)) => return Ok(reply),
             Ok(Err(refusal)) => refusal.to_string(),
-            Err(AskError::UnknownMessage { .. }) => "it runs a version of Phalanx before 0.1.4; upgrade it".into(),
+            Err(AskError::UnknownMessage { .. }) => "its version of Phalanx lacks this request; upgrade it".into(),
             Err(error) => error.to_string(),
         };
         Err(InspectError::Unavailable(format!("node {node} gives no answer: {reason}")))
@@ -323,6 +369,9 @@ impl Inspector {
 
 /// Registers the host's handlers for the requests of an [`Inspector`].
 pub(crate) fn serve(host: &Arc<Shared>) {
+    listing::serve(host);
+    repair::serve(host);
+
     handle(host, |host, peer, Report| async move { check_server(&host, &peer).map(|()| host.report()) });
 
     handle(host, |host, peer, ListKeys { kind, shard, after, limit }| async move {

@@ -12,16 +12,17 @@ use phalanx_actors::{Current, STUCK_THREADS};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::clock::duration_ms;
+use crate::clock::{duration_ms, now_ms};
 use crate::cycles;
 use crate::host::Shared;
+use crate::inspect::PendingWork;
 use crate::shard::{Shard, actor_at};
 use crate::table::{describe, name_of};
 
 /// An actor counts as stuck if it has calls, and has begun none for this long.
 const STALL_LIMIT: Duration = Duration::from_secs(5);
-/// A report lists at most this many stuck actors, the oldest first.
-const STUCK_LISTED_MAX: usize = 20;
+/// A report lists at most this many stuck actors, and as many failing sends and alarms, the oldest first.
+pub(crate) const STUCK_LISTED_MAX: usize = 20;
 /// A failure is reported for this long, which exceeds the longest delay before an alarm is repeated.
 pub(crate) const FAILURE_REPORTED_FOR: Duration = Duration::from_secs(330);
 /// The failures of one name are logged at most this often.
@@ -49,6 +50,9 @@ pub struct HostReport {
     pub lacks_link: bool,
     /// Whether the problem is [`HostProblem::Storage`].
     pub lacks_storage: bool,
+    /// Up to 20 failing sends and alarms, the oldest first. Each [`ActorReport`] has the totals. After a shard has moved,
+    /// its work appears with the next attempt.
+    pub failing: Vec<PendingWork>,
 }
 
 /// The actors of one name on one node. The totals count from the node's start.
@@ -83,6 +87,12 @@ pub struct ActorReport {
     pub delivery_failures_total: u64,
     /// The sends that were declined.
     pub declines_total: u64,
+    /// The sends whose last attempt has failed.
+    pub failing_sends: u64,
+    /// The sends that wait behind those.
+    pub blocked_sends: u64,
+    /// The alarms whose last attempt has failed.
+    pub failing_alarms: u64,
 }
 
 /// A failure that needs an operator, because it repeats or no caller sees it.
@@ -181,8 +191,15 @@ pub(crate) struct Counters {
     alarm_failures: AtomicU64,
     delivery_failures: AtomicU64,
     declines: AtomicU64,
-    /// The latest failure of each sort with its time, and when one was last logged.
-    latest_failures: Mutex<BTreeMap<Failure, (String, Instant, Instant)>>,
+    latest_failures: Mutex<BTreeMap<Failure, LatestFailure>>,
+}
+
+struct LatestFailure {
+    key: String,
+    description: String,
+    at: Instant,
+    /// When a failure of its sort was last logged.
+    logged: Instant,
 }
 
 impl Counters {
@@ -223,8 +240,14 @@ impl Counters {
 
         let mut latest = self.latest_failures.lock();
         let logged =
-            latest.get(&failure).map(|(.., logged)| *logged).filter(|logged| now - *logged < FAILURE_LOGGED_EVERY);
-        latest.insert(failure, (description.clone(), now, logged.unwrap_or(now)));
+            latest.get(&failure).map(|latest| latest.logged).filter(|logged| now - *logged < FAILURE_LOGGED_EVERY);
+        let noted = LatestFailure {
+            key: key.to_owned(),
+            description: description.clone(),
+            at: now,
+            logged: logged.unwrap_or(now),
+        };
+        latest.insert(failure, noted);
         drop(latest);
 
         if logged.is_none() {
@@ -232,13 +255,21 @@ impl Counters {
         }
     }
 
-    fn recent_failures(&self, kind: &str) -> Vec<EntityFailure> {
+    /// Forgets the failures of an entity that was repaired. One that persists is noted again.
+    pub fn clear_failures(&self, key: &str) {
+        self.latest_failures.lock().retain(|_, latest| latest.key != key);
+    }
+
+    fn recent_failures(&self, report: &ActorReport) -> Vec<EntityFailure> {
         let latest = self.latest_failures.lock();
-        let recent = latest.values().filter(|(_, at, _)| at.elapsed() < FAILURE_REPORTED_FOR);
-        let failures = recent.map(|(description, at, _)| EntityFailure {
-            name: name_of(kind).to_owned(),
-            ago_ms: duration_ms(at.elapsed()),
-            description: description.clone(),
+        let unresolved =
+            latest.iter().filter(|(failure, _)| **failure != Failure::Delivery || report.failing_sends > 0);
+        let recent = unresolved.filter(|(_, latest)| latest.at.elapsed() < FAILURE_REPORTED_FOR);
+
+        let failures = recent.map(|(_, latest)| EntityFailure {
+            name: report.name.clone(),
+            ago_ms: duration_ms(latest.at.elapsed()),
+            description: latest.description.clone(),
         });
         failures.collect()
     }
@@ -298,13 +329,21 @@ impl Shared {
 
         let counters = self.counters.iter();
         let mut actors: BTreeMap<_, _> = counters.map(|(kind, counters)| (kind, counters.report(kind))).collect();
+        let mut failing = Vec::new();
         for shard in &shards {
             let Some(report) = actors.get_mut(&shard.site.shard.kind) else { continue };
+            if let Some(storage) = &shard.site.storage {
+                failing.extend(storage.backlog.report(report, now_ms(&*self.clock)));
+            }
+
             let gate = shard.gate.lock();
             report.shards += 1;
             report.instances += gate.instances() as u64;
             report.unanswered += gate.in_flight() as u64;
         }
+
+        failing.sort_by_key(|work| std::cmp::Reverse(work.age_ms));
+        failing.truncate(STUCK_LISTED_MAX);
 
         let mut stuck = self.blocking_actors();
         stuck.extend(shards.iter().flat_map(|shard| stalled_actors(shard)));
@@ -312,16 +351,17 @@ impl Shared {
         stuck.truncate(STUCK_LISTED_MAX);
 
         let rewinds = self.monitors.values().filter_map(|monitor| monitor.recent_rewind());
-        let failures = self.counters.iter().flat_map(|(kind, counters)| counters.recent_failures(kind));
+        let failures = actors.iter().flat_map(|(kind, report)| self.counters[*kind].recent_failures(report));
         let problem = self.problem();
         HostReport {
             lacks_lease: problem == Some(HostProblem::NoLease),
             lacks_storage: matches!(problem, Some(HostProblem::Storage { .. })),
             lacks_link: matches!(problem, Some(HostProblem::Unreachable { .. })),
             problem: problem.map(|problem| problem.to_string()),
+            failures: rewinds.chain(failures).collect(),
             actors: actors.into_values().collect(),
             stuck,
-            failures: rewinds.chain(failures).collect(),
+            failing,
             subscribers: self.actors.topics().subscriber_count() as u64,
         }
     }

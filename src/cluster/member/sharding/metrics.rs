@@ -22,6 +22,12 @@ fn record_name(actor: &ActorReport, stuck: usize) {
     gauge!(description: "Actors that make no progress", "phalanx_app_stuck_instances", &labels).set(stuck as f64);
     gauge!(description: "Calls that are queued or being handled", "phalanx_app_unanswered_calls", &labels)
         .set(actor.unanswered as f64);
+    gauge!(description: "Sends whose last attempt has failed", "phalanx_app_failing_sends", &labels)
+        .set(actor.failing_sends as f64);
+    gauge!(description: "Sends that wait behind a failing one", "phalanx_app_blocked_sends", &labels)
+        .set(actor.blocked_sends as f64);
+    gauge!(description: "Alarms whose last attempt has failed", "phalanx_app_failing_alarms", &labels)
+        .set(actor.failing_alarms as f64);
 
     counter!(description: "Calls that have ended", "phalanx_app_calls_total", &labels).absolute(actor.calls_total);
     counter!(description: "Calls that ended without a reply", "phalanx_app_call_failures_total", &labels)
