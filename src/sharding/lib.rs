@@ -74,7 +74,10 @@ pub use error::{CallError, HostError, StateError, TopicError};
 pub use gate::QUEUE_BYTES_MAX;
 pub use history::begin_history;
 pub use host::{BLOCK_LIMIT_DEFAULT, Host, HostConfig, LEASE_DEFAULT, LEASE_MAX, LEASE_MIN, STATE_QUOTA_DEFAULT};
-pub use inspect::{InspectError, Inspector, Overview, PAGE_KEYS_MAX, Saved, SavedKeys};
+pub use inspect::{
+    InspectError, Inspector, Overview, PAGE_KEYS_MAX, PendingFilter, PendingPage, PendingWork, Repair, Saved,
+    SavedKeys, SendStage, WorkId, WorkKind,
+};
 pub use instance::{Instance, STATE_BYTES_MAX};
 pub use records::DATA_PREFIXES;
 pub use registry::{Registrations, SHARDS_MAX, ShardOptions};

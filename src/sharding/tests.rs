@@ -6,6 +6,7 @@ mod handover;
 mod hosts;
 mod outbox_storage;
 mod placement;
+mod repair;
 mod sends;
 mod shapes;
 mod topics;

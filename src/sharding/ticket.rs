@@ -12,6 +12,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use crate::entity::{Completion, Permit};
+use crate::inspect::Intervention;
 use crate::spans::Caller;
 use crate::wire::{CallId, Origin, Outcome, Refusal};
 
@@ -30,6 +31,8 @@ pub(crate) enum Work {
     },
     /// Deletes the saved state for an administrator.
     Erase,
+    /// Changes a send, an alarm or the state of an entity for an administrator.
+    Repair(Box<Intervention>),
     /// Returns which of these ids, or of all, belong to an entity's pending messages and alarms.
     Audit(Option<BTreeSet<u64>>),
     /// Gives an entity the result of its delivery or audit.
@@ -50,7 +53,7 @@ impl Work {
     pub fn bytes(&self) -> usize {
         match self {
             Self::Message(envelope) => OVERHEAD_BYTES + envelope.message.body().len(),
-            Self::Wake { .. } | Self::Erase | Self::Audit(_) | Self::Returned(_) => OVERHEAD_BYTES,
+            Self::Wake { .. } | Self::Erase | Self::Repair(_) | Self::Audit(_) | Self::Returned(_) => OVERHEAD_BYTES,
         }
     }
 
@@ -60,6 +63,7 @@ impl Work {
             Self::Wake { .. } => "an alarm",
             Self::Audit(_) => "an audit",
             Self::Erase => "a deletion",
+            Self::Repair(_) => "a repair",
             Self::Returned(_) => "a confirmation",
         }
     }

@@ -81,7 +81,7 @@ impl Refusal {
     }
 
     pub fn undecodable(error: &dyn std::fmt::Display) -> Self {
-        Self::Unavailable(format!("cannot decode its saved state: {error}; deploy code that can, or delete the state"))
+        Self::Unavailable(format!("cannot decode its saved state: {error}; deploy code that can, or replace the state"))
     }
 
     /// Returns the closest refusal that a caller before 0.1.4 can read.

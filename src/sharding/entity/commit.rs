@@ -14,7 +14,7 @@ use super::outbox::{Limits, Outbox};
 use super::record::{Layout, Ledger, Meta, Writes, state_bytes};
 use super::scope::Effects;
 use super::shard_storage::READ_TIMEOUT;
-use super::{ShardStorage, outgoing};
+use super::{Observation, ShardStorage, outgoing};
 use crate::dispatch::finish;
 use crate::error::StateError;
 use crate::gate::Call;
@@ -77,7 +77,7 @@ impl Committer {
             false => Outbox::restore(&mut meta, records).map_err(|error| Refusal::undecodable(&error))?,
         };
 
-        Ok(Self {
+        let committer = Self {
             shard,
             key,
             ledger: Ledger::new(record, meta, receipts, outbox),
@@ -87,7 +87,9 @@ impl Committer {
             events: Vec::new(),
             held_bytes: 0,
             suspect: None,
-        })
+        };
+        committer.update_backlog();
+        Ok(committer)
     }
 
     pub fn storage(&self) -> &ShardStorage {
@@ -154,7 +156,7 @@ impl Committer {
         Ok(())
     }
 
-    fn check_size(&mut self, bytes: usize, effects: &Effects) -> Result<(), StateError> {
+    pub fn check_size(&mut self, bytes: usize, effects: &Effects) -> Result<(), StateError> {
         let limit = self.storage().state_limit();
         if bytes > limit {
             return Err(StateError::OverLimit { bytes, limit });
@@ -252,6 +254,7 @@ impl Committer {
 
         let saved = save(storage, writes).await;
         // Also after a failure, since the write may have been applied.
+        storage.backlog.note_write(key);
         if let Some(wake_ms) = ledger.wake_ms.filter(|wake_ms| Some(*wake_ms) != wake_before) {
             storage.wakes.add(key, wake_ms);
         }
@@ -265,7 +268,14 @@ impl Committer {
             storage.wakes.remove(key, outdated_ms);
         }
         shard.site.counters.count_save();
+        self.update_backlog();
         Ok(())
+    }
+
+    fn update_backlog(&self) {
+        let storage = self.storage();
+        let entity = Observation { kind: &self.shard.site.shard.kind, key: &self.key, now_ms: storage.now_ms() };
+        storage.backlog.update(entity, &self.ledger);
     }
 }
 

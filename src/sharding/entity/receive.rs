@@ -18,9 +18,9 @@ const BATCH_TIME_MAX: Duration = Duration::from_millis(50);
 
 /// How the id of a receipt begins: for a message that was handled, declined, or taken back by its sender. Earlier versions
 /// know only the first, and so cannot mistake a decline for a success.
-const HANDLED: char = '/';
+pub(super) const HANDLED: char = '/';
 const DECLINED: char = '!';
-const RETURNED: char = '?';
+pub(super) const RETURNED: char = '?';
 
 /// Why a message has not taken effect.
 #[derive(Debug, thiserror::Error)]
@@ -93,7 +93,7 @@ impl Loaded {
         let incoming = |prefix: char| Incoming {
             message: content,
             returned: returned.as_ref(),
-            id: Some(format!("{prefix}{id:x}")),
+            id: Some(receipt_id(prefix, *id)),
             origin: &origin,
             window_ms: RECEIPT_KEPT_MS,
             attempt: status.attempts.saturating_add(1),
@@ -138,4 +138,8 @@ impl Loaded {
             }
         }
     }
+}
+
+pub(super) fn receipt_id(prefix: char, message: u64) -> String {
+    format!("{prefix}{message:x}")
 }

@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::EntityKind;
 use super::alarms::Wakes;
+use super::backlog::Backlog;
 use super::fingerprint::{combine, hash_bytes};
 use super::outage::{Purpose, Stalls, Tracked};
 use super::outgoing::Outgoing;
@@ -50,6 +51,7 @@ pub(crate) struct ShardStorage {
     pub(super) retention: Retention,
     pub(super) started_ms: u64,
     pub(super) wakes: Wakes,
+    pub backlog: Backlog,
     pub(super) outgoing: Mutex<Outgoing>,
     pub(super) solitude: Arc<Semaphore>,
     pub(super) query_slots: Arc<Semaphore>,
@@ -88,6 +90,7 @@ impl ShardStorage {
             retention,
             started_ms: now_ms(&*host.clock),
             wakes: Wakes::default(),
+            backlog: Backlog::default(),
             outgoing: Mutex::default(),
             solitude: host.solitude.clone(),
             query_slots: Arc::new(Semaphore::new(QUERIES_MAX)),

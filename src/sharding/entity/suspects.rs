@@ -73,6 +73,15 @@ impl Suspects {
         self.0.iter_mut().map(|suspect| &mut suspect.at_ms)
     }
 
+    /// Ends the delay of work that is set aside, and returns whether it was. Another death sets it aside again at once.
+    pub fn release(&mut self, work: u64, now_ms: u64) -> bool {
+        let found = self.0.iter_mut().find(|suspect| suspect.work == work && suspect.is_set_aside());
+        let Some(suspect) = found else { return false };
+
+        suspect.at_ms = now_ms.saturating_sub(duration_ms(SET_ASIDE.max));
+        true
+    }
+
     pub fn clear(&mut self, work: u64) {
         self.0.retain(|suspect| suspect.work != work);
     }

@@ -38,7 +38,7 @@ const EMPTY_REPLIES: [&[u8]; 2] = [b"\xc0", b"\x81\xa2Ok\xc0"];
 pub(super) struct Loaded {
     pub committer: Committer,
     /// A turn takes it, and puts it back only if it agrees with the ledger.
-    live: Option<Live>,
+    pub live: Option<Live>,
 }
 
 /// A call or a send.
@@ -105,6 +105,7 @@ impl Loaded {
             Work::Wake { failure } => Box::pin(self.wake(failure.as_deref())).await?,
             Work::Audit(among) => return Ok(encode(&self.committer.ledger.pending(among.as_ref()))),
             Work::Returned(returned) => self.note(&returned.0).await?,
+            Work::Repair(intervention) => return Ok(encode(&self.repair(intervention))),
             Work::Erase => {
                 self.live = None;
                 self.committer.change().erase(now_ms);
@@ -258,9 +259,13 @@ impl Loaded {
         match (first, failure) {
             // Its last run could save nothing, as after a panic. It must not keep the entity's other alarms from firing.
             (Some((name, alarm)), Some(failure)) => {
-                // Code that cannot load the entity leaves the alarm as it is, for code that can.
+                self.committer.ledger.note_alarm_error(&name, failure);
+                if alarm.due_ms == 0 {
+                    self.committer.change().set_alarm(name.clone(), alarm.postponed(alarm.at_ms));
+                }
+
+                // Code that cannot load the entity only saves the first error. The alarm stays due for code that can.
                 self.live = Some(self.take_live()?);
-                self.committer.change().note_alarm_error(&name, failure);
                 self.committer.change().set_alarm(name, repeated(alarm, now_ms));
             }
             (Some((name, alarm)), None) => self.fire(name, alarm).await?,
@@ -274,7 +279,7 @@ impl Loaded {
     }
 
     async fn fire(&mut self, name: String, alarm: Alarm) -> Result<(), Refusal> {
-        let what = format!("the alarm {name:?}");
+        let what = describe_alarm(&name);
         let may_have_run = alarm.at_ms <= self.committer.storage().started_ms;
         if let Some((until_ms, refusal)) = self.screen(&what, hash_bytes(&what), may_have_run).await? {
             // It is woken meanwhile, so that reports keep naming it.
@@ -346,9 +351,7 @@ impl Loaded {
 
     /// Returns until when and why work must wait that may have ended a process. If it may run, its attempt is saved.
     async fn screen(&mut self, what: &str, work: u64, may_have_run: bool) -> Result<Option<(u64, Refusal)>, Refusal> {
-        // A new version of the code gets new attempts.
-        let work =
-            combine(combine(work, hash_bytes(&*self.committer.key)), self.committer.storage().kind.version.into());
+        let work = self.suspect_id(work);
         let suspect = self.committer.ledger.suspects.find(work);
         let mut solitude = None;
 
@@ -385,6 +388,11 @@ impl Loaded {
             self.committer.note_suspect(work, solitude.flatten()).await?;
         }
         Ok(None)
+    }
+
+    /// A new version of the code gets new attempts.
+    pub fn suspect_id(&self, work: u64) -> u64 {
+        combine(combine(work, hash_bytes(&*self.committer.key)), self.committer.storage().kind.version.into())
     }
 
     fn take_live(&mut self) -> Result<Live, Refusal> {
@@ -485,6 +493,11 @@ impl Loaded {
         self.live = (!is_deleted).then_some(live);
         Ok(has_changed)
     }
+}
+
+/// Returns how errors name an alarm. Its hash identifies a saved suspect.
+pub(super) fn describe_alarm(name: &str) -> String {
+    format!("the alarm {name:?}")
 }
 
 fn repeated_reply(receipt: Receipt, origin: &Origin) -> Outcome {

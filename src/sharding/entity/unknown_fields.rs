@@ -56,6 +56,15 @@ impl UnknownFields {
         })
     }
 
+    /// Returns the path of one unknown field for each field of the entity that is or contains any.
+    pub fn paths(&self) -> BTreeSet<String> {
+        let path = |kept: &Kept| match &kept.known {
+            Some((_, path)) => path.clone(),
+            None => kept.name.as_str().unwrap_or_default().to_owned(),
+        };
+        self.0.iter().map(path).collect()
+    }
+
     /// Adds the unknown fields to a new encoding of the entity. Also returns the path of one that had to be left out.
     pub fn restore(&mut self, encoded: &Bytes) -> (Bytes, Option<String>) {
         with_stack_for(encoded, || {
