@@ -109,6 +109,21 @@ pub struct ActorHealth {
     #[serde(default)]
     pub failures: Vec<EntityFailure>,
     pub subscribers: u64,
+    /// Whether the problem is an unusable storage.
+    #[serde(default)]
+    pub lacks_storage: bool,
+    #[serde(default)]
+    pub failing: Vec<FailingWork>,
+}
+
+/// The failing sends and alarms of one name on one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailingWork {
+    pub name: String,
+    /// The name and the counts, as a sentence.
+    pub description: String,
+    /// A sentence for each of the oldest. Empty for a user who may not see keys.
+    pub oldest: Vec<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -129,4 +144,7 @@ pub struct EntityFailure {
     pub name: String,
     pub ago_ms: u64,
     pub description: String,
+    /// Whether its storage may have gone back in time.
+    #[serde(default)]
+    pub is_rewind: bool,
 }

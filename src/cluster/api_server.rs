@@ -2,6 +2,7 @@
 //!
 //! Also defines the status, tree and usage requests that every member answers about itself.
 
+pub mod actor_api;
 mod actors;
 pub(crate) mod fail_fast;
 pub(crate) mod kubelet_port;

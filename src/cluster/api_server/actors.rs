@@ -2,18 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use base64::Engine;
-use base64::prelude::BASE64_STANDARD;
 use futures::future::join_all;
 use jiff::Timestamp;
+use phalanx_api::quantity::human_duration;
 use phalanx_api::reports::{self, ActorHealth, ActorsOverview, NodeActors};
 use phalanx_api::{Reason, Status};
 use phalanx_gateway::ActorsRequest;
-use phalanx_sharding::{HostProblem, HostReport, InspectError, Inspector, Overview, PAGE_KEYS_MAX, StuckActor};
+use phalanx_sharding::{
+    ActorReport, HostProblem, HostReport, InspectError, Inspector, Overview, PAGE_KEYS_MAX, PendingFilter, StuckActor,
+};
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::View;
+use super::actor_api::{ALL_NAMES, Replacement, StateDocument};
 
 /// Clients repeat a request on their own after a shorter delay, but a failed deletion may have taken effect.
 const RETRY_AFTER_S: u32 = 2;
@@ -36,12 +38,16 @@ pub(super) async fn answer(view: &View, request: ActorsRequest) -> Result<Value,
     let server = view.removal.as_ref().ok_or_else(Status::method_not_allowed)?;
     let inspector = Inspector::new(view.transport.clone(), server.membership.store());
 
-    execute(view, &inspector, request).await.map_err(|error| match error {
-        InspectError::UnknownName(_) | InspectError::NotSaved { .. } => {
-            let message = error.to_string();
-            Status { success: false, message, reason: Some(Reason::NotFound), details: None, code: 404 }
-        }
-        _ => Status::service_unavailable(error.to_string(), RETRY_AFTER_S),
+    execute(view, &inspector, request).await.map_err(|error| {
+        let (code, reason) = match error {
+            InspectError::UnknownName(_) | InspectError::NotSaved { .. } | InspectError::NotPending { .. } => {
+                (404, Reason::NotFound)
+            }
+            InspectError::Changed { .. } => (409, Reason::Conflict),
+            InspectError::Invalid(_) => (400, Reason::BadRequest),
+            _ => return Status::service_unavailable(error.to_string(), RETRY_AFTER_S),
+        };
+        Status { success: false, message: error.to_string(), reason: Some(reason), details: None, code }
     })
 }
 
@@ -60,13 +66,42 @@ async fn execute(view: &View, inspector: &Inspector, request: ActorsRequest) -> 
         }
         ActorsRequest::Read { name, key } => {
             let saved = inspector.read(&name, &key).await?;
-            let alarms: BTreeMap<_, _> = saved.alarms.iter().map(|(name, at_ms)| (name, time(*at_ms))).collect();
-            let state = BASE64_STANDARD.encode(&saved.state);
-            json!({"name": name, "key": key, "version": saved.version, "alarms": alarms, "messagePack": state})
+            json!(StateDocument {
+                name,
+                key,
+                version: saved.version,
+                alarms: saved.alarms.iter().map(|(name, at_ms)| (name.clone(), time(*at_ms))).collect(),
+                revision: Some(saved.revision),
+                message_pack: saved.state.to_vec(),
+            })
         }
         ActorsRequest::Delete { name, key } => {
             inspector.delete(&name, &key).await?;
             json!({"name": name, "key": key, "deleted": true})
+        }
+        ActorsRequest::Pending { name, key, message, failing_only, after, limit } => {
+            let mut filter = PendingFilter::default();
+            filter.name = (name != ALL_NAMES).then_some(name);
+            filter.key = key;
+            filter.message = message;
+            filter.failing_only = failing_only;
+
+            let page = inspector.pending(&filter, after.as_deref(), limit.unwrap_or(PAGE_KEYS_MAX)).await?;
+            json!(page)
+        }
+        ActorsRequest::Repair { name, key, id, action } => {
+            let repair = serde_json::from_value(json!(action));
+            let repair = repair.map_err(|error| InspectError::Invalid(format!("invalid action: {error}")))?;
+
+            inspector.repair(&name, &key, id.parse()?, repair).await?;
+            json!({"name": name, "key": key, "id": id, "action": action})
+        }
+        ActorsRequest::Replace { name, key, body } => {
+            let new = serde_json::from_slice::<Replacement>(&body);
+            let new = new.map_err(|error| InspectError::Invalid(format!("invalid request body: {error}")))?;
+
+            inspector.replace(&name, &key, &new.revision, new.message_pack.into()).await?;
+            json!({"name": name, "key": key, "replaced": true})
         }
     })
 }
@@ -131,9 +166,13 @@ fn of_node(node: &str, report: &Result<HostReport, String>, with_keys: bool) -> 
     });
     let failures = report.failures.iter().map(|failure| {
         // An error's text can contain a key, or part of a state.
-        let private = || format!("an entity of {} has failed a call or an alarm", failure.name);
-        let description = if with_keys { failure.description.clone() } else { private() };
-        reports::EntityFailure { name: failure.name.clone(), ago_ms: failure.ago_ms, description }
+        let name = failure.name.clone();
+        let description = match (with_keys, failure.is_rewind) {
+            (true, _) => failure.description.clone(),
+            (false, true) => format!("the storage of {name} may have gone back in time"),
+            (false, false) => format!("an entity of {name} has failed a call, a send or an alarm"),
+        };
+        reports::EntityFailure { name, ago_ms: failure.ago_ms, description, is_rewind: failure.is_rewind }
     });
     NodeActors::Reported(ActorHealth {
         node: node.to_owned(),
@@ -143,6 +182,29 @@ fn of_node(node: &str, report: &Result<HostReport, String>, with_keys: bool) -> 
         stuck: report.stuck.iter().map(|actor| stuck(actor, with_keys)).collect(),
         failures: failures.collect(),
         subscribers: report.subscribers,
+        lacks_storage: report.lacks_storage,
+        failing: report.actors.iter().filter_map(|actor| failing(actor, report, with_keys)).collect(),
+    })
+}
+
+fn failing(actor: &ActorReport, report: &HostReport, with_keys: bool) -> Option<reports::FailingWork> {
+    let counts = [
+        (actor.failing_sends, "failing send"),
+        (actor.blocked_sends, "blocked send"),
+        (actor.failing_alarms, "failing alarm"),
+    ];
+    let counts = counts.into_iter().filter(|(count, _)| *count > 0);
+    let counts =
+        Vec::from_iter(counts.map(|(count, what)| format!("{count} {what}{}", if count == 1 { "" } else { "s" })));
+
+    let oldest = report.failing.iter().filter(|work| with_keys && work.name == actor.name).map(|work| {
+        let age = human_duration(i64::try_from(work.age_ms / 1_000).unwrap_or(i64::MAX));
+        format!("{age} old: {work}")
+    });
+    (!counts.is_empty()).then(|| reports::FailingWork {
+        name: actor.name.clone(),
+        description: format!("{} has {}", actor.name, counts.join(" and ")),
+        oldest: oldest.collect(),
     })
 }
 
