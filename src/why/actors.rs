@@ -1,14 +1,16 @@
 //! Explains what keeps the actors of an embedding program from running on a node.
 //!
-//! It says nothing if the cluster has no actors, if the server does not know the path, or if the user may not see them.
+//! For a single node, it says nothing if the cluster has no actors, if the server does not know the path, or if the
+//! user may not see them.
 
 use std::time::Duration;
 
 use phalanx_api::quantity::human_duration;
-use phalanx_api::reports::{ActorsOverview, NodeActors, StuckActor};
+use phalanx_api::reports::{ActorHealth, ActorsOverview, NodeActors, StuckActor};
 
-use crate::facts::{Facts, Finding};
+use crate::facts::{Facts, Finding, Told};
 use crate::gather::Api;
+use crate::text::escaped;
 
 /// The API path of the overview that `phalanx actors` shows. It contains no keys.
 pub const ACTORS_PATH: &str = "/phalanx/v1/actors";
@@ -17,44 +19,65 @@ pub const ACTOR_STATE_PATH: &str = "/phalanx/v1/actor-state";
 
 /// Adds the report of a node to `facts`, or a line to `unseen` if it cannot be read.
 pub(crate) async fn gather<A: Api>(api: &A, node: &str, facts: &mut Facts, unseen: &mut Vec<String>) {
-    let overview = match api.get(ACTORS_PATH).await {
-        Ok(overview) => overview,
-        Err(error) if matches!(A::code(&error), Some(403 | 404)) => return,
-        Err(error) => return unseen.push(format!("Actors were not checked: {error}")),
-    };
-    let overview: ActorsOverview = match serde_json::from_value(overview) {
-        Ok(overview) => overview,
-        Err(error) => return facts.malformed.push(Finding::malformed("The report about its actors", &error)),
-    };
-
-    let has_actors = !overview.names.is_empty();
-    let mut report = match report_of(overview, node) {
-        Some(NodeActors::Reported(report)) => report,
-        Some(NodeActors::Silent { error, .. }) if has_actors => {
-            return unseen.push(format!("Actors were not checked: {error}"));
-        }
-        _ => return,
-    };
-
-    // Few users may see keys, and the others still learn the name.
-    if !(report.problem.is_none() && report.stuck.is_empty() && report.failures.is_empty())
-        && let Ok(Ok(overview)) = api.get(ACTOR_STATE_PATH).await.map(serde_json::from_value)
-        && let Some(NodeActors::Reported(with_keys)) = report_of(overview, node)
-    {
-        report = with_keys;
-    }
-    facts.actors = Some(report);
+    facts.actors = reports(api, Some(node), facts, unseen).await.pop();
 }
 
-fn report_of(overview: ActorsOverview, name: &str) -> Option<NodeActors> {
-    overview.nodes.into_iter().find(|report| match report {
-        NodeActors::Silent { node, .. } => node == name,
-        NodeActors::Reported(report) => report.node == name,
-    })
+/// Adds the problems of all nodes' actors to those of a namespace or the cluster. They do not show in any object.
+pub(crate) async fn survey<A: Api>(api: &A, facts: &mut Facts, unseen: &mut Vec<String>) {
+    for report in reports(api, None, facts, unseen).await {
+        let told = |finding| Told { objects: vec![format!("node/{}", report.node)], finding };
+        facts.inside.extend(findings_of(&report).into_iter().map(told));
+    }
+}
+
+/// Returns the report of one node, or those of all.
+async fn reports<A: Api>(api: &A, only: Option<&str>, facts: &mut Facts, unseen: &mut Vec<String>) -> Vec<ActorHealth> {
+    let mut overview = match api.get(ACTORS_PATH).await.map(serde_json::from_value::<ActorsOverview>) {
+        Ok(Ok(overview)) => overview,
+        Ok(Err(error)) => {
+            facts.malformed.push(Finding::malformed("The report about its actors", &error));
+            return Vec::new();
+        }
+        Err(error) => {
+            match A::code(&error) {
+                Some(404) => {}
+                // Most clusters have no actors, so this is noted only if a survey would otherwise seem complete.
+                Some(403) if only.is_some() || !unseen.is_empty() => {}
+                _ => unseen.push(format!("Actors were not checked: {error}")),
+            }
+            return Vec::new();
+        }
+    };
+
+    // Few users may see keys, and the others still learn names and counts.
+    let is_wanted = |node: &str| only.is_none_or(|only| only == node);
+    let is_troubled = |node: &NodeActors| match node {
+        NodeActors::Reported(report) => is_wanted(&report.node) && !findings_of(report).is_empty(),
+        NodeActors::Silent { .. } => false,
+    };
+    let any_troubled = overview.nodes.iter().any(is_troubled);
+    if any_troubled && let Ok(Ok(with_keys)) = api.get(ACTOR_STATE_PATH).await.map(serde_json::from_value) {
+        overview = with_keys;
+    }
+
+    let mut reports = Vec::new();
+    for node in overview.nodes {
+        match node {
+            NodeActors::Reported(report) if is_wanted(&report.node) => reports.push(report),
+            NodeActors::Silent { node, error } if is_wanted(&node) && !overview.names.is_empty() => {
+                unseen.push(format!("Actors were not checked: {error}"));
+            }
+            _ => {}
+        }
+    }
+    reports
 }
 
 pub(crate) fn findings(facts: &Facts) -> Vec<Finding> {
-    let Some(report) = &facts.actors else { return Vec::new() };
+    facts.actors.iter().flat_map(findings_of).collect()
+}
+
+fn findings_of(report: &ActorHealth) -> Vec<Finding> {
     let (blocking, waiting): (Vec<_>, Vec<_>) = report.stuck.iter().partition(|actor| actor.blocks_thread);
 
     let mut found = Vec::new();
@@ -63,7 +86,9 @@ pub(crate) fn findings(facts: &Facts) -> Vec<Finding> {
             Finding::new("It has no lease for its actors: it runs no entity or singleton, and can call none.");
         found.push(finding.helped_by("check its connection to the leader, and the leader's log"));
     } else if let Some(problem) = report.problem.as_ref().filter(|_| blocking.is_empty()) {
-        found.push(Finding::new(format!("Its actors have a problem: {problem}.")));
+        let finding = Finding::new(format!("Its actors have a problem: {problem}."));
+        let help = "repair the storage or the connection to it, then run `phalanx actors pending --failing`";
+        found.push(if report.lacks_storage { finding.helped_by(help) } else { finding });
     }
 
     found.extend(stuck_finding(&blocking, "fix the handler, and restart the program to free the thread"));
@@ -72,10 +97,26 @@ pub(crate) fn findings(facts: &Facts) -> Vec<Finding> {
         _ => "check what it is waiting for, and give that a timeout in the handler",
     };
     found.extend(stuck_finding(&waiting, help));
+
+    // No command has a key in it, because a key can be any text.
+    found.extend(report.failing.iter().map(|work| {
+        let help = "run `phalanx actors pending --failing`; then fix the cause, or use `phalanx actors discard`";
+        Finding::new(format!("The entity {}.", work.description)).helped_by(help).by(work.oldest.iter().cloned())
+    }));
     found.extend(report.failures.iter().map(|failure| {
         let finding = Finding::new(format!("{} ago, {}.", age(failure.ago_ms), failure.description));
-        finding.helped_by("read the program's log on this node; `phalanx actors show` prints an entity's state")
+        finding.helped_by(if failure.is_rewind {
+            "check whether the latest changes were lost, and run `phalanx actors pending --failing` for held sends"
+        } else {
+            "read the program's log on this node; `phalanx actors show` prints an entity's state and sends"
+        })
     }));
+
+    // Keys and errors come from the program's users.
+    for finding in &mut found {
+        finding.obstacle = escaped(&finding.obstacle);
+        finding.evidence.iter_mut().for_each(|line| *line = escaped(line));
+    }
     found
 }
 
@@ -99,7 +140,6 @@ mod tests {
     use std::task::{Context, Poll, Waker};
 
     use async_trait::async_trait;
-    use phalanx_api::reports::ActorHealth;
     use serde_json::{Value, json};
 
     use super::*;
@@ -172,6 +212,18 @@ mod tests {
             json!({"node": "n1", "failures": [{"name": "wallet", "agoMs": 3_000, "description": "it failed"}]}),
         );
         assert!(matches!(&found[..], [line] if line.starts_with("3s ago, it failed.")), "{found:?}");
+    }
+
+    #[test]
+    fn stuck_work_an_unusable_storage_and_a_rewind_each_name_the_next_command() {
+        let found = lines_for(json!({
+            "node": "n1", "problem": "it is\ndown", "lacksStorage": true,
+            "failing": [{"name": "wallet", "description": "wallet has 1 failing send", "oldest": []}],
+            "failures": [{"name": "wallet", "agoMs": 0, "description": "it went back", "isRewind": true}],
+        }));
+
+        assert_eq!(found.len(), 3);
+        assert!(found.iter().all(|line| line.contains("`phalanx actors pending --failing`") && !line.contains('\n')));
     }
 
     #[test]

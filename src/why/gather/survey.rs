@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::{Api, Seen, items, several, within};
 use crate::facts::{Facts, Role, Told, argument};
 use crate::text::{self, counted, query, str_at};
-use crate::{explain, suspects};
+use crate::{actors, explain, suspects};
 
 /// The most objects of one kind that are listed.
 const LISTED_MAX: &str = "1000";
@@ -49,6 +49,7 @@ pub async fn survey<A: Api>(api: &A, namespace: Option<&str>) -> Result<Facts, A
 
     let nodes = seen.first("/api/v1/nodes", "Node").await?;
     facts.inside = seen.inside(namespace.unwrap_or_default(), nodes).await?;
+    actors::survey(api, &mut facts, &mut seen.unseen).await;
     facts.unseen = seen.unseen;
     Ok(facts)
 }
@@ -125,7 +126,8 @@ impl<A: Api> Seen<'_, A> {
 async fn diagnose<A: Api>(api: &A, object: &Value) -> Result<Facts, A::Error> {
     let mut seen = Seen { api, unseen: Vec::new() };
     let facts = seen.gather(object.clone()).await?;
-    Ok(Facts { unseen: seen.unseen, ..facts })
+    // The actors of all nodes are checked at once.
+    Ok(Facts { unseen: seen.unseen, actors: None, ..facts })
 }
 
 fn is_cut(list: &Value) -> bool {
