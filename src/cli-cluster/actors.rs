@@ -1,20 +1,26 @@
-//! `phalanx actors`: shows the actors of embedding programs, and lists, shows and deletes their saved state.
+//! `phalanx actors`: shows the actors of embedding programs, and inspects and repairs their state and work.
 
+mod document;
+mod edit;
 mod escape;
 mod message_pack;
+mod state;
+mod work;
 
 use std::io::IsTerminal;
+use std::path::PathBuf;
 
-use base64::Engine;
-use base64::prelude::BASE64_STANDARD;
 use clap::{Args, Subcommand};
 use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::columns::{Columns, align};
 use phalanx_cli_base::error::{print, println, warn};
 use phalanx_cli_base::text::{NONE, human_duration, int_at, list_at, str_at};
 use phalanx_cli_base::{CliError, Global, Output};
+use phalanx_sharding::Repair;
 use phalanx_sys::percent;
 use serde_json::{Value, json};
+
+use self::work::{PendingArgs, WorkArgs};
 
 const OVERVIEW_PATH: &str = "/phalanx/v1/actors";
 const STATE_PATH: &str = "/phalanx/v1/actor-state";
@@ -24,8 +30,9 @@ const STATE_PATH: &str = "/phalanx/v1/actor-state";
 #[command(after_help = "Examples:
   phalanx actors                      Show each name with its shards, and the stuck actors
   phalanx actors list wallet          List the keys that have saved state
-  phalanx actors show wallet ada      Print the state and the alarms of one entity
+  phalanx actors show wallet ada      Print the state, the alarms and the sends of one entity
   phalanx actors delete wallet ada    Delete them
+  phalanx actors pending --failing    List the sends and alarms that fail, to retry or discard one
 
 By default, only cluster administrators may see keys and state.")]
 pub struct ActorsArgs {
@@ -42,8 +49,36 @@ pub enum ActorsCommand {
         /// The registered name
         name: String,
     },
-    /// Print the saved state of an actor, with its version and alarms
+    /// Print the saved state of an actor, with its version, alarms and pending sends
     Show(Target),
+    /// List the sends and alarms that have not ended, with their age and last error
+    Pending(PendingArgs),
+    /// Retry a send or an alarm now
+    Retry(WorkArgs),
+    /// Cancel an alarm, or return a send to its sender's `declined` handler
+    Discard {
+        /// The send or alarm
+        #[command(flatten)]
+        work: WorkArgs,
+        /// Drop a send without asking its receiver or notifying its sender, which then refunds nothing
+        #[arg(long)]
+        force: bool,
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Replace the saved state of an entity, unless it has changed since `show` printed it
+    Replace {
+        /// The entity
+        #[command(flatten)]
+        target: Target,
+        /// The output of `show` with an edited `state`, or - for standard input. Its alarms and sends are ignored
+        #[arg(short, long, value_name = "FILE")]
+        filename: PathBuf,
+        /// Do not ask for confirmation
+        #[arg(long)]
+        yes: bool,
+    },
     /// Delete the saved state, alarms and undelivered sends of an actor. A running actor forgets them too
     Delete {
         /// The actor
@@ -69,13 +104,7 @@ pub struct Target {
 
 impl Target {
     fn key(&self) -> Result<String, CliError> {
-        let key = self.key.clone().unwrap_or_default();
-        if !self.quoted {
-            return Ok(key);
-        }
-        serde_json::from_str(&key).map_err(|error| {
-            CliError::new(format!("with --quoted, KEY must be a JSON string, such as '\"a b\"': {error}"))
-        })
+        parse_key(self.key.as_deref().unwrap_or_default(), self.quoted)
     }
 
     fn path(&self) -> Result<String, CliError> {
@@ -95,12 +124,24 @@ pub async fn run(args: ActorsArgs, global: &Global) -> Result<(), CliError> {
     let outcome = match args.command {
         None => overview(&client, global).await,
         Some(ActorsCommand::List { name }) => list(&client, &name, global).await,
-        Some(ActorsCommand::Show(target)) => show(&client, &target, global).await,
+        Some(ActorsCommand::Show(target)) => state::show(&client, &target, global).await,
+        Some(ActorsCommand::Pending(args)) => work::list(&client, args, global).await,
+        Some(ActorsCommand::Retry(work)) => work::repair(&client, &work, Repair::Retry, true, global).await,
+        Some(ActorsCommand::Discard { work, force, yes }) => {
+            let repair = if force { Repair::ForceDiscard } else { Repair::Discard };
+            work::repair(&client, &work, repair, yes, global).await
+        }
+        Some(ActorsCommand::Replace { target, filename, yes }) => {
+            state::replace(&client, &target, &filename, yes, global).await
+        }
         Some(ActorsCommand::Delete { target, yes }) => delete(&client, &target, yes, global).await,
     };
     outcome.map_err(|error| match error {
         CliError::Server { code: 404, reason, .. } if reason != "NotFound" => {
             CliError::new("this server cannot show actors; that needs Phalanx 0.1.4 or later")
+        }
+        CliError::Server { code, reason, message } => {
+            CliError::Server { code, reason, message: escape::line(&message) }
         }
         error => error,
     })
@@ -161,6 +202,9 @@ fn problems(report: &Value) -> Vec<String> {
         let age = human_duration(int_at(actor, "/forMs") / 1_000);
         lines.push(format!("stuck for {age}: {}", str_at(actor, "/description")));
     }
+    for work in list_at(report, "/failing") {
+        lines.push(format!("{}; run `phalanx actors pending --failing`", str_at(work, "/description")));
+    }
     for failure in list_at(report, "/failures") {
         let age = human_duration(int_at(failure, "/agoMs") / 1_000);
         lines.push(format!("{age} ago: {}", str_at(failure, "/description")));
@@ -203,26 +247,11 @@ fn key_lines(keys: &[Value], with_header: bool, columns: &mut Columns) -> String
     rows.iter().map(|row| columns.line(row)).collect()
 }
 
-async fn show(client: &ApiClient, target: &Target, global: &Global) -> Result<(), CliError> {
-    let saved = client.get(&target.path()?).await?;
-    let state = BASE64_STANDARD.decode(str_at(&saved, "/messagePack"));
-    let state = state.map_err(|error| CliError::new(format!("unexpected response from the server: {error}")))?;
-
-    let shown = json!({
-        "name": saved["name"],
-        "key": saved["key"],
-        "version": saved["version"],
-        "alarms": saved["alarms"],
-        "state": message_pack::to_json(&state),
-    });
-    print_value(&shown, global)
-}
-
 async fn delete(client: &ApiClient, target: &Target, is_confirmed: bool, global: &Global) -> Result<(), CliError> {
     let path = target.path()?;
     let actor = target.describe()?;
     if !is_confirmed {
-        confirm(&actor)?;
+        confirm(&format!("Delete the saved state, alarms and undelivered sends of {actor}?"), "deleted")?;
     }
 
     let deleted = client.delete(&path, &json!({})).await?;
@@ -232,18 +261,30 @@ async fn delete(client: &ApiClient, target: &Target, is_confirmed: bool, global:
     println(&format!("saved state of {actor} deleted"))
 }
 
-fn confirm(actor: &str) -> Result<(), CliError> {
+fn confirm(question: &str, done: &str) -> Result<(), CliError> {
     if !std::io::stdin().is_terminal() {
-        return Err(CliError::new("nothing was deleted; confirm with --yes"));
+        return Err(CliError::new(format!("nothing was {done}; confirm with --yes")));
     }
-    warn(&format!("Delete the saved state, alarms and undelivered sends of {actor}? [y/N]"));
+    warn(&format!("{question} [y/N]"));
 
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer)?;
     match answer.trim().to_lowercase().as_str() {
         "y" | "yes" => Ok(()),
-        _ => Err(CliError::new("nothing was deleted")),
+        _ => Err(CliError::new(format!("nothing was {done}"))),
     }
+}
+
+fn too_old() -> CliError {
+    CliError::new("this server's version of Phalanx cannot list or repair the work of entities; upgrade all members")
+}
+
+fn parse_key(key: &str, is_quoted: bool) -> Result<String, CliError> {
+    if !is_quoted {
+        return Ok(key.to_owned());
+    }
+    serde_json::from_str(key)
+        .map_err(|error| CliError::new(format!("with --quoted, KEY must be a JSON string, such as '\"a b\"': {error}")))
 }
 
 fn path_of(name: &str) -> Result<String, CliError> {

@@ -1,7 +1,5 @@
 //! `phalanx backup`, `restore` and `recover`: back up a cluster, and restart it from a backup or from its last server.
 
-use std::fs::File;
-use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -9,7 +7,7 @@ use jiff::Timestamp;
 use phalanx_cli_base::error::{print, println, warn};
 use phalanx_cli_base::{CliError, Global};
 use phalanx_cluster::admin::{self, AdminRequest};
-use phalanx_cluster::backup::{self, Begun, Left, Living, Place, RestoreError, Restored};
+use phalanx_cluster::backup::{self, Begun, Left, Living, Place, RestoreError, Restored, check_replaceable};
 use phalanx_cluster::layout::{ClusterDir, NodeDir};
 use phalanx_cluster::member::MemberError;
 use phalanx_security::renewal::{Clock, system_clock};
@@ -120,7 +118,7 @@ pub async fn run(args: BackupArgs, global: &Global) -> Result<(), CliError> {
     let (place, passphrase) =
         (Place::open(&args.file, args.store.endpoint.as_deref()).map_err(failed)?, args.passphrase.read()?);
     let file = match &place {
-        Place::File(file) => check_replaceable(file).map(|()| file.clone())?,
+        Place::File(file) => check_replaceable(file).map(|()| file.clone()).map_err(failed)?,
         Place::Store(_) => args.file,
     };
     let response = admin::call_any(servers(global)?, &AdminRequest::Backup).await.map_err(CliError::new)?;
@@ -139,25 +137,6 @@ pub async fn run(args: BackupArgs, global: &Global) -> Result<(), CliError> {
         );
     }
     Ok(())
-}
-
-/// Refuses a destination that holds anything but a backup, such as the passphrase.
-fn check_replaceable(file: &Path) -> Result<(), CliError> {
-    let name = file.display();
-    if file.as_os_str().as_encoded_bytes().ends_with(b"/") {
-        return Err(CliError::new(format!("{name} is a directory; name a file in it")));
-    }
-    if !file.is_file() {
-        return Ok(());
-    }
-
-    let mut start = Vec::new();
-    let read = File::open(file).and_then(|file| file.take(7).read_to_end(&mut start));
-    read.map_err(|error| CliError::new(format!("cannot check that {name} is a backup: {error}")))?;
-    match start.as_slice() {
-        b"" | b"PHXSNAP" | b"PHXSEAL" => Ok(()),
-        _ => Err(CliError::new(format!("{name} exists and is not a backup; choose another name, or remove it first"))),
-    }
 }
 
 /// Runs `phalanx restore`.

@@ -124,7 +124,7 @@ pub(crate) enum Command {
     Status(status::StatusArgs),
     /// Show the live supervision tree of the cluster
     Tree(tree::TreeArgs),
-    /// Show the actors of an embedding program; list, show and delete their saved state
+    /// Show the actors of an embedding program; inspect and repair their state, sends and alarms
     Actors(actors::ActorsArgs),
     /// Open the web console: nodes, pods, logs, objects and recovery times
     #[cfg(feature = "ui")]

@@ -1,25 +1,16 @@
 //! Formats a program's data for a terminal. No control character is printed as it is, and none is dropped.
 
 use phalanx_cli_base::{CliError, text};
+pub use phalanx_why::text::escaped as line;
+use phalanx_why::text::is_control;
 use serde_json::Value;
+
+use super::document;
 
 /// Returns a key or a name as it is, or as a JSON string if it is empty or would be hard to read back.
 pub fn word(word: &str) -> String {
     let is_unusual = |letter: char| letter == '"' || letter.is_whitespace() || is_control(letter);
     if word.is_empty() || word.contains(is_unusual) { line(&Value::from(word).to_string()) } else { word.to_owned() }
-}
-
-/// Replaces each control character with its JSON escape.
-pub fn line(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for letter in text.chars() {
-        if is_control(letter) {
-            escaped.push_str(&format!("\\u{:04x}", u32::from(letter)));
-        } else {
-            escaped.push(letter);
-        }
-    }
-    escaped
 }
 
 pub fn json(value: &Value) -> Result<String, CliError> {
@@ -31,13 +22,9 @@ pub fn yaml(value: &Value) -> Result<String, CliError> {
     let yaml = text::yaml(value)?;
 
     // Only quoted text can have escapes. JSON quotes everything, and is valid YAML.
-    if yaml.contains(|letter| letter != '\n' && is_control(letter)) { json(value) } else { Ok(yaml) }
-}
-
-/// Also true for the characters that are invisible, separate lines or change the direction of text.
-fn is_control(letter: char) -> bool {
-    letter.is_control()
-        || matches!(letter, '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}')
+    let has_controls = yaml.contains(|letter| letter != '\n' && is_control(letter));
+    let reads_back = document::parse(yaml.as_bytes()).is_ok_and(|read| read == *value);
+    if has_controls || !reads_back { json(value) } else { Ok(yaml) }
 }
 
 #[cfg(test)]
