@@ -35,6 +35,7 @@ use super::health::{self, Health, MemberInfo};
 use super::member_builder::MemberBuilder;
 use super::member_error::MemberError;
 use super::node_runtime::{KeepAlive, NodeRuntime};
+use super::operator::Operator;
 use phalanx_cluster::member::{Member as NodeMember, Shared, embedding};
 
 /// The lifetime of a token from [`Member::create_token`].
@@ -89,6 +90,8 @@ pub struct Member {
     /// `None` without the secret.
     pub(super) peers: Option<Arc<Peers>>,
     actors: Actors,
+    /// An [`Operator`] refers to this weakly, so that it cannot keep the store open.
+    operated: Arc<Shared>,
     drained: OnceCell<()>,
     runtime: NodeRuntime,
 }
@@ -174,7 +177,9 @@ impl Member {
             drive.await;
             drop(keep_alive);
         });
-        Self { parts, peers, actors, drained: OnceCell::new(), runtime: placement.node.clone() }
+
+        let operated = Arc::new(parts.shared.clone());
+        Self { parts, peers, actors, operated, drained: OnceCell::new(), runtime: placement.node.clone() }
     }
 
     /// Returns the node's name.
@@ -198,6 +203,12 @@ impl Member {
     /// `node-restriction.kubernetes.io/phalanx-actors=true`.
     pub fn actors(&self) -> Actors {
         self.actors.clone()
+    }
+
+    /// Returns the handle for listing and repairing the work of entities, and for metrics and backups.
+    pub fn operator(&self) -> Operator {
+        let member = Arc::downgrade(&self.operated);
+        Operator::new(move || member.upgrade().map(Arc::unwrap_or_clone))
     }
 
     /// Subscribes to the member's health.
