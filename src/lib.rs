@@ -95,8 +95,9 @@ pub use kube;
 pub use phalanx_embedded::actors::remote_actor;
 pub use phalanx_embedded::entities::handles;
 pub use phalanx_embedded::{
-    App, Cluster, ClusterBuilder, ClusterError, Health, LeaveError, LogOptions, Member, MemberBuilder, MemberError,
-    MemberInfo, MemberSettings, NodeFailure, NodeInfo, Role, TaskDeployment, Watch, WatchEvent, actors, entities,
+    App, BackupFile, Cluster, ClusterBuilder, ClusterError, Health, LeaveError, LogOptions, Member, MemberBuilder,
+    MemberError, MemberInfo, MemberSettings, NodeFailure, NodeInfo, Operator, OperatorError, Role, StateSnapshot,
+    TaskDeployment, Watch, WatchEvent, actors, entities,
 };
 #[cfg(feature = "postgres")]
 pub use phalanx_postgres::{Postgres, PostgresError};
@@ -127,6 +128,10 @@ pub mod guide {
     #[doc = include_str!("../docs/embed/entities.md")]
     #[doc = include_str!("guide_links.html")]
     pub mod entities {}
+
+    #[doc = include_str!("../docs/embed/operating.md")]
+    #[doc = include_str!("guide_links.html")]
+    pub mod operating {}
 
     #[doc = include_str!("../docs/embed/tasks.md")]
     #[doc = include_str!("guide_links.html")]

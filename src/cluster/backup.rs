@@ -62,7 +62,7 @@ use phalanx_store::{Peer, RESERVE_BYTES, Remains, Revision, StartError, StoreCop
 
 #[cfg(feature = "s3")]
 pub use self::location::object::{Fetched, fetch};
-pub use self::location::{Place, passphrase, store_at};
+pub use self::location::{Place, check_replaceable, passphrase, store_at, without_line_feed};
 pub use self::rehearsal::{Contents, rehearse};
 #[cfg(feature = "s3")]
 pub use self::s3::{S3, S3Error};

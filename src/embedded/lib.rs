@@ -30,6 +30,7 @@ mod member_error;
 mod node;
 mod node_runtime;
 mod objects;
+mod operator;
 mod settings;
 mod watch;
 
@@ -73,6 +74,7 @@ pub use self::health::{Health, MemberInfo};
 pub use self::member::{Member, Role};
 pub use self::member_builder::MemberBuilder;
 pub use self::member_error::{LeaveError, MemberError};
+pub use self::operator::{BackupFile, Operator, OperatorError, StateSnapshot};
 pub use self::settings::MemberSettings;
 pub use self::watch::{Watch, WatchEvent};
 
@@ -670,10 +672,14 @@ fn is_ready(node: &NodeObject) -> bool {
 }
 
 async fn client_of(kubeconfig: &str) -> Result<kube::Client, String> {
+    kube::Client::try_from(config_of(kubeconfig).await?).map_err(|error| format!("cannot create a client: {error}"))
+}
+
+async fn config_of(kubeconfig: &str) -> Result<kube::Config, String> {
     let invalid = |e: &dyn fmt::Display| format!("cannot create a client: {e}");
     let kubeconfig = phalanx_cluster::kubeconfig::parse(kubeconfig).map_err(|e| invalid(&e))?;
     let config = phalanx_cluster::kubeconfig::way(kubeconfig).await.map_err(|e| invalid(&e))?;
     // kube panics if the program links several crypto providers (as with `reqwest`) and has not chosen one.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    kube::Client::try_from(config).map_err(|e| invalid(&e))
+    Ok(config)
 }

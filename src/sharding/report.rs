@@ -105,6 +105,8 @@ pub struct EntityFailure {
     pub ago_ms: u64,
     /// What has failed, as a sentence that names the entity and its key.
     pub description: String,
+    /// Whether its storage may have gone back in time.
+    pub is_rewind: bool,
 }
 
 /// An actor that makes no progress.
@@ -270,6 +272,7 @@ impl Counters {
             name: report.name.clone(),
             ago_ms: duration_ms(latest.at.elapsed()),
             description: latest.description.clone(),
+            is_rewind: false,
         });
         failures.collect()
     }

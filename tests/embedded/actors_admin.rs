@@ -92,7 +92,7 @@ async fn append(member: &Member, key: &str, text: &str) -> String {
 }
 
 /// Runs the command line against a server, and returns its output or its error.
-async fn run(server: &Member, args: &[&str]) -> Result<String, String> {
+pub async fn run(server: &Member, args: &[&str]) -> Result<String, String> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_phalanx"));
     command.args(args).env("PHALANX_DIR", server.dir()).arg("--kubeconfig").arg(server.dir().join("kubeconfig"));
     let output = command.stdin(std::process::Stdio::null()).output().await.expect("it starts");
@@ -102,7 +102,7 @@ async fn run(server: &Member, args: &[&str]) -> Result<String, String> {
 }
 
 /// Sends a request as the administrator, or as `user`. An error is its status code.
-async fn request(client: &Client, user: Option<&str>, method: &str, path: &str) -> Result<String, u16> {
+pub async fn request(client: &Client, user: Option<&str>, method: &str, path: &str) -> Result<String, u16> {
     let mut request = Request::builder().method(method).uri(path);
     if let Some(user) = user {
         request = request.header("impersonate-user", user);
@@ -186,7 +186,11 @@ async fn state_is_listed_and_shown(server: &Member, client: &Client) {
 
         let state = json!({"text": "private \u{9b}text", "pages": {"$map": [[7, {"$binary": "/w=="}]]}});
         let alarms = json!({"remind": "2096-10-02T07:06:40Z"});
-        let expected = json!({"name": "note", "key": key, "version": 3, "alarms": alarms, "state": state});
+        let saved = get(client, &format!("{STATE}/note?key={}", phalanx_sys::percent::encode(key))).await;
+        let expected = json!({
+            "name": "note", "key": key, "version": 3, "alarms": alarms, "state": state,
+            "revision": saved["revision"], "sends": [],
+        });
         assert_eq!(serde_json::from_str::<Value>(&shown).expect("JSON"), expected);
     }
     let singleton = run(server, &["actors", "show", "total"]).await.expect("shown");

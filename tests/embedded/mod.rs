@@ -23,6 +23,7 @@ mod member_lifecycle;
 mod member_operations;
 mod member_ports;
 mod member_stop;
+mod operator;
 mod recordings;
 mod tasks_api;
 mod token_key;

@@ -6,6 +6,7 @@
 pub(super) mod object;
 
 use std::fs;
+use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use phalanx_sys::files::is_everybodys;
@@ -43,6 +44,25 @@ impl Place {
     #[cfg(not(feature = "s3"))]
     fn open_object(url: &str, _endpoint: Option<&str>) -> Result<Self, MemberError> {
         Err(refused(format!("{url}: {NO_S3}")))
+    }
+}
+
+/// Refuses a destination that holds anything but a backup, such as the passphrase.
+pub fn check_replaceable(file: &Path) -> Result<(), MemberError> {
+    let name = file.display();
+    if file.is_dir() || file.as_os_str().as_encoded_bytes().ends_with(b"/") {
+        return Err(refused(format!("{name} is a directory; name a file in it")));
+    }
+    if !file.is_file() {
+        return Ok(());
+    }
+
+    let mut start = Vec::new();
+    let read = fs::File::open(file).and_then(|file| file.take(7).read_to_end(&mut start));
+    read.map_err(|error| refused(format!("cannot check that {name} is a backup: {error}")))?;
+    match start.as_slice() {
+        b"" | b"PHXSNAP" | b"PHXSEAL" => Ok(()),
+        _ => Err(refused(format!("{name} exists and is not a backup; choose another name, or remove it first"))),
     }
 }
 
@@ -88,7 +108,8 @@ pub fn passphrase(file: &Path) -> Result<Vec<u8>, String> {
     }
 }
 
-fn without_line_feed(text: &[u8]) -> &[u8] {
+/// Returns a passphrase without the line break that ends its file.
+pub fn without_line_feed(text: &[u8]) -> &[u8] {
     let text = text.strip_suffix(b"\n").unwrap_or(text);
     text.strip_suffix(b"\r").unwrap_or(text)
 }

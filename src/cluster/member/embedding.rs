@@ -4,10 +4,12 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use phalanx_security::join::MemberRecord;
 use phalanx_security::{AuthorityError, TokenRole};
 use phalanx_sharding::Host;
+use phalanx_transport::{AskError, Transport};
 
 use super::Shared;
 use super::identity::NodeIdentity;
@@ -45,6 +47,11 @@ pub async fn create_token(
     ttl_s: u64,
 ) -> Result<String, MembershipError> {
     server.create_token(&member.me.credentials, role, ttl_s).await
+}
+
+/// Returns the metrics of the member that has this transport.
+pub async fn metrics(transport: &Transport, timeout: Duration) -> Result<String, AskError> {
+    super::metrics::fetch(transport, transport.node(), timeout).await
 }
 
 /// Returns the handle that removes members.

@@ -2,7 +2,7 @@
 //!
 //! Components record their own counters in the member's registry. State that is tracked anyway (actors, leases, the
 //! store, connections) is copied at each scrape, under the Kubernetes and etcd metric names where those exist. Members
-//! accept scrapes only from servers, which authorize the client.
+//! accept scrapes only from themselves and from servers, which authorize the client.
 
 use std::io::{self, Read};
 use std::sync::{Arc, Weak};
@@ -87,7 +87,7 @@ fn answer<R: Remote>(member: &Shared, system: &System, agent: &Arc<Agent>, encod
     let (of, system, agent) = (member.clone(), system.clone(), agent.clone());
     let servers = member.roster.servers();
     member.transport.serve(MEMBERSHIP_PATH, move |peer, _: R| {
-        let allowed = for_servers(&servers, &peer.node);
+        let allowed = if *peer.node == *of.name() { Ok(()) } else { for_servers(&servers, &peer.node) };
         let (of, system, agent) = (of.clone(), system.clone(), agent.clone());
         async move {
             allowed?;

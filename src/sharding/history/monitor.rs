@@ -137,7 +137,7 @@ impl Monitor {
 
         let name = name_of(&self.kind).to_owned();
         let description = format!("each {name} was loaded again from {}, because {error}", self.storage.name());
-        Some(EntityFailure { name, ago_ms: duration_ms(at.elapsed()), description })
+        Some(EntityFailure { name, ago_ms: duration_ms(at.elapsed()), description, is_rewind: true })
     }
 
     async fn run(&self, host: &Shared) {
