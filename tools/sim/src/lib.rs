@@ -32,7 +32,8 @@
 //! live instances, and no acknowledged increment may be lost or applied twice. Durable entities get idempotent calls,
 //! set alarms and publish events, each of which must take effect as promised. Programs are also paused and suspended,
 //! and an instance that was replaced meanwhile must do nothing more. A bank of transactional entities runs in an older
-//! or a newer edition at each boot. Its money must add up, and every transfer must end.
+//! or a newer edition at each boot. Its money must add up, and every transfer must end. Its wallets also decline
+//! transfers, get stuck and are repaired by an operator, in most runs on a database that goes back in time.
 //!
 //! # Limits
 //!
@@ -225,6 +226,7 @@ async fn settle_entities(world: &World) -> Result<(), String> {
     every_alarm_has_its_effect(world).await;
     every_event_arrives(world).await?;
     every_transfer_ends(world, async || program.audit_all().await).await;
+    program.settle_wallets(program::SETTLE_MAX).await;
     Ok(())
 }
 

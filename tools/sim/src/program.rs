@@ -1,16 +1,19 @@
 //! A program on the real `phalanx_sharding`: a coordinator on every server, a host on every machine, and clients that
 //! call through any of them.
 //!
-//! It has counters, which are actors that save through an `Instance`, and durable entities (`journal`, `account`).
+//! It has counters, which are actors that save through an `Instance`, and entities (`journal`, `account`, `wallet`).
 //! Instances report only their own lives and callbacks, and clients only what they are told (see `invariants`). The actor
 //! systems are local, so this must run in a `LocalSet`.
 
 mod account;
 mod bank;
 mod callers;
+mod database;
 mod journal;
 mod life;
 mod pauses;
+mod payments;
+mod wallet;
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -23,7 +26,8 @@ use parking_lot::Mutex;
 use phalanx_actors::{Actor, Ctx, Exit, Handler, Reply, System, TreeEvent};
 use phalanx_failover::endpoint::LeaseStatus;
 use phalanx_sharding::{
-    Access, Actors, CallError, Coordinator, Host, HostConfig, Instance, LEASE_MIN, Registrations, ShardOptions,
+    Access, Actors, CallError, Coordinator, Host, HostConfig, Inspector, Instance, LEASE_MIN, Registrations,
+    ShardOptions,
 };
 use phalanx_store::ReplicatedStore;
 use phalanx_transport::Transport;
@@ -38,6 +42,8 @@ use self::bank::Edition;
 use self::journal::Journal;
 use self::life::Life;
 use self::pauses::{Pause, VirtualClock};
+use self::payments::Deployment;
+pub use self::payments::SETTLE_MAX;
 use crate::chance::Chance;
 use crate::clients::{CALM_PAUSE_MS, PAUSE_MS};
 use crate::members::Boot;
@@ -74,6 +80,8 @@ pub struct Program {
     /// The machines whose edition of the account is not chosen by the seed at each boot.
     editions: Mutex<BTreeMap<&'static str, Edition>>,
     mail: Arc<Mail>,
+    /// `None` in scenarios without wallets.
+    wallets: Mutex<Option<Deployment>>,
     notes: Arc<Notes>,
     seed: u64,
     started: Instant,
@@ -88,6 +96,8 @@ struct Process {
     actors: Actors,
     /// `None` before the host has started, and once it stops.
     host: Mutex<Option<Arc<Host>>>,
+    /// Only on a server, and until its process ends, because it keeps the store open.
+    inspector: Mutex<Option<Inspector>>,
     lease: Duration,
     clock: Arc<VirtualClock>,
     pause: Arc<Pause>,
@@ -108,6 +118,7 @@ impl Program {
             window: Mutex::new(callers::WINDOW),
             editions: Mutex::default(),
             mail: Arc::new(Mail::new(notes.clone())),
+            wallets: Mutex::new(Some(Deployment::of(&notes, seed))),
             notes,
             seed,
             started: Instant::now(),
@@ -118,6 +129,7 @@ impl Program {
 
     /// Starts a machine's host and, with a store, its coordinator. `tasks` must be aborted when the process ends.
     pub fn start(&self, boot: &Boot, store: Option<ReplicatedStore>, tasks: &mut JoinSet<()>) {
+        let inspector = store.clone().map(|store| Inspector::new(boot.transport.clone(), Arc::new(store)));
         if let Some(store) = store {
             let coordinator = Coordinator::serve(&boot.transport, Arc::new(store), |_| ready(Access::Allowed).boxed());
             tasks.spawn_local(coordinator.run());
@@ -126,6 +138,7 @@ impl Program {
         let process = Arc::new(Process {
             actors: Actors::default(),
             host: Mutex::default(),
+            inspector: Mutex::new(inspector),
             lease: *self.lease.lock(),
             clock: Arc::new(VirtualClock::new(self.started)),
             pause: Arc::default(),
@@ -168,9 +181,11 @@ impl Program {
         registrations.singleton(SINGLETON, make);
         registrations.entity::<Journal>(Journal::options(self.notes.clone(), *self.window.lock()));
         self.register_accounts(transport.node(), &mut registrations);
+        self.register_wallets(&mut registrations);
 
         let mut config = HostConfig::new(transport, leader, registrations, process.actors.clone());
         config.lease = process.lease;
+        config.is_server = Arc::new(|node| node.starts_with('s'));
         config.system = Some(system);
         config.clock = process.clock.clone();
         config
@@ -223,6 +238,7 @@ impl Program {
     pub fn kill(&self, node: &str) {
         let Some(process) = self.running.lock().remove(node) else { return };
         process.has_ended.send_replace(true);
+        *process.inspector.lock() = None;
         self.notes.invariants.lock().events.unsubscribed(node);
 
         let host = process.host.lock().take();
@@ -279,6 +295,10 @@ pub fn start_clients(world: &Arc<World>) {
     for n in 0..BANK_CLIENTS {
         tokio::task::spawn_local(bank::call(world.clone(), Chance::of(program.seed, 700 + n)));
     }
+
+    let seed = program.seed;
+    let world = world.clone();
+    tokio::task::spawn_local(async move { payments::run(&world, seed).await });
 }
 
 /// Increments random counters through random machines.

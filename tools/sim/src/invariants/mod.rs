@@ -15,6 +15,7 @@ pub mod idempotent;
 pub mod instances;
 pub mod leader;
 pub mod linearizable;
+pub mod refunds;
 pub mod revisions;
 pub mod watches;
 
@@ -30,6 +31,7 @@ use idempotent::Idempotent;
 use instances::Instances;
 use leader::Leader;
 use linearizable::Linearizable;
+use refunds::Refunds;
 use revisions::Revisions;
 use watches::Watches;
 
@@ -47,6 +49,7 @@ pub struct Invariants {
     pub instances: Instances,
     pub leader: Leader,
     pub linearizable: Linearizable,
+    pub refunds: Refunds,
     pub revisions: Revisions,
     pub watches: Watches,
 }
@@ -66,6 +69,7 @@ impl Invariants {
             .chain(of("idempotent calls take effect once", self.idempotent.check()))
             .chain(of("alarms take effect once", self.alarms.broken.clone()))
             .chain(of("the money adds up and every transfer ends", self.bank.broken.iter().cloned().collect()))
+            .chain(of("each transfer is credited, refunded or listed", self.refunds.broken.iter().cloned().collect()))
             .chain(of("no event is lost silently", self.events.broken.clone()))
             .chain(of("at most one server leads", self.leader.broken.clone()))
             .chain(of("histories are linearizable", unordered))

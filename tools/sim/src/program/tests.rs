@@ -21,6 +21,7 @@ pub fn scenario(nodes: u64, configure: impl FnOnce(&Program), play: impl AsyncFn
     let run = async {
         let world = World::new(&Plan { nodes, actors: true, ..Plan::new(1, Duration::ZERO) }).unwrap();
         let program = world.program().unwrap();
+        *program.wallets.lock() = None;
         configure(program);
 
         crate::found(&world, 1).await.unwrap();
