@@ -14,6 +14,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::world::{Node, TIMEOUT, World};
+use crate::entity::encoding;
 use crate::*;
 
 trait State: Default + Serialize + DeserializeOwned + 'static {}
@@ -71,7 +72,11 @@ impl<T: State, const X: bool> Program<T, X> {
     }
 
     async fn saved<S: State>(&self) -> S {
-        self.0.actors.get::<Holder<S, X>>("k").saved().await.expect("it loads").unwrap_or_default().0
+        self.load().await.expect("it loads")
+    }
+
+    async fn load<S: State>(&self) -> Result<S, BoxError> {
+        Ok(self.0.actors.get::<Holder<S, X>>("k").saved().await?.unwrap_or_default().0)
     }
 }
 
@@ -139,35 +144,88 @@ fn shapes(has_traps: bool) -> impl Strategy<Value = Shape> {
     })
 }
 
-async fn save_and_load_shapes<const X: bool>() {
-    let mut world = World::new().await;
-    let program = Program::<Shape, X>::start(&mut world, "a").await;
+/// What is promised for a shape with traps, unless it is refused.
+#[derive(Clone, Copy, PartialEq)]
+enum Promise {
+    Loads,
+    LoadsUnchanged,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum Violation {
+    #[error("nothing loads after {0:?}: {1}")]
+    Unloadable(Box<Shape>, BoxError),
+    #[error("{0:?} has become {1:?}")]
+    Altered(Box<Shape>, Box<Shape>),
+    #[error("{0:?} was refused although it has no traps, or has changed the state: {1}")]
+    Refused(Box<Shape>, StateError),
+}
+
+/// The property: a shape loads as promised, or it is refused and changes nothing.
+async fn check_shapes(
+    promise: Promise,
+    save: impl AsyncFn(Shape) -> Result<(), StateError>,
+    load: impl AsyncFn() -> Result<Shape, BoxError>,
+) -> Result<(), Violation> {
     let mut runner = TestRunner::deterministic();
+    let mut before = Shape::default();
     let mut refused = 0;
 
     for has_traps in [true, true, false].repeat(100) {
         let shape = shapes(has_traps).new_tree(&mut runner).expect("a shape").current();
-        let before: Shape = program.saved().await;
-        let copy = shape.clone();
-        let result = program.change(|state| *state = copy).await;
+        let result = save(shape.clone()).await;
+        let after = load().await.map_err(|error| Violation::Unloadable(Box::new(shape.clone()), error))?;
 
-        let after: Shape = program.saved().await;
         match result {
-            Ok(()) => assert!(after == shape || (has_traps && !X), "{shape:?} has become {after:?}"),
-            Err(error) => {
-                assert!(has_traps && after == before, "{shape:?}: {error}");
-                refused += 1;
-            }
+            Ok(()) if after == shape || (has_traps && promise == Promise::Loads) => {}
+            Ok(()) => return Err(Violation::Altered(Box::new(shape), Box::new(after))),
+            Err(_) if has_traps && after == before => refused += 1,
+            Err(error) => return Err(Violation::Refused(Box::new(shape), error)),
         }
+        before = after;
     }
+
     assert!((20..180).contains(&refused), "{refused} were refused");
+    Ok(())
+}
+
+async fn check_entity<const X: bool>(promise: Promise) -> Result<(), Violation> {
+    let mut world = World::new().await;
+    let program = Program::<Shape, X>::start(&mut world, "a").await;
+
+    let save = async |shape: Shape| program.change(move |state| *state = shape).await;
+    let result = check_shapes(promise, save, async || program.load::<Shape>().await).await;
+
     world.end().await;
+    result
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn generated_shapes_are_loaded_or_were_refused() {
-    save_and_load_shapes::<true>().await;
-    save_and_load_shapes::<false>().await;
+async fn generated_shapes_are_loaded_or_were_refused() -> Result<(), Violation> {
+    check_entity::<true>(Promise::LoadsUnchanged).await?;
+    check_entity::<false>(Promise::Loads).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_property_catches_a_read_back_that_does_not_compare() {
+    // An entity that is not transactional has that weaker check.
+    let result = check_entity::<false>(Promise::LoadsUnchanged).await;
+
+    assert!(matches!(result, Err(Violation::Altered(..))), "{result:?}");
+}
+
+#[tokio::test]
+async fn the_property_catches_a_save_without_a_read_back() {
+    let saved = Mutex::new(bytes::Bytes::new());
+    let save = async |shape: Shape| -> Result<(), StateError> {
+        *saved.lock() = encoding::encode(&shape)?.bytes;
+        Ok(())
+    };
+    let load = async || -> Result<Shape, BoxError> { Ok(encoding::decode::<Shape>(&saved.lock())?) };
+
+    let result = check_shapes(Promise::Loads, save, load).await;
+
+    assert!(matches!(result, Err(Violation::Unloadable(..))), "{result:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
