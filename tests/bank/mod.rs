@@ -1,237 +1,167 @@
-//! A bank on three processes that are killed, frozen and restarted while its clients transfer money.
+//! A bank on real processes. Its transfers are declined, get stuck and are discarded, while members are killed and
+//! frozen, or PostgreSQL goes back in time. The money must add up, and each transfer must end or be listed.
 //!
 //! A client repeats a transfer with its key until it has an answer, so the test knows what each account must contain.
 
+mod account;
+mod audit;
+mod clients;
+mod database;
+mod members;
+mod planted;
 mod program;
 
-use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use futures::future::join_all;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
-use parking_lot::Mutex;
+use nix::sys::signal::Signal;
 use phalanx::actors::LEASE_DEFAULT;
-use phalanx::entities::{BoxError, CallError};
 use phalanx_test_support::Poller;
-use serde::de::DeserializeOwned;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::UnixStream;
-use tokio::time::{sleep, timeout};
-use tokio_util::sync::CancellationToken;
 
-use self::program::{Account, OPENING_CENTS, Pay, Request, TooLittle};
-use crate::embedded::member::{Peers, SECRET};
-use crate::postgres::server::Server;
+use self::account::{Account, Kind};
+use self::audit::Violation;
+use self::clients::{Bank, IDLE};
+use self::database::{Database, Rewind};
+use self::planted::Fault;
+use self::program::Store;
 
-const MEMBERS: [usize; 3] = [0, 1, 2];
-const ACCOUNTS: usize = 6;
-/// Two for each account, so that calls queue.
-const CLIENTS: usize = 2 * ACCOUNTS;
-/// The longest pause between two transfers of one client. It keeps the accounts below their size limit.
-const PAUSE_MS_MAX: u64 = 200;
-/// How long a client waits before it also tries another member.
-const GIVE_UP_AFTER: Duration = Duration::from_millis(500);
+const MEMBERS: usize = 3;
 /// Outlasts the longest backoff of a send, but not the idempotency window.
-const POLLER: Poller = Poller::new(Duration::from_secs(120), 20);
+const POLLER: Poller = Poller::new(Duration::from_secs(120), 100);
+/// How long transfers go on between two events. No assertion depends on it.
+const LOAD_TIME: Duration = Duration::from_secs(1);
 
 #[tokio::test]
 #[ignore = "release-check bank"]
-async fn each_transfer_arrives_once_on_the_built_in_store() {
-    Bank::new(None).check().await;
+async fn each_transfer_ends_once_on_the_built_in_store() {
+    kill_and_freeze(Store::BuiltIn).await;
 }
 
 #[tokio::test]
 #[ignore = "release-check bank"]
-async fn each_transfer_arrives_once_on_postgresql() {
-    let Some(server) = Server::new().await else { return };
-    Bank::new(Some(server.url("postgres"))).check().await;
+async fn each_transfer_ends_once_on_postgresql() {
+    let Some(database) = Database::new().await else { return };
+    kill_and_freeze(Store::Postgres(database.url())).await;
 
-    assert_ne!(server.select("SELECT count(*)::text FROM phalanx_entities WHERE name <> ''").await, "0");
+    let count = "SELECT count(*)::text FROM phalanx_entities WHERE name = 'account'";
+    assert_ne!(database.primary.select(count).await, "0");
 }
 
-struct Bank {
-    peers: Peers,
-    database: Option<String>,
-    /// When each client's latest answered transfer began.
-    answered: Mutex<[Option<Instant>; CLIENTS]>,
-    stop: CancellationToken,
+#[tokio::test]
+async fn stuck_transfers_are_listed_after_a_crash_and_refunded_once() {
+    let bank = Bank::start(MEMBERS, Store::BuiltIn).await;
+    bank.get_stuck().await;
+
+    let events = async {
+        keep_going(&bank).await;
+        crash_all(&bank);
+    };
+    bank.under_load(events).await;
+
+    bank.close().await.expect("the money adds up");
 }
 
-impl Bank {
-    fn new(database: Option<String>) -> Self {
-        Self { peers: Peers::new(MEMBERS.len()), database, answered: Mutex::default(), stop: CancellationToken::new() }
-    }
+#[tokio::test]
+async fn a_failover_to_a_lagging_standby_loses_only_whole_transfers() {
+    check_rewind(Rewind::Failover).await;
+}
 
-    async fn check(&self) {
-        let clients = join_all((0..CLIENTS).map(|client| self.client(client)));
-        let (_processes, answers) = tokio::join!(self.faults(), clients);
+#[tokio::test]
+async fn a_restored_dump_loses_only_whole_transfers() {
+    check_rewind(Rewind::Restore).await;
+}
 
-        let answers = answers.concat();
-        let paid: Vec<Pay> = answers.iter().flatten().copied().collect();
-        assert!(paid.len() > CLIENTS, "only {} of {} transfers were paid", paid.len(), answers.len());
-        POLLER.until_async("each paid transfer has arrived once", async || self.audit(&paid).await).await;
+#[tokio::test]
+async fn the_audit_catches_a_storage_that_hides_a_failover() {
+    let Some(mut database) = Database::new().await else { return };
+    let bank = Bank::start(1, Store::Faulty(database.url(), Fault::HidesHistory)).await;
 
-        println!("{} transfers arrived once, and {} were refused", paid.len(), answers.len() - paid.len());
-    }
+    go_back(&bank, &mut database, Rewind::Failover).await;
 
-    /// Starts the members, and hits each in turn, which includes the leader. Returns their last processes.
-    async fn faults(&self) -> [Process; MEMBERS.len()] {
-        let mut processes = MEMBERS.map(|member| self.launch(member));
-        self.until_all_serve().await;
+    let violation = bank.close().await.err();
+    assert!(matches!(violation, Some(Violation::Created(_))), "{violation:?}");
+}
 
-        for member in MEMBERS {
-            processes[member].signal(Signal::SIGSTOP);
-            self.until_answered(Instant::now() + LEASE_DEFAULT).await;
-            processes[member].signal(Signal::SIGCONT);
-            self.until_all_serve().await;
+#[tokio::test]
+async fn the_audit_catches_a_storage_that_drops_a_save() {
+    let Some(database) = Database::new().await else { return };
+    let bank = Bank::start(1, Store::Faulty(database.url(), Fault::DropsSavesOf(IDLE))).await;
+    bank.get_stuck().await;
+    bank.under_load(keep_going(&bank)).await;
+    let accounts = bank.close().await.expect("the money adds up until a save is dropped");
+
+    let richest = (0..IDLE).max_by_key(|key| accounts[*key].cents).expect("an account");
+    bank.transfer(Kind::Plain, richest, IDLE, 100).await;
+
+    let violation = bank.close().await.err();
+    assert!(matches!(violation, Some(Violation::Vanished(pay)) if pay.to == IDLE), "{violation:?}");
+}
+
+/// Hits each member in turn, which includes the leader.
+async fn kill_and_freeze(store: Store) {
+    let bank = Bank::start(MEMBERS, store).await;
+    let members = &bank.members;
+    bank.get_stuck().await;
+
+    let faults = async {
+        for member in members.all() {
+            members.signal(member, Signal::SIGSTOP);
+            bank.until_answered(Instant::now() + LEASE_DEFAULT).await;
+            members.signal(member, Signal::SIGCONT);
+            keep_going(&bank).await;
         }
 
-        for member in MEMBERS {
-            processes[member].kill();
-            self.until_answered(Instant::now()).await;
-            processes[member] = self.launch(member);
-            self.until_all_serve().await;
+        for member in members.all() {
+            members.signal(member, Signal::SIGKILL);
+            bank.until_answered(Instant::now()).await;
+            members.restart(member);
+            keep_going(&bank).await;
         }
 
         // No new transfer follows, so what is on its way must arrive by itself.
-        self.stop.cancel();
-        processes.iter().for_each(|process| process.signal(Signal::SIGKILL));
-        drop(processes);
-        MEMBERS.map(|member| self.launch(member))
-    }
+        crash_all(&bank);
+    };
+    bank.under_load(faults).await;
 
-    async fn until_all_serve(&self) {
-        for member in MEMBERS {
-            POLLER.until_async("the member serves", async || self.read(member, 0).await).await;
-        }
-        self.until_answered(Instant::now()).await;
-    }
-
-    /// Waits until each client has an answer to a transfer that began after `since`.
-    async fn until_answered(&self, since: Instant) {
-        let is_served = || self.answered.lock().iter().all(|begun| *begun >= Some(since));
-        POLLER.until("every client has an answer", is_served).await;
-    }
-
-    /// Returns its transfers, with `None` for each that was refused.
-    async fn client(&self, client: usize) -> Vec<Option<Pay>> {
-        let mut answers = Vec::new();
-        while !self.stop.is_cancelled() {
-            let begun = Instant::now();
-            let to = rand::random_range(0..ACCOUNTS);
-            let cents = rand::random_range(1..OPENING_CENTS / 4);
-            let pay = Pay { client, number: answers.len(), from: client % ACCOUNTS, to, cents };
-
-            let answer = self.pay(pay).await;
-            if rand::random_ratio(1, 8) {
-                assert_eq!(self.pay(pay).await, answer, "a repeated transfer has another answer");
-            }
-            answers.push(answer.is_ok().then_some(pay));
-            self.answered.lock()[client] = Some(begun);
-
-            sleep(Duration::from_millis(rand::random_range(0..PAUSE_MS_MAX))).await;
-        }
-        answers
-    }
-
-    async fn pay(&self, pay: Pay) -> Result<(), TooLittle> {
-        let mut member = rand::random_range(0..MEMBERS.len());
-        let attempt = async || -> Result<Result<(), TooLittle>, BoxError> {
-            member = (member + 1) % MEMBERS.len();
-            timeout(GIVE_UP_AFTER, self.request(member, Request::Pay(pay))).await?
-        };
-        POLLER.until_async("the transfer has an answer", attempt).await
-    }
-
-    /// Compares each account with the paid transfers. If all match, the money adds up.
-    async fn audit(&self, paid: &[Pay]) -> Result<(), BoxError> {
-        for key in 0..ACCOUNTS {
-            let mut cents = OPENING_CENTS;
-            let mut received: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
-            for pay in paid.iter().filter(|pay| pay.to == key) {
-                cents += pay.cents;
-                received.entry(pay.client).or_default().push(pay.number);
-            }
-            let spent: u64 = paid.iter().filter(|pay| pay.from == key).map(|pay| pay.cents).sum();
-
-            let account = self.read(key % MEMBERS.len(), key).await?.unwrap_or_default();
-            if account.received != received {
-                return Err(format!("account {key} has received {:?}, not {received:?}", account.received).into());
-            }
-            assert_eq!(Some(account.cents), cents.checked_sub(spent), "the balance of account {key}");
-        }
-        Ok(())
-    }
-
-    async fn read(&self, member: usize, account: usize) -> Result<Option<Account>, BoxError> {
-        self.request(member, Request::Read(account)).await
-    }
-
-    async fn request<T: DeserializeOwned>(&self, member: usize, request: Request) -> Result<T, BoxError> {
-        let mut stream = UnixStream::connect(self.path(member, "socket")).await?;
-        stream.write_all(&serde_json::to_vec(&request)?).await?;
-        stream.shutdown().await?;
-
-        let mut reply = Vec::new();
-        stream.read_to_end(&mut reply).await?;
-        Ok(serde_json::from_slice::<Result<T, CallError>>(&reply)??)
-    }
-
-    fn launch(&self, member: usize) -> Process {
-        let log = || File::options().create(true).append(true).open(self.path(member, "log")).expect("a log");
-        let child = Command::new(std::env::current_exe().expect("this binary"))
-            .args(["--exact", "bank::program::member_process", "--ignored", "--nocapture"])
-            .env_clear()
-            .env("BANK_NAME", format!("m{member}"))
-            .env("BANK_DIR", self.path(member, "state"))
-            .env("BANK_SOCKET", self.path(member, "socket"))
-            .env("BANK_LISTEN", &self.peers.addresses[member])
-            .env("BANK_API", "127.0.0.1:0")
-            .env("BANK_PEERS", self.peers.addresses.join(","))
-            .env("BANK_SECRET", SECRET)
-            .envs(self.database.iter().map(|url| ("BANK_DATABASE", url)))
-            .stdin(Stdio::piped())
-            .stdout(log())
-            .stderr(log())
-            .spawn();
-        Process(child.expect("the member starts"))
-    }
-
-    fn path(&self, member: usize, extension: &str) -> PathBuf {
-        self.peers.dir.path().join(format!("m{member}.{extension}"))
-    }
+    bank.close().await.expect("the money adds up");
 }
 
-impl Drop for Bank {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            for member in MEMBERS {
-                eprintln!("m{member}:\n{}", fs::read_to_string(self.path(member, "log")).unwrap_or_default());
-            }
-        }
-    }
+async fn check_rewind(rewind: Rewind) {
+    let Some(mut database) = Database::new().await else { return };
+    let bank = Bank::start(MEMBERS, Store::Postgres(database.url())).await;
+
+    go_back(&bank, &mut database, rewind).await;
+
+    let accounts = bank.close().await.expect("the money adds up");
+    assert_eq!(accounts[IDLE], Account::default(), "its transfer was among the lost writes");
 }
 
-/// A member, which is killed when this is dropped.
-struct Process(Child);
+/// Makes the database lose transfers, discards and refunds under load.
+async fn go_back(bank: &Bank, database: &mut Database, rewind: Rewind) {
+    bank.get_stuck().await;
 
-impl Process {
-    fn signal(&self, signal: Signal) {
-        kill(Pid::from_raw(self.0.id().cast_signed()), signal).expect("the member exists");
-    }
-
-    fn kill(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+    let lost = async {
+        database.copy(rewind).await;
+        // If all accounts wrote their memory over the database, it would be consistent again.
+        bank.pay_from_idle().await;
+        bank.discard_stuck().await;
+        keep_going(bank).await;
+        database.go_back(rewind).await;
+    };
+    let events = async {
+        keep_going(bank).await;
+        bank.losing_writes(lost).await;
+        keep_going(bank).await;
+    };
+    bank.under_load(events).await;
 }
 
-impl Drop for Process {
-    fn drop(&mut self) {
-        self.kill();
-    }
+async fn keep_going(bank: &Bank) {
+    bank.members.until_all_serve().await;
+    bank.until_answered(Instant::now() + LOAD_TIME).await;
+}
+
+fn crash_all(bank: &Bank) {
+    let members = &bank.members;
+    members.all().for_each(|member| members.signal(member, Signal::SIGKILL));
+    members.all().for_each(|member| members.restart(member));
 }
