@@ -3,6 +3,7 @@
 use std::fmt;
 
 use phalanx_transport::{Packed, Transport};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::message::Address;
@@ -25,6 +26,12 @@ impl Declined {
             return Err(format!("expected {expected}, found {} to {}", self.message_name(), self.entity_name()).into());
         }
 
+        self.decode_retired()
+    }
+
+    /// Returns a message that its receiver no longer lists in [`handles!`](crate::handles). Check
+    /// [`Declined::message_name`] first, because any type with the same fields would match.
+    pub fn decode_retired<M: DeserializeOwned>(&self) -> Result<M, BoxError> {
         Ok(self.transport.unpack(self.content.body())?)
     }
 
