@@ -113,13 +113,20 @@ fn sender_that_does_not_refund_is_detected() {
 #[test]
 #[ignore = "release-check long"]
 fn wallets_survive_a_storm() {
-    let seed = std::env::var("PHALANX_SIM_SEED").map_or(WITH_OUTBOXES, |seed| seed.parse().unwrap());
+    let seed: u64 = std::env::var("PHALANX_SIM_SEED").map_or(WITH_OUTBOXES, |seed| seed.parse().unwrap());
     let configure = |program: &Program| *program.wallets.lock() = Some(Deployment::of(&program.notes, seed));
 
     let broken = scenario(2, configure, async |world, program| {
         tokio::join!(run(world, seed), async {
             let mut chance = Chance::of(seed, 2);
-            for _ in 0..6 {
+            for round in 0..6 {
+                // Then the later faults meet the audits of the first receipts.
+                if round == 3 && seed % 5 == 1 {
+                    world.set_calm(true);
+                    sleep(60 * SECOND).await;
+                    world.set_calm(false);
+                }
+
                 sleep(2 * SECOND).await;
                 crate::faults::storm(world, &mut chance, world.elapsed() + SECOND).await.unwrap();
             }
