@@ -82,7 +82,7 @@ impl Shared {
         let timeout = if is_one_way { TIMEOUT_MAX } else { Duration::from_millis(timeout_ms).min(TIMEOUT_MAX) };
         let deadline = Instant::now() + timeout;
         if message.name() == queries::QUERY && shard.site.storage.is_some() {
-            return queries::submit(&shard, key, &message, ticket);
+            return queries::submit(&shard, key, &message, deadline, ticket);
         }
 
         if let Some(idempotency_key) = &idempotency_key {

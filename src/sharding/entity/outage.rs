@@ -4,6 +4,7 @@
 //! would otherwise see only a timeout. And when the storage's history ends, the shard does.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::ShardStorage;
 use crate::shard::Shard;
 use crate::storage::StorageError;
-use crate::ticket::Work;
+use crate::ticket::{Ticket, Work};
 use crate::wire::Refusal;
 
 /// How long before its deadline a call is answered, but at most this fraction of its timeout.
@@ -99,13 +100,15 @@ pub(crate) async fn watch(shard: Arc<Shard>) {
     shard.end(&Exit::Shutdown);
 }
 
-/// Awaits the reads that a call needs before its handler, or fails in time if the storage holds them up.
+/// Awaits the reads that a call needs before its handler. If the storage holds them up, the call is answered meanwhile,
+/// and must not be handled. The reads go on, or calls with short timeouts could never start a slow entity.
 pub(super) async fn read_in_time<T>(
     shard: &Shard,
+    ticket: &Ticket,
     arrived: Instant,
     deadline: Option<Instant>,
-    reading: impl Future<Output = Result<T, Refusal>>,
-) -> Result<T, Refusal> {
+    reading: impl Future<Output = T>,
+) -> T {
     let Some(deadline) = deadline else { return reading.await };
     let storage = ShardStorage::of(&shard.site);
     let overdue = async {
@@ -119,11 +122,14 @@ pub(super) async fn read_in_time<T>(
         }
     };
 
-    tokio::select! {
+    let mut reading = pin!(reading);
+    let error = tokio::select! {
         biased;
-        read = reading => read,
-        error = overdue => Err(Refusal::Unavailable(format!("cannot load its state: {error}"))),
-    }
+        read = &mut reading => return read,
+        error = overdue => error,
+    };
+    ticket.answer(Err(Refusal::Unavailable(format!("cannot load its state: {error}"))));
+    reading.await
 }
 
 async fn answer_stalled(shard: &Shard, stalls: &Stalls) {

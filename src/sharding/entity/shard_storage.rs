@@ -1,6 +1,6 @@
 //! A shard's access to its storage: it claims the shard, and repeats requests.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -61,6 +61,8 @@ pub(crate) struct ShardStorage {
     pub(super) stalls: Stalls,
     /// The id of the history if the storage names none.
     default_history: u64,
+    /// The keys that have had an unanswered write, as short hashes, which bounds their number.
+    in_doubt: Mutex<BTreeSet<u16>>,
     built_in: Arc<BuiltIn>,
     /// Without the cluster's number, which only `claimed` has.
     claim: Claim,
@@ -75,6 +77,7 @@ impl ShardStorage {
         let retention = Retention {
             expire_after_ms: options.expire_after.map(duration_ms),
             receipts_from_ms: now_ms(&*host.clock) + duration_ms(options.idempotency_window.min(RECEIPTS_GRACE)),
+            has_save_in_doubt: false,
         };
         let table = host.actors.table();
         let shards = table.shards.get(&shard.kind).map_or(0, Vec::len);
@@ -95,6 +98,7 @@ impl ShardStorage {
             solitude: host.solitude.clone(),
             query_slots: Arc::new(Semaphore::new(QUERIES_MAX)),
             has_awaited: Mutex::default(),
+            in_doubt: Mutex::default(),
             built_in: host.built_in.clone(),
             claim: Claim {
                 name: name_of(&shard.kind).to_owned(),
@@ -125,6 +129,10 @@ impl ShardStorage {
     /// Returns the limit for those together with an outbox inside the record, and for one message.
     pub(super) fn record_limit(&self) -> usize {
         self.binding.monitor.storage.state_bytes_max()
+    }
+
+    pub(super) fn retention_of(&self, key: &str) -> Retention {
+        Retention { has_save_in_doubt: self.in_doubt.lock().contains(&(hash_bytes(key) as u16)), ..self.retention }
     }
 
     pub(super) fn owns(&self, key: &str) -> bool {
@@ -215,6 +223,10 @@ impl ShardStorage {
     pub async fn claim_again(&self) -> Result<(), StorageError> {
         let claiming = async {
             let (storage, claim) = self.claimed().await?;
+            if !self.binding.monitor.is_built_in() {
+                // A storage may recognize a rewind by a lost token, which the claim would put back.
+                storage.wakes(claim, None, 1).await?;
+            }
             storage.claim(claim).await
         };
         claiming.await.inspect_err(|error| self.binding.note_error(error))
@@ -308,6 +320,7 @@ impl ShardStorage {
                 Err(StorageError::Unavailable(reason)) => {
                     tracing::debug!(actor = self.claim.name, key, reason, "cannot save; retrying");
                     is_in_doubt = true;
+                    self.in_doubt.lock().insert(hash_bytes(key) as u16);
                 }
                 // `Full` would promise that nothing was saved.
                 Err(StorageError::Full(reason)) if is_in_doubt => return Err(StorageError::Failed(reason)),
