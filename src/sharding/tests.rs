@@ -3,10 +3,12 @@
 mod calls;
 mod entities;
 mod handover;
+mod history;
 mod hosts;
 mod outbox_storage;
 mod placement;
 mod repair;
+mod rewinding;
 mod sends;
 mod shapes;
 mod topics;

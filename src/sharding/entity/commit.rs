@@ -169,7 +169,8 @@ impl Committer {
     /// Saves that this work begins, in case the process does not survive it.
     pub async fn note_suspect(&mut self, work: u64, solitude: Option<OwnedSemaphorePermit>) -> Result<(), Refusal> {
         let now_ms = self.storage().now_ms();
-        self.change().suspects.note_attempt(work, now_ms);
+        let history = self.storage().history();
+        self.change().suspects.note_attempt(work, history, now_ms);
         self.suspect = Some((work, solitude));
         self.flush().await
     }
@@ -250,7 +251,7 @@ impl Committer {
         let Self { shard, key, ledger, .. } = self;
         let storage = ShardStorage::of(&shard.site);
         let wake_before = ledger.wake_ms;
-        let writes = ledger.writes(key, layout, storage.retention, storage.now_ms());
+        let writes = ledger.writes(key, layout, storage.retention_of(key), storage.now_ms());
 
         let saved = save(storage, writes).await;
         // Also after a failure, since the write may have been applied.

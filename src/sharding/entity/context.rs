@@ -78,6 +78,7 @@ impl Context {
     }
 
     /// Returns the handle for calling any actor.
+    #[expect(clippy::misnamed_getters, reason = "the shard's own handle stops working with the shard")]
     pub fn actors(&self) -> &Actors {
         &self.scope.site.program_actors
     }

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::message::Address;
+use super::outage::read_in_time;
 use super::{Entity, Meta, SavedState, ShardStorage};
 use crate::call::{Style, Target};
 use crate::client::{Actors, CALL_TIMEOUT};
@@ -163,7 +164,13 @@ async fn ask_all<T: DeserializeOwned>(shards: &[Target], query: &Query) -> Resul
 }
 
 /// Begins to answer a query.
-pub(crate) fn submit(shard: &Arc<Shard>, key: String, query: &Packed, ticket: Arc<Ticket>) -> Result<(), Refusal> {
+pub(crate) fn submit(
+    shard: &Arc<Shard>,
+    key: String,
+    query: &Packed,
+    deadline: Instant,
+    ticket: Arc<Ticket>,
+) -> Result<(), Refusal> {
     let site = &shard.site;
     let query = site.link.transport.unpack(query.body()).map_err(|error| Refusal::Unreadable(error.to_string()))?;
     let slot = ShardStorage::of(site).query_slots.clone().try_acquire_owned();
@@ -172,7 +179,8 @@ pub(crate) fn submit(shard: &Arc<Shard>, key: String, query: &Packed, ticket: Ar
     let unanswered = Unanswered(ticket);
     let answering = shard.clone();
     shard.spawn_linked(async move {
-        let outcome = answer(&answering, &key, query).await;
+        let reading = Box::pin(answer(&answering, &key, query));
+        let outcome = read_in_time(&answering, &unanswered.0, Instant::now(), Some(deadline), reading).await;
         // Without the lease, a later owner may have saved more.
         if answering.site.may_run() {
             unanswered.0.answer(outcome.map_err(Refusal::of_read));

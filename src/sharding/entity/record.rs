@@ -20,8 +20,10 @@ use crate::clock::{duration_ms, is_ahead};
 use crate::records::encode;
 use crate::storage::{Record, Write};
 
-/// How long the record of a deleted entity is kept at least. No attempt of a save is under way for that long.
+/// How long the record of a deleted entity is kept at least.
 const DELETED_KEPT_MS: u64 = 60_000;
+/// When it is checked again whether a late save can still arrive.
+const DELETED_RECHECK_MS: u64 = 3_600_000;
 /// What an alarm is charged besides its name, in bytes. That is about its encoded size.
 const ALARM_BYTES: usize = 40;
 /// When an audit is repeated that has been lost.
@@ -143,6 +145,8 @@ pub(super) struct Retention {
     pub expire_after_ms: Option<u64>,
     /// No receipt expires before this. Callers could not repeat their calls while the shard was down.
     pub receipts_from_ms: u64,
+    /// Whether an unanswered save may still arrive. Until the shard has a new token, only the key's record rejects it.
+    pub has_save_in_doubt: bool,
 }
 
 /// An entity's record.
@@ -330,6 +334,7 @@ impl Ledger {
 
         let own_ms = if self.state.is_empty() {
             let kept_ms = Some(self.changed_ms + DELETED_KEPT_MS).filter(|kept_ms| *kept_ms > now_ms);
+            let kept_ms = kept_ms.or(retention.has_save_in_doubt.then_some(now_ms + DELETED_RECHECK_MS));
             [receipts_ms.max(kept_ms), self.suspects.until_ms()]
         } else {
             [alarm_ms.or(self.expiry_ms(retention)), receipts_ms]
@@ -349,7 +354,7 @@ mod tests {
         ledger.set_alarm("chosen".to_owned(), chosen);
         ledger.set_alarm("failed".to_owned(), Alarm { failures: 1, ..chosen });
         for _ in 0..3 {
-            ledger.suspects.note_attempt(1, 8_700_000);
+            ledger.suspects.note_attempt(1, 0, 8_700_000);
         }
 
         assert_eq!([8_400_000, 1_000, 1_000].map(|now_ms| ledger.rewind_retries(now_ms)), [false, true, false]);

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use tracing::Instrument;
 
 use super::commit::Committer;
+use super::outage::read_in_time;
 use super::turns::Loaded;
 use crate::dispatch::finish;
 use crate::gate::Call;
@@ -93,11 +94,18 @@ async fn turn(shard: &Arc<Shard>, key: &Arc<str>, loaded: Option<Box<Loaded>>, c
     let mut loaded = match loaded {
         Some(loaded) => loaded,
         None => {
+            let loading = Committer::load(shard.clone(), key.clone(), matches!(call.work, Work::Erase), deadline);
+            // Boxed, so that the future of each turn stays small.
             let committer =
-                Committer::load(shard.clone(), key.clone(), matches!(call.work, Work::Erase), deadline).await;
+                Box::pin(read_in_time(shard, &call.ticket, call.arrived, deadline, Box::pin(loading))).await;
             Box::new(Loaded::new(committer.map_err(|refusal| finish(shard, key, &call, Err(refusal))).ok()?))
         }
     };
+    // Its caller may have been told during the load that it was not handled.
+    if call.ticket.is_over() {
+        finish(shard, key, &call, Err(Refusal::Timeout));
+        return Some(loaded);
+    }
 
     let caller = envelope.map_or(&Caller::None, |envelope| &envelope.caller);
     let span = caller.handler_span(&shard.site.kind.name, key, call.work.name());

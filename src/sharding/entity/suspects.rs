@@ -31,6 +31,9 @@ pub(super) struct Suspect {
     pub attempts: u32,
     /// When the last attempt began.
     at_ms: u64,
+    /// The storage's history during that attempt.
+    #[serde(default)]
+    history: Option<u64>,
 }
 
 impl Suspect {
@@ -59,13 +62,16 @@ impl Suspect {
 }
 
 impl Suspects {
-    pub fn note_attempt(&mut self, work: u64, now_ms: u64) {
-        let attempts = self.find(work).map_or(0, |suspect| suspect.attempts).saturating_add(1);
+    pub fn note_attempt(&mut self, work: u64, history: u64, now_ms: u64) {
+        // The end of a history cuts off all handlers, so that attempt does not count.
+        let attempts = self
+            .find(work)
+            .map_or(1, |last| last.attempts.saturating_add(last.history.is_none_or(|last| last == history).into()));
         self.clear(work);
         if self.0.len() >= SUSPECTS_MAX {
             self.0.remove(0);
         }
-        self.0.push(Suspect { work, attempts, at_ms: now_ms });
+        self.0.push(Suspect { work, attempts, at_ms: now_ms, history: Some(history) });
     }
 
     /// Returns the time of each one's last attempt.

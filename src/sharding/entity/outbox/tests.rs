@@ -28,7 +28,7 @@ impl Disk {
 
     /// Returns what a crash can leave behind.
     fn save(&mut self, ledger: &mut Ledger, layout: Layout) -> Vec<Self> {
-        let retention = Retention { expire_after_ms: None, receipts_from_ms: 0 };
+        let retention = Retention { expire_after_ms: None, receipts_from_ms: 0, has_save_in_doubt: false };
         let Writes { opening, outbox, last } = ledger.writes("k", layout, retention, 1_000);
         if let Some(opening) = opening {
             self.put(opening.record);
