@@ -9,8 +9,11 @@
 //!   read from half of a dump, and nothing is written in its way.
 //! - A node that finds a fencing token lost updates a sentinel, which ends the history for all nodes.
 
+use std::collections::BTreeMap;
+
 use bytes::{Buf, Bytes};
 use phalanx_sharding::StorageError;
+use tokio::sync::Mutex;
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
@@ -19,12 +22,16 @@ use crate::error::{INCOMPLETE, classify};
 use crate::schema;
 use crate::statements::Statement;
 
-/// What each statement compares, to find out whether a history still lasts.
-#[derive(Clone)]
-pub(crate) struct Fingerprint(pub Bytes);
+/// What a handle knows about its history.
+pub(crate) struct View {
+    /// Each statement compares it with the database's.
+    pub fingerprint: Bytes,
+    /// The tokens that it has claimed, by name and shard. Otherwise a repeated claim would hide the loss of one.
+    pub tokens: Mutex<BTreeMap<(String, u16), i64>>,
+}
 
-impl Fingerprint {
-    /// Returns that of the current history, unless the database is unusable.
+impl View {
+    /// Returns a view of the current history, unless the database is unusable.
     pub async fn current(connection: &mut Connection) -> Result<Self, StorageError> {
         let mut row = probe(connection).await?;
         if row.get::<_, Option<&[u8]>>("fingerprint").is_none() {
@@ -36,11 +43,11 @@ impl Fingerprint {
 
         let fingerprint: Option<&[u8]> = row.get("fingerprint");
         let fingerprint = fingerprint.ok_or_else(|| StorageError::Unavailable(INCOMPLETE.into()))?;
-        Ok(Self(Bytes::copy_from_slice(fingerprint)))
+        Ok(Self { fingerprint: Bytes::copy_from_slice(fingerprint), tokens: Mutex::default() })
     }
 
     pub fn id(&self) -> u64 {
-        self.0.clone().get_u64()
+        self.fingerprint.clone().get_u64()
     }
 }
 

@@ -1,6 +1,7 @@
 //! A shard's requests: the parameters of their statements, and what the results mean.
 
 use std::cmp::Ordering;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use phalanx_sharding::{Claim, OutboxChanges, Record, StorageError, Wake, Write};
@@ -9,7 +10,7 @@ use tokio_postgres::types::Type;
 
 use crate::connection::{Connection, Parameter};
 use crate::error::classify;
-use crate::history::{Fingerprint, check_writable};
+use crate::history::{View, check_writable};
 use crate::statements::Statement;
 
 /// The part that is record 0 of a key's outbox. A table of its own would need a role that may create one.
@@ -19,17 +20,29 @@ pub(crate) struct Request<'a> {
     pub connection: &'a mut Connection,
     pub claim: Claim,
     /// `None` accepts any history.
-    pub history: Option<Fingerprint>,
+    pub history: Option<Arc<View>>,
 }
 
 impl Request<'_> {
     pub async fn claim(mut self) -> Result<(), StorageError> {
+        let Some(view) = self.history.clone() else { return self.claim_after(None).await };
+        let shard = (self.claim.name.clone(), self.claim.shard);
+
+        let earlier = view.tokens.lock().await.get(&shard).copied();
+        self.claim_after(earlier).await?;
+        view.tokens.lock().await.insert(shard, bigint(self.claim.token));
+        Ok(())
+    }
+
+    /// Claims the shard, unless the database has lost this earlier token.
+    async fn claim_after(&mut self, earlier: Option<i64>) -> Result<(), StorageError> {
         let shards = i32::from(self.claim.shards);
         let cluster = bigint(self.claim.cluster);
-        let row = self.query(Statement::Claim, &[(&shards, Type::INT4), (&cluster, Type::INT8)]).await?.remove(0);
+        let parameters: &[Parameter<'_>] = &[(&shards, Type::INT4), (&cluster, Type::INT8), (&earlier, Type::INT8)];
+        let row = self.query(Statement::Claim, parameters).await?.remove(0);
+        let Some(saved_shards) = row.get::<_, Option<i32>>("shards") else { return Err(self.end_history().await) };
 
         let name = &self.claim.name;
-        let saved_shards: i32 = row.get("shards");
         match self.compare_token(&row) {
             Ordering::Greater => Err(StorageError::Fenced),
             Ordering::Equal => Ok(()),
@@ -174,7 +187,7 @@ impl Request<'_> {
 
     /// Runs a statement within the history. `parameters` start at `$5`.
     async fn query(&mut self, statement: Statement, parameters: &[Parameter<'_>]) -> Result<Vec<Row>, StorageError> {
-        let history = self.history.as_ref().map(|fingerprint| &fingerprint.0[..]);
+        let history = self.history.as_ref().map(|view| &view.fingerprint[..]);
         let common: &[Parameter<'_>] = &[
             (&self.claim.name, Type::TEXT),
             (&i32::from(self.claim.shard), Type::INT4),

@@ -120,10 +120,12 @@ const END_HISTORY: &str = "
         WHERE is_current AND name = '' AND token = (SELECT token FROM phalanx_shards WHERE name = '' AND shard = 0)
     )";
 
-/// The first claim binds the name to its number of shards (`$5`) and its cluster (`$6`).
+/// The first claim binds the name to its number of shards (`$5`) and its cluster (`$6`). It does nothing if the shard
+/// has lost the token `$7`.
 const CLAIM: &str = "
     owner AS (
-        INSERT INTO phalanx_names AS old (name, shards, cluster) SELECT $1, $5, $6 FROM history WHERE is_current
+        INSERT INTO phalanx_names AS old (name, shards, cluster) SELECT $1, $5, $6 FROM history
+        WHERE is_current AND ($7 IS NULL OR $7 <= (SELECT token FROM phalanx_shards WHERE name = $1 AND shard = $2))
         ON CONFLICT (name) DO UPDATE SET cluster = coalesce(old.cluster, CASE WHEN old.shards = $5 THEN $6 END)
         RETURNING shards, cluster
     ), claimed AS (

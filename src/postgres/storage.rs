@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use crate::connection::Connection;
 use crate::error::{PostgresError, describe_all};
-use crate::history::Fingerprint;
+use crate::history::View;
 use crate::pool::{ANSWER_TIMEOUT, Pool};
 use crate::request::Request;
 use crate::schema;
@@ -39,7 +39,7 @@ const STATE_BYTES_MAX: usize = 2 << 20;
 pub struct Postgres {
     pool: Arc<Pool>,
     /// The history outside of which requests fail, if `current_history` has returned this handle.
-    history: Option<Fingerprint>,
+    history: Option<Arc<View>>,
 }
 
 impl Postgres {
@@ -131,11 +131,11 @@ impl Storage for Postgres {
     }
 
     fn current_history(&self) -> BoxFuture<'_, Result<Option<History>, StorageError>> {
-        let probe = self.pool.run(|connection| Box::pin(Fingerprint::current(connection)));
-        Box::pin(probe.map(move |result: Result<Fingerprint, StorageError>| match result {
-            Ok(fingerprint) => {
-                let id = fingerprint.id();
-                Ok(Some(History::new(id, Self { pool: self.pool.clone(), history: Some(fingerprint) })))
+        let probe = self.pool.run(|connection| Box::pin(View::current(connection)));
+        Box::pin(probe.map(move |result: Result<View, StorageError>| match result {
+            Ok(view) => {
+                let id = view.id();
+                Ok(Some(History::new(id, Self { pool: self.pool.clone(), history: Some(Arc::new(view)) })))
             }
             // The next history begins when the restore is complete.
             Err(StorageError::Rewound(reason)) => Err(StorageError::Unavailable(reason)),

@@ -84,13 +84,16 @@ async fn all_nodes_share_a_history_until_writes_may_be_lost() {
     server.start(&[]).await;
     assert_replaced(&storage, &first).await;
 
-    for is_read in [true, false] {
+    for request in ["load", "save", "claim"] {
         let history = current(&storage).await;
+        history.storage.claim(&claim(1)).await.expect("claimed");
+        history.storage.claim(&claim(1)).await.expect("claimed again");
+
         server.execute("UPDATE phalanx_shards SET token = 0 WHERE name = 'cart'").await;
-        let result = if is_read {
-            history.storage.load(&claim(1), "a").await.map(drop)
-        } else {
-            history.storage.save(&claim(1), &write("a", 2, None)).await
+        let result = match request {
+            "load" => history.storage.load(&claim(1), "a").await.map(drop),
+            "save" => history.storage.save(&claim(1), &write("a", 2, None)).await,
+            _ => history.storage.claim(&claim(1)).await,
         };
         assert!(matches!(result, Err(StorageError::Rewound(_))), "{result:?}");
         assert_replaced(&other, &history).await;
