@@ -1,10 +1,9 @@
 //! The outbox records of the built-in storage, on a server: their pages, their limits and their share of the quota.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use phalanx_store::{Consistency, Op, RangeRequest, Store, StoreError};
-use serde::de::IgnoredAny;
 
 use super::{OUTBOX_CHANGES_MAX, OutboxChanges};
 use crate::records;
@@ -100,12 +99,6 @@ pub(super) fn change_bytes(changes: &OutboxChanges) -> usize {
 pub(super) fn are_valid(changes: &OutboxChanges) -> bool {
     let count = changes.put.len() + changes.delete.len();
     count <= OUTBOX_CHANGES_MAX && numbers(changes).len() == count
-}
-
-/// Returns whether a record's `meta` has messages in format 3, which is a guard byte and then a map.
-pub(super) fn has_inline_messages(meta: &[u8]) -> bool {
-    let map = meta.strip_prefix(b"\xc1").unwrap_or_default();
-    rmp_serde::from_slice::<BTreeMap<String, IgnoredAny>>(map).is_ok_and(|fields| fields.contains_key("letters"))
 }
 
 fn numbers(changes: &OutboxChanges) -> BTreeSet<u64> {

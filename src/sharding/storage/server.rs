@@ -9,13 +9,13 @@ use phalanx_store::{Compare, Consistency, Op, RangeRequest, Store, StoreError, T
 use serde::{Deserialize, Serialize};
 
 use super::built_in::RECORD_BYTES_MAX;
-use super::outbox_records::{CHANGE_OVERHEAD_BYTES, OutboxRecords, are_valid, change_bytes, has_inline_messages};
+use super::outbox_records::{CHANGE_OVERHEAD_BYTES, OutboxRecords, are_valid, change_bytes};
 use super::{
     BUILT_IN, Claim, OUTBOX_CHANGE_BYTES_MAX, OUTBOX_CHANGES_MAX, OutboxChanges, Quota, Record, StorageError, Wake,
     Write,
 };
 use crate::client::KEY_BYTES_MAX;
-use crate::entity::PARTS_DELETED_MAX;
+use crate::entity::{Meta, PARTS_DELETED_MAX};
 use crate::inspect::PAGE_KEYS_MAX;
 use crate::instance::STATE_BYTES_MAX;
 use crate::records::{self, CLUSTER_KEY, EPOCH_KEY, RecordError, StateRecord};
@@ -315,7 +315,9 @@ impl Server {
         let steps = record.as_ref().map(|record| record.meta.len() / STATE_BYTES_MAX);
         let has_more_steps = steps > before.as_ref().map(|before| before.meta.len() / STATE_BYTES_MAX);
         let is_draining = changes.as_ref().is_some_and(|changes| !changes.delete.is_empty());
-        if bytes > bytes_before || (has_more_steps && !is_draining) || (bytes == bytes_before && put_part.is_some()) {
+        let has_records = |record: &Record| Meta::decode(&record.meta).is_ok_and(|meta| meta.outbox_end > 0);
+        let has_more_messages = has_more_steps && !is_draining && !record.as_ref().is_some_and(has_records);
+        if bytes > bytes_before || has_more_messages || (bytes == bytes_before && put_part.is_some()) {
             self.quota.check(&*self.store, quota).await?;
         }
 
@@ -373,7 +375,8 @@ impl Server {
         let outbox = OutboxRecords::new(&*self.store, shard, key);
 
         if let Err(refusal) = self.quota.check(&*self.store, quota).await {
-            let is_migrating = before.is_some_and(|before| has_inline_messages(&before.meta));
+            let meta = before.and_then(|before| Meta::decode(&before.meta).ok());
+            let is_migrating = meta.is_some_and(|meta| !meta.inline_outbox.is_empty());
             if !is_migrating && outbox.outgrows_reserve(&changes).await? {
                 return Err(refusal);
             }

@@ -172,7 +172,9 @@ async fn outboxes_drain_in_a_full_store() {
     // A small outbox can still pass messages on.
     assert_eq!(full.save("k", 4, OutboxChanges { delete: vec![0], ..put(2..3, 100) }).await, Ok(()));
 
-    let inline = write("old", 1, b"\xc1\x81\xa7letters\x81\x92\xa1n\xa1k\x80");
+    // Messages of format 3 are about to become records.
+    let queues = b"\xa7letters\x81\x92\xa1n\xa1k\x83\xa5at_ms\x02\xa8failures\x00\xa7letters\x90";
+    let inline = write("old", 1, &[b"\xc1\xc1\x82\xaaoutbox_end\x01".as_slice(), queues].concat());
     assert_eq!(client.storage.save(&client.claim, &inline).await, Ok(()));
     assert_eq!(full.stage("old", 1, put(0..1, 70_000)).await, Ok(()));
     assert_eq!(full.save("old", 2, put(1..2, 70_000)).await, Ok(()));
