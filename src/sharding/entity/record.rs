@@ -62,7 +62,7 @@ pub(crate) struct Meta {
     #[serde(skip_serializing_if = "is_default")]
     forgotten_ms: Option<u64>,
     #[serde(rename = "letters", skip_serializing_if = "Inline::is_empty")]
-    pub(super) inline_outbox: Inline,
+    pub inline_outbox: Inline,
     /// The outbox records below this number count. It is 0 if there are none at all.
     #[serde(skip_serializing_if = "is_default")]
     pub outbox_end: u64,
