@@ -22,7 +22,6 @@ async fn work_is_filtered_and_paged_also_for_deleted_senders_and_without_a_node(
 
     node.host.stop().await;
     until(|| bank.world.stored("hosts") == 0).await;
-    assert_eq!(gauges(&node), [0, 0, 0]);
     bank.skip(5);
 
     let filters = [
@@ -73,6 +72,11 @@ async fn a_report_has_bounded_details_and_exact_totals() {
     assert_eq!(node.host.report().failing.len(), 20);
     assert_eq!(bank.inspector.delete("purse", "0").await, Ok(()));
     assert_eq!(gauges(&node), [0, 0, 24]);
+
+    let successor = bank.node("b").await;
+    node.host.drain().await;
+    bank.skip(1);
+    until(|| gauges(&node) == [0, 0, 0] && gauges(&successor) == [0, 0, 24]).await;
     bank.world.end().await;
 }
 
