@@ -157,7 +157,7 @@ impl fmt::Debug for StateSnapshot {
 impl Cluster {
     /// Returns the handle for listing and repairing the work of entities. Each call uses a server that is running.
     pub fn operator(&self) -> Operator {
-        let cluster = Arc::downgrade(&self.inner);
-        Operator::new(move || Some(cluster.upgrade()?.server()?.shared))
+        let cluster = self.inner.clone();
+        Operator::new(move || Some(cluster.server()?.shared))
     }
 }
