@@ -6,6 +6,9 @@
 //! **Fencing.** A save locks its shard's row `FOR SHARE` until it commits, and a claim updates that row. So a claim waits
 //! for the saves that have passed the check, and a save that waits for a claim then reads the new token. The second half
 //! needs `READ COMMITTED`, which `connection` sets.
+//!
+//! **Lock order.** `pg_restore --clean` locks `phalanx_entities` first. So does each request, through the fingerprint in its
+//! first `WITH` query, or a deadlock could abort the restore.
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Statement {
@@ -56,9 +59,9 @@ fn write(steps: &[&str], result: &str) -> String {
 /// An empty result becomes one row in which `is_found` is null. Rows are ordered by the query's first two columns.
 fn read(query: &str) -> String {
     format!(
-        "WITH {} SELECT found.*, is_current, {IS_READ_ONLY},
+        "WITH {}, query AS ({query}) SELECT found.*, is_current, {IS_READ_ONLY},
              (SELECT token FROM phalanx_shards WHERE name = $1 AND shard = $2) AS claimed
-         FROM history LEFT JOIN (SELECT *, true AS is_found FROM ({query}) AS query) AS found ON is_current
+         FROM history LEFT JOIN (SELECT *, true AS is_found FROM query) AS found ON is_current
          ORDER BY 1, 2",
         history()
     )
@@ -72,8 +75,8 @@ fn history() -> String {
 const FINGERPRINT: &str = "
     sha256(timestamptz_send(pg_postmaster_start_time())
         || (SELECT oidsend(oid) FROM pg_database WHERE datname = current_database())
-        || (SELECT oidsend(tableoid) || xidsend(xmin) FROM phalanx_shards WHERE name = '' AND shard = 0)
         || (SELECT oidsend(tableoid) || xidsend(xmin) FROM phalanx_entities WHERE name = '' AND key = '')
+        || (SELECT oidsend(tableoid) || xidsend(xmin) FROM phalanx_shards WHERE name = '' AND shard = 0)
         || (SELECT oidsend(tableoid) || xidsend(xmin) FROM phalanx_parts WHERE name = '' AND key = '' AND part = 0))";
 
 /// A result column that makes the commit wait for the disk, and leaves any other level as it is. It is evaluated in each
