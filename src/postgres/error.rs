@@ -5,6 +5,7 @@ use std::error::Error;
 use phalanx_sharding::StorageError;
 use tokio_postgres::error::{Severity, SqlState};
 
+pub(crate) const NO_CONNECTION: &str = "it does not answer, or a pooler in front of it has no free connection";
 pub(crate) const INCOMPLETE: &str = "its tables are incomplete; finish restoring them, or see \"Failovers and restores\" \
     in docs/embed/postgres.md";
 

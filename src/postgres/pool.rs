@@ -1,16 +1,17 @@
 //! Runs requests on pooled connections, on the runtime that has created the pool.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use deadpool::managed::{self, Manager, Metrics, Object, PoolError, RecycleError, RecycleResult};
+use deadpool::unmanaged::{self, Object};
 use futures::future::BoxFuture;
 use phalanx_sharding::StorageError;
 use tokio::runtime::Handle;
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::timeout;
 
 use crate::connection::Connection;
-use crate::error::{classify, classify_all, locate};
+use crate::error::{NO_CONNECTION, classify, classify_all, locate};
 use crate::schema;
 use crate::settings::Settings;
 
@@ -18,19 +19,20 @@ use crate::settings::Settings;
 pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) struct Pool {
-    connections: managed::Pool<Connector>,
+    connections: Arc<Connections>,
     runtime: Handle,
 }
 
 impl Pool {
     pub fn new(settings: Settings) -> Self {
         let size = settings.pool_size;
-        let connections = managed::Pool::builder(Connector(settings)).max_size(size).build();
-        Self { connections: connections.expect("invariant: only timeouts can be invalid"), runtime: Handle::current() }
+        let slots = Arc::new(Semaphore::new(size));
+        let connections = Connections { settings, idle: unmanaged::Pool::new(size), slots };
+        Self { connections: Arc::new(connections), runtime: Handle::current() }
     }
 
     pub fn hosts(&self) -> &str {
-        &self.connections.manager().0.hosts
+        &self.connections.settings.hosts
     }
 
     /// Runs a request in a task of its own. If the future is dropped, a request that has no connection yet is canceled.
@@ -49,9 +51,8 @@ impl Pool {
                 connection = connections.get() => connection,
             };
             let result = match connection {
-                Ok(connection) => execute(&connections, connection, request).await,
-                Err(PoolError::Backend(error)) => Err(error),
-                Err(other) => Err(StorageError::Unavailable(other.to_string())),
+                Ok(pooled) => connections.execute(pooled, request).await,
+                Err(error) => Err(error),
             };
             // The caller may have given up.
             let _ = reply_to.send(result);
@@ -63,50 +64,74 @@ impl Pool {
     }
 }
 
-async fn execute<T>(
-    connections: &managed::Pool<Connector>,
-    mut connection: Object<Connector>,
-    request: impl FnOnce(&mut Connection) -> BoxFuture<'_, Result<T, StorageError>>,
-) -> Result<T, StorageError> {
-    let result = timeout(ANSWER_TIMEOUT, request(&mut connection)).await.unwrap_or_else(|_| {
-        // Each idle connection to a server that has vanished would cost another timeout.
-        connections.retain(|_, _| false);
-        Err(no_answer())
-    });
+struct Connections {
+    settings: Settings,
+    idle: unmanaged::Pool<Pooled>,
+    /// One for each connection that is open or being opened.
+    slots: Arc<Semaphore>,
+}
 
-    // A new connection may reach another server.
-    if matches!(result, Err(StorageError::Unavailable(_) | StorageError::Rewound(_))) {
-        drop(Object::take(connection));
+struct Pooled {
+    connection: Connection,
+    _slot: OwnedSemaphorePermit,
+}
+
+impl Connections {
+    async fn get(self: &Arc<Self>) -> Result<Object<Pooled>, StorageError> {
+        loop {
+            // A request takes whichever connection is free first, since a full pooler lets new ones wait without end.
+            let pooled = tokio::select! {
+                biased;
+                pooled = self.idle.get() => pooled.expect("invariant: the pool has no timeout, and is never closed"),
+                error = self.grow() => return Err(error),
+            };
+            if !pooled.connection.is_closed() {
+                return Ok(pooled);
+            }
+            drop(Object::take(pooled));
+        }
     }
-    result
-}
 
-fn no_answer() -> StorageError {
-    StorageError::Unavailable("it does not answer".into())
-}
+    /// Opens connections while there is room, until one fails. An attempt outlives this future, or a busy pool would
+    /// never grow.
+    async fn grow(self: &Arc<Self>) -> StorageError {
+        loop {
+            let slot = self.slots.clone().acquire_owned().await.expect("invariant: the semaphore is never closed");
+            match tokio::spawn(timeout(ANSWER_TIMEOUT, self.clone().open(slot))).await {
+                Ok(Ok(Ok(()))) => {}
+                Ok(Ok(Err(error))) => return error,
+                Ok(Err(_)) | Err(_) => return StorageError::Unavailable(NO_CONNECTION.into()),
+            }
+        }
+    }
 
-struct Connector(Settings);
-
-impl Connector {
     /// Creates no tables: if they are gone, entities must fail and not start afresh.
-    async fn open(&self) -> Result<Connection, StorageError> {
-        let mut connection = Connection::open(&self.0).await.map_err(|errors| classify_all(&errors))?;
+    async fn open(self: Arc<Self>, slot: OwnedSemaphorePermit) -> Result<(), StorageError> {
+        let mut connection = Connection::open(&self.settings).await.map_err(|errors| classify_all(&errors))?;
 
         let version = schema::version(&mut connection).await.map_err(|error| classify(&error))?;
         schema::check(version)?;
-        Ok(connection)
-    }
-}
 
-impl Manager for Connector {
-    type Type = Connection;
-    type Error = StorageError;
-
-    async fn create(&self) -> Result<Connection, StorageError> {
-        timeout(ANSWER_TIMEOUT, self.open()).await.unwrap_or_else(|_| Err(no_answer()))
+        // The slot guarantees room.
+        let _ = self.idle.try_add(Pooled { connection, _slot: slot });
+        Ok(())
     }
 
-    async fn recycle(&self, connection: &mut Connection, _: &Metrics) -> RecycleResult<StorageError> {
-        if connection.is_closed() { Err(RecycleError::message("the connection is closed")) } else { Ok(()) }
+    async fn execute<T>(
+        &self,
+        mut pooled: Object<Pooled>,
+        request: impl FnOnce(&mut Connection) -> BoxFuture<'_, Result<T, StorageError>>,
+    ) -> Result<T, StorageError> {
+        let result = timeout(ANSWER_TIMEOUT, request(&mut pooled.connection)).await.unwrap_or_else(|_| {
+            // Each idle connection to a server that has vanished would cost another timeout.
+            while self.idle.try_remove().is_ok() {}
+            Err(StorageError::Unavailable("it does not answer".into()))
+        });
+
+        // A new connection may reach another server.
+        if matches!(result, Err(StorageError::Unavailable(_) | StorageError::Rewound(_))) {
+            drop(Object::take(pooled));
+        }
+        result
     }
 }

@@ -11,7 +11,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::connection::Connection;
-use crate::error::{PostgresError, describe_all};
+use crate::error::{NO_CONNECTION, PostgresError, describe_all};
 use crate::history::View;
 use crate::pool::{ANSWER_TIMEOUT, Pool};
 use crate::request::Request;
@@ -57,7 +57,7 @@ impl Postgres {
             let mut connection = opened.map_err(|errors| unreachable(describe_all(&errors)))?;
             schema::set_up(&mut connection, &settings.hosts).await
         };
-        timeout(ANSWER_TIMEOUT, set_up).await.map_err(|_| unreachable("it does not answer".into()))??;
+        timeout(ANSWER_TIMEOUT, set_up).await.map_err(|_| unreachable(NO_CONNECTION.into()))??;
 
         Ok(Self { pool: Arc::new(Pool::new(settings)), history: None })
     }

@@ -4,6 +4,7 @@ use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::process::{Child, Stdio};
 
+use futures::future::join_all;
 use phalanx::Postgres;
 use phalanx::entities::storage::Storage;
 use phalanx_test_support::skip;
@@ -29,6 +30,7 @@ impl Pooler {
             "[databases]".to_owned(),
             format!("shared = host={dir} dbname=postgres"),
             format!("single = host={dir} dbname=postgres pool_size=1"),
+            format!("session = host={dir} dbname=postgres pool_size=1 pool_mode=session"),
             format!("statement = host={dir} dbname=postgres pool_mode=statement"),
             "[pgbouncer]\npool_mode = transaction\nauth_type = trust".to_owned(),
             format!("unix_socket_dir = {dir}\nauth_file = {}\n", users.display()),
@@ -68,12 +70,21 @@ async fn a_pooler_keeps_the_guarantees_and_none_of_our_settings() {
     let storage = Postgres::connect(pooler.url("shared")).await.expect("connected");
     claims_and_saves_wait_for_each_other(&server, &storage).await;
     settings_last_for_one_statement(&server, &pooler).await;
+    requests_share_the_sessions_that_they_get(&pooler).await;
     errors_say_whether_a_write_was_applied(&server, &storage).await;
 
     for url in [pooler.url("statement"), pooler.url("shared") + "&options=-cwork_mem%3D1MB"] {
         let error = Postgres::connect(url).await.expect_err("refused").to_string();
         assert!(error.contains("PgBouncer") && error.contains(&pooler.dir), "{error}");
     }
+}
+
+async fn requests_share_the_sessions_that_they_get(pooler: &Pooler) {
+    let storage = Postgres::connect(pooler.url("session")).await.expect("connected");
+    let owner = claim(3);
+
+    let loaded = join_all((0..4).map(|_| storage.load(&owner, "absent"))).await;
+    assert_eq!(loaded, vec![Ok(None); 4]);
 }
 
 async fn settings_last_for_one_statement(server: &Server, pooler: &Pooler) {
