@@ -54,7 +54,7 @@ const SPAWNS: &[(&str, usize, &str)] = &[
     ),
     ("src/node/", 6, "per plugin, log stream or finished pod; the start of the resolver; agent/data-plane's task"),
     ("src/objects/", 1, "per cleanup of old versions"),
-    ("src/postgres/", 2, "per connection or request"),
+    ("src/postgres/", 3, "per connection or request"),
     ("src/runtime/", 9, "per container, exec or stream"),
     ("src/scheduler/", 1, "per batch of bindings"),
     ("src/security/", 1, "per connection"),
