@@ -59,7 +59,8 @@ pub fn assert_has(broken: &str, expected: &str) {
 
 #[test]
 fn overdue_timer_does_not_fire_after_a_pause_unless_the_clock_has_missed_it() {
-    let pause = async |world: &World, program: &Program, is_planted: bool| {
+    let pause = async |world: &World, program: &Program, delay: Duration, is_planted: bool| {
+        sleep(delay).await;
         let (holder, other) = holder_and_other(program);
         program.pause(&name(holder), 2 * SECOND);
         if is_planted {
@@ -72,9 +73,14 @@ fn overdue_timer_does_not_fire_after_a_pause_unless_the_clock_has_missed_it() {
         every_key_answers(world).await.unwrap();
     };
 
-    assert_eq!(scenario(1, |_| (), async |world, program| pause(world, program, false).await), "");
-    let broken = scenario(1, |_| (), async |world, program| pause(world, program, true).await);
-    assert_has(&broken, "singleton begins a timer on");
+    let run = |delay: Duration, is_planted: bool| {
+        scenario(1, |_| (), async |world, program| pause(world, program, delay, is_planted).await)
+    };
+
+    // After the pause, the timer races with the stop of its actor. The clock matters only where the timer wins.
+    let mut delays = (1..=8_u32).map(|ticks| TICK * ticks);
+    let delay = delays.find(|delay| run(*delay, true).contains("singleton begins a timer on"));
+    assert_eq!(run(delay.expect("the planted bug is detected"), false), "");
 }
 
 #[test]
