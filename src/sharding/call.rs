@@ -24,6 +24,7 @@ use crate::history::Binding;
 use crate::host;
 use crate::pipe::dial::Pipe;
 use crate::pipe::{self, ToHost};
+use crate::report::HostProblem;
 use crate::spans::{self, Caller};
 use crate::table::{Mode, SessionId, describe};
 use crate::ticket::Ticket;
@@ -449,7 +450,11 @@ impl Target {
                 }
                 Refusal::Exited(exit) => CallError::Exited { actor, exit }.into(),
                 Refusal::Unreadable(reason) => CallError::BadMessage { actor, reason }.into(),
-                Refusal::Timeout => CallError::Timeout { actor }.into(),
+                Refusal::Timeout => match self.storage_problem() {
+                    // The host names it before the deadline, but a busy one may be too late.
+                    Some(problem) => self.interrupted(format_args!("it did not reply in time, and {problem}")).into(),
+                    None => CallError::Timeout { actor }.into(),
+                },
                 Refusal::Busy(reason) => CallError::Busy { actor, reason }.into(),
                 Refusal::Cycle(actors) => CallError::Cycle { actors }.into(),
                 Refusal::Unavailable(reason) => CallError::Unavailable { actor, reason }.into(),
@@ -457,6 +462,12 @@ impl Target {
                 Refusal::NotSaved(error) => CallError::NotSaved { actor, error }.into(),
             }
         })
+    }
+
+    /// Returns why this node finds the entity's storage unusable, if it does.
+    fn storage_problem(&self) -> Option<HostProblem> {
+        let host = self.actors.routes().borrow().local.as_ref()?.1.upgrade()?;
+        host.monitors.get(&self.kind)?.problem()
     }
 
     fn lost(&self, route: &Route) -> Attempt {

@@ -97,7 +97,10 @@ impl Monitor {
     /// Lets the probe find out whether a failure concerns the whole storage.
     pub fn note_failure(&self) {
         self.state.lock().claimed = None;
-        self.probe_soon();
+        // More probes would only add to the load of a storage that is known to fail.
+        if self.probe_error().is_none() {
+            self.probe_soon();
+        }
     }
 
     pub fn note_write(&self, key: &str, result: &Result<(), StorageError>) {
