@@ -73,14 +73,15 @@ fn overdue_timer_does_not_fire_after_a_pause_unless_the_clock_has_missed_it() {
         every_key_answers(world).await.unwrap();
     };
 
-    let run = |delay: Duration, is_planted: bool| {
-        scenario(1, |_| (), async |world, program| pause(world, program, delay, is_planted).await)
+    let run = |schedule: u32, is_planted: bool| {
+        // The moment of a boot seeds the order in which its actors take turns.
+        let configure = |program: &Program| (0..schedule).for_each(|_| _ = program.notes.moment());
+        scenario(1, configure, async |world, program| pause(world, program, TICK * schedule, is_planted).await)
     };
 
     // After the pause, the timer races with the stop of its actor. The clock matters only where the timer wins.
-    let mut delays = (1..=8_u32).map(|ticks| TICK * ticks);
-    let delay = delays.find(|delay| run(*delay, true).contains("singleton begins a timer on"));
-    assert_eq!(run(delay.expect("the planted bug is detected"), false), "");
+    let schedule = (1..=8).find(|schedule| run(*schedule, true).contains("singleton begins a timer on"));
+    assert_eq!(run(schedule.expect("the planted bug is detected"), false), "");
 }
 
 #[test]
