@@ -145,10 +145,12 @@ async fn the_next_history_begins_when_a_restore_is_complete() {
 
     // A copy of a database has the same tables and row versions.
     let history = current(&storage).await;
-    server.execute("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'app'").await;
-    server.run_client("createdb --template=postgres copy");
-    server.run_client("dropdb postgres");
-    server.run_client("createdb --template=copy postgres");
+    let replace = "
+        SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = 'postgres';
+        ALTER DATABASE postgres RENAME TO original;
+        CREATE DATABASE postgres TEMPLATE original;";
+    server.add_file("replace.sql", replace);
+    server.run_client("psql --no-psqlrc --set=ON_ERROR_STOP=1 --file=data/replace.sql template1");
     assert_replaced(&storage, &history).await;
 }
 
