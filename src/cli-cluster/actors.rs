@@ -54,7 +54,14 @@ pub enum ActorsCommand {
     /// List the sends and alarms that have not ended, with their age and last error
     Pending(PendingArgs),
     /// Retry a send or an alarm now
-    Retry(WorkArgs),
+    Retry {
+        /// The send or alarm
+        #[command(flatten)]
+        work: WorkArgs,
+        /// Also release a send that is held after a restore; its receiver may handle it twice
+        #[arg(long)]
+        force: bool,
+    },
     /// Cancel an alarm, or return a send to its sender's `declined` handler
     Discard {
         /// The send or alarm
@@ -126,7 +133,10 @@ pub async fn run(args: ActorsArgs, global: &Global) -> Result<(), CliError> {
         Some(ActorsCommand::List { name }) => list(&client, &name, global).await,
         Some(ActorsCommand::Show(target)) => state::show(&client, &target, global).await,
         Some(ActorsCommand::Pending(args)) => work::list(&client, args, global).await,
-        Some(ActorsCommand::Retry(work)) => work::repair(&client, &work, Repair::Retry, true, global).await,
+        Some(ActorsCommand::Retry { work, force }) => {
+            let repair = if force { Repair::ForceRetry } else { Repair::Retry };
+            work::repair(&client, &work, repair, true, global).await
+        }
         Some(ActorsCommand::Discard { work, force, yes }) => {
             let repair = if force { Repair::ForceDiscard } else { Repair::Discard };
             work::repair(&client, &work, repair, yes, global).await

@@ -142,8 +142,11 @@ impl Queue<'_> {
 
     /// Returns when the actor has begun the call, or never will.
     async fn offer(self, call: &Call) -> Offer {
-        // All other kinds of work are only for entities.
-        let Work::Message(envelope) = &call.work else { return Offer::Ended(self.erase().await) };
+        let envelope = match &call.work {
+            Work::Message(envelope) => envelope,
+            Work::Erase => return Offer::Ended(self.erase().await),
+            other => return Offer::Ended(Err(Refusal::Unreadable(format!("only an entity handles {}", other.name())))),
+        };
 
         let delivery = &call.ticket.delivery;
         let mut exits = 0;

@@ -105,7 +105,9 @@ pub async fn repair(
     let key = parse_key(&args.key, args.quoted)?;
     let work = format!("{} of {} {}", args.id, escape::word(&args.name), escape::word(&key));
     let (outcome, effect) = match repair {
-        Repair::Retry => ("is being retried", "`phalanx actors pending` lists it until it succeeds"),
+        Repair::Retry | Repair::ForceRetry => {
+            ("is being retried", "`phalanx actors pending` lists it until it succeeds")
+        }
         Repair::Discard => ("is being discarded", "a send returns to its sender, unless the receiver has handled it"),
         _ => ("was dropped", "its sender is not notified, and the receiver may have handled it"),
     };

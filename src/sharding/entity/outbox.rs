@@ -122,11 +122,11 @@ impl Outbox {
         }
     }
 
-    /// Ends the backoff of a message's queue, and vouches that the message is still pending in this history. Returns
-    /// whether it exists.
-    pub fn retry(&mut self, id: u64, history: u64) -> bool {
+    /// Ends the backoff of a message's queue, and returns whether it exists. With a history, the caller vouches that no
+    /// restore up to then has brought the message back.
+    pub fn retry(&mut self, id: u64, history: Option<u64>) -> bool {
         let Some(message) = self.change(id) else { return false };
-        message.status.history = Some(history);
+        message.status.history = history.or(message.status.history);
         message.status.retry_ms = 0;
 
         let queue = message.queue();

@@ -31,7 +31,7 @@ enum NotAccepted {
     RolledBack(rmpv::Value),
     #[error(
         "the sender's storage may have been restored, and the receiver no longer knows whether it has handled this message; \
-         retry it if not, and otherwise discard it by force"
+         force a retry if it has not, and otherwise a discard"
     )]
     InDoubt,
     #[error(transparent)]

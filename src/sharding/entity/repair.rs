@@ -61,8 +61,10 @@ impl Loaded {
         let is_postponed = alarm.failures > 0 || alarm.due_ms > 0;
 
         match repair {
-            Repair::Retry if !is_postponed && alarm.at_ms > now_ms => return Err(RepairError::NotDue),
-            Repair::Retry => self.committer.change().set_alarm(name, alarm.postponed(now_ms)),
+            Repair::Retry | Repair::ForceRetry if !is_postponed && alarm.at_ms > now_ms => {
+                return Err(RepairError::NotDue);
+            }
+            Repair::Retry | Repair::ForceRetry => self.committer.change().set_alarm(name, alarm.postponed(now_ms)),
             Repair::Discard | Repair::ForceDiscard => {
                 let ledger = self.committer.change();
                 Arc::make_mut(&mut ledger.alarms).remove(&name);
@@ -79,7 +81,8 @@ impl Loaded {
         outbox.find(id.0).ok_or(RepairError::NotPending(id))?;
 
         let is_applied = match repair {
-            Repair::Retry => outbox.retry(id.0, history),
+            Repair::Retry => outbox.retry(id.0, None),
+            Repair::ForceRetry => outbox.retry(id.0, Some(history)),
             Repair::Discard => outbox.withdraw(id.0),
             Repair::ForceDiscard => outbox.remove(id.0),
         };

@@ -21,9 +21,9 @@ use crate::wire::{Refusal, requests};
 pub enum Repair {
     /// Makes the next attempt now, also of work that was set aside for ending its process. A send keeps its place in the
     /// order, and an alarm never fires before its time.
-    ///
-    /// It also releases a send that is held after a restore, whose receiver may then handle it a second time.
     Retry,
+    /// Also releases a send that is held after a restore, whose receiver may then handle it a second time.
+    ForceRetry,
     /// Removes an alarm. A send returns to its sender's [`declined`](crate::Entity::declined), once the receiver has
     /// confirmed that it has not handled the message and never will.
     Discard,
@@ -40,7 +40,7 @@ impl Inspector {
     /// applied, and can be repeated.
     pub async fn repair(&self, name: &str, key: &str, id: WorkId, repair: Repair) -> Result<(), InspectError> {
         // A send is set aside by its receiver. That may be unreachable, which must not prevent the retry.
-        if repair == Repair::Retry
+        if matches!(repair, Repair::Retry | Repair::ForceRetry)
             && let Some((name, key)) = self.intervene(name, key, Intervention::Release(id)).await?.receiver
         {
             let _ = timeout(REPORT_TIMEOUT, self.intervene(&name, &key, Intervention::Release(id))).await;

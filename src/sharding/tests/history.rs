@@ -154,6 +154,43 @@ async fn a_send_that_is_pending_again_is_delivered_again() {
 }
 
 #[tokio::test]
+async fn a_send_that_only_its_senders_storage_brings_back_waits_for_an_operator() {
+    let payers = Database::new();
+    let payees = Database::new();
+    let (world, a, b) = start(&payers, &payees).await;
+    payees.faults.is_hanging.send_replace(true);
+    assert_eq!([payer(&a, Change::Add(100)).await, payer(&a, Change::Pay).await], [Ok(100), Ok(0)]);
+    let backup = payers.backup();
+    payees.faults.is_hanging.send_replace(false);
+    until_balances(&a, [0, 100]).await;
+
+    let has_dropped_receipt = async || {
+        world.clock.time_of_day.fetch_add(100, Ordering::SeqCst);
+        let record = shard(&b, "payee").site.storage.as_ref().expect("an entity").load("ada").await;
+        record.expect("read").is_some_and(|record| record.wake_ms.is_none())
+    };
+    Poller::new(TIMEOUT, 100).until_async("the audit", has_dropped_receipt).await;
+
+    payers.restore(backup);
+    let held = || {
+        let mut failing = a.host.report().failing.into_iter();
+        failing.find(|work| work.last_error.as_ref().is_some_and(|error| error.contains("may have been restored")))
+    };
+    until(|| held().is_some()).await;
+    assert_eq!(balances(&a).await, [0, 100]);
+
+    let id = held().expect("listed").id;
+    world.inspector().repair("payer", "ada", id, Repair::Retry).await.expect("retried");
+    let failures = || a.host.report().actors[0].delivery_failures_total;
+    let before = failures();
+    until(|| failures() > before).await;
+
+    world.inspector().repair("payer", "ada", id, Repair::ForceRetry).await.expect("released");
+    until_balances(&a, [0, 200]).await;
+    world.end().await;
+}
+
+#[tokio::test]
 async fn no_request_passes_between_two_histories_before_a_node_has_noticed() {
     let database = Database::new();
     let payees = database.connect();
