@@ -51,6 +51,7 @@ impl Context {
     /// Returns 1, plus the number of times that this send or alarm has failed. It is always 1 for a call.
     ///
     /// A run that was cut off, as by a crash, may not be counted. So even attempt 1 can repeat an effect on another system.
+    /// A send that times out in the queue of its receiver counts too.
     pub fn attempt(&self) -> u32 {
         self.scope.occasion.attempt
     }

@@ -45,6 +45,7 @@ pub(crate) struct Outbox {
     last_number: u64,
     queues: BTreeMap<QueueId, Queue>,
     schedule: BTreeSet<(Phase, QueueId)>,
+    last_turn: u64,
     bytes: usize,
     /// The numbers of the messages that differ from their records.
     changed: BTreeSet<u64>,
@@ -66,11 +67,17 @@ struct Queue {
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Phase {
-    /// With the number of the first message, so that the oldest goes first.
-    Ready(u64),
+    Ready(Position),
     Delivering,
     /// Until this time.
     Waiting(u64),
+}
+
+/// The place of a ready queue in one of two lines, so that stuck receivers cannot hold up the others.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Position {
+    pub is_retry: bool,
+    pub turn: u64,
 }
 
 /// What has become of a [`Batch`].
@@ -200,10 +207,10 @@ impl Outbox {
         }
     }
 
-    /// Returns the first ready queue from a position on, and the position that follows it.
-    pub(super) fn next_ready(&self, position: u64) -> Option<(QueueId, u64)> {
-        let (Phase::Ready(number), queue) = self.first_from(Phase::Ready(position))? else { return None };
-        Some((queue.clone(), number + 1))
+    /// Returns the first queue of a line from a position on, and the position that follows it.
+    pub(super) fn next_ready(&self, from: Position) -> Option<(QueueId, Position)> {
+        let (Phase::Ready(found), queue) = self.first_from(Phase::Ready(from))? else { return None };
+        (found.is_retry == from.is_retry).then(|| (queue.clone(), Position { turn: found.turn + 1, ..from }))
     }
 
     pub(super) fn next_batch_bytes(&self, id: &QueueId) -> usize {
@@ -258,8 +265,10 @@ impl Outbox {
 
     fn insert(&mut self, number: u64, message: Message) {
         let queue = self.queues.entry(message.queue()).or_insert_with_key(|id| {
+            self.last_turn += 1;
+            let position = Position { is_retry: message.status.failures > 0, turn: self.last_turn };
             let retry_ms = message.status.retry_ms;
-            let phase = if retry_ms == 0 { Phase::Ready(number) } else { Phase::Waiting(retry_ms) };
+            let phase = if retry_ms == 0 { Phase::Ready(position) } else { Phase::Waiting(retry_ms) };
             self.schedule.insert((phase, id.clone()));
             self.bytes += id.to.queue_bytes();
             Queue { numbers: BTreeSet::new(), bytes: 0, phase, last_suspect: 0 }
@@ -329,7 +338,9 @@ impl Outbox {
 
     fn make_ready(&mut self, id: &QueueId) {
         if let Some(queue) = self.queues.get(id) {
-            self.set_phase(id, Phase::Ready(queue.first()));
+            let is_retry = self.head(queue).status.failures > 0;
+            self.last_turn += 1;
+            self.set_phase(id, Phase::Ready(Position { is_retry, turn: self.last_turn }));
         }
     }
 

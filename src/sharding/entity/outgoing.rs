@@ -10,7 +10,7 @@ use phalanx_actors::{Exit, Trace};
 use phalanx_transport::Packed;
 
 use super::message::{Acknowledgment, Address, Batch, Cause, QueueId, Stage, shortened};
-use super::outbox::{Blame, Delivery, Rejection};
+use super::outbox::{Blame, Delivery, Position, Rejection};
 use super::record::Ledger;
 use super::{ShardStorage, queries};
 use crate::call::{Style, Target};
@@ -20,7 +20,7 @@ use crate::shard::{Shard, Site};
 use crate::table::Mode;
 use crate::ticket::{Ticket, Work};
 
-/// How many bytes the requests of a shard may have, and what each is charged besides its messages.
+/// How many bytes the requests of a shard may have, and again its retries, and what each is charged besides its messages.
 const BYTES_MAX: usize = 4 << 20;
 const OVERHEAD_BYTES: usize = 4 << 10;
 /// How many of them may go to one receiver, so that a stuck one leaves room for the others. Audits count as one receiver.
@@ -38,14 +38,15 @@ const AUDITED_AT_ONCE: usize = 16;
 pub(super) struct Outgoing {
     /// The keys that have one, by its receiver.
     running: BTreeMap<Option<QueueId>, BTreeSet<Arc<str>>>,
-    bytes: usize,
+    /// Those of first attempts, and of retries.
+    bytes: [usize; 2],
     /// The keys whose requests had no room. One is woken whenever there is some again.
     waiting: BTreeSet<(Limit, Arc<str>)>,
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Limit {
-    Bytes,
+    Bytes { is_retry: bool },
     Receiver(Option<QueueId>),
 }
 
@@ -68,6 +69,7 @@ pub(crate) struct Permit {
     to: Option<QueueId>,
     key: Arc<str>,
     bytes: usize,
+    is_retry: bool,
 }
 
 /// The result of a request.
@@ -78,12 +80,18 @@ pub(crate) enum Completion {
 }
 
 impl Permit {
-    fn reserve(shard: &Shard, key: &Arc<str>, to: Option<QueueId>, bytes: usize) -> Result<Self, Limit> {
+    fn reserve(
+        shard: &Shard,
+        key: &Arc<str>,
+        to: Option<QueueId>,
+        bytes: usize,
+        is_retry: bool,
+    ) -> Result<Self, Limit> {
         let mut outgoing = ShardStorage::of(&shard.site).outgoing.lock();
         let reached = match outgoing.running.get(&to) {
             Some(keys) if keys.contains(key) => return Err(Limit::Receiver(to)),
             Some(keys) if keys.len() >= PER_RECEIVER_MAX => Some(Limit::Receiver(to.clone())),
-            _ => (outgoing.bytes >= BYTES_MAX).then_some(Limit::Bytes),
+            _ => (outgoing.bytes[usize::from(is_retry)] >= BYTES_MAX).then_some(Limit::Bytes { is_retry }),
         };
         if let Some(limit) = reached {
             if outgoing.waiting.len() < WAITING_MAX {
@@ -95,8 +103,8 @@ impl Permit {
         outgoing.waiting.remove(&(Limit::Receiver(to.clone()), key.clone()));
         outgoing.running.entry(to.clone()).or_default().insert(key.clone());
         let bytes = bytes + OVERHEAD_BYTES;
-        outgoing.bytes += bytes;
-        Ok(Self { site: shard.site.clone(), to, key: key.clone(), bytes })
+        outgoing.bytes[usize::from(is_retry)] += bytes;
+        Ok(Self { site: shard.site.clone(), to, key: key.clone(), bytes, is_retry })
     }
 
     fn report(self, shard: &Arc<Shard>, completion: Completion) {
@@ -111,12 +119,12 @@ impl Drop for Permit {
     fn drop(&mut self) {
         let storage = ShardStorage::of(&self.site);
         let mut outgoing = storage.outgoing.lock();
-        outgoing.bytes -= self.bytes;
+        outgoing.bytes[usize::from(self.is_retry)] -= self.bytes;
         if outgoing.running.get_mut(&self.to).is_some_and(|keys| keys.remove(&self.key) && keys.is_empty()) {
             outgoing.running.remove(&self.to);
         }
 
-        for limit in [Limit::Receiver(self.to.take()), Limit::Bytes] {
+        for limit in [Limit::Receiver(self.to.take()), Limit::Bytes { is_retry: self.is_retry }] {
             if let Some(key) = outgoing.take_waiting(limit, &self.key) {
                 storage.wakes.add(&key, 0);
             }
@@ -133,23 +141,26 @@ pub(super) fn start(shard: &Arc<Shard>, key: &Arc<str>, ledger: &mut Ledger, now
         storage.wakes.add(key, retry_ms);
     }
 
-    let mut position = 0;
-    while let Some((queue, next)) = outbox.next_ready(position) {
-        position = next;
-        let permit = match Permit::reserve(shard, key, Some(queue.clone()), outbox.next_batch_bytes(&queue)) {
-            Ok(permit) => permit,
-            Err(Limit::Receiver(_)) => continue,
-            Err(Limit::Bytes) => break,
-        };
+    for is_retry in [false, true] {
+        let mut position = Position { is_retry, turn: 0 };
+        while let Some((queue, next)) = outbox.next_ready(position) {
+            position = next;
+            let bytes = outbox.next_batch_bytes(&queue);
+            let permit = match Permit::reserve(shard, key, Some(queue.clone()), bytes, is_retry) {
+                Ok(permit) => permit,
+                Err(Limit::Receiver(_)) => continue,
+                Err(Limit::Bytes { .. }) => break,
+            };
 
-        let sender = Address(shard.site.kind.name.clone(), key.to_string());
-        let batch = outbox.begin_delivery(&queue, sender, storage.history());
-        let trace = batch.statuses[0].trace;
-        shard.spawn_linked(Trace::replace_async(trace, deliver(shard.clone(), permit, queue, batch)));
+            let sender = Address(shard.site.kind.name.clone(), key.to_string());
+            let batch = outbox.begin_delivery(&queue, sender, storage.history());
+            let trace = batch.statuses[0].trace;
+            shard.spawn_linked(Trace::replace_async(trace, deliver(shard.clone(), permit, queue, batch)));
+        }
     }
 
     if ledger.receipts.needs_audit(now_ms)
-        && let Ok(permit) = Permit::reserve(shard, key, None, 0)
+        && let Ok(permit) = Permit::reserve(shard, key, None, 0, false)
     {
         shard.spawn_linked(audit(shard.clone(), permit, ledger.receipts.to_audit(now_ms)));
     }
@@ -198,7 +209,8 @@ fn rejection_in(Acknowledgment { count, problem, has_run, declined }: Acknowledg
 }
 
 fn rejection_by(error: &CallError, batch: &Batch) -> Rejection {
-    let has_handler_failed = matches!(error, CallError::Exited { exit: Exit::Panic { .. }, .. });
+    let has_handler_failed =
+        matches!(error, CallError::Exited { exit: Exit::Panic { .. }, .. } | CallError::Timeout { .. });
     let blame = match batch.messages.len() {
         1 if has_handler_failed => Blame::Handler,
         2.. if error.may_have_been_handled() => Blame::Unknown,

@@ -16,7 +16,7 @@ use super::commit::Committer;
 use super::erased::{Handling, Replied};
 use super::fingerprint::{combine, hash_bytes};
 use super::live::Live;
-use super::message::{Cause, Message, Stage};
+use super::message::{Cause, Message, Stage, shortened};
 use super::outbox::{LimitError, Rejection};
 use super::outgoing::Completion;
 use super::receipts::{RECEIPT_KEPT_MS, Receipt};
@@ -334,9 +334,11 @@ impl Loaded {
                 let ledger = &mut self.committer.ledger;
                 ledger.outbox.complete(delivery, now_ms);
 
-                // A message must never be offered again once its sender may have refunded it.
+                // An earlier version does not know the receipt of a decline, and must not get that message again.
                 let is_declined = matches!(delivery.rejected, Some((_, Rejection::Declined(_))));
-                if is_declined || ledger.outbox.should_save(ledger.wake_ms, now_ms) {
+                if ledger.outbox.should_save(ledger.wake_ms, now_ms)
+                    || (is_declined && !self.committer.storage().has_outbox_records())
+                {
                     self.committer.change();
                 }
             }
@@ -442,12 +444,12 @@ impl Loaded {
 
     /// Lets the entity take back the messages whose receivers are full, as a part of the handler that has sent them.
     async fn return_overflow(&mut self, live: &mut Live, scope: &Scope, overflow: Vec<Message>) -> Result<(), Refusal> {
-        let full = |to| Refusal::NotSaved(LimitError::Receiver(to).into());
+        let full = |to, reason: &str| Refusal::NotSaved(LimitError::Receiver { to, reason: shortened(reason) }.into());
 
         for (index, Message { to, content, .. }) in (0..).zip(overflow) {
             // A refund would be deleted with the state.
             if scope.effects.lock().is_deleted {
-                return Err(full(to));
+                return Err(full(to, "it deletes itself"));
             }
 
             let inner = self.scope(Occasion { id: combine(scope.occasion.id, index), ..scope.occasion.clone() });
@@ -458,13 +460,15 @@ impl Loaded {
 
             swap_effects();
             let (result, _) = self.run(RETURN, &inner, live.entity.declined(declined, &mut ctx)).await?;
-            result.map_err(|_| full(to))?;
+            result.map_err(|error| full(to, &error.to_string()))?;
             swap_effects();
             scope.site.counters.count_decline();
         }
 
         // What it has sent in turn cannot come back again, or this might never end.
-        self.take_overflow(scope).pop().map_or(Ok(()), |message| Err(full(message.to)))
+        self.take_overflow(scope)
+            .pop()
+            .map_or(Ok(()), |message| Err(full(message.to, "`Entity::declined` has sent it")))
     }
 
     /// Enters what a handler has done in the ledger. Returns whether that is anything.

@@ -309,11 +309,12 @@ impl Server {
             Some(Ordering::Less) | None => {}
         }
 
-        let bytes = record.as_ref().map(|record| record.state.len());
-        let bytes_before = before.as_ref().map(|before| before.value.len());
+        // A record without state is no growth, or a full store could not save the receipt of a discard.
+        let bytes = record.as_ref().map_or(0, |record| record.state.len());
+        let bytes_before = before.as_ref().map_or(0, |before| before.value.len());
         // Messages in `meta` count in coarse steps, so that a full store can still save what delivers them.
-        let steps = record.as_ref().map(|record| record.meta.len() / STATE_BYTES_MAX);
-        let has_more_steps = steps > before.as_ref().map(|before| before.meta.len() / STATE_BYTES_MAX);
+        let steps = record.as_ref().map_or(0, |record| record.meta.len() / STATE_BYTES_MAX);
+        let has_more_steps = steps > before.as_ref().map_or(0, |before| before.meta.len() / STATE_BYTES_MAX);
         let is_draining = changes.as_ref().is_some_and(|changes| !changes.delete.is_empty());
         let has_records = |record: &Record| Meta::decode(&record.meta).is_ok_and(|meta| meta.outbox_end > 0);
         let has_more_messages = has_more_steps && !is_draining && !record.as_ref().is_some_and(has_records);
@@ -363,7 +364,7 @@ impl Server {
         Ok(fenced_write(shard, records::state_key(shard, key), revision, success))
     }
 
-    /// Returns the writes for an outbox. A full store refuses only new messages, so that outboxes can drain.
+    /// Returns the writes for an outbox. Only new messages are refused, and while their receivers still have room.
     async fn change_outbox(
         &self,
         shard: &ShardToken,
@@ -374,11 +375,17 @@ impl Server {
     ) -> Result<Vec<Op>, StorageError> {
         let outbox = OutboxRecords::new(&*self.store, shard, key);
 
-        if let Err(refusal) = self.quota.check(&*self.store, quota).await {
+        if let Err(refusal) = self.quota.check(&*self.store, quota - quota / 4).await {
             let meta = before.and_then(|before| Meta::decode(&before.meta).ok());
             let is_migrating = meta.is_some_and(|meta| !meta.inline_outbox.is_empty());
             if !is_migrating && outbox.outgrows_reserve(&changes).await? {
-                return Err(refusal);
+                return Err(match refusal {
+                    StorageError::Full(_) => StorageError::Full(format!(
+                        "the actors have used three quarters of their quota of {quota} bytes, so its outbox cannot grow; \
+                         look for stuck receivers with `phalanx why`, delete state or raise `actor_state_quota`"
+                    )),
+                    other => other,
+                });
             }
         }
         Ok(outbox.ops(changes))

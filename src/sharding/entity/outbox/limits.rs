@@ -36,10 +36,10 @@ pub(crate) enum LimitError {
     #[error("a message for {to} has {bytes} bytes, and the limit is {limit}; split it")]
     Message { to: Address, bytes: usize, limit: usize },
     #[error(
-        "too many of its messages are waiting for {0}; find the cause with `phalanx why`, raise `outbox_limit`, or take \
-         the message back in `Entity::declined`"
+        "too many of its messages are waiting for {to}, and it has not taken the new one back ({reason}); find the cause \
+         with `phalanx why`, or raise `outbox_limit`"
     )]
-    Receiver(Address),
+    Receiver { to: Address, reason: String },
     #[error(
         "its undelivered messages would have {bytes} bytes, and the limit is {limit}; send less at a time, or look for a \
          stuck receiver with `phalanx why`"
@@ -56,16 +56,17 @@ impl From<LimitError> for StateError {
 impl Outbox {
     /// Removes and returns those of the new messages whose receivers are full.
     pub fn take_overflow(&self, new: &mut Vec<Message>, limits: Limits) -> Vec<Message> {
-        let limit = limits.receiver_bytes.saturating_mul(if limits.continues_work { 2 } else { 1 });
+        let limit = limits.receiver_bytes.max(1).saturating_mul(if limits.continues_work { 2 } else { 1 });
         let mut rooms = BTreeMap::new();
 
         let overflows = |message: &mut Message| {
             let room = rooms.entry(message.to.clone()).or_insert_with(|| self.room_for(&message.to, limit));
-            let left = room.checked_sub(message.bytes());
-            *room = left.unwrap_or(0);
+            let is_first = *room == limit;
+            let fits = is_first || message.bytes() <= *room;
+            *room = room.saturating_sub(message.bytes());
 
             // One that could never be sent is a mistake of the handler, which `check` reports.
-            left.is_none() && message.bytes() <= limits.record_bytes
+            !fits && message.bytes() <= limits.record_bytes
         };
         new.extract_if(.., overflows).collect()
     }

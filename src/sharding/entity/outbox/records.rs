@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use super::{Outbox, Queue};
+use super::Outbox;
 use crate::entity::message::Message;
 use crate::entity::record::Meta;
 use crate::records::encode;
@@ -36,7 +36,9 @@ impl Outbox {
             outbox.add(message);
         }
         // The previous instance may have died of a delivery.
-        outbox.queues.values_mut().for_each(Queue::suspect_batch);
+        for queue in outbox.queues.values_mut() {
+            queue.last_suspect = queue.first();
+        }
         Ok(outbox)
     }
 

@@ -75,9 +75,13 @@ fn stages(outbox: &Outbox) -> BTreeMap<u64, Stage> {
     outbox.messages().map(|message| (message.id, message.stage)).collect()
 }
 
+fn next_ready(outbox: &Outbox) -> Option<QueueId> {
+    [false, true].into_iter().find_map(|is_retry| Some(outbox.next_ready(Position { is_retry, turn: 0 })?.0))
+}
+
 /// Delivers the next batch, and returns its ids.
 fn deliver(outbox: &mut Outbox, rejection: Option<Rejection>) -> Vec<u64> {
-    let (queue, _) = outbox.next_ready(0).expect("a ready queue");
+    let queue = next_ready(outbox).expect("a ready queue");
     let batch = outbox.begin_delivery(&queue, Address("show".into(), "k".into()), 1);
     let ids: Vec<u64> = batch.messages.iter().map(|(id, _)| *id).collect();
 
@@ -163,7 +167,7 @@ fn after_a_crash_messages_go_alone_and_only_the_culprit_counts_attempts() {
     let mut outbox = Outbox::default();
     (1..=3).for_each(|id| outbox.add(message(id, "a", 1)));
     assert_eq!(deliver(&mut outbox, failure(Blame::Unknown)), [1, 2, 3]);
-    assert!(outbox.next_ready(0).is_none());
+    assert!(next_ready(&outbox).is_none());
 
     outbox.release_due(1_000);
     assert_eq!([deliver(&mut outbox, None), deliver(&mut outbox, failure(Blame::Handler))], [[1], [2]]);
@@ -182,4 +186,22 @@ fn many_stuck_receivers_leave_room_for_the_others() {
     let mut new = vec![message(100, 0, 1), message(101, "healthy", 1)];
     assert_eq!(Vec::from_iter(outbox.take_overflow(&mut new, LIMITS).iter().map(|message| message.id)), [100]);
     assert_eq!(outbox.check(&new, 0, LIMITS), Ok(()));
+}
+
+#[test]
+fn a_retry_overtakes_neither_a_new_message_nor_an_earlier_retry() {
+    let mut outbox = Outbox::default();
+    (1..=3).for_each(|id| outbox.add(message(id, id, 1)));
+
+    for expected in [1, 2, 3, 1, 2, 3] {
+        assert_eq!(deliver(&mut outbox, failure(Blame::Handler)), [expected]);
+        outbox.release_due(60_000);
+    }
+}
+
+#[test]
+fn a_receiver_without_pending_messages_is_never_full() {
+    let mut new = vec![message(1, "a", 2_000), message(2, "a", 1)];
+    let overflow = Outbox::default().take_overflow(&mut new, Limits { receiver_bytes: 1_000, ..LIMITS });
+    assert_eq!([new[0].id, overflow[0].id], [1, 2]);
 }
