@@ -218,10 +218,13 @@ async fn the_command_line_shows_and_repairs_stuck_work() {
 
     let replace = ["actors", "replace", "purse", "bob", "-f", file.to_str().expect("UTF-8"), "--yes"];
     assert!(run(&server, &replace[..6]).await.expect_err("no terminal").contains("state.is_open: false -> true"));
-    run(&server, &["actors", "retry", "purse", &quoted, &late, "--quoted"]).await.expect("retried");
+    let retry = ["actors", "retry", "purse", &quoted, &late, "--quoted"];
+    run(&server, &retry).await.expect("retried");
     run(&server, &replace).await.expect("replaced");
     assert!(run(&server, &replace).await.expect_err("outdated").contains("has changed since"));
 
+    // This ends the backoff, unless the send has arrived already.
+    let _ = run(&server, &retry).await;
     settled(&operator).await;
     assert_eq!(purse(&operator, "bob").await, Purse { cents: 0, is_open: true, ..before });
 }
