@@ -100,7 +100,9 @@ pub fn suspend(world: &World, id: ServerId, length: Duration, offline: Duration)
     world.strike("suspends", format_args!("{} wakes up after {length:?}, and is offline for {offline:?}", called(id)));
     world.servers.weather.freeze(id, offline);
 
-    if world.program().is_some_and(|program| program.suspend(&name(id), length)) {
+    // The only server needs no network to renew its lease.
+    let needs_network = world.machines().into_iter().any(|other| other != id && !is_node(other));
+    if world.program().is_some_and(|program| program.suspend(&name(id), length)) && needs_network {
         let until = world.elapsed() + offline;
         world.invariants.lock().callbacks.overslept(&name(id), until.as_millis());
     }
