@@ -343,7 +343,10 @@ impl ShardStorage {
                 break 'answer result;
             }
 
-            let silent = StorageError::Unavailable(format!("{}: {NO_ANSWER}", self.binding.monitor.storage.name()));
+            // A claim needs the leader too.
+            let name = self.binding.monitor.storage.name();
+            let or_leader = if self.claimed.initialized() { "" } else { " or the cluster's leader" };
+            let silent = StorageError::Unavailable(format!("{name}{or_leader}: {NO_ANSWER}"));
             if !tracked.is_stalled() {
                 tracked.stall(silent.clone());
             }
