@@ -243,6 +243,13 @@ impl Gate {
         }
     }
 
+    /// Undoes [`Gate::close`].
+    pub fn reopen(&mut self) {
+        if self.phase == Phase::Draining {
+            self.phase = Phase::Open;
+        }
+    }
+
     /// Refuses all further calls, and returns the unanswered ones with their keys, oldest first.
     pub fn end(&mut self) -> Vec<(Arc<str>, Arc<Ticket>)> {
         self.phase = Phase::Ended;
