@@ -94,6 +94,8 @@ pub(crate) fn classify(error: &tokio_postgres::Error) -> StorageError {
         Some("28") => StorageError::Failed(reason),
         _ if !is_rolled_back => StorageError::Unavailable(reason),
         _ if *error.code() == SqlState::DISK_FULL => StorageError::Full(reason),
+        // A restore grants the privileges last.
+        _ if *error.code() == SqlState::INSUFFICIENT_PRIVILEGE => StorageError::Unavailable(reason),
         // The connection, a read-only server, a conflict, resources, a lock, a timeout or a shutdown, and I/O.
         Some("08" | "25" | "40" | "53" | "55" | "57" | "58") => StorageError::Unavailable(reason),
         _ => StorageError::Failed(reason),

@@ -69,7 +69,7 @@ async fn probe(connection: &mut Connection) -> Result<Row, StorageError> {
     }
     if !row.get::<_, bool>("has_privileges") {
         let reason = "the role may not change all tables; see \"Tables and roles\" in docs/embed/postgres.md";
-        return Err(StorageError::Failed(reason.into()));
+        return Err(StorageError::Unavailable(reason.into()));
     }
     Ok(row)
 }

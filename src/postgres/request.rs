@@ -29,6 +29,16 @@ impl Request<'_> {
         let shard = (self.claim.name.clone(), self.claim.shard);
 
         let earlier = view.tokens.lock().await.get(&shard).copied();
+        if earlier == Some(bigint(self.claim.token)) {
+            // Any read compares the token. A write would wait behind a save whose row somebody has locked.
+            let rows = self.query(Statement::LoadPart, &[(&"".as_bytes(), Type::BYTEA), (&-1_i64, Type::INT8)]).await?;
+            return match self.compare_token(&rows[0]) {
+                Ordering::Greater => Err(StorageError::Fenced),
+                Ordering::Equal => Ok(()),
+                Ordering::Less => Err(self.end_history().await),
+            };
+        }
+
         self.claim_after(earlier).await?;
         view.tokens.lock().await.insert(shard, bigint(self.claim.token));
         Ok(())

@@ -97,11 +97,11 @@ const IS_USABLE: &str = "
         to_regclass(name) AS relation";
 
 /// A dump has the tokens last. A starting node (`$1`) accepts any tables but those with records and no tokens. A running
-/// one accepts only those of an earlier version of Phalanx, which have tokens and no sentinels.
+/// one accepts only those of an earlier version of Phalanx, which have tokens and records, but no sentinels.
 const ADD_SENTINELS: &str = "
     accepted AS (
         SELECT WHERE CASE WHEN $1 THEN EXISTS (TABLE phalanx_shards) OR NOT EXISTS (TABLE phalanx_entities)
-        ELSE EXISTS (TABLE phalanx_shards) AND NOT EXISTS (
+        ELSE EXISTS (TABLE phalanx_shards) AND EXISTS (TABLE phalanx_entities) AND NOT EXISTS (
             SELECT FROM phalanx_shards WHERE name = '' UNION ALL SELECT FROM phalanx_entities WHERE name = ''
         ) END
     ), shards AS (

@@ -105,6 +105,9 @@ async fn all_nodes_share_a_history_until_writes_may_be_lost() {
 
     server.execute("REVOKE UPDATE ON phalanx_parts FROM app").await;
     assert_unusable(&storage, "the role may not").await;
+    server.execute("GRANT UPDATE ON phalanx_parts TO app").await;
+    current(&storage).await;
+
     server.execute("ALTER SYSTEM SET default_transaction_read_only = on").await;
     server.execute("SELECT pg_reload_conf()").await;
     let is_unavailable = async || matches!(storage.current_history().await, Err(StorageError::Unavailable(_)));

@@ -197,6 +197,8 @@ impl Monitor {
         let period = self.periods.find_or_begin(self.storage.name(), id);
         let storage = history.map_or_else(|| self.storage.clone(), |history| history.storage);
         let mut state = self.state.lock();
+        // The saves that have failed end with their shards, and can no longer succeed.
+        state.health = Health::default();
         state.previous = state.current.replace(Bound { period, storage }).map(|ended| ended.period);
         Ok(())
     }

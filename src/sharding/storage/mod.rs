@@ -39,7 +39,8 @@ pub trait Storage: Send + Sync + 'static {
     fn state_bytes_max(&self) -> usize;
 
     /// Records the token of a shard, and is called before any other method with that claim. Once it has returned, no
-    /// save with a lower token may succeed, not even one that has already begun.
+    /// save with a lower token may succeed, not even one that has already begun. A node repeats one claim every few
+    /// seconds, to check that the storage is usable.
     ///
     /// # Errors
     /// [`StorageError::Fenced`] if a higher token was recorded. [`StorageError::Failed`] if the name was claimed by
@@ -91,7 +92,7 @@ pub trait Storage: Send + Sync + 'static {
     }
 
     /// Returns the storage's current history. The default, `None`, promises that it never goes back in time while a
-    /// member runs.
+    /// member runs. A wrapper must forward this method, and wrap the history's storage too.
     fn current_history(&self) -> BoxFuture<'_, Result<Option<History>, StorageError>> {
         Box::pin(std::future::ready(Ok(None)))
     }
