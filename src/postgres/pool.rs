@@ -24,10 +24,16 @@ pub(crate) struct Pool {
 }
 
 impl Pool {
-    pub fn new(settings: Settings) -> Self {
+    /// It keeps the first connection, because other nodes may soon take all that a pooler has.
+    pub fn new(settings: Settings, first: Connection) -> Self {
         let size = settings.pool_size;
         let slots = Arc::new(Semaphore::new(size));
-        let connections = Connections { settings, idle: unmanaged::Pool::new(size), slots };
+        let idle = unmanaged::Pool::new(size);
+        if let Ok(slot) = slots.clone().try_acquire_owned() {
+            let _ = idle.try_add(Pooled { connection: first, _slot: slot });
+        }
+
+        let connections = Connections { settings, idle, slots };
         Self { connections: Arc::new(connections), runtime: Handle::current() }
     }
 

@@ -55,11 +55,11 @@ impl Postgres {
         let set_up = async {
             let opened = Connection::open(&settings).await;
             let mut connection = opened.map_err(|errors| unreachable(describe_all(&errors)))?;
-            schema::set_up(&mut connection, &settings.hosts).await
+            schema::set_up(&mut connection, &settings.hosts).await.map(|()| connection)
         };
-        timeout(ANSWER_TIMEOUT, set_up).await.map_err(|_| unreachable(NO_CONNECTION.into()))??;
+        let first = timeout(ANSWER_TIMEOUT, set_up).await.map_err(|_| unreachable(NO_CONNECTION.into()))??;
 
-        Ok(Self { pool: Arc::new(Pool::new(settings)), history: None })
+        Ok(Self { pool: Arc::new(Pool::new(settings, first)), history: None })
     }
 
     fn run<T, F>(&self, claim: &Claim, request: F) -> BoxFuture<'_, Result<T, StorageError>>
