@@ -26,7 +26,7 @@ pub const IDLE: usize = 8;
 /// Two for each account, so that calls queue.
 const CLIENTS: usize = 2 * BUSY_ACCOUNTS;
 /// The longest pause between two transfers of one client. It keeps the accounts below their size limit.
-const PAUSE_MS_MAX: u64 = 400;
+const PAUSE_MS_MAX: u64 = 200;
 /// How long a client waits before it also tries another member. Each further attempt waits that much longer.
 const GIVE_UP_AFTER: Duration = Duration::from_millis(500);
 const DISCARD_PAUSE: Duration = Duration::from_millis(500);
