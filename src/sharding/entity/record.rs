@@ -26,8 +26,8 @@ const DELETED_KEPT_MS: u64 = 60_000;
 const DELETED_RECHECK_MS: u64 = 3_600_000;
 /// What an alarm is charged besides its name, in bytes. That is about its encoded size.
 const ALARM_BYTES: usize = 40;
-/// When an audit is repeated that has been lost.
-const AUDIT_RETRY_MS: u64 = 10_000;
+/// When an audit is repeated that has been lost. Each repetition costs a save, also if the audit has only been waiting.
+const AUDIT_RETRY_MS: u64 = 60_000;
 /// When the staged records of a write are deleted if it does not complete.
 const STAGED_KEPT_MS: u64 = 1_000;
 /// How many bytes the last errors of an entity's alarms may have together.

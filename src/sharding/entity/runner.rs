@@ -18,6 +18,10 @@ use crate::spans::Caller;
 use crate::ticket::Work;
 use crate::wire::Refusal;
 
+/// How many acknowledgments and audits an entity takes without yielding. With one at a time, the sender of a fan-out would
+/// get no more turns than each of its receivers, and fall ever further behind.
+const BOOKKEEPING_TURNS_MAX: usize = 256;
+
 /// Returns the specification of an entity's actor.
 pub(crate) fn child(id: String, _: Arc<Site>, key: Arc<str>) -> ChildSpec {
     ChildSpec::actor(id, move || Runner { key: key.clone(), loaded: None })
@@ -58,12 +62,14 @@ impl Handler<Drain> for Runner {
 async fn take_turns(shard: Arc<Shard>, key: Arc<str>, mut loaded: Option<Box<Loaded>>) -> Option<Box<Loaded>> {
     // After an alarm or other work, calls get as much time as it has taken, and at least one turn.
     let mut calls_first_until = None;
+    let mut bookkeeping_turns = 0;
 
     loop {
         let begun = Instant::now();
         let next = shard.gate.lock().next(&key, calls_first_until.is_some());
         let Some(call) = next else { break };
         let is_chore = !matches!(call.work, Work::Message(_));
+        let is_bookkeeping = matches!(call.work, Work::Returned(_) | Work::Audit(_));
 
         loaded = turn(&shard, &key, loaded, call).await;
 
@@ -73,6 +79,12 @@ async fn take_turns(shard: Arc<Shard>, key: Arc<str>, mut loaded: Option<Box<Loa
         if !shard.gate.lock().has_queued(&key) {
             break;
         }
+        if is_bookkeeping && bookkeeping_turns < BOOKKEEPING_TURNS_MAX && shard.site.may_run() {
+            bookkeeping_turns += 1;
+            continue;
+        }
+
+        bookkeeping_turns = 0;
         // Other entities get the thread, and the lease is checked before the next handler.
         tokio::task::yield_now().await;
     }
