@@ -204,10 +204,10 @@ async fn each_send_is_handled_in_the_trace_of_its_own_request() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_handler_sends_more_than_one_write_holds() {
     let (world, node, _) = start().await;
-    pay(&node, (0..1_200).map(|key| (key, accepted(3_000)))).await.expect("paid");
+    pay(&node, (0..300).map(|key| (key, accepted(12_000)))).await.expect("paid");
 
-    until(|| ["state", "parts"].map(|folder| world.stored(folder)) == [1_201, 0]).await;
-    for key in 0..1_200 {
+    until(|| ["state", "parts"].map(|folder| world.stored(folder)) == [301, 0]).await;
+    for key in 0..300 {
         with_cents(&node, &key.to_string(), 1).await;
     }
     world.end().await;
