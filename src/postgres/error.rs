@@ -77,6 +77,14 @@ pub(crate) fn locate(mut error: StorageError, hosts: &str) -> StorageError {
     error
 }
 
+/// Classifies an error of checking the tables. A restore grants the privileges last, so they may only be late.
+pub(crate) fn classify_check(error: &tokio_postgres::Error) -> StorageError {
+    if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) {
+        return StorageError::Unavailable(describe(error));
+    }
+    classify(error)
+}
+
 /// Classifies an error. Only an `ERROR` from the server proves that a statement was rolled back.
 pub(crate) fn classify(error: &tokio_postgres::Error) -> StorageError {
     let reason = describe(error);
@@ -94,8 +102,6 @@ pub(crate) fn classify(error: &tokio_postgres::Error) -> StorageError {
         Some("28") => StorageError::Failed(reason),
         _ if !is_rolled_back => StorageError::Unavailable(reason),
         _ if *error.code() == SqlState::DISK_FULL => StorageError::Full(reason),
-        // A restore grants the privileges last.
-        _ if *error.code() == SqlState::INSUFFICIENT_PRIVILEGE => StorageError::Unavailable(reason),
         // The connection, a read-only server, a conflict, resources, a lock, a timeout or a shutdown, and I/O.
         Some("08" | "25" | "40" | "53" | "55" | "57" | "58") => StorageError::Unavailable(reason),
         _ => StorageError::Failed(reason),

@@ -18,7 +18,7 @@ use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
 use crate::connection::Connection;
-use crate::error::{INCOMPLETE, classify};
+use crate::error::{INCOMPLETE, classify_check};
 use crate::schema;
 use crate::statements::Statement;
 
@@ -37,7 +37,7 @@ impl View {
         if row.get::<_, Option<&[u8]>>("fingerprint").is_none() {
             let is_starting = false;
             let added = connection.query(Statement::AddSentinels, &[(&is_starting, Type::BOOL)]).await;
-            added.map_err(|error| classify(&error))?;
+            added.map_err(|error| classify_check(&error))?;
             row = probe(connection).await?;
         }
 
@@ -60,7 +60,7 @@ pub(crate) fn check_writable(row: &Row) -> Result<(), StorageError> {
 }
 
 async fn probe(connection: &mut Connection) -> Result<Row, StorageError> {
-    let row = connection.query(Statement::Probe, &[]).await.map_err(|error| classify(&error))?.remove(0);
+    let row = connection.query(Statement::Probe, &[]).await.map_err(|error| classify_check(&error))?.remove(0);
     check_writable(&row)?;
     schema::check(row.get("version"))?;
 

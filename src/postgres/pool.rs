@@ -11,7 +11,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::timeout;
 
 use crate::connection::Connection;
-use crate::error::{NO_CONNECTION, classify, classify_all, locate};
+use crate::error::{NO_CONNECTION, classify_all, classify_check, locate};
 use crate::schema;
 use crate::settings::Settings;
 
@@ -115,7 +115,7 @@ impl Connections {
     async fn open(self: Arc<Self>, slot: OwnedSemaphorePermit) -> Result<(), StorageError> {
         let mut connection = Connection::open(&self.settings).await.map_err(|errors| classify_all(&errors))?;
 
-        let version = schema::version(&mut connection).await.map_err(|error| classify(&error))?;
+        let version = schema::version(&mut connection).await.map_err(|error| classify_check(&error))?;
         schema::check(version)?;
 
         // The slot guarantees room.
