@@ -12,7 +12,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-pub use self::backups::{BackupStatus, Backups, Basis, ClaimSettings, LatestIsEmpty, Snapshot, Work, latest};
+pub use self::backups::{
+    BackupSet, BackupStatus, Backups, Basis, ClaimSettings, LatestIsEmpty, Snapshot, Work, latest,
+};
 use crate::validate::Causes;
 use crate::{Kind, Object, meta};
 

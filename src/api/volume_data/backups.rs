@@ -114,6 +114,20 @@ pub struct Snapshot {
     /// The cluster's [`RESTORED_AT`](super::RESTORED_AT) at that time.
     pub restored_at: String,
     pub settings: ClaimSettings,
+    /// Versions up to 0.1.11 saved each claim separately, and recorded no set.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub set: Option<BackupSet>,
+}
+
+/// The snapshots that one backup has made. The set is complete if each of its claims has a snapshot with its ID.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct BackupSet {
+    pub id: String,
+    /// The sorted names of all its claims, which are in one namespace.
+    pub claims: Vec<String>,
+    /// When the backup began, on the leader's clock.
+    pub time_s: i64,
 }
 
 impl Snapshot {

@@ -3,6 +3,8 @@
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use phalanx_api::volume_data::Snapshot;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 /// The tag of every snapshot that Phalanx has made.
 const OWN: &str = "phalanx";
@@ -15,6 +17,8 @@ const LINEAGE: &str = "lineage=";
 const RESTORED_AT: &str = "restored-at=";
 /// JSON in base64, because restic splits a tag at commas.
 const SETTINGS: &str = "settings=";
+/// Encoded like the settings.
+const SET: &str = "set=";
 
 pub(crate) fn of(labels: &Snapshot) -> Vec<String> {
     let values = [
@@ -24,7 +28,8 @@ pub(crate) fn of(labels: &Snapshot) -> Vec<String> {
         (BYTES, labels.bytes.map(|bytes| bytes.to_string()).unwrap_or_default()),
         (LINEAGE, labels.lineage.clone()),
         (RESTORED_AT, labels.restored_at.clone()),
-        (SETTINGS, URL_SAFE_NO_PAD.encode(serde_json::json!(labels.settings).to_string())),
+        (SETTINGS, encode(&labels.settings)),
+        (SET, labels.set.as_ref().map(encode).unwrap_or_default()),
     ];
 
     let mut tags = vec![OWN.to_owned()];
@@ -37,7 +42,6 @@ pub(crate) fn of(labels: &Snapshot) -> Vec<String> {
 pub(crate) fn parse(tags: &[String]) -> Option<Snapshot> {
     let has = |flag: &str| tags.iter().any(|tag| tag == flag);
     let value = |key: &str| tags.iter().find_map(|tag| tag.strip_prefix(key)).unwrap_or_default().to_owned();
-    let settings = URL_SAFE_NO_PAD.decode(value(SETTINGS)).unwrap_or_default();
 
     has(OWN).then(|| Snapshot {
         namespace_uid: value(NAMESPACE_UID),
@@ -47,9 +51,18 @@ pub(crate) fn parse(tags: &[String]) -> Option<Snapshot> {
         lineage: value(LINEAGE),
         is_extra: has(EXTRA),
         restored_at: value(RESTORED_AT),
-        settings: serde_json::from_slice(&settings).unwrap_or_default(),
+        settings: decode(&value(SETTINGS)).unwrap_or_default(),
+        set: decode(&value(SET)),
         ..Snapshot::default()
     })
+}
+
+fn encode(value: &impl Serialize) -> String {
+    URL_SAFE_NO_PAD.encode(serde_json::json!(value).to_string())
+}
+
+fn decode<T: DeserializeOwned>(value: &str) -> Option<T> {
+    serde_json::from_slice(&URL_SAFE_NO_PAD.decode(value).ok()?).ok()
 }
 
 #[cfg(test)]
@@ -57,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_tags_of_both_formats_open() {
+    fn the_tags_of_all_formats_open() {
         let parsed = |tags: &str| parse(&tags.split(',').map(str::to_owned).collect::<Vec<_>>());
         assert_eq!(parsed("nightly,capacity=1Gi"), None);
 
@@ -69,5 +82,9 @@ mod tests {
         assert!(second.is_extra && second.is_empty() && second.settings.labels["a"] == "1,2");
         assert_eq!((second.lineage(), second.restored_at.as_str()), ("l", "7/9"));
         assert_eq!(parsed(&of(&second).join(",")), Some(second));
+
+        let third = parsed("phalanx,set=eyJpZCI6InMiLCJjbGFpbXMiOlsiZGF0YSIsIndhbCJdLCJ0aW1lUyI6N30").unwrap();
+        assert_eq!(third.set.as_ref().unwrap().claims, ["data", "wal"]);
+        assert_eq!(parsed(&of(&third).join(",")), Some(third));
     }
 }
