@@ -294,7 +294,7 @@ impl Target {
             _ if **node == **transport.node() => Way::Local(host.clone()),
             // Without a connection nothing is sent, so the call can wait for the next owner.
             Some((known, channel)) if *known == session && transport.is_connected(node) => Way::Remote(channel.clone()),
-            _ => return Err(refused(routes, &format!("there is no connection to node {node}"))),
+            _ => return Err(refused(routes, &missing_channel(routes, transport, node))),
         };
         Ok(Route { transport: transport.clone(), node: node.clone(), session, token, way })
     }
@@ -492,6 +492,18 @@ impl fmt::Display for Target {
 /// Adds why the table may be outdated.
 fn refused(routes: &Routes, reason: &str) -> Attempt {
     Attempt::Refused(routes.problem.as_ref().map_or_else(|| reason.into(), |problem| format!("{reason}; {problem}")))
+}
+
+/// Explains why there is no way to a host.
+fn missing_channel(routes: &Routes, transport: &Transport, node: &str) -> String {
+    let own = transport.node();
+    if !transport.is_connected(node) {
+        format!("there is no connection to node {node} from {own}")
+    } else if !routes.table.hosts.contains_key(&**own) {
+        format!("node {own} has no lease for its actors, so {node} refuses its calls")
+    } else {
+        format!("node {node} does not answer {own}, although they are connected")
+    }
 }
 
 /// Rounds up, so that the caller gives up before the host does.
