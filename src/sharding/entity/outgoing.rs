@@ -20,11 +20,14 @@ use crate::shard::{Shard, Site};
 use crate::table::Mode;
 use crate::ticket::{Ticket, Work};
 
-/// How many bytes the requests of a shard may have, and again its retries, and what each is charged besides its messages.
+/// How many bytes the requests in one [`Lane`] may have, and what each is charged besides its messages.
 const BYTES_MAX: usize = 4 << 20;
 const OVERHEAD_BYTES: usize = 4 << 10;
-/// How many of them may go to one receiver, so that a stuck one leaves room for the others. Audits count as one receiver.
-const PER_RECEIVER_MAX: usize = 64;
+const SMALL_BYTES_MAX: usize = 64 << 10;
+/// How much may go to one receiver, so that a stuck one leaves room for the others. Audits count as one receiver.
+const RECEIVER_BYTES_MAX: usize = 64 * OVERHEAD_BYTES;
+/// No request is charged more, or a single message could fill its lane.
+const CHARGE_MAX: usize = BYTES_MAX / 4;
 /// Further requests without room wait for their next attempt.
 const WAITING_MAX: usize = 10_000;
 /// It exceeds the default timeout of a handler, so that the sender learns of that.
@@ -36,21 +39,61 @@ const AUDITED_AT_ONCE: usize = 16;
 /// The requests of one shard that are under way.
 #[derive(Default)]
 pub(super) struct Outgoing {
-    /// The keys that have one, by its receiver.
-    running: BTreeMap<Option<QueueId>, BTreeSet<Arc<str>>>,
-    /// Those of first attempts, and of retries.
-    bytes: [usize; 2],
+    /// The charge of each, by its receiver and its sender's key.
+    running: BTreeMap<Option<QueueId>, BTreeMap<Arc<str>, usize>>,
+    bytes: BTreeMap<Lane, usize>,
     /// The keys whose requests had no room. One is woken whenever there is some again.
     waiting: BTreeSet<(Limit, Arc<str>)>,
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Limit {
-    Bytes { is_retry: bool },
+    Lane(Lane),
     Receiver(Option<QueueId>),
 }
 
+/// Requests that share their room. Neither retries nor a few large messages may hold up all the others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Lane {
+    is_retry: bool,
+    is_large: bool,
+}
+
 impl Outgoing {
+    /// Enters a request, or else notes that its sender is waiting.
+    fn begin(&mut self, key: &Arc<str>, to: &Option<QueueId>, bytes: usize, is_retry: bool) -> Result<Lane, Limit> {
+        let lane = Lane { is_retry, is_large: bytes > SMALL_BYTES_MAX };
+        let lane_bytes = self.bytes.entry(lane).or_default();
+        let receiver = Limit::Receiver(to.clone());
+
+        let reached = match self.running.get(to) {
+            Some(charges) if charges.contains_key(key) => return Err(receiver),
+            Some(charges) if charges.values().sum::<usize>() >= RECEIVER_BYTES_MAX => Some(receiver.clone()),
+            _ => (*lane_bytes >= BYTES_MAX).then_some(Limit::Lane(lane)),
+        };
+        if let Some(limit) = reached {
+            if self.waiting.len() < WAITING_MAX {
+                self.waiting.insert((limit.clone(), key.clone()));
+            }
+            return Err(limit);
+        }
+
+        let charge = (bytes + OVERHEAD_BYTES).min(CHARGE_MAX);
+        *lane_bytes += charge;
+        self.waiting.remove(&(receiver, key.clone()));
+        self.running.entry(to.clone()).or_default().insert(key.clone(), charge);
+        Ok(lane)
+    }
+
+    fn end(&mut self, key: &str, to: &Option<QueueId>, lane: Lane) {
+        let Some(charges) = self.running.get_mut(to) else { return };
+        *self.bytes.entry(lane).or_default() -= charges.remove(key).unwrap_or(0);
+
+        if charges.is_empty() {
+            self.running.remove(to);
+        }
+    }
+
     /// Removes the key that follows `previous` among those that wait for this limit, so that all get their turn.
     fn take_waiting(&mut self, limit: Limit, previous: &Arc<str>) -> Option<Arc<str>> {
         let first_from = |key| self.waiting.range((limit.clone(), key)..).next().filter(|(found, _)| *found == limit);
@@ -68,8 +111,7 @@ pub(crate) struct Permit {
     site: Arc<Site>,
     to: Option<QueueId>,
     key: Arc<str>,
-    bytes: usize,
-    is_retry: bool,
+    lane: Lane,
 }
 
 /// The result of a request.
@@ -87,24 +129,8 @@ impl Permit {
         bytes: usize,
         is_retry: bool,
     ) -> Result<Self, Limit> {
-        let mut outgoing = ShardStorage::of(&shard.site).outgoing.lock();
-        let reached = match outgoing.running.get(&to) {
-            Some(keys) if keys.contains(key) => return Err(Limit::Receiver(to)),
-            Some(keys) if keys.len() >= PER_RECEIVER_MAX => Some(Limit::Receiver(to.clone())),
-            _ => (outgoing.bytes[usize::from(is_retry)] >= BYTES_MAX).then_some(Limit::Bytes { is_retry }),
-        };
-        if let Some(limit) = reached {
-            if outgoing.waiting.len() < WAITING_MAX {
-                outgoing.waiting.insert((limit.clone(), key.clone()));
-            }
-            return Err(limit);
-        }
-
-        outgoing.waiting.remove(&(Limit::Receiver(to.clone()), key.clone()));
-        outgoing.running.entry(to.clone()).or_default().insert(key.clone());
-        let bytes = bytes + OVERHEAD_BYTES;
-        outgoing.bytes[usize::from(is_retry)] += bytes;
-        Ok(Self { site: shard.site.clone(), to, key: key.clone(), bytes, is_retry })
+        let lane = ShardStorage::of(&shard.site).outgoing.lock().begin(key, &to, bytes, is_retry)?;
+        Ok(Self { site: shard.site.clone(), to, key: key.clone(), lane })
     }
 
     fn report(self, shard: &Arc<Shard>, completion: Completion) {
@@ -119,12 +145,9 @@ impl Drop for Permit {
     fn drop(&mut self) {
         let storage = ShardStorage::of(&self.site);
         let mut outgoing = storage.outgoing.lock();
-        outgoing.bytes[usize::from(self.is_retry)] -= self.bytes;
-        if outgoing.running.get_mut(&self.to).is_some_and(|keys| keys.remove(&self.key) && keys.is_empty()) {
-            outgoing.running.remove(&self.to);
-        }
+        outgoing.end(&self.key, &self.to, self.lane);
 
-        for limit in [Limit::Receiver(self.to.take()), Limit::Bytes { is_retry: self.is_retry }] {
+        for limit in [Limit::Receiver(self.to.take()), Limit::Lane(self.lane)] {
             if let Some(key) = outgoing.take_waiting(limit, &self.key) {
                 storage.wakes.add(&key, 0);
             }
@@ -148,8 +171,8 @@ pub(super) fn start(shard: &Arc<Shard>, key: &Arc<str>, ledger: &mut Ledger, now
             let bytes = outbox.next_batch_bytes(&queue);
             let permit = match Permit::reserve(shard, key, Some(queue.clone()), bytes, is_retry) {
                 Ok(permit) => permit,
-                Err(Limit::Receiver(_)) => continue,
-                Err(Limit::Bytes { .. }) => break,
+                Err(Limit::Lane(lane)) if !lane.is_large => break,
+                Err(_) => continue,
             };
 
             let sender = Address(shard.site.kind.name.clone(), key.to_string());
@@ -238,4 +261,30 @@ async fn audit(shard: Arc<Shard>, permit: Permit, receipts: Vec<(String, Cause)>
     let is_needed = |Cause(holder, id): &Cause| pending[holder].as_ref().is_none_or(|ids| ids.contains(id));
     let verdicts = receipts.into_iter().map(|(id, cause)| (id, is_needed(&cause))).collect();
     permit.report(&shard, Completion::Audited(verdicts));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn begins(outgoing: &mut Outgoing, sender: usize, receiver: usize, bytes: usize) -> bool {
+        let to = QueueId { to: Address("fan".into(), receiver.to_string()), stage: Stage::Sending };
+        outgoing.begin(&sender.to_string().into(), &Some(to), bytes, false).is_ok()
+    }
+
+    #[test]
+    fn one_hanging_receiver_leaves_room_for_others() {
+        for bytes in [0, SMALL_BYTES_MAX, 512 << 10, BYTES_MAX] {
+            let mut outgoing = Outgoing::default();
+            assert!(!(0..100).all(|sender| begins(&mut outgoing, sender, 0, bytes)));
+            assert!(begins(&mut outgoing, 0, 1, bytes));
+        }
+    }
+
+    #[test]
+    fn large_messages_leave_room_for_small_ones() {
+        let mut outgoing = Outgoing::default();
+        assert!(!(1..100).all(|receiver| begins(&mut outgoing, 0, receiver, 1 << 20)));
+        assert!(begins(&mut outgoing, 0, 0, 100));
+    }
 }
