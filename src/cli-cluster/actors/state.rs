@@ -1,5 +1,6 @@
 //! `phalanx actors show` and `replace`.
 
+use std::collections::BTreeSet;
 use std::io::Read;
 use std::path::Path;
 
@@ -59,6 +60,17 @@ pub async fn replace(
         return Err(unusable(format!("{why}; run `phalanx actors show` for {actor}, and edit `state` in its output")));
     }
 
+    let sends = sends(client, &saved.name, &saved.key).await.unwrap_or_default();
+    if has_other_work(&edited, &json!({"alarms": saved.alarms, "sends": sends})) {
+        return Err(unusable(format!(
+            "its alarms or sends differ from those of {actor}. Only `state` can be replaced: remove those two fields, \
+             and use `phalanx actors retry` or `discard` for them"
+        )));
+    }
+    if edited.get("alarms").is_some_and(|alarms| *alarms != json!(saved.alarms)) {
+        warn("Warning: the alarms keep their saved times, which differ from those in the file");
+    }
+
     let edit = edit::apply(&saved.message_pack, &edited["state"]).map_err(|error| unusable(error.to_string()))?;
     let is_changed = !edit.changes.is_empty();
     if is_changed {
@@ -92,6 +104,19 @@ fn mismatch(edited: &Value, saved: &StateDocument) -> Option<&'static str> {
     }
 }
 
+/// Returns whether a document has other alarms than its entity, or lacks a send. Their details change with each retry.
+fn has_other_work(edited: &Value, current: &Value) -> bool {
+    let names = |alarms: &Value| -> BTreeSet<String> {
+        alarms.as_object().into_iter().flatten().map(|(name, _)| name.clone()).collect()
+    };
+    let ids = |sends: &Value| -> BTreeSet<String> {
+        sends.as_array().into_iter().flatten().map(|send| send["id"].to_string()).collect()
+    };
+
+    edited.get("alarms").is_some_and(|alarms| names(alarms) != names(&current["alarms"]))
+        || edited.get("sends").is_some_and(|sends| !ids(sends).is_superset(&ids(&current["sends"])))
+}
+
 async fn read(client: &ApiClient, target: &Target) -> Result<StateDocument, CliError> {
     Ok(serde_json::from_value(client.get(&target.path()?).await?)?)
 }
@@ -114,4 +139,20 @@ fn read_file(file: &Path) -> std::io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     std::io::stdin().read_to_end(&mut bytes)?;
     Ok(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn deleted_work_is_noticed_but_its_progress_is_not() {
+        let current = json!({"alarms": {"remind": 2}, "sends": [{"id": "b", "attempts": 2}]});
+        let earlier = json!({"alarms": {"remind": 1}, "sends": [{"id": "a"}, {"id": "b", "attempts": 1}]});
+
+        assert!(!has_other_work(&earlier, &current));
+        assert!(!has_other_work(&json!({}), &current));
+        assert!(has_other_work(&json!({"alarms": null}), &current));
+        assert!(has_other_work(&json!({"sends": []}), &current));
+    }
 }
