@@ -135,7 +135,7 @@ async fn repairs_are_authorized_and_audited() {
     let read = ada.state("purse", SENDER).await.expect("read");
 
     let is_forbidden = |result: Result<(), OperatorError>| matches!(result, Err(OperatorError::Forbidden(_)));
-    for user in ["stranger", "view", "edit", "reader", "blind", "inspector"] {
+    for user in ["outsider", "view", "edit", "reader", "blind", "inspector"] {
         let operator = server.operator().impersonate(user);
         for filter in [PendingFilter::default(), PendingFilter::default().name("purse")] {
             assert_eq!(is_forbidden(operator.pending(&filter, None).await.map(drop)), user != "inspector", "{user}");

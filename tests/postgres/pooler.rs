@@ -118,6 +118,6 @@ async fn no_host_hides_another() {
     let _silent = UnixListener::bind(server.dir().join(".s.PGSQL.1")).expect("bound");
     Postgres::connect(url("postgres", "1,5432")).await.expect("connected");
 
-    let error = Postgres::connect(url("stranger", "5432,2")).await.expect_err("refused").to_string();
-    assert!(error.contains("stranger") && error.contains("error connecting"), "{error}");
+    let error = Postgres::connect(url("unknown_user", "5432,2")).await.expect_err("refused").to_string();
+    assert!(error.contains("unknown_user") && error.contains("error connecting"), "{error}");
 }
