@@ -13,7 +13,7 @@ use std::net::{IpAddr, SocketAddr};
 use bytes::Bytes;
 use ipnet::{IpNet, Ipv4Net};
 use phalanx_network::ingress::routes::SecretRef;
-use phalanx_network::ingress::{Entrance, SecretData, Traffic};
+use phalanx_network::ingress::{Entrance, Overload, SecretData, Traffic};
 use phalanx_network::objects::ObjectKey;
 use serde::{Deserialize, Serialize};
 
@@ -99,6 +99,8 @@ pub struct Report {
     pub connections: u64,
     pub memory_bytes: u64,
     pub traffic: Vec<Traffic>,
+    /// Those of the last minute.
+    pub overloads: Vec<Overload>,
     /// Its messages since the last report, each with whether it is a warning.
     pub log: Vec<(bool, String)>,
 }

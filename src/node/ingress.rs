@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use phalanx_actors::{Actor, Ctx, Exit};
-use phalanx_network::ingress::IngressPorts;
+use phalanx_network::ingress::{IngressPorts, Overload};
 use tokio::sync::Notify;
 
 pub use self::ports::PublicAddress;
@@ -55,6 +55,15 @@ impl Openings {
 }
 
 impl Agent {
+    /// The limits of the Ingress that have turned clients away in the last minute.
+    #[doc(hidden)]
+    pub fn ingress_overloads(&self) -> Vec<Overload> {
+        match &self.services.plane {
+            Some(plane) => plane.overloads(),
+            None => self.services.ingress().overloads(),
+        }
+    }
+
     /// Reports in a condition whether this server can hold the public address, or why not. `None` if none is in use.
     pub fn set_public_address_ready(&self, state: Option<Result<(), String>>) {
         let openings = &self.node.openings;

@@ -27,7 +27,7 @@ use parking_lot::Mutex;
 use phalanx_network::data_plane::{DataPlane, Freshness};
 use phalanx_network::dns::ClusterDns;
 use phalanx_network::ingress::routes::SecretRef;
-use phalanx_network::ingress::{Entrance, SecretData};
+use phalanx_network::ingress::{Entrance, Overload, SecretData};
 use phalanx_network::objects::{Change, Object, ObjectKey};
 use phalanx_network::pods::PodReach;
 use phalanx_sys::metrics::Metrics;
@@ -208,6 +208,10 @@ impl DataPlane for Keeper {
         self.settled().await;
 
         self.0.state.lock().sockets.shut_down_entrances()
+    }
+
+    fn overloads(&self) -> Vec<Overload> {
+        self.0.state.lock().overloads()
     }
 
     fn losses(&self) -> watch::Receiver<()> {

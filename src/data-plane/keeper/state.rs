@@ -12,7 +12,7 @@ use ipnet::IpNet;
 use phalanx_api::ingress::settings::{CLASS, Settings};
 use phalanx_network::data_plane::Freshness;
 use phalanx_network::ingress::routes::SecretRef;
-use phalanx_network::ingress::{SecretData, settings_of};
+use phalanx_network::ingress::{OVERLOADS_MAX, Overload, SecretData, settings_of};
 use phalanx_network::objects::{Change, Object, ObjectKey};
 
 use super::sockets::Sockets;
@@ -62,6 +62,7 @@ pub struct Peer {
     pub served: Vec<Role>,
     pub connections: u64,
     pub memory_bytes: u64,
+    overloads: Vec<Overload>,
 }
 
 /// The last values that a process was sent. `None` before the first.
@@ -235,6 +236,14 @@ impl State {
         peer.served = self.sockets.roles().filter(|role| report.sockets.contains(role)).collect();
         peer.connections = report.connections;
         peer.memory_bytes = report.memory_bytes;
+        peer.overloads = report.overloads.iter().take(OVERLOADS_MAX).cloned().collect();
+    }
+
+    /// What the processes have reported, except about Ingresses that do not exist.
+    pub fn overloads(&self) -> Vec<Overload> {
+        let exists = |(namespace, name)| self.has(&ObjectKey { kind: "Ingress".to_owned(), namespace, name });
+        let all: BTreeSet<&Overload> = self.peers.values().flat_map(|peer| &peer.overloads).collect();
+        all.into_iter().filter(|overload| overload.ingress.clone().is_none_or(exists)).cloned().collect()
     }
 }
 

@@ -233,6 +233,7 @@ impl Plane {
             connections: self.proxy.connections() as u64,
             memory_bytes: state.memory_bytes,
             traffic,
+            overloads: self.proxy.overloads(),
             log: self.log.take(),
         }
     }

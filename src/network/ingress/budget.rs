@@ -3,16 +3,23 @@
 //! A party may grow only while it holds less than a multiple of the *free* memory. So it can use most of the budget while
 //! it is alone, always leaves some for others, and is the first to be refused.
 //!
+//! A charge that does not fit dismisses the oldest `idle` connections, and is refused only if that cannot help. It gets a
+//! little of their memory in advance, so only a burst has to wait until they have closed.
+//!
 //! *Spare* memory only makes things faster. Whoever gets none does without.
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::hash::{BuildHasher, RandomState};
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
+use tokio::time::{Instant, sleep};
 
+use super::idle::{Idle, ROOM_POLL, ROOM_TIMEOUT};
+use super::refusals::{Limit, Refusals};
 use super::traffic::Site;
 
 /// The sixteenths of the memory limit for charges, and for spare memory. The rest is for routes, DNS and the allocator.
@@ -24,18 +31,27 @@ const UNCONTESTED_FRACTION: u64 = 16;
 const DEFAULT_LIMIT: u64 = 1 << 30;
 /// The fraction of the limit that may still be charged once the measured memory is short.
 const LAST_FRACTION: u64 = 16;
+/// The fraction of the capacity that is given out before dismissed connections have freed it.
+const ADVANCE_FRACTION: u64 = 16;
+/// By how much the last charge of a party may exceed its share.
+const EXCESS_BYTES_MAX: u64 = 1 << 20;
 
 pub struct Budget {
+    pub idle: Arc<Idle>,
+    pub refusals: Refusals,
     limit: AtomicU64,
     /// The lower capacity that applies while the measured memory is short.
     held_at: AtomicU64,
     used: AtomicU64,
     spare: AtomicU64,
+    /// The sum of the charges that wait for dismissed connections.
+    awaited: AtomicU64,
+    hasher: RandomState,
     holdings: Mutex<HashMap<Party, u64>>,
     turn: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// The right to go on reading a large body while memory is short. If all did that at once, none would fit.
+/// The right to go on reading a large body without having reserved its memory.
 pub type Turn = OwnedMutexGuard<()>;
 
 /// Who is charged.
@@ -44,15 +60,46 @@ pub struct Payer {
     /// `None` for a trusted proxy, which stands for many visitors.
     visitor: Option<IpAddr>,
     site: Option<Arc<Site>>,
+    /// The hash of a request's path.
+    path: Option<u64>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+/// Who has a share. The numbers are keyed hashes of names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Party {
+    /// One visitor of one path.
+    PathVisit(IpAddr, u64),
     /// One visitor of one Ingress.
-    Visit(IpAddr, (String, String)),
+    Visit(IpAddr, u64),
+    /// One path of one Ingress. Streams and long polls look like any other request, but pile up at their paths.
+    Path(u64),
     Visitor(IpAddr),
-    Site((String, String)),
-    Namespace(String),
+    Site(u64),
+    Namespace(u64),
+}
+
+/// How a charge asks for memory.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Need {
+    /// It can do without, so what its parties hold counts twice.
+    Modest,
+    /// It can wait, and so gets only half the advance.
+    Patient,
+    Urgent,
+}
+
+/// What must be freed before a charge fits.
+#[derive(Clone, Copy)]
+struct Shortfall {
+    bytes: u64,
+    /// Set if this visitor holds most of the memory, so that its own connections close first.
+    visitor: Option<IpAddr>,
+}
+
+/// A part of [`Budget::awaited`].
+struct Awaited<'a> {
+    budget: &'a Budget,
+    bytes: u64,
 }
 
 /// Memory that is in use until this is dropped.
@@ -78,10 +125,14 @@ pub struct Exhausted;
 impl Default for Budget {
     fn default() -> Self {
         Self {
+            idle: Arc::default(),
+            refusals: Refusals::default(),
             limit: AtomicU64::new(DEFAULT_LIMIT),
             held_at: AtomicU64::new(u64::MAX),
             used: AtomicU64::default(),
             spare: AtomicU64::default(),
+            awaited: AtomicU64::default(),
+            hasher: RandomState::new(),
             holdings: Mutex::default(),
             turn: Arc::default(),
         }
@@ -107,15 +158,9 @@ impl Budget {
         }
     }
 
-    /// Whether idle connections should make room. One visitor or site alone never causes that.
-    pub fn is_crowded(&self) -> bool {
-        self.used.load(Ordering::Relaxed) > self.capacity() / 8 * 7
-    }
-
-    pub fn charge(self: &Arc<Self>, payer: Payer, bytes: u64) -> Result<Charge, Exhausted> {
-        let mut charge = Charge { budget: self.clone(), payer, bytes: 0, attributed: 0 };
-        charge.grow(bytes)?;
-        Ok(charge)
+    /// An empty charge.
+    pub fn account(self: &Arc<Self>, payer: Payer) -> Charge {
+        Charge { budget: self.clone(), payer, bytes: 0, attributed: 0 }
     }
 
     /// Returns `None` if more than `percent` of the spare memory would be in use.
@@ -144,33 +189,74 @@ impl Payer {
             IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
             address => address,
         });
-        Self { visitor, site }
+        Self { visitor, site, path: None }
     }
 
-    fn parties(&self) -> impl Iterator<Item = Party> {
+    fn parties(&self, hasher: &RandomState) -> impl Iterator<Item = Party> + Clone + use<> {
         let name = self.site.as_ref().map(|site| &site.name);
+        let site = name.map(|name| hasher.hash_one(name));
+        let path = site.zip(self.path).map(|(site, path)| site ^ path);
         let parties = [
-            self.visitor.zip(name).map(|(visitor, name)| Party::Visit(visitor, name.clone())),
+            self.visitor.zip(path).map(|(visitor, path)| Party::PathVisit(visitor, path)),
+            self.visitor.zip(site).map(|(visitor, site)| Party::Visit(visitor, site)),
+            path.map(Party::Path),
             self.visitor.map(Party::Visitor),
-            name.cloned().map(Party::Site),
-            name.map(|(namespace, _)| Party::Namespace(namespace.clone())),
+            site.map(Party::Site),
+            name.map(|(namespace, _)| Party::Namespace(hasher.hash_one(namespace))),
         ];
         parties.into_iter().flatten()
     }
 }
 
 impl Party {
-    /// How many times the free memory it may hold. Alone, that is 50%, 80% and 90% of the budget.
-    fn weight(&self) -> u64 {
+    /// How many eighths of the free memory it may hold. Alone, that is 47%, 50%, 75%, 80% and 90% of the budget.
+    fn eighths(self) -> u64 {
         match self {
-            Self::Visit(..) => 1,
-            Self::Visitor(_) | Self::Site(_) => 4,
-            Self::Namespace(_) => 9,
+            Self::PathVisit(..) => 7,
+            Self::Visit(..) => 8,
+            Self::Path(_) => 24,
+            Self::Visitor(_) | Self::Site(_) => 32,
+            Self::Namespace(_) => 72,
         }
     }
 }
 
+impl Shortfall {
+    /// `used` includes the `bytes` of the charge, and `holdings` do not.
+    fn of(bytes: u64, used: u64, capacity: u64, holdings: impl Iterator<Item = (Party, u64)>) -> Self {
+        let mut shortfall = Self { bytes: used.saturating_sub(capacity), visitor: None };
+        for (party, held) in holdings {
+            let left_free = (held + bytes.saturating_sub(EXCESS_BYTES_MAX)) * 8 / party.eighths();
+            let lacking = (used + left_free).saturating_sub(capacity);
+            shortfall.bytes = shortfall.bytes.max(lacking);
+
+            if let Party::Visitor(visitor) = party
+                && held > capacity / 2
+            {
+                shortfall.visitor = Some(visitor);
+            }
+        }
+        shortfall
+    }
+}
+
 impl Charge {
+    /// Makes an empty charge count toward the share of a path too.
+    pub fn at_path(mut self, path: &str) -> Self {
+        self.payer.path = Some(self.budget.hasher.hash_one(path));
+        self
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Takes over a sibling.
+    pub fn absorb(&mut self, mut sibling: Self) {
+        self.bytes += std::mem::take(&mut sibling.bytes);
+        self.attributed += std::mem::take(&mut sibling.attributed);
+    }
+
     /// An empty charge to the same payer.
     pub fn sibling(&self) -> Self {
         Self { budget: self.budget.clone(), payer: self.payer.clone(), bytes: 0, attributed: 0 }
@@ -179,39 +265,86 @@ impl Charge {
     /// Passes it to the payer of `other`, if that can afford it.
     pub fn pass_to(&mut self, other: &Self) -> Result<(), Exhausted> {
         let mut passed = other.sibling();
-        passed.grow(self.bytes)?;
+        passed.grow_now(self.bytes)?;
         *self = passed;
         Ok(())
     }
 
-    pub fn grow(&mut self, bytes: u64) -> Result<(), Exhausted> {
-        self.grow_counting(bytes, 1)
+    /// Waits for dismissed connections if necessary.
+    pub async fn grow(&mut self, bytes: u64) -> Result<(), Exhausted> {
+        match self.try_grow(bytes, 0, Need::Patient) {
+            Ok(()) => Ok(()),
+            // Boxed, because it is rare.
+            Err(shortfall) => Box::pin(self.wait_for(bytes, shortfall)).await,
+        }
+    }
+
+    pub fn grow_now(&mut self, bytes: u64) -> Result<(), Exhausted> {
+        self.try_grow(bytes, 0, Need::Urgent).map_err(|_| self.refuse())
     }
 
     /// For memory that the payer can do without. It is refused well before the payer's requests would be.
     pub fn grow_modestly(&mut self, bytes: u64) -> Result<(), Exhausted> {
-        self.grow_counting(bytes, 2)
+        self.try_grow(bytes, 0, Need::Modest).map_err(|_| Exhausted)
     }
 
-    /// Counts what each party holds `times` times.
-    fn grow_counting(&mut self, bytes: u64, times: u64) -> Result<(), Exhausted> {
+    /// Grows only if the payer could then still get `headroom`. Returns whether it did.
+    pub fn grow_leaving(&mut self, bytes: u64, headroom: u64) -> bool {
+        self.try_grow(bytes, headroom, Need::Patient).is_ok()
+    }
+
+    /// Records that the payer is turned away.
+    pub fn refuse(&self) -> Exhausted {
+        self.budget.refusals.record(Limit::Memory, self.payer.site.as_deref());
+        Exhausted
+    }
+
+    async fn wait_for(&mut self, bytes: u64, mut shortfall: Shortfall) -> Result<(), Exhausted> {
+        let budget = self.budget.clone();
+        let deadline = Instant::now() + ROOM_TIMEOUT;
+        budget.awaited.fetch_add(bytes, Ordering::Relaxed);
+        let _awaited = Awaited { budget: &budget, bytes };
+
+        // Closing connections must cover all that wait, which also bounds their number.
+        let others = || budget.awaited.load(Ordering::Relaxed) - bytes;
+        while Instant::now() < deadline && budget.idle.free_bytes(shortfall.bytes + others(), shortfall.visitor) {
+            sleep(ROOM_POLL).await;
+            match self.try_grow(bytes, 0, Need::Patient) {
+                Ok(()) => return Ok(()),
+                Err(remaining) => shortfall = remaining,
+            }
+        }
+        self.try_grow(bytes, 0, Need::Patient).map_err(|_| self.refuse())
+    }
+
+    fn try_grow(&mut self, bytes: u64, headroom: u64, need: Need) -> Result<(), Shortfall> {
         let budget = &*self.budget;
         let capacity = budget.capacity();
-        let used = budget.used.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        if bytes == 0 || used <= capacity / UNCONTESTED_FRACTION {
+        let add = |used: u64| Some(used + bytes).filter(|used| *used <= capacity / UNCONTESTED_FRACTION);
+        if bytes == 0 || budget.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok() {
             self.bytes += bytes;
             return Ok(());
         }
 
-        let parties: Vec<Party> = self.payer.parties().collect();
+        let parties = self.payer.parties(&budget.hasher);
+        let times = if need == Need::Modest { 2 } else { 1 };
         let mut holdings = budget.holdings.lock();
-        let free = capacity.saturating_sub(used);
-        let is_fair = |party: &Party| holdings.get(party).is_none_or(|held| held * times / party.weight() <= free);
-        if used > capacity || !parties.iter().all(is_fair) {
-            budget.used.fetch_sub(bytes, Ordering::Relaxed);
-            return Err(Exhausted);
+        let shortfall_of = |bytes: u64| {
+            let held = parties.clone().map(|party| (party, holdings.get(&party).map_or(0, |held| held * times)));
+            Shortfall::of(bytes, budget.used.load(Ordering::Relaxed) + bytes, capacity, held)
+        };
+
+        let shortfall = shortfall_of(bytes);
+        if headroom > 0 && shortfall_of(bytes + headroom).bytes > budget.idle.bytes() {
+            return Err(shortfall);
+        }
+        let advance = capacity / ADVANCE_FRACTION / if need == Need::Patient { 2 } else { 1 };
+        let is_covered = shortfall.bytes == 0 || budget.idle.free_bytes(shortfall.bytes, shortfall.visitor);
+        if !is_covered || shortfall.bytes > advance {
+            return Err(shortfall);
         }
 
+        budget.used.fetch_add(bytes, Ordering::Relaxed);
         for party in parties {
             *holdings.entry(party).or_default() += bytes;
         }
@@ -232,7 +365,7 @@ impl Charge {
         }
 
         self.attributed -= freed;
-        let parties: Vec<Party> = self.payer.parties().collect();
+        let parties = self.payer.parties(&self.budget.hasher);
         let mut holdings = self.budget.holdings.lock();
         for party in parties {
             if let Entry::Occupied(mut held) = holdings.entry(party) {
@@ -248,6 +381,12 @@ impl Charge {
 impl Drop for Charge {
     fn drop(&mut self) {
         self.shrink_to(0);
+    }
+}
+
+impl Drop for Awaited<'_> {
+    fn drop(&mut self) {
+        self.budget.awaited.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
@@ -273,9 +412,15 @@ mod tests {
         Payer::new(visitor.parse().ok(), Some(Arc::new(Site::new((namespace.to_owned(), ingress.to_owned())))))
     }
 
+    fn charge(budget: &Arc<Budget>, payer: Payer) -> Result<Charge, Exhausted> {
+        let mut charge = budget.account(payer);
+        charge.grow_now(MIB)?;
+        Ok(charge)
+    }
+
     /// Charges one MiB after the other, for as long as that works.
     fn fill(budget: &Arc<Budget>, payer: impl Fn(usize) -> Payer) -> Vec<Charge> {
-        (0..).map_while(|turn| budget.charge(payer(turn), MIB).ok()).collect()
+        (0..).map_while(|turn| charge(budget, payer(turn)).ok()).collect()
     }
 
     #[test]
@@ -283,17 +428,27 @@ mod tests {
         let budget = budget();
         let visitor = fill(&budget, |turn| payer(&format!("2001:db8::{turn}"), "shop", "a"));
         assert_eq!(visitor.len(), 531);
-        assert!(budget.charge(payer("2001:db8::1", "shop", "b"), MIB).is_ok());
+        assert!(charge(&budget, payer("2001:db8::1", "shop", "b")).is_ok());
 
         let site = fill(&budget, |turn| payer(&format!("2001:db9:{turn}::1"), "shop", "a"));
         assert_eq!(visitor.len() + site.len(), 812);
 
         let namespace = fill(&budget, |turn| payer("a proxy", "shop", &turn.to_string()));
         assert_eq!(visitor.len() + site.len() + namespace.len(), 906);
-        assert!(budget.is_crowded() && budget.charge(payer("192.0.2.1", "blog", "a"), MIB).is_ok());
+        assert!(charge(&budget, payer("192.0.2.1", "blog", "a")).is_ok());
 
         drop((visitor, site, namespace));
         assert!(budget.used.load(Ordering::Relaxed) == 0 && budget.holdings.lock().is_empty());
+    }
+
+    #[test]
+    fn streams_at_one_path_leave_room_for_the_pages_of_their_site() {
+        for visitor in ["192.0.2.1", "a proxy"] {
+            let budget = budget();
+            let at = |path| Payer { path: Some(path), ..payer(visitor, "shop", "a") };
+            let _streams = fill(&budget, |_| at(1));
+            assert!(fill(&budget, |_| at(2)).len() >= 30);
+        }
     }
 
     #[test]

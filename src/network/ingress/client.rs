@@ -13,6 +13,7 @@ use super::Shared;
 use super::budget::{Charge, Exhausted};
 use super::frames::Frames;
 use super::headers::Visitor;
+use super::idle::Registration;
 use super::notices::Notice;
 use super::places::Place;
 use super::pool::Pool;
@@ -32,7 +33,7 @@ pub struct Client {
     pub identity: Option<Box<Identity>>,
     pub activity: Activity,
     /// Canceled when its listener is closed, which includes all that [`Shared`] signals, or when it is
-    /// misdirected.
+    /// misdirected or dismissed.
     pub retiring: CancellationToken,
     pub shared: Arc<Shared>,
     /// The pool of the worker that serves it.
@@ -41,8 +42,10 @@ pub struct Client {
     pub http2: OnceLock<Box<Http2>>,
     /// For the buffers that it has only while it is not parked.
     pub buffers: Mutex<Charge>,
-    pub _charge: Charge,
+    pub charge: Charge,
     pub _place: Place,
+    /// Last, so that it counts as closing until its memory and its place are free.
+    pub idle: Registration,
 }
 
 /// What an HTTP/2 client may send ahead, and what it has.
@@ -51,6 +54,8 @@ pub struct Http2 {
     pub frames: Mutex<Frames>,
     /// For their slots. The Ingress of the latest upload pays.
     pub slots: Mutex<Charge>,
+    /// Set when the client has had its time to acknowledge GOAWAY.
+    pub is_overdue: AtomicBool,
 }
 
 #[derive(Default)]
@@ -82,9 +87,24 @@ pub struct Busy(Arc<Client>);
 
 impl Client {
     /// Charges for more buffers.
-    pub fn reserve(&self, bytes: u64) -> Result<(), Exhausted> {
-        let grown = self.buffers.lock().grow(bytes);
+    pub async fn reserve(&self, bytes: u64) -> Result<(), Exhausted> {
+        let mut more = self.charge.sibling();
+        more.grow(bytes).await.inspect_err(|_| self.note_overload())?;
+
+        let mut buffers = self.buffers.lock();
+        buffers.absorb(more);
+        self.idle.set_bytes(self.charge.bytes() + buffers.bytes());
+        Ok(())
+    }
+
+    pub fn reserve_now(&self, bytes: u64) -> Result<(), Exhausted> {
+        let grown = self.buffers.lock().grow_now(bytes);
         grown.inspect_err(|_| self.note_overload())
+    }
+
+    pub fn release_buffers(&self) {
+        self.buffers.lock().shrink_to(0);
+        self.idle.set_bytes(self.charge.bytes());
     }
 
     /// Charges for the short HTTP/2 frames in these bytes. Holding the client back instead would block all its streams.
@@ -94,12 +114,11 @@ impl Client {
         frames.scan(bytes);
 
         let has_room = frames.make_room(|bytes| http2.slots.lock().grow_modestly(bytes).is_ok());
-        has_room.then_some(()).ok_or(Exhausted).inspect_err(|_| self.note_overload())
+        has_room.then_some(()).ok_or_else(|| http2.slots.lock().refuse()).inspect_err(|_| self.note_overload())
     }
 
     pub fn note_overload(&self) {
         self.shared.notices.give(Notice::Overloaded, self.visitor.origin.client);
-        self.shared.places.make_room();
     }
 
     /// Resolves when a connection without a request must close.
@@ -182,6 +201,7 @@ impl Busy {
     /// Returns another guard for a request that has begun.
     pub fn more(client: &Arc<Client>) -> Self {
         client.activity.busy.fetch_add(1, Ordering::Relaxed);
+        client.idle.set_in_use();
         Self(client.clone())
     }
 
@@ -192,9 +212,12 @@ impl Busy {
 
 impl Drop for Busy {
     fn drop(&mut self) {
-        if self.0.activity.busy.fetch_sub(1, Ordering::Release) == 1
-            && let Some(http2) = self.0.http2.get()
-        {
+        if self.0.activity.busy.fetch_sub(1, Ordering::Release) > 1 {
+            return;
+        }
+
+        self.0.idle.set_idle();
+        if let Some(http2) = self.0.http2.get() {
             http2.frames.lock().clear();
         }
     }

@@ -34,6 +34,7 @@ use super::places::Place;
 use super::pool::Pool;
 use super::protections::handshake;
 use super::proxies;
+use super::refusals::Limit;
 use super::stream::{Socket, Stream};
 
 /// The timeout for the PROXY header and the TLS handshake.
@@ -48,6 +49,8 @@ const SILENCE: Duration = Duration::from_secs(300);
 const QUIET: Duration = Duration::from_secs(1);
 /// How often an HTTP/2 connection is sampled.
 const HTTP2_QUIET: Duration = Duration::from_secs(10);
+/// How long a dismissed HTTP/2 client has to acknowledge GOAWAY. It must send later requests again.
+const GOAWAY_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long the rest of a refused request is discarded, in all and without data.
 const LINGER: Duration = Duration::from_secs(30);
 const LINGER_SILENCE: Duration = Duration::from_secs(5);
@@ -99,7 +102,7 @@ pub async fn serve(accepted: Accepted) {
 
     loop {
         let handback = Box::pin(serve_http1(&client, stream, &mut deadline)).await;
-        client.buffers.lock().shrink_to(0);
+        client.release_buffers();
         stream = match handback {
             Handback::Parked(stream) => stream,
             Handback::Unfinished(stream) => return Box::pin(linger(&client, stream)).await,
@@ -111,10 +114,9 @@ pub async fn serve(accepted: Accepted) {
 
         let has_request = tokio::select! {
             biased;
-            has_request = stream.read_ahead() => has_request,
+            has_request = stream.await_request() => has_request,
             () = sleep_until(deadline) => false,
             () = client.stopping() => false,
-            () = client.shared.places.wanted() => false,
         };
         if !has_request {
             // This sends TLS's closing alert if there is room for it.
@@ -148,12 +150,16 @@ async fn introduce(accepted: Accepted) -> io::Result<(Arc<Client>, Stream)> {
     }
 
     let visitor = (!trusts(origin)).then_some(origin.client.ip());
-    if visitor.is_some_and(|visitor| !place.assign(visitor)) {
+    if let Some(visitor) = visitor
+        && !place.assign(visitor).await
+    {
+        door.shared.budget.refusals.record(Limit::ClientConnections, None);
         door.shared.notices.give(Notice::ClientFull, origin.client);
         return Err(io::Error::other(Notice::ClientFull));
     }
     let bytes = PARKED_BYTES + if door.tls.is_some() { TLS_BYTES } else { 0 };
-    let charge = door.shared.budget.charge(Payer::new(visitor, None), bytes).map_err(|exhausted| {
+    let mut charge = door.shared.budget.account(Payer::new(visitor, None));
+    charge.grow(bytes).await.map_err(|exhausted| {
         door.shared.notices.give(Notice::Overloaded, origin.client);
         io::Error::other(exhausted)
     })?;
@@ -166,6 +172,7 @@ async fn introduce(accepted: Accepted) -> io::Result<(Arc<Client>, Stream)> {
         }
         None => (Socket::Plain(socket), None),
     };
+    let retiring = door.retiring.child_token();
     let client = Arc::new(Client {
         visitor: origin.into(),
         // A proxy that passes TCP through has not checked the headers of a client that it does not name.
@@ -173,12 +180,13 @@ async fn introduce(accepted: Accepted) -> io::Result<(Arc<Client>, Stream)> {
         has_tls: door.tls.is_some(),
         identity,
         activity: Default::default(),
-        retiring: door.retiring.child_token(),
+        idle: door.shared.budget.idle.register(visitor, retiring.clone()),
+        retiring,
         shared: door.shared.clone(),
         pool,
         http2: Default::default(),
         buffers: charge.sibling().into(),
-        _charge: charge,
+        charge,
         _place: place,
     });
     Ok((client.clone(), Stream::new(socket, client)))
@@ -206,7 +214,7 @@ fn service(
 
 /// Serves requests until the connection ends or is quiet. `deadline` is that of the next request's head.
 async fn serve_http1(client: &Arc<Client>, mut stream: Stream, deadline: &mut Instant) -> Handback {
-    if client.reserve(HTTP1_BYTES).is_err() {
+    if client.reserve(HTTP1_BYTES).await.is_err() {
         let _ = stream.write_all(OVERLOADED).now_or_never();
         return Handback::Unfinished(stream);
     }
@@ -305,7 +313,7 @@ fn sample<'a>(client: &'a Client, deadline: &'a mut Instant, may_park: bool) -> 
 
 async fn serve_http2(client: &Arc<Client>, stream: Stream, deadline: Instant) {
     let peer = client.visitor.origin.client;
-    if client.reserve(HTTP2_BYTES).is_err() {
+    if client.reserve(HTTP2_BYTES).await.is_err() {
         return;
     }
 
@@ -313,7 +321,8 @@ async fn serve_http2(client: &Arc<Client>, stream: Stream, deadline: Instant) {
     let mut frames = Frames::new(HTTP2_WHOLE_PREFACE_BYTES);
     frames.scan(stream.unread());
     let slots = client.buffers.lock().sibling();
-    client.http2.get_or_init(|| Box::new(Http2 { upload_window, frames: frames.into(), slots: slots.into() }));
+    let http2 = Http2 { upload_window, frames: frames.into(), slots: slots.into(), is_overdue: false.into() };
+    let http2 = client.http2.get_or_init(|| Box::new(http2));
 
     let server = buffers::http2_server(upload_window);
     let mut serving = pin!(server.serve_connection(TokioIo::new(stream), service(client)));
@@ -324,46 +333,28 @@ async fn serve_http2(client: &Arc<Client>, stream: Stream, deadline: Instant) {
             client.activity.stalled(SILENCE).await;
         }
     });
-    let dismissed = async {
-        tokio::select! {
-            () = client.retiring.cancelled() => {}
-            () = unused(client) => {}
-        }
-    };
     tokio::select! {
         biased;
         ended = serving.as_mut() => return ended.unwrap_or_else(|error| log_failure(peer, &error)),
         () = expired.as_mut() => return tracing::debug!(%peer, "a client connection is stalled"),
-        () = dismissed => {}
+        () = client.retiring.cancelled() => {}
+        () = without_requests(client, SILENCE) => {}
     }
 
-    // GOAWAY tells the client which requests to send again, so none is lost. A client need not acknowledge it.
+    // Requests that cross the first GOAWAY are served. The final one tells the client to send any later ones again.
     serving.as_mut().graceful_shutdown();
+    let overdue = async {
+        without_requests(client, if client.idle.is_dismissed() { GOAWAY_TIMEOUT } else { HTTP2_QUIET }).await;
+        http2.is_overdue.store(true, Ordering::Relaxed);
+        without_requests(client, HTTP2_QUIET).await;
+    };
     tokio::select! {
         biased;
+        // First, so that hyper then reads the acknowledgment.
+        () = overdue => {}
         ended = serving => ended.unwrap_or_else(|error| log_failure(peer, &error)),
         () = expired => {}
         () = client.ended() => {}
-        () = without_requests(client, HTTP2_QUIET) => {}
-    }
-}
-
-/// Resolves when an HTTP/2 connection has been idle for too long, or has no request when another one needs its place.
-async fn unused(client: &Client) {
-    let unwanted = async {
-        loop {
-            // Without a pause, busy connections would ask each other forever.
-            sleep(QUIET).await;
-            client.shared.places.wanted().await;
-            if !client.activity.sample().is_busy {
-                return;
-            }
-            client.shared.places.ask_another();
-        }
-    };
-    tokio::select! {
-        () = unwanted => {}
-        () = without_requests(client, SILENCE) => {}
     }
 }
 
@@ -372,7 +363,7 @@ async fn without_requests(client: &Client, duration: Duration) {
     let mut before = client.activity.sample();
     let mut since = Instant::now();
     while since.elapsed() < duration {
-        sleep(HTTP2_QUIET).await;
+        sleep(duration.min(HTTP2_QUIET)).await;
         let now = client.activity.sample();
         if before.is_busy || now.is_busy || now.requests != before.requests {
             since = Instant::now();

@@ -215,7 +215,7 @@ impl Exchange<'_> {
 
             if lease.valve().is_shut() && long_head.is_none() {
                 let charge = long_head.insert(self.call.charge.sibling());
-                charge.grow(LONG_HEAD_BYTES).map_err(|Exhausted| Failure::Exhausted)?;
+                charge.grow_now(LONG_HEAD_BYTES).map_err(|Exhausted| Failure::Exhausted)?;
             }
             lease.valve().demand(cx);
             Poll::Pending

@@ -19,6 +19,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
 use super::budget::{Budget, Charge, Spare};
 use super::buffers::{NARROW_READ_BYTES, UNWRITTEN_BYTES_MAX, WIDE_READ_BYTES};
+use super::client::Busy;
 use super::frames::Frames;
 
 /// What each piece counts beyond its length. A shorter one is copied, because it would keep a whole read buffer alive.
@@ -54,8 +55,9 @@ pub struct Outflow(Arc<Unwritten>);
 struct Unwritten {
     bytes: AtomicUsize,
     writer: AtomicWaker,
-    /// Lasts until the last piece is written, which can be long after the body has ended.
+    /// Both last until the last piece is written, which can be long after the body has ended.
     _charge: Charge,
+    _busy: Busy,
 }
 
 struct Piece {
@@ -193,8 +195,13 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Throttled<S> {
 }
 
 impl Outflow {
-    pub fn new(charge: Charge) -> Self {
-        Self(Arc::new(Unwritten { bytes: AtomicUsize::new(0), writer: AtomicWaker::new(), _charge: charge }))
+    pub fn new(charge: Charge, busy: Busy) -> Self {
+        Self(Arc::new(Unwritten {
+            bytes: AtomicUsize::new(0),
+            writer: AtomicWaker::new(),
+            _charge: charge,
+            _busy: busy,
+        }))
     }
 
     /// Ready when another piece may be read.

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use hyper::body::{Body, Incoming};
 use hyper::header::{
-    CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, EXPECT, HeaderMap, HeaderValue, LOCATION, TRANSFER_ENCODING, UPGRADE,
+    ACCEPT, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, EXPECT, HeaderMap, HeaderValue, LOCATION, TRANSFER_ENCODING,
+    UPGRADE,
 };
 use hyper::http::request::Parts;
 use hyper::http::uri::PathAndQuery;
@@ -29,7 +30,7 @@ use super::protections::{Check, Extras, Permit};
 use super::routes::CHALLENGES;
 use super::table::Found;
 use super::traffic::{Record, Site};
-use super::upload::{Upload, UploadError};
+use super::upload::{self, Upload, UploadError};
 use super::upstream::Upstream;
 use super::{Shared, canary, proxies};
 
@@ -159,7 +160,15 @@ async fn forward(
         return Err(Refusal(StatusCode::NOT_FOUND, unknown(shared, &host.name, path)));
     };
     record.site = Some(site.clone());
-    let mut charge = admit(client, visitor, &head, &site)?;
+    let mut charge = account(client, visitor, &head, &site);
+
+    // What the client sends ahead needs room too, also while the request waits. `Upload` then takes that over.
+    let bytes = request_bytes(&head);
+    let unasked = upload::unasked_bytes(&body, client);
+    charge.grow(bytes + unasked).await.inspect_err(|_| client.note_overload())?;
+    if unasked > 0 {
+        charge.shrink_to(bytes);
+    }
 
     let protocol = headers::upgrade_of(head.version, &head.headers);
     let upgrade = head.extensions.remove::<OnUpgrade>().filter(|_| protocol.is_some());
@@ -199,7 +208,7 @@ async fn forward(
     // Only HTTP/1.1 can switch protocols.
     speech.http2 &= upgrade.is_none();
     let window = if speech.http2 { buffers::window(shared.budget.limit()) } else { 0 };
-    charge.grow(buffers::of_layers(speech) + u64::from(window))?;
+    charge.grow(buffers::of_layers(speech) + u64::from(window)).await?;
     if !speech.http2 && !options.streams_requests {
         body.read_ahead().await?;
     }
@@ -239,17 +248,23 @@ async fn forward(
     relay(client, response, upgrade, charge, extras)
 }
 
-/// Charges a request to its visitor and its Ingress.
-fn admit(client: &Client, visitor: &Visitor, head: &Parts, site: &Arc<Site>) -> Result<Charge, Exhausted> {
+/// An empty charge to a request's visitor, Ingress and path.
+fn account(client: &Client, visitor: &Visitor, head: &Parts, site: &Arc<Site>) -> Charge {
     let address = visitor.origin.client.ip();
     let is_unknown = client.is_proxy && address == client.visitor.origin.client.ip();
     let payer = Payer::new((!is_unknown).then_some(address), Some(site.clone()));
 
+    // WebSockets and event streams count as one path, because theirs often contain an ID.
+    let is_stream = head.headers.contains_key(UPGRADE)
+        || head.headers.get(ACCEPT).is_some_and(|accepted| accepted == "text/event-stream");
+    client.shared.budget.account(payer).at_path(if is_stream { "" } else { head.uri.path() })
+}
+
+fn request_bytes(head: &Parts) -> u64 {
     let fields: usize = head.headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
     let target = head.uri.path_and_query().map_or(0, |target| target.as_str().len());
     // The head is held as it was read, and again as it is written.
-    let bytes = REQUEST_BYTES + 2 * (fields + target) as u64;
-    client.shared.budget.charge(payer, bytes).inspect_err(|_| client.note_overload())
+    REQUEST_BYTES + 2 * (fields + target) as u64
 }
 
 /// Sets the headers that frame a request's body for the pod.
@@ -287,7 +302,7 @@ fn relay(
         // An HTTP/1 connection holds one response at a time, and its own charge covers a short one.
         let is_short = answer.body().size_hint().exact().is_some_and(|length| length <= UNWRITTEN_BYTES_MAX as u64);
         if !is_short || answer.body().is_streamed() || client.http2.get().is_some() {
-            answer.body_mut().outflow = Some(Outflow::new(charge));
+            answer.body_mut().outflow = Some(Outflow::new(charge, Busy::more(client)));
         }
         return Ok(answer);
     }

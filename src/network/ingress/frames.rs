@@ -5,6 +5,9 @@
 
 const HEADER_BYTES: usize = 9;
 const DATA: u8 = 0;
+const HEADERS: u8 = 1;
+const CONTINUATION: u8 = 9;
+const END_HEADERS: u8 = 4;
 /// The slots of longer frames are small beside the window.
 const SHORT_BYTES_MAX: usize = 1 << 10;
 /// The size of a slot, as h2 itself counts it.
@@ -61,6 +64,13 @@ impl Frames {
             self.slots *= 2;
         }
         self.has_room()
+    }
+
+    /// Whether a frame of any type may come next.
+    pub fn is_between_frames(&self) -> bool {
+        let [_, _, _, kind, flags, ..] = self.header;
+        let is_continued = matches!(kind, HEADERS | CONTINUATION) && flags & END_HEADERS == 0;
+        self.header_bytes == 0 && self.payload_left == 0 && !is_continued
     }
 
     pub fn has_room(&self) -> bool {

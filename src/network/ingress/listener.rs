@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::connection::{self, Accepted};
 use super::notices::Notice;
 use super::pool::Pool;
+use super::refusals::Limit;
 use super::{Scheme, Shared};
 
 /// The number of connections that wait while no process accepts them. The kernel may allow fewer.
@@ -92,7 +93,11 @@ impl Door {
                 }
             };
 
-            let place = self.shared.places.take(|| _ = self.shared.notices.give(Notice::Full, peer)).await;
+            let is_full = || {
+                self.shared.notices.give(Notice::Full, peer);
+                self.shared.budget.refusals.record(Limit::Connections, None);
+            };
+            let place = self.shared.places.take(is_full).await;
             let accepted = Accepted { socket, peer, place, door: self.clone(), pool: worker.pool.clone() };
             worker.runtime.spawn(connection::serve(accepted));
         }

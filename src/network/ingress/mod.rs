@@ -12,6 +12,7 @@
 //! under a guard that the update waits for.
 //!
 //! `buffers` names the size of every buffer, `flow` keeps a body within them, and `budget` decides who gets them.
+//! When memory or places run out, `idle` connections give way, and `refusals` records what still did not fit.
 //!
 //! A client connection stays on one worker, which has its own connections to pods. So with one thread for each worker,
 //! no request wakes another thread.
@@ -33,6 +34,8 @@ mod flow;
 mod forward;
 mod frames;
 pub mod headers;
+mod idle;
+mod lingering;
 mod listener;
 mod notices;
 mod paths;
@@ -41,6 +44,7 @@ mod pool;
 mod ports;
 mod protections;
 mod proxies;
+mod refusals;
 pub mod routes;
 mod stream;
 mod table;
@@ -71,12 +75,14 @@ use self::certificates::Certificates;
 pub use self::certificates::{CertificateError, certified, expiry};
 pub use self::challenges::CHALLENGES_FEATURE;
 pub use self::clearance::Clearance;
+use self::lingering::Lingering;
 pub use self::listener::Entrance;
 use self::listener::{Door, Worker};
 use self::notices::Notices;
 use self::places::Places;
 pub use self::ports::IngressPorts;
 pub use self::protections::secrets::{SecretError, SecretUse};
+pub use self::refusals::{Limit, OVERLOADS_MAX, Overload};
 use self::routes::SecretRef;
 use self::table::Table;
 pub use self::table::settings_of;
@@ -138,6 +144,7 @@ struct Shared {
     /// Never empty.
     workers: Vec<Worker>,
     places: Arc<Places>,
+    lingering: Lingering,
     budget: Arc<Budget>,
     /// See [`IngressProxy::barred_logins`].
     barred: RwLock<BTreeSet<SocketAddr>>,
@@ -180,7 +187,8 @@ impl IngressProxy {
             https_port: AtomicU16::default(),
             pods,
             workers: [runtime.clone()].into_iter().chain(others).map(Worker::new).collect(),
-            places: Arc::new(Places::new(budget.clone())),
+            places: Arc::new(Places::new(budget.idle.clone())),
+            lingering: Lingering::default(),
             budget,
             barred: RwLock::default(),
             notices: Notices::default(),
@@ -366,6 +374,12 @@ impl IngressProxy {
     /// The number of client connections.
     pub fn connections(&self) -> usize {
         self.shared.places.taken()
+    }
+
+    /// The limits that have turned clients away in the last minute.
+    #[doc(hidden)]
+    pub fn overloads(&self) -> Vec<Overload> {
+        self.shared.budget.refusals.recent()
     }
 
     /// Sets the memory limit of the process, of which connections and requests get a part.

@@ -1,28 +1,27 @@
 //! Limits the number of client connections, in all and for each address, so that one client cannot lock out the others.
 //!
-//! When all places are taken, or memory is short, a connection without a request gives up its own, as in nginx.
+//! A connection that does not fit dismisses the oldest `idle` one that counts toward the same limit.
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use phalanx_api::ingress::settings::Settings;
 use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout};
 
-use super::budget::Budget;
+use super::idle::{Idle, ROOM_POLL, ROOM_TIMEOUT};
 
-/// How often a waiting connection asks again for the place of an idle one.
-const ASK_INTERVAL: Duration = Duration::from_millis(100);
+/// The fraction of a limit that is given out before dismissed connections have closed.
+const ADVANCE_FRACTION: usize = 8;
 
 /// The connection slots.
 pub struct Places {
     state: Mutex<State>,
     freed: Notify,
-    wanted: Notify,
-    budget: Arc<Budget>,
+    idle: Arc<Idle>,
 }
 
 struct State {
@@ -35,7 +34,7 @@ struct State {
 struct Limits {
     /// Further connections wait in the listen queue.
     all: usize,
-    /// Further connections are closed at once.
+    /// Further connections are closed.
     per_client: usize,
 }
 
@@ -43,6 +42,14 @@ struct Limits {
 pub struct Place {
     places: Arc<Places>,
     client: Option<IpAddr>,
+}
+
+/// Why a connection has no place.
+#[derive(PartialEq, Eq)]
+enum Shortage {
+    /// Dismissed connections have yet to close.
+    Closing,
+    AllInUse,
 }
 
 impl Limits {
@@ -56,10 +63,10 @@ impl Limits {
 }
 
 impl Places {
-    pub fn new(budget: Arc<Budget>) -> Self {
+    pub fn new(idle: Arc<Idle>) -> Self {
         let limits = Limits::of(&Settings::default(), phalanx_sys::open_files::limit());
         let state = State { taken: 0, by_client: HashMap::new(), limits };
-        Self { state: Mutex::new(state), freed: Notify::new(), wanted: Notify::new(), budget }
+        Self { state: Mutex::new(state), freed: Notify::new(), idle }
     }
 
     pub fn configure(&self, settings: &Settings) {
@@ -70,55 +77,36 @@ impl Places {
         self.state.lock().taken
     }
 
-    /// Closes an idle connection, if memory is short.
-    pub fn make_room(&self) {
-        if self.budget.is_crowded() {
-            self.wanted.notify_one();
-        }
-    }
-
-    /// Passes on what [`Self::wanted`] has asked of a connection that is in use.
-    pub fn ask_another(&self) {
-        self.wanted.notify_one();
-    }
-
-    /// Waits for a place. Calls `is_late` whenever no connection has given one up in time.
-    pub async fn take(self: &Arc<Self>, is_late: impl Fn()) -> Place {
-        self.make_room();
+    /// Waits for a place. Calls `is_full` whenever it has waited in vain while no connection was idle.
+    pub async fn take(self: &Arc<Self>, is_full: impl Fn()) -> Place {
         loop {
             let freed = pin!(self.freed.notified());
-            if let Some(place) = self.try_take() {
-                return place;
-            }
+            let shortage = match self.try_take() {
+                Ok(place) => return place,
+                Err(shortage) => shortage,
+            };
 
-            self.wanted.notify_one();
-            if tokio::time::timeout(ASK_INTERVAL, freed).await.is_err() {
-                is_late();
+            if timeout(ROOM_POLL, freed).await.is_err() && shortage == Shortage::AllInUse {
+                is_full();
             }
         }
     }
 
-    fn try_take(self: &Arc<Self>) -> Option<Place> {
+    fn try_take(self: &Arc<Self>) -> Result<Place, Shortage> {
         let mut state = self.state.lock();
-        if state.taken >= state.limits.all {
-            return None;
-        }
+        self.make_room(state.taken + 1, state.limits.all, None)?;
 
         state.taken += 1;
-        Some(Place { places: self.clone(), client: None })
+        Ok(Place { places: self.clone(), client: None })
     }
 
-    /// Resolves when the idle connection that calls it must give up its place.
-    pub async fn wanted(&self) {
-        loop {
-            self.wanted.notified().await;
-
-            // The request may be from a time when no connection was idle.
-            let state = self.state.lock();
-            if state.taken >= state.limits.all || self.budget.is_crowded() {
-                return;
-            }
+    /// Makes `count` connections, of one client or of all, fit their limit.
+    fn make_room(&self, count: usize, limit: usize, client: Option<IpAddr>) -> Result<(), Shortage> {
+        let excess = count.saturating_sub(limit);
+        if excess > 0 && !self.idle.free_places(excess, client) {
+            return Err(Shortage::AllInUse);
         }
+        if excess > limit / ADVANCE_FRACTION { Err(Shortage::Closing) } else { Ok(()) }
     }
 
     /// Resolves when no place is taken.
@@ -134,18 +122,25 @@ impl Places {
 }
 
 impl Place {
-    /// Counts the connection for a client. Returns `false` if that has too many.
-    pub fn assign(&mut self, client: IpAddr) -> bool {
+    /// Counts the connection for a client. Returns `false` if that has too many in use.
+    pub async fn assign(&mut self, client: IpAddr) -> bool {
+        let deadline = Instant::now() + ROOM_TIMEOUT;
+        loop {
+            match self.try_assign(client) {
+                Err(Shortage::Closing) if Instant::now() < deadline => sleep(ROOM_POLL).await,
+                assigned => return assigned.is_ok(),
+            }
+        }
+    }
+
+    fn try_assign(&mut self, client: IpAddr) -> Result<(), Shortage> {
         let mut state = self.places.state.lock();
         let limit = state.limits.per_client;
         let count = state.by_client.entry(client).or_default();
-        if *count >= limit {
-            return false;
-        }
 
-        *count += 1;
-        self.client = Some(client);
-        true
+        // It counts while it waits, so that the next one dismisses a further connection.
+        *count += usize::from(self.client.replace(client).is_none());
+        self.places.make_room(*count, limit, Some(client))
     }
 }
 
@@ -162,8 +157,6 @@ impl Drop for Place {
 
         drop(state);
         self.places.freed.notify_waiters();
-        // Its successor may need more memory than it had.
-        self.places.make_room();
     }
 }
 
@@ -172,8 +165,8 @@ impl Places {
     /// Takes all slots that one client may use.
     pub fn fill(self: &Arc<Self>, client: IpAddr) -> Vec<Place> {
         let take = || {
-            let mut place = self.try_take()?;
-            place.assign(client).then_some(place)
+            let mut place = self.try_take().ok()?;
+            place.try_assign(client).is_ok().then_some(place)
         };
         std::iter::from_fn(take).collect()
     }

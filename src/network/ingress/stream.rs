@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes};
+use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
@@ -19,6 +20,8 @@ use super::flow::write_parts;
 /// The size of a read ahead, which covers the head of most requests.
 const AHEAD_BYTES: usize = 4_096;
 const DISCARDED_BYTES: usize = 32 << 10;
+/// The answer to the ping that h2 sends with its first GOAWAY. hyper has no other way to make it send the final one.
+const GOAWAY_ACKNOWLEDGMENT: &[u8] = b"\0\0\x08\x06\x01\0\0\0\0\x0b\x7b\xa2\xf0\x8b\x9b\xfe\x54";
 
 pub enum Socket {
     Plain(TcpStream),
@@ -80,6 +83,23 @@ impl Stream {
         .await
     }
 
+    /// Like [`Self::read_ahead`] for an idle connection, which also ends if it is dismissed before any byte arrives.
+    pub async fn await_request(&mut self) -> bool {
+        self.client.idle.set_idle();
+
+        // Below TLS, which hides a record until it is complete.
+        let mut byte = [0];
+        let is_arriving = tokio::select! {
+            biased;
+            _ = self.tcp().peek(&mut byte) => true,
+            // The runtime may not know yet what the kernel has.
+            () = self.client.idle.dismissed() => SockRef::from(self.tcp()).peek(&mut [MaybeUninit::uninit()]).is_ok(),
+        };
+
+        self.client.idle.set_in_use();
+        is_arriving && self.read_ahead().await
+    }
+
     /// Reads and drops some bytes, without holding a buffer meanwhile. Returns their number.
     pub async fn discard(&mut self) -> io::Result<usize> {
         self.head = Head::Covered;
@@ -102,6 +122,9 @@ impl Stream {
         read?;
 
         let bytes = &buffer.filled()[before..];
+        if self.client.http2.get().is_none() {
+            self.client.idle.set_in_use();
+        }
         self.client.admit_frames(bytes).map_err(io::Error::other)?;
         Poll::Ready(self.count_head(bytes.len()))
     }
@@ -120,7 +143,25 @@ impl Stream {
             return Ok(());
         }
         self.head = Head::Covered;
-        self.client.reserve(LONG_HEAD_BYTES).map_err(io::Error::other)
+        self.client.reserve_now(LONG_HEAD_BYTES).map_err(io::Error::other)
+    }
+
+    /// Acknowledges GOAWAY in place of a client that has not, once. Returns whether it did.
+    fn acknowledge_goaway(&mut self) -> bool {
+        let Some(http2) = self.client.http2.get() else { return false };
+        let is_due = http2.is_overdue.load(Ordering::Relaxed) && http2.frames.lock().is_between_frames();
+        if is_due {
+            http2.is_overdue.store(false, Ordering::Relaxed);
+            self.unread = Bytes::from_static(GOAWAY_ACKNOWLEDGMENT);
+        }
+        is_due
+    }
+
+    fn tcp(&self) -> &TcpStream {
+        match &self.socket {
+            Socket::Plain(socket) => socket,
+            Socket::Tls(socket) => socket.get_ref().0,
+        }
     }
 
     fn writer(&mut self) -> Pin<&mut (dyn AsyncWrite + Unpin)> {
@@ -142,7 +183,10 @@ impl Stream {
 impl AsyncRead for Stream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if self.unread.is_empty() {
-            return self.poll_socket(cx, buffer);
+            let read = self.poll_socket(cx, buffer);
+            if read.is_ready() || !self.acknowledge_goaway() {
+                return read;
+            }
         }
 
         let count = self.unread.len().min(buffer.remaining());
@@ -187,6 +231,10 @@ impl AsyncWrite for Stream {
 
         let closed = self.writer().poll_shutdown(cx);
         self.client.activity.set_blocked(closed.is_pending());
+        if matches!(closed, Poll::Ready(Ok(()))) && self.client.idle.is_dismissed() && self.client.http2.get().is_some()
+        {
+            return Poll::Ready(self.client.shared.lingering.keep(self.tcp()));
+        }
         closed
     }
 }

@@ -3,9 +3,11 @@
 //! A pod that gets a whole body is not held up by a slow client, and learns its length, without which WSGI and CGI
 //! applications read nothing. What is too long for memory is streamed, after the part that was read ahead. Whether a pod
 //! learns the length must never depend on other traffic.
+mod room;
+
 use std::collections::VecDeque;
 use std::future::poll_fn;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
@@ -16,7 +18,8 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::budget::{Charge, Exhausted, Turn};
+use self::room::Room;
+use super::budget::{Charge, Exhausted};
 use super::buffers::HTTP1_UPLOAD_BYTES;
 use super::client::{Busy, Client};
 use super::flow::Outflow;
@@ -30,11 +33,6 @@ const BLOCK_BYTES_MAX: u64 = 64 << 10;
 /// The fraction of the memory limit that is read ahead of a body with a length, and of one without.
 const DECLARED_FRACTION: u64 = 64;
 const UNDECLARED_FRACTION: u64 = 8;
-/// From this size, a body without a length waits for its turn if memory is short.
-const LARGE_BYTES_MIN: u64 = 1 << 20;
-/// How long it waits, and how often it looks for free memory meanwhile.
-const TURN_TIMEOUT: Duration = Duration::from_secs(60);
-const MEMORY_POLL: Duration = Duration::from_millis(100);
 
 /// The body of a request.
 #[derive(Default)]
@@ -56,8 +54,7 @@ struct UploadStream {
     progress: Arc<Progress>,
     outflow: Outflow,
     /// For `ahead`.
-    charge: Charge,
-    turn: Option<Turn>,
+    room: Room,
     busy: Busy,
 }
 
@@ -106,9 +103,8 @@ impl Upload {
             http2.slots.lock().pass_to(request)?;
         }
 
-        let unasked = client.http2.get().map_or(HTTP1_UPLOAD_BYTES, |http2| http2.upload_window.into());
         let mut in_transit = request.sibling();
-        in_transit.grow(body.size_hint().exact().map_or(unasked, |length| length.min(unasked)))?;
+        in_transit.grow_now(unasked_bytes(&body, client))?;
 
         let stream = UploadStream {
             ahead: VecDeque::new(),
@@ -116,9 +112,8 @@ impl Upload {
             rest: Some(body),
             left,
             progress: Arc::new(Progress { last: Mutex::new(Instant::now()), is_too_long: AtomicBool::new(false) }),
-            outflow: Outflow::new(in_transit),
-            charge: request.sibling(),
-            turn: None,
+            outflow: Outflow::new(in_transit, Busy::more(client)),
+            room: Room::new(client.shared.budget.clone(), request.sibling()),
             busy: Busy::more(client),
         };
         Ok(Self { stream: Some(Box::new(stream)), connecting: None })
@@ -142,6 +137,16 @@ impl Upload {
     }
 }
 
+/// How much of a body a client can make the proxy hold, beyond what is read ahead.
+pub fn unasked_bytes(body: &Incoming, client: &Client) -> u64 {
+    if body.is_end_stream() {
+        return 0;
+    }
+
+    let unasked = client.http2.get().map_or(HTTP1_UPLOAD_BYTES, |http2| http2.upload_window.into());
+    body.size_hint().exact().map_or(unasked, |length| length.min(unasked))
+}
+
 impl UploadStream {
     async fn read_ahead(&mut self) -> Result<(), UploadError> {
         let limit = self.busy.client().shared.budget.limit();
@@ -151,16 +156,19 @@ impl UploadStream {
             return Ok(());
         }
 
+        // The last piece can cross the limit, and the last block need not be full.
+        let room_bytes_max = bytes_max.min(self.left) + 2 * BLOCK_BYTES_MAX;
         let mut block = BytesMut::new();
         while self.rest.is_some() && self.ahead_bytes <= bytes_max {
             let next = timeout(PIECE_TIMEOUT, poll_fn(|cx| self.poll_client(cx))).await;
             let frame = next.map_err(|_| UploadError::TimedOut)?.transpose()?;
-            let piece = frame.and_then(|frame| frame.into_data().ok()).unwrap_or_default();
+            let mut piece = frame.and_then(|frame| frame.into_data().ok()).unwrap_or_default();
             self.ahead_bytes += piece.len() as u64;
 
             // A piece keeps a whole read buffer alive, however short it is. So only the last one is kept as it is.
-            if piece.len() <= block.capacity() - block.len() {
-                block.extend_from_slice(&piece);
+            let fitting = piece.len().min(block.capacity() - block.len());
+            block.extend_from_slice(&piece.split_to(fitting));
+            if piece.is_empty() {
                 continue;
             }
             self.ahead.push_back(std::mem::take(&mut block).freeze());
@@ -171,8 +179,8 @@ impl UploadStream {
 
             let capacity = self.ahead_bytes.clamp(BLOCK_BYTES_MIN, BLOCK_BYTES_MAX).max(piece.len() as u64);
             if declared.is_none() {
-                self.grow_in_turn(capacity).await?;
-            } else if self.charge.grow_modestly(capacity).is_err() {
+                self.room.take(capacity, room_bytes_max).await?;
+            } else if self.room.take_modestly(capacity).is_err() {
                 self.ahead.push_back(piece);
                 break;
             }
@@ -180,22 +188,10 @@ impl UploadStream {
             block.extend_from_slice(&piece);
         }
 
+        self.room.stop_growing();
         self.ahead.push_back(block.freeze());
         self.ahead.retain(|piece| !piece.is_empty());
         Ok(())
-    }
-
-    async fn grow_in_turn(&mut self, bytes: u64) -> Result<(), Exhausted> {
-        let mut turn = pin!(self.busy.client().shared.budget.turn());
-        let deadline = Instant::now() + TURN_TIMEOUT;
-        while self.turn.is_none() && self.ahead_bytes >= LARGE_BYTES_MIN {
-            let grown = self.charge.grow_modestly(bytes);
-            if grown.is_ok() || Instant::now() >= deadline {
-                return grown;
-            }
-            self.turn = timeout(MEMORY_POLL, &mut turn).await.ok();
-        }
-        self.charge.grow(bytes)
     }
 
     fn poll_client(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, UploadError>>> {
@@ -258,8 +254,7 @@ impl Body for Upload {
                 Some(Frame::data(piece))
             }
             None => {
-                stream.charge.shrink_to(0);
-                stream.turn = None;
+                stream.room.clear();
                 ready!(stream.poll_client(cx)).transpose()?
             }
         };

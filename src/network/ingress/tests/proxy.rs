@@ -3,6 +3,7 @@ mod annotations;
 mod bodies;
 mod client_certificates;
 mod connections;
+mod crowds;
 mod failures;
 mod guards;
 mod memory;

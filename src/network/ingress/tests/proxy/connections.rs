@@ -3,20 +3,20 @@ use phalanx_api::ingress::settings::{MAX_CONNECTIONS, PROXY_PROTOCOL, TRUSTED_PR
 
 use super::*;
 
-const GET: &str = "GET / HTTP/1.1\r\nhost: a.example\r\n\r\n";
+pub(super) const GET: &str = "GET / HTTP/1.1\r\nhost: a.example\r\n\r\n";
 
 pub(super) fn class(settings: Value) -> Change {
     let metadata = json!({"name": "phalanx", "annotations": settings});
     applied("IngressClass", json!({"metadata": metadata, "spec": {"controller": CONTROLLER}}))
 }
 
-fn site(pod: &Pod, annotations: &[(&str, &str)], settings: Value) -> Scene {
+pub(super) fn site(pod: &Pod, annotations: &[(&str, &str)], settings: Value) -> Scene {
     let rules = annotated(annotations, &[("a.example", "/", "web")], json!([]));
     Scene::new([web("web", &[pod.at]), vec![rules, class(settings)]].concat())
 }
 
 /// Sends text on an open connection, and returns the head and the body of the next response.
-async fn exchange(stream: &mut BufReader<TcpStream>, text: &str) -> (String, String) {
+pub(super) async fn exchange(stream: &mut BufReader<TcpStream>, text: &str) -> (String, String) {
     stream.write_all(text.as_bytes()).await.unwrap();
     let head = read_head(stream).await;
     let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")).unwrap();
@@ -27,7 +27,7 @@ async fn exchange(stream: &mut BufReader<TcpStream>, text: &str) -> (String, Str
 }
 
 /// Lets time pass for the proxy's timers, one sample at a time.
-async fn idle(seconds: u64) {
+pub(super) async fn idle(seconds: u64) {
     tokio::time::pause();
     tokio::time::sleep(Duration::from_secs(seconds)).await;
     tokio::time::resume();

@@ -15,7 +15,7 @@ fn site(pod: SocketAddr, annotations: &[(&str, &str)], memory_limit: u64) -> Sce
     scene
 }
 
-async fn connect<B>(scene: &Scene, visitor: u8) -> SendRequest<B>
+pub(super) async fn connect<B>(scene: &Scene, visitor: u8) -> SendRequest<B>
 where
     B: Body<Data = Bytes, Error = Infallible> + Send + Unpin + 'static,
 {
@@ -76,17 +76,11 @@ async fn connections_that_poll_make_room_when_memory_is_short() {
     let request = || Request::get("http://a.example/").body(Empty::<Bytes>::new()).unwrap();
 
     let mut tabs = Vec::new();
-    while !scene.proxy.shared.budget.is_crowded() {
-        let mut sender = connect(&scene, tabs.len() as u8).await;
-        sender.send_request(request()).await.unwrap();
+    for visitor in 1..=100 {
+        let mut sender = connect(&scene, visitor).await;
+        assert_eq!(sender.send_request(request()).await.unwrap().status(), 404);
         tabs.push(sender);
+        join_all(tabs.iter_mut().map(|tab| tab.send_request(request()))).await;
     }
-
-    let polling = async {
-        while scene.proxy.shared.budget.is_crowded() {
-            join_all(tabs.iter_mut().map(|tab| tab.send_request(request()))).await;
-            assert!(scene.get("a.example", "/").await.0.contains("404"));
-        }
-    };
-    tokio::time::timeout(std::time::Duration::from_secs(60), polling).await.unwrap();
+    assert!(scene.proxy.connections() < 55);
 }
