@@ -13,7 +13,7 @@ use ipnet::IpNet;
 use tokio::sync::watch;
 
 use crate::ingress::routes::SecretRef;
-use crate::ingress::{Entrance, SecretData};
+use crate::ingress::{Entrance, Overload, SecretData};
 use crate::objects::{Change, Object, ObjectKey};
 
 /// How much of the node's state has come from the control plane since the node started. A process that outlived the
@@ -64,6 +64,9 @@ pub trait DataPlane: Debug + Send + Sync {
 
     /// Leaves the entrances to the machine's other nodes for good, unnoticed by the clients that are connected.
     async fn vacate(&self) -> io::Result<()>;
+
+    /// The limits that have turned clients away in the last minute.
+    fn overloads(&self) -> Vec<Overload>;
 
     /// Notifies when an open entrance may have been lost.
     fn losses(&self) -> watch::Receiver<()>;

@@ -108,7 +108,10 @@ fn own(facts: &Facts) -> Vec<Finding> {
         "PersistentVolume" if str_at(object, "/status/phase") == "Released" => vec![storage::released(object, facts)],
         "CertificateSigningRequest" => unsigned(object).into_iter().collect(),
         "Service" => service::findings(object, facts),
-        "Ingress" => [ingress::findings(object, facts), service::from_ingress::findings(object, facts)].concat(),
+        "Ingress" => {
+            [ingress::findings(object, facts), service::from_ingress::findings(object, facts), facts.reported.clone()]
+                .concat()
+        }
         "HorizontalPodAutoscaler" => autoscaler::findings(object),
         "CronJob" => schedule::findings(object, facts),
         "ResourceQuota" => limits::quota(object).into_iter().collect(),

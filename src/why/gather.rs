@@ -22,7 +22,7 @@ use crate::facts::{Facts, Finding};
 use crate::text::{self, query, selector_text, str_at};
 use crate::{
     actors, container, daemonset, deadlock, disk_space, ending, events, history, ingress, last_words, network, node,
-    placement, pod, reported, service, storage, volume_data, webhook, workload,
+    overloads, placement, pod, reported, service, storage, volume_data, webhook, workload,
 };
 
 /// The API path of the cluster status that `phalanx status` shows.
@@ -81,6 +81,9 @@ pub async fn ask<A: Api>(api: &A, path: &str) -> Result<Facts, A::Error> {
     facts.unseen = seen.unseen;
     // A survey omits this, because it takes a request for each node.
     reported::gather(api, &mut facts).await;
+    if facts.object["kind"] == "Ingress" {
+        facts.reported = overloads::findings(&overloads::fetch(api).await, &facts);
+    }
     Ok(facts)
 }
 

@@ -37,6 +37,7 @@ mod last_words;
 mod limits;
 mod network;
 mod node;
+mod overloads;
 mod placement;
 mod pod;
 mod ports;

@@ -294,6 +294,7 @@ impl Shared {
             all.extend(agent.disk_fault().map(|why| Problem::new(Kind::DiskFault, why)));
             all.extend(agent.filling_disks().into_iter().map(|why| Problem::new(Kind::DiskFilling, why)));
             all.extend(agent.pressures().into_iter().map(pressure_problem));
+            all.extend(agent.ingress_overloads().into_iter().map(overload_problem));
             all.extend(agent.no_containers().map(|why| Problem::new(Kind::NoContainers, why)));
         }
         if let Some(server) = &self.server {
@@ -329,6 +330,13 @@ impl Shared {
         let credentials = &self.me.credentials;
         credentials.roots().is_some_and(|roots| matches!(roots.haste(&credentials.clock), Ok(Some(_))))
     }
+}
+
+fn overload_problem(overload: phalanx_network::ingress::Overload) -> Problem {
+    let mut problem = Problem::new(Kind::IngressOverloaded, overload.cause());
+    overload.remedy().clone_into(&mut problem.remedy);
+    problem.ingress = overload.ingress;
+    problem
 }
 
 fn pressure_problem(pressure: Pressure) -> Problem {

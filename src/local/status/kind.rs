@@ -100,6 +100,7 @@ kinds! {
     ClockWrong => Spec::new(Warning, "set the clock, and keep it synchronized, for example with `timedatectl set-ntp true`"),
     CertificateExpiring => Spec::new(Warning, "replace the certificate"),
     BackupOverdue => Spec::new(Warning, "check that all servers have backup.yaml, and see the log of the one that creates backups"),
+    IngressOverloaded => Spec::new(Warning, "raise the limits on the IngressClass phalanx"),
 }
 
 impl Kind {

@@ -25,6 +25,9 @@ pub struct Problem {
     /// In the cluster's list, the line that `status` prints.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub message: String,
+    /// The namespace and name of the Ingress that it is limited to.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ingress: Option<(String, String)>,
 }
 
 impl Problem {
@@ -32,7 +35,15 @@ impl Problem {
     pub fn new(kind: Kind, cause: impl Into<String>) -> Self {
         let spec = kind.spec();
         let remedy = spec.remedy.to_owned();
-        Self { kind, severity: spec.severity, cause: cause.into(), remedy, nodes: Vec::new(), message: String::new() }
+        Self {
+            kind,
+            severity: spec.severity,
+            cause: cause.into(),
+            remedy,
+            nodes: Vec::new(),
+            message: String::new(),
+            ingress: None,
+        }
     }
 
     /// Like [`Self::new`], for a kind whose cause is always the same.

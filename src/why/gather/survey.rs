@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::{Api, Seen, items, several, within};
 use crate::facts::{Facts, Role, Told, argument};
 use crate::text::{self, counted, query, str_at};
-use crate::{actors, explain, suspects};
+use crate::{actors, explain, overloads, suspects};
 
 /// The most objects of one kind that are listed.
 const LISTED_MAX: &str = "1000";
@@ -88,12 +88,16 @@ impl<A: Api> Seen<'_, A> {
             self.note(format!("Further objects were not checked: {}, such as {}", rest.len(), argument(rest[0])));
         }
 
+        let has_ingress = suspects.iter().any(|object| object["kind"] == "Ingress");
+        let overloaded = if has_ingress { overloads::fetch(self.api).await } else { Vec::new() };
+
         let mut all = Vec::new();
         for objects in suspects.chunks(DIAGNOSED_AT_ONCE) {
             let diagnoses = join_all(Vec::from_iter(objects.iter().map(|object| diagnose(self.api, object)))).await;
             for (object, facts) in objects.iter().zip(diagnoses) {
                 match facts {
-                    Ok(facts) => {
+                    Ok(mut facts) => {
+                        facts.reported = overloads::findings(&overloaded, &facts);
                         suspects::add(&mut all, explain(&facts), object, namespace.is_empty());
                         facts.unseen.into_iter().for_each(|line| self.note(line));
                     }
