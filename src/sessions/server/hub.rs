@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::journal::Journal;
+use super::rounds::{Rounds, Urgency};
 use crate::feed::Frame;
 use crate::feed::packing::Frames;
 use phalanx_api::{Kind, Status, meta};
@@ -120,8 +121,7 @@ struct Update {
     key: ObjectKey,
     /// `None` if the object was deleted.
     frame: Option<Bytes>,
-    /// Whether it concerns a node that is not dead. That can wait for the next other change.
-    can_wait: bool,
+    urgency: Urgency,
 }
 
 /// An agent's subscription, which ends when it is dropped.
@@ -268,6 +268,7 @@ impl Shared {
 
     /// Encodes an event for the journal, and records which pods it makes ready.
     fn prepare(&self, row: &Followed, event: ObjectEvent) -> Result<Option<Update>, Status> {
+        let is_new = matches!(event, ObjectEvent::Added(_));
         let (object, exists) = match event {
             ObjectEvent::Added(object) | ObjectEvent::Modified(object) => (object, true),
             ObjectEvent::Deleted(object) => (object, false),
@@ -277,7 +278,12 @@ impl Shared {
         let Some(key) = ObjectKey::of(row.kind, &object) else { return Ok(None) };
         let revision = meta::resource_version(&object).unwrap_or_default();
         let frame = exists.then(|| Frame::Applied { kind: row.kind.to_owned(), object: row.reduce(&object) }.encode());
-        let can_wait = exists && row.kind == "Node" && !is_proven_dead(&object);
+        let urgency = match row.kind {
+            "Node" if exists && !is_proven_dead(&object) => Urgency::LiveNode,
+            "Ingress" => Urgency::Ingress,
+            "Namespace" | "Service" | "EndpointSlice" if is_new => Urgency::Addition,
+            _ => Urgency::Prompt,
+        };
         let ready = if exists { ready_pods(&object) } else { Vec::new() };
 
         let mut state = self.state.lock();
@@ -286,7 +292,7 @@ impl Shared {
             state.count_ready(&key, ready);
             self.counted.send_replace(());
         }
-        Ok(Some(Update { revision, key, frame, can_wait }))
+        Ok(Some(Update { revision, key, frame, urgency }))
     }
 }
 
@@ -339,12 +345,16 @@ impl State {
         }
     }
 
-    fn record(&mut self, update: Update) {
+    /// Returns whether the update changes anything that nodes see.
+    fn record(&mut self, update: Update) -> bool {
         let position = self.journal.position();
         self.journal.set(update.key, update.frame);
-        if self.journal.position() != position {
+
+        let is_change = self.journal.position() != position;
+        if is_change {
             self.followers_current = 0;
         }
+        is_change
     }
 
     /// The time from one round to the next.
@@ -353,7 +363,7 @@ impl State {
         if pause < PAUSE_MIN { Duration::ZERO } else { pause }
     }
 
-    /// The time from one round to the next, if all of its updates can wait.
+    /// The time from one round to the next, if it only announces live nodes.
     fn long_pause(&self) -> Duration {
         let followers = self.followers.len().saturating_sub(FEW_FOLLOWERS);
         NODES_PAUSE_PER_FOLLOWER.saturating_mul(followers as u32).min(NODES_PAUSE_MAX).max(self.pause())
@@ -418,8 +428,7 @@ async fn follow(registry: &Registry, shared: &Shared) -> Result<std::convert::In
     let mut watched: Vec<Watched> = Vec::new();
     // The changes that wait for the next round.
     let mut updates: Vec<Update> = Vec::new();
-    let mut round_at = Instant::now();
-    let mut long_round_at = round_at;
+    let mut rounds = Rounds::new(Instant::now());
     // The head, as last announced to the subscribers.
     let mut published: Option<(Option<u64>, Option<bool>)> = None;
     loop {
@@ -427,10 +436,10 @@ async fn follow(registry: &Registry, shared: &Shared) -> Result<std::convert::In
         let is_stale = staleness.borrow_and_update().is_some();
         let led = is_led(&leadership.borrow_and_update()) && !is_stale;
 
-        let can_wait = updates.iter().all(|update| update.can_wait)
-            && shared.revision.receiver_count() == 0
-            && published.is_some_and(|(_, was_led)| was_led == Some(led));
-        let due_at = if can_wait { long_round_at } else { round_at };
+        let can_wait =
+            shared.revision.receiver_count() == 0 && published.is_some_and(|(_, was_led)| was_led == Some(led));
+        let due_at =
+            if can_wait { rounds.due_at(updates.iter().map(|update| update.urgency)) } else { rounds.prompt_at };
         let is_early = !updates.is_empty() && Instant::now() < due_at;
         if !is_early {
             // In the store's order, all servers pass through the same states, and an agent can resume on any of them.
@@ -438,15 +447,23 @@ async fn follow(registry: &Registry, shared: &Shared) -> Result<std::convert::In
             let due_count = updates.partition_point(|update| update.revision <= revision);
             let missing = {
                 let mut state = shared.state.lock();
-                updates.drain(..due_count).for_each(|update| state.record(update));
+                let mut has_ingresses = false;
+                for update in updates.drain(..due_count) {
+                    let is_ingress = update.urgency == Urgency::Ingress;
+                    has_ingresses |= state.record(update) && is_ingress;
+                }
+                if has_ingresses {
+                    rounds.sent_ingresses(state.journal.count("Ingress"), Instant::now());
+                }
+
                 let missing = due(registry, &state, &watched);
                 state.is_complete = missing.is_none();
                 if state.is_complete {
                     state.revision = state.revision.max(revision);
                     state.led = led;
                     if published.replace(state.head()) != Some(state.head()) {
-                        round_at = Instant::now() + state.pause();
-                        long_round_at = Instant::now() + state.long_pause();
+                        rounds.prompt_at = Instant::now() + state.pause();
+                        rounds.live_nodes_at = Instant::now() + state.long_pause();
                         shared.published.send_replace(());
                         shared.counted.send_replace(());
                     }
@@ -460,7 +477,7 @@ async fn follow(registry: &Registry, shared: &Shared) -> Result<std::convert::In
                 watched.push(load(registry, shared, row, kind).await?);
                 // A subscriber may have found the journal incomplete, and must be woken again.
                 published = None;
-                round_at = Instant::now();
+                rounds.prompt_at = Instant::now();
                 continue;
             }
         }

@@ -113,6 +113,12 @@ impl Journal {
         self.frames.range(first..).next().is_some_and(|(key, _)| key.kind == kind)
     }
 
+    /// The number of objects of a kind.
+    pub fn count(&self, kind: &str) -> usize {
+        let first = ObjectKey { kind: kind.to_owned(), namespace: String::new(), name: String::new() };
+        self.frames.range(first..).take_while(|(key, _)| key.kind == kind).count()
+    }
+
     fn changed_since(&self, position: u64, deltas: bool) -> Frames {
         let mut changed: BTreeMap<&ObjectKey, Vec<Option<&Delta>>> = BTreeMap::new();
         for (key, delta) in self.changes.range((position - self.oldest()) as usize..) {

@@ -5,7 +5,7 @@
 //! session       serves agents, with `assignments`, `certificates`, `devices`, `labels`, `volumes` and `storage`
 //! relay         forwards the sessions of agents that cannot reach the leader; on each server
 //! pod_history   the events that record why pods restarted or left; on the leader
-//! feed, hub     the objects that every node's networking needs, with `journal`, `outlet` and `pacer`; on each server
+//! feed, hub     the objects that every node's networking needs, with `journal`, `rounds`, `outlet` and `pacer`; on each server
 //! ```
 //! Must never share state with `agent`: the two communicate only over the network.
 
@@ -21,6 +21,7 @@ mod pacer;
 mod pod_history;
 mod provider;
 pub mod relay;
+mod rounds;
 pub mod session;
 mod storage;
 mod volumes;
