@@ -5,13 +5,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::{Node, Secret};
-use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
+use k8s_openapi::api::networking::v1::IngressClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use phalanx_api::Status;
-use phalanx_network::ingress::routes::{class_of, is_ours, protections_of, secrets_of};
+use phalanx_network::ingress::routes::is_ours;
 use phalanx_network::ingress::{Clearance, INGRESS_LABEL, SecretUse};
-use phalanx_objects::{ListOptions, Registry};
+use phalanx_objects::Registry;
+
+use super::secret_references::{Reference, SecretReferences};
 
 const TLS: &str = "kubernetes.io/tls";
 
@@ -43,50 +45,77 @@ impl Access {
     }
 }
 
-/// The Secrets in a namespace that Ingresses of this cluster's class reference; empty for a node that serves no
-/// Ingress. The node needs the clearance that the class requires, and a certificate needs the type `kubernetes.io/tls`.
-pub(super) async fn ingress_secrets(
-    registry: &Registry,
-    node: &str,
-    namespace: &str,
-) -> Result<BTreeMap<String, Access>, Status> {
-    let serves = |node: &Node| {
-        node.metadata.labels.as_ref().is_some_and(|of| of.get(INGRESS_LABEL).is_some_and(|on| on == "true"))
-    };
-    let mut found = BTreeMap::new();
-    let Some(node) = registry.api::<Node>().get_local(None, node).await.ok().filter(serves) else { return Ok(found) };
-    let is_cleared = |class: IngressClass| is_ours(&class) && Clearance::of(&node) >= Clearance::required_by(&class);
-    let local = ListOptions { resource_version: "0".to_owned(), ..ListOptions::default() };
-    for ingress in registry.api::<Ingress>().list(Some(namespace), &local).await? {
-        let Some(class) = class_of(&ingress) else { continue };
-        if !registry.api::<IngressClass>().get_local(None, class).await.is_ok_and(is_cleared) {
-            continue;
-        }
-        for name in secrets_of(&ingress) {
-            let secret = registry.api::<Secret>().get_local(Some(namespace), name).await;
-            if secret.is_ok_and(|secret| secret.type_.as_deref() == Some(TLS)) {
-                found.insert(name.to_owned(), Access::Whole);
-            }
-        }
-        for (name, usage) in SecretUse::of(&protections_of(&ingress)) {
-            if let Access::Parts(uses) = found.entry(name.to_owned()).or_insert(Access::Parts(BTreeSet::new())) {
+/// Authorizes the Secrets of one request of a node.
+pub(super) struct IngressSecrets<'a> {
+    registry: &'a Registry,
+    references: &'a SecretReferences,
+    node: &'a str,
+    /// Whether the node may read the Secrets of each class that was looked up.
+    cleared: BTreeMap<String, bool>,
+}
+
+impl<'a> IngressSecrets<'a> {
+    pub fn new(registry: &'a Registry, references: &'a SecretReferences, node: &'a str) -> Self {
+        Self { registry, references, node, cleared: BTreeMap::new() }
+    }
+
+    /// What the node may read of a Secret. A certificate needs the type `kubernetes.io/tls`.
+    pub async fn access(&mut self, namespace: &str, name: &str) -> Result<Option<Access>, Status> {
+        let references = self.references.to(self.registry, &(namespace.to_owned(), name.to_owned())).await?;
+        let mut uses = BTreeSet::new();
+        for Reference { class, usage } in references {
+            if self.is_cleared_for(class).await {
                 uses.insert(usage);
             }
         }
+
+        if uses.remove(&SecretUse::Certificate) {
+            let secret = self.registry.api::<Secret>().get_local(Some(namespace), name).await;
+            if secret.is_ok_and(|secret| secret.type_.as_deref() == Some(TLS)) {
+                return Ok(Some(Access::Whole));
+            }
+        }
+        Ok((!uses.is_empty()).then_some(Access::Parts(uses)))
     }
-    Ok(found)
+
+    async fn is_cleared_for(&mut self, name: String) -> bool {
+        if let Some(is_cleared) = self.cleared.get(&name) {
+            return *is_cleared;
+        }
+
+        let node = self.registry.api::<Node>().get_local(None, self.node).await.ok();
+        let class = self.registry.api::<IngressClass>().get_local(None, &name).await.ok();
+        let is_cleared = node.zip(class).is_some_and(|(node, class)| may_serve(&node, &class));
+        self.cleared.insert(name, is_cleared);
+        is_cleared
+    }
+}
+
+/// Whether a node serves Ingresses, the class is this cluster's, and the node has the clearance that it requires.
+fn may_serve(node: &Node, class: &IngressClass) -> bool {
+    let label = node.metadata.labels.as_ref().and_then(|labels| labels.get(INGRESS_LABEL));
+    label.is_some_and(|value| value == "true") && is_ours(class) && Clearance::of(node) >= Clearance::required_by(class)
 }
 
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
 
+    use k8s_openapi::api::networking::v1::Ingress;
     use serde_json::{Value, json};
 
     use super::*;
     use phalanx_api::Kinds;
-    use phalanx_objects::WriteOptions;
+    use phalanx_objects::{DeleteOptions, WriteOptions};
     use phalanx_store::store_of_one;
+
+    async fn readable(mut secrets: IngressSecrets<'_>, namespace: &str) -> BTreeMap<String, Access> {
+        let mut found = BTreeMap::new();
+        for name in ["foreign", "map", "other", "password", "shown", "unnamed", "users"] {
+            found.extend(secrets.access(namespace, name).await.unwrap().map(|access| (name.to_owned(), access)));
+        }
+        found
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn only_a_node_that_serves_ingresses_has_the_parts_of_secrets_that_they_need() {
@@ -131,7 +160,9 @@ mod tests {
             let namespace = kind.namespaced.then_some("default");
             registry.create(&kind, namespace, object, &WriteOptions::default()).await.unwrap();
         }
-        let seen = ingress_secrets(&registry, "n1", "default").await.unwrap();
+        let references = SecretReferences::default();
+        let as_node = |node: &'static str| IngressSecrets::new(&registry, &references, node);
+        let seen = readable(as_node("n1"), "default").await;
         assert_eq!(seen.keys().collect::<Vec<_>>(), ["map", "shown", "unnamed", "users"]);
         assert_eq!(seen["shown"], Access::Whole);
 
@@ -149,8 +180,28 @@ mod tests {
         }
 
         for (node, namespace) in [("n2", "default"), ("n3", "default"), ("n1", "kube-system")] {
-            assert!(ingress_secrets(&registry, node, namespace).await.unwrap().is_empty(), "{node} in {namespace}");
+            assert!(readable(as_node(node), namespace).await.is_empty(), "{node} in {namespace}");
         }
+
+        // Each revocation applies to the very next request. Other Ingresses still name `shown`.
+        let ingresses = registry.api::<Ingress>();
+        let mut changed = ingresses.get(Some("default"), "e").await.unwrap();
+        changed.metadata.annotations = None;
+        ingresses.update(&changed, &WriteOptions::default()).await.unwrap();
+        let seen = readable(as_node("n1"), "default").await;
+        assert_eq!(Vec::from_iter(seen.keys()), ["shown", "unnamed", "users"]);
+
+        // The index misses this deletion, because its history is gone.
+        ingresses.delete(Some("default"), "d", &DeleteOptions::default()).await.unwrap();
+        ingresses.delete(Some("default"), "e", &DeleteOptions::default()).await.unwrap();
+        registry.store().compact(registry.store().revision()).await.unwrap();
+        assert_eq!(Vec::from_iter(readable(as_node("n1"), "default").await.keys()), ["shown"]);
+
+        // Only an Ingress of another class is left to name it.
+        for name in ["a", "f"] {
+            ingresses.delete(Some("default"), name, &DeleteOptions::default()).await.unwrap();
+        }
+        assert!(readable(as_node("n1"), "default").await.is_empty());
         store.shutdown().await;
     }
 }

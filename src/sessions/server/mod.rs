@@ -22,6 +22,7 @@ mod pod_history;
 mod provider;
 pub mod relay;
 mod rounds;
+mod secret_references;
 pub mod session;
 mod storage;
 mod volumes;

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::SinkExt;
-use k8s_openapi::api::core::v1::{ConfigMap, Node, PersistentVolume, Pod, Secret};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use parking_lot::Mutex;
 use phalanx_actors::Erased;
@@ -26,11 +26,13 @@ use tokio::time::Instant;
 use tokio_util::codec::{FramedWrite, LengthDelimitedCodec};
 
 use self::registration::Due;
+use self::sources::Sources;
 use super::assignments::Assignments;
 use super::feed::FeedServer;
 use super::node::{Standing, Standings};
 use super::pod_history;
 use super::restriction::NodeRestriction;
+use super::secret_references::SecretReferences;
 use crate::session::{
     ASSIGNMENT_FRAME_BYTES_MAX, ASSIGNMENTS_PATH, AgentEvent, Frame, Request, SESSION_PATH, SessionCall,
 };
@@ -98,6 +100,8 @@ pub struct SessionServer {
     /// When the last successful linearizable read of [`SessionServer::confirm`] began. Locked during the next.
     confirmed_at: Arc<tokio::sync::Mutex<Option<Instant>>>,
     feed: Erased<Option<FeedServer>>,
+    /// Replaced at the end of a term, because only the leader needs it.
+    references: Erased<Mutex<Arc<SecretReferences>>>,
 }
 
 /// Limits concurrent registrations.
@@ -150,13 +154,14 @@ impl SessionServer {
             feed.caught_up().await;
         }
 
+        let references = self.references.lock().clone();
         let desk = self.desk().ok_or(NOT_LEADER)?;
         if (desk.is_witness)(node) {
             return Err(format!("{node} is a witness, which cannot run pods"));
         }
         let answer = match request {
             Request::Register { node: wanted } => self.register(desk, node, *wanted).await,
-            request => desk.answer(node.to_owned(), request).await,
+            request => desk.answer(node.to_owned(), request, references).await,
         };
         answer.map(ByteBuf::from).map_err(|status| status.message)
     }
@@ -224,6 +229,7 @@ impl SessionServer {
     /// Stops serving sessions. Open streams end as soon as the term's state is dropped.
     pub fn close(&self) {
         self.desk.send_replace(None);
+        *self.references.lock() = Arc::default();
     }
 
     /// The number of a node's pods that have not finished; `None` on a server that does not lead.
@@ -310,9 +316,15 @@ impl Desk {
         self.assignments.open(node).await
     }
 
-    async fn answer(self: Arc<Self>, node: String, request: Request) -> Result<Vec<u8>, Status> {
+    async fn answer(
+        self: Arc<Self>,
+        node: String,
+        request: Request,
+        references: Arc<SecretReferences>,
+    ) -> Result<Vec<u8>, Status> {
         // Spawned, so that the work completes even if the caller gives up.
         let work = tokio::spawn(async move {
+            let sources = Sources::new(&self, &references, &node);
             let value = match request {
                 Request::Register { node: object } => json(&self.register(&node, *object).await?),
                 Request::Report { reports } => json(&self.report(&node, reports).await?),
@@ -326,15 +338,10 @@ impl Desk {
                     json(&self.pod_terminated(&node, &namespace, &name, &uid).await?)
                 }
                 Request::Mirror { pod } => json(&self.mirror(&node, *pod).await?),
-                Request::ConfigMap { namespace, name } => {
-                    json(&self.fetch::<ConfigMap>(&node, &namespace, &name).await?.map(|(map, _)| map))
-                }
-                Request::Secret { namespace, name } => {
-                    let secret = self.fetch::<Secret>(&node, &namespace, &name).await?;
-                    json(&secret.map(|(secret, access)| access.restrict(secret)))
-                }
+                Request::ConfigMap { namespace, name } => json(&sources.config_map(&namespace, &name).await?),
+                Request::Secret { namespace, name } => json(&sources.secret(&namespace, &name).await?),
                 Request::SourceVersions { of, tokens } => {
-                    let mut versions = self.source_versions(&node, &of).await?;
+                    let mut versions = sources.versions(&of).await?;
                     if tokens {
                         versions.push(Some(self.registry.token_beginning().await?));
                     }

@@ -1,88 +1,94 @@
 //! Decides which ConfigMaps and Secrets a node may read, and reads them for it.
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
+//!
+//! A node may read those that its pods reference (Kubernetes' node authorizer), and the Secrets of the Ingresses that it
+//! serves. Missing and forbidden objects are indistinguishable.
+use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use phalanx_agent_api::SourceKind;
 use phalanx_agent_api::references::Referred;
 use phalanx_api::Status;
 use phalanx_api::names::ROOT_CERTIFICATE;
-use phalanx_objects::ApiObject;
 
-use super::super::certificates::{Access, ingress_secrets};
+use super::super::certificates::{Access, IngressSecrets};
+use super::super::secret_references::SecretReferences;
 use super::Desk;
 
-impl Desk {
-    /// The ConfigMaps and Secrets that a node may read in one namespace: those that its pods reference (Kubernetes'
-    /// node authorizer), and those of the Ingresses that it serves. Missing and forbidden objects are
-    /// indistinguishable.
-    async fn named(&self, node: &str, namespace: &str) -> Result<BTreeMap<(Referred, String), Access>, Status> {
-        // Until then, a pod could get only the part of its Secret that an Ingress needs.
-        self.assignments.synced().await;
-        let of_pods = self.assignments.named(node, namespace);
-        // Every pod gets the cluster's CA certificate.
-        let given = of_pods.is_some().then(|| (Referred::ConfigMap, ROOT_CERTIFICATE.to_owned()));
+/// Serves one request of a node. It remembers what it has looked up, so it must not outlive that request.
+pub(super) struct Sources<'a> {
+    desk: &'a Desk,
+    node: &'a str,
+    /// By namespace.
+    of_pods: BTreeMap<String, BTreeSet<(Referred, String)>>,
+    of_ingresses: IngressSecrets<'a>,
+}
 
-        let mut named = BTreeMap::new();
-        for (name, access) in ingress_secrets(&self.registry, node, namespace).await? {
-            named.insert((Referred::Secret, name), access);
-        }
-        named.extend(of_pods.into_iter().flatten().chain(given).map(|object| (object, Access::Whole)));
-        Ok(named)
+impl<'a> Sources<'a> {
+    pub fn new(desk: &'a Desk, references: &'a SecretReferences, node: &'a str) -> Self {
+        let of_ingresses = IngressSecrets::new(&desk.registry, references, node);
+        Self { desk, node, of_pods: BTreeMap::new(), of_ingresses }
     }
 
-    /// Each node calls this every few seconds, so it scans the pods once and reads the leader's local state.
-    pub(super) async fn source_versions(
-        &self,
-        node: &str,
-        of: &[(SourceKind, String, String)],
-    ) -> Result<Vec<Option<String>>, Status> {
-        let mut named = BTreeMap::new();
+    pub async fn config_map(mut self, namespace: &str, name: &str) -> Result<Option<ConfigMap>, Status> {
+        if !self.is_of_pod(Referred::ConfigMap, namespace, name).await {
+            tracing::debug!(node = self.node, namespace, name, "no pod of the node references this ConfigMap");
+            return Ok(None);
+        }
+        Status::found(self.desk.registry.api::<ConfigMap>().get(Some(namespace), name).await)
+    }
+
+    pub async fn secret(mut self, namespace: &str, name: &str) -> Result<Option<Secret>, Status> {
+        let Some(access) = self.access(namespace, name).await? else {
+            tracing::debug!(node = self.node, namespace, name, "no pod or Ingress of the node references this Secret");
+            return Ok(None);
+        };
+        let secret = Status::found(self.desk.registry.api::<Secret>().get(Some(namespace), name).await)?;
+        Ok(secret.map(|secret| access.restrict(secret)))
+    }
+
+    /// Each node calls this every few seconds, so it reads the leader's local state.
+    pub async fn versions(mut self, of: &[(SourceKind, String, String)]) -> Result<Vec<Option<String>>, Status> {
         let mut versions = Vec::with_capacity(of.len());
         for (kind, namespace, name) in of {
-            let named = match named.entry(namespace) {
-                Entry::Occupied(known) => known.into_mut(),
-                Entry::Vacant(free) => free.insert(self.named(node, namespace).await?),
-            };
-            let Some(access) = named.get(&((*kind).into(), name.clone())) else {
-                versions.push(None);
-                continue;
-            };
-            let found = match kind {
-                SourceKind::ConfigMap => {
-                    self.registry.api::<ConfigMap>().get_local(Some(namespace), name).await.map(|map| map.metadata)
-                }
-                SourceKind::Secret => {
-                    self.registry.api::<Secret>().get_local(Some(namespace), name).await.map(|secret| secret.metadata)
-                }
-            };
-            versions.push(match found {
-                Ok(meta) => meta.resource_version.map(|version| access.version(version)),
-                Err(status) if status.http_code() == 404 => None,
-                Err(status) => return Err(status),
+            versions.push(match kind {
+                SourceKind::ConfigMap => self.config_map_version(namespace, name).await?,
+                SourceKind::Secret => self.secret_version(namespace, name).await?,
             });
         }
         Ok(versions)
     }
 
-    pub(super) async fn fetch<K: ApiObject>(
-        &self,
-        node: &str,
-        namespace: &str,
-        name: &str,
-    ) -> Result<Option<(K, Access)>, Status> {
-        let kind = if K::KIND == "ConfigMap" { Referred::ConfigMap } else { Referred::Secret };
-        let Some(access) = self.named(node, namespace).await?.remove(&(kind, name.to_owned())) else {
-            tracing::debug!(
-                node,
-                namespace,
-                name,
-                kind = K::KIND,
-                "no pod or Ingress of the node references this object"
-            );
+    async fn config_map_version(&mut self, namespace: &str, name: &str) -> Result<Option<String>, Status> {
+        if !self.is_of_pod(Referred::ConfigMap, namespace, name).await {
             return Ok(None);
-        };
-        let found = Status::found(self.registry.api::<K>().get(Some(namespace), name).await)?;
-        Ok(found.map(|object| (object, access)))
+        }
+        let map = Status::found(self.desk.registry.api::<ConfigMap>().get_local(Some(namespace), name).await)?;
+        Ok(map.and_then(|map| map.metadata.resource_version))
+    }
+
+    async fn secret_version(&mut self, namespace: &str, name: &str) -> Result<Option<String>, Status> {
+        let Some(access) = self.access(namespace, name).await? else { return Ok(None) };
+        let secret = Status::found(self.desk.registry.api::<Secret>().get_local(Some(namespace), name).await)?;
+        Ok(secret.and_then(|secret| secret.metadata.resource_version).map(|version| access.version(version)))
+    }
+
+    async fn access(&mut self, namespace: &str, secret: &str) -> Result<Option<Access>, Status> {
+        if self.is_of_pod(Referred::Secret, namespace, secret).await {
+            return Ok(Some(Access::Whole));
+        }
+        self.of_ingresses.access(namespace, secret).await
+    }
+
+    async fn is_of_pod(&mut self, kind: Referred, namespace: &str, name: &str) -> bool {
+        // Until then, a pod could get only the part of its Secret that an Ingress needs.
+        self.desk.assignments.synced().await;
+
+        let named = self.of_pods.entry(namespace.to_owned()).or_insert_with(|| {
+            let Some(mut named) = self.desk.assignments.named(self.node, namespace) else { return BTreeSet::new() };
+            // Every pod gets the cluster's CA certificate.
+            named.insert((Referred::ConfigMap, ROOT_CERTIFICATE.to_owned()));
+            named
+        });
+        named.contains(&(kind, name.to_owned()))
     }
 }
