@@ -24,8 +24,6 @@ use super::proxy::SUBRESOURCE as PROXY;
 pub const BODY_BYTES_MAX: usize = 3 * 1024 * 1024;
 /// Longest name of a field manager; Kubernetes' own limit.
 const MANAGER_BYTES_MAX: usize = 128;
-/// How much of an oversized body is read and discarded before the response. Beyond this, the connection is closed.
-const DISCARD_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Timeout for receiving a whole body (kube-apiserver's `--request-timeout`).
 const BODY_DEADLINE: Duration = Duration::from_secs(60);
 
@@ -387,9 +385,7 @@ where
     }
 }
 
-/// Reads the whole body; `None` if it exceeds `bytes_max`. The excess is discarded, up to [`DISCARD_BYTES_MAX`],
-/// because a client that is still sending when the connection closes sees a broken pipe instead of the response (RFC
-/// 9112, 9.6).
+/// Reads the whole body; `None` as soon as it exceeds `bytes_max`. `unread` then discards the rest of a request.
 async fn collect<B>(body: B, bytes_max: usize) -> Result<Option<bytes::Bytes>, Cause>
 where
     B: hyper::body::Body,
@@ -397,19 +393,12 @@ where
 {
     let mut body = std::pin::pin!(body);
     let mut whole = bytes::BytesMut::new();
-    let mut discarded = 0;
     while let Some(frame) = body.frame().await {
-        let Ok(mut data) = frame.map_err(Into::into)?.into_data() else { continue };
-        if discarded == 0 && whole.len() + data.remaining() <= bytes_max {
-            whole.put(data);
-            continue;
-        }
-        whole = bytes::BytesMut::new();
-        discarded += data.remaining();
-        data.advance(data.remaining());
-        if discarded > DISCARD_BYTES_MAX {
+        let Ok(data) = frame.map_err(Into::into)?.into_data() else { continue };
+        if whole.len() + data.remaining() > bytes_max {
             return Ok(None);
         }
+        whole.put(data);
     }
-    Ok((discarded == 0).then(|| whole.freeze()))
+    Ok(Some(whole.freeze()))
 }

@@ -2,8 +2,9 @@
 //!
 //! A rejected request's body is not read. Over HTTP/2, a stream reset then follows the response (RFC 9113, 8.1), and
 //! some clients drop the response because of it: curl reports `Stream error in the HTTP/2 framing layer`. Over
-//! HTTP/1, hyper closes the connection without notice, so that the client's next request fails. The rest of the body is
-//! therefore discarded in the background, without delaying the response. Called by `server`.
+//! HTTP/1, hyper closes the connection without notice, so that a client that is still sending sees a broken pipe instead
+//! of the response (RFC 9112, 9.6). The rest of the body is therefore discarded in the background, whatever its size,
+//! without delaying the response. Called by `server`.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -16,38 +17,45 @@ use hyper::body::{Body as HttpBody, Frame, Incoming, SizeHint};
 use hyper::header::EXPECT;
 use hyper::{Request, Version};
 use tokio::runtime::Handle;
+use tokio::time::timeout;
 
-/// How much is discarded at most: the amount that hyper lets a client send before the body is read.
-const UNREAD_BYTES_MAX: usize = 1024 * 1024;
-/// Timeout for draining.
-const UNREAD_DEADLINE: Duration = Duration::from_secs(5);
+/// How long the rest is discarded, in all and without data: nginx's `lingering_time` and `lingering_timeout`.
+const UNREAD_DEADLINE: Duration = Duration::from_secs(30);
+const UNREAD_SILENCE: Duration = Duration::from_secs(5);
 
 /// A body that is drained when dropped. The connection's stream limit bounds how many are drained at once.
-struct Unread(Option<Incoming>);
+struct Unread {
+    body: Option<Incoming>,
+    /// False while an HTTP/1 client waits for `100 Continue`, which the first read sends.
+    is_sending: bool,
+}
 
 impl HttpBody for Unread {
     type Data = Bytes;
     type Error = hyper::Error;
 
     fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
-        match &mut self.get_mut().0 {
+        let this = self.get_mut();
+        this.is_sending = true;
+        match &mut this.body {
             Some(body) => Pin::new(body).poll_frame(context),
             None => Poll::Ready(None),
         }
     }
 
     fn is_end_stream(&self) -> bool {
-        self.0.as_ref().is_none_or(HttpBody::is_end_stream)
+        self.body.as_ref().is_none_or(HttpBody::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.0.as_ref().map_or_else(SizeHint::default, HttpBody::size_hint)
+        self.body.as_ref().map_or_else(SizeHint::default, HttpBody::size_hint)
     }
 }
 
 impl Drop for Unread {
     fn drop(&mut self) {
-        if let Some(body) = self.0.take()
+        if let Some(body) = self.body.take()
+            && self.is_sending
             && !body.is_end_stream()
             && let Ok(runtime) = Handle::try_current()
         {
@@ -58,23 +66,15 @@ impl Drop for Unread {
 
 /// Wraps the request's body so that it is drained on drop, if the client would otherwise see a reset.
 pub fn read_to_the_end(request: Request<Incoming>) -> Request<Body> {
-    // Reading would send `100 Continue` to an HTTP/1 client that is still waiting for permission to send the body.
     let is_sending = request.version() == Version::HTTP_2 || !request.headers().contains_key(EXPECT);
-    request.map(|body| match is_sending && !body.is_end_stream() {
-        true => Body::new(Unread(Some(body))),
-        false => Body::new(body),
+    request.map(|body| match body.is_end_stream() {
+        true => Body::new(body),
+        false => Body::new(Unread { body: Some(body), is_sending }),
     })
 }
 
 async fn discard(mut body: Incoming) {
-    let read = async {
-        let mut bytes = 0;
-        while bytes < UNREAD_BYTES_MAX
-            && let Some(Ok(frame)) = body.frame().await
-        {
-            bytes += frame.data_ref().map_or(0, Bytes::len);
-        }
-    };
-    // A client that sends more, or more slowly, has received the response long before the reset.
-    let _ = tokio::time::timeout(UNREAD_DEADLINE, read).await;
+    let read = async { while let Ok(Some(Ok(_))) = timeout(UNREAD_SILENCE, body.frame()).await {} };
+    // A client that sends for longer has received the response long before the reset.
+    let _ = timeout(UNREAD_DEADLINE, read).await;
 }
