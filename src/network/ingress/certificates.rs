@@ -1,19 +1,27 @@
 //! The server certificates of Ingresses, selected by SNI.
 //!
+//! Keys are kept only in memory, so after a restart the routes are there first. A handshake waits for a Secret that is
+//! still on its way, instead of failing or getting the certificate of another site.
+//!
 //! Must never write or log a private key. The agent loads them from Secrets of type `kubernetes.io/tls`.
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::RwLock;
 use rustls::server::{ClientHello, ResolvesServerCert, ServerSessionMemoryCache};
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use tokio::sync::Notify;
 use tokio_rustls::TlsAcceptor;
 
 use super::Shared;
 use super::buffers::TLS_SESSIONS_MAX;
 use super::routes::SecretRef;
+
+/// How long a handshake waits for its Secret before it gets the next best certificate. Below the handshake's timeout.
+const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Why a Secret does not contain a usable certificate.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -28,40 +36,73 @@ pub enum CertificateError {
 
 /// The certificates from the Secrets that Ingresses name.
 #[derive(Default)]
-pub struct Certificates(RwLock<BTreeMap<SecretRef, Arc<CertifiedKey>>>);
+pub struct Certificates {
+    /// `None` for a Secret that is missing or has no valid certificate. One that is still on its way has no entry.
+    known: RwLock<BTreeMap<SecretRef, Option<Arc<CertifiedKey>>>>,
+    arrivals: Notify,
+}
 
 impl Certificates {
     /// Sets or removes the certificate for new connections.
     pub fn set(&self, secret: SecretRef, key: Option<CertifiedKey>) {
-        match key {
-            Some(key) => drop(self.0.write().insert(secret, Arc::new(key))),
-            None => drop(self.0.write().remove(&secret)),
-        }
+        self.known.write().insert(secret, key.map(Arc::new));
+        self.arrivals.notify_waiters();
+    }
+
+    /// Records that a Secret has arrived without a valid certificate. Its previous one stays in use.
+    pub(super) fn set_invalid(&self, secret: SecretRef) {
+        self.known.write().entry(secret).or_default();
+        self.arrivals.notify_waiters();
     }
 
     /// Returns the first certificate of each chain.
     pub(super) fn leaves(&self) -> Vec<(SecretRef, CertificateDer<'static>)> {
-        self.0.read().iter().filter_map(|(secret, key)| Some((secret.clone(), key.cert.first()?.clone()))).collect()
+        let known = self.known.read();
+        known.iter().filter_map(|(secret, key)| Some((secret.clone(), key.as_ref()?.cert.first()?.clone()))).collect()
     }
 
     /// Removes the certificates of all other Secrets.
     pub fn retain(&self, named: &BTreeSet<SecretRef>) {
-        self.0.write().retain(|secret, _| named.contains(secret));
+        self.known.write().retain(|secret, _| named.contains(secret));
+    }
+
+    fn get(&self, secret: &SecretRef) -> Option<Arc<CertifiedKey>> {
+        self.known.read().get(secret)?.clone()
     }
 }
 
 impl Shared {
+    /// Waits while the best certificate for a name is still on its way.
+    pub async fn await_certificate(&self, name: Option<&str>) {
+        let arrived = async {
+            loop {
+                let arrival = self.certificates.arrivals.notified();
+                if !self.is_certificate_pending(name) {
+                    return;
+                }
+                arrival.await;
+            }
+        };
+        let _ = tokio::time::timeout(ARRIVAL_TIMEOUT, arrived).await;
+    }
+
+    fn is_certificate_pending(&self, name: Option<&str>) -> bool {
+        let table = self.table();
+        let known = self.certificates.known.read();
+        let best = table.routes.certificates(name).find(|secret| known.get(*secret).is_none_or(Option::is_some));
+        best.is_some_and(|secret| !known.contains_key(secret))
+    }
+
     /// Whether there is a certificate specifically for this name.
     pub fn has_certificate(&self, name: &str) -> bool {
-        let (table, known) = (self.table(), self.certificates.0.read());
-        table.routes.own_certificates(name).any(|secret| known.contains_key(secret))
+        self.table().routes.own_certificates(name).any(|secret| self.certificates.get(secret).is_some())
     }
 
     /// Whether the cluster's setting redirects a name to HTTPS. Another namespace cannot cause that with a certificate.
     pub fn redirects_by_default(&self, name: &str) -> bool {
         let table = self.table.read();
         let is_usable = |secret: &SecretRef| {
-            table.routes.expects_certificate_of(name, &secret.0) && self.certificates.0.read().contains_key(secret)
+            table.routes.expects_certificate_of(name, &secret.0) && self.certificates.get(secret).is_some()
         };
         table.settings.ssl_redirect && table.routes.own_certificates(name).any(is_usable)
     }
@@ -86,8 +127,7 @@ impl std::fmt::Debug for Shared {
 impl ResolvesServerCert for Shared {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let name = hello.server_name().map(str::to_ascii_lowercase);
-        let (table, known) = (self.table(), self.certificates.0.read());
-        table.routes.certificates(name.as_deref()).find_map(|secret| known.get(secret).cloned())
+        self.table().routes.certificates(name.as_deref()).find_map(|secret| self.certificates.get(secret))
     }
 }
 

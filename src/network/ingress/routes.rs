@@ -81,8 +81,6 @@ pub struct Routes {
     logins: BTreeSet<Backend>,
     /// Those of them that an Ingress of another namespace names.
     pub(super) foreign_logins: BTreeSet<Backend>,
-    /// Whether any host wants client certificates.
-    pub(super) asks_for_certificates: bool,
     /// How many Ingresses this cluster serves.
     pub ingresses: usize,
 }

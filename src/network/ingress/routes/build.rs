@@ -73,7 +73,6 @@ impl Routes {
         let protections = &options.protections;
         let credentials = SecretUse::of(protections);
         self.credentials.extend(credentials.map(|(name, usage)| ((namespace.to_owned(), name.to_owned()), usage)));
-        self.asks_for_certificates |= protections.certificate.is_some();
 
         let login = protections.external.as_ref().and_then(|external| backend_of(&external.url));
         self.foreign_logins.extend(login.clone().filter(|login| login.service.namespace != namespace));
@@ -134,14 +133,19 @@ impl Routes {
     fn add_defaults(&mut self, sources: &[&Source<'_>]) {
         let with_default = sources.iter().filter_map(|source| Some((*source, source.default_route()?)));
         let (ruled, global): (Vec<_>, Vec<_>) = with_default.partition(|(source, _)| source.has_rules());
+        let mut oldest_ruled = HashMap::new();
+        for (age, (source, _)) in ruled.iter().enumerate() {
+            oldest_ruled.entry(source.namespace).or_insert(age);
+        }
+
         let defaults_for = |host: &Host, is_named: bool| -> Vec<Route> {
-            let is_own = |source: &Source<'_>| {
-                !is_named && host.namespaces.is_empty() || host.namespaces.contains(source.namespace)
-            };
+            let is_own = |source: &Source<'_>| host.namespaces.contains(source.namespace);
             let may = |source: &Source<'_>| !is_named || !source.withheld.default_backend || is_own(source);
             let mut found: Vec<_> = global.iter().filter(|(source, _)| source.may_serve("") && may(source)).collect();
             if found.is_empty() {
-                found.extend(ruled.iter().find(|(source, _)| is_own(source)));
+                let own = host.namespaces.iter().filter_map(|namespace| oldest_ruled.get(namespace.as_str()).copied());
+                let oldest = if !is_named && host.namespaces.is_empty() { Some(0) } else { own.min() };
+                found.extend(oldest.and_then(|age| ruled.get(age)));
             }
             found.into_iter().map(|(_, route)| route.clone()).collect()
         };
