@@ -504,13 +504,9 @@ async fn malformed_and_oversized_requests_are_rejected() {
     let server = Server::start().await;
     let mut client = server.client().await;
     // The client gets the error even while it is still sending. A broken pipe would hide the reason.
-    for bytes in [3 * 1024 * 1024 + 1, 10 * 1024 * 1024] {
+    for bytes in [3 * 1024 * 1024 + 1, 10 * 1024 * 1024, 64 * 1024 * 1024] {
         let answer = client.send("POST", CONFIG_MAPS, &[], vec![b' '; bytes]).await;
         assert_eq!((answer.code, &answer.json()["reason"]), (413, &json!("RequestEntityTooLarge")));
-    }
-    // Draining has a limit: this request is cut off, with or without a response.
-    if let Ok(answer) = client.try_send("POST", CONFIG_MAPS, &[], vec![b' '; 64 * 1024 * 1024]).await {
-        assert_eq!(answer.code, 413);
     }
     let mut client = server.client().await;
     for (media_type, body) in [

@@ -292,7 +292,8 @@ impl IngressProxy {
             let of = |field: &str| data.get(field).map(Vec::as_slice).unwrap_or_default();
             certified(of("tls.crt"), of("tls.key"))
         });
-        self.set_certificate(secret, key.transpose()?);
+        let key = key.transpose().inspect_err(|_| self.shared.certificates.set_invalid(secret.clone()))?;
+        self.set_certificate(secret, key);
         Ok(())
     }
 

@@ -31,15 +31,11 @@ struct Possession {
 }
 
 pub async fn accept(usual: &TlsAcceptor, shared: &Shared, socket: TcpStream) -> io::Result<Accepted> {
-    if !shared.table.read().routes.asks_for_certificates {
-        return Ok((usual.accept(socket).await?, None));
-    }
-    Box::pin(accept_by_name(usual.config(), shared, socket)).await
-}
-
-async fn accept_by_name(usual: &Arc<ServerConfig>, shared: &Shared, socket: TcpStream) -> io::Result<Accepted> {
+    let usual = usual.config();
     let start = LazyConfigAcceptor::new(Acceptor::default(), socket).await?;
     let name = start.client_hello().server_name().map(|name| name.trim_end_matches('.').to_ascii_lowercase());
+    shared.await_certificate(name.as_deref()).await;
+
     let Some(names) = authority_names(shared, name.as_deref().unwrap_or_default()) else {
         return Ok((start.into_stream(usual.clone()).await?, None));
     };

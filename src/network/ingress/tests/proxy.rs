@@ -6,6 +6,7 @@ mod connections;
 mod crowds;
 mod failures;
 mod guards;
+mod late_certificates;
 mod memory;
 mod owners;
 mod protections;
