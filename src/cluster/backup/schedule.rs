@@ -3,7 +3,10 @@
 //! ```yaml
 //! to: /mnt/backups/phalanx                  # an existing directory, or s3://BUCKET/FOLDER
 //! every: 6h                                 # default: 24h
+//! at: "02:30"                               # aligns the intervals with a time of day
+//! timeZone: Europe/Berlin                   # default: UTC
 //! keep: 28                                  # how many to keep; default: 7
+//! keepDaily: 35                             # in addition; also keepWeekly and keepMonthly
 //! passphraseFile: /etc/phalanx/passphrase   # without it, a backup exposes all Secrets
 //! endpoint: https://minio.example:9000      # for object stores other than AWS S3
 //! credentialsFile: /etc/phalanx/s3.env      # AWS_...=value lines; default: the server's environment
@@ -15,12 +18,15 @@
 //! An incomplete file never counts as a backup, and the only backup is never deleted. A restored cluster spares the
 //! backups from before its restore for a while, because the operator may have chosen the wrong one.
 
+mod calendar;
+
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
 use jiff::{SignedDuration, Timestamp};
+use phalanx_api::backup_calendar::Calendar;
 use phalanx_local::status::{Kind, Problem};
 use phalanx_objects::{EventType, ObjectRef, Recorder};
 use phalanx_security::renewal::now_s;
@@ -73,10 +79,20 @@ pub(super) struct Schedule {
     pub(super) keep: usize,
     pub(super) passphrase_file: Option<PathBuf>,
     endpoint: Option<String>,
-    /// Left out if unset, so that the schedule equals the one that an older version has recorded.
+    /// This and the calendar are left out if unset, so that the schedule equals the one that an older version has recorded.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) credentials_file: Option<PathBuf>,
     pub(super) by: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    at: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    time_zone: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    keep_daily: Option<usize>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    keep_weekly: Option<usize>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    keep_monthly: Option<usize>,
 }
 
 /// The state of the scheduled backups.
@@ -132,6 +148,7 @@ impl Schedule {
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         let schedule: Self = phalanx_yaml::read(text).map_err(|error| error.to_string())?;
         schedule.every_s()?;
+        schedule.calendar().map_err(|error| error.to_string())?;
         if schedule.keep == 0 {
             return Err("keep: must be at least 1".to_owned());
         }
@@ -165,12 +182,14 @@ impl Schedule {
     /// Returns whether a backup is due.
     fn is_due(&self, last: &Last, now_s: i64) -> Result<bool, String> {
         let every_s = self.every_s()?;
+        let calendar = self.calendar().map_err(|error| error.to_string())?;
+
         // A timestamp from a clock that was ahead must not postpone the backup.
         let over = |since_s: i64, pause_s: i64| now_s < since_s || now_s - since_s >= pause_s;
         // After a failure with `made_s == tried_s`, the backup exists and only the pruning failed.
         let is_over = match last.failure.is_empty() || last.made_s == last.tried_s {
             _ if !last.maker.is_empty() => over(last.tried_s, IN_PROGRESS_S.min(every_s)),
-            true => over(last.made_s, every_s),
+            true => calendar.is_due(every_s, last.made_s, now_s),
             false => over(last.tried_s, RETRY_S.min(every_s)),
         };
         // A changed schedule is tried at once: a new destination has no backup yet, and other settings may be wrong.
@@ -230,9 +249,9 @@ fn parts<'a>(name: &'a str, cluster: &str) -> Option<(&'a str, &'a str)> {
     (shape == TIME).then_some((time, rest))
 }
 
-/// Returns the names to delete: all but the latest `keep` backups, and incomplete files older than the latest. `made`
-/// is the latest backup. Names with later timestamps come from a clock that was ahead, and are deleted first.
-fn names_to_delete(names: &[String], cluster: &str, keep: usize, made: &str) -> Vec<String> {
+/// Returns the names to delete: the backups that neither `keep` nor the calendar keeps, and incomplete files older than
+/// `made`, the latest backup. Names with later timestamps come from a clock that was ahead, and count as the oldest.
+fn names_to_delete(names: &[String], cluster: &str, keep: usize, calendar: &Calendar, made: &str) -> Vec<String> {
     let now = parts(made, cluster).map_or("", |(time, _)| time);
     let ours = || names.iter().filter_map(move |name| parts(name, cluster).map(|(time, rest)| (time, rest, name)));
     let mut whole: Vec<(&str, &String)> =
@@ -240,8 +259,16 @@ fn names_to_delete(names: &[String], cluster: &str, keep: usize, made: &str) -> 
     whole.sort_by_key(|(time, _)| (*time <= now, *time));
     let newest = whole.last().map_or("", |(time, _)| *time);
     let begun = ours().filter(|(time, rest, _)| *time < newest && rest.starts_with(ENDING) && rest.ends_with(".tmp"));
-    let old = whole.iter().take(whole.len().saturating_sub(keep)).map(|(_, name)| *name);
-    old.chain(begun.map(|(_, _, name)| name)).cloned().collect()
+
+    // The clock may also be behind now, so later timestamps get periods of their own.
+    let seconds = |time: &str| time.parse().ok().map(Timestamp::as_second);
+    let times_s = whole.iter().filter_map(|(time, _)| seconds(time));
+    let (past, future): (Vec<i64>, Vec<i64>) = times_s.partition(|time_s| Some(*time_s) <= seconds(now));
+    let kept = &calendar.kept(past) | &calendar.kept(future);
+
+    let old = whole.iter().take(whole.len().saturating_sub(keep));
+    let expired = old.filter(|(time, _)| seconds(time).is_none_or(|time_s| !kept.contains(&time_s)));
+    expired.map(|(_, name)| *name).chain(begun.map(|(_, _, name)| name)).cloned().collect()
 }
 
 /// Checks the text of the file.
@@ -506,7 +533,8 @@ async fn make(member: &Shared, schedule: &Schedule, now_s: i64, last: &mut Last)
 
     let cleared = async {
         let spared = last_spared(member, now_s).await?;
-        folder.clear(&cluster, schedule.keep, &name, &spared).await
+        let calendar = schedule.calendar().map_err(|error| error.to_string())?;
+        folder.clear(&cluster, schedule.keep, &calendar, &name, &spared).await
     };
     cleared.await.map_err(|why| format!("created {name}, but cannot remove old backups: {why}"))?;
     Ok(name)
@@ -539,17 +567,25 @@ impl Folder {
     }
 
     /// Deletes the [`names_to_delete`] files after `made` has been stored. Names up to `spared` are left out.
-    async fn clear(&self, cluster: &str, keep: usize, made: &str, spared: &str) -> Result<(), String> {
+    async fn clear(
+        &self,
+        cluster: &str,
+        keep: usize,
+        calendar: &Calendar,
+        made: &str,
+        spared: &str,
+    ) -> Result<(), String> {
         match self {
             Self::Directory(dir) => {
                 let (dir, cluster, made) = (dir.clone(), cluster.to_owned(), made.to_owned());
                 let spared = spared.to_owned();
+                let calendar = calendar.clone();
                 let cleared = blocking(move || {
                     let found = std::fs::read_dir(&dir).map_err(|error| error.to_string())?.flatten();
                     let names = found.filter_map(|file| file.file_name().into_string().ok());
                     let names: Vec<String> = names.filter(|name| *name > spared).collect();
                     let remove = |name: String| std::fs::remove_file(dir.join(name)).map_err(|error| error.to_string());
-                    names_to_delete(&names, &cluster, keep, &made).into_iter().try_for_each(remove)
+                    names_to_delete(&names, &cluster, keep, &calendar, &made).into_iter().try_for_each(remove)
                 });
                 cleared.await
             }
@@ -557,7 +593,7 @@ impl Folder {
             Self::Store(store) => {
                 let mut names = store.names().await.map_err(|error| error.to_string())?;
                 names.retain(|name| name.as_str() > spared);
-                for name in names_to_delete(&names, cluster, keep, made) {
+                for name in names_to_delete(&names, cluster, keep, calendar, made) {
                     store.within(&name).remove().await.map_err(|error| error.to_string())?;
                 }
                 let ours = |name: &str| parts(name, cluster).is_some_and(|(_, rest)| rest == ENDING);

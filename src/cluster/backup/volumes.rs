@@ -21,6 +21,7 @@ use tokio::sync::watch;
 
 use super::location::is_s3;
 use super::schedule::{LAST_KEY, Schedule, changed_s, title};
+use crate::configuration::in_force;
 use crate::member::Shared;
 use crate::member::server::Server;
 
@@ -88,7 +89,7 @@ impl ThisServer {
         let file = self.file.clone();
         blocking(move || {
             let invalid = |why: String| format!("{}: {why}", file.display());
-            match phalanx_yaml::file(&file) {
+            match phalanx_yaml::file(&in_force(&file)) {
                 Ok(text) => Schedule::parse(&text).map(Some).map_err(invalid),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
                 Err(error) => Err(invalid(error.to_string())),
@@ -143,6 +144,7 @@ impl Cluster for ThisServer {
             changed_s: changed_s.unwrap_or_default(),
             every_s: schedule.every_s().map_err(VaultError::Settings)?,
             keep: schedule.keep,
+            calendar: schedule.calendar().map_err(|error| VaultError::Settings(error.to_string()))?,
             is_directory: !is_s3(&schedule.to),
             by: schedule.by,
         }))

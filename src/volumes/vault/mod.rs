@@ -34,6 +34,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use phalanx_api::backup_calendar::Calendar;
 use phalanx_sys::dns_names::{LABEL_LEN_MAX, SUBDOMAIN_LEN_MAX, is_label, is_subdomain};
 use serde::{Deserialize, Serialize};
 
@@ -73,6 +74,7 @@ pub trait Cluster: Send + Sync + 'static {
 pub struct Settings {
     pub every_s: i64,
     pub keep: usize,
+    pub calendar: Calendar,
     pub by: Option<String>,
     /// Whether the destination is a directory, which each server may have for itself.
     pub is_directory: bool,

@@ -76,11 +76,19 @@ fn only_old_or_incomplete_backups_of_this_cluster_are_deleted() {
     let others = ["notes", "shop-final.backup", "shop-2-19700101T010000Z.backup", "shop-19700101T010000Z.txt"];
     let mut names: Vec<String> = others.map(str::to_owned).into();
     names.extend([at(3), at(1), begun(2), at(2), begun(4)]);
-    assert_eq!(names_to_delete(&names, "shop", 2, &at(3)), [at(1), begun(2)], "the last one may still be written");
-    assert_eq!(names_to_delete(&names, "shop", 9, &at(3)), [begun(2)]);
-    assert_eq!(names_to_delete(&names[..4], "shop", 1, &at(3)), Vec::<String>::new());
+    assert_eq!(
+        names_to_delete(&names, "shop", 2, &Calendar::default(), &at(3)),
+        [at(1), begun(2)],
+        "the last one may still be written"
+    );
+    assert_eq!(names_to_delete(&names, "shop", 9, &Calendar::default(), &at(3)), [begun(2)]);
+    assert_eq!(names_to_delete(&names[..4], "shop", 1, &Calendar::default(), &at(3)), Vec::<String>::new());
     let ahead = [at(90), at(91), at(1), at(2)];
-    assert_eq!(names_to_delete(&ahead, "shop", 2, &at(2)), [at(90), at(91)], "the clock was wrong once");
+    assert_eq!(
+        names_to_delete(&ahead, "shop", 2, &Calendar::default(), &at(2)),
+        [at(90), at(91)],
+        "the clock was wrong once"
+    );
 }
 
 #[tokio::test]
@@ -94,7 +102,7 @@ async fn only_uploads_of_killed_servers_are_aborted_after_a_day() {
         mock.begin(path.clone(), at);
     }
     let folder = Folder::Store(Box::new(mock.place("s3://bucket/backups")));
-    folder.clear("shop", 2, &name("shop", 2 * HOUR_S), "").await.expect("cleared");
+    folder.clear("shop", 2, &Calendar::default(), &name("shop", 2 * HOUR_S), "").await.expect("cleared");
     assert_eq!(mock.begun(), [new, other]);
 }
 
@@ -145,9 +153,9 @@ async fn a_server_takes_backups_as_configured_and_reports_failures() {
         fs::copy(to.join(name), &copy).expect("copied");
         store_at(copy, folder.place(name), None).await.expect("stored");
     }
-    folder.clear(&cluster, 2, &names[6], &names[3]).await.expect("cleared");
+    folder.clear(&cluster, 2, &Calendar::default(), &names[6], &names[3]).await.expect("cleared");
     assert_eq!(mock.objects().len(), 6, "the four backups from before a restore stay");
-    folder.clear(&cluster, 2, &names[6], "").await.expect("cleared");
+    folder.clear(&cluster, 2, &Calendar::default(), &names[6], "").await.expect("cleared");
     let left: Vec<String> = names[5..].iter().map(|name| format!("bucket/backups/{name}")).collect();
     assert_eq!(mock.objects(), left);
 

@@ -91,7 +91,14 @@ impl World {
         let passphrase = dir.path().join("passphrase");
         fs::write(&passphrase, " first passphrase\r\n").unwrap();
         let shared = Shared {
-            settings: Some(Settings { every_s: 60, keep: 2, by: None, is_directory: true, changed_s: 0 }),
+            settings: Some(Settings {
+                every_s: 60,
+                keep: 2,
+                calendar: Default::default(),
+                by: None,
+                is_directory: true,
+                changed_s: 0,
+            }),
             had_settings: false,
             passphrase: Some(passphrase),
             secret: vec![1; 32],
