@@ -15,6 +15,7 @@
 //! a clock, use randomness that was not passed in, or know where objects are stored.
 #![forbid(unsafe_code)]
 
+pub mod backup_calendar;
 mod conform;
 mod conversion;
 pub mod custom;

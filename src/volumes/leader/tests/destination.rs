@@ -89,7 +89,14 @@ impl World {
 #[async_trait]
 impl Repositories for Shared {
     async fn settings(&self) -> Result<Option<Settings>, VaultError> {
-        Ok(Some(Settings { every_s: EVERY_S, keep: KEEP, by: None, is_directory: false, changed_s: 0 }))
+        Ok(Some(Settings {
+            every_s: EVERY_S,
+            keep: KEEP,
+            calendar: Default::default(),
+            by: None,
+            is_directory: false,
+            changed_s: 0,
+        }))
     }
 
     async fn snapshots(&self, repository: &vault::Repository) -> Result<Vec<Snapshot>, VaultError> {
