@@ -72,6 +72,8 @@ impl Vaults {
     }
 
     /// Lets `node` add one snapshot. Creates the repository if necessary.
+    ///
+    /// The uncommitted snapshots of the node's open grants for that repository can serve as its parent.
     pub async fn for_backup(&self, repository: &Repository, node: &str) -> Result<Grant, VaultError> {
         self.grant(&self.writer().await?, repository, node, Purpose::Backup).await
     }

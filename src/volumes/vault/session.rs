@@ -91,11 +91,21 @@ pub(super) struct View {
     pub hidden: HashSet<String>,
     /// Index files that are not at the destination, by ID.
     pub extra_index: HashMap<String, Bytes>,
+    /// Likewise, the snapshots that other sessions hold back.
+    pub extra_snapshots: HashMap<String, Bytes>,
 }
 
 impl View {
     pub fn without(hidden: HashSet<String>) -> Self {
         Self { hidden, ..Self::default() }
+    }
+
+    fn extra(&self, kind: Kind) -> Option<&HashMap<String, Bytes>> {
+        match kind {
+            Kind::Index => Some(&self.extra_index),
+            Kind::Snapshots => Some(&self.extra_snapshots),
+            _ => None,
+        }
     }
 }
 
@@ -194,6 +204,12 @@ impl Session {
     /// The ID and the content of the snapshot that is held back.
     pub fn snapshot(&self) -> Option<(String, Bytes)> {
         self.snapshot.get().cloned()
+    }
+
+    /// That snapshot, if another backup may use it as its parent. Only an open session keeps its data from a prune.
+    pub fn parent_for(&self, files: &Files, node: &str) -> Option<(String, Bytes)> {
+        let is_related = self.node == node && self.files.location() == files.location();
+        self.snapshot().filter(|_| is_related && !self.ended.is_cancelled())
     }
 
     pub fn added_key(&self) -> Option<String> {
@@ -295,7 +311,7 @@ impl Session {
     async fn list(self: &Arc<Self>, kind: Kind) -> Result<Response, Refusal> {
         let files = self.files.list(kind).await?;
         let visible = files.iter().filter(|file| self.may_see(kind, &file.name));
-        let extra = self.view.extra_index.iter().filter(|_| kind == Kind::Index);
+        let extra = self.view.extra(kind).into_iter().flatten();
         let sizes = visible.map(|file| (&file.name, file.bytes)).chain(extra.map(|(id, all)| (id, all.len() as u64)));
         let entries: Vec<String> = sizes.map(|(name, size)| json!({"name": name, "size": size}).to_string()).collect();
 
@@ -305,7 +321,7 @@ impl Session {
     }
 
     async fn size(&self, kind: Kind, id: &str) -> Result<u64, Refusal> {
-        if let Some(content) = self.view.extra_index.get(id) {
+        if let Some(content) = self.view.extra(kind).and_then(|files| files.get(id)) {
             return Ok(content.len() as u64);
         }
         Ok(self.files.size(kind, id).await?.ok_or(StatusCode::NOT_FOUND)?)
@@ -313,8 +329,9 @@ impl Session {
 
     async fn get(self: &Arc<Self>, kind: Kind, id: &str, range: Option<&HeaderValue>) -> Result<Response, Refusal> {
         let (start, end) = range.map_or(Some((0, None)), parse_range).ok_or(StatusCode::RANGE_NOT_SATISFIABLE)?;
-        // restic reads an index file as a whole.
-        if let Some(content) = self.view.extra_index.get(id).filter(|_| start == 0 && end.is_none()) {
+        // restic reads these files as a whole.
+        let extra = self.view.extra(kind).and_then(|files| files.get(id));
+        if let Some(content) = extra.filter(|_| start == 0 && end.is_none()) {
             return Ok(self.respond(content.clone()));
         }
 
