@@ -75,6 +75,8 @@ pub enum Job {
     },
     /// Fails if the node's image policy rejects one of the images.
     CheckImages(Vec<String>),
+    /// Has one [`Report::Saved`] for each backup, in their order. Only for nodes that declare `SETS_FEATURE`.
+    BackupStopped(StoppedBackups),
 }
 
 /// A node before 0.1.9 ignores `basis` and `stop`.
@@ -89,14 +91,25 @@ pub struct Backup {
     pub stop: Option<Stop>,
 }
 
-/// Keeps the containers of a claim stopped during a backup. The node starts them again when the job ends in any way.
+/// Saves several claims within one stop of all containers that mount any of them. The node starts those again when the
+/// job ends in any way.
+#[derive(Serialize, Deserialize)]
+pub struct StoppedBackups {
+    pub namespace: String,
+    /// Each names its claim in its labels, and has no `stop` of its own.
+    pub backups: Vec<Backup>,
+    /// How long the containers may take to stop.
+    pub grace_s: u64,
+    /// The job fails after this long, even if the leader is frozen.
+    pub limit_s: u64,
+}
+
+/// The form of [`StoppedBackups`] for one claim, which nodes know since 0.1.9.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Stop {
     pub namespace: String,
     pub claim: String,
-    /// How long the containers may take to stop.
     pub grace_s: u64,
-    /// The job fails after this long, even if the leader is frozen.
     pub limit_s: u64,
 }
 

@@ -4,15 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
-use phalanx_api::volume_data::{NODE_DIRECTORY, PAUSES_FEATURE, Place, annotation};
+use phalanx_api::volume_data::{NODE_DIRECTORY, PAUSES_FEATURE, Place, SETS_FEATURE, annotation};
 use phalanx_objects::Hub;
 use phalanx_pods::volumes::capacity;
 use tokio::sync::Semaphore;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::edge::{Reader, Workers, Writer};
 use super::error::Failure;
-use crate::jobs::{Command, Inbox, Job, Outbox, Report, Target};
+use crate::jobs::{Backup, Command, Inbox, Job, Outbox, Report, Stop, StoppedBackups, Target};
+use crate::restic::Saved;
 use crate::tree::Pass;
 
 /// The number of backups of one node that run at once, and likewise of its moves and of its restores.
@@ -44,6 +45,13 @@ pub(super) struct Copier {
     pull: Call,
 }
 
+/// Why [`Nodes::save_stopped`] has failed.
+pub(super) struct Unsaved {
+    /// The first backup without a snapshot. If the cause is a repository, it is this one's.
+    pub index: usize,
+    pub failure: Failure,
+}
+
 impl Nodes {
     pub fn new(workers: Arc<dyn Workers>, nodes: Hub<Node>) -> Self {
         Self { workers, nodes, questions: Semaphore::new(QUESTIONS_MAX) }
@@ -64,11 +72,20 @@ impl Nodes {
         }
     }
 
-    /// Whether a node knows all jobs.
+    /// Whether a node knows the jobs of 0.1.9.
     pub fn is_current(&self, node: &str) -> bool {
+        self.declares(node, PAUSES_FEATURE)
+    }
+
+    /// Whether a node can save several claims within one stop.
+    pub fn saves_sets(&self, node: &str) -> bool {
+        self.declares(node, SETS_FEATURE)
+    }
+
+    fn declares(&self, node: &str, wanted: &str) -> bool {
         let node = self.nodes.informer().get(node);
         let features = node.as_ref().and_then(|node| node.status.as_ref()?.declared_features.as_ref());
-        features.is_some_and(|features| features.iter().any(|feature| feature == PAUSES_FEATURE))
+        features.is_some_and(|features| features.iter().any(|feature| feature == wanted))
     }
 
     pub fn require_current(&self, node: &str) -> Result<(), Failure> {
@@ -78,6 +95,23 @@ impl Nodes {
     /// Runs a job that has one report.
     pub async fn run(&self, node: &str, job: &Job, limit: Duration) -> Result<Report, Failure> {
         self.start(node, job).await?.next(limit).await
+    }
+
+    /// Returns a snapshot for each backup, in their order. Several backups need [`Self::saves_sets`].
+    pub async fn save_stopped(&self, node: &str, set: StoppedBackups) -> Result<Vec<Saved>, Unsaved> {
+        let count = set.backups.len();
+        let deadline = Instant::now() + Duration::from_secs(set.limit_s) + QUESTION_TIMEOUT;
+        let mut call = self.start(node, &oldest_form(set)).await.map_err(|failure| Unsaved { index: 0, failure })?;
+
+        let mut snapshots = Vec::new();
+        for index in 0..count {
+            match call.next(deadline.saturating_duration_since(Instant::now())).await {
+                Ok(Report::Saved(saved)) => snapshots.push(saved),
+                Ok(_) => return Err(Unsaved { index, failure: Failure::Lost(node.to_owned()) }),
+                Err(failure) => return Err(Unsaved { index, failure }),
+            }
+        }
+        Ok(snapshots)
     }
 
     /// Runs a short job.
@@ -109,6 +143,18 @@ impl Nodes {
 
         let (send, receive) = self.workers.start(node, job).await?;
         Ok(Call { node: node.to_owned(), outbox: Outbox(send), inbox: Inbox::new(receive) })
+    }
+}
+
+/// A single claim is saved by a job that nodes know before they are upgraded.
+fn oldest_form(set: StoppedBackups) -> Job {
+    match <[Backup; 1]>::try_from(set.backups) {
+        Ok([backup]) => {
+            let claim = backup.labels.claim.clone();
+            let stop = Stop { namespace: set.namespace, claim, grace_s: set.grace_s, limit_s: set.limit_s };
+            Job::Backup(Box::new(Backup { stop: Some(stop), ..backup }))
+        }
+        Err(backups) => Job::BackupStopped(StoppedBackups { backups, ..set }),
     }
 }
 

@@ -50,8 +50,8 @@ pub trait Machine: Send + Sync + 'static {
     /// Runs a command, and returns its exit code and the end of its output. Dropping the future kills it.
     async fn execute(&self, execution: &Execution) -> io::Result<(i32, String)>;
 
-    /// Stops the containers that mount a claim, until the result or the future is dropped. Stops none if it fails.
-    async fn pause(&self, namespace: &str, claim: &str) -> io::Result<Box<dyn Any + Send>>;
+    /// Stops the containers of these claims, until the result or the future is dropped. Stops none if it fails.
+    async fn pause(&self, namespace: &str, claims: &[String]) -> io::Result<Box<dyn Any + Send>>;
 }
 
 /// The free space that a disk needs.
@@ -191,7 +191,8 @@ impl Worker {
             Job::Restore { access, snapshot, into, is_needed } => {
                 self.restore(&access, &snapshot, into, is_needed).await
             }
-            Job::Backup(backup) => self.back_up(*backup).await.map(Report::Saved),
+            Job::Backup(backup) => self.back_up(*backup, outbox).await.map(Report::Saved),
+            Job::BackupStopped(set) => self.back_up_stopped(set, outbox).await.map(Report::Saved),
             Job::Execute(execution) => match machine.execute(&execution).await.map_err(JobError::NotRun)? {
                 (0, _) => Ok(Report::Done),
                 (code, output) => Err(JobError::Command { code, output }),
