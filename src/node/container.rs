@@ -44,6 +44,7 @@ use super::pod_setup::CREATING;
 use super::prober::ProbeAction;
 use super::status::Termination;
 use phalanx_api::kinds::NODE_STOPPED;
+use phalanx_api::volume_data::STOPPED_FOR_BACKUP;
 use phalanx_pods::failover::Fencing;
 use phalanx_runtime::{Container, ExitStatus, Runtime, RuntimeError, SIGKILL_EXIT_CODE, START_ERROR_EXIT_CODE};
 use phalanx_sys::errors::in_one_line;
@@ -157,7 +158,7 @@ impl ContainerActor {
     }
 
     fn begin(&mut self, ctx: &mut Ctx<Self>) {
-        if self.must_stop() {
+        if self.must_stop() || self.slot.awaits_sidecar() {
             return self.stay_idle(ctx);
         }
         let manifest = self.slot.manifest();
@@ -374,6 +375,9 @@ impl ContainerActor {
         };
         let how = match reported {
             Some(how) => Termination { memory_peak_bytes: exit.memory_peak_bytes, ..how },
+            None if self.is_paused && exit.reason.is_none() && !slot.must_stay_stopped() => {
+                Termination { reason: STOPPED_FOR_BACKUP.to_owned(), ..slot.termination(attempt, started_at, &exit) }
+            }
             None => slot.termination(attempt, started_at, &exit),
         };
         if let Some(base) = slot.base.as_ref().filter(|_| !self.is_paused) {

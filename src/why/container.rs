@@ -6,6 +6,7 @@ use jiff::Timestamp;
 use phalanx_api::kinds::{CUT_OFF, KILLED_WITH, NODE_STOPPED};
 use phalanx_api::meta;
 use phalanx_api::quantity::{age, human_duration};
+use phalanx_api::volume_data::STOPPED_FOR_BACKUP;
 use phalanx_pods::needs::CANNOT_RUN_CONTAINERS;
 use serde_json::Value;
 
@@ -91,7 +92,8 @@ pub fn speakers(pod: &Value) -> Vec<(&str, bool)> {
 
 /// Whether the container ran and failed on its own. A container that never started has no log.
 fn failed(ended: &Value) -> bool {
-    int_at(ended, "/exitCode") != 0 && !["StartError", NODE_STOPPED].contains(&str_at(ended, "/reason"))
+    int_at(ended, "/exitCode") != 0
+        && !["StartError", NODE_STOPPED, STOPPED_FOR_BACKUP].contains(&str_at(ended, "/reason"))
 }
 
 /// A container's state.
@@ -252,6 +254,9 @@ impl Container<'_> {
         Some(match reason {
             // These states are explained at the pod level.
             "" | "ContainerCreating" | "PodInitializing" => return None,
+            STOPPED_FOR_BACKUP => {
+                Finding::new(format!("Container {name} is stopped for a backup of its volumes.{WILL_RESTART}"))
+            }
             "CrashLoopBackOff" => {
                 let last = &self.status["lastState"]["terminated"];
                 if !last.is_object() {
@@ -328,6 +333,11 @@ impl Container<'_> {
             }
             _ if is_cut_off => (format!("was stopped: {CUT_OFF}"), ""),
             _ if reason == NODE_STOPPED => ("was stopped with its node".to_owned(), ""),
+            KILLED if reason == STOPPED_FOR_BACKUP => (
+                "was stopped for a backup of its volumes, and killed after its grace period".to_owned(),
+                "make it exit on SIGTERM, or raise terminationGracePeriodSeconds",
+            ),
+            _ if reason == STOPPED_FOR_BACKUP => ("was stopped for a backup of its volumes".to_owned(), ""),
             _ if is_killed_with => (format!("was {message}"), ""),
             _ if probed.is_some() => {
                 let why = because("was stopped because a probe failed", failed.map_or("", |of| str_at(of, "/message")));

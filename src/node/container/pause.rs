@@ -1,8 +1,10 @@
-//! Stops the containers that mount a claim, for its backup, and starts them again in the same pod.
+//! Stops the containers that mount some claims, for their backup, and starts them again in the same pod.
 //!
 //! ```text
 //! check that each can start again ──▶ stop the others ──▶ stop the sidecars ──▶ [`Pause`] is dropped ──▶ start
 //! ```
+//! Sidecars keep their order, as in a pod that is deleted and created again.
+//!
 //! A pause exists only in this process, and only for as long as its guard does. So nothing but the guard's owner can
 //! keep a container stopped: after a crash of the agent, the restart policy starts it again.
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,6 +13,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use phalanx_actors::Ctx;
+use phalanx_api::volume_data::STOPPED_FOR_BACKUP;
 use phalanx_pods::volumes::{claim_of, claims_of};
 use phalanx_sys::errors::in_one_line;
 use tokio::runtime::Handle;
@@ -22,10 +25,8 @@ use super::{ContainerActor, Run, Slot, Time};
 use crate::Agent;
 use crate::control_plane::EventType;
 use crate::services::withdrawn;
-use crate::status::RestartPolicy;
+use crate::status::{ContainerView, RestartPolicy, RunState};
 
-/// The reason in the status of a container that waits for the end of a pause.
-const REASON: &str = "StoppedForBackup";
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Why the containers of a claim were not stopped.
@@ -52,12 +53,12 @@ pub(crate) struct Pauses {
 struct Order {
     id: u64,
     namespace: String,
-    claim: String,
+    claims: Vec<String>,
     /// Sidecars stop last, as they do in a pod that is deleted.
     has_sidecars: bool,
 }
 
-/// Keeps the containers of a claim stopped until it is dropped.
+/// Keeps the containers of some claims stopped until it is dropped.
 pub struct Pause {
     agent: Arc<Agent>,
     id: u64,
@@ -84,14 +85,20 @@ impl Pauses {
 }
 
 impl Agent {
-    /// Stops the containers that mount a claim, each within its grace period, and lets no other start.
+    /// [`Self::pause_claims`] for one claim.
+    #[doc(hidden)]
+    pub async fn pause_claim(self: &Arc<Self>, namespace: &str, claim: &str) -> Result<Pause, PauseError> {
+        self.pause_claims(namespace, &[claim.to_owned()]).await
+    }
+
+    /// Stops the containers that mount any of the claims, each within its grace period, and lets no other start.
     ///
     /// # Errors
     /// A container could not be started again. None was stopped then.
     #[doc(hidden)]
-    pub async fn pause_claim(self: &Arc<Self>, namespace: &str, claim: &str) -> Result<Pause, PauseError> {
+    pub async fn pause_claims(self: &Arc<Self>, namespace: &str, claims: &[String]) -> Result<Pause, PauseError> {
         let mut slots = self.pauses.slots();
-        slots.retain(|slot| slot.mounts(namespace, claim));
+        slots.retain(|slot| slot.mounts(namespace, claims));
         for slot in slots {
             // The future that fetches an image cannot move between threads.
             let runtime = Handle::current();
@@ -100,7 +107,7 @@ impl Agent {
 
         let pause = Pause { agent: self.clone(), id: self.pauses.count.fetch_add(1, Ordering::Relaxed) };
         for has_sidecars in [false, true] {
-            let order = Order { id: pause.id, namespace: namespace.to_owned(), claim: claim.to_owned(), has_sidecars };
+            let order = Order { id: pause.id, namespace: namespace.to_owned(), claims: claims.to_vec(), has_sidecars };
             self.pauses.orders.send_modify(|orders| {
                 orders.retain(|other| other.id != order.id);
                 orders.push(order.clone());
@@ -122,7 +129,8 @@ impl Agent {
         // Right after the agent's start, a pod may have running containers, but no actor yet.
         let mut unknown = self.assignments.all();
         unknown.retain(|known| {
-            let uses = known.namespace() == order.namespace && claims_of(&known.pod).any(|used| used == order.claim);
+            let uses =
+                known.namespace() == order.namespace && claims_of(&known.pod).any(|used| order.claims.contains(&used));
             uses && slots.iter().all(|slot| slot.uid() != known.uid())
         });
         let layout = self.layout.clone();
@@ -133,16 +141,41 @@ impl Agent {
 
 impl Order {
     fn concerns(&self, slot: &Slot) -> bool {
-        (self.has_sidecars || slot.part != Part::Sidecar) && slot.mounts(&self.namespace, &self.claim)
+        (self.has_sidecars || slot.part != Part::Sidecar) && slot.mounts(&self.namespace, &self.claims)
     }
 }
 
 impl Slot {
-    fn mounts(&self, namespace: &str, claim: &str) -> bool {
-        let mut volumes = self.pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    fn mounts(&self, namespace: &str, claims: &[String]) -> bool {
+        let volumes = self.pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
         let is_mounted = |name: &str| self.spec.volume_mounts.iter().flatten().any(|mount| mount.name == name);
-        self.namespace() == namespace
-            && volumes.any(|volume| is_mounted(&volume.name) && claim_of(&self.pod, volume).as_deref() == Some(claim))
+        let mounted = volumes.filter(|volume| is_mounted(&volume.name));
+        let mut used = mounted.filter_map(|volume| claim_of(&self.pod, volume));
+        self.namespace() == namespace && used.any(|used| claims.contains(&used))
+    }
+
+    /// Whether this is a sidecar that starts before `other`, and stops after it.
+    fn serves(&self, other: &Self) -> bool {
+        let init = self.pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten());
+        let mut earlier = init.take_while(|container| container.name != other.name());
+        self.part == Part::Sidecar
+            && self.uid() == other.uid()
+            && earlier.any(|container| container.name == self.name())
+    }
+
+    /// Whether the container was paused, and one of its sidecars has yet to return.
+    pub(super) fn awaits_sidecar(&self) -> bool {
+        let is_paused = is_returning(self.run.lock().view());
+        let is_away = |sidecar: &Self| {
+            let run = sidecar.run.lock();
+            run.is_ending() || is_returning(run.view())
+        };
+        is_paused && self.agent.pauses.slots().iter().any(|other| other.serves(self) && is_away(other))
+    }
+
+    /// Whether a container that this sidecar serves has yet to stop.
+    fn is_needed(&self) -> bool {
+        self.agent.pauses.slots().iter().any(|other| self.serves(other) && other.is_paused() && other.may_write())
     }
 
     fn may_write(&self) -> bool {
@@ -217,8 +250,13 @@ impl ContainerActor {
         let slot = self.slot.clone();
         ctx.spawn(async move {
             withdrawn(&slot.agent, slot.uid()).await;
-            let mut time = Time::of(&slot, Some(Instant::now() + slot.grace()));
+            let deadline = Instant::now() + slot.grace();
+            let mut time = Time::of(&slot, Some(deadline));
             time.run_hook(&container).await;
+
+            while slot.is_needed() && Instant::now() < deadline {
+                sleep(POLL_INTERVAL).await;
+            }
             time.end(container).await;
         });
     }
@@ -231,18 +269,35 @@ impl ContainerActor {
         }
     }
 
-    /// Starts the idle container once no pause concerns it. That is no crash, so there is no back-off.
+    /// Starts the idle container after the pause and its sidecars. That is no crash, so there is no back-off.
     pub(super) fn resume_later(&mut self, ctx: &mut Ctx<Self>) {
         self.is_paused = false;
         if self.slot.must_stay_stopped() {
             return;
         }
-        self.update(|run| run.waits(REASON, "a volume of the container is being saved".to_owned()));
+        self.update(|run| run.waits(STOPPED_FOR_BACKUP, "a volume of the container is being saved".to_owned()));
 
         let slot = self.slot.clone();
         let mut orders = slot.agent.pauses.orders.subscribe();
-        let ended =
-            async move { orders.wait_for(|orders| !orders.iter().any(|order| order.concerns(&slot))).await.is_ok() };
-        ctx.pipe(ended, |actor, _, ctx| actor.begin(ctx));
+        let ended = async move {
+            // The slot keeps the sender alive.
+            drop(orders.wait_for(|orders| !orders.iter().any(|order| order.concerns(&slot))).await);
+            while slot.awaits_sidecar() && !slot.must_stop() {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        ctx.pipe(ended, |actor, (), ctx| actor.begin(ctx));
+    }
+}
+
+/// Whether a container has neither started nor failed since a pause. A sidecar that fails holds up no other container,
+/// as it would not have without the backup.
+fn is_returning(view: &ContainerView) -> bool {
+    match &view.state {
+        RunState::Waiting { reason, .. } => reason == STOPPED_FOR_BACKUP,
+        RunState::Terminated(how) => how.reason == STOPPED_FOR_BACKUP,
+        RunState::Running { .. } => {
+            !view.started && view.last.as_ref().is_some_and(|how| how.reason == STOPPED_FOR_BACKUP)
+        }
     }
 }

@@ -736,6 +736,12 @@ fn healthy_object_shows_useful_details() {
     again["status"]["containerStatuses"][0]["lastState"] =
         json!({"terminated": {"exitCode": 0, "reason": "NodeStopped"}});
     assert_eq!(well(&of(again.clone())), "It is running after 2 restarts. Container app was stopped with its node.");
+    for (code, end) in [(0, ""), (143, ""), (137, ", and killed after its grace period")] {
+        again["status"]["containerStatuses"][0]["lastState"] =
+            json!({"terminated": {"exitCode": code, "reason": "StoppedForBackup"}});
+        let text = well(&of(again.clone()));
+        assert!(text.contains(&format!("Container app was stopped for a backup of its volumes{end}.")), "{text}");
+    }
     let message = "the node could not reach a leader";
     again["status"]["containerStatuses"][0]["lastState"] =
         json!({"terminated": {"exitCode": 137, "signal": 9, "reason": "NodeStopped", "message": message}});
