@@ -61,6 +61,10 @@ pub const NODE_DIRECTORY: &str = "phalanx.dev/volume-directory";
 
 /// In a node's declared features: it can stop containers for a backup, and knows the other jobs of version 0.1.9.
 pub const PAUSES_FEATURE: &str = "PhalanxPausesContainers";
+/// Declared by a node that can save several claims within one stop.
+pub const SETS_FEATURE: &str = "PhalanxSavesClaimsTogether";
+/// The reason in the status of a container that a backup has stopped. It has not failed, whatever its exit code.
+pub const STOPPED_FOR_BACKUP: &str = "StoppedForBackup";
 
 /// The directory of volumes on nodes that do not name one.
 pub const DEFAULT_DIRECTORY: &str = "/var/lib/phalanx/volumes";

@@ -110,8 +110,8 @@ impl Machine for Node {
         Ok((status.code, errors))
     }
 
-    async fn pause(&self, namespace: &str, claim: &str) -> io::Result<Box<dyn Any + Send>> {
-        Ok(Box::new(self.agent()?.pause_claim(namespace, claim).await.map_err(io::Error::other)?))
+    async fn pause(&self, namespace: &str, claims: &[String]) -> io::Result<Box<dyn Any + Send>> {
+        Ok(Box::new(self.agent()?.pause_claims(namespace, claims).await.map_err(io::Error::other)?))
     }
 }
 

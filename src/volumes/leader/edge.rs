@@ -2,7 +2,7 @@
 
 use async_trait::async_trait;
 use phalanx_api::volume_data::Snapshot;
-use phalanx_transport::{AskError, Transport};
+use phalanx_transport::Transport;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::error::Failure;
@@ -58,7 +58,7 @@ impl Workers for Transport {
         let header = serde_json::json!(job).to_string();
         match self.open_stream(node, PATH, header.into()).await {
             Ok((send, receive)) => Ok((Box::new(send), Box::new(receive))),
-            Err(AskError::NoProc { .. }) => Err(Failure::OldNode(node.to_owned())),
+            // A node that is starting is connected before it accepts jobs.
             Err(_) => Err(Failure::Unreachable(node.to_owned())),
         }
     }

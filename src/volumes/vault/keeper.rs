@@ -5,6 +5,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use jiff::Timestamp;
 use parking_lot::Mutex;
@@ -117,6 +118,11 @@ impl Keeper {
 
     pub fn state(&self, files: &Files) -> Arc<State> {
         self.states.lock().entry(files.location()).or_default().clone()
+    }
+
+    /// The uncommitted snapshots that a node has made in a repository, by ID.
+    pub fn parents_for(&self, files: &Files, node: &str) -> HashMap<String, Bytes> {
+        self.sessions.lock().values().filter_map(|session| session.parent_for(files, node)).collect()
     }
 
     pub fn holds_lock(&self, id: &str) -> bool {

@@ -174,7 +174,7 @@ pub enum VaultError {
 impl VaultError {
     /// Whether a connection has failed, so that another attempt may succeed at once.
     pub(crate) fn is_connection(&self) -> bool {
-        matches!(self, Self::Unreachable { .. } | Self::Ended)
+        matches!(self, Self::Unreachable { .. } | Self::Unsupported { .. } | Self::Ended)
     }
 
     /// Whether the repository may be damaged, or the destination full.

@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use jiff::Timestamp;
 use parking_lot::Mutex;
@@ -27,6 +27,7 @@ pub(super) struct State {
     pub keys: tokio::sync::Mutex<Option<Keys>>,
     /// Jobs share it, and pruning needs it alone.
     pub usage: Arc<RwLock<()>>,
+    usage_by_jobs: tokio::sync::Mutex<Weak<OwnedRwLockReadGuard<()>>>,
     /// By ID, which determines the content. `None` is a snapshot that Phalanx has not made.
     snapshots: Mutex<HashMap<String, Option<Stored>>>,
 }
@@ -37,7 +38,7 @@ pub(super) struct Job {
     admitted: Admitted,
     /// The files that a repair does not use. The commit removes those of the index.
     hidden: HashSet<String>,
-    _usage: OwnedRwLockReadGuard<()>,
+    _usage: Arc<OwnedRwLockReadGuard<()>>,
 }
 
 /// A repository, which need not exist yet.
@@ -52,7 +53,7 @@ impl Vault {
     }
 
     pub async fn begin(&self, node: &str, purpose: Purpose) -> Result<Job, VaultError> {
-        let usage = self.keeper.state(&self.files).usage.clone().read_owned().await;
+        let usage = self.keeper.state(&self.files).join_jobs().await;
         let (key, rights) = match purpose {
             Purpose::Backup | Purpose::Repair => {
                 let key = self.prepare_keys().await?;
@@ -61,16 +62,19 @@ impl Vault {
             }
             Purpose::Restore | Purpose::Salvage => (self.key_for_reading().await?, Rights::Read),
         };
-        let view = match purpose {
+        let mut view = match purpose {
             Purpose::Repair => View::without(self.reindex().await?),
             Purpose::Salvage => self.salvage().await?,
             Purpose::Backup | Purpose::Restore => View::default(),
         };
+        if rights == Rights::Backup {
+            view.extra_snapshots = self.keeper.parents_for(&self.files, node);
+        }
         let hidden = view.hidden.clone();
 
         let files = self.files.list(Kind::Snapshots).await?;
-        let visible = files.iter().filter(|file| !hidden.contains(&file.name));
-        let snapshots = visible.map(|file| file.name[..SHORT_ID_CHARS].to_owned()).collect();
+        let visible = files.iter().map(|file| &file.name).filter(|id| !hidden.contains(*id));
+        let snapshots = visible.chain(view.extra_snapshots.keys()).map(|id| id[..SHORT_ID_CHARS].to_owned()).collect();
 
         let admitted = self.keeper.admit(&self.files, node, rights, View { only_key: Some(key), ..view });
         let access = Access { snapshots, ..admitted.access(self.node_password().await?) };
@@ -205,6 +209,18 @@ impl Vault {
 }
 
 impl State {
+    /// Jobs share one guard, so that a backup's second grant does not queue behind a removal that waits for its first.
+    async fn join_jobs(&self) -> Arc<OwnedRwLockReadGuard<()>> {
+        let mut shared = self.usage_by_jobs.lock().await;
+        if let Some(usage) = shared.upgrade() {
+            return usage;
+        }
+
+        let usage = Arc::new(self.usage.clone().read_owned().await);
+        *shared = Arc::downgrade(&usage);
+        usage
+    }
+
     /// Returns the snapshots in `files`, if all have been read before.
     fn recall(&self, files: &[File]) -> Option<Vec<Stored>> {
         let snapshots = self.snapshots.lock();

@@ -116,7 +116,7 @@ impl Worker {
                 return Ok(Report::Answer(world.containers.values().any(|one| one.claim == claim && one.is_running)));
             }
             Job::Find { claim, .. } => return Ok(Report::Found(self.find(&claim))),
-            Job::Execute(_) | Job::CheckImages(_) | Job::Pull { .. } => {}
+            Job::BackupStopped(_) | Job::Execute(_) | Job::CheckImages(_) | Job::Pull { .. } => {}
         }
         Ok(Report::Done)
     }

@@ -3,6 +3,7 @@
 mod backups;
 mod damage;
 mod grants;
+mod parents;
 
 use std::collections::BTreeMap;
 use std::fs;
