@@ -1,4 +1,4 @@
-"""Seeded faults for the backups of a volume, with Debian's restic and conda-forge's, and a bucket in SeaweedFS.
+"""Seeded faults for the backups of a pod's two claims, with Debian's restic and conda-forge's, and SeaweedFS.
 
 The steps and the invariants are those of the model test in `src/volumes/leader/tests/`, on one real server. Plain
 restic judges what can be restored. Each seed takes every step, in its own order.
@@ -29,6 +29,11 @@ kind: PersistentVolumeClaim
 metadata: {name: data, annotations: {phalanx.dev/backup: "true", phalanx.dev/backup-stop: "true"}}
 spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
 ---
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: wal, annotations: {phalanx.dev/backup: "true"}}
+spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {name: db}
@@ -40,9 +45,23 @@ spec:
       containers:
       - name: db
         image: db:1
-        command: [sh, -c, 'trap exit TERM; sleep 9999 & wait']
-        volumeMounts: [{name: data, mountPath: /data}, {name: secret, mountPath: /secret}]
-      volumes: [{name: data, persistentVolumeClaim: {claimName: data}}, {name: secret, secret: {secretName: db}}]
+        command:
+        - sh
+        - -c
+        - |
+          trap exit TERM
+          # Like a database, it does not start if its claims are from different moments.
+          test "`cat /data/.run`" = "`cat /wal/.run`" || exit 1
+          tee /data/.run /wal/.run </proc/sys/kernel/random/uuid
+          sleep 9999 & wait
+        volumeMounts:
+        - {name: data, mountPath: /data}
+        - {name: wal, mountPath: /wal}
+        - {name: secret, mountPath: /secret}
+      volumes:
+      - {name: data, persistentVolumeClaim: {claimName: data}}
+      - {name: wal, persistentVolumeClaim: {claimName: wal}}
+      - {name: secret, secret: {secretName: db}}
 """
 SECRET = "{apiVersion: v1, kind: Secret, metadata: {name: db}}"
 
@@ -82,6 +101,7 @@ class Trial:
         self.cluster.image("db:1")
         self.cluster.apply(WORKLOAD)
         wait("a bound claim", lambda: self.claim()["status"]["phase"] == "Bound")
+        wait("the other one", lambda: self.cluster.get("pvc/wal")["status"]["phase"] == "Bound")
         self.cluster.phalanx("backup", self.work / "cluster.backup")
         self.cluster.apply(SECRET)
         self.cluster.ready("app=db")
@@ -112,7 +132,7 @@ class Trial:
         wait("a write", lambda: [self.cluster.exec("db-0", "sh", "-c", script)])
         self.content = wait("the pod's files", self.files)
 
-        snapshot = self.cluster.phalanx("volume", "backup", "data").split()[-1]
+        snapshot = self.cluster.phalanx("volume", "backup", "data").split("/data saved as ")[1].split()[0]
         self.restorable = wait("plain restic", self.read_back)
         assert self.restorable.get(snapshot) == self.content, f"{snapshot} was saved, but cannot be restored"
 
@@ -179,11 +199,12 @@ class Trial:
         self.cluster.phalanx("volume", "restore", "data", "--undo")
 
     def delete_claim(self) -> None:
-        self.cluster.kubectl("delete", "pvc/data", "--wait=false")
+        self.cluster.kubectl("delete", "pvc/data", "pvc/wal", "--wait=false")
         self.save()
         self.cluster.kubectl("scale", "statefulset/db", "--replicas=0")
-        self.cluster.kubectl("wait", "--for=delete", "pvc/data", "--timeout=2m")
-        self.cluster.phalanx("volume", "restore", "data", "--into", "data")
+        self.cluster.kubectl("wait", "--for=delete", "pvc/data", "pvc/wal", "--timeout=2m")
+        for claim in ("data", "wal"):
+            self.cluster.phalanx("volume", "restore", claim, "--into", claim)
         self.cluster.kubectl("scale", "statefulset/db", "--replicas=1")
 
     def disaster(self) -> None:
@@ -233,7 +254,7 @@ class Trial:
 
     def files(self) -> Content:
         lines = self.cluster.exec("db-0", "find", "/data", "-type", "f", "-exec", "md5sum", "{}", "+").splitlines()
-        return {Path(name).name: checksum for checksum, name in map(str.split, lines)}
+        return {Path(name).name: checksum for checksum, name in map(str.split, lines) if name != "/data/.run"}
 
     def repository(self) -> str:
         [volumes] = [path for path in seaweedfs.listing(str(self.seed)) if path.endswith("-volumes")]
@@ -258,7 +279,7 @@ class Trial:
             restore = [*restic, "restore", snapshot["id"], "--target", str(target)]
             # restic retries a missing file for minutes.
             if subprocess.run(["timeout", "20", *restore], capture_output=True).returncode == 0:
-                files = [path for path in target.rglob("*") if path.is_file()]
+                files = [path for path in target.rglob("*") if path.is_file() and path.name != ".run"]
                 restorable[snapshot["short_id"]] = {f.name: hashlib.md5(f.read_bytes()).hexdigest() for f in files}
             shutil.rmtree(target, ignore_errors=True)
         return restorable
