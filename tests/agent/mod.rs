@@ -6,6 +6,7 @@ mod ends;
 mod exclusive;
 mod lives;
 mod manifests;
+mod pauses;
 mod power_loss;
 mod resize;
 mod returns;
