@@ -48,6 +48,9 @@ pub struct BackupStatus {
     /// Whether a backup was tried since the claim's deletion began.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_final: bool,
+    /// The sorted names of all claims in the last attempt. Empty if the leader or the node did not know sets.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub set: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub basis: Option<Basis>,
 }
@@ -81,6 +84,13 @@ pub enum Work {
     Repair,
     /// The check after a repair.
     Recheck,
+}
+
+impl Work {
+    /// Whether the step makes a snapshot.
+    pub fn saves(self) -> bool {
+        matches!(self, Self::Backup | Self::Repair)
+    }
 }
 
 /// A snapshot from which the next backup may take the files whose timestamps have not changed.

@@ -1,5 +1,7 @@
 //! `phalanx volume backup`, `verify` and `backups`: requests backups and their verification, and lists them.
 
+use std::collections::BTreeSet;
+
 use jiff::Timestamp;
 use phalanx_api::volume_data::{
     BACKUP_NOW, BACKUPS_PATH, BackupStatus, Backups, CANCEL, EARLIER_BACKUPS, Snapshot, VERIFY,
@@ -15,8 +17,8 @@ use serde_json::json;
 use super::request::{Requests, require_current_leader};
 use super::{claim_path, fail_for, named_claims, print_list};
 
-/// Sets a request on claims, and returns each as it was before and after.
-async fn ask(client: &ApiClient, names: &[String], value: &str, doing: &str) -> Result<Vec<[LocalClaim; 2]>, CliError> {
+/// Sets a request on claims, and returns them with the results.
+async fn ask(client: &ApiClient, names: &[String], value: &str, doing: &str) -> Result<Vec<LocalClaim>, CliError> {
     let claims = named_claims(client, names).await?;
     if let Some(unused) = claims.iter().find(|claim| !claim.was_used()) {
         return Err(CliError::new(format!("the claim {} has no data yet, because no pod has used it", unused.name)));
@@ -24,17 +26,48 @@ async fn ask(client: &ApiClient, names: &[String], value: &str, doing: &str) -> 
 
     let request = json!({BACKUP_NOW: value});
     let requests = claims.iter().map(|claim| (claim_path(&claim.namespace, &claim.name), request.clone())).collect();
-    let results = Requests::set(client, BACKUP_NOW, requests).await?.served_on(&claims, doing).await?;
-    Ok(claims.into_iter().zip(results).map(Into::into).collect())
+    Requests::set(client, BACKUP_NOW, requests).await?.served_on(&claims, doing).await
+}
+
+/// Saves the sets of these claims, and returns each of their members as it was before and after.
+async fn save_sets(client: &ApiClient, names: &[String]) -> Result<Vec<[LocalClaim; 2]>, CliError> {
+    let mut before = volumes::read(client, Some(&client.namespace)).await?;
+    let named = ask(client, names, &Timestamp::now().to_string(), "Backing up").await?;
+    before.retain(|claim| named.iter().any(|named| is_saved_with(named, claim)));
+    before.sort_by_key(|claim| names.iter().position(|name| *name == claim.name).unwrap_or(usize::MAX));
+
+    // The leader copies the request to the other members. A repair of one saves all again, also those already served.
+    let copies = Requests::set(client, BACKUP_NOW, Vec::new()).await?;
+    copies.served_on(&before, "Checking the backup of").await?;
+    let after = copies.served_on(&before, "Checking the backup of").await?;
+    Ok(before.into_iter().zip(after).map(Into::into).collect())
+}
+
+fn is_saved_with(claim: &LocalClaim, other: &LocalClaim) -> bool {
+    claim.name == other.name || claim.backup.set.contains(&other.name)
+}
+
+/// The line for a claim, if its whole set was saved.
+fn saved_line(claim: &LocalClaim, results: &[[LocalClaim; 2]]) -> Option<String> {
+    let mut members = results.iter().filter(|[_, after]| is_saved_with(claim, after));
+    let is_complete = members.all(|[before, after]| failure(&before.backup, &after.backup).is_none());
+    is_complete.then(|| format!("{} saved as {}", claim.key(), claim.backup.snapshot))
 }
 
 pub(super) async fn make(client: &ApiClient, names: &[String]) -> Result<(), CliError> {
+    let results = save_sets(client, names).await?;
+
     let mut failures = Vec::new();
-    for [before, after] in ask(client, names, &Timestamp::now().to_string(), "Backing up").await? {
+    for [before, after] in &results {
         let key = after.key();
-        match failure(&before.backup, &after.backup) {
-            Some(why) => failures.push(format!("the backup of {key} has failed: {why}")),
-            None => println(&format!("{key} saved as {}", after.backup.snapshot))?,
+        let why = failure(&before.backup, &after.backup);
+        failures.extend(why.map(|why| format!("the backup of {key} has failed: {why}")));
+
+        if let Some(line) = saved_line(after, &results) {
+            println(&line)?;
+            if after.backup.set.is_empty() && results.len() > 1 {
+                warn(&format!("Warning: {key} was saved separately; upgrade its node and all servers to save sets"));
+            }
         }
 
         failures.extend(after.absent_pods(Timestamp::now().as_second()));
@@ -47,6 +80,12 @@ pub(super) async fn make(client: &ApiClient, names: &[String]) -> Result<(), Cli
                 "Warning: {key} is being deleted, and goes with its last pod; `{command}` then brings it back"
             ));
         }
+    }
+
+    let claims = results.iter().map(|[_, after]| after).filter(|claim| saved_line(claim, &results).is_some());
+    let sets: BTreeSet<&Vec<String>> = claims.map(|claim| &claim.backup.set).filter(|set| set.len() > 1).collect();
+    for set in sets {
+        println(&format!("The claims {} are one set, and are restored together.", harmless(&set.join(", "))))?;
     }
     fail_for(&failures)
 }
@@ -61,7 +100,7 @@ fn failure<'a>(before: &BackupStatus, after: &'a BackupStatus) -> Option<&'a str
 
 pub(super) async fn cancel(client: &ApiClient, names: &[String]) -> Result<(), CliError> {
     require_current_leader(client).await?;
-    for [_, after] in ask(client, names, CANCEL, "Canceling the backup of").await? {
+    for after in ask(client, names, CANCEL, "Canceling the backup of").await? {
         println(&format!("{}: no backup is running", after.key()))?;
     }
     Ok(())
@@ -71,7 +110,7 @@ pub(super) async fn verify(client: &ApiClient, names: &[String]) -> Result<(), C
     require_current_leader(client).await?;
 
     let mut failures = Vec::new();
-    for [_, after] in ask(client, names, VERIFY, "Verifying the backups of").await? {
+    for after in ask(client, names, VERIFY, "Verifying the backups of").await? {
         let key = after.key();
         match after.backup_problem() {
             Some(why) => failures.push(format!("{key}: {why}")),
@@ -157,5 +196,22 @@ mod tests {
 
         let saved = BackupStatus { snapshot: "4567abcd".to_owned(), ..BackupStatus::default() };
         assert_eq!(failure(&failed, &saved), None);
+    }
+
+    #[test]
+    fn no_claim_is_reported_as_saved_unless_its_whole_set_is() {
+        let result = |name: &str, set: &str, failure: &str| {
+            let before = LocalClaim { namespace: "shop".to_owned(), name: name.to_owned(), ..LocalClaim::default() };
+            let mut after = before.clone();
+            after.backup.snapshot = "0123abcd".to_owned();
+            after.backup.set = set.split(' ').map(str::to_owned).collect();
+            after.backup.failure = failure.to_owned();
+            [before, after]
+        };
+
+        let results =
+            [result("data", "data wal", ""), result("wal", "data wal", "damaged"), result("site", "site", "")];
+        let lines: Vec<String> = results.iter().filter_map(|[_, after]| saved_line(after, &results)).collect();
+        assert_eq!(lines, ["shop/site saved as 0123abcd"]);
     }
 }

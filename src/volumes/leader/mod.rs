@@ -1,13 +1,14 @@
-//! The leader's controller of volume data: one actor for each volume runs its jobs, one at a time.
+//! The leader's controller of volume data: one actor for each volume runs its jobs, one at a time. An actor that
+//! saves or restores a set holds the turns of all its volumes.
 //!
 //! ```text
 //! pure                                            steps
 //! core        what to do next, and the switch     moves         to another node
 //! schedule    when to save and to verify          fills         clones, and restores into a new claim
 //! retention   which backups expire                restores      into a bound claim
-//! placement   whether pods can follow             backups       and `verification`
+//! placement   whether pods can follow             backups       `members`, `commands`, `saving`, `verification`
 //! labels      what a snapshot records             earlier       what a claim has left before a restore
-//!                                                 upkeep        leftovers, and missing directories
+//! sets        which claims are saved together     upkeep        leftovers, and missing directories
 //! shared
 //! records     reads and conditional writes        pods          evicts them
 //! nodes       jobs on the nodes, in `turns`       replacements  whether they would return
@@ -15,12 +16,14 @@
 //! ```
 
 mod backups;
+mod commands;
 mod core;
 mod earlier;
 mod edge;
 mod error;
 mod fills;
 mod labels;
+mod members;
 mod moves;
 mod nodes;
 mod placement;
@@ -29,7 +32,9 @@ mod records;
 mod replacements;
 mod restores;
 mod retention;
+mod saving;
 mod schedule;
+mod sets;
 mod stops;
 #[cfg(test)]
 mod tests;
@@ -48,7 +53,7 @@ use parking_lot::Mutex;
 use phalanx_actors::ChildSpec;
 use phalanx_api::Status;
 use phalanx_api::volume_data::{
-    BackupStatus, RESTORED_AT, StoppedPods, annotate, annotation, awaits_screening, wants_backups,
+    BackupStatus, RESTORED_AT, StoppedPods, Work, annotate, annotation, awaits_screening, wants_backups,
 };
 use phalanx_controllers::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler, counted_child};
 use phalanx_controllers::watches::{Synced, Watches, feed};
@@ -64,7 +69,7 @@ use self::edge::{Repositories, Workers};
 use self::error::Failure;
 use self::nodes::Nodes;
 use self::records::Subject;
-use self::turns::Turns;
+use self::turns::{Turn, Turns};
 use crate::jobs::Cause;
 use crate::vault::Vaults;
 
@@ -170,6 +175,7 @@ struct Memory {
     next_fill: Option<Instant>,
     next_pod_check: Option<Instant>,
     failed_fills: u32,
+    failed_commit: Option<Instant>,
 }
 
 impl Reconciler for VolumeData {
@@ -180,7 +186,7 @@ impl Reconciler for VolumeData {
             self.follow(&self.watches.volumes, 0, |_, volume: &PersistentVolume, _| {
                 volume.metadata.name.iter().map(|name| Key::from(name.as_str())).collect()
             }),
-            self.follow(&self.watches.claims, 1, |_, claim, _| core::volume_names(claim).map(Key::from).collect()),
+            self.follow(&self.watches.claims, 1, Self::on_claim),
             self.follow(&self.watches.classes, 2, Self::on_class),
             self.follow(&self.watches.nodes, 3, Self::on_node),
         ]
@@ -200,13 +206,15 @@ impl Reconciler for VolumeData {
             return Ok(Next::Gone);
         };
 
-        // The cache may lack this actor's own last write.
-        if self.step(&cached).await.is_some()
-            && let Some(subject) = self.read(&key).await?
-            && let Some(step) = self.step(&subject).await
-        {
-            Box::pin(self.take(step, &subject)).await?;
-            return Ok(Next::After(Duration::ZERO));
+        if self.step(&cached).await.is_some() {
+            // The cache may lack the last write of whoever had the turn.
+            let turn = self.turns.volume(&key).await;
+            if let Some(subject) = self.read(&key).await?
+                && let Some(step) = self.step(&subject).await
+            {
+                Box::pin(self.take(step, &subject, turn)).await?;
+                return Ok(Next::After(Duration::ZERO));
+            }
         }
 
         let claim = cached.any_claim();
@@ -234,6 +242,13 @@ impl VolumeData {
             InformerEvent::Deleted(old) => all.extend(keys(&this, old, None)),
             InformerEvent::Resynced => this.synced.mark(number),
         })
+    }
+
+    /// The checks of the other claims in its set may have waited for it.
+    fn on_claim(&self, claim: &PersistentVolumeClaim, _: Option<&PersistentVolumeClaim>) -> Vec<Key> {
+        let set = BackupStatus::of(claim).set;
+        let members = set.iter().filter_map(|member| self.volume_of(records::namespace(claim), member));
+        core::volume_names(claim).map(Key::from).chain(members.map(|member| Key::from(member.name()))).collect()
     }
 
     fn on_class(&self, class: &StorageClass, _: Option<&StorageClass>) -> Vec<Key> {
@@ -278,7 +293,10 @@ impl VolumeData {
 
     async fn step(&self, subject: &Subject) -> Option<Step> {
         let backup = match subject.any_claim() {
-            Some(claim) => self.situation(subject, claim).await.due(&BackupStatus::of(claim)),
+            Some(claim) => {
+                let due = self.situation(subject, claim).await.due(&BackupStatus::of(claim));
+                due.filter(|work| work.saves() || !self.is_awaited(claim))
+            }
             None => None,
         };
         let screening = !is_made(&subject.volume) && awaits_screening(&subject.volume, &self.system().await);
@@ -295,7 +313,11 @@ impl VolumeData {
         core::next_step(&subject.volume, subject.any_claim(), due, self.now_s())
     }
 
-    async fn take(&self, step: Step, subject: &Subject) -> Result<(), ReconcileError> {
+    async fn take(&self, step: Step, subject: &Subject, turn: Turn) -> Result<(), ReconcileError> {
+        // These steps take the turns of a whole set.
+        let is_for_set = matches!(step, Step::Refill | Step::Save(Work::Backup | Work::Repair));
+        let _turn = turn.filter(|_| !is_for_set);
+
         let name = subject.name();
         let taken = match (step, subject.any_claim()) {
             (Step::Resume, _) => self.resume(name).await,
@@ -309,8 +331,9 @@ impl VolumeData {
             (Step::Refill, Some(claim)) => self.refill(subject, claim).await,
             (Step::Probe, Some(claim)) => self.probe(subject, claim).await,
             (Step::Screen, Some(claim)) => self.screen(subject, claim).await,
-            (Step::Save(work), Some(claim)) => self.back_up(subject, claim, work).await,
-            (Step::CancelBackup, Some(claim)) => self.cancel_backup(subject, claim).await,
+            (Step::Save(Work::Backup | Work::Repair), _) => self.back_up(subject).await,
+            (Step::Save(work), Some(claim)) => self.check_backups(subject, claim, work).await,
+            (Step::CancelBackup, _) => self.cancel_backup(subject).await,
             (Step::AwaitPods, Some(claim)) => {
                 let settled = self.settle_stop(claim).await;
                 self.remember(name, |memory| memory.next_pod_check = Some(Instant::now() + WANTED_POLL));

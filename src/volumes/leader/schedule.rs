@@ -11,6 +11,7 @@
 use std::time::Duration;
 
 use phalanx_actors::Backoff;
+use phalanx_api::backup_calendar::Calendar;
 use phalanx_api::volume_data::{BackupStatus, FORGOTTEN, VERIFY, Work};
 
 use crate::restic::Saved;
@@ -33,6 +34,7 @@ const UNREAD_S_MAX: u64 = 7 * DAY_S;
 pub(super) struct Situation {
     /// Set if the claim has opted in. It is 0 if the cluster has no schedule.
     pub every_s: Option<i64>,
+    pub calendar: Calendar,
     pub request: Option<String>,
     /// See [`BackupStatus::circumstances`].
     pub circumstances: String,
@@ -43,18 +45,55 @@ pub(super) struct Situation {
     pub now_s: i64,
 }
 
+/// What the claims of a set have in common in one backup.
+#[derive(Default)]
+pub(super) struct SharedBackup {
+    /// See [`BackupStatus::set`].
+    pub claims: Vec<String>,
+    pub request: Option<String>,
+    /// Whether any claim lacked the backup of its current interval.
+    pub is_scheduled: bool,
+    pub began_s: i64,
+    /// Why one of the snapshots is not an exact copy.
+    pub flaw: Option<String>,
+}
+
 /// The result of a step.
+#[derive(Clone)]
 pub(super) enum Outcome {
     Saved(Saved),
-    NotSaved { why: String, concerns_repository: bool, has_stopped: bool },
+    NotSaved { why: String, concerns_repository: bool, is_costly: bool },
     Checked { verdict: Verdict, unexpired: Option<String> },
     NotChecked(String),
+}
+
+impl SharedBackup {
+    /// The status of one claim after this backup. A scheduled one begins the next interval for all claims.
+    pub fn after(&self, own: &Situation, before: &BackupStatus, outcome: Outcome, ended_s: i64) -> BackupStatus {
+        let is_saved = matches!(outcome, Outcome::Saved(_));
+        let request = own.request.clone().filter(|request| !only_checks(request)).or_else(|| self.request.clone());
+        let situation = Situation { request, now_s: self.began_s, ..own.clone() };
+
+        let mut status = situation.after(before, next_backup(before), outcome, ended_s);
+        status.set.clone_from(&self.claims);
+        if is_saved && self.is_scheduled {
+            status.scheduled_s = self.began_s;
+        }
+        if is_saved && before.next == Some(Work::Recheck) {
+            status.next = before.next;
+        }
+        if let Some(flaw) = self.flaw.as_ref().filter(|_| status.flaw.is_empty()) {
+            status.flaw.clone_from(flaw);
+            status.failure.clone_from(flaw);
+        }
+        status
+    }
 }
 
 impl Situation {
     /// Returns the step that is due.
     pub fn due(&self, status: &BackupStatus) -> Option<Work> {
-        let backup = if status.next == Some(Work::Repair) { Work::Repair } else { Work::Backup };
+        let backup = next_backup(status);
         match self.request.as_deref() {
             Some(VERIFY | FORGOTTEN) => return Some(Work::Check),
             Some(request) if request == status.request => return status.next.or(Some(backup)),
@@ -83,7 +122,7 @@ impl Situation {
     /// Whether the current interval still lacks its backup.
     pub fn is_scheduled(&self, status: &BackupStatus) -> bool {
         let began_s = if status.scheduled_s == 0 { status.made_s } else { status.scheduled_s };
-        self.every_s.is_some_and(|every_s| self.has_passed(began_s, every_s))
+        self.every_s.is_some_and(|every_s| self.calendar.is_due(every_s, began_s, self.now_s))
     }
 
     /// A timestamp from a clock that was ahead must not postpone a backup.
@@ -118,8 +157,8 @@ impl Situation {
 
         match outcome {
             Outcome::Saved(saved) => self.saved(&mut status, work, saved),
-            Outcome::NotSaved { why, concerns_repository, has_stopped } => {
-                let backoff = if has_stopped || work == Work::Repair { COSTLY_RETRY } else { RETRY };
+            Outcome::NotSaved { why, concerns_repository, is_costly } => {
+                let backoff = if is_costly { COSTLY_RETRY } else { RETRY };
                 self.fail(&mut status, why, work, &backoff);
                 if concerns_repository && work == Work::Backup {
                     status.next = Some(Work::Diagnose);
@@ -134,9 +173,8 @@ impl Situation {
         }
 
         let goes_on = status.next.is_some_and(|next| next == Work::Diagnose || status.delay_s == 0);
-        let saves = |request: &String| !matches!(request.as_str(), VERIFY | FORGOTTEN);
-        status.request = self.request.clone().filter(|request| goes_on && saves(request)).unwrap_or_default();
-        status.is_final |= self.is_terminating && matches!(work, Work::Backup | Work::Repair);
+        status.request = self.request.clone().filter(|request| goes_on && !only_checks(request)).unwrap_or_default();
+        status.is_final |= self.is_terminating && work.saves();
         status.circumstances.clone_from(&self.circumstances);
         status.tried_s = ended_s;
         status
@@ -239,6 +277,16 @@ impl Situation {
         status.failure = why;
         status.next = Some(next);
     }
+}
+
+/// Whether a request asks for no new backup.
+pub(super) fn only_checks(request: &str) -> bool {
+    matches!(request, VERIFY | FORGOTTEN)
+}
+
+/// Whether a claim's next backup is an ordinary one, or a repair.
+pub(super) fn next_backup(status: &BackupStatus) -> Work {
+    if status.next == Some(Work::Repair) { Work::Repair } else { Work::Backup }
 }
 
 /// The backup that waits for its retry. A verification in between changes nothing about that.

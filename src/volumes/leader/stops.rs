@@ -26,19 +26,19 @@ const RETURN_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(250);
 
 impl VolumeData {
-    /// Waits until no other replica of the claim's workloads is stopped or unready. None is stopped while the result lives.
-    pub(super) async fn replica_turn(&self, claim: &PersistentVolumeClaim) -> Result<Vec<Turn>, Failure> {
-        let pods = self.running(claim);
-        let workloads: BTreeSet<String> = pods.iter().map(|pod| workload_of(pod)).collect();
+    /// Waits until no other replica of a set's workloads is stopped or unready. None is stopped while the result lives.
+    pub(super) async fn replica_turn(&self, set: &[&PersistentVolumeClaim]) -> Result<Vec<Turn>, Failure> {
+        let pods = set.iter().flat_map(|claim| self.running(claim));
+        let workloads: BTreeSet<String> = pods.map(|pod| workload_of(&pod)).collect();
 
-        // Always in the same order, so that two claims never wait for each other.
+        // Always in the same order, so that two sets never wait for each other.
         let mut turns = Vec::new();
         for workload in &workloads {
             turns.push(self.turns.take(workload, 1).await);
         }
 
         let deadline = Instant::now() + RETURN_TIMEOUT;
-        while let Some(other) = self.absent_replica(claim) {
+        while let Some(other) = self.absent_replica(set) {
             if Instant::now() >= deadline {
                 return Err(Failure::ReplicaDown(other));
             }
@@ -48,21 +48,22 @@ impl VolumeData {
     }
 
     /// Another replica that does not serve. Stopping a pod that does not serve either costs nothing.
-    fn absent_replica(&self, claim: &PersistentVolumeClaim) -> Option<String> {
-        let ready = self.running(claim).into_iter().filter(|pod| is_ready(pod));
+    fn absent_replica(&self, set: &[&PersistentVolumeClaim]) -> Option<String> {
+        let within = namespace(*set.first()?);
+        let is_member = |claim: &str| set.iter().any(|member| name(*member) == claim);
+        let ready = set.iter().flat_map(|claim| self.running(claim)).filter(|pod| is_ready(pod));
         let workloads: BTreeSet<String> = ready.map(|pod| workload_of(&pod)).collect();
 
         let absent = self.watches.pods.informer().some(|pod| {
             let is_absent = !is_finished(pod) && (!is_ready(pod) || pod.metadata.deletion_timestamp.is_some());
-            is_absent && workloads.contains(&workload_of(pod)) && claims_of(pod).all(|used| used != name(claim))
+            is_absent && workloads.contains(&workload_of(pod)) && claims_of(pod).all(|used| !is_member(&used))
         });
         if let Some(pod) = absent.first() {
             return Some(name(&**pod).to_owned());
         }
 
         // Its status may not show yet that an earlier leader has stopped it.
-        let is_other =
-            |other: &PersistentVolumeClaim| namespace(other) == namespace(claim) && name(other) != name(claim);
+        let is_other = |other: &PersistentVolumeClaim| namespace(other) == within && !is_member(name(other));
         let others = self.watches.claims.informer().some(is_other);
         let mut stopped = others.iter().filter_map(|other| StoppedPods::of(other)).flat_map(|record| record.pods);
         let is_replica = |pod: &StoppedPod| pod.controller.as_ref().is_some_and(|of| workloads.contains(&of.uid));
@@ -166,7 +167,7 @@ impl VolumeData {
 }
 
 /// The UID of a pod's controller, or its own.
-fn workload_of(pod: &Pod) -> String {
+pub(super) fn workload_of(pod: &Pod) -> String {
     Controller::of(&pod.metadata).map(|controller| controller.uid).or(pod.metadata.uid.clone()).unwrap_or_default()
 }
 

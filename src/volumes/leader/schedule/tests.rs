@@ -41,8 +41,8 @@ fn saved(id: &str) -> Outcome {
     Outcome::Saved(Saved { snapshot: id.to_owned(), bytes: 1, basis: None, flaw: None })
 }
 
-fn not_saved(concerns_repository: bool, has_stopped: bool) -> Outcome {
-    Outcome::NotSaved { why: "broken".to_owned(), concerns_repository, has_stopped }
+fn not_saved(concerns_repository: bool, is_costly: bool) -> Outcome {
+    Outcome::NotSaved { why: "broken".to_owned(), concerns_repository, is_costly }
 }
 
 fn checked(all: &[&str], broken: &[&str]) -> Outcome {
@@ -74,16 +74,16 @@ fn a_request_does_not_move_the_schedule() {
 
 #[test]
 fn a_failure_is_retried_with_a_back_off_and_at_once_if_its_cause_may_be_gone() {
-    for (has_stopped, delays_s) in [(false, [10, 20, 40]), (true, [60, 120, 240])] {
+    for (is_costly, delays_s) in [(false, [10, 20, 40]), (true, [60, 120, 240])] {
         let mut claim = Claim::with_backup();
         claim.due_after(EVERY_S);
         for delay_s in delays_s {
-            claim.step(Work::Backup, not_saved(false, has_stopped));
+            claim.step(Work::Backup, not_saved(false, is_costly));
             assert_eq!(claim.due_after(delay_s - 1), None);
             claim.due_after(1);
         }
 
-        claim.step(Work::Backup, not_saved(false, has_stopped));
+        claim.step(Work::Backup, not_saved(false, is_costly));
         claim.situation.circumstances = "another node".to_owned();
         assert_eq!(claim.due_after(0), Some(Work::Backup));
     }
@@ -178,4 +178,30 @@ fn a_backup_that_a_user_has_deleted_is_neither_missed_nor_shown() {
     claim.step(Work::Check, checked(&[], &[]));
     assert_eq!((claim.status.made_s, claim.status.verified_s, &*claim.status.failure), (0, 0, ""));
     assert_eq!(claim.due_after(0), Some(Work::Backup));
+}
+
+#[test]
+fn a_scheduled_backup_of_a_set_begins_the_interval_of_each_claim_and_a_requested_one_does_not() {
+    for (is_scheduled, expected_s) in [(true, START_S + 100), (false, START_S)] {
+        let claim = Claim::with_backup();
+        let shared = SharedBackup { is_scheduled, began_s: START_S + 100, ..SharedBackup::default() };
+        let status = shared.after(&claim.situation, &claim.status, saved("b"), START_S + 200);
+        assert_eq!((status.made_s, status.scheduled_s), (START_S + 100, expected_s));
+
+        let failed = shared.after(&claim.situation, &claim.status, not_saved(false, false), START_S + 200);
+        assert_eq!((failed.made_s, failed.scheduled_s, &*failed.snapshot), (START_S, START_S, "a"));
+    }
+}
+
+#[test]
+fn each_claim_of_a_set_continues_its_request_and_reports_its_flaw() {
+    let mut claim = Claim::with_backup();
+    let request = Some("now".to_owned());
+    let shared =
+        SharedBackup { request, began_s: START_S, flaw: Some("inexact".to_owned()), ..SharedBackup::default() };
+    claim.status = shared.after(&claim.situation, &claim.status, saved("b"), START_S);
+
+    claim.request("now");
+    claim.step(Work::Check, checked(&["a", "b"], &[]));
+    assert_eq!(claim.status.failure, "inexact");
 }
