@@ -10,6 +10,7 @@ mod list;
 mod moving;
 mod request;
 mod restore;
+mod snapshots;
 
 use clap::{Args, Subcommand};
 use phalanx_api::kinds::pod_has_ended;
@@ -65,6 +66,9 @@ enum VolumeCommand {
         /// List only the backups of this claim
         #[arg(value_name = "CLAIM", value_parser = claim_name)]
         claim: Option<String>,
+        /// List the backups of all namespaces, including deleted ones
+        #[arg(short = 'A', long)]
+        all_namespaces: bool,
     },
     /// Restore a backup into a new claim, or into an existing one
     Restore(restore::RestoreArgs),
@@ -82,7 +86,9 @@ pub async fn run(args: VolumeArgs, global: &Global) -> Result<(), CliError> {
         VolumeCommand::Backup { claims, cancel: true } => backup::cancel(&client, &claims).await,
         VolumeCommand::Verify { claims } => backup::verify(&client, &claims).await,
         VolumeCommand::Forget(args) => forget::run(&client, args).await,
-        VolumeCommand::Backups { claim } => backup::list(&client, claim.as_deref(), global).await,
+        VolumeCommand::Backups { claim, all_namespaces } => {
+            snapshots::run(&client, claim.as_deref(), all_namespaces, global).await
+        }
         VolumeCommand::Restore(args) => restore::run(&client, args).await,
     }
 }

@@ -39,6 +39,7 @@ use serde_json::{Value, json};
 use super::S3;
 use super::location::is_s3;
 use super::{Place, ROOTS_KEY, passphrase, store_at, take_towards};
+use crate::configuration::in_force;
 use crate::layout::NodeFile;
 use crate::member::Shared;
 use crate::member::server::Server;
@@ -145,6 +146,14 @@ fn week() -> usize {
 }
 
 impl Schedule {
+    /// Returns `None` if the file does not exist. Blocks.
+    pub(super) fn read(path: &Path) -> Result<Option<Self>, phalanx_sys::errors::Cause> {
+        match phalanx_yaml::file(path) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+            text => Ok(Some(Self::parse(&text?)?)),
+        }
+    }
+
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         let schedule: Self = phalanx_yaml::read(text).map_err(|error| error.to_string())?;
         schedule.every_s()?;
@@ -302,20 +311,22 @@ pub(crate) async fn follow(member: Shared) {
 pub(crate) async fn facts(member: &Shared, server: &Server) -> Result<Value, String> {
     let (last, _) = server.store.get(LAST_KEY, Consistency::Linearizable).await.map_err(|error| error.to_string())?;
     let last: Last = last.and_then(|kv| serde_json::from_slice(&kv.value).ok()).unwrap_or_default();
-    let text = match phalanx_yaml::file(&member.me.dir.backup()) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(json!({"madeS": last.made_s})),
-        text => text.map_err(|error| error.to_string()),
-    };
-    Ok(match text.and_then(|text| Schedule::parse(&text)) {
-        Ok(schedule) => json!({
-            "everyS": schedule.every_s()?,
-            "by": schedule.by,
-            "encrypted": schedule.passphrase_file.is_some(),
-            "madeS": last.made_s,
-            "failure": last.failure,
-        }),
-        Err(why) => json!({"invalid": why}),
+
+    let path = member.me.dir.backup();
+    blocking(move || {
+        let mut facts = json!({"madeS": last.made_s});
+        if let Ok(Some(schedule)) = Schedule::read(&in_force(&path)) {
+            facts["everyS"] = schedule.every_s()?.into();
+            facts["by"] = schedule.by.into();
+            facts["encrypted"] = schedule.passphrase_file.is_some().into();
+            facts["failure"] = last.failure.into();
+        }
+        if let Err(why) = Schedule::read(&path) {
+            facts["invalid"] = why.to_string().into();
+        }
+        Ok(facts)
     })
+    .await
 }
 
 /// Returns `None` unless the member is a server with a schedule. Needs no quorum, and does not wait for a running backup.
@@ -325,7 +336,7 @@ pub(crate) async fn latest(member: &Shared) -> Option<Latest> {
 
     let path = member.me.dir.backup();
     let read = blocking(move || {
-        let text = phalanx_yaml::file(&crate::configuration::in_force(&path)).map_err(|error| error.to_string())?;
+        let text = phalanx_yaml::file(&in_force(&path)).map_err(|error| error.to_string())?;
         Ok((Schedule::parse(&text)?, changed_s(&path)))
     });
     let (schedule, written_s) = read.await.ok()?;
@@ -346,7 +357,7 @@ fn report(member: &Shared, trouble: Option<String>) {
 /// It prevents a backup at every poll while the store cannot be written.
 async fn poll(member: &Shared, recorder: &Recorder, last: &mut Last) -> Result<Option<String>, String> {
     let written = member.me.dir.backup();
-    let path = phalanx_sys::spawn_blocking(move || crate::configuration::in_force(&written)).await;
+    let path = phalanx_sys::spawn_blocking(move || in_force(&written)).await;
     let path = path.map_err(|error| error.to_string())?;
     let here = |why: String| format!("{}: {why}", path.display());
     let schedule = match tokio::fs::read(&path).await {

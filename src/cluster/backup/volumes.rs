@@ -1,6 +1,5 @@
 //! Connects the vaults of `phalanx_volumes` to this server's `backup.yaml`, its destination, and the cluster's objects.
 
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
@@ -53,6 +52,16 @@ pub(crate) async fn list(transport: &Transport, namespace: &str, claim: Option<&
     Ok(json!(vault::list(transport, namespace, claim).await.map_err(status_of)?))
 }
 
+/// Like [`list`], including those of deleted namespaces with that name.
+pub(crate) async fn list_all(transport: &Transport, namespace: &str, claim: Option<&str>) -> Result<Value, Status> {
+    Ok(json!(vault::list_all(transport, namespace, claim).await.map_err(status_of)?))
+}
+
+/// Answers an authorized API request for the namespaces that have backups.
+pub(crate) async fn namespaces(transport: &Transport) -> Result<Vec<String>, Status> {
+    Ok(vault::namespaces(transport).await.map_err(status_of)?.into_iter().collect())
+}
+
 /// Answers an authorized API request to remove backups of a claim: those with these IDs, or with `None` all.
 pub(crate) async fn forget(
     transport: &Transport,
@@ -87,15 +96,7 @@ struct ThisServer {
 impl ThisServer {
     async fn schedule(&self) -> Result<Option<Schedule>, VaultError> {
         let file = self.file.clone();
-        blocking(move || {
-            let invalid = |why: String| format!("{}: {why}", file.display());
-            match phalanx_yaml::file(&in_force(&file)) {
-                Ok(text) => Schedule::parse(&text).map(Some).map_err(invalid),
-                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-                Err(error) => Err(invalid(error.to_string())),
-            }
-        })
-        .await
+        blocking(move || Schedule::read(&in_force(&file)).map_err(|why| format!("{}: {why}", file.display()))).await
     }
 
     async fn required_schedule(&self) -> Result<Schedule, VaultError> {

@@ -1,6 +1,6 @@
 //! A server's side of the vaults: it answers searches, keeps the grants, and accepts the streams of their nodes.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,6 +16,7 @@ use tokio::sync::Semaphore;
 use uuid::Uuid;
 
 use super::destination::{Files, attempt};
+use super::inventory::{ListAll, Namespaces};
 use super::protocol::{Forget, List, Opening, PATH, Purpose, STREAM_PATH, Search, Step, Stored, read, write};
 use super::repository::{State, Vault};
 use super::session::{Resources, Rights, Session, View};
@@ -94,6 +95,18 @@ pub(super) fn serve(vaults: &Vaults, agent: PathBuf) {
         async move { Ok(keeper.forget(&peer.node, forget).await) }
     });
 
+    let own = keeper.clone();
+    transport.serve(PATH, move |peer, request: ListAll| {
+        let keeper = own.clone();
+        async move { Ok(keeper.list_all(&peer.node, request).await) }
+    });
+
+    let own = keeper.clone();
+    transport.serve(PATH, move |peer, request: Namespaces| {
+        let keeper = own.clone();
+        async move { Ok(keeper.namespaces(&peer.node, request).await) }
+    });
+
     transport.serve_stream(STREAM_PATH, move |peer, header, send, recv| {
         let keeper = keeper.clone();
         async move {
@@ -137,6 +150,16 @@ impl Keeper {
     async fn list(&self, peer: &str, list: List) -> Result<Backups, VaultError> {
         self.require_server(peer)?;
         self.vaults.list(&list.namespace, list.claim.as_deref()).await
+    }
+
+    async fn list_all(&self, peer: &str, request: ListAll) -> Result<Backups, VaultError> {
+        self.require_server(peer)?;
+        self.vaults.list_all(request).await
+    }
+
+    async fn namespaces(&self, peer: &str, request: Namespaces) -> Result<BTreeSet<String>, VaultError> {
+        self.require_server(peer)?;
+        self.vaults.namespaces(request).await
     }
 
     async fn forget(&self, peer: &str, forget: Forget) -> Result<Vec<String>, VaultError> {

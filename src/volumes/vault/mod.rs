@@ -3,6 +3,7 @@
 //!
 //! ```text
 //! client        which server to ask, and which snapshots a namespace may restore
+//! inventory     all namespaces and snapshots, for administrators
 //! protocol      the messages and streams
 //! keeper        the server: grants, and the streams of their nodes
 //! session       what one grant may do, as restic's REST protocol
@@ -18,6 +19,7 @@
 mod client;
 mod destination;
 mod inspection;
+mod inventory;
 mod keeper;
 mod keys;
 pub(crate) mod protocol;
@@ -41,6 +43,7 @@ use serde::{Deserialize, Serialize};
 pub use self::client::{Grant, Vaults, forget, list};
 pub use self::destination::{Destination, Directory, File};
 pub use self::inspection::{Inspection, Verdict};
+pub use self::inventory::{list_all, namespaces};
 pub use self::protocol::Selection;
 pub use self::rehearsal::rehearse;
 use crate::restic::ResticError;

@@ -75,6 +75,21 @@ async fn only_those_who_may_list_the_claims_of_a_namespace_get_its_backups() {
     eventually("the role applies", async || get(&owner, &backups).await.0 != 403).await;
     assert_eq!(delete(&owner, "&all=true").await.0, 403);
 
+    // The backups of a deleted namespace are not for the tenants of its successor.
+    let folder = to.path().join(format!("{}-volumes", title(server)));
+    fs::rename(folder.join("default"), folder.join("gone")).unwrap();
+    let gone = format!("{BACKUPS_PATH}/gone");
+    assert_eq!(get(&admin, BACKUPS_PATH).await.1, json!({"namespaces": ["gone"]}));
+    assert_eq!(get(&admin, &format!("{gone}?deleted=true")).await.1, listed);
+    assert_eq!(get(&admin, &gone).await.1, json!({"items": []}));
+    for path in [BACKUPS_PATH.to_owned(), format!("{BACKUPS_PATH}/"), format!("{backups}?deleted=true")] {
+        assert_eq!(get(&owner, &path).await.0, 403, "{path}");
+    }
+    fs::rename(folder.join("gone"), folder.join("default")).unwrap();
+
+    fs::write(server.me.dir.backup(), "kep: 30").unwrap();
+    assert_eq!(get(&ann, &backups).await.1, listed, "the last valid settings apply");
+
     for query in ["", "&snapshots=0", "&all=true&dryRun=All"] {
         assert_eq!(delete(&admin, query).await.0, 400, "{query}");
     }
