@@ -24,6 +24,9 @@ centiseconds() { read -r uptime _ </proc/uptime; echo "${uptime%.*}${uptime#*.}"
 # Prints where the entry $1 of `files` belongs. A node that runs as root reads seccomp profiles where a kubelet does.
 place() { case $1 in seccomp/*) echo "/var/lib/kubelet/$1" ;; *) printf '%s\n' "$dir/$1" ;; esac; }
 
+# Prints the last valid version of the file $1, which is the one that the server uses.
+in_force() { cat "$dir/.$1.valid" 2>/dev/null || cat "$dir/$1"; }
+
 # Whether the process $1 is the node and has started: writing run.json is its last step.
 is_up() { [ "$1" != 0 ] && grep -qs "\"pid\": $1," "$dir/run.json"; }
 
@@ -79,7 +82,7 @@ observe() {
     fact first-start ls "$JOIN_FILE"
     fact strays strays
     fact encryption cat "$dir/encryption.yaml"
-    fact backup cat "$dir/backup.yaml"
+    fact backup in_force backup.yaml
     fact certificate sed -n '/BEGIN CERTIFICATE/,/END CERTIFICATE/p' "$dir/pki/node.crt"
     fact now date +%s
     for name in $files; do fact "file:$name" checksum "$(place "$name")"; done

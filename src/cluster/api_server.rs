@@ -520,6 +520,16 @@ impl ClusterView for View {
     }
 
     #[cfg(feature = "containers")]
+    async fn all_volume_backups(&self, namespace: &str, claim: Option<&str>) -> Result<Value, Status> {
+        crate::backup::volumes::list_all(&self.transport, namespace, claim).await
+    }
+
+    #[cfg(feature = "containers")]
+    async fn volume_backup_namespaces(&self) -> Result<Vec<String>, Status> {
+        crate::backup::volumes::namespaces(&self.transport).await
+    }
+
+    #[cfg(feature = "containers")]
     async fn forget_volume_backups(
         &self,
         namespace: &str,

@@ -270,6 +270,17 @@ pub trait ClusterView: Send + Sync + 'static {
         Err(Status::unknown_resource())
     }
 
+    /// That path with `deleted=true`: also the backups of deleted namespaces with that name.
+    async fn all_volume_backups(&self, namespace: &str, claim: Option<&str>) -> Result<serde_json::Value, Status> {
+        let _ = (namespace, claim);
+        Err(Status::unknown_resource())
+    }
+
+    /// That path without a namespace: the namespaces that have backups, whether they exist or not.
+    async fn volume_backup_namespaces(&self) -> Result<Vec<String>, Status> {
+        Err(Status::unknown_resource())
+    }
+
     /// `DELETE` on that path: removes the backups with these IDs, or with `None` all of the claim, and returns their IDs.
     async fn forget_volume_backups(
         &self,

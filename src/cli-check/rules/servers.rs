@@ -134,8 +134,13 @@ pub fn backups(facts: &Facts, found: &mut Found) {
         let file = file(report);
         if let Some(why) = report["invalid"].as_str() {
             found.add(High, server, format!("{file} is invalid: {why}"), format!("correct that file on {server}"));
-        } else if let Some(every_s) = report["everyS"].as_i64() {
-            latest_backup(facts.now_s, every_s, report, found);
+        }
+
+        // The last valid version of an invalid file still applies.
+        if has_schedule(report) {
+            if let Some(every_s) = report["everyS"].as_i64() {
+                latest_backup(facts.now_s, every_s, report, found);
+            }
         } else if let Some((other, _)) = scheduled.filter(|_| !has_maker) {
             let message = format!("no backups are made while {server} is the leader");
             found.add(Medium, server, message, format!("copy backup.yaml from {other} to {file} on {server}"));

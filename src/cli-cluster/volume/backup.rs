@@ -1,21 +1,19 @@
-//! `phalanx volume backup`, `verify` and `backups`: requests backups and their verification, and lists them.
+//! `phalanx volume backup` and `verify`: requests backups and their verification.
 
 use std::collections::BTreeSet;
 
 use jiff::Timestamp;
-use phalanx_api::volume_data::{
-    BACKUP_NOW, BACKUPS_PATH, BackupStatus, Backups, CANCEL, EARLIER_BACKUPS, Snapshot, VERIFY,
-};
+use phalanx_api::volume_data::{BACKUP_NOW, BackupStatus, Backups, CANCEL, EARLIER_BACKUPS, VERIFY};
+use phalanx_cli_base::CliError;
 use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::error::{println, warn};
-use phalanx_cli_base::text::{UNKNOWN, counted, harmless, human_duration, query};
+use phalanx_cli_base::text::{counted, harmless};
 use phalanx_cli_base::volumes::{self, LocalClaim};
-use phalanx_cli_base::{CliError, Global};
-use serde::Deserialize;
 use serde_json::json;
 
 use super::request::{Requests, require_current_leader};
-use super::{claim_path, fail_for, named_claims, print_list};
+use super::snapshots::Source;
+use super::{claim_path, fail_for, named_claims};
 
 /// Sets a request on claims, and returns them with the results.
 async fn ask(client: &ApiClient, names: &[String], value: &str, doing: &str) -> Result<Vec<LocalClaim>, CliError> {
@@ -121,31 +119,6 @@ pub(super) async fn verify(client: &ApiClient, names: &[String]) -> Result<(), C
     fail_for(&failures)
 }
 
-pub(super) async fn list(client: &ApiClient, claim: Option<&str>, global: &Global) -> Result<(), CliError> {
-    let Backups { items, unreadable } = backups(client, claim).await?;
-    let claims = volumes::read(client, Some(&client.namespace)).await?;
-    let now_s = Timestamp::now().as_second();
-
-    let mut rows = vec![["CLAIM", "SNAPSHOT", "TIME", "AGE", "CAPACITY", "SIZE", "NOTE"].map(str::to_owned).to_vec()];
-    rows.extend(items.iter().map(|snapshot| {
-        vec![
-            snapshot.claim.clone(),
-            snapshot.id.clone(),
-            Timestamp::from_second(snapshot.time_s).unwrap_or_default().to_string(),
-            human_duration(now_s.saturating_sub(snapshot.time_s).max(0)),
-            harmless(&snapshot.capacity).to_string(),
-            snapshot.bytes.map_or_else(|| UNKNOWN.to_owned(), size),
-            note(snapshot, &items, &claims).to_owned(),
-        ]
-    }));
-
-    let if_empty = format!("No backups found in {} namespace. {}", client.namespace, earlier_hint(&client.namespace));
-    print_list(serde_json::to_value(&items)?, &rows, &if_empty, global)?;
-
-    let failures = unreadable.iter().map(|(claim, why)| format!("cannot list the backups of {claim}: {why}"));
-    fail_for(&failures.collect::<Vec<_>>())
-}
-
 pub(super) fn earlier_hint(namespace: &str) -> String {
     format!(
         "If the namespace was created again, an administrator can give it its earlier backups with `phalanx annotate \
@@ -153,33 +126,9 @@ pub(super) fn earlier_hint(namespace: &str) -> String {
     )
 }
 
-fn size(bytes: u64) -> String {
-    let power = (bytes.max(1).ilog2() / 10).min(4);
-    format!("{}{}", bytes >> (10 * power), ["B", "Ki", "Mi", "Gi", "Ti"][power as usize])
-}
-
-/// What sets a snapshot apart from the scheduled ones of its claim's current data.
-fn note(snapshot: &Snapshot, oldest_first: &[Snapshot], claims: &[LocalClaim]) -> &'static str {
-    let latest = oldest_first.iter().rfind(|other| other.claim == snapshot.claim).unwrap_or(snapshot);
-    let claim = claims.iter().find(|claim| claim.name == snapshot.claim);
-    match claim {
-        Some(claim) if claim.backup.broken.contains(&snapshot.id) => "Broken",
-        _ if latest.lineage() != snapshot.lineage() => "EarlierData",
-        _ if snapshot.is_extra => "Requested",
-        _ => "",
-    }
-}
-
 /// Reads the backups of the client's namespace, or of one claim name in it.
 pub(super) async fn backups(client: &ApiClient, claim: Option<&str>) -> Result<Backups, CliError> {
-    let selection = query(&[("claim", claim.unwrap_or_default())]);
-    match client.get(&format!("{BACKUPS_PATH}/{}{selection}", client.namespace)).await {
-        // A server that knows the path reports its errors as a `Status`.
-        Err(CliError::Server { code: 404, reason, .. }) if reason != "NotFound" => {
-            Err(CliError::new("the server runs a version without volume backups; upgrade all servers"))
-        }
-        answer => Ok(Backups::deserialize(answer?)?),
-    }
+    Source { client, namespace: &client.namespace, has_deleted: false }.read(claim).await
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use phalanx_transport::Transport;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
+use super::inventory::listing;
 use super::protocol::{self, Forget, List, Opening, PATH, Purpose, Removed, Search, Step, Stored, Stream};
 use super::{
     Access, Cluster, Inspection, Repository, SHORT_ID_CHARS, Selection, Settings, VaultError, Verdict, keeper, validate,
@@ -20,7 +21,7 @@ use super::{
 /// How long [`Vaults::recent_settings`] remembers them.
 const SETTINGS_MEMORY: Duration = Duration::from_secs(3);
 /// The first search after a server's start runs restic once for each claim.
-const SEARCH_TIMEOUT: Duration = Duration::from_secs(120);
+pub(super) const SEARCH_TIMEOUT: Duration = Duration::from_secs(120);
 /// Pruning may have to rewrite much of a repository.
 const FORGET_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
 
@@ -140,14 +141,7 @@ impl Vaults {
 
     /// Without a claim, an unreadable repository does not hide the others.
     pub(super) async fn list(&self, namespace: &str, claim: Option<&str>) -> Result<Backups, VaultError> {
-        let mut backups = Backups::default();
-        for (_, stored) in self.restorable(namespace, claim).await? {
-            match stored.failure {
-                Some(failure) => drop(backups.unreadable.insert(stored.snapshot.claim, failure)),
-                None => backups.items.push(stored.snapshot),
-            }
-        }
-        Ok(backups)
+        Ok(listing(self.restorable(namespace, claim).await?))
     }
 
     async fn restorable(&self, namespace: &str, claim: Option<&str>) -> Result<Vec<(String, Stored)>, VaultError> {
@@ -166,7 +160,7 @@ impl Vaults {
     }
 
     /// Returns all snapshots, oldest first, each with a server that has it.
-    async fn search(
+    pub(super) async fn search(
         &self,
         settings: &Settings,
         namespace: &str,
@@ -189,7 +183,7 @@ impl Vaults {
     }
 
     /// The server that gets new backups, followed by the connected ones that may have a directory of their own.
-    fn keepers(&self, settings: &Settings) -> Vec<String> {
+    pub(super) fn keepers(&self, settings: &Settings) -> Vec<String> {
         let mut keepers = vec![settings.by.clone().unwrap_or_else(|| self.transport.node().to_string())];
         if settings.is_directory && settings.by.is_none() {
             let mut others = self.cluster.servers();
@@ -228,7 +222,7 @@ impl Vaults {
         Ok(Grant { access, stream })
     }
 
-    async fn settings(&self) -> Result<Settings, VaultError> {
+    pub(super) async fn settings(&self) -> Result<Settings, VaultError> {
         let settings = self.cluster.settings().await?;
         settings.ok_or_else(|| VaultError::NotConfigured { server: self.transport.node().to_string() })
     }
@@ -289,6 +283,6 @@ fn merge(answers: Vec<(String, Result<Vec<Stored>, VaultError>)>) -> Result<Vec<
     Ok(found.into_values().collect())
 }
 
-fn has_no_backups(error: &VaultError) -> bool {
+pub(super) fn has_no_backups(error: &VaultError) -> bool {
     matches!(error, VaultError::NotConfigured { .. } | VaultError::NoDirectory { .. } | VaultError::Unsupported { .. })
 }
