@@ -5,6 +5,9 @@
 //! removed, so a client waits until the request is gone, and then reads the result.
 
 mod backups;
+mod catalog;
+
+use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec};
 use k8s_openapi::api::storage::v1::StorageClass;
@@ -12,9 +15,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-pub use self::backups::{
-    BackupSet, BackupStatus, Backups, Basis, ClaimSettings, LatestIsEmpty, Snapshot, Work, latest,
-};
+pub use self::backups::{BackupSet, BackupStatus, Backups, Basis, ClaimSettings, Snapshot, Work};
+pub use self::catalog::{Catalog, NoLatest, OwnLineage};
 use crate::validate::Causes;
 use crate::{Kind, Object, meta};
 
@@ -36,6 +38,8 @@ pub const FORGOTTEN: &str = "forgotten";
 pub const BACKUP_STATUS: &str = "phalanx.dev/backup-status";
 /// On a claim: a request with a [`Restore`].
 pub const RESTORE: &str = "phalanx.dev/restore";
+/// At the end of [`RESTORE`]: the other claims of the set stay as they are.
+pub const ALONE: &str = ",alone";
 /// Beside [`RESTORE`]: the node that gets the data, if the volume's node is no longer in the cluster.
 pub const RESTORE_NODE: &str = "phalanx.dev/restore-node";
 /// On a claim: a [`DataStatus`].
@@ -129,6 +133,9 @@ pub struct DataStatus {
     /// The directory that is being copied into. If the volume uses it, the copy has succeeded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<Place>,
+    /// If several claims are restored together: the [`RESTORE`] that each of them needs, or has had.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub set: BTreeMap<String, String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -147,7 +154,7 @@ pub enum DataState {
 
 impl DataStatus {
     pub fn new(state: DataState, message: String) -> Self {
-        Self { state, message, is_provisional: false, to: None }
+        Self { state, message, is_provisional: false, to: None, set: BTreeMap::new() }
     }
 
     pub fn of(claim: &PersistentVolumeClaim) -> Option<Self> {
@@ -265,7 +272,22 @@ pub enum Restore<'a> {
 }
 
 impl<'a> Restore<'a> {
+    pub fn of(claim: &'a PersistentVolumeClaim) -> Option<Self> {
+        Self::parse(annotation(&claim.metadata, RESTORE)?)
+    }
+
+    /// Whether a claim's request ends with [`ALONE`].
+    pub fn is_alone(claim: &PersistentVolumeClaim) -> bool {
+        annotation(&claim.metadata, RESTORE).is_some_and(|value| value.ends_with(ALONE))
+    }
+
+    /// Whether it also applies to a claim that has its data.
+    pub fn replaces(self) -> bool {
+        matches!(self, Self::Replace(_) | Self::Undo)
+    }
+
     pub fn parse(value: &'a str) -> Option<Self> {
+        let value = value.strip_suffix(ALONE).unwrap_or(value);
         match value {
             "latest" => Some(Self::Backup(None)),
             "directory" => Some(Self::Directory),
@@ -333,6 +355,53 @@ pub struct Transfer {
     /// The directories that restores have replaced. An undo returns to the last one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub previous: Vec<Previous>,
+    /// Present from when a restore's directory is complete until the volume is resumed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub switch: Option<Switch>,
+}
+
+/// What any leader needs to switch a volume together with the others of its restore.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Switch {
+    pub set: RestoreSet,
+    pub arrival: Arrival,
+    /// The cluster's [`RESTORED_AT`] when this was recorded.
+    pub restored_at: Option<String>,
+}
+
+/// The volumes that one restore switches.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoreSet {
+    pub id: String,
+    /// Their names, by those of their claims.
+    pub volumes: BTreeMap<String, String>,
+}
+
+/// What a volume's new directory has. `lineage` is the ID of that data's [`Lineage`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all_fields = "camelCase")]
+pub enum Arrival {
+    Moved,
+    /// Data for a volume that had none.
+    Filled {
+        lineage: String,
+    },
+    /// Nothing, by a user's choice. The node creates the directory.
+    Empty {
+        lineage: String,
+        screened: Option<String>,
+    },
+    /// Other data than the current directory, which is kept. `undone` is the previous directory that it was copied from.
+    Replaced {
+        lineage: String,
+        undone: Option<Place>,
+    },
+    /// The last previous directory itself, instead of a copy. If the volume `has_data`, its current directory is kept.
+    Returned {
+        place: Place,
+        has_data: bool,
+    },
 }
 
 /// A directory that a restore has replaced.
@@ -344,6 +413,9 @@ pub struct Previous {
     pub lineage: String,
     /// Whether it has lost its old name, under which a cluster from an earlier backup would use it again.
     pub is_renamed: bool,
+    /// The restore that has replaced it. Versions up to 0.1.11 recorded none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub set: Option<RestoreSet>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -375,7 +447,7 @@ pub enum Phase {
 
 impl Transfer {
     pub fn new(purpose: Purpose, phase: Phase, to: Place) -> Self {
-        Self { purpose, phase, to, leftovers: Vec::new(), previous: Vec::new() }
+        Self { purpose, phase, to, leftovers: Vec::new(), previous: Vec::new(), switch: None }
     }
 
     pub fn of(volume: &PersistentVolume) -> Option<Self> {
@@ -384,7 +456,8 @@ impl Transfer {
 
     /// Stores the record with its finalizer, or removes both if nothing is left to do.
     pub fn write_to(&self, volume: &mut PersistentVolume) {
-        let is_needed = self.phase != Phase::Finished || !self.leftovers.is_empty() || !self.previous.is_empty();
+        let is_open = self.phase != Phase::Finished || self.switch.is_some();
+        let is_needed = is_open || !self.leftovers.is_empty() || !self.previous.is_empty();
         let meta = &mut volume.metadata;
         let finalizers = meta.finalizers.get_or_insert_default();
         if !is_needed {

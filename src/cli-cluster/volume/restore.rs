@@ -1,8 +1,12 @@
 //! `phalanx volume restore`: creates a claim from a backup, or requests other data for existing claims.
 
+mod set;
+
 use clap::{ArgGroup, Args};
 use jiff::Timestamp;
-use phalanx_api::volume_data::{BACKUP_GROUP, BACKUP_KIND, DataState, RESTORE, RESTORE_NODE, Snapshot, latest};
+use phalanx_api::volume_data::{
+    ALONE, BACKUP_GROUP, BACKUP_KIND, Catalog, DataState, OwnLineage, RESTORE, RESTORE_NODE, Snapshot,
+};
 use phalanx_cli_base::CliError;
 use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::error::{println, warn};
@@ -23,6 +27,7 @@ const LATEST: &str = "latest";
 #[command(
     group(ArgGroup::new("source").args(["snapshot", "from_directory", "empty", "missing", "undo", "cancel"])),
     after_help = "Existing data is never overwritten: --replace keeps the claim's previous directory.
+Claims that were saved together are restored together.
 
 Examples:
   phalanx volume restore data --into copy            Restore the latest backup into a new claim
@@ -41,7 +46,7 @@ pub(super) struct RestoreArgs {
     #[arg(long, value_name = "NEW", value_parser = claim_name, conflicts_with_all = ["from_directory", "empty", "undo", "cancel"])]
     into: Option<String>,
 
-    /// The backup, as listed by `phalanx volume backups` [default: the latest]
+    /// The backup, as listed by `phalanx volume backups` [default: the latest complete one]
     #[arg(long, value_name = "ID", value_parser = snapshot_id)]
     snapshot: Option<String>,
 
@@ -52,6 +57,10 @@ pub(super) struct RestoreArgs {
     /// Return to the directory that the last --replace has replaced, and keep the current one instead
     #[arg(long)]
     undo: bool,
+
+    /// Leave the claims that were saved with this one as they are. Their data may then not match
+    #[arg(long, conflicts_with_all = ["from_directory", "empty", "missing", "cancel"])]
+    alone: bool,
 
     /// Cancel the running restore of the claim
     #[arg(long)]
@@ -111,20 +120,32 @@ pub(super) async fn run(client: &ApiClient, args: RestoreArgs) -> Result<(), Cli
 }
 
 async fn create(client: &ApiClient, claim: &str, new: &str, args: &RestoreArgs) -> Result<(), CliError> {
-    let all = backups(client, Some(claim)).await?.items;
-    let Some(snapshot) = choose(&all, args.snapshot.as_deref())? else {
+    let id = args.snapshot.as_deref();
+    let mut catalog = Catalog { own: backups(client, Some(claim)).await?.items, others: Vec::new() };
+    if id.is_none() || !args.alone {
+        for other in catalog.other_claims(id) {
+            let unreadable = |error| {
+                CliError::new(format!(
+                    "cannot list the backups of {other}: {error}; --snapshot ID --alone does without"
+                ))
+            };
+            catalog.others.extend(backups(client, Some(&other)).await.map_err(unreadable)?.items);
+        }
+    }
+
+    let Some(snapshot) = choose(&catalog, id)? else {
         let namespace = &client.namespace;
         let which = args.snapshot.as_ref().map_or_else(String::new, |id| format!(" {id}"));
-        let hint = if all.is_empty() { earlier_hint(namespace) } else { String::new() };
+        let hint = if catalog.own.is_empty() { earlier_hint(namespace) } else { String::new() };
         let error = format!(
             "{namespace}/{claim} has no backup{which}; `phalanx volume backups -n {namespace}` lists all. {hint}"
         );
         return Err(CliError::new(error.trim_end()));
     };
-    if args.snapshot.is_none() && all.iter().any(|other| other.lineage() != snapshot.lineage()) {
-        warn(&format!(
-            "Warning: {claim} also has backups of earlier data; `phalanx volume backups {claim}` lists them"
-        ));
+    if id.is_none() {
+        for warning in catalog.passed_over(snapshot, Timestamp::now().as_second()) {
+            warn(&format!("Warning: {}", harmless(&warning)));
+        }
     }
 
     let object = new_claim(new, snapshot, args.node.as_deref());
@@ -139,6 +160,11 @@ async fn create(client: &ApiClient, claim: &str, new: &str, args: &RestoreArgs) 
     };
     if object["metadata"]["annotations"].as_object().is_none_or(|all| all.keys().all(|name| name == SELECTED_NODE)) {
         warn(&format!("{key} has none of the annotations of {claim}, such as those for its backups"));
+    }
+    if !args.alone {
+        for warning in set::not_restored(&catalog, snapshot, &client.namespace) {
+            warn(&format!("Warning: {}", harmless(&warning)));
+        }
     }
     if args.node.is_none() {
         return println(&format!("{key} created; it gets the backup {} on the node of its first pod", snapshot.id));
@@ -171,10 +197,12 @@ async fn create(client: &ApiClient, claim: &str, new: &str, args: &RestoreArgs) 
 }
 
 /// Finds the latest snapshot, or the one with this short or full ID.
-fn choose<'a>(oldest_first: &'a [Snapshot], id: Option<&str>) -> Result<Option<&'a Snapshot>, CliError> {
+fn choose<'a>(catalog: &'a Catalog, id: Option<&str>) -> Result<Option<&'a Snapshot>, CliError> {
     match id {
-        Some(id) => Ok(oldest_first.iter().rfind(|snapshot| id.starts_with(&snapshot.id))),
-        None => latest(oldest_first, Timestamp::now().as_second()).map_err(CliError::new),
+        Some(id) => Ok(catalog.find(id)),
+        None => catalog
+            .latest(OwnLineage::Unknown, Timestamp::now().as_second())
+            .map_err(|why| CliError::new(harmless(&why.to_string()).into_owned())),
     }
 }
 
@@ -212,7 +240,7 @@ fn new_claim(name: &str, snapshot: &Snapshot, node: Option<&str>) -> Value {
 
 async fn in_place(client: &ApiClient, name: &str, args: &RestoreArgs) -> Result<(), CliError> {
     let into_new = format!("add `--into NEW` to restore a backup of {name} into a new claim");
-    let claims = match named_claims(client, &[name.to_owned()]).await {
+    let mut claims = match named_claims(client, &[name.to_owned()]).await {
         Err(error) if error.is_not_found() => {
             return Err(CliError::new(format!("there is no claim {name} in {}; {into_new}", client.namespace)));
         }
@@ -237,13 +265,19 @@ async fn in_place(client: &ApiClient, name: &str, args: &RestoreArgs) -> Result<
     }
 
     let path = claim_path(&client.namespace, name);
-    let request = json!({RESTORE: source, RESTORE_NODE: args.node});
-    let requests = Requests::set(client, RESTORE, vec![(path.clone(), request)]).await?;
+    let suffix = if args.alone { ALONE } else { "" };
+    let request = json!({RESTORE: format!("{source}{suffix}"), RESTORE_NODE: args.node});
+    let requests = Requests::set(client, RESTORE, vec![(path, request)]).await?;
+    claims.extend(set::request_others(client, name, args.node.as_deref()).await?);
+
     for (before, claim) in claims.iter().zip(requests.served_on(&claims, "Restoring").await?) {
         let key = claim.key();
         match outcome(&claim) {
             Outcome::Restored if args.empty => println(&format!("{key} starts empty"))?,
             Outcome::Restored => print_restored(&claim)?,
+            Outcome::Present if set::was_restored(before, &source) => {
+                println(&format!("{key} was already restored with its set, and was not changed"))?;
+            }
             Outcome::Present if !before.was_used() => {
                 return fail_for(&[format!("{key} has lost no data; {into_new}")]);
             }
@@ -254,7 +288,13 @@ async fn in_place(client: &ApiClient, name: &str, args: &RestoreArgs) -> Result<
             Outcome::Failed(why) => return fail_for(&[format!("{key}: {why}")]),
         }
     }
-    if args.replace || args.undo { await_pods(client, &path).await } else { Ok(()) }
+
+    if args.replace || args.undo {
+        for claim in &claims {
+            await_pods(client, &claim_path(&claim.namespace, &claim.name)).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Waits until the pods that the restore has stopped are back.
@@ -339,9 +379,10 @@ mod tests {
     #[test]
     fn a_new_claim_pins_the_chosen_snapshot() {
         let all = [snapshot("0123abcd"), snapshot("4567abcd")];
-        assert_eq!(choose(&all, None).unwrap(), Some(&all[1]));
-        assert_eq!(choose(&all, Some("0123abcdffff")).unwrap(), Some(&all[0]));
-        assert_eq!(choose(&all, Some("ffffffff")).unwrap(), None);
+        let catalog = Catalog { own: all.to_vec(), others: Vec::new() };
+        assert_eq!(choose(&catalog, None).unwrap(), Some(&all[1]));
+        assert_eq!(choose(&catalog, Some("0123abcdffff")).unwrap(), Some(&all[0]));
+        assert_eq!(choose(&catalog, Some("ffffffff")).unwrap(), None);
 
         let claim = new_claim("copy", &all[1], Some("n2"));
         assert_eq!(claim["spec"]["dataSourceRef"]["name"], "data@4567abcd");

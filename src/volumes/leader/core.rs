@@ -5,8 +5,8 @@ use std::path::Path;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use phalanx_api::volume_data::{
-    BACKUP_NOW, CANCEL, DataState, DataStatus, Lineage, MOVE_TO, PAUSED, Phase, Place, Previous, Purpose, RESTORE,
-    SCREENED, StoppedPods, Transfer, Work, annotate, annotation, is_being_filled,
+    Arrival, BACKUP_NOW, CANCEL, DataState, DataStatus, Lineage, MOVE_TO, PAUSED, Phase, Place, Previous, Purpose,
+    RESTORE, SCREENED, StoppedPods, Transfer, Work, annotate, annotation, is_being_filled,
 };
 use phalanx_node_control::volumes::{held, node_of, place_at};
 use phalanx_pods::volumes::{MADE, is_made, local_directory};
@@ -18,7 +18,7 @@ const PARTIAL_KEPT_S: i64 = 3_600;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// An interrupted job has left the volume paused.
+    /// An interrupted job has left the volume paused, or its switch open.
     Resume,
     /// Nobody wants the copy any more.
     Discard,
@@ -57,7 +57,7 @@ pub(super) fn next_step(
     due: Due,
     now_s: i64,
 ) -> Option<Step> {
-    if annotation(&volume.metadata, PAUSED).is_some() {
+    if is_held(volume) {
         return Some(Step::Resume);
     }
     if own.and_then(StoppedPods::of).is_some_and(|stopped| stopped.is_held || due.pods) {
@@ -106,6 +106,11 @@ pub(super) fn next_step(
 
     let has_data = !is_missing(claim) && (is_made(volume) || !is_local);
     requested.or(due.backup.filter(|_| has_data).map(Step::Save))
+}
+
+/// Whether a job has paused a volume or prepared its switch, and has not resumed it.
+pub(super) fn is_held(volume: &PersistentVolume) -> bool {
+    annotation(&volume.metadata, PAUSED).is_some() || Transfer::of(volume).is_some_and(|of| of.switch.is_some())
 }
 
 /// Whether a volume is about to go, with all its directories.
@@ -166,6 +171,10 @@ pub(super) fn begun(volume: &PersistentVolume, purpose: Purpose, node: &str, par
     }
 }
 
+fn partial(place: &Place) -> Place {
+    Place { node: place.node.clone(), path: partial_of(Path::new(&place.path)).to_string_lossy().into_owned() }
+}
+
 fn has_copy(transfer: &Transfer) -> bool {
     !matches!(transfer.phase, Phase::Waiting | Phase::Finished)
 }
@@ -176,8 +185,9 @@ fn has_copy(transfer: &Transfer) -> bool {
 /// transfer, it is the volume's current data.
 pub(super) fn discarded(mut transfer: Transfer, has_claim: bool) -> Transfer {
     if has_copy(&transfer) {
-        let path = partial_of(Path::new(&transfer.to.path)).to_string_lossy().into_owned();
-        transfer.leftovers.push(Place { node: transfer.to.node.clone(), path });
+        // Otherwise the finished record would count as a commit.
+        transfer.switch = None;
+        transfer.leftovers.push(partial(&transfer.to));
     }
 
     let still_waits = has_claim && transfer.purpose == Purpose::Fill && transfer.phase != Phase::Finished;
@@ -213,32 +223,34 @@ pub(super) fn renamed(place: &Place) -> Place {
     Place { node: place.node.clone(), path: path.with_file_name(name).to_string_lossy().into_owned() }
 }
 
+/// The inverse of [`renamed`].
+pub(super) fn unrenamed(place: &Place) -> Place {
+    let path = Path::new(&place.path);
+    let stem = path.file_stem().unwrap_or_default().to_string_lossy();
+    let path = path.with_file_name(stem.trim_start_matches('.'));
+    Place { node: place.node.clone(), path: path.to_string_lossy().into_owned() }
+}
+
+/// The record after a previous directory has lost or regained its old name.
+pub(super) fn with_previous_at(mut transfer: Transfer, from: &Place, to: &Place) -> Transfer {
+    for previous in transfer.previous.iter_mut().filter(|previous| previous.place == *from) {
+        previous.place = to.clone();
+        previous.is_renamed = *to == renamed(from);
+    }
+    transfer
+}
+
+/// The complete copy of a restore that was given up. No pod has used it, and its source still exists.
+pub(super) fn unused_copy(transfer: &Transfer) -> Option<&Place> {
+    Some(&transfer.to).filter(|to| transfer.purpose == Purpose::Refill && transfer.leftovers.contains(to))
+}
+
 pub(super) fn new_lineage() -> String {
     uuid::Uuid::new_v4().to_string()
 }
 
-/// What a volume's new directory has. `lineage` is the ID of that data's [`Lineage`].
-#[derive(Clone, Debug)]
-pub(super) enum Arrival {
-    Moved,
-    /// Data for a volume that had none.
-    Filled {
-        lineage: String,
-    },
-    /// Nothing, by a user's choice. The node creates the directory.
-    Empty {
-        lineage: String,
-        screened: Option<String>,
-    },
-    /// Other data than the current directory, which is kept. `undone` is the previous directory that it was copied from.
-    Replaced {
-        lineage: String,
-        undone: Option<Place>,
-    },
-}
-
-/// The volume in its new directory `to`, and no longer paused. Returns `None` unless that copy is still the current
-/// one and, if the volume has had pods, they have been kept away until now.
+/// The volume in its new directory `to`. Returns `None` unless that copy is still the current one and, if the volume
+/// has had pods, they have been kept away until now. It stays paused only if it waits for the rest of a set.
 pub(super) fn switched(volume: &PersistentVolume, to: &Place, arrival: &Arrival) -> Option<PersistentVolume> {
     let mut transfer = Transfer::of(volume).filter(|transfer| transfer.to == *to)?;
     let is_paused = annotation(&volume.metadata, PAUSED).is_some();
@@ -252,7 +264,8 @@ pub(super) fn switched(volume: &PersistentVolume, to: &Place, arrival: &Arrival)
         return None;
     }
 
-    let current = Previous { place: place_of(volume)?, lineage: Lineage::of(volume).id, is_renamed: false };
+    let set = transfer.switch.as_ref().map(|switch| switch.set.clone());
+    let current = Previous { place: place_of(volume)?, lineage: Lineage::of(volume).id, is_renamed: false, set };
     let lineage = match arrival {
         Arrival::Moved => {
             transfer.leftovers.push(current.place);
@@ -274,14 +287,29 @@ pub(super) fn switched(volume: &PersistentVolume, to: &Place, arrival: &Arrival)
             transfer.leftovers.push(undone.clone());
             lineage.clone()
         }
+        Arrival::Returned { place, has_data } => {
+            let undone = transfer.previous.pop().filter(|previous| previous.place == *place)?;
+            if *has_data {
+                transfer.previous.insert(0, current);
+            } else {
+                transfer.leftovers.retain(|place| place.path.ends_with(PARTIAL));
+            }
+
+            // The record may have taken over the partial copy of an earlier attempt.
+            transfer.leftovers.push(partial(to));
+            transfer.to = undone.place;
+            undone.lineage
+        }
     };
     transfer.phase = Phase::Finished;
 
     let mut next = held(volume, true).unwrap_or_else(|| volume.clone());
-    place_at(&mut next, to);
+    place_at(&mut next, &transfer.to);
     transfer.write_to(&mut next);
     Lineage::new(lineage).write_to(&mut next);
-    annotate(&mut next.metadata, PAUSED, None);
+    if transfer.switch.is_none() {
+        annotate(&mut next.metadata, PAUSED, None);
+    }
     if let Arrival::Empty { screened, .. } = arrival {
         annotate(&mut next.metadata, MADE, None);
         annotate(&mut next.metadata, SCREENED, screened.clone());

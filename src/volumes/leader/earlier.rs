@@ -200,6 +200,11 @@ impl VolumeData {
             }
         }
 
+        let own = self.volume_of(namespace(claim), name(claim)).and_then(|own| Transfer::of(&own.volume));
+        if let Some(unused) = own.as_ref().and_then(core::unused_copy) {
+            found.remove(&unused.path);
+        }
+
         // An earlier claim may have belonged to another owner of the namespace's name.
         let is_restored = self.restore().await.is_some_and(|restore| restore.is_recent || was_found(claim));
         let owner = self.watches.namespaces.informer().get(namespace(claim));

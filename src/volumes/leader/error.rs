@@ -1,7 +1,7 @@
 //! Why a move, a restore, a clone or a backup failed. Users read these messages on their claims.
 
 use phalanx_api::Status;
-use phalanx_api::volume_data::LatestIsEmpty;
+use phalanx_api::volume_data::NoLatest;
 
 use crate::jobs::Cause;
 use crate::vault::VaultError;
@@ -90,10 +90,32 @@ pub(super) enum Failure {
     Directories(String),
     #[error("no restore has replaced the claim's directory, or the previous one was deleted")]
     NoPrevious,
-    #[error("the claim already has {0} previous directories; delete them with `phalanx volume forget --previous`")]
-    TooManyPrevious(usize),
+    #[error(
+        "{claim} already has {count} previous directories; delete them with `phalanx volume forget {claim} --previous`"
+    )]
+    TooManyPrevious { claim: String, count: usize },
+    #[error(
+        "{why}. Nothing was changed. The restore needs room beside the current data: delete directories of earlier \
+         restores with `phalanx volume forget {claim} --previous`, or first move the claim to a larger disk with \
+         `phalanx volume move`. Or save the current data with `phalanx volume backup {claim}`, delete the claim, and \
+         run `phalanx volume restore {claim} --into {claim} --snapshot ID`"
+    )]
+    NoRoomBeside { claim: String, why: Box<Failure> },
     #[error(transparent)]
-    LatestIsEmpty(#[from] LatestIsEmpty),
+    NoLatest(#[from] NoLatest),
+
+    #[error("{claim} must be restored with it, but {why}. With --alone, {claim} stays as it is, and may not match")]
+    OfSibling { claim: String, why: Box<Failure> },
+    #[error("it has not lost its data; add --replace to take it back in time too, which keeps its current directory")]
+    NotLost,
+    #[error("its snapshot of that backup is gone; choose another backup with --snapshot")]
+    NotInSet,
+    #[error("it would get data from another moment; name the backup with --snapshot, or undo its later restore first")]
+    OtherSet,
+    #[error("it has no request; use the current `phalanx volume restore`, or also set its phalanx.dev/restore={0}")]
+    NotRequested(String),
+    #[error("the directory of {0} has returned in the meantime, so nothing was changed")]
+    Reappeared(String),
 
     #[error(transparent)]
     Vault(#[from] VaultError),
@@ -102,6 +124,11 @@ pub(super) enum Failure {
 }
 
 impl Failure {
+    /// This failure of `claim`, as the cause for another claim of its set.
+    pub fn of_sibling(self, claim: &str) -> Self {
+        Self::OfSibling { claim: claim.to_owned(), why: Box::new(self) }
+    }
+
     pub fn cause(&self) -> Cause {
         match self {
             Self::Unreachable(_) | Self::Lost(_) => Cause::Connection,
@@ -114,6 +141,9 @@ impl Failure {
 
     /// Whether another attempt can use the partial copy.
     pub fn is_resumable(&self) -> bool {
-        !matches!(self, Self::Canceled | Self::OnNode { is_resumable: false, .. })
+        !matches!(
+            self,
+            Self::Canceled | Self::NotLost | Self::NoRoomBeside { .. } | Self::OnNode { is_resumable: false, .. }
+        )
     }
 }

@@ -11,19 +11,20 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use phalanx_api::Status;
-use phalanx_api::volume_data::{DataState, MOVE_TO, Phase, Purpose, Transfer, annotate, annotation, is_being_filled};
+use phalanx_api::volume_data::{
+    Arrival, DataState, MOVE_TO, Phase, Purpose, Transfer, annotate, annotation, is_being_filled,
+};
 use phalanx_node_control::volumes::node_of;
 use phalanx_objects::EventType;
 use phalanx_pods::node_name;
 use phalanx_pods::volumes::{claims_of, is_made};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::core::{self, Arrival};
 use super::error::Failure;
 use super::nodes::TURNS_PER_NODE;
 use super::pods::is_pending;
 use super::records::{Subject, name, namespace};
-use super::{VolumeData, through_cuts};
+use super::{VolumeData, core, through_cuts};
 
 /// The most passes between the first one and the stop. They end once a pass has little to send.
 const CATCH_UP_PASSES: usize = 4;

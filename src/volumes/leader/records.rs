@@ -5,21 +5,22 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use phalanx_api::Status;
 use phalanx_api::volume_data::{
-    DATA_STATUS, DataState, DataStatus, Lineage, PAUSED, Phase, Place, Purpose, RESTORE, RESTORE_NODE, Transfer,
-    annotate, annotation,
+    Arrival, DATA_STATUS, DataState, DataStatus, Lineage, PAUSED, Phase, Place, Purpose, RESTORE, RESTORE_NODE,
+    Transfer, annotate, annotation,
 };
 use phalanx_node_control::volumes::refers_to;
 use phalanx_objects::{ApiObject, EventType};
+use tokio::time::Instant;
 
-use super::VolumeData;
-use super::core::{self, Arrival};
 use super::error::Failure;
+use super::{TICK, VolumeData, core};
 use crate::jobs::{Job, Report};
 use crate::vault::Repository;
 
 const WRITE_TRIES: usize = 8;
 
 /// A volume, and its claim unless that is gone or being deleted.
+#[derive(Clone)]
 pub(super) struct Subject {
     pub volume: Arc<PersistentVolume>,
     pub claim: Option<Arc<PersistentVolumeClaim>>,
@@ -274,10 +275,6 @@ impl VolumeData {
         self.annotate_volume(volume, PAUSED, Some(activity)).await
     }
 
-    pub(super) async fn resume(&self, volume: &str) -> Result<(), Status> {
-        self.annotate_volume(volume, PAUSED, None).await
-    }
-
     pub(super) async fn annotate_volume(&self, volume: &str, key: &str, value: Option<&str>) -> Result<(), Status> {
         let changed = self.change(None, volume, |stored: &mut PersistentVolume| {
             annotate(&mut stored.metadata, key, value.map(str::to_owned));
@@ -302,7 +299,15 @@ impl VolumeData {
     }
 
     /// Writes the result of a request for a restore and removes that request at once, so that it is never repeated.
-    pub(super) async fn answer_restore(&self, claim: &PersistentVolumeClaim, status: DataStatus) -> Result<(), Status> {
+    pub(super) async fn answer_restore(
+        &self,
+        volume: &str,
+        claim: &PersistentVolumeClaim,
+        status: DataStatus,
+    ) -> Result<(), Status> {
+        // The probe replaces a failure by `Missing` again. Until then, the client can read it.
+        self.remember(volume, |memory| memory.next_probe = Some(Instant::now() + TICK));
+
         let status = self.noted(claim, &status);
         let answered = self.change_claim(claim, |stored| {
             annotate(&mut stored.metadata, DATA_STATUS, Some(status.clone()));

@@ -1,190 +1,328 @@
-//! Answers a request for the data of a bound claim: one that lacks its directory, or one that is to go back in time.
+//! Answers a request for the data of bound claims: ones that lack their directories, or are to go back in time.
 //!
 //! ```text
 //! lacks its data:  pause ──▶ copy ──▶ switch
 //! has its data:    copy beside it ──▶ stop the pods ──▶ switch ──▶ keep the previous directory
 //! ```
-//! The claim itself is never replaced, so it keeps its settings and its owners.
+//! One actor does this for all claims of a set, and holds the turns of their volumes. An undo renames instead of copying.
+//! A claim itself is never replaced, so it keeps its settings and its owners.
 
+use futures::future::select_all;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use phalanx_api::Status;
 use phalanx_api::volume_data::{
-    DataState, DataStatus, Previous, Purpose, RESTORE, RESTORE_NODE, Restore, Transfer, annotation, awaits_screening,
+    Arrival, DataState, DataStatus, MOVE_TO, Place, Purpose, RESTORE, RESTORE_NODE, Restore, RestoreSet, Transfer,
+    annotation,
 };
 use phalanx_pods::volumes::is_made;
-use tokio::time::Instant;
+use tokio::time::sleep;
 
-use super::core::{self, Arrival};
-use super::earlier::Earlier;
 use super::error::Failure;
-use super::fills::Source;
+use super::plans::{Part, Plan};
 use super::pods::{has_running_container, is_pending};
 use super::records::{Subject, name, namespace};
-use super::{TICK, VolumeData, through_cuts};
+use super::sources::{Source, last_previous};
+use super::turns::Turn;
+use super::{TICK, VolumeData, WANTED_POLL, core};
+use crate::jobs::{Cause, Job};
 
-/// How many previous directories a volume may have.
+/// How many previous directories a volume may have, for each claim of its set. A script may restore each in turn.
 const PREVIOUS_MAX: usize = 3;
 const SWITCHED: &str = "the volume has its new directory";
 
 impl VolumeData {
-    pub(super) async fn refill(&self, subject: &Subject, claim: &PersistentVolumeClaim) -> Result<(), Status> {
-        let volume = subject.name();
-        let request = annotation(&claim.metadata, RESTORE);
-        let is_wanted = |_: &_, current: &PersistentVolumeClaim| annotation(&current.metadata, RESTORE) == request;
-        let result = self.while_wanted(subject, is_wanted, self.answer(subject, claim)).await;
+    /// The caller must not hold the volume's turn.
+    pub(super) async fn refill(&self, subject: &Subject) -> Result<(), Status> {
+        let Some(mut plan) = Box::pin(self.plan_or_answer(subject.name())).await? else { return Ok(()) };
 
-        if !matches!(result, Ok(Some(_))) {
-            self.abandon(volume, result.as_ref().is_err_and(Failure::is_resumable)).await?;
-            self.resume(volume).await?;
-        }
-        // A switch whose reply was lost has still happened. After the writes above, it can no longer happen.
-        let current = self.read(volume).await?;
-        let has_switched = current.is_some_and(|current| core::place_of(&current.volume) != subject.place().ok());
-        let (state, message) = match result {
-            Ok(Some(message)) => (DataState::Done, message),
-            Err(_) if has_switched => (DataState::Done, SWITCHED.to_owned()),
-            Ok(None) => (DataState::Present, "the claim has not lost its data, so nothing was restored".to_owned()),
-            Err(failure) => (DataState::Failed, format!("cannot restore the volume: {failure}")),
+        let turns = tokio::select! {
+            biased;
+            turns = self.turns_of(&plan) => turns,
+            () = self.until_outdated(&plan) => return Ok(()),
         };
 
-        // The probe replaces a failure by `Missing` again. Until then, the client can read it.
-        self.remember(volume, |memory| memory.next_probe = Some(Instant::now() + TICK));
-        self.answer_restore(claim, DataStatus::new(state, message)).await
+        // The actor of another claim has usually made the same plan, and may have been first.
+        for part in &mut plan.parts {
+            let Some(current) = self.read(part.subject.name()).await?.filter(|current| is_open(part, current)) else {
+                drop(turns);
+                sleep(WANTED_POLL).await;
+                return Ok(());
+            };
+            part.subject = current;
+        }
+
+        let mut cancellations = Vec::new();
+        for part in &plan.parts {
+            cancellations.push(Box::pin(self.while_requested(&part.subject, std::future::pending())));
+        }
+        let result = tokio::select! {
+            biased;
+            result = Box::pin(self.restore_parts(&plan.parts)) => result,
+            (canceled, ..) = select_all(cancellations) => canceled,
+        };
+        self.finish_restore(&plan, result).await
     }
 
-    /// Returns `None` if the claim has its data, and keeps it.
-    async fn answer(&self, subject: &Subject, claim: &PersistentVolumeClaim) -> Result<Option<String>, Failure> {
-        // A repeated undo would return to the data that its user has just left.
-        if core::is_unreported(&subject.volume, claim) {
-            return Ok(Some(SWITCHED.to_owned()));
+    /// The parts are sorted, so two actors never wait for each other.
+    async fn turns_of(&self, plan: &Plan) -> Vec<Turn> {
+        let mut turns = Vec::new();
+        for part in &plan.parts {
+            turns.push(self.turns.volume(part.subject.name()).await);
         }
+        turns
+    }
 
-        let request = annotation(&claim.metadata, RESTORE).and_then(Restore::parse).ok_or(Failure::Canceled)?;
-        if subject.claim.is_none() {
-            return if matches!(request, Restore::Backup(None)) { Ok(None) } else { Err(Failure::Terminating) };
-        }
-        if request == Restore::DiscardPrevious {
-            self.change_transfer(subject.name(), core::without_previous).await?;
-            self.remember(subject.name(), |memory| memory.next_removal = None);
-            return Ok(Some("the previous directories are being deleted".to_owned()));
-        }
-
-        let replaces = matches!(request, Restore::Replace(_) | Restore::Undo);
-        match through_cuts(async || self.has_data(subject).await).await? {
-            true if replaces => self.replace(subject, claim, request).await.map(Some),
-            true => Ok(None),
-            false if replaces || self.has_lost_data(subject, claim, request).await => {
-                self.fill_again(subject, claim, request).await
+    /// A move also ends a plan, because it holds one turn while it waits for the actors of the other volumes.
+    async fn until_outdated(&self, plan: &Plan) {
+        let holds = |part: &Part| {
+            let cached = self.cached(part.subject.name());
+            cached.is_some_and(|now| is_open(part, &now) && annotation(&now.volume.metadata, MOVE_TO).is_none())
+        };
+        loop {
+            sleep(TICK).await;
+            if !plan.parts.iter().all(holds) {
+                return;
             }
-            false => Ok(None),
         }
     }
 
-    async fn has_data(&self, subject: &Subject) -> Result<bool, Failure> {
-        let place = subject.place()?;
-        Ok(self.nodes.exists(&place.node) && self.nodes.has(&place).await?)
-    }
-
-    /// Whether a volume without a directory has had one. After a restore of the cluster, its record may not know.
-    async fn has_lost_data(&self, subject: &Subject, claim: &PersistentVolumeClaim, request: Restore<'_>) -> bool {
-        if is_made(&subject.volume) {
-            return true;
-        }
-        if !awaits_screening(&subject.volume, &self.system().await) {
-            return false;
-        }
-        request != Restore::Backup(None) || !matches!(self.earlier_data(claim, None).await, Earlier::Nothing)
-    }
-
-    async fn fill_again(
-        &self,
-        subject: &Subject,
-        claim: &PersistentVolumeClaim,
-        request: Restore<'_>,
-    ) -> Result<Option<String>, Failure> {
-        let volume = subject.name();
-        let old = subject.place()?;
-        let has_node = self.nodes.exists(&old.node);
-
-        // A container keeps its mount of a directory that was renamed, or of a disk that was detached.
-        let has_mount = has_node && is_made(&subject.volume);
-        if let Some(pod) = self.pods_of(claim).iter().find(|pod| has_mount && has_running_container(pod)) {
-            return Err(Failure::StillRunning(name(&**pod).to_owned()));
-        }
-
-        let node = match annotation(&claim.metadata, RESTORE_NODE) {
-            _ if has_node => old.node.as_str(),
-            Some(node) => node,
-            None => return Err(Failure::NodeRemoved(old.node.clone())),
-        };
-        let source = self.requested(subject, claim, request).await?;
-
-        // The old directory may return, with a disk or a node. No pod may then start with it and be switched away.
-        self.pause(volume, "restored").await?;
-        let to = self.begin(volume, claim, Purpose::Refill, node).await?;
-        let message = self.copy(&source, &to, subject, claim).await?;
-        if self.has_data(subject).await? {
-            self.discard_copy(volume, &to).await?;
+    /// Answers the request, unless it needs a new directory.
+    async fn plan_or_answer(&self, volume: &str) -> Result<Option<Plan>, Status> {
+        let _turn = self.turns.volume(volume).await;
+        let Some(subject) = self.read(volume).await?.filter(|subject| !core::is_held(&subject.volume)) else {
             return Ok(None);
-        }
-
-        let arrival = match source {
-            Source::Nothing => Arrival::Empty { lineage: core::new_lineage(), screened: self.restore_mark().await },
-            _ => Arrival::Filled { lineage: source.lineage(claim) },
         };
-        self.switch(volume, &to, &arrival).await?;
+        let Some(claim) = subject.any_claim() else { return Ok(None) };
 
-        // A pod that has run before would keep waiting for the old directory.
-        self.replace_idle(claim, |pod| !is_pending(pod) && !has_running_container(pod)).await?;
-        Ok(Some(message))
+        let result = match Restore::of(claim) {
+            // A repeated undo would return to the data that its user has just left.
+            _ if core::is_unreported(&subject.volume, claim) => Ok(SWITCHED),
+            None if request_of(claim).is_none() => return Ok(None),
+            None => Err(Failure::Canceled),
+            Some(Restore::Backup(None)) if subject.claim.is_none() => Err(Failure::NotLost),
+            Some(Restore::DiscardPrevious) if subject.claim.is_some() => {
+                self.change_transfer(volume, core::without_previous).await?;
+                Ok("the previous directories are being deleted")
+            }
+            Some(request) => match self.while_requested(&subject, self.plan_restore(&subject, request)).await {
+                Ok(plan) => return Ok(Some(plan)),
+                Err(failure) => Err(failure),
+            },
+        };
+
+        self.abandon(volume, result.as_ref().is_err_and(Failure::is_resumable)).await?;
+        let status = match result {
+            Ok(message) => DataStatus::new(DataState::Done, message.to_owned()),
+            Err(failure) => refusal(&failure),
+        };
+        self.answer_restore(volume, claim, status).await?;
+        Ok(None)
     }
 
-    async fn replace(
+    async fn while_requested<T>(
         &self,
         subject: &Subject,
-        claim: &PersistentVolumeClaim,
-        request: Restore<'_>,
-    ) -> Result<String, Failure> {
-        let volume = subject.name();
-        let node = subject.place()?.node;
+        job: impl Future<Output = Result<T, Failure>>,
+    ) -> Result<T, Failure> {
+        let request = subject.any_claim().and_then(request_of);
+        let is_wanted = |_: &_, current: &PersistentVolumeClaim| request_of(current) == request;
+        self.while_wanted(subject, is_wanted, job).await
+    }
+
+    /// Runs until the switch is committed. Returns a message for each part.
+    async fn restore_parts(&self, parts: &[Part]) -> Result<Vec<String>, Failure> {
+        let volumes =
+            parts.iter().map(|part| (name(&*part.claim).to_owned(), part.subject.name().to_owned())).collect();
+        let set = RestoreSet { id: uuid::Uuid::new_v4().to_string(), volumes };
+
+        for part in parts {
+            self.check_part(part, PREVIOUS_MAX * parts.len()).await?;
+        }
+        for part in parts {
+            // A missing directory may return, with a disk or a node. No pod may then start with it and be switched away.
+            if !part.has_data {
+                self.pause(part.subject.name(), "restored").await?;
+            }
+            // An interrupted attempt has left copies, whose space this one needs.
+            self.remove_leftovers(&part.subject).await?;
+        }
+
+        let mut messages = Vec::new();
+        for part in parts {
+            messages.push(Box::pin(self.prepare_part(part, &set)).await?);
+        }
+
+        // Much may have changed during the copies.
+        for part in parts {
+            if part.has_data {
+                self.check_replacements(&part.claim, Vec::new(), &self.node_for(part)?).await?;
+            } else if self.has_data(&part.subject).await? {
+                return Err(if parts.len() == 1 {
+                    Failure::NotLost
+                } else {
+                    Failure::Reappeared(name(&*part.claim).to_owned())
+                });
+            }
+        }
+        for part in parts {
+            if part.has_data {
+                self.stop_pods(part.subject.name(), &part.claim, &self.node_for(part)?, "restored", "a restore")
+                    .await?;
+            }
+        }
+
+        self.commit_switch(&set).await?;
+        Ok(messages)
+    }
+
+    /// The node that gets a claim's data.
+    fn node_for(&self, part: &Part) -> Result<String, Failure> {
+        let old = part.subject.place()?.node;
+        match annotation(&part.claim.metadata, RESTORE_NODE) {
+            _ if self.nodes.exists(&old) => Ok(old),
+            Some(node) => Ok(node.to_owned()),
+            None => Err(Failure::NodeRemoved(old)),
+        }
+    }
+
+    async fn check_part(&self, part: &Part, previous_max: usize) -> Result<(), Failure> {
+        let Part { subject, claim, .. } = part;
+        let node = self.node_for(part)?;
+
+        if !part.has_data {
+            // A container keeps its mount of a directory that was renamed, or of a disk that was detached.
+            let has_mount = node == subject.place()?.node && is_made(&subject.volume);
+            let running = self.pods_of(claim).into_iter().find(|pod| has_mount && has_running_container(pod));
+            return running.map_or(Ok(()), |pod| Err(Failure::StillRunning(name(&*pod).to_owned())));
+        }
+
         self.nodes.require_current(&node)?;
         let count = Transfer::of(&subject.volume).map_or(0, |transfer| transfer.previous.len());
-        if request != Restore::Undo && count >= PREVIOUS_MAX {
-            return Err(Failure::TooManyPrevious(count));
+        if !matches!(part.source, Source::Previous(_)) && count >= previous_max {
+            return Err(Failure::TooManyPrevious { claim: name(&**claim).to_owned(), count });
         }
 
-        let source = self.requested(subject, claim, request).await?;
         self.check_stoppable(claim).await?;
         self.check_replacements(claim, Vec::new(), &node).await?;
-
-        self.discard_unswitched(subject).await?;
-        let to = self.begin(volume, claim, Purpose::Refill, &node).await?;
-        let message = self.copy(&source, &to, subject, claim).await?;
-
-        let undone = if let Source::Previous(previous) = &source { Some(previous.place.clone()) } else { None };
-        let switched = async {
-            // Much may have changed during the copy.
-            self.check_replacements(claim, Vec::new(), &node).await?;
-            self.stop_pods(volume, claim, &node, "restored", "a restore").await?;
-            self.switch(volume, &to, &Arrival::Replaced { lineage: source.lineage(claim), undone }).await
-        };
-        if let Err(failure) = switched.await {
-            self.discard_copy(volume, &to).await?;
-            return Err(failure);
-        }
-
-        let arguments = format!("{} -n {}", name(claim), namespace(claim));
-        Ok(format!(
-            "{message}. The previous directory is kept: `phalanx volume restore {arguments} --undo` returns to it, and \
-             `phalanx volume forget {arguments} --previous` deletes it"
-        ))
+        self.discard_unswitched(subject).await
     }
 
-    /// The directory that an undo returns to.
-    pub(super) async fn last_previous(&self, subject: &Subject) -> Result<Previous, Failure> {
-        self.rename_previous(subject).await?;
+    /// Provides a claim's new directory, and returns a message about it.
+    async fn prepare_part(&self, part: &Part, set: &RestoreSet) -> Result<String, Failure> {
+        let Part { subject, claim, has_data, .. } = part;
+        let volume = subject.name();
+        let to = self.begin(volume, claim, Purpose::Refill, &self.node_for(part)?).await?;
 
-        let current = self.read(subject.name()).await?.and_then(|current| Transfer::of(&current.volume));
-        current.and_then(|mut transfer| transfer.previous.pop()).ok_or(Failure::NoPrevious)
+        let mut undone = None;
+        if matches!(part.source, Source::Previous(_)) {
+            self.rename_previous(subject).await?;
+            undone = Some(last_previous(&self.read(volume).await?.ok_or(Failure::Terminating)?)?);
+        }
+        if let Some(previous) = undone.as_ref().filter(|previous| previous.place.node == to.node) {
+            let place = self.rename_back(part, &previous.place).await?;
+            self.prepare_switch(volume, set, Arrival::Returned { place, has_data: *has_data }).await?;
+            return Ok("returned to the previous directory".to_owned());
+        }
+
+        // After a move, the previous directory is on another node.
+        let remote = undone.clone().map(Source::Previous);
+        let source = remote.as_ref().unwrap_or(&part.source);
+        let message = match self.copy(source, &to, subject, claim).await {
+            Err(failure) if *has_data && failure.cause() == Cause::NoSpace => {
+                return Err(Failure::NoRoomBeside { claim: name(&**claim).to_owned(), why: Box::new(failure) });
+            }
+            copied => copied?,
+        };
+
+        let lineage = source.lineage(claim);
+        let arrival = match source {
+            Source::Nothing => Arrival::Empty { lineage, screened: self.restore_mark().await },
+            _ if *has_data => Arrival::Replaced { lineage, undone: undone.map(|previous| previous.place) },
+            _ => Arrival::Filled { lineage },
+        };
+        self.prepare_switch(volume, set, arrival).await?;
+        Ok(message)
+    }
+
+    /// Gives a previous directory its old name. That is recorded first, so that the upkeep reverts it after a failure.
+    async fn rename_back(&self, part: &Part, from: &Place) -> Result<Place, Failure> {
+        let to = core::unrenamed(from);
+        self.change_transfer(part.subject.name(), |transfer| core::with_previous_at(transfer, from, &to)).await?;
+
+        self.nodes.ask(&to.node, &Job::Rename { from: from.path.clone().into(), to: to.path.clone().into() }).await?;
+        if !self.nodes.has(&to).await? {
+            return Err(Failure::NoPrevious);
+        }
+
+        let status = DataStatus::new(DataState::Copying, "returning to the previous directory".to_owned());
+        self.write_status(&part.claim, DataStatus { to: Some(to.clone()), ..status }).await?;
+        Ok(to)
+    }
+
+    /// Completes or reverts the switch, and answers all requests.
+    async fn finish_restore(&self, plan: &Plan, result: Result<Vec<String>, Failure>) -> Result<(), Status> {
+        for part in &plan.parts {
+            self.resume(part.subject.name()).await?;
+            self.abandon(part.subject.name(), result.as_ref().is_err_and(Failure::is_resumable)).await?;
+        }
+
+        for (index, Part { subject, claim, has_data, .. }) in plan.parts.iter().enumerate() {
+            // A switch whose reply was lost has still happened. After the writes above, it can no longer happen.
+            let current = self.read(subject.name()).await?;
+            let has_switched = current.is_some_and(|current| core::place_of(&current.volume) != subject.place().ok());
+            if has_switched && !has_data {
+                // A pod that has run before would keep waiting for the old directory.
+                self.replace_idle(claim, |pod| !is_pending(pod) && !has_running_container(pod)).await?;
+            }
+
+            let status = match &result {
+                Ok(messages) if has_switched => success(plan, index, &messages[index]),
+                Err(_) if has_switched => success(plan, index, SWITCHED),
+                Ok(_) => refusal(&Failure::Canceled),
+                Err(failure) => refusal(failure),
+            };
+            self.answer_restore(subject.name(), claim, status).await?;
+        }
+        Ok(())
+    }
+}
+
+fn request_of(claim: &PersistentVolumeClaim) -> Option<&str> {
+    annotation(&claim.metadata, RESTORE)
+}
+
+/// Whether a part is still to be done as planned.
+fn is_open(part: &Part, current: &Subject) -> bool {
+    let Some(claim) = &current.claim else { return false };
+
+    let is_same = request_of(claim) == request_of(&part.claim) && current.place().ok() == part.subject.place().ok();
+    is_same && !core::is_held(&current.volume) && !core::is_unreported(&current.volume, claim)
+}
+
+fn success(plan: &Plan, index: usize, outcome: &str) -> DataStatus {
+    let part = &plan.parts[index];
+    let mut sentences = vec![outcome.to_owned()];
+    if !plan.absent.is_empty() {
+        let absent = plan.absent.join(", ");
+        sentences
+            .push(format!("Warning: {absent} is in the same set, but has no volume, and was not restored with it"));
+    }
+    if part.has_data {
+        let arguments = format!("{} -n {}", name(&*part.claim), namespace(&*part.claim));
+        sentences.push(format!(
+            "The replaced directory is kept for `phalanx volume restore {arguments} --undo`, until \
+             `phalanx volume forget {arguments} --previous` deletes it"
+        ));
+    }
+
+    DataStatus { set: plan.requests.clone(), ..DataStatus::new(DataState::Done, sentences.join(". ")) }
+}
+
+fn refusal(failure: &Failure) -> DataStatus {
+    match failure {
+        Failure::NotLost => {
+            DataStatus::new(DataState::Present, "the claim has not lost its data, so nothing was restored".to_owned())
+        }
+        _ => DataStatus::new(DataState::Failed, format!("cannot restore the volume: {failure}")),
     }
 }

@@ -57,14 +57,7 @@ impl VolumeData {
                     .await?;
             }
 
-            let renamed = self.change_transfer(subject.name(), |mut transfer| {
-                for previous in transfer.previous.iter_mut().filter(|previous| previous.place == from) {
-                    previous.place = to.clone();
-                    previous.is_renamed = true;
-                }
-                transfer
-            });
-            renamed.await?;
+            self.change_transfer(subject.name(), |transfer| core::with_previous_at(transfer, &from, &to)).await?;
         }
         Ok(())
     }
@@ -81,8 +74,11 @@ impl VolumeData {
             _ => true,
         };
 
+        let mut places = transfer.leftovers.clone();
+        places.retain(|place| is_safe || place.path.ends_with(PARTIAL) || core::unused_copy(&transfer) == Some(place));
+
         let mut removed = Vec::new();
-        for place in transfer.leftovers.into_iter().filter(|place| is_safe || place.path.ends_with(PARTIAL)) {
+        for place in places {
             // As with a deleted claim, a node that has left the cluster keeps its directory.
             let result = match self.nodes.exists(&place.node) {
                 true => {
