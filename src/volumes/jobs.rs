@@ -173,6 +173,8 @@ pub enum Cause {
     Repository,
     /// The containers were not stopped.
     NotStopped,
+    /// The copy does not fit on its disk.
+    NoSpace,
     #[default]
     #[serde(other)]
     Other,

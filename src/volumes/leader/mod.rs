@@ -5,7 +5,7 @@
 //! pure                                            steps
 //! core        what to do next, and the switch     moves         to another node
 //! schedule    when to save and to verify          fills         clones, and restores into a new claim
-//! retention   which backups expire                restores      into a bound claim
+//! retention   which backups expire                restores      `sources`, `plans`, `switches`
 //! placement   whether pods can follow             backups       `members`, `commands`, `saving`, `verification`
 //! labels      what a snapshot records             earlier       what a claim has left before a restore
 //! sets        which claims are saved together     upkeep        leftovers, and missing directories
@@ -27,6 +27,7 @@ mod members;
 mod moves;
 mod nodes;
 mod placement;
+mod plans;
 mod pods;
 mod records;
 mod replacements;
@@ -35,7 +36,9 @@ mod retention;
 mod saving;
 mod schedule;
 mod sets;
+mod sources;
 mod stops;
+mod switches;
 #[cfg(test)]
 mod tests;
 mod turns;
@@ -328,7 +331,7 @@ impl VolumeData {
             (_, None) => Ok(()),
             (Step::Abandon, Some(claim)) => self.cancel(subject, claim).await,
             (Step::Fill, Some(claim)) => self.fill(subject, claim).await,
-            (Step::Refill, Some(claim)) => self.refill(subject, claim).await,
+            (Step::Refill, _) => self.refill(subject).await,
             (Step::Probe, Some(claim)) => self.probe(subject, claim).await,
             (Step::Screen, Some(claim)) => self.screen(subject, claim).await,
             (Step::Save(Work::Backup | Work::Repair), _) => self.back_up(subject).await,

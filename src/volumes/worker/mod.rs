@@ -120,6 +120,8 @@ impl JobError {
             Self::Restic(ResticError::Vault(error)) if error.concerns_repository() => Cause::Repository,
             Self::Restic(ResticError::Failed(_)) => Cause::Repository,
             Self::NotStopped(_) => Cause::NotStopped,
+            Self::Tree(TreeError::NoSpace { .. }) => Cause::NoSpace,
+            Self::Restic(ResticError::NoSpace { .. } | ResticError::NoSpaceForHoles(_)) => Cause::NoSpace,
             _ => Cause::Other,
         }
     }
