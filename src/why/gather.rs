@@ -57,6 +57,16 @@ pub trait Api: Sync {
 /// # Errors
 /// Returns the API's error if the object does not exist, or if the user may not read it or its pods.
 pub async fn ask<A: Api>(api: &A, path: &str) -> Result<Facts, A::Error> {
+    let mut facts = ask_ignoring_load(api, path).await?;
+    if facts.object["kind"] == "Ingress" {
+        facts.reported = overloads::findings(&overloads::fetch(api).await, &facts);
+    }
+    Ok(facts)
+}
+
+/// Like [`ask`], without an Ingress's refusals. Any visitor can cause those, so they must not fail a release.
+#[doc(hidden)]
+pub async fn ask_ignoring_load<A: Api>(api: &A, path: &str) -> Result<Facts, A::Error> {
     let mut seen = Seen { api, unseen: Vec::new() };
     let mut facts = match api.get(path).await {
         Ok(object) => seen.gather(object).await?,
@@ -81,9 +91,6 @@ pub async fn ask<A: Api>(api: &A, path: &str) -> Result<Facts, A::Error> {
     facts.unseen = seen.unseen;
     // A survey omits this, because it takes a request for each node.
     reported::gather(api, &mut facts).await;
-    if facts.object["kind"] == "Ingress" {
-        facts.reported = overloads::findings(&overloads::fetch(api).await, &facts);
-    }
     Ok(facts)
 }
 

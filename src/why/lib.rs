@@ -58,7 +58,7 @@ pub use explain::{explain, well};
 pub use facts::{Facts, Finding, Told, named};
 pub use gather::observe::{Reachability, listens, reachability, reachability_except};
 pub use gather::survey::{failing_pods, survey};
-pub use gather::{Api, STATUS_PATH, ask};
+pub use gather::{Api, STATUS_PATH, ask, ask_ignoring_load};
 pub use placement::tied_to;
 pub use ports::ports_in_use;
 use serde_json::{Value, json};

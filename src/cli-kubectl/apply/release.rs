@@ -257,7 +257,7 @@ impl<'a> Release<'a> {
             let no_address = || vec!["It has no address yet.".to_owned()];
 
             part.seen.reachability = if object["kind"] == "Ingress" {
-                let facts = phalanx_why::ask(self.client, &part.path).await?;
+                let facts = phalanx_why::ask_ignoring_load(self.client, &part.path).await?;
                 let problems: Vec<String> =
                     phalanx_why::explain(&facts).iter().map(|told| told.finding.says()).collect();
                 match problems.is_empty() {
