@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim};
 use phalanx_actors::{Strategy, SupervisorRef, SupervisorSpec, System};
-use phalanx_api::volume_data::{NODE_DIRECTORY, PAUSES_FEATURE};
+use phalanx_api::volume_data::{NODE_DIRECTORY, PAUSES_FEATURE, annotate};
 use phalanx_api::{Kinds, Status};
 use phalanx_controllers::watches::Watches;
 use phalanx_controllers::{ControlDeps, control_children};
@@ -23,6 +23,8 @@ use crate::leader::{Cluster, child};
 
 pub const NAMESPACE: Option<&str> = Some("default");
 const ROUND: Duration = Duration::from_secs(2);
+/// How long a user waits for a command.
+const WAIT_MAX: Duration = Duration::from_secs(120);
 /// The chance that containers write in a round.
 const WRITE_CHANCE: f64 = 0.03;
 
@@ -98,6 +100,32 @@ impl Control {
     pub async fn create<K: ApiObject>(&self, namespace: Option<&str>, object: Value) -> Result<K, Status> {
         let object = serde_json::from_value(object).unwrap();
         self.registry.api().create(namespace, &object, &WriteOptions::default()).await
+    }
+
+    /// Sets or removes an annotation of a claim. Like a patch, it does not fail for a conflict.
+    pub async fn annotate(&self, name: &str, key: &str, value: Option<String>) -> Result<(), Status> {
+        self.world.lock().note(format!("{name} gets {key}={value:?}"));
+        let claims = self.registry.api::<PersistentVolumeClaim>();
+        loop {
+            let mut claim = claims.get(NAMESPACE, name).await?;
+            annotate(&mut claim.metadata, key, value.clone());
+            match claims.update(&claim, &WriteOptions::default()).await {
+                Err(status) if status.http_code() == 409 => {}
+                written => return written.map(drop),
+            }
+        }
+    }
+
+    /// Runs at least one round. Returns whether the condition was met in time.
+    pub async fn run_until(&self, is_met: impl Fn(&Self) -> bool) -> bool {
+        let end = Instant::now() + WAIT_MAX;
+        while Instant::now() < end {
+            self.run_for(ROUND).await;
+            if is_met(self) {
+                return true;
+            }
+        }
+        false
     }
 
     pub async fn run_for(&self, duration: Duration) {

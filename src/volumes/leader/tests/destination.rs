@@ -1,9 +1,12 @@
 //! The repositories, as restic keeps them: a snapshot shares its files with others, and a backup trusts the index.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use phalanx_api::volume_data::Snapshot;
+use rand::Rng;
+use tokio::time::sleep;
 
 use super::world::{Data, Defect, Invariant, Shared, World};
 use crate::leader::edge::{Granted, Repositories, Use};
@@ -26,6 +29,10 @@ pub struct Stored {
     pub data: Data,
     /// Its position in the history.
     pub number: usize,
+    /// Whether the last reading of the repository has found it whole.
+    pub was_read: bool,
+    /// Whether Phalanx has removed it. Only the history has such snapshots.
+    pub is_expired: bool,
 }
 
 #[derive(Default)]
@@ -34,8 +41,8 @@ pub struct Repository {
     pub snapshots: Vec<Stored>,
     /// The files that the index names, by write.
     pub index: BTreeMap<u64, Health>,
-    /// The content of every snapshot that there has ever been.
-    pub history: Vec<Data>,
+    /// Every snapshot that there has ever been.
+    pub history: Vec<Stored>,
     /// Whether it is too large to be read back after each backup.
     pub is_large: bool,
     /// What nodes have uploaded, by grant.
@@ -45,6 +52,18 @@ pub struct Repository {
 impl Repository {
     pub fn is_restorable(&self, stored: &Stored) -> bool {
         stored.data.files().all(|file| self.index.get(&file) == Some(&Health::Whole))
+    }
+
+    /// Whether it has data that has grown from different empty directories.
+    pub fn has_lineages(&self) -> bool {
+        let origins: BTreeSet<&u64> = self.snapshots.iter().filter_map(|stored| stored.data.0.first()).collect();
+        origins.len() > 1
+    }
+
+    fn read_back(&mut self) {
+        for index in 0..self.snapshots.len() {
+            self.snapshots[index].was_read = self.is_restorable(&self.snapshots[index]);
+        }
     }
 
     fn listed(&self) -> Vec<Snapshot> {
@@ -64,9 +83,10 @@ impl World {
         }
     }
 
-    /// Removes snapshots for Phalanx, and checks the first invariant.
+    /// Removes snapshots for Phalanx, and checks what is left.
     fn expire(&mut self, claim: &str, ids: &[String]) {
         self.note(format!("expires {ids:?} of {claim}"));
+        let before = self.restorable_states(claim);
         let repository = &mut self.claim(claim).repository;
         let all = std::mem::take(&mut repository.snapshots);
         let (expired, kept): (Vec<_>, Vec<_>) = all.into_iter().partition(|one| ids.contains(&one.snapshot.id));
@@ -80,9 +100,12 @@ impl World {
 
         repository.index.retain(|file, _| kept.iter().any(|stored| stored.data.files().any(|used| used == *file)));
         repository.snapshots = kept;
+        expired.iter().for_each(|old| repository.history[old.number].is_expired = true);
+
         if let Some(last) = last {
             self.violate(Invariant::KeepsLastCopy, format!("{} was the last restorable backup", last.snapshot.id));
         }
+        self.check_retention(claim, &before);
     }
 }
 
@@ -114,6 +137,7 @@ impl Repositories for Shared {
         world.reach_destination()?;
 
         let id = world.next_number().to_string();
+        world.claim(&of.claim).grants += 1;
         Ok(Box::new(Grant { world: self.clone(), claim: of.claim.clone(), id, repairs: usage == Use::Repair }))
     }
 
@@ -123,7 +147,7 @@ impl Repositories for Shared {
         world.reach_destination()?;
 
         let is_blind = world.defect == Some(Defect::ForgetsUnverified);
-        let repository = &world.claim(&of.claim).repository;
+        let repository = &mut world.claim(&of.claim).repository;
         let mut verdict = Verdict { snapshots: repository.listed(), ..Verdict::default() };
         if is_blind {
             return Ok(verdict);
@@ -135,6 +159,9 @@ impl Repositories for Shared {
         let has_new_damage = verdict.broken.iter().any(|id| !inspection.broken.contains(id));
         let fails = has_new_damage || repository.has(Health::Lost);
         verdict.is_read = fails || !repository.is_large || inspection.read_bytes_max == u64::MAX;
+        if verdict.is_read {
+            repository.read_back();
+        }
         if repository.has(Health::Lost) || (verdict.is_read && repository.has(Health::Rotten)) {
             verdict.needs_repair = Some("a pack is damaged".to_owned());
             verdict.broken.clear();
@@ -157,6 +184,12 @@ struct Grant {
     repairs: bool,
 }
 
+impl Drop for Grant {
+    fn drop(&mut self) {
+        self.world.lock().claim(&self.claim).grants -= 1;
+    }
+}
+
 #[async_trait]
 impl Granted for Grant {
     /// The server's name is that of the claim.
@@ -172,6 +205,10 @@ impl Granted for Grant {
     }
 
     async fn commit(&mut self) -> Result<(), VaultError> {
+        // A fault can come between the commits of one set.
+        let delay_s = self.world.lock().random.random_range(0..3);
+        sleep(Duration::from_secs(delay_s)).await;
+
         let mut world = self.world.lock();
         world.reach_destination()?;
 
@@ -182,9 +219,10 @@ impl Granted for Grant {
             repository.index.entry(file).or_insert(Health::Whole);
         }
 
-        let event = format!("saves {} of {} with {data:?}", snapshot.id, self.claim);
-        repository.snapshots.push(Stored { snapshot, data: data.clone(), number: repository.history.len() });
-        repository.history.push(data);
+        let event = format!("saves {} of {} with {data:?} in {:?}", snapshot.id, self.claim, snapshot.set);
+        let stored = Stored { snapshot, data, number: repository.history.len(), was_read: false, is_expired: false };
+        repository.snapshots.push(stored.clone());
+        repository.history.push(stored);
         let surplus: Vec<String> = repository.listed().into_iter().rev().skip(KEEP).map(|old| old.id).collect();
         world.note(event);
 

@@ -1,19 +1,23 @@
 //! Starts and stops the containers of all nodes, by the rules that a node's session applies to volumes.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim, Pod};
 use phalanx_api::Status;
-use phalanx_api::volume_data::{DataState, DataStatus, Place, RESTORE, StoppedPods, annotation, awaits_screening};
+use phalanx_api::volume_data::{
+    BackupStatus, DataState, DataStatus, Place, RESTORE, StoppedPods, annotation, awaits_screening,
+};
 use phalanx_node_control::volumes::{DIRECTORY, held, is_doomed, refers_to, released};
 use phalanx_objects::{DeleteOptions, WriteOptions};
 use phalanx_pods::volumes::{claims_of, is_made, pause_of};
 use phalanx_pods::{is_ready, node_name};
+use rand::Rng;
 use serde_json::json;
 use tokio::time::Instant;
 
 use super::control::{Control, NAMESPACE};
-use super::world::{CLAIMS, Container, Data, Defect, Invariant, key};
+use super::world::{CLAIMS, Container, Data, Defect, Invariant, claims_with, key};
 use crate::leader::core::place_of;
 use crate::leader::edge::Workers;
 use crate::leader::records::name;
@@ -32,13 +36,16 @@ impl Control {
         for volume in self.watches.volumes.informer().objects() {
             let _ = self.remove_if_doomed(&volume).await;
         }
-        CLAIMS.into_iter().for_each(|claim| self.check_return(claim));
+        for claim in CLAIMS {
+            self.check_results(claim);
+            self.check_return(claim);
+        }
     }
 
     async fn sync_pod(&self, pod: &Pod) -> Result<(), Status> {
         let uid = pod.metadata.uid.clone().unwrap();
-        let claim = claims_of(pod).next().unwrap();
-        let is_paused = self.world.lock().claim(&claim).pauses > 0;
+        let claims = claims_with(&claims_of(pod).next().unwrap());
+        let is_paused = self.is_paused(claims);
         let is_evicted = is_paused && self.world.lock().defect == Some(Defect::EvictsForBackups);
 
         if is_paused || pod.metadata.deletion_timestamp.is_some() {
@@ -50,10 +57,14 @@ impl Control {
         }
 
         let is_running = |uid: &str| self.world.lock().containers.get(uid).is_some_and(|known| known.is_running);
-        if !is_running(&uid) && !is_paused && !self.world.lock().claim(&claim).is_blocked {
-            self.start_container(pod, &uid, &claim).await?;
+        if !is_running(&uid) && !is_paused && !self.world.lock().claim(claims[0]).is_blocked {
+            self.start_container(pod, &uid, claims).await?;
         }
         self.report(pod, is_running(&uid)).await
+    }
+
+    fn is_paused(&self, claims: &[&str]) -> bool {
+        claims.iter().any(|claim| self.world.lock().claim(claim).pauses > 0)
     }
 
     fn stop_container(&self, uid: &str) {
@@ -61,32 +72,44 @@ impl Control {
         let Some(container) = world.containers.get_mut(uid).filter(|known| known.is_running) else { return };
         container.is_running = false;
 
-        let claim = container.claim.clone();
+        let claim = container.claims[0];
         world.note(format!("{claim} stops"));
-        world.claim(&claim).stopped = Some(Instant::now());
+        world.claim(claim).stopped = Some(Instant::now());
     }
 
-    async fn start_container(&self, pod: &Pod, uid: &str, name: &str) -> Result<(), Status> {
-        let claim = self.registry.api::<PersistentVolumeClaim>().get(NAMESPACE, name).await?;
-        // A pod keeps the directory that it has first mounted.
-        let known = self.world.lock().containers.get(uid).map(|known| (known.place.clone(), known.starts));
-        let (place, starts) = match known {
-            Some(known) => known,
-            None => match self.mount(pod, &claim).await? {
-                Some(place) => (place, 0),
-                None => return Ok(()),
-            },
-        };
+    async fn start_container(&self, pod: &Pod, uid: &str, claims: &'static [&'static str]) -> Result<(), Status> {
+        // A pod keeps the directories that it has first mounted.
+        let known = self.world.lock().containers.get(uid).map(|known| (known.places.clone(), known.starts));
+        let (mut places, starts) = known.unwrap_or_default();
 
-        let mut world = self.world.lock();
-        let Some(data) = world.directories.get(&key(&place)).map(|found| found.data.clone()) else { return Ok(()) };
-        world.start(name, data);
-        if annotation(&claim.metadata, RESTORE).is_none() {
-            world.claim(name).choices.clear();
+        let mut has_request = false;
+        for name in claims {
+            let claim = self.registry.api::<PersistentVolumeClaim>().get(NAMESPACE, name).await?;
+            has_request |= annotation(&claim.metadata, RESTORE).is_some();
+            if starts == 0 {
+                let Some(place) = self.mount(pod, &claim).await? else { return Ok(()) };
+                places.push(place);
+            }
+        }
+        if self.is_paused(claims) {
+            return Ok(());
         }
 
-        let container = Container { claim: name.to_owned(), place, is_running: true, starts: starts + 1 };
-        world.containers.insert(uid.to_owned(), container);
+        let mut world = self.world.lock();
+        let Some(state) = world.read(&places) else { return Ok(()) };
+        world.check_mix(claims, &state);
+        for (name, data) in claims.iter().zip(state) {
+            world.start(name, data);
+            if !has_request {
+                world.claim(name).choices.clear();
+            }
+        }
+        world.containers.insert(uid.to_owned(), Container { claims, places, is_running: true, starts: starts + 1 });
+
+        // Most databases write when they start.
+        if claims.len() > 1 && world.random.random_bool(0.75) {
+            world.commit(claims);
+        }
         Ok(())
     }
 
@@ -148,25 +171,49 @@ impl Control {
         Ok(())
     }
 
-    /// Checks the third invariant. `phalanx status` fails for an overdue record, and for a claim without its data.
-    fn check_return(&self, name: &str) {
+    /// A claim, unless its user has deleted it.
+    pub fn live_claim(&self, name: &str) -> Option<Arc<PersistentVolumeClaim>> {
         let claim = self.watches.claims.informer().get(&format!("default/{name}"));
+        claim.filter(|claim| claim.metadata.deletion_timestamp.is_none())
+    }
+
+    /// Adds what a claim reports to the history, and has its last backup judged.
+    fn check_results(&self, name: &str) {
+        let Some(claim) = self.live_claim(name) else { return };
+        let status = BackupStatus::of(&claim);
+        let data = DataStatus::of(&claim).map(|status| (status.state, status.message));
+        let results = format!("{name} reports {:?} {:?} {data:?}", status.snapshot, status.failure);
+
         let mut world = self.world.lock();
-        let Some(claim) = claim.filter(|claim| claim.metadata.deletion_timestamp.is_none()) else {
-            // Its user has deleted it.
+        if world.results.insert(name.to_owned(), results.clone()).as_ref() != Some(&results) {
+            world.note(results);
+        }
+        if !status.snapshot.is_empty() && status.failure.is_empty() {
+            world.check_saved(name, &status.snapshot);
+        }
+    }
+
+    /// Checks [`Invariant::PodsReturn`]. `phalanx status` fails for an overdue record, and for a claim without its data.
+    fn check_return(&self, name: &str) {
+        let claims: Option<Vec<_>> = claims_with(name).iter().map(|claim| self.live_claim(claim)).collect();
+        let mut world = self.world.lock();
+        let Some(claims) = claims else {
             world.claim(name).stopped = None;
             return;
         };
 
-        let record = StoppedPods::of(&claim).filter(|_| world.defect != Some(Defect::EvictsForBackups));
-        let is_named = record.is_some_and(|record| record.overdue("default", world.now_s()).is_some())
-            || DataStatus::of(&claim).is_some_and(|status| status.state == DataState::Missing);
+        let is_named = claims.iter().any(|claim| {
+            let record = StoppedPods::of(claim).filter(|_| world.defect != Some(Defect::EvictsForBackups));
+            record.is_some_and(|record| record.overdue("default", world.now_s()).is_some())
+                || DataStatus::of(claim).is_some_and(|status| status.state == DataState::Missing)
+        });
 
         let stopped = &mut world.claim(name).stopped;
         if is_named {
             *stopped = None;
         } else if stopped.take_if(|since| since.elapsed() > UNREPORTED_MAX).is_some() {
-            world.violate(Invariant::PodsReturn, format!("{name} has not returned: {:?}", claim.metadata.annotations));
+            let annotations: Vec<_> = claims.iter().map(|claim| &claim.metadata.annotations).collect();
+            world.violate(Invariant::PodsReturn, format!("{name} has not returned: {annotations:?}"));
         }
     }
 }

@@ -1,23 +1,24 @@
-//! Runs the controller against seeded users and faults, in virtual time, and checks three invariants.
-//!
-//! 1. Phalanx never deletes the last restorable copy of a claim's data, unless a user asks for that.
-//! 2. No pod starts on empty or older data, unless a user has chosen it.
-//! 3. Every pod that Phalanx has stopped runs again, or `phalanx status` names it.
+//! Runs the controller against seeded users and faults, in virtual time, and checks each [`Invariant`].
 //!
 //! ```text
 //! real        the store, admission, the scheduler, all controllers     `control`
 //! simulated   the nodes' disks and jobs, containers, restic            `workers`, `kubelet`, `destination`
-//! judge       what each claim should have                              `world`
+//! users       what they do, and what happens to them                   `steps`, `restores`
+//! judge       what each claim and each pod should have                 `world`, `sets`
 //! ```
 //! `PHALANX_MODEL_SEEDS=FIRST..END` runs other seeds. A seed fixes the steps, but not the order of concurrent work.
+//! `PHALANX_MODEL_INVARIANT=NoMix` fails only for that invariant.
 
 mod control;
 mod destination;
 mod kubelet;
+mod restores;
+mod sets;
 mod steps;
 mod workers;
 mod world;
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -27,24 +28,25 @@ use tokio::task::LocalSet;
 
 use self::control::Control;
 use self::steps::{Action, Step};
-use self::world::{CLAIMS, Defect, Invariant, NODES, Shared, Violation};
+use self::world::{Defect, Invariant, Shared, Situation};
 
 const SEEDS: Range<u64> = 0..12;
 const STEPS: usize = 60;
 /// The time for jobs to end after the last step. It is repeated while a pod is absent without a report.
 const SETTLING: Duration = Duration::from_secs(100);
 
-/// Returns the first violation, with the history that has led to it.
-fn run(seed: u64, defect: Option<Defect>) -> Option<Violation> {
+/// Returns the situations that a run has reached, or the first invariant that it has violated.
+fn run(seed: u64, defect: Option<Defect>) -> Result<BTreeSet<Situation>, Invariant> {
+    println!("seed {seed}");
     let mut random = StdRng::seed_from_u64(seed);
-    let steps: Vec<Step> = steps::plan(&mut random, STEPS);
+    let steps: Vec<Step> = steps::plan(seed, &mut random, STEPS);
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
     LocalSet::new().block_on(&runtime, async {
         let world = Shared::new(random, defect);
         let mut control = Control::found(world.clone()).await;
 
-        let ending = Step { action: Action::Heal, claim: CLAIMS[0], node: NODES[0], pause: SETTLING };
+        let ending = Step::new(Action::Heal, SETTLING.as_secs());
         for step in steps.iter().chain([&ending]) {
             world.lock().note(format!("{step:?}"));
             steps::take(step, &mut control).await;
@@ -60,7 +62,9 @@ fn run(seed: u64, defect: Option<Defect>) -> Option<Violation> {
         }
 
         control.stop().await;
-        world.lock().violation.take()
+        let world = world.lock();
+        world.note(format!("has reached {:?}", world.reached));
+        world.violation.map_or_else(|| Ok(world.reached.clone()), Err)
     })
 }
 
@@ -71,24 +75,32 @@ fn seeds() -> Range<u64> {
 }
 
 #[track_caller]
-fn assert_holds(seeds: impl Iterator<Item = u64>) {
-    for seed in seeds {
-        if let Some(Violation { invariant, history }) = run(seed, None) {
-            panic!("seed {seed} violates {invariant:?}:\n{history}");
-        }
-    }
+fn assert_holds(seeds: impl Iterator<Item = u64>) -> BTreeSet<Situation> {
+    let reached = |seed| run(seed, None).unwrap_or_else(|invariant| panic!("seed {seed} violates {invariant:?}"));
+    seeds.flat_map(reached).collect()
 }
 
 #[track_caller]
 fn assert_found(defect: Defect, invariant: Invariant) {
-    let is_found = |seed| run(seed, Some(defect)).is_some_and(|violation| violation.invariant == invariant);
+    let is_found = |seed| run(seed, Some(defect)) == Err(invariant);
     assert!((0..100).any(is_found), "no seed finds {defect:?}");
 }
 
 // Two tests use two cores.
 #[test]
 fn even_seeds_keep_all_data_and_pods() {
-    assert_holds(seeds().filter(|seed| seed % 2 == 0));
+    let reached = assert_holds(seeds().filter(|seed| seed % 2 == 0));
+
+    let expected = [
+        Situation::SetRestored,
+        Situation::SetExpired,
+        Situation::SeveralLineages,
+        Situation::CopyWithoutSpace,
+        Situation::UndoOnFullDisk,
+    ];
+    if seeds() == SEEDS {
+        assert_eq!(reached, BTreeSet::from(expected));
+    }
 }
 
 #[test]

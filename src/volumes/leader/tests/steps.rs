@@ -6,7 +6,7 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, ResourceQuota};
 use phalanx_api::Status;
 use phalanx_api::volume_data::{
-    BACKUP, BACKUP_NOW, BACKUP_STOP, BackupStatus, CANCEL, MOVE_TO, RESTORE, VERIFY, annotate, annotation,
+    BACKUP, BACKUP_NOW, BACKUP_STOP, BackupStatus, CANCEL, MOVE_TO, VERIFY, annotate, annotation,
 };
 use phalanx_objects::{DeleteOptions, WriteOptions};
 use rand::Rng;
@@ -16,7 +16,8 @@ use serde_json::json;
 
 use super::control::{Control, NAMESPACE};
 use super::destination::{EVERY_S, Health};
-use super::world::{CLAIMS, Choice, Data, NODES, World, key, owner};
+use super::restores::{self, Source};
+use super::world::{Choice, Data, NODES, WORKLOADS, World, claims_with, key};
 
 #[derive(Clone, Copy, Debug)]
 pub enum Action {
@@ -25,9 +26,13 @@ pub enum Action {
         is_blocked: bool,
     },
     Delete,
+    /// Deletes the workload, and creates it again. It initializes its new claims.
+    Reinstall,
     Write,
     Request(&'static str),
     Restore(Source),
+    /// Heals all faults, replaces the data, and undoes that on a full disk.
+    Regret,
     ForgetBroken,
     Move,
     CancelMove,
@@ -36,9 +41,12 @@ pub enum Action {
     Damage(Health),
     LoseSnapshot,
     LoseDisk,
+    LoseDirectory,
+    /// Leaves space for this many copies on each node.
+    FillDisks(usize),
     Outage,
     Cut,
-    /// Ends outages and cuts, and lets blocked pods start. Cordons and quotas stay.
+    /// Ends outages and cuts, frees the disks, and lets blocked pods start. Cordons and quotas stay.
     Heal,
     Admit,
     ChangeLeader,
@@ -50,42 +58,43 @@ pub enum Action {
     },
 }
 
-#[derive(Clone, Copy, Debug)]
-pub enum Source {
-    Latest,
-    Snapshot,
-    Empty,
-    Directory,
-    Replace,
-    Undo,
-    DiscardPrevious,
-}
-
 #[derive(Debug)]
 pub struct Step {
     pub action: Action,
     pub claim: &'static str,
+    /// Whether the user names only this claim, and forgets the others of its pod.
+    pub is_alone: bool,
     pub node: &'static str,
     /// The time until the next step.
     pub pause: Duration,
 }
 
+impl Step {
+    /// A step for all claims of the database.
+    pub fn new(action: Action, pause_s: u64) -> Self {
+        Self { action, claim: WORKLOADS[0][0], is_alone: false, node: NODES[0], pause: Duration::from_secs(pause_s) }
+    }
+}
+
 /// Each with its weight.
-const ACTIONS: [(Action, u32); 33] = [
+const ACTIONS: [(Action, u32); 39] = [
     (Action::Create { stops: false, is_blocked: false }, 4),
     (Action::Create { stops: true, is_blocked: false }, 4),
     (Action::Create { stops: true, is_blocked: true }, 4),
     (Action::Delete, 2),
+    (Action::Reinstall, 1),
     (Action::Write, 6),
     (Action::Request("now"), 4),
     (Action::Request(VERIFY), 1),
     (Action::Request(CANCEL), 1),
     (Action::Restore(Source::Latest), 10),
-    (Action::Restore(Source::Snapshot), 2),
+    (Action::Restore(Source::Snapshot), 5),
     (Action::Restore(Source::Empty), 2),
     (Action::Restore(Source::Directory), 2),
     (Action::Restore(Source::Replace), 4),
-    (Action::Restore(Source::Undo), 2),
+    (Action::Restore(Source::ReplaceByLatest), 3),
+    (Action::Restore(Source::Undo), 3),
+    (Action::Regret, 1),
     (Action::Restore(Source::DiscardPrevious), 1),
     (Action::ForgetBroken, 2),
     (Action::Move, 9),
@@ -96,6 +105,9 @@ const ACTIONS: [(Action, u32); 33] = [
     (Action::Damage(Health::Rotten), 3),
     (Action::LoseSnapshot, 1),
     (Action::LoseDisk, 1),
+    (Action::LoseDirectory, 1),
+    (Action::FillDisks(0), 1),
+    (Action::FillDisks(1), 2),
     (Action::Outage, 2),
     (Action::Cut, 2),
     (Action::Heal, 12),
@@ -110,18 +122,40 @@ const ACTIONS: [(Action, u32); 33] = [
 /// Most pauses end during a job. Some are long enough for backups to expire.
 const PAUSES_S: [u64; 8] = [0, 2, 4, 8, 14, 30, 70, 3 * EVERY_S as u64];
 
-pub fn plan(random: &mut StdRng, count: usize) -> Vec<Step> {
-    let step = |number| {
+/// Returns an opening, followed by random steps. Most of them concern one workload.
+pub fn plan(seed: u64, random: &mut StdRng, count: usize) -> Vec<Step> {
+    let mut steps = opening(seed);
+    let favorite = if seed % 12 < 8 { WORKLOADS[0] } else { WORKLOADS[1] };
+
+    while steps.len() < count {
         let (action, _) = *ACTIONS.choose_weighted(random, |(_, weight)| *weight).unwrap();
         let creation = Action::Create { stops: random.random(), is_blocked: random.random() };
-        Step {
-            action: if number == 0 { creation } else { action },
-            claim: if random.random_bool(0.75) { CLAIMS[0] } else { CLAIMS[1] },
+        let is_favorite = steps.is_empty() || random.random_bool(0.6);
+        let claims = if is_favorite { favorite } else { *WORKLOADS.choose(random).unwrap() };
+        steps.push(Step {
+            action: if steps.is_empty() { creation } else { action },
+            claim: claims.choose(random).unwrap(),
+            is_alone: random.random_bool(0.25),
             node: NODES.choose(random).unwrap(),
             pause: Duration::from_secs(*PAUSES_S.choose(random).unwrap()),
-        }
+        });
+    }
+    steps
+}
+
+/// The first steps of some seeds. They lead into each `Situation` in whatever order concurrent work runs.
+fn opening(seed: u64) -> Vec<Step> {
+    let replace = Action::Restore(Source::ReplaceByLatest);
+    let story = match seed % 12 {
+        0 => vec![(Action::Write, 4 * EVERY_S as u64), (Action::Write, 0), (replace, 60)],
+        2 => vec![(Action::Reinstall, 0), (Action::Request("now"), 70), (replace, 30)],
+        4 => vec![(Action::FillDisks(1), 0), (replace, 60), (Action::Regret, 0)],
+        _ => return Vec::new(),
     };
-    (0..count).map(step).collect()
+
+    let creation = Action::Create { stops: true, is_blocked: false };
+    let saved = [(creation, 10), (Action::Write, 0), (Action::Request("now"), 70)];
+    saved.into_iter().chain(story).map(|(action, pause_s)| Step::new(action, pause_s)).collect()
 }
 
 /// Takes a step. The API refuses many, such as a request for a claim that does not exist.
@@ -132,6 +166,11 @@ pub async fn take(step: &Step, control: &mut Control) {
         Action::Disaster { keeps_disks } => {
             strike(&mut control.world.lock(), keeps_disks);
             control.restore().await;
+        }
+        Action::Regret => {
+            happen(&Step::new(Action::Heal, 0), &mut control.world.lock());
+            let _ = ask(&Step::new(Action::Admit, 0), control).await;
+            let _ = restores::regret(control, step.claim).await;
         }
         _ => {
             happen(step, &mut control.world.lock());
@@ -166,20 +205,22 @@ fn happen(step: &Step, world: &mut World) {
         Action::LoseSnapshot => {
             let lost = (0..repository.snapshots.len()).choose(&mut world.random);
             lost.into_iter().for_each(|index| drop(repository.snapshots.remove(index)));
-
-            // An open request for the latest backup may get an older one now.
-            for choice in &mut world.claim(step.claim).choices {
-                if let Choice::BackupSince(first) = choice {
-                    *first = 0;
-                }
-            }
+            accept_older(world, step.claim);
         }
         Action::LoseDisk => {
             world.directories.retain(|(node, _), _| node != step.node);
-            for container in world.containers.values_mut().filter(|container| container.place.node == step.node) {
+            for container in world.containers.values_mut().filter(|container| container.places[0].node == step.node) {
                 container.is_running = false;
             }
         }
+        Action::LoseDirectory => {
+            for container in world.containers.values_mut().filter(|container| container.uses(step.claim)) {
+                let index = container.claims.iter().position(|claim| *claim == step.claim).unwrap();
+                world.directories.remove(&key(&container.places[index]));
+                container.is_running = false;
+            }
+        }
+        Action::FillDisks(spare) => NODES.into_iter().for_each(|node| world.fill_disk(node, spare)),
         Action::SkipMonth => {
             world.began_s += 31 * 24 * 3_600;
             world.claims.values_mut().for_each(|claim| claim.is_abandoned = claim.is_forgotten);
@@ -191,6 +232,7 @@ fn happen(step: &Step, world: &mut World) {
         }
         Action::Heal => {
             world.has_outage = false;
+            world.capacities.clear();
             world.unreachable.clear();
             world.claims.values_mut().for_each(|claim| claim.is_blocked = false);
         }
@@ -198,38 +240,51 @@ fn happen(step: &Step, world: &mut World) {
     }
 }
 
+/// After a snapshot is gone, an open request for the latest backup may get an older one.
+fn accept_older(world: &mut World, name: &str) {
+    for claim in claims_with(name) {
+        for choice in &mut world.claim(claim).choices {
+            if let Choice::BackupSince(first) = choice {
+                *first = 0;
+            }
+        }
+    }
+}
+
 async fn ask(step: &Step, control: &Control) -> Result<(), Status> {
     let options = WriteOptions::default();
     let claims = control.registry.api::<PersistentVolumeClaim>();
     let volumes = control.registry.api::<PersistentVolume>();
+    let named = claims_with(step.claim).iter().filter(|name| !step.is_alone || **name == step.claim);
 
     match step.action {
-        Action::Create { stops, is_blocked } => create(control, step.claim, stops, is_blocked).await?,
+        Action::Create { stops, is_blocked } => create(control, step, stops, is_blocked).await?,
         Action::Delete => delete(control, step.claim).await?,
+        Action::Reinstall => reinstall(control, step).await?,
         Action::Request(request) => {
-            let mut claim = claims.get(NAMESPACE, step.claim).await?;
-            annotate(&mut claim.metadata, BACKUP_NOW, Some(request.to_owned()));
-            claims.update(&claim, &options).await?;
+            for name in named {
+                control.annotate(name, BACKUP_NOW, Some(request.to_owned())).await?;
+            }
         }
-        Action::Restore(source) => {
-            let mut claim = claims.get(NAMESPACE, step.claim).await?;
-            let request = choose(&mut control.world.lock(), step.claim, source);
-            annotate(&mut claim.metadata, RESTORE, request);
-            claims.update(&claim, &options).await?;
-        }
+        Action::Restore(source) => restores::request(control, step.claim, source, step.is_alone).await?,
         Action::ForgetBroken => {
             let broken = BackupStatus::of(&claims.get(NAMESPACE, step.claim).await?).broken;
             let mut world = control.world.lock();
             world.claim(step.claim).repository.snapshots.retain(|stored| !broken.contains(&stored.snapshot.id));
+            if !broken.is_empty() {
+                accept_older(&mut world, step.claim);
+            }
         }
         Action::Move | Action::CancelMove => {
-            let bound = claims.get(NAMESPACE, step.claim).await?.spec.and_then(|spec| spec.volume_name);
-            let mut volume = volumes.get(None, bound.as_deref().unwrap_or("none")).await?;
-            let is_open = annotation(&volume.metadata, MOVE_TO).is_some();
-            let target = matches!(step.action, Action::Move).then(|| step.node.to_owned());
-            if is_open != target.is_some() {
-                annotate(&mut volume.metadata, MOVE_TO, target);
-                volumes.update(&volume, &options).await?;
+            for name in named {
+                let bound = claims.get(NAMESPACE, name).await?.spec.and_then(|spec| spec.volume_name);
+                let mut volume = volumes.get(None, bound.as_deref().unwrap_or("none")).await?;
+                let is_open = annotation(&volume.metadata, MOVE_TO).is_some();
+                let target = matches!(step.action, Action::Move).then(|| step.node.to_owned());
+                if is_open != target.is_some() {
+                    annotate(&mut volume.metadata, MOVE_TO, target);
+                    volumes.update(&volume, &options).await?;
+                }
             }
         }
         Action::Cordon => cordon(control, step.node, true).await?,
@@ -255,72 +310,66 @@ async fn cordon(control: &Control, name: &str, is_cordoned: bool) -> Result<(), 
     nodes.update(&node, &WriteOptions::default()).await.map(drop)
 }
 
-async fn create(control: &Control, name: &str, stops: bool, is_blocked: bool) -> Result<(), Status> {
-    let claim = json!({
-        "metadata": {"name": name, "annotations": {BACKUP: "true", BACKUP_STOP: stops.to_string()}},
-        "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}},
-    });
-    control.create::<PersistentVolumeClaim>(NAMESPACE, claim).await?;
-    {
-        let mut world = control.world.lock();
-        world.claim(name).is_blocked = is_blocked;
-        world.claim(name).repository.is_large = world.random.random_bool(0.25);
+/// Creates a workload with its claims. One claim with `backup-stop` is enough to stop its pod.
+async fn create(control: &Control, step: &Step, stops: bool, is_blocked: bool) -> Result<(), Status> {
+    let names = claims_with(step.claim);
+    if has_claims(control, step.claim) {
+        return Ok(());
     }
 
+    for name in names {
+        let has_stop = stops && (!step.is_alone || *name == step.claim);
+        let claim = json!({
+            "metadata": {"name": name, "annotations": {BACKUP: "true", BACKUP_STOP: has_stop.to_string()}},
+            "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}},
+        });
+        control.create::<PersistentVolumeClaim>(NAMESPACE, claim).await?;
+
+        let mut world = control.world.lock();
+        world.claim(name).stops = stops;
+        world.claim(name).is_blocked = is_blocked;
+        // Those of an opening are small, so that their backups expire soon.
+        world.claim(name).repository.is_large = step.node != NODES[0] && world.random.random_bool(0.5);
+    }
+
+    let mounts: Vec<_> = names.iter().map(|name| json!({"name": name, "mountPath": format!("/{name}")})).collect();
+    let volumes: Vec<_> =
+        names.iter().map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}})).collect();
+    let name = names[0];
     let labels = json!({"app": name});
-    let container = json!({"name": "main", "image": "db", "volumeMounts": [{"name": "data", "mountPath": "/data"}]});
-    let volume = json!({"name": "data", "persistentVolumeClaim": {"claimName": name}});
-    let template = json!({"metadata": {"labels": labels}, "spec": {"containers": [container], "volumes": [volume]}});
+    let container = json!({"name": "main", "image": "db", "volumeMounts": mounts});
+    let template = json!({"metadata": {"labels": labels}, "spec": {"containers": [container], "volumes": volumes}});
     let set = json!({"metadata": {"name": name}, "spec": {"selector": {"matchLabels": labels}, "template": template}});
     control.create::<StatefulSet>(NAMESPACE, set).await.map(drop)
 }
 
-/// Deletes a claim with its workload, and so gives up its directories.
+/// Whether any claim of a workload exists.
+fn has_claims(control: &Control, name: &str) -> bool {
+    claims_with(name).iter().any(|claim| control.watches.claims.informer().get(&format!("default/{claim}")).is_some())
+}
+
+/// Deletes a workload with its claims, and so gives up their directories.
 async fn delete(control: &Control, name: &str) -> Result<(), Status> {
     let options = DeleteOptions::default();
     let claims = control.registry.api::<PersistentVolumeClaim>();
-    let uid = claims.get(NAMESPACE, name).await?.metadata.uid.unwrap();
 
-    claims.delete(NAMESPACE, name, &options).await?;
-    {
+    for name in claims_with(name) {
+        let uid = claims.get(NAMESPACE, name).await?.metadata.uid.unwrap();
+        claims.delete(NAMESPACE, name, &options).await?;
+
         let mut world = control.world.lock();
         world.deleted.push(uid);
         world.claim(name).choices.push(Choice::Exactly(Data::default()));
     }
-    control.registry.api::<StatefulSet>().delete(NAMESPACE, name, &options).await.map(drop)
+    control.registry.api::<StatefulSet>().delete(NAMESPACE, claims_with(name)[0], &options).await.map(drop)
 }
 
-/// Records a user's choice, and returns its request.
-fn choose(world: &mut World, name: &str, source: Source) -> Option<String> {
-    let used: Vec<_> = world.containers.values().filter(|one| one.is_running).map(|one| key(&one.place)).collect();
-    let claim = world.claims.get_mut(name).unwrap();
-    let own = world.directories.iter_mut().filter(|((_, path), _)| owner(path) == Some(name));
-    let snapshots = &claim.repository.snapshots;
+async fn reinstall(control: &Control, step: &Step) -> Result<(), Status> {
+    delete(control, step.claim).await?;
+    control.run_until(|control| !has_claims(control, step.claim)).await;
 
-    let request = match source {
-        Source::Latest => {
-            let first = snapshots.last().map_or(claim.repository.history.len(), |stored| stored.number);
-            claim.choices.push(Choice::BackupSince(first));
-            "latest".to_owned()
-        }
-        Source::Snapshot | Source::Replace => {
-            let stored = snapshots.choose(&mut world.random)?;
-            claim.choices.push(Choice::Exactly(stored.data.clone()));
-            let prefix = if matches!(source, Source::Replace) { "replace:" } else { "" };
-            format!("{prefix}{}", stored.snapshot.id)
-        }
-        Source::Empty => {
-            claim.choices.push(Choice::Exactly(Data::default()));
-            "nothing".to_owned()
-        }
-        Source::Directory | Source::Undo => {
-            claim.choices.extend(own.map(|(_, directory)| Choice::Exactly(directory.data.clone())));
-            if matches!(source, Source::Undo) { "undo" } else { "directory" }.to_owned()
-        }
-        Source::DiscardPrevious => {
-            own.filter(|(key, _)| !used.contains(key)).for_each(|(_, directory)| directory.is_valued = false);
-            "discard-previous".to_owned()
-        }
-    };
-    Some(request)
+    create(control, step, true, false).await?;
+    control.run_for(Duration::from_secs(10)).await;
+    control.world.lock().write();
+    Ok(())
 }

@@ -89,6 +89,7 @@ impl Worker {
         match job {
             Job::Backup(backup) => return self.back_up(*backup).await,
             Job::Restore { access, snapshot, into, .. } => {
+                self.world.lock().check_lineage(&access.server, &snapshot);
                 self.world.work().await;
                 let mut world = self.world.lock();
                 world.reach_destination().map_err(|_| "the destination is down")?;
@@ -96,7 +97,7 @@ impl Worker {
                 let repository = &world.claim(&access.server).repository;
                 let stored = repository.snapshots.iter().find(|stored| stored.snapshot.id == snapshot);
                 let data = stored.filter(|stored| repository.is_restorable(stored)).ok_or("damaged")?.data.clone();
-                world.create(&self.place(&into.path), data);
+                world.copy(&self.place(&into.path), data)?;
             }
             Job::Offer { path, ticket, .. } => drop(self.world.lock().offers.insert(ticket, self.place(&path))),
             Job::Remove { path } => self.world.lock().remove(&self.place(&path)),
@@ -111,10 +112,7 @@ impl Worker {
                 let directory = world.directories.get(&key(&self.place(&path))).ok_or("no such directory")?;
                 return Ok(Report::Identity(directory.identity.to_string()));
             }
-            Job::IsUsed { claim, .. } => {
-                let world = self.world.lock();
-                return Ok(Report::Answer(world.containers.values().any(|one| one.claim == claim && one.is_running)));
-            }
+            Job::IsUsed { claim, .. } => return Ok(Report::Answer(self.is_used(&claim))),
             Job::Find { claim, .. } => return Ok(Report::Found(self.find(&claim))),
             Job::BackupStopped(_) | Job::Execute(_) | Job::CheckImages(_) | Job::Pull { .. } => {}
         }
@@ -129,12 +127,26 @@ impl Worker {
         found.map(|((_, path), _)| path.clone()).collect()
     }
 
+    async fn pause(&self, claim: &str) -> Pause {
+        self.world.lock().claim(claim).pauses += 1;
+        let pause = Pause(self.world.clone(), claim.to_owned());
+
+        while self.is_used(claim) {
+            sleep(Duration::from_secs(1)).await;
+        }
+        pause
+    }
+
+    fn is_used(&self, claim: &str) -> bool {
+        self.world.lock().containers.values().any(|container| container.uses(claim))
+    }
+
     async fn back_up(&self, job: Backup) -> Result<Report, &'static str> {
         let time_s = self.world.lock().now_s();
-        let _pause = job.stop.map(|stop| {
-            self.world.lock().claim(&stop.claim).pauses += 1;
-            Pause(self.world.clone(), stop.claim)
-        });
+        let _pause = match job.stop {
+            Some(stop) => Some(self.pause(&stop.claim).await),
+            None => None,
+        };
         self.world.work().await;
 
         let data = self.read(&self.place(&job.path))?;
@@ -161,7 +173,7 @@ impl Worker {
         loop {
             outbox.send(&report).await.map_err(|_| "canceled")?;
             if let Command::Complete = inbox.next().await.map_err(|_| "canceled")? {
-                self.world.lock().create(&self.place(into), exact.ok_or("the copy is not exact")?);
+                self.world.lock().copy(&self.place(into), exact.ok_or("the copy is not exact")?)?;
                 return Ok(Report::Done);
             }
 

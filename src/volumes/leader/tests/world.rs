@@ -12,19 +12,39 @@ use tokio::time::Instant;
 
 use super::destination::Repository;
 
-pub const CLAIMS: [&str; 2] = ["db", "files"];
+pub const CLAIMS: [&str; 3] = ["db", "wal", "files"];
+/// The claims of each pod. Its StatefulSet is named after the first.
+pub const WORKLOADS: [&[&str]; 2] = [&["db", "wal"], &["files"]];
 pub const NODES: [&str; 2] = ["a", "b"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Invariant {
+    /// Phalanx never deletes the last restorable copy of a claim's data, unless a user asks for that.
     KeepsLastCopy,
+    /// No pod starts on empty or older data, unless a user has chosen it.
     NoOlderData,
+    /// Every pod that Phalanx has stopped runs again, or `phalanx status` names it.
     PodsReturn,
+    /// A pod starts only on a state that its claims once had together.
+    NoMix,
+    /// A snapshot that is reported as saved belongs to a backup of such a state.
+    SavedIsWhole,
+    /// Retention leaves a restorable backup of such a state.
+    KeepsWholeSet,
+    /// A restore without a snapshot ID never chooses between lineages.
+    AsksForLineage,
+    /// An undo that a restore has promised works on a full disk.
+    UndoWorks,
 }
 
-pub struct Violation {
-    pub invariant: Invariant,
-    pub history: String,
+/// What runs must get into, or an invariant would hold only because nothing tests it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Situation {
+    SetRestored,
+    SetExpired,
+    SeveralLineages,
+    CopyWithoutSpace,
+    UndoOnFullDisk,
 }
 
 /// A rule of version 0.1.8, with which a simulated part overrides the controller.
@@ -39,10 +59,14 @@ pub enum Defect {
 }
 
 /// The content of a directory: the numbers of all writes that have led to it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Data(pub Vec<u64>);
 
 impl Data {
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Whether this is `other`, or a later state of it.
     pub fn includes(&self, other: &Data) -> bool {
         self.0.starts_with(&other.0)
@@ -68,16 +92,25 @@ pub struct Directory {
 }
 
 pub struct Container {
-    pub claim: String,
-    pub place: Place,
+    pub claims: &'static [&'static str],
+    /// The directory of each claim.
+    pub places: Vec<Place>,
     pub is_running: bool,
     pub starts: i32,
 }
 
+impl Container {
+    pub fn uses(&self, claim: &str) -> bool {
+        self.is_running && self.claims.contains(&claim)
+    }
+}
+
 /// Data that a user has chosen for a claim.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Choice {
     Exactly(Data),
+    /// This data, whatever the other claims of its pod have.
+    Alone(Data),
     /// The backup with this number, or a later one.
     BackupSince(usize),
 }
@@ -93,8 +126,12 @@ pub struct Claim {
     pub is_abandoned: bool,
     /// Whether its pod cannot start, as for lack of a Secret.
     pub is_blocked: bool,
+    /// Whether a claim of its pod has `backup-stop`.
+    pub stops: bool,
     /// The number of jobs that keep its containers stopped.
     pub pauses: usize,
+    /// The number of open grants for its repository.
+    pub grants: usize,
     /// Since when Phalanx has kept its pod from running.
     pub stopped: Option<Instant>,
     pub repository: Repository,
@@ -116,8 +153,18 @@ pub struct World {
     pub deleted: Vec<String>,
     /// What is offered for a copy, by ticket.
     pub offers: BTreeMap<String, Place>,
-    pub violation: Option<Violation>,
-    history: Vec<String>,
+    /// The number of directories that fit on each node with a small disk.
+    pub capacities: BTreeMap<String, usize>,
+    /// What the claims of a pod have had together, in the order of [`WORKLOADS`].
+    pub states: BTreeSet<Vec<Data>>,
+    /// The IDs of the snapshots that users have asked for.
+    pub named: BTreeSet<String>,
+    /// The IDs of the snapshots that claims have reported as saved.
+    pub reported: BTreeSet<String>,
+    /// The last results on each claim, for the history.
+    pub results: BTreeMap<String, String>,
+    pub reached: BTreeSet<Situation>,
+    pub violation: Option<Invariant>,
     numbers: u64,
     began: Instant,
     pub began_s: i64,
@@ -139,8 +186,13 @@ impl Shared {
             has_outage: false,
             deleted: Vec::new(),
             offers: BTreeMap::new(),
+            capacities: BTreeMap::new(),
+            states: WORKLOADS.iter().map(|claims| vec![Data::default(); claims.len()]).collect(),
+            named: BTreeSet::new(),
+            reported: BTreeSet::new(),
+            results: BTreeMap::new(),
+            reached: BTreeSet::new(),
             violation: None,
-            history: Vec::new(),
             numbers: 0,
             began: Instant::now(),
             began_s: jiff::Timestamp::now().as_second(),
@@ -167,6 +219,11 @@ pub fn owner(path: &str) -> Option<&'static str> {
     CLAIMS.into_iter().find(|claim| path.contains(&format!("_default_{claim}")))
 }
 
+/// All claims of the pod that uses this one.
+pub fn claims_with(name: &str) -> &'static [&'static str] {
+    WORKLOADS.into_iter().find(|claims| claims.contains(&name)).unwrap()
+}
+
 impl World {
     pub fn now_s(&self) -> i64 {
         self.began_s.saturating_add_unsigned(self.began.elapsed().as_secs())
@@ -181,13 +238,43 @@ impl World {
         self.claims.get_mut(name).unwrap()
     }
 
-    pub fn note(&mut self, event: String) {
-        self.history.push(format!("{:6} {event}", self.began.elapsed().as_secs()));
+    /// Prints a line of the history, which the test runner shows after a failure.
+    pub fn note(&self, event: String) {
+        println!("{:6} {event}", self.began.elapsed().as_secs());
     }
 
     pub fn violate(&mut self, invariant: Invariant, what: String) {
-        self.note(what);
-        self.violation.get_or_insert(Violation { invariant, history: self.history.join("\n") });
+        let name = format!("{invariant:?}");
+        self.note(format!("violates {name}: {what}"));
+
+        if std::env::var("PHALANX_MODEL_INVARIANT").ok().is_none_or(|only| only == name) {
+            self.violation.get_or_insert(invariant);
+        }
+    }
+
+    /// Leaves a node space for only `spare` more copies.
+    pub fn fill_disk(&mut self, node: &str, spare: usize) {
+        self.capacities.insert(node.to_owned(), self.count_directories(node) + spare);
+    }
+
+    fn count_directories(&self, node: &str) -> usize {
+        self.directories.keys().filter(|(on, _)| on == node).count()
+    }
+
+    /// Creates a directory with data, which needs space.
+    pub fn copy(&mut self, place: &Place, data: Data) -> Result<(), &'static str> {
+        if self.capacities.get(&place.node).is_some_and(|capacity| self.count_directories(&place.node) >= *capacity) {
+            self.reached.insert(Situation::CopyWithoutSpace);
+            return Err("no space left on device");
+        }
+
+        self.create(place, data);
+        Ok(())
+    }
+
+    /// The content of these directories, if all exist.
+    pub fn read(&self, places: &[Place]) -> Option<Vec<Data>> {
+        places.iter().map(|place| Some(self.directories.get(&key(place))?.data.clone())).collect()
     }
 
     pub fn create(&mut self, place: &Place, data: Data) {
@@ -198,19 +285,34 @@ impl World {
 
     /// Lets each running container write once.
     pub fn write(&mut self) {
-        let running = self.containers.values().filter(|container| container.is_running);
-        let writers: Vec<_> = running.map(|container| (container.claim.clone(), key(&container.place))).collect();
+        WORKLOADS.into_iter().for_each(|claims| self.commit(claims));
+    }
 
-        for (claim, key) in writers {
-            let number = self.next_number();
-            let Some(directory) = self.directories.get_mut(&key) else { continue };
-            directory.data.0.push(number);
-            directory.is_valued = true;
-            self.claim(&claim).current = self.directories[&key].data.clone();
+    /// Lets a pod write to all its claims at once.
+    pub fn commit(&mut self, claims: &[&'static str]) {
+        // Without `backup-stop`, several claims match only if the application is quiet during their backup.
+        let is_read_live = |name: &&'static str| !self.claims[name].stops && self.claims[name].grants > 0;
+        if claims.len() > 1 && claims.iter().any(is_read_live) {
+            return;
+        }
+
+        let writers = self.containers.values().filter(|container| container.uses(claims[0]));
+        let mounts: Vec<Vec<Place>> = writers.map(|container| container.places.clone()).collect();
+        for places in mounts {
+            for (claim, place) in claims.iter().zip(&places) {
+                let number = self.next_number();
+                let Some(directory) = self.directories.get_mut(&key(place)) else { continue };
+                directory.data.0.push(number);
+                directory.is_valued = true;
+                self.claim(claim).current = self.directories[&key(place)].data.clone();
+            }
+
+            let state = self.read(&places);
+            self.states.extend(state);
         }
     }
 
-    /// Removes a directory for Phalanx, and checks the first invariant.
+    /// Removes a directory for Phalanx, and checks [`Invariant::KeepsLastCopy`].
     pub fn remove(&mut self, place: &Place) {
         let Some(removed) = self.directories.remove(&key(place)) else { return };
         self.note(format!("removes {place:?}"));
@@ -225,14 +327,14 @@ impl World {
         }
     }
 
-    /// Checks the second invariant for a container that starts with `data`.
+    /// Checks [`Invariant::NoOlderData`] for a container that starts with `data`.
     pub fn start(&mut self, name: &str, data: Data) {
         self.note(format!("{name} starts with {data:?}"));
 
         let claim = &self.claims[name];
         let is_chosen = claim.choices.iter().any(|choice| match choice {
-            Choice::Exactly(chosen) => *chosen == data,
-            Choice::BackupSince(first) => claim.repository.history[*first..].contains(&data),
+            Choice::Exactly(chosen) | Choice::Alone(chosen) => *chosen == data,
+            Choice::BackupSince(first) => claim.repository.history[*first..].iter().any(|stored| stored.data == data),
         });
         let is_best = data.includes(&claim.current) || (claim.is_forgotten && !self.has_better(name, &data));
         if !is_best && !is_chosen {
