@@ -6,14 +6,16 @@ use std::time::Duration;
 use async_trait::async_trait;
 use phalanx_api::volume_data::Snapshot;
 use rand::Rng;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
-use super::world::{Data, Defect, Invariant, Shared, World};
+use super::world::{Data, Defect, Invariant, Shared, World, claims_with};
 use crate::leader::edge::{Granted, Repositories, Use};
 use crate::vault::{self, Access, Inspection, Settings, VaultError, Verdict};
 
 pub const EVERY_S: i64 = 80;
 const KEEP: usize = 2;
+/// The longest time between the readings of the two repositories of a set.
+const READING_MAX: Duration = Duration::from_secs(16);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Health {
@@ -29,8 +31,8 @@ pub struct Stored {
     pub data: Data,
     /// Its position in the history.
     pub number: usize,
-    /// Whether the last reading of the repository has found it whole.
-    pub was_read: bool,
+    /// When the repository was last read back, if that has found it whole.
+    read_at: Option<Instant>,
     /// Whether Phalanx has removed it. Only the history has such snapshots.
     pub is_expired: bool,
 }
@@ -54,6 +56,12 @@ impl Repository {
         stored.data.files().all(|file| self.index.get(&file) == Some(&Health::Whole))
     }
 
+    /// Whether retention may rely on a snapshot. It cannot know of damage that comes while it reads the rest of the set.
+    pub fn is_reliable(&self, stored: &Stored) -> bool {
+        let was_just_read = stored.read_at.is_some_and(|at| at.elapsed() < READING_MAX);
+        self.is_restorable(stored) || (was_just_read && claims_with(&stored.snapshot.claim).len() > 1)
+    }
+
     /// Whether it has data that has grown from different empty directories.
     pub fn has_lineages(&self) -> bool {
         let origins: BTreeSet<&u64> = self.snapshots.iter().filter_map(|stored| stored.data.0.first()).collect();
@@ -62,7 +70,7 @@ impl Repository {
 
     fn read_back(&mut self) {
         for index in 0..self.snapshots.len() {
-            self.snapshots[index].was_read = self.is_restorable(&self.snapshots[index]);
+            self.snapshots[index].read_at = self.is_restorable(&self.snapshots[index]).then(Instant::now);
         }
     }
 
@@ -93,7 +101,7 @@ impl World {
 
         let is_replaced = |old: &Stored| {
             let is_later = |new: &&Stored| new.number > old.number && new.data.is_related(&old.data);
-            kept.iter().filter(is_later).any(|new| repository.is_restorable(new))
+            kept.iter().filter(is_later).any(|new| repository.is_reliable(new))
         };
         let last =
             expired.iter().find(|old| !old.data.0.is_empty() && repository.is_restorable(old) && !is_replaced(old));
@@ -220,7 +228,7 @@ impl Granted for Grant {
         }
 
         let event = format!("saves {} of {} with {data:?} in {:?}", snapshot.id, self.claim, snapshot.set);
-        let stored = Stored { snapshot, data, number: repository.history.len(), was_read: false, is_expired: false };
+        let stored = Stored { snapshot, data, number: repository.history.len(), read_at: None, is_expired: false };
         repository.snapshots.push(stored.clone());
         repository.history.push(stored);
         let surplus: Vec<String> = repository.listed().into_iter().rev().skip(KEEP).map(|old| old.id).collect();

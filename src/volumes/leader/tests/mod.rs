@@ -80,10 +80,11 @@ fn assert_holds(seeds: impl Iterator<Item = u64>) -> BTreeSet<Situation> {
     seeds.flat_map(reached).collect()
 }
 
+/// `first` is a seed that usually finds the defect, which only saves time.
 #[track_caller]
-fn assert_found(defect: Defect, invariant: Invariant) {
-    let is_found = |seed| run(seed, Some(defect)) == Err(invariant);
-    assert!((0..100).any(is_found), "no seed finds {defect:?}");
+fn assert_found(defect: Defect, first: u64) {
+    let mut seeds = if seeds() == SEEDS { first..first + 100 } else { seeds() };
+    assert!(seeds.any(|seed| run(seed, Some(defect)) == Err(defect.violates())), "no seed finds {defect:?}");
 }
 
 // Two tests use two cores.
@@ -110,15 +111,15 @@ fn odd_seeds_keep_all_data_and_pods() {
 
 #[test]
 fn it_finds_a_database_that_starts_empty_after_a_disaster() {
-    assert_found(Defect::TrustsItsRecord, Invariant::NoOlderData);
+    assert_found(Defect::TrustsItsRecord, 0);
 }
 
 #[test]
 fn it_finds_retention_that_erases_the_intact_backups() {
-    assert_found(Defect::ForgetsUnverified, Invariant::KeepsLastCopy);
+    assert_found(Defect::ForgetsUnverified, 0);
 }
 
 #[test]
 fn it_finds_a_backup_that_gives_up_its_pod() {
-    assert_found(Defect::EvictsForBackups, Invariant::PodsReturn);
+    assert_found(Defect::EvictsForBackups, 0);
 }

@@ -20,6 +20,8 @@ pub enum Source {
     Directory,
     Replace,
     ReplaceByLatest,
+    /// With `--alone`.
+    ReplaceOne,
     Undo,
     DiscardPrevious,
 }
@@ -30,7 +32,7 @@ pub async fn request(control: &Control, name: &str, source: Source, is_alone: bo
     let picked = pick(&mut control.world.lock(), name);
 
     // Going back with one claim is consent for the others, which must follow it.
-    let concerns_all = !matches!(source, Source::Empty | Source::Directory);
+    let concerns_all = !matches!(source, Source::Empty | Source::Directory | Source::ReplaceOne);
     for claim in claims_with(name).iter().copied().filter(|claim| *claim == name || concerns_all || !is_alone) {
         let request = choose(&mut control.world.lock(), claim, source, picked.as_ref());
         if claim == name || !is_alone {
@@ -115,6 +117,12 @@ fn choose(world: &mut World, name: &str, source: Source, picked: Option<&Stored>
 
             let prefix = if source == Source::Replace { "replace:" } else { "" };
             return Some(format!("{prefix}{}", stored.snapshot.id));
+        }
+        Source::ReplaceOne => {
+            let stored = pick(world, name)?;
+            world.named.insert(stored.snapshot.id.clone());
+            world.claim(name).choices.push(Choice::Alone(stored.data));
+            return Some(format!("replace:{},alone", stored.snapshot.id));
         }
         Source::Empty => {
             world.claim(name).choices.push(Choice::Alone(Data::default()));

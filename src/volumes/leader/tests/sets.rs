@@ -47,10 +47,9 @@ impl World {
 
     /// Checks [`Invariant::KeepsWholeSet`] after a removal. `before` are the states that were restorable until then.
     pub fn check_retention(&mut self, name: &str, before: &[Vec<Data>]) {
-        // Two repositories cannot be read at the same instant, so damage since a reading does not count.
         let after = self.states_in(name, |claim| {
             let repository = &self.claims[claim].repository;
-            repository.snapshots.iter().filter(|stored| stored.was_read || repository.is_restorable(stored)).collect()
+            repository.snapshots.iter().filter(|stored| repository.is_reliable(stored)).collect()
         });
 
         for old in before.iter().filter(|old| old.len() > 1 && !old.iter().any(Data::is_empty)) {

@@ -77,7 +77,7 @@ impl Step {
 }
 
 /// Each with its weight.
-const ACTIONS: [(Action, u32); 39] = [
+const ACTIONS: [(Action, u32); 40] = [
     (Action::Create { stops: false, is_blocked: false }, 4),
     (Action::Create { stops: true, is_blocked: false }, 4),
     (Action::Create { stops: true, is_blocked: true }, 4),
@@ -94,6 +94,7 @@ const ACTIONS: [(Action, u32); 39] = [
     (Action::Restore(Source::Replace), 4),
     (Action::Restore(Source::ReplaceByLatest), 3),
     (Action::Restore(Source::Undo), 3),
+    (Action::Restore(Source::ReplaceOne), 1),
     (Action::Regret, 1),
     (Action::Restore(Source::DiscardPrevious), 1),
     (Action::ForgetBroken, 2),

@@ -8,7 +8,7 @@ use phalanx_api::volume_data::{Place, Snapshot};
 use tokio::io::{DuplexStream, duplex};
 use tokio::time::sleep;
 
-use super::world::{Data, Shared, key, owner};
+use super::world::{Data, NO_SPACE, Shared, key, owner};
 use crate::jobs::{Backup, Cause, Command, Inbox, Job, Outbox, Report};
 use crate::leader::edge::{Reader, Workers, Writer};
 use crate::leader::error::Failure;
@@ -48,19 +48,22 @@ impl Drop for Pause {
     }
 }
 
+fn failed(message: &str) -> Report {
+    let cause = if message == NO_SPACE { Cause::NoSpace } else { Cause::Other };
+    Report::Failed { message: message.into(), is_resumable: cause == Cause::Other, cause }
+}
+
 impl Worker {
     async fn serve(self, job: Job, mut inbox: Inbox<DuplexStream>, mut outbox: Outbox<DuplexStream>) {
         let work = async {
             let result = match job {
                 Job::Pull { ticket, into, .. } => self.pull(&ticket, &into.path, &mut inbox, &mut outbox).await,
                 job => tokio::select! {
-                    result = self.run(job) => result,
+                    result = self.run(job, &mut outbox) => result,
                     () = inbox.closed() => return,
                 },
             };
 
-            let failed =
-                |message: &str| Report::Failed { message: message.into(), is_resumable: true, cause: Cause::Other };
             let _ = outbox.send(&result.unwrap_or_else(failed)).await;
         };
         let cut = async {
@@ -85,9 +88,10 @@ impl Worker {
         world.directories.get(&key(place)).map(|directory| directory.data.clone()).ok_or("no such directory")
     }
 
-    async fn run(&self, job: Job) -> Result<Report, &'static str> {
+    async fn run(&self, job: Job, outbox: &mut Outbox<DuplexStream>) -> Result<Report, &'static str> {
         match job {
             Job::Backup(backup) => return self.back_up(*backup).await,
+            Job::BackupStopped(set) => return self.back_up_stopped(set.backups, outbox).await,
             Job::Restore { access, snapshot, into, .. } => {
                 self.world.lock().check_lineage(&access.server, &snapshot);
                 self.world.work().await;
@@ -102,6 +106,7 @@ impl Worker {
             Job::Offer { path, ticket, .. } => drop(self.world.lock().offers.insert(ticket, self.place(&path))),
             Job::Remove { path } => self.world.lock().remove(&self.place(&path)),
             Job::Rename { from, to } => {
+                self.world.lock().note(format!("renames {} to {}", from.display(), to.display()));
                 let directories = &mut self.world.lock().directories;
                 let moved = directories.remove(&key(&self.place(&from)));
                 directories.extend(moved.map(|directory| (key(&self.place(&to)), directory)));
@@ -114,7 +119,7 @@ impl Worker {
             }
             Job::IsUsed { claim, .. } => return Ok(Report::Answer(self.is_used(&claim))),
             Job::Find { claim, .. } => return Ok(Report::Found(self.find(&claim))),
-            Job::BackupStopped(_) | Job::Execute(_) | Job::CheckImages(_) | Job::Pull { .. } => {}
+            Job::Execute(_) | Job::CheckImages(_) | Job::Pull { .. } => {}
         }
         Ok(Report::Done)
     }
@@ -139,6 +144,29 @@ impl Worker {
 
     fn is_used(&self, claim: &str) -> bool {
         self.world.lock().containers.values().any(|container| container.uses(claim))
+    }
+
+    async fn back_up_stopped(
+        &self,
+        backups: Vec<Backup>,
+        outbox: &mut Outbox<DuplexStream>,
+    ) -> Result<Report, &'static str> {
+        let mut pauses = Vec::new();
+        for backup in &backups {
+            pauses.push(self.pause(&backup.labels.claim).await);
+        }
+
+        let mut reports = Vec::new();
+        for backup in backups {
+            reports.push(self.back_up(backup).await?);
+        }
+        drop(pauses);
+
+        let last = reports.pop().ok_or("no claims")?;
+        for report in reports {
+            outbox.send(&report).await.map_err(|_| "canceled")?;
+        }
+        Ok(last)
     }
 
     async fn back_up(&self, job: Backup) -> Result<Report, &'static str> {

@@ -16,6 +16,7 @@ pub const CLAIMS: [&str; 3] = ["db", "wal", "files"];
 /// The claims of each pod. Its StatefulSet is named after the first.
 pub const WORKLOADS: [&[&str]; 2] = [&["db", "wal"], &["files"]];
 pub const NODES: [&str; 2] = ["a", "b"];
+pub const NO_SPACE: &str = "no space left on device";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Invariant {
@@ -56,6 +57,16 @@ pub enum Defect {
     ForgetsUnverified,
     /// A backup stops a pod by evicting it, and keeps no record of that.
     EvictsForBackups,
+}
+
+impl Defect {
+    pub fn violates(self) -> Invariant {
+        match self {
+            Self::TrustsItsRecord => Invariant::NoOlderData,
+            Self::ForgetsUnverified => Invariant::KeepsLastCopy,
+            Self::EvictsForBackups => Invariant::PodsReturn,
+        }
+    }
 }
 
 /// The content of a directory: the numbers of all writes that have led to it.
@@ -247,7 +258,8 @@ impl World {
         let name = format!("{invariant:?}");
         self.note(format!("violates {name}: {what}"));
 
-        if std::env::var("PHALANX_MODEL_INVARIANT").ok().is_none_or(|only| only == name) {
+        let only = self.defect.map(|defect| format!("{:?}", defect.violates()));
+        if only.or_else(|| std::env::var("PHALANX_MODEL_INVARIANT").ok()).is_none_or(|only| only == name) {
             self.violation.get_or_insert(invariant);
         }
     }
@@ -265,7 +277,7 @@ impl World {
     pub fn copy(&mut self, place: &Place, data: Data) -> Result<(), &'static str> {
         if self.capacities.get(&place.node).is_some_and(|capacity| self.count_directories(&place.node) >= *capacity) {
             self.reached.insert(Situation::CopyWithoutSpace);
-            return Err("no space left on device");
+            return Err(NO_SPACE);
         }
 
         self.create(place, data);
