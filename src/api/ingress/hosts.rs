@@ -1,21 +1,13 @@
-//! Decides which namespace may serve a host, and which may call another's login Service. Pure.
+//! The annotation that says which hosts an Ingress may not serve. `phalanx_objects::hosts` decides that.
 //!
-//! ```text
-//!   Ingresses ─▶ Claims ─▶ Owners: the ConfigMap kube-system/ingress-hosts ─▶ Withheld: an annotation of each Ingress
-//! ```
-//! A host belongs to the namespace that claimed it first. Admission withholds it from a later claim at once, and a
-//! controller keeps the record and the annotations up to date. The proxy, ACME, `why` and `check` read only the annotation.
-//! An Ingress without it is served in full, as are those that earlier versions have stored.
-mod owners;
+//! The proxy, ACME, `why` and `check` read only the annotation. An Ingress without it is served in full, as are those that
+//! earlier versions have stored.
+use std::collections::{BTreeMap, BTreeSet};
 
-use std::collections::BTreeSet;
-
-use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressRule};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
 
-pub use self::owners::{Consents, Owners};
-use super::{AuthUrl, NGINX_PREFIX, Target};
+use super::{Demands, NGINX_PREFIX, annotations_of, class_name};
 use crate::{Object, meta};
 
 /// The ConfigMap with the owners.
@@ -33,7 +25,6 @@ pub const CHALLENGES: &str = "/.well-known/acme-challenge/";
 /// What an Ingress asks for and does not get.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-#[non_exhaustive]
 pub struct Withheld {
     /// Neither their rules nor their certificates are served. The empty host is that of rules without one.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
@@ -51,31 +42,24 @@ pub struct Withheld {
     /// Its `auth-url` may not be called, so it is closed.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub login: bool,
+    /// The exceptions: what it gets from other namespaces, by the key of the record. They are in this annotation because
+    /// earlier versions, which ignore them, do not let users write it either.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub granted: BTreeMap<String, Grant>,
 }
 
-/// What one Ingress asks for.
-#[derive(Clone, Debug, Default)]
-#[non_exhaustive]
-pub struct Claims {
-    pub namespace: String,
-    /// In lower case.
-    pub hosts: BTreeSet<String>,
-    /// The wildcards of its `tls` entries.
-    wildcard_certificates: BTreeSet<String>,
-    /// Whether it only answers a CA's challenges, as cert-manager's solvers do. It then becomes no owner.
-    is_solver: bool,
-    /// Whether the built-in controller serves it. Nothing is withheld from other Ingresses, but they can own hosts.
-    pub is_ours: bool,
-    /// Whether it has a default backend for all hosts.
-    is_default: bool,
-    /// Whether it has any default backend, which may get the hosts that no Ingress names.
-    has_default: bool,
-    /// The namespace and name of the Service of its `auth-url`, if that is in another namespace.
-    pub login: Option<(String, String)>,
-    /// The value of [`SHARE_HOSTS`].
-    shared_with: String,
-    /// What it has been denied so far.
-    pub withheld: Withheld,
+/// Lets one Ingress, as it is now, use a host or login Service of another namespace.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Grant {
+    /// The owner's namespace.
+    pub from: String,
+    /// The UID of the Ingress that has shared the host. `None` if the writer needed no consent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub consent: Option<String>,
+    /// The former owners that have not agreed. The grant ends if one of them returns.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub until: BTreeSet<String>,
 }
 
 impl Withheld {
@@ -87,11 +71,11 @@ impl Withheld {
         Self::parse(meta::annotation(ingress, WITHHELD))
     }
 
-    fn parse(text: Option<&str>) -> Self {
+    pub fn parse(text: Option<&str>) -> Self {
         text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
     }
 
-    /// The value of the annotation, or `None` if nothing is withheld.
+    /// The value of the annotation, or `None` if nothing is withheld or granted.
     pub fn text(&self) -> Option<String> {
         serde_json::to_string(self).ok().filter(|_| *self != Self::default())
     }
@@ -102,61 +86,29 @@ impl Withheld {
         let problem =
             format!("its rules for {} are not served, because they belong to another namespace", names.join(", "));
         let remedy = format!(
-            "ask the owner to annotate their Ingress with {SHARE_HOSTS}={namespace}, or an administrator to reassign the \
-             host with `phalanx edit configmap {RECORD} -n {RECORD_NAMESPACE}`"
+            "ask the owner to annotate their Ingress with {SHARE_HOSTS}={namespace}, or an administrator to create this \
+             Ingress again without the annotation {WITHHELD}, or to reassign the host with \
+             `phalanx edit configmap {RECORD} -n {RECORD_NAMESPACE}`"
         );
         (!names.is_empty()).then_some((problem, remedy))
     }
 }
 
-impl Claims {
-    pub fn of(ingress: &Ingress, is_ours: bool) -> Self {
-        let metadata = &ingress.metadata;
-        let namespace = metadata.namespace.clone().unwrap_or_default();
-        let rules = ingress.spec.as_ref().and_then(|spec| spec.rules.as_deref()).unwrap_or_default();
-        let has_default = ingress.spec.as_ref().is_some_and(|spec| spec.default_backend.is_some());
-        let is_default = is_ours && has_default && rules.is_empty();
-
-        // Teams often have copies of one wildcard certificate, so naming that claims no host.
-        let entries = ingress.spec.iter().flat_map(|spec| spec.tls.iter().flatten());
-        let has_tls = entries.clone().next().is_some();
-        let with_secret =
-            entries.clone().filter(|tls| is_ours && tls.secret_name.as_ref().is_some_and(|name| !name.is_empty()));
-        let wildcards = with_secret.flat_map(|tls| tls.hosts.iter().flatten()).filter(|host| host.starts_with('*'));
-        let certified = entries.flat_map(|tls| tls.hosts.iter().flatten()).filter(|host| !host.starts_with('*'));
-        let routed = rules.iter().map(|rule| rule.host.as_deref().unwrap_or_default());
-        let hosts = routed.chain(certified.map(String::as_str)).chain(is_default.then_some(""));
-
-        let url = annotation(metadata, &format!("{NGINX_PREFIX}auth-url")).and_then(|url| AuthUrl::parse(url.trim()));
-        let login = match url.filter(|_| is_ours).map(|url| url.target) {
-            Some(Target::Service { namespace: home, name, .. }) if home != namespace => Some((home, name)),
-            _ => None,
-        };
-        Self {
-            hosts: hosts.filter(|host| is_ours || !host.is_empty()).map(str::to_ascii_lowercase).collect(),
-            wildcard_certificates: wildcards.map(|host| host.to_ascii_lowercase()).collect(),
-            is_solver: !has_tls && !has_default && rules.iter().all(has_only_challenges),
-            namespace,
-            is_ours,
-            is_default,
-            has_default,
-            login,
-            shared_with: annotation(metadata, SHARE_HOSTS).unwrap_or_default().to_owned(),
-            withheld: Withheld::of(metadata),
-        }
-    }
+/// Whether two versions of an Ingress differ in nothing that the proxy reads, so that its grants still apply.
+pub fn is_routed_alike(old: &Object, new: &Object) -> bool {
+    let [before, after] = [old, new].map(|ingress| {
+        let mut annotations = annotations_of(ingress);
+        let demands = Demands::of(&annotations);
+        annotations.retain(|key, _| key.starts_with(NGINX_PREFIX));
+        (&ingress["spec"], class_name(ingress), annotations, demands.is_https_only, demands.unmet)
+    });
+    before == after
 }
 
 /// The wildcard that matches a host.
 pub fn wildcard_of(host: &str) -> Option<String> {
     let dot = host.find('.').filter(|_| !host.starts_with('*'))?;
     Some(format!("*{}", host[dot..].to_ascii_lowercase()))
-}
-
-fn has_only_challenges(rule: &IngressRule) -> bool {
-    let is_challenge = |path: &HTTPIngressPath| path.path.as_ref().is_some_and(|path| path.starts_with(CHALLENGES));
-    let is_named = rule.host.as_ref().is_some_and(|host| !host.is_empty() && !host.starts_with('*'));
-    is_named && rule.http.as_ref().is_some_and(|http| http.paths.iter().all(is_challenge))
 }
 
 fn annotation<'a>(metadata: &'a ObjectMeta, key: &str) -> Option<&'a str> {

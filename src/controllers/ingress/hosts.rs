@@ -1,6 +1,7 @@
-//! Records who owns each host, and marks on each Ingress what it may not have. `phalanx_api::ingress::hosts` decides.
+//! Records who owns each host, and marks on each Ingress what it may not have. `phalanx_objects::hosts` decides.
 //!
-//! One pass covers all Ingresses, because any can affect any other. The record is written before it is acted on.
+//! One pass covers all Ingresses, because the record is one object. That is written before it is acted on. New Ingresses
+//! do not wait for a pass, because admission has already decided.
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -9,12 +10,12 @@ use k8s_openapi::api::core::v1::{ConfigMap, Service};
 use k8s_openapi::api::networking::v1::Ingress;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use phalanx_api::Status;
-use phalanx_api::ingress::hosts::{
-    Claims, Consents, Owners, RECORD, RECORD_NAMESPACE, SHARE_LOGIN, WITHHELD, Withheld,
-};
-use phalanx_network::ingress::routes::{class_of, is_ours};
+use phalanx_api::ingress::hosts::{RECORD, RECORD_NAMESPACE, SHARE_LOGIN, WITHHELD, Withheld};
+use phalanx_network::ingress::routes::is_ours;
+use phalanx_objects::hosts::{Claims, Owners};
 use phalanx_objects::{ApiObject, Hub, InformerEvent};
 
+use super::Batches;
 use crate::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler};
 use crate::watches::{Synced, Watches, feed};
 use crate::writer::{Writer, until};
@@ -24,11 +25,12 @@ pub struct Hosts {
     writer: Writer,
     watches: Watches,
     synced: Synced,
+    batches: Batches,
 }
 
 impl Hosts {
     pub fn new(writer: Writer, watches: Watches) -> Self {
-        Self { writer, watches, synced: Synced::of(5) }
+        Self { writer, watches, synced: Synced::of(5), batches: Batches::default() }
     }
 
     /// `matters` gets an object before and after a change.
@@ -52,20 +54,14 @@ impl Hosts {
         })
     }
 
-    fn consents(&self, all: &[Claims]) -> Consents {
-        let mut consents = Consents::default();
-        for claims in all {
-            consents.add_ingress(claims);
-            if let Some(login) = &claims.login {
-                let service = self.watches.services.informer().get(&format!("{}/{}", login.0, login.1));
-                consents.add_service(login, shared_with(service.as_deref()).map_or("", String::as_str));
-            }
-        }
-        consents
+    fn withhold(&self, owners: &Owners, claims: &Claims) -> Withheld {
+        let key = claims.login.as_ref().map(|(namespace, name)| format!("{namespace}/{name}"));
+        let service = key.and_then(|key| self.watches.services.informer().get(&key));
+        owners.withhold(claims, shared_with(service.as_deref()).map_or("", String::as_str), &|_| false)
     }
 
     async fn save(&self, stored: Option<ConfigMap>, owners: &Owners) -> Result<(), Status> {
-        let data = Some(owners.data()).filter(|data| !data.is_empty());
+        let data = Some(owners.data());
         match stored {
             Some(stored) if stored.data == data => Ok(()),
             Some(stored) => self.writer.update(&ConfigMap { data, ..stored }).await.map(drop),
@@ -115,40 +111,28 @@ impl Reconciler for Hosts {
     }
 
     async fn reconcile(self: Arc<Self>, _key: Key) -> Result<Next, ReconcileError> {
+        self.batches.wait(self.watches.ingresses.informer().len()).await;
+
         let stored =
             Status::found(self.writer.registry().api::<ConfigMap>().get(Some(RECORD_NAMESPACE), RECORD).await)?;
-        let mut ingresses = self.watches.ingresses.informer().objects();
-        if stored.is_some() {
-            // A claim is as old as the write that made it, not as its Ingress.
-            ingresses
-                .sort_by_cached_key(|of| of.metadata.resource_version.as_ref().and_then(|of| of.parse::<u64>().ok()));
-        } else {
-            // The order in which earlier versions resolved conflicts.
-            let age = |of: &ObjectMeta| (of.creation_timestamp.clone(), of.namespace.clone(), of.name.clone());
-            ingresses.sort_by_cached_key(|ingress| age(&ingress.metadata));
-        }
-
+        let ingresses = self.watches.ingresses.informer().objects();
         let classes = self.watches.ingress_classes.informer().objects();
         let ours: BTreeSet<_> =
-            classes.iter().filter(|class| is_ours(class)).map(|class| class.metadata.name.as_deref()).collect();
-        let all: Vec<Claims> =
-            ingresses.iter().map(|ingress| Claims::of(ingress, ours.contains(&class_of(ingress)))).collect();
-        let consents = self.consents(&all);
+            classes.iter().filter(|class| is_ours(class)).filter_map(|class| class.metadata.name.clone()).collect();
+        let all: Vec<_> = ingresses.iter().map(|ingress| Arc::new(Claims::of(ingress, &ours))).collect();
 
-        let mut owners = match &stored {
-            Some(record) => {
-                Owners::parse(record.data.iter().flatten().map(|(key, value)| (key.as_str(), value.as_str())))
-            }
-            None => Owners::inherit(&all),
+        let data = match &stored {
+            Some(record) => record.data.clone().unwrap_or_default(),
+            None => Owners::first_record(&all),
         };
         let now = Timestamp::now();
-        owners.update(&all, &consents, |name| self.watches.namespaces.informer().get(name).is_some(), now);
+        let owners = Owners::new(&data, &all, &|name| self.watches.namespaces.informer().get(name).is_some(), now);
         self.save(stored, &owners).await?;
 
         // One Ingress that cannot be written must not keep a host from being withheld from another.
         let mut outcome = Ok(());
         for (ingress, claims) in ingresses.iter().zip(&all) {
-            let withheld = owners.withhold(claims, &consents);
+            let withheld = self.withhold(&owners, claims);
             if withheld != claims.withheld {
                 outcome = outcome.and(self.mark(ingress, &withheld).await);
             }

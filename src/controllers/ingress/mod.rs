@@ -1,6 +1,7 @@
 //! Writes the status of each Ingress of this cluster's class. The nodes serve the traffic (`phalanx_network::ingress`).
 //!
 //! Must never touch an Ingress of another class, whose status belongs to its own controller.
+mod batches;
 mod core;
 mod hosts;
 mod protections;
@@ -14,6 +15,7 @@ use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+pub use self::batches::Batches;
 use self::core::{Candidate, Front};
 pub(crate) use self::hosts::Hosts;
 use super::index::Index;

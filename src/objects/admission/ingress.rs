@@ -1,84 +1,17 @@
-//! Withholds the hosts and logins of other namespaces from an Ingress. Warns about that, about an Ingress that the built-in
-//! controller closes, whose annotations it ignores or whose protections lack an object, and about a class that closes its
-//! Ingresses.
+//! Warns about an Ingress whose hosts are withheld, that the built-in controller closes, whose annotations it ignores or
+//! whose protections lack an object, and about a class that closes its Ingresses.
 //!
 //! The object is stored anyway. If it were rejected, its requests would go to an open route of the same host.
 
-use std::collections::BTreeSet;
-
 use k8s_openapi::api::networking::v1::Ingress;
-use serde_json::Value;
 
 use crate::Registry;
-use phalanx_api::ingress::hosts::{
-    Claims, Consents, Owners, RECORD, RECORD_NAMESPACE, SHARE_HOSTS, SHARE_LOGIN, WITHHELD, Withheld,
-};
+use phalanx_api::ingress::hosts::Withheld;
 use phalanx_api::ingress::{self, CONTROLLER, REMEDY, Requirement, Unmet};
-use phalanx_api::own_keys::Writer;
 use phalanx_api::{Kind, Object, Status, meta, typed_of};
 use phalanx_store::Consistency;
 
 pub(super) const GROUP: &str = "networking.k8s.io";
-
-impl Registry {
-    /// Marks what a user's Ingress may not have, so that it is never served. The controller of hosts does the rest.
-    pub(crate) async fn withhold(&self, kind: &Kind, by_user: bool, object: &mut Object) -> Result<(), Status> {
-        if !kind.is(GROUP, "Ingress") || self.writer(by_user) == Writer::Cluster {
-            return Ok(());
-        }
-
-        if let Some(text) = Box::pin(withheld(self, kind, object)).await?.and_then(|withheld| withheld.text()) {
-            meta::child_mut(&mut object["metadata"], "annotations").insert(WITHHELD.to_owned(), text.into());
-        } else if meta::annotation(object, WITHHELD).is_some() {
-            meta::child_mut(&mut object["metadata"], "annotations").remove(WITHHELD);
-        }
-        Ok(())
-    }
-}
-
-/// Returns `None` for an Ingress of another controller.
-async fn withheld(registry: &Registry, kind: &Kind, object: &Object) -> Result<Option<Withheld>, Status> {
-    let kinds = [(GROUP, "IngressClass"), ("", "ConfigMap"), ("", "Service")];
-    let [Some(classes), Some(maps), Some(services)] =
-        kinds.map(|(group, kind)| registry.kinds.by_kind(group, "v1", kind))
-    else {
-        return Ok(None);
-    };
-    if ingress::own_class(object, &registry.consult_all(classes, None).await?).is_none() {
-        return Ok(None);
-    }
-
-    let claims_of = |object: &Object| {
-        let ingress = typed_of::<Ingress>(object).map_err(|error| Status::bad_request(error.to_string()))?;
-        Ok::<_, Status>(Claims::of(&ingress, true))
-    };
-    let claims = claims_of(object)?;
-    // Until a leader of this version has made the record, hosts are shared.
-    let Some(record) = registry.consult(maps, Some(RECORD_NAMESPACE), RECORD).await? else {
-        return Ok(Some(claims.withheld));
-    };
-    let data = record["data"].as_object().into_iter().flatten();
-    let owners = Owners::parse(data.map(|(key, value)| (key.as_str(), Value::as_str(value).unwrap_or_default())));
-
-    let mut consents = Consents::default();
-    let others: BTreeSet<&str> = claims.hosts.iter().filter_map(|host| owners.owner(host)).collect();
-    for owner in others.into_iter().filter(|owner| *owner != claims.namespace) {
-        let theirs = registry.consult_all(kind, Some(owner)).await?;
-        for sharing in theirs.iter().filter(|ingress| meta::annotation(ingress, SHARE_HOSTS).is_some()) {
-            consents.add_ingress(&claims_of(sharing)?);
-        }
-    }
-    if let Some(login) = &claims.login
-        && let Some(service) = registry.consult(services, Some(&login.0), &login.1).await?
-    {
-        consents.add_service(login, meta::annotation(&service, SHARE_LOGIN).unwrap_or_default());
-    }
-
-    // Only the controller grants a host, because this replica of the record may be behind.
-    let mut withheld = owners.withhold(&claims, &consents);
-    withheld.hosts.extend(claims.withheld.hosts.intersection(&claims.hosts).cloned());
-    Ok(Some(withheld))
-}
 
 pub(super) async fn warn(registry: &Registry, kind: &Kind, namespace: &str, object: &Object) -> Result<(), Status> {
     let name = meta::name(object);
@@ -131,8 +64,7 @@ async fn exists(registry: &Registry, own: &str, object: &Object, requirement: Re
         Requirement::Service { namespace, name } => ("Service", namespace, name),
         Requirement::Host(host) => {
             let Some(kind) = registry.kinds.by_kind(GROUP, "v1", "Ingress") else { return Ok(true) };
-            let others = registry.consult_all(kind, None).await?;
-            return Ok(others.iter().chain([object]).any(|other| ingress::has_host(other, host)));
+            return Ok(ingress::has_host(object, host) || registry.is_host_named(kind, host).await?);
         }
     };
 

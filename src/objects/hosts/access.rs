@@ -1,0 +1,161 @@
+//! Decides what one Ingress gets, given the owners.
+use std::collections::BTreeSet;
+
+use phalanx_api::ingress::hosts::{Grant, Withheld};
+
+use super::record::{ANY_HOST, DEFAULT_BACKEND, Entry, host_of, key_of, list, login_key, names, wildcard_above};
+use super::{Claims, Owners};
+
+/// The annotations of an Ingress hold 256 KiB.
+const RESERVED_MAX: usize = 500;
+
+/// Whether the writer of an Ingress may act for a namespace.
+pub type Rights<'a> = &'a dyn Fn(&str) -> bool;
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Access {
+    Free,
+    Granted(Grant),
+    Denied,
+}
+
+impl Owners {
+    /// What an Ingress does not get, and its grants. `login_consent` is the annotation of its login Service.
+    ///
+    /// `rights` do not apply to what `claims.withheld` denies, because somebody else has asked for that.
+    pub fn withhold(&self, claims: &Claims, login_consent: &str, rights: Rights<'_>) -> Withheld {
+        let mut withheld = Withheld::default();
+        if !claims.is_ours {
+            return withheld;
+        }
+
+        let namespace = claims.namespace.as_str();
+        for key in &claims.hosts {
+            match self.access(claims, key, &|owner| !claims.is_denied(key) && rights(owner)) {
+                Access::Free => {}
+                Access::Granted(grant) => drop(withheld.granted.insert(key.clone(), grant)),
+                Access::Denied => {
+                    withheld.hosts.insert(host_of(key));
+                    continue;
+                }
+            }
+            if key != ANY_HOST && self.entries.get(key).is_some_and(|entry| !entry.certifies(namespace)) {
+                withheld.certificates.insert(host_of(key));
+            }
+        }
+
+        let is_listed = |key: &str| self.entries.get(key).is_some_and(|entry| entry.lists(namespace));
+        for key in claims.certificates.iter().filter(|key| self.entries.contains_key(*key) && !is_listed(key)) {
+            let wildcard = host_of(key);
+            if self.entries.get(&key_of(&wildcard)).is_none_or(|entry| entry.owner() != namespace) {
+                withheld.certificates.insert(wildcard);
+            }
+        }
+
+        if !is_listed(DEFAULT_BACKEND) {
+            withheld.reserved = self.reserved_from(claims);
+            withheld.default_backend = claims.is_default;
+        }
+
+        if let Some(login) = &claims.login {
+            let key = login_key(login);
+            if claims.grant(&key).is_some() || !claims.withheld.login && rights(&login.0) {
+                withheld.granted.insert(key, Grant { from: login.0.clone(), ..Grant::default() });
+            } else {
+                withheld.login = !is_listed(&key) && !names(&list(login_consent), namespace);
+            }
+        }
+        withheld
+    }
+
+    pub(super) fn access(&self, claims: &Claims, key: &str, rights: Rights<'_>) -> Access {
+        // Whoever may use a wildcard may claim the names below it.
+        let found = self.entries.get_key_value(key).or_else(|| self.entries.get_key_value(&wildcard_above(key)?));
+        let Some((entry_key, entry)) = found else { return self.unclaimed(claims, key, rights) };
+
+        let namespace = claims.namespace.as_str();
+        let owner = entry.owner();
+        // An heir needs a grant as well, with which it stays if the former owner returns.
+        let former = || entry.former().take_while(|name| *name != namespace).cloned();
+        let is_unrecorded = matches!(entry, Entry::Automatic(claim) if claim.needs_grant && owner == namespace);
+        let is_listed = entry.lists(namespace);
+        if is_listed && former().next().is_none() && !is_unrecorded {
+            return Access::Free;
+        }
+
+        let from = owner.to_owned();
+        let by_writer = (is_listed || rights(owner)).then(|| Grant {
+            from: from.clone(),
+            consent: None,
+            until: former().filter(|name| !rights(name)).collect(),
+        });
+        let mut consents = self.users(entry_key, owner).into_iter().flat_map(|users| &users.consents);
+        let consent = consents.find(|(_, list)| names(list, namespace));
+        let by_consent = consent.map(|(uid, _)| Grant { from, consent: Some(uid.clone()), until: former().collect() });
+
+        // The most lasting one wins. A current consent replaces an earlier one, so that it can be withdrawn.
+        let grants = [by_consent, self.kept(claims, key, entry_key, entry), by_writer].into_iter().flatten();
+        grants.min_by_key(|grant| (grant.until.len(), grant.consent.is_some())).map_or(Access::Denied, Access::Granted)
+    }
+
+    /// The grant that an Ingress has, unless it was withdrawn. It passes from each owner to the next.
+    pub(super) fn kept(&self, claims: &Claims, key: &str, entry_key: &str, entry: &Entry) -> Option<Grant> {
+        let grant = claims.grant(key)?;
+        let owner = entry.owner();
+        let is_reassigned = matches!(entry, Entry::Assigned(_)) && !entry.lists(&grant.from);
+        let is_withdrawn = grant.consent.as_ref().zip(self.users(entry_key, owner)).is_some_and(|(uid, users)| {
+            if users.all.contains_key(uid) {
+                !users.consents.get(uid).is_some_and(|list| names(list, &claims.namespace))
+            } else {
+                // Deleting the Ingress that consented withdraws nothing. Sharing with nobody does.
+                users.consents.values().any(Vec::is_empty)
+            }
+        });
+        let has_returned = grant.until.contains(owner) && self.users(entry_key, owner).is_some();
+
+        (!is_reassigned && !is_withdrawn && !has_returned).then(|| Grant {
+            from: owner.to_owned(),
+            consent: grant.consent.clone(),
+            until: grant.until.iter().filter(|name| entry.lists(name)).cloned().collect(),
+        })
+    }
+
+    /// A key without an entry is free, except for a wildcard above the names of other namespaces.
+    fn unclaimed(&self, claims: &Claims, key: &str, rights: Rights<'_>) -> Access {
+        if let Some(grant) = claims.grant(key) {
+            return Access::Granted(grant.clone());
+        }
+
+        // Its own names need a grant too, because a guest may inherit one before the wildcard is recorded.
+        let mut below = self.below.get(key).into_iter().flatten().filter_map(|name| self.entries.get(name)).peekable();
+        if below.peek().is_none() {
+            Access::Free
+        } else if below.all(|entry| entry.lists(&claims.namespace) || rights(entry.owner())) {
+            Access::Granted(Grant { from: claims.namespace.clone(), ..Grant::default() })
+        } else {
+            Access::Denied
+        }
+    }
+
+    /// The unused hosts of other namespaces whose requests would fall to this Ingress.
+    fn reserved_from(&self, claims: &Claims) -> BTreeSet<String> {
+        let is_exposed = |key: &&String| {
+            let entry = &self.entries[*key];
+            let wildcard =
+                wildcard_above(key).filter(|wildcard| self.entries.get(wildcard).is_some_and(Entry::is_used));
+            let wider = wildcard.as_deref().unwrap_or(ANY_HOST);
+            let is_caught = claims.hosts.contains(wider) || wider == ANY_HOST && claims.has_default;
+            // Its owner may have moved the site to a wider rule of its own.
+            let has_moved = self.entries.get(wider).is_some_and(|wider| wider.owner() == entry.owner());
+            is_caught && !has_moved && !entry.lists(&claims.namespace)
+        };
+
+        let unused: Vec<&String> = if claims.has_default || claims.hosts.contains(ANY_HOST) {
+            self.unused.iter().collect()
+        } else {
+            let below = claims.hosts.iter().filter_map(|key| self.below.get(key));
+            below.flat_map(|names| names.intersection(&self.unused)).collect()
+        };
+        unused.into_iter().filter(is_exposed).map(|key| host_of(key)).take(RESERVED_MAX).collect()
+    }
+}

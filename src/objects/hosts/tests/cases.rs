@@ -1,0 +1,202 @@
+//! The rules of ownership, one at a time.
+use serde_json::json;
+
+use super::{ADMIN, Claims, Cluster, FORMAT_KEY, Owners, TENANT, Withheld};
+
+const GUEST: &str = r#"{"certificates":["a.test"]}"#;
+const DENIED: &str = r#"{"hosts":["a.test"]}"#;
+
+impl Cluster {
+    /// What these Ingresses do not get, once the controller has run.
+    fn verdicts<const N: usize>(&mut self, ids: [&str; N]) -> [String; N] {
+        self.reconcile();
+        ids.map(|id| Withheld { granted: [].into(), ..self.withheld(id).clone() }.text().unwrap_or_default())
+    }
+}
+
+/// `shop` shares its host with `wiki` and `blog`, and `dev` waits for it.
+fn shared() -> Cluster {
+    let mut cluster = Cluster::new();
+    cluster.write(TENANT, "shop/a", &["a.test/"]);
+    cluster.share("shop/a", Some("blog, wiki"));
+    for id in ["dev/a", "wiki/a", "blog/a"] {
+        cluster.write(TENANT, id, &["a.test/"]);
+    }
+    assert_eq!(cluster.verdicts(["shop/a", "wiki/a", "blog/a", "dev/a"]), ["", GUEST, GUEST, DENIED]);
+    cluster
+}
+
+#[test]
+fn a_host_stays_with_its_first_claim_until_it_was_unused_for_a_week() {
+    let mut cluster = Cluster { deleted_namespace: "deleted", ..Cluster::new() };
+    cluster.assign("old.test", "deleted (automatic)");
+    cluster.write(TENANT, "shop/a", &["a.test/", "*.b.test/", "/"]);
+    cluster.write(TENANT, "dev/a", &["a.test/", "x.b.test/", "/", "old.test/"]);
+    let denied = r#"{"hosts":["","a.test","x.b.test"]}"#;
+    assert_eq!(cluster.verdicts(["dev/a", "shop/a"]), [denied, ""]);
+
+    cluster.delete("shop/a");
+    for (day, expected) in [(2, denied), (8, denied), (9, "")] {
+        cluster.day = day;
+        assert_eq!(cluster.verdicts(["dev/a"]), [expected]);
+    }
+}
+
+#[test]
+fn the_oldest_guest_inherits_and_a_reinstalled_owner_gets_the_host_back() {
+    let mut cluster = shared();
+    cluster.delete("shop/a");
+    cluster.write(TENANT, "wiki/b", &["a.test/login"]);
+    assert_eq!(cluster.verdicts(["wiki/a", "wiki/b", "blog/a", "dev/a"]), ["", "", GUEST, DENIED]);
+    assert_eq!(cluster.record["a.test"], "wiki (automatic) shop@1970-01-01T00:00:00Z");
+
+    cluster.write(TENANT, "shop/a", &["a.test/"]);
+    assert_eq!(cluster.verdicts(["shop/a", "wiki/a", "wiki/b", "blog/a"]), ["", GUEST, DENIED, GUEST]);
+}
+
+#[test]
+fn an_inheritance_is_final_after_a_week() {
+    let mut cluster = shared();
+    cluster.delete("shop/a");
+    cluster.reconcile();
+    cluster.day = 7;
+    assert_eq!(cluster.owners.next_release(), Some(cluster.now()));
+    cluster.reconcile();
+
+    cluster.write(TENANT, "shop/a", &["a.test/"]);
+    assert_eq!(cluster.verdicts(["shop/a", "wiki/a", "blog/a"]), [DENIED, "", GUEST]);
+}
+
+#[test]
+fn a_move_by_an_administrator_is_final_but_an_added_path_is_no_move() {
+    for (route, expected) in [("a.test/", [DENIED, ""]), ("a.test/docs", ["", GUEST])] {
+        let mut cluster = Cluster::new();
+        cluster.write(TENANT, "dev/a", &["a.test/"]);
+        cluster.write(ADMIN, "shop/a", &[route]);
+        cluster.reconcile();
+
+        cluster.delete("dev/a");
+        assert_eq!(cluster.verdicts(["shop/a"]), [""]);
+        cluster.write(TENANT, "dev/a", &["a.test/"]);
+        assert_eq!(cluster.verdicts(["dev/a", "shop/a"]), expected);
+    }
+}
+
+#[test]
+fn consent_ends_only_by_a_withdrawal() {
+    let mut cluster = shared();
+    cluster.share("shop/a", Some("wiki"));
+    assert_eq!(cluster.verdicts(["wiki/a", "blog/a"]), [GUEST, DENIED]);
+
+    cluster.write(TENANT, "shop/b", &["a.test/"]);
+    cluster.delete("shop/a");
+    assert_eq!(cluster.verdicts(["wiki/a"]), [GUEST]);
+    cluster.share("shop/b", Some(""));
+    assert_eq!(cluster.verdicts(["wiki/a"]), [DENIED]);
+}
+
+#[test]
+fn an_assignment_ends_the_grants_of_others_and_passes_to_the_next_in_its_list() {
+    let mut cluster = shared();
+    cluster.assign("a.test", "dev,blog");
+    assert_eq!(cluster.verdicts(["shop/a", "wiki/a", "blog/a", "dev/a"]), [DENIED, DENIED, GUEST, ""]);
+
+    cluster.delete("dev/a");
+    cluster.deleted_namespace = "dev";
+    assert_eq!(cluster.verdicts(["blog/a"]), [""]);
+    assert_eq!(cluster.record["a.test"], "dev,blog");
+}
+
+#[test]
+fn only_the_owner_can_share_a_host_and_it_keeps_the_certificate() {
+    let mut cluster = Cluster::new();
+    for (id, route, with) in
+        [("shop/a", "*.b.test/", "blog"), ("blog/a", "x.b.test/", "*"), ("dev/a", "y.b.test/", "dev")]
+    {
+        cluster.write(TENANT, id, &["a.test/", route]);
+        cluster.share(id, Some(with));
+    }
+    assert_eq!(cluster.verdicts(["shop/a", "blog/a", "dev/a"]), ["", GUEST, r#"{"hosts":["a.test","y.b.test"]}"#]);
+}
+
+#[test]
+fn the_first_wildcard_certificate_stays_ahead_of_later_ones() {
+    let spec = json!({"tls": [{"hosts": ["*.test"], "secretName": "s"}]});
+    let mut cluster = Cluster { deleted_namespace: "deleted", ..Cluster::new() };
+    cluster.assign("_certificate.test", "deleted (automatic)");
+    cluster.write_spec(TENANT, "wiki/a", spec.clone());
+    cluster.write(TENANT, "shop/a", &["a.test/", "/"]);
+    assert_eq!(cluster.verdicts(["wiki/a", "shop/a"]), ["", ""]);
+
+    cluster.delete("wiki/a");
+    assert_eq!(cluster.verdicts(["shop/a"]), [""]);
+    cluster.write_spec(TENANT, "dev/a", spec.clone());
+    cluster.write_spec(TENANT, "wiki/a", spec);
+    assert_eq!(cluster.verdicts(["dev/a", "wiki/a", "shop/a"]), [r#"{"certificates":["*.test"]}"#, "", ""]);
+}
+
+#[test]
+fn a_solver_of_challenges_becomes_no_owner_and_needs_an_owners_consent() {
+    let mut cluster = Cluster::new();
+    cluster.write(TENANT, "certs/a", &["a.test/.well-known/acme-challenge/a"]);
+    assert_eq!(cluster.verdicts(["certs/a"]), [""]);
+    cluster.write(TENANT, "shop/a", &["a.test/"]);
+    assert_eq!(cluster.verdicts(["certs/a", "shop/a"]), [DENIED, ""]);
+}
+
+#[test]
+fn a_wider_rule_gets_no_host_of_another_namespace() {
+    let mut cluster = Cluster::new();
+    for (id, route) in [("shop/a", "a.test/"), ("dev/a", "*.test/"), ("blog/a", "/")] {
+        cluster.write(TENANT, id, &[route]);
+    }
+    assert_eq!(cluster.verdicts(["shop/a", "dev/a", "blog/a"]), ["", r#"{"hosts":["*.test"]}"#, ""]);
+
+    cluster.delete("shop/a");
+    assert_eq!(cluster.verdicts(["blog/a"]), [r#"{"reserved":["a.test"]}"#]);
+    cluster.write(TENANT, "shop/a", &["*.test/"]);
+    assert_eq!(cluster.verdicts(["shop/a", "blog/a"]), ["", ""]);
+}
+
+#[test]
+fn an_upgrade_keeps_what_is_served_and_allows_nothing_further() {
+    let mut cluster = Cluster::new();
+    cluster.write(TENANT, "shop/a", &["a.test/"]);
+    let shop = (*cluster.ingresses["shop/a"]).clone();
+    let login = Some(("auth".to_owned(), "proxy".to_owned()));
+    let everything =
+        |name: &str| Claims { namespace: name.to_owned(), login: login.clone(), is_default: true, ..shop.clone() };
+
+    cluster.store("wiki/a", Some(everything("wiki")));
+    cluster.record = Owners::first_record(&cluster.all());
+    cluster.store("dev/a", Some(everything("dev")));
+    let denied = r#"{"hosts":["a.test"],"defaultBackend":true,"login":true}"#;
+    assert_eq!(cluster.verdicts(["shop/a", "wiki/a", "dev/a"]), ["", GUEST, denied]);
+}
+
+#[test]
+fn an_entry_of_format_1_is_automatic_only_if_an_ingress_explains_it() {
+    let mut cluster = Cluster::default();
+    cluster.write(TENANT, "shop/a", &["a.test/", "b.test/"]);
+    for (key, value) in
+        [("a.test", "shop"), ("b.test", "shop,blog"), ("_.test", "shop unused since 1970-01-01T00:00:00Z")]
+    {
+        cluster.assign(key, value);
+    }
+
+    cluster.day = 30;
+    cluster.reconcile();
+    let expected = json!({"a.test": "shop (automatic)", "b.test": "shop,blog", "_.test": "shop", FORMAT_KEY: "(2)"});
+    assert_eq!(json!(cluster.record), expected);
+}
+
+#[test]
+fn a_namespace_that_fills_the_record_displaces_only_itself() {
+    let many: Vec<String> = (0..5_000).map(|number| format!("{number}.{}.test/", "a".repeat(200))).collect();
+    let mut cluster = Cluster::new();
+    cluster.write(TENANT, "dev/a", &many.iter().map(String::as_str).collect::<Vec<_>>());
+    cluster.write(TENANT, "shop/a", &["z.test/"]);
+
+    let data = cluster.owners.data();
+    assert!(data["z.test"] == "shop (automatic)" && data.len() < many.len());
+}

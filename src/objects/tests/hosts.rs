@@ -1,0 +1,149 @@
+//! Who gets another namespace's host in admission. No controller runs, so the record stays empty.
+
+use std::sync::Arc;
+
+use serde_json::{Value, json};
+
+use super::Cluster;
+use crate::{Guard, Registry, TokenOrder, Write, WriteOptions};
+use phalanx_api::ingress::hosts::{RECORD, RECORD_NAMESPACE, SHARE_HOSTS, WITHHELD, Withheld};
+use phalanx_api::{Object, Patch};
+use phalanx_cel::{Decision, Question};
+
+const GUEST: &str = "kube-public";
+const ROBOT: &str = "system:serviceaccount:argocd:controller";
+
+/// The only verb that a user has in other namespaces.
+struct Verb(&'static str);
+
+impl Guard for Verb {
+    fn write(&self, _write: &Write<'_>) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn token(&self, _order: &TokenOrder, _pod: Option<&Object>) -> Result<(), String> {
+        Ok(())
+    }
+
+    fn decide(&self, question: &Question) -> Decision {
+        Decision { allowed: self.0 == "*" || self.names_verb(question), ..Decision::default() }
+    }
+
+    fn names_verb(&self, question: &Question) -> bool {
+        question.verb == self.0
+    }
+}
+
+struct User(Registry);
+
+impl User {
+    fn new(cluster: &Cluster, name: &str, verb: &'static str) -> Self {
+        Self(cluster.registry.asked_by(json!({"username": name})).guarded_by(Arc::new(Verb(verb))))
+    }
+
+    async fn create(&self, namespace: &str, name: &str, annotations: Value) -> Withheld {
+        let metadata = json!({"name": name, "annotations": annotations});
+        let ingress =
+            json!({"apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "metadata": metadata, "spec": spec("/")});
+        let kind = self.0.kind_of(&ingress).unwrap();
+        Withheld::of_object(&self.0.create(&kind, Some(namespace), ingress, &options()).await.unwrap())
+    }
+
+    async fn patch(&self, name: &str, part: Option<&str>, patch: Value) -> Withheld {
+        let kind = self.0.kinds().by_any_name("ingresses").unwrap();
+        Withheld::of_object(
+            &self.0.patch(kind, Some(GUEST), name, part, &Patch::Merge(patch), &options()).await.unwrap(),
+        )
+    }
+}
+
+fn options() -> WriteOptions {
+    WriteOptions { by_user: true, ..WriteOptions::default() }
+}
+
+fn spec(path: &str) -> Value {
+    let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
+    json!({"rules": [{"host": "a.test", "http": {"paths": [{"path": path, "pathType": "Prefix", "backend": backend}]}}]})
+}
+
+fn redirect() -> Value {
+    json!({"metadata": {"annotations": {"nginx.ingress.kubernetes.io/ssl-redirect": "true"}}})
+}
+
+fn denied() -> Withheld {
+    Withheld { hosts: ["a.test".to_owned()].into(), ..Withheld::default() }
+}
+
+/// Returns an administrator and a tenant too.
+async fn start() -> (Cluster, User, User) {
+    let cluster = Cluster::start().await;
+    let metadata = json!({"name": RECORD, "namespace": RECORD_NAMESPACE});
+    let record = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": {"_format": "(2)"}});
+    cluster.create(record).await.unwrap();
+
+    let admin = User::new(&cluster, "ada", "*");
+    let tenant = User::new(&cluster, "dev", "get");
+    (cluster, admin, tenant)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_tenant_can_neither_copy_a_grant_nor_change_what_it_covers() {
+    let (cluster, admin, tenant) = start().await;
+    admin.create("default", "owner", json!({})).await;
+    let granted = admin.create(GUEST, "guest", json!({})).await;
+    assert!(granted.hosts.is_empty() && granted.granted["a.test"].from == "default");
+
+    let copy = json!({WITHHELD: granted.text()});
+    assert_eq!(tenant.create(GUEST, "copy", copy.clone()).await, denied());
+    for part in [None, Some("status")] {
+        assert_eq!(tenant.patch("copy", part, json!({"metadata": {"annotations": copy}})).await, denied());
+    }
+
+    let harmless = json!({"metadata": {"finalizers": ["a.test/b"], "labels": {"a": "b"}, "annotations": {"a": "b"}}});
+    assert_eq!(tenant.patch("guest", None, harmless).await, granted);
+    assert_eq!(tenant.patch("guest", None, json!({"spec": spec("/login")})).await, denied());
+    assert_eq!(admin.patch("guest", None, json!({"spec": spec("/")})).await, granted);
+    assert_eq!(tenant.patch("guest", None, redirect()).await, denied());
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_administrator_approves_nothing_by_accident() {
+    let (cluster, admin, tenant) = start().await;
+    admin.create("default", "owner", json!({})).await;
+    tenant.create(GUEST, "waiting", json!({})).await;
+    for patch in [json!({"metadata": {"labels": {"a": "b"}}}), redirect()] {
+        assert_eq!(admin.patch("waiting", None, patch).await, denied());
+    }
+    assert_eq!(admin.create(GUEST, "restored", json!({WITHHELD: denied().text()})).await, denied());
+
+    admin.create("default", "sharing", json!({SHARE_HOSTS: GUEST})).await;
+    let invited = tenant.create(GUEST, "invited", json!({})).await;
+    assert!(invited.granted["a.test"].consent.is_some());
+    assert_eq!(admin.patch("invited", None, redirect()).await, invited);
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_service_account_needs_the_verb_by_name_for_a_host_and_a_login() {
+    let (cluster, admin, _) = start().await;
+    admin.create("default", "owner", json!({})).await;
+
+    let login = json!({"nginx.ingress.kubernetes.io/auth-url": "http://login.default.svc/"});
+    for (name, user, verb, may) in
+        [("a", ROBOT, "*", false), ("b", ROBOT, "share-hosts", true), ("c", "bob", "create", true)]
+    {
+        let withheld = User::new(&cluster, user, verb).create(GUEST, name, login.clone()).await;
+        assert_eq!([withheld.hosts.is_empty(), !withheld.login], [may; 2], "{user} with {verb}");
+    }
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_record_keeps_its_format_when_an_administrator_replaces_it() {
+    let (cluster, admin, _) = start().await;
+    let patch = Patch::Merge(json!({"data": {"_format": null, "a.test": "shop"}}));
+    let record = admin.0.patch(&cluster.kind("cm"), Some(RECORD_NAMESPACE), RECORD, None, &patch, &options()).await;
+    assert_eq!(record.unwrap()["data"], json!({"_format": "(2)", "a.test": "shop"}));
+    cluster.end().await;
+}
