@@ -8,12 +8,13 @@ use std::time::Duration;
 use futures::{FutureExt, StreamExt, stream};
 use jiff::Timestamp;
 use parking_lot::Mutex;
+use phalanx_controllers::ingress::Batches;
 use phalanx_controllers::pods::clock::is_ahead_s;
 use phalanx_controllers::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler};
 use phalanx_controllers::watches::feed;
 use phalanx_network::ingress::certified;
 use phalanx_objects::{ApiObject, EventType, Hub, InformerEvent, Synced};
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 
 use crate::certificate::Certificate;
 use crate::challenges::Challenges;
@@ -50,6 +51,9 @@ pub struct Certificates {
     listed: Synced,
     /// The wishes have been computed from those lists.
     ready: Synced,
+    /// The lists have changed since then.
+    changed: Notify,
+    batches: Batches,
     wishes: Mutex<BTreeMap<Key, Wish>>,
     /// The Secrets that may have a record and no wish any more, with their last wish.
     leftovers: Mutex<HashMap<Key, Wish>>,
@@ -73,7 +77,12 @@ impl Reconciler for Certificates {
     fn feeds(self: &Arc<Self>) -> Vec<Feed> {
         let watches = &self.deps.watches;
         let leftovers = stream::once(self.clone().find_leftovers()).chain(stream::pending());
-        vec![self.follow(&watches.ingresses, 0), self.follow(&watches.ingress_classes, 1), leftovers.boxed_local()]
+        vec![
+            self.follow(&watches.ingresses, 0),
+            self.follow(&watches.ingress_classes, 1),
+            self.changed_wishes(),
+            leftovers.boxed_local(),
+        ]
     }
 
     fn ready(&self) -> Option<Ready> {
@@ -140,6 +149,8 @@ impl Certificates {
             orders: Semaphore::new(ORDERS_MAX),
             listed: Synced::of(2),
             ready: Synced::of(1),
+            changed: Notify::new(),
+            batches: Batches::default(),
             wishes: Mutex::default(),
             leftovers: Mutex::default(),
             reported: Mutex::default(),
@@ -149,17 +160,24 @@ impl Certificates {
         }
     }
 
-    /// A feed that computes the wishes again after each batch of changes, because one Ingress can affect any other.
     fn follow<K: ApiObject>(self: &Arc<Self>, hub: &Hub<K>, number: u32) -> Feed {
         let this = self.clone();
-        let batches = feed(hub.subscribe(), move |event, _| {
+        feed(hub.subscribe(), move |event, _| {
             if matches!(event, InformerEvent::Resynced) {
                 this.listed.mark(number);
             }
-        });
+            this.changed.notify_one();
+        })
+    }
 
-        let this = self.clone();
-        batches.map(move |_| this.refresh()).boxed_local()
+    /// A feed that computes the wishes again after each batch of changes, because one Ingress can affect any other.
+    fn changed_wishes(self: &Arc<Self>) -> Feed {
+        let batches = stream::unfold(self.clone(), |this| async move {
+            this.changed.notified().await;
+            this.batches.wait(this.deps.watches.ingresses.informer().len()).await;
+            Some((this.refresh(), this))
+        });
+        batches.boxed_local()
     }
 
     /// Returns the keys whose wish has changed.
