@@ -37,6 +37,11 @@ pub trait Guard: Send + Sync {
     fn decide(&self, _question: &Question) -> Decision {
         Decision { error: Some("permissions cannot be checked here".to_owned()), ..Decision::default() }
     }
+
+    /// Whether a rule allows this by naming its verb, and not through the wildcard.
+    fn names_verb(&self, _question: &Question) -> bool {
+        false
+    }
 }
 
 impl Registry {

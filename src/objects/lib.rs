@@ -23,6 +23,7 @@
 //! - `texts` serves the stored text without decoding it, to callers that only pass objects on.
 //! - `versions` keeps replaced and deleted objects readable for a while.
 //! - `allocation` gives Services their addresses and ports, from `ranges`.
+//! - [`hosts`] decides which Ingress may serve a host, for admission and for its controller.
 //! - `inheritance` lets controllers copy the templates that an earlier release stored.
 //! - `served` tracks which kinds are currently served.
 //! - `tokens` (with the keys in `keyring`) and `bootstrap_tokens` authenticate bearer tokens.
@@ -65,6 +66,7 @@ pub mod failover;
 mod followed;
 mod full_disk;
 mod guard;
+pub mod hosts;
 mod hub;
 mod informer;
 mod inheritance;

@@ -1,4 +1,5 @@
 mod behind;
+mod hosts;
 mod kinds;
 mod own_keys;
 mod pod_security;

@@ -346,8 +346,8 @@ impl Registry {
             }
             if !gone {
                 self.admit_update(kind, namespace, &current.object, &wanted, options).await?;
+                self.withhold(kind, by_user, &current.object, None, &mut wanted).await?;
                 if way.part != "status" {
-                    self.withhold(kind, options.by_user, &mut wanted).await?;
                     self.admit_final(kind, namespace, Some(&current.object), &wanted, options).await?;
                 }
             }

@@ -10,6 +10,7 @@ use super::admission::Written;
 use super::webhooks::Rounds;
 use super::{Registry, Write, WriteOptions, allocation, codec, spans};
 use phalanx_actors::Step;
+use phalanx_api::ingress::hosts::WITHHELD;
 use phalanx_api::lifecycle::prepare_create_by;
 use phalanx_api::managed::Author;
 use phalanx_api::webhook::{Asked, Operation};
@@ -129,6 +130,7 @@ impl Registry {
         let uid = options.uid.clone().unwrap_or_else(random_uid);
         let step = spans::creation(kind, namespace, &object, &uid, options.uid.is_some());
         let new = NewObject { now: Timestamp::now(), uid: &uid, namespace };
+        let withheld = meta::annotation(&object, WITHHELD).map(str::to_owned);
         self.protect_keys(kind, options.by_user, &Value::Null, &mut object);
         prepare_create_by(kind, &mut object, &new, author);
         complete_defaults(kind, &mut object);
@@ -173,7 +175,7 @@ impl Registry {
         if name.is_empty() {
             return Err(Status::bad_request("name or generateName is required"));
         }
-        self.withhold(kind, by_user, &mut object).await?;
+        self.withhold(kind, by_user, old, withheld.as_deref(), &mut object).await?;
         self.admit_final(kind, namespace, None, &object, options).await?;
         self.validate_by_policies(&written, &object).await?;
         self.validate(&asked, Some(&object)).await?;
@@ -190,6 +192,7 @@ impl Registry {
     ) -> Result<(Object, Bytes), Status> {
         let has_version = meta::resource_version(&object).is_some_and(|version| version != 0);
         meta::metadata_mut(&mut object).remove("resourceVersion");
+        let _ingress_turn = self.ingress_turn(kind).await;
         let (mut object, step) = self.complete_new(kind, namespace, object, options, author).await?;
         self.stamp_release(kind, options, &Value::Null, &mut object);
         let name = meta::name(&object).to_owned();

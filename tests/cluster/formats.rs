@@ -239,10 +239,13 @@ fn fifth_release_cluster_and_its_backup_open_with_all_data_and_ingress_hosts() {
     ];
     let Some(cluster) = opens_with_its_backup("cluster-441a0afe.tar.xz", uids) else { return };
 
-    let hosts = cluster.must(&["get", "configmap/ingress-hosts", "-n", "kube-system", "-o", "json"]);
-    let hosts: Value = serde_json::from_str(&hosts).expect("JSON");
-    assert_eq!(hosts["metadata"]["uid"], "27a6219c-b830-45ed-8d3c-b83bf1337854");
-    assert_eq!(hosts["data"], serde_json::json!({"_": "shop"}));
+    let hosts = || -> Value {
+        let text = cluster.must(&["get", "configmap/ingress-hosts", "-n", "kube-system", "-o", "json"]);
+        serde_json::from_str(&text).expect("JSON")
+    };
+    let converted = serde_json::json!({"_": "shop (automatic)", "_format": "(2)"});
+    cluster.wait_for("the record of hosts converted", || hosts()["data"] == converted);
+    assert_eq!(hosts()["metadata"]["uid"], "27a6219c-b830-45ed-8d3c-b83bf1337854");
 }
 
 /// Returns the running cluster, or `None` if the test is skipped.

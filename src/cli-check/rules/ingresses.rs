@@ -69,8 +69,8 @@ fn hosts(ingresses: &[&Value], found: &mut Found) {
         let namespaces = Vec::from_iter(namespaces.iter().copied()).join(", ");
         let message = format!("the namespaces {namespaces} share the host {host}, and so the cookies of its visitors");
         let fix = format!(
-            "if that is not intended, remove {SHARE_HOSTS} from its owner's Ingress, and the other namespaces with \
-             `phalanx edit configmap {RECORD} -n {RECORD_NAMESPACE}`"
+            "if that is not intended, delete the guests' Ingresses, remove {SHARE_HOSTS} from the owner's, and remove \
+             the other namespaces with `phalanx edit configmap {RECORD} -n {RECORD_NAMESPACE}`"
         );
         found.add(Low, &format!("host/{host}"), message, fix);
     }

@@ -166,6 +166,12 @@ impl Guard for RoleGuard {
         let user = account(question).unwrap_or_else(|| self.user.clone());
         decided(&self.roles.read(), &user, question)
     }
+
+    fn names_verb(&self, question: &Question) -> bool {
+        let Question { verb, group, resource, subresource, namespace, name, .. } = question;
+        let ask = Ask::Resource { verb, group, resource, subresource, namespace, name };
+        self.roles.read().rules(&self.user, namespace).iter().any(|rule| rule.verbs.contains(verb) && rule.allows(&ask))
+    }
 }
 
 /// Whether an update of a role or a binding changes no more than its owners and finalizers. Labels and annotations count as changes: aggregation,

@@ -7,6 +7,7 @@
 mod admin_access;
 mod client_request;
 mod default_class;
+mod hosts;
 mod ingress;
 mod limit_ranger;
 mod mountable_secrets;
@@ -38,6 +39,7 @@ pub(super) struct Consulted {
     lists: Decoded<Vec<Object>>,
     /// The Pod Security policy of each namespace, with the errors in its labels.
     standards: Decoded<(Policy, Vec<Cause>)>,
+    hosts: hosts::Hosts,
 }
 
 /// An admission request.
