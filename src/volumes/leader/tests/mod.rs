@@ -96,6 +96,7 @@ fn even_seeds_keep_all_data_and_pods() {
         Situation::SetRestored,
         Situation::SetExpired,
         Situation::SeveralLineages,
+        Situation::OneOfNewClaims,
         Situation::CopyWithoutSpace,
         Situation::UndoOnFullDisk,
     ];

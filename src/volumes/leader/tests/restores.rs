@@ -15,6 +15,7 @@ use super::world::{Choice, Data, Invariant, NODES, Situation, World, claims_with
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
     Latest,
+    Oldest,
     Snapshot,
     Empty,
     Directory,
@@ -28,8 +29,16 @@ pub enum Source {
 
 /// Requests a restore of a claim and, unless `is_alone`, of the other claims of its pod.
 pub async fn request(control: &Control, name: &str, source: Source, is_alone: bool) -> Result<(), Status> {
-    control.registry.api::<PersistentVolumeClaim>().get(NAMESPACE, name).await?;
-    let picked = pick(&mut control.world.lock(), name);
+    let claim = control.registry.api::<PersistentVolumeClaim>().get(NAMESPACE, name).await?;
+    let picked = match source {
+        Source::Oldest => control.world.lock().claim(name).repository.snapshots.first().cloned(),
+        _ => pick(&mut control.world.lock(), name),
+    };
+
+    let is_new = claim.spec.is_some_and(|spec| spec.volume_name.is_none());
+    if is_new && is_alone && source == Source::Oldest && picked.is_some() {
+        control.world.lock().reached.insert(Situation::OneOfNewClaims);
+    }
 
     // Going back with one claim is consent for the others, which must follow it.
     let concerns_all = !matches!(source, Source::Empty | Source::Directory | Source::ReplaceOne);
@@ -110,7 +119,7 @@ fn choose(world: &mut World, name: &str, source: Source, picked: Option<&Stored>
             choose_latest(world, name);
             if source == Source::Latest { "latest" } else { "replace" }
         }
-        Source::Snapshot | Source::Replace => {
+        Source::Oldest | Source::Snapshot | Source::Replace => {
             let stored = partner(world, name, picked?)?.clone();
             world.named.insert(stored.snapshot.id.clone());
             world.claim(name).choices.push(Choice::Exactly(stored.data));

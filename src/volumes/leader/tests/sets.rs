@@ -6,10 +6,16 @@ use super::world::{Choice, Data, Invariant, Situation, World, claims_with};
 impl World {
     /// Checks [`Invariant::NoMix`] for a pod that starts with `state` in `claims`.
     pub fn check_mix(&mut self, claims: &[&'static str], state: &[Data]) {
-        let is_accepted = claims.iter().zip(state).any(|(name, data)| {
-            let claim = &self.claims[name];
-            claim.is_abandoned || claim.choices.contains(&Choice::Alone(data.clone()))
-        });
+        let mut is_accepted = false;
+        for (name, data) in claims.iter().zip(state) {
+            let claim = self.claim(name);
+            let is_alone = claim.separated.contains(data) || claim.choices.contains(&Choice::Alone(data.clone()));
+            if is_alone && claim.current != *data {
+                claim.separated.insert(claim.current.clone());
+            }
+            is_accepted |= is_alone || claim.is_abandoned;
+        }
+
         let is_new = state.iter().all(Data::is_empty);
         if !is_new && !is_accepted && !self.states.contains(state) {
             self.violate(Invariant::NoMix, format!("{claims:?} have never had {state:?} together"));
@@ -20,6 +26,16 @@ impl World {
             self.reached.insert(Situation::SetRestored);
         }
         self.states.insert(state.to_vec());
+    }
+
+    /// Exempts a snapshot that is made after a user has changed one claim alone, and before the pod runs with that.
+    pub fn exempt_if_separated(&mut self, name: &str, id: &str, data: &Data) {
+        let mut choices = claims_with(name).iter().flat_map(|claim| &self.claims[claim].choices);
+        let has_choice = choices.any(|choice| matches!(choice, Choice::Alone(_)));
+        if has_choice && !self.containers.values().any(|container| container.uses(name)) {
+            self.reported.insert(id.to_owned());
+            self.claim(name).separated.insert(data.clone());
+        }
     }
 
     /// Checks [`Invariant::SavedIsWhole`] when a claim's status first names a snapshot. Faults since then do not count.

@@ -146,17 +146,29 @@ pub fn plan(seed: u64, random: &mut StdRng, count: usize) -> Vec<Step> {
 
 /// The first steps of some seeds. They lead into each `Situation` in whatever order concurrent work runs.
 fn opening(seed: u64) -> Vec<Step> {
+    let creation = Action::Create { stops: true, is_blocked: false };
     let replace = Action::Restore(Source::ReplaceByLatest);
     let story = match seed % 12 {
         0 => vec![(Action::Write, 4 * EVERY_S as u64), (Action::Write, 0), (replace, 60)],
         2 => vec![(Action::Reinstall, 0), (Action::Request("now"), 70), (replace, 30)],
         4 => vec![(Action::FillDisks(1), 0), (replace, 60), (Action::Regret, 0)],
+        6 => vec![
+            (Action::Write, 0),
+            (Action::Request("again"), 70),
+            (Action::Disaster { keeps_disks: false }, 4),
+            (creation, 14),
+            (Action::Restore(Source::Oldest), 30),
+            (Action::Restore(Source::Latest), 40),
+        ],
         _ => return Vec::new(),
     };
 
-    let creation = Action::Create { stops: true, is_blocked: false };
     let saved = [(creation, 10), (Action::Write, 0), (Action::Request("now"), 70)];
-    saved.into_iter().chain(story).map(|(action, pause_s)| Step::new(action, pause_s)).collect()
+    let step = |(action, pause_s): (Action, u64)| Step {
+        is_alone: matches!(action, Action::Restore(Source::Oldest)),
+        ..Step::new(action, pause_s)
+    };
+    saved.into_iter().chain(story).map(step).collect()
 }
 
 /// Takes a step. The API refuses many, such as a request for a claim that does not exist.

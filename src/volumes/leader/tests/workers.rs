@@ -181,6 +181,7 @@ impl Worker {
         let mut world = self.world.lock();
         let id = format!("{:08x}", world.next_number());
         let bytes = data.0.len() as u64;
+        world.exempt_if_separated(&job.labels.claim, &id, &data);
 
         let snapshot = Snapshot { id: id.clone(), time_s, bytes: Some(bytes), ..job.labels };
         world.claim(&job.access.server).repository.uploads.insert(job.access.grant, (snapshot, data));

@@ -44,6 +44,8 @@ pub enum Situation {
     SetRestored,
     SetExpired,
     SeveralLineages,
+    /// A user asks for a backup for only one of the new claims of a restored cluster.
+    OneOfNewClaims,
     CopyWithoutSpace,
     UndoOnFullDisk,
 }
@@ -131,6 +133,8 @@ pub struct Claim {
     /// What its pod has last written.
     pub current: Data,
     pub choices: Vec<Choice>,
+    /// The data that a [`Choice::Alone`] has separated from the other claims. Going back to it gives a mix again.
+    pub separated: BTreeSet<Data>,
     /// Whether the cluster was restored since its pod last started, and may know nothing of its data.
     pub is_forgotten: bool,
     /// Whether that has lasted for more than 30 days.
