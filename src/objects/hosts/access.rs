@@ -83,7 +83,9 @@ impl Owners {
             return Access::Free;
         }
 
-        let from = owner.to_owned();
+        // Until a name is recorded, the controller checks its grants against the wildcard.
+        let above = wildcard_above(key).filter(|_| !self.recorded.contains_key(key));
+        let from = above.and_then(|wildcard| self.entries.get(&wildcard)).map_or(owner, Entry::owner).to_owned();
         let by_writer = (is_listed || rights(owner)).then(|| Grant {
             from: from.clone(),
             consent: None,
@@ -103,12 +105,12 @@ impl Owners {
         let grant = claims.grant(key)?;
         let owner = entry.owner();
         let is_reassigned = matches!(entry, Entry::Assigned(_)) && !entry.lists(&grant.from);
-        let is_withdrawn = grant.consent.as_ref().zip(self.users(entry_key, owner)).is_some_and(|(uid, users)| {
-            if users.all.contains_key(uid) {
-                !users.consents.get(uid).is_some_and(|list| names(list, &claims.namespace))
-            } else {
+        let is_withdrawn = grant.consent.as_ref().is_some_and(|uid| {
+            let mut owners = entry.owners().iter().filter_map(|name| self.users(entry_key, name));
+            match owners.clone().find(|users| users.all.contains_key(uid)) {
+                Some(users) => !users.consents.get(uid).is_some_and(|list| names(list, &claims.namespace)),
                 // Deleting the Ingress that consented withdraws nothing. Sharing with nobody does.
-                users.consents.values().any(Vec::is_empty)
+                None => owners.any(|users| users.consents.values().any(Vec::is_empty)),
             }
         });
         let has_returned = grant.until.contains(owner) && self.users(entry_key, owner).is_some();
@@ -126,11 +128,11 @@ impl Owners {
             return Access::Granted(grant.clone());
         }
 
-        // Its own names need a grant too, because a guest may inherit one before the wildcard is recorded.
-        let mut below = self.below.get(key).into_iter().flatten().filter_map(|name| self.entries.get(name)).peekable();
-        if below.peek().is_none() {
+        let below = self.below.get(key).into_iter().flatten().filter_map(|name| self.entries.get(name));
+        let mut others = below.filter(|entry| !entry.lists(&claims.namespace)).map(Entry::owner).peekable();
+        if others.peek().is_none() {
             Access::Free
-        } else if below.all(|entry| entry.lists(&claims.namespace) || rights(entry.owner())) {
+        } else if others.all(rights) {
             Access::Granted(Grant { from: claims.namespace.clone(), ..Grant::default() })
         } else {
             Access::Denied
@@ -140,7 +142,7 @@ impl Owners {
     /// The unused hosts of other namespaces whose requests would fall to this Ingress.
     fn reserved_from(&self, claims: &Claims) -> BTreeSet<String> {
         let is_exposed = |key: &&String| {
-            let entry = &self.entries[*key];
+            let Some(entry) = self.entries.get(*key) else { return false };
             let wildcard =
                 wildcard_above(key).filter(|wildcard| self.entries.get(wildcard).is_some_and(Entry::is_used));
             let wider = wildcard.as_deref().unwrap_or(ANY_HOST);

@@ -14,6 +14,8 @@ const GRACE: SignedDuration = SignedDuration::from_hours(7 * 24);
 #[derive(Debug, Default)]
 pub struct Owners {
     pub(super) entries: BTreeMap<String, Entry>,
+    /// The entries as they were read.
+    pub(super) recorded: HashMap<String, Entry>,
     /// By key and namespace. Neither level has empty values.
     users: HashMap<String, BTreeMap<String, Users>>,
     /// The names below each wildcard that have had an entry.
@@ -50,19 +52,16 @@ impl Owners {
             if !data.contains_key(FORMAT_KEY) && owners.users(&key, value).is_some() {
                 entry = Entry::claim(value, false);
             }
-            owners.settle(key, entry, exists, now);
+            owners.recorded.insert(key.clone(), entry.clone());
+            owners.insert(key, entry);
         }
 
-        // Those that are served in their own right go first. A claim is as old as the write that made it.
-        let claims = all.iter().flat_map(|claims| claims.keys().map(move |key| (claims, key)));
-        let mut claims: Vec<_> = claims.filter(|(_, key)| !owners.entries.contains_key(*key)).collect();
-        claims.sort_by_cached_key(|(of, key)| {
-            let is_guest = of.withheld.certificates.contains(&host_of(key));
-            (of.is_denied(key), !of.is_ours, is_guest, of.grant(key).is_some(), of.revision)
-        });
-        for (claims, key) in claims {
-            owners.claim(claims, key, now);
+        // What admission has allowed counts first, because a name or wildcard that overlaps it may have passed on since.
+        owners.claim_all(all, |claims, key| claims.is_ours && !claims.is_denied(key), now);
+        for (key, entry) in std::mem::take(&mut owners.entries) {
+            owners.settle(key, entry, exists, now);
         }
+        owners.claim_all(all, |_, _| true, now);
         owners
     }
 
@@ -88,19 +87,28 @@ impl Owners {
         lists.into_iter().map(|(key, list)| (key, list.join(","))).collect()
     }
 
-    /// Applies the creation, change or deletion of one Ingress.
+    /// Applies the creation, change or deletion of one Ingress. An owner that has come and gone since the record was written
+    /// is forgotten, because the controller may never see it.
     pub fn replace(&mut self, old: Option<&Claims>, new: Option<&Arc<Claims>>, now: Timestamp) {
         if let Some(old) = old {
             self.unindex(old);
         }
         if let Some(new) = new {
             self.index(new);
-            new.keys().for_each(|key| self.claim(new, key, now));
         }
 
-        for key in old.into_iter().chain(new.map(Arc::as_ref)).flat_map(Claims::keys) {
-            if let Some((key, entry)) = self.entries.remove_entry(key) {
-                self.settle(key, entry, &|_| true, now);
+        // As in `new`, claims count before anything passes on.
+        for key in new.map(Arc::as_ref).into_iter().chain(old).flat_map(Claims::keys) {
+            if let Some(entry) = self.recorded.get(key) {
+                self.entries.remove(key);
+                self.settle(key.clone(), entry.clone(), &|_| true, now);
+            } else if self.entries.get(key).is_some_and(|entry| self.users(key, entry.owner()).is_none()) {
+                self.entries.remove(key);
+                let others: Vec<_> = self.naming(key).cloned().collect();
+                self.claim_all(&others, |_, _| true, now);
+            }
+            if let Some(new) = new.filter(|new| new.hosts.contains(key) || new.certificates.contains(key)) {
+                self.claim(new, key, now);
             }
         }
     }
@@ -128,6 +136,10 @@ impl Owners {
         self.users.get(key)?.get(namespace)
     }
 
+    fn naming(&self, key: &str) -> impl Iterator<Item = &Arc<Claims>> + use<'_> {
+        self.users.get(key).into_iter().flat_map(BTreeMap::values).flat_map(|users| users.all.values())
+    }
+
     fn index(&mut self, claims: &Arc<Claims>) {
         for key in claims.keys() {
             let users = self.users.entry(key.clone()).or_default().entry(claims.namespace.clone()).or_default();
@@ -151,6 +163,21 @@ impl Owners {
             if namespaces.is_empty() {
                 self.users.remove(key);
             }
+        }
+    }
+
+    /// Those that are served in their own right go first. A claim is as old as the write that made it.
+    fn claim_all(&mut self, all: &[Arc<Claims>], is_included: fn(&Claims, &str) -> bool, now: Timestamp) {
+        let claims = all.iter().flat_map(|claims| claims.keys().map(move |key| (claims, key)));
+        let mut claims: Vec<_> =
+            claims.filter(|(of, key)| !self.entries.contains_key(*key) && is_included(of, key)).collect();
+        claims.sort_by_cached_key(|(of, key)| {
+            let is_guest = of.withheld.certificates.contains(&host_of(key));
+            (of.is_denied(key), !of.is_ours, is_guest, of.grant(key).is_some(), of.revision)
+        });
+
+        for (claims, key) in claims {
+            self.claim(claims, key, now);
         }
     }
 
@@ -190,18 +217,22 @@ impl Owners {
             }
         }
 
-        if let Some(wildcard) = wildcard_above(&key) {
-            self.below.entry(wildcard).or_default().insert(key.clone());
-        }
         if is_host(&key) && !entry.is_used() {
             self.unused.insert(key.clone());
+        }
+        self.insert(key, entry);
+    }
+
+    fn insert(&mut self, key: String, entry: Entry) {
+        if let Some(wildcard) = wildcard_above(&key) {
+            self.below.entry(wildcard).or_default().insert(key.clone());
         }
         self.entries.insert(key, entry);
     }
 
     /// The guest that inherits a host: one to which the site was moved, or else the oldest.
     fn heir(&self, key: &str, entry: &Entry) -> Option<&Claims> {
-        let all = self.users.get(key)?.values().flat_map(|users| users.all.values()).map(Arc::as_ref);
+        let all = self.naming(key).map(Arc::as_ref);
         let guests =
             all.filter(|of| !of.is_solver && (entry.lists(&of.namespace) || self.kept(of, key, key, entry).is_some()));
         guests.min_by_key(|guest| (!is_move(guest, key), guest.created))

@@ -95,6 +95,14 @@ impl Entry {
         }
     }
 
+    /// The namespaces that can withdraw a consent.
+    pub fn owners(&self) -> &[String] {
+        match self {
+            Self::Assigned(assignment) => &assignment.namespaces,
+            Self::Automatic(claim) => std::slice::from_ref(&claim.owner),
+        }
+    }
+
     pub fn former(&self) -> impl Iterator<Item = &String> {
         let former: &[_] = if let Self::Automatic(claim) = self { &claim.former } else { &[] };
         former.iter().map(|(name, _)| name)

@@ -42,8 +42,8 @@ struct Oracle {
     served: BTreeSet<String>,
     /// By host and namespace, the last day on which it was served.
     last_served: BTreeMap<(Name, Name), i64>,
-    /// The hosts and namespaces that the controller has had time to record.
-    recorded: BTreeSet<(Name, Name)>,
+    /// The same, as far as the controller has had time to see it.
+    recorded: BTreeMap<(Name, Name), i64>,
     /// The namespace that has served a host from its first day on, without a break.
     founders: BTreeMap<Name, Option<Name>>,
     day: i64,
@@ -76,6 +76,8 @@ impl Oracle {
             Step::Assign(host, namespaces) => {
                 self.assigned.insert(host, namespaces);
                 self.founders.insert(host, None);
+                // It overrides what earlier writers wanted.
+                self.sites.values_mut().filter(|site| site.host == host).for_each(|site| site.writer = TENANT);
             }
             Step::Wait { days } => self.day += days,
             Step::Restart => {}
@@ -122,7 +124,7 @@ impl Oracle {
         }
 
         for site in served.iter().map(|id| self.sites[id]).filter(|_| is_settled) {
-            self.recorded.insert((site.host, site.namespace));
+            self.recorded.insert((site.host, site.namespace), self.day);
             let mut peers = served.iter().filter(|id| self.sites[*id].host == site.host);
             found.extend(
                 peers.all(|id| !cluster.withheld(id).certificates.is_empty()).then_some(Violation::NoCertificate),
@@ -143,7 +145,7 @@ impl Oracle {
             founder.take_if(|name| !sites.contains(&(*host, *name)));
         }
         self.last_served.retain(|_, day| self.day - *day < 7);
-        self.recorded.retain(|pair| self.last_served.contains_key(pair));
+        self.recorded.retain(|_, day| self.day - *day < 7);
     }
 
     /// The namespaces that may have a say about a host.
@@ -160,7 +162,7 @@ impl Oracle {
     /// Whether a host is certain to belong to somebody.
     fn is_taken(&self, host: &str) -> bool {
         let is_served = self.served.iter().any(|id| self.sites[id].host == host);
-        is_served || self.assigned.contains_key(host) || self.recorded.iter().any(|(of, _)| *of == host)
+        is_served || self.assigned.contains_key(host) || self.recorded.keys().any(|(of, _)| *of == host)
     }
 
     fn is_entitled(&self, site: Site) -> bool {
