@@ -16,10 +16,12 @@ fn container(dir: &Path, name: &str, claim: &str) -> Value {
          echo +{name} >>order; touch {name}; while :; do sleep 0.01; done",
         dir.display()
     );
+    let is_up = json!({"command": ["test", "-e", dir.join(name)]});
+
     json!({
         "name": name,
         "command": ["sh", "-c", script],
-        "startupProbe": {"exec": {"command": ["test", "-e", dir.join(name)]}, "periodSeconds": 1, "failureThreshold": 30},
+        "startupProbe": {"exec": is_up, "periodSeconds": 1, "failureThreshold": 30},
         "volumeMounts": [{"name": volume(claim)["name"], "mountPath": "/var/run/secrets/kubernetes.io/serviceaccount"}],
     })
 }
