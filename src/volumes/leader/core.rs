@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use phalanx_api::volume_data::{
     Arrival, BACKUP_NOW, CANCEL, DataState, DataStatus, Lineage, MOVE_TO, PAUSED, Phase, Place, Previous, Purpose,
-    RESTORE, SCREENED, StoppedPods, Transfer, Work, annotate, annotation, is_being_filled,
+    RESTORE, Restore, SCREENED, StoppedPods, Transfer, Work, annotate, annotation, is_being_filled,
 };
 use phalanx_node_control::volumes::{held, node_of, place_at};
 use phalanx_pods::volumes::{MADE, is_made, local_directory};
@@ -90,7 +90,10 @@ pub(super) fn next_step(
     }
     let requested = due.backup.filter(|_| request.is_some()).map(Step::Save);
     if is_being_filled(volume) {
-        return requested.or((due.fill || wants_restore).then_some(Step::Fill));
+        // A backup is restored with the rest of its set.
+        let wants_backup = matches!(Restore::of(claim), Some(Restore::Backup(_) | Restore::Replace(_)));
+        let step = if wants_backup { Step::Refill } else { Step::Fill };
+        return requested.or((due.fill || wants_restore).then_some(step));
     }
     if wants_restore || is_unreported(volume, claim) {
         return Some(Step::Refill);
@@ -242,7 +245,7 @@ pub(super) fn with_previous_at(mut transfer: Transfer, from: &Place, to: &Place)
 
 /// The complete copy of a restore that was given up. No pod has used it, and its source still exists.
 pub(super) fn unused_copy(transfer: &Transfer) -> Option<&Place> {
-    Some(&transfer.to).filter(|to| transfer.purpose == Purpose::Refill && transfer.leftovers.contains(to))
+    Some(&transfer.to).filter(|to| transfer.purpose != Purpose::Move && transfer.leftovers.contains(to))
 }
 
 pub(super) fn new_lineage() -> String {

@@ -51,8 +51,8 @@ impl VolumeData {
         let mut plan = Plan { parts: Vec::new(), requests: BTreeMap::new(), absent: Vec::new() };
         let mut volumes = Vec::new();
         for (other, needed) in siblings {
-            let sibling = self.volume_of(namespace(&*claim), &other);
-            let Some(sibling) = sibling.filter(|of| !is_being_filled(&of.volume) && !of.is_ephemeral()) else {
+            let sibling = self.reserved_volume_of(namespace(&*claim), &other);
+            let Some(sibling) = sibling.filter(|of| !of.is_ephemeral()) else {
                 plan.absent.push(other);
                 continue;
             };
@@ -121,7 +121,7 @@ impl VolumeData {
 
     pub(super) async fn has_data(&self, subject: &Subject) -> Result<bool, Failure> {
         let place = subject.place()?;
-        Ok(self.nodes.exists(&place.node) && self.nodes.has(&place).await?)
+        Ok(!is_being_filled(&subject.volume) && self.nodes.exists(&place.node) && self.nodes.has(&place).await?)
     }
 
     /// Whether a volume without a directory has had one. After a restore of the cluster, its record may not know.

@@ -97,6 +97,13 @@ impl VolumeData {
         refers_to(&subject.volume, &claim).then_some(subject)
     }
 
+    /// Like [`Self::volume_of`], but also for a new claim that waits for its data.
+    pub(super) fn reserved_volume_of(&self, namespace: &str, claim: &str) -> Option<Subject> {
+        let claim = self.cached_claim(namespace, claim)?;
+        let subject = self.cached(&core::volume_names(&claim).next()?)?;
+        refers_to(&subject.volume, &claim).then_some(subject)
+    }
+
     pub(super) async fn read(&self, volume: &str) -> Result<Option<Subject>, Status> {
         let registry = self.writer.registry();
         let Some(volume) = Status::found(registry.api::<PersistentVolume>().get(None, volume).await)? else {

@@ -1,4 +1,4 @@
-//! Answers a request for the data of bound claims: ones that lack their directories, or are to go back in time.
+//! Answers a request for the data of claims: ones that lack their directories, or are to go back in time.
 //!
 //! ```text
 //! lacks its data:  pause ──▶ copy ──▶ switch
@@ -12,9 +12,9 @@ use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use phalanx_api::Status;
 use phalanx_api::volume_data::{
     Arrival, DataState, DataStatus, MOVE_TO, Place, Purpose, RESTORE, RESTORE_NODE, Restore, RestoreSet, Transfer,
-    annotation,
+    annotation, is_being_filled,
 };
-use phalanx_pods::volumes::is_made;
+use phalanx_pods::volumes::{SELECTED_NODE, is_made};
 use tokio::time::sleep;
 
 use super::error::Failure;
@@ -177,6 +177,10 @@ impl VolumeData {
 
     /// The node that gets a claim's data.
     fn node_for(&self, part: &Part) -> Result<String, Failure> {
+        if is_being_filled(&part.subject.volume) {
+            return annotation(&part.claim.metadata, SELECTED_NODE).map(str::to_owned).ok_or(Failure::NoPod);
+        }
+
         let old = part.subject.place()?.node;
         match annotation(&part.claim.metadata, RESTORE_NODE) {
             _ if self.nodes.exists(&old) => Ok(old),
@@ -211,7 +215,8 @@ impl VolumeData {
     async fn prepare_part(&self, part: &Part, set: &RestoreSet) -> Result<String, Failure> {
         let Part { subject, claim, has_data, .. } = part;
         let volume = subject.name();
-        let to = self.begin(volume, claim, Purpose::Refill, &self.node_for(part)?).await?;
+        let purpose = if is_being_filled(&subject.volume) { Purpose::Fill } else { Purpose::Refill };
+        let to = self.begin(volume, claim, purpose, &self.node_for(part)?).await?;
 
         let mut undone = None;
         if matches!(part.source, Source::Previous(_)) {
