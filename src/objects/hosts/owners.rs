@@ -102,7 +102,7 @@ impl Owners {
             if let Some(entry) = self.recorded.get(key) {
                 self.entries.remove(key);
                 self.settle(key.clone(), entry.clone(), &|_| true, now);
-            } else if self.entries.get(key).is_some_and(|entry| self.users(key, entry.owner()).is_none()) {
+            } else if self.entries.get(key).is_some_and(|entry| !self.serves(key, entry.owner())) {
                 self.entries.remove(key);
                 let others: Vec<_> = self.naming(key).cloned().collect();
                 self.claim_all(&others, |_, _| true, now);
@@ -134,6 +134,11 @@ impl Owners {
 
     pub(super) fn users(&self, key: &str, namespace: &str) -> Option<&Users> {
         self.users.get(key)?.get(namespace)
+    }
+
+    fn serves(&self, key: &str, namespace: &str) -> bool {
+        let mut all = self.users(key, namespace).into_iter().flat_map(|users| users.all.values());
+        all.any(|claims| claims.is_ours && !claims.is_solver && !claims.is_denied(key))
     }
 
     fn naming(&self, key: &str) -> impl Iterator<Item = &Arc<Claims>> + use<'_> {

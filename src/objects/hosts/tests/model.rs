@@ -11,6 +11,8 @@ use rand::{Rng, SeedableRng};
 use super::{ADMIN, Cluster, TENANT, Writer};
 
 const SEEDS: u64 = 120;
+/// Seeds that found admission and a lagging controller in disagreement.
+const REGRESSIONS: [u64; 7] = [324, 424, 519, 752, 754, 1393, 1474];
 const STEPS: usize = 60;
 const HOSTS: [&str; 4] = ["a.test", "*.test", "b.test", ""];
 const WRITERS: [Writer; 5] = [TENANT, TENANT, TENANT, ADMIN, &["shop"]];
@@ -267,7 +269,7 @@ fn run(seed: u64) -> BTreeMap<Violation, Vec<String>> {
 #[test]
 fn no_tenant_gets_a_foreign_host_and_no_deletion_stops_a_site() {
     let mut shortest = BTreeMap::<Violation, (u64, Vec<String>)>::new();
-    for seed in 0..SEEDS {
+    for seed in (0..SEEDS).chain(REGRESSIONS) {
         for (violation, steps) in run(seed) {
             if shortest.get(&violation).is_none_or(|(_, known)| steps.len() < known.len()) {
                 shortest.insert(violation, (seed, steps));
