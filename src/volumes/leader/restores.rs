@@ -313,9 +313,11 @@ fn success(plan: &Plan, index: usize, outcome: &str) -> DataStatus {
             .push(format!("Warning: {absent} is in the same set, but has no volume, and was not restored with it"));
     }
     if part.has_data {
+        // A claim that had lost its data has nothing to return to.
+        let undo = if plan.parts.iter().all(|part| part.has_data) { "--undo" } else { "--undo --alone" };
         let arguments = format!("{} -n {}", name(&*part.claim), namespace(&*part.claim));
         sentences.push(format!(
-            "The replaced directory is kept for `phalanx volume restore {arguments} --undo`, until \
+            "The replaced directory is kept for `phalanx volume restore {arguments} {undo}`, until \
              `phalanx volume forget {arguments} --previous` deletes it"
         ));
     }
