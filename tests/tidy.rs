@@ -49,7 +49,7 @@ const SPAWNS: &[(&str, usize, &str)] = &[
     ("src/local/", 1, "per connection"),
     (
         "src/network/",
-        18,
+        19,
         "per connection or kernel call; listeners, linked to agent/listeners; the threads of a pod network",
     ),
     ("src/node/", 6, "per plugin, log stream or finished pod; the start of the resolver; agent/data-plane's task"),
