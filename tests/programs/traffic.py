@@ -2,6 +2,8 @@
 
 Meanwhile, a crowd of visitors that have stopped reading presses on the memory limit of a 1 GiB machine. TRAFFIC_SEED is
 the seed of the first exchange, and TRAFFIC_EXCHANGES their number.
+
+Before that, idle crowds and parallel uploads exceed the smallest limits, and neither proxy may fail a request.
 """
 
 import asyncio
@@ -20,7 +22,7 @@ from pathlib import Path
 
 from harness import ADDRESS, Cluster, Debian, Machine, run, wait
 from harness.certificates import OPENSSL, self_signed
-from proxying import differences
+from proxying import crowds, differences
 from proxying.actors import Clients, Pods, open_stream
 from proxying.differences import Outcome, compare
 from proxying.plan import generate
@@ -33,10 +35,12 @@ NEEDS = [NGINX, NFT, H2, OPENSSL]
 
 MANUAL = Path(__file__).resolve().parents[2] / "docs/operate/ingress.md"
 PORTS = {"nginx": (8080, 8443), "phalanx": (80, 443)}
-HTTP1_POD, HTTP2_POD, LOSSY_POD, FILES_POD, HTTP2_FILES_POD, HANGING_POD = range(9000, 9006)
+H2C_PORTS = {"nginx": 8081, "phalanx": 80}
+HTTP1_POD, HTTP2_POD, LOSSY_POD, FILES_POD, HTTP2_FILES_POD, HANGING_POD, ALBUM_POD = range(9000, 9007)
 CONCURRENT_EXCHANGES = 40
 EXCHANGE_SECONDS_MAX = 90
 MEMORY_LIMIT = 256 << 20
+CONNECTIONS_MAX = 100_000
 DNS_ADDRESS = "10.96.0.10"
 
 
@@ -60,6 +64,7 @@ SITES = {
         annotations={"rewrite-target": "/$2"}, directives='rewrite "(?i)/app(/|$)(.*)" /$2 break;', path="/app(/|$)(.*)"
     ),
     "limited": Site(annotations={"proxy-body-size": "50k"}, directives="client_max_body_size 50k;"),
+    crowds.HOST: Site(ALBUM_POD),
     "files": Site(FILES_POD),
     "streams": Site(HTTP2_FILES_POD, GRPC),
     "hanging": Site(HANGING_POD, {"proxy-read-timeout": "3600"}),
@@ -91,7 +96,7 @@ def start_nginx(machine: Machine) -> None:
         servers.append(f"""
             upstream {name} {{ {pods} keepalive 320; }}
             server {{
-                listen 8080; listen 8443 ssl http2; server_name {name}.test;
+                listen 8080; listen 8081 http2; listen 8443 ssl http2; server_name {name}.test;
                 location / {{ {site.directives} {added} {module}_pass {scheme}://{name}; }}
             }}""")
 
@@ -110,9 +115,18 @@ def start_nginx(machine: Machine) -> None:
     machine.start(NGINX.bin("nginx"), "-e", "stderr", "-c", work / "nginx.conf")
 
 
+def set_limits(cluster: Cluster, memory: int, connections: int) -> None:
+    settings = [f"phalanx.dev/memory-limit={memory}", f"phalanx.dev/max-connections={connections}"]
+    cluster.kubectl("annotate", "--overwrite", "ingressclass", "phalanx", *settings)
+
+
+def await_site(name: str) -> None:
+    probe = ["curl", "-fsk", "-r", "0-0", "-H", f"host: {name}.test", f"https://{ADDRESS}/film"]
+    wait(f"the site {name}", partial(run, *probe))
+
+
 def create_ingresses(cluster: Cluster, work: Path) -> None:
     cluster.kubectl("create", "secret", "tls", "server", f"--cert={work}/server.crt", f"--key={work}/server.key")
-    cluster.kubectl("annotate", "ingressclass", "phalanx", f"phalanx.dev/memory-limit={MEMORY_LIMIT}")
 
     objects: list[dict[str, object]] = []
     for name, site in SITES.items():
@@ -224,6 +238,18 @@ def resolves() -> bool:
         return client.recv(512)[7] == 1
 
 
+async def compare_crowds() -> None:
+    process = data_plane()
+    pod = await asyncio.start_server(crowds.serve_album, ADDRESS, ALBUM_POD, backlog=1_000)
+    found = []
+    for name, ports in PORTS.items():
+        found += [f"{name}: {failure}" for failure in await crowds.failures(ports, H2C_PORTS[name])]
+    pod.close()
+
+    assert not found, "\n".join(found)
+    assert memory_bytes(process) < crowds.MEMORY_LIMIT
+
+
 async def run_all(seeds: range) -> str:
     process = data_plane()
     crowd, refusals = await gather_crowd()
@@ -253,11 +279,18 @@ def check(machine: Machine) -> str:
 
     self_signed(machine.work, "server")
     start_nginx(machine)
-    create_ingresses(machine.node("server", f"--listen={ADDRESS}"), machine.work)
+    cluster = machine.node("server", f"--listen={ADDRESS}")
+    set_limits(cluster, crowds.MEMORY_LIMIT, crowds.CONNECTIONS_MAX)
+    create_ingresses(cluster, machine.work)
     for name in ("files", "streams"):
-        probe = ["curl", "-fsk", "-r", "0-0", "-H", f"host: {name}.test", f"https://{ADDRESS}/film"]
-        wait(f"the site {name}", partial(run, *probe))
+        await_site(name)
     wait("DNS", resolves)
+    asyncio.run(compare_crowds())
+
+    # Changes reach the proxy in order, so a later site shows that the limits apply.
+    set_limits(cluster, MEMORY_LIMIT, CONNECTIONS_MAX)
+    cluster.kubectl("create", "ingress", "later", "--rule=later.test/*=files:80")
+    await_site("later")
     lose_packets()
 
     with socket.create_server((ADDRESS, HANGING_POD), backlog=4_000):
