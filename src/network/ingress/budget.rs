@@ -43,6 +43,8 @@ pub struct Budget {
     /// The lower capacity that applies while the measured memory is short.
     held_at: AtomicU64,
     used: AtomicU64,
+    /// The most that was used since the memory was last measured.
+    peak: AtomicU64,
     spare: AtomicU64,
     /// The sum of the charges that wait for dismissed connections.
     awaited: AtomicU64,
@@ -130,6 +132,7 @@ impl Default for Budget {
             limit: AtomicU64::new(DEFAULT_LIMIT),
             held_at: AtomicU64::new(u64::MAX),
             used: AtomicU64::default(),
+            peak: AtomicU64::default(),
             spare: AtomicU64::default(),
             awaited: AtomicU64::default(),
             hasher: RandomState::new(),
@@ -149,12 +152,16 @@ impl Budget {
         self.limit.load(Ordering::Relaxed)
     }
 
-    /// Keeps the charges from growing, or allows that again.
+    /// Keeps the charges near the level that made the memory short, or lets them grow again. What they free meanwhile
+    /// can be charged again, because the allocator keeps it for reuse, and so the measured memory need not fall.
     pub fn hold(&self, is_held: bool) {
-        if is_held {
-            self.held_at.fetch_min(self.used.load(Ordering::Relaxed) + self.limit() / LAST_FRACTION, Ordering::Relaxed);
-        } else {
+        let used = self.used.load(Ordering::Relaxed);
+        let peak = self.peak.swap(used, Ordering::Relaxed).max(used);
+
+        if !is_held {
             self.held_at.store(u64::MAX, Ordering::Relaxed);
+        } else if self.held_at.load(Ordering::Relaxed) == u64::MAX {
+            self.held_at.store(peak + self.limit() / LAST_FRACTION, Ordering::Relaxed);
         }
     }
 
@@ -344,7 +351,8 @@ impl Charge {
             return Err(shortfall);
         }
 
-        budget.used.fetch_add(bytes, Ordering::Relaxed);
+        let before = budget.used.fetch_add(bytes, Ordering::Relaxed);
+        budget.peak.fetch_max(before + bytes, Ordering::Relaxed);
         for party in parties {
             *holdings.entry(party).or_default() += bytes;
         }
@@ -448,6 +456,16 @@ mod tests {
             let at = |path| Payer { path: Some(path), ..payer(visitor, "shop", "a") };
             let _streams = fill(&budget, |_| at(1));
             assert!(fill(&budget, |_| at(2)).len() >= 30);
+        }
+    }
+
+    #[test]
+    fn freed_memory_can_be_charged_again_while_the_measured_memory_stays_short() {
+        let budget = budget();
+        budget.account(Payer::default()).grow_now(500 * MIB).unwrap();
+        for _ in 0..3 {
+            budget.hold(true);
+            assert_eq!(fill(&budget, |_| Payer::default()).len(), 600);
         }
     }
 
