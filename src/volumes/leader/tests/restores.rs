@@ -35,8 +35,8 @@ pub async fn request(control: &Control, name: &str, source: Source, is_alone: bo
         _ => pick(&mut control.world.lock(), name),
     };
 
-    let is_new = claim.spec.is_some_and(|spec| spec.volume_name.is_none());
-    if is_new && is_alone && source == Source::Oldest && picked.is_some() {
+    let is_held = DataStatus::of(&claim).is_some_and(|status| status.state == DataState::Missing);
+    if is_held && is_alone && source == Source::Oldest && picked.is_some() {
         control.world.lock().reached.insert(Situation::OneOfNewClaims);
     }
 
