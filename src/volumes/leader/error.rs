@@ -98,7 +98,7 @@ pub(super) enum Failure {
         "{why}. Nothing was changed. The restore needs room beside the current data: delete directories of earlier \
          restores with `phalanx volume forget {claim} --previous`, or first move the claim to a larger disk with \
          `phalanx volume move`. Or save the current data with `phalanx volume backup {claim}`, delete the claim, and \
-         run `phalanx volume restore {claim} --into {claim} --snapshot ID`"
+         run `phalanx volume restore {claim} --into {claim} --snapshot ID`; do that for each claim of its set"
     )]
     NoRoomBeside { claim: String, why: Box<Failure> },
     #[error(transparent)]
