@@ -21,6 +21,7 @@ where
 {
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind(([127, 0, 1, visitor], 0).into()).unwrap();
+    socket.set_nodelay(true).unwrap();
     let stream = TokioIo::new(socket.connect(scene.http).await.unwrap());
     let (sender, connection) = handshake(TokioExecutor::new(), stream).await.unwrap();
     tokio::spawn(connection);
