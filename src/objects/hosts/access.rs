@@ -3,7 +3,9 @@ use std::collections::BTreeSet;
 
 use phalanx_api::ingress::hosts::{Grant, Withheld};
 
-use super::record::{ANY_HOST, DEFAULT_BACKEND, Entry, host_of, key_of, list, login_key, names, wildcard_above};
+use super::record::{
+    ANY_HOST, DEFAULT_BACKEND, Entry, beside_key, host_of, key_of, list, login_key, names, wildcard_above,
+};
 use super::{Claims, Owners};
 
 /// The annotations of an Ingress hold 256 KiB.
@@ -33,7 +35,12 @@ impl Owners {
         for key in &claims.hosts {
             match self.access(claims, key, &|owner| !claims.is_denied(key) && rights(owner)) {
                 Access::Free => {}
-                Access::Granted(grant) => drop(withheld.granted.insert(key.clone(), grant)),
+                Access::Granted(grant) => {
+                    if self.is_beside_owner(claims, key, rights) {
+                        withheld.granted.insert(beside_key(key), Grant::default());
+                    }
+                    withheld.granted.insert(key.clone(), grant);
+                }
                 Access::Denied => {
                     withheld.hosts.insert(host_of(key));
                     continue;
@@ -120,6 +127,18 @@ impl Owners {
             consent: grant.consent.clone(),
             until: grant.until.iter().filter(|name| entry.lists(name)).cloned().collect(),
         })
+    }
+
+    /// Whether a writer with the owner's rights has added `/` to a site that had only other paths. That is no move.
+    fn is_beside_owner(&self, claims: &Claims, key: &str, rights: Rights<'_>) -> bool {
+        if !claims.roots.contains(key) {
+            return false;
+        }
+
+        let owner = self.entries.get(key).map(Entry::owner).filter(|owner| rights(owner));
+        let users = owner.and_then(|owner| self.users(key, owner));
+        let lacks_root = users.is_some_and(|users| !users.all.values().any(|other| other.roots.contains(key)));
+        lacks_root || claims.grant(&beside_key(key)).is_some()
     }
 
     /// A key without an entry is free, except for a wildcard above the names of other namespaces.

@@ -6,7 +6,9 @@ use jiff::{SignedDuration, Timestamp};
 
 use super::Claims;
 use super::access::Access;
-use super::record::{self, Claim, DEFAULT_BACKEND, Entry, FORMAT_KEY, host_of, is_host, login_key, wildcard_above};
+use super::record::{
+    self, Claim, DEFAULT_BACKEND, Entry, FORMAT_KEY, beside_key, host_of, is_host, login_key, wildcard_above,
+};
 
 /// How long an owner without an Ingress may return, so that reinstalling a site does not give its host away.
 const GRACE: SignedDuration = SignedDuration::from_hours(7 * 24);
@@ -235,12 +237,12 @@ impl Owners {
         self.entries.insert(key, entry);
     }
 
-    /// The guest that inherits a host: one to which the site was moved, or else the oldest.
+    /// The guest that inherits a host: one to which the site was moved, then one that serves `/`, then the oldest.
     fn heir(&self, key: &str, entry: &Entry) -> Option<&Claims> {
         let all = self.naming(key).map(Arc::as_ref);
         let guests =
             all.filter(|of| !of.is_solver && (entry.lists(&of.namespace) || self.kept(of, key, key, entry).is_some()));
-        guests.min_by_key(|guest| (!is_move(guest, key), guest.created))
+        guests.min_by_key(|guest| (!is_move(guest, key), !guest.roots.contains(key), guest.created))
     }
 }
 
@@ -278,6 +280,6 @@ impl Claim {
 
 /// Whether a writer with the owner's rights gave this guest the whole site. The owner is then not just reinstalling.
 fn is_move(guest: &Claims, key: &str) -> bool {
-    let grant = guest.grant(key).filter(|_| guest.roots.contains(key));
+    let grant = guest.grant(key).filter(|_| guest.roots.contains(key) && guest.grant(&beside_key(key)).is_none());
     grant.is_some_and(|grant| grant.consent.is_none())
 }

@@ -23,6 +23,8 @@ pub(super) const DEFAULT_BACKEND: &str = "_default-backend";
 const LOGIN: &str = "_login.";
 /// With a domain, the key of the namespace whose wildcard certificate serves the hosts there that have none.
 const CERTIFICATE: &str = "_certificate";
+/// With a host, the key of a grant that says that a guest serves `/` and the owner did not. It is never in the record.
+const BESIDE: &str = "_beside.";
 /// In a list of namespaces, all of them.
 const EVERYONE: &str = "*";
 const AUTOMATIC: &str = "(automatic)";
@@ -189,6 +191,10 @@ pub(super) fn is_host(key: &str) -> bool {
 
 pub(super) fn certificate_key(wildcard: &str) -> String {
     wildcard.to_ascii_lowercase().replace('*', CERTIFICATE)
+}
+
+pub(super) fn beside_key(key: &str) -> String {
+    format!("{BESIDE}{key}")
 }
 
 pub(super) fn login_key((namespace, name): &(String, String)) -> String {

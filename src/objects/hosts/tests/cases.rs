@@ -83,6 +83,29 @@ fn a_move_by_an_administrator_is_final_but_an_added_path_is_no_move() {
 }
 
 #[test]
+fn an_owner_of_one_path_can_reinstall_beside_a_guest_that_serves_the_rest() {
+    let mut cluster = Cluster::new();
+    cluster.write(TENANT, "dev/a", &["a.test/api"]);
+    cluster.write(ADMIN, "shop/a", &["a.test/"]);
+    cluster.reconcile();
+
+    for _ in 0..2 {
+        cluster.delete("dev/a");
+        assert_eq!(cluster.verdicts(["shop/a"]), [""]);
+        cluster.write(TENANT, "dev/a", &["a.test/api"]);
+        assert_eq!(cluster.verdicts(["dev/a", "shop/a"]), ["", GUEST]);
+    }
+}
+
+#[test]
+fn a_site_that_moved_by_consent_inherits_before_an_older_guest_with_one_path() {
+    let mut cluster = shared();
+    cluster.write(TENANT, "wiki/a", &["a.test/wiki"]);
+    cluster.delete("shop/a");
+    assert_eq!(cluster.verdicts(["blog/a", "wiki/a"]), ["", GUEST]);
+}
+
+#[test]
 fn consent_ends_only_by_a_withdrawal() {
     let mut cluster = shared();
     cluster.share("shop/a", Some("wiki"));
