@@ -13,7 +13,7 @@ use tokio::sync::{Mutex, MutexGuard};
 
 use super::ingress::GROUP;
 use crate::followed::{Change, Followed};
-use crate::hosts::{Claims, FORMAT, FORMAT_KEY, Owners, host_of};
+use crate::hosts::{ALL_NAMESPACES, Claims, FORMAT, FORMAT_KEY, Owners, UNUSED_NAMES, host_of};
 use crate::{Registry, codec, typed};
 use phalanx_api::ingress::hosts::{RECORD, RECORD_NAMESPACE, SHARE_LOGIN, WITHHELD, Withheld, is_routed_alike};
 use phalanx_api::ingress::{CONTROLLER, NGINX_PREFIX, class_name};
@@ -72,7 +72,7 @@ impl Registry {
             }
         } else if kind.is(GROUP, "Ingress") && is_user() && (old.is_null() || !is_routed_alike(old, new)) {
             let earlier = untouched(old, sent, new);
-            if let Some(text) = Box::pin(self.withheld(kind, earlier, new)).await?.text() {
+            if let Some(text) = Box::pin(self.withheld(kind, earlier, old, new)).await?.text() {
                 meta::child_mut(&mut new["metadata"], "annotations").insert(WITHHELD.to_owned(), text.into());
             } else if meta::annotation(new, WITHHELD).is_some() {
                 meta::child_mut(&mut new["metadata"], "annotations").remove(WITHHELD);
@@ -87,7 +87,13 @@ impl Registry {
         Ok(index.owners.as_ref().is_none_or(|(_, owners)| owners.is_named(host)))
     }
 
-    async fn withheld(&self, kind: &Kind, earlier: Withheld, object: &Object) -> Result<Withheld, Status> {
+    async fn withheld(
+        &self,
+        kind: &Kind,
+        earlier: Withheld,
+        old: &Object,
+        object: &Object,
+    ) -> Result<Withheld, Status> {
         // Another server may just have stored the owner's Ingress.
         self.key_value(self.consulted_kind("ConfigMap")?, Some(RECORD_NAMESPACE), RECORD, Consistency::Linearizable)
             .await?;
@@ -98,6 +104,7 @@ impl Registry {
         }
 
         let ingress = typed_of::<Ingress>(object).map_err(|error| Status::bad_request(error.to_string()))?;
+        let asks_for_unused = asks_for_unused_names(&earlier, old, object);
         let mut claims = Claims::of(&ingress, &classes);
         claims.withheld = Withheld { hosts: earlier.hosts, login: earlier.login, ..Withheld::default() };
 
@@ -112,7 +119,8 @@ impl Registry {
             // Until a leader has made the record, hosts are shared.
             return Ok(Withheld { granted: BTreeMap::new(), ..Withheld::of_object(object) });
         };
-        let mut withheld = owners.withhold(&claims, consent, &|namespace| self.acts_for(namespace));
+        let rights = |namespace: &str| (asks_for_unused || namespace != ALL_NAMESPACES) && self.acts_for(namespace);
+        let mut withheld = owners.withhold(&claims, consent, &rights);
 
         // The owner can still withdraw a consent after an administrator has changed something else.
         for (key, grant) in earlier.granted.into_iter().filter(|(_, grant)| grant.consent.is_some()) {
@@ -223,6 +231,17 @@ fn untouched(old: &Object, sent: Option<&str>, new: &Object) -> Withheld {
     earlier.granted.retain(|key, _| is_untouched(&host_of(key)));
     earlier.login &= meta::annotation(old, &url) == meta::annotation(new, &url);
     earlier
+}
+
+/// Whether the wildcards of an Ingress are this writer's, or were approved before.
+fn asks_for_unused_names(earlier: &Withheld, old: &Object, new: &Object) -> bool {
+    if old.is_null() {
+        return earlier.reserved.is_empty();
+    }
+
+    let [before, after] = [old, new].map(rules_by_host);
+    let has_changed = after.iter().any(|(host, rules)| host.starts_with('*') && before.get(host) != Some(rules));
+    has_changed || earlier.granted.contains_key(UNUSED_NAMES)
 }
 
 fn rules_by_host(ingress: &Object) -> BTreeMap<&str, Vec<&Value>> {

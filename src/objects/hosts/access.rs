@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use phalanx_api::ingress::hosts::{Grant, Withheld};
 
 use super::record::{
-    ANY_HOST, DEFAULT_BACKEND, Entry, beside_key, host_of, key_of, list, login_key, names, wildcard_above,
+    ANY_HOST, DEFAULT_BACKEND, Entry, UNUSED_NAMES, beside_key, host_of, key_of, list, login_key, names, wildcard_above,
 };
 use super::{Claims, Owners};
 
@@ -13,6 +13,8 @@ const RESERVED_MAX: usize = 500;
 
 /// Whether the writer of an Ingress may act for a namespace.
 pub type Rights<'a> = &'a dyn Fn(&str) -> bool;
+/// Asks [`Rights`] about the whole cluster.
+pub const ALL_NAMESPACES: &str = "";
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Access {
@@ -60,7 +62,12 @@ impl Owners {
         }
 
         if !is_listed(DEFAULT_BACKEND) {
-            withheld.reserved = self.reserved_from(claims);
+            let has_wildcard = claims.hosts.iter().any(|key| key.starts_with("_.") && !claims.is_denied(key));
+            if claims.grant(UNUSED_NAMES).is_some() || has_wildcard && rights(ALL_NAMESPACES) {
+                withheld.granted.insert(UNUSED_NAMES.to_owned(), Grant::default());
+            } else {
+                withheld.reserved = self.reserved_from(claims);
+            }
             withheld.default_backend = claims.is_default;
         }
 

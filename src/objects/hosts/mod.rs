@@ -18,7 +18,7 @@ mod record;
 #[cfg(test)]
 mod tests;
 
-pub use self::access::Rights;
+pub use self::access::{ALL_NAMESPACES, Rights};
 pub use self::claims::Claims;
 pub use self::owners::Owners;
-pub(crate) use self::record::{FORMAT, FORMAT_KEY, host_of};
+pub(crate) use self::record::{FORMAT, FORMAT_KEY, UNUSED_NAMES, host_of};

@@ -25,6 +25,8 @@ const LOGIN: &str = "_login.";
 const CERTIFICATE: &str = "_certificate";
 /// With a host, the key of a grant that says that a guest serves `/` and the owner did not. It is never in the record.
 const BESIDE: &str = "_beside.";
+/// The key of the grant with which a wildcard answers for the unused names of others. It is never in the record.
+pub(crate) const UNUSED_NAMES: &str = "_unused";
 /// In a list of namespaces, all of them.
 const EVERYONE: &str = "*";
 const AUTOMATIC: &str = "(automatic)";

@@ -125,6 +125,25 @@ async fn an_administrator_approves_nothing_by_accident() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_wildcard_gets_unused_names_only_while_it_is_an_administrators() {
+    let (cluster, admin, tenant) = start().await;
+    tenant.create(GUEST, "wide", json!({})).await;
+
+    let wildcard = |host: &str| json!({"spec": {"rules": [{"host": host}]}});
+    let no_redirect = json!({"metadata": {"annotations": {"nginx.ingress.kubernetes.io/ssl-redirect": "false"}}});
+    for (user, patch, expected) in [
+        (&tenant, wildcard("*.b.test"), false),
+        (&admin, redirect(), false),
+        (&admin, wildcard("*.c.test"), true),
+        (&admin, no_redirect, true),
+        (&tenant, redirect(), false),
+    ] {
+        assert_eq!(user.patch("wide", None, patch).await.granted.contains_key("_unused"), expected);
+    }
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_service_account_needs_the_verb_by_name_for_a_host_and_a_login() {
     let (cluster, admin, _) = start().await;
     admin.create("default", "owner", json!({})).await;

@@ -1,7 +1,8 @@
 //! The rules of ownership, one at a time.
 use serde_json::json;
 
-use super::{ADMIN, Claims, Cluster, FORMAT_KEY, Owners, TENANT, Withheld};
+use super::{ADMIN, Claims, Cluster, FORMAT_KEY, Owners, TENANT, Withheld, Writer};
+use crate::hosts::ALL_NAMESPACES;
 
 const GUEST: &str = r#"{"certificates":["a.test"]}"#;
 const DENIED: &str = r#"{"hosts":["a.test"]}"#;
@@ -179,6 +180,21 @@ fn a_wider_rule_gets_no_host_of_another_namespace() {
     assert_eq!(cluster.verdicts(["blog/a"]), [r#"{"reserved":["a.test"]}"#]);
     cluster.write(TENANT, "shop/a", &["*.test/"]);
     assert_eq!(cluster.verdicts(["shop/a", "blog/a"]), ["", ""]);
+}
+
+#[test]
+fn only_an_administrators_wildcard_answers_for_a_deleted_name() {
+    let everywhere: Writer = &[ALL_NAMESPACES];
+    for (writer, expected) in [(everywhere, ""), (TENANT, r#"{"reserved":["a.test"]}"#)] {
+        let mut cluster = Cluster::new();
+        cluster.write(writer, "blog/a", &["*.test/"]);
+        cluster.write(ADMIN, "shop/a", &["a.test/"]);
+        cluster.reconcile();
+
+        cluster.delete("shop/a");
+        cluster.write(TENANT, "blog/b", &["a.test/"]);
+        assert_eq!(cluster.verdicts(["blog/a", "blog/b"]), [expected, DENIED]);
+    }
 }
 
 #[test]
