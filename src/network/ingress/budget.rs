@@ -15,12 +15,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, sleep};
 
 use super::idle::{Idle, ROOM_POLL, ROOM_TIMEOUT};
 use super::refusals::{Limit, Refusals};
 use super::traffic::Site;
+use super::upload::Growing;
 
 /// The sixteenths of the memory limit for charges, and for spare memory. The rest is for routes, DNS and the allocator.
 const CHARGED_SIXTEENTHS: u64 = 10;
@@ -39,6 +39,7 @@ const EXCESS_BYTES_MAX: u64 = 1 << 20;
 pub struct Budget {
     pub idle: Arc<Idle>,
     pub refusals: Refusals,
+    pub growing: Growing,
     limit: AtomicU64,
     /// The lower capacity that applies while the measured memory is short.
     held_at: AtomicU64,
@@ -50,11 +51,7 @@ pub struct Budget {
     awaited: AtomicU64,
     hasher: RandomState,
     holdings: Mutex<HashMap<Party, u64>>,
-    turn: Arc<tokio::sync::Mutex<()>>,
 }
-
-/// The right to go on reading a large body without having reserved its memory.
-pub type Turn = OwnedMutexGuard<()>;
 
 /// Who is charged.
 #[derive(Clone, Default)]
@@ -129,6 +126,7 @@ impl Default for Budget {
         Self {
             idle: Arc::default(),
             refusals: Refusals::default(),
+            growing: Growing::default(),
             limit: AtomicU64::new(DEFAULT_LIMIT),
             held_at: AtomicU64::new(u64::MAX),
             used: AtomicU64::default(),
@@ -137,7 +135,6 @@ impl Default for Budget {
             awaited: AtomicU64::default(),
             hasher: RandomState::new(),
             holdings: Mutex::default(),
-            turn: Arc::default(),
         }
     }
 }
@@ -178,10 +175,6 @@ impl Budget {
 
         self.spare.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
         Some(Spare { budget: self.clone(), bytes })
-    }
-
-    pub async fn turn(&self) -> Turn {
-        self.turn.clone().lock_owned().await
     }
 
     fn capacity(&self) -> u64 {

@@ -328,6 +328,12 @@ async fn serve_http2(client: &Arc<Client>, stream: Stream, deadline: Instant) {
     let mut serving = pin!(server.serve_connection(TokioIo::new(stream), service(client)));
 
     let mut expired = pin!(async {
+        // Browsers open connections in advance, and may never use them.
+        sleep(QUIET).await;
+        if client.activity.sample().requests == 0 {
+            client.idle.set_idle();
+        }
+
         sleep_until(deadline).await;
         if client.activity.sample().requests > 0 {
             client.activity.stalled(SILENCE).await;

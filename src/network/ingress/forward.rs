@@ -162,13 +162,10 @@ async fn forward(
     record.site = Some(site.clone());
     let mut charge = account(client, visitor, &head, &site);
 
-    // What the client sends ahead needs room too, also while the request waits. `Upload` then takes that over.
     let bytes = request_bytes(&head);
     let unasked = upload::unasked_bytes(&body, client);
-    charge.grow(bytes + unasked).await.inspect_err(|_| client.note_overload())?;
-    if unasked > 0 {
-        charge.shrink_to(bytes);
-    }
+    let has_length = body.size_hint().exact().is_some();
+    upload::admit(client, &mut charge, bytes, unasked, has_length).await.inspect_err(|_| client.note_overload())?;
 
     let protocol = headers::upgrade_of(head.version, &head.headers);
     let upgrade = head.extensions.remove::<OnUpgrade>().filter(|_| protocol.is_some());

@@ -75,7 +75,7 @@ impl Default for Idle {
 }
 
 impl Idle {
-    /// Adds a connection, which is in use until its first response. A dismissal cancels `retiring`.
+    /// Adds a connection, which is in use at first. A dismissal cancels `retiring`.
     pub fn register(self: &Arc<Self>, client: Option<IpAddr>, retiring: CancellationToken) -> Registration {
         let connection = Connection {
             id: self.next_id.fetch_add(1, Ordering::Relaxed),

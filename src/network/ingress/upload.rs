@@ -16,11 +16,12 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
+pub use self::room::Growing;
 use self::room::Room;
 use super::budget::{Charge, Exhausted};
-use super::buffers::HTTP1_UPLOAD_BYTES;
+use super::buffers::{HTTP1_UPLOAD_BYTES, REQUEST_BYTES};
 use super::client::{Busy, Client};
 use super::flow::Outflow;
 use crate::proxy::balancer::Connecting;
@@ -137,6 +138,32 @@ impl Upload {
     }
 }
 
+/// Charges `bytes` for a request, once there is also room for the `unasked` part of its body, which [`Upload`] takes over.
+pub async fn admit(
+    client: &Client,
+    charge: &mut Charge,
+    bytes: u64,
+    unasked: u64,
+    has_length: bool,
+) -> Result<(), Exhausted> {
+    // A large HTTP/1 body can wait in its socket. An HTTP/2 client sends its window regardless.
+    if unasked == HTTP1_UPLOAD_BYTES && client.http2.get().is_none() {
+        // The head is charged at once, which bounds how many wait.
+        charge.grow(bytes - REQUEST_BYTES).await?;
+
+        let budget = &client.shared.budget;
+        let body_bytes_max = if has_length { 0 } else { budget.limit() / UNDECLARED_FRACTION };
+        Box::pin(room::admit(budget, charge, REQUEST_BYTES + unasked, body_bytes_max)).await?;
+    } else {
+        charge.grow(bytes + unasked).await?;
+    }
+
+    if unasked > 0 {
+        charge.shrink_to(bytes);
+    }
+    Ok(())
+}
+
 /// How much of a body a client can make the proxy hold, beyond what is read ahead.
 pub fn unasked_bytes(body: &Incoming, client: &Client) -> u64 {
     if body.is_end_stream() {
@@ -155,12 +182,22 @@ impl UploadStream {
         if declared.is_some_and(|length| length > bytes_max) {
             return Ok(());
         }
+        if declared.is_none() {
+            self.room.start_growing();
+        }
 
         // The last piece can cross the limit, and the last block need not be full.
         let room_bytes_max = bytes_max.min(self.left) + 2 * BLOCK_BYTES_MAX;
         let mut block = BytesMut::new();
         while self.rest.is_some() && self.ahead_bytes <= bytes_max {
-            let next = timeout(PIECE_TIMEOUT, poll_fn(|cx| self.poll_client(cx))).await;
+            let reserved_until = self.room.reserved_until();
+            let deadline = reserved_until.unwrap_or_else(|| Instant::now() + PIECE_TIMEOUT);
+            let next = timeout_at(deadline, poll_fn(|cx| self.poll_client(cx))).await;
+            if next.is_err() && reserved_until.is_some() {
+                self.room.release_reservation();
+                continue;
+            }
+
             let frame = next.map_err(|_| UploadError::TimedOut)?.transpose()?;
             let mut piece = frame.and_then(|frame| frame.into_data().ok()).unwrap_or_default();
             self.ahead_bytes += piece.len() as u64;

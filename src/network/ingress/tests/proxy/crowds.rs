@@ -7,6 +7,7 @@ use super::memory::connect;
 use super::*;
 
 const DATA: u8 = 0;
+const SETTINGS: u8 = 4;
 const GOAWAY: u8 = 7;
 
 fn request() -> Request<Empty<Bytes>> {
@@ -114,4 +115,29 @@ async fn parallel_uploads_pass_one_that_has_stalled() {
         assert!(head.contains("content-length: 6291456"), "{head}");
     }
     assert_eq!(exchange(&mut stalled, end).await.1.len(), 6 << 20);
+}
+
+#[tokio::test]
+async fn an_http2_connection_that_was_never_used_gives_way() {
+    let pod = Pod::start("web").await;
+    let scene = site(&pod, &[], json!({MAX_CONNECTIONS_PER_CLIENT: "1"}));
+    let mut unused = scene.connect().await;
+    unused.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
+    next_frame(&mut unused, SETTINGS).await;
+    idle(2).await;
+
+    assert_eq!(scene.get("a.example", "/").await.0, "HTTP/1.1 200 OK");
+}
+
+#[tokio::test]
+async fn uploads_wait_if_not_even_their_requests_fit_together() {
+    let pod = Pod::start("web").await;
+    let scene = site(&pod, &[], json!({}));
+    scene.proxy.set_memory_limit(32 << 20);
+    let head = "POST /echo HTTP/1.1\r\nhost: a.example\r\ntransfer-encoding: chunked\r\nconnection: close\r\n\r\n";
+    let request = format!("{head}80000\r\n{}\r\n0\r\n\r\n", "x".repeat(512 << 10));
+
+    for (head, _) in join_all((0..45).map(|_| send(scene.http, &request))).await {
+        assert!(head.contains("content-length: 524288"), "{head}");
+    }
 }
