@@ -48,6 +48,14 @@ fn start_database(world: &World) {
     within(world, "data", FILES);
 }
 
+fn configure_backups(world: &World) {
+    world.machines[0].must(&format!(
+        "set -e; umask 077; cd {}; mkdir bucket; echo secret >passphrase; \
+         printf 'to: %s/bucket\\npassphraseFile: %s/passphrase\\n' $PWD $PWD >h1/backup.yaml",
+        world.dir().display()
+    ));
+}
+
 fn named(world: &World, resource: &str, name: &str) -> Value {
     world.list(resource).into_iter().find(|object| object["metadata"]["name"] == name).unwrap_or_default()
 }
@@ -202,11 +210,7 @@ fn a_claim_is_saved_and_restored_only_on_request_and_only_for_its_namespace() {
 
     refused(&world, "volume backup data", "backup.yaml");
     refused(&world, "annotate pvc/data phalanx.dev/backup=yes", "true");
-    world.machines[0].must(&format!(
-        "set -e; umask 077; cd {}; mkdir bucket; echo secret >passphrase; \
-         printf 'to: %s/bucket\\npassphraseFile: %s/passphrase\\n' $PWD $PWD >h1/backup.yaml",
-        world.dir().display()
-    ));
+    configure_backups(&world);
 
     // Whoever may only edit claims cannot run commands in their pods, or stop them.
     world.phalanx(0, &words("create role claims --verb=get,list,patch --resource=persistentvolumeclaims"));
@@ -308,5 +312,27 @@ fn a_claim_is_saved_and_restored_only_on_request_and_only_for_its_namespace() {
     assert!(!directory(&world, "log").exists());
     world.phalanx(0, &words("volume restore log --from-directory"));
     assert_eq!(rows(&world, "log"), logged);
+    kill(server);
+}
+
+#[test]
+fn a_restore_names_a_claim_of_its_pod_that_was_recreated_or_saved_separately() {
+    let Some(world) = World::with(&["restic"], 1) else { return };
+    let server = world.launch(0, "server", None, &[]);
+    configure_backups(&world);
+    start_database(&world);
+    world.wait_for("a backup", |world| world.run(0, &words("volume backup data log")).status.success());
+
+    world.phalanx(0, &words("delete sts/db pvc/log"));
+    world.wait_for("the volume is deleted", |world| volume(world, "log").is_null());
+    within(&world, "data", "rm -r ./*");
+    start_database(&world);
+    world.phalanx(0, &words("volume backup data log"));
+    refused(&world, "volume restore data --replace", "Run the command for log instead");
+
+    world.phalanx(0, &words("volume backup data"));
+    world.phalanx(0, &words("delete sts/db --cascade=foreground"));
+    world.phalanx(0, &words("volume restore data --replace"));
+    assert!(data_status(&world, "data").contains("may not match"));
     kill(server);
 }

@@ -106,6 +106,8 @@ pub(super) enum Failure {
 
     #[error("{claim} must be restored with it, but {why}. With --alone, {claim} stays as it is, and may not match")]
     OfSibling { claim: String, why: Box<Failure> },
+    #[error("{claim} must be restored with it. Run the command for {claim} instead: {why}")]
+    SiblingLineages { claim: String, why: NoLatest },
     #[error("it has not lost its data; add --replace to take it back in time too, which keeps its current directory")]
     NotLost,
     #[error("its snapshot of that backup is gone; choose another backup with --snapshot")]
@@ -126,7 +128,11 @@ pub(super) enum Failure {
 impl Failure {
     /// This failure of `claim`, as the cause for another claim of its set.
     pub fn of_sibling(self, claim: &str) -> Self {
-        Self::OfSibling { claim: claim.to_owned(), why: Box::new(self) }
+        let claim = claim.to_owned();
+        match self {
+            Self::NoLatest(why @ NoLatest::Lineages(_)) => Self::SiblingLineages { claim, why },
+            why => Self::OfSibling { claim, why: Box::new(why) },
+        }
     }
 
     pub fn cause(&self) -> Cause {

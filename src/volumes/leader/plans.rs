@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use phalanx_api::volume_data::{
-    DataState, DataStatus, RESTORE, Restore, annotation, awaits_screening, is_being_filled,
+    DataState, DataStatus, NoLatest, RESTORE, Restore, annotation, awaits_screening, is_being_filled,
 };
 use phalanx_pods::volumes::is_made;
 use tokio::time::{Instant, sleep};
@@ -101,6 +101,15 @@ impl VolumeData {
 
         if Restore::of(&own.claim) == Some(Restore::Backup(None)) {
             self.require_no_orphans(&part.claim).await?;
+        }
+
+        // The latest set must not choose between this claim's lineages either.
+        if matches!(Restore::of(&own.claim), Some(Restore::Backup(None) | Restore::Replace(None)))
+            && let Source::Backup(backup) = &part.source
+            && let Err(why @ Failure::NoLatest(NoLatest::Lineages(_))) =
+                self.latest_backup(&backup.repository, &backup.catalog, !part.has_data)
+        {
+            return Err(why);
         }
         Ok(())
     }

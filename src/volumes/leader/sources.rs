@@ -133,7 +133,7 @@ impl VolumeData {
 
         let mut warnings = if id.is_none() { catalog.passed_over(&snapshot, self.now_s()) } else { Vec::new() };
         if of == name(claim) {
-            warnings.extend(self.saved_apart(claim, &snapshot));
+            warnings.extend(self.saved_apart(claim, &snapshot, &catalog));
         }
         Ok(Source::Backup(Box::new(Selected { repository, snapshot, catalog, warnings })))
     }
@@ -142,7 +142,7 @@ impl VolumeData {
         through_cuts(async || Ok(self.vaults.snapshots(repository).await?)).await
     }
 
-    fn latest_backup(&self, of: &Repository, catalog: &Catalog, is_lost: bool) -> Result<Snapshot, Failure> {
+    pub(super) fn latest_backup(&self, of: &Repository, catalog: &Catalog, is_lost: bool) -> Result<Snapshot, Failure> {
         let saved = self.volume_of(&of.namespace, &of.claim);
         let used = saved.filter(|saved| is_made(&saved.volume) && !is_being_filled(&saved.volume));
         let lineage = used.as_ref().map(|used| Lineage::of(&used.volume).id);
@@ -159,13 +159,15 @@ impl VolumeData {
     }
 
     /// Warns if the claim's pods may use saved claims that are not in the snapshot's set.
-    fn saved_apart(&self, claim: &PersistentVolumeClaim, snapshot: &Snapshot) -> Option<String> {
+    fn saved_apart(&self, claim: &PersistentVolumeClaim, snapshot: &Snapshot, catalog: &Catalog) -> Option<String> {
         let pods = self.pods_of(claim);
+        let in_any_set = catalog.other_claims(None);
         let is_apart = |other: &PersistentVolumeClaim| {
             let is_shared = pods.iter().any(|pod| claims_of(pod).any(|used| used == name(other)));
-            let is_saved = BackupStatus::of(other).made_s > 0;
+            let is_saved = BackupStatus::of(other).made_s > 0 || self.wants_backups(other);
+            let belongs = if pods.is_empty() { in_any_set.contains(name(other)) } else { is_shared && is_saved };
             match &snapshot.set {
-                Some(set) => is_shared && is_saved && set.claims.iter().all(|member| member != name(other)),
+                Some(set) => belongs && set.claims.iter().all(|member| member != name(other)),
                 // A workload that is scaled to zero does not show which claims belong together.
                 None => is_shared || pods.is_empty(),
             }
