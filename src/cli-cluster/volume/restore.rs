@@ -1,5 +1,6 @@
 //! `phalanx volume restore`: creates a claim from a backup, or requests other data for existing claims.
 
+mod predecessor;
 mod set;
 
 use clap::{ArgGroup, Args};
@@ -105,6 +106,13 @@ pub(super) async fn run(client: &ApiClient, args: RestoreArgs) -> Result<(), Cli
             Ok(_) | Err(CliError::Server { code: 403, .. }) => {}
             Err(error) => return Err(error),
         }
+    }
+
+    if let Some(claim) = &args.claim
+        && args.snapshot.is_none()
+        && (args.replace || args.into.is_some())
+    {
+        predecessor::require_none(client, claim).await?;
     }
 
     match (&args.claim, &args.into) {
