@@ -127,7 +127,7 @@ fn an_administrator_decides_which_nodes_get_tls_keys() {
 
     world.phalanx(0, &["label", "node", &world.machines[1].name, "--overwrite", "phalanx.dev/ingress=true", APPROVED]);
     world.phalanx(0, &["label", "ingressclass", "phalanx", APPROVED]);
-    // A new Secret name makes the nodes fetch their keys at once.
+    // A missing Secret must not put off the periodic check that withdraws the key.
     world.phalanx(0, &["create", "ingress", "web", "--rule=web.example/*=web:80,tls=web"]);
     wait_until_only(1);
     assert!(!output(&world, &["check", "-o", "json"]).contains("ingresses:ingressclass/phalanx"));
