@@ -122,5 +122,5 @@ fn it_finds_retention_that_erases_the_intact_backups() {
 
 #[test]
 fn it_finds_a_backup_that_gives_up_its_pod() {
-    assert_found(Defect::EvictsForBackups, 0);
+    assert_found(Defect::EvictsForBackups, 20);
 }
