@@ -24,6 +24,8 @@ use super::proxy::SUBRESOURCE as PROXY;
 pub const BODY_BYTES_MAX: usize = 3 * 1024 * 1024;
 /// Longest name of a field manager; Kubernetes' own limit.
 const MANAGER_BYTES_MAX: usize = 128;
+/// How much of an oversized body is read and discarded before the response. `unread` discards the rest afterward.
+const DISCARD_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Timeout for receiving a whole body (kube-apiserver's `--request-timeout`).
 const BODY_DEADLINE: Duration = Duration::from_secs(60);
 
@@ -385,7 +387,8 @@ where
     }
 }
 
-/// Reads the whole body; `None` as soon as it exceeds `bytes_max`. `unread` then discards the rest of a request.
+/// Reads the whole body; `None` if it exceeds `bytes_max`. The excess is discarded, up to [`DISCARD_BYTES_MAX`],
+/// because hyper's client may not reuse a connection on which a response has overtaken its request.
 async fn collect<B>(body: B, bytes_max: usize) -> Result<Option<bytes::Bytes>, Cause>
 where
     B: hyper::body::Body,
@@ -393,12 +396,19 @@ where
 {
     let mut body = std::pin::pin!(body);
     let mut whole = bytes::BytesMut::new();
+    let mut discarded = 0;
     while let Some(frame) = body.frame().await {
-        let Ok(data) = frame.map_err(Into::into)?.into_data() else { continue };
-        if whole.len() + data.remaining() > bytes_max {
+        let Ok(mut data) = frame.map_err(Into::into)?.into_data() else { continue };
+        if discarded == 0 && whole.len() + data.remaining() <= bytes_max {
+            whole.put(data);
+            continue;
+        }
+        whole = bytes::BytesMut::new();
+        discarded += data.remaining();
+        data.advance(data.remaining());
+        if discarded > DISCARD_BYTES_MAX {
             return Ok(None);
         }
-        whole.put(data);
     }
-    Ok(Some(whole.freeze()))
+    Ok((discarded == 0).then(|| whole.freeze()))
 }
