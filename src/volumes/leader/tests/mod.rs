@@ -112,7 +112,7 @@ fn odd_seeds_keep_all_data_and_pods() {
 
 #[test]
 fn it_finds_a_database_that_starts_empty_after_a_disaster() {
-    assert_found(Defect::TrustsItsRecord, 0);
+    assert_found(Defect::TrustsItsRecord, 2);
 }
 
 #[test]
