@@ -28,6 +28,10 @@ fn claim(name: &str, annotations: Value, more: Value) -> String {
 fn start_database(world: &World) {
     world.wait_for_nodes();
     world.load_busybox();
+    deploy_database(world);
+}
+
+fn deploy_database(world: &World) {
     let names = ["data", "log"];
     let container = json!({
         "name": "db", "image": "busybox", "imagePullPolicy": "IfNotPresent", "command": ["sh", "-c", WRITER],
@@ -326,7 +330,7 @@ fn a_restore_names_a_claim_of_its_pod_that_was_recreated_or_saved_separately() {
     world.phalanx(0, &words("delete sts/db pvc/log"));
     world.wait_for("the volume is deleted", |world| volume(world, "log").is_null());
     within(&world, "data", "rm -r ./*");
-    start_database(&world);
+    deploy_database(&world);
     world.phalanx(0, &words("volume backup data log"));
     refused(&world, "volume restore data --replace", "Run the command for log instead");
 
