@@ -155,7 +155,7 @@ class Trial:
 
         if broken := self.status().get("broken"):
             assert set(broken).isdisjoint(self.restorable), "an intact backup is reported as broken"
-            self.cluster.phalanx("volume", "forget", "data", "--snapshot", ",".join(broken))
+            self.cluster.phalanx("volume", "forget", "data", "--alone", "--snapshot", ",".join(broken))
 
     def outage(self) -> None:
         self.configure(bucket="no-such-bucket")

@@ -66,7 +66,7 @@ impl BackupStatus {
         (!ids.is_empty()).then(|| {
             format!(
                 "the backups {ids} are damaged, although a restore may still succeed. No backup is removed until you \
-                 give them up with `phalanx volume forget {claim} -n {namespace} --snapshot {ids}`"
+                 give them up with `phalanx volume forget {claim} -n {namespace} --alone --snapshot {ids}`"
             )
         })
     }
