@@ -94,7 +94,7 @@ impl Arch {
 }
 
 /// Returns a command for the compiler that Cargo uses.
-pub fn rustc() -> Command {
+fn rustc() -> Command {
     let mut command = Command::new(env::var_os("RUSTC").unwrap_or_else(|| "rustc".into()));
     command.current_dir(root());
     command

@@ -4,7 +4,6 @@
 //! Owners, modes and times are fixed, so the same binary and commit give the same files.
 
 mod arch;
-mod binary;
 mod crates;
 #[cfg(test)]
 mod tests;
@@ -15,8 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use self::arch::{ARCHES, Arch};
-use self::binary::{PROFDATA_REMEDY, compile, profdata};
-use crate::{Missing, Result, output, root, target_dir};
+use crate::{Missing, Result, cargo, output, root, run, target_dir};
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const DOC: &str = "share/doc/phalanx";
@@ -77,6 +75,20 @@ pub fn binary_for(arch: &str, existing: Option<&Path>) -> Result<PathBuf> {
     }
 }
 
+fn compile(arch: &Arch) -> Result<PathBuf> {
+    // In the usual target directory, Cargo would build this profile in `dist`, which is for the release files.
+    let dir = target_dir().join("dist-build");
+
+    let mut build = cargo("build --profile dist --locked --package phalanx --bin phalanx");
+    build.args(["--target", &arch.target(), "--target-dir"]).arg(&dir);
+    if !arch.is_native() {
+        build.env(arch.linker_variable(), arch.linker());
+    }
+
+    run(&mut build)?;
+    Ok(dir.join(arch.target()).join("dist/phalanx"))
+}
+
 /// Returns the architectures to package, each with its binary if that is already built.
 fn parse(options: &[&str]) -> Result<Vec<(&'static Arch, Option<PathBuf>)>> {
     let mut wanted: Vec<(&Arch, _)> = Vec::new();
@@ -103,9 +115,6 @@ fn check_tools(wanted: &[(&Arch, Option<PathBuf>)]) -> Result {
         packages.extend(arch.missing_packages(binary.is_none()));
         if binary.is_none() && !arch.standard_library()?.exists() {
             remedies.push(format!("rustup target add {}", arch.target()));
-        }
-        if binary.is_none() && arch.is_native() && profdata(arch)?.is_none() {
-            remedies.push(PROFDATA_REMEDY.to_owned());
         }
     }
     if !packages.is_empty() {
