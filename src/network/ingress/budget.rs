@@ -84,6 +84,8 @@ enum Need {
     Modest,
     /// It can wait, and so gets only half the advance.
     Patient,
+    /// Like `Patient`, for what queues until its shares have room. So only the share of its namespace can refuse it.
+    Queued,
     Urgent,
 }
 
@@ -271,12 +273,13 @@ impl Charge {
     }
 
     /// Waits for dismissed connections if necessary.
-    pub async fn grow(&mut self, bytes: u64) -> Result<(), Exhausted> {
-        match self.try_grow(bytes, 0, Need::Patient) {
-            Ok(()) => Ok(()),
-            // Boxed, because it is rare.
-            Err(shortfall) => Box::pin(self.wait_for(bytes, shortfall)).await,
-        }
+    pub fn grow(&mut self, bytes: u64) -> impl Future<Output = Result<(), Exhausted>> {
+        self.grow_or_wait(bytes, Need::Patient)
+    }
+
+    /// For a request that is about to wait for its shares, which may already be used up.
+    pub fn grow_queued(&mut self, bytes: u64) -> impl Future<Output = Result<(), Exhausted>> {
+        self.grow_or_wait(bytes, Need::Queued)
     }
 
     pub fn grow_now(&mut self, bytes: u64) -> Result<(), Exhausted> {
@@ -299,7 +302,15 @@ impl Charge {
         Exhausted
     }
 
-    async fn wait_for(&mut self, bytes: u64, mut shortfall: Shortfall) -> Result<(), Exhausted> {
+    async fn grow_or_wait(&mut self, bytes: u64, need: Need) -> Result<(), Exhausted> {
+        match self.try_grow(bytes, 0, need) {
+            Ok(()) => Ok(()),
+            // Boxed, because it is rare.
+            Err(shortfall) => Box::pin(self.wait_for(bytes, need, shortfall)).await,
+        }
+    }
+
+    async fn wait_for(&mut self, bytes: u64, need: Need, mut shortfall: Shortfall) -> Result<(), Exhausted> {
         let budget = self.budget.clone();
         let deadline = Instant::now() + ROOM_TIMEOUT;
         budget.awaited.fetch_add(bytes, Ordering::Relaxed);
@@ -309,12 +320,12 @@ impl Charge {
         let others = || budget.awaited.load(Ordering::Relaxed) - bytes;
         while Instant::now() < deadline && budget.idle.free_bytes(shortfall.bytes + others(), shortfall.visitor) {
             sleep(ROOM_POLL).await;
-            match self.try_grow(bytes, 0, Need::Patient) {
+            match self.try_grow(bytes, 0, need) {
                 Ok(()) => return Ok(()),
                 Err(remaining) => shortfall = remaining,
             }
         }
-        self.try_grow(bytes, 0, Need::Patient).map_err(|_| self.refuse())
+        self.try_grow(bytes, 0, need).map_err(|_| self.refuse())
     }
 
     fn try_grow(&mut self, bytes: u64, headroom: u64, need: Need) -> Result<(), Shortfall> {
@@ -327,10 +338,11 @@ impl Charge {
         }
 
         let parties = self.payer.parties(&budget.hasher);
+        let limiting = parties.clone().filter(|party| need != Need::Queued || matches!(party, Party::Namespace(_)));
         let times = if need == Need::Modest { 2 } else { 1 };
         let mut holdings = budget.holdings.lock();
         let shortfall_of = |bytes: u64| {
-            let held = parties.clone().map(|party| (party, holdings.get(&party).map_or(0, |held| held * times)));
+            let held = limiting.clone().map(|party| (party, holdings.get(&party).map_or(0, |held| held * times)));
             Shortfall::of(bytes, budget.used.load(Ordering::Relaxed) + bytes, capacity, held)
         };
 
@@ -338,7 +350,7 @@ impl Charge {
         if headroom > 0 && shortfall_of(bytes + headroom).bytes > budget.idle.bytes() {
             return Err(shortfall);
         }
-        let advance = capacity / ADVANCE_FRACTION / if need == Need::Patient { 2 } else { 1 };
+        let advance = capacity / ADVANCE_FRACTION / if matches!(need, Need::Patient | Need::Queued) { 2 } else { 1 };
         let is_covered = shortfall.bytes == 0 || budget.idle.free_bytes(shortfall.bytes, shortfall.visitor);
         if !is_covered || shortfall.bytes > advance {
             return Err(shortfall);

@@ -149,7 +149,7 @@ pub async fn admit(
     // A large HTTP/1 body can wait in its socket. An HTTP/2 client sends its window regardless.
     if unasked == HTTP1_UPLOAD_BYTES && client.http2.get().is_none() {
         // The head is charged at once, which bounds how many wait.
-        charge.grow(bytes - REQUEST_BYTES).await?;
+        charge.grow_queued(bytes - REQUEST_BYTES).await?;
 
         let budget = &client.shared.budget;
         let body_bytes_max = if has_length { 0 } else { budget.limit() / UNDECLARED_FRACTION };

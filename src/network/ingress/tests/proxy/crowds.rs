@@ -141,3 +141,30 @@ async fn uploads_wait_if_not_even_their_requests_fit_together() {
         assert!(head.contains("content-length: 524288"), "{head}");
     }
 }
+
+#[tokio::test]
+async fn an_upload_waits_although_others_have_exceeded_their_share() {
+    let pod = Pod::start("web").await;
+    let scene = site(&pod, &[], json!({}));
+    scene.proxy.set_memory_limit(64 << 20);
+    let head = "POST /echo HTTP/1.1\r\nhost: a.example\r\ntransfer-encoding: chunked\r\nconnection: close\r\n\r\n";
+    let start = format!("{head}600000\r\n{}\r\n", "x".repeat(6 << 20));
+    let end = "0\r\n\r\n";
+
+    let mut earlier = [scene.connect().await, scene.connect().await];
+    for stream in &mut earlier {
+        stream.write_all(start.as_bytes()).await.unwrap();
+    }
+    idle(1).await;
+
+    // This lowers every share.
+    scene.proxy.set_short_of_memory(true);
+    let mut late = scene.connect().await;
+    late.write_all(format!("{head}1\r\nx\r\n").as_bytes()).await.unwrap();
+    idle(1).await;
+
+    for stream in &mut earlier {
+        assert_eq!(exchange(stream, end).await.1.len(), 6 << 20);
+    }
+    assert_eq!(exchange(&mut late, end).await.1.len(), 1);
+}
