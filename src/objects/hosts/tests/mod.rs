@@ -10,15 +10,25 @@ use phalanx_api::ingress::hosts::Withheld;
 use serde_json::{Value, json};
 
 use super::record::list;
-use super::{Claims, FORMAT, FORMAT_KEY, Owners};
+use super::{Claims, FORMAT, FORMAT_KEY, Owners, Rights};
 
 /// The namespaces for which a writer acts, besides that of the Ingress.
 type Writer = &'static [&'static str];
 const TENANT: Writer = &[];
 const ADMIN: Writer = &["shop", "blog", "dev", "wiki"];
 
+/// A fault that the model must find. All but the last were the rules of an earlier version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fault {
+    EveryWriterNeedsConsent,
+    ConsentEndsWithItsIngress,
+    AssignmentsAreClaims,
+    NoWriterNeedsConsent,
+}
+
 #[derive(Default)]
 struct Cluster {
+    fault: Option<Fault>,
     /// By `namespace/name`.
     ingresses: BTreeMap<String, Arc<Claims>>,
     record: BTreeMap<String, String>,
@@ -56,7 +66,12 @@ impl Cluster {
                 Claims { uid: old.uid.clone(), created: old.created, shared_with: old.shared_with.clone(), ..claims };
         }
 
-        claims.withheld = self.owners.withhold(&claims, "", &|namespace| writer.contains(&namespace));
+        let rights = |namespace: &str| match self.fault {
+            Some(Fault::EveryWriterNeedsConsent) => false,
+            Some(Fault::NoWriterNeedsConsent) => true,
+            _ => writer.contains(&namespace),
+        };
+        claims.withheld = self.decide(&self.owners, &claims, &rights);
         self.store(id, Some(claims));
     }
 
@@ -85,14 +100,19 @@ impl Cluster {
 
     /// Returns whether it wrote anything.
     fn pass(&mut self) -> bool {
-        let owners = Owners::new(&self.record, &self.all(), &|name| name != self.deleted_namespace, self.now());
+        let mut record = self.record.clone();
+        if self.fault == Some(Fault::AssignmentsAreClaims) {
+            record.remove(FORMAT_KEY);
+        }
+
+        let owners = Owners::new(&record, &self.all(), &|name| name != self.deleted_namespace, self.now());
         let mut has_written = std::mem::replace(&mut self.record, owners.data()) != self.record;
         if has_written {
             self.restart();
         }
 
         for (id, claims) in self.ingresses.clone() {
-            let withheld = owners.withhold(&claims, "", &|_| false);
+            let withheld = self.decide(&owners, &claims, &|_| false);
             if withheld != claims.withheld {
                 self.store(&id, Some(Claims { withheld, ..(*claims).clone() }));
                 has_written = true;
@@ -107,6 +127,14 @@ impl Cluster {
         let old = self.ingresses.remove(id);
         self.owners.replace(old.as_deref(), new.as_ref(), self.now());
         self.ingresses.extend(new.map(|new| (id.to_owned(), new)));
+    }
+
+    fn decide(&self, owners: &Owners, claims: &Claims, rights: Rights<'_>) -> Withheld {
+        let mut withheld = owners.withhold(claims, "", rights);
+        if self.fault == Some(Fault::ConsentEndsWithItsIngress) {
+            withheld.granted.retain(|_, grant| grant.consent.is_none());
+        }
+        withheld
     }
 
     fn withheld(&self, id: &str) -> &Withheld {

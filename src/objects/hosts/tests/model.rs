@@ -8,7 +8,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
-use super::{ADMIN, Cluster, TENANT, Writer};
+use super::{ADMIN, Cluster, Fault, TENANT, Writer};
 
 const SEEDS: u64 = 120;
 /// Seeds that found admission and a lagging controller in disagreement.
@@ -225,10 +225,10 @@ fn choose(random: &mut StdRng, hosts: &[Name], oracle: &Oracle) -> Step {
 }
 
 /// Returns each kind of violation with the steps that led to it.
-fn run(seed: u64) -> BTreeMap<Violation, Vec<String>> {
+fn run(seed: u64, fault: Option<Fault>) -> BTreeMap<Violation, Vec<String>> {
     let mut random = StdRng::seed_from_u64(seed);
     let hosts = &HOSTS[..random.random_range(1..=HOSTS.len())];
-    let mut cluster = Cluster::new();
+    let mut cluster = Cluster { fault, ..Cluster::new() };
     let mut oracle = Oracle::default();
     let mut steps = Vec::new();
     let mut found = BTreeMap::new();
@@ -270,11 +270,23 @@ fn run(seed: u64) -> BTreeMap<Violation, Vec<String>> {
 fn no_tenant_gets_a_foreign_host_and_no_deletion_stops_a_site() {
     let mut shortest = BTreeMap::<Violation, (u64, Vec<String>)>::new();
     for seed in (0..SEEDS).chain(REGRESSIONS) {
-        for (violation, steps) in run(seed) {
+        for (violation, steps) in run(seed, None) {
             if shortest.get(&violation).is_none_or(|(_, known)| steps.len() < known.len()) {
                 shortest.insert(violation, (seed, steps));
             }
         }
     }
     assert!(shortest.is_empty(), "each violation with its seed and steps: {shortest:#?}");
+}
+
+#[test]
+fn the_model_finds_each_planted_fault() {
+    for (fault, violation) in [
+        (Fault::EveryWriterNeedsConsent, Violation::AdministratorDenied),
+        (Fault::ConsentEndsWithItsIngress, Violation::StoppedByDeletion),
+        (Fault::AssignmentsAreClaims, Violation::AssignmentChanged),
+        (Fault::NoWriterNeedsConsent, Violation::ForeignHost),
+    ] {
+        assert!((0..SEEDS).any(|seed| run(seed, Some(fault)).contains_key(&violation)), "no seed finds {fault:?}");
+    }
 }
