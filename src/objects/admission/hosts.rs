@@ -13,7 +13,7 @@ use tokio::sync::{Mutex, MutexGuard};
 
 use super::ingress::GROUP;
 use crate::followed::{Change, Followed};
-use crate::hosts::{ALL_NAMESPACES, Claims, FORMAT, FORMAT_KEY, Owners, UNUSED_NAMES, host_of};
+use crate::hosts::{ALL_NAMESPACES, Claims, FORMAT, FORMAT_KEY, Owners, UNUSED_NAMES, host_of, is_claim};
 use crate::{Registry, codec, typed};
 use phalanx_api::ingress::hosts::{RECORD, RECORD_NAMESPACE, SHARE_LOGIN, WITHHELD, Withheld, is_routed_alike};
 use phalanx_api::ingress::{CONTROLLER, NGINX_PREFIX, class_name};
@@ -66,9 +66,8 @@ impl Registry {
     ) -> Result<(), Status> {
         let is_user = || self.writer(by_user) != Writer::Cluster;
         if kind.is("", "ConfigMap") && meta::name(new) == RECORD && meta::namespace(new) == RECORD_NAMESPACE {
-            // Without it, the entries of an administrator who replaces the record could pass for old claims.
             if is_user() && (old.is_null() || old["data"][FORMAT_KEY].is_string()) {
-                meta::child_mut(new, "data").insert(FORMAT_KEY.to_owned(), FORMAT.into());
+                complete_record(old, new);
             }
         } else if kind.is(GROUP, "Ingress") && is_user() && (old.is_null() || !is_routed_alike(old, new)) {
             let earlier = untouched(old, sent, new);
@@ -98,14 +97,14 @@ impl Registry {
         self.key_value(self.consulted_kind("ConfigMap")?, Some(RECORD_NAMESPACE), RECORD, Consistency::Linearizable)
             .await?;
 
+        let Some(class) = class_name(object) else { return Ok(Withheld::default()) };
         let classes = self.own_ingress_classes().await?;
-        if !class_name(object).is_some_and(|class| classes.contains(class)) {
-            return Ok(Withheld::default());
-        }
+        let is_ours = classes.contains(class);
 
+        // The class may become one of ours later, when the writer is no longer known.
         let ingress = typed_of::<Ingress>(object).map_err(|error| Status::bad_request(error.to_string()))?;
         let asks_for_unused = asks_for_unused_names(&earlier, old, object);
-        let mut claims = Claims::of(&ingress, &classes);
+        let mut claims = Claims::of(&ingress, &BTreeSet::from([class.to_owned()]));
         claims.withheld = Withheld { hosts: earlier.hosts, login: earlier.login, ..Withheld::default() };
 
         let service = match &claims.login {
@@ -130,7 +129,7 @@ impl Registry {
                 *new = grant;
             }
         }
-        Ok(withheld)
+        Ok(if is_ours { withheld } else { grants_asked_for(withheld, old, object) })
     }
 
     /// Whether the writer needs no consent from a namespace.
@@ -213,6 +212,36 @@ impl Index {
         }
         self.ingresses.extend(new.map(|new| (key, new)));
     }
+}
+
+/// Adds what is missing when an administrator replaces the record with a file of their own entries.
+fn complete_record(old: &Object, new: &mut Object) {
+    let data = meta::child_mut(new, "data");
+
+    // Without the format, those entries could pass for old claims.
+    if data.insert(FORMAT_KEY.to_owned(), FORMAT.into()).is_some() {
+        return;
+    }
+
+    // The Ingresses alone do not show reservations, or that a name below another's wildcard was allowed.
+    let entries = old["data"].as_object().into_iter().flatten();
+    for (key, value) in entries.filter(|(_, value)| value.as_str().is_some_and(is_claim)) {
+        if !data.contains_key(key) {
+            data.insert(key.clone(), value.clone());
+        }
+    }
+}
+
+/// The annotation for another class. It has no denials, so a change approves only the hosts that it touches.
+fn grants_asked_for(withheld: Withheld, old: &Object, new: &Object) -> Withheld {
+    let [before, after] = [old, new].map(rules_by_host);
+    let is_touched = |host: &str| before.get(host) != after.get(host);
+    let earlier = Withheld::of_object(old).granted;
+
+    let mut granted = withheld.granted;
+    granted.retain(|_, grant| grant.consent.is_none());
+    granted.retain(|key, _| old.is_null() || earlier.contains_key(key) || is_touched(&host_of(key)));
+    Withheld { granted, ..Withheld::default() }
 }
 
 /// The earlier decisions about what this write does not ask for itself. An administrator who changes something else in a

@@ -30,6 +30,9 @@ impl Owners {
     pub fn withhold(&self, claims: &Claims, login_consent: &str, rights: Rights<'_>) -> Withheld {
         let mut withheld = Withheld::default();
         if !claims.is_ours {
+            // Its class may become one of ours. Consents can be looked up then, but the rights of its writer cannot.
+            withheld.granted.clone_from(&claims.withheld.granted);
+            withheld.granted.retain(|_, grant| grant.consent.is_none());
             return withheld;
         }
 

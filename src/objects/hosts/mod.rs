@@ -21,4 +21,4 @@ mod tests;
 pub use self::access::{ALL_NAMESPACES, Rights};
 pub use self::claims::Claims;
 pub use self::owners::Owners;
-pub(crate) use self::record::{FORMAT, FORMAT_KEY, UNUSED_NAMES, host_of};
+pub(crate) use self::record::{FORMAT, FORMAT_KEY, UNUSED_NAMES, host_of, is_claim};

@@ -167,6 +167,11 @@ pub(super) fn data(entries: &BTreeMap<String, Entry>) -> BTreeMap<String, String
     fitting.chain([(FORMAT_KEY.to_owned(), FORMAT.to_owned())]).collect()
 }
 
+/// Whether a value of the record is not an administrator's.
+pub(crate) fn is_claim(value: &str) -> bool {
+    matches!(Entry::parse(value), Some(Entry::Automatic(_)))
+}
+
 pub(super) fn key_of(host: &str) -> String {
     if host.is_empty() { ANY_HOST.to_owned() } else { host.to_ascii_lowercase().replace('*', "_") }
 }

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use super::Cluster;
 use crate::{Guard, Registry, TokenOrder, Write, WriteOptions};
+use phalanx_api::ingress::CLASS_ANNOTATION;
 use phalanx_api::ingress::hosts::{RECORD, RECORD_NAMESPACE, SHARE_HOSTS, WITHHELD, Withheld};
 use phalanx_api::{Object, Patch};
 use phalanx_cel::{Decision, Question};
@@ -159,10 +160,39 @@ async fn a_service_account_needs_the_verb_by_name_for_a_host_and_a_login() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_record_keeps_its_format_when_an_administrator_replaces_it() {
+async fn an_ingress_gets_its_grant_before_its_class_exists() {
+    let (cluster, admin, tenant) = start().await;
+    let class = json!({CLASS_ANNOTATION: "nginx"});
+    admin.create("default", "owner", class.clone()).await;
+    let granted = admin.create(GUEST, "guest", class.clone()).await;
+    assert!(granted.granted.contains_key("a.test"));
+    assert_eq!(admin.patch("guest", None, redirect()).await, granted);
+    assert_eq!(tenant.patch("guest", None, json!({"spec": spec("/login")})).await, Withheld::default());
+
+    assert_eq!(tenant.create(GUEST, "waiting", class).await, Withheld::default());
+    assert_eq!(admin.patch("waiting", None, redirect()).await, Withheld::default());
+    assert_eq!(admin.patch("waiting", None, json!({"spec": spec("/docs")})).await, granted);
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_record_keeps_its_format_and_claims_when_an_administrator_replaces_it() {
     let (cluster, admin, _) = start().await;
-    let patch = Patch::Merge(json!({"data": {"_format": null, "a.test": "shop"}}));
-    let record = admin.0.patch(&cluster.kind("cm"), Some(RECORD_NAMESPACE), RECORD, None, &patch, &options()).await;
-    assert_eq!(record.unwrap()["data"], json!({"_format": "(2)", "a.test": "shop"}));
+    let claim = "blog (automatic)";
+    for (data, expected) in [
+        (
+            json!({"a.test": claim, "b.test": claim, "c.test": "blog"}),
+            json!({"_format": "(2)", "a.test": claim, "b.test": claim, "c.test": "blog"}),
+        ),
+        (
+            json!({"_format": null, "a.test": "shop", "b.test": null, "c.test": null}),
+            json!({"_format": "(2)", "a.test": "shop", "b.test": claim}),
+        ),
+        (json!({"b.test": null}), json!({"_format": "(2)", "a.test": "shop"})),
+    ] {
+        let patch = Patch::Merge(json!({"data": data}));
+        let record = admin.0.patch(&cluster.kind("cm"), Some(RECORD_NAMESPACE), RECORD, None, &patch, &options()).await;
+        assert_eq!(record.unwrap()["data"], expected);
+    }
     cluster.end().await;
 }

@@ -198,6 +198,21 @@ fn only_an_administrators_wildcard_answers_for_a_deleted_name() {
 }
 
 #[test]
+fn a_guest_is_served_again_when_its_class_is_recreated() {
+    let mut cluster = Cluster::new();
+    cluster.write(TENANT, "shop/a", &["a.test/"]);
+    cluster.write(ADMIN, "blog/a", &["a.test/blog"]);
+    cluster.write(TENANT, "dev/a", &["a.test/dev"]);
+
+    for (is_ours, expected) in [(false, ["", "", ""]), (true, ["", GUEST, DENIED])] {
+        for (id, claims) in cluster.ingresses.clone() {
+            cluster.store(&id, Some(Claims { is_ours, ..(*claims).clone() }));
+        }
+        assert_eq!(cluster.verdicts(["shop/a", "blog/a", "dev/a"]), expected);
+    }
+}
+
+#[test]
 fn an_upgrade_keeps_what_is_served_and_allows_nothing_further() {
     let mut cluster = Cluster::new();
     cluster.write(TENANT, "shop/a", &["a.test/"]);
