@@ -334,6 +334,7 @@ fn a_restore_names_a_claim_of_its_pod_that_was_recreated_or_saved_separately() {
     world.phalanx(0, &words("volume backup data log"));
     refused(&world, "volume restore data --replace", "Run the command for log instead");
 
+    world.phalanx(0, &words("annotate pvc/log phalanx.dev/backup=false"));
     world.phalanx(0, &words("volume backup data"));
     world.phalanx(0, &words("delete sts/db --cascade=foreground"));
     world.phalanx(0, &words("volume restore data --replace"));

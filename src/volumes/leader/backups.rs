@@ -116,9 +116,11 @@ impl VolumeData {
     /// Resolves when a member no longer wants its backup.
     async fn withdrawal(&self, member: &Member) -> Result<(), Failure> {
         let settings = self.backup_settings(&member.claim);
+        let is_optional = !self.is_asked(&member.claim);
         let is_wanted = |volume: &PersistentVolume, current: &PersistentVolumeClaim| {
             let is_same = self.backup_settings(current) == settings;
-            is_same && self.is_asked(current) && !is_preempted(volume, current, &member.situation, true)
+            let is_member = self.is_asked(current) || (is_optional && self.joins_requests(current));
+            is_same && is_member && !is_preempted(volume, current, &member.situation, true)
         };
         self.while_wanted(&member.subject, is_wanted, pending()).await
     }

@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use phalanx_api::Status;
 use phalanx_api::volume_data::{
     BACKUP_NOW, BackupStatus, CANCEL, Controller, MOVE_TO, PAUSED, RESTORE, Work, annotation, is_being_filled,
+    wants_backups,
 };
 use phalanx_node_control::volumes::node_of;
 use phalanx_pods::is_finished;
@@ -72,9 +73,10 @@ impl VolumeData {
         let mut candidates = Vec::new();
         for claim in self.watches.claims.informer().some(|claim| namespace(claim) == namespace(own)) {
             let is_asked = self.wants_backups(&claim) || request_of(&claim).is_some() || name(&*claim) == name(own);
+            let may_join = is_asked || self.joins_requests(&claim);
             let is_near = |subject: &Subject| node_of(&subject.volume) == node_of(&origin.volume);
             let subject = self.volume_of(namespace(own), name(&*claim)).filter(is_near);
-            let Some(subject) = subject.filter(|subject| is_asked && can_be_member(subject, &claim)) else { continue };
+            let Some(subject) = subject.filter(|subject| may_join && can_be_member(subject, &claim)) else { continue };
 
             volumes.insert(name(&*claim).to_owned(), subject.name().to_owned());
             candidates.push(Candidate {
@@ -82,12 +84,20 @@ impl VolumeData {
                 mounts: mounts.remove(name(&*claim)).unwrap_or_default(),
                 last_set: BackupStatus::of(&claim).set,
                 request: request_of(&claim).map(str::to_owned),
+                is_optional: !is_asked,
             });
         }
 
         let claims = sets::of(name(own), candidates);
         let set: Vec<String> = claims.iter().filter_map(|claim| volumes.remove(claim)).collect();
         if set.contains(&alone[0]) { set } else { alone }
+    }
+
+    /// Whether a claim without a schedule is saved whenever a user names another claim of its pod. Backups of one claim
+    /// after the other would all succeed, but never match.
+    pub(super) fn joins_requests(&self, claim: &PersistentVolumeClaim) -> bool {
+        let is_undecided = wants_backups(claim, self.class_of(claim).as_deref()).is_none();
+        is_undecided && (self.backup_settings(claim).stops || BackupStatus::of(claim).set.len() > 1)
     }
 
     /// A node that is not upgraded yet saves each claim separately, and records no set.
