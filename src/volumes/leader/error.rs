@@ -90,6 +90,8 @@ pub(super) enum Failure {
     Directories(String),
     #[error("no restore has replaced the claim's directory, or the previous one was deleted")]
     NoPrevious,
+    #[error("a pod would stay down, so delete it or scale its workload to zero if you want the undo anyway: {0}")]
+    UndoWouldStop(Box<Failure>),
     #[error(
         "{claim} already has {count} previous directories; delete them with `phalanx volume forget {claim} --previous`"
     )]

@@ -155,7 +155,7 @@ impl VolumeData {
         // Much may have changed during the copies.
         for part in parts {
             if part.has_data {
-                self.check_replacements(&part.claim, Vec::new(), &self.node_for(part)?).await?;
+                self.check_return(part).await?;
             } else if self.has_data(&part.subject).await? {
                 return Err(if parts.len() == 1 {
                     Failure::NotLost
@@ -207,8 +207,22 @@ impl VolumeData {
         }
 
         self.check_stoppable(claim).await?;
-        self.check_replacements(claim, Vec::new(), &node).await?;
+        self.check_return(part).await?;
         self.discard_unswitched(subject).await
+    }
+
+    /// Fails unless the claim's pods could run afterwards. An undo ignores pods that have no node anyway, as
+    /// when their disk is full.
+    async fn check_return(&self, part: &Part) -> Result<(), Failure> {
+        let is_undo = matches!(part.source, Source::Previous(_));
+        if is_undo && self.running(&part.claim).is_empty() {
+            return Ok(());
+        }
+
+        match self.check_replacements(&part.claim, Vec::new(), &self.node_for(part)?).await {
+            Err(why @ Failure::DoesNotFit { .. }) if is_undo => Err(Failure::UndoWouldStop(Box::new(why))),
+            checked => checked,
+        }
     }
 
     /// Provides a claim's new directory, and returns a message about it.
