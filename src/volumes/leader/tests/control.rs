@@ -18,7 +18,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::world::{CLAIMS, Choice, NODES, Shared};
+use super::world::{CLAIMS, Choice, Defect, NODES, Shared};
 use crate::leader::{Cluster, child};
 
 pub const NAMESPACE: Option<&str> = Some("default");
@@ -79,6 +79,11 @@ impl Control {
         let mut control =
             Self { world, registry, watches, server, system, term, backup: Backup::default(), restores: 0 };
 
+        let mut features = vec![PAUSES_FEATURE];
+        if control.world.lock().defect != Some(Defect::SavesSeparately) {
+            features.push(SETS_FEATURE);
+        }
+
         for name in NODES {
             let annotations = json!({NODE_DIRECTORY: format!("/{name}")});
             let metadata =
@@ -88,7 +93,7 @@ impl Control {
             let status = json!({
                 "allocatable": {"cpu": "4", "memory": "8Gi", "pods": "110"},
                 "conditions": [{"type": "Ready", "status": "True"}],
-                "declaredFeatures": [PAUSES_FEATURE, SETS_FEATURE],
+                "declaredFeatures": features,
             });
             node.status = serde_json::from_value(status).unwrap();
             control.registry.api().update_status(&node, &WriteOptions::default()).await.unwrap();

@@ -133,7 +133,15 @@ impl Repositories for Shared {
     async fn snapshots(&self, repository: &vault::Repository) -> Result<Vec<Snapshot>, VaultError> {
         let mut world = self.lock();
         world.reach_destination()?;
-        Ok(world.claim(&repository.claim).repository.listed())
+
+        let mut listed = world.claim(&repository.claim).repository.listed();
+        if world.defect == Some(Defect::IgnoresLineages) {
+            let latest = listed.last().map(|latest| latest.lineage.clone()).unwrap_or_default();
+            for snapshot in &mut listed {
+                snapshot.lineage.clone_from(&latest);
+            }
+        }
+        Ok(listed)
     }
 
     async fn all_snapshots(&self, repository: &vault::Repository) -> Result<Vec<Snapshot>, VaultError> {

@@ -22,13 +22,17 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use phalanx_api::volume_data::{BACKUP, BACKUP_NOW, BACKUP_STOP, BackupStatus, DataStatus};
+use phalanx_objects::DeleteOptions;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tokio::task::LocalSet;
 
-use self::control::Control;
+use self::control::{Control, NAMESPACE};
+use self::restores::Source;
 use self::steps::{Action, Step};
-use self::world::{Defect, Invariant, Shared, Situation};
+use self::world::{Defect, Invariant, NODES, Shared, Situation};
 
 const SEEDS: Range<u64> = 0..12;
 const STEPS: usize = 60;
@@ -123,4 +127,80 @@ fn it_finds_retention_that_erases_the_intact_backups() {
 #[test]
 fn it_finds_a_backup_that_gives_up_its_pod() {
     assert_found(Defect::EvictsForBackups, 20);
+}
+
+#[test]
+fn it_finds_claims_of_one_pod_from_different_stops() {
+    assert_found(Defect::SavesSeparately, 0);
+}
+
+#[test]
+fn it_finds_a_restore_that_chooses_a_lineage() {
+    assert_found(Defect::IgnoresLineages, 2);
+}
+
+#[test]
+fn it_finds_an_undo_that_needs_space() {
+    assert_found(Defect::CopiesForUndo, 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_for_one_claim_also_saves_the_others_that_have_no_schedule() {
+    let test = async {
+        let mut control = Control::found(Shared::new(StdRng::seed_from_u64(0), None)).await;
+        steps::take(&Step::new(Action::Create { stops: true, is_blocked: false }, 0), &mut control).await;
+        control.annotate("db", BACKUP, None).await.unwrap();
+        control.annotate("wal", BACKUP, None).await.unwrap();
+
+        let claims = control.registry.api::<PersistentVolumeClaim>();
+        for (key, value, expected) in
+            [(BACKUP_STOP, "true", "db wal"), (BACKUP_STOP, "false", "db wal"), (BACKUP, "false", "db")]
+        {
+            let before = BackupStatus::of(&claims.get(NAMESPACE, "db").await.unwrap());
+            control.annotate("wal", key, Some(value.to_owned())).await.unwrap();
+            control.run_for(Duration::from_secs(20)).await;
+            control.annotate("db", BACKUP_NOW, Some("now".to_owned())).await.unwrap();
+            control.run_for(SETTLING).await;
+
+            let after = BackupStatus::of(&claims.get(NAMESPACE, "db").await.unwrap());
+            assert_ne!(after.snapshot, before.snapshot, "{key}={value}");
+            assert_eq!(after.set.join(" "), expected, "{key}={value}");
+        }
+        control.stop().await;
+    };
+    LocalSet::new().run_until(Box::pin(test)).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unschedulable_node_prevents_an_undo_only_while_its_pod_runs() {
+    let test = async {
+        let mut control = Control::found(Shared::new(StdRng::seed_from_u64(0), None)).await;
+        let creation = Action::Create { stops: true, is_blocked: false };
+        for action in [creation, Action::Request("now"), Action::Restore(Source::ReplaceByLatest)] {
+            steps::take(&Step::new(action, 0), &mut control).await;
+            control.run_for(SETTLING).await;
+        }
+
+        for node in NODES {
+            steps::take(&Step { node, ..Step::new(Action::Cordon, 0) }, &mut control).await;
+        }
+        control.run_for(SETTLING).await;
+
+        let undo = async || {
+            restores::request(&control, "db", Source::Undo, false).await.unwrap();
+            control.run_for(SETTLING).await;
+            let claim = control.registry.api::<PersistentVolumeClaim>().get(NAMESPACE, "db").await.unwrap();
+            DataStatus::of(&claim).unwrap().message
+        };
+
+        let message = undo().await;
+        assert!(message.contains("if you want the undo anyway"), "{message}");
+
+        control.registry.api::<Pod>().delete(NAMESPACE, "db-0", &DeleteOptions::default()).await.unwrap();
+        control.run_for(SETTLING).await;
+        let message = undo().await;
+        assert!(message.starts_with("returned to the previous directory"), "{message}");
+        control.stop().await;
+    };
+    LocalSet::new().run_until(Box::pin(test)).await;
 }

@@ -8,7 +8,7 @@ use phalanx_api::volume_data::{Place, Snapshot};
 use tokio::io::{DuplexStream, duplex};
 use tokio::time::sleep;
 
-use super::world::{Data, NO_SPACE, Shared, key, owner};
+use super::world::{Data, Defect, NO_SPACE, Shared, key, owner};
 use crate::jobs::{Backup, Cause, Command, Inbox, Job, Outbox, Report};
 use crate::leader::edge::{Reader, Workers, Writer};
 use crate::leader::error::Failure;
@@ -106,8 +106,14 @@ impl Worker {
             Job::Offer { path, ticket, .. } => drop(self.world.lock().offers.insert(ticket, self.place(&path))),
             Job::Remove { path } => self.world.lock().remove(&self.place(&path)),
             Job::Rename { from, to } => {
-                self.world.lock().note(format!("renames {} to {}", from.display(), to.display()));
-                let directories = &mut self.world.lock().directories;
+                let mut world = self.world.lock();
+                let is_undo = from.extension().is_some_and(|extension| extension == "previous");
+                if is_undo && world.defect == Some(Defect::CopiesForUndo) && world.is_full(&self.node) {
+                    return Err(NO_SPACE);
+                }
+
+                world.note(format!("renames {} to {}", from.display(), to.display()));
+                let directories = &mut world.directories;
                 let moved = directories.remove(&key(&self.place(&from)));
                 directories.extend(moved.map(|directory| (key(&self.place(&to)), directory)));
             }

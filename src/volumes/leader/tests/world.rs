@@ -50,7 +50,7 @@ pub enum Situation {
     UndoOnFullDisk,
 }
 
-/// A rule of version 0.1.8, with which a simulated part overrides the controller.
+/// A rule of an earlier version, with which a simulated part overrides the controller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Defect {
     /// A bound volume without a directory gets an empty one, also in a restored cluster.
@@ -59,6 +59,12 @@ pub enum Defect {
     ForgetsUnverified,
     /// A backup stops a pod by evicting it, and keeps no record of that.
     EvictsForBackups,
+    /// Each claim of a pod has a stop of its own.
+    SavesSeparately,
+    /// The latest backup is restored, whatever its lineage is.
+    IgnoresLineages,
+    /// An undo needs the space for another copy.
+    CopiesForUndo,
 }
 
 impl Defect {
@@ -67,6 +73,9 @@ impl Defect {
             Self::TrustsItsRecord => Invariant::NoOlderData,
             Self::ForgetsUnverified => Invariant::KeepsLastCopy,
             Self::EvictsForBackups => Invariant::PodsReturn,
+            Self::SavesSeparately => Invariant::SavedIsWhole,
+            Self::IgnoresLineages => Invariant::AsksForLineage,
+            Self::CopiesForUndo => Invariant::UndoWorks,
         }
     }
 }
@@ -273,13 +282,17 @@ impl World {
         self.capacities.insert(node.to_owned(), self.count_directories(node) + spare);
     }
 
+    pub fn is_full(&self, node: &str) -> bool {
+        self.capacities.get(node).is_some_and(|capacity| self.count_directories(node) >= *capacity)
+    }
+
     fn count_directories(&self, node: &str) -> usize {
         self.directories.keys().filter(|(on, _)| on == node).count()
     }
 
     /// Creates a directory with data, which needs space.
     pub fn copy(&mut self, place: &Place, data: Data) -> Result<(), &'static str> {
-        if self.capacities.get(&place.node).is_some_and(|capacity| self.count_directories(&place.node) >= *capacity) {
+        if self.is_full(&place.node) {
             self.reached.insert(Situation::CopyWithoutSpace);
             return Err(NO_SPACE);
         }
