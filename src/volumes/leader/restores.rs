@@ -327,12 +327,18 @@ fn success(plan: &Plan, index: usize, outcome: &str) -> DataStatus {
             .push(format!("Warning: {absent} is in the same set, but has no volume, and was not restored with it"));
     }
     if part.has_data {
-        // A claim that had lost its data has nothing to return to.
-        let undo = if plan.parts.iter().all(|part| part.has_data) { "--undo" } else { "--undo --alone" };
         let arguments = format!("{} -n {}", name(&*part.claim), namespace(&*part.claim));
+        let undo = if !plan.parts.iter().all(|part| part.has_data) {
+            // A claim that had lost its data has nothing to return to.
+            format!("`phalanx volume restore {arguments} --undo --alone`")
+        } else if index == 0 {
+            format!("`phalanx volume restore {arguments} --undo`")
+        } else {
+            // A second command would undo the undo.
+            format!("the undo of {}, which covers the whole set", name(&*plan.parts[0].claim))
+        };
         sentences.push(format!(
-            "The replaced directory is kept for `phalanx volume restore {arguments} {undo}`, until \
-             `phalanx volume forget {arguments} --previous` deletes it"
+            "The replaced directory is kept for {undo}, until `phalanx volume forget {arguments} --previous` deletes it"
         ));
     }
 
