@@ -28,7 +28,7 @@
 //! - `served` tracks which kinds are currently served.
 //! - `tokens` (with the keys in `keyring`) and `bootstrap_tokens` authenticate bearer tokens.
 //! - `bootstrap` and `roles` create the objects that every cluster has.
-//! - `followed`, `small_cache` and `decoded` cache the few objects that each request needs.
+//! - `followed`, `small_cache`, `decoded` and `incarnations` cache the few objects that each request needs.
 //! - An [`Informer`] caches all objects of a kind. [`ReadAhead`] warms it up before a failover, and `cached` lets it
 //!   hold a million objects. A [`Hub`] shares one among many subscribers, and `lean` keeps its pods small.
 //!
@@ -68,6 +68,7 @@ mod full_disk;
 mod guard;
 pub mod hosts;
 mod hub;
+mod incarnations;
 mod informer;
 mod inheritance;
 mod keyring;
@@ -162,6 +163,8 @@ pub struct Registry {
     ingress_warnings: fn(&Ingress) -> Vec<String>,
     /// The keys that sign ServiceAccount tokens, loaded on first use.
     keyrings: Arc<keyring::Keyrings>,
+    /// The objects that tokens are bound to.
+    incarnations: Arc<incarnations::Incarnations>,
     /// Authorizes writes; see [`Registry::guarded`].
     guard: Option<Arc<dyn Guard>>,
     /// The requesting user; see [`Registry::asked_by`].
@@ -205,6 +208,7 @@ impl Registry {
             runtime: None,
             ingress_warnings: |_| Vec::new(),
             keyrings: Arc::default(),
+            incarnations: Arc::default(),
             guard: None,
             user: None,
             release: None,

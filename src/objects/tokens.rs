@@ -11,8 +11,9 @@ use base64::engine::general_purpose::STANDARD;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
+use super::Registry;
+use super::incarnations::Incarnation;
 use super::keyring::{Claims, Signed, had_token};
-use super::{Registry, codec};
 use phalanx_api::{Cause, Kind, Object, Status, meta};
 use phalanx_security::service_account::{ISSUER, NamedUid, SecretClaims, TokenClaims, TokenSubject};
 use phalanx_store::Consistency;
@@ -304,7 +305,7 @@ impl Registry {
             let Some(pod) = self.incarnation("Pod", &namespace, pod).await? else {
                 return Err(refused("its pod no longer exists"));
             };
-            let until = meta::deletion_timestamp(&pod).map(|at| at.as_second() + AFTER_POD_S);
+            let until = pod.deleted_at.map(|at| at.as_second() + AFTER_POD_S);
             if until.is_some_and(|until| until < Timestamp::now().as_second()) {
                 return Err(refused("its pod has terminated"));
             }
@@ -350,7 +351,7 @@ impl Registry {
         }
         let account = NamedUid { name: claims.account.clone(), uid: claims.account_uid.clone() };
         let account = self.incarnation("ServiceAccount", &claims.namespace, &account).await?;
-        let counts = account.is_some_and(|account| !meta::is_terminating(&account));
+        let counts = account.is_some_and(|account| account.deleted_at.is_none());
         Ok(counts.then(|| NamedUid { name: claims.secret.clone(), uid: meta::uid(&secret).to_owned() }))
     }
 
@@ -359,12 +360,12 @@ impl Registry {
     }
 
     /// The object, if it still has the expected UID. A negative result is confirmed with a linearizable read.
-    async fn incarnation(&self, kind: &str, namespace: &str, wanted: &NamedUid) -> Result<Option<Object>, Status> {
+    async fn incarnation(&self, kind: &str, namespace: &str, wanted: &NamedUid) -> Result<Option<Incarnation>, Status> {
         let kind = self.core_kind(kind)?;
         for consistency in [Consistency::Local, Consistency::Linearizable] {
             if let Some(kv) = self.key_value(&kind, Some(namespace), &wanted.name, consistency).await? {
-                let found = codec::decode(&kind, &kv)?;
-                if meta::uid(&found) == wanted.uid {
+                let found = self.incarnations.of(&kv)?;
+                if *found.uid == *wanted.uid {
                     return Ok(Some(found));
                 }
             }
