@@ -16,7 +16,7 @@ use super::core::{
 };
 use super::filling::{Machine, warnings};
 use super::limits::{exceeded, has_limits};
-use super::measure::PodDisk;
+use super::measure::{self, Cost, PodDisk};
 use super::observe::{is_same_disk, observe, observe_disks};
 use super::relief::worth_evicting;
 use super::thresholds::{Pressure, Settings, Signal};
@@ -46,13 +46,6 @@ const NOTHING_FREED_DELAY: Duration = Duration::from_secs(10);
 /// How long to wait for an evicted pod to go before evicting another (the kubelet's `podCleanupTimeout`).
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
 const CLEANUP_POLL: Duration = Duration::from_millis(100);
-/// The minimum interval between measurements of a pod with limits.
-const MEASURE_PAUSE_MIN: Duration = Duration::from_secs(1);
-/// Measuring a pod uses at most this fraction (1/n) of a CPU. A pod with many files is measured less often, without
-/// affecting other pods.
-const MEASURE_SHARE: u32 = 20;
-/// The maximum interval between measurements.
-const MEASURE_PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// Evicts pods under node pressure, and pods that exceed their disk limits.
 #[derive(Clone)]
@@ -129,7 +122,7 @@ async fn handle_shortages(evictor: Evictor) {
             if evictor.relieve(&watch, &shortage).await {
                 break;
             }
-            let pause = (began.elapsed() * MEASURE_SHARE).min(NOTHING_FREED_DELAY);
+            let pause = (began.elapsed() * measure::TIME_FRACTION).min(NOTHING_FREED_DELAY);
             relief_due.insert(shortage.threshold.signal, Instant::now() + pause);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -169,20 +162,21 @@ async fn enforce_limits(evictor: Evictor) {
         let mut pods = evictor.here.assignments.all();
         pods.retain(|of| has_limits(&of.pod) && !is_critical(&of.pod) && evictor.here.is_active(of));
         due.retain(|uid, _| pods.iter().any(|known| known.uid() == uid));
-        for known in pods {
+
+        for known in &pods {
             let began = Instant::now();
             if due.get(known.uid()).is_some_and(|at| *at > began) {
                 continue;
             }
-            let Some(used) = evictor.here.measured(&known).await else { continue };
-            let pause = (began.elapsed() * MEASURE_SHARE).clamp(MEASURE_PAUSE_MIN, MEASURE_PAUSE_MAX);
+
+            let Some((used, cost)) = evictor.here.measured(known).await else { continue };
             // Slightly early, so that the pod does not miss the next tick.
-            due.insert(known.uid().to_owned(), began + pause - MEASURE_PAUSE_MIN / 10);
+            due.insert(known.uid().to_owned(), began + cost.pause(pods.len()) - measure::PAUSE_MIN / 10);
             if let Some(message) = exceeded(&known.pod, &used) {
-                evictor.evict(&known, message, false, GRACE_SECONDS);
+                evictor.evict(known, message, false, GRACE_SECONDS);
             }
         }
-        tokio::time::sleep(MEASURE_PAUSE_MIN).await;
+        tokio::time::sleep(measure::PAUSE_MIN).await;
     }
 }
 
@@ -279,9 +273,9 @@ impl EvictionActor {
             && !self.assignments.layout().is_over(known.uid())
     }
 
-    async fn measured(&self, known: &Assignment) -> Option<PodDisk> {
+    async fn measured(&self, known: &Assignment) -> Option<(PodDisk, Cost)> {
         let (layout, volumes, known) = (self.assignments.layout().clone(), self.volumes.clone(), known.clone());
-        phalanx_sys::spawn_blocking(move || PodDisk::of(&known, &layout, &volumes)).await.ok()
+        phalanx_sys::spawn_blocking(move || Cost::of(|| PodDisk::of(&known, &layout, &volumes))).await.ok()
     }
 
     /// Whether an evicted pod's resources have been freed.
@@ -307,7 +301,7 @@ impl EvictionActor {
         let mut candidates = Vec::new();
         for known in pods {
             let disk = match signal.pressure() {
-                Pressure::Disk => self.measured(known).await,
+                Pressure::Disk => self.measured(known).await.map(|(used, _)| used),
                 _ => None,
             };
             candidates.push(candidate(signal, known, disk.as_ref(), &stats));

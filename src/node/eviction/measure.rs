@@ -1,15 +1,53 @@
 //! Measures a pod's disk usage: writable layers, logs and volumes.
 //!
-//! Walks the directory trees, at about two microseconds per cached file. The caller decides how often: a pod with
-//! limits is measured every second, using at most 5% of a CPU; a pod without limits only under disk pressure.
+//! Walks the directory trees, at about two microseconds per cached file. A pod with limits is measured regularly
+//! ([`Cost::pause`]), and a pod without limits only under disk pressure.
 //! Blocks, and never follows a symlink that a container created.
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use nix::time::{ClockId, clock_gettime};
 
 use crate::Assignment;
 use crate::disk::{Layout, containers};
 use crate::volumes::{DiskUse, Volumes, usage};
 use phalanx_runtime::WRITABLE_LAYER;
 use phalanx_runtime::container_log::{FILE_BYTES_MAX, FILES_MAX};
+
+/// The shortest interval between two measurements of a pod with limits, and the longest, which is the kubelet's.
+pub const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// Measuring all pods together uses at most this fraction (1/n) of a CPU.
+const CPU_FRACTION: u32 = 100;
+/// Measuring one pod takes at most this fraction of the time, which matters if its files are not cached.
+pub const TIME_FRACTION: u32 = 20;
+
+/// What one measurement has cost.
+#[derive(Clone, Copy, Debug)]
+pub struct Cost {
+    cpu: Duration,
+    elapsed: Duration,
+}
+
+impl Cost {
+    /// Runs a measurement on this thread.
+    pub fn of<T>(measure: impl FnOnce() -> T) -> (T, Self) {
+        let cpu_time = || clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map(Duration::from).unwrap_or_default();
+        let cpu_before = cpu_time();
+        let began = Instant::now();
+
+        let measured = measure();
+        (measured, Self { cpu: cpu_time().saturating_sub(cpu_before), elapsed: began.elapsed() })
+    }
+
+    /// The interval until the next measurement, on a node that measures this many pods. Each has an equal part of the
+    /// budget, so one with many files delays no other.
+    pub fn pause(self, pods: usize) -> Duration {
+        let pods = u32::try_from(pods).unwrap_or(u32::MAX);
+        let for_cpu = (self.cpu * CPU_FRACTION).saturating_mul(pods);
+        for_cpu.max(self.elapsed * TIME_FRACTION).clamp(PAUSE_MIN, PAUSE_MAX)
+    }
+}
 
 /// The disk usage of one container.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -64,5 +102,22 @@ impl PodDisk {
             .chain(self.containers.values().map(ContainerDisk::total))
             .for_each(|of| total += of);
         total
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_pods_share_one_budget() {
+        let pause_s = |cpu_ms, elapsed_ms, pods| {
+            let cost = Cost { cpu: Duration::from_millis(cpu_ms), elapsed: Duration::from_millis(elapsed_ms) };
+            cost.pause(pods).as_secs()
+        };
+
+        assert_eq!([1, 10, 1_000].map(|pods| pause_s(10, 10, pods)), [1, 10, 60]);
+        assert_eq!(pause_s(0, 0, 100), 1, "a pod with few files is not delayed by the others");
+        assert_eq!(pause_s(10, 500, 1), 10, "a slow disk gets time to rest");
     }
 }
