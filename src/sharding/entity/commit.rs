@@ -77,10 +77,13 @@ impl Committer {
             false => Outbox::restore(&mut meta, records).map_err(|error| Refusal::undecodable(&error))?,
         };
 
+        let mut ledger = Ledger::new(record, meta, receipts, outbox);
+        ledger.suspects.clear_survivors(shard.site.shard.token);
+
         let committer = Self {
             shard,
             key,
-            ledger: Ledger::new(record, meta, receipts, outbox),
+            ledger,
             unsaved_since: None,
             failure: None,
             answers: Vec::new(),
@@ -170,7 +173,8 @@ impl Committer {
     pub async fn note_suspect(&mut self, work: u64, solitude: Option<OwnedSemaphorePermit>) -> Result<(), Refusal> {
         let now_ms = self.storage().now_ms();
         let history = self.storage().history();
-        self.change().suspects.note_attempt(work, history, now_ms);
+        let token = self.shard.site.shard.token;
+        self.change().suspects.note_attempt(work, history, token, now_ms);
         self.suspect = Some((work, solitude));
         self.flush().await
     }

@@ -354,7 +354,7 @@ mod tests {
         ledger.set_alarm("chosen".to_owned(), chosen);
         ledger.set_alarm("failed".to_owned(), Alarm { failures: 1, ..chosen });
         for _ in 0..3 {
-            ledger.suspects.note_attempt(1, 0, 8_700_000);
+            ledger.suspects.note_attempt(1, 0, 0, 8_700_000);
         }
 
         assert_eq!([8_400_000, 1_000, 1_000].map(|now_ms| ledger.rewind_retries(now_ms)), [false, true, false]);

@@ -34,6 +34,9 @@ pub(super) struct Suspect {
     /// The storage's history during that attempt.
     #[serde(default)]
     history: Option<u64>,
+    /// The shard's fencing token during that attempt.
+    #[serde(default)]
+    token: Option<u64>,
 }
 
 impl Suspect {
@@ -62,7 +65,7 @@ impl Suspect {
 }
 
 impl Suspects {
-    pub fn note_attempt(&mut self, work: u64, history: u64, now_ms: u64) {
+    pub fn note_attempt(&mut self, work: u64, history: u64, token: u64, now_ms: u64) {
         // The end of a history cuts off all handlers, so that attempt does not count.
         let attempts = self
             .find(work)
@@ -71,7 +74,7 @@ impl Suspects {
         if self.0.len() >= SUSPECTS_MAX {
             self.0.remove(0);
         }
-        self.0.push(Suspect { work, attempts, at_ms: now_ms, history: Some(history) });
+        self.0.push(Suspect { work, attempts, at_ms: now_ms, history: Some(history), token: Some(token) });
     }
 
     /// Returns the time of each one's last attempt.
@@ -90,6 +93,11 @@ impl Suspects {
 
     pub fn clear(&mut self, work: u64) {
         self.0.retain(|suspect| suspect.work != work);
+    }
+
+    /// Clears the work that began under the shard's current token. Its process has survived, and only its save has failed.
+    pub fn clear_survivors(&mut self, token: u64) {
+        self.0.retain(|suspect| suspect.token != Some(token));
     }
 
     pub fn expire(&mut self, now_ms: u64) {

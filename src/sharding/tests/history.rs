@@ -255,6 +255,27 @@ async fn an_idempotent_call_that_restarts_keep_cutting_off_is_not_set_aside() {
 }
 
 #[tokio::test]
+async fn a_send_whose_saves_exceed_the_quota_is_not_set_aside() {
+    let mut world = World::new().await;
+    let options = || EntityOptions::default().shards(1);
+    let a = world.node("a", |registrations| registrations.entity::<Payer>(options())).await;
+    let register_payee = |registrations: &mut Registrations| registrations.entity::<Payee>(options());
+    let _b = world.node_with("b", register_payee, |config| config.state_quota = 0).await;
+    assert_eq!(payer(&a, Change::Add(5)).await, Ok(5));
+    assert_eq!(payer(&a, Change::Pay).await, Ok(0));
+
+    let has_failed_often = || {
+        world.clock.time_of_day.fetch_add(1, Ordering::SeqCst);
+        a.host.report().failing.iter().any(|work| work.attempts >= 5)
+    };
+    Poller::new(TIMEOUT, 100).until("five attempts", has_failed_often).await;
+
+    let work = a.host.report().failing.remove(0).to_string();
+    assert!(work.contains("actor_state_quota"), "{work}");
+    world.end().await;
+}
+
+#[tokio::test]
 async fn calls_and_health_name_a_storage_that_is_down() {
     let database = Database::new();
     let (world, a, b) = start(&database, &Database::new()).await;
