@@ -92,7 +92,8 @@ const VERSION: &str = "SELECT max(version) FROM phalanx_format";
 /// A restore adds a table's primary key and privileges after its rows.
 const IS_USABLE: &str = "
     bool_and(EXISTS (SELECT FROM pg_index WHERE indrelid = relation AND indisprimary)) AS has_primary_keys,
-    bool_and(has_table_privilege(relation, 'INSERT') AND has_table_privilege(relation, 'UPDATE')) AS has_privileges
+    bool_and(has_table_privilege(relation, 'INSERT') AND has_table_privilege(relation, 'UPDATE')
+        AND (has_table_privilege(relation, 'DELETE') OR name IN ('phalanx_names', 'phalanx_shards'))) AS has_privileges
     FROM unnest(ARRAY['phalanx_names', 'phalanx_shards', 'phalanx_entities', 'phalanx_parts']) AS name,
         to_regclass(name) AS relation";
 

@@ -103,10 +103,12 @@ async fn all_nodes_share_a_history_until_writes_may_be_lost() {
     server.execute(manual_sql("token + 1")).await;
     assert_replaced(&storage, &history).await;
 
-    server.execute("REVOKE UPDATE ON phalanx_parts FROM app").await;
-    assert_unusable(&storage, "the role may not").await;
-    server.execute("GRANT UPDATE ON phalanx_parts TO app").await;
-    current(&storage).await;
+    for privilege in ["UPDATE ON phalanx_parts", "DELETE ON phalanx_entities"] {
+        server.execute(&format!("REVOKE {privilege} FROM app")).await;
+        assert_unusable(&storage, "the role may not").await;
+        server.execute(&format!("GRANT {privilege} TO app")).await;
+        current(&storage).await;
+    }
 
     server.execute("ALTER SYSTEM SET default_transaction_read_only = on").await;
     server.execute("SELECT pg_reload_conf()").await;
