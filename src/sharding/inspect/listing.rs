@@ -93,7 +93,12 @@ impl Inspector {
 
     async fn list_shard(&self, placed: &Placed, request: &ListPending) -> Result<ShardPage, InspectError> {
         if !placed.is_built_in {
-            return self.ask_owner(placed, &request.shard, request).await;
+            // An entity type that was removed from the program never has a node again.
+            let blocks_others = request.filter.name.is_none() && placed.node(&request.shard).is_none();
+            return self.ask_owner(placed, &request.shard, request).await.map_err(|error| match blocks_others {
+                true => InspectError::Unavailable(format!("{error}; list the other entities by their names")),
+                false => error,
+            });
         }
 
         let page = Source::Store(&*self.store, &request.shard).list(request, now_ms(&*self.clock)).await;

@@ -103,6 +103,9 @@ async fn a_wake_that_moves_behind_a_scan_is_listed_and_an_unreachable_shard_is_a
     assert_error(bank.agent().await.pending(&all(), None, 1).await, "only servers");
     node.host.stop().await;
     assert!(matches!(bank.inspector.pending(&all(), None, 1).await, Err(InspectError::Unavailable(_))));
+
+    until(|| bank.world.stored("hosts") == 0).await;
+    assert_error(bank.inspector.pending(&all(), None, 1).await, "list the other entities by their names");
     bank.world.end().await;
 }
 
