@@ -18,6 +18,8 @@ const STATE_PART: u64 = 2;
 /// It is also limited to the space left after the next snapshot divided by this, because two intervals of log are kept
 /// and the disk has other uses.
 const ROOM_PART: u64 = 8;
+/// A state up to this size costs no more to write than the entries between two of Raft's requests.
+const SMALL_STATE_BYTES: u64 = 8 * 1024 * 1024;
 
 /// The log bytes between snapshots, for this state size and free space.
 pub fn log_bytes(state_bytes: u64, free_bytes: u64) -> u64 {
@@ -25,9 +27,10 @@ pub fn log_bytes(state_bytes: u64, free_bytes: u64) -> u64 {
     (state_bytes / STATE_PART).clamp(LOG_BYTES_MIN, room.clamp(SCARCE_LOG_BYTES_MAX, LOG_BYTES_MAX))
 }
 
-/// Raft requests a snapshot after a fixed number of entries, however small. Returns how many such requests trigger one.
-pub fn asks(state_bytes: u64) -> u64 {
-    log_bytes(state_bytes, u64::MAX) / LOG_BYTES_MIN
+/// Raft also requests a snapshot after a fixed number of entries, however small they are. Returns whether the log that
+/// it would replace is worth writing the state.
+pub fn is_worthwhile(state_bytes: u64, log_bytes: u64) -> bool {
+    state_bytes <= SMALL_STATE_BYTES || log_bytes >= state_bytes / STATE_PART
 }
 
 #[cfg(test)]
@@ -38,7 +41,13 @@ mod tests {
     fn snapshot_interval_grows_with_state_size() {
         let of_mib = |state: u64| log_bytes(state << 20, u64::MAX) >> 20;
         assert_eq!([0, 100, 200, 500, 1_000, 9_000].map(of_mib), [64, 64, 100, 250, 500, 1_024]);
-        assert_eq!([0, 200, 1_000, 9_000].map(|mib: u64| asks(mib << 20)), [1, 1, 7, 16]);
+    }
+
+    #[test]
+    fn many_small_entries_do_not_rewrite_a_large_state() {
+        let cases = [(8, 0), (9, 4), (100, 49), (100, 50)];
+
+        assert_eq!(cases.map(|(state, log)| is_worthwhile(state << 20, log << 20)), [true, false, false, true]);
     }
 
     #[test]

@@ -127,7 +127,7 @@ struct Shared {
     writing: Mutex<Option<Instant>>,
     /// The number of consecutive slow writes.
     slow_writes: AtomicU32,
-    /// Bytes appended since startup, which decide when a snapshot is worthwhile.
+    /// Bytes appended since the last snapshot began, which decide when the next is worthwhile.
     grown_bytes: AtomicU64,
     /// Entries up to this index are no longer replicated.
     withheld: AtomicU64,
@@ -289,14 +289,19 @@ impl LogStore {
         self.shared.fail(what, error);
     }
 
-    /// Counts the log after `index`, the end of the newest snapshot, as appended since startup, so that a server that
-    /// restarts often still takes snapshots.
+    /// Counts the log after `index`, the end of the newest snapshot, as growth, so that a server that restarts often
+    /// still takes snapshots.
     pub fn grown_since(&self, index: u64) {
         let bytes = self.shared.tail.lock().bytes_behind(index);
         self.shared.grown_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    /// The approximate bytes appended since the snapshot that was newest at startup.
+    /// Records that a snapshot begins.
+    pub fn reset_growth(&self) {
+        self.shared.grown_bytes.store(0, Ordering::Relaxed);
+    }
+
+    /// The approximate bytes appended since the last snapshot began.
     pub fn grown_bytes(&self) -> u64 {
         self.shared.grown_bytes.load(Ordering::Relaxed)
     }

@@ -110,9 +110,13 @@ impl RaftStateMachine<TypeConfig> for Machine {
             let state = self.replica.state();
             (state.bytes(), state.bytes() + state.keys() * KEY_OVERHEAD_BYTES)
         };
-        if !force && !self.snapshots.is_wanted(interval::asks(stored)) {
+        if interval::is_worthwhile(stored, self.log.grown_bytes()) {
+            self.snapshots.need();
+        }
+        if !force && !self.snapshots.is_needed() {
             return None;
         }
+
         let snapshots = self.snapshots.clone();
         if !force && !blocking(&self.snapshots, move || Ok(snapshots.has_room(bytes))).await.unwrap_or(true) {
             tracing::warn!(bytes, "no disk space for a snapshot; the log grows until space is freed");
@@ -123,6 +127,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
 
     async fn get_snapshot_builder(&mut self) -> Builder {
         let meta = SnapshotMeta { last_log_id: self.last_applied, last_membership: self.membership.clone() };
+        self.log.reset_growth();
+
         // The copy is incremental, so applying entries waits only briefly, however large the state is.
         let copy = Some(self.replica.begin_copy());
         Builder { is_witness: self.is_witness, meta, copy, snapshots: self.snapshots.clone() }

@@ -44,8 +44,6 @@ const DAMAGED: &str = "damaged";
 const BUFFER_BYTES: usize = 256 * 1024;
 /// A snapshot is synced in chunks of this size, so that log writes do not wait for all of it.
 const SYNC_BYTES: usize = 32 * 1024 * 1024;
-/// A request count that is high enough to force a snapshot.
-const NEEDED: u64 = 1 << 32;
 /// The space that a snapshot leaves for the log. It is below the threshold for rejecting writes, so that a small
 /// snapshot can still free space then.
 const ROOM_BYTES_LEFT: u64 = 8 * 1024 * 1024;
@@ -77,8 +75,8 @@ pub struct SnapshotDir {
     /// The current snapshot's contents as read at startup, kept until the first load.
     opened: Arc<Mutex<Option<(SnapshotFile, Image)>>>,
     temporaries: Arc<AtomicU64>,
-    /// How often Raft has requested a snapshot since the newest one.
-    asked: Arc<AtomicU64>,
+    /// A snapshot is due, and none has been written since.
+    needed: Arc<AtomicBool>,
     /// The current snapshot is damaged and must be replaced.
     damaged: Arc<AtomicBool>,
     /// The servers that are being sent a snapshot, with its last entry.
@@ -102,7 +100,7 @@ impl SnapshotDir {
             current: Arc::default(),
             opened: Arc::default(),
             temporaries: Arc::default(),
-            asked: Arc::default(),
+            needed: Arc::default(),
             damaged: Arc::default(),
             sent: Arc::default(),
             taking: Arc::default(),
@@ -154,14 +152,13 @@ impl SnapshotDir {
         opened.map_or_else(|| read(path), |(file, image)| Ok((file.meta, image)))
     }
 
-    /// Counts a request from Raft. Returns true after `often` requests since the newest snapshot, or if one is needed.
-    pub fn is_wanted(&self, often: u64) -> bool {
-        self.asked.fetch_add(1, Ordering::Relaxed) + 1 >= often
+    pub fn is_needed(&self) -> bool {
+        self.needed.load(Ordering::Relaxed)
     }
 
-    /// Makes Raft's next request produce a snapshot.
+    /// Makes each of Raft's requests produce a snapshot, until one has been written.
     pub fn need(&self) {
-        self.asked.store(NEEDED, Ordering::Relaxed);
+        self.needed.store(true, Ordering::Relaxed);
     }
 
     /// Checks whether a snapshot that could not be sent is damaged or missing, in which case its receiver would never
@@ -318,7 +315,7 @@ impl SnapshotDir {
             let _ = fs::remove_file(temporary);
             return renamed;
         };
-        self.asked.store(0, Ordering::Relaxed);
+        self.needed.store(false, Ordering::Relaxed);
         let mut current = self.current.lock();
         if current.as_ref().is_none_or(|current| current.meta.last_log_id <= snapshot.meta.last_log_id) {
             *current = Some(snapshot.clone());

@@ -41,7 +41,7 @@ const IDENTITY: &str = "identity.json";
 /// The length of redb's magic number, which is all zeros until the file is initialized.
 const REDB_MARK_BYTES: usize = 9;
 
-/// The number of log entries between two snapshots.
+/// See [`StoreConfig::snapshot_entries`].
 const SNAPSHOT_ENTRIES: u64 = 10_000;
 /// Timeout for a write or a linearizable read, including leader changes.
 const REQUEST_DEADLINE_MS: u64 = 5_000;
@@ -85,7 +85,7 @@ pub struct StoreConfig {
     pub leader_silence_ms: Option<u64>,
     pub transport: Arc<dyn RaftTransport>,
     pub history: HistoryLimits,
-    /// The number of log entries between two snapshots.
+    /// The number of log entries between two snapshots. A state above 8 MiB also waits for half its size in log.
     pub snapshot_entries: u64,
     /// Timeout for a write or a linearizable read, including leader changes.
     pub request_deadline: Duration,

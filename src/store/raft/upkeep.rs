@@ -41,7 +41,6 @@ pub async fn supervise(inner: Arc<Inner>, leadership: watch::Sender<Leadership>,
     let mut disk_low = inner.snapshots.faults.disk_low_changes();
     let mut disk_checked: Option<Instant> = None;
     let mut search = Search::default();
-    let mut snapshot_at_bytes = 0;
     // The last entry of each recent snapshot, newest first, and of the last purge.
     let (mut snapshot_indexes, mut purged) = (VecDeque::from_iter(log_index(metrics.borrow_watched().snapshot)), None);
     let mut reclaimer = Reclaimer::default();
@@ -84,7 +83,6 @@ pub async fn supervise(inner: Arc<Inner>, leadership: watch::Sender<Leadership>,
             inner.log.rest();
             tokio::task::spawn_blocking(phalanx_sys::give_back);
         }
-        let grown = inner.log.grown_bytes();
         let newest = log_index(metrics.borrow_watched().snapshot);
         if let Some(newest) = newest.filter(|newest| snapshot_indexes.front() != Some(newest)) {
             snapshot_indexes.push_front(newest);
@@ -93,17 +91,17 @@ pub async fn supervise(inner: Arc<Inner>, leadership: watch::Sender<Leadership>,
                 // This includes a snapshot that Raft requested by entry count. The log is purged up to the previous
                 // snapshot, so two in quick succession would leave almost no log, and a server that was briefly down
                 // could not become the leader.
-                snapshot_at_bytes = grown;
+                inner.log.reset_growth();
             }
         }
-        let since = grown - snapshot_at_bytes;
+        let since = inner.log.grown_bytes();
         let is_due = match inner.is_witness() {
             true => since >= witness::SNAPSHOT_LOG_BYTES,
             // Read the state only if necessary, because its lock could block this loop.
             false => (freed || since >= LOG_BYTES_MIN) && is_snapshot_due(&inner, since, freed),
         };
         if inner.snapshots.was_damaged() || is_due {
-            snapshot_at_bytes = grown;
+            inner.log.reset_growth();
             inner.snapshots.need();
             // This fails only if Raft has stopped, which the next iteration detects.
             let _ = inner.raft.trigger().snapshot().await;

@@ -101,16 +101,14 @@ fn snapshot_read_at_startup_is_not_reread_or_duplicated_in_memory() {
 }
 
 #[test]
-fn large_state_is_snapshotted_after_enough_requests_or_on_demand() {
+fn a_snapshot_stays_needed_until_one_is_written() {
     let dir = tempfile::tempdir().unwrap();
     let snapshots = SnapshotDir::open(dir.path(), StoreFaults::default()).unwrap();
-    let wanted = |often| [(); 3].map(|()| snapshots.is_wanted(often));
-    assert_eq!(wanted(1), [true; 3]);
-    snapshots.write(meta(1), &image(1)).unwrap();
-    assert_eq!(wanted(3), [false, false, true]);
-    snapshots.write(meta(2), &image(1)).unwrap();
+    assert!(!snapshots.is_needed());
+
     snapshots.need();
-    assert_eq!(wanted(16), [true; 3]);
-    snapshots.write(meta(3), &image(1)).unwrap();
-    assert!(!snapshots.is_wanted(16));
+    assert_eq!([(); 2].map(|()| snapshots.is_needed()), [true; 2]);
+
+    snapshots.write(meta(1), &image(1)).unwrap();
+    assert!(!snapshots.is_needed());
 }

@@ -115,6 +115,29 @@ async fn make_snapshots(store: &ReplicatedStore, count: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_state_is_rewritten_only_for_a_log_of_half_its_size() {
+    let servers = Servers::with_snapshots(1, 50).await;
+    let store = &servers[1];
+    let write_mib = async |count: usize| {
+        for number in 0..count {
+            store.txn(Txn::put(format!("/large/{number}"), vec![b'x'; 1 << 20])).await.unwrap();
+        }
+    };
+    write_mib(10).await;
+    make_snapshots(store, 1).await;
+    let before = store.status().snapshot_index;
+
+    for _ in 0..300 {
+        store.compact(0).await.unwrap();
+    }
+    assert_eq!(store.status().snapshot_index, before);
+
+    write_mib(6).await;
+    make_snapshots(store, 1).await;
+    servers.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_follower_does_not_block_log_purge() {
     let (mut servers, way) = leader().await;
     servers.restart(2).await;
