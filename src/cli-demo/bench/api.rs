@@ -4,6 +4,8 @@
 //! create, get, patch   each of N objects, with C concurrent clients
 //! list                 all of them at once, repeatedly
 //! watch, event         W watches, and the latency of a change to each of them
+//! operator-create      the same as create and get, but with a pod's token, HTTP/2 and protobuf
+//! operator-get
 //! ```
 //! It touches no other namespace, and deletes its own unless `--keep` is given. Server resource usage comes from the
 //! standard `/metrics`, so other API servers can be measured for comparison.
@@ -12,6 +14,7 @@
 //! that it times.
 
 mod objects;
+mod operator;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -33,6 +36,7 @@ use tokio::task::JoinSet;
 
 pub use self::objects::ObjectKind;
 use self::objects::{PREFIX, name};
+use self::operator::{Operator, PROTOBUF};
 use super::percentile;
 use super::results::{Used, known, mib, per_second, rounded};
 use crate::profile;
@@ -79,7 +83,7 @@ pub struct ApiArgs {
     #[arg(long)]
     pub keep: bool,
 
-    /// Measure only this request; except for `create`, the objects must exist from an earlier run
+    /// Measure only this request; except for creates, the objects must exist from an earlier run
     #[arg(long, value_enum, value_name = "REQUEST", requires = "keep")]
     pub only: Option<Request>,
 
@@ -104,6 +108,10 @@ pub enum Request {
     CachedList,
     /// Start the watchers, and send changes to them.
     Event,
+    /// Create ConfigMaps as an operator: with a pod's token, HTTP/2 and protobuf; not measured by default.
+    OperatorCreate,
+    /// Read those ConfigMaps in the same way; not measured by default.
+    OperatorGet,
 }
 
 /// Runs the command.
@@ -193,6 +201,10 @@ struct Bench {
 impl Bench {
     async fn measure(&mut self, progress: &Progress) -> Result<Vec<Row>, CliError> {
         let ApiArgs { objects: count, watchers, clients, kind, repeat, only, .. } = self.args;
+        if let Some(request @ (Request::OperatorCreate | Request::OperatorGet)) = only {
+            return Ok(vec![self.measure_operator(request).await?]);
+        }
+
         let wanted = |request: Request| only.map_or(request != Request::CachedList, |only| only == request);
         let all = text::counted(count, "object");
         let mut rows = Vec::new();
@@ -201,7 +213,7 @@ impl Bench {
             self.definition = kind.prepare(&self.client, &self.namespace).await?;
             kind.wait_until_served(&self.client, &self.objects).await?;
             let (path, object) = (self.objects.clone(), kind.object(self.args.schedule)?.to_string());
-            let create = move |number| Call::create(&path, object.replacen(PREFIX, &name(number), 1));
+            let create = move |number| Call::create(&path, JSON, object.replacen(PREFIX, &name(number), 1).into());
             rows.push(self.calls("create", count, clients, create).await?);
         }
         if wanted(Request::Get) {
@@ -233,10 +245,33 @@ impl Bench {
             let mut watching = Watchers::new(watchers);
             rows.push(self.row("watch", watching.start_watches(self)).await?);
             progress.set(format!("Sending changes to {all}"));
-            let connection = Connection::open(&self.client).await?;
-            rows.push(self.row("event", watching.measure_events(self, connection)).await?);
+            let sender = Sender::open(&self.client).await?;
+            rows.push(self.row("event", watching.measure_events(self, sender)).await?);
         }
         Ok(rows)
+    }
+
+    async fn measure_operator(&self, request: Request) -> Result<Row, CliError> {
+        let ApiArgs { objects: count, clients, kind, repeat, .. } = self.args;
+        if kind != ObjectKind::Configmaps {
+            return Err(CliError::new("an operator's requests are measured only with --kind configmaps"));
+        }
+
+        if request == Request::OperatorCreate {
+            operator::install(&self.client, &self.namespace).await?;
+        }
+        let operator = Operator::connect(&self.client, &self.namespace).await?;
+        let senders = (0..clients).map(|_| Sender::Operator(operator.clone())).collect();
+        let path = self.objects.clone();
+
+        if request == Request::OperatorCreate {
+            let config_map = operator::config_maps()?;
+            let create = move |number| Call::create(&path, PROTOBUF, config_map(number));
+            self.calls_from(senders, "operator-create", count, create).await
+        } else {
+            let get = move |number: u32| Call::get(format!("{path}/{}", operator::name(number % count)), 0);
+            self.calls_from(senders, "operator-get", count * repeat, get).await
+        }
     }
 
     /// Measures one call for each number below `count`, `concurrency` at a time.
@@ -244,12 +279,25 @@ impl Bench {
     where
         C: Fn(u32) -> Call + Clone + Send + 'static,
     {
-        let connections = (0..concurrency.min(count)).map(|_| Connection::open(&self.client));
-        let connections = futures::future::try_join_all(connections).await?;
+        let senders = (0..concurrency.min(count)).map(|_| Sender::open(&self.client));
+        self.calls_from(futures::future::try_join_all(senders).await?, what, count, call).await
+    }
+
+    /// Measures one call for each number below `count`. Each sender has one in progress at a time.
+    async fn calls_from<C>(
+        &self,
+        senders: Vec<Sender>,
+        what: &'static str,
+        count: u32,
+        call: C,
+    ) -> Result<Row, CliError>
+    where
+        C: Fn(u32) -> Call + Clone + Send + 'static,
+    {
         let work = async move {
             let next = Arc::new(AtomicU32::new(0));
             let mut tasks = JoinSet::new();
-            for mut connection in connections {
+            for mut sender in senders {
                 let (next, call) = (Arc::clone(&next), call.clone());
                 tasks.spawn(async move {
                     let mut latencies = Vec::new();
@@ -260,7 +308,7 @@ impl Bench {
                         }
                         let request = call(number);
                         let begun = Instant::now();
-                        request.send(&mut connection).await?;
+                        request.send(&mut sender).await?;
                         latencies.push(begun.elapsed());
                     }
                 });
@@ -333,6 +381,19 @@ impl Bench {
     }
 }
 
+/// Who sends a [`Call`].
+enum Sender {
+    /// The kubeconfig's user.
+    User(Box<Connection>),
+    Operator(Operator),
+}
+
+impl Sender {
+    async fn open(client: &ApiClient) -> Result<Sender, CliError> {
+        Ok(Sender::User(Box::new(Connection::open(client).await?)))
+    }
+}
+
 /// One timed request.
 struct Call {
     method: &'static str,
@@ -347,9 +408,8 @@ impl Call {
         Call { method: "GET", path, payload: Payload::default(), bytes_min }
     }
 
-    fn create(path: &str, object: String) -> Call {
-        let payload = Payload { media_type: JSON, body: object.into_bytes() };
-        Call { method: "POST", path: path.to_owned(), payload, bytes_min: 0 }
+    fn create(path: &str, media_type: &'static str, body: Vec<u8>) -> Call {
+        Call { method: "POST", path: path.to_owned(), payload: Payload { media_type, body }, bytes_min: 0 }
     }
 
     fn patch(path: String, body: Vec<u8>) -> Call {
@@ -357,9 +417,12 @@ impl Call {
     }
 
     /// Sends the request, and reads the response to its end without keeping it.
-    async fn send(self, connection: &mut Connection) -> Result<(), CliError> {
+    async fn send(self, sender: &mut Sender) -> Result<(), CliError> {
         let Call { method, path, payload, bytes_min } = self;
-        let mut pieces = connection.send(method, &path, payload).await?;
+        let mut pieces = match sender {
+            Sender::User(connection) => connection.send(method, &path, payload).await?,
+            Sender::Operator(operator) => operator.send(method, &path, payload).await?,
+        };
         let mut bytes = 0;
         while let Some(piece) = pieces.next().await {
             bytes += piece?.len();
@@ -458,13 +521,13 @@ impl Watchers {
     }
 
     /// Changes one object repeatedly, and returns the latency from each request to each watcher.
-    async fn measure_events(&mut self, bench: &Bench, mut connection: Connection) -> Result<Vec<Duration>, CliError> {
+    async fn measure_events(&mut self, bench: &Bench, mut sender: Sender) -> Result<Vec<Duration>, CliError> {
         let mut latencies = Vec::new();
         for number in 0..CHANGES * bench.args.repeat {
             let change = bench.args.kind.change(&marker(&self.series, number));
             let call = Call::patch(format!("{}/{}", bench.objects, name(0)), change);
             let begun = Instant::now();
-            call.send(&mut connection).await?;
+            call.send(&mut sender).await?;
             for _ in 0..self.watchers {
                 if let Seen::Change(at) = self.next().await? {
                     latencies.push(at.saturating_duration_since(begun));
