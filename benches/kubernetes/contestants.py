@@ -100,6 +100,8 @@ class Kubernetes(Contestant):
         plane.wait("etcd", lambda: _listens(reference.ETCD_PORT))
         # By default, the objects of a namespace are deleted one at a time, each with its own write to disk.
         flags = [*reference.api_server_flags(directory, SERVICE_CIDR), "--delete-collection-workers=32"]
+        # Priority and fairness exempts administrators, but queues a service account beyond its share of these limits.
+        flags += ["--max-requests-inflight=4000", "--max-mutating-requests-inflight=2000"]
         plane.start(PACKAGES.bin("kube-apiserver"), *flags)
         plane.write_first()
         plane.client().wait("/readyz", lambda answer: answer.accepted)

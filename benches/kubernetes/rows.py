@@ -54,6 +54,10 @@ def table(sizes: Sizes) -> list[Row]:
             Row(f"{kind}.event", f"{title}: event to {sizes.watchers} watchers, p50", "ms"),
         ]
     return rows + [
+        Row("operator.create", "An operator's ConfigMaps: creates per second", ""),
+        Row("operator.cpu", "An operator's ConfigMaps: CPU time per create", "ms"),
+        Row("operator.get", "An operator's ConfigMaps: gets per second", ""),
+        Row("operator.get.cpu", "An operator's ConfigMaps: CPU time per get", "ms"),
         Row("scheduling", f"Pods created and bound per second, {sizes.scheduled_pods:,} on {sizes.nodes:,} nodes", ""),
         Row("deployment", f"Deployment of {sizes.replicas:,} replicas, until all are bound", "s"),
         Row("namespace", f"Namespace with {sizes.deleted_objects:,} ConfigMaps, until it is deleted", "s"),

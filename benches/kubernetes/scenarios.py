@@ -26,7 +26,7 @@ PODS = f"/api/v1/namespaces/{NAMESPACE}/pods"
 BOUND = "fieldSelector=spec.nodeName!%3D"
 WARM_UP_OBJECTS = 200
 # How often a request is repeated, so that the faster contestant is measured for long enough.
-REPEATS = {"get": 3, "event": 10}
+REPEATS = {"get": 3, "operator-get": 3, "event": 10}
 
 Results = dict[str, float]
 
@@ -39,6 +39,7 @@ class Turn:
         scenarios: dict[str, Callable[[ControlPlane], Results]] = {
             "idle": self.idle,
             **{kind: partial(self.requests, kind) for kind in KINDS},
+            "operator": self.operator,
             "scheduling": self.scheduling,
             "deployment": self.deployment,
             "namespace": self.namespace,
@@ -66,16 +67,24 @@ class Turn:
     def requests(self, kind: str, plane: ControlPlane) -> Results:
         count = self.sizes.objects[kind]
         self.load(plane, kind, "create", min(count, WARM_UP_OBJECTS), namespace="default")
-        usage.settle()
-        before = usage.cpu_seconds()
-        results = {f"{kind}.create": self.load(plane, kind, "create", count)["per_second"]}
-        results[f"{kind}.cpu"] = (usage.settle() - before) * 1e3 / count
+        results: Results = {}
+        results[f"{kind}.create"], results[f"{kind}.cpu"] = self.rate_and_cpu_ms(plane, kind, "create", count)
         for request in ("get", "patch", "list", "cached-list", "event"):
             if f"{kind}.{request}" in self.wanted:
                 row = self.load(plane, kind, request, count)
                 results[f"{kind}.{request}"] = row["per_second" if request in ("get", "patch") else "p50_ms"]
                 usage.settle()
         return results
+
+    def operator(self, plane: ControlPlane) -> Results:
+        kind = "configmaps"
+        count = self.sizes.objects[kind]
+        for request in ("operator-create", "operator-get"):
+            self.load(plane, kind, request, min(count, WARM_UP_OBJECTS), namespace="default")
+
+        creates, create_ms = self.rate_and_cpu_ms(plane, kind, "operator-create", count)
+        gets, get_ms = self.rate_and_cpu_ms(plane, kind, "operator-get", count)
+        return {"operator.create": creates, "operator.cpu": create_ms, "operator.get": gets, "operator.get.cpu": get_ms}
 
     def scheduling(self, plane: ControlPlane) -> Results:
         count = self.sizes.scheduled_pods
@@ -115,6 +124,13 @@ class Turn:
         placed = [pod["spec"].get("nodeName") for pod in client.require("GET", PODS)["items"]]
         assert len(placed) == count and set(placed) <= names, f"expected exactly {count} pods, all on the added nodes"
         return seconds
+
+    def rate_and_cpu_ms(self, plane: ControlPlane, kind: str, request: str, count: int) -> tuple[float, float]:
+        """Returns the requests per second, and the CPU time of each, including the work that follows it."""
+        usage.settle()
+        before = usage.cpu_seconds()
+        row = self.load(plane, kind, request, count)
+        return row["per_second"], (usage.settle() - before) * 1e3 / row["count"]
 
     def load(
         self, plane: ControlPlane, kind: str, request: str, count: int, *flags: str, namespace: str = NAMESPACE
