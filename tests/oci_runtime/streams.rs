@@ -1,4 +1,6 @@
 //! Exec and attach.
+use std::time::SystemTime;
+
 use phalanx::runtime::{ExecRequest, IdRange, Session, TerminalSize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -54,6 +56,93 @@ async fn a_command_gives_its_output_and_exit_code() {
         let ps = container.exec(&["ps".into()], TIMEOUT).await.unwrap();
         left = String::from_utf8_lossy(&ps.output).contains("sleep 4321");
     }
+}
+
+/// Runs a script to its end, and returns the words of its output.
+async fn words(container: &dyn Container, script: &str, tty: bool) -> Vec<String> {
+    let request = ExecRequest { command: sh(&format!("{script}; echo end")), tty, ..ExecRequest::default() };
+    let mut session = container.open_exec(request).await.unwrap();
+    let said = until(&mut session, "end").await;
+    assert_eq!(session.control.wait().await.code, 0);
+    said.split_whitespace().take_while(|word| *word != "end").map(str::to_owned).collect()
+}
+
+#[tokio::test]
+async fn exec_inherits_only_its_standard_streams() {
+    let Some(node) = node() else { return };
+    let own_users = Some(IdRange { first: 300_000, count: 65_536 });
+    for (pod, user_ids) in [("plain", None), ("mapped", own_users)] {
+        node.runtime.create_sandbox(SandboxSpec { user_ids, ..node.pod(pod) }).await.unwrap();
+        let container = node.start(ContainerSpec { stdin: true, ..node.spec(pod, pod, "sleep 1000") }).await;
+        let mut others = vec![container.attach().await.unwrap()];
+        for tty in [false, true] {
+            let request = ExecRequest { command: sh("echo open; cat"), stdin: true, tty, size: None };
+            let mut session = container.open_exec(request).await.unwrap();
+            until(&mut session, "open").await;
+            others.push(session);
+        }
+
+        for tty in [false, true] {
+            // `ls` reads the directory through the fourth.
+            assert_eq!(words(&*container, "ls /proc/self/fd | cat", tty).await, ["0", "1", "2", "3"], "{pod}, {tty}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn exec_inherits_no_settings_of_the_shim() {
+    let Some(node) = node() else { return };
+    let container = idle(&node).await;
+    // Without a shell, which would change its signals.
+    let settings = async |process: &str| {
+        let file = format!("/proc/{process}/status");
+        let command = ["grep", "-E", "^(Umask|THP_enabled|SigBlk|Cap|NoNewPrivs|Seccomp)", &file].map(String::from);
+        String::from_utf8(container.exec(&command, TIMEOUT).await.unwrap().output).unwrap()
+    };
+    let own = settings("self").await;
+    assert!(own.contains("SigBlk:\t0000000000000000"), "{own}");
+    assert_eq!(own, settings("1").await);
+}
+
+#[tokio::test]
+async fn exec_changes_no_file() {
+    let Some(node) = node() else { return };
+    let container = idle(&node).await;
+    let dirs = [node.pod("p").dir, node.spec("p", "c", "").dir];
+    // A directory's time also shows a file that was created and removed again.
+    let files = dirs.iter().flat_map(|dir| std::fs::read_dir(dir).unwrap()).map(|entry| entry.unwrap().path());
+    let files: Vec<PathBuf> = files.filter(|path| path.is_file()).chain(dirs.clone()).collect();
+    for file in &files {
+        std::fs::File::open(file).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+    }
+
+    for tty in [false, true] {
+        assert_eq!(words(&*container, "echo ran", tty).await, ["ran"]);
+    }
+    container.exec(&["no-such-program".into()], TIMEOUT).await.unwrap_err();
+
+    let is_changed = |file: &&PathBuf| file.metadata().unwrap().modified().unwrap() != SystemTime::UNIX_EPOCH;
+    assert_eq!(files.iter().filter(is_changed).collect::<Vec<_>>(), Vec::<&PathBuf>::new());
+}
+
+#[tokio::test]
+async fn exec_error_that_exceeds_a_pipe_is_reported() {
+    let Some(node) = node() else { return };
+    let container = idle(&node).await;
+    let missing = container.exec(&["x".repeat(100_000)], TIMEOUT).await.unwrap_err();
+    assert!(matches!(&missing, RuntimeError::Start(why) if why.starts_with("exec: \"xxx")), "{missing:?}");
+}
+
+#[tokio::test]
+async fn exec_gets_a_terminal_by_the_protocol_of_earlier_versions() {
+    let Some(node) = node() else { return };
+    let container = idle(&node).await;
+    let file = node.pod("p").dir.join("shim.json");
+    let record = std::fs::read_to_string(&file).unwrap();
+    assert!(record.contains("takes_console"));
+    std::fs::write(&file, record.replace("takes_console", "unknown")).unwrap();
+
+    assert_eq!(words(&*container, "test -t 1 && echo $TERM", true).await, ["xterm"]);
 }
 
 #[tokio::test]

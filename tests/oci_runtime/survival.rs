@@ -186,11 +186,35 @@ async fn exec_launcher_of_killed_shim_exits_before_pod_removal() {
     let _writer = tokio::time::timeout(TIMEOUT, reads).await.expect("the command begins").unwrap().unwrap();
 
     let shim = shim(&node, "p");
-    let begins = |pid: &i32| procfs::arguments(*pid).iter().any(|word| word == "pod-exec");
+    let begins =
+        |pid: &i32| std::fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "pod-exec\n");
     let beginner = procfs::children(shim).into_iter().find(begins).expect("the shim has started it");
     kill(shim);
     node.runtime.remove_sandbox(&pod.dir).await.unwrap();
     assert!(!lives(beginner), "it could still write to the container's directory");
+}
+
+#[tokio::test]
+async fn stuck_exec_launcher_holds_no_descriptor_of_other_sessions() {
+    let Some(node) = node() else { return };
+    node.runtime.create_sandbox(node.pod("p")).await.unwrap();
+    let reader = ContainerSpec { stdin: true, stdin_once: true, ..node.spec("p", "reader", "cat; exit 3") };
+    let reader = node.start(reader).await;
+    let spec = node.spec("p", "c", "sleep 1000");
+    let container = node.start(spec.clone()).await;
+
+    // The launcher is forked while the shim holds the reader's stdin, and blocks on this file.
+    let file = spec.dir.join("spec.json");
+    std::fs::remove_file(&file).unwrap();
+    mkfifo(&file, Mode::S_IRWXU).unwrap();
+    let request = ExecRequest { command: vec!["true".into()], ..ExecRequest::default() };
+    let _session = container.open_exec(request).await.unwrap();
+    let (tell, reads) = tokio::sync::oneshot::channel();
+    std::thread::spawn(move || tell.send(std::fs::File::options().write(true).open(file)));
+    let _writer = tokio::time::timeout(TIMEOUT, reads).await.expect("the command begins").unwrap().unwrap();
+
+    drop(reader.attach().await.unwrap());
+    assert_eq!(tokio::time::timeout(TIMEOUT, reader.wait()).await.expect("its stdin ends").code, 3);
 }
 
 #[tokio::test]

@@ -17,6 +17,7 @@ use nix::fcntl::{FcntlArg, fcntl};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use oci_spec::runtime::Spec;
+use tokio::net::UnixStream;
 use tokio::net::unix::pipe;
 use tokio::sync::watch;
 
@@ -25,7 +26,7 @@ use super::client::{Link, ask};
 use super::streams::{ExecControl, Terminal, WatchControl};
 use super::wire::{self, *};
 use super::{END_MS_MAX, end_group, launch, running_shim};
-use crate::blocking::Ordered;
+use crate::blocking::{Ordered, blocking};
 use crate::shim::{KILL_TIMEOUT, record_exit};
 use crate::signal::SIGTERM;
 use crate::{
@@ -302,6 +303,36 @@ impl OciContainer {
     }
 
     async fn exec_with_terminal(&self, request: ExecRequest) -> io::Result<Session> {
+        let size = request.size.map(|size| (size.width, size.height));
+        let exec = wire::Exec { command: request.command, size, ..wire::Exec::default() };
+        let sandbox = self.sandbox.clone();
+        let shim = blocking(move || running_shim(&sandbox)).await;
+        let mut link = Link::connect(&self.sandbox).await?;
+        let console = match shim {
+            Some(Shim { takes_console: true, .. }) => self.send_with_console(&mut link, exec).await?,
+            _ => self.send_with_console_path(&mut link, exec).await?,
+        };
+
+        let mut files = Vec::new();
+        console.async_io(tokio::io::Interest::READABLE, || receive(&console, &mut [0; 1], &mut files)).await?;
+        let Some(terminal) = files.pop() else { return Err(no_terminal(link.answer().await?)) };
+
+        let terminal = Terminal::new(terminal)?;
+        let stdin = request.stdin.then(|| terminal.input()).transpose()?;
+        let stdout = Some(terminal.output()?);
+        Ok(Session { stdin, stdout, stderr: None, control: Arc::new(ExecControl::new(link, Some(terminal))) })
+    }
+
+    /// Requests an exec, and returns the socket on which its terminal arrives.
+    async fn send_with_console(&self, link: &mut Link, exec: wire::Exec) -> io::Result<UnixStream> {
+        let (ours, theirs) = UnixStream::pair()?;
+        let exec = wire::Exec { sends_console: true, ..exec };
+        link.send(&Request::Exec { dir: self.spec.dir.clone(), exec }, &[theirs.as_fd()]).await?;
+        Ok(ours)
+    }
+
+    /// The same for a shim from an earlier version, whose command connects to a socket on disk.
+    async fn send_with_console_path(&self, link: &mut Link, exec: wire::Exec) -> io::Result<UnixStream> {
         let number = CONSOLES.fetch_add(1, Ordering::Relaxed);
         let name = format!("tty-{}-{number}.sock", std::process::id());
         let dir = File::open(&self.spec.dir)?;
@@ -309,24 +340,23 @@ impl OciContainer {
         let path = Remove(self.spec.dir.join(name));
         listener.set_nonblocking(true)?;
         let listener = tokio::net::UnixListener::from_std(listener)?;
-        let size = request.size.map(|size| (size.width, size.height));
-        let exec = wire::Exec { command: request.command, console: Some(path.0.clone()), size };
-        let mut link = Link::connect(&self.sandbox).await?;
+
+        let exec = wire::Exec { console: Some(path.0.clone()), ..exec };
         link.send(&Request::Exec { dir: self.spec.dir.clone(), exec }, &[]).await?;
-        let stream = tokio::select! {
-            accepted = listener.accept() => accepted?.0,
-            answer = link.answer() => return Err(io::Error::other(match answer? {
-                Answer::Failed(why) => why,
-                _ => "the command ended before it had a terminal".to_owned(),
-            })),
-        };
-        let mut files = Vec::new();
-        stream.async_io(tokio::io::Interest::READABLE, || receive(&stream, &mut [0; 1], &mut files)).await?;
-        let terminal = files.pop().ok_or_else(|| io::Error::other("the command could not get a terminal"))?;
-        let terminal = Terminal::new(terminal)?;
-        let stdin = request.stdin.then(|| terminal.input()).transpose()?;
-        let stdout = Some(terminal.output()?);
-        Ok(Session { stdin, stdout, stderr: None, control: Arc::new(ExecControl::new(link, Some(terminal))) })
+        tokio::select! {
+            // A short command may have ended already.
+            biased;
+            accepted = listener.accept() => Ok(accepted?.0),
+            answer = link.answer() => Err(no_terminal(answer?)),
+        }
+    }
+}
+
+/// The error for an exec that the shim has answered before its terminal arrived.
+fn no_terminal(answer: Answer) -> io::Error {
+    match answer {
+        Answer::Failed(why) | Answer::Exited(ExitStatus { message: Some(why), .. }) => io::Error::other(why),
+        _ => io::Error::other("the command ended before it had a terminal"),
     }
 }
 

@@ -3,16 +3,16 @@
 //!
 //! ```text
 //! shim ──locks──> <sandbox>/making, <container>/making
-//!   └──spawns, with both open──> launch, exec ──fork──> their helpers ──exec──> the container's program (locks closed)
+//!   └──starts, with both open──> launch, exec ──fork──> their helpers ──exec──> the container's program (locks closed)
 //! ```
-//! The shim takes the locks before it spawns the helper, and the kernel releases them when the last process closes the
+//! The shim takes the locks before it starts the helper, and the kernel releases them when the last process closes the
 //! files. If the helper took them itself, it would be invisible until then and could create its lock file in a
-//! directory that is being removed. The descriptors must never reach a container's program, so `launch` and `exec` mark
-//! them close-on-exec. `shim` takes the locks, and any code that tears down a pod or a container checks them.
+//! directory that is being removed. The descriptors must never reach a container's program, so they are close-on-exec
+//! in the helpers. `shim` takes the locks, and any code that tears down a pod or a container checks them.
 use std::fs::File;
 use std::io;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Child, Command};
 
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 
@@ -21,19 +21,25 @@ use super::wire::MAKING_FILE;
 /// Marks the pod or container in `dir` as being created, for as long as this process or a child that inherits the file
 /// keeps it open.
 fn acquire(dir: &Path) -> io::Result<File> {
-    let file = File::create(dir.join(MAKING_FILE))?;
+    // Truncating would change the file's times, and so write to the disk for every exec probe.
+    let file = File::options().write(true).create(true).truncate(false).open(dir.join(MAKING_FILE))?;
     // `is_idle` briefly takes the lock exclusively, but only the shim calls it while the shim is alive.
     file.lock_shared()?;
-    fcntl(&file, FcntlArg::F_SETFD(FdFlag::empty()))?;
     Ok(file)
 }
 
-/// Spawns a helper, holding the locks, for the container whose state is in `dir`. Only the shim may call this: its
-/// working directory is the sandbox, and it has one thread, so no other child can inherit the locks.
-pub fn spawn(command: &mut Command, dir: &Path) -> io::Result<i32> {
-    let _pod = acquire(Path::new(""))?;
-    let _container = acquire(dir)?;
-    Ok(command.spawn()?.id() as i32)
+/// Takes the locks for a helper of the container whose state is in `dir`. Only the shim may call this, because its
+/// working directory is the sandbox.
+pub fn acquire_both(dir: &Path) -> io::Result<[File; 2]> {
+    Ok([acquire(Path::new(""))?, acquire(dir)?])
+}
+
+/// Spawns a helper that holds `locks`. The shim has one thread, so no other child can inherit them.
+pub fn spawn(command: &mut Command, locks: &[File]) -> io::Result<Child> {
+    for lock in locks {
+        fcntl(lock, FcntlArg::F_SETFD(FdFlag::empty()))?;
+    }
+    command.spawn()
 }
 
 /// Whether no helper is running for the pod or container in `dir`. Once the shim is dead or is tearing it down, a true
@@ -52,9 +58,9 @@ mod tests {
     fn creation_lock_is_held_for_the_whole_life_of_the_child() {
         let dir = tempfile::tempdir().unwrap();
         assert!(is_idle(dir.path()), "nothing has begun");
-        let guard = acquire(dir.path()).unwrap();
+        let guard = [acquire(dir.path()).unwrap()];
         // The child inherits the file and blocks on its stdin.
-        let mut maker = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
+        let mut maker = spawn(Command::new("cat").stdin(Stdio::piped()), &guard).unwrap();
         drop(guard);
         assert!(!is_idle(dir.path()));
         // `wait` closes the child's stdin first.

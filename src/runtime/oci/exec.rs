@@ -1,29 +1,41 @@
 //! Runs a command in a running container: joins its cgroup and namespaces, then executes the command.
 //!
-//! This takes two processes, because joining a PID namespace affects only children. The shim starts [`exec`], which
-//! starts [`join`] and leaves it to be reparented to the shim. libcontainer's own exec is not used, because it would
-//! neither join a user namespace nor install a seccomp filter. The container must not be able to access these processes
-//! until they have dropped to its privileges.
+//! ```text
+//! shim ──forks──> helper (cgroup) ──forks──> command (PID namespace, then all the rest) ──exec──> the program
+//!   ├── pipe: the command's PID ─┘              │
+//!   └── pipe: why the program did not start ────┘
+//! ```
+//! This takes two processes, because joining a PID namespace affects only children. The helper exits at once, which
+//! makes the command a child of the shim. Probes run this every few seconds, so it neither loads the large binary nor
+//! writes a file.
+//!
+//! libcontainer's own exec is not used, because it would neither join a user namespace nor install a seccomp filter. The
+//! container must not be able to access these processes until they have dropped to its privileges.
+use std::convert::Infallible;
 use std::fs::File;
-use std::io::{self, Write};
-use std::os::fd::AsFd;
+use std::io::{self, Read, Write};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use libcontainer::capabilities::{drop_privileges, reset_effective};
 use libcontainer::syscall::syscall::create_syscall;
+use nix::fcntl::OFlag;
 use nix::sched::{CloneFlags, setns};
+use nix::sys::signal::{SigSet, Signal};
+use nix::sys::stat::{Mode, umask};
 use nix::unistd::{Gid, Uid, setgroups, setresgid, setresuid};
 use oci_spec::runtime::{Process, Spec};
 use phalanx_sys::errors::in_one_line;
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 use rustix::termios::{Winsize, tcsetwinsize};
 
+use super::cgroup::Cgroup;
 use super::error::{Context, OciError};
-use super::launch::{Launched, cgroup, config_file, confinement, load, set_oom_score};
-use super::wire::{self, MAIN_FILE, Main, read_json, write_json};
-use super::{EXECUTABLE, Role, start, stdio};
+use super::launch::{Launched, Pod, config_file, confinement, load, set_oom_score};
+use super::wire::{self, MAIN_FILE, Main, read_json};
+use super::{CONTAINER_UMASK, creation_lock, start, stdio, syscalls};
+use crate::{ContainerSpec, Isolation, huge_pages};
 
 /// The shell exit code for a program that was not found.
 const NOT_FOUND_EXIT_CODE: i32 = 127;
@@ -44,63 +56,129 @@ fn enter(namespace: &File, kind: CloneFlags) -> Result<(), OciError> {
     setns(namespace, kind).context(|| format!("cannot join {kind:?} of the container"))
 }
 
-/// Starts `exec` (JSON) in the container whose state is in `dir`, and writes its PID to `result`.
-pub fn exec(dir: &Path, result: &Path, exec: &str) -> io::Result<()> {
-    let started = (|| -> Result<i32, OciError> {
-        let (spec, isolation, pod) = load(dir)?;
-        pod.check_shim()?;
-        let main = main_of(dir)?;
-        if pod.shim.limited {
-            cgroup(&pod.spec, &spec).enter(std::process::id())?;
-        }
-        set_oom_score(&isolation.resources);
-        enter(&namespace(main, "pid")?, CloneFlags::CLONE_NEWPID)?;
-        let mut command = Command::new(EXECUTABLE);
-        command.arg(Role::Join.name()).arg(dir).arg(exec).arg(refusal_of(result)).env_clear();
-        Ok(command.spawn()?.id() as i32)
-    })();
-    let result_is = match started {
-        Ok(pid) => Launched::Running { pid },
-        Err(error) => Launched::Failed(format!("exec failed: {}", in_one_line(&error))),
-    };
-    write_json(result, &result_is).map(drop)
-}
+/// The shim's end of a pipe on which a process reports once. The shim reads it after that process has exited.
+pub struct Report(File);
 
-/// Returns the file in which the command recorded in `result` reports a failure to start. The exit code alone would be
-/// ambiguous.
-pub fn refusal_of(result: &Path) -> PathBuf {
-    result.with_extension("refusal")
-}
-
-/// Executes the command `exec` (JSON). If that fails, writes the reason to `refusal` and returns an exit code.
-pub fn join(dir: &Path, exec: &str, refusal: &Path) -> i32 {
-    // The command must not inherit the creation locks (see `creation_lock`).
-    phalanx_sys::keep_files();
-    // Opened before joining the container, which cannot reach the path. Closed on exec.
-    let refusal = File::create(refusal);
-    let Err(error) = become_command(dir, exec);
-    let why = in_one_line(&error);
-    if let Ok(mut file) = refusal {
-        let _ = file.write_all(why.as_bytes());
+impl Report {
+    /// Also returns the write end. Neither end blocks, so a message that exceeds the pipe's capacity is cut off.
+    fn new() -> io::Result<(Self, File)> {
+        let (reader, writer) = nix::unistd::pipe2(OFlag::O_CLOEXEC | OFlag::O_NONBLOCK)?;
+        Ok((Self(reader.into()), writer.into()))
     }
-    // Also report it in the command's output.
-    eprintln!("phalanx: {why}");
+
+    /// Returns the message, or an empty string if there is none.
+    pub fn read(mut self) -> String {
+        let mut bytes = Vec::new();
+        // This fails while another process has the write end, but only after it has read everything.
+        let _ = self.0.read_to_end(&mut bytes);
+        String::from_utf8_lossy(&bytes).into_owned()
+    }
+}
+
+/// What the processes of an exec report to the shim.
+pub struct Reports {
+    /// A [`Launched`] as JSON, from the helper.
+    pub result: Report,
+    /// Why the command could not start. The exit code alone would be ambiguous.
+    pub refusal: Report,
+}
+
+/// What the command inherits from the shim. All descriptors are close-on-exec.
+struct Command<'a> {
+    dir: &'a Path,
+    exec: &'a wire::Exec,
+    /// The socket to which the terminal is sent, if it came with the request.
+    console: Option<OwnedFd>,
+    refusal: File,
+    locks: [File; 2],
+}
+
+impl Command<'_> {
+    fn files(&self) -> Vec<BorrowedFd<'_>> {
+        let files = self.locks.iter().chain([&self.refusal]).map(File::as_fd);
+        files.chain(self.console.as_ref().map(OwnedFd::as_fd)).collect()
+    }
+}
+
+/// Starts `exec` in the container whose state is in `dir`, and returns the PID of the helper. `files` came with the
+/// request. Only the shim may call this.
+pub fn spawn(dir: &Path, group: &Cgroup, exec: &wire::Exec, mut files: Vec<OwnedFd>) -> io::Result<(i32, Reports)> {
+    let console = if exec.sends_console { files.pop() } else { None };
+    let null = File::options().read(true).write(true).open("/dev/null")?;
+    let streams = [0, 1, 2].map(|number| files.get(number).map_or(null.as_fd(), OwnedFd::as_fd));
+
+    let (result, result_writer) = Report::new()?;
+    let (refusal, refusal_writer) = Report::new()?;
+    let command = Command { dir, exec, console, refusal: refusal_writer, locks: creation_lock::acquire_both(dir)? };
+
+    let mut kept = command.files();
+    kept.extend(streams);
+    kept.push(result_writer.as_fd());
+    let helper = syscalls::fork(&kept, || {
+        let launched = match help(&command, group, streams) {
+            Ok(pid) => Launched::Running { pid },
+            Err(error) => Launched::Failed(format!("exec failed: {}", in_one_line(&error))),
+        };
+        let reported = wire::line(&launched).and_then(|line| (&result_writer).write_all(&line));
+        i32::from(reported.is_err())
+    })?;
+    Ok((helper, Reports { result, refusal }))
+}
+
+/// The helper: forks the command in the container's cgroup and PID namespace, and returns its PID.
+fn help(command: &Command<'_>, group: &Cgroup, [stdin, stdout, stderr]: [BorrowedFd<'_>; 3]) -> Result<i32, OciError> {
+    nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
+    nix::sys::prctl::set_name(c"pod-exec")?;
+    SigSet::empty().thread_set_mask()?;
+    umask(Mode::from_bits_truncate(CONTAINER_UMASK));
+    nix::unistd::dup2_stdin(stdin)?;
+    nix::unistd::dup2_stdout(stdout)?;
+    nix::unistd::dup2_stderr(stderr)?;
+
+    let (spec, isolation, pod) = load(command.dir)?;
+    pod.check_shim()?;
+    let main = main_of(command.dir)?;
+    if pod.shim.limited {
+        group.enter(std::process::id())?;
+    }
+    set_oom_score(&isolation.resources);
+
+    // The command inherits this, so the container can never open its memory, its descriptors or the host's binary
+    // through `/proc`. Without root, the OOM score cannot be set afterwards.
+    nix::sys::prctl::set_dumpable(false)?;
+    enter(&namespace(main, "pid")?, CloneFlags::CLONE_NEWPID)?;
+    let pid = syscalls::fork(&command.files(), || {
+        let Err(error) = become_command(command, &spec, &isolation, &pod, main);
+        refuse(&error, &command.refusal)
+    })?;
+    Ok(pid)
+}
+
+/// Reports why the command could not start, to the shim and in its output. Returns the exit code.
+fn refuse(error: &OciError, mut refusal: &File) -> i32 {
+    let why = in_one_line(error);
+    let _ = refusal.write_all(why.as_bytes());
+    let _ = writeln!(io::stderr(), "phalanx: {why}");
     if matches!(error, OciError::NotExecutable(_)) { NOT_EXECUTABLE_EXIT_CODE } else { NOT_FOUND_EXIT_CODE }
 }
 
-fn become_command(dir: &Path, exec: &str) -> Result<std::convert::Infallible, OciError> {
-    nix::sys::prctl::set_dumpable(false)?;
-    let exec: wire::Exec = serde_json::from_str(exec).map_err(io::Error::from)?;
-    let (spec, isolation, pod) = load(dir)?;
-    let (_, filter) = confinement(&isolation)?;
-    let main = main_of(dir)?;
-    let mut process = Spec::load(config_file(dir, &spec))
+fn become_command(
+    command: &Command<'_>,
+    spec: &ContainerSpec,
+    isolation: &Isolation,
+    pod: &Pod,
+    main: i32,
+) -> Result<Infallible, OciError> {
+    let exec = command.exec;
+    let (_, filter) = confinement(isolation)?;
+    let mut process = Spec::load(config_file(command.dir, spec))
         .context(|| "the container's configuration cannot be read")?
         .process()
         .clone()
         .unwrap_or_default();
-    describe(&mut process, &exec);
-    let console = exec.console.as_deref().map(connect).transpose()?;
+    describe(&mut process, exec);
+    let connected = exec.console.as_deref().map(connect).transpose()?;
+    let console = command.console.as_ref().map(OwnedFd::as_fd).or(connected.as_ref().map(UnixStream::as_fd));
 
     // This is no longer possible after entering the pod's user namespace.
     stdio::give("self", process.user().uid(), pod.spec.user_ids);
@@ -127,7 +205,7 @@ fn become_command(dir: &Path, exec: &str) -> Result<std::convert::Infallible, Oc
     // Changing the user has made this process dumpable again.
     nix::sys::prctl::set_dumpable(false)?;
     if let Some(console) = console {
-        take_terminal(&console, exec.size).context(|| "cannot get a terminal")?;
+        take_terminal(console, exec.size).context(|| "cannot get a terminal")?;
     }
     let syscall = create_syscall();
     let what = || "cannot apply the container's capabilities";
@@ -142,6 +220,7 @@ fn become_command(dir: &Path, exec: &str) -> Result<std::convert::Infallible, Oc
     if process.no_new_privileges() == Some(true) {
         nix::sys::prctl::set_no_new_privs()?;
     }
+    huge_pages::allow();
     start::take_over(&process, filter.as_ref(), isolation.privileges.landlock.as_ref())
 }
 
@@ -149,7 +228,8 @@ fn become_command(dir: &Path, exec: &str) -> Result<std::convert::Infallible, Oc
 fn describe(process: &mut Process, exec: &wire::Exec) {
     process.set_args(Some(exec.command.clone()));
     let mut env = process.env().clone().unwrap_or_default();
-    if exec.console.is_some() && !env.iter().any(|entry| entry.starts_with("TERM=")) {
+    let has_terminal = exec.sends_console || exec.console.is_some();
+    if has_terminal && !env.iter().any(|entry| entry.starts_with("TERM=")) {
         env.push("TERM=xterm".to_owned());
     }
     process.set_env(Some(env));
@@ -165,7 +245,7 @@ fn connect(path: &Path) -> io::Result<UnixStream> {
 }
 
 /// Opens a terminal in the container for this process and sends the master side over `console`.
-fn take_terminal(console: &UnixStream, size: Option<(u16, u16)>) -> io::Result<()> {
+fn take_terminal(console: BorrowedFd<'_>, size: Option<(u16, u16)>) -> io::Result<()> {
     let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
     let ours = openpt(flags)?;
     unlockpt(&ours)?;

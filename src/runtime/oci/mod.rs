@@ -126,23 +126,19 @@ const DEPTH_MAX: usize = 4;
 enum Role {
     Shim,
     Launch,
-    Exec,
-    Join,
     Hold,
     First,
     Nfs,
 }
 
 impl Role {
-    const ALL: [Self; 7] = [Self::Shim, Self::Launch, Self::Exec, Self::Join, Self::Hold, Self::First, Self::Nfs];
+    const ALL: [Self; 5] = [Self::Shim, Self::Launch, Self::Hold, Self::First, Self::Nfs];
 
     /// The subcommand.
     fn name(self) -> &'static str {
         match self {
             Self::Shim => SHIM_COMMAND,
             Self::Launch => "pod-launch",
-            Self::Exec => "pod-exec",
-            Self::Join => "pod-join",
             Self::Hold => "pod-hold",
             Self::First => "pod-first",
             Self::Nfs => "pod-nfs",
@@ -163,7 +159,7 @@ pub(crate) fn run_if_invoked(role: &OsString, args: impl Iterator<Item = OsStrin
     if role != Role::Shim {
         umask(Mode::from_bits_truncate(CONTAINER_UMASK));
     }
-    if matches!(role, Role::Launch | Role::Exec | Role::Join) {
+    if role == Role::Launch {
         crate::huge_pages::allow();
     }
     let path = |n: usize| Path::new(args.get(n).map_or("", String::as_str));
@@ -173,8 +169,6 @@ pub(crate) fn run_if_invoked(role: &OsString, args: impl Iterator<Item = OsStrin
     let done = match role {
         Role::Shim => shim::run(path(0), args.get(1).map(Path::new)),
         Role::Launch => end_with_shim().and_then(|()| launch::launch(path(0))),
-        Role::Exec => end_with_shim().and_then(|()| exec::exec(path(0), path(1), text(2))),
-        Role::Join => std::process::exit(exec::join(path(0), text(1), path(2))),
         Role::Hold => sandbox::helper(&args),
         Role::First => sandbox::first(),
         Role::Nfs => nfs::helper(text(0), text(1)),

@@ -28,7 +28,7 @@ use nix::unistd::Pid;
 
 use super::cgroup::Cgroup;
 use super::error::OciError;
-use super::exec::refusal_of;
+use super::exec::{self, Report, Reports};
 use super::held::{Follower, Held, Phase, Source, nonblocking};
 use super::launch::{self, CONSOLE_FILE, Launched, RESULT_FILE};
 use super::wire::{self, *};
@@ -100,6 +100,7 @@ pub fn run(dir: &Path, users: Option<&Path>) -> io::Result<()> {
         block_volumes: true,
         private_specs: true,
         device_rules: true,
+        takes_console: true,
     };
     write_json(Path::new(SHIM_FILE), &me)?;
     report_startup(&Ready::Serving(me));
@@ -143,19 +144,18 @@ struct Launch {
     of: Of,
 }
 
-#[derive(Clone)]
 enum Of {
     Container(PathBuf),
     /// An exec for a client.
-    Exec(u64, PathBuf),
+    Exec(u64, Reports),
 }
 
 /// A command that runs in a container, for a client.
 struct Exec {
     client: u64,
     pid: i32,
-    /// This file contains an error message if the command could not start.
-    refusal: PathBuf,
+    /// Contains an error message if the command could not start.
+    refusal: Report,
 }
 
 struct Shim {
@@ -452,26 +452,20 @@ impl Shim {
                 held.input = Some(input.into());
             }
         }
-        let pid = creation_lock::spawn(&mut command, dir)?;
+        let pid = creation_lock::spawn(&mut command, &creation_lock::acquire_both(dir)?)?.id().cast_signed();
         self.launches.push(Launch { pid, of: Of::Container(dir.to_owned()) });
         self.containers.insert(dir.to_owned(), held);
         Ok(())
     }
 
-    /// Handles the result file of a launch helper that has exited.
+    /// Handles the result of a launch helper that has exited.
     fn launched(&mut self, of: Of) {
-        let file = match &of {
-            Of::Container(dir) => dir.join(RESULT_FILE),
-            Of::Exec(_, result) => result.clone(),
-        };
-        let result = read_json::<Launched>(&file).ok().flatten();
-        let result = result.unwrap_or_else(|| Launched::Failed("the launch helper was killed".to_owned()));
+        let killed = || Launched::Failed("the launch helper was killed".to_owned());
         match of {
-            Of::Exec(client, _) => {
-                let _ = fs::remove_file(&file);
-                match result {
+            Of::Exec(client, Reports { result, refusal }) => {
+                match serde_json::from_str(&result.read()).unwrap_or_else(|_| killed()) {
                     Launched::Running { pid } => {
-                        self.execs.push(Exec { client, pid, refusal: refusal_of(&file) });
+                        self.execs.push(Exec { client, pid, refusal });
                         if self.clients.iter().all(|known| known.id != client) {
                             end_session(pid);
                         }
@@ -484,7 +478,7 @@ impl Shim {
             }
             Of::Container(dir) => {
                 let Some(held) = self.containers.get_mut(&dir) else { return };
-                let running = match result {
+                let running = match read_json(&dir.join(RESULT_FILE)).ok().flatten().unwrap_or_else(killed) {
                     Launched::Running { pid } => {
                         let main = Main { pid, started_at: Timestamp::now() };
                         let noted = held.take_terminal().and_then(|()| write_json(&dir.join(MAIN_FILE), &main));
@@ -652,8 +646,7 @@ impl Shim {
         }
         if let Some(at) = self.execs.iter().position(|exec| exec.pid == pid) {
             let exec = self.execs.swap_remove(at);
-            let refusal = fs::read_to_string(&exec.refusal).unwrap_or_default();
-            let _ = fs::remove_file(&exec.refusal);
+            let refusal = exec.refusal.read();
             let exit = if refusal.is_empty() { exit } else { exit.because("StartError", refusal) };
             return self.answer(exec.client, &Answer::Exited(exit), None);
         }
@@ -663,17 +656,10 @@ impl Shim {
     }
 
     fn exec(&mut self, client: u64, dir: &Path, exec: &wire::Exec, files: Vec<OwnedFd>) -> io::Result<()> {
-        if self.containers.get(dir).and_then(Held::main_pid).is_none() {
-            return Err(io::Error::other("the container is not running"));
-        }
-        let result = dir.join(format!("exec-{client}.json"));
-        let mut command = Command::new(EXECUTABLE);
-        command.arg(Role::Exec.name()).arg(dir).arg(&result).arg(serde_json::to_string(exec)?).env_clear();
-        let mut files = files.into_iter().map(Stdio::from);
-        let mut next = || files.next().unwrap_or_else(Stdio::null);
-        command.stdin(next()).stdout(next()).stderr(next());
-        let pid = creation_lock::spawn(&mut command, dir)?;
-        self.launches.push(Launch { pid, of: Of::Exec(client, result) });
+        let running = self.containers.get(dir).filter(|held| held.main_pid().is_some());
+        let held = running.ok_or_else(|| io::Error::other("the container is not running"))?;
+        let (pid, reports) = exec::spawn(dir, &held.group, exec, files)?;
+        self.launches.push(Launch { pid, of: Of::Exec(client, reports) });
         Ok(())
     }
 

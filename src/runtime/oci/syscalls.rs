@@ -1,15 +1,17 @@
-//! Calls `bpf(2)` and `keyctl(2)` directly. This needs `unsafe`, because neither nix nor rustix offers them, and the
-//! BPF libraries need a C toolchain or a compiled object file.
+//! Calls `bpf(2)`, `keyctl(2)` and `fork(2)` directly. This needs `unsafe`: neither nix nor rustix offers the first two,
+//! the BPF libraries need a C toolchain or a compiled object file, and no library can know that a process has one thread.
 //!
 //! The calls only read memory that outlives them. Keep all other code out of this module.
 #![allow(unsafe_code)]
 
 use std::ffi::c_long;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use nix::libc;
+use nix::unistd::ForkResult;
 
 // From `linux/bpf.h`.
 const BPF_PROG_LOAD: c_long = 5;
@@ -65,6 +67,40 @@ pub(super) fn join_new_keyring() -> io::Result<()> {
     let operation = c_long::from(libc::KEYCTL_JOIN_SESSION_KEYRING);
     // SAFETY: a null pointer asks for a keyring without a name.
     checked(unsafe { libc::syscall(libc::SYS_keyctl, operation, std::ptr::null::<libc::c_char>()) }).map(drop)
+}
+
+/// Runs `child` in a copy of this process, which exits with the code that `child` returns. Returns the PID of the copy.
+///
+/// Only the shim and its copies may call this, because they have one thread. `child` may use only the standard streams,
+/// `kept` and what it opens itself. All other descriptors are closed first, so the copy holds none of the shim's locks,
+/// and delays no EOF on its pipes and sockets.
+pub(super) fn fork(kept: &[BorrowedFd<'_>], child: impl FnOnce() -> i32) -> io::Result<i32> {
+    // SAFETY: no other thread exists that could hold a lock, or leave memory half changed.
+    if let ForkResult::Parent { child } = unsafe { nix::unistd::fork() }? {
+        return Ok(child.as_raw());
+    }
+
+    // Neither a return nor a panic may reach the callers, which would act as a second shim.
+    let run = || -> io::Result<i32> {
+        for number in open_descriptors()? {
+            if number > libc::STDERR_FILENO && kept.iter().all(|file| file.as_raw_fd() != number) {
+                // SAFETY: the descriptor's owner is never used or dropped in this process.
+                unsafe { libc::close(number) };
+            }
+        }
+        Ok(child())
+    };
+    let code = catch_unwind(AssertUnwindSafe(run)).ok().and_then(Result::ok);
+
+    // SAFETY: the call ends the process without running any of its code.
+    unsafe { libc::_exit(code.unwrap_or(crate::START_ERROR_EXIT_CODE)) }
+}
+
+/// Includes the number through which the list was read, which is closed again.
+fn open_descriptors() -> io::Result<Vec<RawFd>> {
+    let number =
+        |entry: io::Result<fs::DirEntry>| entry?.file_name().to_string_lossy().parse().map_err(io::Error::other);
+    fs::read_dir("/proc/self/fd")?.map(number).collect()
 }
 
 fn checked(result: c_long) -> io::Result<c_long> {

@@ -68,7 +68,10 @@ pub enum Request {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exec {
     pub command: Vec<String>,
-    /// If a terminal is requested, the Unix socket to send it to.
+    /// A terminal is requested, and the request carries the socket to send it to.
+    #[serde(default)]
+    pub sends_console: bool,
+    /// The same by path, between an agent and a shim of which one is from an earlier version.
     pub console: Option<PathBuf>,
     /// Columns and rows.
     pub size: Option<(u16, u16)>,
@@ -126,6 +129,9 @@ pub struct Shim {
     /// The shim restricts devices on cgroup v2. For shims from earlier versions, the agent does that.
     #[serde(default)]
     pub device_rules: bool,
+    /// The shim understands [`Exec::sends_console`]. Shims from earlier versions need a socket on disk.
+    #[serde(default)]
+    pub takes_console: bool,
 }
 
 /// The main process of a container.
