@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 
 mod acme;
 mod check;
+mod demo;
 mod embedded_member;
 mod formats;
 mod images;
