@@ -46,7 +46,13 @@ fn load(file: &Path) -> Option<Start> {
 }
 
 fn save(file: &Path, start: &Start) -> std::io::Result<()> {
-    crate::disk::replace(file, &serde_json::to_vec(start)?, true)?;
-    // The pod's directory may be new too.
-    file.ancestors().nth(2).map_or(Ok(()), phalanx_sys::files::sync_directory)
+    // The pod's directory may be new too. Its entry is flushed at the same time as the file.
+    file.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+    let flush_entry = || file.ancestors().nth(2).map_or(Ok(()), phalanx_sys::files::sync_directory);
+
+    std::thread::scope(|scope| {
+        let flushing = std::thread::Builder::new().spawn_scoped(scope, flush_entry);
+        crate::disk::replace(file, &serde_json::to_vec(start)?, true)?;
+        flushing.ok().and_then(|thread| thread.join().ok()).unwrap_or_else(flush_entry)
+    })
 }
