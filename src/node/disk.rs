@@ -53,8 +53,13 @@ use phalanx_sys::files::{self, Survives};
 
 /// The runtime of plain processes.
 const PLAIN: &str = "process";
+/// Only the owner may read the files, since pods may hold secrets.
+const MODE: u32 = 0o600;
 /// The interval for retrying writes that failed, for example because the disk was full.
 pub const UNWRITTEN_RETRY: Duration = Duration::from_secs(5);
+
+/// The pods' last statuses, by UID.
+pub(crate) type Statuses = BTreeMap<String, Arc<PodStatus>>;
 
 /// The paths under the agent's directory.
 #[derive(Clone, Debug)]
@@ -62,11 +67,13 @@ pub struct Layout {
     root: PathBuf,
     /// Shared by all clones.
     writer: Arc<Writer>,
+    /// Shared too. Complete after [`Assignments::load`], whose caller is the only writer of the directory.
+    statuses: watch::Sender<Statuses>,
 }
 
 impl Layout {
     pub fn new(root: PathBuf) -> Self {
-        Self { writer: Arc::new(Writer::new(root.join("pods"))), root }
+        Self { writer: Arc::new(Writer::new(root.join("pods"))), statuses: watch::Sender::default(), root }
     }
 
     pub fn root(&self) -> &Path {
@@ -158,12 +165,26 @@ impl Layout {
     }
 
     pub fn read_status(&self, uid: &str) -> Option<PodStatus> {
-        let path = self.status(uid);
-        match self.writer.unwritten(&path) {
-            Some(Change::Replace { bytes, .. }) => typed(&bytes).ok(),
-            Some(Change::Remove) => None,
-            None => typed(&std::fs::read(path).ok()?).ok(),
+        self.last_status(uid).map(Arc::unwrap_or_clone)
+    }
+
+    fn last_status(&self, uid: &str) -> Option<Arc<PodStatus>> {
+        if let Some(known) = self.statuses.borrow().get(uid) {
+            return Some(known.clone());
         }
+
+        let path = self.status(uid);
+        let status = match self.writer.unwritten(&path) {
+            Some(Change::Replace { bytes, .. }) => typed(&bytes),
+            Some(Change::Remove) => return None,
+            None => typed(&std::fs::read(path).ok()?),
+        };
+        status.ok().map(Arc::new)
+    }
+
+    /// Notifies when a status changes, without waiting for the disk.
+    pub(crate) fn watch_statuses(&self) -> watch::Receiver<Statuses> {
+        self.statuses.subscribe()
     }
 
     /// Whether the pod's last status is not on disk, because writing it has failed or has not finished.
@@ -199,13 +220,12 @@ impl Layout {
 
     /// Whether the pod has ended, according to its last status.
     pub fn is_over(&self, uid: &str) -> bool {
-        let phase = self.read_status(uid).and_then(|status| status.phase);
-        phase.as_deref().is_some_and(phalanx_pods::has_ended)
+        self.last_status(uid).is_some_and(|status| status.phase.as_deref().is_some_and(phalanx_pods::has_ended))
     }
 
     /// Whether a container of the pod is running, according to its last status.
     pub fn is_running(&self, uid: &str) -> bool {
-        self.read_status(uid).is_some_and(|status| has_running(&status))
+        self.last_status(uid).is_some_and(|status| has_running(&status))
     }
 
     /// Saves the status for the agent's next start. If the write fails, the status is kept in memory. Otherwise a pod
@@ -219,7 +239,15 @@ impl Layout {
     pub(crate) fn queue_status(&self, uid: &str, status: &PodStatus) {
         // A task may complete in a pod that keeps running.
         let has_completed = status.container_statuses.iter().flatten().any(phalanx_pods::completion::has_succeeded);
-        self.queue(self.status(uid), typed_text(status), has_completed || must_survive_power_loss(status));
+        let encoded = typed_text(status);
+        // As the next agent will read it, with times in whole seconds.
+        let decoded = encoded.as_ref().ok().and_then(|bytes| typed(bytes).ok());
+
+        // In one step, so that nobody sees the new status and takes it for saved.
+        self.statuses.send_modify(|statuses| {
+            self.queue(self.status(uid), encoded, has_completed || must_survive_power_loss(status));
+            statuses.extend(decoded.map(|status| (uid.to_owned(), Arc::new(status))));
+        });
     }
 
     fn queue(&self, path: PathBuf, encoded: serde_json::Result<Vec<u8>>, sync: bool) {
@@ -264,7 +292,10 @@ impl Layout {
 
     /// Like [`Layout::remove_status`], but does not block.
     pub(crate) fn forget_status(&self, uid: &str) {
-        self.writer.queue(self.status(uid), Change::Remove);
+        self.statuses.send_modify(|statuses| {
+            self.writer.queue(self.status(uid), Change::Remove);
+            statuses.remove(uid);
+        });
     }
 }
 
@@ -376,6 +407,10 @@ impl Assignments {
         // Remove temporary files of a killed agent. They may contain secrets, and nothing else removes them.
         files::remove_unfinished(layout.root());
         files::remove_unfinished(&layout.pods());
+
+        let read = |uid: String| layout.last_status(&uid).map(|status| (uid, status));
+        layout.statuses.send_replace(layout.statuses().into_iter().filter_map(read).collect());
+
         let mut by_uid = BTreeMap::new();
         for entry in std::fs::read_dir(layout.pods())? {
             let path = entry?.path();
@@ -444,7 +479,7 @@ impl Assignments {
         if !self.by_uid.lock().contains_key(uid) {
             return true;
         }
-        let status = self.layout.read_status(uid).unwrap_or_default();
+        let status = self.layout.last_status(uid).unwrap_or_default();
         status.phase.as_deref().is_some_and(phalanx_pods::has_ended) && !has_running(&status)
     }
 
@@ -471,10 +506,10 @@ fn has_exclusive(by_uid: &BTreeMap<String, Assignment>) -> bool {
     by_uid.values().any(|known| fencing(&known.pod) == Fencing::NodeLease)
 }
 
-/// Replaces a file as a whole; readable by its owner only, since pods may hold secrets.
+/// Replaces a file as a whole, readable by its owner only.
 pub fn replace(path: &Path, bytes: &[u8], sync: bool) -> io::Result<()> {
     let survives = if sync { Survives::PowerCut } else { Survives::Process };
-    files::replace(path, bytes, 0o600, survives).map_err(|error| error.source)
+    files::replace(path, bytes, MODE, survives).map_err(|error| error.source)
 }
 
 #[cfg(test)]
@@ -514,6 +549,24 @@ mod tests {
         layout.remove_status("u1");
         assert!(layout.read_status("u1").is_none());
         assert!(Assignments::load(layout).unwrap().all().is_empty());
+    }
+
+    #[test]
+    fn only_the_owner_of_the_directory_reads_statuses_from_memory() {
+        let dir = tempfile::tempdir().unwrap();
+        let layout = || Layout::new(dir.path().to_owned());
+        let ended = PodStatus { phase: Some("Failed".into()), ..PodStatus::default() };
+        layout().write_status("earlier", &ended);
+
+        let owner = layout();
+        let reader = layout();
+        Assignments::load(owner.clone()).unwrap();
+        owner.write_status("new", &ended);
+        assert!(reader.is_over("earlier") && reader.is_over("new"));
+
+        std::fs::remove_dir_all(owner.pods()).unwrap();
+        assert!(owner.is_over("earlier") && owner.is_over("new"));
+        assert!(!reader.is_over("earlier") && !reader.is_over("new"));
     }
 
     #[test]

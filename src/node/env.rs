@@ -120,6 +120,15 @@ pub fn expand_all(words: Option<&Vec<String>>, env: &[(String, String)]) -> Vec<
     words.into_iter().flatten().map(|word| expand(word, find)).collect()
 }
 
+/// Merges variables: each name keeps its first position, and gets its last value.
+pub(super) fn merge(variables: impl IntoIterator<Item = (String, String)>) -> Vec<(String, String)> {
+    let mut merged = Ordered::default();
+    for (name, value) in variables {
+        merged.set(name, value);
+    }
+    merged.entries
+}
+
 #[derive(Default)]
 struct Ordered {
     entries: Vec<(String, String)>,

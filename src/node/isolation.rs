@@ -215,13 +215,7 @@ pub(crate) fn start(
     let from_image = image.env.iter();
     let from_image =
         from_image.filter_map(|entry| entry.split_once('=')).map(|(k, v)| (k.to_owned(), env_text::text(v.as_bytes())));
-    let mut all: Vec<(String, String)> = Vec::new();
-    for (name, value) in from_image.chain([("HOSTNAME".to_owned(), hostname.to_owned())]).chain(env) {
-        match all.iter_mut().find(|(known, _)| *known == name) {
-            Some(known) => known.1 = value,
-            None => all.push((name, value)),
-        }
-    }
+    let all = super::env::merge(from_image.chain([("HOSTNAME".to_owned(), hostname.to_owned())]).chain(env));
     let from_image = Some(image.working_dir.as_str()).filter(|dir| !dir.is_empty());
     let working_dir = working_dir.filter(|dir| !dir.is_empty()).or(from_image).unwrap_or("/").into();
     Start { command, args, env: all, working_dir }

@@ -192,6 +192,7 @@ pub struct Agent {
     pub(crate) counts: Counts,
     pub(crate) leases: PodLeases,
     images: Arc<Images>,
+    log_watcher: Arc<logs::Watcher>,
     summaries: Erased<Arc<Summaries>>,
     /// Holds the lock of [`Layout::lock`] until the last actor of this agent's pods is gone.
     _lock: std::fs::File,
@@ -217,15 +218,16 @@ impl Agent {
     ) -> Result<Arc<Self>, AgentError> {
         let failed = |source| AgentError::Dir { dir: config.dir.clone(), source };
         let layout = Layout::new(std::path::absolute(&config.dir).map_err(failed)?);
-        let assignments = Arc::new(Assignments::load(layout.clone()).map_err(failed)?);
+        std::fs::create_dir_all(layout.root()).map_err(failed)?;
         // The directory holds container logs and the lock. Another user who could open the lock could hold it, and then
         // exclusive containers would not end with their agent.
         if let Err(error) = keep_private(layout.root()) {
             tracing::warn!(dir = %layout.root().display(), %error, "cannot restrict access to the agent's directory; other users may be able to read container logs");
         }
         let lock = std::fs::File::create(layout.lock()).map_err(failed)?;
-        // This waits only while a shim tests the lock.
+        // This waits while a shim tests the lock, and for an offline shutdown, which changes the statuses.
         lock.lock_shared().map_err(failed)?;
+        let assignments = Arc::new(Assignments::load(layout.clone()).map_err(failed)?);
         if config.isolated.is_some()
             && let Err(error) = volumes::memory::mount_own(layout.root())
         {
@@ -286,6 +288,7 @@ impl Agent {
             pod_pids_max,
             pauses: container::Pauses::default(),
             images,
+            log_watcher: Arc::default(),
             _lock: lock,
         }))
     }
@@ -683,7 +686,7 @@ impl Agent {
         pod: &str,
         request: LogRequest,
     ) -> Result<impl Stream<Item = io::Result<Bytes>> + Send + use<>, LogError> {
-        logs::open_logs(&self.assignments, namespace, pod, request)
+        logs::open_logs(&self.assignments, &self.log_watcher, namespace, pod, request)
     }
 
     /// Runs a command in a container. The command ends with the session.

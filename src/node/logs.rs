@@ -1,11 +1,15 @@
 //! Reads a container's log for `kubectl logs`, with `-f`, `--previous`, `--tail`, `--since`, `--timestamps` and
 //! `--limit-bytes`.
 //!
-//! Reads only files (the CRI-format log, its rotated predecessors, and the pod's last status), so it works while the
-//! agent restarts and never touches a container. Like the kubelet, it selects the run from the container's `state`, or
+//! Reads only the CRI-format log, its rotated predecessors, and the pod's last status, so it works while the agent's
+//! actors restart and never touches a container. Like the kubelet, it selects the run from the container's `state`, or
 //! from `lastState` for `--previous`. Following stops when that run ends.
+#[cfg_attr(not(target_os = "linux"), path = "logs/inotify/other.rs")]
+mod inotify;
+
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -14,13 +18,15 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ContainerStatus, PodStatus};
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt, AsyncSeekExt, SeekFrom};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
+pub(crate) use self::inotify::Watcher;
 use super::container_id;
-use super::disk::{Assignments, Layout, containers};
+use super::disk::{Assignments, Layout, Statuses, containers};
 use phalanx_runtime::container_log::{self, rotated};
 
-/// The polling interval when following a log.
+/// The pause at the end of a followed log. It batches the lines of a busy log, and is the polling interval without a
+/// watch.
 const FOLLOW_MS: u64 = 50;
 const CHUNK_BYTES: usize = 64 * 1024;
 /// The number of chunks buffered for a slow client before reading pauses.
@@ -60,6 +66,7 @@ pub enum LogError {
 /// Opens the log of a pod's container.
 pub(crate) fn open_logs(
     assignments: &Assignments,
+    watcher: &Arc<Watcher>,
     namespace: &str,
     pod: &str,
     request: LogRequest,
@@ -75,11 +82,12 @@ pub(crate) fn open_logs(
         None if names.len() == 1 => names[0].clone(),
         None => return Err(LogError::Ambiguous { pod: pod.to_owned(), choices: names }),
     };
-    open(assignments.layout(), namespace, pod, known.uid(), container, request)
+    open(assignments.layout(), watcher, namespace, pod, known.uid(), container, request)
 }
 
 fn open(
     layout: &Layout,
+    watcher: &Arc<Watcher>,
     namespace: &str,
     pod: &str,
     uid: &str,
@@ -88,12 +96,15 @@ fn open(
 ) -> Result<impl Stream<Item = io::Result<Bytes>> + Send + use<>, LogError> {
     let status = layout.read_status(uid).unwrap_or_default();
     let attempt = choose(&status, pod, &container, request.previous)?;
-    let path = layout.pod_logs(namespace, pod, uid).join(&container).join(format!("{attempt}.log"));
-    let run = Run { layout: layout.clone(), uid: uid.to_owned(), container, attempt };
+    let dir = layout.pod_logs(namespace, pod, uid).join(&container);
+    let path = dir.join(format!("{attempt}.log"));
+
+    let run = Run { uid: uid.to_owned(), container, attempt };
+    let mut changes = Changes { run, statuses: layout.watch_statuses(), watcher: watcher.clone(), dir, watch: None };
     let (to, from) = mpsc::channel(CHUNKS_WAITING);
     phalanx_sys::spawn(async move {
         let mut out = Output::new(to, request);
-        if let Err(Stop::Failed(error)) = read(&path, &run, &mut out).await {
+        if let Err(Stop::Failed(error)) = read(&path, &mut changes, &mut out).await {
             let _ = out.to.send(Err(error)).await;
         }
     });
@@ -132,20 +143,53 @@ fn choose(status: &PodStatus, pod: &str, container: &str, previous: bool) -> Res
 
 /// The run whose log is read.
 struct Run {
-    layout: Layout,
     uid: String,
     container: String,
     attempt: u32,
 }
 
 impl Run {
-    async fn is_over(&self) -> bool {
-        let (layout, uid) = (self.layout.clone(), self.uid.clone());
-        let status = phalanx_sys::spawn_blocking(move || layout.read_status(&uid)).await.ok().flatten();
-        let Some(status) = status else { return true };
+    fn is_over(&self, statuses: &Statuses) -> bool {
+        let Some(status) = statuses.get(&self.uid) else { return true };
         let running =
-            find(&status, &self.container).filter(|of| of.state.as_ref().is_some_and(|of| of.running.is_some()));
+            find(status, &self.container).filter(|of| of.state.as_ref().is_some_and(|of| of.running.is_some()));
         running.is_none_or(|of| u32::try_from(of.restart_count) != Ok(self.attempt))
+    }
+}
+
+/// What a follower waits for at the end of the log: more lines, or the end of the run.
+struct Changes {
+    run: Run,
+    statuses: watch::Receiver<Statuses>,
+    watcher: Arc<Watcher>,
+    /// The directory of the log's files.
+    dir: PathBuf,
+    /// Set if the directory has been watched since before the last read.
+    watch: Option<inotify::Watch>,
+}
+
+impl Changes {
+    /// Also true once the agent is gone, because nothing would report the run's end.
+    fn is_over(&self) -> bool {
+        self.statuses.has_changed().is_err() || self.run.is_over(&self.statuses.borrow())
+    }
+
+    /// Resolves when the log must be read again.
+    async fn next(&mut self, out: &Output) -> Result<(), Stop> {
+        let written = async {
+            if let Some(watch) = self.watch.take() {
+                return watch.changed().await;
+            }
+            tokio::time::sleep(Duration::from_millis(FOLLOW_MS)).await;
+            // The watch misses earlier writes, so one more read comes before waiting for it.
+            self.watch = self.watcher.watch(&self.dir).ok();
+        };
+
+        tokio::select! {
+            () = out.to.closed() => Err(Stop::Done),
+            _ = self.statuses.wait_for(|statuses| self.run.is_over(statuses)) => Ok(()),
+            () = written => Ok(()),
+        }
     }
 }
 
@@ -234,7 +278,7 @@ impl Output {
     }
 }
 
-async fn read(log: &Path, run: &Run, out: &mut Output) -> Result<(), Stop> {
+async fn read(log: &Path, changes: &mut Changes, out: &mut Output) -> Result<(), Stop> {
     let (mut next, mut skip) = match out.request.tail_lines {
         Some(lines) => tail(log, lines).await?,
         None => (0, 0),
@@ -242,12 +286,12 @@ async fn read(log: &Path, run: &Run, out: &mut Output) -> Result<(), Stop> {
     let mut chunk = vec![0; CHUNK_BYTES];
     loop {
         // Check before the last read, so that everything written before the exit is read.
-        let over = !out.request.follow || run.is_over().await;
+        let over = !out.request.follow || changes.is_over();
         let Some((number, mut file)) = open_from(log, next).await? else {
             if over {
                 return Ok(());
             }
-            tokio::time::sleep(Duration::from_millis(FOLLOW_MS)).await;
+            changes.next(out).await?;
             continue;
         };
         if number == next {
@@ -255,7 +299,7 @@ async fn read(log: &Path, run: &Run, out: &mut Output) -> Result<(), Stop> {
         }
         (next, skip) = (number + 1, 0);
         loop {
-            let over = !out.request.follow || run.is_over().await;
+            let over = !out.request.follow || changes.is_over();
             // Whether the writer has moved on to a newer file.
             let full = files(log).iter().any(|(of, path)| *of > number && path.exists());
             let mut any = false;
@@ -274,10 +318,7 @@ async fn read(log: &Path, run: &Run, out: &mut Output) -> Result<(), Stop> {
                 return Ok(());
             }
             if !any {
-                tokio::select! {
-                    () = out.to.closed() => return Ok(()),
-                    () = tokio::time::sleep(Duration::from_millis(FOLLOW_MS)) => {}
-                }
+                changes.next(out).await?;
             }
         }
     }

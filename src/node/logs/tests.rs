@@ -6,6 +6,7 @@ use serde_json::json;
 struct Pod {
     dir: tempfile::TempDir,
     layout: Layout,
+    watcher: Arc<Watcher>,
 }
 
 impl Pod {
@@ -14,7 +15,7 @@ impl Pod {
         let layout = Layout::new(dir.path().to_owned());
         std::fs::create_dir_all(layout.pods()).unwrap();
         std::fs::create_dir_all(layout.pod_logs("d", "web", "u").join("c")).unwrap();
-        Self { dir, layout }
+        Self { dir, layout, watcher: Arc::default() }
     }
 
     fn path(&self, attempt: u32) -> PathBuf {
@@ -41,7 +42,7 @@ impl Pod {
     }
 
     fn open(&self, request: LogRequest) -> Result<impl Stream<Item = io::Result<Bytes>> + Send + use<>, LogError> {
-        open(&self.layout, "d", "web", "u", "c".into(), request)
+        open(&self.layout, &self.watcher, "d", "web", "u", "c".into(), request)
     }
 
     async fn text(&self, request: LogRequest) -> String {
@@ -135,6 +136,83 @@ async fn following_misses_no_line_across_rotations_and_ends_with_the_run() {
         text.push_str(std::str::from_utf8(&chunk.unwrap()).unwrap());
     }
     assert_eq!(numbers(&text), (0..=4001).collect::<Vec<_>>());
+}
+
+/// Tokio's paused clock advances only when all tasks wait, so followers have then read everything and set their watch.
+async fn until_idle() {
+    tokio::time::sleep(Duration::from_millis(10 * FOLLOW_MS)).await;
+}
+
+fn follow(pod: &Pod) -> futures::stream::BoxStream<'static, Bytes> {
+    pod.open(LogRequest { follow: true, ..LogRequest::default() }).unwrap().map(Result::unwrap).boxed()
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_followers_wake_for_a_new_file_a_line_and_a_rotation() {
+    let pod = Pod::new();
+    pod.running(0);
+    let mut followers = vec![follow(&pod), follow(&pod), follow(&pod)];
+    until_idle().await;
+
+    // Each file has room for two records.
+    let mut log = pod.log(0, 100);
+    for number in 0..6 {
+        log.write(&record(0, "F", &number.to_string()));
+        for follower in &mut followers {
+            assert_eq!(follower.next().await.unwrap(), format!("{number}\n"));
+        }
+        until_idle().await;
+
+        // Whichever follower reads the events may leave.
+        if followers.len() > 1 {
+            drop(followers.remove(0));
+        }
+    }
+    assert_eq!(rotated(&pod.path(0)).len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_follower_ends_with_the_run_the_pod_or_the_agent() {
+    let ends: [fn(&mut Pod); 4] = [
+        |pod| pod.ended(0),
+        |pod| pod.running(1),
+        |pod| {
+            pod.layout.remove_pod("d", "web", "u");
+            pod.layout.remove_status("u");
+        },
+        |pod| pod.layout = Layout::new(pod.dir.path().to_owned()),
+    ];
+    for end in ends {
+        for last_line in [None, Some("last\n")] {
+            let mut pod = Pod::new();
+            pod.running(0);
+            let mut log = pod.log(0, 1 << 20);
+            let follower = follow(&pod);
+            until_idle().await;
+
+            if last_line.is_some() {
+                log.write(&record(0, "F", "last"));
+            }
+            end(&mut pod);
+            assert_eq!(follower.collect::<Vec<_>>().await, Vec::from_iter(last_line));
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_log_whose_directory_cannot_be_watched_is_polled() {
+    let pod = Pod::new();
+    pod.running(0);
+    let mut follower = follow(&pod);
+    until_idle().await;
+
+    let dir = pod.path(0).parent().unwrap().to_owned();
+    std::fs::remove_dir(&dir).unwrap();
+    until_idle().await;
+
+    std::fs::create_dir(&dir).unwrap();
+    pod.log(0, 1 << 20).write(&record(0, "F", "one"));
+    assert_eq!(follower.next().await.unwrap(), "one\n");
 }
 
 #[tokio::test]
