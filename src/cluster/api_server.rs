@@ -48,7 +48,7 @@ use super::member::tree::{escalating, retrying, subtree, task};
 use super::member::{MemberError, Shared};
 use super::membership::removal::Removal;
 use super::membership::roster::{MEMBERSHIP_PATH, Roster, for_servers};
-use super::membership::{Membership, MembershipError};
+use super::membership::{Membership, MembershipError, patience};
 use super::pki::credentials::Credentials;
 use super::pki::roots::RootsNow;
 use phalanx_api::Status;
@@ -240,6 +240,7 @@ pub(super) fn open(
             credentials: credentials.clone(),
             membership: server.membership().with_list(server.members.clone()),
             removal: server.removal(member.name(), credentials),
+            transport: member.transport.clone(),
         }),
     };
     let audit_policy = crate::configuration::in_force(&member.me.dir.audit_policy());
@@ -283,6 +284,8 @@ struct Admission {
     membership: Membership,
     /// Frees the names of lost machines whose Node was deleted.
     removal: Removal,
+    /// Shows which servers are alive.
+    transport: Transport,
 }
 
 impl Admission {
@@ -365,7 +368,7 @@ impl JoinHandler for Admission {
                 serde_json::to_vec(&response).map_err(Status::internal)
             }
             Err(error) => {
-                let message = in_one_line(&error);
+                let message = patience::explain(&error, &self.removal.store, &self.transport);
                 tracing::warn!(node = request.node, %peer, error = message, "rejected a join request");
                 Err(match error {
                     MembershipError::Token(_) => {

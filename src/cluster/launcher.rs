@@ -30,6 +30,7 @@ pub use super::launcher::node_set::{NODES_MAX, SERVERS_MAX};
 use super::layout::{ClusterDir, ClusterFile, FORMAT, LayoutError, NodeDir, NodeFile, make_directory};
 use super::member::containers::DefaultRuntime;
 use super::member::identity;
+use super::membership::patience::WAITING;
 use super::pki::credentials::write_kubeconfig;
 use super::retry::retry;
 pub use phalanx_local::LocalNode;
@@ -41,7 +42,7 @@ use phalanx_node::has_isolated;
 use phalanx_security::TokenRole;
 use phalanx_store::free_bytes;
 
-/// The timeout for a node to become ready.
+/// The timeout for a node to become ready. It starts again while the node waits for slow servers.
 const READY_DEADLINE: Duration = Duration::from_secs(60);
 /// The timeout for a killed node to exit.
 const KILL_DEADLINE: Duration = Duration::from_secs(5);
@@ -577,8 +578,8 @@ impl LocalCluster {
             }
             line
         };
-        let line = tokio::time::timeout(READY_DEADLINE, first_line).await;
-        let report: Value = line.as_ref().ok().and_then(|line| serde_json::from_str(line).ok()).unwrap_or_default();
+        let line = unless_hung(first_line, &log, log_start).await;
+        let report: Value = line.as_ref().and_then(|line| serde_json::from_str(line).ok()).unwrap_or_default();
         if report["ready"] == true {
             // Reap the node if it exits while this process is alive; otherwise init does.
             tokio::spawn(async move { child.wait().await });
@@ -594,12 +595,31 @@ impl LocalCluster {
         let _ = tokio::time::timeout(KILL_DEADLINE, child.wait()).await;
         let logged = why.or_else(|| log_tail(&log, log_start));
         Err(failed(match line {
-            Ok(_) => logged.unwrap_or_else(|| silent_exit(free_bytes(&dir.0))),
-            Err(_) => {
+            Some(_) => logged.unwrap_or_else(|| silent_exit(free_bytes(&dir.0))),
+            None => {
                 let last = logged.map_or("its log is empty".into(), |logged| format!("its log ends with: {logged}"));
                 format!("it was not ready after {} s, and was killed; {last}", READY_DEADLINE.as_secs())
             }
         }))
+    }
+}
+
+/// Waits for a node's `report`. Returns `None` after a [`READY_DEADLINE`] in which the node has not logged that it waits
+/// for slow servers. Its log is read from the offset `from`.
+async fn unless_hung<T>(report: impl Future<Output = T>, log: &Path, from: u64) -> Option<T> {
+    let mut report = std::pin::pin!(report);
+    let mut waits_seen = 0;
+
+    loop {
+        if let Ok(report) = tokio::time::timeout(READY_DEADLINE, &mut report).await {
+            return Some(report);
+        }
+
+        let waits = log_since(log, from).matches(WAITING).count();
+        if waits <= waits_seen {
+            return None;
+        }
+        waits_seen = waits;
     }
 }
 
@@ -664,11 +684,15 @@ fn silent_exit(free_bytes: Option<u64>) -> String {
     }
 }
 
-/// Returns the error or the last lines that a process logged after the offset `from`, as one line.
-fn log_tail(log: &Path, from: u64) -> Option<String> {
+fn log_since(log: &Path, from: u64) -> String {
     let text = std::fs::read(log).unwrap_or_default();
     let from = usize::try_from(from).unwrap_or(usize::MAX).min(text.len());
-    let text = String::from_utf8_lossy(&text[from..]).into_owned();
+    String::from_utf8_lossy(&text[from..]).into_owned()
+}
+
+/// Returns the error or the last lines that a process logged after the offset `from`, as one line.
+fn log_tail(log: &Path, from: u64) -> Option<String> {
+    let text = log_since(log, from);
     let lines: Vec<&str> = text.lines().map(str::trim).filter(|l| !l.is_empty()).collect();
     match lines.iter().rev().find_map(|l| l.strip_prefix("error: ")) {
         Some(error) => Some((*error).to_owned()),

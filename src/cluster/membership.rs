@@ -19,6 +19,7 @@ pub(crate) mod domain;
 pub mod enroll;
 pub mod follow;
 pub(super) mod list;
+pub(crate) mod patience;
 mod readmission;
 pub mod removal;
 pub mod roster;

@@ -44,6 +44,28 @@ async fn a_node_that_hangs_at_startup_times_out_and_is_reported_with_its_log() {
     assert_eq!(LocalCluster::unfinished(&dir).map(|left| left.nodes().len()), Some(1));
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_start_lasts_as_long_as_the_node_logs_that_it_waits_for_slow_servers() {
+    let place = tempfile::tempdir().expect("tempdir");
+    let log = &place.path().join("log");
+    // Logs `line` ten times, which takes five timeouts. The node then needs `rest` more.
+    let start = |line: &'static str, rest: Duration| async move {
+        std::fs::write(log, "").expect("written");
+        let node = async {
+            for count in 1..=10 {
+                std::fs::write(log, line.repeat(count)).expect("written");
+                tokio::time::sleep(READY_DEADLINE / 2).await;
+            }
+            tokio::time::sleep(rest).await;
+        };
+        unless_hung(node, log, 0).await.is_some()
+    };
+
+    assert!(start(WAITING, Duration::ZERO).await);
+    assert!(!start(WAITING, READY_DEADLINE * 3).await, "it hangs after its join");
+    assert!(!start("another warning", Duration::ZERO).await);
+}
+
 #[tokio::test]
 async fn a_node_that_exits_at_startup_reports_why() {
     let place = tempfile::tempdir().expect("tempdir");

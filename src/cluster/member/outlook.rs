@@ -46,6 +46,8 @@ const LAST_BACKUP: &str = "phalanx_cluster_last_backup_timestamp_seconds";
 pub(crate) struct Outlook {
     problems: Vec<Problem>,
     refusals: BTreeMap<String, DateRefusal>,
+    /// The lives of the Ingress's certificates, by their DER encoding, so that each is parsed only once.
+    lives: BTreeMap<Vec<u8>, Life>,
 }
 
 /// Asks a member for its time.
@@ -207,17 +209,30 @@ fn check_certificates(member: &Shared, now_s: i64) -> Vec<Problem> {
     let newest = roots.iter().filter_map(|root| certificate_life(root).ok()).max_by_key(|life| life.ends_s);
     export_expiration(member, "ca", newest);
 
-    let agent = member.agent.get().and_then(Weak::upgrade);
-    let served = agent.map(|agent| agent.services().ingress().certificates()).unwrap_or_default();
-    let mut served: Vec<(String, Life)> = served
-        .into_iter()
-        .filter_map(|((namespace, name), leaf)| Some((format!("{namespace}/{name}"), certificate_life(&leaf).ok()?)))
-        .collect();
+    let mut served = served_certificates(member);
     served.sort_by_key(|(_, life)| life.ends_s);
     export_expiration(member, "ingress", served.first().map(|(_, life)| *life));
 
     let secrets = served.iter().filter_map(|(secret, life)| dates::ingress_certificate(secret, *life, now_s));
     secrets.take(SECRETS_MAX).chain(newest.and_then(|life| dates::authority(life, now_s))).collect()
+}
+
+/// Returns the life of each certificate of this member's Ingress, with the name of its Secret.
+fn served_certificates(member: &Shared) -> Vec<(String, Life)> {
+    let agent = member.agent.get().and_then(Weak::upgrade);
+    let leaves = agent.map(|agent| agent.services().ingress().certificates()).unwrap_or_default();
+    let known = std::mem::take(&mut member.outlook.lock().lives);
+
+    let mut lives = BTreeMap::new();
+    let mut served = Vec::new();
+    for ((namespace, name), leaf) in leaves {
+        let Some(life) = known.get(&*leaf).copied().or_else(|| certificate_life(&leaf).ok()) else { continue };
+        lives.insert(leaf.to_vec(), life);
+        served.push((format!("{namespace}/{name}"), life));
+    }
+
+    member.outlook.lock().lives = lives;
+    served
 }
 
 fn export_expiration(member: &Shared, certificate: &'static str, life: Option<Life>) {

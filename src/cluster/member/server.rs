@@ -8,7 +8,7 @@ use std::time::Duration;
 use phalanx_actors::Erased;
 use phalanx_sys::errors::in_one_line;
 use phalanx_sys::metrics::Metrics;
-use phalanx_transport::{Remote, Transport};
+use phalanx_transport::{AskError, Remote, Transport};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -24,9 +24,8 @@ use crate::membership::list::MemberList;
 use crate::membership::removal::Removal;
 use crate::membership::roster::{self, MEMBERSHIP_PATH, Roster};
 use crate::membership::votes::{may_vote, without_vote};
-use crate::membership::{ClusterRecord, Membership, MembershipError, domain};
+use crate::membership::{ClusterRecord, Membership, MembershipError, domain, patience};
 use crate::pki::credentials::Credentials;
-use crate::retry::retry;
 use phalanx_api::{Kinds, Status};
 use phalanx_controllers::autoscaler::Adapters;
 use phalanx_controllers::watches::Watches;
@@ -44,10 +43,8 @@ use phalanx_store::{
     sync_time,
 };
 
-/// The timeout for a new server to join Raft.
+/// The timeout for a new server to join Raft. Slow servers extend it, see [`patience`].
 const ADD_SERVER_DEADLINE: Duration = Duration::from_secs(30);
-/// The delay before all servers are tried again.
-const ADD_SERVER_RETRY: Duration = Duration::from_millis(50);
 /// The timeout for one server's response.
 const ADD_SERVER_ATTEMPT: Duration = Duration::from_secs(10);
 /// The Raft ID of a cluster's first server, see `enroll`.
@@ -323,43 +320,14 @@ impl Server {
 
     /// Registers the handler that adds servers and witnesses to Raft.
     fn serve_add_server(&self, roster: &Arc<Roster>, transport: &Transport) {
-        let (store, membership, roster) = (self.store.clone(), self.membership(), roster.clone());
+        let state = (self.store.clone(), self.membership(), roster.clone(), transport.clone());
         transport.serve(MEMBERSHIP_PATH, move |peer, request: AddServer| {
-            let (store, membership, roster) = (store.clone(), membership.clone(), roster.clone());
+            let (store, membership, roster, transport) = state.clone();
             // Spawned, so that it completes even if the requester gives up.
             async move {
                 let work = tokio::spawn(async move {
-                    let members = membership.members(Consistency::Linearizable).await;
-                    let members = members.map_err(|error| in_one_line(&error))?;
-                    let record = members.iter().find(|r| *r.name == *peer.node).cloned();
-                    let record = record.filter(|record| record.raft_id().is_some());
-                    let record = record.ok_or_else(|| format!("{} did not join as a server", peer.node))?;
-                    roster.learn(members);
-                    // Recording the address completes the join. From now on its store votes, and the join cannot be
-                    // repeated.
-                    let came =
-                        membership.update_addresses(&record.name, &request.transport, record.api.as_deref()).await;
-                    came.map_err(|error| in_one_line(&error))?;
-                    let id = record.raft_id().unwrap_or_default();
-                    let voteless = membership.voteless().await.map_err(|error| in_one_line(&error))?;
-                    let votes = !voteless.contains(&record.name);
-                    let members = store.status().members;
-                    // A demoted server must not become a voter briefly at each start.
-                    if votes || !members.iter().any(|one| one.id == id && one.addr == request.transport) {
-                        let added = store.add_server(id, &record.name, &request.transport).await;
-                        added.map_err(|error| in_one_line(&error))?;
-                    }
-                    if !votes {
-                        store.take_vote(id).await.map_err(|error| in_one_line(&error))?;
-                    }
-                    match membership.member(&record.name).await {
-                        // The member was removed in the meantime, and nothing else would remove it from Raft.
-                        Ok(None) => {
-                            store.remove_server(id).await.map_err(|error| in_one_line(&error))?;
-                            Err(format!("{} was removed from the cluster", record.name))
-                        }
-                        _ => Ok(()),
-                    }
+                    let added = add_server(&store, &membership, &roster, &peer.node, &request.transport).await;
+                    added.map_err(|error| patience::explain(&error, &store, &transport))
                 });
                 work.await.map_err(|error| error.to_string())?
             }
@@ -413,6 +381,40 @@ impl Server {
     }
 }
 
+/// Adds the server or witness `name`, which listens at `address`, to Raft.
+async fn add_server(
+    store: &ReplicatedStore,
+    membership: &Membership,
+    roster: &Roster,
+    name: &str,
+    address: &str,
+) -> Result<(), MembershipError> {
+    let members = membership.members(Consistency::Linearizable).await?;
+    let record = members.iter().find(|record| record.name == name && record.raft_id().is_some()).cloned();
+    let record = record.ok_or_else(|| MembershipError::Refused(format!("{name} did not join as a server")))?;
+    roster.learn(members);
+
+    // Recording the address completes the join. From now on its store votes, and the join cannot be repeated.
+    membership.update_addresses(name, address, record.api.as_deref()).await?;
+
+    let id = record.raft_id().unwrap_or_default();
+    let votes = !membership.voteless().await?.contains(&record.name);
+    // A demoted server must not become a voter briefly at each start.
+    if votes || !store.status().members.iter().any(|one| one.id == id && one.addr == address) {
+        store.add_server(id, name, address).await?;
+    }
+    if !votes {
+        store.take_vote(id).await?;
+    }
+
+    // If the member was removed in the meantime, nothing else would remove it from Raft.
+    if matches!(membership.member(name).await, Ok(None)) {
+        store.remove_server(id).await?;
+        return Err(MembershipError::Refused(format!("{name} was removed from the cluster")));
+    }
+    Ok(())
+}
+
 /// Runs `work`, but fails at once if the store's disk rejects writes (`takes_nothing`).
 pub(crate) async fn unless_disk_full(
     dir: &NodeDir,
@@ -453,17 +455,28 @@ pub(crate) async fn enter_raft(me: &NodeIdentity, roster: &Roster, transport: &T
         // A sole server reports its new address to itself.
         for server in servers.iter().map(|server| &server.name).filter(|name| *name != me.name() || servers.len() == 1)
         {
-            let asked = transport.ask(server, MEMBERSHIP_PATH, &request, ADD_SERVER_ATTEMPT);
-            let added = async { asked.await.map_err(|error| unreachable(server, &error)) };
-            match with_liveness_check(transport, server, added).await {
+            match ask_to_add(transport, server, &request).await {
                 Ok(()) => return Ok(()),
+                // One slow server is reason enough to keep trying.
+                Err(_) if patience::is_slowness(&last) => {}
                 Err(refusal) => last = refusal,
             }
         }
         Err(last)
     };
-    let entered = retry((ADD_SERVER_DEADLINE, ADD_SERVER_RETRY), |_| true, ask_all).await;
+    let entered = patience::persist(ADD_SERVER_DEADLINE, ask_all).await;
     entered.map_err(|source| MemberError::NotLetIn { name: me.name().to_owned(), source })
+}
+
+async fn ask_to_add(transport: &Transport, server: &str, request: &AddServer) -> Result<(), Status> {
+    let asked = async { Ok(transport.ask(server, MEMBERSHIP_PATH, request, ADD_SERVER_ATTEMPT).await) };
+
+    match with_liveness_check(transport, server, asked).await {
+        Ok(Err(AskError::Timeout { .. })) | Err(_) if transport.is_connected(server) => {
+            Err(unreachable(server, &patience::as_slowness(&"it is connected, but did not answer in time")))
+        }
+        answer => answer?.map_err(|error| unreachable(server, &error)),
+    }
 }
 
 #[cfg(test)]

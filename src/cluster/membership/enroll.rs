@@ -5,8 +5,9 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
+use std::time::Duration;
 
-use super::{API_NAMES, MembershipError, domain};
+use super::{API_NAMES, MembershipError, domain, patience};
 use crate::addresses::placement::Placement;
 use crate::addresses::ports::{self, reached};
 use crate::addresses::{AddressFile, Advertised};
@@ -173,7 +174,11 @@ async fn ask(
         addresses: places.into_iter().filter_map(reached).collect(),
         clock_s: now_s(clock),
     };
-    let response = join_by(token, &request, &returning, clock).await?;
+    // Each attempt sends the current time, or a long wait would look like a wrong clock.
+    let attempt =
+        || async { join_by(token, &JoinRequest { clock_s: now_s(clock), ..request.clone() }, &returning, clock).await };
+    let response = patience::persist(Duration::ZERO, attempt).await?;
+
     let pki = config.dir.pki();
     // Save the roots first, so that a certificate on disk always has its issuer trusted.
     let trusted = if response.roots_pem.is_empty() { &response.ca_pem } else { &response.roots_pem };
