@@ -62,6 +62,30 @@ async fn api_benchmark_measures_other_kinds_one_request_at_a_time() {
     server.end().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn api_benchmark_acts_as_an_operator_only_with_its_pod_and_role() {
+    let server = Server::start().await;
+    let phalanx = Phalanx::of(&server);
+    // No controller publishes the bundle here.
+    phalanx.file("ca.crt", server.authority.cert_pem());
+    phalanx.ok("create configmap kube-root-ca.crt --from-file ca.crt").await;
+    let create = "bench api --keep -n default --objects 3 -o json --only operator-create";
+    let get = "bench api --keep -n default --objects 3 -o json --only operator-get --repeat 2";
+
+    assert_eq!(phalanx.json(create).await["operator-create"]["count"], 3);
+    assert_eq!(phalanx.json(get).await["operator-get"]["count"], 6);
+    let last = phalanx.json("get configmap operator-0000002 -o json").await;
+    assert_eq!(last["data"]["value"], "x".repeat(256));
+    phalanx.fails(&format!("{get} --kind pods"), "only with --kind configmaps").await;
+
+    phalanx.ok("delete rolebinding phalanx-bench").await;
+    phalanx.fails(get, "User \"system:serviceaccount:default:phalanx-bench\" cannot get").await;
+
+    phalanx.ok("delete pod phalanx-bench").await;
+    phalanx.fails(get, "pods \"phalanx-bench\" not found").await;
+    server.end().await;
+}
+
 #[tokio::test]
 async fn scheduler_benchmark_needs_no_cluster_and_cleans_up() {
     let dir = tempfile::tempdir().unwrap();
