@@ -81,10 +81,19 @@ pub fn kernel(check: &mut Check) -> Result {
 }
 
 pub fn costs(check: &mut Check) -> Result {
-    require(&[("perf", "linux-perf"), ("python3", "python3"), ("valgrind", "valgrind")])?;
+    require(&[
+        ("mkfs.ext4", "e2fsprogs"),
+        ("perf", "linux-perf"),
+        ("python3", "python3"),
+        ("strace", "strace"),
+        ("valgrind", "valgrind"),
+    ])?;
     let binary = binary_for(std::env::consts::ARCH, check.binary.as_deref())?;
 
-    run(Command::new(root().join("benches/costs/run")).arg("--phalanx").arg(binary))
+    for (name, script) in [("requests", "benches/costs/run"), ("workloads", "benches/workloads/run")] {
+        check.report.step(name, || run(Command::new(root().join(script)).arg("--phalanx").arg(&binary)));
+    }
+    Ok(())
 }
 
 pub fn wireguard(check: &mut Check) -> Result {
