@@ -11,7 +11,8 @@ mod names;
 mod names_32;
 mod profile;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use seccompiler::{
     BackendError, BpfProgram, SeccompAction, SeccompCondition, SeccompFilter, SeccompRule, TargetArch, sock_filter,
@@ -138,34 +139,57 @@ fn program<'a>(
     arch: Arch,
 ) -> Result<BpfProgram, BackendError> {
     let mut calls: BTreeMap<i64, Vec<SeccompRule>> = BTreeMap::new();
-    // Calls with an unconditional rule, which is represented by an empty list.
-    let mut always = Vec::new();
+    // Calls with an unconditional rule.
+    let mut always = BTreeSet::new();
     for rule in rules {
         for call in rule.calls.iter().filter_map(|name| arch.number(name)) {
-            let chain = calls.entry(call).or_default();
             if rule.conditions.is_empty() {
-                always.push(call);
+                always.insert(call as u32);
             } else {
-                chain.push(SeccompRule::new(rule.conditions.clone())?);
+                calls.entry(call).or_default().push(SeccompRule::new(rule.conditions.clone())?);
             }
         }
     }
-    for call in always {
-        calls.insert(call, Vec::new());
-    }
+
     let native = TargetArch::try_from(std::env::consts::ARCH)?;
-    SeccompFilter::new(calls, otherwise, action, native)?.try_into()
+    let mut program: BpfProgram = SeccompFilter::new(calls, otherwise, action.clone(), native)?.try_into()?;
+    program.splice(BEGIN..BEGIN, unconditional_calls(&always, action.into()));
+    Ok(program)
+}
+
+/// Returns `action` for these calls, and continues for all others. It compares ranges, because the kernel compiles the
+/// filter for every exec probe, and `seccompiler` would need five instructions for each call.
+fn unconditional_calls(calls: &BTreeSet<u32>, action: u32) -> Vec<sock_filter> {
+    let mut ranges: Vec<Range<u32>> = Vec::new();
+    for &call in calls {
+        match ranges.last_mut() {
+            Some(last) if last.end == call => last.end += 1,
+            _ => ranges.push(call..call + 1),
+        }
+    }
+
+    let mut steps = vec![step(LOAD, 0, 0, 0)];
+    for Range { start, end } in ranges {
+        steps.push(step(JUMP_IF_AT_LEAST, 0, 2, start));
+        steps.push(step(JUMP_IF_AT_LEAST, 1, 0, end));
+        steps.push(step(RETURN, 0, 0, action));
+    }
+    steps
 }
 
 /// Returns ENOSYS for calls that are newer than our table, so that programs fall back. EPERM would make them fail.
 fn unknown_calls(arch: Arch) -> Vec<sock_filter> {
-    let step = |code, jt, jf, k| sock_filter { code, jt, jf, k };
     let mut steps = vec![step(LOAD, 0, 0, 0)];
     if arch == Arch::Arm {
         steps.push(step(JUMP_IF_AT_LEAST, 2, 0, ARM_PRIVATE));
     }
     steps.extend([step(JUMP_IF_AT_LEAST, 0, 1, names::NEWEST as u32 + 1), step(RETURN, 0, 0, NO_SUCH_CALL)]);
     steps
+}
+
+/// An instruction. A jump skips `jt` instructions if its condition holds, and `jf` otherwise.
+fn step(code: u16, jt: u8, jf: u8, k: u32) -> sock_filter {
+    sock_filter { code, jt, jf, k }
 }
 
 #[cfg(test)]
@@ -233,6 +257,28 @@ pub(super) mod tests {
         assert_eq!(named, [ALLOW, errno(38), KILL, errno(1)]);
         assert_eq!(action_for(names::NEWEST), errno(1));
         assert_eq!(action_for(names::NEWEST + 1), errno(nix::libc::ENOSYS));
+    }
+
+    #[test]
+    fn default_filter_is_short_and_allows_exactly_the_listed_calls() {
+        let profile = default::profile(&Capabilities::new());
+        let filter = compile(&profile).unwrap();
+        assert!(filter.programs.iter().all(|program| program.len() < 500));
+
+        let allowing = || profile.rules.iter().filter(|rule| rule.action == SeccompAction::Allow);
+        for arch in profile.beside.into_iter().chain([Arch::Native]) {
+            let numbers = |has_conditions: bool| -> BTreeSet<i64> {
+                let rules = allowing().filter(|rule| rule.conditions.is_empty() != has_conditions);
+                rules.flat_map(|rule| &rule.calls).filter_map(|name| arch.number(name)).collect()
+            };
+            let free = numbers(false);
+            let conditional = numbers(true);
+            // Also ARM's private calls, and those of x32.
+            let calls = [0, i64::from(ARM_PRIVATE), 0x4000_0000].into_iter().flat_map(|first| first..first + 600);
+            for call in calls.filter(|call| !conditional.contains(call)) {
+                assert_eq!(answer_to(arch, &filter, call, [0; 6]) == ALLOW, free.contains(&call), "{arch:?}: {call}");
+            }
+        }
     }
 
     /// 32-bit programs use their own numbers: 4 is `write` for them but a different call natively.
