@@ -28,7 +28,7 @@
 //! - `served` tracks which kinds are currently served.
 //! - `tokens` (with the keys in `keyring`) and `bootstrap_tokens` authenticate bearer tokens.
 //! - `bootstrap` and `roles` create the objects that every cluster has.
-//! - `followed`, `small_cache`, `decoded` and `incarnations` cache the few objects that each request needs.
+//! - `followed`, `small_cache`, `decoded` and `derived` cache the few objects that each request needs.
 //! - An [`Informer`] caches all objects of a kind. [`ReadAhead`] warms it up before a failover, and `cached` lets it
 //!   hold a million objects. A [`Hub`] shares one among many subscribers, and `lean` keeps its pods small.
 //!
@@ -60,6 +60,7 @@ mod codec;
 mod components;
 mod decoded;
 mod delete;
+mod derived;
 mod events;
 mod evict;
 pub mod failover;
@@ -68,7 +69,6 @@ mod full_disk;
 mod guard;
 pub mod hosts;
 mod hub;
-mod incarnations;
 mod informer;
 mod inheritance;
 mod keyring;
@@ -106,6 +106,7 @@ pub use bootstrap_tokens::{
 };
 pub use bulk::StatusReport;
 pub use delete::{DeleteOptions, Deleted, FOREGROUND, ORPHAN, Propagation};
+pub use derived::Derived;
 pub use events::history::{HISTORY, KEPT_MAX as HISTORY_MAX};
 pub use events::{EventType, ObjectRef, Recorder};
 pub use evict::Owners;
@@ -164,7 +165,7 @@ pub struct Registry {
     /// The keys that sign ServiceAccount tokens, loaded on first use.
     keyrings: Arc<keyring::Keyrings>,
     /// The objects that tokens are bound to.
-    incarnations: Arc<incarnations::Incarnations>,
+    incarnations: Arc<Derived<tokens::Incarnation>>,
     /// Authorizes writes; see [`Registry::guarded`].
     guard: Option<Arc<dyn Guard>>,
     /// The requesting user; see [`Registry::asked_by`].

@@ -11,12 +11,11 @@ use base64::engine::general_purpose::STANDARD;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
-use super::Registry;
-use super::incarnations::Incarnation;
 use super::keyring::{Claims, Signed, had_token};
+use super::{Registry, codec};
 use phalanx_api::{Cause, Kind, Object, Status, meta};
 use phalanx_security::service_account::{ISSUER, NamedUid, SecretClaims, TokenClaims, TokenSubject};
-use phalanx_store::Consistency;
+use phalanx_store::{Consistency, KeyValue};
 
 /// The default, minimum and maximum token lifetimes in seconds, as in Kubernetes.
 const SECONDS: i64 = 3_600;
@@ -82,6 +81,20 @@ pub struct Tie {
     pub(super) kind: &'static str,
     pub(super) namespace: String,
     pub(super) object: NamedUid,
+}
+
+/// The identity and the deletion state of an object that a token is bound to.
+#[derive(Clone)]
+pub(super) struct Incarnation {
+    uid: Arc<str>,
+    deleted_at: Option<Timestamp>,
+}
+
+impl Incarnation {
+    fn of(stored: &KeyValue) -> Result<Self, Status> {
+        let outline = codec::outline_at(stored, stored.mod_revision)?;
+        Ok(Self { uid: meta::uid(&outline).into(), deleted_at: meta::deletion_timestamp(&outline) })
+    }
 }
 
 /// The parameters of a token request.
@@ -364,7 +377,7 @@ impl Registry {
         let kind = self.core_kind(kind)?;
         for consistency in [Consistency::Local, Consistency::Linearizable] {
             if let Some(kv) = self.key_value(&kind, Some(namespace), &wanted.name, consistency).await? {
-                let found = self.incarnations.of(&kv)?;
+                let found = self.incarnations.of(&kv, || Incarnation::of(&kv))?;
                 if *found.uid == *wanted.uid {
                     return Ok(Some(found));
                 }

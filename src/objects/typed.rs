@@ -14,7 +14,7 @@ use serde_json::json;
 use super::cached::Decoded;
 use super::lean::lean;
 use super::{
-    DeleteOptions, Deleted, ListOptions, ObjectEvent, ObjectWatch, Registry, WatchOptions, WriteOptions, codec,
+    DeleteOptions, Deleted, Derived, ListOptions, ObjectEvent, ObjectWatch, Registry, WatchOptions, WriteOptions, codec,
 };
 use phalanx_api::{Kind, Object, Patch, Status};
 use phalanx_store::{Consistency, KeyValue};
@@ -149,6 +149,25 @@ impl<K: ApiObject> Api<K> {
     pub fn get_at_once(&self, namespace: Option<&str>, name: &str) -> Option<K> {
         // A read from the local replica never blocks.
         self.get_local(namespace, name).now_or_never()?.ok()
+    }
+
+    /// The `resourceVersion` of a stored object in the local replica, without decoding the object.
+    pub async fn version_local(&self, namespace: Option<&str>, name: &str) -> Result<Option<String>, Status> {
+        let found = self.registry.key_value(&*self.current()?, namespace, name, Consistency::Local).await?;
+        Ok(found.map(|kv| kv.mod_revision.to_string()))
+    }
+
+    /// Applies `derive` to a stored object in the local replica, unless `cache` has the result for its revision.
+    pub async fn derive_local<T: Clone>(
+        &self,
+        namespace: Option<&str>,
+        name: &str,
+        cache: &Derived<T>,
+        derive: fn(&K) -> T,
+    ) -> Result<Option<T>, Status> {
+        let kind = self.current()?;
+        let found = self.registry.key_value(&kind, namespace, name, Consistency::Local).await?;
+        found.map(|kv| cache.of(&kv, || Ok(derive(&stored(&kind, &kv)?)))).transpose()
     }
 
     async fn read(&self, namespace: Option<&str>, name: &str, consistency: Consistency) -> Result<K, Status> {

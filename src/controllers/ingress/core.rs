@@ -13,7 +13,7 @@ use k8s_openapi::api::networking::v1::{
 
 use phalanx_api::Object;
 use phalanx_api::ingress::{APPROVAL_LABEL, DEFAULT_PORTS};
-use phalanx_network::ingress::{Clearance, INGRESS_LABEL, INGRESS_READY, Scheme, certified, expiry};
+use phalanx_network::ingress::{CertificateError, Clearance, INGRESS_LABEL, INGRESS_READY, Scheme, certified, expiry};
 use phalanx_network::load_balancer::PUBLIC_ADDRESS_READY;
 
 const LOOPBACK: &str = "127.0.0.1";
@@ -109,15 +109,22 @@ pub fn complaint(fronts: &BTreeMap<String, Front>) -> Option<String> {
     Some(format!("no node is listening on the ingress ports; {node}: {why}"))
 }
 
+/// The end of a Secret's certificate, or why it has no usable one.
+pub(super) type Validity = Result<Option<Timestamp>, CertificateError>;
+
+pub(super) fn validity(secret: &Secret) -> Validity {
+    let of = |field: &str| secret.data.as_ref().and_then(|data| data.get(field)).map_or(&[][..], |data| &data.0);
+    certified(of("tls.crt"), of("tls.key")).map(|certified| expiry(&certified))
+}
+
 /// Why a Secret that an Ingress references cannot be served as a certificate.
-pub fn certificate(name: &str, secret: Option<&Secret>, now: Timestamp) -> Option<String> {
-    let Some(secret) = secret else {
+pub(super) fn certificate(name: &str, validity: Option<Validity>, now: Timestamp) -> Option<String> {
+    let Some(validity) = validity else {
         return Some(format!("the TLS Secret {name:?} does not exist"));
     };
-    let of = |field: &str| secret.data.as_ref().and_then(|data| data.get(field)).map_or(&[][..], |data| &data.0);
-    match certified(of("tls.crt"), of("tls.key")) {
-        Ok(certified) => {
-            let end = expiry(&certified).filter(|end| *end < now)?;
+    match validity {
+        Ok(end) => {
+            let end = end.filter(|end| *end < now)?;
             Some(format!("the certificate in the Secret {name:?} expired at {end}"))
         }
         Err(error) => Some(format!("the Secret {name:?} is not a valid certificate: {error}")),
@@ -186,8 +193,8 @@ mod tests {
         let data = data.map(|(key, text)| (key.to_owned(), k8s_openapi::ByteString(text.into_bytes())));
         let secret = Secret { data: Some(data.into()), ..Secret::default() };
 
-        assert_eq!(certificate("web", Some(&secret), Timestamp::now()), None);
-        assert!(certificate("web", Some(&secret), Timestamp::MAX).unwrap().contains("expired at 4096-"));
+        assert_eq!(certificate("web", Some(validity(&secret)), Timestamp::now()), None);
+        assert!(certificate("web", Some(validity(&secret)), Timestamp::MAX).unwrap().contains("expired at 4096-"));
     }
 
     #[test]

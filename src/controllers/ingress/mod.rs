@@ -27,7 +27,7 @@ use phalanx_api::ingress::INCOMPLETE;
 use phalanx_api::ingress::settings::CLASS;
 use phalanx_network::ingress::routes::{class_of, faults_of, is_ours, protections_of, secrets_of, why_closed};
 use phalanx_network::ingress::{Clearance, SecretUse, settings_of};
-use phalanx_objects::{EventType, InformerEvent};
+use phalanx_objects::{Derived, EventType, InformerEvent};
 
 /// How long a problem must last before it is reported. Nodes need time to settle which has the ports, and a certificate
 /// is often created right after its Ingress.
@@ -69,6 +69,7 @@ pub struct Ingresses {
     complaints: Mutex<HashMap<(Key, &'static str), Complaint>>,
     /// The Ingresses whose events from earlier leaders have been loaded.
     recalled: Mutex<HashSet<Key>>,
+    validities: Derived<core::Validity>,
     synced: Synced,
 }
 
@@ -86,6 +87,7 @@ impl Ingresses {
             candidates,
             complaints,
             recalled,
+            validities: Derived::default(),
             synced: Synced::of(3),
         }
     }
@@ -144,13 +146,11 @@ impl Ingresses {
     /// The problem with an Ingress's first unusable certificate.
     async fn certificates(&self, ingress: &Ingress) -> Result<Option<String>, ReconcileError> {
         let secrets = self.writer.registry().api::<Secret>();
+        let namespace = ingress.metadata.namespace.as_deref();
+
         for name in secrets_of(ingress) {
-            let secret = match secrets.get_local(ingress.metadata.namespace.as_deref(), name).await {
-                Ok(secret) => Some(secret),
-                Err(status) if status.http_code() == 404 => None,
-                Err(status) => return Err(status.into()),
-            };
-            if let Some(wrong) = core::certificate(name, secret.as_ref(), jiff::Timestamp::now()) {
+            let validity = secrets.derive_local(namespace, name, &self.validities, core::validity).await?;
+            if let Some(wrong) = core::certificate(name, validity, jiff::Timestamp::now()) {
                 return Ok(Some(wrong));
             }
         }

@@ -69,13 +69,17 @@ impl<'a> IngressSecrets<'a> {
             }
         }
 
-        if uses.remove(&SecretUse::Certificate) {
-            let secret = self.registry.api::<Secret>().get_local(Some(namespace), name).await;
-            if secret.is_ok_and(|secret| secret.type_.as_deref() == Some(TLS)) {
-                return Ok(Some(Access::Whole));
-            }
+        if uses.remove(&SecretUse::Certificate) && self.is_tls(namespace, name).await {
+            return Ok(Some(Access::Whole));
         }
         Ok((!uses.is_empty()).then_some(Access::Parts(uses)))
+    }
+
+    async fn is_tls(&self, namespace: &str, name: &str) -> bool {
+        let secrets = self.registry.api::<Secret>();
+        let is_tls = |secret: &Secret| secret.type_.as_deref() == Some(TLS);
+
+        matches!(secrets.derive_local(Some(namespace), name, &self.references.are_tls, is_tls).await, Ok(Some(true)))
     }
 
     async fn is_cleared_for(&mut self, name: String) -> bool {

@@ -8,12 +8,16 @@ use k8s_openapi::api::networking::v1::Ingress;
 use phalanx_api::{Object, Status, meta};
 use phalanx_network::ingress::SecretUse;
 use phalanx_network::ingress::routes::{SecretRef, class_of, protections_of, secrets_of};
-use phalanx_objects::{ObjectEvent, ObjectWatch, Registry, WatchOptions, from_object};
+use phalanx_objects::{Derived, ObjectEvent, ObjectWatch, Registry, WatchOptions, from_object};
 use tokio::sync::Mutex;
 
-/// The index, which the first lookup builds.
 #[derive(Default)]
-pub(super) struct SecretReferences(Mutex<Option<Index>>);
+pub(super) struct SecretReferences {
+    /// The first lookup builds it.
+    index: Mutex<Option<Index>>,
+    /// Whether each Secret that is named as a certificate has the type of one.
+    pub are_tls: Derived<bool>,
+}
 
 /// What Ingresses of one class name a Secret for.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,7 +37,7 @@ struct Index {
 impl SecretReferences {
     /// The current references to a Secret.
     pub async fn to(&self, registry: &Registry, secret: &SecretRef) -> Result<Vec<Reference>, Status> {
-        let mut known = self.0.lock().await;
+        let mut known = self.index.lock().await;
         if let Some(index) = known.as_mut()
             && index.catch_up().await.is_ok()
         {

@@ -62,14 +62,13 @@ impl<'a> Sources<'a> {
         if !self.is_of_pod(Referred::ConfigMap, namespace, name).await {
             return Ok(None);
         }
-        let map = Status::found(self.desk.registry.api::<ConfigMap>().get_local(Some(namespace), name).await)?;
-        Ok(map.and_then(|map| map.metadata.resource_version))
+        self.desk.registry.api::<ConfigMap>().version_local(Some(namespace), name).await
     }
 
     async fn secret_version(&mut self, namespace: &str, name: &str) -> Result<Option<String>, Status> {
         let Some(access) = self.access(namespace, name).await? else { return Ok(None) };
-        let secret = Status::found(self.desk.registry.api::<Secret>().get_local(Some(namespace), name).await)?;
-        Ok(secret.and_then(|secret| secret.metadata.resource_version).map(|version| access.version(version)))
+        let version = self.desk.registry.api::<Secret>().version_local(Some(namespace), name).await?;
+        Ok(version.map(|version| access.version(version)))
     }
 
     async fn access(&mut self, namespace: &str, secret: &str) -> Result<Option<Access>, Status> {
