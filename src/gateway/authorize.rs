@@ -121,7 +121,7 @@ impl Authorizer {
     /// 403, including `why`, if no role allows it; 503 if the roles have not synced yet.
     async fn by_roles(&self, user: &User, ask: &Ask<'_>, why: &str) -> Result<(), Status> {
         let roles = self.roles.known().await?;
-        let allowed = roles.read().allows(user, ask).is_some();
+        let allowed = roles.read().allows(user, ask);
         if allowed { Ok(()) } else { Err(user.refused(ask, why)) }
     }
 
@@ -140,7 +140,12 @@ impl Authorizer {
     ///
     /// # Errors
     /// 403 with the message of Kubernetes.
-    pub async fn resource(&self, user: &User, request: &ResourceRequest, query: &Query) -> Result<Registry, Status> {
+    pub async fn resource(
+        &self,
+        user: &Arc<User>,
+        request: &ResourceRequest,
+        query: &Query,
+    ) -> Result<Registry, Status> {
         if user.is_trusted() {
             let registry = self.registry_with_user(user, request);
             let reads = matches!(request.verb, Verb::Get | Verb::List | Verb::Watch);
@@ -169,11 +174,11 @@ impl Authorizer {
             self.by_roles(user, &instead(ask, "create"), &why).await?;
         }
         let roles = self.roles.known().await?;
-        let may_create = !matches!(request.verb, Verb::Update | Verb::Patch)
-            || roles.read().allows(user, &instead(ask, "create")).is_some();
+        let may_create =
+            !matches!(request.verb, Verb::Update | Verb::Patch) || roles.read().allows(user, &instead(ask, "create"));
         let namespace = request.namespace.clone().unwrap_or_default();
         let registry = self.registry_with_user(user, request);
-        let user = user.clone();
+        let user = Arc::clone(user);
         let guard = RoleGuard { user, roles, namespace, may_create, node: restriction };
         let writes = matches!(request.verb, Verb::Create | Verb::Update | Verb::Patch);
         let guard = if writes && request.kind.group == GROUP {
@@ -211,7 +216,7 @@ impl Authorizer {
             }
         }
         let roles = self.roles.known().await?;
-        let by_role = roles.read().allows(user, ask);
+        let by_role = roles.read().reason(user, ask);
         Ok(by_role.map_or(Decision { allowed: false, reason: why }, allowed))
     }
 

@@ -542,7 +542,7 @@ async fn page(
 /// Authorizes the request, and returns a registry that is restricted to the user.
 async fn authorized_registry(
     gate: &Gate,
-    user: &User,
+    user: &Arc<User>,
     wanted: &ResourceRequest,
     path: &str,
     query: &Query,

@@ -135,8 +135,8 @@ impl Rule {
                     has(&rule.verbs, verb) && rule.non_resource_urls.iter().any(is)
                 }),
                 Ask::Resource { verb, group, resource, subresource, namespace, .. } => {
-                    let part = format!("{resource}/{subresource}");
-                    let whole = if subresource.is_empty() { resource } else { part.as_str() };
+                    let part = (!subresource.is_empty()).then(|| format!("{resource}/{subresource}"));
+                    let whole = part.as_deref().unwrap_or(resource);
                     self.resource_rules.iter().any(|rule| {
                         let there =
                             if namespace.is_empty() { rule.cluster_scope } else { has(&rule.namespaces, namespace) };

@@ -22,7 +22,7 @@ const SIGNING: &str = "certificates.k8s.io";
 
 /// Restricts what an authorized user may write through a registry.
 pub struct RoleGuard {
-    pub user: User,
+    pub user: Arc<User>,
     pub roles: Arc<RwLock<Index>>,
     /// The request's namespace, which a new object may omit; empty for cluster-scoped objects.
     pub namespace: String,
@@ -49,7 +49,7 @@ impl RoleGuard {
     fn may_in(&self, group: &str, verb: &str, resource: &str, name: &str) -> bool {
         let namespace = self.namespace.as_str();
         let ask = Ask::Resource { verb, group, resource, subresource: "", namespace, name };
-        self.roles.read().allows(&self.user, &ask).is_some()
+        self.roles.read().allows(&self.user, &ask)
     }
 
     /// As in Kubernetes, approving or signing a certificate request requires permission for its signer, by name or as
@@ -86,7 +86,7 @@ impl RoleGuard {
 
             let namespace = self.namespace.as_str();
             let ask = Ask::Resource { verb, group: "", resource, subresource, namespace, name: "" };
-            if self.roles.read().allows(&self.user, &ask).is_none() {
+            if !self.roles.read().allows(&self.user, &ask) {
                 return Err(format!("{key} needs another permission: {}", self.user.cannot(&ask, "")));
             }
         }
@@ -163,7 +163,7 @@ impl Guard for RoleGuard {
     }
 
     fn decide(&self, question: &Question) -> Decision {
-        let user = account(question).unwrap_or_else(|| self.user.clone());
+        let user = account(question).unwrap_or_else(|| User::clone(&self.user));
         decided(&self.roles.read(), &user, question)
     }
 
@@ -222,7 +222,7 @@ fn decided(roles: &Index, user: &User, question: &Question) -> Decision {
         Some(path) => Ask::Path { verb, path },
         None => Ask::Resource { verb, group, resource, subresource, namespace, name },
     };
-    let by_role = roles.allows(user, &ask);
+    let by_role = roles.reason(user, &ask);
     Decision { allowed: by_role.is_some(), reason: by_role.unwrap_or_default(), error: None }
 }
 
@@ -262,7 +262,7 @@ mod tests {
         index.applied(&object("ClusterRole", "", "secrets", rules(&["get"], "secrets")));
         let user = User { name: "eve".to_owned(), groups: vec!["devs".to_owned()], ..User::default() };
         RoleGuard {
-            user,
+            user: Arc::new(user),
             roles: Arc::new(RwLock::new(index)),
             namespace: namespace.to_owned(),
             may_create: true,

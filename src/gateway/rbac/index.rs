@@ -127,14 +127,22 @@ impl Index {
         })
     }
 
+    pub fn allows(&self, user: &User, ask: &Ask<'_>) -> bool {
+        self.grant_for(user, ask).is_some()
+    }
+
     /// The reason why the request is allowed, worded as in Kubernetes; `None` if no role allows it.
-    pub fn allows(&self, user: &User, ask: &Ask<'_>) -> Option<String> {
+    pub fn reason(&self, user: &User, ask: &Ask<'_>) -> Option<String> {
+        self.grant_for(user, ask).map(|held| held.to_string())
+    }
+
+    fn grant_for<'a>(&'a self, user: &'a User, ask: &Ask<'a>) -> Option<Held<'a>> {
         let namespace = match *ask {
             Ask::Resource { namespace, .. } => namespace,
             Ask::Path { .. } => "",
         };
-        let mut held = self.held(user, namespace);
-        held.find(|held| held.rules.iter().any(|rule| rule.allows(ask))).map(|held| held.to_string())
+
+        self.held(user, namespace).find(|held| held.rules.iter().any(|rule| rule.allows(ask)))
     }
 
     /// All rules that the user has in `namespace` (empty: everywhere).
@@ -175,7 +183,7 @@ mod tests {
 
     fn may(index: &Index, user: &User, verb: &str, namespace: &str) -> bool {
         let ask = Ask::Resource { verb, group: "", resource: "pods", subresource: "", namespace, name: "" };
-        index.allows(user, &ask).is_some()
+        index.allows(user, &ask)
     }
 
     #[test]
@@ -199,7 +207,7 @@ mod tests {
 
         let ask = Ask::Resource { verb: "get", group: "", resource: "pods", subresource: "", namespace: "a", name: "" };
         let why = r#"RBAC: allowed by RoleBinding "here/a" of ClusterRole "reader" to Group "devs""#;
-        assert_eq!(index.allows(&dev, &ask).as_deref(), Some(why));
+        assert_eq!(index.reason(&dev, &ask).as_deref(), Some(why));
         assert_eq!(index.rules(&dev, "a").len(), 1);
         assert_eq!(index.rules(&dev, "b"), []);
 
