@@ -36,7 +36,7 @@ const PARTS: [Part; 21] = [
     Part { name: "production", about: "the production guide, disasters and 300 releases", run: trials::programs },
     Part { name: "kernel", about: "cgroup v2, AppArmor, NFS and quotas in a virtual machine", run: trials::kernel },
     Part { name: "dist", about: "the release files", run: builds::dist },
-    Part { name: "costs", about: "instructions, allocations and system calls of a request", run: trials::costs },
+    Part { name: "costs", about: "the costs of a request and of ordinary workloads", run: trials::costs },
     Part { name: "wireguard", about: "encrypted pod traffic in a virtual machine", run: trials::wireguard },
     Part { name: "debian", about: "the Debian package in a virtual machine", run: trials::debian },
 ];
