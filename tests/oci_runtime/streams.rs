@@ -134,6 +134,24 @@ async fn exec_error_that_exceeds_a_pipe_is_reported() {
 }
 
 #[tokio::test]
+async fn exec_at_the_limit_of_processes_says_why_it_fails() {
+    let Some(node) = node() else { return };
+    node.runtime.create_sandbox(node.pod("p")).await.unwrap();
+    let mut spec = node.spec("p", "c", &format!("{} echo full; wait", "sleep 1000 &".repeat(9)));
+    spec.isolation.as_mut().unwrap().resources.pids_max = Some(10);
+    let container = node.start(spec).await;
+    logged(&node, "full\n").await;
+
+    let request = ExecRequest { command: sh("true"), ..ExecRequest::default() };
+    let mut session = container.open_exec(request).await.unwrap();
+    let mut said = String::new();
+    session.stderr.take().unwrap().read_to_string(&mut said).await.unwrap();
+
+    assert!(said.starts_with("phalanx: exec failed: "), "{said}");
+    assert_eq!(session.control.wait().await.code, 128);
+}
+
+#[tokio::test]
 async fn exec_gets_a_terminal_by_the_protocol_of_earlier_versions() {
     let Some(node) = node() else { return };
     let container = idle(&node).await;

@@ -121,7 +121,7 @@ async fn answer(
             forward_session(session, kind, to_server, FramedRead::new(recv, Frames), detached).await;
             Ok(())
         }
-        Err(error) => send_status(&mut to_server, Status::internal(error)).await,
+        Err(error) => send_status(&mut to_server, Status::internal(in_one_line(&error))).await,
     }
 }
 

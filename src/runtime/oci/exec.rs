@@ -117,7 +117,12 @@ pub fn spawn(dir: &Path, group: &Cgroup, exec: &wire::Exec, mut files: Vec<Owned
     let helper = syscalls::fork(&kept, || {
         let launched = match help(&command, group, streams) {
             Ok(pid) => Launched::Running { pid },
-            Err(error) => Launched::Failed(format!("exec failed: {}", in_one_line(&error))),
+            Err(error) => {
+                let why = format!("exec failed: {}", in_one_line(&error));
+                // Clients show the output and the exit code, but not its reason.
+                let _ = writeln!(io::stderr(), "phalanx: {why}");
+                Launched::Failed(why)
+            }
         };
         let reported = wire::line(&launched).and_then(|line| (&result_writer).write_all(&line));
         i32::from(reported.is_err())
