@@ -63,6 +63,8 @@ fn a_blocked_program_keeps_its_leadership_and_an_ended_one_stops_its_member() {
     let members: Vec<Member> = started.into_iter().map(|member| member.expect("started")).collect();
 
     let survives_blocking = async |value: u64| {
+        // Otherwise one election would use up all attempts at once.
+        eventually("there is a leader", async || leader(&members[0]).is_some()).await;
         let Some(name) = leader(&members[0]) else { return false };
         let index = members.iter().position(|member| member.name() == name).expect("a member");
         let follower = &members[(index + 1) % 3];
