@@ -48,7 +48,7 @@ use super::member::tree::{escalating, retrying, subtree, task};
 use super::member::{MemberError, Shared};
 use super::membership::removal::Removal;
 use super::membership::roster::{MEMBERSHIP_PATH, Roster, for_servers};
-use super::membership::{Membership, MembershipError, patience};
+use super::membership::{Membership, MembershipError, join_retry};
 use super::pki::credentials::Credentials;
 use super::pki::roots::RootsNow;
 use phalanx_api::Status;
@@ -368,7 +368,7 @@ impl JoinHandler for Admission {
                 serde_json::to_vec(&response).map_err(Status::internal)
             }
             Err(error) => {
-                let message = patience::explain(&error, &self.removal.store, &self.transport);
+                let message = join_retry::explain(&error, &self.removal.store, &self.transport);
                 tracing::warn!(node = request.node, %peer, error = message, "rejected a join request");
                 Err(match error {
                     MembershipError::Token(_) => {

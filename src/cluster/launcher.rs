@@ -30,7 +30,7 @@ pub use super::launcher::node_set::{NODES_MAX, SERVERS_MAX};
 use super::layout::{ClusterDir, ClusterFile, FORMAT, LayoutError, NodeDir, NodeFile, make_directory};
 use super::member::containers::DefaultRuntime;
 use super::member::identity;
-use super::membership::patience::WAITING;
+use super::membership::join_retry::WAITING;
 use super::pki::credentials::write_kubeconfig;
 use super::retry::retry;
 pub use phalanx_local::LocalNode;

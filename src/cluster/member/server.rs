@@ -24,7 +24,7 @@ use crate::membership::list::MemberList;
 use crate::membership::removal::Removal;
 use crate::membership::roster::{self, MEMBERSHIP_PATH, Roster};
 use crate::membership::votes::{may_vote, without_vote};
-use crate::membership::{ClusterRecord, Membership, MembershipError, domain, patience};
+use crate::membership::{ClusterRecord, Membership, MembershipError, domain, join_retry};
 use crate::pki::credentials::Credentials;
 use phalanx_api::{Kinds, Status};
 use phalanx_controllers::autoscaler::Adapters;
@@ -43,7 +43,7 @@ use phalanx_store::{
     sync_time,
 };
 
-/// The timeout for a new server to join Raft. Slow servers extend it, see [`patience`].
+/// The timeout for a new server to join Raft. Slow servers extend it, see [`join_retry`].
 const ADD_SERVER_DEADLINE: Duration = Duration::from_secs(30);
 /// The timeout for one server's response.
 const ADD_SERVER_ATTEMPT: Duration = Duration::from_secs(10);
@@ -327,7 +327,7 @@ impl Server {
             async move {
                 let work = tokio::spawn(async move {
                     let added = add_server(&store, &membership, &roster, &peer.node, &request.transport).await;
-                    added.map_err(|error| patience::explain(&error, &store, &transport))
+                    added.map_err(|error| join_retry::explain(&error, &store, &transport))
                 });
                 work.await.map_err(|error| error.to_string())?
             }
@@ -458,13 +458,13 @@ pub(crate) async fn enter_raft(me: &NodeIdentity, roster: &Roster, transport: &T
             match ask_to_add(transport, server, &request).await {
                 Ok(()) => return Ok(()),
                 // One slow server is reason enough to keep trying.
-                Err(_) if patience::is_slowness(&last) => {}
+                Err(_) if join_retry::is_slowness(&last) => {}
                 Err(refusal) => last = refusal,
             }
         }
         Err(last)
     };
-    let entered = patience::persist(ADD_SERVER_DEADLINE, ask_all).await;
+    let entered = join_retry::persist(ADD_SERVER_DEADLINE, ask_all).await;
     entered.map_err(|source| MemberError::NotLetIn { name: me.name().to_owned(), source })
 }
 
@@ -473,7 +473,7 @@ async fn ask_to_add(transport: &Transport, server: &str, request: &AddServer) ->
 
     match with_liveness_check(transport, server, asked).await {
         Ok(Err(AskError::Timeout { .. })) | Err(_) if transport.is_connected(server) => {
-            Err(unreachable(server, &patience::as_slowness(&"it is connected, but did not answer in time")))
+            Err(unreachable(server, &join_retry::as_slowness(&"it is connected, but did not answer in time")))
         }
         answer => answer?.map_err(|error| unreachable(server, &error)),
     }

@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
-use super::{API_NAMES, MembershipError, domain, patience};
+use super::{API_NAMES, MembershipError, domain, join_retry};
 use crate::addresses::placement::Placement;
 use crate::addresses::ports::{self, reached};
 use crate::addresses::{AddressFile, Advertised};
@@ -177,7 +177,7 @@ async fn ask(
     // Each attempt sends the current time, or a long wait would look like a wrong clock.
     let attempt =
         || async { join_by(token, &JoinRequest { clock_s: now_s(clock), ..request.clone() }, &returning, clock).await };
-    let response = patience::persist(Duration::ZERO, attempt).await?;
+    let response = join_retry::persist(Duration::ZERO, attempt).await?;
 
     let pki = config.dir.pki();
     // Save the roots first, so that a certificate on disk always has its issuer trusted.
