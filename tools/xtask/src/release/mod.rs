@@ -7,6 +7,7 @@ mod trials;
 use std::path::{Path, PathBuf};
 
 use self::report::Report;
+use crate::dist::binary_for;
 use crate::{Result, macos, package};
 
 /// A part runs alone, in at most about 15 minutes after its build.
@@ -27,6 +28,7 @@ const PARTS: [Part; 21] = [
     Part { name: "bank", about: "transfers between entities under kills and freezes", run: trials::bank },
     Part { name: "long", about: "long outages and bad networks", run: trials::long },
     Part { name: "simulator", about: "fixed seeds in each mode of the simulator", run: trials::simulator },
+    Part { name: "kernel", about: "cgroup v2, AppArmor, NFS and quotas in a virtual machine", run: trials::kernel },
     Part { name: "storm", about: "random operations under random faults, and slow events", run: trials::storm },
     Part { name: "drill", about: "the forecast of `phalanx drill` beside what happens", run: trials::programs },
     Part { name: "compose", about: "life cycles beside Docker Compose, and ten releases", run: trials::compose },
@@ -34,7 +36,6 @@ const PARTS: [Part; 21] = [
     Part { name: "kubernetes", about: "the API beside a real control plane", run: trials::programs },
     Part { name: "machines", about: "installing and upgrading under systemd", run: trials::programs },
     Part { name: "production", about: "the production guide, disasters and 300 releases", run: trials::programs },
-    Part { name: "kernel", about: "cgroup v2, AppArmor, NFS and quotas in a virtual machine", run: trials::kernel },
     Part { name: "dist", about: "the release files", run: builds::dist },
     Part { name: "costs", about: "the costs of a request and of ordinary workloads", run: trials::costs },
     Part { name: "wireguard", about: "encrypted pod traffic in a virtual machine", run: trials::wireguard },
@@ -46,6 +47,13 @@ struct Check {
     /// An existing binary, which replaces the release build.
     binary: Option<PathBuf>,
     report: Report,
+}
+
+impl Check {
+    /// Returns the binary that users get for this machine. The gate runs only development builds, whose timing differs.
+    fn native_binary(&self) -> Result<PathBuf> {
+        binary_for(std::env::consts::ARCH, self.binary.as_deref())
+    }
 }
 
 pub fn check(args: &[&str]) -> Result {
@@ -93,7 +101,7 @@ fn usage() -> String {
     let parts: String = PARTS.iter().map(|part| format!("\n  {:<12} {}", part.name, part.about)).collect();
     format!(
         "Usage: cargo xtask release-check [PART]... [--binary FILE]\n\n\
-         With --binary, the last four parts use that file instead of a release build.\n\nParts:{parts}"
+         With --binary, the parts from `storm` on use that file instead of a release build.\n\nParts:{parts}"
     )
 }
 

@@ -88,7 +88,7 @@ pub fn costs(check: &mut Check) -> Result {
         ("strace", "strace"),
         ("valgrind", "valgrind"),
     ])?;
-    let binary = binary_for(std::env::consts::ARCH, check.binary.as_deref())?;
+    let binary = check.native_binary()?;
 
     for (name, script) in [("requests", "benches/costs/run"), ("workloads", "benches/workloads/run")] {
         check.report.step(name, || run(Command::new(root().join(script)).arg("--phalanx").arg(&binary)));
@@ -117,7 +117,8 @@ pub fn debian(check: &mut Check) -> Result {
 }
 
 pub fn simulator(check: &mut Check) -> Result {
-    let simulator = build("phalanx-sim")?;
+    run(&mut workspace("build --bin phalanx-sim"))?;
+    let simulator = target_dir().join("debug/phalanx-sim");
 
     for (flags, seconds, seeds) in SIMULATIONS {
         // The simulator rounds up to whole runs.
@@ -132,7 +133,7 @@ pub fn simulator(check: &mut Check) -> Result {
 /// Runs the checks of `tests/programs/` that belong to the current part.
 pub fn programs(check: &mut Check) -> Result {
     require(&[("python3", "python3")])?;
-    let binary = build("phalanx")?;
+    let binary = check.native_binary()?;
 
     for name in programs_of(check.report.part())? {
         check.report.step(&name, || {
@@ -142,6 +143,7 @@ pub fn programs(check: &mut Check) -> Result {
             }
             if name == "embedded_service" {
                 run(workspace("build").args(["--example", "auction"]))?;
+                command.env("PHALANX_AUCTION", target_dir().join("debug/examples/auction"));
             }
 
             run_program(&name, &mut command)
@@ -153,7 +155,7 @@ pub fn programs(check: &mut Check) -> Result {
 /// Runs the storm, and then its slow events on a single machine and on a cluster.
 pub fn storm(check: &mut Check) -> Result {
     programs(check)?;
-    let binary = build("phalanx")?;
+    let binary = check.native_binary()?;
 
     for machines in ["s1", "s1 s2 s3 a1"] {
         let name = format!("slow events on {machines}");
@@ -233,11 +235,6 @@ fn test_binaries(targets: &str) -> Result<Vec<PathBuf>> {
     let all = artifacts(&mut workspace(&format!("test --no-run {targets}")))?;
     let tests = all.iter().filter(|artifact| artifact["profile"]["test"] == true);
     Ok(tests.filter_map(|test| test["executable"].as_str().map(PathBuf::from)).collect())
-}
-
-fn build(binary: &str) -> Result<PathBuf> {
-    run(workspace("build").args(["--bin", binary]))?;
-    Ok(target_dir().join("debug").join(binary))
 }
 
 fn in_virtual_machine(program: &Path) -> Command {
