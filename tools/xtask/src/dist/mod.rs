@@ -170,6 +170,10 @@ fn stage(arch: &Arch, binary: &Path, tree: &Path) -> Result {
     }
     fs::create_dir_all(&manual)?;
     output(arch.command(&program).arg("man-pages").arg(&manual))?;
+    for page in fs::read_dir(&manual)? {
+        let page = page?.path();
+        write(&page, &breakable_lists(&fs::read_to_string(&page)?))?;
+    }
     output(Command::new("gzip").args(["-9", "--no-name", "--recursive"]).arg(&manual))?;
 
     let crates = crates::linked(&arch.target())?;
@@ -181,6 +185,11 @@ fn stage(arch: &Arch, binary: &Path, tree: &Path) -> Result {
         fs::copy(root().join(file), doc.join(file))?;
     }
     Ok(())
+}
+
+/// Lets a man page's line break after each comma, because a default such as `a,b,c` can be wider than the terminal.
+fn breakable_lists(roff: &str) -> String {
+    roff.replace(',', r",\:").replace(r",\: ", ", ")
 }
 
 fn tarball(parent: &Path, name: &str, out: &Path, time: &str) -> Result {

@@ -115,3 +115,8 @@ fn the_debian_package_has_a_maintainer_address_and_a_changelog() -> Result {
     assert_eq!(shell("zcat usr/share/doc/phalanx/NEWS.gz")?, fs::read_to_string(root().join("CHANGELOG.md"))?);
     Ok(())
 }
+
+#[test]
+fn a_list_in_a_man_page_can_break_after_each_comma() {
+    assert_eq!(breakable_lists("one, two [default: a<1,b<2]"), r"one, two [default: a<1,\:b<2]");
+}
