@@ -24,7 +24,8 @@ SETTLE_SECONDS = 5
 IDLE_SECONDS = 10
 SMALL_WRITES = 12_000
 FLUSH_SECONDS = 0.25
-FAILOVER_ROUNDS = 3
+# A new node has a longer timeout for eight heartbeats of 150 ms. The pauses exceed that, and spread over one heartbeat.
+FAILOVER_PAUSES = (1.5, 1.53, 1.56, 1.59, 1.62)
 FAILOVER_REPLICAS = 4
 
 
@@ -184,16 +185,17 @@ def memory(machine: Machine) -> Iterator[Row]:
 def failover(machine: Machine) -> Iterator[Row]:
     cluster = start_cluster(machine, nodes=3)
     for title, prelude in (("at once", "true"), ("after 1.5 s", "sleep 1.5")):
-        seconds = statistics.median(unplug(cluster, prelude) for _ in range(FAILOVER_ROUNDS))
+        seconds = statistics.median(unplug(cluster, prelude, pause) for pause in FAILOVER_PAUSES)
         yield Row(f"Node unplugged, until Ready with a program that listens {title}: p50, ms", 1000 * seconds)
 
 
-def unplug(cluster: Cluster, prelude: str) -> float:
+def unplug(cluster: Cluster, prelude: str, pause: float) -> float:
     """Starts replicas on n3 and unplugs it. Returns the seconds until as many are Ready on other nodes."""
     probe = {"httpGet": {"port": PORT, "path": "/etc/passwd"}}
     cluster.phalanx("cordon", "n1", "n2")
     deploy(cluster, "web", FAILOVER_REPLICAS, prelude, readinessProbe=probe)
     cluster.phalanx("uncordon", "n1", "n2")
+    time.sleep(pause)
 
     with stream(cluster, f"{PODS}?watch=true&fieldSelector=spec.nodeName!=n3") as watch:
         command = cluster.machine.start(cluster.machine.phalanx, "--dir", cluster.directory, "chaos", "unplug", "n3")

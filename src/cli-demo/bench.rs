@@ -39,6 +39,9 @@ use crate::profile;
 
 /// The benchmark fails if a recovery takes longer.
 const RECOVERY_LIMIT: Duration = Duration::from_secs(60);
+/// A node has a longer timeout until the leader has measured eight of its heartbeats. Rounds restart nodes and leaders,
+/// so without this pause they would measure that exception.
+const WARM_UP: Duration = Duration::from_millis(1_500);
 /// Polling interval for a killed container.
 const CONTAINER_POLL: Duration = Duration::from_millis(1);
 /// Timeout for a container's response.
@@ -317,6 +320,9 @@ impl Bench<'_> {
     }
 
     async fn node(&mut self) -> Result<Duration, CliError> {
+        tokio::time::sleep(WARM_UP).await;
+        self.wait_until_healthy("warm-up").await?;
+
         let leader = leader(&self.cluster.view(), None).await?;
         let others = self.nodes.iter().filter(|n| **n != leader).map(String::as_str);
         let victim = self.board.busiest(others).map(str::to_owned);
