@@ -24,6 +24,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::TcpSocket;
 
 pub use self::leftovers::Ended;
+pub(crate) use self::unplug::is_unplugged;
 use super::admin::{self, AdminError, AdminRequest};
 use super::launcher::node_set::{Impossible, Turn, starts};
 pub use super::launcher::node_set::{NODES_MAX, SERVERS_MAX};

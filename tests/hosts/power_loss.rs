@@ -15,13 +15,21 @@ fn start() -> Option<World> {
     )
 }
 
-/// Takes the value of `extra-replica`, and each workload's name, `reset-connections-after` and strategy.
-fn start_with(extra: Option<&str>, workloads: &[(&str, Option<&str>, Option<&str>)]) -> Option<World> {
+/// A workload's name, `reset-connections-after` and strategy.
+type Workload<'a> = (&'a str, Option<&'a str>, Option<&'a str>);
+
+fn start_with(extra: Option<&str>, workloads: &[Workload<'_>]) -> Option<World> {
     let mut world = World::of(2)?;
     world.found(1);
+    deploy(&world, "h1", extra, workloads);
+    Some(world)
+}
+
+/// Starts a client on `node`, and the workloads on another. `extra` is the value of `extra-replica`.
+fn deploy(world: &World, node: &str, extra: Option<&str>, workloads: &[Workload<'_>]) {
     world.load_busybox();
-    world.apply(&client("client", "h1"));
-    world.phalanx(0, &["cordon", "h1"]);
+    world.apply(&client("client", node));
+    world.phalanx(0, &["cordon", node]);
 
     for (name, after, strategy) in workloads {
         let container = json!({
@@ -45,8 +53,7 @@ fn start_with(extra: Option<&str>, workloads: &[(&str, Option<&str>, Option<&str
     }
 
     world.wait_for("all pods", |world| ready(world).len() == 1 + workloads.len());
-    world.phalanx(0, &["uncordon", "h1"]);
-    Some(world)
+    world.phalanx(0, &["uncordon", node]);
 }
 
 /// Opens a connection that only waits for data.
@@ -79,6 +86,21 @@ fn suspicion_ends_connections_to_replicas_and_the_taint_ends_all() {
 #[test]
 fn removing_a_node_ends_all_connections_to_it() {
     connections_end_with(|world| drop(world.phalanx(0, &["node", "remove", "h2", "--force"])));
+}
+
+#[test]
+fn connections_to_an_unplugged_local_node_end_as_after_a_power_loss() {
+    let Some(world) = World::of(1) else { return };
+    world.phalanx(0, &["up", "--detach", "--runtime", "oci", "--nodes", "2", "--servers", "1"]);
+    deploy(&world, "n1", Some("true"), &[("pool", None, None), ("patient", Some("never"), None)]);
+    subscribe(&world, "pool");
+    subscribe(&world, "patient");
+
+    world.phalanx(0, &["chaos", "unplug", "n2"]);
+
+    world.wait_for("the end of the replica's connection", |world| has_ended(world, "pool"));
+    assert!(!has_ended(&world, "patient"));
+    world.phalanx(0, &["down", "--now"]);
 }
 
 /// The connections of the only server on a machine.

@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::Detector;
 use super::pod_probes::{NODES_MAX, PODS_MAX, SlicesByNode, address, targets};
-use crate::layout::NodeDir;
+use crate::launcher::is_unplugged;
 
 /// For a pod without a known port. Its kernel refuses the connection, also behind the host's firewall.
 const DISCARD_PORT: u16 = 9;
@@ -66,7 +66,9 @@ impl Machine {
     /// Runs and records one round.
     async fn probe(&mut self, node: &str, pods: &[Arc<Pod>], detector: &Detector, slices: &Mutex<SlicesByNode>) {
         let singles = &detector.watches.singles;
-        if is_unplugged(node, detector).await {
+        if let Some(own) = &detector.dir
+            && is_unplugged(node, own).await
+        {
             pods.iter().for_each(|pod| singles.record(node, pod, Round::default()));
             return;
         }
@@ -164,12 +166,4 @@ fn reply_of(error: &io::Error) -> Reply {
 
 fn transport_of(node: &str, detector: &Detector) -> Option<SocketAddr> {
     detector.members.borrow().iter().find(|member| member.name == node)?.transport.parse().ok()
-}
-
-/// The nodes of a local cluster share a kernel, which `chaos unplug` cannot silence.
-async fn is_unplugged(node: &str, detector: &Detector) -> bool {
-    let Some(own) = detector.dir.clone() else { return false };
-    let file = NodeDir(own.0.with_file_name(node)).unplugged_file();
-
-    phalanx_sys::spawn_blocking(move || own.is_in_cluster() && file.exists()).await.unwrap_or(false)
 }

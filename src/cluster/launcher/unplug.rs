@@ -62,6 +62,15 @@ impl LocalCluster {
     }
 }
 
+/// Returns whether `node` is an unplugged node of the local cluster that `own` belongs to. A probe cannot show that,
+/// because local nodes share a kernel, which still answers.
+pub(crate) async fn is_unplugged(node: &str, own: &NodeDir) -> bool {
+    let own = own.clone();
+    let file = NodeDir(own.0.with_file_name(node)).unplugged_file();
+
+    phalanx_sys::spawn_blocking(move || own.is_in_cluster() && file.exists()).await.unwrap_or(false)
+}
+
 /// Returns the number of frozen processes.
 async fn silence(node: &str, dir: &NodeDir) -> usize {
     let is_busy = |error: &AdminError| matches!(error, AdminError::NoAnswer { .. });

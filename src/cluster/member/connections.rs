@@ -16,7 +16,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures::future::{OptionFuture, join_all};
+use futures::future::join_all;
 use phalanx_actors::ChildSpec;
 use phalanx_network::abort::{Activity, Side, TCP};
 use phalanx_network::ingress::IngressPorts;
@@ -35,6 +35,7 @@ use self::far_side::{FarSides, machine_of};
 use self::sockets::Sockets;
 use super::Shared;
 use super::tree::task;
+use crate::launcher::is_unplugged;
 
 /// The pause between two rounds. A silent peer is probed in each, so that packet loss is not mistaken for silence.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -115,14 +116,12 @@ async fn round(
     let doomed = tracked.iter().filter_map(|connection| dead.peer_of(connection));
     peers.extend(doomed.map(|(peer, cause)| (peer, Peer::new(cause))));
 
-    let FarSides { member, agent, resetting, .. } = far_sides;
+    let FarSides { member, resetting, .. } = far_sides;
     let _resetting = resetting.lock().await;
     let round_trip_ms = member.transport.peers().iter().filter_map(|peer| peer.rtt_ms).fold(0.0, f64::max);
     let within = CONNECT_TIMEOUT + 2 * Duration::from_secs_f64(round_trip_ms / 1_000.0);
     let due = peers.iter_mut().filter(|(_, peer)| peer.is_due());
-    let checks = due.map(async |(address, peer)| {
-        (*address, peer.check(*address, ingress_beside(address.ip(), member, agent), tracked, within, far_sides).await)
-    });
+    let checks = due.map(async |(address, peer)| (*address, peer.check(*address, tracked, within, far_sides).await));
 
     let mut ended = BTreeSet::new();
     for (address, progress) in join_all(checks.collect::<Vec<_>>()).await {
@@ -144,14 +143,19 @@ async fn round(
     spawn_blocking(move || Socket::open()?.forget_connections(TCP, is_ended)).await.map_err(io::Error::from)?
 }
 
-/// The HTTP port of the Ingress on a pod's node, provided that it has the same number as here.
-fn ingress_beside(pod: IpAddr, member: &Shared, agent: &Agent) -> Option<SocketAddr> {
-    let IngressPorts::On { http, .. } = agent.ingress_ports() else { return None };
+/// Probes the HTTP port of the Ingress on a pod's node, which is assumed to have the same number as here.
+async fn probe_ingress_beside(pod: IpAddr, within: Duration, far_sides: &FarSides) -> Option<Answer> {
+    let FarSides { member, agent, .. } = far_sides;
     let has_pod = |index| member.me.node.network.parts(index).any(|range| range.contains(&pod));
+    let node = member.roster.members().borrow().iter().find(|node| has_pod(node.index)).cloned()?;
 
-    let members = member.roster.members();
-    let machine = machine_of(members.borrow().iter().find(|node| has_pod(node.index))?)?;
-    Some(SocketAddr::new(machine, http))
+    // The Ingress of an unplugged local node is frozen, but another node has taken over its port and would answer.
+    if is_unplugged(&node.name, &member.me.dir).await {
+        return Some(Answer::OnlyKernel);
+    }
+
+    let IngressPorts::On { http, .. } = agent.ingress_ports() else { return None };
+    Some(probe(SocketAddr::new(machine_of(&node)?, http), None, within).await)
 }
 
 /// A peer that the cluster has given up.
@@ -179,11 +183,10 @@ impl Peer {
         self.silent_since.is_some() || self.checked_at.is_none_or(|at| at.elapsed() >= CHECK_INTERVAL)
     }
 
-    /// Probes the peer, and ends the connections that are due. `ingress` is the HTTP port of the peer's node.
+    /// Probes the peer, and ends the connections that are due.
     async fn check(
         &mut self,
         address: SocketAddr,
-        ingress: Option<SocketAddr>,
         tracked: &[Connection],
         within: Duration,
         far_sides: &FarSides,
@@ -208,7 +211,7 @@ impl Peer {
         // A NetworkPolicy may admit a client pod, but not its node.
         let origins = sockets.namespaces.first().cloned().map(Some).into_iter().chain([None]);
         let of_peer = join_all(origins.map(|origin| probe(address, origin, within)));
-        let of_machine = OptionFuture::from(ingress.map(|ingress| probe(ingress, None, within)));
+        let of_machine = probe_ingress_beside(address.ip(), within, far_sides);
         let (of_peer, of_machine) = tokio::join!(of_peer, of_machine);
         if !self.cause.is_silent(of_peer.into_iter().max().unwrap_or_default(), of_machine.unwrap_or_default()) {
             self.silent_since = None;
