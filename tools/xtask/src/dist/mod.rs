@@ -172,7 +172,7 @@ fn stage(arch: &Arch, binary: &Path, tree: &Path) -> Result {
     output(arch.command(&program).arg("man-pages").arg(&manual))?;
     for page in fs::read_dir(&manual)? {
         let page = page?.path();
-        write(&page, &breakable_lists(&fs::read_to_string(&page)?))?;
+        write(&page, &left_aligned(&fs::read_to_string(&page)?))?;
     }
     output(Command::new("gzip").args(["-9", "--no-name", "--recursive"]).arg(&manual))?;
 
@@ -187,9 +187,10 @@ fn stage(arch: &Arch, binary: &Path, tree: &Path) -> Result {
     Ok(())
 }
 
-/// Lets a man page's line break after each comma, because a default such as `a,b,c` can be wider than the terminal.
-fn breakable_lists(roff: &str) -> String {
-    roff.replace(',', r",\:").replace(r",\: ", ", ")
+/// Turns off justification in a man page. A default such as `a,b,c` can fill a line, which groff then cannot justify.
+fn left_aligned(roff: &str) -> String {
+    // From version 1.23 on, groff resets the alignment to `AD` at each paragraph.
+    roff.replacen("\n.SH ", "\n.ds AD l\n.ad l\n.SH ", 1)
 }
 
 fn tarball(parent: &Path, name: &str, out: &Path, time: &str) -> Result {

@@ -117,6 +117,6 @@ fn the_debian_package_has_a_maintainer_address_and_a_changelog() -> Result {
 }
 
 #[test]
-fn a_list_in_a_man_page_can_break_after_each_comma() {
-    assert_eq!(breakable_lists("one, two [default: a<1,b<2]"), r"one, two [default: a<1,\:b<2]");
+fn a_man_page_is_left_aligned_from_its_first_section() {
+    assert_eq!(left_aligned(".TH a 1\n.SH A\n.SH B\n"), ".TH a 1\n.ds AD l\n.ad l\n.SH A\n.SH B\n");
 }
