@@ -76,17 +76,15 @@ pub fn binary_for(arch: &str, existing: Option<&Path>) -> Result<PathBuf> {
 }
 
 fn compile(arch: &Arch) -> Result<PathBuf> {
-    // In the usual target directory, Cargo would build this profile in `dist`, which is for the release files.
-    let dir = target_dir().join("dist-build");
-
-    let mut build = cargo("build --profile dist --locked --package phalanx --bin phalanx");
-    build.args(["--target", &arch.target(), "--target-dir"]).arg(&dir);
+    let mut build = cargo("build --release --locked --package phalanx --bin phalanx");
+    let mut dir = target_dir();
     if !arch.is_native() {
-        build.env(arch.linker_variable(), arch.linker());
+        build.args(["--target", &arch.target()]).env(arch.linker_variable(), arch.linker());
+        dir.push(arch.target());
     }
 
     run(&mut build)?;
-    Ok(dir.join(arch.target()).join("dist/phalanx"))
+    Ok(dir.join("release/phalanx"))
 }
 
 /// Returns the architectures to package, each with its binary if that is already built.

@@ -10,7 +10,7 @@ use self::report::Report;
 use crate::dist::binary_for;
 use crate::{Result, macos, package};
 
-/// A part runs alone, in at most about 15 minutes after its build.
+/// A part runs alone. After its build, most take up to 15 minutes, and the longest about an hour.
 struct Part {
     name: &'static str,
     about: &'static str,
