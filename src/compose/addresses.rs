@@ -1,6 +1,6 @@
 //! The stable address of a service: the cluster IP of the Service `NAME-vip`, which forwards every port. Pure.
 //!
-//! The name server finds that Service by its name and labels. Nodes up to 0.1.11 follow only [`RESOLVES_TO`], and then
+//! The name server finds that Service by its name and labels. Nodes up to 0.1.11 follow only `RESOLVES_TO`, and then
 //! also for a service's own pods, which cannot listen on that address. So they are led there only on request.
 
 use serde_json::{Value, json};
