@@ -71,7 +71,10 @@ impl Log {
         let last = self.requests.iter().rposition(|request| self.is_affected(request));
         let (service, span) = first.zip(last).map_or((Service::KeptServing, Duration::ZERO), |(first, last)| {
             let span = self.requests[last].due.saturating_sub(self.requests[first].due) + self.period;
-            let is_down = span >= SLOW && (failures.len() + slow) * 100 >= (last - first + 1) * DOWN_PERCENT;
+            // A long wait lengthens the outage. If the requests sent meanwhile were served, the URL was not down.
+            let during_wait = slowest.saturating_sub(self.slow).div_duration_f64(self.period) as usize;
+            let sent = during_wait.max(last - first + 1);
+            let is_down = span >= SLOW && (failures.len() + slow) * 100 >= sent * DOWN_PERCENT;
             (if is_down { Service::Down } else { Service::Disturbed }, span)
         });
         let outage = if slow > 0 { span.max(slowest) } else { span };
@@ -129,6 +132,7 @@ mod tests {
             ("0xxxx0000000000", down(2), "down for 2.0 s", "4 of 15 requests failed (reset)"),
             ("x0x0x0000000000", down(3), "disturbed for 2.5 s", "3 of 15 requests failed (reset)"),
             ("3322110000000000", down(3), "down for 3.0 s", "0 of 16 requests failed, 4 waited up to 3.0 s"),
+            ("x4x0000000000", down(4), "disturbed for 4.0 s", "2 of 13 requests failed (reset), 1 waited up to 4.0 s"),
             ("0xxxx", Outcome::DownUntilReturn, "still down after 2.0 s", "4 of 5 requests failed (reset)"),
             ("x0x00", Outcome::DownUntilReturn, "still disturbed after 1.5 s", "2 of 5 requests failed (reset)"),
         ];
