@@ -42,14 +42,14 @@ const SPAWNS: &[(&str, usize, &str)] = &[
     ("src/failover/", 1, "lease renewal, monitored by infra/leases"),
     (
         "src/gateway/",
-        11,
+        10,
         "per connection or request; the audit writer, which is monitored; the loops of a gateway without a node",
     ),
     ("src/image/mock.rs", 1, "a registry for tests"),
     ("src/local/", 1, "per connection"),
     (
         "src/network/",
-        19,
+        20,
         "per connection or kernel call; listeners, linked to agent/listeners; the threads of a pod network",
     ),
     ("src/node/", 6, "per plugin, log stream or finished pod; the start of the resolver; agent/data-plane's task"),

@@ -1,8 +1,7 @@
 //! The API server: the Kubernetes REST API over HTTPS, on top of the object registry.
 //!
 //! ```text
-//!   server      TLS, connections and client certificates; certificates: replaced at runtime; unread: drains unread
-//!   bodies
+//!   server      TLS, connections and client certificates; certificates: replaced at runtime
 //!     │
 //!   routes      request: parses the URL; user, impersonation: the effective user; dispatch: selects the handler
 //!     ├── origin        cross-origin checks for browsers with a client certificate
@@ -114,7 +113,6 @@ mod routes;
 mod server;
 mod stale;
 mod state;
-mod unread;
 mod user;
 mod volume_backups;
 mod watch;

@@ -24,7 +24,7 @@ use super::proxy::SUBRESOURCE as PROXY;
 pub const BODY_BYTES_MAX: usize = 3 * 1024 * 1024;
 /// Longest name of a field manager; Kubernetes' own limit.
 const MANAGER_BYTES_MAX: usize = 128;
-/// How much of an oversized body is read and discarded before the response. `unread` discards the rest afterward.
+/// How much of an oversized body is read and discarded before the response. `server` discards the rest afterward.
 const DISCARD_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Timeout for receiving a whole body (kube-apiserver's `--request-timeout`).
 const BODY_DEADLINE: Duration = Duration::from_secs(60);

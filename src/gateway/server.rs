@@ -19,6 +19,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::Router;
+use axum::body::Body;
 use futures::future::{BoxFuture, Either, ready};
 use futures::stream::{self, FuturesUnordered};
 use futures::{FutureExt, StreamExt, TryFutureExt};
@@ -28,6 +29,7 @@ use hyper::{Request, Version};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
+use phalanx_network::unread::{self, RequestBody};
 use phalanx_store::Stale;
 use phalanx_sys::errors::{Cause, in_one_line};
 use phalanx_sys::open_files::{self, Purpose};
@@ -42,7 +44,7 @@ use super::certificates::{Certificates, Client};
 use super::kubelets::Kubelets;
 use super::long_running::{self, LongRunning};
 use super::routes::{self, Gate, Peer};
-use super::{Extras, GatewayConfig, Listen, Patience, SharedAddress, aggregation, flow, respond, unread};
+use super::{Extras, GatewayConfig, Listen, Patience, SharedAddress, aggregation, flow, respond};
 use phalanx_security::renewal::{Clock, now_s};
 use tokio::io::{AsyncRead, AsyncWrite};
 
@@ -525,7 +527,7 @@ pub(super) async fn connection(
         // A certificate can expire while its connection stays open.
         let over = || peer.client.as_ref().and_then(|client| client.ended(now_s(&clock)));
         let refused = ended.as_ref().map(respond::status).or_else(|| over().map(|why| respond::status(&why)));
-        let request = unread::read_to_the_end(request);
+        let request = read_to_the_end(request);
         let answer = match refused {
             Some(refused) => Either::Left(ready(Ok::<_, Infallible>(refused))),
             None => Either::Right(hyper::service::Service::call(&router, request)),
@@ -585,4 +587,15 @@ pub(super) async fn connection(
 enum Closing {
     Graceful,
     Immediate,
+}
+
+/// Has the request's body drained if its handler drops it, because the client would otherwise see a reset.
+fn read_to_the_end(request: Request<Incoming>) -> Request<Body> {
+    if hyper::body::Body::is_end_stream(request.body()) {
+        return request.map(Body::new);
+    }
+
+    let (head, body) = request.into_parts();
+    let body = RequestBody::drained(&head, body, unread::discard);
+    Request::from_parts(head, Body::new(body))
 }

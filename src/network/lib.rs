@@ -20,6 +20,7 @@
 //! kernel           the system calls that only Linux has
 //! link             reports the panics of listeners to a supervisor
 //! any_certificate  TLS to pods without certificate verification
+//! unread           drains request bodies that nobody reads, also for the API server
 //! ```
 //! Must never contact the control plane: callers provide the desired state. Called by `node`, and by `controllers` for
 //! the plan.
@@ -60,6 +61,8 @@ pub mod silent;
 mod sockets;
 pub mod stable;
 mod table;
+#[doc(hidden)]
+pub mod unread;
 
 pub use both_sides::BothSides;
 pub use link::ListenerLink;

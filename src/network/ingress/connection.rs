@@ -36,6 +36,7 @@ use super::protections::handshake;
 use super::proxies;
 use super::refusals::Limit;
 use super::stream::{Socket, Stream};
+use crate::unread::{LINGER, LINGER_SILENCE};
 
 /// The timeout for the PROXY header and the TLS handshake.
 const HANDSHAKE: Duration = Duration::from_secs(10);
@@ -51,9 +52,6 @@ const QUIET: Duration = Duration::from_secs(1);
 const HTTP2_QUIET: Duration = Duration::from_secs(10);
 /// How long a dismissed HTTP/2 client has to acknowledge GOAWAY. It must send later requests again.
 const GOAWAY_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long the rest of a refused request is discarded, in all and without data.
-const LINGER: Duration = Duration::from_secs(30);
-const LINGER_SILENCE: Duration = Duration::from_secs(5);
 /// For a client that gets no memory for its buffers.
 const OVERLOADED: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
 /// The start of an HTTP/2 connection (RFC 9113, 3.4).

@@ -33,6 +33,7 @@ use super::traffic::{Record, Site};
 use super::upload::{self, Upload, UploadError};
 use super::upstream::Upstream;
 use super::{Shared, canary, proxies};
+use crate::unread::RequestBody;
 
 /// The default timeout for response headers, counted from the last byte of the request.
 pub const ANSWER: Duration = Duration::from_secs(60);
@@ -78,6 +79,7 @@ pub async fn answer(busy: Busy, request: Request<Incoming>) -> Result<Answer, In
         client.activity.begin_body();
     }
 
+    let body = upload::receive(&client, &head, body);
     let is_http2 = head.version == Version::HTTP_2;
     let is_head = head.method == Method::HEAD;
     let is_unread = || client.activity.has_open_body();
@@ -137,7 +139,7 @@ async fn forward(
     client: &Arc<Client>,
     visitor: &Visitor,
     mut head: Parts,
-    body: Incoming,
+    body: RequestBody,
     record: &mut Record,
     extras: &mut Extras,
 ) -> Result<Answer, Refusal> {

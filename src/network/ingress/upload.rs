@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::http::request::Parts;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
@@ -25,6 +26,7 @@ use super::buffers::{HTTP1_UPLOAD_BYTES, REQUEST_BYTES};
 use super::client::{Busy, Client};
 use super::flow::Outflow;
 use crate::proxy::balancer::Connecting;
+use crate::unread::{self, RequestBody};
 
 /// The timeout between two pieces of a body that is read ahead.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -34,6 +36,8 @@ const BLOCK_BYTES_MAX: u64 = 64 << 10;
 /// The fraction of the memory limit that is read ahead of a body with a length, and of one without.
 const DECLARED_FRACTION: u64 = 64;
 const UNDECLARED_FRACTION: u64 = 8;
+/// The share of the spare memory for bodies that are discarded.
+const DISCARD_PERCENT: u64 = 50;
 
 /// The body of a request.
 #[derive(Default)]
@@ -49,7 +53,7 @@ struct UploadStream {
     ahead: VecDeque<Bytes>,
     ahead_bytes: u64,
     /// `None` once it has ended.
-    rest: Option<Incoming>,
+    rest: Option<RequestBody>,
     /// The number of bytes still allowed.
     left: u64,
     progress: Arc<Progress>,
@@ -86,7 +90,7 @@ impl Upload {
     /// # Errors
     /// The declared length exceeds `bytes_max`, or there is no memory for what the client may send unasked.
     pub fn new(
-        body: Incoming,
+        body: RequestBody,
         bytes_max: Option<u64>,
         client: &Arc<Client>,
         request: &Charge,
@@ -138,6 +142,33 @@ impl Upload {
     }
 }
 
+/// Keeps a TLS connection open until its client has sent the whole body, whether that is read or not.
+///
+/// hyper would send the closing alert right after an early response. Many clients take that for the end of both
+/// directions, and fail their upload without reading the response. A plain connection can be closed by half.
+pub fn receive(client: &Arc<Client>, head: &Parts, body: Incoming) -> RequestBody {
+    if body.is_end_stream() || !client.has_tls || client.http2.get().is_some() {
+        return RequestBody::new(body);
+    }
+
+    let client = client.clone();
+    RequestBody::drained(head, body, |rest| discard(client, rest))
+}
+
+async fn discard(client: Arc<Client>, rest: Incoming) {
+    // Refused uploads must not displace requests. Without spare memory, the connection lingers, which needs no buffer.
+    let in_transit = unasked_bytes(&rest, &client);
+    let Some(_spare) = client.shared.budget.spare(in_transit, DISCARD_PERCENT) else { return };
+
+    let has_ended = tokio::select! {
+        has_ended = unread::discard(rest) => has_ended,
+        () = client.stopping() => false,
+    };
+    if has_ended {
+        client.activity.end_body();
+    }
+}
+
 /// Charges `bytes` for a request, once there is also room for the `unasked` part of its body, which [`Upload`] takes over.
 pub async fn admit(
     client: &Client,
@@ -165,7 +196,7 @@ pub async fn admit(
 }
 
 /// How much of a body a client can make the proxy hold, beyond what is read ahead.
-pub fn unasked_bytes(body: &Incoming, client: &Client) -> u64 {
+pub fn unasked_bytes(body: &impl Body, client: &Client) -> u64 {
     if body.is_end_stream() {
         return 0;
     }

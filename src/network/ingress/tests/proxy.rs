@@ -101,9 +101,35 @@ impl Scene {
         BufReader::new(TcpStream::connect(self.http).await.expect("it accepts"))
     }
 
+    /// Gives the Secret `shop/a` a new certificate for `a.example`, and connects with TLS.
+    async fn connect_securely(&self, visitor: u8) -> BufReader<tokio_rustls::client::TlsStream<TcpStream>> {
+        let made = rcgen::generate_simple_self_signed(["a.example".to_owned()]).unwrap();
+        let key = certified(made.cert.pem().as_bytes(), made.signing_key.serialize_pem().as_bytes()).unwrap();
+        self.proxy.set_certificate(("shop".to_owned(), "a".to_owned()), Some(key));
+
+        let stream = connect_from(visitor, self.https).await;
+        BufReader::new(trusting(&made.cert).connect("a.example".try_into().unwrap(), stream).await.unwrap())
+    }
+
     async fn get(&self, host: &str, path: &str) -> (String, String) {
         get(self.http, host, path).await
     }
+}
+
+async fn connect_from(visitor: u8, to: SocketAddr) -> TcpStream {
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 1, visitor], 0).into()).unwrap();
+    socket.set_nodelay(true).unwrap();
+    socket.connect(to).await.unwrap()
+}
+
+fn trusting(certificate: &rcgen::Certificate) -> tokio_rustls::TlsConnector {
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add(certificate.der().clone()).unwrap();
+
+    let builder = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let builder = builder.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
+    Arc::new(builder.with_no_client_auth()).into()
 }
 
 /// Status line and body.
@@ -474,7 +500,7 @@ async fn a_websocket_outlives_its_ingress_and_its_endpoint() {
 }
 
 /// Reads up to the empty line, in lower case.
-async fn read_head(stream: &mut BufReader<TcpStream>) -> String {
+async fn read_head(stream: &mut (impl tokio::io::AsyncBufRead + Unpin)) -> String {
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
         assert!(stream.read_line(&mut head).await.expect("a head") > 0, "no head: {head}");

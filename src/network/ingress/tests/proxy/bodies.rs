@@ -1,4 +1,6 @@
 //! What pods and clients get of bodies that are buffered, refused or not read.
+use futures::FutureExt;
+
 use super::failures::manual_pod;
 use super::*;
 
@@ -43,6 +45,40 @@ async fn a_client_that_sends_all_before_it_reads_gets_its_refusal() {
     let body = "x".repeat(16 << 20);
     let request = format!("POST / HTTP/1.1\r\nhost: a.example\r\ncontent-length: {}\r\n\r\n{body}", body.len());
     assert!(send(scene.http, &request).await.0.starts_with("HTTP/1.1 413"));
+}
+
+#[tokio::test]
+async fn a_tls_client_may_finish_an_upload_that_was_answered_early() {
+    let piece = "x".repeat(2_000);
+    let with_length = format!("POST / HTTP/1.1\r\nhost: a.example\r\ncontent-length: 4000\r\n\r\n{piece}");
+    let chunked = format!("{CHUNKED}7d0\r\n{piece}\r\n");
+    let last = "GET / HTTP/1.1\r\nhost: other.example\r\nconnection: close\r\n\r\n";
+
+    let cases = [
+        (("proxy-body-size", "1k"), &with_length, piece.clone(), "413", ""),
+        (("proxy-body-size", "1k"), &chunked, "0\r\n\r\n".to_owned(), "413", ""),
+        (("permanent-redirect", "https://b.example"), &with_length, format!("{piece}{last}"), "301", "HTTP/1.1 404"),
+    ];
+    for (annotation, start, rest, status, next) in cases {
+        let (pod, _) = manual_pod().await;
+        let tls = json!([{"hosts": ["a.example"], "secretName": "a"}]);
+        let rules = annotated(&[annotation], &[("a.example", "/", "web")], tls);
+        let scene = Scene::new([web("web", &[pod]), vec![rules]].concat());
+        let mut client = scene.connect_securely(1).await;
+
+        client.write_all(start.as_bytes()).await.unwrap();
+        assert!(read_head(&mut client).await.starts_with(&format!("http/1.1 {status}")));
+        client.read_line(&mut String::new()).await.unwrap();
+
+        // A closing alert that followed the response would arrive during this request.
+        scene.get("other.example", "/").await;
+        assert!(client.fill_buf().now_or_never().is_none(), "closed after {status}");
+
+        client.write_all(rest.as_bytes()).await.unwrap();
+        let mut after = String::new();
+        client.read_to_string(&mut after).await.unwrap();
+        assert_eq!(after.get(..12).unwrap_or_default(), next);
+    }
 }
 
 #[tokio::test]

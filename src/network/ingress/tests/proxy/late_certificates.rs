@@ -12,11 +12,7 @@ fn sites() -> Scene {
 /// A site's Secret, and a handshake that trusts only its certificate.
 fn visit(scene: &Scene, host: &'static str) -> (SecretData, tokio::task::JoinHandle<()>) {
     let made = rcgen::generate_simple_self_signed([host.to_owned()]).unwrap();
-    let mut roots = rustls::RootCertStore::empty();
-    roots.add(made.cert.der().clone()).unwrap();
-    let builder = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-    let builder = builder.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
-    let connector = tokio_rustls::TlsConnector::from(Arc::new(builder.with_no_client_auth()));
+    let connector = trusting(&made.cert);
 
     let address = scene.https;
     let handshake = tokio::spawn(async move {

@@ -19,10 +19,7 @@ pub(super) async fn connect<B>(scene: &Scene, visitor: u8) -> SendRequest<B>
 where
     B: Body<Data = Bytes, Error = Infallible> + Send + Unpin + 'static,
 {
-    let socket = tokio::net::TcpSocket::new_v4().unwrap();
-    socket.bind(([127, 0, 1, visitor], 0).into()).unwrap();
-    socket.set_nodelay(true).unwrap();
-    let stream = TokioIo::new(socket.connect(scene.http).await.unwrap());
+    let stream = TokioIo::new(connect_from(visitor, scene.http).await);
     let (sender, connection) = handshake(TokioExecutor::new(), stream).await.unwrap();
     tokio::spawn(connection);
     sender
@@ -43,6 +40,27 @@ async fn parallel_uploads_that_do_not_fit_together_all_keep_their_length() {
     for (head, _) in join_all((0..5).map(|_| send(scene.http, &request))).await {
         assert!(head.contains("content-length: 6291456"), "{head}");
     }
+}
+
+#[tokio::test]
+async fn refused_uploads_of_many_visitors_leave_room_for_requests() {
+    let pod = Pod::start("web").await;
+    let tls = json!([{"hosts": ["a.example"], "secretName": "a"}]);
+    let rules = annotated(&[("proxy-body-size", "1k")], &[("a.example", "/", "web")], tls);
+    let scene = Scene::new([web("web", &[pod.at]), vec![rules]].concat());
+    scene.proxy.set_memory_limit(8 << 20);
+
+    let mut uploads = Vec::new();
+    for visitor in 1..=40 {
+        let mut client = scene.connect_securely(visitor).await;
+        client.write_all(b"POST / HTTP/1.1\r\nhost: a.example\r\ncontent-length: 5000000\r\n\r\nx").await.unwrap();
+        assert!(read_head(&mut client).await.starts_with("http/1.1 413"), "{visitor}");
+        uploads.push(client);
+    }
+
+    let mut client = scene.connect_securely(41).await;
+    client.write_all(b"GET / HTTP/1.1\r\nhost: a.example\r\n\r\n").await.unwrap();
+    assert!(read_head(&mut client).await.starts_with("http/1.1 200"));
 }
 
 #[tokio::test]
