@@ -25,7 +25,7 @@ from harness.certificates import OPENSSL, self_signed
 from proxying import crowds, differences
 from proxying.actors import Clients, Pods, open_stream
 from proxying.differences import Outcome, compare
-from proxying.plan import generate
+from proxying.plan import LIMITED_BYTES, generate
 from proxying.wire import BROKEN, Http2, value_of
 
 NGINX = Debian("nginx")
@@ -63,7 +63,9 @@ SITES = {
     "prefixed": Site(
         annotations={"rewrite-target": "/$2"}, directives='rewrite "(?i)/app(/|$)(.*)" /$2 break;', path="/app(/|$)(.*)"
     ),
-    "limited": Site(annotations={"proxy-body-size": "50k"}, directives="client_max_body_size 50k;"),
+    "limited": Site(
+        annotations={"proxy-body-size": str(LIMITED_BYTES)}, directives=f"client_max_body_size {LIMITED_BYTES};"
+    ),
     crowds.HOST: Site(ALBUM_POD),
     "files": Site(FILES_POD),
     "streams": Site(HTTP2_FILES_POD, GRPC),

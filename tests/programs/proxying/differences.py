@@ -3,7 +3,7 @@
 from dataclasses import dataclass, replace
 
 from .actors import Received, has_response_body
-from .plan import Exchange, Headers, digest
+from .plan import LIMITED_BYTES, Exchange, Headers, digest
 from .wire import value_of
 
 # Each rule below names the words with which the manual describes its difference.
@@ -15,7 +15,8 @@ UNDERSCORES = "Underscores"
 SPELLING = "Spelling"
 BOTH_FRAMINGS = "Length and chunks"
 HELD = "Short responses"
-ALL = [FRAMING, OWN_PAGES, SERVER, ADDED, UNDERSCORES, SPELLING, BOTH_FRAMINGS, HELD]
+REFUSED_CHUNKS = "Refused chunks"
+ALL = [FRAMING, OWN_PAGES, SERVER, ADDED, UNDERSCORES, SPELLING, BOTH_FRAMINGS, HELD, REFUSED_CHUNKS]
 
 NGINX_ONLY = {"x-request-id", "x-scheme", "x-forwarded-scheme", "x-original-forwarded-for"}
 
@@ -74,6 +75,11 @@ def compare(exchange: Exchange, of_nginx: Outcome, of_phalanx: Outcome) -> str |
     """Describes the difference, if there is one."""
     expected = essentials(exchange, of_nginx)
     found = essentials(exchange, of_phalanx)
+
+    request = exchange.request
+    is_refused = exchange.host == "limited" and request.size > LIMITED_BYTES and request.pace != "cut"
+    if is_refused and exchange.protocol == "tls" and request.framing == "chunked":  # REFUSED_CHUNKS
+        expected = Outcome(Received("413", [], ""), [])
 
     response = exchange.response
     if response.framing == "both" and expected.at_pod == found.at_pod and found.at_client:  # BOTH_FRAMINGS

@@ -8,6 +8,8 @@ Headers = list[tuple[str, str]]
 
 # The hosts differ in their annotations and pods; see `traffic.SITES`.
 HOSTS = ["plain"] * 5 + ["unbuffered", "grpc", "lossy", "rooted", "prefixed", "limited"]
+# The `proxy-body-size` of the host `limited`.
+LIMITED_BYTES = 50 << 10
 SIZES = [0, 1, 100, 100, 5_000, 16_384, 32_769, 70_000, 300_000, 2_000_000]
 PATHS = ["/", "/a/b.js", "/a%20b", "/a%2Fb", "//a//b/", "/%C3%A9", "/a;b=c", "/a+b", "/a/" + "x" * 2_000]
 QUERIES = ["", "", "?", "?a=b&c", "?a=%2F&b=%20+", "?a=[1]&b=/../"]
