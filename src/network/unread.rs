@@ -92,13 +92,15 @@ impl Drop for RequestBody {
 /// Reads and drops a body. Returns whether it has ended in time.
 pub async fn discard(mut body: Incoming) -> bool {
     let reading = async {
-        loop {
+        // Once it has responded, hyper ends a body with a length only when the next request arrives.
+        while !body.is_end_stream() {
             match timeout(LINGER_SILENCE, body.frame()).await {
                 Ok(Some(Ok(_))) => {}
                 Ok(None) => return true,
                 Ok(Some(Err(_))) | Err(_) => return false,
             }
         }
+        true
     };
 
     // A client that sends for longer has received the response long before the reset.

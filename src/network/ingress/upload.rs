@@ -36,8 +36,8 @@ const BLOCK_BYTES_MAX: u64 = 64 << 10;
 /// The fraction of the memory limit that is read ahead of a body with a length, and of one without.
 const DECLARED_FRACTION: u64 = 64;
 const UNDECLARED_FRACTION: u64 = 8;
-/// The share of the spare memory for bodies that are discarded.
-const DISCARD_PERCENT: u64 = 50;
+/// Discarded bodies may use all spare memory, because slow downloads can hold their share of it for hours.
+const DISCARD_PERCENT: u64 = 100;
 
 /// The body of a request.
 #[derive(Default)]
@@ -157,8 +157,8 @@ pub fn receive(client: &Arc<Client>, head: &Parts, body: Incoming) -> RequestBod
 
 async fn discard(client: Arc<Client>, rest: Incoming) {
     // Refused uploads must not displace requests. Without spare memory, the connection lingers, which needs no buffer.
-    let in_transit = unasked_bytes(&rest, &client);
-    let Some(_spare) = client.shared.budget.spare(in_transit, DISCARD_PERCENT) else { return };
+    // However short the rest is, hyper keeps the buffer that earlier reads have enlarged.
+    let Some(_spare) = client.shared.budget.spare(HTTP1_UPLOAD_BYTES, DISCARD_PERCENT) else { return };
 
     let has_ended = tokio::select! {
         has_ended = unread::discard(rest) => has_ended,
@@ -196,7 +196,7 @@ pub async fn admit(
 }
 
 /// How much of a body a client can make the proxy hold, beyond what is read ahead.
-pub fn unasked_bytes(body: &impl Body, client: &Client) -> u64 {
+pub fn unasked_bytes(body: &RequestBody, client: &Client) -> u64 {
     if body.is_end_stream() {
         return 0;
     }

@@ -82,6 +82,26 @@ async fn a_tls_client_may_finish_an_upload_that_was_answered_early() {
 }
 
 #[tokio::test]
+async fn a_tls_connection_is_kept_after_a_discarded_upload() {
+    let (pod, _) = manual_pod().await;
+    let tls = json!([{"hosts": ["a.example"], "secretName": "a"}]);
+    let rules = annotated(&[("permanent-redirect", "https://b.example")], &[("a.example", "/", "web")], tls);
+    let scene = Scene::new([web("web", &[pod]), vec![rules]].concat());
+    let mut client = scene.connect_securely(1).await;
+
+    client.write_all(b"POST / HTTP/1.1\r\nhost: a.example\r\ncontent-length: 2\r\n\r\nx").await.unwrap();
+    assert!(read_head(&mut client).await.starts_with("http/1.1 301"));
+    client.read_line(&mut String::new()).await.unwrap();
+    client.write_all(b"x").await.unwrap();
+
+    // The proxy reads the end of the body during this request.
+    scene.get("other.example", "/").await;
+    client.write_all(b"GET / HTTP/1.1\r\nhost: other.example\r\n\r\n").await.unwrap();
+    let head = read_head(&mut client).await;
+    assert!(head.starts_with("http/1.1 404") && !head.contains("connection: close"), "{head}");
+}
+
+#[tokio::test]
 async fn a_chunked_response_loses_its_length_and_keeps_its_spelling() {
     let (pod, mut waiting) = manual_pod().await;
     let scene = site(pod, &[]);
