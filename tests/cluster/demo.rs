@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::support::{PHALANX, processes_in};
+use super::support::{PHALANX, left_in};
 
 fn demo(temporary: &Path) -> Command {
     let mut command = Command::new(PHALANX);
@@ -45,6 +45,6 @@ fn an_interrupted_demo_leaves_nothing_behind() {
 
         assert_eq!(demo.wait().expect("ended").code(), Some(130), "{step}");
         assert_eq!(files_in(temporary.path()), [] as [PathBuf; 0], "{step}");
-        assert_eq!(processes_in(temporary.path()), [] as [String; 0], "{step}");
+        assert_eq!(left_in(temporary.path()), [] as [String; 0], "{step}");
     }
 }

@@ -36,7 +36,7 @@ mod supervision;
 pub mod support;
 
 use crate::ask::connect;
-use support::{Cluster, PHALANX, is_ready, node_of, processes_in, state, text};
+use support::{Cluster, PHALANX, is_ready, left_in, node_of, processes_in, state, text};
 
 /// The longest that an unresponsive node may delay a command on a busy machine. A command that waited for the node
 /// would take a minute.
@@ -163,7 +163,7 @@ fn a_stopped_cluster_resumes_with_its_members() {
     cluster.all_ready();
     cluster.must(&["config", "set-context", "annas", "--user", "anna"]);
     cluster.must(&["down"]);
-    assert_eq!(processes_in(cluster.dir()), Vec::<String>::new());
+    assert_eq!(left_in(cluster.dir()), Vec::<String>::new());
     // The existing directory takes precedence over the flags.
     cluster.must(&["up", "--detach", "--nodes", "1"]);
     let contexts = cluster.must(&["config", "get-contexts"]);
@@ -219,7 +219,7 @@ fn frozen_server_blocks_no_command_and_shows_in_status() {
     cluster.all_ready();
     let _process = Frozen::new(cluster, &frozen);
     cluster.must(&["down"]);
-    assert_eq!(processes_in(cluster.dir()), Vec::<String>::new());
+    assert_eq!(left_in(cluster.dir()), Vec::<String>::new());
 }
 
 #[test]

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 mod all_rollouts;
 mod console;
 
-use crate::cluster::support::{self, Cluster, PHALANX, is_ready, processes_in, state, text};
+use crate::cluster::support::{self, Cluster, PHALANX, is_ready, left_in, state, text};
 
 /// Returns a Deployment whose containers log their start and exit promptly on SIGTERM.
 fn deployment(replicas: u32) -> String {
@@ -136,7 +136,7 @@ fn an_unplugged_node_closes_no_connection_and_its_processes_never_run_again() {
 
     cluster.must(&["chaos", "unplug", &victim]);
     cluster.must(&["down"]);
-    assert_eq!(processes_in(cluster.dir()), Vec::<String>::new());
+    assert_eq!(left_in(cluster.dir()), Vec::<String>::new());
 }
 
 fn stand_ins_are_ready(cluster: &Cluster, silent: &str, replicas: usize) {
@@ -287,7 +287,7 @@ fn down_stops_every_container_and_up_runs_them_again() {
         nobody_may_stop(cluster);
     }
     cluster.must(&["down"]);
-    assert_eq!(processes_in(cluster.dir()), Vec::<String>::new());
+    assert_eq!(left_in(cluster.dir()), Vec::<String>::new());
     cluster.must(&["up", "--detach"]);
     cluster.wait_for("the job goes on with other pods", || {
         let pods = cluster.list("pods").unwrap_or_default();

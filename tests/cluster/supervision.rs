@@ -16,7 +16,7 @@ use phalanx_actors::{ActorInfo, State};
 use serde_json::{Value, json};
 
 use super::pid_of;
-use super::support::{Cluster, PHALANX, processes_in, text};
+use super::support::{Cluster, PHALANX, left_in, text};
 use crate::ask::connect;
 
 const REPLICAS: usize = 3;
@@ -254,7 +254,7 @@ fn a_node_of_up_that_gives_up_is_restarted_and_keeps_its_containers() {
     // The third restart waits for two seconds. A kill ends the waiting successor too.
     give_up("member");
     cluster.must(&["chaos", "kill", "n1"]);
-    assert_eq!(processes_in(cluster.dir()), Vec::<String>::new());
+    assert_eq!(left_in(cluster.dir()), Vec::<String>::new());
 }
 
 #[test]
@@ -302,5 +302,5 @@ fn a_server_whose_root_exits_ends_with_an_error() {
     server.stderr.take().expect("stderr").read_to_string(&mut log).expect("its log");
     assert_eq!(server.wait().expect("ended").code(), Some(1), "{log}");
     assert!(log.contains("error: one has stopped because its supervisor `member` exited (killed)"), "{log}");
-    assert_eq!(processes_in(cluster.dir()), Vec::<String>::new(), "only nodes of `up` restart themselves");
+    assert_eq!(left_in(cluster.dir()), Vec::<String>::new(), "only nodes of `up` restart themselves");
 }

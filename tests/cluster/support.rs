@@ -208,7 +208,7 @@ impl Drop for Cluster {
 
 /// Kills whatever still runs in the cluster directory `dir`, and fails the test if there was anything.
 pub fn assert_stopped(dir: &Path) {
-    let left = processes_in(dir);
+    let left = left_in(dir);
     for node in std::fs::read_dir(dir.join("nodes")).into_iter().flatten().flatten() {
         processes::kill_node(None, &node.path());
     }
@@ -219,6 +219,16 @@ pub fn assert_stopped(dir: &Path) {
     if !std::thread::panicking() {
         assert_eq!(left, Vec::<String>::new(), "processes left behind");
     }
+}
+
+/// Returns the command lines of what a command has left running in `dir`.
+///
+/// An ordinary user's pod host can end only after that command has, so it alone gets time to do so.
+pub fn left_in(dir: &Path) -> Vec<String> {
+    let is_only_pod_host = || matches!(&processes_in(dir)[..], [only] if only.contains(" pod-host "));
+    let _ = POLLER.try_until_blocking(|| !is_only_pod_host());
+
+    processes_in(dir)
 }
 
 /// Returns the command lines that contain `dir`.
