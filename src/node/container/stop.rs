@@ -301,5 +301,8 @@ mod tests {
         let order = StopOrder { grace_seconds: 0, removed: true, fenced: true };
         agent.assignments.stage(Assignment { stop: Some(order), ..assigned });
         assert!(slot.must_stop());
+
+        // A later write would create the temporary directory again.
+        agent.assignments.layout().flush();
     }
 }

@@ -226,6 +226,9 @@ mod tests {
                 manifest: Some(namespace.to_owned()),
             });
         }
+        // A later write would create the temporary directory again.
+        assignments.layout().flush();
+
         let control = Objects::default();
         assert!(show(&Mirrors::new(assignments), &control).await.is_err(), "it is tried again");
         assert!(control.config_map("default", "mirror web-n1").await.unwrap().is_some());

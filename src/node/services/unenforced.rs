@@ -129,6 +129,9 @@ mod tests {
             let mut reported = BTreeSet::new();
             services.report_unenforced(&mut reported).await;
             assert!(reported.contains("u1"));
+
+            // A later write would create the temporary directory again.
+            agent.assignments.layout().flush();
         }
     }
 }
