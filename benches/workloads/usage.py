@@ -32,6 +32,9 @@ def observe(disk: Path, seconds: float) -> Usage:
     cpu = sum(read_each(processes(), cpu_seconds).values()) - cpu
     woken = sum(count - wakeups.get(thread, 0) for thread, count in read_each(threads(), wakeups_of).items())
     seconds = time.monotonic() - started
+
+    # The journal commits up to five seconds late, which would hide the writes at the end of each period.
+    run("sync", "--file-system", disk)
     written = written_bytes(disk) - written
     return Usage(100 * cpu / seconds, woken / seconds, written / 1e6 * SECONDS_PER_DAY / seconds)
 
