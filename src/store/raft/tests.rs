@@ -7,6 +7,7 @@ use async_trait::async_trait;
 use phalanx_test_support::Poller;
 
 use crate::KeyValue;
+use crate::snapshot::SnapshotFile;
 use crate::start::FORMAT;
 use crate::types::{SnapshotMeta, Vote};
 use crate::{
@@ -70,8 +71,13 @@ impl Servers {
         config
     }
 
+    /// Starts a server without its earlier faults.
     async fn restart(&mut self, id: ServerId) {
-        self.faults.insert(id, StoreFaults::default());
+        self.restart_with(id, StoreFaults::default()).await;
+    }
+
+    async fn restart_with(&mut self, id: ServerId, faults: StoreFaults) {
+        self.faults.insert(id, faults);
         let store = ReplicatedStore::start(self.config(id)).await.unwrap();
         self.stores.insert(id, store);
     }
@@ -113,6 +119,16 @@ fn eventually<T>(check: impl FnMut() -> Option<T>) -> impl Future<Output = T> {
 
 async fn keys(store: &ReplicatedStore, prefix: &str) -> Vec<KeyValue> {
     store.range(RangeRequest::prefix(prefix), Consistency::Linearizable).await.unwrap().kvs
+}
+
+/// Waits for a snapshot, and returns it with its contents. Later snapshots may remove its file at any time.
+async fn newest_snapshot(store: &ReplicatedStore) -> (SnapshotFile, Vec<u8>) {
+    eventually(|| {
+        let snapshot = store.inner.snapshots.current()?;
+        let bytes = std::fs::read(&snapshot.path).ok()?;
+        Some((snapshot, bytes))
+    })
+    .await
 }
 
 /// Creates `prefix/0`, `prefix/1`, .. one after the other on the stores in turn, until told to end; returns how many
@@ -501,8 +517,7 @@ async fn interrupted_snapshot_transfer_resumes() {
     for n in 0..150 {
         servers[1].txn(Txn::put(format!("k/{n}"), "v")).await.unwrap();
     }
-    let sent = eventually(|| servers[1].inner.snapshots.current()).await;
-    let bytes = std::fs::read(&sent.path).unwrap();
+    let (sent, bytes) = newest_snapshot(&servers[1]).await;
     let (first, rest) = bytes.split_at(bytes.len() / 2);
     servers.restart(2).await;
     let service = Service { inner: Arc::downgrade(&servers[2].inner) };
@@ -644,8 +659,10 @@ async fn corrupt_newest_snapshot_is_tolerated_and_missing_snapshot_reported() {
     let damage = |path: &Path| std::fs::write(path, "torn").unwrap();
     damage(&inner.snapshots.current().unwrap().path);
     // A snapshot that starts now could finish after all others were damaged.
-    servers.faults[&1].no_snapshots(true);
-    servers.restart(1).await;
+    let faults = servers.faults[&1].clone();
+    faults.no_snapshots(true);
+    faults.low_disk(false);
+    servers.restart_with(1, faults).await;
     servers[1].wait_for_leader(SOON).await.unwrap();
     assert_eq!(keys(&servers[1], "k/").await.len(), 300);
 

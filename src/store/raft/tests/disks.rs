@@ -244,8 +244,7 @@ async fn unsaved_snapshot_does_not_stop_server_and_can_be_resent() {
     for n in 0..150 {
         servers[1].txn(Txn::put(format!("k/{n}"), "v")).await.unwrap();
     }
-    let sent = eventually(|| servers[1].inner.snapshots.current()).await;
-    let bytes = std::fs::read(&sent.path).unwrap();
+    let (sent, bytes) = newest_snapshot(&servers[1]).await;
     servers.restart(2).await;
     let service = Service { inner: Arc::downgrade(&servers[2].inner) };
     let send = async || {
