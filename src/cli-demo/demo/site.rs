@@ -61,7 +61,10 @@ pub(super) async fn until_served(
     for node in nodes {
         while let Err(failure) = visitor.check(node).await {
             if Instant::now() > deadline {
-                return Err(CliError::new(format!("the Ingress of {node} does not serve the application: {failure}")));
+                let path = format!("/api/v1/nodes/{node}");
+                let found = any(clients, async |client: &ApiClient| client.get(&path).await).await.ok();
+                let reason = found.as_ref().and_then(why_closed).map_or_else(|| failure.to_string(), str::to_owned);
+                return Err(CliError::new(format!("the Ingress of {node} does not serve the application: {reason}")));
             }
             sleep(REFRESH / 10).await;
             resolve(clients, visitor).await?;
@@ -106,9 +109,18 @@ async fn resolve(clients: &Clients, visitor: &Visitor) -> Result<Vec<(String, So
 
 /// Returns a node's name and the address of its HTTP port, if that is open.
 fn entrance(node: &Value) -> Option<(&str, SocketAddr)> {
-    let condition = list_at(node, "/status/conditions").iter().find(|condition| condition["type"] == INGRESS_READY)?;
+    let condition = ingress_condition(node)?;
     let address = condition["message"].as_str()?.split(", ").find_map(|part| part.strip_prefix("Http at "))?;
     Some((node["metadata"]["name"].as_str()?, address.parse().ok()?))
+}
+
+/// Returns why a node could not open its ports. Its log is deleted when the demo ends.
+fn why_closed(node: &Value) -> Option<&str> {
+    ingress_condition(node).filter(|condition| condition["status"] == "False")?["message"].as_str()
+}
+
+fn ingress_condition(node: &Value) -> Option<&Value> {
+    list_at(node, "/status/conditions").iter().find(|condition| condition["type"] == INGRESS_READY)
 }
 
 /// Keeps the counts in the cluster's directory, where `phalanx console` finds them even without a leader. Never returns.
@@ -144,6 +156,15 @@ mod tests {
         let open = node("Http at 127.0.0.1:4001, Https at 127.0.0.1:4002");
         assert_eq!(entrance(&open), Some(("n1", ([127, 0, 0, 1], 4001).into())));
         assert_eq!(entrance(&node("port 0 of 127.0.0.1: permission denied")), None);
+    }
+
+    #[test]
+    fn only_a_closed_port_explains_a_failure() {
+        let node = |status: &str| json!({"status": {"conditions": [{"type": INGRESS_READY, "status": status, "message": "no seccomp"}]}});
+
+        assert_eq!(why_closed(&node("False")), Some("no seccomp"));
+        assert_eq!(why_closed(&node("True")), None);
+        assert_eq!(why_closed(&json!({})), None);
     }
 
     #[test]
