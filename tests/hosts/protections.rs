@@ -1,4 +1,5 @@
 //! The protections of Ingresses, their TLS keys, the audit log and the health checks, as users meet them.
+use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::hosts::world::{World, kubectl};
@@ -185,6 +186,30 @@ fn health_checks_need_credentials_where_anonymous_requests_are_disabled() {
 }
 
 #[test]
+fn a_guest_that_is_applied_with_the_owner_does_not_get_around_its_password() {
+    let Some(mut world) = World::of(1) else { return };
+    start_web(&mut world);
+    let get = |host: &str| status(&world, &format!("-H 'Host: {host}' http://{}/blog", world.machines[0].address));
+    let manifest = |flags: &str| {
+        let line = format!("create ingress {flags} --dry-run=client -o yaml");
+        world.phalanx(0, &line.split(' ').collect::<Vec<_>>())
+    };
+
+    world.phalanx(0, &["create", "namespace", "blog"]);
+    world.phalanx(
+        0,
+        &["create", "secret", "generic", "staff", "--from-literal=auth=ada:{SHA}5en6G6MezRroT3XKqkdPOmY/BfQ="],
+    );
+    let owner = manifest(&format!("shop --rule=shop.test/*=web:80 {NGINX}/auth-type=basic {NGINX}/auth-secret=staff"));
+    let guest = manifest("blog -n blog --rule=shop.test/blog*=own:80 --rule=blog.test/*=own:80");
+    world.apply(&format!("{owner}---\n{guest}"));
+
+    // The guest has no Service, so its routes answer 503.
+    world.wait_for("the guest's own host", |_| get("blog.test") == "503");
+    world.wait_for("the owner's password", |_| get("shop.test") == "401");
+}
+
+#[test]
 fn edit_in_one_namespace_gets_neither_the_host_nor_the_login_of_another_without_consent() {
     let Some(mut world) = World::with(&["kubectl"], 1) else { return };
     start_web(&mut world);
@@ -199,28 +224,31 @@ fn edit_in_one_namespace_gets_neither_the_host_nor_the_login_of_another_without_
         world.wait_for(&format!("{code} for {host}{path}"), |world| status(world, &request) == code);
     };
     let withheld = |name: &str| {
-        must(&format!(r"get ingress -n app {name} -o jsonpath='{{.metadata.annotations.phalanx\.dev/withheld}}'"))
+        must(&format!(r"get ingress -n dev {name} -o jsonpath='{{.metadata.annotations.phalanx\.dev/withheld}}'"))
     };
 
-    // The tenant has no Service, so its routes answer 503. Its Ingress wins wherever it is served: it is older, and
-    // its namespace sorts before `default`, which decides if both were created in the same second.
-    let app = "-n app --as app";
-    must("create namespace app");
-    must("-n app create rolebinding app --clusterrole edit --user app");
-    world.wait_for("the tenant's role", |_| kubectl(&format!("{app} create ingress old --rule 'app.test/*=own:80'")).0);
+    // The tenant has no Service, so its routes answer 503.
+    let dev = "-n dev --as dev";
+    must("create namespace dev");
+    must("-n dev create rolebinding dev --clusterrole edit --user dev");
+    world.wait_for("the tenant's role", |_| kubectl(&format!("{dev} create ingress old --rule 'dev.test/*=own:80'")).0);
+
+    // Creation times have whole seconds, and the tenant's Ingress wins the same path only if it is older.
+    let created_s = Timestamp::now().as_second();
+    world.wait_for("the next second", |_| Timestamp::now().as_second() > created_s);
     must("create ingress shop --rule 'shop.test/*=web:80'");
     world.wait_for("the record", |_| {
         must("get configmap -n kube-system ingress-hosts -o yaml").contains("shop.test: default")
     });
 
     let patch = r#"'[{"op": "replace", "path": "/spec/rules/0/host", "value": "shop.test"}]'"#;
-    assert!(must(&format!("{app} patch ingress old --type json -p {patch}")).contains("belong to another namespace"));
-    must(&format!("{app} annotate ingress old phalanx.dev/withheld- phalanx.dev/share-hosts-with=app"));
-    assert!(!kubectl(&format!("{app} delete configmap -n kube-system ingress-hosts")).0);
-    must(&format!("{app} create ingress probe --rule 'probe.test/*=own:80'"));
+    assert!(must(&format!("{dev} patch ingress old --type json -p {patch}")).contains("belong to another namespace"));
+    must(&format!("{dev} annotate ingress old phalanx.dev/withheld- phalanx.dev/share-hosts-with=dev"));
+    assert!(!kubectl(&format!("{dev} delete configmap -n kube-system ingress-hosts")).0);
+    must(&format!("{dev} create ingress probe --rule 'probe.test/*=own:80'"));
     serves("probe.test", "/", "503");
     serves("shop.test", "/", "200");
-    assert!(output(&world, &["why", "-n", "app", "ingress/old"]).contains("share-hosts-with=app"));
+    assert!(output(&world, &["why", "-n", "dev", "ingress/old"]).contains("share-hosts-with=dev"));
 
     let warned = must("annotate ingress shop nginx.ingress.kubernetes.io/proxy-read-timeout=60s");
     assert!(warned.contains("is not a number of seconds"), "{warned}");
@@ -231,22 +259,22 @@ fn edit_in_one_namespace_gets_neither_the_host_nor_the_login_of_another_without_
     assert!(!must("create ingress shop --rule 'shop.test/*=web:80'").contains("Warning"));
     serves("shop.test", "/", "200");
 
-    must("annotate ingress shop phalanx.dev/share-hosts-with=app");
+    must("annotate ingress shop phalanx.dev/share-hosts-with=dev");
     serves("shop.test", "/", "503");
-    assert!(output(&world, &["check"]).contains("the namespaces app, default share the host shop.test"));
+    assert!(output(&world, &["check"]).contains("the namespaces default, dev share the host shop.test"));
     must("annotate ingress shop phalanx.dev/share-hosts-with-");
     serves("shop.test", "/", "200");
 
-    must(r#"patch configmap -n kube-system ingress-hosts -p '{"data": {"shop.test": "app"}}'"#);
+    must(r#"patch configmap -n kube-system ingress-hosts -p '{"data": {"shop.test": "dev"}}'"#);
     serves("shop.test", "/", "503");
     assert_eq!(withheld("old"), "");
 
     let login =
-        format!("{app} create ingress login --rule 'login.test/*=own:80' {NGINX}/auth-url=http://web.default.svc/none");
+        format!("{dev} create ingress login --rule 'login.test/*=own:80' {NGINX}/auth-url=http://web.default.svc/none");
     assert!(must(&login).contains("share-login-with"));
     serves("login.test", "/", "503");
     // The Service answers 404, which is no verdict.
-    must("annotate service web phalanx.dev/share-login-with=app");
+    must("annotate service web phalanx.dev/share-login-with=dev");
     serves("login.test", "/", "500");
     world.apply(
         "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: none}, spec: {podSelector: {}}}",

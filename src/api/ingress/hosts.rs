@@ -13,6 +13,8 @@ use crate::{Object, meta};
 /// The ConfigMap with the owners.
 pub const RECORD_NAMESPACE: &str = "kube-system";
 pub const RECORD: &str = "ingress-hosts";
+/// The key of rules without a host, in the record and in grants.
+pub const ANY_HOST: &str = "_";
 /// [`Withheld`], as JSON. Only the control plane writes it.
 pub const WITHHELD: &str = "phalanx.dev/withheld";
 /// On an Ingress: the namespaces that may add to the hosts that it owns, separated by commas, or `*`.
@@ -78,6 +80,14 @@ impl Withheld {
     /// The value of the annotation, or `None` if nothing is withheld or granted.
     pub fn text(&self) -> Option<String> {
         serde_json::to_string(self).ok().filter(|_| *self != Self::default())
+    }
+
+    /// Whether another namespace owns this host of a rule that is served.
+    pub fn is_guest(&self, host: &str) -> bool {
+        if host.is_empty() {
+            return self.granted.contains_key(ANY_HOST);
+        }
+        self.certificates.contains(&host.to_ascii_lowercase())
     }
 
     /// Explains which hosts are not served, and what would help. Returns `None` if all are.

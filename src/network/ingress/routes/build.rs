@@ -1,4 +1,5 @@
 //! Builds the routes from the Ingresses, oldest first. Pure.
+use std::cell::Cell;
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,6 +23,8 @@ struct Source<'a> {
     namespace: &'a str,
     options: Arc<Options>,
     withheld: Withheld,
+    /// How many of its expressions have been added.
+    expressions: Cell<usize>,
 }
 
 impl Routes {
@@ -38,8 +41,14 @@ impl Routes {
         let sources: Vec<Source<'_>> =
             ours.into_iter().map(|(ingress, class)| routes.register(ingress, class)).collect();
         let (canaries, mains): (Vec<_>, Vec<_>) = sources.iter().partition(|source| source.options.canary.is_some());
-        for source in &mains {
-            routes.add_rules(source, &before.expressions);
+        // Creation times have whole seconds, so one `apply` makes an owner and its guest equally old. The owner goes
+        // first, or its protections would depend on the names of the namespaces.
+        for peers in mains.chunk_by(|a, b| a.created() == b.created()) {
+            for as_guest in [false, true] {
+                for source in peers {
+                    routes.add_rules(source, as_guest, &before.expressions);
+                }
+            }
         }
         for source in &mains {
             routes.reserve_hosts(source);
@@ -77,14 +86,14 @@ impl Routes {
         let login = protections.external.as_ref().and_then(|external| backend_of(&external.url));
         self.foreign_logins.extend(login.clone().filter(|login| login.service.namespace != namespace));
         self.logins.extend(login);
-        Source { ingress, namespace, options: Arc::new(options), withheld }
+        Source { ingress, namespace, options: Arc::new(options), withheld, expressions: Cell::new(0) }
     }
 
-    fn add_rules(&mut self, source: &Source<'_>, before: &Expressions) {
-        let mut expressions = 0;
+    /// Adds the rules of an Ingress either for its own hosts, or for those on which it is a guest.
+    fn add_rules(&mut self, source: &Source<'_>, as_guest: bool, before: &Expressions) {
         let mut expression = |text: &str| {
-            expressions += 1;
-            if expressions > EXPRESSIONS_MAX {
+            source.expressions.set(source.expressions.get() + 1);
+            if source.expressions.get() > EXPRESSIONS_MAX {
                 return None;
             }
             let made = || before.get(text).cloned().unwrap_or_else(|| compile(text).ok().map(Arc::new));
@@ -93,7 +102,7 @@ impl Routes {
 
         let host_wide = source.options.host_wide().map(Arc::new);
         let nowhere = source.route(&IngressBackend::default());
-        for (name, rule) in source.rules() {
+        for (name, rule) in source.rules().filter(|(name, _)| source.withheld.is_guest(name) == as_guest) {
             let host = self.hosts.entry(name);
             host.namespaces.insert(source.namespace.to_owned());
             host.asks_for_tls |= source.lists_in_tls(name);
@@ -218,6 +227,10 @@ impl Routes {
 }
 
 impl<'a> Source<'a> {
+    fn created(&self) -> Option<jiff::Timestamp> {
+        self.ingress.metadata.creation_timestamp.as_ref().map(|at| at.0)
+    }
+
     fn all_rules(&self) -> &'a [IngressRule] {
         self.ingress.spec.as_ref().and_then(|spec| spec.rules.as_deref()).unwrap_or_default()
     }

@@ -1,5 +1,5 @@
 //! Ingresses that ask for what belongs to another namespace.
-use phalanx_api::ingress::hosts::WITHHELD;
+use phalanx_api::ingress::hosts::{ANY_HOST, WITHHELD};
 use phalanx_api::ingress::peer;
 
 use super::protections::{expect, rule, serve};
@@ -53,6 +53,31 @@ async fn an_expression_that_starts_like_a_challenge_gets_no_password() {
     let site = rule("site", "a.example", "/", &[("auth-type", "basic"), ("auth-secret", "users")]);
     let guest = rule("zoo/i", "a.example", "/.well-known/acme-challenge/x|/cart", &[("use-regex", "true")]);
     expect(&serve(vec![site, guest]).await.request("GET /cart", &[]).await, "401", &[]);
+}
+
+#[tokio::test]
+async fn an_owner_keeps_its_password_against_a_guest_of_the_same_second() {
+    let created = |change: Change, second: u8| {
+        edited(change, |ingress| {
+            ingress["metadata"]["creationTimestamp"] = format!("2026-01-01T00:00:0{second}Z").into();
+        })
+    };
+
+    for (host, marks) in [
+        ("a.example", json!({"certificates": ["a.example"]})),
+        ("*.example", json!({"certificates": ["*.example"]})),
+        ("", json!({"granted": {ANY_HOST: {"from": "shop"}}})),
+    ] {
+        // The guest's namespace sorts first. It has no Service, so its path answers 503.
+        for (second, status) in [(0, "503"), (1, "401"), (2, "401")] {
+            let site = rule("site", host, "/", &[("auth-type", "basic"), ("auth-secret", "users")]);
+            let site = denied(site, json!({"certificates": ["elsewhere.test"]}));
+            let guest = denied(rule("blog/i", host, "/blog", &[]), marks.clone());
+
+            let scene = serve(vec![created(site, 1), created(guest, second)]).await;
+            expect(&scene.request("GET /blog", &[]).await, status, &[]);
+        }
+    }
 }
 
 #[tokio::test]
