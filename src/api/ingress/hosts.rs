@@ -82,10 +82,10 @@ impl Withheld {
         serde_json::to_string(self).ok().filter(|_| *self != Self::default())
     }
 
-    /// Whether another namespace owns this host of a rule that is served.
-    pub fn is_guest(&self, host: &str) -> bool {
+    /// Whether another namespace than that of the Ingress owns this host of a rule that is served.
+    pub fn is_guest(&self, namespace: &str, host: &str) -> bool {
         if host.is_empty() {
-            return self.granted.contains_key(ANY_HOST);
+            return self.granted.get(ANY_HOST).is_some_and(|grant| grant.from != namespace);
         }
         self.certificates.contains(&host.to_ascii_lowercase())
     }

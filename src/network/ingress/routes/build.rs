@@ -41,14 +41,8 @@ impl Routes {
         let sources: Vec<Source<'_>> =
             ours.into_iter().map(|(ingress, class)| routes.register(ingress, class)).collect();
         let (canaries, mains): (Vec<_>, Vec<_>) = sources.iter().partition(|source| source.options.canary.is_some());
-        // Creation times have whole seconds, so one `apply` makes an owner and its guest equally old. The owner goes
-        // first, or its protections would depend on the names of the namespaces.
         for peers in mains.chunk_by(|a, b| a.created() == b.created()) {
-            for as_guest in [false, true] {
-                for source in peers {
-                    routes.add_rules(source, as_guest, &before.expressions);
-                }
-            }
+            routes.add_peers(peers, &before.expressions);
         }
         for source in &mains {
             routes.reserve_hosts(source);
@@ -89,8 +83,29 @@ impl Routes {
         Source { ingress, namespace, options: Arc::new(options), withheld, expressions: Cell::new(0) }
     }
 
-    /// Adds the rules of an Ingress either for its own hosts, or for those on which it is a guest.
-    fn add_rules(&mut self, source: &Source<'_>, as_guest: bool, before: &Expressions) {
+    /// Adds Ingresses that were created in the same second, as those of one `apply` are. An owner with protections
+    /// goes before the other namespaces on its host, or their names would decide whether those apply.
+    fn add_peers(&mut self, peers: &[&Source<'_>], before: &Expressions) {
+        let mut protectors = HashMap::new();
+        for source in peers.iter().filter(|source| source.options.is_protected()) {
+            for (host, _) in source.rules().filter(|(host, _)| !source.withheld.is_guest(source.namespace, host)) {
+                protectors.entry(host.to_ascii_lowercase()).or_insert(source.namespace);
+            }
+        }
+
+        let yields = |source: &Source<'_>, host: &str| {
+            protectors.get(&host.to_ascii_lowercase()).is_some_and(|owner| *owner != source.namespace)
+        };
+        for source in peers {
+            self.add_rules(source, |host| !yields(source, host), before);
+        }
+        for source in peers.iter().filter(|_| !protectors.is_empty()) {
+            self.add_rules(source, |host| yields(source, host), before);
+        }
+    }
+
+    /// Adds the rules of an Ingress for the hosts that `is_due` selects.
+    fn add_rules(&mut self, source: &Source<'_>, is_due: impl Fn(&str) -> bool, before: &Expressions) {
         let mut expression = |text: &str| {
             source.expressions.set(source.expressions.get() + 1);
             if source.expressions.get() > EXPRESSIONS_MAX {
@@ -102,7 +117,7 @@ impl Routes {
 
         let host_wide = source.options.host_wide().map(Arc::new);
         let nowhere = source.route(&IngressBackend::default());
-        for (name, rule) in source.rules().filter(|(name, _)| source.withheld.is_guest(name) == as_guest) {
+        for (name, rule) in source.rules().filter(|(name, _)| is_due(name)) {
             let host = self.hosts.entry(name);
             host.namespaces.insert(source.namespace.to_owned());
             host.asks_for_tls |= source.lists_in_tls(name);

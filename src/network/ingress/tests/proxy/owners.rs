@@ -67,17 +67,34 @@ async fn an_owner_keeps_its_password_against_a_guest_of_the_same_second() {
         ("a.example", json!({"certificates": ["a.example"]})),
         ("*.example", json!({"certificates": ["*.example"]})),
         ("", json!({"granted": {ANY_HOST: {"from": "shop"}}})),
+        // An administrator has assigned it to both.
+        ("", json!({})),
     ] {
         // The guest's namespace sorts first. It has no Service, so its path answers 503.
         for (second, status) in [(0, "503"), (1, "401"), (2, "401")] {
             let site = rule("site", host, "/", &[("auth-type", "basic"), ("auth-secret", "users")]);
-            let site = denied(site, json!({"certificates": ["elsewhere.test"]}));
+            let site =
+                denied(site, json!({"certificates": ["elsewhere.test"], "granted": {ANY_HOST: {"from": "shop"}}}));
             let guest = denied(rule("blog/i", host, "/blog", &[]), marks.clone());
 
             let scene = serve(vec![created(site, 1), created(guest, second)]).await;
             expect(&scene.request("GET /blog", &[]).await, status, &[]);
         }
     }
+}
+
+#[tokio::test]
+async fn a_guest_of_the_same_second_keeps_its_password_and_closes_no_more() {
+    let marks = json!({"certificates": ["a.example"]});
+
+    // The open Ingress is that of an owner, or of a guest that has just inherited the host.
+    let guest = rule("site", "a.example", "/admin", &[("auth-type", "basic"), ("auth-secret", "users")]);
+    let scene = serve(vec![denied(guest, marks.clone()), rule("wiki/i", "a.example", "/admin/x", &[])]).await;
+    expect(&scene.request("GET /admin/x", &[]).await, "401", &[]);
+
+    let guest = rule("wiki/i", "a.example", "/wiki", &[("ssl-passthrough", "true")]);
+    let scene = serve(vec![denied(guest, marks), rule("site", "a.example", "/", &[])]).await;
+    expect(&scene.request("GET /", &[]).await, "200", &[]);
 }
 
 #[tokio::test]
