@@ -84,7 +84,7 @@ impl Routes {
     }
 
     /// Adds Ingresses that were created in the same second, as those of one `apply` are. An owner with protections
-    /// goes before the other namespaces on its host, or their names would decide whether those apply.
+    /// goes before the open Ingresses of other namespaces on its host, or their names would decide whether those apply.
     fn add_peers(&mut self, peers: &[&Source<'_>], before: &Expressions) {
         let mut protectors = HashMap::new();
         for source in peers.iter().filter(|source| source.options.is_protected()) {
@@ -93,8 +93,10 @@ impl Routes {
             }
         }
 
+        // A guest with protections keeps its place, or it could lose them to an open path of the owner.
         let yields = |source: &Source<'_>, host: &str| {
-            protectors.get(&host.to_ascii_lowercase()).is_some_and(|owner| *owner != source.namespace)
+            let owner = protectors.get(&host.to_ascii_lowercase());
+            !source.options.is_protected() && owner.is_some_and(|owner| *owner != source.namespace)
         };
         for source in peers {
             self.add_rules(source, |host| !yields(source, host), before);

@@ -89,7 +89,9 @@ async fn a_guest_of_the_same_second_keeps_its_password_and_closes_no_more() {
 
     // The open Ingress is that of an owner, or of a guest that has just inherited the host.
     let guest = rule("site", "a.example", "/admin", &[("auth-type", "basic"), ("auth-secret", "users")]);
-    let scene = serve(vec![denied(guest, marks.clone()), rule("wiki/i", "a.example", "/admin/x", &[])]).await;
+    let open = rule("wiki/i", "a.example", "/admin/x", &[]);
+    let protected = rule("wiki/metrics", "a.example", "/metrics", &[("allowlist-source-range", "127.0.0.1")]);
+    let scene = serve(vec![denied(guest, marks.clone()), open, protected]).await;
     expect(&scene.request("GET /admin/x", &[]).await, "401", &[]);
 
     let guest = rule("wiki/i", "a.example", "/wiki", &[("ssl-passthrough", "true")]);
