@@ -217,10 +217,11 @@ mod tests {
                 Box::pin(poll_fn(move |cx| {
                     let inside = polled.inside.fetch_add(1, Ordering::SeqCst) + 1;
                     polled.most.fetch_max(inside, Ordering::SeqCst);
-                    polled.times.fetch_add(1, Ordering::SeqCst);
                     *polled.thread.lock() = Some(thread::current().id());
                     *polled.waker.lock() = Some(cx.waker().clone());
                     polled.done.store(polled.wanted.load(Ordering::SeqCst), Ordering::SeqCst);
+                    // Tests wait for this count, and then read the rest.
+                    polled.times.fetch_add(1, Ordering::SeqCst);
                     thread::yield_now();
                     polled.inside.fetch_sub(1, Ordering::SeqCst);
                     Poll::Pending
@@ -324,6 +325,8 @@ mod tests {
                 })),
             );
             until(|| waker.lock().is_some());
+            // Wait until the only worker has finished polling the task, or that worker would do the last poll.
+            runtime.block_on(runtime.spawn(async {})).expect("it runs");
             at_once(|| waker.lock().take().expect("polled").wake());
             assert!(weak.upgrade().is_none(), "it is dropped at its end");
         }
