@@ -186,7 +186,7 @@ fn health_checks_need_credentials_where_anonymous_requests_are_disabled() {
 }
 
 #[test]
-fn a_guest_that_is_applied_with_the_owner_does_not_get_around_its_password() {
+fn a_guest_that_joins_after_the_owner_does_not_get_around_its_password() {
     let Some(mut world) = World::of(1) else { return };
     start_web(&mut world);
     let get = |host: &str| status(&world, &format!("-H 'Host: {host}' http://{}/blog", world.machines[0].address));
@@ -201,12 +201,19 @@ fn a_guest_that_is_applied_with_the_owner_does_not_get_around_its_password() {
         &["create", "secret", "generic", "staff", "--from-literal=auth=ada:{SHA}5en6G6MezRroT3XKqkdPOmY/BfQ="],
     );
     let owner = manifest(&format!("shop --rule=shop.test/*=web:80 {NGINX}/auth-type=basic {NGINX}/auth-secret=staff"));
-    let guest = manifest("blog -n blog --rule=shop.test/blog*=own:80 --rule=blog.test/*=own:80");
+    let rules = "--rule=shop.test/blog*=own:80 --rule=blog.test/*=own:80";
+    let guest = manifest(&format!("blog -n blog {rules} {NGINX}/allowlist-source-range=0.0.0.0/0"));
+    world.apply(&manifest("old -n blog --rule=old.test/*=own:80"));
     world.apply(&format!("{owner}---\n{guest}"));
 
     // The guest has no Service, so its routes answer 503.
     world.wait_for("the guest's own host", |_| get("blog.test") == "503");
     world.wait_for("the owner's password", |_| get("shop.test") == "401");
+
+    // An Ingress that was created before the owner's adds the host.
+    world.apply(&manifest("old -n blog --rule=shop.test/blog*=own:80 --rule=new.test/*=own:80"));
+    world.wait_for("the changed Ingress", |_| get("new.test") == "503");
+    assert_eq!(get("shop.test"), "401");
 }
 
 #[test]
@@ -267,7 +274,9 @@ fn edit_in_one_namespace_gets_neither_the_host_nor_the_login_of_another_without_
 
     must(r#"patch configmap -n kube-system ingress-hosts -p '{"data": {"shop.test": "dev"}}'"#);
     serves("shop.test", "/", "503");
-    assert_eq!(withheld("old"), "");
+    // Nothing is withheld or granted any more. When it joined stays, for the passwords of those who are left.
+    let marks: Value = serde_json::from_str(&withheld("old")).unwrap();
+    assert_eq!(marks.as_object().unwrap().keys().collect::<Vec<_>>(), ["arrivals"]);
 
     let login =
         format!("{dev} create ingress login --rule 'login.test/*=own:80' {NGINX}/auth-url=http://web.default.svc/none");

@@ -4,6 +4,7 @@
 //! earlier versions have stored.
 use std::collections::{BTreeMap, BTreeSet};
 
+use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
 
@@ -13,8 +14,6 @@ use crate::{Object, meta};
 /// The ConfigMap with the owners.
 pub const RECORD_NAMESPACE: &str = "kube-system";
 pub const RECORD: &str = "ingress-hosts";
-/// The key of rules without a host, in the record and in grants.
-pub const ANY_HOST: &str = "_";
 /// [`Withheld`], as JSON. Only the control plane writes it.
 pub const WITHHELD: &str = "phalanx.dev/withheld";
 /// On an Ingress: the namespaces that may add to the hosts that it owns, separated by commas, or `*`.
@@ -48,6 +47,18 @@ pub struct Withheld {
     /// earlier versions, which ignore them, do not let users write it either.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub granted: BTreeMap<String, Grant>,
+    /// The hosts that it joined later than its creation time shows.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub arrivals: BTreeMap<String, Arrival>,
+}
+
+/// When an Ingress joined a host. Passwords and host-wide settings cover the later arrivals of other namespaces.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Arrival {
+    /// A creation time, in seconds since 1970.
+    second: i64,
+    /// 0 for the Ingresses that were created in that second.
+    step: u32,
 }
 
 /// Lets one Ingress, as it is now, use a host or login Service of another namespace.
@@ -62,6 +73,18 @@ pub struct Grant {
     /// The former owners that have not agreed. The grant ends if one of them returns.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub until: BTreeSet<String>,
+}
+
+impl Arrival {
+    pub fn of_creation(created: Option<Timestamp>) -> Self {
+        Self { second: created.unwrap_or(Timestamp::MAX).as_second(), step: 0 }
+    }
+
+    /// The earliest arrival after this one.
+    #[must_use]
+    pub fn next(self) -> Self {
+        Self { step: self.step.saturating_add(1), ..self }
+    }
 }
 
 impl Withheld {
@@ -82,12 +105,9 @@ impl Withheld {
         serde_json::to_string(self).ok().filter(|_| *self != Self::default())
     }
 
-    /// Whether another namespace than that of the Ingress owns this host of a rule that is served.
-    pub fn is_guest(&self, namespace: &str, host: &str) -> bool {
-        if host.is_empty() {
-            return self.granted.get(ANY_HOST).is_some_and(|grant| grant.from != namespace);
-        }
-        self.certificates.contains(&host.to_ascii_lowercase())
+    /// When the Ingress joined a host, whose name is in lowercase. `created` is the time of its creation.
+    pub fn arrival(&self, host: &str, created: Option<Timestamp>) -> Arrival {
+        self.arrivals.get(host).copied().unwrap_or_else(|| Arrival::of_creation(created))
     }
 
     /// Explains which hosts are not served, and what would help. Returns `None` if all are.

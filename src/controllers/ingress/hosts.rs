@@ -57,7 +57,11 @@ impl Hosts {
     fn withhold(&self, owners: &Owners, claims: &Claims) -> Withheld {
         let key = claims.login.as_ref().map(|(namespace, name)| format!("{namespace}/{name}"));
         let service = key.and_then(|key| self.watches.services.informer().get(&key));
-        owners.withhold(claims, shared_with(service.as_deref()).map_or("", String::as_str), &|_| false)
+        let consent = shared_with(service.as_deref()).map_or("", String::as_str);
+
+        let mut withheld = owners.withhold(claims, consent, &|_| false);
+        owners.add_arrivals(claims, Some(claims), &mut withheld);
+        withheld
     }
 
     async fn save(&self, stored: Option<ConfigMap>, owners: &Owners) -> Result<(), Status> {

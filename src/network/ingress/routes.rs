@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressClass};
-use phalanx_api::ingress::hosts::Withheld;
+use phalanx_api::ingress::hosts::{Arrival, Withheld};
 use phalanx_api::ingress::{Protections, Unmet, explain};
 use regex::bytes::Regex;
 
@@ -133,6 +133,7 @@ struct Path {
     canary: Option<Route>,
     /// Its rank by age within its host, oldest first.
     age: usize,
+    arrival: Arrival,
 }
 
 /// How a path is matched against a request.
@@ -330,19 +331,25 @@ impl<T> ByHost<T> {
 }
 
 impl Host {
-    fn add(&mut self, path: &HTTPIngressPath, mut route: Route, expression: impl FnOnce(&str) -> Option<Arc<Regex>>) {
+    fn add(
+        &mut self,
+        path: &HTTPIngressPath,
+        mut route: Route,
+        arrival: Arrival,
+        expression: impl FnOnce(&str) -> Option<Arc<Regex>>,
+    ) {
         let text = path.path.as_deref().unwrap_or_default();
         // cert-manager can add its path to an Ingress that protects, redirects or rewrites. It leads only to its own pod.
         if text.starts_with(CHALLENGES) && route.backend.service.name.starts_with(SOLVER) {
             route.options = Arc::default();
         }
 
-        let parsed = Path::of(path, route.clone(), expression);
+        let parsed = Path::of(path, route.clone(), arrival, expression);
         let is_understood = parsed
             .as_ref()
             .is_some_and(|path| matches!(path.matching, Matching::Expression(_)) || !text.contains(EXPRESSION_MARKS));
         if route.options.is_protected() && !is_understood {
-            self.blankets.push(Blanket::new(text, route, self.paths.len()));
+            self.blankets.push(Blanket::new(text, route, self.paths.len(), arrival));
         }
         self.paths.extend(parsed);
     }
@@ -351,19 +358,17 @@ impl Host {
     /// has a password, and an expression cannot take over all of one.
     fn path(&self, matches: impl Fn(&Path) -> bool) -> Option<&Path> {
         let first = self.paths.iter().find(|of| matches(of))?;
-        let namespace = &first.route.backend.service.namespace;
-        let others = self.paths.iter().filter(|of| of.route.backend.service.namespace != *namespace);
-        let mut older = others.filter(|of| of.age < first.age && matches(of)).peekable();
-
-        // Browsers send a password to everything below the path that asked for it.
         if self.is_protected
             && !first.is_challenge()
-            && let Some(owner) = older.next_if(|of| of.route.options.protections.basic.is_some())
+            && let Some(owner) = self.password_above(first, &matches)
         {
             return Some(owner);
         }
 
         let Matching::Expression(expression) = &first.matching else { return Some(first) };
+        let namespace = &first.route.backend.service.namespace;
+        let others = self.paths.iter().filter(|of| of.route.backend.service.namespace != *namespace);
+        let mut older = others.filter(|of| of.age < first.age && matches(of));
         let robbed = older.find(|of| {
             // An expression's text is not a prefix, so only a match for the whole host covers all of it.
             let top = if matches!(of.matching, Matching::Prefix) { of.text.as_str() } else { "" };
@@ -375,7 +380,12 @@ impl Host {
 
 impl Path {
     /// Returns `None` for an invalid expression, which [`faults_of`] reports.
-    fn of(path: &HTTPIngressPath, route: Route, expression: impl FnOnce(&str) -> Option<Arc<Regex>>) -> Option<Self> {
+    fn of(
+        path: &HTTPIngressPath,
+        route: Route,
+        arrival: Arrival,
+        expression: impl FnOnce(&str) -> Option<Arc<Regex>>,
+    ) -> Option<Self> {
         let text = path.path.as_deref().unwrap_or("/");
         let protects_longer_names =
             route.options.is_protected() && path.path_type == "ImplementationSpecific" && !text.ends_with('/');
@@ -390,10 +400,20 @@ impl Path {
             _ => (normalize(text).trim_end_matches('/').to_owned(), Matching::Prefix),
         };
         let encoded = encode(text.as_bytes());
-        Some(Self { encoded, text, protects_longer_names, matching, route, is_own_target, canary: None, age: 0 })
+        Some(Self {
+            encoded,
+            text,
+            protects_longer_names,
+            matching,
+            route,
+            is_own_target,
+            canary: None,
+            age: 0,
+            arrival,
+        })
     }
 
-    fn root(route: Route) -> Self {
+    fn root(route: Route, arrival: Arrival) -> Self {
         Self {
             text: "/".to_owned(),
             encoded: "/".to_owned(),
@@ -403,6 +423,7 @@ impl Path {
             is_own_target: false,
             canary: None,
             age: 0,
+            arrival,
         }
     }
 

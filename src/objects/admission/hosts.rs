@@ -107,6 +107,9 @@ impl Registry {
         let mut claims = Claims::of(&ingress, &BTreeSet::from([class.to_owned()]));
         claims.withheld = Withheld { hosts: earlier.hosts, login: earlier.login, ..Withheld::default() };
 
+        let stored = Some(old).filter(|old| !old.is_null()).and_then(|old| typed_of::<Ingress>(old).ok());
+        let stored = stored.map(|ingress| Claims::of(&ingress, &classes));
+
         let service = match &claims.login {
             Some((namespace, name)) => self.consult(self.consulted_kind("Service")?, Some(namespace), name).await?,
             None => None,
@@ -120,6 +123,7 @@ impl Registry {
         };
         let rights = |namespace: &str| (asks_for_unused || namespace != ALL_NAMESPACES) && self.acts_for(namespace);
         let mut withheld = owners.withhold(&claims, consent, &rights);
+        owners.add_arrivals(&claims, stored.as_ref(), &mut withheld);
 
         // The owner can still withdraw a consent after an administrator has changed something else.
         for (key, grant) in earlier.granted.into_iter().filter(|(_, grant)| grant.consent.is_some()) {

@@ -1,10 +1,10 @@
 //! Decides what one Ingress gets, given the owners.
 use std::collections::BTreeSet;
 
-use phalanx_api::ingress::hosts::{ANY_HOST, Grant, Withheld};
+use phalanx_api::ingress::hosts::{Grant, Withheld};
 
 use super::record::{
-    DEFAULT_BACKEND, Entry, UNUSED_NAMES, beside_key, host_of, key_of, list, login_key, names, wildcard_above,
+    ANY_HOST, DEFAULT_BACKEND, Entry, UNUSED_NAMES, beside_key, host_of, key_of, list, login_key, names, wildcard_above,
 };
 use super::{Claims, Owners};
 

@@ -89,6 +89,10 @@ impl Claims {
         self.withheld.granted.get(key).filter(|_| self.is_ours)
     }
 
+    pub(super) fn serves(&self, key: &str) -> bool {
+        self.is_ours && self.hosts.contains(key) && !self.is_denied(key)
+    }
+
     pub(super) fn is_denied(&self, key: &str) -> bool {
         self.hosts.contains(key) && self.withheld.hosts.contains(&host_of(key))
     }

@@ -12,6 +12,7 @@
 //! Admission and the controller each have an [`Owners`], and apply the same rules. Only admission knows the writer, and
 //! only the controller writes the record. It does so in batches, so no decision may need the record to be up to date.
 mod access;
+mod arrivals;
 mod claims;
 mod owners;
 mod record;

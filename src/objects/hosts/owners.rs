@@ -147,6 +147,11 @@ impl Owners {
         self.users.get(key).into_iter().flat_map(BTreeMap::values).flat_map(|users| users.all.values())
     }
 
+    pub(super) fn naming_outside(&self, key: &str, namespace: &str) -> impl Iterator<Item = &Arc<Claims>> {
+        let others = self.users.get(key).into_iter().flatten().filter(move |(name, _)| *name != namespace);
+        others.flat_map(|(_, users)| users.all.values())
+    }
+
     fn index(&mut self, claims: &Arc<Claims>) {
         for key in claims.keys() {
             let users = self.users.entry(key.clone()).or_default().entry(claims.namespace.clone()).or_default();

@@ -12,10 +12,11 @@
 use std::collections::{BTreeMap, HashMap};
 
 use jiff::Timestamp;
-use phalanx_api::ingress::hosts::ANY_HOST;
 
 pub(crate) const FORMAT_KEY: &str = "_format";
 pub(crate) const FORMAT: &str = "(2)";
+/// The key of the rules without a host.
+pub(super) const ANY_HOST: &str = "_";
 /// The key of the namespaces whose default backend may answer for the hosts of others. No claim gets it.
 pub(super) const DEFAULT_BACKEND: &str = "_default-backend";
 /// With `NAME.NAMESPACE`, the key of the namespaces that may call a login Service. No claim gets it.

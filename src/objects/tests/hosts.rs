@@ -88,6 +88,30 @@ async fn start() -> (Cluster, User, User) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_tenant_cannot_erase_when_it_joined_a_host() {
+    let (_cluster, admin, tenant) = start().await;
+    let kind = tenant.0.kinds().by_any_name("ingresses").unwrap();
+    let metadata = json!({"name": "old"});
+    let mut old =
+        json!({"apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "metadata": metadata, "spec": spec("/")});
+    old["spec"]["rules"][0]["host"] = "b.test".into();
+    tenant.0.create(kind, Some(GUEST), old, &options()).await.unwrap();
+    admin.create("default", "owner", json!({SHARE_HOSTS: GUEST})).await;
+
+    let joined = tenant.patch("old", None, json!({"spec": spec("/blog")})).await;
+    assert!(joined.arrivals.contains_key("a.test"), "{joined:?}");
+
+    let erase = json!({"annotations": {WITHHELD: null}});
+    for (part, patch) in [
+        (None, json!({"metadata": erase})),
+        (Some("status"), json!({"metadata": erase})),
+        (None, json!({"metadata": erase, "spec": spec("/cart")})),
+    ] {
+        assert_eq!(tenant.patch("old", part, patch).await.arrivals, joined.arrivals);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_tenant_can_neither_copy_a_grant_nor_change_what_it_covers() {
     let (cluster, admin, tenant) = start().await;
     admin.create("default", "owner", json!({})).await;

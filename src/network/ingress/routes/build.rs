@@ -1,5 +1,4 @@
 //! Builds the routes from the Ingresses, oldest first. Pure.
-use std::cell::Cell;
 use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -23,8 +22,6 @@ struct Source<'a> {
     namespace: &'a str,
     options: Arc<Options>,
     withheld: Withheld,
-    /// How many of its expressions have been added.
-    expressions: Cell<usize>,
 }
 
 impl Routes {
@@ -41,8 +38,8 @@ impl Routes {
         let sources: Vec<Source<'_>> =
             ours.into_iter().map(|(ingress, class)| routes.register(ingress, class)).collect();
         let (canaries, mains): (Vec<_>, Vec<_>) = sources.iter().partition(|source| source.options.canary.is_some());
-        for peers in mains.chunk_by(|a, b| a.created() == b.created()) {
-            routes.add_peers(peers, &before.expressions);
+        for source in &mains {
+            routes.add_rules(source, &before.expressions);
         }
         for source in &mains {
             routes.reserve_hosts(source);
@@ -80,61 +77,40 @@ impl Routes {
         let login = protections.external.as_ref().and_then(|external| backend_of(&external.url));
         self.foreign_logins.extend(login.clone().filter(|login| login.service.namespace != namespace));
         self.logins.extend(login);
-        Source { ingress, namespace, options: Arc::new(options), withheld, expressions: Cell::new(0) }
+        Source { ingress, namespace, options: Arc::new(options), withheld }
     }
 
-    /// Adds Ingresses that were created in the same second, as those of one `apply` are. An owner with protections
-    /// goes before the open Ingresses of other namespaces on its host, or their names would decide whether those apply.
-    fn add_peers(&mut self, peers: &[&Source<'_>], before: &Expressions) {
-        let mut protectors = HashMap::new();
-        for source in peers.iter().filter(|source| source.options.is_protected()) {
-            for (host, _) in source.rules().filter(|(host, _)| !source.withheld.is_guest(source.namespace, host)) {
-                protectors.entry(host.to_ascii_lowercase()).or_insert(source.namespace);
-            }
-        }
-
-        // A guest with protections keeps its place, or it could lose them to an open path of the owner.
-        let yields = |source: &Source<'_>, host: &str| {
-            let owner = protectors.get(&host.to_ascii_lowercase());
-            !source.options.is_protected() && owner.is_some_and(|owner| *owner != source.namespace)
-        };
-        for source in peers {
-            self.add_rules(source, |host| !yields(source, host), before);
-        }
-        for source in peers.iter().filter(|_| !protectors.is_empty()) {
-            self.add_rules(source, |host| yields(source, host), before);
-        }
-    }
-
-    /// Adds the rules of an Ingress for the hosts that `is_due` selects.
-    fn add_rules(&mut self, source: &Source<'_>, is_due: impl Fn(&str) -> bool, before: &Expressions) {
+    fn add_rules(&mut self, source: &Source<'_>, before: &Expressions) {
+        let mut expressions = 0;
         let mut expression = |text: &str| {
-            source.expressions.set(source.expressions.get() + 1);
-            if source.expressions.get() > EXPRESSIONS_MAX {
+            expressions += 1;
+            if expressions > EXPRESSIONS_MAX {
                 return None;
             }
             let made = || before.get(text).cloned().unwrap_or_else(|| compile(text).ok().map(Arc::new));
             self.expressions.entry(text.to_owned()).or_insert_with(made).clone()
         };
 
+        let created = source.ingress.metadata.creation_timestamp.as_ref().map(|at| at.0);
         let host_wide = source.options.host_wide().map(Arc::new);
         let nowhere = source.route(&IngressBackend::default());
-        for (name, rule) in source.rules().filter(|(name, _)| is_due(name)) {
+        for (name, rule) in source.rules() {
+            let arrival = source.withheld.arrival(&name.to_ascii_lowercase(), created);
             let host = self.hosts.entry(name);
             host.namespaces.insert(source.namespace.to_owned());
             host.asks_for_tls |= source.lists_in_tls(name);
             let only_redirects = source.options.has_redirect() && paths_of(rule).is_empty();
             host.defaults.extend(source.default_route().or_else(|| only_redirects.then(|| nowhere.clone())));
             if let Some(options) = host_wide.clone() {
-                host.blankets.push(Blanket::new("", Route { options, ..nowhere.clone() }, host.paths.len()));
+                host.blankets.push(Blanket::new("", Route { options, ..nowhere.clone() }, host.paths.len(), arrival));
             }
 
             for path in paths_of(rule) {
-                host.add(path, source.route(&path.backend), &mut expression);
+                host.add(path, source.route(&path.backend), arrival, &mut expression);
             }
             if let Some(path) = paths_of(rule).first().filter(|_| source.options.has_app_root() && host.root.is_none())
             {
-                host.root = Some(Path::root(source.route(&path.backend)));
+                host.root = Some(Path::root(source.route(&path.backend), arrival));
             }
         }
     }
@@ -244,10 +220,6 @@ impl Routes {
 }
 
 impl<'a> Source<'a> {
-    fn created(&self) -> Option<jiff::Timestamp> {
-        self.ingress.metadata.creation_timestamp.as_ref().map(|at| at.0)
-    }
-
     fn all_rules(&self) -> &'a [IngressRule] {
         self.ingress.spec.as_ref().and_then(|spec| spec.rules.as_deref()).unwrap_or_default()
     }

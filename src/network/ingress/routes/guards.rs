@@ -5,6 +5,8 @@
 //! of another namespace in that way.
 use std::ptr;
 
+use phalanx_api::ingress::hosts::Arrival;
+
 use super::{ANYTHING, Host, Matching, Path, Route, Routes};
 use crate::ingress::annotations::{EXPRESSION_MARKS, Options};
 use crate::ingress::paths::readings;
@@ -16,17 +18,19 @@ pub(super) struct Blanket {
     route: Route,
     /// How many paths of the host are older.
     age: usize,
+    arrival: Arrival,
 }
 
 impl Blanket {
     /// Covers all that `pattern` could match as a regular expression or a wildcard.
-    pub(super) fn new(pattern: &str, route: Route, age: usize) -> Self {
-        Self { start: literal_start(pattern).to_owned(), route, age }
+    pub(super) fn new(pattern: &str, route: Route, age: usize, arrival: Arrival) -> Self {
+        Self { start: literal_start(pattern).to_owned(), route, age, arrival }
     }
 
     fn covers(&self, asked: &str, winner: Option<&Path>) -> bool {
         let is_exempt = winner.is_some_and(|path| {
-            path.is_challenge() || path.age < self.age && !path.route.shares_namespace(&self.route)
+            let was_first = path.age < self.age && path.arrival <= self.arrival;
+            path.is_challenge() || was_first && !path.route.shares_namespace(&self.route)
         });
         !is_exempt && strip_any_case(asked, &self.start).is_some()
     }
@@ -74,6 +78,26 @@ impl Host {
         !self.blankets.is_empty() || routes.any(|route| route.options.is_protected())
     }
 
+    /// The path with a password that would serve a request if `first` did not exist, and that was there before it.
+    /// Browsers send a password to everything below the path that asked for it.
+    pub(super) fn password_above(&self, first: &Path, matches: impl Fn(&Path) -> bool) -> Option<&Path> {
+        // An open path in between is an exception to the passwords of its own namespace, and to newer ones.
+        let mut open: Vec<&Path> = Vec::new();
+        for path in &self.paths {
+            let below = open.last().copied().unwrap_or(first);
+            let is_excepted = open.iter().chain([&first]).any(|open| open.route.shares_namespace(&path.route));
+            if is_excepted || !path.was_there_before(below) || !matches(path) {
+                continue;
+            }
+
+            if path.route.options.protections.basic.is_some() {
+                return Some(path);
+            }
+            open.push(path);
+        }
+        None
+    }
+
     fn guards(&self, path: &str) -> Result<Vec<&Route>, &'static str> {
         let mut guards = Vec::new();
         for asked in readings(path)? {
@@ -96,6 +120,11 @@ impl Host {
 }
 
 impl Path {
+    /// Either order is enough, so that a password still covers its guests after it has left the host for a moment.
+    fn was_there_before(&self, other: &Self) -> bool {
+        self.age < other.age || self.arrival < other.arrival
+    }
+
     /// Whether the path matches for a server that ignores case and trailing slashes.
     fn resembles(&self, asked: &str) -> bool {
         match (&self.matching, strip_any_case(asked, self.text.trim_end_matches('/'))) {

@@ -11,7 +11,9 @@ impl Cluster {
     /// What these Ingresses do not get, once the controller has run.
     fn verdicts<const N: usize>(&mut self, ids: [&str; N]) -> [String; N] {
         self.reconcile();
-        ids.map(|id| Withheld { granted: [].into(), ..self.withheld(id).clone() }.text().unwrap_or_default())
+        ids.map(|id| {
+            Withheld { granted: [].into(), arrivals: [].into(), ..self.withheld(id).clone() }.text().unwrap_or_default()
+        })
     }
 }
 

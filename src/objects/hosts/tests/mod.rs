@@ -1,4 +1,5 @@
 //! A cluster in memory, which uses [`Owners`] as admission and the controller do.
+mod arrivals;
 mod cases;
 mod model;
 
@@ -37,6 +38,8 @@ struct Cluster {
     deleted_namespace: &'static str,
     revision: u32,
     day: i64,
+    /// Whether all Ingresses are created within one second.
+    is_hurried: bool,
 }
 
 impl Cluster {
@@ -60,7 +63,7 @@ impl Cluster {
         let metadata = json!({"namespace": id.split('/').next(), "uid": self.revision.to_string()});
         let ingress = phalanx_api::typed_of(&json!({"metadata": metadata, "spec": spec})).unwrap();
         let mut claims = Claims::of(&ingress, &BTreeSet::from(["own".to_owned()]));
-        claims.created = Timestamp::from_second(self.revision.into()).ok();
+        claims.created = Timestamp::from_second(if self.is_hurried { 0 } else { self.revision.into() }).ok();
         if let Some(old) = self.ingresses.get(id) {
             claims =
                 Claims { uid: old.uid.clone(), created: old.created, shared_with: old.shared_with.clone(), ..claims };
@@ -71,7 +74,7 @@ impl Cluster {
             Some(Fault::NoWriterNeedsConsent) => true,
             _ => writer.contains(&namespace),
         };
-        claims.withheld = self.decide(&self.owners, &claims, &rights);
+        claims.withheld = self.decide(&self.owners, id, &claims, &rights);
         self.store(id, Some(claims));
     }
 
@@ -112,7 +115,7 @@ impl Cluster {
         }
 
         for (id, claims) in self.ingresses.clone() {
-            let withheld = self.decide(&owners, &claims, &|_| false);
+            let withheld = self.decide(&owners, &id, &claims, &|_| false);
             if withheld != claims.withheld {
                 self.store(&id, Some(Claims { withheld, ..(*claims).clone() }));
                 has_written = true;
@@ -129,8 +132,9 @@ impl Cluster {
         self.ingresses.extend(new.map(|new| (id.to_owned(), new)));
     }
 
-    fn decide(&self, owners: &Owners, claims: &Claims, rights: Rights<'_>) -> Withheld {
+    fn decide(&self, owners: &Owners, id: &str, claims: &Claims, rights: Rights<'_>) -> Withheld {
         let mut withheld = owners.withhold(claims, "", rights);
+        owners.add_arrivals(claims, self.ingresses.get(id).map(Arc::as_ref), &mut withheld);
         if self.fault == Some(Fault::ConsentEndsWithItsIngress) {
             withheld.granted.retain(|_, grant| grant.consent.is_none());
         }

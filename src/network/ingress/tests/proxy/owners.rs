@@ -1,11 +1,13 @@
 //! Ingresses that ask for what belongs to another namespace.
-use phalanx_api::ingress::hosts::{ANY_HOST, WITHHELD};
+use phalanx_api::ingress::hosts::WITHHELD;
 use phalanx_api::ingress::peer;
 
 use super::protections::{expect, rule, serve};
 use super::*;
 use crate::ingress::routes::Routes;
 use crate::objects::Object;
+
+const PASSWORD: &[(&str, &str)] = &[("auth-type", "basic"), ("auth-secret", "users")];
 
 fn edited(change: Change, edit: impl FnOnce(&mut Value)) -> Change {
     let Change::Applied(_, Object::Ingress(ingress)) = change else { unreachable!() };
@@ -16,6 +18,15 @@ fn edited(change: Change, edit: impl FnOnce(&mut Value)) -> Change {
 
 fn denied(change: Change, withheld: Value) -> Change {
     edited(change, |ingress| ingress["metadata"]["annotations"][WITHHELD] = withheld.to_string().into())
+}
+
+fn created(change: Change, second: u8) -> Change {
+    edited(change, |ingress| ingress["metadata"]["creationTimestamp"] = format!("1970-01-01T00:00:0{second}Z").into())
+}
+
+/// Marks an Ingress as having joined a host after those that were created in this second.
+fn joined(change: Change, host: &str, second: u8) -> Change {
+    denied(change, json!({"arrivals": {host: {"second": second, "step": 1}}}))
 }
 
 #[tokio::test]
@@ -56,47 +67,55 @@ async fn an_expression_that_starts_like_a_challenge_gets_no_password() {
 }
 
 #[tokio::test]
-async fn an_owner_keeps_its_password_against_a_guest_of_the_same_second() {
-    let created = |change: Change, second: u8| {
-        edited(change, |ingress| {
-            ingress["metadata"]["creationTimestamp"] = format!("2026-01-01T00:00:0{second}Z").into();
-        })
-    };
-
-    for (host, marks) in [
-        ("a.example", json!({"certificates": ["a.example"]})),
-        ("*.example", json!({"certificates": ["*.example"]})),
-        ("", json!({"granted": {ANY_HOST: {"from": "shop"}}})),
-        // An administrator has assigned it to both.
-        ("", json!({})),
-    ] {
+async fn a_password_covers_an_older_ingress_only_on_the_host_that_it_joined_later() {
+    for host in ["a.example", "*.example", ""] {
         // The guest's namespace sorts first. It has no Service, so its path answers 503.
-        for (second, status) in [(0, "503"), (1, "401"), (2, "401")] {
-            let site = rule("site", host, "/", &[("auth-type", "basic"), ("auth-secret", "users")]);
-            let site =
-                denied(site, json!({"certificates": ["elsewhere.test"], "granted": {ANY_HOST: {"from": "shop"}}}));
-            let guest = denied(rule("blog/i", host, "/blog", &[]), marks.clone());
+        for (second, later, status) in [(0, host, "401"), (1, host, "401"), (1, "b.test", "503"), (2, "b.test", "401")]
+        {
+            let site = created(rule("site", host, "/", PASSWORD), 1);
+            let guest = created(rule("blog/i", host, "/blog", &[("allowlist-source-range", "0.0.0.0/0")]), second);
 
-            let scene = serve(vec![created(site, 1), created(guest, second)]).await;
+            let scene = serve(vec![site, joined(guest, later, 1)]).await;
             expect(&scene.request("GET /blog", &[]).await, status, &[]);
         }
     }
 }
 
 #[tokio::test]
-async fn a_guest_of_the_same_second_keeps_its_password_and_closes_no_more() {
-    let marks = json!({"certificates": ["a.example"]});
+async fn a_closed_host_covers_an_older_ingress_that_joined_later() {
+    for (later, status) in [("a.example", "503"), ("b.test", "200")] {
+        let closed = created(rule("wiki/i", "a.example", "/", &[("ssl-passthrough", "true")]), 1);
+        let guest = created(rule("site", "a.example", "/shop", &[]), 0);
 
-    // The open Ingress is that of an owner, or of a guest that has just inherited the host.
-    let guest = rule("site", "a.example", "/admin", &[("auth-type", "basic"), ("auth-secret", "users")]);
-    let open = rule("wiki/i", "a.example", "/admin/x", &[]);
-    let protected = rule("wiki/metrics", "a.example", "/metrics", &[("allowlist-source-range", "127.0.0.1")]);
-    let scene = serve(vec![denied(guest, marks.clone()), open, protected]).await;
-    expect(&scene.request("GET /admin/x", &[]).await, "401", &[]);
+        expect(&serve(vec![closed, joined(guest, later, 1)]).await.request("GET /shop", &[]).await, status, &[]);
+    }
+}
 
-    let guest = rule("wiki/i", "a.example", "/wiki", &[("ssl-passthrough", "true")]);
-    let scene = serve(vec![denied(guest, marks), rule("site", "a.example", "/", &[])]).await;
-    expect(&scene.request("GET /", &[]).await, "200", &[]);
+#[tokio::test]
+async fn an_arrival_takes_away_no_password_and_no_equal_path() {
+    for (annotations, path, status) in [(PASSWORD, "/blog", "401"), (&[], "/", "200")] {
+        let site = joined(created(rule("site", "a.example", "/", annotations), 0), "a.example", 2);
+        let guest = created(rule("blog/i", "a.example", path, &[]), 1);
+
+        expect(&serve(vec![site, guest]).await.request("GET /blog", &[]).await, status, &[]);
+    }
+}
+
+#[tokio::test]
+async fn a_guest_below_another_path_gets_only_the_requests_that_this_would_get() {
+    // Only the namespace `shop` has a Service.
+    for (middle, second, lowest, status) in [
+        ("wiki/i", 2, "blog/i", "401"),
+        ("wiki/i", 0, "blog/i", "503"),
+        ("docs", 2, "blog/i", "503"),
+        ("wiki/i", 2, "exception", "200"),
+    ] {
+        let site = created(rule("site", "a.example", "/", PASSWORD), 1);
+        let middle = created(rule(middle, "a.example", "/docs", &[]), second);
+        let lowest = created(rule(lowest, "a.example", "/docs/blog", &[]), 3);
+
+        expect(&serve(vec![site, middle, lowest]).await.request("GET /docs/blog", &[]).await, status, &[]);
+    }
 }
 
 #[tokio::test]
