@@ -30,6 +30,8 @@ impl Drop for Ends {
 fn command(store: &Path, args: &[&str]) -> Command {
     let mut command = Command::new(PHALANX);
     command.arg("image").args(args).arg("--store").arg(store);
+    // Without root, the command would leave the files of its user namespace in the home directory.
+    command.env("PHALANX_DIR", concat!(env!("CARGO_TARGET_TMPDIR"), "/images"));
     command
 }
 

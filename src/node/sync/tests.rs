@@ -25,6 +25,9 @@ async fn a_pending_launch_is_dropped_once_the_pod_is_assigned_again() {
         assert_eq!(system.whereis("pods/default_db").is_some(), runs);
     }
     system.shutdown().await;
+
+    // A later write would create the temporary directory again.
+    agent.assignments.layout().flush();
 }
 
 #[tokio::test(start_paused = true)]

@@ -106,8 +106,9 @@ impl Session {
 /// Returns the pod `markup`, which has [`MARKUP`] in an annotation and in its first log line, and then logs the time.
 fn markup_pod() -> String {
     let script = "echo \"$LINE\"; while sleep 0.1; do date +%s%N; done";
-    let container =
-        json!({"name": "c", "image": "x", "env": [{"name": "LINE", "value": MARKUP}], "command": ["sh", "-c", script]});
+    // A terminal's shell would add to the history of whoever runs the tests.
+    let env = json!([{"name": "LINE", "value": MARKUP}, {"name": "HISTFILE", "value": ""}]);
+    let container = json!({"name": "c", "image": "x", "env": env, "command": ["sh", "-c", script]});
     let pod = json!({
         "apiVersion": "v1",
         "kind": "Pod",
