@@ -16,6 +16,7 @@
 #![forbid(unsafe_code)]
 
 pub mod backup_calendar;
+pub mod cause;
 mod conform;
 mod conversion;
 pub mod custom;
