@@ -2,11 +2,12 @@
 
 from .commands import Skip, http, run, wait
 from .machine import ADDRESS, BASE, ISOLATED, Cluster, Machine
-from .packages import Conda, Debian, Package
+from .packages import CONTAINERD, Conda, Debian, Package
 
 __all__ = [
     "ADDRESS",
     "BASE",
+    "CONTAINERD",
     "ISOLATED",
     "Cluster",
     "Conda",

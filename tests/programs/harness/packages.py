@@ -3,15 +3,19 @@
 import fcntl
 import hashlib
 import json
+import os
 import re
 import shutil
 import subprocess
+import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
 from .commands import Skip, run
 
 INSTALL_SECONDS_MAX = 1200
+DEBIAN_MIRROR = "http://deb.debian.org/debian"
+DEBIAN_KEYS = "/usr/share/keyrings/debian-archive-keyring.gpg"
 
 
 class Package:
@@ -83,3 +87,31 @@ class Debian(Package):
 
     def version(self, name: str) -> str:
         return run("dpkg-deb", "--field", next(self.path.glob(f"archives/{name}_*.deb")), "Version").strip()
+
+
+class DebianSuite(Debian):
+    """Packages of one release of Debian, without dependencies: they must run with this machine's libraries."""
+
+    def __init__(self, suite: str, *names: str) -> None:
+        super().__init__(*names)
+        self.suite = suite
+
+    def download(self) -> None:
+        archives = self.path / "archives"
+        archives.mkdir(parents=True)
+
+        with tempfile.TemporaryDirectory() as state:
+            sources = Path(state, "sources")
+            sources.mkdir()
+            (sources / "suite.list").write_text(f"deb [signed-by={DEBIAN_KEYS}] {DEBIAN_MIRROR} {self.suite} main\n")
+            places = {"Etc::SourceList": os.devnull, "Etc::SourceParts": sources, "State::Lists": state, "Cache": state}
+            apt = ["apt-get", *(f"--option=Dir::{name}={place}" for name, place in places.items())]
+            run(*apt, "update", "--error-on=any", timeout=INSTALL_SECONDS_MAX)
+            run(*apt, "download", *(f"{name}/{self.suite}" for name in self.names), cwd=archives)
+
+        for archive in archives.iterdir():
+            run("dpkg-deb", "--extract", archive, self.path)
+
+
+# Debian 13 has containerd 1.7, and Debian 12 only 1.6.
+CONTAINERD = DebianSuite("trixie", "containerd", "containernetworking-plugins")
