@@ -1,26 +1,22 @@
 """Pods pull from Docker's registry, which has a self-signed certificate and requires a password."""
 
-import base64
 import json
-import ssl
-from pathlib import Path
 from typing import Any
-from urllib.request import Request, urlopen
 
-from harness import ADDRESS, Debian, Machine, wait
+from harness import ADDRESS, Machine, wait
 from harness.certificates import OPENSSL, self_signed
+from harness.docker_registry import PASSWORD, REGISTRY, USER, DockerRegistry
 from harness.images import assemble
 
-REGISTRY = Debian("docker-registry")
 NEEDS = [REGISTRY, OPENSSL]
 HOST = f"{ADDRESS}:5000"
-USER, PASSWORD = "robot", "correct horse"
-PASSWORD_BCRYPT = "$2b$04$cpvCYSm86TxZ/53XM9vCQ.0nJUiB1wKepVWz6v.Xk3XKJbJXCdvtC"
 
 
 def check(machine: Machine) -> str:
-    certificate = serve(machine)
-    first = push(machine, certificate, "first")
+    certificate, key = self_signed(machine.work, "machine")
+    registry = DockerRegistry(HOST, needs_password=True, tls=(certificate, key))
+    registry.start(machine)
+    first = push(machine, registry, "first")
     cluster = machine.cluster()
     for name, password in {"right": PASSWORD, "wrong": "incorrect"}.items():
         login = [f"--docker-server={HOST}", f"--docker-username={USER}", f"--docker-password={password}"]
@@ -57,7 +53,7 @@ def check(machine: Machine) -> str:
     fails("wrong-password", "wrong", f"password of {USER} was rejected")
     runs("pull-secret", "right", "first", first)
 
-    second = push(machine, certificate, "second")
+    second = push(machine, registry, "second")
     runs("moved-tag", "right", "second", second)
     configure(auth={"username": USER, "password": PASSWORD})
     runs("node-password", None, "second", second)
@@ -65,40 +61,14 @@ def check(machine: Machine) -> str:
     return f"docker-registry {REGISTRY.version('docker-registry')}"
 
 
-def serve(machine: Machine) -> Path:
-    """Starts the registry and returns its certificate."""
-    certificate, key = self_signed(machine.work, "machine")
-    users, config = machine.work / "htpasswd", machine.work / "registry.yaml"
-    users.write_text(f"{USER}:{PASSWORD_BCRYPT}\n")
-    settings = {
-        "version": "0.1",
-        "storage": {"filesystem": {"rootdirectory": str(machine.work / "registry")}},
-        "http": {"addr": HOST, "tls": {"certificate": str(certificate), "key": str(key)}},
-        "auth": {"htpasswd": {"realm": "registry", "path": str(users)}},
-    }
-    config.write_text(json.dumps(settings))
-    machine.start(REGISTRY.bin("docker-registry"), "serve", config)
-    wait("the registry", lambda: send(certificate, "GET", f"https://{HOST}/v2/"))
-    return certificate
-
-
-def push(machine: Machine, certificate: Path, version: str) -> str:
+def push(machine: Machine, registry: DockerRegistry, version: str) -> str:
     """Pushes team/app:latest and returns its digest."""
-    layout, repository = machine.work / version, f"https://{HOST}/v2/team/app"
+    layout = machine.work / version
     assemble(layout, [], {"/version": version})
     blobs = {f"sha256:{path.name}": path.read_bytes() for path in layout.glob("blobs/sha256/*")}
     entry = json.loads((layout / "index.json").read_text())["manifests"][0]
     manifest = blobs.pop(entry["digest"])
     for digest, blob in blobs.items():
-        upload = send(certificate, "POST", f"{repository}/blobs/uploads/")["Location"]
-        send(certificate, "PUT", f"{upload}&digest={digest}", blob)
-    send(certificate, "PUT", f"{repository}/manifests/latest", manifest, entry["mediaType"])
+        registry.push_blob("team/app", digest, blob)
+    registry.push_manifest("team/app", "latest", entry["mediaType"], manifest)
     return str(entry["digest"])
-
-
-def send(certificate: Path, method: str, url: str, body: bytes = b"", kind: str = "application/octet-stream") -> Any:
-    """Returns the headers of the response."""
-    login = base64.b64encode(f"{USER}:{PASSWORD}".encode()).decode()
-    request = Request(url, body, {"Authorization": f"Basic {login}", "Content-Type": kind}, method=method)
-    with urlopen(request, context=ssl.create_default_context(cafile=certificate), timeout=30) as response:
-        return response.headers
