@@ -199,10 +199,12 @@ fn facts() -> NodeFacts {
 #[tokio::test]
 async fn containers_get_their_volumes_and_cannot_escape_them() {
     let Some(machine) = machine() else { return };
+    let all = json!([{"name": "scratch", "mountPath": "/scratch"}, {"name": "memory", "mountPath": "/memory"},
+                     {"name": "conf", "mountPath": "/conf"}, {"name": "hidden", "mountPath": "/hidden"}]);
     let nested = json!([{"name": "conf", "mountPath": "/conf"}, {"name": "hidden", "mountPath": "/conf/tls/x"}]);
     let pod: Pod = serde_json::from_value(json!({
         "metadata": {"name": "p", "namespace": "default", "uid": UID},
-        "spec": {"containers": [{"name": "a"}, {"name": "nested", "volumeMounts": nested}], "volumes": [
+        "spec": {"containers": [{"name": "a", "volumeMounts": all}, {"name": "nested", "volumeMounts": nested}], "volumes": [
             {"name": "scratch", "emptyDir": {}}, {"name": "memory", "emptyDir": {"medium": "Memory", "sizeLimit": "1Mi"}},
             {"name": "conf", "configMap": {"name": "cm"}}, {"name": "hidden", "secret": {"secretName": "s"}}]},
     }))
@@ -213,8 +215,6 @@ async fn containers_get_their_volumes_and_cannot_escape_them() {
     let volumes = machine.volumes.prepare(&pod, &facts, files).await.unwrap();
     machine.runtime.create_sandbox(SandboxSpec { tmpfs: volumes.tmpfs(), ..machine.sandbox() }).await.unwrap();
 
-    let all = json!([{"name": "scratch", "mountPath": "/scratch"}, {"name": "memory", "mountPath": "/memory"},
-                     {"name": "conf", "mountPath": "/conf"}, {"name": "hidden", "mountPath": "/hidden"}]);
     let script = "echo kept > /scratch/file; ln -s / /scratch/out; ln -s ../.. /scratch/up
         dd if=/dev/zero of=/memory/big bs=1024 count=2048 2>/dev/null || echo full; rm /memory/big; echo m > /memory/m
         touch /conf/new 2>/dev/null || echo read-only
@@ -269,9 +269,10 @@ async fn block_volume_is_writable_only_when_permitted() {
         return skip("to create nodes of block devices");
     }
     let claim = |read_only: bool| json!({"claimName": disk, "readOnly": read_only});
+    let used = json!([{"name": "disk", "devicePath": "/dev/xvda"}, {"name": "kept", "devicePath": "/dev/xvdb"}]);
     let pod: Pod = serde_json::from_value(json!({
         "metadata": {"name": "p", "namespace": "default", "uid": UID},
-        "spec": {"containers": [{"name": "a"}], "volumes": [
+        "spec": {"containers": [{"name": "a", "volumeDevices": used}], "volumes": [
             {"name": "disk", "persistentVolumeClaim": claim(false)}, {"name": "kept", "persistentVolumeClaim": claim(true)}]},
     }))
     .unwrap();
@@ -298,9 +299,10 @@ async fn block_volume_is_writable_only_when_permitted() {
 async fn full_volume_rejects_writes_without_affecting_others() {
     let Some(machine) = machine() else { return };
     let claim = |name: &str| json!({"claimName": machine.dir.path().join(format!("{name}_claim"))});
+    let mounts = json!([{"name": "small", "mountPath": "/small"}, {"name": "other", "mountPath": "/other"}]);
     let pod: Pod = serde_json::from_value(json!({
         "metadata": {"name": "p", "namespace": "default", "uid": UID},
-        "spec": {"containers": [{"name": "a"}], "volumes": [
+        "spec": {"containers": [{"name": "a", "volumeMounts": mounts}], "volumes": [
             {"name": "small", "persistentVolumeClaim": claim("pvc-1")}, {"name": "other", "persistentVolumeClaim": claim("pvc-2")}]},
     }))
     .unwrap();
@@ -309,7 +311,6 @@ async fn full_volume_rejects_writes_without_affecting_others() {
         return skip(format_args!("project quotas in {}", path.display()));
     }
     machine.runtime.create_sandbox(machine.sandbox()).await.unwrap();
-    let mounts = json!([{"name": "small", "mountPath": "/small"}, {"name": "other", "mountPath": "/other"}]);
     let script = "df -k /small | awk 'END { print $2 }'
         dd if=/dev/zero of=/small/x bs=1024 count=8192 2>/dev/null || echo full
         dd if=/dev/zero of=/other/x bs=1024 count=2048 2>/dev/null && echo room

@@ -37,6 +37,7 @@ mod refresher;
 pub(crate) mod tests;
 mod token;
 mod tree;
+mod used;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -191,8 +192,8 @@ impl Volumes {
         Self { places: Arc::new(places), drivers, control, silent_since, beginning, wanted }
     }
 
-    /// Creates a pod's volumes, or finds the existing ones. Idempotent. If the control plane is unreachable, existing
-    /// volumes are kept unchanged.
+    /// Creates the volumes that a pod's containers use, or finds the existing ones. Idempotent. If the control plane is
+    /// unreachable, existing volumes are kept unchanged.
     ///
     /// # Errors
     /// The first volume that fails, with the message of the kubelet's `FailedMount` event. The caller should retry,
@@ -202,8 +203,7 @@ impl Volumes {
         blocking(move || places.begin(&uid))
             .await
             .map_err(|cause| VolumeError::SetUp { volume: ETC.to_owned(), cause })?;
-        let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-        let asked = join_all(volumes.map(|volume| self.ask(pod, volume))).await;
+        let asked = join_all(used::needed(pod).map(|volume| self.ask(pod, volume))).await;
         let unmarked = unmarked(pod, &asked);
         let (places, own, facts) = (self.places.clone(), pod.clone(), facts.clone());
         let made = blocking(move || places.make(&own, &facts, asked, &files)).await?;
@@ -218,8 +218,7 @@ impl Volumes {
     /// Updates a running pod's ConfigMap, Secret, token and downward API files. Each volume changes atomically, and
     /// only if its content changed. Returns the errors of the volumes that could not be updated.
     pub async fn refresh(&self, pod: &Arc<Pod>, facts: &NodeFacts) -> Vec<VolumeError> {
-        let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-        let projections = volumes.filter(|volume| Projection::of(volume).is_some());
+        let projections = used::needed(pod).filter(|volume| Projection::of(volume).is_some());
         let asked = projections.map(|volume| async move { (volume.name.clone(), self.ask(pod, volume).await) });
         let asked = join_all(asked).await;
         // A pod that an earlier version started has no links yet.
@@ -290,8 +289,7 @@ impl Volumes {
     /// The directories and devices of a pod's claims. Omits those that the control plane does not return quickly.
     pub async fn claimed(&self, pod: &Pod) -> Claimed {
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-        let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-        let claims = volumes.filter_map(|volume| {
+        let claims = used::needed(pod).filter_map(|volume| {
             let device = self.drivers.found(pod, volume).filter(|mounted| mounted.is_block);
             Some((volume.name.clone(), claim_of(pod, volume)?, device))
         });
@@ -431,8 +429,7 @@ impl Volumes {
 
 /// The provisioned volumes that are not yet marked as created, each with its claim.
 fn unmarked(pod: &Pod, asked: &[Asked]) -> Vec<(String, String)> {
-    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    let unmarked = volumes.zip(asked).filter(|(_, asked)| match asked {
+    let unmarked = used::needed(pod).zip(asked).filter(|(_, asked)| match asked {
         Asked::Claim(Ok(found)) => provisioned::Directory::of(found).is_some_and(|directory| !directory.is_made),
         _ => false,
     });
@@ -518,12 +515,14 @@ impl Places {
         };
         let etc = pod_files(&home.join(ETC), files).map_err(failed(ETC))?;
         let mut made = BTreeMap::new();
-        let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-        for (volume, asked) in volumes.zip(asked) {
+        for (volume, asked) in used::needed(pod).zip(asked) {
             if !is_name_safe(&volume.name) {
                 return Err(failed(&volume.name)(Cause::Invalid("invalid volume name".to_owned())));
             }
-            let one = self.make_one(pod, facts, volume, asked, &home).map_err(failed(&volume.name))?;
+            let mut one = self.make_one(pod, facts, volume, asked, &home).map_err(failed(&volume.name))?;
+            if matches!(one.inside, Some(Inside::Nfs(_))) && !used::from_the_start(pod, &volume.name) {
+                one.inside = Some(Inside::LateNfs);
+            }
             made.insert(volume.name.clone(), one);
         }
         self.link(pod, made.values().map(|volume| volume.path.as_path()));

@@ -8,7 +8,7 @@ use std::path::{Component, Path, PathBuf};
 use k8s_openapi::api::core::v1::{Container, Pod, VolumeDevice, VolumeMount};
 
 use super::node_paths::{self, Shown};
-use super::{AUTOMATIC, VolumeError, block};
+use super::{AUTOMATIC, VolumeError, block, used};
 use crate::env::expand;
 use phalanx_runtime::{BlockVolume, Mount, NfsMount, Propagation, Tmpfs};
 
@@ -60,6 +60,8 @@ pub struct WantedImage {
 pub(super) enum Inside {
     Memory(Tmpfs),
     Nfs(NfsMount),
+    /// An export that only an ephemeral container wants. The running sandbox cannot mount it.
+    LateNfs,
 }
 
 /// The prepared volumes of a pod.
@@ -96,6 +98,11 @@ impl PodVolumes {
     pub fn unlimited(&self) -> impl Iterator<Item = (&str, &Path)> {
         let unlimited = self.volumes.iter().filter(|(_, volume)| volume.is_unlimited);
         unlimited.map(|(name, volume)| (name.as_str(), volume.path.as_path()))
+    }
+
+    /// Whether these include all that a container uses. An ephemeral container may be the first to use a volume.
+    pub(crate) fn suffice_for(&self, container: &Container) -> bool {
+        used::by(container).all(|name| self.volumes.contains_key(name))
     }
 
     /// The path of an `emptyDir`, and whether its content is visible only in the sandbox.
@@ -164,6 +171,9 @@ impl PodVolumes {
     /// Returns the named volume, if the container uses it in the right mode.
     fn wanted(&self, container: &Container, name: &str) -> Result<&Made, String> {
         let volume = self.volumes.get(name).ok_or_else(|| format!("the pod has no volume {name:?}"))?;
+        if volume.inside == Some(Inside::LateNfs) {
+            return Err(format!("an ephemeral container cannot be the first to mount the NFS volume {name:?}"));
+        }
         // An ephemeral container is added after the pod's volumes were checked.
         let misused = block::misused(std::iter::once(container), name, volume.is_block);
         misused.map_or(Ok(volume), Err)

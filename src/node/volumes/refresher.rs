@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::{Pod, ResourceRequirements};
 use phalanx_actors::{Actor, Ctx, Exit};
 
 use super::projection::Projection;
-use super::{Volumes, provisioned};
+use super::{Volumes, provisioned, used};
 use crate::addresses::PodAddresses;
 use crate::disk::{Assignments, containers};
 use crate::env::SourceKind;
@@ -128,15 +128,13 @@ impl Refresher {
 
 /// Whether there is a token in a pod's volumes.
 fn has_token(pod: &Pod) -> bool {
-    let mut volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    volumes.any(|volume| Projection::of(volume).is_some_and(|projection| !projection.tokens().is_empty()))
+    used::needed(pod).any(|volume| Projection::of(volume).is_some_and(|projection| !projection.tokens().is_empty()))
 }
 
 /// The objects that a pod's volumes use. `None` if the agent writes no files for the pod.
 fn references(pod: &Pod) -> Option<Vec<Reference>> {
     let namespace = pod.metadata.namespace.clone().unwrap_or_default();
-    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    let projections: Vec<Projection> = volumes.filter_map(Projection::of).collect();
+    let projections: Vec<Projection> = used::needed(pod).filter_map(Projection::of).collect();
     let objects = projections.iter().flat_map(Projection::references);
     (!projections.is_empty()).then(|| objects.map(|(kind, name)| (kind, namespace.clone(), name)).collect())
 }

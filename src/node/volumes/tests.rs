@@ -553,6 +553,15 @@ async fn remote_directory_is_mounted_by_the_sandbox() {
     };
     assert_eq!(made.nfs(), [mount("a", false, &[]), mount("b", true, &["hard,vers=4.1"])]);
     assert!(made.nfs().iter().all(|mount| fs::read_dir(&mount.path).unwrap().next().is_none()));
+
+    // An ephemeral container must not get the empty mount point.
+    let mut debugged = Pod::clone(&pod);
+    let spec = debugged.spec.as_mut().unwrap();
+    let late = spec.containers.remove(0);
+    spec.ephemeral_containers = serde_json::from_value(json!([late])).unwrap();
+    let made = node.prepare(&Arc::new(debugged)).await.unwrap();
+    assert_eq!(made.nfs(), []);
+    assert!(made.mounts(&late, &[]).unwrap_err().to_string().contains("the first to mount the NFS volume"));
 }
 
 #[tokio::test]
@@ -573,4 +582,35 @@ async fn pod_restarts_without_token_if_none_is_issued_and_gets_it_later() {
     *node.control.silent.lock() = false;
     assert!(node.volumes.refresh(&pod, &facts()).await.is_empty());
     assert_eq!(read(at("token")), "token 1");
+}
+
+#[tokio::test]
+async fn only_volumes_that_a_container_uses_are_prepared() {
+    let node = Place::new();
+    let volumes = json!([
+        {"name": "tls", "secret": {"secretName": "absent"}}, {"name": "disk", "iscsi": {"iqn": "x", "lun": 0, "targetPortal": "x"}},
+        {"name": "host", "hostPath": {"path": node.dir.path().join("host")}}, {"name": "files", "emptyDir": {}},
+        {"name": "memory", "emptyDir": {"medium": "Memory"}},
+    ]);
+    let with = |list: &str, container: Value| {
+        let mut spec = json!({"volumes": volumes, "containers": [{"name": "c"}]});
+        spec[list] = json!([container]);
+        Arc::new(serde_json::from_value::<Pod>(json!({"metadata": {"uid": "u1"}, "spec": spec})).unwrap())
+    };
+    let mounts_tls = json!({"name": "d", "volumeMounts": [{"name": "tls", "mountPath": "/tls"}]});
+
+    let file = json!({"fileKeyRef": {"volumeName": "files", "path": "env", "key": "A"}});
+    let idle = with("containers", json!({"name": "c", "env": [{"name": "A", "valueFrom": file}]}));
+    let made = node.prepare(&idle).await.unwrap();
+    assert!(node.volumes.refresh(&idle, &facts()).await.is_empty());
+    assert!(!node.dir.path().join("host").exists());
+    assert!(made.empty_dir("files").is_some());
+    assert_eq!(made.tmpfs().len(), 1, "an ephemeral container may mount it");
+    assert!(!made.suffice_for(&serde_json::from_value(mounts_tls.clone()).unwrap()));
+
+    for list in ["containers", "initContainers", "ephemeralContainers"] {
+        assert!(node.refused(&with(list, mounts_tls.clone())).await.contains("\"absent\" not found"), "{list}");
+    }
+    let device = json!({"name": "c", "volumeDevices": [{"name": "disk", "devicePath": "/dev/x"}]});
+    assert!(node.refused(&with("containers", device)).await.contains("iscsi"));
 }
