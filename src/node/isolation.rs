@@ -215,7 +215,9 @@ pub(crate) fn start(
     let from_image = image.env.iter();
     let from_image =
         from_image.filter_map(|entry| entry.split_once('=')).map(|(k, v)| (k.to_owned(), env_text::text(v.as_bytes())));
-    let all = super::env::merge(from_image.chain([("HOSTNAME".to_owned(), hostname.to_owned())]).chain(env));
+    // Servers such as Next.js listen on `HOSTNAME`, so their images set it.
+    let all =
+        super::env::merge([("HOSTNAME".to_owned(), hostname.to_owned())].into_iter().chain(from_image).chain(env));
     let from_image = Some(image.working_dir.as_str()).filter(|dir| !dir.is_empty());
     let working_dir = working_dir.filter(|dir| !dir.is_empty()).or(from_image).unwrap_or("/").into();
     Start { command, args, env: all, working_dir }
@@ -503,7 +505,11 @@ mod tests {
         let env = vec![("MODE".to_owned(), "pod".to_owned()), ("A".to_owned(), "b".to_owned())];
         let start = start(&image(), vec![], vec![], env, None, "web-0");
         let env: Vec<String> = start.env.iter().map(|(name, value)| format!("{name}={value}")).collect();
-        assert_eq!(env, ["PATH=/bin", "MODE=pod", "HOSTNAME=web-0", "A=b"]);
+        assert_eq!(env, ["HOSTNAME=web-0", "PATH=/bin", "MODE=pod", "A=b"]);
+
+        let listener = ImageDefaults { env: vec!["HOSTNAME=0.0.0.0".into()], ..ImageDefaults::default() };
+        let env = super::start(&listener, Vec::new(), Vec::new(), Vec::new(), None, "web-0").env;
+        assert_eq!(env, [("HOSTNAME".to_owned(), "0.0.0.0".to_owned())]);
         assert_eq!(start.working_dir, Path::new("/srv"));
     }
 

@@ -44,7 +44,7 @@ use phalanx_network::pods::{
 };
 use phalanx_pods::devices::device_claims;
 use phalanx_pods::volumes::claim_of;
-use phalanx_runtime::{ContainerSpec, ImageFiles, Runtime, RuntimeError};
+use phalanx_runtime::{ContainerSpec, ImageFiles, Runtime, RuntimeError, capabilities};
 use phalanx_sys::errors::in_one_line;
 
 /// The container's stop deadline, once it is set. That cancels an image pull.
@@ -284,8 +284,8 @@ impl Base {
     ) -> Result<ContainerSpec, RuntimeError> {
         self.check_memory_limits()?;
         let mut volumes = self.ready(runtime).await?;
-        if !are_there(volumes.persistent_paths(container)).await {
-            // A volume became unavailable while the pod ran. Only containers that mount it wait.
+        if !volumes.suffice_for(container) || !are_there(volumes.persistent_paths(container)).await {
+            // A volume was unused, or became unavailable while the pod ran. Only containers that mount it wait.
             volumes = self.prepare_volumes().await?;
         }
         let mut mounts = volumes.mounts(container, &spec.env).map_err(unusable)?;
@@ -313,6 +313,16 @@ impl Base {
         let layers = image.layers.clone();
         let mut isolation =
             isolation::isolation(&self.pod, container, &image.defaults, layers, mounts, &self.place(&cgroup))?;
+        for name in capabilities::ignored(&isolation.privileges) {
+            let message = format!("Ignoring {name:?} in capabilities.add, because Linux has no such capability");
+            self.agent.recorder.pod(
+                &self.pod,
+                Some(field.to_owned()),
+                EventType::Warning,
+                "UnknownCapability",
+                message,
+            );
+        }
         isolation.processes_of = self.target(&container.name)?;
         isolation.block_volumes = volumes.block_volumes(container).map_err(unusable)?;
         let mut env = start.env;

@@ -13,6 +13,8 @@ use phalanx_sys::landlock::Landlock;
 /// The container's writable layer, relative to [`ContainerSpec::dir`](crate::ContainerSpec::dir). It stays empty if
 /// overlayfs is unavailable.
 pub const WRITABLE_LAYER: &str = "upper";
+/// The directory beside [`WRITABLE_LAYER`] that holds the data of [`Isolation::image_volumes`].
+pub const IMAGE_VOLUMES: &str = "volumes";
 
 /// The resources that a pod's containers share: namespaces, a cgroup and mounts. See
 /// [`Runtime::create_sandbox`](super::Runtime::create_sandbox).
@@ -250,7 +252,7 @@ pub struct Privileges {
     pub privileged: bool,
     /// Added to the default set, without `CAP_`; `ALL` is all of them.
     pub add_capabilities: Vec<String>,
-    /// Removed from the default set before `add_capabilities` is applied. `ALL` removes all of them.
+    /// Removed even if `add_capabilities` has them. `ALL` removes all but those that are added by name.
     pub drop_capabilities: Vec<String>,
     /// `allowPrivilegeEscalation: false`.
     pub no_new_privileges: bool,

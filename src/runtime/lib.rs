@@ -23,6 +23,8 @@ pub mod added;
 pub mod attach;
 #[doc(hidden)]
 pub mod blocking;
+#[doc(hidden)]
+pub mod capabilities;
 pub mod container_log;
 pub mod env_text;
 #[cfg(target_os = "linux")]
@@ -72,8 +74,8 @@ use tokio::sync::watch;
 use phalanx_image::{Collected, ImageError, PullRequest, ReadyImage};
 
 pub use isolation::{
-    AppArmor, BlockVolume, DeviceNode, IdRange, ImageFiles, Isolation, Mount, NfsMount, Privileges, Propagation,
-    Resources, Sandbox, SandboxSpec, Seccomp, Tmpfs, User, WRITABLE_LAYER,
+    AppArmor, BlockVolume, DeviceNode, IMAGE_VOLUMES, IdRange, ImageFiles, Isolation, Mount, NfsMount, Privileges,
+    Propagation, Resources, Sandbox, SandboxSpec, Seccomp, Tmpfs, User, WRITABLE_LAYER,
 };
 pub use session::{ExecRequest, Input, Output, Session, SessionControl, TerminalSize};
 pub use stats::{CgroupCounters, DeviceCounters, Stats};

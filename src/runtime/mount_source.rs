@@ -3,7 +3,7 @@
 //! ```text
 //! source ──open──> descriptor ──openat2(sub_path, RESOLVE_BENEATH)──> descriptor ──mount /proc/self/fd/N──> staging ──> container
 //! ```
-//! No path is resolved twice, so the file that was checked is the file that is mounted. The pod's shim calls this in
+//! The open is the check, so the file that was checked is the file that is mounted. The pod's shim calls this in
 //! the sandbox's mount namespace, because tmpfs volumes exist only there. `sub_path` must never be resolved in any
 //! other way.
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -53,8 +53,12 @@ impl Mount {
         if path.as_os_str().is_empty() {
             return Ok(Some(root));
         }
-        let found = match beneath(&root, &path, flags) {
-            Err(Errno::ENOENT) if self.create_sub_path => make(&root, &parts),
+        let find = |path: &Path| match beneath(&root, path, flags) {
+            Err(Errno::ENOENT) if self.create_sub_path => make(&root, path),
+            found => found,
+        };
+        let found = match find(&path) {
+            Err(Errno::EXDEV) => without_links(&self.source, &path).map_or(Err(Errno::EXDEV), |path| find(&path)),
             found => found,
         };
         let why = match found {
@@ -98,6 +102,15 @@ fn parts(path: &Path) -> Option<Vec<&std::ffi::OsStr>> {
         .collect()
 }
 
+/// Resolves the links in the existing part of `path` as the host sees them, like the kubelet. Returns the result relative
+/// to `source`, if it is inside. A container can change that at any time, so it must still be opened with [`beneath`].
+fn without_links(source: &Path, path: &Path) -> Option<PathBuf> {
+    let (existing, resolved) =
+        path.ancestors().find_map(|part| Some((part, source.join(part).canonicalize().ok()?)))?;
+    let inside = resolved.strip_prefix(source.canonicalize().ok()?).ok()?;
+    Some(Path::new(".").iter().chain(inside).chain(path.strip_prefix(existing).ok()?).collect())
+}
+
 /// Opens a path without leaving `root` through `..` or a link, even during concurrent renames.
 fn beneath(root: &OwnedFd, path: &Path, flags: OFlag) -> nix::Result<OwnedFd> {
     let resolve = ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_MAGICLINKS;
@@ -112,12 +125,12 @@ fn beneath(root: &OwnedFd, path: &Path, flags: OFlag) -> nix::Result<OwnedFd> {
 }
 
 /// Creates the missing directories one by one, each relative to an open descriptor of its parent.
-fn make(root: &OwnedFd, parts: &[&std::ffi::OsStr]) -> nix::Result<OwnedFd> {
+fn make(root: &OwnedFd, path: &Path) -> nix::Result<OwnedFd> {
     // Copy the volume's mode, as the kubelet does. Otherwise a non-root container could not write there.
     let mode = Mode::from_bits_truncate(fstat(root)?.st_mode & 0o7777);
     let mut reached = PathBuf::new();
     let mut parent: Option<OwnedFd> = None;
-    for name in parts {
+    for name in path {
         reached.push(name);
         let at = parent.as_ref().unwrap_or(root);
         let next = match beneath(root, &reached, OFlag::O_PATH | OFlag::O_DIRECTORY) {
@@ -195,6 +208,19 @@ mod tests {
         }
         assert!(below(&volume, "dangling", true).is_err());
         assert!(!volume.parent().unwrap().join("host/new").exists());
+    }
+
+    #[test]
+    fn link_may_take_any_way_back_into_its_volume() {
+        let (_dir, volume) = volume();
+        symlink(volume.join("data"), volume.join("absolute")).unwrap();
+        symlink("../volume/data", volume.join("around")).unwrap();
+        symlink(&volume, volume.join("itself")).unwrap();
+
+        assert_eq!(below(&volume, "absolute/deep", false), Ok(volume.join("data/deep")));
+        assert_eq!(below(&volume, "around", false), Ok(volume.join("data")));
+        assert_eq!(below(&volume, "itself", false), Ok(volume.clone()));
+        assert_eq!(below(&volume, "absolute/new/er", true), Ok(volume.join("data/new/er")));
     }
 
     #[test]

@@ -194,6 +194,13 @@ async fn a_container_and_its_commands_run_under_their_profile_of_apparmor() {
     assert_eq!(String::from_utf8_lossy(&asked.output), "phalanx-default (enforce)\n");
     let said = node.log("c", "stdout") + &node.log("c", "stderr");
     assert!(said.starts_with("phalanx-default (enforce)\n") && said.contains("mount: "), "{said}");
+
+    // A process with the label that Ubuntu gives some of them may signal its own child, but not the host's processes.
+    let script = format!("sleep 30 & kill $! && echo own; kill -CONT {} || echo host", std::process::id());
+    let stacked =
+        Command::new("aa-exec").args(["-p", "phalanx-default//&unconfined", "--", "sh", "-c", &script]).output();
+    assert_eq!(String::from_utf8_lossy(&stacked.unwrap().stdout), "own\nhost\n");
+
     let mut spec = node.spec("p", "none", "true");
     isolation(&mut spec).privileges.apparmor = AppArmor::Localhost("no-such-profile".into());
     let refused = node.runtime.start(spec).await.map(|_| ()).unwrap_err().to_string();

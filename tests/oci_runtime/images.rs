@@ -39,6 +39,58 @@ async fn image_declared_volume_is_seeded_writable_and_temporary() {
 }
 
 #[tokio::test]
+async fn image_declared_volume_is_a_faithful_copy_outside_the_overlay() {
+    let Some(node) = node() else { return };
+    let make = "mkdir -m 2750 data && cd data && echo x > tool && ln tool twin && ln -s tool link && mkfifo pipe &&
+        chown 33:34 tool && chmod 4755 tool";
+    let made = Command::new("sh").args(["-c", make]).current_dir(node.dir.path().join("layer")).status();
+    assert!(made.unwrap().success());
+
+    let script =
+        "cd /data; stat -c '%a %u %h' tool; stat -c %a .; stat -c %F link pipe; grep -c ' /data overlay' /proc/mounts";
+    for user_ids in USERS {
+        let (_, said) = node
+            .run(script, |pod, spec| {
+                pod.user_ids = user_ids;
+                spec.isolation.as_mut().unwrap().image_volumes = vec!["/data".into()];
+            })
+            .await;
+        assert_eq!(said, "4755 33 2\n2750\nsymbolic link\nfifo\n0\n", "{user_ids:?}");
+    }
+}
+
+#[tokio::test]
+async fn each_process_gets_its_home_from_the_current_passwd_file() {
+    let Some(node) = node() else { return };
+    node.runtime.create_sandbox(node.pod("p")).await.unwrap();
+    let mut spec = node.spec("p", "c", "echo root:x:0:0::/new:/bin/sh > /etc/passwd; echo $HOME; exec sleep 1000");
+    spec.env = vec![("HOME".into(), String::new())];
+
+    let container = node.start(spec).await;
+    POLLER.until("the container prints its home", || node.log("c", "stdout") == "/root\n").await;
+
+    let asked = container.exec(&["sh", "-c", "echo $HOME"].map(String::from), TIMEOUT).await.unwrap();
+    assert_eq!(String::from_utf8_lossy(&asked.output), "/new\n");
+}
+
+#[tokio::test]
+async fn container_that_shares_processes_reads_but_cannot_change_its_limit() {
+    let Some(node) = node() else { return };
+    let script = "cd /sys/fs/cgroup; for limit in memory.max memory/memory.limit_in_bytes; do
+        [ -e $limit ] && cat $limit && ! echo 134217728 > $limit && echo refused; done 2>/dev/null";
+    for user_ids in USERS {
+        let (_, said) = node
+            .run(script, |pod, spec| {
+                pod.user_ids = user_ids;
+                pod.share_processes = true;
+                spec.isolation.as_mut().unwrap().resources.memory_limit_bytes = Some(64 << 20);
+            })
+            .await;
+        assert_eq!(said, "67108864\nrefused\n", "{user_ids:?}");
+    }
+}
+
+#[tokio::test]
 async fn dangling_image_symlinks_are_supported() {
     let Some(node) = node() else { return };
     let layer = node.dir.path().join("layer");

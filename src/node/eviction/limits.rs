@@ -24,13 +24,13 @@ pub fn exceeded(pod: &Pod, used: &PodDisk) -> Option<String> {
         }
     }
     if let Some(limit) = pod_limit(pod)
-        && over(used.total().bytes, &limit)
+        && over(used.limited_bytes(), &limit)
     {
         return Some(format!("Pod ephemeral local storage usage exceeds the total limit of containers {limit}. "));
     }
     containers(pod).find_map(|container| {
         let (limit, name) = (limit(container)?, &container.name);
-        let over = used.containers.get(name).is_some_and(|of| over(of.total().bytes, &limit));
+        let over = used.containers.get(name).is_some_and(|of| over(of.limited_bytes(), &limit));
         over.then(|| format!("Container {name} exceeded its local ephemeral storage limit \"{limit}\". "))
     })
 }
@@ -93,7 +93,9 @@ mod tests {
             volumes: volumes.iter().map(|(name, size)| ((*name).to_owned(), mib(*size))).collect(),
             containers: containers
                 .iter()
-                .map(|(name, layer, logs)| ((*name).to_owned(), ContainerDisk { layer: mib(*layer), logs: mib(*logs) }))
+                .map(|(name, layer, logs)| {
+                    ((*name).to_owned(), ContainerDisk { layer: mib(*layer), logs: mib(*logs), image_volumes: mib(99) })
+                })
                 .collect(),
         }
     }

@@ -11,8 +11,8 @@ use nix::time::{ClockId, clock_gettime};
 use crate::Assignment;
 use crate::disk::{Layout, containers};
 use crate::volumes::{DiskUse, Volumes, usage};
-use phalanx_runtime::WRITABLE_LAYER;
 use phalanx_runtime::container_log::{FILE_BYTES_MAX, FILES_MAX};
+use phalanx_runtime::{IMAGE_VOLUMES, WRITABLE_LAYER};
 
 /// The shortest interval between two measurements of a pod with limits, and the longest, which is the kubelet's.
 pub const PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -55,12 +55,20 @@ pub struct ContainerDisk {
     /// The writable layer, or the working directory of a container without an image.
     pub layer: DiskUse,
     pub logs: DiskUse,
+    /// The image's `VOLUME` paths. They begin as a copy of its files, so as in Kubernetes, no limit applies to them.
+    pub image_volumes: DiskUse,
 }
 
 impl ContainerDisk {
+    /// What counts against limits of ephemeral storage.
+    pub fn limited_bytes(&self) -> u64 {
+        self.layer.bytes.saturating_add(self.logs.bytes)
+    }
+
     pub fn total(&self) -> DiskUse {
         let mut total = self.layer;
         total += self.logs;
+        total += self.image_volumes;
         total
     }
 }
@@ -79,14 +87,24 @@ impl PodDisk {
         let container = |name: &str| {
             // Earlier runs are kept for a while, but do not count against the current one.
             let last = layout.attempts(uid, name).into_iter().next_back();
-            let layer = last.and_then(|attempt| usage(&layout.attempt(uid, name, attempt).join(WRITABLE_LAYER)).ok());
-            let layer = layer.or_else(|| usage(&layout.pod_work(uid).join(name)).ok());
-            ContainerDisk { layer: layer.unwrap_or_default(), logs: usage(&logs.join(name)).unwrap_or_default() }
+            let of_run = |part: &str| usage(&layout.attempt(uid, name, last?).join(part)).ok();
+            let layer = of_run(WRITABLE_LAYER).or_else(|| usage(&layout.pod_work(uid).join(name)).ok());
+            ContainerDisk {
+                layer: layer.unwrap_or_default(),
+                logs: usage(&logs.join(name)).unwrap_or_default(),
+                image_volumes: of_run(IMAGE_VOLUMES).unwrap_or_default(),
+            }
         };
         Self {
             volumes: volumes.disk_usage(&known.pod),
             containers: containers(&known.pod).map(|of| (of.name.clone(), container(&of.name))).collect(),
         }
+    }
+
+    /// What counts against limits of ephemeral storage.
+    pub fn limited_bytes(&self) -> u64 {
+        let containers = self.containers.values().map(ContainerDisk::limited_bytes);
+        self.volumes.values().map(|of| of.bytes).chain(containers).fold(0, u64::saturating_add)
     }
 
     /// The size of the logs, as far as rotation allows it.

@@ -18,6 +18,9 @@ const DEFAULT: &str = "phalanx-default";
 /// The default profile. Programs have full access to the files they can see, but cannot mount or interfere with
 /// processes outside the profile. The paths that `config` masks stay denied even if they are unmasked. The profile
 /// includes no host files, because those differ between machines.
+///
+/// Ubuntu stacks the profile onto `unconfined` for a process that lacks root's capabilities when it enters, as in a
+/// pod's user namespace. That label is a peer of its own, and no process of the host has it.
 const DEFAULT_TEXT: &str = "profile phalanx-default flags=(attach_disconnected,mediate_deleted) {
   file,
   capability,
@@ -25,7 +28,9 @@ const DEFAULT_TEXT: &str = "profile phalanx-default flags=(attach_disconnected,m
   umount,
   signal (receive) peer=unconfined,
   signal (send, receive) peer=phalanx-default,
+  signal (send, receive) peer=phalanx-default//&unconfined,
   ptrace (trace, tracedby, read, readby) peer=phalanx-default,
+  ptrace (trace, tracedby, read, readby) peer=phalanx-default//&unconfined,
   deny mount,
   deny /proc/sysrq-trigger rwklx,
   deny /proc/kcore rwklx,
@@ -69,6 +74,14 @@ pub fn wants_default(privileges: &Privileges, shim_supports: Option<bool>, is_ro
 /// Whether the default profile is loaded or could be loaded now. Blocks.
 pub fn has_default() -> bool {
     require(DEFAULT).is_ok()
+}
+
+/// Replaces a default profile that another version may have loaded. That applies to running containers too. Blocks.
+pub fn renew_default() {
+    let is_there = fs::read_to_string(LOADED).is_ok_and(|loaded| is_loaded(&loaded, DEFAULT));
+    if is_there && let Err(why) = load() {
+        tracing::warn!(%why, "cannot update the AppArmor profile {DEFAULT}; its previous rules apply");
+    }
 }
 
 /// Ensures that a profile is loaded. Blocks.

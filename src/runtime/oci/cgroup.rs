@@ -23,6 +23,21 @@ use phalanx_rootless as rootless;
 const CPU_PERIOD_US: u64 = 100_000;
 /// The controllers that limits and metrics need.
 const CONTROLLERS: [&str; 4] = ["cpu", "cpuacct", "memory", "pids"];
+/// The v1 controllers in which libcontainer gives a container its own cgroup.
+const JOINED: [&str; 12] = [
+    "blkio",
+    "cpu",
+    "cpuacct",
+    "cpuset",
+    "devices",
+    "freezer",
+    "hugetlb",
+    "memory",
+    "net_cls",
+    "net_prio",
+    "perf_event",
+    "pids",
+];
 /// The v2 controllers that are enabled for child cgroups, if the kernel has them.
 const DELEGATED: [&str; 5] = ["cpu", "cpuset", "io", "memory", "pids"];
 /// The poll interval while a cgroup is being emptied.
@@ -122,6 +137,18 @@ impl Cgroup {
     /// Returns the mount points of the hierarchies.
     pub fn roots(&self) -> Vec<PathBuf> {
         self.hierarchies.iter().map(|hierarchy| hierarchy.root.clone()).collect()
+    }
+
+    /// Returns a container's v1 directories, each under the name of its hierarchy and under those of its controllers.
+    pub(super) fn v1_dirs(&self) -> Vec<(String, PathBuf)> {
+        let mut dirs = BTreeSet::new();
+        for hierarchy in &self.hierarchies {
+            let joined = hierarchy.controllers.iter().filter(|name| JOINED.contains(&name.as_str()));
+            let mounted_as = joined.clone().next().and(hierarchy.root.file_name());
+            let names = joined.cloned().chain(mounted_as.map(|name| name.to_string_lossy().into_owned()));
+            dirs.extend(names.map(|name| (name, hierarchy.root.join(&self.path))));
+        }
+        dirs.into_iter().collect()
     }
 
     /// Whether an ancestor is delegated to the current non-root user, who can therefore create this cgroup (v2 only).

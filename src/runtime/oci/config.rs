@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 
 use super::apparmor;
-use super::capabilities::Capabilities;
 use super::error::OciError;
 use super::late;
 use super::sandbox::{CGROUPS, NO_CGROUP};
 use super::user::Identity;
+use crate::capabilities::Capabilities;
 use crate::{ContainerSpec, Isolation, Mount, Propagation};
 
 /// The `PATH` of a container that sets none, as in containerd.
@@ -45,6 +45,8 @@ pub struct Place {
     pub alone: bool,
     /// The cgroup hierarchies below `/sys/fs/cgroup` in the container. libcontainer leaves v1 hierarchies writable.
     pub hierarchies: Vec<PathBuf>,
+    /// With cgroup v1, the container's directory in each hierarchy, by its name below `/sys/fs/cgroup`.
+    pub own_cgroups: Vec<(String, PathBuf)>,
     /// Whether the machine has only cgroup v2, where `devices` restricts devices instead of libcontainer.
     pub unified: bool,
     pub processes: Processes,
@@ -240,16 +242,20 @@ fn mounts(isolation: &Isolation, place: &Place) -> Result<Value, String> {
         system("/dev/mqueue", "mqueue", &["nosuid", "noexec", "nodev"]),
         system("/sys", "sysfs", &["nosuid", "noexec", "nodev", changeable]),
     ];
-    // With cgroup v1, libcontainer looks itself up in the host's /proc, using its PID from the namespace that it
-    // joined.
-    let joins = matches!(place.processes, Processes::Of(_));
     let cgroups = Path::new(CGROUPS);
-    if place.cgroup.is_some() && (place.unified || !joins) && volume_over(isolation, cgroups).is_none() {
-        mounts.push(match place.unified && isolation.privileges.privileged {
+    if place.cgroup.is_some() && volume_over(isolation, cgroups).is_none() {
+        let options = ["nosuid", "noexec", "nodev", "relatime", changeable];
+        if place.unified && isolation.privileges.privileged {
             // A new mount in the host's cgroup namespace would reset the host's mount options, such as nsdelegate.
-            true => bind(cgroups, cgroups, &["rbind", "rw"]),
-            false => system(CGROUPS, "cgroup", &["nosuid", "noexec", "nodev", "relatime", changeable]),
-        });
+            mounts.push(bind(cgroups, cgroups, &["rbind", "rw"]));
+        } else if !place.unified && matches!(place.processes, Processes::Of(_)) {
+            // libcontainer would look itself up in the host's /proc, using its PID from the namespace that it joined.
+            mounts.push(system(CGROUPS, "tmpfs", &["nosuid", "noexec", "nodev", "mode=755"]));
+            let options = [&["bind"][..], &options[..]].concat();
+            mounts.extend(place.own_cgroups.iter().map(|(name, own)| bind(own, &cgroups.join(name), &options)));
+        } else {
+            mounts.push(system(CGROUPS, "cgroup", &options));
+        }
     }
     for early in late::split(binds(isolation, place)?).0 {
         let access = match early.access {
@@ -305,14 +311,19 @@ pub fn binds(isolation: &Isolation, place: &Place) -> Result<Vec<Bind>, String> 
 }
 
 /// The pod's variables override the defaults.
+///
+/// `HOME` must never be missing or empty. libcontainer would look it up through NSS, which loads libraries from the
+/// container before it is confined.
 fn environment(spec: &ContainerSpec, user: &Identity, place: &Place) -> Vec<String> {
+    let own = spec.env.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+    let own = own.filter(|variable| *variable != ("HOME", ""));
+    let asked = |name: &str| own.clone().any(|(known, _)| known == name);
+
     let home = user.home.to_string_lossy();
     let given = [("PATH", DEFAULT_PATH), ("HOME", &*home), ("HOSTNAME", &*place.hostname)].into_iter();
     let terminal = spec.tty.then_some(("TERM", "xterm"));
-    let asked = |name: &str| spec.env.iter().any(|(known, _)| known == name);
     let given = given.chain(terminal).filter(|(name, value)| !asked(name) && !value.is_empty());
-    let own = spec.env.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-    given.chain(own).map(|(name, value)| format!("{name}={value}")).collect()
+    given.chain(own.clone()).map(|(name, value)| format!("{name}={value}")).collect()
 }
 
 /// Returns a cgroup rule that allows `access` (`r` or `rw`) to a device, but not mknod.
@@ -490,6 +501,10 @@ mod tests {
         let config = written(&spec, &place());
         let env: Vec<&str> = config["process"]["env"].as_array().unwrap().iter().filter_map(Value::as_str).collect();
         assert_eq!(env, [&format!("PATH={DEFAULT_PATH}"), "HOSTNAME=web-0", "TERM=xterm", "HOME=/mine", "A=b=c"]);
+
+        spec.env = vec![("HOME".into(), String::new()), ("PATH".into(), String::new())];
+        let env = &written(&spec, &place())["process"]["env"];
+        assert_eq!(*env, json!(["HOME=/srv", "HOSTNAME=web-0", "TERM=xterm", "PATH="]));
     }
 
     #[test]

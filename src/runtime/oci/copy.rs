@@ -1,10 +1,11 @@
-//! Copies an image's layers into one directory tree, for kernels that cannot mount them with overlayfs.
+//! Copies an image's files: those of a `VOLUME`, or all layers if the kernel cannot mount them with overlayfs.
 //!
-//! This is slow and uses the full size of the image for each container, but the container sees the same files. Never
-//! writes through a symbolic link from a lower layer. Called by `root`.
+//! The latter is slow and uses the full size of the image for each container, but the container sees the same files.
+//! Never writes through a symbolic link from a lower layer. Called by `root`, while no container can reach either side.
 use std::collections::HashMap;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, lchown, symlink};
 use std::path::{Path, PathBuf};
 
@@ -26,8 +27,15 @@ pub fn copy_layers(layers: &[PathBuf], root: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// `linked` maps the inode of each hard-linked file to its first copy.
-fn copy(from: &Path, to: &Path, linked: &mut HashMap<u64, PathBuf>) -> io::Result<()> {
+/// Makes `to` a copy of the directory `from`, with its owner and mode.
+pub fn copy_tree(from: &File, to: &Path) -> io::Result<()> {
+    fs::create_dir_all(to)?;
+    copy(Path::new(&format!("/proc/self/fd/{}", from.as_raw_fd())), to, &mut HashMap::new())?;
+    copy_owner(&from.metadata()?, to)
+}
+
+/// `linked` maps the device and inode of each hard-linked file to its first copy.
+fn copy(from: &Path, to: &Path, linked: &mut HashMap<(u64, u64), PathBuf>) -> io::Result<()> {
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         let (source, target) = (entry.path(), to.join(entry.file_name()));
@@ -43,7 +51,7 @@ fn copy(from: &Path, to: &Path, linked: &mut HashMap<u64, PathBuf>) -> io::Resul
             // devices.
             continue;
         }
-        if let Some(first) = linked.get(&about.ino()) {
+        if let Some(first) = linked.get(&(about.dev(), about.ino())) {
             fs::hard_link(first, &target)?;
             continue;
         }
@@ -59,15 +67,12 @@ fn copy(from: &Path, to: &Path, linked: &mut HashMap<u64, PathBuf>) -> io::Resul
         } else if kind.is_file() {
             copy_content(&source, &target)?;
             if about.nlink() > 1 {
-                linked.insert(about.ino(), target.clone());
+                linked.insert((about.dev(), about.ino()), target.clone());
             }
         } else {
             continue;
         }
-        lchown(&target, Some(about.uid()), Some(about.gid()))?;
-        if !kind.is_symlink() {
-            fs::set_permissions(&target, Permissions::from_mode(about.mode() & 0o7777))?;
-        }
+        copy_owner(&about, &target)?;
         if kind.is_file() {
             File::options().append(true).open(&target)?.set_modified(about.modified()?)?;
             let mut value = [0; 64];
@@ -77,6 +82,15 @@ fn copy(from: &Path, to: &Path, linked: &mut HashMap<u64, PathBuf>) -> io::Resul
         }
     }
     Ok(())
+}
+
+/// Copies the mode too, after the owner, whose change clears the setuid bit.
+fn copy_owner(original: &fs::Metadata, copy: &Path) -> io::Result<()> {
+    lchown(copy, Some(original.uid()), Some(original.gid()))?;
+    if original.is_symlink() {
+        return Ok(());
+    }
+    fs::set_permissions(copy, Permissions::from_mode(original.mode() & 0o7777))
 }
 
 /// Preserves holes, because a sparse file may be larger than the disk.

@@ -76,6 +76,11 @@ pub(super) fn restrict(group: &Cgroup, isolation: &Isolation, shim: &Shim) -> Re
     })
 }
 
+/// Whether a container's cgroup decides which devices it can open, so that its root needs no `nodev`.
+pub(super) fn are_restricted(group: &Cgroup, shim: &Shim) -> bool {
+    shim.limited && !shim.rootless && (group.is_unified() || group.controllers().contains("devices"))
+}
+
 /// A device that may be opened.
 struct Rule {
     is_block: bool,

@@ -6,6 +6,7 @@ use std::io;
 use nix::errno::Errno;
 
 use crate::RuntimeError;
+use crate::capabilities::CapabilityError;
 
 /// Any error.
 pub type Cause = Box<dyn Error + Send + Sync>;
@@ -27,6 +28,8 @@ pub enum OciError {
     Kernel(Errno),
     #[error(transparent)]
     Io(#[from] io::Error),
+    #[error(transparent)]
+    Capability(#[from] CapabilityError),
     #[error(transparent)]
     Mount(#[from] RuntimeError),
 }

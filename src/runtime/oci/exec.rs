@@ -34,7 +34,7 @@ use super::cgroup::Cgroup;
 use super::error::{Context, OciError};
 use super::launch::{Launched, Pod, config_file, confinement, load, set_oom_score};
 use super::wire::{self, MAIN_FILE, Main, read_json};
-use super::{CONTAINER_UMASK, creation_lock, start, stdio, syscalls};
+use super::{CONTAINER_UMASK, creation_lock, start, stdio, syscalls, user};
 use crate::{ContainerSpec, Isolation, huge_pages};
 
 /// The shell exit code for a program that was not found.
@@ -197,6 +197,13 @@ fn become_command(
     }
     std::env::set_current_dir(process.cwd()).context(|| format!("chdir {}", process.cwd().display()))?;
 
+    // Ubuntu stacks the profile onto `unconfined` for a process that has already dropped its capabilities. The
+    // profile's rules for its own processes would not match that label.
+    if let Some(profile) = process.apparmor_profile() {
+        libcontainer::apparmor::apply_profile(profile)
+            .context(|| format!("cannot enter the AppArmor profile {profile}"))?;
+    }
+
     let user = process.user();
     let groups = user.additional_gids().as_deref().unwrap_or_default().iter().copied().map(Gid::from_raw);
     let groups: Vec<Gid> = groups.collect();
@@ -218,12 +225,11 @@ fn become_command(
     if let Some(capabilities) = process.capabilities() {
         drop_privileges(capabilities, &*syscall).context(what)?;
     }
-    if let Some(profile) = process.apparmor_profile() {
-        libcontainer::apparmor::apply_profile(profile)
-            .context(|| format!("cannot enter the AppArmor profile {profile}"))?;
-    }
     if process.no_new_privileges() == Some(true) {
         nix::sys::prctl::set_no_new_privs()?;
+    }
+    if !user::has_home(&spec.env) {
+        user::set_home(&mut process);
     }
     huge_pages::allow();
     start::take_over(&process, filter.as_ref(), isolation.privileges.landlock.as_ref())

@@ -20,7 +20,6 @@ use oci_spec::runtime::Spec;
 use phalanx_sys::errors::{in_one_line, root_cause};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use super::capabilities::{self, Capabilities};
 use super::cgroup::Cgroup;
 use super::config::{Place, Processes, binds, config};
 use super::diagnosis::ErrorLog;
@@ -29,7 +28,8 @@ use super::root::{OPEN_DIR, Users};
 use super::sandbox::CGROUPS;
 use super::seccomp::{self, Filter};
 use super::wire::{SANDBOX_FILE, SHIM_FILE, Shim, TERMINATION_LOG_FILE, read_json, read_spec, write_json};
-use super::{SHM_DIR, core_link, exec, landlock, late, root, start, stdio, user};
+use super::{SHM_DIR, core_link, exec, landlock, late, root, start, stdio, user, working_dir};
+use crate::capabilities::{self, Capabilities};
 use crate::{ContainerSpec, Isolation, Mount, Resources, SandboxSpec, Seccomp, proc};
 
 /// The outcome of the launch, read by the shim.
@@ -176,9 +176,12 @@ fn run(dir: &Path) -> Result<i32, Failure> {
         (Some(path), Some(ids)) => Some(Users { namespace: fs::File::open(path)?, ids }),
         _ => None,
     };
-    let root = root::mount_root(dir, &isolation.layers, &pod.shim, privileges.privileged, users.as_ref())?;
-    let (passwd, group) = (user::read_in(&root, "etc/passwd"), user::read_in(&root, "etc/group"));
-    let identity = user::identify(&isolation.user, &passwd, &group).map_err(unmade)?;
+    let group = cgroup(&pod.spec, &spec);
+    // Servers that use a chroot create their own nodes in it, for `/dev/urandom` and the like.
+    let has_nodes = privileges.privileged || super::devices::are_restricted(&group, &pod.shim);
+    let root = root::mount_root(dir, &isolation.layers, &pod.shim, has_nodes, users.as_ref())?;
+    let passwd = user::read_in(&root, "etc/passwd");
+    let identity = user::identify(&isolation.user, &passwd, &user::read_in(&root, "etc/group")).map_err(unmade)?;
     let whose = format!("(pod: \"{}_{}({})\", container: {})", spec.pod, spec.namespace, spec.pod_uid, spec.container);
     user::check(&isolation.user, &identity).map_err(|why| refused(format!("{why} {whose}")))?;
     if pod.shim.alone && (identity.uid, identity.gid) != (0, 0) {
@@ -204,29 +207,15 @@ fn run(dir: &Path) -> Result<i32, Failure> {
     }
     let words = Mount { source: dir.join(TERMINATION_LOG_FILE), ..Mount::default() };
     let termination_log = hold((volumes.len(), &words))?;
-    let own = isolation.image_volumes.iter().zip(volumes.len() + 1..);
-    let own = own.map(|(inside, number)| root::hold_own(dir, number, &root, inside, users.as_ref()));
-    let own = own.collect::<Result<Vec<_>, _>>()?;
     let owner = users.as_ref().map_or(0, |users| users.ids.first);
     for (volume, source) in isolation.mounts.iter().zip(&volumes) {
         // libcontainer does not create the target of a dangling link. If this fails, libcontainer fails too and reports
         // the error.
         let _ = root::make(&root, &volume.destination, source.is_dir(), owner);
     }
-    if let Some(cwd) = &spec.working_dir {
-        root::make_dir(&root, cwd, owner)
-            .context(|| format!("cannot create the working directory {}", cwd.display()))?;
-        let mut staged = isolation.mounts.iter().zip(&volumes).rev();
-        let over = staged.find_map(|(volume, at)| Some((volume, at, cwd.strip_prefix(&volume.destination).ok()?)));
-        // As with runc, it is also created in a writable volume. If that fails, libcontainer reports the missing path.
-        if let Some((volume, at, below)) = over
-            && !volume.read_only
-            && volume.destination != Path::new("/dev")
-        {
-            let _ = root::make_dir(at, below, owner);
-        }
-    }
-    let group = cgroup(&pod.spec, &spec);
+    let own = isolation.image_volumes.iter().zip(volumes.len() + 1..);
+    let own = own.map(|(inside, number)| root::hold_own(dir, number, &root, inside, users.as_ref()));
+    let own = own.collect::<Result<Vec<_>, _>>()?;
     if pod.shim.limited {
         group.create()?;
         group.limit(&isolation.resources)?;
@@ -255,6 +244,7 @@ fn run(dir: &Path) -> Result<i32, Failure> {
         root,
         cgroup: pod.shim.limited.then(|| group.path().to_owned()),
         hierarchies: [Path::new(CGROUPS).to_owned()].into_iter().chain(group.roots()).collect(),
+        own_cgroups: group.v1_dirs(),
         alone: pod.shim.alone,
         unified: group.is_unified(),
         processes: match (&pod.shim.pid_namespace, &isolation.processes_of) {
@@ -274,7 +264,11 @@ fn run(dir: &Path) -> Result<i32, Failure> {
         confined: filter.is_some() || privileges.landlock.is_some(),
     };
     let config = config(&spec, &identity, &capabilities, &place).map_err(unmade)?;
-    let (_, late) = late::split(binds(spec.isolation.as_ref().unwrap_or(&isolation), &place).map_err(unmade)?);
+    let binds = binds(spec.isolation.as_ref().unwrap_or(&isolation), &place).map_err(unmade)?;
+    let cwd = spec.working_dir.as_deref().unwrap_or(Path::new("/"));
+    working_dir::make(&place.root, &binds, cwd, owner)
+        .context(|| format!("cannot create the working directory {}", cwd.display()))?;
+    let (_, late) = late::split(binds);
     // The kernel would not lock the flags of such a mount against the pod's own root.
     if let Some(bind) = late.first().filter(|_| users.is_some()) {
         let path = bind.destination.display();
@@ -290,11 +284,14 @@ fn run(dir: &Path) -> Result<i32, Failure> {
     read.context(|| "the container's OCI configuration is invalid").map_err(unmade)?;
 
     let (mut failure, hears) = std::io::pipe()?;
-    let main =
-        start::Main { filter: filter.map(Arc::new), landlock: privileges.landlock.clone(), failure: Arc::new(hears) };
+    let main = start::Main {
+        filter: filter.map(Arc::new),
+        landlock: privileges.landlock.clone(),
+        has_home: user::has_home(&spec.env),
+        failure: Arc::new(hears),
+    };
     let log = ErrorLog::new()?;
     let _logging = tracing::subscriber::set_default(log.clone());
-    let cwd = spec.working_dir.as_deref().unwrap_or(Path::new("/"));
     let built = ContainerBuilder::new(ID.to_owned(), SyscallType::default())
         .with_executor(main)
         .with_root_path(state)

@@ -12,7 +12,6 @@
 //! by a mount or a file. So if all processes are killed at once, only directories and cgroups remain, and the next
 //! agent removes them. The runtime never changes the host's network, mounts or cgroups, except those assigned to it.
 mod apparmor;
-mod capabilities;
 pub mod cgroup;
 mod cgroup_counters;
 mod client;
@@ -46,6 +45,7 @@ mod streams;
 mod syscalls;
 mod user;
 mod wire;
+mod working_dir;
 
 use std::ffi::OsString;
 use std::fs::{DirBuilder, File, Permissions};
@@ -59,6 +59,7 @@ use async_trait::async_trait;
 use nix::sys::signal::{SigSet, Signal, kill};
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::Pid;
+use tokio::sync::OnceCell;
 
 pub(crate) use self::apparmor::leave_own_profile;
 use self::cgroup::Cgroup;
@@ -187,6 +188,8 @@ pub struct OciRuntime {
     users: Option<PathBuf>,
     owner: Option<String>,
     files: Ordered,
+    /// Set once the default AppArmor profile is known to be this version's.
+    profile_renewed: OnceCell<()>,
 }
 
 impl OciRuntime {
@@ -198,7 +201,7 @@ impl OciRuntime {
 
     /// Uses another binary as the shim. The same requirement applies to its `main`.
     pub fn with_binary(binary: PathBuf) -> Self {
-        Self { binary, users: None, owner: None, files: Ordered::default() }
+        Self { binary, users: None, owner: None, files: Ordered::default(), profile_renewed: OnceCell::new() }
     }
 
     /// Tags the shims with the node that owns them; see [`running`](crate::shim::running).
@@ -211,6 +214,10 @@ impl OciRuntime {
     #[must_use]
     pub fn kept_by_pods(self, host: &PodHost) -> Self {
         Self { users: Some(host.users_file()), ..self }
+    }
+
+    async fn renew_profile(&self) {
+        self.profile_renewed.get_or_init(|| blocking(apparmor::renew_default)).await;
     }
 
     async fn read_sandbox(&self, dir: &Path) -> Option<SandboxSpec> {
@@ -302,6 +309,7 @@ impl Runtime for OciRuntime {
         let (sandbox, oom_score_adj) = (isolation.sandbox.clone(), isolation.resources.oom_score_adj);
         let own = sandbox.clone();
         let shim = blocking(move || running_shim(&own)).await;
+        self.renew_profile().await;
         let shim_has_apparmor = shim.as_ref().map(|shim| shim.apparmor);
         if let Some(profile) = apparmor::profile(&isolation.privileges).map(str::to_owned) {
             if shim_has_apparmor == Some(false) {
@@ -370,6 +378,7 @@ impl Runtime for OciRuntime {
             return Ok(None);
         };
         if running_shim(&sandbox).is_some() {
+            self.renew_profile().await;
             match tokio::time::timeout(Duration::from_millis(START_MS_MAX), find(&sandbox, &dir)).await {
                 Ok(Ok(Answer::Running(main))) => {
                     return Ok(Some(OciContainer::watch(spec, sandbox, main, self.files.clone())));

@@ -23,11 +23,13 @@ use nix::sys::stat::{Mode, SFlag, major, makedev, minor, mkdirat, mknod, mknodat
 use nix::unistd::{Gid, Uid, fchownat};
 
 use super::config::{Device, Disk};
-use super::copy::copy_layers;
+use super::copy::{copy_layers, copy_tree};
 use super::error::{Context, OciError};
 use super::shared;
 use super::wire::Shim;
-use crate::{BlockVolume, DeviceNode, IdRange, Isolation, MEMORY_BASES, MEMORY_PREFIX, Mount, Propagation};
+use crate::{
+    BlockVolume, DeviceNode, IMAGE_VOLUMES, IdRange, Isolation, MEMORY_BASES, MEMORY_PREFIX, Mount, Propagation,
+};
 
 /// The container's root.
 const ROOT: &str = "root";
@@ -46,7 +48,7 @@ const DISKS: &str = "disks";
 /// The kernel's limit on symbolic links in one path lookup.
 const LINKS_MAX: usize = 40;
 /// The system mounts that every container gets before its own mounts.
-const SYSTEM: [&str; 3] = ["/dev", "/proc", "/sys"];
+pub const SYSTEM: [&str; 3] = ["/dev", "/proc", "/sys"];
 
 /// The mount location for a pod with a user namespace, whose users cannot enter the node's directories. It exists on
 /// the host but is empty there.
@@ -66,7 +68,8 @@ fn place(dir: &Path, users: bool) -> io::Result<PathBuf> {
     if users { Ok(Path::new(OPEN_DIR).join(dir.metadata()?.ino().to_string())) } else { dir.canonicalize() }
 }
 
-/// Mounts the root of the container whose state is in `dir`. `layers`: the lowest first.
+/// Mounts the root of the container whose state is in `dir`. `layers`: the lowest first. `devices` is whether device
+/// nodes in it work.
 pub fn mount_root(
     dir: &Path,
     layers: &[PathBuf],
@@ -85,7 +88,6 @@ pub fn mount_root(
     // By default overlayfs uses `trusted.*` extended attributes, which only real root can access.
     let noted = if shim.rootless { ",userxattr" } else { "" };
     let own = format!(",upperdir=../{UPPER},workdir=../{WORK}{noted}");
-    // An image's device nodes must not give access to host devices. The permitted devices are in the container's /dev.
     let flags = if devices { MsFlags::empty() } else { MsFlags::MS_NODEV };
     // The writable layer is discarded after a power failure anyway, so skip syncing it.
     let mounted = overlay(dir, layers, &root, flags, &[&format!("{own},volatile"), &own], users)?;
@@ -235,8 +237,8 @@ fn make_private(at: &Path) -> io::Result<()> {
     Ok(mount(None::<&str>, at, None::<&str>, MsFlags::MS_PRIVATE | MsFlags::MS_REC, None::<&str>)?)
 }
 
-/// Stages a volume that the image declares: the path `inside` of the container's root becomes a separate mount, so it
-/// stays writable even if the root is read-only.
+/// Stages a volume that the image declares: a directory of the node, with a copy of the image's files at `inside`. It
+/// is not a part of the root, because Docker and BuildKit put overlays there, whose upper layer cannot be on another.
 pub fn hold_own(
     dir: &Path,
     number: usize,
@@ -247,9 +249,17 @@ pub fn hold_own(
     let held = || {
         make_dir(root, inside, users.map_or(0, |users| users.ids.first))?;
         let how = OpenHow::new().flags(OFlag::O_PATH | OFlag::O_CLOEXEC).resolve(ResolveFlag::RESOLVE_IN_ROOT);
-        let file = File::from(openat2(File::open(root)?, inside, how)?);
-        // The root is already ID-mapped.
-        let at = put(dir, number, users.is_some(), &file, None, None)?;
+        let mut source = File::from(openat2(File::open(root)?, inside, how)?);
+        if source.metadata()?.is_dir() {
+            let copy = dir.join(IMAGE_VOLUMES).join(number.to_string());
+            copy_tree(&source, &copy)?;
+            source = File::open(copy)?;
+        }
+
+        // The root is ID-mapped, so the copy already belongs to the pod's users.
+        let at = put(dir, number, users.is_some(), &source, None, None)?;
+        // The image's programs must run even if the node's directory is mounted noexec.
+        let _ = allow_execution(&at);
         make_private(&at).map(|()| at)
     };
     held().context(|| format!("cannot create the image's volume {}", inside.display()))
@@ -304,8 +314,7 @@ fn allow_execution(at: &Path) -> io::Result<()> {
         .map_err(io::Error::other)
 }
 
-/// Creates a missing directory inside the root, such as the working directory. Links are resolved within the root. New
-/// directories belong to `owner`.
+/// Creates a missing directory inside the root. Links are resolved within the root. New directories belong to `owner`.
 pub fn make_dir(root: &Path, inside: &Path, owner: u32) -> io::Result<()> {
     make(root, inside, true, owner)
 }
@@ -314,27 +323,37 @@ pub fn make_dir(root: &Path, inside: &Path, owner: u32) -> io::Result<()> {
 /// use systemd-resolved have such a link at `/etc/resolv.conf`.
 pub fn make(root: &Path, inside: &Path, directory: bool, owner: u32) -> io::Result<()> {
     let root = File::open(root)?;
-    // Only this function follows links. The kernel must follow none, not even one that was just created.
+    walk(inside, |at, name, is_last| make_entry(&open_below(&root, at)?, name, directory || !is_last, owner)).map(drop)
+}
+
+/// Opens a path below `top`. Only [`walk`] follows links: the kernel must follow none, not even one that was just
+/// created.
+pub fn open_below(top: &impl AsFd, path: &Path) -> nix::Result<OwnedFd> {
     let resolve = ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_SYMLINKS;
-    let how = OpenHow::new().flags(OFlag::O_PATH | OFlag::O_CLOEXEC).resolve(resolve);
-    let (uid, gid) = (Some(Uid::from_raw(owner)), Some(Gid::from_raw(owner)));
-    let made = walk(inside, |at, name, is_last| {
-        let parent = openat2(&root, at, how)?;
-        if let Ok(target) = readlinkat(&parent, name) {
-            return Ok(Some(target));
+    openat2(top, path, OpenHow::new().flags(OFlag::O_PATH | OFlag::O_CLOEXEC).resolve(resolve))
+}
+
+/// Creates a directory or an empty file in `parent`, unless the name exists. Returns its target if it is a link.
+pub fn make_entry(parent: &OwnedFd, name: &OsStr, directory: bool, owner: u32) -> io::Result<Option<OsString>> {
+    if let Ok(target) = readlinkat(parent, name) {
+        return Ok(Some(target));
+    }
+
+    let made = match directory {
+        true => mkdirat(parent, name, Mode::from_bits_truncate(0o755)),
+        false => mknodat(parent, name, SFlag::S_IFREG, Mode::from_bits_truncate(0o644), 0),
+    };
+    match made {
+        // It is already root's, and keeps the group that it inherits in a volume with an `fsGroup`.
+        Ok(()) if owner == 0 => {}
+        Ok(()) => {
+            let flags = AtFlags::AT_SYMLINK_NOFOLLOW;
+            fchownat(parent, name, Some(Uid::from_raw(owner)), Some(Gid::from_raw(owner)), flags)?;
         }
-        let made = if directory || !is_last {
-            mkdirat(&parent, name, Mode::from_bits_truncate(0o755))
-        } else {
-            mknodat(&parent, name, SFlag::S_IFREG, Mode::from_bits_truncate(0o644), 0)
-        };
-        if made != Err(Errno::EEXIST) {
-            made?;
-            fchownat(&parent, name, uid, gid, AtFlags::AT_SYMLINK_NOFOLLOW)?;
-        }
-        Ok(None)
-    });
-    made.map(drop)
+        Err(Errno::EEXIST) => {}
+        Err(errno) => return Err(errno.into()),
+    }
+    Ok(None)
 }
 
 /// Resolves the image's symbolic links in every mount destination. libcontainer cannot mount through a dangling link.
@@ -359,10 +378,8 @@ pub fn follow_links(root: &Path, isolation: &mut Isolation, disks: &mut [Disk]) 
 
 /// Resolves `inside` to a path without links within the root. The `mounted` paths hide the image's files and links.
 fn follow(root: &File, inside: &Path, mounted: &[PathBuf]) -> io::Result<PathBuf> {
-    let resolve = ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_SYMLINKS;
-    let how = OpenHow::new().flags(OFlag::O_PATH | OFlag::O_CLOEXEC).resolve(resolve);
     // Most paths contain no links and are returned unchanged.
-    if openat2(root, inside, how).err() != Some(Errno::ELOOP) {
+    if open_below(root, inside).err() != Some(Errno::ELOOP) {
         return Ok(inside.to_owned());
     }
     walk(inside, |at, name, _| {
@@ -370,13 +387,13 @@ fn follow(root: &File, inside: &Path, mounted: &[PathBuf]) -> io::Result<PathBuf
             return Ok(None);
         }
         // A missing component is not a link.
-        Ok(openat2(root, at, how).and_then(|parent| readlinkat(&parent, name)).ok())
+        Ok(open_below(root, at).and_then(|parent| readlinkat(&parent, name)).ok())
     })
 }
 
 /// Walks `inside` one component at a time and returns the path without links. `step` receives the current directory,
 /// the component and whether it is the last, and returns the link target if the component is a link.
-fn walk(
+pub fn walk(
     inside: &Path,
     mut step: impl FnMut(&Path, &OsStr, bool) -> io::Result<Option<OsString>>,
 ) -> io::Result<PathBuf> {

@@ -20,7 +20,7 @@ use oci_spec::runtime::{Process, Spec};
 
 use super::error::{Context, OciError};
 use super::seccomp::{Filter, install::install};
-use super::{interpreter, landlock};
+use super::{interpreter, landlock, user};
 use crate::{env_text, signal};
 use phalanx_sys::errors::in_one_line;
 use phalanx_sys::landlock::Landlock;
@@ -30,6 +30,8 @@ use phalanx_sys::landlock::Landlock;
 pub struct Main {
     pub filter: Option<Arc<Filter>>,
     pub landlock: Option<Landlock>,
+    /// See [`user::has_home`].
+    pub has_home: bool,
     /// Receives the error if exec fails. The kernel closes it when exec succeeds.
     pub failure: Arc<PipeWriter>,
 }
@@ -39,9 +41,12 @@ impl Executor for Main {
         // A container must not outlive its parent, the pod's shim. (The kernel clears this setting for setuid programs
         // and those with file capabilities. They are found through their cgroup.)
         let bound = nix::sys::prctl::set_pdeathsig(Signal::SIGKILL).map_err(OciError::from);
-        let Err(error) = bound.and_then(|()| match spec.process() {
-            Some(process) => take_over(process, self.filter.as_deref(), self.landlock.as_ref()),
-            None => Err("no command specified".into()),
+        let Err(error) = bound.and_then(|()| {
+            let mut process = spec.process().clone().ok_or("no command specified")?;
+            if !self.has_home {
+                user::set_home(&mut process);
+            }
+            take_over(&process, self.filter.as_deref(), self.landlock.as_ref())
         });
         let why = in_one_line(&error);
         let _ = (&*self.failure).write_all(why.as_bytes());
@@ -74,7 +79,9 @@ pub fn take_over(
     let variable = |(name, value): (&str, &str)| [name.as_bytes(), b"=", env_text::os(value).as_bytes()].concat();
     let env = env.into_iter().map(variable).map(text).collect::<Result<Vec<_>, _>>()?;
     let args = words.iter().map(|word| text(word.clone().into_bytes())).collect::<Result<Vec<_>, _>>()?;
-    let file = text(path.as_os_str().as_bytes().to_vec())?;
+    // A script sees this path as `$0`, so a relative one stays as it was given.
+    let given = Path::new(&words[0]);
+    let file = text(if words[0].contains('/') { given } else { &path }.as_os_str().as_bytes().to_vec())?;
     signal::hear_broken_pipes();
     // Landlock comes first, because the filter may deny its system calls.
     if let Some(rules) = rules {

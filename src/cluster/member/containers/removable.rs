@@ -10,7 +10,7 @@ use nix::unistd::geteuid;
 use phalanx_image::ImageStore;
 use phalanx_node::Layout;
 use phalanx_node::volumes::remove_tree;
-use phalanx_runtime::WRITABLE_LAYER;
+use phalanx_runtime::{IMAGE_VOLUMES, WRITABLE_LAYER};
 
 use super::Refusal;
 use crate::launcher::processes;
@@ -18,7 +18,7 @@ use crate::layout::{ClusterDir, NodeDir, images, pod_host};
 use crate::member::identity;
 
 /// The directories of a container's run that hold its root file system, or copies of images.
-const SCRATCH: [&str; 4] = [WRITABLE_LAYER, "work", "root", "images"];
+const SCRATCH: [&str; 5] = [WRITABLE_LAYER, IMAGE_VOLUMES, "work", "root", "images"];
 
 /// Does nothing unless the cluster in `dir` is rootless and stopped. Returns a directory that `rm` still cannot empty.
 pub async fn make_removable(dir: &Path) -> Option<PathBuf> {

@@ -11,7 +11,7 @@ use seccompiler::{SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompConditio
 
 use super::arch::Arch;
 use super::{Profile, Rule};
-use crate::oci::capabilities::Capabilities;
+use crate::capabilities::Capabilities;
 
 /// Calls that are not namespaced, are obsolete, or have caused too many kernel vulnerabilities.
 const NEVER: [&str; 41] = [

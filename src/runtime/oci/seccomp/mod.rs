@@ -19,9 +19,9 @@ use seccompiler::{
 };
 
 use self::arch::Arch;
-use super::capabilities::Capabilities;
 use super::error::{Context, OciError};
 use crate::Seccomp;
+use crate::capabilities::Capabilities;
 
 /// `BPF_LD | BPF_W | BPF_ABS`, `BPF_JMP | BPF_JGE | BPF_K` and `BPF_RET | BPF_K`.
 const LOAD: u16 = 0x20;

@@ -6,7 +6,7 @@ use serde::Deserialize;
 
 use super::arch::Arch;
 use super::{Profile, Rule, names};
-use crate::oci::capabilities::Capabilities;
+use crate::capabilities::Capabilities;
 use crate::oci::error::Cause;
 
 /// `SECCOMP_FILTER_FLAG_LOG` and `SECCOMP_FILTER_FLAG_SPEC_ALLOW`.
