@@ -158,7 +158,7 @@ impl ProbeState {
             self.last = Some(success);
         }
         let threshold = if success { self.times.success_threshold } else { self.times.failure_threshold };
-        let reached = counts && self.run >= threshold;
+        let reached = counts && self.run >= threshold && (success || !self.is_too_young_to_end(since));
         let changed = (reached && self.verdict != Some(success)).then_some(success);
         if reached {
             self.verdict = Some(success);
@@ -169,6 +169,13 @@ impl ProbeState {
             ProbeKind::Readiness => false,
         };
         Outcome { changed, report: !success && counts, next: (!over).then(|| self.next_delay(since)) }
+    }
+
+    /// A kubelet's first probe comes up to a period after the initial delay, and charts rely on that time. So no probe
+    /// ends a container before the latest moment at which a kubelet's would.
+    fn is_too_young_to_end(&self, since: Duration) -> bool {
+        let periods = self.times.period.saturating_mul(self.times.failure_threshold);
+        self.kind != ProbeKind::Readiness && since < self.times.initial_delay.saturating_add(periods)
     }
 
     fn next_delay(&mut self, since: Duration) -> Duration {
@@ -250,7 +257,7 @@ mod tests {
     fn early_network_probes_never_count_as_failures() {
         let state = |kind| ProbeState::new(kind, times(0, 10, 1, 2), None).spaced_by_age();
         for kind in [ProbeKind::Startup, ProbeKind::Liveness] {
-            assert_eq!(changes_of(state(kind), |_| false, 100_000), [(10_000, false)]);
+            assert_eq!(changes_of(state(kind), |_| false, 100_000), [(20_000, false)]);
         }
 
         let mut slow = state(ProbeKind::Startup);
@@ -277,9 +284,16 @@ mod tests {
     }
 
     #[test]
+    fn slow_starter_gets_the_time_that_a_kubelet_can_give_it() {
+        assert_eq!(changes(ProbeKind::Liveness, times(0, 10, 1, 1), |ms| ms > 2_000, 100_000), []);
+        assert_eq!(changes(ProbeKind::Liveness, times(15, 10, 1, 3), |ms| ms > 40_000, 100_000), []);
+        assert_eq!(changes(ProbeKind::Liveness, times(15, 10, 1, 3), |_| false, 100_000), [(45_000, false)]);
+    }
+
+    #[test]
     fn startup_probe_allows_threshold_times_period_ignoring_extra_tries() {
         let dead = changes(ProbeKind::Startup, times(0, 10, 1, 3), |_| false, 1_000_000);
-        assert_eq!(dead, [(20_000, false)]);
+        assert_eq!(dead, [(30_000, false)]);
         let alive = changes(ProbeKind::Startup, times(0, 10, 1, 3), |ms| ms > 15_000, 1_000_000);
         assert_eq!(alive, [(20_000, true)]);
     }

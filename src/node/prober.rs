@@ -3,6 +3,7 @@
 //! Classifies the response like the kubelet's `pkg/probe`. It is stateless; `probe` makes the decisions. It also runs
 //! lifecycle hooks, which use the same actions but succeed as soon as the call was made.
 mod http;
+mod lenient;
 pub(crate) mod remote;
 
 use std::error::Error;

@@ -60,7 +60,10 @@ async fn fencing_keeps_a_task_completed_and_its_log() {
 async fn a_server_that_a_probe_has_stopped_comes_back() {
     let node = Node::start().await;
     let sick = node.dir.path().join("sick");
-    let server = sh_with(SERVER, json!({"livenessProbe": probe(&format!("! rm {}", sick.display()), 1)}));
+    let server = sh_with(
+        &format!("rm -f {}; {SERVER}", sick.display()),
+        json!({"livenessProbe": probe(&format!("test ! -e {}", sick.display()), 1)}),
+    );
     node.control.apply_with("db", "u1", server, json!({MAY_COMPLETE: "true"}));
     node.printed("db", "listening").await;
 
@@ -75,8 +78,8 @@ async fn a_server_that_an_earlier_agent_has_stopped_comes_back() {
     let sick = node.dir.path().join("sick");
     let end = node.dir.path().join("end");
     let slow_exit = format!("echo stopping; until [ -e {} ]; do sleep 0.01; done; exit 0", end.display());
-    let liveness = json!({"livenessProbe": probe(&format!("! rm {}", sick.display()), 1)});
-    let server = sh_with(&SERVER.replace("exit 0", &slow_exit), liveness);
+    let liveness = json!({"livenessProbe": probe(&format!("test ! -e {}", sick.display()), 1)});
+    let server = sh_with(&format!("rm -f {}; {}", sick.display(), SERVER.replace("exit 0", &slow_exit)), liveness);
     node.control.apply_with("db", "u1", server, json!({MAY_COMPLETE: "true"}));
     node.printed("db", "listening").await;
 

@@ -13,6 +13,7 @@ use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use url::{Position, Url};
 
+use super::lenient::Lenient;
 use super::{Dialer, error_text, in_url};
 use phalanx_network::any_certificate;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -21,6 +22,8 @@ use tokio::io::{AsyncRead, AsyncWrite};
 const REDIRECTS_MAX: usize = 10;
 /// The maximum number of body bytes to read.
 const BODY_BYTES_MAX: usize = 10 * 1024;
+/// Go has no such limit. hyper needs one, and its table of headers can panic above 6,553.
+const HEADERS_MAX: usize = 6_000;
 /// Headers that Go's client always sets itself.
 const OWN_HEADERS: [&str; 4] = ["host", "content-length", "transfer-encoding", "trailer"];
 
@@ -105,22 +108,33 @@ impl Target {
         is_http2: bool,
         answered: &AtomicBool,
     ) -> Result<Asked, String> {
-        let (stream, request) = (TokioIo::new(stream), self.request(is_http2)?);
+        let request = self.request(is_http2)?;
         if is_http2 {
-            let (mut sender, connection) = http2::handshake(TokioExecutor::new(), stream).await.map_err(error_text)?;
+            let (mut sender, connection) =
+                http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await.map_err(error_text)?;
             let exchange = async { self.read(sender.send_request(request).await.map_err(error_text)?, answered).await };
             return driven(connection, exchange).await;
         }
-        let (mut sender, connection) = http1::handshake(stream).await.map_err(error_text)?;
+
+        // The status decides, so an untidy header must not fail the probe.
+        let handshake = http1::Builder::new()
+            .allow_spaces_after_header_name_in_responses(true)
+            .allow_obsolete_multiline_headers_in_responses(true)
+            .ignore_invalid_headers_in_responses(true)
+            .max_headers(HEADERS_MAX)
+            .title_case_headers(true)
+            .handshake(TokioIo::new(Lenient::new(stream)));
+        let (mut sender, connection) = handshake.await.map_err(error_text)?;
         let exchange = async { self.read(sender.send_request(request).await.map_err(error_text)?, answered).await };
         driven(connection, exchange).await
     }
 
     async fn read(&self, response: Response<hyper::body::Incoming>, answered: &AtomicBool) -> Result<Asked, String> {
         let status = response.status().as_u16();
-        let location = response.headers().get("location").and_then(|value| value.to_str().ok());
+        let location = response.headers().get("location").map(|value| String::from_utf8_lossy(value.as_bytes()));
+        let location = location.filter(|location| !location.is_empty());
         let location = location.filter(|_| matches!(status, 301 | 302 | 303 | 307 | 308));
-        if let Some(next) = location.and_then(|location| self.redirected(location)) {
+        if let Some(next) = location.and_then(|location| self.redirected(&location)) {
             return Ok(Asked::Redirect(Box::new(next)));
         }
         answered.store(true, Ordering::Relaxed);
@@ -275,5 +289,38 @@ mod tests {
         );
         let request = target.request(true).unwrap();
         assert_eq!((request.uri().to_string(), request.headers().contains_key("host")), ("https://h:8/".into(), false));
+    }
+
+    /// The status that a probe sees if the server answers before it has been asked.
+    async fn status_of(head: &str) -> Option<u16> {
+        let target =
+            Target { tls: false, host: "h".into(), port: 8, path: "/".into(), headers: vec![], is_hook: false };
+        let (client, mut server) = tokio::io::duplex(1 << 20);
+        let answer = format!("{head}\r\nContent-Length: 2\r\n\r\nok");
+        tokio::io::AsyncWriteExt::write_all(&mut server, answer.as_bytes()).await.unwrap();
+
+        match target.exchange(client, false, &AtomicBool::new(false)).await {
+            Ok(Asked::Answer(answer)) if answer.body == "ok" => Some(answer.status),
+            _ => None,
+        }
+    }
+
+    #[tokio::test]
+    async fn untidy_header_does_not_hide_the_status() {
+        let many = ["Set-Cookie: a=1"; 2_000].join("\r\n");
+        let long = format!("X-Long: {}", "a".repeat(100_000));
+        for headers in ["Content-Type : text/plain", "X: a;\r\n b", "My Header: 1", &many, &long] {
+            assert_eq!(status_of(&format!("HTTP/1.1 200 OK\r\n{headers}")).await, Some(200), "{headers:.40}");
+        }
+    }
+
+    #[tokio::test]
+    async fn status_line_is_read_as_in_go() {
+        for line in ["HTTP/1.0 503", "HTTP/1.1  503  Busy ", "HTTP/2.0 503 Busy", "HTTP/1.1 503 \u{1b}[31mBusy"] {
+            assert_eq!(status_of(line).await, Some(503), "{line}");
+        }
+        for line in ["200 OK", "HTTP/1.1 OK", "HTTP/1.1 2000", "SSH-2.0 200", ""] {
+            assert_eq!(status_of(line).await, None, "{line}");
+        }
     }
 }
