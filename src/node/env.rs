@@ -9,6 +9,8 @@ use k8s_openapi::api::core::v1::{Container, EnvVarSource, Pod, ResourceFieldSele
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 pub use phalanx_agent_api::{Source, SourceKind};
+use phalanx_pods::pod_level;
+use phalanx_pods::requests::whole;
 use phalanx_runtime::env_text;
 
 /// By kind and name, in the pod's namespace.
@@ -116,7 +118,7 @@ pub fn resolve_with(
 
 /// Expands `$(NAME)` in `command` or `args`. The result is always text, even if a variable holds binary data.
 pub fn expand_all(words: Option<&Vec<String>>, env: &[(String, String)]) -> Vec<String> {
-    let find = |name: &str| env.iter().find(|(key, _)| key == name).map(|(_, value)| env_text::lossy(value));
+    let find = |name: &str| env.iter().rfind(|(key, _)| key == name).map(|(_, value)| env_text::lossy(value));
     words.into_iter().flatten().map(|word| expand(word, find)).collect()
 }
 
@@ -300,14 +302,17 @@ pub(super) fn resource_value(
     let of = of.ok_or_else(|| EnvError::Resource(format!("{} of container {named}", field.resource)))?;
     let (list, resource) = field.resource.split_once('.').ok_or_else(unsupported)?;
     let resources = of.resources.as_ref();
-    let own = match list {
-        "limits" => resources.and_then(|of| of.limits.as_ref()).and_then(|list| list.get(resource)),
-        "requests" => resources.and_then(|of| of.requests.as_ref()).and_then(|list| list.get(resource)),
+    let quantity = match list {
+        // As in Kubernetes, a container without a limit has that of its pod, or else all that the node has.
+        "limits" => {
+            let own = resources.and_then(|of| of.limits.as_ref()?.get(resource));
+            let shared = pod.spec.as_ref().and_then(|spec| pod_level::limits(spec).remove(resource));
+            own.into_iter().chain(shared).find(|limit| whole(limit) != 0).or(facts.allocatable.get(resource))
+        }
+        "requests" => resources.and_then(|of| of.requests.as_ref()?.get(resource)),
         _ => return Err(unsupported()),
     };
-    // Kubernetes: a missing limit is what the node has; a missing request is zero.
-    let fallback = if list == "limits" { facts.allocatable.get(resource) } else { None };
-    let Some(quantity) = own.or(fallback) else { return Ok("0".to_owned()) };
+    let Some(quantity) = quantity else { return Ok("0".to_owned()) };
     let milli = |quantity: &Quantity| match phalanx_api::quantity::Quantity::parse(&quantity.0) {
         Ok(parsed) => Ok(parsed.milli()),
         Err(_) => Err(EnvError::Quantity(quantity.0.clone())),
@@ -489,5 +494,26 @@ mod tests {
             references(&pod.spec.unwrap().containers[0]),
             [(SourceKind::ConfigMap, "cm".to_owned()), (SourceKind::Secret, "sec".to_owned())]
         );
+    }
+
+    #[test]
+    fn container_without_a_limit_has_that_of_its_pod_or_node() {
+        let limit = |own: &str, shared: &str| {
+            let mut pod = pod(json!({"name": "c", "resources": {"limits": {"memory": own}}}));
+            let spec = pod.spec.as_mut().unwrap();
+            spec.resources = serde_json::from_value(json!({"limits": {"memory": shared}})).unwrap();
+            let container = spec.containers[0].clone();
+            let facts = NodeFacts { allocatable: [("memory".to_owned(), Quantity("9".into()))].into(), ..facts() };
+            let field = ResourceFieldSelector { resource: "limits.memory".into(), ..ResourceFieldSelector::default() };
+            resource_value(&pod, &container, &facts, &field).unwrap()
+        };
+
+        assert_eq!([limit("1", "5"), limit("0", "5"), limit("0", "0")], ["1", "5", "9"]);
+    }
+
+    #[test]
+    fn last_of_two_values_is_expanded() {
+        let env = [("A", "old"), ("A", "new")].map(|(name, value)| (name.to_owned(), value.to_owned()));
+        assert_eq!(expand_all(Some(&vec!["$(A)".to_owned()]), &env), ["new"]);
     }
 }

@@ -209,6 +209,9 @@ impl NodeInfo {
             ("kubernetes.io/hostname", &*config.node),
             ("kubernetes.io/os", operating_system()),
             ("kubernetes.io/arch", go_arch()),
+            // Older charts select these, and the kubelet still sets them.
+            ("beta.kubernetes.io/os", operating_system()),
+            ("beta.kubernetes.io/arch", go_arch()),
             ("phalanx.dev/runtime", self.runtimes.default_name()),
             // The control plane sends Ingress certificates only to nodes with this label.
             (INGRESS_LABEL, if config.ingress == IngressPorts::Off { "false" } else { "true" }),

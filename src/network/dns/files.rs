@@ -51,7 +51,8 @@ impl ResolvConf {
                 Some("nameserver") => conf.nameservers.extend(words.next().map(str::to_owned)),
                 // The last line wins.
                 Some("search" | "domain") => {
-                    conf.searches = words.filter(|domain| *domain != ".").map(str::to_owned).collect();
+                    let domains = words.map(|domain| domain.trim_end_matches('.')).filter(|domain| !domain.is_empty());
+                    conf.searches = domains.map(str::to_owned).collect();
                 }
                 Some("options") => conf.options.extend(words.map(str::to_owned)),
                 _ => {}
@@ -238,7 +239,7 @@ mod tests {
 
     fn resolv(spec: Value) -> String {
         let node = ResolvConf::parse(
-            "# by hand\ndomain old.example\nsearch corp.example . lab.example\nnameserver 192.0.2.1\n\
+            "# by hand\ndomain old.example\nsearch corp.example . lab.example.\nnameserver 192.0.2.1\n\
              nameserver 192.0.2.2 # second\noptions timeout:1 rotate\nsortlist x\n",
         );
         let cluster = ClusterDns { domain: "cluster.local".into(), addresses: vec!["10.96.0.10".parse().unwrap()] };

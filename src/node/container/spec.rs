@@ -18,7 +18,6 @@ use phalanx_api::landlock::{self, Landlock};
 use phalanx_api::runtime_class::{PROCESS, TASK};
 use phalanx_api::{typed, typed_text};
 use phalanx_pods::failover::Fencing;
-use phalanx_pods::pod_level;
 use phalanx_runtime::blocking::blocking;
 use phalanx_runtime::signal;
 use phalanx_runtime::{ContainerSpec, DEFAULT_GRACE_S, GRACE_FILE, Isolation, RuntimeError};
@@ -58,10 +57,7 @@ impl Slot {
             self.agent.services.check_policies(&known).await?;
         }
         Base::has_addresses(self.base.as_deref(), &*self.runtime).await?;
-        let mut facts = self.agent.facts(self.agent.pod_ips(self.uid()));
-        // A container without a limit falls back to the pod-level limit, if there is one.
-        let shared = self.pod.spec.iter().flat_map(pod_level::limits);
-        facts.allocatable.extend(shared.map(|(name, amount)| (name.to_owned(), amount.clone())));
+        let facts = self.agent.facts(self.agent.pod_ips(self.uid()));
         let container = env_files::fill(container, self.base.as_deref(), &*self.runtime).await?;
         let sources = self.sources().await?;
         let links = self.agent.services.variables(&self.pod, self.runtime.isolates()).await;

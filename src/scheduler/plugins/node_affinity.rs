@@ -23,7 +23,7 @@ pub const PLUGIN: Plugin = Plugin {
 
 /// Whether only the node itself can truthfully set this label.
 fn is_own(key: &str) -> bool {
-    OWN_LABELS.contains(&key) || key.starts_with(NODE_LABEL_PREFIX)
+    OWN_LABELS.contains(&key.trim_start_matches("beta.")) || key.starts_with(NODE_LABEL_PREFIX)
 }
 
 /// Whether the node would match if a user changed its labels.
