@@ -190,19 +190,21 @@ fn speaks_no_tls(error: &io::Error) -> bool {
     matches!(cause, Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)))
 }
 
-/// A header value that may contain non-ASCII characters.
+/// A header value that may contain non-ASCII characters. As in Go, it is trimmed.
 fn text(value: &str) -> Result<HeaderValue, String> {
-    HeaderValue::from_bytes(value.as_bytes()).map_err(error_text)
+    HeaderValue::from_bytes(value.trim_ascii().as_bytes()).map_err(error_text)
 }
 
-/// Awaits an exchange while driving its connection. The connection finishes first only if it fails.
+/// Awaits an exchange while driving its connection.
 async fn driven<T>(
     connection: impl Future<Output = hyper::Result<()>>,
     exchange: impl Future<Output = Result<T, String>>,
 ) -> Result<T, String> {
+    let mut exchange = std::pin::pin!(exchange);
     tokio::select! {
-        result = exchange => result,
-        Err(error) = connection => Err(error_text(error)),
+        result = &mut exchange => result,
+        // The response may be complete all the same, if the fault is in bytes that follow it.
+        Err(error) = connection => exchange.await.map_err(|_| error_text(error)),
     }
 }
 
@@ -275,7 +277,7 @@ mod tests {
 
     #[test]
     fn headers_are_sent_as_go_sends_them() {
-        let headers = [("host", ""), ("Accept", ""), ("Content-Length", "9"), ("X-City", "Z\u{fc}rich")];
+        let headers = [("host", ""), ("Accept", ""), ("Content-Length", "9"), ("X-City", " Z\u{fc}rich\t")];
         let headers = headers.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec();
         let target = Target { tls: false, host: "h".into(), port: 8, path: "/".into(), headers, is_hook: false };
         let request = target.request(false).unwrap();
@@ -291,12 +293,12 @@ mod tests {
         assert_eq!((request.uri().to_string(), request.headers().contains_key("host")), ("https://h:8/".into(), false));
     }
 
-    /// The status that a probe sees if the server answers before it has been asked.
+    /// The status that a probe sees if the server answers before it has been asked, and with a byte too many.
     async fn status_of(head: &str) -> Option<u16> {
         let target =
             Target { tls: false, host: "h".into(), port: 8, path: "/".into(), headers: vec![], is_hook: false };
         let (client, mut server) = tokio::io::duplex(1 << 20);
-        let answer = format!("{head}\r\nContent-Length: 2\r\n\r\nok");
+        let answer = format!("{head}\r\nContent-Length: 2\r\n\r\nok\n");
         tokio::io::AsyncWriteExt::write_all(&mut server, answer.as_bytes()).await.unwrap();
 
         match target.exchange(client, false, &AtomicBool::new(false)).await {
