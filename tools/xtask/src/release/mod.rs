@@ -34,6 +34,7 @@ const PARTS: [Part; 21] = [
     Part { name: "compose", about: "life cycles beside Docker Compose, and ten releases", run: trials::compose },
     Part { name: "programs", about: "third-party programs as pods and as clients", run: trials::programs },
     Part { name: "kubernetes", about: "the API beside a real control plane", run: trials::programs },
+    Part { name: "kubelet", about: "generated pods beside a real kubelet and containerd", run: trials::kubelet },
     Part { name: "machines", about: "installing and upgrading under systemd", run: trials::programs },
     Part { name: "production", about: "the production guide, disasters and 300 releases", run: trials::programs },
     Part { name: "dist", about: "the release files", run: builds::dist },

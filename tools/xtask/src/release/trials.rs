@@ -11,9 +11,10 @@ use crate::one_build::artifacts;
 use crate::{Missing, Result, ignored, output, root, run, target_dir, workspace};
 
 /// The slow checks of `tests/programs/` by part. All others belong to the part `programs`.
-const SLOW_PROGRAMS: [(&str, &[&str]); 6] = [
+const SLOW_PROGRAMS: [(&str, &[&str]); 7] = [
     ("compose", &["compose_life", "compose_releases"]),
     ("drill", &["drill", "drill_application"]),
+    ("kubelet", &["kubelet"]),
     ("kubernetes", &["admission", "kubernetes"]),
     ("machines", &["cluster_file", "install", "public_address", "virtual_ip"]),
     ("production", &["disaster", "production", "releases", "volume_faults"]),
@@ -173,6 +174,22 @@ pub fn compose(check: &mut Check) -> Result {
         let binary = release_at(FAULTY_COMPOSE)?.join("phalanx");
         let mut command = program("compose_life", &binary);
         run_program("compose_life", command.env("LIFE_MUST_FIND", "repeated-task lost-image-volume"))
+    });
+    Ok(())
+}
+
+/// Records the gate's pods again with a real kubelet, and compares new generated pods with it.
+pub fn kubelet(check: &mut Check) -> Result {
+    programs(check)?;
+    let binary = check.native_binary()?;
+
+    check.report.step("the gate's pods, recorded again", || {
+        let answers = target_dir().join("kubelet/gate.txt");
+        run_program("kubelet", program("kubelet", &binary).env("PODS_RECORD", answers))
+    });
+    check.report.step("500 pods of a new seed", || {
+        let answers = target_dir().join("kubelet/new.txt");
+        run_program("kubelet", program("kubelet", &binary).env("PODS_RECORD", answers).env("PODS_COUNT", "500"))
     });
     Ok(())
 }
