@@ -36,7 +36,7 @@ BASE = [OPENSSL, REGISTRY, ZSTD]
 NEEDS = [] if MODE == "recorded" else [CONTAINERD, CURL]
 
 # Enough for each trouble at each registry.
-RECORDED_SEEDS = range(325)
+RECORDED_SEEDS = range(351)
 NEW_CASES = 1_300
 SHOWN_MAX = int(os.environ.get("PULLS_SHOWN", "20"))
 HIDDEN = [form for secret in (*SECRETS.values(), SIGNATURE, TOKEN_PREFIX) for form in (secret, quote_plus(secret))]

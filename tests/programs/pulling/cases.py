@@ -42,6 +42,9 @@ class Trouble(StrEnum):
     CUT_WITHOUT_RANGES = "a cut layer without ranges"
     CORRUPT = "a corrupt layer"
     TOKEN_OUTAGE = "503 for tokens"
+    LOOSE_CHALLENGE = "an untidy challenge"
+    TWO_CHALLENGES = "a challenge of an unknown scheme first"
+    LOOSE_TOKEN = "an untidy token response"
     EARLY_EXPIRY = "tokens expire at the config"
     LATE_EXPIRY = "tokens expire at the layers"
     UNREACHABLE_STORAGE = "unreachable storage"
@@ -49,6 +52,7 @@ class Trouble(StrEnum):
 
 
 OF_TOKENS = {Trouble.TOKEN_OUTAGE, Trouble.EARLY_EXPIRY, Trouble.LATE_EXPIRY}
+OF_TOKENS |= {Trouble.LOOSE_CHALLENGE, Trouble.TWO_CHALLENGES, Trouble.LOOSE_TOKEN}
 OF_STORAGE = {Trouble.UNREACHABLE_STORAGE, Trouble.REFUSING_STORAGE}
 
 
@@ -113,7 +117,10 @@ def generate(seed: int) -> Case:
     reference = random.choice(known if is_careful else [*known, *Reference])
     prefix = random.choice(list(registry.prefixes))
 
+    # The public images of some registries need no token.
+    must_be_private = trouble in OF_TOKENS and (registry.access != Access.TOKEN or bool(registry.mirror))
     is_private = {Access.OPEN: False, Access.PASSWORD: True}.get(registry.access, random.random() < 0.5)
+    is_private |= must_be_private
     sufficient = [Login.RIGHT] if is_private else [Login.NONE, Login.NONE, Login.RIGHT]
     login = random.choice(sufficient if is_careful else list(Login))
 
@@ -127,4 +134,4 @@ def troubles_of(registry: Registry) -> list[Trouble]:
         return [Trouble.NONE]
 
     impossible = (set() if registry.realm else OF_TOKENS) | (set() if registry.storage else OF_STORAGE)
-    return [trouble for trouble in Trouble if trouble not in impossible] + [Trouble.NONE] * 7
+    return [trouble for trouble in Trouble if trouble not in impossible] + [Trouble.NONE] * 6

@@ -115,6 +115,10 @@ def compare(case: Case, expected: Answer, found: Answer) -> list[str]:
         lines += [f"- {expected.outcome}", f"+ {found.outcome}"]
     if expected.exchanges != found.exchanges:
         lines += difflib.ndiff(list(map(str, expected.exchanges)), list(map(str, found.exchanges)))
+
+    # This also covers the requests that containerd did not get to.
+    trusted = [each for each in found.exchanges if each.host == case.registry.host or is_for_token(case, each)]
+    lines += [f"+ leaks credentials: {each}" for each in found.exchanges if each.credentials and each not in trusted]
     return [line for line in lines if not line.startswith("?")]
 
 

@@ -44,7 +44,7 @@ class Mock:
         if registry.real_port:
             return forward(request, registry.real_port)
         if url_of(request) == registry.realm:
-            return Response(503) if self.trouble == Trouble.TOKEN_OUTAGE else self.guard.issue(request)
+            return self.guard.issue(request, self.trouble)
         if self.is_for_storage(request):
             return self.storage(request)
         if registry.backend and request.host == registry.host:
@@ -58,7 +58,7 @@ class Mock:
         is_due = {Trouble.EARLY_EXPIRY: "config", Trouble.LATE_EXPIRY: FIRST_LAYER}.get(self.trouble) == name
         if is_due and self.strikes():
             self.guard.expire_tokens()
-        return self.guard.refusal(request) or self.api(request)
+        return self.guard.refusal(request, self.trouble) or self.api(request)
 
     def api(self, request: Request) -> Response:
         if self.trouble == Trouble.OUTAGE:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from harness.docker_registry import PASSWORD, USER
 
-from .cases import Login
+from .cases import Login, Trouble
 from .registries import PULL_SCOPE, Access, Registry
 from .server import Request, Response
 
@@ -30,8 +30,11 @@ class Guard:
         self.is_private = is_private
         self.tokens: dict[str, Token] = {}
 
-    def issue(self, request: Request) -> Response:
+    def issue(self, request: Request, trouble: Trouble) -> Response:
         """Answers a request for a token."""
+        if trouble == Trouble.TOKEN_OUTAGE:
+            return Response(503)
+
         registry = self.registry
         is_refresh = registry.has_identity_tokens and request.parameter("grant_type") == "refresh_token"
         if request.method == "POST" and registry.post_status and not is_refresh:
@@ -53,13 +56,15 @@ class Guard:
         token = f"{TOKEN_PREFIX}{len(self.tokens)}"
         self.tokens[token] = Token(login, may_pull=bool(scopes & allowed))
         fields = ("access_token",) if request.method == "POST" else registry.token_fields
-        return json_response(200, dict.fromkeys(fields, token) | {"expires_in": 300})
+        loose = {"token": "", "access_token": "", "refresh_token": None, "expires_in": 0, "details": []}
+        others = loose if trouble == Trouble.LOOSE_TOKEN else {"expires_in": 300}
+        return json_response(200, others | dict.fromkeys(fields, token))
 
     def expire_tokens(self) -> None:
         for token in self.tokens.values():
             token.is_expired = True
 
-    def refusal(self, request: Request) -> Response | None:
+    def refusal(self, request: Request, trouble: Trouble) -> Response | None:
         """Checks a request for the repository, or for `/v2/`."""
         access = self.registry.access
         if access == Access.OPEN:
@@ -71,10 +76,10 @@ class Guard:
         token = self.token_of(request)
         if token is None:
             is_free = access == Access.TOKEN_IF_PRIVATE and not self.is_private and not is_root
-            return None if is_free else self.challenge(is_root)
+            return None if is_free else self.challenge(is_root, trouble)
         if token.is_expired:
-            return self.challenge(is_root, "invalid_token")
-        return None if token.may_pull or is_root else self.challenge(is_root, "insufficient_scope")
+            return self.challenge(is_root, trouble, "invalid_token")
+        return None if token.may_pull or is_root else self.challenge(is_root, trouble, "insufficient_scope")
 
     def password_refusal(self, login: Login) -> Response | None:
         if login == Login.WRONG:
@@ -84,7 +89,7 @@ class Guard:
             return Response(401, b"Not Authorized\n", {"WWW-Authenticate": challenge})
         return None
 
-    def challenge(self, is_root: bool, reason: str = "") -> Response:
+    def challenge(self, is_root: bool, trouble: Trouble, reason: str = "") -> Response:
         registry = self.registry
         parameters = {
             "realm": registry.realm,
@@ -92,9 +97,16 @@ class Guard:
             "scope": registry.root_scope if is_root else registry.scope.format(repository=self.repository),
             "error": reason if registry.explains_challenges else "",
         }
+        pairs = [f'{name}="{value}"' for name, value in parameters.items() if value]
+        challenge = f"Bearer {','.join(pairs)}"
+        if trouble == Trouble.LOOSE_CHALLENGE:
+            challenge = "bearer " + ", ".join(['note="a, \\"b\\""', "charset=UTF-8", *reversed(pairs)])
+
+        # Two spellings of the name make two headers.
         response = error(401, "UNAUTHORIZED", "authentication required")
-        text = ",".join(f'{name}="{value}"' for name, value in parameters.items() if value)
-        response.headers["WWW-Authenticate"] = f"Bearer {text}"
+        if trouble == Trouble.TWO_CHALLENGES:
+            response.headers["Www-Authenticate"] = "Negotiate"
+        response.headers["WWW-Authenticate"] = challenge
         return response
 
     def token_of(self, request: Request) -> Token | None:
