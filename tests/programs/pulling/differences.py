@@ -4,8 +4,8 @@ import difflib
 from collections.abc import Callable
 from dataclasses import replace
 
-from .answers import Answer, Exchange
-from .cases import Case, Trouble
+from .answers import Answer, Exchange, in_order
+from .cases import TAG, Case, Trouble
 from .images import Shape
 from .server import UNREACHABLE
 
@@ -28,7 +28,7 @@ def one_login(case: Case, expected: Answer, _: Answer) -> Answer:
 
 def one_download(case: Case, expected: Answer, _: Answer) -> Answer:
     """If HEAD is not enough to resolve a name, containerd downloads the manifest twice. Registries count both."""
-    top = {"manifests/latest", f"manifests/{case.image.top.name}"}
+    top = {f"manifests/{TAG}", f"manifests/{case.image.top.name}"}
     kept: list[Exchange] = []
     is_downloaded = False
     for exchange in expected.exchanges:
@@ -37,6 +37,50 @@ def one_download(case: Case, expected: Answer, _: Answer) -> Answer:
             kept.append(exchange)
         is_downloaded |= is_download and exchange.status == 200
     return replace(expected, exchanges=kept)
+
+
+def digest_without_length(case: Case, expected: Answer, _: Answer) -> Answer:
+    """If HEAD gives a digest but no length, containerd resolves the tag again by GET. Phalanx uses the digest."""
+    if case.trouble != Trouble.NO_LENGTH:
+        return expected
+
+    by_digest = f"manifests/{case.image.top.name}"
+    exchanges = [
+        each._replace(target=each.target.replace(f"manifests/{TAG}", by_digest)) if each.method == "GET" else each
+        for each in expected.exchanges
+        if each.method != "GET" or not (case.is_cached and each.target.startswith("manifests/"))
+    ]
+    return replace(expected, exchanges=exchanges)
+
+
+def reason_for_403(_: Case, expected: Answer, __: Answer) -> Answer:
+    """The response to HEAD has no message. So Phalanx repeats a forbidden one as GET, as containerd 2 does."""
+    last = expected.exchanges[-1]
+    if (last.method, last.status) != ("HEAD", 403):
+        return expected
+    return replace(expected, exchanges=[*expected.exchanges, last._replace(method="GET")])
+
+
+def one_source(case: Case, expected: Answer, found: Answer) -> Answer:
+    """containerd tries the mirror and then the registry for each request, and Phalanx for the whole pull."""
+    mirror = case.registry.mirror
+    if not mirror:
+        return expected
+
+    first, *later = expected.exchanges
+    if first.status == 404:
+        return replace(expected, exchanges=[first, *(each for each in later if each.host != mirror)])
+
+    at_mirror: list[Exchange] = []
+    for exchange in expected.exchanges:
+        if exchange.host == mirror:
+            is_repeated = case.trouble == Trouble.HICCUP and exchange.status == 503
+            at_mirror += [exchange, exchange._replace(status=200)] if is_repeated else [exchange]
+    if expected.pulled:
+        return replace(expected, exchanges=at_mirror)
+
+    at_registry = [each for each in found.exchanges if each.host != mirror]
+    return replace(expected, exchanges=in_order(at_mirror + at_registry, has_failed=True))
 
 
 def manifests_are_not_blobs(_: Case, expected: Answer, __: Answer) -> Answer:
@@ -95,7 +139,10 @@ def retries(_: Case, expected: Answer, found: Answer) -> Answer:
 RULES: list[Rule] = [
     one_login,
     one_download,
+    digest_without_length,
     manifests_are_not_blobs,
+    reason_for_403,
+    one_source,
     no_token_for_subdomains,
     failed_host,
     goes_on,
