@@ -6,7 +6,8 @@ PULLS_ANSWERS selects containerd's side:
     recorded  only its recorded answers are used, so containerd is not needed
     record    containerd's answers replace the recorded ones, and are then used
 
-PULLS_SEEDS replaces the recorded or the new cases with others: `58` or `1000..1500`.
+PULLS_SEEDS replaces the recorded or the new cases with others: `58` or `1000..1500`. PULLS_SHOWN limits the differences
+that are printed.
 """
 
 import os
@@ -23,7 +24,7 @@ from harness.packages import CONTAINERD
 from pulling import answers, registries, server
 from pulling.answers import Answer, Failed
 from pulling.cases import TAG, Case, Login, generate
-from pulling.clients import CURL, Containerd, Phalanx
+from pulling.clients import Containerd, Phalanx
 from pulling.differences import compare
 from pulling.images import ZSTD
 from pulling.mock import SIGNATURE, Mock, not_found
@@ -33,7 +34,7 @@ from pulling.tokens import SECRETS, TOKEN_PREFIX
 
 MODE = os.environ.get("PULLS_ANSWERS", "live")
 BASE = [OPENSSL, REGISTRY, ZSTD]
-NEEDS = [] if MODE == "recorded" else [CONTAINERD, CURL]
+NEEDS = [] if MODE == "recorded" else [CONTAINERD]
 
 # Enough for each trouble at each registry.
 RECORDED_SEEDS = range(351)

@@ -7,7 +7,7 @@ import subprocess
 from pathlib import Path
 from urllib.parse import unquote
 
-from harness import Debian, Machine, run, wait
+from harness import Machine, run, wait
 from harness.docker_registry import USER
 from harness.packages import CONTAINERD
 
@@ -16,7 +16,6 @@ from .answers import Failed, Pulled
 from .cases import Case, Login
 from .tokens import SECRETS
 
-CURL = Debian("curl")
 PULL_SECONDS_MAX = 300
 MIRRORS = {registry.host: f"https://{registry.mirror}" for registry in registries.ALL if registry.mirror}
 
@@ -101,7 +100,7 @@ class Containerd:
 
     def call(self, method: str, message: bytes) -> bytes | Failed:
         """Makes a gRPC call. curl writes the headers and trailers to its standard error."""
-        command = [CURL.bin("curl"), "--silent", "--http2-prior-knowledge", "--unix-socket", self.socket]
+        command = ["curl", "--silent", "--http2-prior-knowledge", "--unix-socket", self.socket]
         command += ["--header", "Content-Type: application/grpc", "--data-binary", "@-", "--dump-header", "/dev/stderr"]
         command += [f"http://localhost/runtime.v1.ImageService/{method}"]
         frame = b"\0" + len(message).to_bytes(4) + message
