@@ -128,6 +128,26 @@ pub struct EventRecord {
     pub count: u32,
 }
 
+impl phalanx_api::event_queue::Queued for EventRecord {
+    fn namespace(&self) -> &str {
+        &self.namespace
+    }
+
+    fn subject(&self) -> impl std::hash::Hash {
+        (self.kind, &self.namespace, &self.name, &self.uid, &self.field_path, self.event_type, &self.reason)
+    }
+
+    fn message_mut(&mut self) -> &mut String {
+        &mut self.message
+    }
+
+    fn merge(&mut self, later: Self) {
+        self.count = self.count.saturating_add(later.count);
+        self.last_at = later.last_at;
+        self.message = later.message;
+    }
+}
+
 /// An update of the objects that a node's networking needs.
 #[derive(Clone, Debug)]
 pub enum FeedEvent {

@@ -27,6 +27,7 @@ pub mod defaults;
 pub mod devices;
 pub mod discovery;
 pub mod disruption;
+pub mod event_queue;
 pub mod failover;
 mod fields;
 pub mod flowcontrol;

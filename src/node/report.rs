@@ -1,10 +1,9 @@
-//! Sends pod statuses and events to the control plane. Each has a bounded queue in which the newest entries win, and an
-//! actor drains both.
+//! Sends pod statuses and events to the control plane. Each has a bounded queue, and an actor drains both.
 //!
 //! Pod and Container actors only enqueue, so they never wait for the network. An outage of any length costs memory for
-//! at most one status per pod and [`EVENTS_WAITING_MAX`] events.
+//! at most one status per pod, [`EVENTS_WAITING_MAX`] new events, and the repeats that an [`EventQueue`] holds.
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +11,9 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use phalanx_actors::{Actor, Ctx, Exit, Retry};
+use phalanx_api::event_queue::{EventQueue, Holder};
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 
 use super::RETRY_BACKOFF;
 use super::control_plane::{ControlPlane, EventRecord, EventType, PodReport, ReportOutcome};
@@ -21,7 +22,7 @@ use super::disk::{Assignments, must_survive_power_loss};
 use super::manifests::Mirrors;
 use super::sync::{Gone, SyncActor};
 
-/// The capacity of the event queue. When it is full, the oldest event is dropped.
+/// The number of first occurrences of events that can wait. Beyond it, the namespace that has the most loses its oldest.
 pub const EVENTS_WAITING_MAX: usize = 1024;
 /// The maximum number of statuses or events per call.
 const BATCH_MAX: usize = 256;
@@ -109,14 +110,17 @@ impl StatusBoard {
 /// The queue of events for the control plane.
 pub struct Recorder {
     node: String,
-    waiting: Mutex<VecDeque<EventRecord>>,
+    waiting: Mutex<EventQueue<EventRecord>>,
+    /// The origin of the queue's times.
+    began: Instant,
     filled: Notify,
 }
 
 impl Recorder {
     /// `node` is the source of the events.
     pub fn new(node: String) -> Self {
-        Self { node, waiting: Mutex::default(), filled: Notify::new() }
+        let waiting = Mutex::new(EventQueue::new(Holder::Node, EVENTS_WAITING_MAX));
+        Self { node, waiting, began: Instant::now(), filled: Notify::new() }
     }
 
     pub fn node_name(&self) -> &str {
@@ -170,30 +174,27 @@ impl Recorder {
 
     /// Queues an event. A duplicate of a queued event only increments its count.
     pub fn record(&self, event: EventRecord) {
-        let mut waiting = self.waiting.lock();
-        let same = waiting.iter_mut().rev().find(|known| {
-            known.uid == event.uid
-                && known.reason == event.reason
-                && known.message == event.message
-                && known.field_path == event.field_path
-        });
-        if let Some(known) = same {
-            known.count += event.count;
-            known.last_at = event.last_at;
-        } else {
-            if waiting.len() == EVENTS_WAITING_MAX {
-                waiting.pop_front();
-            }
-            waiting.push_back(event);
+        let dropped = self.waiting.lock().push(event, self.began.elapsed());
+        if let Some(dropped) = dropped {
+            tracing::debug!(reason = %dropped.reason, object = dropped.name, "dropped an event from the full queue");
         }
-        drop(waiting);
         self.filled.notify_one();
     }
 
-    fn take(&self) -> Vec<EventRecord> {
-        let mut waiting = self.waiting.lock();
-        let count = waiting.len().min(BATCH_MAX);
-        waiting.drain(..count).collect()
+    /// Waits for events that are due.
+    async fn next_batch(&self) -> Vec<EventRecord> {
+        loop {
+            let batch = self.waiting.lock().take(BATCH_MAX, self.began.elapsed());
+            if !batch.is_empty() {
+                return batch;
+            }
+
+            let due = self.waiting.lock().next_repeat();
+            tokio::select! {
+                () = self.filled.notified() => {}
+                () = tokio::time::sleep_until(self.began + due.unwrap_or_default()), if due.is_some() => {}
+            }
+        }
     }
 }
 
@@ -273,11 +274,7 @@ impl Actor for Reporter {
         ctx.spawn(async move {
             let mut retry = Retry::new(&RETRY_BACKOFF);
             loop {
-                let batch = recorder.take();
-                if batch.is_empty() {
-                    recorder.filled.notified().await;
-                    continue;
-                }
+                let batch = recorder.next_batch().await;
                 while let Err(error) = control.record(batch.clone()).await {
                     tracing::debug!(%error, "events could not be recorded");
                     tokio::time::sleep(retry.next_delay().max(Duration::from_millis(500))).await;
@@ -333,18 +330,27 @@ mod tests {
         assert!(futures::poll!(&mut delivery).is_ready());
     }
 
-    #[test]
-    fn repeated_events_count_and_the_oldest_are_dropped_when_too_many_wait() {
+    #[tokio::test]
+    async fn repeated_events_count_and_the_oldest_are_dropped_when_too_many_wait() {
         let recorder = Recorder::new("n1".to_owned());
         let pod = Pod::default();
         for _ in 0..3 {
             recorder.pod(&pod, None, EventType::Warning, "BackOff", "again".into());
         }
-        let first = recorder.take();
+        let first = recorder.next_batch().await;
         assert_eq!((first.len(), first[0].count), (1, 3));
         for number in 0..=EVENTS_WAITING_MAX {
-            recorder.pod(&pod, None, EventType::Normal, "Started", number.to_string());
+            recorder.pod(&pod, Some(number.to_string()), EventType::Normal, "Started", "started".into());
         }
-        assert_eq!(recorder.take()[0].message, "1");
+        assert_eq!(recorder.next_batch().await[0].field_path.as_deref(), Some("1"));
+    }
+
+    #[tokio::test]
+    async fn held_repeats_are_sent_without_a_further_event() {
+        let recorder = Recorder::new("n1".to_owned());
+        for _ in 0..11 {
+            recorder.node(EventType::Warning, "ImageGCFailed", "again".into());
+            assert_eq!(recorder.next_batch().await[0].count, 1);
+        }
     }
 }

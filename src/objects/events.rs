@@ -4,40 +4,40 @@
 //! but sorting one object's events by name gives their exact order. A new leader finds the previous leader's events and
 //! continues their counts.
 //!
-//! Recording never blocks and never fails: if the queue is full, the oldest entry is dropped and counted. Events that
-//! must be kept for longer are handled by [`history`].
+//! Recording never blocks and never fails. Events wait in an [`EventQueue`], which merges repeats and decides what is
+//! due, and are written in batches. Events that must be kept for longer are handled by [`history`].
 
-use std::collections::{HashMap, HashSet, VecDeque};
-use std::hash::{BuildHasher, RandomState};
+use std::hash::Hash;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 
 use self::history::Memory;
+use self::writer::Writer;
 use super::{Registry, WriteOptions, codec};
-use phalanx_api::{Kind, Object, Patch, Status, meta};
+use phalanx_api::event_queue::{EventQueue, Holder, Queued};
+use phalanx_api::{Kind, Object, Status, meta};
 use phalanx_store::{Consistency, RangeRequest};
 
 pub mod history;
 mod text;
+mod writer;
 
-/// The queue's capacity, equal to the scheduler's maximum number of bindings in flight.
+/// The number of first occurrences that can wait, equal to the scheduler's maximum number of bindings in flight. Beyond
+/// it, the namespace that has the most loses its oldest, which is counted.
 const QUEUE_MAX: usize = 4_096;
 /// The maximum number of records written in one batch.
 const BATCH_RECORDS: usize = 1_024;
-/// The maximum number of distinct events whose names are cached. Others are looked up in the store again.
-const SERIES_MAX: usize = 4_096;
-/// The maximum message length in characters, as in Kubernetes.
-const MESSAGE_CHARS_MAX: usize = 1_024;
+/// The same for history records, each of which is a write of its own.
+const BATCH_MEMORIES: usize = 64;
 /// The maximum length of an event name without its time suffix. Names are limited to 253 characters.
 const ABOUT_CHARS_MAX: usize = 253 - 17;
-/// The number of write attempts before a record is dropped.
-const WRITE_TRIES: u32 = 3;
 /// The time allowed for flushing the queue after the last recorder is dropped. If a leader stepped down, this is long
 /// enough for the next to be elected.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
@@ -106,6 +106,35 @@ impl ObjectRef {
     }
 }
 
+/// How often and when an event has occurred since it was last recorded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Occurrences {
+    pub count: u32,
+    pub first_at: Timestamp,
+    pub last_at: Timestamp,
+}
+
+impl Occurrences {
+    fn once(at: Timestamp) -> Occurrences {
+        Occurrences { count: 1, first_at: at, last_at: at }
+    }
+
+    /// The count of an event that had occurred `earlier` times before. The API has 32 bits for it.
+    fn added_to(self, earlier: i64) -> i64 {
+        earlier.saturating_add(self.count.into()).min(i32::MAX.into())
+    }
+}
+
+/// An event that a node reports.
+#[derive(Clone, Debug)]
+pub struct ReportedEvent<'a> {
+    pub about: ObjectRef,
+    pub event_type: EventType,
+    pub reason: &'a str,
+    pub message: &'a str,
+    pub occurrences: Occurrences,
+}
+
 #[derive(Clone, Debug)]
 struct Record {
     about: ObjectRef,
@@ -115,61 +144,133 @@ struct Record {
     component: String,
     /// The node where the event happened, if relevant.
     host: String,
-    /// Strictly later than the time of every earlier record.
+    /// The time in the event's name. Strictly later than that of every earlier record.
     at: Timestamp,
+    occurrences: Occurrences,
     /// Set if the event belongs in the long-term history.
     memory: Option<Memory>,
     /// The event occurs only once, so there is no earlier one to count it with.
     is_once: bool,
 }
 
-/// A hash of the fields that make two records the same event. Few are cached, so collisions are negligible.
-type Series = u64;
-
-/// The names of recently recorded events.
-#[derive(Default)]
-struct Names {
-    /// A random hash key, so that messages cannot be crafted to collide.
-    secret: RandomState,
-    known: HashMap<Series, String>,
-}
-
-impl Names {
-    fn series(&self, record: &Record) -> Series {
-        let Record { about, event_type, reason, message, component, host, at: _, memory: _, is_once: _ } = record;
-        // The object's `resourceVersion` changes all the time and does not distinguish events.
-        let ObjectRef { api_version, kind, namespace, name, uid, resource_version: _, field_path } = about;
-        self.secret.hash_one((
-            (api_version, kind, namespace, name, uid, field_path),
-            (event_type, reason, message, component, host),
-        ))
+impl Record {
+    fn new(about: ObjectRef, event_type: EventType, reason: &str, message: String, component: &str) -> Record {
+        let at = Timestamp::now();
+        Record {
+            about,
+            event_type,
+            reason: reason.to_owned(),
+            message,
+            component: component.to_owned(),
+            host: String::new(),
+            at,
+            occurrences: Occurrences::once(at),
+            memory: None,
+            is_once: false,
+        }
     }
 }
 
-#[derive(Default)]
-struct Queue {
-    records: Mutex<VecDeque<Record>>,
-    /// The time of the last record. Changed only while `records` is locked.
-    newest: Mutex<Timestamp>,
-    wake: Notify,
-    dropped: AtomicU64,
+impl Queued for Record {
+    fn namespace(&self) -> &str {
+        &self.about.namespace
+    }
+
+    fn subject(&self) -> impl Hash {
+        // The object's `resourceVersion` changes all the time and does not distinguish events.
+        let ObjectRef { api_version, kind, namespace, name, uid, resource_version: _, field_path } = &self.about;
+        let about = (api_version, kind, namespace, name, uid, field_path);
+        (about, self.event_type, &self.reason, &self.component, &self.host)
+    }
+
+    fn message_mut(&mut self) -> &mut String {
+        &mut self.message
+    }
+
+    fn merge(&mut self, later: Record) {
+        self.occurrences.count = self.occurrences.count.saturating_add(later.occurrences.count);
+        self.occurrences.last_at = later.occurrences.last_at;
+        self.message = later.message;
+    }
 }
 
-impl Queue {
-    /// Removes and returns the oldest batch of records.
-    fn take(&self) -> Vec<Record> {
-        let mut records = self.records.lock();
-        let count = records.len().min(BATCH_RECORDS);
-        records.drain(..count).collect()
+/// A queue with a writer of its own.
+struct Lane {
+    records: Mutex<EventQueue<Record>>,
+    /// The origin of the queue's times.
+    began: Instant,
+    wake: Notify,
+}
+
+impl Lane {
+    fn new() -> Lane {
+        let records = Mutex::new(EventQueue::new(Holder::Leader, QUEUE_MAX));
+        Lane { records, began: Instant::now(), wake: Notify::new() }
+    }
+
+    /// Waits for records that are due. Once the last recorder is gone, all are due, and `None` follows them.
+    async fn next_batch(&self, max: usize, is_open: &mut watch::Receiver<()>) -> Option<Vec<Record>> {
+        loop {
+            // Check this before taking from the queue, so that no record is missed.
+            let is_last = is_open.has_changed().is_err();
+            let now = if is_last { Duration::MAX } else { self.began.elapsed() };
+            let batch = self.records.lock().take(max, now);
+            if !batch.is_empty() {
+                return Some(batch);
+            }
+            if is_last {
+                return None;
+            }
+
+            let due = self.records.lock().next_repeat();
+            tokio::select! {
+                () = self.wake.notified() => {}
+                () = tokio::time::sleep_until(self.began + due.unwrap_or_default()), if due.is_some() => {}
+                _ = is_open.changed() => {}
+            }
+        }
+    }
+}
+
+/// What the recorders and their writers share.
+struct Shared {
+    events: Lane,
+    /// History records are slow to write, and must not delay other events.
+    memories: Lane,
+    /// The time of the last record. Locked before a lane.
+    newest: Mutex<Timestamp>,
+    dropped: AtomicU64,
+    /// The same count, as a Prometheus metric.
+    dropped_metric: metrics::Counter,
+}
+
+impl Shared {
+    fn count_dropped(&self, record: &Record) {
+        self.dropped.fetch_add(record.occurrences.count.into(), Ordering::Relaxed);
+        self.dropped_metric.increment(record.occurrences.count.into());
+    }
+
+    async fn write_all(&self, registry: &Registry, is_open: watch::Receiver<()>) {
+        let Some(kind) = registry.kinds().by_kind("", "v1", "Event") else { return };
+        tokio::join!(
+            self.write_lane(&self.events, BATCH_RECORDS, Writer::new(registry, kind), is_open.clone()),
+            self.write_lane(&self.memories, BATCH_MEMORIES, Writer::new(registry, kind), is_open),
+        );
+    }
+
+    async fn write_lane(&self, lane: &Lane, max: usize, mut writer: Writer<'_>, mut is_open: watch::Receiver<()>) {
+        while let Some(batch) = lane.next_batch(max, &mut is_open).await {
+            for lost in writer.write(batch).await {
+                self.count_dropped(&lost);
+            }
+        }
     }
 }
 
 /// Writes events in the background. After the last clone is dropped, it flushes the queue and stops. Cheap to clone.
 #[derive(Clone)]
 pub struct Recorder {
-    queue: Arc<Queue>,
-    /// The queue's count of dropped records, as a Prometheus metric.
-    dropped: metrics::Counter,
+    shared: Arc<Shared>,
     /// Closed when the last clone is gone.
     _open: watch::Sender<()>,
 }
@@ -177,24 +278,32 @@ pub struct Recorder {
 impl Recorder {
     /// Starts on the current tokio runtime.
     pub fn start(registry: Registry) -> Recorder {
-        let queue = Arc::new(Queue::default());
-        let dropped = registry.metrics().record(
+        let dropped_metric = registry.metrics().record(
             || metrics::counter!(description: "Events that were dropped without being written", "phalanx_events_dropped_total"),
         );
+        let shared = Arc::new(Shared {
+            events: Lane::new(),
+            memories: Lane::new(),
+            newest: Mutex::default(),
+            dropped: AtomicU64::new(0),
+            dropped_metric,
+        });
+
         let (open, is_open) = watch::channel(());
         let mut closed = is_open.clone();
-        let (writing, given_up) = (write_all(registry, queue.clone(), is_open), async move {
+        let given_up = async move {
             // Nothing is ever sent.
             let _ = closed.changed().await;
             tokio::time::sleep(FLUSH_TIMEOUT).await;
-        });
+        };
+        let queues = shared.clone();
         phalanx_actors::spawn_linked(&tokio::runtime::Handle::current(), async move {
             tokio::select! {
-                () = writing => {}
+                () = queues.write_all(&registry, is_open) => {}
                 () = given_up => {}
             }
         });
-        Recorder { queue, dropped, _open: open }
+        Recorder { shared, _open: open }
     }
 
     /// Records an event. `component` is its source, such as `default-scheduler`.
@@ -212,17 +321,17 @@ impl Recorder {
         component: &str,
         host: &str,
     ) {
-        self.push([Record {
-            about: about.clone(),
-            event_type,
-            reason: reason.to_owned(),
-            message: shortened(message).to_owned(),
-            component: component.to_owned(),
-            host: host.to_owned(),
-            at: Timestamp::now(),
-            memory: None,
-            is_once: false,
-        }]);
+        let record = Record::new(about.clone(), event_type, reason, message.to_owned(), component);
+        self.push(&self.shared.events, vec![Record { host: host.to_owned(), ..record }]);
+    }
+
+    /// Records the events that the node `host` reports.
+    pub fn record_reported(&self, events: Vec<ReportedEvent<'_>>, component: &str, host: &str) {
+        let records = events.into_iter().map(|ReportedEvent { about, event_type, reason, message, occurrences }| {
+            let record = Record::new(about, event_type, reason, message.to_owned(), component);
+            Record { host: host.to_owned(), occurrences, ..record }
+        });
+        self.push(&self.shared.events, records.collect());
     }
 
     /// Records one event for each of many objects, each with its own message. Each must occur only once, because they
@@ -231,21 +340,19 @@ impl Recorder {
         if what.is_empty() {
             return;
         }
-        let at = Timestamp::now();
-        let records = what.into_iter().map(|(about, mut message)| {
-            message.truncate(shortened(&message).len());
-            let (reason, component, host) = (reason.to_owned(), component.to_owned(), String::new());
-            Record { about, event_type, reason, message, component, host, at, memory: None, is_once: true }
+
+        let records = what.into_iter().map(|(about, message)| Record {
+            is_once: true,
+            ..Record::new(about, event_type, reason, message, component)
         });
-        // Build the records before locking the queue.
-        self.push(records.collect::<Vec<_>>());
+        self.push(&self.shared.events, records.collect());
     }
 
     /// Records an event about a pod or node in the long-term history, where it outlives the pod.
     pub fn remember<K: super::ApiObject>(&self, about: &K, reason: &str, message: &str, component: &str) {
         let owner = about.metadata().owner_references.iter().flatten().find(|owner| owner.controller == Some(true));
-        let memory = Memory { owner: owner.cloned() };
-        self.keep(ObjectRef::of_typed(about), EventType::Normal, reason, message, component, memory);
+        let record = Record::new(ObjectRef::of_typed(about), EventType::Normal, reason, message.to_owned(), component);
+        self.keep(record, Memory { owner: owner.cloned() });
     }
 
     /// Records a history event on the workload itself instead of on its owner. It is kept while the workload exists.
@@ -257,190 +364,44 @@ impl Recorder {
         message: &str,
         component: &str,
     ) {
-        self.keep(ObjectRef::of_typed(about), event_type, reason, message, component, Memory { owner: None });
+        let record = Record::new(ObjectRef::of_typed(about), event_type, reason, message.to_owned(), component);
+        self.keep(record, Memory { owner: None });
     }
 
-    fn keep(
-        &self,
-        about: ObjectRef,
-        event_type: EventType,
-        reason: &str,
-        message: &str,
-        component: &str,
-        memory: Memory,
-    ) {
-        self.push([Record {
-            about,
-            event_type,
-            reason: reason.to_owned(),
-            message: shortened(message).to_owned(),
-            component: component.to_owned(),
-            host: String::new(),
-            at: Timestamp::now(),
-            memory: Some(memory),
-            is_once: false,
-        }]);
+    fn keep(&self, record: Record, memory: Memory) {
+        self.push(&self.shared.memories, vec![Record { memory: Some(memory), ..record }]);
     }
 
-    /// Enqueues records and wakes the writer once.
-    fn push(&self, new: impl IntoIterator<Item = Record>) {
-        let mut records = self.queue.records.lock();
-        let mut newest = self.queue.newest.lock();
+    /// Enqueues records and wakes their writer once.
+    fn push(&self, lane: &Lane, new: Vec<Record>) {
+        let mut newest = self.shared.newest.lock();
+        let mut records = lane.records.lock();
+        let now = lane.began.elapsed();
         for mut record in new {
             record.at = record.at.max(next(*newest));
             *newest = record.at;
-            if records.len() >= QUEUE_MAX {
-                records.pop_front();
-                self.queue.dropped.fetch_add(1, Ordering::Relaxed);
-                self.dropped.increment(1);
+
+            let is_unique = record.is_once || record.memory.is_some();
+            let dropped = if is_unique { records.push_unique(record) } else { records.push(record, now) };
+            if let Some(dropped) = dropped {
+                self.shared.count_dropped(&dropped);
             }
-            records.push_back(record);
         }
-        drop(newest);
         drop(records);
-        self.queue.wake.notify_one();
+        drop(newest);
+
+        lane.wake.notify_one();
     }
 
-    /// The number of records dropped because the queue was full.
+    /// The number of occurrences that were dropped because the queue was full or the store failed.
     pub fn dropped(&self) -> u64 {
-        self.queue.dropped.load(Ordering::Relaxed)
+        self.shared.dropped.load(Ordering::Relaxed)
     }
 }
 
 /// The next timestamp after `at`.
 fn next(at: Timestamp) -> Timestamp {
     at.saturating_add(SignedDuration::from_nanos(1)).unwrap_or(Timestamp::MAX)
-}
-
-/// Truncates a message to the maximum length.
-fn shortened(message: &str) -> &str {
-    message.char_indices().nth(MESSAGE_CHARS_MAX).map_or(message, |(end, _)| &message[..end])
-}
-
-impl Record {
-    /// Whether a stored event is the same as this record.
-    fn matches_stored(&self, event: &Object) -> bool {
-        let (about, source) = (&event["involvedObject"], &event["source"]);
-        let same = |value: &Value, text: &str| value.as_str().unwrap_or_default() == text;
-        same(&about["uid"], &self.about.uid)
-            && same(&about["kind"], &self.about.kind)
-            && same(&about["fieldPath"], &self.about.field_path)
-            && same(&event["type"], self.event_type.as_str())
-            && same(&event["reason"], &self.reason)
-            && same(&event["message"], &self.message)
-            && same(&source["component"], &self.component)
-            && same(&source["host"], &self.host)
-    }
-}
-
-async fn write_all(registry: Registry, queue: Arc<Queue>, mut is_open: watch::Receiver<()>) {
-    let mut names = Names::default();
-    loop {
-        // Check this before taking from the queue, so that no record is missed.
-        let is_last = is_open.has_changed().is_err();
-        let records = queue.take();
-        if records.is_empty() {
-            if is_last {
-                return;
-            }
-            tokio::select! {
-                () = queue.wake.notified() => {}
-                _ = is_open.changed() => {}
-            }
-            continue;
-        }
-        if names.known.len() >= SERIES_MAX {
-            names.known.clear();
-        }
-        write_batch(&registry, &mut names, records).await;
-    }
-}
-
-/// Most records are new events, which are created in one batch. The others update existing events one at a time.
-async fn write_batch(registry: &Registry, names: &mut Names, records: Vec<Record>) {
-    let Some(kind) = registry.kinds().by_kind("", "v1", "Event").cloned() else { return };
-    let (mut new, mut series_of_new) = (Vec::with_capacity(records.len()), HashSet::with_capacity(records.len()));
-    for record in records {
-        if record.is_once {
-            new.push((None, record));
-            continue;
-        }
-        let series = names.series(&record);
-        if series_of_new.contains(&series) {
-            // The record repeats an earlier one, so write the pending events before counting it.
-            create_all(registry, &kind, names, std::mem::take(&mut new)).await;
-            series_of_new.clear();
-        }
-        let is_known = record.memory.is_some() || names.known.contains_key(&series);
-        if !is_known && matches!(recorded(registry, &kind, &record).await, Ok(None)) {
-            series_of_new.insert(series);
-            new.push((Some(series), record));
-        } else {
-            write_with_retries(registry, names, &record).await;
-        }
-    }
-    create_all(registry, &kind, names, new).await;
-}
-
-/// Creates new events in one log entry. Those with a series may be repeated later.
-async fn create_all(registry: &Registry, kind: &Kind, names: &mut Names, new: Vec<(Option<Series>, Record)>) {
-    if new.is_empty() {
-        return;
-    }
-    let results = if registry.needs_no_admission(kind) {
-        let now = meta::time(Timestamp::now());
-        registry.create_texts(kind, new.iter().map(|(_, record)| text::complete(record, &now)).collect()).await
-    } else {
-        let objects = new.iter().map(|(_, record)| (event(record, &name(record)), options(record))).collect();
-        registry.create_many(kind, objects).await
-    };
-    for ((series, record), result) in new.into_iter().zip(results) {
-        match (result, series) {
-            (Ok(()), Some(series)) => drop(names.known.insert(series, name(&record))),
-            (Ok(()), None) => {}
-            (Err(_), _) => write_with_retries(registry, names, &record).await,
-        }
-    }
-}
-
-async fn write_with_retries(registry: &Registry, names: &mut Names, record: &Record) {
-    let mut tries = 1;
-    while let Err(status) = write(registry, names, record).await {
-        // A terminating namespace rejects new events, which is expected.
-        if !matches!(status.http_code(), 409 | 429 | 500..) || tries == WRITE_TRIES {
-            tracing::debug!(%status, reason = record.reason, object = record.about.name, "failed to write an event");
-            break;
-        }
-        tries += 1;
-        tokio::time::sleep(Duration::from_millis(200)).await;
-    }
-}
-
-async fn write(registry: &Registry, names: &mut Names, record: &Record) -> Result<(), Status> {
-    let kind = registry.kinds().by_kind("", "v1", "Event").cloned().ok_or_else(Status::unknown_resource)?;
-    let options = options(record);
-    if let Some(memory) = &record.memory {
-        return history::write(registry, &kind, record, memory, &options).await;
-    }
-    let (series, home) = (names.series(record), home(&record.about));
-    let known = match names.known.remove(&series) {
-        Some(name) => Some(name),
-        None => recorded(registry, &kind, record).await?,
-    };
-    if let Some(name) = known {
-        match count(registry, &kind, record, &name, &options).await {
-            // The event was deleted in the meantime, so create a new one.
-            Err(status) if status.http_code() == 404 => {}
-            result => {
-                names.known.insert(series, name);
-                return result;
-            }
-        }
-    }
-    let name = name(record);
-    registry.create(&kind, Some(home), event(record, &name), &options).await?;
-    names.known.insert(series, name);
-    Ok(())
 }
 
 fn options(record: &Record) -> WriteOptions {
@@ -456,18 +417,6 @@ fn name(record: &Record) -> String {
 fn prefix(about: &ObjectRef) -> String {
     let name: String = about.name.chars().take(ABOUT_CHARS_MAX).collect();
     format!("{}.", name.trim_end_matches(['-', '.']))
-}
-
-/// Finds an equal event that an earlier leader recorded. Searches only the events about objects with this name.
-async fn recorded(registry: &Registry, kind: &Kind, record: &Record) -> Result<Option<String>, Status> {
-    // The message as it appears in the stored text.
-    let message = Value::from(record.message.as_str()).to_string();
-    let events = about(registry, kind, &record.about, &message[1..message.len() - 1]).await?;
-    let same = events
-        .iter()
-        .rev()
-        .find(|event| record.matches_stored(event) && meta::label(event, history::HISTORY).is_none());
-    Ok(same.map(|event| meta::name(event).to_owned()))
 }
 
 impl Registry {
@@ -496,19 +445,19 @@ async fn about(registry: &Registry, kind: &Kind, about: &ObjectRef, text: &str) 
     Ok(found.iter().filter_map(|kv| codec::legible(kind, kv)).collect())
 }
 
-/// Increments the count of a stored event.
-async fn count(
-    registry: &Registry,
-    kind: &Kind,
-    record: &Record,
-    name: &str,
-    options: &WriteOptions,
-) -> Result<(), Status> {
+/// Adds a record's occurrences to a stored event.
+fn counted(mut event: Object, record: &Record) -> Object {
+    event["count"] = record.occurrences.added_to(event["count"].as_i64().unwrap_or(1)).into();
+    event["lastTimestamp"] = meta::time(record.occurrences.last_at).into();
+    event["message"] = record.message.as_str().into();
+    event
+}
+
+/// Counts a record in a stored event, subject to admission.
+async fn count(registry: &Registry, kind: &Kind, record: &Record, name: &str) -> Result<(), Status> {
     let home = Some(home(&record.about));
-    let known = registry.get_local(kind, home, name).await?;
-    let count = known["count"].as_i64().unwrap_or(1).saturating_add(1).min(i64::from(i32::MAX));
-    let patch = Patch::Merge(json!({"count": count, "lastTimestamp": meta::time(record.at)}));
-    registry.patch(kind, home, name, None, &patch, options).await.map(drop)
+    let next = counted(registry.get_local(kind, home, name).await?, record);
+    registry.update(kind, home, name, None, next, &options(record)).await.map(drop)
 }
 
 /// The namespace that an object's events live in.
@@ -537,7 +486,6 @@ fn reference(about: &ObjectRef) -> Object {
 
 fn event(record: &Record, name: &str) -> Object {
     let about = &record.about;
-    let at = meta::time(record.at);
     let mut source = serde_json::Map::new();
     source.insert("component".to_owned(), record.component.clone().into());
     if !record.host.is_empty() {
@@ -557,9 +505,9 @@ fn event(record: &Record, name: &str) -> Object {
         "source": source,
         "reportingComponent": record.component,
         "reportingInstance": record.host,
-        "count": 1,
-        "firstTimestamp": at,
-        "lastTimestamp": at,
+        "count": record.occurrences.added_to(0),
+        "firstTimestamp": meta::time(record.occurrences.first_at),
+        "lastTimestamp": meta::time(record.occurrences.last_at),
         "eventTime": null,
     })
 }

@@ -108,7 +108,7 @@ pub use bulk::StatusReport;
 pub use delete::{DeleteOptions, Deleted, FOREGROUND, ORPHAN, Propagation};
 pub use derived::Derived;
 pub use events::history::{HISTORY, KEPT_MAX as HISTORY_MAX};
-pub use events::{EventType, ObjectRef, Recorder};
+pub use events::{EventType, ObjectRef, Occurrences, Recorder, ReportedEvent};
 pub use evict::Owners;
 pub use guard::{Guard, Write};
 pub use hub::{Hub, Synced};

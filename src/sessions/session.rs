@@ -142,6 +142,12 @@ pub(super) struct AgentEvent {
     pub reason: String,
     pub message: String,
     pub count: u32,
+    /// How long ago it first occurred. Not a time, because the clocks of the machines may differ.
+    #[serde(default)]
+    pub first_age_ms: u32,
+    /// How long ago it last occurred.
+    #[serde(default)]
+    pub last_age_ms: u32,
 }
 
 /// One frame of the stream.

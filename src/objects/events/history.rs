@@ -9,8 +9,8 @@
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use serde_json::json;
 
-use super::{ObjectRef, Record, about, count, event, home, prefix, reference};
-use crate::{DeleteOptions, Registry, WriteOptions};
+use super::{ObjectRef, Record, about, count, event, home, options, prefix, reference};
+use crate::{DeleteOptions, Registry};
 use phalanx_api::kinds::parse_group_version;
 use phalanx_api::{Kind, Object, Status, meta};
 
@@ -27,14 +27,17 @@ pub(super) struct Memory {
     pub owner: Option<OwnerReference>,
 }
 
-pub(super) async fn write(
-    registry: &Registry,
-    kind: &Kind,
-    record: &Record,
-    memory: &Memory,
-    options: &WriteOptions,
-) -> Result<(), Status> {
-    let of = top_controller(registry, &record.about, memory.owner.as_ref()).await;
+/// The UID of a record's direct owner, or else of its object. Records that share it must be written one at a time.
+pub(super) fn owner_uid(record: &Record) -> &str {
+    owner(record).map_or(&record.about.uid, |owner| &owner.uid)
+}
+
+fn owner(record: &Record) -> Option<&OwnerReference> {
+    record.memory.as_ref()?.owner.as_ref()
+}
+
+pub(super) async fn write(registry: &Registry, kind: &Kind, record: &Record) -> Result<(), Status> {
+    let of = top_controller(registry, &record.about, owner(record)).await;
     let mut known = about(registry, kind, &of, HISTORY).await?;
     known.retain(|event| {
         is_labelled(event) && event["involvedObject"]["uid"] == of.uid && event["reason"] == record.reason
@@ -42,13 +45,13 @@ pub(super) async fn write(
     let same = |event: &&Object| event["related"]["uid"] == record.about.uid && event["message"] == record.message;
     if let Some(same) = known.iter().find(same) {
         // A repeat of an event from this leader or an earlier one.
-        return count(registry, kind, record, meta::name(same), options).await;
+        return count(registry, kind, record, meta::name(same)).await;
     }
     let name = format!("{}{:016x}", prefix(&of), record.at.as_nanosecond());
     let mut object = event(&Record { about: of.clone(), ..record.clone() }, &name);
     object["metadata"]["labels"] = json!({HISTORY: "true"});
     object["related"] = reference(&record.about);
-    registry.create(kind, Some(home(&of)), object, options).await?;
+    registry.create(kind, Some(home(&of)), object, &options(record)).await?;
     // Sorted by name, the oldest come first.
     for old in known.iter().take((known.len() + 1).saturating_sub(KEPT_MAX)) {
         match registry.delete(kind, Some(home(&of)), meta::name(old), &DeleteOptions::default()).await {

@@ -2,8 +2,8 @@
 //! result equals that of a normal create, for a fraction of the work. The scheduler records one event for each pod that
 //! it binds.
 
-use phalanx_api::Status;
 use phalanx_api::validate::dns_subdomain;
+use phalanx_api::{Status, meta};
 use serde::Serialize;
 
 use super::{Record, home, name};
@@ -18,7 +18,7 @@ const TEXT_BYTES: usize = 1_024;
 #[serde(rename_all = "camelCase")]
 struct Event<'a> {
     api_version: &'a str,
-    count: u32,
+    count: i64,
     event_time: (),
     first_timestamp: &'a str,
     involved_object: Reference<'a>,
@@ -81,13 +81,12 @@ pub(super) fn complete(record: &Record, now: &str) -> Result<NewText, Status> {
 }
 
 fn written(record: &Record, name: &str, uid: &str, now: &str) -> Result<Vec<u8>, Status> {
-    let Record { about, event_type, reason, message, component, host, at, memory: _, is_once: _ } = record;
-    let at = &phalanx_api::meta::time(*at);
+    let Record { about, event_type, reason, message, component, host, occurrences, .. } = record;
     let event = Event {
         api_version: "v1",
-        count: 1,
+        count: occurrences.added_to(0),
         event_time: (),
-        first_timestamp: at,
+        first_timestamp: &meta::time(occurrences.first_at),
         involved_object: Reference {
             api_version: &about.api_version,
             field_path: &about.field_path,
@@ -98,7 +97,7 @@ fn written(record: &Record, name: &str, uid: &str, now: &str) -> Result<Vec<u8>,
             uid: &about.uid,
         },
         kind: "Event",
-        last_timestamp: at,
+        last_timestamp: &meta::time(occurrences.last_at),
         message,
         metadata: Metadata { creation_timestamp: now, name, namespace: home(about), uid },
         reason,
@@ -118,9 +117,9 @@ fn written(record: &Record, name: &str, uid: &str, now: &str) -> Result<Vec<u8>,
 mod tests {
     use jiff::Timestamp;
     use phalanx_api::lifecycle::prepare_create_by;
-    use phalanx_api::{Kinds, NewObject, meta, set_defaults, validate_create};
+    use phalanx_api::{Kinds, NewObject, set_defaults, validate_create};
 
-    use super::super::{EventType, ObjectRef, event, options};
+    use super::super::{EventType, ObjectRef, Occurrences, event, options};
     use super::*;
     use crate::codec;
     use crate::write::author;
@@ -141,10 +140,9 @@ mod tests {
         let part = ObjectRef { resource_version: "7".to_owned(), ..pod.clone().part("spec.containers{a}") };
         let node = ObjectRef { kind: "Node".to_owned(), namespace: String::new(), ..pod.clone() };
         for (about, message, host) in [(pod, "assigned to n1", ""), (part, "\"\u{e9}\\\n", "n1"), (node, "", "n2")] {
-            let (reason, component) = ("Scheduled".to_owned(), "default-scheduler".to_owned());
-            let (message, host, event_type) = (message.to_owned(), host.to_owned(), EventType::Warning);
-            let (at, memory, is_once) = (now, None, false);
-            let record = Record { about, event_type, reason, message, component, host, at, memory, is_once };
+            let record = Record::new(about, EventType::Warning, "Scheduled", message.to_owned(), "default-scheduler");
+            let occurrences = Occurrences { count: 3, first_at: now, last_at: record.at };
+            let record = Record { host: host.to_owned(), occurrences, ..record };
             let (name, options) = (name(&record), options(&record));
             let mut object = event(&record, &name);
             let new = NewObject { now, uid: "u-1", namespace: home(&record.about) };

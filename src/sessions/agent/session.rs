@@ -432,6 +432,9 @@ impl ControlPlane for RemoteControlPlane {
     }
 
     async fn record(&self, events: Vec<EventRecord>) -> Result<(), ControlPlaneError> {
+        let now = jiff::Timestamp::now();
+        // Zero if the clock has been stepped.
+        let age_ms = |at| u32::try_from(now.duration_since(at).as_millis()).unwrap_or(0);
         let events = events.into_iter().map(|event| AgentEvent {
             kind: event.kind.to_owned(),
             namespace: event.namespace,
@@ -442,6 +445,8 @@ impl ControlPlane for RemoteControlPlane {
             reason: event.reason.into_owned(),
             message: event.message,
             count: event.count,
+            first_age_ms: age_ms(event.first_at),
+            last_age_ms: age_ms(event.last_at),
         });
         self.call(&Request::Record { events: events.collect() }).await
     }

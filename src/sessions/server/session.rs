@@ -5,6 +5,7 @@
 //! (`phalanx_agent_api::references`), and cannot give itself labels that scheduling depends on (`restriction`). Each
 //! server has one, which is open while that server leads.
 
+mod events;
 mod registration;
 mod sources;
 
@@ -33,17 +34,15 @@ use super::node::{Standing, Standings};
 use super::pod_history;
 use super::restriction::NodeRestriction;
 use super::secret_references::SecretReferences;
-use crate::session::{
-    ASSIGNMENT_FRAME_BYTES_MAX, ASSIGNMENTS_PATH, AgentEvent, Frame, Request, SESSION_PATH, SessionCall,
-};
+use crate::session::{ASSIGNMENT_FRAME_BYTES_MAX, ASSIGNMENTS_PATH, Frame, Request, SESSION_PATH, SessionCall};
 use phalanx_agent_api::references::is_mirror;
-use phalanx_agent_api::{AssignmentEvent, EventType, IssuedToken, PodId, PodReport, ReportOutcome};
+use phalanx_agent_api::{AssignmentEvent, IssuedToken, PodId, PodReport, ReportOutcome};
 use phalanx_api::names::DEFAULT_ACCOUNT;
 use phalanx_api::{Status, typed, typed_text};
 use phalanx_failover::taints::{is_in_doubt, is_lost};
 use phalanx_objects::{
-    self as registry, Api, DeleteOptions, Informer, InformerEvent, InformerEvents, ObjectRef, Recorder, Registry,
-    StatusReport, TokenOrder, WriteOptions,
+    Api, DeleteOptions, Informer, InformerEvent, InformerEvents, Recorder, Registry, StatusReport, TokenOrder,
+    WriteOptions,
 };
 use phalanx_pods::is_active;
 use phalanx_pods::{is_given_up, must_run_once};
@@ -51,8 +50,6 @@ use phalanx_store::Consistency;
 
 /// How often a write is attempted when it conflicts with another.
 pub(super) const WRITE_TRIES: usize = 8;
-/// The maximum count of an event between two reports.
-const EVENT_REPEATS_MAX: u32 = 16;
 /// How long an agent waits for its stream, or a new node for the bootstrap objects, before it retries.
 const OPEN_DEADLINE: Duration = Duration::from_secs(10);
 /// How long a registration waits for this server to take over. Agents learn of a new leader before it is ready.
@@ -526,40 +523,6 @@ impl Desk {
         };
         let given = self.guarded(node, "").issue_token(namespace, &account, &order).await?;
         Ok(Some(IssuedToken { token: given.token, expires_at: given.expires }))
-    }
-
-    fn record(&self, node: &str, events: &[AgentEvent]) {
-        for event in events {
-            let api_version = "v1".to_owned();
-            let (kind, name) = match event.kind.as_str() {
-                "Node" => ("Node", node),
-                "Service" => ("Service", event.name.as_str()),
-                _ => ("Pod", event.name.as_str()),
-            };
-            let about = ObjectRef {
-                api_version,
-                kind: kind.to_owned(),
-                namespace: event.namespace.clone(),
-                name: name.to_owned(),
-                uid: event.uid.clone(),
-                field_path: event.field_path.clone().unwrap_or_default(),
-                ..ObjectRef::default()
-            };
-            let event_type = match event.event_type {
-                EventType::Normal => registry::EventType::Normal,
-                EventType::Warning => registry::EventType::Warning,
-            };
-            if event.reason == "Killing" && event.message.contains("probe") {
-                let pods = self.assignments.pods(node);
-                if let Some(pod) = pods.iter().find(|pod| pod.metadata.uid.as_ref() == Some(&event.uid)) {
-                    let message = pod_history::of_probe(pod, &event.message);
-                    self.recorder.remember(&**pod, pod_history::UNHEALTHY, &message, "kubelet");
-                }
-            }
-            for _ in 0..event.count.clamp(1, EVENT_REPEATS_MAX) {
-                self.recorder.record_on(&about, event_type, &event.reason, &event.message, "kubelet", node);
-            }
-        }
     }
 }
 
