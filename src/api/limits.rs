@@ -4,7 +4,7 @@
 //! Pure. The rules and messages are those of Kubernetes' LimitRanger admission plugin. The object registry calls it for
 //! each new object.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value, json};
 
@@ -171,17 +171,37 @@ fn resources<'a>(of: &'a Value, lists: [&'static str; 2]) -> impl Iterator<Item 
     lists.into_iter().flat_map(move |list| items(&of[list])).chain([of]).map(|each| &each["resources"])
 }
 
+/// A pod's effective `requests` or `limits`, including its overhead. The overhead does not create a limit for a
+/// resource that has none. During a resize, a greater amount in the pod's status counts.
+pub fn totals<'a>(pod: &'a Object, part: &str) -> BTreeMap<&'a str, Quantity> {
+    let overhead = &pod["spec"]["overhead"];
+    let mut names = names(pod, part);
+    if part == "requests" {
+        names.extend(entries(overhead).keys().map(String::as_str));
+    }
+
+    let with_overhead = |name| {
+        let total = total(&pod["spec"], &pod["status"], part, name).unwrap_or(Quantity::ZERO);
+        let overhead = amount(&overhead[name]).filter(|_| part == "requests" || !total.is_zero());
+        (name, overhead.map_or(total, |overhead| total.plus(&overhead)))
+    };
+    names.into_iter().map(with_overhead).collect()
+}
+
 /// The resources that a pod or one of its containers names.
-pub(crate) fn names<'a>(pod: &'a Object, part: &str) -> BTreeSet<&'a str> {
+fn names<'a>(pod: &'a Object, part: &str) -> BTreeSet<&'a str> {
     let all = resources(&pod["spec"], CONTAINERS).chain(resources(&pod["status"], STATUSES));
     all.flat_map(|of| entries(&of[part]).keys().map(String::as_str)).collect()
 }
 
 /// A pod's effective request or limit: the pod-level value if set. Otherwise, the greater of all containers plus
 /// sidecars, and any init container plus the sidecars before it. During a resize, a greater amount in `status` counts.
-pub(crate) fn total(spec: &Value, status: &Value, part: &str, name: &str) -> Option<Quantity> {
+fn total(spec: &Value, status: &Value, part: &str, name: &str) -> Option<Quantity> {
     let greatest = |spec: &Value, status: &Value| {
         let allocated = amount(&status["allocatedResources"][name]).filter(|_| part == "requests");
+        // What is allocated to a whole pod includes its overhead.
+        let overhead = amount(&spec["overhead"][name]).unwrap_or(Quantity::ZERO);
+        let allocated = allocated.map(|allocated| allocated.minus(&overhead));
         allocated.max(amount(&status["resources"][part][name])).max(amount(&spec["resources"][part][name]))
     };
     if !spec["resources"][part][name].is_null() {
@@ -220,6 +240,16 @@ mod tests {
         let containers: Vec<Value> =
             resources.iter().enumerate().map(|(n, of)| json!({"name": format!("c{n}"), "resources": of})).collect();
         json!({"kind": "Pod", "metadata": {"name": "p"}, "spec": {"containers": containers}})
+    }
+
+    #[test]
+    fn overhead_counts_once_and_creates_no_limit() {
+        let pod = json!({
+            "spec": {"overhead": {"cpu": "250m", "memory": "1Mi"}, "resources": {"requests": {"cpu": "1"}}},
+            "status": {"allocatedResources": {"cpu": "1250m"}},
+        });
+        assert_eq!(totals(&pod, "requests")["cpu"].to_string(), "1250m");
+        assert!(totals(&pod, "limits").is_empty());
     }
 
     #[test]

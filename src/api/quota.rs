@@ -102,18 +102,8 @@ fn is_over(pod: &Object, now: Timestamp) -> bool {
 
 /// Adds a pod's usage, including its overhead. The overhead does not create a limit for a resource that has none.
 fn pod(pod: &Object, usage: &mut Usage) {
-    let overhead = &pod["spec"]["overhead"];
     for part in ["requests", "limits"] {
-        let mut names = limits::names(pod, part);
-        if part == "requests" {
-            names.extend(entries(overhead).keys().map(String::as_str));
-        }
-
-        for name in names {
-            let mut total = limits::total(&pod["spec"], &pod["status"], part, name).unwrap_or(Quantity::ZERO);
-            if part == "requests" || !total.is_zero() {
-                total = total.plus(&amount_of(overhead, name));
-            }
+        for (name, total) in limits::totals(pod, part) {
             usage.insert(format!("{part}.{name}"), total);
             if part == "requests" && !name.contains('/') {
                 usage.insert(name.to_owned(), total);

@@ -163,6 +163,7 @@ impl ContainerActor {
         }
         let manifest = self.slot.manifest();
         let resources = manifest.resources.clone().unwrap_or_default();
+        *self.slot.run.lock().shared_mut() = self.slot.allocated_to_pod();
         let attempt = self.slot.run.lock().begin(resources, manifest.image.clone());
         let slot = self.slot.clone();
         ctx.pipe(

@@ -69,6 +69,7 @@ mod prober;
 mod report;
 mod reserved;
 mod resize;
+mod resource_totals;
 mod services;
 mod shutdown;
 pub mod status;

@@ -312,7 +312,7 @@ impl Base {
         let cgroup = self.agent.cgroup();
         let layers = image.layers.clone();
         let mut isolation =
-            isolation::isolation(&self.pod, container, &image.defaults, layers, mounts, &self.place(&cgroup))?;
+            isolation::isolation(&self.present(), container, &image.defaults, layers, mounts, &self.place(&cgroup))?;
         for name in capabilities::ignored(&isolation.privileges) {
             let message = format!("Ignoring {name:?} in capabilities.add, because Linux has no such capability");
             self.agent.recorder.pod(

@@ -62,8 +62,8 @@ fn resources(pod: &Pod) -> BTreeMap<String, ResourceRequirements> {
     containers.map(|of| (of.name.clone(), of.resources.clone().unwrap_or_default())).collect()
 }
 
-/// The desired pod-level resources.
-fn shared(pod: &Pod) -> ResourceRequirements {
+/// The pod-level resources.
+pub fn shared(pod: &Pod) -> ResourceRequirements {
     pod.spec.as_ref().and_then(|spec| spec.resources.clone()).unwrap_or_default()
 }
 
@@ -176,16 +176,34 @@ fn check_fit(
     Ok(())
 }
 
+/// The resources that determine a container's cgroup.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Effective {
+    pub own: ResourceRequirements,
+    /// The pod-level resources, whose limits apply where the container has none.
+    pub shared: ResourceRequirements,
+}
+
+impl Effective {
+    /// Whether changing to `other` changes the container's status or its cgroup.
+    pub fn differs(&self, other: &Self) -> bool {
+        self.own != other.own || ["cpu", "memory"].iter().any(|name| self.amounts(name) != other.amounts(name))
+    }
+
+    /// The request and the limit of a resource. Zero means none.
+    fn amounts(&self, name: &str) -> (i64, i64) {
+        let unit = if name == "cpu" { milli } else { whole };
+        let amount = |of: &Option<BTreeMap<String, Quantity>>| of.as_ref().and_then(|of| of.get(name)).map_or(0, unit);
+        let own_limit = amount(&self.own.limits);
+        (amount(&self.own.requests), if own_limit > 0 { own_limit } else { amount(&self.shared.limits) })
+    }
+}
+
 /// Whether `resizePolicy` requires a restart to change a container from the resources in `held` to the new ones.
-pub fn needs_restart(container: &Container, held: &ResourceRequirements, wanted: &ResourceRequirements) -> bool {
-    let differs = |name: &str| {
-        let of = |all: &ResourceRequirements| {
-            [&all.requests, &all.limits].map(|part| part.as_ref().and_then(|part| part.get(name).cloned()))
-        };
-        of(held) != of(wanted)
-    };
+pub fn needs_restart(container: &Container, held: &Effective, wanted: &Effective) -> bool {
     let policies = container.resize_policy.iter().flatten();
-    policies.filter(|policy| policy.restart_policy == "RestartContainer").any(|policy| differs(&policy.resource_name))
+    let mut restarting = policies.filter(|policy| policy.restart_policy == "RestartContainer");
+    restarting.any(|policy| held.amounts(&policy.resource_name) != wanted.amounts(&policy.resource_name))
 }
 
 #[cfg(test)]
@@ -301,10 +319,25 @@ mod tests {
         let policy = json!([{"resourceName": "memory", "restartPolicy": "RestartContainer"},
             {"resourceName": "cpu", "restartPolicy": "NotRequired"}]);
         let container: Container = serde_json::from_value(json!({"name": "c", "resizePolicy": policy})).unwrap();
-        let holds = |cpu: &str, memory: &str| -> ResourceRequirements {
+        let limits = |cpu: &str, memory: &str| -> ResourceRequirements {
             serde_json::from_value(json!({"limits": {"cpu": cpu, "memory": memory}})).unwrap()
         };
-        assert!(!needs_restart(&container, &holds("1", "1Gi"), &holds("2", "1Gi")));
-        assert!(needs_restart(&container, &holds("1", "1Gi"), &holds("1", "2Gi")));
+        let own = |cpu, memory| Effective { own: limits(cpu, memory), ..Effective::default() };
+        let inherited = |cpu, memory| Effective { shared: limits(cpu, memory), ..Effective::default() };
+        let both = |own, shared| Effective { own: limits("1", own), shared: limits("1", shared) };
+
+        for (held, wanted, restarts) in [
+            (own("1", "1Gi"), own("2", "1Gi"), false),
+            (own("1", "1Gi"), own("1", "2Gi"), true),
+            (own("1", "1Gi"), own("1", "1073741824"), false),
+            (inherited("1", "1Gi"), inherited("2", "1Gi"), false),
+            (inherited("1", "1Gi"), inherited("1", "2Gi"), true),
+            (Effective::default(), inherited("1", "1Gi"), true),
+            (both("1Gi", "2Gi"), both("1Gi", "3Gi"), false),
+            (both("0", "2Gi"), both("0", "3Gi"), true),
+            (inherited("1", "1Gi"), both("1Gi", "2Gi"), false),
+        ] {
+            assert_eq!(needs_restart(&container, &held, &wanted), restarts, "{held:?} to {wanted:?}");
+        }
     }
 }

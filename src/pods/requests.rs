@@ -244,7 +244,11 @@ impl Requests {
             status.and_then(|status| status.resources.as_ref()).and_then(|resources| resources.requests.as_ref());
         let mut shared = Amounts::of_shared(spec);
         if let Some(held) = enacted.filter(|_| pod_level::resources(spec).is_some()) {
-            let held = Amounts::of_quantities(held);
+            // For the other resources, the status has the sum of the containers and the overhead.
+            let own = pod_level::requests(spec);
+            let mut held = held.clone();
+            held.retain(|name, _| own.contains_key(name.as_str()));
+            let held = Amounts::of_quantities(&held);
             if is_infeasible { shared = held } else { shared.raise_to(&held) }
         }
         let asks = |container: &Container| {

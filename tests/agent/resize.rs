@@ -78,3 +78,34 @@ async fn running_init_container_is_resized_in_place() {
         assert_eq!(resized.await, 0);
     }
 }
+
+#[tokio::test]
+async fn an_inherited_limit_restarts_a_container_once_also_after_an_agent_restart() {
+    let limited = |cpu: &str, memory: &str| {
+        let mut spec = asking("100m", "16Mi");
+        spec["resources"] = json!({"limits": {"cpu": cpu, "memory": memory}});
+        spec
+    };
+    let settled = |cpu: &'static str, memory: &'static str| {
+        move |control: &super::Control| {
+            let status = control.status("u1")?;
+            let is_resizing = status.conditions.iter().flatten().any(|of| of.type_ == "PodResizeInProgress");
+            let has_limits = json!(status.resources?.limits) == json!({"cpu": cpu, "memory": memory});
+            let container = status.container_statuses?.remove(0);
+            (has_limits && container.ready && !is_resizing).then_some(container.restart_count)
+        }
+    };
+
+    let mut node = Node::start().await;
+    for (cpu, memory, restarts) in [("500m", "64Mi", 0), ("600m", "64Mi", 0), ("600m", "128Mi", 1)] {
+        node.control.apply("web", "u1", limited(cpu, memory));
+        assert_eq!(node.control.until("it has its limits", settled(cpu, memory)).await, restarts);
+    }
+
+    node.kill_agent();
+    node.boot().await;
+    for (cpu, memory, restarts) in [("700m", "128Mi", 1), ("700m", "96Mi", 2)] {
+        node.control.apply("web", "u1", limited(cpu, memory));
+        assert_eq!(node.control.until("it has its limits", settled(cpu, memory)).await, restarts);
+    }
+}

@@ -80,3 +80,39 @@ fn limits_change_while_a_container_runs_and_never_below_what_it_uses() {
         kubectl(r#"patch pod web -p '{"spec":{"containers":[{"name":"c","resources":{"limits":{"cpu":"1"}}}]}}'"#);
     assert!(!patched && said.contains("pod updates may not change fields other than"), "{said}");
 }
+
+#[test]
+fn a_container_restarts_with_the_new_limit_of_its_pod() {
+    let Some(mut world) = World::of(1) else { return };
+    world.found(1);
+    world.load_busybox();
+    let resources = |memory: &str| json!({"requests": {"memory": "16Mi"}, "limits": {"memory": memory}});
+    let read_limit = "cat /sys/fs/cgroup/memory.max /sys/fs/cgroup/memory/memory.limit_in_bytes; exec sleep 1000";
+    let pod = json!({
+        "apiVersion": "v1", "kind": "Pod", "metadata": {"name": "web"},
+        "spec": {
+            "terminationGracePeriodSeconds": 0,
+            "resources": resources("64Mi"),
+            "containers": [{
+                "name": "c", "image": "busybox", "imagePullPolicy": "IfNotPresent", "command": ["sh", "-c", read_limit],
+                "resizePolicy": [{"resourceName": "memory", "restartPolicy": "RestartContainer"}],
+            }],
+        },
+    });
+    let began_with = |world: &World, bytes: u64| {
+        String::from_utf8_lossy(&world.run(0, &["logs", "web"]).stdout).contains(&bytes.to_string())
+    };
+    world.apply(&pod.to_string());
+    world.wait_for("it has the pod's limit", |world| began_with(world, 64 << 20));
+
+    let patch = json!({"spec": {"resources": resources("128Mi")}}).to_string();
+    world.phalanx(0, &["patch", "pod", "web", "--subresource", "resize", "-p", &patch]);
+    world.wait_for("it has the new limit", |world| began_with(world, 128 << 20));
+    world.wait_for("the resize is complete", |world| {
+        ready(world).first().is_some_and(|pod| !condition(pod, "PodResizeInProgress"))
+    });
+
+    let status = &ready(&world)[0]["status"];
+    assert_eq!(status["containerStatuses"][0]["restartCount"], 1);
+    assert_eq!(status["resources"], resources("128Mi"));
+}

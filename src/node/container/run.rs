@@ -56,6 +56,8 @@ pub(crate) struct Run<C> {
     attempt: u32,
     stage: Stage<C>,
     view: ContainerView,
+    /// The pod-level resources whose limits the current run has. Unknown for an adopted run.
+    shared: Option<ResourceRequirements>,
     crash: CrashLoop,
     /// Why the current run failed to start, if it did.
     unstarted: Option<Unstarted>,
@@ -150,6 +152,7 @@ impl<C: Clone> Run<C> {
             attempt,
             stage: Stage::Idle,
             view,
+            shared: None,
             crash: CrashLoop::default(),
             unstarted: None,
             back_off: None,
@@ -467,6 +470,11 @@ impl<C: Clone> Run<C> {
             (self.view.started, self.view.ready) = (false, false);
             self.view.enter(RunState::waiting(first_reason));
         }
+    }
+
+    /// The pod-level resources whose limits the current run has.
+    pub(crate) fn shared_mut(&mut self) -> &mut Option<ResourceRequirements> {
+        &mut self.shared
     }
 
     /// Records the resources after an in-place resize.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Container as ContainerV1, Pod};
+use k8s_openapi::api::core::v1::{Container as ContainerV1, Pod, ResourceRequirements};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -101,6 +101,11 @@ impl Slot {
         let Some(known) = self.agent.assignments.find(self.uid()) else { return self.spec.clone() };
         let image = image_of(&known.pod, self.name()).or_else(|| self.spec.image.clone());
         ContainerV1 { image, resources: Some(known.allocated(&self.spec)), ..self.spec.clone() }
+    }
+
+    /// The pod-level resources with which a new run starts.
+    pub(super) fn allocated_to_pod(&self) -> Option<ResourceRequirements> {
+        self.agent.assignments.find(self.uid()).map(|known| crate::resize::shared(&known.allocated_pod()))
     }
 
     /// How a run ended, in Kubernetes' terms.

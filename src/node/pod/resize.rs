@@ -15,7 +15,8 @@ use crate::container::{ContainerActor, Part, Replace};
 use crate::control_plane::EventType;
 use crate::disk::Assignment;
 use crate::limits::{container_resources, pod_resources};
-use crate::resize::needs_restart;
+use crate::resize::{self, Effective, needs_restart};
+use crate::resource_totals;
 use crate::status::{Holding, RESIZE_IN_PROGRESS, RESIZE_PENDING};
 use phalanx_pods::pod_level;
 use phalanx_runtime::{Container, Resources, RuntimeError};
@@ -42,8 +43,8 @@ pub(super) struct Resizing {
     retry: Option<TimerRef>,
 }
 
-/// The pod-level settings to apply once all containers have their allocated resources.
-struct Settled {
+/// The pod-level settings that a step of a resize has applied.
+struct Applied {
     group: Resources,
     /// The pod-level resources, if they changed.
     shared: Option<ResourceRequirements>,
@@ -53,8 +54,8 @@ struct Settled {
 struct Due {
     slot: Arc<Slot>,
     container: Arc<dyn Container>,
-    held: ResourceRequirements,
-    granted: ResourceRequirements,
+    held: Effective,
+    granted: Effective,
 }
 
 impl PodActor {
@@ -77,19 +78,17 @@ impl PodActor {
     /// The actual pod-level resources, if the pod has any. `spec` has the allocated ones.
     fn shared(&self, spec: &PodSpec) -> Option<ResourceRequirements> {
         let granted = pod_level::resources(spec)?;
-        let reported = || self.status.as_ref().and_then(|status| status.resources.clone());
+        let reported = || Some(resource_totals::pod_level_part(self.status.as_ref()?.resources.as_ref()?, granted));
         Some(self.resizing.shared.clone().or_else(reported).unwrap_or_else(|| granted.clone()))
     }
 
-    /// Adds the pod-level resources to the status.
+    /// Adds the resources of the whole pod to the status.
     pub(super) fn with_shared(&self, status: PodStatus, assignment: &Assignment) -> PodStatus {
-        if assignment.pod.spec.as_ref().and_then(pod_level::resources).is_none() {
-            return status;
-        }
         let pod = assignment.allocated_pod();
-        let spec = pod.spec.as_ref();
-        let requests = spec.and_then(|spec| spec.resources.as_ref()).and_then(|of| of.requests.clone());
-        PodStatus { allocated_resources: requests, resources: spec.and_then(|spec| self.shared(spec)), ..status }
+        match &pod.spec {
+            Some(spec) => resource_totals::added_to(status, spec, self.shared(spec)),
+            None => status,
+        }
     }
 
     /// Does the next step of a resize, if there is one.
@@ -105,29 +104,32 @@ impl PodActor {
             spec.resources = self.shared(spec);
         }
         let whole_pod = |pod: &Pod| pod.spec.as_ref().and_then(pod_level::resources).cloned();
-        let shared = whole_pod(&pod).filter(|granted| whole_pod(&before).as_ref() != Some(granted));
+        let mut shared = whole_pod(&pod).filter(|granted| whole_pod(&before).as_ref() != Some(granted));
         let slots = self.slots().filter(|slot| slot.part != Part::Ephemeral);
-        let due: Vec<Due> = slots.filter_map(|slot| due(slot, assignment, shared.is_some())).collect();
+        let due: Vec<Due> = slots.filter_map(|slot| due(slot, assignment, &before, &pod)).collect();
         let wanted = Resources { pids_max: self.agent.pod_pids_max, ..pod_resources(spec) };
-        if !due.is_empty() && !self.resizing.under_way {
+        if !runtime.isolates() && shared.is_some() {
+            // The pod has no cgroup to change.
+            self.resizing.shared = shared.take();
+        }
+
+        let is_under_way = !due.is_empty() || shared.is_some();
+        if is_under_way && !self.resizing.under_way {
             self.record_event(assignment, EventType::Normal, "ResizeStarted", "Pod resize started", None);
         }
-        let finished = due.is_empty() && std::mem::take(&mut self.resizing.under_way);
-        self.resizing.under_way = !due.is_empty();
+        let finished = !is_under_way && self.resizing.under_way;
+        self.resizing.under_way = is_under_way;
         if finished {
             (self.resizing.error, self.resizing.failures) = (None, 0);
             self.record_event(assignment, EventType::Normal, "ResizeCompleted", "Pod resize completed", None);
         }
-        if let Some(shared) = shared.clone().filter(|_| !runtime.isolates()) {
-            self.resizing.shared = Some(shared);
-        }
-        if due.is_empty() && (!runtime.isolates() || self.resizing.group.as_ref() == Some(&wanted)) {
+        if !is_under_way && (!runtime.isolates() || self.resizing.group.as_ref() == Some(&wanted)) {
             return;
         }
         let (restart, mut change): (Vec<Due>, Vec<Due>) =
             due.into_iter().partition(|due| needs_restart(&due.slot.spec, &due.held, &due.granted));
         // Pod-level resources change last, after all containers have theirs.
-        change.retain(|due| restart.is_empty() || due.held != due.granted);
+        change.retain(|due| restart.is_empty() || due.held.own != due.granted.own);
         for due in &restart {
             let path = format!("{}/containers/{}", ctx.path(), due.slot.name());
             let _ = ctx.system().named::<ContainerActor>(&path).tell(Replace { why: "resize requires restart" });
@@ -141,7 +143,8 @@ impl PodActor {
             return;
         }
         let settled = restart.is_empty();
-        if change.is_empty() && !settled {
+        let wide = widest(&pod_resources(&self.held(before.spec.as_ref().unwrap_or(spec))), &wanted);
+        if change.is_empty() && !settled && self.resizing.group.as_ref() == Some(&wide) {
             // A restarted container gets its allocated resources. The next evaluation continues from there.
             return;
         }
@@ -153,12 +156,11 @@ impl PodActor {
         let change: Vec<(Due, Resources, Resources)> = change
             .into_iter()
             .map(|due| {
-                let held = limits(&before, &due.slot.spec, &due.held);
-                let granted = limits(&pod, &due.slot.spec, &due.granted);
+                let held = limits(&before, &due.slot.spec, &due.held.own);
+                let granted = limits(&pod, &due.slot.spec, &due.granted.own);
                 (due, held, granted)
             })
             .collect();
-        let held = pod_resources(&self.held(before.spec.as_ref().unwrap_or(spec)));
         let dir = self.agent.layout.sandbox(&self.uid);
         let layout = self.agent.layout.clone();
         let uid = self.uid.clone();
@@ -171,29 +173,28 @@ impl PodActor {
                     Err(RuntimeError::NotRunning) => Ok(()),
                     changed => changed.map_err(|error| in_one_line(&error)),
                 };
-                if !change.is_empty() {
-                    group(&widest(&held, &wanted)).await?;
+                if !change.is_empty() || !settled {
+                    group(&wide).await?;
                 }
                 for (due, held, granted) in &change {
                     due.change(held, granted).await?;
                 }
-                if settled {
-                    group(&wanted).await?;
+                if !settled {
+                    return Ok(Applied { group: wide, shared: None });
                 }
-                Ok(settled.then_some(Settled { group: wanted, shared }))
+                group(&wanted).await?;
+                Ok(Applied { group: wanted, shared })
             },
             |actor, done, ctx| actor.resized(done, ctx),
         );
     }
 
-    fn resized(&mut self, done: Result<Option<Settled>, String>, ctx: &mut Ctx<Self>) {
+    fn resized(&mut self, done: Result<Applied, String>, ctx: &mut Ctx<Self>) {
         self.resizing.active = false;
         match done {
-            Ok(settled) => {
-                if let Some(Settled { group, shared }) = settled {
-                    self.resizing.group = Some(group);
-                    self.resizing.shared = shared.or(self.resizing.shared.take());
-                }
+            Ok(Applied { group, shared }) => {
+                self.resizing.group = Some(group);
+                self.resizing.shared = shared.or(self.resizing.shared.take());
                 (self.resizing.error, self.resizing.failures) = (None, 0);
             }
             Err(error) => {
@@ -243,20 +244,22 @@ impl PodActor {
     }
 }
 
-/// `shared` is set if pod-level resources change, which also changes the limits of containers that have none of their
-/// own.
-fn due(slot: &Arc<Slot>, assignment: &Assignment, shared: bool) -> Option<Due> {
+/// `before` has the actual pod-level resources, and `allocated` the allocated ones.
+fn due(slot: &Arc<Slot>, assignment: &Assignment, before: &Pod, allocated: &Pod) -> Option<Due> {
     let container = slot.run.lock().running()?.clone();
-    let held = slot.view().resources.or_else(|| slot.spec.resources.clone()).unwrap_or_default();
-    let granted = assignment.allocated(&slot.spec);
-    let own = granted.limits.as_ref();
-    let inherits = shared && !["cpu", "memory"].iter().all(|name| own.is_some_and(|own| own.contains_key(*name)));
-    (held != granted || inherits).then(|| Due { slot: slot.clone(), container, held, granted })
+    let own = slot.view().resources.or_else(|| slot.spec.resources.clone()).unwrap_or_default();
+    let shared = slot.run.lock().shared_mut().get_or_insert_with(|| resize::shared(before)).clone();
+
+    let held = Effective { own, shared };
+    let granted = Effective { own: assignment.allocated(&slot.spec), shared: resize::shared(allocated) };
+    held.differs(&granted).then(|| Due { slot: slot.clone(), container, held, granted })
 }
 
 impl Due {
     fn holds(&self) {
-        self.slot.run.lock().holds(self.granted.clone());
+        let mut run = self.slot.run.lock();
+        run.holds(self.granted.own.clone());
+        *run.shared_mut() = Some(self.granted.shared.clone());
     }
 
     async fn change(&self, held: &Resources, granted: &Resources) -> Result<(), String> {

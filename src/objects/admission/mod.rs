@@ -11,6 +11,7 @@ mod hosts;
 mod ingress;
 mod limit_ranger;
 mod mountable_secrets;
+mod pod_resize;
 mod pod_security;
 mod policies;
 mod policy_parameters;
@@ -152,7 +153,10 @@ impl Registry {
             ("", "Pod") if changed("ephemeralContainers") => {
                 Box::pin(mountable_secrets::check_update(self, request, new)).await
             }
-            ("", "Pod") if limits::is_resized(old, new) => Box::pin(limit_ranger::check(self, request, new)).await,
+            ("", "Pod") if limits::is_resized(old, new) => {
+                Box::pin(limit_ranger::check(self, request, new)).await?;
+                Box::pin(pod_resize::check(self, request, new)).await
+            }
             ("", "PersistentVolumeClaim") if changed("resources") => {
                 Box::pin(volume_growth::check(self, request, old, new)).await?;
                 Box::pin(limit_ranger::check(self, request, new)).await
