@@ -221,7 +221,9 @@ async fn credentials(file: Option<PathBuf>, image: &str) -> Result<Vec<Credentia
     let Some(file) = file.or_else(usual) else { return Ok(vec![]) };
     let text = std::fs::read(&file).map_err(|error| CliError::new(format!("{}: {error}", file.display())))?;
     let what = file.display().to_string();
-    let saved = Credentials::from_docker_config(&what, &text).map_err(CliError::new)?;
+    let entries = Credentials::from_docker_config(&what, &text).map_err(CliError::new)?;
+    let warned = entries.into_iter().map(|entry| entry.inspect_err(|error| warn(&format!("warning: {error}"))));
+    let saved: Vec<Credentials> = warned.flatten().collect();
     match Credentials::from_docker_helper(&what, &text, image).await {
         Ok(helped) => Ok([helped, saved].concat()),
         // The image may be public.

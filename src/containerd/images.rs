@@ -16,12 +16,12 @@ use k8s_cri::v1::{
 use oci_spec::image::{Digest, ImageConfiguration};
 use parking_lot::Mutex;
 use phalanx_image::{
-    Collected, Credentials, Disk, IDENTITY_TOKEN, ImageError, ImageService, PullPolicy, PullRequest, REGISTRY_TOKEN,
-    ReadyImage, Settings, full_name, pinned, reference,
+    Collected, Credentials, Disk, IDENTITY_TOKEN, ImageError, ImageService, PullFailure, PullPolicy, PullRequest,
+    REGISTRY_TOKEN, ReadyImage, Settings, full_name, pinned, reference,
 };
 use phalanx_runtime::Images;
 use serde_json::Value;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::service::{ANSWER_TIMEOUT, Service, ask};
 
@@ -136,7 +136,7 @@ impl CriImages {
     }
 
     fn failed(&self, image: &str, status: &Status) -> ImageError {
-        ImageError::Pull { image: image.to_owned(), why: format!("containerd: {}", status.message()) }
+        ImageError::pull(image, &format!("containerd: {}", status.message()), None)
     }
 
     /// Returns the sandbox (pause) image. Newer containerd versions list it as pinned.
@@ -148,7 +148,7 @@ impl CriImages {
     }
 
     async fn present(&self, name: &str) -> Result<Option<ReadyImage>, ImageError> {
-        let failed = |why: String| ImageError::Pull { image: name.to_owned(), why };
+        let failed = |why: String| ImageError::pull(name, &why, None);
         let request = ImageStatusRequest { image: Some(spec(name)), verbose: true };
         let answer = self.service.image_service().image_status(ask(request, ANSWER_TIMEOUT)).await;
         let answer = answer.map_err(|status| self.failed(name, &status))?.into_inner();
@@ -178,16 +178,22 @@ impl CriImages {
             })
         });
         let mut refusals: Vec<String> = Vec::new();
+        let mut is_denied = true;
         for auth in logins.chain([None]) {
             let request = PullImageRequest { image: Some(spec(name)), auth, sandbox_config: None };
             // No timeout: containerd itself aborts a stalled pull.
             match self.service.image_service().pull_image(request).await {
                 Ok(_) => return Ok(()),
-                Err(status) => refusals.push(status.message().to_owned()),
+                Err(status) => {
+                    // No other code tells the cause: `NotFound` also stands for a missing platform or layer, and
+                    // `Unavailable` for containerd itself.
+                    is_denied &= matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied);
+                    refusals.push(status.message().to_owned());
+                }
             }
         }
         refusals.dedup();
-        Err(ImageError::Pull { image: name.to_owned(), why: refusals.join("; ") })
+        Err(ImageError::pull(name, &refusals.join("; "), is_denied.then_some(PullFailure::Denied)))
     }
 }
 

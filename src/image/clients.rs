@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use phalanx_security::proxy::Proxies;
 use phalanx_security::trust::Trust;
+use reqwest::Url;
 use rustls::crypto::ring::sign::any_supported_type;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -21,7 +22,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The read timeout, after which a request is retried.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Builds the client for an endpoint. Redirects are left to [`crate::redirects::send`].
+/// Builds the client for an endpoint. It follows no redirects.
 pub(super) fn client(endpoint: &Endpoint) -> Result<reqwest::Client, ImageError> {
     let unusable = |why: String| ImageError::Setting { what: format!("registry {}", endpoint.host), why };
     let proxies = Proxies::from_env().map_err(unusable)?;
@@ -30,7 +31,8 @@ pub(super) fn client(endpoint: &Endpoint) -> Result<reqwest::Client, ImageError>
         true => Ok(Trust::none()),
         false => Trust::system_reloaded().with_bundle(endpoint.authorities.as_deref().unwrap_or_default()),
     };
-    let mut tls = trust.map_err(|why| unusable(format!("ca_file: {why}")))?.client_config().map_err(unusable)?;
+    let trust = trust.map_err(|why| ImageError::Registries(unusable(format!("ca_file: {why}")).into()))?;
+    let mut tls = trust.client_config().map_err(unusable)?;
     if endpoint.unverified {
         tls.dangerous().set_certificate_verifier(phalanx_security::unverified::verifier());
     }
@@ -55,12 +57,17 @@ pub(super) fn identity(cert_file: &str, key_file: &str) -> Result<Arc<CertifiedK
     Ok(Arc::new(CertifiedKey::new(chain, key)))
 }
 
-/// Names an endpoint in an error, with its proxy if it has one, because the response may be the proxy's.
-pub(super) fn route(endpoint: &Endpoint) -> String {
-    let Endpoint { host, plain, .. } = endpoint;
-    let url = reqwest::Url::parse(&format!("{}://{host}", if *plain { "http" } else { "https" })).ok();
-    match url.and_then(|url| Proxies::from_env().ok()?.select(&url)) {
+/// Names the host of a URL in an error, with its proxy if it has one, because the response may be the proxy's.
+pub(super) fn route(url: &Url) -> String {
+    let host = host_and_port(url);
+    match Proxies::from_env().ok().and_then(|proxies| proxies.select(url)) {
         Some(proxy) => format!("{host} through the proxy {}", proxy.host_str().unwrap_or_default()),
-        None => host.clone(),
+        None => host,
     }
+}
+
+/// Returns the host of a URL, with the port unless that is the default.
+pub(super) fn host_and_port(url: &Url) -> String {
+    let port = url.port().map(|port| format!(":{port}")).unwrap_or_default();
+    format!("{}{port}", url.host_str().unwrap_or_default())
 }

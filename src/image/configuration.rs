@@ -16,7 +16,8 @@ pub fn check(name: &str, shown: &str, text: &str) -> Option<Result<(), ImageErro
     Some(match (name, name.split_once('/')) {
         (policy::FILE, _) => Policy::parse(shown, text).map(drop),
         (registries::FILE, _) => Registries::parse(shown, text).map(drop),
-        (DOCKER_CONFIG, _) => Credentials::from_docker_config(shown, text.as_bytes()).map(drop),
+        (DOCKER_CONFIG, _) => Credentials::from_docker_config(shown, text.as_bytes())
+            .and_then(|entries| entries.into_iter().try_for_each(|entry| entry.map(drop))),
         (_, Some((PROVIDERS, "config.yaml"))) => providers::check(shown, text),
         (_, Some((REPORTS, file))) if file.starts_with("sha256-") && file.ends_with(".json") => {
             report::parse(text.as_bytes()).map(drop).map_err(|why| ImageError::Setting { what: shown.into(), why })

@@ -63,11 +63,11 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 impl Credentials {
     /// Parses all credentials in a Docker configuration: `config.json`, `.dockerconfigjson` or the older `.dockercfg`.
     /// Credential helpers (`credsStore`, `credHelpers`) are not run, just as the kubelet runs none for pull secrets, so
-    /// the result may be empty.
+    /// the result may be empty. Each entry has its own result, so that an invalid one does not cost the others.
     ///
     /// # Errors
     /// [`ImageError::Setting`], with `what` as the source. The message never quotes the secret values in the file.
-    pub fn from_docker_config(what: &str, text: &[u8]) -> Result<Vec<Self>, ImageError> {
+    pub fn from_docker_config(what: &str, text: &[u8]) -> Result<Vec<Result<Self, ImageError>>, ImageError> {
         let wrong = |why: &str| ImageError::Setting { what: what.into(), why: why.into() };
         const FORM: &str = "it is not a Docker configuration (JSON with `auths`)";
         // Some editors start a file with a byte order mark.
@@ -84,33 +84,38 @@ impl Credentials {
             // The older format has the registries at the top level. Other top-level keys are settings.
             None => file.into_iter().filter(|(_, login)| is_login(login)).collect(),
         };
-        let mut all = vec![];
-        for (registry, mut login) in logins {
-            if let Some(fields) = login.as_object_mut() {
-                respell(fields, &LOGIN_FIELDS);
-            }
-            let login: Option<Login> = serde_json::from_value(login).map_err(|_| {
-                wrong(&format!("the entry for {registry} must have `auth`, or `username` and `password`"))
-            })?;
-            let login = login.unwrap_or_default();
-            let (username, password) = match login.auth.filter(|auth| !auth.trim().is_empty()) {
-                // `auth` takes precedence, as in the kubelet.
-                Some(auth) => user_of(&auth)
-                    .ok_or_else(|| wrong(&format!("`auth` of {registry} is not `user:password` in base64")))?,
-                None => (login.username.unwrap_or_default(), login.password.unwrap_or_default()),
-            };
-            // If the registry issued a token in exchange for the password, the password is no longer stored.
-            let tokens = [(IDENTITY_TOKEN, login.identitytoken), (REGISTRY_TOKEN, login.registrytoken)];
-            let token = tokens.into_iter().find_map(|(kind, token)| {
-                let token = token.filter(|token| !token.is_empty() && password.is_empty())?;
-                Some((kind.to_owned(), token))
-            });
-            let (username, password) = token.unwrap_or((username, password));
-            if !username.is_empty() || !password.is_empty() {
-                all.push(Self { registry, username, password });
-            }
+
+        let entries = logins.into_iter().map(|(registry, login)| Self::of_entry(registry, login));
+        Ok(entries.filter_map(|entry| entry.map_err(|why| wrong(&why)).transpose()).collect())
+    }
+
+    /// Parses the entry for one registry. Returns `None` if it has no login.
+    fn of_entry(registry: String, mut login: Value) -> Result<Option<Self>, String> {
+        if let Some(fields) = login.as_object_mut() {
+            respell(fields, &LOGIN_FIELDS);
         }
-        Ok(all)
+        let login: Option<Login> = serde_json::from_value(login)
+            .map_err(|_| format!("the entry for {registry} must have `auth`, or `username` and `password`"))?;
+        let login = login.unwrap_or_default();
+
+        let (username, password) = match login.auth.filter(|auth| !auth.trim().is_empty()) {
+            // `auth` takes precedence, as in the kubelet.
+            Some(auth) => {
+                user_of(&auth).ok_or_else(|| format!("`auth` of {registry} is not `user:password` in base64"))?
+            }
+            None => (login.username.unwrap_or_default(), login.password.unwrap_or_default()),
+        };
+
+        // If the registry issued a token in exchange for the password, the password is no longer stored.
+        let tokens = [(IDENTITY_TOKEN, login.identitytoken), (REGISTRY_TOKEN, login.registrytoken)];
+        let token = tokens.into_iter().find_map(|(kind, token)| {
+            let token = token.filter(|token| !token.is_empty() && password.is_empty())?;
+            Some((kind.to_owned(), token))
+        });
+        let (username, password) = token.unwrap_or((username, password));
+
+        let has_login = !username.is_empty() || !password.is_empty();
+        Ok(has_login.then_some(Self { registry, username, password }))
     }
 
     /// Returns the address of these credentials if it matches a repository by the kubelet's rules: the ports are equal,
@@ -230,6 +235,10 @@ mod tests {
 
     use super::*;
 
+    fn parse(what: &str, text: &[u8]) -> Result<Vec<Credentials>, ImageError> {
+        Credentials::from_docker_config(what, text)?.into_iter().collect()
+    }
+
     #[test]
     fn every_form_of_a_docker_configuration_is_read() {
         let auth = BASE64_STANDARD.encode("me:pass:word");
@@ -237,11 +246,11 @@ mod tests {
             r#"{{"auths": {{"https://index.docker.io/v1/": {{"auth": "{auth}"}}, "kept.elsewhere": {{}},
                 "r.example:5000": {{"username": "u", "password": "p", "email": "e"}}}}, "credsStore": "desktop"}}"#
         );
-        let all = Credentials::from_docker_config("file", file.as_bytes()).expect("whole");
+        let all = parse("file", file.as_bytes()).expect("whole");
         assert_eq!(format!("{all:?}"), "[me@https://index.docker.io/v1/, u@r.example:5000]");
         assert_eq!(all[0].password, "pass:word");
         let older = format!(r#"{{"r.example": {{"auth": "{auth}", "email": "e"}}}}"#);
-        assert_eq!(Credentials::from_docker_config("file", older.as_bytes()).expect("whole").len(), 1);
+        assert_eq!(parse("file", older.as_bytes()).expect("whole").len(), 1);
         for wrong in [
             r#"{"auths": {"r": {"auth": "secret"}}}"#,
             r#"{"auths": {"r": {"auth": ["secret"]}}}"#,
@@ -250,8 +259,7 @@ mod tests {
             r#"["secret"]"#,
             "secret",
         ] {
-            let error =
-                Credentials::from_docker_config("Secret ns/pull", wrong.as_bytes()).expect_err("wrong").to_string();
+            let error = parse("Secret ns/pull", wrong.as_bytes()).expect_err("wrong").to_string();
             assert!(error.starts_with("Secret ns/pull: ") && !error.contains("secret"), "{error}");
         }
     }
@@ -267,7 +275,7 @@ mod tests {
             r#"{"credHelpers": {"gcr.io": "gcloud"}, "HttpHeaders": {"User-Agent": "x"}, "currentContext": "auth"}"#,
             r#"{"auths": {"r.example": {}, "s.example": null, "t.example": {"auth": "", "email": null}}}"#,
         ] {
-            assert_eq!(Credentials::from_docker_config("file", none.as_bytes()).map_err(|e| e.to_string()), Ok(vec![]));
+            assert_eq!(parse("file", none.as_bytes()).map_err(|e| e.to_string()), Ok(vec![]));
         }
     }
 
@@ -275,7 +283,7 @@ mod tests {
     fn login_is_parsed_in_every_notation() {
         let read = |login: &str| {
             let file = format!(r#"{{"auths": {{"r.example": {login}}}}}"#);
-            let all = Credentials::from_docker_config("file", file.as_bytes()).expect("a login");
+            let all = parse("file", file.as_bytes()).expect("a login");
             all.into_iter().map(|one| (one.username, one.password)).next().expect("one")
         };
         for (login, username, password) in [

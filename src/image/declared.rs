@@ -8,7 +8,7 @@ use tokio::runtime::Handle;
 use super::policy::Policy;
 use super::pull::anywhere;
 use super::service::blocking;
-use super::{Image, ImageError, ImageService, full_name, reference};
+use super::{Image, ImageError, ImageService, PullFailure, full_name, reference};
 
 /// How long a registry may take. A user waits for it.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(8);
@@ -43,7 +43,8 @@ impl ImageService {
 
             let asked = anywhere(&store, &name, &[], async |remote| Ok(volumes(&remote.describe(&name).await?.0)));
             let answer = runtime.block_on(async { tokio::time::timeout(REGISTRY_TIMEOUT, asked).await });
-            answer.map_err(|_| ImageError::Pull { image: name.clone(), why: "the registry did not answer".into() })?
+            answer
+                .map_err(|_| ImageError::pull(&name, "the registry did not answer", Some(PullFailure::Unreachable)))?
         })
         .await
     }
@@ -71,7 +72,7 @@ mod tests {
         assert!(registry.asked().is_empty());
 
         assert!(images.declared_volumes(&name, true).await.unwrap().is_empty());
-        assert_eq!(registry.asked().len(), 2, "the manifest and the configuration");
+        assert_eq!(registry.asked().len(), 3, "the digest, the manifest and the configuration");
 
         pull(&fixture, &name, PullPolicy::IfNotPresent).await.unwrap();
         registry.asked();

@@ -5,7 +5,7 @@
 //! service           the agent's interface; `uses` tracks which images are in use
 //! cleanup           removes unused images when the disk fills
 //! references        which loaded images the objects of a cluster still name
-//! pull, remote      registries, with `access` (authentication), `failure` and `referrers` (signatures, reports)
+//! pull, remote      registries, with `access` (authentication), `download`, `failure` and `referrers` (signatures)
 //! peers, warm       copies from other machines of the cluster, for pods and in advance
 //! providers         the machine's own credentials, from credential providers and helpers
 //! load              imports OCI layouts and archives
@@ -22,11 +22,13 @@
 
 mod access;
 mod archive;
+mod body;
 pub mod cleanup;
 mod clients;
 pub mod configuration;
 mod credentials;
 pub mod declared;
+mod download;
 mod external_policy;
 mod failure;
 #[cfg(test)]
@@ -75,6 +77,7 @@ use phalanx_sys::of_another_user;
 
 pub use credentials::{Credentials, IDENTITY_TOKEN, REGISTRY_TOKEN};
 pub use external_policy::Vetted;
+pub use failure::PullFailure;
 pub use policy::restricts_images;
 pub use pull::{Meter, Progress};
 pub use service::{Collected, Disk, ImageService, PullPolicy, PullRequest, ReadyImage, Settings};
@@ -115,6 +118,9 @@ pub enum ImageError {
     /// The input is recognized but not supported.
     #[error("{0}")]
     Unsupported(String),
+    /// The image is not available for this machine's platform.
+    #[error("{0}")]
+    WrongPlatform(String),
     /// The file does not name its images, and no name was given.
     #[error("{} has {count} images without a full name: give one with --name", path.display())]
     Nameless {
@@ -139,6 +145,8 @@ pub enum ImageError {
         image: String,
         /// The error from each registry.
         why: String,
+        /// The decisive cause, if it is known.
+        kind: Option<PullFailure>,
     },
     /// The node's image policy rejects the image.
     #[error("the image policy of this machine rejects {image}: {why}")]
@@ -164,6 +172,12 @@ pub enum ImageError {
         /// What is wrong with it.
         why: String,
     },
+    /// The node's `registries.yaml` cannot be used.
+    #[error(transparent)]
+    Registries(Box<ImageError>),
+    /// The node's `policy.yaml` cannot be used.
+    #[error(transparent)]
+    Policy(Box<ImageError>),
     /// An image name is invalid.
     #[error("`{}` is not a valid image name: {why}", name.escape_debug())]
     Name {
@@ -184,6 +198,11 @@ impl ImageError {
             ImageError::Unsigned { .. } => "SignatureValidationFailed",
             _ => "ErrImagePull",
         }
+    }
+
+    /// Creates the error of a failed pull. URLs in `why` lose their queries.
+    pub fn pull(image: &str, why: &str, kind: Option<PullFailure>) -> Self {
+        ImageError::Pull { image: image.to_owned(), why: failure::without_queries(why), kind }
     }
 
     pub fn io(path: &Path) -> impl FnOnce(io::Error) -> Self + use<> {

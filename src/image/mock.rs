@@ -27,6 +27,12 @@ use crate::remote::INDEX;
 use crate::signature::signer::Signer;
 use crate::{ImageError, ImageService, PullPolicy, PullRequest, ReadyImage, Settings};
 
+/// The media type of a single-platform manifest.
+pub(super) const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
+
+/// Answers a request in place of the registry, or returns `None`.
+type Quirk = Box<dyn FnMut(&Request) -> Option<Response<Body>> + Send>;
+
 /// A registry that serves a layout until the test ends.
 pub(super) struct Registry {
     pub address: SocketAddr,
@@ -42,6 +48,9 @@ pub(super) struct Behavior {
     pub tags: Mutex<HashMap<String, String>>,
     /// The request log, with entries such as `GET blobs/sha256:... 100-`.
     pub asked: Mutex<Vec<String>>,
+    /// The method and URI of every request, including those that are rejected or redirected.
+    pub requests: Mutex<Vec<String>>,
+    pub quirk: Mutex<Option<Quirk>>,
     /// Every `Authorization` header received.
     pub shown: Mutex<Vec<String>>,
     /// Closes the connection after this many bytes of a blob. 0 disables that.
@@ -99,6 +108,15 @@ impl Registry {
 
     pub fn name(&self, image: &str) -> String {
         format!("{}/{image}", self.address)
+    }
+
+    pub fn quirk(&self, quirk: impl FnMut(&Request) -> Option<Response<Body>> + Send + 'static) {
+        *self.behavior.quirk.lock() = Some(Box::new(quirk));
+    }
+
+    /// Returns all requests since the last call.
+    pub fn requests(&self) -> Vec<String> {
+        std::mem::take(&mut *self.behavior.requests.lock())
     }
 
     /// Returns the manifest and blob requests since the last call.
@@ -181,6 +199,11 @@ async fn authenticate(behavior: &Behavior, request: &mut Request) -> Option<Resp
 
 async fn answer(State(behavior): State<Arc<Behavior>>, mut request: Request) -> Response<Body> {
     behavior.shown.lock().extend(header_text(&request, header::AUTHORIZATION));
+    behavior.requests.lock().push(format!("{} {}", request.method(), request.uri()));
+    if let Some(answer) = behavior.quirk.lock().as_mut().and_then(|quirk| quirk(&request)) {
+        return answer;
+    }
+
     let redirect = behavior.redirects.lock().pop_if(|(part, _)| request.uri().path().contains(*part));
     if let Some((_, to)) = redirect {
         let answer = Response::builder().status(StatusCode::TEMPORARY_REDIRECT);
@@ -190,9 +213,6 @@ async fn answer(State(behavior): State<Arc<Behavior>>, mut request: Request) -> 
         return answer;
     }
     let path = request.uri().path().to_owned();
-    if path == "/v2/" {
-        return Response::new(Body::empty());
-    }
     let mut parts = path.rsplitn(3, '/');
     let (asked, kind) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
     let range = request.headers().get(header::RANGE).and_then(|value| value.to_str().ok()).unwrap_or_default();

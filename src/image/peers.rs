@@ -309,7 +309,7 @@ impl<'a> Sources<'a> {
     }
 
     fn error(&self, why: String) -> ImageError {
-        ImageError::Pull { image: self.name.to_owned(), why }
+        ImageError::pull(self.name, &why, None)
     }
 }
 
@@ -327,8 +327,8 @@ impl ImageService {
             Ok(is_here || Disk::of(store.root())?.available() >= reserve_bytes.saturating_add(bytes))
         });
         if !has_room.await? {
-            let why = "it would bring the disk too close to its eviction threshold; free some space".to_owned();
-            return Err(ImageError::Pull { image: name.to_owned(), why });
+            let why = "it would bring the disk too close to its eviction threshold; free some space";
+            return Err(ImageError::pull(name, why, None));
         }
         self.adopt(name, held, &Meter::default()).await?;
         let (store, digest) = (self.store().clone(), held.manifest.clone());

@@ -4,6 +4,7 @@
 
 use oci_spec::image::{Arch, Descriptor, Digest, ImageConfiguration, ImageIndex, MediaType, Os};
 use phalanx_sys::errors::Cause;
+use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::ImageError;
@@ -12,6 +13,15 @@ use super::ImageError;
 const NO_PLATFORM_MAX: usize = 16;
 /// The maximum number of entries to inspect in an index and all indexes within it.
 pub(super) const INSPECTED_MAX: usize = 64;
+
+/// Parses an index without the entries that are malformed, which must not cost the others.
+pub(super) fn index(written: &[u8]) -> serde_json::Result<ImageIndex> {
+    let mut index: Value = serde_json::from_slice(written)?;
+    if let Some(entries) = index.get_mut("manifests").and_then(Value::as_array_mut) {
+        entries.retain(|entry| Descriptor::deserialize(entry).is_ok());
+    }
+    serde_json::from_value(index)
+}
 
 /// Returns the entries of an index that may match this machine, best first. As in containerd, the configuration decides
 /// for an entry without a platform. An entry may be another index.
@@ -23,17 +33,23 @@ pub(super) fn candidates(index: &ImageIndex) -> impl Iterator<Item = &Descriptor
 /// Returns the entry whose platform matches this machine best.
 pub(super) fn best<'a>(entries: impl Iterator<Item = &'a Descriptor>) -> Option<&'a Descriptor> {
     let rank = |one: &Descriptor| {
-        let of = one.platform().as_ref().filter(|of| *of.os() == Os::default())?;
+        let of = one.platform().as_ref().filter(|of| is_our_os(of.os()))?;
         rank(&Arch::default().to_string(), &of.architecture().to_string(), of.variant().as_deref())
     };
     entries.filter_map(|one| Some((rank(one)?, one))).min_by_key(|(rank, _)| *rank).map(|(_, one)| one)
+}
+
+fn is_our_os(os: &Os) -> bool {
+    let os = os.to_string();
+    os.is_empty() || os.eq_ignore_ascii_case(&Os::default().to_string())
 }
 
 /// Ranks an architecture and variant for a machine as containerd does, with 0 as the best. 32-bit images match 64-bit
 /// machines. A variant that needs more than the architecture's baseline never matches. Returns `None` if there is no
 /// match.
 fn rank(machine: &str, architecture: &str, variant: Option<&str>) -> Option<usize> {
-    let (architecture, usual) = match architecture {
+    let architecture = architecture.to_ascii_lowercase();
+    let (architecture, usual) = match architecture.as_str() {
         "x86_64" | "x86-64" => ("amd64", "v1"),
         "aarch64" => ("arm64", "v8"),
         "i386" => ("386", ""),
@@ -44,20 +60,25 @@ fn rank(machine: &str, architecture: &str, variant: Option<&str>) -> Option<usiz
         "arm" => ("arm", "v7"),
         other => (other, ""),
     };
-    let variant = variant.filter(|variant| !variant.is_empty()).unwrap_or(usual);
+    let variant = variant.filter(|variant| !variant.is_empty()).unwrap_or(usual).to_ascii_lowercase();
+    let variant = match variant.as_str() {
+        "5" | "6" | "7" | "8" => format!("v{variant}"),
+        "v8.0" => "v8".to_owned(),
+        _ => variant,
+    };
     let known: &[(&str, &str)] = match machine {
         "amd64" => &[("amd64", "v1"), ("386", "")],
         "arm64" => &[("arm64", "v8"), ("arm", "v8"), ("arm", "v7"), ("arm", "v6"), ("arm", "v5")],
         "arm" => &[("arm", "v7"), ("arm", "v6"), ("arm", "v5")],
         _ => return (machine == architecture).then_some(0),
     };
-    known.iter().position(|one| *one == (architecture, variant))
+    known.iter().position(|one| *one == (architecture, variant.as_str()))
 }
 
 /// Whether an image configuration matches this machine.
 pub(super) fn is_ours(config: &ImageConfiguration) -> bool {
     let (machine, architecture) = (Arch::default().to_string(), config.architecture().to_string());
-    *config.os() == Os::default() && rank(&machine, &architecture, config.variant().as_deref()).is_some()
+    is_our_os(config.os()) && rank(&machine, &architecture, config.variant().as_deref()).is_some()
 }
 
 /// Checks the platform of an image that was loaded into the cluster, given as `OS/ARCHITECTURE`.
@@ -65,7 +86,7 @@ pub(super) fn check_loaded(name: &str, platform: &str) -> Result<(), ImageError>
     let (os, machine) = (Os::default().to_string(), Arch::default().to_string());
     match platform.split_once('/') {
         Some((of, architecture)) if of == os && rank(&machine, architecture, None).is_some() => Ok(()),
-        _ => Err(ImageError::Unsupported(format!(
+        _ => Err(ImageError::WrongPlatform(format!(
             "image {name} was loaded into the cluster for {platform}, but this node is {os}/{machine}; select other nodes with the label kubernetes.io/arch, or use a registry"
         ))),
     }
@@ -85,7 +106,7 @@ pub(super) fn not_ours(index: &ImageIndex, digest: &Digest) -> ImageError {
     there.dedup();
     let there = if there.is_empty() { "unnamed platforms".to_owned() } else { there.join(", ") };
     let (os, arch) = (Os::default(), Arch::default());
-    ImageError::Unsupported(format!("{digest} is not for {os}/{arch} but for {there}"))
+    ImageError::WrongPlatform(format!("{digest} is not for {os}/{arch} but for {there}"))
 }
 
 pub(super) fn is_index(media_type: &MediaType) -> bool {
@@ -202,6 +223,15 @@ mod tests {
             ranked.sort_by_key(|(rank, _)| *rank);
             assert_eq!(ranked.into_iter().map(|(_, one)| one).collect::<Vec<_>>(), expected, "{machine}");
         }
+    }
+
+    #[test]
+    fn a_platform_is_recognized_in_every_spelling() {
+        assert_eq!(rank("amd64", "AMD64", Some("V1")), Some(0));
+        assert_eq!(rank("arm64", "arm64", Some("8")), Some(0));
+        assert_eq!(rank("arm64", "arm64", Some("v8.0")), Some(0));
+        assert_eq!(rank("arm", "arm", Some("6")), Some(1));
+        assert!(is_our_os(&"Linux".into()) && !is_our_os(&Os::Windows));
     }
 
     #[test]

@@ -91,7 +91,8 @@ impl Policy {
     /// The policy that applies in a directory.
     pub(super) fn read(dir: &Path) -> Result<Self, ImageError> {
         let path = dir.join(FILE);
-        or_last_valid(&path, phalanx_yaml::file, |text| Self::load(&path, text)).map(|(policy, _)| policy)
+        let read = or_last_valid(&path, phalanx_yaml::file, |text| Self::load(&path, text));
+        read.map(|(policy, _)| policy).map_err(|error| ImageError::Policy(error.into()))
     }
 
     fn load(path: &Path, text: io::Result<String>) -> Result<Self, ImageError> {

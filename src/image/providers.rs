@@ -129,7 +129,9 @@ pub(super) async fn credentials(store: &ImageStore, host: &str, repository: &str
         Ok(Some(text)) => {
             results.push(of_helper(text.as_bytes(), host).await);
             let saved = Credentials::from_docker_config(&file.display().to_string(), text.as_bytes());
-            results.push(saved.map_err(|error| error.to_string()));
+            for entry in saved.unwrap_or_else(|error| vec![Err(error)]) {
+                results.push(entry.map(|login| vec![login]).map_err(|error| error.to_string()));
+            }
         }
         Err(why) => results.push(Err(why)),
     }

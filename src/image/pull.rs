@@ -13,14 +13,17 @@ use oci_spec::image::{Descriptor, Digest};
 use parking_lot::Mutex;
 use phalanx_sys::spares::is_full;
 
-use super::failure::Failure;
+use super::download::Download;
+use super::failure::{Failure, Fault};
 use super::peers::Sources;
 use super::policy::{Attached, Needs};
 use super::registries::Registries;
 use super::remote::Remote;
 use super::service::blocking;
 use super::store::Origin;
-use super::{Credentials, Image, ImageError, ImageService, ImageStore, Use, clients, providers, reference};
+use super::{
+    Credentials, Image, ImageError, ImageService, ImageStore, PullFailure, Use, clients, providers, reference,
+};
 
 /// The maximum number of an image's layers that are downloaded concurrently.
 const CONCURRENT_LAYERS: usize = 3;
@@ -96,18 +99,19 @@ impl Pull<'_> {
     async fn attempt(&self, remote: &Remote) -> Result<(Image, Use), Failure> {
         self.is_unanswered.store(true, Ordering::Relaxed);
         let pulled = self.from(remote).await;
-        self.is_unanswered.store(matches!(pulled, Err(Failure::Registry { again: Some(_), .. })), Ordering::Relaxed);
+        self.is_unanswered.store(pulled.as_ref().is_err_and(|failure| failure.again().is_some()), Ordering::Relaxed);
         pulled
     }
 
     async fn from(&self, remote: &Remote) -> Result<(Image, Use), Failure> {
+        let resolved = remote.resolve().await?;
         if let Some(known) = &self.known
-            && remote.still_resolves_to(known).await?
+            && resolved.is(known)
             && let Some(used) = self.confirm(remote, known).await?
         {
             return Ok((known.clone(), used));
         }
-        let (image, documents) = remote.describe(self.name).await?;
+        let (image, documents) = remote.describe_resolved(self.name, resolved).await?;
         self.is_unanswered.store(false, Ordering::Relaxed);
         let attached = check(remote, &image, self.name, self.needs).await?;
         let total = image.manifest.layers().iter().map(Descriptor::size).sum();
@@ -135,7 +139,7 @@ impl Pull<'_> {
                     if let Some(peers) = &self.peers {
                         peers.layer(layer).await?;
                     }
-                    remote.layer(self.store, layer, self.meter).await?;
+                    Download { remote, store: self.store, layer, meter: self.meter }.run().await?;
                     let diff_id: Digest = diff_id.parse().map_err(|e| ImageError::damaged(diff_id, e))?;
                     self.unpack(shared, diff_id).await?;
                     self.meter.change(|now| now.layers += 1);
@@ -215,7 +219,10 @@ pub(super) async fn anywhere<T>(
         Ok((registries.endpoints(wanted.registry(), wanted.repository())?, registries.unused()))
     })
     .await?;
-    let (mut failures, mut notes) = (vec![], BTreeSet::new());
+
+    let mut failures = vec![];
+    let mut notes = BTreeSet::new();
+    let mut kinds = vec![];
     for mut endpoint in endpoints {
         endpoint.others = [credentials, &endpoint.others[..]].concat();
         let repository = endpoint.repository.as_deref().unwrap_or(image.repository());
@@ -228,6 +235,8 @@ pub(super) async fn anywhere<T>(
         notes.extend(failed);
         as_whom.extend(Credentials::fitting(&provided, &endpoint.host, repository).into_iter().map(Some));
         as_whom.extend(anonymous);
+
+        let mut kinds_here = vec![];
         for credentials in as_whom {
             let tried = match Remote::open(&endpoint, &image, credentials).await {
                 Ok(remote) => work(remote).await,
@@ -236,19 +245,37 @@ pub(super) async fn anywhere<T>(
             match tried {
                 Ok(done) => return Ok(done),
                 Err(Failure::Local(error)) => return Err(error),
-                Err(Failure::Registry { why, .. }) => {
-                    let why = format!("{}: {why}", clients::route(&endpoint));
+                Err(Failure::Registry(Fault { kind, host, why, .. })) => {
+                    kinds_here.push(kind);
+                    let host = host.or_else(|| endpoint.base().ok().map(|base| clients::route(&base)));
+                    let why = format!("{}: {why}", host.as_ref().unwrap_or(&endpoint.host));
                     if !failures.contains(&why) {
                         failures.push(why);
                     }
                 }
             }
         }
+        // A login that was accepted got further than those that were denied.
+        let denied = Some(PullFailure::Denied);
+        kinds.push(kinds_here.into_iter().find(|kind| *kind != denied).unwrap_or(denied));
     }
+
     // A failed credential provider or an ignored setting may be the cause.
     failures.extend(notes);
     failures.extend(unused);
-    Err(ImageError::Pull { image: name.to_owned(), why: failures.join("; ") })
+    Err(ImageError::pull(name, &failures.join("; "), decisive(&kinds)))
+}
+
+/// Selects the cause of a failed pull from those of its mirrors and, last, its registry.
+fn decisive(kinds: &[Option<PullFailure>]) -> Option<PullFailure> {
+    let last = *kinds.last()?;
+    if last != Some(PullFailure::Unreachable) {
+        return last;
+    }
+
+    // A node behind a firewall has only its mirrors. That one of them lacks the image does not make the name wrong.
+    let is_telling = |kind: &Option<_>| !matches!(kind, Some(PullFailure::Unreachable | PullFailure::NotFound));
+    kinds.iter().copied().find(is_telling).unwrap_or(last)
 }
 
 /// Fetches an image's signatures and reports for later policy checks, and verifies the signatures immediately.

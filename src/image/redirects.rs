@@ -9,7 +9,7 @@ use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, LOCATION};
 use reqwest::{ClientBuilder, Method, Proxy, RequestBuilder, Response, Url};
 
 /// As many as Go's client follows.
-const REDIRECTS_MAX: usize = 10;
+pub(super) const REDIRECTS_MAX: usize = 10;
 const USER_AGENT: &str = concat!("phalanx/", env!("CARGO_PKG_VERSION"));
 
 /// The reason why a request has no final response.
@@ -73,7 +73,7 @@ pub fn anywhere(_first: &Url, _next: &Url) -> Result<(), SendError> {
 }
 
 /// Returns the target of a redirect response.
-fn location(response: &Response) -> Option<Url> {
+pub(super) fn location(response: &Response) -> Option<Url> {
     let is_redirect = matches!(response.status().as_u16(), 301 | 302 | 303 | 307 | 308);
     let location = response.headers().get(LOCATION).filter(|_| is_redirect)?;
     response.url().join(std::str::from_utf8(location.as_bytes()).ok()?).ok()

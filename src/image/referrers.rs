@@ -12,15 +12,14 @@ use std::collections::BTreeMap;
 
 use oci_spec::distribution::Reference;
 use oci_spec::image::{Digest, ImageManifest};
-use reqwest::Method;
 use reqwest::header::LINK;
 use serde::Deserialize;
 
 use super::DOCUMENT_BYTES_MAX;
 use super::access::RegistryRequest;
-use super::failure::{Failure, body, if_any};
+use super::failure::{Failure, if_any};
 use super::policy::{Attached, Needs};
-use super::remote::{DOCUMENT_TRIES_MAX, INDEX, Remote};
+use super::remote::{INDEX, Remote};
 use super::signature::{Bundle, SIGNED, Signature};
 
 /// The maximum number of signatures, and of reports, to examine per image.
@@ -102,11 +101,7 @@ impl Remote {
     fn tagged(&self, digest: &Digest, suffix: &str) -> Reference {
         let (registry, repository) = (self.image.registry().to_owned(), self.image.repository().to_owned());
         let tag = format!("{}-{}{suffix}", digest.algorithm(), digest.digest());
-        let mut tagged = Reference::with_tag(registry, repository, tag);
-        if self.image.namespace().is_some() {
-            tagged.set_mirror_registry(self.image.resolve_registry().to_owned());
-        }
-        tagged
+        Reference::with_tag(registry, repository, tag)
     }
 
     /// Lists the referrers of a digest (OCI distribution specification, "Listing Referrers").
@@ -115,8 +110,7 @@ impl Remote {
         let mut all = vec![];
         for _ in 0..PAGES_MAX {
             let Some(path) = next else { break };
-            let Some((page, after)) = self.with_retries(DOCUMENT_TRIES_MAX, async || self.page(&path).await).await?
-            else {
+            let Some((page, after)) = self.with_retries(async || self.page(&path).await).await? else {
                 // Without the referrers API, clients maintain the list under a tag.
                 let list = if_any(self.manifest(&self.tagged(digest, "")).await)?;
                 let list = list.and_then(|(list, _)| serde_json::from_slice::<Page>(&list).ok());
@@ -131,7 +125,7 @@ impl Remote {
 
     /// Fetches one page and the path of the next. Returns `None` if the registry lacks the referrers API.
     async fn page(&self, path: &str) -> Result<Option<(Page, Option<String>)>, Failure> {
-        let question = RegistryRequest { method: Method::GET, path, accept: INDEX, from: None };
+        let question = RegistryRequest::get(path, INDEX);
         let answer = self.access.ask(&question).await?;
         match answer.status().as_u16() {
             200 => {}
@@ -150,7 +144,8 @@ impl Remote {
             None => url.path().to_owned(),
         });
         // Some servers answer every request with an HTML page.
-        Ok(serde_json::from_slice(&body(answer, DOCUMENT_BYTES_MAX).await?).ok().map(|page| (page, next)))
+        let text = self.access.body(answer, DOCUMENT_BYTES_MAX).await?;
+        Ok(serde_json::from_slice(&text).ok().map(|page| (page, next)))
     }
 
     /// Adds the signatures and reports of an artifact that is attached to the digest `to`. Other layers are ignored.

@@ -27,11 +27,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use phalanx_sys::files::or_last_valid;
 use regex::Regex;
+use reqwest::Url;
 use rustls::sign::CertifiedKey;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use super::credentials::{IDENTITY_TOKEN, canonical, user_of};
+use super::failure::Failure;
 use super::{Credentials, ImageError, clients};
 
 pub(super) const FILE: &str = "registries.yaml";
@@ -129,6 +131,14 @@ pub(super) struct Endpoint {
     pub others: Vec<Credentials>,
 }
 
+impl Endpoint {
+    /// Returns the scheme, host and port to which requests are sent.
+    pub(super) fn base(&self) -> Result<Url, Failure> {
+        let scheme = if self.plain { "http" } else { "https" };
+        Url::parse(&format!("{scheme}://{}", server_of(&self.host))).map_err(Failure::permanent)
+    }
+}
+
 impl Registries {
     /// Reads the file in a directory. A missing file yields an empty configuration.
     pub(super) fn read(dir: &Path) -> Result<Self, ImageError> {
@@ -137,7 +147,8 @@ impl Registries {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
             read => Self::parse(&path.display().to_string(), &read.map_err(ImageError::io(&path))?),
         };
-        let (registries, fault) = or_last_valid(&path, phalanx_yaml::file, load)?;
+        let (registries, fault) =
+            or_last_valid(&path, phalanx_yaml::file, load).map_err(|error| ImageError::Registries(error.into()))?;
         Ok(Self { fault: fault.map(|error| error.to_string()), ..registries })
     }
 
@@ -186,7 +197,7 @@ impl Registries {
         let there = mirror.map_or(Ok(None), |mirror| mirror.rewritten(repository)).map_err(|why| self.wrong(why))?;
         let listed = mirror.iter().flat_map(|mirror| &mirror.endpoint).filter_map(|url| address(url).ok());
         let mut asked: Vec<Endpoint> = listed.map(|one| Endpoint { repository: there.clone(), ..one }).collect();
-        match asked.iter().find(|one| one.host == registry && one.root.is_none()).cloned() {
+        match asked.iter().find(|one| server_of(&one.host) == server_of(registry) && one.root.is_none()).cloned() {
             Some(_) if there.is_none() => {}
             // The registry is its own endpoint, and may also have the image under its original name.
             Some(own) => asked.push(Endpoint { repository: None, ..own }),
@@ -200,9 +211,10 @@ impl Registries {
     fn endpoint(&self, registry: &str, address: Endpoint) -> Result<Endpoint, ImageError> {
         let Endpoint { host, plain, root, repository, .. } = address;
         let config = entry(&self.configs, &host);
-        let mirror = host != registry || root.is_some();
+        let mirror = server_of(&host) != server_of(registry);
         // As in k3s, `*` has the TLS settings of the registries that the file does not name.
-        let default = self.configs.get("*").filter(|_| !mirror && entry(&self.mirrors, registry).is_none());
+        let is_unnamed = !mirror && root.is_none() && entry(&self.mirrors, registry).is_none();
+        let default = self.configs.get("*").filter(|_| is_unnamed);
         let tls = config.or(default).map(|config| config.tls.clone()).unwrap_or_default();
         let read = |file: &str| {
             fs::read(file).map_err(|error| self.wrong(format!("configs.{host}.tls.ca_file: {file}: {error}")))
@@ -216,7 +228,7 @@ impl Registries {
     }
 
     fn wrong(&self, why: String) -> ImageError {
-        ImageError::Setting { what: self.file.clone(), why }
+        ImageError::Registries(ImageError::Setting { what: self.file.clone(), why }.into())
     }
 }
 
@@ -261,6 +273,11 @@ impl Mirror {
         }
         Ok(None)
     }
+}
+
+/// Returns the host that serves a registry's API. Allow lists for Docker Hub have only this one of its names.
+fn server_of(registry: &str) -> &str {
+    if registry == "docker.io" { "registry-1.docker.io" } else { registry }
 }
 
 /// Treats an empty value as absent, because generated files contain every field.
@@ -466,6 +483,16 @@ configs: {'*': {auth: {username: me}, tls: {insecure_skip_verify: true}}, named:
         assert_eq!(found, [("a", Some("/v2/hub")), ("c", Some("/api/v2")), ("a", None)]);
         let warning = some.unused().expect("a warning");
         assert!(warning.starts_with("f: ignoring the endpoint `ftp://b`") && !warning.contains("secret"), "{warning}");
+    }
+
+    #[test]
+    fn docker_hub_is_asked_once_at_the_host_of_its_allow_list() {
+        for text in ["", "mirrors: {docker.io: {endpoint: ['https://registry-1.docker.io']}}"] {
+            let found = Registries::parse("f", text).expect("whole").endpoints("docker.io", "library/web");
+            let found = found.expect("no files");
+            let found: Vec<_> = found.iter().map(|one| (one.base().expect("a URL").to_string(), one.mirror)).collect();
+            assert_eq!(found, [("https://registry-1.docker.io/".to_owned(), false)], "{text}");
+        }
     }
 
     #[test]

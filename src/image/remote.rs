@@ -1,37 +1,36 @@
-//! A client for one registry's distribution API: manifests, configurations and resumable layer downloads. `referrers`
-//! adds attachments.
+//! A client for one registry's distribution API: manifests and configurations. `download` adds layers, and `referrers`
+//! attachments.
 //!
-//! Documents are verified against their digests here, and layers in `parts`. Credentials are sent only to their own
-//! registry. Called by `pull`.
+//! ```text
+//! HEAD of the tag ──▶ GET of its digest ──▶ for an index, GET of this platform's manifest ──▶ the configuration
+//! ```
+//! That is containerd's order. Documents are verified against their digests here. Called by `pull`.
 
 use std::collections::VecDeque;
 use std::fmt::Display;
 use std::time::Duration;
 
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
 use oci_spec::distribution::Reference;
-use oci_spec::image::{Descriptor, Digest, DigestAlgorithm, ImageIndex, ImageManifest, MediaType};
+use oci_spec::image::{Descriptor, Digest, DigestAlgorithm, ImageManifest, MediaType};
 use phalanx_actors::Backoff;
-use reqwest::{Method, StatusCode};
+use reqwest::{Method, Response};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use super::access::{Access, RegistryRequest};
-use super::failure::{Failure, body, root_cause};
-use super::parts::Part;
+use super::failure::{Failure, Fault};
 use super::registries::Endpoint;
 use super::service::blocking;
 use super::{
-    Credentials, DOCUMENT_BYTES_MAX, Image, ImageError, ImageStore, Meter, clients, digest_of, packing, platform,
-    within,
+    Credentials, DOCUMENT_BYTES_MAX, Image, ImageError, PullFailure, clients, digest_of, packing, platform, within,
 };
 
-/// The maximum number of received chunks that wait to be written. A slow disk puts backpressure on the download.
-const PIECES_MAX: usize = 16;
-/// The number of consecutive failed attempts after which a registry is abandoned, for a layer and for a document.
-const LAYER_TRIES_MAX: u32 = 8;
-pub(super) const DOCUMENT_TRIES_MAX: u32 = 3;
-/// An attempt that delivers at least this much of a layer does not count as failed.
-const PROGRESS_BYTES_MIN: u64 = 1 << 20;
+/// The number of attempts for a document, as in containerd.
+const TRIES_MAX: u32 = 5;
+/// The same for a host that cannot be reached. Each attempt may take until its timeout, and delays the next mirror.
+const UNREACHABLE_TRIES_MAX: u32 = 3;
 /// The backoff between attempts. It has no cap, because the number of attempts is limited.
 const BACKOFF: Backoff = Backoff::doubling(Duration::from_millis(200), Duration::MAX);
 /// The longest `Retry-After` to wait for. With a longer one the pull fails, and the caller retries later.
@@ -39,15 +38,10 @@ const WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// The media type of a multi-platform index.
 pub(super) const INDEX: &str = "application/vnd.oci.image.index.v1+json";
-/// The media type of a single-platform manifest.
-pub(super) const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
-/// The accepted index and manifest types: OCI's, and Docker's older ones.
-const MANIFESTS: [&str; 4] = [
-    INDEX,
-    MANIFEST,
-    "application/vnd.docker.distribution.manifest.list.v2+json",
-    "application/vnd.docker.distribution.manifest.v2+json",
-];
+/// The `Accept` header for an index or a manifest, as containerd sends it.
+const MANIFESTS: &str = "application/vnd.docker.distribution.manifest.v2+json, \
+    application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.oci.image.manifest.v1+json, \
+    application/vnd.oci.image.index.v1+json, */*";
 /// The optional response header with the digest of the content.
 const DIGEST: &str = "Docker-Content-Digest";
 
@@ -57,6 +51,8 @@ pub(super) struct Remote {
     pub(super) image: Reference,
     /// The path of the API, usually `/v2`.
     root: String,
+    /// Whether requests name the upstream registry.
+    is_mirror: bool,
     /// Whether the connection has a client certificate.
     has_identity: bool,
 }
@@ -71,6 +67,19 @@ struct Shape {
     fs_layers: Option<IgnoredAny>,
 }
 
+/// What an image's name refers to.
+pub(super) struct Resolved {
+    digest: Digest,
+    /// The index or manifest, if it had to be fetched for its digest.
+    content: Option<Vec<u8>>,
+}
+
+impl Resolved {
+    pub(super) fn is(&self, image: &Image) -> bool {
+        image.digest == self.digest || image.indexes.contains(&self.digest)
+    }
+}
+
 /// An image with the raw bytes of its manifest and configuration.
 pub(super) type Described = (Image, [(Descriptor, Vec<u8>); 2]);
 
@@ -80,25 +89,20 @@ impl Remote {
         image: &Reference,
         credentials: Option<&Credentials>,
     ) -> Result<Self, Failure> {
-        let mut image = match &endpoint.repository {
+        let image = match &endpoint.repository {
             Some(repository) => within(image.registry(), repository, image),
             None => image.clone(),
         };
-        if endpoint.mirror {
-            image.set_mirror_registry(endpoint.host.clone());
-        }
         let at = endpoint.clone();
         let http = blocking(move || clients::client(&at)).await?;
-        let scheme = if endpoint.plain { "http" } else { "https" };
-        let base = format!("{scheme}://{}", image.resolve_registry());
         let root = endpoint.root.clone().unwrap_or_else(|| "/v2".to_owned());
         // To the server, the rest of a path such as `/v2/hub` is part of the repository's name.
         let project = root.strip_prefix("/v2/").map(|project| format!("{project}/")).unwrap_or_default();
         let repository = format!("{project}{}", image.repository());
         // Skipping verification for one host must not expose the passwords of others.
         let others = if endpoint.unverified { vec![] } else { endpoint.others.clone() };
-        let access = Access::new(http, base, repository, credentials.cloned(), others);
-        Ok(Self { access, image, root, has_identity: endpoint.identity.is_some() })
+        let access = Access::new(http, endpoint.base()?, repository, credentials.cloned(), others);
+        Ok(Self { access, image, root, is_mirror: endpoint.mirror, has_identity: endpoint.identity.is_some() })
     }
 
     /// Whether everything so far was served without credentials.
@@ -108,69 +112,85 @@ impl Remote {
 
     /// Returns the URL path of an object in the image's repository. For a mirror, it also names the upstream registry.
     pub(super) fn path(&self, kind: &str, what: impl Display) -> String {
-        let of = self.image.namespace().map(|registry| format!("?ns={registry}")).unwrap_or_default();
+        let of = if self.is_mirror { format!("?ns={}", self.image.registry()) } else { String::new() };
         format!("{}/{}/{kind}/{what}{of}", self.root, self.image.repository())
     }
 
     /// Retries transient failures with backoff.
-    pub(super) async fn with_retries<T>(
-        &self,
-        tries_max: u32,
-        ask: impl AsyncFn() -> Result<T, Failure>,
-    ) -> Result<T, Failure> {
+    pub(super) async fn with_retries<T>(&self, ask: impl AsyncFn() -> Result<T, Failure>) -> Result<T, Failure> {
         let mut tries = 0;
         loop {
+            let failure = match ask().await {
+                Ok(done) => return Ok(done),
+                Err(failure) => failure,
+            };
+
             tries += 1;
-            match ask().await {
-                Err(Failure::Registry { again: Some(wait), .. }) if tries < tries_max && wait <= WAIT_MAX => {
-                    tokio::time::sleep(BACKOFF.delay(tries - 1, 0.0).max(wait)).await;
-                }
-                done => return done,
+            let is_unreachable = failure.kind() == Some(PullFailure::Unreachable);
+            let tries_max = if is_unreachable { UNREACHABLE_TRIES_MAX } else { TRIES_MAX };
+            match pause(&failure, tries) {
+                Some(pause) if tries < tries_max => tokio::time::sleep(pause).await,
+                _ => return Err(failure),
             }
         }
     }
 
-    /// Whether the name still resolves to a local image. Requests only the digest, which registries do not count as a
-    /// pull.
-    pub(super) async fn still_resolves_to(&self, known: &Image) -> Result<bool, Failure> {
+    /// Resolves the image's name. Requests only the digest if possible, which registries do not count as a pull.
+    pub(super) async fn resolve(&self) -> Result<Resolved, Failure> {
         let path = self.path("manifests", named(&self.image));
-        let question = RegistryRequest { method: Method::HEAD, path: &path, accept: &MANIFESTS.join(", "), from: None };
-        let digest = self.with_retries(DOCUMENT_TRIES_MAX, async || self.access.given(&question).await).await;
-        let digest = match digest {
-            Ok(answer) => answer.headers().get(DIGEST).and_then(|digest| Some(digest.to_str().ok()?.trim().to_owned())),
-            // Some registries do not support HEAD, and a HEAD response has no error message.
-            Err(Failure::Registry { again: None, .. }) => None,
-            Err(failure) => return Err(failure),
+        let question = RegistryRequest { method: Method::HEAD, ..RegistryRequest::get(&path, MANIFESTS) };
+        let ask = async || {
+            let answer = self.access.ask(&question).await?;
+            match answer.status().as_u16() {
+                200..300 => Ok(stated_digest(&answer)),
+                401 | 404 | 408 | 429 | 500 | 502.. => Err(self.access.failure_of(answer).await),
+                // The registry does not support HEAD, or has a reason that only a body can tell.
+                _ => Ok(None),
+            }
         };
-        let digest = match digest {
-            Some(digest) => digest,
-            None => self.manifest(&self.image).await?.1.to_string(),
-        };
-        Ok(known.indexes.iter().chain([&known.digest]).any(|known| known.as_ref() == digest))
+
+        let stated = self.with_retries(ask).await?;
+        if let Some(digest) = stated.filter(|stated| self.image.digest().is_none_or(|asked| asked == stated.as_ref())) {
+            return Ok(Resolved { digest, content: None });
+        }
+
+        let (content, digest) = self.manifest(&self.image).await?;
+        Ok(Resolved { digest, content: Some(content) })
     }
 
     /// Resolves the image and fetches its manifest and configuration.
     pub(super) async fn describe(&self, name: &str) -> Result<Described, Failure> {
-        let (bytes, digest) = self.manifest(&self.image).await?;
+        self.describe_resolved(name, self.resolve().await?).await
+    }
+
+    pub(super) async fn describe_resolved(&self, name: &str, resolved: Resolved) -> Result<Described, Failure> {
+        let Resolved { digest, content } = resolved;
+        let bytes = match content {
+            Some(content) => content,
+            None => self.manifest_of(&digest).await?,
+        };
         if !is_index(&bytes, &digest)? {
             return self.whole(name, bytes, digest, vec![]).await;
         }
-        let mut index = serde_json::from_slice::<ImageIndex>(&bytes).map_err(|e| ImageError::damaged(&digest, e))?;
+
+        let mut index = platform::index(&bytes).map_err(|e| ImageError::damaged(&digest, e))?;
         let mut pending: VecDeque<Descriptor> = platform::candidates(&index).cloned().collect();
         for _ in 0..platform::INSPECTED_MAX {
             let Some(candidate) = pending.pop_front() else { break };
-            let (bytes, found) = self.manifest(&self.image.clone_with_digest(candidate.digest().to_string())).await?;
+            let found = candidate.digest().clone();
+            let bytes = self.manifest_of(&found).await?;
             if is_index(&bytes, &found)? {
-                index = serde_json::from_slice(&bytes).map_err(|e| ImageError::damaged(&found, e))?;
+                index = platform::index(&bytes).map_err(|e| ImageError::damaged(&found, e))?;
                 pending = platform::candidates(&index).cloned().chain(pending).collect();
                 continue;
             }
+
             let has_platform = candidate.platform().is_some();
             let described = self.whole(name, bytes, found, vec![digest.clone()]).await;
             match described {
                 Ok(described) if has_platform || platform::is_ours(&described.0.config) => return Ok(described),
                 // Skip entries without a platform that are not images, such as signatures.
-                Ok(_) | Err(Failure::Registry { again: None, .. }) if !has_platform => {}
+                Ok(_) | Err(Failure::Registry(Fault { again: None, .. })) if !has_platform => {}
                 described => return described,
             }
         }
@@ -202,23 +222,29 @@ impl Remote {
         Ok((image, [(of_manifest, bytes), (of_config, written)]))
     }
 
+    /// Fetches a manifest or index that the registry has named.
+    async fn manifest_of(&self, digest: &Digest) -> Result<Vec<u8>, Failure> {
+        let fetched = self.manifest(&self.image.clone_with_digest(digest.to_string())).await;
+        fetched.map(|(bytes, _)| bytes).map_err(|failure| failure.of_part(digest))
+    }
+
     /// Fetches the raw bytes of a manifest or index, with their digest.
     pub(super) async fn manifest(&self, image: &Reference) -> Result<(Vec<u8>, Digest), Failure> {
         let path = self.path("manifests", named(image));
-        let question = RegistryRequest { method: Method::GET, path: &path, accept: &MANIFESTS.join(", "), from: None };
+        let question = RegistryRequest::get(&path, MANIFESTS);
         let ask = async || {
-            let answer = self.access.given(&question).await?;
-            let header_digest =
-                answer.headers().get(DIGEST).and_then(|digest| digest.to_str().ok()?.trim().parse().ok());
-            Ok((body(answer, DOCUMENT_BYTES_MAX).await?, header_digest))
+            let answer = self.access.ask(&question).await?;
+            let stated = stated_digest(&answer);
+            Ok((self.access.body(answer, DOCUMENT_BYTES_MAX).await?, stated))
         };
-        let (bytes, header_digest): (Vec<u8>, Option<Digest>) = self.with_retries(DOCUMENT_TRIES_MAX, ask).await?;
+        let (bytes, stated) = self.with_retries(ask).await?;
+
         let digest = digest_of(&bytes)?;
         let asked = image.digest().and_then(|asked| asked.parse().ok());
         if let Some(other) = asked.as_ref().filter(|asked| !is_ours(asked)) {
             return Err(ImageError::Unsupported(format!("{} digests cannot be verified", other.algorithm())).into());
         }
-        match asked.or(header_digest.filter(is_ours)) {
+        match asked.or(stated) {
             Some(asked) if asked != digest => {
                 Err(ImageError::damaged(asked, format!("its content has the digest {digest}")).into())
             }
@@ -228,106 +254,40 @@ impl Remote {
 
     /// Fetches a small blob of at most `most` bytes.
     pub(super) async fn document(&self, of: &Descriptor, most: u64) -> Result<Vec<u8>, Failure> {
+        if let Some(embedded) = of.data().as_ref().and_then(|data| BASE64_STANDARD.decode(data).ok())
+            && digest_of(&embedded)? == *of.digest()
+        {
+            return Ok(embedded);
+        }
+
         let path = self.path("blobs", of.digest());
-        let question = RegistryRequest { method: Method::GET, path: &path, accept: "*/*", from: None };
-        let ask = async || body(self.access.given(&question).await?, most).await;
-        let bytes = self.with_retries(DOCUMENT_TRIES_MAX, ask).await?;
+        let accept = accept(of);
+        let question = RegistryRequest::get(&path, &accept);
+        let ask = async || self.access.body(self.access.ask(&question).await?, most).await;
+        let bytes = self.with_retries(ask).await.map_err(|failure| failure.of_part(of.digest()))?;
+
         match digest_of(&bytes)? {
             found if found == *of.digest() => Ok(bytes),
             found => Err(ImageError::damaged(of.digest(), format!("its content has the digest {found}")).into()),
         }
     }
+}
 
-    /// Ensures that a complete layer blob is in the store.
-    pub(super) async fn layer(&self, store: &ImageStore, of: &Descriptor, meter: &Meter) -> Result<(), Failure> {
-        loop {
-            let (keeper, wanted) = (store.clone(), of.clone());
-            let Some(part) = blocking(move || keeper.begin_part(&wanted)).await? else {
-                meter.change(|now| now.bytes += of.size());
-                return Ok(());
-            };
-            let begun = part.bytes();
-            meter.change(|now| now.bytes += begun);
-            let part = self.rest(part, of, meter).await?;
-            match blocking(move || part.finish()).await {
-                // The resumed part may have been corrupted by a power failure. It has been deleted, so start over.
-                Err(ImageError::Damaged { .. }) if begun > 0 => {
-                    meter.change(|now| now.bytes = now.bytes.saturating_sub(of.size()));
-                }
-                finished => return Ok(finished?),
-            }
-        }
-    }
+/// Returns the delay before the next attempt after `tries` failed ones, or `None` if a retry is pointless.
+pub(super) fn pause(failure: &Failure, tries: u32) -> Option<Duration> {
+    let is_setup = matches!(failure.kind(), Some(PullFailure::Certificate | PullFailure::WithoutTls));
+    let wait = failure.again().filter(|wait| *wait <= WAIT_MAX && !is_setup)?;
+    Some(BACKOFF.delay(tries - 1, 0.0).max(wait))
+}
 
-    /// Downloads the rest of a partial blob, resuming after broken connections.
-    async fn rest(&self, mut part: Part, of: &Descriptor, meter: &Meter) -> Result<Part, Failure> {
-        let mut tries = 0;
-        while !part.is_long_enough() {
-            let before = part.bytes();
-            let broken;
-            (part, broken) = self.more(part, of, meter).await?;
-            if part.is_long_enough() {
-                break;
-            }
-            let short = || (format!("it sent {} of {} bytes", part.bytes(), of.size()), Duration::ZERO);
-            let (broken, wait) = broken.unwrap_or_else(short);
-            let is_progress = part.bytes().saturating_sub(before) >= PROGRESS_BYTES_MIN;
-            tries = if is_progress { 1 } else { tries + 1 };
-            if tries == LAYER_TRIES_MAX || wait > WAIT_MAX {
-                return Err(Failure::permanent(broken));
-            }
-            tracing::debug!(layer = %of.digest(), bytes = part.bytes(), broken, "resuming a layer download");
-            tokio::time::sleep(BACKOFF.delay(tries - 1, 0.0).max(wait)).await;
-        }
-        Ok(part)
-    }
+/// Returns the `Accept` header for a blob.
+pub(super) fn accept(blob: &Descriptor) -> String {
+    format!("{}, */*", blob.media_type())
+}
 
-    /// Appends one response to a partial blob. If the response ends early, also returns the reason and the retry delay.
-    async fn more(
-        &self,
-        mut part: Part,
-        of: &Descriptor,
-        meter: &Meter,
-    ) -> Result<(Part, Option<(String, Duration)>), Failure> {
-        let from = part.bytes();
-        let path = self.path("blobs", of.digest());
-        let question = RegistryRequest { method: Method::GET, path: &path, accept: "*/*", from: Some(from) };
-        let mut answer = match self.access.given(&question).await {
-            Ok(answer) => answer,
-            Err(Failure::Registry { why, again: Some(wait) }) => return Ok((part, Some((why, wait)))),
-            Err(failure) => return Err(failure),
-        };
-        // The registry does not support range requests.
-        if from > 0 && answer.status() != StatusCode::PARTIAL_CONTENT {
-            meter.change(|now| now.bytes = now.bytes.saturating_sub(from));
-            part = blocking(move || part.restart().map(|()| part)).await?;
-        }
-        let (send, mut receive) = tokio::sync::mpsc::channel::<bytes::Bytes>(PIECES_MAX);
-        let writer = blocking(move || {
-            while let Some(piece) = receive.blocking_recv() {
-                part.write(&piece)?;
-            }
-            Ok(part)
-        });
-        let reader = async move {
-            loop {
-                match answer.chunk().await {
-                    Ok(None) => return None,
-                    Err(error) => return Some((root_cause(&error), Duration::ZERO)),
-                    Ok(Some(piece)) => {
-                        let bytes = piece.len() as u64;
-                        // The writer has stopped and will report its error.
-                        if send.send(piece).await.is_err() {
-                            return None;
-                        }
-                        meter.change(|now| now.bytes += bytes);
-                    }
-                }
-            }
-        };
-        let (part, broken) = tokio::join!(writer, reader);
-        Ok((part?, broken))
-    }
+/// Returns the digest in a response's headers, if it can be verified.
+fn stated_digest(answer: &Response) -> Option<Digest> {
+    answer.headers().get(DIGEST)?.to_str().ok()?.trim().parse().ok().filter(is_ours)
 }
 
 /// Whether the digest uses the supported algorithm.
@@ -358,3 +318,6 @@ fn is_index(bytes: &[u8], digest: &Digest) -> Result<bool, ImageError> {
         _ => Err(ImageError::damaged(digest, "it is neither a schema 2 manifest nor an index")),
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -5,36 +5,7 @@ use std::sync::atomic::Ordering;
 use super::*;
 use crate::fixture::{Fixture, layer_with};
 use crate::mock::{Registry, pull, refused, service};
-use crate::{Credentials, PullPolicy, PullRequest};
-
-#[test]
-fn a_challenge_names_the_token_server() {
-    let challenge = |realm: &str, service: Option<&str>| {
-        Some(Challenge { realm: realm.to_owned(), service: service.map(str::to_owned), scope: None })
-    };
-    for (header, expected) in [
-        (
-            r#"Bearer realm="https://a.example/t",service="r.example""#,
-            challenge("https://a.example/t", Some("r.example")),
-        ),
-        (
-            r#"bearer service="r", scope="a:b:pull,push c:d:*", realm="https://a.example/t?x=y""#,
-            challenge("https://a.example/t?x=y", Some("r"))
-                .map(|one| Challenge { scope: Some("a:b:pull,push c:d:*".into()), ..one }),
-        ),
-        ("Bearer realm=https://a.example/t, service=r", challenge("https://a.example/t", Some("r"))),
-        (r#"Basic realm="r", Bearer realm="https://a.example/t""#, challenge("https://a.example/t", None)),
-        (
-            r#"Bearer realm="https://a.example/t", Basic realm="r", service="s""#,
-            challenge("https://a.example/t", Some("s")),
-        ),
-        (r#"Basic realm="r""#, None),
-        (r#"Bearer error="invalid_token""#, None),
-        (r#"Bearer realm="https"#, None),
-    ] {
-        assert_eq!(Challenge::parse(header), expected, "{header}");
-    }
-}
+use crate::{IDENTITY_TOKEN, PullPolicy, PullRequest};
 
 #[tokio::test]
 async fn auth_failure_names_the_registry_and_likely_cause() {
@@ -67,12 +38,12 @@ async fn auth_failure_names_the_registry_and_likely_cause() {
     refused(&fixture, &name, "no such image, or it is private").await;
     refused_as("right", "no such image, or me has no access to it").await;
     registry.behavior.tokens_answer.store(503, Ordering::Relaxed);
-    let why = format!("its token server {} is unavailable: it returned 503", registry.address);
+    let why = format!("{} (token server): it returned 503", registry.address);
     refused(&fixture, &name, &why).await;
     // A port with no listener.
     let gone = std::net::TcpListener::bind("127.0.0.1:0").and_then(|gone| gone.local_addr()).expect("a port");
     *registry.behavior.tokens_at.lock() = Some(gone);
-    refused(&fixture, &name, &format!("its token server {gone} does not respond: ")).await;
+    refused(&fixture, &name, &format!("{gone} (token server of {}): ", registry.address)).await;
 }
 
 /// Any response from a token server results in a one-line message.
@@ -152,8 +123,8 @@ async fn credentials_follow_redirects_only_within_their_origin() {
     assert_eq!(ensure("me").await, Ok(()));
     assert!(storage.behavior.redirects.lock().is_empty());
 
-    for (username, why) in [("me", "its token server"), (IDENTITY_TOKEN, "must not receive the token")] {
-        // A known image is looked up twice: with HEAD, then with GET.
+    for (username, why) in [("me", "(token server of "), (IDENTITY_TOKEN, "must not receive the token")] {
+        // A password is tried twice: with POST, then with GET.
         *registry.behavior.redirects.lock() = vec![("/token", format!("http://{}", storage.address)); 2];
         *storage.behavior.redirects.lock() = vec![("/token", String::new())];
         let error = ensure(username).await.expect_err("the storage has no tokens");
@@ -162,7 +133,7 @@ async fn credentials_follow_redirects_only_within_their_origin() {
     }
     assert_eq!(*storage.behavior.shown.lock(), Vec::<String>::new());
 
-    *registry.behavior.redirects.lock() = vec![("/v2/", String::new()); 2 * 11];
+    *registry.behavior.redirects.lock() = vec![("/v2/", String::new()); 11];
     assert!(ensure("me").await.is_err_and(|why| why.contains("more than 10 redirects")));
 }
 
@@ -214,9 +185,11 @@ fn redirect_gets_credentials_only_for_a_pull_over_a_private_connection() {
     let _ = rustls::crypto::ring::default_provider().install_default();
     let http = reqwest::Client::builder().tls_certs_only([]).build().expect("a client");
     let login = Credentials { registry: "corp.test".into(), username: "me".into(), password: "right".into() };
-    let access = super::Access::new(http, "http://localhost:5000".into(), "web".into(), None, vec![login]);
-    let has_login = |url: &str| access.redirected(&url.parse().expect("a URL")).user.is_some();
+    let access =
+        super::Access::new(http, "http://localhost:5000".parse().expect("a URL"), "web".into(), None, vec![login]);
+    let has_login = |url: &str| access.party(&url.parse().expect("a URL"), true).login.is_some();
     assert!(has_login("https://corp.test/v2/web/manifests/1"));
     assert!(!has_login("http://corp.test/v2/web/manifests/1"));
     assert!(!has_login("https://corp.test/api/v2.0/users"));
+    assert!(!has_login("https://corp.test:8443/v2/web/manifests/1"));
 }

@@ -10,10 +10,10 @@ use oci_spec::image::{Arch, MediaType, Os, PlatformBuilder};
 use serde_json::json;
 
 use super::*;
-use crate::fixture::{Fixture, digest, layer_with};
-use crate::mock::{Registry, pull, refused, service, wants_signature_of};
+use crate::fixture::{Fixture, digest, layer_with, packed};
+use crate::mock::{MANIFEST, Registry, pull, refused, service, wants_signature_of};
 use crate::referrers::{SIGNATURE, SIGNATURE_ARTIFACT, SIGNED_TEXT};
-use crate::remote::{INDEX, MANIFEST};
+use crate::remote::INDEX;
 use crate::signature::signer::Signer;
 use crate::{PullPolicy, PullRequest};
 
@@ -38,8 +38,8 @@ async fn image_is_pulled_once_and_rechecked_only_per_pull_policy() {
     let ready = pull(&fixture, &name, PullPolicy::IfNotPresent).await.expect("pulled");
     assert_eq!((ready.digest.as_str(), ready.layers.len()), (image.digest().as_ref(), 6));
     assert_eq!(fs::read_to_string(ready.layers[5].join("f5")).expect("unpacked"), noise(5_000));
-    // Manifest, configuration, layers.
-    assert_eq!(registry.asked().len(), 8);
+    // Digest, manifest, configuration, layers.
+    assert_eq!(registry.asked().len(), 9);
     pull(&fixture, &name, PullPolicy::IfNotPresent).await.expect("here");
     assert_eq!(registry.asked(), Vec::<String>::new());
     pull(&fixture, &name, PullPolicy::Always).await.expect("the same");
@@ -60,6 +60,7 @@ async fn concurrent_pulls_fetch_each_blob_once() {
     let fixture = Fixture::new();
     let registry = Registry::over(&fixture, "r").await;
     let (a, b, c) = (layer_with("a", &noise(100_000)), layer_with("b", "b"), layer_with("c", "c"));
+    let blobs = [digest(&a), digest(&packed(&b)), digest(&packed(&c))];
     registry.tag("1", &fixture.image("r", &[b.clone(), a.clone()]));
     registry.tag("2", &fixture.image("r", &[c, a]));
     // Two services over one directory, as two nodes of a machine have.
@@ -74,7 +75,7 @@ async fn concurrent_pulls_fetch_each_blob_once() {
         assert_eq!(layers.expect("pulled"), 2);
     }
     let mut layers = registry.asked();
-    layers.retain(|asked| asked.starts_with("GET blobs") && asked.ends_with("0-"));
+    layers.retain(|asked| blobs.iter().any(|blob| asked.contains(blob.as_ref())));
     layers.sort();
     assert_eq!(layers.len(), 3, "{layers:#?}");
 }
@@ -93,8 +94,8 @@ async fn layer_download_resumes_after_broken_connection() {
     let of = format!("GET blobs/{}", digest(&large));
     asked.retain(|asked| asked.starts_with(&of));
     let from = |n: usize| asked[n][of.len()..].trim().trim_end_matches('-').parse::<usize>().expect("a range");
-    assert_eq!(from(0), 0);
-    assert!((1..asked.len()).all(|n| from(n) > from(n - 1)), "never again what was there: {asked:#?}");
+    assert!(asked[0] == of && from(1) > 0, "{asked:#?}");
+    assert!((2..asked.len()).all(|n| from(n) > from(n - 1)), "never again what was there: {asked:#?}");
 }
 
 #[tokio::test]
@@ -140,7 +141,7 @@ async fn download_restarts_if_registry_lacks_range_support() {
     registry.behavior.without_ranges.store(true, Ordering::Relaxed);
     registry.behavior.breaks_after.store(150_000, Ordering::Relaxed);
     let heal = async {
-        while registry.behavior.asked.lock().len() < 4 {
+        while registry.behavior.asked.lock().iter().all(|asked| !asked.ends_with('-')) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         registry.behavior.breaks_after.store(0, Ordering::Relaxed);
@@ -240,6 +241,20 @@ async fn mirrors_are_tried_first_and_each_failure_is_reported() {
     refused(&fixture, &name, "registries.yaml: ").await;
 }
 
+#[test]
+fn the_registry_decides_the_cause_unless_only_a_mirror_is_reachable() {
+    use PullFailure::{Certificate, NotFound, Outage, RateLimit, Unreachable};
+
+    for (mirror, registry, expected) in [
+        (NotFound, RateLimit, RateLimit),
+        (Outage, NotFound, NotFound),
+        (Certificate, Unreachable, Certificate),
+        (NotFound, Unreachable, Unreachable),
+    ] {
+        assert_eq!(decisive(&[Some(mirror), Some(registry)]), Some(expected));
+    }
+}
+
 #[tokio::test]
 async fn repository_rewrite_applies_to_mirror_but_not_to_registry() {
     let fixture = Fixture::new();
@@ -322,7 +337,8 @@ async fn index_without_platforms_pulls_the_host_platform_image() {
     fixture.index("r", &[(index(&[&index(&[&other]), &index(&[&ours])]), "web:1")]);
     assert_eq!(fixture.load("r").expect("loaded")[0].digest, *ours.digest());
     registry.tag("2", &index(&[&note, &other]));
-    refused(&fixture, &registry.name("web:2"), "is not for linux/").await;
+    let error = refused(&fixture, &registry.name("web:2"), "is not for linux/").await;
+    assert!(matches!(error, ImageError::Pull { kind: Some(PullFailure::WrongPlatform), .. }));
 }
 
 /// The response has no headers, and its body ends when the connection closes.
@@ -345,13 +361,13 @@ async fn pull_works_with_legacy_http_registry() {
             let path = request.split(' ').nth(1).expect("a path");
             let asked = path.rsplit(['/', ':']).next().unwrap_or_default();
             let content = match asked {
-                "" => vec![],
                 "1" => fs::read(blobs.join(&tagged)).expect("there"),
                 digits => fs::read(blobs.join(digits)).expect("there"),
             };
             let answer = [&b"HTTP/1.0 200 OK\r\n\r\n"[..], &content].concat();
-            socket.write_all(&answer).await.expect("open");
-            socket.shutdown().await.expect("open");
+            // The client of a HEAD request hangs up after the headers.
+            let _ = socket.write_all(&answer).await;
+            let _ = socket.shutdown().await;
         }
     });
     let ready = pull(&fixture, &name, PullPolicy::Always).await.expect("pulled");
@@ -483,7 +499,8 @@ async fn private_ca_is_trusted_when_configured() {
         fs::write(fixture.store.root().join("registries.yaml"), text.to_string()).expect("writable");
     };
     write(json!({}));
-    refused(&fixture, &name, "certificate: UnknownIssuer: to trust its CA, set configs.HOST.tls.ca_file").await;
+    let error = refused(&fixture, &name, "UnknownIssuer: to trust its CA, set configs.HOST.tls.ca_file").await;
+    assert!(matches!(error, ImageError::Pull { kind: Some(PullFailure::Certificate), .. }));
     fs::write(fixture.path("own.pem"), own.pem()).expect("writable");
     write(json!({"ca_file": fixture.path("own.pem")}));
     pull(&fixture, &name, PullPolicy::Always).await.expect("trusted");
@@ -494,7 +511,8 @@ async fn private_ca_is_trusted_when_configured() {
         format!("mirrors: {{'{to}': {{endpoint: ['https://{to}']}}}}"),
     )
     .expect("writable");
-    refused(&fixture, &plain.name("web:1"), "it does not use TLS").await;
+    let error = refused(&fixture, &plain.name("web:1"), "it does not use TLS").await;
+    assert!(matches!(error, ImageError::Pull { kind: Some(PullFailure::WithoutTls), .. }));
     wrapper.abort();
 }
 

@@ -8,8 +8,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::PullPolicy;
 use crate::fixture::{Fixture, layer_with};
-use crate::mock::{Registry, pull, refused, wants_signature_of};
-use crate::remote::MANIFEST;
+use crate::mock::{MANIFEST, Registry, pull, refused, wants_signature_of};
 use crate::signature::signer::Signer;
 
 /// Stores a bundle for an image in the registry and returns its referrer entry.

@@ -1,4 +1,7 @@
 //! Pulls the images of a pod, and reports pulls and failures with the kubelet's events.
+mod failure;
+mod secrets;
+
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
@@ -6,15 +9,15 @@ use std::time::Instant;
 use k8s_openapi::api::core::v1::Container;
 use parking_lot::Mutex;
 
+use self::failure::{ImageFailure, may_be_misnamed};
+use self::secrets::PullSecrets;
 use super::{Base, Image, unusable};
 use crate::EventType;
 use crate::crash_loop::go_duration;
 use crate::isolation::ImageDefaults;
 use phalanx_actors::Step;
-use phalanx_image::{Credentials, ImageError, Meter, Progress, PullPolicy, PullRequest, ReadyImage};
+use phalanx_image::{Meter, Progress, PullPolicy, PullRequest, ReadyImage};
 use phalanx_runtime::{Runtime, RuntimeError};
-use phalanx_sys::errors::in_one_line;
-use phalanx_sys::spares::is_full;
 
 /// Whether a runtime has its own image store.
 pub(crate) fn has_own_images(runtime: &dyn Runtime) -> bool {
@@ -31,46 +34,6 @@ fn pull_policy(written: Option<&str>) -> PullPolicy {
         Some("Always") => PullPolicy::Always,
         Some("Never") => PullPolicy::Never,
         _ => PullPolicy::IfNotPresent,
-    }
-}
-
-/// The event and status for a missing image, in the words of the kubelet's `images` package.
-struct ImageFailure {
-    /// The event's reason. `event_message` is its message.
-    event: &'static str,
-    event_message: String,
-    /// The message in the container's status.
-    message: String,
-}
-
-impl ImageFailure {
-    fn of(image: &str, error: &ImageError) -> Self {
-        let why = match error {
-            ImageError::Io { source, .. } if is_full(source) => {
-                format!("the node's disk has no free space or inodes: {}", in_one_line(error))
-            }
-            _ => in_one_line(error),
-        };
-        let alike = |event, message: String| Self { event, event_message: message.clone(), message };
-        match error {
-            ImageError::Name { why, .. } => {
-                let why = in_one_line(&**why);
-                let what = format!("couldn't parse image name {image:?}: {why}");
-                alike("InspectFailed", format!("Failed to apply default image tag {image:?}: {what}"))
-            }
-            ImageError::NeverPulled(_) => alike(
-                "ErrImageNeverPull",
-                format!("Container image {image:?} is not present with pull policy of Never"),
-            ),
-            ImageError::Unsigned { .. } => Self {
-                event: "Failed",
-                event_message: format!("Failed to pull image {image:?}: {why}"),
-                message: format!("image pull failed for {image} because the signature validation failed: {why}"),
-            },
-            _ => {
-                Self { event: "Failed", event_message: format!("Failed to pull image {image:?}: {why}"), message: why }
-            }
-        }
     }
 }
 
@@ -132,13 +95,12 @@ impl Base {
         let event = move |kind, reason: &'static str, message| {
             agent.recorder.pod(&pod, Some(field.clone()), kind, reason, message)
         };
-        let failed = |error: ImageError, similar: Option<String>| {
-            let hint = similar.map(|name| format!("; a loaded image has a similar name: {name}")).unwrap_or_default();
-            let ImageFailure { event: reason, event_message, message } = ImageFailure::of(&name, &error);
-            event(EventType::Warning, reason, format!("{event_message}{hint}"));
-            RuntimeError::Waiting { reason: error.reason(), message: format!("{message}{hint}") }
-        };
-        let credentials = self.credentials().await.map_err(|error| failed(error, None))?;
+
+        let secrets = self.pull_secrets().await;
+        if let Some(message) = secrets.warning() {
+            self.agent.recorder.pod(&self.pod, None, EventType::Warning, "FailedToRetrieveImagePullSecret", message);
+        }
+
         let (began, record_event, image) = (pulling.clone(), event.clone(), name.clone());
         let meter = Meter::new(move |now| {
             // Empty progress is reported twice: when the pull is queued, and when it starts.
@@ -146,7 +108,7 @@ impl Base {
                 record_event(EventType::Normal, "Pulling", format!("Pulling image {image:?}"));
             }
         });
-        let request = PullRequest { image: name.clone(), policy, credentials, meter };
+        let request = PullRequest { image: name.clone(), policy, credentials: secrets.credentials.clone(), meter };
         let own = &self.isolated()?.images;
         let step = Step::of_uuid(self.uid(), "image", &name);
         let ensured = match runtime.images() {
@@ -158,9 +120,18 @@ impl Base {
         if let Some(began) = began {
             self.agent.counts.pull_image.ended(began.elapsed(), ensured.is_ok());
         }
-        let is_missing = matches!(ensured, Err(ImageError::Pull { .. } | ImageError::NeverPulled(_)));
-        let similar = if is_missing && !has_own_images(runtime) { own.similar_name(&name).await } else { None };
-        let ready = ensured.map_err(|error| failed(error, similar))?;
+
+        let ready = match ensured {
+            Ok(ready) => ready,
+            Err(error) => {
+                let wants_hint = may_be_misnamed(&error) && !has_own_images(runtime);
+                let similar = if wants_hint { own.similar_name(&name).await } else { None };
+                let failure = ImageFailure::of(&name, &error, &secrets, similar.as_deref());
+                event(EventType::Warning, failure.event, failure.event_message);
+                return Err(RuntimeError::Waiting { reason: error.reason(), message: failure.message });
+            }
+        };
+
         let message = match began {
             Some(began) => format!(
                 "Successfully pulled image {name:?} in {} ({} including waiting). Image size: {} bytes.",
@@ -178,54 +149,17 @@ impl Base {
         Ok(Image::of(ready))
     }
 
-    /// Reads the `imagePullSecrets`. Like the kubelet, skips those that are missing.
-    async fn credentials(&self) -> Result<Vec<Credentials>, ImageError> {
+    /// Reads the pod's `imagePullSecrets`.
+    async fn pull_secrets(&self) -> PullSecrets {
         let namespace = self.pod.metadata.namespace.as_deref().unwrap_or_default();
-        let secrets = self.pod.spec.iter().flat_map(|spec| spec.image_pull_secrets.iter().flatten());
-        let mut all = Vec::new();
-        for reference in secrets.filter(|reference| !reference.name.is_empty()) {
-            let secret = self.agent.control.secret(namespace, &reference.name).await.unwrap_or(None);
-            let data = secret.and_then(|secret| {
-                let mut data = secret.data?;
-                data.remove(".dockerconfigjson").or_else(|| data.remove(".dockercfg"))
-            });
-            let Some(data) = data else { continue };
-            let what = format!("secret {namespace}/{}", reference.name);
-            all.extend(Credentials::from_docker_config(&what, &data.0)?);
+        let references = self.pod.spec.as_ref().and_then(|spec| spec.image_pull_secrets.as_deref());
+
+        let mut secrets = PullSecrets::default();
+        for reference in references.unwrap_or_default() {
+            if !reference.name.is_empty() {
+                secrets.add(namespace, &reference.name, self.agent.control.secret(namespace, &reference.name).await);
+            }
         }
-        Ok(all)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn image_events_match_kubelet() {
-        let describe = |image: &str, error: ImageError| {
-            let ImageFailure { event, event_message, message } = ImageFailure::of(image, &error);
-            (error.reason(), event, event_message, message)
-        };
-        let (reason, event, text, message) = describe("BusyBox", phalanx_image::full_name("BusyBox").unwrap_err());
-        assert_eq!((reason, event, &text), ("InvalidImageName", "InspectFailed", &message));
-        assert!(
-            text.starts_with("Failed to apply default image tag \"BusyBox\": couldn't parse image name \"BusyBox\": ")
-        );
-        let (reason, event, text, message) =
-            describe("web:1", ImageError::NeverPulled("docker.io/library/web:1".into()));
-        assert_eq!((reason, event, &text), ("ErrImageNeverPull", "ErrImageNeverPull", &message));
-        assert_eq!(text, "Container image \"web:1\" is not present with pull policy of Never");
-        let pull = ImageError::Pull { image: "docker.io/library/web:1".into(), why: "not found".into() };
-        let (reason, event, text, message) = describe("web:1", pull);
-        assert_eq!((reason, event), ("ErrImagePull", "Failed"));
-        assert_eq!(text, format!("Failed to pull image \"web:1\": {message}"));
-    }
-
-    #[test]
-    fn a_pull_onto_a_full_disk_names_the_disk() {
-        let error = ImageError::Io { path: "/images".into(), source: std::io::ErrorKind::StorageFull.into() };
-        let message = ImageFailure::of("web:1", &error).message;
-        assert!(message.starts_with("the node's disk has no free space or inodes: /images: "), "{message}");
+        secrets
     }
 }
