@@ -175,6 +175,7 @@ impl Remote {
 
         let mut index = platform::index(&bytes).map_err(|e| ImageError::damaged(&digest, e))?;
         let mut pending: VecDeque<Descriptor> = platform::candidates(&index).cloned().collect();
+        let mut unread = None;
         for _ in 0..platform::INSPECTED_MAX {
             let Some(candidate) = pending.pop_front() else { break };
             let found = candidate.digest().clone();
@@ -186,15 +187,18 @@ impl Remote {
             }
 
             let has_platform = candidate.platform().is_some();
-            let described = self.whole(name, bytes, found, vec![digest.clone()]).await;
-            match described {
+            let is_image = is_image(&bytes);
+            match self.whole(name, bytes, found, vec![digest.clone()]).await {
                 Ok(described) if has_platform || platform::is_ours(&described.0.config) => return Ok(described),
-                // Skip entries without a platform that are not images, such as signatures.
-                Ok(_) | Err(Failure::Registry(Fault { again: None, .. })) if !has_platform => {}
-                described => return described,
+                Ok(_) => {}
+                // An entry without a platform may be for another machine, or something else, such as a signature.
+                Err(failure @ Failure::Registry(Fault { again: None, .. })) if !has_platform => {
+                    unread = unread.or(is_image.then_some(failure));
+                }
+                Err(failure) => return Err(failure),
             }
         }
-        Err(platform::not_ours(&index, &digest).into())
+        Err(unread.unwrap_or_else(|| platform::not_ours(&index, &digest).into()))
     }
 
     /// Completes an image from its manifest.
@@ -298,6 +302,12 @@ fn is_ours(digest: &Digest) -> bool {
 /// Returns the digest or tag by which a manifest is requested.
 fn named(image: &Reference) -> &str {
     image.digest().or(image.tag()).unwrap_or("latest")
+}
+
+/// Whether a manifest has only the layers of a container image.
+fn is_image(bytes: &[u8]) -> bool {
+    let manifest = serde_json::from_slice::<ImageManifest>(bytes);
+    manifest.is_ok_and(|manifest| manifest.layers().iter().all(|layer| packing::check_type(layer.media_type()).is_ok()))
 }
 
 /// Whether a document is an index. One that is valid as both index and manifest is rejected, because two clients could

@@ -89,7 +89,7 @@ impl<'a> TokenServer<'a> {
                         return Ok(grant);
                     }
                 }
-                (429, _) => return self.read(answer).await,
+                (429 | 502..=504, _) => return self.read(answer).await,
                 (400 | 401 | 404, true) | (_, false) => {}
                 (_, true) => return self.read(answer).await,
             }

@@ -273,3 +273,13 @@ async fn a_malformed_entry_does_not_spoil_an_index() {
 
     assert_eq!(world.pull(&[]).await, Ok(()));
 }
+
+#[tokio::test]
+async fn an_entry_that_cannot_be_read_is_not_taken_for_another_platform() {
+    let world = World::new().await;
+    world.tag(&json!({"schemaVersion": 2, "manifests": [world.image]}));
+    world.fail("GET /v2/web/blobs", 404);
+
+    let (kind, why) = world.pull(&[]).await.expect_err("no configuration");
+    assert!(kind.is_none() && why.contains("the image is incomplete"), "{kind:?}, {why}");
+}
