@@ -15,6 +15,7 @@ use base64::prelude::BASE64_STANDARD;
 use oci_spec::distribution::Reference;
 use oci_spec::image::{Descriptor, Digest, DigestAlgorithm, ImageManifest, MediaType};
 use phalanx_actors::Backoff;
+use reqwest::header::CONTENT_TYPE;
 use reqwest::{Method, Response};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -142,7 +143,7 @@ impl Remote {
         let ask = async || {
             let answer = self.access.ask(&question).await?;
             match answer.status().as_u16() {
-                200..300 => Ok(stated_digest(&answer)),
+                200..300 => Ok(stated_digest(&answer).or_else(|| self.confirmed_digest(&answer))),
                 401 | 404 | 408 | 429 | 500 | 502.. => Err(self.access.failure_of(answer).await),
                 // The registry does not support HEAD, or has a reason that only a body can tell.
                 _ => Ok(None),
@@ -156,6 +157,13 @@ impl Remote {
 
         let (content, digest) = self.manifest(&self.image).await?;
         Ok(Resolved { digest, content: Some(content) })
+    }
+
+    /// Returns the digest in the image's name if the response is about a manifest. A login page confirms nothing.
+    fn confirmed_digest(&self, answer: &Response) -> Option<Digest> {
+        let media_type = answer.headers().get(CONTENT_TYPE)?.to_str().ok()?;
+        let is_manifest = MANIFESTS.split(", ").any(|known| media_type.starts_with(known));
+        self.image.digest().filter(|_| is_manifest)?.parse().ok().filter(is_ours)
     }
 
     /// Resolves the image and fetches its manifest and configuration.

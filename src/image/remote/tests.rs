@@ -136,12 +136,17 @@ async fn a_registry_without_head_is_asked_with_get() {
 }
 
 #[tokio::test]
-async fn a_login_page_does_not_grant_access_to_a_cached_image() {
+async fn head_grants_access_to_a_cached_image_unless_a_login_page_answers() {
     let world = World::new().await;
     let pinned = world.registry.name(&format!("web@{}", world.image.digest()));
     crate::mock::pull(&world.fixture, &pinned, PullPolicy::Always).await.expect("pulled");
 
-    world.registry.quirk(|_| Some(answer(200, &[], "<html>")));
+    world.registry.requests();
+    world.registry.quirk(|_| Some(answer(200, &[("content-type", INDEX)], "")));
+    crate::mock::pull(&world.fixture, &pinned, PullPolicy::Always).await.expect("confirmed");
+    assert_eq!(world.registry.requests().len(), 1);
+
+    world.registry.quirk(|_| Some(answer(200, &[("content-type", "text/html")], "<html>")));
     crate::mock::refused(&world.fixture, &pinned, "its content has the digest").await;
 }
 
