@@ -60,6 +60,38 @@ async fn image_declared_volume_is_a_faithful_copy_outside_the_overlay() {
 }
 
 #[tokio::test]
+async fn failed_start_keeps_no_copy_of_an_image_declared_volume() {
+    let Some(node) = node() else { return };
+    node.runtime.create_sandbox(node.pod("p")).await.unwrap();
+    let mut spec = node.spec("p", "c", "");
+    spec.command = vec!["mistyped".into()];
+    spec.isolation.as_mut().unwrap().image_volumes = vec!["/etc".into()];
+    let dir = spec.dir.clone();
+
+    assert!(matches!(node.runtime.start(spec).await, Err(RuntimeError::Start(_))));
+    assert!(dir.exists() && !dir.join("volumes").exists());
+}
+
+#[tokio::test]
+async fn missing_working_directory_is_created_in_a_volume() {
+    let Some(node) = node() else { return };
+    for (number, user_ids) in USERS.into_iter().enumerate() {
+        let source = node.dir.path().join(format!("work{number}"));
+        std::fs::create_dir(&source).unwrap();
+        let (_, said) = node
+            .run("pwd; stat -c %u .", |pod, spec| {
+                pod.user_ids = user_ids;
+                spec.working_dir = Some("/work/a/b".into());
+                let mount = Mount { source: source.clone(), destination: "/work".into(), ..Mount::default() };
+                spec.isolation.as_mut().unwrap().mounts = vec![mount];
+            })
+            .await;
+        assert_eq!(said, "/work/a/b\n0\n", "{user_ids:?}");
+        assert!(source.join("a/b").is_dir());
+    }
+}
+
+#[tokio::test]
 async fn each_process_gets_its_home_from_the_current_passwd_file() {
     let Some(node) = node() else { return };
     node.runtime.create_sandbox(node.pod("p")).await.unwrap();

@@ -11,13 +11,15 @@ use std::path::{Path, PathBuf};
 
 use nix::sys::stat::Mode;
 use nix::unistd::mkfifo;
-use rustix::fs::{SeekFrom, XattrFlags, lgetxattr, lsetxattr, seek};
+use rustix::fs::{
+    AtFlags, CWD, SeekFrom, Timespec, Timestamps, XattrFlags, lgetxattr, llistxattr, lsetxattr, seek, utimensat,
+};
 use rustix::io::Errno;
 
 /// The extended attributes that hide a directory's lower layers, as written by root and by other users.
 const OPAQUE: [&str; 2] = ["trusted.overlay.opaque", "user.overlay.opaque"];
-/// The extended attribute for file capabilities.
-const CAPABILITY: &str = "security.capability";
+/// The kernel's limit for the value of an extended attribute.
+const XATTR_BYTES_MAX: usize = 64 << 10;
 
 /// Copies `layers`, the lowest first, into `root`.
 pub fn copy_layers(layers: &[PathBuf], root: &Path) -> io::Result<()> {
@@ -27,11 +29,13 @@ pub fn copy_layers(layers: &[PathBuf], root: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes `to` a copy of the directory `from`, with its owner and mode.
+/// Makes `to` a copy of the directory `from`, with its attributes.
 pub fn copy_tree(from: &File, to: &Path) -> io::Result<()> {
     fs::create_dir_all(to)?;
-    copy(Path::new(&format!("/proc/self/fd/{}", from.as_raw_fd())), to, &mut HashMap::new())?;
-    copy_owner(&from.metadata()?, to)
+    // The final dot makes this the directory, and not the link to it.
+    let source = PathBuf::from(format!("/proc/self/fd/{}/.", from.as_raw_fd()));
+    copy(&source, to, &mut HashMap::new())?;
+    copy_attributes(&source, &from.metadata()?, to)
 }
 
 /// `linked` maps the device and inode of each hard-linked file to its first copy.
@@ -72,25 +76,43 @@ fn copy(from: &Path, to: &Path, linked: &mut HashMap<(u64, u64), PathBuf>) -> io
         } else {
             continue;
         }
-        copy_owner(&about, &target)?;
-        if kind.is_file() {
-            File::options().append(true).open(&target)?.set_modified(about.modified()?)?;
-            let mut value = [0; 64];
-            if let Ok(length) = lgetxattr(&source, CAPABILITY, &mut value) {
-                lsetxattr(&target, CAPABILITY, &value[..length], XattrFlags::empty())?;
-            }
-        }
+        copy_attributes(&source, &about, &target)?;
     }
     Ok(())
 }
 
-/// Copies the mode too, after the owner, whose change clears the setuid bit.
-fn copy_owner(original: &fs::Metadata, copy: &Path) -> io::Result<()> {
-    lchown(copy, Some(original.uid()), Some(original.gid()))?;
-    if original.is_symlink() {
-        return Ok(());
+/// Copies the owner first, because its change clears the setuid bit and the capabilities.
+fn copy_attributes(source: &Path, about: &fs::Metadata, target: &Path) -> io::Result<()> {
+    lchown(target, Some(about.uid()), Some(about.gid()))?;
+    if !about.is_symlink() {
+        fs::set_permissions(target, Permissions::from_mode(about.mode() & 0o7777))?;
+        match copy_xattrs(source, target) {
+            // As when the image was unpacked, not every file system or user can have them.
+            Err(Errno::OPNOTSUPP | Errno::PERM) => {}
+            copied => copied?,
+        }
     }
-    fs::set_permissions(copy, Permissions::from_mode(original.mode() & 0o7777))
+
+    let modified = Timespec { tv_sec: about.mtime(), tv_nsec: about.mtime_nsec() };
+    let times = Timestamps { last_access: modified, last_modification: modified };
+    Ok(utimensat(CWD, target, &times, AtFlags::SYMLINK_NOFOLLOW)?)
+}
+
+/// Copies those that an image can set: capabilities, ACLs, and user attributes other than those of overlayfs.
+fn copy_xattrs(source: &Path, target: &Path) -> rustix::io::Result<()> {
+    let mut names = vec![0; llistxattr(source, &mut [0_u8; 0][..])?];
+    let length = llistxattr(source, &mut names[..])?;
+
+    let is_of_image = |name: &&[u8]| {
+        let is_of_user = name.starts_with(b"user.") && !name.starts_with(b"user.overlay.");
+        is_of_user || name.starts_with(b"system.posix_acl_") || *name == b"security.capability"
+    };
+    for name in names[..length].split(|byte| *byte == 0).filter(is_of_image) {
+        let mut value = vec![0; XATTR_BYTES_MAX];
+        let length = lgetxattr(source, name, &mut value[..])?;
+        lsetxattr(target, name, &value[..length], XattrFlags::empty())?;
+    }
+    Ok(())
 }
 
 /// Preserves holes, because a sparse file may be larger than the disk.
@@ -171,5 +193,20 @@ mod tests {
         let copy = fs::read(root.join("lastlog")).unwrap();
         assert!(copy == fs::read(layer.join("lastlog")).unwrap() && copy.len() == 8 << 20);
         assert!(fs::metadata(root.join("lastlog")).unwrap().blocks() * 512 < 1 << 20);
+    }
+
+    #[test]
+    fn copy_of_a_tree_has_its_times_and_attributes() {
+        let dir = tempfile::tempdir().unwrap();
+        let from = dir.path().join("from");
+        let to = dir.path().join("to");
+        fs::create_dir_all(from.join("cache")).unwrap();
+        File::open(from.join("cache")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        let has_xattrs = lsetxattr(&from, "user.origin", b"x", XattrFlags::empty()).is_ok();
+
+        copy_tree(&File::open(&from).unwrap(), &to).unwrap();
+
+        assert_eq!(to.join("cache").metadata().unwrap().mtime(), 0);
+        assert_eq!(lgetxattr(&to, "user.origin", &mut [0_u8; 1][..]).is_ok(), has_xattrs);
     }
 }

@@ -91,7 +91,11 @@ pub fn launch(dir: &Path) -> std::io::Result<()> {
         Ok(pid) => Launched::Running { pid },
         Err(Failure::Refused(error)) => Launched::Refused(in_one_line(&error)),
         Err(Failure::Unmade(error)) => Launched::Unmade(in_one_line(&error)),
-        Err(Failure::Failed(error)) => Launched::Failed(plain(&in_one_line(&error))),
+        Err(Failure::Failed(error)) => {
+            // The directory of a failed start is kept, and each retry would add another copy of the image's files.
+            let _ = fs::remove_dir_all(dir.join(crate::IMAGE_VOLUMES));
+            Launched::Failed(plain(&in_one_line(&error)))
+        }
     };
     write_json(&dir.join(RESULT_FILE), &result).map(drop)
 }
@@ -215,7 +219,7 @@ fn run(dir: &Path) -> Result<i32, Failure> {
     }
     let own = isolation.image_volumes.iter().zip(volumes.len() + 1..);
     let own = own.map(|(inside, number)| root::hold_own(dir, number, &root, inside, users.as_ref()));
-    let own = own.collect::<Result<Vec<_>, _>>()?;
+    let own = own.collect::<Result<Vec<_>, _>>().map_err(unmade)?;
     if pod.shim.limited {
         group.create()?;
         group.limit(&isolation.resources)?;

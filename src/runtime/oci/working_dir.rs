@@ -7,8 +7,10 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
+use nix::errno::Errno;
 use nix::fcntl::{OFlag, open, readlinkat};
 use nix::sys::stat::Mode;
+use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
 
 use super::config::{Access, Bind};
 use super::root::{SYSTEM, make_entry, open_below, walk};
@@ -36,10 +38,21 @@ fn make_in(bind: &Bind, below: &Path, name: &OsStr, owner: u32) -> io::Result<Op
     let parent = open_below(&top, &Path::new("/").join(below))?;
 
     // A volume at /dev is usually the host's.
-    if bind.access == Access::Writable && bind.destination != Path::new("/dev") {
-        make_entry(&parent, name, true, owner)
-    } else {
-        Ok(readlinkat(&parent, name).ok())
+    if bind.access != Access::Writable || bind.destination == Path::new("/dev") {
+        return Ok(readlinkat(&parent, name).ok());
+    }
+
+    match make_entry(&parent, name, true, owner) {
+        // The volume is ID-mapped for the pod's user namespace, which does not contain the host's root.
+        Err(error) if error.raw_os_error() == Some(Errno::EOVERFLOW as i32) => {
+            let group = setfsgid(Gid::from_raw(owner));
+            let user = setfsuid(Uid::from_raw(owner));
+            let made = make_entry(&parent, name, true, 0);
+            setfsuid(user);
+            setfsgid(group);
+            made
+        }
+        made => made,
     }
 }
 
