@@ -181,7 +181,7 @@ fn a_hundred_pods_come_and_go_and_nothing_is_left_of_them() {
     world.load_busybox();
     let container = json!({
         "name": "c", "image": "busybox", "imagePullPolicy": "IfNotPresent", "command": ["sleep", "7100"],
-        "lifecycle": ends_at_once(),
+        "lifecycle": ends_at_once(), "volumeMounts": [{"name": "own", "mountPath": "/own"}],
     });
     let deployment = json!({
         "apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "many"},

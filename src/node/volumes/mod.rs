@@ -204,6 +204,7 @@ impl Volumes {
             .await
             .map_err(|cause| VolumeError::SetUp { volume: ETC.to_owned(), cause })?;
         let asked = join_all(used::needed(pod).map(|volume| self.ask(pod, volume))).await;
+        self.provision_unused(pod).await;
         let unmarked = unmarked(pod, &asked);
         let (places, own, facts) = (self.places.clone(), pod.clone(), facts.clone());
         let made = blocking(move || places.make(&own, &facts, asked, &files)).await?;

@@ -10,11 +10,11 @@ use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use k8s_openapi::api::core::v1::PersistentVolume;
+use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 
-use super::{EMPTY_DIR_MODE, SET_GID, blocking, bytes, directory, quota};
+use super::{Cause, EMPTY_DIR_MODE, SET_GID, Volumes, blocking, bytes, directory, fs_group, quota, used};
 use crate::{ControlPlane, ControlPlaneError};
-use phalanx_pods::volumes::{is_made, local_directory};
+use phalanx_pods::volumes::{claim_of, is_made, local_directory};
 use phalanx_sys::files::sync_directory;
 
 /// A file in the agent's directory that exists once this node has provisioned a volume.
@@ -53,6 +53,29 @@ impl Directory {
             Some(bytes) => quota::hold(&self.path, bytes),
             None => Ok(true),
         }
+    }
+}
+
+impl Volumes {
+    /// Creates the directories of a pod's claims that no container uses. They tie the pod to this node too, and could
+    /// not move with its other volumes if they did not exist. A failure does not concern the pod.
+    pub(super) async fn provision_unused(&self, pod: &Pod) {
+        for claim in used::unneeded(pod).filter_map(|volume| claim_of(pod, volume)) {
+            if let Err(error) = self.provision(pod, &claim).await {
+                tracing::debug!(%error, claim, "cannot create the directory of an unused claim");
+            }
+        }
+    }
+
+    async fn provision(&self, pod: &Pod, claim: &str) -> Result<(), Cause> {
+        let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+        let found = self.control.claimed_volume(namespace, claim).await?;
+        let Some(new) = found.as_ref().and_then(Directory::of).filter(|found| !found.is_made) else { return Ok(()) };
+
+        let agent = self.places.agent.clone();
+        let group = fs_group(pod);
+        blocking(move || mark(&agent).and_then(|()| new.make(group)).map_err(Cause::io(&new.path))).await?;
+        Ok(self.control.volume_made(namespace, claim).await?)
     }
 }
 

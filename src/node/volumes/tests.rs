@@ -614,3 +614,19 @@ async fn only_volumes_that_a_container_uses_are_prepared() {
     let device = json!({"name": "c", "volumeDevices": [{"name": "disk", "devicePath": "/dev/x"}]});
     assert!(node.refused(&with("containers", device)).await.contains("iscsi"));
 }
+
+#[tokio::test]
+async fn unused_claim_gets_its_directory_but_never_blocks_the_pod() {
+    let node = Place::new();
+    let path = node.dir.path().join("made/pvc-1_shop_data");
+    node.control.put("data", volume("pvc-1", &path));
+    let mut pod = pod("u1", json!([{"name": "db", "persistentVolumeClaim": {"claimName": "data"}}]));
+    Arc::make_mut(&mut pod).spec.as_mut().unwrap().containers[0].volume_mounts = None;
+
+    node.prepare(&pod).await.unwrap();
+    assert!(node.control.maps.lock()["data"]["metadata"]["annotations"][MADE].is_string());
+
+    fs::remove_dir(&path).unwrap();
+    node.prepare(&pod).await.unwrap();
+    assert!(!path.exists(), "lost data is not replaced by an empty directory");
+}

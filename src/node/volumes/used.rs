@@ -8,17 +8,25 @@ use crate::disk::containers;
 
 /// The volumes to prepare, in the order of the spec.
 pub(super) fn needed(pod: &Pod) -> impl Iterator<Item = &Volume> {
-    let is_for_ephemeral = |name: &str| {
-        let mut added = pod.spec.iter().flat_map(|spec| spec.ephemeral_containers.iter().flatten());
-        added.any(|of| names(&of.volume_mounts, &of.volume_devices, &of.env).any(|used| used == name))
-    };
+    listed(pod).filter(|volume| is_needed(pod, volume))
+}
+
+/// The others.
+pub(super) fn unneeded(pod: &Pod) -> impl Iterator<Item = &Volume> {
+    listed(pod).filter(|volume| !is_needed(pod, volume))
+}
+
+fn listed(pod: &Pod) -> impl Iterator<Item = &Volume> {
+    pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten())
+}
+
+fn is_needed(pod: &Pod, volume: &Volume) -> bool {
+    let ephemeral = pod.spec.iter().flat_map(|spec| spec.ephemeral_containers.iter().flatten());
+    let mut added = ephemeral.flat_map(|of| names(&of.volume_mounts, &of.volume_devices, &of.env));
 
     // Only a new sandbox can mount a tmpfs, so it does that for ephemeral containers that may come later.
-    let is_in_memory = |volume: &Volume| volume.empty_dir.as_ref().is_some_and(super::in_memory);
-    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    volumes.filter(move |volume| {
-        from_the_start(pod, &volume.name) || is_for_ephemeral(&volume.name) || is_in_memory(volume)
-    })
+    let is_in_memory = volume.empty_dir.as_ref().is_some_and(super::in_memory);
+    is_in_memory || from_the_start(pod, &volume.name) || added.any(|used| used == volume.name)
 }
 
 /// Whether an init container or a regular one uses the volume.
