@@ -205,6 +205,12 @@ pub(crate) fn ids(user: &str) -> Option<(u32, Option<u32>)> {
     }
 }
 
+/// In a pod, a drop overrides an add. In Docker, that holds only for a name beside `cap_add: [ALL]`.
+fn dropped_as_in_docker(mut dropped: BTreeSet<String>, added: &BTreeSet<String>) -> BTreeSet<String> {
+    dropped.retain(|name| if added.contains("ALL") { name != "ALL" } else { !added.contains(name) });
+    dropped
+}
+
 fn security(service: &Key) -> Result<Value, Error> {
     let capabilities = |name: &str| {
         let plain = |name: &String| name.to_uppercase().trim_start_matches("CAP_").to_owned();
@@ -212,12 +218,13 @@ fn security(service: &Key) -> Result<Value, Error> {
     };
     let ids = service.get("user").word()?.and_then(|user| ids(&user));
     let (is_privileged, added) = (service.get("privileged").is_true()?, capabilities("cap_add")?);
+    let dropped = dropped_as_in_docker(capabilities("cap_drop")?, &added);
     let mut context = json!({
         "runAsUser": ids.map(|(user, _)| user),
         "runAsGroup": ids.and_then(|(_, group)| group),
         "privileged": is_privileged.then_some(true),
         "readOnlyRootFilesystem": service.get("read_only").flag()?,
-        "capabilities": {"add": added, "drop": capabilities("cap_drop")?},
+        "capabilities": {"add": added, "drop": dropped},
         // Docker filters system calls by default, and Kubernetes does not.
         "seccompProfile": {"type": (!is_privileged).then_some("RuntimeDefault")},
     });

@@ -213,6 +213,14 @@ fn a_changed_secret_changes_the_pod_and_nothing_else_does() {
 }
 
 #[test]
+fn capability_in_both_lists_is_treated_as_in_docker() {
+    let dropped = |keys: &str| web(keys).unwrap().container()["securityContext"]["capabilities"]["drop"].clone();
+
+    assert_eq!(dropped("cap_add: [KILL], cap_drop: [ALL, KILL]"), json!(["ALL"]));
+    assert_eq!(dropped("cap_add: [ALL], cap_drop: [ALL, KILL]"), json!(["KILL"]));
+}
+
+#[test]
 fn limits_reserve_nothing_and_health_checks_kill_nothing() {
     let converted = web("mem_limit: 1.5g, cpus: 0.25, healthcheck: {test: 'exit 0', interval: 1m500ms}").unwrap();
     let container = converted.container();

@@ -92,6 +92,8 @@ class Docker:
         }
         for key in ("cap_add", "cap_drop"):
             facts[key] = {capability.upper().removeprefix("CAP_") for capability in service.get(key, [])}
+        # In Docker, these drops have no effect.
+        facts["cap_drop"] -= {"ALL"} if "ALL" in facts["cap_add"] else facts["cap_add"]
         facts |= {f"variable {key}": value for key, value in service.get("environment", {}).items()}
         facts |= {f"label {key}": text for key, text in service.get("labels", {}).items() if ANNOTATION.fullmatch(key)}
         facts |= {f"mount {os.path.normpath(target)}": what for target, what in self.mounts(name).items()}
