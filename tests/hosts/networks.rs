@@ -23,22 +23,25 @@ fn two_subnets(programs: &[&'static str]) -> Option<World> {
     Some(world)
 }
 
-/// Starts a web server behind the service `web` on each machine. The pods are named after their machines.
-fn serve(world: &World) {
-    world.load_busybox();
+/// A pod with a web server, which is named after its machine.
+fn web_pod(name: &str) -> String {
     let script =
         format!("mkdir /www; cd /www; echo v1 > index.html; head -c {LARGE_BYTES} /dev/zero > large; httpd -f -p 8080");
-    let pod = |name: &str| {
-        json!({
-            "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"app": "web"}},
-            "spec": {"os": {"name": "linux"}, "nodeName": name, "tolerations": [{"operator": "Exists"}], "containers": [{
-                "name": "web", "image": "busybox", "imagePullPolicy": "Never", "command": ["sh", "-c", script],
-                "ports": [{"name": "http", "containerPort": 8080}], "lifecycle": ends_at_once(),
-                "readinessProbe": {"tcpSocket": {"port": "http"}, "periodSeconds": 1},
-            }]},
-        })
-    };
-    world.apply(&format!("{}\n---\n{}\n---\n{}\n---\n{SERVICE}", pod("h1"), pod("h2"), pod("h3")));
+    json!({
+        "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"app": "web"}},
+        "spec": {"os": {"name": "linux"}, "nodeName": name, "tolerations": [{"operator": "Exists"}], "containers": [{
+            "name": "web", "image": "busybox", "imagePullPolicy": "Never", "command": ["sh", "-c", script],
+            "ports": [{"name": "http", "containerPort": 8080}], "lifecycle": ends_at_once(),
+            "readinessProbe": {"tcpSocket": {"port": "http"}, "periodSeconds": 1},
+        }]},
+    })
+    .to_string()
+}
+
+/// Starts a web server behind the service `web` on each machine.
+fn serve(world: &World) {
+    world.load_busybox();
+    world.apply(&format!("{}\n---\n{}\n---\n{}\n---\n{SERVICE}", web_pod("h1"), web_pod("h2"), web_pod("h3")));
     world.wait_for("a pod on each machine", |world| ready(world).len() == 3);
 }
 
@@ -99,6 +102,92 @@ fn pods_communicate_despite_source_checks_a_small_path_mtu_and_host_firewalls() 
         world.wait_for("names and the API", |world| in_pod(world, pod, script) == "ok");
     }
     wait_for_conditions(&world, ["True Reachable"; 3]);
+}
+
+/// Makes the subnet drop pod addresses. Counts the packets for pods that it gets, except probes.
+fn check_sources(world: &World) {
+    world.outside(
+        "nft 'table bridge cloud { counter for-pods {}; chain c { type filter hook prerouting priority 0
+                ip daddr 10.244.0.0/14 ip daddr & 0.0.0.255 != 0.0.0.255 counter name for-pods
+                ip saddr != 10.20.0.0/24 drop; ip daddr != 10.20.0.0/24 drop; }; }'",
+    );
+}
+
+/// Reads the counter of [`check_sources`].
+fn packets_for_pods(world: &World) -> u64 {
+    let listed = world.outside("nft list counter bridge cloud for-pods");
+    let mut words = listed.split_whitespace().skip_while(|word| *word != "packets");
+    words.nth(1).and_then(|packets| packets.parse().ok()).expect("a number of packets")
+}
+
+/// Starts a server on h1, with a web server in the pod `h1`. Returns the pod's address.
+fn serve_on_first(world: &mut World) -> String {
+    world.start(0, "server", None);
+    let layout = world.dir().join("busybox");
+    for verb in ["build-layout", "load"] {
+        world.phalanx(0, &["image", verb, layout.to_str().expect("UTF-8")]);
+    }
+
+    world.apply(&web_pod("h1"));
+    world.wait_for("the pod", |world| ready(world).len() == 1);
+    pod_ip(world, "h1")
+}
+
+fn join_second(world: &mut World) {
+    let token = world.phalanx(0, &["token", "create"]);
+    world.start(1, "agent", Some(token.trim()));
+}
+
+#[test]
+fn no_packet_for_a_pod_takes_the_default_route_or_an_unproven_one() {
+    let Some(mut world) = World::with(&["nft"], 2) else { return };
+    check_sources(&world);
+    world.outside("ip address add 10.20.0.254/24 dev br0");
+    world.machines[0].must("ip route add default via 10.20.0.254");
+    let pod = serve_on_first(&mut world);
+
+    // A pod can learn of another before its node has learned of the other's node.
+    in_pod(&world, "h1", "nc -w 1 10.244.9.9 80");
+    assert_eq!(packets_for_pods(&world), 0, "packets took the default route");
+
+    // h2 has no route to the pod until it joins.
+    let answer = world.dir().join("answer");
+    let request = format!("curl -sf --connect-timeout 0.2 -o {} http://{pod}:8080/", answer.display());
+    world.machines[1].must(&format!("(until {request}; do sleep 0.05; done) >/dev/null 2>&1 &"));
+    join_second(&mut world);
+    world.wait_for("an answer", |_| answer.exists());
+    assert_eq!(packets_for_pods(&world), 0, "packets took the direct route");
+}
+
+/// Waits until h2 itself gets an answer from a pod.
+fn wait_for_answer(world: &World, pod: &str) {
+    let request = format!("curl -sf -m 1 http://{pod}:8080/");
+    world.wait_for("an answer", |world| world.machines[1].sh(&request).status.success());
+}
+
+#[test]
+fn a_connection_from_before_the_tunnel_succeeds_through_it() {
+    let Some(mut world) = World::with(&["nft"], 2) else { return };
+    let pod = serve_on_first(&mut world);
+    join_second(&mut world);
+    wait_for_answer(&world, &pod);
+
+    // A route that has worked stays for ten seconds, so this one connection begins on it.
+    check_sources(&world);
+    let answer = world.dir().join("answer");
+    world.machines[1].must(&format!("curl -sf -o {} http://{pod}:8080/ >/dev/null 2>&1 &", answer.display()));
+    world.wait_for("an answer through the tunnel", |_| answer.exists());
+}
+
+#[test]
+fn a_firewall_that_drops_only_probes_and_the_tunnel_leaves_pods_reachable() {
+    let Some(mut world) = World::with(&["nft"], 2) else { return };
+    world.outside(
+        "nft 'table bridge closed { chain c { type filter hook forward priority 0; udp dport { 4789, 7444 } drop; }; }'",
+    );
+    let pod = serve_on_first(&mut world);
+    join_second(&mut world);
+    wait_for_answer(&world, &pod);
 }
 
 #[test]

@@ -166,6 +166,10 @@ impl Control for Datagrams<'_> {
         self.0.transport.connected_at(node).map(|address| address.ip())
     }
 
+    fn is_linked(&self, node: &str) -> bool {
+        self.0.roster.is_linked(node)
+    }
+
     fn adapted(&self, nodes: &[String]) {
         self.0.roster.note_adapted_paths(nodes);
     }

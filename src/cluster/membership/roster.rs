@@ -252,9 +252,16 @@ impl Roster {
     /// The members that this one dials or is connected to.
     pub(crate) fn linked(&self) -> Vec<MemberRecord> {
         let dialed = self.dialed.lock();
-        let is_linked =
-            |one: &&MemberRecord| dialed.addresses.contains_key(&one.name) || self.transport.is_connected(&one.name);
-        self.members.borrow().iter().filter(is_linked).cloned().collect()
+        self.members.borrow().iter().filter(|one| self.has_link(&dialed, &one.name)).cloned().collect()
+    }
+
+    /// Whether a member is among [`Self::linked`].
+    pub(crate) fn is_linked(&self, name: &str) -> bool {
+        self.has_link(&self.dialed.lock(), name)
+    }
+
+    fn has_link(&self, dialed: &Dialed, name: &str) -> bool {
+        dialed.addresses.contains_key(name) || self.transport.is_connected(name)
     }
 
     /// Passes to the transport the addresses of the members that this one stays connected to.

@@ -165,10 +165,10 @@ impl Rule {
         self
     }
 
-    /// The last byte of the IPv4 source address has this value.
+    /// The last byte of an IPv4 address has this value.
     #[must_use]
-    pub(crate) fn source_ends_with(mut self, byte: u8) -> Self {
-        self.load(Field::Source, KEY);
+    pub(crate) fn ends_with(mut self, address: Field, byte: u8) -> Self {
+        self.load(address, KEY);
         self.bitwise(&[0, 0, 0, u8::MAX], &[0; 4]);
         self.cmp(EQUAL, &[0, 0, 0, byte]);
         self

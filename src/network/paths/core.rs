@@ -15,21 +15,25 @@ use std::time::{Duration, Instant};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
+use super::hold::{Evidence, Hold, Verdict};
 use super::losses::Losses;
 use super::{Condition, Member, Report};
 use crate::encryption;
-use crate::pods::{NodeRoute, Overlay, Path, PodNetworkConfig, VXLAN_PORT};
+use crate::pods::{NodeRoute, Overlay, Path, PodNetworkConfig, Routing, VXLAN_PORT, possible_numbers};
 
-/// The shortest time between two batches of rounds.
-pub(super) const TICK: Duration = Duration::from_millis(100);
+/// The shortest time between two batches of rounds, unless connections wait for them.
+const TICK: Duration = Duration::from_millis(100);
 /// The rounds in one batch; the others wait for the next.
 const ROUNDS_PER_TICK_MAX: usize = 64;
+/// The interval between rounds while connections wait. The path is then chosen before TCP retransmits, after a second.
+const URGENT: Duration = Duration::from_millis(30);
 /// The interval between rounds with a peer whose path is in doubt, with a blocked peer, and with any other.
 const FAST: Duration = TICK;
 const BLOCKED: Duration = Duration::from_secs(1);
 const SLOW: Duration = Duration::from_secs(2);
 /// Above these peer counts the intervals grow in proportion, so that a node sends and receives at most 500 rounds per
 /// second, and 5 when all paths work.
+const URGENT_PEERS: u32 = 15;
 const FAST_PEERS: u32 = 50;
 const SLOW_PEERS: u32 = 10;
 /// A path has failed after this many consecutive acknowledged pings without an acknowledged probe. Random loss of any
@@ -60,8 +64,6 @@ pub(super) const REACHABLE: &str = "Reachable";
 const PROBATION: Duration = Duration::from_secs(5);
 /// How long a new peer is still avoided after the path has changed, so that it can change its own route.
 const HANDOVER: Duration = Duration::from_millis(500);
-/// How many nodes may have joined that the member list does not show yet.
-const UNLISTED_MAX: u32 = 32;
 
 /// A ping or an acknowledgement, with the sender's view of the pair. Later versions may add fields that have defaults.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -106,15 +108,6 @@ pub(super) struct Round {
     pub name: String,
     pub sizes: Vec<u32>,
     pub ping: Message,
-}
-
-/// The desired routing state in the kernel.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Routing {
-    pub nodes: Vec<NodeRoute>,
-    pub paths: BTreeMap<u32, Path>,
-    /// The addresses besides their own that nodes send from.
-    pub sources: BTreeSet<IpAddr>,
 }
 
 /// The paths of one node to all others.
@@ -165,6 +158,46 @@ impl Paths {
         }
     }
 
+    /// Sets the nodes for which there is a choice between a route and the tunnel. Waiting for others would gain nothing.
+    pub fn set_neighbours(&mut self, neighbours: &BTreeSet<u32>) {
+        for (number, peer) in &mut self.peers {
+            peer.is_neighbour = neighbours.contains(number);
+            if !peer.is_neighbour {
+                peer.hold = Hold::Released;
+            }
+        }
+    }
+
+    /// Releases the new paths that need not wait any longer. Call it before applying the routing. `is_linked` returns
+    /// whether a peer has or will get a control connection, without which it is not probed.
+    pub fn review_holds(&mut self, now: Instant, is_linked: &dyn Fn(&str) -> bool) {
+        let proven = self.peers.values().filter(|peer| peer.is_neighbour && peer.has_worked && peer.forced().is_none());
+        let tunnels = proven.clone().filter(|peer| peer.tunnel).count();
+        let verdict = Verdict::of(proven.count() - tunnels, tunnels);
+
+        for peer in self.peers.values_mut().filter(|peer| peer.hold.is_on()) {
+            // In a network that is known to drop pod addresses, one lost probe is enough to try the tunnel.
+            if verdict == Verdict::Tunnel && peer.epoch == 0 && peer.misses > 0 {
+                peer.enter(1);
+            }
+
+            let evidence = if peer.has_worked || peer.is_blocked() {
+                Evidence::Decided
+            } else if is_linked(&peer.member.name) {
+                Evidence::Pending
+            } else {
+                Evidence::Unprobed(verdict)
+            };
+            peer.hold = peer.hold.review(now, evidence);
+        }
+    }
+
+    /// The shortest time until the next batch of rounds.
+    pub fn pause(&self) -> Duration {
+        let is_urgent = self.peers.values().any(Peer::is_urgent);
+        if is_urgent { scaled(URGENT, URGENT_PEERS, self.count()).min(TICK) } else { TICK }
+    }
+
     /// Sets the source address of this node's own packets to another node's pods, if probes from there can be sent.
     pub fn set_source(&mut self, node: u32, source: Option<IpAddr>) {
         if let Some(peer) = self.peers.get_mut(&node) {
@@ -199,7 +232,8 @@ impl Paths {
 
     pub fn next_round(&self, now: Instant) -> Option<Instant> {
         let rounds = self.peers.values().filter_map(|peer| peer.due(now, self.count()));
-        rounds.chain(self.peers.values().filter_map(|peer| peer.probation.end())).min()
+        let reviews = self.peers.values().flat_map(|peer| [peer.probation.end(), peer.hold.next_review(now)]);
+        rounds.chain(reviews.flatten()).min()
     }
 
     /// Returns the pod ranges of new nodes, to which no path is known to work yet. Call it after applying the routing.
@@ -214,8 +248,7 @@ impl Paths {
             let is_avoided = |peer: &Peer| peer.probation.end().is_some();
             *number != self.config.number && self.peers.get(number).is_none_or(is_avoided)
         };
-        let last = self.nodes.iter().map(|node| node.number).max().unwrap_or(0).saturating_add(UNLISTED_MAX);
-        let numbers = (0..=last).take_while(|number| self.config.cluster.node(*number).is_some());
+        let numbers = possible_numbers(self.config.cluster, &self.nodes);
         IpNet::aggregate(&numbers.filter(is_unproven).flat_map(|number| self.config.cluster.parts(number)).collect())
     }
 
@@ -252,7 +285,8 @@ impl Paths {
         let path = |peer: &Peer| Path { tunnel: peer.tunnel, probe_tunnel: peer.probes_tunnel(), mtu: peer.mtu.limit };
         let paths = self.peers.iter().map(|(number, peer)| (*number, path(peer))).collect();
         let sources = self.peers.values().flat_map(|peer| [peer.translated, peer.other_source]).flatten().collect();
-        Routing { nodes: self.nodes.clone(), paths, sources }
+        let held = self.peers.iter().filter(|(_, peer)| peer.hold.is_on()).map(|(number, _)| *number).collect();
+        Routing { nodes: self.nodes.clone(), paths, held, sources }
     }
 
     /// `failure` is the kernel's last error for a route, if it still fails.
@@ -345,6 +379,11 @@ impl Paths {
     }
 }
 
+/// Stretches an interval that is meant for `up_to` peers.
+fn scaled(interval: Duration, up_to: u32, peers: u32) -> Duration {
+    interval * peers.max(up_to) / up_to
+}
+
 fn names(peers: &[&Peer]) -> String {
     let names = peers.iter().take(NAMED_MAX).map(|peer| &*peer.member.name).collect::<Vec<_>>().join(", ");
     match peers.len().saturating_sub(NAMED_MAX) {
@@ -374,6 +413,11 @@ impl Probation {
 struct Peer {
     member: Member,
     probation: Probation,
+    hold: Hold,
+    /// See [`Paths::set_neighbours`].
+    is_neighbour: bool,
+    /// A message from it has arrived, so it is ready for probes.
+    is_heard: bool,
     /// This node's own setting.
     overlay: Overlay,
     ceiling: Option<u32>,
@@ -417,6 +461,9 @@ impl Peer {
         Self {
             member,
             probation: if inherited.is_some() { Probation::Over } else { Probation::NotBegun },
+            hold: if inherited.is_some() { Hold::Released } else { Hold::New },
+            is_neighbour: false,
+            is_heard: false,
             overlay,
             ceiling: None,
             translated: None,
@@ -443,6 +490,11 @@ impl Peer {
 
     fn receive(&mut self, message: &Message) {
         self.unanswered = 0;
+        if !std::mem::replace(&mut self.is_heard, true) && self.hold.is_on() {
+            // Earlier probes came too soon, so they and their time do not count.
+            self.hold = Hold::New;
+            self.sent_at = None;
+        }
         if message.epoch > self.epoch {
             self.enter(message.epoch);
         }
@@ -451,6 +503,10 @@ impl Peer {
         match message.kind {
             _ if round <= self.round_before || round > self.round => {}
             Kind::Arrived(size) => {
+                if !self.works && self.hold.is_on() {
+                    // The peer waits for this news.
+                    self.sent_at = None;
+                }
                 (self.works, self.misses, self.delivered) = (true, 0, self.delivered.max(round));
                 if let Some(ceiling) = self.ceiling.filter(|_| !self.is_on_trial()) {
                     self.mtu.arrived(round, size, self.round, ceiling);
@@ -525,15 +581,20 @@ impl Peer {
 
     fn due(&self, now: Instant, peers: u32) -> Option<Instant> {
         self.ceiling?;
-        let scaled = |interval: Duration, up_to: u32| interval * peers.max(up_to) / up_to;
         let is_in_doubt = self.misses > 0 || self.node_losses.is_in_doubt(NODE_LIMITS);
         let is_settled = self.works && self.theirs.works && !is_in_doubt && self.mtu.is_settled();
         let interval = match self.is_blocked() && !self.is_on_trial() {
-            _ if is_settled || self.unanswered >= UNANSWERED_MAX => scaled(SLOW, SLOW_PEERS),
-            true => scaled(BLOCKED, FAST_PEERS),
-            false => scaled(FAST, FAST_PEERS),
+            _ if is_settled || self.unanswered >= UNANSWERED_MAX => scaled(SLOW, SLOW_PEERS, peers),
+            _ if self.is_urgent() => scaled(URGENT, URGENT_PEERS, peers),
+            true => scaled(BLOCKED, FAST_PEERS, peers),
+            false => scaled(FAST, FAST_PEERS, peers),
         };
         Some(self.sent_at.map_or(now, |at| at + interval))
+    }
+
+    /// Giving up the route too soon costs only the tunnel's overhead. Giving up the tunnel too would block the pair.
+    fn is_urgent(&self) -> bool {
+        self.hold.is_on() && self.is_heard && (self.failures == 0 || self.misses == 0)
     }
 
     fn misses_max(&self) -> u32 {

@@ -11,8 +11,10 @@
 //! Each round also has a probe from the node's own address, as the Ingress and node ports send from there. Its loss is only reported. `local`
 //! probes the paths within the machine.
 //!
-//! Must never move pod traffic to a path that has not carried probes in both directions, unless `--overlay` asks for it. Called by `cluster`.
+//! Must never move pod traffic to a path that has not carried probes in both directions, unless `--overlay` asks for it. New connections to a
+//! new neighbour wait for its probes; see `hold`. Called by `cluster`.
 mod core;
+mod hold;
 mod local;
 mod losses;
 
@@ -27,11 +29,11 @@ use phalanx_sys::errors::in_one_line;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 
-use self::core::{Message, Paths, TICK};
+use self::core::{Message, Paths};
 pub use self::local::Listeners;
 use self::local::LocalPaths;
 use super::pods::probe::{Arrival, ProbeSocket};
-use super::pods::{NetworkError, NodeRoute, PodInterfaces};
+use super::pods::{NetworkError, NodeRoute, PodInterfaces, Routing};
 
 /// The type of the Node condition that [`Report::condition`] describes.
 pub const POD_NETWORK_READY: &str = "PodNetworkReady";
@@ -56,6 +58,11 @@ pub trait Control: Send + Sync {
 
     /// The address that the node's packets come from.
     fn source_of(&self, node: &str) -> Option<IpAddr>;
+
+    /// Whether this node has or seeks a connection to the node. In a large cluster, that holds only for a sample.
+    fn is_linked(&self, _node: &str) -> bool {
+        true
+    }
 
     /// Receives the nodes to which the default path does not work, whenever they change. Only paths to connected nodes
     /// are verified, so this is the reason to connect to more.
@@ -126,7 +133,7 @@ pub async fn maintain(
             () = tick => {
                 wake_at = driver.tick().await;
                 ticked_at = Instant::now();
-                wake_at = wake_at.map(|at| at.max(ticked_at + TICK));
+                wake_at = wake_at.map(|at| at.max(ticked_at + driver.paths.pause()));
                 let mut latest = driver.paths.report(driver.failure.as_ref().map(|(_, error)| error.as_str()));
                 latest.unreachable.extend(&driver.unproven);
                 latest.condition = combine(latest.condition, &local, driver.paths.has_remote_peers());
@@ -139,7 +146,7 @@ pub async fn maintain(
                     adapted = latest;
                     control.adapted(&adapted);
                     driver.paths.retry_unheard();
-                    wake_at = Some(ticked_at + TICK);
+                    wake_at = Some(ticked_at + driver.paths.pause());
                 }
                 continue;
             }
@@ -153,7 +160,7 @@ pub async fn maintain(
             arrival = arrival => driver.acknowledge(arrival.ok()),
             Some((from, message)) = inbox.recv() => driver.receive(&from, &message),
         }
-        wake_at = Some(ticked_at + TICK);
+        wake_at = Some(ticked_at + driver.paths.pause());
     }
 }
 
@@ -171,7 +178,7 @@ struct Driver<'a> {
     paths: Paths,
     socket: Option<Arc<ProbeSocket>>,
     /// The routing that was last applied to the kernel.
-    applied: Option<core::Routing>,
+    applied: Option<Routing>,
     /// When to retry a refused change, and the error.
     failure: Option<(Instant, String)>,
     /// See [`Paths::unproven`].
@@ -181,6 +188,7 @@ struct Driver<'a> {
 impl Driver<'_> {
     /// Updates the kernel and sends the probes that are due. Returns the time of the next tick.
     async fn tick(&mut self) -> Option<Instant> {
+        self.paths.review_holds(Instant::now().into_std(), &|node| self.control.is_linked(node));
         if self.failure.as_ref().is_none_or(|(retry_at, _)| *retry_at <= Instant::now()) {
             let error = self.apply().await.err().map(|error| in_one_line(&error));
             if let Some(error) = error.as_ref().filter(|new| self.failure.as_ref().is_none_or(|(_, old)| old != *new)) {
@@ -212,12 +220,15 @@ impl Driver<'_> {
             // The ceilings have changed.
             self.applied = None;
         }
-        let wanted = self.paths.routing();
+        let mut wanted = self.paths.routing();
         let mut result = Ok(());
         if self.applied.as_ref() != Some(&wanted) {
-            result =
-                self.interfaces.set_paths(wanted.nodes.clone(), wanted.paths.clone(), wanted.sources.clone()).await;
+            result = self.interfaces.set_paths(wanted.clone()).await;
             self.paths.set_ceilings(&self.interfaces.ceilings().await);
+            let neighbours = self.interfaces.neighbours().await;
+            self.paths.set_neighbours(&neighbours);
+            wanted.held.retain(|node| neighbours.contains(node));
+
             let applied = self.applied.iter().flat_map(|applied| &applied.paths);
             for (node, before) in applied {
                 if let Some(now) =

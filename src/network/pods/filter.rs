@@ -9,6 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnet::IpNet;
 use nix::errno::Errno;
 
+use super::holds::Holds;
 use super::inventory::{Living, PortEntry};
 use super::{Attachment, HostPort, NetworkError, Node, NodeRoute, firewall, spoofing};
 use crate::Protocol;
@@ -30,7 +31,7 @@ const SETS: [&str; 3] = [PORTS_OF_ONE, PORTS_OF_ALL, SELVES];
 /// The IP protocol number.
 const UDP: u8 = 17;
 /// The protocols that are masqueraded: ICMP, TCP, UDP, ICMPv6 and SCTP.
-const TRANSLATED: [u8; 5] = [1, 6, UDP, 58, 132];
+pub(super) const TRANSLATED: [u8; 5] = [1, 6, UDP, 58, 132];
 
 /// A node's table for one IP version.
 pub(super) struct Pods {
@@ -112,6 +113,7 @@ impl Pods {
             .lacks(Field::ConnectionStatus, status::DNAT);
         batch.add_rule(&table, "guard", &intruder.verdict(&Verdict::Drop));
         spoofing::forbid(&mut batch, &table, self.ip, node);
+        living.holds.install(&mut batch, self, node);
         if let Some(gate) = &living.gate {
             gate.install(&mut batch, self, node);
         }
@@ -205,14 +207,33 @@ pub(super) fn admit(node: &Node, nodes: &[NodeRoute], sources: BTreeSet<IpAddr>)
     for pods in kinds(node) {
         gate.update(&before, &mut batch, &pods, node);
     }
-    // Another program may have just deleted the tables.
-    let applied = Socket::open().and_then(|mut socket| {
-        socket.commit(batch).or_else(|_| kinds(node).try_for_each(|pods| socket.commit(pods.rules(node, &living))))
-    });
-    if applied.is_err() {
-        living.gate = Some(before);
+    update(node, &living, batch).inspect_err(|_| living.gate = Some(before))
+}
+
+/// Changes the ranges to which new connections wait.
+pub(super) fn hold(node: &Node, change: impl FnOnce(&mut Holds)) -> Result<(), NetworkError> {
+    let mut living = node.living.lock();
+    if living.has_left {
+        return Ok(());
     }
-    Ok(applied?)
+
+    let before = living.holds.clone();
+    change(&mut living.holds);
+    if living.holds == before {
+        return Ok(());
+    }
+
+    let mut batch = Batch::new();
+    for pods in kinds(node) {
+        living.holds.update(&before, &mut batch, &pods);
+    }
+    update(node, &living, batch).inspect_err(|_| living.holds = before)
+}
+
+/// Commits changes to the tables, or recreates them if another program has just deleted them.
+fn update(node: &Node, living: &Living, batch: Batch) -> Result<(), NetworkError> {
+    let mut socket = Socket::open()?;
+    Ok(socket.commit(batch).or_else(|_| kinds(node).try_for_each(|pods| socket.commit(pods.rules(node, living))))?)
 }
 
 /// Recreates the tables that another program deleted or changed. Returns whether there were any.

@@ -50,6 +50,10 @@ impl Gate {
         &self.clients
     }
 
+    pub(super) fn nodes(&self) -> &[NodeRoute] {
+        &self.nodes
+    }
+
     /// Takes over the further addresses of nodes from the previous agent's table.
     pub(super) fn inherit(&mut self, socket: &mut Socket, pods: &Pods) -> Result<(), NftError> {
         let elements = match socket.elements(&pods.table(), MACHINES) {

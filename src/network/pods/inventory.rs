@@ -8,6 +8,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
+use super::holds::Holds;
 use super::links::{Link, Route};
 use super::{Gate, Node, names};
 use crate::nft::{Element, Ip};
@@ -30,6 +31,7 @@ pub(super) struct Living {
     /// Whether the node has left, so that none of its state may be restored.
     pub has_left: bool,
     pub gate: Option<Gate>,
+    pub holds: Holds,
 }
 
 impl Living {

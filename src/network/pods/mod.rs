@@ -22,6 +22,7 @@ mod egress;
 mod filter;
 mod firewall;
 mod gate;
+mod holds;
 mod inventory;
 pub(super) mod links;
 mod listening;
@@ -56,13 +57,14 @@ use tokio::sync::{Mutex, Semaphore};
 pub use self::claim::{Claim, is_alive, is_taken_over};
 pub use self::egress::EgressProxy;
 pub use self::gate::Gate;
+pub(crate) use self::holds::possible_numbers;
 pub use self::listening::listening;
 pub(crate) use self::names::VXLAN_PORT;
 pub use self::namespace::{PodReach, PodSide, dial};
 #[cfg(feature = "networking")]
 pub use self::netlink::lacks_wireguard;
 pub use self::nodes::NodeRoute;
-pub(crate) use self::nodes::Path;
+pub(crate) use self::nodes::{Path, Routing};
 pub use self::overlap::{Overlap, check_free, check_free_for_node};
 
 use self::inventory::{Known, Living};
@@ -442,17 +444,12 @@ impl PodInterfaces {
     /// # Errors
     /// The kernel rejects a change. The next call repeats it.
     pub async fn set_nodes(&self, nodes: Vec<NodeRoute>) -> Result<(), NetworkError> {
-        self.set_paths(nodes, BTreeMap::new(), BTreeSet::new()).await
+        self.set_paths(Routing { nodes, ..Routing::default() }).await
     }
 
-    /// Like [`Self::set_nodes`], with the paths that probes have selected, by node number, and the further
-    /// addresses that the nodes send from.
-    pub(crate) async fn set_paths(
-        &self,
-        nodes: Vec<NodeRoute>,
-        paths: BTreeMap<u32, Path>,
-        sources: BTreeSet<IpAddr>,
-    ) -> Result<(), NetworkError> {
+    /// Like [`Self::set_nodes`], with the results of probes.
+    pub(crate) async fn set_paths(&self, routing: Routing) -> Result<(), NetworkError> {
+        let Routing { nodes, paths, held, sources } = routing;
         let mut node_routes = self.node_routes.clone().lock_owned().await;
         self.change(async move |node: &Node| {
             // The caller may outlive this node's membership by a moment.
@@ -463,6 +460,7 @@ impl PodInterfaces {
             // Firewall rules may have been added since the agent started.
             let opened = firewall::open(node).and(filter::admit(node, &nodes, sources));
             (node_routes.nodes, node_routes.paths) = (Some(nodes), paths);
+            node_routes.held = held;
             nodes::apply(node, &net, &mut node_routes).await.and(opened)
         })
         .await
@@ -477,6 +475,11 @@ impl PodInterfaces {
     /// The largest pod packet that the interface toward each node on another machine takes, by node number.
     pub(crate) async fn ceilings(&self) -> BTreeMap<u32, u32> {
         self.node_routes.lock().await.ceilings.clone()
+    }
+
+    /// The numbers of the nodes for which probes choose between a direct route and the tunnel.
+    pub(crate) async fn neighbours(&self) -> BTreeSet<u32> {
+        self.node_routes.lock().await.neighbours.clone()
     }
 
     /// The machine's networks that conflict with the cluster's ranges. `drift` keeps them current.
@@ -602,7 +605,8 @@ async fn prepare(mut node: Node, gate: Option<Gate>) -> Result<Node, NetworkErro
     }
     node.mtu = node.config.mtu.unwrap_or(node.mtu);
     let links = net.links().await.doing(|| "list the interfaces".into())?;
-    *node.living.lock() = Living { gate, ..Living::found(&node, &routes, &links) };
+    let holds = holds::at_start(&node.config, gate.as_ref().map_or(&[], Gate::nodes), &routes);
+    *node.living.lock() = Living { gate, holds, ..Living::found(&node, &routes, &links) };
     // Start with what the kernel may not support. If that fails, nothing would ever remove the routes.
     filter::prepare(&node)?;
     // The setting exists only once the rules have loaded conntrack.

@@ -1,7 +1,7 @@
 //! The routes to other machines' pods: direct if the machine is on the same network, otherwise through a VXLAN tunnel.
 //! `paths` overrides that choice, and lowers the MTU, where its probes show the need. With encryption, all routes use
 //! the WireGuard interface instead.
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::atomic::Ordering;
@@ -9,9 +9,10 @@ use std::sync::atomic::Ordering;
 use ipnet::IpNet;
 use nix::errno::Errno;
 
+use super::holds::Holds;
 use super::links::{Route, Sources, TunnelEnd, is};
 use super::netlink::Netlink;
-use super::{Doing, NetworkError, Node, Overlay, names};
+use super::{Doing, NetworkError, Node, Overlay, filter, holds, names};
 
 /// The minimum MTU of IPv6 (RFC 8200).
 const IPV6_MTU_MIN: u32 = 1280;
@@ -34,6 +35,18 @@ pub(crate) struct Path {
     pub probe_tunnel: bool,
     /// The path MTU, if it is below the interface's.
     pub mtu: Option<u32>,
+}
+
+/// The desired routing state in the kernel.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Routing {
+    pub nodes: Vec<NodeRoute>,
+    /// By node number; nodes without an entry have the default.
+    pub paths: BTreeMap<u32, Path>,
+    /// The numbers of the nodes to which new connections must wait, if they are neighbours.
+    pub held: BTreeSet<u32>,
+    /// The addresses besides their own that nodes send from.
+    pub sources: BTreeSet<IpAddr>,
 }
 
 /// The next hop for one of another node's pod ranges.
@@ -76,6 +89,10 @@ pub(super) struct NodeRoutes {
     pub nodes: Option<Vec<NodeRoute>>,
     /// By node number; nodes without an entry have the default.
     pub paths: BTreeMap<u32, Path>,
+    /// See [`Routing::held`].
+    pub held: BTreeSet<u32>,
+    /// See [`super::PodInterfaces::neighbours`].
+    pub neighbours: BTreeSet<u32>,
     /// See [`super::PodInterfaces::ceilings`].
     pub ceilings: BTreeMap<u32, u32>,
     /// By range.
@@ -94,6 +111,12 @@ impl NodeRoutes {
     /// Whether the host's own routes have changed since the choices were made.
     pub fn may_be_others(&self, routes: &[Route]) -> bool {
         self.nodes.is_some() && !theirs(routes).eq(self.theirs.iter().copied())
+    }
+
+    /// The pod ranges that are routed through the tunnel.
+    fn tunnelled(&self) -> BTreeSet<IpNet> {
+        let ranges = self.made.iter().filter(|(to, _)| to.prefix_len() < to.max_prefix_len());
+        ranges.filter(|(_, next_hop)| next_hop.is_tunnel()).map(|(to, _)| *to).collect()
     }
 }
 
@@ -145,10 +168,27 @@ pub(super) async fn apply(node: &Node, net: &Netlink, node_routes: &mut NodeRout
     }
     let routes = net.all_routes().await.doing(|| "list the routes".into())?;
     let wanted = choose(node, net, node_routes).await?;
-    let result = make(node, net, &wanted, &mut node_routes.made, &routes).await;
-    let is_range = |to: &IpNet| to.prefix_len() < to.max_prefix_len();
-    let tunnelled = node_routes.made.iter().any(|(to, next_hop)| is_range(to) && next_hop.is_tunnel());
-    node.tunnelled.store(tunnelled || node.config.overlay == Overlay::Vxlan, Ordering::Relaxed);
+
+    // A hold begins before its route exists, and ends after the route has changed.
+    let cluster = node.config.cluster;
+    let held = node_routes.held.intersection(&node_routes.neighbours);
+    let unproven: BTreeSet<IpNet> = held.filter_map(|number| cluster.node(*number)).map(IpNet::V4).collect();
+    let begun = filter::hold(node, |holds| holds.unproven.extend(&unproven));
+    let tunnelled_before = node_routes.tunnelled();
+    let made = make(node, net, &wanted, &mut node_routes.made, &routes).await;
+
+    // If a route cannot be made, as without VXLAN in the kernel, the network's routers may still know the way.
+    let routed = theirs(&routes).map(|route| route.to).chain(wanted.keys().copied());
+    let unrouted = holds::unrouted(&node.config, node_routes.nodes.as_deref().unwrap_or_default(), routed);
+    let ended = filter::hold(node, |holds| *holds = Holds { unproven, unrouted });
+    let result = made.and(begun).and(ended);
+
+    let tunnelled = node_routes.tunnelled();
+    let moved: Vec<IpNet> = tunnelled.difference(&tunnelled_before).copied().collect();
+    if let Err(error) = holds::retry_through_tunnel(cluster, &moved) {
+        tracing::warn!(%error, "cannot move pending connections to the tunnel; their clients must time out");
+    }
+    node.tunnelled.store(!tunnelled.is_empty() || node.config.overlay == Overlay::Vxlan, Ordering::Relaxed);
     // After a failure, clear it so that the next check retries.
     node_routes.theirs = if result.is_ok() { theirs(&routes).collect() } else { Vec::new() };
     result
@@ -157,9 +197,11 @@ pub(super) async fn apply(node: &Node, net: &Netlink, node_routes: &mut NodeRout
 /// The next hop and route MTU for each destination.
 type Wanted = BTreeMap<IpNet, (NextHop, Option<u32>)>;
 
-/// Chooses the routes. Also updates the ceilings.
+/// Chooses the routes. Also updates the ceilings and the neighbours.
 async fn choose(node: &Node, net: &Netlink, node_routes: &mut NodeRoutes) -> Result<Wanted, NetworkError> {
     let (mut wanted, mut ceilings) = (Wanted::new(), BTreeMap::new());
+    let mut neighbours = BTreeSet::new();
+    let has_choice = node.config.overlay == Overlay::Auto && !node.config.plugins;
     let name = names::wireguard(node.range);
     let encrypted = match node.is_encrypted() {
         true => {
@@ -205,6 +247,9 @@ async fn choose(node: &Node, net: &Netlink, node_routes: &mut NodeRoutes) -> Res
             };
             wanted.insert(pods, (next_hop, mtu));
             ceilings.insert(other.number, node.mtu - if next_hop.is_tunnel() { names::VXLAN_BYTES } else { 0 });
+            if has_choice && matches!(next_hop_to(pods, false), NextHop::Neighbour { .. }) {
+                neighbours.insert(other.number);
+            }
             // Probes need their own route to try another path or larger packets.
             if path.probe_tunnel != path.tunnel || path.mtu.is_some() {
                 let probe = IpNet::V4(range.broadcast().into());
@@ -213,6 +258,7 @@ async fn choose(node: &Node, net: &Netlink, node_routes: &mut NodeRoutes) -> Res
         }
     }
     node_routes.ceilings = ceilings;
+    node_routes.neighbours = neighbours;
     Ok(wanted)
 }
 

@@ -169,8 +169,8 @@ fn admit_only_probes(pods: Ipv4Net) -> Result<(), NetworkError> {
     let rules = [
         rule().is(Field::Protocol, ICMP).verdict(&Verdict::Drop),
         // No pod has the last or the first address of a range. Tunnels give the first one to a node's own packets.
-        rule().source_ends_with(u8::MAX).verdict(&Verdict::Accept),
-        rule().source_ends_with(0).verdict(&Verdict::Accept),
+        rule().ends_with(Field::Source, u8::MAX).verdict(&Verdict::Accept),
+        rule().ends_with(Field::Source, 0).verdict(&Verdict::Accept),
         rule().within(Field::Source, pods.into()).verdict(&Verdict::Drop),
     ];
 

@@ -5,6 +5,8 @@ use rand::{Rng, SeedableRng};
 use super::*;
 use crate::ClusterNetwork;
 
+mod holds;
+
 /// Whether a probe arrives: from, to, through the tunnel, and its size.
 type Carries = fn(usize, usize, bool, u32) -> bool;
 
@@ -26,6 +28,8 @@ struct World {
     refuses_nodes: Option<usize>,
     /// A node whose version neither sends nor acknowledges those.
     old: Option<usize>,
+    /// A node without control connections, as one outside the others' samples.
+    unlinked: Option<usize>,
 }
 
 fn member(number: usize) -> Member {
@@ -39,9 +43,15 @@ fn node(number: usize, of: usize, overlay: Overlay, inherited: BTreeMap<u32, Pat
     let cluster = ClusterNetwork::default();
     let config = PodNetworkConfig { cluster, number, node_ip, mtu: None, overlay, plugins: false };
     let mut paths = Paths::new(config, inherited, 1_000);
-    paths.set_members((0..of).map(member).collect());
-    paths.set_ceilings(&paths.peers.keys().map(|number| (*number, 1500)).collect());
+    list(&mut paths, (0..of).map(member).collect());
     paths
+}
+
+/// Sets the members, which are all neighbours.
+fn list(paths: &mut Paths, members: Vec<Member>) {
+    paths.set_members(members);
+    paths.set_ceilings(&paths.peers.keys().map(|number| (*number, 1500)).collect());
+    paths.set_neighbours(&paths.peers.keys().copied().collect());
 }
 
 impl World {
@@ -58,21 +68,30 @@ impl World {
             behind_nat: None,
             refuses_nodes: None,
             old: None,
+            unlinked: None,
         }
     }
 
     /// Calls `check` after every tick.
     fn watch(&mut self, seconds: u32, check: impl Fn(&Self)) {
-        for _ in 0..seconds * 10 {
-            self.now += TICK;
-            for from in 0..self.nodes.len() {
-                let hidden = self.behind_nat.map(|node| member(node).name);
-                let source_of = |name: &str| (hidden.as_deref() == Some(name)).then(|| [192, 0, 2, 1].into());
-                for round in self.nodes[from].rounds(self.now, &source_of) {
-                    self.exchange(from, &round);
-                }
-            }
+        let end = self.now + Duration::from_secs(seconds.into());
+        while self.now < end {
+            self.tick(end);
             check(self);
+        }
+    }
+
+    fn tick(&mut self, end: Instant) {
+        self.now = self.nodes.iter().map(|node| self.now + node.pause()).fold(end, Instant::min);
+        let hidden = self.behind_nat.map(|node| member(node).name);
+        let source_of = |name: &str| (hidden.as_deref() == Some(name)).then(|| [192, 0, 2, 1].into());
+        let unlinked = self.unlinked.map(|node| member(node).name);
+
+        for from in 0..self.nodes.len() {
+            self.nodes[from].review_holds(self.now, &|name| unlinked.as_deref() != Some(name));
+            for round in self.nodes[from].rounds(self.now, &source_of) {
+                self.exchange(from, &round);
+            }
         }
     }
 
@@ -82,7 +101,7 @@ impl World {
 
     fn exchange(&mut self, from: usize, round: &Round) {
         let to = round.node as usize;
-        if self.silent.is_some_and(|node| node == from || node == to) {
+        if [self.silent, self.unlinked].into_iter().flatten().any(|node| node == from || node == to) {
             return;
         }
         let (tunnel, mut answers) = (self.path(from, to).probe_tunnel, Vec::new());
@@ -252,6 +271,7 @@ fn peers_that_had_no_connection_are_probed_quickly_again() {
     let (mut paths, mut now) = (node(0, 2, Overlay::Auto, BTreeMap::new()), Instant::now());
     for _ in 0..UNANSWERED_MAX {
         now += FAST;
+        paths.review_holds(now, &|_| true);
         assert_eq!(paths.rounds(now, &|_| None).len(), 1);
     }
     assert_eq!(paths.next_round(now), Some(now + SLOW));
@@ -268,7 +288,7 @@ fn avoids(world: &mut World, number: u32) -> bool {
 #[test]
 fn a_new_node_is_avoided_until_its_path_works_or_cannot_be_probed() {
     let none: Carries = |_, _, _, _| false;
-    for (carries, silent, seconds) in [(ALL, None, 1), (CLOUD, None, 3), (ALL, Some(1), 5), (none, None, 30)] {
+    for (carries, silent, seconds) in [(ALL, None, 1), (CLOUD, None, 2), (ALL, Some(1), 5), (none, None, 30)] {
         let mut world = World { silent, ..World::new(2, carries) };
         let mut avoided = 0;
         for _ in 0..30 {
