@@ -18,6 +18,7 @@ use crate::clients::{host_and_port, route};
 use crate::credentials::{Credentials, IDENTITY_TOKEN};
 use crate::failure::{Failure, Refusal, classify, first_line, returned};
 use crate::redirects::{self, SendError, anywhere};
+use crate::registries::is_local;
 use crate::{DOCUMENT_BYTES_MAX, PullFailure, body};
 
 /// The answer to a challenge.
@@ -68,6 +69,7 @@ impl<'a> TokenServer<'a> {
         let realm = realm.ok_or_else(|| {
             Failure::permanent(format!("its token server `{}` is not a valid URL", first_line(&challenge.realm)))
         })?;
+        let realm = if party.login.is_some() { as_private_as(registry, realm) } else { realm };
 
         let asked = challenge.scope.as_deref().unwrap_or_default().split_whitespace();
         let mut scopes: BTreeSet<String> = asked.map(str::to_owned).collect();
@@ -213,6 +215,16 @@ impl<'a> TokenServer<'a> {
     }
 }
 
+/// A registry behind a proxy that ends TLS may name its token server with `http`. A login must not travel that way.
+fn as_private_as(registry: &Url, mut realm: Url) -> Url {
+    let stays_here = is_local(&host_and_port(registry)) && is_local(&host_and_port(&realm));
+    if registry.scheme() == "https" && !stays_here {
+        // This cannot fail between `http` and `https`.
+        let _ = realm.set_scheme("https");
+    }
+    realm
+}
+
 pub(super) fn bearer(token: &str) -> Option<HeaderValue> {
     secret(format!("Bearer {token}"))
 }
@@ -227,4 +239,21 @@ fn secret(text: String) -> Option<HeaderValue> {
     let mut value = HeaderValue::try_from(text).ok()?;
     value.set_sensitive(true);
     Some(value)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn login_for_a_registry_with_tls_never_travels_without_it() {
+        for (registry, realm, asked) in [
+            ("https://r.example", "http://r.example/token", "https://r.example/token"),
+            ("https://r.example", "http://localhost:5001/token", "https://localhost:5001/token"),
+            ("https://localhost", "http://localhost:5001/token", "http://localhost:5001/token"),
+            ("http://r.example", "http://auth.example/token", "http://auth.example/token"),
+        ] {
+            assert_eq!(as_private_as(&registry.parse().unwrap(), realm.parse().unwrap()).as_str(), asked);
+        }
+    }
 }
