@@ -18,7 +18,7 @@ struct Part {
     run: fn(&mut Check) -> Result,
 }
 
-const PARTS: [Part; 21] = [
+const PARTS: [Part; 22] = [
     Part { name: "package", about: "a program that depends on the packaged crates", run: |_| package::check() },
     Part { name: "doc", about: "rustdoc of the packaged crates", run: |_| package::document() },
     Part { name: "macos", about: "the library type-checks for macOS", run: |_| macos::check() },
