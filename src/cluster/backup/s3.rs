@@ -34,7 +34,7 @@ use tokio::fs::{File, OpenOptions};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use self::config::Bucket;
-use self::transport::{Failure, elements};
+use self::transport::{Failure, elements, host_of};
 use super::location::SCHEME;
 use crate::retry::retry;
 
@@ -187,7 +187,9 @@ impl S3 {
     pub async fn download(&self, to: &Path) -> Result<(), S3Error> {
         let path = self.path()?;
         let file_error = |error: io::Error| S3Error::new(to.display(), error);
-        let interrupted = |error| self.error(format!("the download was interrupted: {}", root_cause(&error)));
+        let host = self.bucket.url.parse().map(|url| host_of(&url)).unwrap_or_default();
+        let interrupted =
+            |error| self.error(format!("the download from {host} was interrupted: {}", root_cause(&error)));
         let mut body = self.retry(|| self.bucket.store.get(&path)).await?.into_stream();
         let mut file =
             OpenOptions::new().write(true).create_new(true).mode(0o600).open(to).await.map_err(file_error)?;

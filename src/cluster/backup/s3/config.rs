@@ -66,7 +66,7 @@ impl Bucket {
         let endpoint = parse_url(&endpoint.unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com")))?;
         let host = endpoint.host_str().unwrap_or_default();
         let is_loopback = matches!(host, "localhost" | "127.0.0.1" | "[::1]");
-        let transport = Transport::new(endpoint.scheme() == "https", !is_loopback, &ca_bundle)?;
+        let transport = Transport::new(endpoint.scheme() == "https", !is_loopback, &ca_bundle)?.for_region(&region);
         let virtual_hosted = flag(env, "AWS_VIRTUAL_HOSTED_STYLE_REQUEST")?
             .unwrap_or_else(|| VIRTUAL_HOSTED_DOMAINS.iter().any(|domain| host.ends_with(domain)));
         let url = bucket_url(&endpoint, name, virtual_hosted)?;

@@ -39,6 +39,8 @@ struct State {
     object_lock: bool,
     /// Redirects every request to this address.
     redirect: Option<SocketAddr>,
+    /// Answers every request with this status, `x-amz-bucket-region` and body.
+    refusal: Option<(u16, Option<&'static str>, &'static str)>,
     requests: u32,
 }
 
@@ -154,6 +156,13 @@ fn handle(state: &mut State, head: &hyper::http::request::Parts, body: Bytes) ->
         let response =
             hyper::Response::builder().status(307).header("location", format!("http://{target}{}", head.uri));
         return response.body(Full::default()).expect("a response");
+    }
+    if let Some((status, region, body)) = state.refusal {
+        let mut response = respond(status, body.to_owned());
+        if let Some(region) = region {
+            response.headers_mut().insert("x-amz-bucket-region", region.parse().expect("a header"));
+        }
+        return response;
     }
     if let Some(credentials) = role_credentials(head) {
         return respond(200, credentials);
@@ -366,6 +375,37 @@ async fn redirects_are_not_followed() {
     let error = mock.place("s3://bucket/key").remove().await.expect_err("redirected").to_string();
     assert!(error.ends_with("returned 307 Temporary Redirect"), "{error}");
     assert_eq!(target.state.lock().requests, 0);
+}
+
+#[tokio::test]
+async fn every_request_names_the_buckets_region() {
+    let mock = Mock::start().await;
+    let dir = tempfile::tempdir().expect("tempdir");
+    let file = dir.path().join("backup");
+    std::fs::write(&file, "content").expect("written");
+    let place = mock.place("s3://bucket/key");
+
+    let other = Some("the region eu-west-1, not us-east-1: set AWS_REGION=eu-west-1");
+    let malformed = "<Error><Code>AuthorizationHeaderMalformed</Code><Region>eu-west-1</Region></Error>";
+    for (refusal, advice) in [
+        ((301, Some("eu-west-1"), "<Error><Code>PermanentRedirect</Code></Error>"), other),
+        ((307, Some("eu-west-1"), ""), other),
+        ((400, Some("eu-west-1"), ""), other),
+        ((400, None, malformed), other),
+        ((301, Some(DEFAULT_REGION), ""), Some("the endpoint does not serve it")),
+        ((400, Some(DEFAULT_REGION), ""), None),
+        ((403, Some("eu-west-1"), ""), None),
+        ((301, Some("a; b"), ""), None),
+    ] {
+        mock.state.lock().refusal = Some(refusal);
+        let download = place.download(&dir.path().join("restored")).await;
+
+        for result in [place.upload(&file).await, download, place.try_listing().await, place.remove().await] {
+            let error = result.expect_err("refused").to_string();
+            assert!(error.contains(&mock.at.to_string()), "{error}");
+            assert!(advice.map_or(!error.contains("region"), |advice| error.contains(advice)), "{error}");
+        }
+    }
 }
 
 #[tokio::test]

@@ -3,6 +3,7 @@
 //! It never follows a redirect, so credentials reach only the configured host. It limits the size of every response
 //! except a backup, and turns an error response into a one-line [`Failure`].
 
+use std::fmt;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -14,14 +15,15 @@ use object_store::client::{
 use phalanx_security::proxy::Proxies;
 use phalanx_security::trust::Trust;
 use phalanx_sys::errors::root_cause;
-use reqwest::header::CONTENT_LENGTH;
-use reqwest::{Client, Method, Proxy, StatusCode, redirect};
+use reqwest::header::{CONTENT_LENGTH, HeaderMap};
+use reqwest::{Client, Method, Proxy, StatusCode, Url, redirect};
 
 /// Limit for a response that is not a backup. A page of 1,000 object names is smaller.
 pub const RESPONSE_BYTES_MAX: usize = 4 << 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Long, because the service sends nothing while a part is being uploaded.
 const READ_TIMEOUT: Duration = Duration::from_secs(300);
+const REGION_CHARS_MAX: usize = 64;
 /// Error codes that are retried whatever the status. `RequestTimeout` has 400, and a failed completion has 200.
 const TRANSIENT_CODES: [&str; 7] = [
     "InternalError",
@@ -44,10 +46,13 @@ pub struct Failure {
     pub missing: bool,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Transport {
     client: Client,
+    proxies: Option<Proxies>,
     for_credentials: bool,
+    /// The region for which the requests to a bucket are signed.
+    region: Option<String>,
 }
 
 impl Transport {
@@ -70,11 +75,17 @@ impl Transport {
             // Skips loading the system's CAs, which a minimal machine may not have.
             false => builder.tls_certs_only(Vec::new()),
         };
-        let builder = match proxy.then(Proxies::from_env).transpose()? {
+        let proxies = proxy.then(Proxies::from_env).transpose()?;
+        let builder = match proxies.clone() {
             Some(proxies) => builder.proxy(Proxy::custom(move |url| proxies.select(url))),
             None => builder.no_proxy(),
         };
-        Ok(Self { client: builder.build().map_err(failed)?, for_credentials: false })
+        Ok(Self { client: builder.build().map_err(failed)?, proxies, for_credentials: false, region: None })
+    }
+
+    /// Marks the client as one whose requests are signed for `region`.
+    pub fn for_region(self, region: &str) -> Self {
+        Self { region: Some(region.to_owned()), ..self }
     }
 
     /// Marks the client as one that fetches credentials, and never a backup.
@@ -93,6 +104,32 @@ impl Transport {
         self.failure(format!("the request to {host} failed: {}", root_cause(error)), transient)
     }
 
+    /// Names the host of a request, and its proxy, because a failed connection may be the fault of either.
+    fn route(&self, host: &str, url: &str) -> String {
+        let proxy = self.proxies.as_ref().and_then(|proxies| proxies.select(&Url::parse(url).ok()?));
+        proxy.map_or_else(|| host.to_owned(), |proxy| format!("{host} through the proxy {}", host_of(&proxy)))
+    }
+
+    /// Returns advice if an error response shows that the request was meant for another region.
+    fn region_advice(&self, status: StatusCode, headers: &HeaderMap, body: &str) -> Option<String> {
+        let signed_for = self.region.as_ref()?;
+        let in_header = headers.get("x-amz-bucket-region").and_then(|value| value.to_str().ok());
+        let region =
+            in_header.map(str::to_owned).or_else(|| elements(body, "Region").next()).filter(|it| is_region(it))?;
+
+        // Some services name the region in every response.
+        match status.as_u16() {
+            301 | 307 | 400 if region != *signed_for => Some(format!(
+                "; the bucket is in the region {region}, not {signed_for}: set AWS_REGION={region}, and if you set an \
+                 endpoint, use that region's"
+            )),
+            301 | 307 => Some(format!(
+                "; the bucket is in the region {region}, as AWS_REGION says, but the endpoint does not serve it"
+            )),
+            _ => None,
+        }
+    }
+
     async fn read_limited(&self, host: &str, body: HttpResponseBody) -> Result<Vec<u8>, HttpError> {
         let (mut chunks, mut bytes) = (body.bytes_stream(), Vec::new());
         while let Some(chunk) = chunks.try_next().await.map_err(|error| self.network_failure(host, &error))? {
@@ -102,6 +139,13 @@ impl Transport {
             }
         }
         Ok(bytes)
+    }
+}
+
+/// Omits the proxies, whose URLs may contain a password.
+impl fmt::Debug for Transport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Transport").field("region", &self.region).finish_non_exhaustive()
     }
 }
 
@@ -117,13 +161,14 @@ impl HttpService for Transport {
         let (method, uri) = (request.method().clone(), request.uri());
         let port = uri.port_u16().map(|port| format!(":{port}")).unwrap_or_default();
         let host = format!("{}{port}", uri.host().unwrap_or_default());
+        let route = self.route(&host, &uri.to_string());
         let is_download = !self.for_credentials && method == Method::GET && uri.query().is_none();
         if !matches!(method, Method::GET | Method::HEAD) {
             // reqwest omits it for an empty body. Google Cloud Storage requires it for POST, and AWS for PUT.
             let length = request.body().content_length();
             request.headers_mut().insert(CONTENT_LENGTH, length.into());
         }
-        let response = self.client.call(request).await.map_err(|error| self.network_failure(&host, &error))?;
+        let response = self.client.call(request).await.map_err(|error| self.network_failure(&route, &error))?;
         let status = response.status();
         if status.is_success() && is_download {
             return Ok(response);
@@ -139,15 +184,28 @@ impl HttpService for Transport {
         let details: Vec<String> = ["Code", "Message"].iter().filter_map(|name| elements(&text, name).next()).collect();
         let lacks_checksum = text.contains("Content-MD5") && text.contains("Object Lock");
         let advice = if lacks_checksum { "; set AWS_REQUEST_CHECKSUM_CALCULATION=when_supported" } else { "" };
+        let advice = self.region_advice(status, &head.headers, &text).unwrap_or_else(|| advice.to_owned());
         let reason = match details.join(": ").lines().next() {
             Some(details) => format!("{host} rejected the request: {details}{advice}"),
-            None => format!("{host} returned {status}"),
+            None => format!("{host} returned {status}{advice}"),
         };
         if status == StatusCode::NOT_FOUND && !self.for_credentials && !text.contains("NoSuchBucket") {
             return Err(HttpError::new(HttpErrorKind::Unknown, Failure { reason, transient: false, missing: true }));
         }
         Err(self.failure(reason, is_transient(status.as_u16(), &text)))
     }
+}
+
+/// The host and port of a URL, without its credentials.
+pub fn host_of(url: &Url) -> String {
+    let port = url.port().map(|port| format!(":{port}")).unwrap_or_default();
+    format!("{}{port}", url.host_str().unwrap_or_default())
+}
+
+/// Whether a service's text may be shown as a region, and pasted into a shell.
+fn is_region(text: &str) -> bool {
+    (1..=REGION_CHARS_MAX).contains(&text.len())
+        && text.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_".contains(letter))
 }
 
 /// Whether a request with this error response may succeed if it is repeated.
