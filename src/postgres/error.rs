@@ -1,13 +1,16 @@
 //! The errors of `connect`, and what the driver's errors mean for a request.
 
 use std::error::Error;
+use std::io;
 
 use phalanx_sharding::StorageError;
+use rustls::CertificateError;
 use tokio_postgres::error::{Severity, SqlState};
 
 pub(crate) const NO_CONNECTION: &str = "it does not answer, or a pooler in front of it has no free connection";
 pub(crate) const INCOMPLETE: &str = "its tables are incomplete; finish restoring them, or see \"Failovers and restores\" \
     in docs/embed/postgres.md";
+const ALWAYS_VERIFIED: &str = "unlike libpq, Phalanx verifies the certificate and the host even with sslmode=require";
 
 /// Why [`Postgres::connect`](crate::Postgres::connect) has failed. It never contains the password.
 #[derive(Debug, thiserror::Error)]
@@ -47,7 +50,27 @@ pub(crate) fn describe(error: &tokio_postgres::Error) -> String {
     }
 
     let chain = std::iter::successors(Some(error as &dyn Error), |error| (*error).source());
-    chain.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+    let message = chain.map(ToString::to_string).collect::<Vec<_>>().join(": ");
+    match certificate_advice(error) {
+        Some(advice) => format!("{message} ({ALWAYS_VERIFIED}; {advice})"),
+        None => message,
+    }
+}
+
+/// Returns advice if the server's certificate was rejected.
+fn certificate_advice(error: &tokio_postgres::Error) -> Option<&'static str> {
+    let handshake = error.source()?.downcast_ref::<io::Error>()?.get_ref()?;
+    let rustls::Error::InvalidCertificate(fault) = handshake.downcast_ref()? else { return None };
+
+    Some(match fault {
+        CertificateError::UnknownIssuer | CertificateError::BadSignature => {
+            "set sslrootcert to a PEM file with its authority, or with the certificate itself if it is self-signed"
+        }
+        CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
+            "use a host that the certificate has as a subject alternative name"
+        }
+        _ => "the server needs a current certificate for this host, with CA:FALSE, that sslrootcert vouches for",
+    })
 }
 
 /// Returns the messages of all hosts, because the last one is often only a standby's.

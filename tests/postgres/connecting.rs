@@ -119,6 +119,10 @@ async fn tls_is_verified_and_never_skipped(server: &mut Server) {
         assert_refused(&url("other.test", &format!("sslmode={mode}&{ours}")), "not valid for name").await;
         refusal(&url("db.test", &format!("sslmode={mode}"))).await;
     }
+
+    let unknown = url("db.test", &format!("sslmode=require&{other}"));
+    assert_refused(&unknown, "even with sslmode=require; set sslrootcert").await;
+    assert_refused(&url("other.test", &format!("sslmode=require&{ours}")), "subject alternative name").await;
 }
 
 async fn a_read_only_server_serves_no_loads(server: &mut Server) {
