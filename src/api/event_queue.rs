@@ -16,6 +16,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::hash::{BuildHasher, Hash, RandomState};
 use std::time::Duration;
 
+use crate::cause::Cause;
+
 /// Ends the message of a combined event. Readers recognize a message by its start, so that stays as it is.
 pub const COMBINED: &str = " (combined from similar events)";
 /// The maximum message length in characters, as in Kubernetes.
@@ -270,9 +272,8 @@ fn opening(message: &str) -> &str {
 }
 
 fn shorten(message: &mut String, chars_max: usize) {
-    if let Some((end, _)) = message.char_indices().nth(chars_max) {
-        message.truncate(end);
-        message.shrink_to_fit();
+    if message.chars().nth(chars_max).is_some() {
+        *message = Cause::shorten(message, chars_max);
     }
 }
 

@@ -8,13 +8,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::Timestamp;
 use serde_json::{Map, Value};
 
+use super::cause::Cause;
 use super::fields::{entries, items, text};
 use super::kinds::pod_has_ended;
 use super::quantity::Quantity;
-use super::{Kind, Object, default_class, limits, meta, qos};
+use super::{Kind, Object, Status, default_class, limits, meta, qos};
 
 /// Amounts by quota resource name.
 pub type Usage = BTreeMap<String, Quantity>;
+
+/// What precedes the quota's name in each of the two rejections.
+const EXCEEDED: &str = "exceeded quota: ";
+const UNSPECIFIED: &str = "failed quota: ";
 
 /// Kinds that have their own quota resource name besides `count/…`.
 const COUNTED: [(&str, &str); 7] = [
@@ -279,10 +284,12 @@ pub fn corrected(read: &Object, counted: &Value, now: &Object) -> Option<Value> 
 ///
 /// # Errors
 /// The quota would be exceeded, or a container omits a tracked resource.
-pub fn charge(quota: &Object, kind: &Kind, object: &Object, more: &Usage) -> Result<Usage, String> {
+pub fn charge(quota: &Object, kind: &Kind, object: &Object, more: &Usage) -> Result<Usage, Status> {
     let name = meta::name(quota);
+    let refused = |cause, why: String| Status::forbidden(kind, meta::name(object), &why).caused_by(cause);
     if kind.is("", "Pod") {
-        explicit(quota, &object["spec"]).map_err(|why| format!("failed quota: {name}: must specify {why}"))?;
+        explicit(quota, &object["spec"])
+            .map_err(|why| refused(Cause::QuotaNeedsResources, format!("{UNSPECIFIED}{name}: must specify {why}")))?;
     }
     let (status, hard) = (&quota["status"]["used"], &quota["spec"]["hard"]);
     let mut used: Usage = entries(status).keys().map(|name| (name.clone(), amount_of(status, name))).collect();
@@ -301,7 +308,14 @@ pub fn charge(quota: &Object, kind: &Kind, object: &Object, more: &Usage) -> Res
         return Ok(used);
     }
     let [requested, before, most] = over.map(|list| list.join(","));
-    Err(format!("exceeded quota: {name}, requested: {requested}, used: {before}, limited: {most}"))
+    let why = format!("{EXCEEDED}{name}, requested: {requested}, used: {before}, limited: {most}");
+    Err(refused(Cause::QuotaExceeded, why))
+}
+
+/// The name of the quota for which [`charge`] rejected a request with this message.
+pub fn named_in(refusal: &str) -> Option<&str> {
+    let (_, rest) = refusal.split_once(EXCEEDED).or_else(|| refusal.split_once(UNSPECIFIED))?;
+    rest.split([',', ':']).next()
 }
 
 /// Whether a quota would now admit the request that [`charge`] rejected with this message.
@@ -397,16 +411,18 @@ mod tests {
         let more = |quota: &Object| counted(quota, &usage(&pods, &asking));
         let full = quota(json!({"pods": "2", "cpu": "1500m"}), json!({"pods": "1", "cpu": "1"}));
         let refusal = charge(&full, &pods, &asking, &more(&full)).expect_err("no room");
-        assert_eq!(refusal, "exceeded quota: q, requested: cpu=1, used: cpu=1, limited: cpu=1500m");
+        assert_eq!((refusal.cause, named_in(&refusal.message)), (Some(Cause::QuotaExceeded), Some("q")));
+        let why = "exceeded quota: q, requested: cpu=1, used: cpu=1, limited: cpu=1500m";
+        let unmarked = Status::forbidden(&pods, meta::name(&asking), why);
+        assert_eq!(json!(refusal), json!(unmarked), "a client gets no cause");
         let free = quota(json!({"pods": "2", "cpu": "2"}), json!({"pods": "1", "cpu": "1"}));
         let used = charge(&free, &pods, &asking, &more(&free)).expect("room");
         assert_eq!(status(&free, &used)["used"], json!({"pods": "2", "cpu": "2"}));
-        assert_eq!([&full, &free].map(|quota| has_room(quota, &refusal)), [false, true]);
+        assert_eq!([&full, &free].map(|quota| has_room(quota, &refusal.message)), [false, true]);
         let strict = quota(json!({"limits.memory": "1Gi", "requests.cpu": "1"}), json!({}));
-        assert_eq!(
-            charge(&strict, &pods, &pod(json!({})), &Usage::new()).expect_err("says nothing"),
-            "failed quota: q: must specify limits.memory for: c; requests.cpu for: c"
-        );
+        let refusal = charge(&strict, &pods, &pod(json!({})), &Usage::new()).expect_err("says nothing");
+        assert!(refusal.message.ends_with("failed quota: q: must specify limits.memory for: c; requests.cpu for: c"));
+        assert_eq!((refusal.cause, named_in(&refusal.message)), (Some(Cause::QuotaNeedsResources), Some("q")));
         let nothing = pod(json!({"requests": {"cpu": "0"}, "limits": {"memory": "0"}}));
         assert!(charge(&strict, &pods, &nothing, &Usage::new()).is_ok(), "it says so");
     }

@@ -8,6 +8,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::cause;
 use super::kinds::{Kind, in_group};
 
 /// The machine-readable part of a [`Status`]: `metav1.StatusReason`.
@@ -90,6 +91,8 @@ pub struct Status {
     pub details: Option<Box<Details>>,
     /// The HTTP status code, or 0 if Kubernetes sends none, as for a success.
     pub code: u16,
+    /// The type of the failure, for the events and conditions that report it. Clients never receive it.
+    pub cause: Option<cause::Cause>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -135,6 +138,7 @@ impl From<Wire> for Status {
             reason: wire.reason,
             details: wire.details,
             code: wire.code,
+            cause: None,
         }
     }
 }
@@ -149,7 +153,18 @@ impl std::error::Error for Status {}
 
 impl Status {
     fn failure(code: u16, reason: Reason, message: impl Into<String>) -> Self {
-        Status { success: false, message: message.into(), reason: Some(reason), details: None, code }
+        Status { success: false, message: message.into(), reason: Some(reason), details: None, code, cause: None }
+    }
+
+    /// Sets the type of the failure.
+    #[must_use]
+    pub fn caused_by(self, cause: cause::Cause) -> Self {
+        Status { cause: Some(cause), ..self }
+    }
+
+    /// The message for an event or a condition, which is marked with the type of the failure.
+    pub fn marked_message(&self) -> String {
+        cause::Cause::mark_if_known(self.cause, &self.message)
     }
 
     /// Details that name an object by its plural resource.
@@ -171,7 +186,7 @@ impl Status {
     /// The status for the exit code of a command in a container.
     pub fn of_exit_code(code: i32) -> Self {
         if code == 0 {
-            return Status { success: true, message: String::new(), reason: None, details: None, code: 0 };
+            return Status { success: true, message: String::new(), reason: None, details: None, code: 0, cause: None };
         }
         let message = format!("command terminated with non-zero exit code: command terminated with exit code {code}");
         let cause = Cause { reason: "ExitCode".to_owned(), message: code.to_string(), ..Cause::default() };
@@ -382,7 +397,7 @@ impl Status {
 
     /// 500 with a bare message and no reason, as Kubernetes' patch code returns.
     pub fn server_error(message: impl Into<String>) -> Self {
-        Status { success: false, message: message.into(), reason: None, details: None, code: 500 }
+        Status { success: false, message: message.into(), reason: None, details: None, code: 500, cause: None }
     }
 
     /// 503: no leader, store full, shutting down. Clients try again after the given seconds (0: no hint).
@@ -413,7 +428,8 @@ impl Status {
     /// 200: the object is gone. kubectl waits for this `uid` to disappear.
     pub fn success_deleted(kind: &Kind, name: &str, uid: &str) -> Self {
         let mut status =
-            Status { success: true, message: String::new(), reason: None, details: None, code: 0 }.about(kind, name);
+            Status { success: true, message: String::new(), reason: None, details: None, code: 0, cause: None }
+                .about(kind, name);
         if let Some(details) = &mut status.details {
             details.uid = uid.to_owned();
         }

@@ -12,6 +12,7 @@ use k8s_cri::v1::{
     LinuxSandboxSecurityContext, Mount, MountPropagation, NamespaceMode, NamespaceOption, PodSandboxConfig,
     PodSandboxMetadata, SecurityProfile, UserNamespace,
 };
+use phalanx_api::cause::Cause;
 use phalanx_runtime::oci::{MASKED, READ_ONLY};
 use phalanx_runtime::shim::files::TERMINATION_LOG_FILE;
 use phalanx_runtime::{
@@ -246,7 +247,8 @@ fn check_user(user: &User) -> Result<(), RuntimeError> {
             "container has runAsNonRoot and image has non-numeric user ({image}), cannot verify user is non-root"
         ),
     };
-    Err(RuntimeError::Config(refused))
+    let cause = if user.uid.is_some() { Cause::RunAsUserIsRoot } else { Cause::ImageRunsAsRoot };
+    Err(RuntimeError::Config(cause.mark(&refused)))
 }
 
 fn apparmor(wanted: &AppArmor) -> Option<SecurityProfile> {

@@ -185,9 +185,9 @@ impl Members {
                     Ok(name) => self.writer.note_once(owner, "SuccessfulCreate", format!("Created pod: {name}")),
                     Err(status) if is_namespace_terminating(&status) => return None,
                     Err(status) => {
-                        let message = format!("Error creating: {}", status.message);
+                        let message = format!("Error creating: {}", status.marked_message());
                         self.writer.note(owner, EventType::Warning, "FailedCreate", &message);
-                        failure = Some(Failure { reason: "FailedCreate", message: status.message });
+                        failure = Some(Failure { reason: "FailedCreate", message: status.marked_message() });
                     }
                 }
             }

@@ -136,6 +136,7 @@ fn not_acceptable() -> Status {
         reason: Some(Reason::NotAcceptable),
         details: Some(Box::default()),
         code: 406,
+        cause: None,
     }
 }
 

@@ -41,7 +41,7 @@ pub fn check(head: &Parts) -> Result<(), Status> {
         "a page from {:?} may not use the browser's client certificate: use a token instead",
         origin.unwrap_or("another site")
     );
-    Err(Status { success: false, message, reason: Some(Reason::Forbidden), details: None, code: 403 })
+    Err(Status { success: false, message, reason: Some(Reason::Forbidden), details: None, code: 403, cause: None })
 }
 
 /// Whether the origin is this server, a program on the user's machine (`kubectl proxy`), or not a website. Go's

@@ -41,6 +41,7 @@ fn unsupported_patch() -> Status {
         reason: Some(Reason::UnsupportedMediaType),
         details: Some(Box::default()),
         code: 415,
+        cause: None,
     }
 }
 

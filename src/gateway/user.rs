@@ -144,6 +144,6 @@ impl User {
             }
         };
         let details = Some(Box::new(details));
-        Status { success: false, message, reason: Some(Reason::Forbidden), details, code: 403 }
+        Status { success: false, message, reason: Some(Reason::Forbidden), details, code: 403, cause: None }
     }
 }

@@ -13,6 +13,7 @@ use super::devices::unavailable;
 use super::eviction::{EVICTED, Pressure, is_critical};
 use super::isolation::{forbidden_sysctl, requires_apparmor};
 use super::status::{kube_time, qos_class};
+use phalanx_api::cause::Cause;
 use phalanx_pods::requests::{Constraints, MEMORY_PRESSURE, Requests, milli, whole};
 use phalanx_pods::unschedulable::Reason;
 
@@ -98,7 +99,8 @@ pub fn admit(pod: &Pod, others: &[&Pod], here: &Place<'_>) -> Result<(), Refusal
     let (requests, constraints) = (Requests::of(&spec), Constraints::of(&spec));
     if is_repelled(pod, here.pressures) {
         let conditions: Vec<_> = here.pressures.iter().map(|of| of.condition()).collect();
-        return Err(Refusal::new(EVICTED, format!("The node had condition: [{}]. ", conditions.join(" "))));
+        let why = format!("The node had condition: [{}].", conditions.join(" "));
+        return Err(Refusal::new(EVICTED, Cause::NodePressure.mark(&why)));
     }
     if let Some(why) = forbidden_sysctl(&spec) {
         return Err(Refusal::new("SysctlForbidden", format!("forbidden sysctl: {why}")));
@@ -282,6 +284,6 @@ mod tests {
         assert_eq!(reason(&critical, &[], &[Pressure::Memory, Pressure::Disk]), "admitted");
         assert_eq!(reason(&careless, &[], &[Pressure::Memory]), "Evicted");
         let (_, message) = try_admit(&modest, &[], &[Pressure::Memory, Pressure::Disk]).unwrap_err();
-        assert_eq!(message, "The node had condition: [MemoryPressure DiskPressure]. ");
+        assert_eq!(message, "The node had condition: [MemoryPressure DiskPressure]. [NodePressure]");
     }
 }

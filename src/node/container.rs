@@ -27,6 +27,7 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use phalanx_actors::{Actor, Backoff, Ctx, Exit, Handler, Message, Ref, Reply, Step};
+use phalanx_pods::probes::POST_START_FAILED;
 use tokio::time::Instant;
 
 pub(crate) use self::completion::record_stop;
@@ -349,7 +350,7 @@ impl ContainerActor {
                 let (name, pod) = (actor.slot.name(), actor.slot.of_pod());
                 let why = format!("{hook} for Container {name:?} in Pod {pod:?} failed - error: {error}");
                 actor.slot.run.lock().fails_to_start("PostStartHookError", why);
-                actor.slot.event(EventType::Normal, "Killing", "FailedPostStartHook".to_owned());
+                actor.slot.event(EventType::Normal, "Killing", POST_START_FAILED.to_owned());
                 actor.end_within(actor.slot.grace(), Ending::Stopped, ctx);
             }
         });

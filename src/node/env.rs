@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{Container, EnvVarSource, Pod, ResourceFieldSele
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 pub use phalanx_agent_api::{Source, SourceKind};
+use phalanx_api::cause::Cause;
 use phalanx_pods::pod_level;
 use phalanx_pods::requests::whole;
 use phalanx_runtime::env_text;
@@ -35,6 +36,16 @@ pub enum EnvError {
         "the value of the variable {0:?} contains a NUL byte, which is not allowed in the environment; mount it as a file instead"
     )]
     Nul(String),
+}
+
+impl EnvError {
+    pub(crate) fn cause(&self) -> Option<Cause> {
+        match self {
+            Self::NoConfigMap(_) | Self::NoSecret(_) => Some(Cause::MissingObject),
+            Self::NoKey { .. } => Some(Cause::MissingKey),
+            _ => None,
+        }
+    }
 }
 
 /// The inputs that come from the node rather than from the pod object.

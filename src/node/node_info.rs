@@ -424,7 +424,7 @@ impl NodeInfo {
             }
         }));
         conditions.push(match self.is_shutting_down() || *self.halts.borrow() {
-            true => condition("Ready", false, "KubeletNotReady", "node is shutting down"),
+            true => condition("Ready", false, "KubeletNotReady", phalanx_pods::NODE_SHUTTING_DOWN),
             false => condition("Ready", true, "KubeletReady", "kubelet is posting ready status"),
         });
         ingress.into_iter().chain(conditions).collect()

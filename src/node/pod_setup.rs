@@ -536,7 +536,7 @@ impl Base {
     async fn prepare_volumes(&self) -> Result<Arc<PodVolumes>, RuntimeError> {
         let facts = self.agent.facts(self.agent.pod_ips(self.uid()));
         let prepared = self.agent.volumes.prepare(&self.present(), &facts, self.files()).await;
-        let prepared = prepared.map_err(|error| self.not_yet("FailedMount", in_one_line(&error)))?;
+        let prepared = prepared.map_err(|error| self.not_yet("FailedMount", error.marked_message()))?;
         for (volume, path) in prepared.unlimited() {
             let why = format!("the file system of {} has no project quotas", path.display());
             let message = format!("The size of volume {volume:?} is not enforced: {why}");

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Probe;
 use phalanx_actors::Backoff;
+pub use phalanx_pods::probes::ProbeKind;
 
 /// The backoff of early retries.
 const EAGER: Backoff = Backoff::doubling(Duration::from_millis(10), Duration::from_secs(1));
@@ -18,24 +19,6 @@ const EAGER: Backoff = Backoff::doubling(Duration::from_millis(10), Duration::fr
 const EAGER_TRIES_MAX: u32 = 7;
 /// The container's age over the pause between two early probes. That makes about 50 of them in ten seconds.
 const AGE_PER_PAUSE: u32 = 8;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum ProbeKind {
-    Startup,
-    Readiness,
-    Liveness,
-}
-
-impl ProbeKind {
-    /// As in events: `Liveness probe failed: ...`.
-    pub fn title(self) -> &'static str {
-        match self {
-            Self::Startup => "Startup",
-            Self::Readiness => "Readiness",
-            Self::Liveness => "Liveness",
-        }
-    }
-}
 
 /// The times and thresholds of a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

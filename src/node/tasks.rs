@@ -62,7 +62,7 @@ pub(crate) async fn mounts(
         )));
     }
     let prepared = agent.volumes.prepare(&reduced, facts, PodFiles::default()).await.map_err(|error| {
-        let message = in_one_line(&error);
+        let message = error.marked_message();
         agent.recorder.pod(pod, None, EventType::Warning, "FailedMount", message.clone());
         RuntimeError::Waiting { reason: CREATING, message }
     })?;

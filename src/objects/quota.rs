@@ -100,7 +100,7 @@ impl Registry {
             for (name, amount) in &mut more {
                 *amount = freed.get(name).map_or(*amount, |freed| amount.minus(freed));
             }
-            quota::charge(&quota, kind, new, &more).map_err(|why| Status::forbidden(kind, meta::name(new), &why))?;
+            quota::charge(&quota, kind, new, &more)?;
         }
         Ok(())
     }
@@ -138,8 +138,7 @@ impl Registry {
         if !quota::is_counted(&quota) || more.keys().any(is_unknown) {
             quota["status"] = self.count(&quota, &ListOptions::default()).await?;
         }
-        let used =
-            quota::charge(&quota, kind, new, &more).map_err(|why| Status::forbidden(kind, meta::name(new), &why))?;
+        let used = quota::charge(&quota, kind, new, &more)?;
         if more.is_empty() {
             return Ok(Txn::default());
         }

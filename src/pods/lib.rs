@@ -16,6 +16,8 @@ mod free_volumes;
 pub mod needs;
 pub mod peers;
 pub mod pod_level;
+#[doc(hidden)]
+pub mod probes;
 pub mod requests;
 mod state;
 pub mod tasks;
@@ -27,7 +29,7 @@ pub use failover::{STATEFUL_NAME, is_exclusive, must_run_once};
 pub use phalanx_api::disruption::DISRUPTION_TARGET;
 pub use phalanx_api::kinds::pod_has_ended as has_ended;
 pub use state::{
-    AWAITS_REPLACEMENT, available_at, available_from, awaits_replacement, condition, disruption, is_active,
-    is_available, is_finished, is_given_up, is_leaving, is_ready, is_stopped, is_terminating, node_name, phase,
-    to_delete,
+    AWAITS_REPLACEMENT, NODE_SHUTTING_DOWN, available_at, available_from, awaits_replacement, condition, disruption,
+    is_active, is_available, is_finished, is_given_up, is_leaving, is_ready, is_stopped, is_terminating, node_name,
+    phase, to_delete,
 };

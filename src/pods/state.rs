@@ -46,6 +46,8 @@ pub fn is_leaving(pod: &Pod) -> bool {
 /// The message of the `DisruptionTarget` condition of a pod that [`awaits_replacement`]. Nodes and controllers of
 /// different versions compare it, so it must not change.
 pub const AWAITS_REPLACEMENT: &str = "The node is shutting down, and runs the pod until it is replaced.";
+/// The message of a node's `Ready` condition during a graceful shutdown. It is the kubelet's, so it must not change.
+pub const NODE_SHUTTING_DOWN: &str = "node is shutting down";
 
 /// Whether a leaving pod keeps running until its ReplicaSet has replaced and deleted it.
 pub fn awaits_replacement(pod: &Pod) -> bool {

@@ -4,6 +4,7 @@
 
 use serde_json::Value;
 
+use crate::advice;
 use crate::facts::{Finding, condition, flag, stated, written};
 use crate::text::{because, int_at, quoted, str_at};
 
@@ -13,6 +14,14 @@ const PREFIXES: [&str; 4] = [
     "the HPA controller was unable to update the target scale: ",
     "the HPA was unable to compute the replica count: ",
     "invalid metrics (1 invalid out of 1), first error is: ",
+];
+/// The reasons for a metric that is unavailable.
+const METRIC_FAILURES: [&str; 5] = [
+    "FailedGetResourceMetric",
+    "FailedGetContainerResourceMetric",
+    "FailedGetPodsMetric",
+    "FailedGetObjectMetric",
+    "FailedGetExternalMetric",
 ];
 
 pub fn findings(object: &Value) -> Vec<Finding> {
@@ -36,12 +45,11 @@ pub fn findings(object: &Value) -> Vec<Finding> {
         found.push(match str_at(inactive, "/reason") {
             "ScalingDisabled" => Finding::new(format!("It is inactive because {target} is scaled to zero."))
                 .helped_by(format!("`phalanx scale {}{} --replicas 1`", quoted(&target), flag(object))),
-            _ => {
-                let finding = Finding::new(because(&format!("It cannot compute how many pods {target} needs"), why));
-                match why.contains("missing request for") {
-                    true => finding.helped_by("set container requests for the measured resource"),
-                    false => finding.helped_by("check that its metrics are available and that the pods are running"),
-                }
+            reason => {
+                let for_metric = "check that its metrics are available and that the pods are running";
+                let help = advice::for_message(why).or(METRIC_FAILURES.contains(&reason).then_some(for_metric));
+                Finding::new(because(&format!("It cannot compute how many pods {target} needs"), why))
+                    .maybe_helped_by(help)
             }
         });
     }

@@ -1,18 +1,19 @@
-//! Explains problems with a pod's containers: image pulls, crashes and probes.
+//! Explains problems with a pod's containers: failed starts, crashes and probes.
 //!
 //! Pure. Reads the same reasons and events that the kubelet writes.
 
 use jiff::Timestamp;
+use phalanx_api::cause::Cause;
 use phalanx_api::kinds::{CUT_OFF, KILLED_WITH, NODE_STOPPED};
 use phalanx_api::meta;
 use phalanx_api::quantity::{age, human_duration};
 use phalanx_api::volume_data::STOPPED_FOR_BACKUP;
-use phalanx_pods::needs::CANNOT_RUN_CONTAINERS;
+use phalanx_pods::probes::{POST_START_FAILED, ProbeKind};
 use serde_json::Value;
 
 use crate::facts::{Facts, Finding, flag};
 use crate::text::{self, because, int_at, list_at, parse_time, str_at};
-use crate::{completion, events, pod};
+use crate::{advice, completion, events, image, pod};
 
 /// Exit codes after SIGTERM and after SIGKILL.
 const TERMINATED: i64 = 143;
@@ -124,10 +125,7 @@ pub fn findings(pod: &Value, facts: &Facts) -> Vec<Finding> {
         let found = each.filter_map(|status| {
             let name = str_at(status, "/name");
             let spec = list_at(pod, specs).iter().find(|spec| spec["name"] == name).unwrap_or(&Value::Null);
-            let container = Container { pod, facts, spec, status, name, is_init };
-            let finding = container.finding()?;
-            let help = container.memory_help().filter(|_| finding.obstacle.contains("memory"));
-            Some(Finding { help: help.or(finding.help), ..finding })
+            Container { pod, facts, spec, status, name, is_init }.finding()
         });
         found.collect()
     };
@@ -177,15 +175,18 @@ impl Container<'_> {
             }
             State::Ended(_) => None,
             State::Runs if relapses(self.status, self.facts.now) => self.waits("CrashLoopBackOff", ""),
-            State::Runs if self.status["started"] == false && self.spec["startupProbe"].is_object() => Some(
-                self.probe("Startup", &format!("Container {name} is running but has not passed its startup probe")),
-            ),
+            State::Runs if self.status["started"] == false && self.spec["startupProbe"].is_object() => {
+                Some(self.probe(
+                    ProbeKind::Startup,
+                    &format!("Container {name} is running but has not passed its startup probe"),
+                ))
+            }
             State::Runs if self.is_init && self.spec["restartPolicy"] != "Always" => {
                 let finding = Finding::new(format!("It is waiting for init container {name} to finish."));
                 Some(finding.saying(self.last_words()))
             }
             State::Runs if self.status["ready"] == false && self.spec["readinessProbe"].is_object() => {
-                Some(self.probe("Readiness", &format!("Container {name} is running but not ready")))
+                Some(self.probe(ProbeKind::Readiness, &format!("Container {name} is running but not ready")))
             }
             State::Runs => self.awaited_ports(),
         }
@@ -220,10 +221,10 @@ impl Container<'_> {
     }
 
     /// Explains a failing probe. The cause is recorded only in events.
-    fn probe(&self, kind: &str, what: &str) -> Finding {
-        let failed = self.event(&["Unhealthy"], |message| message.starts_with(kind));
+    fn probe(&self, kind: ProbeKind, what: &str) -> Finding {
+        let failed = self.event(&["Unhealthy"], |message| ProbeKind::of_unhealthy(message) == Some(kind));
         let why = failed.map_or("", |failed| str_at(failed, "/message"));
-        let field = format!("{}Probe", kind.to_lowercase());
+        let field = format!("{}Probe", kind.title().to_lowercase());
         let asks = &self.spec[&field];
         let asked = [("httpGet", "path"), ("tcpSocket", "port"), ("grpc", "port")]
             .iter()
@@ -236,21 +237,8 @@ impl Container<'_> {
     }
 
     fn waits(&self, reason: &str, message: &str) -> Option<Finding> {
-        let (name, image) = (self.name, str_at(self.spec, "/image"));
-        // That may be the image of a volume.
-        let other = image_of_back_off(message).filter(|named| usual(named) != usual(image));
-        let (reason, message) = match reason {
-            "ImagePullBackOff" => last_try(message).unwrap_or((reason, message)),
-            _ => (reason, message),
-        };
+        let name = self.name;
         let why = if message.is_empty() { reason } else { message };
-        let about_image = || {
-            let what = match other {
-                Some(other) => format!("Container {name} cannot get the image {other}"),
-                None => format!("Container {name} cannot get its image {image}"),
-            };
-            Finding::new(because(&what, pull_error_cause(other.unwrap_or(image), why)))
-        };
         Some(match reason {
             // These states are explained at the pod level.
             "" | "ContainerCreating" | "PodInitializing" => return None,
@@ -269,35 +257,18 @@ impl Container<'_> {
                 });
                 finding
             }
-            "ErrImagePull" | "ImagePullBackOff" | "ErrImageNeverPull" if message.contains("has a similar name") => {
-                about_image().helped_by("use that name for the image")
-            }
-            "ErrImagePull" | "ImagePullBackOff" | "RegistryUnavailable" => {
-                about_image().helped_by(pull_help(message).map_or_else(
-                    || {
-                        format!(
-                            "check the image's name and that the node can reach the registry, or {}",
-                            loading(other.unwrap_or(image))
-                        )
-                    },
-                    str::to_owned,
-                ))
-            }
-            "ErrImageNeverPull" => {
-                about_image().helped_by(format!("change imagePullPolicy to allow pulling, or {}", loading(image)))
-            }
-            "InvalidImageName" => about_image().helped_by("correct the image name"),
-            "SignatureValidationFailed" => about_image().helped_by("sign the image with a key that the node trusts"),
-            "CreateContainerConfigError" => {
-                let finding = Finding::new(because(&format!("Container {name} cannot be created"), why));
-                // That message has its own advice.
-                match config_help(message).filter(|_| !message.contains(CANNOT_RUN_CONTAINERS)) {
-                    Some(help) => finding.helped_by(help),
-                    None => finding,
-                }
-            }
-            _ => Finding::new(because(&format!("Container {name} cannot start"), why)),
+            _ if image::REASONS.contains(&reason) => image::finding(self.pod, self.spec, reason, message, self.facts),
+            "CreateContainerConfigError" => self.not_started("cannot be created", why),
+            _ => self.not_started("cannot start", why),
         })
+    }
+
+    /// Explains a failure before the container's program ran.
+    fn not_started(&self, what: &str, message: &str) -> Finding {
+        let (why, cause) = Cause::split(message);
+        let for_unit = self.memory_help().filter(|_| cause == Some(Cause::MemoryLimitTooLow));
+        let help = for_unit.as_deref().or(cause.map(advice::of));
+        Finding::new(because(&format!("Container {} {what}", self.name), why)).maybe_helped_by(help)
     }
 
     /// Explains a termination: how the container exited, its last output, and the likely fix.
@@ -306,14 +277,16 @@ impl Container<'_> {
         let (code, reason) = (int_at(ended, "/exitCode"), str_at(ended, "/reason"));
         let message = str_at(ended, "/message");
         if matches!(reason, "StartError" | "ContainerCannotRun") {
-            return Finding::new(because(&format!("Container {name} cannot start"), message))
-                .helped_by("correct its command or its runtime settings");
+            return self.not_started("cannot start", message);
         }
-        let killing = self.event(&["Killing"], |message| message.contains("probe"));
+        let killing = self.event(&["Killing"], |message| ProbeKind::of_killing(message).is_some());
         let probed = killing.filter(|killing| is_about(killing, ended));
-        let hooked = self.event(&["Killing"], |message| message == "FailedPostStartHook");
+        let hooked = self.event(&["Killing"], |message| message == POST_START_FAILED);
         let hooked = hooked.filter(|killing| is_about(killing, ended));
-        let failed = probed.and_then(|_| self.event(&["Unhealthy"], |message| !message.starts_with("Readiness")));
+        let probe = probed.and_then(|killing| ProbeKind::of_killing(str_at(killing, "/message")));
+        let failed =
+            probe.and_then(|_| self.event(&["Unhealthy"], |message| ProbeKind::of_unhealthy(message) == probe));
+        let for_unit = self.memory_help();
         let signal = SIGNALS.iter().find(|(signal, _)| code == BY_SIGNAL + signal);
         // In these cases the message comes from the node, not from the container.
         let is_cut_off = reason == NODE_STOPPED && message == CUT_OFF;
@@ -321,7 +294,7 @@ impl Container<'_> {
         let (how, help) = match code {
             _ if reason == "OOMKilled" => {
                 let limit = |spec: &Value| spec.pointer("/resources/limits/memory").map(text::scalar);
-                let help = "raise its memory limit, or reduce its memory usage";
+                let help = for_unit.as_deref().unwrap_or("raise its memory limit, or reduce its memory usage");
                 match (limit(self.spec), limit(&self.pod["spec"])) {
                     (Some(own), _) => (format!("was killed because it exceeded its memory limit of {own}"), help),
                     (_, Some(all)) => (format!("was killed because its pod exceeded its memory limit of {all}"), help),
@@ -404,90 +377,4 @@ fn is_about(killing: &Value, ended: &Value) -> bool {
     let (Some(began), Some(event_at), Some(over)) = times else { return is_usual };
     // If a container crashes soon after a restart, do not blame the event that stopped its previous run.
     if is_usual { (began..=over + EVENT_LATE_S).contains(&event_at) } else { began < event_at && event_at <= over + 1 }
-}
-
-/// Advice for a `CreateContainerConfigError`, chosen by the node's message.
-fn config_help(message: &str) -> Option<&'static str> {
-    let known = [
-        ("not found", "create the missing object, or mark the reference as optional"),
-        ("couldn't find key", "add that key, or mark it as optional"),
-        ("runAsNonRoot", "set runAsUser to a non-root UID, or use an image with a numeric non-root user"),
-        ("breaks non-root policy", "set runAsUser to a non-root UID, or remove runAsNonRoot"),
-        ("mounts no volumes", "remove the volume, or run the pod on a node that supports images"),
-        ("must specify at least one command", "set a command, because a node without images has no default"),
-    ];
-    known.iter().find(|(mark, _)| message.contains(*mark)).map(|(_, help)| *help)
-}
-
-/// Extracts the reason and message of the last failed pull from a back-off message such as
-/// `Back-off pulling image "web:1": ErrImagePull: not found`.
-fn last_try(message: &str) -> Option<(&str, &str)> {
-    let (_, failed) = message.strip_prefix("Back-off pulling image ")?.split_once("\": ")?;
-    failed.split_once(": ")
-}
-
-/// The image that a back-off message names.
-fn image_of_back_off(message: &str) -> Option<&str> {
-    message.strip_prefix("Back-off pulling image \"")?.split_once('"').map(|(image, _)| image)
-}
-
-/// Strips the image name from a pull error, because the finding already names it. Errors about another image (that of
-/// an image volume) are kept whole.
-fn pull_error_cause<'a>(image: &str, why: &'a str) -> &'a str {
-    let unsigned = format!("image pull failed for {image} because the signature validation failed: ");
-    let why = why.strip_prefix(&unsigned).unwrap_or(why);
-    let pulled = why.strip_prefix("cannot pull ").and_then(|rest| rest.split_once(": "));
-    pulled.filter(|(name, _)| usual(name) == usual(image)).map_or(why, |(_, why)| why)
-}
-
-/// The short form of an image name: `web` for `docker.io/library/web:latest`.
-fn usual(image: &str) -> &str {
-    let image = image.strip_prefix("docker.io/").unwrap_or(image);
-    let image = image.strip_prefix("library/").unwrap_or(image);
-    image.strip_suffix(":latest").unwrap_or(image)
-}
-
-/// Advice for an image that was built locally.
-fn loading(image: &str) -> String {
-    match image.split_once('@') {
-        Some(_) => "build or load the image, and apply again".to_owned(),
-        None => format!("if you built it here, run `phalanx image load {}`", text::quoted(image)),
-    }
-}
-
-/// Advice for a failed pull, chosen by the registry's error. `None` if the registry is unreachable.
-fn pull_help(message: &str) -> Option<&'static str> {
-    let message = message.to_lowercase();
-    let mentions = |words: &[&str]| words.iter().any(|word| message.contains(word));
-    if mentions(&["/policy.yaml: "]) {
-        return Some("correct the node's images/policy.yaml; no image can run there while it is invalid");
-    }
-    if mentions(&["/registries.yaml: "]) && !mentions(&["/registries.yaml: ignoring "]) {
-        return Some("correct the node's images/registries.yaml");
-    }
-    if mentions(&["the image policy of this machine rejects"]) {
-        return Some(
-            "use an image that the node's images/policy.yaml allows, or change that file; `phalanx status` shows \
-                whether it is valid",
-        );
-    }
-    if mentions(&["no space left on device", "disk quota exceeded"]) {
-        return Some("free disk space on the node");
-    }
-    if mentions(&["read-only file system"]) {
-        return Some("look for disk errors with `dmesg` on the node's machine, and repair the file system");
-    }
-    // The second is containerd's wording.
-    if mentions(&["invalid peer certificate", "x509: "]) {
-        return Some("give the registry a valid certificate for its name, and make the node trust its CA");
-    }
-    if mentions(&["refused", "timed out", "timeout", "unreachable", "dns", "resolve", "lookup address"]) {
-        return None;
-    }
-    // Some registries deny access to images that do not exist.
-    let is_denied = mentions(&["unauthorized", "denied", "forbidden", "401", "403"]);
-    match mentions(&["not found", "manifest unknown", "name unknown", "no such"]) && !is_denied {
-        true => Some("correct the image name or tag"),
-        false => Some("correct the image name or tag, or add the registry's credentials to imagePullSecrets"),
-    }
 }

@@ -7,8 +7,8 @@ use phalanx_api::meta;
 use serde_json::Value;
 
 use crate::facts::{Facts, Finding, argument, condition, named, written};
-use crate::pod;
 use crate::text::{self, because, list_at, listed, str_at};
+use crate::{advice, pod};
 
 /// The finalizer of an owner that waits for its dependents.
 pub use phalanx_objects::FOREGROUND;
@@ -71,7 +71,7 @@ pub fn ending(object: &Value, facts: &Facts) -> Option<Finding> {
             let finding = match cleanup.filter(|cleanup| cleanup["reason"] == "InstanceDeletionFailed") {
                 Some(failed) => {
                     let why = str_at(failed, "/message");
-                    held(text::sentence(why)).helped_by(failure_help(why))
+                    held(text::sentence(why)).maybe_helped_by(advice::for_message(why))
                 }
                 None => held("its objects must be deleted first.".to_owned())
                     .helped_by(format!("ask about the objects in `phalanx get {} -A`", text::name(object))),
@@ -91,17 +91,6 @@ pub fn ending(object: &Value, facts: &Facts) -> Option<Finding> {
     Some(found.by([format!("deleted at {since}, finalizers {}", finalizers.join(", "))]))
 }
 
-/// Advice for objects that the cluster cannot delete, chosen by the error.
-fn failure_help(why: &str) -> &'static str {
-    if why.contains("conversion webhook") {
-        "start that conversion webhook, or set spec.conversion to {strategy: None} in the CustomResourceDefinition"
-    } else if why.contains("failed calling webhook") {
-        "start that webhook, or delete its configuration"
-    } else {
-        "delete these objects, or find out why their deletion fails"
-    }
-}
-
 /// The field manager that added a finalizer, according to `managedFields`.
 fn setter<'a>(object: &'a Value, finalizer: &str) -> Option<&'a str> {
     let field = format!("v:{}", Value::from(finalizer));
@@ -112,20 +101,23 @@ fn setter<'a>(object: &'a Value, finalizer: &str) -> Option<&'a str> {
 
 /// Explains why a deleted namespace still exists, from the conditions that the namespace controller sets.
 pub fn namespace(object: &Value) -> Vec<Finding> {
-    let of = |(kind, help): &(&str, &str)| {
+    let of = |(kind, help): &(&str, Option<&str>)| {
         let cause = condition(object, kind)?;
         let why = because("Its deletion is pending", str_at(cause, "/message"));
-        let finding = Finding::new(why).helped_by(*help);
+        let finding = Finding::new(why).maybe_helped_by(*help);
         let rest = condition(object, "NamespaceContentRemaining").map(written);
         Some(finding.by([written(cause)]).by(rest))
     };
     let failure = condition(object, "NamespaceDeletionContentFailure").map_or("", |cause| str_at(cause, "/message"));
     let causes = [
-        ("NamespaceDeletionDiscoveryFailure", "check that this API is available, or delete its APIService"),
-        ("NamespaceDeletionContentFailure", failure_help(failure)),
+        ("NamespaceDeletionDiscoveryFailure", Some("check that this API is available, or delete its APIService")),
+        ("NamespaceDeletionContentFailure", advice::for_message(failure)),
         (
             "NamespaceFinalizersRemaining",
-            "check that the controllers for these finalizers are running; if they were uninstalled, remove the finalizers from those objects",
+            Some(
+                "check that the controllers for these finalizers are running; if they were uninstalled, remove the \
+                 finalizers from those objects",
+            ),
         ),
     ];
     let found: Vec<Finding> = causes.iter().filter_map(of).collect();

@@ -122,6 +122,10 @@ impl Finding {
         Finding { help: Some(help.into()), ..self }
     }
 
+    pub(crate) fn maybe_helped_by(self, help: Option<impl Into<String>>) -> Finding {
+        Finding { help: help.map(Into::into), ..self }
+    }
+
     /// Formats the finding without its evidence.
     pub fn says(&self) -> String {
         let Finding { obstacle, words, help, .. } = self;

@@ -3,7 +3,7 @@
 //! ```text
 //!   Api ──gather──▶ Facts ──explain──▶ Told ──▶ lines, JSON
 //!                              │
-//!                              ├── pod, placement, container, completion
+//!                              ├── pod, placement, container, image, completion
 //!                              ├── workload, rollback, daemonset, deadlock, schedule, autoscaler
 //!                              ├── service, ingress, ports, webhook
 //!                              ├── storage, volume_data
@@ -13,11 +13,13 @@
 //!
 //! Everything except `gather` is pure: it makes no requests and reads no clock. `phalanx why` gathers over HTTPS, and
 //! the gateway gathers in process for the console. Both use the caller's permissions. This crate must never modify
-//! anything, and never report something as missing only because the caller could not read it.
+//! anything, and never report something as missing only because the caller could not read it. It chooses advice by
+//! reasons, fields and the type that marks a message (see `advice`), never by a message's words.
 #![forbid(unsafe_code)]
 
 mod acme;
 mod actors;
+mod advice;
 mod autoscaler;
 mod completion;
 mod conditions;
@@ -31,6 +33,7 @@ mod explain;
 mod facts;
 mod gather;
 mod history;
+mod image;
 mod image_volumes;
 mod ingress;
 mod last_words;

@@ -3,6 +3,7 @@
 //! Pure.
 
 use phalanx_api::meta::{self, OUT_OF_SERVICE};
+use phalanx_pods::NODE_SHUTTING_DOWN;
 use phalanx_pods::needs::NO_CONTAINERS;
 use serde_json::Value;
 
@@ -15,8 +16,6 @@ pub const PEERS: &str = "PeerNode";
 pub const INGRESS_READY: &str = "IngressReady";
 /// Taints with this key prefix only mirror conditions, except for [`OUT_OF_SERVICE`].
 const OWN_TAINTS: &str = "node.kubernetes.io/";
-/// The `Ready` message during a graceful node shutdown, the same as the kubelet's.
-const SHUTTING_DOWN: &str = "node is shutting down";
 
 /// Advice for recovering a lost node that `phalanx up` started. `None` for other nodes.
 fn started(node: &Value) -> Option<String> {
@@ -49,7 +48,7 @@ pub fn findings(object: &Value) -> Vec<Finding> {
                     "check that its machine and agent are running and can reach the servers, or `phalanx node remove {name}` if it will not return"
                 )
             })),
-            false if why.starts_with(SHUTTING_DOWN) => Finding::new(format!("It is not ready: {why}"))
+            false if ready.is_some_and(|ready| ready["message"] == NODE_SHUTTING_DOWN) => Finding::new(format!("It is not ready: {why}"))
                 .helped_by("power off its machine, or restart the node to accept pods again"),
             false => Finding::new(format!("It is not ready: {why}")).helped_by(format!(
                 "check that its machine and agent are running; see `phalanx describe node {name}` for details"
@@ -139,7 +138,10 @@ pub fn other_ingress_ports(node: Option<&Value>) -> String {
         return "free these ports on the nodes, or restart the nodes with other --ingress-ports".to_owned();
     };
 
-    let ports = if str_at(state, "/message").contains("port 28") { "29080,29443" } else { "28080,28443" };
+    // Never suggest the ports that have just failed.
+    let mut numbers = str_at(state, "/message").split(|letter: char| !letter.is_ascii_digit());
+    let has_failed = numbers.any(|number| ["28080", "28443"].contains(&number));
+    let ports = if has_failed { "29080,29443" } else { "28080,28443" };
     format!("restart the cluster with other ports: `phalanx down && phalanx up --detach --ingress-ports {ports}`")
 }
 

@@ -5,6 +5,7 @@
 use std::collections::HashMap;
 
 use jiff::Timestamp;
+use phalanx_api::cause::Cause;
 use phalanx_api::failover::{Fencing, REPLACE_AFTER_DEFAULT, fencing, is_stateful};
 use phalanx_api::kinds::pod_has_ended;
 use phalanx_api::meta;
@@ -16,7 +17,8 @@ use serde_json::Value;
 use crate::facts::{Facts, Finding, Role, condition, flag, is_ready, is_responsive, stated, written};
 use crate::text::{self, because, counted, list_at, str_at};
 use crate::{
-    completion, conditions, container, deadlock, ending, events, limits, network, node, placement, storage, volume_data,
+    advice, completion, conditions, container, deadlock, ending, events, image, limits, network, node, placement,
+    storage, volume_data,
 };
 
 /// Whether the pod is healthy: running and ready, or finished with success, and not being deleted.
@@ -84,10 +86,15 @@ pub fn uses(pod: &Value, claim: &str) -> bool {
 
 /// The names of the pod's claims, including those of its ephemeral volumes.
 pub fn claims(pod: &Value) -> impl Iterator<Item = String> {
-    list_at(pod, "/spec/volumes").iter().filter_map(move |volume| match volume["ephemeral"].is_object() {
+    list_at(pod, "/spec/volumes").iter().filter_map(move |volume| claim_of(pod, volume))
+}
+
+/// The name of the claim behind one of the pod's volumes.
+pub fn claim_of(pod: &Value, volume: &Value) -> Option<String> {
+    match volume["ephemeral"].is_object() {
         true => Some(format!("{}-{}", text::name(pod), str_at(volume, "/name"))),
         false => volume["persistentVolumeClaim"]["claimName"].as_str().map(str::to_owned),
-    })
+    }
 }
 
 /// The summary for a pod without findings. `nothing` is the opening phrase, which depends on whether everything could
@@ -199,7 +206,7 @@ fn failed(pod: &Value, facts: &Facts) -> Vec<Finding> {
         let why = if message.is_empty() { reason } else { message };
         let finding = Finding::new(because("It has failed permanently", why));
         return vec![match reason {
-            "Evicted" => finding.helped_by(eviction_help(message)),
+            "Evicted" => finding.maybe_helped_by(advice::for_message(message)),
             "DeadlineExceeded" => finding.helped_by("raise its activeDeadlineSeconds"),
             _ => finding,
         }];
@@ -209,18 +216,6 @@ fn failed(pod: &Value, facts: &Facts) -> Vec<Finding> {
         found.push(Finding::new("It has failed permanently."));
     }
     found
-}
-
-/// Advice for an evicted pod, chosen by the node's message.
-fn eviction_help(message: &str) -> &'static str {
-    let less = "raise its ephemeral-storage limit, or write less data";
-    let known = [
-        ("EmptyDir volume", "raise the sizeLimit of that volume, or write less data to it"),
-        ("ephemeral storage limit", less),
-        ("ephemeral local storage usage", less),
-    ];
-    let found = known.iter().find(|(mark, _)| message.contains(*mark));
-    found.map_or("set container requests to match actual usage, or free that resource on the node", |(_, help)| *help)
 }
 
 /// Whether the pod must never run twice. Mirrors `phalanx_pods::must_run_once`.
@@ -357,35 +352,22 @@ fn begins(pod: &Value, facts: &Facts) -> Finding {
         .helped_by("check that the controllers for its readiness gates are running");
     }
     let node = str_at(pod, "/spec/nodeName");
-    // Scheduling failures no longer apply.
-    let counts = |event: &&Value| event["type"] == "Warning" && event["reason"] != "FailedScheduling";
-    let last = facts.events_of(pod).filter(counts).last();
-    match last {
-        Some(event) => {
-            let message = str_at(event, "/message");
-            let (reasons, advice) = match message.split_once(ADVICE) {
-                // Drop the kubelet-style prefix.
-                Some((reasons, advice)) => (reasons.split_once(" : ").map_or(reasons, |(_, own)| own), advice),
-                None => (message, ""),
-            };
-            let why = because(&format!("It cannot start on {node}"), reasons);
-            let finding = Finding::new(why).by([events::describe(event, facts.now)]);
-            match str_at(event, "/reason") {
-                _ if !advice.is_empty() => finding.helped_by(storage::in_namespace(advice, pod)),
-                "FailedMount" if message.ends_with("but is specified in volumeMounts") => {
-                    finding.helped_by("list it in volumeDevices, or claim a volume with the volumeMode Filesystem")
-                }
-                "FailedMount" if message.ends_with("but is specified in volumeDevices") => {
-                    finding.helped_by("list it in volumeMounts, or claim a volume with the volumeMode Block")
-                }
-                "FailedMount" => finding.helped_by(storage::directory_help(message).unwrap_or_else(|| {
-                    "create the objects that its volumes reference, or check that their storage is reachable".to_owned()
-                })),
-                _ => finding,
-            }
-        }
-        None => Finding::new(format!("It is starting on {node}.")),
-    }
+    // Scheduling failures no longer apply, and an image may not need the pull secret.
+    let harmless = ["FailedScheduling", image::UNUSABLE_SECRET];
+    let counts = |event: &&Value| event["type"] == "Warning" && !harmless.contains(&str_at(event, "/reason"));
+    let Some(event) = facts.events_of(pod).filter(counts).last() else {
+        return Finding::new(format!("It is starting on {node}."));
+    };
+
+    let (message, cause) = Cause::split(str_at(event, "/message"));
+    let (why, help) = match message.split_once(ADVICE) {
+        // The node has written its own advice. Drop the kubelet-style prefix.
+        Some((why, help)) => (why.split_once(" : ").map_or(why, |(_, own)| own), Some(help)),
+        None => (message, cause.map(advice::of)),
+    };
+    Finding::new(because(&format!("It cannot start on {node}"), why))
+        .maybe_helped_by(help.map(|help| storage::in_namespace(help, pod)))
+        .by([events::describe(event, facts.now)])
 }
 
 /// Returns a finding if the pod would have completed, but for containers that still run.

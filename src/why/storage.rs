@@ -3,6 +3,7 @@
 //! Pure. Reads the events of the binding controller, the claim status written by the CSI sidecars, and the container
 //! states reported by nodes.
 
+use phalanx_api::cause::Cause;
 use phalanx_api::quantity::Quantity;
 use phalanx_api::{LabelSelector, meta};
 use phalanx_pods::unschedulable::ADVICE;
@@ -11,7 +12,7 @@ use serde_json::Value;
 
 use crate::facts::{Facts, Finding, Role, condition, flag, named, stated, written};
 use crate::text::{self, because, list_at, scalar, str_at};
-use crate::{container, events, node};
+use crate::{advice, container, events, node, pod};
 
 /// The node label that local volumes use in their node affinity.
 pub const HOSTNAME: &str = "kubernetes.io/hostname";
@@ -44,27 +45,26 @@ pub fn claim(object: &Value, facts: &Facts) -> Option<Finding> {
                 .helped_by("use an existing StorageClass, or create a matching PersistentVolume"),
         );
     };
-    let (reason, message) = (str_at(event, "/reason"), str_at(event, "/message"));
+    let reason = str_at(event, "/reason");
+    let (message, cause) = Cause::split(str_at(event, "/message"));
     let (class, volume) = (str_at(object, "/spec/storageClassName"), str_at(object, "/spec/volumeName"));
     // Without a provisioner, only an existing volume can satisfy the claim.
-    let is_static = reason == "FailedBinding" || message.ends_with(&format!("{class:?} not found"));
+    let is_static = reason == "FailedBinding" || cause == Some(Cause::MissingStorageClass);
     if let Some(finding) = unsuited(object, facts).filter(|_| is_static) {
         return Some(finding.by([events::describe(event, facts.now)]));
     }
     let finding = match reason {
-        "FailedBinding" if !volume.is_empty() && message.ends_with("not found") => {
+        _ if cause == Some(Cause::MissingVolume) => {
             Finding::new(format!("It has no volume yet: there is no PersistentVolume {volume}."))
-                .helped_by("create that volume, or recreate the claim with another volumeName")
+                .helped_by(advice::of(Cause::MissingVolume))
         }
-        "ProvisioningFailed"
-            if !class.is_empty() && message.contains("storageclass") && message.ends_with("not found") =>
-        {
+        _ if cause == Some(Cause::MissingStorageClass) => {
             Finding::new(format!("It has no volume yet: there is no StorageClass {class}."))
-                .helped_by("create that StorageClass, or use an existing one")
+                .helped_by(advice::of(Cause::MissingStorageClass))
         }
-        "FailedBinding" if message.contains("no storage class is set") => {
+        _ if cause == Some(Cause::NoMatchingVolume) => {
             Finding::new("It has no volume yet: no PersistentVolume matches, and it specifies no StorageClass.")
-                .helped_by("set a StorageClass, or create a matching PersistentVolume")
+                .helped_by(advice::of(Cause::NoMatchingVolume))
         }
         "VolumeMismatch" => Finding::new(because("It has no volume yet", message)).helped_by(
             "recreate the claim with the volume's storageClassName, size and modes, or claim another volume",
@@ -184,12 +184,8 @@ pub fn bypassed(claim: &Value, pod: &Value, facts: &Facts) -> Option<Finding> {
 
 /// Returns a finding, with the node's advice, if a pod's node does not have the claim's data.
 fn missing(object: &Value, facts: &Facts) -> Option<Finding> {
-    let needle = format!("the data of the claim {} is not on this machine", text::name(object));
-    let (pod, message) = facts.pods.iter().find_map(|pod| {
-        let mut messages = container::statuses(pod).map(|of| str_at(of, "/state/waiting/message"));
-        Some((pod, messages.find(|message| message.contains(&needle))?))
-    })?;
-    let (_, advice) = message.split_once(ADVICE)?;
+    let (pod, why, _) = mount_failure(object, facts, &[Cause::VolumeDataMissing])?;
+    let (_, advice) = why.split_once(ADVICE)?;
     let node = str_at(pod, "/spec/nodeName");
     let finding = Finding::new(format!("Its data is not on {node}, where {} is scheduled.", named(pod)));
 
@@ -210,24 +206,22 @@ pub fn in_namespace(advice: &str, pod: &Value) -> String {
 
 /// Returns a finding if a pod's node cannot create the claim's directory.
 fn unwritable(object: &Value, facts: &Facts) -> Option<Finding> {
-    let volume = format!("/{}", object["spec"]["volumeName"].as_str()?);
-    facts.pods.iter().find_map(|pod| {
-        let mut messages = container::statuses(pod).map(|status| str_at(status, "/state/waiting/message"));
-        let message = messages.find(|message| message.contains(&volume))?;
-
-        let what = format!("Its directory cannot be created on {}", str_at(pod, "/spec/nodeName"));
-        Some(Finding::new(because(&what, message.split_once(" : ")?.1)).helped_by(directory_help(message)?))
-    })
+    let (pod, why, cause) = mount_failure(object, facts, &[Cause::DirectoryNotWritable, Cause::DiskFull])?;
+    let what = format!("Its directory cannot be created on {}", str_at(pod, "/spec/nodeName"));
+    Some(Finding::new(because(&what, why)).helped_by(advice::of(cause)))
 }
 
-/// Advice for a message such as `MountVolume.SetUp failed for volume "data" : /a/b: Permission denied (os error 13)`.
-pub fn directory_help(message: &str) -> Option<String> {
-    let (path, error) = message.split_once(" : /")?.1.split_once(": ")?;
-    let parent = path.rsplit_once('/').map_or("", |(parent, _)| parent);
+/// The first pod that cannot mount the claim because of one of `causes`, with its node's explanation.
+fn mount_failure<'a>(claim: &Value, facts: &'a Facts, causes: &[Cause]) -> Option<(&'a Value, &'a str, Cause)> {
+    facts.pods.iter().find_map(|pod| {
+        let mut volumes = list_at(pod, "/spec/volumes").iter();
+        let volume = volumes.find(|volume| pod::claim_of(pod, volume).is_some_and(|name| name == text::name(claim)))?;
+        let about = format!("MountVolume.SetUp failed for volume {:?} : ", str_at(volume, "/name"));
 
-    Some(match error.starts_with("No space") || error.contains("uota exceeded") {
-        true => format!("free disk space in /{parent} on the node"),
-        false => format!("make /{parent} a directory in which the node's user can write"),
+        container::statuses(pod).find_map(|status| {
+            let (message, cause) = Cause::split(str_at(status, "/state/waiting/message"));
+            Some((pod, message.strip_prefix(&about)?, cause.filter(|cause| causes.contains(cause))?))
+        })
     })
 }
 

@@ -1,3 +1,4 @@
+mod causes;
 mod observed;
 mod stuck;
 mod troubles;

@@ -3,6 +3,7 @@
 //! Pure. The CLI uses them too.
 
 use jiff::Timestamp;
+use phalanx_api::cause::Cause;
 pub use phalanx_api::meta::{name, namespace};
 use phalanx_sys::percent;
 use serde_json::Value;
@@ -102,8 +103,9 @@ pub fn is_control(letter: char) -> bool {
         || matches!(letter, '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}')
 }
 
-/// Collapses a message into one line and removes a trailing colon.
+/// Collapses a message into one line, and removes its mark and a trailing colon.
 pub fn one_line(text: &str) -> String {
+    let (text, _) = Cause::split(text);
     let line = text.split_whitespace().collect::<Vec<_>>().join(" ");
     line.trim_end_matches([':', ' ']).to_owned()
 }

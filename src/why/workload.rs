@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use phalanx_api::cause::Cause;
 use phalanx_api::{meta, quota};
 use serde_json::Value;
 
@@ -12,7 +13,7 @@ use crate::daemonset;
 use crate::events;
 use crate::facts::{Facts, Finding, argument, condition, flag, named, written};
 use crate::text::{self, because, counted, int_at, list_at, str_at};
-use crate::{conditions, deadlock, disk_space, pod, rollback, symptoms};
+use crate::{advice, conditions, deadlock, disk_space, pod, rollback, symptoms};
 
 /// The condition reason of a Deployment whose rollout has made no progress for too long.
 const TIMED_OUT: &str = "ProgressDeadlineExceeded";
@@ -20,8 +21,6 @@ const TIMED_OUT: &str = "ProgressDeadlineExceeded";
 const JOB_CONTROLLER: &str = "kubernetes.io/job-controller";
 /// The key in [`Facts::others`] of the pod that has the name which a StatefulSet needs next.
 pub const NAMESAKE: &str = "Namesake";
-/// Precedes the quota's name in a rejection message.
-const OVER_QUOTA: &str = "exceeded quota: ";
 
 pub fn findings(object: &Value, facts: &Facts) -> Vec<Finding> {
     let spec = &object["spec"];
@@ -235,26 +234,25 @@ pub fn refusal(object: &Value, facts: &Facts) -> Option<Finding> {
             (str_at(last, "/message"), events::describe(last, facts.now))
         }
     };
+    let (message, cause) = Cause::split(message);
     let why = message.trim_start_matches("Error creating: ").trim_start_matches("Error creating job: ");
     let what = if object["kind"] == "CronJob" { "jobs" } else { "pods" };
-    if let Some(quota) = named_after(OVER_QUOTA, why).filter(|quota| has_room(quota, why, facts)) {
+    let exceeded = quota::named_in(why).filter(|_| cause == Some(Cause::QuotaExceeded));
+    if let Some(quota) = exceeded.filter(|quota| has_room(quota, why, facts)) {
         let obstacle = format!("Its {what} were rejected because the ResourceQuota {quota} was full.");
         return Some(Finding::new(format!("{obstacle} The quota has capacity now, and creation will be retried.")));
     }
     let finding = Finding::new(because(&format!("Its {what} are rejected"), why)).by([evidence]);
-    if let Some((cause, help)) = named_after(OVER_QUOTA, why).and_then(|quota| deadlock::quota(object, quota)) {
+    if let Some((cause, help)) = exceeded.and_then(|quota| deadlock::quota(object, quota)) {
         return Some(Finding { obstacle: format!("{} {cause}", finding.obstacle), ..finding }.helped_by(help));
     }
-    Some(match remedy(why, object) {
-        Some(help) => finding.helped_by(help),
-        None => finding,
-    })
+    Some(finding.maybe_helped_by(cause.map(|cause| remedy(cause, why, object))))
 }
 
 /// Whether a quota rejected a request for this object. The quota may have capacity again by now.
 pub fn was_over_quota(object: &Value, events: &[Value]) -> bool {
     let sources = list_at(object, "/status/conditions").iter().chain(events);
-    sources.map(|source| str_at(source, "/message")).any(|message| message.contains(OVER_QUOTA))
+    sources.map(|source| Cause::split(str_at(source, "/message")).1).any(|cause| cause == Some(Cause::QuotaExceeded))
 }
 
 /// Whether the named quota would now admit the request that it rejected. True if the quota was deleted.
@@ -263,35 +261,15 @@ fn has_room(name: &str, why: &str, facts: &Facts) -> bool {
     quotas.iter().find(|quota| text::name(quota) == name).is_none_or(|quota| quota::has_room(quota, why))
 }
 
-/// The name that follows `mark` in the message.
-fn named_after<'a>(mark: &str, why: &'a str) -> Option<&'a str> {
-    let (_, rest) = why.split_once(mark)?;
-    rest.split([',', ':', ' ']).next().filter(|name| !name.is_empty())
-}
-
-/// Advice for a rejection, chosen by its message.
-fn remedy(why: &str, object: &Value) -> Option<String> {
-    if let Some(quota) = named_after(OVER_QUOTA, why) {
-        return Some(format!("raise the ResourceQuota {quota}, or request less"));
-    }
-    if let Some(quota) = named_after("failed quota: ", why) {
-        return Some(format!(
-            "set the container resources that the ResourceQuota {quota} tracks, or create a LimitRange"
-        ));
-    }
+/// Advice for a rejection, which names the quota or the account if that is known.
+fn remedy(cause: Cause, why: &str, object: &Value) -> String {
     let account = str_at(object, "/spec/template/spec/serviceAccountName");
-    if why.contains(&format!("serviceaccount {account:?} not found")) {
-        return Some(format!("`phalanx create serviceaccount {}{}`", text::quoted(account), flag(object)));
+    match (cause, quota::named_in(why)) {
+        (Cause::QuotaExceeded, Some(quota)) => format!("raise the ResourceQuota {quota}, or request less"),
+        // The rejection may be about an earlier template, with another account.
+        (Cause::MissingServiceAccount, _) if why.contains(&format!("{account:?}")) => {
+            format!("`phalanx create serviceaccount {}{}`", text::quoted(account), flag(object))
+        }
+        _ => advice::of(cause).to_owned(),
     }
-    let known = [
-        ("violates PodSecurity", "comply with that standard, or change the namespace's pod-security labels"),
-        ("usage per", "comply with the namespace's LimitRange, or change it"),
-        ("failed calling webhook", "check that the webhook server is running, or delete its configuration"),
-        ("admission webhook", "comply with this webhook's rule, or change it"),
-        ("serviceaccount", "create that ServiceAccount"),
-        ("PriorityClass", "create that PriorityClass"),
-        ("pod rejected: RuntimeClass", "create that RuntimeClass, or use an existing one"),
-        ("ValidatingAdmissionPolicy", "comply with that policy, or change it"),
-    ];
-    known.iter().find(|(mark, _)| why.contains(*mark)).map(|(_, help)| (*help).to_owned())
 }

@@ -266,8 +266,11 @@ async fn environment_resolves_all_sources_and_waits_for_missing_ones() {
             waiting.is_some_and(|waiting| waiting.reason.as_deref() == Some("CreateContainerConfigError"))
         })
         .await;
-    assert_eq!(waiting.state.unwrap().waiting.unwrap().message.as_deref(), Some("configmap \"cm\" not found"));
-    assert_eq!(node.control.event("u1", "Failed").await, "Error: configmap \"cm\" not found");
+    assert_eq!(
+        waiting.state.unwrap().waiting.unwrap().message.as_deref(),
+        Some("configmap \"cm\" not found [MissingObject]")
+    );
+    assert_eq!(node.control.event("u1", "Failed").await, "Error: configmap \"cm\" not found [MissingObject]");
     node.control.config_map("cm", json!({"greeting": "hello"}));
     let status = node.control.ready("u1").await;
     assert_eq!(status.container_statuses.unwrap()[0].restart_count, 0);

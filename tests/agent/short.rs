@@ -21,7 +21,8 @@ async fn pod_over_ephemeral_storage_limit_is_evicted_permanently() {
     node.control.apply("greedy", "u2", limited("head -c 4000000 /dev/zero > file; sync file; exec sleep 1000", "2Mi"));
     let evicted = node.control.phase("u2", "Failed").await;
     println!("evicted after {:?}", began.elapsed());
-    let message = "Pod ephemeral local storage usage exceeds the total limit of containers 2Mi. ";
+    let message =
+        "Pod ephemeral local storage usage exceeds the total limit of containers 2Mi. [EphemeralStorageLimit]";
     assert_eq!(reason(&evicted), ("Evicted", message));
     assert_eq!(node.control.event("u2", "Evicted").await, message);
     let left = |node: &Node| {
@@ -72,7 +73,7 @@ async fn memory_pressure_evicts_pods_over_request_first_and_rejects_new_pods() {
     node.control.until("told by the node", pressure).await;
     node.control.apply("late", "late", sh(SLEEP));
     let refused = node.control.phase("late", "Failed").await;
-    let message = "Pod was rejected: The node had condition: [MemoryPressure]. ";
+    let message = "Pod was rejected: The node had condition: [MemoryPressure]. [NodePressure]";
     assert_eq!(reason(&refused), ("Evicted", message));
 }
 

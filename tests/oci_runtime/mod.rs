@@ -189,17 +189,23 @@ async fn oci_start_failure_reports_the_reason() {
     let made = Command::new("sh").args(["-c", "echo '#!/bin/bash' > \"$0\"; chmod +x \"$0\""]).arg(script).status();
     assert!(made.unwrap().success());
     let programs = [
-        ("script", "/script", "no such file or directory (\"/script\" needs the interpreter \"/bin/bash\""),
-        ("foreign", "/foreign", "exec format error"),
-        ("missing", "no-such-program", "executable file not found in $PATH"),
-        ("text", "/etc/passwd", "permission denied"),
+        (
+            "script",
+            "/script",
+            "no such file or directory (\"/script\" needs the interpreter \"/bin/bash\"",
+            "InvalidProgram",
+        ),
+        ("foreign", "/foreign", "exec format error", "InvalidProgram"),
+        ("missing", "no-such-program", "executable file not found in $PATH", "InvalidCommand"),
+        ("text", "/etc/passwd", "permission denied", "InvalidCommand"),
     ];
-    for (container, program, expected) in programs {
+    for (container, program, expected, cause) in programs {
         let mut spec = node.spec("web", container, "");
         spec.command = vec![program.into()];
         let started = node.runtime.start(spec).await.map(|_| ());
         let told = format!("exec: {program:?}: {expected}");
-        assert!(matches!(&started, Err(RuntimeError::Start(why)) if why.starts_with(&told)), "{started:?}");
+        let Err(RuntimeError::Start(why)) = started else { panic!("{started:?}") };
+        assert!(why.starts_with(&told) && why.ends_with(&format!(" [{cause}]")), "{why}");
     }
     let mut spec = node.spec("web", "mount", "true");
     let source = node.dir.path().join("layer/home");

@@ -164,7 +164,7 @@ async fn process_start_failure_reports_the_reason() {
     let mut spec = node.spec("c", "");
     spec.command = vec!["no-such-program".into()];
     let error = node.runtime.start(spec).await.err().unwrap();
-    assert_eq!(error.to_string(), r#"exec: "no-such-program": executable file not found in $PATH"#);
+    assert_eq!(error.to_string(), r#"exec: "no-such-program": executable file not found in $PATH [InvalidCommand]"#);
     let mut spec = node.spec("d", "true");
     spec.working_dir = Some("/no/such/dir".into());
     let error = node.runtime.start(spec).await.err().unwrap();

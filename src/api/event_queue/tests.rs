@@ -248,3 +248,12 @@ fn long_messages_are_shortened_and_stay_combined() {
     assert!(pipeline.written.iter().all(|event| event.message.chars().count() == MESSAGE_CHARS_MAX));
     assert!(pipeline.written.last().unwrap().message.ends_with(COMBINED));
 }
+
+#[test]
+fn a_cause_survives_shortening_and_combining() {
+    let mut pipeline = Pipeline::new();
+    pipeline.fail(1, 0..20, |second| Cause::PodSecurityViolated.mark(&(varying(second) + &"x".repeat(5_000))));
+
+    assert!(pipeline.written.last().unwrap().message.ends_with(COMBINED));
+    assert!(pipeline.written.iter().all(|event| Cause::split(&event.message).1 == Some(Cause::PodSecurityViolated)));
+}

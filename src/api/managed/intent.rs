@@ -44,7 +44,7 @@ impl Intent {
             let message = format!(
                 "failed to create typed patch object ({namespace}/{object}; {group}/{version}, Kind={name}): {why}"
             );
-            return Err(Status { success: false, message, reason: None, details: None, code: 500 });
+            return Err(Status { success: false, message, reason: None, details: None, code: 500, cause: None });
         }
         Ok(Intent(meant(sent, conformed.object)))
     }

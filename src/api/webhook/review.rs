@@ -5,6 +5,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
 use super::{Asked, Hook};
+use crate::cause::Cause;
 use crate::fields::{entries, items, text};
 use crate::patch::{JSON_PATCH, Patch, parse_patch};
 use crate::{Kind, Object, Reason, Status};
@@ -172,12 +173,12 @@ fn refusal(name: &str, status: &Value) -> Result<Status, String> {
     };
     // Drop a reason that this program does not know.
     refusal.reason = refusal.reason.filter(|reason| *reason != Reason::Unknown);
-    Ok(refusal)
+    Ok(refusal.caused_by(Cause::WebhookDenied))
 }
 
 /// 500 for a webhook that could not be called or returned an invalid response.
 pub fn failed(name: &str, why: &str) -> Status {
-    Status::internal(format!("failed calling webhook {name:?}: {why}"))
+    Status::internal(format!("failed calling webhook {name:?}: {why}")).caused_by(Cause::WebhookFailed)
 }
 
 /// 400 for a dry run that matches a webhook with side effects.

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
+use phalanx_api::cause;
 use phalanx_api::meta;
 use phalanx_api::reports::{Protocol, Socket};
 use phalanx_api::rollback::{MONITOR, monitor_seconds};
@@ -294,7 +295,11 @@ fn obstacle(seen: &Observation) -> Option<String> {
     let event = Some(&seen.event).filter(|event| BLOCKING_EVENTS.contains(&str_at(event, "/reason")));
     let refused = condition(&seen.object, "ReplicaFailure", "True");
     let late = condition(&seen.object, "Progressing", "False");
-    unscheduled.or(event).or(refused).or(late).map(|report| str_at(report, "/message").to_owned())
+    unscheduled
+        .or(event)
+        .or(refused)
+        .or(late)
+        .map(|report| cause::Cause::split(str_at(report, "/message")).0.to_owned())
 }
 
 /// The ports, separated by commas, on one of which a running pod must yet listen to become ready.

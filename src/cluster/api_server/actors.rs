@@ -47,7 +47,7 @@ pub(super) async fn answer(view: &View, request: ActorsRequest) -> Result<Value,
             InspectError::Invalid(_) => (400, Reason::BadRequest),
             _ => return Status::service_unavailable(error.to_string(), RETRY_AFTER_S),
         };
-        Status { success: false, message: error.to_string(), reason: Some(reason), details: None, code }
+        Status { success: false, message: error.to_string(), reason: Some(reason), details: None, code, cause: None }
     })
 }
 

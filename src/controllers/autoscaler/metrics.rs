@@ -14,6 +14,7 @@ use k8s_openapi::api::autoscaling::v2::{
 use k8s_openapi::api::core::v1::{Container, Pod};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use phalanx_agent_api::usage::{ContainerUsage, NodeUsage};
+use phalanx_api::cause::Cause;
 
 use crate::pods::clock::is_ahead;
 use crate::pods::{self, pod_level, requests::milli};
@@ -156,7 +157,8 @@ impl Known {
         if used.is_empty() {
             return Err("did not receive metrics for targeted pods (pods might be unready)".to_owned());
         }
-        let ratio = ratio(target, &used).ok_or_else(|| "the pods have no request for this resource".to_owned())?;
+        let ratio = ratio(target, &used)
+            .ok_or_else(|| Cause::MissingRequest.mark("the pods have no request for this resource"))?;
         if missing.is_empty() && (unready.is_empty() || ratio <= 1.0) {
             return Ok(if tolerance.covers(ratio) { replicas } else { times(ratio, used.len()) });
         }
@@ -202,7 +204,8 @@ fn requested(pod: &Pod, meant: &Meant<'_>) -> Result<i64, String> {
         let requests = container.resources.as_ref().and_then(|resources| resources.requests.as_ref());
         let Some(request) = requests.and_then(|requests| requests.get(meant.resource)) else {
             let pod = pod.metadata.name.as_deref().unwrap_or_default();
-            return Err(format!("missing request for {} in container {} of Pod {pod}", meant.resource, container.name));
+            let why = format!("missing request for {} in container {} of Pod {pod}", meant.resource, container.name);
+            return Err(Cause::MissingRequest.mark(&why));
         };
         sum = sum.saturating_add(milli(request));
     }

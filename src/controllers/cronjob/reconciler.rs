@@ -134,7 +134,7 @@ impl CronJobs {
             Err(status) if status.http_code() == 409 => Ok(()),
             Err(status) if is_namespace_terminating(&status) => Ok(()),
             Err(status) => {
-                let message = format!("Error creating job: {}", status.message);
+                let message = format!("Error creating job: {}", status.marked_message());
                 self.writer.note(cron, EventType::Warning, "FailedCreate", &message);
                 Err(status.into())
             }

@@ -146,8 +146,8 @@ impl Definitions {
         if let Some(objects) = stored_kind_of(&definition) {
             let swept = self.sweep(&objects).await;
             if !matches!(swept, Ok(true)) {
-                let failure = swept.as_ref().err().map(|status| status.message.as_str());
-                if let Some(conditions) = core::terminating(&definition, failure, Timestamp::now()) {
+                let failure = swept.as_ref().err().map(Status::marked_message);
+                if let Some(conditions) = core::terminating(&definition, failure.as_deref(), Timestamp::now()) {
                     let metadata = json!({"resourceVersion": definition["metadata"]["resourceVersion"]});
                     let patch = Patch::Merge(json!({"metadata": metadata, "status": {"conditions": conditions}}));
                     registry.patch(&kind, None, name, Some("status"), &patch, &self.writer.options()).await?;

@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{Namespace, NamespaceCondition, NamespaceStatus}
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use phalanx_api::Kind;
+use phalanx_api::cause::Cause;
 
 /// The finalizer in `spec.finalizers` that this controller removes.
 pub const FINALIZER: &str = "kubernetes";
@@ -112,11 +113,9 @@ pub fn after_sweep(namespace: &Namespace, remains: &Remains, now: Timestamp) -> 
         let message = "All content successfully deleted, may be waiting on finalization".to_owned();
         set("NamespaceDeletionContentFailure", false, "ContentDeleted", message);
     } else {
-        let message = format!(
-            "Failed to delete all resource types, {} remaining: {}",
-            remains.failures.len(),
-            remains.failures.join(", ")
-        );
+        let (texts, causes): (Vec<_>, Vec<_>) = remains.failures.iter().map(|failure| Cause::split(failure)).unzip();
+        let message = format!("Failed to delete all resource types, {} remaining: {}", texts.len(), texts.join(", "));
+        let message = Cause::mark_if_known(causes.into_iter().flatten().next(), &message);
         set("NamespaceDeletionContentFailure", true, "ContentDeletionFailed", message);
     }
     if remains.objects.is_empty() {

@@ -66,7 +66,7 @@ impl Namespaces {
             let deleted = registry.delete_all_in(&kind, namespace, &options).await;
             let listed = registry.list(&kind, Some(namespace), &ListOptions::default()).await;
             if let Some(status) = deleted.as_ref().err().or(listed.as_ref().err()) {
-                remains.failures.push(format!("{}: {}", kind.group_resource(), status.message));
+                remains.failures.push(format!("{}: {}", kind.group_resource(), status.marked_message()));
             }
             let left = match listed {
                 Ok(list) => list.items,

@@ -249,7 +249,7 @@ impl StatefulSets {
             }
             Err(status) if status.http_code() == 409 || is_namespace_terminating(status) => {}
             Err(status) => {
-                let message = format!("{message} failed error: {}", status.message);
+                let message = format!("{message} failed error: {}", status.marked_message());
                 self.writer.note(set, EventType::Warning, &format!("Failed{verb}"), &message);
             }
         }

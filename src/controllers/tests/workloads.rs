@@ -156,7 +156,9 @@ async fn a_workload_rejected_by_a_quota_is_retried_when_quota_frees_up() {
     cluster.create::<Deployment>(deployment("web", 1)).await;
     cluster.ready_pods(1).await;
     cluster.create::<Deployment>(deployment("shop", 1)).await;
-    cluster.event("FailedCreate", "exceeded quota: few").await;
+    cluster
+        .event("FailedCreate", "exceeded quota: few, requested: pods=1, used: pods=1, limited: pods=1 [QuotaExceeded]")
+        .await;
     let listen = || cluster.watches.room.listen(&Key::from("default/shop"));
     let listener = listen();
     cluster.patch::<Deployment>("web", json!({"spec": {"replicas": 0}})).await;

@@ -15,6 +15,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::ownership::key_of;
 use crate::pods::{is_finished, node_name};
+use phalanx_api::cause::Cause;
 use phalanx_api::lifecycle::PV_PROTECTION;
 use phalanx_api::volume_data::{DEFAULT_DIRECTORY, DataSource, is_being_filled};
 use phalanx_node_control::volumes::on_node;
@@ -142,7 +143,7 @@ pub fn claim_step(
             _ if completed && phase == Some("Lost") => ClaimStep::Settled,
             _ if completed => ClaimStep::Lost,
             Some(_) => ClaimStep::Wait("FailedBinding", format!("volume {name:?} already bound to a different claim.")),
-            None => ClaimStep::Wait("FailedBinding", format!("volume {name:?} not found")),
+            None => ClaimStep::Wait("FailedBinding", Cause::MissingVolume.mark(&format!("volume {name:?} not found"))),
         };
     }
     let node = annotation(&claim.metadata, SELECTED_NODE);
@@ -211,10 +212,11 @@ pub fn claim_step(
         ),
         None if class_of(spec).is_empty() => ClaimStep::Wait(
             "FailedBinding",
-            "no persistent volumes available for this claim and no storage class is set".to_owned(),
+            Cause::NoMatchingVolume.mark("no persistent volumes available for this claim and no storage class is set"),
         ),
         None => {
-            ClaimStep::Wait("ProvisioningFailed", format!("storageclass.storage.k8s.io {:?} not found", class_of(spec)))
+            let why = format!("storageclass.storage.k8s.io {:?} not found", class_of(spec));
+            ClaimStep::Wait("ProvisioningFailed", Cause::MissingStorageClass.mark(&why))
         }
     }
 }

@@ -204,14 +204,12 @@ impl ContainerActor {
 
     /// A failed liveness or startup probe is an exit signal to the container.
     fn unhealthy(&mut self, kind: ProbeKind, ctx: &mut Ctx<Self>) {
-        let (name, probe) = match kind {
-            ProbeKind::Startup => ("startup", &self.slot.spec.startup_probe),
-            _ => ("liveness", &self.slot.spec.liveness_probe),
+        let probe = match kind {
+            ProbeKind::Startup => &self.slot.spec.startup_probe,
+            _ => &self.slot.spec.liveness_probe,
         };
-        let fate =
-            if self.slot.restarts.after(SIGKILL_EXIT_CODE) != Follows::Nothing { ", will be restarted" } else { "" };
-        let message = format!("Container {} failed {name} probe{fate}", self.slot.name());
-        self.slot.event(EventType::Normal, "Killing", message);
+        let will_restart = self.slot.restarts.after(SIGKILL_EXIT_CODE) != Follows::Nothing;
+        self.slot.event(EventType::Normal, "Killing", kind.killing(self.slot.name(), will_restart));
         let own = probe.as_ref().and_then(|probe| probe.termination_grace_period_seconds);
         let grace = own.map_or(self.slot.grace(), |seconds| Duration::from_secs(seconds.max(0).unsigned_abs()));
         self.end_within(grace, Ending::Stopped, ctx);

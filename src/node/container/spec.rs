@@ -14,6 +14,7 @@ use crate::env_files;
 use crate::pod_setup::{Base, has_own_images};
 use crate::sync::own_grace;
 use crate::{EventType, Fallback, tasks, unisolated, volumes};
+use phalanx_api::cause::Cause;
 use phalanx_api::landlock::{self, Landlock};
 use phalanx_api::runtime_class::{PROCESS, TASK};
 use phalanx_api::{typed, typed_text};
@@ -65,7 +66,7 @@ impl Slot {
         let pod =
             self.agent.assignments.find(self.uid()).map_or_else(|| self.pod.clone(), |known| known.allocated_pod());
         let env = env::resolve_with(links, &pod, &container, &facts, &sources)
-            .map_err(|error| RuntimeError::Config(in_one_line(&error)))?;
+            .map_err(|error| RuntimeError::Config(Cause::mark_if_known(error.cause(), &in_one_line(&error))))?;
         let working_dir = match &self.spec.working_dir {
             Some(dir) => Some(PathBuf::from(dir)),
             None if self.runtime.isolates() => None,

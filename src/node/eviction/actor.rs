@@ -9,6 +9,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Container;
 use parking_lot::Mutex;
 use phalanx_actors::{Actor, Ctx, Exit, System};
+use phalanx_api::cause::Cause;
 use tokio::time::Instant;
 
 use super::core::{
@@ -204,7 +205,7 @@ impl Evictor {
         here.recorder.node(EventType::Warning, "EvictionThresholdMet", message);
         let Some(known) = pods.iter().find(|known| known.uid() == chosen.uid) else { return false };
         let grace = watch.grace_seconds(&shortage.threshold, own_grace(&known.pod));
-        self.evict(known, self::message(shortage, chosen), true, grace);
+        self.evict(known, Cause::NodePressure.mark(&self::message(shortage, chosen)), true, grace);
         let deadline = Instant::now() + CLEANUP_TIMEOUT;
         while Instant::now() < deadline && !here.is_cleared(known) {
             tokio::time::sleep(CLEANUP_POLL).await;

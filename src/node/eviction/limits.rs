@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 
 use super::measure::PodDisk;
 use crate::disk::containers;
+use phalanx_api::cause::Cause;
 use phalanx_api::quantity::Quantity;
 
 const EPHEMERAL_STORAGE: &str = "ephemeral-storage";
@@ -20,18 +21,21 @@ pub fn exceeded(pod: &Pod, used: &PodDisk) -> Option<String> {
     let over = |bytes: u64, limit: &Quantity| i64::try_from(bytes).unwrap_or(i64::MAX) > limit.value();
     for (volume, limit) in volume_limits(pod) {
         if used.volumes.get(volume).is_some_and(|of| over(of.bytes, &limit)) {
-            return Some(format!("Usage of EmptyDir volume {volume:?} exceeds the limit \"{limit}\". "));
+            let why = format!("Usage of EmptyDir volume {volume:?} exceeds the limit \"{limit}\".");
+            return Some(Cause::EmptyDirLimit.mark(&why));
         }
     }
     if let Some(limit) = pod_limit(pod)
         && over(used.limited_bytes(), &limit)
     {
-        return Some(format!("Pod ephemeral local storage usage exceeds the total limit of containers {limit}. "));
+        let why = format!("Pod ephemeral local storage usage exceeds the total limit of containers {limit}.");
+        return Some(Cause::EphemeralStorageLimit.mark(&why));
     }
     containers(pod).find_map(|container| {
         let (limit, name) = (limit(container)?, &container.name);
         let over = used.containers.get(name).is_some_and(|of| over(of.limited_bytes(), &limit));
-        over.then(|| format!("Container {name} exceeded its local ephemeral storage limit \"{limit}\". "))
+        let why = format!("Container {name} exceeded its local ephemeral storage limit \"{limit}\".");
+        over.then(|| Cause::EphemeralStorageLimit.mark(&why))
     })
 }
 
@@ -105,11 +109,12 @@ mod tests {
         let violation =
             |volumes: &[(&str, u64)], containers: &[(&str, u64, u64)]| exceeded(&pod(), &used(volumes, containers));
         assert_eq!(violation(&[("small", 1), ("free", 5), ("memory", 5)], &[("a", 5, 5), ("c", 9, 0)]), None);
-        let volume = "Usage of EmptyDir volume \"small\" exceeds the limit \"1Mi\". ";
+        let volume = "Usage of EmptyDir volume \"small\" exceeds the limit \"1Mi\". [EmptyDirLimit]";
         assert_eq!(violation(&[("small", 2)], &[]).as_deref(), Some(volume));
-        let container = "Container a exceeded its local ephemeral storage limit \"10Mi\". ";
+        let container = "Container a exceeded its local ephemeral storage limit \"10Mi\". [EphemeralStorageLimit]";
         assert_eq!(violation(&[], &[("a", 5, 6)]).as_deref(), Some(container));
-        let all = "Pod ephemeral local storage usage exceeds the total limit of containers 30Mi. ";
+        let all =
+            "Pod ephemeral local storage usage exceeds the total limit of containers 30Mi. [EphemeralStorageLimit]";
         // Usage without a limit of its own also counts.
         assert_eq!(violation(&[("free", 15)], &[("a", 5, 1), ("c", 10, 0)]).as_deref(), Some(all));
         assert_eq!(violation(&[("small", u64::MAX / MIB)], &[]).as_deref(), Some(volume), "too deep to be measured");

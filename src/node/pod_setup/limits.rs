@@ -1,6 +1,7 @@
 //! Reports resource limits that cannot have the intended effect, because they lack a unit or the node ignores them.
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use phalanx_api::cause::Cause;
 use phalanx_pods::requests::whole;
 use phalanx_runtime::RuntimeError;
 use phalanx_runtime::privileges::Feature;
@@ -17,7 +18,7 @@ impl Base {
     pub(super) fn check_memory_limits(&self) -> Result<(), RuntimeError> {
         let is_enforced = self.agent.config.privileges.lack(Feature::Limits).is_none();
         match too_little_memory(&self.present()) {
-            Some(why) if is_enforced => Err(RuntimeError::Config(why)),
+            Some(why) if is_enforced => Err(RuntimeError::Config(Cause::MemoryLimitTooLow.mark(&why))),
             _ => Ok(()),
         }
     }

@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::{Container, PersistentVolumeSpec};
 use rustix::fs::{Dev, major, minor};
 
 use super::{Cause, host_path, is_root};
+use phalanx_api::cause::Cause::{BlockVolumeMounted, FilesystemAsDevice};
 
 /// The unit in which the kernel reports sizes, regardless of the device's sector size.
 const SECTOR_BYTES: u64 = 512;
@@ -18,12 +19,17 @@ pub(super) fn misused<'a>(
     volume: &str,
     is_block: bool,
 ) -> Option<String> {
-    let (mode, field) = if is_block { ("Block", "volumeMounts") } else { ("Filesystem", "volumeDevices") };
+    let (mode, field, cause) = match is_block {
+        true => ("Block", "volumeMounts", BlockVolumeMounted),
+        false => ("Filesystem", "volumeDevices", FilesystemAsDevice),
+    };
     let misuses = |container: &Container| match is_block {
         true => container.volume_mounts.iter().flatten().any(|mount| mount.name == volume),
         false => container.volume_devices.iter().flatten().any(|device| device.name == volume),
     };
-    containers.any(misuses).then(|| format!("volume {volume} has volumeMode {mode}, but is specified in {field}"))
+    containers
+        .any(misuses)
+        .then(|| cause.mark(&format!("volume {volume} has volumeMode {mode}, but is specified in {field}")))
 }
 
 /// The host path of a volume that needs no driver.
@@ -66,9 +72,9 @@ mod tests {
         .unwrap();
         let why = |volume: &str, is_block| misused(std::iter::once(&container), volume, is_block);
         assert_eq!((why("files", false), why("disk", true), why("other", true)), (None, None, None));
-        let expected = "volume files has volumeMode Block, but is specified in volumeMounts";
+        let expected = "volume files has volumeMode Block, but is specified in volumeMounts [BlockVolumeMounted]";
         assert_eq!(why("files", true).as_deref(), Some(expected));
-        let expected = "volume disk has volumeMode Filesystem, but is specified in volumeDevices";
+        let expected = "volume disk has volumeMode Filesystem, but is specified in volumeDevices [FilesystemAsDevice]";
         assert_eq!(why("disk", false).as_deref(), Some(expected));
     }
 

@@ -20,6 +20,7 @@ mod anonymous;
 mod atomic;
 mod block;
 pub mod csi;
+mod failure;
 mod host_path;
 #[cfg_attr(not(target_os = "linux"), path = "kernel/other.rs")]
 mod kernel;
@@ -114,7 +115,6 @@ pub enum Cause {
     HostPathIo { path: PathBuf, source: io::Error },
     #[error("persistentvolumeclaim {0:?} does not exist or is not bound")]
     Claim(String),
-    /// `phalanx why` matches this message.
     #[error(
         "the data of the claim {claim} is not on this machine: there is no {}. What would help: mount the disk that has it, or run `phalanx volume restore {claim}`, with --empty to begin without that data",
         .path.display()

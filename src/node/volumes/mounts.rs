@@ -378,7 +378,11 @@ mod tests {
         let mounts = json!([{"name": "disk", "mountPath": "/data"}]);
         let container = serde_json::from_value(json!({"name": "c", "volumeMounts": mounts})).unwrap();
         let refused = volumes.mounts(&container, &[]).unwrap_err().to_string();
-        assert!(refused.ends_with("volume disk has volumeMode Block, but is specified in volumeMounts"), "{refused}");
+        assert!(
+            refused
+                .ends_with("volume disk has volumeMode Block, but is specified in volumeMounts [BlockVolumeMounted]"),
+            "{refused}"
+        );
     }
 
     #[test]

@@ -281,7 +281,7 @@ async fn setup_errors_match_kubelet_messages() {
         ),
         (
             json!({"name": "v", "persistentVolumeClaim": {"claimName": "disk"}}),
-            "volume v has volumeMode Block, but is specified in volumeMounts".to_owned(),
+            "volume v has volumeMode Block, but is specified in volumeMounts [BlockVolumeMounted]".to_owned(),
         ),
     ] {
         let error_text = node.refused(&pod("u1", json!([volume]))).await;
@@ -340,7 +340,10 @@ async fn a_directory_over_its_limit_is_found() {
         fs::write(&path, vec![1; 2 << 20]).unwrap();
         fs::File::open(path).unwrap().sync_all().unwrap();
     }
-    assert_eq!(exceeded().as_deref(), Some("Usage of EmptyDir volume \"a\" exceeds the limit \"1Mi\". "));
+    assert_eq!(
+        exceeded().as_deref(),
+        Some("Usage of EmptyDir volume \"a\" exceeds the limit \"1Mi\". [EmptyDirLimit]")
+    );
     assert!(node.volumes.disk_usage(&pod).values().all(|used| used.bytes >= 2 << 20 && used.inodes == 1));
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::Request;
 use crate::{ListOptions, Registry};
+use phalanx_api::cause::Cause;
 use phalanx_api::{Object, Status, limits, meta, set_defaults};
 
 /// Applies the defaults to a new pod. A webhook may still bring it within the bounds, so they are checked later.
@@ -52,5 +53,6 @@ fn complete(request: &Request<'_>, pod: &mut Object, ranges: &[Object]) {
 }
 
 fn refuse(request: &Request<'_>, object: &Object, ranges: &[Object]) -> Result<(), Status> {
-    limits::check(object, ranges).map_err(|why| Status::forbidden(request.kind, meta::name(object), &why))
+    limits::check(object, ranges)
+        .map_err(|why| Status::forbidden(request.kind, meta::name(object), &why).caused_by(Cause::LimitRangeViolated))
 }

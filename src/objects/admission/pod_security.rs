@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use super::{Request, runtime_class};
 use crate::{Binding, ListOptions, Registry, codec};
+use phalanx_api::cause::Cause;
 use phalanx_api::pod_security::{Level, PREFIX, Policy, Standard, Violations};
 use phalanx_api::service::ON_NODES_CLASS;
 use phalanx_api::{Kind, Object, Status, meta};
@@ -77,7 +78,7 @@ pub(super) async fn check(
         let found = violations(standard);
         if !found.is_empty() {
             let why = format!("violates PodSecurity \"{standard}\": {found}");
-            return Err(Status::forbidden(kind, meta::name(new), &why));
+            return Err(Status::forbidden(kind, meta::name(new), &why).caused_by(Cause::PodSecurityViolated));
         }
     }
     if let Some(warning) = would(policy.warn) {

@@ -18,7 +18,7 @@ use crate::{Guard, ListOptions, Registry, codec, scale};
 use phalanx_api::kinds::parse_group_version;
 use phalanx_api::policy::{Binding, Call, Facts, Parameters, Policy, failure_note};
 use phalanx_api::webhook::Operation;
-use phalanx_api::{Cause, Kind, Kinds, Object, Reason, Status, meta};
+use phalanx_api::{Cause, Kind, Kinds, Object, Reason, Status, cause, meta};
 use phalanx_cel::{Authorizer, Decision, Question};
 use phalanx_store::KeyValue;
 
@@ -486,7 +486,7 @@ fn refusal(kind: &Kind, name: &str, why: &str, reason: &str) -> Status {
         "RequestEntityTooLarge" => (413, Some(Reason::RequestEntityTooLarge)),
         _ => (422, Some(Reason::Invalid)),
     };
-    because(status, why)
+    because(status, why).caused_by(cause::Cause::PolicyDenied)
 }
 
 /// The error for a mutating policy that failed.

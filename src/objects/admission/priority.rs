@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use super::Request;
 use crate::{ListOptions, Registry};
+use phalanx_api::cause::Cause;
 use phalanx_api::{Object, Status, meta, priority};
 
 /// # Errors
@@ -25,7 +26,8 @@ pub(super) async fn admit(registry: &Registry, request: &Request<'_>, pod: &mut 
             match named.as_deref() {
                 Some(class) => class,
                 None if request.by_user => {
-                    return Err(refused(pod, &format!("no PriorityClass with name {name} was found")));
+                    let why = format!("no PriorityClass with name {name} was found");
+                    return Err(refused(pod, &why).caused_by(Cause::MissingPriorityClass));
                 }
                 // Keep templates working that were stored before PriorityClasses were supported.
                 None => &Value::Null,

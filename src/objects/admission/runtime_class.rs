@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::Request;
 use crate::Registry;
+use phalanx_api::cause::Cause;
 use phalanx_api::{Object, Status, meta, runtime_class};
 
 /// # Errors
@@ -19,9 +20,12 @@ pub(super) async fn admit(registry: &Registry, request: &Request<'_>, pod: &mut 
             None => {
                 // Use a linearizable read, because a rejection must not be based on stale data.
                 let found = registry.get(classes, None, name).await;
-                Arc::new(found.map_err(|status| match status.http_code() {
-                    404 => refused(pod, &format!("pod rejected: RuntimeClass {name:?} not found")),
-                    _ => status,
+                Arc::new(found.map_err(|status| {
+                    match status.http_code() {
+                        404 => refused(pod, &format!("pod rejected: RuntimeClass {name:?} not found"))
+                            .caused_by(Cause::MissingRuntimeClass),
+                        _ => status,
+                    }
                 })?)
             }
         },

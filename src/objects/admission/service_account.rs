@@ -8,6 +8,7 @@ use super::Request;
 use crate::Registry;
 use crate::tokens::POD_TOKEN_SECONDS;
 use crate::write::NamespaceState;
+use phalanx_api::cause::Cause;
 use phalanx_api::{Object, Status, generate_name, meta};
 
 /// The account that every namespace has. A pod may be created before the controller has created it.
@@ -35,7 +36,7 @@ pub(super) async fn admit(registry: &Registry, request: &Request<'_>, pod: &mut 
                 }
                 let why =
                     format!("error looking up service account {namespace}/{name}: serviceaccount {name:?} not found");
-                return Err(Status::forbidden(kind, meta::name(pod), &why));
+                return Err(Status::forbidden(kind, meta::name(pod), &why).caused_by(Cause::MissingServiceAccount));
             }
         },
     };

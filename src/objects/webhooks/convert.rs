@@ -12,6 +12,7 @@ use serde_json::json;
 
 use super::in_time;
 use crate::{Registry, codec};
+use phalanx_api::cause::Cause;
 use phalanx_api::managed::Views;
 use phalanx_api::stored::Canonical;
 use phalanx_api::webhook::conversion::Conversion;
@@ -156,6 +157,7 @@ impl Registry {
                 let (version, kind) =
                     asked.first().map_or(("", ""), |first| (meta::api_version(first), meta::kind(first)));
                 Status::server_error(format!("conversion webhook for {version}, Kind={kind} {why}"))
+                    .caused_by(Cause::ConversionFailed)
             };
             let Some(webhooks) = &self.webhooks else {
                 return Err(failed("failed: this program cannot call webhooks".to_owned()));

@@ -1,9 +1,11 @@
 //! The error type of the processes that create pods and containers. An error keeps its chain of causes until it leaves
-//! the process, where [`in_one_line`](phalanx_sys::errors::in_one_line) converts it to text.
+//! the process, where [`in_one_line`] converts it to text.
 use std::error::Error;
 use std::io;
 
 use nix::errno::Errno;
+use phalanx_api::cause;
+use phalanx_sys::errors::in_one_line;
 
 use crate::RuntimeError;
 use crate::capabilities::CapabilityError;
@@ -20,9 +22,12 @@ pub enum OciError {
     /// A plain message.
     #[error("{0}")]
     Message(String),
+    /// A program, or something that it needs, does not exist.
+    #[error("{0}")]
+    NotFound(String, Option<cause::Cause>),
     /// A program exists but cannot be executed.
     #[error("{0}")]
-    NotExecutable(String),
+    NotExecutable(String, Option<cause::Cause>),
     /// A system call failed. Displays the description without the error number.
     #[error("{}", .0.desc())]
     Kernel(Errno),
@@ -32,6 +37,17 @@ pub enum OciError {
     Capability(#[from] CapabilityError),
     #[error(transparent)]
     Mount(#[from] RuntimeError),
+}
+
+impl OciError {
+    /// The message for a container's status, which is marked with the type of the failure.
+    pub fn marked_message(&self) -> String {
+        let cause = match self {
+            Self::NotFound(_, cause) | Self::NotExecutable(_, cause) => *cause,
+            _ => None,
+        };
+        cause::Cause::mark_if_known(cause, &in_one_line(self))
+    }
 }
 
 impl From<Errno> for OciError {
@@ -68,8 +84,6 @@ impl<T, E: Into<Cause>> Context<T> for Result<T, E> {
 
 #[cfg(test)]
 mod tests {
-    use phalanx_sys::errors::in_one_line;
-
     use super::*;
 
     #[test]

@@ -164,7 +164,7 @@ fn refuse(error: &OciError, mut refusal: &File) -> i32 {
     let why = in_one_line(error);
     let _ = refusal.write_all(why.as_bytes());
     let _ = writeln!(io::stderr(), "phalanx: {why}");
-    if matches!(error, OciError::NotExecutable(_)) { NOT_EXECUTABLE_EXIT_CODE } else { NOT_FOUND_EXIT_CODE }
+    if matches!(error, OciError::NotExecutable(..)) { NOT_EXECUTABLE_EXIT_CODE } else { NOT_FOUND_EXIT_CODE }
 }
 
 fn become_command(

@@ -10,6 +10,7 @@ use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
+use phalanx_api::cause::Cause;
 
 /// How much of a file the kernel reads to find its format.
 const HEAD_BYTES: usize = 256;
@@ -30,8 +31,8 @@ const MACHINES: [(u64, &str, &str); 8] = [
     (258, "loongarch64", "loong64"),
 ];
 
-/// Returns the file at fault and the cause, if they can be found, after executing `program` failed with `errno`.
-pub fn explain(program: &Path, errno: Errno) -> Option<String> {
+/// Returns the cause and a sentence about the file at fault, after executing `program` failed with `errno`.
+pub fn explain(program: &Path, errno: Errno) -> Option<(Cause, String)> {
     let mut path = program.to_owned();
     for _ in 0..DEPTH_MAX {
         let file = File::open(&path).ok()?;
@@ -42,11 +43,12 @@ pub fn explain(program: &Path, errno: Errno) -> Option<String> {
         } else if head.starts_with(b"\x7fELF") {
             // After any other error, the machine can run or emulate this architecture.
             if let Some(why) = foreign(&head).filter(|_| matches!(errno, Errno::ENOEXEC | Errno::ELIBBAD)) {
-                return Some(format!("{path:?} {why}"));
+                return Some((Cause::WrongPlatform, format!("{path:?} {why}")));
             }
             ("ELF loader", loader(&file, &head)?)
         } else {
-            return (errno == Errno::ENOEXEC).then(|| format!("{path:?} is not a Linux program, and has no #! line"));
+            let why = format!("{path:?} is not a Linux program, and has no #! line");
+            return (errno == Errno::ENOEXEC).then_some((Cause::InvalidProgram, why));
         };
         let fault = match needed.metadata() {
             Ok(found) if found.is_file() && found.permissions().mode() & 0o111 != 0 => {
@@ -60,7 +62,7 @@ pub fn explain(program: &Path, errno: Errno) -> Option<String> {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => "is not accessible to the container's user",
             Err(_) => "does not exist in the container",
         };
-        return Some(format!("{path:?} needs the {role} {needed:?}, which {fault}"));
+        return Some((Cause::InvalidProgram, format!("{path:?} needs the {role} {needed:?}, which {fault}")));
     }
     None
 }
@@ -152,8 +154,9 @@ mod tests {
             (script(&other), Errno::ENOEXEC, "other\" is built for s390x"),
             (b"true\n".to_vec(), Errno::ENOEXEC, "is not a Linux program, and has no #! line"),
         ] {
-            let found = explain(&write("program", &content), errno).unwrap_or_default();
+            let (cause, found) = explain(&write("program", &content), errno).expect(why);
             assert!(found.contains(why), "{found} lacks {why}");
+            assert_eq!(cause, if why.contains("s390x") { Cause::WrongPlatform } else { Cause::InvalidProgram });
         }
         let endless = script(&dir.path().join("program"));
         for content in [&b"\x7fELF"[..], b"#!\n", &elf(true, 62, "")[..100], &endless] {

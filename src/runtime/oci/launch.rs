@@ -17,6 +17,7 @@ use libcontainer::syscall::syscall::SyscallType;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use oci_spec::runtime::Spec;
+use phalanx_api::cause::Cause;
 use phalanx_sys::errors::{in_one_line, root_cause};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
@@ -187,7 +188,8 @@ fn run(dir: &Path) -> Result<i32, Failure> {
     let passwd = user::read_in(&root, "etc/passwd");
     let identity = user::identify(&isolation.user, &passwd, &user::read_in(&root, "etc/group")).map_err(unmade)?;
     let whose = format!("(pod: \"{}_{}({})\", container: {})", spec.pod, spec.namespace, spec.pod_uid, spec.container);
-    user::check(&isolation.user, &identity).map_err(|why| refused(format!("{why} {whose}")))?;
+    let as_root = if isolation.user.uid.is_some() { Cause::RunAsUserIsRoot } else { Cause::ImageRunsAsRoot };
+    user::check(&isolation.user, &identity).map_err(|why| refused(as_root.mark(&format!("{why} {whose}"))))?;
     if pod.shim.alone && (identity.uid, identity.gid) != (0, 0) {
         let why = "this node's agent does not run as root, so its containers can only run as user 0";
         return Err(refused(why));

@@ -22,7 +22,7 @@ use super::error::{Context, OciError};
 use super::seccomp::{Filter, install::install};
 use super::{interpreter, landlock, user};
 use crate::{env_text, signal};
-use phalanx_sys::errors::in_one_line;
+use phalanx_api::cause::Cause;
 use phalanx_sys::landlock::Landlock;
 
 /// Starts the main process of a container.
@@ -48,14 +48,14 @@ impl Executor for Main {
             }
             take_over(&process, self.filter.as_deref(), self.landlock.as_ref())
         });
-        let why = in_one_line(&error);
+        let why = error.marked_message();
         let _ = (&*self.failure).write_all(why.as_bytes());
         Err(ExecutorError::Other(why))
     }
 
     fn validate(&self, spec: &Spec) -> Result<(), ExecutorValidationError> {
         let found = spec.process().as_ref().ok_or_else(|| OciError::from("no command specified")).and_then(program);
-        found.map(|_| ()).map_err(|why| ExecutorValidationError::ArgValidationError(why.to_string()))
+        found.map(|_| ()).map_err(|why| ExecutorValidationError::ArgValidationError(why.marked_message()))
     }
 
     /// The program gets its environment from [`take_over`].
@@ -97,19 +97,19 @@ pub fn take_over(
     let Err(errno) = execve(&file, &args, &env);
     let error = io::Error::from(errno);
     let denied = rules.is_some() && error.kind() == io::ErrorKind::PermissionDenied;
-    let hint = match interpreter::explain(&path, errno) {
-        Some(fault) => format!(" ({fault})"),
-        None if denied => " (do the container's Landlock rules let it be read and executed?)".to_owned(),
-        None => String::new(),
+    let (hint, cause) = match interpreter::explain(&path, errno) {
+        Some((cause, fault)) => (format!(" ({fault})"), Some(cause)),
+        None if denied => (" (do the container's Landlock rules let it be read and executed?)".to_owned(), None),
+        None => (String::new(), None),
     };
-    let cause = match errno {
+    let description = match errno {
         Errno::ENOEXEC => "exec format error".to_owned(),
         Errno::ENOENT => "no such file or directory".to_owned(),
         _ => error.to_string(),
     };
-    let why = format!("exec: {:?}: {cause}{hint}", words[0]);
+    let why = format!("exec: {:?}: {description}{hint}", words[0]);
     // For a script, the interpreter may be missing.
-    Err(if error.kind() == io::ErrorKind::NotFound { OciError::Message(why) } else { OciError::NotExecutable(why) })
+    Err(if errno == Errno::ENOENT { OciError::NotFound(why, cause) } else { OciError::NotExecutable(why, cause) })
 }
 
 /// Finds the program of a process. Errors match runc's messages.
@@ -122,19 +122,21 @@ fn program(process: &Process) -> Result<PathBuf, OciError> {
 fn find(name: &str, path: &str, cwd: &Path) -> Result<PathBuf, OciError> {
     let runs =
         |file: &Path| file.metadata().is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o111 != 0);
+    let missing = |why: &str| OciError::NotFound(format!("exec: {name:?}: {why}"), Some(Cause::InvalidCommand));
+    let denied = |why: &str| OciError::NotExecutable(format!("exec: {name:?}: {why}"), Some(Cause::InvalidCommand));
+
     if !name.contains('/') {
         let mut places = path.split(':').map(|dir| cwd.join(dir).join(name));
-        return places
-            .find(|file| runs(file))
-            .ok_or_else(|| format!("exec: {name:?}: executable file not found in $PATH").into());
+        return places.find(|file| runs(file)).ok_or_else(|| missing("executable file not found in $PATH"));
     }
+
     let file = cwd.join(name);
     match file.metadata() {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            Err(OciError::NotExecutable(format!("exec: {name:?}: stat {name}: permission denied")))
+            Err(denied(&format!("stat {name}: permission denied")))
         }
-        Err(_) => Err(format!("exec: {name:?}: stat {name}: no such file or directory").into()),
-        Ok(_) if !runs(&file) => Err(OciError::NotExecutable(format!("exec: {name:?}: permission denied"))),
+        Err(_) => Err(missing(&format!("stat {name}: no such file or directory"))),
+        Ok(_) if !runs(&file) => Err(denied("permission denied")),
         Ok(_) => Ok(file),
     }
 }
@@ -151,7 +153,8 @@ mod tests {
         let fails = |name: &str, why: &str, is_there: bool| {
             let error = find(name, "/bin", Path::new("/")).unwrap_err();
             assert!(error.to_string().contains(why), "{error}");
-            assert_eq!(matches!(error, OciError::NotExecutable(_)), is_there, "{name}");
+            assert_eq!(matches!(error, OciError::NotExecutable(..)), is_there, "{name}");
+            assert_eq!(error.marked_message(), format!("{error} [InvalidCommand]"));
         };
         fails("no-such-program", "executable file not found in $PATH", false);
         fails("/no/such/program", "no such file or directory", false);

@@ -37,6 +37,7 @@ use crate::shim::bound::Bound;
 pub use crate::shim::run_shim_if_invoked;
 use crate::shim::{grace, report_startup, signals};
 use crate::{ContainerSpec, ExitStatus, START_ERROR_EXIT_CODE, huge_pages, proc, signal, terminal};
+use phalanx_api::cause::Cause;
 
 /// The subcommand that makes this binary a shim.
 pub const SHIM_COMMAND: &str = "shim";
@@ -144,14 +145,16 @@ fn run(dir: &Path) -> io::Result<()> {
 fn start_failure(spec: &ContainerSpec, error: &io::Error) -> String {
     let program = spec.command.iter().chain(&spec.args).next().map_or("", String::as_str);
     let lost = spec.working_dir.as_deref().filter(|dir| !dir.is_dir());
+    let invalid = |why: &str| Cause::InvalidCommand.mark(&format!("exec: {program:?}: {why}"));
+
     match (error.kind(), lost) {
         (io::ErrorKind::NotFound, Some(dir)) => {
             format!("failed to start container: the working directory {} does not exist", dir.display())
         }
         (io::ErrorKind::NotFound, None) if program.contains('/') => {
-            format!("exec: {program:?}: stat {program}: no such file or directory")
+            invalid(&format!("stat {program}: no such file or directory"))
         }
-        (io::ErrorKind::NotFound, None) => format!("exec: {program:?}: executable file not found in $PATH"),
+        (io::ErrorKind::NotFound, None) => invalid("executable file not found in $PATH"),
         _ => format!("exec: {program:?}: {error}"),
     }
 }

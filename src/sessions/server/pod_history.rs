@@ -5,6 +5,7 @@
 
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, ContainerStatus, Pod, PodCondition, PodStatus};
 use phalanx_agent_api::PodReport;
+use phalanx_api::cause::Cause;
 use phalanx_api::kinds::{CUT_OFF, KILLED_WITH, NODE_STOPPED};
 pub use phalanx_node_control::liveness::LEFT;
 use phalanx_pods::{disruption, is_finished, is_leaving, is_terminating, node_name};
@@ -42,7 +43,7 @@ pub fn of_report(before: &Pod, report: &PodReport) -> Vec<(&'static str, String)
     }
     // The node terminated the pod on its own initiative. A pod that fails by itself has no reason.
     if let Some(reason) = now.reason.as_deref().filter(|reason| !reason.is_empty()) {
-        let message = now.message.as_deref().unwrap_or_default();
+        let (message, _) = Cause::split(now.message.as_deref().unwrap_or_default());
         entries.push((LEFT, format!("{} was terminated by its node ({reason}): {message}", of(before))));
         return entries;
     }
@@ -70,7 +71,10 @@ pub fn of_end(pod: &Pod, is_cordoned: bool) -> Option<String> {
     // A drain evicts the pods of a cordoned node.
     let is_drained = |target: &&PodCondition| is_cordoned && target.reason.as_deref() == Some("EvictionByEvictionAPI");
     match target.filter(|target| !is_drained(target)) {
-        Some(target) => Some(format!("{} left: {}", of(pod), target.message.as_deref().unwrap_or(&target.type_))),
+        Some(target) => {
+            let (why, _) = Cause::split(target.message.as_deref().unwrap_or(&target.type_));
+            Some(format!("{} left: {why}", of(pod)))
+        }
         None => is_cordoned.then(|| format!("{} left because the node was cordoned", of(pod))),
     }
 }
@@ -109,7 +113,7 @@ fn restart(pod: &Pod, status: &ContainerStatus, ended: &ContainerStateTerminated
 /// Describes how a container ended, with its peak memory and last message. The text follows the word "ended".
 fn how(pod: &Pod, name: &str, ended: &ContainerStateTerminated, peak_bytes: Option<&u64>) -> String {
     let code = ended.exit_code;
-    let message = ended.message.as_deref().unwrap_or_default();
+    let (message, _) = Cause::split(ended.message.as_deref().unwrap_or_default());
     // In that case the message comes from the node.
     let is_cut_off = ended.reason.as_deref() == Some(NODE_STOPPED) && message == CUT_OFF;
     let is_killed_with = KILLED_WITH.contains(&message);

@@ -15,8 +15,7 @@ fn of(object: Value) -> Facts {
 
 #[test]
 fn pod_creation_failure_is_shown_by_condition_or_event_until_one_succeeds() {
-    let message =
-        "pods \"web-1\" is forbidden: exceeded quota: small, requested: pods=1, used: pods=2, limited: pods=2";
+    let message = "pods \"web-1\" is forbidden: exceeded quota: small, requested: pods=1, used: pods=2, limited: pods=2 [QuotaExceeded]";
     let condition = json!({"type": "ReplicaFailure", "status": "True", "reason": "FailedCreate", "message": message});
     let deployment = json!({
         "kind": "Deployment", "metadata": {"name": "web"}, "spec": {"replicas": 3}, "status": {"conditions": [condition]},
@@ -27,7 +26,7 @@ fn pod_creation_failure_is_shown_by_condition_or_event_until_one_succeeds() {
 
     let job = || json!({"kind": "Job", "metadata": {"name": "j"}, "spec": {}});
     let event = |reason: &str, message: &str| json!({"reason": reason, "message": message, "involvedObject": {"kind": "Job", "name": "j"}});
-    let refused = event("FailedCreate", "Error creating: serviceaccount \"robot\" not found");
+    let refused = event("FailedCreate", "Error creating: serviceaccount \"robot\" not found [MissingServiceAccount]");
     let made = event("SuccessfulCreate", "Created pod: j-1");
     let told = said(&Facts { events: vec![refused.clone()], ..of(job()) });
     assert_eq!(
@@ -39,7 +38,7 @@ fn pod_creation_failure_is_shown_by_condition_or_event_until_one_succeeds() {
 
 #[test]
 fn quota_with_capacity_again_is_not_a_blocker() {
-    let message = "pods \"web-1\" is forbidden: exceeded quota: few, requested: pods=1, used: pods=1, limited: pods=1";
+    let message = "pods \"web-1\" is forbidden: exceeded quota: few, requested: pods=1, used: pods=1, limited: pods=1 [QuotaExceeded]";
     let condition = json!({"type": "ReplicaFailure", "status": "True", "reason": "FailedCreate", "message": message});
     let status = json!({"conditions": [condition]});
     let deployment =

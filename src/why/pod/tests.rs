@@ -85,8 +85,9 @@ fn each_problem_has_a_message_and_remedy() {
     let unready = pod(json!({"name": "c", "ready": false, "started": true, "state": {"running": {}}}));
     let probe = event("Unhealthy", "Readiness probe failed: HTTP probe failed with statuscode: 503");
     let creating = waiting("ContainerCreating", "");
-    let mount = event("FailedMount", "configmap \"conf\" not found");
-    let disk = event("FailedMount", "volume v has volumeMode Block, but is specified in volumeMounts");
+    let mount = event("FailedMount", "configmap \"conf\" not found [MissingObject]");
+    let disk =
+        event("FailedMount", "volume v has volumeMode Block, but is specified in volumeMounts [BlockVolumeMounted]");
     let evicted = |message: &str| {
         json!({"kind": "Pod", "metadata": {"name": "p"}, "spec": {},
             "status": {"phase": "Failed", "reason": "Evicted", "message": message}})
@@ -105,22 +106,22 @@ fn each_problem_has_a_message_and_remedy() {
         ),
         (gated, vec![], "it is gated by x.org/later", "must remove them"),
         (
-            waiting("ImagePullBackOff", "not found"),
+            waiting("ImagePullBackOff", "not found [ImageNotFound]"),
             vec![],
             "cannot get its image web:1: not found.",
-            "correct the image name or tag.",
+            "correct the image name or tag, or if you built it here",
         ),
         (
             waiting(
                 "ErrImagePull",
-                "docker.io: failed to lookup address information: Temporary failure in name resolution",
+                "docker.io: failed to lookup address information: Temporary failure in name resolution [RegistryUnreachable]",
             ),
             vec![],
             "cannot get its image web:1: docker.io: failed to lookup",
-            "check the image's name and that the node can reach the registry, or if you built it here, run `phalanx",
+            "check that the node can reach that host, or if you built it here, run `phalanx",
         ),
         (
-            waiting("CreateContainerConfigError", "secret \"s\" not found"),
+            waiting("CreateContainerConfigError", "secret \"s\" not found [MissingObject]"),
             vec![],
             "secret \"s\" not found.",
             "create the missing object",
@@ -132,7 +133,7 @@ fn each_problem_has_a_message_and_remedy() {
             "readinessProbe (httpGet /healthz)",
         ),
         (creating.clone(), vec![disk], "v has volumeMode Block", "list it in volumeDevices"),
-        (creating, vec![mount], "cannot start on n1: configmap \"conf\" not found.", "volumes reference"),
+        (creating, vec![mount], "cannot start on n1: configmap \"conf\" not found.", "create the missing object"),
         (
             crashed(json!({"exitCode": 127})),
             vec![],
@@ -146,19 +147,19 @@ fn each_problem_has_a_message_and_remedy() {
             "raise",
         ),
         (
-            evicted("The node was low on resource: memory"),
+            evicted("The node was low on resource: memory [NodePressure]"),
             vec![],
             "It has failed permanently: The node was low on resource: memory.",
             "requests to match actual usage",
         ),
         (
-            evicted("Usage of EmptyDir volume \"tmp\" exceeds the limit \"1Mi\". "),
+            evicted("Usage of EmptyDir volume \"tmp\" exceeds the limit \"1Mi\". [EmptyDirLimit]"),
             vec![],
             "exceeds the limit \"1Mi\".",
             "raise the sizeLimit of that volume",
         ),
         (
-            evicted("Container c exceeded its local ephemeral storage limit \"5Mi\". "),
+            evicted("Container c exceeded its local ephemeral storage limit \"5Mi\". [EphemeralStorageLimit]"),
             vec![],
             "storage limit \"5Mi\".",
             "raise its ephemeral-storage limit",
@@ -185,13 +186,16 @@ fn a_memory_limit_is_blamed_only_if_there_is_one() {
 fn image_is_named_once_before_its_error() {
     let unsigned = "image pull failed for web:1 because the signature validation failed: it has no signature";
     for (reason, message, expected, help) in [
-        ("ErrImagePull", "cannot pull docker.io/library/web:1: r: gone", "r: gone", "correct the image name"),
+        (
+            "ErrImagePull",
+            "cannot pull docker.io/library/web:1: r: gone [ImageNotFound]",
+            "r: gone",
+            "correct the image",
+        ),
         ("SignatureValidationFailed", unsigned, "it has no signature", "sign the image"),
-        ("ErrImagePull", "/d: No space left on device", "/d: No space left on device", "free disk space"),
-        ("ErrImagePull", "/d: Read-only file system", "/d: Read-only file system", "look for disk errors"),
-        // The image of a volume, not the container's own.
-        ("ErrImagePull", "r: invalid peer certificate", "r: invalid peer certificate", "give the registry a valid"),
-        ("ErrImagePull", "cannot pull r/data:1: r: gone", "cannot pull r/data:1: r: gone", "correct the image name"),
+        ("ErrImagePull", "/d: full [DiskFull]", "/d: full", "free disk space"),
+        ("ErrImagePull", "/d: fixed [DiskReadOnly]", "/d: fixed", "look for disk errors"),
+        ("ErrImagePull", "r: untrusted [RegistryCertificate]", "r: untrusted", "give the registry a valid"),
     ] {
         let later = format!("Back-off pulling image \"web:1\": {reason}: {message}");
         for waits in [waiting(reason, message), waiting("ImagePullBackOff", &later)] {
@@ -244,7 +248,7 @@ fn earlier_scheduling_failure_is_not_blamed_after_binding() {
     let unplaced = event("FailedScheduling", "0/3 nodes are available: persistentvolumeclaim \"data\" not found.");
     let creating = || waiting("ContainerCreating", "");
     assert_eq!(why(creating(), std::slice::from_ref(&unplaced)), "pod/p: It is starting on n1.");
-    let mount = event("FailedMount", "configmap \"conf\" not found");
+    let mount = event("FailedMount", "configmap \"conf\" not found [MissingObject]");
     assert!(why(creating(), &[mount, unplaced]).contains("cannot start on n1: configmap \"conf\" not found."));
 }
 

@@ -205,14 +205,14 @@ fn a_node_needs_no_ingress_ports_while_another_on_its_machine_has_them() {
 
 #[test]
 fn a_claim_reports_that_its_directory_cannot_be_created() {
-    let message = r#"MountVolume.SetUp failed for volume "v" : /disk/pvc-1_shop_data: Permission denied (os error 13)"#;
+    let message = r#"MountVolume.SetUp failed for volume "v" : /disk/pvc-1_shop_data: denied [DirectoryNotWritable]"#;
     let waiting = json!({"state": {"waiting": {"reason": "ContainerCreating", "message": message}}});
-    let pods = vec![pod(1, json!({"phase": "Pending", "containerStatuses": [waiting]}))];
-    let object =
-        json!({"kind": "PersistentVolumeClaim", "spec": {"volumeName": "pvc-1"}, "status": {"phase": "Bound"}});
+    let mut pods = vec![pod(1, json!({"phase": "Pending", "containerStatuses": [waiting]}))];
+    pods[0]["spec"]["volumes"] = json!([{"name": "v", "persistentVolumeClaim": {"claimName": "data"}}]);
+    let object = json!({"kind": "PersistentVolumeClaim", "metadata": {"name": "data"}, "status": {"phase": "Bound"}});
 
     let said = lines(&crate::Facts { object, pods, ..Default::default() }).concat();
-    assert!(said.contains("cannot be created on n1: /disk/pvc-1") && said.contains("make /disk a directory"), "{said}");
+    assert!(said.contains("cannot be created on n1: /disk/pvc-1") && said.contains("make the parent"), "{said}");
 }
 
 #[test]

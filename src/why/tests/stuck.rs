@@ -141,7 +141,7 @@ fn deleted_definition_names_the_webhook_instead_of_its_finalizer() {
     let metadata = json!({"name": "x", "deletionTimestamp": "2026-01-01T00:00:00Z",
         "finalizers": ["customresourcecleanup.apiextensions.k8s.io"]});
     let failed = json!({"type": "Terminating", "status": "True", "reason": "InstanceDeletionFailed",
-        "message": "conversion webhook for example.org/v1, Kind=Gadget failed"});
+        "message": "conversion webhook for example.org/v1, Kind=Gadget failed [ConversionFailed]"});
     let status = json!({"conditions": [failed]});
     let told = said(&of(json!({"kind": "CustomResourceDefinition", "metadata": metadata, "status": status})));
     assert!(told.contains("start that conversion webhook") && !told.contains("finalizer"), "{told}");
@@ -149,7 +149,8 @@ fn deleted_definition_names_the_webhook_instead_of_its_finalizer() {
 
 #[test]
 fn rollout_whose_old_pods_fill_the_quota_is_a_deadlock() {
-    let failure = json!({"type": "ReplicaFailure", "status": "True", "message": "exceeded quota: q, requested: x"});
+    let message = "exceeded quota: q, requested: x [QuotaExceeded]";
+    let failure = json!({"type": "ReplicaFailure", "status": "True", "message": message});
     let told = |unavailable: u32, updated: u32| {
         let spec = json!({"replicas": 2, "strategy": {"rollingUpdate": {"maxUnavailable": unavailable}}});
         let status = json!({"replicas": 2, "updatedReplicas": updated, "conditions": [failure]});

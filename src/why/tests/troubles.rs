@@ -92,7 +92,8 @@ fn webhook() -> Value {
 fn unbound() -> (Value, Value) {
     let claim =
         object("PersistentVolumeClaim", "data", json!({"storageClassName": "fast"}), json!({"phase": "Pending"}));
-    let unmade = event(&claim, "ProvisioningFailed", "storageclass.storage.k8s.io \"fast\" not found");
+    let unmade =
+        event(&claim, "ProvisioningFailed", "storageclass.storage.k8s.io \"fast\" not found [MissingStorageClass]");
     (claim, unmade)
 }
 
@@ -114,10 +115,11 @@ fn unbound_pod() -> Facts {
 fn bereft_pod() -> (Value, &'static str) {
     let message = "MountVolume.SetUp failed for volume \"data\" : the data of the claim data-db-0 is not on this machine: there is no \
                    /disk/pvc-1. What would help: mount the disk that has it, or delete the claim and the pod to begin with an empty \
-                   volume";
+                   volume [VolumeDataMissing]";
     let waits = json!({"waiting": {"reason": "ContainerCreating", "message": message}});
     let status = json!({"phase": "Pending", "containerStatuses": [{"name": "app", "state": waits}]});
-    (object("Pod", "db-0", json!({"nodeName": "m5"}), status), message)
+    let volume = json!({"name": "data", "persistentVolumeClaim": {"claimName": "data-db-0"}});
+    (object("Pod", "db-0", json!({"nodeName": "m5", "volumes": [volume]}), status), message)
 }
 
 /// A claim whose volume is on the disk of m5. `nodes` are the nodes with that hostname.
@@ -179,7 +181,7 @@ fn pods() -> Vec<(Facts, Vec<&'static str>)> {
     let words = [(("web-1".to_owned(), "app".to_owned()), "no database".to_owned())].into();
     let mut unpulled = crashing(json!({}));
     let message = "Back-off pulling image \"web:1\": ErrImagePull: cannot pull docker.io/library/web:1: docker.io: \
-                   it has no such image";
+                   it has no such image [ImageNotFound]";
     unpulled["status"]["containerStatuses"][0]["state"] =
         json!({"waiting": {"reason": "ImagePullBackOff", "message": message}});
     let left = json!({"message": "Pod web-1 on node n2 was removed because the node was lost", "lastTimestamp": "2026-01-01T03:00:00Z"});
@@ -243,7 +245,7 @@ fn pods() -> Vec<(Facts, Vec<&'static str>)> {
             of(unpulled),
             vec![
                 "pod/web-1: Container app cannot get its image web:1: docker.io: it has no such image. \
-                 What would help: correct the image name or tag.",
+                 What would help: correct the image name or tag, or if you built it here, run `phalanx image load web:1`.",
             ],
         ),
         (
@@ -409,7 +411,7 @@ fn workloads() -> Vec<(Facts, Vec<&'static str>)> {
     let message = "ReplicaSet \"web-2\" has timed out progressing.";
     let late = condition("Progressing", "False", "ProgressDeadlineExceeded", message);
     let status = json!({"updatedReplicas": 1, "availableReplicas": 3, "conditions": [late]});
-    let message = "admission webhook \"guard.example.org\" denied the request: no latest";
+    let message = "admission webhook \"guard.example.org\" denied the request: no latest [WebhookDenied]";
     let refused = json!({"conditions": [condition("ReplicaFailure", "True", "FailedCreate", message)]});
     let message = "Job has reached the specified backoff limit";
     let failed = json!({"conditions": [condition("Failed", "True", "BackoffLimitExceeded", message)]});

@@ -76,7 +76,11 @@ fn a_missing_request_is_named() {
     let mut bare = (*old("a")).clone();
     bare.spec.as_mut().unwrap().containers[0].resources = None;
     let why = ask(json!({"averageUtilization": 50}), &[Arc::new(bare.clone())], &[("a", 1)]).unwrap_err();
-    assert!(why.message.ends_with("missing request for cpu in container c of Pod a"), "{}", why.message);
+    assert!(
+        why.message.ends_with("missing request for cpu in container c of Pod a [MissingRequest]"),
+        "{}",
+        why.message
+    );
     // Pod-level requests count too.
     bare.spec.as_mut().unwrap().resources = serde_json::from_value(json!({"requests": {"cpu": "100m"}})).unwrap();
     assert_eq!(wanted(&[Arc::new(bare)], &[("a", 100)]), 2);

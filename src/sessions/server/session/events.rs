@@ -7,13 +7,16 @@ use crate::server::pod_history;
 use crate::session::AgentEvent;
 use phalanx_agent_api::EventType;
 use phalanx_objects::{self as registry, ObjectRef, Occurrences, ReportedEvent};
+use phalanx_pods::probes::ProbeKind;
 
 /// An event is dated back by at most this, so that it does not expire before anybody can read it.
 const AGE_MAX: SignedDuration = SignedDuration::from_mins(30);
 
 impl Desk {
     pub(super) fn record(&self, node: &str, events: &[AgentEvent]) {
-        for event in events.iter().filter(|event| event.reason == "Killing" && event.message.contains("probe")) {
+        let is_by_probe =
+            |event: &&AgentEvent| event.reason == "Killing" && ProbeKind::of_killing(&event.message).is_some();
+        for event in events.iter().filter(is_by_probe) {
             let pods = self.assignments.pods(node);
             if let Some(pod) = pods.iter().find(|pod| pod.metadata.uid.as_ref() == Some(&event.uid)) {
                 let message = pod_history::of_probe(pod, &event.message);
