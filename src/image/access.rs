@@ -147,8 +147,11 @@ impl Access {
             Err(_) if is_storage => Failure::permanent(returned(status, &[])),
             Err(detail) => {
                 // With tokens, the token server has already accepted the password.
-                let is_login = status == StatusCode::UNAUTHORIZED && challenge == Some(Challenge::Basic);
-                let refusal = if is_login { Refusal::Login } else { Refusal::Access };
+                let refusal = match challenge {
+                    Some(Challenge::Basic) if status == StatusCode::UNAUTHORIZED => Refusal::Login,
+                    _ if self.has_used_login.load(Ordering::Relaxed) => Refusal::Access,
+                    _ => Refusal::Unchallenged,
+                };
                 Failure::denied(self.party(&url, !self.is_own(&url)).login.as_ref(), refusal, &detail)
             }
         };

@@ -17,7 +17,7 @@ use super::parts::Part;
 use super::remote::{Remote, accept, pause};
 use super::service::blocking;
 use super::store::PIECE_BYTES;
-use super::{ImageError, ImageStore, Meter};
+use super::{ImageError, ImageStore, Meter, PullFailure};
 
 /// The maximum number of received chunks that wait to be written. A slow disk puts backpressure on the download.
 const PIECES_MAX: usize = 16;
@@ -43,7 +43,12 @@ impl Download<'_> {
         // A registry need not have a non-distributable layer.
         for url in self.urls() {
             if matches!(done, Err(Failure::Registry(_))) {
-                done = self.from(Target::External(&url)).await;
+                // The registry's failure is the one to report, unless it merely lacks the layer.
+                let is_absent = done.as_ref().is_err_and(|failure| failure.kind() == Some(PullFailure::NotFound));
+                let external = self.from(Target::External(&url)).await;
+                if is_absent || !matches!(external, Err(Failure::Registry(_))) {
+                    done = external;
+                }
             }
         }
         done.map_err(|failure| failure.of_part(self.layer.digest()))

@@ -66,6 +66,8 @@ pub(super) enum Refusal {
     Login,
     /// Access to the repository.
     Access,
+    /// An anonymous request, without asking for credentials.
+    Unchallenged,
 }
 
 impl Failure {
@@ -98,6 +100,9 @@ impl Failure {
 
         let why = match (login.map(|login| login.username.as_str()), refusal) {
             (None, _) => "no such image, or it is private: check the name, or add a pull secret".to_owned(),
+            (Some(_), Refusal::Unchallenged) => {
+                "no such image, or it is private: the registry did not ask for a login, so none was sent".to_owned()
+            }
             (Some(IDENTITY_TOKEN | REGISTRY_TOKEN), Refusal::Login) => rejected("token"),
             (Some(IDENTITY_TOKEN | REGISTRY_TOKEN), Refusal::Access) => no_access("this token"),
             (Some(name), Refusal::Login) => rejected(&format!("password of {name}")),
