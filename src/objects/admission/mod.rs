@@ -155,7 +155,7 @@ impl Registry {
             }
             ("", "Pod") if limits::is_resized(old, new) => {
                 Box::pin(limit_ranger::check(self, request, new)).await?;
-                Box::pin(pod_resize::check(self, request, new)).await
+                Box::pin(pod_resize::check(self, request, old, new)).await
             }
             ("", "PersistentVolumeClaim") if changed("resources") => {
                 Box::pin(volume_growth::check(self, request, old, new)).await?;

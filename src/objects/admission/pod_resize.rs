@@ -4,11 +4,17 @@
 use super::Request;
 use crate::Registry;
 use phalanx_api::quantity::Quantity;
+use phalanx_api::quota::Usage;
 use phalanx_api::{Cause, Object, Status, limits, meta};
 
 /// # Errors
 /// 403 if the node does not exist, or with the cause `UnsupportedPlatform` or `NodeCapacity`.
-pub(super) async fn check(registry: &Registry, request: &Request<'_>, pod: &Object) -> Result<(), Status> {
+pub(super) async fn check(
+    registry: &Registry,
+    request: &Request<'_>,
+    old: &Object,
+    pod: &Object,
+) -> Result<(), Status> {
     let Some(name) = pod["spec"]["nodeName"].as_str().filter(|name| !name.is_empty()) else { return Ok(()) };
     let forbidden = |why: &str| Status::forbidden(request.kind, meta::name(pod), why);
     let caused = |reason: &str, why: &str| {
@@ -28,17 +34,22 @@ pub(super) async fn check(registry: &Registry, request: &Request<'_>, pod: &Obje
     }
 
     let shortages = shortages(pod, &node);
-    if shortages.is_empty() {
+    // The node may have shrunk, and that must not prevent a change of limits.
+    if shortages.is_empty() || desired(pod) == desired(old) {
         return Ok(());
     }
     Err(caused("NodeCapacity", &format!("node didn't have enough allocatable resources: {}", shortages.join("; "))))
 }
 
+/// The pod's total requests without its status, whose amounts may be greater.
+fn desired(pod: &Object) -> Usage {
+    let spec = serde_json::json!({"spec": pod["spec"]});
+    limits::totals(&spec, "requests").into_iter().map(|(name, amount)| (name.to_owned(), amount)).collect()
+}
+
 /// Describes each resource of which the pod requests more than the node can allocate.
 fn shortages(pod: &Object, node: &Object) -> Vec<String> {
-    // Without the status, whose amounts may be greater than the desired ones.
-    let desired = serde_json::json!({"spec": pod["spec"]});
-    let requests = limits::totals(&desired, "requests");
+    let requests = desired(pod);
 
     let shortage = |name: &str, unit: fn(&Quantity) -> i64| {
         let requested = requests.get(name).map_or(0, unit);
