@@ -17,6 +17,8 @@ pub enum Cause {
     ImageAccessDenied,
     /// The registry denies access, and a pull secret of the pod is missing or unusable.
     PullSecretUnusable,
+    /// The image cannot be found or accessed, and one with a similar name is loaded.
+    SimilarImageLoaded,
     /// The registry's rate limit is exceeded.
     RegistryRateLimit,
     /// The registry, or its token service or storage, answers with a server error.

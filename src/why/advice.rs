@@ -17,6 +17,9 @@ pub fn of(cause: Cause) -> &'static str {
             "add credentials that may pull it to imagePullSecrets, or correct its name if the registry has no such image"
         }
         Cause::PullSecretUnusable => "create or correct that pull secret in the pod's namespace",
+        Cause::SimilarImageLoaded => {
+            "use that name for the image, or if you meant another, check its name and the pod's imagePullSecrets"
+        }
         Cause::RegistryRateLimit => {
             "wait for the limit to reset, log in with imagePullSecrets to get a higher one, or use a mirror"
         }

@@ -28,7 +28,12 @@ impl ImageFailure {
         }
         notes.extend(similar.map(|name| format!("; a loaded image has a similar name: {name}")));
 
-        let cause = cause(error, secrets);
+        let cause = match cause(error, secrets) {
+            None | Some(Cause::ImageNotFound | Cause::ImageAccessDenied) if similar.is_some() => {
+                Some(Cause::SimilarImageLoaded)
+            }
+            cause => cause,
+        };
         let complete = |message: String| {
             let message = message + &notes;
             match cause {
@@ -172,5 +177,16 @@ mod tests {
         assert_eq!(Cause::split(&message).1, None);
         assert!(!may_be_misnamed(&error));
         assert!(!may_be_misnamed(&ImageError::pull("a", "no", Some(PullFailure::WrongPlatform))));
+    }
+
+    #[test]
+    fn similar_name_is_the_cause_only_if_the_image_is_absent() {
+        let cause_of =
+            |error| Cause::split(&ImageFailure::of("a", &error, &PullSecrets::default(), Some("b")).message).1;
+
+        assert_eq!(cause_of(ImageError::NeverPulled("a".into())), Some(Cause::SimilarImageLoaded));
+        let unreachable =
+            ImageError::Pull { image: "a".into(), why: "no".into(), kind: Some(PullFailure::Unreachable) };
+        assert_eq!(cause_of(unreachable), Some(Cause::RegistryUnreachable));
     }
 }
