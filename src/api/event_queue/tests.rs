@@ -158,7 +158,8 @@ fn ever_new_messages_are_combined_and_show_the_newest() {
 
 #[test]
 fn a_new_failure_is_written_at_once_beside_an_old_one() {
-    let cases: [(fn(u64) -> String, _); 2] =
+    type Wording = fn(u64) -> String;
+    let cases: [(Wording, _); 2] =
         [(same, "Readiness probe failed: status 500"), (varying, "Liveness probe failed: status 500")];
     for (old, new) in cases {
         let mut pipeline = Pipeline::new();

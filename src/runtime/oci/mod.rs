@@ -59,7 +59,6 @@ use async_trait::async_trait;
 use nix::sys::signal::{SigSet, Signal, kill};
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::Pid;
-use tokio::sync::OnceCell;
 
 pub(crate) use self::apparmor::leave_own_profile;
 use self::cgroup::Cgroup;
@@ -188,8 +187,8 @@ pub struct OciRuntime {
     users: Option<PathBuf>,
     owner: Option<String>,
     files: Ordered,
-    /// Set once the default AppArmor profile is known to be this version's.
-    profile_renewed: OnceCell<()>,
+    /// Completes once the default AppArmor profile is known to be this version's.
+    profile_renewed: Arc<Once>,
 }
 
 impl OciRuntime {
@@ -201,7 +200,7 @@ impl OciRuntime {
 
     /// Uses another binary as the shim. The same requirement applies to its `main`.
     pub fn with_binary(binary: PathBuf) -> Self {
-        Self { binary, users: None, owner: None, files: Ordered::default(), profile_renewed: OnceCell::new() }
+        Self { binary, users: None, owner: None, files: Ordered::default(), profile_renewed: Arc::new(Once::new()) }
     }
 
     /// Tags the shims with the node that owns them; see [`running`](crate::shim::running).
@@ -217,7 +216,10 @@ impl OciRuntime {
     }
 
     async fn renew_profile(&self) {
-        self.profile_renewed.get_or_init(|| blocking(apparmor::renew_default)).await;
+        if !self.profile_renewed.is_completed() {
+            let once = self.profile_renewed.clone();
+            blocking(move || once.call_once(apparmor::renew_default)).await;
+        }
     }
 
     async fn read_sandbox(&self, dir: &Path) -> Option<SandboxSpec> {
