@@ -221,13 +221,17 @@ impl Paths {
         self.blocked = self.peers.values().filter(|peer| peer.is_blocked()).count();
         let (count, blocked) = (self.count(), self.blocked);
         let due = self.peers.values_mut().filter(|peer| peer.due(now, count).is_some_and(|at| at <= now));
+        let mut due: Vec<&mut Peer> = due.collect();
+        // In a large cluster, most of the others are outside the sample, and would use up many batches.
+        due.sort_by_key(|peer| !peer.is_urgent());
+
         let start = |peer: &mut Peer| {
             if let Some(source) = source_of(&peer.member.name) {
                 peer.translated = (source != peer.member.route.address).then_some(source);
             }
             peer.start_round(now, blocked)
         };
-        due.take(ROUNDS_PER_TICK_MAX).map(start).collect()
+        due.into_iter().take(ROUNDS_PER_TICK_MAX).map(start).collect()
     }
 
     pub fn next_round(&self, now: Instant) -> Option<Instant> {

@@ -6,6 +6,7 @@
 //! A socket of the machine itself keeps the source address that it got from the route of its first attempt. Replies to
 //! that address would bypass the tunnel, so the tunnel masquerades it.
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use ipnet::IpNet;
 
@@ -26,6 +27,8 @@ const UNPROVEN: &str = "unproven-ranges";
 const UNROUTED: &str = "unrouted-ranges";
 /// How many nodes may have joined that the member list does not show yet.
 const UNLISTED_MAX: u32 = 32;
+/// The kernel ends a hold after this time, in case the agent has died during it.
+const UNPROVEN_MAX: Duration = Duration::from_secs(30);
 
 /// The pod ranges to which new connections wait.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -41,8 +44,8 @@ impl Holds {
     pub fn install(&self, batch: &mut Batch, pods: &Pods, node: &Node) {
         let table = pods.table();
         for (set, ranges) in self.sets() {
-            batch.add_set(&table, &Set::new(set, &[Type::Address(pods.ip)]));
-            batch.add_elements(&table, set, &elements(ranges.iter(), pods));
+            batch.add_set(&table, &Set::new(set, &[Type::Address(pods.ip)]).with_timeouts());
+            add(batch, set, ranges.iter(), pods);
         }
 
         batch.add_chain(&table, HOLDS, Some(Base { kind: Kind::Filter, hook: Hook::Postrouting, priority: 0 }));
@@ -62,7 +65,7 @@ impl Holds {
     pub fn update(&self, before: &Self, batch: &mut Batch, pods: &Pods) {
         for ((set, new), (_, old)) in self.sets().into_iter().zip(before.sets()) {
             batch.delete_elements(&pods.table(), set, &elements(old.difference(new), pods));
-            batch.add_elements(&pods.table(), set, &elements(new.difference(old), pods));
+            add(batch, set, new.difference(old), pods);
         }
     }
 
@@ -89,6 +92,8 @@ pub(super) fn unrouted(
     }
 
     let cluster = config.cluster;
+    // A node's own address may lie in a range that no node has.
+    let routed = routed.chain(nodes.iter().map(|node| IpNet::from(node.address)));
     let routed: BTreeSet<IpNet> = routed.filter(|to| cluster.pods().any(|pods| pods.contains(to))).collect();
     let is_routed = |range: &IpNet| routed.contains(range) || routed.iter().any(|to| overlap(to, range));
 
@@ -136,6 +141,11 @@ fn rules(pods: &Pods) -> Vec<Rule> {
     exempt.chain(held.map(|rule| rule.counter().verdict(&Verdict::Drop))).collect()
 }
 
+fn add<'a>(batch: &mut Batch, set: &str, ranges: impl Iterator<Item = &'a IpNet>, pods: &Pods) {
+    let limit = |element: Element| if set == UNPROVEN { element.lasts(UNPROVEN_MAX) } else { element };
+    batch.add_elements(&pods.table(), set, &elements(ranges, pods).into_iter().map(limit).collect::<Vec<_>>());
+}
+
 fn elements<'a>(ranges: impl Iterator<Item = &'a IpNet>, pods: &Pods) -> Vec<Element> {
     let addresses = ranges.map(IpNet::network).filter(|address| Ip::of(*address) == pods.ip);
     addresses.map(|address| Element::new(&[Value::Ip(address)])).collect()
@@ -160,6 +170,8 @@ mod tests {
         let routes = ["0.0.0.0/0", "10.0.0.0/8", "10.244.2.0/24", "10.244.4.128/25", "10.244.8.0/21", "10.244.16.0/20"];
         assert_eq!(waits_for(&config, &routes), [0, 3, 5, 6, 7, 32, 33, 34, 35]);
         assert!(waits_for(&config, &["10.244.0.0/14"]).is_empty());
+        let inside = NodeRoute { number: 3, address: [10, 244, 9, 7].into() };
+        assert!(!unrouted(&config, &[inside], std::iter::empty()).iter().any(|range| range.contains(&inside.address)));
         assert!(waits_for(&PodNetworkConfig { overlay: Overlay::Routes, ..config.clone() }, &[]).is_empty());
         assert!(waits_for(&PodNetworkConfig { plugins: true, ..config }, &[]).is_empty());
     }

@@ -171,8 +171,10 @@ pub(super) async fn apply(node: &Node, net: &Netlink, node_routes: &mut NodeRout
 
     // A hold begins before its route exists, and ends after the route has changed.
     let cluster = node.config.cluster;
-    let held = node_routes.held.intersection(&node_routes.neighbours);
-    let unproven: BTreeSet<IpNet> = held.filter_map(|number| cluster.node(*number)).map(IpNet::V4).collect();
+    // The others are released for good. One that became a neighbour later would get a hold that nothing ends.
+    node_routes.held.retain(|number| node_routes.neighbours.contains(number));
+    let held = node_routes.held.iter().filter_map(|number| cluster.node(*number));
+    let unproven: BTreeSet<IpNet> = held.map(IpNet::V4).collect();
     let begun = filter::hold(node, |holds| holds.unproven.extend(&unproven));
     let tunnelled_before = node_routes.tunnelled();
     let made = make(node, net, &wanted, &mut node_routes.made, &routes).await;

@@ -131,3 +131,14 @@ fn paths_that_work_are_released_within_a_few_ticks_in_a_large_cluster() {
     }
     assert!(world.until_released(0, 1) <= 4 * TICK);
 }
+
+#[test]
+fn a_held_peer_that_has_been_heard_is_probed_before_those_outside_the_sample() {
+    let now = Instant::now();
+    let mut joiner = node(0, 1_001, Overlay::Auto, BTreeMap::new());
+    let ping = node(1_000, 1_001, Overlay::Auto, BTreeMap::new()).rounds(now, &|_| None).remove(0).ping;
+
+    joiner.receive(&member(1_000).name, &ping);
+
+    assert_eq!(joiner.rounds(now, &|_| None)[0].node, 1_000);
+}
