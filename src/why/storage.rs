@@ -206,7 +206,8 @@ pub fn in_namespace(advice: &str, pod: &Value) -> String {
 
 /// Returns a finding if a pod's node cannot create the claim's directory.
 fn unwritable(object: &Value, facts: &Facts) -> Option<Finding> {
-    let (pod, why, cause) = mount_failure(object, facts, &[Cause::DirectoryNotWritable, Cause::DiskFull])?;
+    let (pod, why, cause) =
+        mount_failure(object, facts, &[Cause::DirectoryNotWritable, Cause::DiskFull, Cause::DiskReadOnly])?;
     let what = format!("Its directory cannot be created on {}", str_at(pod, "/spec/nodeName"));
     Some(Finding::new(because(&what, why)).helped_by(advice::of(cause)))
 }

@@ -26,10 +26,13 @@ fn type_of(cause: &Cause) -> Option<cause::Cause> {
         Cause::NotHere { .. } => Some(cause::Cause::VolumeDataMissing),
         // Without an error number, it is the memory for Secrets that is full.
         Cause::Io { source, .. } if is_full(source) => source.raw_os_error().map(|_| cause::Cause::DiskFull),
-        Cause::Io { source, .. } => {
-            let kinds = [ErrorKind::PermissionDenied, ErrorKind::NotADirectory, ErrorKind::ReadOnlyFilesystem];
-            kinds.contains(&source.kind()).then_some(cause::Cause::DirectoryNotWritable)
-        }
+        Cause::Io { source, .. } | Cause::HostPathIo { source, .. } => match source.kind() {
+            ErrorKind::PermissionDenied | ErrorKind::NotADirectory => Some(cause::Cause::DirectoryNotWritable),
+            ErrorKind::ReadOnlyFilesystem => Some(cause::Cause::DiskReadOnly),
+            // `FileOrCreate` does not create the directory.
+            ErrorKind::NotFound if matches!(cause, Cause::HostPathIo { .. }) => Some(cause::Cause::HostPathMismatch),
+            _ => None,
+        },
         _ => None,
     }
 }
@@ -50,6 +53,11 @@ mod tests {
             (EnvError::NoSecret("s".into()).into(), Some(cause::Cause::MissingObject)),
             (io(Errno::ENOSPC.into()), Some(cause::Cause::DiskFull)),
             (io(Errno::EACCES.into()), Some(cause::Cause::DirectoryNotWritable)),
+            (io(Errno::EROFS.into()), Some(cause::Cause::DiskReadOnly)),
+            (
+                Cause::HostPathIo { path: "/a".into(), source: Errno::EACCES.into() },
+                Some(cause::Cause::DirectoryNotWritable),
+            ),
             (io(Errno::EIO.into()), None),
             (io(io::Error::new(ErrorKind::StorageFull, "memory")), None),
             (Cause::Mount("not found".into()), None),

@@ -155,6 +155,7 @@ fn start_failure(spec: &ContainerSpec, error: &io::Error) -> String {
             invalid(&format!("stat {program}: no such file or directory"))
         }
         (io::ErrorKind::NotFound, None) => invalid("executable file not found in $PATH"),
+        (io::ErrorKind::PermissionDenied, None) => invalid(&error.to_string()),
         _ => format!("exec: {program:?}: {error}"),
     }
 }
