@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -149,6 +150,20 @@ impl Cgroup {
             dirs.extend(names.map(|name| (name, hierarchy.root.join(&self.path))));
         }
         dirs.into_iter().collect()
+    }
+
+    /// Lets any user pass through the cgroup's ancestors, which were created with the agent's umask.
+    pub(super) fn open_ancestors(&self) -> io::Result<()> {
+        for controller in CONTROLLERS {
+            let Some((dir, _)) = self.dir(controller) else { continue };
+            for above in dir.ancestors().skip(1).take(self.path.iter().count().saturating_sub(1)) {
+                let mode = above.metadata()?.permissions().mode();
+                if mode & 0o001 == 0 {
+                    fs::set_permissions(above, fs::Permissions::from_mode(mode | 0o011))?;
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Whether an ancestor is delegated to the current non-root user, who can therefore create this cgroup (v2 only).

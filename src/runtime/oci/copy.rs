@@ -18,7 +18,7 @@ use rustix::io::Errno;
 
 /// The extended attributes that hide a directory's lower layers, as written by root and by other users.
 const OPAQUE: [&str; 2] = ["trusted.overlay.opaque", "user.overlay.opaque"];
-/// The kernel's limit for the value of an extended attribute.
+/// The kernel's limit for the value of an extended attribute, and for the list of their names.
 const XATTR_BYTES_MAX: usize = 64 << 10;
 
 /// Copies `layers`, the lowest first, into `root`.
@@ -100,7 +100,7 @@ fn copy_attributes(source: &Path, about: &fs::Metadata, target: &Path) -> io::Re
 
 /// Copies those that an image can set: capabilities, ACLs, and user attributes other than those of overlayfs.
 fn copy_xattrs(source: &Path, target: &Path) -> rustix::io::Result<()> {
-    let mut names = vec![0; llistxattr(source, &mut [0_u8; 0][..])?];
+    let mut names = vec![0; XATTR_BYTES_MAX];
     let length = llistxattr(source, &mut names[..])?;
 
     let is_of_image = |name: &&[u8]| {

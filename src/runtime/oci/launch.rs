@@ -226,6 +226,10 @@ fn run(dir: &Path) -> Result<i32, Failure> {
         group.create()?;
         group.limit(&isolation.resources)?;
         group.end_together();
+        if users.is_some() && !group.is_unified() {
+            // The pod's own root may have to mount these directories; see `config`.
+            group.open_ancestors()?;
+        }
     }
     set_oom_score(&isolation.resources);
     let mut assigned = isolation.devices.iter().map(root::device).collect::<Result<Vec<_>, _>>().map_err(refused)?;
