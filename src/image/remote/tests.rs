@@ -158,7 +158,8 @@ async fn the_kind_of_a_failure_depends_on_the_request() {
     world.require_token();
     for (request, status, kind, why) in [
         ("HEAD", 404, Some(NotFound), "no such image"),
-        ("HEAD", 401, Some(Denied), "me has no access"),
+        ("HEAD", 401, Some(Denied), "did not ask for a login"),
+        ("GET /v2/web/manifests", 403, Some(Denied), "me has no access"),
         ("HEAD", 503, Some(Outage), "it returned 503"),
         ("GET /v2/web/manifests", 429, Some(RateLimit), "rate limit"),
         ("GET /v2/web/manifests", 404, None, "the image is incomplete"),

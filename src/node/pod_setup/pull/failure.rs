@@ -28,12 +28,10 @@ impl ImageFailure {
         }
         notes.extend(similar.map(|name| format!("; a loaded image has a similar name: {name}")));
 
-        let cause = match cause(error, secrets) {
-            None | Some(Cause::ImageNotFound | Cause::ImageAccessDenied) if similar.is_some() => {
-                Some(Cause::SimilarImageLoaded)
-            }
-            cause => cause,
-        };
+        let cause = cause(error, secrets);
+        let is_absent = matches!(error, ImageError::NeverPulled(_))
+            || matches!(cause, Some(Cause::ImageNotFound | Cause::ImageAccessDenied));
+        let cause = if is_absent && similar.is_some() { Some(Cause::SimilarImageLoaded) } else { cause };
         let complete = |message: String| {
             let message = message + &notes;
             match cause {
