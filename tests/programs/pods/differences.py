@@ -94,6 +94,7 @@ RULES: dict[str, Rule] = {
     "Group in an image's `USER`": in_case("user-with-group", {"main| 1000": "main| 50"}),
     "Unknown group in an image's `USER`": instead("user-with-unknown-group", RAN, REFUSED),
     "Named user with `runAsNonRoot`": instead("user-named-must-not-be-root", MISCONFIGURED, RAN),
+    "Comment in `/etc/passwd`": in_case("user-is-commented-out", {"main| 50": "main| 78"}),
     "Relative home directory": relative_home,
     "Relative working directory": instead("working-dir-is-relative", NOT_STARTED, RAN),
     "A Service named `kubernetes`": in_case("env-of-service-named-kubernetes", {"main| 8443": "main| 443"}),

@@ -451,6 +451,12 @@ INTENDED = [
         files={"etc/passwd": PASSWD + "svc:x:77:78::srv:/bin/sh\n"},
     ),
     case(
+        "user-is-commented-out",
+        "id -g",
+        image={"User": "77"},
+        files={"etc/passwd": PASSWD + "#old:x:77:50::/old:/bin/sh\nsvc:x:77:78::/srv:/bin/sh\n"},
+    ),
+    case(
         "image-volume-below-a-mount",
         "ls /data/sub",
         image={"Volumes": {"/data/sub": {}}},

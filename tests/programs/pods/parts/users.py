@@ -22,7 +22,7 @@ PASSWD_LINES = [
     "svc:x:77:78::srv:/bin/sh\n",
     "svc:x:77:78::/srv:/bin/sh\nsvc:x:79:80::/other:/bin/sh\n",
     "first:x:77:50::/first:/bin/sh\nsvc:x:77:78::/srv:/bin/sh\n",
-    "#old:x:77:50::/old:/bin/sh\nsvc:x:77:78::/srv:/bin/sh\n",
+    "#old:x:76:50::/old:/bin/sh\nsvc:x:77:78::/srv:/bin/sh\n",
     "svc:x:1000:78::/srv:/bin/sh\n",
     "svc:x:0:78::/srv:/bin/sh\n",
     "broken line\nsvc:x:77:78::/srv:/bin/sh\n+::::::\n",
