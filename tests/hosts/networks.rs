@@ -150,10 +150,10 @@ fn no_packet_for_a_pod_takes_the_default_route_or_an_unproven_one() {
     in_pod(&world, "h1", "nc -w 1 10.244.9.9 80");
     assert_eq!(packets_for_pods(&world), 0, "packets took the default route");
 
-    // h2 has no route to the pod until it joins.
+    // h2 has no route to the pod until it joins. It tries often, to reach h1 before h1 has chosen the tunnel too.
     let answer = world.dir().join("answer");
-    let request = format!("curl -sf --connect-timeout 0.2 -o {} http://{pod}:8080/", answer.display());
-    world.machines[1].must(&format!("(until {request}; do sleep 0.05; done) >/dev/null 2>&1 &"));
+    let request = format!("curl -sf --connect-timeout 0.01 -o {} http://{pod}:8080/", answer.display());
+    world.machines[1].must(&format!("(until {request}; do :; done) >/dev/null 2>&1 &"));
     join_second(&mut world);
     world.wait_for("an answer", |_| answer.exists());
     assert_eq!(packets_for_pods(&world), 0, "packets took the direct route");

@@ -1,7 +1,8 @@
-//! Keeps new connections off the paths to other nodes that are missing or not proven yet, without failing them.
+//! Keeps connections off the paths to other nodes that are missing or not proven yet, without failing them.
 //!
 //! Their packets are dropped before conntrack records them, so each retransmission is routed and translated afresh. An
-//! unreachable route would fail the connection instead. Established connections are never affected.
+//! unreachable route would fail the connection instead. Replies wait too, because the two ends of a path do not end
+//! their holds at the same moment.
 //!
 //! A socket of the machine itself keeps the source address that it got from the route of its first attempt. Replies to
 //! that address would bypass the tunnel, so the tunnel masquerades it.
@@ -125,7 +126,7 @@ fn rules(pods: &Pods) -> Vec<Rule> {
     let rule = || Rule::new(pods.ip);
 
     let mut exempt = vec![
-        rule().lacks(Field::ConnectionState, state::NEW),
+        rule().outside(Field::Destination, pods.cluster),
         // Other nodes may share this machine. Their pods need no path, and follow their own node's table.
         rule().starts_with(Field::OutputInterface, names::INTERFACE_PREFIX),
         rule().within(Field::Source, pods.cluster).outside(Field::Source, pods.range),
@@ -133,9 +134,10 @@ fn rules(pods: &Pods) -> Vec<Rule> {
     // Probes go to the last address of a range.
     exempt.extend((pods.ip == Ip::V4).then(|| rule().ends_with(Field::Destination, u8::MAX)));
 
+    let begun_by_pod = rule().has(Field::ConnectionState, state::NEW).within(Field::Source, pods.range);
     let held = [
         rule().network_in_set(Field::Destination, pods.range, UNPROVEN),
-        rule().within(Field::Source, pods.range).network_in_set(Field::Destination, pods.range, UNROUTED),
+        begun_by_pod.network_in_set(Field::Destination, pods.range, UNROUTED),
     ];
     let exempt = exempt.into_iter().map(|rule| rule.verdict(&Verdict::Accept));
     exempt.chain(held.map(|rule| rule.counter().verdict(&Verdict::Drop))).collect()
