@@ -9,7 +9,7 @@ use super::Check;
 use crate::{Missing, Result, cargo, cargo_of, check_demo, output, root, run, target_dir, workspace};
 
 /// The commit of the last release.
-const LAST_RELEASE: &str = "441a0afe";
+const LAST_RELEASE: &str = "f05dc0d5";
 const OLDEST_RUST: &str = env!("CARGO_PKG_RUST_VERSION");
 /// Names an installation of the oldest supported Rust, for machines without rustup.
 const OLDEST_SYSROOT: &str = "PHALANX_OLDEST_SYSROOT";
