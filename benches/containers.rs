@@ -21,8 +21,8 @@ mod linux {
     use std::process::{Command, Stdio};
     use std::time::{Duration, Instant};
 
-    use phalanx::runtime::oci::{OciRuntime, cgroup::Cgroup};
-    use phalanx::runtime::{ContainerSpec, Isolation, Privileges, Runtime, SandboxSpec, Seccomp};
+    use phalanx_runtime::oci::{OciRuntime, cgroup::Cgroup};
+    use phalanx_runtime::{ContainerSpec, Isolation, Privileges, Runtime, SandboxSpec, Seccomp};
     use serde_json::{Value, json};
 
     const BUSYBOX: &str = "/bin/busybox";

@@ -75,21 +75,8 @@
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod cli;
-#[allow(missing_docs, reason = "hidden, except for `runtime`")]
-mod compat;
+pub mod runtime;
 
-pub use compat::runtime;
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use compat::scheduler::profiles::Offer;
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use compat::{
-    api, cluster, control, controllers, gateway, network, node, objects, registry, scheduler, security, sessions, store,
-};
-#[cfg(all(target_os = "linux", feature = "containers"))]
-#[doc(hidden)]
-pub use compat::{image, rootless};
 pub use k8s_openapi;
 pub use kube;
 pub use phalanx_embedded::actors::remote_actor;
@@ -101,12 +88,22 @@ pub use phalanx_embedded::{
 };
 #[cfg(feature = "postgres")]
 pub use phalanx_postgres::{Postgres, PostgresError};
-pub use phalanx_runtime::task::{TaskContext, TaskRegistry};
+pub use phalanx_runtime::task::TaskContext;
 pub use phalanx_scheduler::profiles::Candidate;
+
+/// The errors that [`ClusterError`] contains.
+pub mod api {
+    pub use phalanx_api::status::{Cause, Details, Reason, Status};
+    pub use phalanx_api::yaml::YamlError;
+}
 
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 mod readme {}
+
+#[cfg(doctest)]
+#[doc = include_str!("../tests/released/guides.md")]
+mod released {}
 
 /// The guides for embedding Phalanx. Begin with [`embedding`](guide::embedding).
 ///

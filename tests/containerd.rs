@@ -10,9 +10,9 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use phalanx::image::{ImageService, Settings};
-use phalanx::runtime::cri::CriRuntime;
-use phalanx::runtime::{Runtime, TerminalSize, terminal};
+use phalanx_containerd::CriRuntime;
+use phalanx_image::{ImageService, Settings};
+use phalanx_runtime::{Runtime, TerminalSize, terminal};
 use phalanx_test_support::skip;
 use ring::signature::KeyPair;
 use serde_json::{Value, json};
@@ -194,7 +194,7 @@ fn kill_member(world: &mut World) {
 /// Starts a machine with a containerd that has the `busybox` and sandbox images.
 fn with_containerd() -> Option<(World, Containerd)> {
     // Dropping the world must also remove its containerd pods.
-    phalanx::runtime::cri::add();
+    phalanx_containerd::add();
     let world = World::of(1)?;
     let containerd = Containerd::start(&world)?;
     let (layout, sandbox) = (world.dir().join("busybox"), world.dir().join("sandbox"));

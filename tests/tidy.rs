@@ -266,7 +266,7 @@ fn words(source: &Source, code: &str, found: &mut Vec<String>) {
 
 /// A glob would make every new `pub` item of a layer part of the public API.
 fn exports(source: &Source, code: &str, found: &mut Vec<String>) {
-    if source.path != "src/lib.rs" && !source.path.starts_with("src/compat/") {
+    if !["src/lib.rs", "src/runtime.rs"].contains(&source.path.as_str()) {
         return;
     }
 

@@ -3,9 +3,7 @@
 //! The commands live in the `phalanx-cli-*` crates. Each has an argument struct, a function
 //! `run(args, &Global) -> Result<(), CliError>`, a variant in `commands::Command` and a line in `dispatch`. A command
 //! must never panic on input from a user, a file or a server. A failure becomes one line on standard error
-//! ([`error::report`]).
-//!
-//! That command tree is private. The exported [`Cli`] and [`Command`] are frozen, and the binary does not use them.
+//! (`error::report`).
 
 mod commands;
 mod compose_hint;
@@ -17,4 +15,3 @@ mod reference;
 mod unused_pod_host;
 
 pub use self::commands::main;
-pub use crate::compat::cli::*;

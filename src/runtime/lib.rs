@@ -317,6 +317,7 @@ pub trait Runtime: Send + Sync {
 
     /// Returns the runtime's own image store. `None` if it runs images that the node's image service has unpacked.
     #[cfg(feature = "containers")]
+    #[doc(hidden)]
     fn images(&self) -> Option<&dyn Images> {
         None
     }

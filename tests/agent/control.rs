@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{ConfigMap, ContainerStatus, Node, NodeStatus, Pod, PodStatus, Secret};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use parking_lot::Mutex;
-use phalanx::node::{AssignmentEvent, ControlPlane, ControlPlaneError, EventRecord, PodId, PodReport, ReportOutcome};
+use phalanx_node::{AssignmentEvent, ControlPlane, ControlPlaneError, EventRecord, PodId, PodReport, ReportOutcome};
 use serde_json::{Value, json};
 use tokio::sync::{Notify, mpsc};
 

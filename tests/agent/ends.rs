@@ -1,5 +1,5 @@
 //! Pod termination, which must match the kubelet's.
-use phalanx::node::Layout;
+use phalanx_node::Layout;
 
 use super::*;
 

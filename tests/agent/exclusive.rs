@@ -2,7 +2,7 @@
 use std::path::Path;
 
 use async_trait::async_trait;
-use phalanx::runtime::{Container, ContainerSpec, Runtime, RuntimeError};
+use phalanx_runtime::{Container, ContainerSpec, Runtime, RuntimeError};
 use tokio::sync::Semaphore;
 
 use super::*;

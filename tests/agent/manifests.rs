@@ -1,7 +1,7 @@
 //! Static pods, defined by manifest files, with and without a control plane.
 use std::fs;
 
-use phalanx::node::ShutdownGrace;
+use phalanx_node::ShutdownGrace;
 use serde_json::json;
 
 use super::{Control, Node, alive, kill};

@@ -20,13 +20,13 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::ContainerStatus;
-use phalanx::node::logs::LogRequest;
-use phalanx::node::volumes::memory;
-use phalanx::node::{Agent, AgentConfig, CrashLoopTimes, Fence, PodActor, PodNetwork, SyncActor, Unfence, eviction};
-use phalanx::runtime::process::{ProcessRuntime, kill_node_processes, procfs, protocol};
-use phalanx::runtime::task::{TaskContext, TaskRegistry, TaskRuntime};
-use phalanx::runtime::{Runtimes, sim::SimRuntime};
 use phalanx_actors::System;
+use phalanx_node::logs::LogRequest;
+use phalanx_node::volumes::memory;
+use phalanx_node::{Agent, AgentConfig, CrashLoopTimes, Fence, PodActor, PodNetwork, SyncActor, Unfence, eviction};
+use phalanx_runtime::process::{ProcessRuntime, kill_node_processes, procfs, protocol};
+use phalanx_runtime::task::{TaskContext, TaskRegistry, TaskRuntime};
+use phalanx_runtime::{Runtimes, sim::SimRuntime};
 use phalanx_test_support::Poller;
 use serde_json::{Value, json};
 

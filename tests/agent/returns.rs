@@ -1,7 +1,7 @@
 //! What happens to containers while their agent is down, and how a restarted agent adopts them.
 
-use phalanx::api::kinds::KILLED_WITH;
-use phalanx::runtime::oci::OciRuntime;
+use phalanx_api::kinds::KILLED_WITH;
+use phalanx_runtime::oci::OciRuntime;
 
 use super::*;
 

@@ -1,5 +1,5 @@
 //! Eviction under resource pressure, and rejection of pods that the node cannot run.
-use phalanx::node::eviction::Settings;
+use phalanx_node::eviction::Settings;
 
 use super::*;
 
@@ -93,7 +93,7 @@ async fn a_small_pod_survives_lasting_disk_pressure_and_a_clean_reboot() {
     };
     node.control.until("the pressure", pressure).await;
 
-    let grace = phalanx::node::ShutdownGrace { total_s: 30, critical_s: 10 };
+    let grace = phalanx_node::ShutdownGrace { total_s: 30, critical_s: 10 };
     assert_eq!(node.agent().shut_down(node.system(), grace).await, (1, 0));
     assert!(!alive(first));
 

@@ -1,5 +1,5 @@
 //! Graceful node shutdown.
-use phalanx::node::ShutdownGrace;
+use phalanx_node::ShutdownGrace;
 
 use super::{Node, SLEEP, alive, sh};
 

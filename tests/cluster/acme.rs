@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use phalanx::security::{ClientIdentity, Kubeconfig, render_kubeconfig};
+use phalanx_security::{ClientIdentity, Kubeconfig, render_kubeconfig};
 use phalanx_test_support::skip;
 use serde_json::{Value, json};
 

@@ -91,7 +91,7 @@ fn a_binary_agent_joins_a_member_and_gets_no_task_pod() {
     });
 
     drop(agent);
-    phalanx::node::forget_pods(&agent_dir.join("agent"));
+    phalanx_node::forget_pods(&agent_dir.join("agent"));
     runtime.block_on(member.shutdown()).expect("shut down");
 }
 

@@ -7,7 +7,7 @@ use std::net::{TcpListener, UdpSocket};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use phalanx::security::{Authority, ClientIdentity, NodeRequest};
+use phalanx_security::{Authority, ClientIdentity, NodeRequest};
 use serde_json::Value;
 
 use crate::cluster::support::{Cluster, PHALANX, is_ready};
@@ -281,7 +281,7 @@ fn first_catalog_of_loaded_images_opens() {
         r#"{{"images":{{"docker.io/library/web:1":{{"manifest":"{digest}","index":null,"bytes":700,
         "unpacked_bytes":2000,"platform":"linux/amd64","public":false}}}}}}"#
     );
-    let catalog: phalanx::image::peers::Catalog = serde_json::from_str(&stored).expect("a catalog");
+    let catalog: phalanx_image::peers::Catalog = serde_json::from_str(&stored).expect("a catalog");
     let image = catalog.get("docker.io/library/web:1").expect("the image");
     assert_eq!((image.manifest.to_string(), image.bytes, image.unpacked_bytes), (digest, 700, 2000));
 }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use phalanx::k8s_openapi::api::core::v1::Pod;
 use phalanx::kube;
 use phalanx::kube::config::{KubeConfigOptions, Kubeconfig};
-use phalanx::runtime::{TerminalSize, terminal};
+use phalanx_runtime::{TerminalSize, terminal};
 use phalanx_test_support::skip;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use phalanx::cluster::admin::{self, AdminRequest};
-use phalanx::cluster::launcher::processes;
-use phalanx::cluster::layout::NodeDir;
+use phalanx_cluster::admin::{self, AdminRequest};
+use phalanx_cluster::launcher::processes;
+use phalanx_cluster::layout::NodeDir;
 
-use phalanx::security::{ClientIdentity, Kubeconfig, render_kubeconfig};
+use phalanx_security::{ClientIdentity, Kubeconfig, render_kubeconfig};
 use serde_json::{Value, json};
 
 mod acme;
@@ -550,7 +550,7 @@ fn a_machine_joins_with_a_token_and_a_false_one_is_refused() {
         said.lines().find(|l| l.starts_with("error: ")).map(str::to_owned).unwrap_or(said)
     };
     assert!(attempt("phx1.nonsense").contains("the join token is not valid"));
-    let mut parts = phalanx::security::JoinToken::parse(&token).expect("a token");
+    let mut parts = phalanx_security::JoinToken::parse(&token).expect("a token");
     parts.secret = "0".repeat(48);
     assert!(attempt(&parts.render()).contains("the cluster does not know this join token"));
     parts.ca_sha256 = "0".repeat(64);

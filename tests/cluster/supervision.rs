@@ -9,10 +9,10 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use phalanx::cluster::admin::{self, AdminError, AdminRequest};
-use phalanx::cluster::launcher::processes;
-use phalanx::cluster::layout::NodeDir;
 use phalanx_actors::{ActorInfo, State};
+use phalanx_cluster::admin::{self, AdminError, AdminRequest};
+use phalanx_cluster::launcher::processes;
+use phalanx_cluster::layout::NodeDir;
 use serde_json::{Value, json};
 
 use super::pid_of;

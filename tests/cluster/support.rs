@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use phalanx::cluster::launcher::LocalCluster;
-use phalanx::cluster::launcher::processes;
+use phalanx_cluster::launcher::LocalCluster;
+use phalanx_cluster::launcher::processes;
 use phalanx_test_support::Poller;
 use serde_json::Value;
 use tokio::runtime::{Builder, Runtime};

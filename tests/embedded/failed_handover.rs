@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use phalanx::store::{MemoryNetwork, ReplicatedStore, ServerId, Store, StoreConfig, Txn};
+use phalanx_store::{MemoryNetwork, ReplicatedStore, ServerId, Store, StoreConfig, Txn};
 
 /// Starts servers that all have the whole log. The first is the leader, and the second its successor.
 async fn settled(count: ServerId, network: &MemoryNetwork, dir: &Path) -> Vec<ReplicatedStore> {

@@ -103,8 +103,7 @@ async fn an_agent_takes_part_in_actors_only_with_the_secret_or_the_label() {
     let peers = Peers::new(1);
     let server = peers.start(&counters()).await.remove(0);
     let agent = |name: &str| peers.unlisted(name).role(Role::Agent).app(counters());
-    #[allow(deprecated, reason = "the released name of `sharded` must keep working")]
-    let counter = |member: &Member| member.actors().entity::<Counter>("counter", "a");
+    let counter = |member: &Member| member.actors().sharded::<Counter>("counter", "a");
 
     let trusted = agent("trusted").peers(&peers.addresses).secret(SECRET).start().await.expect("joins");
     assert_eq!(raise(&counter(&trusted), 3).await.0, 3);

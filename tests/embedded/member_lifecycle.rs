@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
 use phalanx::actors::{Actor, Ctx, Handler, Reply};
-use phalanx::cluster::admin::{self, AdminRequest};
-use phalanx::cluster::layout::NodeDir;
 use phalanx::k8s_openapi::api::core::v1::Node;
 use phalanx::kube::api::ListParams;
 use phalanx::kube::{Api, ResourceExt};
 use phalanx::{App, Health, LeaveError, Member, MemberBuilder, MemberError, Role};
+use phalanx_cluster::admin::{self, AdminRequest};
+use phalanx_cluster::layout::NodeDir;
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
 use tracing::Dispatch;

@@ -7,9 +7,9 @@ use phalanx::k8s_openapi::Metadata;
 use phalanx::k8s_openapi::api::apps::v1::Deployment;
 use phalanx::k8s_openapi::api::core::v1::{ConfigMap, ContainerStatus, Event, Node, Pod, Secret};
 use phalanx::k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use phalanx::runtime::process::shim::SHIM_COMMAND;
-use phalanx::runtime::shim::files::SHIM_ERROR_FILE;
 use phalanx::{Cluster, ClusterError, LogOptions, TaskContext, WatchEvent};
+use phalanx_runtime::process::shim::SHIM_COMMAND;
+use phalanx_runtime::shim::files::SHIM_ERROR_FILE;
 use phalanx_test_support::Poller;
 
 mod actors_admin;

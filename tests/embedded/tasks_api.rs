@@ -1,8 +1,8 @@
 //! What a node advertises, and what a task gets: an API client, its volumes, and a way to report readiness.
 
 use phalanx::kube::{self, Api};
-use phalanx::runtime::task::{ClientError, REPORTS_READINESS};
 use phalanx::{ClusterBuilder, TaskContext};
+use phalanx_runtime::task::{ClientError, REPORTS_READINESS};
 use tokio::sync::mpsc;
 
 use super::*;

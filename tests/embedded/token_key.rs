@@ -1,14 +1,14 @@
 //! Tests members whose key for service account tokens cannot be used.
 
-use phalanx::cluster::admin::{self, AdminRequest};
-use phalanx::cluster::backup;
-use phalanx::cluster::layout::NodeDir;
 use phalanx::k8s_openapi::api::core::v1::ServiceAccount;
 use phalanx::kube::Api;
-use phalanx::registry::ACCOUNT_KEY;
-use phalanx::security::renewal::system_clock;
-use phalanx::store::StoreCopy;
 use phalanx::{Health, Member, Role};
+use phalanx_cluster::admin::{self, AdminRequest};
+use phalanx_cluster::backup;
+use phalanx_cluster::layout::NodeDir;
+use phalanx_objects::ACCOUNT_KEY;
+use phalanx_security::renewal::system_clock;
+use phalanx_store::StoreCopy;
 
 use super::member::{Peers, SECRET, eventually};
 use super::member_app::{counters, raise};

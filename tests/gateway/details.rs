@@ -1,6 +1,6 @@
 //! Details of Kubernetes' API that kubectl hides, but on which client libraries depend.
 
-use phalanx::registry::DeleteOptions;
+use phalanx_objects::DeleteOptions;
 use serde_json::{Value, json};
 
 use crate::gateway::fixture::{Server, WAIT};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use phalanx::gateway::{Extras, Listen, Patience};
-use phalanx::security::Authority;
+use phalanx_gateway::{Extras, Listen, Patience};
+use phalanx_security::Authority;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -644,7 +644,7 @@ async fn port_in_use_gives_one_line_error() {
     let server = Server::start().await;
     let taken = server.address;
     let identity = server.admin();
-    let refused = phalanx::gateway::Gateway::start(server.config(Listen::Address(taken), &identity)).await;
+    let refused = phalanx_gateway::Gateway::start(server.config(Listen::Address(taken), &identity)).await;
     let error = refused.err().expect("the port is taken");
     let text = error.to_string();
     assert!(text.contains(&format!("port {}", taken.port())) && text.contains("in use"), "{text}");

@@ -4,7 +4,7 @@
 use futures::StreamExt;
 use http_body_util::{BodyExt, Full};
 use hyper::Request;
-use phalanx::api::{FieldValidation, Kind, Kinds, decode, yaml};
+use phalanx_api::{FieldValidation, Kind, Kinds, decode, yaml};
 use serde_json::{Value, json};
 
 use crate::gateway::fixture::{Client, Server};

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use phalanx::objects::{EventType, ObjectRef};
+use phalanx_objects::{EventType, ObjectRef};
 use phalanx_test_support::skip;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader};

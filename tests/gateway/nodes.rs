@@ -274,7 +274,7 @@ async fn only_an_administrator_removes_members() {
     let mut n1 = node(&server, "n1").await;
     assert_eq!(n1.send("DELETE", path, &[], "").await.code, 403);
     let mut nobody = server.connect(None, "http/1.1").await.unwrap();
-    let order = phalanx::objects::TokenOrder::default();
+    let order = phalanx_objects::TokenOrder::default();
     let token = server.registry.issue_token("default", "default", &order).await.unwrap().token;
     assert_eq!(nobody.send("DELETE", path, &[], "").await.code, 401);
     assert_eq!(nobody.send("DELETE", path, &[&format!("authorization: Bearer {token}")], "").await.code, 403);

@@ -7,12 +7,12 @@ use async_trait::async_trait;
 use http_body_util::Full;
 use hyper::Request;
 use hyper_util::rt::TokioIo;
-use phalanx::api::Status;
-use phalanx::controllers::autoscaler::Question;
-use phalanx::gateway::{
+use phalanx_api::Status;
+use phalanx_controllers::autoscaler::Question;
+use phalanx_gateway::{
     ByteStream, Destination, Gateway, GatewayHandle, Listen, LogRequest, MetricsReader, NodeAccess, Streams, Way,
 };
-use phalanx::node::usage::NodeUsage;
+use phalanx_node::usage::NodeUsage;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::runtime::Handle;

@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
-use phalanx::api::Kind;
-use phalanx::objects::TokenOrder;
+use phalanx_api::Kind;
+use phalanx_objects::TokenOrder;
 use phalanx_test_support::Poller;
 use serde_json::{Value, json};
 
@@ -250,7 +250,7 @@ async fn reviews_report_identity_and_permissions() {
     let identity = server.admin();
     let mut shown = server.connect(Some(&identity), "http/1.1").await.unwrap();
     let me = shown.post("/apis/authentication.k8s.io/v1/selfsubjectreviews", &json!({})).await.json();
-    let id = format!("X509SHA256={}", phalanx::security::fingerprint(&identity.chain().unwrap()[0]));
+    let id = format!("X509SHA256={}", phalanx_security::fingerprint(&identity.chain().unwrap()[0]));
     let known = json!({"authentication.kubernetes.io/credential-id": [id]});
     assert_eq!(me["status"]["userInfo"]["extra"], known, "which certificate it was");
     let as_table = [bearer.as_str(), "accept: application/json;as=Table;v=v1;g=meta.k8s.io"];

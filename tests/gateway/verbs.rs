@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 use std::process::Stdio;
 
-use phalanx::security::{Kubeconfig, render_kubeconfig};
+use phalanx_security::{Kubeconfig, render_kubeconfig};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::Command;

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use phalanx::api::webhook::Client as Hook;
-use phalanx::controllers::nodes::{Loss, node_back, node_lost};
-use phalanx::gateway::{Gateway, Listen};
 use phalanx::k8s_openapi::api::core::v1::Pod;
-use phalanx::objects::{Caller, Webhooks};
+use phalanx_api::webhook::Client as Hook;
+use phalanx_controllers::nodes::{Loss, node_back, node_lost};
+use phalanx_gateway::{Gateway, Listen};
+use phalanx_objects::{Caller, Webhooks};
 use serde_json::{Value, json};
 
 use crate::gateway::fixture::{Client, Server};

@@ -77,7 +77,7 @@ fn traces(world: &World) -> String {
 
 /// Returns the node's pod cgroups.
 fn groups(world: &World) -> Vec<std::path::PathBuf> {
-    let group = phalanx::node::cgroup_of(&world.node_dir(VICTIM).join("agent"));
+    let group = phalanx_node::cgroup_of(&world.node_dir(VICTIM).join("agent"));
     let below =
         |controller: &str| std::fs::read_dir(std::path::Path::new("/sys/fs/cgroup").join(controller).join(&group));
     let found = ["memory", "cpu", "pids", ""].into_iter().filter_map(|controller| below(controller).ok());

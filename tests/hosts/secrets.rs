@@ -20,7 +20,7 @@ fn secrets_are_not_swapped_and_one_pod_cannot_use_up_their_memory() {
     let Some(mut world) = World::of(1) else { return };
     let agent = world.node_dir(0).join("agent");
     world.found(1);
-    let memory = phalanx::node::volumes::memory::directory(&agent);
+    let memory = phalanx_node::volumes::memory::directory(&agent);
     if memory.starts_with(&agent) {
         return skip("a temporary directory on a disk");
     }

@@ -1,7 +1,7 @@
 //! The virtual IP of the API, as a client outside the cluster sees it while servers fail.
 use std::time::Instant;
 
-use phalanx::security::JoinToken;
+use phalanx_security::JoinToken;
 use serde_json::Value;
 
 use crate::hosts::faults::freeze;

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use nix::sched::{CloneFlags, setns};
-use phalanx::node::eviction::thresholds::HARD_LOCAL;
+use phalanx_node::eviction::thresholds::HARD_LOCAL;
 use phalanx_test_support::{Poller, skip};
 use serde_json::Value;
 
@@ -389,7 +389,7 @@ impl Drop for World {
         for dir in std::fs::read_dir(self.dir()).into_iter().flatten().flatten().map(|entry| entry.path()) {
             // The directory holds either one node or a whole cluster.
             let nodes = std::fs::read_dir(dir.join("nodes")).into_iter().flatten().flatten().map(|node| node.path());
-            nodes.chain([dir]).for_each(|node| phalanx::node::forget_pods(&node.join("agent")));
+            nodes.chain([dir]).for_each(|node| phalanx_node::forget_pods(&node.join("agent")));
         }
     }
 }

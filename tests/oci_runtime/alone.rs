@@ -56,7 +56,7 @@ async fn as_an_ordinary_user() {
     runtime.create_sandbox(pod.clone()).await.unwrap();
     let mut isolation = Isolation { sandbox: pod.dir.clone(), layers: vec![dir.join("layer")], ..Isolation::default() };
     let confined = landlock::is_linux(6, 7);
-    isolation.privileges.landlock = confined.then(|| phalanx::api::landlock::Landlock::parse("connect=none").unwrap());
+    isolation.privileges.landlock = confined.then(|| phalanx_api::landlock::Landlock::parse("connect=none").unwrap());
     let spec = ContainerSpec {
         container: "c".into(),
         command: ["sh", "-c", "id -u; hostname; touch /made && echo $$; sleep 1000"].map(String::from).to_vec(),

@@ -1,7 +1,7 @@
 //! Container confinement: resource limits, capabilities, system calls, files and users.
 use std::os::unix::fs::MetadataExt;
 
-use phalanx::runtime::{AppArmor, DeviceNode, IdRange, Mount, Privileges, Resources, Seccomp, Tmpfs, User};
+use phalanx_runtime::{AppArmor, DeviceNode, IdRange, Mount, Privileges, Resources, Seccomp, Tmpfs, User};
 
 use super::*;
 

@@ -1,5 +1,5 @@
 //! What a container can do with devices and the kernel, on both versions of cgroups and beside runc.
-use phalanx::runtime::{BlockVolume, DeviceNode};
+use phalanx_runtime::{BlockVolume, DeviceNode};
 use serde_json::{Value, json};
 
 use super::*;

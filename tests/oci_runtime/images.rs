@@ -1,5 +1,5 @@
 //! Image features beyond the root file system: declared volumes, images as volumes, and 32-bit programs.
-use phalanx::runtime::{IdRange, ImageFiles, Mount, Seccomp};
+use phalanx_runtime::{IdRange, ImageFiles, Mount, Seccomp};
 
 use super::*;
 

@@ -1,6 +1,6 @@
 //! Containers, and commands run in them, can access only what their Landlock rules allow.
-use phalanx::api::landlock::Landlock;
-use phalanx::runtime::{Privileges, Seccomp, User};
+use phalanx_api::landlock::Landlock;
+use phalanx_runtime::{Privileges, Seccomp, User};
 
 use super::*;
 

@@ -2,7 +2,7 @@
 use std::process::Command;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use phalanx::runtime::{IdRange, Mount, Privileges, Propagation};
+use phalanx_runtime::{IdRange, Mount, Privileges, Propagation};
 
 use super::*;
 

@@ -18,8 +18,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use phalanx::runtime::oci::{OciRuntime, cgroup::Cgroup, kill_node_sandboxes};
-use phalanx::runtime::{Container, ContainerSpec, Isolation, Mount, Runtime, RuntimeError, SandboxSpec};
+use phalanx_runtime::oci::{OciRuntime, cgroup::Cgroup, kill_node_sandboxes};
+use phalanx_runtime::{Container, ContainerSpec, Isolation, Mount, Runtime, RuntimeError, SandboxSpec};
 use phalanx_test_support::{Poller, skip};
 
 const BUSYBOX: &str = "/bin/busybox";
@@ -274,7 +274,7 @@ async fn assigned_devices_appear_below_volumes_and_outside_dev() {
             isolation.privileges.privileged = privileged;
             isolation.mounts =
                 vec![Mount { source: data.clone(), destination: "/dev/gpus".into(), ..Mount::default() }];
-            let device = |path: &str| phalanx::runtime::DeviceNode { source: "/dev/zero".into(), path: path.into() };
+            let device = |path: &str| phalanx_runtime::DeviceNode { source: "/dev/zero".into(), path: path.into() };
             isolation.devices = paths.map(device).to_vec();
         });
         assert_eq!(ran.await, (0, "2\n2\n2\n".to_owned()));

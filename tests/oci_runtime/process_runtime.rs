@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use phalanx::runtime::process::{ProcessRuntime, kill_node_processes, procfs, protocol};
-use phalanx::runtime::{Container, ContainerSpec, ExecRequest, Runtime, RuntimeError, TerminalSize};
+use phalanx_runtime::process::{ProcessRuntime, kill_node_processes, procfs, protocol};
+use phalanx_runtime::{Container, ContainerSpec, ExecRequest, Runtime, RuntimeError, TerminalSize};
 use phalanx_test_support::Poller;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
@@ -461,7 +461,7 @@ async fn bound_container_stops_on_lease_expiry_while_agent_is_frozen() {
     let lock = std::fs::File::create(&lock_path).unwrap();
     lock.lock_shared().unwrap();
     // First a lease that never expires, then one that has already expired.
-    let lease = phalanx::runtime::shim::bound::LeaseFile::default();
+    let lease = phalanx_runtime::shim::bound::LeaseFile::default();
     lease.hold_until(u64::MAX);
     lease.open(|| Ok(Some(lease_path.clone()))).unwrap();
     let spec = ContainerSpec {
@@ -479,7 +479,7 @@ async fn bound_container_stops_on_lease_expiry_while_agent_is_frozen() {
     drop(lock);
 }
 
-async fn read_all(from: &mut Option<phalanx::runtime::Output>) -> String {
+async fn read_all(from: &mut Option<phalanx_runtime::Output>) -> String {
     let mut text = String::new();
     tokio::io::AsyncReadExt::read_to_string(from.as_mut().expect("open"), &mut text).await.unwrap();
     text

@@ -1,7 +1,7 @@
 //! Exec and attach.
 use std::time::SystemTime;
 
-use phalanx::runtime::{ExecRequest, IdRange, Session, TerminalSize};
+use phalanx_runtime::{ExecRequest, IdRange, Session, TerminalSize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;

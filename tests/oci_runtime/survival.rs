@@ -1,9 +1,9 @@
 //! What survives, and what is adopted, when the agent, the shim or the container dies.
 use nix::sys::stat::Mode;
 use nix::unistd::mkfifo;
-use phalanx::runtime::ExecRequest;
-use phalanx::runtime::oci::remove_leftovers;
-use phalanx::runtime::process::procfs;
+use phalanx_runtime::ExecRequest;
+use phalanx_runtime::oci::remove_leftovers;
+use phalanx_runtime::process::procfs;
 
 use super::*;
 

@@ -14,11 +14,11 @@ use std::time::{Duration, Instant};
 
 use futures::TryStreamExt;
 use nix::sched::{CloneFlags, setns, unshare};
-use phalanx::network::nft::{Batch, Family, Socket, Table};
-use phalanx::network::pods::{
+use phalanx_network::nft::{Batch, Family, Socket, Table};
+use phalanx_network::pods::{
     Attachment, EgressProxy, HostPort, NetworkError, NodeRoute, Overlay, PodInterfaces, PodNetworkConfig, dial,
 };
-use phalanx::network::{ClusterNetwork, Protocol};
+use phalanx_network::{ClusterNetwork, Protocol};
 use phalanx_test_support::{Poller, skip};
 use rtnetlink::packet_route::link::{InfoData, InfoKind, InfoVeth, LinkAttribute, LinkMessage};
 use rtnetlink::{LinkMessageBuilder, LinkUnspec, LinkVeth, RouteMessageBuilder};

@@ -102,7 +102,7 @@ async fn console_requires_its_key_and_static_pages_contain_no_data() {
     child.kill().await.unwrap();
     phalanx.fails("watch", "requires a terminal").await;
     // A dumb terminal gets the same error.
-    let (_screen, terminal) = phalanx::runtime::terminal::open(None).unwrap();
+    let (_screen, terminal) = phalanx_runtime::terminal::open(None).unwrap();
     let mut watch = phalanx.command("watch");
     watch.env("TERM", "dumb").stdin(terminal.try_clone().unwrap()).stdout(terminal).stderr(Stdio::piped());
     let ended = tokio::time::timeout(WAIT, watch.spawn().unwrap().wait_with_output()).await.expect("no drawing");

@@ -8,7 +8,6 @@ mod ignored;
 mod macos;
 mod one_build;
 mod package;
-mod pins;
 #[cfg(test)]
 mod publishing_test;
 mod release;
@@ -36,7 +35,6 @@ Tasks:
   release-check [PART]
                  Run the checks that are too slow for .ci/run; --help lists the parts
   package        Build and run a crate that depends on the packaged crates, with a new lock file
-  pin-api COMMIT Generate the code that checks the API of this release
   doc            Document the packaged crates, and fail on a warning
   macos          Type-check the library without its default features for macOS
   github JOB     Prepare one of GitHub's runners, and run a job of the workflows
@@ -80,7 +78,6 @@ fn main() -> ExitCode {
         ["package"] => package::check(),
         ["github", job] => run(Command::new(root().join(".ci/github")).args([job, env!("CARGO_PKG_VERSION")])),
         ["binary"] => dist::binary_for(env::consts::ARCH, None).map(|binary| println!("{}", binary.display())),
-        ["pin-api", commit] => pins::renew(commit),
         ["doc"] => package::document(),
         ["macos"] => macos::check(),
         ["dist", options @ ..] if !options.contains(&"--help") => dist::build(options),
@@ -135,12 +132,7 @@ fn lint() -> Result {
     run(&mut cargo("fmt --all --check"))?;
     tidy()?;
     dependencies()?;
-    pins::lint_generator()?;
     run(workspace("clippy --all-targets --keep-going").args(["--", "-D", "warnings"]))?;
-    if requires_all() {
-        // `--all-targets` would skip the pins silently if one of their features were off.
-        run(workspace("clippy --bench released").args(["--", "-D", "warnings"]))?;
-    }
     // In the whole workspace, other crates enable every feature.
     run(&mut cargo("clippy --locked --package phalanx --no-default-features -- -D warnings"))
 }

@@ -14,10 +14,10 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 const PUBLIC_API: [&str; 10] = [
     "actors/src/lib.rs",
     "src/embedded/lib.rs",
-    "src/compat/runtime.rs",
     "src/containerd/lib.rs",
     "src/lib.rs",
     "src/postgres/lib.rs",
+    "src/runtime.rs",
     "src/runtime/lib.rs",
     "src/scheduler/profiles.rs",
     "src/sharding/lib.rs",

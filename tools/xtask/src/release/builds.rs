@@ -90,3 +90,16 @@ pub fn rebuild_auction(programs: &Path) -> Result {
     fs::copy(target_dir().join("debug/examples/auction-rebuilt"), programs.join("auction-rebuilt"))?;
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_released_examples_are_those_of_the_last_release() {
+        let examples = fs::read_to_string(root().join("tests/released/guides.md")).unwrap();
+
+        let is_current = examples.starts_with(&format!("The examples of {LAST_RELEASE},"));
+        assert!(is_current, "run `tests/released/extract {LAST_RELEASE}`");
+    }
+}
