@@ -51,6 +51,8 @@ mod stack;
 #[cfg(test)]
 mod storage_tests;
 #[cfg(test)]
+mod stored_tests;
+#[cfg(test)]
 mod tests;
 pub mod upgrade;
 mod variables;

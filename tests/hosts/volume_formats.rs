@@ -26,6 +26,11 @@ fn fifth_release_backups_restore_a_lost_cluster_and_describe_its_claim() {
     assert_eq!(backup["settings"]["annotations"]["phalanx.dev/backup"], "true");
 }
 
+#[test]
+fn sixth_release_backups_restore_a_lost_cluster_with_its_volume() {
+    restores("volume-backup-f05dc0d5.tar.xz");
+}
+
 /// Returns the restored cluster, or `None` if the test is skipped.
 fn restores(archive: &str) -> Option<World> {
     let mut world = World::with(&["restic", "xz"], 1)?;

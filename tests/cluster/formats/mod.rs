@@ -2,6 +2,10 @@
 //! `tests/formats/`: one for each release, and one for each store format, created by the `make*` scripts there. Their
 //! keys protect nothing. Their certificates may have expired, and servers then renew their own.
 
+mod compose;
+#[cfg(feature = "postgres")]
+mod entities;
+
 use std::io::{BufRead, BufReader};
 use std::net::{TcpListener, UdpSocket};
 use std::path::Path;
@@ -41,7 +45,8 @@ fn unpacked(archive: &str) -> Option<Cluster> {
         .status();
     assert!(unpacked.expect("tar runs").success(), "cannot unpack {}", archive.display());
     let nodes = std::fs::read_dir(cluster.dir().join("nodes")).into_iter().flatten().flatten();
-    for dir in nodes.map(|node| node.path()).chain([cluster.dir().to_owned()]) {
+    let members = ["", "built-in", "postgres"].map(|dir| cluster.dir().join(dir));
+    for dir in nodes.map(|node| node.path()).chain(members) {
         cluster.wait_for("its ports free", || has_its_ports(&dir));
     }
     Some(cluster)
@@ -246,6 +251,32 @@ fn fifth_release_cluster_and_its_backup_open_with_all_data_and_ingress_hosts() {
     let converted = serde_json::json!({"_": "shop (automatic)", "_format": "(2)"});
     cluster.wait_for("the record of hosts converted", || hosts()["data"] == converted);
     assert_eq!(hosts()["metadata"]["uid"], "27a6219c-b830-45ed-8d3c-b83bf1337854");
+}
+
+#[test]
+fn sixth_release_cluster_and_its_backup_open_with_a_shared_host_and_a_compose_project() {
+    let uids = [
+        ("configmap/settings", "2b7e9933-6050-4275-ad67-3979fc0e59a9"),
+        ("secret/key", "d319eefb-3f5f-4024-80a4-2fb9705a080f"),
+        ("deployment/web", "c8a91e58-4fd8-4707-8426-041d4b73b254"),
+        ("statefulset/db", "3fbc2ef3-0d2d-4496-84a8-9aa6c5818648"),
+        ("job/once", "33d0b2e7-aa53-4802-8f30-90f53b643165"),
+        ("boat/dinghy", "a40d1087-782a-4be7-af5e-097cf105693a"),
+        ("rolebinding/reader", "26e435d7-12b1-4e5b-a5c6-f5d090f49b28"),
+        ("service/web", "99dbe77a-7394-48e0-a131-eb906f4d3fbd"),
+    ];
+    let Some(cluster) = opens_with_its_backup("cluster-f05dc0d5.tar.xz", uids) else { return };
+    let field = |object: &str, namespace: &str, path: &str| {
+        cluster.must(&["get", object, "-n", namespace, "-o", &format!("jsonpath={{{path}}}")])
+    };
+
+    assert_eq!(field("configmap/ingress-hosts", "kube-system", r".data.shop\.example\.org"), "shop (automatic)");
+    assert_eq!(field("ingress/guest", "blog", ".spec.rules[0].host"), "shop.example.org");
+    let marks: Value =
+        serde_json::from_str(&field("ingress/guest", "blog", r".metadata.annotations.phalanx\.dev/withheld")).unwrap();
+    assert_eq!(marks["granted"], serde_json::json!({"shop.example.org": {"from": "shop"}}));
+    assert_eq!(field("deployment/app", "notes", r".metadata.annotations.phalanx\.dev/compose-revision"), "43f352237e");
+    cluster.wait_for("the project's pod", || field("deployment/app", "notes", ".status.readyReplicas") == "1");
 }
 
 /// Returns the running cluster, or `None` if the test is skipped.
