@@ -15,6 +15,11 @@ pub fn released(program: &str) -> PathBuf {
     PathBuf::from(dir).join(program)
 }
 
+/// Returns the binary of 0.1.7.
+pub fn older_release() -> PathBuf {
+    std::env::var_os("PHALANX_OLDER_RELEASE").expect("run this with `cargo xtask release-check upgrade`").into()
+}
+
 /// Replaces the cluster's failover settings.
 pub fn configure(world: &World, settings: &Value) {
     let metadata = json!({"name": "phalanx-failover", "namespace": "kube-system"});

@@ -45,17 +45,20 @@ const HOSTS: &Tools = &[
     ("nft", "nftables"),
     ("socat", "socat"),
 ];
+/// Version 0.1.7, whose nodes have other defaults, and cannot run beside this version.
+const OLDER_RELEASE: &str = "ae132e89";
 const VIRTUAL_MACHINE: &Tools =
     &[("mkfs.ext4", "e2fsprogs"), ("qemu-system-x86_64", "qemu-system-x86"), ("xz", "xz-utils")];
 
 pub fn upgrade(check: &mut Check) -> Result {
-    require(&[("pg_ctlcluster", "postgresql")])?;
+    require(&[("pg_ctlcluster", "postgresql"), ("restic", "restic")])?;
+    let older = release_at(OLDER_RELEASE)?.join("phalanx");
     let release = last_release()?;
     rebuild_auction(&release)?;
 
     ignored_tests(check, |binary| {
         let mut command = Command::new(binary);
-        command.env("PHALANX_LAST_RELEASE", &release);
+        command.env("PHALANX_LAST_RELEASE", &release).env("PHALANX_OLDER_RELEASE", &older);
         command
     })
 }

@@ -1,0 +1,81 @@
+//! The Compose project of the upgraded cluster, and the backups of its volume and of the cluster.
+use serde_json::Value;
+
+use super::SERVERS;
+use crate::hosts::world::{World, condition};
+
+pub const PODS: usize = 4;
+const PROJECT: &str = r#"
+name: books
+x-busybox: &busybox {image: busybox, pull_policy: never, stop_grace_period: 1s}
+services:
+  migrate: {<<: *busybox, command: ["true"], restart: "no"}
+  ledger:
+    <<: *busybox
+    command: [sh, -c, "cd /data; echo v1 >index.html; httpd -p 80; while date >>rows; do sleep 1; done"]
+    restart: always
+    volumes: [data:/data]
+  site:
+    <<: *busybox
+    command: [sh, -c, "mkdir /www; echo v1 >/www/index.html; exec httpd -f -p 80 -h /www"]
+    environment: {COLOUR: green}
+    expose: [80]
+    healthcheck: {test: [CMD, "true"], interval: 5s}
+    restart: always
+    deploy: {replicas: 2}
+volumes: {data: }
+"#;
+
+/// Applies the project, and waits until it runs.
+pub fn apply(world: &World) {
+    run_apply(world);
+    world.phalanx(0, &["wait", "--for=condition=Complete", "job/migrate", "--timeout=90s"]);
+    world.phalanx(0, &["rollout", "status", "deployment/site", "--timeout=90s"]);
+    world.wait_for("the ledger", |world| {
+        world.list("pods").iter().any(|pod| pod["metadata"]["name"] == "ledger-0" && condition(pod, "Ready"))
+    });
+}
+
+fn run_apply(world: &World) -> String {
+    let file = world.dir().join("compose.yaml");
+    std::fs::write(&file, PROJECT).unwrap();
+    world.phalanx(0, &["apply", "-f", file.to_str().unwrap()])
+}
+
+/// Schedules backups on all servers, and returns the path of a first one of the cluster.
+pub fn start_backups(world: &World) -> String {
+    let dir = world.dir().display();
+    world.machines[0].must(&format!("set -e; umask 077; cd '{dir}'; mkdir bucket; echo secret >passphrase"));
+    for server in 0..SERVERS {
+        let settings = format!("to: {dir}/bucket\npassphraseFile: {dir}/passphrase\nkeep: 100\n");
+        std::fs::write(world.node_dir(server).join("backup.yaml"), settings).unwrap();
+    }
+    world.wait_for("a backup of the volume", |world| {
+        world.run(0, &["volume", "backup", &claim(world)]).status.success()
+    });
+
+    let backup = format!("{dir}/first.backup");
+    world.phalanx(0, &["backup", &backup]);
+    backup
+}
+
+/// Applies the project again, saves its volume and the cluster, and reads the cluster's `first` backup.
+pub fn is_unchanged_and_saved(world: &World, first: &str) {
+    let applied = run_apply(world);
+    assert!(applied.lines().all(|line| line.ends_with(" unchanged")), "the project has changed:\n{applied}");
+
+    world.phalanx(0, &["volume", "backup", &claim(world)]);
+    world.phalanx(0, &["backup", &format!("{}/latest.backup", world.dir().display())]);
+    world.phalanx(0, &["rehearse", first]);
+}
+
+pub fn has_all_backups(world: &World, steps: usize) {
+    let backups: Value = serde_json::from_str(&world.phalanx(0, &["volume", "backups", "-o", "json"])).unwrap();
+    assert!(backups["items"].as_array().unwrap().len() > steps, "a backup is missing: {backups}");
+}
+
+fn claim(world: &World) -> String {
+    let claims = world.list("persistentvolumeclaims");
+    let [claim] = &claims[..] else { panic!("the project has one claim: {claims:?}") };
+    claim["metadata"]["name"].as_str().unwrap().to_owned()
+}
