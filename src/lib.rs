@@ -74,6 +74,7 @@
 
 #[cfg(feature = "cli")]
 #[doc(hidden)]
+#[path = "cli/dispatcher/mod.rs"]
 pub mod cli;
 pub mod runtime;
 

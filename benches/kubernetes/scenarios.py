@@ -21,7 +21,7 @@ from contestants import NAMESPACE, Contestant, ControlPlane
 from harness import Machine, run
 from rows import KINDS, Row, Sizes
 
-POD = json.loads((Path(__file__).resolve().parents[2] / "src/cli-demo/bench/api/pod.json").read_text())
+POD = json.loads((Path(__file__).resolve().parents[2] / "src/cli/demo/bench/api/pod.json").read_text())
 PODS = f"/api/v1/namespaces/{NAMESPACE}/pods"
 BOUND = "fieldSelector=spec.nodeName!%3D"
 WARM_UP_OBJECTS = 200

@@ -1,4 +1,4 @@
-//! Tests `phalanx check` on a real cluster. The rules have unit tests in `src/cli-check`.
+//! Tests `phalanx check` on a real cluster. The rules have unit tests in `src/cli/check`.
 
 use serde_json::Value;
 

@@ -1,4 +1,4 @@
-//! Generates `src/node/grpc/generated/NAME.rs` from each `proto/NAME.proto`.
+//! Generates `src/nodes/node/grpc/generated/NAME.rs` from each `proto/NAME.proto`.
 //!
 //! Run `cargo run` in this directory; it needs `protoc` on the `PATH`. The output is committed, so building Phalanx
 //! does not need `protoc`.
@@ -10,7 +10,7 @@ use std::path::Path;
 
 fn main() -> Result<(), Box<dyn Error>> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let (protos, out) = (root.join("proto"), root.join("../../src/node/grpc/generated"));
+    let (protos, out) = (root.join("proto"), root.join("../../src/nodes/node/grpc/generated"));
     fs::create_dir_all(&out)?;
     for entry in fs::read_dir(&protos)? {
         let proto = entry?.path();

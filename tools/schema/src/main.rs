@@ -1,6 +1,6 @@
-//! Generates `src/api/schema/table.txt`: every type of Kubernetes' stable API groups, with its fields.
+//! Generates `src/model/api/schema/table.txt`: every type of Kubernetes' stable API groups, with its fields.
 //!
-//! Run `cargo run > ../../src/api/schema/table.txt` in this directory. The inputs are the sources of k8s-openapi and
+//! Run `cargo run > ../../src/model/api/schema/table.txt` in this directory. The inputs are the sources of k8s-openapi and
 //! k8s-pb (found through `cargo metadata`), and `overlay.txt` for information that neither has.
 #![forbid(unsafe_code)]
 

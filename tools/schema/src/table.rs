@@ -1,4 +1,4 @@
-//! Joins both sources and writes the table. Its format is documented in `src/api/schema/load.rs`.
+//! Joins both sources and writes the table. Its format is documented in `src/model/api/schema/load.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;

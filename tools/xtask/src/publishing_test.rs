@@ -13,14 +13,14 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The crates and modules that define the documented API.
 const PUBLIC_API: [&str; 10] = [
     "actors/src/lib.rs",
-    "src/embedded/lib.rs",
-    "src/containerd/lib.rs",
+    "src/cluster/embedded/lib.rs",
+    "src/containers/containerd/lib.rs",
     "src/lib.rs",
-    "src/postgres/lib.rs",
+    "src/entities/postgres/lib.rs",
     "src/runtime.rs",
-    "src/runtime/lib.rs",
-    "src/scheduler/profiles.rs",
-    "src/sharding/lib.rs",
+    "src/containers/runtime/lib.rs",
+    "src/control/scheduler/profiles.rs",
+    "src/entities/sharding/lib.rs",
     "transport/src/lib.rs",
 ];
 

@@ -1,5 +1,5 @@
 //! Tests the console in a real browser on a real cluster. Cheaper tests that need no browser are in
-//! `src/console/pages_test.mjs`. Each test has its own browser, and the smallest cluster that it needs.
+//! `src/api-server/console/pages_test.mjs`. Each test has its own browser, and the smallest cluster that it needs.
 //!
 //! `PHALANX_PICTURES=1` regenerates the screenshots in the manual. `PHALANX_FRAMES=1` with `--nocapture` prints the
 //! load time of a wall of 1,000 machines and its frame rate with 50,000 pods.

@@ -1,4 +1,4 @@
-//! Tests the drawing of the supervision tree. `src/console/tree_test.mjs` tests its layout and the steps of its replay.
+//! Tests the drawing of the supervision tree. `src/api-server/console/tree_test.mjs` tests its layout and the steps of its replay.
 
 use serde_json::{Value, json};
 
