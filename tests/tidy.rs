@@ -2,7 +2,7 @@
 //! dependencies, unsafe code, unsupervised tasks, unfinished code, machine-specific paths and broken links.
 //!
 //! This file must have no dependencies, so that a contributor who breaks a rule can easily read it. Each rule is also
-//! tested with a deliberate violation. The order of the layers comes only from the code map in `ARCHITECTURE.md`.
+//! tested with a deliberate violation. What each group may use comes only from the code map in `ARCHITECTURE.md`.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -15,16 +15,16 @@ const EXCUSE_LINES: usize = 10;
 const EXCUSE: &str = "//! Long because";
 /// Private dependencies, each with the path prefixes of the files that may use it.
 const HIDDEN: [(&str, &[&str]); 2] =
-    [("actix", &["actors/", "benches/actors", "benches/peers/"]), ("openraft", &["src/store/"])];
+    [("actix", &["actors/", "benches/actors", "benches/peers/"]), ("openraft", &["src/state/store/"])];
 /// The files with unsafe code, each with its crate root, which denies it elsewhere. All other crates forbid it.
 const UNSAFE: [(&str, &str); 7] = [
-    ("src/sys/inherited.rs", "src/sys/lib.rs"),
-    ("src/sys/memory.rs", "src/sys/lib.rs"),
-    ("src/node/volumes/quota/kernel.rs", "src/node/lib.rs"),
-    ("src/runtime/oci/seccomp/install.rs", "src/runtime/lib.rs"),
-    ("src/runtime/oci/syscalls.rs", "src/runtime/lib.rs"),
-    ("src/runtime/reap.rs", "src/runtime/lib.rs"),
-    ("src/runtime/signal.rs", "src/runtime/lib.rs"),
+    ("src/system/sys/inherited.rs", "src/system/sys/lib.rs"),
+    ("src/system/sys/memory.rs", "src/system/sys/lib.rs"),
+    ("src/nodes/node/volumes/quota/kernel.rs", "src/nodes/node/lib.rs"),
+    ("src/containers/runtime/oci/seccomp/install.rs", "src/containers/runtime/lib.rs"),
+    ("src/containers/runtime/oci/syscalls.rs", "src/containers/runtime/lib.rs"),
+    ("src/containers/runtime/reap.rs", "src/containers/runtime/lib.rs"),
+    ("src/containers/runtime/signal.rs", "src/containers/runtime/lib.rs"),
 ];
 /// Markers of unfinished code.
 const FORBIDDEN: [&str; 4] = ["todo!(", "unimplemented!(", "dbg!(", "#[ignore"];
@@ -35,41 +35,46 @@ const MACHINE_PATHS: [&str; 2] = ["/tmp/", "/root/"];
 /// The tasks and threads that may be spawned outside the supervision tree: path prefix, number of spawns, and reason.
 /// The first matching prefix applies. Any other loop is a `ChildSpec::task`, a `ctx.spawn` or a `spawn_linked`.
 const SPAWNS: &[(&str, usize, &str)] = &[
-    ("src/embedded/", 12, "supervises embedded nodes, and runs calls on their threads or freezes them"),
-    ("src/cluster/", 3, "per connection, request or child process"),
-    ("src/containerd/", 6, "per container or stream; the poll of the optional containerd runtime"),
-    ("src/data-plane/", 8, "a process with its threads and its link, all of which agent/data-plane supervises"),
-    ("src/failover/", 1, "lease renewal, monitored by infra/leases"),
+    ("src/cluster/embedded/", 12, "supervises embedded nodes, and runs calls on their threads or freezes them"),
+    ("src/cluster/cluster/", 3, "per connection, request or child process"),
+    ("src/containers/containerd/", 6, "per container or stream; the poll of the optional containerd runtime"),
+    ("src/traffic/data-plane/", 8, "a process with its threads and its link, all of which agent/data-plane supervises"),
+    ("src/nodes/failover/", 1, "lease renewal, monitored by infra/leases"),
     (
-        "src/gateway/",
+        "src/api-server/gateway/",
         10,
         "per connection or request; the audit writer, which is monitored; the loops of a gateway without a node",
     ),
-    ("src/image/mock.rs", 1, "a registry for tests"),
-    ("src/local/", 1, "per connection"),
+    ("src/containers/image/mock.rs", 1, "a registry for tests"),
+    ("src/nodes/local/", 1, "per connection"),
     (
-        "src/network/",
+        "src/traffic/network/",
         20,
         "per connection or kernel call; listeners, linked to agent/listeners; the threads of a pod network",
     ),
-    ("src/node/", 6, "per plugin, log stream or finished pod; the start of the resolver; agent/data-plane's task"),
-    ("src/objects/", 1, "per cleanup of old versions"),
-    ("src/postgres/", 3, "per connection or request"),
-    ("src/runtime/", 9, "per container, exec or stream"),
-    ("src/scheduler/", 1, "per batch of bindings"),
-    ("src/security/", 1, "per connection"),
-    ("src/sessions/", 6, "per session, registration or write"),
-    ("src/sharding/", 2, "per peer, on the transport's thread; owned by actors/pipes or by the peer's stream"),
-    ("src/store/", 17, "Raft and its log, monitored by infra/store; per request or election"),
-    ("src/sys/tasks.rs", 1, "`phalanx_sys::spawn`, whose callers are counted"),
-    ("src/volumes/restic", 1, "per process of restic, which ends with its job"),
+    (
+        "src/nodes/node/",
+        6,
+        "per plugin, log stream or finished pod; the start of the resolver; agent/data-plane's task",
+    ),
+    ("src/state/objects/", 1, "per cleanup of old versions"),
+    ("src/entities/postgres/", 3, "per connection or request"),
+    ("src/containers/runtime/", 9, "per container, exec or stream"),
+    ("src/control/scheduler/", 1, "per batch of bindings"),
+    ("src/system/security/", 1, "per connection"),
+    ("src/nodes/sessions/", 6, "per session, registration or write"),
+    ("src/entities/sharding/", 2, "per peer, on the transport's thread; owned by actors/pipes or by the peer's stream"),
+    ("src/state/store/", 17, "Raft and its log, monitored by infra/store; per request or election"),
+    ("src/system/sys/tasks.rs", 1, "`phalanx_sys::spawn`, whose callers are counted"),
+    ("src/control/volumes/restic", 1, "per process of restic, which ends with its job"),
     ("transport/src/", 40, "its thread and main loops, monitored by infra/transport; per peer, connection or request"),
 ];
 /// Code that may spawn freely: the supervisor itself, and commands, which do not run a node's loops.
-const SPAWNS_FREELY: [&str; 2] = ["actors/", "src/cli"];
+const SPAWNS_FREELY: [&str; 2] = ["actors/", "src/cli/"];
 
 /// Crates of `src/` that must not depend on certain others, even indirectly: the rule, the crates, and those others.
-const INDEPENDENT: [(&str, &[&str], &[&str]); 2] = [
+const INDEPENDENT: [(&str, &[&str], &[&str]); 3] = [
+    ("the control plane knows no agent", &["acme", "controllers", "scheduler", "volumes"], &["node"]),
     ("the API server knows no controller", &["gateway", "sessions"], &["controllers", "scheduler"]),
     (
         "a client knows no server",
@@ -78,6 +83,9 @@ const INDEPENDENT: [(&str, &[&str], &[&str]); 2] = [
     ),
 ];
 
+/// The group that all others may use.
+const FOUNDATION: &str = "system";
+
 /// The file that marks a crate's root directory.
 const MANIFEST: &str = "Cargo.toml";
 
@@ -85,6 +93,16 @@ const MANIFEST: &str = "Cargo.toml";
 struct Source {
     path: String,
     text: String,
+}
+
+/// A crate in `src/<group>/`.
+struct Member<'a> {
+    /// Without the prefix `phalanx-`.
+    name: &'a str,
+    group: &'a str,
+    manifest: &'a str,
+    /// The workspace crates that it needs outside its tests, with their lines in its manifest.
+    dependencies: Vec<(usize, &'a str)>,
 }
 
 #[test]
@@ -151,7 +169,6 @@ fn walk(root: &Path, folder: &Path, sources: &mut Vec<Source>) {
 
 /// Returns one line for each violation: `file:line: what is wrong`.
 fn check(sources: &[Source]) -> Vec<String> {
-    let layers = layers(sources);
     let crates: Vec<&str> = sources.iter().filter_map(|source| source.path.strip_suffix(MANIFEST)).collect();
     let (mut found, mut spawned) = (Vec::new(), Vec::new());
     for source in sources.iter().filter(|source| !source.path.ends_with(MANIFEST)) {
@@ -166,11 +183,12 @@ fn check(sources: &[Source]) -> Vec<String> {
         words(source, &code, &mut found);
         exports(source, &code, &mut found);
         unsafe_code(source, &code, &crates, &mut found);
-        layering(source, &code, &layers, &crates, &mut found);
         spawned.extend(spawns(source, &code).into_iter().map(|line| (source.path.as_str(), line)));
     }
     supervision(&spawned, &mut found);
-    independence(sources, &mut found);
+    let members = members(sources);
+    groups(sources, &members, &mut found);
+    independence(&members, &mut found);
     roles(sources, &mut found);
     found
 }
@@ -333,33 +351,42 @@ fn supervision(spawned: &[(&str, usize)], found: &mut Vec<String>) {
     }
 }
 
-fn layering(source: &Source, code: &str, layers: &[String], crates: &[&str], found: &mut Vec<String>) {
-    // Files directly in `src/` may use all layers.
-    let Some((own, _)) = source.path.strip_prefix("src/").and_then(|path| path.split_once('/')) else { return };
-    let place = |module: &str| layers.iter().position(|layer| *layer == module.replace('-', "_"));
-    let Some(own_place) = place(own) else {
-        return report(found, &source.path, 1, format_args!("`src/{own}/` is not in the map of ARCHITECTURE.md"));
+/// Checks that each directory of `src/` is a group of the code map, and depends only on the groups that it may use.
+fn groups(sources: &[Source], members: &[Member], found: &mut Vec<String>) {
+    let map = sources.iter().find(|source| source.path == "ARCHITECTURE.md").map_or("", |source| &source.text);
+    let usable = |group: &str| -> Option<Vec<&str>> {
+        let row = map.lines().find(|line| line.starts_with(&format!("| `src/{group}/` |")))?;
+        Some(row.trim_end_matches('|').rsplit('|').next()?.split('`').skip(1).step_by(2).collect())
     };
-    let code = without_tests(code);
-    // A layer that is a crate refers to other layers by crate name, and `crate::` refers to the layer itself.
-    let is_crate = crates.contains(&&*format!("src/{own}/"));
-    let modules = if is_crate { Vec::new() } else { uses(&code) };
-    for (line, module) in modules.into_iter().chain(uses_of_crates(&code)) {
-        if place(&module).is_some_and(|place| place > own_place) {
-            let what = format!("`{own}` uses `{module}`, which is below it in the map of ARCHITECTURE.md");
-            report(found, &source.path, line, what);
+
+    for source in sources {
+        let group = source.path.strip_prefix("src/").and_then(|path| Some(path.split_once('/')?.0));
+        if let Some(group) = group.filter(|group| usable(group).is_none()) {
+            report(found, &source.path, 1, format_args!("`src/{group}/` is not in the map of ARCHITECTURE.md"));
+        }
+    }
+
+    for member in members {
+        let own = member.group;
+        for (line, name) in &member.dependencies {
+            let Some(Member { group, .. }) = members.iter().find(|other| other.name == *name) else { continue };
+            if ![own, FOUNDATION].contains(group) && usable(own).is_some_and(|usable| !usable.contains(group)) {
+                let what = format!("`{name}` is in `{group}`, which `{own}` may not use according to ARCHITECTURE.md");
+                report(found, member.manifest, *line, what);
+            }
         }
     }
 }
 
-/// Checks that `src/README.md` links to each directory of `src/`, and to no other.
+/// Checks that `src/README.md` links to each directory of each group, and to no other.
 fn roles(sources: &[Source], found: &mut Vec<String>) {
     // If the page is missing, the links to it are reported.
     let Some(map) = sources.iter().find(|source| source.path == "src/README.md") else { return };
     let named: BTreeSet<&str> =
         map.text.split("](").skip(1).filter_map(|rest| rest.split_once(')')?.0.strip_suffix('/')).collect();
+    let below_src = sources.iter().filter_map(|source| source.path.strip_prefix("src/"));
     let present: BTreeSet<&str> =
-        sources.iter().filter_map(|source| Some(source.path.strip_prefix("src/")?.split_once('/')?.0)).collect();
+        below_src.filter_map(|path| Some(&path[..path.match_indices('/').nth(1)?.0])).collect();
 
     for name in named.symmetric_difference(&present) {
         let what = if present.contains(name) { "is not in this map" } else { "does not exist" };
@@ -368,13 +395,13 @@ fn roles(sources: &[Source], found: &mut Vec<String>) {
 }
 
 /// Checks [`INDEPENDENT`]. A violation is reported at the direct dependency that causes it.
-fn independence(sources: &[Source], found: &mut Vec<String>) {
+fn independence(members: &[Member], found: &mut Vec<String>) {
     for (rule, crates, forbidden) in INDEPENDENT {
-        for name in crates {
-            for (line, direct) in dependencies(sources, name) {
-                if let Some(reached) = forbidden.iter().find(|other| reaches(sources, direct, other)) {
-                    let what = format!("`{name}` depends on `{reached}`, but {rule}");
-                    report(found, &format!("src/{name}/{MANIFEST}"), line, what);
+        for member in members.iter().filter(|member| crates.contains(&member.name)) {
+            for (line, direct) in &member.dependencies {
+                if let Some(reached) = forbidden.iter().find(|other| reaches(members, direct, other)) {
+                    let what = format!("`{}` depends on `{reached}`, but {rule}", member.name);
+                    report(found, member.manifest, *line, what);
                 }
             }
         }
@@ -382,15 +409,22 @@ fn independence(sources: &[Source], found: &mut Vec<String>) {
 }
 
 /// Whether the crate `from` is `to` or depends on it. Cargo rejects cycles.
-fn reaches(sources: &[Source], from: &str, to: &str) -> bool {
-    from == to || dependencies(sources, from).iter().any(|(_, next)| reaches(sources, next, to))
+fn reaches(members: &[Member], from: &str, to: &str) -> bool {
+    let mut next = members.iter().filter(|member| member.name == from).flat_map(|member| &member.dependencies);
+    from == to || next.any(|(_, next)| reaches(members, next, to))
 }
 
-/// The workspace crates that `src/<name>` needs outside its tests, with their lines in its manifest.
-fn dependencies<'a>(sources: &'a [Source], name: &str) -> Vec<(usize, &'a str)> {
-    let path = format!("src/{name}/{MANIFEST}");
-    let manifest = sources.iter().find(|source| source.path == path).map_or("", |source| &source.text);
+fn members(sources: &[Source]) -> Vec<Member<'_>> {
+    let manifests = sources.iter().filter(|source| source.path.ends_with(MANIFEST));
+    let members = manifests.filter_map(|source| {
+        let (group, _) = source.path.strip_prefix("src/")?.split_once('/')?;
+        let name = source.text.lines().find_map(|line| line.strip_prefix("name = \"phalanx-")?.strip_suffix('"'))?;
+        Some(Member { name, group, manifest: &source.path, dependencies: dependencies(&source.text) })
+    });
+    members.collect()
+}
 
+fn dependencies(manifest: &str) -> Vec<(usize, &str)> {
     let mut found = Vec::new();
     let mut is_needed = false;
     for (n, line) in manifest.lines().enumerate() {
@@ -403,62 +437,7 @@ fn dependencies<'a>(sources: &'a [Source], name: &str) -> Vec<(usize, &'a str)> 
     found
 }
 
-/// The folders of `src/` from the top layer to the lowest, as the table in `ARCHITECTURE.md` lists them.
-fn layers(sources: &[Source]) -> Vec<String> {
-    let map = sources.iter().find(|source| source.path == "ARCHITECTURE.md").map_or("", |source| &source.text);
-    map.lines()
-        .filter_map(|line| Some(line.strip_prefix("| `src/")?.split_once("/`")?.0.to_owned()))
-        .filter(|folder| !folder.contains('/'))
-        .map(|folder| folder.replace('-', "_"))
-        .collect()
-}
-
 // ---- minimal Rust lexing --------------------------------------------------------------------------------------------
-
-/// The modules of this crate that `code` names as `crate::module` or within `crate::{..}`, with their lines.
-fn uses(code: &str) -> Vec<(usize, String)> {
-    let line_of = |at: usize| code[..at].matches('\n').count() + 1;
-    let mut found = Vec::new();
-    for (at, _) in code.match_indices("crate::") {
-        // Skip `$crate` and identifiers that merely end in `crate`.
-        if code[..at].ends_with(|c: char| c == '$' || c == '_' || c.is_alphanumeric()) {
-            continue;
-        }
-        let rest = at + "crate::".len();
-        if !code[rest..].starts_with('{') {
-            found.extend(
-                idents(&code[rest..]).next().filter(|(i, _)| *i == 0).map(|(_, name)| (line_of(at), name.to_owned())),
-            );
-            continue;
-        }
-        // In a `{..}` group, take the first segment of each top-level item.
-        let (mut depth, mut first) = (0, false);
-        for (i, c) in code[rest..].char_indices() {
-            match c {
-                '{' => depth += 1,
-                '}' => depth -= 1,
-                _ => {}
-            }
-            if depth == 0 {
-                break;
-            }
-            if c == ',' || c == '{' {
-                first = depth == 1;
-            } else if first && !c.is_whitespace() {
-                first = false;
-                let name = idents(&code[rest + i..]).next().filter(|(at, _)| *at == 0);
-                found.extend(name.map(|(_, name)| (line_of(rest + i), name.to_owned())));
-            }
-        }
-    }
-    found
-}
-
-/// The layers that `code` names by their crates, `phalanx_layer`, with their lines.
-fn uses_of_crates(code: &str) -> impl Iterator<Item = (usize, String)> {
-    let of = |line| idents(line).filter_map(|(_, name)| name.strip_prefix("phalanx_").map(str::to_owned));
-    lines_with(code, "phalanx_").flat_map(move |(n, line)| of(line).map(move |layer| (n, layer)))
-}
 
 /// Returns the lines that contain `words`, with their numbers. A cheap filter: scanning every character of all sources
 /// takes many seconds in a debug build.
@@ -478,7 +457,7 @@ fn idents(text: &str) -> impl Iterator<Item = (usize, &str)> {
     })
 }
 
-/// Returns `code` without its test modules, which may use any layer. Line numbers are preserved.
+/// Returns `code` without its test modules. Line numbers are preserved.
 fn without_tests(code: &str) -> String {
     let mut out = code.to_owned();
     while let Some((begin, end)) = test_module(&out) {
@@ -609,15 +588,24 @@ fn character(text: &str) -> usize {
 
 /// Returns the violations for a file `path` that contains `text`, in a repository with a minimal code map.
 fn planted(path: &str, text: &str) -> Vec<String> {
-    let map =
-        "| folder | is |\n|---|---|\n| `actors/` | x |\n| `src/api/` | x |\n| `src/own/` | x |\n| `src/store/` | x |\n";
+    let map = "| `src/system/` | x | |\n| `src/model/` | x | |\n| `src/state/` | Not `control` | `model` |\n\
+               | `src/control/` | x | |\n| `src/cli/` | x | `control` |\n";
+    let source = |path: &str, text: &str| Source { path: path.into(), text: text.into() };
     check(&[
-        Source { path: "ARCHITECTURE.md".into(), text: map.into() },
-        Source { path: "Cargo.toml".into(), text: String::new() },
-        Source { path: "tools/x/Cargo.toml".into(), text: String::new() },
-        Source { path: "src/own/Cargo.toml".into(), text: String::new() },
-        Source { path: path.into(), text: text.into() },
+        source("ARCHITECTURE.md", map),
+        source("Cargo.toml", ""),
+        source("tools/x/Cargo.toml", ""),
+        source("src/system/sys/Cargo.toml", &manifest("sys", "actors")),
+        source("src/model/own/Cargo.toml", &manifest("own", "sys")),
+        source("src/control/scheduler/Cargo.toml", &manifest("scheduler", "sys")),
+        source("src/control/volumes/Cargo.toml", &manifest("volumes", "scheduler")),
+        source(path, text),
     ])
+}
+
+/// Returns the manifest of a crate whose only dependency is in line 3.
+fn manifest(name: &str, dependency: &str) -> String {
+    format!("name = \"phalanx-{name}\"\n[dependencies]\nphalanx-{dependency} = {{ workspace = true }}\n")
 }
 
 #[track_caller]
@@ -635,10 +623,10 @@ fn passes(path: &str, text: &str) {
 #[test]
 fn tidy_detects_long_file_without_justification() {
     let long = |header: &str| format!("{header}\n{}", "fn f() {}\n".repeat(LINES_MAX));
-    finds("src/api/x.rs", &long("//! X."), LINES_MAX + 1, "801 lines");
+    finds("src/model/api/x.rs", &long("//! X."), LINES_MAX + 1, "801 lines");
     finds("tests/x.rs", &long("//! X."), LINES_MAX + 1, "801 lines");
-    passes("src/api/x.rs", &long("//! Long because it is a table."));
-    passes("src/api/x.rs", &format!("//! X.\n{}", "fn f() {}\n".repeat(LINES_MAX - 1)));
+    passes("src/model/api/x.rs", &long("//! Long because it is a table."));
+    passes("src/model/api/x.rs", &format!("//! X.\n{}", "fn f() {}\n".repeat(LINES_MAX - 1)));
 }
 
 #[test]
@@ -649,67 +637,46 @@ fn tidy_allows_ignoring_only_tests_that_run_elsewhere() {
 
 #[test]
 fn tidy_detects_missing_module_header() {
-    finds("src/api/x.rs", "use std::fmt;\n", 1, "header");
+    finds("src/model/api/x.rs", "use std::fmt;\n", 1, "header");
     finds("actors/src/core/x.rs", "// A comment is none.\n", 1, "header");
-    passes("src/api/x_test.rs", "use std::fmt;\n");
+    passes("src/model/api/x_test.rs", "use std::fmt;\n");
     passes("transport/tests/x.rs", "use std::fmt;\n");
 }
 
 #[test]
-fn tidy_detects_layering_violation() {
-    finds("src/api/x.rs", "//! X.\nuse crate::store::Store;\n", 2, "`api` uses `store`");
-    finds("src/api/x.rs", "//! X.\nfn f() {\n    crate::store::f()\n}\n", 3, "`api` uses `store`");
-    finds(
-        "src/api/x.rs",
-        "//! X.\nuse crate::{\n    api::{store, y},\n    store::Store,\n};\n",
-        4,
-        "`api` uses `store`",
-    );
+fn tidy_detects_dependency_on_a_group_that_may_not_be_used() {
+    let store = "src/state/store/Cargo.toml";
+    finds(store, &manifest("store", "scheduler"), 3, "`scheduler` is in `control`, which `state` may not use");
+    passes(store, &manifest("store", "own"));
+    passes(store, &manifest("store", "sys"));
+    passes(store, &manifest("store", "scheduler").replace("[dep", "[dev-dep"));
     finds("src/other/x.rs", "//! X.\n", 1, "not in the map");
-    finds("src/own/x.rs", "//! X.\nuse phalanx_store::Store;\n", 2, "`own` uses `store`");
-    passes("src/own/x.rs", "//! X.\nuse crate::store::Store;\nuse phalanx_api::Kind;\n");
-    passes("src/store/x.rs", "//! X.\nuse crate::api::Kind;\nuse crate::store::Store;\n");
-    passes("src/api/x.rs", "//! X. See [`crate::store`].\n/* crate::store */\nconst X: &str = \"crate::store\";\n");
-    passes(
-        "src/api/x.rs",
-        "//! X.\nfn f<'a>(_: &'a str) -> char {\n    '\"'\n}\n#[cfg(test)]\nmod tests {\n    use crate::store::Store;\n}\n",
-    );
-    finds("src/api/x.rs", "//! X.\n#[cfg(test)]\nmod tests {}\nuse crate::store::Store;\n", 4, "`api` uses `store`");
-    finds("src/api/x.rs", "//! X.\n#[cfg(test)]\nmod x_test;\nuse crate::store::Store;\n", 4, "`api` uses `store`");
 }
 
 #[test]
 fn tidy_detects_outdated_map_of_roles() {
-    finds("src/README.md", "Our own code.\n", 1, "`src/own/` is not in this map");
-    finds("src/README.md", "[own](own/), [old](old/)\n", 1, "`src/old/` does not exist");
-    passes("src/README.md", "[own](own/)\n");
+    let map = "[a](system/sys/), [b](control/scheduler/), [c](control/volumes/)";
+    finds("src/README.md", map, 1, "`src/model/own/` is not in this map");
+    finds("src/README.md", &format!("{map}, [d](model/own/), [e](model/old/)"), 1, "`src/model/old/` does not exist");
+    passes("src/README.md", &format!("{map}, [d](model/own/)"));
 }
 
 #[test]
 fn tidy_detects_forbidden_dependency() {
-    let gateway = "src/gateway/Cargo.toml";
-    finds(gateway, "[dependencies]\nphalanx-controllers.workspace = true\n", 2, "knows no controller");
-    passes(gateway, "[dependencies]\nphalanx-node-control.workspace = true\n");
-    passes(gateway, "[dev-dependencies]\nphalanx-controllers.workspace = true\n");
-
-    let manifest = |name: &str, other: &str| Source {
-        path: format!("src/{name}/Cargo.toml"),
-        text: format!("[dependencies]\nphalanx-{other} = {{ workspace = true }}\n"),
-    };
-    let indirect = check(&[manifest("cli-base", "why"), manifest("why", "scheduler")]);
-    assert_eq!(
-        indirect,
-        ["src/cli-base/Cargo.toml:2: `cli-base` depends on `scheduler`, but a client knows no server"]
-    );
+    for direct in ["scheduler", "volumes"] {
+        let what = "`cli-base` depends on `scheduler`, but a client knows no server";
+        finds("src/cli/base/Cargo.toml", &manifest("cli-base", direct), 3, what);
+        passes("src/cli/demo/Cargo.toml", &manifest("cli-demo", direct));
+    }
 }
 
 #[test]
 fn tidy_detects_exposed_private_dependency() {
-    finds("src/api/x.rs", "//! X.\nuse actix::Addr;\n", 2, "`actix` is used outside");
+    finds("src/model/api/x.rs", "//! X.\nuse actix::Addr;\n", 2, "`actix` is used outside");
     finds("transport/src/x.rs", "//! X.\nfn f(_: openraft::Raft) {}\n", 2, "`openraft` is used outside");
     passes("actors/src/x.rs", "//! X.\nuse actix::Addr;\n");
-    passes("src/store/x.rs", "//! X.\nuse openraft::Raft;\n");
-    passes("src/api/x.rs", "//! X, not actix.\nconst FILTER: &str = r#\"openraft=\"warn\"\"#;\n");
+    passes("src/state/store/x.rs", "//! X.\nuse openraft::Raft;\n");
+    passes("src/model/api/x.rs", "//! X, not actix.\nconst FILTER: &str = r#\"openraft=\"warn\"\"#;\n");
 }
 
 #[test]
@@ -722,12 +689,12 @@ fn tidy_detects_glob_export_of_a_layer() {
 #[test]
 fn tidy_detects_crate_that_allows_unsafe_code() {
     finds("tools/x/src/main.rs", "//! X.\nfn main() {}\n", 1, "forbid(unsafe_code)");
-    finds("src/own/lib.rs", "//! X.\n// #![forbid(unsafe_code)]\n", 1, "forbid(unsafe_code)");
-    finds("src/own/build.rs", "//! X.\nfn main() {}\n", 1, "forbid(unsafe_code)");
-    finds("src/api/x.rs", "//! X.\n#![allow(unsafe_code)]\n", 2, "unsafe code is allowed only in");
-    finds("src/api/x.rs", "//! X.\n#[expect(unsafe_code)]\nfn f() {}\n", 2, "unsafe code is allowed only in");
+    finds("src/model/own/lib.rs", "//! X.\n// #![forbid(unsafe_code)]\n", 1, "forbid(unsafe_code)");
+    finds("src/model/own/build.rs", "//! X.\nfn main() {}\n", 1, "forbid(unsafe_code)");
+    finds("src/model/api/x.rs", "//! X.\n#![allow(unsafe_code)]\n", 2, "unsafe code is allowed only in");
+    finds("src/model/api/x.rs", "//! X.\n#[expect(unsafe_code)]\nfn f() {}\n", 2, "unsafe code is allowed only in");
     passes("src/lib.rs", "//! X.\n#![forbid(unsafe_code)]\n");
-    passes("src/api/mod.rs", "//! X.\n");
+    passes("src/model/api/mod.rs", "//! X.\n");
     passes("actors/src/lib.rs", "//! X.\n#![forbid(unsafe_code)]\n");
 }
 
@@ -741,9 +708,9 @@ fn tidy_detects_unsupervised_spawn() {
         "std::thread::spawn(run)",
         "Builder::new().spawn(run)",
     ] {
-        finds("src/api/x.rs", &with(call), 2, "unsupervised");
-        passes("src/api/x/tests.rs", &with(call));
-        passes("src/api/x.rs", &format!("//! X.\n#[cfg(test)]\nmod tests {{ fn f() {{ {call}; }} }}\n"));
+        finds("src/model/api/x.rs", &with(call), 2, "unsupervised");
+        passes("src/model/api/x/tests.rs", &with(call));
+        passes("src/model/api/x.rs", &format!("//! X.\n#[cfg(test)]\nmod tests {{ fn f() {{ {call}; }} }}\n"));
     }
     for call in [
         "ctx.spawn(run())",
@@ -752,18 +719,18 @@ fn tidy_detects_unsupervised_spawn() {
         "command.spawn()",
         "scope.spawn(run)",
     ] {
-        passes("src/api/x.rs", &with(call));
+        passes("src/model/api/x.rs", &with(call));
     }
-    let (_, allowed, _) = allowance("src/store/x.rs").expect("listed");
-    passes("src/store/x.rs", &with(&"tokio::spawn(run());".repeat(*allowed)));
-    assert_eq!(planted("src/store/x.rs", &with(&"tokio::spawn(run());".repeat(allowed + 1))).len(), allowed + 1);
+    let (_, allowed, _) = allowance("src/state/store/x.rs").expect("listed");
+    passes("src/state/store/x.rs", &with(&"tokio::spawn(run());".repeat(*allowed)));
+    assert_eq!(planted("src/state/store/x.rs", &with(&"tokio::spawn(run());".repeat(allowed + 1))).len(), allowed + 1);
 }
 
 #[test]
 fn tidy_detects_unfinished_code() {
     for word in FORBIDDEN {
-        finds("src/api/x.rs", &format!("//! X.\nfn f() {{ {word}) }}\n"), 2, word);
-        passes("src/api/x.rs", &format!("//! X. No {word}.\nconst X: &str = \"\\\"{word}\"; // {word}\n"));
+        finds("src/model/api/x.rs", &format!("//! X.\nfn f() {{ {word}) }}\n"), 2, word);
+        passes("src/model/api/x.rs", &format!("//! X. No {word}.\nconst X: &str = \"\\\"{word}\"; // {word}\n"));
     }
 }
 
