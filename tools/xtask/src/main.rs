@@ -29,7 +29,6 @@ Tasks:
   test [-p CRATE] [FILTER]
                  Run the tests, with cargo-nextest if it is installed, and list those that were skipped
   examples       Run the examples and the demo
-  one-build      Check that `cargo build`, `run` and `test` share their libraries
   scripts        Lint scripts and workflows with ruff, mypy, shellcheck, oxlint and actionlint
   lint           Check formatting, the rules of tests/tidy.rs, dependencies with cargo-deny, and Clippy
   release-check [PART]
@@ -70,7 +69,6 @@ fn main() -> ExitCode {
         ["demo", flags @ ..] => demo(flags),
         ["test", "-p" | "--package", package, args @ ..] => suite::test(Some(package), args),
         ["test", args @ ..] => suite::test(None, args),
-        ["one-build"] => one_build::check(),
         ["release-check", args @ ..] => release::check(args),
         ["examples"] => examples(),
         ["scripts"] => scripts::check(root()),
@@ -132,9 +130,7 @@ fn lint() -> Result {
     run(&mut cargo("fmt --all --check"))?;
     tidy()?;
     dependencies()?;
-    run(workspace("clippy --all-targets --keep-going").args(["--", "-D", "warnings"]))?;
-    // In the whole workspace, other crates enable every feature.
-    run(&mut cargo("clippy --locked --package phalanx --no-default-features -- -D warnings"))
+    run(workspace("clippy --all-targets --keep-going").args(["--", "-D", "warnings"]))
 }
 
 /// Checks the rules of `deny.toml`. Advisories need the internet, so a workflow checks those.

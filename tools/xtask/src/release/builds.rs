@@ -28,6 +28,11 @@ pub fn oldest_rust(_: &mut Check) -> Result {
     run(&mut cargo_of(sysroot, "check --locked --workspace --all-targets --keep-going")?)
 }
 
+/// In the whole workspace, other crates enable every feature.
+pub fn lean(_: &mut Check) -> Result {
+    run(&mut cargo("clippy --locked --package phalanx --no-default-features -- -D warnings"))
+}
+
 /// Unlike the workspace, an installation has the newest dependencies, and no feature that only tests enable.
 pub fn install(_: &mut Check) -> Result {
     let prefix = tempfile::tempdir()?;

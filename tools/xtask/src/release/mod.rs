@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use self::report::Report;
 use crate::dist::binary_for;
-use crate::{Result, macos, package};
+use crate::{Result, macos, one_build, package};
 
 /// A part runs alone. After its build, most take up to 15 minutes, and the longest about an hour.
 struct Part {
@@ -18,7 +18,9 @@ struct Part {
     run: fn(&mut Check) -> Result,
 }
 
-const PARTS: [Part; 22] = [
+const PARTS: [Part; 24] = [
+    Part { name: "lean", about: "Clippy on the library without its default features", run: builds::lean },
+    Part { name: "one-build", about: "`cargo build`, `run` and `test` share a build", run: |_| one_build::check() },
     Part { name: "package", about: "a program that depends on the packaged crates", run: |_| package::check() },
     Part { name: "doc", about: "rustdoc of the packaged crates", run: |_| package::document() },
     Part { name: "macos", about: "the library type-checks for macOS", run: |_| macos::check() },
