@@ -124,8 +124,6 @@ pub use observe::{MESSAGE_TYPES, OTHER_MESSAGES, Observer};
 pub use pid::{ExitWatch, MonitorRef, Pid};
 pub use recipient::{Receive, Recipient, Rejected};
 pub use refs::{Named, Ref};
-#[allow(deprecated)]
-pub use remote_pid::StandIn;
 pub use remote_pid::{Proxy, RemotePid};
 pub use retry::Retry;
 pub use singleton::{

@@ -35,10 +35,6 @@ pub trait Proxy: Send + Sync + 'static {
 #[derive(Clone)]
 pub struct RemotePid(WeakPid);
 
-/// The former name of [`RemotePid`].
-#[deprecated(note = "renamed to `RemotePid`")]
-pub type StandIn = RemotePid;
-
 impl Pid {
     /// Creates a pid for a process on another node. `id` and `path` are for display and need not be unique, because
     /// remote pids are not registered.
@@ -47,12 +43,6 @@ impl Pid {
         pid.set_proxy(proxy);
         let remote_pid = RemotePid(pid.downgrade());
         (pid, remote_pid)
-    }
-
-    /// The former name of [`Pid::remote`].
-    #[deprecated(note = "renamed to `Pid::remote`")]
-    pub fn stand_in(id: u64, path: impl Into<Arc<str>>, proxy: Arc<dyn Proxy>) -> (Pid, RemotePid) {
-        Pid::remote(id, path, proxy)
     }
 }
 

@@ -102,18 +102,6 @@ impl Watch {
         overdue
     }
 
-    /// The former name of [`Watch::interval`].
-    #[deprecated(note = "renamed to `interval`")]
-    pub fn every(&self) -> Duration {
-        self.interval()
-    }
-
-    /// The former name of [`Watch::check`].
-    #[deprecated(note = "renamed to `check`")]
-    pub fn look(&mut self, now: Duration, turns: impl IntoIterator<Item = u64>) -> Vec<Overdue> {
-        self.check(now, turns)
-    }
-
     /// Resets the state for an arbiter that was replaced.
     pub fn replaced(&mut self, arbiter: usize) {
         if let Some(seen) = self.seen.get_mut(arbiter) {

@@ -530,12 +530,6 @@ impl Transport {
         }
         credentials.wake.notify_one();
     }
-
-    /// The former name of [`check_certificates`](Self::check_certificates).
-    #[deprecated(note = "renamed to `check_certificates`")]
-    pub fn look_at_clock(&self) {
-        self.check_certificates();
-    }
 }
 
 #[cfg(test)]

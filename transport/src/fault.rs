@@ -128,36 +128,6 @@ impl Faults {
     pub fn heal(&self, target: impl Into<Target>) {
         self.table.heal(target.into());
     }
-
-    /// The former name of [`delay_direction`](Self::delay_direction).
-    #[deprecated(note = "renamed to `delay_direction`")]
-    pub fn delay_way(&self, target: impl Into<Target>, direction: Direction, delay: Duration) {
-        self.delay_direction(target, direction, delay);
-    }
-
-    /// The former name of [`drop_direction`](Self::drop_direction).
-    #[deprecated(note = "renamed to `drop_direction`")]
-    pub fn drop_way(&self, target: impl Into<Target>, direction: Direction, probability: f64) {
-        self.drop_direction(target, direction, probability);
-    }
-
-    /// The former name of [`reorder_direction`](Self::reorder_direction).
-    #[deprecated(note = "renamed to `reorder_direction`")]
-    pub fn reorder_way(&self, target: impl Into<Target>, direction: Direction, probability: f64, by: Duration) {
-        self.reorder_direction(target, direction, probability, by);
-    }
-
-    /// The former name of [`duplicate_direction`](Self::duplicate_direction).
-    #[deprecated(note = "renamed to `duplicate_direction`")]
-    pub fn duplicate_way(&self, target: impl Into<Target>, direction: Direction, probability: f64) {
-        self.duplicate_direction(target, direction, probability);
-    }
-
-    /// The former name of [`global_status`](Self::global_status).
-    #[deprecated(note = "renamed to `global_status`")]
-    pub fn of_all(&self) -> (bool, Duration) {
-        self.global_status()
-    }
 }
 
 /// The faults that apply in one direction.

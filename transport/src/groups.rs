@@ -477,24 +477,6 @@ impl Transport {
             unserve(&self.node, *id);
         }
     }
-
-    /// The former name of [`distribute_group`](Self::distribute_group).
-    #[deprecated(note = "renamed to `distribute_group`")]
-    pub fn spread<M>(&self, name: &str) -> Result<Group<M>, DistributeError>
-    where
-        M: Remote + Message<Reply = <M as Remote>::Reply>,
-    {
-        self.distribute_group(name)
-    }
-
-    /// The former name of [`undistribute_group`](Self::undistribute_group).
-    #[deprecated(note = "renamed to `undistribute_group`")]
-    pub fn unspread<M>(&self, name: &str)
-    where
-        M: Remote + Message<Reply = <M as Remote>::Reply>,
-    {
-        self.undistribute_group::<M>(name);
-    }
 }
 
 impl fmt::Debug for Groups {

@@ -157,14 +157,6 @@ pub use stream::{RecvStream, SendStream};
 pub use tls::{ALPN, server_name};
 pub use transport::Transport;
 
-// The former name. A re-export, because `use SpreadError::Closed` would not compile through a deprecated type alias.
-#[doc(hidden)]
-pub use error::DistributeError as SpreadError;
-
-/// The former name of [`ParseFingerprintError`].
-#[deprecated(note = "renamed to `ParseFingerprintError`")]
-pub type NoFingerprint = ParseFingerprintError;
-
 pub use phalanx_actors::Exit;
 /// The trait of `TransportConfig::clock`.
 pub use rustls::time_provider::TimeProvider;

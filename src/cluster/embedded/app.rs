@@ -143,7 +143,7 @@ impl App {
     }
 
     /// Registers actors that manage their own state: at most one for each key in the cluster, started by its first message and stopped when
-    /// it is idle. Call them through [`Actors::entity`].
+    /// it is idle. Call them through [`Actors::sharded`].
     pub fn sharded<A: RemoteActor>(
         self,
         name: impl Into<String>,

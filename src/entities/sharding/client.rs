@@ -127,12 +127,6 @@ impl Actors {
         EntityRef::new(Target::new(self.clone(), Mode::Sharded, E::NAME, key.to_string()))
     }
 
-    /// The former name of [`Actors::sharded`].
-    #[deprecated(note = "use `sharded` for what `App::sharded` registers, and `get` for what `App::entity` registers")]
-    pub fn entity<A: RemoteActor>(&self, name: &str, key: impl fmt::Display) -> ActorRef<A> {
-        self.sharded(name, key)
-    }
-
     /// Returns a reference to the sharded actor `key` of those registered as `name`. It starts with its first call.
     pub fn sharded<A: RemoteActor>(&self, name: &str, key: impl fmt::Display) -> ActorRef<A> {
         self.reference(Mode::Sharded, name, key.to_string())
