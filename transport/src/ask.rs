@@ -145,8 +145,7 @@ impl Request {
                 return Err(self.no_connection());
             };
             let trace = self.trace.map(|trace| trace.to_string());
-            let more = link.more(&self.message, self.pid(), trace.as_deref());
-            let more = more.ok_or_else(|| AskError::Unsupported { node: self.node.clone() })?;
+            let more = More::new(self.message, self.pid(), trace.as_deref());
             check_sent(&self.path, self.message.name)?;
             let frame = encode(Kind::Ask, &self.frame(body, more), limits.frame_bytes)?;
             // If other asks are in flight, let the transport thread batch this one with them.

@@ -69,6 +69,7 @@ pub struct TransportConfig {
     /// cannot delay urgent traffic such as leases. A simulation supplies its own single-threaded runtime.
     pub driver: Option<Handle>,
     /// The newest protocol version to use. Set it below [`PROTOCOL_VERSION`] while an upgrade may still be rolled back.
+    /// A value below the oldest supported version, which is 3, selects that one.
     pub protocol_max: u8,
     /// The network: UDP, or a simulated one.
     pub network: Arc<dyn Network>,

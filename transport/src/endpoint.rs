@@ -426,18 +426,11 @@ pub(crate) fn parse_datagram(datagram: &Bytes) -> Option<(&str, Bytes)> {
     Some((path, datagram.slice(3 + path_bytes..)))
 }
 
-fn new_link(
-    node: &Node,
-    slot: &PeerSlot,
-    incarnation: u64,
-    origin: Origin,
-    protocol: u8,
-    conn: &Connection,
-) -> Arc<Link> {
+fn new_link(node: &Node, slot: &PeerSlot, incarnation: u64, origin: Origin, conn: &Connection) -> Arc<Link> {
     node.faults.see(&slot.name, conn.remote_address());
     let peer = Peer { node: slot.name.clone(), incarnation };
     tracing::info!(node = %slot.name, incarnation, "connected to {}", slot.name);
-    Arc::new(Link::new(node, slot, peer, origin, protocol, conn.clone()))
+    Arc::new(Link::new(node, slot, peer, origin, conn.clone()))
 }
 
 /// Presents the current identity if it has changed since the handshake began.

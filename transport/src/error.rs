@@ -167,12 +167,6 @@ pub enum AskError {
     /// The message cannot be encoded.
     #[error("cannot encode the message: {0}")]
     Unencodable(String),
-    /// The node's protocol version does not support actor references.
-    #[error("node {node} does not support actor references: upgrade it")]
-    Unsupported {
-        /// The target node.
-        node: String,
-    },
     /// The path is served, but not for this message or this version of it.
     #[error("{path} does not support message {name} version {version}")]
     UnknownMessage {
@@ -270,10 +264,4 @@ pub enum SendError {
     /// The message cannot be encoded.
     #[error("cannot encode the message: {0}")]
     Unencodable(String),
-    /// The node's protocol version does not support actor references.
-    #[error("node {node} does not support actor references: upgrade it")]
-    Unsupported {
-        /// The target node.
-        node: String,
-    },
 }

@@ -9,9 +9,8 @@
 //!  receiver ── Credit(path, messages, bytes) ──► sender     for every quarter of a window
 //! ```
 //!
-//! Both signals are tells on the control lane, sent to a reserved path. An older node drops them, and then neither side
-//! uses credit. Without credit, a full inbox blocks the whole lane (see `inbox`). The same happens if the sender
-//! exceeds the inbox before the receiver's window arrives.
+//! Both signals are tells on the control lane, sent to a reserved path. If the sender exceeds an inbox before the
+//! receiver's window arrives, that inbox blocks the whole lane (see `inbox`).
 //!
 //! Because the sender already tracks its paths, it also assigns the lane's route numbers. See [`Letter`].
 
@@ -195,8 +194,8 @@ impl Flow {
 
 impl Flows {
     /// Returns whether a letter may be sent now, in which case it is counted, and how to encode its route. Otherwise
-    /// the caller must hold it. `numbers` is the frame size limit, if the receiver supports route numbers.
-    pub(crate) fn admit(&mut self, letter: &Letter<'_>, numbers: Option<usize>) -> (bool, Numbered) {
+    /// the caller must hold it. `frame_bytes` is the frame size limit.
+    pub(crate) fn admit(&mut self, letter: &Letter<'_>, frame_bytes: usize) -> (bool, Numbered) {
         let body_bytes = letter.body.len() as u64;
         let Self { window, paths, routes, routes_bytes, .. } = self;
         if let Some(flow) = paths.get_mut(letter.path) {
@@ -204,15 +203,12 @@ impl Flows {
             if admitted {
                 flow.take(body_bytes);
             }
-            let numbered = numbers.map(|frame_bytes| flow.number(letter, frame_bytes, routes, routes_bytes));
-            return (admitted, numbered.unwrap_or(Numbered::Not));
+            return (admitted, flow.number(letter, frame_bytes, routes, routes_bytes));
         }
         if paths.len() < PATHS_MAX {
             let flow = paths.entry(letter.path.into()).or_default();
             flow.take(body_bytes);
-            if let Some(frame_bytes) = numbers {
-                flow.number(letter, frame_bytes, routes, routes_bytes);
-            }
+            flow.number(letter, frame_bytes, routes, routes_bytes);
         }
         (true, Numbered::Not)
     }
@@ -340,29 +336,28 @@ mod tests {
     }
 
     fn admit(flows: &mut Flows, path: &str, body_bytes: usize) -> bool {
-        flows.admit(&letter(path, body_bytes), Some(usize::MAX)).0
+        flows.admit(&letter(path, body_bytes), usize::MAX).0
     }
 
     #[test]
     fn route_is_numbered_on_second_message_and_keeps_its_number() {
         let mut flows = Flows::default();
-        let mut numbered = |path: &str, pid| flows.admit(&Letter { pid, ..letter(path, 1) }, Some(usize::MAX)).1;
+        let mut numbered = |path: &str, pid| flows.admit(&Letter { pid, ..letter(path, 1) }, usize::MAX).1;
         assert_eq!([numbered("p", None), numbered("p", Some(1))], [Numbered::Not, Numbered::Not]);
         assert_eq!([numbered("p", None), numbered("p", None)], [Numbered::New(0), Numbered::Known(0)]);
         assert_eq!([numbered("q", None), numbered("q", None)], [Numbered::Not, Numbered::New(1)]);
         assert_eq!(numbered("p", Some(1)), Numbered::New(2));
         // Everything is credited, and the number is not reused.
         flows.hear(Signal::Credit { path: "p".into(), messages: 9, bytes: 9 }, |_| ());
-        assert_eq!(flows.admit(&letter("p", 1), Some(usize::MAX)).1, Numbered::Known(0));
-        assert_eq!(flows.admit(&letter("p", 1), None).1, Numbered::Not);
+        assert_eq!(flows.admit(&letter("p", 1), usize::MAX).1, Numbered::Known(0));
     }
 
     #[test]
     fn no_more_routes_are_numbered_than_a_receiver_keeps() {
         let mut flows = Flows::default();
         let mut last = |path: String| {
-            flows.admit(&letter(&path, 1), Some(usize::MAX));
-            flows.admit(&letter(&path, 1), Some(usize::MAX)).1
+            flows.admit(&letter(&path, 1), usize::MAX);
+            flows.admit(&letter(&path, 1), usize::MAX).1
         };
         for path in 0..ROUTES_MAX {
             assert_eq!(last(path.to_string()), Numbered::New(path as u32));
@@ -370,8 +365,8 @@ mod tests {
         assert_eq!(last("one more".into()), Numbered::Not);
         let mut flows = Flows::default();
         let long = "p".repeat(ROUTES_BYTES_MAX);
-        flows.admit(&letter(&long, 1), Some(usize::MAX));
-        assert_eq!(flows.admit(&letter(&long, 1), Some(usize::MAX)).1, Numbered::Not);
+        flows.admit(&letter(&long, 1), usize::MAX);
+        assert_eq!(flows.admit(&letter(&long, 1), usize::MAX).1, Numbered::Not);
     }
 
     #[test]

@@ -9,26 +9,14 @@ use phalanx_actors::TRACEPARENT_LEN;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::{decode, flow::Letter, outbox::Dialect, remote::Envelope};
+use crate::{decode, flow::Letter, remote::Envelope};
 
 /// The newest protocol version. It defines the frames that follow the hello. Two nodes use the newest version that both
 /// support.
-///
-/// - Version 2 added actor references (pids, links and signals), message version ranges and trace context.
-/// - Version 3 added routes, which replace a tell's destination with a number.
 pub const PROTOCOL_VERSION: u8 = 3;
 
-/// The oldest supported version. Builds that support only version 1 decode its payloads strictly.
-pub(crate) const PROTOCOL_VERSION_MIN: u8 = 1;
-
-/// First version with references to actors.
-pub(crate) const REFERENCES_SINCE: u8 = 2;
-
-/// First version with routes.
-pub(crate) const ROUTES_SINCE: u8 = 3;
-
-/// First version that can present a new certificate on an open connection.
-pub(crate) const IDENTITY_SINCE: u8 = 2;
+/// The oldest supported version.
+pub(crate) const PROTOCOL_VERSION_MIN: u8 = 3;
 
 /// The version of frame and datagram headers. It is the same for all protocol versions, because the hello itself is a
 /// frame.
@@ -106,8 +94,7 @@ pub(crate) struct Tell<'a> {
     pub(crate) more: Option<More<'a>>,
 }
 
-/// The fields that protocol version 2 added to a message. If all have their defaults, it is omitted, which gives the
-/// version 1 layout.
+/// The optional fields of a message. It is omitted if all have their defaults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct More<'a> {
     /// The oldest message version that can read this one. Defaults to the message's own version.
@@ -118,8 +105,15 @@ pub(crate) struct More<'a> {
     pub(crate) trace: Option<&'a str>,
 }
 
-/// Since protocol version 3: defines the destination of the tells that carry this number. Numbers count up from 0 on
-/// each lane.
+impl<'a> More<'a> {
+    /// Returns `None` if all fields have their defaults.
+    pub(crate) fn new(message: Envelope<'_>, pid: Option<u64>, trace: Option<&'a str>) -> Option<Self> {
+        let is_needed = pid.is_some() || trace.is_some() || message.version_min != message.version;
+        is_needed.then_some(Self { version_min: message.version_min, pid, trace })
+    }
+}
+
+/// Defines the destination of the tells that carry this number. Numbers count up from 0 on each lane.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Route<'a> {
     pub(crate) number: u32,
@@ -130,7 +124,7 @@ pub(crate) struct Route<'a> {
     pub(crate) pid: Option<u64>,
 }
 
-/// Since protocol version 3: a one-way message on a numbered route. These are frequent, so they skip MessagePack:
+/// A one-way message on a numbered route. These are frequent, so they skip MessagePack:
 /// ```text
 ///  u32 big endian: number of the route │ traceparent, 55 bytes, if the kind is `RoutedTraced` │ body
 /// ```
@@ -189,9 +183,9 @@ pub(crate) mod status {
     pub(crate) const BAD_MESSAGE: u8 = 3;
     pub(crate) const FAILED: u8 = 4;
     pub(crate) const TIMEOUT: u8 = 5;
-    /// Since protocol version 2, for asks with a pid. The body is the exit reason.
+    /// For asks with a pid. The body is the exit reason.
     pub(crate) const EXITED: u8 = 6;
-    /// Since protocol version 2, for asks with a pid.
+    /// For asks with a pid.
     pub(crate) const NO_REPLY: u8 = 7;
 }
 
@@ -208,12 +202,12 @@ pub(crate) struct Open<'a> {
 pub(crate) struct MonitorPath<'a> {
     pub(crate) id: u64,
     pub(crate) path: &'a str,
-    /// Since protocol version 2: the target incarnation.
+    /// The target incarnation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) pid: Option<u64>,
 }
 
-/// Since protocol version 2: a signal that bypasses an actor's mailbox.
+/// A signal that bypasses an actor's mailbox.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Signal<'a> {
     pub(crate) path: &'a str,
@@ -358,13 +352,12 @@ pub(crate) fn check_sent(path: &str, name: &str) -> Result<(), EncodeError> {
 }
 
 /// Appends a message with its full route.
-pub(crate) fn put_tell(out: &mut Vec<u8>, letter: &Letter<'_>, dialect: Dialect) -> Result<(), EncodeError> {
+pub(crate) fn put_tell(out: &mut Vec<u8>, letter: &Letter<'_>, limit: usize) -> Result<(), EncodeError> {
     let Letter { path, message, pid, trace, body } = *letter;
     check_sent(path, message.name)?;
-    let says_something = pid.is_some() || trace.is_some() || message.version_min != message.version;
-    let more = (dialect.references && says_something).then_some(More { version_min: message.version_min, pid, trace });
+    let more = More::new(message, pid, trace);
     let tell = Tell { path, name: message.name, version: message.version, body, more };
-    put(out, Kind::Tell, &tell, dialect.frame_bytes)
+    put(out, Kind::Tell, &tell, limit)
 }
 
 /// The maximum size of a route frame, excluding its strings.

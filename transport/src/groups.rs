@@ -159,9 +159,6 @@ impl Groups {
 
     /// Asks a newly connected peer for its members of each group.
     pub(crate) fn greet(&self, link: &Arc<Link>) {
-        if !link.has_references() {
-            return;
-        }
         let mut state = self.state.lock();
         if state.closed {
             return;

@@ -32,7 +32,7 @@ pub(crate) struct Hello {
     pub(crate) dial: u64,
     /// The incarnation and number of the last dial that the dialer accepted from the acceptor.
     pub(crate) accepted: (u64, u64),
-    /// See [`Gate`](crate::Gate). The endpoint fills it in, and older versions omit it.
+    /// See [`Gate`](crate::Gate). The endpoint fills it in.
     #[serde(default)]
     pub(crate) epoch: u64,
 }
@@ -44,7 +44,7 @@ pub(crate) struct Welcome {
     pub(crate) cluster: String,
     pub(crate) node: String,
     pub(crate) incarnation: u64,
-    /// See [`Gate`](crate::Gate). The endpoint fills it in, and older versions omit it.
+    /// See [`Gate`](crate::Gate). The endpoint fills it in.
     #[serde(default)]
     pub(crate) epoch: u64,
 }

@@ -30,15 +30,15 @@ use crate::{
     event::{LossReason, Peer},
     flow::{FLOW_PATH, Signal, Taken, Window},
     frame::{
-        Frame, FrameError, HEADER_BYTES, Header, Kind, MonitorPath, NAME_BYTES_MAX, ROUTES_SINCE, Reply, Tell, View,
-        check_names, encode,
+        Frame, FrameError, HEADER_BYTES, Header, Kind, MonitorPath, NAME_BYTES_MAX, Reply, Tell, View, check_names,
+        encode,
     },
     groups::Groups,
     hello::Origin,
     inbox::Lane,
     lane::{read_lane, read_tells, write_lane, write_tells},
     monitor::Watcher,
-    outbox::{Dialect, Outbox, PushError},
+    outbox::{Outbox, PushError},
     peer::{Counters, PeerSlot},
     requests::accept_streams,
     standing::Standing,
@@ -84,8 +84,6 @@ type Monitors = Option<HashMap<u64, oneshot::Sender<Exit>>>;
 pub(crate) struct Link {
     pub(crate) peer: Peer,
     pub(crate) origin: Origin,
-    /// The negotiated protocol version.
-    pub(crate) protocol: u8,
     pub(crate) conn: Connection,
     /// The peer's counters, shared by all its links.
     pub(crate) counters: Arc<Counters>,
@@ -136,14 +134,7 @@ impl std::fmt::Debug for Link {
 
 impl Link {
     /// Creates a link to a slot's peer.
-    pub(crate) fn new(
-        node: &Node,
-        slot: &PeerSlot,
-        peer: Peer,
-        origin: Origin,
-        protocol: u8,
-        conn: Connection,
-    ) -> Self {
+    pub(crate) fn new(node: &Node, slot: &PeerSlot, peer: Peer, origin: Origin, conn: Connection) -> Self {
         let limits = &node.limits;
         let standing = Standing::new(presented(&conn), node.credentials.now_secs());
         let window = Window::new(limits.inbox_messages, limits.inbox_bytes);
@@ -152,7 +143,6 @@ impl Link {
         Self {
             peer,
             origin,
-            protocol,
             conn,
             counters: slot.counters.clone(),
             control: Outbox::new(limits.control_outbox_messages, limits.outbox_bytes),
@@ -179,15 +169,6 @@ impl Link {
             standing,
             frame_bytes: limits.frame_bytes,
             awaits_answer: AtomicBool::new(false),
-        }
-    }
-
-    /// Returns the protocol features that the peer supports.
-    pub(crate) fn dialect(&self) -> Dialect {
-        Dialect {
-            references: self.has_references(),
-            routes: self.protocol >= ROUTES_SINCE,
-            frame_bytes: self.frame_bytes,
         }
     }
 

@@ -78,17 +78,6 @@ pub(crate) enum TellError {
     Push(PushError),
 }
 
-/// The protocol features that a link's peer supports.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Dialect {
-    /// The envelope fields added in protocol version 2.
-    pub(crate) references: bool,
-    /// Numbered routes.
-    pub(crate) routes: bool,
-    /// The maximum frame size.
-    pub(crate) frame_bytes: usize,
-}
-
 impl Outbox {
     pub(crate) fn new(messages_max: usize, bytes_max: usize) -> Self {
         Self { state: Mutex::default(), filled: Notify::new(), emptied: Notify::new(), messages_max, bytes_max }
@@ -119,26 +108,26 @@ impl Outbox {
     }
 
     /// Appends a message, or rejects it at the limit. The message is held while its path has no credit.
-    pub(crate) fn tell(&self, letter: &Letter<'_>, dialect: Dialect) -> Result<(), TellError> {
+    pub(crate) fn tell(&self, letter: &Letter<'_>, frame_bytes: usize) -> Result<(), TellError> {
         let mut state = self.state.lock();
         if state.closed {
             return Err(TellError::Push(PushError::Closed));
         }
         let body_bytes = letter.body.len();
-        let (admitted, numbered) = state.flows.admit(letter, dialect.routes.then_some(dialect.frame_bytes));
+        let (admitted, numbered) = state.flows.admit(letter, frame_bytes);
         if let Numbered::New(number) = numbered {
             // Announce the route even if the message is rejected, because the number is already assigned. Routes are
             // bounded.
             put_route(state.buffer_for(letter.path.len()), number, letter);
         }
         if !admitted {
-            let held = self.hold(&mut state, letter, numbered, dialect);
+            let held = self.hold(&mut state, letter, numbered, frame_bytes);
             self.notice(state);
             return held;
         }
         let taken = if self.has_room(&state, body_bytes, true) {
             let buffer = state.buffer_for(body_bytes);
-            put_letter(buffer, letter, numbered, dialect).map_err(TellError::Encode)
+            put_letter(buffer, letter, numbered, frame_bytes).map_err(TellError::Encode)
         } else {
             Err(TellError::Push(PushError::Full))
         };
@@ -155,7 +144,7 @@ impl Outbox {
         state: &mut State,
         letter: &Letter<'_>,
         numbered: Numbered,
-        dialect: Dialect,
+        frame_bytes: usize,
     ) -> Result<(), TellError> {
         let (messages, bytes) = self.held(state);
         // A path may hold no more than remains free, so some capacity is always left, however many paths are slow.
@@ -166,7 +155,7 @@ impl Outbox {
             return Err(TellError::Push(PushError::Full));
         }
         let mut frame = vec![];
-        put_letter(&mut frame, letter, numbered, dialect).map_err(TellError::Encode)?;
+        put_letter(&mut frame, letter, numbered, frame_bytes).map_err(TellError::Encode)?;
         state.flows.hold(letter.path, &frame, letter.body.len());
         Ok(())
     }
@@ -207,12 +196,12 @@ impl Outbox {
     }
 
     /// Like `tell`, but waits for capacity. Waiting is not fair. Fails with `Closed` only if the outbox is closed.
-    pub(crate) async fn tell_when_free(&self, letter: &Letter<'_>, dialect: Dialect) -> Result<(), TellError> {
+    pub(crate) async fn tell_when_free(&self, letter: &Letter<'_>, frame_bytes: usize) -> Result<(), TellError> {
         loop {
             let mut emptied = std::pin::pin!(self.emptied.notified());
             // Enable before the attempt, so that capacity freed in between is not missed.
             emptied.as_mut().enable();
-            match self.tell(letter, dialect) {
+            match self.tell(letter, frame_bytes) {
                 Err(TellError::Push(PushError::Full)) => emptied.await,
                 done => return done,
             }
@@ -258,11 +247,11 @@ fn put_letter(
     buffer: &mut Vec<u8>,
     letter: &Letter<'_>,
     numbered: Numbered,
-    dialect: Dialect,
+    frame_bytes: usize,
 ) -> Result<(), EncodeError> {
     match numbered {
-        Numbered::Not => put_tell(buffer, letter, dialect),
-        Numbered::New(number) | Numbered::Known(number) => put_routed(buffer, number, letter, dialect.frame_bytes),
+        Numbered::Not => put_tell(buffer, letter, frame_bytes),
+        Numbered::New(number) | Numbered::Known(number) => put_routed(buffer, number, letter, frame_bytes),
     }
 }
 
@@ -273,7 +262,7 @@ mod tests {
     use super::*;
     use crate::{flow::Window, remote::Envelope};
 
-    const DIALECT: Dialect = Dialect { references: true, routes: true, frame_bytes: 1_000 };
+    const FRAME_BYTES: usize = 1_000;
     const MESSAGE: Envelope<'static> = Envelope { name: "m", version: 1, version_min: 1 };
 
     fn letter<'a>(path: &'a str, body: &'a [u8]) -> Letter<'a> {
@@ -326,7 +315,7 @@ mod tests {
     #[tokio::test]
     async fn credit_without_reading_does_not_grow_outbox_unboundedly() {
         let outbox = Outbox::new(10, 1_000);
-        let tell = |bytes: usize| outbox.tell(&letter("p", &vec![7; bytes]), DIALECT).map_or(0, |()| bytes);
+        let tell = |bytes: usize| outbox.tell(&letter("p", &vec![7; bytes]), FRAME_BYTES).map_or(0, |()| bytes);
         let credit = || outbox.hear(Signal::Credit { path: "p".into(), messages: u32::MAX, bytes: u64::MAX });
         outbox.hear(Signal::Window(Window { messages: 1, bytes: 1 }));
         let flood = |bytes: usize| {
@@ -358,7 +347,7 @@ mod tests {
         outbox.push(b"a").expect("room");
         let waiting = |frame: &'static [u8]| {
             let outbox = outbox.clone();
-            tokio::spawn(async move { outbox.tell_when_free(&letter("p", frame), DIALECT).await })
+            tokio::spawn(async move { outbox.tell_when_free(&letter("p", frame), FRAME_BYTES).await })
         };
         let first = waiting(b"b");
         assert_eq!(taken(&outbox).await, "a");

@@ -93,10 +93,7 @@ where
 pub(crate) fn local_send_error(error: SendError) -> LocalSendError {
     match error {
         SendError::Full { .. } => LocalSendError::Full,
-        SendError::Closed
-        | SendError::NoConnection { .. }
-        | SendError::NoProc { .. }
-        | SendError::Unsupported { .. } => LocalSendError::Closed,
+        SendError::Closed | SendError::NoConnection { .. } | SendError::NoProc { .. } => LocalSendError::Closed,
         SendError::TooLarge { .. } | SendError::Unencodable(_) => {
             // There is no local equivalent of this error.
             tracing::warn!("cannot send a message to a remote actor: {error}");
@@ -121,7 +118,6 @@ pub(crate) fn local_ask_error(error: AskError) -> LocalAskError {
         | AskError::Remote(_)
         | AskError::TooLarge { .. }
         | AskError::Unencodable(_)
-        | AskError::Unsupported { .. }
         | AskError::UnknownMessage { .. } => {
             tracing::warn!("a request to a remote actor failed: {error}");
             LocalAskError::NoReply

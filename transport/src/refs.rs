@@ -24,7 +24,7 @@ use crate::{
     error::{AskError, Rejected, SendError},
     event::{NodeName, Peer},
     flow::Letter,
-    frame::{Kind, More, Signal, encode, signal},
+    frame::{Kind, Signal, encode, signal},
     link::Link,
     outbox::{PushError, TellError},
     peer::Counters,
@@ -470,9 +470,9 @@ pub(crate) async fn lookup<A: RemoteActor>(own: &Arc<Node>, node: &str, path: &s
     }
     let within = Duration::from_millis(own.timings.lookup_ms);
     let request = Request::new(own, node, LOOKUP_PATH, Envelope::of::<Lookup>(), within);
-    // Only a node without support for references does not serve the lookup path.
+    // A node that is starting or closing does not serve the lookup path. The error must name the caller's path.
     let found = ask(own, request, LOOKUP_PATH, lookup).await.map_err(|error| match error {
-        AskError::NoProc { .. } => AskError::Unsupported { node: node.into() },
+        AskError::NoProc { .. } => no_proc(),
         other => other,
     })?;
     match found {
@@ -497,25 +497,11 @@ pub(crate) fn current_link(own: &Node, node: &str) -> Result<Arc<Link>, SendErro
 pub(crate) fn tell<M: Remote>(link: &Link, path: &str, pid: Option<u64>, message: &M) -> Result<(), SendError> {
     encoded(message, |body| {
         let trace = Trace::current().map(|trace| trace.to_string());
-        let letter = letter::<M>(link, path, pid, trace.as_deref(), body)?;
-        link.tells.tell(&letter, link.dialect()).map_err(|error| tell_error(error, link))
+        let letter = Letter { path, message: Envelope::of::<M>(), pid, trace: trace.as_deref(), body };
+        link.tells.tell(&letter, link.frame_bytes).map_err(|error| tell_error(error, link))
     })?;
     Counters::add(&link.counters.sent);
     Ok(())
-}
-
-/// Prepares a message for a link. Fails if the peer does not support a field that it needs.
-fn letter<'a, M: Remote>(
-    link: &Link,
-    path: &'a str,
-    pid: Option<u64>,
-    trace: Option<&'a str>,
-    body: &'a [u8],
-) -> Result<Letter<'a>, SendError> {
-    if pid.is_some() && !link.has_references() {
-        return Err(SendError::Unsupported { node: link.peer.node.to_string() });
-    }
-    Ok(Letter { path, message: Envelope::of::<M>(), pid, trace, body })
 }
 
 /// Like `tell`, but waits for capacity in this connection's outbox.
@@ -534,8 +520,8 @@ pub(crate) async fn send<M: Remote>(
     let body = Fields::of::<M>().encode(&message).map_err(|e| SendError::Unencodable(e.to_string()))?;
     drop(message);
     let trace = Trace::current().map(|trace| trace.to_string());
-    let letter = letter::<M>(&link, path, pid, trace.as_deref(), &body)?;
-    link.tells.tell_when_free(&letter, link.dialect()).await.map_err(|error| tell_error(error, &link))?;
+    let letter = Letter { path, message: Envelope::of::<M>(), pid, trace: trace.as_deref(), body: &body };
+    link.tells.tell_when_free(&letter, link.frame_bytes).await.map_err(|error| tell_error(error, &link))?;
     Counters::add(&link.counters.sent);
     Ok(())
 }
@@ -603,29 +589,9 @@ pub(crate) fn read_reply<T: DeserializeOwned>(own: &Arc<Node>, path: &str, reply
 }
 
 pub(crate) fn signal_to(link: &Link, path: &str, pid: Option<u64>, what: u8, reason: &[u8]) -> Result<(), SendError> {
-    if !link.has_references() {
-        return Err(SendError::Unsupported { node: link.peer.node.to_string() });
-    }
     let signal = Signal { path, pid, from: None, what, reason };
     let frame = encode(Kind::Signal, &signal, link.frame_bytes)?;
     link.control.push(&frame).map_err(|error| push_error(error, link))
-}
-
-impl Link {
-    /// Returns the envelope fields added after version 1, or `None` if they are required but the peer does not support
-    /// them.
-    pub(crate) fn more<'a>(
-        &self,
-        message: &Envelope<'_>,
-        pid: Option<u64>,
-        trace: Option<&'a str>,
-    ) -> Option<Option<More<'a>>> {
-        if !self.has_references() {
-            return pid.is_none().then_some(None);
-        }
-        let says_something = pid.is_some() || trace.is_some() || message.version_min != message.version;
-        Some(says_something.then_some(More { version_min: message.version_min, pid, trace }))
-    }
 }
 
 pub(crate) fn send_error(error: phalanx_actors::SendError, node: &str, path: &str) -> SendError {

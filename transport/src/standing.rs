@@ -15,7 +15,7 @@ use crate::{
     credentials::Credentials,
     endpoint::Node,
     event::{LossReason, Refusal},
-    frame::{FrameError, IDENTITY_SINCE, Kind, encode},
+    frame::{FrameError, Kind, encode},
     link::{CloseCode, Link},
     peer::PeerSlot,
     reauth::{self, Proof},
@@ -115,10 +115,6 @@ impl Link {
 
     /// Presents and proves this node's certificate to the peer.
     pub(crate) fn show_identity(&self, identity: &Identity) {
-        if self.protocol < IDENTITY_SINCE {
-            // The peer does not support this frame, so its connection ends when the old certificate expires.
-            return;
-        }
         let own = if self.origin.dialed_by_us { Side::Dialer } else { Side::Acceptor };
         let Some(binding) = self.binding(own) else {
             // The connection was closed in the meantime.

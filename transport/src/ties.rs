@@ -21,7 +21,7 @@ use crate::{
     decode,
     endpoint::Node,
     event::LossReason,
-    frame::{FrameError, Kind, MonitorPath, REFERENCES_SINCE, Signal, encode, signal},
+    frame::{FrameError, Kind, MonitorPath, Signal, encode, signal},
     link::{CloseCode, Link},
     outbox::PushError,
 };
@@ -210,16 +210,8 @@ impl Ties {
 }
 
 impl Link {
-    /// Returns whether the peer supports actor references.
-    pub(crate) fn has_references(&self) -> bool {
-        self.protocol >= REFERENCES_SINCE
-    }
-
     /// Returns a monitored remote pid for one of the peer's actors. `links_max` limits the links with this peer.
     pub(crate) fn watched_pid(self: &Arc<Self>, path: &Arc<str>, pid: u64, links_max: usize) -> Pid {
-        if !self.has_references() {
-            return lost_pid(path, pid, &self.peer.node, &Exit::NoConnection);
-        }
         self.pid(path, pid, true, links_max)
             .map_or_else(|| lost_pid(path, pid, &self.peer.node, &Exit::NoConnection), |(pid, ..)| pid)
     }
@@ -365,9 +357,6 @@ impl Link {
 
     /// Sends a signal. There are only a few per remote pid, and remote pids are bounded.
     pub(crate) fn send_signal(&self, signal: &Signal<'_>) {
-        if !self.has_references() {
-            return;
-        }
         let frame = encode(Kind::Signal, signal, self.frame_bytes).or_else(|_| {
             let reason = write_exit(&unreadable());
             encode(Kind::Signal, &Signal { reason: &reason, ..*signal }, self.frame_bytes)

@@ -33,7 +33,7 @@ use crate::{
     fault::{FaultTable, Faults, canonical},
     fault_socket::FaultSocket,
     flow::Letter,
-    frame::{More, PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, REFERENCES_SINCE, Tell, put_tell},
+    frame::{More, PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, Tell, put_tell},
     gate::{Gate, Open},
     hello::Me,
     inbox::{Batch, Lane},
@@ -41,7 +41,6 @@ use crate::{
     monitor::{Monitor, Watcher},
     named::RemoteNamed,
     network::{ClosedSocket, DriverRuntime, Network},
-    outbox::Dialect,
     peer::Counters,
     random::Random,
     refs::{self, LOOKUP_PATH, Lookup, RemoteAddress, RemoteRef},
@@ -418,9 +417,6 @@ impl Transport {
     }
 
     fn serve_lookups(&self) {
-        if self.node.me.protocol_max < REFERENCES_SINCE {
-            return;
-        }
         let node = Arc::downgrade(&self.node);
         self.serve::<Lookup, _, _>(LOOKUP_PATH, move |peer, lookup| {
             let found = node.upgrade().map(|node| lookup.answer(&node, &peer));
@@ -501,11 +497,11 @@ impl Transport {
                 match lane {
                     Lane::Control => {
                         let mut frame = vec![];
-                        put_tell(&mut frame, &letter, link.dialect())?;
+                        put_tell(&mut frame, &letter, link.frame_bytes)?;
                         link.control.push(&frame).map_err(|error| refs::push_error(error, link))?;
                     }
                     Lane::Tells => {
-                        link.tells.tell(&letter, link.dialect()).map_err(|error| refs::tell_error(error, link))?;
+                        link.tells.tell(&letter, link.frame_bytes).map_err(|error| refs::tell_error(error, link))?;
                     }
                 }
                 Counters::add(&link.counters.sent);
@@ -517,9 +513,8 @@ impl Transport {
 
     fn tell_own(&self, lane: Lane, letter: &Letter<'_>) -> Result<(), SendError> {
         let Letter { path, message, body, trace, .. } = *letter;
-        let dialect = Dialect { references: true, routes: false, frame_bytes: self.node.limits.frame_bytes };
         // Apply the same size limit as for a peer.
-        put_tell(&mut vec![], letter, dialect)?;
+        put_tell(&mut vec![], letter, self.node.limits.frame_bytes)?;
         if self
             .node
             .teller(&self.node.own_peer(), path, message.name, message.version, message.version_min, None)

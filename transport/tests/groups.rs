@@ -595,25 +595,21 @@ async fn members_per_node_are_capped_at_the_limit() {
 #[tokio::test]
 async fn incompatible_node_sees_no_members_and_stays_connected() {
     let ca = Ca::new();
-    let mut old = config(&ca, "old", 1);
-    old.protocol_max = 1;
-    let (a, old, other) = (place(&ca, "a").await, Place::new(old).await, place(&ca, "other").await);
-    connect(&a.transport, &old.transport).await;
+    let (a, other) = (place(&ca, "a").await, place(&ca, "other").await);
     connect(&a.transport, &other.transport).await;
     let mut events = a.transport.events();
-    let (group, in_old) = (a.distribute("g"), old.distribute("g"));
+    let group = a.distribute("g");
     let in_other = other.transport.distribute_group::<OtherJob>("g").expect("attached");
     a.join("g", "w").await;
-    old.join("g", "w").await;
     in_other.join(&other.worker("w").await).expect("lives");
     // Ordered after all announcements, in both directions.
-    for (from, to) in [(&a, "old"), (&a, "other"), (&old, "a"), (&other, "a")] {
+    for (from, to) in [(&a, "other"), (&other, "a")] {
         within(from.transport.monitor(to, "nothing")).await;
     }
     within(a.transport.monitor("other", "nothing")).await;
-    assert_eq!((group.len(), in_old.len(), in_other.len()), (1, 1, 1));
+    assert_eq!((group.len(), in_other.len()), (1, 1));
     assert_eq!(events_so_far(&mut events), []);
-    for place in [a, old, other] {
+    for place in [a, other] {
         place.end().await;
     }
 }

@@ -14,9 +14,10 @@ async fn invalid_hello_is_rejected() {
         (&frame(1, b"\xc1\xc1\xc1"), "Hello frame cannot be read"),
         (&frame(6, &[]), "is not allowed here"),
         (&[0, 0, 0, 2, 77, 1], "frame of version 77"),
-        (&hello(7, 9, CLUSTER, "evil"), "no common protocol version: got 7 to 9, expected 1 to 3"),
-        (&hello(1, 1, "other", "evil"), "wrong cluster: got other, expected test"),
-        (&hello(1, 1, CLUSTER, "b"), "wrong node name: got b, expected evil"),
+        (&hello(7, 9, CLUSTER, "evil"), "no common protocol version: got 7 to 9, expected 3 to 3"),
+        (&hello(1, 2, CLUSTER, "evil"), "no common protocol version: got 1 to 2, expected 3 to 3"),
+        (&hello(1, 3, "other", "evil"), "wrong cluster: got other, expected test"),
+        (&hello(1, 3, CLUSTER, "b"), "wrong node name: got b, expected evil"),
     ] {
         let mut events = node.events();
         let evil = Evil::connect(&ca, &node).await;
@@ -58,7 +59,7 @@ async fn garbage_on_any_lane_closes_that_connection_with_a_reason() {
     let (ca, node, decent) = scene().await;
     let truncated = &frame(6, &[0; 100])[..50];
     let bad_tell = frame(6, b"\x94garbage");
-    let second_hello = hello(1, 1, CLUSTER, "evil");
+    let second_hello = hello(1, 3, CLUSTER, "evil");
     let skipped_route = route(1, "echo");
     let on_tells = |lane: &Lane, reason| if matches!(lane, Lane::Tells) { reason } else { "not allowed" };
     for lane in [Lane::Control, Lane::Tells, Lane::Request] {
@@ -194,7 +195,7 @@ async fn a_peer_beyond_the_limit_is_refused() {
     serve_echo(&node, "echo");
     let mut events = node.events();
     let evil = Evil::connect(&ca, &node).await;
-    let _streams = evil.say(&hello(1, 1, CLUSTER, "evil")).await;
+    let _streams = evil.say(&hello(1, 3, CLUSTER, "evil")).await;
     assert!(evil.thrown_out().await.contains("the limit of 1 peers has been reached"));
     let refused = event(&mut events, |_| true).await;
     assert!(matches!(refused, PeerEvent::Refused { reason: Refusal::TooManyPeers(1), .. }), "{refused:?}");

@@ -84,7 +84,7 @@ async fn one_peer_cannot_make_a_node_hold_more_than_its_limits_add_up_to() {
     let mut dial = Dial::new(&ca);
     dial.quic.send_window(256 << 10).stream_receive_window((1u32 << 10).into());
     let (evil, mut control, _recv) =
-        dial.dial(&ca, &node).await.expect("valid").welcome(&hello(1, 2, CLUSTER, "evil")).await;
+        dial.dial(&ca, &node).await.expect("valid").welcome(&hello(1, 3, CLUSTER, "evil")).await;
     serves(&ca, &node, &decent).await;
     let before = resident_bytes();
 

@@ -1,9 +1,8 @@
 //! Compatibility between adjacent versions of messages, in both directions, and of the protocol.
 
-use crate::support::worker::{Do, Worker, crew};
 use crate::support::*;
-use phalanx_actors::{Actor, ChildSpec, Ctx, Exit, Handler, Message, Reply, Restart, Strategy, SupervisorSpec, System};
-use phalanx_transport::{AskError, Protocol, Remote, RemoteActor, RemoteAddress, SendError, Transport};
+use phalanx_actors::{Actor, ChildSpec, Ctx, Handler, Message, Reply, Strategy, SupervisorSpec, System};
+use phalanx_transport::{AskError, Protocol, Remote, RemoteActor, Transport};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 /// Several versions of one message. Each is answered with the sum of all numbers that the handler sees.
@@ -242,76 +241,21 @@ async fn unit_message_may_gain_fields() {
     close(&[&a, &b]).await;
 }
 
-/// Starts a node that is limited to an older protocol version, like an older build.
-fn old_node(ca: &Ca, node: &str, protocol_max: u8) -> Transport {
-    let mut config = ca.config(node, 1);
-    config.protocol_max = protocol_max;
-    Transport::start(config).expect("starts")
-}
-
-async fn everything_of_version_1_works(a: &Transport, b: &Transport) {
-    for (from, to) in [(a, b), (b, a)] {
-        serve_echo(to, "echo");
-        assert_eq!(within(echo(from, to.node(), "echo")).await, Ok(format!("{}: hello", from.node())));
-        let (told, mut numbers) = tokio::sync::mpsc::unbounded_channel();
-        to.serve::<Number, _, _>("numbers", move |_, Number(n)| {
-            let told = told.clone();
-            async move { told.send(n).map_err(|e| e.to_string()) }
-        });
-        for n in 0..100 {
-            from.tell(to.node(), "numbers", &Number(n)).expect("room");
-        }
-        for n in 0..100 {
-            assert_eq!(within(numbers.recv()).await, Some(n));
-        }
-        let monitor = from.monitor(to.node(), "numbers");
-        assert_eq!(within(from.monitor(to.node(), "nothing")).await.reason, Exit::NoProc);
-        to.unserve("numbers");
-        assert_eq!(within(monitor).await.reason, Exit::Shutdown);
-    }
-}
-
 #[tokio::test]
-async fn nodes_of_neighbouring_protocol_versions_talk_whoever_dials() {
+async fn protocol_limit_below_the_oldest_version_selects_that_version() {
     let ca = Ca::new();
-    for (old_dials, protocol) in [(true, 1), (false, 1), (true, 2), (false, 2)] {
-        let (old, new) = (old_node(&ca, "a", protocol), ca.start("b", 1));
-        let (from, to) = if old_dials { (&old, &new) } else { (&new, &old) };
-        connect(from, to).await;
-        everything_of_version_1_works(&old, &new).await;
-        serve1(&old);
-        assert_eq!(within(new.ask("a", "shop", &order1(), TIMEOUT)).await, Ok(Done1 { sum: 111 }));
-        if protocol == 1 {
-            // A message with a version range is sent with only its own version, which is all that the older node
-            // understands.
-            let unserved = within(new.ask("a", "shop", &order2(), TIMEOUT)).await;
-            assert_eq!(unserved, Err(unknown(2)));
-        }
-        close(&[&old, &new]).await;
-    }
+    let mut config = ca.config("a", 1);
+    config.protocol_max = 1;
+    let a = Transport::start(config).expect("starts");
+    let b = ca.start("b", 1);
+    connect(&a, &b).await;
+
+    serve1(&b);
+    assert_eq!(order(&a, &order2()).await, Ok(Done2 { sum: 111, note: None }));
+    close(&[&a, &b]).await;
 }
 
-#[tokio::test]
-async fn references_to_node_without_support_fail_with_reason_and_connection_stays_open() {
-    let ca = Ca::new();
-    let (old, new) = (old_node(&ca, "a", 1), ca.start("b", 1));
-    connect(&new, &old).await;
-    let crew = crew(&old, Restart::Permanent).await;
-    let mut events = new.events();
-    let unsupported = || AskError::Unsupported { node: "a".into() };
-    assert_eq!(within(new.lookup::<Worker>("a", "top/w")).await, Err(unsupported()));
-    let address = RemoteAddress { node: "a".into(), incarnation: 1, path: "top/w".into(), id: 1 };
-    let worker = new.resolve::<Worker>(address);
-    assert_eq!(worker.tell(Do::Add(1)), Err(SendError::Unsupported { node: "a".into() }));
-    assert_eq!(within(worker.ask(Do::Add(1))).await, Err(unsupported()));
-    assert_eq!(worker.kill(), Err(SendError::Unsupported { node: "a".into() }));
-    assert_eq!(within(worker.pid().exited()).await, Exit::NoConnection);
-    assert_eq!(events_so_far(&mut events), []);
-    close(&[&old, &new]).await;
-    crew.system.shutdown().await;
-}
-
-/// Older builds depend on these exact bytes. They must not change while `PROTOCOL_VERSION_MIN` is 1.
+/// Other builds depend on these exact bytes.
 #[test]
 fn a_message_is_a_compact_array_of_its_fields() {
     fn written<T: Serialize + DeserializeOwned>(value: &T) -> Vec<u8> {

@@ -102,7 +102,7 @@ async fn welcome(node: &Arc<Node>, conn: &Connection, identity: u64) -> Result<(
         match node.me.check_hello(&name, &hello, slot.view(&state)) {
             Verdict::Accept(welcome) => {
                 let origin = Origin { dialed_by_us: false, dial: hello.dial };
-                let link = new_link(node, &slot, hello.incarnation, origin, welcome.version, conn);
+                let link = new_link(node, &slot, hello.incarnation, origin, conn);
                 // This is the first frame on the connection, ahead of any tell.
                 let frame =
                     encode(Kind::Welcome, &Welcome { epoch, ..welcome }, MAX_HELLO_BYTES).map_err(|_| named(None))?;

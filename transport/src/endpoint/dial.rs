@@ -174,7 +174,7 @@ async fn send_hello(node: &Arc<Node>, slot: &Arc<PeerSlot>, addr: SocketAddr, di
         }
         admit_acceptor(node, slot, &conn)?;
         let origin = Origin { dialed_by_us: true, dial };
-        let link = new_link(node, slot, welcome.incarnation, origin, welcome.version, &conn);
+        let link = new_link(node, slot, welcome.incarnation, origin, &conn);
         show_newer_identity(node, &link, identity);
         slot.install(&mut state, link.clone(), &node.registry, &node.events);
         link

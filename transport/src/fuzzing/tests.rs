@@ -146,8 +146,8 @@ fn the_seeds_are_what_this_build_sends() {
         frame.expect("fits")
     };
     let hello = Hello {
-        version_min: 1,
-        version_max: 1,
+        version_min: PROTOCOL_VERSION,
+        version_max: PROTOCOL_VERSION,
         cluster: CLUSTER.into(),
         node: "a".into(),
         incarnation: 7,
@@ -155,9 +155,10 @@ fn the_seeds_are_what_this_build_sends() {
         accepted: (5, 2),
         epoch: 0,
     };
-    let newest = Hello { version_max: PROTOCOL_VERSION, ..hello.clone() };
-    let newest = frame(Kind::Hello, encode(Kind::Hello, &newest, LIMIT));
-    let welcome = Welcome { version: 1, cluster: CLUSTER.into(), node: "a".into(), incarnation: 7, epoch: 0 };
+    let wider = Hello { version_min: 1, ..hello.clone() };
+    let wider = frame(Kind::Hello, encode(Kind::Hello, &wider, LIMIT));
+    let welcome =
+        Welcome { version: PROTOCOL_VERSION, cluster: CLUSTER.into(), node: "a".into(), incarnation: 7, epoch: 0 };
     let hello = frame(Kind::Hello, encode(Kind::Hello, &hello, LIMIT));
     let welcome = frame(Kind::Welcome, encode(Kind::Welcome, &welcome, LIMIT));
     let tell = Tell { path: "agent/pods", name: "test/Tell", version: 1, body: b"body", more: None };
@@ -217,7 +218,7 @@ fn the_seeds_are_what_this_build_sends() {
     all.push(("frames", "large".into(), [&[255, 100, 255, 7], &large[..], &lanes[0], &large].concat()));
     all.push(("hello", "first".into(), chosen([0; 8], &hello)));
     all.push(("hello", "again".into(), chosen([0, 1, 7, 1, 2, 7, 2, 0], &hello)));
-    all.push(("hello", "newest".into(), chosen([0; 8], &newest)));
+    all.push(("hello", "wider".into(), chosen([0; 8], &wider)));
     all.push(("hello", "stale".into(), chosen([0, 0, 9, 2, 9, 7, 9, 0], &hello)));
     all.push(("hello", "welcome".into(), chosen([0, 1, 0, 0, 0, 0, 0, 1], &welcome)));
     all.push(("certificate", "node".into(), names(&["n1.node.test.phalanx"])));

@@ -82,19 +82,22 @@ fn another_cluster_is_refused() {
 #[test]
 fn versions_must_overlap() {
     let hello = |min, max| Hello { version_min: min, version_max: max, ..hello_of("b") };
-    let newer_only = judge(&me("a"), &hello(PROTOCOL_VERSION + 1, 9), View::default());
-    assert!(matches!(newer_only, Verdict::Refuse(Refusal::Version { .. })));
-    for (theirs, agreed) in [(1, 1), (PROTOCOL_VERSION, PROTOCOL_VERSION), (9, PROTOCOL_VERSION)] {
-        let verdict = judge(&me("a"), &hello(1, theirs), View::default());
-        assert!(matches!(verdict, Verdict::Accept(Welcome { version, .. }) if version == agreed));
+    for (min, max) in [(1, PROTOCOL_VERSION_MIN - 1), (PROTOCOL_VERSION + 1, 9)] {
+        let verdict = judge(&me("a"), &hello(min, max), View::default());
+        assert!(matches!(verdict, Verdict::Refuse(Refusal::Version { .. })));
     }
-    let held_back = Me { protocol_max: 1, ..me("a") };
-    assert_eq!(held_back.hello(1, View::default()).version_max, 1);
-    let verdict = judge(&held_back, &hello(1, 2), View::default());
-    assert!(matches!(verdict, Verdict::Accept(Welcome { version: 1, .. })));
-    let welcome =
-        Welcome { version: PROTOCOL_VERSION + 1, cluster: "c1".into(), node: "b".into(), incarnation: 5, epoch: 0 };
-    assert!(matches!(me("a").check_welcome("b", &welcome, View::default()), Err(Refusal::Version { .. })));
+    for theirs in [PROTOCOL_VERSION, 9] {
+        let verdict = judge(&me("a"), &hello(1, theirs), View::default());
+        assert!(matches!(verdict, Verdict::Accept(Welcome { version: PROTOCOL_VERSION, .. })));
+    }
+    let later = Me { protocol_max: 7, ..me("a") };
+    assert_eq!(later.hello(1, View::default()).version_max, 7);
+    let verdict = judge(&later, &hello(1, 9), View::default());
+    assert!(matches!(verdict, Verdict::Accept(Welcome { version: 7, .. })));
+    for version in [PROTOCOL_VERSION_MIN - 1, PROTOCOL_VERSION + 1] {
+        let welcome = Welcome { version, cluster: "c1".into(), node: "b".into(), incarnation: 5, epoch: 0 };
+        assert!(matches!(me("a").check_welcome("b", &welcome, View::default()), Err(Refusal::Version { .. })));
+    }
 }
 
 /// A connection attempt from one node to the other.

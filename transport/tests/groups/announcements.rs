@@ -25,7 +25,7 @@ async fn false_repeated_or_malformed_announcements_have_no_side_effects() {
     let a = Place::new(narrow).await;
     let group = a.distribute(GROUP);
     let (evil, mut control, _recv) =
-        Evil::connect(&ca, &a.transport).await.welcome(&hello(1, 2, CLUSTER, "evil")).await;
+        Evil::connect(&ca, &a.transport).await.welcome(&hello(1, 3, CLUSTER, "evil")).await;
     let (_, mut watch) = group.watch();
     let mut told = Told::default();
     let mut say = async |frames: &[Vec<u8>]| {
@@ -86,7 +86,7 @@ async fn peer_flooding_member_requests_without_reading_is_disconnected() {
     let mut dial = Dial::new(&ca);
     dial.quic.stream_receive_window(1_024u32.into());
     let evil = dial.dial(&ca, &a.transport).await.expect("the certificate is valid");
-    let (evil, mut control, _recv) = evil.welcome(&hello(1, 2, CLUSTER, "evil")).await;
+    let (evil, mut control, _recv) = evil.welcome(&hello(1, 3, CLUSTER, "evil")).await;
     let again = [
         news(&News::Gone { group: GROUP, message: MESSAGE }),
         news(&News::Spread { group: GROUP, message: MESSAGE, version: 1, version_min: 1 }),

@@ -84,6 +84,36 @@ async fn credit_without_reading_does_not_grow_node_memory() {
     }
 }
 
+/// Reads the path and the message of a lane's next tell. `routes` collects the paths that the node has numbered.
+async fn next_tell(lane: &mut quinn::RecvStream, routes: &mut Vec<String>) -> (String, Number) {
+    let message = |body: &[u8]| rmp_serde::from_slice::<Number>(body).expect("a number");
+    loop {
+        let mut header = [0_u8; 6];
+        within(lane.read_exact(&mut header)).await.expect("open");
+        let [a, b, c, d, _, kind] = header;
+        let mut payload = vec![0_u8; u32::from_be_bytes([a, b, c, d]) as usize - 2];
+        within(lane.read_exact(&mut payload)).await.expect("open");
+
+        match kind {
+            6 => {
+                let tell: (String, String, u16, serde_bytes::ByteBuf) =
+                    rmp_serde::from_slice(&payload).expect("a tell");
+                return (tell.0, message(&tell.3));
+            }
+            12 => {
+                let route: (u32, String, String, u16, u16, Option<u64>) =
+                    rmp_serde::from_slice(&payload).expect("a route");
+                routes.push(route.1);
+            }
+            13 => {
+                let (number, body) = payload.split_first_chunk::<4>().expect("a route's number");
+                return (routes[u32::from_be_bytes(*number) as usize].clone(), message(body));
+            }
+            other => panic!("a frame of kind {other}"),
+        }
+    }
+}
+
 #[tokio::test]
 async fn path_with_zero_or_excess_credit_blocks_no_other() {
     let (ca, node, decent) = scene_with(|config| config.limits.outbox_messages = 50).await;
@@ -107,19 +137,18 @@ async fn path_with_zero_or_excess_credit_blocks_no_other() {
         let credits = [credit("quick", u32::MAX, u64::MAX), credit("never/told", 1, 1)].concat();
         control.write_all(&credits).await.expect("open");
     }
-    let mut expected = tell("stuck", &Number(0));
-    expected.extend((0..100).flat_map(|n| tell("quick", &Number(n))));
-    let mut read = vec![0; expected.len()];
-    within(lane.read_exact(&mut read)).await.expect("open");
-    assert_eq!(read, expected);
+    let mut routes = vec![];
+    assert_eq!(next_tell(&mut lane, &mut routes).await, ("stuck".to_owned(), Number(0)));
+    for n in 0..100 {
+        assert_eq!(next_tell(&mut lane, &mut routes).await, ("quick".to_owned(), Number(n)));
+    }
     // Finally grant the credit.
     for _ in 0..25 {
         control.write_all(&credit("stuck", 1, 1)).await.expect("open");
     }
-    let expected: Vec<u8> = (1..26).flat_map(|n| tell("stuck", &Number(n))).collect();
-    let mut read = vec![0; expected.len()];
-    within(lane.read_exact(&mut read)).await.expect("open");
-    assert_eq!(read, expected);
+    for n in 1..26 {
+        assert_eq!(next_tell(&mut lane, &mut routes).await, ("stuck".to_owned(), Number(n)));
+    }
     serves(&ca, &node, &decent).await;
     close(&[&node, &decent]).await;
 }

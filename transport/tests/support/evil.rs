@@ -84,7 +84,7 @@ impl Evil {
 
     /// Connects and sends a valid hello.
     pub async fn welcomed(ca: &Ca, to: &Transport) -> (Self, SendStream, RecvStream) {
-        Self::connect(ca, to).await.welcome(&hello(1, 1, CLUSTER, "evil")).await
+        Self::connect(ca, to).await.welcome(&hello(1, 3, CLUSTER, "evil")).await
     }
 
     /// Sends this hello and waits for the welcome.
@@ -140,7 +140,7 @@ impl EvilServer {
         let conn = within(incoming.accept().expect("open")).await.expect("the certificate is valid");
         let (mut send, mut recv) = within(conn.accept_bi()).await.expect("says hello");
         within(recv.read_exact(&mut [0; 6])).await.expect("says hello");
-        send.write_all(&packed(2, &(1u8, CLUSTER, "evil", 1u64))).await.expect("open");
+        send.write_all(&packed(2, &(3u8, CLUSTER, "evil", 1u64))).await.expect("open");
         until(|| node.is_connected("evil")).await;
         Self { endpoint, conn, _hello: (send, recv) }
     }
@@ -165,7 +165,7 @@ pub fn hello(version_min: u8, version_max: u8, cluster: &str, node: &str) -> Vec
 
 /// Encodes the hello of a later incarnation.
 pub fn hello_of_boot(incarnation: u64) -> Vec<u8> {
-    packed(1, &(1u8, 1u8, CLUSTER, "evil", incarnation, 1u64, (0u64, 0u64)))
+    packed(1, &(1u8, 3u8, CLUSTER, "evil", incarnation, 1u64, (0u64, 0u64)))
 }
 
 fn packed(kind: u8, payload: &impl Serialize) -> Vec<u8> {
