@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use phalanx_actors::Trace;
 use phalanx_transport::{Peer, Remote, RemoteAddress};
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
@@ -18,17 +17,15 @@ use crate::shard::Shard;
 use crate::spans::Caller;
 use crate::table::Mode;
 use crate::ticket::{Envelope, Ticket, Work};
-use crate::wire::{Deliver, HOST_PATH, Locate, Origin, Outcome, Refusal, Request, Wait, Waits};
+use crate::wire::{Deliver, HOST_PATH, Locate, Outcome, Refusal, Request, Wait, Waits};
 use crate::{cycles, inspect, pipe};
 
 /// Registers the host's handlers with its transport.
 pub(crate) fn serve(host: &Arc<Shared>) {
-    handle(host, |host, peer, deliver| async move {
-        host.deliver(&peer, deliver).await.map_err(Refusal::for_earlier_versions)
-    });
-    handle(host, |host, peer, locate| async move {
-        host.locate(&peer, locate).await.map_err(Refusal::for_earlier_versions)
-    });
+    // A host accepts pipes before it has a session, so this call was meant for an earlier process. Without a handler, its
+    // caller would report that it may have been handled, instead of waiting for the next table.
+    handle(host, |host, _, _: Deliver| async move { Outcome::Err(host.retry("it has restarted")) });
+    handle(host, |host, peer, locate| async move { host.locate(&peer, locate).await });
     handle(host, |host, peer, Waits(wait)| async move { host.waits(&peer, &wait) });
     inspect::serve(host);
 
@@ -126,28 +123,6 @@ impl Shared {
 
     fn retry(&self, reason: &str) -> Refusal {
         Refusal::Retry(format!("node {}: {reason}", self.link.transport.node()))
-    }
-
-    async fn deliver(&self, peer: &Peer, deliver: Deliver) -> Outcome {
-        let Deliver { kind, key, timeout_ms, is_nested, message } = deliver;
-        let request = Request {
-            kind,
-            key,
-            timeout_ms,
-            is_nested,
-            is_blocking: false,
-            is_one_way: false,
-            idempotency_key: None,
-            span: None,
-            trace: Trace::current(),
-            message,
-            origin: Origin::default(),
-            stamp: None,
-        };
-
-        let (ticket, answer) = Ticket::awaited(None);
-        self.submit(&peer.node, request, Caller::None, ticket)?;
-        answer.await
     }
 
     async fn locate(&self, peer: &Peer, Locate { kind, key }: Locate) -> Result<RemoteAddress, Refusal> {

@@ -16,7 +16,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::Span;
 
-use crate::client::{Actors, CALL_TIMEOUT, Channel, KEY_BYTES_MAX, MESSAGE_BYTES_MAX, Routes};
+use crate::client::{Actors, CALL_TIMEOUT, KEY_BYTES_MAX, MESSAGE_BYTES_MAX, Routes};
 use crate::cycles::Waiting;
 use crate::entity::Scope;
 use crate::error::CallError;
@@ -28,7 +28,7 @@ use crate::report::HostProblem;
 use crate::spans::{self, Caller};
 use crate::table::{Mode, SessionId, describe};
 use crate::ticket::Ticket;
-use crate::wire::{CallId, Deliver, HOST_PATH, Locate, Origin, Outcome, Refusal, Request, Wait};
+use crate::wire::{CallId, HOST_PATH, Locate, Origin, Outcome, Refusal, Request, Wait};
 
 /// The backoff before a refused call is repeated. A new table ends the delay.
 const RETRY: Backoff = Backoff::doubling(Duration::from_millis(1), Duration::from_millis(100));
@@ -87,7 +87,7 @@ struct Route {
 
 enum Way {
     Local(Weak<host::Shared>),
-    Remote(Channel),
+    Remote(Arc<Pipe>),
 }
 
 /// Why one attempt of a call returned no reply.
@@ -290,11 +290,11 @@ impl Target {
             return Err(Attempt::Refused(routes.problem.clone().unwrap_or_else(unknown)));
         };
 
-        let way = match routes.channels.get(node) {
+        let way = match routes.pipes.get(node) {
             _ if **node == **transport.node() => Way::Local(host.clone()),
             // Without a connection nothing is sent, so the call can wait for the next owner.
-            Some((known, channel)) if *known == session && transport.is_connected(node) => Way::Remote(channel.clone()),
-            _ => return Err(refused(routes, &missing_channel(routes, transport, node))),
+            Some((known, pipe)) if *known == session && transport.is_connected(node) => Way::Remote(pipe.clone()),
+            _ => return Err(refused(routes, &missing_pipe(routes, transport, node))),
         };
         Ok(Route { transport: transport.clone(), node: node.clone(), session, token, way })
     }
@@ -311,8 +311,7 @@ impl Target {
 
         let outcome = match &route.way {
             Way::Local(host) => self.send_locally(&route, host, request, deadline).await,
-            Way::Remote(Channel::Pipe(pipe)) => self.send_by_pipe(&route, pipe, request, deadline).await,
-            Way::Remote(Channel::Requests(slots)) => self.send_by_request(&route, slots, request, deadline).await,
+            Way::Remote(pipe) => self.send_by_pipe(&route, pipe, request, deadline).await,
         };
         if let (Err(Attempt::Unconfirmed(Some(history))), Some(sender)) = (&outcome, sender) {
             sender.meet(*history);
@@ -367,23 +366,6 @@ impl Target {
 
         let answer: Option<Outcome> = timeout_at(deadline, sent.answer()).await.unwrap_or(Some(Err(Refusal::Timeout)));
         self.outcome(answer.ok_or_else(|| self.lost(route))?)
-    }
-
-    /// Calls an actor on a host before 0.1.4. A one-way message waits for the reply there.
-    async fn send_by_request(
-        &self,
-        route: &Route,
-        slots: &[Arc<Semaphore>; 2],
-        request: Request,
-        deadline: Instant,
-    ) -> Result<Bytes, Attempt> {
-        let Request { kind, key, is_nested, message, idempotency_key: None, .. } = request else {
-            return Err(Attempt::Refused(format!("node {} must be upgraded to honor an idempotency key", route.node)));
-        };
-
-        let _slot = self.reserve(slots[usize::from(is_nested)].clone(), 1, deadline).await?;
-        let deliver = Deliver { kind, key, timeout_ms: remaining_ms(deadline)?, is_nested, message };
-        self.ask_host(route, &deliver, deadline).await
     }
 
     /// Takes room for a request, and counts as a waiting call if there is none yet.
@@ -495,7 +477,7 @@ fn refused(routes: &Routes, reason: &str) -> Attempt {
 }
 
 /// Explains why there is no way to a host.
-fn missing_channel(routes: &Routes, transport: &Transport, node: &str) -> String {
+fn missing_pipe(routes: &Routes, transport: &Transport, node: &str) -> String {
     let own = transport.node();
     if !transport.is_connected(node) {
         format!("there is no connection to node {node} from {own}")

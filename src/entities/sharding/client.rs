@@ -44,7 +44,7 @@ const LEAVING_REPLY_WAIT: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub struct Actors {
     shared: Erased<Shared>,
-    /// Whether this handle belongs to an actor; see [`Deliver::is_nested`](crate::wire::Deliver::is_nested).
+    /// Whether this handle belongs to an actor; see [`Request::is_nested`](crate::wire::Request::is_nested).
     is_nested: bool,
     /// The shard whose own requests this handle makes. A program never gets such a handle, which could outlive it.
     sender: Option<Erased<Arc<Binding>>>,
@@ -67,28 +67,12 @@ pub(crate) struct Routes {
     pub local: Option<(Transport, Weak<host::Shared>)>,
     pub table: Arc<Table>,
     pub is_forbidden: bool,
-    /// How calls reach each other host, and the session for which that holds.
-    pub channels: BTreeMap<String, (SessionId, Channel)>,
-    /// The sessions to which there is no channel, and since when.
+    /// The pipe to each other host, and the session for which it was opened.
+    pub pipes: BTreeMap<String, (SessionId, Arc<Pipe>)>,
+    /// The sessions to which there is no pipe, and since when.
     unreached: BTreeMap<SessionId, Instant>,
     /// Why the table may be outdated.
     pub problem: Option<String>,
-}
-
-#[derive(Clone)]
-pub(crate) enum Channel {
-    Pipe(Arc<Pipe>),
-    /// One request for each call, to a host before 0.1.4. It has free slots for the program, and for its actors.
-    Requests([Arc<Semaphore>; 2]),
-}
-
-impl Channel {
-    fn pipe(&self) -> Option<&Arc<Pipe>> {
-        match self {
-            Self::Pipe(pipe) => Some(pipe),
-            Self::Requests(_) => None,
-        }
-    }
 }
 
 /// Where a shard or a singleton runs, as returned by [`Actors::shards`].
@@ -179,7 +163,7 @@ impl Actors {
         std::ptr::eq::<Shared>(&*self.shared, &*other.shared)
     }
 
-    /// Returns a node that has shards, and to which this one has had no channel for longer than `limit`.
+    /// Returns a node that has shards, and to which this one has had no pipe for longer than `limit`.
     pub(crate) fn unreached_owner(&self, limit: Duration) -> Option<String> {
         let routes = self.shared.routes.borrow();
         let mut overdue = routes.unreached.iter().filter(|(_, since)| since.elapsed() > limit);
@@ -188,7 +172,7 @@ impl Actors {
         owner.map(|(.., owner)| owner.node.clone())
     }
 
-    /// Notes that this node tries to get a channel to a session.
+    /// Notes that this node tries to get a pipe to a session.
     pub(crate) fn note_unreached(&self, session: SessionId) {
         self.shared.routes.send_if_modified(|routes| {
             routes.unreached.entry(session).or_insert_with(Instant::now);
@@ -261,9 +245,7 @@ impl Actors {
 
     pub(crate) fn set_table(&self, table: Table) {
         self.shared.routes.send_modify(|routes| {
-            // A pipe removes itself.
-            let is_needed = |node: &str, channel: &Channel| table.hosts.contains_key(node) || channel.pipe().is_some();
-            routes.channels.retain(|node, (_, channel)| is_needed(node, channel));
+            // A pipe to a session that has ended removes itself.
             routes.unreached.retain(|session, _| table.hosts.values().any(|host| host.session == *session));
 
             routes.table = Arc::new(table);
@@ -276,25 +258,22 @@ impl Actors {
         self.shared.routes.send_modify(|routes| (routes.table, routes.is_forbidden) = (Arc::default(), true));
     }
 
-    /// Sets how calls reach a session of a host, unless there is a better way already.
-    pub(crate) fn offer_channel(&self, node: &str, session: SessionId, channel: Channel) {
+    /// Routes the calls to a host through a pipe, unless its session has ended.
+    pub(crate) fn add_pipe(&self, node: &str, session: SessionId, pipe: Arc<Pipe>) {
         self.shared.routes.send_if_modified(|routes| {
             routes.unreached.remove(&session);
-            let known = routes.channels.get(node).map(|(known, _)| *known);
-            let is_better =
-                routes.table.has_session(node, session) && (known != Some(session) || channel.pipe().is_some());
-            if is_better {
-                routes.channels.insert(node.to_owned(), (session, channel));
+            let is_current = routes.table.has_session(node, session);
+            if is_current {
+                routes.pipes.insert(node.to_owned(), (session, pipe));
             }
-            is_better
+            is_current
         });
     }
 
     pub(crate) fn remove_pipe(&self, node: &str, pipe: &Arc<Pipe>) {
         self.shared.routes.send_if_modified(|routes| {
-            let known = routes.channels.get(node).and_then(|(_, channel)| channel.pipe());
-            if known.is_some_and(|known| Arc::ptr_eq(known, pipe)) {
-                routes.channels.remove(node);
+            if routes.pipes.get(node).is_some_and(|(_, known)| Arc::ptr_eq(known, pipe)) {
+                routes.pipes.remove(node);
             }
             // No waiting call can proceed because of this.
             false
@@ -303,7 +282,7 @@ impl Actors {
 
     pub(crate) fn pipes(&self) -> Vec<Arc<Pipe>> {
         let routes = self.shared.routes.borrow();
-        routes.channels.values().filter_map(|(_, channel)| channel.pipe().cloned()).collect()
+        routes.pipes.values().map(|(_, pipe)| pipe.clone()).collect()
     }
 
     pub(crate) fn set_problem(&self, problem: String) {

@@ -119,7 +119,6 @@ async fn search(shard: &Shard, key: &str) -> Option<Vec<Step>> {
         let (mut path, wait) = unvisited.pop_front()?;
         let is_own = wait.kind == shard.site.shard.kind && wait.key == key && *wait.node == **transport.node();
 
-        // A node of an earlier version gives no answer.
         let request = Waits(wait.clone());
         let Ok(Some((has_begun, next))) = transport.ask(&wait.node, HOST_PATH, &request, STEP_TIMEOUT).await else {
             continue;

@@ -217,7 +217,7 @@ impl Host {
         transport.attach(&host.system).map_err(|error| failed(&error))?;
         shared.kinds.values().for_each(|kind| (kind.share)(&transport));
         actors.connect(Some(&shared));
-        // Before there is a session, or other nodes would take this one for an earlier version.
+        // Before there is a session, or nodes of 0.1.12 would find no pipe for it, and send `Deliver`.
         admission::serve(&shared);
         drain::serve(&shared);
         host.system.start(tree(&shared)).await.map_err(|error| failed(&error))?;

@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::join_all;
 use phalanx_store::{Compare, Consistency, Op, RangeRequest, Store, StoreError, Txn};
-use phalanx_transport::{AskError, Peer, Remote, Transport};
+use phalanx_transport::{Peer, Remote, Transport};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::paging::{KeyWindow, Rank};
@@ -360,7 +360,6 @@ impl Inspector {
         let reason = match self.transport.ask(node, HOST_PATH, request, timeout).await {
             Ok(Ok(reply)) => return Ok(reply),
             Ok(Err(refusal)) => refusal.to_string(),
-            Err(AskError::UnknownMessage { .. }) => "its version of Phalanx lacks this request; upgrade it".into(),
             Err(error) => error.to_string(),
         };
         Err(InspectError::Unavailable(format!("node {node} gives no answer: {reason}")))

@@ -165,9 +165,7 @@ impl Instance {
         let mut known = self.0.known.lock().await;
         let load = Load { shard: self.0.site.shard.clone(), key: self.key().to_owned() };
         let loaded = self.request(load, &mut false).await?;
-        // A leader of an earlier version returns a tombstone as if it were state.
-        let saved = loaded.as_ref().filter(|(_, value)| !value.is_empty());
-        let state = saved.map(|(_, value)| encoding::decode(value)).transpose();
+        let state = loaded.as_ref().map(|(_, value)| encoding::decode(value)).transpose();
         let state = state.map_err(|error| StateError::Encoding(error.to_string()))?;
         let found = loaded.map_or_else(Known::default, |(revision, value)| Known::new(revision, &value));
         if std::mem::replace(&mut *known, found).revision != found.revision {

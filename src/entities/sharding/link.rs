@@ -44,22 +44,13 @@ impl Link {
             let is_other = |now: &Option<String>| now.as_ref().is_some_and(|now| *now != leader);
             leaders.wait_for(is_other).await.is_ok()
         };
-        let reply = async {
-            match self.transport.ask(&leader, COORDINATOR_PATH, request, timeout).await {
-                // Only requests for saved state are new to an earlier leader, and any server can answer those.
-                Err(AskError::UnknownMessage { .. }) => {
-                    self.transport.ask(self.transport.node(), COORDINATOR_PATH, request, timeout).await
-                }
-                reply => reply,
-            }
-        };
         tokio::select! {
             biased;
-            reply = reply => match reply {
+            reply = self.transport.ask(&leader, COORDINATOR_PATH, request, timeout) => match reply {
                 Ok(reply) => reply,
-                Err(AskError::NoProc { .. }) => Err(Denial::Retry(format!(
-                    "the leader {leader} does not serve these actors; if it runs an older version of Phalanx, upgrade it"
-                ))),
+                Err(AskError::NoProc { .. }) => {
+                    Err(Denial::Retry(format!("the leader {leader} does not serve these actors yet")))
+                }
                 Err(error) => Err(Denial::Retry(error.to_string())),
             },
             true = replaced => Err(Denial::Retry("the leader has changed".into())),

@@ -64,7 +64,7 @@ pub(crate) enum Refusal {
     #[error("{0}")]
     NotSaved(StateError),
     /// The message was not delivered, because its [`Stamp`] is outdated or not yet known to be current. It has the
-    /// receiver's history if that differs. Earlier versions send no stamps, and so never get this.
+    /// receiver's history if that differs.
     #[error("it or its sender has just moved, or the storage of one may have gone back in time")]
     Unconfirmed(Option<u64>),
 }
@@ -82,15 +82,6 @@ impl Refusal {
 
     pub fn undecodable(error: &dyn std::fmt::Display) -> Self {
         Self::Unavailable(format!("cannot decode its saved state: {error}; deploy code that can, or replace the state"))
-    }
-
-    /// Returns the closest refusal that a caller before 0.1.4 can read.
-    pub fn for_earlier_versions(self) -> Self {
-        match self {
-            Self::Busy(_) | Self::Cycle(_) | Self::Unavailable(_) => Self::Retry(self.to_string()),
-            Self::BadReply(_) | Self::NotSaved(_) => Self::Failed(self.to_string()),
-            known => known,
-        }
     }
 }
 
@@ -117,7 +108,7 @@ pub(crate) struct Renew {
     pub is_leaving: bool,
     /// The shards that have stopped, and will not start again under the same token.
     pub released: Vec<ShardToken>,
-    /// The version of each of the [`Open::kinds`], which an earlier leader has not stored.
+    /// The version of each of the [`Open::kinds`], which the record of a long-lived session may lack.
     #[serde(default)]
     pub versions: Vec<u32>,
     /// See [`Open::is_upgraded`].
@@ -176,7 +167,8 @@ pub(crate) struct Request {
     pub kind: String,
     pub key: String,
     pub timeout_ms: u64,
-    /// See [`Deliver::is_nested`].
+    /// The caller is an actor. A shard that waits for its calls in flight still admits this one, since they may be
+    /// waiting for it.
     pub is_nested: bool,
     /// The caller is an actor that handles nothing else until it has the reply.
     pub is_blocking: bool,
@@ -230,17 +222,9 @@ pub(crate) struct Wait {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Waits(pub Wait);
 
-/// Delivers a message to an actor, and returns its encoded reply. It is used if either node is older than 0.1.4.
+/// How 0.1.12 sends a call if it has found no pipe. Its fields are skipped, and it is always refused.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Deliver {
-    pub kind: String,
-    pub key: String,
-    pub timeout_ms: u64,
-    /// The caller is an actor. A shard that waits for its calls in flight still admits this one, since they may be
-    /// waiting for it.
-    pub is_nested: bool,
-    pub message: Packed,
-}
+pub(crate) struct Deliver;
 
 /// Starts an actor if necessary, and returns its address.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -122,7 +122,7 @@ pub(super) struct Batch {
     pub messages: Vec<(u64, Packed)>,
     /// Above 0 if an earlier delivery may have begun their handlers.
     pub failures: u32,
-    /// One for each message. Versions up to 0.1.11 send none.
+    /// One for each message.
     #[serde(default)]
     pub statuses: Vec<Status>,
     /// The current history of the sender's storage.
@@ -141,7 +141,7 @@ pub(super) struct Acknowledgment {
     /// Whether the problem comes from running the handler.
     #[serde(skip_serializing_if = "is_default")]
     pub has_run: bool,
-    /// Set if the problem is final. Versions up to 0.1.11 ignore it, and so keep the message until their upgrade.
+    /// Set if the problem is final.
     #[serde(skip_serializing_if = "is_default")]
     pub declined: Option<DeclineReason>,
 }

@@ -10,7 +10,7 @@ use super::record::{Alarm, Meta};
 use crate::inspect::{PendingWork, Rank, SendStage, WorkId, WorkKind};
 use crate::table::name_of;
 
-/// Versions up to 0.1.11 save no errors. Their sends count as failing after more attempts than a failover takes.
+/// Records of format 3 may have no errors. Their sends count as failing after more attempts than a failover takes.
 const SILENT_FAILURES_MAX: u32 = 3;
 
 /// An entity at one time.

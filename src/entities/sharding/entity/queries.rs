@@ -41,7 +41,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
 enum Query {
     /// Returns the key's version and state.
     State,
-    /// Returns the ids of the key's messages and alarms.
+    /// Returns the ids of the key's messages and alarms. Only 0.1.12 sends it.
     Pending,
     /// Returns the shard's keys that follow `after`, or else begin at `prefix`.
     Keys { prefix: String, after: Option<String>, limit: usize },
@@ -67,11 +67,7 @@ pub(super) async fn pending(
     ids: BTreeSet<u64>,
 ) -> Result<BTreeSet<u64>, CallError> {
     let target = Target::new(actors.clone(), Mode::Sharded, name, key.clone());
-    match ask(&target, &Query::PendingAmong(ids), Style::Once).await {
-        // Versions up to 0.1.11 know only the other query.
-        Err(CallError::BadMessage { .. }) => ask(&target, &Query::Pending, Style::Once).await,
-        answer => answer,
-    }
+    ask(&target, &Query::PendingAmong(ids), Style::Once).await
 }
 
 impl Actors {

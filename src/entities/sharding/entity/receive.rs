@@ -16,8 +16,7 @@ use crate::wire::{Origin, Outcome, Refusal};
 /// After this long, the rest of a batch waits for the calls that have arrived meanwhile.
 const BATCH_TIME_MAX: Duration = Duration::from_millis(50);
 
-/// How the id of a receipt begins: for a message that was handled, declined, or taken back by its sender. Earlier versions
-/// know only the first, and so cannot mistake a decline for a success.
+/// How the id of a receipt begins: for a message that was handled, declined, or taken back by its sender.
 pub(super) const HANDLED: char = '/';
 const DECLINED: char = '!';
 pub(super) const RETURNED: char = '?';
@@ -41,8 +40,7 @@ enum NotAccepted {
 impl Loaded {
     pub(super) async fn receive(&mut self, stage: Stage, batch: &Packed) -> Outcome {
         let batch = self.committer.shard.site.link.transport.unpack(batch.body());
-        let mut batch: Batch = batch.map_err(|error| Refusal::Unreadable(error.to_string()))?;
-        batch.statuses.resize_with(batch.messages.len(), Status::default);
+        let batch: Batch = batch.map_err(|error| Refusal::Unreadable(error.to_string()))?;
 
         let begun = Instant::now();
         let mut reply = Acknowledgment::default();

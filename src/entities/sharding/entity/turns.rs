@@ -17,7 +17,7 @@ use super::erased::{Handling, Replied};
 use super::fingerprint::{combine, hash_bytes};
 use super::live::Live;
 use super::message::{Cause, Message, Stage, shortened};
-use super::outbox::{LimitError, Rejection};
+use super::outbox::LimitError;
 use super::outgoing::Completion;
 use super::receipts::{RECEIPT_KEPT_MS, Receipt};
 use super::record::Alarm;
@@ -333,12 +333,7 @@ impl Loaded {
             Completion::Delivered(delivery) => {
                 let ledger = &mut self.committer.ledger;
                 ledger.outbox.complete(delivery, now_ms);
-
-                // An earlier version does not know the receipt of a decline, and must not get that message again.
-                let is_declined = matches!(delivery.rejected, Some((_, Rejection::Declined(_))));
-                if ledger.outbox.should_save(ledger.wake_ms, now_ms)
-                    || (is_declined && !self.committer.storage().has_outbox_records())
-                {
+                if ledger.outbox.should_save(ledger.wake_ms, now_ms) {
                     self.committer.change();
                 }
             }

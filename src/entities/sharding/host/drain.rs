@@ -95,7 +95,7 @@ impl Shared {
         let waits = others.map(|(node, host)| async move {
             tokio::select! {
                 biased;
-                // After an error, as from an earlier version, there is nothing to wait for.
+                // After an error, there is nothing to wait for.
                 _ = transport.ask(node, HOST_PATH, &AwaitHandlers, limit) => {}
                 () = self.actors.session_ended(node, host.session) => {}
             }

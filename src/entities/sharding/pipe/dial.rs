@@ -9,13 +9,13 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use phalanx_actors::{Backoff, Retry};
-use phalanx_transport::{AskError, Transport};
+use phalanx_transport::Transport;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{ALL_UNREAD, FLUSH_TIMEOUT, FRAME_BYTES_MAX, Frames, LENGTH_BYTES, Outbox, PATH, ToCaller, ToHost, encode};
-use crate::client::{Actors, Channel};
+use crate::client::Actors;
 use crate::table::SessionId;
 use crate::wire::Outcome;
 
@@ -23,14 +23,9 @@ use crate::wire::Outcome;
 const SMALL_CALL_BYTES: usize = 64 << 10;
 /// How many bytes of small calls, and again of large ones, may be unwritten. Further calls wait.
 const UNWRITTEN_BYTES_MAX: usize = FRAME_BYTES_MAX + LENGTH_BYTES;
-/// How many requests to a host before 0.1.4 are in flight; further ones wait. Raft and the lease share the transport's
-/// limit of 512 for each peer. Calls from actors have as many slots again, because the others may be waiting for them.
-const REQUESTS_IN_FLIGHT_MAX: usize = 128;
 
 const REDIAL: Backoff = Backoff::doubling(Duration::from_millis(2), Duration::from_millis(100));
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often a host without pipes is tried again, in case it only refused them while it stopped.
-const UPGRADE_CHECK: Duration = Duration::from_secs(10);
 
 pub(crate) struct Pipe {
     outbox: Arc<Outbox>,
@@ -107,7 +102,7 @@ impl Drop for Sent {
     }
 }
 
-/// Keeps a channel to each other host of the table.
+/// Keeps a pipe to each other host of the table.
 pub(crate) async fn keep_all(actors: Actors, transport: Transport) {
     let mut routes = actors.routes();
     let mut sessions = BTreeSet::new();
@@ -133,7 +128,7 @@ pub(crate) async fn keep_all(actors: Actors, transport: Transport) {
     }
 }
 
-/// Keeps a channel to one session of a host, until that has ended.
+/// Keeps a pipe to one session of a host, until that has ended.
 async fn keep(actors: Actors, transport: Transport, node: String, session: SessionId) -> (String, SessionId) {
     let dialing = async {
         let mut retry = Retry::new(&REDIAL);
@@ -155,21 +150,12 @@ async fn keep(actors: Actors, transport: Transport, node: String, session: Sessi
 
 /// Opens a pipe and serves it until it is lost. Returns `None` if it could not be opened.
 async fn connect(actors: &Actors, transport: &Transport, node: &str, session: SessionId) -> Option<()> {
-    let (send, receive) = match transport.open_stream(node, PATH, Bytes::new()).await {
-        Ok(stream) => stream,
-        Err(AskError::NoProc { .. }) => {
-            let slots = [REQUESTS_IN_FLIGHT_MAX; 2].map(|slots| Arc::new(Semaphore::new(slots)));
-            actors.offer_channel(node, session, Channel::Requests(slots));
-            sleep(UPGRADE_CHECK).await;
-            return None;
-        }
-        Err(_) => return None,
-    };
+    let (send, receive) = transport.open_stream(node, PATH, Bytes::new()).await.ok()?;
     let mut frames = Frames::new(receive, transport.clone());
     let ToCaller::Welcome = timeout(WELCOME_TIMEOUT, frames.next()).await.ok()?? else { return None };
 
     let open = Open { actors, node, pipe: Arc::new(Pipe::new()) };
-    actors.offer_channel(node, session, Channel::Pipe(open.pipe.clone()));
+    actors.add_pipe(node, session, open.pipe.clone());
     actors.topics().subscribe_again(&open.pipe);
     let writing = async {
         open.pipe.outbox.write_to(send, transport).await;

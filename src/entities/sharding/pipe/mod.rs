@@ -28,12 +28,12 @@ pub(crate) use self::outbox::Outbox;
 use crate::client::MESSAGE_BYTES_MAX;
 use crate::wire::{Outcome, Request};
 
-/// The path at which a host accepts pipes. Hosts before 0.1.4 do not serve it.
+/// The path at which a host accepts pipes.
 pub(crate) const PATH: &str = "sharding/pipe";
 /// The largest message, with room for its envelope.
 const FRAME_BYTES_MAX: usize = MESSAGE_BYTES_MAX + (64 << 10);
 const LENGTH_BYTES: usize = 4;
-/// The number in a host's last answer, which stands for all calls that it has not read. Earlier versions ignore it.
+/// The number in a host's last answer, which stands for all calls that it has not read.
 const ALL_UNREAD: u64 = u64::MAX;
 /// How long a host that stops may take to write its last answers.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);

@@ -1,4 +1,4 @@
-//! Calls under load and faults: queues, cycles, panics, blocked threads, the lease, and earlier versions.
+//! Calls under load and faults: queues, cycles, panics, blocked threads, and the lease.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,12 +8,12 @@ use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use phalanx_actors::{Actor, Ctx, Exit, Handler, Replier, Reply};
-use phalanx_transport::Packed;
+use phalanx_transport::{Packed, Remote};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::world::{TIMEOUT, World, until};
-use crate::wire::{Deliver, HOST_PATH};
+use crate::wire::{HOST_PATH, Outcome, Refusal};
 use crate::*;
 
 /// What a test shares with its actors.
@@ -179,33 +179,38 @@ fn keys(keys: &[&str]) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn fields_keep_their_values_also_beside_earlier_versions() {
+async fn fields_keep_their_values() {
     let mut world = World::new().await;
     let stage = Stage::default();
-    let host = world.node("a", register(&stage, one_shard())).await;
+    let _host = world.node("a", register(&stage, one_shard())).await;
     let contact = Contact { email: None, phone: Some("555".into()) };
 
     let plain = world.node("caller", |_| ()).await;
     let reference = plain.actors.sharded::<Plain>("plain", "k");
     assert_eq!(reference.ask(contact.clone()).await.as_ref(), Ok(&contact));
     assert_eq!(reference.resolve().await.expect("a reference").ask(contact.clone()).await.as_ref(), Ok(&contact));
+    world.end().await;
+}
 
-    // An earlier caller sends a request of its own, with fields by position.
-    let body = Bytes::from(rmp_serde::to_vec(&("ada@example.com", "555")).expect("encoded"));
-    let packed = rmp_serde::to_vec(&("Contact", 1, 1, body)).expect("encoded");
-    let message: Packed = rmp_serde::from_slice(&packed).expect("decoded");
-    let deliver =
-        Deliver { kind: "sharded.plain".into(), key: "k".into(), timeout_ms: 9_000, is_nested: false, message };
-    let reply = plain.transport.ask("a", HOST_PATH, &deliver, TIMEOUT).await.expect("an answer").expect("a reply");
-    let expected = Contact { email: Some("ada@example.com".into()), ..contact.clone() };
-    assert_eq!(rmp_serde::from_slice::<Contact>(&reply).expect("decoded"), expected);
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_call_of_the_last_release_outside_a_pipe_may_be_repeated() {
+    /// The kind, the key, the timeout, whether it is nested, and the message.
+    #[derive(Serialize, Deserialize)]
+    struct Deliver(String, String, u64, bool, Packed);
 
-    // An earlier host has no pipes, and would ignore an idempotency key.
-    host.transport.unserve(pipe::PATH);
-    let late = world.node("late", |_| ()).await;
-    assert_eq!(late.actors.sharded::<Plain>("plain", "k").ask(contact.clone()).await, Ok(contact));
-    let keyed = late.actors.get::<Worker>("k").ask(Do::Nothing).idempotency_key(1).timeout(Duration::from_millis(500));
-    assert!(keyed.await.expect_err("refused").to_string().contains("node a must be upgraded"));
+    impl Remote for Deliver {
+        const NAME: &'static str = "Deliver";
+        type Reply = Outcome;
+    }
+
+    let mut world = World::new().await;
+    let _host = world.node("a", register(&Stage::default(), one_shard())).await;
+    let caller = world.node("caller", |_| ()).await;
+
+    let message = Packed::new(&Contact { email: None, phone: None }).expect("encoded");
+    let deliver = Deliver("sharded.plain".into(), "k".into(), 9_000, false, message);
+    let answer = caller.transport.ask("a", HOST_PATH, &deliver, TIMEOUT).await;
+    assert_eq!(answer, Ok(Err(Refusal::Retry("node a: it has restarted".into()))));
     world.end().await;
 }
 

@@ -9,12 +9,13 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use phalanx_actors::{Actor, Ctx, Exit, Handler, Reply};
 use phalanx_store::Store;
-use phalanx_transport::{AskError, Direction, Packed, Target};
+use phalanx_transport::{AskError, Direction, Target};
 use serde::{Deserialize, Serialize};
+use tokio::io::AsyncReadExt;
 use tokio::sync::watch;
 
 use super::world::{Node, TIMEOUT, World, until};
-use crate::wire::{COORDINATOR_PATH, Deliver, Denial, HOST_PATH, Load, Refusal, Save, ShardToken};
+use crate::wire::{COORDINATOR_PATH, Denial, HOST_PATH, Load, Locate, Refusal, Save, ShardToken};
 use crate::*;
 
 #[derive(Serialize, Deserialize)]
@@ -364,11 +365,12 @@ async fn a_node_without_the_right_reaches_neither_actors_nor_state() {
 
     // It gets no further by sending the requests itself.
     let (transport, address) = (&outsider.transport, instance.address());
-    let message = Packed::new(&Where).expect("encoded");
-    let deliver =
-        Deliver { kind: "singleton.one".into(), key: String::new(), timeout_ms: 1_000, is_nested: false, message };
+    if let Ok((_send, mut receive)) = transport.open_stream("a", pipe::PATH, bytes::Bytes::new()).await {
+        assert!(receive.read_u8().await.is_err(), "its pipe gets no welcome");
+    }
+    let locate = Locate { kind: "singleton.one".into(), key: String::new() };
     let refusal = Refusal::Retry("node a: the calling node has no session".into());
-    assert_eq!(transport.ask("a", HOST_PATH, &deliver, TIMEOUT).await, Ok(Err(refusal)));
+    assert_eq!(transport.ask("a", HOST_PATH, &locate, TIMEOUT).await, Ok(Err(refusal)));
     assert!(matches!(transport.lookup::<Counter>("a", &address.path).await, Err(AskError::NoProc { .. })));
     let guessed = transport.resolve::<Counter>(address);
     guessed.tell(Crash).expect("queued");
