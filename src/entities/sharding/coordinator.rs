@@ -17,12 +17,11 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use crate::history::built_in_history;
 use crate::host::{LEASE_MAX, LEASE_MIN};
 use crate::placement::Placement;
-use crate::records::{self, EPOCH_KEY, HostRecord, RecordError};
+use crate::records::{self, EPOCH_KEY, EPOCH_VALUE, HostRecord, RecordError};
 use crate::registry::{KINDS_MAX, SHARDS_MAX, is_valid_kind};
 use crate::state;
 use crate::storage::{Batch, OutboxBatch, Server};
 use crate::table::{SessionId, Table};
-use crate::upgrade::{self, EPOCH_VALUE, PROBE_INTERVAL};
 use crate::wire::{COORDINATOR_PATH, Close, Denial, Follow, Load, Open, Renew, Save, Version};
 
 /// How long a [`Follow`] waits for a change.
@@ -48,7 +47,7 @@ type AccessOf = Box<dyn Fn(String) -> BoxFuture<'static, Access> + Send + Sync>;
 
 /// A server's part in placing actors. Cheap to clone.
 #[derive(Clone)]
-pub struct Coordinator(Arc<Shared>, Transport);
+pub struct Coordinator(Arc<Shared>);
 
 struct Shared {
     store: Arc<dyn Store>,
@@ -72,15 +71,6 @@ struct Epoch {
 impl Epoch {
     fn now_ms(&self) -> u64 {
         u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX)
-    }
-
-    fn note_version(&self, node: &str, is_upgraded: bool) {
-        let mut placement = self.placement.lock();
-        let upgrade = placement.upgrade();
-        if upgrade.note(node, is_upgraded) {
-            tracing::info!(outdated = ?upgrade.outdated, "entities use outbox records while no node is outdated");
-            self.changed.notify_one();
-        }
     }
 
     fn publish(&self) {
@@ -115,7 +105,7 @@ impl Coordinator {
         let storage = Server::new(store.clone());
         let shared =
             Shared { store, storage, access: Box::new(access), epoch: Mutex::default(), wanted: Notify::new() };
-        let coordinator = Self(Arc::new(shared), transport.clone());
+        let coordinator = Self(Arc::new(shared));
         coordinator.handle(transport, Shared::open);
         coordinator.handle(transport, Shared::renew);
         coordinator.handle(transport, Shared::close);
@@ -161,7 +151,6 @@ impl Coordinator {
                 biased;
                 () = deposed => continue,
                 ended = self.0.coordinate(term) => ended,
-                () = self.0.follow_upgrade(&self.1) => continue,
             };
             if let Err(error) = ended {
                 tracing::warn!(%error, "cannot place actors; retrying");
@@ -174,7 +163,6 @@ impl Coordinator {
 impl Shared {
     /// Runs one epoch. Returns `Ok` if another coordinator has begun a later one.
     async fn coordinate(&self, term: u64) -> Result<(), RecordError> {
-        upgrade::take_over(&*self.store).await?;
         let revision = self.store.txn(Txn::put(EPOCH_KEY, EPOCH_VALUE)).await?.revision;
         // The write is applied here, so local reads see everything that earlier epochs wrote.
         let mut placement = Placement::new(built_in_history(&*self.store).await?);
@@ -229,26 +217,6 @@ impl Shared {
         Ok(())
     }
 
-    /// Notes the versions of the servers, and the removal of outdated nodes. Never returns.
-    async fn follow_upgrade(&self, transport: &Transport) {
-        loop {
-            sleep(PROBE_INTERVAL).await;
-            let Some(epoch) = self.epoch.lock().clone() else { continue };
-
-            let outdated = epoch.placement.lock().upgrade().outdated.clone();
-            let servers = self.store.status().members;
-            for node in outdated {
-                let is_server = servers.iter().any(|server| server.name == node);
-                if !is_server && (self.access)(node.clone()).await == Access::Denied {
-                    epoch.note_version(&node, true);
-                }
-            }
-
-            let note = |node: &str, is_upgraded: bool| epoch.note_version(node, is_upgraded);
-            upgrade::probe_servers(&*self.store, transport, &note).await;
-        }
-    }
-
     /// Returns the current epoch, and whether the node is cordoned.
     async fn admit(&self, peer: &Peer) -> Result<(Arc<Epoch>, bool), Denial> {
         let access = (self.access)(peer.node.to_string()).await;
@@ -276,7 +244,7 @@ impl Shared {
     }
 
     async fn open(self: Arc<Self>, peer: Peer, open: Open) -> Result<SessionId, Denial> {
-        let Open { serial, lease_ms, kinds, is_upgraded } = open;
+        let Open { serial, lease_ms, kinds, .. } = open;
         let (epoch, is_cordoned) = self.admit(&peer).await?;
         let is_valid = (LEASE_MIN..=LEASE_MAX).contains(&Duration::from_millis(lease_ms))
             && kinds.len() <= KINDS_MAX
@@ -284,7 +252,6 @@ impl Shared {
         if !is_valid {
             return Err(Denial::Failed("the lease or the actors exceed the limits of the leader's version".into()));
         }
-        epoch.note_version(&peer.node, is_upgraded);
         let record = HostRecord { incarnation: peer.incarnation, serial, lease_ms, kinds };
         let session = epoch.placement.lock().open(&peer.node, record, is_cordoned, epoch.now_ms());
         epoch.changed.notify_one();
@@ -294,7 +261,6 @@ impl Shared {
 
     async fn renew(self: Arc<Self>, peer: Peer, renew: Renew) -> Result<(), Denial> {
         let (epoch, is_cordoned) = self.admit(&peer).await?;
-        epoch.note_version(&peer.node, renew.is_upgraded);
         let renewed = epoch.placement.lock().renew(&peer.node, &renew, is_cordoned, epoch.now_ms());
         if renewed == Some(true) {
             epoch.changed.notify_one();

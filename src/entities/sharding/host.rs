@@ -187,7 +187,7 @@ impl Host {
             }
         };
         let link = Arc::new(Link::new(transport.clone(), leader, config.state_quota));
-        let built_in = Arc::new(BuiltIn::new(link.clone(), actors.clone()));
+        let built_in = Arc::new(BuiltIn::new(link.clone()));
         let shared = Arc::new(Shared {
             monitors: history::monitors(&registrations, &built_in, &actors),
             built_in,

@@ -57,7 +57,6 @@ mod storage;
 mod table;
 mod ticket;
 mod topics;
-mod upgrade;
 mod wire;
 
 #[cfg(test)]

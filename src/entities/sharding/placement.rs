@@ -8,7 +8,7 @@
 //! decides again, and hosts repeat their reports.
 //!
 //! A shard that has been on a later version of an entity may have state that earlier ones cannot load. It goes to those
-//! only while no host with its version is available. The same holds for a host that the [`Upgrade`] has passed.
+//! only while no host with its version is available.
 //!
 //! Must never reassign a shard that its host may still run.
 
@@ -17,7 +17,6 @@ use std::collections::BTreeMap;
 
 use crate::records::{HostRecord, ShardRecord};
 use crate::table::{Assignment, KindSpec, SessionId, Table, TableHost};
-use crate::upgrade::Upgrade;
 use crate::wire::Renew;
 
 /// How many shards of one kind move at a time for the sake of balance. Calls to a moving shard wait.
@@ -32,7 +31,6 @@ pub(crate) enum Change {
     Close(String),
     AddKind(KindSpec),
     Assign(ShardRecord),
-    Upgrade(Upgrade),
 }
 
 #[derive(Debug, Default)]
@@ -44,9 +42,6 @@ pub(crate) struct Placement {
     /// The nodes that wait for a session.
     applicants: BTreeMap<String, HostRecord>,
     ended_sessions: u64,
-    stored_upgrade: Upgrade,
-    /// The same with what this coordinator has learned since.
-    upgrade: Option<Upgrade>,
     /// See [`Table::history`].
     history: Option<u64>,
 }
@@ -127,11 +122,6 @@ impl Placement {
         }
     }
 
-    /// Returns the progress of the upgrade. The next [plan](Self::plan) stores any change of it.
-    pub fn upgrade(&mut self) -> &mut Upgrade {
-        self.upgrade.get_or_insert_with(|| self.stored_upgrade.clone())
-    }
-
     /// Returns when the next lease ends.
     pub fn next_expiry_ms(&self) -> Option<u64> {
         self.hosts.values().map(|host| host.until_ms).min()
@@ -151,8 +141,6 @@ impl Placement {
                 changes.push(Change::Close(node.clone()));
             }
         }
-        let upgrade = self.upgrade().clone();
-        changes.extend((upgrade != self.stored_upgrade).then(|| Change::Upgrade(upgrade.clone())));
         let offered = self.hosts.values().flat_map(|host| &host.record.kinds);
         let new = offered.filter(|spec| spec.shards > 0 && !self.shards.contains_key(&spec.kind));
         let new: BTreeMap<&str, &KindSpec> = new.map(|spec| (spec.kind.as_str(), spec)).collect();
@@ -170,7 +158,7 @@ impl Placement {
         }
         for (kind, shards) in &mut self.shards {
             let versions = self.versions.entry(kind.clone()).or_default();
-            place(kind, shards, versions, &self.hosts, &upgrade, &mut totals, &mut changes);
+            place(kind, shards, versions, &self.hosts, &mut totals, &mut changes);
         }
         // Sessions come first, so no shard is reassigned in the store before its old session is gone there.
         changes.truncate(CHANGES_MAX);
@@ -196,7 +184,6 @@ impl Placement {
                 self.ended_sessions += u64::from(self.hosts.insert(node, host).is_some());
             }
             Change::Close(node) => self.ended_sessions += u64::from(self.hosts.remove(&node).is_some()),
-            Change::Upgrade(upgrade) => self.stored_upgrade = upgrade,
             Change::AddKind(spec) => drop(self.shards.insert(spec.kind, vec![None; usize::from(spec.shards)])),
             Change::Assign(ShardRecord { kind, number, node, session, version }) => {
                 self.versions.entry(kind.clone()).or_default().insert(number, version);
@@ -216,7 +203,7 @@ impl Placement {
             hosts: hosts.collect(),
             shards: self.shards.clone(),
             ended_sessions: self.ended_sessions,
-            is_upgraded: self.stored_upgrade.is_complete(),
+            is_upgraded: true,
             history: self.history,
         }
     }
@@ -229,7 +216,6 @@ fn place(
     shards: &mut [Option<Assignment>],
     versions: &BTreeMap<u16, u32>,
     hosts: &BTreeMap<String, Host>,
-    upgrade: &Upgrade,
     totals: &mut BTreeMap<String, usize>,
     changes: &mut Vec<Change>,
 ) {
@@ -237,12 +223,7 @@ fn place(
     let mut loads: BTreeMap<&str, usize> = accepting.map(|(node, _)| (node.as_str(), 0)).collect();
     let latest = loads.keys().map(|node| hosts[*node].version(kind)).max().unwrap_or_default();
     let version_of = |number: u16| versions.get(&number).copied().unwrap_or_default();
-    // Only entities have a version, and outboxes.
-    let has_upgraded_host =
-        latest > 0 && loads.keys().any(|node| hosts[*node].version(kind) == latest && !upgrade.has_passed(node));
-    let can_run = |node: &str, number: u16| {
-        hosts[node].version(kind) >= version_of(number).min(latest) && !(has_upgraded_host && upgrade.has_passed(node))
-    };
+    let can_run = |node: &str, number: u16| hosts[node].version(kind) >= version_of(number).min(latest);
 
     let mut moving = Vec::new();
     for (number, owner) in owned(shards) {

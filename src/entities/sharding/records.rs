@@ -3,7 +3,7 @@
 //! ```text
 //! /phalanx/actors/cluster                     a random number that identifies the cluster to a storage
 //! /phalanx/actors/epoch                       its revision identifies the current coordinator
-//! /phalanx/actors/upgrade                     Upgrade; absent if no node was ever outdated
+//! /phalanx/actors/upgrade                     ignored; 0.1.12 lists the nodes of earlier versions in it
 //! /phalanx/actors/history                     a random number that each restore replaces; absent before the first
 //! /phalanx/actors/hosts/<node>                HostRecord; its revision is the id of the session
 //! /phalanx/actors/kinds/<kind>                KindSpec; never changes
@@ -30,7 +30,6 @@ use crate::wire::ShardToken;
 pub(crate) const PREFIX: &str = "/phalanx/actors/";
 pub(crate) const CLUSTER_KEY: &str = "/phalanx/actors/cluster";
 pub(crate) const EPOCH_KEY: &str = "/phalanx/actors/epoch";
-pub(crate) const UPGRADE_KEY: &str = "/phalanx/actors/upgrade";
 pub(crate) const HISTORY_KEY: &str = "/phalanx/actors/history";
 const HOSTS: &str = "/phalanx/actors/hosts/";
 const KINDS: &str = "/phalanx/actors/kinds/";
@@ -39,6 +38,9 @@ const STATE: &str = "/phalanx/actors/state/";
 const PARTS: &str = "/phalanx/actors/parts/";
 const WAKES: &str = "/phalanx/actors/wakes/";
 const STORAGE: &str = "/phalanx/actors/storage/";
+
+/// The value of [`EPOCH_KEY`]. After an empty one, a coordinator of 0.1.12 assumes that no node supports outbox records.
+pub(crate) const EPOCH_VALUE: &str = "outboxes";
 
 /// The prefixes of the store's keys whose values are a program's data, which encryption at rest should cover.
 pub const DATA_PREFIXES: [&str; 2] = [STATE, PARTS];
@@ -144,19 +146,17 @@ pub(crate) fn op(change: &Change) -> Op {
         Change::Close(node) => Op::Delete { key: host_key(node) },
         Change::AddKind(spec) => Op::Put { key: format!("{KINDS}{}", spec.kind), value: encode(spec) },
         Change::Assign(shard) => Op::Put { key: shard_key(&shard.kind, shard.number), value: encode(shard) },
-        Change::Upgrade(upgrade) => Op::Put { key: UPGRADE_KEY.to_owned(), value: encode(upgrade) },
     }
 }
 
 /// Reads the changes that lead to the stored placement, each with its revision. Kinds come before their shards.
 pub(crate) async fn read(store: &dyn Store) -> Result<Vec<(Change, u64)>, RecordError> {
     let mut changes = Vec::new();
-    for prefix in [HOSTS, KINDS, SHARDS, UPGRADE_KEY] {
+    for prefix in [HOSTS, KINDS, SHARDS] {
         for kv in store.range(RangeRequest::prefix(prefix), Consistency::Local).await?.kvs {
             let change = match prefix {
                 HOSTS => Change::Open(kv.key[HOSTS.len()..].to_owned(), decode(&kv)?),
                 KINDS => Change::AddKind(decode(&kv)?),
-                UPGRADE_KEY => Change::Upgrade(decode(&kv)?),
                 _ => Change::Assign(decode(&kv)?),
             };
             changes.push((change, kv.mod_revision));

@@ -63,7 +63,7 @@ pub(crate) struct Table {
     /// How many sessions have ended under this coordinator. A host may never have seen some of them in a table.
     #[serde(default)]
     pub ended_sessions: u64,
-    /// Whether all nodes support outbox records; see [`upgrade`](crate::upgrade). An earlier coordinator omits it.
+    /// Always published as true, or hosts of 0.1.12 would create no outbox records. Other hosts ignore it.
     #[serde(default)]
     pub is_upgraded: bool,
     /// The id of the store's [history](crate::history), unless it was never restored.

@@ -167,7 +167,7 @@ impl ShardStorage {
     /// Returns whether each pending send gets a record of its own.
     pub(super) fn has_outbox_records(&self) -> bool {
         let storage = self.binding.bound().map_or(&self.binding.monitor.storage, |bound| &bound.storage);
-        storage.outbox_storage().is_some() && self.built_in.is_cluster_upgraded()
+        storage.outbox_storage().is_some()
     }
 
     /// Returns the binding of the shard whose handler is being polled, if that is in the cluster of `actors`.

@@ -10,9 +10,8 @@ use futures::future::{BoxFuture, join};
 use futures::stream::FuturesUnordered;
 use tokio::sync::{Mutex, mpsc, oneshot};
 
-use super::server::{Answer, Batch, Operation, OutboxBatch};
+use super::server::{Answer, Batch, Operation};
 use super::{Claim, OutboxChanges, OutboxStorage, Record, Storage, StorageError, Wake, Write};
-use crate::client::Actors;
 use crate::link::Link;
 
 /// The [name](Storage::name) of the built-in storage.
@@ -35,14 +34,11 @@ type Queued = (Claim, Operation, oneshot::Sender<Result<Answer, StorageError>>);
 
 pub(crate) struct BuiltIn {
     link: Arc<Link>,
-    actors: Actors,
     /// Reads are apart from writes, because they need not wait for a disk.
     reads: Queue,
     writes: Queue,
-    /// Lists of keys are apart too, because an earlier leader refuses a whole batch that has one.
+    /// Lists of keys are apart too, so that a long one delays no load.
     lists: Queue,
-    /// So are requests for outbox records, while such a server may lead.
-    outboxes: Queue,
 }
 
 struct Queue {
@@ -98,12 +94,7 @@ async fn send(link: &Link, queued: Vec<Queued>) {
     let (operations, reply_to): (Vec<_>, Vec<_>) = split.unzip();
 
     let batch = Batch { operations, quota: link.quota };
-    let has_outboxes = batch.operations.iter().any(|(_, operation)| operation.is_for_outbox());
-    let answers = if has_outboxes {
-        link.ask(&OutboxBatch(batch), BATCH_TIMEOUT).await
-    } else {
-        link.ask(&batch, BATCH_TIMEOUT).await
-    };
+    let answers = link.ask(&batch, BATCH_TIMEOUT).await;
 
     let answers = answers.unwrap_or_else(|denial| vec![Err(denial.into()); reply_to.len()]);
     for (reply_to, answer) in reply_to.into_iter().zip(answers) {
@@ -113,14 +104,8 @@ async fn send(link: &Link, queued: Vec<Queued>) {
 }
 
 impl BuiltIn {
-    pub fn new(link: Arc<Link>, actors: Actors) -> Self {
-        Self { link, actors, reads: Queue::new(), writes: Queue::new(), lists: Queue::new(), outboxes: Queue::new() }
-    }
-
-    /// Returns whether all servers and hosts support outbox records. It becomes false again if a node is downgraded,
-    /// and existing records can then still be read and changed.
-    pub fn is_cluster_upgraded(&self) -> bool {
-        self.actors.table().is_upgraded
+    pub fn new(link: Arc<Link>) -> Self {
+        Self { link, reads: Queue::new(), writes: Queue::new(), lists: Queue::new() }
     }
 
     pub async fn send_reads(&self) {
@@ -128,7 +113,7 @@ impl BuiltIn {
     }
 
     pub async fn send_writes(&self) {
-        join(self.writes.send_batches(&self.link), self.outboxes.send_batches(&self.link)).await;
+        self.writes.send_batches(&self.link).await;
     }
 
     /// Succeeds if the entities have only ever run on a storage with this name. Returns [`Claim::cluster`].
@@ -137,10 +122,6 @@ impl BuiltIn {
             Answer::Cluster(cluster) => Ok(cluster),
             other => unexpected(other),
         }
-    }
-
-    fn outbox_queue<'a>(&'a self, shared: &'a Queue) -> &'a Queue {
-        if self.is_cluster_upgraded() { shared } else { &self.outboxes }
     }
 }
 
@@ -230,7 +211,7 @@ impl OutboxStorage for BuiltIn {
         first: u64,
     ) -> BoxFuture<'a, Result<Vec<(u64, Bytes)>, StorageError>> {
         Box::pin(async move {
-            match self.outbox_queue(&self.reads).request(claim, Operation::LoadOutbox(key.to_owned(), first)).await? {
+            match self.reads.request(claim, Operation::LoadOutbox(key.to_owned(), first)).await? {
                 Answer::Outbox(page) => Ok(page),
                 other => unexpected(other),
             }
@@ -243,13 +224,13 @@ impl OutboxStorage for BuiltIn {
         write: &'a Write,
         changes: &'a OutboxChanges,
     ) -> BoxFuture<'a, Result<(), StorageError>> {
-        // Any leader accepts a plain save.
+        // A plain save spares the leader the checks of an outbox.
         if changes.put.is_empty() && changes.delete.is_empty() {
             return self.save(claim, write);
         }
 
         let operation = Operation::SaveWithOutbox(write.clone(), changes.clone());
-        Box::pin(async move { self.outbox_queue(&self.writes).request(claim, operation).await.map(drop) })
+        Box::pin(async move { self.writes.request(claim, operation).await.map(drop) })
     }
 
     fn stage_outbox<'a>(
@@ -260,6 +241,6 @@ impl OutboxStorage for BuiltIn {
         changes: &'a OutboxChanges,
     ) -> BoxFuture<'a, Result<(), StorageError>> {
         let operation = Operation::StageOutbox(key.to_owned(), sequence, changes.clone());
-        Box::pin(async move { self.outbox_queue(&self.writes).request(claim, operation).await.map(drop) })
+        Box::pin(async move { self.writes.request(claim, operation).await.map(drop) })
     }
 }

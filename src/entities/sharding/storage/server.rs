@@ -40,7 +40,7 @@ pub(crate) struct Batch {
     pub(super) quota: u64,
 }
 
-/// A batch with operations on outboxes. An earlier leader rejects it by its name, and the host then asks its own server.
+/// How 0.1.12 sends a batch with operations on outboxes. Its coordinator probes each server with an empty one.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(crate) struct OutboxBatch(pub Batch);
@@ -60,7 +60,6 @@ pub(super) enum Operation {
     Save(Write),
     Keys(Option<String>, usize),
     LoadOutbox(String, u64),
-    /// The changes are not a field of `Save`, because an earlier leader would ignore that.
     SaveWithOutbox(Write, OutboxChanges),
     StageOutbox(String, u64, OutboxChanges),
 }
@@ -79,10 +78,6 @@ pub(crate) enum Answer {
 impl Operation {
     pub fn bytes(&self) -> usize {
         self.write().map_or(0, write_bytes) + self.changes().map_or(0, change_bytes)
-    }
-
-    pub fn is_for_outbox(&self) -> bool {
-        matches!(self, Self::LoadOutbox(..)) || self.changes().is_some()
     }
 
     /// The store would reject all writes of a batch for one that exceeds its limits.

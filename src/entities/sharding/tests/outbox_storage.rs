@@ -26,7 +26,7 @@ impl Client {
     fn new(node: &Node, claim: &Claim, quota: u64) -> Self {
         let leader = watch::channel(Some("server".to_owned())).1;
         let link = Arc::new(Link::new(node.transport.clone(), leader, quota));
-        let storage = Arc::new(BuiltIn::new(link, node.actors.clone()));
+        let storage = Arc::new(BuiltIn::new(link));
 
         let sender = storage.clone();
         tokio::spawn(async move { join(sender.send_reads(), sender.send_writes()).await });

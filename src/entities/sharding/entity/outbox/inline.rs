@@ -1,5 +1,4 @@
-//! An outbox inside its entity's record, which is format 3. It is still written while nodes up to 0.1.11 must read it,
-//! and to a storage without outbox records.
+//! An outbox inside its entity's record, which is format 3. It is written only to a storage without outbox records.
 
 use std::collections::BTreeMap;
 
