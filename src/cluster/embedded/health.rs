@@ -139,7 +139,7 @@ async fn check_tokens(member: &Shared, checked: impl Fn(Health)) -> Infallible {
     loop {
         let server = leader_of(member).filter(|_| member.server.is_none()).unwrap_or_else(|| member.name().into());
         let answer = member.transport.ask(&server, MEMBERSHIP_PATH, &TokenKeyProblem, TOKEN_CHECK_EVERY).await;
-        // Without an answer, as from an older version, the last result stands.
+        // Without an answer, the last result stands.
         if let Ok(found) = answer
             && found != problem
         {

@@ -257,7 +257,6 @@ async fn start_until_ready(
             until_ready(&member, &voters, has_secret, &progress).await;
             declare(&member, declared, &progress).await?;
             progress.waiting_for("the actors' coordinator".into());
-            // Without actors, a member can also join servers of a version that has no coordinator.
             if app.has_actors() {
                 if has_secret || settings.role == Role::Server {
                     app::until_admitted(&member.parts.host).await;

@@ -112,19 +112,18 @@ pub enum Request {
     Propose(Command),
     ReadIndex,
     Admin(Admin),
-    /// How much of this snapshot the peer has received. Earlier versions do not support this, and are sent all of it.
+    /// How much of this snapshot the peer has received.
     SnapshotKept(SnapshotMeta),
-    /// Whether the peer has space for this many more bytes of the snapshot that ends at this entry. Earlier versions do
-    /// not support this, and simply try.
+    /// Whether the peer has space for this many more bytes of the snapshot that ends at this entry.
     SnapshotRoom {
         last: u64,
         bytes: u64,
     },
-    /// How fit the server is to lead. Earlier versions do not support this.
+    /// How fit the server is to lead.
     Fitness,
-    /// The server has lost entries up to this one. Earlier versions do not support this.
+    /// The server has lost entries up to this one.
     Lost(LogId),
-    /// Whether a quorum is near the server. Earlier versions do not support this.
+    /// Whether a quorum is near the server.
     IsNear,
 }
 
@@ -176,7 +175,7 @@ pub enum Answer {
     Proposed(Result<Proposed, Refusal>),
     ReadIndex(Result<u64, Refusal>),
     Admin(Result<(), Refusal>),
-    /// In bytes, or [`HAS_ALL`] once it is installed. Earlier versions then resend everything, which is harmless.
+    /// In bytes, or [`HAS_ALL`] once it is installed.
     SnapshotKept(u64),
     SnapshotRoom(bool),
     Fitness(Fitness),
@@ -247,16 +246,9 @@ fn encode_sized(value: &impl Serialize, bytes: usize) -> Result<Bytes, String> {
 
 /// The size of a message without its entries and commands. Most messages have neither.
 const MESSAGE_OVERHEAD_BYTES: usize = 128;
-/// The prefix of the error for an undecodable request. All versions match on it, so it must not change.
-const UNREADABLE: &str = "cannot decode what a peer sent";
 
 pub fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-    rmp_serde::from_slice(bytes).map_err(|error| format!("{UNREADABLE}: {error}"))
-}
-
-/// Whether the peer's version does not support the request.
-pub fn is_unknown(error: &TransportError) -> bool {
-    matches!(error, TransportError::Lost { reason, .. } if reason.contains(UNREADABLE))
+    rmp_serde::from_slice(bytes).map_err(|error| format!("cannot decode what a peer sent: {error}"))
 }
 
 /// Sends a request to a peer and decodes the response.
@@ -415,39 +407,27 @@ impl Connection {
         Ok(())
     }
 
-    /// Sends entries. A witness gets them encrypted, unless its version does not support that.
+    /// Sends entries. A witness gets them encrypted.
     async fn send_entries(
         &self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: &RPCOption,
     ) -> Result<Answer, RPCError<TypeConfig>> {
         let closed = if is_witness(self.first.id) { self.log_keys.close(&rpc) } else { None };
-        if let Some(closed) = closed {
-            let answer = ask(&*self.transport, &self.peer(), &Request::Append(closed), option.hard_ttl()).await;
-            if answer.is_ok() {
-                self.log_keys.note_taken();
-            }
-            if !answer.as_ref().is_err_and(is_unknown) || self.log_keys.is_taken() {
-                return answer.map_err(rpc_error);
-            }
-        }
-        self.ask(&Request::Append(rpc), option).await
+        self.ask(&Request::Append(closed.unwrap_or(rpc)), option).await
     }
 
-    /// Sends a request that precedes a snapshot or a repair; `None` if the peer does not support it.
-    async fn ask_before(&self, request: &Request) -> Result<Option<Answer>, RPCError<TypeConfig>> {
-        match ask(&*self.transport, &self.peer(), request, KEPT_TIMEOUT).await {
-            Ok(answer) => Ok(Some(answer)),
-            Err(error) if is_unknown(&error) => Ok(None),
-            // The peer may still be installing an earlier snapshot. Send nothing, and do not suspect the snapshot.
-            Err(error) => Err(RPCError::Unreachable(Unreachable::new(&error))),
-        }
+    /// Sends a request that precedes a snapshot or a repair.
+    async fn ask_before(&self, request: &Request) -> Result<Answer, RPCError<TypeConfig>> {
+        let answer = ask(&*self.transport, &self.peer(), request, KEPT_TIMEOUT).await;
+        // The peer may still be installing an earlier snapshot. Send nothing, and do not suspect the snapshot.
+        answer.map_err(|error| RPCError::Unreachable(Unreachable::new(&error)))
     }
 
     /// How much of a snapshot the peer has already, in bytes.
     async fn kept(&self, meta: &SnapshotMeta) -> Result<u64, RPCError<TypeConfig>> {
         match self.ask_before(&Request::SnapshotKept(meta.clone())).await? {
-            Some(Answer::SnapshotKept(bytes)) => Ok(bytes),
+            Answer::SnapshotKept(bytes) => Ok(bytes),
             _ => Ok(0),
         }
     }
@@ -456,7 +436,7 @@ impl Connection {
     async fn has_room(&self, meta: &SnapshotMeta, bytes: u64) -> Result<bool, RPCError<TypeConfig>> {
         let last = log_index(meta.last_log_id).unwrap_or(0);
         let answer = self.ask_before(&Request::SnapshotRoom { last, bytes }).await?;
-        Ok(!matches!(answer, Some(Answer::SnapshotRoom(false))))
+        Ok(!matches!(answer, Answer::SnapshotRoom(false)))
     }
 
     async fn send_snapshot(

@@ -5,9 +5,7 @@
 //! ```
 //! Only servers have the keys. Entries are encrypted when they are sent, so a server's own log is not encrypted this
 //! way, and a witness can read only positions and membership. Must never put an encrypted entry into a server's log,
-//! nor send a plaintext entry once a witness has accepted an encrypted one.
-
-use std::sync::atomic::{AtomicBool, Ordering};
+//! nor send a witness a plaintext entry once this server has a key.
 
 use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
@@ -26,12 +24,11 @@ const ABOUT: &str = "an entry of the log";
 pub struct LogKeys {
     /// The first key encrypts.
     keys: RwLock<Vec<SecretKey>>,
-    is_taken: AtomicBool,
 }
 
 impl LogKeys {
     pub fn new(keys: Vec<SecretKey>) -> LogKeys {
-        LogKeys { keys: RwLock::new(keys), is_taken: AtomicBool::new(false) }
+        LogKeys { keys: RwLock::new(keys) }
     }
 
     /// Replaces the keys. An empty list is ignored, because a witness would otherwise get plaintext again.
@@ -39,16 +36,6 @@ impl LogKeys {
         if !keys.is_empty() {
             *self.keys.write() = keys;
         }
-    }
-
-    /// Records that a witness accepted encrypted entries, which earlier versions never do.
-    pub fn note_taken(&self) {
-        self.is_taken.store(true, Ordering::Relaxed);
-    }
-
-    /// See [`LogKeys::note_taken`].
-    pub fn is_taken(&self) -> bool {
-        self.is_taken.load(Ordering::Relaxed)
     }
 
     /// Encrypts a request for a witness. `None` if there is no key.

@@ -57,7 +57,6 @@ impl Peers {
                     member.roster.look_at(&[(at.name, at.transport)]);
                 }
                 Ok((at, _)) => tracing::debug!(peer = at.name, "a peer belongs to another cluster"),
-                // Older versions do not know this request.
                 Err(why) => tracing::debug!(why, "cannot get the address of a peer"),
             }
         }

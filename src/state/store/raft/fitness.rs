@@ -29,7 +29,7 @@ const SHORTAGE_PAUSE: Duration = Duration::from_secs(60);
 /// Timeout for measuring free space when another server asks. After it, the last measurement is used.
 const DISK_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The best fitness. It is assumed for earlier versions, which do not report theirs.
+/// The best fitness.
 pub(super) const FITTEST: Fitness = Fitness { writes: true, has_key: true, room: Room::Enough, is_quick: true };
 
 /// The state of a server's searches for a fitter leader.
@@ -70,8 +70,8 @@ impl Search {
         if heir.is_none_or(|heir| !is_short && !inner.has_more(heir)) {
             return;
         }
-        // Guess only once per shortage, unless no server can be worse.
-        let (inner, guesses) = (inner.clone(), is_stuck || self.given_away.is_none());
+        // Guess only once per shortage.
+        let (inner, guesses) = (inner.clone(), self.given_away.is_none());
         // Set this before the task first runs, so that writes that lack space wait for the successor.
         inner.seeks_heir.store(true, Ordering::SeqCst);
         self.under_way = Some(tokio::spawn(async move {
@@ -96,7 +96,7 @@ impl Inner {
             asked.push(id);
             // Servers may share the hanging disk. Then none can be elected, and all recover when it does.
             let may_lead = self.has_caught_up(id) && (is_short || self.has_more(id));
-            let its = if may_lead { self.fitness_of(id, guesses).await } else { None };
+            let its = if may_lead { self.fitness_of(id).await } else { None };
             let Some(its) = its else { continue };
             // If both servers are slow, the one with the longer log is probably faster.
             let is_fitter = its.writes && (its > own || (its == own && guesses && !is_short));
@@ -110,13 +110,11 @@ impl Inner {
         best.map(|(_, id)| id)
     }
 
-    /// Another server's fitness; `None` if it does not respond. With `guesses`, a server that does not support the
-    /// query counts as the fittest.
-    async fn fitness_of(&self, id: ServerId, guesses: bool) -> Option<Fitness> {
+    /// Another server's fitness; `None` if it does not respond.
+    async fn fitness_of(&self, id: ServerId) -> Option<Fitness> {
         let peer = self.peer(id)?;
         match network::ask(&*self.transport, &peer, &Request::Fitness, HANDOVER_DEADLINE).await {
             Ok(Answer::Fitness(its)) => Some(its),
-            Err(error) if guesses && network::is_unknown(&error) => Some(FITTEST),
             _ => None,
         }
     }
@@ -125,7 +123,7 @@ impl Inner {
     pub(super) async fn writing_heir(&self, mut others: Vec<ServerId>) -> Option<ServerId> {
         loop {
             let id = self.living_heir(&others)?;
-            if self.fitness_of(id, true).await.is_some_and(|its| its.writes) {
+            if self.fitness_of(id).await.is_some_and(|its| its.writes) {
                 return Some(id);
             }
             others.push(id);

@@ -4,7 +4,7 @@
 //!   every server   once a second: ask the leader for its position, and wait until that is applied here ──▶ `Stale`
 //!   the leader     once a second: which servers have neither responded nor stored new entries? ──▶ `lagging`
 //! ```
-//! The leader's view needs nothing from the affected server, which may be cut off or run an earlier version. Both count
+//! The leader's view needs nothing from the affected server, which may be cut off. Both count
 //! checks instead of time, so a pause of this process is not mistaken for a fault. Changes nothing in Raft.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -28,7 +28,7 @@ fn values(state: &State, at: Revision) -> Vec<(String, Bytes)> {
     found.kvs.into_iter().map(|kv| (kv.key.to_string(), kv.value)).collect()
 }
 
-/// As commit 9cd00ce wrote them, whose servers may be in the same cluster during an upgrade.
+/// As commit 9cd00ce wrote them, whose entries a log may still contain.
 #[test]
 fn commands_stay_compatible_with_first_release() {
     let txn = Txn {

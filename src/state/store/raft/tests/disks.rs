@@ -1,38 +1,6 @@
 //! Servers whose disks are slow, hanging or full.
 
-use bytes::Bytes;
-
 use super::*;
-
-/// A transport that makes peers behave like an earlier version.
-struct Earlier(Arc<dyn RaftTransport>);
-
-#[async_trait]
-impl RaftTransport for Earlier {
-    fn serve(&self, service: Arc<dyn network::RaftService>) {
-        self.0.serve(service);
-    }
-
-    fn stop(&self) {
-        self.0.stop();
-    }
-
-    async fn call(&self, peer: &Peer, request: Bytes, deadline: Duration) -> Result<Bytes, TransportError> {
-        // They cannot decode this request.
-        let is_new = matches!(network::decode(&request), Ok(Request::Fitness));
-        self.0.call(peer, if is_new { Bytes::new() } else { request }, deadline).await
-    }
-
-    async fn send_snapshot(
-        &self,
-        peer: &Peer,
-        header: Bytes,
-        body: network::SnapshotBody,
-        deadline: Duration,
-    ) -> Result<Bytes, TransportError> {
-        self.0.send_snapshot(peer, header, body, deadline).await
-    }
-}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn servers_with_slow_disks_elect_a_leader() {
@@ -115,21 +83,6 @@ async fn server_with_full_disk_yields_leadership_and_recovers() {
     eventually(|| servers[next].status().read_only.is_none().then_some(())).await;
     check_acknowledged(&servers, acknowledged).await;
     converged(&servers).await;
-    servers.end().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn server_with_full_disk_yields_leadership_to_older_version() {
-    let mut servers = Servers::start(1).await;
-    servers.stores.remove(&1).unwrap().shutdown().await;
-    let transport = Arc::new(Earlier(servers.network.transport(1)));
-    let config = StoreConfig { transport, ..servers.config(1) };
-    servers.stores.insert(1, ReplicatedStore::start(config).await.unwrap());
-    servers[1].wait_for_leader(SOON).await.unwrap();
-    servers.restart(2).await;
-    servers[1].add_server(2, "s2", "memory").await.unwrap();
-    servers.faults[&1].low_disk(true);
-    servers.leader(Some(1)).await;
     servers.end().await;
 }
 
