@@ -385,13 +385,6 @@ pub enum StoreError {
     Encrypted { reason: String },
 }
 
-impl StoreError {
-    /// The request changed nothing and may succeed if it is sent again as it is.
-    pub fn is_retryable(&self) -> bool {
-        matches!(self, StoreError::Unavailable { .. })
-    }
-}
-
 impl fmt::Display for Role {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
