@@ -454,11 +454,5 @@ impl Gateway {
     }
 }
 
-#[doc(hidden)]
-#[deprecated(note = "renamed to `process_metrics`")]
-pub fn process_figures() -> String {
-    process_metrics()
-}
-
 #[cfg(test)]
 mod tests;

@@ -372,13 +372,6 @@ impl LeaseEndpoint {
         state.renewal.need(is_needed);
     }
 
-    /// See [`Renewal::await_leader`].
-    #[deprecated(note = "no longer needed: agents reach the leader through any server")]
-    #[allow(deprecated)]
-    pub fn await_leader(&self, awaits: bool) {
-        self.0.state.lock().renewal.await_leader(awaits);
-    }
-
     /// Subscribes to whether a leader with a quorum answers this node. Over long distances that can be so without a
     /// lease.
     pub fn in_touch(&self) -> watch::Receiver<bool> {

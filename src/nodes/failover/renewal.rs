@@ -10,7 +10,7 @@
 
 use std::collections::VecDeque;
 
-use crate::lease::{EARLY_MS, LeaseTimes, Millis, VOUCHED_MS};
+use crate::lease::{EARLY_MS, LeaseTimes, Millis};
 use crate::promise::BRIDGE_MS;
 use crate::rest::{Pace, Resting};
 use crate::wire::NO_LEASE;
@@ -153,10 +153,6 @@ pub struct Renewal {
     is_leader_far: bool,
     /// The newest grant was relayed by another server.
     is_passed: bool,
-    /// Set only by the deprecated [`Renewal::await_leader`].
-    awaits_leader: bool,
-    /// Until then, renewals go only to the leader, even if it is silent. Zero unless `awaits_leader` has been set.
-    leader_alone_until: Millis,
     resting: Resting,
 }
 
@@ -184,8 +180,6 @@ impl Renewal {
             answered: None,
             is_leader_far: false,
             is_passed: false,
-            awaits_leader: false,
-            leader_alone_until: 0,
             resting: Resting::default(),
         }
     }
@@ -245,13 +239,6 @@ impl Renewal {
     /// Returns the sequence number of a renewal for a server that has pinged this node, if it rests.
     pub(crate) fn answer_ping(&mut self, now: Millis) -> Option<u64> {
         self.rests().then(|| self.resting.answer_ping(&self.times).mark(self.next_seq(now)))
-    }
-
-    /// Sets whether pods on this node wait for a session with the leader. While they do, the node ignores relayed
-    /// grants, and after each one renews only with the leader until the lease would be over.
-    #[deprecated(note = "no longer needed: agents reach the leader through any server")]
-    pub fn await_leader(&mut self, awaits: bool) {
-        self.awaits_leader = awaits;
     }
 
     /// Whether promises from the servers are needed now, and would be valid.
@@ -380,11 +367,6 @@ impl Renewal {
                 }
             }
             RenewalEvent::Granted { term, .. } | RenewalEvent::Passed { term, .. } if term < self.term => {}
-            RenewalEvent::Passed { leader, term, .. } if self.awaits_leader => {
-                self.follow(leader, term, &mut out);
-                // Until peers can no longer vouch for the node, and the last lease that they obtained has expired.
-                self.leader_alone_until = now.saturating_add(VOUCHED_MS + 2 * self.times.ttl_ms);
-            }
             RenewalEvent::Passed { leader, term, seq } => {
                 // Unless the leader's direct answer, or another server's, arrived first.
                 let is_first = self.sent.iter().any(|(sent, _)| *sent == seq) || self.resting.awaits_answer();
@@ -445,7 +427,6 @@ impl Renewal {
         self.answered = Some(now + self.resting.answer_lasts_ms(&self.times));
         self.first_answered.get_or_insert(now);
         self.is_leader_far = seq == NO_LEASE || heard.is_some_and(|at| at + self.times.renew_ms < now);
-        self.leader_alone_until = 0;
 
         if let Some(at) = self.sent.iter().find(|(s, _)| *s == seq).map(|(_, at)| *at) {
             self.granted = self.granted.max(heard.map_or(at, |heard| heard.min(at)));
@@ -473,7 +454,7 @@ impl Renewal {
         if term < self.term || (term == self.term && self.leader.is_some()) {
             return false;
         }
-        (self.term, self.leader_alone_until) = (term, 0);
+        self.term = term;
         self.leader = Some(leader.clone());
         out.push(RenewalAction::Follow { leader, term });
         true
@@ -510,9 +491,7 @@ impl Renewal {
         // would end the lease.
         let silent = self.is_passed || now.saturating_sub(self.granted) >= self.times.renew_ms * 2;
         match &self.leader {
-            Some(leader) if !silent || now < self.leader_alone_until => {
-                out.push(RenewalAction::Renew { to: leader.clone(), seq: self.seq })
-            }
+            Some(leader) if !silent => out.push(RenewalAction::Renew { to: leader.clone(), seq: self.seq }),
             _ => out.push(RenewalAction::RenewAll { seq: self.seq }),
         }
     }

@@ -471,12 +471,6 @@ impl Agent {
         self.assignments.exclusive()
     }
 
-    #[doc(hidden)]
-    #[deprecated(note = "use `exclusive`")]
-    pub fn awaits_leader(&self) -> watch::Receiver<bool> {
-        self.exclusive()
-    }
-
     /// The address of the node's DNS server, or `None` if it has not started.
     pub fn resolver(&self) -> Option<SocketAddr> {
         self.services.dns()

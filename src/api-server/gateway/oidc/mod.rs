@@ -183,12 +183,6 @@ impl Issuers {
         Ok(Some((name.to_owned(), groups.clone())))
     }
 
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `log_unknown_issuer`")]
-    pub fn tell_stranger(&self, text: &str) {
-        self.log_unknown_issuer(text);
-    }
-
     /// Logs the issuer of a token that no authenticator accepted.
     pub fn log_unknown_issuer(&self, text: &str) {
         let Ok(token) = Token::read(text) else { return };

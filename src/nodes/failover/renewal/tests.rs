@@ -129,19 +129,6 @@ fn a_node_with_a_relayed_lease_asks_all_servers_until_the_leader_answers_directl
 }
 
 #[test]
-#[allow(deprecated)]
-fn a_node_that_awaits_the_leader_ignores_relayed_grants() {
-    let mut r = Renewal::new(LeaseTimes::default(), 0);
-    settle(&mut r, 0);
-    r.await_leader(true);
-    let (seq, _) = ask(&mut r, 1_000);
-    r.on_event(passed(seq), 1_000);
-    assert!(r.fenced());
-    let lost_by = 1_000 + VOUCHED_MS + LeaseTimes::default().ttl_ms;
-    assert_eq!([1_150, lost_by, lost_by + 1_000].map(|now| ask(&mut r, now).1), [false, false, true]);
-}
-
-#[test]
 fn a_promise_extends_a_held_lease_but_does_not_revive_an_expired_one() {
     let mut r = Renewal::new(LeaseTimes::default(), 0);
     r.need(true);

@@ -116,12 +116,6 @@ impl PodVolumes {
         self.mounted(container).filter_map(|volume| Some((volume.path.as_path(), volume.image.as_ref()?)))
     }
 
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `persistent_paths`")]
-    pub fn lasting(&self, container: &Container) -> Vec<PathBuf> {
-        self.persistent_paths(container)
-    }
-
     /// The host paths that a container mounts and that can disappear while the pod runs.
     pub fn persistent_paths(&self, container: &Container) -> Vec<PathBuf> {
         self.mounted(container).filter(|volume| volume.is_persistent).map(|volume| volume.path.clone()).collect()

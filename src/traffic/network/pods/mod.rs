@@ -75,10 +75,6 @@ use super::encryption::Stage;
 use super::nft::NftError;
 use super::{ClusterNetwork, Protocol, ServicePort};
 
-/// The former name of [`EgressProxy`].
-#[deprecated(note = "renamed to `EgressProxy`")]
-pub type WayOut = EgressProxy;
-
 /// The limit of concurrent changes. The kernel serializes them, but overlaps the time that it spends waiting.
 const CHANGES_MAX: usize = 16;
 /// The MTU that is assumed if the node has only a loopback address.
