@@ -9,7 +9,6 @@
 //! trust, proxy            the CAs and the proxy that a client of an outside service uses
 //! http                    one HTTP request over a connection that the caller has verified
 //! unverified              the exception to verification, for pods and insecure registries
-//! aws                     AWS Signature Version 4 (deprecated)
 //! files                   writing secrets to disk
 //! ```
 //! Must never send or log a private key, nor accept a certificate or token that it cannot verify. Every secret that it
@@ -19,7 +18,6 @@
 pub mod account_keys;
 pub mod at_rest;
 mod authority;
-pub mod aws;
 mod files;
 pub mod http;
 mod issued;

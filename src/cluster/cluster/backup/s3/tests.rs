@@ -1,6 +1,7 @@
 //! Tests against a mock on loopback that implements the part of S3 that backups use. It checks every signature with
-//! the deprecated signer of `phalanx_security`, which is independent of `object_store`.
-#![allow(deprecated)]
+//! a signer of its own, which is independent of `object_store`.
+
+mod signature;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -12,13 +13,13 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use phalanx_security::aws::{AwsKeys, AwsRequest, checksum};
-use phalanx_security::{Authority, NodeRequest, fingerprint};
+use phalanx_security::{Authority, NodeRequest};
 use reqwest::Url;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::either::Either;
 use tokio_util::task::AbortOnDropHandle;
 
+use self::signature::{SignedRequest, checksum};
 use super::config::{DEFAULT_REGION, is_aws};
 use super::transport::{RESPONSE_BYTES_MAX, is_transient};
 use super::*;
@@ -175,16 +176,15 @@ fn handle(state: &mut State, head: &hyper::http::request::Parts, body: Bytes) ->
     let names = head.headers.keys().map(hyper::header::HeaderName::as_str);
     let names = names.filter(|name| matches!(*name, "host" | "range") || name.starts_with("x-amz-"));
     let headers: Vec<(&str, &str)> = names.map(|name| (name, header(name))).collect();
-    let digest = fingerprint(&body);
-    let signed = AwsRequest {
+    let signed = SignedRequest {
         method: head.method.as_str(),
         path: head.uri.path(),
         query: &pairs,
         headers: &headers,
-        body_sha256: &digest,
+        body: &body,
     };
-    let keys = AwsKeys { id: "me".into(), secret: "hush".into(), token: None };
-    if signed.authorization(&keys, DEFAULT_REGION, header("x-amz-date")) != header("authorization").replace(", ", ",")
+    if signed.authorization("me", "hush", DEFAULT_REGION, header("x-amz-date"))
+        != header("authorization").replace(", ", ",")
         || header("x-amz-security-token") != "today"
     {
         let text = "<Error><Code>SignatureDoesNotMatch</Code><Message>who &amp; what?</Message></Error>";
