@@ -143,11 +143,11 @@ use self::sync::own_grace;
 use self::usage::{Meter, NodeUsage, PastUsage};
 use self::volumes::{Refresher, Volumes};
 use phalanx_agent_api as control_plane;
+use phalanx_network::ServicePort;
 use phalanx_network::cni::PluginNetworks;
 use phalanx_network::dns::DomainError;
 use phalanx_network::pods::PodReach;
 use phalanx_network::policies::PolicyFilter;
-use phalanx_network::{ServicePort, compat};
 use phalanx_pods::needs::handler;
 use phalanx_runtime::shim::bound::LeaseFile;
 use phalanx_runtime::{Container, ExecRequest, Runtime, Runtimes, Session};
@@ -494,11 +494,6 @@ impl Agent {
             pod_setup::host_ports(&known.pod).into_iter().map(move |port| port.service_port(ip))
         })
         .collect()
-    }
-
-    /// The released form of [`Self::host_service_ports`].
-    pub fn host_ports(&self) -> Vec<compat::ServicePort> {
-        compat::encode(self.host_service_ports())
     }
 
     /// The configured ports of the node's Ingress.

@@ -12,7 +12,7 @@ use super::pods::EgressProxy;
 use super::ports::TableChange;
 use super::proxy::Proxy;
 use super::services::ServiceFilter;
-use super::{ListenerLink, ServicePort, ServiceTable, ServiceTableError, compat};
+use super::{ListenerLink, ServicePort, ServiceTable, ServiceTableError};
 
 /// Both data planes of a node.
 #[derive(Debug)]
@@ -52,7 +52,7 @@ impl ServiceTable for BothSides {
     }
 
     async fn apply_change(&self, change: TableChange) -> Result<(), ServiceTableError> {
-        let TableChange { changed, removed, .. } = change;
+        let TableChange { changed, removed } = change;
         self.machine.apply_change(TableChange::new(for_machine(changed.clone()), removed.clone())).await?;
         self.pods.apply_change(TableChange::new(self.for_pods(changed), removed)).await
     }
@@ -72,13 +72,5 @@ impl ServiceTable for BothSides {
 
     fn links(&self) -> Vec<ListenerLink> {
         vec![self.machine.link(), self.egress.link()]
-    }
-
-    async fn replace(&self, all: Vec<compat::ServicePort>) -> Result<(), ServiceTableError> {
-        self.replace_ports(compat::decode(all)).await
-    }
-
-    async fn apply(&self, changed: Vec<compat::ServicePort>, removed: Vec<String>) -> Result<(), ServiceTableError> {
-        self.apply_change(TableChange::new(compat::decode(changed), removed)).await
     }
 }

@@ -8,7 +8,6 @@
 //! objects          the API objects that nodes receive; `catalog` indexes them by Service
 //! service          one Service port and its endpoints; `ports` derives them from the catalog
 //! table            the data plane interface: `services` (nftables), `proxy` (userspace) or `both_sides`
-//! compat           the released form of a Service port, and its conversions
 //! silent           decides which connections to silent or dead peers end
 //! health           health checks for external load balancers
 //! ingress          routes external HTTP requests to pods by host and path
@@ -32,7 +31,6 @@ pub mod any_certificate;
 mod both_sides;
 pub mod catalog;
 pub mod cni;
-pub mod compat;
 pub mod data_plane;
 pub mod dns;
 pub mod drift;

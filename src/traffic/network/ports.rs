@@ -45,13 +45,11 @@ pub struct TableChange {
     pub changed: Vec<ServicePort>,
     /// Names of ports that are gone.
     pub removed: Vec<String>,
-    /// The previous versions of the changed and removed ports, if they are known.
-    pub(crate) previous: Vec<ServicePort>,
 }
 
 impl TableChange {
     pub fn new(changed: Vec<ServicePort>, removed: Vec<String>) -> Self {
-        Self { changed, removed, previous: Vec::new() }
+        Self { changed, removed }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -157,15 +155,11 @@ impl ServicePorts {
         for name in concerned {
             match self.granted(&name) {
                 Some(port) if self.published.get(&name) != Some(&port) => {
-                    change.previous.extend(self.published.insert(name, port.clone()));
+                    self.published.insert(name, port.clone());
                     change.changed.push(port);
                 }
                 Some(_) => {}
-                None => {
-                    let Some(port) = self.published.remove(&name) else { continue };
-                    change.previous.push(port);
-                    change.removed.push(name);
-                }
+                None => change.removed.extend(self.published.remove(&name).map(|_| name)),
             }
         }
         change

@@ -11,7 +11,7 @@ use ipnet::IpNet;
 use phalanx_api::reports::FailedBind;
 
 use super::ports::TableChange;
-use super::{ListenerLink, ServicePort, compat};
+use super::{ListenerLink, ServicePort};
 
 /// Why a change could not be applied, as a one-line message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -23,23 +23,12 @@ pub struct ServiceTableError(pub String);
 pub trait ServiceTable: Debug + Send + Sync + 'static {
     /// Replaces all ports, including any that an earlier process left. This is the first call, and the first after an
     /// error.
-    async fn replace_ports(&self, all: Vec<ServicePort>) -> Result<(), ServiceTableError> {
-        self.replace(compat::encode_sorted(all)).await
-    }
+    async fn replace_ports(&self, all: Vec<ServicePort>) -> Result<(), ServiceTableError>;
 
     /// Applies new or changed ports, and removes ports by name. Returns once new connections use the new state; the
     /// node then reports that the removed endpoints are withdrawn. An address may move from a removed port to a new one
     /// in the same call.
-    async fn apply_change(&self, change: TableChange) -> Result<(), ServiceTableError> {
-        let change = compat::encode_change(change);
-        self.apply(change.changed, change.removed).await
-    }
-
-    /// The released form of [`Self::replace_ports`], which a program's own table implements.
-    async fn replace(&self, all: Vec<compat::ServicePort>) -> Result<(), ServiceTableError>;
-
-    /// The released form of [`Self::apply_change`].
-    async fn apply(&self, changed: Vec<compat::ServicePort>, removed: Vec<String>) -> Result<(), ServiceTableError>;
+    async fn apply_change(&self, change: TableChange) -> Result<(), ServiceTableError>;
 
     /// Resets connections to these ranges of lost machines as soon as their clients send, because no reply will come.
     /// Connections from those ranges continue. Replaces the previous ranges, and stays in effect across
@@ -60,13 +49,11 @@ pub trait ServiceTable: Debug + Send + Sync + 'static {
     }
 
     /// The node port and external addresses of a port that could not be opened. May be called at any time.
-    #[doc(hidden)]
     async fn failed_binds(&self, _port: &str) -> Vec<FailedBind> {
         Vec::new()
     }
 
     /// Leaves to the machine's other nodes what the exit of this process would. May be called at any time.
-    #[doc(hidden)]
     async fn vacate(&self) -> Result<(), ServiceTableError> {
         for link in self.links() {
             link.vacate().await;

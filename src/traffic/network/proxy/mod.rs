@@ -41,7 +41,7 @@ use self::balancer::{Balancer, Via};
 pub use self::listeners::ServiceListeners;
 use super::pods::PodReach;
 use super::ports::TableChange;
-use super::{ListenerLink, Protocol, ServicePort, ServiceTable, ServiceTableError, compat};
+use super::{ListenerLink, Protocol, ServicePort, ServiceTable, ServiceTableError};
 
 /// The limit of concurrent TCP connections through one node's proxy. Further ones wait in the listen queue.
 pub const CONNECTIONS_MAX: usize = 8_192;
@@ -377,14 +377,6 @@ impl ServiceTable for Proxy {
 
     fn links(&self) -> Vec<ListenerLink> {
         vec![self.link()]
-    }
-
-    async fn replace(&self, all: Vec<compat::ServicePort>) -> Result<(), ServiceTableError> {
-        self.replace_ports(compat::decode(all)).await
-    }
-
-    async fn apply(&self, changed: Vec<compat::ServicePort>, removed: Vec<String>) -> Result<(), ServiceTableError> {
-        self.apply_change(TableChange::new(compat::decode(changed), removed)).await
     }
 }
 

@@ -42,7 +42,7 @@ use super::nft::{
     Value, Verdict, state,
 };
 use super::ports::TableChange;
-use super::{ClusterNetwork, Protocol, ServicePort, ServiceTable, ServiceTableError, compat};
+use super::{ClusterNetwork, Protocol, ServicePort, ServiceTable, ServiceTableError};
 
 const DNS_PORT: u16 = 53;
 const ICMP: Value = Value::Protocol(1);
@@ -250,14 +250,6 @@ impl ServiceTable for ServiceFilter {
             tables.remake().inspect_err(|_| tables.dedicated = before)
         })
         .await
-    }
-
-    async fn replace(&self, all: Vec<compat::ServicePort>) -> Result<(), ServiceTableError> {
-        self.replace_ports(compat::decode(all)).await
-    }
-
-    async fn apply(&self, changed: Vec<compat::ServicePort>, removed: Vec<String>) -> Result<(), ServiceTableError> {
-        self.apply_change(TableChange::new(compat::decode(changed), removed)).await
     }
 }
 
