@@ -297,7 +297,7 @@ impl Admission {
         returning: &Returning,
         peer: IpAddr,
     ) -> Result<JoinResponse, MembershipError> {
-        // Skip the check for a returning member: it was reachable before, and older versions do not send their address.
+        // Skip the check for a returning member: it was reachable before.
         if returning.previous_pem.is_none()
             && let Some(why) = self.apart(request, peer)
         {
@@ -354,15 +354,7 @@ impl JoinHandler for Admission {
         let not_one = |e: serde_json::Error| Status::bad_request(format!("invalid join request: {e}"));
         let request: JoinRequest = serde_json::from_slice(&body).map_err(not_one)?;
         let returning: Returning = serde_json::from_slice(&body).map_err(not_one)?;
-        let admitted = async {
-            if let Some(why) = self.membership.ignores_domain(&body).await? {
-                // Reveal the reason only to a client with a valid token.
-                self.membership.check_token(&request, now_s(&self.credentials.clock)).await?;
-                return Err(MembershipError::Refused(why));
-            }
-            self.admit(&request, &returning, peer.ip()).await
-        };
-        match admitted.await {
+        match self.admit(&request, &returning, peer.ip()).await {
             Ok(response) => {
                 tracing::info!(node = request.node, role = ?request.role, %peer, "joined the cluster");
                 serde_json::to_vec(&response).map_err(Status::internal)

@@ -275,7 +275,7 @@ async fn exchange(
         request: &'a JoinRequest,
         #[serde(flatten)]
         returning: &'a Returning,
-        /// A cluster with a domain of its own rejects earlier versions, which would ignore it.
+        /// Without this, a server of 0.1.12 whose cluster has a domain of its own rejects the request.
         #[serde(rename = "readsDomain")]
         reads_domain: bool,
     }

@@ -8,7 +8,6 @@ use std::path::PathBuf;
 use phalanx_api::validate::dns_subdomain;
 use phalanx_network::dns::CLUSTER_DOMAIN;
 use phalanx_store::{StoreCopy, Txn};
-use serde_json::Value;
 
 use super::{Membership, MembershipError, decoded, encoded};
 use crate::addresses::parse_san;
@@ -67,15 +66,6 @@ impl Membership {
             self.store.txn(Txn::put(KEY, encoded(&domain))).await?;
         }
         Ok(())
-    }
-
-    /// Explains why the sender of this join request would give its pods the wrong domain, if it would.
-    pub(crate) async fn ignores_domain(&self, request: &[u8]) -> Result<Option<String>, MembershipError> {
-        if serde_json::from_slice::<Value>(request).is_ok_and(|request| request["readsDomain"] == true) {
-            return Ok(None);
-        }
-        let advice = "which this version of Phalanx does not support; upgrade it on the joining machine";
-        Ok(self.domain().await?.map(|domain| format!("the cluster has the domain {domain}, {advice}")))
     }
 }
 

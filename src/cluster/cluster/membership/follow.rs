@@ -6,8 +6,7 @@
 //!          pause, and again
 //! ```
 //! Only the leader is asked: a partitioned follower would hold the request and never answer with a revocation. The
-//! pause coalesces a series of changes, so that a member is not woken for each. An older leader does not know these
-//! requests, and is polled instead.
+//! pause coalesces a series of changes, so that a member is not woken for each.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -54,17 +53,10 @@ pub trait KnownMembers: Sync {
     fn patch(&self, from: Digest, difference: Difference) -> bool;
 }
 
-/// Why [`members`] has returned.
-#[derive(Debug, PartialEq, Eq)]
-pub enum Ended {
-    /// The leader, given with its term, is an older version.
-    OlderLeader(String, u64),
-    /// No leader is reachable, or it knows neither this member nor its list. A `Hello` is due.
-    Lost,
-}
-
 /// Keeps a member list current, across leader changes. Begins with a pause.
-pub async fn members(transport: &Transport, lease: &watch::Receiver<LeaseStatus>, known: &impl KnownMembers) -> Ended {
+///
+/// Returns when a `Hello` is due: no leader is reachable, or it does not know this member or its list.
+pub async fn members(transport: &Transport, lease: &watch::Receiver<LeaseStatus>, known: &impl KnownMembers) {
     let mut pause = PAUSE;
     loop {
         // A long pause ends with the leader, whose successor may be a server that the list lacks.
@@ -72,7 +64,7 @@ pub async fn members(transport: &Transport, lease: &watch::Receiver<LeaseStatus>
         let until = Instant::now() + jittered(pause);
         let leader = loop {
             sleep_until(until.min(Instant::now() + jittered(PAUSE))).await;
-            let Some(leader) = connected_leader(transport, lease) else { return Ended::Lost };
+            let Some(leader) = connected_leader(transport, lease) else { return };
             if Instant::now() >= until || before.as_ref() != Some(&leader) {
                 break leader;
             }
@@ -84,12 +76,11 @@ pub async fn members(transport: &Transport, lease: &watch::Receiver<LeaseStatus>
         pause = match ask_leader(transport, lease, &leader, &AwaitMembers(digest)).await {
             Some(Ok(Some(difference))) => {
                 if !difference.is_empty() && !known.patch(digest, difference) {
-                    return Ended::Lost;
+                    return;
                 }
                 if asked.elapsed() > pause { PAUSE } else { longest_pause(count).min(pause * 2) }
             }
-            Some(Err(AskError::UnknownMessage { .. })) => return Ended::OlderLeader(leader.0, leader.1),
-            Some(Ok(None) | Err(AskError::Remote(_))) => return Ended::Lost,
+            Some(Ok(None) | Err(AskError::Remote(_))) => return,
             Some(Err(_)) | None => PAUSE,
         };
     }
@@ -105,21 +96,17 @@ pub async fn revocations(
     mut learn: impl FnMut(Outdated),
 ) -> Infallible {
     let mut knows = None;
-    let mut older_leader = None;
     loop {
         let leader = lease.borrow().leader.clone();
         let news = match &leader {
             None => None,
-            Some((name, _)) if members() <= MESH_NODES_MAX || leader == older_leader => {
+            Some((name, _)) if members() <= MESH_NODES_MAX => {
                 transport.ask(name, MEMBERSHIP_PATH, &OutdatedRequest, POLL_TIMEOUT).await.ok()
             }
-            Some(leader) => match ask_leader(transport, lease, leader, &AwaitOutdated { knows: knows.clone() }).await {
-                Some(Err(AskError::UnknownMessage { .. })) => {
-                    older_leader = Some(leader.clone());
-                    continue;
-                }
-                answer => answer.and_then(Result::ok).flatten(),
-            },
+            Some(leader) => {
+                let answer = ask_leader(transport, lease, leader, &AwaitOutdated { knows: knows.clone() }).await;
+                answer.and_then(Result::ok).flatten()
+            }
         };
 
         if let Some(outdated) = news {
@@ -182,7 +169,7 @@ impl Remote for AwaitOutdated {
     type Reply = Option<Outdated>;
 }
 
-/// Requests the revocation cutoffs. Older versions know only this request.
+/// Requests the revocation cutoffs.
 #[derive(Serialize, Deserialize)]
 struct OutdatedRequest;
 

@@ -24,7 +24,7 @@ use super::{MEMBERS_PREFIX, Membership, MembershipError, decoded, encoded};
 
 /// The number of changes that a server remembers. A member with an older list gets the whole list.
 const HISTORY_MAX: usize = 16_384;
-/// The number of checksums that it remembers for older versions.
+/// The number of checksums that it remembers for [`ChangesSince`].
 const CHECKSUMS_MAX: usize = 1_024;
 /// The delay before a watch is reopened.
 const WATCH_RETRY: Duration = Duration::from_millis(100);
@@ -89,7 +89,7 @@ impl Known {
 /// The records that differ between two lists, by name. `None` stands for a removed member.
 pub type Difference = BTreeMap<String, Option<MemberRecord>>;
 
-/// Asks a server how its list differs from the one with this checksum. Sent by and to versions without `follow`.
+/// Asks a server how its list differs from the one with this checksum. Sent by the servers of a large cluster.
 #[derive(Serialize, Deserialize)]
 pub struct ChangesSince(pub String);
 
@@ -338,7 +338,7 @@ mod tests {
             }
             assert_eq!(list.changes("n1", "unknown").await.expect("read"), None);
             assert_eq!(list.news(known.as_deref()).await.expect("read"), None);
-            assert_eq!(list.news(None).await.expect("read"), Some(news), "earlier versions do not say what they have");
+            assert_eq!(list.news(None).await.expect("read"), Some(news));
         }
     }
 }

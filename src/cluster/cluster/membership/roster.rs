@@ -67,18 +67,15 @@ pub struct Hello {
     pub transport: String,
     /// `host:port` of its API server.
     pub api: Option<String>,
-    /// The member's index, see `membership::readmission`. Older versions omit it.
-    #[serde(default)]
+    /// The member's index, see `membership::readmission`. A witness sends none.
     pub index: Option<u32>,
-    /// The checksum of the member's list, see `membership::list`. Older versions omit it.
-    #[serde(default)]
+    /// The checksum of the member's list, see `membership::list`. `None` asks for the whole list.
     pub knows: Option<String>,
 }
 
 impl Remote for Hello {
     const NAME: &'static str = "Hello";
-    /// `None` if the sender's list is current. `Some` is encoded as a bare list, which older versions always send and
-    /// expect.
+    /// `None` if the sender's list is current.
     type Reply = Option<Vec<MemberRecord>>;
 }
 
@@ -399,22 +396,8 @@ mod tests {
     use super::*;
     use crate::pki::renewal::tests::{World, eventually, token};
     use phalanx_security::TokenRole;
-    use phalanx_store::Consistency;
 
     const DEADLINE: Duration = Duration::from_secs(10);
-
-    /// [`Hello`] as older versions send it.
-    #[derive(Serialize, Deserialize)]
-    struct EarlierHello {
-        transport: String,
-        api: Option<String>,
-        index: Option<u32>,
-    }
-
-    impl Remote for EarlierHello {
-        const NAME: &'static str = Hello::NAME;
-        type Reply = Vec<MemberRecord>;
-    }
 
     fn member(name: &str, index: u32, server_id: Option<u64>) -> MemberRecord {
         let (name, transport) = (name.to_owned(), String::new());
@@ -509,17 +492,7 @@ mod tests {
         eventually("it hears who has come, and where", || async { members.borrow().contains(w2.record()) }).await;
         eventually("it knows everybody again", is_sent_none).await;
 
-        let earlier = EarlierHello { transport: transport(), api: None, index: None };
-        let told = worker.transport.ask("n1", MEMBERSHIP_PATH, &earlier, DEADLINE).await;
-        assert_eq!(told.expect("an answer"), *members.borrow(), "one of an earlier version is sent all each time");
-
-        // From here on, the server acts like an older version, which always sends the full list.
         let removal = server.as_server().expect("a server").removal(server.name(), &server.me.credentials);
-        let membership = removal.membership.clone();
-        server.transport.serve(MEMBERSHIP_PATH, move |_, _: EarlierHello| {
-            let membership = membership.clone();
-            async move { membership.members(Consistency::Local).await.map_err(|error| in_one_line(&error)) }
-        });
         removal.remove("w2", true).await.expect("removed");
         eventually("it hears who is gone", || async { members.borrow().len() == 2 }).await;
 

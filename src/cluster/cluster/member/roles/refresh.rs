@@ -9,11 +9,11 @@ use phalanx_failover::lease::MESH_NODES_MAX;
 use phalanx_security::join::MemberRecord;
 use phalanx_transport::Transport;
 
-use crate::membership::follow::{self, Difference, Digest, Ended, KnownMembers};
+use crate::membership::follow::{self, Difference, Digest, KnownMembers};
 use crate::membership::list::{ChangesSince, Known, patched};
 use crate::membership::roster::{Hello, MEMBERSHIP_PATH, Roster, Whereabouts};
 
-/// How often a member of a small cluster, or of one with an older leader, polls for the member list.
+/// How often a server, or a member of a small cluster, polls for the member list.
 const HELLO_EVERY: Duration = Duration::from_secs(2);
 /// The retry delay after a failure.
 pub(super) const HELLO_RETRY: Duration = Duration::from_millis(100);
@@ -33,15 +33,13 @@ pub struct Refresh {
     known: Known,
     /// How many lists in a row have had another address for the server than its connection.
     outdated: u32,
-    /// The last leader that did not know the long poll, and its term.
-    older_leader: Option<(String, u64)>,
 }
 
 impl Refresh {
     /// Creates the actor for one member.
     pub fn new(me: MemberRecord, roster: Arc<Roster>, transport: Transport, leases: LeaseEndpoint) -> Self {
         let known = Known::new(roster.members());
-        Self { me, roster, transport, leases, next: 0, known, outdated: 0, older_leader: None }
+        Self { me, roster, transport, leases, next: 0, known, outdated: 0 }
     }
 
     /// In a large cluster that knows this member's addresses, asks the leader only for changes. That also spares the
@@ -50,15 +48,14 @@ impl Refresh {
         let members = self.roster.members();
         let is_enough = self.next == 0 && suffices(&members.borrow(), &self.me);
         let leader = self.leases.status().borrow().leader.clone();
-        let Some(leader) = leader.filter(|(name, _)| is_enough && self.transport.is_connected(name)) else {
+        let Some((leader, _)) = leader.filter(|(name, _)| is_enough && self.transport.is_connected(name)) else {
             return self.hello(ctx);
         };
         // Servers are few, and a held request would slow down the requests that they forward to the leader.
-        if self.me.server_id.is_none() && self.older_leader.as_ref() != Some(&leader) {
+        if self.me.server_id.is_none() {
             return self.follow(ctx);
         }
 
-        let (leader, _) = leader;
         let known = self.known.checksum();
         let answer = self.transport.ask(&leader, MEMBERSHIP_PATH, &ChangesSince(known.clone()), HELLO_DEADLINE);
         ctx.pipe(answer, move |this, answer, ctx| {
@@ -78,13 +75,7 @@ impl Refresh {
         let lease = self.leases.status();
 
         let following = async move { follow::members(&transport, &lease, &list).await };
-        ctx.pipe(following, |this, ended, ctx| match ended {
-            Ended::OlderLeader(name, term) => {
-                this.older_leader = Some((name, term));
-                this.poll(ctx);
-            }
-            Ended::Lost => this.hello(ctx),
-        });
+        ctx.pipe(following, |this, (), ctx| this.hello(ctx));
     }
 
     fn hello(&mut self, ctx: &mut Ctx<Self>) {
@@ -162,7 +153,6 @@ impl Refresh {
         ctx.spawn(async move {
             match answer.await {
                 Ok(places) => roster.look_at(&places),
-                // Older versions do not know this request.
                 Err(error) => tracing::debug!(%error, "cannot get the servers' addresses from another agent"),
             }
         });

@@ -61,20 +61,8 @@ fn a_member_without_an_address_wakes_nobody() {
     assert_eq!(changes.map(|change| is_news(&[("w1".to_owned(), change)].into())), [false, true, true]);
 }
 
-struct Unknown;
-
-impl KnownMembers for Unknown {
-    fn summary(&self) -> (usize, Digest) {
-        (0, Digest::default())
-    }
-
-    fn patch(&self, _: Digest, _: Difference) -> bool {
-        unreachable!("no server has this list")
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
-async fn revocations_arrive_from_a_current_and_from_an_older_leader() {
+async fn revocations_arrive_by_a_poll_and_by_a_held_request() {
     let world = World::new();
     let n1 = world.found("n1").await;
     let (transport, credentials) = (&n1.shared().transport, &n1.shared().me.credentials);
@@ -87,18 +75,12 @@ async fn revocations_arrive_from_a_current_and_from_an_older_leader() {
     let (answer, ()) = tokio::join!(held, async { credentials.outdate(revoked.clone(), transport) });
     assert_eq!(answer.unwrap().as_ref(), Some(&revoked));
     let polled = transport.ask("n1", MEMBERSHIP_PATH, &OutdatedRequest, ANSWER_MAX).await;
-    assert_eq!(polled.unwrap(), revoked, "an older agent");
-
-    // From here on, the server acts like an older version.
-    transport.unserve(MEMBERSHIP_PATH);
-    let older = revoked.clone();
-    transport.serve(MEMBERSHIP_PATH, move |_, OutdatedRequest| std::future::ready(Ok(older.clone())));
+    assert_eq!(polled.unwrap(), revoked);
 
     let (learn, mut learned) = mpsc::channel(1);
     tokio::select! {
         never = revocations(transport, &lease, || usize::MAX, |outdated| drop(learn.try_send(outdated))) => match never {},
         outdated = learned.recv() => assert_eq!(outdated, Some(revoked)),
     }
-    assert_eq!(members(transport, &lease, &Unknown).await, Ended::OlderLeader("n1".to_owned(), 1));
     n1.stop(true).await;
 }
