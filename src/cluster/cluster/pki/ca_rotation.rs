@@ -9,13 +9,12 @@
 //! The steps are those of the routine rotation (`security::renewal`), but each waits for every member's confirmation
 //! instead of a timer. Each call takes at most one step, based on the state in the store. Repeating an interrupted
 //! command starts over with yet another root, because a server with the previous key may have been stolen since.
-//! Members of older versions cannot confirm; the new root then takes over on the routine schedule.
 //!
 //! The procedure is crash safe. A member saves its certificate before it confirms, and trusts a root before any peer
 //! uses it. It never reverts to older roots (`credentials`). A server that admits a machine reads the roots before and
 //! after (`api_server`), and members that may have missed a change poll for it (`roots`).
 //!
-//! The service account token key is replaced before the last step (`token_key`). A slow or outdated member delays that,
+//! The service account token key is replaced before the last step (`token_key`). A slow member delays that,
 //! and the status reports the replacement as unfinished until then, even if the command was interrupted.
 //!
 //! A root stays trusted while a live member is connected with one of its certificates. The replacement can be requested
@@ -27,7 +26,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use phalanx_sys::errors::in_one_line;
-use phalanx_transport::{AskError, Remote};
+use phalanx_transport::Remote;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
@@ -55,8 +54,7 @@ struct Follow {
     roots_pem: String,
     /// The signing root, as PEM.
     signing_pem: String,
-    /// The store revision of the roots. Older versions send 0.
-    #[serde(default)]
+    /// The store revision of the roots.
     as_of: Revision,
 }
 
@@ -120,8 +118,6 @@ enum Answer {
     Follows(Vec<String>),
     /// The member is not ready, for this reason.
     Behind(String),
-    /// The member runs an older version.
-    Unsupported,
     /// The member was not asked, because it is lost or has not connected since it was admitted.
     Lost,
 }
@@ -136,7 +132,6 @@ fn blockers(answers: &BTreeMap<String, Answer>, without_lost: bool) -> BTreeMap<
             (!others.is_empty()).then(|| format!("it has not seen the new certificate of {}", others.join(", ")))
         }
         Answer::Behind(why) => Some(why.clone()),
-        Answer::Unsupported => Some("it runs an earlier version".to_owned()),
         Answer::Lost => (!without_lost).then(|| "it is lost".to_owned()),
     };
     answers.iter().filter_map(|(name, answer)| Some((name.as_str(), why(answer)?))).collect()
@@ -185,10 +180,7 @@ pub(crate) async fn step(member: &Shared, restart: bool, without_lost: bool) -> 
         answers.extend(gone.iter().map(|name| (name.clone(), Answer::Lost)));
         let waits = blockers(&answers, without_lost);
         if !waits.is_empty() {
-            let is_earlier =
-                |(name, answer): (&String, &Answer)| matches!(answer, Answer::Unsupported).then(|| name.clone());
-            let earlier: Vec<String> = answers.iter().filter_map(is_earlier).collect();
-            return Ok(json!({"stage": stage(haste), "waits": waits, "earlier": earlier, "lost": gone, "done": false}));
+            return Ok(json!({"stage": stage(haste), "waits": waits, "lost": gone, "done": false}));
         }
         if haste == Some(Haste::Known) {
             // Servers switch certificates next. Update the pods' CA files first, so that their requests keep working.
@@ -228,7 +220,6 @@ async fn ask(member: &Shared, living: Vec<String>, asked: &Follow) -> BTreeMap<S
         async move {
             let answer = match answer.await {
                 Ok(others) => Answer::Follows(others),
-                Err(AskError::UnknownMessage { .. }) => Answer::Unsupported,
                 Err(error) => Answer::Behind(in_one_line(&error)),
             };
             (name, answer)

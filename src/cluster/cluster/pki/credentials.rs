@@ -159,8 +159,8 @@ impl Credentials {
         Ok(())
     }
 
-    /// Replaces the trusted roots. Returns false, and changes nothing, if newer roots are known. Older versions send
-    /// `as_of` 0, which is always accepted. Peers with a certificate from these roots stay connected.
+    /// Replaces the trusted roots. Returns false, and changes nothing, if newer roots are known. `as_of` is 0
+    /// before the first rotation, which is always accepted. Peers with a certificate from these roots stay connected.
     pub(crate) fn trust(&self, roots_pem: &str, as_of: Revision, transport: &Transport) -> Result<bool, MemberError> {
         let mut known_as_of = self.as_of.lock();
         if is_late(as_of, *known_as_of) {
@@ -552,6 +552,6 @@ mod tests {
     #[test]
     fn only_an_explicitly_older_revision_counts_as_stale() {
         assert!(is_late(6, 7) && !is_late(7, 7) && !is_late(8, 7) && !is_late(1, 0));
-        assert!(!is_late(0, 7), "an earlier version does not say it");
+        assert!(!is_late(0, 7), "the store has no roots before the first rotation");
     }
 }

@@ -66,8 +66,7 @@ struct Signed {
     chain_pem: String,
     /// All roots that the cluster trusts, PEM.
     roots_pem: String,
-    /// The store revision of the roots. Older versions send 0.
-    #[serde(default)]
+    /// The store revision of the roots, or 0 before the first rotation.
     roots_as_of: Revision,
 }
 

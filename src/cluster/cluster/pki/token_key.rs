@@ -1,11 +1,11 @@
 //! Replaces the signing key of service account tokens on all servers at once.
 //!
 //! ```text
-//!   check that all members support it ──▶ write the new key ──▶ if old tokens are revoked at once: all servers
+//!   check that all members can follow ──▶ write the new key ──▶ if old tokens are revoked at once: all servers
 //!                                                               confirm, and all nodes refresh their pods' tokens
 //! ```
 //! Servers read the key from the store, and nodes poll every few seconds, so an offline member catches up. Nothing is
-//! changed while a member runs an older version, which would keep its cached key or leave invalid tokens in its pods.
+//! changed unless every live member responds first.
 //!
 //! A lost machine blocks the change, because it may have been stolen and would receive the new key. The change can be
 //! requested only through a server's admin socket, not with a certificate or token.
@@ -32,7 +32,7 @@ use phalanx_store::{Consistency, Store};
 /// The timeout for a member's response. A server may first have to replicate the change.
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Notifies a member of a new token key, or checks beforehand that it supports the change.
+/// Notifies a member of a new token key, or checks beforehand that it is ready for the change.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct TokenKeyNews {
     /// Whether the previous keys have been revoked, so that the pods' token files must be refreshed now.
@@ -125,9 +125,7 @@ async fn notify(member: &Shared, members: Vec<String>, is_replaced: bool) -> BTr
         async move {
             let why = match answer.await {
                 Ok(()) => return None,
-                Err(AskError::UnknownMessage { .. }) => {
-                    "it runs an earlier version, or has only just started; upgrade it, or try again".to_owned()
-                }
+                Err(AskError::UnknownMessage { .. }) => "it has only just started; try again".to_owned(),
                 Err(error) => in_one_line(&error),
             };
             Some((name, why))

@@ -25,8 +25,6 @@ fn rotation_waits_for_all_live_members_and_skips_lost_ones_only_on_request() {
         let unseen = "n1: it has not seen the new certificate of n2";
         assert_eq!(judged(with(follows(&[])), without_lost), unseen);
         assert_eq!(judged(with(Answer::Behind("why".into())), without_lost), format!("{unseen}; n2: why"));
-        let earlier = judged(with(Answer::Unsupported), without_lost);
-        assert_eq!(earlier, format!("{unseen}; n2: it runs an earlier version"));
     }
 }
 
@@ -97,7 +95,7 @@ async fn a_new_ca_takes_over_immediately_without_dropping_connections() {
         assert_eq!(trusted(member.shared()), new);
     }
     assert_eq!(server.me.credentials.authority().expect("a server").cert_pem(), new);
-    // A request from an older version has no revision and is accepted. The next poll corrects the roots.
+    // Roots without a revision are accepted. The next poll corrects the roots.
     let agent = w1.shared();
     let brought_back = agent.me.credentials.trust(&format!("{old}{new}"), 0, &agent.transport);
     assert!(brought_back.expect("taken"));

@@ -77,14 +77,14 @@ async fn only_a_server_operator_can_rotate_the_token_signing_key() {
     assert!(registry.authenticate(&third).await.is_ok());
     assert_eq!(published().await, Some(1));
 
-    // Simulates an older version, which does not know the message.
+    // Simulates a member that is starting, and does not serve the message yet.
     w1.shared().transport.unserve(MEMBERSHIP_PATH);
     serve_whereabouts(&w1.shared().transport, w1.shared().roster.voters());
-    eventually("it is found to be of an earlier version", || async {
+    eventually("it is found to be starting", || async {
         let refused = replace(server, 0, false).await.expect_err("its pods would be left behind");
-        let is_earlier = refused.starts_with("nothing was changed: w1: it runs an earlier version");
-        assert!(is_earlier || is_lost(&refused), "{refused}");
-        is_earlier
+        let is_starting = refused.starts_with("nothing was changed: w1: it has only just started");
+        assert!(is_starting || is_lost(&refused), "{refused}");
+        is_starting
     })
     .await;
     assert!(registry.authenticate(&third).await.is_ok());
