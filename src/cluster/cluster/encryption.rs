@@ -11,8 +11,7 @@
 //! the other keys. An invalid file keeps a new server from creating or joining a cluster, because plain text stays on
 //! its disk for a long time. An existing server starts regardless, so that a typo cannot take a cluster down.
 //!
-//! The saved state of actors is encrypted whenever anything is. A leader of a version before 0.1.4 would decrypt it
-//! again, so that begins only once every server has announced that it would not.
+//! The saved state of actors is encrypted whenever anything is.
 //!
 //! The store does the encryption. Keys are never logged.
 
@@ -26,7 +25,7 @@ use phalanx_local::status::{Kind, MissingKey};
 use phalanx_objects::VERSIONS_PREFIX;
 use phalanx_security::at_rest::{EncryptionFile, KeyError};
 use phalanx_sharding::DATA_PREFIXES;
-use phalanx_store::{Consistency, RangeRequest, ReplicatedStore, SecretKey, Store, StoreError, Txn, is_witness};
+use phalanx_store::{Consistency, RangeRequest, ReplicatedStore, SecretKey, Store, StoreError, Txn};
 use phalanx_sys::errors::{Cause, in_one_line};
 use phalanx_sys::files::or_last_valid;
 use serde_json::{Map, Value, json};
@@ -38,7 +37,7 @@ use super::member::{MemberError, Shared};
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Every this many polls, the leader rewrites values from servers that had missed a change.
 const REWRITE_POLLS: u32 = 6;
-/// Exists once the state of actors is to be encrypted. Followed by `/` and an id, it is that server's announcement.
+/// Without this key, a leader of 0.1.12 may leave the state of actors in plain text, or decrypt it.
 const ACTORS_KEY: &str = "/phalanx/encrypts-actors";
 const NO_KEYS: &str = "it lists no keys; add one under `keys:`, or set `resources: []` to encrypt nothing";
 
@@ -158,8 +157,7 @@ async fn poll(member: &Shared, rewrites: bool) -> Result<(), String> {
     let taken = load_keys(&member.me.dir, store).await;
     member.problems.set(Kind::Encryption, fault(&taken).cloned());
     // This precedes the keys, so that a new cluster encrypts everything in one step.
-    let readiness =
-        if encrypts(&taken) { mark(store, &announcement_key(store.status().server_id)).await } else { Ok(()) };
+    let readiness = if encrypts(&taken) { mark(store, ACTORS_KEY).await } else { Ok(()) };
     // Announce first, so that this server is not made leader for a key that it had before a restart.
     let announcement = match taken {
         Ok(_) => store.tell_keys().await,
@@ -176,8 +174,7 @@ async fn poll(member: &Shared, rewrites: bool) -> Result<(), String> {
         return Ok(());
     }
     if let Some(prefixes) = covered {
-        let prefixes = with_actors(store, prefixes).await.map_err(|error| error.to_string())?;
-        store.encrypt(prefixes).await.map_err(|error| error.to_string())?;
+        store.encrypt(with_actors(prefixes)).await.map_err(|error| error.to_string())?;
     }
     if rewrites {
         store.rewrite().await.map_err(|error| error.to_string())?;
@@ -190,29 +187,12 @@ fn encrypts(taken: &Result<Covered, String>) -> bool {
     matches!(taken, Ok(Ok(Some(prefixes))) if !prefixes.is_empty())
 }
 
-/// Adds the prefixes of the actors' state, if anything is encrypted and every server would keep it so.
-async fn with_actors(store: &ReplicatedStore, mut prefixes: Vec<String>) -> Result<Vec<String>, StoreError> {
-    if !prefixes.is_empty() && unannounced_servers(store).await?.is_empty() {
-        mark(store, ACTORS_KEY).await?;
+/// Adds the prefixes of the actors' state, if anything is encrypted.
+fn with_actors(mut prefixes: Vec<String>) -> Vec<String> {
+    if !prefixes.is_empty() {
         prefixes.extend(DATA_PREFIXES.map(str::to_owned));
     }
-    Ok(prefixes)
-}
-
-/// Returns the servers for which the encryption of the actors' state waits.
-async fn unannounced_servers(store: &ReplicatedStore) -> Result<Vec<String>, StoreError> {
-    let marks = store.range(RangeRequest::prefix(ACTORS_KEY), Consistency::Linearizable).await?.kvs;
-    let is_marked = |key: &str| marks.iter().any(|mark| &*mark.key == key);
-    if is_marked(ACTORS_KEY) {
-        return Ok(Vec::new());
-    }
-
-    let servers = store.status().members.into_iter().filter(|server| !is_witness(server.id));
-    Ok(servers.filter(|server| !is_marked(&announcement_key(server.id))).map(|server| server.name).collect())
-}
-
-fn announcement_key(server_id: u64) -> String {
-    format!("{ACTORS_KEY}/{server_id}")
+    prefixes
 }
 
 /// Creates an empty key, unless it exists.
@@ -223,16 +203,15 @@ async fn mark(store: &ReplicatedStore, key: &str) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Returns `{"encrypted", "waitsFor"}` for the saved state of actors. Null if there is none.
-async fn actors_report(store: &ReplicatedStore, prefixes: &[String]) -> Result<Value, StoreError> {
+/// Returns `{"encrypted"}` for the saved state of actors. Null if there is none.
+async fn actors_report(store: &ReplicatedStore, prefixes: &[String]) -> Value {
     let [states, _] = DATA_PREFIXES;
     let first = RangeRequest { keys_only: true, ..RangeRequest::prefix(states).limit(1) };
     if store.range(first, Consistency::Local).await.is_ok_and(|page| page.kvs.is_empty()) {
-        return Ok(Value::Null);
+        return Value::Null;
     }
 
-    let is_encrypted = prefixes.iter().any(|prefix| prefix == states);
-    Ok(json!({"encrypted": is_encrypted, "waitsFor": unannounced_servers(store).await?}))
+    json!({"encrypted": prefixes.iter().any(|prefix| prefix == states)})
 }
 
 /// Returns the store prefixes of these resources and of their previous versions.
@@ -274,7 +253,7 @@ pub(super) async fn encryption_report(member: &Shared, forget: bool) -> Result<V
         (true, Ok(_)) => store.forget_closed().await.map_err(|error| in_one_line(&error))?,
     };
     let now = store.encryption().await.map_err(|error| in_one_line(&error))?;
-    let actors = actors_report(store, &now.prefixes).await.map_err(|error| in_one_line(&error))?;
+    let actors = actors_report(store, &now.prefixes).await;
     let wants = encrypts(&taken);
     let next = now.held.first().filter(|first| wants && now.key.as_ref() != Some(*first));
     // Decrypted values stay in memory, even if their key is gone.
@@ -411,7 +390,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn the_state_of_actors_waits_for_all_servers_and_then_follows_the_file() {
+    async fn the_state_of_actors_follows_the_file() {
         let world = World::new();
         let dir = world.config("n1", TokenRole::Server, None).dir;
         let n1 = world.found("n1").await;
@@ -421,11 +400,8 @@ mod tests {
             store.txn(Txn::put(key.clone(), "private")).await.expect("written");
         }
 
-        // Without a file, the server has announced nothing, like one of an earlier version.
-        let secrets = prefixes(&["secrets".to_owned()]).expect("known");
-        assert_eq!(with_actors(store, secrets.clone()).await.expect("read"), secrets);
         let report = encryption_report(n1.shared(), false).await.expect("a report");
-        assert_eq!(report["actors"], json!({"encrypted": false, "waitsFor": ["n1"]}));
+        assert_eq!(report["actors"], json!({"encrypted": false}));
 
         let old = "{command: [echo, AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=]}";
         let new = "{command: [echo, AgICAgICAgICAgICAgICAgICAgICAgICAgICAgICAgI=]}";
@@ -446,9 +422,10 @@ mod tests {
                 assert!(found.value == "private" && found.mod_revision > before, "{file}");
             }
             let report = encryption_report(n1.shared(), false).await.expect("a report");
-            assert_eq!(report["actors"], json!({"encrypted": is_encrypted, "waitsFor": []}));
+            assert_eq!(report["actors"], json!({"encrypted": is_encrypted}));
             assert_eq!(report["encrypted"] != 0, is_encrypted);
         }
+        assert!(store.get(ACTORS_KEY, Consistency::Local).await.expect("read").0.is_some());
         n1.stop(true).await;
     }
 
