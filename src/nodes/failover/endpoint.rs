@@ -31,7 +31,7 @@ mod receiving;
 mod resting;
 mod returns;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
@@ -184,8 +184,6 @@ struct State {
     led: Option<u64>,
     /// What this server has promised.
     promises: Promises,
-    /// The servers that are known to wait for promises to expire.
-    keep_promises: HashSet<String>,
     /// This node's requests for promises.
     requests: Rounds,
     /// Until this time, the node requests promises that outlast a restart, because the only server has announced one.
@@ -264,7 +262,6 @@ impl LeaseEndpoint {
                 leaving_announced_at: None,
                 led: None,
                 promises,
-                keep_promises: HashSet::new(),
                 requests: Rounds::default(),
                 server_restarts_until: 0,
                 ranges: Default::default(),
@@ -622,7 +619,7 @@ impl Shared {
         self.ask_quorum();
         self.watch(late_ms);
         self.renewal(RenewalEvent::Tick);
-        self.greet_servers();
+        self.observe_servers();
         self.ask_for_promises();
         self.tune();
         self.tick_table(late_ms);

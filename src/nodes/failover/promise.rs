@@ -17,8 +17,7 @@
 //! added during a promise, and a server without it leads.
 //!
 //! Promises count only for [`BRIDGE_MS`] after a leader's last grant. So a leader that gets no majority of answers
-//! waits for [`PROMISED_MS_MAX`] instead. A server makes no promises while it is connected to a server of an earlier
-//! version, which would not honor them.
+//! waits for [`PROMISED_MS_MAX`] instead.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 

@@ -4,8 +4,7 @@
 //!
 //! Other controllers delete and promote pods because of `Ready` and of the hard taints, so those keep Kubernetes'
 //! timing. Until then, the record is the condition [`SUSPECT`] and a `PreferNoSchedule` taint. That taint has the key
-//! [`UNREACHABLE`], so that a leader of an earlier version understands and removes it. Unlike a condition, it cannot be
-//! overwritten by a late report of the node, which fencing relies on.
+//! [`UNREACHABLE`]. Unlike a condition, it cannot be overwritten by a late report of the node, which fencing relies on.
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod, PodCondition, Taint};
@@ -259,7 +258,7 @@ pub fn is_in_doubt(pod: &Pod) -> bool {
     pods::condition(pod, SUSPECT).is_some() || Doubt::of(pod).is_some_and(|doubt| doubt != Doubt::Fenced)
 }
 
-/// Whether a node reports its pods again when it returns. Those older than 0.1.8 do not.
+/// Whether a node reports its pods again when it returns. A Node object without an agent does not.
 pub fn confirms_pods(node: &Node) -> bool {
     node.status.iter().flat_map(|status| status.declared_features.iter().flatten()).any(|name| name == CONFIRMS_FEATURE)
 }

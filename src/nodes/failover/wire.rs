@@ -106,7 +106,7 @@ pub enum LeaseDatagram {
         /// Whether the sender follows that leader.
         follows: bool,
     },
-    /// The sender is shutting down gracefully and leaves its containers running. Earlier versions ignore this.
+    /// The sender is shutting down gracefully and leaves its containers running.
     Leaving {
         /// The maximum time until the sender is back, in milliseconds.
         back_ms: u64,
@@ -120,7 +120,7 @@ pub enum LeaseDatagram {
         /// How often in this term; at least 1.
         times: u32,
     },
-    /// A node asks a server to extend its lease directly (see `promise`). Earlier versions ignore this and all that follow.
+    /// A node asks a server to extend its lease directly (see `promise`).
     Ask {
         /// The node's incarnation, to be repeated in the promise.
         boot: u64,
@@ -156,7 +156,8 @@ pub enum LeaseDatagram {
         /// The milliseconds since the last promise expired.
         expired_ms: u64,
     },
-    /// Between servers: the sender honors promises when it leads.
+    /// Between servers: the sender honors promises when it leads. A server of 0.1.12 asks for this, and makes no
+    /// promises until it has the answer.
     KeepsPromises {
         /// Whether the receiver should answer with the same message.
         asks: bool,
@@ -178,7 +179,7 @@ impl LeaseDatagram {
     }
 }
 
-/// The datagrams of large clusters, on the same path. Earlier versions cannot decode them, and ignore them.
+/// The datagrams of large clusters, on the same path.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum RestDatagram {
     /// Precedes the leader's grant. Without a pace, the node should stop resting.

@@ -86,33 +86,18 @@ impl Shared {
         if !self.is_server(self.transport.node()) {
             return;
         }
-        let (servers, now) = (self.servers.borrow().clone(), self.now());
-        // A server of an earlier version would replace the node's pods despite the promise.
-        let is_earlier = |server: &String| !self.state.lock().keep_promises.contains(server);
-        if servers.iter().any(|server| is_earlier(server) && self.transport.is_connected(server)) {
-            return;
-        }
-        let voters = servers.len();
+        let now = self.now();
+        let voters = self.servers.borrow().len();
         let for_ms = self.state.lock().promises.promise(&peer.node, for_ms, now);
         self.send(&peer.node, &LeaseDatagram::Promise { boot, round, for_ms, voters });
     }
 
-    pub(super) fn keeps_promises(&self, server: &str, asks: bool) {
-        self.state.lock().keep_promises.insert(server.to_owned());
-        if asks {
-            self.send(server, &LeaseDatagram::KeepsPromises { asks: false });
-        }
-    }
-
-    /// On a server, asks the other servers whether they honor promises, unless they have already confirmed it.
-    pub(super) fn greet_servers(&self) {
+    /// On a server, keeps track of the servers that are added and removed.
+    pub(super) fn observe_servers(&self) {
         let servers = self.servers.borrow().clone();
         if servers.iter().any(|server| **server == **self.transport.node()) {
             let now = self.now();
             self.state.lock().promises.observe(&servers, now);
-
-            let unknown = servers.iter().filter(|server| !self.state.lock().keep_promises.contains(*server));
-            unknown.for_each(|server| self.send(server, &LeaseDatagram::KeepsPromises { asks: true }));
         }
     }
 

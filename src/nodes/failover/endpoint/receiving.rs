@@ -48,8 +48,8 @@ impl Shared {
             LeaseDatagram::Expired { node, round, expired_ms } if self.is_server(&peer.node) => {
                 self.expired(&peer.node, node, round, expired_ms);
             }
-            LeaseDatagram::KeepsPromises { asks } if self.is_server(&peer.node) => {
-                self.keeps_promises(&peer.node, asks)
+            LeaseDatagram::KeepsPromises { asks: true } if self.is_server(&peer.node) => {
+                self.send(&peer.node, &LeaseDatagram::KeepsPromises { asks: false });
             }
             LeaseDatagram::Restarting if self.is_server(&peer.node) => self.server_restarts(),
             LeaseDatagram::Probe { node } if self.is_server(&peer.node) || self.follows(&peer.node) => {

@@ -26,13 +26,6 @@ async fn members(n: usize) -> Vec<Member> {
         follows(member, "n2", 0).await;
     }
 
-    // Until they have greeted each other, servers make no promises.
-    let servers = &members[..n.min(3)];
-    let have_met = |server: &Member, other: &Member| {
-        server.leases.0.state.lock().keep_promises.contains(&other.transport.node().to_string())
-    };
-    until(|| servers.iter().all(|server| servers.iter().all(|other| have_met(server, other)))).await;
-
     members[1].leases.step_down();
     members
 }
