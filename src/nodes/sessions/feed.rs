@@ -37,13 +37,11 @@ pub(super) struct Hello {
     /// The revision that the agent already has. A server that is behind it does not serve the stream.
     pub revision: u64,
     /// The checksum of the agent's objects, from its last [`Frame::Upto`]. A server that knows this state sends only
-    /// the changes since. Older versions omit and ignore it.
-    #[serde(default)]
+    /// the changes since.
     pub checksum: Option<u64>,
-    /// The agent understands [`Frame::Patched`]. Older versions omit and ignore it.
-    #[serde(default)]
+    /// The agent accepts [`Frame::Patched`]. It does not after a delta that did not fit.
     pub deltas: bool,
-    /// The agent understands packed frames. Older versions omit and ignore it.
+    /// Always true. Without it, a server of 0.1.12 sends no packed frames.
     #[serde(default)]
     pub packed: bool,
 }
@@ -72,9 +70,8 @@ pub(super) enum Frame<O> {
         revision: u64,
         /// The server has a leader and applies its log. Otherwise its data may be stale.
         led: bool,
-        /// Identifies the resulting state, see [`Hello::checksum`]. Older versions omit and ignore it.
-        #[serde(default)]
-        checksum: Option<u64>,
+        /// Identifies the resulting state, see [`Hello::checksum`].
+        checksum: u64,
     },
 }
 

@@ -93,24 +93,15 @@ pub(super) enum Request {
     /// Answered with the object, or `null`.
     Secret { namespace: String, name: String },
     /// Kinds, namespaces and names. Answered with a list of resource versions, with `null` for missing objects. With
-    /// `tokens`, the list has one more entry: the current prefix of service account tokens. Earlier versions omit it.
-    SourceVersions {
-        of: Vec<(SourceKind, String, String)>,
-        #[serde(default)]
-        tokens: bool,
-    },
+    /// `tokens`, the list has one more entry: the current prefix of service account tokens.
+    SourceVersions { of: Vec<(SourceKind, String, String)>, tokens: bool },
     /// Answered with an [`IssuedToken`](phalanx_agent_api::IssuedToken), or `null` if the pod is not assigned to this
     /// node.
     #[serde(rename_all = "camelCase")]
     ServiceAccountToken { namespace: String, pod: String, uid: String, audience: Option<String>, seconds: Option<i64> },
     /// Answered with the PersistentVolume that the claim is bound to, or `null`. `made` reports that the node has the
-    /// volume's directory, which is then recorded on the volume. Earlier versions ignore `made`.
-    ClaimedVolume {
-        namespace: String,
-        claim: String,
-        #[serde(default)]
-        made: bool,
-    },
+    /// volume's directory, which is then recorded on the volume.
+    ClaimedVolume { namespace: String, claim: String, made: bool },
     /// Answered with `null`.
     Record { events: Vec<AgentEvent> },
     /// Answered with the PersistentVolumes whose directories the node is to remove.
@@ -167,22 +158,4 @@ pub(super) enum Frame<P> {
         uid: String,
         grace_seconds: Option<u64>,
     },
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn older_agent_requests_only_versions() {
-        let asked: Request = phalanx_api::typed(br#"{"sourceVersions":{"of":[]}}"#).expect("read");
-        assert!(matches!(asked, Request::SourceVersions { tokens: false, .. }));
-    }
-
-    #[test]
-    fn older_agent_reports_no_created_directories() {
-        let asked = br#"{"claimedVolume":{"namespace":"default","claim":"data"}}"#;
-        let asked: Request = phalanx_api::typed(asked).expect("read");
-        assert!(matches!(asked, Request::ClaimedVolume { made: false, .. }));
-    }
 }

@@ -95,8 +95,6 @@ impl Refresher {
             true => Default::default(),
             false => self.control.versions_and_tokens(&asked).await?,
         };
-        // An older leader reports no prefix and issues tokens with a different one. Keeping the previous leader's
-        // prefix would rotate them in every round.
         *self.volumes.beginning.lock() = beginning;
         let versions: HashMap<_, _> = asked.iter().zip(versions).collect();
         for (references, known) in &pods {

@@ -415,8 +415,8 @@ async fn a_running_pod_is_rewritten_when_something_of_it_changed_and_only_then()
         assert_eq!(at("access/token"), token);
     }
     assert_eq!(node.control.tokens.lock().len(), 2);
-    // The next token comes from an older leader, which reports no prefix.
-    for beginning in [Some("of a later version".to_owned()), None, None] {
+    // The next token has another prefix than the last one that the control plane reports.
+    for beginning in [Some("of another key".to_owned()), None, None] {
         *node.control.beginning.lock() = beginning;
         refresher.refresh_changed(&mut stamps).await.unwrap();
         assert_eq!(at("access/token"), "token 3", "it is not replaced again and again");

@@ -370,7 +370,7 @@ impl ControlPlane for RemoteControlPlane {
     ) -> Result<(Vec<Option<String>>, Option<String>), ControlPlaneError> {
         let request = Request::SourceVersions { of: of.to_vec(), tokens: true };
         let mut versions: Vec<Option<String>> = self.call(&request).await?;
-        let tokens = if versions.len() > of.len() { versions.pop().flatten() } else { None };
+        let tokens = versions.pop().flatten();
         Ok((versions, tokens))
     }
 

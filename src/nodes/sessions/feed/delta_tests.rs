@@ -24,7 +24,7 @@ impl Agent {
     fn follow(&mut self, journal: &mut Journal, deltas: bool) -> Result<usize, DecodeError> {
         let frames = self.lacking(journal, deltas);
         let mut batch = self.read(&frames)?;
-        let upto = Frame::<()>::Upto { revision: 1, led: true, checksum: Some(journal.checksum()) };
+        let upto = Frame::<()>::Upto { revision: 1, led: true, checksum: journal.checksum() };
         let changes = match self.decoder.push(&mut batch, &upto.encode())?.expect("the batch is complete").0 {
             FeedEvent::Changed { changes, .. } => changes,
             FeedEvent::Snapshot { objects, .. } => {

@@ -38,12 +38,11 @@ struct Chunk {
 }
 
 impl Frames {
-    /// The bytes to send, chunk by chunk. `may_pack` is whether the agent understands packed frames.
-    pub(crate) fn chunks(&self, may_pack: bool) -> impl Iterator<Item = Bytes> {
-        self.chunks.iter().map(move |chunk| {
-            let plain = || joined(&self.frames[chunk.frames.clone()]);
-            if may_pack { chunk.packed.get_or_init(|| packed(plain())).clone() } else { plain() }
-        })
+    /// The bytes to send, chunk by chunk.
+    pub(crate) fn chunks(&self) -> impl Iterator<Item = Bytes> {
+        self.chunks
+            .iter()
+            .map(move |chunk| chunk.packed.get_or_init(|| packed(joined(&self.frames[chunk.frames.clone()]))).clone())
     }
 }
 
@@ -124,16 +123,16 @@ mod tests {
 
     use super::*;
 
-    fn received(frames: &Frames, may_pack: bool) -> Vec<Bytes> {
+    fn received(frames: &Frames) -> Vec<Bytes> {
         let mut received = Vec::new();
-        for mut chunk in frames.chunks(may_pack) {
+        for mut chunk in frames.chunks() {
             while !chunk.is_empty() {
                 let length = chunk.get_u32() as usize;
                 let frame = chunk.split_to(length);
                 assert!(frame.len() <= FRAME_BYTES_MAX);
                 match frame.strip_prefix(PACKED) {
-                    Some(deflated) if may_pack => received.extend(unpacked(deflated).unwrap()),
-                    _ => received.push(frame),
+                    Some(deflated) => received.extend(unpacked(deflated).unwrap()),
+                    None => received.push(frame),
                 }
             }
         }
@@ -141,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_of_any_size_arrive_unchanged_with_or_without_packing() {
+    fn frames_of_any_size_arrive_unchanged() {
         let mut random = StdRng::seed_from_u64(1);
         let noise: Bytes = [b'{'].into_iter().chain((0..CHUNK_BYTES).map(|_| random.random())).collect();
         let text = |bytes: usize| Bytes::from(vec![b'x'; bytes]);
@@ -149,8 +148,7 @@ mod tests {
 
         for sent in [&[][..], &[text(1)], &[noise, text(300), text(0)], &largest] {
             let frames: Frames = sent.iter().cloned().collect();
-            assert!(received(&frames, true) == sent);
-            assert!(received(&frames, false) == sent);
+            assert!(received(&frames) == sent);
         }
     }
 
@@ -159,10 +157,10 @@ mod tests {
         let node =
             |number| format!(r#"{{"applied":{{"kind":"Node","object":{{"metadata":{{"name":"n{number}"}}}}}}}}"#);
         let frames: Frames = (0..5_000).map(|number| Bytes::from(node(number))).collect();
-        let size = |may_pack| frames.chunks(may_pack).map(|chunk| chunk.len()).sum::<usize>();
+        let size: usize = frames.chunks().map(|chunk| chunk.len()).sum();
 
-        assert!(size(true) * 10 < size(false));
-        assert!(frames.chunks(true).zip(frames.chunks(true)).all(|(one, other)| one.as_ptr() == other.as_ptr()));
+        assert!(size * 10 < joined(&frames.frames).len());
+        assert!(frames.chunks().zip(frames.chunks()).all(|(one, other)| one.as_ptr() == other.as_ptr()));
     }
 
     #[test]

@@ -19,7 +19,8 @@ use tokio_util::codec::{FramedRead, FramedWrite, LengthDelimitedCodec};
 use crate::agent::feed::FeedClient;
 use crate::agent::session::{RemoteControlPlane, SOURCES_ASKED_MAX};
 use crate::endpoint::LeaseStatus;
-use crate::feed::{FEED_PATH, Frame, Hello};
+use crate::feed::packing::{PACKED, unpacked};
+use crate::feed::{FEED_PATH, Hello};
 use crate::server::feed::FeedServer;
 use crate::server::hub::Hub;
 use crate::session::{SESSION_PATH, SessionCall};
@@ -324,13 +325,17 @@ async fn only_an_agent_that_announces_deltas_gets_them() {
     cluster.apply(large_slice(0)).await;
     until(&mut feed, &mut catalog, |catalog| unready(catalog) == Some(0)).await;
 
-    let hellos = [(r#"{"revision":0,"checksum":null}"#, "applied"), (r#"{"revision":0,"deltas":true}"#, "patched")];
+    let hellos = [(r#"{"revision":0,"deltas":false}"#, "applied"), (r#"{"revision":0,"deltas":true}"#, "patched")];
     for (count, (hello, expected)) in (1..).zip(hellos) {
         let (_send, recv) = cluster.transports[1].open_stream("s1", FEED_PATH, Bytes::from(hello)).await.unwrap();
         let mut frames = FramedRead::new(recv, LengthDelimitedCodec::new());
         let mut next_with = async |text: &str| loop {
-            let frame = timeout(WITHIN, frames.next()).await.unwrap().unwrap().unwrap();
-            if str::from_utf8(&frame).unwrap().contains(text) {
+            let received = timeout(WITHIN, frames.next()).await.unwrap().unwrap().unwrap().freeze();
+            let plain = match received.strip_prefix(PACKED) {
+                Some(deflated) => unpacked(deflated).unwrap(),
+                None => vec![received.clone()],
+            };
+            if let Some(frame) = plain.into_iter().find(|frame| str::from_utf8(frame).unwrap().contains(text)) {
                 return frame;
             }
         };
@@ -346,14 +351,7 @@ async fn only_an_agent_that_announces_deltas_gets_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn agent_follows_an_old_server_and_reloads_after_a_delta_that_does_not_fit() {
-    /// As in version 0.1.6.
-    #[derive(serde::Deserialize)]
-    struct OldHello {
-        revision: u64,
-        checksum: Option<u64>,
-    }
-
+async fn agent_reloads_after_a_delta_that_does_not_fit() {
     let cluster = Cluster::start(1).await;
     let (opened, mut streams) = mpsc::unbounded_channel();
     cluster.transports[0].serve_stream(FEED_PATH, move |_, header, send, recv| {
@@ -363,7 +361,10 @@ async fn agent_follows_an_old_server_and_reloads_after_a_delta_that_does_not_fit
     let client = cluster.client(1);
     let mut feed = client.open(0).await.unwrap();
     let (header, mut frames, _acks) = streams.recv().await.unwrap();
-    assert!(matches!(serde_json::from_slice(&header), Ok(OldHello { revision: 0, checksum: None })));
+    assert!(matches!(
+        serde_json::from_slice(&header),
+        Ok(Hello { revision: 0, checksum: None, deltas: true, packed: true })
+    ));
 
     let upto = json!({"upto": {"revision": 7, "led": true, "checksum": 1}});
     let applied = json!({"applied": {"kind": "EndpointSlice", "object": large_slice(2)}});
@@ -449,16 +450,6 @@ async fn many_subscribers_get_changes_in_rounds_and_share_each_batch() {
     let applied = timeout(WITHIN, hub.applied(hub.seen(), Instant::now() + 2 * WITHIN)).await;
     assert_eq!(applied.expect("the last acknowledgment ends the wait").len(), subscriptions.len());
     cluster.end().await;
-}
-
-#[test]
-fn messages_of_older_versions_have_no_checksum() {
-    assert!(matches!(
-        serde_json::from_str(r#"{"revision":7}"#),
-        Ok(Hello { revision: 7, checksum: None, deltas: false, packed: false })
-    ));
-    let upto = serde_json::from_str::<Frame<Value>>(r#"{"upto":{"revision":7,"led":true}}"#);
-    assert!(matches!(upto, Ok(Frame::Upto { revision: 7, led: true, checksum: None })));
 }
 
 #[tokio::test(flavor = "multi_thread")]

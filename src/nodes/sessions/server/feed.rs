@@ -100,12 +100,12 @@ impl FeedServer {
             let hub = hub.clone();
             let outlet = outlet.clone();
             async move {
-                let Ok(Hello { revision, checksum, deltas, packed }) = serde_json::from_slice(&header) else { return };
+                let Ok(Hello { revision, checksum, deltas, .. }) = serde_json::from_slice(&header) else { return };
                 if !hub.reached(revision, Instant::now() + Duration::from_millis(CATCH_UP_MS)).await {
                     return tracing::debug!(node = %peer.node, revision, "an agent is ahead of this server");
                 }
                 let subscription = hub.subscribe(&peer.node, checksum, deltas);
-                let ended = stream(&outlet, subscription, packed, send, recv).await;
+                let ended = stream(&outlet, subscription, send, recv).await;
                 tracing::debug!(node = %peer.node, error = ?ended.err(), "a feed ended");
             }
         });
@@ -216,13 +216,7 @@ fn deadline(within_ms: u64) -> Instant {
     Instant::now() + Duration::from_millis(within_ms.min(QUESTION_MS_MAX))
 }
 
-async fn stream(
-    outlet: &Outlet,
-    to: Subscription,
-    may_pack: bool,
-    mut send: SendStream,
-    mut recv: RecvStream,
-) -> std::io::Result<()> {
+async fn stream(outlet: &Outlet, to: Subscription, mut send: SendStream, mut recv: RecvStream) -> std::io::Result<()> {
     let reading = async {
         loop {
             to.applied(recv.read_u64().await?);
@@ -231,6 +225,6 @@ async fn stream(
     // Never finish the stream: the agent must see an abnormal end, and reconnect.
     tokio::select! {
         ended = reading => ended,
-        ended = outlet.serve(&to, may_pack, &mut send) => ended,
+        ended = outlet.serve(&to, &mut send) => ended,
     }
 }

@@ -101,7 +101,7 @@ struct State {
 
 struct Follower {
     node: String,
-    /// Whether the agent understands deltas.
+    /// Whether the agent accepts deltas.
     deltas: bool,
     /// Its position in the journal; `None` if it needs a snapshot.
     position: Option<u64>,
@@ -329,7 +329,7 @@ impl State {
         // An agent does not acknowledge the same revision twice.
         self.acknowledge(id, 0);
 
-        let checksum = Some(self.journal.checksum());
+        let checksum = self.journal.checksum();
         Some(Batch { frames, upto: Frame::<()>::Upto { revision: self.revision, led: self.led, checksum }.encode() })
     }
 

@@ -69,7 +69,7 @@ impl Journal {
     }
 
     /// The frames that bring a subscriber from `position` to the present. They are a snapshot unless the journal
-    /// [remembers](Self::remembers) that position. `deltas` is whether the subscriber understands those.
+    /// [remembers](Self::remembers) that position. `deltas` is whether the subscriber accepts those.
     pub fn since(&mut self, position: Option<u64>, deltas: bool) -> Arc<Frames> {
         let position = position.filter(|position| self.remembers(*position));
         let arguments = (position, deltas && position.is_some());

@@ -38,13 +38,8 @@ impl Outlet {
         Self { bulk, changes: Pacer::default(), snapshots: Pacer::default(), turns: Semaphore::new(SNAPSHOTS_MAX) }
     }
 
-    /// Sends batches until the subscription ends. `may_pack` is whether the agent understands packed frames.
-    pub async fn serve(
-        &self,
-        subscription: &Subscription,
-        may_pack: bool,
-        stream: &mut (impl AsyncWrite + Unpin),
-    ) -> io::Result<()> {
+    /// Sends batches until the subscription ends.
+    pub async fn serve(&self, subscription: &Subscription, stream: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
         while let Some(need) = subscription.need().await {
             let (pacer, turn) = match need {
                 Need::Changes => (&self.changes, None),
@@ -55,7 +50,7 @@ impl Outlet {
 
             // Take the batch only now, so that it includes what has changed during the wait.
             if let Some(Batch { frames, upto }) = subscription.take() {
-                let chunks = frames.chunks(may_pack).chain([joined(&[upto])]);
+                let chunks = frames.chunks().chain([joined(&[upto])]);
                 self.write(chunks, stream, pacer, turn).await?;
             }
         }

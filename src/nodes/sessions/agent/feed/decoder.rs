@@ -86,7 +86,7 @@ impl Decoder {
                 batch.changes.push(Change::Removed(key));
             }
             Frame::Upto { revision, led, checksum } => {
-                self.position = checksum.map(|checksum| Position { revision, checksum });
+                self.position = Some(Position { revision, checksum });
                 return Ok(Some((self.commit(std::mem::take(batch), revision), led)));
             }
         }
