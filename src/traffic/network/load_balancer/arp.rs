@@ -22,8 +22,6 @@ pub type Mac = [u8; 6];
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Heard {
     Claim(Ipv4Addr, Mac),
-    /// A claim that nobody has asked for, and so not only a kernel's.
-    Announcement(Ipv4Addr, Mac),
     /// With the note of [`Arp::probe_with`].
     Probe(Ipv4Addr, Mac, [u8; 6]),
     Other,
@@ -69,7 +67,7 @@ impl Arp {
     /// Waits until a machine claims an address, and returns the address and that machine's MAC.
     pub async fn next_claim(&self) -> io::Result<(Ipv4Addr, Mac)> {
         loop {
-            if let Heard::Claim(address, mac) | Heard::Announcement(address, mac) = self.next().await? {
+            if let Heard::Claim(address, mac) = self.next().await? {
                 return Ok((address, mac));
             }
         }
@@ -130,7 +128,7 @@ fn parse(frame: &[u8; FRAME_BYTES]) -> Option<Heard> {
         return Some(Heard::Probe(target, mac, frame[32..38].try_into().ok()?));
     }
 
-    Some(if sender == target { Heard::Announcement(sender, mac) } else { Heard::Claim(sender, mac) })
+    Some(Heard::Claim(sender, mac))
 }
 
 #[cfg(test)]
@@ -141,7 +139,7 @@ mod tests {
     fn arp_announcement_round_trips() {
         let (mac, address) = ([2, 0, 0, 0, 0, 7], Ipv4Addr::new(192, 168, 1, 240));
         for kind in [REQUEST, REPLY] {
-            assert_eq!(parse(&announcement(kind, address, mac)), Some(Heard::Announcement(address, mac)));
+            assert_eq!(parse(&announcement(kind, address, mac)), Some(Heard::Claim(address, mac)));
         }
         let mut answer = announcement(REPLY, address, mac);
         answer[38..].fill(0);

@@ -203,7 +203,6 @@ impl FloatingIp {
     fn hear(&self, heard: Heard, candidate: &mut Candidate) {
         match heard {
             Heard::Claim(address, mac) if self.is_rival(address, mac) => candidate.claimed(mac),
-            Heard::Announcement(address, mac) if self.is_rival(address, mac) => candidate.announced(mac),
             Heard::Probe(address, mac, note) if self.is_rival(address, mac) => {
                 // If the answer is lost, that server checks the port.
                 let _ = self.send(Mark::decode(note).and_then(|mark| candidate.probed(mac, mark)));

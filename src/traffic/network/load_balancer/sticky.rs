@@ -183,16 +183,6 @@ impl Candidate {
         }
     }
 
-    /// Another machine has announced the address.
-    pub fn announced(&mut self, mac: Mac) {
-        self.claimed(mac);
-
-        // Before 0.1.8, the leader insists on the address of the API, and sends no marks.
-        if self.purpose.is_api() && self.other.is_some_and(|other| other.mac == mac && !other.is_server) {
-            self.stand_by();
-        }
-    }
-
     /// Another server has probed for the address. Returns the frame to answer with.
     pub fn probed(&mut self, mac: Mac, mark: Mark) -> Option<Frame> {
         self.failed.take_if(|(failed, _)| *failed == mac);

@@ -53,7 +53,7 @@ impl Network {
             let other_mac = self.servers[other].mac;
             let is_running = self.running.contains(&other);
             match frame {
-                Frame::Announcement if is_running => self.servers[other].announced(mac),
+                Frame::Announcement if is_running => self.servers[other].claimed(mac),
                 Frame::Probe(to, mark) if to.is_none_or(|to| to == other_mac) => {
                     if self.servers[other].holds() {
                         self.servers[from].claimed(other_mac);
@@ -188,16 +188,6 @@ fn after_a_farewell_only_the_rank_delays_the_takeover() {
 
     assert_eq!(network.run(2), [1]);
     assert_eq!(network.run(5 * SECOND), [1]);
-}
-
-#[test]
-fn the_api_is_left_to_a_leader_of_an_earlier_version_but_not_to_its_kernel() {
-    let mut server = Candidate::new(API, [0; 6], true);
-    server.claimed([9; 6]);
-    assert!(server.holds());
-
-    server.announced([9; 6]);
-    assert!(!server.holds());
 }
 
 #[test]
