@@ -113,7 +113,6 @@ class TreePage {
 
     this.asked += 1;
     const request = this.asked;
-    // A server of an earlier release ignores the parameter, and returns all nodes.
     const { error, actors } = await get(TREE + query({ node }), { signal }).then(
       ({ nodes }) => nodes.find((tree) => tree.node === node) ?? { error: 'the cluster has no such node' },
       (failure) => ({ error: messageOf(failure) }));
@@ -163,7 +162,7 @@ class TreePage {
 
     const { done } = await kill(node, path);
     await this.readNode();
-    // There is no replay of a temporary child's exit, or on a node of an earlier release.
+    // There is no replay of a temporary child's exit.
     if (!this.story.dataset.mark) notify(done);
   }
 
@@ -208,9 +207,7 @@ class TreePage {
 
   /** @returns {string} */
   hint() {
-    const actors = [...this.replay.live.values()];
-    if (actors.length === 0) return 'Reading the tree…';
-    if (!actors.some((actor) => actor.budget)) return `${this.node} or its server runs an earlier release, which does not report its supervisors' decisions.`;
+    if (this.replay.live.size === 0) return 'Reading the tree…';
     if (this.isTarget('')) return 'Click an actor to crash it. The number beside a box opens its children.';
     return 'The components of each node are actors. When one fails, its supervisor restarts it.';
   }

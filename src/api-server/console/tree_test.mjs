@@ -75,7 +75,7 @@ const tests = {
     assert.equal(frames[3].actors.get('top/group').budget.Limited.left, 0);
   },
 
-  'history, folded branches and nodes of earlier releases are not replayed'() {
+  'history, folded branches and restarts without a decision are not replayed'() {
     assert.deepEqual(play(snapshot([CRASH])), []);
     assert.deepEqual(play(snapshot([]), snapshot([{ ...CRASH, ago_ms: 60_000 }, { ...CRASH, supervisor: 'folded' }])), []);
     assert.deepEqual(play([actor('top')], [actor('top', { restarts: 1 })]), []);

@@ -5,7 +5,7 @@
 //! PUT ?upload=ID&offset=BYTES    stores the next piece of an archive; without an ID it starts one and returns its ID
 //! POST ?upload=ID&name=NAME      loads the archive; repeat it while the response has `pending: true`
 //! DELETE ?name=NAME              removes a name, unless it is in use and `force` is not set
-//! DELETE ?unused=NAME            the same, but 0.1.11, which checks only pods, rejects it
+//! DELETE ?unused=NAME            the same, as the CLI sends it
 //! DELETE ?prune=SECONDS          removes the unused names with this minimum age; `dryRun` only lists them
 //! GET ?references                lists the image names in all objects
 //! GET ?volumes=NAME              lists an image's `VOLUME` paths; `registry` may ask its registry, and needs `post`

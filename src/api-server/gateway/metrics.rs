@@ -62,7 +62,7 @@ pub async fn serve(
         let measured = measure(gate, kind, &[object]).await.pop();
         let mut measured = measured.ok_or_else(|| Status::not_found(kind, &wanted.name))?;
         if kind.plural == NODES && query.flag(PAST) {
-            // Nodes of earlier versions keep no history.
+            // The current usage is useful without the history.
             let past = gate.node_access.past_usage(&wanted.name).await.unwrap_or_default();
             let moment = |of: &PastUsage| json!({"timestamp": meta::time(of.at), "usage": quantities(of.usage)});
             measured[PAST] = past.iter().map(moment).collect();

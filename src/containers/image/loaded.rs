@@ -21,7 +21,7 @@ use super::{ImageError, ImageService, ImageStore, PullPolicy, full_name, referen
 /// The number of a digest's digits in the tag of a replaced image.
 const TAG_DIGITS: usize = 12;
 
-/// What a server reports about the loaded images. Earlier versions send only `images`.
+/// What a server reports about the loaded images.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Listing {
@@ -35,7 +35,7 @@ pub struct Listing {
     pub keeps_digests: bool,
     /// Whether all nodes share one directory, as those of `phalanx up` do.
     pub is_local: bool,
-    /// Whether the server checks more than pods before it removes an image.
+    /// Always true. Without it, the CLI of 0.1.12 assumes that the server checks only pods before it removes an image.
     pub checks_templates: bool,
 }
 

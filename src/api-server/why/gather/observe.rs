@@ -210,9 +210,7 @@ async fn report<A: Api, T: DeserializeOwned>(api: &A, resource: &str, object: &V
 
     match api.get(&format!("{PORTS_PATH}/{namespace}/{resource}/{name}")).await {
         Ok(report) => serde_json::from_value(report).map_err(|error| format!("the report is malformed: {error}")),
-        Err(error) if A::code(&error) == Some(404) => {
-            Err("the server has no report; it may be an older version".into())
-        }
+        Err(error) if A::code(&error) == Some(404) => Err("the server has no report".into()),
         Err(error) => Err(error.to_string()),
     }
 }

@@ -24,7 +24,7 @@ pub(super) enum PortsRequest {
 }
 
 impl PortsRequest {
-    /// Its error asks for no retry, because a node of an older version never answers.
+    /// Its error asks for no retry, because a silent node would time out again.
     pub(super) async fn ask<T: DeserializeOwned>(self, transport: &Transport, node: &str) -> Result<T, Status> {
         let answer = transport.ask(node, MEMBERSHIP_PATH, &self, TIMEOUT).await;
         let text = answer.map_err(|error| Status::server_error(format!("node {node} did not report them: {error}")))?;

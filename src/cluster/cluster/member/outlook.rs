@@ -152,7 +152,7 @@ async fn check_clock(member: &Shared) -> Option<Problem> {
     cause.map(|cause| Problem::new(Kind::ClockWrong, cause))
 }
 
-/// Returns `None` if the peer does not answer, as earlier versions do not.
+/// Returns `None` if the peer does not answer.
 async fn read_clock(member: &Shared, peer: &str) -> Option<Reading> {
     let clock = &member.me.credentials.clock;
     let asked_s = now_s(clock);

@@ -5,8 +5,8 @@
 //!   A    ── ping, over the control transport ─▶    B
 //!        ◀─ an acknowledgement for each, over the control transport ──
 //! ```
-//! A path counts as failed only if a ping is acknowledged but its probe is not. Outages, packet loss, dead peers and older versions that answer
-//! nothing affect both alike, and so change nothing. `core` decides; this file drives it.
+//! A path counts as failed only if a ping is acknowledged but its probe is not. Outages, packet loss and dead peers affect both
+//! alike, and so change nothing. `core` decides; this file drives it.
 //!
 //! Each round also has a probe from the node's own address, as the Ingress and node ports send from there. Its loss is only reported. `local`
 //! probes the paths within the machine.

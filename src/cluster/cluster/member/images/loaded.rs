@@ -384,7 +384,9 @@ impl Loader {
                 };
                 let why = match asked.await {
                     Ok(held) => held.err()?,
-                    Err(AskError::NoProc { .. }) => "it runs an earlier version".to_owned(),
+                    Err(AskError::NoProc { .. }) => {
+                        "it is starting, or was built without support for images".to_owned()
+                    }
                     Err(error) => error.to_string(),
                 };
                 Some(format!("server {server} has no copy yet: {why}"))

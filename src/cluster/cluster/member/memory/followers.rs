@@ -23,7 +23,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 /// A part of a voter's status.
 #[derive(Deserialize)]
 struct Report {
-    /// Witnesses and servers before 0.1.8 report none.
+    /// Witnesses report none.
     memory: Option<Sample>,
 }
 
