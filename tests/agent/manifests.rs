@@ -1,7 +1,7 @@
 //! Static pods, defined by manifest files, with and without a control plane.
 use std::fs;
 
-use phalanx_node::ShutdownGrace;
+use phalanx_node::{OtherNodes, ShutdownGrace};
 use serde_json::json;
 
 use super::{Control, Node, alive, kill};
@@ -78,8 +78,9 @@ async fn static_pod_restarts_after_reboot() {
     fs::write(node.manifests().join("web.yaml"), manifest("web", "exec sleep 1001")).unwrap();
     node.boot().await;
     let before = node.control.until("it runs", |_| node.process("web-n1")).await;
-    let ended = node.agent().shut_down(node.system(), ShutdownGrace { total_s: 12, critical_s: 10 }).await;
-    assert_eq!((ended, alive(before)), ((1, 0), false));
+    let grace = ShutdownGrace { total_s: 12, critical_s: 10 };
+    let ended = node.agent().shut_down(node.system(), grace, OtherNodes::Exist).await;
+    assert_eq!((ended.pods, ended.late, alive(before)), (1, 0, false));
     node.kill_agent();
     node.boot().await;
     node.control.until("it runs again", |_| node.process("web-n1")).await;

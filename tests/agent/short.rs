@@ -94,7 +94,8 @@ async fn a_small_pod_survives_lasting_disk_pressure_and_a_clean_reboot() {
     node.control.until("the pressure", pressure).await;
 
     let grace = phalanx_node::ShutdownGrace { total_s: 30, critical_s: 10 };
-    assert_eq!(node.agent().shut_down(node.system(), grace).await, (1, 0));
+    let ended = node.agent().shut_down(node.system(), grace, phalanx_node::OtherNodes::Exist).await;
+    assert_eq!((ended.pods, ended.late), (1, 0));
     assert!(!alive(first));
 
     node.kill_agent();

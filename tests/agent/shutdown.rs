@@ -1,5 +1,5 @@
 //! Graceful node shutdown.
-use phalanx_node::ShutdownGrace;
+use phalanx_node::{OtherNodes, ShutdownGrace};
 
 use super::{Node, SLEEP, alive, sh};
 
@@ -24,7 +24,8 @@ async fn node_shutdown_stops_pods_by_priority_and_rejects_new_ones() {
     }
     let deaf = node.pid("u3", 0);
 
-    let report = node.agent().shut_down_with_report(node.system(), ShutdownGrace { total_s: 12, critical_s: 10 }).await;
+    let grace = ShutdownGrace { total_s: 12, critical_s: 10 };
+    let report = node.agent().shut_down(node.system(), grace, OtherNodes::Exist).await;
     assert_eq!((report.pods, report.late, report.killed), (3, 0, vec!["default/deaf".to_owned()]));
     assert_eq!(std::fs::read_to_string(&order).unwrap(), "web\ndns\n");
     assert!(!alive(deaf), "killed when its time was over");

@@ -121,7 +121,7 @@ async fn expired_certificate_is_rejected_on_next_request() {
     let server = Server::start().await;
     let clock = Arc::new(Later::default());
     let config = server.config(Listen::Address("127.0.0.1:0".parse().unwrap()), &server.member("s2"));
-    let gateway = Gateway::start_by(config, clock.clone()).await.unwrap();
+    let gateway = Gateway::start_with(config, clock.clone(), phalanx_gateway::Extras::default()).await.unwrap();
     let (root, admin) = (server.authority.cert_pem(), server.admin());
     let connect = async || Client::connect(gateway.local_addr(), root, Some(&admin), "http/1.1").await.unwrap();
     let maps = format!("{DEFAULT}/configmaps");

@@ -6,9 +6,7 @@
 use rustls_pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::user::{ACCOUNT_USER, User};
-use phalanx_api::Status;
-use phalanx_api::rbac::Ask;
+use super::user::ACCOUNT_USER;
 use phalanx_objects::AccountUser;
 
 /// The group that may do everything, in any cluster.
@@ -44,22 +42,6 @@ impl Identity {
         Identity {
             user: format!("{ACCOUNT_USER}{namespace}:{name}"),
             groups: vec![ACCOUNTS.to_owned(), format!("{ACCOUNTS}:{namespace}"), "system:authenticated".to_owned()],
-        }
-    }
-
-    /// Whether everything is allowed, regardless of roles.
-    pub fn is_trusted(&self) -> bool {
-        self.groups.iter().any(|group| group == MASTERS)
-    }
-
-    /// Authorizes a non-resource URL without consulting roles.
-    ///
-    /// # Errors
-    /// 403 with the message of Kubernetes.
-    pub fn authorize_path(&self, verb: &str, path: &str) -> Result<(), Status> {
-        match self.is_trusted() {
-            true => Ok(()),
-            false => Err(User::of_identity(self).refused(&Ask::Path { verb, path }, "")),
         }
     }
 }

@@ -311,15 +311,9 @@ pub trait ClusterView: Send + Sync + 'static {
 /// Admits joining machines. A join request needs no certificate, because it carries a token.
 #[async_trait]
 pub trait JoinHandler: Send + Sync + 'static {
-    /// `POST /phalanx/v1/join`, with the raw body and the peer's address.
-    async fn join(&self, body: Bytes, peer: SocketAddr) -> Result<serde_json::Value, Status>;
-
-    /// Like [`JoinHandler::join`], as JSON text. The answer lists all members, so an implementation can save much time
-    /// by encoding it directly.
-    #[doc(hidden)]
-    async fn join_as_text(&self, body: Bytes, peer: SocketAddr) -> Result<Vec<u8>, Status> {
-        serde_json::to_vec(&self.join(body, peer).await?).map_err(Status::internal)
-    }
+    /// `POST /phalanx/v1/join`, with the raw body and the peer's address. Returns JSON as text, which saves much time,
+    /// because the answer lists all members.
+    async fn join(&self, body: Bytes, peer: SocketAddr) -> Result<Vec<u8>, Status>;
 }
 
 /// Where to listen.
@@ -412,27 +406,7 @@ impl Gateway {
         server::start(config, system_clock(), Extras::default()).await
     }
 
-    /// Like [`start`](Self::start), but checks certificates against `clock`.
-    ///
-    /// # Errors
-    /// See [`start`](Self::start).
-    pub async fn start_by(config: GatewayConfig, clock: Clock) -> Result<GatewayHandle, StartError> {
-        server::start(config, clock, Extras::default()).await
-    }
-
-    /// Like [`start_by`](Self::start_by), with an audit log.
-    ///
-    /// # Errors
-    /// See [`start`](Self::start).
-    pub async fn start_audited(
-        config: GatewayConfig,
-        clock: Clock,
-        audit: Option<Audit>,
-    ) -> Result<GatewayHandle, StartError> {
-        server::start(config, clock, Extras { audit, ..Extras::default() }).await
-    }
-
-    /// Like [`start_by`](Self::start_by), with all options.
+    /// Like [`start`](Self::start), with all options. Certificates are checked against `clock`.
     ///
     /// # Errors
     /// See [`start`](Self::start).

@@ -236,7 +236,7 @@ async fn join(State(gate): State<Arc<Gate>>, Extension(peer): Extension<Peer>, r
     };
     let answer = async {
         let body = request::body_within(request.into_body(), JOIN_BYTES_MAX, gate.join_timeout).await?;
-        gate.join.join_as_text(body, peer.address).await
+        gate.join.join(body, peer.address).await
     };
     match answer.await {
         Ok(text) => respond::of(200, "application/json", text),

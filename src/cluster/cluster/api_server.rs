@@ -346,11 +346,7 @@ impl Admission {
 
 #[async_trait]
 impl JoinHandler for Admission {
-    async fn join(&self, body: Bytes, peer: SocketAddr) -> Result<Value, Status> {
-        serde_json::from_slice(&self.join_as_text(body, peer).await?).map_err(Status::internal)
-    }
-
-    async fn join_as_text(&self, body: Bytes, peer: SocketAddr) -> Result<Vec<u8>, Status> {
+    async fn join(&self, body: Bytes, peer: SocketAddr) -> Result<Vec<u8>, Status> {
         let not_one = |e: serde_json::Error| Status::bad_request(format!("invalid join request: {e}"));
         let request: JoinRequest = serde_json::from_slice(&body).map_err(not_one)?;
         let returning: Returning = serde_json::from_slice(&body).map_err(not_one)?;

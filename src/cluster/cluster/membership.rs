@@ -397,16 +397,6 @@ impl Membership {
         Err(MembershipError::Refused(format!("the record of {name} keeps changing; try again")))
     }
 
-    /// Records that the leader has declared a node lost.
-    pub async fn mark_lost(&self, node: &str, incarnation: u64) -> Result<(), MembershipError> {
-        self.mark(&[(node.to_owned(), Some(incarnation))]).await
-    }
-
-    /// Records that a lost node has returned.
-    pub async fn mark_back(&self, node: &str) -> Result<(), MembershipError> {
-        self.mark(&[(node.to_owned(), None)]).await
-    }
-
     /// Marks several nodes as lost (with their incarnation) or returned, in one transaction.
     pub(super) async fn mark(&self, marks: &[Mark]) -> Result<(), MembershipError> {
         let write = |(node, lost): &Mark| {

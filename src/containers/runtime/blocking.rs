@@ -4,7 +4,7 @@
 //! a later caller has written. [`Ordered`] and [`blocking_under`] are two ways to prevent that.
 use std::collections::VecDeque;
 use std::future::pending;
-use std::panic::{AssertUnwindSafe, RefUnwindSafe, UnwindSafe, catch_unwind, resume_unwind};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -96,10 +96,6 @@ impl Default for Ordered {
         Self { queue: Arc::default(), room: Arc::new(Semaphore::new(JOBS_MAX)) }
     }
 }
-
-// A job's panic is caught outside the lock, so it leaves the queue intact. The released runtimes have these traits.
-impl UnwindSafe for Ordered {}
-impl RefUnwindSafe for Ordered {}
 
 #[cfg(test)]
 mod tests {

@@ -112,10 +112,6 @@ pub struct AgentOptions {
     pub service_listeners: ServiceListeners,
 }
 
-// Earlier releases had these traits, which `data_plane` would remove.
-impl std::panic::UnwindSafe for AgentOptions {}
-impl std::panic::RefUnwindSafe for AgentOptions {}
-
 impl AgentOptions {
     /// Whether pods may select this one of the node's runtimes.
     pub(crate) fn offers(&self, runtime: &str) -> bool {

@@ -615,20 +615,8 @@ impl Agent {
         killed
     }
 
-    /// Stops all pods in order. Returns the number of pods, and how many were still running at the deadline.
-    pub async fn shut_down(&self, system: &System, grace: ShutdownGrace) -> (usize, usize) {
-        let report = self.shut_down_with_report(system, grace).await;
-        (report.pods, report.late)
-    }
-
-    /// Like [`Agent::shut_down`], and names the pods that had to be killed.
-    pub async fn shut_down_with_report(&self, system: &System, grace: ShutdownGrace) -> ShutdownReport {
-        self.shut_down_among(system, grace, OtherNodes::Exist).await
-    }
-
-    /// Like [`Agent::shut_down_with_report`]. Without other nodes, pods that always restart run again at the next start.
-    #[doc(hidden)]
-    pub async fn shut_down_among(&self, system: &System, grace: ShutdownGrace, others: OtherNodes) -> ShutdownReport {
+    /// Stops all pods in order. Without other nodes, pods that always restart run again at the next start.
+    pub async fn shut_down(&self, system: &System, grace: ShutdownGrace, others: OtherNodes) -> ShutdownReport {
         shutdown::shut_down(self, system, grace, others).await
     }
 

@@ -374,11 +374,6 @@ pub fn fingerprint(der: &[u8]) -> String {
     phalanx_sys::hex(ring::digest::digest(&ring::digest::SHA256, der))
 }
 
-/// A certificate's start and end of validity, in seconds since the epoch.
-pub fn certificate_window(der: &[u8]) -> Result<(i64, i64), AuthorityError> {
-    certificate_life(der).map(|life| (life.begins_s, life.ends_s))
-}
-
 /// A certificate's validity period.
 pub fn certificate_life(der: &[u8]) -> Result<Life, AuthorityError> {
     let (_, cert) = x509_parser::parse_x509_certificate(der).map_err(damaged("a certificate"))?;
@@ -557,9 +552,9 @@ mod tests {
     fn certificates_are_valid_now_and_expire() {
         let ca = Authority::create("t").expect("authority");
         let id = ca.issue_client("u", &[]).expect("client");
-        let (from, to) = certificate_window(&id.chain().expect("chain")[0]).expect("window");
+        let life = certificate_life(&id.chain().expect("chain")[0]).expect("a validity period");
         let now = jiff::Timestamp::now().as_second();
-        assert!(from < now && now < to);
-        assert_eq!((to - from) / 86_400, NODE_CERT_DAYS);
+        assert!(life.begins_s < now && now < life.ends_s);
+        assert_eq!((life.ends_s - life.begins_s) / 86_400, NODE_CERT_DAYS);
     }
 }

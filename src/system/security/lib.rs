@@ -36,7 +36,7 @@ pub mod unverified;
 
 pub use authority::{
     Authority, AuthorityError, ClientIdentity, IssuedCertificate, NODE_CERT_DAYS, NodeRequest, certificate_life,
-    certificate_window, certificates, fingerprint, is_cluster_root, last_beginning_s, node_user,
+    certificates, fingerprint, is_cluster_root, last_beginning_s, node_user,
 };
 pub use files::{FileError, read_to_string, write_atomic, write_secret};
 pub use issued::{GivenCertificate, key_of_request};

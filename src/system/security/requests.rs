@@ -23,14 +23,6 @@ const KEY_ENCIPHERMENT: &str = "key encipherment";
 const BACKDATE: Duration = Duration::from_secs(300);
 
 impl Authority {
-    /// Like [`sign_client_for`](Self::sign_client_for), with the usages `client auth` and `digital signature`.
-    ///
-    /// # Errors
-    /// See [`sign_client_for`](Self::sign_client_for).
-    pub fn sign_client(&self, csr_pem: &str, life_s: Option<u64>) -> Result<IssuedCertificate, AuthorityError> {
-        self.sign_client_for(&[CLIENT_AUTH, DIGITAL_SIGNATURE], csr_pem, life_s)
-    }
-
     /// Issues a client certificate with the request's public key, user and group, and the given Kubernetes key usages.
     /// The certificate is valid for at most `life_s` seconds, and never longer than other client certificates.
     ///
@@ -117,7 +109,8 @@ mod tests {
     #[test]
     fn client_gets_requested_identity_and_lifetime_but_no_system_identity() {
         let ca = Authority::create("t").expect("authority");
-        let issued = ca.sign_client(&request("eve", "devs"), Some(3_600)).expect("signed");
+        let usages = [CLIENT_AUTH, DIGITAL_SIGNATURE];
+        let issued = ca.sign_client_for(&usages, &request("eve", "devs"), Some(3_600)).expect("signed");
         let given = GivenCertificate::read(&issued.chain_pem, ca.cert_pem()).expect("issued by this CA");
         assert_eq!((given.user.as_str(), given.groups.as_slice()), ("eve", &["devs".to_owned()][..]));
         let leaf = &certificates(&issued.chain_pem).expect("a chain")[0];
@@ -130,9 +123,9 @@ mod tests {
         for (user, group) in
             [("system:node:n1", "system:nodes"), ("eve", "system:masters"), ("system:admin", ""), ("", "")]
         {
-            assert!(ca.sign_client(&request(user, group), None).is_err(), "{user} {group}");
+            assert!(ca.sign_client_for(&usages, &request(user, group), None).is_err(), "{user} {group}");
         }
-        assert!(ca.sign_client("nonsense", None).is_err());
+        assert!(ca.sign_client_for(&usages, "nonsense", None).is_err());
     }
 
     #[test]

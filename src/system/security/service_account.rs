@@ -213,7 +213,7 @@ impl AccountKey {
     /// # Errors
     /// When signing fails.
     pub fn sign_extended(&self, claims: &TokenClaims, extended_exp: i64) -> Result<String, AccountTokenError> {
-        // The released `TokenSubject` cannot gain a field, and only other systems read this one.
+        // Only other systems read this claim.
         let mut extended = json!(claims);
         extended["exp"] = extended_exp.into();
         extended["kubernetes.io"]["warnafter"] = claims.exp.into();

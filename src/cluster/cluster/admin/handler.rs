@@ -83,7 +83,7 @@ impl Administration {
             AdminRequest::Shutdown { grace } => {
                 member.shut_down.store(true, Ordering::Relaxed);
                 let others = crate::shutdown::other_nodes(&member.me.node.member, &member.roster.members().borrow());
-                json!(self.agent.shut_down_among(&self.system, grace, others).await)
+                json!(self.agent.shut_down(&self.system, grace, others).await)
             }
             AdminRequest::Token { role, ttl_s } => {
                 let token = member.as_server()?.create_token(&member.me.credentials, role, ttl_s).await;

@@ -1,6 +1,4 @@
 //! What `phalanx_embedded` needs from the private parts of a member.
-//!
-//! These are functions, because a public method of a released type would be released too.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

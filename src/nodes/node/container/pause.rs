@@ -85,12 +85,6 @@ impl Pauses {
 }
 
 impl Agent {
-    /// [`Self::pause_claims`] for one claim.
-    #[doc(hidden)]
-    pub async fn pause_claim(self: &Arc<Self>, namespace: &str, claim: &str) -> Result<Pause, PauseError> {
-        self.pause_claims(namespace, &[claim.to_owned()]).await
-    }
-
     /// Stops the containers that mount any of the claims, each within its grace period, and lets no other start.
     ///
     /// # Errors

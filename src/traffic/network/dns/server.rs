@@ -43,10 +43,6 @@ pub struct DnsServer {
     finishing: CancellationToken,
 }
 
-// Earlier releases had these traits, which `handler` would remove.
-impl std::panic::UnwindSafe for DnsServer {}
-impl std::panic::RefUnwindSafe for DnsServer {}
-
 /// The non-blocking sockets of a server, on one address.
 pub struct DnsSockets {
     pub udp: std::net::UdpSocket,

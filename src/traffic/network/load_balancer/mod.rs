@@ -17,7 +17,6 @@ mod networks;
 mod pool;
 mod public_filter;
 mod sticky;
-mod virtual_ip;
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,7 +35,6 @@ use self::networks::interface_for;
 pub use self::networks::{Networks, ON_NETWORKS};
 pub use self::pool::AddressPool;
 pub use self::sticky::{Holder as FloatingHolder, Purpose};
-pub use self::virtual_ip::VirtualIp;
 use super::catalog::ServiceKey;
 use super::pods::netlink::Netlink;
 

@@ -12,7 +12,7 @@ use nix::sys::socket::{MsgFlags, recv, send};
 
 use super::batch::{Batch, Family, NFTABLES, REQUEST, Table, describe, is_of_batch};
 use super::rule::Listed;
-use super::set::{Element, Verdict};
+use super::set::Element;
 use super::wire::{Attributes, Message, Writer, messages, u32_at};
 use crate::kernel::{self, SockProtocol};
 
@@ -145,14 +145,6 @@ impl Socket {
     pub fn chains(&mut self, table: &Table) -> Result<Vec<String>, NftError> {
         const GET: u16 = NFTABLES | 4;
         self.names(table, GET, 3)
-    }
-
-    /// Lists the handle and verdict of each rule in a chain that has a verdict of its own, in order.
-    ///
-    /// # Errors
-    /// [`NftError`]
-    pub fn verdicts(&mut self, table: &Table, chain: &str) -> Result<Vec<(u64, Verdict)>, NftError> {
-        Ok(self.listed(table, chain)?.into_iter().filter_map(|rule| Some((rule.number, rule.verdict?))).collect())
     }
 
     /// The rules of a chain, in order.

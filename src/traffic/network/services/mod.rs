@@ -645,24 +645,6 @@ fn loses_endpoints(old: &[ServicePort], new: &[ServicePort]) -> bool {
     !new.iter().all(only_more) || old.len() != new.len()
 }
 
-/// Deletes all Phalanx tables, including those of pods and policies, of the nodes whose range is within `pods`. Used
-/// for a cluster that was removed.
-///
-/// # Errors
-/// The kernel rejected the change, and nothing has changed.
-pub fn remove_all(socket: &mut Socket, pods: Ipv4Net) -> Result<(), NftError> {
-    let mut batch = Batch::new();
-    // DNS redirect tables are owned by their process and end with it.
-    for table in socket.tables()?.into_iter().filter(|table| !table.name.starts_with(names::PREFIX)) {
-        let range = table.name.strip_prefix("phalanx-").and_then(|name| name.split_once('-'));
-        let range = range.and_then(|(_, range)| range.parse::<IpAddr>().ok());
-        if range.is_some_and(|range| IpNet::V4(pods).contains(&range)) {
-            batch.delete_table(&table);
-        }
-    }
-    socket.commit(batch)
-}
-
 const LOOPBACK: Ipv4Net = Ipv4Net::new_assert(std::net::Ipv4Addr::new(127, 0, 0, 0), 8);
 
 const PREROUTING: &str = "prerouting";

@@ -113,7 +113,7 @@ async fn removal_waits_for_the_grace_period_after_a_power_cut() {
     let membership = Membership::new(Arc::new(store.clone()));
     let is_found_lost = async {
         tokio::time::sleep(Duration::from_millis(RESTART_MS)).await;
-        membership.mark_lost("w1", 1).await
+        membership.mark(&[("w1".to_owned(), Some(1))]).await
     };
     let (waited, written) = tokio::join!(wait_until_lost(&membership, "w1"), is_found_lost);
     written.expect("written");

@@ -549,12 +549,6 @@ fn table_survives_agent_restart_and_only_differences_are_applied() {
     node.host.command("nft", "add set ip phalanx-services-10.244.1.0 services { type mark ; }");
     node.runtime.block_on(next.replace_ports(vec![service("ab")])).unwrap();
     assert_eq!(names(&answers(&node.pods[0], VIP, 40)), "ab");
-
-    let mut socket = node.host.run(Socket::open).unwrap();
-    remove_all(&mut socket, "10.0.0.0/16".parse().unwrap()).unwrap();
-    assert_eq!(socket.tables().unwrap().len(), 1);
-    remove_all(&mut socket, ClusterNetwork::default().pods).unwrap();
-    assert_eq!(socket.tables().unwrap(), []);
 }
 
 #[test]
