@@ -177,29 +177,27 @@ fn render(status: &ClusterStatus) -> String {
     }
     lines.extend(status.advice());
     lines.extend(status.failing_pods.clone());
-    lines.extend(old_defaults(nodes()));
+    lines.extend(stored_settings(nodes()));
     if let Some(name) = &status.seen_from {
         lines.push(format!("this is what {name} can see; on a server, the command also checks pods and claims"));
     }
     lines.join("\n")
 }
 
-/// Returns one line for each default that nodes keep from the version that created them.
-fn old_defaults<'a>(nodes: impl Iterator<Item = &'a NodeRow>) -> impl Iterator<Item = String> {
+/// Returns one line for each stored setting that is on.
+fn stored_settings<'a>(nodes: impl Iterator<Item = &'a NodeRow>) -> impl Iterator<Item = String> {
     let mut names: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for node in nodes {
         for OldDefault { flag, effect, .. } in &node.old_defaults {
             let line = match node.running {
-                Some(_) => format!("{effect}. A new local cluster has today's default, as if with {flag}"),
-                None => format!("{effect}. To change that, start the node once with {flag}"),
+                Some(_) => format!("{effect}. A new local cluster behaves as if with {flag}"),
+                None => format!("{effect}. To turn it off, start the node once with {flag}"),
             };
             names.entry(line).or_default().push(&node.name);
         }
     }
 
-    names
-        .into_iter()
-        .map(|(line, names)| format!("an earlier version's default applies on {}: {line}", names.join(", ")))
+    names.into_iter().map(|(line, names)| format!("a stored setting applies on {}: {line}", names.join(", ")))
 }
 
 fn cells(node: &NodeRow) -> [String; 9] {
@@ -270,10 +268,10 @@ mod tests {
     }
 
     #[test]
-    fn an_old_default_is_shown_but_is_not_a_problem() {
+    fn a_stored_setting_is_shown_but_is_not_a_problem() {
         let node = |name| json!({"name": name, "oldDefaults": [{"flag": "--door", "effect": "it is open"}]});
         let status = json!({"nodes": [node("n1"), node("n2")]});
-        let note = "an earlier version's default applies on n1, n2: it is open. To change that, start the node once with --door";
+        let note = "a stored setting applies on n1, n2: it is open. To turn it off, start the node once with --door";
         assert_eq!(render(&status).lines().last(), Some(note));
         assert!(parse(&status).problems().is_empty());
     }

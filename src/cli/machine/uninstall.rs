@@ -15,7 +15,7 @@ use phalanx_cluster::admin::status::{Kind, NodeStatus};
 use phalanx_cluster::launcher::{Ended, processes};
 use phalanx_cluster::layout::NodeDir;
 use phalanx_cluster::layout::entries::{self, Lifetime};
-use phalanx_cluster::member::node_settings::defaults::record_generation;
+use phalanx_cluster::member::node_settings::defaults::upgrade_directory;
 use phalanx_cluster::shutdown;
 use phalanx_node::volumes::remove_tree;
 use phalanx_runtime::proc;
@@ -131,8 +131,8 @@ pub async fn run(args: UninstallArgs, global: &Global) -> Result<(), CliError> {
     if args.delete_data {
         // The node's directory records where its volumes are, so they go first.
         remove(&volumes)?;
-    } else if is_node && let Err(error) = record_generation(&dir) {
-        progress.suspend(|| warn(&format!("warning: cannot record which defaults the node has: {error}")));
+    } else if is_node && let Err(error) = upgrade_directory(&dir) {
+        progress.suspend(|| warn(&format!("warning: cannot store the node's settings: {error}")));
     }
     if is_node {
         remove_entries(&dir.0, args.delete_data)?;

@@ -20,7 +20,7 @@ mod rehearsal;
 #[cfg(feature = "s3")]
 mod s3;
 pub(crate) mod schedule;
-mod survivors;
+pub(crate) mod survivors;
 pub(crate) mod takeover;
 mod target;
 #[cfg(feature = "containers")]
@@ -53,7 +53,6 @@ use super::membership::sole_server::{Alone, cast_out, leave_alone, members};
 use super::membership::{API_NAMES, CLUSTER_KEY, ClusterRecord, MembershipError, ROOTS_KEY};
 use super::pki::credentials::{reset_roots_revision, write_trusted};
 use phalanx_gateway::FRONT_PROXY_KEY;
-use phalanx_local::generation::Generation;
 use phalanx_objects::ACCOUNT_KEY;
 use phalanx_security::join::MemberRecord;
 use phalanx_security::renewal::{Clock, now_s};
@@ -407,7 +406,7 @@ async fn fill(mut copy: StoreCopy, dir: &NodeDir, name: Option<&str>, clock: &Cl
     dir.save_members(&members)?;
     // Other members reject an incarnation lower than the last one they saw. The current time is higher.
     write_atomic(&dir.0.join(entries::INCARNATION), now_s.to_string().as_bytes()).map_err(LayoutError::from)?;
-    Generation::load_or_record(dir)?;
+    phalanx_upgrade::node::run(dir)?;
     let transport = me.transport.clone();
     let (cluster_id, network) = (cluster.id, cluster.network);
     dir.save(&NodeFile { format: FORMAT, cluster_id, cluster: cluster.name.clone(), network, member: me })?;

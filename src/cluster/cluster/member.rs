@@ -1,7 +1,7 @@
 //! One node of a cluster, a server or an agent: assembles its parts and starts its supervision tree.
 //!
 //! ```text
-//! config        what one start depends on; `node_settings` has its flags, and the defaults that depend on age
+//! config        what one start depends on; `node_settings` has its flags and stored settings
 //! startup       identity (found, join or resume), transport, roster, lease
 //! server        on servers: the store, and what is served from it
 //! tree          the supervision tree: `infra`, `member`, `agent`
@@ -39,6 +39,7 @@ pub mod sharding;
 mod startup;
 pub(crate) mod supervision;
 pub mod tree;
+mod upgrade;
 #[cfg(feature = "containers")]
 mod volumes;
 pub mod witness;
@@ -496,6 +497,7 @@ impl Shared {
         let Self { me, transport, .. } = self;
         api_server::serve_status(self, system);
         outlook::serve(self);
+        upgrade::serve(transport);
         ca_rotation::serve(&self.renewing());
         if let Some(server) = &self.server {
             renewal::serve(transport, &me.credentials, &server.membership());

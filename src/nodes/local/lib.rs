@@ -1,8 +1,7 @@
 //! What a node and the commands on its machine share: files, and the admin socket.
 //!
 //! ```text
-//! layout       the files of a node or cluster on disk
-//! generation   a node's age, and the defaults that depend on it
+//! layout       the files of a node or cluster on disk; `stored_settings` reads five of them
 //! installed    finds the node that `phalanx install` has set up
 //! kubeconfig   reads kubeconfig files
 //! address      reaches a server whose address is missing
@@ -17,12 +16,12 @@
 pub mod address;
 pub mod admin;
 mod default_runtime;
-pub mod generation;
 pub mod installed;
 pub mod kubeconfig;
 pub mod layout;
 pub mod process;
 pub mod status;
+pub mod stored_settings;
 mod view;
 
 pub use default_runtime::DefaultRuntime;

@@ -62,8 +62,7 @@ impl Registry {
         try_join_all(wanted.into_iter().map(|object| self.ensure(object))).await?;
         self.ensure_roles().await?;
         self.ensure_priorities().await?;
-        self.ensure(last).await?;
-        self.ensure_addresses().await
+        self.ensure(last).await
     }
 
     /// Creates the missing default FlowSchemas and PriorityLevelConfigurations. As in Kubernetes, deleted ones are

@@ -1,7 +1,7 @@
 //! The cluster's failover settings as stored, and the admission rules that use them.
 //!
-//! Earlier versions fenced every StatefulSet pod, and a cluster that they founded keeps that default. A cluster founded since has the key
-//! [`UNFENCED_KEY`] in its store. So an upgrade writes nothing, and cannot be interrupted half way.
+//! A store from early 0.1.0 lacks [`UNFENCED_KEY`] until an upgrade step has stored its fencing in the ConfigMap. Servers
+//! admit pods before that, so until then the missing key stands for `exclusive: "true"`.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use phalanx_api::failover::{self, Fencing, SETTINGS_NAME, SETTINGS_NAMESPACE, Se
 use phalanx_api::{Object, Status};
 use phalanx_store::{Consistency, Txn};
 
-/// Present in the store of a cluster whose StatefulSet pods are unfenced by default.
+/// Present in the store of a cluster in which only the ConfigMap decides on fencing. 0.1.12 reads it too.
 pub const UNFENCED_KEY: &str = "/phalanx/unfenced-by-default";
 
 impl Registry {
@@ -19,7 +19,8 @@ impl Registry {
     /// # Errors
     /// The store cannot be read.
     pub async fn failover_settings(&self) -> Result<Settings, Status> {
-        let exclusive = if self.was_founded_unfenced().await? { Fencing::Off } else { Fencing::NodeLease };
+        let (marker, _) = self.store.get(UNFENCED_KEY, Consistency::Local).await.map_err(codec::store_status)?;
+        let exclusive = if marker.is_some() { Fencing::Off } else { Fencing::NodeLease };
         Ok(Settings { exclusive, ..Settings::default() }.with_config_map(&self.failover_config_map().await?))
     }
 
@@ -51,22 +52,6 @@ impl Registry {
         let settings = self.failover_config_map().await?;
         let configured = settings["data"]["heartbeatsPerSecond"].as_str().and_then(failover::heartbeats_per_second);
         Ok(configured.unwrap_or(failover::HEARTBEATS_PER_SECOND_DEFAULT))
-    }
-
-    /// Whether StatefulSet pods are fenced by default only because an earlier version founded the cluster and the
-    /// setting was never changed.
-    ///
-    /// # Errors
-    /// The store cannot be read.
-    pub async fn inherits_fencing(&self) -> Result<bool, Status> {
-        // A cluster that is still being founded has no namespace `default` yet.
-        let namespaces = self.kinds.by_kind("", "v1", "Namespace").ok_or_else(Status::unknown_resource)?;
-        self.get_local(namespaces, None, "default").await?;
-        Ok(!self.was_founded_unfenced().await? && self.failover_config_map().await?["data"]["exclusive"].is_null())
-    }
-
-    async fn was_founded_unfenced(&self) -> Result<bool, Status> {
-        Ok(self.store.get(UNFENCED_KEY, Consistency::Local).await.map_err(codec::store_status)?.0.is_some())
     }
 
     /// The failover ConfigMap, or null if there is none.

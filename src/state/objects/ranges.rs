@@ -112,8 +112,11 @@ impl Registry {
         Err(Status::forbidden(kind, name, &why))
     }
 
-    /// Creates the missing IPAddresses of Services and deletes stale ones. Servers of earlier versions do neither.
-    pub(super) async fn ensure_addresses(&self) -> Result<(), Status> {
+    /// Creates the missing IPAddresses of Services and deletes stale ones, for an upgrade step.
+    ///
+    /// # Errors
+    /// 503 without a quorum.
+    pub async fn ensure_addresses(&self) -> Result<(), Status> {
         let held = self.names_below(allocation::CLUSTER_IPS).await?;
         let known = self.names_below(ADDRESSES).await?;
         let mut odd: Vec<String> = held.symmetric_difference(&known).cloned().collect();

@@ -186,18 +186,18 @@ fn second_release_cluster_opens_with_all_data_and_keeps_fencing() {
         assert_eq!(object(name)["metadata"]["uid"], uid, "{name}");
     }
     let fencing = |pod: &str| object(pod)["metadata"]["annotations"]["phalanx.dev/exclusive-default"].take();
-    let says_how_to_change_it = || cluster.must(&["status"]).contains("phalanx-failover");
 
     cluster.must(&["scale", "statefulset/db", "-n", "shop", "--replicas", "3"]);
     cluster.wait_for("the third pod ready", || is_ready(&object("pod/db-2")));
     assert_eq!(fencing("pod/db-2"), "true");
-    assert!(says_how_to_change_it());
 
-    cluster.must(&["create", "configmap", "phalanx-failover", "-n", "kube-system", "--from-literal=exclusive=false"]);
+    let stored = ["get", "configmap/phalanx-failover", "-n", "kube-system", "-o", "jsonpath={.data.exclusive}"];
+    cluster.wait_for("the stored setting", || cluster.run(&stored).stdout == b"true");
+    let unfenced = r#"{"data": {"exclusive": "false"}}"#;
+    cluster.must(&["patch", "configmap", "phalanx-failover", "-n", "kube-system", "-p", unfenced]);
     for pod in ["pod/db-0", "pod/db-1", "pod/db-2"] {
         cluster.wait_for("its fencing lifted", || fencing(pod) == "false");
     }
-    cluster.wait_for("the advice gone", || !says_how_to_change_it());
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use phalanx_actors::System;
-use phalanx_local::generation::POD_CLIENTS;
+use phalanx_local::stored_settings::POD_CLIENTS;
 use phalanx_sys::errors::in_one_line;
 use phalanx_transport::{Direction, Target};
 use serde_json::{Value, json};
@@ -179,12 +179,9 @@ impl Shared {
         status.public_address = crate::member::public_address::status(server).await;
 
         let mut problems = Vec::new();
-        // Only on the leader: a lagging server would mistake any cluster for an old one.
+        // Only on the leader, because another server may lag.
         if !status.leases.is_empty() {
             problems.extend(server.registry().token_key_problem().await.map(|why| Problem::new(Kind::TokenKey, why)));
-            if server.registry().inherits_fencing().await.unwrap_or(false) {
-                problems.push(Problem::of(Kind::InheritsFencing));
-            }
         }
         status.add_problems(problems);
 
@@ -245,12 +242,12 @@ impl Shared {
         status.transport = Some(node.member.transport.clone());
         status.api.clone_from(&node.member.api);
         status.admits_all_hosts = self.admits_all_hosts();
-        status.generation = Some(self.me.generation.number());
+        status.generation = Some(1);
 
         // No other host can reach the pods of a rootless node.
-        let old_defaults = self.me.old_defaults.get().into_iter().flatten();
-        let old_defaults = old_defaults.filter(|old| **old != POD_CLIENTS || status.admits_all_hosts);
-        status.old_defaults = old_defaults.map(|old| OldDefault::new(old.flag, old.effect)).collect();
+        let stored = self.me.stored_settings.get().into_iter().flatten();
+        let stored = stored.filter(|setting| **setting != POD_CLIENTS || status.admits_all_hosts);
+        status.old_defaults = stored.map(|setting| OldDefault::new(setting.flag, setting.effect)).collect();
 
         status.leader = self.leases.status().borrow().leader.as_ref().map(|(name, _)| name.clone());
         status.fenced = Some(self.leases.is_cut_off());

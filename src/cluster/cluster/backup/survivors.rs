@@ -1,4 +1,5 @@
-//! Probes which members of a cluster are still running, before a recovered or restored server continues without them.
+//! Probes which members of a cluster are still running, before a recovered or restored server continues without them,
+//! and before an upgraded node starts beside them.
 //!
 //! A member that does not respond may still be alive.
 
@@ -23,7 +24,7 @@ use crate::pki::credentials::{Credentials, quic};
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often a member without a leader is asked again, because an election may be in progress.
 const PROBE_AGAIN: Duration = Duration::from_millis(250);
-/// A restored server asks at most this many members, the oldest first.
+/// A starting node asks at most this many members, the oldest first.
 const PROBED_MAX: usize = 64;
 
 /// Probes `servers` with the identity of the stopped server in `dir`. Returns those that respond, each with its log
@@ -60,6 +61,36 @@ pub(super) async fn living(
     }
     transport.close().await;
     Ok(living)
+}
+
+/// Asks the other members with the identity of the stopped node in `dir`. Returns the statuses of those that respond.
+///
+/// # Errors
+/// Fails if the credentials or the directory are unusable.
+pub(crate) async fn statuses(
+    dir: &NodeDir,
+    node: &NodeFile,
+    clock: &Clock,
+    timeout: Duration,
+) -> Result<Vec<(String, NodeStatus)>, MemberError> {
+    let mut members = dir.members()?;
+    members.retain(|member| member.name != node.member.name);
+    members.sort_by_key(|member| member.index);
+    members.truncate(PROBED_MAX);
+    let places = addresses(&members);
+    let Some(&(_, first)) = places.first() else { return Ok(Vec::new()) };
+
+    let credentials = Credentials::open(dir, node, clock.clone())?;
+    let transport = start(dir, node, &credentials, (&node.member.name, credentials.quic()?), first)?;
+    let asked = places.into_iter().map(|(member, at)| {
+        transport.set_peer(&member, at);
+        let answer = transport.ask(&member, MEMBERSHIP_PATH, &StatusRequest, timeout);
+        async move { Some((member, read(&answer.await.ok()?))) }
+    });
+    let answers = join_all(asked).await;
+
+    transport.close().await;
+    Ok(answers.into_iter().flatten().collect())
 }
 
 /// Looks for a member of the old cluster that has a working leader, and describes it. Asks as `name`, because under a

@@ -46,14 +46,14 @@ pub(crate) async fn start(
     let starter = if config.of_up { Some("up") } else { is_given.then_some("program") };
     let started_by = starter.map(|starter| (STARTED_BY.to_owned(), starter.to_owned()));
     let listen = config.transport.unwrap_or_else(|| member.transport.local_addr()).ip();
-    let resolved = Resolved::new(config, member.me.generation, listen)?;
+    let resolved = Resolved::new(config, &member.me.unsaved, listen)?;
     settings.note_shutdown_grace(dir);
     let nodes =
         member.roster.members().borrow().iter().filter_map(super::pod_paths::node).map(|node| node.route).collect();
     let gate = Gate::new(resolved.pod_clients.clone(), nodes);
     let Isolation { runtimes, privileges, network } =
         containers::prepare(config, node, host_ip, gate.clone()).await.map_err(MemberError::Agent)?;
-    member.me.old_defaults.get_or_init(|| resolved.after_isolation(dir));
+    member.me.stored_settings.get_or_init(|| resolved.after_isolation(dir));
     let fallback = resolved.fallback.filter(|_| runtimes.default_name() == PROCESS);
     let (network, not_isolated) = match network {
         Ok(network) => (Some(network), None),

@@ -2,7 +2,7 @@
 //!
 //! The machine is prepared for isolation before the agent starts. If that fails, or a new node's range is in use, pods
 //! with images wait and the node reports why. It still starts, because it may be a server, and runs the pods that choose
-//! to be plain processes. Only a node that an earlier version created, and that never isolated a pod, runs all as such.
+//! to be plain processes. Only a node with the stored setting `PROCESS_FALLBACK` runs all as such.
 //!
 //! The machine's network is changed only if the member isolates pods.
 #[cfg(feature = "containers")]

@@ -19,6 +19,9 @@ pub enum MemberError {
     /// The directory cannot be used.
     #[error(transparent)]
     Layout(#[from] LayoutError),
+    /// This version cannot run in the cluster, or cannot upgrade it.
+    #[error(transparent)]
+    Upgrade(#[from] phalanx_upgrade::UpgradeError),
     /// Keys or certificates cannot be used.
     #[error(transparent)]
     Authority(#[from] AuthorityError),

@@ -5,8 +5,9 @@
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
-use phalanx_local::generation::{ChangedDefault, Generation};
+use phalanx_local::stored_settings::StoredSetting;
 use phalanx_transport::NodeName;
+use phalanx_upgrade::node::Unsaved;
 
 use crate::addresses::placement::Placement;
 use crate::addresses::{AddressFile, ApiEndpoint};
@@ -37,10 +38,10 @@ pub struct NodeIdentity {
     pub(crate) hints: Vec<ApiEndpoint>,
     /// Refuses restored copies of the cluster.
     pub(crate) takeover: Arc<Guard>,
-    /// The set of defaults with which the node was created.
-    pub(crate) generation: Generation,
-    /// The old defaults that affect the node, once its agent has started.
-    pub(crate) old_defaults: OnceLock<Vec<ChangedDefault>>,
+    /// The files that this start could not add to the directory.
+    pub(crate) unsaved: Unsaved,
+    /// The stored settings that are on and affect the node, once its agent has started.
+    pub(crate) stored_settings: OnceLock<Vec<StoredSetting>>,
 }
 
 impl NodeIdentity {

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use phalanx_gateway::AuditError;
-use phalanx_local::generation::Generation;
+use phalanx_local::stored_settings;
 use phalanx_sys::errors::{Cause, in_one_line};
 
 use super::identity::NodeIdentity;
@@ -46,7 +46,8 @@ fn check_directory(me: &NodeIdentity) -> Result<(), MemberError> {
     AddressFile::load(dir)?;
     domain::load(dir)?;
     pod_paths::Settings::load(dir)?;
-    Generation::check_records(dir)?;
+    phalanx_upgrade::node::check(dir)?;
+    stored_settings::ALL.iter().try_for_each(|setting| setting.load(dir).map(drop))?;
     if node.member.raft_id().is_some() && !dir.store().exists() {
         return Err(missing(dir.store()).into());
     }

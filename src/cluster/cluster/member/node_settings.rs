@@ -96,13 +96,12 @@ pub struct NodeSettings {
     )]
     ingress_addresses: Vec<IngressAddress>,
 
-    /// On a node from before 0.1.10, let pods with images wait while it cannot isolate them, instead of running them as
-    /// plain processes. Remembered for later starts
+    /// Turn off the stored setting with which pods with images run as plain processes while this node cannot isolate them
     #[cfg_attr(any(test, feature = "clap"), arg(long))]
     no_process_fallback: bool,
 
-    /// On a node from before 0.1.6, create new volumes in its own directory instead of /var/lib/phalanx/volumes. Remembered
-    /// for later starts
+    /// Turn off the stored setting with which new volumes are created in /var/lib/phalanx/volumes, instead of this node's
+    /// directory
     #[cfg_attr(any(test, feature = "clap"), arg(long))]
     own_volume_directory: bool,
 

@@ -26,6 +26,7 @@ use self::refresh::HELLO_RETRY;
 pub use self::refresh::Refresh;
 use super::metrics::{note, note_leader};
 use super::server::Server;
+use super::upgrade::Upgrade;
 use crate::failover::Detector;
 use crate::layout::NodeDir;
 use crate::membership::roster::{Roster, is_among};
@@ -63,7 +64,8 @@ const CONTROL_PERIOD: Duration = Duration::from_secs(10);
 ///     ├── controllers
 ///     ├── detector               timeouts and proofs of death, for the lease table
 ///     ├── volume-data            backups, moves and restores of volumes
-///     └── acme                   certificates for Ingresses; last, so that it restarts no other
+///     ├── acme                   certificates for Ingresses; late, so that it restarts no other controller
+///     └── upgrade                the cluster's upgrade steps
 /// ```
 pub struct Leadership {
     server: Arc<Server>,
@@ -413,6 +415,8 @@ impl Leadership {
         );
         #[cfg(feature = "acme")]
         let children = children.chain([self.acme(&registry, &recorder, &watches)]);
+        let upgrade = Upgrade::new(&self.server, term, self.roster.transport().clone());
+        let children = children.chain([upgrade.child(self.runtime.clone(), self.is_made.clone())]);
         let control =
             ctx.supervise(children.fold(control, |control, child| control.child(child.shutdown(Shutdown::Brutal))));
         let (servers, voters) = (self.roster.servers(), self.roster.voters());

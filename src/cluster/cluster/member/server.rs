@@ -42,6 +42,7 @@ use phalanx_store::{
     Consistency, ElectionTimings, QuicTransport, ReplicatedStore, Store, StoreConfig, StoreError, StoreFaults,
     sync_time,
 };
+use phalanx_upgrade::UpgradeError;
 
 /// The timeout for a new server to join Raft. Slow servers extend it, see [`join_retry`].
 const ADD_SERVER_DEADLINE: Duration = Duration::from_secs(30);
@@ -147,6 +148,12 @@ pub(crate) async fn open_store(
     let store = store.map_err(|error| MemberError::of_store(error, roster.voters().borrow().len()))?;
     // Load the keys before the first read. `encryption::follow` reports errors and retries.
     let _ = encryption::load_keys(&me.dir, &store).await;
+
+    if let Err(newer @ UpgradeError::Newer { .. }) = phalanx_upgrade::cluster::version(&store, Consistency::Local).await
+    {
+        store.shutdown().await;
+        return Err(newer.into());
+    }
     Ok((store, faults))
 }
 

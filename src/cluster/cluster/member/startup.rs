@@ -13,8 +13,8 @@ use phalanx_transport::Transport;
 
 use super::containers::Containers;
 use super::identity::{self, NodeIdentity};
-use super::node_settings::defaults::record_generation;
-use super::{MemberConfig, MemberError, Shared, predecessors, server};
+use super::node_settings::defaults::upgrade_directory;
+use super::{MemberConfig, MemberError, Shared, predecessors, server, upgrade};
 use crate::addresses::{hints, ports};
 use crate::backup::takeover::Guard;
 use crate::layout::make_directory;
@@ -93,6 +93,7 @@ pub(super) async fn appear(config: &MemberConfig) -> Result<(NodeIdentity, Entry
     check_name(&config.name)?;
     make_directory(&config.dir.0)?;
     reject_if_running(config)?;
+    upgrade::refuse_older(config).await?;
     super::permissions::restrict(&config.dir);
     config.dir.unmark_killed().map_err(|error| MemberError::Agent(error.into()))?;
     // Remove the temporary files of a killed process, which may contain keys.
@@ -108,8 +109,7 @@ pub(super) async fn appear(config: &MemberConfig) -> Result<(NodeIdentity, Entry
     if matches!(config.containers, Containers::Own(_)) {
         predecessors::stop(&config.dir, &node).await?;
     }
-    let generation = record_generation(&config.dir)?;
-    let old_defaults = OnceLock::new();
+    let unsaved = upgrade_directory(&config.dir)?;
     let (dir, kept_out) = (config.dir.clone(), Arc::default());
     let addresses = addresses.record(&dir)?;
     let hints = hints::collect(config, &addresses.advertised.record(&node.member), &dir.members()?);
@@ -123,8 +123,8 @@ pub(super) async fn appear(config: &MemberConfig) -> Result<(NodeIdentity, Entry
         placement,
         hints,
         takeover,
-        generation,
-        old_defaults,
+        unsaved,
+        stored_settings: OnceLock::new(),
     };
     Ok((me, entry, transport))
 }

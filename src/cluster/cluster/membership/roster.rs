@@ -121,6 +121,10 @@ impl Roster {
         Ok(roster)
     }
 
+    pub(crate) fn transport(&self) -> &Transport {
+        &self.transport
+    }
+
     /// Subscribes to the member list.
     pub fn members(&self) -> watch::Receiver<Vec<MemberRecord>> {
         self.members.subscribe()

@@ -92,11 +92,9 @@ async fn pods_are_evicted_after_the_configured_time() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_of_an_earlier_version_keeps_fencing_the_pods_that_can_move() {
     let cluster = Cluster::start(2).await;
-    assert_eq!(cluster.registry.inherits_fencing().await, Ok(false));
     let earlier = Txn { success: vec![Op::Delete { key: UNFENCED_KEY.to_owned() }], ..Txn::default() };
     cluster.store.txn(earlier).await.unwrap();
     cluster.registry.ensure_bootstrap().await.unwrap();
-    assert_eq!(cluster.registry.inherits_fencing().await, Ok(true));
     let [moves, mut tied, mut asks] = ["moves", "tied", "asks"].map(|name| deployment(name, 1));
     for manifest in [&mut tied, &mut asks] {
         manifest["spec"]["volumeClaimTemplates"] = json!([{"metadata": {"name": "data"}, "spec": claim()}]);
@@ -115,7 +113,6 @@ async fn a_cluster_of_an_earlier_version_keeps_fencing_the_pods_that_can_move() 
     cluster.until::<Pod>("the tied pod is unfenced", fenced(&["asks-0", "moves-0"])).await;
     set(&cluster, json!({"exclusive": "false"})).await;
     cluster.until::<Pod>("only the pod that asks is fenced", fenced(&["asks-0"])).await;
-    assert_eq!(cluster.registry.inherits_fencing().await, Ok(false));
     cluster.stop().await;
 }
 

@@ -95,7 +95,7 @@ entries! {
     INGRESS_ADDRESSES = "ingress-addresses.json", Data;
     /// `true` if new volumes are created in [`VOLUMES`].
     VOLUME_DIRECTORY = "volume-directory.json", Data;
-    /// The node's [generation](crate::generation).
+    /// Marks a directory that 0.1.12 or later has used. Only `phalanx_upgrade` and that release read it.
     GENERATION = "generation.json", Data;
     /// The member's identity, written when it joins. It marks the directory as a node's, so it is deleted last.
     NODE = "node.json", Data;

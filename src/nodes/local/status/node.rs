@@ -51,8 +51,9 @@ pub struct NodeStatus {
     pub cast_out: Vec<String>,
     pub virtual_ip: Option<AddressReport>,
     pub public_address: Option<AddressReport>,
-    /// The generation of the node's directory, which selects its defaults.
+    /// Present from 0.1.12 on, which tells the versions apart by that. Its value means nothing.
     pub generation: Option<u32>,
+    /// The stored settings that are on, and affect the node.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub old_defaults: Vec<OldDefault>,
     #[serde(flatten)]
@@ -229,12 +230,12 @@ impl MissingKey {
     }
 }
 
-/// A default that a node keeps from the version that created it.
+/// A [stored setting](crate::stored_settings) that is on.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 #[non_exhaustive]
 pub struct OldDefault {
-    /// The flag that overrides it.
+    /// The flag that turns it off.
     pub flag: String,
     /// What it does, without a final period.
     pub effect: String,

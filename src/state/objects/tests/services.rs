@@ -135,7 +135,7 @@ async fn each_service_ip_has_an_ipaddress_object_until_deletion() {
     let text = ranges::address_of("10.96.0.11".parse().unwrap(), "default/gone");
     cluster.store.txn(phalanx_store::Txn::put(key("10.96.0.11"), text)).await.unwrap();
     cluster.store.txn(phalanx_store::Txn::delete(key("10.96.0.9"))).await.unwrap();
-    cluster.registry.ensure_bootstrap().await.unwrap();
+    cluster.registry.ensure_addresses().await.unwrap();
     assert_eq!(cluster.get("ipaddresses", "10.96.0.9").await.unwrap()["spec"]["parentRef"], parent);
     assert_eq!(code(cluster.get("ipaddresses", "10.96.0.11").await), 404);
     cluster.get("ipaddresses", "10.96.0.10").await.unwrap();

@@ -1,4 +1,4 @@
-//! Resolves the settings whose defaults depend on the node's [generation](phalanx_local::generation).
+//! Combines a node's flags with its [stored settings](phalanx_local::stored_settings).
 
 use std::fs::DirBuilder;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -7,10 +7,11 @@ use std::path::{Component, Path, PathBuf};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use phalanx_api::volume_data::DEFAULT_DIRECTORY;
-use phalanx_local::generation::{
-    ChangedDefault, Generation, INGRESS_ADDRESSES, POD_CLIENTS, PROCESS_FALLBACK, PROCESS_RUNTIME, VOLUME_DIRECTORY,
+use phalanx_local::stored_settings::{
+    INGRESS_ADDRESSES, POD_CLIENTS, PROCESS_FALLBACK, PROCESS_RUNTIME, StoredSetting, VOLUME_DIRECTORY,
 };
 use phalanx_node::{Fallback, has_isolated};
+use phalanx_upgrade::node::Unsaved;
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 
@@ -19,10 +20,10 @@ use crate::member::containers::{Containers, DefaultRuntime};
 use crate::member::{MemberConfig, MemberError};
 use crate::membership::MembershipError;
 
-/// Returns the node's generation, after recording what only the agent's directory shows of the node's past.
-pub fn record_generation(dir: &NodeDir) -> Result<Generation, LayoutError> {
+/// Runs the node's upgrade steps, after recording what only the agent's directory shows of the node's past.
+pub fn upgrade_directory(dir: &NodeDir) -> Result<Unsaved, LayoutError> {
     record_isolation(dir);
-    Generation::at_start(dir)
+    phalanx_upgrade::node::run(dir)
 }
 
 /// The values of those settings for one start.
@@ -38,106 +39,96 @@ pub(crate) struct Resolved {
     pub ingress_addresses: Vec<IpAddr>,
     /// The directory of new volumes. Existing volumes have their own paths, and stay.
     pub volume_directory: Option<PathBuf>,
-    /// The old defaults that decided one of these values.
-    old: Vec<ChangedDefault>,
+    /// The stored settings that are on, and decided one of these values.
+    stored: Vec<StoredSetting>,
 }
 
 impl Resolved {
     /// `listen` is the address of the transport.
-    pub fn new(config: &MemberConfig, generation: Generation, listen: IpAddr) -> Result<Self, MemberError> {
+    pub fn new(config: &MemberConfig, unsaved: &Unsaved, listen: IpAddr) -> Result<Self, MemberError> {
         let mut resolved = Self { allows_process: true, ..Self::default() };
 
         if let Containers::Own(runtime) = config.containers {
-            resolved.choose_runtimes(config, generation, runtime)?;
-            resolved.choose_networks(config, generation, listen)?;
+            resolved.choose_runtimes(config, unsaved, runtime)?;
+            resolved.choose_networks(config, unsaved, listen)?;
         }
 
         if cfg!(feature = "containers") {
             let nearest = Path::new(DEFAULT_DIRECTORY).ancestors().find(|path| path.exists());
             let is_denied = nearest.is_some_and(|path| access(path, Access::WRITE_OK) == Err(Errno::ACCESS));
-            resolved.choose_volumes(config, generation, is_denied)?;
+            resolved.choose_volumes(config, unsaved, is_denied)?;
         }
         Ok(resolved)
     }
 
-    /// Returns the old defaults that affect the node, now that it has tried to isolate pods.
-    pub fn after_isolation(&self, dir: &NodeDir) -> Vec<ChangedDefault> {
+    /// Returns the stored settings that affect the node, now that it has tried to isolate pods.
+    pub fn after_isolation(&self, dir: &NodeDir) -> Vec<StoredSetting> {
         let has_isolated = record_isolation(dir);
-        let idle: &[ChangedDefault] = if has_isolated { &[PROCESS_FALLBACK] } else { &[PROCESS_RUNTIME, POD_CLIENTS] };
-        self.old.iter().filter(|default| !idle.contains(default)).copied().collect()
+        let idle: &[StoredSetting] = if has_isolated { &[PROCESS_FALLBACK] } else { &[PROCESS_RUNTIME, POD_CLIENTS] };
+        self.stored.iter().filter(|setting| !idle.contains(setting)).copied().collect()
     }
 
     fn choose_runtimes(
         &mut self,
         config: &MemberConfig,
-        generation: Generation,
+        unsaved: &Unsaved,
         runtime: DefaultRuntime,
     ) -> Result<(), LayoutError> {
         let MemberConfig { dir, settings, .. } = config;
 
         if !config.of_up {
             let flag = settings.allow_process_runtime;
-            let is_old = generation.keeps(dir, &PROCESS_RUNTIME, flag == Some(false))?;
-            self.allows_process = flag.unwrap_or(is_old);
-            self.old.extend((is_old && flag.is_none()).then_some(PROCESS_RUNTIME));
+            let is_on = resolve(dir, unsaved, &PROCESS_RUNTIME, flag == Some(false))?;
+            self.allows_process = flag.unwrap_or(is_on);
+            self.stored.extend((is_on && flag.is_none()).then_some(PROCESS_RUNTIME));
         }
 
-        let is_old = generation.keeps(dir, &PROCESS_FALLBACK, settings.no_process_fallback)?;
+        let is_on = resolve(dir, unsaved, &PROCESS_FALLBACK, settings.no_process_fallback)?;
         if runtime == DefaultRuntime::Auto {
-            self.fallback = Some(if is_old { Fallback::Kept } else { Fallback::Refused });
-            self.old.extend(is_old.then_some(PROCESS_FALLBACK));
+            self.fallback = Some(if is_on { Fallback::Kept } else { Fallback::Refused });
+            self.stored.extend(is_on.then_some(PROCESS_FALLBACK));
         }
         Ok(())
     }
 
-    fn choose_networks(
-        &mut self,
-        config: &MemberConfig,
-        generation: Generation,
-        listen: IpAddr,
-    ) -> Result<(), LayoutError> {
+    fn choose_networks(&mut self, config: &MemberConfig, unsaved: &Unsaved, listen: IpAddr) -> Result<(), LayoutError> {
         let MemberConfig { dir, settings, .. } = config;
 
-        if generation.keeps(dir, &POD_CLIENTS, !settings.pod_clients.is_empty())? {
+        if resolve(dir, unsaved, &POD_CLIENTS, !settings.pod_clients.is_empty())? {
             self.pod_clients = vec![Ipv4Net::default().into(), Ipv6Net::default().into()];
-            self.old.push(POD_CLIENTS);
+            self.stored.push(POD_CLIENTS);
         } else {
             self.pod_clients = settings.pod_clients.iter().filter_map(|client| client.0).collect();
         }
 
         // Naming single addresses once is no consent to open all of them later.
         let given: Vec<IpAddr> = settings.ingress_addresses.iter().filter_map(|address| address.0).collect();
-        let is_old = generation.keeps(dir, &INGRESS_ADDRESSES, given.iter().any(IpAddr::is_unspecified))?;
+        let is_on = resolve(dir, unsaved, &INGRESS_ADDRESSES, given.iter().any(IpAddr::is_unspecified))?;
         if !settings.ingress_addresses.is_empty() || !listen.is_unspecified() {
             self.ingress_addresses = given;
-        } else if is_old {
-            self.old.push(INGRESS_ADDRESSES);
+        } else if is_on {
+            self.stored.push(INGRESS_ADDRESSES);
         } else {
             self.ingress_addresses = vec![Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
         }
         Ok(())
     }
 
-    /// An old node keeps the shared directory, where a disk may be mounted for it, unless it may not write there.
-    fn choose_volumes(
-        &mut self,
-        config: &MemberConfig,
-        generation: Generation,
-        is_denied: bool,
-    ) -> Result<(), MemberError> {
+    /// A node with the stored setting keeps the shared directory, where a disk may be mounted, unless it may not write there.
+    fn choose_volumes(&mut self, config: &MemberConfig, unsaved: &Unsaved, is_denied: bool) -> Result<(), MemberError> {
         let MemberConfig { dir, settings, .. } = config;
         let own = dir.0.join(entries::VOLUMES);
 
         let is_shared = match config.containers {
-            Containers::Given(_) => VOLUME_DIRECTORY.is_adopted(dir)? != Some(true),
+            Containers::Given(_) => VOLUME_DIRECTORY.load(dir)? != Some(false),
             Containers::Own(_) => {
-                if settings.own_volume_directory && generation.keeps(dir, &VOLUME_DIRECTORY, false)? {
+                if settings.own_volume_directory && resolve(dir, unsaved, &VOLUME_DIRECTORY, false)? {
                     refuse_occupied(&own)?;
                 }
 
-                let is_old = generation.keeps(dir, &VOLUME_DIRECTORY, settings.own_volume_directory || is_denied)?;
-                self.old.extend((is_old && own != Path::new(DEFAULT_DIRECTORY)).then_some(VOLUME_DIRECTORY));
-                is_old
+                let is_on = resolve(dir, unsaved, &VOLUME_DIRECTORY, settings.own_volume_directory || is_denied)?;
+                self.stored.extend((is_on && own != Path::new(DEFAULT_DIRECTORY)).then_some(VOLUME_DIRECTORY));
+                is_on
             }
         };
 
@@ -146,12 +137,24 @@ impl Resolved {
     }
 }
 
+/// Returns whether a setting is on. `turns_off` is whether this start has its flag.
+fn resolve(dir: &NodeDir, unsaved: &Unsaved, setting: &StoredSetting, turns_off: bool) -> Result<bool, LayoutError> {
+    let stored = setting.load(dir)?.or_else(|| unsaved.get(setting.file).map(|content| *content == setting.on));
+    let is_on = stored == Some(true) && !turns_off;
+
+    // `uninstall` finds the volumes by their file, so even a missing one is written.
+    if !is_on && stored != Some(false) {
+        setting.turn_off(dir)?;
+    }
+    Ok(is_on)
+}
+
 /// Returns whether the node has ever isolated pods. It then never falls back, even after `uninstall`.
 fn record_isolation(dir: &NodeDir) -> bool {
     let has_isolated = has_isolated(&dir.agent());
     if has_isolated
-        && !matches!(PROCESS_FALLBACK.is_adopted(dir), Ok(Some(true)))
-        && let Err(error) = PROCESS_FALLBACK.adopt(dir)
+        && !matches!(PROCESS_FALLBACK.load(dir), Ok(Some(false)))
+        && let Err(error) = PROCESS_FALLBACK.turn_off(dir)
     {
         tracing::warn!(%error, "cannot record that this node isolates pods");
     }
@@ -209,14 +212,14 @@ mod tests {
 
         fn start(&self, line: &str) -> Resolved {
             let config = MemberConfig { settings: flags(line).unwrap(), ..self.config.clone() };
-            let generation = record_generation(&config.dir).unwrap();
+            let unsaved = upgrade_directory(&config.dir).unwrap();
             fs::write(config.dir.node_file(), "").unwrap();
             fs::create_dir_all(config.dir.agent()).unwrap();
 
             let mut resolved = Resolved::default();
-            resolved.choose_runtimes(&config, generation, DefaultRuntime::Auto).unwrap();
-            resolved.choose_networks(&config, generation, self.listen).unwrap();
-            resolved.choose_volumes(&config, generation, self.is_denied).unwrap();
+            resolved.choose_runtimes(&config, &unsaved, DefaultRuntime::Auto).unwrap();
+            resolved.choose_networks(&config, &unsaved, self.listen).unwrap();
+            resolved.choose_volumes(&config, &unsaved, self.is_denied).unwrap();
             resolved
         }
 
@@ -276,13 +279,13 @@ mod tests {
         fs::write(dir.node_file(), "").unwrap();
         phalanx_node::keep_cgroups_in(&dir.agent(), Path::new("")).unwrap();
 
-        record_generation(dir).unwrap();
+        upgrade_directory(dir).unwrap();
         fs::remove_dir_all(dir.agent()).unwrap();
         assert_eq!(node.start("").fallback, Some(Fallback::Refused));
     }
 
     #[tokio::test]
-    async fn single_ingress_addresses_do_not_end_the_old_default() {
+    async fn single_ingress_addresses_leave_the_stored_setting_on() {
         let node = Node::new(true);
         for line in ["--ingress-addresses none", "--ingress-addresses 192.0.2.9"] {
             node.start(line);
@@ -296,21 +299,21 @@ mod tests {
         fs::create_dir_all(node.path("volumes/photos")).unwrap();
         node.config.settings = flags("--own-volume-directory").unwrap();
 
-        let generation = record_generation(&node.config.dir).unwrap();
-        let refusal = Resolved::default().choose_volumes(&node.config, generation, false).unwrap_err();
+        let unsaved = upgrade_directory(&node.config.dir).unwrap();
+        let refusal = Resolved::default().choose_volumes(&node.config, &unsaved, false).unwrap_err();
         assert!(refusal.to_string().contains("is not empty"), "{refusal}");
-        assert!(!node.path("volume-directory.json").exists());
+        assert_eq!(VOLUME_DIRECTORY.load(&node.config.dir).unwrap(), Some(true));
     }
 
     #[tokio::test]
-    async fn each_reported_flag_ends_its_default() {
+    async fn each_reported_flag_turns_its_setting_off() {
         let node = Node::new(true);
-        let old = node.start("").old;
-        assert_eq!(old.len(), 5);
+        let stored = node.start("").stored;
+        assert_eq!(stored.len(), 5);
 
-        for (at, default) in old.iter().enumerate() {
-            node.start(default.flag);
-            assert_eq!(node.start("").old, old[at + 1..]);
+        for (at, setting) in stored.iter().enumerate() {
+            node.start(setting.flag);
+            assert_eq!(node.start("").stored, stored[at + 1..]);
         }
     }
 
