@@ -13,7 +13,7 @@ const PAGE_OBJECTS: &str = "500";
 const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
 const SECURITY: &str = "/phalanx/v1/security";
 const POD_NETWORK: &str = "/api/v1/namespaces/kube-system/configmaps/phalanx-pod-network";
-const NO_REPORTS: &str = "the server does not report its settings: it is an older version, or not Phalanx";
+const NO_REPORTS: &str = "the server does not report its settings: it is not Phalanx";
 
 /// Objects, or why they could not be read.
 pub type Listed = Result<Vec<Value>, String>;

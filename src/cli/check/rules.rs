@@ -107,7 +107,7 @@ impl Found {
         for member in members.iter().filter(|member| roles.iter().any(|role| member["role"] == *role)) {
             let (name, report) = (member["name"].as_str().unwrap_or_default(), &member["report"][part]);
             match (member["error"].as_str(), report["error"].as_str()) {
-                (Some(why), _) => self.cannot_read(format!("{name} is down or runs an older version: {why}")),
+                (Some(why), _) => self.cannot_read(format!("{name} does not respond: {why}")),
                 (None, Some(why)) => self.cannot_read(format!("{name}: {why}")),
                 (None, None) if report.is_null() => self.cannot_read(format!("{name} does not report this")),
                 (None, None) => reports.push((name, report)),

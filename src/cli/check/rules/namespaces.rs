@@ -50,7 +50,18 @@ fn process_runtime(facts: &Facts, found: &mut Found) {
     }
     for node in labeled("phalanx.dev/runtime", "process") {
         let message = format!("{node} runs all its pods as plain processes, without isolation");
-        found.add(High, &format!("node/{node}"), message, format!("start {node} with --runtime oci"));
+        let falls_back = nodes.iter().filter(|one| name(one) == node).any(|one| {
+            let mut conditions = list_at(one, "/status/conditions").iter();
+            conditions.any(|condition| condition["type"] == "PodsIsolated" && condition["reason"] == "Fallback")
+        });
+        let fix = if falls_back {
+            format!(
+                "start {node} once with --no-process-fallback; `phalanx doctor` there shows why it cannot isolate pods"
+            )
+        } else {
+            format!("start {node} with --runtime oci")
+        };
+        found.add(High, &format!("node/{node}"), message, fix);
     }
 }
 

@@ -87,7 +87,7 @@ pub fn encryption_in_transit(facts: &Facts, found: &mut Found) {
     for (node, state) in networked.into_iter().filter(|(_, state)| state["status"] != "True") {
         let (why, fix) = match state["message"].as_str() {
             Some(why) => (why, format!("remove that cause; `phalanx describe node {node}` shows the current state")),
-            None => ("it does not report the condition PodTrafficEncrypted", format!("upgrade {node}, or start it")),
+            None => ("it does not report the condition PodTrafficEncrypted", format!("start {node}")),
         };
         found.add(Medium, &format!("node/{node}"), format!("{node} does not encrypt pod traffic: {why}"), fix);
     }
@@ -110,7 +110,7 @@ pub fn audit_log(facts: &Facts, found: &mut Found) {
                     continue;
                 }
                 None => {
-                    found.cannot_read(format!("{server} runs an older version, which does not report what it audits"));
+                    found.cannot_read(format!("{server} does not report what it audits"));
                     continue;
                 }
             },

@@ -254,6 +254,22 @@ fn token_secrets_become_more_severe_with_age() {
 }
 
 #[test]
+fn each_unsafe_stored_setting_fails_and_names_its_flag() {
+    let mut facts = secure();
+    facts.members.as_mut().unwrap()[0]["report"]["firewall"]["admitsAllHosts"] = true.into();
+    facts.runtime_classes = Ok(vec![json!({"metadata": {"name": "process"}, "handler": "process"})]);
+    let nodes = facts.nodes.as_mut().unwrap();
+    nodes[0]["metadata"]["labels"] = json!({"runtime.phalanx.dev/process": "true"});
+    nodes[1]["metadata"]["labels"] = json!({"phalanx.dev/runtime": "process"});
+    nodes[1]["status"]["conditions"] = json!([{"type": "PodsIsolated", "status": "False", "reason": "Fallback"}]);
+
+    let findings: Vec<Problem> = judge(&facts).into_iter().flat_map(|(_, found)| found.findings).collect();
+    for flag in ["--allow-process-runtime=false", "--no-process-fallback", "--pod-clients none"] {
+        assert!(findings.iter().any(|one| one.fix.contains(flag) && one.severity >= Severity::Medium), "{flag}");
+    }
+}
+
+#[test]
 fn an_open_node_is_a_finding_and_published_ports_are_listed() {
     let mut facts = secure();
     facts.members.as_mut().unwrap()[1]["report"]["firewall"] =
