@@ -164,7 +164,6 @@ class ClusterFile:
                 copy.write(b"\0")
             self.settings["virtual-ip"] = VIRTUAL_IP
         login = {"username": registry.USER, "password": registry.PASSWORD}
-        # 766813f2 does not accept a self-signed certificate as a CA.
         config = {"auth": login, "tls": {"insecure_skip_verify": True}}
         Path("registries.yaml").write_text(json.dumps({"configs": {registry.HOST: config}}))
         Path("key").write_text(base64.b64encode(os.urandom(32)).decode())

@@ -41,31 +41,6 @@ pub(crate) const UNIT_DIR_ENV: &str = "PHALANX_UNIT_DIR";
 /// The first line of both units.
 pub const HEADER: &str = "# Written by Phalanx, which overwrites this file. Make changes with `systemctl edit`.";
 
-/// The line of a unit whose node reports its start.
-pub const NOTIFY: &str = "Type=notify";
-
-/// The parts of the units that depend on the version of the binary.
-struct Lines {
-    start: &'static str,
-    /// The journal's prefix for an error.
-    error: &'static str,
-    shutdown: &'static str,
-}
-
-const CURRENT: Lines = Lines {
-    start: "\
-# The node reports its start within 35 s, even if it has no quorum yet.
-Type=notify
-TimeoutStartSec=120
-# Restarts do not correct an invalid setting.
-RestartPreventExitStatus=2
-",
-    error: "<3>",
-    shutdown: "# The command ends after the node's setting shutdown-grace.\nTimeoutStopSec=infinity",
-};
-/// For versions before 0.1.9.
-const EARLIER: Lines = Lines { start: "", error: "", shutdown: "TimeoutStopSec=60" };
-
 /// A file to write, owned by root.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -88,34 +63,9 @@ pub fn node_dir(settings: &Settings) -> PathBuf {
 /// # Errors
 /// The node would not accept the settings.
 pub fn files(role: Role, binary: &Path, settings: &Settings) -> Result<Vec<File>, SettingError> {
-    files_for(role, binary, settings, |_| true)
-}
-
-/// Like [`files`], for a binary without `--config` (766813f2): the unit has the settings as flags.
-///
-/// # Errors
-/// This version would not accept the settings. The older binary may know fewer.
-pub fn files_without_config(role: Role, binary: &Path, settings: &Settings) -> Result<Vec<File>, SettingError> {
-    files_for(role, binary, settings, |_| false)
-}
-
-/// Like [`files`], for a binary of any version. `has_flag` tells which long flags its `server` has.
-///
-/// # Errors
-/// This version would not accept the settings.
-pub fn files_for(
-    role: Role,
-    binary: &Path,
-    settings: &Settings,
-    has_flag: impl Fn(&str) -> bool,
-) -> Result<Vec<File>, SettingError> {
     let settings = stored(settings);
-    let flags = settings.arguments(role)?;
-    let arguments = if has_flag("config") { vec!["--config".to_owned(), CONFIG_FILE.to_owned()] } else { flags };
-
-    // systemd would wait in vain for an earlier version to report its start.
-    let lines = if has_flag("shutdown-grace") { CURRENT } else { EARLIER };
-    Ok(files_with(role, binary, &settings, &arguments, &lines))
+    settings.arguments(role)?;
+    Ok(render(role, binary, &settings))
 }
 
 /// Returns the file that allows a node without state to start: it joins with `token`, or else creates a cluster.
@@ -134,14 +84,12 @@ fn stored(settings: &Settings) -> Settings {
     stored
 }
 
-fn files_with(role: Role, binary: &Path, settings: &Settings, arguments: &[String], lines: &Lines) -> Vec<File> {
-    let Lines { start, error, shutdown } = lines;
+fn render(role: Role, binary: &Path, settings: &Settings) -> Vec<File> {
     let dir = NodeDir(node_dir(settings));
     let [binary, state, place] = [binary, &dir.node_file(), &dir.0].map(|path| word(&path.to_string_lossy()));
     // Only commands expand variables.
     let mounts = place.replace("$$", "$");
     let checked = word(&format!("{UNIT_DIR_ENV}={}", dir.0.display())).replace("$$", "$");
-    let arguments = arguments.iter().map(|argument| word(argument)).collect::<Vec<_>>().join(" ");
     let unit = format!(
         r#"{HEADER}
 [Unit]
@@ -152,11 +100,16 @@ RequiresMountsFor={mounts}
 StartLimitIntervalSec=0
 
 [Service]
-{start}EnvironmentFile=-{JOIN_FILE}
+# The node reports its start within 35 s, even if it has no quorum yet.
+Type=notify
+TimeoutStartSec=120
+# Restarts do not correct an invalid setting.
+RestartPreventExitStatus=2
+EnvironmentFile=-{JOIN_FILE}
 Environment={checked}
 # Without its state, a server would create a new cluster.
-ExecStartPre=/bin/sh -c 'test -e "$$0" || test -e {JOIN_FILE} || {{ echo "{error}$$0 is missing: mount or restore the directory, or run phalanx install again"; exit 1; }}' {state}
-ExecStart={binary} {role} {arguments}
+ExecStartPre=/bin/sh -c 'test -e "$$0" || test -e {JOIN_FILE} || {{ echo "<3>$$0 is missing: mount or restore the directory, or run phalanx install again"; exit 1; }}' {state}
+ExecStart={binary} {role} --config {CONFIG_FILE}
 SyslogIdentifier=phalanx
 Restart=always
 RestartSec=1
@@ -188,7 +141,8 @@ ExecStart=/bin/true
 # Only when the machine shuts down: `systemctl restart 'phalanx*'` must not stop pods.
 ExecStop=-/bin/sh -c 'test "$$(systemctl is-system-running)" != stopping || exec "$$0" "$$@"' {binary} shutdown --dir {place}
 SyslogIdentifier=phalanx
-{shutdown}
+# The command ends after the node's setting shutdown-grace.
+TimeoutStopSec=infinity
 
 [Install]
 WantedBy=multi-user.target
@@ -248,36 +202,21 @@ mod tests {
     #[test]
     fn the_token_is_only_in_the_file_of_the_first_start() {
         let settings = Settings::parse("join: phx1.secret\nname: a").expect("settings");
-        for write in [files, files_without_config] {
-            let files = write(Role::Agent, Path::new(BINARY), &settings).expect("files");
-            assert!(files.iter().all(|file| !file.text.contains("secret")));
-            assert_eq!((files[0].path, files[0].mode), (CONFIG_FILE, 0o600));
-            assert!(files[0].text.ends_with("dir: \"/var/lib/phalanx\"\nname: \"a\"\n"));
-        }
+        let files = files(Role::Agent, Path::new(BINARY), &settings).expect("files");
+        assert!(files.iter().all(|file| !file.text.contains("secret")));
+        assert_eq!((files[0].path, files[0].mode), (CONFIG_FILE, 0o600));
+        assert!(files[0].text.ends_with("dir: \"/var/lib/phalanx\"\nname: \"a\"\n"));
         let first = first_start(Some("phx1.secret"));
         assert_eq!((first.mode, &*first.text), (0o600, "PHALANX_JOIN=phx1.secret\n"));
     }
 
     #[test]
-    fn systemd_waits_only_for_a_binary_that_reports_its_start() {
-        let notifies = |has_flag: fn(&str) -> bool| {
-            let files = files_for(Role::Agent, Path::new(BINARY), &Settings::default(), has_flag).expect("files");
-            files[1].text.lines().any(|line| line == NOTIFY)
-        };
-        assert!(notifies(|flag| Role::Server.command().get_arguments().any(|known| known.get_long() == Some(flag))));
-        assert!(!notifies(|flag| flag == "config"));
-    }
-
-    #[test]
-    fn flags_in_a_unit_are_quoted_for_systemd() {
-        let settings = Settings::parse("dir: /a \"b\" $c\\d\neviction-hard: nodefs.available<5%").expect("settings");
-        let files = files_without_config(Role::Agent, Path::new(BINARY), &settings).expect("files");
-        let line = r#"agent "--dir=/a \"b\" $$c\\d" "--eviction-hard=nodefs.available<5%%""#;
-        assert!(files[1].text.contains(&format!("\nExecStart={BINARY} {line}\n")), "{}", files[1].text);
-        assert_eq!(
-            command_of(&files[1].text).expect("a command")[2..],
-            settings.arguments(Role::Agent).expect("valid")
-        );
+    fn paths_in_a_unit_are_quoted_for_systemd() {
+        let binary = r#"/a "b" $c\d<5%"#;
+        let files = files(Role::Agent, Path::new(binary), &Settings::default()).expect("files");
+        let line = r#""/a \"b\" $$c\\d<5%%" agent"#;
+        assert!(files[1].text.contains(&format!("\nExecStart={line} --config {CONFIG_FILE}\n")), "{}", files[1].text);
+        assert_eq!(command_of(&files[1].text).expect("a command"), [binary, "agent", "--config", CONFIG_FILE]);
     }
 
     #[test]

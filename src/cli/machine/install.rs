@@ -104,6 +104,7 @@ pub async fn run(args: InstallArgs, global: &Global) -> Result<(), CliError> {
         roots: node.roots(),
     };
     plan::check(&node, &machine).map_err(CliError::new)?;
+    status.as_ref().map_or(Ok(()), plan::check_version).map_err(CliError::new)?;
     plan::choose_addresses(&mut node);
     if !args.skip_checks {
         doctor::before_install(&node).await?;
@@ -156,7 +157,7 @@ pub async fn run(args: InstallArgs, global: &Global) -> Result<(), CliError> {
         Err(Failure::Late(error) | Failure::Broken(error)) => {
             let undone = undo(changes, installed.is_some(), pid.is_some()).await;
             if !had_data_plane {
-                // A version before 0.1.5 cannot adopt it, and it would keep the Ingress ports.
+                // It outlives the failed node, and would keep the Ingress ports.
                 for pid in node::data_planes(&node.dir) {
                     let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
                 }

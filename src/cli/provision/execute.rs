@@ -10,10 +10,12 @@ use phalanx_cli_base::text::{counted, harmless};
 use phalanx_cli_cluster::service;
 use phalanx_security::TokenRole as Role;
 use phalanx_sys::files::{Survives, replace};
+use phalanx_upgrade::older::OLDEST;
 use tokio::io::BufReader;
 
 use crate::ApplyOptions;
 use crate::fleet::{Fleet, all};
+use crate::machine::is_before;
 use crate::manifests::Manifest;
 use crate::moves;
 use crate::node_files::needs_restart;
@@ -153,6 +155,11 @@ impl<'a> Executor<'a> {
         if let Some(wanted) = fleet.file.version.as_ref().filter(|wanted| *wanted != version) {
             return Err(refused(format!("the binary has version {version}, but the file names {wanted}")));
         }
+        if is_before(version, OLDEST) {
+            return Err(refused(format!(
+                "the binary has version {version}, and this command installs only {OLDEST} or later; change `version` or `binary`, or use the `phalanx` of {OLDEST}"
+            )));
+        }
         if machine.is_newer_than(version) && !self.options.allow_downgrade {
             return Err(refused(format!(
                 "it runs {}, and the older {version} may not read its data; check that the file and your `phalanx` are current, or pass --allow-downgrade",
@@ -172,6 +179,7 @@ impl<'a> Executor<'a> {
             let timeout = self.options.start_timeout.max(least);
             let mut call =
                 with_files("switch").set("files", &names.join(" ")).set("start_timeout", &timeout.to_string());
+            call = call.switch("is_too_old", machine.is_too_old());
             if let Some((old, config)) = machine.readdressed(fleet.file, host) {
                 call = call.set("old_address", &old.to_string()).set("readdressed", &config);
             }

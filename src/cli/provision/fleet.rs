@@ -87,6 +87,7 @@ impl<'a> Fleet<'a> {
                 Err(error) => self.facts.skipped.extend([(name, error.to_string())]),
             }
         }
+        self.facts.check_versions().map_err(CliError::Message)?;
         for machine in self.facts.machines.values() {
             self.binaries.fetch(file, &machine.arch, self.scratch.path()).await?;
         }

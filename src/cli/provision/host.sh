@@ -143,10 +143,9 @@ probe() {
     fail "the new binary does not run on this $(uname -m) machine, so nothing was changed: $said"
 }
 
-# Prints the warnings about a new machine, if the binary can check it.
+# Prints the warnings about a new machine.
 doctor() {
     choose
-    "$program" doctor --help >/dev/null 2>&1 || return 0
     settings=$(mktemp) && printf %s "$config" >"$settings" || exit 1
     trap 'rm -f "$settings"' EXIT
     findings=$(PHALANX_ENCRYPTS_POD_TRAFFIC=${encrypts-} "$program" doctor "$role" --config "$settings" 2>&1)
@@ -345,16 +344,6 @@ switch() {
     fail "the node did not come back, and $restored. The cause: $problem"
 }
 
-# Versions before 0.1.5 cannot adopt a data plane, which would keep their Ingress ports.
-end_orphaned_data_plane() {
-    case $(timeout 10 "$BINARY" --version) in *" 0.1."[0-4] | *" 0.1."[0-4]" "*) ;; *) return 0 ;; esac
-    for socket in "$dir"/agent/data-plane/*.sock; do
-        name=${socket##*/}
-        grep -qsaF "$dir/agent/data-plane" "/proc/${name%%-*}/cmdline" && kill -9 "${name%%-*}"
-    done
-    return 0
-}
-
 # Whether the machine is known to lack the address $1.
 lacks() { [ -n "$1" ] && found=$(ip -o address show to "$1" 2>/dev/null) && [ -z "$found" ]; }
 
@@ -365,9 +354,14 @@ restore() {
     if lacks "${old_address-}" && (prepare "$CONFIG_FILE" 600 "$readdressed"); then
         mv -f "$(beside "$CONFIG_FILE" new)" "$CONFIG_FILE"
     fi
-    end_orphaned_data_plane
-    restored="runs with its previous binary and settings again"
-    start 60 || restored="does not start with its previous binary and settings either ($why)"
+    if [ -n "${is_too_old-}" ]; then
+        # It must not run beside the nodes that are already upgraded.
+        restored="stays stopped, with its previous binary and settings"
+    elif start 60; then
+        restored="runs with its previous binary and settings again"
+    else
+        restored="does not start with its previous binary and settings either ($why)"
+    fi
     flush
 }
 

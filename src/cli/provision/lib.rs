@@ -10,8 +10,8 @@
 //! There is no state file: every run derives its steps from the machines, so repeating an interrupted one completes it.
 //! A change to a machine runs there as a job of systemd, which finishes or rolls back without this process.
 //!
-//! Files are rendered here and put in place by `host.sh`, not by `phalanx install`. So a binary from before that
-//! command can be installed, and a rollback never depends on the binary that has failed.
+//! Files are rendered here and put in place by `host.sh`, not by `phalanx install`. So a rollback never depends
+//! on the binary that has failed.
 #![forbid(unsafe_code)]
 
 mod contents;

@@ -11,6 +11,7 @@ use phalanx_cli_cluster::service;
 use phalanx_cluster::layout::NodeFile;
 use phalanx_security::join::MemberRecord;
 use phalanx_security::{TokenRole as Role, certificate_life, certificates};
+use phalanx_upgrade::older::OLDEST;
 use serde_json::Value;
 
 use crate::file::{ClusterFile, Host};
@@ -131,10 +132,12 @@ impl Machine {
 
     /// Returns whether the node runs a later release than `version`.
     pub fn is_newer_than(&self, version: &str) -> bool {
-        let numbers = |text: &str| -> Option<Vec<u64>> {
-            text.split(['.', '-', '+']).take(3).map(|part| part.parse().ok()).collect()
-        };
-        numbers(&self.version).zip(numbers(version)).is_some_and(|(own, other)| own > other)
+        is_before(version, &self.version)
+    }
+
+    /// Returns whether the node has a release that cannot run beside this one.
+    pub fn is_too_old(&self) -> bool {
+        is_before(&self.version, OLDEST)
     }
 
     /// Returns the binary that the unit runs.
@@ -235,16 +238,12 @@ impl Machine {
 
     /// Returns the files that the machine should have, for the binary whose `server --help` is `help`.
     pub fn wanted_files(&self, file: &ClusterFile, host: &Host, help: &str) -> Result<Files, String> {
-        let mut settings = self.wanted_settings(file, host);
-        let knows = |key: &str| has_flag(help, key);
-        if !knows(PEER) && file.settings_of(host).get(PEER).is_none() {
-            settings.remove(PEER);
-        }
+        let settings = self.wanted_settings(file, host);
         let is_set = |key: &&str| settings.get(key).is_some_and(|value| value != false);
-        if let Some(key) = settings.keys().filter(is_set).find(|key| !knows(key)) {
+        if let Some(key) = settings.keys().filter(is_set).find(|key| !has_flag(help, key)) {
             return Err(format!("the binary to install does not have the setting {key}"));
         }
-        let files = service::files_for(host.command(), Path::new(service::BINARY), &settings, knows);
+        let files = service::files(host.command(), Path::new(service::BINARY), &settings);
         let files = files.map_err(|error| error.to_string())?;
         let text =
             |path: &str| files.iter().find(|file| file.path == path).map(|file| file.text.clone()).unwrap_or_default();
@@ -318,6 +317,14 @@ impl Machine {
         let member = self.members.iter().find(|member| member.name == name)?;
         member.transport.parse::<SocketAddr>().ok().map(|at| at.ip())
     }
+}
+
+/// Returns whether both versions are known, and the first is the earlier release.
+pub fn is_before(version: &str, other: &str) -> bool {
+    let numbers = |text: &str| -> Option<Vec<u64>> {
+        text.split(['.', '-', '+']).take(3).map(|part| part.parse().ok()).collect()
+    };
+    numbers(version).zip(numbers(other)).is_some_and(|(version, other)| version < other)
 }
 
 fn has_expired(chain_pem: &str, now_s: i64) -> bool {

@@ -165,7 +165,7 @@ async fn reported_claims(fleet: &Fleet<'_>, server: &str) -> Result<BTreeMap<Str
     Ok(reported.collect())
 }
 
-/// Returns the loaded images, unless a server has all of them. An earlier version may not have the catalog.
+/// Returns the loaded images, unless a server has all of them.
 async fn images(fleet: &Fleet<'_>, server: &str) -> Vec<String> {
     let catalog = get(fleet, server, &["--raw", "/phalanx/v1/images"]).await.unwrap_or_default();
     let names: Vec<String> = catalog["images"].as_object().into_iter().flat_map(|all| all.keys().cloned()).collect();

@@ -12,6 +12,7 @@ use std::fmt;
 
 use phalanx_cli_cluster::service::JOIN_FILE;
 use phalanx_security::TokenRole as Role;
+use phalanx_upgrade::older::OLDEST;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -47,6 +48,20 @@ impl Facts {
     /// Returns whether the machine lacks the wanted binary, or runs another one.
     pub fn needs_binary(&self, machine: &Machine) -> bool {
         self.checksums.get(&machine.arch) != Some(&machine.binary) || machine.runs_other_binary
+    }
+
+    /// Refuses a cluster in which a release runs that cannot run beside this one.
+    pub fn check_versions(&self) -> Result<(), String> {
+        let old = self.machines.iter().filter(|(_, machine)| machine.is_up && machine.is_too_old());
+        let old: Vec<String> = old.map(|(name, machine)| format!("{name} runs {}", machine.version)).collect();
+        if old.is_empty() {
+            return Ok(());
+        }
+
+        Err(format!(
+            "{}, and a rolling upgrade needs {OLDEST} or later. Either upgrade to {OLDEST} first, with the `phalanx` of that version, or make a backup, run `sudo systemctl stop phalanx` on all machines, and repeat this command. Nothing was changed",
+            old.join(", ")
+        ))
     }
 }
 
@@ -513,8 +528,9 @@ impl Planner<'_> {
     }
 }
 
+/// Returns whether the node can start as it is. One that is too old gets the new binary first.
 fn can_start(machine: &Machine) -> bool {
-    machine.is_installed() && machine.is_stopped
+    machine.is_installed() && machine.is_stopped && !machine.is_too_old()
 }
 
 /// Returns whether the machine is the member that the file says it is, or else is free to join.

@@ -60,7 +60,7 @@ fn problems(file: &ClusterFile, status: &Status, nodes: &BTreeMap<String, Value>
     }
 
     // Nodes probe those to which they are connected, which includes all servers.
-    let probing: Vec<&Host> = file.hosts.iter().filter(|host| status.has_probes && is_probing(file, host)).collect();
+    let probing: Vec<&Host> = file.hosts.iter().filter(|host| is_probing(file, host)).collect();
     let are_paths_probed = probing.len() > 1 && probing.iter().any(|host| host.role == Role::Server);
     let encrypts = file.servers().any(|host| file.settings_of(host).is_on("encrypt-pod-traffic"));
     for host in probing {

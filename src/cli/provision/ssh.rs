@@ -367,6 +367,19 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_rollback_does_not_start_a_release_that_is_too_old() {
+        let dir = tempfile::tempdir().expect("a directory");
+        for (is_too_old, expected) in [("", "started"), ("yes", "")] {
+            let commands = format!(
+                r#"is_too_old={is_too_old}
+                start() {{ printf started; }}; stop() {{ :; }}; put() {{ :; }}; flush() {{ :; }}
+                restore"#
+            );
+            assert_eq!(run_in(dir.path(), &commands), expected);
+        }
+    }
+
     /// Runs commands after `host.sh`, with a stand-in for systemd and with a binary of version 0.1.1 below `dir`.
     fn run_in(dir: &Path, commands: &str) -> String {
         let script = format!(

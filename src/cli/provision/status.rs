@@ -1,9 +1,8 @@
-//! The part of `phalanx status -o json` that planning needs. Every released version prints these fields, except
-//! `imageCopies` and some of the problems.
+//! The part of `phalanx status -o json` that planning needs.
 
 use std::collections::BTreeMap;
 
-use phalanx_cluster::admin::status::{ClusterStatus, Kind, NodeRow, Severity};
+use phalanx_cluster::admin::status::{ClusterStatus, NodeRow, Severity};
 use phalanx_security::TokenRole as Role;
 use serde_json::Value;
 
@@ -16,8 +15,6 @@ pub struct Status {
     pub problems: Vec<String>,
     /// The lines that need attention but fail nothing, such as a firewall that blocks the Ingress.
     pub warnings: Vec<String>,
-    /// Whether this version probes the paths of pod traffic.
-    pub has_probes: bool,
 }
 
 /// The state of one member.
@@ -57,7 +54,6 @@ impl Status {
             members: status.nodes.iter().map(|node| (node.name.clone(), member(node))).collect(),
             problems: status.messages(|problem| problem.severity == Severity::Error),
             warnings: status.messages(|problem| problem.severity == Severity::Warning && problem.kind.is_advice()),
-            has_probes: status.nodes.iter().any(|node| node.problems.has_field(&Kind::PodNetwork)),
         })
     }
 

@@ -1,6 +1,7 @@
 //! A cluster of the last release is upgraded and rolled back, node by node, while it serves requests and takes writes.
 //!
 //! h1 to h3 are servers, h4 is an agent, and h5 runs `examples/auction`. Version 0.1.7 has founded h1.
+mod older;
 mod project;
 mod wallet;
 

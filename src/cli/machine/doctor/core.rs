@@ -136,8 +136,6 @@ pub(super) struct Service {
     pub is_enabled: bool,
     pub has_state: bool,
     pub has_token: bool,
-    /// Whether an earlier version has written the units.
-    pub has_old_units: bool,
     pub status: Option<NodeStatus>,
 }
 
@@ -444,10 +442,6 @@ pub(super) fn judge_service(service: &Service) -> Vec<Finding> {
     let log = "read `journalctl -u phalanx`";
     if !service.is_enabled {
         check.add(Level::Warning, "a unit is not enabled, so a reboot would miss it", "run `phalanx install` again");
-    }
-    if service.has_old_units {
-        let message = "its units are from an earlier version, and give pods only 60 s at a reboot";
-        check.add(Level::Warning, message, "run `phalanx install` again, or `phalanx cluster apply`");
     }
     if service.has_state && service.has_token {
         check.add(Level::Warning, "the file of the first start is left over", format!("delete {JOIN_FILE}"));

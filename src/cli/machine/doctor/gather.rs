@@ -29,7 +29,7 @@ use procfs::net::TcpState;
 use super::core::{Disk, Facts, Peer, Port, Purpose, Service, Volumes, collide};
 use super::firewall::{Firewall, POLICY};
 use crate::node::{self, Node};
-use crate::service::{HEADER, JOIN_FILE, NOTIFY, UNIT_FILE, UNITS};
+use crate::service::{JOIN_FILE, UNITS};
 use crate::{systemd, volumes};
 
 const VXLAN_PORT: u16 = 4789;
@@ -91,9 +91,7 @@ pub(super) async fn service(node: &Node, is_installed: bool) -> Option<Service> 
         return None;
     }
     let enabled = tool("systemctl", &["is-enabled", UNITS[0], UNITS[1]]).await;
-    let unit = read(UNIT_FILE);
     Some(Service {
-        has_old_units: unit.starts_with(HEADER) && !unit.contains(NOTIFY),
         is_root: geteuid().is_root(),
         is_running: main_pid().await.is_some(),
         is_enabled: !is_installed || enabled.is_some_and(|states| states.lines().all(|state| state == "enabled")),
@@ -168,7 +166,7 @@ async fn firewall() -> Option<Firewall> {
 fn encrypts(node: &Node) -> bool {
     let is_tunnel = |name: &str| name.starts_with("px-") && name.ends_with("-wg");
     node.settings.is_on("encrypt-pod-traffic")
-        // From `cluster apply`, for a new agent. Unlike a flag, it does not disturb older versions.
+        // From `cluster apply`, for a new agent.
         || std::env::var_os("PHALANX_ENCRYPTS_POD_TRAFFIC").is_some_and(|value| !value.is_empty())
         || procfs::net::dev_status().is_ok_and(|interfaces| interfaces.keys().any(|name| is_tunnel(name)))
 }

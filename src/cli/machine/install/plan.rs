@@ -3,7 +3,9 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
+use phalanx_cluster::admin::status::NodeStatus;
 use phalanx_security::{JoinToken, TokenRole};
+use phalanx_upgrade::{UpgradeError, older};
 
 use crate::node::{Node, role_name};
 
@@ -63,6 +65,15 @@ pub(super) fn check(node: &Node, machine: &Machine) -> Result<(), String> {
         return Err(format!(
             "{owner}, but the token is for another cluster or an earlier CA; omit the token to keep this node, or {start_over}"
         ));
+    }
+    Ok(())
+}
+
+/// Rejects a rolling upgrade from an older version. `running` is the status of this machine's node. A stopped node asks the
+/// other members itself.
+pub(super) fn check_version(running: &NodeStatus) -> Result<(), UpgradeError> {
+    if older::is_older_node(running) && running.members.len() > 1 {
+        return Err(UpgradeError::Older { nodes: vec![running.name.clone()] });
     }
     Ok(())
 }
@@ -148,6 +159,17 @@ mod tests {
                 (found, _) => panic!("{found:?} instead of {expected:?} for {node:?} on {machine:?}"),
             }
         }
+    }
+
+    #[test]
+    fn an_older_node_is_replaced_while_it_runs_only_if_it_is_alone() {
+        let is_refused = |generation: Option<u32>, members: usize| {
+            let mut running = NodeStatus::default();
+            running.generation = generation;
+            running.members = vec![MemberRecord::default().into(); members];
+            check_version(&running).is_err()
+        };
+        assert_eq!([is_refused(None, 2), is_refused(None, 1), is_refused(Some(0), 2)], [true, false, false]);
     }
 
     #[test]

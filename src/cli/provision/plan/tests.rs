@@ -166,6 +166,35 @@ fn a_downgrade_is_recognized() {
 }
 
 #[test]
+fn an_older_cluster_is_refused_while_it_runs_and_is_upgraded_once_it_has_stopped() {
+    let names = ["s1", "s2", "w3", "a4"];
+    let of_version = |version: &str| {
+        let mut facts = cluster("s1 s2 w3 a4").with_new_binary();
+        facts.machines.values_mut().for_each(|machine| version.clone_into(&mut machine.version));
+        facts
+    };
+    assert_eq!(of_version("0.1.12").check_versions(), Ok(()));
+
+    let why = of_version("0.1.7").with_down("s1", true).check_versions().expect_err("refused");
+    for part in ["a4 runs 0.1.7, s2 runs", "upgrade to 0.1.12 first", "systemctl stop phalanx"] {
+        assert!(why.contains(part), "{why}");
+    }
+
+    let stopped = names.iter().fold(of_version("0.1.11"), |facts, name| facts.with_down(name, true)).without_leader();
+    assert_eq!(stopped.check_versions(), Ok(()));
+    let voters = "upgrade server s1 (it is down); upgrade server s2 (it is down); upgrade witness w3 (it is down)";
+    assert_eq!(steps("s1 s2 w3 a4", &stopped), voters);
+
+    let mut led = of_version("0.1.11").with_down("a4", true);
+    for machine in led.machines.values_mut().filter(|machine| machine.is_up) {
+        machine.binary = "new".into();
+        machine.version = "1.0.0".into();
+    }
+    assert_eq!(led.check_versions(), Ok(()));
+    assert_eq!(steps("s1 s2 w3 a4", &led), "back up the cluster on s1; upgrade agent a4 (it is down)");
+}
+
+#[test]
 fn a_first_start_is_completed_after_a_power_cut() {
     let facts = cluster("s1").with("s1", |machine| machine.is_at_first_start = true);
     assert_eq!(steps("s1", &facts), "restart server s1 (its installation is incomplete)");
@@ -302,8 +331,9 @@ fn a_handwritten_unit_is_taken_over_without_losing_anything() {
     let (plain, facts) = (file("s1", ""), by_hand("--join phx1.secret"));
     let step = steps_of(&plain, &facts);
     assert!(step.starts_with("restart server s1 (takes over") && !step.contains("secret"), "{step}");
-    let old = facts.machines["s1"].wanted_files(&plain, &plain.hosts[0], &HELP.replace("--config", "")).expect("files");
-    assert!(old.unit.starts_with(HEADER) && old.unit.contains(" --dir=/data --listen=192.0.2.1:7000 "), "{}", old.unit);
+    let new = facts.machines["s1"].wanted_files(&plain, &plain.hosts[0], HELP).expect("files");
+    assert!(new.unit.starts_with(HEADER), "{}", new.unit);
+    assert!(new.config.contains("\"/data\"") && new.config.contains("192.0.2.1:7000"), "{}", new.config);
 
     assert_refused(&plain, &by_hand("--runtime process"), "the file lacks: runtime");
     assert!(
