@@ -18,6 +18,7 @@ use phalanx_cluster::admin::status::{ClusterStatus, Kind, NodeRow, OldDefault, d
 use phalanx_cluster::admin::{self, AdminError, AdminRequest};
 use phalanx_cluster::launcher::LocalCluster;
 use phalanx_cluster::layout::NodeDir;
+use phalanx_cluster::stored_settings;
 use phalanx_sys::AS_ITS_USER;
 use serde_json::Value;
 
@@ -177,7 +178,7 @@ fn render(status: &ClusterStatus) -> String {
     }
     lines.extend(status.advice());
     lines.extend(status.failing_pods.clone());
-    lines.extend(stored_settings(nodes()));
+    lines.extend(settings_on(nodes()));
     if let Some(name) = &status.seen_from {
         lines.push(format!("this is what {name} can see; on a server, the command also checks pods and claims"));
     }
@@ -185,19 +186,23 @@ fn render(status: &ClusterStatus) -> String {
 }
 
 /// Returns one line for each stored setting that is on.
-fn stored_settings<'a>(nodes: impl Iterator<Item = &'a NodeRow>) -> impl Iterator<Item = String> {
-    let mut names: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+fn settings_on<'a>(nodes: impl Iterator<Item = &'a NodeRow>) -> impl Iterator<Item = String> {
+    let mut names: BTreeMap<(&str, String), Vec<&str>> = BTreeMap::new();
     for node in nodes {
         for OldDefault { flag, effect, .. } in &node.old_defaults {
+            let known = stored_settings::ALL.into_iter().find(|setting| setting.flag == flag.as_str());
+            let setting = known.map_or(flag.as_str(), |setting| setting.file.trim_end_matches(".json"));
             let line = match node.running {
                 Some(_) => format!("{effect}. A new local cluster behaves as if with {flag}"),
                 None => format!("{effect}. To turn it off, start the node once with {flag}"),
             };
-            names.entry(line).or_default().push(&node.name);
+            names.entry((setting, line)).or_default().push(&node.name);
         }
     }
 
-    names.into_iter().map(|(line, names)| format!("a stored setting applies on {}: {line}", names.join(", ")))
+    names
+        .into_iter()
+        .map(|((setting, line), names)| format!("the stored setting {setting} is on for {}: {line}", names.join(", ")))
 }
 
 fn cells(node: &NodeRow) -> [String; 9] {
@@ -269,9 +274,10 @@ mod tests {
 
     #[test]
     fn a_stored_setting_is_shown_but_is_not_a_problem() {
-        let node = |name| json!({"name": name, "oldDefaults": [{"flag": "--door", "effect": "it is open"}]});
+        let node =
+            |name| json!({"name": name, "oldDefaults": [{"flag": "--pod-clients none", "effect": "it is open"}]});
         let status = json!({"nodes": [node("n1"), node("n2")]});
-        let note = "a stored setting applies on n1, n2: it is open. To turn it off, start the node once with --door";
+        let note = "the stored setting pod-clients is on for n1, n2: it is open. To turn it off, start the node once with --pod-clients none";
         assert_eq!(render(&status).lines().last(), Some(note));
         assert!(parse(&status).problems().is_empty());
     }

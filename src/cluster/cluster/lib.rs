@@ -46,7 +46,7 @@ pub mod shutdown;
 
 #[doc(hidden)]
 pub use phalanx_local::installed;
-pub use phalanx_local::{kubeconfig, layout};
+pub use phalanx_local::{kubeconfig, layout, stored_settings};
 
 #[cfg(test)]
 mod tests;
