@@ -19,7 +19,7 @@ const STEPS: &[Step] = &[step_1_fencing::run, step_2_ip_addresses::run];
 /// The number of the newest step that this version knows.
 pub const VERSION: u32 = STEPS.len() as u32;
 /// The key of the cluster's version.
-pub const VERSION_KEY: &str = "/phalanx/version";
+pub const VERSION_KEY: &str = "/phalanx/upgrade-step";
 
 /// A member's name, and the newest step that it knows. That is 0 if it has not answered.
 pub type Report = (String, u32);
