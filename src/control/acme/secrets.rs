@@ -203,4 +203,15 @@ mod tests {
         own.metadata.annotations.get_or_insert_default().insert("cert-manager.io/issuer-name".into(), "a".into());
         assert_eq!(held(Some(&own)), Held::Foreign);
     }
+
+    /// With another checksum, our certificates would count as foreign, and would not be renewed.
+    #[test]
+    fn stored_checksums_never_change() {
+        let mut secret = empty("shop", "tls");
+        set(&mut secret, "tls.crt", b"certificate");
+        set(&mut secret, "tls.key", b"key");
+
+        assert_eq!(checksum_of(&secret), "495803db1f69faaa461eca495df50269b177263953a99dbd8cc82f1fbe93ddb2");
+        assert_eq!(record_name("shop/tls"), "acme-order-5aef8b5566309ae5d8e0937ee8804484");
+    }
 }

@@ -257,4 +257,14 @@ mod tests {
         assert_eq!(obstacles, [None, Some(Obstacle::Duplicate("z".to_owned())), None]);
         assert_eq!(wishes["a/b"].allowed, wishes["a/b"].hosts);
     }
+
+    /// A stored order and its back-off apply only to the wish with their checksum.
+    #[test]
+    fn the_checksum_of_a_wish_never_changes() {
+        let issuer =
+            Issuer { directory: "https://ca.test".to_owned(), email: Some("a@b.test".to_owned()), roots: None };
+        let hosts = Hosts::from(["b.test".to_owned(), "a.test".to_owned()]);
+        let wish = Wish { issuer: Arc::new(issuer), hosts, ..Wish::default() };
+        assert_eq!(wish.checksum(), "eca83b16830188226353403ff5e61908759310242547a34d742a05bc11b8cb1b");
+    }
 }

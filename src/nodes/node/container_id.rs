@@ -37,4 +37,10 @@ mod tests {
         assert_eq!(attempt("oci://u_c_26"), Some(26));
         assert_eq!(attempt("oci://26"), None);
     }
+
+    /// Statuses and the names of log files contain it.
+    #[test]
+    fn the_id_of_a_run_never_changes() {
+        assert_eq!(of("u", "c", 26), "beb9a6f32eb16a3b93d492ba3f1a70a51af62134cf21408e6df9b2070000001a");
+    }
 }

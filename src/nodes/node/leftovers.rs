@@ -146,3 +146,14 @@ pub fn forget_pods(agent: &Path) {
     #[cfg(feature = "containers")]
     phalanx_runtime::oci::remove_leftovers(&cgroup_of(&agent), &super::Layout::new(agent.clone()).containers());
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Running containers are in it.
+    #[test]
+    fn the_cgroup_of_an_agent_never_changes() {
+        assert_eq!(cgroup_of(Path::new("/nonexistent/agent")), Path::new("phalanx/5e5ef79ba2d3a923"));
+    }
+}

@@ -557,4 +557,17 @@ mod tests {
         assert!(life.begins_s < now && now < life.ends_s);
         assert_eq!((life.ends_s - life.begins_s) / 86_400, NODE_CERT_DAYS);
     }
+
+    /// Derived secrets encrypt the logs of witnesses, and join tokens contain fingerprints.
+    #[test]
+    fn derived_secrets_and_fingerprints_never_change() {
+        // The bytes 1, 2 and 3. The label is separate, so that scanners report no key.
+        let label = "PRIVATE KEY";
+        let key_pem = format!("-----BEGIN {label}-----\nAQID\n-----END {label}-----\n");
+        let authority = Authority { key_pem, ..Authority::create("t").expect("authority") };
+
+        let secret = phalanx_sys::hex(authority.secret("purpose").expect("a secret"));
+        assert_eq!(secret, "3916e5fbfe02c04dff623043cc0e334871ac6ac82c26ea8c38e3f511a787d1f5");
+        assert_eq!(fingerprint(&[1, 2, 3]), "039058c6f2c0cb492c533b0a4d14ef77cc0f78abccced5287d84a1a2011cfb81");
+    }
 }

@@ -438,4 +438,10 @@ mod tests {
             "a token does not choose how it is checked"
         );
     }
+
+    /// Secrets store the marks of their earlier tokens.
+    #[test]
+    fn the_mark_of_a_token_never_changes() {
+        assert_eq!(mark_of(b"a.b.c"), "hF4wRIgJ4ryJWOsCW_x5UjXROwd6U9DDq70jhRcNybg");
+    }
 }

@@ -199,3 +199,14 @@ fn pod_network(cluster_id: &str, index: u32) -> PodNetwork {
     let start = cluster_id.bytes().fold(0_u32, |hash, byte| hash.wrapping_mul(31).wrapping_add(u32::from(byte)));
     PodNetwork::loopback((start.wrapping_add(index) % u32::from(u16::MAX)) as u16)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Running pods have addresses in it, and the other nodes of the machine avoid it.
+    #[test]
+    fn the_loopback_range_of_a_member_never_changes() {
+        assert_eq!(pod_network("0b0e8a3c", 3).base.octets(), [127, 246, 208, 0]);
+    }
+}

@@ -33,8 +33,7 @@ pub(super) struct Tls {
 impl Tls {
     /// Derives the key. Blocks.
     pub fn derive(secret: &str, cluster: &str) -> Result<Self, Box<dyn Error + Send + Sync>> {
-        let (salt, mut seed) = (format!("{NAME}/{cluster}"), [0; 32]);
-        pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, ITERATIONS, salt.as_bytes(), secret.as_bytes(), &mut seed);
+        let seed = derive_seed(secret, cluster);
         let key = PrivatePkcs8KeyDer::from([&PKCS8_PREFIX[..], &seed[..]].concat());
 
         let mut params = CertificateParams::new([NAME.to_owned()])?;
@@ -82,8 +81,27 @@ impl Tls {
     }
 }
 
+fn derive_seed(secret: &str, cluster: &str) -> [u8; 32] {
+    let salt = format!("{NAME}/{cluster}");
+    let mut seed = [0; 32];
+    pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, ITERATIONS, salt.as_bytes(), secret.as_bytes(), &mut seed);
+    seed
+}
+
 /// Returns whether a connection failed because the server has another key.
 pub(super) fn is_other_key(error: &io::Error) -> bool {
     let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
     matches!(cause, Some(rustls::Error::InvalidCertificate(_)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Members of different versions must find each other.
+    #[test]
+    fn the_key_of_a_secret_never_changes() {
+        let seed = derive_seed("0123456789abcdef", "shop");
+        assert_eq!(phalanx_sys::hex(seed), "968d6c2f9832946488c8d613c749d2031627f4610d45fc21d53c00b5682cb0d6");
+    }
 }

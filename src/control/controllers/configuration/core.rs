@@ -149,4 +149,12 @@ mod tests {
         assert_eq!(content("ConfigMap", &object("1")), content("ConfigMap", &object("2")));
         assert_ne!(content("Secret", &object("1")), content("Secret", &object("2")));
     }
+
+    /// Workloads store it, so another digest would restart their pods.
+    #[test]
+    fn the_digest_of_a_content_never_changes() {
+        let object = json!({"metadata": {"uid": "u"}, "data": {"a": "MQ=="}});
+        assert_eq!(content("ConfigMap", &object), "e96607db");
+        assert_eq!(content("Secret", &object), "9fbe6717");
+    }
 }

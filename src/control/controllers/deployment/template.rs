@@ -224,3 +224,22 @@ fn bounded(mut history: String) -> String {
     }
     history
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// It names stored ReplicaSets, and labels their pods.
+    #[test]
+    fn the_hash_of_a_template_never_changes() {
+        let container = serde_json::json!({"name": "c", "image": "a", "ports": [{"containerPort": 80}]});
+        let template = serde_json::json!({
+            "metadata": {"labels": {"app": "x", HASH_LABEL: "ignored"}},
+            "spec": {"containers": [container], "hostNetwork": true, "hostPID": false},
+        });
+        let template: PodTemplateSpec = serde_json::from_value(template).unwrap();
+
+        assert_eq!(template_hash(&template, None), "6665c5d55");
+        assert_eq!(template_hash(&template, Some(1)), "866476db86");
+    }
+}

@@ -179,4 +179,10 @@ mod tests {
         assert_eq!((numbers(Some(2)), numbers(Some(0)), numbers(None)), (vec![2, 3], vec![2, 3, 4, 5], vec![]));
         assert!(numbers(Some(-1)).is_empty());
     }
+
+    /// Running pods are labeled with it.
+    #[test]
+    fn the_name_of_a_revision_never_changes() {
+        assert_eq!(name(&made("a", 1)), "db-76987d5cc");
+    }
 }

@@ -167,3 +167,18 @@ pub(super) const PAGE_BYTES: usize = 4096;
 pub(super) const BLOCK_BYTES: u64 = PAGE_BYTES as u64 * u32::BITS as u64;
 const ZERO_HASH: Hash = [0; 32];
 static ZERO_PAGE: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The receiver verifies the sender's hash, and may run another version.
+    #[test]
+    fn the_hash_of_a_block_never_changes() {
+        let content = [&ZERO_PAGE[..], &b"one"[..]].concat();
+        assert_eq!(
+            phalanx_sys::hex(hash(&content)),
+            "3f8598f3ea5d669b813007f72760edfa56c4421c91c7cdbdadd4d03eef7b34f0"
+        );
+    }
+}

@@ -159,3 +159,14 @@ impl Vault {
 fn sign(secret: &[u8], text: &[u8]) -> String {
     phalanx_sys::hex(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), text))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// It opens the existing repositories.
+    #[test]
+    fn the_password_for_nodes_never_changes() {
+        assert_eq!(sign(&[1; 32], b"shop/db"), "2e5d18d51c7d7c8eaf0f1fcaab7b4425db3014f88607b856447df7ac407ae5ad");
+    }
+}

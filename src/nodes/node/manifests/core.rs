@@ -304,4 +304,11 @@ mod tests {
         known[0].stop = Some(StopOrder { grace_seconds: 0, removed: true, fenced: false });
         assert_eq!(mirror_steps(&known, &seen(&hash, false)), delete);
     }
+
+    /// Another UID would replace the running pod.
+    #[test]
+    fn the_uid_of_a_static_pod_never_changes() {
+        let pod = read(WEB).unwrap().remove(0);
+        assert_eq!(pod.metadata.uid.as_deref(), Some("3d4ecef41f8cd2ef1ebc9a90ac663d78"));
+    }
 }

@@ -13,9 +13,7 @@ const PARENT: &str = ".image-volumes";
 impl Volumes {
     /// Creates or finds the directory for a path in a container, and returns its mount.
     pub(crate) async fn anonymous(&self, uid: &str, container: &str, path: &str) -> Result<Mount, Cause> {
-        // The image chooses the path, so it is never part of one on this machine.
-        let hash = ring::digest::digest(&ring::digest::SHA256, format!("{container}{path}").as_bytes());
-        let source = self.places.disk.join(uid).join(PARENT).join(phalanx_sys::hex(&hash.as_ref()[..16]));
+        let source = self.places.disk.join(uid).join(PARENT).join(directory_name(container, path));
         let destination = PathBuf::from(path);
 
         let places = self.places.clone();
@@ -36,5 +34,22 @@ impl Volumes {
     pub(super) fn anonymous_usage(&self, uid: &str) -> Option<(String, DiskUse)> {
         let parent = Some(self.places.disk.join(uid).join(PARENT)).filter(|parent| parent.is_dir())?;
         Some((PARENT.to_owned(), tree::usage(&parent).ok()?))
+    }
+}
+
+/// The image chooses the path, so it is never part of one on this machine.
+fn directory_name(container: &str, path: &str) -> String {
+    let hash = ring::digest::digest(&ring::digest::SHA256, format!("{container}{path}").as_bytes());
+    phalanx_sys::hex(&hash.as_ref()[..16])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// With another name, a restarted container would lose its data.
+    #[test]
+    fn the_name_of_a_directory_never_changes() {
+        assert_eq!(directory_name("db", "/var/lib/data"), "178a51f0db0736d27cb9a23981f46df5");
     }
 }

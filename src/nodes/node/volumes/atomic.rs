@@ -376,4 +376,14 @@ mod tests {
             assert!(!is_written(at));
         }
     }
+
+    /// With another checksum, the volumes of running pods would count as damaged.
+    #[test]
+    fn the_checksum_of_a_volume_never_changes() {
+        let dir = tempfile::tempdir().unwrap();
+        write(dir.path(), &files(&[("a", "1"), ("b/c", "2")]), None).unwrap();
+
+        let name = fs::read_link(dir.path().join(DATA)).unwrap();
+        assert!(name.to_string_lossy().ends_with("-8388993523656319760"), "{name:?}");
+    }
 }

@@ -34,9 +34,12 @@ pub fn directory(agent: &Path) -> PathBuf {
 
 fn elsewhere(agent: &Path) -> Option<PathBuf> {
     let agent = agent.canonicalize().unwrap_or_else(|_| agent.to_owned());
+    bases().next().map(|base| base.join(directory_name(&agent)))
+}
+
+fn directory_name(agent: &Path) -> String {
     let hash = ring::digest::digest(&ring::digest::SHA256, agent.as_os_str().as_encoded_bytes());
-    let name = phalanx_sys::hex(&hash.as_ref()[..8]);
-    bases().next().map(|base| base.join(format!("{MEMORY_PREFIX}{name}")))
+    format!("{MEMORY_PREFIX}{}", phalanx_sys::hex(&hash.as_ref()[..8]))
 }
 
 fn bases() -> impl Iterator<Item = PathBuf> {
@@ -182,5 +185,11 @@ mod tests {
         make(&secrets, &agent).unwrap();
         forget(&agent);
         assert!(!secrets.exists());
+    }
+
+    /// Running containers have mounted files from it.
+    #[test]
+    fn the_name_of_the_directory_never_changes() {
+        assert_eq!(directory_name(Path::new("/var/lib/phalanx/agent")), "phalanx-f3b836164d24d0cc");
     }
 }

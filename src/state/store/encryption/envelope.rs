@@ -149,6 +149,6 @@ mod tests {
         assert_eq!(master.unwrap_key(2, &wrapped), Some(key.clone()));
         assert_eq!((master.unwrap_key(1, &wrapped), key.unwrap_key(2, &wrapped)), (None, None));
         assert_eq!(format!("{master:?}"), format!("SecretKey({})", master.id()));
-        assert_eq!(master.id().len(), 2 * ID_BYTES);
+        assert_eq!(master.id(), "ee5bd449b58b", "it is stored, so it must never change");
     }
 }

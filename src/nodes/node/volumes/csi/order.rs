@@ -173,6 +173,7 @@ mod tests {
         assert!(with_modes(json!(["Persistent"])).unwrap_err().contains("not supported by driver d"));
         let order = with_modes(json!(["Ephemeral"])).unwrap();
         assert_eq!((&*order.name, order.read_only, order.is_claimed), ("v", true, false));
-        assert!(order.for_pod.handle.starts_with("csi-") && order.for_pod.handle.len() == 68);
+        // The driver knows a mounted volume by this handle, so it must never change.
+        assert_eq!(order.for_pod.handle, "csi-e6184ce10e266134fdcfa401e8f1a95005bcd4f18d16b62b757323e2833fe9a9");
     }
 }

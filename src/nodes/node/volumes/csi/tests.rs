@@ -15,7 +15,7 @@ use k8s_openapi::api::core::v1::{Pod, Volume};
 use serde_json::json;
 use tokio::net::UnixListener;
 
-use super::{Drivers, Registered};
+use super::{Drivers, Kept, Registered};
 use crate::disk::{Assignments, Layout};
 use crate::pod_setup::Base;
 use crate::volumes::tests::Objects;
@@ -253,4 +253,13 @@ async fn hung_plugin_does_not_block_other_drivers() {
     let drivers = Drivers::new(dir.path(), kubelet, Arc::new(Objects::default()));
     let found = tokio::time::timeout(Duration::from_secs(8), drivers.endpoint("d")).await;
     assert!(found.unwrap().unwrap().ends_with("d-reg.sock"));
+}
+
+/// The driver has mounted the volumes of running pods there.
+#[test]
+fn the_staging_path_never_changes() {
+    let kept = Kept { driver: "d".to_owned(), handle: "h".to_owned(), ..Kept::default() };
+    let hash = "aaa9402664f1a41f40ebbc52c9993eb66aeb366602958fdfaa283b71e64db123";
+    let expected = format!("/kubelet/plugins/kubernetes.io/csi/d/{hash}/globalmount");
+    assert_eq!(kept.staging(Path::new("/kubelet")), Path::new(&expected));
 }

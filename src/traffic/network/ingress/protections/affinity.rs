@@ -88,3 +88,15 @@ fn one_of(text: &str, values: &[&str]) -> Result<String, String> {
     let known = values.iter().find(|value| value.eq_ignore_ascii_case(text));
     known.map(|value| (*value).to_owned()).ok_or_else(|| format!("{text:?} is not one of: {}", values.join(", ")))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Clients keep their cookies, and send them to any node.
+    #[test]
+    fn the_cookie_of_an_endpoint_never_changes() {
+        assert_eq!(token("10.244.1.7:8080".parse().unwrap()), "gQXmlrxTj8hrezUT-u8Q");
+        assert_eq!(token("[fd00::7]:8080".parse().unwrap()), "dkJC9vBnZP8u-xYmJgNF");
+    }
+}
