@@ -10,15 +10,14 @@ use crate::CliError;
 /// Largest file that is read: tens of thousands of objects. A server takes no single object near this size.
 pub const INPUT_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
-/// Reads a UTF-8 or UTF-16 text file and strips its byte order mark.
+/// Reads a UTF-8 or UTF-16 text file.
 ///
 /// # Errors
 /// The file cannot be read, is too large, or is not text. The message names the file.
 pub fn read(file: &Path) -> Result<String, CliError> {
     let shown = file.display().to_string();
     let opened = std::fs::File::open(file).map_err(|e| CliError::new(format!("{shown}: {e}")))?;
-    let text = limited(opened, &shown)?;
-    Ok(text.strip_prefix('\u{feff}').map(str::to_owned).unwrap_or(text))
+    limited(opened, &shown)
 }
 
 /// Reads up to [`INPUT_BYTES_MAX`] bytes of text. `shown` names the source in errors.

@@ -42,8 +42,7 @@ impl<'a> Keys<'a> {
         let keys = self.new_text(ENCRYPTION).map(|text| sources(&text)).unwrap_or_default();
         for name in keys.iter().filter_map(|key| self.name_of(key.file.as_deref()?)) {
             self.require(ENCRYPTION, name)?;
-            let is_key =
-                |text: &str| STANDARD.decode(phalanx_yaml::plain(text).trim()).is_ok_and(|key| key.len() == KEY_BYTES);
+            let is_key = |text: &str| STANDARD.decode(text.trim()).is_ok_and(|key| key.len() == KEY_BYTES);
             if self.is_changed(name) && !self.new_text(name).is_some_and(|text| is_key(&text)) {
                 return Err(KeyError::NoKey(name.to_owned()));
             }

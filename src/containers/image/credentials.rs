@@ -70,12 +70,11 @@ impl Credentials {
     pub fn from_docker_config(what: &str, text: &[u8]) -> Result<Vec<Result<Self, ImageError>>, ImageError> {
         let wrong = |why: &str| ImageError::Setting { what: what.into(), why: why.into() };
         const FORM: &str = "it is not a Docker configuration (JSON with `auths`)";
-        // Some editors start a file with a byte order mark.
-        let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
+        let text = phalanx_yaml::text(text).map_err(|error| wrong(&error.to_string()))?;
         if text.trim_ascii().is_empty() {
             return Ok(vec![]);
         }
-        let mut file: Map<String, Value> = serde_json::from_slice(text).map_err(|_| wrong(FORM))?;
+        let mut file: Map<String, Value> = serde_json::from_str(&text).map_err(|_| wrong(FORM))?;
         respell(&mut file, &["auths"]);
         let logins = match file.remove("auths") {
             Some(Value::Object(logins)) => logins,

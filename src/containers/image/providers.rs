@@ -273,7 +273,7 @@ async fn of_helper(config: &[u8], host: &str) -> Result<Vec<Credentials>, String
 
 /// Returns the name of the helper for a registry, and the address under which `docker login` stores its credentials.
 fn helper(config: &[u8], host: &str) -> Option<(String, String)> {
-    let config: Value = serde_json::from_slice(config.strip_prefix("\u{feff}".as_bytes()).unwrap_or(config)).ok()?;
+    let config: Value = serde_json::from_str(&phalanx_yaml::text(config).ok()?).ok()?;
     let host = canonical(host);
     let mut helpers = config["credHelpers"].as_object().into_iter().flatten();
     let own = helpers.find(|(registry, _)| canonical(host_of(registry)) == host).map(|(_, name)| name);

@@ -366,7 +366,6 @@ mod tests {
             marked.clone().into_bytes(),
             utf16(&marked, u16::to_le_bytes),
             utf16(&marked, u16::to_be_bytes),
-            utf16(&windows, u16::to_le_bytes),
             // Concatenated files, each with its byte order mark.
             marked.replace("---\r\n", "\u{feff}---\r\n").into_bytes(),
             marked.replace("---\r\n", "---\r\n\u{feff}").into_bytes(),

@@ -1,4 +1,4 @@
-//! Decodes text files: UTF-8 or UTF-16, with or without a byte order mark, with any line endings.
+//! Decodes text files: UTF-8, or UTF-16 with a byte order mark, with any line endings.
 
 use std::borrow::Cow;
 use std::io::Read;
@@ -10,7 +10,7 @@ const BYTE_ORDER_MARK: char = '\u{feff}';
 /// The largest file that is read. A path may also name a device that never ends.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
-/// The input is neither valid UTF-8 nor valid UTF-16.
+/// The input is neither UTF-8 text nor UTF-16 text with a byte order mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NotText {
     /// The first invalid line, counted from 1.
@@ -38,30 +38,19 @@ pub fn file(path: &Path) -> io::Result<String> {
     text(&bytes).map(Cow::into_owned).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
-/// Decodes UTF-8, or UTF-16 as Windows programs write it (YAML 1.2.2, 5.2).
+/// Decodes UTF-8, or UTF-16 with a byte order mark, as Windows programs write it. The mark is not part of the result.
 ///
 /// # Errors
-/// The input is valid in neither encoding.
+/// The input is invalid in its encoding, or contains a NUL character.
 pub fn text(bytes: &[u8]) -> Result<Cow<'_, str>, NotText> {
-    let unit: Option<fn([u8; 2]) -> u16> = match bytes {
-        [0xff, 0xfe, ..] | [1..=0xff, 0, ..] => Some(u16::from_le_bytes),
-        [0xfe, 0xff, ..] | [0, 1..=0xff, ..] => Some(u16::from_be_bytes),
-        _ => None,
-    };
-    let Some(unit) = unit else {
-        return std::str::from_utf8(bytes).map(Cow::Borrowed).map_err(|error| NotText {
-            line: bytes[..error.valid_up_to()].iter().filter(|byte| **byte == b'\n').count() + 1,
-        });
-    };
-    let (pairs, rest) = bytes.as_chunks::<2>();
-    let mut text = String::with_capacity(pairs.len());
-    let mut line = 1;
-    for decoded in char::decode_utf16(pairs.iter().map(|pair| unit(*pair))) {
-        let char = decoded.map_err(|_| NotText { line })?;
-        line += usize::from(char == '\n');
-        text.push(char);
+    let (text, _, has_errors) = encoding_rs::UTF_8.decode(bytes);
+
+    // UTF-16 without a mark is often valid UTF-8, with a NUL beside each letter.
+    if has_errors || text.contains('\0') {
+        let valid = text.split([char::REPLACEMENT_CHARACTER, '\0']).next().unwrap_or_default();
+        return Err(NotText { line: valid.matches('\n').count() + 1 });
     }
-    if rest.is_empty() { Ok(Cow::Owned(text)) } else { Err(NotText { line }) }
+    Ok(text)
 }
 
 /// Converts CR-only line endings to LF, and removes byte order marks at the start of lines.
@@ -70,4 +59,24 @@ pub fn plain(text: &str) -> Cow<'_, str> {
     let old_ends = text.contains('\r') && !text.contains('\n');
     let text = if old_ends { text.replace('\r', "\n").into() } else { Cow::Borrowed(text) };
     if text.contains(BYTE_ORDER_MARK) { text.replace("\n\u{feff}", "\n").into() } else { text }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_byte_order_mark_selects_the_encoding_and_is_removed() {
+        for bytes in [&b"a\xc3\xbc"[..], b"\xef\xbb\xbfa\xc3\xbc", b"\xff\xfea\0\xfc\0", b"\xfe\xff\0a\0\xfc"] {
+            assert_eq!(text(bytes).as_deref(), Ok("aü"), "{bytes:?}");
+        }
+        assert_eq!(text("\u{fffd}".as_bytes()).as_deref(), Ok("\u{fffd}"));
+    }
+
+    #[test]
+    fn utf16_without_a_mark_is_refused() {
+        for bytes in [b"a\0\n\0b\0", b"\0a\0\n\0b"] {
+            assert_eq!(text(bytes), Err(NotText { line: 1 }), "{bytes:?}");
+        }
+    }
 }

@@ -26,14 +26,13 @@ pub enum DocumentError {
 /// Parses JSON or YAML, in UTF-8 or UTF-16.
 pub fn parse(bytes: &[u8]) -> Result<Value, DocumentError> {
     let text = phalanx_yaml::text(bytes)?;
-    let text = text.trim_start_matches('\u{feff}');
     if !text.trim_start().starts_with('{') {
-        return phalanx_yaml::read(text).map_err(|error| DocumentError::Yaml(error.to_string()));
+        return phalanx_yaml::read(&text).map_err(|error| DocumentError::Yaml(error.to_string()));
     }
 
     // An error should have its position in the original.
-    serde_json::from_str::<Value>(text)?;
-    Ok(serde_json::from_str(&with_marked_floats(text))?)
+    serde_json::from_str::<Value>(&text)?;
+    Ok(serde_json::from_str(&with_marked_floats(&text))?)
 }
 
 /// Reverses [`to_json`](super::message_pack::to_json), except for the order of fields and the width of floats.

@@ -118,14 +118,14 @@ impl<'a> Folder<'a> {
         self.files.read(&real).map_err(failed)
     }
 
-    /// The text of a file, without a byte order mark before it.
+    /// The text of a file.
     ///
     /// # Errors
     /// As for [`Folder::read`], or the file is not text.
     pub fn text(&self, entry: &str) -> Result<String, CliError> {
         let bytes = self.read(entry)?;
         let text = yaml::text(&bytes).map_err(|error| CliError::new(format!("{}: {error}", self.shown(entry))))?;
-        Ok(text.strip_prefix('\u{feff}').unwrap_or(&text).to_owned())
+        Ok(text.into_owned())
     }
 
     /// The name of this directory's kustomization.

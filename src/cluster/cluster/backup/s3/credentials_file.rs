@@ -30,8 +30,8 @@ pub(super) fn read(path: &Path) -> Result<HashMap<String, String>, CredentialsEr
         return Err(CredentialsError::Public(path.into()));
     }
 
-    let text = phalanx_yaml::text(&bytes).map_err(|_| unreadable(io::Error::other("it is not a text file")))?;
-    parse(text.trim_start_matches('\u{feff}'), path)
+    let text = phalanx_yaml::text(&bytes).map_err(|error| unreadable(io::Error::other(error)))?;
+    parse(&text, path)
 }
 
 fn parse(text: &str, path: &Path) -> Result<HashMap<String, String>, CredentialsError> {

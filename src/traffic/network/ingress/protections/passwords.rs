@@ -72,7 +72,7 @@ impl Users {
     pub fn of_file(file: &[u8]) -> Self {
         // Names in a legacy encoding are compared as bytes.
         let text = phalanx_yaml::text(file).ok();
-        let file = text.as_deref().map_or(file, |text| text.trim_start_matches('\u{feff}').as_bytes());
+        let file = text.as_deref().map_or(file, str::as_bytes);
 
         let lines = file.split(|byte| *byte == b'\n').filter(|line| !line.starts_with(b"#"));
         Self::of_pairs(lines.filter_map(|line| {
