@@ -94,15 +94,7 @@ pub struct Query(Vec<(String, String)>);
 
 impl Query {
     pub fn parse(query: Option<&str>) -> Query {
-        let pairs = query.unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
-        Query(
-            pairs
-                .map(|pair| {
-                    let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-                    (percent::decode_query(name), percent::decode_query(value))
-                })
-                .collect(),
-        )
+        Query(form_urlencoded::parse(query.unwrap_or_default().as_bytes()).into_owned().collect())
     }
 
     /// The first value of a parameter; empty when it is missing.
@@ -411,4 +403,15 @@ where
         }
     }
     Ok((discarded == 0).then(|| whole.freeze()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_query_is_decoded_as_a_form() {
+        let query = Query::parse(Some("a=%41+b%2B&&bare&broken=%zz"));
+        assert_eq!((query.text("a"), query.has("bare"), query.text("broken")), ("A b+", true, "%zz"));
+    }
 }

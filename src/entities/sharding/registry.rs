@@ -184,7 +184,9 @@ pub(crate) fn is_valid_kind(kind: &str) -> bool {
     kind.split_once('.').is_some_and(|(mode, name)| is_valid_name(mode) && is_valid_name(name))
 }
 
-/// Returns whether a byte can stand in a store key or an actor's path as it is.
-pub(crate) fn is_plain(byte: u8) -> bool {
-    byte.is_ascii_alphanumeric() || b"-_.".contains(&byte)
+/// What can stand in a store key or an actor's path as it is, besides letters and digits.
+pub(crate) const PLAIN_PUNCTUATION: &[u8] = b"-_.";
+
+fn is_plain(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || PLAIN_PUNCTUATION.contains(&byte)
 }

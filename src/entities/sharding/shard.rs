@@ -5,7 +5,6 @@
 mod handover;
 
 use std::collections::BTreeSet;
-use std::fmt::Write;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -13,6 +12,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::join_all;
 use parking_lot::Mutex;
+use percent_encoding::{AsciiSet, percent_decode_str, utf8_percent_encode};
 use phalanx_actors::__private::Fence;
 use phalanx_actors::{
     AnyRef, Backoff, ChildError, ChildSpec, Exit, ExitWatch, MAILBOX_MAX_MESSAGES, Placement, Ref, Restart, Strategy,
@@ -30,7 +30,7 @@ use crate::gate::Gate;
 use crate::host::Shared;
 use crate::lease::Validity;
 use crate::link::Link;
-use crate::registry::{Kind, is_plain};
+use crate::registry::{Kind, PLAIN_PUNCTUATION};
 use crate::report::Counters;
 use crate::storage::StorageError;
 use crate::table::Mode;
@@ -43,6 +43,8 @@ const CLOSED_TIMEOUT: Duration = Duration::from_secs(5);
 const LAST_REPLIES_TIMEOUT: Duration = Duration::from_millis(250);
 /// The id of the dispatcher among the shard's actors. No key has it.
 const DISPATCHER: &str = "@calls";
+/// What is escaped in the id of a key's actor.
+const NOT_PLAIN: &AsciiSet = &phalanx_sys::percent::all_except(PLAIN_PUNCTUATION);
 /// An actor that has this many stuck threads is not started again until one of them ends.
 const STUCK_INSTANCES_MAX: usize = 3;
 
@@ -370,14 +372,7 @@ fn child_id(key: &str) -> String {
     if key.is_empty() {
         return "@".into();
     }
-    let mut id = String::with_capacity(key.len());
-    for byte in key.bytes() {
-        match is_plain(byte) {
-            true => id.push(char::from(byte)),
-            false => drop(write!(id, "%{byte:02X}")),
-        }
-    }
-    id
+    utf8_percent_encode(key, NOT_PLAIN).collect()
 }
 
 /// Returns the kind and the key of the actor at or above a path in the tree.
@@ -386,12 +381,19 @@ pub(crate) fn actor_at(path: &str) -> Option<(&str, String)> {
     let (kind, _) = parts.next()?.rsplit_once('-')?;
 
     let id = parts.next()?;
-    let mut pieces = id.strip_prefix('@').map_or(id, |_| "").split('%');
-    let mut key = pieces.next()?.as_bytes().to_vec();
-    for piece in pieces {
-        let (digits, rest) = piece.split_at_checked(2)?;
-        key.push(u8::from_str_radix(digits, 16).ok()?);
-        key.extend_from_slice(rest.as_bytes());
+    let key = if id.starts_with('@') { "" } else { id };
+    Some((kind, percent_decode_str(key).decode_utf8().ok()?.into_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_is_read_back_from_its_path() {
+        for (key, id) in [("", "@"), ("a-_.1", "a-_.1"), ("@a/ü%~", "%40a%2F%C3%BC%25%7E")] {
+            assert_eq!(child_id(key), id);
+            assert_eq!(actor_at(&format!("/app/shards/cart-3/{id}/child")), Some(("cart", key.to_owned())));
+        }
     }
-    Some((kind, String::from_utf8(key).ok()?))
 }

@@ -99,6 +99,7 @@ fn kubernetes_libraries_match_their_documentation() {
         "url('https://user:pass@example.com:80/path with?k=a&k=b%20c#f').getHost() == 'example.com:80'",
         "url('https://example.com:80/path with?k=a&k=b%20c').getQuery() == {'k': ['a', 'b c']}",
         "url('https://[::1]:80/').getHostname() == '::1' && url('/a b').getEscapedPath() == '/a%20b'",
+        "url('/a%2Fb:c').getEscapedPath() == '/a%2Fb:c' && !isURL('/a%2') && !isURL('/a%zz')",
         "isURL('/absolute') && !isURL('../relative') && !isURL('https://a:b:c/')",
         "ip('127.0.0.1').isLoopback() && ip('::1').family() == 6 && !isIP('127.0.0.256') && !isIP('::ffff:1.2.3.4')",
         "ip.isCanonical('2001:db8::abcd') && !ip.isCanonical('2001:DB8::ABCD')",

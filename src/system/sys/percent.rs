@@ -1,48 +1,26 @@
 //! Percent-encoding for paths, queries and package URLs (RFC 3986, section 2.1).
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+
+const ALL_BUT_UNRESERVED: &AsciiSet = &all_except(b"-._~");
+
+/// Returns the set that encodes everything except letters, digits and the `kept` ASCII characters.
+pub const fn all_except(kept: &[u8]) -> AsciiSet {
+    match kept {
+        // A set is neither `Copy` nor `Clone`.
+        [] => NON_ALPHANUMERIC.union(AsciiSet::EMPTY),
+        [first, rest @ ..] => all_except(rest).remove(*first),
+    }
+}
+
 /// Encodes every byte except the unreserved characters as `%XX`.
 pub fn encode(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => out.push(char::from(byte)),
-            _ => out.push_str(&format!("%{byte:02X}")),
-        }
-    }
-    out
+    utf8_percent_encode(text, ALL_BUT_UNRESERVED).collect()
 }
 
-/// Decodes `%41+b` to `A+b`. An invalid escape is kept, and invalid UTF-8 becomes U+FFFD. For queries, see
-/// [`decode_query`].
+/// Decodes `%41+b` to `A+b`. An invalid escape is kept, and invalid UTF-8 becomes U+FFFD.
 pub fn decode(text: &str) -> String {
-    decode_bytes(text, false)
-}
-
-/// Like [`decode`], but also decodes `+` to a space.
-pub fn decode_query(text: &str) -> String {
-    decode_bytes(text, true)
-}
-
-fn decode_bytes(text: &str, plus_is_blank: bool) -> String {
-    let bytes = text.as_bytes();
-    if !bytes.iter().any(|byte| *byte == b'%' || *byte == b'+' && plus_is_blank) {
-        return text.to_owned();
-    }
-    let mut decoded = Vec::with_capacity(bytes.len());
-    let mut at = 0;
-    while at < bytes.len() {
-        let hex = |i: usize| bytes.get(i).and_then(|b| char::from(*b).to_digit(16));
-        match (bytes[at], hex(at + 1), hex(at + 2)) {
-            (b'%', Some(high), Some(low)) => {
-                decoded.push((high * 16 + low) as u8);
-                at += 2;
-            }
-            (b'+', ..) if plus_is_blank => decoded.push(b' '),
-            (byte, ..) => decoded.push(byte),
-        }
-        at += 1;
-    }
-    String::from_utf8(decoded).unwrap_or_else(|e| String::from_utf8_lossy(e.as_bytes()).into_owned())
+    percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
 #[cfg(test)]
@@ -55,8 +33,8 @@ mod tests {
             assert_eq!(decode(&encode(text)), text);
         }
         assert_eq!(encode("a b/é"), "a%20b%2F%C3%A9");
+        assert_eq!(encode("-._~*"), "-._~%2A");
         assert_eq!(decode("%41+b"), "A+b");
-        assert_eq!(decode_query("%41+b%2B"), "A b+");
         assert_eq!(decode("%ff"), "\u{fffd}");
         for broken in ["%", "%4", "%zz", "%+4", "%é1"] {
             assert_eq!(decode(broken), broken);

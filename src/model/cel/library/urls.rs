@@ -3,9 +3,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use percent_encoding::{AsciiSet, utf8_percent_encode};
+use phalanx_sys::percent::all_except;
+
 use super::super::eval::failed;
 use super::super::value::{Entries, Key, Opaque, Value};
 use super::Done;
+
+/// The characters that are not allowed in a path. `%` stays, because [`Url::parse`] has checked the escapes.
+const ESCAPED_IN_PATH: &AsciiSet = &all_except(b"-_.~$&+,/:;=@%!'()*");
 
 /// An absolute URL, or an absolute path.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -98,41 +104,17 @@ pub(super) fn call<'a>(name: &str, args: &[Value<'a>]) -> Option<Done<'a>> {
         "getHost" => text(&url.host),
         "getHostname" => text(url.hostname()),
         "getPort" => text(url.port()),
-        "getEscapedPath" => text(&escaped(&url.path)),
+        "getEscapedPath" => text(&utf8_percent_encode(&url.path, ESCAPED_IN_PATH).to_string()),
         "getQuery" => Some(Ok(query(&url.query))),
         _ => None,
     }
 }
 
-/// Percent-encodes the characters that are not allowed in a path.
-fn escaped(path: &str) -> String {
-    let is_usual = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.~$&+,/:;=@%!'()*".contains(&byte);
-    let one = |byte: u8| if is_usual(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") };
-    path.bytes().map(one).collect()
-}
-
-/// Decodes one component of a query.
-fn plain(text: &str) -> String {
-    let (mut out, mut rest) = (vec![], text.as_bytes());
-    while let [first, after @ ..] = rest {
-        let hex = after.get(..2).and_then(|hex| u8::from_str_radix(str::from_utf8(hex).ok()?, 16).ok());
-        let (byte, length) = match (first, hex) {
-            (b'%', Some(byte)) => (byte, 2),
-            (b'+', _) => (b' ', 0),
-            (byte, _) => (*byte, 0),
-        };
-        out.push(byte);
-        rest = &after[length..];
-    }
-    String::from_utf8_lossy(&out).into_owned()
-}
-
 /// Parses a query into a map from each name to all its values.
 fn query<'a>(written: &str) -> Value<'a> {
     let mut all: BTreeMap<String, Vec<Value<'a>>> = BTreeMap::new();
-    for pair in written.split('&').filter(|pair| !pair.is_empty()) {
-        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        all.entry(plain(name)).or_default().push(Value::String(plain(value).into()));
+    for (name, value) in form_urlencoded::parse(written.as_bytes()).into_owned() {
+        all.entry(name).or_default().push(Value::String(value.into()));
     }
     let entries = all.into_iter().map(|(name, values)| (Key::String(name.into()), Value::list(values)));
     Value::Map(Entries::Made(Arc::new(entries.collect())))

@@ -11,11 +11,13 @@ use hyper::client::conn::{http1, http2};
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use percent_encoding::{AsciiSet, utf8_percent_encode};
 use url::{Position, Url};
 
 use super::lenient::Lenient;
 use super::{Dialer, error_text, in_url};
 use phalanx_network::any_certificate;
+use phalanx_sys::percent::all_except;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 /// The redirect limit of Go's `http.Client`.
@@ -26,6 +28,10 @@ const BODY_BYTES_MAX: usize = 10 * 1024;
 const HEADERS_MAX: usize = 6_000;
 /// Headers that Go's client always sets itself.
 const OWN_HEADERS: [&str; 4] = ["host", "content-length", "transfer-encoding", "trailer"];
+/// The characters that are not allowed in a request's target.
+const ESCAPED: &AsciiSet = &all_except(b"!#$%&'()*+,-./:;=?@[]_~");
+/// The same for a value that is taken literally as a path.
+const ESCAPED_IF_RAW: &AsciiSet = &ESCAPED.add(b'%').add(b'?').add(b'#');
 
 /// The target of an HTTP probe or hook.
 #[derive(Clone, Debug)]
@@ -223,18 +229,9 @@ pub(super) fn request_target(given: &str) -> String {
         _ if !is_raw && text.starts_with("//") => text[2..].find(['/', '?']).map_or("", |at| &text[2 + at..]),
         _ => text,
     };
-    let mut target = String::with_capacity(text.len() + 1);
-    if !text.starts_with('/') {
-        target.push('/');
-    }
-    for byte in text.bytes() {
-        match byte {
-            b'%' | b'?' | b'#' if is_raw => target.push_str(&format!("%{byte:02X}")),
-            b'!' | b'#'..=b';' | b'=' | b'?'..=b'[' | b']' | b'_' | b'a'..=b'z' | b'~' => target.push(char::from(byte)),
-            _ => target.push_str(&format!("%{byte:02X}")),
-        }
-    }
-    target
+
+    let slash = if text.starts_with('/') { "" } else { "/" };
+    format!("{slash}{}", utf8_percent_encode(text, if is_raw { ESCAPED_IF_RAW } else { ESCAPED }))
 }
 
 #[cfg(test)]

@@ -2,11 +2,14 @@
 //!
 //! A pod gets the path as the client sent it, because `%2F` and `//` are significant to many applications. Servers
 //! disagree about what such a path means, so the protections of all its readings apply (`routes::guards`).
-use phalanx_sys::percent::decode;
+use percent_encoding::{AsciiSet, percent_encode};
+use phalanx_sys::percent::{all_except, decode};
 
 /// The limit of readings of one path, because each is matched against all rules. A path with more is refused.
 const READINGS_MAX: usize = 64;
 pub(super) const DOT_SEGMENTS: &str = "the path contains dot segments";
+/// What [`encode`] escapes.
+const ESCAPED: &AsciiSet = &all_except(b"/-._~!$'()*,:@");
 
 /// What servers do to a path. Each server takes only some of these steps.
 const STEPS: [fn(&str) -> String; 9] = [
@@ -29,15 +32,7 @@ pub(super) fn normalize(path: &str) -> String {
 
 /// Makes a normalized path valid in a URL again.
 pub(super) fn encode(path: &[u8]) -> String {
-    let mut encoded = String::with_capacity(path.len());
-    for &byte in path {
-        if byte.is_ascii_alphanumeric() || b"/-._~!$'()*,:@".contains(&byte) {
-            encoded.push(char::from(byte));
-        } else {
-            encoded.push_str(&format!("%{byte:02X}"));
-        }
-    }
-    encoded
+    percent_encode(path, ESCAPED).collect()
 }
 
 /// Whether a server may find a `.` or `..` segment in a decoded path.
