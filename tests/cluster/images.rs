@@ -47,9 +47,7 @@ fn must(store: &Path, args: &[&str]) -> String {
 }
 
 fn digest(bytes: &[u8]) -> String {
-    let hash = ring::digest::digest(&ring::digest::SHA256, bytes);
-    let digits: Vec<String> = hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-    format!("sha256:{}", digits.concat())
+    format!("sha256:{}", hex::encode(ring::digest::digest(&ring::digest::SHA256, bytes)))
 }
 
 /// Writes a `docker save` archive with the single image `web:1`.

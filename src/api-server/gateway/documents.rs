@@ -279,8 +279,7 @@ fn tagged(value: &Value, media_type: &'static str, headers: &HeaderMap) -> Respo
 /// A document with an `ETag`, or 304 when the client has it already.
 fn with_etag(body: Bytes, media_type: &'static str, headers: &HeaderMap) -> Response {
     let digest = ring::digest::digest(&ring::digest::SHA256, &body);
-    let tag: String = digest.as_ref().iter().map(|byte| format!("{byte:02X}")).collect();
-    let tag = format!("\"{tag}\"");
+    let tag = format!("\"{}\"", hex::encode_upper(digest));
     let known = headers.get(header::IF_NONE_MATCH).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let mut response = if known.split(',').any(|known| known.trim() == tag) {
         respond::of(304, media_type, Body::empty())

@@ -103,7 +103,7 @@ pub fn sha256(mut file: impl Read) -> io::Result<String> {
     let (mut context, mut buffer) = (Context::new(&SHA256), vec![0; 1 << 20]);
     loop {
         match file.read(&mut buffer)? {
-            0 => return Ok(phalanx_sys::hex(context.finish())),
+            0 => return Ok(hex::encode(context.finish())),
             count => context.update(&buffer[..count]),
         }
     }

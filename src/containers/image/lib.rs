@@ -275,7 +275,7 @@ impl Hash {
     }
 
     pub(crate) fn finish(self) -> Result<Digest, ImageError> {
-        let text = format!("sha256:{}", phalanx_sys::hex(self.0.finish()));
+        let text = format!("sha256:{}", hex::encode(self.0.finish()));
         text.parse().map_err(|e| ImageError::damaged(&text, e))
     }
 }

@@ -68,7 +68,7 @@ fn checksum<'a>(values: impl IntoIterator<Item = &'a [u8]>) -> String {
         hash.update(&(value.len() as u64).to_be_bytes());
         hash.update(value);
     }
-    phalanx_sys::hex(hash.finish())
+    hex::encode(hash.finish())
 }
 
 /// Formats seconds since the epoch for a message.

@@ -370,7 +370,7 @@ fn unrecognized(wanted: &str, why: &str, body: &[u8]) -> Status {
     let quoted = if body.is_empty() {
         "<empty>".to_owned()
     } else {
-        let hex = phalanx_sys::hex(&body[..body.len().min(QUOTED_BYTES_MAX)]);
+        let hex = hex::encode(&body[..body.len().min(QUOTED_BYTES_MAX)]);
         if body.len() > QUOTED_BYTES_MAX { format!("{hex} ...") } else { hex }
     };
     Status::bad_request(format!(

@@ -265,5 +265,5 @@ pub(crate) fn name(written: &str) -> String {
 /// Ten hexadecimal digits that identify a text.
 pub(crate) fn digest(text: &str) -> String {
     let sum = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
-    phalanx_sys::hex(&sum.as_ref()[..5])
+    hex::encode(&sum.as_ref()[..5])
 }

@@ -10,7 +10,7 @@ const HASH_BYTES: usize = 28;
 /// Returns the ID of a run, without the runtime's prefix.
 pub(crate) fn of(uid: &str, container: &str, attempt: u32) -> String {
     let hash = digest(&SHA256, format!("{uid}_{container}_{attempt}").as_bytes());
-    let hash = phalanx_sys::hex(&hash.as_ref()[..HASH_BYTES]);
+    let hash = hex::encode(&hash.as_ref()[..HASH_BYTES]);
     format!("{hash}{attempt:08x}")
 }
 

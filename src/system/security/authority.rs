@@ -371,7 +371,7 @@ pub(super) fn beginning_after(second: i64) -> Life {
 
 /// SHA-256 of a certificate's DER, hexadecimal: what a join token pins.
 pub fn fingerprint(der: &[u8]) -> String {
-    phalanx_sys::hex(ring::digest::digest(&ring::digest::SHA256, der))
+    hex::encode(ring::digest::digest(&ring::digest::SHA256, der))
 }
 
 /// A certificate's validity period.
@@ -566,7 +566,7 @@ mod tests {
         let key_pem = format!("-----BEGIN {label}-----\nAQID\n-----END {label}-----\n");
         let authority = Authority { key_pem, ..Authority::create("t").expect("authority") };
 
-        let secret = phalanx_sys::hex(authority.secret("purpose").expect("a secret"));
+        let secret = hex::encode(authority.secret("purpose").expect("a secret"));
         assert_eq!(secret, "3916e5fbfe02c04dff623043cc0e334871ac6ac82c26ea8c38e3f511a787d1f5");
         assert_eq!(fingerprint(&[1, 2, 3]), "039058c6f2c0cb492c533b0a4d14ef77cc0f78abccced5287d84a1a2011cfb81");
     }

@@ -157,7 +157,7 @@ impl TokenRecord {
 fn random(bytes: usize) -> String {
     let mut raw = vec![0u8; bytes];
     rand::RngCore::fill_bytes(&mut rand::rng(), &mut raw);
-    phalanx_sys::hex(raw)
+    hex::encode(raw)
 }
 
 fn hash(secret: &str) -> String {

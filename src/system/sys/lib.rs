@@ -13,7 +13,6 @@ pub mod durations;
 pub mod errors;
 pub mod files;
 pub mod footprint;
-mod hex;
 mod inherited;
 pub mod journal;
 pub mod landlock;
@@ -32,7 +31,6 @@ mod tasks;
 mod users;
 
 pub use boot::boot_id;
-pub use hex::hex;
 pub use inherited::keep_files;
 pub use memory::{give_back, keep_little};
 pub use seconds::seconds;

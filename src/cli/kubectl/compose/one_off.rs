@@ -158,7 +158,7 @@ async fn prepare(
     let mut projects = Projects::find(&client, &resources, &documents, global).await?;
     let workload = projects.adapt(Intent::of(workload, &resources, None, &client.namespace)?);
     let objects = Vec::from_iter(converted().map(|document| &document.object));
-    let plan = one_off.plan(&workload.object, &objects, &phalanx_sys::hex(rand::random::<[u8; 3]>()));
+    let plan = one_off.plan(&workload.object, &objects, &hex::encode(rand::random::<[u8; 3]>()));
 
     let container = &plan.pod["spec"]["containers"][0];
     // The other service may be a VPN, which a network of its own would bypass.

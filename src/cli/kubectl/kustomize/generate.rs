@@ -235,7 +235,7 @@ fn digits(content: BTreeMap<&str, Value>) -> String {
         .replace('\u{2028}', "\\u2028")
         .replace('\u{2029}', "\\u2029");
     let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
-    let digits = phalanx_sys::hex(digest);
+    let digits = hex::encode(digest);
     let letter = |digit: char| match digit {
         '0' => 'g',
         '1' => 'h',

@@ -50,7 +50,7 @@ fn same(a: &str, b: &str) -> bool {
 fn random() -> String {
     let mut raw = [0; RANDOM_BYTES];
     rand::RngCore::fill_bytes(&mut rand::rng(), &mut raw);
-    phalanx_sys::hex(raw)
+    hex::encode(raw)
 }
 
 #[cfg(test)]

@@ -102,6 +102,6 @@ mod tests {
     #[test]
     fn the_key_of_a_secret_never_changes() {
         let seed = derive_seed("0123456789abcdef", "shop");
-        assert_eq!(phalanx_sys::hex(seed), "968d6c2f9832946488c8d613c749d2031627f4610d45fc21d53c00b5682cb0d6");
+        assert_eq!(hex::encode(seed), "968d6c2f9832946488c8d613c749d2031627f4610d45fc21d53c00b5682cb0d6");
     }
 }

@@ -59,7 +59,7 @@ impl VolumeData {
             calendar: settings.as_ref().map(|settings| settings.calendar.clone()).unwrap_or_default(),
             every_s: wants_backups.then(|| settings.map_or(0, |settings| settings.every_s)),
             request: request.map(str::to_owned),
-            circumstances: phalanx_sys::hex(&checksum.as_ref()[..4]),
+            circumstances: hex::encode(&checksum.as_ref()[..4]),
             created_s: claim.metadata.creation_timestamp.as_ref().map_or(0, |time| time.0.as_second()),
             lineage: Lineage::of(&subject.volume).id,
             is_terminating: subject.claim.is_none(),

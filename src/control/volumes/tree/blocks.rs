@@ -176,9 +176,6 @@ mod tests {
     #[test]
     fn the_hash_of_a_block_never_changes() {
         let content = [&ZERO_PAGE[..], &b"one"[..]].concat();
-        assert_eq!(
-            phalanx_sys::hex(hash(&content)),
-            "3f8598f3ea5d669b813007f72760edfa56c4421c91c7cdbdadd4d03eef7b34f0"
-        );
+        assert_eq!(hex::encode(hash(&content)), "3f8598f3ea5d669b813007f72760edfa56c4421c91c7cdbdadd4d03eef7b34f0");
     }
 }

@@ -165,6 +165,6 @@ impl Vault {
             };
             hash = phalanx_sys::spawn_blocking(update).await.map_err(|error| VaultError::Cluster(error.to_string()))?;
         }
-        Ok(phalanx_sys::hex(hash.finish()) == file.name)
+        Ok(hex::encode(hash.finish()) == file.name)
     }
 }

@@ -157,7 +157,7 @@ impl Vault {
 }
 
 fn sign(secret: &[u8], text: &[u8]) -> String {
-    phalanx_sys::hex(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), text))
+    hex::encode(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), text))
 }
 
 #[cfg(test)]

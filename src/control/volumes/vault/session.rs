@@ -451,7 +451,7 @@ impl Session {
         };
         tokio::time::timeout(BODY_TIMEOUT, read).await.unwrap_or(Err(StatusCode::REQUEST_TIMEOUT))?;
 
-        if kind != Kind::Config && phalanx_sys::hex(hash.finish()) != id {
+        if kind != Kind::Config && hex::encode(hash.finish()) != id {
             return Err(StatusCode::BAD_REQUEST);
         }
         Ok(Bytes::from_owner(Counted { content: content.into(), _memory: memory }))

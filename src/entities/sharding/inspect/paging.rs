@@ -28,16 +28,12 @@ pub(super) struct Cursor {
 
 impl Cursor {
     pub fn decode(text: &str) -> Result<Self, InspectError> {
-        let byte_at = |at: usize| u8::from_str_radix(text.get(at..at + 2)?, 16).ok();
-        let bytes: Option<Vec<u8>> = (0..text.len()).step_by(2).map(byte_at).collect();
-
-        let cursor = bytes.and_then(|bytes| rmp_serde::from_slice(&bytes).ok());
+        let cursor = hex::decode(text).ok().and_then(|bytes| rmp_serde::from_slice(&bytes).ok());
         cursor.ok_or_else(|| InspectError::Invalid("`after` must be the `next` of an earlier page".into()))
     }
 
     pub fn encode(&self) -> String {
-        let bytes = rmp_serde::to_vec(self).expect("a cursor consists of strings and numbers");
-        bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+        hex::encode(rmp_serde::to_vec(self).expect("a cursor consists of strings and numbers"))
     }
 }
 

@@ -279,8 +279,8 @@ fn clause_of(clause: char, precision: usize, value: &Value<'_>, meter: &mut Mete
         ('o', Value::Uint(number)) => format!("{number:o}"),
         ('x', Value::Int(number)) => signed(*number, format!("{:x}", number.unsigned_abs())),
         ('x', Value::Uint(number)) => format!("{number:x}"),
-        ('x', Value::String(text)) => phalanx_sys::hex(text.as_bytes()),
-        ('x', Value::Bytes(bytes)) => phalanx_sys::hex(&bytes[..]),
+        ('x', Value::String(text)) => hex::encode(text.as_bytes()),
+        ('x', Value::Bytes(bytes)) => hex::encode(&bytes[..]),
         ('X', value) => return Ok(clause_of('x', precision, value, meter)?.map(|text| text.to_uppercase())),
         _ => return Ok(None),
     }))

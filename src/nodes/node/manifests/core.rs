@@ -76,7 +76,7 @@ fn pod(file: &str, object: Object, node: &str, now: Timestamp, warnings: &mut Ve
     // A different file or different content makes a different pod.
     let identity = format!("{node}\n{file}\n{pod}");
     let digest = ring::digest::digest(&ring::digest::SHA256, identity.as_bytes());
-    let hash = phalanx_sys::hex(&digest.as_ref()[..16]);
+    let hash = hex::encode(&digest.as_ref()[..16]);
     if meta::name(&pod).is_empty() {
         return Err("it has no name".to_owned());
     }

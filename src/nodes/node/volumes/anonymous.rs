@@ -40,7 +40,7 @@ impl Volumes {
 /// The image chooses the path, so it is never part of one on this machine.
 fn directory_name(container: &str, path: &str) -> String {
     let hash = ring::digest::digest(&ring::digest::SHA256, format!("{container}{path}").as_bytes());
-    phalanx_sys::hex(&hash.as_ref()[..16])
+    hex::encode(&hash.as_ref()[..16])
 }
 
 #[cfg(test)]

@@ -39,7 +39,7 @@ fn elsewhere(agent: &Path) -> Option<PathBuf> {
 
 fn directory_name(agent: &Path) -> String {
     let hash = ring::digest::digest(&ring::digest::SHA256, agent.as_os_str().as_encoded_bytes());
-    format!("{MEMORY_PREFIX}{}", phalanx_sys::hex(&hash.as_ref()[..8]))
+    format!("{MEMORY_PREFIX}{}", hex::encode(&hash.as_ref()[..8]))
 }
 
 fn bases() -> impl Iterator<Item = PathBuf> {

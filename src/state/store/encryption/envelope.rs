@@ -51,7 +51,7 @@ impl SecretKey {
     /// An ID that identifies the key without revealing it.
     pub fn id(&self) -> String {
         let hash = digest(&SHA256, &[PURPOSE, &self.0].concat());
-        hash.as_ref().iter().take(ID_BYTES).map(|byte| format!("{byte:02x}")).collect()
+        hex::encode(&hash.as_ref()[..ID_BYTES])
     }
 
     fn cipher(&self, salt: &[u8]) -> Option<LessSafeKey> {

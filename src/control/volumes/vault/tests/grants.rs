@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::*;
 
 fn id(content: &str) -> String {
-    phalanx_sys::hex(ring::digest::digest(&ring::digest::SHA256, content.as_bytes()))
+    hex::encode(ring::digest::digest(&ring::digest::SHA256, content.as_bytes()))
 }
 
 /// Sends requests as a node's restic would.

@@ -30,7 +30,7 @@ pub struct Order {
 /// The hex SHA-256 that the kubelet uses in handles and directory names.
 pub fn hash(text: &str) -> String {
     let digest = ring::digest::digest(&ring::digest::SHA256, text.as_bytes());
-    phalanx_sys::hex(digest)
+    hex::encode(digest)
 }
 
 /// # Errors

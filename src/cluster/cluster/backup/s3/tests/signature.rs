@@ -39,7 +39,7 @@ impl SignedRequest<'_> {
         let text = format!("{ALGORITHM}\n{time}\n{scope}\n{}", fingerprint(request.as_bytes()));
         let first = format!("AWS4{secret}").into_bytes();
         let key = [date, region, "s3", "aws4_request"].iter().fold(first, |key, part| tag(&key, part));
-        let signature = phalanx_sys::hex(tag(&key, &text));
+        let signature = hex::encode(tag(&key, &text));
         format!("{ALGORITHM} Credential={key_id}/{scope},SignedHeaders={names},Signature={signature}")
     }
 }
