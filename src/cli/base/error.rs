@@ -111,12 +111,6 @@ impl CliError {
         Self::Exit(self.exit_code())
     }
 
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `reported`")]
-    pub fn told(&self) -> Self {
-        self.reported()
-    }
-
     fn exit_code(&self) -> u8 {
         match self {
             Self::BrokenPipe => 0,

@@ -239,12 +239,6 @@ pub fn as_new_object(then: Value) -> Value {
     new
 }
 
-#[doc(hidden)]
-#[deprecated(note = "renamed to `as_new_object`")]
-pub fn anew(then: Value) -> Value {
-    as_new_object(then)
-}
-
 /// Removes values that contain the former object's UID, such as a Job's pod labels, and maps that become empty.
 fn forget(value: &mut Value, uid: &str) {
     let is_empty = |value: &Value| value.as_object().is_some_and(Map::is_empty);

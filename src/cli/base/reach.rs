@@ -233,12 +233,6 @@ impl Reach {
         }
     }
 
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `check_warnings`")]
-    pub fn judged(&self, result: Result<(), CliError>) -> Result<(), CliError> {
-        self.check_warnings(result)
-    }
-
     /// Applies the flags to a kubeconfig that was read from `file`.
     ///
     /// # Errors

@@ -91,8 +91,7 @@ use self::watches::Watches;
 use self::writer::Writer;
 use phalanx_objects::{Recorder, Registry};
 use phalanx_scheduler::actor::{SchedulerDeps, scheduler_child};
-#[allow(deprecated)]
-pub use phalanx_scheduler::profiles::{Candidate, Offer, Profile};
+pub use phalanx_scheduler::profiles::{Candidate, Profile};
 
 /// How many restarts of kind actors `controllers` allows per period. Each rebuilds a controller from the informers.
 const INTENSITY: u32 = 10;

@@ -65,10 +65,6 @@ pub struct Candidate<'a> {
     pub(super) special: &'a Special,
 }
 
-#[doc(hidden)]
-#[deprecated(note = "renamed to `Candidate`")]
-pub type Offer<'a> = Candidate<'a>;
-
 #[warn(missing_docs)]
 impl Candidate<'_> {
     /// Returns the name of the pod that is being scheduled.

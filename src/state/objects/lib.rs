@@ -250,18 +250,6 @@ impl Registry {
         &self.metrics
     }
 
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `with_metrics`")]
-    pub fn with_figures(self, metrics: Metrics) -> Registry {
-        self.with_metrics(metrics)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `metrics`")]
-    pub fn figures(&self) -> &Metrics {
-        self.metrics()
-    }
-
     /// Sets the IPv4 Service range. It must be the same on all servers of a cluster.
     #[must_use]
     pub fn with_services(self, services: Ipv4Net) -> Registry {

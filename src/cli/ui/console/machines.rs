@@ -85,12 +85,6 @@ impl Machines {
         }
     }
 
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `inject_fault`")]
-    pub async fn harm(&self, name: &str, fault: &str) -> Result<Value, Status> {
-        self.inject_fault(name, fault).await
-    }
-
     /// Kills the containers of a pod.
     ///
     /// # Errors

@@ -104,36 +104,6 @@ fn time_added(taint: &Taint) -> Option<Timestamp> {
     taint.time_added.as_ref().map(|time| time.0)
 }
 
-// Shadows the re-exported function of the same name, which has a different signature.
-#[doc(hidden)]
-#[deprecated(note = "use `phalanx_failover::taints::judged`")]
-pub fn judged(pod: &Pod, is_silent: bool, now: Timestamp) -> Option<Pod> {
-    const NODE_NOT_READY: &str = "NodeNotReady";
-    let ready = pods::condition(pod, "Ready").filter(|_| !pods::is_finished(pod))?;
-    let is_doubted = ready.status == "False" && ready.reason.as_deref() == Some(NODE_NOT_READY);
-    let is_misjudged = if is_silent { ready.status == "True" } else { is_doubted };
-    if !is_misjudged {
-        return None;
-    }
-    let mut judged = pod.clone();
-    let conditions = judged.status.as_mut().and_then(|status| status.conditions.as_mut());
-    for ready in conditions.into_iter().flatten().filter(|condition| condition.type_ == "Ready") {
-        ready.status = if is_silent { "False" } else { "True" }.to_owned();
-        ready.reason = is_silent.then(|| NODE_NOT_READY.to_owned());
-        ready.message = is_silent.then(|| "Nobody hears of its node.".to_owned());
-        ready.last_transition_time = Some(Time(now));
-    }
-    Some(judged)
-}
-
-#[doc(hidden)]
-#[deprecated(note = "pods are no longer removed just because their node is unreachable; see `verdict`")]
-pub fn lost_pods(node: &Node, on_node: &[Arc<Pod>], now: Timestamp) -> Evictions {
-    let mut evictions = evictions(node, on_node, |taint| taint.time_added.as_ref().map_or(now, |time| time.0), now);
-    evictions.now.extend(on_node.iter().filter(|pod| pods::is_terminating(pod)).cloned());
-    evictions
-}
-
 /// The pods that the node's NoExecute taints evict, except for `unreachable` (see [`phalanx_failover::verdict`]).
 /// `since` returns the time from which a taint counts.
 pub fn evictions(node: &Node, on_node: &[Arc<Pod>], since: impl Fn(&Taint) -> Timestamp, now: Timestamp) -> Evictions {
