@@ -29,7 +29,7 @@ pub const BALANCED_BY: &str = "phalanx.dev/load-balancer-node";
 /// The condition that replaces both annotations. With it, the address in the status is one that this cluster allocated.
 /// While it is true, its message is the name of the node that serves the address.
 pub const ANNOUNCED: &str = "phalanx.dev/Announced";
-/// The declared feature of a node that understands [`ANNOUNCED`].
+/// The declared feature of a node that understands [`ANNOUNCED`]. A leader of 0.1.12 checks it.
 pub const ANNOUNCED_FEATURE: &str = "PhalanxAnnouncedCondition";
 /// The `loadBalancerClass` of Services whose own port numbers are served on every node.
 pub const ON_NODES_CLASS: &str = "phalanx.dev/nodes";

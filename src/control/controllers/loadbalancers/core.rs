@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::{LoadBalancerIngress, LoadBalancerStatus, Node, 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 
 use phalanx_api::meta::SUSPECT;
-use phalanx_api::service::{ANNOUNCED, ANNOUNCED_FEATURE, BALANCED, BALANCED_BY};
+use phalanx_api::service::{ANNOUNCED, BALANCED, BALANCED_BY};
 use phalanx_failover::taints::{is_not_ready, is_out_of_service, is_silent};
 use phalanx_network::load_balancer::{AddressPool, Networks, ON_NETWORKS};
 
@@ -23,8 +23,7 @@ const CLASS: &str = "phalanx.dev/load-balancer";
 /// How long a suspect node may keep an address. It learns of no change to the endpoints meanwhile.
 const SUSPECT_MAX: SignedDuration = SignedDuration::from_secs(15);
 
-/// The nodes that can announce addresses, each with its networks; `None` for an earlier version, which does not report
-/// them.
+/// The nodes that can announce addresses, each with its networks; `None` for a node that reports none.
 pub type Nodes = BTreeMap<String, Option<Networks>>;
 
 /// The inputs of a decision, besides the Service.
@@ -99,13 +98,6 @@ pub fn is_briefly_suspect(node: &Node, now: Timestamp) -> bool {
 /// The address that `other` keeps from `service`. An outdated status does not take an address from its holder.
 pub fn taken_by(other: &Service, service: &Service) -> Option<Ipv4Addr> {
     reserved(other).or_else(|| address(other).filter(|address| reserved(service) != Some(*address)))
-}
-
-/// Whether a node is of an earlier version, which reads only the annotations.
-pub fn needs_annotations(node: &Node) -> bool {
-    let Some(status) = &node.status else { return false };
-    let is_agent = status.node_info.as_ref().is_some_and(|info| info.kubelet_version.contains("+phalanx"));
-    is_agent && !status.declared_features.iter().flatten().any(|feature| feature == ANNOUNCED_FEATURE)
 }
 
 /// Whether a node can announce addresses: it is ready, and its pods have an isolated network.
@@ -231,7 +223,7 @@ mod tests {
         names.iter().map(|name| (*name).to_owned()).collect()
     }
 
-    /// Nodes of an earlier version.
+    /// Nodes that report no networks.
     fn nodes(names: &[&str]) -> Nodes {
         names.iter().map(|name| ((*name).to_owned(), None)).collect()
     }
@@ -283,15 +275,6 @@ mod tests {
         assert_eq!((taken_by(&replaced, &holder), taken_by(&holder, &replaced)), (None, Some(ip(3))));
         replaced.spec.as_mut().unwrap().load_balancer_class = Some("example.com/other".to_owned());
         assert_eq!(address(&replaced), None, "another controller wrote that status");
-    }
-
-    #[test]
-    fn only_agents_without_the_feature_need_annotations() {
-        let needs = |status: Value| needs_annotations(&serde_json::from_value(json!({"status": status})).unwrap());
-        let info = json!({"kubeletVersion": "v1.36.0+phalanx.0.1.0"});
-        assert!(needs(json!({"nodeInfo": info})));
-        assert!(!needs(json!({"nodeInfo": info, "declaredFeatures": [ANNOUNCED_FEATURE]})));
-        assert!(!needs(json!({})), "it has not reported yet");
     }
 
     #[test]

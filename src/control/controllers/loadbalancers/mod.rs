@@ -1,8 +1,8 @@
 //! Assigns each LoadBalancer Service an address from the configured pool, and a node that announces it.
 //!
 //! Both are in the Service's status, so the address is reserved in the same transaction that assigns it, and nodes
-//! learn their addresses from the feed. Earlier versions read two annotations instead, which tools such as OpenTofu
-//! report as changes. So a Service gets those only while such a node exists, and keeps them until they are removed.
+//! learn their addresses from the feed. A stored Service may have two annotations instead, and keeps them until a user
+//! removes them. No other Service gets them, because tools such as OpenTofu report them as changes.
 //!
 //! The pool is the ConfigMap [`POOL`] in `kube-system`. Must never touch a Service of another class.
 mod core;
@@ -59,8 +59,6 @@ pub struct LoadBalancers {
     services: Mutex<Index<Service>>,
     slices: Mutex<Index<EndpointSlice>>,
     nodes: Mutex<Nodes>,
-    /// The nodes that need the annotations, whether or not they are ready: any server may become the leader.
-    earlier: Mutex<BTreeSet<String>>,
     pool: Mutex<Option<AddressPool>>,
     virtual_ip: Mutex<Option<Ipv4Addr>>,
     public_address: Mutex<Option<Ipv4Addr>>,
@@ -70,10 +68,9 @@ pub struct LoadBalancers {
 impl LoadBalancers {
     pub fn new(writer: Writer, watches: Watches) -> LoadBalancers {
         let (services, slices, nodes) = (Mutex::default(), Mutex::default(), Mutex::default());
-        let (earlier, pool, virtual_ip) = (Mutex::default(), Mutex::default(), Mutex::default());
-        let public_address = Mutex::default();
+        let (pool, virtual_ip, public_address) = (Mutex::default(), Mutex::default(), Mutex::default());
         let synced = Synced::of(6);
-        LoadBalancers { writer, watches, services, slices, nodes, earlier, pool, virtual_ip, public_address, synced }
+        LoadBalancers { writer, watches, services, slices, nodes, pool, virtual_ip, public_address, synced }
     }
 
     /// Adds the keys of all Services that have or need an address.
@@ -123,14 +120,8 @@ impl LoadBalancers {
             InformerEvent::Resynced => return self.synced.mark(2),
         };
         let name = node.metadata.name.clone().unwrap_or_default();
-        let mut changed = false;
-        if matches!(event, InformerEvent::Applied { .. }) && core::needs_annotations(node) {
-            changed = self.earlier.lock().insert(name.clone());
-        } else {
-            self.earlier.lock().remove(&name);
-        }
         let mut nodes = self.nodes.lock();
-        changed |= nodes.get(&name) != now.as_ref();
+        let changed = nodes.get(&name) != now.as_ref();
         match now {
             Some(networks) => drop(nodes.insert(name, networks)),
             None => drop(nodes.remove(&name)),
@@ -228,7 +219,7 @@ impl LoadBalancers {
 
     async fn write(&self, service: &Service, plan: &Plan) -> Result<(), Status> {
         let none = Plan::default();
-        let has_annotations = core::annotated(service).is_some() || !self.earlier.lock().is_empty();
+        let has_annotations = core::annotated(service).is_some();
         let (in_annotations, in_condition) = if has_annotations { (plan, &none) } else { (&none, plan) };
         let annotations = core::annotations(service, in_annotations);
         let mut written = service.clone();
