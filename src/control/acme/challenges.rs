@@ -8,7 +8,7 @@ use k8s_openapi::api::networking::v1::IngressClass;
 use phalanx_api::ingress::settings::{ACME_CHALLENGES, CLASS};
 use phalanx_api::{Patch, Status};
 use phalanx_failover::taints::is_silent;
-use phalanx_network::ingress::{CHALLENGES_FEATURE, INGRESS_READY};
+use phalanx_network::ingress::INGRESS_READY;
 use serde_json::json;
 use tokio::sync::Mutex;
 
@@ -24,13 +24,6 @@ pub struct Challenges {
 impl Challenges {
     pub fn new(deps: Deps) -> Self {
         Self { deps, answers: Mutex::default() }
-    }
-
-    /// Fails while a node that serves Ingresses is too old. That may last for days, so no order should begin.
-    pub fn check_versions(&self) -> Result<(), Failure> {
-        let nodes = self.deps.watches.nodes.informer().objects();
-        let all = nodes.iter().filter_map(|node| node.metadata.name.clone()).collect();
-        if nodes.iter().any(|node| serves(node)) { check(&nodes, &all) } else { Ok(()) }
     }
 
     /// Returns once every node can give these answers.
@@ -86,10 +79,6 @@ fn check(nodes: &[Arc<Node>], applied: &BTreeSet<String>) -> Result<(), Failure>
 
     for node in serving {
         let name = node.metadata.name.as_deref().unwrap_or_default();
-        let mut features = node.status.iter().flat_map(|status| status.declared_features.iter().flatten());
-        if !features.any(|feature| feature == CHALLENGES_FEATURE) {
-            return Err(Failure::Nodes(format!("the node {name} runs a version that cannot answer challenges")));
-        }
         if !applied.contains(name) {
             return Err(Failure::Nodes(format!("the node {name} has not received the challenge")));
         }
@@ -101,22 +90,20 @@ fn check(nodes: &[Arc<Node>], applied: &BTreeSet<String>) -> Result<(), Failure>
 mod tests {
     use super::*;
 
-    fn node(name: &str, ready: &str, features: &[&str]) -> Arc<Node> {
+    fn node(name: &str, ready: &str) -> Arc<Node> {
         let conditions = json!([{"type": "Ready", "status": ready}, {"type": INGRESS_READY, "status": "True"}]);
-        let node =
-            json!({"metadata": {"name": name}, "status": {"conditions": conditions, "declaredFeatures": features}});
+        let node = json!({"metadata": {"name": name}, "status": {"conditions": conditions}});
         serde_json::from_value(node).unwrap()
     }
 
     #[test]
     fn validation_waits_for_every_node_that_serves() {
-        let applied = BTreeSet::from(["new".to_owned(), "old".to_owned()]);
-        let new = node("new", "True", &[CHALLENGES_FEATURE]);
+        let applied = BTreeSet::from(["new".to_owned()]);
+        let new = node("new", "True");
         let problem = |other: Arc<Node>| check(&[new.clone(), other], &applied).err().map(|why| why.to_string());
 
-        assert_eq!(problem(node("down", "Unknown", &[])), None);
-        assert!(problem(node("old", "True", &[])).unwrap().contains("old runs a version"));
-        assert!(problem(node("slow", "True", &[CHALLENGES_FEATURE])).unwrap().contains("slow has not received"));
+        assert_eq!(problem(node("down", "Unknown")), None);
+        assert!(problem(node("slow", "True")).unwrap().contains("slow has not received"));
         assert!(check(&[], &applied).is_err());
     }
 }

@@ -292,11 +292,6 @@ impl Certificates {
         hosts: &Hosts,
         record: &mut Record,
     ) -> Result<Option<Certificate>, Failure> {
-        let is_urgent = held.certificate().is_some_and(|old| now_s() >= old.urgent_s());
-        if !is_urgent {
-            self.challenges.check_versions()?;
-        }
-
         let directory = &wish.issuer.directory;
         let session = self.client.session(&wish.issuer, &self.secrets).await?;
         let attempt = Attempt {
@@ -305,7 +300,7 @@ impl Certificates {
             challenges: &self.challenges,
             hosts,
             replaces: held.certificate().filter(|old| old.directory == *directory),
-            is_urgent,
+            is_urgent: held.certificate().is_some_and(|old| now_s() >= old.urgent_s()),
         };
         let issued = attempt.run(record).await?;
 

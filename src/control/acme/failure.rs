@@ -36,7 +36,7 @@ pub enum Failure {
 impl Failure {
     pub fn remedy(&self) -> &'static str {
         match self {
-            Self::Nodes(_) => "check `phalanx get nodes`, and upgrade or repair the nodes that serve Ingresses",
+            Self::Nodes(_) => "check `phalanx get nodes`, and repair the nodes that serve Ingresses",
             Self::Validation(_) => {
                 "point the host's DNS records at the Ingress, and let the CA reach port 80; or remove the host from tls"
             }
