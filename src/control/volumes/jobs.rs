@@ -64,7 +64,7 @@ pub enum Job {
         namespace: String,
         claim: String,
     },
-    /// Asks what distinguishes a directory from a later one at its path. Since 0.1.9, like the following.
+    /// Asks what distinguishes a directory from a later one at its path.
     Identify {
         path: PathBuf,
     },
@@ -75,11 +75,10 @@ pub enum Job {
     },
     /// Fails if the node's image policy rejects one of the images.
     CheckImages(Vec<String>),
-    /// Has one [`Report::Saved`] for each backup, in their order. Only for nodes that declare `SETS_FEATURE`.
+    /// Has one [`Report::Saved`] for each backup, in their order.
     BackupStopped(StoppedBackups),
 }
 
-/// A node before 0.1.9 ignores `basis` and `stop`.
 #[derive(Serialize, Deserialize)]
 pub struct Backup {
     pub access: Access,
@@ -104,7 +103,7 @@ pub struct StoppedBackups {
     pub limit_s: u64,
 }
 
-/// The form of [`StoppedBackups`] for one claim, which nodes know since 0.1.9.
+/// The form of [`StoppedBackups`] in which a leader of 0.1.12 asks for one claim.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Stop {
     pub namespace: String,

@@ -36,7 +36,6 @@ pub struct Saved {
     pub snapshot: String,
     /// The size of the files, as restic rounds it.
     pub bytes: u64,
-    /// Nodes before 0.1.9 report neither this nor the following.
     #[serde(default)]
     pub basis: Option<Basis>,
     #[serde(default)]

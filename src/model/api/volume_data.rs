@@ -63,7 +63,7 @@ pub const RESTORED_AT: &str = "phalanx.dev/restored-at";
 /// On a node: the directory of its new volumes. Nodes without it cannot save or move volumes.
 pub const NODE_DIRECTORY: &str = "phalanx.dev/volume-directory";
 
-/// In a node's declared features: it can stop containers for a backup, and knows the other jobs of version 0.1.9.
+/// In a node's declared features: it can stop containers for a backup. A leader of 0.1.12 checks this and the following.
 pub const PAUSES_FEATURE: &str = "PhalanxPausesContainers";
 /// Declared by a node that can save several claims within one stop.
 pub const SETS_FEATURE: &str = "PhalanxSavesClaimsTogether";

@@ -13,10 +13,10 @@ use phalanx_pods::volumes::MADE;
 use serde_json::{Value, json};
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("node {0} cannot fill a volume with data; upgrade it to version 0.1.6, or run the pod on another node")]
+#[error("node {0} cannot fill a volume with data, because it reports no volume directory; run the pod on another node")]
 pub struct CannotFill(String);
 
-/// Returns the volume to create in place of `volume`, which suits nodes of all versions.
+/// Returns the volume to create in place of `volume`. It is unchanged if the node reports no volume directory.
 pub fn adapted(
     mut volume: PersistentVolume,
     claim: &PersistentVolumeClaim,
@@ -42,7 +42,7 @@ pub fn adapted(
     if wants_data {
         let to = Place { node: name, path };
         Transfer::new(Purpose::Fill, Phase::Waiting, to).write_to(&mut volume);
-        // A leader of an earlier version would bind it. Its node then waits for the directory instead of creating one.
+        // Its node then waits for the directory instead of creating one.
         annotate(&mut volume.metadata, MADE, Some("true".to_owned()));
     }
     Ok(volume)
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_volume_is_local_and_in_its_nodes_directory_unless_the_node_is_old() {
+    fn a_new_volume_is_local_and_in_its_nodes_directory_if_that_has_one() {
         let spec = |parameters, directory| json!(adapt(json!({}), parameters, directory).unwrap().spec);
 
         assert_eq!(spec(json!({}), json!("/data/volumes")), json!({"local": {"path": "/data/volumes/pvc-1_shop_db"}}));

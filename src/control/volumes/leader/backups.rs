@@ -76,7 +76,7 @@ impl VolumeData {
     /// Saves the set of a claim. If one of its volumes is busy, the backup stays due.
     pub(super) async fn back_up(&self, origin: &Subject) -> Result<(), Status> {
         let Some(members) = self.gather(origin).await? else { return Ok(()) };
-        let recorded = members.iter().filter(|_| self.saves_sets(origin));
+        let recorded = members.iter().filter(|_| self.has_node(origin));
         let mut shared = SharedBackup {
             claims: recorded.map(|member| name(&member.claim).to_owned()).collect(),
             request: members.iter().find_map(|member| request_of(&member.claim)).map(str::to_owned),

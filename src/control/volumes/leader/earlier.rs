@@ -185,7 +185,7 @@ impl VolumeData {
         for (node, answer) in join_all(searches).await {
             match answer {
                 Ok(Report::Found(paths)) => found.extend(paths.into_iter().map(|path| (path, node.clone()))),
-                Err(Failure::OldNode(_)) => {}
+                Err(Failure::NoVolumeDirectory(_)) => {}
                 _ => silent.push(node),
             }
         }

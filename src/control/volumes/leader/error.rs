@@ -26,10 +26,8 @@ pub(super) enum Failure {
     NoNode(String),
     #[error("the volume's node {0} is no longer in the cluster; name another node for the data with --node")]
     NodeRemoved(String),
-    #[error("node {0} cannot copy volumes: it needs version 0.1.6, with the feature `containers`")]
-    OldNode(String),
-    #[error("node {0} needs version 0.1.9 for this; upgrade it")]
-    Outdated(String),
+    #[error("node {0} cannot copy volumes, because it reports no directory for them")]
+    NoVolumeDirectory(String),
     #[error("node {0} is unreachable")]
     Unreachable(String),
     #[error("the connection to node {0} was lost")]

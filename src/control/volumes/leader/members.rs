@@ -66,7 +66,7 @@ impl VolumeData {
     /// The volumes that are saved together with this one, including itself, in the order of their claims' names.
     pub(super) fn set_of(&self, origin: &Subject) -> Vec<String> {
         let alone = vec![origin.name().to_owned()];
-        let Some(own) = origin.any_claim().filter(|_| self.saves_sets(origin)) else { return alone };
+        let Some(own) = origin.any_claim().filter(|_| self.has_node(origin)) else { return alone };
 
         let mut mounts = self.mounts_in(namespace(own));
         let mut volumes = HashMap::new();
@@ -100,9 +100,9 @@ impl VolumeData {
         is_undecided && (self.backup_settings(claim).stops || BackupStatus::of(claim).set.len() > 1)
     }
 
-    /// A node that is not upgraded yet saves each claim separately, and records no set.
-    pub(super) fn saves_sets(&self, subject: &Subject) -> bool {
-        node_of(&subject.volume).is_some_and(|node| self.nodes.saves_sets(node))
+    /// Without a node, a backup can only fail, and its claim has no set.
+    pub(super) fn has_node(&self, subject: &Subject) -> bool {
+        node_of(&subject.volume).is_some_and(|node| self.nodes.exists(node))
     }
 
     /// Whether a user waits for a backup that needs this claim's volume. A check, which may take hours, then gives way.

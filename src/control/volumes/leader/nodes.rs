@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
-use phalanx_api::volume_data::{NODE_DIRECTORY, PAUSES_FEATURE, Place, SETS_FEATURE, annotation};
+use phalanx_api::volume_data::{NODE_DIRECTORY, Place, annotation};
 use phalanx_objects::Hub;
 use phalanx_pods::volumes::capacity;
 use tokio::sync::Semaphore;
@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout};
 
 use super::edge::{Reader, Workers, Writer};
 use super::error::Failure;
-use crate::jobs::{Backup, Command, Inbox, Job, Outbox, Report, Stop, StoppedBackups, Target};
+use crate::jobs::{Command, Inbox, Job, Outbox, Report, StoppedBackups, Target};
 use crate::restic::Saved;
 use crate::tree::Pass;
 
@@ -65,31 +65,11 @@ impl Nodes {
     pub fn directory(&self, node: &str) -> Result<String, Failure> {
         let object = self.nodes.informer().get(node).ok_or_else(|| Failure::NoNode(node.to_owned()))?;
         let directory =
-            annotation(&object.metadata, NODE_DIRECTORY).ok_or_else(|| Failure::OldNode(node.to_owned()))?;
+            annotation(&object.metadata, NODE_DIRECTORY).ok_or_else(|| Failure::NoVolumeDirectory(node.to_owned()))?;
         match self.workers.is_connected(node) {
             true => Ok(directory.to_owned()),
             false => Err(Failure::Unreachable(node.to_owned())),
         }
-    }
-
-    /// Whether a node knows the jobs of 0.1.9.
-    pub fn is_current(&self, node: &str) -> bool {
-        self.declares(node, PAUSES_FEATURE)
-    }
-
-    /// Whether a node can save several claims within one stop.
-    pub fn saves_sets(&self, node: &str) -> bool {
-        self.declares(node, SETS_FEATURE)
-    }
-
-    fn declares(&self, node: &str, wanted: &str) -> bool {
-        let node = self.nodes.informer().get(node);
-        let features = node.as_ref().and_then(|node| node.status.as_ref()?.declared_features.as_ref());
-        features.is_some_and(|features| features.iter().any(|feature| feature == wanted))
-    }
-
-    pub fn require_current(&self, node: &str) -> Result<(), Failure> {
-        if self.is_current(node) { Ok(()) } else { Err(Failure::Outdated(node.to_owned())) }
     }
 
     /// Runs a job that has one report.
@@ -97,11 +77,12 @@ impl Nodes {
         self.start(node, job).await?.next(limit).await
     }
 
-    /// Returns a snapshot for each backup, in their order. Several backups need [`Self::saves_sets`].
+    /// Returns a snapshot for each backup, in their order.
     pub async fn save_stopped(&self, node: &str, set: StoppedBackups) -> Result<Vec<Saved>, Unsaved> {
         let count = set.backups.len();
         let deadline = Instant::now() + Duration::from_secs(set.limit_s) + QUESTION_TIMEOUT;
-        let mut call = self.start(node, &oldest_form(set)).await.map_err(|failure| Unsaved { index: 0, failure })?;
+        let job = Job::BackupStopped(set);
+        let mut call = self.start(node, &job).await.map_err(|failure| Unsaved { index: 0, failure })?;
 
         let mut snapshots = Vec::new();
         for index in 0..count {
@@ -143,18 +124,6 @@ impl Nodes {
 
         let (send, receive) = self.workers.start(node, job).await?;
         Ok(Call { node: node.to_owned(), outbox: Outbox(send), inbox: Inbox::new(receive) })
-    }
-}
-
-/// A single claim is saved by a job that nodes know before they are upgraded.
-fn oldest_form(set: StoppedBackups) -> Job {
-    match <[Backup; 1]>::try_from(set.backups) {
-        Ok([backup]) => {
-            let claim = backup.labels.claim.clone();
-            let stop = Stop { namespace: set.namespace, claim, grace_s: set.grace_s, limit_s: set.limit_s };
-            Job::Backup(Box::new(Backup { stop: Some(stop), ..backup }))
-        }
-        Err(backups) => Job::BackupStopped(StoppedBackups { backups, ..set }),
     }
 }
 

@@ -224,13 +224,10 @@ impl VolumeData {
 
     /// Returns the ID of a volume's lineage. A directory that something else has put in its place begins a new one.
     pub(super) async fn confirm_lineage(&self, volume: &str, place: &Place) -> Result<String, Failure> {
-        let mut directory = None;
-        if self.nodes.is_current(&place.node)
-            && let Report::Identity(found) =
-                self.nodes.ask(&place.node, &Job::Identify { path: place.path.clone().into() }).await?
-        {
-            directory = Some(found);
-        }
+        let directory = match self.nodes.ask(&place.node, &Job::Identify { path: place.path.clone().into() }).await? {
+            Report::Identity(found) => Some(found),
+            _ => None,
+        };
 
         let mut lineage = Lineage::default();
         let confirmed = self.change(None, volume, |stored: &mut PersistentVolume| {

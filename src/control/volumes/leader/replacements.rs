@@ -74,14 +74,12 @@ impl VolumeData {
             return Ok(Err(reason));
         }
 
-        if self.nodes.is_current(target) {
-            let containers = ["initContainers", "containers"].map(|list| new["spec"][list].as_array());
-            let images = containers.into_iter().flatten().flatten().filter_map(|of| of["image"].as_str());
-            match self.nodes.ask(target, &Job::CheckImages(images.map(str::to_owned).collect())).await {
-                Err(failure @ Failure::OnNode { .. }) => return Ok(Err(failure.to_string())),
-                answer => answer?,
-            };
-        }
+        let containers = ["initContainers", "containers"].map(|list| new["spec"][list].as_array());
+        let images = containers.into_iter().flatten().flatten().filter_map(|of| of["image"].as_str());
+        match self.nodes.ask(target, &Job::CheckImages(images.map(str::to_owned).collect())).await {
+            Err(failure @ Failure::OnNode { .. }) => return Ok(Err(failure.to_string())),
+            answer => answer?,
+        };
 
         let mut spec = from_object::<Pod>(&new)?.spec.unwrap_or_default();
         spec.node_name = node_name(pod).map(str::to_owned);

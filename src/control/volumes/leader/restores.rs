@@ -200,7 +200,6 @@ impl VolumeData {
             return running.map_or(Ok(()), |pod| Err(Failure::StillRunning(name(&*pod).to_owned())));
         }
 
-        self.nodes.require_current(&node)?;
         let count = Transfer::of(&subject.volume).map_or(0, |transfer| transfer.previous.len());
         if !matches!(part.source, Source::Previous(_)) && count >= previous_max {
             return Err(Failure::TooManyPrevious { claim: name(&**claim).to_owned(), count });

@@ -61,7 +61,7 @@ impl<'a> Attempt<'a> {
 }
 
 impl Part<'_> {
-    /// `live` is the pass before a stop. A server that is not upgraded yet does not offer it as a basis.
+    /// `live` is the pass before a stop. It is the basis only if the grant offers it.
     fn job(&self, grant: &dyn Granted, live: Option<&Saved>) -> Backup {
         let access = grant.access();
         let live = live.and_then(|live| live.basis.clone()).filter(|basis| access.snapshots.contains(&basis.snapshot));
@@ -143,7 +143,6 @@ impl VolumeData {
 
     async fn save_stopped<'a>(&self, attempt: &Attempt<'a>, parts: &[Part<'a>]) -> Result<Vec<Saved>, Failure> {
         let first = &parts[0];
-        self.nodes.require_current(&first.place.node)?;
 
         // A first pass that is not committed uploads most data, and shows that stopping the containers is not in vain.
         let turn = self.backup_turn(first).await;

@@ -146,7 +146,7 @@ pub enum VaultError {
     Cluster(String),
     #[error("server {server}, which keeps the backups, does not respond: {cause}")]
     Unreachable { server: String, cause: String },
-    #[error("server {server} does not serve backups of volumes; wait until it has started, or upgrade it")]
+    #[error("server {server} does not serve backups of volumes; wait until it has started")]
     Unsupported { server: String },
     #[error("only servers may ask for the backups of volumes")]
     NotAServer,

@@ -1,4 +1,4 @@
-//! What nodes send to a server's vaults. Servers of version 0.1.5 and older serve none of it.
+//! What nodes send to a server's vaults.
 
 use std::io;
 
@@ -30,7 +30,7 @@ pub(crate) enum Opening {
     Watch { grant: String },
     /// From the grant's node: an HTTP connection.
     Connection { grant: String },
-    /// From a server, since 0.1.9. The reply is a `Verdict`. Like the following, it is canceled with its stream.
+    /// From a server. The reply is a `Verdict`. Like the following, it is canceled with its stream.
     Inspect { repository: Repository, inspection: Inspection },
     /// From a server: removes snapshots that have become obsolete.
     Expire { repository: Repository, snapshots: Vec<String> },
@@ -59,9 +59,9 @@ pub(super) struct Removed {
 pub(crate) enum Purpose {
     Backup,
     Restore,
-    /// A backup that does not rely on the damaged files of the repository. Since 0.1.9.
+    /// A backup that does not rely on the damaged files of the repository.
     Repair,
-    /// A restore that does not rely on the index of the repository. Since 0.1.9.
+    /// A restore that does not rely on the index of the repository.
     Salvage,
 }
 
@@ -69,7 +69,7 @@ pub(crate) enum Purpose {
 #[derive(PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Step {
     Commit,
-    /// From a leader before 0.1.9. It has no effect, because nothing has been read back.
+    /// No leader sends it, and it has no effect.
     Prune,
 }
 

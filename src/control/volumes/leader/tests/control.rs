@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim};
 use phalanx_actors::{Strategy, SupervisorRef, SupervisorSpec, System};
-use phalanx_api::volume_data::{NODE_DIRECTORY, PAUSES_FEATURE, SETS_FEATURE, annotate};
+use phalanx_api::volume_data::{NODE_DIRECTORY, annotate};
 use phalanx_api::{Kinds, Status};
 use phalanx_controllers::watches::Watches;
 use phalanx_controllers::{ControlDeps, control_children};
@@ -18,7 +18,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::world::{CLAIMS, Choice, Defect, NODES, Shared};
+use super::world::{CLAIMS, Choice, NODES, Shared};
 use crate::leader::{Cluster, child};
 
 pub const NAMESPACE: Option<&str> = Some("default");
@@ -79,11 +79,6 @@ impl Control {
         let mut control =
             Self { world, registry, watches, server, system, term, backup: Backup::default(), restores: 0 };
 
-        let mut features = vec![PAUSES_FEATURE];
-        if control.world.lock().defect != Some(Defect::SavesSeparately) {
-            features.push(SETS_FEATURE);
-        }
-
         for name in NODES {
             let annotations = json!({NODE_DIRECTORY: format!("/{name}")});
             let metadata =
@@ -93,7 +88,6 @@ impl Control {
             let status = json!({
                 "allocatable": {"cpu": "4", "memory": "8Gi", "pods": "110"},
                 "conditions": [{"type": "Ready", "status": "True"}],
-                "declaredFeatures": features,
             });
             node.status = serde_json::from_value(status).unwrap();
             control.registry.api().update_status(&node, &WriteOptions::default()).await.unwrap();

@@ -16,6 +16,8 @@ use crate::restic::Saved;
 use crate::tree::Pass;
 
 const STREAM_BYTES: usize = 64 << 10;
+/// Long enough for a stopped pod to start and write.
+const BETWEEN_STOPS: Duration = Duration::from_secs(10);
 
 #[async_trait]
 impl Workers for Shared {
@@ -157,6 +159,7 @@ impl Worker {
         backups: Vec<Backup>,
         outbox: &mut Outbox<DuplexStream>,
     ) -> Result<Report, &'static str> {
+        let is_separate = self.world.lock().defect == Some(Defect::SavesSeparately);
         let mut pauses = Vec::new();
         for backup in &backups {
             pauses.push(self.pause(&backup.labels.claim).await);
@@ -164,6 +167,11 @@ impl Worker {
 
         let mut reports = Vec::new();
         for backup in backups {
+            if is_separate && !reports.is_empty() {
+                pauses.clear();
+                sleep(BETWEEN_STOPS).await;
+                pauses.push(self.pause(&backup.labels.claim).await);
+            }
             reports.push(self.back_up(backup).await?);
         }
         drop(pauses);
@@ -177,10 +185,6 @@ impl Worker {
 
     async fn back_up(&self, job: Backup) -> Result<Report, &'static str> {
         let time_s = self.world.lock().now_s();
-        let _pause = match job.stop {
-            Some(stop) => Some(self.pause(&stop.claim).await),
-            None => None,
-        };
         self.world.work().await;
 
         let data = self.read(&self.place(&job.path))?;
