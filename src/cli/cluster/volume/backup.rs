@@ -11,7 +11,7 @@ use phalanx_cli_base::text::{counted, harmless};
 use phalanx_cli_base::volumes::{self, LocalClaim};
 use serde_json::json;
 
-use super::request::{Requests, require_current_leader};
+use super::request::Requests;
 use super::snapshots::Source;
 use super::{claim_path, fail_for, named_claims};
 
@@ -63,9 +63,6 @@ pub(super) async fn make(client: &ApiClient, names: &[String]) -> Result<(), Cli
 
         if let Some(line) = saved_line(after, &results) {
             println(&line)?;
-            if after.backup.set.is_empty() && results.len() > 1 {
-                warn(&format!("Warning: {key} was saved separately; upgrade its node and all servers to save sets"));
-            }
         }
 
         failures.extend(after.absent_pods(Timestamp::now().as_second()));
@@ -97,7 +94,6 @@ fn failure<'a>(before: &BackupStatus, after: &'a BackupStatus) -> Option<&'a str
 }
 
 pub(super) async fn cancel(client: &ApiClient, names: &[String]) -> Result<(), CliError> {
-    require_current_leader(client).await?;
     for after in ask(client, names, CANCEL, "Canceling the backup of").await? {
         println(&format!("{}: no backup is running", after.key()))?;
     }
@@ -105,8 +101,6 @@ pub(super) async fn cancel(client: &ApiClient, names: &[String]) -> Result<(), C
 }
 
 pub(super) async fn verify(client: &ApiClient, names: &[String]) -> Result<(), CliError> {
-    require_current_leader(client).await?;
-
     let mut failures = Vec::new();
     for after in ask(client, names, VERIFY, "Verifying the backups of").await? {
         let key = after.key();

@@ -69,7 +69,6 @@ enum Partial {
 }
 
 pub(super) async fn run(client: &ApiClient, args: ForgetArgs) -> Result<(), CliError> {
-    request::require_current_leader(client).await?;
     if args.previous {
         return previous(client, &args.claim).await;
     }

@@ -153,9 +153,8 @@ async fn cancel(client: &ApiClient, selected: &[Selected]) -> Result<(), CliErro
 }
 
 async fn move_all(client: &ApiClient, selected: &[Selected], to: &str) -> Result<(), CliError> {
-    if request::is_older(&client.get(&format!("/api/v1/nodes/{to}")).await?) {
-        return Err(CliError::new(format!("{to} runs a version that cannot receive volumes; upgrade it")));
-    }
+    // Fails for an unknown node, before any request is set.
+    client.get(&format!("/api/v1/nodes/{to}")).await?;
 
     let mut has_pods = Vec::new();
     for one in selected {

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use phalanx_api::meta;
-use phalanx_api::volume_data::{DataState, MOVE_TO, PAUSES_FEATURE, RESTORE, RESTORE_NODE};
+use phalanx_api::volume_data::DataState;
 use phalanx_cli_base::CliError;
 use phalanx_cli_base::client::{ApiClient, MERGE_PATCH};
 use phalanx_cli_base::progress::Progress;
-use phalanx_cli_base::text::{harmless, list_at, str_at};
+use phalanx_cli_base::text::harmless;
 use phalanx_cli_base::volumes::LocalClaim;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
@@ -15,10 +15,6 @@ use tokio::time::{Instant, sleep};
 pub(super) const POLL: Duration = Duration::from_millis(250);
 /// How long a wait outlasts servers that fail or have no leader.
 const OUTAGE_MAX: Duration = Duration::from_secs(120);
-/// After this long without progress, a wait checks that the leader knows such requests.
-const SILENCE: Duration = Duration::from_secs(10);
-/// The first version that saves and moves volumes.
-const FIRST_VERSION: [u32; 3] = [0, 1, 6];
 
 /// Sets annotations. Null removes one.
 pub(super) async fn annotate(client: &ApiClient, path: &str, annotations: Value) -> Result<(), CliError> {
@@ -40,21 +36,10 @@ pub(super) async fn get(client: &ApiClient, path: &str) -> Result<Value, CliErro
     }
 }
 
-/// Whether a node runs a version that cannot save or move volumes.
-pub(super) fn is_older(node: &Value) -> bool {
-    let version = str_at(node, "/status/nodeInfo/kubeletVersion");
-    let Some((_, own)) = version.split_once("+phalanx") else { return false };
-
-    let numbers: Vec<u32> = own.split(['.', '-']).filter_map(|number| number.parse().ok()).collect();
-    numbers.as_slice() < FIRST_VERSION.as_slice()
-}
-
 /// The requests of one command, which are all of one kind.
 pub(super) struct Requests<'a> {
     client: &'a ApiClient,
     key: &'static str,
-    /// The objects that have a request.
-    paths: Vec<String>,
 }
 
 impl<'a> Requests<'a> {
@@ -67,8 +52,7 @@ impl<'a> Requests<'a> {
         let writes = requests.iter().map(|(path, annotations)| annotate(client, path, annotations.clone()));
         futures::future::join_all(writes).await.into_iter().collect::<Result<(), CliError>>()?;
 
-        let paths = requests.into_iter().map(|(path, _)| path).collect();
-        Ok(Self { client, key, paths })
+        Ok(Self { client, key })
     }
 
     /// Waits until the requests for these claims are gone, and returns the claims with the results, in the same order.
@@ -79,7 +63,6 @@ impl<'a> Requests<'a> {
         let progress = Progress::start("Waiting for the leader");
         let mut results: Vec<Option<LocalClaim>> = vec![None; awaited.len()];
         let mut shown = String::new();
-        let mut since = Instant::now();
         loop {
             let mut open = Vec::new();
             for ((path, claim_path), result) in awaited.iter().zip(&mut results).filter(|(_, result)| result.is_none())
@@ -100,10 +83,6 @@ impl<'a> Requests<'a> {
             if message != shown {
                 progress.set(&message);
                 shown = message;
-                since = Instant::now();
-            } else if since.elapsed() > SILENCE {
-                self.check_leader().await?;
-                since = Instant::now();
             }
             sleep(POLL).await;
         }
@@ -126,54 +105,5 @@ impl<'a> Requests<'a> {
     pub(super) async fn served_on(&self, claims: &[LocalClaim], doing: &str) -> Result<Vec<LocalClaim>, CliError> {
         let paths = claims.iter().map(|claim| super::claim_path(&claim.namespace, &claim.name));
         self.served(&paths.map(|path| (path.clone(), path)).collect::<Vec<_>>(), doing).await
-    }
-
-    /// Withdraws all requests if the leader ignores them. Otherwise a later upgrade would start the work unexpectedly.
-    async fn check_leader(&self) -> Result<(), CliError> {
-        let Some((leader, _)) = leader(self.client).await.filter(|(_, node)| is_older(node)) else { return Ok(()) };
-
-        let removal = match self.key {
-            RESTORE => json!({RESTORE: null, RESTORE_NODE: null}),
-            key => json!({key: null}),
-        };
-        for path in &self.paths {
-            annotate(self.client, path, removal.clone()).await?;
-        }
-
-        let work = if self.key == MOVE_TO { "move" } else { "back up or restore" };
-        Err(CliError::new(format!(
-            "the leader {leader} runs a version that cannot {work} volumes, so the request was withdrawn; \
-             upgrade all servers"
-        )))
-    }
-}
-
-/// Returns the leader's name and its Node, or `None` if there is none or the user may not know it.
-async fn leader(client: &ApiClient) -> Option<(String, Value)> {
-    let status = client.get("/phalanx/v1/status").await.ok()?;
-    let name = status["leader"].as_str()?;
-    Some((name.to_owned(), client.get(&format!("/api/v1/nodes/{name}")).await.ok()?))
-}
-
-/// Fails if the leader would take a request of version 0.1.9 for another one.
-pub(super) async fn require_current_leader(client: &ApiClient) -> Result<(), CliError> {
-    match leader(client).await {
-        Some((name, node)) if !list_at(&node, "/status/declaredFeatures").iter().any(|one| one == PAUSES_FEATURE) => {
-            Err(CliError::new(format!("the leader {name} needs version 0.1.9 for this; upgrade all servers")))
-        }
-        _ => Ok(()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn versions_are_compared_by_number() {
-        let older = |version: &str| is_older(&json!({"status": {"nodeInfo": {"kubeletVersion": version}}}));
-        assert!(older("v1.36.0+phalanx.0.1.5") && older("v1.36.0+phalanx"));
-        assert!(!older("v1.36.0+phalanx.0.1.6") && !older("v1.36.0+phalanx.0.1.10") && !older(""));
-        assert!(!older(phalanx_node::node_info::KUBELET_VERSION));
     }
 }

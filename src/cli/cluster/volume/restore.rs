@@ -100,9 +100,6 @@ pub(super) async fn run(client: &ApiClient, args: RestoreArgs) -> Result<(), Cli
     if let Some(node) = &args.node {
         // The leader checks the node for users who may not read it.
         match client.get(&format!("/api/v1/nodes/{node}")).await {
-            Ok(object) if request::is_older(&object) => {
-                return Err(CliError::new(format!("{node} runs a version that cannot restore volumes; upgrade it")));
-            }
             Ok(_) | Err(CliError::Server { code: 403, .. }) => {}
             Err(error) => return Err(error),
         }
@@ -268,9 +265,6 @@ async fn in_place(client: &ApiClient, name: &str, args: &RestoreArgs) -> Result<
         Some(id) => id.clone(),
         None => LATEST.to_owned(),
     };
-    if args.replace || args.undo {
-        request::require_current_leader(client).await?;
-    }
 
     let path = claim_path(&client.namespace, name);
     let suffix = if args.alone { ALONE } else { "" };

@@ -132,13 +132,8 @@ impl Source<'_> {
         let deleted = if self.has_deleted { "true" } else { "" };
         let selection = query(&[("claim", claim.unwrap_or_default()), ("deleted", deleted)]);
 
-        match self.client.get(&format!("{BACKUPS_PATH}/{}{selection}", self.namespace)).await {
-            // A server that knows the path reports its errors as a `Status`.
-            Err(CliError::Server { code: 404, reason, .. }) if reason != "NotFound" => {
-                Err(CliError::new("the server runs a version without volume backups; upgrade all servers"))
-            }
-            answer => Ok(Backups::deserialize(answer?)?),
-        }
+        let answer = self.client.get(&format!("{BACKUPS_PATH}/{}{selection}", self.namespace)).await?;
+        Ok(Backups::deserialize(answer)?)
     }
 }
 
@@ -191,12 +186,7 @@ fn notes(snapshot: &Snapshot, all: &Backups, claims: &[LocalClaim]) -> Vec<Note>
 }
 
 async fn namespaces(client: &ApiClient) -> Result<Vec<String>, CliError> {
-    match client.get(BACKUPS_PATH).await {
-        Err(CliError::Server { code: 404, .. }) => {
-            Err(CliError::new("the server cannot list the backups of all namespaces; upgrade all servers"))
-        }
-        answer => Ok(Namespaces::deserialize(answer?)?.namespaces),
-    }
+    Ok(Namespaces::deserialize(client.get(BACKUPS_PATH).await?)?.namespaces)
 }
 
 async fn is_deleted(client: &ApiClient) -> bool {

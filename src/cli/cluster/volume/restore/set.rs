@@ -44,11 +44,6 @@ pub(super) async fn request_others(
 
 /// Waits until the leader has begun or answered a claim's request.
 async fn needed_requests(client: &ApiClient, name: &str) -> Result<Vec<(String, String)>, CliError> {
-    // An older leader knows no sets, and may never answer.
-    if request::require_current_leader(client).await.is_err() {
-        return Ok(Vec::new());
-    }
-
     let _progress = Progress::start("Waiting for the leader");
     loop {
         let object = request::get(client, &claim_path(&client.namespace, name)).await?;
