@@ -32,19 +32,12 @@ fn selects(dir: &Path, target: Target) -> bool {
 
 pub(super) async fn run(command: ImageCommand, global: &Global) -> Result<(), CliError> {
     let client = ApiClient::connect(global).await?;
-    let done = match command {
+    match command {
         ImageCommand::Load { path, name } => upload(&client, path, name).await,
         ImageCommand::Rm { images, force } => removal::remove_from_cluster(&client, &images, force).await,
         ImageCommand::Prune(prune) => prune.run_in_cluster(&client, global.output()).await,
         _ => list(&client, global.output()).await,
-    };
-    done.map_err(|error| match error {
-        CliError::Server { code: 404, .. } => CliError::new(format!(
-            "{} cannot store images: upgrade its servers, or run this command on each machine with its node's --dir",
-            client.server
-        )),
-        error => error,
-    })
+    }
 }
 
 async fn upload(client: &ApiClient, path: PathBuf, name: Option<String>) -> Result<(), CliError> {

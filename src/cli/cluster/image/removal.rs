@@ -13,11 +13,9 @@ use jiff::Timestamp;
 use phalanx_cli_base::client::{ApiClient, JSON, Payload};
 use phalanx_cli_base::error::{print, remark, warn};
 use phalanx_cli_base::images::PATH;
-use phalanx_cli_base::selection::Target;
 use phalanx_cli_base::text::{self, query};
 use phalanx_cli_base::{CliError, Global, Output};
 use phalanx_cluster::layout::NodeDir;
-use phalanx_image::loaded::Listing;
 use phalanx_image::references::{Images, InUse, Pruned, References};
 use phalanx_image::{ImageError, ImageService, ImageStore, Settings, full_name};
 use serde::Deserialize;
@@ -36,32 +34,17 @@ pub struct PruneArgs {
     min_age: Duration,
 }
 
-const OLD_SERVER: &str = "the server runs an earlier version, which checks only pods; upgrade it";
-
 pub(super) async fn remove_from_cluster(client: &ApiClient, images: &[String], force: bool) -> Result<(), CliError> {
     for image in images {
         let name = full_name(image).map_err(CliError::new)?;
         if force {
-            let at = format!("{PATH}{}", query(&[("name", &name), ("force", "true")]));
-            client.request("DELETE", &at, JSON, Payload::default()).await?;
-        } else if delete_unused(client, &[("unused", &name)]).await?.is_none() {
-            remove_from_earlier_server(client, &name).await?;
+            delete(client, &[("name", &name), ("force", "true")]).await?;
+        } else {
+            delete(client, &[("unused", &name)]).await?;
         }
         print(&format!("{name} removed from the cluster at {}\n", client.server))?;
     }
     Ok(())
-}
-
-/// An earlier server checks only pods, so this checks the other objects first.
-async fn remove_from_earlier_server(client: &ApiClient, name: &str) -> Result<(), CliError> {
-    let listing = Listing::deserialize(client.get(PATH).await?)?;
-    let references = users::listed(client).await.map_err(unknown_use)?;
-    if let Some(user) = references.user(name, &listing.images) {
-        return Err(CliError::new(InUse::new(name, user)));
-    }
-
-    let at = format!("{PATH}{}", query(&[("name", name)]));
-    client.request("DELETE", &at, JSON, Payload::default()).await.map(drop)
 }
 
 pub(super) async fn remove_from_store(
@@ -111,7 +94,6 @@ impl PruneArgs {
         let service = ImageService::open(dir, Settings::default()).map_err(CliError::new)?;
         let loaded = service.loaded_here().await.map_err(CliError::new)?;
         let (client, references) = ask_cluster(&owner, global).await.map_err(unknown_use)?;
-        let references = references.ok_or_else(|| unknown_use(OLD_SERVER))?;
 
         let mut pruned = references.prune(&loaded, self.min_age, Timestamp::now().as_millisecond());
         if !self.dry_run {
@@ -128,8 +110,8 @@ impl PruneArgs {
 
     async fn request(self, client: &ApiClient) -> Result<Pruned, CliError> {
         let age_min_s = self.min_age.as_secs().to_string();
-        let reply = delete_unused(client, &[("prune", &age_min_s), ("dryRun", &self.dry_run.to_string())]).await?;
-        Ok(serde_json::from_value(reply.ok_or_else(|| unknown_use(OLD_SERVER))?)?)
+        let reply = delete(client, &[("prune", &age_min_s), ("dryRun", &self.dry_run.to_string())]).await?;
+        Ok(serde_json::from_value(reply)?)
     }
 
     fn report(self, pruned: &Pruned, form: Output) -> Result<(), CliError> {
@@ -154,16 +136,8 @@ impl PruneArgs {
     }
 }
 
-/// Sends a request without `name`, which an earlier server rejects. Returns `None` in that case.
-async fn delete_unused(client: &ApiClient, parameters: &[(&str, &str)]) -> Result<Option<Value>, CliError> {
-    let reply = client.request("DELETE", &format!("{PATH}{}", query(parameters)), JSON, Payload::default()).await;
-    if matches!(reply, Err(CliError::Server { code: 400, .. }))
-        && let Ok(listing) = client.get(PATH).await
-        && !Listing::deserialize(listing)?.checks_templates
-    {
-        return Ok(None);
-    }
-    reply.map(Some)
+async fn delete(client: &ApiClient, parameters: &[(&str, &str)]) -> Result<Value, CliError> {
+    client.request("DELETE", &format!("{PATH}{}", query(parameters)), JSON, Payload::default()).await
 }
 
 /// The directory of the node or local cluster that uses this store.
@@ -196,14 +170,7 @@ async fn find_references(dir: &Path, global: &Global) -> Result<References, CliE
     }
 
     match ask_cluster(dir, &global).await {
-        Ok((_, Some(references))) => Ok(references),
-        Ok((client, None)) => {
-            // An earlier server does not report its cluster's ID.
-            if !matches!(global.select()?.target, Target::Directory | Target::SameCluster) {
-                return Err(other_cluster(&client, dir));
-            }
-            users::listed(&client).await
-        }
+        Ok((_, references)) => Ok(references),
         Err(error @ CliError::Unreachable { .. }) => users::stored(server_stores(dir)).await?.ok_or(error),
         Err(error) => Err(error),
     }
@@ -213,9 +180,8 @@ fn lacks_kubeconfig(global: &Global) -> bool {
     global.kubeconfig.is_none() && !global.kubeconfig().exists()
 }
 
-/// Reads the references of the cluster in `dir`, and never those of another that the environment selects. An earlier
-/// server reports none.
-async fn ask_cluster(dir: &Path, global: &Global) -> Result<(ApiClient, Option<References>), CliError> {
+/// Reads the references of the cluster in `dir`, and never those of another that the environment selects.
+async fn ask_cluster(dir: &Path, global: &Global) -> Result<(ApiClient, References), CliError> {
     let global = Global { dir: Some(dir.to_owned()), ..global.clone() };
     if lacks_kubeconfig(&global) {
         let store = text::shell_word(&dir.join("images"));
@@ -224,11 +190,10 @@ async fn ask_cluster(dir: &Path, global: &Global) -> Result<(ApiClient, Option<R
 
     let client = ApiClient::connect(&global).await?;
     let reply = client.get(&format!("{PATH}?references")).await?;
-    let Some(references) = reply.get("references") else { return Ok((client, None)) };
     if cluster_id(dir).is_none_or(|id| reply["cluster_id"] != id) {
-        return Err(other_cluster(&client, dir));
+        return Err(CliError::new(format!("{} is not the cluster of {}", client.server, dir.display())));
     }
-    Ok((client, Some(References::deserialize(references)?)))
+    Ok((client, References::deserialize(&reply["references"])?))
 }
 
 /// The ID of the cluster to which the node or the nodes in `dir` belong.
@@ -244,10 +209,6 @@ fn server_stores(dir: &Path) -> Vec<PathBuf> {
 fn node_dirs(dir: &Path) -> impl Iterator<Item = NodeDir> {
     let nodes = std::fs::read_dir(dir.join("nodes")).into_iter().flatten().flatten().map(|node| node.path());
     nodes.chain([dir.to_owned()]).map(NodeDir)
-}
-
-fn other_cluster(client: &ApiClient, dir: &Path) -> CliError {
-    CliError::new(format!("{} is not the cluster of {}", client.server, dir.display()))
 }
 
 fn unknown_use(why: impl std::fmt::Display) -> CliError {

@@ -1,4 +1,4 @@
-//! Finds the objects that name images when no server can report them, because it is stopped or runs an earlier version.
+//! Finds the objects that name images while the cluster is stopped, so that no server can report them.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -6,59 +6,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use phalanx_cli_base::CliError;
-use phalanx_cli_base::client::ApiClient;
-use phalanx_cli_base::text::{query, str_at};
 use phalanx_image::references::{DEFINITIONS, KINDS, References, describe};
 use phalanx_store::{Remains, StoreCopy};
-use serde_json::Value;
-
-const PAGE_OBJECTS: &str = "100";
-
-/// Lists the objects through the API.
-pub(super) async fn listed(client: &ApiClient) -> Result<References, CliError> {
-    let mut paths = Vec::from(KINDS.map(|kind| match kind.split_once('/') {
-        Some((group, plural)) => format!("/apis/{group}/v1/{plural}"),
-        None => format!("/api/v1/{kind}"),
-    }));
-    let definitions = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
-    each(client, definitions, |definition: &Value| paths.extend(custom_path(definition))).await?;
-
-    let mut references = References::default();
-    for path in paths {
-        each(client, &path, |object: &Value| references.add(&describe(object), object)).await?;
-    }
-    Ok(references)
-}
-
-/// Prefers the stored version, which needs no conversion webhook.
-fn custom_path(definition: &Value) -> Option<String> {
-    let (plural, group) = str_at(definition, "/metadata/name").split_once('.')?;
-    let served = definition["spec"]["versions"].as_array()?.iter().filter(|version| version["served"] == true);
-    let version = served.max_by_key(|version| version["storage"].as_bool())?;
-    Some(format!("/apis/{group}/{}/{plural}", str_at(version, "/name")))
-}
-
-async fn each(client: &ApiClient, path: &str, mut visit: impl FnMut(&Value)) -> Result<(), CliError> {
-    let mut next = String::new();
-    loop {
-        let parameters = query(&[("limit", PAGE_OBJECTS), ("continue", next.as_str())]);
-        let mut page = client.get(&format!("{path}{parameters}")).await?;
-        let kind = str_at(&page, "/kind").trim_end_matches("List").to_owned();
-        let Some(Value::Array(objects)) = page.get_mut("items") else {
-            return Err(CliError::new(format!("the response from {path} is not a list")));
-        };
-
-        for object in objects.iter_mut().filter(|object| object.is_object()) {
-            object["kind"] = Value::from(kind.as_str());
-            visit(object);
-        }
-
-        next = str_at(&page, "/metadata/continue").to_owned();
-        if next.is_empty() {
-            return Ok(());
-        }
-    }
-}
 
 /// Reads the objects from the most recent of these stopped servers' stores. Returns `None` if there is no store.
 pub(super) async fn stored(stores: Vec<PathBuf>) -> Result<Option<References>, CliError> {
