@@ -48,12 +48,12 @@ pub fn history_path(path: &str) -> String {
     format!("{HISTORY}{path}")
 }
 
-/// Rewords the error from an older server that does not serve these paths.
+/// Rewords the error from a server that does not serve these paths, such as Kubernetes' own.
 pub fn explained(path: &str, error: CliError) -> CliError {
     let is_past = path.starts_with(AT) || path.starts_with(HISTORY);
     let is_unknown = matches!(&error, CliError::Server { code: 404, reason, .. } if reason.starts_with("HTTP "));
     match is_past && is_unknown {
-        true => CliError::new("the server does not support object history: it is older than this client"),
+        true => CliError::new("the server does not support object history"),
         false => error,
     }
 }

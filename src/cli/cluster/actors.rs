@@ -147,9 +147,6 @@ pub async fn run(args: ActorsArgs, global: &Global) -> Result<(), CliError> {
         Some(ActorsCommand::Delete { target, yes }) => delete(&client, &target, yes, global).await,
     };
     outcome.map_err(|error| match error {
-        CliError::Server { code: 404, reason, .. } if reason != "NotFound" => {
-            CliError::new("this server cannot show actors; that needs Phalanx 0.1.4 or later")
-        }
         CliError::Server { code, reason, message } => {
             CliError::Server { code, reason, message: escape::line(&message) }
         }
@@ -283,10 +280,6 @@ fn confirm(question: &str, done: &str) -> Result<(), CliError> {
         "y" | "yes" => Ok(()),
         _ => Err(CliError::new(format!("nothing was {done}"))),
     }
-}
-
-fn too_old() -> CliError {
-    CliError::new("this server's version of Phalanx cannot list or repair the work of entities; upgrade all members")
 }
 
 fn parse_key(key: &str, is_quoted: bool) -> Result<String, CliError> {

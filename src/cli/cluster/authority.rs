@@ -152,13 +152,13 @@ async fn replace(servers: Vec<NodeDir>, force: bool, wait: Duration, global: &Gl
             continue;
         }
         progress.set(format!("{text}; {waits}"));
-        if let Some(why) = given_up(&response, &waits, is_late && !is_new) {
+        if let Some(why) = given_up(&waits, is_late && !is_new) {
             return Err(CliError::new(why));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     };
     drop(progress);
-    // Older servers do not replace the signing key themselves.
+    // Only the response to the last step has the result, and that may have been lost.
     let tokens = match done["tokenKey"].take() {
         Value::Null => replace_token_key(servers, 0, force).await,
         replaced => Ok(replaced),
@@ -208,13 +208,7 @@ fn names(response: &Value, list: &str) -> String {
 }
 
 /// Returns the reason to stop waiting, if there is one.
-fn given_up(response: &Value, waits: &str, is_late: bool) -> Option<String> {
-    let earlier = names(response, "earlier");
-    if !earlier.is_empty() {
-        return Some(format!(
-            "{earlier}: running an older version that does not support this. The cluster has the new CA but trusts the old one for two more years, as in a regular rotation, and the service account signing key is unchanged. To revoke both now, upgrade and run the command again"
-        ));
-    }
+fn given_up(waits: &str, is_late: bool) -> Option<String> {
     is_late.then(|| {
         format!(
             "the replacement is incomplete, and the old CA or the old signing key is still valid: {waits}. Restart the lost nodes or remove them with `phalanx node remove`, then run the command again; --force continues without lost nodes"
@@ -255,19 +249,16 @@ mod tests {
 
     #[test]
     fn output_names_the_nodes_blocking_ca_rotation_and_the_remaining_steps() {
-        let response = json!({"waits": {"n2": "it is lost", "w1": "no"}, "earlier": [], "lost": ["n2"]});
+        let response = json!({"waits": {"n2": "it is lost", "w1": "no"}, "lost": ["n2"]});
         let held_up = waits(&response);
         assert_eq!(held_up, "n2: it is lost; w1: no");
-        assert_eq!(given_up(&response, &held_up, false), None, "there is time");
-        let late = given_up(&response, &held_up, true).expect("no more time");
+        assert_eq!(given_up(&held_up, false), None, "there is time");
+        let late = given_up(&held_up, true).expect("no more time");
         assert!(
             late.starts_with("the replacement is incomplete, ")
                 && late.contains(" is still valid: n2: it is lost; w1: no. "),
             "{late}"
         );
-        let earlier = json!({"waits": {"n3": "why"}, "earlier": ["n3"], "lost": []});
-        let earlier = given_up(&earlier, "", false).expect("waiting does not help");
-        assert!(earlier.starts_with("n3: running an older version") && earlier.contains("two more years"), "{earlier}");
         assert!(outcome(&response).contains("\n- n2: skipped. ") && !outcome(&json!({"lost": []})).contains("skipped"));
         let done = |behind: Value| outcome(&json!({"lost": [], "tokenKey": {"until": null, "behind": behind}}));
         assert!(done(json!({})).contains("\n- reissue service account tokens "), "{}", done(json!({})));

@@ -77,7 +77,7 @@ fn shown(response: &Value) -> String {
         lines.push("The saved state of actors is encrypted too".to_owned());
     } else if !resources.is_empty() && !waits_for.is_empty() {
         lines.push(format!(
-            "The saved state of actors is not encrypted until all servers have the key and run 0.1.4 or later; waiting for {}",
+            "The saved state of actors is not encrypted until all servers have the key; waiting for {}",
             waits_for.join(", ")
         ));
     }

@@ -11,7 +11,7 @@ use phalanx_cluster::api_server::actor_api::{self, Replacement, StateDocument};
 use phalanx_sharding::{PendingFilter, PendingWork, WorkKind};
 use serde_json::{Value, json};
 
-use super::{Target, confirm, document, edit, escape, is_structured, message_pack, print_value, too_old, work};
+use super::{Target, confirm, document, edit, escape, is_structured, message_pack, print_value, work};
 
 pub async fn show(client: &ApiClient, target: &Target, global: &Global) -> Result<(), CliError> {
     let key = target.key()?;
@@ -55,7 +55,8 @@ pub async fn replace(
     let edited = document::parse(&bytes).map_err(|error| unusable(error.to_string()))?;
 
     let saved = read(client, target).await?;
-    let revision = saved.revision.clone().ok_or_else(too_old)?;
+    let revision =
+        saved.revision.clone().ok_or_else(|| CliError::new("the server has sent the state without a revision"))?;
     if let Some(why) = mismatch(&edited, &saved) {
         return Err(unusable(format!("{why}; run `phalanx actors show` for {actor}, and edit `state` in its output")));
     }
@@ -80,7 +81,7 @@ pub async fn replace(
         }
 
         let body = json!(Replacement { revision, message_pack: edit.message_pack });
-        client.post(&actor_api::replace_path(&saved.name, &saved.key), &body).await.map_err(work::explain)?;
+        client.post(&actor_api::replace_path(&saved.name, &saved.key), &body).await?;
     }
 
     if is_structured(global) {

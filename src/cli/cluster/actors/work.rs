@@ -11,7 +11,7 @@ use phalanx_cluster::api_server::actor_api;
 use phalanx_sharding::{PendingFilter, PendingPage, PendingWork, Repair, SendStage, WorkId, WorkKind};
 use serde_json::json;
 
-use super::{confirm, escape, is_structured, parse_key, print_value, too_old};
+use super::{confirm, escape, is_structured, parse_key, print_value};
 
 const HEADER: [&str; 8] = ["NAME", "KEY", "ID", "WORK", "STATUS", "AGE", "ATTEMPTS", "LAST ERROR"];
 
@@ -91,7 +91,7 @@ pub async fn list(client: &ApiClient, args: PendingArgs, global: &Global) -> Res
 }
 
 pub async fn page(client: &ApiClient, filter: &PendingFilter, after: Option<&str>) -> Result<PendingPage, CliError> {
-    let page = client.get(&actor_api::pending_path(filter, after)).await.map_err(explain)?;
+    let page = client.get(&actor_api::pending_path(filter, after)).await?;
     Ok(serde_json::from_value(page)?)
 }
 
@@ -116,16 +116,8 @@ pub async fn repair(
     }
 
     let path = actor_api::repair_path(&args.name, &key, args.id, repair);
-    let done = client.post(&path, &json!({})).await.map_err(explain)?;
+    let done = client.post(&path, &json!({})).await?;
     if is_structured(global) { print_value(&done, global) } else { println(&format!("{work} {outcome}; {effect}")) }
-}
-
-/// Explains the response of a server that lacks the route.
-pub fn explain(error: CliError) -> CliError {
-    match error {
-        CliError::Server { code: 404 | 405, reason, .. } if reason != "NotFound" => too_old(),
-        error => error,
-    }
 }
 
 fn row(work: &PendingWork) -> [String; 8] {

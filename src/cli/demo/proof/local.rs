@@ -85,11 +85,6 @@ impl Local {
         if let Some(node) = status.nodes.iter().find(|node| !status.is_healthy(node)) {
             return Err(CliError::new(format!("{} is not healthy in `phalanx status`", node.name)));
         }
-        // Such a node keeps the machine's ports while it is unplugged, which would pass for an outage.
-        if let Some(node) = status.nodes.iter().find(|node| node.generation.is_none()) {
-            let advice = "restart the cluster with `phalanx down` and `phalanx up`";
-            return Err(CliError::new(format!("{} runs an earlier version; {advice}", node.name)));
-        }
 
         status.leader.ok_or_else(|| CliError::new("the cluster has no leader"))
     }

@@ -37,14 +37,14 @@ impl Attempt {
     /// Begins a release, or continues an undecided one, so that a failure returns to the last good release. Warns and
     /// returns `None` if the cluster does not allow that.
     pub async fn begin(client: &ApiClient, path: String, progress: &Progress) -> Result<Option<Self>, CliError> {
-        // Only a server that knows the parameter rejects this value.
+        // Phalanx rejects this value, while Kubernetes' own server ignores the parameter.
         let obstacle = match client.find(&format!("{path}?release=-")).await {
             Err(CliError::Server { code: 400 | 403, .. }) => match Self::open(client, path, progress).await {
                 Err(CliError::Server { code: 403, message, .. }) => message,
                 opened => return opened.map(Some),
             },
             Err(error) => return Err(error),
-            Ok(_) => "this server is too old; upgrade the cluster".to_owned(),
+            Ok(_) => "this server does not track releases".to_owned(),
         };
 
         remark(&format!("Warning: a service that fails is rolled back alone, not with its project: {obstacle}"));
@@ -124,7 +124,7 @@ impl Attempt {
         let report = match self.own(&stored).map(|record| record.state) {
             Some(State::Returning(outcome) | State::RolledBack(outcome)) => outcome.report,
             Some(State::Failed { why, .. }) => {
-                format!("{why}. Its rollback has not begun; upgrade all servers, or apply the earlier file.")
+                format!("{why}. Its rollback has not begun; see `phalanx status`, or apply the earlier file.")
             }
             Some(_) => return Ok(error),
             None => return Ok(CliError::new("another command has taken over this release, and gives its verdict")),

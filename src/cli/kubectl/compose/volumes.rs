@@ -187,7 +187,6 @@ fn is_service(object: &Value) -> bool {
     live::project(object).is_some() && live::is_workload(object) && live::is_converted(object)
 }
 
-/// An earlier server ignores the query, and its response has no volumes.
 fn volumes_in(response: Result<Value, CliError>) -> Option<Vec<String>> {
     serde_json::from_value::<Declared>(response.ok()?).ok()?.volumes
 }

@@ -97,7 +97,7 @@ async fn print_missed(client: &ApiClient, pod: &str, printed: usize) -> Result<u
         if printed == 0 && length == 0 && !bytes.is_empty() {
             remark(
                 "Warning: the first output comes from the log, so it includes standard error and may have a gap; \
-                 exact output needs an upgraded node with the oci runtime",
+                 exact output needs the oci runtime",
             );
         }
         std::io::stdout().write_all(bytes.get(printed.saturating_sub(length)..).unwrap_or_default())?;
