@@ -26,7 +26,6 @@ use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::text::{self, name, query, str_at};
 use phalanx_cli_base::{CliError, Global};
 use phalanx_compose::live::{self, Dependency};
-pub use phalanx_compose::upgrade::for_version;
 use phalanx_compose::{Converted, Options, PROJECT, SERVICE, Selection, Variables, digests, is_compose, upgrade};
 use phalanx_image::loaded::Listing;
 use serde_json::{Value, json};
@@ -96,12 +95,6 @@ pub async fn run(args: ConvertArgs, global: &Global) -> Result<(), CliError> {
         printed.push(text::yaml(object)?);
     }
     print(&printed.join("---\n"))
-}
-
-/// Returns why Phalanx `version` must not apply these converted objects, if it must not.
-pub fn unsupported(objects: &[Value], version: &str) -> Option<String> {
-    let (object, part) = objects.iter().find_map(|object| Some((object, upgrade::too_new(object)?)))?;
-    upgrade::is_old(version).then(|| format!("service {} needs Phalanx 0.1.6 or later for {part}", name(object)))
 }
 
 /// Returns a directory's Compose files, as Docker chooses them.
@@ -373,7 +366,6 @@ impl Projects {
         if let Some(warning) = phalanx_compose::addresses::warning(&existing, &wanted) {
             remark(&format!("Warning: {warning}"));
         }
-        self.warn_of_old_nodes(client).await;
         if self.wanted.iter().all(|new| new.object["spec"]["loadBalancerClass"].is_null()) {
             return Ok(());
         }
@@ -405,30 +397,6 @@ impl Projects {
                  a program on the pod's node, publish 127.0.0.1:PORT:PORT",
                 new.name
             ));
-        }
-    }
-
-    /// Names the services that a node of an old version would restart after they have succeeded.
-    async fn warn_of_old_nodes(&self, client: &ApiClient) {
-        let tasks = self.wanted.iter().filter(|new| upgrade::may_complete(&new.object));
-        let tasks: Vec<&str> = tasks.map(|new| new.name.as_str()).collect();
-        if tasks.is_empty() {
-            return;
-        }
-
-        // A user who may not list nodes is not warned.
-        let Ok(nodes) = client.get("/api/v1/nodes").await else { return };
-        for node in text::list_at(&nodes, "/items") {
-            let version = str_at(node, "/status/nodeInfo/kubeletVersion").split_once("+phalanx.");
-            if let Some((_, version)) = version.filter(|(_, version)| upgrade::is_old(version)) {
-                remark(&format!(
-                    "Warning: the node {} runs Phalanx {version}, which restarts {} even after success; \
-                     upgrade all nodes",
-                    name(node),
-                    tasks.join(", ")
-                ));
-                return;
-            }
         }
     }
 

@@ -325,17 +325,6 @@ async fn check_manifests<'a>(
     for manifest in manifests {
         let verdict = manifest.check(fleet, server, &mut run).await;
         let named = |finding: String| format!("{}: {finding}", manifest.source);
-        if let Some(why) = &manifest.unsupported {
-            let remedy = "raise `version`, or run this command with the program of that version";
-            // A rollback or a repair must stay possible.
-            if verdict.differs && !is_upgrade && !plan.is_partial {
-                refusals.push(named(format!("{why}; {remedy}")));
-            } else {
-                plan.warnings.push(named(format!("not applied, because {why}; {remedy}")));
-            }
-            continue;
-        }
-
         refusals.extend(verdict.refusals.into_iter().map(named));
         plan.warnings.extend(verdict.warnings.into_iter().map(named));
         changed.extend((verdict.differs && !plan.is_partial).then_some(manifest.source.as_str()));

@@ -8,7 +8,6 @@ use phalanx_api::{FieldValidation, Kinds, conform_object};
 use phalanx_cli_base::CliError;
 use phalanx_cli_base::error::remark;
 use phalanx_cli_base::text::{name, namespace, str_at};
-use phalanx_cli_kubectl::compose;
 use phalanx_cli_kubectl::manifest::Filename;
 use serde_json::{Value, json};
 
@@ -24,8 +23,6 @@ pub struct Manifest {
     pub source: String,
     objects: Vec<Value>,
     is_compose: bool,
-    /// Why the file's `version` cannot apply this Compose project as it was converted here. It is then never applied.
-    pub unsupported: Option<String>,
 }
 
 impl Manifest {
@@ -43,13 +40,8 @@ impl Manifest {
         }
         let documents = files.documents()?.into_iter().collect::<Result<Vec<_>, _>>().map_err(CliError::new)?;
         let is_compose = documents.iter().any(|document| document.place.is_compose());
-        let mut objects: Vec<Value> = documents.into_iter().map(|document| document.object).collect();
-        let version = file.other_version().filter(|_| is_compose);
-        if let Some(version) = version {
-            compose::for_version(&mut objects, version);
-        }
-        let unsupported = version.and_then(|version| compose::unsupported(&objects, version));
-        Ok(Self { source: source.to_owned(), objects, is_compose, unsupported })
+        let objects = documents.into_iter().map(|document| document.object).collect();
+        Ok(Self { source: source.to_owned(), objects, is_compose })
     }
 
     /// Finds out whether applying would change something, or fail. Without a server to ask, it only parses the objects.
@@ -73,10 +65,6 @@ impl Manifest {
 
     /// Applies the objects, and reports those that have changed. A Compose service may `wait` for another.
     pub async fn apply(&self, fleet: &Fleet<'_>, server: &str, wait: Duration) -> Result<(), CliError> {
-        if self.unsupported.is_some() {
-            return Ok(());
-        }
-
         let applied = self.send(fleet, server, self.call("--dry-run=none").lasting(wait)).await;
         let (output, errors) = applied.map_err(|why| CliError::Message(format!("{}: on {why}", self.source)))?;
         let notes =
@@ -89,10 +77,6 @@ impl Manifest {
 
     /// Waits until the workloads have rolled out.
     pub async fn wait(&self, fleet: &Fleet<'_>, server: &str, timeout: Duration) -> Result<(), CliError> {
-        if self.unsupported.is_some() {
-            return Ok(());
-        }
-
         // A DaemonSet would wait for its pod on a skipped node.
         let can_finish = |object: &Value| object["kind"] != "DaemonSet" || fleet.facts.skipped.is_empty();
         for workload in self.objects.iter().filter(|object| rolls_out(object) && can_finish(object)) {

@@ -47,7 +47,7 @@ pub(crate) fn awaited(template: &Value) -> Option<&str> {
 }
 
 /// Undoes [`add`].
-pub(crate) fn remove(template: &mut Value) {
+fn remove(template: &mut Value) {
     if awaited(template).is_none() {
         return;
     }

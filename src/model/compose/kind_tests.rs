@@ -12,10 +12,13 @@ fn workload(keys: &str) -> Value {
     web(keys).unwrap().last().clone()
 }
 
+/// A workload without `start-first`, as 0.1.11 has stored it.
 fn released(keys: &str) -> Value {
-    let mut objects = web(keys).unwrap().objects;
-    upgrade::for_version(&mut objects, "0.1.11");
-    objects.pop().unwrap()
+    let mut old = workload(keys);
+    if !keys.contains("on-failure") {
+        restart::unmark(&mut old["spec"]["template"]);
+    }
+    old
 }
 
 fn applied(keys: &str, live: &Value, pods: &[Value]) -> Value {
@@ -170,7 +173,6 @@ fn a_stateful_set_stays_until_it_changes_and_then_hands_over_its_pods() {
         let keys = format!("volumes: ['{mount}'], deploy: {{{START_FIRST}}}");
         let old = released(&format!("volumes: ['{mount}']"));
         assert_eq!(applied(&keys, &old, &[]), old);
-        assert_eq!(released(&keys), old);
 
         let changed = applied(&format!("{keys}, command: b"), &old, &[]);
         let [set, deployment] = overlap::successors(&old, &changed).unwrap();

@@ -96,13 +96,6 @@ fn only_a_claim_that_a_workload_did_not_mount_is_gained() {
 }
 
 #[test]
-fn what_old_versions_lack_is_named() {
-    assert_eq!(["0.1.5", "0.1.6", "0.1.10", "next"].map(upgrade::is_old), [true, false, false, false]);
-    assert_eq!(upgrade::too_new(web("restart: on-failure").unwrap().last()), Some("`restart: on-failure`"));
-    assert_eq!(upgrade::too_new(web("volumes: ['data:/a']").unwrap().last()), None);
-}
-
-#[test]
 fn a_private_copy_is_named_if_the_user_is_unknown() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("key"), "text").unwrap();

@@ -6,8 +6,7 @@ use serde_json::{Value, json};
 use crate::digests::revision;
 use crate::live::{is_current, is_same, is_volume, items};
 use crate::node_paths::NODE_PATHS;
-use crate::project::digest;
-use crate::{REVISION, handover, overlap, restart, workload};
+use crate::{handover, overlap, restart};
 
 /// The annotation with the node on which a claim's volume is to be created.
 const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
@@ -168,61 +167,9 @@ fn anchors_from(template: &Value, live: &Value, wanted: &Value, pods: &[Value]) 
     (0..).zip(placed).filter_map(claim).collect()
 }
 
-/// Whether this version of Phalanx is from before 0.1.6, so that it lacks this module and ignores [`may_complete`].
-pub fn is_old(version: &str) -> bool {
-    is_before(version, [0, 1, 6])
-}
-
-fn is_before(version: &str, other: [u64; 3]) -> bool {
-    let numbers: Option<Vec<u64>> = version.split(['.', '-', '+']).take(3).map(|part| part.parse().ok()).collect();
-    numbers.is_some_and(|numbers| numbers.as_slice() < other.as_slice())
-}
-
 /// Whether the containers of a workload stay stopped after they have succeeded.
 pub fn may_complete(workload: &Value) -> bool {
     restart::marked(&workload["spec"]["template"]) == Some(true)
-}
-
-/// Whether a converted workload may complete because of `on-failure`, for which alone its revision covers the mark.
-fn is_on_failure(converted: &Value) -> bool {
-    let mut template = converted["spec"]["template"].clone();
-    handover::remove(&mut template);
-    template["metadata"]["annotations"][REVISION].take();
-    workload::prune(&mut template);
-
-    may_complete(converted) && revision(converted) == Some(digest(&template.to_string()).as_str())
-}
-
-/// Gives converted objects their form of 0.1.11 if Phalanx `version` will apply them, and cannot [`postpone`].
-pub fn for_version(objects: &mut [Value], version: &str) {
-    if !is_before(version, [0, 1, 12]) {
-        return;
-    }
-
-    let anchors = Vec::from_iter(objects.iter().filter(|object| is_anchor(object)).cloned());
-    for object in objects.iter_mut().filter(|object| revision(object).is_some()) {
-        if object["kind"] == "Deployment" && !overlap::written(object).is_empty() {
-            let own = anchors.iter().find(|claim| claim["metadata"]["labels"] == object["metadata"]["labels"]);
-            let annotations = own.map(|claim| &claim["metadata"]["annotations"]);
-            let metadata = json!({"name": overlap::anchor_volume(object), "annotations": annotations});
-            overlap::keep_stateful_set(object, &json!({"spec": {"volumeClaimTemplates": [{"metadata": metadata}]}}));
-        }
-        if !is_on_failure(object) {
-            restart::unmark(&mut object["spec"]["template"]);
-        }
-    }
-}
-
-/// The part of a workload that an [old](is_old) version would apply or run wrongly, in the words of a Compose file.
-pub fn too_new(workload: &Value) -> Option<&'static str> {
-    let has_hostname = workload["spec"]["template"]["spec"]["hostnameOverride"].is_string();
-    let parts = [
-        (is_on_failure(workload), "`restart: on-failure`"),
-        (anchor(workload).is_some(), "a writable path on its node"),
-        (templates(workload).next().is_some(), "a volume for each replica"),
-        (has_hostname, "its `hostname`"),
-    ];
-    parts.into_iter().find_map(|(is_used, part)| is_used.then_some(part))
 }
 
 /// Whether a claim only keeps a pod on its node, and has no data.
