@@ -207,13 +207,7 @@ pub(crate) enum Command {
     Set(set::SetArgs),
     /// Show what `apply` would change, or what changed since a revision or time
     #[cfg(feature = "kubectl")]
-    Diff {
-        #[command(flatten)]
-        args: diff::DiffArgs,
-        /// Compare as for apply --mount-source
-        #[arg(long, conflicts_with = "from")]
-        mount_source: bool,
-    },
+    Diff(diff::DiffArgs),
     /// Build a kustomization and print its objects
     #[cfg(feature = "kubectl")]
     Kustomize(kustomize::KustomizeArgs),
@@ -560,7 +554,7 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
         #[cfg(feature = "kubectl")]
         Command::Set(args) => set::run(args, global).await,
         #[cfg(feature = "kubectl")]
-        Command::Diff { args, mount_source } => diff::run_with(args, mount_source, global).await,
+        Command::Diff(args) => diff::run(args, global).await,
         #[cfg(feature = "kubectl")]
         Command::Kustomize(args) => kustomize::run(args, global).await,
         #[cfg(feature = "kubectl")]

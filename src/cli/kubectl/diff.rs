@@ -69,18 +69,17 @@ pub struct DiffArgs {
     /// Show the values of Secrets instead of masking them
     #[arg(long, requires = "manifests", conflicts_with = "from")]
     pub show_secrets: bool,
+
+    /// Compare as for apply --mount-source
+    #[arg(long, conflicts_with = "from")]
+    pub mount_source: bool,
 }
 
 /// Runs the command.
 pub async fn run(args: DiffArgs, global: &Global) -> Result<(), CliError> {
-    run_with(args, false, global).await
-}
-
-/// Runs the command, with the flag that the released [`DiffArgs`] lack.
-pub async fn run_with(args: DiffArgs, mount_source: bool, global: &Global) -> Result<(), CliError> {
     let compared = match args.from.clone() {
         Some(moment) => since(&moment, &args.what, &args.manifests.selector, global).await,
-        None => differ(args, mount_source, global).await,
+        None => differ(args, global).await,
     };
     match compared {
         Ok(false) => Ok(()),
@@ -93,11 +92,11 @@ pub async fn run_with(args: DiffArgs, mount_source: bool, global: &Global) -> Re
     }
 }
 
-async fn differ(args: DiffArgs, mount_source: bool, global: &Global) -> Result<bool, CliError> {
+async fn differ(args: DiffArgs, global: &Global) -> Result<bool, CliError> {
     if args.manifests.files.is_empty() {
         return Err(CliError::new("no manifest to compare: specify -f FILE, -f DIR, or -f - for standard input"));
     }
-    let (documents, outline) = args.manifests.documents_and_outline(mount_source, global).await?;
+    let (documents, outline) = args.manifests.documents_and_outline(args.mount_source, global).await?;
     let client = ApiClient::connect(global).await?;
     let resources = Resources::discover(&client).await?;
     let mut projects = crate::compose::Projects::find(&client, &resources, &documents, global).await?;
@@ -109,7 +108,7 @@ async fn differ(args: DiffArgs, mount_source: bool, global: &Global) -> Result<b
     let applied = ApplyArgs {
         whole_project: false,
         progress: None,
-        mount_source,
+        mount_source: args.mount_source,
         command: None,
         force: false,
         removal: Removal { grace_period: None, timeout: 0, cascade: Cascade::Background },

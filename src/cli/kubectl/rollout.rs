@@ -18,7 +18,6 @@ use phalanx_cli_base::{CliError, Global};
 pub use revisions::REVISION;
 use revisions::{history, paused, undo};
 use serde_json::{Value, json};
-pub use status::deployment_status;
 use status::status_of;
 
 use crate::discovery::{Resource, Resources, select_each, with_type};

@@ -2,7 +2,7 @@
 //! many objects, the informer drops the decoded form of those that are not in use, and decodes them again on demand.
 //!
 //! [`Watches`] lasts for one term: dropping it and all receivers ends its tasks. Objects that a server has
-//! [preloaded](read_ahead) are not decoded again in that term.
+//! [preloaded](lean_read_ahead) are not decoded again in that term.
 
 use std::any::{Any, TypeId};
 use std::collections::HashMap;
@@ -186,16 +186,9 @@ impl Watches {
 }
 
 /// The kinds that a follower preloads: those with many objects that are watched here without a selector.
-pub fn read_ahead() -> ReadAhead {
-    with_other_kinds(ReadAhead::default().and::<Pod>())
-}
-
-/// Like [`read_ahead`], for [`lean_control_children`](crate::lean_control_children).
+/// Its pods are lean, for [`lean_control_children`](crate::lean_control_children).
 pub fn lean_read_ahead() -> ReadAhead {
-    with_other_kinds(ReadAhead::default().and_lean_pods())
-}
-
-fn with_other_kinds(pods: ReadAhead) -> ReadAhead {
+    let pods = ReadAhead::default().and_lean_pods();
     let workloads = pods.and::<ReplicaSet>().and::<Deployment>().and::<Job>();
     let workloads = workloads.and::<StatefulSet>().and::<ControllerRevision>().and::<Node>().and::<Namespace>();
     let services = workloads.and::<Service>().and::<EndpointSlice>().and::<ServiceAccount>();

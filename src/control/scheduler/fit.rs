@@ -28,9 +28,6 @@ impl Causes {
     pub const VOLUMES: Causes = Causes::of("NodeVolumeLimits");
     /// Devices that are in use or do not exist.
     pub const DEVICES: Causes = Causes::of("DynamicResources");
-    /// A node's location and capabilities.
-    pub const AFFINITY: Causes =
-        Causes::of("NodeAffinity").with(Causes::of("NodeNeeds")).with(Causes::of("VolumeBinding"));
     /// A node's labels.
     pub const LABELS: Causes = Causes::of("NodeAffinity");
     /// Inter-pod affinity and anti-affinity.

@@ -159,10 +159,6 @@ impl Snapshot {
         &self.nodes[node as usize].name
     }
 
-    pub fn node_names(&self) -> impl Iterator<Item = &Arc<str>> {
-        self.nodes.iter().filter(|facts| facts.present).map(|facts| &facts.name)
-    }
-
     /// The number of pods that run on the named node or are assigned to it.
     pub fn pods_on(&self, node: &str) -> usize {
         self.by_name.get(node).map_or(0, |&at| self.room[at as usize].pods as usize)

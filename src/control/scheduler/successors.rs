@@ -36,12 +36,7 @@ pub struct Successors {
 
 impl Successors {
     /// Starts with these nodes and no pods.
-    pub fn new(nodes: Vec<Node>) -> Self {
-        Self::of_shared(nodes.into_iter().map(Arc::new).collect())
-    }
-
-    /// Like [`Successors::new`], for cached nodes.
-    pub fn of_shared(nodes: Vec<Arc<Node>>) -> Self {
+    pub fn new(nodes: Vec<Arc<Node>>) -> Self {
         let mut all = Self::default();
         for node in nodes {
             all.snapshot.upsert_node(&node);
@@ -50,16 +45,8 @@ impl Successors {
         all
     }
 
-    /// Accounts for a pod.
-    pub fn add(&mut self, pod: Pod) {
-        self.snapshot.upsert_pod(&pod);
-        if let Some(owner) = workload_of(&pod).map(str::to_owned) {
-            self.workloads.entry(owner).or_insert_with(|| Arc::new(pod));
-        }
-    }
-
-    /// Like [`Successors::add`], for a cached pod. The first pod by name stands for its workload, in any order.
-    pub fn add_shared(&mut self, pod: Arc<Pod>) {
+    /// Accounts for a pod. The first pod by name stands for its workload, in any order.
+    pub fn add(&mut self, pod: Arc<Pod>) {
         self.snapshot.upsert_pod(&pod);
 
         let Some(owner) = workload_of(&pod) else { return };
@@ -68,13 +55,9 @@ impl Successors {
         }
     }
 
-    /// Returns the plan. `declines` gets a node and an image, and returns whether the node cannot keep it warm.
-    pub fn plan(self, declines: impl Fn(&str, &str) -> bool) -> Plan {
-        self.plan_at_most(usize::MAX, declines)
-    }
-
-    /// Like [`Successors::plan`], for a limited number of workloads.
-    pub fn plan_at_most(mut self, workloads_max: usize, declines: impl Fn(&str, &str) -> bool) -> Plan {
+    /// Returns the plan for a limited number of workloads. `declines` gets a node and an image, and returns whether
+    /// the node cannot keep it warm.
+    pub fn plan(mut self, workloads_max: usize, declines: impl Fn(&str, &str) -> bool) -> Plan {
         let mut plan = Plan::new();
         for pod in std::mem::take(&mut self.workloads).into_values().take(workloads_max) {
             let Some(spec) = &pod.spec else { continue };
@@ -175,9 +158,10 @@ mod tests {
 
     /// Returns the nodes that are to keep the image warm.
     fn warmed(nodes: &[Value], pod: Value, declining: &str) -> Vec<String> {
-        let mut all = Successors::new(nodes.iter().map(|node| serde_json::from_value(node.clone()).unwrap()).collect());
-        all.add(serde_json::from_value(pod).unwrap());
-        let plan = all.plan(|node, _| node == declining);
+        let mut all =
+            Successors::new(nodes.iter().map(|node| Arc::new(serde_json::from_value(node.clone()).unwrap())).collect());
+        all.add(Arc::new(serde_json::from_value(pod).unwrap()));
+        let plan = all.plan(usize::MAX, |node, _| node == declining);
         assert!(plan.values().all(|images| images.len() == 1 && images[IMAGE] == "a"), "{plan:?}");
         plan.into_keys().collect()
     }

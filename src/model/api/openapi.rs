@@ -12,19 +12,6 @@ use super::{Kind, Kinds, Object};
 
 pub(super) const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1";
 
-/// `/openapi/v3`: the URL of each document. Each includes a hash of the document, so clients can cache it.
-pub fn index(kinds: &Kinds) -> Object {
-    let paths: Map<String, Value> = group_versions(kinds)
-        .into_iter()
-        .filter_map(|(group, version)| {
-            let path = document_path(&group, &version);
-            let hash = hash(document(kinds, &path)?.to_string().as_bytes());
-            Some((path.clone(), json!({"serverRelativeURL": format!("/openapi/v3/{path}?hash={hash}")})))
-        })
-        .collect();
-    json!({"paths": paths})
-}
-
 /// `/openapi/v3/{path}`, where path is `api/v1` or `apis/G/V`; none if it is not served.
 pub fn document(kinds: &Kinds, path: &str) -> Option<Object> {
     let (group, version) =
@@ -398,12 +385,6 @@ mod tests {
     #[test]
     fn documents_contain_what_kubectl_needs_for_apply_and_explain() {
         let kinds = Kinds::builtin();
-        let index = index(&kinds);
-        assert!(
-            index["paths"]["apis/apps/v1"]["serverRelativeURL"]
-                .as_str()
-                .is_some_and(|url| url.starts_with("/openapi/v3/apis/apps/v1?hash="))
-        );
         let apps = document(&kinds, "apis/apps/v1").expect("served");
         let patch = &apps["paths"]["/apis/apps/v1/namespaces/{namespace}/deployments/{name}"]["patch"];
         assert_eq!(

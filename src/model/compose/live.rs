@@ -148,11 +148,6 @@ pub fn lacks_image(pod: &Value) -> bool {
     statuses(pod).any(|status| NO_IMAGE.iter().any(|reason| status["state"]["waiting"]["reason"] == *reason))
 }
 
-/// A claim that both workloads mount.
-pub fn shared_claim<'a>(one: &'a Value, other: &Value) -> Option<&'a str> {
-    gained_claim(one, &Value::Null, other)
-}
-
 /// A claim of `one` that another workload mounts in its form `after`, but not in its form `before`.
 pub fn gained_claim<'a>(one: &'a Value, before: &Value, after: &Value) -> Option<&'a str> {
     claims(one).find(|claim| claims(after).any(|own| own == *claim) && claims(before).all(|own| own != *claim))

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::read::Collector;
 use super::write::author;
 use super::{ListOptions, ObjectList, Registry, WriteOptions, codec};
-use phalanx_api::stored::{self, Canonical};
+use phalanx_api::stored::Canonical;
 use phalanx_api::{Kind, Object, Status, to_text};
 use phalanx_store::{Consistency, KeyValue};
 
@@ -20,20 +20,6 @@ impl Registry {
     /// checked one by one, because they may have been written in another version or under another schema.
     pub fn shows_as_stored(kind: &Kind) -> bool {
         kind.is_served_as_stored() && !Self::is_view(kind)
-    }
-
-    /// Like [`Registry::get`], for a kind that is served as stored. Returns the text and the revision to insert into
-    /// it.
-    ///
-    /// # Errors
-    /// 404, or 500 for a corrupt value.
-    pub async fn get_text(&self, kind: &Kind, namespace: Option<&str>, name: &str) -> Result<(Bytes, u64), Status> {
-        let found = self.key_value(kind, namespace, name, Consistency::Linearizable).await?;
-        let kv = found.ok_or_else(|| Status::not_found(kind, name))?;
-        if stored::labels(&kv.value).is_err() {
-            codec::decode(kind, &kv)?;
-        }
-        Ok((kv.value, kv.mod_revision))
     }
 
     /// Like [`Registry::get`], for a kind whose objects are stored. Returns the object as a line of JSON.
@@ -157,7 +143,7 @@ mod tests {
 
     use super::*;
     use crate::tests::{Cluster, config_map};
-    use phalanx_api::{FieldSelector, LabelSelector, meta};
+    use phalanx_api::{FieldSelector, LabelSelector, meta, stored};
     use phalanx_store::{Store, Txn};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -175,8 +161,6 @@ mod tests {
             object["metadata"]["labels"] = labels;
             let (made, text) = registry.create_with_text(kind, namespace, object, &options).await.unwrap();
             assert_eq!(told(&text, meta::resource_version(&made).unwrap()), made.to_string());
-            let (text, revision) = registry.get_text(kind, namespace, name).await.unwrap();
-            assert_eq!(told(&text, revision), made.to_string());
 
             let mut next = made.clone();
             next["data"]["more"] = "x".into();
@@ -188,7 +172,6 @@ mod tests {
         for (name, text) in [("old", old), ("damaged", r#"{"kind":"ConfigMap","metadata":{"name":"damaged"},"#)] {
             cluster.store.txn(Txn::put(kind.storage_key("default", name), text)).await.unwrap();
         }
-        assert_eq!(registry.get_text(kind, namespace, "damaged").await.unwrap_err().http_code(), 500);
         assert_eq!(registry.get_json(kind, namespace, "damaged").await.unwrap_err().http_code(), 500);
         for name in ["a", "old"] {
             let line = format!("{}\n", registry.get(kind, namespace, name).await.unwrap());

@@ -15,7 +15,7 @@ mod steps;
 mod supervision;
 mod tally;
 mod verdict;
-pub mod view;
+mod view;
 mod visitor;
 
 use clap::Args;

@@ -41,7 +41,7 @@ pub async fn run(args: DemoArgs, global: &Global) -> Result<(), CliError> {
     let done = CancellationToken::new();
     let viewer = (out == Out::View).then(|| {
         let (stage, done) = (stage.clone(), done.clone());
-        phalanx_sys::spawn_blocking(move || view::run_on(&stage, &done))
+        phalanx_sys::spawn_blocking(move || view::run(&stage, &done))
     });
     let signals = {
         let stage = stage.clone();

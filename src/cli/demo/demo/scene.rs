@@ -1,4 +1,4 @@
-//! Everything that the demo displays: the released [`Show`], the recoveries, and what a speaker needs. Does no I/O.
+//! Everything that the demo displays: the [`Show`], the recoveries, and what a speaker needs. Does no I/O.
 
 use std::net::SocketAddr;
 use std::time::Duration;

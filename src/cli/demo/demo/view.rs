@@ -5,7 +5,6 @@
 use std::io;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use phalanx_cli_ui::console;
 use ratatui::Frame;
 use ratatui::crossterm::event::{self, Event as Input, KeyCode, KeyEventKind, KeyModifiers};
@@ -28,13 +27,8 @@ const TITLE_SPACES: usize = 3;
 /// The number of stopwatches on the screen. Earlier ones scroll away.
 const STOPWATCHES_SHOWN: usize = 4;
 
-/// Draws until `done`; `q`, Esc and Ctrl-C cancel `quit`. Blocks: needs a thread of its own.
-pub fn run(show: &Mutex<Show>, begun: Instant, quit: &CancellationToken, done: &CancellationToken) -> io::Result<()> {
-    run_with(|| (Scene::new(show.lock().clone()), Tally::default()), |_| {}, begun, quit, done)
-}
-
-/// Like [`run`], with the whole scene and the speaker's keys.
-pub(super) fn run_on(stage: &Stage, done: &CancellationToken) -> io::Result<()> {
+/// Draws until `done`; `q`, Esc and Ctrl-C cancel the stage's `quit`. Blocks: needs a thread of its own.
+pub(super) fn run(stage: &Stage, done: &CancellationToken) -> io::Result<()> {
     // The browser reads this file some time after it has started.
     let mut launcher = None;
     let pressed = |key| {

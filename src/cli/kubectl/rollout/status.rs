@@ -16,7 +16,7 @@ pub fn status_of(workload: &Value) -> RolloutProgress {
 }
 
 /// Returns the rollout status of a Deployment. An exceeded progress deadline is an error.
-pub fn deployment_status(deployment: &Value) -> RolloutProgress {
+fn deployment_status(deployment: &Value) -> RolloutProgress {
     let name = text::name(deployment);
     if is_unseen(deployment) {
         return Ok(("Waiting for deployment spec update to be observed...".into(), false));

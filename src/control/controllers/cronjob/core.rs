@@ -65,12 +65,8 @@ impl Runs {
 
 /// Plans one pass. `jobs` are the CronJob's own. `changed` is when its schedule last changed, or when its record was
 /// found to be in the future. Earlier times do not count as missed.
-pub fn plan(cron: &CronJob, jobs: &[Arc<Job>], changed: Option<Timestamp>, now: Timestamp) -> Plan {
-    plan_after(None, cron, jobs, changed, now)
-}
-
-/// Like [`plan`], but starts no Job for a time up to `ran`, which comes from [`Runs`].
-pub(super) fn plan_after(
+/// No Job starts for a time up to `ran`, which comes from [`Runs`].
+pub(super) fn plan(
     ran: Option<Timestamp>,
     cron: &CronJob,
     jobs: &[Arc<Job>],
@@ -262,7 +258,7 @@ mod tests {
     }
 
     fn plan(cron: &CronJob, jobs: &[Arc<Job>], now: Timestamp) -> Plan {
-        super::plan(cron, jobs, None, now)
+        super::plan(None, cron, jobs, None, now)
     }
 
     fn cron(spec: Value) -> CronJob {
@@ -322,9 +318,9 @@ mod tests {
     fn a_new_schedule_applies_from_when_it_is_set() {
         let cron = cron(json!({"schedule": "0 12 * * *"}));
         let changed = Some(at("2026-01-01T14:30:00Z"));
-        let early = super::plan(&cron, &[], changed, at("2026-01-01T14:30:01Z"));
+        let early = super::plan(None, &cron, &[], changed, at("2026-01-01T14:30:01Z"));
         assert_eq!((early.create, early.again_at), (None, Some(at("2026-01-02T12:00:00Z"))));
-        assert!(super::plan(&cron, &[], changed, at("2026-01-02T12:00:00Z")).create.is_some());
+        assert!(super::plan(None, &cron, &[], changed, at("2026-01-02T12:00:00Z")).create.is_some());
     }
 
     #[test]
@@ -372,13 +368,13 @@ mod tests {
         // First with only its creation in the future, and then with a run as well.
         for mut jobs in [vec![], vec![early]] {
             cron.status = Some(plan(&cron, &jobs, future).status);
-            let waiting = super::plan(&cron, &jobs, Some(noticed), noticed);
+            let waiting = super::plan(None, &cron, &jobs, Some(noticed), noticed);
             assert_eq!((waiting.create, waiting.again_at), (None, Some(due)));
 
             let from_the_future = jobs.clone();
-            let created = super::plan(&cron, &jobs, Some(noticed), due).create.unwrap();
+            let created = super::plan(None, &cron, &jobs, Some(noticed), due).create.unwrap();
             jobs.push(Arc::new(ended(created, "Complete", due)));
-            let next = super::plan(&cron, &jobs, Some(noticed), due);
+            let next = super::plan(None, &cron, &jobs, Some(noticed), due);
             assert_eq!((next.create, next.delete), (None, from_the_future));
             assert_eq!(next.status.last_schedule_time, Some(Time(due)));
             assert_eq!(next.status.last_successful_time, Some(Time(due)));
@@ -394,7 +390,7 @@ mod tests {
             let jobs = [Arc::new(job(&cron, at("2026-01-10T00:00:00Z"), &TimeZone::UTC))];
             cron.status = Some(CronJobStatus { last_schedule_time: Some(Time(ran)), ..CronJobStatus::default() });
 
-            let wrong = super::plan(&cron, &jobs, is_ahead(ran, behind).then_some(behind), behind);
+            let wrong = super::plan(None, &cron, &jobs, is_ahead(ran, behind).then_some(behind), behind);
             cron.status = Some(wrong.status);
             assert_eq!((wrong.create, plan(&cron, &jobs, ran).create), (None, None), "{behind}");
         }
@@ -408,9 +404,9 @@ mod tests {
 
         // Each Job is deleted as soon as the status has recorded it.
         let mut starts = |now: Timestamp, noticed: Option<Timestamp>| {
-            let created = plan_after(runs.observe(&cron, &[], now), &cron, &[], noticed, now).create;
+            let created = super::plan(runs.observe(&cron, &[], now), &cron, &[], noticed, now).create;
             let jobs = Vec::from_iter(created.map(Arc::new));
-            cron.status = Some(super::plan(&cron, &jobs, noticed, now).status);
+            cron.status = Some(super::plan(None, &cron, &jobs, noticed, now).status);
             !jobs.is_empty()
         };
 

@@ -182,7 +182,7 @@ impl Reconciler for CronJobs {
         let restarted = self.starts.replacement(&key, core::done_until(&cron, cron.status.as_ref()), now);
         let ran = self.runs.lock().entry(Key::clone(&key)).or_default().observe(&cron, &jobs, now);
 
-        let plan = core::plan_after(ran, &cron, &jobs, changed.max(restarted), now);
+        let plan = core::plan(ran, &cron, &jobs, changed.max(restarted), now);
         let again_at = plan.again_at;
         self.carry_out(&cron, plan).await?;
         Ok(again_at.map_or(Next::Settled, |at| Next::After(until(at, now).min(CLOCK_CHECK))))

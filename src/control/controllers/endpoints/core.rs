@@ -4,9 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
-use std::time::Duration;
 
-use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
     EndpointAddress, EndpointPort as LegacyPort, EndpointSubset, Endpoints, ObjectReference, Pod, Service, ServicePort,
 };
@@ -19,7 +17,6 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use super::failover::{Role, Roles};
 use super::topology::{self, Zones};
 use crate::ownership::{Labels, controller_of, controller_reference};
-use crate::pods::class::Listed;
 use crate::pods::failover::{Doubt, is_reachable};
 use crate::pods::{is_active, is_finished, is_ready, is_terminating, node_name};
 use phalanx_api::meta::{COMPOSE_PROJECT, REPLACED_PREFIX, SILENT_REPLICAS};
@@ -272,17 +269,8 @@ impl Draft {
 ///
 /// Endpoints stay in their slice. New ones go to slices that change anyway, then to slices with free capacity. Each IP
 /// family has its own slices.
-pub fn plan(
-    service: &Service,
-    pods: &[Arc<Pod>],
-    zone: &dyn Fn(&str) -> Option<String>,
-    slices: &[Arc<EndpointSlice>],
-) -> Plan {
-    let roles = Roles::new(pods, &Listed::default(), Duration::ZERO, Timestamp::MAX);
-    plan_with_zones(service, pods, zone, slices, &Zones::new(), &roles)
-}
-
-/// Like [`plan`], with the capacities that automatic topology hints need, and the roles in a failover.
+///
+/// `zones` are the capacities that automatic topology hints need, and `roles` are those in a failover.
 pub(super) fn plan_with_zones(
     service: &Service,
     pods: &[Arc<Pod>],

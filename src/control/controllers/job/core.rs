@@ -90,12 +90,8 @@ impl End {
 }
 
 /// Plans one pass for a Job that has not finished. `all` are its pods.
-pub fn plan(job: &Job, all: &[Arc<Pod>], now: Timestamp) -> Plan {
-    plan_from(job, all, None, now)
-}
-
-/// Like [`plan`]. `restarted` replaces the Job's start time for its deadline, because that field is immutable.
-pub(super) fn plan_from(job: &Job, all: &[Arc<Pod>], restarted: Option<Timestamp>, now: Timestamp) -> Plan {
+/// `restarted` replaces the Job's start time for its deadline, because that field is immutable.
+pub fn plan(job: &Job, all: &[Arc<Pod>], restarted: Option<Timestamp>, now: Timestamp) -> Plan {
     let mut plan = Plan { status: job.status.clone().unwrap_or_default(), ..Plan::default() };
     let Some(spec) = &job.spec else { return plan };
     let is_suspended = spec.suspend == Some(true);
@@ -371,13 +367,8 @@ pub(super) fn waits_since(job: &Job) -> Option<Timestamp> {
     since.as_ref().map(|at| at.0)
 }
 
-/// When a finished Job is to be deleted.
-pub fn expires_at(job: &Job) -> Option<Timestamp> {
-    expires_from(job, None)
-}
-
-/// Like [`expires_at`]. `restarted` replaces the time at which the Job finished.
-pub(super) fn expires_from(job: &Job, restarted: Option<Timestamp>) -> Option<Timestamp> {
+/// When a finished Job is to be deleted. `restarted` replaces the time at which it finished.
+pub fn expires_at(job: &Job, restarted: Option<Timestamp>) -> Option<Timestamp> {
     let ttl = job.spec.as_ref()?.ttl_seconds_after_finished?;
     let end = restarted.unwrap_or(over(job)?.last_transition_time.as_ref()?.0);
     end.checked_add(SignedDuration::from_secs(i64::from(ttl))).ok()

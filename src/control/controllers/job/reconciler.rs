@@ -269,7 +269,7 @@ impl Jobs {
 
     /// Deletes a Job whose `ttlSecondsAfterFinished` has passed, or returns when it will.
     async fn expire(&self, job: &Job, restarted: Option<Timestamp>, now: Timestamp) -> Result<Next, ReconcileError> {
-        match core::expires_from(job, restarted) {
+        match core::expires_at(job, restarted) {
             _ if job.metadata.deletion_timestamp.is_some() => Ok(Next::Settled),
             None => Ok(Next::Settled),
             Some(at) if at > now => Ok(Next::After(until(at, now))),
@@ -332,7 +332,7 @@ impl Reconciler for Jobs {
         let owned = self.claim(&job).await?;
         self.untrack(&self.strays(&key, Some(&job))).await?;
         let owned = self.certain(&job, owned).await?;
-        let mut plan = core::plan_from(&job, &owned, restarted, now);
+        let mut plan = core::plan(&job, &owned, restarted, now);
         let (allowed, paced) = crate::pacing::allowance(plan.create.len(), &owned, now);
         plan.create.truncate(allowed);
         self.carry_out(&job, &plan).await?;

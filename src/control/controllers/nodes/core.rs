@@ -13,7 +13,6 @@ use serde_json::{Value, json};
 use crate::pods;
 use crate::pods::clock::Start;
 pub use phalanx_failover::taints::*;
-pub use phalanx_pods::class::is_shared;
 use phalanx_pods::requests::{MEMORY_PRESSURE, Tolerates};
 
 /// The pressure conditions of a node, each with the taint that keeps new pods away.

@@ -13,7 +13,7 @@ mod singles;
 #[doc(hidden)]
 pub use answers::Answers;
 pub use bound::Bound;
-pub use phalanx_node_control::liveness::{LEFT, Loss, node_away, node_back, node_dead, node_lost, remember_loss};
+pub use phalanx_node_control::liveness::{Loss, node_away, node_back, node_dead, node_lost};
 pub use reconciler::Nodes;
 #[doc(hidden)]
 pub use singles::Singles;

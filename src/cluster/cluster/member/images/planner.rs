@@ -154,7 +154,7 @@ fn plan(watches: &Weak<Watches>, declined: &BTreeSet<(String, String)>) -> Optio
         return Some(plan);
     }
 
-    let mut successors = Successors::of_shared(nodes);
+    let mut successors = Successors::new(nodes);
     for claim in claims.informer().objects() {
         successors.volumes.upsert_claim(&claim);
     }
@@ -164,9 +164,9 @@ fn plan(watches: &Weak<Watches>, declined: &BTreeSet<(String, String)>) -> Optio
     let pods: Vec<Arc<Pod>> = pods.informer().objects();
     drop(watches);
 
-    pods.into_iter().for_each(|pod| successors.add_shared(pod));
+    pods.into_iter().for_each(|pod| successors.add(pod));
     let declines = |node: &str, image: &str| declined.contains(&(node.to_owned(), image.to_owned()));
-    plan.extend(successors.plan_at_most(WORKLOADS_MAX, declines));
+    plan.extend(successors.plan(WORKLOADS_MAX, declines));
     Some(plan)
 }
 

@@ -1,10 +1,24 @@
 use std::sync::Arc;
+use std::time::Duration;
 
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use serde_json::{Value, json};
 
 use crate::endpoints::core::*;
+use crate::endpoints::failover::Roles;
+use crate::pods::class::Listed;
+
+fn plan(
+    service: &Service,
+    pods: &[Arc<Pod>],
+    zone: &dyn Fn(&str) -> Option<String>,
+    slices: &[Arc<EndpointSlice>],
+) -> Plan {
+    let roles = Roles::new(pods, &Listed::default(), Duration::ZERO, Timestamp::MAX);
+    plan_with_zones(service, pods, zone, slices, &Default::default(), &roles)
+}
 
 fn service(spec: Value) -> Service {
     let metadata = json!({"name": "web", "namespace": "default", "uid": "s", "labels": {"team": "a"}});

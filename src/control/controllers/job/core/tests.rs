@@ -48,7 +48,7 @@ impl Sim {
             return None;
         }
         let owned: Vec<Arc<Pod>> = self.pods.values().cloned().map(Arc::new).collect();
-        let plan = plan(&self.job, &owned, self.now);
+        let plan = plan(&self.job, &owned, None, self.now);
         let mut may_write = || {
             let may = writes > 0;
             writes = writes.saturating_sub(1);
@@ -368,10 +368,10 @@ fn a_clock_that_was_set_back_ends_the_backoff_and_restarts_the_deadline_and_the_
     assert_eq!(waits_since(&sim.job), Some(sim.now));
 
     let now = sim.now - SignedDuration::from_hours(9);
-    let plan = plan_from(&sim.job, &[Arc::new(sim.pods["p0"].clone())], Some(now), now);
+    let plan = super::plan(&sim.job, &[Arc::new(sim.pods["p0"].clone())], Some(now), now);
     assert_eq!((plan.create.len(), plan.again_at), (1, Some(now + minute)));
 
     sim.settle();
     assert_eq!(waits_since(&sim.job), Some(sim.now));
-    assert_eq!(expires_from(&sim.job, Some(now)), Some(now + minute));
+    assert_eq!(expires_at(&sim.job, Some(now)), Some(now + minute));
 }
