@@ -87,11 +87,11 @@ impl<'a> Fleet<'a> {
                 Err(error) => self.facts.skipped.extend([(name, error.to_string())]),
             }
         }
-        self.facts.check_versions().map_err(CliError::Message)?;
         for machine in self.facts.machines.values() {
             self.binaries.fetch(file, &machine.arch, self.scratch.path()).await?;
         }
         self.facts.checksums = self.binaries.0.iter().map(|(arch, one)| (arch.clone(), one.sha256.clone())).collect();
+        self.facts.check_versions().map_err(CliError::Message)?;
 
         // After the machines, so that the status lists every node that has been seen to have joined.
         let up: Vec<&str> = self.facts.machines.iter().filter(|(_, one)| one.is_up).map(|(name, _)| &**name).collect();

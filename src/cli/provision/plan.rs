@@ -52,6 +52,13 @@ impl Facts {
 
     /// Refuses a cluster in which a release runs that cannot run beside this one.
     pub fn check_versions(&self) -> Result<(), String> {
+        // First, or the advice below would end with a cluster that is stopped, and that `apply` refuses to start.
+        if let Some(machine) =
+            self.machines.values().find(|machine| machine.is_too_old() && !self.needs_binary(machine))
+        {
+            return Err(too_old_to_install(&machine.version));
+        }
+
         let old = self.machines.iter().filter(|(_, machine)| machine.is_up && machine.is_too_old());
         let old: Vec<String> = old.map(|(name, machine)| format!("{name} runs {}", machine.version)).collect();
         if old.is_empty() {
@@ -59,10 +66,17 @@ impl Facts {
         }
 
         Err(format!(
-            "{}, and a rolling upgrade needs {OLDEST} or later. Either upgrade to {OLDEST} first, with the `phalanx` of that version, or make a backup, run `sudo systemctl stop phalanx` on all machines, and repeat this command. Nothing was changed",
+            "{}, and a rolling upgrade needs {OLDEST} or later. Either upgrade to {OLDEST} first, with the `phalanx` of that version, or make a backup, run `sudo systemctl stop phalanx` on those machines, and repeat this command. Nothing was changed",
             old.join(", ")
         ))
     }
+}
+
+/// The refusal of a file whose binary has this version.
+pub fn too_old_to_install(version: &str) -> String {
+    format!(
+        "the binary has version {version}, and this command installs only {OLDEST} or later; change `version` or `binary`, or use the `phalanx` of {OLDEST}"
+    )
 }
 
 /// What `apply` will do.

@@ -26,7 +26,7 @@ use phalanx_store::StoreError;
 pub enum UpgradeError {
     /// These nodes run a version before [`older::OLDEST`].
     #[error(
-        "this version cannot run beside one before {oldest}, which runs on {names}; either upgrade all nodes to {oldest} first, or stop all nodes and then start them with this version. Nothing was changed",
+        "this version cannot run beside one before {oldest}, which runs on {names}; either upgrade all nodes to {oldest} first, or stop all nodes that run such a version and then start them with this one. Nothing was changed",
         oldest = older::OLDEST,
         names = nodes.join(", ")
     )]

@@ -4,6 +4,7 @@
 //! start, because the previous release may have run since the last one.
 
 mod step_1_settings;
+mod step_2_mark;
 
 use std::io::ErrorKind;
 
@@ -16,7 +17,7 @@ use serde_json::Value;
 type Files = Vec<(&'static str, Value)>;
 type Step = fn(&NodeDir) -> Result<Files, LayoutError>;
 
-const STEPS: &[Step] = &[step_1_settings::files];
+const STEPS: &[Step] = &[step_1_settings::files, step_2_mark::files];
 
 /// The files that could not be added, as on a full disk. They count as written until the next start tries again.
 #[derive(Debug, Default)]
@@ -76,7 +77,8 @@ pub(crate) fn has_run(dir: &NodeDir) -> bool {
 
 /// A new node must not inherit the settings that a removed one has left in its directory.
 fn forget_previous_node(dir: &NodeDir) -> Result<(), LayoutError> {
-    for name in stored_settings::ALL.iter().map(|setting| setting.file).chain([entries::GENERATION]) {
+    for name in stored_settings::ALL.iter().map(|setting| setting.file).chain([entries::GENERATION, entries::UPGRADED])
+    {
         let path = dir.0.join(name);
         if let Err(source) = std::fs::remove_file(&path)
             && source.kind() != ErrorKind::NotFound

@@ -244,8 +244,13 @@ impl Shared {
     }
 
     async fn open(self: Arc<Self>, peer: Peer, open: Open) -> Result<SessionId, Denial> {
-        let Open { serial, lease_ms, kinds, .. } = open;
+        let Open { serial, lease_ms, kinds, is_upgraded } = open;
         let (epoch, is_cordoned) = self.admit(&peer).await?;
+        if !is_upgraded {
+            // It could not load an entity that has outbox records.
+            return Err(Denial::Failed("this node runs a version of Phalanx before 0.1.12; upgrade it".into()));
+        }
+
         let is_valid = (LEASE_MIN..=LEASE_MAX).contains(&Duration::from_millis(lease_ms))
             && kinds.len() <= KINDS_MAX
             && kinds.iter().all(|spec| is_valid_kind(&spec.kind) && spec.shards <= SHARDS_MAX);

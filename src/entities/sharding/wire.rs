@@ -96,7 +96,7 @@ pub(crate) struct Open {
     pub serial: u64,
     pub lease_ms: u64,
     pub kinds: Vec<KindSpec>,
-    /// Always true, or a coordinator of 0.1.12 would assume that the host does not support outbox records.
+    /// Whether the host supports outbox records, as all do from 0.1.12 on.
     #[serde(default)]
     pub is_upgraded: bool,
 }

@@ -180,6 +180,10 @@ fn an_older_cluster_is_refused_while_it_runs_and_is_upgraded_once_it_has_stopped
         assert!(why.contains(part), "{why}");
     }
 
+    let mut unchanged = cluster("s1 s2 w3 a4");
+    unchanged.machines.values_mut().for_each(|machine| "0.1.11".clone_into(&mut machine.version));
+    assert!(unchanged.check_versions().expect_err("refused").contains("change `version` or `binary`"));
+
     let stopped = names.iter().fold(of_version("0.1.11"), |facts, name| facts.with_down(name, true)).without_leader();
     assert_eq!(stopped.check_versions(), Ok(()));
     let voters = "upgrade server s1 (it is down); upgrade server s2 (it is down); upgrade witness w3 (it is down)";

@@ -41,15 +41,16 @@ pub(super) fn serve(transport: &Transport) {
     transport.serve(MEMBERSHIP_PATH, |_, KnownStep| async { Ok(cluster::VERSION) });
 }
 
-/// Refuses to take over the directory of an older version while another member runs one. It changes only the node's
-/// incarnation, so that version still starts.
+/// Refuses to upgrade a node while another member runs an older version. It changes only the node's incarnation, so the
+/// previous binary still starts.
 pub(super) async fn refuse_older(config: &MemberConfig) -> Result<(), MemberError> {
-    if !older::is_older_directory(&config.dir) {
+    // The start itself reports an unusable identity.
+    let node = config.dir.load(&config.name).ok().flatten();
+    let Some(node) = node.filter(|node| older::must_look_for_older(&config.dir, node.member.role())) else {
         return Ok(());
-    }
-    let Some(node) = config.dir.load(&config.name)? else { return Ok(()) };
+    };
 
-    // The start itself repairs or reports unusable credentials.
+    // It also repairs or reports unusable credentials.
     let mut statuses = survivors::statuses(&config.dir, &node, &config.clock, ANSWER_TIMEOUT).await.unwrap_or_default();
     statuses.retain(|(_, status)| older::is_older_node(status));
     if statuses.is_empty() {

@@ -51,7 +51,11 @@ mod tests {
 
     use super::*;
     use crate::node::run;
-    use crate::older::is_older_directory;
+    use crate::older::must_look_for_older;
+
+    fn is_older_directory(dir: &NodeDir) -> bool {
+        must_look_for_older(dir, phalanx_security::TokenRole::Agent)
+    }
 
     fn node(files: &[&str]) -> (TempDir, NodeDir) {
         let place = tempfile::tempdir().unwrap();

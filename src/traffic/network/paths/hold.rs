@@ -1,6 +1,6 @@
 //! Decides when new connections may take the path to a new neighbour, which can be either a route or the tunnel. Pure.
 //!
-//! A hold never begins again, so it cannot interrupt traffic. `pods::holds` applies it.
+//! A hold begins again only if the peer moves to another address. `pods::holds` applies it.
 use std::time::{Duration, Instant};
 
 /// How long a hold lasts without a result. The peer may be stopped or use CNI plugins, and still have pods.
