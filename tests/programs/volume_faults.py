@@ -1,7 +1,7 @@
 """Seeded faults for the backups of a pod's two claims, with Debian's restic and conda-forge's, and SeaweedFS.
 
-The steps and the invariants are those of the model test in `src/control/volumes/leader/tests/`, on one real server. Plain
-restic judges what can be restored. Each seed takes every step, in its own order.
+The steps and the invariants are those of the model test in `src/control/volumes/leader/tests/`, on one real server.
+Plain restic judges what can be restored. Each seed takes every step, in its own order.
 """
 
 import hashlib
