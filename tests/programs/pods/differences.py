@@ -21,6 +21,10 @@ Rule = Callable[[Case, list[str]], list[str]]
 
 READ_ONLY_SOURCES = {"configMap", "secret", "downwardAPI", "projected"}
 SERVICE_ACCOUNT = "/var/run/secrets/kubernetes.io/serviceaccount"
+DANGLING = "/srv/dangling"
+# The limits of the termination message of one container, and of all in a pod.
+MESSAGE_BYTES = 4096
+POD_MESSAGES_BYTES = 12288
 # An entry of /etc/passwd that has a UID, and no absolute path as its sixth field.
 HOMELESS = re.compile(r"^\w+:x:\d+(?!(:[^:\n]*){2}:/)(:|$)", re.MULTILINE)
 
@@ -87,6 +91,30 @@ def request_headers(case: Case, lines: list[str]) -> list[str]:
     return [line for line in lines if not re.fullmatch(rf"\w+\| header ({'|'.join(ignored)})", line)]
 
 
+def dangling_directory(case: Case, lines: list[str]) -> list[str]:
+    def is_dangling(container: Object) -> bool:
+        return (container.get("workingDir") or case.images[container["image"]].config.get("WorkingDir")) == DANGLING
+
+    # The kubelet has no outcome with which the rest of the pod could be compared.
+    return [] if any(map(is_dangling, case.containers)) else lines
+
+
+def file_mount_points(case: Case, lines: list[str]) -> list[str]:
+    mounted = {absolute(mount["mountPath"]) for each in case.containers for mount in each.get("volumeMounts", [])}
+
+    def rewrite(found: re.Match[str]) -> str:
+        return found[0] if found[2] in mounted else f"{found[1]}{found[2]} 644{found[3]}"
+
+    return [re.sub(r"^(\w+\| file )(.+/(?:inner|two/down)) 755( 0:\d+ \[\])$", rewrite, line) for line in lines]
+
+
+def shortened_messages(case: Case, lines: list[str]) -> list[str]:
+    share = POD_MESSAGES_BYTES // len(case.containers)
+    if share >= MESSAGE_BYTES:
+        return lines
+    return [re.sub(rf"^(\w+: message) .* \({share} characters, \w+\)$", rf"\1 of {share}", line) for line in lines]
+
+
 RULES: dict[str, Rule] = {
     "Default seccomp profile": in_case("seccomp-by-default", {r"main| Seccomp:\t0": r"main| Seccomp:\t2"}),
     "`CAP_` prefix": in_case("capability-with-prefix", {"main| 5fb": "main| 5fa"}),
@@ -97,6 +125,9 @@ RULES: dict[str, Rule] = {
     "Comment in `/etc/passwd`": in_case("user-is-commented-out", {"main| 50": "main| 78"}),
     "Relative home directory": relative_home,
     "Relative working directory": instead("working-dir-is-relative", NOT_STARTED, RAN),
+    "Working directory is a dangling link": dangling_directory,
+    "Mount point of a file": file_mount_points,
+    "Long termination messages": shortened_messages,
     "A Service named `kubernetes`": in_case("env-of-service-named-kubernetes", {"main| 8443": "main| 443"}),
     "Directories of read-only volumes": volume_directories,
     "`VOLUME` below a mount": in_case("image-volume-below-a-mount", {"main| of-image": "main| of-pod"}),

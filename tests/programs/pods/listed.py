@@ -476,6 +476,18 @@ INTENDED = [
     ),
     case("user-named-must-not-be-root", "echo ran", image={"User": "app"}, securityContext={"runAsNonRoot": True}),
     case("working-dir-is-relative", "echo ran", workingDir="work"),
+    case("working-dir-is-dangling", "echo ran", files={"srv/dangling": link("/nowhere")}, workingDir="/srv/dangling"),
+    case(
+        "mount-point-of-file",
+        "stat -c 'file %n %a %u:%g []' /b/inner",
+        objects=[CONF],
+        volumes=[volume("v", "/a", "/b"), volume("c", mount("/a/inner", subPath="app.conf"), configMap=OF_CONF)],
+    ),
+    case(
+        "termination-message-of-four-containers",
+        "seq 2000 >/dev/termination-log",
+        beside=[container(name, "true") for name in ("second", "third", "third-too")],
+    ),
     case(
         "env-of-service-named-kubernetes",
         "echo $KUBERNETES_SERVICE_PORT",
