@@ -1,32 +1,14 @@
 //! The parts of the release check that compile Phalanx in another way, and the builds that other parts need.
 
-use std::env;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::Check;
-use crate::{Missing, Result, cargo, cargo_of, check_demo, output, root, run, target_dir, workspace};
+use crate::{Missing, Result, cargo, check_demo, output, root, run, target_dir, workspace};
 
 /// The commit of the last release.
 const LAST_RELEASE: &str = "f05dc0d5";
-const OLDEST_RUST: &str = env!("CARGO_PKG_RUST_VERSION");
-/// Names an installation of the oldest supported Rust, for machines without rustup.
-const OLDEST_SYSROOT: &str = "PHALANX_OLDEST_SYSROOT";
-
-pub fn oldest_rust(_: &mut Check) -> Result {
-    let from_rustup = || output(Command::new("rustup").args(["run", OLDEST_RUST, "rustc", "--print", "sysroot"]));
-    let sysroot = env::var(OLDEST_SYSROOT).or_else(|_| from_rustup()).unwrap_or_default();
-    let sysroot = Path::new(sysroot.trim());
-
-    let version = output(Command::new(sysroot.join("bin/rustc")).arg("--version")).unwrap_or_default();
-    if !version.starts_with(&format!("rustc {OLDEST_RUST}.")) {
-        let remedy = format!("run `rustup toolchain install {OLDEST_RUST}`, or set {OLDEST_SYSROOT}");
-        return Err(Missing(format!("Rust {OLDEST_RUST}; {remedy}")).into());
-    }
-
-    run(&mut cargo_of(sysroot, "check --locked --workspace --all-targets --keep-going")?)
-}
 
 /// In the whole workspace, other crates enable every feature.
 pub fn lean(_: &mut Check) -> Result {

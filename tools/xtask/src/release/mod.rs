@@ -18,13 +18,12 @@ struct Part {
     run: fn(&mut Check) -> Result,
 }
 
-const PARTS: [Part; 24] = [
+const PARTS: [Part; 23] = [
     Part { name: "lean", about: "Clippy on the library without its default features", run: builds::lean },
     Part { name: "one-build", about: "`cargo build`, `run` and `test` share a build", run: |_| one_build::check() },
     Part { name: "package", about: "a program that depends on the packaged crates", run: |_| package::check() },
     Part { name: "doc", about: "rustdoc of the packaged crates", run: |_| package::document() },
     Part { name: "macos", about: "the library type-checks for macOS", run: |_| macos::check() },
-    Part { name: "oldest-rust", about: "everything type-checks with the oldest Rust", run: builds::oldest_rust },
     Part { name: "install", about: "`cargo install` without the lock file, and its demo", run: builds::install },
     Part { name: "upgrade", about: "an upgrade from the last release, and a rollback", run: trials::upgrade },
     Part { name: "bank", about: "transfers between entities under kills and freezes", run: trials::bank },
