@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use phalanx_test_support::Poller;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::world::Machine;
 

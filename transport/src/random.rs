@@ -1,15 +1,15 @@
-//! Randomness for dial jitter, QUIC connection ids and fault injection. It comes from the operating system, or from a
-//! seed so that a simulation can be replayed. It is never used for keys, which TLS generates itself.
+//! Randomness for dial jitter, QUIC connection ids and fault injection. It is unpredictable, unless a seed is given
+//! so that a simulation can be replayed. It is never used for keys, which TLS generates itself.
 
 use parking_lot::Mutex;
-use rand::{Rng, RngCore, SeedableRng, rngs::StdRng};
+use rand::{Rng, RngExt, SeedableRng, rngs::StdRng};
 
 #[derive(Debug)]
 pub(crate) struct Random(Mutex<StdRng>);
 
 impl Random {
     pub(crate) fn new(seed: Option<u64>) -> Self {
-        Self(Mutex::new(seed.map_or_else(StdRng::from_os_rng, StdRng::seed_from_u64)))
+        Self(Mutex::new(seed.map_or_else(rand::make_rng, StdRng::seed_from_u64)))
     }
 
     /// Returns a uniform number in 0.0..1.0.

@@ -17,7 +17,7 @@ use phalanx_actors::{
 };
 use phalanx_transport::{PeerEvent, Remote, Timings};
 use phalanx_transport_sim::{Node, Stage, addr};
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use serde::{Deserialize, Serialize};
 
 const NODES: [&str; 3] = ["a", "b", "c"];

@@ -27,7 +27,7 @@ use phalanx_transport::{
     AskError, Direction, PeerEvent, Protocol, Remote, RemoteActor, RemoteRef, Target, Timings, Transport,
 };
 use phalanx_transport_sim::{Node, Stage, addr};
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use serde::{Deserialize, Serialize};
 use tokio::{sync::mpsc, time::sleep};
 

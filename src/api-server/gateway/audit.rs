@@ -23,7 +23,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::Body as _;
-use rand::Rng;
+use rand::RngExt;
 use serde_json::{Value, json};
 
 use self::log::Log;

@@ -72,7 +72,7 @@ pub fn pages(data: &[u8]) {
 #[cfg(test)]
 mod tests {
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     const WORDS: [&str; 48] = [
         "GET ",

@@ -394,7 +394,7 @@ fn words(data: &[u8], all: &[&str]) -> String {
 #[cfg(test)]
 mod tests {
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     /// Runs a fuzz target on a fixed set of inputs.
     fn hold(fuzz: fn(&[u8]), count: usize, bytes_max: usize) {

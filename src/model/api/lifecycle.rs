@@ -194,7 +194,7 @@ fn content(object: &Object) -> impl Iterator<Item = (&String, &Value)> {
 
 /// Kubernetes' `generateName`: appends five random characters that cannot form words. Truncates `base` so that the name
 /// has at most 63 characters.
-pub fn generate_name(base: &str, rng: &mut impl rand::Rng) -> String {
+pub fn generate_name(base: &str, rng: &mut impl rand::RngExt) -> String {
     const ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
     const SUFFIX_LEN: usize = 5;
     const NAME_LEN_MAX: usize = 63;

@@ -17,7 +17,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use bytes::Bytes;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use rand::Rng;
+use rand::RngExt;
 use serde_json::json;
 
 use super::{Registry, codec, ranges};
@@ -87,7 +87,7 @@ impl Pool {
     }
 
     /// Picks a free value: at random above the band, else the first free one from a random offset.
-    fn choose(&self, rng: &mut impl Rng, is_free: impl Fn(Holding) -> bool) -> Option<Holding> {
+    fn choose(&self, rng: &mut impl RngExt, is_free: impl Fn(Holding) -> bool) -> Option<Holding> {
         let band = self.band.min(self.count);
         let upper = self.count - band;
         let start = if upper == 0 { 0 } else { rng.random_range(0..upper) };

@@ -156,7 +156,7 @@ impl TokenRecord {
 
 fn random(bytes: usize) -> String {
     let mut raw = vec![0u8; bytes];
-    rand::RngCore::fill_bytes(&mut rand::rng(), &mut raw);
+    rand::fill(&mut raw[..]);
     hex::encode(raw)
 }
 

@@ -2,7 +2,7 @@
 
 use std::{fs, panic::catch_unwind, path::PathBuf};
 
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::*;
 use crate::frame::{More, put_route};

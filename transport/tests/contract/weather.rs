@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use phalanx_transport::{Direction, Target};
 use phalanx_transport_sim::Stage;
-use rand::{Rng, rngs::StdRng};
+use rand::{RngExt, rngs::StdRng};
 
 use super::{IDLE_TIMEOUT_MS, NODES, records::Shared};
 

@@ -7,7 +7,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures::{FutureExt, future};
 use phalanx_transport::{AskError, Down, Exit, Monitor, PeerEvent, Remote};
 use phalanx_transport_sim::{Node, Stage, Started, addr};
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 use serde::{Deserialize, Serialize};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},

@@ -48,8 +48,8 @@ fn same(a: &str, b: &str) -> bool {
 }
 
 fn random() -> String {
-    let mut raw = [0; RANDOM_BYTES];
-    rand::RngCore::fill_bytes(&mut rand::rng(), &mut raw);
+    let mut raw = [0_u8; RANDOM_BYTES];
+    rand::fill(&mut raw[..]);
     hex::encode(raw)
 }
 

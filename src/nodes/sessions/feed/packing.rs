@@ -119,7 +119,7 @@ pub(crate) fn unpacked(deflated: &[u8]) -> io::Result<Vec<Bytes>> {
 #[cfg(test)]
 mod tests {
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

@@ -2,7 +2,7 @@
 
 use phalanx_api::volume_data::BackupSet;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 

@@ -11,7 +11,7 @@ use phalanx_controllers::watches::Watches;
 use phalanx_controllers::{ControlDeps, control_children};
 use phalanx_objects::{ApiObject, Recorder, Registry, WriteOptions};
 use phalanx_store::{KeyValue, MemoryNetwork, ReplicatedStore, Store, StoreConfig, Txn};
-use rand::Rng;
+use rand::RngExt;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::runtime::Handle;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use phalanx_api::volume_data::Snapshot;
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::{Instant, sleep};
 
 use super::world::{Data, Defect, Invariant, Shared, World, claims_with};

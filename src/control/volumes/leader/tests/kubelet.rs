@@ -12,7 +12,7 @@ use phalanx_node_control::volumes::{DIRECTORY, held, is_doomed, refers_to, relea
 use phalanx_objects::{DeleteOptions, WriteOptions};
 use phalanx_pods::volumes::{claims_of, is_made, pause_of};
 use phalanx_pods::{is_ready, node_name};
-use rand::Rng;
+use rand::RngExt;
 use serde_json::json;
 use tokio::time::Instant;
 

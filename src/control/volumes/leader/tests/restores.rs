@@ -5,7 +5,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use phalanx_api::Status;
 use phalanx_api::volume_data::{DataState, DataStatus, MOVE_TO, RESTORE, annotation};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use super::control::{Control, NAMESPACE};

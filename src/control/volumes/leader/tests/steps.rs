@@ -9,7 +9,7 @@ use phalanx_api::volume_data::{
     BACKUP, BACKUP_NOW, BACKUP_STOP, BackupStatus, CANCEL, MOVE_TO, VERIFY, annotate, annotation,
 };
 use phalanx_objects::{DeleteOptions, WriteOptions};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 use serde_json::json;

@@ -1,6 +1,6 @@
 //! Nodes on a simulated network, in virtual time.
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::ClusterNetwork;
