@@ -299,7 +299,7 @@ pub fn binds(isolation: &Isolation, place: &Place) -> Result<Vec<Bind>, String> 
         };
         binds.push(Bind { access, propagation: mount.propagation, ..tree(source, &mount.destination) });
     }
-    // libcontainer creates device nodes only below /dev, and none at all in a user namespace.
+    // Device nodes are created only below /dev, and none at all in a user namespace.
     for disk in &place.disks {
         check(&disk.device.path)?;
         binds.push(file(&disk.node, &disk.device.path));

@@ -1,7 +1,7 @@
 //! Finds the path and the cause of a failure in libcontainer.
 //!
-//! libcontainer's processes send each other only the outermost message, such as "failed to prepare rootfs", and log the
-//! rest. [`ErrorLog`] collects those events in a memory file that the forked processes share. Used by `launch`.
+//! libcontainer's processes send each other messages without paths, such as "failed to prepare rootfs: syscall", and log
+//! the rest. [`ErrorLog`] collects those events in a memory file that the forked processes share. Used by `launch`.
 use std::fmt::{Debug, Write as _};
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -19,6 +19,8 @@ use tracing::{Event, Level, Metadata, Subscriber};
 const LOG_BYTES_MAX: usize = 16 << 10;
 /// The highest error number of Linux.
 const ERRNO_MAX: i32 = 133;
+/// What precedes an error of the container's process.
+const PROCESS_FAILED: &str = "exec process failed with error ";
 
 /// Records error events, one per line.
 #[derive(Clone)]
@@ -38,7 +40,7 @@ impl ErrorLog {
         let length = self.0.read_at(&mut log, 0).unwrap_or(0);
         match detail(&String::from_utf8_lossy(&log[..length]), cwd) {
             // Errors about the program are our own, and complete.
-            Some(detail) if !why.contains("exec: ") => format!("{why}: {detail}"),
+            Some(detail) if !why.contains("exec: ") => format!("{}: {detail}", without_causes(&why)),
             _ => why,
         }
     }
@@ -71,6 +73,12 @@ impl Subscriber for ErrorLog {
     fn enter(&self, _: &Id) {}
 
     fn exit(&self, _: &Id) {}
+}
+
+/// Cuts off the causes of an error of the container's process, which [`detail`] would repeat.
+fn without_causes(why: &str) -> &str {
+    let end = why.find(PROCESS_FAILED).and_then(|start| Some(start + why[start..].find(": ")?));
+    &why[..end.unwrap_or(why.len())]
 }
 
 fn detail(log: &str, cwd: &Path) -> Option<String> {
@@ -120,6 +128,9 @@ mod tests {
             tracing::error!(err = ?io::Error::from(Errno::EACCES), "failed to prepare rootfs");
         });
         assert_eq!(log.explain("failed".into(), cwd), "failed: cannot mount /a/b: Permission denied");
+        let outermost = format!("failed to create container: {PROCESS_FAILED}failed to prepare rootfs");
+        let explained = log.explain(format!("{outermost}: syscall: EACCES: Permission denied"), cwd);
+        assert_eq!(explained, format!("{outermost}: cannot mount /a/b: Permission denied"));
         let noisy = "exec: not found. error during cleanup: /sys/fs/cgroup/pids/none: could not delete";
         assert_eq!(log.explain(noisy.into(), cwd), "exec: not found");
         let chdir = detail("failed to chdir e=ENOTDIR", cwd).unwrap();

@@ -43,12 +43,8 @@ const BUNDLE_DIR: &str = "bundle";
 /// The container ID for libcontainer. Phalanx identifies a container by its directory.
 const ID: &str = "c";
 /// The prefixes that libcontainer's processes add to each other's errors, outermost first.
-const ERROR_PREFIXES: [&str; 4] = [
-    "failed to create container: ",
-    "intermediate process error ",
-    "exec process failed with error ",
-    "error in executing process : ",
-];
+const ERROR_PREFIXES: [&str; 3] =
+    ["failed to create container: ", "intermediate process error ", "exec process failed with error "];
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -303,6 +299,9 @@ fn run(dir: &Path) -> Result<i32, Failure> {
         has_home: user::has_home(&spec.env),
         failure: Arc::new(hears),
     };
+    // Until it execs, the container's process holds the host's files, which other processes must not reach through
+    // `/proc`. libcontainer protects it only if it joins an existing namespace.
+    nix::sys::prctl::set_dumpable(false).context(|| "cannot protect the container's process from tracing")?;
     let log = ErrorLog::new()?;
     let _logging = tracing::subscriber::set_default(log.clone());
     let built = ContainerBuilder::new(ID.to_owned(), SyscallType::default())
@@ -315,9 +314,9 @@ fn run(dir: &Path) -> Result<i32, Failure> {
         .with_detach(true)
         .as_sibling(true)
         .build();
-    let mut container = built.map_err(|error| log.explain(in_one_line(&error), cwd))?;
+    let (mut container, _) = built.map_err(|error| log.explain(in_one_line(&error), cwd))?;
     let pid = container.pid().ok_or("the process exited before it was started")?.as_raw();
-    // For a non-root user, libcontainer ignores a failure to join the cgroup.
+    // Limits and device rules depend on the cgroup, and libcontainer tolerates some failures to join one.
     if pod.shim.limited && !group.processes().contains(&pid) {
         let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
         return Err(format!("the process is not in its cgroup {}", group.path().display()).into());
@@ -355,7 +354,7 @@ mod tests {
     #[test]
     fn exec_failure_is_reported_without_its_wrapper() {
         let missing = "exec: \"web\": executable file not found in $PATH";
-        let wrapped = "failed to create container: exec process failed with error error in executing process : ";
+        let wrapped = "failed to create container: exec process failed with error ";
         assert_eq!([plain(&format!("{wrapped}{missing}")), plain(missing)], [missing, missing]);
         let unmounted = "failed to start container: failed to prepare rootfs";
         assert_eq!(plain(&format!("{wrapped}failed to prepare rootfs")), unmounted);

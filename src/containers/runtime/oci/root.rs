@@ -478,8 +478,8 @@ pub fn device(of: &DeviceNode) -> Result<Device, OciError> {
     described(&about, &of.path).ok_or_else(|| format!("{} is not a device", of.source.display()).into())
 }
 
-/// Whether an assigned device at `path` must be mounted. libcontainer creates nodes only below `/dev`, and must not
-/// create them in a volume. `staged` has the staging path of each of `mounts`.
+/// Whether an assigned device at `path` must be mounted. Nodes are created only below `/dev`, and never in a
+/// volume. `staged` has the staging path of each of `mounts`.
 pub fn needs_mount(path: &Path, mounts: &[Mount], staged: &[PathBuf]) -> bool {
     // As with runc, a volume at /dev provides all devices there.
     let dev = Path::new("/dev");

@@ -9,8 +9,8 @@ use crate::Ulimit;
 
 const UNLIMITED: u64 = u64::MAX;
 
-/// Returns `process.rlimits` of the OCI configuration. Raises this process's hard limits, which the container inherits
-/// and could not raise in a user namespace.
+/// Returns `process.rlimits` of the OCI configuration. Raises this process's hard limits, to find out what the node
+/// may grant.
 pub fn for_config(wanted: &[Ulimit]) -> Value {
     let entry = |limit: &Ulimit| {
         let (soft, hard) = grant(resource(&limit.name)?, limit);
