@@ -268,7 +268,7 @@ async fn a_panic_in_a_future_timer_or_factory_exits_with_its_location() {
 struct Fragile(Arc<AtomicU64>);
 impl Actor for Fragile {
     fn started(&mut self, _: &mut Ctx<Self>) -> Result<(), Exit> {
-        let left = self.0.fetch_update(SeqCst, SeqCst, |left| left.checked_sub(1));
+        let left = self.0.try_update(SeqCst, SeqCst, |left| left.checked_sub(1));
         assert!(left.is_err(), "in started");
         Ok(())
     }

@@ -184,7 +184,7 @@ impl Pid {
     pub(crate) fn set_ending(&self) {
         self.0.flags.fetch_or(ENDING, AcqRel);
         let close = |word| Some(Split { room: CLOSED, ..Split::of(word) }.word());
-        let Ok(word) = self.0.places.0.fetch_update(SeqCst, SeqCst, close) else { return };
+        let Ok(word) = self.0.places.0.try_update(SeqCst, SeqCst, close) else { return };
         let split = Split::of(word);
         // Messages in a ring are counted only if and when they are dropped.
         if split.room != CLOSED && !self.0.mailbox.has_ring() {
@@ -208,7 +208,7 @@ impl Pid {
             Some(Split { given: split.given.wrapping_add(1), ..split }.word())
         };
         // Cannot fail: the closure always returns a new value.
-        let _ = self.0.places.0.fetch_update(SeqCst, SeqCst, count);
+        let _ = self.0.places.0.try_update(SeqCst, SeqCst, count);
     }
 
     /// Counts the messages inherited from the previous incarnation.

@@ -172,7 +172,7 @@ impl Budget {
         let most = self.limit() / 16 * SPARE_SIXTEENTHS / 100 * percent;
         let add = |spare: u64| Some(spare + bytes).filter(|spare| *spare <= most && !is_held);
 
-        self.spare.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
+        self.spare.try_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
         Some(Spare { budget: self.clone(), bytes })
     }
 
@@ -329,7 +329,7 @@ impl Charge {
         let budget = &*self.budget;
         let capacity = budget.capacity();
         let add = |used: u64| Some(used + bytes).filter(|used| *used <= capacity / UNCONTESTED_FRACTION);
-        if bytes == 0 || budget.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok() {
+        if bytes == 0 || budget.used.try_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok() {
             self.bytes += bytes;
             return Ok(());
         }

@@ -123,7 +123,7 @@ impl Upstream {
     /// Takes one repetition from the budget, if there is one.
     pub fn spend(&self) -> bool {
         let spend = |budget: u32| budget.checked_sub(REQUESTS_PER_REPETITION);
-        self.budget.fetch_update(Ordering::Relaxed, Ordering::Relaxed, spend).is_ok()
+        self.budget.try_update(Ordering::Relaxed, Ordering::Relaxed, spend).is_ok()
     }
 }
 
