@@ -35,7 +35,7 @@ use futures::{Stream, TryStreamExt, stream};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogReader};
 use parking_lot::{Mutex, RwLock};
-use redb::{Database, ReadableDatabase, TableDefinition};
+use redb::{Database, ReadableDatabase, ReadableTable, TableDefinition};
 use tokio::sync::{mpsc, oneshot};
 
 use self::journal::{JOURNAL, Journal};
@@ -500,7 +500,7 @@ fn load(database: &Database, journal: &Path) -> io::Result<(Option<Journal>, Tai
     }
     tail.last = tail.purged;
     // Raft reads the newest entries first. Load them so that the tail is contiguous up to the end of the log.
-    for row in log.range::<u64>(..).map_err(broken)?.rev() {
+    for row in log.range(..).map_err(broken)?.rev() {
         let (index, encoded) = row.map_err(broken)?;
         if !tail.take_older(index.value(), encoded.value())? {
             break;

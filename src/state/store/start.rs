@@ -5,6 +5,7 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::ops::Bound;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,6 +18,8 @@ use phalanx_sys::errors::Cause;
 use phalanx_sys::files::{Survives, keep_private, replace};
 use phalanx_sys::metrics::Metrics;
 use phalanx_sys::{of_another_user, spares};
+use redb::StorageBackend;
+use redb::backends::FileBackend;
 use serde::{Deserialize, Serialize};
 
 use super::encryption::envelope::SecretKey;
@@ -317,12 +320,17 @@ fn clear_unmade(log: &Path) -> io::Result<()> {
         let mut mark = [0; REDB_MARK_BYTES];
         Ok::<_, io::Error>(file.read_at(&mut mark, 0)? > 0 && mark == [0; REDB_MARK_BYTES])
     };
-    // If it is locked, another process is creating it now.
-    if is_unmade()? && file.try_lock().is_ok() {
+    if !is_unmade()? {
+        return Ok(());
+    }
+
+    // If it is locked, another process is creating it now. redb locks byte ranges, which `flock` does not see.
+    let backend = FileBackend::new(file.try_clone()?);
+    if matches!(backend.try_lock_range(Bound::Unbounded, Bound::Unbounded), Ok(true)) {
         if is_unmade()? {
             file.set_len(0)?;
         }
-        file.unlock()?;
+        backend.close()?;
     }
     Ok(())
 }
@@ -427,6 +435,19 @@ mod tests {
         let (mut log, _) = open_files(place.path(), false, &faults).unwrap();
         assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new(3, 2)), "one that was made stays");
         log.close().await;
+    }
+
+    #[test]
+    fn log_that_another_process_is_creating_is_left_alone() {
+        let place = tempfile::tempdir().unwrap();
+        let log = place.path().join("log.redb");
+        let _creator = redb::Database::create(&log).unwrap();
+        File::options().write(true).open(&log).unwrap().write_all_at(&[0; REDB_MARK_BYTES], 0).unwrap();
+
+        let opened = open_files(place.path(), false, &StoreFaults::default());
+
+        assert!(matches!(opened, Err(StartError::InUse { .. })));
+        assert_ne!(fs::metadata(&log).unwrap().len(), 0);
     }
 
     #[tokio::test]

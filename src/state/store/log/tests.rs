@@ -3,6 +3,7 @@ use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{EntryPayload, StorageError};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use redb::{BackendError, CompactionMode};
 use tokio::sync::watch;
 
 use super::writer::COMPACT_FILE_BYTES_MIN;
@@ -492,27 +493,27 @@ impl Recorded {
 }
 
 impl redb::StorageBackend for Recorded {
-    fn len(&self) -> Result<u64, io::Error> {
+    fn len(&self) -> Result<u64, BackendError> {
         Ok(self.bytes.lock().len() as u64)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), io::Error> {
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
         let bytes = self.bytes.lock();
-        let found = bytes.get(offset as usize..offset as usize + out.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
-        out.copy_from_slice(found);
+        let found = bytes.get(offset as usize..offset as usize + out.len());
+        out.copy_from_slice(found.ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))?);
         Ok(())
     }
 
-    fn set_len(&self, len: u64) -> Result<(), io::Error> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.step(FileStep::Length(len));
         Ok(())
     }
 
-    fn sync_data(&self) -> Result<(), io::Error> {
+    fn sync_data(&self) -> Result<(), BackendError> {
         Ok(())
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> Result<(), io::Error> {
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
         self.step(FileStep::Write(offset, data.to_vec()));
         Ok(())
     }
@@ -534,7 +535,7 @@ fn log_survives_a_crash_at_any_step_of_shrinking() {
     write(&database, &|log| log.retain_in(..190, |_, _| false).unwrap());
     let before = file.bytes.lock().clone();
     file.steps.lock().clear();
-    database.compact().unwrap();
+    database.compact(CompactionMode::Balanced).unwrap();
     assert!(file.bytes.lock().len() < before.len());
     let steps = file.steps.lock().clone();
     let mut reached = before;

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use openraft::storage::IOFlushed;
-use redb::ReadableTable;
+use redb::{CompactionMode, ReadableTable};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
@@ -283,7 +283,7 @@ impl Shared {
         }
         let mut guard = self.database.write();
         let Some(database) = guard.as_mut() else { return };
-        let compacted = database.compact();
+        let compacted = database.compact(CompactionMode::Balanced);
         drop(guard);
         match compacted {
             Ok(_) => tracing::info!(before, after = file_bytes(), "compacted the log file"),
