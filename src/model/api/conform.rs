@@ -245,7 +245,9 @@ fn bytes(text: &mut String) -> Result<(), String> {
         }
         Err(error) => {
             let at = match error {
-                base64::DecodeError::InvalidByte(at, _) | base64::DecodeError::InvalidLastSymbol(at, _) => at,
+                base64::DecodeError::InvalidByte(offset, _) | base64::DecodeError::InvalidLastSymbol { offset, .. } => {
+                    offset
+                }
                 // The start of the incomplete group.
                 _ => text.len() - text.len() % 4,
             };
