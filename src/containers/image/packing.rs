@@ -14,8 +14,8 @@ use super::ImageError;
 
 const GZIP: [u8; 2] = [0x1f, 0x8b];
 const ZSTD: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
-/// The most that a zstd frame may make the decoder keep in memory. The format allows terabytes, and a new decoder
-/// has no limit. `zstd --long` uses 128 MiB.
+/// The most that a zstd frame may make the decoder keep in memory. The format allows terabytes, and
+/// `zstd --long` uses 128 MiB.
 const WINDOW_BYTES_MAX: u64 = 512 << 20;
 
 /// Rejects media types that are not readable layers. Docker's types are accepted, and so are non-distributable layers,
@@ -78,13 +78,11 @@ impl<R: BufRead> Read for Zstd<R> {
                 if self.from.fill_buf()?.is_empty() {
                     return Ok(0);
                 }
-                // No frame is shorter.
-                let mut head = [0; 6];
-                self.from.read_exact(&mut head)?;
-                // A decoder that is used again has a lower limit, which refuses `zstd --long`.
+                // A decoder that is used again allocates the whole window at once, even for a tiny frame.
                 self.frame = FrameDecoder::new();
-                match self.frame.reset(head.as_slice().chain(&mut self.from)) {
-                    Ok(()) if window_bytes(head, self.frame.content_size()) > WINDOW_BYTES_MAX => {
+                self.frame.set_max_window_size(WINDOW_BYTES_MAX);
+                match self.frame.reset(&mut self.from) {
+                    Err(FrameDecoderError::WindowSizeTooBig { .. }) => {
                         let why = format!("its zstd window is larger than {} MiB", WINDOW_BYTES_MAX >> 20);
                         return Err(io::Error::new(io::ErrorKind::InvalidData, why));
                     }
@@ -112,13 +110,6 @@ impl<R: BufRead> Read for Zstd<R> {
             }
         }
     }
-}
-
-/// The window size of a frame that starts with these bytes (RFC 8878, 3.1.1.1.2).
-fn window_bytes([.., flags, window]: [u8; 6], content_bytes: u64) -> u64 {
-    const SINGLE_SEGMENT: u8 = 0x20;
-    let base = 1_u64 << (10 + (window >> 3));
-    if flags & SINGLE_SEGMENT == 0 { base + base / 8 * u64::from(window & 7) } else { content_bytes }
 }
 
 #[cfg(test)]
@@ -162,6 +153,7 @@ mod tests {
         // The last block, which repeats `a` twice.
         let frame = |window_log: u8| [&ZSTD[..], &[0, (window_log - 10) << 3], &[0x13, 0, 0, b'a']].concat();
         assert_eq!(read(frame(27).repeat(2)).expect("as from `zstd --long`"), b"aaaa");
+        assert_eq!(read(frame(29)).expect("the largest window"), b"aa");
         assert!(read(frame(34)).is_err_and(|error| error.to_string().contains("larger than 512 MiB")));
     }
 }
