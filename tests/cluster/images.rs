@@ -111,7 +111,7 @@ fn registry(dir: &Path) -> Option<(Ends, String)> {
 async fn an_image_comes_from_debians_registry() {
     let dir = tempfile::tempdir().expect("a directory");
     let Some((_registry, address)) = registry(dir.path()) else { return };
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = phalanx_sys::tls::provider().install_default();
     let client = Client::new(ClientConfig { protocol: ClientProtocol::Http, ..ClientConfig::default() });
     let layer = layer(10, 1_000);
     let config = Config::oci_v1(config(&layer), None);

@@ -218,7 +218,7 @@ fn forwarded_ports(client: &Client, echo: SocketAddr) {
 /// Uses the older protocol, as client libraries in other languages do.
 async fn a_library_forwards_a_port(cluster: &Cluster, echo: SocketAddr) {
     // Fails if another test has already installed the provider.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = phalanx_sys::tls::provider().install_default();
     let file = Kubeconfig::read_from(cluster.dir().join("kubeconfig")).expect("a kubeconfig");
     let config = kube::Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await.expect("usable");
     let pods: kube::Api<Pod> = kube::Api::default_namespaced(kube::Client::try_from(config).expect("a client"));

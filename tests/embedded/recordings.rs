@@ -72,7 +72,7 @@ async fn responses_match_those_of_kubernetes() {
 /// The default client repeats a request that gets 504 for minutes.
 async fn client_without_retries(cluster: &Cluster) -> kube::Client {
     // Fails if the provider is already installed.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = phalanx_sys::tls::provider().install_default();
     let file = Kubeconfig::from_yaml(&cluster.kubeconfig().await.expect("credentials")).expect("a kubeconfig");
     let mut config = kube::Config::from_custom_kubeconfig(file, &Default::default()).await.expect("usable");
     config.default_retry = false;

@@ -112,7 +112,8 @@ fn signed(leaf: &CertificateDer<'_>, binding: &[u8; BINDING_BYTES]) -> Vec<u8> {
     [CONTEXT, &binding[..], &Fingerprint::of(leaf).0].concat()
 }
 
-fn provider() -> Arc<CryptoProvider> {
+#[expect(deprecated, reason = "the post-quantum provider would add AWS-LC to every build")]
+pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 

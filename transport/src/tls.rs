@@ -75,7 +75,7 @@ impl Tls {
             roots.add(root.clone()).map_err(|e| unusable("trust root", &e))?;
         }
         let roots = Arc::new(roots);
-        let provider: Arc<CryptoProvider> = Arc::new(rustls::crypto::ring::default_provider());
+        let provider: Arc<CryptoProvider> = crate::reauth::provider();
 
         let of_dialers = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone())
             .build()

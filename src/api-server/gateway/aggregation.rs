@@ -355,7 +355,7 @@ async fn get(
 
 /// A TLS connector with the APIService's trust settings and this server's front proxy certificate.
 fn connector(remote: &Remote, identity: &ClientIdentity) -> Result<TlsConnector, String> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(phalanx_sys::tls::provider());
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let builder = builder.map_err(|error| in_one_line(&error))?;
     let builder = if remote.takes_any_certificate {

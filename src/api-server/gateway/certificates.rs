@@ -200,7 +200,7 @@ fn acceptor(
     clients: Arc<Clients>,
     clock: Clock,
 ) -> Result<TlsAcceptor, StartError> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(phalanx_sys::tls::provider());
     let mut tls = rustls::ServerConfig::builder_with_details(provider, clock)
         .with_safe_default_protocol_versions()
         .map_err(broken("TLS"))?
@@ -222,7 +222,7 @@ pub(super) struct Clients(Arc<dyn ClientCertVerifier>);
 
 impl Clients {
     fn of(client_ca: &[CertificateDer<'static>]) -> Result<Self, StartError> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(phalanx_sys::tls::provider());
         let mut roots = RootCertStore::empty();
         for root in client_ca {
             roots.add(root.clone()).map_err(broken("the client CA"))?;

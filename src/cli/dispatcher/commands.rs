@@ -422,7 +422,7 @@ pub fn main() -> ExitCode {
         }
     }
     // Fails only if a provider is already installed, which is fine.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = phalanx_sys::tls::provider().install_default();
     let mut builder = match setting {
         Setting::Small => tokio::runtime::Builder::new_current_thread(),
         Setting::Member | Setting::Client => tokio::runtime::Builder::new_multi_thread(),

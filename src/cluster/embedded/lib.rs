@@ -684,6 +684,6 @@ async fn config_of(kubeconfig: &str) -> Result<kube::Config, String> {
     let kubeconfig = phalanx_local::kubeconfig::parse(kubeconfig).map_err(|e| invalid(&e))?;
     let config = phalanx_local::kubeconfig::way(kubeconfig).await.map_err(|e| invalid(&e))?;
     // kube panics if the program links several crypto providers (as with `reqwest`) and has not chosen one.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = phalanx_sys::tls::provider().install_default();
     Ok(config)
 }

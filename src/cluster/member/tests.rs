@@ -149,7 +149,7 @@ impl World {
         roots.add_parsable_certificates(
             certificates(&pem("/clusters/0/cluster/certificate-authority-data")).expect("roots"),
         );
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(phalanx_sys::tls::provider());
         let tls = rustls::ClientConfig::builder_with_details(provider, self.clock.clone())
             .with_safe_default_protocol_versions()
             .expect("versions")

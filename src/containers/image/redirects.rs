@@ -26,7 +26,7 @@ pub enum SendError {
 /// and its TLS configuration.
 pub fn client_builder(proxies: Option<Proxies>) -> ClientBuilder {
     // reqwest uses the process-wide crypto provider. This fails harmlessly if one is already installed.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = phalanx_sys::tls::provider().install_default();
 
     let builder = ClientBuilder::new().redirect(reqwest::redirect::Policy::none()).user_agent(USER_AGENT);
     match proxies {

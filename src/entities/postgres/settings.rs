@@ -201,7 +201,7 @@ fn roots(file: Option<&str>, hosts: &str) -> Result<RootCertStore, PostgresError
 
 fn connector(roots: RootCertStore) -> MakeRustlsConnect {
     // The process-wide provider is the embedding program's to choose.
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(phalanx_sys::tls::provider());
     let versions = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let builder = versions.expect("invariant: ring supports the default versions");
 

@@ -165,7 +165,7 @@ fn verify(
 ) -> Result<(), Cause> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(trusted.iter().cloned());
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(phalanx_sys::tls::provider());
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build()?;
     let then = UnixTime::since_unix_epoch(Duration::from_secs(u64::try_from(life.ends_s).unwrap_or_default()));
     verifier.verify_client_cert(leaf, rest, then)?;

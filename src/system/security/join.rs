@@ -374,7 +374,7 @@ fn pinned_config(
     identity: Option<&ClientIdentity>,
     clock: &Clock,
 ) -> Result<rustls::ClientConfig, Cause> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(phalanx_sys::tls::provider());
     let verifier = Arc::new(PinnedRoot { token: token.clone(), provider: provider.clone() });
     let builder = rustls::ClientConfig::builder_with_details(provider, clock.clone())
         .with_safe_default_protocol_versions()?

@@ -28,6 +28,7 @@ pub mod spares;
 #[cfg(target_os = "macos")]
 pub mod sysctl;
 mod tasks;
+pub mod tls;
 mod users;
 
 pub use boot::boot_id;

@@ -8,7 +8,6 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, OnceLock};
 
 use rustls::client::danger::ServerCertVerifier;
-use rustls::crypto::ring;
 use rustls::{ClientConfig, Error};
 use rustls_pki_types::ServerName;
 use tokio_rustls::TlsConnector;
@@ -40,7 +39,7 @@ pub fn verifier() -> Arc<dyn ServerCertVerifier> {
 }
 
 fn config(protocols: &[&[u8]]) -> Result<Arc<ClientConfig>, Error> {
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(phalanx_sys::tls::provider());
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
     let builder = builder.dangerous().with_custom_certificate_verifier(verifier());
     let mut config = builder.with_no_client_auth();

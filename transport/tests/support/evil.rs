@@ -47,7 +47,7 @@ impl Dial {
     pub fn config(self, ca: &Ca) -> ClientConfig {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(ca.root.clone()).expect("valid");
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = provider();
         let tls = rustls::ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
             .expect("supported")
@@ -124,7 +124,7 @@ impl EvilServer {
     /// Binds a socket, makes `node` dial it, and sends the welcome.
     pub async fn dialed_by(ca: &Ca, node: &Transport) -> Self {
         let identity = ca.node("evil");
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = provider();
         let mut tls = rustls::ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])
             .expect("supported")
@@ -320,4 +320,9 @@ pub async fn lives_on(node: &Transport, decent: &Transport) {
     assert_eq!(echo(decent, "a", "echo").await, Ok("b: hello".into()));
     assert!(node.is_connected("b"));
     close(&[node, decent]).await;
+}
+
+#[expect(deprecated, reason = "the transport uses ring")]
+fn provider() -> Arc<rustls::crypto::CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
 }

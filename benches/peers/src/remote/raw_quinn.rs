@@ -61,7 +61,7 @@ struct Counted {
 pub fn server(folder: &Path) {
     end_with_input();
     let (identity, _) = identity::read(folder, "server");
-    let mut tls = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    let mut tls = rustls::ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("TLS 1.3")
         .with_no_client_auth()
@@ -183,7 +183,7 @@ pub fn client(folder: &Path, addr: &str) {
     let (_, ca) = identity::read(folder, "client");
     let mut roots = RootCertStore::empty();
     roots.add(ca).expect("a certificate");
-    let mut tls = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    let mut tls = rustls::ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("TLS 1.3")
         .with_root_certificates(roots)
@@ -265,4 +265,9 @@ fn prepare(
         }),
         _ => None,
     }
+}
+
+#[expect(deprecated, reason = "the transport uses ring")]
+fn provider() -> Arc<rustls::crypto::CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
 }

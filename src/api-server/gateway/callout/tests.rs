@@ -71,7 +71,7 @@ async fn webhook() -> (SocketAddr, Vec<u8>, AbortOnDropHandle<()>) {
     let (names, addresses) = (["guard.ops.svc".to_owned()], ["127.0.0.1".parse().unwrap()]);
     let issued = authority.sign_node(&request.csr_pem().unwrap(), "hook", &names, &addresses).unwrap();
     let identity = request.accept(issued);
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(phalanx_sys::tls::provider());
     let config = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
     let config = config.with_no_client_auth().with_single_cert(identity.chain().unwrap(), identity.key().unwrap());
     let acceptor = TlsAcceptor::from(Arc::new(config.unwrap()));

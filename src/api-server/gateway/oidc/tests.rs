@@ -37,7 +37,7 @@ impl Mock {
         let (names, addresses) = (["localhost".to_owned()], ["127.0.0.1".parse().unwrap()]);
         let issued = authority.sign_node(&request.csr_pem().unwrap(), "issuer", &names, &addresses).unwrap();
         let identity = request.accept(issued);
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(phalanx_sys::tls::provider());
         let config = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
         let config = config.unwrap().with_no_client_auth();
         let config = config.with_single_cert(identity.chain().unwrap(), identity.key().unwrap()).unwrap();

@@ -253,7 +253,7 @@ mod tests {
 
     #[tokio::test]
     async fn headers_reach_only_the_collector_and_its_status_reaches_the_exporter() {
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        let _ = phalanx_sys::tls::provider().install_default();
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let other = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let url = |of: &tokio::net::TcpListener| format!("http://{}", of.local_addr().expect("its address"));
@@ -288,7 +288,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_pod_lifecycle_reaches_the_collector_as_one_trace() {
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        let _ = phalanx_sys::tls::provider().install_default();
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let url = format!("http://user:secret@{}", listener.local_addr().expect("its address"));
         let (recorder, sender) = open(&url, "n1").expect("an address");

@@ -427,7 +427,7 @@ async fn start_with_private_ca(ca_file: &Path) -> Mock {
     let addresses = [std::net::Ipv4Addr::LOCALHOST.into()];
     let issued = ca.sign_node(&request.csr_pem().expect("a CSR"), "s3", &[], &addresses).expect("signed");
     let identity = request.accept(issued);
-    let config = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    let config = rustls::ServerConfig::builder_with_provider(Arc::new(phalanx_sys::tls::provider()))
         .with_safe_default_protocol_versions()
         .expect("TLS versions")
         .with_no_client_auth()

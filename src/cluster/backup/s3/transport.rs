@@ -60,7 +60,7 @@ impl Transport {
     /// `proxy`, it honors the proxy variables of the environment.
     pub fn new(tls: bool, proxy: bool, ca_bundle: &[u8]) -> Result<Self, String> {
         // reqwest uses the process-wide provider. This fails harmlessly if one is already installed.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        let _ = phalanx_sys::tls::provider().install_default();
         let failed = |error: reqwest::Error| root_cause(&error).to_string();
         let builder = Client::builder()
             .redirect(redirect::Policy::none())

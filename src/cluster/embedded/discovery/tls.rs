@@ -44,7 +44,7 @@ impl Tls {
         roots.add(certificate.der().clone())?;
         let (roots, chain) = (Arc::new(roots), vec![certificate.der().clone()]);
 
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(phalanx_sys::tls::provider());
         let verifier = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider.clone()).build()?;
         let mut server = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[&TLS13])?

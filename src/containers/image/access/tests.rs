@@ -182,7 +182,7 @@ async fn challenge_after_a_redirect_is_answered_with_the_credentials_of_that_hos
 
 #[test]
 fn redirect_gets_credentials_only_for_a_pull_over_a_private_connection() {
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = phalanx_sys::tls::provider().install_default();
     let http = reqwest::Client::builder().tls_certs_only([]).build().expect("a client");
     let login = Credentials { registry: "corp.test".into(), username: "me".into(), password: "right".into() };
     let access =

@@ -480,7 +480,7 @@ async fn private_ca_is_trusted_when_configured() {
     // As `openssl req -x509` makes it.
     own.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     let own = own.self_signed(&key).expect("whole");
-    let tls = rustls::ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
+    let tls = rustls::ServerConfig::builder_with_provider(phalanx_sys::tls::provider().into())
         .with_safe_default_protocol_versions()
         .expect("versions")
         .with_no_client_auth()
@@ -530,7 +530,7 @@ async fn client_certificate_is_presented_when_configured() {
     });
     let mut roots = rustls::RootCertStore::empty();
     roots.add(client).expect("a certificate");
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(phalanx_sys::tls::provider());
     let verifier = rustls::server::WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone());
     let tls = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()

@@ -44,7 +44,7 @@ pub enum ClientError {
 /// Creates a client with the credentials in the directory `account`.
 pub(super) fn new(account: PathBuf, namespace: &str, endpoints: watch::Receiver<Option<Endpoints>>) -> Client {
     // kube panics if the program links several crypto providers and has not chosen one.
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = phalanx_sys::tls::provider().install_default();
     let servers = Arc::new(Servers { account, endpoints, current: Mutex::default() });
     let service = tower::service_fn(move |request: Request<Body>| {
         let servers = servers.clone();

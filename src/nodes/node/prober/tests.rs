@@ -168,7 +168,7 @@ const ITS_KEY: &str = "MIGHAgEAMBMGByqGSM49AgEGCCqGSM49AwEHBG0wawIBAQQg2elZWsrFG
 
 fn old_certificate(protocols: &[&[u8]]) -> tokio_rustls::TlsAcceptor {
     let from = |text: &str| serde_json::from_value::<k8s_openapi::ByteString>(json!(text)).unwrap().0;
-    let provider = rustls::crypto::ring::default_provider();
+    let provider = phalanx_sys::tls::provider();
     let key = rustls_pki_types::PrivateKeyDer::Pkcs8(from(ITS_KEY).into());
     let key = provider.key_provider.load_private_key(key).unwrap();
     let certified = rustls::sign::CertifiedKey::new(vec![from(OLD_CERTIFICATE).into()], key);

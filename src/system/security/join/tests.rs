@@ -20,7 +20,7 @@ fn root_fingerprint(ca: &Authority) -> String {
 /// Serves one connection and replies with `response`. Returns the address and a task that yields the request.
 async fn serve_once(ca: &Authority, response: String) -> (String, tokio::task::JoinHandle<String>) {
     let id = server_identity(ca);
-    let config = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    let config = rustls::ServerConfig::builder_with_provider(Arc::new(phalanx_sys::tls::provider()))
         .with_safe_default_protocol_versions()
         .expect("versions")
         .with_no_client_auth()
@@ -126,7 +126,7 @@ fn clock_outside_certificate_validity_reports_the_offset() {
     let ca = Authority::create("a").expect("ca");
     let id = server_identity(&ca);
     let chain = id.chain().expect("chain");
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(phalanx_sys::tls::provider());
     let (token, _) = JoinToken::create("h:1", &root_fingerprint(&ca), TokenRole::Agent, 0);
     let pinned = PinnedRoot { token, provider };
     let name = ServerName::try_from("127.0.0.1").expect("name");

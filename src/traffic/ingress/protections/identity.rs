@@ -127,7 +127,7 @@ impl Authority {
         };
 
         let intermediates = [&self.intermediates[..], &presented.intermediates[..]].concat();
-        let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms.all;
+        let algorithms = phalanx_sys::tls::provider().signature_verification_algorithms.all;
         let leaf = EndEntityCert::try_from(&presented.leaf)?;
         let usage = KeyUsage::client_auth();
         let now = UnixTime::now();

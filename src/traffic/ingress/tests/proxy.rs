@@ -133,7 +133,7 @@ fn trusting(certificate: &rcgen::Certificate) -> tokio_rustls::TlsConnector {
     let mut roots = rustls::RootCertStore::empty();
     roots.add(certificate.der().clone()).unwrap();
 
-    let builder = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let builder = rustls::ClientConfig::builder_with_provider(Arc::new(phalanx_sys::tls::provider()));
     let builder = builder.with_safe_default_protocol_versions().unwrap().with_root_certificates(roots);
     Arc::new(builder.with_no_client_auth()).into()
 }
@@ -248,7 +248,7 @@ async fn certificate_is_selected_by_name_over_http_1_and_2() {
         scene.proxy.set_certificate(("shop".to_owned(), secret.to_owned()), Some(key));
         roots.add(made.cert.der().clone()).expect("trusted");
     }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(phalanx_sys::tls::provider());
     let builder = rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let config = builder.expect("versions").with_root_certificates(roots).with_no_client_auth();
     for (name, protocol) in [("a.example", "h2"), ("x.b.example", "http/1.1")] {
@@ -305,7 +305,7 @@ async fn clients_are_redirected_to_https_once_a_certificate_exists() {
 async fn tls_backend_receives_the_rewritten_path() {
     let made = rcgen::generate_simple_self_signed(vec!["nobody.example".to_owned()]).expect("made");
     let key = certified(made.cert.pem().as_bytes(), made.signing_key.serialize_pem().as_bytes()).expect("whole");
-    let config = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let config = rustls::ServerConfig::builder_with_provider(Arc::new(phalanx_sys::tls::provider()));
     let config = config.with_safe_default_protocol_versions().expect("versions").with_no_client_auth();
     let config = config.with_cert_resolver(Arc::new(rustls::sign::SingleCertAndKey::from(key)));
     let acceptor = TlsAcceptor::from(Arc::new(config));

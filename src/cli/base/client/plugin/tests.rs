@@ -34,7 +34,7 @@ async fn server(token: &Arc<parking_lot::Mutex<&'static str>>, exec: ExecConfig)
     let listener = tokio::net::TcpListener::bind(("127.0.0.1", 0)).await.expect("a port");
     let address = listener.local_addr().expect("bound");
     tokio::spawn(async move { axum::serve(listener, router).await });
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = phalanx_sys::tls::provider().install_default();
     let mut config = Config::new(format!("http://{address}").parse().expect("a URL"));
     // The server uses no TLS, and the host may have no CA certificates.
     config.root_cert = Some(Vec::new());

@@ -79,7 +79,7 @@ impl Site {
 
     /// Its connections resume each other's sessions, if the server lets them.
     fn client(&self, wallet: &Arc<Wallet>) -> Arc<ClientConfig> {
-        let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let builder = ClientConfig::builder_with_provider(Arc::new(phalanx_sys::tls::provider()));
         let builder = builder.with_safe_default_protocol_versions().unwrap().with_root_certificates(self.roots.clone());
         Arc::new(builder.with_client_cert_resolver(wallet.clone()))
     }
