@@ -302,6 +302,8 @@ mod tests {
             ("1e-3", json!(0.001)),
             ("9223372036854775807", json!(i64::MAX)),
             ("18446744073709551615", json!(u64::MAX)),
+            ("100000000000000000000", json!(1e20)),
+            ("0x10000000000000000", json!("0x10000000000000000")),
             ("2001-01-01T00:00:00Z", json!("2001-01-01T00:00:00Z")),
             ("NULL", Value::Null),
             ("nulls", json!("nulls")),
@@ -380,7 +382,7 @@ mod tests {
 
     #[test]
     fn large_lists_are_parsed_and_alias_bombs_are_rejected() {
-        // A short text with more values than the parser's default limit of 250,000.
+        // A short text with more values than the 250,000 that a configuration file may have.
         let item = format!("- {{kind: A, data: [{}]}}\n", ["a"; 97].join(","));
         let many = documents(&format!("kind: List\nitems:\n{}", item.repeat(2_500))).expect("much, but good");
         assert_eq!(many[0].0["items"].as_array().map(Vec::len), Some(2_500));

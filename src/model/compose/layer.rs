@@ -132,6 +132,14 @@ impl<'de> Visitor<'de> for NodeVisitor {
         Ok(Node::untagged(value))
     }
 
+    fn visit_i128<E: de::Error>(self, value: i128) -> Result<Node, E> {
+        Ok(Node::untagged(value as f64))
+    }
+
+    fn visit_u128<E: de::Error>(self, value: u128) -> Result<Node, E> {
+        Ok(Node::untagged(value as f64))
+    }
+
     fn visit_f64<E: de::Error>(self, value: f64) -> Result<Node, E> {
         Ok(Node::untagged(value))
     }

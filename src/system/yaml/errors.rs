@@ -125,6 +125,7 @@ fn words(error: &Error) -> String {
         | Error::BinaryNotUtf8 { .. }
         | Error::TaggedScalarCannotDeserializeIntoString { .. }
         | Error::TaggedEnumMismatch { .. }
+        | Error::TaggedStructFieldName { .. }
         | Error::UnsupportedTag { .. } => "the tag (!name) does not match the type of this value; remove it",
         Error::Budget { .. }
         | Error::AliasReplayCounterOverflow { .. }

@@ -10,8 +10,7 @@ mod encoding;
 mod errors;
 mod limits;
 mod null_as_empty;
-
-use std::borrow::Cow;
+mod numbers;
 
 use serde::de::{DeserializeOwned, Error as _};
 use serde_json::Value;
@@ -30,7 +29,8 @@ const TOO_LARGE_NUMBERS_MAX: usize = 100;
 /// # Errors
 /// The problem and its position. The surrounding lines are omitted, because they may contain a password.
 pub fn read<T: DeserializeOwned>(text: &str) -> Result<T, ReadError> {
-    let text = plain(text);
+    let plain = plain(text);
+    let text = numbers::respelled(&plain, numbers::wide_as_string);
     read_with(&text, options(&text)).map_err(|error| errors::describe_with_position(&error, &text))
 }
 
@@ -42,12 +42,14 @@ pub fn read_with<T: DeserializeOwned>(text: &str, options: Options) -> Result<T,
     serde_saphyr::with_deserializer_from_str_with_options(text, options, |parser| T::deserialize(NullAsEmpty(parser)))
 }
 
-/// Calls `parse` so that a number too large to represent, such as the commit hash `12e4567`, is a string, as in Go.
+/// Calls `parse` so that numbers are read as in Go: one too large to represent, such as the commit hash `12e4567`, is a
+/// string, and `08`, which is too large for an octal digit, is decimal.
 ///
 /// # Errors
 /// Any other error of `parse`.
 pub fn with_large_numbers<T>(text: &str, parse: impl Fn(&str) -> Result<T, Error>) -> Result<T, Error> {
-    let mut text = Cow::Borrowed(text);
+    let narrow = numbers::respelled(text, numbers::wide_as_string);
+    let mut text = numbers::respelled(&narrow, numbers::not_octal_as_float);
     let mut parsed = parse(&text);
     for _ in 0..TOO_LARGE_NUMBERS_MAX {
         let Some(quoted) = parsed.as_ref().err().and_then(|error| with_quotes(&text, error)) else { break };
@@ -243,6 +245,19 @@ any: {a: [1, 2.5, -1, ~, true, \"t\"], b: {}}
             let why = read::<Setting>(&text).expect_err(expected).to_string();
             assert!(why.contains(expected), "{why}");
         }
+    }
+
+    #[test]
+    fn numbers_and_booleans_may_be_quoted() {
+        let setting = read::<Setting>("count: '3'\nshare: \"0.5\"\nisOn: 'true'\nany: '3'\n").expect("a setting");
+        assert_eq!((setting.count, setting.share, setting.is_on, setting.any), (3, 0.5, true, json!("3")));
+    }
+
+    #[test]
+    fn integers_of_more_than_64_bits_are_read_as_in_go() {
+        let text = "[100000000000000000000, -100000000000000000000, 0x10000000000000000]";
+        assert_eq!(read::<Value>(text), Ok(json!([1e20, -1e20, "0x10000000000000000"])));
+        assert_eq!(read::<u128>("100000000000000000001"), Ok(100_000_000_000_000_000_001));
     }
 
     #[test]

@@ -7,6 +7,8 @@ use serde_saphyr::{Error, Options};
 pub const REPEATED_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The maximum number of values that aliases may repeat in one document.
 const REPEATED_MAX: usize = 100_000;
+/// The maximum number of values in a text.
+const VALUES_MAX: usize = 250_000;
 /// The start of the message for a document whose aliases exceed a limit.
 pub const ALIASES_REPEAT: &str = "its aliases (*name) repeat more than";
 
@@ -18,7 +20,10 @@ pub fn options(text: &str) -> Options {
     serde_saphyr::options! {
         with_snippet: false,
         emit_comments: false,
+        // Templates often quote every value.
+        coerce_quoted_scalars: true,
         budget: serde_saphyr::budget! {
+            max_nodes: VALUES_MAX,
             max_aliases: REPEATED_MAX,
             max_anchors: usize::MAX,
             max_recorded_anchor_bytes: scalar_bytes,

@@ -24,8 +24,8 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for NullAsEmpty<D> {
 
     forward_deserialize! {
         deserialize_any() deserialize_ignored_any() deserialize_identifier() deserialize_option() deserialize_unit()
-        deserialize_i8() deserialize_i16() deserialize_i32() deserialize_i64() deserialize_i128()
-        deserialize_u8() deserialize_u16() deserialize_u32() deserialize_u64() deserialize_u128()
+        deserialize_i8() deserialize_i16() deserialize_i32() deserialize_i64()
+        deserialize_u8() deserialize_u16() deserialize_u32() deserialize_u64()
         deserialize_f32() deserialize_f64() deserialize_bool() deserialize_char()
         deserialize_str() deserialize_string() deserialize_bytes() deserialize_byte_buf()
         deserialize_unit_struct(name: &'static str)
@@ -33,6 +33,15 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for NullAsEmpty<D> {
         deserialize_tuple(len: usize)
         deserialize_tuple_struct(name: &'static str, len: usize)
         deserialize_enum(name: &'static str, variants: &'static [&'static str])
+    }
+
+    // Not wrapped, because the wrapper would round them.
+    fn deserialize_i128<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
+        self.0.deserialize_i128(visitor)
+    }
+
+    fn deserialize_u128<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
+        self.0.deserialize_u128(visitor)
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
@@ -126,9 +135,18 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for NullAsEmpty<V> {
     // By default, serde passes the narrower numbers and `char` on to these methods.
     forward_visit! {
         visit_none() visit_unit() visit_bool(v: bool) visit_f64(v: f64)
-        visit_i64(v: i64) visit_i128(v: i128) visit_u64(v: u64) visit_u128(v: u128)
+        visit_i64(v: i64) visit_u64(v: u64)
         visit_str(v: &str) visit_borrowed_str(v: &'de str) visit_string(v: String)
         visit_bytes(v: &[u8]) visit_borrowed_bytes(v: &'de [u8]) visit_byte_buf(v: Vec<u8>)
+    }
+
+    // As in JSON, an integer of more than 64 bits is a float.
+    fn visit_i128<E: Error>(self, v: i128) -> Result<V::Value, E> {
+        self.0.visit_f64(v as f64)
+    }
+
+    fn visit_u128<E: Error>(self, v: u128) -> Result<V::Value, E> {
+        self.0.visit_f64(v as f64)
     }
 
     forward_visit_nested! {
