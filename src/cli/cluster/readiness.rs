@@ -30,7 +30,7 @@ pub(crate) async fn while_running(mut in_touch: watch::Receiver<bool>) -> Infall
         let has_leader = *in_touch.borrow_and_update();
         report(if has_leader { "Connected to the leader" } else { "Waiting for a majority of the servers" });
         if in_touch.changed().await.is_err() {
-            return pending().await;
+            pending::<()>().await;
         }
     }
 }

@@ -163,7 +163,7 @@ fn changed(object: &Value, before: &str, after: &str) -> Result<Option<Value>, C
     let wanted = yaml::value(after).map_err(CliError::new)?;
     for pointer in ["/apiVersion", "/kind", "/metadata/name", "/metadata/namespace"] {
         if wanted.pointer(pointer) != object.pointer(pointer) {
-            return Err(CliError::new(format!("{} cannot be edited", &pointer[1..].replace('/', "."))));
+            return Err(CliError::new(format!("{} cannot be edited", pointer[1..].replace('/', "."))));
         }
     }
     Ok((wanted != *object).then_some(wanted))

@@ -96,7 +96,7 @@ pub async fn run(args: PatchArgs, global: &Global) -> Result<(), CliError> {
             Ok(changed) => changed,
             Err(error) if error.ends_all() => return Err(error),
             Err(error) => {
-                let unfit = Some(&patch).filter(|_| args.form == Form::Json && args.subresource.is_none());
+                let unfit = (args.form == Form::Json && args.subresource.is_none()).then_some(&patch);
                 let unfit = unfit.and_then(|patch| unfit_operation(&object, patch));
                 outcomes.failed(unfit.map_or(error, |operation| {
                     let display = resource.display(text::name(&object));

@@ -18,7 +18,7 @@ pub(super) async fn keeper(
     config: &AgentConfig,
 ) -> io::Result<(Arc<dyn DataPlane>, Option<SocketAddr>)> {
     let agent = std::path::absolute(&config.dir)?;
-    let cgroups = Some(Cgroup::at(&data_plane_cgroup(&agent))).filter(|_| config.isolated.is_some());
+    let cgroups = config.isolated.is_some().then(|| Cgroup::at(&data_plane_cgroup(&agent)));
     let cgroups = cgroups.filter(|group| !phalanx_rootless::is_rootless() || group.is_delegated());
 
     let keeper = Keeper::new(Config {

@@ -143,7 +143,7 @@ fn fault(taken: &Result<Covered, String>) -> Option<&String> {
 pub(super) async fn follow(member: Shared) {
     let mut logged: Option<String> = None;
     let mut scanned = Scanned::default();
-    for round in 0_u32.. {
+    for round in 0..=u32::MAX {
         let polled = poll(&member, round % REWRITE_POLLS == 0).await;
         // This needs no key, so it also runs after a failed poll.
         let erased = erase(&member, &mut scanned).await;

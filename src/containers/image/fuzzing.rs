@@ -14,7 +14,8 @@ const UNPACKED_BYTES_MAX: u64 = 8 << 20;
 pub fn layers(data: &[u8]) {
     let mut layer = data.to_vec();
     // Almost every mutation of a header would end at its checksum.
-    for block in layer.chunks_exact_mut(BLOCK_BYTES as usize).filter(|block| block[257..].starts_with(b"ustar")) {
+    let (blocks, _) = layer.as_chunks_mut::<{ BLOCK_BYTES as usize }>();
+    for block in blocks.iter_mut().filter(|block| block[257..].starts_with(b"ustar")) {
         let mut header = tar::Header::from_byte_slice(block).clone();
         header.set_cksum();
         block.copy_from_slice(header.as_bytes());

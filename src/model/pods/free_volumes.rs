@@ -263,7 +263,7 @@ mod tests {
             let host =
                 Requirement { key: "host".to_owned(), operator: Operator::In, values: vec![name[..1].to_owned()] };
             let places = vec![Term { labels: vec![host], fields: Vec::new() }];
-            assert!(free.upsert(&volume, Some(&places).filter(|_| !name.starts_with("any"))));
+            assert!(free.upsert(&volume, (!name.starts_with("any")).then_some(&places)));
         }
         free
     }

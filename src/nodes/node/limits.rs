@@ -166,7 +166,9 @@ pub(crate) fn pod_resources(spec: &PodSpec) -> Resources {
         beginning = Some(beginning.map_or(now, |before| before.with(now, i64::max)));
     }
     together = beside.into_iter().fold(together, Asked::plus);
-    together = beginning.into_iter().fold(together, |all, beginning| all.with(beginning, i64::max));
+    if let Some(beginning) = beginning {
+        together = together.with(beginning, i64::max);
+    }
     let asked = spec.overhead.iter().map(Asked::of_overhead).fold(Asked::shared(spec).or(together), Asked::plus);
     asked.resources()
 }

@@ -33,7 +33,7 @@ pub(crate) fn respelled(text: &str, rule: Rule) -> Cow<'_, str> {
             Event::MappingEnd { .. } | Event::SequenceEnd { .. } => {
                 open.pop();
             }
-            Event::Scalar { value, style: ScalarStyle::Plain, tag: None, .. } => {
+            Event::Scalar { value, style: ScalarStyle::Plain { .. }, tag: None, .. } => {
                 if open.last() != Some(&Some(true))
                     && let Some(spelling) = rule(&value)
                     && let Some(at) = span.byte_range()

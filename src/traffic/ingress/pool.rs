@@ -78,6 +78,7 @@ impl Lease {
     }
 
     /// Sends a request. If nothing was sent, the error contains the request.
+    #[expect(clippy::result_large_err, reason = "the error is that of hyper")]
     pub fn try_send(
         &mut self,
         request: Request<Upload>,

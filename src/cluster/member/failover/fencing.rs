@@ -42,7 +42,8 @@ pub(crate) struct Fencer {
 impl Fencer {
     pub(crate) fn new(system: &System, lease: watch::Receiver<LeaseStatus>, shims: Arc<LeaseFile>) -> Self {
         // Pods left by an earlier agent may keep running only if the lease was held without a gap.
-        let handled = Some(lease.borrow().lapses).filter(|_| shims.is_inherited() && !shims.is_over());
+        let lapses = lease.borrow().lapses;
+        let handled = (shims.is_inherited() && !shims.is_over()).then_some(lapses);
         Self { system: system.guest_handle(), lease, shims, handled_lapses: Arc::new(Mutex::new(handled)) }
     }
 

@@ -105,7 +105,8 @@ impl Pair {
 async fn layers_come_from_a_peer_unless_it_lies_or_stalls() {
     let lies: fn() -> Body = || Box::pin(tokio::io::repeat(7));
     let ends: fn() -> Body = || Box::pin(tokio::io::empty());
-    let stalls: fn() -> Body = || Box::pin(tokio::io::simplex(1).0);
+    let stalls: fn() -> Body =
+        || Box::pin(tokio_util::io::StreamReader::new(futures::stream::pending::<std::io::Result<&[u8]>>()));
     // The registry always sends the configuration.
     for (sends, from_registry) in [(None, 1), (Some(lies), 3), (Some(ends), 3), (Some(stalls), 3)] {
         let pair = Pair::new().await;

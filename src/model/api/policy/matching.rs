@@ -63,7 +63,7 @@ impl Constraints {
         // A request body without metadata has no labels to match.
         let selected = |object: &Object| !object["metadata"].is_null() && self.objects.matches(meta::labels(object));
         let is_selected = self.objects.is_empty() || selected(object) || selected(call.old);
-        Some(seen).filter(|_| is_selected && self.is_place(call, object))
+        (is_selected && self.is_place(call, object)).then_some(seen)
     }
 
     /// Matches the namespace selector. Cluster-scoped objects always match, except that a Namespace is matched by its

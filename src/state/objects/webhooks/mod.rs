@@ -255,7 +255,7 @@ impl Registry {
         let old = self.shown(asked, asked.kind, seen, asked.old).await?.unwrap_or_default();
         let namespace = place.as_ref().filter(|_| asked.kind.namespaced).unwrap_or(&Value::Null);
         match conditions::hold(hook, asked, seen, (&new, &old), namespace, self.guard.as_deref()) {
-            Ok(holds) => Ok(Some(seen).filter(|_| holds)),
+            Ok(holds) => Ok(holds.then_some(seen)),
             Err(_) if hook.is_optional => Ok(None),
             Err(why) => Err(Status::forbidden(asked.kind, asked.name, &why)),
         }

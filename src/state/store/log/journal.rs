@@ -147,7 +147,7 @@ impl Journal {
     }
 
     fn load(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let blocks: Vec<&[u8]> = bytes.chunks_exact(BLOCK_BYTES).collect();
+        let (blocks, _) = bytes.as_chunks::<BLOCK_BYTES>();
         let (generation, mut reached) = (self.generation, 0);
         let found = |at: usize| record(&blocks[at..]);
         let place = |record: &Record<ByteBuf>| (record.generation, record.number);
@@ -259,7 +259,7 @@ fn in_blocks(row: &[u8]) -> Vec<u8> {
 }
 
 /// The record at the start of `blocks`, if it is complete, and its number of blocks.
-fn record(blocks: &[&[u8]]) -> Option<(Record<ByteBuf>, usize)> {
+fn record(blocks: &[[u8; BLOCK_BYTES]]) -> Option<(Record<ByteBuf>, usize)> {
     let (mark, begin) = blocks.first()?.split_first()?;
     let (length, _) = begin.split_first_chunk::<4>()?;
     let bytes = length.len() + usize::try_from(u32::from_le_bytes(*length)).ok()?;

@@ -58,7 +58,7 @@ impl Inner {
     /// Keeps [`Health::stale`] current.
     pub(super) async fn check_self(&self) -> Infallible {
         if self.is_witness() {
-            return std::future::pending().await;
+            std::future::pending::<()>().await;
         }
 
         let mut failures = 0;

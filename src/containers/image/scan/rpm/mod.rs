@@ -126,7 +126,8 @@ impl Header {
         let (index, content) = index.ok_or("a package's header is truncated")?;
         // Only the last entry with a tag is read, because any number of them may point to one long string.
         let offset = |tag: u64| {
-            let entry = index.chunks_exact(ENTRY_BYTES).rfind(|entry| number(entry, 0, 4, true).ok() == Some(tag));
+            let (entries, _) = index.as_chunks::<ENTRY_BYTES>();
+            let entry = entries.iter().rfind(|entry| number(*entry, 0, 4, true).ok() == Some(tag));
             entry.map(|entry| Ok::<_, Cause>(usize::try_from(number(entry, 8, 4, true)?)?)).transpose()
         };
         let text = |tag: u64| {

@@ -20,7 +20,7 @@ pub(super) fn headers(bytes: &mut Bytes<'_>, see: &mut Visit<'_>) -> Result<(), 
     for page in 0..pages {
         let slots = bytes.page(page, PAGE_BYTES)?;
         let slots = if page == 0 { &slots[FILE_HEADER_BYTES..] } else { slots };
-        for slot in slots.chunks_exact(SLOT_BYTES) {
+        for slot in slots.as_chunks::<SLOT_BYTES>().0 {
             if !slot.starts_with(b"Slot") {
                 return Err("a slot is invalid".into());
             }

@@ -507,7 +507,7 @@ pub async fn follow(
     round: Duration,
 ) {
     let (mut known, mut reported) = (Registered::new(), None);
-    for round_number in 1_u64.. {
+    for round_number in 1..=u64::MAX {
         drivers.register_drivers(&mut known, &mut reported).await;
         let pods: Vec<String> = drivers.kept.lock().keys().cloned().collect();
         for uid in pods.into_iter().filter(|uid| assignments.is_over(uid)) {
