@@ -4,8 +4,6 @@ use std::io::{self, Write};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Duration;
 
-/// The size at which writing stops while no node rotates the file.
-pub const BYTES_MAX: u64 = 256 << 20;
 /// The number of lines that wait for the disk. Further ones are dropped and counted.
 const LINES_MAX: usize = 8_192;
 /// The pause after each write, in which lines collect for the next.
@@ -26,8 +24,7 @@ fn write(mut file: File, lines: &Receiver<Vec<u8>>) {
         }
 
         // One write, so that the lines of a draining process never come between the parts of another line.
-        let is_full = rustix::fs::fstat(&file).is_ok_and(|status| status.st_size.unsigned_abs() >= BYTES_MAX);
-        let written = if is_full { Err(io::ErrorKind::FileTooLarge.into()) } else { file.write_all(&batch) };
+        let written = file.write_all(&batch);
         if let Err(error) = &written
             && !has_failed
         {

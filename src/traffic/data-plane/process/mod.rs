@@ -83,11 +83,12 @@ fn run(directory: &Path) -> Result<(), ProcessError> {
     let runtimes = threads::prepare()?;
 
     // Everything else can be served without it.
-    let spool = tempfile::tempfile_in(directory).and_then(|file| Spool::new(file, start.disk_reserve_bytes));
+    let create = || tempfile::tempfile_in(directory);
+    let spool = create().and_then(|file| Spool::new(file, start.disk_reserve_bytes));
+    let spool = spool.map(|spool| spool.split(sandbox::FILE_BYTES_MAX, create));
     let spool = spool.inspect_err(|error| tracing::warn!(%error, "cannot create the file for large uploads")).ok();
 
-    let file_bytes_max = spool.as_ref().map_or(0, Spool::bytes_max).max(access_log::BYTES_MAX);
-    let sandbox = sandbox::Sandbox::prepare(file_bytes_max).map_err(ProcessError::Sandbox)?;
+    let sandbox = sandbox::Sandbox::prepare().map_err(ProcessError::Sandbox)?;
     let of_thread = sandbox.clone();
     let pods = pods.resident(move || of_thread.enter()).map_err(ProcessError::Sandbox)?;
     sandbox.enter().map_err(ProcessError::Sandbox)?;

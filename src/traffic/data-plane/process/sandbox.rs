@@ -17,6 +17,8 @@ use seccompiler::{
 
 /// The user and group of root's data plane. Distributions and systemd assign it to nobody, whereas pods run as 65534.
 const USER: u32 = 60_900;
+/// The size limit of each file that it has open. It bounds its standard error, and the access log while no node rotates it.
+pub const FILE_BYTES_MAX: u64 = 256 << 20;
 
 /// The calls that are allowed with any arguments.
 const ALLOWED: &[libc::c_long] = &[
@@ -87,12 +89,12 @@ pub struct Sandbox {
 }
 
 impl Sandbox {
-    /// Sets what applies to the whole process, such as the size limit of its open files. Call it before starting any thread.
-    pub fn prepare(file_bytes_max: u64) -> io::Result<Self> {
+    /// Sets what applies to the whole process. Call it before starting any thread.
+    pub fn prepare() -> io::Result<Self> {
         // A write beyond the limit then fails, instead of ending the process.
         SigSet::from(Signal::SIGXFSZ).thread_block()?;
         // This fails only if the limit is lower already.
-        let _ = setrlimit(Resource::Fsize, Rlimit { current: Some(file_bytes_max), maximum: Some(file_bytes_max) });
+        let _ = setrlimit(Resource::Fsize, Rlimit { current: Some(FILE_BYTES_MAX), maximum: Some(FILE_BYTES_MAX) });
         Ok(Self { filter: filter().map_err(io::Error::other)? })
     }
 

@@ -1,6 +1,6 @@
 //! Keeps bodies of unknown length on disk until they are complete.
 //!
-//! All bodies of a process share one unnamed file, in extents, because the sandbox opens no file. So nothing outlives the
+//! All bodies of a process share unnamed files, in extents, because the sandbox opens no file. So nothing outlives the
 //! process, and no upload depends on the agent. An extent returns to the file system as soon as it has been read, because
 //! the pod may be storing the same body on the same disk.
 //!
@@ -31,12 +31,18 @@ const UNSYNCED_BYTES_MAX: u64 = 32 << 20;
 const THREADS_MAX: usize = 4;
 /// The fraction of the machine's memory that a file in memory may take. The data plane's cgroup has room for that.
 const MEMORY_FRACTION: u64 = 16;
+/// The number of files into which a spool is split at most, and the fraction of the open file limit that they may take.
+const FILES_MAX: u64 = 512;
+const OPEN_FILES_FRACTION: u64 = 32;
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The file in which a proxy buffers large bodies.
+/// The files in which a proxy buffers large bodies.
 pub struct Spool {
-    file: File,
+    /// Never empty. The extents are numbered through all of them.
+    files: Vec<File>,
+    extents_per_file: u64,
     reserve_bytes: u64,
+    /// The length that the files together never exceed.
     bytes_max: u64,
     /// Locked only on blocking threads, and for as long as the disk takes.
     state: Mutex<State>,
@@ -49,14 +55,16 @@ pub struct Spool {
 
 #[derive(Default)]
 struct State {
-    /// The length of the file, in extents.
+    /// The length of all files, in extents.
     extents: u64,
     free: BTreeSet<u64>,
     unsynced_bytes: u64,
+    /// The indexes of the files that have those bytes.
+    unsynced_files: BTreeSet<usize>,
     warned_at: Option<Instant>,
 }
 
-/// The part of one body that is in the file. It consists of whole blocks.
+/// The part of one body that is in the spool. It consists of whole blocks.
 pub struct Spooled {
     spool: Arc<Spool>,
     namespace: String,
@@ -77,7 +85,8 @@ impl Spool {
         let memory = is_in_memory(&file).then(phalanx_sys::footprint::limit_bytes).flatten();
 
         Ok(Self {
-            file,
+            files: vec![file],
+            extents_per_file: u64::MAX,
             reserve_bytes,
             bytes_max: memory.map_or(of_disk, |memory| of_disk.min(memory / MEMORY_FRACTION)),
             state: Mutex::default(),
@@ -87,22 +96,37 @@ impl Spool {
         })
     }
 
-    /// The length that the file never exceeds.
-    pub fn bytes_max(&self) -> u64 {
-        self.bytes_max
+    /// Continues in further files, so that none exceeds a process's file size limit of at least 1 MiB. `create` returns
+    /// an empty file on the same disk. If it fails, the spool is smaller.
+    #[must_use]
+    pub fn split(mut self, file_bytes_max: u64, create: impl FnMut() -> io::Result<File>) -> Self {
+        self.extents_per_file = file_bytes_max / EXTENT_BYTES;
+        let file_bytes = self.extents_per_file * EXTENT_BYTES;
+
+        let files_max = FILES_MAX.min(phalanx_sys::open_files::limit() / OPEN_FILES_FRACTION);
+        let further = self.bytes_max.div_ceil(file_bytes).min(files_max).saturating_sub(1);
+        self.files.extend(std::iter::repeat_with(create).take(further as usize).map_while(Result::ok));
+
+        self.bytes_max = self.bytes_max.min(self.files.len() as u64 * file_bytes);
+        self
+    }
+
+    /// The index of an extent's file, and its offset there.
+    fn locate(&self, extent: u64) -> (usize, u64) {
+        ((extent / self.extents_per_file) as usize, extent % self.extents_per_file * EXTENT_BYTES)
     }
 
     fn spare_bytes(&self) -> io::Result<u64> {
-        let disk = rustix::fs::fstatvfs(&self.file)?;
+        let disk = rustix::fs::fstatvfs(&self.files[0])?;
         Ok(disk.f_bavail.saturating_mul(disk.f_frsize).saturating_sub(self.reserve_bytes))
     }
 
     /// Finds another extent for a body that has `own_bytes`.
     fn allocate(&self, state: &mut State, namespace: &str, own_bytes: u64) -> io::Result<u64> {
         let held_bytes = state.held_bytes() + EXTENT_BYTES;
-        // The file's limit is shared like a disk of which it is two thirds.
-        let of_file_bytes = (self.bytes_max / 2 * 3).saturating_sub(held_bytes);
-        let spare_bytes = self.spare_bytes()?.saturating_sub(EXTENT_BYTES).min(of_file_bytes);
+        // The spool's limit is shared like a disk of which it is two thirds.
+        let of_limit_bytes = (self.bytes_max / 2 * 3).saturating_sub(held_bytes);
+        let spare_bytes = self.spare_bytes()?.saturating_sub(EXTENT_BYTES).min(of_limit_bytes);
 
         // The namespace counts too, so that many unfinished bodies of one site leave space for other tenants.
         let mut holdings = self.holdings.lock();
@@ -130,10 +154,13 @@ impl Spool {
         let mut state = self.state.lock();
         state.free.insert(extent);
 
+        let (index, start) = self.locate(extent);
+        let (last, _) = self.locate(state.extents - 1);
+
         // Without holes, the space is still reused, and is returned with the last extent.
-        if state.held_bytes() == 0 && self.file.set_len(0).is_ok() {
+        if state.held_bytes() == 0 && self.files[..=last].iter().all(|file| file.set_len(0).is_ok()) {
             *state = State { warned_at: state.warned_at, ..State::default() };
-        } else if let Err(error) = punch_hole(&self.file, extent * EXTENT_BYTES) {
+        } else if let Err(error) = punch_hole(&self.files[index], start) {
             tracing::debug!(%error, "cannot return the disk space of a request body yet");
         }
     }
@@ -223,21 +250,26 @@ impl Spooled {
             }
         };
 
-        spool.file.write_all_at(block, extent * EXTENT_BYTES + offset)?;
+        let (index, start) = spool.locate(extent);
+        spool.files[index].write_all_at(block, start + offset)?;
         self.written_bytes += block.len() as u64;
 
+        state.unsynced_files.insert(index);
         state.unsynced_bytes += block.len() as u64;
         if state.unsynced_bytes >= UNSYNCED_BYTES_MAX {
             state.unsynced_bytes = 0;
-            spool.file.sync_data()?;
+            while let Some(unsynced) = state.unsynced_files.pop_first() {
+                spool.files[unsynced].sync_data()?;
+            }
         }
         Ok(())
     }
 
     fn read(&mut self) -> io::Result<Bytes> {
         let extent = *self.extents.front().ok_or(io::ErrorKind::UnexpectedEof)?;
+        let (index, start) = self.spool.locate(extent);
         let mut block = vec![0; BLOCK_BYTES];
-        self.spool.file.read_exact_at(&mut block, extent * EXTENT_BYTES + self.read_bytes % EXTENT_BYTES)?;
+        self.spool.files[index].read_exact_at(&mut block, start + self.read_bytes % EXTENT_BYTES)?;
 
         self.read_bytes += BLOCK_BYTES as u64;
         if self.read_bytes.is_multiple_of(EXTENT_BYTES) || self.read_bytes == self.written_bytes {
@@ -265,7 +297,7 @@ impl Drop for Spooled {
             is_first
         };
 
-        // Without a runtime, the proxy has ended, and the file goes with it.
+        // Without a runtime, the proxy has ended, and the files go with it.
         if is_first && Handle::try_current().is_ok() {
             let spool = self.spool.clone();
             drop(spawn_blocking(move || {
@@ -318,6 +350,10 @@ mod tests {
         Spool::new(tempfile::tempfile().unwrap(), reserve_bytes).unwrap()
     }
 
+    fn lengths(spool: &Spool) -> Vec<u64> {
+        spool.files.iter().map(|file| file.metadata().unwrap().len()).collect()
+    }
+
     async fn append(body: Spooled, byte: u8) -> io::Result<Spooled> {
         Ok(body.append(vec![byte; BLOCK_BYTES]).await?.0)
     }
@@ -330,21 +366,34 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn interleaved_bodies_keep_their_own_bytes_and_leave_an_empty_file() {
-        let spool = Arc::new(spool(0));
+    async fn interleaved_bodies_keep_their_own_bytes_in_files_of_a_limited_size_and_leave_them_empty() {
+        let whole = Spool { bytes_max: 9 * EXTENT_BYTES, ..spool(0) };
+        let spool = Arc::new(whole.split(2 * EXTENT_BYTES, tempfile::tempfile));
         let mut one = Spooled::new(spool.clone(), "shop");
         let mut other = Spooled::new(spool.clone(), "shop");
         for number in 0..40 {
             one = append(one, number).await.unwrap();
             other = append(other, 100 + number).await.unwrap();
         }
+        assert_eq!(lengths(&spool), [2 * EXTENT_BYTES, 2 * EXTENT_BYTES, 3 * EXTENT_BYTES / 2, 0, 0]);
 
         for (body, first) in [(one, 0), (other, 100)] {
             let blocks: Vec<Bytes> = body.into_blocks().try_collect().await.unwrap();
             let expected: Vec<Bytes> = (first..first + 40).map(|byte: u8| vec![byte; BLOCK_BYTES].into()).collect();
             assert!(blocks == expected);
         }
-        assert_eq!(spool.file.metadata().unwrap().len(), 0);
+        assert_eq!(lengths(&spool), [0; 5]);
+    }
+
+    #[tokio::test]
+    async fn a_spool_that_gets_no_further_file_refuses_what_exceeds_its_first() {
+        let spool = Arc::new(spool(0).split(4 * EXTENT_BYTES, || Err(io::ErrorKind::QuotaExceeded.into())));
+        let mut body = Spooled::new(spool, "shop");
+        while body.bytes() < 3 * EXTENT_BYTES {
+            body = append(body, 1).await.unwrap();
+        }
+
+        assert!(append(body, 1).await.is_err());
     }
 
     #[tokio::test]
@@ -356,7 +405,7 @@ mod tests {
         }
 
         assert!(append(body, 1).await.is_err());
-        while spool.file.metadata().unwrap().len() > 0 {
+        while lengths(&spool) != [0] {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
