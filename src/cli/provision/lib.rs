@@ -21,7 +21,6 @@ mod earlier;
 mod execute;
 mod file;
 mod fleet;
-mod guests;
 mod image_policy;
 mod ingress;
 mod keys;
@@ -33,10 +32,10 @@ mod moves;
 mod node_files;
 mod plan;
 mod readiness;
-mod redirects;
 mod release;
 mod renumbering;
 mod restore;
+mod sites;
 mod ssh;
 mod status;
 
@@ -245,7 +244,7 @@ async fn apply(
     if !may_revert && plan.reverts {
         confirm("take back earlier changes").await?;
     }
-    redirects::opt_out_first(fleet, &plan).await?;
+    sites::opt_out_first(fleet, &plan).await?;
     let mut executor = Executor::new(fleet, &locks, options, started);
     executor.run(&plan).await?;
     let missing = if is_restore || plan.steps.iter().any(Step::leaves_volumes) {
@@ -296,10 +295,9 @@ async fn show_plan(
     }
     let is_healthy = |name: &&str| fleet.facts.status.as_ref().is_some_and(|status| status.is_healthy(name));
     let server = file.servers().map(|host| host.name.as_str()).find(is_healthy);
-    guests::check(fleet, server, &mut plan).await?;
     image_policy::check(fleet, server, &mut plan).await?;
     added_claims::check(fleet, server, &mut plan).await?;
-    redirects::check(fleet, &mut plan).await?;
+    sites::check(fleet, &mut plan).await?;
     let changed = check_manifests(fleet, server, manifests, &mut plan).await?;
     let ingress = match file.ingress.as_ref().filter(|_| !plan.is_partial) {
         Some(section) => section.changes(fleet, server).await?,
