@@ -114,14 +114,15 @@ impl Owners {
 
         // An owner without an Ingress cannot consent, so its guests manage their routes until it has one.
         let is_vacant = key == entry_key && !claims.is_denied(key) && !self.has_site(key, owner);
-        let meanwhile = (is_vacant && is_guest()).then(|| Grant {
+        let provisional = (is_vacant && is_guest()).then(|| Grant {
             from,
             consent: None,
             until: entry.namespaces.iter().cloned().collect(),
         });
 
         // The most lasting one wins. A current consent replaces an earlier one, so that it can be withdrawn.
-        let grants = [by_consent, self.kept(claims, key, entry_key, entry), by_writer, meanwhile].into_iter().flatten();
+        let grants =
+            [by_consent, self.kept(claims, key, entry_key, entry), by_writer, provisional].into_iter().flatten();
         grants.min_by_key(|grant| (grant.until.len(), grant.consent.is_some())).map_or(Access::Denied, Access::Granted)
     }
 

@@ -106,7 +106,7 @@ impl Routes {
 
         let created = source.ingress.metadata.creation_timestamp.as_ref().map(|at| at.0);
         let host_wide = source.options.host_wide().map(Arc::new);
-        let nowhere = source.route(&IngressBackend::default());
+        let no_backend = source.route(&IngressBackend::default());
         for (name, rule) in source.rules() {
             let rank = source.withheld.rank(name, created, source.options.ingress.unwrap_or_default());
             let host = self.hosts.entry(name);
@@ -114,9 +114,9 @@ impl Routes {
             let only_redirects = source.options.has_redirect() && paths_of(rule).is_empty();
             let default = source.default_route().filter(|_| !source.only_adds_challenges(name, rule));
             host.fallbacks.extend(default.as_ref().and_then(|route| Fallback::of(route, rank)));
-            host.defaults.extend(default.or_else(|| only_redirects.then(|| nowhere.clone())));
+            host.defaults.extend(default.or_else(|| only_redirects.then(|| no_backend.clone())));
             if let Some(options) = host_wide.clone() {
-                host.blankets.push(Blanket::new("", Route { options, ..nowhere.clone() }, rank));
+                host.blankets.push(Blanket::new("", Route { options, ..no_backend.clone() }, rank));
             }
 
             for path in paths_of(rule) {

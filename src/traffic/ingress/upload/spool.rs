@@ -49,7 +49,7 @@ pub struct Spool {
     /// The extents of dropped bodies, until a thread frees them.
     dropped: Mutex<Vec<u64>>,
     /// The bytes in the extents of each namespace that has any.
-    holdings: Mutex<BTreeMap<String, u64>>,
+    usage: Mutex<BTreeMap<String, u64>>,
     threads: Arc<Semaphore>,
 }
 
@@ -91,7 +91,7 @@ impl Spool {
             bytes_max: memory.map_or(of_disk, |memory| of_disk.min(memory / MEMORY_FRACTION)),
             state: Mutex::default(),
             dropped: Mutex::default(),
-            holdings: Mutex::default(),
+            usage: Mutex::default(),
             threads: Arc::new(Semaphore::new(THREADS_MAX)),
         })
     }
@@ -129,12 +129,12 @@ impl Spool {
         let spare_bytes = self.spare_bytes()?.saturating_sub(EXTENT_BYTES).min(of_limit_bytes);
 
         // The namespace counts too, so that many unfinished bodies of one site leave space for other tenants.
-        let mut holdings = self.holdings.lock();
-        let namespace_bytes = holdings.get(namespace).copied().unwrap_or(0);
+        let mut usage = self.usage.lock();
+        let namespace_bytes = usage.get(namespace).copied().unwrap_or(0);
         if !fits(own_bytes.midpoint(namespace_bytes) + EXTENT_BYTES, held_bytes, spare_bytes) {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        holdings.insert(namespace.to_owned(), namespace_bytes + EXTENT_BYTES);
+        usage.insert(namespace.to_owned(), namespace_bytes + EXTENT_BYTES);
 
         let extent = state.free.pop_first().unwrap_or(state.extents);
         state.extents = state.extents.max(extent + 1);
@@ -142,11 +142,11 @@ impl Spool {
     }
 
     /// Stops counting extents toward a namespace's share.
-    fn discharge(&self, namespace: &str, extents: usize) {
-        let mut holdings = self.holdings.lock();
-        let left_bytes = holdings.remove(namespace).unwrap_or(0).saturating_sub(extents as u64 * EXTENT_BYTES);
+    fn release_usage(&self, namespace: &str, extents: usize) {
+        let mut usage = self.usage.lock();
+        let left_bytes = usage.remove(namespace).unwrap_or(0).saturating_sub(extents as u64 * EXTENT_BYTES);
         if left_bytes > 0 {
-            holdings.insert(namespace.to_owned(), left_bytes);
+            usage.insert(namespace.to_owned(), left_bytes);
         }
     }
 
@@ -274,7 +274,7 @@ impl Spooled {
         self.read_bytes += BLOCK_BYTES as u64;
         if self.read_bytes.is_multiple_of(EXTENT_BYTES) || self.read_bytes == self.written_bytes {
             self.extents.pop_front();
-            self.spool.discharge(&self.namespace, 1);
+            self.spool.release_usage(&self.namespace, 1);
             self.spool.free(extent);
         }
         Ok(block.into())
@@ -287,7 +287,7 @@ impl Drop for Spooled {
             return;
         }
 
-        self.spool.discharge(&self.namespace, self.extents.len());
+        self.spool.release_usage(&self.namespace, self.extents.len());
 
         // One thread frees all that are dropped until it is done.
         let is_first = {
@@ -420,7 +420,7 @@ mod tests {
 
         assert!(append(Spooled::new(spool.clone(), "blog"), 1).await.is_ok());
         drop(unfinished);
-        assert!(spool.holdings.lock().is_empty());
+        assert!(spool.usage.lock().is_empty());
     }
 
     #[tokio::test]

@@ -2,7 +2,7 @@
 //!
 //! A connection must pass these chains and those of the policies, so neither admits what the other denies. The client's
 //! node enforces them. It knows its pods before they start, so a new pod is neither admitted nor refused by mistake.
-//! Only pods are refused, which leaves probes, visitors and the built-in Ingress alone.
+//! Only pods are refused, which leaves probes, external clients and the built-in Ingress alone.
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -37,16 +37,17 @@ pub(super) fn separate(plan: &mut Plan, node: &str, pods: &[Candidate<'_>], obje
     let mut clients = Vec::new();
     let mut servers = Vec::new();
     for pod in pods {
-        let near = by_namespace.get(pod.namespace).into_iter().flatten().copied();
-        let services: Vec<&Service> = near.filter(|service| selects(service, pod.pod)).collect();
+        let in_namespace = by_namespace.get(pod.namespace).map(Vec::as_slice).unwrap_or_default();
+        let services: Vec<&Service> =
+            in_namespace.iter().copied().filter(|service| selects(service, pod.pod)).collect();
 
         if pod.pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()) == Some(node) {
             let project = project_of(&pod.pod.metadata);
             let mut own = memberships(&services);
             if own.is_empty()
-                && let Some((project, near)) = project.zip(by_namespace.get(pod.namespace))
+                && let Some(project) = project
             {
-                own = only_network(project, near);
+                own = only_network(project, in_namespace);
             }
             clients.push(Client { pod, is_compose: project.is_some(), memberships: own });
         }
@@ -64,8 +65,8 @@ pub(super) fn separate(plan: &mut Plan, node: &str, pods: &[Candidate<'_>], obje
 /// Adds the chain of one pod. `services` are those that select it.
 fn close(plan: &mut Plan, server: &Candidate<'_>, services: &[&Service], has_policy: bool, clients: &[Client<'_>]) {
     let own = memberships(services);
-    let mut strangers = BTreeSet::new();
-    let mut compose_strangers = BTreeSet::new();
+    let mut denied = BTreeSet::new();
+    let mut denied_compose = BTreeSet::new();
     for client in clients {
         if client.memberships.iter().any(|theirs| own.iter().any(|ours| ours.meets(theirs))) {
             continue;
@@ -73,21 +74,21 @@ fn close(plan: &mut Plan, server: &Candidate<'_>, services: &[&Service], has_pol
 
         let addresses = client.pod.addresses.iter().map(|address| Element::new(&[Value::Ip(*address)]));
         if client.is_compose {
-            compose_strangers.extend(addresses.clone());
+            denied_compose.extend(addresses.clone());
         }
         // Other pods cannot join a network, so a policy is the way to admit them.
         if client.is_compose || !has_policy {
-            strangers.extend(addresses);
+            denied.extend(addresses);
         }
     }
-    if strangers.is_empty() {
+    if denied.is_empty() {
         return;
     }
 
-    let all_set = name("strangers", &(&own, has_policy));
-    let compose_set = name("compose-strangers", &own);
-    plan.sets.insert(all_set.clone(), (Keys::Addresses, strangers));
-    plan.sets.insert(compose_set.clone(), (Keys::Addresses, compose_strangers));
+    let all_set = name("denied", &(&own, has_policy));
+    let compose_set = name("denied-compose", &own);
+    plan.sets.insert(all_set.clone(), (Keys::Addresses, denied));
+    plan.sets.insert(compose_set.clone(), (Keys::Addresses, denied_compose));
 
     let mut allowed = BTreeSet::from([Allowed { peer: Peer::Except(all_set), ports: Ports::Any }]);
     allowed.extend(host_ports(server).into_iter().map(|ports| Allowed { peer: Peer::Anyone, ports }));
@@ -111,9 +112,9 @@ fn memberships(services: &[&Service]) -> Vec<Membership> {
 }
 
 /// The memberships of a pod that has no Service, as that of `compose run`: its project's, unless that has several
-/// networks. `near` are the Services of its namespace.
-fn only_network(project: &str, near: &[&Service]) -> Vec<Membership> {
-    let own = Vec::from_iter(near.iter().copied().filter(|service| project_of(&service.metadata) == Some(project)));
+/// networks. `services` are those of its namespace.
+fn only_network(project: &str, services: &[&Service]) -> Vec<Membership> {
+    let own = Vec::from_iter(services.iter().copied().filter(|service| project_of(&service.metadata) == Some(project)));
     if own.iter().copied().any(isolates) { Vec::new() } else { memberships(&own) }
 }
 

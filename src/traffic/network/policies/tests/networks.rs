@@ -18,7 +18,7 @@ const APP: u8 = 2;
 const DB: u8 = 3;
 const PLAIN: u8 = 4;
 const GUEST: u8 = 5;
-const VISITOR: u8 = 99;
+const EXTERNAL: u8 = 99;
 
 fn member(namespace: &str, name: &str, networks: &str, joinable: &str) -> Service {
     let labels = json!({COMPOSE_PROJECT: "shop", SERVICE: name});
@@ -58,13 +58,13 @@ fn clients(services: &[Service], policies: &[Value], port: u16) -> Vec<u8> {
 
     let server = SocketAddr::from(([10, 0, 0, DB], port));
     let is_allowed = |last: &u8| plans.iter().all(|plan| plan.allows(TCP, IpAddr::from([10, 0, 0, *last]), server));
-    [PROXY, APP, PLAIN, GUEST, VISITOR].into_iter().filter(is_allowed).collect()
+    [PROXY, APP, PLAIN, GUEST, EXTERNAL].into_iter().filter(is_allowed).collect()
 }
 
 #[test]
 fn only_pods_that_share_a_network_connect() {
-    assert_eq!(clients(&project(), &[], 5432), [APP, VISITOR]);
-    assert_eq!(clients(&[], &[], 5432), [PROXY, APP, PLAIN, GUEST, VISITOR]);
+    assert_eq!(clients(&project(), &[], 5432), [APP, EXTERNAL]);
+    assert_eq!(clients(&[], &[], 5432), [PROXY, APP, PLAIN, GUEST, EXTERNAL]);
 }
 
 #[test]
@@ -84,9 +84,9 @@ fn a_published_port_is_open_to_all_and_a_listed_one_to_other_pods() {
         services.push(object(json!({"metadata": {"namespace": "a", "name": format!("db-{port}")}, "spec": spec})));
     }
 
-    assert_eq!(clients(&services, &[], 80), [PROXY, APP, PLAIN, GUEST, VISITOR]);
-    assert_eq!(clients(&services, &[], 81), [APP, PLAIN, VISITOR]);
-    assert_eq!(clients(&services, &[], 8000), [APP, VISITOR]);
+    assert_eq!(clients(&services, &[], 80), [PROXY, APP, PLAIN, GUEST, EXTERNAL]);
+    assert_eq!(clients(&services, &[], 81), [APP, PLAIN, EXTERNAL]);
+    assert_eq!(clients(&services, &[], 8000), [APP, EXTERNAL]);
 }
 
 #[test]
@@ -128,6 +128,6 @@ fn a_pod_without_a_service_is_in_its_projects_only_network() {
     let mut plain = isolating.clone();
     plain.metadata.annotations = Some([(JOINABLE.to_owned(), "a".to_owned())].into());
 
-    assert_eq!(clients(&[db.clone(), plain], &[], 5432), [GUEST, VISITOR]);
-    assert_eq!(clients(&[db, isolating], &[], 5432), [VISITOR]);
+    assert_eq!(clients(&[db.clone(), plain], &[], 5432), [GUEST, EXTERNAL]);
+    assert_eq!(clients(&[db, isolating], &[], 5432), [EXTERNAL]);
 }
