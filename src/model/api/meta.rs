@@ -52,6 +52,8 @@ pub const COMPOSE_PROJECT: &str = "phalanx.dev/compose-project";
 pub const NETWORKS: &str = "phalanx.dev/networks";
 /// The annotation of such a Service whose pods are closed to the pods of other networks.
 pub const ISOLATED: &str = "phalanx.dev/isolated";
+/// The annotation of an isolated Service whose networks are all internal, so that its pods connect only to their members.
+pub const INTERNAL_ONLY: &str = "phalanx.dev/internal-only";
 /// The annotation with the other namespaces in which the writer of those networks had rights, or `*` for all.
 pub const JOINABLE: &str = "phalanx.dev/joinable-namespaces";
 /// The annotation with a pod's limits, as `CONTAINER/NAME=SOFT:HARD` separated by commas. -1 is no limit.

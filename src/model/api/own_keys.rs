@@ -62,6 +62,7 @@ const KEYS: &[Key] = &[
     key("phalanx.dev/resolves-to", Annotation, "Service", Users),
     key(meta::NETWORKS, Annotation, "Service", Users),
     key(meta::ISOLATED, Annotation, "Service", Users),
+    key(meta::INTERNAL_ONLY, Annotation, "Service", Users),
     key(meta::JOINABLE, Annotation, "Service", Cluster),
     key("phalanx.dev/compose-run", Label, "Pod", Users),
     key("phalanx.dev/may-complete", Annotation, "Pod", Users),

@@ -12,6 +12,7 @@ use crate::{Error, PROJECT};
 
 const NETWORKS: &str = "phalanx.dev/networks";
 const ISOLATED: &str = "phalanx.dev/isolated";
+const INTERNAL_ONLY: &str = "phalanx.dev/internal-only";
 /// The label by which a Service selects the pod of `compose run`.
 const RUN: &str = "phalanx.dev/compose-run";
 const DEFAULT: &str = "default";
@@ -21,7 +22,8 @@ pub fn isolates(object: &Value) -> bool {
     object["kind"] == "Service" && object["metadata"]["annotations"][ISOLATED] == "true"
 }
 
-/// Annotates the Services, which are listed by name, unless the project has only its default network.
+/// Annotates the Services, which are listed by name, unless the project has only its default network, and that
+/// is not internal.
 pub(crate) fn record(project: &Project, objects: &mut BTreeMap<String, Value>) -> Result<(), Error> {
     // A service with the node's network is in none, not even in the default one.
     let members = Vec::from_iter(project.services.iter().filter(|of| of.key.value["network_mode"] != "host"));
@@ -30,18 +32,23 @@ pub(crate) fn record(project: &Project, objects: &mut BTreeMap<String, Value>) -
         joined.push(networks(project, service)?);
     }
 
-    let all: BTreeSet<&String> = joined.iter().flatten().collect();
+    let all: BTreeSet<&String> = joined.iter().flat_map(BTreeMap::keys).collect();
     let default = own_name(project, DEFAULT);
-    if all.iter().all(|network| **network == default) {
+    let has_internal = joined.iter().flat_map(BTreeMap::values).any(|is_internal| *is_internal);
+    if !has_internal && all.iter().all(|network| **network == default) {
         return Ok(());
     }
 
     for (service, networks) in members.iter().zip(&joined) {
         let Some(object) = objects.get_mut(&service.name) else { continue };
-        let names: Vec<&str> = networks.iter().map(String::as_str).collect();
+        let names: Vec<&str> = networks.keys().map(String::as_str).collect();
         object["metadata"]["annotations"][NETWORKS] = names.join(",").into();
-        if all.len() > 1 {
+        if all.len() > 1 || has_internal {
             object["metadata"]["annotations"][ISOLATED] = "true".into();
+        }
+        // Docker's own bridge is not the project's default network.
+        if networks.values().all(|is_internal| *is_internal) && service.key.value["network_mode"] != "bridge" {
+            object["metadata"]["annotations"][INTERNAL_ONLY] = "true".into();
         }
     }
     Ok(())
@@ -58,7 +65,10 @@ pub(crate) fn for_one_off(pod: &mut Value, workload: &Value, objects: &[&Value])
     pod["metadata"]["labels"][RUN] = id.clone();
 
     let labels = json!({PROJECT: own["metadata"]["labels"][PROJECT]});
-    let annotations = json!({NETWORKS: networks, ISOLATED: isolates(own).to_string()});
+    let mut annotations = json!({NETWORKS: networks, ISOLATED: isolates(own).to_string()});
+    if let Some(value) = own["metadata"]["annotations"].get(INTERNAL_ONLY) {
+        annotations[INTERNAL_ONLY] = value.clone();
+    }
     Some(json!({
         "apiVersion": "v1",
         "kind": "Service",
@@ -67,24 +77,27 @@ pub(crate) fn for_one_off(pod: &mut Value, workload: &Value, objects: &[&Value])
     }))
 }
 
-/// The networks of a service, by the names under which Docker would share them with other projects.
-fn networks(project: &Project, service: &Service) -> Result<BTreeSet<String>, Error> {
+/// The networks of a service, by the names under which Docker would share them with other projects, and whether each
+/// is internal.
+fn networks(project: &Project, service: &Service) -> Result<BTreeMap<String, bool>, Error> {
     let mut written: Vec<&str> = service.key.get("networks").entries()?.into_iter().map(|(name, _)| name).collect();
     if written.is_empty() {
         written.push(DEFAULT);
     }
 
-    let mut names = BTreeSet::new();
+    let mut names = BTreeMap::new();
     for network in written {
         let definition = project.root.get("networks").get(network);
         let external = definition.get("external");
         let is_external = external.value.is_object() || external.is_true()?;
+        let is_internal = definition.get("internal").is_true()?;
 
-        names.insert(match definition.get("name").or(external.get("name")).word()? {
+        let shared_name = match definition.get("name").or(external.get("name")).word()? {
             name if is_external => format!("external:{}", dashed(name.as_deref().unwrap_or(network))),
             Some(name) => dashed(&name),
             None => own_name(project, network),
-        });
+        };
+        names.insert(shared_name, is_internal);
     }
     Ok(names)
 }
@@ -132,6 +145,28 @@ networks: {edge: {external: true}, old: {external: {name: blog_default}}, back: 
             let converted = web(keys).unwrap();
             assert!(!converted.objects.iter().any(isolates));
             assert_eq!(converted.object("Service", "web")["metadata"]["annotations"][NETWORKS], networks);
+        }
+    }
+
+    #[test]
+    fn a_service_and_its_one_off_pods_are_confined_if_all_its_networks_are_internal() {
+        for (file, expected) in [
+            ("{services: {db: {image: a}}, networks: {default: {internal: true}}}", true),
+            ("{services: {db: {image: a, networks: [back]}}, networks: {back: {internal: true}}}", true),
+            ("{services: {db: {image: a, networks: [back, default]}}, networks: {back: {internal: true}}}", false),
+            ("{services: {db: {image: a, networks: [back]}}, networks: {back: {internal: false}}}", false),
+        ] {
+            let converted = project(&[("compose.yaml", file)]).unwrap();
+            assert!(converted.warnings.is_empty(), "{:?}", converted.warnings);
+
+            let objects = Vec::from_iter(&converted.objects);
+            let one_off = OneOff { service: "db".to_owned(), ..OneOff::default() };
+            let plan = one_off.plan(converted.object("Deployment", "db"), &objects, "x");
+
+            for service in [converted.object("Service", "db"), plan.copies.last().unwrap()] {
+                let is_confined = isolates(service) && service["metadata"]["annotations"][INTERNAL_ONLY] == "true";
+                assert_eq!(is_confined, expected, "{file}");
+            }
         }
     }
 

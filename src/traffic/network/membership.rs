@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::{Pod, Service};
-use phalanx_api::meta::{COMPOSE_PROJECT, ISOLATED, JOINABLE, NETWORKS};
+use phalanx_api::meta::{COMPOSE_PROJECT, INTERNAL_ONLY, ISOLATED, JOINABLE, NETWORKS};
 
 use crate::stable::SERVICE;
 
@@ -72,6 +72,11 @@ impl Membership {
 /// Whether a Service closes its pods to those of other networks.
 pub(crate) fn isolates(service: &Service) -> bool {
     annotation(service, ISOLATED) == Some("true")
+}
+
+/// Whether a Service's pods may connect only to those of their networks.
+pub(crate) fn is_internal_only(service: &Service) -> bool {
+    isolates(service) && annotation(service, INTERNAL_ONLY) == Some("true")
 }
 
 /// Whether a Service's selector matches a pod of its namespace.

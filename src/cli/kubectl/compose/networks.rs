@@ -45,7 +45,8 @@ pub(super) async fn check(client: &ApiClient, wanted: &[Intent]) -> Result<(), C
         Isolation::Possible => {}
         Isolation::MissingLocally => remark(&format!("Warning: {CAUSE}")),
         Isolation::Missing => {
-            let remedy = "first move them to nodes with --runtime oci, or give all services one network";
+            let remedy =
+                "first move them to nodes with --runtime oci, or give all services one network that is not internal";
             return Err(CliError::new(format!("{CAUSE}, so nothing was changed; {remedy}")));
         }
     }

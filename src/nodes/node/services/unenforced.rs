@@ -16,7 +16,7 @@ use crate::pod_setup::CREATING;
 /// How long a container's start waits for the node's first catalog before it is retried.
 const FIRST_CATALOG: Duration = Duration::from_secs(5);
 const POLICY_REMEDY: &str = "run the pod as a container, exclude it from the policy, or set hostNetwork: true";
-const NETWORKS_REMEDY: &str = "run the pod as a container, or give all services one network";
+const NETWORKS_REMEDY: &str = "run the pod as a container, or give all services one network that is not internal";
 
 impl Services {
     /// Fails if a container of this pod could start without a policy that selects it, or outside its networks.

@@ -21,7 +21,7 @@ pub const NAMESPACE: &str = "kube-system";
 pub const NAME: &str = "kube-dns";
 /// The Service's annotation with the ConfigMap's data, as JSON.
 pub const ANNOTATION: &str = "phalanx.dev/dns-settings";
-const PORT: u16 = 53;
+pub(crate) const PORT: u16 = 53;
 /// Well below the limit for all annotations of an object.
 const BYTES_MAX: usize = 128 * 1024;
 /// Every node keeps the state of each stub domain's servers.

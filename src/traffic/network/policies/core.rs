@@ -61,10 +61,12 @@ pub enum Direction {
     Egress,
     /// From this node's pods to a pod of any node whose Compose networks isolate.
     Network,
+    /// From a pod of this node whose Compose networks are all internal.
+    Internal,
 }
 
 impl Direction {
-    pub const ALL: [Self; 3] = [Self::Ingress, Self::Egress, Self::Network];
+    pub const ALL: [Self; 4] = [Self::Ingress, Self::Egress, Self::Network, Self::Internal];
 
     /// The name of the map from a pod to its chain.
     pub fn map(self) -> &'static str {
@@ -72,6 +74,7 @@ impl Direction {
             Self::Ingress => "ingress",
             Self::Egress => "egress",
             Self::Network => "network",
+            Self::Internal => "internal",
         }
     }
 
@@ -79,7 +82,7 @@ impl Direction {
     fn peer(self) -> Field {
         match self {
             Self::Ingress | Self::Network => Field::Source,
-            Self::Egress => Field::Destination,
+            Self::Egress | Self::Internal => Field::Destination,
         }
     }
 }
@@ -149,12 +152,22 @@ impl Plan {
             (Direction::Egress, client, server.ip()),
             (Direction::Ingress, server.ip(), client),
             (Direction::Network, server.ip(), client),
+            (Direction::Internal, client, server.ip()),
         ];
         client == server.ip()
             || sides.into_iter().all(|(direction, pod, peer)| {
                 let chain = self.pods.get(&(direction, pod)).and_then(|chain| self.chains.get(chain));
                 chain.is_none_or(|(_, allowed)| allowed.iter().any(|of| self.covers(of, peer, protocol, server.port())))
             })
+    }
+
+    /// Restricts a pod in one direction. Pods with the same rules share the chain.
+    fn add_chain(&mut self, direction: Direction, pod: &Candidate<'_>, allowed: BTreeSet<Allowed>) {
+        let chain = name(direction.map(), &allowed);
+        for address in &pod.addresses {
+            self.pods.insert((direction, *address), chain.clone());
+        }
+        self.chains.insert(chain, (direction, allowed));
     }
 
     fn covers(&self, allowed: &Allowed, peer: IpAddr, protocol: u8, port: u16) -> bool {
@@ -305,7 +318,7 @@ impl Planner<'_> {
                 Direction::Ingress => types.is_empty() || types.iter().any(|t| t == "Ingress"),
                 Direction::Egress if types.is_empty() => spec.egress.as_ref().is_some_and(|rules| !rules.is_empty()),
                 Direction::Egress => types.iter().any(|t| t == "Egress"),
-                Direction::Network => false,
+                Direction::Network | Direction::Internal => false,
             };
             if !concerned {
                 continue;
@@ -320,17 +333,12 @@ impl Planner<'_> {
                     let (peers, ports) = (rule.to.as_deref(), rule.ports.as_deref());
                     self.allow(pod, direction, namespace, peers, ports, &mut allowed);
                 }),
-                Direction::Network => {}
+                Direction::Network | Direction::Internal => {}
             }
         }
-        if free {
-            return;
+        if !free {
+            self.plan.add_chain(direction, pod, allowed);
         }
-        let chain = name(direction.map(), &allowed);
-        for address in &pod.addresses {
-            self.plan.pods.insert((direction, *address), chain.clone());
-        }
-        self.plan.chains.insert(chain, (direction, allowed));
     }
 
     /// Adds one rule: each of its peers at each of its ports. An empty list means all.

@@ -285,6 +285,7 @@ fn frame(ip: Ip, cuts: bool) -> Vec<Rule> {
         rule().verdict_from(&[Field::Source], Direction::Egress.map()),
         rule().verdict_from(&[Field::Destination], Direction::Ingress.map()),
         rule().verdict_from(&[Field::Destination], Direction::Network.map()),
+        rule().verdict_from(&[Field::Source], Direction::Internal.map()),
     ]);
     rules
 }

@@ -3,6 +3,8 @@
 //! A connection must pass these chains and those of the policies, so neither admits what the other denies. The client's
 //! node enforces them. It knows its pods before they start, so a new pod is neither admitted nor refused by mistake.
 //! Only pods are refused, which leaves probes, external clients and the built-in Ingress alone.
+//!
+//! A pod that is only in internal networks connects to nothing but their members, its own node and the cluster's DNS.
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
@@ -13,17 +15,20 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use phalanx_api::meta::COMPOSE_PROJECT;
 
 use super::{Allowed, Candidate, Direction, Keys, Objects, Peer, Plan, Ports, applies_to, name, number};
-use crate::membership::{Membership, isolates, selects};
+use crate::dns::settings::{self, PORT};
+use crate::membership::{Membership, is_internal_only, isolates, selects};
 use crate::nft::{Element, Value};
 
-/// A pod of this node.
-struct Client<'a> {
+/// A pod with its networks.
+struct Member<'a> {
     pod: &'a Candidate<'a>,
     is_compose: bool,
+    is_internal: bool,
     memberships: Vec<Membership>,
 }
 
-/// Adds a chain for each isolated pod of the cluster from which a pod of `node` must be kept.
+/// Adds a chain for each isolated pod of the cluster from which a pod of `node` must be kept, and for each pod of `node`
+/// that is only in internal networks.
 pub(super) fn separate(plan: &mut Plan, node: &str, pods: &[Candidate<'_>], objects: &Objects<'_>) {
     if !objects.services.iter().copied().any(isolates) {
         return;
@@ -34,22 +39,28 @@ pub(super) fn separate(plan: &mut Plan, node: &str, pods: &[Candidate<'_>], obje
         by_namespace.entry(service.metadata.namespace.as_deref().unwrap_or_default()).or_default().push(service);
     }
 
-    let mut clients = Vec::new();
+    let mut local = Vec::new();
+    let mut remote = Vec::new();
     let mut servers = Vec::new();
     for pod in pods {
         let in_namespace = by_namespace.get(pod.namespace).map(Vec::as_slice).unwrap_or_default();
         let services: Vec<&Service> =
             in_namespace.iter().copied().filter(|service| selects(service, pod.pod)).collect();
 
+        let project = project_of(&pod.pod.metadata);
+        let mut own = memberships(&services);
+        if own.is_empty()
+            && let Some(project) = project
+        {
+            own = only_network(project, in_namespace);
+        }
+
+        let is_internal = services.iter().copied().any(is_internal_only);
+        let member = Member { pod, is_compose: project.is_some(), is_internal, memberships: own };
         if pod.pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()) == Some(node) {
-            let project = project_of(&pod.pod.metadata);
-            let mut own = memberships(&services);
-            if own.is_empty()
-                && let Some(project) = project
-            {
-                own = only_network(project, in_namespace);
-            }
-            clients.push(Client { pod, is_compose: project.is_some(), memberships: own });
+            local.push(member);
+        } else {
+            remote.push(member);
         }
         if services.iter().copied().any(isolates) {
             servers.push((pod, services));
@@ -58,27 +69,43 @@ pub(super) fn separate(plan: &mut Plan, node: &str, pods: &[Candidate<'_>], obje
 
     for (server, services) in servers {
         let has_policy = objects.policies.iter().any(|policy| applies_to(policy, server.pod) && is_for_ingress(policy));
-        close(plan, server, &services, has_policy, &clients);
+        close(plan, server, &services, has_policy, &local);
+    }
+
+    let dns = dns_pods(pods, &objects.services);
+    for client in local.iter().filter(|client| client.is_internal) {
+        let peers = local.iter().chain(&remote).filter(|peer| peer.meets(&client.memberships));
+        let set = name("members", &client.memberships);
+        plan.sets.entry(set.clone()).or_insert_with(|| (Keys::Addresses, peers.flat_map(Member::addresses).collect()));
+
+        let mut allowed = dns.clone();
+        allowed.insert(Allowed { peer: Peer::Pods(set), ports: Ports::Any });
+        plan.add_chain(Direction::Internal, client.pod, allowed);
+    }
+}
+
+impl Member<'_> {
+    fn meets(&self, others: &[Membership]) -> bool {
+        self.memberships.iter().any(|own| others.iter().any(|other| other.meets(own)))
+    }
+
+    fn addresses(&self) -> Vec<Element> {
+        self.pod.addresses.iter().map(|address| Element::new(&[Value::Ip(*address)])).collect()
     }
 }
 
 /// Adds the chain of one pod. `services` are those that select it.
-fn close(plan: &mut Plan, server: &Candidate<'_>, services: &[&Service], has_policy: bool, clients: &[Client<'_>]) {
+fn close(plan: &mut Plan, server: &Candidate<'_>, services: &[&Service], has_policy: bool, clients: &[Member<'_>]) {
     let own = memberships(services);
     let mut denied = BTreeSet::new();
     let mut denied_compose = BTreeSet::new();
-    for client in clients {
-        if client.memberships.iter().any(|theirs| own.iter().any(|ours| ours.meets(theirs))) {
-            continue;
-        }
-
-        let addresses = client.pod.addresses.iter().map(|address| Element::new(&[Value::Ip(*address)]));
+    for client in clients.iter().filter(|client| !client.meets(&own)) {
         if client.is_compose {
-            denied_compose.extend(addresses.clone());
+            denied_compose.extend(client.addresses());
         }
         // Other pods cannot join a network, so a policy is the way to admit them.
         if client.is_compose || !has_policy {
-            denied.extend(addresses);
+            denied.extend(client.addresses());
         }
     }
     if denied.is_empty() {
@@ -100,11 +127,26 @@ fn close(plan: &mut Plan, server: &Candidate<'_>, services: &[&Service], has_pol
         allowed.extend(targets.map(|ports| Allowed { peer: peer.clone(), ports }));
     }
 
-    let chain = name(Direction::Network.map(), &allowed);
-    for address in &server.addresses {
-        plan.pods.insert((Direction::Network, *address), chain.clone());
+    plan.add_chain(Direction::Network, server, allowed);
+}
+
+/// The DNS ports of the pods with which an administrator has replaced the nodes' own DNS servers.
+fn dns_pods(pods: &[Candidate<'_>], services: &[&Service]) -> BTreeSet<Allowed> {
+    let is_dns = |service: &&Service| {
+        let metadata = &service.metadata;
+        metadata.namespace.as_deref() == Some(settings::NAMESPACE) && metadata.name.as_deref() == Some(settings::NAME)
+    };
+    let mut allowed = BTreeSet::new();
+    let Some(service) = services.iter().copied().find(is_dns) else { return allowed };
+
+    for pod in pods.iter().filter(|pod| pod.namespace == settings::NAMESPACE && selects(service, pod.pod)) {
+        let listed = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+        for ports in listed.filter(|port| port.port == i32::from(PORT)).filter_map(|port| target(pod, port)) {
+            let peers = pod.addresses.iter().map(|address| Peer::Block((*address).into(), Vec::new()));
+            allowed.extend(peers.map(|peer| Allowed { peer, ports }));
+        }
     }
-    plan.chains.insert(chain, (Direction::Network, allowed));
+    allowed
 }
 
 fn memberships(services: &[&Service]) -> Vec<Membership> {

@@ -3,7 +3,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use k8s_openapi::api::core::v1::{Pod, Service};
-use phalanx_api::meta::{COMPOSE_PROJECT, ISOLATED, JOINABLE, NETWORKS};
+use phalanx_api::meta::{COMPOSE_PROJECT, INTERNAL_ONLY, ISOLATED, JOINABLE, NETWORKS};
 use serde_json::{Value, json};
 
 use super::core::{object, pod, policy};
@@ -65,6 +65,37 @@ fn clients(services: &[Service], policies: &[Value], port: u16) -> Vec<u8> {
 fn only_pods_that_share_a_network_connect() {
     assert_eq!(clients(&project(), &[], 5432), [APP, EXTERNAL]);
     assert_eq!(clients(&[], &[], 5432), [PROXY, APP, PLAIN, GUEST, EXTERNAL]);
+}
+
+#[test]
+fn a_pod_of_internal_networks_connects_only_to_their_members_whatever_a_policy_allows() {
+    let mut services = project();
+    services[2].metadata.annotations.get_or_insert_default().insert(INTERNAL_ONLY.to_owned(), "true".to_owned());
+    let spec = json!({"selector": {"app": "coredns"}, "ports": [{"port": 53, "targetPort": 1053}]});
+    services.push(object(json!({"metadata": {"namespace": "kube-system", "name": "kube-dns"}, "spec": spec})));
+    let open = policy(json!({"podSelector": {}, "policyTypes": ["Egress"], "egress": [{}]}));
+    let pods = [
+        composed("a", "proxy", "n1", PROXY),
+        composed("a", "app", "n1", APP),
+        composed("a", "db", "n2", DB),
+        pod("kube-system", "coredns", "n2", &format!("10.0.0.{PLAIN}")),
+    ];
+    let objects = Objects {
+        policies: vec![&open],
+        pods: pods.iter().collect(),
+        namespaces: Vec::new(),
+        services: services.iter().collect(),
+    };
+
+    for (node, client, expected) in [("n2", DB, vec![APP, DB]), ("n1", APP, vec![PROXY, APP, DB, PLAIN, EXTERNAL])] {
+        let planned = plan(node, &objects, &BTreeSet::new(), Ip::V4);
+
+        let client = IpAddr::from([10, 0, 0, client]);
+        let is_allowed = |last: &u8| planned.allows(TCP, client, SocketAddr::from(([10, 0, 0, *last], 80)));
+        let reached: Vec<u8> = [PROXY, APP, DB, PLAIN, EXTERNAL].into_iter().filter(is_allowed).collect();
+        assert_eq!(reached, expected);
+        assert!(planned.allows(TCP, client, SocketAddr::from(([10, 0, 0, PLAIN], 1053))));
+    }
 }
 
 #[test]
