@@ -16,7 +16,7 @@ use phalanx_api::ingress::{Unmet, explain};
 use phalanx_network::catalog::ServiceKey;
 use regex::bytes::Regex;
 
-use self::guards::{Blanket, Fallback};
+use self::guards::Blanket;
 use super::annotations::{EXPRESSION_MARKS, Options, compile};
 use super::paths::{encode, normalize};
 use super::protections::Passwords;
@@ -111,7 +111,8 @@ struct Host {
     spare_certificate: Option<SecretRef>,
     passwords: Passwords,
     blankets: Vec<Blanket>,
-    fallbacks: Vec<Fallback>,
+    /// What guests stay behind, of the default backends of the Ingresses that have a rule for it.
+    fallbacks: Vec<(Rank, Route)>,
     /// Whether any of its routes refuses clients.
     is_protected: bool,
     /// Whether only a challenge names it. It is then a copy of the wider host, with the challenge's paths.

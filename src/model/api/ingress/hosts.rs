@@ -107,7 +107,7 @@ impl Rank {
 
 impl Withheld {
     pub fn of(metadata: &ObjectMeta) -> Self {
-        Self::parse(annotation(metadata, WITHHELD))
+        Self::parse(metadata.annotations.as_ref().and_then(|all| all.get(WITHHELD)).map(String::as_str))
     }
 
     pub fn of_object(ingress: &Object) -> Self {
@@ -197,8 +197,4 @@ fn without_challenges(spec: &Value) -> Value {
         });
     }
     rest
-}
-
-fn annotation<'a>(metadata: &'a ObjectMeta, key: &str) -> Option<&'a str> {
-    metadata.annotations.as_ref()?.get(key).map(String::as_str)
 }

@@ -3,6 +3,7 @@ use std::collections::BTreeSet;
 
 use phalanx_api::ingress::hosts::{ANY_HOST, Arrival, Grant, Withheld, key_of};
 
+use super::owners::Users;
 use super::record::{DEFAULT_BACKEND, Entry, UNUSED_NAMES, host_of, list, login_key, names, wildcard_above};
 use super::{Claims, Owners};
 
@@ -107,10 +108,9 @@ impl Owners {
         let above = wildcard_above(key).filter(|_| !self.recorded.contains_key(key));
         let from = above.and_then(|wildcard| self.entries.get(&wildcard)).map_or(owner, Entry::owner).to_owned();
         let by_writer = (is_listed || rights(owner)).then(|| Grant { from: from.clone(), ..Grant::default() });
-        let mut consents = self.users(entry_key, owner).into_iter().flat_map(|users| &users.consents);
-        let consent = consents.find(|(_, list)| names(list, namespace));
-        let by_consent =
-            consent.map(|(uid, _)| Grant { from: from.clone(), consent: Some(uid.clone()), ..Grant::default() });
+        let mut of_owner = self.users(entry_key, owner).into_iter().flat_map(Users::values);
+        let consent = of_owner.find(|site| site.shares_with(namespace)).map(|site| site.uid.clone());
+        let by_consent = consent.map(|uid| Grant { from: from.clone(), consent: Some(uid), ..Grant::default() });
 
         // An owner without an Ingress cannot consent, so its guests manage their routes until it has one.
         let is_vacant = key == entry_key && !claims.is_denied(key) && !self.has_site(key, owner);
@@ -131,11 +131,11 @@ impl Owners {
         let grant = claims.grant(key)?;
         let is_reassigned = !entry.is_claim && !entry.lists(&grant.from);
         let is_withdrawn = grant.consent.as_ref().is_some_and(|uid| {
-            let mut owners = entry.namespaces.iter().filter_map(|name| self.users(entry_key, name));
-            match owners.clone().find(|users| users.all.contains_key(uid)) {
-                Some(users) => !users.consents.get(uid).is_some_and(|list| names(list, &claims.namespace)),
+            let owners = entry.namespaces.iter().filter_map(|name| self.users(entry_key, name));
+            match owners.clone().find_map(|users| users.get(uid)) {
+                Some(site) => !site.shares_with(&claims.namespace),
                 // Deleting the Ingress that consented withdraws nothing. Sharing with nobody does.
-                None => owners.any(|users| users.consents.values().any(Vec::is_empty)),
+                None => owners.flat_map(Users::values).any(|site| site.shared_with.as_ref().is_some_and(Vec::is_empty)),
             }
         });
         let until: BTreeSet<String> = grant.until.iter().filter(|name| entry.lists(name)).cloned().collect();

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 use jiff::Timestamp;
 use k8s_openapi::api::networking::v1::{HTTPIngressPath, Ingress, IngressRule};
 use phalanx_api::ingress::hosts::{Grant, SHARE_HOSTS, Withheld, is_challenge, key_of};
-use phalanx_api::ingress::{AuthUrl, CLASS_ANNOTATION, NGINX_PREFIX, Target};
+use phalanx_api::ingress::typed::class_of;
+use phalanx_api::ingress::{AuthUrl, NGINX_PREFIX, Target};
 
-use super::record::{certificate_key, host_of, list};
+use super::record::{certificate_key, host_of, list, names};
 
 #[derive(Clone, Debug, Default)]
 pub struct Claims {
@@ -40,8 +41,7 @@ impl Claims {
         let metadata = &ingress.metadata;
         let spec = ingress.spec.as_ref();
         let annotation = |key: &str| metadata.annotations.as_ref()?.get(key).map(String::as_str);
-        let class = spec.and_then(|spec| spec.ingress_class_name.as_deref()).or_else(|| annotation(CLASS_ANNOTATION));
-        let is_ours = class.is_some_and(|class| classes.contains(class));
+        let is_ours = class_of(ingress).is_some_and(|class| classes.contains(class));
 
         let namespace = metadata.namespace.clone().unwrap_or_default();
         let rules = spec.and_then(|spec| spec.rules.as_deref()).unwrap_or_default();
@@ -86,6 +86,10 @@ impl Claims {
 
     pub(super) fn grant(&self, key: &str) -> Option<&Grant> {
         self.withheld.granted.get(key).filter(|_| self.is_ours)
+    }
+
+    pub(super) fn shares_with(&self, namespace: &str) -> bool {
+        self.shared_with.as_ref().is_some_and(|list| names(list, namespace))
     }
 
     pub(super) fn serves(&self, key: &str) -> bool {

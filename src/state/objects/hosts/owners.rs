@@ -22,12 +22,7 @@ pub struct Owners {
 }
 
 /// The Ingresses of one namespace that name one key, by UID.
-#[derive(Debug, Default)]
-pub(super) struct Users {
-    pub all: BTreeMap<String, Arc<Claims>>,
-    /// With whom they share it.
-    pub consents: BTreeMap<String, Vec<String>>,
-}
+pub(super) type Users = BTreeMap<String, Arc<Claims>>;
 
 impl Owners {
     /// Reads the record and brings it up to date. `exists` tells whether a namespace does.
@@ -117,7 +112,7 @@ impl Owners {
 
     /// The Ingresses of a namespace that name a key. Solvers come and go without anybody's intent, so they do not count.
     pub(super) fn sites(&self, key: &str, namespace: &str) -> impl Iterator<Item = &Arc<Claims>> + use<'_> {
-        self.users(key, namespace).into_iter().flat_map(|users| users.all.values()).filter(|claims| !claims.is_solver)
+        self.users(key, namespace).into_iter().flat_map(BTreeMap::values).filter(|claims| !claims.is_solver)
     }
 
     pub(super) fn has_site(&self, key: &str, namespace: &str) -> bool {
@@ -125,7 +120,7 @@ impl Owners {
     }
 
     pub(super) fn naming(&self, key: &str) -> impl Iterator<Item = &Arc<Claims>> + use<'_> {
-        self.users.get(key).into_iter().flat_map(BTreeMap::values).flat_map(|users| users.all.values())
+        self.users.get(key).into_iter().flat_map(BTreeMap::values).flat_map(BTreeMap::values)
     }
 
     fn serves(&self, key: &str, namespace: &str) -> bool {
@@ -135,10 +130,7 @@ impl Owners {
     fn index(&mut self, claims: &Arc<Claims>) {
         for key in claims.keys() {
             let users = self.users.entry(key.clone()).or_default().entry(claims.namespace.clone()).or_default();
-            users.all.insert(claims.uid.clone(), claims.clone());
-            if let Some(list) = claims.shared_with.as_ref().filter(|_| claims.hosts.contains(key)) {
-                users.consents.insert(claims.uid.clone(), list.clone());
-            }
+            users.insert(claims.uid.clone(), claims.clone());
         }
     }
 
@@ -146,10 +138,9 @@ impl Owners {
         for key in claims.keys() {
             let Some(namespaces) = self.users.get_mut(key) else { continue };
             let Some(users) = namespaces.get_mut(&claims.namespace) else { continue };
-            users.all.remove(&claims.uid);
-            users.consents.remove(&claims.uid);
+            users.remove(&claims.uid);
 
-            if users.all.is_empty() {
+            if users.is_empty() {
                 namespaces.remove(&claims.namespace);
             }
             if namespaces.is_empty() {

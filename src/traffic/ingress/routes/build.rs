@@ -12,8 +12,7 @@ use phalanx_api::ingress::typed::{class_of, is_ours};
 use phalanx_network::catalog::{Catalog, ServiceKey};
 
 use super::{
-    Backend, BackendPort, Blanket, EXPRESSIONS_MAX, Expressions, Fallback, Host, Matching, Path, Route, Routes,
-    options_of,
+    Backend, BackendPort, Blanket, EXPRESSIONS_MAX, Expressions, Host, Matching, Path, Route, Routes, options_of,
 };
 use crate::annotations::{Options, compile};
 use crate::paths::normalize;
@@ -113,7 +112,7 @@ impl Routes {
             host.namespaces.insert(source.namespace.to_owned());
             let only_redirects = source.options.has_redirect() && paths_of(rule).is_empty();
             let default = source.default_route().filter(|_| !source.only_adds_challenges(name, rule));
-            host.fallbacks.extend(default.as_ref().and_then(|route| Fallback::of(route, rank)));
+            host.fallbacks.extend(default.as_ref().and_then(Route::for_guests).map(|route| (rank, route)));
             host.defaults.extend(default.or_else(|| only_redirects.then(|| no_backend.clone())));
             if let Some(options) = host_wide.clone() {
                 host.blankets.push(Blanket::new("", Route { options, ..no_backend.clone() }, rank));
@@ -202,12 +201,10 @@ impl Routes {
         let entries: Vec<_> =
             sources.iter().flat_map(|source| source.certificates().map(move |entry| (source, entry))).collect();
 
-        let is_guest =
-            |source: &Source<'_>, host: &str| source.withheld.certificates.contains(&host.to_ascii_lowercase());
         let mut ranked: Vec<_> = entries.iter().collect();
         ranked.sort_by_cached_key(|(source, (name, _))| {
             let has_rule = self.hosts.get_mut(name).is_some_and(|host| host.namespaces.contains(source.namespace));
-            (is_guest(source, name), !has_rule && name.starts_with('*'))
+            (source.is_guest(name), !has_rule && name.starts_with('*'))
         });
         for (_, (name, secret)) in ranked {
             self.certificates.insert(name, secret);
@@ -218,7 +215,7 @@ impl Routes {
             wildcards.entry((source.namespace, host.to_ascii_lowercase())).or_insert(secret);
         }
         for source in sources.iter().filter(|_| !wildcards.is_empty()) {
-            for (host, _) in source.rules().filter(|(host, _)| !is_guest(source, host)) {
+            for (host, _) in source.rules().filter(|(host, _)| !source.is_guest(host)) {
                 if let Some(secret) =
                     wildcard_of(host).and_then(|wildcard| wildcards.get(&(source.namespace, wildcard)))
                 {
@@ -240,6 +237,10 @@ impl<'a> Source<'a> {
 
     fn may_serve(&self, host: &str) -> bool {
         !self.withheld.hosts.contains(&host.to_ascii_lowercase())
+    }
+
+    fn is_guest(&self, host: &str) -> bool {
+        self.withheld.certificates.contains(&host.to_ascii_lowercase())
     }
 
     /// The rules that are served, each with its host.

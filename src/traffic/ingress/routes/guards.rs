@@ -39,26 +39,6 @@ impl Blanket {
     }
 }
 
-/// What guests stay behind, of the default backend of an Ingress that has a rule for the host.
-#[derive(Clone, Debug)]
-pub(super) struct Fallback {
-    route: Route,
-    rank: Rank,
-}
-
-impl Fallback {
-    pub(super) fn of(default: &Route, rank: Rank) -> Option<Self> {
-        default.for_guests().map(|route| Self { route, rank })
-    }
-
-    /// Whether `winner` is a guest's, and takes a request that no path of the owner matches.
-    fn covers(&self, winner: &Path, paths: &[Path], matches: impl Fn(&Path) -> bool) -> bool {
-        self.rank.is_above(winner.rank)
-            && !winner.is_challenge()
-            && !paths.iter().any(|path| path.route.shares_namespace(&self.route) && matches(path))
-    }
-}
-
 impl Routes {
     /// The routes whose protections apply to a request. `route` and `rewritten` are its result from [`Routes::find`].
     ///
@@ -129,8 +109,13 @@ impl Host {
                         self.paths.iter().filter_map(|path| path.for_guests.as_ref().filter(|_| is_behind(path))),
                     );
 
-                    let covers = |above: &&Fallback| above.covers(winner, &self.paths, |path| matches(path, &asked));
-                    guards.extend(self.fallbacks.iter().filter(covers).map(|above| &above.route));
+                    // An owner's default backend is above the guests that take what none of its paths matches.
+                    for (rank, default) in self.fallbacks.iter().filter(|_| !winner.is_challenge()) {
+                        let is_own = |path: &Path| path.route.shares_namespace(default) && matches(path, &asked);
+                        if rank.is_above(winner.rank) && !self.paths.iter().any(is_own) {
+                            guards.push(default);
+                        }
+                    }
                 } else if let Some(first) = self.defaults.first() {
                     guards.extend(self.defaults.iter().filter(|route| route.backend.service == first.backend.service));
                 }

@@ -40,9 +40,8 @@ impl Routes {
 
         for source in sources {
             let Some(secret) = oldest.get(source.namespace) else { continue };
-            for (name, _) in source.rules() {
-                let is_guest = source.withheld.certificates.contains(&name.to_ascii_lowercase());
-                if !is_guest && let Some(host) = self.hosts.get_mut(name) {
+            for (name, _) in source.rules().filter(|(name, _)| !source.is_guest(name)) {
+                if let Some(host) = self.hosts.get_mut(name) {
                     host.spare_certificate.get_or_insert_with(|| secret.clone());
                 }
             }
