@@ -201,7 +201,7 @@ pub async fn run(args: ApplyArgs, global: &Global) -> Result<(), CliError> {
     let mut release = Release::new(&client, projects.deadline);
     let earlier = Earlier::read(&client, projects.namespaces()).await;
     if is_real {
-        projects.begin_release(&client, &progress).await?;
+        projects.begin_release(&client, waits.then_some(args.removal.timeout), &progress).await?;
     }
 
     release.scope = projects.attempt.as_ref().map(|attempt| Scope::new(attempt.membership(false).id));

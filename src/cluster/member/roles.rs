@@ -30,7 +30,7 @@ use super::upgrade::Upgrade;
 use crate::failover::Detector;
 use phalanx_controllers::autoscaler::Meter;
 use phalanx_controllers::watches::{self, Watches};
-use phalanx_controllers::{ControlDeps, Profile, lean_control_children};
+use phalanx_controllers::{ControlDeps, NodePorts, Profile, lean_control_children};
 use phalanx_failover::endpoint::{LeaseEndpoint, NodeEvent};
 use phalanx_failover::lost_nodes::Marks;
 use phalanx_local::layout::{NodeDir, api_address};
@@ -74,6 +74,7 @@ pub struct Leadership {
     root: watch::Receiver<Arc<str>>,
     /// Queries the resource usage of nodes.
     meter: Meter,
+    ports: Option<Arc<dyn NodePorts>>,
     /// The custom schedulers of an embedding program.
     profiles: Vec<Profile>,
     /// The runtime for tasks that are not actors.
@@ -188,6 +189,7 @@ impl Leadership {
             leases,
             root,
             meter,
+            ports: None,
             profiles,
             runtime,
             dir: None,
@@ -202,6 +204,12 @@ impl Leadership {
             apis: watch::Sender::default(),
             is_made: watch::channel(false).1,
         }
+    }
+
+    /// Lets the release controller ask the nodes about ports.
+    pub(crate) fn with_ports(mut self, ports: Arc<dyn NodePorts>) -> Self {
+        self.ports = Some(ports);
+        self
     }
 
     /// Sets the server's directory, so that the leader finds the proofs of death of local nodes.
@@ -377,6 +385,7 @@ impl Leadership {
             root: self.root.clone(),
             meter: self.meter.clone(),
             adapters: self.server.adapters(&self.runtime),
+            ports: self.ports.clone(),
             ingress_checks: phalanx_ingress::CHECKS,
             profiles: self.profiles.clone(),
             fault: None,

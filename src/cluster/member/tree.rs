@@ -115,6 +115,7 @@ pub(super) fn member(member: &Shared, profiles: Vec<Profile>) -> SupervisorSpec 
         children.push(sharding::child(member, &server));
         let Shared { me, roster, leases, .. } = member.clone();
         let (meter, runtime) = (member.view().meter(), Handle::current());
+        let ports = Arc::new(member.view());
         #[cfg(feature = "containers")]
         let volumes = super::volumes::cluster(member);
         let leadership = ChildSpec::actor("leadership", move || {
@@ -123,7 +124,7 @@ pub(super) fn member(member: &Shared, profiles: Vec<Profile>) -> SupervisorSpec 
                 Leadership::new(server.clone(), roster.clone(), leases.clone(), root, meter, profiles, runtime.clone());
             #[cfg(feature = "containers")]
             let leadership = leadership.with_volumes(volumes.clone());
-            leadership.in_directory(me.dir.clone())
+            leadership.with_ports(ports.clone()).in_directory(me.dir.clone())
         });
         children.push(leadership.placement(CONTROL_THREAD));
     }

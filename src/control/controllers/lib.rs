@@ -88,6 +88,7 @@ use tokio::sync::watch;
 
 use self::configuration::ConfigFollowers;
 use self::reconcile::{Fault, Reconciler, listening_child};
+pub use self::release::NodePorts;
 use self::watches::Watches;
 use self::writer::Writer;
 use phalanx_objects::{Recorder, Registry};
@@ -113,6 +114,8 @@ pub struct ControlDeps {
     pub meter: autoscaler::Meter,
     /// Queries custom and external metrics.
     pub adapters: autoscaler::Adapters,
+    /// Queries the ports of nodes. Without it, the ports of a release are not checked.
+    pub ports: Option<Arc<dyn NodePorts>>,
     /// Finds what the Ingress proxy cannot apply.
     pub ingress_checks: ProxyChecks,
     /// The scheduler profiles of the embedding program.
@@ -134,8 +137,9 @@ const CONTROLLERS: &[fn(&Scope) -> ChildSpec] = &[
     |scope| scope.controller("daemonset-controller", ConfigFollowers::<DaemonSet>::new),
     |scope| {
         let runtime = scope.deps.runtime.clone();
+        let ports = scope.deps.ports.clone();
         scope.controller(phalanx_api::release::CONTROLLER, move |writer, watches| {
-            release::Releases::new(writer, watches, &runtime)
+            release::Releases::new(writer, watches, ports.clone(), &runtime)
         })
     },
     |scope| scope.controller("cronjob-controller", cronjob::CronJobs::new),

@@ -41,6 +41,9 @@ pub struct Record {
     /// The command counts this up while it applies.
     pub heartbeat: u64,
     pub state: State,
+    /// Set if the command waits for the verdict: its `--timeout`, or 0.
+    #[serde(default, rename = "timeoutSeconds", skip_serializing_if = "Option::is_none")]
+    pub timeout_seconds: Option<u64>,
 }
 
 impl Record {
@@ -61,10 +64,7 @@ pub enum State {
     /// The command has more objects to apply, or has given up.
     Applying(Option<Abort>),
     /// Everything is applied, and the controller waits for it to stay up.
-    Watched {
-        /// Whether the command has yet to report what the nodes say about ports and volumes.
-        awaits_report: bool,
-    },
+    Watched,
     Kept {
         /// Until this Unix time, a crash still rolls it back.
         probation_until: Option<i64>,
@@ -76,13 +76,11 @@ pub enum State {
 }
 
 impl State {
-    /// Watched by the controller alone.
-    pub const WATCHED: Self = Self::Watched { awaits_report: false };
     /// Kept for good.
     pub const FINAL: Self = Self::Kept { probation_until: None };
 
     pub fn is_undecided(&self) -> bool {
-        matches!(self, Self::Applying(None) | Self::Watched { .. })
+        matches!(self, Self::Applying(None) | Self::Watched)
     }
 }
 
@@ -100,8 +98,7 @@ pub struct Abort {
 enum Stored {
     Applying,
     Failed(Abort),
-    Watched,
-    #[serde(alias = "Succeeded")]
+    #[serde(alias = "Watched", alias = "Succeeded")]
     Applied,
     Probation {
         until: i64,
@@ -116,8 +113,7 @@ impl From<Stored> for State {
         match stored {
             Stored::Applying => Self::Applying(None),
             Stored::Failed(abort) => Self::Applying(Some(abort)),
-            Stored::Watched => Self::Watched { awaits_report: true },
-            Stored::Applied => Self::WATCHED,
+            Stored::Applied => Self::Watched,
             Stored::Probation { until } => Self::Kept { probation_until: Some(until) },
             Stored::Final => Self::FINAL,
             Stored::Returning(outcome) => Self::RolledBack { outcome, is_complete: false },
@@ -130,8 +126,7 @@ impl From<State> for Stored {
     fn from(state: State) -> Self {
         match state {
             State::Applying(abort) => abort.map_or(Self::Applying, Self::Failed),
-            State::Watched { awaits_report: true } => Self::Watched,
-            State::Watched { awaits_report: false } => Self::Applied,
+            State::Watched => Self::Applied,
             State::Kept { probation_until } => probation_until.map_or(Self::Final, |until| Self::Probation { until }),
             State::RolledBack { outcome, is_complete: false } => Self::Returning(outcome),
             State::RolledBack { outcome, is_complete: true } => Self::RolledBack(outcome),

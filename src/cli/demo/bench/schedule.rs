@@ -312,6 +312,7 @@ pub fn control_deps(registry: Registry) -> ControlDeps {
         // There are no autoscalers.
         meter: Arc::new(|_| Box::pin(async { None })),
         adapters: Arc::new(|_| Box::pin(async { Ok(None) })),
+        ports: None,
         ingress_checks: phalanx_ingress::CHECKS,
         profiles: Vec::new(),
         fault: None,

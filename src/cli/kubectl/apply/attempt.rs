@@ -35,14 +35,21 @@ impl Attempt {
     }
 
     /// Begins a release, or continues an undecided one, so that a failure returns to the last good release. Warns and
-    /// returns `None` if the cluster does not allow that.
-    pub async fn begin(client: &ApiClient, path: String, progress: &Progress) -> Result<Option<Self>, CliError> {
+    /// returns `None` if the cluster does not allow that. See [`Record::timeout_seconds`].
+    pub async fn begin(
+        client: &ApiClient,
+        path: String,
+        timeout_seconds: Option<u64>,
+        progress: &Progress,
+    ) -> Result<Option<Self>, CliError> {
         // Phalanx rejects this value, while Kubernetes' own server ignores the parameter.
         let obstacle = match client.find(&format!("{path}?release=-")).await {
-            Err(CliError::Server { code: 400 | 403, .. }) => match Self::open(client, path, progress).await {
-                Err(CliError::Server { code: 403, message, .. }) => message,
-                opened => return opened.map(Some),
-            },
+            Err(CliError::Server { code: 400 | 403, .. }) => {
+                match Self::open(client, path, timeout_seconds, progress).await {
+                    Err(CliError::Server { code: 403, message, .. }) => message,
+                    opened => return opened.map(Some),
+                }
+            }
             Err(error) => return Err(error),
             Ok(_) => "this server does not track releases".to_owned(),
         };
@@ -51,7 +58,12 @@ impl Attempt {
         Ok(None)
     }
 
-    async fn open(client: &ApiClient, path: String, progress: &Progress) -> Result<Self, CliError> {
+    async fn open(
+        client: &ApiClient,
+        path: String,
+        timeout_seconds: Option<u64>,
+        progress: &Progress,
+    ) -> Result<Self, CliError> {
         let command = format!("{:016x}", rand::random::<u64>());
 
         loop {
@@ -67,8 +79,13 @@ impl Attempt {
                 _ => command.clone(),
             };
 
-            let record =
-                Record { id: id.clone(), command: command.clone(), heartbeat: 0, state: State::Applying(None) };
+            let record = Record {
+                id: id.clone(),
+                command: command.clone(),
+                heartbeat: 0,
+                state: State::Applying(None),
+                timeout_seconds,
+            };
             if store(client, &path, &stored, &record).await? {
                 return Ok(Self { path, id, command });
             }
@@ -108,13 +125,8 @@ impl Attempt {
     }
 
     /// Leaves the release to the controller, unless it has failed or was taken over.
-    pub async fn finish(&self, client: &ApiClient, awaits_report: bool) -> Result<(), CliError> {
-        if self.update(client, Some(State::Watched { awaits_report })).await? { Ok(()) } else { Err(ended()) }
-    }
-
-    /// Reports that the command has found no problem which the controller cannot see.
-    pub async fn report_no_problem(&self, client: &ApiClient) -> Result<(), CliError> {
-        self.update(client, Some(State::WATCHED)).await.map(drop)
+    pub async fn finish(&self, client: &ApiClient) -> Result<(), CliError> {
+        if self.update(client, Some(State::Watched)).await? { Ok(()) } else { Err(ended()) }
     }
 
     /// Gives up because of `error`, unless the release has a verdict already. Returns what has become of it.

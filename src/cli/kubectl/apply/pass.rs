@@ -71,7 +71,7 @@ impl Pass<'_, '_> {
             self.release.take_ports(self.projects, self.progress).await?;
         }
         match &self.projects.attempt {
-            Some(attempt) => attempt.finish(self.client, self.waits).await,
+            Some(attempt) => attempt.finish(self.client).await,
             None => Ok(()),
         }
     }

@@ -1,5 +1,5 @@
 //! `apply --progress`: observes the applied objects until [`verdict`] has decided, then prints their URLs or what `why`
-//! finds. Whether a release is rolled back is the release controller's decision, which this module informs and awaits.
+//! finds. Whether a release is rolled back is the release controller's decision, which this module awaits.
 //!
 //! It never connects to a pod: a proxy would accept for a dead program, and this machine may have no
 //! route to the nodes. Instead, the nodes report which ports listen.
@@ -114,8 +114,7 @@ impl<'a> Release<'a> {
         projects.pass_ports(self.client).await
     }
 
-    /// Waits until the release controller has kept the release, and explains each problem once. The controller sees
-    /// neither sockets nor events, so this reports whether those show a lasting problem.
+    /// Waits until the release controller has kept the release, and explains each problem once.
     ///
     /// # Errors
     /// The release was rolled back, also because the time of `--timeout` is over.
@@ -129,39 +128,26 @@ impl<'a> Release<'a> {
                 return Ok(());
             }
             let is_late = self.deadline.is_some_and(|deadline| Instant::now() >= deadline);
-            let is_over = is_late || !matches!(state, Some(State::Watched { .. }));
+            let is_over = is_late || state != Some(State::Watched);
 
             self.observe_workloads(begun.elapsed()).await?;
             for part in &mut self.workloads {
                 part.is_rolled_back |= matches!(state, Some(State::RolledBack { .. }));
             }
 
-            let has_started = !is_over && !self.workloads.iter().any(|part| self.delays_report(part));
-            if has_started {
-                self.observe_routes(begun.elapsed()).await?;
-            }
-
             let mut waiting = "the cluster's verdict".to_owned();
-            let mut problem = None;
-            for part in self.workloads.iter().chain(self.routes.iter().filter(|_| has_started)) {
+            for part in &self.workloads {
                 let Some((_, why)) = part.pending().filter(|_| self.decides(part)) else { continue };
-                let name = named(&part.seen.object);
-                waiting = format!("{name}: {why}");
-                if matches!(part.verdict, Verdict::Failed(_)) && part.judge.is_suspect() {
-                    problem = Some(format!("{name} failed: {why}"));
-                }
+                waiting = format!("{}: {why}", named(&part.seen.object));
                 if (is_over || matches!(part.verdict, Verdict::Failed(_))) && !explained.contains(&part.path) {
                     explained.push(part.path.clone());
                     part.explain(self.client).await;
                 }
             }
 
-            if is_over || problem.is_some() {
-                let why = problem.unwrap_or_else(|| format!("timed out waiting for {waiting}"));
-                return Err(attempt.fail(self.client, CliError::new(why), progress).await?);
-            }
-            if state != Some(State::WATCHED) && !self.parts().any(|part| self.delays_report(part)) {
-                attempt.report_no_problem(self.client).await?;
+            if is_over {
+                let error = CliError::new(format!("timed out waiting for {waiting}"));
+                return Err(attempt.fail(self.client, error, progress).await?);
             }
             progress.set(harmless(&format!("Waiting for {waiting}")));
             tokio::time::sleep((begun.elapsed() / 20).clamp(PAUSE_MIN, PAUSE_MAX)).await;
@@ -342,12 +328,6 @@ impl<'a> Release<'a> {
     fn is_idle(&self, service: &Value) -> bool {
         let workloads = self.workloads.iter().map(|part| &part.seen.object);
         workloads.filter(|workload| verdict::selects(service, workload)).map(verdict::replicas).max() == Some(0)
-    }
-
-    /// Whether it is too early to tell if requests reach a part.
-    fn delays_report(&self, part: &Part) -> bool {
-        let is_starting = matches!(part.verdict, Verdict::Starting(_) | Verdict::Retrying(_));
-        is_starting && part.seen.object["kind"] != "Job" && self.decides(part)
     }
 
     fn decides(&self, part: &Part) -> bool {

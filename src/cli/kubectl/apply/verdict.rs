@@ -4,7 +4,7 @@
 //!   Observation, Moment ──▶ Judge ──▶ Verdict
 //!       crashes? ─▶ blocked? ─▶ rolled out? ─▶ listens? ─▶ has stayed up?
 //! ```
-//! Pure. A problem fails the release once it has lasted for its grace period. What may be only slow has none, and is
+//! Pure. A problem fails the command once it has lasted for its grace period. What may be only slow has none, and is
 //! left to the caller's timeout.
 
 use std::time::Duration;
@@ -132,11 +132,6 @@ impl Judge {
     /// Whether a problem is within its grace period, or beyond it.
     pub fn has_problem(&self) -> bool {
         self.problem.is_some()
-    }
-
-    /// Whether the present problem is one of those that may be a phase of a slow start, such as a wrong port.
-    pub fn is_suspect(&self) -> bool {
-        self.problem.is_some_and(|(grace, _)| grace == SUSPECT_GRACE)
     }
 
     /// Whether the pods started so recently that they may yet begin to listen.

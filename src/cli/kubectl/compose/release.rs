@@ -21,7 +21,12 @@ use crate::rollout::rolled_back::is_wanted;
 
 impl Projects {
     /// Begins a release with one verdict, if a service asks for rollback and there is something to return to.
-    pub async fn begin_release(&mut self, client: &ApiClient, progress: &Progress) -> Result<(), CliError> {
+    pub async fn begin_release(
+        &mut self,
+        client: &ApiClient,
+        timeout_seconds: Option<u64>,
+        progress: &Progress,
+    ) -> Result<(), CliError> {
         let Some(last) = self.wanted.last().filter(|_| self.is_whole) else { return Ok(()) };
         let path = Attempt::path(&last.namespace, live::project(&last.object).unwrap_or_default());
         let had_release = self.live.iter().any(|old| meta::annotation(&old.object, RELEASE).is_some());
@@ -34,7 +39,7 @@ impl Projects {
         });
 
         if asks && (had_release || is_running) {
-            self.attempt = Attempt::begin(client, path, progress).await?;
+            self.attempt = Attempt::begin(client, path, timeout_seconds, progress).await?;
         } else if had_release && client.find(&path).await?.is_some() {
             client.delete(&path, &json!({})).await?;
         }

@@ -4,8 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use phalanx_api::Status;
-use phalanx_api::reports::Protocol;
+use phalanx_api::reports::{FailedBind, PodPorts, Protocol};
+use phalanx_controllers::NodePorts;
+use phalanx_gateway::NodeAccess;
 use phalanx_membership::roster::{MEMBERSHIP_PATH, for_servers};
 use phalanx_node::Agent;
 use phalanx_transport::{Remote, Transport};
@@ -14,7 +17,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::sync::watch;
 
+use super::View;
+
 const TIMEOUT: Duration = Duration::from_secs(3);
+
+type Report<'a, T> = BoxFuture<'a, Result<T, Status>>;
 
 #[derive(Serialize, Deserialize)]
 pub(super) enum PortsRequest {
@@ -35,6 +42,16 @@ impl Remote for PortsRequest {
     const NAME: &'static str = "Ports";
     /// JSON, so that versions with different fields stay compatible.
     type Reply = String;
+}
+
+impl NodePorts for View {
+    fn of_pod<'a>(&'a self, node: &'a str, uid: &'a str, ports: BTreeSet<(Protocol, u16)>) -> Report<'a, PodPorts> {
+        self.pod_ports(node, uid, ports)
+    }
+
+    fn of_service<'a>(&'a self, node: &'a str, namespace: &'a str, name: &'a str) -> Report<'a, Vec<FailedBind>> {
+        self.failed_binds(node, namespace, name)
+    }
 }
 
 pub(super) fn serve(transport: &Transport, agent: Arc<Agent>, servers: watch::Receiver<Vec<String>>) {

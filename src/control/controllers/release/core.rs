@@ -9,7 +9,8 @@ use k8s_openapi::api::core::v1::Pod;
 use phalanx_api::release::{Change, Outcome, Record, Stamp, State};
 use phalanx_api::{Object, meta};
 
-use super::member::{Member, is_stopping, is_workload};
+use super::faults::Fault;
+use super::member::{Member, is_published, is_stopping, is_workload};
 use super::outcome;
 use crate::revisions::probation::PERIOD;
 
@@ -19,8 +20,12 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a Job that nothing depends on holds up the verdict. A service with `restart: "no"` need not ever finish.
 const JOB_WAIT: Duration = Duration::from_secs(30);
-/// How long a waiting command may take to find that requests would not reach a ready pod. It may have been ended.
-const REPORT_WAIT: Duration = Duration::from_secs(60);
+/// How long the nodes get to open the ports of a Service, or fail to.
+const BIND_WAIT: Duration = Duration::from_secs(2);
+/// How long a ready pod may refuse requests, if no user is waiting who could give it more time.
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a fault may last that is likely to be a slow start.
+const SLOW_START_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(super) struct View<'a> {
     pub record: Option<&'a Record>,
@@ -29,6 +34,8 @@ pub(super) struct View<'a> {
     pub pods: &'a [Pod],
     /// For how long this controller has seen neither a change of the record nor the progress of a rollout.
     pub quiet: Duration,
+    /// The worst fault of the release, and for how long it has been the same.
+    pub fault: Option<(Fault, Duration)>,
     pub now: Timestamp,
 }
 
@@ -97,11 +104,12 @@ fn judge(view: &View<'_>, record: &Record, members: &[Member<'_>]) -> Option<Sta
 
         let is_over = view.now.as_second() >= until || view.quiet >= PERIOD.unsigned_abs();
         let is_down = members.iter().any(|member| member.asks_for_rollback() && member.is_down());
-        return is_over.then_some(if is_down { State::WATCHED } else { State::FINAL });
+        let is_refused = matches!(view.fault, Some((Fault::Refused(_), _)));
+        return is_over.then_some(if is_down || is_refused { State::Watched } else { State::FINAL });
     }
 
     // A service that does not ask for rollback may be waiting for one that is starting, or has yet to be applied.
-    let is_applied = matches!(record.state, State::Watched { .. });
+    let is_applied = record.state == State::Watched;
     let mut judged = members.iter().filter(|member| {
         member.asks_for_rollback() || is_applied && !members.iter().any(|other| other.excuses(member, view.now))
     });
@@ -120,16 +128,35 @@ fn judge(view: &View<'_>, record: &Record, members: &[Member<'_>]) -> Option<Sta
         return Some(roll_back(&why, true));
     }
 
+    // A fault that keeps changing must end the release too.
+    let fault = view.fault.as_ref().and_then(|(fault, age)| Some((grace(fault, record)?, *age)));
+    if let Some(((why, grace), age)) = fault
+        && age.max(view.quiet.saturating_sub(SLOW_START_TIMEOUT * 2)) >= grace
+    {
+        return Some(roll_back(why, true));
+    }
+
     let pending = members.iter().filter(|member| !member.is_up(view.now));
     let Some(first) = pending.min_by_key(|member| member.deadline()) else {
         let awaits_job = view.quiet < JOB_WAIT && own().any(|member| member.is_job() && !member.has_run());
-        let awaits_report =
-            view.quiet < REPORT_WAIT && record.state != State::WATCHED && own().any(|member| !member.is_job());
+        let awaits_ports = fault.is_some() || view.quiet < BIND_WAIT && own().any(|it| is_published(it.object));
         let probation_until = (!is_final).then_some(view.now.as_second() + PERIOD.as_secs());
-        return (!awaits_job && !awaits_report).then_some(State::Kept { probation_until });
+        return (!awaits_job && !awaits_ports).then_some(State::Kept { probation_until });
     };
     let why = format!("{} made no progress for {} s", first.name(), first.deadline().as_secs());
     (view.quiet >= first.deadline()).then(|| roll_back(&why, true))
+}
+
+/// Returns the cause of a fault and how long it may last, unless it does not count.
+fn grace<'a>(fault: &'a Fault, record: &Record) -> Option<(&'a str, Duration)> {
+    let (why, least) = match (fault, record.timeout_seconds) {
+        // Files also publish ports on which nothing ever listens. Only a waiting `apply` promises that they answer.
+        (Fault::Silent(_), None) => return None,
+        (Fault::Silent(why), Some(_)) | (Fault::Blocked(why), None) => (why, SLOW_START_TIMEOUT),
+        (Fault::Refused(why), None) => (why, REFUSAL_TIMEOUT),
+        (Fault::Refused(why) | Fault::Blocked(why), Some(_)) => (why, START_TIMEOUT),
+    };
+    Some((why.as_str(), least.max(Duration::from_secs(record.timeout_seconds.unwrap_or(0)))))
 }
 
 impl Plan {

@@ -26,7 +26,7 @@ pub(super) struct Member<'a> {
     pub stamp: Stamp,
     /// The object before the release, if that is known.
     pub before: Option<Object>,
-    new_pods: Vec<&'a Pod>,
+    pub new_pods: Vec<&'a Pod>,
     old_pods: Vec<&'a Pod>,
 }
 
@@ -75,8 +75,11 @@ impl<'a> Member<'a> {
 
     /// Whether it is a Job with this condition.
     pub fn has_ended(&self, how: &str) -> bool {
-        let mut conditions = items(&self.object["status"]["conditions"]);
-        self.is_job() && conditions.any(|condition| condition["type"] == how && condition["status"] == "True")
+        self.is_job() && self.has_condition(how)
+    }
+
+    pub fn has_condition(&self, name: &str) -> bool {
+        items(&self.object["status"]["conditions"]).any(|found| found["type"] == name && found["status"] == "True")
     }
 
     /// Whether it is a Job or another task that has completed, and so may have migrated data.
@@ -184,11 +187,11 @@ impl<'a> Member<'a> {
         Duration::from_secs(own) + self.probation().monitor().unsigned_abs()
     }
 
-    fn replaces_pods(&self) -> bool {
+    pub fn replaces_pods(&self) -> bool {
         self.runs() && self.before.as_ref().is_none_or(|before| revision(before) != revision(self.object))
     }
 
-    fn replicas(&self) -> usize {
+    pub fn replicas(&self) -> usize {
         let scheduled = self.object["status"]["desiredNumberScheduled"].as_u64();
         self.object["spec"]["replicas"].as_u64().or(scheduled).unwrap_or(0) as usize
     }
@@ -201,6 +204,11 @@ impl<'a> Member<'a> {
 /// Whether an object is a Deployment, a StatefulSet or a DaemonSet.
 pub(super) fn is_workload(object: &Object) -> bool {
     !matches!(meta::kind(object), "Service" | "Job")
+}
+
+/// Whether an object is a Service with ports of the nodes.
+pub(super) fn is_published(object: &Object) -> bool {
+    matches!(object["spec"]["type"].as_str(), Some("LoadBalancer" | "NodePort"))
 }
 
 /// Whether a pod of a service is terminating.
@@ -229,7 +237,7 @@ fn waits_for(status: &ContainerStatus) -> Option<&str> {
     status.state.as_ref()?.waiting.as_ref()?.reason.as_deref()
 }
 
-fn is_running(pod: &Pod) -> bool {
+pub(super) fn is_running(pod: &Pod) -> bool {
     let runs = |status: &ContainerStatus| status.state.as_ref().is_some_and(|state| state.running.is_some());
     pods::is_ready(pod) || !containers(pod).is_empty() && containers(pod).iter().all(runs)
 }

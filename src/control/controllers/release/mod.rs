@@ -2,17 +2,20 @@
 //! out. [`phalanx_api::release`] has the states.
 //!
 //! ```text
+//!   events, the ports of nodes ────▶ faults ────┐
 //!   record, stamped objects, pods ─▶ member ─▶ core: the next state, or writes ─▶ reconciler
 //!                                               └─ outcome: what returns, what stays, and the report
 //! ```
 
 mod core;
+mod faults;
 mod member;
 mod outcome;
 mod reconciler;
 #[cfg(test)]
 mod tests;
 
+pub use self::faults::NodePorts;
 pub(crate) use self::reconciler::Releases;
 
 const PROJECT: &str = "phalanx.dev/compose-project";

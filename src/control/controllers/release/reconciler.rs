@@ -19,6 +19,7 @@ use tokio::runtime::Handle;
 
 use super::PROJECT;
 use super::core::{self, Plan, View};
+use super::faults::{Fault, NodePorts, Observer};
 use super::member::{is_stopping, is_workload, named};
 use crate::deployment::template::annotation;
 use crate::index::Index;
@@ -31,6 +32,8 @@ const POLL: Duration = Duration::from_secs(1);
 
 /// The version of a record and, once that is watched, the number of updated pods and whether one is stopping.
 type Progress = (Option<u64>, Option<(u64, bool)>);
+/// A value for each release, and since when it has been the same.
+type Timers<T> = Mutex<HashMap<Key, (T, Instant)>>;
 
 /// The release controller. Its keys are those of the records.
 pub(crate) struct Releases {
@@ -38,15 +41,25 @@ pub(crate) struct Releases {
     watches: Watches,
     hub: Hub<ConfigMap>,
     records: Mutex<Index<ConfigMap>>,
-    progress: Mutex<HashMap<Key, (Progress, Instant)>>,
+    nodes: Option<Arc<dyn NodePorts>>,
+    progress: Timers<Progress>,
+    faults: Timers<Option<Fault>>,
 }
 
 impl Releases {
-    pub fn new(writer: Writer, watches: Watches, runtime: &Handle) -> Self {
+    pub fn new(writer: Writer, watches: Watches, nodes: Option<Arc<dyn NodePorts>>, runtime: &Handle) -> Self {
         let label = LabelSelector::parse(&format!("{RELEASE}={RECORD}")).expect("invariant: a constant selector");
         let hub = Hub::start_with(writer.registry(), runtime, InformerOptions { label, ..InformerOptions::default() });
 
-        Self { writer, watches, hub, records: Mutex::default(), progress: Mutex::default() }
+        Self {
+            writer,
+            watches,
+            hub,
+            records: Mutex::default(),
+            nodes,
+            progress: Mutex::default(),
+            faults: Mutex::default(),
+        }
     }
 
     async fn pass(&self, key: &Key, namespace: &str, project: &str) -> Result<Next, Status> {
@@ -72,9 +85,21 @@ impl Releases {
 
         let state = record.as_ref().map(|record| &record.state);
         let updated: u64 = objects.iter().filter_map(updated_pods).sum();
-        let rollout = matches!(state, Some(State::Watched { .. })).then_some((updated, is_stopping(&pods)));
-        let quiet = self.quiet(key, (meta::resource_version(&stored), rollout));
-        let view = View { record: record.as_ref(), objects: &objects, pods: &pods, quiet, now: Timestamp::now() };
+        let rollout = matches!(state, Some(State::Watched)).then_some((updated, is_stopping(&pods)));
+        let quiet = age(&self.progress, key, (meta::resource_version(&stored), rollout));
+
+        let observer = Observer { registry, nodes: self.nodes.as_deref(), objects: &objects, pods: &pods };
+        let fault = match &record {
+            Some(Record { id, state: State::Watched | State::Kept { probation_until: Some(_) }, .. }) => {
+                observer.worst(id).await
+            }
+            _ => None,
+        };
+        let fault_age = age(&self.faults, key, fault.clone());
+        let fault = fault.map(|fault| (fault, fault_age));
+
+        let view =
+            View { record: record.as_ref(), objects: &objects, pods: &pods, quiet, fault, now: Timestamp::now() };
         let next = self.carry_out(core::plan(&view), state).await?;
 
         let Some(mut record) = record else { return Ok(Next::Settled) };
@@ -125,16 +150,6 @@ impl Releases {
             self.update(object).await?;
         }
         Ok(plan.state)
-    }
-
-    /// Returns for how long `progress` has been the same.
-    fn quiet(&self, key: &Key, progress: Progress) -> Duration {
-        let mut all = self.progress.lock();
-        let known = all.get(key).filter(|(known, _)| *known == progress);
-        let since = known.map_or_else(Instant::now, |(_, since)| *since);
-
-        all.insert(Arc::clone(key), (progress, since));
-        since.elapsed()
     }
 
     /// Returns null if there is none.
@@ -204,6 +219,7 @@ impl Reconciler for Releases {
         }
 
         self.progress.lock().remove(&key);
+        self.faults.lock().remove(&key);
         Ok(Next::Gone)
     }
 }
@@ -226,6 +242,16 @@ fn on_object<K: ApiObject>(event: &InformerEvent<K>, keys: &mut Vec<Key>) {
         let namespace = metadata.namespace.as_deref().unwrap_or_default();
         keys.push(format!("{namespace}/{project}{RECORD_SUFFIX}").into());
     }
+}
+
+/// Returns for how long a release has had this value.
+fn age<T: PartialEq>(timers: &Timers<T>, key: &Key, value: T) -> Duration {
+    let mut all = timers.lock();
+    let known = all.get(key).filter(|(known, _)| *known == value);
+    let since = known.map_or_else(Instant::now, |(_, since)| *since);
+
+    all.insert(Arc::clone(key), (value, since));
+    since.elapsed()
 }
 
 fn updated_pods(workload: &Object) -> Option<u64> {

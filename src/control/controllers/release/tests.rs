@@ -5,6 +5,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, Pod, Service};
 use phalanx_api::release::{Abort, Change, Membership, RELEASE, RETIRED, Record, Stamp, State, stamp};
+use phalanx_api::reports::{PodPorts, Protocol, Socket};
 use phalanx_api::rollback::AUTO_ROLLBACK;
 use phalanx_api::{Patch, meta};
 use phalanx_objects::WriteOptions;
@@ -12,6 +13,7 @@ use phalanx_pods::completion::{MAY_COMPLETE, RUN_ONCE};
 use serde_json::{Value, json};
 
 use super::core::{Plan, View, plan};
+use super::faults::{Fault, Ports};
 use super::member::named;
 use super::{PROJECT, REVISION, SERVICE};
 use crate::tests::Cluster;
@@ -23,7 +25,7 @@ fn membership() -> Membership {
 }
 
 fn record(state: State) -> Record {
-    Record { id: "a".to_owned(), command: "a".to_owned(), heartbeat: 0, state }
+    Record { id: "a".to_owned(), command: "a".to_owned(), heartbeat: 0, state, timeout_seconds: None }
 }
 
 fn failed() -> State {
@@ -62,7 +64,8 @@ fn crashing(service: &str, image: &str) -> Pod {
 }
 
 fn pass(state: State, objects: &[Value], pods: &[Pod], quiet_s: u64) -> Plan {
-    plan(&View { record: Some(&record(state)), objects, pods, quiet: Duration::from_secs(quiet_s), now: NOW })
+    let quiet = Duration::from_secs(quiet_s);
+    plan(&View { record: Some(&record(state)), objects, pods, quiet, fault: None, now: NOW })
 }
 
 fn names(objects: &[Value]) -> Vec<String> {
@@ -80,7 +83,7 @@ fn a_crash_returns_everything_but_the_database_and_the_migration() {
         migration("a"),
     ];
 
-    let state = pass(State::WATCHED, &objects, &[crashing("web", "site:2")], 0).state;
+    let state = pass(State::Watched, &objects, &[crashing("web", "site:2")], 0).state;
     let Some(State::RolledBack { outcome, .. }) = state else { panic!("{state:?}") };
     assert_eq!(
         outcome.report,
@@ -154,7 +157,7 @@ fn ready_for(seconds: i64) -> Value {
 fn a_release_is_kept_once_it_has_stayed_up_and_outlived_a_crash() {
     let is_kept = |status: Value| {
         let (web, pod) = web_with(status);
-        pass(State::WATCHED, &[web], &[pod], 0).state == Some(State::Kept { probation_until: Some(60) })
+        pass(State::Watched, &[web], &[pod], 0).state == Some(State::Kept { probation_until: Some(60) })
     };
     assert_eq!([3, 6].map(|seconds| is_kept(ready_for(seconds))), [false, true]);
 
@@ -182,7 +185,7 @@ fn a_crash_in_the_minute_after_a_success_rolls_back_unless_a_migration_has_run()
 
     for id in ["a", "earlier"] {
         let objects = [web.clone(), migration(id)];
-        assert_eq!(pass(State::WATCHED, &objects, &up, 0).state, Some(State::FINAL));
+        assert_eq!(pass(State::Watched, &objects, &up, 0).state, Some(State::FINAL));
         assert_eq!(pass(kept(1), &objects, &crashed, 0).state, Some(State::FINAL));
     }
 
@@ -193,23 +196,63 @@ fn a_crash_in_the_minute_after_a_success_rolls_back_unless_a_migration_has_run()
 }
 
 #[test]
-fn a_ready_pod_is_kept_only_after_the_report_of_a_waiting_command() {
+fn a_fault_delays_the_verdict_and_fails_the_release_if_it_lasts() {
     let (web, pod) = web_with(ready_for(6));
     let objects = [web];
     let pods = [pod];
-    let awaiting = || State::Watched { awaits_report: true };
+    let next = |record: &Record, fault: &Fault, age_s: u64| {
+        let fault = Some((fault.clone(), Duration::from_secs(age_s)));
+        plan(&View { record: Some(record), objects: &objects, pods: &pods, quiet: Duration::ZERO, fault, now: NOW })
+            .state
+    };
+    let [refused, blocked, silent] = [Fault::Refused, Fault::Blocked, Fault::Silent].map(|kind| kind("no".to_owned()));
 
-    assert_eq!(pass(awaiting(), &objects, &pods, 59).state, None);
-    assert!(matches!(pass(awaiting(), &objects, &pods, 60).state, Some(State::Kept { .. })));
-    assert!(matches!(pass(failed(), &objects, &pods, 0).state, Some(State::RolledBack { .. })));
-    assert_eq!(pass(awaiting(), &[], &[], 0).state, Some(State::FINAL));
+    for (fault, timeout_seconds, grace_s) in [
+        (&refused, Some(0), 20),
+        (&refused, Some(90), 90),
+        (&refused, None, 60),
+        (&blocked, Some(0), 20),
+        (&blocked, None, 300),
+        (&silent, Some(0), 300),
+    ] {
+        let watched = Record { timeout_seconds, ..record(State::Watched) };
+        assert_eq!(next(&watched, fault, grace_s - 1), None, "{fault:?}");
+        assert!(matches!(next(&watched, fault, grace_s), Some(State::RolledBack { .. })), "{fault:?}");
+    }
+
+    assert!(matches!(next(&record(State::Watched), &silent, 0), Some(State::Kept { .. })));
+    assert_eq!(next(&record(State::Kept { probation_until: Some(0) }), &refused, 0), Some(State::Watched));
+}
+
+#[test]
+fn a_pod_must_answer_on_one_of_its_published_ports() {
+    let socket = |address: &str| Socket { protocol: Protocol::Tcp, address: address.parse().unwrap() };
+    let fault = |published: &[u16], is_ready: bool, listener: Option<&str>| {
+        let listening = Vec::from_iter(listener.map(socket));
+        let (open, closed) =
+            [socket("0.0.0.0:80"), socket("0.0.0.0:443")].into_iter().partition(|it| listening.contains(it));
+        let report = PodPorts { open, closed, listening, is_complete: true, ..PodPorts::default() };
+
+        let published = published.iter().map(|number| (Protocol::Tcp, *number)).collect();
+        Ports { published, declared: [(Protocol::Tcp, 80)].into() }.fault("web", is_ready, &report)
+    };
+
+    assert_eq!(fault(&[80, 443], true, Some("0.0.0.0:443")), None);
+    assert!(matches!(fault(&[80], true, Some("0.0.0.0:81")), Some(Fault::Refused(_))));
+    assert!(matches!(fault(&[80], false, Some("127.0.0.1:80")), Some(Fault::Blocked(_))));
+    assert!(matches!(fault(&[80], true, None), Some(Fault::Silent(_))));
+    assert_eq!(fault(&[80], false, None), None);
+
+    assert!(matches!(fault(&[], true, Some("127.0.0.1:80")), Some(Fault::Refused(_))));
+    assert_eq!(fault(&[], true, Some("0.0.0.0:81")), None);
+    assert_eq!(fault(&[8080], true, None), None, "the node could not check it");
 }
 
 #[test]
 fn a_running_job_holds_up_the_verdict_for_a_while() {
     let mut running = migration("a");
     running["status"] = Value::Null;
-    let after = |job: &Value, quiet_s| pass(State::WATCHED, std::slice::from_ref(job), &[], quiet_s).state;
+    let after = |job: &Value, quiet_s| pass(State::Watched, std::slice::from_ref(job), &[], quiet_s).state;
 
     assert_eq!(after(&running, 29), None);
     assert_eq!(after(&running, 30), Some(State::Kept { probation_until: Some(60) }));
@@ -223,7 +266,7 @@ fn a_pod_that_cannot_start_fails_its_release_and_a_slow_one_does_not() {
     let unscheduled = json!({"conditions": [{"type": "PodScheduled", "status": "False"}]});
     let returns = |status: &Value, quiet_s| {
         let (web, pod) = web_with(status.clone());
-        matches!(pass(State::WATCHED, &[web], &[pod], quiet_s).state, Some(State::RolledBack { .. }))
+        matches!(pass(State::Watched, &[web], &[pod], quiet_s).state, Some(State::RolledBack { .. }))
     };
 
     for status in [waiting("ErrImagePull"), waiting("CreateContainerConfigError"), unscheduled] {
@@ -243,15 +286,15 @@ fn a_worker_may_crash_until_its_database_is_up() {
         Pod { status: serde_json::from_value(status).unwrap(), ..crashing("db", "sql:2") }
     };
 
-    assert!(!returns(State::WATCHED, &[worker()]));
-    assert!(!returns(State::WATCHED, &[worker(), db(-60)]));
-    assert!(returns(State::WATCHED, &[worker(), db(-61)]));
-    assert!(returns(State::WATCHED, &[worker(), crashing("db", "sql:2")]));
+    assert!(!returns(State::Watched, &[worker()]));
+    assert!(!returns(State::Watched, &[worker(), db(-60)]));
+    assert!(returns(State::Watched, &[worker(), db(-61)]));
+    assert!(returns(State::Watched, &[worker(), crashing("db", "sql:2")]));
 
     let mut recovered = json!(worker());
     recovered["status"]["containerStatuses"][0]["state"] = json!({"running": {}});
     recovered["status"]["containerStatuses"][0]["restartCount"] = 3.into();
-    assert!(!returns(State::WATCHED, &[serde_json::from_value(recovered).unwrap(), db(-61)]));
+    assert!(!returns(State::Watched, &[serde_json::from_value(recovered).unwrap(), db(-61)]));
     assert!(!returns(State::Applying(None), &[worker(), db(-61)]));
 }
 
@@ -265,7 +308,7 @@ fn no_starting_service_excuses_a_task_that_gets_no_second_try() {
     pod["spec"] = json!({"containers": [{"name": "c"}]});
     pod["status"]["containerStatuses"] = json!([{"name": "c", "state": {"terminated": exit}}]);
 
-    let state = pass(State::WATCHED, &objects, &[serde_json::from_value(pod).unwrap()], 0).state;
+    let state = pass(State::Watched, &objects, &[serde_json::from_value(pod).unwrap()], 0).state;
     assert!(matches!(state, Some(State::RolledBack { .. })), "{state:?}");
 }
 
@@ -275,8 +318,8 @@ fn a_release_fails_if_it_stalls_or_its_command_ends_halfway() {
 
     assert_eq!(after(State::Applying(None), 19), None);
     assert!(matches!(after(State::Applying(None), 20), Some(State::RolledBack { .. })));
-    assert_eq!(after(State::WATCHED, 604), None);
-    assert!(matches!(after(State::WATCHED, 605), Some(State::RolledBack { .. })));
+    assert_eq!(after(State::Watched, 604), None);
+    assert!(matches!(after(State::Watched, 605), Some(State::RolledBack { .. })));
 }
 
 #[test]
@@ -302,10 +345,13 @@ fn the_stored_formats_stay_readable() {
     assert_eq!(Record::of(&json!({"data": {"release": text}})), Some(record(failed())));
     assert_eq!(serde_json::to_string(&record(failed())).unwrap(), text);
 
+    let waiting = Record { timeout_seconds: Some(90), ..record(failed()) };
+    assert_eq!(json!(waiting)["timeoutSeconds"], 90);
+
     let outcome = json!({"staying": [], "report": "no"});
     for (stored, written) in [
         (json!("Applying"), json!("Applying")),
-        (json!("Watched"), json!("Watched")),
+        (json!("Watched"), json!("Applied")),
         (json!("Applied"), json!("Applied")),
         (json!("Succeeded"), json!("Applied")),
         (json!({"Probation": {"until": 60}}), json!({"Probation": {"until": 60}})),

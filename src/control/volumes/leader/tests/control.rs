@@ -179,6 +179,7 @@ async fn lead(system: &System, registry: &Registry, world: &Shared, first_term: 
         root: watch::Sender::new("root".into()).subscribe(),
         meter: Arc::new(|_| Box::pin(async { None })),
         adapters: Arc::new(|_| Box::pin(async { Ok(None) })),
+        ports: None,
         ingress_checks: phalanx_ingress::CHECKS,
         profiles: Vec::new(),
         fault: None,
