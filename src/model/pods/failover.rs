@@ -110,6 +110,25 @@ pub fn unreachable_toleration(pod: &Pod) -> Option<Option<Duration>> {
     Some(shortest.map(|seconds| Duration::from_secs(u64::try_from(seconds).unwrap_or(0))))
 }
 
+/// Whether the pod has asked to stay on a node that has been lost for this long.
+///
+/// Admission adds no default toleration, so any that a pod has is deliberate.
+pub fn tolerates_loss(pod: &Pod, lost_for: Duration) -> bool {
+    lost_for < replace_after(pod, Duration::ZERO)
+}
+
+/// When a single replica on a silent node gets its replacement: after the `setting` or its toleration, whichever is
+/// longer.
+pub fn replace_after(pod: &Pod, setting: Duration) -> Duration {
+    unreachable_toleration(pod).map_or(setting, |own| setting.max(own.unwrap_or(Duration::MAX)))
+}
+
+/// When a pod on a lost node is evicted, if ever. The arguments are the settings, which the pod's own values override.
+pub fn evict_after(pod: &Pod, not_ready_setting: Duration, evict_setting: Duration) -> Option<Duration> {
+    let tolerated = unreachable_toleration(pod).unwrap_or(Some(evict_setting))?;
+    Some(tolerated.saturating_add(not_ready_after(pod).unwrap_or(not_ready_setting)))
+}
+
 /// Returns one pod of each replica, see [`replicas::one_each`]. A terminating pod is never healthy.
 pub fn one_each<'a>(pods: impl IntoIterator<Item = &'a Arc<Pod>>, is_healthy: fn(&Pod) -> bool) -> Vec<&'a Arc<Pod>> {
     replicas::one_each(pods, |pod| {
@@ -135,4 +154,35 @@ pub fn replaces(pod: &Pod) -> Option<&str> {
 
 fn annotation<'a>(pod: &'a Pod, key: &str) -> Option<&'a str> {
     pod.metadata.annotations.as_ref()?.get(key).map(String::as_str)
+}
+
+#[cfg(test)]
+mod tests {
+    use phalanx_api::typed_of;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_a_longer_toleration_of_an_unreachable_node_delays_a_replacement() {
+        let seconds = Duration::from_secs;
+        let lasting = |key: &str, seconds: i64| json!({"key": key, "operator": "Exists", "tolerationSeconds": seconds});
+        let unreachable = "node.kubernetes.io/unreachable";
+
+        for (tolerations, tolerated, replaced, evicted) in [
+            (json!([]), 0, 15, 350),
+            (json!([lasting("node.kubernetes.io/not-ready", 3600)]), 0, 15, 350),
+            (json!([lasting(unreachable, -1)]), 0, 15, 50),
+            (json!([lasting(unreachable, 5)]), 5, 15, 55),
+            (json!([lasting(unreachable, 300)]), 300, 300, 350),
+            (json!([lasting("", 3600)]), 3600, 3600, 3650),
+        ] {
+            let pod: Pod = typed_of(&json!({"spec": {"tolerations": tolerations}})).unwrap();
+
+            assert_eq!(replace_after(&pod, seconds(15)), seconds(replaced), "{tolerations}");
+            assert_eq!(evict_after(&pod, seconds(50), seconds(300)), Some(seconds(evicted)), "{tolerations}");
+            assert_eq!(tolerates_loss(&pod, seconds(tolerated) / 2), tolerated > 0, "{tolerations}");
+            assert!(!tolerates_loss(&pod, seconds(tolerated)), "{tolerations}");
+        }
+    }
 }

@@ -95,8 +95,8 @@ pub fn verdict(pod: &Pod, node: &Contact, settings: &Settings, not_ready_after: 
     let toleration = unreachable_toleration(pod);
     let is_bound_to_stay = toleration == Some(None);
     let is_going = pods::is_terminating(pod);
+    let evict_after = pods::failover::evict_after(pod, not_ready_after, settings.evict_after);
     let not_ready_after = pods::failover::not_ready_after(pod).unwrap_or(not_ready_after);
-    let evict_after = toleration.unwrap_or(Some(settings.evict_after)).map(|wait| wait.saturating_add(not_ready_after));
 
     let action = if pods::is_given_up(pod) || pods::is_finished(pod) && !is_going {
         Action::Keep

@@ -18,7 +18,7 @@ use super::core::{self, Seen};
 use crate::index::Index;
 use crate::ownership::key_of;
 use crate::pods::class::{Class, Reason, classify, is_replica};
-use crate::pods::failover::{Doubt, is_displaced};
+use crate::pods::failover::{Doubt, is_displaced, tolerates_loss};
 use crate::pods::{is_terminating, node_name};
 use crate::reconcile::{Feed, Key, Next, ReconcileError, Reconciler};
 use crate::watches::{Synced, Watches, feed};
@@ -213,7 +213,8 @@ impl Nodes {
                 pass.singles.push(Arc::clone(pod));
                 let silence = self.watches.singles.silence(pass.name, pod);
                 let displaces = |since| silence.displaces(was_displaced, pass.now - since, pass.replace_after);
-                let displaces = pass.contact.lost_since.is_some_and(displaces);
+                let lost_since = pass.contact.lost_since.filter(|since| !tolerates_loss(pod, pass.now - *since));
+                let displaces = lost_since.is_some_and(displaces);
 
                 // It gets no replacement while it may be serving, so it keeps its traffic beyond `keepEndpointsFor`.
                 if !displaces {

@@ -233,6 +233,29 @@ async fn a_single_replica_is_replaced_for_good_once_nothing_answers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_single_replica_is_not_replaced_within_its_toleration() {
+    let cluster = Cluster::start(2).await;
+    set(&cluster, json!({"replaceAfter": "0s"})).await;
+    let lasting = |seconds: u32| json!([{"key": nodes::core::UNREACHABLE, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": seconds}]);
+    let mut manifest = deployment("web", 1);
+    manifest["spec"]["template"]["spec"]["tolerations"] = lasting(3600);
+    let original = suspect_replica(&cluster, manifest).await;
+
+    // The pass that records this answer has also read the silence before it.
+    probe(&cluster, &original, Reply::None).await;
+    cluster.until::<Pod>("a suspect pod", |pods| !pods.iter().all(is_reachable)).await;
+    cluster.watches.answers.set(pods::node_name(&original).unwrap(), original.metadata.uid.as_deref().unwrap(), true);
+    let during = cluster.until::<Pod>("the answer is recorded", |pods| pods.iter().all(is_reachable)).await;
+    assert!(matches!(&during[..], [pod] if pod.metadata.uid == original.metadata.uid && !is_displaced(pod)));
+
+    cluster
+        .patch::<Pod>(original.metadata.name.as_deref().unwrap(), json!({"spec": {"tolerations": lasting(1)}}))
+        .await;
+    cluster.event("SuccessfulDelete", "has been replaced").await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_answer_or_a_mass_failure_cancels_a_replacement_that_is_not_ready() {
     let cluster = Cluster::start(4).await;
     set(&cluster, json!({"replaceAfter": "0s"})).await;
