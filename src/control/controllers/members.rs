@@ -259,7 +259,7 @@ mod tests {
         }
 
         // Both originals are gone, and the cache shows both extra pods without a node.
-        let stale = plan(&set, &members.candidates(&set.metadata), &[]);
+        let stale = plan(&set, &members.candidates(&set.metadata), &[], jiff::Timestamp::now());
         assert_eq!(stale.delete.len(), 2);
         let binding =
             Binding { namespace: "default".into(), name: "bound".into(), node: "n1".into(), ..Binding::default() };
@@ -269,7 +269,11 @@ mod tests {
         let pods = registry.api::<Pod>();
         assert!(is_active(&pods.get(Some("default"), "bound").await.unwrap()));
         assert_eq!(pods.get(Some("default"), "waiting").await.unwrap_err().http_code(), 404);
-        assert_eq!(plan(&set, &members.candidates(&set.metadata), &[]).create, 1, "the bound pod still counts");
+        assert_eq!(
+            plan(&set, &members.candidates(&set.metadata), &[], jiff::Timestamp::now()).create,
+            1,
+            "the bound pod still counts"
+        );
         store.shutdown().await;
     }
 }

@@ -3,7 +3,7 @@
 //! ```text
 //!   nothing answers for `replaceAfter` ──▶ displaced: a replacement starts, and gets no traffic
 //!       anything answers, or many nodes fail ──▶ the replacement is deleted
-//!       the replacement is Ready ─────────────▶ the pod is deleted, and only that moves the traffic
+//!       the replacement is available ─────────▶ the pod is deleted, and only that moves the traffic
 //! ```
 //! Pure. A deletion cannot be undone, so the traffic cannot return, whichever server leads.
 

@@ -76,9 +76,9 @@ impl Slot {
         })
     }
 
-    /// The extra pods to delete: all that follow the first pod that is not displaced. While that pod is not Ready, one
+    /// The extra pods to delete: all that follow the first pod that is not displaced. Until that pod is available, one
     /// that works stays too.
-    pub fn surplus(&self) -> Vec<Arc<Pod>> {
+    pub fn surplus(&self, is_available: impl Fn(&Pod) -> bool) -> Vec<Arc<Pod>> {
         let Some(kept) = self.0.iter().position(|pod| !is_displaced(pod)) else { return Vec::new() };
         // The original is gone, so its node need not be avoided any more. A plain replica replaces the extra pod.
         let first = if kept == 0 && is_unscheduled_extra(self.first()) { 0 } else { kept + 1 };
@@ -87,15 +87,15 @@ impl Slot {
         // A pod on a suspect node may still work.
         let working = surplus.iter().position(|pod| is_reachable(pod));
         let working = working.or_else(|| surplus.iter().position(|pod| is_ready(pod) || Doubt::of(pod).is_some()));
-        if let Some(working) = working.filter(|_| !is_ready(&self.0[kept])) {
+        if let Some(working) = working.filter(|_| !is_available(&self.0[kept])) {
             surplus.remove(working);
         }
         surplus
     }
 
-    /// For a single replica: the first pod, if its replacement is Ready and has to take over.
-    pub fn superseded(&self) -> Option<&Arc<Pod>> {
-        let has_successor = self.0[1..].iter().any(|pod| is_reachable(pod) && !is_displaced(pod));
+    /// For a single replica: the first pod, if its replacement is available and has to take over.
+    pub fn superseded(&self, is_available: impl Fn(&Pod) -> bool) -> Option<&Arc<Pod>> {
+        let has_successor = self.0[1..].iter().any(|pod| is_available(pod) && is_reachable(pod) && !is_displaced(pod));
         Some(self.first()).filter(|first| has_successor && (is_displaced(first) || !is_ready(first)))
     }
 }
@@ -132,7 +132,7 @@ mod tests {
         };
         for (original, extra, surplus) in [("True", "True", 1), ("False", "True", 0), ("False", "False", 1)] {
             let pair = [pod(json!({"name": "a"}), original), pod(json!({"annotations": {REPLACES: "a"}}), extra)];
-            assert_eq!(Slot::all(&pair)[0].surplus().len(), surplus, "{original} {extra}");
+            assert_eq!(Slot::all(&pair)[0].surplus(is_ready).len(), surplus, "{original} {extra}");
         }
     }
 }

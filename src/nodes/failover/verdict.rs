@@ -6,7 +6,7 @@
 //!   long silent   not Ready after `notReadyAfter`, as in Kubernetes                                 other controllers act
 //!   long lost     evicted after `evictAfter` or its own toleration, as in Kubernetes                its object stays until its node confirms
 //!   proven dead   removed at once                                                                   it has stopped
-//!   back          suspect and displaced until its node reports it; an extra replica that works stays until it is Ready
+//!   back          suspect and displaced until its node reports it; an extra replica that works stays until it is available
 //! ```
 //! Pure. Must never remove a pod that may still run, nor begin a deletion while a full store rejects the replacement.
 

@@ -5,21 +5,14 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 use phalanx_api::meta::OFFLINE_START;
-use phalanx_failover::surge::{self, Slot};
 
 use super::core::Plan;
 use crate::pods::class::{Class, Objects, Reason, classify};
 use crate::pods::{is_active, is_leaving};
 
-/// The single replicas to delete, because their replacements are Ready.
+/// The single replicas to delete, because their replacements are available.
 pub(super) fn superseded(plan: &Plan, objects: &dyn Objects) -> Vec<Arc<Pod>> {
-    if !surge::is_under_way(&plan.owned) {
-        return Vec::new();
-    }
-
-    let slots = Slot::all(&kept(plan).cloned().collect::<Vec<_>>());
-    let candidates = slots.iter().filter_map(Slot::superseded);
-    candidates.filter(|pod| classify(pod, objects).class() == Class::Single).cloned().collect()
+    plan.superseded.iter().filter(|pod| classify(pod, objects).class() == Class::Single).cloned().collect()
 }
 
 /// Returns the pod with the annotation that makes it wait for the control plane after a reboot, if it lacks and needs

@@ -44,13 +44,17 @@ pub struct Plan {
     /// The extra pods to create for replicas on silent nodes.
     pub extras: Vec<Extra>,
     pub delete: Vec<Arc<Pod>>,
+    /// The pods whose replacements are available. Those that are single replicas are to be deleted.
+    pub superseded: Vec<Arc<Pod>>,
+    /// When the next pod becomes available, which may free another for deletion.
+    pub recheck_at: Option<Timestamp>,
     /// All pods that are owned once `adopt` is done. The status counts these.
     pub owned: Vec<Arc<Pod>>,
 }
 
 /// Plans one pass. `candidates` are the set's pods and the orphans of its namespace. `related` are the pods of all sets
 /// of the same Deployment, used to choose which to delete.
-pub fn plan(set: &ReplicaSet, candidates: &[Arc<Pod>], related: &[Arc<Pod>]) -> Plan {
+pub fn plan(set: &ReplicaSet, candidates: &[Arc<Pod>], related: &[Arc<Pod>], now: Timestamp) -> Plan {
     let mut plan = Plan::default();
     let Some(spec) = &set.spec else { return plan };
     for pod in candidates {
@@ -88,25 +92,35 @@ pub fn plan(set: &ReplicaSet, candidates: &[Arc<Pod>], related: &[Arc<Pod>]) -> 
         }
         plan.delete.truncate(surplus);
     }
+
+    let min_ready_seconds = spec.min_ready_seconds.unwrap_or(0);
+    let is_available = |pod: &Pod| pods::is_available(pod, min_ready_seconds, now);
+    let availability = plan.owned.iter().filter_map(|pod| pods::available_from(pod, min_ready_seconds, now));
+    plan.recheck_at = availability.filter(|at| *at > now).min();
+
     let going: HashSet<_> = plan.delete.iter().map(Arc::as_ptr).collect();
     for slot in &slots {
         if going.contains(&Arc::as_ptr(slot.first())) {
             plan.delete.extend_from_slice(&slot.pods()[1..]);
         } else {
-            plan.delete.extend(slot.surplus());
+            let surplus = slot.surplus(is_available);
+            // A replacement that this pass deletes cannot take over.
+            let stays = |pod: &Pod| surplus.iter().all(|other| other.metadata.name != pod.metadata.name);
+            plan.superseded.extend(slot.superseded(|pod| is_available(pod) && stays(pod)).cloned());
+            plan.delete.extend(surplus);
             plan.extras.extend(slot.missing().filter(|_| !is_pinned(set)));
         }
     }
     plan.extras.truncate(BURST_REPLICAS);
-    plan.delete.extend(replaced(&plan.owned, wanted));
+    plan.delete.extend(replaced(&plan.owned, wanted, is_available));
     plan
 }
 
-/// The pods of draining nodes that need not wait any longer, because their replacements are ready or have no node.
-fn replaced(owned: &[Arc<Pod>], wanted: usize) -> Vec<Arc<Pod>> {
+/// The pods of draining nodes that need not wait any longer, because their replacements are available or have no node.
+fn replaced(owned: &[Arc<Pod>], wanted: usize, is_available: impl Fn(&Pod) -> bool) -> Vec<Arc<Pod>> {
     let active = || owned.iter().filter(|pod| pods::is_active(pod));
     let is_unschedulable = |pod: &Pod| pods::condition(pod, "PodScheduled").is_some_and(|of| of.status == "False");
-    let settled = active().filter(|pod| !pods::is_leaving(pod) && (pods::is_ready(pod) || is_unschedulable(pod)));
+    let settled = active().filter(|pod| !pods::is_leaving(pod) && (is_available(pod) || is_unschedulable(pod)));
     let needed = wanted.saturating_sub(one_each(settled, pods::is_ready).len());
     active().filter(|pod| pods::awaits_replacement(pod)).skip(needed).take(BURST_REPLICAS).cloned().collect()
 }
@@ -248,6 +262,9 @@ mod tests {
     use super::*;
     use crate::ownership::controller_reference;
 
+    /// Without `minReadySeconds`, a plan does not depend on the time.
+    const NOW: Timestamp = Timestamp::UNIX_EPOCH;
+
     fn set(replicas: i32) -> ReplicaSet {
         let value = json!({
             "metadata": {"name": "r", "namespace": "default", "uid": "rs", "generation": 3},
@@ -292,9 +309,9 @@ mod tests {
 
     #[test]
     fn missing_pods_are_created_and_surplus_deleted() {
-        assert_eq!(plan(&set(3), &[mine("a")], &[]).create, 2);
-        assert_eq!(plan(&set(1), &[mine("a"), mine("b"), mine("c")], &[]).delete.len(), 2);
-        let settled = plan(&set(1), &[mine("a")], &[]);
+        assert_eq!(plan(&set(3), &[mine("a")], &[], NOW).create, 2);
+        assert_eq!(plan(&set(1), &[mine("a"), mine("b"), mine("c")], &[], NOW).delete.len(), 2);
+        let settled = plan(&set(1), &[mine("a")], &[], NOW);
         assert_eq!((settled.create, settled.delete.len()), (0, 0));
     }
 
@@ -309,7 +326,7 @@ mod tests {
     fn a_displaced_replica_gets_one_extra_pod_until_the_original_is_back() {
         let outcome = |replicas: i32, pods: &[&Arc<Pod>]| {
             let pods: Vec<_> = pods.iter().map(|pod| Arc::clone(pod)).collect();
-            let plan = plan(&set(replicas), &pods, &pods);
+            let plan = plan(&set(replicas), &pods, &pods, NOW);
             let deleted = plan.delete.iter().map(|pod| pod.metadata.name.as_deref().unwrap());
             let extras = plan.extras.iter().map(|extra| extra.replaces.as_str());
             (plan.create, extras.collect::<String>(), deleted.collect::<String>())
@@ -347,7 +364,7 @@ mod tests {
             with("old", json!({"type": "DisruptionTarget", "status": "True", "reason": reason, "message": message}))
         };
         let outcome = |replicas: i32, pods: &[Arc<Pod>]| {
-            let plan = plan(&set(replicas), pods, &[]);
+            let plan = plan(&set(replicas), pods, &[], NOW);
             (plan.create, plan.delete.iter().filter_map(|pod| pod.metadata.name.clone()).collect::<String>())
         };
         let old = || leaving(pods::AWAITS_REPLACEMENT);
@@ -357,6 +374,38 @@ mod tests {
         assert_eq!(outcome(1, &[old(), mine("new")]), (0, "old".to_owned()));
         assert_eq!(outcome(1, &[old(), new("PodScheduled")]), (0, "old".to_owned()));
         assert_eq!(outcome(1, &[leaving("evicted"), mine("new")]), (0, String::new()), "it is kept for inspection");
+    }
+
+    #[test]
+    fn no_copy_is_deleted_before_the_one_that_stays_is_available() {
+        let mut set = set(1);
+        set.spec.as_mut().unwrap().min_ready_seconds = Some(30);
+        let at = |second: i64| "2026-01-01T00:00:00Z".parse::<Timestamp>().unwrap() + SignedDuration::from_secs(second);
+        let outcome = |pods: &[Arc<Pod>], second: i64| {
+            let plan = plan(&set, pods, &[], at(second));
+            let going = plan.delete.iter().chain(&plan.superseded);
+            (going.filter_map(|pod| pod.metadata.name.clone()).collect::<String>(), plan.recheck_at)
+        };
+
+        let extra = || annotated("x", &[(REPLACES, "a")]);
+        let mut leaving = (*mine("a")).clone();
+        let condition = json!({
+            "type": "DisruptionTarget", "status": "True", "reason": "TerminationByKubelet",
+            "message": pods::AWAITS_REPLACEMENT,
+        });
+        leaving.status.as_mut().unwrap().conditions = Some(vec![serde_json::from_value(condition).unwrap()]);
+        let mut restarting = (*mine("a")).clone();
+        restarting.status.as_mut().unwrap().conditions = None;
+
+        for (what, pair, going) in [
+            ("its node is silent", [annotated("a", &[(DISPLACED, "true")]), extra()], "a"),
+            ("it is back, but not Ready", [Arc::new(restarting), extra()], "a"),
+            ("it is Ready again", [mine("a"), extra()], "x"),
+            ("its node shuts down", [Arc::new(leaving), mine("b")], "a"),
+        ] {
+            assert_eq!(outcome(&pair, 29), (String::new(), Some(at(30))), "{what}");
+            assert_eq!(outcome(&pair, 30), (going.to_owned(), None), "{what}");
+        }
     }
 
     #[test]
@@ -383,7 +432,7 @@ mod tests {
     #[test]
     fn terminated_and_terminating_pods_do_not_count() {
         let pods = [mine("a"), ended("b", "Failed"), ended("c", "Succeeded"), terminating("d")];
-        let plan = plan(&set(3), &pods, &[]);
+        let plan = plan(&set(3), &pods, &[], NOW);
         assert_eq!((plan.create, plan.delete.len()), (2, 0));
         let (status, _) = status(&set(3), &plan.owned, None, Timestamp::now());
         assert_eq!((status.replicas, status.ready_replicas, status.terminating_replicas), (1, Some(1), Some(1)));
@@ -395,7 +444,7 @@ mod tests {
         let orphan = Arc::new(pod("orphan", json!({"app": "x"}), None));
         let relabelled = Arc::new(pod("gone", json!({"app": "y"}), Some("rs")));
         let foreign = Arc::new(pod("foreign", json!({"app": "x"}), Some("other")));
-        let plan = plan(&set(3), &[orphan.clone(), relabelled.clone(), foreign], &[]);
+        let plan = plan(&set(3), &[orphan.clone(), relabelled.clone(), foreign], &[], NOW);
         assert_eq!(
             (plan.adopt.as_slice(), plan.release.as_slice(), plan.create),
             (&[orphan][..], &[relabelled][..], 2)
@@ -408,7 +457,7 @@ mod tests {
     #[test]
     fn a_replica_set_matches_the_recorded_kubernetes_result() {
         let seen = |set: &ReplicaSet, pods: &[Arc<Pod>]| {
-            let plan = plan(set, pods, &[]);
+            let plan = plan(set, pods, &[], NOW);
             let (status, _) = status(set, &plan.owned, None, Timestamp::now());
             (plan.create, plan.delete.len(), serde_json::to_value(status).unwrap())
         };
@@ -431,9 +480,9 @@ mod tests {
     fn a_set_that_is_being_deleted_neither_creates_nor_deletes() {
         let mut set = set(3);
         set.metadata.deletion_timestamp = Some(Time(Timestamp::UNIX_EPOCH));
-        assert_eq!(plan(&set, &[], &[]), Plan::default());
+        assert_eq!(plan(&set, &[], &[], NOW), Plan::default());
         set.spec.as_mut().unwrap().replicas = Some(0);
-        assert!(plan(&set, &[mine("a")], &[]).delete.is_empty());
+        assert!(plan(&set, &[mine("a")], &[], NOW).delete.is_empty());
     }
 
     #[test]
@@ -501,7 +550,7 @@ mod tests {
             }).collect();
             let mut made = 0;
             for writes in breaks.into_iter().chain([usize::MAX; 4]) {
-                let mut step = plan(&set, &pods, &pods);
+                let mut step = plan(&set, &pods, &pods, NOW);
                 let claimed = step.adopt.len() + step.release.len();
                 step.adopt.truncate(writes);
                 step.release.truncate(writes - step.adopt.len());
@@ -527,7 +576,7 @@ mod tests {
                     pods.push(mine(&format!("new{made}")));
                 }
             }
-            let settled = plan(&set, &pods, &pods);
+            let settled = plan(&set, &pods, &pods, NOW);
             prop_assert_eq!((settled.create, settled.delete.len(), settled.adopt.len(), settled.release.len()), (0, 0, 0, 0));
             let active = settled.owned.iter().filter(|pod| pods::is_active(pod)).count();
             prop_assert_eq!(active, replicas as usize);

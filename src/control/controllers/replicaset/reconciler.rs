@@ -67,7 +67,7 @@ impl<K: Replicated> Replicas<K> {
             siblings.iter().flat_map(|sibling| self.pods.owned_by(sibling.metadata())).collect();
         let related = if related.is_empty() { &candidates } else { &related };
         let set = K::as_set(&object);
-        let plan = core::plan(&set, &candidates, related);
+        let plan = core::plan(&set, &candidates, related, Timestamp::now());
         Some((object, set, plan))
     }
 
@@ -156,7 +156,7 @@ impl<K: Replicated> Reconciler for Replicas<K> {
             return Err(failure.into());
         }
         self.annotate(&plan).await?;
-        Ok(match next.into_iter().chain(held).chain(paced).min() {
+        Ok(match next.into_iter().chain(held).chain(paced).chain(plan.recheck_at).min() {
             Some(at) => Next::After(until(at, now)),
             None if self.pods.is_ahead() => Next::After(AHEAD_CHECK),
             None => Next::Settled,

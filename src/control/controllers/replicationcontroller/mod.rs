@@ -104,7 +104,7 @@ mod tests {
         let labels = |app: &str| Labels::from([("app".to_owned(), app.to_owned())]);
         assert!(controller.wants(Some(&labels("x"))) && !controller.wants(Some(&labels("y"))));
         let set = Replicated::as_set(&controller);
-        assert_eq!(plan(&set, &[], &[]).create, 2);
+        assert_eq!(plan(&set, &[], &[], Timestamp::UNIX_EPOCH).create, 2);
         let failure = Failure { reason: "FailedCreate", message: "no".to_owned() };
         let told = |of: &ReplicaSet| status(of, &[], Some(&failure), Timestamp::UNIX_EPOCH).0;
         let written = Arc::new(controller.with_status(told(&set)).unwrap());

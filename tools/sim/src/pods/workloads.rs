@@ -164,7 +164,7 @@ pub fn reconcile(objects: &mut Objects, number: usize, times: Times, now: Timest
     let pod = |kind| new_pod(&set, controller_reference("apps/v1", kind, &set.metadata));
     let created = match owner {
         Owner::ReplicaSet(_) => {
-            let plan = plan(&set, &own, &own);
+            let plan = plan(&set, &own, &own, now);
             plan.delete.iter().for_each(|pod| objects.delete_gracefully(name_of(pod), now));
             let extras = plan.extras.iter().map(|extra| extra.apply(pod("ReplicaSet")));
             (0..plan.create).map(|_| pod("ReplicaSet")).chain(extras).collect()

@@ -190,7 +190,7 @@ impl World {
         for index in 0..self.sets.len() {
             let set = self.sets[index].clone();
             let pods = self.pods_of("web");
-            let plan = replicaset::core::plan(&set, &pods, &pods);
+            let plan = replicaset::core::plan(&set, &pods, &pods, self.now);
             self.delete(&plan.delete);
 
             let owner = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "controller": true,
@@ -204,7 +204,7 @@ impl World {
                 }
             }
 
-            let owned = replicaset::core::plan(&set, &self.pods_of("web"), &[]).owned;
+            let owned = replicaset::core::plan(&set, &self.pods_of("web"), &[], self.now).owned;
             Arc::make_mut(&mut self.sets[index]).status =
                 Some(replicaset::core::status(&set, &owned, None, self.now).0);
         }
