@@ -63,13 +63,12 @@ impl Registry {
             return Ok(txn);
         }
         let mut found: Vec<Object> = own.iter().filter_map(|kv| codec::legible(&quotas, kv)).collect();
-        // An extra replica costs only what it needs beyond its original.
-        let original = if old.is_none() { Box::pin(self.original_of(kind, namespace, new)).await } else { None };
-        let old = old.or(original.as_ref());
-        let more = increase(kind, old, new);
+        // An extra pod costs only what it adds to its replica.
+        let copies = if old.is_none() { Box::pin(self.copies_of(kind, namespace, new)).await? } else { Vec::new() };
+        let before: Vec<&Object> = old.into_iter().chain(&copies).collect();
         let (mut at, mut is_newest) = (0, false);
         while let Some(quota) = found.get_mut(at).map(Value::take) {
-            match Box::pin(self.charge_one(&quotas, quota, kind, old, new, &more)).await {
+            match Box::pin(self.charge_one(&quotas, quota, kind, &before, new)).await {
                 Ok(part) => {
                     txn.compares.extend(part.compares);
                     txn.success.extend(part.success);
@@ -96,7 +95,7 @@ impl Registry {
             quota["status"] = self.count(&quota, &ListOptions::default()).await?;
             let freed = if quota::is_for(&quota, kind, old) { usage(kind, old) } else { Usage::new() };
 
-            let mut more = quota::counted(&quota, &increase(kind, None, new));
+            let mut more = quota::counted(&quota, &increase(kind, &[], new));
             for (name, amount) in &mut more {
                 *amount = freed.get(name).map_or(*amount, |freed| amount.minus(freed));
             }
@@ -105,30 +104,33 @@ impl Registry {
         Ok(())
     }
 
-    /// The pod for which `new` stands in, if it is an extra replica.
-    async fn original_of(&self, kind: &Kind, namespace: &str, new: &Object) -> Option<Object> {
-        let extra = kind.is("", "Pod").then(|| Candidate::of(new))?;
-        let original = self.get_local(kind, Some(namespace), extra.replaces?).await.ok()?;
-        (Candidate::of(&original).replica() == extra.replica()).then_some(original)
+    /// The stored pods of the same replica, if `new` is an extra pod. After a failover, the original is not among them.
+    async fn copies_of(&self, kind: &Kind, namespace: &str, new: &Object) -> Result<Vec<Object>, Status> {
+        let Some(original) = meta::annotation(new, meta::REPLACES).filter(|_| kind.is("", "Pod")) else {
+            return Ok(Vec::new());
+        };
+        let all = RangeRequest::prefix(&codec::prefix(kind, Some(namespace)));
+        let all = self.store.range(all, Consistency::Local).await.map_err(codec::store_status)?.kvs;
+
+        // Decoding a whole namespace for each pod of a lost node would delay the failover.
+        let mentioning = all.iter().filter(|kv| str::from_utf8(&kv.value).is_ok_and(|text| text.contains(original)));
+        let pods = mentioning.filter_map(|kv| codec::legible(kind, kv));
+        Ok(pods.filter(|pod| replica(pod) == replica(new)).collect())
     }
 
+    /// `before` is what `new` counts together with: its previous state, or the other pods of its replica.
     async fn charge_one(
         &self,
         quotas: &Kind,
         mut quota: Object,
         kind: &Kind,
-        old: Option<&Object>,
+        before: &[&Object],
         new: &Object,
-        more: &Usage,
     ) -> Result<Txn, Status> {
         // An update can move an object into the quota's scope: a pod by a deadline, a claim by a class of attributes. It is then charged in full.
-        let was_counted = old.is_some_and(|old| quota::is_for(&quota, kind, old));
-        let more = match old {
-            Some(_) if !was_counted => quota::counted(&quota, &increase(kind, None, new)),
-            _ => quota::counted(&quota, more),
-        };
-        let must_specify =
-            || kind.is("", "Pod") && (!was_counted || old.is_some_and(|old| quota::asks_again(old, new)));
+        let counted: Vec<&Object> = before.iter().copied().filter(|old| quota::is_for(&quota, kind, old)).collect();
+        let more = quota::counted(&quota, &increase(kind, &counted, new));
+        let must_specify = || kind.is("", "Pod") && counted.iter().all(|old| quota::asks_again(old, new));
         if !quota::is_for(&quota, kind, new) || (more.is_empty() && !must_specify()) {
             return Ok(Txn::default());
         }
@@ -267,19 +269,41 @@ fn usages<'a>(kind: &Kind, objects: impl Iterator<Item = &'a Object>) -> Vec<Usa
 
     let mut replicas: HashMap<(&str, &str), Usage> = HashMap::new();
     for pod in objects {
-        let largest = replicas.entry(Candidate::of(pod).replica()).or_default();
-        for (name, amount) in usage(kind, pod) {
-            if largest.get(&name).is_none_or(|known| amount > *known) {
-                largest.insert(name, amount);
-            }
-        }
+        raise(replicas.entry(replica(pod)).or_default(), usage(kind, pod));
     }
     replicas.into_values().collect()
 }
 
-/// The usage that the new state adds to the old one.
-fn increase(kind: &Kind, old: Option<&Object>, new: &Object) -> Usage {
-    let before = old.map(|old| usage(kind, old)).unwrap_or_default();
+/// Identifies the pods that count as one.
+///
+/// Only the control plane writes [`meta::REPLACES`], but users choose names and owners, and could pair a pod with a
+/// former replacement. So a pair counts once only under a controller that deletes one of the two.
+fn replica(pod: &Object) -> (&str, &str) {
+    let is_replicated = meta::controller(pod).is_some_and(|owner| {
+        matches!(
+            (owner["apiVersion"].as_str(), owner["kind"].as_str()),
+            (Some("apps/v1"), Some("ReplicaSet")) | (Some("v1"), Some("ReplicationController"))
+        )
+    });
+    if is_replicated { Candidate::of(pod).replica() } else { ("", meta::name(pod)) }
+}
+
+/// Raises each amount of `largest` to at least that of `usage`.
+fn raise(largest: &mut Usage, usage: Usage) {
+    for (name, amount) in usage {
+        if largest.get(&name).is_none_or(|known| amount > *known) {
+            largest.insert(name, amount);
+        }
+    }
+}
+
+/// The usage that `new` adds to the objects with which it counts as one.
+fn increase(kind: &Kind, counted: &[&Object], new: &Object) -> Usage {
+    let mut before = Usage::new();
+    for old in counted {
+        raise(&mut before, usage(kind, old));
+    }
+
     let mut more = usage(kind, new);
     more.retain(|name, amount| before.get(name).is_none_or(|before| *amount > *before));
     for (name, amount) in &mut more {
@@ -359,5 +383,5 @@ fn counts_differently(kind: &Kind, old: &Object, new: &Object) -> bool {
     quota::usage(kind, old) != usage(kind, new)
         || quota::asks_again(old, new)
         // A pod that leaves its controller may leave a pair, and then counts separately.
-        || Candidate::of(old).replica() != Candidate::of(new).replica()
+        || replica(old) != replica(new)
 }

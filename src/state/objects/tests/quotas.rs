@@ -2,9 +2,10 @@
 
 use serde_json::{Value, json};
 
+use super::policies::make;
 use super::{Cluster, WAIT, code, pod};
-use crate::{WriteOptions, codec};
-use phalanx_api::{Object, Patch, Status};
+use crate::{DeleteOptions, WriteOptions, codec};
+use phalanx_api::{Object, Patch, Status, meta};
 use phalanx_store::Txn;
 
 fn object(api_version: &str, kind: &str, spec: Value) -> Object {
@@ -126,5 +127,57 @@ async fn a_limit_range_applies_after_validation_and_to_resized_sidecars() {
     cluster.create(with_sidecar("1")).await.unwrap();
     assert_eq!(code(resize_sidecar(&cluster, "3").await), 403);
     resize_sidecar(&cluster, "2").await.unwrap();
+    cluster.end().await;
+}
+
+/// A pod of a ReplicaSet. All but `first` stand in for that one.
+fn copy(name: &str, cpu: &str) -> Object {
+    let mut pod = pod(name);
+    pod["spec"]["containers"][0]["resources"] = json!({"requests": {"cpu": cpu}});
+    pod["metadata"]["ownerReferences"] =
+        json!([{"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "web", "uid": "web", "controller": true}]);
+    if name != "first" {
+        pod["metadata"]["annotations"] = json!({meta::REPLACES: "first"});
+    }
+    pod
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_counts_once_through_any_number_of_failovers() {
+    let cluster = Cluster::start().await;
+    let full = json!({"pods": "1", "cpu": "2"});
+    cluster.create(object("v1", "ResourceQuota", json!({"hard": full}))).await.unwrap();
+    cluster.create(copy("first", "2")).await.unwrap();
+
+    for (old, new) in [("first", "second"), ("second", "third"), ("third", "fourth")] {
+        assert_eq!(code(cluster.create(copy(new, "3")).await), 403, "what it adds is charged");
+        cluster.create(copy(new, "2")).await.unwrap();
+        assert_eq!(recounted(&cluster).await, full);
+
+        cluster.delete("pods", old, DeleteOptions::default()).await.unwrap();
+        assert_eq!(recounted(&cluster).await, full);
+    }
+    cluster.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_user_gains_nothing_by_forging_a_pair() {
+    let cluster = Cluster::start().await;
+    let user = cluster.registry.asked_by(json!({"username": "dev"}));
+    cluster.create(object("v1", "ResourceQuota", json!({"hard": {"pods": "1"}}))).await.unwrap();
+    cluster.create(copy("second", "1")).await.unwrap();
+
+    for name in ["first", "forged"] {
+        assert_eq!(code(make(&user, copy(name, "1")).await), 403, "{name}");
+    }
+    let mut of_another_set = copy("other", "1");
+    of_another_set["metadata"]["ownerReferences"][0]["uid"] = "other".into();
+    assert_eq!(code(cluster.create(of_another_set).await), 403);
+
+    // An orphaned replacement still names its original, whose name is free.
+    cluster.patch("pods", "second", json!({"metadata": {"ownerReferences": null}})).await.unwrap();
+    cluster.patch("quota", "a", json!({"spec": {"hard": {"pods": "2"}}})).await.unwrap();
+    make(&user, pod("first")).await.unwrap();
+    assert_eq!(recounted(&cluster).await, json!({"pods": "2"}));
     cluster.end().await;
 }
