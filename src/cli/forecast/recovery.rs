@@ -34,7 +34,7 @@ pub struct Recovery {
 
 #[derive(Clone, Default)]
 pub struct Fate {
-    /// When its replacement is Ready.
+    /// When its replacement is Ready and gets the traffic.
     pub ready_at: Option<Duration>,
     /// What last delayed or prevented that, apart from its class.
     pub obstacle: Option<Obstacle>,
@@ -185,7 +185,7 @@ impl Vacancy {
 
         Self {
             id,
-            extra_at: scenario.timing.extra(classify(pod, scenario.cluster).class()),
+            extra_at: scenario.timing.extra(pod, classify(pod, scenario.cluster).class()),
             successor_at: scenario.timing.deletion(pod).filter(|(_, action)| is_succeeded(*action)).map(|(at, _)| at),
         }
     }
@@ -300,6 +300,9 @@ impl<'a> Run<'a> {
         }
 
         let ready_at = created_at.max(detached_at) + probe_delay(pod);
+        // Only an extra replica may not preempt.
+        let ready_at =
+            if may_preempt { ready_at } else { self.scenario.timing.takeover(pod, self.scenario.cluster, ready_at) };
         self.fate(id).ready_at = Some(ready_at);
         // Others may wait for this pod, as their webhook or by an affinity.
         self.times.extend([now, ready_at]);

@@ -39,6 +39,28 @@ fn the_class_decides_the_time_and_the_worst_comes_first() {
 }
 
 #[test]
+fn a_single_replica_also_waits_for_its_toleration_and_for_min_ready_seconds() {
+    for (nodes, toleration, min_ready, seconds) in [
+        (&["n2"][..], 5, 0, 15),
+        (&["n2"][..], 3600, 0, 3600),
+        (&["n2"][..], 5, 30, 45),
+        (&["n2"][..], 60, 30, 90),
+        // The eviction comes first.
+        (&["n2"][..], 60, 600, 110),
+        (&["n2", "n2"][..], 3600, 30, 1),
+    ] {
+        let mut world = World::new();
+        let key = "node.kubernetes.io/unreachable";
+        let toleration =
+            json!({"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": toleration});
+        world.deploy("web", nodes, json!({"tolerations": [toleration]}));
+        world.last("replicasets")["spec"]["minReadySeconds"] = min_ready.into();
+
+        assert_eq!(world.outcome("n2", "web"), DownFor { seconds }, "{toleration} {min_ready}");
+    }
+}
+
+#[test]
 fn a_replica_that_is_not_ready_does_not_count() {
     let mut world = World::new();
     world.deploy("web", &["n1", "n2"], json!({}));

@@ -7,7 +7,8 @@ use phalanx_api::failover::{self, NOT_READY_AFTER_DEFAULT, REPLACE_AFTER_DEFAULT
 use phalanx_api::volume_data::annotation;
 use phalanx_failover::outage::{Contact, Outages};
 use phalanx_failover::verdict::{Action, verdict};
-use phalanx_pods::class::Class;
+use phalanx_pods::class::{Class, Objects, classify, min_ready};
+use phalanx_pods::failover::replace_after;
 
 use crate::Facts;
 use crate::cluster::key;
@@ -41,12 +42,22 @@ impl Timing {
     }
 
     /// When a pod gets an extra replica.
-    pub fn extra(&self, class: Class) -> Option<Duration> {
+    pub fn extra(&self, pod: &Pod, class: Class) -> Option<Duration> {
         match class {
             Class::Interchangeable => Some(Duration::ZERO),
-            Class::Single if !self.is_mass_failure => Some(self.replace_after),
+            Class::Single if !self.is_mass_failure => Some(replace_after(pod, self.replace_after)),
             Class::Single | Class::Stationary => None,
         }
+    }
+
+    /// When a pod's extra replica gets the traffic. That of a single replica must wait until the pod is deleted.
+    pub fn takeover(&self, pod: &Pod, objects: &dyn Objects, ready_at: Duration) -> Duration {
+        if classify(pod, objects).class() != Class::Single {
+            return ready_at;
+        }
+
+        let available_at = ready_at + min_ready(pod, objects);
+        self.deletion(pod).map_or(available_at, |(evicted_at, _)| evicted_at.clamp(ready_at, available_at))
     }
 
     /// When and how a pod is deleted.

@@ -8,6 +8,7 @@ mod objects;
 mod tests;
 
 use std::fmt;
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Pod, PodSpec, Volume};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
@@ -119,6 +120,20 @@ pub fn starts_offline(pod: &Pod) -> bool {
 /// Whether a ReplicaSet or ReplicationController controls the pod.
 pub fn is_replica(pod: &Pod) -> bool {
     controller(&pod.metadata).is_some_and(|owner| matches!(&*owner.kind, "ReplicaSet" | "ReplicationController"))
+}
+
+/// How long the replacement of a replica must be Ready before it is available: the `minReadySeconds` of its set.
+pub fn min_ready(pod: &Pod, objects: &dyn Objects) -> Duration {
+    let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let seconds = controller(&pod.metadata).and_then(|owner| match owner.kind.as_str() {
+        "ReplicaSet" => objects.replica_set(namespace, &owner.name)?.spec.as_ref()?.min_ready_seconds,
+        "ReplicationController" => {
+            objects.replication_controller(namespace, &owner.name)?.spec.as_ref()?.min_ready_seconds
+        }
+        _ => None,
+    });
+
+    Duration::from_secs(u64::try_from(seconds.unwrap_or(0)).unwrap_or(0))
 }
 
 fn classify_replica(pod: &Pod, spec: &PodSpec, objects: &dyn Objects) -> Reason {
