@@ -106,7 +106,8 @@ pub fn plan(set: &ReplicaSet, candidates: &[Arc<Pod>], related: &[Arc<Pod>], now
             let surplus = slot.surplus(is_available);
             // A replacement that this pass deletes cannot take over.
             let stays = |pod: &Pod| surplus.iter().all(|other| other.metadata.name != pod.metadata.name);
-            plan.superseded.extend(slot.superseded(|pod| is_available(pod) && stays(pod)).cloned());
+            let superseded = slot.superseded(|pod| is_available(pod) && stays(pod));
+            plan.superseded.extend(superseded.filter(|pod| stays(pod)).cloned());
             plan.delete.extend(surplus);
             plan.extras.extend(slot.missing().filter(|_| !is_pinned(set)));
         }
