@@ -267,17 +267,24 @@ fn usages<'a>(kind: &Kind, objects: impl Iterator<Item = &'a Object>) -> Vec<Usa
         return objects.map(|object| usage(kind, object)).collect();
     }
 
+    let mut pods: Vec<&Object> = objects.collect();
+    let is_extra = |pod: &Object| meta::annotation(pod, meta::REPLACES).is_some();
+    pods.sort_by_cached_key(|pod| (meta::creation_timestamp(pod), is_extra(pod)));
+
     let mut replicas: HashMap<(&str, &str), Usage> = HashMap::new();
-    for pod in objects {
-        raise(replicas.entry(replica(pod)).or_default(), usage(kind, pod));
+    for pod in pods {
+        // An original is older than its extra pods. A younger pod has only taken its name.
+        let is_namesake = !is_extra(pod) && replicas.contains_key(&replica(pod));
+        let key = if is_namesake { ("", meta::name(pod)) } else { replica(pod) };
+        raise(replicas.entry(key).or_default(), usage(kind, pod));
     }
     replicas.into_values().collect()
 }
 
 /// Identifies the pods that count as one.
 ///
-/// Only the control plane writes [`meta::REPLACES`], but users choose names and owners, and could pair a pod with a
-/// former replacement. So a pair counts once only under a controller that deletes one of the two.
+/// Only the control plane writes [`meta::REPLACES`], but users choose owners. So a pair counts once only under a
+/// controller that will delete one of the two.
 fn replica(pod: &Object) -> (&str, &str) {
     let is_replicated = meta::controller(pod).is_some_and(|owner| {
         matches!(
@@ -384,4 +391,30 @@ fn counts_differently(kind: &Kind, old: &Object, new: &Object) -> bool {
         || quota::asks_again(old, new)
         // A pod that leaves its controller may leave a pair, and then counts separately.
         || replica(old) != replica(new)
+}
+
+#[cfg(test)]
+mod tests {
+    use phalanx_api::Kinds;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_pod_that_takes_the_name_of_a_replaced_one_counts_separately() {
+        let kinds = Kinds::builtin();
+        let kind = kinds.by_kind("", "v1", "Pod").unwrap();
+        let pod = |name: &str, second: u8, annotations: Value| {
+            let owner = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "uid": "web", "controller": true});
+            let created = format!("2026-01-01T00:00:0{second}Z");
+            json!({"metadata": {
+                "name": name, "creationTimestamp": created, "annotations": annotations, "ownerReferences": [owner],
+            }})
+        };
+
+        for (second, replicas) in [(0, 1), (1, 1), (2, 2)] {
+            let pods = [pod("extra", 1, json!({meta::REPLACES: "first"})), pod("first", second, json!({}))];
+            assert_eq!(usages(kind, pods.iter()).len(), replicas, "{second}");
+        }
+    }
 }
