@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 
 use crate::ports::Observed;
 use crate::text::{self, list_at, str_at};
+use crate::waits::Waits;
 
 /// Everything gathered about an object. A list is empty if there are no such objects or the user may not read them.
 #[derive(Debug, Default)]
@@ -33,6 +34,8 @@ pub struct Facts {
     pub others: BTreeMap<&'static str, Vec<Value>>,
     /// Why the replicas on silent nodes have their class, if that is known, by the UID of their set.
     pub classes: HashMap<String, Option<Reason>>,
+    /// What decides how long the pods on silent nodes wait.
+    pub waits: Waits,
     /// The last log output, by pod and container name.
     pub logs: HashMap<(String, String), String>,
     /// The object's history events, oldest first.

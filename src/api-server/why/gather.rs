@@ -6,6 +6,7 @@
 mod classes;
 pub mod observe;
 pub mod survey;
+mod waits;
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -231,6 +232,7 @@ impl<A: Api> Seen<'_, A> {
         }
 
         facts.classes = Box::pin(self.classes(&facts)).await;
+        facts.waits = Box::pin(self.waits(&facts)).await;
         facts.observed = self.observe(&facts).await;
         if let Some(gap) = &facts.observed.gap {
             self.note(format!("Ports were not checked: {gap}"));

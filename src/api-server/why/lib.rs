@@ -53,6 +53,7 @@ mod suspects;
 mod symptoms;
 pub mod text;
 mod volume_data;
+mod waits;
 mod webhook;
 mod workload;
 

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 
 use jiff::Timestamp;
 use phalanx_api::cause::Cause;
-use phalanx_api::failover::{Fencing, REPLACE_AFTER_DEFAULT, fencing, is_stateful};
+use phalanx_api::failover::{Fencing, fencing, is_stateful};
 use phalanx_api::kinds::pod_has_ended;
 use phalanx_api::meta;
 use phalanx_api::quantity::human_duration;
@@ -275,16 +275,17 @@ fn on_silent_node(pod: &Value, silent: &str, facts: &Facts) -> Finding {
     let opt_in = format!("If two copies may run at once, annotate its workload with {}=true", meta::EXTRA_REPLICA);
     match (reason.map(|reason| (reason.class(), reason)), meta::annotation(pod, meta::DISPLACED)) {
         (Some((Class::Single, _)), Some(_)) => {
-            return stays("It has not answered either, so it is replaced for good as soon as the new pod is Ready.");
+            let when = facts.waits.takeover(pod);
+            return stays(&format!("It has not answered either, so it is replaced for good {when}."));
         }
         (_, Some(_)) => {
             return stays("It may still be running there, so it is kept and an extra replica runs in its place.");
         }
         (Some((Class::Single, reason)), None) => {
-            let wait = REPLACE_AFTER_DEFAULT.as_secs();
+            let when = facts.waits.replacement(pod);
             return stays(&format!(
                 "Because {reason}, it is kept while it or its machine answers, or many nodes are silent. Otherwise it \
-                 is replaced, by default after {wait} s."
+                 is replaced, {when}."
             ))
             .helped_by(format!("{}. {opt_in}", node::proof_of_death(node)));
         }
@@ -313,10 +314,8 @@ fn on_silent_node(pod: &Value, silent: &str, facts: &Facts) -> Finding {
             }
 
             let also = reason.map(|reason| format!(" and {reason}")).unwrap_or_default();
-            stays(&format!(
-                "It may still be running there{also}, so it is kept until it is evicted, by default after about six minutes."
-            ))
-            .helped_by(help)
+            let until = facts.waits.eviction(pod, facts.node(node));
+            stays(&format!("It may still be running there{also}, so it is kept {until}.")).helped_by(help)
         }
         _ => stays("It is fenced: it will be replaced when its lease and tolerations expire."),
     }
