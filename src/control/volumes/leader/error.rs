@@ -103,6 +103,8 @@ pub(super) enum Failure {
     NoPrevious,
     #[error("a pod would stay down, so delete it or scale its workload to zero if you want the undo anyway: {0}")]
     UndoWouldStop(Box<Failure>),
+    #[error("a pod would stay down, so choose a node that can run it, or scale its workload to zero first: {0}")]
+    RestoreWouldStrand(Box<Failure>),
     #[error(
         "{claim} already has {count} previous directories; delete them with `phalanx volume forget {claim} --previous`"
     )]

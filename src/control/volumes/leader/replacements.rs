@@ -24,7 +24,7 @@ impl VolumeData {
     pub(super) async fn check_replacements(
         &self,
         claim: &PersistentVolumeClaim,
-        mut moving: Vec<String>,
+        moving: Vec<String>,
         target: &str,
     ) -> Result<(), Failure> {
         let mut pods = self.pods_of(claim);
@@ -33,6 +33,45 @@ impl VolumeData {
             *pod = Arc::new(self.replacement(pod, target).await?.map_err(refused)?);
         }
 
+        self.check_placement(claim, pods, moving, target).await
+    }
+
+    /// Fails unless the pods of a claim that has lost its data could be scheduled once `volume` is on `target`. They
+    /// are down already, so a missing Secret or image is no reason to withhold the data.
+    pub(super) async fn check_arrival(
+        &self,
+        claim: &PersistentVolumeClaim,
+        volume: &str,
+        target: &str,
+    ) -> Result<(), Failure> {
+        self.watches.pods.informer().synced().await;
+        let mut pods = self.pods_of(claim);
+        // Until its controller has replaced it, a pod of a removed node stands for its successor.
+        if pods.iter().all(|pod| node_name(pod).is_some_and(|node| !self.nodes.exists(node))) {
+            for pod in &mut pods {
+                Arc::make_mut(pod).metadata.deletion_timestamp = None;
+            }
+        }
+
+        // The other lost claims of these pods may be restored later.
+        let others =
+            pods.iter().flat_map(|pod| claims_of(pod)).filter_map(|other| self.volume_of(namespace(claim), &other));
+        let lost = others.filter(|other| other.place().is_ok_and(|place| !self.nodes.exists(&place.node)));
+        let moving: Vec<String> = lost.map(|other| other.name().to_owned()).chain([volume.to_owned()]).collect();
+
+        match self.check_placement(claim, pods, moving, target).await {
+            Err(why @ Failure::DoesNotFit { .. }) => Err(Failure::RestoreWouldStrand(Box::new(why))),
+            checked => checked,
+        }
+    }
+
+    async fn check_placement(
+        &self,
+        claim: &PersistentVolumeClaim,
+        pods: Vec<Arc<Pod>>,
+        mut moving: Vec<String>,
+        target: &str,
+    ) -> Result<(), Failure> {
         // The replacement of a pod gets new ephemeral volumes, wherever it runs.
         let others =
             pods.iter().flat_map(|pod| claims_of(pod)).filter_map(|other| self.volume_of(namespace(claim), &other));

@@ -197,7 +197,15 @@ impl VolumeData {
             // A container keeps its mount of a directory that was renamed, or of a disk that was detached.
             let has_mount = node == subject.place()?.node && is_made(&subject.volume);
             let running = self.pods_of(claim).into_iter().find(|pod| has_mount && has_running_container(pod));
-            return running.map_or(Ok(()), |pod| Err(Failure::StillRunning(name(&*pod).to_owned())));
+            if let Some(pod) = running {
+                return Err(Failure::StillRunning(name(&*pod).to_owned()));
+            }
+
+            // The scheduler has chosen the node of a new claim, and an undo only returns to an earlier state.
+            if is_being_filled(&subject.volume) || matches!(part.source, Source::Previous(_)) {
+                return Ok(());
+            }
+            return self.check_arrival(claim, subject.name(), &node).await;
         }
 
         let count = Transfer::of(&subject.volume).map_or(0, |transfer| transfer.previous.len());
