@@ -44,7 +44,7 @@ pub fn findings(object: &Value) -> Vec<Finding> {
         let why = cause(inactive);
         found.push(match str_at(inactive, "/reason") {
             "ScalingDisabled" => Finding::new(format!("It is inactive because {target} is scaled to zero."))
-                .helped_by(format!("`phalanx scale {}{} --replicas 1`", quoted(&target), flag(object))),
+                .helped_by(format!("run `phalanx why {}{}`", quoted(&target), flag(object))),
             reason => {
                 let for_metric = "check that its metrics are available and that the pods are running";
                 let help = advice::for_message(why).or(METRIC_FAILURES.contains(&reason).then_some(for_metric));

@@ -11,7 +11,8 @@ use phalanx_api::volume_data::STOPPED_FOR_BACKUP;
 use phalanx_pods::probes::{POST_START_FAILED, ProbeKind};
 use serde_json::Value;
 
-use crate::facts::{Facts, Finding, flag};
+use crate::facts::{Facts, Finding, flag, named};
+use crate::source::Source;
 use crate::text::{self, because, int_at, list_at, parse_time, str_at};
 use crate::{advice, completion, events, image, pod};
 
@@ -216,6 +217,19 @@ impl Container<'_> {
 
         let is_settable = |owner: &String| ["deployment/", "daemonset/"].iter().any(|kind| owner.starts_with(kind));
         let Some(owner) = pod::owner(self.pod).filter(is_settable) else { return Some(advice) };
+
+        // Only the workload records who has set the limit.
+        let workload = &self.facts.object;
+        let containers = list_at(workload, "/spec/template/spec/containers");
+        let index = containers.iter().position(|container| container["name"] == self.name);
+        let Some(index) = index.filter(|_| named(workload) == owner).map(|index| index.to_string()) else {
+            return Some(advice);
+        };
+        let path = ["spec", "template", "spec", "containers", index.as_str(), "resources", "limits", "memory"];
+        if let Some(source) = Source::of(workload, &path) {
+            return Some(format!("{advice}; the limit is set in {source}"));
+        }
+
         let owner = text::quoted(&owner) + &flag(self.pod);
         Some(format!("{advice}: `phalanx set resources {owner} -c {} --limits memory={number}Mi`", self.name))
     }

@@ -8,6 +8,7 @@ use jiff::Timestamp;
 use phalanx_api::disruption;
 use phalanx_api::reports::{ActorHealth, Writers};
 use phalanx_pods::class::Reason;
+use phalanx_pods::ties::Tie;
 use serde_json::{Value, json};
 
 use crate::ports::Observed;
@@ -36,6 +37,8 @@ pub struct Facts {
     pub classes: HashMap<String, Option<Reason>>,
     /// What decides how long the pods on silent nodes wait.
     pub waits: Waits,
+    /// What ties each pod on a silent node to it, by the pod's name. A pod is absent if that is unknown.
+    pub ties: HashMap<String, Option<Tie>>,
     /// The last log output, by pod and container name.
     pub logs: HashMap<(String, String), String>,
     /// The object's history events, oldest first.

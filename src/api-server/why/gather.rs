@@ -7,6 +7,7 @@ mod classes;
 pub mod observe;
 pub mod survey;
 mod waits;
+mod ties;
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -233,6 +234,7 @@ impl<A: Api> Seen<'_, A> {
 
         facts.classes = Box::pin(self.classes(&facts)).await;
         facts.waits = Box::pin(self.waits(&facts)).await;
+        facts.ties = Box::pin(self.ties(&facts)).await;
         facts.observed = self.observe(&facts).await;
         if let Some(gap) = &facts.observed.gap {
             self.note(format!("Ports were not checked: {gap}"));
@@ -692,7 +694,7 @@ mod tests {
         }
     }
 
-    fn said(paths: Value) -> String {
+    pub(super) fn said(paths: Value) -> String {
         let served = Served(paths);
         let asked = pin!(ask(&served, "/own")).poll(&mut Context::from_waker(Waker::noop()));
         let Poll::Ready(Ok(facts)) = asked else { panic!("it is there") };

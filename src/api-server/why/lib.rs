@@ -48,6 +48,7 @@ mod reported;
 mod rollback;
 mod schedule;
 mod service;
+mod source;
 mod storage;
 mod suspects;
 mod symptoms;
@@ -66,6 +67,7 @@ pub use gather::{Api, STATUS_PATH, ask, ask_ignoring_load};
 pub use placement::tied_to;
 pub use ports::ports_in_use;
 use serde_json::{Value, json};
+pub use source::Source;
 
 /// Formats the diagnosis as text: one line for each finding with its evidence below it, then the object's history.
 pub fn lines(facts: &Facts) -> Vec<String> {

@@ -30,6 +30,11 @@ pub fn return_of(name: &str, node: Option<&Value>) -> String {
         .unwrap_or_else(|| format!("start {name} again, or `phalanx node remove {name}` if it will not return"))
 }
 
+/// Like [`return_of`], without the advice to remove the node.
+pub fn restart_of(name: &str, node: Option<&Value>) -> String {
+    node.and_then(started).unwrap_or_else(|| format!("start {name} again"))
+}
+
 /// Advice for making the cluster replace all pods of an unreachable node immediately.
 pub fn proof_of_death(name: &str) -> String {
     format!("once you know that {name} is powered off, run `phalanx taint node {name} {OUT_OF_SERVICE}:NoExecute`")

@@ -11,6 +11,7 @@ use phalanx_api::kinds::pod_has_ended;
 use phalanx_api::meta;
 use phalanx_api::quantity::human_duration;
 use phalanx_pods::class::{Class, Reason};
+use phalanx_pods::ties::{LocalData, Tie};
 use phalanx_pods::unschedulable::ADVICE;
 use serde_json::Value;
 
@@ -192,11 +193,20 @@ fn leaves(pod: &Value, facts: &Facts) -> Finding {
             .with_role(Role::Normal);
     }
     let late = human_duration(late_s);
-    match facts.node(node).is_some_and(|node| !is_responsive(node)) {
-        true => Finding::new(format!("It should have terminated {late} ago, but its node {node} is not responding."))
-            .helped_by(format!("{}; or {}", node::return_of(node, facts.node(node)), node::proof_of_death(node))),
-        false => Finding::new(format!("It should have terminated {late} ago, but {node} has not confirmed it."))
-            .helped_by(format!("run `phalanx describe node {node}`")),
+    if facts.node(node).is_none_or(is_responsive) {
+        return Finding::new(format!("It should have terminated {late} ago, but {node} has not confirmed it."))
+            .helped_by(format!("run `phalanx describe node {node}`"));
+    }
+
+    let silent = format!("It should have terminated {late} ago, but its node {node} is not responding.");
+    match facts.ties.get(text::name(pod)) {
+        // Nothing needs to replace a pod without a controller, or that of a DaemonSet.
+        Some(Some(tie)) if *tie != Tie::NoController && !is_of_node(pod) => tied(pod, &silent, tie, facts),
+        _ => Finding::new(silent).helped_by(format!(
+            "{}; or {}",
+            node::return_of(node, facts.node(node)),
+            node::proof_of_death(node)
+        )),
     }
 }
 
@@ -265,11 +275,16 @@ fn lost_node(pod: &Value, facts: &Facts) -> Option<Finding> {
 /// Explains what happens to a pod on an unreachable node, and how to move it sooner.
 fn on_silent_node(pod: &Value, silent: &str, facts: &Facts) -> Finding {
     let node = str_at(pod, "/spec/nodeName");
-    let stays = |what: &str| Finding::new(format!("{silent} {what}"));
-    let kind = meta::controller(pod).map(|owner| str_at(owner, "/kind"));
-    if matches!(kind, Some("DaemonSet" | "Node")) {
+    if is_of_node(pod) {
         return Finding::new(silent).helped_by(node::return_of(node, facts.node(node)));
     }
+
+    let unchecked = match (facts.ties.get(text::name(pod)), claims(pod).next()) {
+        (Some(Some(tie)), _) => return tied(pod, silent, tie, facts),
+        (None, Some(claim)) => format!(" Whether another node can use its claim {claim} was not checked."),
+        _ => String::new(),
+    };
+    let stays = |what: &str| Finding::new(format!("{silent} {what}{unchecked}"));
 
     let reason = replica_set(pod).and_then(|set| *facts.classes.get(set)?);
     let opt_in = format!("If two copies may run at once, annotate its workload with {}=true", meta::EXTRA_REPLICA);
@@ -319,6 +334,44 @@ fn on_silent_node(pod: &Value, silent: &str, facts: &Facts) -> Finding {
         }
         _ => stays("It is fenced: it will be replaced when its lease and tolerations expire."),
     }
+}
+
+/// Whether the pod exists only for its node.
+fn is_of_node(pod: &Value) -> bool {
+    meta::controller(pod).is_some_and(|owner| matches!(str_at(owner, "/kind"), "DaemonSet" | "Node"))
+}
+
+/// Explains a pod on an unreachable node for which proof of death alone would not help.
+fn tied(pod: &Value, silent: &str, tie: &Tie, facts: &Facts) -> Finding {
+    let node = str_at(pod, "/spec/nodeName");
+    let back = node::restart_of(node, facts.node(node));
+    // Such a pod is replaced only when it is known to have stopped.
+    let then = if must_run_once(pod) { format!(", and {}", node::proof_of_death(node)) } else { String::new() };
+
+    let help = match tie {
+        Tie::Volume(LocalData { claim, has_backup, restore_to: Some(target), .. }) => {
+            let restore = format!("phalanx volume restore {claim}{} --node {target}", flag(pod));
+            let restore = match has_backup {
+                true => format!("`{restore}`, which loses the changes since the backup"),
+                false => format!("`{restore} --empty`, which starts without the data"),
+            };
+            // A node that is only suspect is not removed without --force.
+            let force = if facts.node(node).is_some_and(is_ready) { " --force" } else { "" };
+            format!("{back}. If it will not return, run `phalanx node remove {node}{force}`, and then {restore}")
+        }
+        Tie::Volume(LocalData { claim, .. }) => format!("{back}. No other node has the data of the claim {claim}"),
+        Tie::NoController => format!("{back}, or run the pod as a Deployment"),
+        Tie::HostPath { is_pinned: true, .. } => back,
+        Tie::HostPath { .. } => {
+            format!("{back}. If the pod can do without these files, {}", node::proof_of_death(node))
+        }
+        Tie::NodeName => format!("{back}; or remove nodeName from its template{then}"),
+        Tie::Placement if must_run_once(pod) => {
+            format!("{back}; or provide another node that admits it, and ask again")
+        }
+        Tie::Placement => format!("{back}; or provide another node that admits it, or relax its constraints"),
+    };
+    Finding::new(format!("{silent} It cannot move to another node: {tie}.")).helped_by(help)
 }
 
 /// Returns a finding if an in-place resize has failed or is pending.

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use crate::facts::{Facts, Finding, Role, argument, is_ready, named};
 use crate::pod;
 use crate::service::{number_in, ports_of, selects};
+use crate::source::Source;
 use crate::text::{self, int_at, list_at, listed, str_at};
 
 /// What the nodes have reported for one diagnosis.
@@ -247,6 +248,10 @@ fn shown(socket: &Socket) -> String {
 }
 
 fn patch(service: &Value, index: usize, field: &str, number: u16) -> String {
+    if let Some(source) = Source::of(service, &["spec", "ports", &index.to_string(), field]) {
+        return format!("change that {field} to {number} in {source}");
+    }
+
     let patch = json!([{"op": "replace", "path": format!("/spec/ports/{index}/{field}"), "value": number}]);
     format!(
         "change that port to {number} in your file, or run `phalanx patch {} --type json -p '{patch}'`",

@@ -17,7 +17,7 @@ use crate::workload::{refusal, suspended};
 
 pub fn findings(object: &Value, facts: &Facts) -> Vec<Finding> {
     if object["spec"]["suspend"] == true {
-        return vec![suspended("It is suspended and starts no jobs.", &argument(object))];
+        return vec![suspended("It is suspended and starts no jobs.", object)];
     }
     let (schedule, zone) = match times(object, jiff::tz::db()) {
         Ok(times) => times,

@@ -12,6 +12,7 @@ use serde_json::Value;
 use crate::daemonset;
 use crate::events;
 use crate::facts::{Facts, Finding, argument, condition, flag, named, written};
+use crate::source::{self, Source};
 use crate::text::{self, because, counted, int_at, list_at, str_at};
 use crate::{advice, conditions, deadlock, disk_space, pod, rollback, symptoms};
 
@@ -32,14 +33,16 @@ pub fn findings(object: &Value, facts: &Facts) -> Vec<Finding> {
     found.extend(rollout(object, facts));
     if spec["paused"] == true {
         let finding = Finding::new("It is paused: template changes are not rolled out.");
-        found.push(finding.helped_by(format!("`phalanx rollout resume {shown}`")));
+        let command = format!("rollout resume {shown}");
+        found.push(finding.helped_by(source::advice(object, &["spec", "paused"], "set `paused: false`", &command)));
     }
     if spec["suspend"] == true {
-        found.push(suspended("It is suspended.", &shown));
+        found.push(suspended("It is suspended.", object));
     }
     if spec["replicas"] == 0 {
         let finding = Finding::new("It is scaled to zero.");
-        found.push(finding.helped_by(format!("`phalanx scale {shown} --replicas 1`")));
+        let command = format!("scale {shown} --replicas 1");
+        found.push(finding.helped_by(source::advice(object, &["spec", "replicas"], "set `replicas: 1`", &command)));
     }
     let pods = pod::but_replaced(&facts.pods);
     if !found.is_empty() || !pods.iter().copied().all(pod::is_well) {
@@ -116,8 +119,18 @@ fn taken(object: &Value, facts: &Facts) -> Option<Finding> {
     }))
 }
 
-pub fn suspended(obstacle: &str, shown: &str) -> Finding {
-    Finding::new(obstacle).helped_by(format!("`phalanx patch {shown} -p '{{\"spec\":{{\"suspend\":false}}}}'`"))
+pub fn suspended(obstacle: &str, object: &Value) -> Finding {
+    let command = format!("patch {} -p '{{\"spec\":{{\"suspend\":false}}}}'", argument(object));
+    Finding::new(obstacle).helped_by(source::advice(object, &["spec", "suspend"], "set `suspend: false`", &command))
+}
+
+/// Advice for returning to the previous template. `apply` takes the fields back after an undo, but others do not.
+fn undo(object: &Value) -> String {
+    match Source::of(object, &["spec", "template", "spec", "containers"]) {
+        Some(Source::Helm(release)) => format!("`helm rollback {}{}`", text::quoted(&release), flag(object)),
+        Some(source @ (Source::Applier(_) | Source::Controller(_))) => format!("revert the change in {source}"),
+        Some(Source::Compose | Source::Manifest) | None => format!("`phalanx rollout undo {}`", argument(object)),
+    }
 }
 
 /// The finding for a Job that has failed permanently.
@@ -155,7 +168,7 @@ fn rollout(object: &Value, facts: &Facts) -> Option<Finding> {
         );
         let help = match meta::annotation(object, "deployment.kubernetes.io/revision") {
             Some("1") => "fix its pods' problems".to_owned(),
-            _ => format!("fix the new pods' problems, or `phalanx rollout undo {}`", argument(object)),
+            _ => format!("fix the new pods' problems, or {}", undo(object)),
         };
         return Some(Finding::new(obstacle).helped_by(help).by([written(late)]));
     }

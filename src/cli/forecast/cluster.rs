@@ -110,6 +110,41 @@ impl<'a> Cluster<'a> {
         (workload.kind == "StatefulSet").then_some(set)
     }
 
+    /// Returns `None` for the kinds that the forecast does not read.
+    pub fn metadata(&self, workload: &Subject) -> Option<&'a ObjectMeta> {
+        self.object(workload).map(|(metadata, _)| metadata)
+    }
+
+    /// How many replicas a workload should have.
+    pub fn wanted(&self, workload: &Subject) -> usize {
+        let declared = self.object(workload).and_then(|(_, replicas)| usize::try_from(replicas?).ok());
+        declared.unwrap_or_else(|| self.workloads.get(workload).map_or(0, Vec::len))
+    }
+
+    fn object(&self, workload: &Subject) -> Option<(&'a ObjectMeta, Option<i32>)> {
+        let Subject { kind, namespace, name } = workload;
+
+        match kind.as_str() {
+            "Deployment" => {
+                let one = self.deployments.get(namespace, name)?;
+                Some((&one.metadata, one.spec.as_ref()?.replicas))
+            }
+            "StatefulSet" => {
+                let one = self.stateful_sets.get(namespace, name)?;
+                Some((&one.metadata, one.spec.as_ref()?.replicas))
+            }
+            "ReplicaSet" => {
+                let one = self.replica_sets.get(namespace, name)?;
+                Some((&one.metadata, one.spec.as_ref()?.replicas))
+            }
+            "ReplicationController" => {
+                let one = self.replication_controllers.get(namespace, name)?;
+                Some((&one.metadata, one.spec.as_ref()?.replicas))
+            }
+            _ => None,
+        }
+    }
+
     /// Includes the workloads whose pods are all pending, evicted or refused.
     fn find_unready(&self) -> BTreeSet<Subject> {
         let facts = self.facts;

@@ -1,17 +1,19 @@
 //! Words the fate of a replica that its workload depends on: the reason, and the remedy. Pure.
 
-use phalanx_api::meta::{COMPOSE_PROJECT, EXCLUSIVE, EXTRA_REPLICA};
+use phalanx_api::meta::{EXCLUSIVE, EXTRA_REPLICA};
 use phalanx_failover::taints::UNREACHABLE;
 use phalanx_pods::class::{Class, Reason, classify};
 use phalanx_pods::failover::unreachable_toleration;
 use phalanx_pods::is_exclusive;
 use phalanx_pods::peers::Peer;
 use phalanx_pods::requests::Requests;
+use phalanx_pods::ties::{self, Surroundings, Tie};
 use phalanx_pods::unschedulable::{ADVICE, Reason as Rejection};
 use phalanx_scheduler::fit::{Causes, Unschedulable};
+use phalanx_why::Source;
 use serde_json::json;
 
-use crate::cluster::{Replica, ReplicaId, key, label};
+use crate::cluster::{Replica, ReplicaId, key};
 use crate::platform::{has_spare_server, more_servers};
 use crate::recovery::{Fate, Obstacle, Planner};
 use crate::scenario::Scenario;
@@ -38,8 +40,9 @@ pub fn line(scenario: &Scenario<'_>, id: ReplicaId, fate: &Fate, planner: &mut P
         let reason = format!("{} has a higher priority, and takes its room", scenario.cluster.replicas[by].workload);
         return line(Cause::Capacity, &reason).remedied(more_room());
     }
-    if let Some(line) = volume(scenario, replica) {
-        return line;
+    let tie = tie(scenario, replica);
+    if let Some(tie @ Tie::Volume(_)) = &tie {
+        return of_volume(replica, tie);
     }
 
     match replica.workload.kind.as_str() {
@@ -48,20 +51,20 @@ pub fn line(scenario: &Scenario<'_>, id: ReplicaId, fate: &Fate, planner: &mut P
             let remedy = Remedy::manual("let it run on a second node");
             return line(Cause::Replicas, "its only Ready pod is there").remedied(remedy);
         }
-        "Pod" => {
-            let reason = "no controller replaces it, and an eviction deletes it for good";
-            return line(Cause::Class, reason).remedied(Remedy::manual("run it as a Deployment"));
-        }
         _ => {}
     }
 
-    // A faster failover would only start the program without its files sooner.
-    if let Some(path) = volumes::host_path(replica.pod)
-        && classify(replica.pod, scenario.cluster).class() == Class::Stationary
-    {
-        let reason = format!("its files in {path} stay there, and a replacement would lack them");
-        return Line::new(&replica.workload, outcome.max(Outcome::Unknown), Cause::Volume, reason)
-            .remedied(replicate());
+    match &tie {
+        Some(tie @ Tie::NoController) => {
+            return line(Cause::Class, &tie.to_string()).remedied(Remedy::manual("run it as a Deployment"));
+        }
+        // A faster failover would only start the program without its files sooner.
+        Some(tie @ Tie::HostPath { .. }) => {
+            return Line::new(&replica.workload, outcome.max(Outcome::Unknown), Cause::Volume, tie.to_string())
+                .remedied(replicate());
+        }
+        // The simulation below finds the other ties too, and has the scheduler's advice.
+        _ => {}
     }
 
     // No other remedy helps a pod that no other node can run.
@@ -73,7 +76,7 @@ pub fn line(scenario: &Scenario<'_>, id: ReplicaId, fate: &Fate, planner: &mut P
             let (reason, remedy) = class(scenario, replica);
             line(Cause::Class, &reason).remedied(remedy)
         }
-        Some(Obstacle::Pinned) => line(Cause::Placement, "its template names that node")
+        Some(Obstacle::Pinned) => line(Cause::Placement, &Tie::NodeName.to_string())
             .remedied(Remedy::manual("remove nodeName from its template")),
         Some(Obstacle::Rejected(why)) => {
             let cause = if why.causes.meets(Causes::RESOURCES) { Cause::Capacity } else { Cause::Placement };
@@ -97,12 +100,22 @@ pub fn line(scenario: &Scenario<'_>, id: ReplicaId, fate: &Fate, planner: &mut P
     }
 }
 
-/// The line of a replica whose data is on the machine.
-pub fn volume(scenario: &Scenario<'_>, replica: &Replica<'_>) -> Option<Line> {
-    let claims = Some(volumes::local_claims(scenario, replica.pod)).filter(|claims| !claims.is_empty())?;
-    let reason = format!("its volume is there, {}", volumes::last_backup(&claims, scenario.cluster.facts.now));
+/// What ties a replica to its node. `phalanx why` asks the same function.
+pub fn tie(scenario: &Scenario<'_>, replica: &Replica<'_>) -> Option<Tie> {
+    let facts = scenario.cluster.facts;
+    let surroundings = Surroundings {
+        nodes: &facts.nodes,
+        volumes: volumes::bound(scenario, replica.pod).collect(),
+        template: replica.template,
+        class: classify(replica.pod, scenario.cluster).class(),
+        now: facts.now,
+    };
+    ties::tie(replica.pod, &surroundings)
+}
 
-    Some(Line::new(&replica.workload, Outcome::DownUntilReturn, Cause::Volume, reason).remedied(replicate()))
+/// The line of a replica whose data is on the machine.
+pub fn of_volume(replica: &Replica<'_>, tie: &Tie) -> Line {
+    Line::new(&replica.workload, Outcome::DownUntilReturn, Cause::Volume, tie.to_string()).remedied(replicate())
 }
 
 pub fn for_webhook(scenario: &Scenario<'_>, backend: Option<ReplicaId>) -> Remedy {
@@ -148,7 +161,10 @@ fn class(scenario: &Scenario<'_>, replica: &Replica<'_>) -> (String, Option<Reme
         _ if is_exclusive(replica.pod) => return ("it is replaced once its fencing has stopped it".to_owned(), None),
         Reason::WritableVolume | Reason::NoSurge | Reason::OptedOut => {
             let text = "allow an extra replica, if two copies may run at once, each with its own files";
-            Remedy::command(text, "annotate", workload, &["--overwrite", &format!("{EXTRA_REPLICA}=true")])
+            match source(scenario, workload, &["metadata", "annotations", EXTRA_REPLICA]) {
+                Some(source) => Remedy::manual(format!("{text}: set `{EXTRA_REPLICA}: \"true\"` in {source}")),
+                None => Remedy::command(text, "annotate", workload, &["--overwrite", &format!("{EXTRA_REPLICA}=true")]),
+            }
         }
         // A fenced pod would then also stop with a server.
         _ if !has_spare_server(scenario) => {
@@ -162,7 +178,12 @@ fn class(scenario: &Scenario<'_>, replica: &Replica<'_>) -> (String, Option<Reme
                 Some("OnDelete") => "fence it and then delete its pod, if it may also stop during a partition",
                 _ => "fence it, if it may also stop during a partition",
             };
-            Remedy::command(text, "patch", workload, &["--type=merge", "-p", &patch.to_string()])
+            match source(scenario, workload, &["spec", "template", "metadata", "annotations", EXCLUSIVE]) {
+                Some(source) => {
+                    Remedy::manual(format!("{text}: annotate its pods with `{EXCLUSIVE}: 10s` in {source}"))
+                }
+                None => Remedy::command(text, "patch", workload, &["--type=merge", "-p", &patch.to_string()]),
+            }
         }
     };
     (reason.to_string(), Some(remedy))
@@ -189,12 +210,22 @@ fn second_node(scenario: &Scenario<'_>, replica: &Replica<'_>) -> Remedy {
             Remedy::command("restart one replica, so that the scheduler spreads them", "delete", &pod, &[])
         }
         Reason::Replicated => Remedy::manual(format!("get all replicas of {workload} scheduled")),
-        // The next `apply` would undo a command.
-        _ if label(&replica.pod.metadata, COMPOSE_PROJECT).is_some() => {
-            Remedy::manual("set `deploy: {replicas: 2}` in the Compose file, if two copies may run at once")
-        }
-        _ => Remedy::command("add a replica, if two copies may run at once", "scale", workload, &["--replicas=2"]),
+        _ => match source(scenario, workload, &["spec", "replicas"]) {
+            Some(source) => {
+                let setting = if source == Source::Compose { "deploy: {replicas: 2}" } else { "replicas: 2" };
+                Remedy::manual(format!("set `{setting}` in {source}, if two copies may run at once"))
+            }
+            None => {
+                Remedy::command("add a replica, if two copies may run at once", "scale", workload, &["--replicas=2"])
+            }
+        },
     }
+}
+
+/// Where a field of a workload must be changed, if a command would not last.
+fn source(scenario: &Scenario<'_>, workload: &Subject, path: &[&str]) -> Option<Source> {
+    let metadata = scenario.cluster.metadata(workload)?;
+    Source::of(&json!({"metadata": metadata}), path)
 }
 
 fn rejection(replica: &Replica<'_>, why: &Unschedulable) -> String {

@@ -3,7 +3,8 @@
 //! ```text
 //!   Api ──gather──▶ Facts ──▶ Cluster ──for each machine──▶ Scenario ──▶ Recovery ──▶ lines ──▶ Forecast
 //!                                        timing: when a pod is replaced ─┤            ├─ explain: reason, remedy
-//!                                        webhooks, images, volumes ──────┘            └─ platform: quorum, addresses
+//!                                        webhooks, images, volumes ──────┘            ├─ promises: declared needs
+//!                                                                                     └─ platform: quorum, addresses
 //! ```
 //! The forecast runs the cluster's own decisions on a copy of its objects: the workload classes, the verdicts on a silent
 //! node's pods, the scheduler, and the matching of webhooks. Everything except [`gather`] is pure.
@@ -16,6 +17,7 @@ mod facts;
 mod images;
 mod lines;
 mod platform;
+mod promises;
 mod recovery;
 mod report;
 mod scenario;
@@ -27,6 +29,7 @@ mod webhooks;
 
 use self::cluster::Cluster;
 pub use self::facts::{Facts, GatherError, gather};
+use self::promises::Needs;
 use self::recovery::Planner;
 pub use self::report::{Cause, Forecast, Line, Loss, Outcome, Remedy, Subject};
 use self::scenario::Scenario;
@@ -34,6 +37,7 @@ use self::scenario::Scenario;
 /// Forecasts the loss of each machine.
 pub fn forecast(facts: &Facts) -> Forecast {
     let cluster = Cluster::new(facts);
+    let needs = Needs::new(&cluster);
     let mut planner = Planner::new(facts);
     let mut outages = timing::outages(facts);
 
@@ -41,7 +45,7 @@ pub fn forecast(facts: &Facts) -> Forecast {
     for name in cluster.machines() {
         let scenario = Scenario::new(&cluster, name, &mut outages);
         let mut lines = platform::lines(&scenario);
-        lines.extend(lines::of_pods(&scenario, &mut planner));
+        lines.extend(lines::of_pods(&scenario, &needs, &mut planner));
 
         if !facts.not_seen.is_empty() {
             lines.iter_mut().for_each(|line| doubt(line, name));
@@ -65,7 +69,7 @@ fn doubt(line: &mut Line, node: &str) {
 
 fn limits(cluster: &Cluster<'_>) -> Vec<String> {
     let mut limits = Vec::from_iter(platform::limit(cluster));
-    limits.push("which workloads need each other, and how long a program takes to start");
+    limits.push("dependencies that are not declared, and how long a program takes to start");
     limits.push("whether a quota, a policy, or a missing ConfigMap or Secret stops a new pod");
     limits.push("a database's own failover, and anything outside the cluster, such as a registry");
     limits.extend(cluster.webhooks.limit());

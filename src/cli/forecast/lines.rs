@@ -7,19 +7,22 @@ use phalanx_api::meta::COMPOSE_PROJECT;
 use phalanx_api::webhook::Operation;
 use phalanx_failover::surge::original;
 use phalanx_failover::verdict::Action;
+use phalanx_pods::ties::Tie;
 use phalanx_pods::{STATEFUL_NAME, is_exclusive};
 
-use crate::cluster::{Backends, ReplicaId, key, label};
+use crate::cluster::{Backends, Replica, ReplicaId, key, label};
 use crate::explain::{self, outcome};
 use crate::platform::more_servers;
+use crate::promises::{Needs, Stopped};
 use crate::recovery::{Planner, Recovery};
 use crate::scenario::Scenario;
 use crate::webhooks::{self, LostHook};
 use crate::{Cause, Line, Outcome, Remedy, Subject};
 
-pub fn of_pods(scenario: &Scenario<'_>, planner: &mut Planner) -> Vec<Line> {
+pub fn of_pods(scenario: &Scenario<'_>, needs: &Needs, planner: &mut Planner) -> Vec<Line> {
     let unready = &scenario.cluster.unready;
-    let mut lines = if scenario.has_quorum { with_quorum(scenario, planner) } else { without_quorum(scenario) };
+    let (mut lines, stopped) =
+        if scenario.has_quorum { with_quorum(scenario, planner) } else { without_quorum(scenario) };
 
     lines.retain(|line| !unready.contains(&line.subject));
     lines.extend(unready.iter().map(|workload| {
@@ -27,10 +30,10 @@ pub fn of_pods(scenario: &Scenario<'_>, planner: &mut Planner) -> Vec<Line> {
         let advice = Remedy::manual(format!("see `phalanx why {}/{name} -n {namespace}`", kind.to_lowercase()));
         Line::new(workload, Outcome::Unknown, Cause::Replicas, "no replica is Ready now").remedied(advice)
     }));
-    lines
+    needs.apply(scenario, &stopped, lines)
 }
 
-fn with_quorum(scenario: &Scenario<'_>, planner: &mut Planner) -> Vec<Line> {
+fn with_quorum(scenario: &Scenario<'_>, planner: &mut Planner) -> (Vec<Line>, Stopped) {
     let cluster = scenario.cluster;
     let recovery = planner.recover(scenario, scenario.lost);
     let affected = || recovery.fates.keys().map(|id| &cluster.replicas[*id]);
@@ -43,7 +46,7 @@ fn with_quorum(scenario: &Scenario<'_>, planner: &mut Planner) -> Vec<Line> {
     let mut all: Vec<Line> = workloads.into_iter().map(|workload| lines.workload(workload, planner)).collect();
     all.extend(services.into_iter().filter_map(|service| lines.service(&cluster.backends[service], planner)));
     all.extend(lines.hooks.iter().filter(|lost| !lost.hook.is_optional).filter_map(|lost| lines.webhook(lost)));
-    all
+    (all, lines.stopped())
 }
 
 struct Lines<'a> {
@@ -191,6 +194,18 @@ impl Lines<'_> {
         }
     }
 
+    fn stopped(&self) -> Stopped {
+        let scenario = self.scenario;
+        let fates = self.recovery.fates.iter().map(|(id, fate)| {
+            // Any replacement may lose a race for room, and one without its files is not the same replica.
+            let is_doubtful = self.recovery.is_contested
+                || matches!(explain::tie(scenario, &scenario.cluster.replicas[*id]), Some(Tie::HostPath { .. }));
+            let outcome = outcome(scenario, *id, fate);
+            (*id, if is_doubtful { outcome.max(Outcome::Unknown) } else { outcome })
+        });
+        fates.collect()
+    }
+
     fn survives(&self, id: ReplicaId) -> bool {
         self.scenario.spares(id) && !self.recovery.fates.contains_key(&id)
     }
@@ -207,14 +222,14 @@ impl Lines<'_> {
 }
 
 /// Without a leader, nothing is replaced, no endpoint changes, and fenced pods stop everywhere.
-fn without_quorum(scenario: &Scenario<'_>) -> Vec<Line> {
+fn without_quorum(scenario: &Scenario<'_>) -> (Vec<Line>, Stopped) {
     let cluster = scenario.cluster;
+    let stops = |replica: &Replica<'_>| replica.node == scenario.name || is_exclusive(replica.pod);
     let mut lines = Vec::new();
 
     for (workload, ids) in &cluster.workloads {
         let replicas = ids.iter().map(|id| &cluster.replicas[*id]);
-        let (stopped, running): (Vec<_>, Vec<_>) =
-            replicas.partition(|replica| replica.node == scenario.name || is_exclusive(replica.pod));
+        let (stopped, running): (Vec<_>, Vec<_>) = replicas.partition(|replica| stops(replica));
         let Some(first) = stopped.first() else { continue };
         let remaining = running.iter().filter(|replica| replica.is_serving).count();
 
@@ -224,14 +239,19 @@ fn without_quorum(scenario: &Scenario<'_>) -> Vec<Line> {
         lines.push(if stopped.iter().any(|replica| replica.node != scenario.name) {
             down("fenced pods stop without a quorum")
         } else if remaining == 0 {
-            explain::volume(scenario, first).unwrap_or_else(|| down("nothing is replaced without a quorum"))
+            match explain::tie(scenario, first) {
+                Some(tie @ Tie::Volume(_)) => explain::of_volume(first, &tie),
+                _ => down("nothing is replaced without a quorum"),
+            }
         } else if stopped.iter().any(|replica| !replica.services.is_empty()) {
             down("in part: without a quorum, its lost replicas keep getting requests")
         } else {
             remain(scenario, workload, remaining)
         });
     }
-    lines
+
+    let stopped = (0..cluster.replicas.len()).filter(|id| stops(&cluster.replicas[*id]));
+    (lines, stopped.map(|id| (id, Outcome::DownUntilReturn)).collect())
 }
 
 fn remain(scenario: &Scenario<'_>, workload: &Subject, remaining: usize) -> Line {

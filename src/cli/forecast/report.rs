@@ -135,6 +135,12 @@ pub enum Cause {
     Image,
     Webhook,
     Address,
+    /// A disruption budget that the loss breaks.
+    Budget,
+    /// The majority of a StatefulSet.
+    Majority,
+    /// A service in its `depends_on`.
+    Dependency,
     /// An object that the user may not read, or a program that decides for itself.
     NotSeen,
 }

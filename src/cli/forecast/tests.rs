@@ -253,3 +253,70 @@ fn no_command_separates_a_pod_from_its_files_or_ties_it_to_the_only_server() {
     world.get_mut("status")["servers"]["voters"] = json!(["n1"]);
     assert!(!has_command(&world, "queue"));
 }
+
+#[test]
+fn a_stateful_set_keeps_serving_only_with_its_majority_and_within_its_budget() {
+    let mut world = World::new();
+    world.stateful("store", &["n1", "n1", "n2"]);
+    assert_eq!(world.outcome("n1", "store"), Unknown);
+    assert_eq!(world.line("n1", "store").reason, "1 of 3 replicas remains, but a majority needs 2");
+    assert_eq!(world.outcome("n2", "store"), KeepsServing);
+
+    world.stateful("pair", &["n2", "n3"]);
+    assert_eq!(world.line("n3", "pair").cause, Cause::Majority);
+
+    let selector = json!({"matchLabels": {"app": "pair"}});
+    world.add("poddisruptionbudgets", "shop", "pair", json!({"minAvailable": 1, "selector": selector}));
+    assert_eq!(world.outcome("n3", "pair"), KeepsServing);
+
+    world.last("poddisruptionbudgets")["spec"]["minAvailable"] = "100%".into();
+    assert_eq!(world.outcome("n3", "pair"), Unknown);
+    assert_eq!(world.line("n3", "pair").cause, Cause::Budget);
+}
+
+#[test]
+fn a_broken_budget_lasts_until_enough_replacements_are_ready() {
+    let mut world = World::new();
+    world.deploy("web", &["n1", "n1", "n2"], json!({}));
+    world.add("poddisruptionbudgets", "shop", "all", json!({"maxUnavailable": 1, "selector": {}}));
+
+    assert_eq!(world.outcome("n1", "web"), DownFor { seconds: 1 });
+    assert_eq!(world.line("n1", "web").remedy.unwrap().text, "spread its replicas, so that no node has more than 1");
+    assert_eq!(world.outcome("n2", "web"), KeepsServing);
+}
+
+#[test]
+fn a_declared_dependency_decides_and_any_other_stopped_neighbor_is_named() {
+    let mut world = World::new();
+    world.deploy("db", &["n2"], json!({"nodeName": "n2"}));
+    world.deploy("cache", &["n3"], json!({}));
+    world.deploy("blog", &["n1", "n2"], json!({}));
+    for (name, needs) in [("api", ["db", "cache"]), ("web", ["api", "web"])] {
+        let needs = needs.map(|service| json!({"service": service, "condition": "service_started", "required": true}));
+        world.deploy(name, &["n1"], json!({}));
+        world.last("deployments")["metadata"]["annotations"] =
+            json!({"phalanx.dev/compose-depends-on": json!(needs).to_string()});
+    }
+
+    assert_eq!(world.line("n2", "api").reason, "it depends on shop/db, which is down until n2 returns");
+    assert_eq!(world.outcome("n2", "web"), Unknown);
+    assert_eq!(world.outcome("n3", "web"), DownFor { seconds: 15 });
+
+    assert_eq!(world.outcome("n2", "blog"), KeepsServing);
+    assert_eq!(world.line("n2", "blog").reason, "1 of 2 replicas remains; fails if it needs api, db or web");
+}
+
+#[test]
+fn a_field_that_helm_owns_is_changed_in_the_chart() {
+    let mut world = World::new();
+    world.deploy("beat", &["n2"], json!({}));
+    assert_eq!(world.line("n2", "beat").remedy.unwrap().command[0], "scale");
+
+    let metadata = &mut world.last("deployments")["metadata"];
+    metadata["annotations"] = json!({"meta.helm.sh/release-name": "shop"});
+    metadata["managedFields"] =
+        json!([{"manager": "helm", "operation": "Apply", "fieldsV1": {"f:spec": {"f:replicas": {}}}}]);
+
+    let remedy = world.line("n2", "beat").remedy.unwrap();
+    assert!(remedy.command.is_empty() && remedy.text.contains("the Helm release shop"), "{remedy:?}");
+}

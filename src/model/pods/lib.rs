@@ -22,6 +22,8 @@ pub mod requests;
 mod state;
 pub mod tasks;
 #[doc(hidden)]
+pub mod ties;
+#[doc(hidden)]
 pub mod unschedulable;
 pub mod volumes;
 

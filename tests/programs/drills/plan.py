@@ -87,6 +87,11 @@ class Plan:
             *self.images(),
         ]
 
+        # Nobody knows whether the members of a StatefulSet need a majority.
+        for workload in self.workloads:
+            if workload.kind == "StatefulSet" and len(workload.homes) > 1 and victim in workload.homes:
+                workload.unknowable = "majority"
+
     def classes(self) -> list[Workload]:
         scratch = {"volumes": [{"name": "data", "emptyDir": {}}]}
         no_surge = {"strategy": {"rollingUpdate": {"maxSurge": 0, "maxUnavailable": 1}}}

@@ -26,7 +26,7 @@ def mismatches(forecast: Forecast, loss: Loss, workloads: dict[str, Workload]) -
 def matches(line: Line, seen: Seen, workload: Workload, lag_seconds: float) -> bool:
     match line.outcome:
         case Outcome.KEEPS_SERVING:
-            return seen.kept_serving and seen.is_back
+            return seen.kept_serving and seen.is_back and workload.unknowable != "majority"
         case Outcome.DOWN_FOR:
             if seen.kept_serving or seen.outage_seconds is None or not seen.is_back:
                 return False

@@ -131,7 +131,7 @@ MISTAKES = [
     Mistake("zero", "phalanx scale deploy/web --replicas 0", "0|zero", None),
     Mistake("on-hold", "phalanx rollout pause deploy/web; phalanx delete replicasets --all", "paused", None),
     Mistake("loopback", container(command=["httpd", "-f", "-p", "127.0.0.1:8000"]), "127.0.0.1", UNDO, "svc/web"),
-    Mistake("target-port", edit("8000", "3000"), "3000.*8000|8000.*3000", None, "svc/web"),
+    Mistake("target-port", edit("8000", "3000"), "3000.*8000|8000.*3000", APPLY_AGAIN, "svc/web"),
     Mistake("selector", patch("svc/web", selector={"app": "wbe"}), "wbe", APPLY_AGAIN, "svc/web"),
     Mistake("backend", edit("name: web, port", "name: wbe, port"), "wbe", APPLY_AGAIN, "ingress/web"),
     Mistake("backend-port", edit("number: 80", "number: 8000"), "8000", APPLY_AGAIN, "ingress/web"),

@@ -17,18 +17,10 @@ use crate::text::{self, str_at};
 impl<A: Api> Seen<'_, A> {
     /// Returns [`Facts::classes`].
     pub(super) async fn classes(&self, facts: &Facts) -> HashMap<String, Option<Reason>> {
-        let pods = match str_at(&facts.object, "/kind") {
-            "Pod" => std::slice::from_ref(&facts.object),
-            "Node" => &[],
-            _ => &facts.pods[..],
-        };
-
         let mut classes = HashMap::new();
-        for pod in pods {
-            let node = facts.node(str_at(pod, "/spec/nodeName"));
-            let is_silent = is_suspect(pod) || node.is_some_and(|node| !is_responsive(node));
-
-            if let Some(set) = pod::replica_set(pod).filter(|set| is_silent && !classes.contains_key(*set)) {
+        for pod in on_silent_nodes(facts) {
+            if let Some(set) = pod::replica_set(pod).filter(|set| !classes.contains_key(*set)) {
+                let node = facts.node(str_at(pod, "/spec/nodeName"));
                 classes.insert(set.to_owned(), self.class_of(pod, node).await);
             }
         }
@@ -65,7 +57,21 @@ impl<A: Api> Seen<'_, A> {
         Some(classify(&typed_of(pod).ok()?, &objects))
     }
 
-    async fn typed<T: DeserializeOwned>(&self, path: &str) -> Option<T> {
+    pub(super) async fn typed<T: DeserializeOwned>(&self, path: &str) -> Option<T> {
         typed_of(&self.api.get(path).await.ok()?).ok()
     }
+}
+
+/// The pods to be explained whose node does not respond.
+pub(super) fn on_silent_nodes(facts: &Facts) -> Vec<&Value> {
+    let pods = match str_at(&facts.object, "/kind") {
+        "Pod" => std::slice::from_ref(&facts.object),
+        "Node" => &[],
+        _ => &facts.pods[..],
+    };
+
+    let is_silent = |pod: &&Value| {
+        is_suspect(pod) || facts.node(str_at(pod, "/spec/nodeName")).is_some_and(|node| !is_responsive(node))
+    };
+    pods.iter().filter(is_silent).collect()
 }

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 
 use futures::FutureExt;
+use phalanx_api::meta::EXCLUSIVE_DEFAULT;
 use serde_json::{Value, json};
 
 use crate::{Facts, Line, Outcome, forecast, gather};
@@ -61,6 +62,20 @@ impl World {
             let pod = self.add("pods", "shop", &format!("{name}-{number}"), spec.clone());
             pod["metadata"]["ownerReferences"] = owner("ReplicaSet");
             pod["spec"]["nodeName"] = json!(node);
+            pod["status"] = json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]});
+        }
+    }
+
+    /// Adds a StatefulSet with a Ready pod on each of these nodes. The pods have its name as the label `app`.
+    pub fn stateful(&mut self, name: &str, nodes: &[&str]) {
+        self.add("statefulsets", "shop", name, json!({"replicas": nodes.len(), "template": {"spec": {}}}));
+
+        for (number, node) in nodes.iter().enumerate() {
+            let pod = self.add("pods", "shop", &format!("{name}-{number}"), json!({"nodeName": node}));
+            pod["metadata"]["labels"] = json!({"app": name});
+            pod["metadata"]["annotations"] = json!({EXCLUSIVE_DEFAULT: "false"});
+            pod["metadata"]["ownerReferences"] =
+                json!([{"kind": "StatefulSet", "name": name, "uid": name, "controller": true}]);
             pod["status"] = json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]});
         }
     }

@@ -1,0 +1,164 @@
+//! What keeps a pod from running on another node. `phalanx drill` and `phalanx why` both ask here, so that they agree.
+//!
+//! Pure. Free resources and the rules between pods depend on all other pods, and are the scheduler's to explain.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod, PodSpec, Taint};
+use phalanx_api::quantity::human_duration;
+use phalanx_api::volume_data::BackupStatus;
+
+use crate::class::Class;
+use crate::node_name;
+use crate::requests::Constraints;
+use crate::volumes::{fits_node, is_provisioned};
+
+/// The taint that a pod must tolerate to run on a cordoned node.
+const CORDONED: &str = "node.kubernetes.io/unschedulable";
+
+/// Why no replacement on another node would continue a pod's work. It displays as a clause about the pod.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Tie {
+    Volume(LocalData),
+    NoController,
+    /// A replacement would lack the files in `path`. If it `is_pinned`, it could not start anyway.
+    HostPath {
+        path: String,
+        is_pinned: bool,
+    },
+    NodeName,
+    /// The labels, taints or cordons of all other nodes exclude it.
+    Placement,
+}
+
+/// The data of a pod that no other node can use.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LocalData {
+    /// The claim that would lose the most in a restore.
+    pub claim: String,
+    pub has_backup: bool,
+    /// Describes that claim's last backup.
+    pub backup: String,
+    /// A node that admits the pod, if `phalanx volume restore` can put the claim there.
+    pub restore_to: Option<String>,
+}
+
+/// The objects that decide a pod's tie.
+pub struct Surroundings<'a> {
+    /// All nodes, with or without the pod's own.
+    pub nodes: &'a [Arc<Node>],
+    /// Its bound claims, except for those of ephemeral volumes, which a replacement gets anew.
+    pub volumes: Vec<(&'a PersistentVolumeClaim, &'a PersistentVolume)>,
+    /// What its controller would create, if that is known.
+    pub template: Option<&'a PodSpec>,
+    pub class: Class,
+    pub now: Timestamp,
+}
+
+impl fmt::Display for Tie {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Volume(data) => write!(formatter, "its volume is there, {}", data.backup),
+            Self::NoController => formatter.write_str("no controller replaces it, and an eviction deletes it for good"),
+            Self::HostPath { path, .. } => {
+                write!(formatter, "its files in {path} stay there, and a replacement would lack them")
+            }
+            Self::NodeName => formatter.write_str("its template names that node"),
+            Self::Placement => {
+                formatter.write_str("every other node is cordoned, tainted, or lacks the labels that it requires")
+            }
+        }
+    }
+}
+
+/// Returns the tie of a pod to its node that is hardest to remove.
+pub fn tie(pod: &Pod, surroundings: &Surroundings<'_>) -> Option<Tie> {
+    let constraints = Constraints::of(pod.spec.as_ref()?);
+    let others = || surroundings.nodes.iter().filter(|node| node.metadata.name.as_deref() != node_name(pod));
+    let target = others().find(|node| admits(node, &constraints));
+
+    let is_local = |volume: &PersistentVolume| {
+        let has_affinity = volume.spec.as_ref().is_some_and(|spec| spec.node_affinity.is_some());
+        has_affinity && !others().any(|node| fits_node(volume, name(node), labels(node)))
+    };
+    let local = surroundings.volumes.iter().filter(|(_, volume)| is_local(volume));
+    if let Some((claim, volume)) = local.min_by_key(|(claim, _)| BackupStatus::of(claim).made_s) {
+        let backup = BackupStatus::of(claim);
+        return Some(Tie::Volume(LocalData {
+            claim: claim.metadata.name.clone().unwrap_or_default(),
+            has_backup: backup.made_s != 0,
+            backup: describe(&backup, surroundings.now),
+            restore_to: target.filter(|_| is_provisioned(volume)).map(|node| name(node).to_owned()),
+        }));
+    }
+
+    let mut owners = pod.metadata.owner_references.iter().flatten();
+    if !owners.any(|owner| owner.controller == Some(true) && owner.kind != "Node") {
+        return Some(Tie::NoController);
+    }
+
+    // The template may have been changed since, and a former extra replica avoids the node of an earlier failure.
+    let fits_template = |template: &PodSpec| {
+        let constraints = Constraints::of(template);
+        others().any(|node| admits(node, &constraints))
+    };
+    let pin = match surroundings.template {
+        Some(template) if template.node_name.as_deref().is_some_and(|node| !node.is_empty()) => Some(Tie::NodeName),
+        Some(template) if fits_template(template) => None,
+        _ => target.is_none().then_some(Tie::Placement),
+    };
+
+    match host_path(pod).filter(|_| surroundings.class == Class::Stationary) {
+        Some(path) => Some(Tie::HostPath { path: path.to_owned(), is_pinned: pin.is_some() }),
+        None => pin,
+    }
+}
+
+/// A directory or file of the machine that the pod may write to.
+fn host_path(pod: &Pod) -> Option<&str> {
+    let spec = pod.spec.as_ref()?;
+    let mounts = spec.containers.iter().flat_map(|container| container.volume_mounts.iter().flatten());
+
+    mounts.filter(|mount| mount.read_only != Some(true)).find_map(|mount| {
+        let volume = spec.volumes.iter().flatten().find(|volume| volume.name == mount.name)?;
+        Some(volume.host_path.as_ref()?.path.as_str())
+    })
+}
+
+fn admits(node: &Node, constraints: &Constraints) -> bool {
+    let is_tolerated = |taint: &Taint| {
+        let value = taint.value.as_deref().unwrap_or_default();
+        taint.effect == "PreferNoSchedule" || constraints.tolerates(&taint.key, value, &taint.effect)
+    };
+    let is_cordoned = node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true));
+
+    constraints.selects(name(node), labels(node))
+        && node.spec.iter().flat_map(|spec| spec.taints.iter().flatten()).all(is_tolerated)
+        && (!is_cordoned || constraints.tolerates(CORDONED, "", "NoSchedule"))
+}
+
+fn describe(backup: &BackupStatus, now: Timestamp) -> String {
+    let age = human_duration(now.as_second().saturating_sub(backup.made_s));
+
+    if backup.made_s == 0 {
+        "no backup".to_owned()
+    } else if !backup.broken.is_empty() {
+        format!("last backup {age} ago, and some are damaged")
+    } else if backup.verified_s >= backup.made_s {
+        format!("last verified backup {age} ago")
+    } else {
+        format!("last backup {age} ago, not verified yet")
+    }
+}
+
+fn name(node: &Node) -> &str {
+    node.metadata.name.as_deref().unwrap_or_default()
+}
+
+fn labels(node: &Node) -> &BTreeMap<String, String> {
+    static NONE: BTreeMap<String, String> = BTreeMap::new();
+    node.metadata.labels.as_ref().unwrap_or(&NONE)
+}
