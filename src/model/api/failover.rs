@@ -27,6 +27,9 @@ pub const CONFIRMS_FEATURE: &str = "PhalanxConfirmsPods";
 /// The declared feature of a node that ends its side of the connections that another node has reset.
 pub const RESETS_FEATURE: &str = "PhalanxCompletesResets";
 
+/// The declared feature of a node whose kernel answers at the first address of its pod range, also without the agent.
+pub const RANGE_ANSWERS_FEATURE: &str = "PhalanxAnswersInPodRange";
+
 /// The default of the setting `notReadyAfter`: Kubernetes' `node-monitor-grace-period`.
 pub const NOT_READY_AFTER_DEFAULT: Duration = Duration::from_secs(50);
 

@@ -37,7 +37,7 @@ use super::volumes::csi::Drivers;
 use super::{AgentConfig, AgentOptions, Fallback};
 pub use phalanx_agent_api::keep_transitions;
 use phalanx_api::discovery::go_arch;
-use phalanx_api::failover::{CONFIRMS_FEATURE, RESETS_FEATURE};
+use phalanx_api::failover::{CONFIRMS_FEATURE, RANGE_ANSWERS_FEATURE, RESETS_FEATURE};
 use phalanx_api::ingress::{INGRESS_LABEL, INGRESS_READY, IngressPorts};
 use phalanx_api::meta::{NODE_LABEL_FLAGS, STARTED_BY};
 use phalanx_api::runtime_class;
@@ -293,6 +293,7 @@ impl NodeInfo {
                     .into_iter()
                     .chain([volume_data::SETS_FEATURE, volume_data::MOMENT_FEATURE])
                     .chain(self.options.completes_resets.then_some(RESETS_FEATURE))
+                    .chain(self.answers_in_range().then_some(RANGE_ANSWERS_FEATURE))
                     .map(str::to_owned)
                     .collect(),
             ),
@@ -324,6 +325,12 @@ impl NodeInfo {
             volumes_in_use: self.storage.in_use(),
             ..NodeStatus::default()
         }
+    }
+
+    /// Plugins manage the pod range themselves, and that of a rootless node is apart from the machine's network.
+    fn answers_in_range(&self) -> bool {
+        let has_own_range = self.config.isolated.as_ref().is_some_and(|isolated| !isolated.network.plugins);
+        has_own_range && !self.config.pod_reach.is_apart()
     }
 
     fn conditions(&self) -> Vec<NodeCondition> {

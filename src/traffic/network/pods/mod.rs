@@ -339,6 +339,19 @@ impl Node {
         Route { local: true, metric, ..Route::host(gateway, loopback) }
     }
 
+    /// The route that makes the first address of the node's range local. No router, Service or other host answers there,
+    /// so the leader can tell by it whether this machine runs. Unlike an address, it is never chosen as a source.
+    fn own_first_address(&self, loopback: u32) -> Option<Route> {
+        let metric = names::metric(self.config.number);
+        let route = Route { local: true, metric, ..Route::host(self.range.network().into(), loopback) };
+        (!self.config.plugins).then_some(route)
+    }
+
+    /// The routes that make addresses local.
+    fn local_routes(&self, loopback: u32) -> impl Iterator<Item = Route> + use<> {
+        [self.own_gateway(loopback)].into_iter().chain(self.own_first_address(loopback))
+    }
+
     /// Unreachable routes for the node's ranges, so that traffic to unassigned addresses does not leak to the host's
     /// default gateway.
     fn unreachable_routes(&self) -> impl Iterator<Item = Route> + use<> {
@@ -525,7 +538,7 @@ impl PodInterfaces {
                     net.remove_address(loopback.index, address).await.doing(doing)?;
                 }
             }
-            let over = |link: Link| node.to_services(link.index).chain([node.own_gateway(link.index)]);
+            let over = |link: Link| node.to_services(link.index).chain(node.local_routes(link.index));
             for route in node.unreachable_routes().chain(loopback.into_iter().flat_map(over)) {
                 net.remove_route(route).await.doing(doing)?;
             }

@@ -114,9 +114,11 @@ pub(super) async fn stand(node: &Node, net: &Netlink, routes: &[Route]) -> Resul
     if let Some(address) = node.config.inner_ip() {
         net.add_inner_address(loopback.index, address).await.doing(|| format!("add the address {address}"))?;
     }
-    match net.add_route(node.own_gateway(loopback.index)).await {
-        Err(error) if is(&error, Errno::EEXIST) || is(&error, Errno::ENETDOWN) => {}
-        result => result.doing(|| "add the address of the pods' gateway".into())?,
+    for route in node.local_routes(loopback.index) {
+        match net.add_route(route).await {
+            Err(error) if is(&error, Errno::EEXIST) || is(&error, Errno::ENETDOWN) => {}
+            result => result.doing(|| format!("add the local route of {}", route.to))?,
+        }
     }
     // Without a default route, the host would reject traffic to cluster IPs before the packet filter translates it.
     for route in node.to_services(loopback.index) {
