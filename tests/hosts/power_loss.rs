@@ -25,6 +25,17 @@ fn start_with(extra: Option<&str>, workloads: &[Workload<'_>]) -> Option<World> 
     Some(world)
 }
 
+/// Starts a client on h1 and the single replica `queue` on h2. The cordoned h3 makes a majority with h1.
+fn start_single() -> Option<World> {
+    let mut world = World::of(3)?;
+    world.found(1);
+    world.phalanx(0, &["cordon", "h3"]);
+    deploy(&world, "h1", None, &[("queue", None, None)]);
+    world
+        .wait_for("the pod network", |world| world.list("nodes").iter().all(|node| condition(node, "PodNetworkReady")));
+    Some(world)
+}
+
 /// Starts a client on `node`, and the workloads on another. `extra` is the value of `extra-replica`.
 fn deploy(world: &World, node: &str, extra: Option<&str>, workloads: &[Workload<'_>]) {
     world.load_busybox();
@@ -147,7 +158,7 @@ fn proof_of_death_ends_the_connections_from_a_node() {
 
 #[test]
 fn a_single_replica_outlives_its_agent_and_is_replaced_for_good_when_its_machine_is_silent() {
-    let Some(mut world) = start_with(None, &[("queue", None, None)]) else { return };
+    let Some(mut world) = start_single() else { return };
     let nodes = |world: &World| {
         world.phalanx(0, &["get", "pods", "-l", "app=queue", "-o", "jsonpath={.items[*].spec.nodeName}"])
     };
@@ -170,7 +181,7 @@ fn a_single_replica_outlives_its_agent_and_is_replaced_for_good_when_its_machine
 
 #[test]
 fn connections_to_a_replaced_pod_end_although_its_kernel_answers() {
-    let Some(world) = start_with(None, &[("queue", None, None)]) else { return };
+    let Some(world) = start_single() else { return };
     configure(&world, &json!({"replaceAfter": "3s"}));
     subscribe(&world, "queue");
 
@@ -181,13 +192,31 @@ fn connections_to_a_replaced_pod_end_although_its_kernel_answers() {
 }
 
 #[test]
-fn a_single_replica_that_cannot_be_probed_stays_while_its_machine_answers_pings() {
-    let Some(world) = start_with(None, &[("queue", None, None)]) else { return };
+fn a_single_replica_that_cannot_be_probed_stays_while_its_pod_range_answers_pings() {
+    let Some(world) = start_single() else { return };
     configure(&world, &json!({"replaceAfter": "4s", "notReadyAfter": "10s"}));
 
     let chain = "add chain ip wall in { type filter hook prerouting priority -400; }";
     world.machines[1].must(&format!("nft 'add table ip wall; {chain}; add rule ip wall in ip protocol != icmp drop'"));
     world.wait_for("Kubernetes' timeout", |world| !world.list("nodes").iter().all(|node| condition(node, "Ready")));
+
+    assert_eq!(world.list("pods").len(), 2);
+
+    // Like a router or a new host, it now answers only at the machine's address.
+    let range = world.phalanx(0, &["get", "node", "h2", "-o", "jsonpath={.spec.podCIDR}"]);
+    world.machines[1].must(&format!("nft add rule ip wall in ip daddr {} drop", range.trim()));
+    world.wait_for("a replacement", |world| world.list("pods").len() == 3);
+}
+
+#[test]
+fn a_server_that_is_cut_off_replaces_no_single_replica() {
+    let Some(world) = start_single() else { return };
+    configure(&world, &json!({"replaceAfter": "1s", "notReadyAfter": "5s"}));
+
+    let _silence = apart(&world, &[0]);
+    world.wait_for("Kubernetes' timeout", |world| {
+        world.list("nodes").iter().filter(|node| !condition(node, "Ready")).count() == 2
+    });
 
     assert_eq!(world.list("pods").len(), 2);
 }

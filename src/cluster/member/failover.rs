@@ -6,8 +6,7 @@
 //! silent, so the proof never shortens detection.
 
 pub(crate) mod fencing;
-mod pod_probes;
-mod single_probes;
+mod prober;
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -95,7 +94,7 @@ impl Detector {
 impl Actor for Detector {
     fn started(&mut self, ctx: &mut Ctx<Self>) -> Result<(), Exit> {
         ctx.pipe(self.clone().follow_settings(), |_, (), ctx| ctx.stop(Exit::Error("the watches ended".to_owned())));
-        ctx.spawn(pod_probes::run(self.clone()));
+        ctx.spawn(prober::run(self.clone()));
         if let Some(own) = self.dir.clone().filter(NodeDir::is_in_cluster) {
             ctx.spawn(self.clone().follow_proofs(own));
         }

@@ -56,6 +56,7 @@
 //! that renewed within the time to live, any node right after the leader itself was paused, or many nodes at once
 //! before the quorum has confirmed the leader. Driven by `endpoint`.
 
+mod peers;
 mod resting;
 
 use std::collections::{BTreeMap, HashMap};
@@ -284,6 +285,8 @@ struct Lease {
     reports: (Millis, u8),
     /// Whether the current round has ended without any peer reaching the node.
     unreached: bool,
+    /// Whether a peer of the current round has reached the node although it is lost.
+    is_reached: bool,
     /// Whether [`LeaseAction::Away`] was reported for the node.
     is_away: bool,
     /// How often this leader has declared the node lost.
@@ -535,13 +538,7 @@ impl LeaseTable {
     }
 
     fn suspect(&mut self, node: &str, now: Millis, out: &mut Vec<LeaseAction>) {
-        let may_probe = |name: &&String| {
-            *name != node && **name != self.me && self.nodes.get(*name).is_some_and(|it| it.state == LeaseState::Held)
-        };
-        let via: Vec<String> = match self.is_large() {
-            true => self.hubs.iter().filter(may_probe).take(PROBERS_MAX).cloned().collect(),
-            false => self.nodes.keys().filter(may_probe).take(PROBERS_MAX).cloned().collect(),
-        };
+        let via: Vec<String> = self.probers(node).take(PROBERS_MAX).cloned().collect();
         let me = self.me.clone();
         let Some(lease) = self.nodes.get_mut(node) else { return };
         if lease.state != LeaseState::Held {
@@ -556,7 +553,11 @@ impl LeaseTable {
     fn probed(&mut self, node: &str, by: &str, reached: bool, now: Millis) {
         let Some(lease) = self.nodes.get_mut(node) else { return };
         // Accept answers only from the peers that were asked in this round.
-        if lease.state != LeaseState::Suspect || !lease.asked.iter().any(|peer| peer == by) {
+        if lease.state == LeaseState::Held || !lease.asked.iter().any(|peer| peer == by) {
+            return;
+        }
+        if lease.state == LeaseState::Lost {
+            lease.is_reached |= reached;
             return;
         }
         if reached && now.saturating_sub(lease.spoke) < VOUCHED_MS {
@@ -688,6 +689,7 @@ impl Lease {
             pinged: now,
             reports: (0, 0),
             unreached: false,
+            is_reached: false,
             is_away: false,
             losses: 0,
             returns: None,

@@ -17,7 +17,7 @@
 //!    ▼                                      ▼
 //!  fenced pods stop                       verdict, for each pod
 //!    ▲                                      ├─ suspect ───────▶ no traffic; surge: an extra replica (reversible)
-//!    │                                      ├─ silent for 15 s ▶ single: replaced for good
+//!    │                                      ├─ silent for 15 s ▶ single: replaced for good, given a majority
 //!    │ its own lease ends                   ├─ lost, fenced ──▶ removed after its lease has ended
 //!  pod_lease                                ├─ lost for long ─▶ not Ready, then evicted, as in Kubernetes
 //!                                           └─ proven dead ───▶ removed
@@ -29,7 +29,7 @@
 //! | driver | runs on | cores | carries out |
 //! |---|---|---|---|
 //! | [`endpoint`] | every member | [`renewal`], `rest`, `neighbors`, [`lease`], [`timeout`], `overload`, [`promise`] | sends the datagrams of [`wire`]; reports [`endpoint::NodeEvent`] and [`endpoint::LeaseStatus`] |
-//! | `phalanx_member::failover` | the leader | [`timeout`], [`taints`], [`single`] | passes settings and proofs of death to the endpoint; probes the pods of overdue nodes |
+//! | `phalanx_member::failover` | the leader | [`timeout`], [`taints`], [`replies`], [`majority`], [`single`] | passes settings and proofs of death to the endpoint; probes the pods of overdue nodes |
 //! | `phalanx_member::roles` | the leader | [`lost_nodes`] | stores which nodes are lost |
 //! | `phalanx_sessions::server::node` | the leader | [`taints`], [`verdict`] | taints the Node, and removes pods fenced by its lease, through `phalanx_controllers::nodes` |
 //! | `phalanx_controllers::nodes` | the leader | [`outage`], [`verdict`], [`single`], [`taints`] | marks, evicts and removes pods |
@@ -48,12 +48,14 @@
 pub mod endpoint;
 pub mod lease;
 pub mod lost_nodes;
+pub mod majority;
 mod neighbors;
 pub mod outage;
 mod overload;
 pub mod pod_lease;
 pub mod promise;
 pub mod renewal;
+pub mod replies;
 mod rest;
 pub mod single;
 mod sleep;

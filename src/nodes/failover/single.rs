@@ -5,7 +5,7 @@
 //!       anything answers, or many nodes fail ──▶ the replacement is deleted
 //!       the replacement is available ─────────▶ the pod is deleted, and only that moves the traffic
 //! ```
-//! Pure. A deletion cannot be undone, so the traffic cannot return, whichever server leads.
+//! Pure. A deletion cannot be undone, so no leader gives the pod its traffic back.
 
 use std::time::Duration;
 
@@ -29,6 +29,10 @@ pub struct Round {
     pub machine: Reply,
     /// Whether a readiness probe has shown that the pod listens on the probed port.
     pub should_listen: bool,
+    /// Whether the node's transport has answered another machine.
+    pub is_reached: bool,
+    /// Whether the silence may be the leader's own; see [`crate::majority`].
+    pub lacks_majority: bool,
 }
 
 /// What the probes have found since a pod's node fell silent.
@@ -48,13 +52,15 @@ impl Silence {
     pub fn record(&mut self, round: Round) {
         self.can_be_probed |= round.pod >= Reply::Accepted;
 
-        let answers = match round.pod {
+        let may_run = match round.pod {
+            _ if round.lacks_majority => true,
             Reply::Refused if round.should_listen || self.can_be_probed => false,
+            _ if round.is_reached => true,
             // A busy pod may not react, so any program of the machine will do.
             _ if self.can_be_probed => round.machine == Reply::Reacted,
             _ => round.machine != Reply::None,
         };
-        self.unanswered = Some(if answers { 0 } else { self.unanswered.unwrap_or(0).saturating_add(1) });
+        self.unanswered = Some(if may_run { 0 } else { self.unanswered.unwrap_or(0).saturating_add(1) });
     }
 
     /// Whether the pod needs a replacement. `lost_for` is how long its node has been lost outside a mass failure.
@@ -88,10 +94,25 @@ mod tests {
             ("a policy blocks the leader", None, None, Refused, true, false),
         ] {
             let mut silence = Silence::default();
-            silence.record(Round { pod: first, machine, should_listen });
-            (0..60).for_each(|_| silence.record(Round { pod, machine, should_listen }));
+            silence.record(Round { pod: first, machine, should_listen, ..Round::default() });
+            (0..60).for_each(|_| silence.record(Round { pod, machine, should_listen, ..Round::default() }));
 
             assert_eq!(silence.displaces(false, WAIT, WAIT), is_replaced, "{what}");
+        }
+    }
+
+    #[test]
+    fn a_lost_majority_or_an_answer_to_a_peer_restarts_the_wait() {
+        let silent = Round::default();
+        for doubt in [Round { lacks_majority: true, ..silent }, Round { is_reached: true, ..silent }] {
+            let mut silence = Silence::default();
+            (0..60).for_each(|_| silence.record(silent));
+
+            silence.record(doubt);
+            assert!(!silence.displaces(true, WAIT, WAIT), "{doubt:?}");
+
+            (0..15).for_each(|_| silence.record(silent));
+            assert!(!silence.displaces(false, Duration::MAX, WAIT), "{doubt:?}");
         }
     }
 

@@ -23,10 +23,15 @@ impl Singles {
         let _ = self.0.subscribe().wait_for(|nodes| !nodes.is_empty()).await;
     }
 
-    /// The pods to probe, by node.
-    pub fn wanted(&self) -> Vec<(String, Vec<Arc<Pod>>)> {
+    /// The nodes that have pods to probe.
+    pub fn nodes(&self) -> Vec<String> {
+        self.0.borrow().keys().cloned().collect()
+    }
+
+    /// The pods to probe on a node.
+    pub fn on(&self, node: &str) -> Vec<Arc<Pod>> {
         let pods = |watched: &Watched| watched.values().map(|(pod, _)| pod.clone()).collect();
-        self.0.borrow().iter().map(|(node, watched)| (node.clone(), pods(watched))).collect()
+        self.0.borrow().get(node).map(pods).unwrap_or_default()
     }
 
     /// Records a round of probes, unless the pod is not wanted any more.

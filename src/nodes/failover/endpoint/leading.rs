@@ -36,6 +36,24 @@ impl LeaseEndpoint {
         self.names_where(|state, is_away| is_away || state == LeaseState::Lost)
     }
 
+    /// Asks some peers whether they reach a lost node. Successive turns go through all that are connected to it.
+    pub fn ask_about(&self, node: &str, turn: usize) {
+        let peers = self.0.state.lock().leading.as_mut().map(|leading| leading.table.ask_about(node, turn));
+        for peer in peers.into_iter().flatten() {
+            self.0.send(&peer, &LeaseDatagram::Probe { node: node.to_owned() });
+        }
+    }
+
+    /// Whether the node has answered a peer since the last [`LeaseEndpoint::ask_about`].
+    pub fn is_reached(&self, node: &str) -> bool {
+        self.0.state.lock().leading.as_ref().is_some_and(|leading| leading.table.is_reached(node))
+    }
+
+    /// The name of this member.
+    pub fn own_name(&self) -> String {
+        self.0.transport.node().to_string()
+    }
+
     fn names_where(&self, holds: impl Fn(LeaseState, bool) -> bool) -> Vec<String> {
         let state = self.0.state.lock();
         state.leading.as_ref().map_or_else(Vec::new, |leading| leading.table.names_where(holds))
