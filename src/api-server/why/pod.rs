@@ -299,8 +299,8 @@ fn on_silent_node(pod: &Value, silent: &str, facts: &Facts) -> Finding {
         (Some((Class::Single, reason)), None) => {
             let when = facts.waits.replacement(pod);
             return stays(&format!(
-                "Because {reason}, it is kept while it or its machine answers, or many nodes are silent. Otherwise it \
-                 is replaced, {when}."
+                "Because {reason}, it is kept while it or its machine answers, or half of all machines are silent. \
+                 Otherwise it is replaced, {when}."
             ))
             .helped_by(format!("{}. {opt_in}", node::proof_of_death(node)));
         }
