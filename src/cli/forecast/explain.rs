@@ -149,6 +149,11 @@ fn class(scenario: &Scenario<'_>, replica: &Replica<'_>) -> (String, Option<Reme
         let remedy = Remedy::manual("start or remove the nodes that are down");
         return ("so many nodes are then silent that replacements pause".to_owned(), Some(remedy));
     }
+    if reason.class() == Class::Single && !scenario.timing.has_majority {
+        let reason = "one replica; the other machines are no majority, so it waits as long as in Kubernetes";
+        let remedy = format!("add a machine, or set {EXTRA_REPLICA}=true if two copies may run at once");
+        return (reason.to_owned(), Some(Remedy::manual(remedy)));
+    }
     if reason.class() != Class::Stationary {
         let is_alone = scenario.cluster.workloads[workload].len() == 1;
         let reason = if is_alone { "one replica" } else { "all its Ready replicas are there" };

@@ -16,6 +16,7 @@ mod explain;
 mod facts;
 mod images;
 mod lines;
+mod majority;
 mod platform;
 mod promises;
 mod recovery;

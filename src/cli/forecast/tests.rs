@@ -89,6 +89,23 @@ fn without_a_quorum_lost_replicas_keep_their_requests_and_fenced_pods_stop() {
 }
 
 #[test]
+fn a_single_replica_of_two_machines_waits_for_its_eviction_unless_there_is_a_witness() {
+    let mut world = World::new();
+    world.deploy("beat", &["n2"], json!({}));
+    world.deploy("crowded", &["n2", "n2"], json!({}));
+    world.get_mut("status")["servers"]["voters"] = json!(["n1"]);
+    // Like a simulated node, n3 is then no machine.
+    world.last("nodes")["status"]["declaredFeatures"] = json!([]);
+
+    assert_eq!(world.outcome("n2", "beat"), DownFor { seconds: 350 });
+    assert!(world.line("n2", "beat").reason.contains("no majority"));
+    assert_eq!(world.outcome("n2", "crowded"), DownFor { seconds: 1 });
+
+    world.get_mut("status")["servers"] = json!({"voters": ["n1", "n2", "w"], "witnesses": ["w"]});
+    assert_eq!(world.outcome("n2", "beat"), DownFor { seconds: 15 });
+}
+
+#[test]
 fn a_replacement_needs_room_and_a_higher_priority_takes_it_from_others() {
     let mut world = World::new();
     world.deploy("other", &["n1"], memory("3Gi"));

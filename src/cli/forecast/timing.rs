@@ -10,14 +10,16 @@ use phalanx_failover::verdict::{Action, verdict};
 use phalanx_pods::class::{Class, Objects, classify, min_ready};
 use phalanx_pods::failover::replace_after;
 
-use crate::Facts;
 use crate::cluster::key;
+use crate::{Facts, majority};
 
 /// The timers of one node. All times count from its suspicion.
 pub struct Timing {
     pub settings: Settings,
     pub not_ready_after: Duration,
     pub is_mass_failure: bool,
+    /// Whether a majority of all machines remains in touch with the leader.
+    pub has_majority: bool,
     replace_after: Duration,
     contact: Contact,
     start: Instant,
@@ -35,6 +37,7 @@ impl Timing {
                 .and_then(failover::not_ready_after)
                 .unwrap_or(NOT_READY_AFTER_DEFAULT),
             is_mass_failure: outages.is_in_mass_failure(name),
+            has_majority: majority::survives(facts, name),
             replace_after: setting("replaceAfter").and_then(failover::replace_after).unwrap_or(REPLACE_AFTER_DEFAULT),
             contact: outages.contact(name),
             start: facts.instant,
@@ -44,6 +47,7 @@ impl Timing {
     /// When a pod gets an extra replica.
     pub fn extra(&self, pod: &Pod, class: Class) -> Option<Duration> {
         match class {
+            Class::Single if !self.has_majority => None,
             Class::Interchangeable => Some(Duration::ZERO),
             Class::Single if !self.is_mass_failure => Some(replace_after(pod, self.replace_after)),
             Class::Single | Class::Stationary => None,

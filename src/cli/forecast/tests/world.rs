@@ -28,6 +28,7 @@ impl World {
             world.add("nodes", "", name, json!({}))["status"] = json!({
                 "allocatable": {"cpu": "4", "memory": "4Gi", "pods": "110"},
                 "conditions": [{"type": "Ready", "status": "True"}],
+                "declaredFeatures": [phalanx_api::failover::CONFIRMS_FEATURE],
             });
         }
         world
