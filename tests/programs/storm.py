@@ -4,11 +4,11 @@ First, a real application goes through false alarms and a power loss. After each
 the API. Then one machine falls silent under visitors. STORM_SEED fixes the plan, but not the timing, and STORM_ROUNDS
 sets the length. The directory STORM_LOGS receives the logs. STORM_PLANT plants a fault that the check must catch.
 
-With STORM_EVENTS, it runs the slow events of `storms.slow` instead, on the machines that STORM_MACHINES names.
+With STORM_EVENTS, it runs the slow events of `storms.slow` instead, on the machines that STORM_MACHINES names. With
+STORM_CUTS, it runs the cases of `storms.cuts` on them, and STORM_MUST_FIND lists violations that it must then find.
 """
 
 import os
-import shutil
 import threading
 import time
 from collections.abc import Callable
@@ -23,6 +23,7 @@ from harness.images import BUSYBOX
 from storms import planted, visitors, workloads
 from storms.alarms import raise_false_alarms
 from storms.cluster import PUBLIC, Cluster, new, url
+from storms.cuts import plan as cuts
 from storms.faults import FAULTS, SILENT_FAULTS, power_cut
 from storms.history import History
 from storms.machines import Node
@@ -36,7 +37,8 @@ from storms.store import Store
 # Without kubectl from conda-forge, which the gate could not install.
 BASE = [BUSYBOX]
 SLOW_EVENTS = os.environ.get("STORM_EVENTS")
-NEEDS = [ROOT, PROGRAMS, FAKETIME] if SLOW_EVENTS else [ROOT, PROGRAMS]
+CUTS = os.environ.get("STORM_CUTS")
+NEEDS = [ROOT, PROGRAMS, FAKETIME] if SLOW_EVENTS else [ROOT] if CUTS else [ROOT, PROGRAMS]
 ROUND_SECONDS = 30
 OPERATIONS_PER_ROUND = 16
 FAULTS_PER_ROUND = 8
@@ -51,6 +53,8 @@ def check(machine: Machine) -> str:
     seed = int(os.environ.get("STORM_SEED", "1"))
     if SLOW_EVENTS:
         return plan.check(machine, SLOW_EVENTS, seed)
+    if CUTS:
+        return cuts.check(machine, CUTS)
 
     rounds = int(os.environ.get("STORM_ROUNDS", "4"))
     dice = Random(seed)
@@ -80,8 +84,7 @@ def check(machine: Machine) -> str:
                 converge(cluster, history, "the return")
                 wait("the application to have all orders", store.assert_orders, CONVERGENCE_SECONDS_MAX)
         finally:
-            if logs := os.environ.get("STORM_LOGS"):
-                shutil.copytree(cluster.shared, logs, ignore=shutil.ignore_patterns("image"), dirs_exist_ok=True)
+            cluster.save_logs()
 
     orders = len(store.customers.acknowledged["orders"])
     return f"seed {seed}, {rounds} rounds, {len(history.acknowledged)} acknowledged writes, {orders} orders"

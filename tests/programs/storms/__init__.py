@@ -5,5 +5,5 @@
 
 `store` runs the real application, which `alarms` and `outage` judge. `planted` has the faults that they must catch.
 
-`slow` has the events that take a machine months to meet, and their invariants.
+`slow` has the events that take a machine months to meet, and their invariants. `cuts` splits small clusters.
 """

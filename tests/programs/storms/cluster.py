@@ -1,10 +1,13 @@
-"""Three servers and two agents, and a client that tries any server."""
+"""A cluster, by default of three servers and two agents, and a client that tries any server."""
 
 import json
+import os
 import random
 import re
+import shutil
 import ssl
 import time
+from collections.abc import Sequence
 from contextlib import closing
 from http.client import HTTPException, HTTPSConnection
 
@@ -30,8 +33,8 @@ PLURALS = {"Ingress": "ingresses", "NetworkPolicy": "networkpolicies"}
 
 
 class Cluster:
-    def __init__(self, hosts: Hosts) -> None:
-        self.nodes: list[Node] = hosts.boot("s1", "s2", "s3", "a1", "a2", kind=Node)
+    def __init__(self, hosts: Hosts, names: Sequence[str] = ("s1", "s2", "s3", "a1", "a2")) -> None:
+        self.nodes: list[Node] = hosts.boot(*names, kind=Node)
         self.servers = [node for node in self.nodes if node.role == "server"]
         self.shared = hosts.directory / "shared"
         assemble(self.shared / "image", [], {})
@@ -90,6 +93,10 @@ class Cluster:
     def note(self, text: str) -> None:
         with (self.shared / "steps.log").open("a") as log:
             print(time.strftime("%T", time.gmtime()), f"{uptime():.2f}", text, file=log)
+
+    def save_logs(self) -> None:
+        if logs := os.environ.get("STORM_LOGS"):
+            shutil.copytree(self.shared, logs, ignore=shutil.ignore_patterns("image"), dirs_exist_ok=True)
 
 
 def url(kind: str, namespace: str = "", name: str = "") -> str:

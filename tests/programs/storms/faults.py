@@ -1,4 +1,4 @@
-"""The faults of one machine. Each lasts as long as its context."""
+"""The faults of machines and their network. Each lasts as long as its context."""
 
 import signal
 import threading
@@ -111,6 +111,14 @@ def broken_link(cluster: Cluster, node: Node) -> Iterator[None]:
 @contextmanager
 def packet_loss(_: Cluster, node: Node) -> Iterator[None]:
     yield from drop(node, *(f"{side} {node.name} numgen random mod 100 < 30" for side in ("iifname", "oifname")))
+
+
+@contextmanager
+def severed(side: list[Node], others: list[Node]) -> Iterator[None]:
+    """The check itself still reaches both groups."""
+    pairs = [(one.name, other.name) for one in side for other in others]
+    pairs += [(target, source) for source, target in pairs]
+    yield from drop(side[0], *(f"iifname {source} oifname {target}" for source, target in pairs))
 
 
 def drop(node: Node, *matches: str) -> Iterator[None]:

@@ -1,8 +1,10 @@
 """A real power loss: the single pods are replaced without proof, and proof frees the locks of the dead pods."""
 
 import time
+from collections.abc import Callable
 
 from application.manifests import SINGLETONS
+from comparison.values import Object
 from harness import wait
 from harness.machine import is_ready
 
@@ -25,7 +27,7 @@ def lose_power(store: Store) -> None:
     cluster.note("the outage begins")
     began = time.monotonic()
     with transaction, customers.writing("orders"), power_cut(cluster, store.victim):
-        await_replacements(store, originals, began)
+        await_replacements(store.pods, originals, began)
         store.forget_redis()
         wait("the new Redis to serve", lambda: customers.write("carts"))
         print(f"the single pods were replaced {time.monotonic() - began:.0f} s after a power loss", flush=True)
@@ -40,11 +42,11 @@ def lose_power(store: Store) -> None:
     wait("the carts in the new Redis", lambda: not any(customers.problems("carts")))
 
 
-def await_replacements(store: Store, originals: dict[str, str], began: float) -> None:
+def await_replacements(pods_of: Callable[[str], list[Object]], originals: dict[str, str], began: float) -> None:
     pending = dict(originals)
     while pending:
         for tier, original in list(pending.items()):
-            pods = store.pods(tier)
+            pods = pods_of(tier)
             elapsed = time.monotonic() - began
             successors = [pod for pod in pods if uid(pod) != original]
             assert elapsed < REPLACEMENT_SECONDS_MAX, f"this mechanism never fired: replacement of the single {tier}"

@@ -26,6 +26,10 @@ const EXIT_SKIPPED: i32 = 77;
 const FAULTY_COMPOSE: &str = "441a0afe";
 /// A release that showed a project's passwords to the role `view`, and let two containers write to one volume.
 const LEAKY_COMPOSE: &str = "f05dc0d5";
+/// A release whose only server deleted the healthy pods of its agents when it was cut off from them.
+const HASTY_FAILOVER: &str = "f05dc0d5";
+/// The clusters that the storm cuts. Names that start with `s` are servers.
+const CUT_CLUSTERS: [&str; 5] = ["s1 a1", "s1 a1 a2", "s1 s2 s3", "s1 a1 a2 a3", "s1 s2 s3 a1"];
 
 /// The flags of each mode of the simulator, the simulated seconds of one seed, and the number of seeds.
 const SIMULATIONS: [(&str, u32, u32); 6] = [
@@ -158,7 +162,7 @@ pub fn programs(check: &mut Check) -> Result {
     Ok(())
 }
 
-/// Runs the storm, and then its slow events on a single machine and on a cluster.
+/// Runs the storm, its slow events and its cuts, and confirms that the cuts still find a known fault.
 pub fn storm(check: &mut Check) -> Result {
     programs(check)?;
     let binary = check.native_binary()?;
@@ -168,6 +172,19 @@ pub fn storm(check: &mut Check) -> Result {
         let settings = [("STORM_EVENTS", "all"), ("STORM_MACHINES", machines)];
         check.report.step(&name, || run_program("storm", program("storm", &binary).envs(settings)));
     }
+
+    for machines in CUT_CLUSTERS {
+        let name = format!("cuts of {machines}");
+        let settings = [("STORM_CUTS", "all"), ("STORM_MACHINES", machines)];
+        check.report.step(&name, || run_program("storm", program("storm", &binary).envs(settings)));
+    }
+
+    check.report.step(&format!("the fault of {HASTY_FAILOVER}"), || {
+        let binary = release_at(HASTY_FAILOVER)?.join("phalanx");
+        let settings =
+            [("STORM_CUTS", "split:leader"), ("STORM_MACHINES", "s1 a1 a2"), ("STORM_MUST_FIND", "deletion")];
+        run_program("storm", program("storm", &binary).envs(settings))
+    });
     Ok(())
 }
 
