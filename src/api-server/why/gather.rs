@@ -6,8 +6,8 @@
 mod classes;
 pub mod observe;
 pub mod survey;
-mod waits;
 mod ties;
+mod waits;
 
 use std::collections::BTreeSet;
 use std::fmt::Display;

@@ -3,8 +3,8 @@
 //! `wire`'s encodings, `log`'s deferred vote and `lost_entries` are tested beside their code.
 
 use futures::FutureExt;
+use openraft::ReadPolicy;
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
-use openraft::{Instant as _, ReadPolicy};
 use tokio::time::{sleep, timeout};
 
 use super::*;
