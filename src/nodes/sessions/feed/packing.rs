@@ -142,7 +142,7 @@ mod tests {
     #[test]
     fn frames_of_any_size_arrive_unchanged() {
         let mut random = StdRng::seed_from_u64(1);
-        let noise: Bytes = *b"{".into_iter().chain((0..CHUNK_BYTES).map(|_| random.random())).collect();
+        let noise: Bytes = std::iter::once(b'{').chain((0..CHUNK_BYTES).map(|_| random.random())).collect();
         let text = |bytes: usize| Bytes::from(vec![b'x'; bytes]);
         let largest = [text(CHUNK_BYTES - LENGTH_BYTES - 1), text(FRAME_BYTES_MAX)];
 
