@@ -212,9 +212,10 @@ impl Nodes {
             Class::Single => {
                 pass.singles.push(Arc::clone(pod));
                 let silence = self.watches.singles.silence(pass.name, pod);
-                let displaces = |since| silence.displaces(was_displaced, pass.now - since, pass.replace_after);
-                let lost_since = pass.contact.lost_since.filter(|since| !tolerates_loss(pod, pass.now - *since));
-                let displaces = lost_since.is_some_and(displaces);
+                let displaces = |since: Instant| silence.displaces(was_displaced, pass.now - since, pass.replace_after);
+                // A toleration within `replaceAfter` delays nothing, so a new leader must not wait for it again.
+                let is_tolerated = |since: Instant| tolerates_loss(pod, (pass.now - since).max(pass.replace_after));
+                let displaces = pass.contact.lost_since.is_some_and(|since| !is_tolerated(since) && displaces(since));
 
                 // It gets no replacement while it may be serving, so it keeps its traffic beyond `keepEndpointsFor`.
                 if !displaces {
