@@ -104,11 +104,18 @@ impl Registry {
         Ok(())
     }
 
-    /// The stored pods of the same replica, if `new` is an extra pod. After a failover, the original is not among them.
+    /// The stored pods with which `new` counts as one, if it is an extra pod. After a failover, the original is gone.
     async fn copies_of(&self, kind: &Kind, namespace: &str, new: &Object) -> Result<Vec<Object>, Status> {
         let Some(original) = meta::annotation(new, meta::REPLACES).filter(|_| kind.is("", "Pod")) else {
             return Ok(Vec::new());
         };
+
+        // Usually the original exists and covers the extra pod, which saves reading the namespace.
+        let covers = |pod: &Object| replica(pod) == replica(new) && increase(kind, &[pod], new).is_empty();
+        if let Some(pod) = self.get_local(kind, Some(namespace), original).await.ok().filter(covers) {
+            return Ok(vec![pod]);
+        }
+
         let all = RangeRequest::prefix(&codec::prefix(kind, Some(namespace)));
         let all = self.store.range(all, Consistency::Local).await.map_err(codec::store_status)?.kvs;
 
