@@ -156,8 +156,12 @@ fn class(scenario: &Scenario<'_>, replica: &Replica<'_>) -> (String, Option<Reme
     }
     if reason.class() != Class::Stationary {
         let is_alone = scenario.cluster.workloads[workload].len() == 1;
-        let reason = if is_alone { "one replica" } else { "all its Ready replicas are there" };
-        return (reason.to_owned(), Some(second_node(scenario, replica)));
+        let count = if is_alone { "one replica" } else { "all its Ready replicas are there" };
+        let text = match scenario.timing.own_waits(replica.pod, scenario.cluster) {
+            Some(waits) if reason.class() == Class::Single => format!("{count}, which waits for its {waits}"),
+            _ => count.to_owned(),
+        };
+        return (text, Some(second_node(scenario, replica)));
     }
 
     let toleration = unreachable_toleration(replica.pod);

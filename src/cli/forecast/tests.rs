@@ -57,6 +57,11 @@ fn a_single_replica_also_waits_for_its_toleration_and_for_min_ready_seconds() {
         world.last("replicasets")["spec"]["minReadySeconds"] = min_ready.into();
 
         assert_eq!(world.outcome("n2", "web"), DownFor { seconds }, "{toleration} {min_ready}");
+
+        let reason = world.line("n2", "web").reason;
+        let is_single = nodes.len() == 1;
+        assert_eq!(reason.contains("tolerationSeconds"), is_single && toleration["tolerationSeconds"] != 5, "{reason}");
+        assert_eq!(reason.contains("minReadySeconds"), is_single && min_ready > 0, "{reason}");
     }
 }
 

@@ -54,6 +54,19 @@ impl Timing {
         }
     }
 
+    /// Names the settings of a single replica that delay its failover, if any do.
+    pub fn own_waits(&self, pod: &Pod, objects: &dyn Objects) -> Option<&'static str> {
+        let tolerates = replace_after(pod, self.replace_after) > self.replace_after;
+        let has_min_ready = !min_ready(pod, objects).is_zero();
+
+        match (tolerates, has_min_ready) {
+            (true, true) => Some("tolerationSeconds and minReadySeconds"),
+            (true, false) => Some("tolerationSeconds"),
+            (false, true) => Some("minReadySeconds"),
+            (false, false) => None,
+        }
+    }
+
     /// When a pod's extra replica gets the traffic. That of a single replica must wait until the pod is deleted.
     pub fn takeover(&self, pod: &Pod, objects: &dyn Objects, ready_at: Duration) -> Duration {
         if classify(pod, objects).class() != Class::Single {
