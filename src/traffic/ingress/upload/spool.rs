@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::{BoxStream, try_unfold};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use phalanx_sys::spawn_blocking;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
@@ -163,6 +163,9 @@ impl Spool {
         } else if let Err(error) = punch_hole(&self.files[index], start) {
             tracing::debug!(%error, "cannot return the disk space of a request body yet");
         }
+
+        // A dropped body is freed in a loop, which would otherwise keep the lock from all other uploads.
+        MutexGuard::unlock_fair(state);
     }
 
     fn warn(&self, error: &io::Error) {
