@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::Notify;
 
 use super::encryption::{Keys, RECORD_KEY, Sealing, envelope};
@@ -23,6 +23,9 @@ pub const WATCH_BATCH_EVENTS_MAX: usize = 1_024;
 
 /// Keys that are copied per lock acquisition. Applying entries waits for that long.
 const COPY_KEYS: usize = 1_024;
+
+/// Waiting readers get the lock at least once in this many revisions. Each time, applying waits until they have run.
+const FAIR_REVISIONS: Revision = 64;
 
 /// One watcher's position. Changed only under the state's lock: by the watcher under a read lock, by apply under the
 /// write lock.
@@ -115,6 +118,11 @@ impl Replica {
                     cursor.wake.notify_one();
                 }
             }
+        }
+
+        // A backlog is applied in a loop, which takes the lock again before a woken reader can.
+        if state.revision() / FAIR_REVISIONS != before / FAIR_REVISIONS {
+            RwLockWriteGuard::unlock_fair(state);
         }
         response
     }
