@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, Volume};
 use phalanx_api::volume_data::{PAUSED, Place, annotate};
 use phalanx_node_control::volumes::place_at;
-use phalanx_pods::volumes::VolumeView;
+use phalanx_pods::volumes::{VolumeView, claim_of};
 use phalanx_pods::{is_finished, node_name};
 use phalanx_scheduler::state::Snapshot;
 
@@ -19,6 +19,39 @@ pub(super) struct Objects {
     pub pods: Vec<Arc<Pod>>,
     pub claims: Vec<Arc<PersistentVolumeClaim>>,
     pub volumes: Vec<Arc<PersistentVolume>>,
+}
+
+pub(super) type Check = fn(&Objects, &[Arc<Pod>], &[String], &str) -> Result<(), Failure>;
+
+/// Like [`check`], for pods that are down. It ignores what they would wait for on any node: claims that are not bound
+/// yet, and the pods of their affinity, which may have lost their data too.
+pub(super) fn check_arrival(
+    objects: &Objects,
+    pods: &[Arc<Pod>],
+    moving: &[String],
+    target: &str,
+) -> Result<(), Failure> {
+    let is_bound = |wanted: &str| {
+        let claim = objects.claims.iter().find(|claim| name(&***claim) == wanted);
+        claim.and_then(|claim| claim.status.as_ref()?.phase.as_deref()) == Some("Bound")
+    };
+
+    let relaxed = |pod: &Arc<Pod>| {
+        let mut unplaced = Pod::clone(pod);
+        let mut volumes = unplaced.spec.get_or_insert_default().volumes.take().unwrap_or_default();
+        volumes.retain(|volume: &Volume| claim_of(pod, volume).is_none_or(|claim| is_bound(&claim)));
+        let fits_nowhere = check(objects, &[Arc::new(unplaced.clone())], &[], target).is_err();
+
+        let spec = unplaced.spec.get_or_insert_default();
+        spec.volumes = Some(volumes);
+        if fits_nowhere && let Some(affinity) = &mut spec.affinity {
+            affinity.pod_affinity = None;
+        }
+        Arc::new(unplaced)
+    };
+    let pods: Vec<Arc<Pod>> = pods.iter().map(relaxed).collect();
+
+    check(objects, &pods, moving, target)
 }
 
 /// Fails if one of `pods` could not be scheduled once the volumes with the names `moving` are on `target`.
@@ -64,4 +97,54 @@ pub(super) fn check(objects: &Objects, pods: &[Arc<Pod>], moving: &[String], tar
         snapshot.assume(&info, node);
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    /// Whether a pending pod with the claim `data` may get it on `target`. Only the node `fast` has the label `disk`.
+    fn arrives(mut spec: Value, target: &str) -> bool {
+        let node = |name: &str, labels: Value| {
+            let room = json!({"cpu": "2", "memory": "1Gi", "pods": "10"});
+            let status = json!({"allocatable": room, "conditions": [{"type": "Ready", "status": "True"}]});
+            let node = json!({"metadata": {"name": name, "labels": labels}, "status": status});
+            Arc::new(serde_json::from_value::<Node>(node).unwrap())
+        };
+        let claim = json!({
+            "metadata": {"name": "data", "namespace": "shop"},
+            "spec": {"volumeName": "lost"},
+            "status": {"phase": "Bound"},
+        });
+        let volume = json!({"metadata": {"name": "lost"}, "spec": {"local": {"path": "/lost"}}});
+        let objects = Objects {
+            namespaces: Vec::new(),
+            nodes: vec![node("fast", json!({"disk": "ssd"})), node("slow", json!({}))],
+            pods: Vec::new(),
+            claims: vec![Arc::new(serde_json::from_value(claim).unwrap())],
+            volumes: vec![Arc::new(serde_json::from_value(volume).unwrap())],
+        };
+
+        let data = json!({"name": "data", "persistentVolumeClaim": {"claimName": "data"}});
+        spec["volumes"] = json!([data, {"name": "scratch", "ephemeral": {}}]);
+        spec["containers"] = json!([{"name": "db"}]);
+        let pod = json!({"metadata": {"name": "db-0", "namespace": "shop", "uid": "db-0"}, "spec": spec});
+        let pod: Pod = serde_json::from_value(pod).unwrap();
+
+        check_arrival(&objects, &[Arc::new(pod)], &["lost".to_owned()], target).is_ok()
+    }
+
+    #[test]
+    fn lost_data_is_withheld_only_for_a_reason_that_concerns_the_target() {
+        let mut spec = json!({"nodeSelector": {"disk": "ssd"}});
+        assert!(arrives(spec.clone(), "fast"));
+        assert!(!arrives(spec.clone(), "slow"));
+
+        let term = json!({"labelSelector": {"matchLabels": {"app": "cache"}}, "topologyKey": "disk"});
+        spec["affinity"] = json!({"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}});
+        assert!(arrives(spec.clone(), "fast"));
+        assert!(!arrives(spec, "slow"));
+    }
 }

@@ -33,7 +33,7 @@ impl VolumeData {
             *pod = Arc::new(self.replacement(pod, target).await?.map_err(refused)?);
         }
 
-        self.check_placement(claim, pods, moving, target).await
+        self.check_placement(claim, pods, moving, target, placement::check).await
     }
 
     /// Fails unless the pods of a claim that has lost its data could be scheduled once `volume` is on `target`. They
@@ -59,7 +59,7 @@ impl VolumeData {
         let lost = others.filter(|other| other.place().is_ok_and(|place| !self.nodes.exists(&place.node)));
         let moving: Vec<String> = lost.map(|other| other.name().to_owned()).chain([volume.to_owned()]).collect();
 
-        match self.check_placement(claim, pods, moving, target).await {
+        match self.check_placement(claim, pods, moving, target, placement::check_arrival).await {
             Err(why @ Failure::DoesNotFit { .. }) => Err(Failure::RestoreWouldStrand(Box::new(why))),
             checked => checked,
         }
@@ -71,6 +71,7 @@ impl VolumeData {
         pods: Vec<Arc<Pod>>,
         mut moving: Vec<String>,
         target: &str,
+        check: placement::Check,
     ) -> Result<(), Failure> {
         // The replacement of a pod gets new ephemeral volumes, wherever it runs.
         let others =
@@ -89,7 +90,7 @@ impl VolumeData {
             }),
         };
         let target = target.to_owned();
-        let checked = phalanx_sys::spawn_blocking(move || placement::check(&objects, &pods, &moving, &target));
+        let checked = phalanx_sys::spawn_blocking(move || check(&objects, &pods, &moving, &target));
         checked.await.map_err(Status::internal)?
     }
 
