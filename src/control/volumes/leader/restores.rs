@@ -201,8 +201,10 @@ impl VolumeData {
                 return Err(Failure::StillRunning(name(&*pod).to_owned()));
             }
 
-            // The scheduler has chosen the node of a new claim, and an undo only returns to an earlier state.
-            if is_being_filled(&subject.volume) || matches!(part.source, Source::Previous(_)) {
+            // The scheduler has chosen the node of a new claim, a claim whose node exists can be restored nowhere else,
+            // and an undo only returns to an earlier state.
+            let stays = node == subject.place()?.node;
+            if is_being_filled(&subject.volume) || stays || matches!(part.source, Source::Previous(_)) {
                 return Ok(());
             }
             return self.check_arrival(claim, subject.name(), &node).await;

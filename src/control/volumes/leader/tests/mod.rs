@@ -248,7 +248,7 @@ async fn an_unschedulable_node_prevents_an_undo_only_while_its_pod_runs() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lost_data_is_not_copied_to_a_node_that_its_pod_cannot_run_on() {
+async fn a_replaced_disk_gets_its_data_while_its_node_is_cordoned() {
     let test = async {
         let mut control = Control::found(Shared::new(StdRng::seed_from_u64(0), None)).await;
         let creation = Action::Create { stops: true, is_blocked: false };
@@ -264,14 +264,9 @@ async fn lost_data_is_not_copied_to_a_node_that_its_pod_cannot_run_on() {
         }
         control.run_for(SETTLING).await;
 
-        let restore = Step::new(Action::Restore(Source::Latest), 0);
-        steps::take(&restore, &mut control).await;
-        control.run_for(SETTLING).await;
         assert!(control.world.lock().directories.is_empty());
 
-        steps::take(&Step::new(Action::Admit, 0), &mut control).await;
-        control.run_for(SETTLING).await;
-        steps::take(&restore, &mut control).await;
+        steps::take(&Step::new(Action::Restore(Source::Latest), 0), &mut control).await;
         assert!(control.run_until(|control| !control.world.lock().directories.is_empty()).await);
         control.stop().await;
     };
