@@ -37,8 +37,7 @@ impl Source {
             return Some(Self::Controller(format!("{kind}/{}", str_at(owner, "/name"))));
         }
 
-        let mut entries = list_at(object, "/metadata/managedFields").iter();
-        let applier = entries.find(|entry| is_applier(entry) && owns(&entry["fieldsV1"], object, path));
+        let applier = applier_of(object, path);
         // A Compose file stands for the whole spec, and leaves only further annotations alone.
         if meta::label(object, meta::COMPOSE_PROJECT).is_some() {
             return (applier.is_some() || !path.contains(&"annotations")).then_some(Self::Compose);
@@ -67,10 +66,17 @@ impl fmt::Display for Source {
 
 /// Advice to give a field a value: in its source if it has one, and otherwise with the `phalanx` command.
 pub(crate) fn advice(object: &Value, path: &[&str], change: &str, command: &str) -> String {
-    match Source::of(object, path) {
+    // A Compose file cannot resume a rollout, and does not show what a command has set.
+    match Source::of(object, path).filter(|source| *source != Source::Compose || applier_of(object, path).is_some()) {
         Some(source) => format!("{change} in {source}"),
         None => format!("`phalanx {command}`"),
     }
+}
+
+/// The entry of `managedFields` that applies a field.
+fn applier_of<'a>(object: &'a Value, path: &[&str]) -> Option<&'a Value> {
+    let mut entries = list_at(object, "/metadata/managedFields").iter();
+    entries.find(|entry| is_applier(entry) && owns(&entry["fieldsV1"], object, path))
 }
 
 fn is_applier(entry: &Value) -> bool {
@@ -100,6 +106,15 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_command_undoes_what_a_command_did_to_a_compose_service() {
+        let entry = json!({"manager": "phalanx", "operation": "Apply", "fieldsV1": {"f:spec": {"f:replicas": {}}}});
+        let object = json!({"metadata": {"labels": {meta::COMPOSE_PROJECT: "shop"}, "managedFields": [entry]}});
+
+        assert_eq!(advice(&object, &["spec", "paused"], "change it", "resume"), "`phalanx resume`");
+        assert_eq!(advice(&object, &["spec", "replicas"], "change it", "scale"), "change it in the Compose file");
+    }
 
     #[test]
     fn only_the_fields_that_an_applier_owns_have_a_source() {
