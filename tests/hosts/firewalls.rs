@@ -69,8 +69,10 @@ fn a_neighbor_reaches_only_what_is_published_unless_it_is_admitted() {
         assert_eq!(api, "", "through {node}");
     }
 
-    // A VXLAN header with the ID of h1's range.
     let range: Vec<&str> = pod.split('.').take(3).collect();
+    assert!(!is_open(&world, &format!("{}.0:{NODE_PORT}", range.join("."))), "at the first address of h1's range");
+
+    // A VXLAN header with the ID of h1's range.
     let id: String = range.iter().map(|byte| format!("\\{:o}", byte.parse::<u8>().unwrap())).collect();
     world.outside(&format!("printf '\\10\\0\\0\\0{id}\\0' | socat -u - UDP:{h1}:4789"));
     let rules = format!("nft list chain ip phalanx-pods-{}.0 gate", range.join("."));

@@ -162,6 +162,11 @@ fn entrance(pods: &Pods, node: &Node) -> Vec<Rule> {
     let services = node.config.cluster.services().filter(|services| Ip::of(services.addr()) == pods.ip);
     rules.extend(services.map(|services| check(rule().within(Field::Destination, services))));
 
+    // The first address of the range is local, and leads to every port of the machine. It may be the node's address.
+    if pods.ip == Ip::V4 && !node.config.plugins && node.config.inner_ip().is_none() {
+        rules.push(check(rule().within(Field::Destination, IpNet::from(pods.range.network()))));
+    }
+
     // The machine's own network may lie inside the pod range.
     rules.push(accept(rule().is(Field::DestinationType, LOCAL)));
     rules.push(check(match node.config.plugins {
