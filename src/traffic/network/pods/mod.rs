@@ -341,15 +341,15 @@ impl Node {
 
     /// The route that makes the first address of the node's range local. No router, Service or other host answers there,
     /// so the leader can tell by it whether this machine runs. Unlike an address, it is never chosen as a source.
-    fn own_first_address(&self, loopback: u32) -> Option<Route> {
+    fn own_first_address(&self, loopback: u32) -> Route {
         let metric = names::metric(self.config.number);
-        let route = Route { local: true, metric, ..Route::host(self.range.network().into(), loopback) };
-        (!self.config.plugins).then_some(route)
+        Route { local: true, metric, ..Route::host(self.range.network().into(), loopback) }
     }
 
     /// The routes that make addresses local.
     fn local_routes(&self, loopback: u32) -> impl Iterator<Item = Route> + use<> {
-        [self.own_gateway(loopback)].into_iter().chain(self.own_first_address(loopback))
+        let first = (!self.config.plugins).then(|| self.own_first_address(loopback));
+        [self.own_gateway(loopback)].into_iter().chain(first)
     }
 
     /// Unreachable routes for the node's ranges, so that traffic to unassigned addresses does not leak to the host's

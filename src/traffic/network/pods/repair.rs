@@ -120,6 +120,11 @@ pub(super) async fn stand(node: &Node, net: &Netlink, routes: &[Route]) -> Resul
             result => result.doing(|| format!("add the local route of {}", route.to))?,
         }
     }
+    // The node may have run without plugins before, and they may give that address to a pod.
+    if node.config.plugins {
+        let route = node.own_first_address(loopback.index);
+        net.remove_route(route).await.doing(|| format!("remove the local route of {}", route.to))?;
+    }
     // Without a default route, the host would reject traffic to cluster IPs before the packet filter translates it.
     for route in node.to_services(loopback.index) {
         let services = route.to.network();
