@@ -40,7 +40,7 @@ const SPAWNS: &[(&str, usize, &str)] = &[
     ("src/cluster/member/", 2, "per connection or request"),
     ("src/containers/containerd/", 6, "per container or stream; the poll of the optional containerd runtime"),
     ("src/traffic/data-plane/", 8, "a process with its threads and its link, all of which agent/data-plane supervises"),
-    ("src/nodes/failover/", 1, "lease renewal, monitored by infra/leases"),
+    ("src/nodes/failover/", 2, "lease renewal, monitored by infra/leases; probes that end within a second"),
     (
         "src/api-server/gateway/",
         10,

@@ -3,7 +3,7 @@ use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use crate::hosts::api_connections::{has_ended, in_pod, output};
-use crate::hosts::faults::{apart, configure, declare_dead, freeze, restart, start_again, stop};
+use crate::hosts::faults::{apart, between, configure, declare_dead, freeze, restart, start_again, stop};
 use crate::hosts::world::{World, condition};
 use crate::hosts::{client, ready};
 
@@ -206,6 +206,19 @@ fn a_single_replica_that_cannot_be_probed_stays_while_its_pod_range_answers_ping
     let range = world.phalanx(0, &["get", "node", "h2", "-o", "jsonpath={.spec.podCIDR}"]);
     world.machines[1].must(&format!("nft add rule ip wall in ip daddr {} drop", range.trim()));
     world.wait_for("a replacement", |world| world.list("pods").len() == 3);
+}
+
+#[test]
+fn a_single_replica_without_its_agent_stays_while_only_a_peer_reaches_it() {
+    let Some(mut world) = start_single() else { return };
+    configure(&world, &json!({"replaceAfter": "3s", "notReadyAfter": "7s"}));
+
+    stop(&mut world, &[1], Signal::SIGKILL);
+    let _link = between(&world, 1, |other| other == 0);
+    world.wait_for("Kubernetes' timeout", |world| !world.list("nodes").iter().all(|node| condition(node, "Ready")));
+
+    let nodes = world.phalanx(0, &["get", "pods", "-l", "app=queue", "-o", "jsonpath={.items[*].spec.nodeName}"]);
+    assert_eq!(nodes.trim(), "h2");
 }
 
 #[test]

@@ -25,6 +25,8 @@ use phalanx_local::layout::NodeDir;
 use phalanx_objects::{InformerEvent, Registry};
 use phalanx_security::join::MemberRecord;
 
+pub(crate) use self::prober::range_answers;
+
 /// How often the directories of silent nodes are checked for proof.
 const PROOF_POLL: Duration = Duration::from_millis(50);
 

@@ -67,6 +67,7 @@ impl Startup {
         // A member with a vote learns from its own Raft which server leads.
         let servers = if me.node.member.raft_id().is_some() { roster.voters() } else { roster.leaders() };
         let leases = LeaseEndpoint::start(transport.clone(), LeaseTimes::default(), servers, heard);
+        leases.set_range_probe(crate::failover::range_answers);
         if entry == Entry::Returns {
             leases.restarted();
         }

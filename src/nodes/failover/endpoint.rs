@@ -33,7 +33,9 @@ mod returns;
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::sync::Arc;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -145,6 +147,7 @@ struct Shared {
     status: watch::Sender<LeaseStatus>,
     in_touch: watch::Sender<bool>,
     keeper: Mutex<Option<Keeper>>,
+    range_probe: OnceLock<RangeProbe>,
     /// See [`LeaseEndpoint::node_fell_silent`].
     fell_silent: Notify,
     /// See [`LeaseEndpoint::node_became_overdue`].
@@ -212,6 +215,9 @@ struct Ping {
     sent: Millis,
 }
 
+/// Finds out, within about a second, whether a kernel answers at an address. Runs on the transport's thread.
+pub type RangeProbe = fn(SocketAddr) -> Pin<Box<dyn Future<Output = bool> + Send>>;
+
 /// Returns the age of the last message that this server's quorum acknowledged, or `None` if the server does not lead or
 /// the message is too old. Called on the transport's thread for each renewal that a server receives.
 pub type Heard = Arc<dyn Fn() -> Option<Duration> + Send + Sync>;
@@ -245,6 +251,7 @@ impl LeaseEndpoint {
             status: watch::Sender::default(),
             in_touch: watch::Sender::default(),
             keeper: Mutex::default(),
+            range_probe: OnceLock::new(),
             fell_silent: Notify::new(),
             became_overdue: Notify::new(),
             rescheduled: Arc::default(),

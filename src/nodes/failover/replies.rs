@@ -112,6 +112,12 @@ impl Replies {
         self.ports[port].is_in_range || !self.has_pod_network
     }
 
+    /// Whether only a peer can tell a dead machine from a broken link to the leader. While the kernel answers the
+    /// leader, a peer's answer would only hide that the machine hangs.
+    pub fn needs_peers(&self) -> bool {
+        self.has_pod_network && !self.is_kernel_up()
+    }
+
     pub fn begin_round(&mut self) {
         for port in &mut self.ports {
             port.best_of_round = None;
@@ -158,6 +164,7 @@ mod tests {
             let dead = replies(Kernel::default(), at_address);
 
             assert!(!dead.serves(ON_HOST));
+            assert!(dead.needs_peers());
             for port in [None, Some(IN_RANGE), Some(ON_HOST)] {
                 assert_eq!(dead.runs(port).machine, Reply::None);
             }
@@ -181,6 +188,7 @@ mod tests {
     fn a_port_on_the_host_does_not_hide_that_the_machine_hangs() {
         let hung = replies(PINGS, PINGS);
 
+        assert!(!hung.needs_peers());
         assert_eq!(hung.runs(Some(IN_RANGE)).machine, Reply::Accepted);
         assert_eq!(hung.runs(Some(ON_HOST)).machine, Reply::Reacted, "it speaks for its own pod");
     }

@@ -29,7 +29,7 @@ pub struct Round {
     pub machine: Reply,
     /// Whether a readiness probe has shown that the pod listens on the probed port.
     pub should_listen: bool,
-    /// Whether the node's transport has answered another machine.
+    /// Whether the node's transport or pod range has answered another machine.
     pub is_reached: bool,
     /// Whether the silence may be the leader's own; see [`crate::majority`].
     pub lacks_majority: bool,

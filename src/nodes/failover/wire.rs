@@ -2,6 +2,8 @@
 //!
 //! Only `endpoint` sends and receives them.
 
+use std::net::SocketAddr;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -164,6 +166,14 @@ pub enum LeaseDatagram {
     },
     /// The only server is about to restart: nodes should ask for a promise that outlasts this.
     Restarting,
+    /// The leader asks a peer whether a lost node's kernel answers in its pod range. Only a success is reported, with
+    /// [`LeaseDatagram::Probed`].
+    ProbeRange {
+        /// The lost node.
+        node: String,
+        /// The transport's port at the first address of that range.
+        address: SocketAddr,
+    },
 }
 
 impl LeaseDatagram {
@@ -214,6 +224,7 @@ mod tests {
             LeaseDatagram::Grant { term: 7, seq: u64::MAX },
             LeaseDatagram::Probed { node: "n1".into(), reached: false },
             LeaseDatagram::Leaving { back_ms: 10_000 },
+            LeaseDatagram::ProbeRange { node: "n1".into(), address: "10.244.1.0:7443".parse().unwrap() },
         ] {
             assert_eq!(LeaseDatagram::decode(&datagram.encode()), Some(datagram));
         }

@@ -18,6 +18,7 @@ use tokio::time::sleep;
 use tokio_stream::{StreamExt, StreamMap};
 
 use self::node::Probes;
+pub(crate) use self::sockets::range_answers;
 use self::targets::{SlicesByNode, targets};
 use super::Detector;
 

@@ -1,13 +1,14 @@
 //! Drives the leader's lease table, and sends the probes and inquiries that it requests.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
 
 use super::resting::UNTRACKED;
-use super::{Leading, LeaseEndpoint, NodeEvent, PINGS_MAX, Ping, Shared, State, TUNE_EVERY_MS, millis};
+use super::{Leading, LeaseEndpoint, NodeEvent, PINGS_MAX, Ping, RangeProbe, Shared, State, TUNE_EVERY_MS, millis};
 use crate::lease::{LeaseAction, LeaseEvent, LeaseState, LeaseTable, Millis};
-use crate::wire::LeaseDatagram;
+use crate::wire::{LEASE_PATH, LeaseDatagram};
 
 impl LeaseEndpoint {
     /// Resolves when [`LeaseEndpoint::leases`] may show another node as suspect or lost, also if that happened since
@@ -37,11 +38,20 @@ impl LeaseEndpoint {
     }
 
     /// Asks some peers whether they reach a lost node. Successive turns go through all that are connected to it.
-    pub fn ask_about(&self, node: &str, turn: usize) {
+    /// With `in_range`, an answer at that address counts too.
+    pub fn ask_about(&self, node: &str, in_range: Option<SocketAddr>, turn: usize) {
         let peers = self.0.state.lock().leading.as_mut().map(|leading| leading.table.ask_about(node, turn));
         for peer in peers.into_iter().flatten() {
             self.0.send(&peer, &LeaseDatagram::Probe { node: node.to_owned() });
+            if let Some(address) = in_range {
+                self.0.send(&peer, &LeaseDatagram::ProbeRange { node: node.to_owned(), address });
+            }
         }
+    }
+
+    /// Sets how this member probes a pod range for the leader. Only the first call counts.
+    pub fn set_range_probe(&self, probe: RangeProbe) {
+        let _ = self.0.range_probe.set(probe);
     }
 
     /// Whether the node has answered a peer since the last [`LeaseEndpoint::ask_about`].
@@ -208,6 +218,20 @@ impl Shared {
             id
         };
         self.send(&node, &LeaseDatagram::Ping { id });
+    }
+
+    pub(super) fn probe_range(&self, node: String, address: SocketAddr, asked_by: String) {
+        let Some(probe) = self.range_probe.get() else { return };
+        let answers = probe(address);
+        let transport = self.transport.clone();
+
+        self.transport.spawn(async move {
+            if answers.await {
+                // Any datagram may be lost, and the leader asks again.
+                let _ =
+                    transport.datagram(&asked_by, LEASE_PATH, LeaseDatagram::Probed { node, reached: true }.encode());
+            }
+        });
     }
 
     pub(super) fn report(&self, ping: Ping, reached: bool) {

@@ -55,7 +55,11 @@ impl Shared {
             LeaseDatagram::Probe { node } if self.is_server(&peer.node) || self.follows(&peer.node) => {
                 self.ping(node, peer.node.to_string());
             }
+            LeaseDatagram::ProbeRange { node, address } if self.is_server(&peer.node) || self.follows(&peer.node) => {
+                self.probe_range(node, address, peer.node.to_string());
+            }
             LeaseDatagram::Grant { .. }
+            | LeaseDatagram::ProbeRange { .. }
             | LeaseDatagram::Probe { .. }
             | LeaseDatagram::LapsedFor { .. }
             | LeaseDatagram::Promise { .. }

@@ -125,6 +125,33 @@ async fn a_killed_node_is_lost_and_the_others_keep_their_leases() {
 }
 
 #[tokio::test]
+async fn a_peer_probes_the_pod_range_of_a_lost_node_only_for_a_server() {
+    static PROBED: Mutex<Vec<u16>> = Mutex::new(Vec::new());
+    fn probe(address: SocketAddr) -> Pin<Box<dyn Future<Output = bool> + Send>> {
+        PROBED.lock().push(address.port());
+        Box::pin(std::future::ready(true))
+    }
+    let at = |port: u16| SocketAddr::from(([192, 0, 2, 0], port));
+
+    let members = members(5).await;
+    members[1].leases.set_range_probe(probe);
+    members[3].transport.abort();
+    let leader = &members[0].leases;
+    let _events = leader.lead(1, names(&members), &["n4".to_owned()]);
+
+    until(|| {
+        let is_reached = leader.is_reached("n4");
+        members[4].leases.0.send("n2", &LeaseDatagram::ProbeRange { node: "n4".into(), address: at(2) });
+        leader.ask_about("n4", Some(at(1)), 0);
+        is_reached
+    })
+    .await;
+
+    assert!(!PROBED.lock().contains(&2), "n5 is no server");
+    end(members).await;
+}
+
+#[tokio::test]
 async fn a_loss_is_noticed_although_the_leader_paused_after_the_suspicion() {
     let members = members(5).await;
     let leader = &members[0].leases;

@@ -296,7 +296,8 @@ impl<'a> Probes<'a> {
                 ports.push(port);
             }
 
-            leases.ask_about(&self.node, turn);
+            let needs_peers = self.record.lock().replies.needs_peers();
+            leases.ask_about(&self.node, self.in_range().filter(|_| needs_peers), turn);
             tokio::select! {
                 () = sleep(Silence::ROUND) => {}
                 Some(()) = added.next() => {}

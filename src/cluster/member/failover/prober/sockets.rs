@@ -2,9 +2,11 @@
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::pin::Pin;
 use std::time::Duration;
 
 use phalanx_failover::single::{Reply, Silence};
+use phalanx_gateway::is_remote;
 use phalanx_network::ping;
 use tokio::io::Interest;
 use tokio::net::{TcpStream, UdpSocket};
@@ -39,6 +41,21 @@ pub(super) async fn refuses(transport: SocketAddr) -> bool {
         Ok(Ok(Some(error)) | Err(error)) => reply_of(&error) != Reply::None,
         Ok(Ok(None)) | Err(_) => false,
     }
+}
+
+/// Probes another node's pod range for the leader. The result comes with the first answer, within the leader's round.
+pub(crate) fn range_answers(address: SocketAddr) -> Pin<Box<dyn Future<Output = bool> + Send>> {
+    Box::pin(async move {
+        if !is_remote(address.ip()) {
+            return false;
+        }
+
+        tokio::select! {
+            true = answers_ping(address.ip()) => true,
+            true = refuses(address) => true,
+            else => false,
+        }
+    })
 }
 
 fn reply_of(error: &io::Error) -> Reply {
