@@ -22,9 +22,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(20);
 const JOB_WAIT: Duration = Duration::from_secs(30);
 /// How long the nodes get to open the ports of a Service, or fail to.
 const BIND_WAIT: Duration = Duration::from_secs(2);
-/// How long a ready pod may refuse requests, if no user is waiting who could give it more time.
-const REFUSAL_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a fault may last that is likely to be a slow start.
+/// How long a [`Fault::Delay`] may last.
 const SLOW_START_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(super) struct View<'a> {
@@ -104,8 +102,7 @@ fn judge(view: &View<'_>, record: &Record, members: &[Member<'_>]) -> Option<Sta
 
         let is_over = view.now.as_second() >= until || view.quiet >= PERIOD.unsigned_abs();
         let is_down = members.iter().any(|member| member.asks_for_rollback() && member.is_down());
-        let is_refused = matches!(view.fault, Some((Fault::Refused(_), _)));
-        return is_over.then_some(if is_down || is_refused { State::Watched } else { State::FINAL });
+        return is_over.then_some(if is_down { State::Watched } else { State::FINAL });
     }
 
     // A service that does not ask for rollback may be waiting for one that is starting, or has yet to be applied.
@@ -128,12 +125,21 @@ fn judge(view: &View<'_>, record: &Record, members: &[Member<'_>]) -> Option<Sta
         return Some(roll_back(&why, true));
     }
 
-    // A fault that keeps changing must end the release too.
-    let fault = view.fault.as_ref().and_then(|(fault, age)| Some((grace(fault, record)?, *age)));
-    if let Some(((why, grace), age)) = fault
-        && age.max(view.quiet.saturating_sub(SLOW_START_TIMEOUT * 2)) >= grace
-    {
-        return Some(roll_back(why, true));
+    let fault = match &view.fault {
+        Some((Fault::Mistake(why), age)) => Some((why, *age, START_TIMEOUT)),
+        // Files also publish ports on which nothing ever listens. Only a waiting `apply` promises that they answer.
+        Some((Fault::Delay(why), age)) if record.timeout_seconds.is_some() => {
+            // Each replica gets the whole time.
+            Some((why, view.quiet.min(*age), SLOW_START_TIMEOUT))
+        }
+        _ => None,
+    };
+    if let Some((why, age, least)) = fault {
+        // A fault that keeps changing must end the release too.
+        let age = age.max(view.quiet.saturating_sub(SLOW_START_TIMEOUT * 2));
+        if age >= least.max(Duration::from_secs(record.timeout_seconds.unwrap_or(0))) {
+            return Some(roll_back(why, true));
+        }
     }
 
     let pending = members.iter().filter(|member| !member.is_up(view.now));
@@ -145,18 +151,6 @@ fn judge(view: &View<'_>, record: &Record, members: &[Member<'_>]) -> Option<Sta
     };
     let why = format!("{} made no progress for {} s", first.name(), first.deadline().as_secs());
     (view.quiet >= first.deadline()).then(|| roll_back(&why, true))
-}
-
-/// Returns the cause of a fault and how long it may last, unless it does not count.
-fn grace<'a>(fault: &'a Fault, record: &Record) -> Option<(&'a str, Duration)> {
-    let (why, least) = match (fault, record.timeout_seconds) {
-        // Files also publish ports on which nothing ever listens. Only a waiting `apply` promises that they answer.
-        (Fault::Silent(_), None) => return None,
-        (Fault::Silent(why), Some(_)) | (Fault::Blocked(why), None) => (why, SLOW_START_TIMEOUT),
-        (Fault::Refused(why), None) => (why, REFUSAL_TIMEOUT),
-        (Fault::Refused(why) | Fault::Blocked(why), Some(_)) => (why, START_TIMEOUT),
-    };
-    Some((why.as_str(), least.max(Duration::from_secs(record.timeout_seconds.unwrap_or(0)))))
 }
 
 impl Plan {

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use futures::future::{BoxFuture, join_all};
 use k8s_openapi::api::core::v1::{Event, Node, Pod};
+use phalanx_api::cause::Cause;
 use phalanx_api::reports::{FailedBind, PodPorts, Protocol, Socket};
 use phalanx_api::{FieldSelector, Object, Status, meta};
 use phalanx_objects::{ListOptions, Registry};
@@ -33,15 +34,13 @@ pub trait NodePorts: Send + Sync {
 type Report<'a, T> = BoxFuture<'a, Result<T, Status>>;
 type Port = (Protocol, u16);
 
-/// A problem that is usually a mistake, but can also be a phase of a slow start. Each has its cause, for users.
+/// A problem of a release, with its cause for users. The worst is the least.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Fault {
-    /// Requests go to a port that is closed, although the program listens.
-    Refused(String),
-    /// A pod does not become ready, and gets no requests.
-    Blocked(String),
-    /// A ready pod listens nowhere.
-    Silent(String),
+    /// Waiting is unlikely to help.
+    Mistake(String),
+    /// It may be a phase of a slow start.
+    Delay(String),
 }
 
 pub(super) struct Observer<'a> {
@@ -69,13 +68,13 @@ impl Observer<'_> {
         if !member.replaces_pods() && !member.is_job() || member.has_run() {
             return None;
         }
-        if let Some(reason) = self.obstacle(&member).await {
-            return Some(Fault::Blocked(format!("{} cannot start ({reason})", member.name())));
+        if let Some(fault) = self.obstacle(&member).await {
+            return Some(fault);
         }
 
         // Replicas usually listen alike.
         let pod = member.new_pods.iter().copied().find(|pod| !member.is_job() && should_listen(pod))?;
-        let ports = Ports::of(pod, self.objects);
+        let ports = Ports::of(&member, pod, self.objects);
         let all: BTreeSet<Port> = ports.published.union(&ports.declared).copied().collect();
         let node = pods::node_name(pod).filter(|_| !all.is_empty())?;
 
@@ -83,12 +82,12 @@ impl Observer<'_> {
         ports.fault(&member.name(), pods::is_ready(pod), &report)
     }
 
-    /// Returns the reason for which a pod is not created or set up. A pod that stops may be making room.
-    async fn obstacle(&self, member: &Member<'_>) -> Option<String> {
+    /// Finds why a pod is not created or set up. A pod that stops may be making room.
+    async fn obstacle(&self, member: &Member<'_>) -> Option<Fault> {
         let pending = member.new_pods.iter().copied().find(|pod| pods::phase(pod) == "Pending");
         let uid = match pending {
             _ if is_stopping(self.pods) => return None,
-            _ if member.has_condition("ReplicaFailure") => return Some("FailedCreate".to_owned()),
+            _ if member.has_condition("ReplicaFailure") => return blocked(&member.name(), "FailedCreate", ""),
             Some(pod) => pod.metadata.uid.as_deref()?,
             None if member.new_pods.is_empty() && (member.is_job() || member.replicas() > 0) => {
                 meta::uid(member.object)
@@ -104,7 +103,8 @@ impl Observer<'_> {
 
         // Within one second, the names have the order.
         let time = |event: &Event| (event.last_timestamp.as_ref().map(|at| at.0), event.metadata.name.clone());
-        events.into_iter().max_by_key(time)?.reason.filter(|reason| BLOCKING_EVENTS.contains(&reason.as_str()))
+        let last = events.into_iter().max_by_key(time)?;
+        blocked(&member.name(), last.reason.as_deref()?, last.message.as_deref().unwrap_or_default())
     }
 
     /// Finds a port that no node has opened. Nodes that share a machine compete for each port, so one is enough.
@@ -133,56 +133,82 @@ pub(super) struct Ports {
     /// Those to which a node sends requests.
     pub published: BTreeSet<Port>,
     pub declared: BTreeSet<Port>,
+    /// Those that were declared before the release.
+    pub earlier: BTreeSet<Port>,
+    /// Whether it may be a new database, some of which listen on loopback while they fill their volume.
+    pub may_initialize: bool,
 }
 
 impl Ports {
-    fn of(pod: &Pod, objects: &[Object]) -> Self {
+    fn of(member: &Member<'_>, pod: &Pod, objects: &[Object]) -> Self {
         let port = |entry: &Value, field: &str| Protocol::of(entry).zip(u16::try_from(entry[field].as_u64()?).ok());
         let pod = json!(pod);
         let spec = &pod["spec"];
-        let containers = items(&spec["initContainers"]).chain(items(&spec["containers"]));
-        let entries: Vec<&Value> = containers.flat_map(|container| items(&container["ports"])).collect();
+        let earlier = member.before.iter().flat_map(|before| entries(&before["spec"]["template"]["spec"]));
 
         let is_own = |it: &&Object| is_published(it) && meta::label(it, SERVICE) == meta::label(&pod, SERVICE);
         let routes = objects.iter().filter(is_own).flat_map(|service| items(&service["spec"]["ports"]));
-        let of_host = entries.iter().filter(|entry| entry["hostPort"].is_u64() && spec["hostNetwork"] != true);
+        let of_host = entries(spec).filter(|entry| entry["hostPort"].is_u64() && spec["hostNetwork"] != true);
         let of_host = of_host.filter_map(|entry| port(entry, "containerPort"));
 
         Self {
             published: routes.filter_map(|entry| port(entry, "targetPort")).chain(of_host).collect(),
-            declared: entries.iter().filter_map(|entry| port(entry, "containerPort")).collect(),
+            declared: entries(spec).filter_map(|entry| port(entry, "containerPort")).collect(),
+            earlier: earlier.filter_map(|entry| port(entry, "containerPort")).collect(),
+            may_initialize: meta::kind(member.object) == "StatefulSet" && member.before.is_none(),
         }
     }
 
     /// Judges the report about a pod of the workload `name`. A port may be unused, as long as the pod answers on another.
     pub fn fault(&self, name: &str, is_ready: bool, report: &PodPorts) -> Option<Fault> {
+        if !report.failed_binds.is_empty() {
+            return cannot_open(name, &report.failed_binds);
+        }
+
         let has = |all: &[Socket], port: Port| all.iter().any(|it| (it.protocol, it.address.port()) == port);
         let is_closed = |port: Port| has(&report.closed, port) && !has(&report.open, port);
         let is_misbound = |port: Port| is_closed(port) && has(&report.listening, port);
         let sockets = |port: Port| report.listening.iter().filter(move |it| it.protocol == port.0);
         let is_local = |port: Port| report.is_complete && sockets(port).all(|it| it.address.ip().is_loopback());
-        let fault = if is_ready { Fault::Refused } else { Fault::Blocked };
 
         let published = || self.published.iter().copied();
         let declared = self.declared.iter().copied().filter(|port| self.published.is_empty() && is_local(*port));
-        if let Some((_, number)) = published().chain(declared).find(|port| is_misbound(*port)) {
-            return Some(fault(format!("{name} listens on port {number}, but not at the pod's address")));
-        }
-        if !report.failed_binds.is_empty() {
-            return cannot_open(name, &report.failed_binds);
+        if let Some(port) = published().chain(declared).find(|port| is_misbound(*port)) {
+            // Beside a port that serves, or may yet open, it can be a debugger's.
+            let is_only = published().all(is_misbound) && (!is_ready || is_local(port));
+            let kind = if is_only && !self.may_initialize { Fault::Mistake } else { Fault::Delay };
+            return Some(kind(format!("{name} listens on port {}, but not at the pod's address", port.1)));
         }
 
+        // Any other port may be one for metrics, which opens first.
         let (_, number) = published().next().filter(|_| published().all(is_closed))?;
-        if report.is_complete && published().flat_map(sockets).next().is_some() {
-            return Some(fault(format!("{name} listens on another port than {number}")));
+        let mut dropped = self.earlier.difference(&self.declared).filter(|_| self.published.is_disjoint(&self.earlier));
+        if let Some((_, old)) = dropped.find(|port| has(&report.listening, **port)) {
+            return Some(Fault::Mistake(format!("{name} still listens on port {old}, and not on {number}")));
         }
-        is_ready.then(|| Fault::Silent(format!("{name} does not listen on port {number}")))
+
+        let has_begun = is_ready || report.is_complete && published().flat_map(sockets).next().is_some();
+        has_begun.then(|| Fault::Delay(format!("{name} does not listen on port {number}")))
     }
+}
+
+/// Returns the `ports` of all containers.
+fn entries(pod_spec: &Value) -> impl Iterator<Item = &Value> {
+    let containers = items(&pod_spec["initContainers"]).chain(items(&pod_spec["containers"]));
+    containers.flat_map(|container| items(&container["ports"]))
+}
+
+/// Judges an event of the workload `name` or of its pod.
+pub(super) fn blocked(name: &str, reason: &str, message: &str) -> Option<Fault> {
+    // A mount also fails while its volume is being attached or restored.
+    let is_slow = reason == "FailedMount" && matches!(Cause::split(message).1, None | Some(Cause::VolumeDataMissing));
+    let kind = if is_slow { Fault::Delay } else { Fault::Mistake };
+    BLOCKING_EVENTS.contains(&reason).then(|| kind(format!("{name} cannot start ({reason})")))
 }
 
 fn cannot_open(name: &str, failed: &[FailedBind]) -> Option<Fault> {
     let number = failed.first()?.socket.address.port();
-    Some(Fault::Refused(format!("port {number} of the machine cannot be opened for {name}")))
+    Some(Fault::Mistake(format!("port {number} of the machine cannot be opened for {name}")))
 }
 
 /// Whether a pod gets requests, or waits only for its port.

@@ -90,9 +90,7 @@ impl Releases {
 
         let observer = Observer { registry, nodes: self.nodes.as_deref(), objects: &objects, pods: &pods };
         let fault = match &record {
-            Some(Record { id, state: State::Watched | State::Kept { probation_until: Some(_) }, .. }) => {
-                observer.worst(id).await
-            }
+            Some(Record { id, state: State::Watched, .. }) => observer.worst(id).await,
             _ => None,
         };
         let fault_age = age(&self.faults, key, fault.clone());

@@ -13,7 +13,7 @@ use phalanx_pods::completion::{MAY_COMPLETE, RUN_ONCE};
 use serde_json::{Value, json};
 
 use super::core::{Plan, View, plan};
-use super::faults::{Fault, Ports};
+use super::faults::{Fault, Ports, blocked};
 use super::member::named;
 use super::{PROJECT, REVISION, SERVICE};
 use crate::tests::Cluster;
@@ -201,51 +201,72 @@ fn a_fault_delays_the_verdict_and_fails_the_release_if_it_lasts() {
     let objects = [web];
     let pods = [pod];
     let next = |record: &Record, fault: &Fault, age_s: u64| {
-        let fault = Some((fault.clone(), Duration::from_secs(age_s)));
-        plan(&View { record: Some(record), objects: &objects, pods: &pods, quiet: Duration::ZERO, fault, now: NOW })
-            .state
+        let quiet = Duration::from_secs(age_s);
+        let fault = Some((fault.clone(), quiet));
+        plan(&View { record: Some(record), objects: &objects, pods: &pods, quiet, fault, now: NOW }).state
     };
-    let [refused, blocked, silent] = [Fault::Refused, Fault::Blocked, Fault::Silent].map(|kind| kind("no".to_owned()));
+    let [mistake, delay] = [Fault::Mistake, Fault::Delay].map(|kind| kind("no".to_owned()));
 
-    for (fault, timeout_seconds, grace_s) in [
-        (&refused, Some(0), 20),
-        (&refused, Some(90), 90),
-        (&refused, None, 60),
-        (&blocked, Some(0), 20),
-        (&blocked, None, 300),
-        (&silent, Some(0), 300),
-    ] {
+    for (fault, timeout_seconds, grace_s) in
+        [(&mistake, None, 20), (&mistake, Some(0), 20), (&mistake, Some(90), 90), (&delay, Some(0), 300)]
+    {
         let watched = Record { timeout_seconds, ..record(State::Watched) };
         assert_eq!(next(&watched, fault, grace_s - 1), None, "{fault:?}");
         assert!(matches!(next(&watched, fault, grace_s), Some(State::RolledBack { .. })), "{fault:?}");
     }
 
-    assert!(matches!(next(&record(State::Watched), &silent, 0), Some(State::Kept { .. })));
-    assert_eq!(next(&record(State::Kept { probation_until: Some(0) }), &refused, 0), Some(State::Watched));
+    assert!(matches!(next(&record(State::Watched), &delay, 0), Some(State::Kept { .. })));
 }
 
 #[test]
-fn a_pod_must_answer_on_one_of_its_published_ports() {
+fn a_closed_port_is_a_mistake_only_if_no_slow_start_explains_it() {
     let socket = |address: &str| Socket { protocol: Protocol::Tcp, address: address.parse().unwrap() };
-    let fault = |published: &[u16], is_ready: bool, listener: Option<&str>| {
-        let listening = Vec::from_iter(listener.map(socket));
+    let ports = |published: &[u16]| Ports {
+        published: published.iter().map(|number| (Protocol::Tcp, *number)).collect(),
+        declared: [(Protocol::Tcp, 80)].into(),
+        earlier: [(Protocol::Tcp, 79)].into(),
+        may_initialize: false,
+    };
+    let fault = |ports: Ports, is_ready: bool, listeners: &[&str]| {
+        let listening = Vec::from_iter(listeners.iter().map(|address| socket(address)));
         let (open, closed) =
             [socket("0.0.0.0:80"), socket("0.0.0.0:443")].into_iter().partition(|it| listening.contains(it));
         let report = PodPorts { open, closed, listening, is_complete: true, ..PodPorts::default() };
-
-        let published = published.iter().map(|number| (Protocol::Tcp, *number)).collect();
-        Ports { published, declared: [(Protocol::Tcp, 80)].into() }.fault("web", is_ready, &report)
+        ports.fault("web", is_ready, &report)
     };
 
-    assert_eq!(fault(&[80, 443], true, Some("0.0.0.0:443")), None);
-    assert!(matches!(fault(&[80], true, Some("0.0.0.0:81")), Some(Fault::Refused(_))));
-    assert!(matches!(fault(&[80], false, Some("127.0.0.1:80")), Some(Fault::Blocked(_))));
-    assert!(matches!(fault(&[80], true, None), Some(Fault::Silent(_))));
-    assert_eq!(fault(&[80], false, None), None);
+    assert_eq!(fault(ports(&[80, 443]), true, &["0.0.0.0:443"]), None);
+    assert_eq!(fault(ports(&[80]), false, &[]), None);
+    assert_eq!(fault(ports(&[]), true, &["0.0.0.0:81"]), None);
+    assert_eq!(fault(ports(&[8080]), true, &[]), None, "the node could not check it");
 
-    assert!(matches!(fault(&[], true, Some("127.0.0.1:80")), Some(Fault::Refused(_))));
-    assert_eq!(fault(&[], true, Some("0.0.0.0:81")), None);
-    assert_eq!(fault(&[8080], true, None), None, "the node could not check it");
+    for found in [
+        fault(ports(&[80]), false, &["0.0.0.0:79"]),
+        fault(ports(&[80]), false, &["127.0.0.1:80"]),
+        fault(ports(&[]), true, &["127.0.0.1:80"]),
+    ] {
+        assert!(matches!(found, Some(Fault::Mistake(_))), "{found:?}");
+    }
+
+    for found in [
+        fault(ports(&[80]), true, &[]),
+        fault(ports(&[80]), false, &["0.0.0.0:9100"]),
+        fault(ports(&[80, 443]), false, &["127.0.0.1:443"]),
+        fault(ports(&[80]), true, &["127.0.0.1:80", "0.0.0.0:81"]),
+        fault(Ports { may_initialize: true, ..ports(&[80]) }, false, &["127.0.0.1:80"]),
+    ] {
+        assert!(matches!(found, Some(Fault::Delay(_))), "{found:?}");
+    }
+}
+
+#[test]
+fn a_volume_gets_time_to_be_attached_or_restored() {
+    let mount = |message: &str| blocked("web", "FailedMount", message);
+
+    assert!(matches!(mount("not attached yet"), Some(Fault::Delay(_))));
+    assert!(matches!(mount("not here [VolumeDataMissing]"), Some(Fault::Delay(_))));
+    assert!(matches!(mount("no such Secret [MissingObject]"), Some(Fault::Mistake(_))));
+    assert_eq!(blocked("web", "Pulling", ""), None);
 }
 
 #[test]
