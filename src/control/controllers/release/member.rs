@@ -7,6 +7,7 @@ use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 use phalanx_api::release::{Change, RELEASE, RETIRED, Stamp};
 use phalanx_api::rollback::{AUTO_ROLLBACK, MONITOR, monitor_seconds};
 use phalanx_api::{Object, meta};
+use phalanx_pods::unschedulable::ClaimWait;
 use serde_json::Value;
 
 use super::{REVISION, SERVICE};
@@ -174,7 +175,11 @@ impl<'a> Member<'a> {
         let is_lasting = |reason: &&str| NO_IMAGE.contains(reason) || NOT_CREATED.contains(reason);
 
         self.new_pods.iter().filter(|_| self.replaces_pods() || self.is_job()).find_map(|pod| {
-            let has_no_node = pods::condition(pod, "PodScheduled").is_some_and(|found| found.status == "False");
+            // A volume may take minutes to be provisioned.
+            let unscheduled = pods::condition(pod, "PodScheduled").filter(|found| found.status == "False");
+            let message = unscheduled.map(|found| found.message.as_deref().unwrap_or_default());
+            let has_no_node = message.is_some_and(|message| ClaimWait::find(message) != Some(ClaimWait::Unbound));
+
             let waiting = containers(pod).iter().filter_map(waits_for).find(is_lasting);
             let reason = waiting.or(has_no_node.then_some("Unschedulable"))?;
             Some(format!("{} cannot start ({reason})", self.name()))

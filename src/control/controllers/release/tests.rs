@@ -10,6 +10,7 @@ use phalanx_api::rollback::AUTO_ROLLBACK;
 use phalanx_api::{Patch, meta};
 use phalanx_objects::WriteOptions;
 use phalanx_pods::completion::{MAY_COMPLETE, RUN_ONCE};
+use phalanx_pods::unschedulable::ClaimWait;
 use serde_json::{Value, json};
 
 use super::core::{Plan, View, plan};
@@ -294,6 +295,9 @@ fn a_pod_that_cannot_start_fails_its_release_and_a_slow_one_does_not() {
         assert!(!returns(&status, 19) && returns(&status, 20), "{status}");
     }
     assert!(!returns(&waiting("ContainerCreating"), 600));
+
+    let message = ClaimWait::Unbound.to_string();
+    assert!(!returns(&json!({"conditions": [{"type": "PodScheduled", "status": "False", "message": message}]}), 600));
 }
 
 #[test]
