@@ -8,6 +8,9 @@ use serde::{Deserialize, de};
 
 use crate::event_queue::COMBINED;
 
+/// The reasons of events that report why a pod is not created or set up.
+pub const BLOCKING_EVENTS: [&str; 3] = ["FailedCreate", "FailedMount", "FailedCreatePodSandBox"];
+
 /// Why something failed. A reader ignores a name that it does not know, so names may be added, but never changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 pub enum Cause {

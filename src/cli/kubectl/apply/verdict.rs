@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
-use phalanx_api::cause;
+use phalanx_api::cause::{self, BLOCKING_EVENTS};
 use phalanx_api::meta;
 use phalanx_api::reports::{Protocol, Socket};
 use phalanx_api::rollback::{MONITOR, monitor_seconds};
@@ -39,8 +39,6 @@ const WARM_UP: Duration = Duration::from_secs(25);
 const WARM_UP_STATEFUL: Duration = Duration::from_secs(60);
 /// How long a Compose Job is awaited. A service with `restart: "no"` need not ever finish.
 const COMPOSE_JOB_WAIT: Duration = Duration::from_secs(30);
-/// The reasons of events that report why a pod is not created or set up.
-const BLOCKING_EVENTS: [&str; 3] = ["FailedCreate", "FailedMount", "FailedCreatePodSandBox"];
 
 /// What the cluster reports about an applied object.
 pub struct Observation {

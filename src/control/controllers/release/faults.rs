@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use futures::future::{BoxFuture, join_all};
 use k8s_openapi::api::core::v1::{Event, Node, Pod};
-use phalanx_api::cause::Cause;
+use phalanx_api::cause::{BLOCKING_EVENTS, Cause};
 use phalanx_api::reports::{FailedBind, PodPorts, Protocol, Socket};
 use phalanx_api::{FieldSelector, Object, Status, meta};
 use phalanx_objects::{ListOptions, Registry};
@@ -17,8 +17,6 @@ use super::member::{Member, is_published, is_running, is_stopping, items};
 use crate::deployment::template::annotation;
 use crate::pods;
 
-/// The reasons of events that report why a pod is not created or set up.
-const BLOCKING_EVENTS: [&str; 3] = ["FailedCreate", "FailedMount", "FailedCreatePodSandBox"];
 /// The most nodes that are asked about a Service.
 const NODES_MAX: usize = 64;
 
