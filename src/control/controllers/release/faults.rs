@@ -50,16 +50,16 @@ pub(super) struct Observer<'a> {
 
 impl Observer<'_> {
     /// Returns the worst fault of what the release with this ID has changed.
-    pub async fn worst(&self, id: &str) -> Option<Fault> {
+    pub async fn worst(&self, id: &str, is_awaited: bool) -> Option<Fault> {
         let mut asked = Vec::new();
         for object in self.objects {
             let member = Member::of(object, self.pods).filter(|member| member.stamp.id == id);
-            asked.extend(member.map(|member| self.of_member(member)));
+            asked.extend(member.map(|member| self.of_member(member, is_awaited)));
         }
         join_all(asked).await.into_iter().flatten().min()
     }
 
-    async fn of_member(&self, member: Member<'_>) -> Option<Fault> {
+    async fn of_member(&self, member: Member<'_>, is_awaited: bool) -> Option<Fault> {
         if is_published(member.object) {
             return self.unbound(&member).await;
         }
@@ -72,7 +72,7 @@ impl Observer<'_> {
 
         // Replicas usually listen alike.
         let pod = member.new_pods.iter().copied().find(|pod| !member.is_job() && should_listen(pod))?;
-        let ports = Ports::of(&member, pod, self.objects);
+        let ports = Ports::of(&member, pod, self.objects, is_awaited);
         let all: BTreeSet<Port> = ports.published.union(&ports.declared).copied().collect();
         let node = pods::node_name(pod).filter(|_| !all.is_empty())?;
 
@@ -131,18 +131,17 @@ pub(super) struct Ports {
     /// Those to which a node sends requests.
     pub published: BTreeSet<Port>,
     pub declared: BTreeSet<Port>,
-    /// Those that were declared before the release.
-    pub earlier: BTreeSet<Port>,
+    /// Whether `apply` waits, and so promises that the published ports answer.
+    pub is_awaited: bool,
     /// Whether it may be a new database, some of which listen on loopback while they fill their volume.
     pub may_initialize: bool,
 }
 
 impl Ports {
-    fn of(member: &Member<'_>, pod: &Pod, objects: &[Object]) -> Self {
+    fn of(member: &Member<'_>, pod: &Pod, objects: &[Object], is_awaited: bool) -> Self {
         let port = |entry: &Value, field: &str| Protocol::of(entry).zip(u16::try_from(entry[field].as_u64()?).ok());
         let pod = json!(pod);
         let spec = &pod["spec"];
-        let earlier = member.before.iter().flat_map(|before| entries(&before["spec"]["template"]["spec"]));
 
         let is_own = |it: &&Object| is_published(it) && meta::label(it, SERVICE) == meta::label(&pod, SERVICE);
         let routes = objects.iter().filter(is_own).flat_map(|service| items(&service["spec"]["ports"]));
@@ -152,7 +151,7 @@ impl Ports {
         Self {
             published: routes.filter_map(|entry| port(entry, "targetPort")).chain(of_host).collect(),
             declared: entries(spec).filter_map(|entry| port(entry, "containerPort")).collect(),
-            earlier: earlier.filter_map(|entry| port(entry, "containerPort")).collect(),
+            is_awaited,
             may_initialize: meta::kind(member.object) == "StatefulSet" && member.before.is_none(),
         }
     }
@@ -178,15 +177,14 @@ impl Ports {
             return Some(kind(format!("{name} listens on port {}, but not at the pod's address", port.1)));
         }
 
-        // Any other port may be one for metrics, which opens first.
-        let (_, number) = published().next().filter(|_| published().all(is_closed))?;
-        let mut dropped = self.earlier.difference(&self.declared).filter(|_| self.published.is_disjoint(&self.earlier));
-        if let Some((_, old)) = dropped.find(|port| has(&report.listening, **port)) {
-            return Some(Fault::Mistake(format!("{name} still listens on port {old}, and not on {number}")));
+        // The other port may be one for metrics, which opens first. But a service that stops first is down meanwhile, which
+        // costs more than a rollback. Any client has UDP sockets.
+        let (protocol, number) = published().next().filter(|_| published().all(is_closed))?;
+        let listens_elsewhere = report.is_complete && sockets((protocol, number)).next().is_some();
+        if listens_elsewhere && protocol == Protocol::Tcp && self.is_awaited && !self.may_initialize {
+            return Some(Fault::Mistake(format!("{name} listens on another port than {number}")));
         }
-
-        let has_begun = is_ready || report.is_complete && published().flat_map(sockets).next().is_some();
-        has_begun.then(|| Fault::Delay(format!("{name} does not listen on port {number}")))
+        (is_ready || listens_elsewhere).then(|| Fault::Delay(format!("{name} does not listen on port {number}")))
     }
 }
 

@@ -90,7 +90,9 @@ impl Releases {
 
         let observer = Observer { registry, nodes: self.nodes.as_deref(), objects: &objects, pods: &pods };
         let fault = match &record {
-            Some(Record { id, state: State::Watched, .. }) => observer.worst(id).await,
+            Some(Record { id, state: State::Watched, timeout_seconds, .. }) => {
+                observer.worst(id, timeout_seconds.is_some()).await
+            }
             _ => None,
         };
         let fault_age = age(&self.faults, key, fault.clone());

@@ -220,12 +220,12 @@ fn a_fault_delays_the_verdict_and_fails_the_release_if_it_lasts() {
 }
 
 #[test]
-fn a_closed_port_is_a_mistake_only_if_no_slow_start_explains_it() {
+fn a_closed_port_is_a_mistake_if_the_program_listens_elsewhere() {
     let socket = |address: &str| Socket { protocol: Protocol::Tcp, address: address.parse().unwrap() };
     let ports = |published: &[u16]| Ports {
         published: published.iter().map(|number| (Protocol::Tcp, *number)).collect(),
         declared: [(Protocol::Tcp, 80)].into(),
-        earlier: [(Protocol::Tcp, 79)].into(),
+        is_awaited: true,
         may_initialize: false,
     };
     let fault = |ports: Ports, is_ready: bool, listeners: &[&str]| {
@@ -251,7 +251,7 @@ fn a_closed_port_is_a_mistake_only_if_no_slow_start_explains_it() {
 
     for found in [
         fault(ports(&[80]), true, &[]),
-        fault(ports(&[80]), false, &["0.0.0.0:9100"]),
+        fault(Ports { is_awaited: false, ..ports(&[80]) }, false, &["0.0.0.0:9100"]),
         fault(ports(&[80, 443]), false, &["127.0.0.1:443"]),
         fault(ports(&[80]), true, &["127.0.0.1:80", "0.0.0.0:81"]),
         fault(Ports { may_initialize: true, ..ports(&[80]) }, false, &["127.0.0.1:80"]),

@@ -168,7 +168,7 @@ impl<'a> Probes<'a> {
         let Some(address) = address else { return pending().await };
 
         let pings = async {
-            for round in 0.. {
+            for round in 0..=u32::MAX {
                 let answers = answers_ping(address.ip()).await;
                 self.update(|replies| kernel(replies).answers_ping = answers);
                 sleep(PAUSES.delay(round, 0.0)).await;
