@@ -13,6 +13,7 @@ from harness.images import assemble
 
 from .manifests import new
 from .plan import IMAGE, RARE_IMAGE, Shape
+from .sources import FILES
 
 # In seconds. The first is above its default, to avoid false alarms on a busy machine.
 SETTINGS = {"suspectAfter": 1, "replaceAfter": 8, "notReadyAfter": 12, "evictAfter": 7}
@@ -50,7 +51,7 @@ class Cluster(harness.Cluster):
     def layout(self, image: str) -> Path:
         layout = self.machine.work / image.partition(":")[0]
         if not layout.exists():
-            assemble(layout, [], {"/name": image})
+            assemble(layout, [], {"/name": image} | FILES)
         return layout
 
     def start(self, node: str) -> None:

@@ -56,7 +56,11 @@ def observe(scene: Scene, recovering: list[str]) -> Loss:
     visitor = Visitor({name: scene.addresses[name] for name in scene.workloads})
     pods = scene.pods()
     old = {pod["metadata"]["uid"] for pod in pods}
+    old_responses = set(map(scene.response_of, pods))
     exposed = {app(pod) for pod in pods if pod["spec"]["nodeName"] == victim}
+    for name, workload in scene.workloads.items():
+        if exposed.intersection(workload.needs):
+            exposed.add(name)
 
     with visitor.visiting(cluster.network_on(scene.plan.spare)):
         wait_for_service(visitor, set(scene.workloads), count=2)
@@ -91,7 +95,7 @@ def observe(scene: Scene, recovering: list[str]) -> Loss:
         requests = visitor.between(name, began, ended)
         judged = visitor.between(name, detected + 1, ended) if name in exposed else requests
         late = requests[len(requests) // 2 :]
-        kept_serving = all(each.pod for each in judged) and any(each.pod in old for each in late)
+        kept_serving = all(each.pod for each in judged) and any(each.pod in old_responses for each in late)
         return Seen(kept_serving, outage(requests), name not in down | hopeless)
 
     return Loss({name: seen(name) for name in scene.workloads}, accepted_writes, lag)

@@ -54,6 +54,8 @@ class Workload:
     shares: dict[str, float] = field(default_factory=dict)
     has_claim: bool = False
     is_guarded: bool = False
+    # The workloads that each of its requests calls.
+    needs: list[str] = field(default_factory=list)
     # Two if its replacement may have to wait for another pod to start or to end.
     steps: int = 1
     # Only takes up room, so a remedy may delete it.

@@ -16,6 +16,7 @@ from .plan import TAINT, Plan, Workload
 from .webhook import Webhook
 
 ADMISSION = "admissionregistration.k8s.io/v1"
+COMPOSE_SERVICE = "phalanx.dev/compose-service"
 
 
 class Scene:
@@ -110,6 +111,10 @@ class Scene:
     def pods(self) -> list[Object]:
         return self.cluster.items("v1", "Pod", self.namespace)
 
+    def response_of(self, pod: Object) -> str:
+        return str(pod["metadata"]["uid"])
+
 
 def app(pod: Object) -> str:
-    return str(pod["metadata"]["labels"]["app"])
+    labels = pod["metadata"]["labels"]
+    return str(labels.get(COMPOSE_SERVICE) or labels["app"])

@@ -37,6 +37,23 @@ def matches(line: Line, seen: Seen, workload: Workload, lag_seconds: float) -> b
             return seen.outage_seconds is None and (seen.is_back or bool(LASTING.search(line.reason)))
 
 
+def is_too_good(line: Line, seen: Seen, workload: Workload, lag_seconds: float) -> bool:
+    match line.outcome:
+        case Outcome.KEEPS_SERVING:
+            return not (seen.kept_serving and seen.is_back)
+        case Outcome.DOWN_FOR:
+            if seen.outage_seconds is None or not seen.is_back:
+                return True
+            return seen.outage_seconds - line.seconds > lateness_max(workload, lag_seconds)
+        case Outcome.UNKNOWN | Outcome.DOWN_UNTIL_RETURN:
+            return not seen.is_back
+
+
+def is_false_alarm(line: Line, seen: Seen) -> bool:
+    """Without this, a forecast that knows nothing would never be too good."""
+    return seen.kept_serving and line.outcome in (Outcome.UNKNOWN, Outcome.DOWN_UNTIL_RETURN)
+
+
 def lateness_max(workload: Workload, lag_seconds: float) -> float:
     """A busy machine only lengthens an outage, so the lower bound does not depend on the lag."""
     return workload.steps * (SLACK_SECONDS + lag_seconds)

@@ -22,7 +22,7 @@ TIMEOUT_PAUSES = 15
 class Request:
     sent: float
     ended: float | None = None
-    # The UID of the pod that has responded. Empty after a failure.
+    # Identifies the pod that has responded. Empty after a failure.
     pod: str = ""
 
 

@@ -31,7 +31,7 @@ const PARTS: [Part; 23] = [
     Part { name: "simulator", about: "fixed seeds in each mode of the simulator", run: trials::simulator },
     Part { name: "kernel", about: "cgroup v2, AppArmor, NFS and quotas in a virtual machine", run: trials::kernel },
     Part { name: "storm", about: "random operations under random faults, slow events, and cuts", run: trials::storm },
-    Part { name: "drill", about: "the forecast of `phalanx drill` beside what happens", run: trials::programs },
+    Part { name: "drill", about: "the forecast of `phalanx drill` beside what happens", run: trials::drill },
     Part { name: "compose", about: "life cycles beside Docker Compose, and ten releases", run: trials::compose },
     Part { name: "programs", about: "third-party programs as pods and as clients", run: trials::programs },
     Part { name: "kubernetes", about: "the API beside a real control plane", run: trials::programs },

@@ -28,6 +28,8 @@ const FAULTY_COMPOSE: &str = "441a0afe";
 const LEAKY_COMPOSE: &str = "f05dc0d5";
 /// A release whose only server deleted the healthy pods of its agents when it was cut off from them.
 const HASTY_FAILOVER: &str = "f05dc0d5";
+/// A release whose forecast ignored dependencies and quorums, and whose remedies broke the next `helm upgrade`.
+const OPTIMISTIC_FORECAST: &str = "f05dc0d5";
 /// The clusters that the storm cuts. Names that start with `s` are servers.
 const CUT_CLUSTERS: [&str; 5] = ["s1 a1", "s1 a1 a2", "s1 s2 s3", "s1 a1 a2 a3", "s1 s2 s3 a1"];
 
@@ -184,6 +186,18 @@ pub fn storm(check: &mut Check) -> Result {
         let settings =
             [("STORM_CUTS", "split:leader"), ("STORM_MACHINES", "s1 a1 a2"), ("STORM_MUST_FIND", "deletion")];
         run_program("storm", program("storm", &binary).envs(settings))
+    });
+    Ok(())
+}
+
+/// Runs the checks of the forecast, and confirms that the applications still find known faults.
+pub fn drill(check: &mut Check) -> Result {
+    programs(check)?;
+
+    check.report.step(&format!("the faults of {OPTIMISTIC_FORECAST}"), || {
+        let binary = release_at(OPTIMISTIC_FORECAST)?.join("phalanx");
+        let settings = [("DRILL_CASES", "app3:n2"), ("DRILL_MUST_FIND", "dependency majority budget upgrade")];
+        run_program("drill", program("drill", &binary).envs(settings))
     });
     Ok(())
 }
