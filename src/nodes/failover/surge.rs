@@ -6,11 +6,17 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{NodeSelectorRequirement, NodeSelectorTerm, Pod};
 
+use phalanx_api::failover::REPLACE_AFTER_DEFAULT;
+use phalanx_pods::class::Reason;
 use phalanx_pods::failover::{Doubt, REPLACES, is_displaced, is_reachable, replaces};
 use phalanx_pods::{is_ready, node_name};
+
+/// How long Services withhold a new extra pod that [can wait](can_wait).
+pub const STANDBY: Duration = REPLACE_AFTER_DEFAULT;
 
 /// An extra pod that is to be created.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -98,6 +104,13 @@ impl Slot {
         let has_successor = self.0[1..].iter().any(|pod| is_available(pod) && is_reachable(pod) && !is_displaced(pod));
         Some(self.first()).filter(|first| has_successor && (is_displaced(first) || !is_ready(first)))
     }
+}
+
+/// Whether a set can do without a new extra pod while the original's node is only suspect.
+///
+/// `reachable` counts the slots whose first pod serves, and `reason` is that of the original's class.
+pub fn can_wait(reachable: usize, slots: usize, reason: Reason) -> bool {
+    2 * reachable >= slots && reason != Reason::Embedded
 }
 
 /// Whether a pod is an extra one that has no node yet.

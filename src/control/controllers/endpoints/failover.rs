@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::Pod;
 use phalanx_failover::surge::{self, Slot};
 
 use crate::ownership::controller_of;
-use crate::pods::class::{Class, Objects, Reason, classify};
+use crate::pods::class::{Class, Objects, classify};
 use crate::pods::clock::is_ahead;
 use crate::pods::failover::{Doubt, is_displaced, is_reachable};
 use crate::pods::{is_active, is_leaving, is_terminating};
@@ -74,13 +74,13 @@ impl Roles {
 
     /// Takes the slots of one set. An extra replica is new if it was created after `new_since`.
     fn withhold_extras(&mut self, slots: &[Slot], objects: &dyn Objects, new_since: Timestamp) {
-        let has_capacity = 2 * slots.iter().filter(|slot| is_reachable(slot.first())).count() >= slots.len();
+        let reachable = slots.iter().filter(|slot| is_reachable(slot.first())).count();
 
         for slot in slots.iter().filter(|slot| slot.pods().len() > 1) {
             let original = slot.first();
             let reason = classify(original, objects);
             let can_wait =
-                has_capacity && reason != Reason::Embedded && Doubt::of(original) == Some(Doubt::NodeSuspect);
+                surge::can_wait(reachable, slots.len(), reason) && Doubt::of(original) == Some(Doubt::NodeSuspect);
 
             for extra in &slot.pods()[1..] {
                 let created = extra.metadata.creation_timestamp.as_ref();

@@ -23,7 +23,7 @@ use crate::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler};
 use crate::watches::{Synced, Watches, feed};
 use crate::writer::Writer;
 use phalanx_api::Status;
-use phalanx_api::failover::REPLACE_AFTER_DEFAULT;
+use phalanx_failover::surge::STANDBY;
 use phalanx_objects::{DeleteOptions, Deleted, InformerEvent};
 use phalanx_scheduler::state::ZONE_LABEL;
 
@@ -171,7 +171,7 @@ impl EndpointSlices {
             true => topology::zones(self.capacities.lock().values()),
             false => Zones::new(),
         };
-        let roles = Roles::new(&pods, &self.watches, REPLACE_AFTER_DEFAULT, jiff::Timestamp::now());
+        let roles = Roles::new(&pods, &self.watches, STANDBY, jiff::Timestamp::now());
         let plan = core::plan_with_zones(&service, &pods, &zone, &slices, &zones, &roles);
         if !plan.is_empty() {
             self.carry_out(plan).await?;
