@@ -301,12 +301,20 @@ impl<'a> Run<'a> {
 
         let ready_at = created_at.max(detached_at) + probe_delay(pod);
         // Only an extra replica may not preempt.
-        let ready_at =
-            if may_preempt { ready_at } else { self.scenario.timing.takeover(pod, self.scenario.cluster, ready_at) };
+        let ready_at = if may_preempt { ready_at } else { self.takeover(id, created_at, ready_at) };
         self.fate(id).ready_at = Some(ready_at);
         // Others may wait for this pod, as their webhook or by an affinity.
         self.times.extend([now, ready_at]);
         Ok(())
+    }
+
+    /// When an extra replica gets the traffic.
+    fn takeover(&self, id: ReplicaId, created_at: Duration, ready_at: Duration) -> Duration {
+        let scenario = self.scenario;
+        let pod = scenario.cluster.replicas[id].pod;
+        let at = scenario.timing.takeover(pod, scenario.cluster, ready_at);
+
+        if scenario.withholds_extra(id) { at.max(scenario.timing.standby_end(pod, created_at)) } else { at }
     }
 
     fn has_newer_template(&self, id: ReplicaId) -> bool {

@@ -1,12 +1,16 @@
 //! The moment after one machine has lost power. Pure.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
 use phalanx_api::meta::NOT_READY_AT_ONCE;
 use phalanx_api::volume_data::annotate;
+use phalanx_controllers::ownership::controller_of;
 use phalanx_failover::outage::Outages;
+use phalanx_failover::surge;
 use phalanx_failover::taints::{marked_lost, marked_suspect};
+use phalanx_pods::class::classify;
 
 use crate::Outcome;
 use crate::cluster::{Cluster, ReplicaId};
@@ -65,6 +69,24 @@ impl<'a> Scenario<'a> {
     pub fn spares(&self, id: ReplicaId) -> bool {
         let replica = &self.cluster.replicas[id];
         replica.is_serving && replica.node != self.name
+    }
+
+    /// Whether Services at first withhold the extra replica of a lost one.
+    pub fn withholds_extra(&self, id: ReplicaId) -> bool {
+        let cluster = self.cluster;
+        let replica = &cluster.replicas[id];
+        if replica.services.is_empty() {
+            return false;
+        }
+
+        // During a rollout, each ReplicaSet counts by itself.
+        let owner = |id: ReplicaId| controller_of(&cluster.replicas[id].pod.metadata).map(|owner| &owner.uid);
+        let set = || cluster.workloads[&replica.workload].iter().copied().filter(|other| owner(*other) == owner(id));
+        let slot = |id: ReplicaId| surge::original(cluster.replicas[id].pod);
+        let slots: BTreeSet<_> = set().map(slot).collect();
+        let reachable: BTreeSet<_> = set().filter(|other| self.spares(*other)).map(slot).collect();
+
+        surge::can_wait(reachable.len(), slots.len(), classify(replica.pod, cluster))
     }
 
     /// The outcome of a recovery that takes this long once the node is suspect.

@@ -308,6 +308,28 @@ fn a_broken_budget_lasts_until_enough_replacements_are_ready() {
 }
 
 #[test]
+fn a_broken_budget_also_lasts_while_services_withhold_the_extra_replica() {
+    for (nodes, is_exposed, delay, seconds) in [
+        (&["n1", "n2"][..], true, 0, 15),
+        (&["n1", "n2"][..], true, 10, 15),
+        (&["n1", "n2"][..], true, 20, 20),
+        (&["n1", "n2"][..], false, 0, 1),
+        // Fewer than half remain.
+        (&["n1", "n1", "n2"][..], true, 0, 1),
+    ] {
+        let mut world = World::new();
+        let container = json!({"name": "main", "readinessProbe": {"initialDelaySeconds": delay}});
+        world.deploy("pool", nodes, json!({"containers": [container]}));
+        world.add("poddisruptionbudgets", "shop", "all", json!({"minAvailable": 2, "selector": {}}));
+        if is_exposed {
+            world.expose("pool", &["pool-0", "pool-1", "pool-2"][..nodes.len()]);
+        }
+
+        assert_eq!(world.outcome("n1", "pool"), DownFor { seconds }, "{nodes:?} {is_exposed} {delay}");
+    }
+}
+
+#[test]
 fn a_declared_dependency_decides_and_any_other_stopped_neighbor_is_named() {
     let mut world = World::new();
     world.deploy("db", &["n2"], json!({"nodeName": "n2"}));

@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use phalanx_api::failover::{self, NOT_READY_AFTER_DEFAULT, REPLACE_AFTER_DEFAULT, Settings};
 use phalanx_api::volume_data::annotation;
 use phalanx_failover::outage::{Contact, Outages};
+use phalanx_failover::surge::STANDBY;
 use phalanx_failover::verdict::{Action, verdict};
 use phalanx_pods::class::{Class, Objects, classify, min_ready};
 use phalanx_pods::failover::replace_after;
@@ -75,6 +76,12 @@ impl Timing {
 
         let available_at = ready_at + min_ready(pod, objects);
         self.deletion(pod).map_or(available_at, |(evicted_at, _)| evicted_at.clamp(ready_at, available_at))
+    }
+
+    /// When Services stop withholding a pod's extra replica: once that is no longer new, or the pod no longer suspect.
+    pub fn standby_end(&self, pod: &Pod, created_at: Duration) -> Duration {
+        let end = (created_at + STANDBY).min(self.settings.keep_endpoints_for);
+        self.deletion(pod).map_or(end, |(deleted_at, _)| end.min(deleted_at))
     }
 
     /// When and how a pod is deleted.
