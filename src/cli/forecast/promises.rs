@@ -12,6 +12,7 @@ use serde_json::json;
 
 use crate::cluster::{Cluster, ReplicaId, key};
 use crate::scenario::Scenario;
+use crate::timing::probe_delay;
 use crate::{Cause, Line, Outcome, Remedy, Subject};
 
 /// How many stopped workloads a line names. All have lines of their own.
@@ -83,9 +84,10 @@ impl Needs {
             .into_iter()
             .partition(|line| cluster.workloads.contains_key(&line.subject) || cluster.unready.contains(&line.subject));
 
+        let stopped = in_order(cluster, stopped);
         let affected: BTreeSet<_> = stopped.keys().filter_map(|id| self.groups_of.get(id)).flatten().collect();
         for index in affected {
-            for line in self.groups[*index].lines(scenario, stopped) {
+            for line in self.groups[*index].lines(scenario, &stopped) {
                 worsen(&mut workloads, line);
             }
         }
@@ -187,6 +189,45 @@ impl Group {
             (spare, _) => format!("spread its replicas, so that no node has more than {spare}"),
         })
     }
+}
+
+/// With `OrderedReady`, a StatefulSet replaces a pod only once all pods with lower ordinals are available.
+fn in_order(cluster: &Cluster<'_>, stopped: &Stopped) -> Stopped {
+    let mut delayed = stopped.clone();
+    let workloads: BTreeSet<_> = stopped.keys().map(|id| &cluster.replicas[*id].workload).collect();
+
+    for workload in workloads {
+        let spec = cluster.stateful_set(workload).and_then(|set| set.spec.as_ref());
+        let Some(spec) = spec.filter(|spec| spec.pod_management_policy.as_deref() != Some("Parallel")) else {
+            continue;
+        };
+        let min_ready_seconds = u64::try_from(spec.min_ready_seconds.unwrap_or(0)).unwrap_or(0);
+
+        // The names differ only in their ordinals.
+        let mut members = cluster.workloads[workload].clone();
+        members.sort_by_key(|id| {
+            let (_, name) = key(&cluster.replicas[*id].pod.metadata);
+            (name.len(), name)
+        });
+
+        // A pod that has no node may have any ordinal.
+        let is_complete = members.len() >= cluster.wanted(workload);
+        let mut previous = if is_complete { Outcome::KeepsServing } else { Outcome::Unknown };
+        for id in members {
+            let replica = &cluster.replicas[id];
+            if let Some(outcome) = delayed.get_mut(&id) {
+                if let Outcome::DownFor { seconds } = &mut previous {
+                    *seconds += min_ready_seconds + probe_delay(replica.pod).as_secs();
+                }
+                previous = previous.max(*outcome);
+                *outcome = previous;
+            }
+            if !replica.is_serving {
+                previous = previous.max(Outcome::Unknown);
+            }
+        }
+    }
+    delayed
 }
 
 /// Keeps the worse of two lines about a workload. Returns whether that is the new one.

@@ -330,6 +330,23 @@ fn a_broken_budget_also_lasts_while_services_withhold_the_extra_replica() {
 }
 
 #[test]
+fn an_ordered_stateful_set_meets_its_budget_again_one_pod_at_a_time() {
+    for (policy, seconds) in [("Parallel", 10), ("OrderedReady", 40)] {
+        let mut world = World::new();
+        world.stateful("store", &["n1", "n1", "n2", "n3", "n3"]);
+        world.last("statefulsets")["spec"]["podManagementPolicy"] = policy.into();
+        world.last("statefulsets")["spec"]["minReadySeconds"] = 30.into();
+        world.add("poddisruptionbudgets", "shop", "all", json!({"minAvailable": 5, "selector": {}}));
+        for pod in world.all("pods") {
+            pod["metadata"]["annotations"] = json!({"phalanx.dev/exclusive": "10s"});
+        }
+
+        assert_eq!(world.outcome("n3", "store"), DownFor { seconds }, "{policy}");
+        assert_eq!(world.outcome("n2", "store"), DownFor { seconds: 10 }, "{policy}");
+    }
+}
+
+#[test]
 fn a_declared_dependency_decides_and_any_other_stopped_neighbor_is_named() {
     let mut world = World::new();
     world.deploy("db", &["n2"], json!({"nodeName": "n2"}));

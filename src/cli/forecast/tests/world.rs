@@ -48,8 +48,12 @@ impl World {
         self.last(resource)
     }
 
+    pub fn all(&mut self, resource: &str) -> &mut [Value] {
+        self.lists.get_mut(resource).unwrap()
+    }
+
     pub fn last(&mut self, resource: &str) -> &mut Value {
-        self.lists.get_mut(resource).unwrap().last_mut().unwrap()
+        self.all(resource).last_mut().unwrap()
     }
 
     /// Adds a Deployment with a Ready pod on each of these nodes.
