@@ -4,6 +4,7 @@
 //! error messages are the kubelet's.
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
+use std::sync::LazyLock;
 
 use k8s_openapi::api::core::v1::{Container, EnvVarSource, Pod, ResourceFieldSelector};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
@@ -13,6 +14,7 @@ use phalanx_api::cause::Cause;
 use phalanx_pods::pod_level;
 use phalanx_pods::requests::whole;
 use phalanx_runtime::env_text;
+use regex::Regex;
 
 /// By kind and name, in the pod's namespace.
 pub type Sources = HashMap<(SourceKind, String), Source>;
@@ -272,8 +274,11 @@ pub(super) fn field_value(pod: &Pod, facts: &NodeFacts, path: &str) -> Result<St
 
 /// Quotes text like Go's `%q`, which programs that parse downward API files expect.
 fn quoted(text: &str) -> String {
-    // Prefix a letter, because `escape_debug` escapes a combining mark only at the start.
-    let is_printable = |c: char| format!("x{c}").escape_debug().count() == 2;
+    /// Go's `unicode.IsPrint`.
+    static PRINTABLE: LazyLock<Regex> = LazyLock::new(|| Regex::new(r"[\pL\pM\pN\pP\pS]").expect("a valid pattern"));
+    let is_printable =
+        |c: char| matches!(c, ' '..='~') || !c.is_ascii() && PRINTABLE.is_match(c.encode_utf8(&mut [0; 4]));
+
     let mut out = String::from("\"");
     for c in text.chars() {
         let short = match c {
@@ -289,7 +294,7 @@ fn quoted(text: &str) -> String {
         };
         match (short, u32::from(c)) {
             (Some(short), _) => out.extend(['\\', short]),
-            _ if c == '\'' || is_printable(c) => out.push(c),
+            _ if is_printable(c) => out.push(c),
             (_, code @ ..0x80) => out += &format!("\\x{code:02x}"),
             (_, code @ ..0x1_0000) => out += &format!("\\u{code:04x}"),
             (_, code) => out += &format!("\\U{code:08x}"),
