@@ -107,7 +107,8 @@ mod tests {
 
     /// Whether a pending pod with the claim `data` may get it on `target`. Only the node `fast` has the label `disk`.
     fn arrives(mut spec: Value, target: &str) -> bool {
-        let node = |name: &str, labels: Value| {
+        let node = |name: &str, mut labels: Value| {
+            labels["kubernetes.io/hostname"] = name.into();
             let room = json!({"cpu": "2", "memory": "1Gi", "pods": "10"});
             let status = json!({"allocatable": room, "conditions": [{"type": "Ready", "status": "True"}]});
             let node = json!({"metadata": {"name": name, "labels": labels}, "status": status});
