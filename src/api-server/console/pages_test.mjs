@@ -225,6 +225,15 @@ function cluster(method, url, body, headers) {
   return new Response(JSON.stringify({ message: `${path} not found` }), { status: 404 });
 }
 
+/** The channels in the order of their creation. The first is that of the page. */
+const channels = [];
+globalThis.BroadcastChannel = class extends BroadcastChannel {
+  constructor(name) {
+    super(name);
+    channels.push(this);
+  }
+};
+
 const { ids: { page, notice, menu }, go } = browser('#key=abc123', cluster);
 const has = (words) => until(words, () => page.textContent.includes(words), () => page.textContent);
 const button = (name) => page.querySelectorAll('button').find((element) => [element.textContent, element.getAttribute('aria-label')].includes(name));
@@ -248,6 +257,8 @@ const tests = {
     other.postMessage('token?');
     const session = await received;
     assert.deepEqual(session, { token: 'secret', namespace: 'default' });
+    // Unlike a real tab, the page shares its storage with the new one, and would take the token first.
+    channels[0].onmessage = null;
     sign('');
     other.onmessage = () => other.postMessage(session);
     await begin();
