@@ -12,7 +12,7 @@ pub fn line() -> String {
     let load = read_to_string("/proc/loadavg").unwrap_or_default();
     format!(
         "{}; {} ({cores} cores), {} GiB, {} {}; load {} at the start",
-        jiff::Zoned::now().date(),
+        jiff::ZonedDateTime::now().date(),
         if model.is_empty() { std::env::consts::ARCH } else { model },
         (meminfo_bytes("MemTotal:") + (1 << 29)) >> 30,
         std::env::consts::OS,
