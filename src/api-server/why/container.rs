@@ -218,7 +218,7 @@ impl Container<'_> {
         let is_settable = |owner: &String| ["deployment/", "daemonset/"].iter().any(|kind| owner.starts_with(kind));
         let Some(owner) = pod::owner(self.pod).filter(is_settable) else { return Some(advice) };
 
-        // Only the workload records who has set the limit.
+        // Only the workload records the field manager of the limit.
         let workload = &self.facts.object;
         let containers = list_at(workload, "/spec/template/spec/containers");
         let index = containers.iter().position(|container| container["name"] == self.name);

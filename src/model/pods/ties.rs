@@ -50,7 +50,7 @@ pub struct LocalData {
 pub struct Surroundings<'a> {
     /// All nodes, with or without the pod's own.
     pub nodes: &'a [Arc<Node>],
-    /// Its bound claims, except for those of ephemeral volumes, which a replacement gets anew.
+    /// Its bound claims, except for those of ephemeral volumes, which are recreated for a replacement.
     pub volumes: Vec<(&'a PersistentVolumeClaim, &'a PersistentVolume)>,
     /// What its controller would create, if that is known.
     pub template: Option<&'a PodSpec>,
