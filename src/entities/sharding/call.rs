@@ -139,7 +139,7 @@ impl Target {
     ) -> BoxFuture<'_, Result<Replied<'_>, CallError>> {
         Box::pin(async move {
             let sender = self.actors.sender();
-            if Scope::of_transaction(&self.actors).is_some() {
+            if Scope::of_handler(&self.actors).is_some() {
                 // When a handler first waits, its entity saves the earlier calls whose changes the handler has seen.
                 tokio::task::yield_now().await;
             }

@@ -89,6 +89,8 @@ pub mod __private {
     pub use phalanx_actors::Message;
     pub use phalanx_transport::{Protocol, Remote, RemoteActor};
 
+    pub use crate::entity::require_transactions;
+
     /// Every entity lists it. With only one listed type, the compiler would take any other message for a type mismatch.
     pub enum NoMessage {}
 }

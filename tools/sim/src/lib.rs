@@ -31,7 +31,7 @@
 //! singleton, with the shortest lease. Clients increment them through all machines (see `program`). No key may have two
 //! live instances, and no acknowledged increment may be lost or applied twice. Durable entities get idempotent calls,
 //! set alarms and publish events, each of which must take effect as promised. Programs are also paused and suspended,
-//! and an instance that was replaced meanwhile must do nothing more. A bank of transactional entities runs in an older
+//! and an instance that was replaced meanwhile must do nothing more. A bank of entities runs in an older
 //! or a newer edition at each boot. Its money must add up, and every transfer must end. Its wallets also decline
 //! transfers, get stuck and are repaired by an operator, in most runs on a database that goes back in time.
 //!

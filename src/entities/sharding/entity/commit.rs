@@ -197,8 +197,7 @@ impl Committer {
 
     /// Returns whether a write is needed, and may wait for another turn.
     pub fn can_wait(&self) -> bool {
-        self.storage().kind.is_transactional
-            && self.failure.is_none()
+        self.failure.is_none()
             && self.unsaved_since.is_some_and(|since| since.elapsed() < SHARED_TIME_MAX)
             && self.answers.len() < SHARED_TURNS_MAX
             && self.held_bytes < SHARED_BYTES_MAX

@@ -97,19 +97,11 @@ impl Context {
         let mut effects = self.scope.effects.lock();
         if effects.is_deleted {
             let problem = format!("the alarm {name:?} is set after `ctx.delete()`; reset the entity's fields instead");
-            if storage.kind.is_transactional {
-                effects.error = Some(StateError::Encoding(problem));
-            } else {
-                tracing::warn!(actor = self.scope.site.kind.name, key = self.key(), "{problem}");
-            }
+            effects.error = Some(StateError::Encoding(problem));
         }
 
         // An alarm that is only moved keeps its id, or the calls of its failed attempts would take effect again.
-        let id = match effects.alarms.get(&name) {
-            _ if !storage.kind.is_transactional => 0,
-            Some(pending) => pending.identified(&name).id,
-            None => storage.new_id(),
-        };
+        let id = effects.alarms.get(&name).map_or_else(|| storage.new_id(), |pending| pending.identified(&name).id);
         Arc::make_mut(&mut effects.alarms).insert(name, Alarm { at_ms: to_ms(at), failures: 0, id, due_ms: 0 });
     }
 

@@ -53,13 +53,10 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, rmp_serde::
     with_stack_for(bytes, || rmp_serde::from_slice(bytes))
 }
 
-/// Succeeds if `bytes` can be loaded, and if there is a `hash`, as the value that has it.
-pub(crate) fn verify<T: Serialize + DeserializeOwned>(bytes: &[u8], hash: Option<u64>) -> Result<(), EncodingError> {
+/// Succeeds if `bytes` load as the value that has this hash.
+pub(crate) fn verify<T: Serialize + DeserializeOwned>(bytes: &[u8], hash: u64) -> Result<(), EncodingError> {
     let loaded: T = decode(bytes)?;
-    match hash {
-        Some(hash) if Fingerprint::of(&loaded, Ignoring::Order)?.hash != hash => Err(EncodingError::Altered),
-        _ => Ok(()),
-    }
+    if Fingerprint::of(&loaded, Ignoring::Order)?.hash == hash { Ok(()) } else { Err(EncodingError::Altered) }
 }
 
 /// Runs `work` with enough stack to recurse into the value that `bytes` encode.

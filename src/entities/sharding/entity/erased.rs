@@ -79,7 +79,7 @@ pub(super) trait AnyEntity {
     -> LocalBoxFuture<'a, Result<(), BoxError>>;
     fn encode(&self) -> Result<Encoded, EncodingError>;
     /// See [`encoding::verify`].
-    fn verify(&self, bytes: &[u8], hash: Option<u64>) -> Result<(), EncodingError>;
+    fn verify(&self, bytes: &[u8], hash: u64) -> Result<(), EncodingError>;
 }
 
 /// Creates an entity from its saved state, or else from its default.
@@ -153,7 +153,7 @@ impl<E: Entity> AnyEntity for Typed<E> {
         encoding::encode(&self.entity)
     }
 
-    fn verify(&self, bytes: &[u8], hash: Option<u64>) -> Result<(), EncodingError> {
+    fn verify(&self, bytes: &[u8], hash: u64) -> Result<(), EncodingError> {
         encoding::verify::<E>(bytes, hash)
     }
 }

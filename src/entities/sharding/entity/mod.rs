@@ -68,7 +68,8 @@ pub type BoxError = Box<dyn Error + Send + Sync>;
 /// A durable actor that exists once for each key in the cluster. The value itself is its state.
 ///
 /// An entity starts from its saved state, or from `Default`. It handles one message or alarm at a time, also while a
-/// handler awaits. If a handler has changed it, it is saved before the reply leaves.
+/// handler awaits. Each handler is a transaction: its changes, alarms, events and sends are saved together before the
+/// reply leaves, and an `Err` or a panic discards them all.
 ///
 /// ```
 /// # mod phalanx { pub use phalanx_sharding::{self as entities, handles}; }
@@ -85,7 +86,6 @@ pub type BoxError = Box<dyn Error + Send + Sync>;
 ///
 /// impl Entity for Counter {
 ///     const NAME: &'static str = "counter";
-///     const TRANSACTIONAL: bool = true;
 /// }
 ///
 /// phalanx::handles!(Counter { Add });
@@ -109,15 +109,20 @@ pub trait Entity: HasMessages + Default + Serialize + DeserializeOwned + 'static
     /// lower version refuses to load the state, and so cannot damage it.
     const VERSION: u32 = 1;
 
-    /// Makes each handler a transaction. Set it for every new entity; it is off only for the sake of existing programs.
+    /// Every handler is a transaction, so this can be omitted. `false` does not compile:
     ///
-    /// - An `Err` from a handler or an alarm discards its changes, alarms, events and sends.
-    /// - A handler's `tell` to an entity is a [`Context::send`]. Its `ask` gets an idempotency key, so that it takes effect
-    ///   once even if the handler runs again.
-    /// - An idempotency key is refused if it is empty, or was used for another request.
-    /// - A change is refused if it would be loaded as another value, or would drop a field of another version.
-    /// - Queued calls share a save.
-    const TRANSACTIONAL: bool = false;
+    /// ```compile_fail,E0080
+    /// #[derive(Default, serde::Serialize, serde::Deserialize)]
+    /// struct Counter(u64);
+    ///
+    /// impl phalanx_sharding::Entity for Counter {
+    ///     const NAME: &'static str = "counter";
+    ///     const TRANSACTIONAL: bool = false;
+    /// }
+    ///
+    /// phalanx_sharding::handles!(Counter {});
+    /// ```
+    const TRANSACTIONAL: bool = true;
 
     /// Converts state that was saved with a lower [`Entity::VERSION`]. By default it is decoded as it is.
     fn migrate(saved: SavedState) -> Result<Self, BoxError> {
@@ -127,7 +132,7 @@ pub trait Entity: HasMessages + Default + Serialize + DeserializeOwned + 'static
     /// Handles an alarm that was set with [`Context::set_alarm`].
     ///
     /// The alarm is removed in the same write that saves the handler's changes. After an error it fires again after a
-    /// second, then with doubling delays of up to five minutes; see also [`Entity::TRANSACTIONAL`].
+    /// second, then with doubling delays of up to five minutes.
     async fn alarm(&mut self, name: &str, _ctx: &mut Context) -> Result<(), BoxError> {
         Err(format!("{} has set the alarm {name:?}, but does not implement `Entity::alarm`", Self::NAME).into())
     }
@@ -155,8 +160,8 @@ pub trait Handle<M>: Entity {
     /// The type of the reply.
     type Reply: Serialize + DeserializeOwned + Send + 'static;
 
-    /// Handles one message. A panic discards the changes, and so does an `Err` if the entity is
-    /// [transactional](Entity::TRANSACTIONAL).
+    /// Handles one message. An `Err` or a panic discards the changes. A caller gets the `Err` as its reply, and a
+    /// [send](Context::send) is retried unless it is [declined](Context::decline).
     async fn handle(&mut self, message: M, ctx: &mut Context) -> Self::Reply;
 }
 
@@ -199,6 +204,8 @@ impl<E: Handle<M> + HasMessage<M>, M: Serialize + DeserializeOwned> MessageOf<E>
 #[macro_export]
 macro_rules! handles {
     ($entity:ty { $($($segment:ident)::+),* $(,)? }) => {
+        const _: () = $crate::__private::require_transactions::<$entity>();
+
         impl $crate::HasMessages for $entity {
             fn messages(_messages: &mut $crate::Messages<Self>) {
                 $(_messages.add::<$($segment)::+>();)*
@@ -216,6 +223,16 @@ macro_rules! handles {
             }
         )*
     };
+}
+
+/// Fails the compilation of an entity that expects an `Err` to save its changes.
+#[doc(hidden)]
+pub const fn require_transactions<E: Entity>() {
+    assert!(
+        E::TRANSACTIONAL,
+        "every handler is a transaction, so delete `TRANSACTIONAL = false`. An `Err` discards the handler's changes: \
+         return `Ok` to keep them, and call `ctx.decline` to reject a sent message for good"
+    );
 }
 
 /// State that an earlier version of an entity has saved. See [`Entity::migrate`].

@@ -6,8 +6,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
+
 use super::erased::{Create, creator};
-use super::{Entity, UNDELIVERED_BYTES_MAX};
+use super::{Entity, UNDELIVERED_BYTES_MAX, require_transactions};
 use crate::registry::ShardOptions;
 use crate::storage::{STATE_LIMIT_MAX, Storage};
 
@@ -116,15 +118,18 @@ impl fmt::Debug for EntityOptions {
 pub(crate) struct EntityKind {
     pub(super) options: EntityOptions,
     pub(super) version: u32,
-    pub(super) is_transactional: bool,
     pub(super) create: Create,
     messages: Vec<&'static str>,
+    /// The handlers whose `Err` has discarded a change on this node.
+    pub(super) logged_rollbacks: Mutex<BTreeSet<String>>,
 }
 
 impl EntityKind {
     pub fn of<E: Entity>(options: EntityOptions) -> Self {
+        const { require_transactions::<E>() };
+
         let (create, messages) = creator::<E>();
-        Self { options, version: E::VERSION, is_transactional: E::TRANSACTIONAL, create, messages }
+        Self { options, version: E::VERSION, create, messages, logged_rollbacks: Mutex::default() }
     }
 
     /// Returns what is wrong with the registration.

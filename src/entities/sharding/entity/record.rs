@@ -75,7 +75,7 @@ pub(crate) struct Alarm {
     pub at_ms: u64,
     /// How often its handler has returned an error.
     pub failures: u32,
-    /// Tells it from earlier and later alarms of its name. It is 0 unless a transaction has set it.
+    /// Tells it from earlier and later alarms of its name. Releases up to 0.1.12 may have saved 0.
     #[serde(default, skip_serializing_if = "is_default")]
     pub id: u64,
     /// The time for which it was set, if it has been postponed since. Otherwise 0.

@@ -44,8 +44,8 @@ impl<E: Entity> EntityRef<E> {
     {
         let digest = |ignoring| Fingerprint::of(&message, ignoring).ok().map(|fingerprint| fingerprint.hash);
         Ask {
-            digest: E::TRANSACTIONAL.then(|| digest(Ignoring::Nothing)).flatten(),
-            nested_digest: Scope::of_transaction(self.target.actors()).and_then(|_| digest(Ignoring::Times)),
+            digest: digest(Ignoring::Nothing),
+            nested_digest: Scope::of_handler(self.target.actors()).and_then(|_| digest(Ignoring::Times)),
             sent: Mutex::default(),
             target: self.target.clone(),
             message: Packed::named(E::MESSAGE, &message),
@@ -57,7 +57,7 @@ impl<E: Entity> EntityRef<E> {
     /// Sends a message, and returns when it is in the entity's queue. It is handled at most once, and after the messages
     /// that were queued before it. It is lost if the node fails or the shard stops before then.
     ///
-    /// In the handler of a [transactional](Entity::TRANSACTIONAL) entity, it is a [`send`](super::Context::send).
+    /// In the handler of an entity, it is a [`send`](super::Context::send).
     pub fn tell<M: Serialize>(&self, message: M) -> impl Future<Output = Result<(), CallError>> + Send + use<E, M>
     where
         E: Handle<M> + HasMessage<M>,
@@ -66,7 +66,7 @@ impl<E: Entity> EntityRef<E> {
         let message = Packed::named(E::MESSAGE, &message);
         let to = Address(E::NAME.to_owned(), self.key().to_owned());
         async move {
-            match Scope::of_transaction(target.actors()) {
+            match Scope::of_handler(target.actors()) {
                 Some(scope) => scope.send(to, message.map_err(Into::into).and_then(|sent| checked::<E>(&scope, sent))),
                 None => target.call(message, Style::Tell, CALL_TIMEOUT).await.map(drop),
             }
@@ -118,8 +118,8 @@ impl<R> Ask<R> {
     ///
     /// The entity saves the key and its reply together with its state. Within its
     /// [window](super::EntityOptions::idempotency_window), a message of the same type with the same key gets that reply
-    /// and is not handled again. The key may have up to 128 bytes. If the message has other content, a
-    /// [transactional](Entity::TRANSACTIONAL) entity refuses it with [`CallError::BadMessage`].
+    /// and is not handled again. The key may have up to 128 bytes. If the message has other content, it
+    /// is refused with [`CallError::BadMessage`].
     pub fn idempotency_key(self, key: impl fmt::Display) -> Self {
         Self { style: Style::Idempotent(key.to_string()), ..self }
     }
@@ -143,7 +143,7 @@ impl<R: DeserializeOwned + 'static> Ask<R> {
     }
 
     fn send(&self) -> BoxFuture<'static, Result<R, CallError>> {
-        let (style, origin) = match (&self.style, &self.message, Scope::of_transaction(self.target.actors())) {
+        let (style, origin) = match (&self.style, &self.message, Scope::of_handler(self.target.actors())) {
             (Style::Ask, Ok(message), Some(scope)) => {
                 let (key, origin) = scope.derive_key(&self.target.to_string(), message.name(), self.nested_digest);
                 (Style::Idempotent(key), origin)

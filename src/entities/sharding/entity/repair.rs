@@ -129,13 +129,13 @@ impl Loaded {
         let version = self.committer.ledger.version;
         let entity = (kind.create)(Some(SavedState { version, state: state.clone() }))?;
         let encoded = entity.encode()?;
-        entity.verify(&encoded.bytes, kind.is_transactional.then_some(encoded.hash))?;
+        entity.verify(&encoded.bytes, encoded.hash)?;
 
         // A migration drops fields on purpose.
         if version != kind.version {
             return Ok(BTreeSet::new());
         }
-        let is_equivalent = |bytes: &[u8]| entity.verify(bytes, Some(encoded.hash)).is_ok();
+        let is_equivalent = |bytes: &[u8]| entity.verify(bytes, encoded.hash).is_ok();
         let unknown = UnknownFields::find(state, &encoded.bytes, is_equivalent);
         Ok(unknown.map(|unknown| unknown.paths()).unwrap_or_default())
     }

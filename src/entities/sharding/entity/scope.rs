@@ -58,11 +58,18 @@ pub(super) struct Effects {
     pub calls: HashMap<u64, u64>,
 }
 
+impl Effects {
+    /// Returns whether the handler has done anything that a save would make permanent.
+    pub fn has_any(&self, alarms_before: &Alarms) -> bool {
+        self.is_deleted || !self.events.is_empty() || !self.messages.is_empty() || *self.alarms != *alarms_before
+    }
+}
+
 impl Scope {
-    /// Returns the scope of the calling handler, if that is a transaction in the cluster of `actors`.
-    pub fn of_transaction(actors: &Actors) -> Option<Arc<Self>> {
+    /// Returns the scope of the calling handler, if that is in the cluster of `actors`.
+    pub fn of_handler(actors: &Actors) -> Option<Arc<Self>> {
         let scope = CURRENT.try_with(Arc::clone).ok()?;
-        (scope.storage().kind.is_transactional && scope.site.actors.is_same_node(actors)).then_some(scope)
+        scope.site.actors.is_same_node(actors).then_some(scope)
     }
 
     pub(super) fn storage(&self) -> &ShardStorage {

@@ -23,7 +23,7 @@ use super::outgoing::Outgoing;
 use super::queries::QUERIES_MAX;
 use super::receipts::{Receipt, Receipts};
 use super::record::{Meta, Retention};
-use super::scope::CURRENT;
+use super::scope::Scope;
 use crate::client::Actors;
 use crate::clock::{Clock, duration_ms, now_ms};
 use crate::history::{Binding, NO_ANSWER};
@@ -172,8 +172,7 @@ impl ShardStorage {
 
     /// Returns the binding of the shard whose handler is being polled, if that is in the cluster of `actors`.
     pub fn binding_of_handler(actors: &Actors) -> Option<Arc<Binding>> {
-        let scope = CURRENT.try_with(Arc::clone).ok()?;
-        scope.site.actors.is_same_node(actors).then(|| scope.storage().binding.clone())
+        Scope::of_handler(actors).map(|scope| scope.storage().binding.clone())
     }
 
     /// Claims the shard if necessary, and repeats a read for a while.

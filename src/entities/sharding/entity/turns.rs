@@ -20,7 +20,7 @@ use super::message::{Cause, Message, Stage, shortened};
 use super::outbox::LimitError;
 use super::outgoing::Completion;
 use super::receipts::{RECEIPT_KEPT_MS, Receipt};
-use super::record::Alarm;
+use super::record::{Alarm, Alarms};
 use super::scope::{CURRENT, Effects, Occasion, Scope};
 use super::{Context, DeclineReason, Declined};
 use crate::clock::duration_ms;
@@ -133,8 +133,7 @@ impl Loaded {
     async fn answer(&mut self, envelope: &Envelope) -> Outcome {
         let Envelope { message, idempotency_key, origin, .. } = envelope;
         let kind = &self.committer.storage().kind;
-        let is_transactional = kind.is_transactional;
-        if is_transactional && idempotency_key.as_deref() == Some("") {
+        if idempotency_key.as_deref() == Some("") {
             return Err(Refusal::Unreadable(
                 "its idempotency key is empty; use one that is unique for the request".into(),
             ));
@@ -236,12 +235,9 @@ impl Loaded {
         self.committer.storage().note_handler(name, has_awaited);
 
         if is_err {
-            if let Some(reason) = scope.effects.lock().declined.take().filter(|_| returned.is_none()) {
-                return Ok(Handled { outcome, verdict: Verdict::Declined(reason) });
-            }
-            if returned.is_some() || self.committer.storage().kind.is_transactional {
-                return Ok(Handled { outcome, verdict: Verdict::RolledBack });
-            }
+            log_first_rollback(name, &live, &scope, &self.committer.ledger.alarms);
+            let reason = scope.effects.lock().declined.take().filter(|_| returned.is_none());
+            return Ok(Handled { outcome, verdict: reason.map_or(Verdict::RolledBack, Verdict::Declined) });
         }
 
         let has_changed = self.commit(live, &scope).await?;
@@ -299,32 +295,19 @@ impl Loaded {
         let scope = self.scope(Occasion { id: alarm.id, cause: Some(cause), window_ms: RECEIPT_KEPT_MS, attempt });
         let mut ctx = Context::new(scope.clone());
         ctx.cancel_alarm(&name);
+        let other_alarms = scope.effects.lock().alarms.clone();
         site.counters.count_alarm();
 
         let (fired, _) = self.run(&what, &scope, live.entity.alarm(&name, &mut ctx)).await?;
         let Err(error) = fired else { return self.commit(live, &scope).await.map(drop) };
         note_failure(&site, &self.committer.key, format_args!("{name:?}: {error}"));
-        self.committer.ledger.note_alarm_error(&name, error);
+        log_first_rollback("an alarm", &live, &scope, &other_alarms);
 
         let retry = repeated(alarm, self.now_ms());
-        if self.committer.storage().kind.is_transactional {
-            self.committer.change().set_alarm(name, retry);
-            return Ok(());
-        }
-        self.keep_backing_off(&mut scope.effects.lock(), name, retry);
-        self.commit(live, &scope).await.map(drop)
-    }
-
-    /// Undoes what a failed alarm has done that would end its repetition, or the backoff of any alarm.
-    fn keep_backing_off(&self, effects: &mut Effects, name: String, retry: Alarm) {
-        effects.is_deleted = false;
-        let alarms = Arc::make_mut(&mut effects.alarms);
-        for (name, failing) in self.committer.ledger.alarms.iter().filter(|(_, alarm)| alarm.failures > 0) {
-            if let Some(moved) = alarms.get_mut(name).filter(|moved| moved.at_ms < failing.at_ms) {
-                *moved = *failing;
-            }
-        }
-        alarms.insert(name, retry);
+        let ledger = self.committer.change();
+        ledger.note_alarm_error(&name, error);
+        ledger.set_alarm(name, retry);
+        Ok(())
     }
 
     async fn note(&mut self, completion: &Completion) -> Result<(), Refusal> {
@@ -491,6 +474,24 @@ impl Loaded {
         self.committer.commit(state, effects).map_err(Refusal::NotSaved)?;
         self.live = (!is_deleted).then_some(live);
         Ok(has_changed)
+    }
+}
+
+/// Logs the first `Err` of each handler that discards a change, because its author may expect that to be saved.
+fn log_first_rollback(handler: &str, live: &Live, scope: &Scope, alarms_before: &Alarms) {
+    let logged = &scope.storage().kind.logged_rollbacks;
+    if logged.lock().contains(handler) {
+        return;
+    }
+
+    let has_effects = scope.effects.lock().has_any(alarms_before);
+    if (has_effects || live.has_changed()) && logged.lock().insert(handler.to_owned()) {
+        tracing::warn!(
+            actor = scope.site.kind.name,
+            key = &*scope.key,
+            "the handler of {handler} has returned `Err`, so its changes are discarded; return `Ok` to keep them \
+             (logged once for each handler)"
+        );
     }
 }
 

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use rmpv::Value;
 
-use super::encoding::with_stack_for;
+use super::encoding::{EncodingError, with_stack_for};
 
 /// How many nested fields one load examines, each with a decoding. Further missing ones count as unknown.
 const PROBES_MAX: usize = 100;
@@ -65,10 +65,10 @@ impl UnknownFields {
         self.0.iter().map(path).collect()
     }
 
-    /// Adds the unknown fields to a new encoding of the entity. Also returns the path of one that had to be left out.
-    pub fn restore(&mut self, encoded: &Bytes) -> (Bytes, Option<String>) {
+    /// Adds the unknown fields to a new encoding of the entity. Fails if one would be left out.
+    pub fn restore(&mut self, encoded: &Bytes) -> Result<Bytes, EncodingError> {
         with_stack_for(encoded, || {
-            let Some(mut fields) = fields(encoded) else { return (encoded.clone(), None) };
+            let Some(mut fields) = fields(encoded) else { return Ok(encoded.clone()) };
             let mut dropped = None;
 
             self.0.retain(|kept| {
@@ -85,7 +85,7 @@ impl UnknownFields {
                 }
                 true
             });
-            (encode(fields), dropped)
+            dropped.map_or_else(|| Ok(encode(fields)), |path| Err(EncodingError::UnknownField(path)))
         })
     }
 }

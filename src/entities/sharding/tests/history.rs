@@ -42,7 +42,6 @@ macro_rules! account {
 
         impl Entity for $entity {
             const NAME: &'static str = $name;
-            const TRANSACTIONAL: bool = true;
         }
 
         impl Handle<Change> for $entity {

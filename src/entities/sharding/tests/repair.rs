@@ -62,7 +62,6 @@ handles!(Purse { Order, Pay });
 
 impl Entity for Purse {
     const NAME: &'static str = "purse";
-    const TRANSACTIONAL: bool = true;
 
     async fn alarm(&mut self, _: &str, ctx: &mut Context) -> Result<(), BoxError> {
         Ok(self.credit(100, ctx).await?)

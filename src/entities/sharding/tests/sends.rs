@@ -44,7 +44,6 @@ handles!(Account { Pay, Credit });
 
 impl Entity for Account {
     const NAME: &'static str = "account";
-    const TRANSACTIONAL: bool = true;
 
     async fn alarm(&mut self, _: &str, ctx: &mut Context) -> Result<(), BoxError> {
         Ok(fail_twice(ctx)?)

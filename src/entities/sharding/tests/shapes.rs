@@ -22,29 +22,28 @@ impl<T: Default + Serialize + DeserializeOwned + 'static> State for T {}
 
 /// An entity with any state. Its next change comes from a resource, since not all values would survive a message.
 #[derive(Default, Serialize, Deserialize)]
-struct Holder<T, const IS_TRANSACTIONAL: bool>(T);
+struct Holder<T>(T);
 
 type NextChange<T> = Arc<Mutex<Option<Box<dyn FnOnce(&mut T) + Send>>>>;
 
 #[derive(Serialize, Deserialize)]
 struct Change;
 
-impl<T: State, const X: bool> Entity for Holder<T, X> {
+impl<T: State> Entity for Holder<T> {
     const NAME: &'static str = "holder";
-    const TRANSACTIONAL: bool = X;
 }
 
-impl<T: State, const X: bool> HasMessages for Holder<T, X> {
+impl<T: State> HasMessages for Holder<T> {
     fn messages(messages: &mut Messages<Self>) {
         messages.add::<Change>();
     }
 }
 
-impl<T, const X: bool> HasMessage<Change> for Holder<T, X> {
+impl<T> HasMessage<Change> for Holder<T> {
     const MESSAGE: &'static str = "Change";
 }
 
-impl<T: State, const X: bool> Handle<Change> for Holder<T, X> {
+impl<T: State> Handle<Change> for Holder<T> {
     type Reply = ();
 
     async fn handle(&mut self, _: Change, ctx: &mut Context) {
@@ -53,18 +52,18 @@ impl<T: State, const X: bool> Handle<Change> for Holder<T, X> {
     }
 }
 
-struct Program<T, const X: bool>(Node, NextChange<T>);
+struct Program<T>(Node, NextChange<T>);
 
-impl<T: State, const X: bool> Program<T, X> {
+impl<T: State> Program<T> {
     async fn start(world: &mut World, name: &str) -> Self {
         let next = NextChange::<T>::default();
         let options = EntityOptions::default().shards(1).state_limit(1 << 20).resource(next.clone());
-        Self(world.node(name, |registrations| registrations.entity::<Holder<T, X>>(options)).await, next)
+        Self(world.node(name, |registrations| registrations.entity::<Holder<T>>(options)).await, next)
     }
 
     async fn change(&self, change: impl FnOnce(&mut T) + Send + 'static) -> Result<(), StateError> {
         *self.1.lock() = Some(Box::new(change));
-        match self.0.actors.get::<Holder<T, X>>("k").ask(Change).timeout(TIMEOUT).await {
+        match self.0.actors.get::<Holder<T>>("k").ask(Change).timeout(TIMEOUT).await {
             Ok(()) => Ok(()),
             Err(CallError::NotSaved { error, .. }) => Err(error),
             Err(other) => panic!("{other}"),
@@ -76,7 +75,7 @@ impl<T: State, const X: bool> Program<T, X> {
     }
 
     async fn load<S: State>(&self) -> Result<S, BoxError> {
-        Ok(self.0.actors.get::<Holder<S, X>>("k").saved().await?.unwrap_or_default().0)
+        Ok(self.0.actors.get::<Holder<S>>("k").saved().await?.unwrap_or_default().0)
     }
 }
 
@@ -144,13 +143,6 @@ fn shapes(has_traps: bool) -> impl Strategy<Value = Shape> {
     })
 }
 
-/// What is promised for a shape with traps, unless it is refused.
-#[derive(Clone, Copy, PartialEq)]
-enum Promise {
-    Loads,
-    LoadsUnchanged,
-}
-
 #[derive(Debug, thiserror::Error)]
 enum Violation {
     #[error("nothing loads after {0:?}: {1}")]
@@ -161,9 +153,8 @@ enum Violation {
     Refused(Box<Shape>, StateError),
 }
 
-/// The property: a shape loads as promised, or it is refused and changes nothing.
+/// The property: a shape loads unchanged, or it is refused and changes nothing.
 async fn check_shapes(
-    promise: Promise,
     save: impl AsyncFn(Shape) -> Result<(), StateError>,
     load: impl AsyncFn() -> Result<Shape, BoxError>,
 ) -> Result<(), Violation> {
@@ -177,7 +168,7 @@ async fn check_shapes(
         let after = load().await.map_err(|error| Violation::Unloadable(Box::new(shape.clone()), error))?;
 
         match result {
-            Ok(()) if after == shape || (has_traps && promise == Promise::Loads) => {}
+            Ok(()) if after == shape => {}
             Ok(()) => return Err(Violation::Altered(Box::new(shape), Box::new(after))),
             Err(_) if has_traps && after == before => refused += 1,
             Err(error) => return Err(Violation::Refused(Box::new(shape), error)),
@@ -189,41 +180,45 @@ async fn check_shapes(
     Ok(())
 }
 
-async fn check_entity<const X: bool>(promise: Promise) -> Result<(), Violation> {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn generated_shapes_are_loaded_or_were_refused() -> Result<(), Violation> {
     let mut world = World::new().await;
-    let program = Program::<Shape, X>::start(&mut world, "a").await;
+    let program = Program::<Shape>::start(&mut world, "a").await;
 
     let save = async |shape: Shape| program.change(move |state| *state = shape).await;
-    let result = check_shapes(promise, save, async || program.load::<Shape>().await).await;
+    let result = check_shapes(save, async || program.load::<Shape>().await).await;
 
     world.end().await;
     result
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn generated_shapes_are_loaded_or_were_refused() -> Result<(), Violation> {
-    check_entity::<true>(Promise::LoadsUnchanged).await?;
-    check_entity::<false>(Promise::Loads).await
+/// Checks a storage that saves the shapes which `accepts` lets through, given how they load.
+async fn check_weak_storage(accepts: impl Fn(&Shape, Option<Shape>) -> bool) -> Result<(), Violation> {
+    let saved = Mutex::new(encoding::encode(&Shape::default()).expect("encoded").bytes);
+    let save = async |shape: Shape| -> Result<(), StateError> {
+        let bytes = encoding::encode(&shape)?.bytes;
+        if !accepts(&shape, encoding::decode(&bytes).ok()) {
+            return Err(StateError::Encoding("refused".into()));
+        }
+
+        *saved.lock() = bytes;
+        Ok(())
+    };
+    let load = async || -> Result<Shape, BoxError> { Ok(encoding::decode::<Shape>(&saved.lock())?) };
+
+    check_shapes(save, load).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn the_property_catches_a_read_back_that_does_not_compare() {
-    // An entity that is not transactional has that weaker check.
-    let result = check_entity::<false>(Promise::LoadsUnchanged).await;
+    let result = check_weak_storage(|_, loaded| loaded.is_some()).await;
 
     assert!(matches!(result, Err(Violation::Altered(..))), "{result:?}");
 }
 
 #[tokio::test]
-async fn the_property_catches_a_save_without_a_read_back() {
-    let saved = Mutex::new(bytes::Bytes::new());
-    let save = async |shape: Shape| -> Result<(), StateError> {
-        *saved.lock() = encoding::encode(&shape)?.bytes;
-        Ok(())
-    };
-    let load = async || -> Result<Shape, BoxError> { Ok(encoding::decode::<Shape>(&saved.lock())?) };
-
-    let result = check_shapes(Promise::Loads, save, load).await;
+async fn the_property_catches_a_save_that_cannot_be_loaded() {
+    let result = check_weak_storage(|shape, loaded| loaded.is_none_or(|loaded| loaded == *shape)).await;
 
     assert!(matches!(result, Err(Violation::Unloadable(..))), "{result:?}");
 }
@@ -231,7 +226,7 @@ async fn the_property_catches_a_save_without_a_read_back() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deep_and_large_state_is_loaded_up_to_its_limits() {
     let mut world = World::new().await;
-    let program = Program::<Shape, false>::start(&mut world, "a").await;
+    let program = Program::<Shape>::start(&mut world, "a").await;
     let tree = |depth| (0..depth).fold(Shape::Unit, |inner, _| Shape::List(vec![inner]));
     let text = |bytes| Shape::Text("x".repeat(bytes));
 
@@ -243,7 +238,7 @@ async fn deep_and_large_state_is_loaded_up_to_its_limits() {
     }
 
     let mut registrations = Registrations::default();
-    registrations.entity::<Holder<Shape, false>>(EntityOptions::default().state_limit(2 << 20));
+    registrations.entity::<Holder<Shape>>(EntityOptions::default().state_limit(2 << 20));
     assert!(registrations.check().expect_err("too large").to_string().contains("its storage allows 1048576"));
     world.end().await;
 }
@@ -287,11 +282,11 @@ async fn earlier_code_keeps_unknown_fields_or_says_that_it_cannot() {
         items: vec![[("count".into(), 1), ("size".into(), 42)].into()],
     };
     let mut world = World::new().await;
-    let new = Program::<NewCart, true>::start(&mut world, "a").await;
+    let new = Program::<NewCart>::start(&mut world, "a").await;
     new.change(move |state| *state = cart("ada")).await.expect("saved");
     new.0.leave().await;
 
-    let old = Program::<OldCart, true>::start(&mut world, "b").await;
+    let old = Program::<OldCart>::start(&mut world, "b").await;
     for owner in ["bob", "eve"] {
         old.change(|state| state.owner = owner.into()).await.expect("saved");
         let refused = old.change(|state| state.items[0].count = 2).await.expect_err("refused");
@@ -300,13 +295,11 @@ async fn earlier_code_keeps_unknown_fields_or_says_that_it_cannot() {
     }
     old.0.leave().await;
 
-    let released = Program::<OldCart, false>::start(&mut world, "c").await;
-    released.change(|state| state.items[0].count = 2).await.expect("saved");
-    assert!(released.0.host.report().failures[0].description.contains("has dropped the saved field items.size"));
-    assert_eq!(released.saved::<NewCart>().await.coupon, 5);
-    released.0.leave().await;
+    let new = Program::<NewCart>::start(&mut world, "c").await;
+    new.change(|state| _ = state.items[0].remove("size")).await.expect("saved");
+    new.0.leave().await;
 
-    let renamed = Program::<RenamedCart, true>::start(&mut world, "d").await;
+    let renamed = Program::<RenamedCart>::start(&mut world, "d").await;
     renamed.change(|state| state.items[0].quantity = 3).await.expect("saved");
     renamed.change(|state| state.customer.push('!')).await.expect("saved");
     assert_eq!(renamed.saved::<RenamedCart>().await.customer, "eve!");
@@ -326,7 +319,7 @@ impl Default for Id {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_generated_default_is_saved_when_a_handler_has_seen_it() {
     let mut world = World::new().await;
-    let program = Program::<Id, true>::start(&mut world, "a").await;
+    let program = Program::<Id>::start(&mut world, "a").await;
     let (show, shown) = tokio::sync::oneshot::channel();
 
     program.change(|id| show.send(id.0).expect("awaited")).await.expect("saved");

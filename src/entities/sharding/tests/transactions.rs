@@ -1,4 +1,4 @@
-//! Transactional entities: rollbacks, sends, nested calls, shared saves, and keys that misbehave.
+//! Handlers as transactions: rollbacks, sends, nested calls, shared saves, and keys that misbehave.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -64,7 +64,6 @@ handles!(Log { Run, self::Count });
 
 impl Entity for Log {
     const NAME: &'static str = "log";
-    const TRANSACTIONAL: bool = true;
 
     async fn alarm(&mut self, _: &str, ctx: &mut Context) -> Result<(), BoxError> {
         Ok(self.handle(Run(self.alarm.clone()), ctx).await?)

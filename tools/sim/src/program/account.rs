@@ -66,8 +66,10 @@ fn check_overdraft(cents: i64) -> Result<(), String> {
 }
 
 /// Defines one edition of the account. The optional field counts the entries that editions with that field have made.
+///
+/// A careless edition escapes from its transactions, so that tests can confirm that the invariant notices.
 macro_rules! account {
-    ($account:ident { $($stamps:ident)? }, $name:literal, version: $version:literal, transactional: $choice:literal) => {
+    ($account:ident { $($stamps:ident)? }, $name:literal, version: $version:literal, careless: $is_careless:literal) => {
         #[derive(Default, Serialize, Deserialize)]
         pub struct $account {
             cents: i64,
@@ -96,13 +98,18 @@ macro_rules! account {
         impl Entity for $account {
             const NAME: &'static str = $name;
             const VERSION: u32 = $version;
-            const TRANSACTIONAL: bool = $choice;
 
             async fn alarm(&mut self, name: &str, ctx: &mut Context) -> Result<(), BoxError> {
                 let transfer = self.scheduled.get(name).ok_or("nothing is scheduled")?.clone();
                 self.book(transfer.id, -transfer.cents);
                 ctx.get::<Account>(&transfer.to).ask(Credit(transfer.clone())).await??;
-                Mail::of(ctx).send(&transfer)?;
+                match Mail::of(ctx).send(&transfer) {
+                    Err(_) if $is_careless => {
+                        ctx.set_alarm(name, ctx.now() + Duration::from_secs(1));
+                        return Ok(());
+                    }
+                    sent => sent?,
+                }
 
                 self.scheduled.remove(name);
                 Ok(())
@@ -121,10 +128,11 @@ macro_rules! account {
                     self.book(transfer.id, -transfer.cents);
 
                     let credit = Credit(transfer.clone());
-                    if Self::TRANSACTIONAL {
-                        ctx.send::<Account>(&transfer.to, credit);
+                    if $is_careless {
+                        let told = tokio::spawn(ctx.get::<Account>(&transfer.to).tell(credit)).await;
+                        told.expect("no panic").map_err(|error| error.to_string())?;
                     } else {
-                        ctx.get::<Account>(&transfer.to).tell(credit).await.map_err(|error| error.to_string())?;
+                        ctx.send::<Account>(&transfer.to, credit);
                     }
                 }
 
@@ -167,12 +175,12 @@ macro_rules! account {
     };
 }
 
-account!(Account { stamps }, "account", version: 1, transactional: true);
-account!(OlderAccount {}, "account", version: 1, transactional: true);
+account!(Account { stamps }, "account", version: 1, careless: false);
+account!(OlderAccount {}, "account", version: 1, careless: false);
 #[cfg(test)]
-account!(RaisedAccount { stamps }, "account", version: 2, transactional: true);
+account!(RaisedAccount { stamps }, "account", version: 2, careless: false);
 #[cfg(test)]
-account!(PlainAccount { stamps }, "account", version: 1, transactional: false);
+account!(CarelessAccount { stamps }, "account", version: 1, careless: true);
 // If only one machine has this name, its accounts are down for as long as that machine is.
 #[cfg(test)]
-account!(ForeignAccount { stamps }, "foreign-account", version: 1, transactional: true);
+account!(ForeignAccount { stamps }, "foreign-account", version: 1, careless: false);

@@ -1,7 +1,7 @@
 //! The [`Journal`] entity. Each change is an idempotent call that is counted, publishes an event, and may set or cancel
 //! an alarm. Each alarm adds an entry to the saved state.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,8 +35,6 @@ pub struct Journal {
     effects: u64,
     /// The alarms of the effects that no caller has confirmed, by the number of the effect.
     unconfirmed: BTreeMap<u64, u64>,
-    /// The pending alarms that have failed.
-    failed: BTreeSet<u64>,
     #[serde(skip)]
     life: Option<Life>,
 }
@@ -110,11 +108,10 @@ impl Entity for Journal {
         notes.invariants.lock().alarms.fired(notes.elapsed(), id);
         self.work("an alarm", ctx).await;
 
-        if id % FAILING_ONE_IN == 0 && self.failed.insert(id) {
+        if id % FAILING_ONE_IN == 0 && ctx.attempt() == 1 {
             return Err("the first attempt fails".into());
         }
 
-        self.failed.remove(&id);
         self.effects += 1;
         self.unconfirmed.insert(self.effects, id);
         Ok(())
@@ -133,7 +130,6 @@ impl Handle<Change> for Journal {
             AlarmChange::Set(at) => ctx.set_alarm(id.to_string(), time_of_day(at)),
             AlarmChange::Cancel(alarm) => {
                 has_canceled = ctx.cancel_alarm(&alarm.to_string());
-                self.failed.remove(&alarm);
             }
         }
 

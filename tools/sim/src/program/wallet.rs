@@ -84,7 +84,6 @@ where
     Self: HasMessages,
 {
     const NAME: &'static str = NAME;
-    const TRANSACTIONAL: bool = true;
 
     async fn declined(&mut self, declined: Declined, ctx: &mut Context) -> Result<(), BoxError> {
         let environment = Environment::of(ctx);

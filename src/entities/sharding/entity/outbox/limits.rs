@@ -95,7 +95,9 @@ impl Outbox {
             return 0;
         }
 
-        limit.saturating_sub(queues.iter().flatten().map(|queue| queue.bytes).sum())
+        // A declined message waits for its sender, so it takes none of the receiver's room.
+        let [sending, withdrawing, _declined] = queues;
+        limit.saturating_sub(sending.into_iter().chain(withdrawing).map(|queue| queue.bytes).sum())
     }
 
     fn memory_bytes(&self) -> usize {

@@ -3,7 +3,7 @@
 use super::*;
 use crate::invariants::bank::every_transfer_ends;
 use crate::nodes::NODE_IDS;
-use crate::program::account::{ForeignAccount, PlainAccount, RaisedAccount};
+use crate::program::account::{CarelessAccount, ForeignAccount, RaisedAccount};
 use crate::program::tests::{SECOND, SERVER, assert_has, scenario};
 
 const NODE: u64 = NODE_IDS + 1;
@@ -73,7 +73,7 @@ fn asked_credit_is_booked_once_after_a_long_outage_of_the_payer() {
 }
 
 #[test]
-fn only_transactional_accounts_survive_their_own_errors() {
+fn only_accounts_that_stay_in_their_transactions_survive_their_own_errors() {
     let run = |edition| {
         bank(edition, edition, async |world, program| {
             let scheduled = program.new_transfer("k1", "k2", 10, Some(Duration::ZERO));
@@ -91,14 +91,14 @@ fn only_transactional_accounts_survive_their_own_errors() {
     };
 
     assert_eq!(run(edition::<Account>), "");
-    let broken = run(edition::<PlainAccount>);
+    let broken = run(edition::<CarelessAccount>);
     assert_has(&broken, "from k1 to k2 is accepted, with 2 debits and 2 credits");
-    assert_has(&broken, "from k3 to k4 is refused, with 1 debits and 1 credits");
+    assert_has(&broken, "from k3 to k4 is refused, with 0 debits and 1 credits");
 }
 
 #[test]
-fn crash_changes_the_total_of_accounts_that_are_not_transactional() {
-    let broken = bank(edition::<PlainAccount>, edition::<PlainAccount>, async |world, program| {
+fn crash_changes_the_total_of_careless_accounts() {
+    let broken = bank(edition::<CarelessAccount>, edition::<CarelessAccount>, async |world, program| {
         let orders = KEYS.map(|from| KEYS.map(|to| program.new_transfer(from, to, 7, None)));
         let paying = orders.iter().flatten().map(|transfer| program.pay::<Account>("s1", transfer, CALL_TIMEOUT));
         tokio::join!(join_all(paying), async {
