@@ -34,16 +34,18 @@ PLURALS = {"Ingress": "ingresses", "NetworkPolicy": "networkpolicies"}
 
 class Cluster:
     def __init__(self, hosts: Hosts, names: Sequence[str] = ("s1", "s2", "s3", "a1", "a2")) -> None:
-        self.nodes: list[Node] = hosts.boot(*names, kind=Node)
+        self.machines: list[Node] = hosts.boot(*names, kind=Node)
+        self.nodes = [machine for machine in self.machines if machine.role != "witness"]
         self.servers = [node for node in self.nodes if node.role == "server"]
         self.shared = hosts.directory / "shared"
         assemble(self.shared / "image", [], {})
 
         first = self.nodes[0]
         first.run("phalanx install server --load-balancer-addresses 192.0.2.96/28")
-        for node in self.nodes[1:]:
+        for node in self.machines[1:]:
             token = first.run(f"phalanx token create --role {node.role}")
-            node.run(f"phalanx install {node.role} --join-file -", stdin=token)
+            role = "server --witness" if node.role == "witness" else node.role
+            node.run(f"phalanx install {role} --join-file -", stdin=token)
         first.run(f"phalanx annotate ingressclass phalanx phalanx.dev/public-address={PUBLIC}")
         self.tls: ssl.SSLContext = tls_of(json.loads(read(first.home / "kubeconfig")))
 

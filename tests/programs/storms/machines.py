@@ -27,7 +27,7 @@ class Node(Host):
     """All machines and the check share the directory /shared, which no fault affects."""
 
     def __init__(self, hosts: Hosts, name: str, address: str) -> None:
-        self.role = "server" if name.startswith("s") else "agent"
+        self.role = {"s": "server", "w": "witness"}.get(name[0], "agent")
         self.busy = threading.Lock()
         self.power_cuts: list[float] = []
         self.hangs: list[tuple[float, float]] = []

@@ -12,10 +12,9 @@ DEATHS = {"power-cut": power_cut, "hang": hang}
 
 
 def cases(names: list[str]) -> list[str]:
-    """Returns the cuts of these machines that differ in more than names."""
-    servers = sum(name.startswith("s") for name in names)
-    roles = ["leader"] + ["follower"] * (servers - 1) + ["agent"] * (len(names) - servers)
-    return list(dict.fromkeys(cases_of(roles)))
+    """Returns the cuts of these machines that differ in more than names. A witness has no pod to lose."""
+    roles = ["leader"] + [{"s": "follower", "w": "witness"}.get(name[0], "agent") for name in names[1:]]
+    return [case for case in dict.fromkeys(cases_of(roles)) if "witness" not in case]
 
 
 def cases_of(roles: list[str]) -> Iterator[str]:
@@ -48,7 +47,8 @@ class Cut:
             "agent": [node for node in cluster.nodes if node.role == "agent"],
         }
         self.side = [unused[role].pop() for role in roles.split("+")]
-        self.others = [leader] if self.kind == "link" else [node for node in cluster.nodes if node not in self.side]
+        rest = [machine for machine in cluster.machines if machine not in self.side]
+        self.others = [leader] if self.kind == "link" else rest
 
     def __str__(self) -> str:
         return " | ".join(" ".join(node.name for node in nodes) for nodes in (self.side, self.others))
@@ -60,12 +60,12 @@ class Cut:
 
     def minority(self) -> list[Node]:
         """Returns the machines that a majority has lost. Two halves have no minority, and neither has a broken link."""
-        return self.side if 2 * len(self.others) > len(self.cluster.nodes) else []
+        return self.side if 2 * len(self.others) > len(self.cluster.machines) else []
 
     def replaceable(self) -> list[Node]:
         """Returns the minority, if the majority can also elect a leader."""
-        servers = sum(node.role == "server" for node in self.others)
-        return self.minority() if 2 * servers > len(self.cluster.servers) else []
+        voters = [machine for machine in self.cluster.machines if machine.role != "agent"]
+        return self.minority() if 2 * sum(voter in self.others for voter in voters) > len(voters) else []
 
     def client_of(self, node: Node) -> Node:
         """Returns another machine that still reaches `node`, or else `node` itself."""

@@ -30,8 +30,8 @@ const LEAKY_COMPOSE: &str = "f05dc0d5";
 const HASTY_FAILOVER: &str = "f05dc0d5";
 /// A release whose forecast ignored dependencies and quorums, and whose remedies broke the next `helm upgrade`.
 const OPTIMISTIC_FORECAST: &str = "f05dc0d5";
-/// The clusters that the storm cuts. Names that start with `s` are servers.
-const CUT_CLUSTERS: [&str; 5] = ["s1 a1", "s1 a1 a2", "s1 s2 s3", "s1 a1 a2 a3", "s1 s2 s3 a1"];
+/// The clusters that the storm cuts. Names that start with `s` are servers, and `w1` is a witness.
+const CUT_CLUSTERS: [&str; 6] = ["s1 a1", "s1 s2 w1", "s1 a1 a2", "s1 s2 s3", "s1 a1 a2 a3", "s1 s2 s3 a1"];
 
 /// The flags of each mode of the simulator, the simulated seconds of one seed, and the number of seeds.
 const SIMULATIONS: [(&str, u32, u32); 6] = [
