@@ -83,6 +83,9 @@ pub struct RangeRequest {
     pub revision: Option<Revision>,
     /// Leave the values out.
     pub keys_only: bool,
+    /// See [`RangeRequest::uncounted`].
+    #[serde(default)]
+    pub is_uncounted: bool,
 }
 
 impl RangeRequest {
@@ -94,6 +97,12 @@ impl RangeRequest {
     /// At most `limit` keys.
     pub fn limit(mut self, limit: usize) -> RangeRequest {
         self.limit = limit;
+        self
+    }
+
+    /// Lets [`RangeResult::count`] be too low, so that a page of the present takes no longer in a large range.
+    pub fn uncounted(mut self) -> RangeRequest {
+        self.is_uncounted = true;
         self
     }
 

@@ -429,7 +429,10 @@ impl State {
         let upper = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end) };
         let now = self.keys.range::<[u8], _>((Bound::Included(start), upper)).map(|kept| &kept.0);
         if revision == self.revision {
-            now.for_each(|kv| page.add(kv));
+            // One key beyond the limit shows whether there are more.
+            let is_cut_short = request.is_uncounted && request.limit > 0;
+            let visited = if is_cut_short { request.limit.saturating_add(1) } else { usize::MAX };
+            now.take(visited).for_each(|kv| page.add(kv));
             return Ok(page.result(revision));
         }
 

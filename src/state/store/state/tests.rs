@@ -177,6 +177,16 @@ fn pages_at_one_revision_are_consistent_while_keys_change() {
 }
 
 #[test]
+fn an_uncounted_page_stops_behind_its_limit() {
+    let mut state = State::new(HistoryLimits::default());
+    state.apply(&commands()((0..10).map(|n| Txn::put(format!("pods/{n}"), "value")).collect()));
+
+    let page = |limit| state.range(&RangeRequest::prefix("pods/").limit(limit).uncounted()).unwrap();
+    let pages = [4, 10, 0].map(page).map(|page| (page.kvs.len(), page.more, page.count));
+    assert_eq!(pages, [(4, true, 5), (10, false, 10), (10, false, 10)]);
+}
+
+#[test]
 fn a_compacted_revision_is_refused_and_a_future_one_too() {
     let mut state = State::new(HistoryLimits::default());
     let mut command = commands();
