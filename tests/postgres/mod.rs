@@ -12,6 +12,7 @@ mod entities;
 mod history;
 mod outbox;
 mod pooler;
+mod receipts;
 pub mod server;
 
 const WITHIN: Duration = Duration::from_secs(60);

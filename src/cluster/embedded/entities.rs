@@ -15,6 +15,7 @@ pub use phalanx_sharding::{
 /// What an implementation of [`Storage`](storage::Storage) needs.
 pub mod storage {
     pub use phalanx_sharding::{
-        Claim, History, OutboxChanges, OutboxStorage, Record, Storage, StorageError, Wake, Write,
+        Claim, History, OutboxChanges, OutboxStorage, ReceiptRecord, ReceiptStorage, Record, Storage, StorageError,
+        Swept, Wake, Write,
     };
 }

@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use phalanx_sharding::{Claim, OutboxChanges, Record, StorageError, Wake, Write};
+use phalanx_sharding::{Claim, OutboxChanges, ReceiptRecord, Record, StorageError, Swept, Wake, Write};
 use tokio_postgres::Row;
 use tokio_postgres::types::Type;
 
@@ -164,6 +164,41 @@ impl Request<'_> {
         let rows = self.read(Statement::Keys, &[(&first.as_bytes(), Type::BYTEA), (&limit, Type::INT8)]).await?;
 
         rows.iter().map(|row| Ok((key(row)?, u64::from(row.get::<_, i32>("bytes").unsigned_abs())))).collect()
+    }
+
+    pub async fn add_receipts(mut self, key: String, receipts: Vec<ReceiptRecord>) -> Result<(), StorageError> {
+        let ids: Vec<i64> = receipts.iter().map(|receipt| receipt.id.cast_signed()).collect();
+        let expiries: Vec<i64> = receipts.iter().map(|receipt| bigint(receipt.expiry_ms)).collect();
+        let values: Vec<&[u8]> = receipts.iter().map(|receipt| &receipt.value[..]).collect();
+        let parameters: &[Parameter<'_>] = &[
+            (&key.as_bytes(), Type::BYTEA),
+            (&ids, Type::INT8_ARRAY),
+            (&expiries, Type::INT8_ARRAY),
+            (&values, Type::BYTEA_ARRAY),
+        ];
+
+        self.write(Statement::AddReceipts, parameters).await.map(drop)
+    }
+
+    pub async fn find_receipts(mut self, key: String, ids: Vec<u64>) -> Result<Option<Vec<Bytes>>, StorageError> {
+        let ids: Vec<i64> = ids.into_iter().map(u64::cast_signed).collect();
+        let parameters: &[Parameter<'_>] = &[(&key.as_bytes(), Type::BYTEA), (&ids, Type::INT8_ARRAY)];
+        let rows = self.read(Statement::FindReceipts, parameters).await?;
+
+        let values = rows.iter().filter_map(|row| row.get::<_, Option<&[u8]>>("value")).map(Bytes::copy_from_slice);
+        Ok((!rows.is_empty()).then(|| values.collect()))
+    }
+
+    pub async fn sweep_receipts(mut self, now_ms: u64) -> Result<Swept, StorageError> {
+        // It reads first, because even a write that changes nothing waits for the disk.
+        let parameters: &[Parameter<'_>] = &[(&bigint(now_ms), Type::INT8)];
+        let rows = self.read(Statement::FirstExpiry, parameters).await?;
+
+        match rows.first().map(|row| row.get("has_expired")) {
+            None => Ok(Swept::Empty),
+            Some(false) => Ok(Swept::Done),
+            Some(true) => self.write(Statement::SweepReceipts, parameters).await.map(|_| Swept::Partly),
+        }
     }
 
     async fn write(&mut self, statement: Statement, parameters: &[Parameter<'_>]) -> Result<Row, StorageError> {

@@ -7,6 +7,14 @@
 //! for the saves that have passed the check, and a save that waits for a claim then reads the new token. The second half
 //! needs `READ COMMITTED`, which `connection` sets.
 //!
+//! **Archived receipts** are rows of `phalanx_parts` under names that no entity has, because a table or an index of their
+//! own would need a role that may create one. An expiry is 8 bytes, the highest first.
+//!
+//! | `name` | `key` | `part` | `value` |
+//! |---|---|---|---|
+//! | `NAME/receipts` | the entity's key | the id | the expiry, and the receipt |
+//! | `NAME/expiries/SHARD` | the expiry, and the entity's key | the id | empty |
+//!
 //! **Lock order.** `pg_restore --clean` locks `phalanx_entities` first. So does each request, through the fingerprint in its
 //! first `WITH` query, or a deadlock could abort the restore.
 
@@ -26,6 +34,10 @@ pub(crate) enum Statement {
     LoadOutbox,
     Wakes,
     Keys,
+    AddReceipts,
+    FindReceipts,
+    FirstExpiry,
+    SweepReceipts,
 }
 
 impl Statement {
@@ -47,6 +59,10 @@ impl Statement {
             Self::LoadOutbox => read(LOAD_OUTBOX),
             Self::Wakes => read(WAKES),
             Self::Keys => read(KEYS),
+            Self::AddReceipts => write(&[FENCE, ADD_RECEIPTS], FENCE_RESULT),
+            Self::FindReceipts => read(FIND_RECEIPTS),
+            Self::FirstExpiry => read(FIRST_EXPIRY),
+            Self::SweepReceipts => write(&[FENCE, SWEEP_RECEIPTS], FENCE_RESULT),
         }
     }
 }
@@ -148,6 +164,8 @@ const FENCE: &str = "
         SELECT FROM claimed WHERE token = $3
     )";
 
+const FENCE_RESULT: &str = "(TABLE claimed) AS claimed";
+
 /// `old` is the record in the statement's snapshot, while `put` and `deleted` compare with its latest version.
 const SAVE: &str = "
     old AS (
@@ -220,3 +238,45 @@ const KEYS: &str = "
     SELECT key, octet_length(state) AS bytes FROM phalanx_entities
     WHERE name = $1 AND shard = $2 AND key >= $5 AND octet_length(state) > 0
     ORDER BY key LIMIT $6";
+
+/// A late attempt replaces no receipt with a later expiry.
+const ADD_RECEIPTS: &str = "
+    new AS (
+        SELECT id, int8send(expiry_ms) AS expiry, value
+        FROM allowed, unnest($6, $7, $8) AS receipts (id, expiry_ms, value)
+    ), receipts AS (
+        INSERT INTO phalanx_parts AS old (name, key, part, value)
+        SELECT $1 || '/receipts', $5, id, expiry || value FROM new
+        ON CONFLICT (name, key, part) DO UPDATE SET value = excluded.value WHERE old.value < excluded.value
+    ), expiries AS (
+        INSERT INTO phalanx_parts (name, key, part, value) SELECT $1 || '/expiries/' || $2, expiry || $5, id, '' FROM new
+        ON CONFLICT (name, key, part) DO NOTHING
+    )";
+
+/// A row without a value shows that the key has any receipt.
+const FIND_RECEIPTS: &str = "
+    SELECT part, substr(value, 9) AS value FROM phalanx_parts
+    WHERE name = $1 || '/receipts' AND key = $5 AND part = ANY ($6)
+    UNION ALL (SELECT part, NULL FROM phalanx_parts WHERE name = $1 || '/receipts' AND key = $5 ORDER BY part LIMIT 1)";
+
+const FIRST_EXPIRY: &str = "
+    SELECT key < int8send($5) AS has_expired, part FROM phalanx_parts WHERE name = $1 || '/expiries/' || $2
+    ORDER BY key LIMIT 1";
+
+/// Rows are addressed by `ctid`, so that no plan can scan all receipts for a join.
+const SWEEP_RECEIPTS: &str = "
+    expiries AS (
+        DELETE FROM phalanx_parts WHERE ctid = ANY (ARRAY(
+            SELECT ctid FROM phalanx_parts
+            WHERE name = $1 || '/expiries/' || $2 AND key < int8send($5) AND EXISTS (TABLE allowed)
+            ORDER BY key LIMIT 1000
+        ))
+        RETURNING substr(key, 1, 8) AS expiry, substr(key, 9) AS entity, part AS id
+    ), receipts AS (
+        DELETE FROM phalanx_parts WHERE ctid = ANY (ARRAY(
+            SELECT (
+                SELECT ctid FROM phalanx_parts
+                WHERE name = $1 || '/receipts' AND key = entity AND part = id AND substr(value, 1, 8) = expiry
+            ) FROM expiries
+        ))
+    )";

@@ -6,7 +6,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use phalanx_sharding::{Claim, History, OutboxChanges, OutboxStorage, Record, Storage, StorageError, Wake, Write};
+use phalanx_sharding::{
+    Claim, History, OutboxChanges, OutboxStorage, ReceiptRecord, ReceiptStorage, Record, Storage, StorageError, Swept,
+    Wake, Write,
+};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
@@ -130,6 +133,10 @@ impl Storage for Postgres {
         Some(self)
     }
 
+    fn receipt_storage(&self) -> Option<&dyn ReceiptStorage> {
+        Some(self)
+    }
+
     fn current_history(&self) -> BoxFuture<'_, Result<Option<History>, StorageError>> {
         let probe = self.pool.run(|connection| Box::pin(View::current(connection)));
         Box::pin(probe.map(move |result: Result<View, StorageError>| match result {
@@ -176,6 +183,34 @@ impl OutboxStorage for Postgres {
         let key = key.to_owned();
         let changes = changes.clone();
         self.run(claim, move |request| Box::pin(request.stage(key, sequence, changes)))
+    }
+}
+
+impl ReceiptStorage for Postgres {
+    fn add_receipts<'a>(
+        &'a self,
+        claim: &'a Claim,
+        key: &'a str,
+        receipts: &'a [ReceiptRecord],
+    ) -> BoxFuture<'a, Result<(), StorageError>> {
+        let key = key.to_owned();
+        let receipts = receipts.to_vec();
+        self.run(claim, move |request| Box::pin(request.add_receipts(key, receipts)))
+    }
+
+    fn find_receipts<'a>(
+        &'a self,
+        claim: &'a Claim,
+        key: &'a str,
+        ids: &'a [u64],
+    ) -> BoxFuture<'a, Result<Option<Vec<Bytes>>, StorageError>> {
+        let key = key.to_owned();
+        let ids = ids.to_vec();
+        self.run(claim, move |request| Box::pin(request.find_receipts(key, ids)))
+    }
+
+    fn sweep_receipts<'a>(&'a self, claim: &'a Claim, now_ms: u64) -> BoxFuture<'a, Result<Swept, StorageError>> {
+        self.run(claim, move |request| Box::pin(request.sweep_receipts(now_ms)))
     }
 }
 

@@ -20,7 +20,7 @@ use crate::placement::Placement;
 use crate::records::{self, EPOCH_KEY, EPOCH_VALUE, HostRecord, RecordError};
 use crate::registry::{KINDS_MAX, SHARDS_MAX, is_valid_kind};
 use crate::state;
-use crate::storage::{Batch, OutboxBatch, Server};
+use crate::storage::{AddReceipts, Batch, LookupBatch, OutboxBatch, Server, SweepReceipts};
 use crate::table::{SessionId, Table};
 use crate::wire::{COORDINATOR_PATH, Close, Denial, Follow, Load, Open, Renew, Save, Version};
 
@@ -106,6 +106,16 @@ impl Coordinator {
         let shared =
             Shared { store, storage, access: Box::new(access), epoch: Mutex::default(), wanted: Notify::new() };
         let coordinator = Self(Arc::new(shared));
+        // It comes first, because a host takes a leader that does not know it for one without receipts.
+        coordinator.handle(transport, |shared, peer, batch: LookupBatch| async move {
+            shared.storage.answer(&peer.node, batch.0).await
+        });
+        coordinator.handle(transport, |shared, peer, add: AddReceipts| async move {
+            shared.storage.receipts.add(&peer.node, add).await
+        });
+        coordinator.handle(transport, |shared, peer, sweep: SweepReceipts| async move {
+            shared.storage.receipts.sweep(&peer.node, sweep).await
+        });
         coordinator.handle(transport, Shared::open);
         coordinator.handle(transport, Shared::renew);
         coordinator.handle(transport, Shared::close);

@@ -168,6 +168,11 @@ impl Gate {
         first.pop_front().or_else(|| second.pop_front())
     }
 
+    /// Returns the next messages of a key, and leaves them queued.
+    pub fn upcoming(&self, key: &str, limit: usize) -> Vec<Arc<Call>> {
+        self.activity(key).into_iter().flat_map(|activity| &activity.messages).take(limit).cloned().collect()
+    }
+
     pub fn has_queued(&self, key: &str) -> bool {
         self.activity(key).is_some_and(|activity| !activity.messages.is_empty() || !activity.chores.is_empty())
     }

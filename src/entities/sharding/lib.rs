@@ -81,7 +81,10 @@ pub use instance::{Instance, STATE_BYTES_MAX};
 pub use records::DATA_PREFIXES;
 pub use registry::{Registrations, SHARDS_MAX, ShardOptions};
 pub use report::{ActorReport, EntityFailure, HostProblem, HostReport, StuckActor};
-pub use storage::{BUILT_IN, Claim, History, OutboxChanges, OutboxStorage, Record, Storage, StorageError, Wake, Write};
+pub use storage::{
+    BUILT_IN, Claim, History, OutboxChanges, OutboxStorage, ReceiptRecord, ReceiptStorage, Record, Storage,
+    StorageError, Swept, Wake, Write,
+};
 pub use topics::{EVENT_BYTES_MAX, Subscription, TOPIC_BYTES_MAX};
 
 #[doc(hidden)]

@@ -31,8 +31,19 @@ impl Link {
         Self { transport, leader, writes: 0.into(), state_slots: Semaphore::new(STATE_REQUESTS_MAX), quota }
     }
 
-    /// Sends one request. Gives up as soon as there is another leader, since a dead one would use up the timeout.
+    /// Sends one request that the leaders of all versions know.
     pub async fn ask<M, T>(&self, request: &M, timeout: Duration) -> Result<T, Denial>
+    where
+        M: Remote<Reply = Result<T, Denial>>,
+    {
+        // A server that is starting registers its handlers one by one.
+        let reply = self.ask_if_known(request, timeout).await?;
+        reply.ok_or_else(|| Denial::Retry("the leader does not serve these actors yet".into()))
+    }
+
+    /// Returns `None` if the leader does not know the request. Gives up as soon as there is another leader, since a dead
+    /// one would use up the timeout.
+    pub async fn ask_if_known<M, T>(&self, request: &M, timeout: Duration) -> Result<Option<T>, Denial>
     where
         M: Remote<Reply = Result<T, Denial>>,
     {
@@ -47,10 +58,11 @@ impl Link {
         tokio::select! {
             biased;
             reply = self.transport.ask(&leader, COORDINATOR_PATH, request, timeout) => match reply {
-                Ok(reply) => reply,
+                Ok(reply) => reply.map(Some),
                 Err(AskError::NoProc { .. }) => {
                     Err(Denial::Retry(format!("the leader {leader} does not serve these actors yet")))
                 }
+                Err(AskError::UnknownMessage { .. }) => Ok(None),
                 Err(error) => Err(Denial::Retry(error.to_string())),
             },
             true = replaced => Err(Denial::Retry("the leader has changed".into())),

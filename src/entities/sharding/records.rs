@@ -12,6 +12,9 @@
 //! /phalanx/actors/parts/<kind>/<n>/<p>/<key>  the replies of an entity's earlier idempotent calls; see `entity`
 //! /phalanx/actors/parts/<kind>/<n>/outbox/<length of key>/<key>/<number>
 //!                                             an outbox record; its number has 20 digits
+//! /phalanx/actors/parts/receipts/<entity>/<id>/<ms>
+//!                                             an archived receipt; two hashes and its expiry, each in 16 hex digits
+//! /phalanx/actors/expiries/<ms>/<entity>/<id> empty; an index of those
 //! /phalanx/actors/wakes/<kind>/<n>/<ms>/<key> empty; an index of `StateRecord::wake_ms`, with 20 digits
 //! /phalanx/actors/storage/<kind>              the name of the entities' storage, as text; never changes
 //! ```
@@ -21,6 +24,7 @@ use bytes::Bytes;
 use phalanx_store::{Consistency, KeyValue, Op, RangeRequest, Store, StoreError};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use siphasher::sip::SipHasher13;
 
 use crate::placement::Change;
 use crate::storage::Record;
@@ -36,6 +40,8 @@ const KINDS: &str = "/phalanx/actors/kinds/";
 pub(crate) const SHARDS: &str = "/phalanx/actors/shards/";
 const STATE: &str = "/phalanx/actors/state/";
 const PARTS: &str = "/phalanx/actors/parts/";
+const RECEIPTS: &str = "/phalanx/actors/parts/receipts/";
+pub(crate) const EXPIRIES: &str = "/phalanx/actors/expiries/";
 const WAKES: &str = "/phalanx/actors/wakes/";
 const STORAGE: &str = "/phalanx/actors/storage/";
 
@@ -115,6 +121,29 @@ pub(crate) fn part_key(shard: &ShardToken, key: &str, part: u64) -> String {
 /// Returns the prefix of an entity's outbox records. The length keeps it from matching those of a longer key.
 pub(crate) fn outbox_of(shard: &ShardToken, key: &str) -> String {
     format!("{PARTS}{}/{}/outbox/{}/{key}/", shard.kind, shard.number, key.len())
+}
+
+/// Returns the prefix of an entity's archived receipts. A hash keeps their keys short.
+pub(crate) fn receipts_of(shard: &ShardToken, key: &str) -> String {
+    format!("{RECEIPTS}{:016x}/", SipHasher13::new().hash(state_key(shard, key).as_bytes()))
+}
+
+/// Returns the prefix of those with one id, the latest last. All others have expired.
+pub(crate) fn receipts_with_id(shard: &ShardToken, key: &str, id: u64) -> String {
+    format!("{}{id:016x}/", receipts_of(shard, key))
+}
+
+/// Returns the key of an archived receipt, and that of its entry among the [`EXPIRIES`].
+pub(crate) fn receipt_keys(shard: &ShardToken, key: &str, id: u64, expiry_ms: u64) -> (String, String) {
+    let prefix = receipts_with_id(shard, key, id);
+    let hashes = &prefix[RECEIPTS.len()..prefix.len() - 1];
+    (format!("{prefix}{expiry_ms:016x}"), format!("{EXPIRIES}{expiry_ms:016x}/{hashes}"))
+}
+
+/// Returns the expiry and the key of the receipt that has this entry among the [`EXPIRIES`].
+pub(crate) fn receipt_at(entry: &str) -> Option<(u64, String)> {
+    let (expiry, hashes) = entry.strip_prefix(EXPIRIES)?.split_once('/')?;
+    Some((u64::from_str_radix(expiry, 16).ok()?, format!("{RECEIPTS}{hashes}/{expiry}")))
 }
 
 /// Returns the prefix of the wake keys of a shard.

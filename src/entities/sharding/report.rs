@@ -179,6 +179,7 @@ pub(crate) enum Failure {
     Delivery,
     Alarm,
     Call,
+    Forgetting,
 }
 
 /// The totals of one name on one node.
@@ -237,7 +238,11 @@ impl Counters {
 
     /// Records a failure for reports, and logs it.
     pub fn note_failure(&self, kind: &str, key: &str, failure: Failure, what: impl Display) {
-        let description = format!("{} {what}", describe(kind, key));
+        self.note(key, failure, format!("{} {what}", describe(kind, key)));
+    }
+
+    /// Like [`Counters::note_failure`], with the whole sentence.
+    pub fn note(&self, key: &str, failure: Failure, description: String) {
         let now = Instant::now();
 
         let mut latest = self.latest_failures.lock();

@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use self::handover::Handover;
 use crate::client::Actors;
 use crate::dispatch::{Dispatch, Dispatcher, Spawn};
-use crate::entity::{ShardStorage, outage, run_alarms};
+use crate::entity::{ShardStorage, outage, run_alarms, sweep_receipts};
 use crate::gate::Gate;
 use crate::host::Shared;
 use crate::lease::Validity;
@@ -162,6 +162,7 @@ impl Shard {
             let alarms = shard.closed.clone().run_until_cancelled_owned(run_alarms(shard.clone()));
             shard.spawn_linked(alarms.map(drop));
             shard.spawn_linked(outage::watch(shard.clone()));
+            shard.spawn_linked(sweep_receipts(shard.clone()));
         }
         Ok(shard)
     }

@@ -7,6 +7,7 @@ mod history;
 mod hosts;
 mod outbox_storage;
 mod placement;
+mod receipts;
 mod repair;
 mod rewinding;
 mod sends;

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use crate::entity::Cause;
 use crate::error::StateError;
 use crate::history::Stamp;
-use crate::storage::StorageError;
-use crate::table::{KindSpec, SessionId, Table};
+use crate::storage::{Claim, StorageError};
+use crate::table::{KindSpec, Mode, SessionId, Table};
 
 /// The path of the coordinator and of saved state, on every server.
 pub(crate) const COORDINATOR_PATH: &str = "sharding/coordinator";
@@ -124,6 +124,12 @@ pub(crate) struct ShardToken {
     pub token: u64,
 }
 
+impl From<&Claim> for ShardToken {
+    fn from(claim: &Claim) -> Self {
+        Self { kind: Mode::Sharded.kind(&claim.name), number: claim.shard, token: claim.token }
+    }
+}
+
 /// Ends a session whose actors have all stopped.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Close {
@@ -198,6 +204,9 @@ pub(crate) struct Origin {
     pub window_ms: u64,
     /// An earlier attempt was lost with its node.
     pub is_repeated: bool,
+    /// For how long the receipt is kept if there is room; 0 unless that is longer than `window_ms`.
+    #[serde(default)]
+    pub long_window_ms: u64,
 }
 
 /// Identifies a call in the cluster.

@@ -170,7 +170,9 @@ fn of_node(node: &str, report: &Result<HostReport, String>, with_keys: bool) -> 
         let description = match (with_keys, failure.is_rewind) {
             (true, _) => failure.description.clone(),
             (false, true) => format!("the storage of {name} may have gone back in time"),
-            (false, false) => format!("an entity of {name} has failed a call, a send or an alarm"),
+            (false, false) => {
+                format!("an entity of {name} has failed a call, a send or an alarm, or forgotten a key early")
+            }
         };
         reports::EntityFailure { name, ago_ms: failure.ago_ms, description, is_rewind: failure.is_rewind }
     });

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
+use super::archive::report_early_loss;
 use super::message::Address;
 use super::outbox::{Limits, Outbox};
 use super::record::{Layout, Ledger, Meta, Writes, state_bytes};
@@ -270,6 +271,9 @@ impl Committer {
 
         if let Some(outdated_ms) = wake_before.filter(|_| ledger.wake_ms != wake_before) {
             storage.wakes.remove(key, outdated_ms);
+        }
+        if std::mem::take(&mut ledger.receipts.has_dropped_early) {
+            report_early_loss(&shard.site, "upgrade all servers, or implement `receipt_storage` in your own storage");
         }
         shard.site.counters.count_save();
         self.update_backlog();

@@ -10,6 +10,7 @@
 //! and do no I/O.
 
 mod alarms;
+mod archive;
 mod backlog;
 mod commit;
 mod context;
@@ -25,6 +26,7 @@ pub(crate) mod outage;
 mod outbox;
 mod outgoing;
 pub(crate) mod queries;
+mod recall;
 mod receipts;
 mod receive;
 mod record;
@@ -44,6 +46,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub(crate) use self::alarms::run as run_alarms;
+pub(crate) use self::archive::sweep as sweep_receipts;
 pub use self::context::Context;
 pub use self::declined::{DeclineReason, Declined};
 pub use self::erased::Messages;

@@ -32,7 +32,7 @@ impl Default for EntityOptions {
         Self {
             sharding: ShardOptions::default(),
             handler_timeout: Duration::from_secs(30),
-            idempotency_window: Duration::from_secs(300),
+            idempotency_window: Duration::from_hours(24),
             expire_after: None,
             state_limit: None,
             outbox_limit: UNDELIVERED_BYTES_MAX,
@@ -65,7 +65,8 @@ impl EntityOptions {
     }
 
     /// Sets for how long an entity remembers an [idempotency key](super::Ask::idempotency_key) and its reply. Defaults
-    /// to five minutes. It must be longer than the timeout of such calls.
+    /// to a day. It must be longer than the timeout of such calls. If the built-in storage lacks room, it forgets the
+    /// oldest keys early and reports that, but none within five minutes.
     pub fn idempotency_window(self, idempotency_window: Duration) -> Self {
         Self { idempotency_window, ..self }
     }

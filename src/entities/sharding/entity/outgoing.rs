@@ -11,8 +11,9 @@ use phalanx_transport::Packed;
 
 use super::message::{Acknowledgment, Address, Batch, Cause, QueueId, Stage, shortened};
 use super::outbox::{Blame, Delivery, Position, Rejection};
+use super::receipts::Receipt;
 use super::record::Ledger;
-use super::{ShardStorage, queries};
+use super::{ShardStorage, archive, queries};
 use crate::call::{Style, Target};
 use crate::error::CallError;
 use crate::report::Failure;
@@ -117,8 +118,12 @@ pub(crate) struct Permit {
 /// The result of a request.
 pub(crate) enum Completion {
     Delivered(Delivery),
-    /// The ids of receipts, each with whether it may still be needed.
-    Audited(Vec<(String, bool)>),
+    Audited {
+        /// The ids of receipts with a cause, each with whether it may still be needed.
+        verdicts: Vec<(String, bool)>,
+        /// The ids of the receipts that are now in the archive. `None` if that has failed.
+        archived: Option<Vec<String>>,
+    },
 }
 
 impl Permit {
@@ -185,7 +190,8 @@ pub(super) fn start(shard: &Arc<Shard>, key: &Arc<str>, ledger: &mut Ledger, now
     if ledger.receipts.needs_audit(now_ms)
         && let Ok(permit) = Permit::reserve(shard, key, None, 0, false)
     {
-        shard.spawn_linked(audit(shard.clone(), permit, ledger.receipts.to_audit(now_ms)));
+        let receipts = &ledger.receipts;
+        shard.spawn_linked(audit(shard.clone(), permit, receipts.to_audit(now_ms), receipts.to_archive(now_ms)));
     }
 }
 
@@ -244,8 +250,12 @@ fn rejection_by(error: &CallError, batch: &Batch) -> Rejection {
     Rejection::Failed { error: is_stuck.then(|| shortened(error)), blame }
 }
 
-/// Asks the entities that have caused these receipts whether they may repeat their requests.
-async fn audit(shard: Arc<Shard>, permit: Permit, receipts: Vec<(String, Cause)>) {
+/// Asks the entities that have caused these receipts whether they may repeat their requests, and archives the others.
+async fn audit(shard: Arc<Shard>, permit: Permit, receipts: Vec<(String, Cause)>, of_calls: Vec<Receipt>) {
+    let archived = archive::add(ShardStorage::of(&shard.site), &permit.key, of_calls).await.inspect_err(|error| {
+        tracing::debug!(actor = shard.site.kind.name, key = &*permit.key, %error, "cannot archive receipts; retrying");
+    });
+
     let mut holders: BTreeMap<Address, BTreeSet<u64>> = BTreeMap::new();
     for (_, Cause(holder, id)) in &receipts {
         holders.entry(holder.clone()).or_default().insert(*id);
@@ -260,7 +270,7 @@ async fn audit(shard: Arc<Shard>, permit: Permit, receipts: Vec<(String, Cause)>
 
     let is_needed = |Cause(holder, id): &Cause| pending[holder].as_ref().is_none_or(|ids| ids.contains(id));
     let verdicts = receipts.into_iter().map(|(id, cause)| (id, is_needed(&cause))).collect();
-    permit.report(&shard, Completion::Audited(verdicts));
+    permit.report(&shard, Completion::Audited { verdicts, archived: archived.ok() });
 }
 
 #[cfg(test)]

@@ -2,22 +2,29 @@
 //!
 //! The latest receipts are in the entity's record, which every save rewrites. Once they fill a few kilobytes they move
 //! to a numbered *part*, which is written once and deleted when all its receipts have expired. So a save stays small,
-//! however busy the entity is. A receipt is never dropped early to make room.
+//! however busy the entity is. No receipt is dropped within its sure [`Window`].
 //!
-//! One that has a [`Cause`] outlives its time until an *audit* has found that the cause is no longer pending.
+//! After that, two kinds wait for an *audit*. One that has a [`Cause`] stays until the cause is no longer pending. One
+//! with a long window stays until it is in the [archive](super::archive). Without an archive it is *held* here, up to a limit.
 
 use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
+use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::message::{Address, Cause};
+use super::message::{Address, Cause, is_default};
+use crate::clock::duration_ms;
 
 /// The largest reply that an entity remembers. A repeated call whose reply was larger fails, and is not handled again.
 pub const REMEMBERED_REPLY_BYTES_MAX: usize = 48 << 10;
 /// For how long after a delivery its receipt is kept without an audit.
 pub(super) const RECEIPT_KEPT_MS: u64 = 60_000;
+/// For how long the receipt of a call is kept even if room is short.
+const SURE_WINDOW: Duration = Duration::from_secs(300);
+/// Beyond this many bytes of receipts, the oldest that cannot be archived are dropped.
+const HELD_BYTES_MAX: usize = 16 << 20;
 /// How many parts one write deletes.
 pub(crate) const PARTS_DELETED_MAX: u64 = 64;
 /// The latest receipts move to a part once they have this many bytes.
@@ -30,11 +37,43 @@ const BYTES_MAX: usize = 48 << 20;
 const CROWDED_BYTES: usize = 32 << 20;
 const SMALL_REPLY_BYTES: usize = 256;
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// For how long a receipt is kept.
+#[derive(Clone, Copy)]
+pub(super) struct Window {
+    pub sure_ms: u64,
+    /// How long it is kept if there is room, or 0 if that is no longer.
+    pub long_ms: u64,
+}
+
+impl Window {
+    /// That of a send or an alarm, whose receipts then last as long as their cause.
+    pub const OF_WORK: Self = Self { sure_ms: RECEIPT_KEPT_MS, long_ms: 0 };
+
+    /// Without a key, only Phalanx can repeat a call's asks, and does so within their timeouts.
+    pub fn of_call(window: Duration, has_key: bool) -> Self {
+        let long_ms = if has_key && window > SURE_WINDOW { duration_ms(window) } else { 0 };
+        Self { sure_ms: duration_ms(window.min(SURE_WINDOW)), long_ms }
+    }
+
+    /// Returns the [`Receipt::until_ms`] and [`Receipt::expiry_ms`] of a new receipt.
+    pub fn ends_ms(self, now_ms: u64) -> (u64, u64) {
+        // Storages keep times as signed numbers.
+        let after = |window_ms| now_ms.saturating_add(window_ms).min(i64::MAX.unsigned_abs());
+        (after(self.sure_ms), if self.long_ms == 0 { 0 } else { after(self.long_ms) })
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Receipt {
     /// The name of the message, and the idempotency key. For a send, its outcome and its id.
     pub id: String,
+    /// The end of its sure window.
     pub until_ms: u64,
+    /// The end of its long window, or 0. Releases up to 0.1.12 ignore it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub expiry_ms: u64,
+    #[serde(skip)]
+    pub is_archived: bool,
     /// `None` if it was too large, or could not be encoded.
     pub reply: Option<Bytes>,
     /// A hash of the message's content.
@@ -48,9 +87,17 @@ pub(super) struct Receipt {
 }
 
 impl Receipt {
+    pub fn has_expired(&self, now_ms: u64) -> bool {
+        self.until_ms.max(self.expiry_ms) <= now_ms
+    }
+
+    fn needs_archive(&self, now_ms: u64) -> bool {
+        !self.is_archived && (self.until_ms..self.expiry_ms).contains(&now_ms)
+    }
+
     fn bytes(&self) -> usize {
         let cause = self.cause.as_ref().map_or(0, |Cause(Address(name, key), _)| name.len() + key.len() + 24);
-        let numbers = self.digest.iter().chain(&self.sent_ms).count() * 16;
+        let numbers = (self.digest.iter().chain(&self.sent_ms).count() + usize::from(self.expiry_ms > 0)) * 16;
         self.id.len() + self.reply.as_ref().map_or(0, Bytes::len) + numbers + cause + 32
     }
 }
@@ -66,6 +113,12 @@ pub(super) struct Receipts {
     bytes: usize,
     /// The latest [`Receipt::sent_ms`] that was dropped. A restore of the other storage can bring such a message back.
     pub forgotten_ms: Option<u64>,
+    /// Whether one was dropped within its long window since this was last reset.
+    pub has_dropped_early: bool,
+    /// Until when nothing is archived. It is 0 unless the archive is missing, or the last attempt has failed.
+    held_until_ms: u64,
+    /// The latest [`Receipt::expiry_ms`].
+    expiry_ms: u64,
 }
 
 struct Part {
@@ -106,6 +159,7 @@ impl Receipts {
 
     pub fn add(&mut self, receipt: Receipt) {
         self.bytes += receipt.bytes();
+        self.expiry_ms = self.expiry_ms.max(receipt.expiry_ms);
         self.by_id.insert(receipt.id.clone(), Box::new(receipt.clone()));
         self.latest.push(receipt);
     }
@@ -118,7 +172,21 @@ impl Receipts {
         self.first_part..self.first_part + self.parts.len() as u64
     }
 
-    /// Returns when the last receipt expires.
+    /// Keeps receipts out of the archive until this time.
+    pub fn hold_until(&mut self, time_ms: u64) {
+        self.held_until_ms = time_ms;
+    }
+
+    /// Returns when the held receipts can be archived or have all expired. It is 0 if none are held, or some must go.
+    pub fn release_ms(&self) -> u64 {
+        if self.lacks_room() { 0 } else { self.held_until_ms.min(self.expiry_ms) }
+    }
+
+    fn lacks_room(&self) -> bool {
+        self.held_until_ms > 0 && self.bytes > HELD_BYTES_MAX
+    }
+
+    /// Returns when the last sure window ends.
     pub fn until_ms(&self) -> Option<u64> {
         let latest = self.latest.iter().map(|receipt| receipt.until_ms).max();
         latest.max(self.parts.back().map(|part| part.until_ms))
@@ -129,7 +197,7 @@ impl Receipts {
         let first = self.first_part;
         while self.first_part - first < PARTS_DELETED_MAX
             && self.parts.front().is_some_and(|part| part.until_ms <= now_ms)
-            && self.parts[0].ids.iter().all(|id| self.unaudited(id, now_ms).is_none())
+            && self.parts[0].ids.iter().all(|id| !self.must_stay(id, now_ms))
             && let Some(part) = self.parts.pop_front()
         {
             part.ids.iter().for_each(|id| self.forget(id, now_ms));
@@ -138,7 +206,7 @@ impl Receipts {
         }
 
         for receipt in std::mem::take(&mut self.latest) {
-            if receipt.until_ms > now_ms || self.unaudited(&receipt.id, now_ms).is_some() {
+            if receipt.until_ms > now_ms || self.must_stay(&receipt.id, now_ms) {
                 self.latest.push(receipt);
             } else {
                 self.forget(&receipt.id, now_ms);
@@ -149,10 +217,18 @@ impl Receipts {
     }
 
     fn forget(&mut self, id: &str, now_ms: u64) {
-        if self.find(id).is_some_and(|receipt| receipt.until_ms <= now_ms) {
-            let sent_ms = self.by_id.remove(id).and_then(|receipt| receipt.sent_ms);
-            self.forgotten_ms = self.forgotten_ms.max(sent_ms);
+        if self.find(id).is_some_and(|receipt| receipt.until_ms <= now_ms)
+            && let Some(receipt) = self.by_id.remove(id)
+        {
+            self.forgotten_ms = self.forgotten_ms.max(receipt.sent_ms);
+            self.has_dropped_early |= receipt.needs_archive(now_ms);
         }
+    }
+
+    /// Returns whether a receipt must outlast its sure window.
+    fn must_stay(&self, id: &str, now_ms: u64) -> bool {
+        let needs_archive = self.find(id).is_some_and(|receipt| receipt.needs_archive(now_ms));
+        self.unaudited(id, now_ms).is_some() || (needs_archive && !self.lacks_room())
     }
 
     /// Returns the cause of a receipt that only an audit can remove.
@@ -160,9 +236,9 @@ impl Receipts {
         self.find(id).filter(|receipt| receipt.until_ms <= now_ms)?.cause.as_ref()
     }
 
-    /// Returns the ids and causes of the oldest receipts that wait for an audit. It takes whole parts, because only the
-    /// deletion of a part saves the result.
-    fn oldest_unaudited(&self, now_ms: u64) -> impl Iterator<Item = (&String, &Cause)> {
+    /// Returns the ids of the oldest receipts whose sure windows have ended. It takes whole parts, because only the
+    /// deletion of a part saves the result of an audit.
+    fn oldest(&self, now_ms: u64) -> impl Iterator<Item = &String> {
         let mut bytes = 0;
         let parts = self.parts.iter().take_while(move |part| {
             bytes += part.bytes;
@@ -172,15 +248,38 @@ impl Receipts {
         // The latest are audited together, or a steady stream of messages would cost an audit and a write each.
         let are_latest_over = self.latest.iter().all(|receipt| receipt.until_ms <= now_ms);
         let latest = self.latest.iter().filter(move |_| are_latest_over).map(|receipt| &receipt.id);
-        parts.flat_map(|part| &part.ids).chain(latest).filter_map(move |id| Some((id, self.unaudited(id, now_ms)?)))
+        parts.flat_map(|part| &part.ids).chain(latest)
+    }
+
+    fn oldest_unaudited(&self, now_ms: u64) -> impl Iterator<Item = (&String, &Cause)> {
+        self.oldest(now_ms).filter_map(move |id| Some((id, self.unaudited(id, now_ms)?)))
+    }
+
+    fn oldest_unarchived(&self, now_ms: u64) -> impl Iterator<Item = &Receipt> {
+        let oldest = (self.held_until_ms <= now_ms).then(|| self.oldest(now_ms)).into_iter().flatten();
+        oldest.filter_map(|id| self.find(id)).filter(move |receipt| receipt.needs_archive(now_ms))
     }
 
     pub fn needs_audit(&self, now_ms: u64) -> bool {
-        self.oldest_unaudited(now_ms).next().is_some()
+        self.oldest_unaudited(now_ms).next().is_some() || self.oldest_unarchived(now_ms).next().is_some()
     }
 
     pub fn to_audit(&self, now_ms: u64) -> Vec<(String, Cause)> {
         self.oldest_unaudited(now_ms).map(|(id, cause)| (id.clone(), cause.clone())).collect()
+    }
+
+    pub fn to_archive(&self, now_ms: u64) -> Vec<Receipt> {
+        self.oldest_unarchived(now_ms).cloned().collect()
+    }
+
+    /// Lets the receipts with these ids leave.
+    pub fn note_archived(&mut self, ids: &[String], now_ms: u64) {
+        for id in ids {
+            self.held_until_ms = 0;
+            if let Some(receipt) = self.by_id.get_mut(id).filter(|receipt| receipt.until_ms <= now_ms) {
+                receipt.is_archived = true;
+            }
+        }
     }
 
     /// Renews the receipts that are still needed, and lets the others expire.

@@ -7,7 +7,7 @@ use phalanx_transport::Packed;
 use tokio::time::Instant;
 
 use super::message::{Acknowledgment, Batch, Cause, Stage, Status, shortened};
-use super::receipts::RECEIPT_KEPT_MS;
+use super::receipts::Window;
 use super::turns::{Incoming, Loaded, Verdict};
 use super::{DeclineReason, Declined};
 use crate::records::encode;
@@ -93,7 +93,7 @@ impl Loaded {
             returned: returned.as_ref(),
             id: Some(receipt_id(prefix, *id)),
             origin: &origin,
-            window_ms: RECEIPT_KEPT_MS,
+            window: Window::OF_WORK,
             attempt: status.attempts.saturating_add(1),
             foreign_sent_ms: is_foreign.then_some(status.sent_ms),
         };

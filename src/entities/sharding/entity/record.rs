@@ -27,7 +27,7 @@ const DELETED_RECHECK_MS: u64 = 3_600_000;
 /// What an alarm is charged besides its name, in bytes. That is about its encoded size.
 const ALARM_BYTES: usize = 40;
 /// When an audit is repeated that has been lost. Each repetition costs a save, also if the audit has only been waiting.
-const AUDIT_RETRY_MS: u64 = 60_000;
+pub(super) const AUDIT_RETRY_MS: u64 = 60_000;
 /// When the staged records of a write are deleted if it does not complete.
 const STAGED_KEPT_MS: u64 = 1_000;
 /// How many bytes the last errors of an entity's alarms may have together.
@@ -329,8 +329,8 @@ impl Ledger {
     fn next_wake_ms(&self, retention: Retention, now_ms: u64) -> Option<u64> {
         let alarm_ms = self.alarms.values().map(|alarm| alarm.at_ms).min();
         let audit_ms = if self.receipts.needs_audit(now_ms) { now_ms + AUDIT_RETRY_MS } else { 0 };
-        let receipts_ms =
-            self.receipts.until_ms().map(|until_ms| until_ms.max(retention.receipts_from_ms).max(audit_ms));
+        let earliest_ms = retention.receipts_from_ms.max(audit_ms).max(self.receipts.release_ms());
+        let receipts_ms = self.receipts.until_ms().map(|until_ms| until_ms.max(earliest_ms));
 
         let own_ms = if self.state.is_empty() {
             let kept_ms = Some(self.changed_ms + DELETED_KEPT_MS).filter(|kept_ms| *kept_ms > now_ms);

@@ -113,6 +113,14 @@ async fn turn(shard: &Arc<Shard>, key: &Arc<str>, loaded: Option<Box<Loaded>>, c
             Box::new(Loaded::new(committer.map_err(|refusal| finish(shard, key, &call, Err(refusal))).ok()?))
         }
     };
+    if let Some(envelope) = envelope.filter(|envelope| loaded.needs_lookup(envelope)) {
+        let looking = Box::pin(loaded.look_up(envelope));
+        if let Err(refusal) = Box::pin(read_in_time(shard, &call.ticket, call.arrived, deadline, looking)).await {
+            finish(shard, key, &call, Err(refusal));
+            return Some(loaded);
+        }
+    }
+
     // Its caller may have been told during the load that it was not handled.
     if call.ticket.is_over() {
         finish(shard, key, &call, Err(Refusal::Timeout));

@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 
 use super::fingerprint::{combine, hash_bytes};
 use super::message::{Address, Cause, Message, Stage, Status};
+use super::receipts::Window;
 use super::record::Alarms;
 use super::{BoxError, ShardStorage};
 use crate::client::{Actors, KEY_BYTES_MAX};
@@ -36,7 +37,7 @@ pub(super) struct Occasion {
     pub id: u64,
     pub cause: Option<Cause>,
     /// For how long the call may be repeated.
-    pub window_ms: u64,
+    pub window: Window,
     pub attempt: u32,
 }
 
@@ -115,10 +116,16 @@ impl Scope {
         let series = combine(hash_bytes(to), hash_bytes(message));
         let number = *self.effects.lock().calls.entry(series).and_modify(|count| *count += 1).or_default();
 
-        let Occasion { id, cause, window_ms, .. } = &self.occasion;
+        let Occasion { id, cause, window, .. } = &self.occasion;
         let caller = self.entity_hash();
-        let origin =
-            Origin { digest, is_derived: true, cause: cause.clone(), window_ms: *window_ms, is_repeated: false };
+        let origin = Origin {
+            digest,
+            is_derived: true,
+            cause: cause.clone(),
+            window_ms: window.sure_ms,
+            is_repeated: false,
+            long_window_ms: window.long_ms,
+        };
         (format!("{caller:x}.{id:x}.{number}"), origin)
     }
 }

@@ -11,7 +11,7 @@ use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use phalanx_actors::{Backoff, Retry};
-use tokio::sync::{OnceCell, Semaphore};
+use tokio::sync::{Notify, OnceCell, Semaphore};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::EntityKind;
@@ -52,6 +52,8 @@ pub(crate) struct ShardStorage {
     pub(super) started_ms: u64,
     pub(super) wakes: Wakes,
     pub backlog: Backlog,
+    /// Notified when an entity has archived receipts.
+    pub(super) archived: Notify,
     pub(super) outgoing: Mutex<Outgoing>,
     pub(super) solitude: Arc<Semaphore>,
     pub(super) query_slots: Arc<Semaphore>,
@@ -94,6 +96,7 @@ impl ShardStorage {
             started_ms: now_ms(&*host.clock),
             wakes: Wakes::default(),
             backlog: Backlog::default(),
+            archived: Notify::new(),
             outgoing: Mutex::default(),
             solitude: host.solitude.clone(),
             query_slots: Arc::new(Semaphore::new(QUERIES_MAX)),
@@ -166,8 +169,16 @@ impl ShardStorage {
 
     /// Returns whether each pending send gets a record of its own.
     pub(super) fn has_outbox_records(&self) -> bool {
-        let storage = self.binding.bound().map_or(&self.binding.monitor.storage, |bound| &bound.storage);
-        storage.outbox_storage().is_some()
+        self.current().outbox_storage().is_some()
+    }
+
+    /// Returns whether each older receipt gets a record of its own.
+    pub(super) fn has_archive(&self) -> bool {
+        self.current().receipt_storage().is_some()
+    }
+
+    fn current(&self) -> &dyn Storage {
+        &**self.binding.bound().map_or(&self.binding.monitor.storage, |bound| &bound.storage)
     }
 
     /// Returns the binding of the shard whose handler is being polled, if that is in the cluster of `actors`.
@@ -183,7 +194,7 @@ impl ShardStorage {
         self.read_for(Purpose::List, read).await
     }
 
-    async fn read_for<'a, T, F>(
+    pub(super) async fn read_for<'a, T, F>(
         &'a self,
         purpose: Purpose<'a>,
         read: impl Fn(&'a dyn Storage, &'a Claim) -> F,
@@ -265,7 +276,12 @@ impl ShardStorage {
 
         let (first, end) = meta.parts;
         let parts = stream::iter(first..end).map(load).buffered(PARTS_LOADED_AT_ONCE).try_collect().await?;
-        Ok(Receipts::new(first, parts, std::mem::take(&mut meta.receipts)))
+
+        let mut receipts = Receipts::new(first, parts, std::mem::take(&mut meta.receipts));
+        if !self.has_archive() {
+            receipts.hold_until(u64::MAX);
+        }
+        Ok(receipts)
     }
 
     /// Saves a record together with changes of its outbox. Returns the write's sequence number.

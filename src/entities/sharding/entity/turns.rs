@@ -12,6 +12,7 @@ use phalanx_transport::Packed;
 use tokio::time::timeout;
 
 use super::alarms::{ALARM_RETRY, note_failure};
+use super::archive::Lookups;
 use super::commit::Committer;
 use super::erased::{Handling, Replied};
 use super::fingerprint::{combine, hash_bytes};
@@ -19,8 +20,9 @@ use super::live::Live;
 use super::message::{Cause, Message, Stage, shortened};
 use super::outbox::LimitError;
 use super::outgoing::Completion;
-use super::receipts::{RECEIPT_KEPT_MS, Receipt};
-use super::record::{Alarm, Alarms};
+use super::recall::{id_of_call, repeated_reply};
+use super::receipts::{RECEIPT_KEPT_MS, Window};
+use super::record::{AUDIT_RETRY_MS, Alarm, Alarms};
 use super::scope::{CURRENT, Effects, Occasion, Scope};
 use super::{Context, DeclineReason, Declined};
 use crate::clock::duration_ms;
@@ -39,6 +41,7 @@ pub(super) struct Loaded {
     pub committer: Committer,
     /// A turn takes it, and puts it back only if it agrees with the ledger.
     pub live: Option<Live>,
+    pub lookups: Lookups,
 }
 
 /// A call or a send.
@@ -49,9 +52,9 @@ pub(super) struct Incoming<'a> {
     /// The id of its receipt.
     pub id: Option<String>,
     pub origin: &'a Origin,
-    pub window_ms: u64,
+    pub window: Window,
     pub attempt: u32,
-    /// See [`Receipt::sent_ms`].
+    /// See [`Receipt::sent_ms`](super::receipts::Receipt::sent_ms).
     pub foreign_sent_ms: Option<u64>,
 }
 
@@ -81,7 +84,7 @@ pub(super) enum Verdict {
 
 impl Loaded {
     pub fn new(committer: Committer) -> Self {
-        Self { committer, live: None }
+        Self { committer, live: None, lookups: Lookups::default() }
     }
 
     pub async fn work(&mut self, work: &Work) -> Outcome {
@@ -114,7 +117,7 @@ impl Loaded {
         Ok(Bytes::new())
     }
 
-    fn now_ms(&self) -> u64 {
+    pub fn now_ms(&self) -> u64 {
         self.committer.storage().now_ms()
     }
 
@@ -132,7 +135,6 @@ impl Loaded {
 
     async fn answer(&mut self, envelope: &Envelope) -> Outcome {
         let Envelope { message, idempotency_key, origin, .. } = envelope;
-        let kind = &self.committer.storage().kind;
         if idempotency_key.as_deref() == Some("") {
             return Err(Refusal::Unreadable(
                 "its idempotency key is empty; use one that is unique for the request".into(),
@@ -141,9 +143,9 @@ impl Loaded {
 
         let call = Incoming {
             message,
-            id: idempotency_key.as_ref().map(|key| format!("{}/{key}", message.name())),
+            id: id_of_call(envelope),
             origin,
-            window_ms: if origin.is_derived { origin.window_ms } else { duration_ms(kind.options.idempotency_window) },
+            window: self.window_of(envelope),
             returned: None,
             attempt: 1,
             foreign_sent_ms: None,
@@ -161,43 +163,8 @@ impl Loaded {
         handled.outcome
     }
 
-    /// Returns the receipt of a message that was handled before. Otherwise ensures that there is room for one.
-    pub async fn recall(&mut self, incoming: &Incoming<'_>) -> Result<Option<Receipt>, Refusal> {
-        let Some(id) = &incoming.id else { return Ok(None) };
-
-        // Once the outer call's key may be used again, the keys that are derived from it must be free too.
-        let is_strict = incoming.origin.is_derived && incoming.origin.cause.is_none();
-        let is_valid = |receipt: &&Receipt| !is_strict || receipt.until_ms > self.now_ms();
-        if let Some(receipt) = self.committer.ledger.receipts.find(id).filter(is_valid).cloned() {
-            // Its audit must not come before the last copy of the message that is still on its way.
-            if incoming.origin.cause.is_some() {
-                let until_ms = receipt.until_ms.max(self.now_ms() + RECEIPT_KEPT_MS);
-                self.committer.change().add_receipt(Receipt { until_ms, ..receipt.clone() });
-            }
-            return Ok(Some(receipt));
-        }
-
-        if self.committer.ledger.receipts.is_full() {
-            // A write drops the receipts that have expired.
-            self.committer.change();
-            self.committer.flush().await?;
-        }
-        if self.committer.ledger.receipts.is_full() {
-            return Err(Refusal::Busy("it remembers too many idempotent calls within its window".into()));
-        }
-        Ok(None)
-    }
-
-    pub fn remember(&mut self, incoming: Incoming<'_>, reply: Option<Bytes>) {
-        let Incoming { id: Some(id), origin, window_ms, foreign_sent_ms: sent_ms, .. } = incoming else { return };
-        let until_ms = self.now_ms().saturating_add(window_ms);
-        let reply = reply.filter(|reply| reply.len() <= self.committer.ledger.receipts.reply_bytes_max());
-        let receipt = Receipt { id, until_ms, reply, digest: origin.digest, cause: origin.cause.clone(), sent_ms };
-        self.committer.change().add_receipt(receipt);
-    }
-
     pub async fn handle(&mut self, incoming: &Incoming<'_>) -> Result<Handled, Refusal> {
-        let Incoming { message, returned, id, origin, window_ms, attempt, .. } = incoming;
+        let Incoming { message, returned, id, origin, window, attempt, .. } = incoming;
         let name = if returned.is_some() { RETURN } else { message.name() };
         let id = id.as_ref().map(hash_bytes);
         if id.is_some() || origin.is_repeated {
@@ -214,7 +181,7 @@ impl Loaded {
 
         let mut live = self.take_live()?;
         let id = id.unwrap_or_else(|| self.committer.storage().new_id());
-        let scope = self.scope(Occasion { id, cause: origin.cause.clone(), window_ms: *window_ms, attempt: *attempt });
+        let scope = self.scope(Occasion { id, cause: origin.cause.clone(), window: *window, attempt: *attempt });
         scope.effects.lock().continues_work = origin.cause.is_some() && !origin.is_derived;
         let mut ctx = Context::new(scope.clone());
         let ran = match incoming.begin(&mut live, &mut ctx) {
@@ -292,7 +259,7 @@ impl Loaded {
         let site = self.committer.shard.site.clone();
         let cause = Cause(self.committer.address(), alarm.id);
         let attempt = alarm.failures.saturating_add(1);
-        let scope = self.scope(Occasion { id: alarm.id, cause: Some(cause), window_ms: RECEIPT_KEPT_MS, attempt });
+        let scope = self.scope(Occasion { id: alarm.id, cause: Some(cause), window: Window::OF_WORK, attempt });
         let mut ctx = Context::new(scope.clone());
         ctx.cancel_alarm(&name);
         let other_alarms = scope.effects.lock().alarms.clone();
@@ -320,10 +287,17 @@ impl Loaded {
                     self.committer.change();
                 }
             }
-            Completion::Audited(verdicts) => {
+            Completion::Audited { verdicts, archived } => {
                 // The receipts that are renewed can fill a part by themselves.
                 self.committer.flush().await?;
-                self.committer.change().receipts.apply_audit(verdicts, now_ms, now_ms + RECEIPT_KEPT_MS);
+                self.lookups = Lookups::default();
+
+                let receipts = &mut self.committer.change().receipts;
+                receipts.apply_audit(verdicts, now_ms, now_ms + RECEIPT_KEPT_MS);
+                match archived {
+                    Some(ids) => receipts.note_archived(ids, now_ms),
+                    None => receipts.hold_until(now_ms + AUDIT_RETRY_MS),
+                }
             }
         }
         Ok(())
@@ -498,17 +472,6 @@ fn log_first_rollback(handler: &str, live: &Live, scope: &Scope, alarms_before: 
 /// Returns how errors name an alarm. Its hash identifies a saved suspect.
 pub(super) fn describe_alarm(name: &str) -> String {
     format!("the alarm {name:?}")
-}
-
-fn repeated_reply(receipt: Receipt, origin: &Origin) -> Outcome {
-    if receipt.digest.zip(origin.digest).is_some_and(|(first, repeated)| first != repeated) {
-        return Err(Refusal::Unreadable(if origin.is_derived {
-            "an earlier run of the calling handler has sent other content; use `ctx.send`, or `repeatable`".into()
-        } else {
-            "its idempotency key was used for another request; use a new key for each request".into()
-        }));
-    }
-    receipt.reply.ok_or_else(|| Refusal::BadReply("it was handled before, and its reply was too large to keep".into()))
 }
 
 /// Returns the next attempt of an alarm that has failed.

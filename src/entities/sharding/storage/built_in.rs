@@ -6,13 +6,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
-use futures::future::{BoxFuture, join};
+use futures::future::{BoxFuture, join3};
 use futures::stream::FuturesUnordered;
 use tokio::sync::{Mutex, mpsc, oneshot};
 
-use super::server::{Answer, Batch, Operation};
-use super::{Claim, OutboxChanges, OutboxStorage, Record, Storage, StorageError, Wake, Write};
+use super::server::{Answer, Batch, LookupBatch, Operation};
+use super::{
+    AddReceipts, Claim, OutboxChanges, OutboxStorage, ReceiptRecord, ReceiptStorage, Record, Storage, StorageError,
+    SweepReceipts, Swept, Wake, Write,
+};
 use crate::link::Link;
+use crate::wire::Denial;
 
 /// The [name](Storage::name) of the built-in storage.
 pub const BUILT_IN: &str = "built-in";
@@ -39,6 +43,8 @@ pub(crate) struct BuiltIn {
     writes: Queue,
     /// Lists of keys are apart too, so that a long one delays no load.
     lists: Queue,
+    /// Lookups of receipts, which are sent as a [`LookupBatch`].
+    lookups: Queue,
 }
 
 struct Queue {
@@ -93,8 +99,9 @@ async fn send(link: &Link, queued: Vec<Queued>) {
     let split = queued.into_iter().map(|(claim, operation, reply_to)| ((claim, operation), reply_to));
     let (operations, reply_to): (Vec<_>, Vec<_>) = split.unzip();
 
+    let is_lookup = matches!(operations.first(), Some((_, Operation::FindReceipts(..))));
     let batch = Batch { operations, quota: link.quota };
-    let answers = link.ask(&batch, BATCH_TIMEOUT).await;
+    let answers = if is_lookup { look_up(link, batch).await } else { link.ask(&batch, BATCH_TIMEOUT).await };
 
     let answers = answers.unwrap_or_else(|denial| vec![Err(denial.into()); reply_to.len()]);
     for (reply_to, answer) in reply_to.into_iter().zip(answers) {
@@ -103,13 +110,22 @@ async fn send(link: &Link, queued: Vec<Queued>) {
     }
 }
 
+async fn look_up(link: &Link, batch: Batch) -> Result<Vec<Result<Answer, StorageError>>, Denial> {
+    let count = batch.operations.len();
+    let answers = link.ask_if_known(&LookupBatch(batch), BATCH_TIMEOUT).await?;
+
+    // While a server of 0.1.12 leads, keys last as long as they did in that version. The next leader may have some.
+    Ok(answers.unwrap_or_else(|| vec![Ok(Answer::Receipts(Some(Vec::new()))); count]))
+}
+
 impl BuiltIn {
     pub fn new(link: Arc<Link>) -> Self {
-        Self { link, reads: Queue::new(), writes: Queue::new(), lists: Queue::new() }
+        Self { link, reads: Queue::new(), writes: Queue::new(), lists: Queue::new(), lookups: Queue::new() }
     }
 
     pub async fn send_reads(&self) {
-        join(self.reads.send_batches(&self.link), self.lists.send_batches(&self.link)).await;
+        let link = &self.link;
+        join3(self.reads.send_batches(link), self.lists.send_batches(link), self.lookups.send_batches(link)).await;
     }
 
     pub async fn send_writes(&self) {
@@ -200,6 +216,48 @@ impl Storage for BuiltIn {
 
     fn outbox_storage(&self) -> Option<&dyn OutboxStorage> {
         Some(self)
+    }
+
+    fn receipt_storage(&self) -> Option<&dyn ReceiptStorage> {
+        Some(self)
+    }
+}
+
+impl ReceiptStorage for BuiltIn {
+    fn add_receipts<'a>(
+        &'a self,
+        claim: &'a Claim,
+        key: &'a str,
+        receipts: &'a [ReceiptRecord],
+    ) -> BoxFuture<'a, Result<(), StorageError>> {
+        Box::pin(async move {
+            let _slot = self.link.state_slots.acquire().await;
+            let request = AddReceipts { claim: claim.clone(), key: key.to_owned(), receipts: receipts.to_vec() };
+            let added = self.link.ask_if_known(&request, BATCH_TIMEOUT).await?;
+            added.ok_or_else(|| StorageError::Failed("the leader runs an earlier version of Phalanx".into()))
+        })
+    }
+
+    fn find_receipts<'a>(
+        &'a self,
+        claim: &'a Claim,
+        key: &'a str,
+        ids: &'a [u64],
+    ) -> BoxFuture<'a, Result<Option<Vec<Bytes>>, StorageError>> {
+        Box::pin(async move {
+            match self.lookups.request(claim, Operation::FindReceipts(key.to_owned(), ids.to_vec())).await? {
+                Answer::Receipts(values) => Ok(values),
+                other => unexpected(other),
+            }
+        })
+    }
+
+    fn sweep_receipts<'a>(&'a self, claim: &'a Claim, now_ms: u64) -> BoxFuture<'a, Result<Swept, StorageError>> {
+        Box::pin(async move {
+            let _slot = self.link.state_slots.acquire().await;
+            let request = SweepReceipts { claim: claim.clone(), now_ms, quota: self.link.quota };
+            Ok(self.link.ask_if_known(&request, BATCH_TIMEOUT).await?.unwrap_or(Swept::Done))
+        })
     }
 }
 

@@ -4,6 +4,8 @@ mod built_in;
 mod outbox;
 mod outbox_records;
 mod quota;
+mod receipt_records;
+mod receipts;
 mod server;
 
 use std::ops::Range;
@@ -18,7 +20,10 @@ pub(crate) use self::built_in::{BuiltIn, STATE_LIMIT_MAX};
 pub(crate) use self::outbox::{OUTBOX_CHANGE_BYTES_MAX, OUTBOX_CHANGES_MAX};
 pub use self::outbox::{OutboxChanges, OutboxStorage};
 pub(crate) use self::quota::Quota;
-pub(crate) use self::server::{Batch, OutboxBatch, Server, stored_keys};
+pub(crate) use self::receipt_records::{AddReceipts, SweepReceipts};
+pub(crate) use self::receipts::{RECEIPTS_ADDED_MAX, RECEIPTS_FOUND_MAX};
+pub use self::receipts::{ReceiptRecord, ReceiptStorage, Swept};
+pub(crate) use self::server::{Batch, LookupBatch, OutboxBatch, Server, stored_keys};
 
 /// A place for the state of entities, in place of the built-in store. See
 /// [`EntityOptions::storage`](crate::EntityOptions::storage).
@@ -88,6 +93,12 @@ pub trait Storage: Send + Sync + 'static {
     /// Returns where each pending send gets a record of its own. By default all are part of their sender's [`Record`], and
     /// share its limit.
     fn outbox_storage(&self) -> Option<&dyn OutboxStorage> {
+        None
+    }
+
+    /// Returns where each older receipt gets a record of its own. By default all stay in their entity's parts, which each
+    /// activation loads, and the oldest are dropped beyond 16 MiB. A wrapper must forward this method.
+    fn receipt_storage(&self) -> Option<&dyn ReceiptStorage> {
         None
     }
 

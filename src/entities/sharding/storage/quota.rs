@@ -36,17 +36,31 @@ impl Quota {
             return Ok(());
         }
 
-        let others = match measured.others.filter(|(_, at)| at.elapsed() < OTHERS_VALID_FOR) {
-            Some((others, _)) => others,
-            None => measured.others.insert((measure_others(store).await?, Instant::now())).0,
-        };
-        let used = total.saturating_sub(others);
+        let used = total.saturating_sub(measured.others(store).await?);
         if used < quota {
             return Ok(());
         }
         Err(StorageError::Full(format!(
             "the actors have saved {used} bytes, and their quota is {quota}; delete state or raise `actor_state_quota`"
         )))
+    }
+
+    /// Returns by how many bytes the actors exceed `limit` now.
+    pub async fn excess(&self, store: &dyn Store, limit: u64) -> Result<u64, StoreError> {
+        let excess = store.status().bytes.saturating_sub(limit);
+        if excess == 0 {
+            return Ok(0);
+        }
+        Ok(excess.saturating_sub(self.0.lock().await.others(store).await?))
+    }
+}
+
+impl Measured {
+    async fn others(&mut self, store: &dyn Store) -> Result<u64, StoreError> {
+        match self.others.filter(|(_, at)| at.elapsed() < OTHERS_VALID_FOR) {
+            Some((others, _)) => Ok(others),
+            None => Ok(self.others.insert((measure_others(store).await?, Instant::now())).0),
+        }
     }
 }
 

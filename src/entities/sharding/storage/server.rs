@@ -10,9 +10,10 @@ use serde::{Deserialize, Serialize};
 
 use super::built_in::RECORD_BYTES_MAX;
 use super::outbox_records::{CHANGE_OVERHEAD_BYTES, OutboxRecords, are_valid, change_bytes};
+use super::receipt_records::ReceiptRecords;
 use super::{
-    BUILT_IN, Claim, OUTBOX_CHANGE_BYTES_MAX, OUTBOX_CHANGES_MAX, OutboxChanges, Quota, Record, StorageError, Wake,
-    Write,
+    BUILT_IN, Claim, OUTBOX_CHANGE_BYTES_MAX, OUTBOX_CHANGES_MAX, OutboxChanges, Quota, RECEIPTS_FOUND_MAX, Record,
+    StorageError, Wake, Write,
 };
 use crate::client::KEY_BYTES_MAX;
 use crate::entity::{Meta, PARTS_DELETED_MAX};
@@ -20,7 +21,6 @@ use crate::inspect::PAGE_KEYS_MAX;
 use crate::instance::STATE_BYTES_MAX;
 use crate::records::{self, CLUSTER_KEY, EPOCH_KEY, RecordError, StateRecord};
 use crate::state::check_owner;
-use crate::table::Mode;
 use crate::wire::{Denial, Save, ShardToken, requests};
 
 /// The most that one write may have: a state, its meta data and a part.
@@ -45,7 +45,13 @@ pub(crate) struct Batch {
 #[serde(transparent)]
 pub(crate) struct OutboxBatch(pub Batch);
 
+/// A batch of [`Operation::FindReceipts`]. A leader of 0.1.12 refuses it as unknown, and could not decode it as a [`Batch`].
+#[derive(Serialize, Deserialize)]
+#[serde(transparent)]
+pub(crate) struct LookupBatch(pub Batch);
+
 requests! {
+    LookupBatch => Result<Vec<Result<Answer, StorageError>>, Denial>,
     Batch => Result<Vec<Result<Answer, StorageError>>, Denial>,
     OutboxBatch => Result<Vec<Result<Answer, StorageError>>, Denial>,
 }
@@ -62,6 +68,7 @@ pub(super) enum Operation {
     LoadOutbox(String, u64),
     SaveWithOutbox(Write, OutboxChanges),
     StageOutbox(String, u64, OutboxChanges),
+    FindReceipts(String, Vec<u64>),
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -73,6 +80,7 @@ pub(crate) enum Answer {
     Wakes(Vec<Wake>),
     Keys(Vec<(String, u64)>),
     Outbox(Vec<(u64, Bytes)>),
+    Receipts(Option<Vec<Bytes>>),
 }
 
 impl Operation {
@@ -112,6 +120,7 @@ impl Answer {
             Self::Wakes(wakes) => wakes.iter().map(|wake| wake.key.len() + 16).sum(),
             Self::Keys(keys) => keys.iter().map(|(key, _)| key.len() + 16).sum(),
             Self::Outbox(page) => page.iter().map(|(_, record)| record.len() + 16).sum(),
+            Self::Receipts(values) => values.iter().flatten().map(Bytes::len).sum(),
             Self::Done | Self::Cluster(_) | Self::Record(None) | Self::Part(None) => 0,
         }
     }
@@ -141,7 +150,8 @@ impl From<RecordError> for StorageError {
 
 pub(crate) struct Server {
     store: Arc<dyn Store>,
-    quota: Quota,
+    quota: Arc<Quota>,
+    pub receipts: ReceiptRecords,
 }
 
 /// What an operation needs after its reads.
@@ -152,7 +162,8 @@ enum Step {
 
 impl Server {
     pub fn new(store: Arc<dyn Store>) -> Self {
-        Self { store, quota: Quota::default() }
+        let quota = Arc::new(Quota::default());
+        Self { receipts: ReceiptRecords::new(store.clone(), quota.clone()), store, quota }
     }
 
     pub async fn answer(&self, node: &str, batch: Batch) -> Result<Vec<Result<Answer, StorageError>>, Denial> {
@@ -195,7 +206,7 @@ impl Server {
     }
 
     async fn prepare(&self, node: &str, claim: Claim, operation: Operation, quota: u64) -> Result<Step, StorageError> {
-        let shard = ShardToken { kind: Mode::Sharded.kind(&claim.name), number: claim.shard, token: claim.token };
+        let shard = ShardToken::from(&claim);
         check_owner(&*self.store, node, &shard).await?;
         if !operation.is_within_limits() {
             return Err(beyond_limits());
@@ -217,6 +228,8 @@ impl Server {
             Operation::LoadOutbox(key, first) => {
                 Answer::Outbox(OutboxRecords::new(&*self.store, &shard, &key).page(first).await?)
             }
+            Operation::FindReceipts(_, ids) if ids.len() > RECEIPTS_FOUND_MAX => return Err(beyond_limits()),
+            Operation::FindReceipts(key, ids) => Answer::Receipts(self.receipts.find(&shard, &key, &ids).await?),
             Operation::Save(write) => return self.save(&shard, write, None, quota).await,
             Operation::SaveWithOutbox(write, changes) => return self.save(&shard, write, Some(changes), quota).await,
             Operation::StageOutbox(key, sequence, changes) => {

@@ -275,7 +275,7 @@ async fn idempotent_calls_survive_a_crash_and_count_once() {
     assert_eq!(second.balance("k").await, 0);
 
     // After the window, nothing of the entity is left.
-    skip(&world, 400);
+    skip(&world, 90_000);
     until(|| ["state", "parts", "wakes"].map(|folder| world.stored(folder)) == [0, 0, 0]).await;
     assert_eq!(add(1).await, Ok(1));
     world.end().await;

@@ -137,6 +137,17 @@ fn a_staged_write_that_is_cut_off_sends_nothing_and_leaves_nothing() {
 }
 
 #[test]
+fn a_declined_message_takes_none_of_its_receivers_room() {
+    let mut outbox = Outbox::default();
+    let overflows = |outbox: &Outbox| outbox.take_overflow(&mut vec![message(9, "a", 1 << 20)], LIMITS).len();
+    (1..=3).for_each(|id| outbox.add(message(id, "a", 1 << 20)));
+    assert_eq!(overflows(&outbox), 1);
+
+    deliver(&mut outbox, Some(Rejection::Declined(DeclineReason::unknown())));
+    assert_eq!(overflows(&outbox), 0);
+}
+
+#[test]
 fn stages_survive_a_version_that_drops_the_statuses() {
     let mut disk = Disk::default();
     let mut ledger = disk.load();
