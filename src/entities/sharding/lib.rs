@@ -67,7 +67,7 @@ pub use clock::{Clock, SkippingClock};
 pub use coordinator::{Access, Coordinator};
 pub use entity::{
     Ask, BoxError, Context, DeclineReason, Declined, Entity, EntityOptions, EntityRef, Handle, HasMessage, HasMessages,
-    MessageOf, Messages, REMEMBERED_REPLY_BYTES_MAX, SavedState, UNDELIVERED_BYTES_MAX,
+    MessageOf, Messages, REMEMBERED_REPLY_BYTES_MAX, RefusedKey, SavedState, UNDELIVERED_BYTES_MAX,
 };
 pub use error::{CallError, HostError, StateError, TopicError};
 pub use gate::QUEUE_BYTES_MAX;

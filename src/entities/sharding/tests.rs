@@ -8,6 +8,7 @@ mod hosts;
 mod outbox_storage;
 mod placement;
 mod receipts;
+mod renames;
 mod repair;
 mod rewinding;
 mod sends;

@@ -1,5 +1,7 @@
 //! Encodes state, and reads it back before it is saved. Pure.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
@@ -15,6 +17,8 @@ const DEEP_STACK_BYTES: usize = 128 << 20;
 pub(crate) struct Encoded {
     pub bytes: Bytes,
     pub hash: u64,
+    /// The names of the fields that `skip_serializing_if` has left out.
+    pub skipped: BTreeSet<&'static str>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -32,7 +36,7 @@ pub(crate) enum EncodingError {
     Altered,
     #[error(
         "that would drop the saved field {0}, which this code does not know; finish the upgrade, or raise \
-         `Entity::VERSION` to remove the field"
+         `Entity::VERSION` and drop the field in `Entity::migrate`"
     )]
     UnknownField(String),
 }
@@ -44,9 +48,9 @@ impl From<EncodingError> for StateError {
 }
 
 pub(crate) fn encode(value: &impl Serialize) -> Result<Encoded, EncodingError> {
-    let Fingerprint { hash, depth, .. } = Fingerprint::of(value, Ignoring::Order)?;
+    let (Fingerprint { hash, depth, .. }, skipped) = Fingerprint::with_skipped(value, Ignoring::Order)?;
     let bytes = with_stack(depth > SHALLOW_DEPTH, || rmp_serde::to_vec_named(value))?;
-    Ok(Encoded { bytes: bytes.into(), hash })
+    Ok(Encoded { bytes: bytes.into(), hash, skipped })
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, rmp_serde::decode::Error> {

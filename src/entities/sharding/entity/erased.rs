@@ -7,8 +7,10 @@ use futures::future::LocalBoxFuture;
 use phalanx_transport::Packed;
 use serde::de::DeserializeOwned;
 
+use super::comparison::Comparison;
 use super::encoding::{self, Encoded, EncodingError};
 use super::fingerprint::{Fingerprint, Ignoring};
+use super::saved_state::refuse_renames;
 use super::{BoxError, Context, Declined, Entity, Handle, HasMessage, SavedState, Scope};
 use crate::wire::{Outcome, Refusal};
 
@@ -80,9 +82,11 @@ pub(super) trait AnyEntity {
     fn encode(&self) -> Result<Encoded, EncodingError>;
     /// See [`encoding::verify`].
     fn verify(&self, bytes: &[u8], hash: u64) -> Result<(), EncodingError>;
+    /// See [`compare`].
+    fn compare(&self, saved: &SavedState, encoded: &Encoded) -> Comparison;
 }
 
-/// Creates an entity from its saved state, or else from its default.
+/// Creates an entity from its saved state, or else from its default. Check the former with [`refuse_renames`].
 pub(super) type Create = Box<dyn Fn(Option<SavedState>) -> Result<Box<dyn AnyEntity>, BoxError> + Send + Sync>;
 
 /// Also returns the names of the entity's messages.
@@ -93,7 +97,7 @@ pub(super) fn creator<E: Entity>() -> (Create, Vec<&'static str>) {
     let messages = Arc::new(messages);
 
     let create: Create = Box::new(move |saved| {
-        let entity = saved.map_or_else(|| Ok(E::default()), restore)?;
+        let entity = saved.map_or_else(|| Ok(E::default()), convert)?;
         Ok(Box::new(Typed { entity, messages: messages.clone() }))
     });
     (create, names)
@@ -110,7 +114,22 @@ pub(super) fn checked<E: Entity>(scope: &Scope, message: Packed) -> Result<Packe
     Ok(message)
 }
 
+/// Loads an entity as its host would.
 pub(super) fn restore<E: Entity>(saved: SavedState) -> Result<E, BoxError> {
+    let entity = convert(saved.clone())?;
+    refuse_renames(&compare::<E>(&saved, &encoding::encode(&entity)?))?;
+    Ok(entity)
+}
+
+/// Compares a state with the encoding of the entity that was created from it. A migration checks for itself.
+fn compare<E: Entity>(saved: &SavedState, encoded: &Encoded) -> Comparison {
+    match saved.version == E::VERSION {
+        true => Comparison::of::<E>(&saved.state, &saved.omitted, encoded),
+        false => Comparison::default(),
+    }
+}
+
+fn convert<E: Entity>(saved: SavedState) -> Result<E, BoxError> {
     match saved.version.cmp(&E::VERSION) {
         Ordering::Equal => saved.decode(),
         Ordering::Less => E::migrate(saved),
@@ -155,5 +174,9 @@ impl<E: Entity> AnyEntity for Typed<E> {
 
     fn verify(&self, bytes: &[u8], hash: u64) -> Result<(), EncodingError> {
         encoding::verify::<E>(bytes, hash)
+    }
+
+    fn compare(&self, saved: &SavedState, encoded: &Encoded) -> Comparison {
+        compare::<E>(saved, encoded)
     }
 }

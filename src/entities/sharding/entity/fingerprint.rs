@@ -4,6 +4,8 @@
 //! Receipts store these hashes, so they must never change.
 
 use std::any::type_name;
+use std::cell::RefCell;
+use std::collections::BTreeSet;
 
 use rmp_serde::encode::Error;
 use serde::ser::{self, Serialize, Serializer};
@@ -38,7 +40,14 @@ pub(super) struct Fingerprint {
 
 impl Fingerprint {
     pub fn of(value: &impl Serialize, ignoring: Ignoring) -> Result<Self, Error> {
-        value.serialize(Hashing { ignoring, level: 0 })
+        Ok(Self::with_skipped(value, ignoring)?.0)
+    }
+
+    /// Also returns the names of the fields that `skip_serializing_if` leaves out. Serde hides those beside `flatten`.
+    pub fn with_skipped(value: &impl Serialize, ignoring: Ignoring) -> Result<(Self, BTreeSet<&'static str>), Error> {
+        let skipped = RefCell::default();
+        let fingerprint = value.serialize(Hashing { ignoring, level: 0, skipped: &skipped })?;
+        Ok((fingerprint, skipped.into_inner()))
     }
 }
 
@@ -64,13 +73,14 @@ fn leaf(hash: u64, is_blank: bool) -> Hashed {
 }
 
 #[derive(Clone, Copy)]
-struct Hashing {
+struct Hashing<'a> {
     ignoring: Ignoring,
     level: usize,
+    skipped: &'a RefCell<BTreeSet<&'static str>>,
 }
 
-impl Hashing {
-    fn open(self, label: &str) -> Result<Container, Error> {
+impl<'a> Hashing<'a> {
+    fn open(self, label: &str) -> Result<Container<'a>, Error> {
         if self.level >= DEPTH_MAX {
             return Err(ser::Error::custom(format_args!("it is nested more than {DEPTH_MAX} levels deep")));
         }
@@ -86,8 +96,8 @@ impl Hashing {
     }
 }
 
-struct Container {
-    inner: Hashing,
+struct Container<'a> {
+    inner: Hashing<'a>,
     sum: Fingerprint,
     /// The index of the next element, or the hash of its key.
     place: u64,
@@ -96,7 +106,7 @@ struct Container {
     skips_blanks: bool,
 }
 
-impl Container {
+impl Container<'_> {
     fn visit<T: Serialize + ?Sized>(&mut self, value: &T) -> Hashed {
         let visited = stacker::maybe_grow(LEVEL_STACK_BYTES, STACK_STEP_BYTES, || value.serialize(self.inner))?;
         self.sum.depth = self.sum.depth.max(visited.depth + 1);
@@ -123,16 +133,16 @@ macro_rules! integers {
     )*};
 }
 
-impl Serializer for Hashing {
+impl<'a> Serializer for Hashing<'a> {
     type Ok = Fingerprint;
     type Error = Error;
-    type SerializeSeq = Container;
-    type SerializeTuple = Container;
-    type SerializeTupleStruct = Container;
-    type SerializeTupleVariant = Container;
-    type SerializeMap = Container;
-    type SerializeStruct = Container;
-    type SerializeStructVariant = Container;
+    type SerializeSeq = Container<'a>;
+    type SerializeTuple = Container<'a>;
+    type SerializeTupleStruct = Container<'a>;
+    type SerializeTupleVariant = Container<'a>;
+    type SerializeMap = Container<'a>;
+    type SerializeStruct = Container<'a>;
+    type SerializeStructVariant = Container<'a>;
 
     integers!(serialize_i8(i8), serialize_i16(i16), serialize_i32(i32), serialize_i64(i64), serialize_bool(bool));
     integers!(serialize_u8(u8), serialize_u16(u16), serialize_u32(u32), serialize_u64(u64));
@@ -204,7 +214,7 @@ impl Serializer for Hashing {
         Ok(Fingerprint { is_err: (name, variant) == ("Result", "Err"), ..container.sum })
     }
 
-    fn serialize_seq(self, _: Option<usize>) -> Result<Container, Error> {
+    fn serialize_seq(self, _: Option<usize>) -> Result<Container<'a>, Error> {
         Ok(Container { is_ordered: self.ignoring != Ignoring::Order, ..self.open("[")? })
     }
 
@@ -218,34 +228,34 @@ impl Serializer for Hashing {
         Ok(container.sum)
     }
 
-    fn serialize_tuple(self, _: usize) -> Result<Container, Error> {
+    fn serialize_tuple(self, _: usize) -> Result<Container<'a>, Error> {
         self.open("(")
     }
 
-    fn serialize_tuple_struct(self, _: &str, _: usize) -> Result<Container, Error> {
+    fn serialize_tuple_struct(self, _: &str, _: usize) -> Result<Container<'a>, Error> {
         self.open("(")
     }
 
-    fn serialize_tuple_variant(self, _: &str, _: u32, variant: &str, _: usize) -> Result<Container, Error> {
+    fn serialize_tuple_variant(self, _: &str, _: u32, variant: &str, _: usize) -> Result<Container<'a>, Error> {
         self.open(variant)
     }
 
-    fn serialize_map(self, _: Option<usize>) -> Result<Container, Error> {
+    fn serialize_map(self, _: Option<usize>) -> Result<Container<'a>, Error> {
         self.open("{")
     }
 
-    fn serialize_struct(self, name: &str, _: usize) -> Result<Container, Error> {
+    fn serialize_struct(self, name: &str, _: usize) -> Result<Container<'a>, Error> {
         Ok(Container { is_ignored: self.ignoring == Ignoring::Times && name == "SystemTime", ..self.open("{")? })
     }
 
-    fn serialize_struct_variant(self, _: &str, _: u32, variant: &str, _: usize) -> Result<Container, Error> {
+    fn serialize_struct_variant(self, _: &str, _: u32, variant: &str, _: usize) -> Result<Container<'a>, Error> {
         self.open(variant)
     }
 }
 
 macro_rules! containers {
     ($($kind:ident::$method:ident($($name:ident)?)),*) => {$(
-        impl ser::$kind for Container {
+        impl ser::$kind for Container<'_> {
             type Ok = Fingerprint;
             type Error = Error;
 
@@ -256,6 +266,13 @@ macro_rules! containers {
                 )?
                 self.add(value)
             }
+
+            $(
+                fn skip_field(&mut self, $name: &'static str) -> Result<(), Error> {
+                    self.inner.skipped.borrow_mut().insert($name);
+                    Ok(())
+                }
+            )?
 
             fn end(self) -> Hashed {
                 Ok(self.sum)
@@ -268,7 +285,7 @@ containers!(SerializeSeq::serialize_element(), SerializeTuple::serialize_element
 containers!(SerializeTupleStruct::serialize_field(), SerializeTupleVariant::serialize_field());
 containers!(SerializeStruct::serialize_field(name), SerializeStructVariant::serialize_field(name));
 
-impl ser::SerializeMap for Container {
+impl ser::SerializeMap for Container<'_> {
     type Ok = Fingerprint;
     type Error = Error;
 

@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::SavedState;
 use super::commit::Committer;
+use super::comparison::Omitted;
 use super::encoding::{Encoded, EncodingError};
 use super::erased::AnyEntity;
+use super::saved_state::refuse_renames;
 use super::scope::Effects;
 use super::unknown_fields::UnknownFields;
 use crate::wire::Refusal;
@@ -23,10 +24,9 @@ impl Live {
     pub fn create(committer: &Committer) -> Result<Self, Refusal> {
         let kind = &committer.storage().kind;
         let state = &committer.ledger.state;
-        let version = committer.ledger.version;
+        let saved = (!state.is_empty()).then(|| committer.ledger.saved_state());
         let create = || {
-            let saved = (!state.is_empty()).then(|| SavedState { version, state: state.clone() });
-            let entity = (kind.create)(saved).map_err(|error| Refusal::undecodable(&error))?;
+            let entity = (kind.create)(saved.clone()).map_err(|error| Refusal::undecodable(&error))?;
             let encoded =
                 entity.encode().map_err(|error| Refusal::Unavailable(format!("cannot encode its state: {error}")))?;
             Ok::<_, Refusal>((entity, encoded))
@@ -37,10 +37,9 @@ impl Live {
             return Ok(Self { entity, unchanged: Some(Encoded { bytes: state.clone(), ..encoded }), unknown: None });
         }
 
-        // A migration drops fields on purpose.
-        let is_equivalent = |bytes: &[u8]| entity.verify(bytes, encoded.hash).is_ok();
-        let may_have_unknown = version == kind.version && !state.is_empty();
-        let unknown = may_have_unknown.then(|| UnknownFields::find(state, &encoded.bytes, is_equivalent)).flatten();
+        let comparison = saved.as_ref().map(|saved| entity.compare(saved, &encoded)).unwrap_or_default();
+        refuse_renames(&comparison).map_err(|error| Refusal::undecodable(&error))?;
+        let unknown = UnknownFields::keep(state, &encoded.bytes, &comparison.unread);
 
         // A default such as a random id would be another one after the next load.
         let is_reproducible = create()?.1.hash == encoded.hash;
@@ -70,5 +69,12 @@ impl Live {
         self.entity.verify(&state, encoded.hash)?;
         self.unchanged = Some(encoded);
         Ok(Some(state))
+    }
+
+    /// Returns what to save beside the result of [`Self::changed_state`], given what was saved before.
+    pub fn omitted(&self, before: &Omitted) -> Omitted {
+        // The writer of the fields that are carried along may have known further ones.
+        let carried = if self.unknown.is_some() { before.clone() } else { Omitted::default() };
+        self.unchanged.iter().fold(carried, |omitted, encoded| omitted.with(&encoded.skipped))
     }
 }

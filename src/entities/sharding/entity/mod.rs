@@ -13,6 +13,7 @@ mod alarms;
 mod archive;
 mod backlog;
 mod commit;
+mod comparison;
 mod context;
 mod declined;
 pub(crate) mod encoding;
@@ -33,6 +34,7 @@ mod record;
 mod reference;
 mod repair;
 mod runner;
+mod saved_state;
 mod scope;
 mod shard_storage;
 mod suspects;
@@ -41,7 +43,6 @@ mod unknown_fields;
 
 use std::error::Error;
 
-use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -56,12 +57,14 @@ pub(crate) use self::options::EntityKind;
 pub use self::options::EntityOptions;
 pub use self::outbox::UNDELIVERED_BYTES_MAX;
 pub(crate) use self::outgoing::{Completion, Permit};
+pub use self::queries::RefusedKey;
 pub(crate) use self::receipts::PARTS_DELETED_MAX;
 pub use self::receipts::REMEMBERED_REPLY_BYTES_MAX;
 pub(crate) use self::record::Meta;
 pub use self::reference::{Ask, EntityRef};
 pub(crate) use self::repair::revision;
 pub(crate) use self::runner::{child, drain};
+pub use self::saved_state::SavedState;
 pub(crate) use self::scope::Scope;
 pub(crate) use self::shard_storage::ShardStorage;
 
@@ -127,9 +130,10 @@ pub trait Entity: HasMessages + Default + Serialize + DeserializeOwned + 'static
     /// ```
     const TRANSACTIONAL: bool = true;
 
-    /// Converts state that was saved with a lower [`Entity::VERSION`]. By default it is decoded as it is.
+    /// Converts state that was saved with a lower [`Entity::VERSION`]. By default it is decoded as it is, and
+    /// refused if that would lose a field. To remove one, see [`SavedState::decode_without`].
     fn migrate(saved: SavedState) -> Result<Self, BoxError> {
-        saved.decode()
+        saved.decode_without(&[])
     }
 
     /// Handles an alarm that was set with [`Context::set_alarm`].
@@ -236,23 +240,4 @@ pub const fn require_transactions<E: Entity>() {
         "every handler is a transaction, so delete `TRANSACTIONAL = false`. An `Err` discards the handler's changes: \
          return `Ok` to keep them, and call `ctx.decline` to reject a sent message for good"
     );
-}
-
-/// State that an earlier version of an entity has saved. See [`Entity::migrate`].
-#[derive(Clone, Debug)]
-pub struct SavedState {
-    version: u32,
-    state: Bytes,
-}
-
-impl SavedState {
-    /// Returns the [`Entity::VERSION`] that saved it, or 0 if it was saved through an [`Instance`](crate::Instance).
-    pub fn version(&self) -> u32 {
-        self.version
-    }
-
-    /// Decodes the state, usually as a copy of the entity's former definition.
-    pub fn decode<T: DeserializeOwned>(&self) -> Result<T, BoxError> {
-        Ok(encoding::decode(&self.state)?)
-    }
 }

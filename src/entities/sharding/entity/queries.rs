@@ -1,6 +1,8 @@
 //! Requests that a shard answers from its storage. Except for an audit, they start no entity and wait for no handler.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -11,6 +13,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
+use super::comparison::Omitted;
+use super::erased::restore;
 use super::message::Address;
 use super::outage::read_in_time;
 use super::{Entity, Meta, SavedState, ShardStorage};
@@ -33,13 +37,16 @@ pub(crate) const QUERY: &str = "phalanx/query";
 pub(super) const QUERIES_MAX: usize = 10_000;
 /// How many keys a shard is asked for beyond twice its share of a page, so that one round is nearly always enough.
 const SPARE_KEYS: usize = 8;
+/// How many keys [`Actors::refused_keys`] lists at a time, and how many of their states it reads at once.
+const CHECKED_KEYS_MAX: usize = 1_000;
+const CHECKED_STATES_MAX: usize = 32;
 /// How long [`Actors::catch_up`] waits for alarms, and then for what they have set in motion, which may never end.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Serialize, Deserialize)]
 enum Query {
-    /// Returns the key's version and state.
+    /// Returns the key's [`StateReply`].
     State,
     /// Returns the ids of the key's messages and alarms. Only 0.1.12 sends it.
     Pending,
@@ -51,13 +58,33 @@ enum Query {
     PendingAmong(BTreeSet<u64>),
 }
 
+/// A version and a state. 0.1.12 sends only those.
+#[derive(Serialize, Deserialize)]
+struct StateReply(u32, Bytes, #[serde(default)] Omitted);
+
+/// A key whose saved state this program cannot load. See [`Actors::refused_keys`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RefusedKey {
+    /// The entity's key.
+    pub key: String,
+    /// Why its state is refused, and what to do.
+    pub reason: String,
+}
+
+impl fmt::Display for RefusedKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}: {}", self.key, self.reason)
+    }
+}
+
 async fn ask<T: DeserializeOwned>(target: &Target, query: &Query, style: Style) -> Result<T, CallError> {
     target.call(Packed::named(QUERY, query), style, CALL_TIMEOUT).await?.decode()
 }
 
 pub(super) async fn saved_state(target: &Target) -> Result<Option<SavedState>, CallError> {
-    let (version, state): (u32, Bytes) = ask(target, &Query::State, Style::Repeatable).await?;
-    Ok((!state.is_empty()).then_some(SavedState { version, state }))
+    let StateReply(version, state, omitted) = ask(target, &Query::State, Style::Repeatable).await?;
+    Ok((!state.is_empty()).then_some(SavedState { version, state, omitted }))
 }
 
 /// Returns at least those of the ids that belong to pending messages or alarms.
@@ -102,6 +129,46 @@ impl Actors {
 
         keys.truncate(limit);
         Ok(keys)
+    }
+
+    /// Like [`Self::keys`], but returns only the keys whose saved state `E` would refuse to load.
+    ///
+    /// Call it from the new code before you deploy that, on a member that does not register the entity. It reads every
+    /// state until it has found `limit` keys, decodes them here, and neither starts nor changes an entity.
+    pub async fn refused_keys<E: Entity>(
+        &self,
+        prefix: &str,
+        after: Option<&str>,
+        limit: usize,
+    ) -> Result<Vec<RefusedKey>, CallError> {
+        let mut refused = Vec::new();
+        let mut after = after.map(str::to_owned);
+
+        loop {
+            let mut keys = self.keys::<E>(prefix, after.as_deref(), CHECKED_KEYS_MAX).await?;
+            for chunk in keys.chunks(CHECKED_STATES_MAX) {
+                refused
+                    .extend(try_join_all(chunk.iter().map(|key| self.refusal::<E>(key))).await?.into_iter().flatten());
+                if refused.len() >= limit {
+                    refused.truncate(limit);
+                    return Ok(refused);
+                }
+            }
+
+            if keys.len() < CHECKED_KEYS_MAX {
+                return Ok(refused);
+            }
+            after = keys.pop();
+        }
+    }
+
+    async fn refusal<E: Entity>(&self, key: &str) -> Result<Option<RefusedKey>, CallError> {
+        let target = Target::new(self.clone(), Mode::Sharded, E::NAME, key.to_owned());
+        let Some(saved) = saved_state(&target).await? else { return Ok(None) };
+
+        let loaded = catch_unwind(AssertUnwindSafe(|| restore::<E>(saved)));
+        let error = loaded.unwrap_or_else(|_| Err("the code panics when it loads the state".into())).err();
+        Ok(error.map(|error| RefusedKey { key: key.to_owned(), reason: error.to_string() }))
     }
 
     /// Waits until the entities with these names have done what was due by `time`. Call it after their clocks have jumped.
@@ -217,7 +284,7 @@ async fn answer(shard: &Arc<Shard>, key: &str, query: Query) -> Result<Bytes, St
     };
 
     Ok(match query {
-        Query::State => load().await.map(|(meta, state)| encode(&(meta.version, state)))?,
+        Query::State => load().await.map(|(meta, state)| encode(&StateReply(meta.version, state, meta.omitted)))?,
         Query::Pending => pending(None).await?,
         Query::PendingAmong(ids) => pending(Some(ids)).await?,
         Query::Keys { prefix, after, limit } => encode(&keys(storage, &prefix, after.as_deref(), limit).await?),

@@ -10,7 +10,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::SavedState;
 use super::alarms::ALARM_RETRY;
+use super::comparison::Omitted;
 use super::fingerprint::{combine, hash_bytes};
 use super::message::{is_default, shortened};
 use super::outbox::{Changes, Inline, Outbox};
@@ -68,6 +70,8 @@ pub(crate) struct Meta {
     pub outbox_end: u64,
     #[serde(skip_serializing_if = "Suspects::is_empty")]
     suspects: Suspects,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(super) omitted: Omitted,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -154,6 +158,7 @@ pub(super) struct Ledger {
     /// Empty if the entity has no state.
     pub state: Bytes,
     pub version: u32,
+    pub omitted: Omitted,
     /// See [`Meta::changed_ms`]. It is 0 until the state is first saved with an expiry.
     pub changed_ms: u64,
     pub alarms: Arc<Alarms>,
@@ -175,6 +180,7 @@ impl Ledger {
         receipts.forgotten_ms = meta.forgotten_ms;
         Self {
             version: meta.version,
+            omitted: meta.omitted,
             // Turning the expiry on must not delete an entity in the very call that wants it.
             changed_ms: if meta.expires || record.state.is_empty() { meta.changed_ms } else { 0 },
             state: record.state.clone(),
@@ -188,6 +194,10 @@ impl Ledger {
             wake_ms: record.wake_ms,
             saved: record,
         }
+    }
+
+    pub fn saved_state(&self) -> SavedState {
+        SavedState { version: self.version, state: self.state.clone(), omitted: self.omitted.clone() }
     }
 
     pub fn set_alarm(&mut self, name: String, alarm: Alarm) {
@@ -290,6 +300,7 @@ impl Ledger {
         let parts = self.receipts.parts();
         let mut meta = Meta {
             version: self.version,
+            omitted: self.omitted.clone(),
             changed_ms: self.changed_ms,
             expires: retention.expire_after_ms.is_some(),
             alarms: Alarms::clone(&self.alarms),

@@ -1,18 +1,18 @@
 //! The turn in which an operator repairs an entity. It runs no handler, and works on a state that cannot be loaded.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::de::IgnoredAny;
 
+use super::comparison::Comparison;
 use super::encoding::with_stack_for;
 use super::fingerprint::{combine, hash_bytes};
 use super::receive::{HANDLED, RETURNED, receipt_id};
 use super::record::{Alarm, state_bytes};
+use super::saved_state::refuse_renames;
 use super::scope::Effects;
 use super::turns::{Loaded, describe_alarm};
-use super::unknown_fields::UnknownFields;
 use super::{BoxError, SavedState};
 use crate::inspect::{Intervention, Repair, RepairError, Repaired, WorkId};
 
@@ -107,13 +107,14 @@ impl Loaded {
         }
 
         // A misspelled field would be ignored. One that is saved already belongs to another version of the program.
-        let unknown = self.try_load(state).map_err(|error| RepairError::Unloadable(error.to_string()))?;
-        if !unknown.is_empty() {
+        let new = self.try_load(state).map_err(|error| RepairError::Unloadable(error.to_string()))?;
+        if !new.unread.is_empty() {
             let saved = self.try_load(&self.committer.ledger.state).unwrap_or_default();
-            if let Some(path) = unknown.difference(&saved).next() {
-                return Err(RepairError::UnknownField(path.clone()));
+            if let Some(field) = new.unread.iter().find(|new| saved.unread.iter().all(|saved| saved.name != new.name)) {
+                return Err(RepairError::UnknownField(field.path.clone()));
             }
         }
+        refuse_renames(&new).map_err(|error| RepairError::Unloadable(error.to_string()))?;
 
         let now_ms = self.committer.storage().now_ms();
         let ledger = self.committer.change();
@@ -123,21 +124,13 @@ impl Loaded {
         Ok(())
     }
 
-    /// Checks that the entity's code can load a state and save it again. Returns the paths of the fields that it ignores.
-    fn try_load(&self, state: &Bytes) -> Result<BTreeSet<String>, BoxError> {
-        let kind = &self.committer.storage().kind;
-        let version = self.committer.ledger.version;
-        let entity = (kind.create)(Some(SavedState { version, state: state.clone() }))?;
+    /// Checks that the entity's code can decode a state and save it again.
+    fn try_load(&self, state: &Bytes) -> Result<Comparison, BoxError> {
+        let saved = SavedState { state: state.clone(), ..self.committer.ledger.saved_state() };
+        let entity = (self.committer.storage().kind.create)(Some(saved.clone()))?;
         let encoded = entity.encode()?;
         entity.verify(&encoded.bytes, encoded.hash)?;
-
-        // A migration drops fields on purpose.
-        if version != kind.version {
-            return Ok(BTreeSet::new());
-        }
-        let is_equivalent = |bytes: &[u8]| entity.verify(bytes, encoded.hash).is_ok();
-        let unknown = UnknownFields::find(state, &encoded.bytes, is_equivalent);
-        Ok(unknown.map(|unknown| unknown.paths()).unwrap_or_default())
+        Ok(entity.compare(&saved, &encoded))
     }
 
     fn find_alarm(&self, id: WorkId) -> Option<(String, Alarm)> {

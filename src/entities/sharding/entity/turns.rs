@@ -127,7 +127,10 @@ impl Loaded {
             // Code that cannot load the entity must not delete it either.
             self.take_live()?;
             self.committer.change().state = Bytes::new();
-        } else if self.committer.ledger.lacks_expiry(storage.retention) {
+        } else if self.committer.ledger.lacks_expiry(storage.retention)
+            && let Ok(live) = self.take_live()
+        {
+            self.live = Some(live);
             self.committer.change();
         }
         Ok(())
@@ -445,7 +448,11 @@ impl Loaded {
         };
 
         let has_changed = state.is_some() || !effects.messages.is_empty() || !effects.events.is_empty();
+        let omitted = state.is_some().then(|| live.omitted(&self.committer.ledger.omitted));
         self.committer.commit(state, effects).map_err(Refusal::NotSaved)?;
+        if let Some(omitted) = omitted {
+            self.committer.ledger.omitted = omitted;
+        }
         self.live = (!is_deleted).then_some(live);
         Ok(has_changed)
     }

@@ -3,16 +3,13 @@
 //! A field of the entity itself is carried along. One further down survives only while the entity's field that contains
 //! it stays as it is: after a change, nothing shows which element of a list it belonged to.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use rmpv::Value;
 
+use super::comparison::{Unread, parse, unparse};
 use super::encoding::{EncodingError, with_stack_for};
-
-/// How many nested fields one load examines, each with a decoding. Further missing ones count as unknown.
-const PROBES_MAX: usize = 100;
-const TAG_CHARS_MAX: usize = 64;
 
 pub(super) struct UnknownFields(Vec<Kept>);
 
@@ -25,44 +22,25 @@ struct Kept {
 }
 
 impl UnknownFields {
-    /// Compares the saved state with the encoding of the entity that was loaded from it. `is_equivalent` returns whether
-    /// other bytes load as the same entity.
-    pub fn find(saved: &[u8], encoded: &[u8], is_equivalent: impl Fn(&[u8]) -> bool) -> Option<Self> {
+    /// Takes the unread fields from the saved state. `encoded` is the entity that was loaded from it.
+    pub fn keep(saved: &[u8], encoded: &[u8], unread: &[Unread]) -> Option<Self> {
+        if unread.is_empty() {
+            return None;
+        }
+
         with_stack_for(saved, || {
-            let loaded = fields(encoded)?;
-            let by_name: BTreeMap<_, _> = loaded.iter().map(|(name, value)| (name.to_string(), value)).collect();
+            let by_root: BTreeMap<_, _> = unread.iter().map(|field| (field.root, field)).collect();
+            let mut loaded: BTreeMap<_, _> =
+                fields(encoded)?.into_iter().map(|(name, value)| (name.to_string(), value)).collect();
 
-            let all = fields(saved)?;
-
-            // A field is also missing if it has an `alias`, or is skipped for its value. Only an unknown one takes junk.
-            let mut probes = 0;
-            let mut is_unknown = |at: usize, route: &[usize]| {
-                let mut probe = all.clone();
-                *route.iter().fold(&mut probe[at].1, |value, step| child(value, *step)) = junk();
-                probes += 1;
-                (probes > PROBES_MAX && !route.is_empty()) || is_equivalent(&encode(probe))
-            };
-
-            let kept = all.iter().cloned().enumerate().filter_map(|(at, (name, saved))| {
-                let Some(&known) = by_name.get(&name.to_string()) else {
-                    return is_unknown(at, &[]).then_some(Kept { name, saved, known: None });
-                };
-
-                let missing = missing_fields(name.as_str().unwrap_or_default(), &saved, known);
-                let unknown = missing.into_iter().find(|field| is_unknown(at, &field.route))?;
-                Some(Kept { name, saved, known: Some((known.clone(), unknown.path)) })
+            let kept = fields(saved)?.into_iter().enumerate().filter_map(|(at, (name, saved))| {
+                let field = by_root.get(&at)?;
+                // Behind an `alias` it has no value under this name, and so cannot be saved at all.
+                let known = || (loaded.remove(&name.to_string()).unwrap_or(Value::Nil), field.path.clone());
+                Some(Kept { known: field.is_nested.then(known), name, saved })
             });
-            Some(Self(kept.collect())).filter(|unknown| !unknown.0.is_empty())
+            Some(Self(kept.collect()))
         })
-    }
-
-    /// Returns the path of one unknown field for each field of the entity that is or contains any.
-    pub fn paths(&self) -> BTreeSet<String> {
-        let path = |kept: &Kept| match &kept.known {
-            Some((_, path)) => path.clone(),
-            None => kept.name.as_str().unwrap_or_default().to_owned(),
-        };
-        self.0.iter().map(path).collect()
     }
 
     /// Adds the unknown fields to a new encoding of the entity. Fails if one would be left out.
@@ -93,8 +71,8 @@ impl UnknownFields {
 /// Stands for the name of the only field of an entity that is not encoded as a map.
 const WHOLE: Value = Value::Ext(0, Vec::new());
 
-fn fields(mut bytes: &[u8]) -> Option<Vec<(Value, Value)>> {
-    Some(match rmpv::decode::read_value_with_max_depth(&mut bytes, u16::MAX.into()).ok()? {
+fn fields(bytes: &[u8]) -> Option<Vec<(Value, Value)>> {
+    Some(match parse(bytes)? {
         Value::Map(fields) => fields,
         whole => vec![(WHOLE, whole)],
     })
@@ -102,73 +80,5 @@ fn fields(mut bytes: &[u8]) -> Option<Vec<(Value, Value)>> {
 
 fn encode(mut fields: Vec<(Value, Value)>) -> Bytes {
     let is_whole = fields.first().is_some_and(|(name, _)| *name == WHOLE);
-    let value = if is_whole { fields.swap_remove(0).1 } else { Value::Map(fields) };
-
-    let mut bytes = Vec::new();
-    rmpv::encode::write_value(&mut bytes, &value).expect("a vector accepts every write");
-    bytes.into()
-}
-
-fn junk() -> Value {
-    Value::Map(vec![(Value::Nil, Value::Nil)])
-}
-
-/// One occurrence of a nested field.
-struct Field {
-    /// It has no indices, since sets change their order.
-    path: String,
-    /// The steps to its value; see [`child`].
-    route: Vec<usize>,
-    /// Its name, and what tells its parent's type: its size, and its first text, which may be the tag of an enum.
-    sort: (String, usize, Option<String>),
-}
-
-/// The children of a map are its keys and values in turn.
-fn child(parent: &mut Value, step: usize) -> &mut Value {
-    match parent {
-        Value::Array(items) => &mut items[step],
-        Value::Map(fields) => {
-            let (name, value) = &mut fields[step / 2];
-            if step.is_multiple_of(2) { name } else { value }
-        }
-        leaf => leaf,
-    }
-}
-
-/// Returns one of each sort of field whose path occurs more often in `saved`.
-fn missing_fields(root: &str, saved: &Value, known: &Value) -> Vec<Field> {
-    if saved == known {
-        return Vec::new();
-    }
-
-    let mut surplus = BTreeMap::<String, isize>::new();
-    let mut fields = Vec::new();
-    visit(root, &[], known, &mut |field| *surplus.entry(field.path).or_default() -= 1);
-    visit(root, &[], saved, &mut |field| {
-        *surplus.entry(field.path.clone()).or_default() += 1;
-        fields.push(field);
-    });
-
-    let mut sorts = BTreeSet::new();
-    fields.retain(|field| surplus[&field.path] > 0 && sorts.insert(field.sort.clone()));
-    fields
-}
-
-fn visit(path: &str, route: &[usize], value: &Value, found: &mut dyn FnMut(Field)) {
-    let below = |step: usize| [route, &[step]].concat();
-    match value {
-        Value::Array(items) => items.iter().enumerate().for_each(|(at, item)| visit(path, &below(at), item, found)),
-        Value::Map(fields) => {
-            for (at, (key, value)) in fields.iter().enumerate() {
-                let name = key.as_str().unwrap_or("*");
-                let path = format!("{path}.{name}");
-                let tag = fields[0].1.as_str().map(|text| text.chars().take(TAG_CHARS_MAX).collect());
-                found(Field { path: path.clone(), route: below(2 * at + 1), sort: (name.into(), fields.len(), tag) });
-
-                visit(&path, &below(2 * at), key, found);
-                visit(&path, &below(2 * at + 1), value, found);
-            }
-        }
-        _ => {}
-    }
+    unparse(&if is_whole { fields.swap_remove(0).1 } else { Value::Map(fields) })
 }
