@@ -84,8 +84,12 @@ pub trait Actor: Sized + 'static {
         Ok(())
     }
 
-    /// Runs during a graceful stop, after the actor's own subtrees have exited (OTP `terminate`). Does not run after a
-    /// panic or a kill.
+    /// Runs once [`Ctx::restore`] has loaded the actor's state, also if nothing was saved. Put the start code here that
+    /// reads or saves that state, which [`Actor::started`] does not have yet.
+    fn restored(&mut self, ctx: &mut Ctx<Self>) {}
+
+    /// Runs during a graceful stop, after the actor's own subtrees have exited (OTP `terminate`), even if its state has
+    /// not loaded. Does not run after a panic or a kill.
     fn stopping(&mut self, reason: &Exit, ctx: &mut Ctx<Self>) {}
 
     /// Called when a monitored process exits. See [`Ctx::monitor`].

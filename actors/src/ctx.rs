@@ -17,14 +17,14 @@ use crate::trace::{Scope, Trace};
 use futures::future::LocalBoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::task::AtomicWaker;
-use futures::{Stream, StreamExt};
+use futures::{FutureExt, Stream, StreamExt};
 use std::cell::Cell;
 use std::collections::HashSet;
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
@@ -153,8 +153,7 @@ pub struct Ctx<A: Actor> {
     pid: Pid,
     system: Arc<Inner>,
     me: Ref<A>,
-    /// A task is polled only when it was woken, however many tasks there are.
-    tasks: Option<Box<FuturesUnordered<Task<A>>>>,
+    tasks: Option<Box<Tasks<A>>>,
     #[allow(clippy::box_collection)] // few actors have monitors, and there may be one actor per pod
     monitors: Option<Box<HashSet<MonitorRef>>>,
     stop: Option<Box<Exit>>,
@@ -163,6 +162,8 @@ pub struct Ctx<A: Actor> {
     /// cases.
     pub(crate) left: u32,
     traps: bool,
+    /// Whether [`Actor::started`] has returned.
+    pub(crate) has_started: bool,
     /// The number of pending [`Ctx::wait`] calls.
     waits: u32,
 }
@@ -230,6 +231,7 @@ impl<A: Actor> Ctx<A> {
             subtrees: None,
             left: 0,
             traps: false,
+            has_started: false,
             waits: 0,
         }
     }
@@ -272,10 +274,10 @@ impl<A: Actor> Ctx<A> {
     /// Runs a future concurrently with message handling. The future is dropped when the actor exits, and a panic in it
     /// ends the actor. It inherits the current [`Trace`], as do [`Ctx::pipe`] and [`Ctx::send_after`].
     pub fn spawn(&mut self, future: impl Future<Output = ()> + 'static) -> TaskRef {
-        self.run_once(Box::pin(async move {
+        self.run(Work::once(Box::pin(async move {
             future.await;
             None
-        }))
+        })))
     }
 
     /// Runs a future concurrently with message handling, then calls `then` with the actor and the future's output.
@@ -284,24 +286,7 @@ impl<A: Actor> Ctx<A> {
         F: Future<Output = T> + 'static,
         T: 'static,
     {
-        let trace = Trace::current();
-        self.run_once(Box::pin(async move {
-            let output = future.await;
-            let apply: Apply<A> = Box::new(move |actor, ctx| {
-                let _entered = trace.map(|trace| Scope::enter(Some(trace)));
-                then(actor, output, ctx);
-            });
-            Some(apply)
-        }))
-    }
-
-    /// Runs the future in the caller's trace. It is already boxed, so that it is not compiled twice (traced and
-    /// untraced).
-    fn run_once(&mut self, future: Once<A>) -> TaskRef {
-        self.run(Work::Once(match Trace::current() {
-            Some(trace) => Box::pin(trace.scope_async(future)),
-            None => future,
-        }))
+        self.run(Work::piped(future, then))
     }
 
     /// Like [`Ctx::pipe`], but handles no message until `then` has run.
@@ -314,6 +299,43 @@ impl<A: Actor> Ctx<A> {
         F: Future<Output = T> + 'static,
         T: 'static,
     {
+        let work = self.begin_wait(future, then);
+        self.run(work);
+    }
+
+    /// Loads the actor's state: awaits `load`, passes its output to `apply`, and then calls [`Actor::restored`], unless
+    /// `apply` has stopped the actor.
+    ///
+    /// If it is called in [`Actor::started`], no message, timer, future, stream or signal of the actor runs until then,
+    /// whether it was set up before or after this call. So `load` must not depend on any of them. A stop, a kill, or the
+    /// untrapped exit of a linked actor still ends the actor. A later call holds back only messages, like [`Ctx::wait`].
+    pub fn restore<F, T>(&mut self, load: F, apply: impl FnOnce(&mut A, T, &mut Ctx<A>) + 'static)
+    where
+        F: Future<Output = T> + 'static,
+        T: 'static,
+    {
+        let work = self.begin_wait(load, |actor, loaded, ctx| {
+            apply(actor, loaded, ctx);
+            if ctx.stop.is_none() && !ctx.is_loading() {
+                ctx.pid.repeat_signals();
+                actor.restored(ctx);
+            }
+        });
+
+        if self.has_started {
+            // A future that has begun may hold a lock that the load needs, so it must go on.
+            self.run(work);
+        } else {
+            self.tasks.get_or_insert_default().loads.push(Task { work: Some(work), cancel: Arc::default() });
+        }
+    }
+
+    /// Holds back messages until the returned work has completed.
+    fn begin_wait<F, T>(&mut self, future: F, then: impl FnOnce(&mut A, T, &mut Ctx<A>) + 'static) -> Work<A>
+    where
+        F: Future<Output = T> + 'static,
+        T: 'static,
+    {
         self.waits += 1;
         self.left = 0;
         let mut future = Box::pin(future);
@@ -321,10 +343,10 @@ impl<A: Actor> Ctx<A> {
             let _waiting = Waiting::enter();
             future.as_mut().poll(cx)
         });
-        self.pipe(waited, |actor, output, ctx| {
+        Work::piped(waited, |actor: &mut A, output, ctx: &mut Ctx<A>| {
             ctx.waits -= 1;
             then(actor, output, ctx);
-        });
+        })
     }
 
     /// Handles `message` after `delay`, ahead of any messages queued at that time (OTP `send_after`).
@@ -382,7 +404,7 @@ impl<A: Actor> Ctx<A> {
     }
 
     fn push(&mut self, task: Task<A>) {
-        self.tasks.get_or_insert_default().push(task);
+        self.tasks.get_or_insert_default().running.push(task);
     }
 
     /// Monitors `pid`: [`Actor::down`] is called once when it exits, or promptly if it has already exited.
@@ -486,6 +508,11 @@ impl<A: Actor> Ctx<A> {
         self.waits > 0
     }
 
+    /// Returns whether a [`Ctx::restore`] from [`Actor::started`] is pending.
+    pub(crate) fn is_loading(&self) -> bool {
+        self.tasks.as_ref().is_some_and(|tasks| !tasks.loads.is_empty())
+    }
+
     pub(crate) fn take_stop(&mut self) -> Option<Exit> {
         self.stop.take().map(|reason| *reason)
     }
@@ -516,7 +543,7 @@ impl<A: Actor> Ctx<A> {
             if self.pid.watched() {
                 crate::arbiter::note_progress();
             }
-            match tasks.poll_next_unpin(cx) {
+            match tasks.poll_next(cx) {
                 Poll::Ready(Some(Effect::None)) => {}
                 Poll::Ready(Some(Effect::Apply(apply))) => {
                     let _measure = self.measure();
@@ -554,6 +581,30 @@ impl<A: Actor> Ctx<A> {
         if let Some(subtrees) = &mut self.subtrees {
             subtrees.alive.retain(|(id, _)| *id != subtree);
         }
+    }
+}
+
+/// An actor's futures, timers and streams.
+struct Tasks<A: Actor> {
+    /// The pending loads of its state. They run in order, and before any other task.
+    loads: Vec<Task<A>>,
+    /// A task is polled only when it was woken, however many tasks there are.
+    running: FuturesUnordered<Task<A>>,
+}
+
+impl<A: Actor> Tasks<A> {
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Effect<A>>> {
+        let Some(load) = self.loads.first_mut() else { return self.running.poll_next_unpin(cx) };
+
+        let effect = ready!(load.poll_unpin(cx));
+        self.loads.remove(0);
+        Poll::Ready(Some(effect))
+    }
+}
+
+impl<A: Actor> Default for Tasks<A> {
+    fn default() -> Self {
+        Self { loads: Vec::new(), running: FuturesUnordered::new() }
     }
 }
 
@@ -634,6 +685,33 @@ impl<A: Actor, S: Stream, F: FnMut(&mut A, Option<S::Item>, &mut Ctx<A>)> Source
 enum Work<A: Actor> {
     Once(Once<A>),
     Source(Box<dyn Source<A>>),
+}
+
+impl<A: Actor> Work<A> {
+    /// Runs the future in the caller's trace. It is already boxed, so that it is not compiled twice (traced and
+    /// untraced).
+    fn once(future: Once<A>) -> Self {
+        Self::Once(match Trace::current() {
+            Some(trace) => Box::pin(trace.scope_async(future)),
+            None => future,
+        })
+    }
+
+    fn piped<F, T>(future: F, then: impl FnOnce(&mut A, T, &mut Ctx<A>) + 'static) -> Self
+    where
+        F: Future<Output = T> + 'static,
+        T: 'static,
+    {
+        let trace = Trace::current();
+        Self::once(Box::pin(async move {
+            let output = future.await;
+            let apply: Apply<A> = Box::new(move |actor, ctx| {
+                let _entered = trace.map(|trace| Scope::enter(Some(trace)));
+                then(actor, output, ctx);
+            });
+            Some(apply)
+        }))
+    }
 }
 
 /// A future, timer, interval or stream. It holds user values, so it is dropped under a panic guard.

@@ -442,7 +442,7 @@ impl<A: Actor> Shell<A> {
         }
         if requests & SIGNAL != 0 {
             let mut left = TURN_SIGNALS;
-            while let Some(signal) = self.exit.pid.next_signal() {
+            while let Some(signal) = self.next_signal() {
                 left -= 1;
                 match signal {
                     Signal::Down(down) => self.with(doing::signal, |actor, ctx| {
@@ -466,6 +466,15 @@ impl<A: Actor> Shell<A> {
             // An actor that never started does not run `stopping`.
             let started = matches!(self.phase, Phase::Running);
             self.end(self.exit.pid.stop_reason(), started);
+        }
+    }
+
+    /// Takes the next signal. While the actor loads its state, those that would run its code stay queued.
+    fn next_signal(&self) -> Option<Signal> {
+        match self.run.as_ref().map(|run| &run.engine.ctx).filter(|ctx| ctx.is_loading()) {
+            None => self.exit.pid.next_signal(),
+            Some(ctx) if ctx.traps_exits() => None,
+            Some(_) => self.exit.pid.next_link_exit(),
         }
     }
 
@@ -641,7 +650,10 @@ impl<A: Actor> Shell<A> {
         if matches!(self.phase, Phase::New) {
             self.phase = Phase::Running;
             let mut failed = None;
-            self.with(doing::start, |actor, ctx| failed = actor.started(ctx).err());
+            self.with(doing::start, |actor, ctx| {
+                failed = actor.started(ctx).err();
+                ctx.has_started = true;
+            });
             match (failed, &self.phase) {
                 (Some(exit), _) => self.end(exit, false),
                 (None, Phase::Running) => self.exit.started(),

@@ -2,6 +2,7 @@
 
 mod ends;
 mod fences;
+mod restore;
 
 use crate::support::*;
 use phalanx_actors::*;

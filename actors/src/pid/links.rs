@@ -49,6 +49,21 @@ impl Pid {
         self.raise(SIGNAL);
     }
 
+    /// Takes the oldest exit of a linked process, and leaves the other signals queued.
+    pub(crate) fn next_link_exit(&self) -> Option<Signal> {
+        let mut control = self.0.control.lock();
+        let signals = &mut control.ties.as_mut()?.signals;
+        let at = signals.iter().position(|signal| matches!(signal, Signal::Exit { .. }))?;
+        signals.remove(at)
+    }
+
+    /// Notifies the process again of the signals that it has left queued.
+    pub(crate) fn repeat_signals(&self) {
+        if self.signals_waiting() > 0 {
+            self.raise(SIGNAL);
+        }
+    }
+
     /// Registers `by` as a monitor of this process. If it has already exited, that is reported immediately.
     pub(crate) fn monitored_by(&self, by: &Pid) -> MonitorRef {
         let mut control = self.0.control.lock();

@@ -122,15 +122,17 @@ impl Instance {
         self.0.site.is_ready.store(is_ready, Ordering::Relaxed);
     }
 
-    /// Loads the saved state, and passes it to `restore` before the actor handles its next message. Call it in
-    /// [`Actor::started`]. `restore` is not called if nothing is saved, and the actor stops if the load fails.
+    /// Loads the saved state, passes it to `restore`, and calls [`Actor::restored`]. Call it in [`Actor::started`]: no
+    /// message, timer, future, stream or signal of the actor then runs before that.
+    ///
+    /// `restore` is not called if nothing is saved, and the actor stops if the load fails.
     pub fn restore<A: Actor, T: DeserializeOwned + 'static>(
         &self,
         ctx: &mut Ctx<A>,
         restore: impl FnOnce(&mut A, T) + 'static,
     ) {
         let instance = self.clone();
-        ctx.wait(async move { instance.load().await }, |actor, loaded, ctx| match loaded {
+        ctx.restore(async move { instance.load().await }, |actor, loaded, ctx| match loaded {
             Ok(Some(state)) => restore(actor, state),
             Ok(None) => {}
             Err(error) => ctx.stop(error.into()),

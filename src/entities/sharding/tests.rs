@@ -10,6 +10,7 @@ mod placement;
 mod receipts;
 mod renames;
 mod repair;
+mod restore;
 mod rewinding;
 mod sends;
 mod shapes;
