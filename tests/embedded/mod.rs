@@ -25,6 +25,7 @@ mod member_ports;
 mod member_stop;
 mod operator;
 mod recordings;
+mod task_failover;
 mod tasks_api;
 mod token_key;
 mod transactions;
@@ -357,7 +358,7 @@ async fn the_tasks_of_an_unplugged_node_are_silent_until_it_starts_again() {
 
     cluster.unplug_node(&node).await.expect("unplugged");
     original.write_u8(1).await.expect("sent");
-    let _extra = accept().await;
+    let _replacement = accept().await;
     assert_eq!(original.try_read(&mut [0]).expect_err("silent").kind(), std::io::ErrorKind::WouldBlock);
     assert!(matches!(cluster.unplug_node(&node).await, Err(ClusterError::NotRunning(_))));
 

@@ -8,9 +8,10 @@ use jiff::Timestamp;
 use phalanx_api::cause::Cause;
 use phalanx_api::failover::{Fencing, fencing, is_stateful};
 use phalanx_api::kinds::pod_has_ended;
-use phalanx_api::meta;
 use phalanx_api::quantity::human_duration;
+use phalanx_api::{meta, typed_of};
 use phalanx_pods::class::{Class, Reason};
+use phalanx_pods::tasks;
 use phalanx_pods::ties::{LocalData, Tie};
 use phalanx_pods::unschedulable::ADVICE;
 use serde_json::Value;
@@ -272,6 +273,11 @@ fn lost_node(pod: &Value, facts: &Facts) -> Option<Finding> {
     Some(finding.by(ready.map(written)))
 }
 
+fn is_task(pod: &Value, node: Option<&Value>) -> bool {
+    let node = node.and_then(|node| typed_of(node).ok()).unwrap_or_default();
+    typed_of(pod).is_ok_and(|pod| tasks::is_task(&pod, &node))
+}
+
 /// Explains what happens to a pod on an unreachable node, and how to move it sooner.
 fn on_silent_node(pod: &Value, silent: &str, facts: &Facts) -> Finding {
     let node = str_at(pod, "/spec/nodeName");
@@ -298,8 +304,9 @@ fn on_silent_node(pod: &Value, silent: &str, facts: &Facts) -> Finding {
         }
         (Some((Class::Single, reason)), None) => {
             let when = facts.waits.replacement(pod);
+            let witness = if is_task(pod, facts.node(node)) { "its node's process" } else { "it or its machine" };
             return stays(&format!(
-                "Because {reason}, it is kept while it or its machine answers, or half of all machines are silent. \
+                "Because {reason}, it is kept while {witness} answers, or half of all machines are silent. \
                  Otherwise it is replaced, {when}."
             ))
             .helped_by(format!("{}. {opt_in}", node::proof_of_death(node)));

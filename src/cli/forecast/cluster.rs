@@ -15,7 +15,7 @@ use phalanx_api::meta::STARTED_BY;
 use phalanx_api::service::SERVICE_NAME;
 use phalanx_controllers::ownership::controller_of;
 use phalanx_failover::taints::is_silent;
-use phalanx_pods::class::{Objects, is_embedded};
+use phalanx_pods::class::Objects;
 use phalanx_pods::failover::is_reachable;
 use phalanx_pods::{is_active, is_leaving, node_name};
 
@@ -256,10 +256,6 @@ impl Objects for Cluster<'_> {
 
     fn has_autoscaler(&self, namespace: &str, matches: &dyn Fn(&HorizontalPodAutoscaler) -> bool) -> bool {
         self.facts.autoscalers.iter().any(|one| key(&one.metadata).0 == namespace && matches(one))
-    }
-
-    fn is_embedded(&self, node: Option<&str>) -> bool {
-        node.and_then(|name| self.nodes.get(name)).is_some_and(|node| is_embedded(node))
     }
 }
 

@@ -10,7 +10,6 @@ use phalanx_controllers::ownership::controller_of;
 use phalanx_failover::outage::Outages;
 use phalanx_failover::surge;
 use phalanx_failover::taints::{marked_lost, marked_suspect};
-use phalanx_pods::class::classify;
 
 use crate::Outcome;
 use crate::cluster::{Cluster, ReplicaId};
@@ -86,7 +85,7 @@ impl<'a> Scenario<'a> {
         let slots: BTreeSet<_> = set().map(slot).collect();
         let reachable: BTreeSet<_> = set().filter(|other| self.spares(*other)).map(slot).collect();
 
-        surge::can_wait(reachable.len(), slots.len(), classify(replica.pod, cluster))
+        surge::can_wait(reachable.len(), slots.len())
     }
 
     /// The outcome of a recovery that takes this long once the node is suspect.

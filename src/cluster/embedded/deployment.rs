@@ -26,6 +26,7 @@ pub struct TaskDeployment {
     reports_readiness: bool,
     spreads: bool,
     host_network: bool,
+    allows_extra_replica: bool,
 }
 
 impl TaskDeployment {
@@ -45,6 +46,7 @@ impl TaskDeployment {
             reports_readiness: false,
             spreads: false,
             host_network: false,
+            allows_extra_replica: false,
         }
     }
 
@@ -63,6 +65,15 @@ impl TaskDeployment {
     /// Sets the number of pods. A later `kubectl scale` holds until the declaration changes.
     pub fn replicas(mut self, replicas: u32) -> Self {
         self.replicas = replicas;
+        self
+    }
+
+    /// Lets a lone replica fail over at once, as several do: a second copy starts as soon as its node is silent.
+    ///
+    /// The first one may still be running, so use this only if two copies may work at the same time. Without it, a lone
+    /// replica is replaced after 15 s of silence.
+    pub fn extra_replica(mut self) -> Self {
+        self.allows_extra_replica = true;
         self
     }
 
@@ -158,9 +169,10 @@ impl TaskDeployment {
             "spec": {"replicas": self.replicas, "selector": {"matchLabels": labels}, "template": pod}})];
         if self.host_network {
             objects[0]["spec"]["template"]["spec"]["hostNetwork"] = json!(true);
-            // A new pod cannot start beside the old one, which has the port.
-            objects[0]["spec"]["strategy"] = json!({"rollingUpdate": {"maxSurge": 0, "maxUnavailable": 1}});
-            // On another node it can.
+            // The old pod must give up its port first. `maxSurge: 0` would also prevent a failover to another node.
+            objects[0]["spec"]["strategy"] = json!({"rollingUpdate": {"maxSurge": 1, "maxUnavailable": 1}});
+        }
+        if self.allows_extra_replica {
             objects[0]["metadata"]["annotations"][EXTRA_REPLICA] = json!("true");
         }
         if !self.ports.is_empty() {

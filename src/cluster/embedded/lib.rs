@@ -432,7 +432,7 @@ impl Cluster {
     /// Lets a node die silently, as a machine does when it loses power.
     ///
     /// Its tasks and processes stop running, but their connections stay open, so their clients hang. Only those to its
-    /// API server are closed. The cluster gets no proof of the death: it starts extra replicas, and other pods wait.
+    /// API server are closed. The cluster gets no proof of the death: its pods fail over as after any silence.
     ///
     /// The tasks are dropped by [`Cluster::start_node`], or by [`Cluster::kill_node`], which also gives that proof. Until
     /// then, they keep the locks that they hold. A future that one has spawned may be polled again at that moment.

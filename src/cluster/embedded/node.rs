@@ -350,6 +350,10 @@ impl Node {
             running.end(End::Kill);
             if let Some(dir) = dir {
                 freeze_node(None, &dir);
+                // This machine still answers the leader's probes. The node's next start removes the file.
+                if let Err(error) = std::fs::write(NodeDir(dir).unplugged_file(), "") {
+                    tracing::warn!(%error, "cannot mark a node as unplugged; replacing its processes may be delayed");
+                }
             }
             drop(turn);
         });

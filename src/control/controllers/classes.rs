@@ -6,7 +6,7 @@ use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, ReplicationController};
 
-use crate::pods::class::{Objects, is_embedded};
+use crate::pods::class::Objects;
 use crate::watches::Watches;
 
 impl Watches {
@@ -17,7 +17,6 @@ impl Watches {
         self.deployments.informer().synced().await;
         self.claims.informer().synced().await;
         self.autoscalers.informer().synced().await;
-        self.nodes.informer().synced().await;
     }
 }
 
@@ -40,13 +39,5 @@ impl Objects for Watches {
 
     fn has_autoscaler(&self, namespace: &str, matches: &dyn Fn(&HorizontalPodAutoscaler) -> bool) -> bool {
         self.autoscalers.informer().any(&format!("{namespace}/"), matches)
-    }
-
-    fn is_embedded(&self, node: Option<&str>) -> bool {
-        let nodes = self.nodes.informer();
-        match node {
-            Some(name) => nodes.get(name).is_some_and(|node| is_embedded(&node)),
-            None => !nodes.is_empty() && !nodes.any("", |node| !is_embedded(node)),
-        }
     }
 }

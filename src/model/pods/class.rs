@@ -14,10 +14,10 @@ use k8s_openapi::api::core::v1::{Pod, PodSpec, Volume};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use phalanx_api::meta::{EXTRA_REPLICA, OFFLINE_START};
 
-pub use self::objects::{Listed, Objects, is_embedded, is_pinned, is_shared};
+pub use self::objects::{Listed, Objects, is_pinned, is_shared};
 use self::objects::{Rollout, Workload};
 use crate::failover::unreachable_toleration;
-use crate::{must_run_once, node_name, tasks};
+use crate::must_run_once;
 
 /// What happens to a pod while its node is silent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,8 +36,6 @@ pub enum Reason {
     Replicated,
     Autoscaled,
     OptedIn,
-    /// Programs rely on the timing with which the library was released.
-    Embedded,
     OneReplica,
     /// It is fenced, or belongs to a StatefulSet.
     RunsOnce,
@@ -57,7 +55,7 @@ pub enum Reason {
 impl Reason {
     pub fn class(self) -> Class {
         match self {
-            Self::Replicated | Self::Autoscaled | Self::OptedIn | Self::Embedded => Class::Interchangeable,
+            Self::Replicated | Self::Autoscaled | Self::OptedIn => Class::Interchangeable,
             Self::OneReplica => Class::Single,
             _ => Class::Stationary,
         }
@@ -75,7 +73,6 @@ impl fmt::Display for Reason {
             Self::Replicated => "its workload has several replicas",
             Self::Autoscaled => "an autoscaler may give its workload several replicas",
             Self::OptedIn => "its workload allows extra replicas",
-            Self::Embedded => "it is a replica in an embedding program",
             Self::OneReplica => "it is the only replica",
             Self::RunsOnce => "it must never run twice",
             Self::OptedOut => "its workload forbids extra replicas",
@@ -143,8 +140,6 @@ fn classify_replica(pod: &Pod, spec: &PodSpec, objects: &dyn Objects) -> Reason 
 
     let mut claims = spec.volumes.iter().flatten().filter_map(|volume| volume.persistent_volume_claim.as_ref());
     let is_exclusive = |name: &str| objects.claim(namespace, name).is_none_or(|claim| !is_shared(&claim));
-    let is_task = spec.runtime_class_name.as_deref() == Some(tasks::RUNTIME);
-    let storage = storage(spec);
 
     if workload.rollout == Rollout::Recreate {
         Reason::Recreate
@@ -158,15 +153,13 @@ fn classify_replica(pod: &Pod, spec: &PodSpec, objects: &dyn Objects) -> Reason 
         classify_pinned(spec)
     } else if unreachable_toleration(pod) == Some(None) {
         Reason::Tolerates
-    } else if storage != Storage::Lasting && (is_task || objects.is_embedded(node_name(pod))) {
-        Reason::Embedded
     } else if choice == Some(true) {
         Reason::OptedIn
     } else if workload.replicas > 1 {
         Reason::Replicated
     } else if workload.is_autoscaled(namespace, objects) {
         Reason::Autoscaled
-    } else if storage == Storage::None {
+    } else if storage(spec) == Storage::None {
         Reason::OneReplica
     } else {
         Reason::WritableVolume

@@ -5,7 +5,9 @@
 //! node would run it as one.
 use std::collections::{BTreeMap, BTreeSet};
 
-use k8s_openapi::api::core::v1::{Container, Node, PodSpec};
+use k8s_openapi::api::core::v1::{Container, Node, Pod, PodSpec};
+
+use crate::needs::handler;
 
 /// The name of the runtime, and of the RuntimeClass that selects it.
 pub const RUNTIME: &str = "task";
@@ -98,7 +100,7 @@ pub struct PodTasks {
 }
 
 impl PodTasks {
-    /// `handler` is the pod's [runtime handler](crate::needs::handler).
+    /// `handler` is the pod's [runtime handler](handler).
     pub fn of(spec: &PodSpec, handler: Option<&str>) -> Self {
         if handler.is_some_and(|handler| handler != RUNTIME) {
             return Self::default();
@@ -113,6 +115,11 @@ impl PodTasks {
             has_others: containers().any(|container| task_of(container).is_none()),
         }
     }
+}
+
+/// Whether the pod runs inside the process of `node`, to which it is bound.
+pub fn is_task(pod: &Pod, node: &Node) -> bool {
+    handler(pod).map_or_else(|| NodeTasks::of(node).is_default, |handler| handler == RUNTIME)
 }
 
 /// Returns the task and the tag of a container whose image is `task/NAME[:VERSION]`. A command overrides the name.
@@ -197,6 +204,17 @@ mod tests {
         }
         assert_eq!(plain.mismatch(&pod(&["task/a"], None), false), None, "an ordinary image");
         assert_eq!(plain.mismatch(&pod(&["task/a"], Some(RUNTIME)), false), missing("a"));
+    }
+
+    #[test]
+    fn a_pod_is_a_task_by_its_class_or_else_by_its_node() {
+        let nodes = [node(json!({})), Node::default()];
+        for (class, expected) in
+            [(Some(RUNTIME), [true, true]), (Some("process"), [false, false]), (None, [true, false])]
+        {
+            let pod = serde_json::from_value(json!({"spec": {"runtimeClassName": class, "containers": []}})).unwrap();
+            assert_eq!(nodes.each_ref().map(|node| is_task(&pod, node)), expected, "{class:?}");
+        }
     }
 
     #[test]

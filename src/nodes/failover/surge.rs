@@ -11,7 +11,6 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{NodeSelectorRequirement, NodeSelectorTerm, Pod};
 
 use phalanx_api::failover::REPLACE_AFTER_DEFAULT;
-use phalanx_pods::class::Reason;
 use phalanx_pods::failover::{Doubt, REPLACES, is_displaced, is_reachable, replaces};
 use phalanx_pods::{is_ready, node_name};
 
@@ -108,9 +107,9 @@ impl Slot {
 
 /// Whether a set can do without a new extra pod while the original's node is only suspect.
 ///
-/// `reachable` counts the slots whose first pod serves, and `reason` is that of the original's class.
-pub fn can_wait(reachable: usize, slots: usize, reason: Reason) -> bool {
-    2 * reachable >= slots && reason != Reason::Embedded
+/// `reachable` counts the slots whose first pod serves.
+pub fn can_wait(reachable: usize, slots: usize) -> bool {
+    2 * reachable >= slots
 }
 
 /// Whether a pod is an extra one that has no node yet.

@@ -20,14 +20,13 @@ impl<A: Api> Seen<'_, A> {
         let mut classes = HashMap::new();
         for pod in on_silent_nodes(facts) {
             if let Some(set) = pod::replica_set(pod).filter(|set| !classes.contains_key(*set)) {
-                let node = facts.node(str_at(pod, "/spec/nodeName"));
-                classes.insert(set.to_owned(), self.class_of(pod, node).await);
+                classes.insert(set.to_owned(), self.class_of(pod).await);
             }
         }
         classes
     }
 
-    async fn class_of(&self, pod: &Value, node: Option<&Value>) -> Option<Reason> {
+    async fn class_of(&self, pod: &Value) -> Option<Reason> {
         let within = within(text::namespace(pod));
         let path =
             |root: &str, resource: &str, name: &str| format!("{root}{within}/{resource}/{}", percent::encode(name));
@@ -52,7 +51,6 @@ impl<A: Api> Seen<'_, A> {
         }
         let autoscalers: Value = self.typed(&format!("/apis/autoscaling/v2{within}/horizontalpodautoscalers")).await?;
         objects.autoscalers = typed_of(&autoscalers["items"]).ok()?;
-        objects.nodes.extend(node.and_then(|node| typed_of(node).ok()));
 
         Some(classify(&typed_of(pod).ok()?, &objects))
     }

@@ -41,6 +41,22 @@ fn why(object: Value, events: &[Value]) -> String {
 }
 
 #[test]
+fn only_the_process_of_its_node_keeps_a_lone_task() {
+    for (class, expected) in [("task", "while its node's process answers"), ("oci", "while it or its machine answers")]
+    {
+        let mut object = pod(json!({"name": "c", "ready": true, "state": {"running": {}}}));
+        object["metadata"]["ownerReferences"] = json!([{"kind": "ReplicaSet", "uid": "web", "controller": true}]);
+        object["spec"]["runtimeClassName"] = class.into();
+        object["status"]["conditions"] =
+            json!([{"type": "Ready", "status": "True"}, {"type": meta::SUSPECT, "status": "True"}]);
+
+        let classes = HashMap::from([("web".to_owned(), Some(Reason::OneReplica))]);
+        let said = said(&Facts { object, classes, ..Facts::default() });
+        assert!(said.contains(expected), "{said}");
+    }
+}
+
+#[test]
 fn an_account_that_may_not_read_nodes_learns_of_a_silent_node_from_the_pod() {
     let mut pod = pod(json!({"name": "c", "ready": true, "state": {"running": {}}}));
     pod["status"]["conditions"] =

@@ -78,14 +78,13 @@ impl Roles {
 
         for slot in slots.iter().filter(|slot| slot.pods().len() > 1) {
             let original = slot.first();
-            let reason = classify(original, objects);
-            let can_wait =
-                surge::can_wait(reachable, slots.len(), reason) && Doubt::of(original) == Some(Doubt::NodeSuspect);
+            let class = classify(original, objects).class();
+            let can_wait = surge::can_wait(reachable, slots.len()) && Doubt::of(original) == Some(Doubt::NodeSuspect);
 
             for extra in &slot.pods()[1..] {
                 let created = extra.metadata.creation_timestamp.as_ref();
                 let is_new = created.is_some_and(|at| at.0 > new_since && !is_ahead(at.0, new_since));
-                if reason.class() == Class::Single {
+                if class == Class::Single {
                     self.set(extra, Role::Successor);
                 } else if is_reachable(original) || can_wait && is_new {
                     self.set(extra, Role::Standby);

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use k8s_openapi::Metadata;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
-use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod, PodTemplateSpec, ReplicationController};
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, PodTemplateSpec, ReplicationController};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use phalanx_api::meta::{COMPOSE_PROJECT, EXTRA_REPLICA, STARTED_BY};
+use phalanx_api::meta::{COMPOSE_PROJECT, EXTRA_REPLICA};
 
 use super::{controller, flag};
 
@@ -23,9 +23,6 @@ pub trait Objects {
     fn claim(&self, namespace: &str, name: &str) -> Option<Arc<PersistentVolumeClaim>>;
 
     fn has_autoscaler(&self, namespace: &str, matches: &dyn Fn(&HorizontalPodAutoscaler) -> bool) -> bool;
-
-    /// Whether this node [`is_embedded`], or all are if the pod has none yet.
-    fn is_embedded(&self, node: Option<&str>) -> bool;
 }
 
 /// [`Objects`] for a caller without caches.
@@ -36,7 +33,6 @@ pub struct Listed {
     pub deployments: Vec<Deployment>,
     pub claims: Vec<PersistentVolumeClaim>,
     pub autoscalers: Vec<HorizontalPodAutoscaler>,
-    pub nodes: Vec<Node>,
 }
 
 impl Objects for Listed {
@@ -59,18 +55,6 @@ impl Objects for Listed {
     fn has_autoscaler(&self, namespace: &str, matches: &dyn Fn(&HorizontalPodAutoscaler) -> bool) -> bool {
         self.autoscalers.iter().any(|one| one.metadata.namespace.as_deref() == Some(namespace) && matches(one))
     }
-
-    fn is_embedded(&self, node: Option<&str>) -> bool {
-        match node {
-            Some(name) => find(&self.nodes, "", name).is_some_and(|node| is_embedded(&node)),
-            None => !self.nodes.is_empty() && self.nodes.iter().all(is_embedded),
-        }
-    }
-}
-
-/// Whether a program runs this node through the library.
-pub fn is_embedded(node: &Node) -> bool {
-    label(&node.metadata, STARTED_BY) == Some("program")
 }
 
 /// Whether pods on several nodes may use a claim at once.

@@ -1,4 +1,4 @@
-use phalanx_api::meta::{COMPOSE_PROJECT, EXCLUSIVE, STARTED_BY};
+use phalanx_api::meta::{COMPOSE_PROJECT, EXCLUSIVE};
 use phalanx_api::typed_of;
 use serde_json::{Value, json};
 
@@ -17,7 +17,6 @@ fn reason(changes: &[Change]) -> Reason {
         "deployment": {"metadata": metadata, "spec": {}},
         "claim": {"metadata": metadata},
         "autoscaler": {"metadata": metadata, "spec": {"maxReplicas": 1, "scaleTargetRef": {"kind": "Deployment", "name": "web"}}},
-        "node": {"metadata": {"name": "n1"}},
     });
     for (path, value) in changes {
         *path.split('.').fold(&mut all, |object, field| &mut object[field]) = value.clone();
@@ -28,7 +27,6 @@ fn reason(changes: &[Change]) -> Reason {
         deployments: vec![typed_of(&all["deployment"]).unwrap()],
         claims: vec![typed_of(&all["claim"]).unwrap()],
         autoscalers: vec![typed_of(&all["autoscaler"]).unwrap()],
-        nodes: vec![typed_of(&all["node"]).unwrap()],
         ..Listed::default()
     };
     classify(&typed_of(&all["pod"]).unwrap(), &objects)
@@ -100,13 +98,13 @@ fn a_surge_of_zero_counts_only_if_the_author_chose_it() {
 }
 
 #[test]
-fn embedding_programs_keep_their_released_timing() {
-    for embedded in
-        [("node.metadata.labels", json!({STARTED_BY: "program"})), ("pod.spec.runtimeClassName", json!("task"))]
-    {
-        assert_eq!(reason(&[embedded.clone(), volume("rw", "emptyDir")]).class(), Class::Interchangeable);
-        assert_eq!(reason(&[embedded, volume("rw", "hostPath")]).class(), Class::Stationary);
-    }
+fn a_task_has_the_class_of_any_other_pod() {
+    let task = || ("pod.spec.runtimeClassName", json!("task"));
+
+    assert_eq!(reason(&[task()]), Reason::OneReplica);
+    assert_eq!(reason(&[task(), volume("rw", "emptyDir")]), Reason::WritableVolume);
+    assert_eq!(reason(&[task(), several()]), Reason::Replicated);
+    assert_eq!(reason(&[task(), asks("true")]), Reason::OptedIn);
 }
 
 #[test]

@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use phalanx_actors::Backoff;
 use phalanx_controllers::pods::failover::Doubt;
 use phalanx_controllers::pods::is_ready;
+use phalanx_controllers::pods::tasks::is_task;
 use phalanx_failover::lease::{LeaseState, VOUCHED_MS};
 use phalanx_failover::majority::{Presence, has_majority};
 use phalanx_failover::replies::{Kernel, Port, Replies};
@@ -326,9 +327,13 @@ impl<'a> Probes<'a> {
             }
         }));
 
+        let node = watches.nodes.informer().get(&self.node);
+
         let mut record = self.record.lock();
         for (pod, port) in pods.iter().zip(ports) {
-            let replies = if is_off { Round::default() } else { record.replies.runs(*port) };
+            // A task ends and hangs with its node's process, whatever else answers on that machine.
+            let is_task = node.as_ref().is_some_and(|node| is_task(pod, node));
+            let replies = if is_off || is_task { Round::default() } else { record.replies.runs(*port) };
             let should_listen = readiness_port(pod).is_some() && (is_ready(pod) || Doubt::of(pod).is_some());
             watches.singles.record(&self.node, pod, Round { should_listen, is_reached, lacks_majority, ..replies });
         }
