@@ -8,10 +8,11 @@
 //! ├── loads, saves            batch the requests of entities to the built-in store
 //! ├── storages                probes the storage of each entity type; see `history`
 //! ├── replicas                one shard for each replicated actor; they need no lease, and outlive the control plane
-//! └── lease                   renews the session; see `session`
-//!     └── session
-//!         ├── shards ── <kind>-<n> ── <key>
-//!         └── keeper          starts and releases shards
+//! ├── lease                   renews the session; see `session`
+//! │   └── session
+//! │       ├── shards ── <kind>-<n> ── <key>
+//! │       └── keeper          starts and releases shards
+//! └── trees                   restarts the program's own supervision trees, if it has any; see `trees`
 //! ```
 //! The tree has an actor system of its own, so that a slow handler cannot delay the node's pods or controllers. The
 //! lease is renewed on a thread that runs no handler of the program.
@@ -25,7 +26,9 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::RwLock;
-use phalanx_actors::{Backoff, ChildError, ChildSpec, Erased, Strategy, SupervisorRef, SupervisorSpec, System};
+use phalanx_actors::{
+    ActorInfo, Backoff, ChildError, ChildSpec, Erased, Strategy, SupervisorRef, SupervisorSpec, System,
+};
 use phalanx_transport::Transport;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, watch};
@@ -41,11 +44,12 @@ use crate::history::{self, Monitor};
 use crate::lease::Validity;
 use crate::link::{Link, RETRY};
 use crate::registry::{Kind, Registrations};
-use crate::report::{Counters, HostProblem, HostReport};
+use crate::report::{Counters, FailingActor, HostProblem, HostReport};
 use crate::session::{self, Session};
 use crate::shard::{Shard, Site};
 use crate::storage::BuiltIn;
 use crate::table::Mode;
+use crate::trees::Trees;
 use crate::wire::{Denial, Follow, HOST_PATH, ShardToken};
 use crate::{admission, pipe};
 
@@ -98,6 +102,8 @@ pub struct HostConfig {
     pub clock: Arc<dyn Clock>,
     /// Returns whether a node is a server, and so may inspect the actors and delete their state. By default none is.
     pub is_server: IsServer,
+    /// The program's own supervision trees, in the order of their start. They need no lease.
+    pub trees: Vec<SupervisorSpec>,
 }
 
 type IsServer = Arc<dyn Fn(&str) -> bool + Send + Sync>;
@@ -122,6 +128,7 @@ impl HostConfig {
             state_quota: STATE_QUOTA_DEFAULT,
             clock: Arc::new(SystemClock),
             is_server: Arc::new(|_| false),
+            trees: Vec::new(),
         }
     }
 }
@@ -154,6 +161,8 @@ pub(crate) struct Shared {
     pub solitude: Arc<Semaphore>,
     pub stopped: CancellationToken,
     pub thread_abandoned: Arc<Notify>,
+    /// `None` if the program has none.
+    pub trees: Option<Arc<Trees>>,
     /// The number of threads in `system`.
     arbiters: usize,
     pub started: Instant,
@@ -177,11 +186,15 @@ impl Host {
             return Err(HostError::Invalid("the block limit of the actors must not be zero".into()));
         }
         let failed = |error: &dyn std::error::Error| HostError::Start(error.to_string());
+        let cpus = || std::thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
+        let trees = match config.trees {
+            specs if specs.is_empty() => None,
+            specs => Some(Arc::new(Trees::new(transport.node(), specs, cpus(), block_limit)?)),
+        };
         let system = match system {
             Some(system) => system,
             None => {
-                let cpus = std::thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
-                let threads = if registrations.is_empty() { 1 } else { 1 + cpus };
+                let threads = if registrations.is_empty() { 1 } else { 1 + cpus() };
                 let builder = System::builder(format!("{}-app", transport.node())).arbiters(threads);
                 builder.watchdog(block_limit).tolerate_io_wait().build().map_err(|error| failed(&error))?
             }
@@ -199,6 +212,7 @@ impl Host {
             solitude: Arc::new(Semaphore::new(1)),
             stopped: CancellationToken::new(),
             thread_abandoned: Arc::default(),
+            trees,
             system: system.guest_handle(),
             kinds: registrations.0.iter().map(|kind| (kind.spec.kind.clone(), kind.clone())).collect(),
             actors: actors.clone(),
@@ -221,6 +235,9 @@ impl Host {
         admission::serve(&shared);
         drain::serve(&shared);
         host.system.start(tree(&shared)).await.map_err(|error| failed(&error))?;
+        if let Some(trees) = &shared.trees {
+            trees.until_attempted().await;
+        }
         Ok(host)
     }
 
@@ -242,12 +259,39 @@ impl Host {
 
     /// Stops all actors and ends the session. Call [`Host::drain`] first, or calls in flight fail.
     pub async fn stop(self) {
+        self.shutdown().await;
+    }
+
+    /// Like [`Host::stop`], for a host that is shared.
+    pub async fn shutdown(&self) {
+        // First, because they may call the other actors while they stop.
+        if let Some(trees) = &self.shared.trees {
+            trees.stop().await;
+        }
         self.system.shutdown().await;
+    }
+
+    /// Ends all actors as if the process had died.
+    pub fn kill(&self) {
+        self.system.kill();
+        if let Some(trees) = &self.shared.trees {
+            trees.system.kill();
+        }
     }
 
     /// Returns what keeps this node from running or calling actors, if anything does.
     pub fn problem(&self) -> Option<HostProblem> {
         self.shared.problem()
+    }
+
+    /// Returns the singletons, replicas and trees of this node that keep failing.
+    pub fn failing(&self) -> Vec<FailingActor> {
+        self.shared.failing_actors()
+    }
+
+    /// Returns the actors and supervisors of [`HostConfig::trees`].
+    pub fn trees(&self) -> Vec<ActorInfo> {
+        self.shared.trees.as_ref().map(|trees| trees.rows()).unwrap_or_default()
     }
 
     /// Waits until a blocked thread is abandoned, which changes [`Host::problem`]. Only one task may wait at a time.
@@ -260,7 +304,7 @@ impl Host {
         self.shared.report()
     }
 
-    /// Returns the actor system that runs the program's actors.
+    /// Returns the actor system that runs the program's registered actors.
     pub fn system(&self) -> &System {
         &self.system
     }
@@ -268,7 +312,7 @@ impl Host {
 
 impl Drop for Host {
     fn drop(&mut self) {
-        self.system.kill();
+        self.kill();
         self.shared.actors.connect(None);
         self.shared.actors.topics().interrupt();
         self.shared.stopped.cancel();
@@ -293,8 +337,9 @@ fn tree(host: &Arc<Shared>) -> SupervisorSpec {
         ChildSpec::supervisor("replicas", move || replicas.clone()),
         session::child(host),
     ];
+    let trees = host.trees.clone().map(|trees| ChildSpec::task("trees", runtime, move || trees.clone().run()));
     let root = SupervisorSpec::new(ROOT, Strategy::OneForOne).unlimited();
-    children.into_iter().fold(root, |root, child| root.child(child.backoff(Backoff::default())))
+    children.into_iter().chain(trees).fold(root, |root, child| root.child(child.backoff(Backoff::default())))
 }
 
 fn task<F: Future<Output = ()> + Send + 'static>(id: &str, host: &Arc<Shared>, run: fn(Arc<Shared>) -> F) -> ChildSpec {

@@ -33,6 +33,7 @@ mod call;
 mod client;
 mod clock;
 mod coordinator;
+mod crashes;
 mod cycles;
 mod dispatch;
 mod entity;
@@ -57,6 +58,7 @@ mod storage;
 mod table;
 mod ticket;
 mod topics;
+mod trees;
 mod wire;
 
 #[cfg(test)]
@@ -80,7 +82,7 @@ pub use inspect::{
 pub use instance::{Instance, STATE_BYTES_MAX};
 pub use records::DATA_PREFIXES;
 pub use registry::{Registrations, SHARDS_MAX, ShardOptions};
-pub use report::{ActorReport, EntityFailure, HostProblem, HostReport, StuckActor};
+pub use report::{ActorReport, EntityFailure, FailingActor, HostProblem, HostReport, StuckActor};
 pub use storage::{
     BUILT_IN, Claim, History, OutboxChanges, OutboxStorage, ReceiptRecord, ReceiptStorage, Record, Storage,
     StorageError, Swept, Wake, Write,

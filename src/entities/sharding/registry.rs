@@ -18,7 +18,7 @@ use crate::table::{KindSpec, Mode};
 pub const SHARDS_MAX: u16 = 1_024;
 /// The maximum number of registrations.
 pub(crate) const KINDS_MAX: usize = 256;
-const NAME_BYTES_MAX: usize = 63;
+pub(crate) const NAME_BYTES_MAX: usize = 63;
 
 /// The options of a kind of entity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -125,7 +125,12 @@ impl Registrations {
         let make = Arc::new(make);
         let make: MakeSpec = Box::new(move |id, site, key| {
             let make = make.clone();
-            ChildSpec::actor(id, move || make(Instance::new(site.clone(), key.clone())))
+            ChildSpec::actor(id, move || {
+                if mode != Mode::Sharded {
+                    site.crashes.watch_current();
+                }
+                make(Instance::new(site.clone(), key.clone()))
+            })
         });
         let spec = KindSpec { kind: mode.kind(&name), shards: options.shards, version: 0 };
         self.0.push(Arc::new(Kind { name, mode, spec, options, entity: None, make, share: Transport::share::<A> }));
@@ -176,7 +181,7 @@ impl fmt::Debug for Registrations {
     }
 }
 
-fn is_valid_name(name: &str) -> bool {
+pub(crate) fn is_valid_name(name: &str) -> bool {
     (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_plain)
 }
 

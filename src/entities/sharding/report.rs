@@ -17,7 +17,7 @@ use crate::cycles;
 use crate::host::Shared;
 use crate::inspect::PendingWork;
 use crate::shard::{Shard, actor_at};
-use crate::table::{describe, name_of};
+use crate::table::{Mode, describe, name_of};
 
 /// An actor counts as stuck if it has calls, and has begun none for this long.
 const STALL_LIMIT: Duration = Duration::from_secs(5);
@@ -53,6 +53,8 @@ pub struct HostReport {
     /// Up to 20 failing sends and alarms, the oldest first. Each [`ActorReport`] has the totals. After a shard has moved,
     /// its work appears with the next attempt.
     pub failing: Vec<PendingWork>,
+    /// The singletons, replicas and trees that keep failing.
+    pub failing_actors: Vec<FailingActor>,
 }
 
 /// The actors of one name on one node. The totals count from the node's start.
@@ -107,6 +109,20 @@ pub struct EntityFailure {
     pub description: String,
     /// Whether its storage may have gone back in time.
     pub is_rewind: bool,
+}
+
+/// A singleton, a replica or a tree that keeps failing. It is no [`HostProblem`], because all other actors work.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct FailingActor {
+    /// The registered name, or the id of the tree.
+    pub name: String,
+    /// That name with its sort, such as "the singleton invoices".
+    pub actor: String,
+    /// How long ago it last failed.
+    pub ago_ms: u64,
+    /// What has failed, as a sentence. It can contain the program's text.
+    pub description: String,
 }
 
 /// An actor that makes no progress.
@@ -330,10 +346,17 @@ impl Shared {
         self.actors.unreached_owner(self.lease + LAPSE_TOLERATED).map(|node| HostProblem::Unreachable { node })
     }
 
+    pub fn failing_actors(&self) -> Vec<FailingActor> {
+        let mut shards = self.live_shards();
+        shards.retain(|shard| shard.site.kind.mode != Mode::Sharded);
+
+        let sites = shards.iter().map(|shard| &shard.site);
+        let failing = sites.filter_map(|site| site.crashes.report(&site.kind.name, &describe(&site.shard.kind, "")));
+        failing.chain(self.trees.iter().flat_map(|trees| trees.failing())).collect()
+    }
+
     pub fn report(&self) -> HostReport {
-        let mut shards: Vec<Arc<Shard>> = self.replicas.read().values().cloned().collect();
-        shards.extend(self.session.read().iter().flat_map(|session| session.shards()));
-        shards.retain(|shard| shard.is_alive());
+        let shards = self.live_shards();
 
         let counters = self.counters.iter();
         let mut actors: BTreeMap<_, _> = counters.map(|(kind, counters)| (kind, counters.report(kind))).collect();
@@ -370,8 +393,16 @@ impl Shared {
             actors: actors.into_values().collect(),
             stuck,
             failing,
+            failing_actors: self.failing_actors(),
             subscribers: self.actors.topics().subscriber_count() as u64,
         }
+    }
+
+    fn live_shards(&self) -> Vec<Arc<Shard>> {
+        let mut shards: Vec<Arc<Shard>> = self.replicas.read().values().cloned().collect();
+        shards.extend(self.session.read().iter().flat_map(|session| session.shards()));
+        shards.retain(|shard| shard.is_alive());
+        shards
     }
 
     /// Returns the path and the activity of each actor that blocks a thread.

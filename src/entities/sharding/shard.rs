@@ -24,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::handover::Handover;
 use crate::client::Actors;
+use crate::crashes::Crashes;
 use crate::dispatch::{Dispatch, Dispatcher, Spawn};
 use crate::entity::{ShardStorage, outage, run_alarms, sweep_receipts};
 use crate::gate::Gate;
@@ -63,6 +64,8 @@ pub(crate) struct Site {
     /// `None` unless the actors are [entities](crate::Entity).
     pub storage: Option<ShardStorage>,
     pub is_ready: AtomicBool,
+    /// Only those of a singleton or a replica are counted.
+    pub crashes: Crashes,
     /// The keys and numbers of first saves that have an unanswered attempt, which may still reach the store.
     pub unanswered: Mutex<BTreeSet<(Arc<str>, u64)>>,
 }
@@ -80,6 +83,7 @@ impl Site {
             program_actors: host.actors.nested(),
             lease,
             is_ready: true.into(),
+            crashes: Crashes::default(),
             unanswered: Mutex::default(),
         }
     }

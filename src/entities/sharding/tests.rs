@@ -2,6 +2,7 @@
 
 mod calls;
 mod entities;
+mod failing;
 mod handover;
 mod history;
 mod hosts;

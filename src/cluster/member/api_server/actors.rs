@@ -176,13 +176,23 @@ fn of_node(node: &str, report: &Result<HostReport, String>, with_keys: bool) -> 
         };
         reports::EntityFailure { name, ago_ms: failure.ago_ms, description, is_rewind: failure.is_rewind }
     });
+    let failing_actors = report.failing_actors.iter().map(|failing| reports::EntityFailure {
+        name: failing.name.clone(),
+        ago_ms: failing.ago_ms,
+        description: if with_keys {
+            failing.description.clone()
+        } else {
+            format!("{} has failed again", failing.actor)
+        },
+        is_rewind: false,
+    });
     NodeActors::Reported(ActorHealth {
         node: node.to_owned(),
         problem,
         lacks_lease: report.lacks_lease,
         actors: json!(report.actors),
         stuck: report.stuck.iter().map(|actor| stuck(actor, with_keys)).collect(),
-        failures: failures.collect(),
+        failures: failing_actors.chain(failures).collect(),
         subscribers: report.subscribers,
         lacks_storage: report.lacks_storage,
         failing: report.actors.iter().filter_map(|actor| failing(actor, report, with_keys)).collect(),
@@ -229,7 +239,7 @@ fn time(at_ms: u64) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use phalanx_sharding::EntityFailure;
+    use phalanx_sharding::{EntityFailure, FailingActor};
 
     use super::*;
 
@@ -242,10 +252,11 @@ mod tests {
             problem: Some(format!("{key} blocks")),
             failures,
             stuck: vec![stuck],
+            failing_actors: vec![FailingActor { description: format!("{key} panics"), ..FailingActor::default() }],
             ..HostReport::default()
         });
 
-        assert_eq!(json!(of_node("n1", &report, true)).to_string().matches(key).count(), 4);
+        assert_eq!(json!(of_node("n1", &report, true)).to_string().matches(key).count(), 5);
         let public = json!(of_node("n1", &report, false));
         assert!(!public.to_string().contains(key) && public["problem"].is_string(), "{public}");
     }

@@ -4,8 +4,8 @@
 //! actors/lease/session/shards/sharded.wallet-3/ada    ──▶    …/shards/sharded.wallet/2 running in 2 shards
 //! actors/lease/session/shards/sharded.wallet-7/bob
 //! ```
-//! The size of the result depends only on the number of names. It must never contain a key or a program's text, since
-//! users who may see the tree need not be allowed to see those.
+//! The size of the result depends only on the number of names, and on the fixed children of the program's own trees. It
+//! must never contain a key or a program's text, since users who may see the tree need not be allowed to see those.
 
 use std::collections::BTreeMap;
 use std::sync::Weak;
@@ -19,9 +19,13 @@ use tokio::task::JoinError;
 const SHARDS: &str = "/shards/";
 /// The id of the actor that dispatches a shard's calls.
 const DISPATCHER: &str = "@calls";
+/// The row below which the program's own trees are shown.
+const TREES: &str = "actors/trees";
+/// The type of a supervisor whose children come and go, and may be named after keys.
+const DYNAMIC: &str = "dynamic";
 const WITHHELD: &str = "see the program's log";
 
-/// The shards of one name.
+/// The shards of one name, or a dynamic supervisor, which has none.
 struct Folded {
     supervisor: ActorInfo,
     shards: usize,
@@ -34,9 +38,15 @@ struct Folded {
 pub(crate) async fn rows(system: &System, host: Option<&Weak<Host>>) -> Result<Vec<TreeRow>, JoinError> {
     let mut rows = TreeRow::all(system);
 
-    if let Some(system) = host.and_then(Weak::upgrade).map(|host| host.system().guest_handle()) {
+    if let Some(host) = host.and_then(Weak::upgrade) {
         // It visits every entity. The decisions of its supervisors are left out, because they name keys.
-        rows.extend(phalanx_sys::spawn_blocking(move || fold(system.tree())).await?.into_iter().map(TreeRow::new));
+        let folded = phalanx_sys::spawn_blocking(move || {
+            let mut rows = fold(host.system().tree());
+            rows.extend(fold_trees(host.trees()));
+            sort(&mut rows);
+            rows
+        });
+        rows.extend(folded.await?.into_iter().map(TreeRow::new));
     }
     Ok(rows)
 }
@@ -67,8 +77,38 @@ fn fold(tree: Vec<ActorInfo>) -> Vec<ActorInfo> {
     }
 
     rows.extend(names.into_values().flat_map(Folded::into_rows));
-    rows.sort_by(|a, b| a.path.split('/').cmp(b.path.split('/')));
+    sort(&mut rows);
     rows
+}
+
+/// Moves the program's own trees below [`TREES`], and replaces all below each dynamic supervisor with one row.
+fn fold_trees(mut trees: Vec<ActorInfo>) -> Vec<ActorInfo> {
+    sort(&mut trees);
+    let moved = trees.into_iter().map(|row| ActorInfo { path: format!("{TREES}/{}", row.path), ..without_text(row) });
+    let mut moved = moved.peekable();
+
+    let mut rows = Vec::new();
+    while let Some(row) = moved.next() {
+        if row.kind != Kind::Supervisor || row.type_name != DYNAMIC {
+            rows.push(row);
+            continue;
+        }
+
+        let prefix = format!("{}/", row.path);
+        let mut folded = Folded { supervisor: row, shards: 0, actors: None, running: 0 };
+        while let Some(below) = moved.next_if(|next| next.path.starts_with(&prefix)) {
+            if !below.path[prefix.len()..].contains('/') {
+                folded.add(below);
+            }
+        }
+        rows.extend(folded.into_rows());
+    }
+    rows
+}
+
+/// Puts each row directly before those below it.
+fn sort(rows: &mut [ActorInfo]) {
+    rows.sort_by(|a, b| a.path.split('/').cmp(b.path.split('/')));
 }
 
 impl Folded {
@@ -94,8 +134,11 @@ impl Folded {
 
     fn into_rows(self) -> impl Iterator<Item = ActorInfo> {
         let Self { supervisor, shards, actors, running } = self;
-        let noun = if shards == 1 { "shard" } else { "shards" };
-        let path = format!("{}/{running} running in {shards} {noun}", supervisor.path);
+        let path = match shards {
+            0 => format!("{}/{running} running", supervisor.path),
+            1 => format!("{}/{running} running in 1 shard", supervisor.path),
+            _ => format!("{}/{running} running in {shards} shards", supervisor.path),
+        };
 
         let none = || ActorInfo { kind: Kind::Worker, type_name: String::new(), ..supervisor.clone() };
         let actors = ActorInfo { path, id: None, ..actors.unwrap_or_else(none) };
@@ -143,6 +186,18 @@ mod tests {
         let wallets = ["sharded.my-wallet", "sharded.my-wallet/300 running in 3 shards"];
         assert_eq!(paths[2..], [wallets, ["singleton.top", "singleton.top/0 running in 1 shard"]].concat());
         assert_eq!((rows[3].queue_len, rows[3].messages), (300, 600));
+        assert!(!json!(rows).to_string().contains("private"));
+    }
+
+    #[test]
+    fn the_dynamic_children_of_a_tree_are_folded_and_reveal_nothing() {
+        let dynamic = ActorInfo { kind: Kind::Supervisor, type_name: DYNAMIC.into(), ..row("chat/users") };
+        let below = ["chat/users/private1", "chat/users/private1/private", "chat/users/private2"].map(row);
+        let trees = [vec![row("chat"), row("chat/users-index"), dynamic], below.into()].concat();
+
+        let rows = fold_trees(trees);
+        let paths: Vec<&str> = rows.iter().map(|row| row.path.trim_start_matches(TREES)).collect();
+        assert_eq!(paths, ["/chat", "/chat/users", "/chat/users/2 running", "/chat/users-index"]);
         assert!(!json!(rows).to_string().contains("private"));
     }
 }
