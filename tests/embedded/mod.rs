@@ -19,6 +19,7 @@ mod failed_handover;
 mod helm;
 pub mod member;
 mod member_app;
+mod member_health;
 mod member_lifecycle;
 mod member_operations;
 mod member_ports;

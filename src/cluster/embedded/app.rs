@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use kube::runtime::controller::{Action, Controller};
 use kube::{Client, Resource};
+use phalanx_actors::SupervisorSpec;
 use phalanx_api::{Kinds, Status};
 use phalanx_network::proxy::ServiceListeners;
 use phalanx_objects::Registry;
@@ -30,8 +31,9 @@ use phalanx_membership::roster::is_among;
 const ACCESS_POLL: Duration = Duration::from_millis(20);
 
 type RegisterTask = Arc<dyn Fn(&TaskRegistry, &Actors) + Send + Sync>;
+type MakeTree = Arc<dyn Fn(Actors) -> SupervisorSpec + Send + Sync>;
 
-/// The tasks, Deployments, actors and controllers of a program.
+/// The tasks, Deployments, actors, supervision trees and controllers of a program.
 ///
 /// Pass the same value to [`MemberBuilder::app`](super::MemberBuilder::app) in production, and to
 /// [`ClusterBuilder::app`](super::ClusterBuilder::app) in tests. Invalid names and objects are reported by `start`.
@@ -42,6 +44,7 @@ pub struct App {
     tasks: Vec<RegisterTask>,
     declarations: Vec<Declaration>,
     pub(super) actors: Registrations,
+    trees: Vec<MakeTree>,
     controllers: Vec<(String, controller::Run)>,
 }
 
@@ -183,6 +186,22 @@ impl App {
         self
     }
 
+    /// Runs a supervision tree on every node. Reach its actors through [`Actors::system`].
+    ///
+    /// If the tree gives up or fails to start, it is restarted with backoff, and its node keeps running. While it or an
+    /// actor in it keeps failing, the member is [`Degraded`](super::Health::Degraded). A tree that ends normally stays
+    /// stopped.
+    pub fn supervise(self, tree: SupervisorSpec) -> Self {
+        self.supervise_with_actors(move |_| tree.clone())
+    }
+
+    /// Like [`App::supervise`], for a tree that needs its node's [`Actors`]. `make` is called once at each start of a
+    /// node, in the context of the tokio runtime that runs the tasks.
+    pub fn supervise_with_actors(mut self, make: impl Fn(Actors) -> SupervisorSpec + Send + Sync + 'static) -> Self {
+        self.trees.push(Arc::new(make));
+        self
+    }
+
     /// Registers a controller for the objects of type `K` in all namespaces. It runs on one server at a time, with an
     /// administrator's client.
     ///
@@ -234,6 +253,11 @@ impl App {
     /// Returns whether any node has actors to host.
     pub(super) fn has_actors(&self) -> bool {
         !self.actors.is_empty() || !self.controllers.is_empty()
+    }
+
+    /// Returns whether a node has anything to run in a [`Host`].
+    pub(super) fn needs_host(&self) -> bool {
+        self.has_actors() || !self.trees.is_empty()
     }
 
     /// Returns which listeners a member needs for Services. Without tasks it gets no pods.
@@ -290,9 +314,15 @@ impl App {
                 registrations.singleton(name.clone(), move |instance| ControllerActor::new(setup.clone(), instance));
             }
         }
+        let trees = {
+            let _entered = runtime.enter();
+            self.trees.iter().map(|make| make(actors.clone())).collect()
+        };
+
         // Any member may call any other.
         embedding::connect_all(member);
         let mut config = HostConfig::new(member.transport().clone(), leader, registrations, actors);
+        config.trees = trees;
         config.lease = limits.lease;
         config.grace = limits.grace;
         config.block_limit = limits.block_limit;
@@ -312,6 +342,7 @@ impl Debug for App {
         f.debug_struct("App")
             .field("version", &self.version)
             .field("actors", &self.actors)
+            .field("trees", &self.trees.len())
             .field("declarations", &self.declarations.len())
             .finish_non_exhaustive()
     }

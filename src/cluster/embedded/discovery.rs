@@ -10,10 +10,12 @@
 //! join in any role, so the secret is equivalent to an administrator's credentials.
 //!
 //! A member records on disk that it is no longer new before it founds or joins. So as long as one listed peer has its
-//! directory, no second cluster is founded. A member that has its directory asks its peers only for their addresses.
+//! directory, no second cluster is founded. A member that has its directory keeps its cluster. It asks its peers for their
+//! addresses, and reports those that belong to another cluster (`split`).
 
 mod client;
 mod decision;
+mod split;
 mod tls;
 
 use std::convert::Infallible;
@@ -33,10 +35,13 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 pub(super) use self::client::Peers;
 use self::decision::{Answer, Decision, Identity, State, decide};
+use self::split::Contact;
+pub(super) use self::split::Split;
 use self::tls::Tls;
 use super::departure;
 use super::member::Role;
@@ -93,7 +98,11 @@ enum Request {
     /// Gives a node the right to take part in actors. Servers only.
     AllowActors { node: String },
     /// Returns a [`Location`].
-    Locate,
+    Locate {
+        /// The sender's own, because the receiver may not list it. 0.1.12 omits and ignores it.
+        #[serde(default)]
+        from: Option<Location>,
+    },
     /// Removes a member that has stopped. Servers only.
     Remove { node: String },
 }
@@ -105,6 +114,18 @@ struct Location {
     name: String,
     /// The advertised `IP:PORT` of its transport.
     transport: String,
+    /// The size of its cluster, or 0 from 0.1.12.
+    #[serde(default)]
+    members: usize,
+}
+
+impl Location {
+    fn of(member: &MemberHandle) -> Self {
+        let me = member.me();
+        let record = me.record();
+        let members = member.roster().members().borrow().len();
+        Self { cluster_id: me.node.cluster_id.clone(), name: record.name, transport: record.transport, members }
+    }
 }
 
 impl Discovery {
@@ -133,7 +154,7 @@ impl Discovery {
         };
         let (id, list) = (uuid::Uuid::new_v4().to_string(), fingerprint(peers.join(",").as_bytes()));
         let me = Mutex::new(Identity { id, name: name.to_owned(), list, state });
-        let peers = Arc::new(Peers { tls, list: peers, own });
+        let peers = Arc::new(Peers { tls, list: peers, own, sightings: watch::Sender::default() });
         Ok(Arc::new(Self { listener, peers, state_file, me }))
     }
 
@@ -269,11 +290,12 @@ impl Discovery {
                 sharding::allow(&registry, &node).await.map_err(|status| status.to_string())?;
                 Ok(serde_json::Value::Null)
             }
-            Request::Locate => {
-                let me = member()?.me();
-                let record = me.record();
-                let cluster_id = me.node.cluster_id.clone();
-                Ok(serde_json::json!(Location { cluster_id, name: record.name, transport: record.transport }))
+            Request::Locate { from } => {
+                let member = member()?;
+                if let Some(from) = from {
+                    self.peers.note(member, &from, Contact::Asking);
+                }
+                Ok(serde_json::json!(Location::of(member)))
             }
             Request::Remove { node } => {
                 departure::remove(member()?, &node).await.map_err(|error| error.to_string())?;
@@ -312,7 +334,7 @@ mod tests {
         let (server, other) = (bound(&dir, "one secret").await, bound(&dir, "another secret").await);
         let address = server.listener.local_addr().expect("an address").to_string();
         let clients = async {
-            for request in [Request::Identify, Request::Locate, Request::Remove { node: "a".into() }] {
+            for request in [Request::Identify, Request::Locate { from: None }, Request::Remove { node: "a".into() }] {
                 let refused = other.peers.ask::<serde_json::Value>(&address, &request).await.expect_err("refused");
                 assert!(refused.contains("different secret"), "{refused}");
             }
@@ -329,6 +351,23 @@ mod tests {
             never = server.serve(None) => match never {},
             () = clients => {}
         }
+    }
+
+    #[test]
+    fn locating_works_to_and_from_the_last_release() {
+        #[derive(Serialize, Deserialize)]
+        #[serde(tag = "op", rename_all = "kebab-case")]
+        enum Released {
+            Locate,
+        }
+
+        let location = serde_json::json!({"cluster_id": "c", "name": "a", "transport": "192.0.2.1:7443"});
+        let from = Some(serde_json::from_value(location).expect("its response is read"));
+        let current = serde_json::to_string(&Request::Locate { from }).expect("encoded");
+        assert!(matches!(serde_json::from_str(&current), Ok(Released::Locate)));
+
+        let released = serde_json::to_string(&Released::Locate).expect("encoded");
+        assert!(matches!(serde_json::from_str(&released), Ok(Request::Locate { from: None })));
     }
 
     #[tokio::test]

@@ -1,5 +1,5 @@
-//! What an embedded member reports about itself and its cluster, derived from its lease, roster, connections and
-//! actors.
+//! What an embedded member reports about itself and its cluster, derived from its lease, roster, connections, peers
+//! and actors.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -8,10 +8,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use phalanx_actors::ChildSpec;
 use phalanx_runtime::task::TaskRuntime;
-use phalanx_sharding::{Host, HostProblem};
+use phalanx_sharding::{FailingActor, Host, HostProblem};
 use phalanx_store::{Stale, Store};
 use tokio::sync::watch;
 
+use super::discovery::{Peers, Split};
 use super::member::Role;
 use phalanx_local::layout::api_address;
 use phalanx_member::{MemberHandle, tree};
@@ -32,8 +33,9 @@ pub(super) type Leader = watch::Receiver<Option<String>>;
 pub enum Health {
     /// The member is in contact with a leader that has a quorum.
     Healthy,
-    /// The member has a leader, but its tasks cannot start, its store does not keep up, a handler blocks a thread, or
-    /// its actors get no lease. The text has the cause and the remedy.
+    /// The member has a leader, but something needs attention: for example, its tasks cannot start, its actors get no
+    /// lease, a singleton or a tree keeps failing, or a peer belongs to another cluster. The text has the cause and the
+    /// remedy. [`Member::readiness`](super::Member::readiness) says whether it should still get requests.
     Degraded(String),
     /// The member is partitioned, or too many servers are down. It recovers by itself.
     NoQuorum,
@@ -66,17 +68,40 @@ pub struct MemberInfo {
     pub leader: bool,
 }
 
-/// Keeps `health` and `members` current.
+/// What the program can subscribe to.
+pub(super) struct Outputs {
+    pub health: watch::Sender<Health>,
+    pub readiness: watch::Sender<bool>,
+    pub members: watch::Sender<Vec<MemberInfo>>,
+}
+
+impl Outputs {
+    pub fn new(member: &MemberHandle) -> Self {
+        Self {
+            health: watch::Sender::new(Health::NoQuorum),
+            readiness: watch::Sender::new(false),
+            members: watch::Sender::new(list(member)),
+        }
+    }
+
+    pub fn set_health(&self, health: Health, is_ready: bool) {
+        // First, so that whoever waits for the health finds the readiness that goes with it.
+        update(&self.readiness, is_ready);
+        update(&self.health, health);
+    }
+}
+
+/// Keeps the outputs current.
 pub(super) async fn publish(
     member: &MemberHandle,
     host: &Host,
-    health: &watch::Sender<Health>,
-    members: &watch::Sender<Vec<MemberInfo>>,
+    peers: Option<&Peers>,
+    outputs: &Outputs,
 ) -> Infallible {
     // The health while there is a leader. It is not `Healthy` before the first check.
     let with_leader = Mutex::new(Health::NoQuorum);
     let refresh = || {
-        update(members, list(member));
+        update(&outputs.members, list(member));
         let of_actors = || host.problem().map(|problem| Health::Degraded(problem.to_string()));
         let led = || {
             store_health(member)
@@ -84,7 +109,9 @@ pub(super) async fn publish(
                 .or_else(|| key_health(member))
                 .unwrap_or_else(|| with_leader.lock().clone())
         };
-        update(health, working_leader(member).map_or(Health::NoQuorum, |_| led()));
+        let own = working_leader(member).map_or(Health::NoQuorum, |_| led());
+        let (health, is_ready) = assess(own, peers.map_or(Split::None, |peers| peers.split(member)), &host.failing());
+        outputs.set_health(health, is_ready);
     };
     let checked = |result| {
         *with_leader.lock() = result;
@@ -98,11 +125,50 @@ pub(super) async fn publish(
         }
     };
 
+    let on_peers = async {
+        match peers {
+            Some(peers) => peers.on_news(&refresh).await,
+            None => std::future::pending().await,
+        }
+    };
+
     tokio::select! {
         never = on_change(member, &refresh) => never,
+        never = on_peers => never,
         never = on_blocked_thread => never,
         never = check_tokens(member, checked) => never,
     }
+}
+
+/// Returns a member's health and readiness. `own` is the health of its node, without which it cannot serve.
+///
+/// The same bug fails on every member, so failing work must not take any of them out of service.
+fn assess(own: Health, split: Split, failing: &[FailingActor]) -> (Health, bool) {
+    let mut causes = Vec::new();
+    let mut is_ready = true;
+    match split {
+        Split::Unknown => return (Health::NoQuorum, false),
+        Split::None => {}
+        Split::Found { description, is_stray } => {
+            causes.push(description);
+            is_ready = !is_stray;
+        }
+    }
+
+    match own {
+        Health::Healthy => {}
+        Health::Degraded(cause) => {
+            causes.push(cause);
+            is_ready = false;
+        }
+        other => return (other, false),
+    }
+
+    if !failing.is_empty() {
+        causes.extend(failing.iter().map(|actor| actor.description.clone()));
+        causes.push("see the program's log, and fix the cause".into());
+    }
+    (if causes.is_empty() { Health::Healthy } else { Health::Degraded(causes.join("; ")) }, is_ready)
 }
 
 /// Resolves when the actors have a problem that only a restart of the program repairs.
@@ -152,7 +218,7 @@ async fn check_tokens(member: &MemberHandle, checked: impl Fn(Health)) -> Infall
 }
 
 /// Returns the members of the cluster, as this one sees them.
-pub(super) fn list(member: &MemberHandle) -> Vec<MemberInfo> {
+fn list(member: &MemberHandle) -> Vec<MemberInfo> {
     let leader = working_leader(member);
     let records = member.roster().members().borrow().clone();
     let infos = records.iter().map(|record| MemberInfo {
@@ -216,4 +282,30 @@ fn update<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
         *current = value;
         differs
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_fault_of_the_member_itself_ends_its_readiness() {
+        let failing = [FailingActor { description: "it fails".into(), ..FailingActor::default() }];
+        let split = |is_stray| Split::Found { description: "a split".into(), is_stray };
+        let degraded = |text: &str| Health::Degraded(text.into());
+
+        let (health, is_ready) = assess(Health::Healthy, Split::None, &failing);
+        assert!(is_ready && matches!(health, Health::Degraded(why) if why.starts_with("it fails")));
+
+        for (own, split, expected) in [
+            (Health::Healthy, Split::None, (Health::Healthy, true)),
+            (Health::Healthy, Split::Unknown, (Health::NoQuorum, false)),
+            (Health::Healthy, split(false), (degraded("a split"), true)),
+            (Health::Healthy, split(true), (degraded("a split"), false)),
+            (degraded("no lease"), split(false), (degraded("a split; no lease"), false)),
+            (Health::NoQuorum, split(false), (Health::NoQuorum, false)),
+        ] {
+            assert_eq!(assess(own, split, &[]), expected);
+        }
+    }
 }

@@ -31,7 +31,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::discovery::Peers;
-use super::health::{self, Health, MemberInfo};
+use super::health::{self, Health, MemberInfo, Outputs};
 use super::member_builder::MemberBuilder;
 use super::member_error::MemberError;
 use super::node_runtime::{KeepAlive, NodeRuntime};
@@ -113,6 +113,7 @@ pub(super) struct Parts {
     system: System,
     tasks: Arc<TaskRuntime>,
     health: watch::Receiver<Health>,
+    readiness: watch::Receiver<bool>,
     members: watch::Receiver<Vec<MemberInfo>>,
     grace: Duration,
     stop: CancellationToken,
@@ -147,16 +148,16 @@ impl Member {
         grace: Duration,
         placement: &Placement,
     ) -> Self {
-        let (set_health, health) = watch::channel(Health::NoQuorum);
-        let (set_members, members) = watch::channel(health::list(&node.handle()));
+        let outputs = Outputs::new(&node.handle());
         let parts = Parts {
             handle: node.handle(),
             agent: node.agent().clone(),
             host,
             system: node.system().guest_handle(),
             tasks,
-            health,
-            members,
+            health: outputs.health.subscribe(),
+            readiness: outputs.readiness.subscribe(),
+            members: outputs.members.subscribe(),
             grace,
             stop: CancellationToken::new(),
             killed: CancellationToken::new(),
@@ -171,7 +172,7 @@ impl Member {
             drop(on_program_end);
         });
 
-        let drive = parts.clone().drive(node, program_ended, set_health, set_members);
+        let drive = parts.clone().drive(node, program_ended, peers.clone(), outputs);
         let keep_alive = placement.keep_alive.clone();
         phalanx_sys::spawn(async move {
             drive.await;
@@ -214,6 +215,14 @@ impl Member {
     /// Subscribes to the member's health.
     pub fn health(&self) -> watch::Receiver<Health> {
         self.parts.health.clone()
+    }
+
+    /// Subscribes to whether the member should get requests, for a readiness probe.
+    ///
+    /// It is true while the member is [`Health::Healthy`]. It also stays true if the member is degraded only by a
+    /// singleton, replica or tree that keeps failing, or by a second cluster, unless this member is the stray one.
+    pub fn readiness(&self) -> watch::Receiver<bool> {
+        self.parts.readiness.clone()
     }
 
     /// Subscribes to the members of the cluster, including this one.
@@ -401,7 +410,7 @@ impl Parts {
         self.killed.cancel();
         self.handle.transport().abort();
         self.tasks.kill();
-        self.host.system().kill();
+        self.host.kill();
         self.system.kill();
     }
 
@@ -410,8 +419,8 @@ impl Parts {
         self,
         node: NodeMember,
         program_ended: CancellationToken,
-        health: watch::Sender<Health>,
-        members: watch::Sender<Vec<MemberInfo>>,
+        peers: Option<Arc<Peers>>,
+        outputs: Outputs,
     ) {
         let last = tokio::select! {
             biased;
@@ -424,14 +433,14 @@ impl Parts {
                 Health::Failed(format!("the machine's address has changed to {address}; start the member again"))
             }
             problem = health::fatal_problem(&self.host) => Health::Failed(problem.to_string()),
-            never = health::publish(&self.handle, &self.host, &health, &members) => match never {},
+            never = health::publish(&self.handle, &self.host, peers.as_deref(), &outputs) => match never {},
         };
         if last != Health::Stopped {
             tracing::error!(health = ?last, "the member is stopping");
         }
-        health.send_replace(last);
+        outputs.set_health(last, false);
         let graceful = async {
-            self.host.system().shutdown().await;
+            self.host.shutdown().await;
             node.stop(true).await;
             self.tasks.shutdown(TASK_GRACE).await;
         };

@@ -29,7 +29,7 @@ use super::is_ready;
 use super::member::{Member, Placement, Role};
 use super::member_error::MemberError;
 use super::node_runtime::NodeRuntime;
-use super::settings::{Checked, MemberSettings};
+use super::settings::{Checked, MemberSettings, can_be_listed};
 use phalanx_local::layout::{NodeDir, make_directory};
 use phalanx_local::process;
 use phalanx_member::containers::Containers;
@@ -54,7 +54,8 @@ const UNPRIVILEGED_PORT_MIN: u16 = 1024;
 /// Configures and starts a [`Member`]. Created by [`Member::builder`].
 ///
 /// Only [`dir`](Self::dir) is required. A server that has an empty directory, and neither [`peers`](Self::peers) nor a
-/// [`join`](Self::join) token, founds a cluster of its own.
+/// [`join`](Self::join) token, founds a cluster of its own. With [`listen`](Self::listen) it is refused instead,
+/// because its peers were probably forgotten.
 #[derive(Clone, Debug, Default)]
 #[must_use = "a builder starts nothing until `start` is awaited"]
 pub struct MemberBuilder {
@@ -94,7 +95,8 @@ impl MemberBuilder {
     /// Sets the `IP:PORT` for connections from other nodes: UDP, and with [`peers`](Self::peers) also TCP.
     ///
     /// With peers, it defaults to `0.0.0.0:7443`. Otherwise a joining member uses the address from which it reaches the
-    /// cluster, and a founding one uses loopback.
+    /// cluster, and a founding one uses loopback. Unless the port is 0, a new member also needs peers or a
+    /// [`join`](Self::join) token.
     pub fn listen(mut self, address: impl ToString) -> Self {
         self.settings.listen = Some(address.to_string());
         self
@@ -307,7 +309,7 @@ async fn start(
                 match discovery.serve(Some(&member)).await {}
             }));
             let state = (discovery.peers.clone(), started.0.handle());
-            children.push(tree::task("peers", state, |(peers, member)| Peers::follow_addresses(peers, member)));
+            children.push(tree::task("peers", state, |(peers, member)| Peers::follow(peers, member)));
             peers = Some(discovery.peers.clone());
             if settings.role == Role::Agent {
                 let request = tree::task("actors-access", discovery, Discovery::request_actors);
@@ -392,7 +394,10 @@ async fn start_node(
         config.advertised = Some(advertised);
         config.settings.service_listeners = app.service_listeners();
         match NodeMember::start(config).await {
-            Ok(node) => return Ok((node, voters)),
+            Ok(node) => {
+                warn_if_alone(settings, &node, known.is_none());
+                return Ok((node, voters));
+            }
             Err(NodeError::Identity(IdentityError::Join(error @ JoinError::Unreachable { .. })))
                 if discovery.is_some() =>
             {
@@ -401,6 +406,16 @@ async fn start_node(
             Err(error) => return Err(MemberError::of_start(error)),
         }
         sleep(RETRY).await;
+    }
+}
+
+/// A member without peers cannot find out whether they were forgotten, so the log is all that can show it.
+fn warn_if_alone(settings: &Checked, node: &NodeMember, is_new: bool) {
+    let is_alone = node.handle().roster().members().borrow().len() <= 1;
+    let has_no_others = is_alone && settings.peers.is_empty() && settings.join.is_none();
+    if has_no_others && (is_new || settings.listen.is_some_and(can_be_listed)) {
+        let name = &settings.name;
+        tracing::warn!("{name} is a cluster of its own; members that are to share data need `peers` and `secret`");
     }
 }
 

@@ -250,7 +250,7 @@ impl Node {
         let installing = Spawned(on.spawn(async move {
             let host = async {
                 let leader = app::connect(&member, &runtime).await?;
-                if !settings.app.has_actors() {
+                if !settings.app.needs_host() {
                     return Ok(None);
                 }
                 settings
@@ -457,11 +457,9 @@ impl Running {
                     match how {
                         // First, so that a killed node cannot release its shards.
                         End::Kill => member.handle().transport().abort(),
-                        End::Stop | End::Crash => {
-                            _ = tokio::time::timeout(KILL_TIMEOUT, host.system().shutdown()).await
-                        }
+                        End::Stop | End::Crash => _ = tokio::time::timeout(KILL_TIMEOUT, host.shutdown()).await,
                     }
-                    host.system().kill();
+                    host.kill();
                 }
                 let done = match how {
                     End::Kill => tokio::time::timeout(KILL_TIMEOUT, member.abort()).await,

@@ -214,6 +214,13 @@ impl MemberSettings {
             return Err(invalid("an agent cannot found a cluster; set `join`, or `peers` and `secret`"));
         }
         let listen = parse("`listen`", self.listen, "IP:PORT, such as 0.0.0.0:7443")?;
+        let founds = peers.is_empty() && join.is_none() && matches!(dir.known(), Ok(None));
+        if founds && listen.is_some_and(can_be_listed) {
+            return Err(invalid(format!(
+                "{name} has `listen`, but neither `peers` nor `join`, so it would found a cluster of its own; set `peers` \
+                 and `secret`, or `join`. The first server of a cluster that grows later lists only itself in `peers`"
+            )));
+        }
         let default = secret.as_ref().map(|_| SocketAddr::from((Ipv4Addr::UNSPECIFIED, TRANSPORT_PORT)));
         let listen = listen.or(default);
         if listen.is_some_and(|listen| listen.is_ipv4())
@@ -275,6 +282,11 @@ impl fmt::Debug for MemberSettings {
             .field("shutdown_grace_ms", &self.shutdown_grace_ms)
             .finish()
     }
+}
+
+/// Returns whether other members could have this address among their peers.
+pub(super) fn can_be_listed(listen: SocketAddr) -> bool {
+    listen.port() != 0
 }
 
 fn sorted_peers(given: &[String]) -> Result<Vec<String>, MemberError> {
@@ -352,6 +364,7 @@ mod tests {
             ("peers: ['[fd00::1]:1'], secret: abcdefghijklmnop", "set `listen`"),
             ("actor_block_limit_ms: 0", "greater than zero"),
             ("role: agent", "cannot found"),
+            ("listen: '0.0.0.0:7443'", "neither `peers` nor `join`"),
             ("listen: nowhere", "`listen` must be"),
         ] {
             let text = format!("{{name: a, dir: state, {fields}}}");

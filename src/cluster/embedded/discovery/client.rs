@@ -1,6 +1,7 @@
 //! Sends discovery requests to the listed peers. It owns no socket, so it can outlive its member.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -10,8 +11,10 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use serde::de::DeserializeOwned;
 use tokio::net::TcpStream;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::split::{ASK_EVERY, Contact, Sightings, Split};
 use super::tls::{self, Tls};
 use super::{EXCHANGE_TIMEOUT, Location, POLL_MAX, POLL_MIN, Request, read_line, write_line};
 use phalanx_member::MemberHandle;
@@ -23,42 +26,83 @@ pub struct Peers {
     pub(super) list: Vec<String>,
     /// This member's listen address.
     pub(super) own: SocketAddr,
+    pub(super) sightings: watch::Sender<Sightings>,
 }
 
 impl Peers {
-    /// Looks up the servers whenever the member has no leader, because all of them may have new addresses. Never
-    /// returns.
+    /// Asks the peers for their cluster, and does so more often while the member has no leader, because all servers may
+    /// have new addresses. Never returns.
     ///
     /// An answer only decides where the transport dials. The server there must still present its certificate, and then
     /// reports its address to the cluster itself.
-    pub async fn follow_addresses(self: Arc<Self>, member: MemberHandle) {
+    pub async fn follow(self: Arc<Self>, member: MemberHandle) {
         let mut leaderless_since = Instant::now();
         loop {
-            if member.leases().status().borrow().leader.is_some() && !member.leases().is_cut_off() {
+            self.locate(&member).await;
+            let asked = Instant::now();
+
+            if !has_leader(&member) {
+                sleep((leaderless_since.elapsed() / 2).clamp(POLL_MIN, POLL_MAX)).await;
+            }
+            while has_leader(&member) && asked.elapsed() < ASK_EVERY {
                 sleep(POLL_MAX).await;
                 leaderless_since = Instant::now();
-                continue;
             }
-
-            self.locate(&member).await;
-            sleep((leaderless_since.elapsed() / 2).clamp(POLL_MIN, POLL_MAX)).await;
         }
     }
 
     async fn locate(&self, member: &MemberHandle) {
+        let me = Location::of(member);
+        // Peers that cannot be asked may be a second cluster too. While a cluster forms, they only have not started yet.
+        let misses_peers = me.members <= 1 && self.list.len() > 1 && has_leader(member) && self.has_asked();
+        let request = &Request::Locate { from: Some(me) };
         let mut answers = FuturesUnordered::new();
         for peer in &self.list {
-            answers.push(self.ask::<Location>(peer, &Request::Locate));
+            answers.push(async move { (peer, self.ask::<Location>(peer, request).await) });
         }
 
-        while let Some(answer) = answers.next().await {
+        while let Some((peer, answer)) = answers.next().await {
             match answer {
-                Ok((at, _)) if at.cluster_id == member.me().node.cluster_id => {
-                    member.roster().look_at(&[(at.name, at.transport)]);
+                Ok((at, _)) => {
+                    self.note(member, &at, Contact::Listed);
+                    if at.cluster_id == member.me().node.cluster_id && !has_leader(member) {
+                        member.roster().look_at(&[(at.name, at.transport)]);
+                    }
                 }
-                Ok((at, _)) => tracing::debug!(peer = at.name, "a peer belongs to another cluster"),
-                Err(why) => tracing::debug!(why, "cannot get the address of a peer"),
+                Err(why) if misses_peers => {
+                    tracing::warn!(peer, why, "this member is alone in its cluster, and cannot ask a listed peer");
+                }
+                Err(why) => tracing::debug!(peer, why, "cannot get the address of a peer"),
             }
+        }
+        self.sightings.send_if_modified(|sightings| !std::mem::replace(&mut sightings.has_asked, true));
+    }
+
+    fn has_asked(&self) -> bool {
+        self.sightings.borrow().has_asked
+    }
+
+    /// Notes the cluster of a member that has proved that it knows the secret.
+    pub(super) fn note(&self, member: &MemberHandle, other: &Location, contact: Contact) {
+        let own = &member.me().node.cluster_id;
+        let is_news = self.sightings.send_if_modified(|sightings| sightings.note(own, other, contact, Instant::now()));
+        if is_news && let Split::Found { description, .. } = self.split(member) {
+            tracing::error!("{description}");
+        }
+    }
+
+    /// Returns whether a member of another cluster knows the secret.
+    pub fn split(&self, member: &MemberHandle) -> Split {
+        let members = member.roster().members().borrow().len();
+        self.sightings.borrow().judge(members, Instant::now())
+    }
+
+    /// Calls `changed` now, when all peers have been asked once, and whenever a member of another cluster is found.
+    pub async fn on_news(&self, changed: impl Fn()) -> Infallible {
+        let mut news = self.sightings.subscribe();
+        loop {
+            changed();
+            news.changed().await.expect("invariant: the sender is borrowed");
         }
     }
 
@@ -103,6 +147,10 @@ impl Peers {
             Err(_) => Err(format!("no response within {} s", EXCHANGE_TIMEOUT.as_secs())),
         }
     }
+}
+
+fn has_leader(member: &MemberHandle) -> bool {
+    member.leases().status().borrow().leader.is_some() && !member.leases().is_cut_off()
 }
 
 /// Adds the listen address `own` if `addresses` are probably those of this machine's name. Debian resolves that name to
