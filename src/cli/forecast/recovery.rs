@@ -15,7 +15,6 @@ use phalanx_pods::requests::PodInfo;
 use phalanx_pods::volumes::VolumeView;
 use phalanx_scheduler::core::{NodeIndex, Snapshot};
 use phalanx_scheduler::fit::Unschedulable;
-use phalanx_scheduler::preemption::{Fruitless, Preemption};
 use phalanx_scheduler::profiles::{self, CONFIG_KEY, Profiles};
 
 use crate::cluster::{Replica, ReplicaId, key, label};
@@ -140,17 +139,6 @@ impl Planner {
 
         let read = || read_replacement(&scenario.cluster.replicas[id], &self.snapshot, &self.volumes);
         self.replacements.entry(id).or_insert_with(read).clone()
-    }
-
-    fn preempt(&mut self, pod: &PodInfo) -> Option<Preemption> {
-        loop {
-            self.snapshot.next_turn();
-            match self.snapshot.preempt(pod) {
-                Ok(plan) => return Some(plan),
-                Err(Fruitless::Nowhere) => return None,
-                Err(Fruitless::Unfinished | Fruitless::Busy) => {}
-            }
-        }
     }
 
     fn restore_node(&mut self, scenario: &Scenario<'_>) {
@@ -356,7 +344,7 @@ impl<'a> Run<'a> {
         let node = match self.planner.snapshot.try_place(pod) {
             Ok(node) => node,
             Err(why) => {
-                let plan = self.planner.preempt(pod).ok_or(Obstacle::Rejected(why))?;
+                let plan = self.planner.snapshot.preempt_in_one_call(pod).ok_or(Obstacle::Rejected(why))?;
                 for victim in &plan.victims {
                     self.evict(&victim.uid, id, now);
                 }

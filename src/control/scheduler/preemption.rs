@@ -278,6 +278,18 @@ impl Snapshot {
         Ok(plan)
     }
 
+    /// Like [`Snapshot::preempt`], over as many turns as the search takes. For predictions, which block no scheduler.
+    pub fn preempt_in_one_call(&mut self, pod: &PodInfo) -> Option<Preemption> {
+        loop {
+            self.next_turn();
+            match self.preempt(pod) {
+                Ok(plan) => return Some(plan),
+                Err(Fruitless::Nowhere) => return None,
+                Err(Fruitless::Unfinished | Fruitless::Busy) => {}
+            }
+        }
+    }
+
     /// Like [`Snapshot::preempt`], for a gang that [`Snapshot::place_gang`] has just rejected: a plan for every pod, or
     /// for none.
     ///

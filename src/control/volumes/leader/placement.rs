@@ -3,10 +3,12 @@
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, Volume};
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use phalanx_api::volume_data::{PAUSED, Place, annotate};
 use phalanx_node_control::volumes::place_at;
 use phalanx_pods::volumes::{VolumeView, claim_of};
 use phalanx_pods::{is_finished, node_name};
+use phalanx_scheduler::fit::Unschedulable;
 use phalanx_scheduler::state::Snapshot;
 
 use super::error::Failure;
@@ -17,14 +19,22 @@ pub(super) struct Objects {
     pub namespaces: Vec<Arc<Namespace>>,
     pub nodes: Vec<Arc<Node>>,
     pub pods: Vec<Arc<Pod>>,
+    pub budgets: Vec<Arc<PodDisruptionBudget>>,
     pub claims: Vec<Arc<PersistentVolumeClaim>>,
     pub volumes: Vec<Arc<PersistentVolume>>,
 }
 
 pub(super) type Check = fn(&Objects, &[Arc<Pod>], &[String], &str) -> Result<(), Failure>;
 
-/// Like [`check`], for pods that are down. It ignores what they would wait for on any node: claims that are not bound
-/// yet, and the pods of their affinity, which may have lost their data too.
+/// Whether a pod counts as placed if the scheduler would evict others for it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Preemption {
+    Allowed,
+    Refused,
+}
+
+/// Like [`check`], for pods that are down, which may preempt others as after any failure. It ignores what they would
+/// wait for on any node: claims that are not bound yet, and the pods of their affinity, which may have lost their data.
 pub(super) fn check_arrival(
     objects: &Objects,
     pods: &[Arc<Pod>],
@@ -40,7 +50,7 @@ pub(super) fn check_arrival(
         let mut unplaced = Pod::clone(pod);
         let mut volumes = unplaced.spec.get_or_insert_default().volumes.take().unwrap_or_default();
         volumes.retain(|volume: &Volume| claim_of(pod, volume).is_none_or(|claim| is_bound(&claim)));
-        let fits_nowhere = check(objects, &[Arc::new(unplaced.clone())], &[], target).is_err();
+        let fits_nowhere = place(objects, &[Arc::new(unplaced.clone())], &[], target, Preemption::Allowed).is_err();
 
         let spec = unplaced.spec.get_or_insert_default();
         spec.volumes = Some(volumes);
@@ -51,12 +61,26 @@ pub(super) fn check_arrival(
     };
     let pods: Vec<Arc<Pod>> = pods.iter().map(relaxed).collect();
 
-    check(objects, &pods, moving, target)
+    place(objects, &pods, moving, target, Preemption::Allowed)
 }
 
-/// Fails if one of `pods` could not be scheduled once the volumes with the names `moving` are on `target`.
+/// Fails if one of `pods` could not be scheduled once the volumes with the names `moving` are on `target`. Pods
+/// that run are never moved at the cost of others.
 pub(super) fn check(objects: &Objects, pods: &[Arc<Pod>], moving: &[String], target: &str) -> Result<(), Failure> {
+    place(objects, pods, moving, target, Preemption::Refused)
+}
+
+fn place(
+    objects: &Objects,
+    pods: &[Arc<Pod>],
+    moving: &[String],
+    target: &str,
+    preemption: Preemption,
+) -> Result<(), Failure> {
     let mut snapshot = Snapshot::new();
+    for budget in &objects.budgets {
+        snapshot.upsert_budget(budget);
+    }
     for namespace in &objects.namespaces {
         snapshot.set_namespace(name(&**namespace), namespace.metadata.labels.as_ref());
     }
@@ -88,8 +112,17 @@ pub(super) fn check(objects: &Objects, pods: &[Arc<Pod>], moving: &[String], tar
         let mut replacement = Pod::clone(pod);
         replacement.spec.get_or_insert_default().node_name = None;
 
-        let info = snapshot.read(&replacement).with_volumes(view.needs(&replacement));
-        let node = snapshot.try_place(&info).map_err(|reason| Failure::DoesNotFit {
+        let mut info = snapshot.read(&replacement).with_volumes(view.needs(&replacement));
+        info.preempts &= preemption == Preemption::Allowed;
+
+        let placed = snapshot.try_place(&info).or_else(|reason| {
+            let plan = snapshot.preempt_in_one_call(&info).ok_or(reason)?;
+            for victim in &plan.victims {
+                snapshot.remove_pod(&victim.uid);
+            }
+            Ok(plan.node)
+        });
+        let node = placed.map_err(|reason: Unschedulable| Failure::DoesNotFit {
             pod: name(&**pod).to_owned(),
             node: target.to_owned(),
             reason: reason.to_string(),
@@ -106,7 +139,12 @@ mod tests {
     use super::*;
 
     /// Whether a pending pod with the claim `data` may get it on `target`. Only the node `fast` has the label `disk`.
-    fn arrives(mut spec: Value, target: &str) -> bool {
+    fn arrives(spec: Value, target: &str) -> bool {
+        let (objects, pod) = cluster(spec);
+        check_arrival(&objects, &[pod], &["lost".to_owned()], target).is_ok()
+    }
+
+    fn cluster(mut spec: Value) -> (Objects, Arc<Pod>) {
         let node = |name: &str, mut labels: Value| {
             labels["kubernetes.io/hostname"] = name.into();
             let room = json!({"cpu": "2", "memory": "1Gi", "pods": "10"});
@@ -124,17 +162,18 @@ mod tests {
             namespaces: Vec::new(),
             nodes: vec![node("fast", json!({"disk": "ssd"})), node("slow", json!({}))],
             pods: Vec::new(),
+            budgets: Vec::new(),
             claims: vec![Arc::new(serde_json::from_value(claim).unwrap())],
             volumes: vec![Arc::new(serde_json::from_value(volume).unwrap())],
         };
 
         let data = json!({"name": "data", "persistentVolumeClaim": {"claimName": "data"}});
         spec["volumes"] = json!([data, {"name": "scratch", "ephemeral": {}}]);
-        spec["containers"] = json!([{"name": "db"}]);
+        spec["containers"] = json!([{"name": "db", "resources": {"requests": {"cpu": "1"}}}]);
         let pod = json!({"metadata": {"name": "db-0", "namespace": "shop", "uid": "db-0"}, "spec": spec});
         let pod: Pod = serde_json::from_value(pod).unwrap();
 
-        check_arrival(&objects, &[Arc::new(pod)], &["lost".to_owned()], target).is_ok()
+        (objects, Arc::new(pod))
     }
 
     #[test]
@@ -147,5 +186,27 @@ mod tests {
         spec["affinity"] = json!({"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}});
         assert!(arrives(spec.clone(), "fast"));
         assert!(!arrives(spec, "slow"));
+    }
+
+    #[test]
+    fn a_restore_counts_on_preemption_within_budgets_but_a_move_does_not() {
+        let passes = |check: Check, spec: Value, evictions_allowed: i32| {
+            let (mut objects, pod) = cluster(spec);
+            let metadata = json!({"name": "batch", "namespace": "other", "uid": "batch"});
+            let container = json!({"name": "main", "resources": {"requests": {"cpu": "2"}}});
+            let batch = json!({"metadata": metadata, "spec": {"nodeName": "fast", "containers": [container]}});
+            let status = json!({"disruptionsAllowed": evictions_allowed});
+            let budget = json!({"metadata": metadata, "spec": {"selector": {}}, "status": status});
+
+            objects.pods.push(Arc::new(serde_json::from_value(batch).unwrap()));
+            objects.budgets.push(Arc::new(serde_json::from_value(budget).unwrap()));
+            check(&objects, &[pod], &["lost".to_owned()], "fast").is_ok()
+        };
+
+        assert!(passes(check_arrival, json!({"priority": 5}), 1));
+        assert!(!passes(check_arrival, json!({"priority": 5}), 0));
+        assert!(!passes(check_arrival, json!({"priority": 0}), 1));
+        assert!(!passes(check_arrival, json!({"priority": 5, "preemptionPolicy": "Never"}), 1));
+        assert!(!passes(check, json!({"priority": 5}), 1));
     }
 }

@@ -83,6 +83,7 @@ impl VolumeData {
             namespaces: watches.namespaces.informer().objects(),
             nodes: watches.nodes.informer().objects(),
             pods: watches.pods.informer().objects(),
+            budgets: watches.budgets.informer().objects(),
             claims: watches.claims.informer().some(|other| namespace(other) == namespace(claim)),
             volumes: watches.volumes.informer().some(|volume| {
                 let owner = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()?.namespace.as_deref());
