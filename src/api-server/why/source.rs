@@ -43,9 +43,10 @@ impl Source {
             return (applier.is_some() || !path.contains(&"annotations")).then_some(Self::Compose);
         }
 
-        let manager = str_at(applier?, "/manager");
+        let applier = applier?;
+        let manager = str_at(applier, "/manager");
         Some(match meta::annotation(object, HELM_RELEASE) {
-            Some(release) if manager.starts_with("helm") => Self::Helm(release.to_owned()),
+            Some(release) if manager.starts_with("helm") || is_helm(applier, object) => Self::Helm(release.to_owned()),
             _ if manager.starts_with("kubectl") || manager.starts_with("phalanx") => Self::Manifest,
             _ => Self::Applier(manager.to_owned()),
         })
@@ -76,12 +77,19 @@ pub(crate) fn advice(object: &Value, path: &[&str], change: &str, command: &str)
 /// The entry of `managedFields` that applies a field.
 fn applier_of<'a>(object: &'a Value, path: &[&str]) -> Option<&'a Value> {
     let mut entries = list_at(object, "/metadata/managedFields").iter();
-    entries.find(|entry| is_applier(entry) && owns(&entry["fieldsV1"], object, path))
+    entries.find(|entry| (is_applier(entry) || is_helm(entry, object)) && owns(&entry["fieldsV1"], object, path))
 }
 
 fn is_applier(entry: &Value) -> bool {
     let manager = str_at(entry, "/manager");
     entry["operation"] == "Apply" || manager.ends_with("client-side-apply") || CLIENT_SIDE_APPLIERS.contains(&manager)
+}
+
+/// Helm's field manager has the name of the program that runs it, such as Flux or Terraform, but always sets this
+/// annotation. A command that sets it for an adoption has the name of kubectl.
+fn is_helm(entry: &Value, object: &Value) -> bool {
+    let is_command = ["kubectl", "phalanx"].iter().any(|name| str_at(entry, "/manager").starts_with(name));
+    !is_command && owns(&entry["fieldsV1"], object, &["metadata", "annotations", HELM_RELEASE])
 }
 
 /// Whether the field set `fields`, which describes `value`, includes a path.
@@ -139,5 +147,21 @@ mod tests {
             assert_eq!(Source::of(&service, &["spec", "ports", "0", "targetPort"]), None);
             assert_eq!(Source::of(&service, &["metadata", "annotations", "new"]), None);
         }
+    }
+
+    #[test]
+    fn helm_is_recognized_in_any_program_that_runs_it() {
+        let source = |manager: &str| {
+            let annotations = json!({"f:annotations": {format!("f:{HELM_RELEASE}"): {}}});
+            let fields = json!({"f:metadata": annotations, "f:spec": {"f:replicas": {}}});
+            let entry = json!({"manager": manager, "operation": "Update", "fieldsV1": fields});
+            let object = json!({"metadata": {"annotations": {HELM_RELEASE: "shop"}, "managedFields": [entry]}});
+            Source::of(&object, &["spec", "replicas"])
+        };
+
+        for manager in ["helm-controller", "helm3", "terraform-provider-helm_v3"] {
+            assert_eq!(source(manager), Some(Source::Helm("shop".to_owned())), "{manager}");
+        }
+        assert_eq!(source("kubectl-edit"), None);
     }
 }
