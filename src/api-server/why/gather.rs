@@ -682,7 +682,7 @@ mod tests {
         type Error = u16;
 
         async fn get(&self, path: &str) -> Result<Value, u16> {
-            self.0.get(path.split('?').next().unwrap_or(path)).cloned().ok_or(403)
+            self.0.get(path).or(self.0.get(path.split('?').next().unwrap_or(path))).cloned().ok_or(403)
         }
 
         async fn text(&self, _: &str) -> Result<String, u16> {

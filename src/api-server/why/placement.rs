@@ -3,6 +3,7 @@
 //!
 //! Pure. Unknown reasons are passed through unchanged.
 
+use phalanx_api::meta::OUT_OF_SERVICE;
 use phalanx_api::priority::SYSTEM_CLASSES;
 use phalanx_pods::needs::NO_CONTAINERS_REFUSAL;
 use phalanx_pods::unschedulable::{ADVICE, AVAILABLE, ClaimWait, Reason, TIE, insufficient_resource};
@@ -163,9 +164,13 @@ pub fn waits_for(pod: &Value) -> Option<&str> {
 fn lost(reasons: &str) -> Option<&str> {
     let (_, tie) = reasons.split_once(TIE)?;
     let (name, refusals) = tie.trim_end_matches('.').split_once(": ")?;
-    let is_silence = |text: &str| matches!(Reason::parse(text), Some(LOST | Reason::NotReady));
-    let is_lost = LOST.is_in(refusals) && refusals.split("; ").all(is_silence);
-    is_lost.then_some(name)
+    let reasons: Vec<_> = refusals.split("; ").map(Reason::parse).collect();
+    let is_proof = |reason: &Option<Reason<'_>>| matches!(reason, Some(Reason::Taint { key: OUT_OF_SERVICE, .. }));
+
+    // A node that is back can still have the proof of its death.
+    let is_dead = reasons.iter().any(is_proof) && reasons.contains(&Some(Reason::NotReady));
+    let is_silence = |reason: &Option<Reason<'_>>| matches!(reason, Some(LOST | Reason::NotReady)) || is_proof(reason);
+    ((LOST.is_in(refusals) || is_dead) && reasons.iter().all(is_silence)).then_some(name)
 }
 
 /// The claims of the pod that have no volume yet.

@@ -5,12 +5,15 @@
 use std::collections::HashMap;
 
 use jiff::Timestamp;
+use k8s_openapi::api::core::v1::Pod;
 use phalanx_api::cause::Cause;
 use phalanx_api::failover::{Fencing, fencing, is_stateful};
 use phalanx_api::kinds::pod_has_ended;
 use phalanx_api::quantity::human_duration;
 use phalanx_api::{meta, typed_of};
 use phalanx_pods::class::{Class, Reason};
+use phalanx_pods::failover::unreachable_toleration;
+use phalanx_pods::requests::Constraints;
 use phalanx_pods::tasks;
 use phalanx_pods::ties::{LocalData, Tie};
 use phalanx_pods::unschedulable::ADVICE;
@@ -135,7 +138,11 @@ pub fn findings(pod: &Value, facts: &Facts) -> Vec<Finding> {
         return vec![finding];
     }
     if str_at(pod, "/spec/nodeName").is_empty() {
-        return vec![deadlock::surge(pod, facts).unwrap_or_else(|| placement::finding(pod, facts))];
+        let finding = deadlock::surge(pod, facts).unwrap_or_else(|| placement::finding(pod, facts));
+        return vec![match facts.ties.get(text::name(pod)) {
+            Some(Some(tie @ Tie::Volume(_))) => tied(pod, &finding.obstacle, tie, facts).by(finding.evidence),
+            _ => finding,
+        }];
     }
     let mut found = Vec::new();
     found.extend(lost_node(pod, facts));
@@ -292,6 +299,12 @@ fn on_silent_node(pod: &Value, silent: &str, facts: &Facts) -> Finding {
     };
     let stays = |what: &str| Finding::new(format!("{silent} {what}{unchecked}"));
 
+    let toleration = unreachable_toleration(&typed_of(pod).unwrap_or_default());
+    if toleration == Some(None) {
+        return stays("It tolerates an unreachable node, so it is kept until its node returns.")
+            .helped_by(release(pod));
+    }
+
     let reason = replica_set(pod).and_then(|set| *facts.classes.get(set)?);
     let opt_in = format!("If two copies may run at once, annotate its workload with {}=true", meta::EXTRA_REPLICA);
     match (reason.map(|reason| (reason.class(), reason)), meta::annotation(pod, meta::DISPLACED)) {
@@ -339,7 +352,22 @@ fn on_silent_node(pod: &Value, silent: &str, facts: &Facts) -> Finding {
             let until = facts.waits.eviction(pod, facts.node(node));
             stays(&format!("It may still be running there{also}, so it is kept {until}.")).helped_by(help)
         }
-        _ => stays("It is fenced: it will be replaced when its lease and tolerations expire."),
+        _ => stays("It is fenced: it will be replaced when its lease and tolerations expire.")
+            .maybe_helped_by(toleration.map(|_| release(pod))),
+    }
+}
+
+/// Advice to have a pod on an unreachable node replaced now.
+fn release(pod: &Value) -> String {
+    let proof = node::proof_of_death(str_at(pod, "/spec/nodeName"));
+    let typed: Pod = typed_of(pod).unwrap_or_default();
+    let ignores_proof = unreachable_toleration(&typed) == Some(None)
+        && typed.spec.is_some_and(|spec| Constraints::of(&spec).tolerates(meta::OUT_OF_SERVICE, "", "NoExecute"));
+
+    if ignores_proof && !meta::is_terminating(pod) {
+        format!("{proof}, and then `phalanx delete pod {}{}`", text::name(pod), flag(pod))
+    } else {
+        proof
     }
 }
 
@@ -350,13 +378,13 @@ fn is_of_node(pod: &Value) -> bool {
 
 /// Explains a pod on an unreachable node for which proof of death alone would not help.
 fn tied(pod: &Value, silent: &str, tie: &Tie, facts: &Facts) -> Finding {
-    let node = str_at(pod, "/spec/nodeName");
+    let node = placement::waits_for(pod).unwrap_or_else(|| str_at(pod, "/spec/nodeName"));
     let back = node::restart_of(node, facts.node(node));
     // Such a pod is replaced only when it is known to have stopped.
-    let then = if must_run_once(pod) { format!(", and {}", node::proof_of_death(node)) } else { String::new() };
+    let then = if must_run_once(pod) { format!(", and {}", release(pod)) } else { String::new() };
 
     let help = match tie {
-        Tie::Volume(LocalData { claim, has_backup, restore_to: Some(target), .. }) => {
+        Tie::Volume(LocalData { claim, has_backup, restore_to: Some(target), lacks_room, .. }) => {
             let restore = format!("phalanx volume restore {claim}{} --node {target}", flag(pod));
             let restore = match has_backup {
                 true => format!("`{restore}`, which loses the changes since the backup"),
@@ -364,19 +392,21 @@ fn tied(pod: &Value, silent: &str, tie: &Tie, facts: &Facts) -> Finding {
             };
             // A node that is only suspect is not removed without --force.
             let force = if facts.node(node).is_some_and(is_ready) { " --force" } else { "" };
-            format!("{back}. If it will not return, run `phalanx node remove {node}{force}`, and then {restore}")
+            let room = if *lacks_room { format!("make room for the pod on {target}, ") } else { String::new() };
+            format!("{back}. If it will not return, {room}run `phalanx node remove {node}{force}`, and then {restore}")
         }
         Tie::Volume(LocalData { claim, .. }) => format!("{back}. No other node has the data of the claim {claim}"),
         Tie::NoController => format!("{back}, or run the pod as a Deployment"),
         Tie::HostPath { is_pinned: true, .. } => back,
         Tie::HostPath { .. } => {
-            format!("{back}. If the pod can do without these files, {}", node::proof_of_death(node))
+            format!("{back}. If the pod can do without these files, {}", release(pod))
         }
         Tie::NodeName => format!("{back}; or remove nodeName from its template{then}"),
         Tie::Placement if must_run_once(pod) => {
             format!("{back}; or provide another node that admits it, and ask again")
         }
         Tie::Placement => format!("{back}; or provide another node that admits it, or relax its constraints"),
+        Tie::NoRoom => format!("{back}; or make room on another node or add one, and ask again"),
     };
     Finding::new(format!("{silent} It cannot move to another node: {tie}.")).helped_by(help)
 }

@@ -226,7 +226,7 @@ fn mount_failure<'a>(claim: &Value, facts: &'a Facts, causes: &[Cause]) -> Optio
     })
 }
 
-/// Returns a finding if the volume is on a machine that is lost or not in the cluster.
+/// Returns a finding if the volume is on a machine that is silent or not in the cluster.
 fn out_of_reach(object: &Value, facts: &Facts) -> Option<Finding> {
     let name = str_at(object, "/spec/volumeName");
     let volume = facts.others("PersistentVolume")?.iter().find(|volume| text::name(volume) == name)?;
@@ -235,12 +235,15 @@ fn out_of_reach(object: &Value, facts: &Facts) -> Option<Finding> {
         return None;
     }
     if let Some(first) = nodes.first() {
-        let silent = nodes.iter().filter_map(|node| stated(node, "Ready")).filter(|ready| ready["status"] == "Unknown");
-        let silent: Vec<&Value> = silent.collect();
+        let lost = |node| stated(node, "Ready").filter(|ready| ready["status"] == "Unknown");
+        let silent: Vec<&Value> =
+            nodes.iter().filter_map(|node| lost(node).or(condition(node, meta::SUSPECT))).collect();
         if silent.len() < nodes.len() {
             return None;
         }
-        let finding = Finding::new(format!("Its data is unreachable: its volume is on {machines}, which is lost."));
+
+        let state = if lost(first).is_some() { "lost" } else { "not responding" };
+        let finding = Finding::new(format!("Its data is unreachable: its volume is on {machines}, which is {state}."));
         return Some(
             finding.helped_by(node::return_of(text::name(first), Some(first))).by(silent.into_iter().map(written)),
         );

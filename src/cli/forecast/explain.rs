@@ -1,5 +1,7 @@
 //! Words the fate of a replica that its workload depends on: the reason, and the remedy. Pure.
 
+use std::collections::BTreeMap;
+
 use phalanx_api::meta::{EXCLUSIVE, EXTRA_REPLICA};
 use phalanx_failover::taints::UNREACHABLE;
 use phalanx_pods::class::{Class, Reason, classify};
@@ -108,6 +110,8 @@ pub fn tie(scenario: &Scenario<'_>, replica: &Replica<'_>) -> Option<Tie> {
         volumes: volumes::bound(scenario, replica.pod).collect(),
         template: replica.template,
         class: classify(replica.pod, scenario.cluster).class(),
+        // The simulation has the scheduler's own answer.
+        room: &BTreeMap::new(),
         now: facts.now,
     };
     ties::tie(replica.pod, &surroundings)

@@ -19,6 +19,8 @@ pub mod pod_level;
 #[doc(hidden)]
 pub mod probes;
 pub mod requests;
+#[doc(hidden)]
+pub mod room;
 mod state;
 pub mod tasks;
 #[doc(hidden)]

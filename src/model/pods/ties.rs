@@ -1,6 +1,6 @@
 //! What keeps a pod from running on another node. `phalanx drill` and `phalanx why` both ask here, so that they agree.
 //!
-//! Pure. Free resources and the rules between pods depend on all other pods, and are the scheduler's to explain.
+//! Pure. The room on other nodes depends on their pods, so the caller finds it: see [`crate::room`].
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,9 +12,11 @@ use phalanx_api::quantity::human_duration;
 use phalanx_api::volume_data::BackupStatus;
 
 use crate::class::Class;
-use crate::node_name;
+use crate::failover::{is_displaced, is_stateful};
 use crate::requests::Constraints;
+use crate::room::Room;
 use crate::volumes::{fits_node, is_provisioned};
+use crate::{is_terminating, node_name};
 
 /// The taint that a pod must tolerate to run on a cordoned node.
 const CORDONED: &str = "node.kubernetes.io/unschedulable";
@@ -32,6 +34,8 @@ pub enum Tie {
     NodeName,
     /// The labels, taints or cordons of all other nodes exclude it.
     Placement,
+    /// The pods on the other nodes that admit it leave no room.
+    NoRoom,
 }
 
 /// The data of a pod that no other node can use.
@@ -44,6 +48,8 @@ pub struct LocalData {
     pub backup: String,
     /// A node that admits the pod, if `phalanx volume restore` can put the claim there.
     pub restore_to: Option<String>,
+    /// Whether even that node has no room for the pod.
+    pub lacks_room: bool,
 }
 
 /// The objects that decide a pod's tie.
@@ -55,6 +61,8 @@ pub struct Surroundings<'a> {
     /// What its controller would create, if that is known.
     pub template: Option<&'a PodSpec>,
     pub class: Class,
+    /// The room on its [`candidates`], by name. One that is missing is taken to have some.
+    pub room: &'a BTreeMap<String, Room>,
     pub now: Timestamp,
 }
 
@@ -70,15 +78,17 @@ impl fmt::Display for Tie {
             Self::Placement => {
                 formatter.write_str("every other node is cordoned, tainted, or lacks the labels that it requires")
             }
+            Self::NoRoom => formatter.write_str("the pods on the other nodes leave no room for it"),
         }
     }
 }
 
 /// Returns the tie of a pod to its node that is hardest to remove.
 pub fn tie(pod: &Pod, surroundings: &Surroundings<'_>) -> Option<Tie> {
-    let constraints = Constraints::of(pod.spec.as_ref()?);
+    let room = |node: &Node| surroundings.room.get(name(node)).copied().unwrap_or_default();
     let others = || surroundings.nodes.iter().filter(|node| node.metadata.name.as_deref() != node_name(pod));
-    let target = others().find(|node| admits(node, &constraints));
+    let target = candidates(pod, surroundings.nodes).min_by_key(|node| room(node));
+    let lacks_room = target.is_some_and(|node| room(node) == Room::Full);
 
     let is_local = |volume: &PersistentVolume| {
         let has_affinity = volume.spec.as_ref().is_some_and(|spec| spec.node_affinity.is_some());
@@ -92,6 +102,7 @@ pub fn tie(pod: &Pod, surroundings: &Surroundings<'_>) -> Option<Tie> {
             has_backup: backup.made_s != 0,
             backup: describe(&backup, surroundings.now),
             restore_to: target.filter(|_| is_provisioned(volume)).map(|node| name(node).to_owned()),
+            lacks_room,
         }));
     }
 
@@ -100,21 +111,33 @@ pub fn tie(pod: &Pod, surroundings: &Surroundings<'_>) -> Option<Tie> {
         return Some(Tie::NoController);
     }
 
+    // A replacement that exists may itself have taken the room. If it is pending, the scheduler explains that.
+    let has_replacement = is_displaced(pod) || is_terminating(pod) && !is_stateful(pod);
+    let is_full = |node: &Node| !has_replacement && room(node) == Room::Full;
+
     // The template may have been changed since, and a former extra replica avoids the node of an earlier failure.
     let fits_template = |template: &PodSpec| {
         let constraints = Constraints::of(template);
-        others().any(|node| admits(node, &constraints))
+        others().any(|node| admits(node, &constraints) && !is_full(node))
     };
     let pin = match surroundings.template {
         Some(template) if template.node_name.as_deref().is_some_and(|node| !node.is_empty()) => Some(Tie::NodeName),
         Some(template) if fits_template(template) => None,
-        _ => target.is_none().then_some(Tie::Placement),
+        _ => target.map_or(Some(Tie::Placement), |node| is_full(node).then_some(Tie::NoRoom)),
     };
 
     match host_path(pod).filter(|_| surroundings.class == Class::Stationary) {
         Some(path) => Some(Tie::HostPath { path: path.to_owned(), is_pinned: pin.is_some() }),
         None => pin,
     }
+}
+
+/// The other nodes whose labels, taints and cordons admit a pod.
+pub fn candidates<'a>(pod: &'a Pod, nodes: &'a [Arc<Node>]) -> impl Iterator<Item = &'a Node> {
+    let constraints = pod.spec.as_ref().map(Constraints::of).unwrap_or_default();
+    let others = nodes.iter().map(|node| &**node).filter(|node| node.metadata.name.as_deref() != node_name(pod));
+
+    others.filter(move |node| admits(node, &constraints))
 }
 
 /// A directory or file of the machine that the pod may write to.

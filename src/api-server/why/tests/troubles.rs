@@ -1,5 +1,6 @@
 //! The expected sentence for each kind of problem. `docs/reference/why.md` lists the same sentences in a table.
 
+use phalanx_pods::ties::{LocalData, Tie};
 use serde_json::{Value, json};
 
 use crate::{Facts, Told, explain, lines, well};
@@ -161,6 +162,13 @@ fn pods() -> Vec<(Facts, Vec<&'static str>)> {
                    {node.kubernetes.io/unreachable: }; node(s) were not ready.";
     let unplaced = condition("PodScheduled", "False", "Unschedulable", message);
     let cut_off = object("Pod", "db-0", json!({}), json!({"phase": "Pending", "conditions": [unplaced]}));
+    let data = LocalData {
+        claim: "data-db-0".to_owned(),
+        has_backup: true,
+        backup: "last verified backup 9h ago".to_owned(),
+        restore_to: Some("m1".to_owned()),
+        lacks_room: false,
+    };
     let message = "0/4 nodes are available: 4 node(s) didn't match PersistentVolume's node affinity. It is tied to m5, which has \
                    its volume and is not in the cluster. What would help: join a machine with that disk as m5, or delete the \
                    claim data-db-0 and the pod to begin with an empty volume.";
@@ -267,10 +275,11 @@ fn pods() -> Vec<(Facts, Vec<&'static str>)> {
             ],
         ),
         (
-            of(cut_off),
+            Facts { ties: [("db-0".to_owned(), Some(Tie::Volume(data)))].into(), ..of(cut_off) },
             vec![
-                "pod/db-0: It is tied to m5, which is lost, and is not ready. What would help: start m5 again, or \
-                 `phalanx node remove m5` if it will not return.",
+                "pod/db-0: It is tied to m5, which is lost, and is not ready. It cannot move to another node: its volume is there, last \
+                 verified backup 9h ago. What would help: start m5 again. If it will not return, run `phalanx node remove m5`, and \
+                 then `phalanx volume restore data-db-0 -n shop --node m1`, which loses the changes since the backup.",
             ],
         ),
         (
@@ -764,4 +773,13 @@ fn manual_lists_every_message() {
     for sentence in all().iter().filter_map(|(_, expected)| expected.first()?.split_once(": ")).map(|(_, says)| says) {
         assert!(manual.contains(&format!("| {sentence} |")), "docs/reference/why.md lacks: {sentence}");
     }
+}
+
+#[test]
+fn a_claim_is_out_of_reach_as_soon_as_its_node_is_suspect() {
+    let conditions = [condition("Ready", "True", "", ""), condition(phalanx_api::meta::SUSPECT, "True", "", "")];
+    let facts = claim_on_m5(vec![object("Node", "m5", json!({}), json!({"conditions": conditions}))]);
+
+    let told = crate::lines(&facts).concat();
+    assert!(told.contains("its volume is on m5, which is not responding"), "{told}");
 }
