@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use k8s_openapi::Metadata;
-use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use k8s_openapi::api::core::v1::{
     ContainerStatus, Node, PersistentVolume, PersistentVolumeClaim, Pod, PodSpec, ReplicationController, Service,
@@ -41,6 +41,7 @@ pub struct Cluster<'a> {
     pub claims: ByName<'a, PersistentVolumeClaim>,
     pub volumes: ByName<'a, PersistentVolume>,
     pub webhooks: Webhooks,
+    daemon_sets: ByName<'a, DaemonSet>,
     deployments: ByName<'a, Deployment>,
     replica_sets: ByName<'a, ReplicaSet>,
     replication_controllers: ByName<'a, ReplicationController>,
@@ -80,6 +81,7 @@ impl<'a> Cluster<'a> {
             claims: ByName::new(&facts.claims),
             volumes: ByName::new(&facts.volumes),
             webhooks: Webhooks::new(facts),
+            daemon_sets: ByName::new(&facts.daemon_sets),
             deployments: ByName::new(&facts.deployments),
             replica_sets: ByName::new(&facts.replica_sets),
             replication_controllers: ByName::new(&facts.replication_controllers),
@@ -110,7 +112,7 @@ impl<'a> Cluster<'a> {
         (workload.kind == "StatefulSet").then_some(set)
     }
 
-    /// Returns `None` for the kinds that the forecast does not read.
+    /// Returns `None` for a workload that was not read.
     pub fn metadata(&self, workload: &Subject) -> Option<&'a ObjectMeta> {
         self.object(workload).map(|(metadata, _)| metadata)
     }
@@ -125,6 +127,7 @@ impl<'a> Cluster<'a> {
         let Subject { kind, namespace, name } = workload;
 
         match kind.as_str() {
+            "DaemonSet" => Some((&self.daemon_sets.get(namespace, name)?.metadata, None)),
             "Deployment" => {
                 let one = self.deployments.get(namespace, name)?;
                 Some((&one.metadata, one.spec.as_ref()?.replicas))
@@ -209,7 +212,7 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    fn workload_of(&self, pod: &Pod) -> Subject {
+    pub fn workload_of(&self, pod: &Pod) -> Subject {
         let (namespace, name) = key(&pod.metadata);
         // A node owns the mirrors of its static pods, which are unrelated.
         let Some(owner) = controller_of(&pod.metadata).filter(|owner| owner.kind != "Node") else {

@@ -171,6 +171,10 @@ fn class(scenario: &Scenario<'_>, replica: &Replica<'_>) -> (String, Option<Reme
     let toleration = unreachable_toleration(replica.pod);
     let remedy = match reason {
         _ if toleration == Some(None) => Remedy::manual(format!("remove its toleration of {UNREACHABLE}")),
+        _ if is_exclusive(replica.pod) && scenario.timing.waits_for_toleration(replica.pod) => {
+            let remedy = Remedy::manual(format!("lower the tolerationSeconds of its toleration of {UNREACHABLE}"));
+            return ("it is fenced, but waits for its tolerationSeconds".to_owned(), Some(remedy));
+        }
         _ if is_exclusive(replica.pod) => return ("it is replaced once its fencing has stopped it".to_owned(), None),
         Reason::WritableVolume | Reason::NoSurge | Reason::OptedOut => {
             let text = "allow an extra replica, if two copies may run at once, each with its own files";

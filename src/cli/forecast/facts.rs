@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use futures::FutureExt;
 use jiff::Timestamp;
-use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, StatefulSet};
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use k8s_openapi::api::core::v1::{
     Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, ReplicationController, Service,
@@ -53,6 +53,8 @@ pub struct Facts {
     pub(crate) pods: Vec<Arc<Pod>>,
     pub(crate) services: Vec<Arc<Service>>,
     pub(crate) slices: Vec<Arc<EndpointSlice>>,
+    /// Empty if they may not be read, which affects only the global services of Compose.
+    pub(crate) daemon_sets: Vec<Arc<DaemonSet>>,
     pub(crate) deployments: Vec<Arc<Deployment>>,
     pub(crate) replica_sets: Vec<Arc<ReplicaSet>>,
     pub(crate) replication_controllers: Vec<Arc<ReplicationController>>,
@@ -102,6 +104,7 @@ pub async fn gather<A: Api>(api: &A, namespace: &str) -> Result<Facts, GatherErr
         claims: reader.list(CORE, "persistentvolumeclaims", own).await?,
         services: reader.list(CORE, "services", own).await?,
         slices: reader.list("/apis/discovery.k8s.io/v1", "endpointslices", own).await?,
+        daemon_sets: reader.pages(&format!("{APPS}/daemonsets")).await?.unwrap_or_default(),
         deployments: reader.list(APPS, "deployments", own).await?,
         replica_sets: reader.list(APPS, "replicasets", own).await?,
         replication_controllers: reader.list(CORE, "replicationcontrollers", own).await?,

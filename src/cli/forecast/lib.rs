@@ -4,6 +4,7 @@
 //!   Api ──gather──▶ Facts ──▶ Cluster ──for each machine──▶ Scenario ──▶ Recovery ──▶ lines ──▶ Forecast
 //!                                        timing: when a pod is replaced ─┤            ├─ explain: reason, remedy
 //!                                        webhooks, images, volumes ──────┘            ├─ promises: declared needs
+//!                                                                                     ├─ dependencies: depends_on
 //!                                                                                     └─ platform: quorum, addresses
 //! ```
 //! The forecast runs the cluster's own decisions on a copy of its objects: the workload classes, the verdicts on a silent
@@ -12,6 +13,7 @@
 #![forbid(unsafe_code)]
 
 mod cluster;
+mod dependencies;
 mod explain;
 mod facts;
 mod images;

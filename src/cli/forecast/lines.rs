@@ -11,17 +11,21 @@ use phalanx_pods::ties::Tie;
 use phalanx_pods::{STATEFUL_NAME, is_exclusive};
 
 use crate::cluster::{Backends, Replica, ReplicaId, key, label};
+use crate::dependencies::Preempted;
 use crate::explain::{self, outcome};
 use crate::platform::more_servers;
-use crate::promises::{Needs, Stopped};
+use crate::promises::{Needs, Stopped, in_order};
 use crate::recovery::{Planner, Recovery};
 use crate::scenario::Scenario;
 use crate::webhooks::{self, LostHook};
 use crate::{Cause, Line, Outcome, Remedy, Subject};
 
+/// The label with the ordinal of a StatefulSet's pod.
+const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
+
 pub fn of_pods(scenario: &Scenario<'_>, needs: &Needs, planner: &mut Planner) -> Vec<Line> {
     let unready = &scenario.cluster.unready;
-    let (mut lines, stopped) =
+    let (mut lines, stopped, preempted) =
         if scenario.has_quorum { with_quorum(scenario, planner) } else { without_quorum(scenario) };
 
     lines.retain(|line| !unready.contains(&line.subject));
@@ -30,10 +34,10 @@ pub fn of_pods(scenario: &Scenario<'_>, needs: &Needs, planner: &mut Planner) ->
         let advice = Remedy::manual(format!("see `phalanx why {}/{name} -n {namespace}`", kind.to_lowercase()));
         Line::new(workload, Outcome::Unknown, Cause::Replicas, "no replica is Ready now").remedied(advice)
     }));
-    needs.apply(scenario, &stopped, lines)
+    needs.apply(scenario, &stopped, &preempted, lines)
 }
 
-fn with_quorum(scenario: &Scenario<'_>, planner: &mut Planner) -> (Vec<Line>, Stopped) {
+fn with_quorum(scenario: &Scenario<'_>, planner: &mut Planner) -> (Vec<Line>, Stopped, Preempted) {
     let cluster = scenario.cluster;
     let recovery = planner.recover(scenario, scenario.lost);
     let affected = || recovery.fates.keys().map(|id| &cluster.replicas[*id]);
@@ -42,11 +46,14 @@ fn with_quorum(scenario: &Scenario<'_>, planner: &mut Planner) -> (Vec<Line>, St
 
     let hooks = webhooks::lost(scenario);
     let lines = Lines { scenario, recovery: &recovery, hooks };
+    let stopped = in_order(cluster, &lines.stopped());
 
     let mut all: Vec<Line> = workloads.into_iter().map(|workload| lines.workload(workload, planner)).collect();
-    all.extend(services.into_iter().filter_map(|service| lines.service(&cluster.backends[service], planner)));
+    all.extend(services.into_iter().filter_map(|service| lines.service(&cluster.backends[service], &stopped, planner)));
     all.extend(lines.hooks.iter().filter(|lost| !lost.hook.is_optional).filter_map(|lost| lines.webhook(lost)));
-    (all, lines.stopped())
+
+    let preempted = recovery.fates.iter().filter_map(|(id, fate)| Some((*id, fate.preempted?.0)));
+    (all, stopped, preempted.collect())
 }
 
 struct Lines<'a> {
@@ -129,8 +136,7 @@ impl Lines<'_> {
 
         match self.first_back(&reordered, &scenario.cluster.workloads[&line.subject]) {
             Some((other, _)) if other == outcome(scenario, id, fate) => line,
-            _ => Line::new(&line.subject, Outcome::Unknown, Cause::Capacity, "it competes for room with other pods")
-                .remedied(explain::more_room()),
+            _ => contested(&line.subject),
         }
     }
 
@@ -151,8 +157,8 @@ impl Lines<'_> {
         Some(Line::new(workload, self.outage(lost), Cause::Webhook, reason).remedied(remedy))
     }
 
-    /// A Service has a line only if it fares worse than its workload.
-    fn service(&self, backends: &Backends<'_>, planner: &mut Planner) -> Option<Line> {
+    /// A Service has a line only if it can fare worse than its workload.
+    fn service(&self, backends: &Backends<'_>, stopped: &Stopped, planner: &mut Planner) -> Option<Line> {
         let cluster = self.scenario.cluster;
         let (namespace, name) = key(&backends.service.metadata);
         let subject = Subject::new("Service", namespace, name);
@@ -164,16 +170,32 @@ impl Lines<'_> {
             return Some(line.remedied(Remedy::manual("remove publishNotReadyAddresses")));
         }
 
-        let siblings = &cluster.workloads[&cluster.replicas[id].workload];
-        if backends.replicas.iter().any(|id| self.survives(*id)) || !siblings.iter().any(|id| self.survives(*id)) {
+        let mut siblings = cluster.workloads[&cluster.replicas[id].workload].iter();
+        let has_all = siblings.all(|id| backends.replicas.contains(id) || !cluster.replicas[*id].is_serving);
+        if has_all || backends.replicas.iter().any(|id| self.survives(*id)) {
             return None;
         }
 
-        if spec.selector.as_ref().is_some_and(|selector| selector.contains_key(STATEFUL_NAME)) {
-            return Some(Line { subject, ..explain::line(self.scenario, id, &self.recovery.fates[&id], planner) });
+        if spec.selector.iter().flatten().any(|(label, _)| label == STATEFUL_NAME || label == POD_INDEX) {
+            return Some(Line { subject, ..self.one_pod(id, stopped[&id], planner) });
         }
         let reason = "all its endpoints are there, so it depends on the program's own failover";
         Some(Line::new(&subject, Outcome::Unknown, Cause::NotSeen, reason))
+    }
+
+    /// The line of a Service that waits for one pod of a StatefulSet.
+    fn one_pod(&self, id: ReplicaId, outcome: Outcome, planner: &mut Planner) -> Line {
+        let line = explain::line(self.scenario, id, &self.recovery.fates[&id], planner);
+
+        if outcome <= line.outcome {
+            line
+        } else if self.recovery.is_contested {
+            contested(&line.subject)
+        } else {
+            let reason = "its pod is replaced only when all with lower ordinals are available";
+            Line::new(&line.subject, outcome, Cause::Class, reason)
+                .remedied(Remedy::manual("get those Ready on other nodes, or use podManagementPolicy: Parallel"))
+        }
     }
 
     fn webhook(&self, lost: &LostHook<'_>) -> Option<Line> {
@@ -222,7 +244,7 @@ impl Lines<'_> {
 }
 
 /// Without a leader, nothing is replaced, no endpoint changes, and fenced pods stop everywhere.
-fn without_quorum(scenario: &Scenario<'_>) -> (Vec<Line>, Stopped) {
+fn without_quorum(scenario: &Scenario<'_>) -> (Vec<Line>, Stopped, Preempted) {
     let cluster = scenario.cluster;
     let stops = |replica: &Replica<'_>| replica.node == scenario.name || is_exclusive(replica.pod);
     let mut lines = Vec::new();
@@ -251,7 +273,12 @@ fn without_quorum(scenario: &Scenario<'_>) -> (Vec<Line>, Stopped) {
     }
 
     let stopped = (0..cluster.replicas.len()).filter(|id| stops(&cluster.replicas[*id]));
-    (lines, stopped.map(|id| (id, Outcome::DownUntilReturn)).collect())
+    (lines, stopped.map(|id| (id, Outcome::DownUntilReturn)).collect(), Preempted::new())
+}
+
+fn contested(subject: &Subject) -> Line {
+    Line::new(subject, Outcome::Unknown, Cause::Capacity, "it competes for room with other pods")
+        .remedied(explain::more_room())
 }
 
 fn remain(scenario: &Scenario<'_>, workload: &Subject, remaining: usize) -> Line {

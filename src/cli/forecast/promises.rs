@@ -5,20 +5,21 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use phalanx_api::{LabelSelector, disruption};
-use phalanx_compose::live::Dependency;
+use phalanx_pods::{is_active, node_name};
 use serde_json::json;
 
 use crate::cluster::{Cluster, ReplicaId, key};
+use crate::dependencies::{Dependencies, Preempted};
+use crate::report::worsen;
 use crate::scenario::Scenario;
 use crate::timing::probe_delay;
 use crate::{Cause, Line, Outcome, Remedy, Subject};
 
 /// How many stopped workloads a line names. All have lines of their own.
 const NAMED_MAX: usize = 5;
-/// A dependency with this condition has done its work before its dependents start.
-const COMPLETED: &str = "service_completed_successfully";
 
 /// How long each replica is missing that a machine's loss stops.
 pub type Stopped = BTreeMap<ReplicaId, Outcome>;
@@ -29,8 +30,7 @@ pub struct Needs {
     groups: Vec<Group>,
     /// Indexes of `groups`.
     groups_of: HashMap<ReplicaId, Vec<usize>>,
-    /// The workloads that depend on each name, by namespace.
-    dependents: HashMap<String, HashMap<String, Vec<Subject>>>,
+    dependencies: Dependencies,
 }
 
 /// Replicas of which a number must serve.
@@ -44,15 +44,18 @@ struct Group {
 
 impl Needs {
     pub fn new(cluster: &Cluster<'_>) -> Self {
-        let mut needs = Self::default();
+        let mut needs = Self { dependencies: Dependencies::new(cluster), ..Self::default() };
         let mut by_namespace: HashMap<&str, Vec<ReplicaId>> = HashMap::new();
         for (id, replica) in cluster.replicas.iter().enumerate() {
             by_namespace.entry(replica.workload.namespace.as_str()).or_default().push(id);
         }
 
+        let unscheduled = cluster.facts.pods.iter().filter(|pod| is_active(pod) && node_name(pod).is_none());
+        let unscheduled: Vec<&Pod> = unscheduled.map(|pod| &**pod).collect();
+
         for budget in &cluster.facts.budgets {
             let candidates = by_namespace.get(key(&budget.metadata).0).map_or(&[][..], Vec::as_slice);
-            if let Some(group) = Group::of_budget(cluster, budget, candidates) {
+            if let Some(group) = Group::of_budget(cluster, budget, candidates, &unscheduled) {
                 needs.add(group);
             }
         }
@@ -61,46 +64,38 @@ impl Needs {
             let size = cluster.wanted(workload);
             if workload.kind == "StatefulSet" && size > 1 {
                 // Exactly half is no majority, but is enough for a set whose owner has stated a budget instead.
-                let has_budget = members.iter().all(|id| needs.groups_of.contains_key(id));
+                let has_budget = needs.groups_of.get(&members[0]).into_iter().flatten().any(|index| {
+                    // One that it shares with other workloads states nothing about the set.
+                    needs.groups[*index].members == *members
+                });
                 let needed = if has_budget { size.div_ceil(2) } else { size / 2 + 1 };
                 needs.add(Group { budget: None, members: members.clone(), size, needed });
-            }
-
-            let Some(metadata) = cluster.metadata(workload) else { continue };
-            for dependency in Dependency::all_of(&json!({"metadata": {"annotations": metadata.annotations}})) {
-                if dependency.is_required && dependency.condition != COMPLETED {
-                    let names = needs.dependents.entry(workload.namespace.clone()).or_default();
-                    names.entry(dependency.service).or_default().push(workload.clone());
-                }
             }
         }
         needs
     }
 
     /// Worsens or adds the lines of the workloads whose needs a machine's loss leaves unmet.
-    pub fn apply(&self, scenario: &Scenario<'_>, stopped: &Stopped, lines: Vec<Line>) -> Vec<Line> {
+    pub fn apply(
+        &self,
+        scenario: &Scenario<'_>,
+        stopped: &Stopped,
+        preempted: &Preempted,
+        lines: Vec<Line>,
+    ) -> Vec<Line> {
         let cluster = scenario.cluster;
         let (mut workloads, others): (Vec<Line>, Vec<Line>) = lines
             .into_iter()
             .partition(|line| cluster.workloads.contains_key(&line.subject) || cluster.unready.contains(&line.subject));
 
-        let stopped = in_order(cluster, stopped);
         let affected: BTreeSet<_> = stopped.keys().filter_map(|id| self.groups_of.get(id)).flatten().collect();
         for index in affected {
-            for line in self.groups[*index].lines(scenario, &stopped) {
+            for line in self.groups[*index].lines(scenario, stopped) {
                 worsen(&mut workloads, line);
             }
         }
 
-        // Outcomes only get worse, so this also ends if services depend on each other.
-        let mut open: Vec<Line> = workloads.iter().chain(&others).cloned().collect();
-        while let Some(cause) = open.pop() {
-            for line in self.of_dependents(scenario, &cause) {
-                if worsen(&mut workloads, line.clone()) {
-                    open.push(line);
-                }
-            }
-        }
+        self.dependencies.apply(scenario, preempted, &mut workloads, &others);
 
         name_stopped(cluster, &mut workloads);
         workloads.extend(others);
@@ -113,38 +108,29 @@ impl Needs {
         }
         self.groups.push(group);
     }
-
-    fn of_dependents(&self, scenario: &Scenario<'_>, cause: &Line) -> Vec<Line> {
-        let Line { subject, outcome, .. } = cause;
-        let dependents = self.dependents.get(&subject.namespace).and_then(|names| names.get(&subject.name));
-        let Some(dependents) = dependents.filter(|_| *outcome != Outcome::KeepsServing) else { return Vec::new() };
-
-        let reason = match outcome {
-            Outcome::Unknown => format!("it depends on {subject}, which may be down"),
-            _ => format!("it depends on {subject}, which is {}", outcome.text(scenario.name)),
-        };
-        let remedy = cause.remedy.as_ref().map(|_| Remedy::manual(format!("follow the remedy for {subject}")));
-        let bound = Outcome::Unknown.min(*outcome);
-
-        let line = |dependent: &Subject| {
-            Line::new(dependent, bound, Cause::Dependency, reason.as_str()).remedied(remedy.clone())
-        };
-        dependents.iter().map(line).collect()
-    }
 }
 
 impl Group {
-    fn of_budget(cluster: &Cluster<'_>, budget: &PodDisruptionBudget, candidates: &[ReplicaId]) -> Option<Self> {
+    fn of_budget(
+        cluster: &Cluster<'_>,
+        budget: &PodDisruptionBudget,
+        candidates: &[ReplicaId],
+        unscheduled: &[&Pod],
+    ) -> Option<Self> {
         let object = json!({"spec": budget.spec});
         let selector = LabelSelector::from_object(&object["spec"]["selector"]).ok()?;
         let no_labels = BTreeMap::new();
-        let is_selected = |id: &ReplicaId| {
-            selector.matches_map(cluster.replicas[*id].pod.metadata.labels.as_ref().unwrap_or(&no_labels))
+        let is_selected = |pod: &Pod| {
+            pod.metadata.namespace == budget.metadata.namespace
+                && selector.matches_map(pod.metadata.labels.as_ref().unwrap_or(&no_labels))
         };
-        let members: Vec<ReplicaId> = candidates.iter().copied().filter(is_selected).collect();
+        let members: Vec<ReplicaId> =
+            candidates.iter().copied().filter(|id| is_selected(cluster.replicas[*id].pod)).collect();
 
-        let workloads: BTreeSet<_> = members.iter().map(|id| &cluster.replicas[*id].workload).collect();
-        let scale: usize = workloads.into_iter().map(|workload| cluster.wanted(workload)).sum();
+        // A budget also expects the replicas of a workload that has no pod on a node.
+        let mut workloads: BTreeSet<_> = members.iter().map(|id| cluster.replicas[*id].workload.clone()).collect();
+        workloads.extend(unscheduled.iter().filter(|pod| is_selected(pod)).map(|pod| cluster.workload_of(pod)));
+        let scale: usize = workloads.iter().map(|workload| cluster.wanted(workload)).sum();
         let count = disruption::count(&object, [], i64::try_from(scale).ok()?, cluster.facts.now);
 
         Some(Self {
@@ -192,7 +178,7 @@ impl Group {
 }
 
 /// With `OrderedReady`, a StatefulSet replaces a pod only once all pods with lower ordinals are available.
-fn in_order(cluster: &Cluster<'_>, stopped: &Stopped) -> Stopped {
+pub fn in_order(cluster: &Cluster<'_>, stopped: &Stopped) -> Stopped {
     let mut delayed = stopped.clone();
     let workloads: BTreeSet<_> = stopped.keys().map(|id| &cluster.replicas[*id].workload).collect();
 
@@ -228,16 +214,6 @@ fn in_order(cluster: &Cluster<'_>, stopped: &Stopped) -> Stopped {
         }
     }
     delayed
-}
-
-/// Keeps the worse of two lines about a workload. Returns whether that is the new one.
-fn worsen(lines: &mut Vec<Line>, new: Line) -> bool {
-    match lines.iter_mut().find(|line| line.subject == new.subject) {
-        Some(line) if line.outcome >= new.outcome => return false,
-        Some(line) => *line = new,
-        None => lines.push(new),
-    }
-    true
 }
 
 /// Most dependencies are not declared, so a workload that keeps serving names the neighbors that do not.

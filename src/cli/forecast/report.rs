@@ -68,6 +68,16 @@ impl Line {
     }
 }
 
+/// Keeps the worse of two lines about a subject. Returns whether that is the new one.
+pub(crate) fn worsen(lines: &mut Vec<Line>, new: Line) -> bool {
+    match lines.iter_mut().find(|line| line.subject == new.subject) {
+        Some(line) if line.outcome >= new.outcome => return false,
+        Some(line) => *line = new,
+        None => lines.push(new),
+    }
+    true
+}
+
 /// A workload, a Service, or a part of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub struct Subject {

@@ -12,6 +12,11 @@ fn memory(amount: &str) -> Value {
     json!({"containers": [{"name": "main", "resources": {"requests": {"memory": amount}}}]})
 }
 
+fn depends_on(services: &[&str]) -> Value {
+    let entry = |service| json!({"service": service, "condition": "service_started", "required": true});
+    json!({"phalanx.dev/compose-depends-on": Value::from_iter(services.iter().map(entry)).to_string()})
+}
+
 #[test]
 fn the_class_decides_the_time_and_the_worst_comes_first() {
     let mut world = World::new();
@@ -353,10 +358,8 @@ fn a_declared_dependency_decides_and_any_other_stopped_neighbor_is_named() {
     world.deploy("cache", &["n3"], json!({}));
     world.deploy("blog", &["n1", "n2"], json!({}));
     for (name, needs) in [("api", ["db", "cache"]), ("web", ["api", "web"])] {
-        let needs = needs.map(|service| json!({"service": service, "condition": "service_started", "required": true}));
         world.deploy(name, &["n1"], json!({}));
-        world.last("deployments")["metadata"]["annotations"] =
-            json!({"phalanx.dev/compose-depends-on": json!(needs).to_string()});
+        world.last("deployments")["metadata"]["annotations"] = depends_on(&needs);
     }
 
     assert_eq!(world.line("n2", "api").reason, "it depends on shop/db, which is down until n2 returns");
@@ -380,4 +383,128 @@ fn a_field_that_helm_owns_is_changed_in_the_chart() {
 
     let remedy = world.line("n2", "beat").remedy.unwrap();
     assert!(remedy.command.is_empty() && remedy.text.contains("the Helm release shop"), "{remedy:?}");
+}
+
+#[test]
+fn a_budget_expects_the_replicas_of_a_workload_that_has_no_scheduled_pod() {
+    for spec in [json!({"maxUnavailable": 2, "selector": {}}), json!({"minAvailable": "50%", "selector": {}})] {
+        let mut world = World::new();
+        world.deploy("blue", &["n1", "n2", "n3"], json!({}));
+        world.add("poddisruptionbudgets", "shop", "all", spec.clone());
+        assert_eq!(world.outcome("n1", "blue"), KeepsServing, "{spec}");
+
+        world.deploy("green", &["", ""], json!({}));
+        assert_eq!(world.line("n1", "blue").reason, "2 of 5 replicas remain, but the disruption budget all needs 3");
+    }
+}
+
+#[test]
+fn a_budget_that_a_stateful_set_shares_does_not_excuse_its_majority() {
+    let mut world = World::new();
+    world.stateful("pair", &["n1", "n2"]);
+    world.deploy("web", &["n1", "n2", "n3"], json!({}));
+    world.add("poddisruptionbudgets", "shop", "all", json!({"minAvailable": 1, "selector": {}}));
+
+    assert_eq!(world.line("n1", "pair").cause, Cause::Majority);
+}
+
+#[test]
+fn each_link_of_a_chain_adds_the_period_of_a_health_check_that_has_failed() {
+    for (node, failure_threshold, api, web) in [("n1", 1, 25, 35), ("n1", 3, 15, 15), ("n2", 3, 25, 35)] {
+        let mut world = World::new();
+        world.deploy("db", &["n2"], json!({}));
+
+        let probe = json!({"periodSeconds": 10, "failureThreshold": failure_threshold});
+        for (name, needs) in [("api", "db"), ("web", "api")] {
+            world.deploy(name, &[node], json!({"containers": [{"name": "main", "readinessProbe": probe}]}));
+            world.last("deployments")["metadata"]["annotations"] = depends_on(&[needs]);
+        }
+
+        let outcomes = ["api", "web"].map(|name| world.outcome("n2", name));
+        assert_eq!(outcomes, [api, web].map(|seconds| DownFor { seconds }), "{node} {probe}");
+    }
+}
+
+#[test]
+fn outages_add_up_if_they_start_at_different_times() {
+    let mut world = World::new();
+    world.deploy("ballast", &["n1"], memory("3Gi"));
+    world.last("pods")["spec"]["priority"] = 9.into();
+    world.deploy("db", &["n2"], json!({}));
+
+    // After its eviction, this takes the room of the cache, which then starts on n1.
+    world.deploy("search", &["n2"], memory("4Gi"));
+    world.last("pods")["spec"]["priority"] = 5.into();
+    world.deploy("cache", &["n3"], memory("1Gi"));
+    world.last("pods")["spec"]["containers"][0]["readinessProbe"] = json!({"initialDelaySeconds": 10});
+
+    for (name, needs) in [("api", &["db", "cache"][..]), ("web", &["api", "db"][..])] {
+        world.deploy(name, &["n1"], json!({}));
+        world.last("deployments")["metadata"]["annotations"] = depends_on(needs);
+    }
+
+    let outcomes = ["db", "cache", "api", "web"].map(|name| world.outcome("n2", name));
+    assert_eq!(outcomes, [15, 10, 25, 25].map(|seconds| DownFor { seconds }));
+}
+
+#[test]
+fn a_global_service_has_dependencies_too_and_only_it_is_unknown_if_they_cannot_be_read() {
+    let mut world = World::new();
+    world.deploy("db", &["n2"], json!({}));
+    world.add("daemonsets", "shop", "edge", json!({}))["metadata"]["annotations"] = depends_on(&["db"]);
+    for node in ["n1", "n2"] {
+        let pod = world.add("pods", "shop", &format!("edge-{node}"), json!({"nodeName": node}));
+        pod["metadata"]["ownerReferences"] = json!([{"kind": "DaemonSet", "name": "edge", "controller": true}]);
+        pod["status"] = json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]});
+    }
+    for pod in world.all("pods") {
+        pod["metadata"]["labels"] = json!({phalanx_api::meta::COMPOSE_PROJECT: "shop"});
+    }
+    assert_eq!(world.outcome("n2", "edge"), DownFor { seconds: 15 });
+
+    world.forbidden = "/apis/apps/v1/daemonsets";
+    assert_eq!(["edge", "db"].map(|name| world.outcome("n2", name)), [Unknown, DownFor { seconds: 15 }]);
+    assert_eq!(world.outcome("n1", "edge"), KeepsServing);
+}
+
+#[test]
+fn a_service_of_one_pod_waits_for_that_pod_and_for_its_turn() {
+    for selector in
+        [json!({"statefulset.kubernetes.io/pod-name": "store-1"}), json!({"apps.kubernetes.io/pod-index": "1"})]
+    {
+        let mut world = World::new();
+        world.stateful("store", &["n1", "n1", "n2", "n2", "n3"]);
+        world.all("pods")[1]["metadata"]["annotations"] = json!({"phalanx.dev/exclusive": "10s"});
+        world.expose("second", &["store-1"]);
+        world.last("services")["spec"]["selector"] = selector;
+        assert_eq!(world.outcome("n1", "store"), KeepsServing);
+        assert_eq!(world.outcome("n1", "second"), DownUntilReturn, "the first pod is not fenced");
+
+        world.last("statefulsets")["spec"]["podManagementPolicy"] = "Parallel".into();
+        assert_eq!(world.outcome("n1", "second"), DownFor { seconds: 10 });
+    }
+}
+
+#[test]
+fn a_service_of_one_pod_keeps_its_line_when_all_pods_are_lost() {
+    let mut world = World::new();
+    world.stateful("store", &["n1", "n1"]);
+    world.all("pods")[0]["metadata"]["annotations"] = json!({"phalanx.dev/exclusive": "10s"});
+    world.expose("second", &["store-1"]);
+    world.last("services")["spec"]["selector"] = json!({"statefulset.kubernetes.io/pod-name": "store-1"});
+
+    assert_eq!(["store", "second"].map(|name| world.outcome("n1", name)), [Unknown, DownUntilReturn]);
+}
+
+#[test]
+fn a_fenced_pod_names_the_toleration_that_outlasts_its_lease() {
+    for (tolerated, seconds) in [(5, 10), (3600, 3600)] {
+        let mut world = World::new();
+        world.deploy("db", &["n2"], json!({"tolerations": [{"operator": "Exists", "tolerationSeconds": tolerated}]}));
+        world.last("pods")["metadata"]["annotations"] = json!({"phalanx.dev/exclusive": "10s"});
+
+        let line = world.line("n2", "db");
+        assert_eq!(line.outcome, DownFor { seconds });
+        assert_eq!(line.remedy.is_some_and(|remedy| remedy.text.contains("tolerationSeconds")), tolerated > 10);
+    }
 }

@@ -2,14 +2,14 @@
 
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::{Container, Node, Pod};
 use phalanx_api::failover::{self, NOT_READY_AFTER_DEFAULT, REPLACE_AFTER_DEFAULT, Settings};
 use phalanx_api::volume_data::annotation;
 use phalanx_failover::outage::{Contact, Outages};
 use phalanx_failover::surge::STANDBY;
 use phalanx_failover::verdict::{Action, verdict};
 use phalanx_pods::class::{Class, Objects, classify, min_ready};
-use phalanx_pods::failover::replace_after;
+use phalanx_pods::failover::{replace_after, unreachable_toleration};
 
 use crate::cluster::key;
 use crate::{Facts, majority};
@@ -68,6 +68,12 @@ impl Timing {
         }
     }
 
+    /// Whether nothing but its toleration delays the deletion of a pod.
+    pub fn waits_for_toleration(&self, pod: &Pod) -> bool {
+        let tolerated = unreachable_toleration(pod).flatten().filter(|wait| !wait.is_zero());
+        tolerated.zip(self.deletion(pod)).is_some_and(|(wait, (at, _))| at <= wait)
+    }
+
     /// When a pod's extra replica gets the traffic. That of a single replica must wait until the pod is deleted.
     pub fn takeover(&self, pod: &Pod, objects: &dyn Objects, ready_at: Duration) -> Duration {
         if classify(pod, objects).class() != Class::Single {
@@ -120,6 +126,21 @@ pub fn probe_delay(pod: &Pod) -> Duration {
     });
 
     Duration::from_secs(delays.max().unwrap_or(0))
+}
+
+/// How many seconds a pod's probes may take to notice that a dependency is back, after an outage of that length.
+pub fn probe_lag(pod: &Pod, outage_seconds: u64, is_new: bool) -> u64 {
+    let number = |field: Option<i32>, default: u32| u64::from(field.map_or(default, i32::unsigned_abs));
+    let lag = |container: &Container| {
+        let probe = container.startup_probe.as_ref().filter(|_| is_new).or(container.readiness_probe.as_ref())?;
+        let period = number(probe.period_seconds, 10);
+        let has_failed = is_new || outage_seconds > number(probe.failure_threshold, 3).saturating_sub(1) * period;
+
+        has_failed.then(|| number(probe.success_threshold, 1) * period)
+    };
+
+    let containers = pod.spec.iter().flat_map(|spec| spec.init_containers.iter().flatten().chain(&spec.containers));
+    containers.filter_map(lag).max().unwrap_or(0)
 }
 
 fn settings(facts: &Facts) -> Settings {
