@@ -164,7 +164,7 @@ pub fn isolation(node: &Value) -> Option<Finding> {
 }
 
 /// Whether `phalanx up` started the node.
-fn is_local(node: &Value) -> bool {
+pub fn is_local(node: &Value) -> bool {
     meta::label(node, meta::STARTED_BY) == Some("up")
 }
 

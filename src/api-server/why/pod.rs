@@ -138,11 +138,7 @@ pub fn findings(pod: &Value, facts: &Facts) -> Vec<Finding> {
         return vec![finding];
     }
     if str_at(pod, "/spec/nodeName").is_empty() {
-        let finding = deadlock::surge(pod, facts).unwrap_or_else(|| placement::finding(pod, facts));
-        return vec![match facts.ties.get(text::name(pod)) {
-            Some(Some(tie @ Tie::Volume(_))) => tied(pod, &finding.obstacle, tie, facts).by(finding.evidence),
-            _ => finding,
-        }];
+        return vec![unscheduled(pod, facts)];
     }
     let mut found = Vec::new();
     found.extend(lost_node(pod, facts));
@@ -171,6 +167,16 @@ pub fn findings(pod: &Value, facts: &Facts) -> Vec<Finding> {
     found.extend(limits::held_on_node(pod, facts));
     found.extend(network::of_pod(pod, facts));
     found
+}
+
+fn unscheduled(pod: &Value, facts: &Facts) -> Finding {
+    let finding = deadlock::surge(pod, facts).unwrap_or_else(|| placement::finding(pod, facts));
+    let Some(Some(tie @ Tie::Volume(_))) = facts.ties.get(text::name(pod)) else { return finding };
+    let told = tied(pod, &finding.obstacle, tie, facts).by(finding.evidence);
+
+    // A node of a local cluster can always be started again, which loses no data.
+    let is_local = placement::waits_for(pod).and_then(|name| facts.node(name)).is_some_and(node::is_local);
+    if is_local { Finding { help: finding.help, ..told } } else { told }
 }
 
 /// The errors in the conditions of a pod that is otherwise healthy.
