@@ -92,7 +92,6 @@ phalanx::handles!(Auction { Open, Bid });
 
 impl Entity for Auction {
     const NAME: &'static str = "auction";
-    const TRANSACTIONAL: bool = true;
 
     async fn alarm(&mut self, _: &str, ctx: &mut Context) -> Result<(), BoxError> {
         self.is_closed = true;
@@ -154,7 +153,6 @@ phalanx::handles!(Wallet { Deposit, PlaceBid });
 
 impl Entity for Wallet {
     const NAME: &'static str = "wallet";
-    const TRANSACTIONAL: bool = true;
 }
 
 impl Handle<Deposit> for Wallet {

@@ -1,4 +1,4 @@
-//! The member's commands for transactional accounts. Each begins with `bank`. `member.rs` describes the protocol.
+//! The member's commands for accounts. Each begins with `bank`. `member.rs` describes the protocol.
 //!
 //! | Command | Reply |
 //! |---|---|
@@ -74,7 +74,6 @@ pub struct Account {
 
 impl Entity for Account {
     const NAME: &'static str = "account";
-    const TRANSACTIONAL: bool = true;
 }
 
 phalanx::handles!(Account { Pay, Credit });

@@ -47,7 +47,7 @@ impl Cluster {
             .await
     }
 
-    /// Like [`Cluster::start`] with the default lease, and adds transactional accounts to the app.
+    /// Like [`Cluster::start`] with the default lease, and adds accounts to the app.
     pub async fn start_bank(nodes: usize) -> Result<Self> {
         Self::start_with(nodes, LEASE_DEFAULT, Some((member::BANK, "1".into()))).await
     }

@@ -286,7 +286,8 @@ impl Handle<Relay> for Durable {
         sleep(wait).await;
 
         let Some((next, rest)) = rest.split_first() else { return Ok(()) };
-        ctx.get::<Self>(next).ask(Relay { wait, rest: rest.to_vec() }).await?
+        // A plain call would get an idempotency key, and so cost a save.
+        ctx.get::<Self>(next).ask(Relay { wait, rest: rest.to_vec() }).repeatable().await?
     }
 }
 

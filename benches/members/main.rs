@@ -38,7 +38,7 @@
 //!   PostgreSQL has a primary and two standbys in quorum commit (`ANY 1`), also in `TMPDIR`, and uses Unix sockets
 //!   without encryption. The first two seconds of each pgbench do not count, nor does the callers' first turn.
 //!   Figures are medians over the turns.
-//! - `transfers`: as `saves`, but each call moves a cent between two random ones of 10,000 transactional entities: the
+//! - `transfers`: as `saves`, but each call moves a cent between two random ones of 10,000 entities: the
 //!   payer debits itself and sends the credit. A turn lasts until the last credit is handled. Then all saved states are
 //!   read, and the turn goes on if they lack a credit. PostgreSQL updates both rows with one prepared statement, so a
 //!   transaction takes one round trip. Neither side has idempotency keys.

@@ -38,7 +38,7 @@ pub const FLAG: &str = "--member";
 pub const PREFIX: &str = "PHALANX_BENCH";
 /// If this variable is set, the app also has an `Entity`, with this idle timeout in milliseconds.
 pub const DURABLE_IDLE_MS: &str = "PHALANX_BENCH_DURABLE_IDLE_MS";
-/// If this variable is set, the app also has transactional accounts.
+/// If this variable is set, the app also has accounts.
 pub const BANK: &str = "PHALANX_BENCH_BANK";
 
 const ENTITY: &str = "entity";

@@ -37,7 +37,6 @@ impl Default for Account {
 
 impl Entity for Account {
     const NAME: &'static str = "account";
-    const TRANSACTIONAL: bool = true;
 
     async fn declined(&mut self, declined: Declined, _: &mut Context) -> Result<(), BoxError> {
         let pay = match declined.message_name() {

@@ -37,7 +37,6 @@ phalanx::handles!(Purse { Pay, Credit, Close });
 
 impl Entity for Purse {
     const NAME: &'static str = "purse";
-    const TRANSACTIONAL: bool = true;
 
     async fn declined(&mut self, _: Declined, _: &mut Context) -> Result<(), BoxError> {
         self.cents += 100;

@@ -22,7 +22,6 @@ phalanx::handles!(Plan { Subscribe });
 
 impl Entity for Plan {
     const NAME: &'static str = "plan";
-    const TRANSACTIONAL: bool = true;
 
     async fn alarm(&mut self, name: &str, ctx: &mut Context) -> Result<(), BoxError> {
         self.charged += 10;
