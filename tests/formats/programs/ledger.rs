@@ -1,6 +1,7 @@
 //! Entities with everything that a record can hold: state, an alarm, receipts and a pending send.
 //!
 //! It compiles with 0.1.7 and every later release. For 0.1.7, `make-entities` removes the lines that end in `// sends`.
+//! For a `plain` archive, it removes `TRANSACTIONAL`, which 0.1.12 and earlier releases then take as `false`.
 
 use std::time::Duration;
 
@@ -12,6 +13,8 @@ use serde::{Deserialize, Serialize};
 pub const OWNERS: [&str; 3] = ["ada", "bob", "Zoë/1"];
 /// Enough for the receipts to need parts of their own.
 pub const DEPOSITS: u64 = 100;
+/// For the archive without `TRANSACTIONAL`. The receipts of each owner fill several parts.
+pub const PLAIN_DEPOSITS: u64 = 500;
 pub const TIMEOUT: Duration = Duration::from_secs(90);
 const CENTURY: Duration = Duration::from_secs(100 * 365 * 86_400);
 
@@ -70,15 +73,12 @@ impl Handle<Charge> for Account {
 }
 
 impl Handle<Fee> for Account {
-    type Reply = Result<(), String>;
+    type Reply = ();
 
-    async fn handle(&mut self, Fee(cents): Fee, ctx: &mut Context) -> Self::Reply {
-        if ctx.resource::<Paused>().is_some() {
-            return Err("paused".to_owned());
-        }
-
+    async fn handle(&mut self, Fee(cents): Fee, ctx: &mut Context) {
+        // Without `TRANSACTIONAL`, an `Err` would count as handled.
+        assert!(ctx.resource::<Paused>().is_none(), "paused");
         self.cents += cents;
-        Ok(())
     }
 }
 
@@ -97,10 +97,10 @@ pub async fn start(dir: &str, url: Option<String>, is_paused: bool) -> Member {
 }
 
 /// Makes the deposits and the charge of each owner. Once they have been made, their receipts answer instead.
-pub async fn book(member: &Member) {
+pub async fn book(member: &Member, deposits: u64) {
     for owner in OWNERS {
         let account = member.actors().get::<Account>(owner);
-        for number in 1..=DEPOSITS {
+        for number in 1..=deposits {
             let balance = account.ask(Deposit(10)).idempotency_key(number).timeout(TIMEOUT).await.unwrap();
             assert_eq!(balance, 10 * number, "deposit {number} of {owner}");
         }
