@@ -1,20 +1,21 @@
 //! [`Bank`]: the clients and the operator, and what they know.
 
 use std::cell::{Cell, RefCell};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use futures::future::{join_all, try_join_all};
+use futures::future::try_join_all;
 use phalanx::entities::{BoxError, DeclineReason, PendingWork};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::POLLER;
 use super::account::{Account, Kind, OPENING_CENTS, Pay, TooLittle};
 use super::audit::{Snapshot, Transfer, Violation, pair};
-use super::members::Members;
-use super::program::{Request, Store};
+use super::load::{CLIENTS, Load};
+use super::members::{Members, Store};
+use super::program::Request;
 
-/// The accounts below this number pay each other.
+/// The accounts below this number pay each other. Each has two clients, so that calls queue.
 const BUSY_ACCOUNTS: usize = 6;
 /// It gets the statements.
 const FULL: usize = 6;
@@ -23,19 +24,12 @@ const UPGRADED: usize = 7;
 /// No client uses it.
 pub const IDLE: usize = 8;
 
-/// Two for each account, so that calls queue.
-const CLIENTS: usize = 2 * BUSY_ACCOUNTS;
-/// The longest pause between two transfers of one client. It keeps the accounts below their size limit.
-const PAUSE_MS_MAX: u64 = 200;
-/// How long a client waits before it also tries another member. Each further attempt waits that much longer.
-const GIVE_UP_AFTER: Duration = Duration::from_millis(500);
 const DISCARD_PAUSE: Duration = Duration::from_millis(500);
 
 pub struct Bank {
     pub members: Members,
+    pub load: Load,
     transfers: RefCell<Vec<Transfer>>,
-    /// When each client's latest answered transfer began.
-    answered: RefCell<[Option<Instant>; CLIENTS]>,
     /// The first transfer that the storage must keep, if it is answered now. `None` while writes may get lost.
     durable_from: Cell<Option<usize>>,
 }
@@ -44,8 +38,8 @@ impl Bank {
     pub async fn start(members: usize, store: Store) -> Self {
         Self {
             members: Members::start(members, store).await,
+            load: Load::default(),
             transfers: RefCell::default(),
-            answered: RefCell::default(),
             durable_from: Cell::new(Some(0)),
         }
     }
@@ -53,7 +47,6 @@ impl Bank {
     /// Runs `events` while the clients transfer money, and the operator discards offers.
     pub async fn under_load(&self, events: impl Future<Output = ()>) {
         let stop = CancellationToken::new();
-        let clients = join_all((0..CLIENTS).map(|client| self.client(client, &stop)));
         let operator = async {
             while !stop.is_cancelled() {
                 let _ = self.discard("Offer").await;
@@ -61,12 +54,11 @@ impl Bank {
             }
         };
         let events = async {
-            self.until_answered(Instant::now()).await;
             events.await;
             stop.cancel();
         };
 
-        tokio::join!(clients, operator, events);
+        tokio::join!(self.load.run(async |client| self.transfer_at_random(client).await, events), operator);
     }
 
     /// Allows the storage to lose the transfers that overlap with `events`, each as a whole.
@@ -74,12 +66,6 @@ impl Bank {
         self.durable_from.set(None);
         events.await;
         self.durable_from.set(Some(self.transfers.borrow().len()));
-    }
-
-    /// Waits until each client has an answer to a transfer that began after `since`.
-    pub async fn until_answered(&self, since: Instant) {
-        let is_served = || self.answered.borrow().iter().all(|begun| *begun >= Some(since));
-        POLLER.until("every client has an answer", is_served).await;
     }
 
     /// Causes a decline, fills a receiver and an outbox, and queues a credit behind a retired message.
@@ -173,23 +159,17 @@ impl Bank {
         Ok(Snapshot { accounts, listed })
     }
 
-    async fn client(&self, client: usize, stop: &CancellationToken) {
-        while !stop.is_cancelled() {
-            let begun = Instant::now();
-            let from = client % BUSY_ACCOUNTS;
-            let to = rand::random_range(0..BUSY_ACCOUNTS);
-            let cents = rand::random_range(1..OPENING_CENTS / 4);
+    async fn transfer_at_random(&self, client: usize) {
+        let from = client % BUSY_ACCOUNTS;
+        let to = rand::random_range(0..BUSY_ACCOUNTS);
+        let cents = rand::random_range(1..OPENING_CENTS / 4);
 
-            match rand::random_range(0..40_u32) {
-                0 => self.transfer(Kind::Statement, from, FULL, 1).await,
-                1 => self.transfer(Kind::Voucher, from, UPGRADED, 1).await,
-                2..6 => self.transfer(Kind::Unwanted, from, to, cents).await,
-                6..16 => self.transfer(Kind::Offer, from, to, cents).await,
-                _ => self.transfer(Kind::Plain, from, to, cents).await,
-            }
-            self.answered.borrow_mut()[client] = Some(begun);
-
-            sleep(Duration::from_millis(rand::random_range(0..PAUSE_MS_MAX))).await;
+        match rand::random_range(0..40_u32) {
+            0 => self.transfer(Kind::Statement, from, FULL, 1).await,
+            1 => self.transfer(Kind::Voucher, from, UPGRADED, 1).await,
+            2..6 => self.transfer(Kind::Unwanted, from, to, cents).await,
+            6..16 => self.transfer(Kind::Offer, from, to, cents).await,
+            _ => self.transfer(Kind::Plain, from, to, cents).await,
         }
     }
 
@@ -210,14 +190,7 @@ impl Bank {
     }
 
     async fn pay(&self, pay: Pay) -> bool {
-        let mut member = rand::random_range(self.members.all());
-        let mut limit = Duration::ZERO;
-        let attempt = async || -> Result<Result<(), TooLittle>, BoxError> {
-            member = (member + 1) % self.members.all().len();
-            limit += GIVE_UP_AFTER;
-            timeout(limit, self.members.request_at(member, Request::Pay(pay))).await?
-        };
-        POLLER.until_async("the transfer has an answer", attempt).await.is_ok()
+        self.members.until_answered::<Result<(), TooLittle>>(Request::Pay(pay)).await.is_ok()
     }
 
     async fn saved(&self, key: usize) -> Result<Account, BoxError> {
@@ -234,6 +207,6 @@ impl Bank {
 }
 
 /// Fails with the list, which a timeout then shows.
-fn require(holds: bool, listed: &[PendingWork]) -> Result<(), BoxError> {
+pub fn require(holds: bool, listed: &[PendingWork]) -> Result<(), BoxError> {
     if holds { Ok(()) } else { Err(listed.iter().map(PendingWork::to_string).collect::<Vec<_>>().join("\n").into()) }
 }

@@ -2,14 +2,19 @@
 //! frozen, or PostgreSQL goes back in time. The money must add up, and each transfer must end or be listed.
 //!
 //! A client repeats a transfer with its key until it has an answer, so the test knows what each account must contain.
+//! [`manual`] judges the examples of the manual with the same harness.
 
 mod account;
 mod audit;
 mod clients;
 mod database;
+mod load;
+mod manual;
 mod members;
 mod planted;
+mod printed;
 mod program;
+mod socket;
 
 use std::time::{Duration, Instant};
 
@@ -21,11 +26,11 @@ use self::account::{Account, Kind};
 use self::audit::Violation;
 use self::clients::{Bank, IDLE};
 use self::database::{Database, Rewind};
+use self::members::Store;
 use self::planted::Fault;
-use self::program::Store;
 
 const MEMBERS: usize = 3;
-/// Outlasts the longest backoff of a send, but not the idempotency window.
+/// Outlasts the longest backoff of a send.
 const POLLER: Poller = Poller::new(Duration::from_secs(120), 100);
 /// How long transfers go on between two events. No assertion depends on it.
 const LOAD_TIME: Duration = Duration::from_secs(1);
@@ -53,7 +58,7 @@ async fn stuck_transfers_are_listed_after_a_crash_and_refunded_once() {
 
     let events = async {
         keep_going(&bank).await;
-        crash_all(&bank);
+        bank.members.crash_all(Duration::ZERO);
     };
     bank.under_load(events).await;
 
@@ -105,20 +110,20 @@ async fn kill_and_freeze(store: Store) {
     let faults = async {
         for member in members.all() {
             members.signal(member, Signal::SIGSTOP);
-            bank.until_answered(Instant::now() + LEASE_DEFAULT).await;
+            bank.load.until_answered(Instant::now() + LEASE_DEFAULT).await;
             members.signal(member, Signal::SIGCONT);
             keep_going(&bank).await;
         }
 
         for member in members.all() {
             members.signal(member, Signal::SIGKILL);
-            bank.until_answered(Instant::now()).await;
+            bank.load.until_answered(Instant::now()).await;
             members.restart(member);
             keep_going(&bank).await;
         }
 
         // No new transfer follows, so what is on its way must arrive by itself.
-        crash_all(&bank);
+        bank.members.crash_all(Duration::ZERO);
     };
     bank.under_load(faults).await;
 
@@ -157,11 +162,5 @@ async fn go_back(bank: &Bank, database: &mut Database, rewind: Rewind) {
 
 async fn keep_going(bank: &Bank) {
     bank.members.until_all_serve().await;
-    bank.until_answered(Instant::now() + LOAD_TIME).await;
-}
-
-fn crash_all(bank: &Bank) {
-    let members = &bank.members;
-    members.all().for_each(|member| members.signal(member, Signal::SIGKILL));
-    members.all().for_each(|member| members.restart(member));
+    bank.load.until_answered(Instant::now() + LOAD_TIME).await;
 }

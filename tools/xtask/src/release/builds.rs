@@ -9,6 +9,8 @@ use crate::{Missing, Result, cargo, check_demo, output, root, run, target_dir, w
 
 /// The commit of the last release.
 const LAST_RELEASE: &str = "f05dc0d5";
+/// Version 0.1.12, whose handlers were transactions only on request, and whose keys lasted five minutes.
+const OPTIONAL_TRANSACTIONS: &str = "f05dc0d5";
 
 /// In the whole workspace, other crates enable every feature.
 pub fn lean(_: &mut Check) -> Result {
@@ -41,16 +43,8 @@ pub fn release_at(commit: &str) -> Result<PathBuf> {
         return Ok(programs);
     }
 
-    let work = programs.with_extension("build");
-    let archive = work.join("source.tar");
-    fs::create_dir_all(&work)?;
-    output(Command::new("git").args(["archive", commit, "--output"]).arg(&archive).current_dir(root()))
-        .map_err(|_| Missing(format!("a git clone with the commit {commit}")))?;
-    output(Command::new("tar").arg("-xf").arg(&archive).current_dir(&work))?;
-
-    // In our target directory, Cargo could mistake our crates for those of the release.
-    let mut build = cargo("build --locked --workspace --features postgres --bin phalanx --example auction");
-    run(build.current_dir(&work).env("CARGO_TARGET_DIR", work.join("target")))?;
+    let work = extract(commit)?;
+    build_release(&work, "--bin phalanx --example auction")?;
 
     // The rename comes last, so that an interrupted build is never used.
     let built = work.join("programs");
@@ -58,8 +52,52 @@ pub fn release_at(commit: &str) -> Result<PathBuf> {
     fs::copy(work.join("target/debug/phalanx"), built.join("phalanx"))?;
     fs::copy(work.join("target/debug/examples/auction"), built.join("auction"))?;
     fs::rename(built, &programs)?;
-    fs::remove_dir_all(work)?;
+
+    // The part `bank` builds on it.
+    if commit != OPTIONAL_TRANSACTIONS {
+        fs::remove_dir_all(work)?;
+    }
     Ok(programs)
+}
+
+/// Builds the manual's examples with the library of 0.1.12, and returns the directory of the programs: `printed`, and
+/// `transactional`, which has taken the changelog's step.
+pub fn released_examples() -> Result<PathBuf> {
+    const MAIN: &str = "mod printed; mod socket; fn main() { printed::main().unwrap() }";
+    const NAME: &str = "const NAME:";
+
+    let work = extract(OPTIONAL_TRANSACTIONS)?;
+    let printed = fs::read_to_string(root().join("tests/bank/printed.rs"))?;
+    let transactional = printed.replace(NAME, &format!("const TRANSACTIONAL: bool = true; {NAME}"));
+
+    for (name, source) in [("printed", printed), ("transactional", transactional)] {
+        let example = work.join("examples").join(name);
+        fs::create_dir_all(&example)?;
+        fs::write(example.join("main.rs"), MAIN)?;
+        fs::write(example.join("printed.rs"), source)?;
+        fs::copy(root().join("tests/bank/socket.rs"), example.join("socket.rs"))?;
+    }
+
+    build_release(&work, "--example printed --example transactional")?;
+    Ok(work.join("target/debug/examples"))
+}
+
+/// Returns a directory with the sources of a commit. They have the commit's time, so an earlier build there stays valid.
+fn extract(commit: &str) -> Result<PathBuf> {
+    let work = target_dir().join("releases").join(commit).with_extension("build");
+    let archive = work.join("source.tar");
+    fs::create_dir_all(&work)?;
+
+    output(Command::new("git").args(["archive", commit, "--output"]).arg(&archive).current_dir(root()))
+        .map_err(|_| Missing(format!("a git clone with the commit {commit}")))?;
+    output(Command::new("tar").arg("-xf").arg(&archive).current_dir(&work))?;
+    Ok(work)
+}
+
+fn build_release(work: &Path, targets: &str) -> Result {
+    // In our target directory, Cargo could mistake our crates for those of the release.
+    let mut build = cargo(&format!("build --locked --workspace --features postgres {targets}"));
+    run(build.current_dir(work).env("CARGO_TARGET_DIR", work.join("target")))
 }
 
 /// Builds the last release's example `auction` with the current library, as `auction-rebuilt` in `programs`.

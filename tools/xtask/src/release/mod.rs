@@ -26,7 +26,7 @@ const PARTS: [Part; 23] = [
     Part { name: "macos", about: "the library type-checks for macOS", run: |_| macos::check() },
     Part { name: "install", about: "`cargo install` without the lock file, and its demo", run: builds::install },
     Part { name: "upgrade", about: "an upgrade from the last release, and a rollback", run: trials::upgrade },
-    Part { name: "bank", about: "transfers between entities under kills and freezes", run: trials::bank },
+    Part { name: "bank", about: "transfers and the manual's examples under faults", run: trials::bank },
     Part { name: "long", about: "long outages and bad networks", run: trials::long },
     Part { name: "simulator", about: "fixed seeds in each mode of the simulator", run: trials::simulator },
     Part { name: "kernel", about: "cgroup v2, AppArmor, NFS and quotas in a virtual machine", run: trials::kernel },

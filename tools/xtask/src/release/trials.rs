@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::Check;
-use super::builds::{last_release, rebuild_auction, release_at};
+use super::builds::{last_release, rebuild_auction, release_at, released_examples};
 use crate::dist::{binary_for, is_installed};
 use crate::one_build::artifacts;
 use crate::{Missing, Result, ignored, output, root, run, target_dir, workspace};
@@ -72,10 +72,14 @@ pub fn upgrade(check: &mut Check) -> Result {
 }
 
 pub fn bank(check: &mut Check) -> Result {
-    if !is_installed("pg_ctlcluster") {
-        return Err(Missing("`apt-get install postgresql`".to_owned()).into());
-    }
-    ignored_tests(check, |binary| Command::new(binary))
+    require(&[("faketime", "faketime"), ("pg_ctlcluster", "postgresql")])?;
+    let examples = released_examples()?;
+
+    ignored_tests(check, |binary| {
+        let mut command = Command::new(binary);
+        command.env("PHALANX_RELEASED_EXAMPLES", &examples);
+        command
+    })
 }
 
 pub fn long(check: &mut Check) -> Result {
