@@ -7,7 +7,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 use std::{env, fs};
 
 use futures::{StreamExt, stream};
@@ -34,8 +34,8 @@ const OPENING_CENTS: u64 = 2_000;
 const FEE_CENTS: i64 = 10;
 /// The payment of the manual's function `pay`.
 const PRINTED_PAYMENT: Payment = Payment { from: 0, to: 1, cents: 500 };
-/// About how many keys are repeated at once, evenly spread from the first on.
-const REPEATED_KEYS: usize = 100;
+/// This many of the oldest keys are repeated, and about as many that are spread over the others.
+const REPEATED_KEYS: usize = 50;
 /// How often the long form hits each member with each fault.
 const ROUNDS: usize = 3;
 
@@ -134,7 +134,7 @@ async fn hit_all(office: &Office) {
     }
 
     // No new payment follows, so what is on its way must arrive by itself.
-    office.members.crash_all(Duration::ZERO);
+    office.members.crash_all();
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -154,17 +154,20 @@ async fn judge(store: Store, program: Program, faults: impl AsyncFn(&Office), ex
     office.load.run(async |client| office.serve(client).await, faults(&office)).await;
     violations.extend(office.audit(false).await);
 
-    office.skip(Duration::from_hours(23)).await;
+    office.jump_ahead(Duration::from_hours(23)).await;
     let has_same_answers = office.repeat_payments().await;
     if office.audit(false).await.is_some() || !has_same_answers {
         violations.push(Violation::ForgottenKey);
     }
 
-    office.skip(Duration::from_hours(25)).await;
+    office.members.set_clocks_ahead(Duration::from_hours(48));
+    office.members.crash_all();
+    office.members.until_all_serve().await;
+    office.issue_invoice().await;
     office.books.borrow_mut().charge_fees();
     violations.extend(office.audit(true).await);
 
-    println!("{} payments, {} invoices: {violations:?}", office.keys.get(), office.invoices.borrow().len());
+    println!("{} keys, {} invoices: {violations:?}", office.keys.get(), office.invoices.borrow().len());
     assert_eq!(violations, expected);
 }
 
@@ -232,9 +235,7 @@ impl Office {
         };
 
         for account in 0..=POOR {
-            let opened: Result<(), String> = office.members.until_answered(Request::Open(account, OPENING_CENTS)).await;
-            assert_eq!(opened, Ok(()));
-            office.books.borrow_mut().cents[account] = OPENING_CENTS.cast_signed();
+            office.deposit(account, OPENING_CENTS).await;
         }
         let close = async || office.members.request::<()>(Request::Close(CLOSED)).await;
         POLLER.until_async("the account is closed", close).await;
@@ -266,10 +267,19 @@ impl Office {
         self.load.until_answered(Instant::now() + LOAD_TIME).await;
     }
 
-    async fn skip(&self, outage: Duration) {
-        self.members.crash_all(outage);
-        self.members.until_all_serve().await;
-        self.issue_invoice().await;
+    /// The members keep running, because a shard that starts keeps all receipts for a while.
+    async fn jump_ahead(&self, offset: Duration) {
+        let later = SystemTime::now() + offset;
+        self.members.set_clocks_ahead(offset);
+        for member in self.members.all() {
+            let time = async || self.members.request_at::<SystemTime>(member, Request::Time).await;
+            POLLER.until_async("the clock jumps", async || time().await.is_ok_and(|time| time >= later)).await;
+        }
+
+        // A save drops the receipts that have expired.
+        for account in (0..CLOSED).chain([POOR]) {
+            self.deposit(account, 1).await;
+        }
     }
 
     async fn serve(&self, client: usize) {
@@ -294,8 +304,18 @@ impl Office {
         assert!(self.invoices.borrow_mut().insert(number), "invoice {number} was issued twice");
     }
 
+    fn new_key(&self) -> usize {
+        self.keys.replace(self.keys.get() + 1)
+    }
+
+    async fn deposit(&self, account: usize, cents: u64) {
+        let request = Request::Deposit(account, cents, self.new_key().to_string());
+        assert_eq!(self.members.until_answered::<Result<(), String>>(request).await, Ok(()));
+        self.books.borrow_mut().cents[account] += cents.cast_signed();
+    }
+
     async fn pay(&self, payment: Payment) -> bool {
-        let key = self.keys.replace(self.keys.get() + 1);
+        let key = self.new_key();
         let is_paid = self.is_paid(payment, key).await;
 
         if is_paid {
@@ -315,7 +335,8 @@ impl Office {
         assert!(payments.iter().any(|answered| answered.is_paid));
 
         let repeat = async |first: &Answered| self.is_paid(first.payment, first.key).await == first.is_paid;
-        let chosen = payments.iter().step_by(payments.len().div_ceil(REPEATED_KEYS));
+        let spread = payments.iter().skip(REPEATED_KEYS).step_by(payments.len().div_ceil(REPEATED_KEYS));
+        let chosen = payments.iter().take(REPEATED_KEYS).chain(spread);
         let answers: Vec<bool> = stream::iter(chosen).map(&repeat).buffer_unordered(CLIENTS).collect().await;
         !answers.contains(&false)
     }

@@ -48,8 +48,6 @@ pub struct Members {
     store: Store,
     /// What a member runs from its next start.
     program: RefCell<Program>,
-    /// How far a member's clock is ahead from its next start.
-    ahead: Cell<Duration>,
     processes: RefCell<Vec<Child>>,
     /// The member that got the latest request.
     turn: Cell<usize>,
@@ -80,10 +78,10 @@ impl Members {
             world,
             store,
             program: RefCell::new(program),
-            ahead: Cell::default(),
             processes: RefCell::default(),
             turn: Cell::new(0),
         };
+        members.set_clocks_ahead(Duration::ZERO);
         members.processes.borrow_mut().extend(members.all().map(|member| members.launch(member)));
 
         members.until_all_serve().await;
@@ -106,11 +104,16 @@ impl Members {
         processes[member] = self.launch(member);
     }
 
-    /// Kills all members, and starts them again with clocks that have advanced by `outage`.
-    pub fn crash_all(&self, outage: Duration) {
+    pub fn crash_all(&self) {
         self.all().for_each(|member| self.signal(member, Signal::SIGKILL));
-        self.ahead.update(|ahead| ahead + outage);
         self.all().for_each(|member| self.restart(member));
+    }
+
+    /// Members on machines follow within a second.
+    pub fn set_clocks_ahead(&self, offset: Duration) {
+        let draft = self.clock().with_extension("new");
+        fs::write(&draft, format!("+{}", offset.as_secs())).expect("written");
+        fs::rename(draft, self.clock()).expect("renamed");
     }
 
     /// Shuts a member down, and starts `program` in its place.
@@ -199,7 +202,6 @@ impl Members {
             .env("BANK_DIR", self.path(member, "state"))
             .env(SOCKET, self.path(member, "socket"))
             .env("BANK_LISTEN", &self.peers.addresses[member])
-            .env("BANK_API", "127.0.0.1:0")
             .env("BANK_PEERS", self.peers.addresses.join(","))
             .env("BANK_SECRET", SECRET)
             .stdin(Stdio::piped())
@@ -212,11 +214,17 @@ impl Members {
         if let Store::Faulty(_, fault) = &self.store {
             command.env(FAULT, serde_json::to_string(fault).expect("JSON"));
         }
-        if !self.ahead.get().is_zero() {
-            command.env("LD_PRELOAD", faketime()).env("FAKETIME", format!("+{}", self.ahead.get().as_secs()));
-            command.env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
+        if self.world.is_some() {
+            command.env("LD_PRELOAD", faketime()).env("FAKETIME_TIMESTAMP_FILE", self.clock());
+            command.env("FAKETIME_CACHE_DURATION", "1").env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
+        } else {
+            command.env("BANK_API", "127.0.0.1:0");
         }
         command
+    }
+
+    fn clock(&self) -> PathBuf {
+        self.peers.dir.path().join("clock")
     }
 
     fn path(&self, member: usize, extension: &str) -> PathBuf {

@@ -58,7 +58,7 @@ async fn stuck_transfers_are_listed_after_a_crash_and_refunded_once() {
 
     let events = async {
         keep_going(&bank).await;
-        bank.members.crash_all(Duration::ZERO);
+        bank.members.crash_all();
     };
     bank.under_load(events).await;
 
@@ -123,7 +123,7 @@ async fn kill_and_freeze(store: Store) {
         }
 
         // No new transfer follows, so what is on its way must arrive by itself.
-        bank.members.crash_all(Duration::ZERO);
+        bank.members.crash_all();
     };
     bank.under_load(faults).await;
 

@@ -123,14 +123,15 @@ pub struct Payment {
 
 #[derive(Serialize, Deserialize)]
 pub enum Request {
-    /// Credits an account with its first cents.
-    Open(usize, u64),
+    /// An account, its cents and an idempotency key.
+    Deposit(usize, u64, String),
     Close(usize),
     /// A payment with its idempotency key.
     Pay(Payment, String),
     Balance(usize),
     Pending,
     Invoice,
+    Time,
 }
 
 #[tokio::main]
@@ -146,7 +147,7 @@ async fn answer(actors: Actors, operator: Operator, request: Request) -> Vec<u8>
     let account = |at: usize| actors.get::<Account>(ACCOUNTS[at]);
 
     match request {
-        Request::Open(at, cents) => encode(account(at).ask(Credit { cents }).idempotency_key("open").await),
+        Request::Deposit(at, cents, key) => encode(account(at).ask(Credit { cents }).idempotency_key(key).await),
         Request::Close(at) => encode(close(&operator, ACCOUNTS[at]).await),
         Request::Pay(Payment { from: 0, to: 1, cents: 500 }, key) => encode(pay(&actors, &key).await),
         Request::Pay(Payment { from, to, cents }, key) => {
@@ -155,6 +156,7 @@ async fn answer(actors: Actors, operator: Operator, request: Request) -> Vec<u8>
         Request::Balance(at) => encode(account(at).saved().await.map(|saved| saved.unwrap_or_default().cents)),
         Request::Pending => encode(list(&operator, PendingFilter::default()).await),
         Request::Invoice => encode(actors.singleton::<Invoices>("invoices").ask(Next).await),
+        Request::Time => encode(Ok::<_, BoxError>(std::time::SystemTime::now())),
     }
 }
 

@@ -67,7 +67,7 @@ pub fn released_examples() -> Result<PathBuf> {
     const NAME: &str = "const NAME:";
 
     let work = extract(OPTIONAL_TRANSACTIONS)?;
-    let printed = fs::read_to_string(root().join("tests/bank/printed.rs"))?;
+    let printed = without_restored(&fs::read_to_string(root().join("tests/bank/printed.rs"))?);
     let transactional = printed.replace(NAME, &format!("const TRANSACTIONAL: bool = true; {NAME}"));
 
     for (name, source) in [("printed", printed), ("transactional", transactional)] {
@@ -80,6 +80,13 @@ pub fn released_examples() -> Result<PathBuf> {
 
     build_release(&work, "--example printed --example transactional")?;
     Ok(work.join("target/debug/examples"))
+}
+
+/// Removes `Actor::restored`, which 0.1.12 lacks. The manual's singleton only prints there.
+fn without_restored(source: &str) -> String {
+    let parts =
+        source.split_once("    fn restored(").and_then(|(head, rest)| Some((head, rest.split_once("\n    }")?.1)));
+    parts.map_or_else(|| source.to_owned(), |(head, tail)| format!("{head}{tail}"))
 }
 
 /// Returns a directory with the sources of a commit. They have the commit's time, so an earlier build there stays valid.
