@@ -95,6 +95,10 @@ impl Actor for Invoices {
         self.instance.restore(ctx, |invoices: &mut Self, last: u64| invoices.last = last);
         Ok(())
     }
+
+    fn restored(&mut self, _: &mut Ctx<Self>) {
+        println!("continuing after invoice {}", self.last);
+    }
 }
 
 impl Handler<Next> for Invoices {
