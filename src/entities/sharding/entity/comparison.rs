@@ -110,6 +110,8 @@ fn compare(
 
     let mut unread = BTreeMap::new();
     let mut unread_paths = HashSet::new();
+    let mut seen_parents = HashSet::new();
+    let mut beside_unread = HashSet::new();
     // The depth of each path that is read, and written under another name.
     let mut aliased = HashMap::new();
     visit(&saved, 0, &mut Trail::default(), &mut |field| {
@@ -130,6 +132,9 @@ fn compare(
         let describe = || Unread { name: field.name.to_owned(), path: field.path(), root, is_nested };
         unread.entry((root, field.name)).or_insert_with(describe);
         unread_paths.insert(field.path_id);
+        if seen_parents.insert(field.siblings.as_ptr()) {
+            beside_unread.extend(field.siblings.iter().filter_map(|(name, _)| name.as_str()));
+        }
         false
     });
     if unread.is_empty() {
@@ -138,7 +143,7 @@ fn compare(
 
     aliased.retain(|path_id, _| !unread_paths.contains(path_id));
     let mut missing = missing_written(&written, omitted, surplus, &aliased);
-    missing.extend(missing_skipped(&saved, omitted, &loaded.skipped));
+    missing.extend(missing_skipped(&beside_unread, omitted, &loaded.skipped));
     missing.truncate(MISSING_NAMES_MAX);
     Some(Comparison { unread: unread.into_values().collect(), missing })
 }
@@ -167,12 +172,10 @@ fn missing_written(
     depths.into_values().find(|(balance, _)| *balance < 0).map(|(_, paths)| paths).unwrap_or_default()
 }
 
-/// Returns the skipped fields that the writer of `saved` did not know.
-fn missing_skipped(saved: &Value, omitted: &Omitted, skipped: &BTreeSet<&str>) -> Vec<String> {
-    let mut unknown = skipped.clone();
-    unknown.retain(|name| !omitted.contains(name));
-    visit_all(saved, |field| _ = unknown.remove(field.name));
-    unknown.into_iter().map(str::to_owned).collect()
+/// Returns the skipped fields that may be the new name of an unread one. A namesake elsewhere in the state proves nothing.
+fn missing_skipped(beside_unread: &HashSet<&str>, omitted: &Omitted, skipped: &BTreeSet<&str>) -> Vec<String> {
+    let unknown = skipped.iter().filter(|name| !omitted.contains(name) && !beside_unread.contains(**name));
+    unknown.map(|name| (*name).to_owned()).collect()
 }
 
 /// Decides which fields are read, with a bounded number of probes.
@@ -203,10 +206,12 @@ impl<'a> Prober<'a> {
         }
 
         let (name_probes, was_read) = self.names.get(field.name).copied().unwrap_or_default();
-        if has_moved && self.probed.len() >= EXACT_PROBES_MAX {
+        // The entries of one large map must not use up the probes of the entity's own fields.
+        let is_own = field.depth() == 1 && field.siblings.len() <= PROBES_MAX;
+        if !is_own && has_moved && self.probed.len() >= EXACT_PROBES_MAX {
             return true;
         }
-        if !has_moved && (name_probes >= NAME_PROBES_MAX || self.probed.len() >= PROBES_MAX) {
+        if !is_own && !has_moved && (name_probes >= NAME_PROBES_MAX || self.probed.len() >= PROBES_MAX) {
             return was_read;
         }
 

@@ -197,3 +197,25 @@ fn a_field_that_is_saved_under_both_names_must_be_combined() {
 
     assert!(error.contains("`balance`") && error.contains("combine both"), "{error}");
 }
+
+#[test]
+fn an_alias_of_a_large_map_hides_no_rename_beside_it() {
+    structs! {
+        Old { stock: BTreeMap<String, u64>, reserved: BTreeMap<String, u64> }
+        New { #[serde(alias = "stock")] on_hand: BTreeMap<String, u64>, held: BTreeMap<String, u64> }
+    }
+
+    let stock = (0..100).map(|number| (format!("s{number}"), number)).collect();
+    assert_eq!(load::<New>(Old { stock, reserved: [("s1".into(), 7)].into() }), refused("reserved"));
+}
+
+#[test]
+fn a_namesake_hides_no_rename_to_a_skipped_field() {
+    structs! {
+        Item { name: String }
+        Old { nick: Option<String>, items: Vec<Item> }
+        New { #[serde(skip_serializing_if = "Option::is_none")] name: Option<String>, items: Vec<Item> }
+    }
+
+    assert_eq!(load::<New>(Old { nick: Some("ada".into()), items: vec![Item::default()] }), refused("nick"));
+}
