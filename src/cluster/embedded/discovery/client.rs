@@ -37,8 +37,9 @@ impl Peers {
     /// reports its address to the cluster itself.
     pub async fn follow(self: Arc<Self>, member: MemberHandle) {
         let mut leaderless_since = Instant::now();
+        let mut missed = BTreeSet::new();
         loop {
-            self.locate(&member).await;
+            self.locate(&member, &mut missed).await;
             let asked = Instant::now();
 
             if !has_leader(&member) {
@@ -51,7 +52,8 @@ impl Peers {
         }
     }
 
-    async fn locate(&self, member: &MemberHandle) {
+    /// `missed` has the peers that the log has named, because a cluster may have shrunk for good.
+    async fn locate(&self, member: &MemberHandle, missed: &mut BTreeSet<String>) {
         let me = Location::of(member);
         // Peers that cannot be asked may be a second cluster too. While a cluster forms, they only have not started yet.
         let misses_peers = me.members <= 1 && self.list.len() > 1 && has_leader(member) && self.has_asked();
@@ -69,7 +71,7 @@ impl Peers {
                         member.roster().look_at(&[(at.name, at.transport)]);
                     }
                 }
-                Err(why) if misses_peers => {
+                Err(why) if misses_peers && missed.insert(peer.clone()) => {
                     tracing::warn!(peer, why, "this member is alone in its cluster, and cannot ask a listed peer");
                 }
                 Err(why) => tracing::debug!(peer, why, "cannot get the address of a peer"),
