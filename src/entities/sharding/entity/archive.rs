@@ -89,7 +89,7 @@ pub(super) async fn add(
             None => lacks_archive(storage),
         });
         adding.await?;
-        storage.archived.notify_one();
+        storage.needs_sweep.notify_one();
     }
     Ok(ids)
 }
@@ -120,8 +120,8 @@ pub(crate) async fn sweep(shard: Arc<Shard>) {
                 );
                 continue;
             }
-            Ok(Swept::Empty) => storage.archived.notified().await,
-            Ok(Swept::Done) => _ = timeout(SWEEP_IDLE, storage.archived.notified()).await,
+            Ok(Swept::Empty) => storage.needs_sweep.notified().await,
+            Ok(Swept::Done) => _ = timeout(SWEEP_IDLE, storage.needs_sweep.notified()).await,
             Err(error) => {
                 tracing::debug!(actor = shard.site.kind.name, %error, "cannot delete expired receipts; retrying");
                 sleep(SWEEP_IDLE).await;

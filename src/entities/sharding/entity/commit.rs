@@ -265,7 +265,10 @@ impl Committer {
         }
         saved.map_err(|error| match error {
             StorageError::Fenced => Refusal::Failed(StateError::Fenced.to_string()),
-            StorageError::Full(reason) => Refusal::NotSaved(StateError::Full(reason)),
+            StorageError::Full(reason) => {
+                storage.needs_sweep.notify_one();
+                Refusal::NotSaved(StateError::Full(reason))
+            }
             other => Refusal::NotSaved(StateError::Unavailable(other.to_string())),
         })?;
 
@@ -273,7 +276,10 @@ impl Committer {
             storage.wakes.remove(key, outdated_ms);
         }
         if std::mem::take(&mut ledger.receipts.has_dropped_early) {
-            report_early_loss(&shard.site, "upgrade all servers, or implement `receipt_storage` in your own storage");
+            report_early_loss(
+                &shard.site,
+                "check that the storage accepts writes and all servers are upgraded; a storage of your own needs `receipt_storage`",
+            );
         }
         shard.site.counters.count_save();
         self.update_backlog();

@@ -23,8 +23,10 @@ pub const REMEMBERED_REPLY_BYTES_MAX: usize = 48 << 10;
 pub(super) const RECEIPT_KEPT_MS: u64 = 60_000;
 /// For how long the receipt of a call is kept even if room is short.
 const SURE_WINDOW: Duration = Duration::from_secs(300);
-/// Beyond this many bytes of receipts, the oldest that cannot be archived are dropped.
+/// Beyond this many bytes of receipts, the oldest are dropped if the storage has no archive.
 const HELD_BYTES_MAX: usize = 16 << 20;
+/// The same while the archive only fails. They then go just before calls would be refused.
+const WAITING_BYTES_MAX: usize = BYTES_MAX - (8 << 20);
 /// How many parts one write deletes.
 pub(crate) const PARTS_DELETED_MAX: u64 = 64;
 /// The latest receipts move to a part once they have this many bytes.
@@ -183,7 +185,11 @@ impl Receipts {
     }
 
     fn lacks_room(&self) -> bool {
-        self.held_until_ms > 0 && self.bytes > HELD_BYTES_MAX
+        match self.held_until_ms {
+            0 => false,
+            u64::MAX => self.bytes > HELD_BYTES_MAX,
+            _ => self.bytes > WAITING_BYTES_MAX,
+        }
     }
 
     /// Returns when the last sure window ends.

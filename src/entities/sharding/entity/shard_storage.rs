@@ -52,8 +52,8 @@ pub(crate) struct ShardStorage {
     pub(super) started_ms: u64,
     pub(super) wakes: Wakes,
     pub backlog: Backlog,
-    /// Notified when an entity has archived receipts.
-    pub(super) archived: Notify,
+    /// Notified when an entity has archived receipts, or has found the storage full.
+    pub(super) needs_sweep: Notify,
     pub(super) outgoing: Mutex<Outgoing>,
     pub(super) solitude: Arc<Semaphore>,
     pub(super) query_slots: Arc<Semaphore>,
@@ -96,7 +96,7 @@ impl ShardStorage {
             started_ms: now_ms(&*host.clock),
             wakes: Wakes::default(),
             backlog: Backlog::default(),
-            archived: Notify::new(),
+            needs_sweep: Notify::new(),
             outgoing: Mutex::default(),
             solitude: host.solitude.clone(),
             query_slots: Arc::new(Semaphore::new(QUERIES_MAX)),

@@ -3,6 +3,7 @@
 //! Each has an entry in one index of all expiries, so that the cluster's oldest go first when room is short. They only
 //! use the room that state and sends do not need, since those cannot be dropped.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +23,8 @@ use crate::wire::{Denial, ShardToken, requests};
 const SWEPT_MAX: usize = 1_000;
 /// How often a lasting lack of room is reported.
 const REPORTED_EVERY: Duration = Duration::from_secs(60);
+/// For how long the time that a host has sent with a sweep counts. That exceeds the pause between its sweeps.
+const CLOCK_VALID_FOR: Duration = Duration::from_secs(180);
 /// Receipts give way when the actors have this part of the server's memory. The store needs several times the size of
 /// such small records, and a server that is short of memory refuses all writes.
 const MEMORY_PART: u64 = 8;
@@ -52,14 +55,22 @@ pub(crate) struct ReceiptRecords {
     store: Arc<dyn Store>,
     quota: Arc<Quota>,
     memory_bytes: u64,
-    /// When a lack of room was last reported. The lock keeps two sweeps from deleting the same receipts.
-    reported: Mutex<Option<Instant>>,
+    /// The lock keeps two sweeps from deleting the same receipts.
+    sweeps: Mutex<Sweeps>,
+}
+
+#[derive(Default)]
+struct Sweeps {
+    /// When a lack of room was last reported.
+    reported: Option<Instant>,
+    /// The time of day that each host has last sent, and when.
+    clocks: BTreeMap<String, (u64, Instant)>,
 }
 
 impl ReceiptRecords {
     pub fn new(store: Arc<dyn Store>, quota: Arc<Quota>) -> Self {
         let memory_bytes = phalanx_sys::footprint::limit_bytes().unwrap_or(u64::MAX);
-        Self { store, quota, memory_bytes, reported: Mutex::default() }
+        Self { store, quota, memory_bytes, sweeps: Mutex::default() }
     }
 
     /// The write is not fenced, because a receipt that was saved stays true for every later owner.
@@ -96,23 +107,25 @@ impl ReceiptRecords {
 
     pub async fn sweep(&self, node: &str, sweep: SweepReceipts) -> Result<Swept, Denial> {
         check_owner(&*self.store, node, &ShardToken::from(&sweep.claim)).await?;
-        let mut reported = self.reported.lock().await;
+        let mut sweeps = self.sweeps.lock().await;
+        sweeps.clocks.insert(node.to_owned(), (sweep.now_ms, Instant::now()));
+        let now_ms = self.earliest_clock(&mut sweeps).await?.unwrap_or(sweep.now_ms);
 
         // Most sweeps find nothing to do, and need only the first entry.
         let Some(first) = self.oldest(1).await?.pop() else { return Ok(Swept::Empty) };
         let room_bytes = (sweep.quota / 3 * 2).min(self.memory_bytes / MEMORY_PART);
         let mut excess_bytes = self.quota.excess(&*self.store, room_bytes).await?;
-        if first.expiry_ms >= sweep.now_ms && excess_bytes == 0 {
+        if first.expiry_ms >= now_ms && excess_bytes == 0 {
             return Ok(Swept::Done);
         }
 
         let mut success = Vec::new();
         let mut is_early = false;
         for Entry { key, record_key, expiry_ms } in self.oldest(SWEPT_MAX).await? {
-            if expiry_ms >= sweep.now_ms && excess_bytes == 0 {
+            if expiry_ms >= now_ms && excess_bytes == 0 {
                 break;
             }
-            is_early |= expiry_ms >= sweep.now_ms;
+            is_early |= expiry_ms >= now_ms;
 
             if excess_bytes > 0 {
                 let (record, _) = self.store.get(&record_key, Consistency::Local).await?;
@@ -124,11 +137,23 @@ impl ReceiptRecords {
         let is_full_page = success.len() == 2 * SWEPT_MAX;
         self.store.txn(Txn { success, ..Txn::default() }).await?;
 
-        if is_early && reported.is_none_or(|at| at.elapsed() >= REPORTED_EVERY) {
-            *reported = Some(Instant::now());
+        if is_early && sweeps.reported.is_none_or(|at| at.elapsed() >= REPORTED_EVERY) {
+            sweeps.reported = Some(Instant::now());
             return Ok(Swept::Early);
         }
         Ok(if is_full_page { Swept::Partly } else { Swept::Done })
+    }
+
+    /// Returns the earliest time among the running hosts. One whose clock is ahead must not delete the keys of all.
+    async fn earliest_clock(&self, sweeps: &mut Sweeps) -> Result<Option<u64>, StoreError> {
+        sweeps.clocks.retain(|_, (_, at)| at.elapsed() < CLOCK_VALID_FOR);
+
+        let mut times_ms = Vec::new();
+        for (node, (now_ms, _)) in &sweeps.clocks {
+            let (host, _) = self.store.get(&records::host_key(node), Consistency::Local).await?;
+            times_ms.extend(host.map(|_| *now_ms));
+        }
+        Ok(times_ms.into_iter().min())
     }
 
     async fn oldest(&self, limit: usize) -> Result<Vec<Entry>, StoreError> {

@@ -180,12 +180,32 @@ async fn without_an_archive_an_entity_holds_its_keys_up_to_a_limit() {
     world.end().await;
 }
 
+fn request<T: serde::de::DeserializeOwned>(fields: impl Serialize) -> T {
+    rmp_serde::from_slice(&rmp_serde::to_vec(&fields).expect("encoded")).expect("a request")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_whose_clock_is_ahead_deletes_no_receipts() {
+    let mut world = World::new().await;
+    let register = |all: &mut Registrations| all.entity::<Till>(EntityOptions::default().shards(2));
+    let nodes = [world.node("a", register).await, world.node("b", register).await];
+    let shard_of = |node: &Node| node.actors.shards().into_iter().find(|shard| *shard.node == **node.transport.node());
+    until(|| nodes.iter().all(|node| shard_of(node).is_some())).await;
+    call(&nodes[0], "k", "pay", Do::Add(5)).await.expect("a reply");
+    skip(&world, TEN_MINUTES);
+    until_archived(&world, 1).await;
+
+    for (node, now_ms) in nodes.iter().zip([0, u64::MAX]) {
+        let shard = shard_of(node).expect("a shard");
+        let sweep: SweepReceipts = request((("till", shard.shard, shard.token, 2, 0), now_ms, u64::MAX));
+        assert_eq!(node.transport.ask("server", COORDINATOR_PATH, &sweep, TIMEOUT).await, Ok(Ok(Swept::Done)));
+    }
+    assert_eq!(world.stored("expiries"), 1);
+    world.end().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_owner_of_a_shard_reaches_its_receipts() {
-    fn request<T: serde::de::DeserializeOwned>(fields: impl Serialize) -> T {
-        rmp_serde::from_slice(&rmp_serde::to_vec(&fields).expect("encoded")).expect("a request")
-    }
-
     let mut world = World::new().await;
     let node = start(&mut world, "a").await;
     call(&node, "k", "pay", Do::Add(5)).await.expect("a reply");
