@@ -5,6 +5,7 @@
 
 mod step_1_fencing;
 mod step_2_ip_addresses;
+mod step_3_replicated_class;
 
 use futures::future::BoxFuture;
 use phalanx_objects::Registry;
@@ -14,7 +15,7 @@ use crate::UpgradeError;
 
 type Step = for<'a> fn(&'a Registry, &'a dyn Store) -> BoxFuture<'a, Result<(), UpgradeError>>;
 
-const STEPS: &[Step] = &[step_1_fencing::run, step_2_ip_addresses::run];
+const STEPS: &[Step] = &[step_1_fencing::run, step_2_ip_addresses::run, step_3_replicated_class::run];
 
 /// The number of the newest step that this version knows.
 pub const VERSION: u32 = STEPS.len() as u32;

@@ -36,6 +36,9 @@ pub const NOT_READY_AFTER_DEFAULT: Duration = Duration::from_secs(50);
 /// The default of the setting `replaceAfter`.
 pub const REPLACE_AFTER_DEFAULT: Duration = Duration::from_secs(15);
 
+/// The default of the setting `rebuildAfter`.
+pub const REBUILD_AFTER_DEFAULT: Duration = Duration::from_secs(3_600);
+
 /// The default of the setting `heartbeatsPerSecond`. At that rate, agents rest in a cluster of more than 150 nodes.
 pub const HEARTBEATS_PER_SECOND_DEFAULT: u32 = 500;
 
@@ -170,8 +173,8 @@ impl Settings {
             "keepEndpointsFor" => self.keep_endpoints_for = duration(value, Duration::ZERO)?,
             "evictAfter" => self.evict_after = duration(value, Duration::ZERO)?,
             "surgeInterval" => self.surge_interval = duration(value, Duration::ZERO)?,
-            // These three are not fields, because programs construct this struct. Each has a function of its own.
-            "notReadyAfter" | "replaceAfter" => duration(value, Duration::ZERO).map(drop)?,
+            // These four are not fields, because programs construct this struct. Each has a function of its own.
+            "notReadyAfter" | "replaceAfter" | "rebuildAfter" => duration(value, Duration::ZERO).map(drop)?,
             "heartbeatsPerSecond" => heartbeats_per_second(value).map(drop).ok_or("must be a whole number above 0")?,
             "exclusive" => self.exclusive = Fencing::parse(value).map_err(|error| error.to_string())?,
             "brakePercent" => {
@@ -180,8 +183,8 @@ impl Settings {
             }
             _ => {
                 return Err("unknown setting; the settings are suspectAfter, suspectAfterMax, keepEndpointsFor, \
-                            replaceAfter, notReadyAfter, evictAfter, brakePercent, surgeInterval, \
-                            heartbeatsPerSecond and exclusive"
+                            replaceAfter, notReadyAfter, evictAfter, rebuildAfter, brakePercent, \
+                            surgeInterval, heartbeatsPerSecond and exclusive"
                     .to_owned());
             }
         }
@@ -194,7 +197,7 @@ pub fn not_ready_after(text: &str) -> Option<Duration> {
     duration(text, Duration::ZERO).ok()
 }
 
-/// Parses the setting `replaceAfter`.
+/// Parses the setting `replaceAfter` or `rebuildAfter`.
 pub fn replace_after(text: &str) -> Option<Duration> {
     duration(text, Duration::ZERO).ok()
 }

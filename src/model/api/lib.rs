@@ -62,6 +62,7 @@ pub mod rbac;
 pub mod release;
 #[doc(hidden)]
 pub mod replicas;
+pub mod replication;
 #[doc(hidden)]
 pub mod reports;
 pub mod rollback;

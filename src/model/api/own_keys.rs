@@ -95,6 +95,10 @@ const KEYS: &[Key] = &[
     key("phalanx.dev/transfer", Annotation, "PersistentVolume", Cluster),
     key("phalanx.dev/transfer", Finalizer, "PersistentVolume", Users),
     key("phalanx.dev/paused", Annotation, "PersistentVolume", Cluster),
+    key("phalanx.dev/replication", Annotation, "PersistentVolume", Cluster),
+    key("phalanx.dev/continue-on", Annotation, "PersistentVolume", Users),
+    key("phalanx.dev/replicated", Finalizer, "PersistentVolume", Users),
+    key("phalanx.dev/replication-sites", Annotation, "PersistentVolumeClaim", Cluster),
     key("phalanx.dev/earlier-backups", Annotation, "Namespace", Users),
     key("phalanx.dev/restored-at", Annotation, "Namespace", Cluster),
     key("phalanx.dev/volume-directory", Annotation, "Node", UsersAndNode),
@@ -135,6 +139,7 @@ const KEYS: &[Key] = &[
     key("phalanx.dev/nodes", Class, "Service", Users),
     key("phalanx.dev/ingress", Class, "IngressClass", Users),
     key("phalanx.dev/local-path", Class, "StorageClass", Users),
+    key("phalanx.dev/replicated", Class, "StorageClass", Users),
 ];
 
 /// Who makes a write.

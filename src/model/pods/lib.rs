@@ -18,6 +18,7 @@ pub mod peers;
 pub mod pod_level;
 #[doc(hidden)]
 pub mod probes;
+pub mod replication;
 pub mod requests;
 #[doc(hidden)]
 pub mod room;

@@ -13,9 +13,10 @@ use phalanx_api::volume_data::BackupStatus;
 
 use crate::class::Class;
 use crate::failover::{is_displaced, is_stateful};
+use crate::replication::{is_replaceable, refuge};
 use crate::requests::Constraints;
 use crate::room::Room;
-use crate::volumes::{fits_node, is_provisioned};
+use crate::volumes::{fits_node, is_provisioned, is_replicated};
 use crate::{is_terminating, node_name};
 
 /// The taint that a pod must tolerate to run on a cordoned node.
@@ -86,28 +87,34 @@ impl fmt::Display for Tie {
 /// Returns the tie of a pod to its node that is hardest to remove.
 pub fn tie(pod: &Pod, surroundings: &Surroundings<'_>) -> Option<Tie> {
     let room = |node: &Node| surroundings.room.get(name(node)).copied().unwrap_or_default();
-    let others = || surroundings.nodes.iter().filter(|node| node.metadata.name.as_deref() != node_name(pod));
-    let target = candidates(pod, surroundings.nodes).min_by_key(|node| room(node));
+    let volumes: Vec<&PersistentVolume> = surroundings.volumes.iter().map(|(_, volume)| *volume).collect();
+    let refuge = refuge(pod, node_name(pod).unwrap_or_default(), &volumes, surroundings.nodes).ok();
+    let is_open = |node: &Node| refuge.is_none_or(|refuge| name(refuge) == name(node));
+
+    let is_other = |node: &&Arc<Node>| node.metadata.name.as_deref() != node_name(pod) && is_open(node);
+    let others = || surroundings.nodes.iter().filter(is_other);
+    let target = candidates(pod, surroundings.nodes).filter(|node| is_open(node)).min_by_key(|node| room(node));
     let lacks_room = target.is_some_and(|node| room(node) == Room::Full);
 
     let is_local = |volume: &PersistentVolume| {
         let has_affinity = volume.spec.as_ref().is_some_and(|spec| spec.node_affinity.is_some());
         has_affinity && !others().any(|node| fits_node(volume, name(node), labels(node)))
     };
-    let local = surroundings.volumes.iter().filter(|(_, volume)| is_local(volume));
+    let local = surroundings.volumes.iter().filter(|(_, volume)| refuge.is_none() && is_local(volume));
     if let Some((claim, volume)) = local.min_by_key(|(claim, _)| BackupStatus::of(claim).made_s) {
         let backup = BackupStatus::of(claim);
         return Some(Tie::Volume(LocalData {
             claim: claim.metadata.name.clone().unwrap_or_default(),
             has_backup: backup.made_s != 0,
             backup: describe(&backup, surroundings.now),
-            restore_to: target.filter(|_| is_provisioned(volume)).map(|node| name(node).to_owned()),
+            restore_to: target
+                .filter(|_| is_provisioned(volume) && !is_replicated(volume))
+                .map(|node| name(node).to_owned()),
             lacks_room,
         }));
     }
 
-    let mut owners = pod.metadata.owner_references.iter().flatten();
-    if !owners.any(|owner| owner.controller == Some(true) && owner.kind != "Node") {
+    if !is_replaceable(pod) {
         return Some(Tie::NoController);
     }
 
@@ -151,7 +158,7 @@ fn host_path(pod: &Pod) -> Option<&str> {
     })
 }
 
-fn admits(node: &Node, constraints: &Constraints) -> bool {
+pub(crate) fn admits(node: &Node, constraints: &Constraints) -> bool {
     let is_tolerated = |taint: &Taint| {
         let value = taint.value.as_deref().unwrap_or_default();
         taint.effect == "PreferNoSchedule" || constraints.tolerates(&taint.key, value, &taint.effect)
@@ -177,11 +184,11 @@ fn describe(backup: &BackupStatus, now: Timestamp) -> String {
     }
 }
 
-fn name(node: &Node) -> &str {
+pub(crate) fn name(node: &Node) -> &str {
     node.metadata.name.as_deref().unwrap_or_default()
 }
 
-fn labels(node: &Node) -> &BTreeMap<String, String> {
+pub(crate) fn labels(node: &Node) -> &BTreeMap<String, String> {
     static NONE: BTreeMap<String, String> = BTreeMap::new();
     node.metadata.labels.as_ref().unwrap_or(&NONE)
 }

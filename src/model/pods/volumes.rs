@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec, Pod, Volume};
 use k8s_openapi::api::storage::v1::StorageClass;
+use phalanx_api::replication::{self, Sites};
 use phalanx_api::volume_data::{PAUSED, annotation};
 
 use super::capacities::Capacities;
@@ -43,9 +44,19 @@ fn affinity(volume: &PersistentVolume) -> Option<Vec<Term>> {
     Some(required.node_selector_terms.iter().map(Term::of).collect())
 }
 
-/// Whether a volume is a directory that the built-in provisioner created on one node.
+/// Whether a built-in provisioner has created a volume. It is then a directory on one node at a time.
 pub fn is_provisioned(volume: &PersistentVolume) -> bool {
-    volume.metadata.annotations.as_ref().and_then(|all| all.get(PROVISIONED_BY)).is_some_and(|by| by == LOCAL_PATH)
+    annotation(&volume.metadata, PROVISIONED_BY).is_some_and(is_built_in)
+}
+
+/// Whether that directory is in a file system with a copy on a second node.
+pub fn is_replicated(volume: &PersistentVolume) -> bool {
+    annotation(&volume.metadata, PROVISIONED_BY) == Some(replication::PROVISIONER)
+}
+
+/// Whether a provisioner is part of Phalanx.
+pub fn is_built_in(provisioner: &str) -> bool {
+    [LOCAL_PATH, replication::PROVISIONER].contains(&provisioner)
 }
 
 /// The directory of a volume of the built-in provisioner: `local`, or `hostPath` if an earlier version created it.
@@ -125,6 +136,8 @@ struct Claim {
     exclusive: bool,
     /// The claim's spec, while it is unbound and names no volume.
     wants: Option<Box<PersistentVolumeClaimSpec>>,
+    /// Where it can get a replicated volume.
+    sites: Option<Sites>,
 }
 
 /// The names of the claims that a pod uses.
@@ -180,6 +193,7 @@ impl VolumeView {
             wants: spec
                 .filter(|spec| !bound && spec.volume_name.as_deref().is_none_or(str::is_empty))
                 .map(|spec| Box::new(spec.clone())),
+            sites: Sites::of(claim).filter(|_| !bound),
         };
         let key = key(meta.namespace.as_deref(), meta.name.as_deref().unwrap_or_default());
         let changed = self.claims.get(&key) != Some(&known);
@@ -242,6 +256,7 @@ impl VolumeView {
 
     pub fn needs(&self, pod: &Pod) -> VolumeNeeds {
         let (mut needs, mut open) = (VolumeNeeds::default(), Vec::new());
+        let mut sites = Vec::new();
         for (name, is_own) in claims(pod) {
             let key = key(pod.metadata.namespace.as_deref(), &name);
             let claim = self.claims.get(&key);
@@ -282,6 +297,15 @@ impl VolumeView {
                             needs.affinity.push(vec![Term::of_node(node)]);
                             needs.placed.push(name.clone());
                         }
+                        (None, Some(_)) if class.provisioner == replication::PROVISIONER => match &claim.sites {
+                            Some(Sites::Nodes(nodes)) => {
+                                sites.push(nodes.iter().map(|node| Term::of_node(node)).collect());
+                            }
+                            Some(Sites::Missing(why)) => {
+                                needs.waits = Some(format!("the claim {name} cannot be replicated: {why}"));
+                            }
+                            None => needs.waits = Some(format!("the claim {name} is waiting for two machines")),
+                        },
                         (None, Some(wants)) => {
                             let rooms = self.capacities.places(&claim.class, &class.provisioner, requested(wants));
                             open.push((&**wants, class.within(rooms)));
@@ -294,7 +318,8 @@ impl VolumeView {
             }
         }
         let open: Vec<_> = open.iter().map(|(wants, class)| (*wants, class)).collect();
-        let places = self.free.places(&open);
+        let mut places = self.free.places(&open);
+        places.extend(sites);
         needs.open = places.len();
         needs.affinity.extend(places);
         needs

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use phalanx_api::lifecycle::PV_PROTECTION;
 use phalanx_api::volume_data::Place;
-use phalanx_pods::volumes::{MADE, is_made, is_provisioned};
+use phalanx_pods::volumes::{MADE, is_made, is_provisioned, is_replicated};
 
 /// The finalizer that keeps a local-path volume until its node has removed the directory. Added when the node first
 /// requests the volume.
@@ -66,18 +66,22 @@ pub fn on_node(node: &str) -> VolumeNodeAffinity {
     VolumeNodeAffinity { required: Some(NodeSelector { node_selector_terms: vec![term] }) }
 }
 
-/// Points a local-path volume at another directory.
+/// Points a volume at another directory. Only its record moves a replicated volume to another node.
 pub fn place_at(volume: &mut PersistentVolume, place: &Place) {
+    let is_replicated = is_replicated(volume);
     let spec = volume.spec.get_or_insert_default();
     spec.host_path = None;
     spec.local = Some(LocalVolumeSource { path: place.path.clone(), fs_type: None });
-    spec.node_affinity = Some(on_node(&place.node));
+    if !is_replicated {
+        spec.node_affinity = Some(on_node(&place.node));
+    }
 }
 
 /// The volume marked as possibly having a directory on its node, so that it is kept until that is removed; with `made`,
 /// as having one. `None` if it is already marked.
 pub fn held(volume: &PersistentVolume, made: bool) -> Option<PersistentVolume> {
-    let is_held = volume.metadata.finalizers.iter().flatten().any(|finalizer| finalizer == DIRECTORY);
+    // A replicated volume has a finalizer of its own from the start.
+    let is_held = is_replicated(volume) || volume.metadata.finalizers.iter().flatten().any(|one| one == DIRECTORY);
     let is_marked = !made || is_made(volume);
     if !is_provisioned(volume) || (is_held && is_marked) || volume.metadata.deletion_timestamp.is_some() {
         return None;

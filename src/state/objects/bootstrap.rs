@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::ranges::FIRST_RANGE;
 use super::{Registry, WriteOptions};
-use phalanx_api::{Object, Status, flowcontrol, meta, priority, runtime_class};
+use phalanx_api::{Object, Status, flowcontrol, meta, priority, replication, runtime_class};
 
 /// The namespaces that Kubernetes creates.
 const NAMESPACES: &[&str] = &["kube-system", "kube-public", "kube-node-lease"];
@@ -55,7 +55,7 @@ impl Registry {
         wanted.extend(NAMESPACES.iter().copied().map(namespace));
         if is_new {
             self.found_unfenced().await?;
-            wanted.extend([storage_class(), ingress_class()]);
+            wanted.extend([storage_class(), replication::class(), ingress_class()]);
             wanted.extend(RUNTIMES.iter().copied().chain(self.runtime).map(runtime_class::named_as_its_handler));
         }
         // Concurrently, so that the store writes them to disk in one batch.
@@ -89,6 +89,11 @@ impl Registry {
     /// Creates a RuntimeClass with the same name as the runtime, if it is missing.
     pub async fn ensure_runtime_class(&self, runtime: &str) -> Result<(), Status> {
         self.ensure(runtime_class::named_as_its_handler(runtime)).await
+    }
+
+    /// Creates the StorageClass of replicated volumes, unless one has its name.
+    pub async fn ensure_replicated_class(&self) -> Result<(), Status> {
+        self.ensure(replication::class()).await
     }
 
     /// Creates a FlowSchema whose status already reports that its priority level exists.

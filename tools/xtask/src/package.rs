@@ -29,6 +29,7 @@ const NOT_IN_LIBRARY: &[&str] = &[
     "phalanx-image",
     "phalanx-rootless",
     "phalanx-volumes",
+    "phalanx-replication",
     "seccompiler",
     // networking
     "hickory-proto",

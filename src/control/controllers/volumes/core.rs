@@ -17,13 +17,14 @@ use crate::ownership::key_of;
 use crate::pods::{is_finished, node_name};
 use phalanx_api::cause::Cause;
 use phalanx_api::lifecycle::PV_PROTECTION;
+use phalanx_api::replication::{self, Record};
 use phalanx_api::volume_data::{DEFAULT_DIRECTORY, DataSource, RESTORE, is_being_filled};
 use phalanx_node_control::volumes::on_node;
 pub use phalanx_node_control::volumes::{DIRECTORY, held, is_doomed, node_of, refers_to, released, with_bound_status};
 use phalanx_pods::requests::whole;
 use phalanx_pods::volumes::{
-    LOCAL_PATH, NO_PROVISIONER, PROVISIONED_BY, SELECTED_NODE, capacity, fits_node, is_block, is_late, is_provisioned,
-    suits,
+    LOCAL_PATH, NO_PROVISIONER, PROVISIONED_BY, SELECTED_NODE, capacity, fits_node, is_block, is_built_in, is_late,
+    is_provisioned, suits,
 };
 
 const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
@@ -127,7 +128,7 @@ pub fn claim_step(
                     ClaimStep::Settled
                 }
             }
-            Some(volume) if is_being_filled(volume) && !completed => ClaimStep::Settled,
+            Some(volume) if is_unfinished(volume) && !completed => ClaimStep::Settled,
             Some(volume) if refers_to(volume, claim) || (free(volume) && !completed) => {
                 // Quotas count the claim for the class in its annotation.
                 let is_other_class = |class: &&str| free(volume) && *class != class_of_volume(volume);
@@ -149,7 +150,7 @@ pub fn claim_step(
     let node = annotation(&claim.metadata, SELECTED_NODE);
     // A volume that is reserved for this claim, or was provisioned for it before a crash.
     if let Some(volume) = volumes.iter().find(|volume| refers_to(volume, claim)) {
-        if is_being_filled(volume) {
+        if is_unfinished(volume) {
             let is_node_gone = node.is_some_and(|node| labels(node).is_none());
             return if is_node_gone { ClaimStep::Unselect } else { ClaimStep::Settled };
         }
@@ -180,7 +181,7 @@ pub fn claim_step(
         volume.spec.as_ref().is_some_and(|own| own.claim_ref.is_none()) && suits(volume, spec) && reachable(volume)
     });
     let wanted_class = annotation(&claim.metadata, LEGACY_CLASS).unwrap_or(class_of(spec));
-    let is_local = class.is_some_and(|class| class.provisioner == LOCAL_PATH);
+    let is_local = class.is_some_and(|class| is_built_in(&class.provisioner));
     let wants_data = needs_filling(spec) || (is_local && annotation(&claim.metadata, RESTORE).is_some());
     let free = free.filter(|volume| !wants_data && class_of_volume(volume) == wanted_class);
     // The smallest that is large enough.
@@ -192,6 +193,8 @@ pub fn claim_step(
     }
     match class {
         Some(class) if class.provisioner == LOCAL_PATH => provision(claim, spec, class, node),
+        // `phalanx-replication` creates the volume, and reports what it lacks.
+        Some(class) if class.provisioner == replication::PROVISIONER => ClaimStep::Settled,
         // Another claim took the volume, and there may be one on another node.
         Some(class) if class.provisioner == NO_PROVISIONER && node.is_some() => ClaimStep::Unselect,
         Some(class) if class.provisioner == NO_PROVISIONER => ClaimStep::Wait(
@@ -223,6 +226,11 @@ pub fn claim_step(
     }
 }
 
+/// Whether a volume must not be bound yet, because it lacks its first data or its second copy.
+fn is_unfinished(volume: &PersistentVolume) -> bool {
+    is_being_filled(volume) || Record::of(volume).is_some_and(|record| record.is_new())
+}
+
 fn class_of_volume(volume: &PersistentVolume) -> &str {
     let field = volume.spec.as_ref().and_then(|spec| spec.storage_class_name.as_deref());
     field.filter(|name| !name.is_empty()).or(annotation(&volume.metadata, LEGACY_CLASS)).unwrap_or_default()
@@ -241,7 +249,7 @@ fn has_selector(spec: &PersistentVolumeClaimSpec) -> bool {
 }
 
 /// Why a new volume would not be what the claim or its class asks for. An external provisioner decides that itself.
-fn unsupported(
+pub fn unsupported(
     claim: &PersistentVolumeClaim,
     spec: &PersistentVolumeClaimSpec,
     class: Option<&StorageClass>,
@@ -251,31 +259,37 @@ fn unsupported(
         return Some(format!("no volume is created for the annotation {LEGACY_CLASS}; set storageClassName: {legacy}"));
     }
 
-    let is_built_in =
-        class.map_or(name.is_empty(), |class| [LOCAL_PATH, NO_PROVISIONER].contains(&&*class.provisioner));
-    let can_fill = class.is_some_and(|class| class.provisioner == LOCAL_PATH) && DataSource::of(spec).is_some();
-    if is_built_in && needs_filling(spec) && !can_fill {
+    let provisions = class.is_some_and(|class| is_built_in(&class.provisioner));
+    let is_internal = provisions || class.map_or(name.is_empty(), |class| class.provisioner == NO_PROVISIONER);
+    let can_fill = provisions && DataSource::of(spec).is_some();
+    if is_internal && needs_filling(spec) && !can_fill {
         return Some(format!(
             "storage class {name:?} cannot fill a volume from this dataSource or dataSourceRef; use a CSI driver or a \
              volume populator that supports the source, or create the claim without it"
         ));
     }
 
-    let class = class.filter(|class| class.provisioner == LOCAL_PATH)?;
+    let class = class.filter(|_| provisions)?;
     if has_selector(spec) {
         return Some(
             "no free volume matches the claim's selector; create one, or a claim without a selector".to_owned(),
         );
     }
-    let unknown = class.parameters.as_ref()?.keys().find(|key| *key != "path")?;
-    Some(format!("storage class {name:?} has the parameter {unknown:?}, but {LOCAL_PATH} supports only \"path\""))
+    let is_local = class.provisioner == LOCAL_PATH;
+    let unknown = class.parameters.as_ref()?.keys().find(|key| !is_local || *key != "path")?;
+    let supported = if is_local { "only \"path\"" } else { "none" };
+    Some(format!(
+        "storage class {name:?} has the parameter {unknown:?}, but {} supports {supported}",
+        class.provisioner
+    ))
 }
 
 fn annotation<'a>(meta: &'a ObjectMeta, key: &str) -> Option<&'a str> {
     meta.annotations.as_ref()?.get(key).map(String::as_str).filter(|value| !value.is_empty())
 }
 
-fn provision(
+/// A new volume for a claim on its selected `node`, as a directory with the default path.
+pub fn provision(
     claim: &PersistentVolumeClaim,
     spec: &PersistentVolumeClaimSpec,
     class: &StorageClass,
@@ -303,7 +317,7 @@ fn provision(
     ClaimStep::Provision(Box::new(PersistentVolume {
         metadata: ObjectMeta {
             name: Some(name),
-            annotations: Some([(PROVISIONED_BY.to_owned(), LOCAL_PATH.to_owned())].into_iter().collect()),
+            annotations: Some([(PROVISIONED_BY.to_owned(), class.provisioner.clone())].into_iter().collect()),
             ..ObjectMeta::default()
         },
         spec: Some(PersistentVolumeSpec {
@@ -404,7 +418,7 @@ pub fn asked(claim: &PersistentVolumeClaim, provisioner: &str) -> PersistentVolu
 /// released.
 fn is_foreign(volume: &PersistentVolume) -> bool {
     let made_by = annotation(&volume.metadata, PROVISIONED_BY);
-    volume.spec.as_ref().is_some_and(|spec| spec.csi.is_some()) || made_by.is_some_and(|by| by != LOCAL_PATH)
+    volume.spec.as_ref().is_some_and(|spec| spec.csi.is_some()) || made_by.is_some_and(|by| !is_built_in(by))
 }
 
 /// The metadata of an unbound volume that is being deleted. It keeps waiting for its directory's removal only if its

@@ -16,7 +16,7 @@ mod attributes;
 mod claims;
 pub mod core;
 mod ephemeral;
-mod provision;
+pub mod provision;
 mod volume;
 
 pub use attachments::Attachments;

@@ -6,17 +6,19 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{LocalVolumeSource, Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use phalanx_api::default_class::STORAGE;
+use phalanx_api::replication::MOUNTS;
 use phalanx_api::volume_data::{
     DataSource, NODE_DIRECTORY, Phase, Place, Purpose, RESTORE, Transfer, annotate, annotation,
 };
-use phalanx_pods::volumes::MADE;
+use phalanx_pods::volumes::{MADE, is_replicated};
 use serde_json::{Value, json};
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("node {0} cannot fill a volume with data, because it reports no volume directory; run the pod on another node")]
 pub struct CannotFill(String);
 
-/// Returns the volume to create in place of `volume`. It is unchanged if the node reports no volume directory.
+/// Returns the volume to create in place of `volume`. It is unchanged if the node reports no volume directory. A
+/// replicated volume is inside its own file system instead.
 pub fn adapted(
     mut volume: PersistentVolume,
     claim: &PersistentVolumeClaim,
@@ -29,6 +31,9 @@ pub fn adapted(
     let Some(directory) = annotation(&node.metadata, NODE_DIRECTORY) else {
         return if wants_data { Err(CannotFill(name)) } else { Ok(volume) };
     };
+
+    let mount = format!("{MOUNTS}/{}", volume.metadata.name.as_deref().unwrap_or_default());
+    let directory = if is_replicated(&volume) { &mount } else { directory };
 
     // Backup tools skip `hostPath` volumes.
     let spec = volume.spec.get_or_insert_default();

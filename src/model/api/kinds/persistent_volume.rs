@@ -163,7 +163,8 @@ fn validate_update(old: &Object, new: &Object, causes: &mut Causes) {
     }
     causes.immutable("volumeMode", &old["spec"]["volumeMode"], &new["spec"]["volumeMode"]);
     let affinity = &old["spec"]["nodeAffinity"];
-    if !affinity.is_null() && *affinity != new["spec"]["nodeAffinity"] && !is_switch {
+    let may_move = is_switch || crate::replication::is_takeover(old, new);
+    if !affinity.is_null() && *affinity != new["spec"]["nodeAffinity"] && !may_move {
         let why = "field is immutable, except for updating from beta label to GA";
         causes.invalid("nodeAffinity", &new["spec"]["nodeAffinity"], why);
     }
