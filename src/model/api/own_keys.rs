@@ -91,6 +91,7 @@ const KEYS: &[Key] = &[
     key("phalanx.dev/lineage", Annotation, "PersistentVolume", Cluster),
     key("phalanx.dev/last-claim", Annotation, "PersistentVolume", Cluster),
     key("phalanx.dev/screened", Annotation, "PersistentVolume", Cluster),
+    key("phalanx.dev/lost", Annotation, "PersistentVolume", Users),
     key("phalanx.dev/move-to", Annotation, "PersistentVolume", Users),
     key("phalanx.dev/transfer", Annotation, "PersistentVolume", Cluster),
     key("phalanx.dev/transfer", Finalizer, "PersistentVolume", Users),

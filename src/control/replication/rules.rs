@@ -1,0 +1,320 @@
+//! What a node does next with its copy of a volume. Pure. The numbers are those of the rules in `DESIGN.md`.
+
+mod facts;
+#[cfg(test)]
+mod tests;
+
+use std::time::Duration;
+
+use phalanx_api::replication::{Record, Replica, Request, State};
+use phalanx_pods::replication::TAKEOVER_AFTER;
+
+pub(crate) use self::facts::{Device, Disk, Fate, Link, Memory, Seen, Status, Step};
+use crate::record::Change;
+
+/// How long a primary that is not running waits for its standby, which has the newer copy if the primary's disk has failed.
+const MEET_WITHIN: Duration = Duration::from_secs(5);
+
+/// The steps that are due, the most urgent first. Each is safe without the others. After one, the caller looks again.
+pub(crate) fn steps(node: &str, record: &Record, seen: &Seen, memory: &Memory) -> Vec<Step> {
+    let own = [&record.primary, &record.standby].into_iter().find(|replica| replica.node == node);
+    let is_chosen = matches!(&record.request, Some(Request::Choice(chosen)) if chosen == node);
+    if record.state == State::Unknown && !is_chosen && seen.fate == Fate::InUse {
+        return Vec::new();
+    }
+    if seen.device.as_ref().is_some_and(|device| own.is_none_or(|own| own.id != device.copy)) {
+        return vec![Step::Release];
+    }
+
+    let mut steps = match own.map(|own| Rules { own, record, seen, memory }) {
+        Some(rules) if is_chosen && seen.fate == Fate::InUse => rules.chosen().into_iter().collect(),
+        Some(rules) if node == record.primary.node => rules.primary(),
+        Some(rules) => rules.standby(),
+        None => Vec::new(),
+    };
+
+    // A replaced copy stays until there are two current ones again, unless its successor needs its space.
+    let is_spare = record.is_paired() || seen.fate != Fate::InUse || node == record.standby.node;
+    let leftover = record.leftovers.iter().find(|leftover| is_spare && leftover.node == node);
+    steps.extend(leftover.map(|leftover| erasure(leftover, seen)));
+
+    steps.retain(|step| !(seen.is_busy && step.is_job()));
+    steps
+}
+
+/// For people: why the copy that should serve cannot.
+pub(crate) fn obstacle(node: &str, record: &Record, seen: &Seen) -> Option<&'static str> {
+    let own = match &record.request {
+        Some(Request::Choice(chosen)) if *chosen == node && node == record.standby.node => &record.standby,
+        _ => Some(&record.primary).filter(|primary| primary.node == node)?,
+    };
+    if record.is_new() || seen.fate != Fate::InUse {
+        return None;
+    }
+
+    match &seen.device {
+        None if !seen.files.contains(&own.id) => Some("the file of its copy is missing"),
+        Some(Device { status, .. }) if status.disk == Disk::Failed => Some("its disk has failed"),
+        Some(Device { status, .. }) if !status.disk.is_whole() && seen.link_down_for >= MEET_WITHIN => {
+            Some("its copy is incomplete")
+        }
+        _ => None,
+    }
+}
+
+fn erasure(replica: &Replica, seen: &Seen) -> Step {
+    if seen.files.contains(&replica.id) && seen.fate != Fate::Retained {
+        Step::Erase(replica.id.clone())
+    } else {
+        Step::Write(Change::Erased(replica.id.clone()))
+    }
+}
+
+struct Rules<'a> {
+    own: &'a Replica,
+    record: &'a Record,
+    seen: &'a Seen,
+    memory: &'a Memory,
+}
+
+impl Rules<'_> {
+    fn primary(&self) -> Vec<Step> {
+        let Some(device) = &self.seen.device else { return self.detached_primary() };
+        if device.status.disk == Disk::Failed {
+            return self.failed_primary(device.status);
+        }
+        if !device.status.is_primary {
+            return self.idle_primary(device);
+        }
+
+        let growth = self.growth(device).filter(|_| self.is_mirrored(device));
+        [self.pairing(device), self.link(device), self.file_system(device), growth].into_iter().flatten().collect()
+    }
+
+    fn detached_primary(&self) -> Vec<Step> {
+        let Self { record, memory, .. } = self;
+        if self.is_finished() {
+            return self.finish();
+        }
+        if self.seen.is_stopping {
+            return Vec::new();
+        }
+
+        // Only a new volume may start with an empty primary.
+        let start = if self.has_file() { Some(Step::Attach) } else { record.is_new().then_some(Step::Create) };
+        let has_failed = (start.is_none() || memory.cannot_attach) && record.is_paired() && !record.is_in_doubt();
+        has_failed.then_some(Step::Write(Change::Fail)).into_iter().chain(start).collect()
+    }
+
+    /// DRBD goes on with the standby's disk, so this copy falls behind without a freeze.
+    fn failed_primary(&self, status: Status) -> Vec<Step> {
+        let Self { record, .. } = self;
+        let is_served = status.is_primary && status.peer_disk == Disk::UpToDate;
+        let may_be_behind = status.is_primary && (is_served || record.is_paired());
+
+        let note = (may_be_behind && !record.is_in_doubt()).then_some(Step::Write(Change::Fail));
+        let is_taken_over = is_served && record.is_paired() && !self.seen.is_stopping;
+        note.into_iter().chain((!is_taken_over).then_some(Step::Release)).collect()
+    }
+
+    /// The primary by the record, but not in the kernel.
+    fn idle_primary(&self, device: &Device) -> Vec<Step> {
+        let Self { record, seen, memory, .. } = self;
+        let Status { disk, link, peer_disk, .. } = device.status;
+        let is_overdue = !link.is_up() && seen.link_down_for >= MEET_WITHIN;
+
+        let may_yield = record.is_paired() && !record.is_in_doubt() && record.request != Some(Request::Yielded);
+        if may_yield && (record.request == Some(Request::Handover) || seen.is_stopping) {
+            return vec![Step::Write(Change::Yield)];
+        }
+        if self.is_leaving() {
+            return vec![Step::Stop];
+        }
+        if record.request == Some(Request::Yielded) && !is_overdue {
+            return Vec::new();
+        }
+        if record.is_new() && (link, disk, peer_disk) == (Link::Connected, Disk::Incomplete, Disk::Incomplete) {
+            return vec![Step::Initialize];
+        }
+
+        let has_met = link.is_up() && disk == Disk::UpToDate && peer_disk != Disk::Failed;
+        let goes_alone = !link.is_up() && disk.is_whole() && !record.is_in_doubt() && (is_overdue || memory.has_won);
+        let step = match link {
+            _ if !has_met && !goes_alone => self.link(device),
+            _ if record.is_paired() || record.is_in_doubt() || !memory.is_settled => Some(Step::Write(Change::Alone)),
+            Link::Off => Some(Step::PromoteAlone),
+            Link::Waiting => Some(Step::Disconnect),
+            Link::Syncing | Link::Connected => Some(Step::Promote),
+        };
+        step.into_iter().collect()
+    }
+
+    /// Rules 1, 2 and 4.
+    fn pairing(&self, device: &Device) -> Option<Step> {
+        let Self { record, memory, .. } = self;
+        if record.state == State::Unknown {
+            return None;
+        }
+
+        if !self.is_mirrored(device) {
+            let is_frozen = device.status.is_frozen;
+            if record.is_paired() || record.is_in_doubt() || is_frozen && !memory.is_settled {
+                return Some(Step::Write(Change::Alone));
+            }
+            if is_frozen {
+                return Some(Step::Thaw);
+            }
+        }
+
+        let attachment = record.attachment.as_ref()?;
+        if record.needs_comparison && memory.compared.as_ref() == Some(attachment) {
+            Some(Step::Write(Change::Compared))
+        } else if !self.is_mirrored(device) || record.is_paired() {
+            None
+        } else if record.needs_comparison {
+            Some(Step::Compare(attachment.clone()))
+        } else {
+            Some(Step::Write(Change::Pair))
+        }
+    }
+
+    fn file_system(&self, device: &Device) -> Option<Step> {
+        let Self { record, seen, memory, .. } = self;
+        if (self.is_leaving() || record.request == Some(Request::Handover)) && !seen.is_used {
+            return if seen.is_mounted { Some(Step::Unmount) } else { (!seen.is_busy).then_some(Step::Demote) };
+        }
+        if !seen.is_mounted {
+            return (!self.is_leaving()).then_some(Step::Mount);
+        }
+        if seen.fate == Fate::Deleted {
+            return (!seen.is_used).then_some(Step::Keep);
+        }
+
+        let capacity = seen.capacity_bytes;
+        if record.bytes >= capacity || device.bytes < capacity {
+            None
+        } else if memory.fitted_bytes < capacity {
+            Some(Step::Fit(capacity))
+        } else {
+            // The first size lets the claim be bound, which must wait for the second copy.
+            (record.is_paired() || !record.is_new()).then_some(Step::Write(Change::Grown(capacity)))
+        }
+    }
+
+    fn standby(&self) -> Vec<Step> {
+        let Self { record, seen, memory, .. } = self;
+        let Some(device) = &seen.device else { return self.detached_standby() };
+        let status = device.status;
+
+        // Rule 5.
+        if status.is_primary || status.disk == Disk::Failed {
+            return vec![Step::Release];
+        }
+        if self.is_leaving() {
+            return vec![Step::Stop];
+        }
+        let announce = Step::Write(Change::Attach(device.attachment.clone()));
+        if record.attachment.as_ref() != Some(&device.attachment) {
+            return vec![announce];
+        }
+        if status.is_peer_primary && status.peer_disk == Disk::Failed && !record.is_in_doubt() {
+            return vec![Step::Write(Change::Fail)];
+        }
+
+        // Rule 3.
+        let is_due = match record.request {
+            Some(Request::Takeover) => !status.link.is_up() && seen.link_down_for >= TAKEOVER_AFTER,
+            Some(Request::Yielded | Request::Failed) => true,
+            Some(Request::Handover | Request::Choice(_)) | None => false,
+        };
+        if is_due && record.is_paired() && status.disk == Disk::UpToDate {
+            return vec![if status.link == Link::Off { Step::Write(Change::TakeOver) } else { Step::Disconnect }];
+        }
+
+        // A takeover that is still on its way must not arrive after the copy has changed again.
+        let link = if status.link == Link::Off && !memory.is_settled { Some(announce) } else { self.link(device) };
+        let may_grow = !status.link.is_up() || status.link == Link::Connected && status.is_peer_primary;
+        link.into_iter().chain(self.growth(device).filter(|_| may_grow)).collect()
+    }
+
+    fn detached_standby(&self) -> Vec<Step> {
+        if self.is_finished() {
+            return self.finish();
+        }
+
+        let step = if self.record.attachment.is_some() {
+            Step::Write(Change::Detach { is_clean: self.memory.is_flushed })
+        } else if self.seen.is_stopping {
+            return Vec::new();
+        } else if self.has_file() {
+            Step::Attach
+        } else {
+            Step::Create
+        };
+        vec![step]
+    }
+
+    fn chosen(&self) -> Option<Step> {
+        let Some(Device { status, .. }) = &self.seen.device else { return self.has_file().then_some(Step::Attach) };
+
+        match status.disk {
+            Disk::Failed => Some(Step::Release),
+            disk if !disk.is_whole() => None,
+            _ if status.link == Link::Off => Some(Step::Write(Change::Continue)),
+            _ => Some(Step::Disconnect),
+        }
+    }
+
+    /// Keeps the link aimed at the attachment in the record.
+    fn link(&self, device: &Device) -> Option<Step> {
+        match device.status.link {
+            Link::Off => self.record.attachment.clone().map(Step::Connect),
+            _ => (!self.has_partner(device)).then_some(Step::Disconnect),
+        }
+    }
+
+    fn growth(&self, device: &Device) -> Option<Step> {
+        let capacity = self.seen.capacity_bytes;
+        let is_small = device.bytes.max(self.memory.reserved_bytes) < capacity;
+        (is_small && device.status.disk.is_whole()).then_some(Step::Reserve(capacity))
+    }
+
+    fn finish(&self) -> Vec<Step> {
+        (!self.own.is_erased && !self.seen.is_busy).then(|| erasure(self.own, self.seen)).into_iter().collect()
+    }
+
+    fn is_mirrored(&self, device: &Device) -> bool {
+        let Status { disk, link, peer_disk, is_frozen, .. } = device.status;
+        (link, disk, peer_disk) == (Link::Connected, Disk::UpToDate, Disk::UpToDate)
+            && !is_frozen
+            && self.has_partner(device)
+    }
+
+    fn has_partner(&self, device: &Device) -> bool {
+        device.partner.is_some() && device.partner == self.record.attachment
+    }
+
+    fn has_file(&self) -> bool {
+        self.seen.files.contains(&self.own.id)
+    }
+
+    fn is_leaving(&self) -> bool {
+        self.seen.is_stopping || self.is_finished()
+    }
+
+    /// Whether the volume is being deleted, and nothing is left to save from this copy.
+    fn is_finished(&self) -> bool {
+        let Self { own, record, seen, memory } = self;
+        if seen.fate == Fate::InUse {
+            return false;
+        }
+        if own.node == record.standby.node {
+            return record.primary.is_erased || record.state == State::Unknown;
+        }
+
+        let is_stuck = |device: &Device| !device.status.disk.is_whole() && seen.link_down_for >= MEET_WITHIN;
+        let is_unusable = !self.has_file() || memory.cannot_attach || seen.device.as_ref().is_some_and(is_stuck);
+        let has_nothing = record.is_new() || record.is_in_doubt() || is_unusable;
+        own.is_erased || memory.is_kept || has_nothing || seen.fate == Fate::Retained
+    }
+}
