@@ -13,9 +13,9 @@ HOST = f"{ADDRESS}:5000"
 
 
 def check(machine: Machine) -> str:
-    certificate, key = self_signed(machine.work, "machine")
-    registry = DockerRegistry(HOST, needs_password=True, tls=(certificate, key))
-    registry.start(machine)
+    registry = serve(machine)
+    assert registry.tls
+    certificate, _ = registry.tls
     first = push(machine, registry, "first")
     cluster = machine.cluster()
     for name, password in {"right": PASSWORD, "wrong": "incorrect"}.items():
@@ -59,6 +59,12 @@ def check(machine: Machine) -> str:
     runs("node-password", None, "second", second)
     runs("by-digest", None, "first", first, f"@{first}")
     return f"docker-registry {REGISTRY.version('docker-registry')}"
+
+
+def serve(machine: Machine) -> DockerRegistry:
+    registry = DockerRegistry(HOST, needs_password=True, tls=self_signed(machine.work, "machine"))
+    registry.start(machine)
+    return registry
 
 
 def push(machine: Machine, registry: DockerRegistry, version: str) -> str:
