@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
+use phalanx_api::replication;
 use phalanx_cli_base::CliError;
 use phalanx_cli_base::text::{list_at, name, str_at};
 use phalanx_cli_cluster::config::{DIR, Settings};
 use phalanx_cli_cluster::service;
+use phalanx_pods::volumes::PROVISIONED_BY;
 use phalanx_security::TokenRole as Role;
 use serde_json::Value;
 use tempfile::TempDir;
@@ -228,7 +230,9 @@ pub async fn all<T>(work: impl Iterator<Item = impl Future<Output = Result<T, Cl
 /// Returns the volumes that are tied to one node, by node. A bound one is named after its claim.
 fn local_volumes(list: &Value) -> BTreeMap<String, Vec<String>> {
     let mut volumes = BTreeMap::<String, Vec<String>>::new();
-    for volume in list_at(list, "/items") {
+    // A replicated volume gets another copy by itself.
+    let is_tied = |volume: &&Value| volume["metadata"]["annotations"][PROVISIONED_BY] != replication::PROVISIONER;
+    for volume in list_at(list, "/items").iter().filter(is_tied) {
         let terms = list_at(volume, "/spec/nodeAffinity/required/nodeSelectorTerms").iter();
         let rules =
             terms.flat_map(|term| list_at(term, "/matchExpressions").iter().chain(list_at(term, "/matchFields")));

@@ -5,7 +5,7 @@
 //! fleet: each machine, then status ──┴─▶ plan (pure) ─▶ execute ─▶ ssh ─▶ host.sh
 //! ```
 //! Before the first change, `contents`, `keys` and `earlier` check the files, and `dry_run` the manifests. After the last
-//! one, `readiness` checks the cluster.
+//! one, `lost` restores the claims of dead machines, and `readiness` checks the cluster.
 //!
 //! There is no state file: every run derives its steps from the machines, so repeating an interrupted one completes it.
 //! A change to a machine runs there as a job of systemd, which finishes or rolls back without this process.
@@ -25,6 +25,7 @@ mod image_policy;
 mod ingress;
 mod keys;
 mod lasting;
+mod lost;
 mod machine;
 mod manifests;
 mod missing;
@@ -121,7 +122,7 @@ pub struct ApplyArgs {
 /// How `phalanx cluster apply` carries out the steps.
 #[derive(Args, Clone, Copy, Debug)]
 pub struct ApplyOptions {
-    /// Remove nodes, replace keys and passphrases, and take back earlier changes, without asking
+    /// Remove nodes, restore their claims, replace keys and passphrases, and take back earlier changes, without asking
     #[arg(short, long)]
     pub yes: bool,
     /// Do not run `phalanx doctor` on new machines, and accept an image policy that rejects running images
@@ -238,6 +239,9 @@ async fn apply(
     if !options.yes && plan.steps.iter().any(|step| step.is_destructive() && !is_implied(step)) {
         confirm("remove a node or its state").await?;
     }
+    if !options.yes && !plan.lost.restores.is_empty() {
+        confirm("restore claims from their backups, without any later writes").await?;
+    }
     if !options.yes && plan.changes_keys {
         confirm("replace a key or a passphrase").await?;
     }
@@ -246,9 +250,11 @@ async fn apply(
     }
     sites::opt_out_first(fleet, &plan).await?;
     let mut executor = Executor::new(fleet, &locks, options, started);
+    lost::record(fleet, &executor, &plan.lost).await?;
     executor.run(&plan).await?;
-    let missing = if is_restore || plan.steps.iter().any(Step::leaves_volumes) {
-        missing::finish(fleet, &mut executor, manifests, options.wait()).await?
+    lost::restore(fleet, &executor, &plan, manifests).await?;
+    let missing = if is_restore || plan.lost.is_open() || plan.steps.iter().any(Step::leaves_volumes) {
+        missing::finish(fleet, &mut executor, manifests, &plan.lost, options.wait()).await?
     } else {
         executor.finish(manifests).await?;
         executor.verify().await?;
@@ -298,7 +304,11 @@ async fn show_plan(
     image_policy::check(fleet, server, &mut plan).await?;
     added_claims::check(fleet, server, &mut plan).await?;
     sites::check(fleet, &mut plan).await?;
-    let changed = check_manifests(fleet, server, manifests, &mut plan).await?;
+    // A restored cluster knows neither the latest backups of its claims, nor where they were last.
+    if let Some(server) = server.filter(|_| !plan.is_partial && flags.restore.is_none()) {
+        lost::check(fleet, server, flags.move_volumes_to.as_deref(), &mut plan).await?;
+    }
+    check_manifests(fleet, server, manifests, &mut plan).await?;
     let ingress = match file.ingress.as_ref().filter(|_| !plan.is_partial) {
         Some(section) => section.changes(fleet, server).await?,
         None => Changes::default(),
@@ -306,14 +316,14 @@ async fn show_plan(
     drop(progress);
     if matches!(global.output(), Output::Json | Output::Yaml) {
         let mut shown = serde_json::to_value(&plan)?;
-        shown["manifests"] = changed.into();
         shown["ingress"] = ingress.to_json();
         print(&if global.json() { text::json(&shown)? } else { text::yaml(&shown)? })?;
         return Ok(plan);
     }
     let mut steps: Vec<String> = plan.steps.iter().map(ToString::to_string).collect();
+    steps.extend(plan.lost.steps());
     steps.extend(ingress.step());
-    steps.extend(changed.iter().map(|source| format!("apply {source}")));
+    steps.extend(plan.manifests.iter().map(|source| format!("apply {source}")));
     steps.extend(plan.is_partial.then(|| "plan again, once the cluster has a leader".to_owned()));
     let title = match (steps.is_empty(), plan.warnings.is_empty()) {
         (true, true) => "matches the file.",
@@ -327,28 +337,26 @@ async fn show_plan(
     Ok(plan)
 }
 
-/// Returns the manifests that differ from the cluster, and adds their warnings to the plan.
-async fn check_manifests<'a>(
+/// Adds the manifests that differ from the cluster, and their warnings, to the plan.
+async fn check_manifests(
     fleet: &Fleet<'_>,
     server: Option<&str>,
-    manifests: &'a [Manifest],
+    manifests: &[Manifest],
     plan: &mut Plan,
-) -> Result<Vec<&'a str>, CliError> {
+) -> Result<(), CliError> {
     let upgrades = |step: &Step| matches!(step.action, Action::Update { upgrade: true, .. });
     let is_upgrade = plan.steps.iter().any(upgrades);
     let mut run = DryRun::new(is_upgrade);
-    let mut changed = Vec::new();
     let mut refusals = Vec::new();
     for manifest in manifests {
         let verdict = manifest.check(fleet, server, &mut run).await;
         let named = |finding: String| format!("{}: {finding}", manifest.source);
         refusals.extend(verdict.refusals.into_iter().map(named));
         plan.warnings.extend(verdict.warnings.into_iter().map(named));
-        changed.extend((verdict.differs && !plan.is_partial).then_some(manifest.source.as_str()));
+        plan.manifests.extend((verdict.differs && !plan.is_partial).then(|| manifest.source.clone()));
     }
 
-    refuse(refusals)?;
-    Ok(changed)
+    refuse(refusals)
 }
 
 /// Fails if there are any reasons, each on its own line.

@@ -17,13 +17,14 @@ use serde_json::Value;
 
 use crate::execute::Executor;
 use crate::fleet::{Fleet, all};
+use crate::lost::{self, Lost};
 use crate::manifests::Manifest;
 use crate::ssh::Call;
 
 /// How long the leader gets to notice a missing directory. `volume restore --missing` skips a claim until then.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A Compose project waits for its database while it is applied, and an object may need a webhook without its image.
-const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
+pub const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the servers get to fetch the loaded images that were saved with the backups.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,6 +35,8 @@ const IMAGES_PATH: &str = "/phalanx/v1/images";
 pub struct Missing {
     /// As `NAMESPACE/NAME`.
     claims: BTreeSet<String>,
+    /// Those of them that have no recorded backup.
+    unsaved: BTreeSet<String>,
     /// The nodes of those claims that are not in the file.
     gone_nodes: BTreeSet<String>,
     /// The loaded images that are in use, and that no server has.
@@ -52,6 +55,7 @@ pub async fn finish(
     fleet: &Fleet<'_>,
     executor: &mut Executor<'_>,
     manifests: &[Manifest],
+    lost: &Lost,
     timeout: Duration,
 ) -> Result<Option<Missing>, CliError> {
     executor.finish(&[]).await?;
@@ -78,16 +82,20 @@ pub async fn finish(
     }
 
     if let Some(missing) = executor.shown("look for missing data and images", Missing::find(fleet, &server)).await? {
-        return Ok(Some(missing));
+        return Ok(Some(missing.knowing(lost)));
     }
     let ready = async {
         let waits = manifests.iter().map(|manifest| manifest.wait(fleet, &server, timeout));
         executor.shown("wait for the workloads", all(waits)).await?;
+        if !lost.awaited_volumes().is_empty() {
+            let pods = lost::await_pods(fleet, &server, lost, timeout);
+            executor.shown("wait for the pods of the restored claims", pods).await?;
+        }
         executor.verify().await
     };
     tokio::select! {
         ready = ready => ready.map(|()| None),
-        missing = Missing::watch(fleet, &server, POLL_INTERVAL) => Ok(Some(missing)),
+        missing = Missing::watch(fleet, &server, POLL_INTERVAL) => Ok(Some(missing.knowing(lost))),
     }
 }
 
@@ -98,6 +106,10 @@ impl Missing {
             "all steps are done, but the cluster {cluster} lacks data. Its kubeconfig is {kubeconfig}\n{self}\n\
              Afterwards, run `phalanx cluster apply` to complete and check the cluster."
         )
+    }
+
+    fn knowing(self, lost: &Lost) -> Self {
+        Self { unsaved: &self.claims & &lost.unsaved, ..self }
     }
 
     /// Asks the machines for the directories, because a restored cluster reports the state of its backup at first.
@@ -155,10 +167,17 @@ impl fmt::Display for Missing {
             );
             lines.push("  phalanx image load FILE".to_owned());
         }
-        if !self.claims.is_empty() {
-            let node = if self.gone_nodes.is_empty() { "" } else { " --node NODE" };
-            lines.push(format!("Restore the data of these claims from their backups: {}", listed(&self.claims)));
+
+        let node = if self.gone_nodes.is_empty() { "" } else { " --node NODE" };
+        let saved = &self.claims - &self.unsaved;
+        if !saved.is_empty() {
+            lines.push(format!("Restore the data of these claims from their backups: {}", listed(&saved)));
             lines.push(format!("  phalanx volume restore --missing -A{node}"));
+        }
+        if !self.unsaved.is_empty() {
+            lines.push(format!("These claims have no recorded backup, so their pods wait: {}", listed(&self.unsaved)));
+            lines.push("If `phalanx volume backups -A` lists none either, you can start one without its data:".into());
+            lines.push(format!("  phalanx volume restore CLAIM -n NAMESPACE --empty{node}"));
         }
         if !self.gone_nodes.is_empty() {
             lines.push(format!(
@@ -267,6 +286,15 @@ mod tests {
 
         assert!(report.contains("prod lacks data") && report.contains("shop/data"), "{report}");
         assert!(report.contains("\n  phalanx volume restore --missing -A\nAfterwards, run "), "{report}");
+    }
+
+    #[test]
+    fn the_report_does_not_advise_a_backup_that_was_never_made() {
+        let claims = BTreeSet::from(["shop/cache".to_owned()]);
+        let lost = Lost { unsaved: claims.clone(), ..Lost::default() };
+        let report = Missing { claims, ..Missing::default() }.knowing(&lost).to_string();
+
+        assert!(report.contains("their pods wait: shop/cache") && !report.contains("--missing"), "{report}");
     }
 
     #[test]

@@ -19,6 +19,7 @@ use serde_json::Value;
 use crate::file::{ClusterFile, Host};
 use crate::keys::{Keys, check_unlisted_schedule};
 use crate::lasting::{self, LABEL, TAINT};
+use crate::lost::Lost;
 use crate::machine::Machine;
 use crate::moves;
 use crate::node_files::needs_restart;
@@ -97,6 +98,10 @@ pub struct Plan {
     #[serde(rename = "partial")]
     pub is_partial: bool,
     pub warnings: Vec<String>,
+    /// The entries of the file's `manifests` that differ from the cluster.
+    pub manifests: Vec<String>,
+    #[serde(flatten)]
+    pub lost: Lost,
     /// Whether the user must confirm a change of a key or a passphrase, which a warning describes.
     #[serde(skip)]
     pub changes_keys: bool,
@@ -583,4 +588,4 @@ fn is_member(host: &Host, machine: &Machine, status: &Status) -> Result<bool, St
 }
 
 #[cfg(test)]
-mod tests;
+pub mod tests;

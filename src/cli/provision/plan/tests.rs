@@ -15,7 +15,7 @@ fn role_of(name: &str) -> Role {
     }
 }
 
-fn file(names: &str, more: &str) -> ClusterFile {
+pub fn file(names: &str, more: &str) -> ClusterFile {
     let host = |name: &str| {
         let role = role_name(role_of(name));
         format!("- {{name: {name}, address: 192.0.2.{}, role: {role}}}\n", &name[1..])
@@ -29,7 +29,7 @@ fn fresh() -> Machine {
 }
 
 /// The facts about a healthy cluster that an apply has created. The first node leads.
-fn cluster(names: &str) -> Facts {
+pub fn cluster(names: &str) -> Facts {
     let mut facts = Facts { checksums: [("x86_64".into(), "old".into())].into(), ..Facts::default() };
     let file = file(names, "");
     let mut status = Status { leader: file.hosts[0].name.clone(), ..Status::default() };
@@ -52,7 +52,7 @@ fn cluster(names: &str) -> Facts {
 }
 
 impl Facts {
-    fn with_fresh(mut self, names: &str) -> Self {
+    pub fn with_fresh(mut self, names: &str) -> Self {
         self.machines.extend(names.split(' ').map(|name| (name.to_owned(), fresh())));
         self
     }
@@ -75,11 +75,11 @@ impl Facts {
         self.with_member(name, |member| (member.is_alive, member.is_healthy) = (false, false))
     }
 
-    fn with_down(self, name: &str, is_stopped: bool) -> Self {
+    pub fn with_down(self, name: &str, is_stopped: bool) -> Self {
         self.with_silent(name).with(name, |machine| (machine.is_up, machine.is_stopped) = (false, is_stopped))
     }
 
-    fn with_dead(mut self, name: &str) -> Self {
+    pub fn with_dead(mut self, name: &str) -> Self {
         self.machines.remove(name);
         self.with_silent(name)
     }
