@@ -55,7 +55,11 @@ def check(machine: Machine) -> str:
     registry.push(machine, registry.serve(machine), "answer")
     with Hosts(machine) as hosts:
         s1, s2, s3, a1, a2, a3, s4 = hosts.boot("s1", "s2", "s3", "a1", "a2", "a3", "s4")
-        file = ClusterFile(machine, hosts)
+        file = ClusterFile(machine, hosts, Path(os.environ.get("PHALANX_OLD", "old")))
+        if "PHALANX_OLD" not in os.environ:
+            with Path(shutil.copy(machine.phalanx, file.binary)).open("ab") as copy:
+                copy.write(b"\0")
+            file.settings["virtual-ip"] = VIRTUAL_IP
 
         file.hosts = [s1, s2, s3, a1, a2]
         started = time.monotonic()
@@ -155,17 +159,16 @@ def follows_new_addresses(file: "ClusterFile") -> None:
 class ClusterFile:
     """The file in the working directory. Hosts whose name starts with s are servers."""
 
-    def __init__(self, machine: Machine, hosts: Hosts) -> None:
+    def __init__(self, machine: Machine, hosts: Hosts, binary: Path) -> None:
         self.phalanx, self.ssh_config = machine.phalanx, hosts.ssh_config
         self.hosts: list[Host] = []
+        # The nodes that are not named after their machines.
+        self.names: dict[Host, str] = {}
         self.manifests = ["web.yaml"]
         # The machines share one disk, which may be nearly full.
         self.settings = {"eviction-hard": "nodefs.available<1Gi"}
-        self.binary = Path(os.environ.get("PHALANX_OLD", "old"))
-        if "PHALANX_OLD" not in os.environ:
-            with Path(shutil.copy(machine.phalanx, self.binary)).open("ab") as copy:
-                copy.write(b"\0")
-            self.settings["virtual-ip"] = VIRTUAL_IP
+        self.binary = binary
+        self.files = {"images/registries.yaml": "registries.yaml", "key": "key", "encryption.yaml": "encryption.yaml"}
         login = {"username": registry.USER, "password": registry.PASSWORD}
         config = {"auth": login, "tls": {"insecure_skip_verify": True}}
         Path("registries.yaml").write_text(json.dumps({"configs": {registry.HOST: config}}))
@@ -175,16 +178,17 @@ class ClusterFile:
 
     def command(self, *arguments: str) -> list[str]:
         """Writes the file, and returns a command for it."""
+        addresses = {self.names.get(host, host.name): host.address for host in self.hosts}
         hosts = [
-            {"name": host.name, "address": host.address, "role": "server" if host.name[0] == "s" else "agent"}
-            for host in self.hosts
+            {"name": name, "address": address, "role": "server" if name[0] == "s" else "agent"}
+            for name, address in addresses.items()
         ]
         content = {
             "name": "prod",
             "binary": str(self.binary),
             "ssh": {"config": str(self.ssh_config)},
             "settings": self.settings,
-            "files": {"images/registries.yaml": "registries.yaml", "key": "key", "encryption.yaml": "encryption.yaml"},
+            "files": self.files,
             "hosts": hosts,
             "manifests": self.manifests,
         }
@@ -194,17 +198,19 @@ class ClusterFile:
     def apply(self, *options: str) -> None:
         subprocess.run(self.command("apply", "--timeout=2m", *options), stdin=subprocess.DEVNULL, check=True)
 
-    def failure(self) -> str:
+    def failure(self, *options: str) -> str:
         """Returns the error of an apply that must fail."""
-        done = subprocess.run(self.command("apply"), stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
+        command = self.command("apply", *options)
+        done = subprocess.run(command, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
         assert done.returncode == 1, done.stderr
         return done.stderr.partition("error: ")[2]
 
-    def kill_during(self, step: str) -> None:
+    def kill_during(self, step: str, *options: str) -> None:
         """Kills an apply and its connections once a step is in progress."""
         scratch = Path(tempfile.mkdtemp(dir="."))
         variables = os.environ | {"TMPDIR": str(scratch.resolve())}
-        with subprocess.Popen(self.command("apply"), env=variables, stderr=subprocess.PIPE, text=True) as apply:
+        command = self.command("apply", *options)
+        with subprocess.Popen(command, env=variables, stderr=subprocess.PIPE, text=True) as apply:
             assert apply.stderr and any(step in line for line in apply.stderr), f"there was no step `{step}`"
             apply.kill()
         for socket in filter(Path.is_socket, scratch.glob("*/*")):

@@ -16,7 +16,7 @@ const SLOW_PROGRAMS: [(&str, &[&str]); 7] = [
     ("drill", &["drill", "drill_application"]),
     ("kubelet", &["kubelet"]),
     ("kubernetes", &["admission", "kubernetes"]),
-    ("machines", &["cluster_file", "install", "public_address", "virtual_ip"]),
+    ("machines", &["cluster_file", "dead_machine", "install", "public_address", "virtual_ip"]),
     ("production", &["disaster", "production", "releases", "volume_faults", "volume_writers"]),
     ("storm", &["storm"]),
 ];
