@@ -1,4 +1,4 @@
-//! What the commands know about local-path claims: their nodes, their backups and the state of their data.
+//! What the commands know about local-path and replicated claims: their nodes, their backups and the state of their data.
 //!
 //! [`read`] and [`on_node`] send requests, and everything else is pure. `phalanx_api::volume_data` defines the
 //! annotations.
@@ -8,12 +8,13 @@ pub mod deleted;
 use std::collections::HashMap;
 
 use phalanx_api::meta;
+use phalanx_api::replication::Record;
 use phalanx_api::volume_data::{
     BACKUP, BACKUP_STATUS, BackupStatus, DATA_STATUS, DataState, DataStatus, MOVE_TO, STOPPED_PODS, StoppedPods,
     TRANSFER, Transfer,
 };
 use phalanx_local::status::dates::is_volume_backup_overdue;
-use phalanx_pods::volumes::{LOCAL_PATH, MADE, PROVISIONED_BY};
+use phalanx_pods::volumes::{LOCAL_PATH, MADE, PROVISIONED_BY, is_built_in};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -29,7 +30,7 @@ const PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
 /// A line names at most this many claims.
 pub const NAMED_MAX: usize = 5;
 
-/// A claim whose volume is, or will be, a directory of the built-in provisioner, or that asks for backups in vain.
+/// A claim whose volume is, or will be, a directory of a built-in provisioner, or that asks for backups in vain.
 #[derive(Clone, Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LocalClaim {
@@ -60,15 +61,18 @@ pub struct LocalClaim {
     pub stopped: Option<StoppedPods>,
 }
 
-/// A volume of the built-in provisioner.
+/// A volume of a built-in provisioner.
 #[derive(Clone, Debug, Default, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LocalVolume {
     pub name: String,
+    /// For a replicated volume, that of its primary copy.
     pub node: String,
     /// Whether its directory was ever created.
     pub is_made: bool,
     pub move_to: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replication: Option<Record>,
     #[serde(skip)]
     pub transfer: Option<Transfer>,
     /// The namespace and name of its claim, while it is bound.
@@ -106,11 +110,11 @@ pub async fn read(client: &ApiClient, namespace: Option<&str>) -> Result<Vec<Loc
     Ok(local_claims(claims, list_at(&volumes, "/items"), list_at(&classes, "/items")))
 }
 
-/// Reads the local volumes that have a directory on a node.
+/// Reads the volumes whose only directory is on a node. Replicated ones are not among them.
 pub async fn on_node(client: &ApiClient, node: &str) -> Result<Vec<LocalVolume>, CliError> {
     let all = client.get(VOLUMES_PATH).await?;
     let local = list_at(&all, "/items").iter().filter_map(LocalVolume::of);
-    Ok(local.filter(|volume| volume.node == node && volume.is_made).collect())
+    Ok(local.filter(|volume| volume.node == node && volume.is_made && volume.replication.is_none()).collect())
 }
 
 pub fn claims_path(namespace: Option<&str>) -> String {
@@ -137,9 +141,10 @@ pub fn local_claims(claims: &[Value], volumes: &[Value], classes: &[Value]) -> V
         };
 
         let mut found = LocalClaim::new(claim, volume, class);
-        if provisioner != LOCAL_PATH {
+        if !is_built_in(provisioner) {
             found.is_foreign = true;
-            found.backup.failure = format!("only local-path volumes can be saved; annotate it with {BACKUP}=false");
+            found.backup.failure =
+                format!("only local-path and replicated volumes can be saved; annotate it with {BACKUP}=false");
         }
         (!found.is_foreign || found.wants_backups == Some(true)).then_some(found)
     };
@@ -252,7 +257,7 @@ fn ago(at_s: i64, now_s: i64) -> Option<String> {
 impl LocalVolume {
     /// Returns `None` for a volume of another provisioner.
     pub fn of(volume: &Value) -> Option<Self> {
-        if meta::annotation(volume, PROVISIONED_BY) != Some(LOCAL_PATH) {
+        if !meta::annotation(volume, PROVISIONED_BY).is_some_and(is_built_in) {
             return None;
         }
 
@@ -264,6 +269,7 @@ impl LocalVolume {
             node: node.to_owned(),
             is_made: meta::annotation(volume, MADE).is_some(),
             move_to: meta::annotation(volume, MOVE_TO).filter(|node| !node.is_empty()).map(str::to_owned),
+            replication: Record::of_object(volume),
             transfer: meta::annotation(volume, TRANSFER).and_then(|text| serde_json::from_str(text).ok()),
             claim: is_bound.then(|| (claim.0.to_owned(), claim.1.to_owned())),
         })
@@ -280,6 +286,7 @@ impl LocalVolume {
 
 #[cfg(test)]
 mod tests {
+    use phalanx_api::replication;
     use serde_json::json;
 
     use super::*;
@@ -320,6 +327,21 @@ mod tests {
         let limited = local_claims(&claims, &[], &[]);
         assert_eq!(limited.len(), 3, "only the claim that names another provisioner is known not to be local");
         assert!(limited.iter().all(LocalClaim::was_used));
+    }
+
+    #[test]
+    fn a_replicated_claim_is_ours_with_and_without_its_volume() {
+        let record = json!({
+            "era": 0, "version": 1, "slot": 0, "bytes": 1, "state": "Paired", "needsComparison": false, "leftovers": [],
+            "primary": {"node": "n1", "id": "a"}, "standby": {"node": "n2", "id": "b"},
+        });
+        let annotations = json!({PROVISIONED_BY: replication::PROVISIONER, replication::RECORD: record.to_string()});
+        let volumes = [json!({"metadata": {"name": "db", "annotations": annotations}})];
+        let claims = ["db", "new"].map(|name| claim(name, replication::CLASS, json!({})));
+
+        let found = local_claims(&claims, &volumes, &[replication::class()]);
+        assert_eq!(found.iter().filter(|claim| !claim.is_foreign).count(), 2);
+        assert_eq!(found[0].volume.clone().unwrap().replication.unwrap().standby.node, "n2");
     }
 
     #[test]

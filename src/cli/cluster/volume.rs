@@ -133,7 +133,7 @@ async fn named_claims(client: &ApiClient, names: &[String]) -> Result<Vec<LocalC
     for name in names {
         let Some(claim) = all.iter().find(|claim| claim.name == *name && !claim.is_foreign) else {
             client.get(&claim_path(&client.namespace, name)).await?;
-            return Err(CliError::new(format!("the claim {name} does not have a local-path volume")));
+            return Err(CliError::new(format!("the claim {name} has neither a local-path nor a replicated volume")));
         };
         if named.iter().all(|known| known.name != *name) {
             named.push(claim.clone());

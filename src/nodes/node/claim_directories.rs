@@ -3,10 +3,13 @@
 use std::io;
 use std::path::Path;
 
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::PersistentVolume;
 use phalanx_api::volume_data::DeletedClaim;
-use phalanx_pods::volumes::claims_of;
+use phalanx_pods::volumes::{claims_of, local_directory};
 
 use crate::Agent;
+use crate::eviction::thresholds::{Signal, reserve};
 use crate::volumes::{deleted, provisioned, quota};
 
 impl Agent {
@@ -38,6 +41,33 @@ impl Agent {
     pub fn remove_claim_directory(&self, directory: &Path) -> io::Result<()> {
         deleted::take_back(self.layout().root(), directory)?;
         provisioned::remove(directory)
+    }
+
+    /// Copies the data of a deleted replicated volume, which must still be mounted, to this node's own disk. It is then
+    /// kept like that of a local one. Keeps nothing of an ephemeral claim, or if the disk lacks the room.
+    #[doc(hidden)]
+    pub fn keep_replicated_data(&self, volume: &PersistentVolume) -> io::Result<()> {
+        let Some(claim) = DeletedClaim::of(volume, Timestamp::now().as_second()) else { return Ok(()) };
+        let Some((source, volumes)) = local_directory(volume).zip(self.volume_directory()) else { return Ok(()) };
+
+        // A restored cluster can delete a claim twice, and the data of the first time is older.
+        let agent = self.layout().root();
+        let deleted_s = volume.metadata.deletion_timestamp.as_ref().map_or(i64::MAX, |time| time.0.as_second());
+        if deleted::kept_at_s(agent, &claim.snapshot.id).is_some_and(|kept_s| kept_s >= deleted_s) {
+            return Ok(());
+        }
+
+        let spare_bytes = || {
+            let disk = rustix::fs::statvfs(volumes)?;
+            let signals = [Signal::NodefsAvailable, Signal::ImagefsAvailable];
+            let total_bytes = disk.f_blocks.saturating_mul(disk.f_frsize);
+            let reserve_bytes = match deleted::is_same_disk(volumes, agent) {
+                true => reserve(&self.config.eviction.thresholds, &signals, total_bytes),
+                false => 0,
+            };
+            Ok(disk.f_bavail.saturating_mul(disk.f_frsize).saturating_sub(reserve_bytes))
+        };
+        deleted::keep_copy(agent, Path::new(source), volumes, claim, spare_bytes)
     }
 
     /// The deleted claims of a namespace whose data is on this node, or those with one name.

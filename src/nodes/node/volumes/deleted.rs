@@ -11,10 +11,11 @@
 //! on its own, because a volume may use it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
+use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use phalanx_api::volume_data::{ClaimSettings, DEFAULT_DIRECTORY, DELETED_KEPT_S, DeletedClaim};
 use phalanx_sys::files::{Survives, replace, sync_directory};
@@ -26,6 +27,8 @@ use super::{provisioned, usage};
 const RECORDS: &str = "deleted-claims";
 const KEPT: &str = "deleted";
 const ERASING: &str = "erasing";
+/// The prefix of an incomplete copy. Backups use it too, and remove such a directory unless it is locked.
+const ASIDE: &str = ".aside-";
 /// A listing must fit in one message. So it has only this many claims, and the settings of only the latest few.
 const LISTED_MAX: usize = 800;
 const DESCRIBED_MAX: usize = 8;
@@ -107,6 +110,57 @@ pub(super) fn keep(agent: &Path, directory: &Path, mut claim: DeletedClaim) -> i
         }
         result => result,
     }
+}
+
+/// Like [`keep`], for a copy of `source` in the directory `volumes`. Keeps nothing if that needs more than `spare_bytes`.
+pub(crate) fn keep_copy(
+    agent: &Path,
+    source: &Path,
+    volumes: &Path,
+    claim: DeletedClaim,
+    spare_bytes: impl Fn() -> io::Result<u64>,
+) -> io::Result<()> {
+    let copy = volumes.join(format!("{ASIDE}{}", claim.snapshot.id));
+    if let Ok(earlier) = File::open(&copy) {
+        // The `cp` of an agent that was killed may still be running.
+        earlier.lock()?;
+        provisioned::remove(&copy)?;
+    }
+
+    let needed_bytes = match usage(source) {
+        // The volume has never got its data. Without the parent, it is only not mounted.
+        Err(error) if error.kind() == ErrorKind::NotFound && parent(source).exists() => return Ok(()),
+        used => used?.bytes,
+    };
+    if needed_bytes > spare_bytes()? {
+        tracing::warn!(dir = %source.display(), needed_bytes, "no room to keep the data of a deleted claim");
+        return Ok(());
+    }
+
+    DirBuilder::new().mode(0o700).create(&copy)?;
+    let lock = File::open(&copy)?;
+    lock.lock()?;
+
+    let copied = run(Command::new("cp").arg("-aT").arg(source).arg(&copy).stdin(lock.try_clone()?));
+    let kept = copied.and_then(|()| run(Command::new("sync").arg("-f").arg(&copy)));
+    let kept = kept.and_then(|()| keep(agent, &copy, claim));
+    kept.and(provisioned::remove(&copy))
+}
+
+fn run(command: &mut Command) -> io::Result<()> {
+    let failed = |command: &Command, why: &str| {
+        io::Error::other(format!("cannot keep the data of a deleted claim: {}: {why}", command.get_program().display()))
+    };
+    match command.output() {
+        Ok(output) if output.status.success() => Ok(()),
+        Ok(output) => Err(failed(command, String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or("killed"))),
+        Err(error) => Err(failed(command, &error.to_string())),
+    }
+}
+
+/// When the data with this ID was kept, if it still exists.
+pub(crate) fn kept_at_s(agent: &Path, id: &str) -> Option<i64> {
+    find(agent, id).filter(|record| record.directory().is_some()).map(|record| record.claim.snapshot.time_s)
 }
 
 fn is_lasting(error: &io::Error) -> bool {
@@ -324,7 +378,7 @@ fn parent(path: &Path) -> PathBuf {
     path.with_file_name("")
 }
 
-fn is_same_disk(one: &Path, other: &Path) -> bool {
+pub(crate) fn is_same_disk(one: &Path, other: &Path) -> bool {
     matches!((one.metadata(), other.metadata()), (Ok(one), Ok(other)) if one.dev() == other.dev())
 }
 
@@ -376,6 +430,35 @@ mod tests {
         erase_all(agent).unwrap();
         assert!(!erase_oldest(agent, agent, 1));
         assert_eq!((entries(agent).count(), records(agent).len()), (1, 0));
+    }
+
+    #[test]
+    fn a_copy_is_kept_only_with_room_and_replaces_what_a_crash_has_left() {
+        let dir = tempfile::tempdir().unwrap();
+        let agent = dir.path();
+        let [volumes, source] = ["volumes", "mount/pvc-1_shop_data"].map(|name| agent.join(name));
+        let snapshot = Snapshot { claim: "data".to_owned(), id: id(5), time_s: 5, ..Snapshot::default() };
+        let claim = DeletedClaim { namespace: "shop".to_owned(), snapshot, ..DeletedClaim::default() };
+        let attempt = |spare_bytes: u64| {
+            fs::create_dir_all(volumes.join(format!("{ASIDE}{}/half", id(5)))).unwrap();
+            keep_copy(agent, &source, &volumes, claim.clone(), || Ok(spare_bytes)).map(|()| entries(&volumes).count())
+        };
+
+        assert!(attempt(u64::MAX).is_err(), "it is not mounted");
+        fs::create_dir(parent(&source)).unwrap();
+        assert_eq!(attempt(u64::MAX).unwrap(), 0, "it has never been filled");
+
+        fs::create_dir(&source).unwrap();
+        fs::write(source.join("rows"), [1; 8_192]).unwrap();
+        fs::hard_link(source.join("rows"), source.join(".link")).unwrap();
+        assert_eq!((attempt(0).unwrap(), kept_at_s(agent, &id(5))), (0, None));
+        for _ in 0..2 {
+            assert_eq!((attempt(u64::MAX).unwrap(), kept_at_s(agent, &id(5))), (1, Some(5)));
+        }
+
+        let kept = PathBuf::from(list(agent, "shop", None).remove(0).path);
+        assert_eq!((entries(&kept).count(), kept.join("rows").metadata().unwrap().nlink()), (2, 2));
+        assert_eq!(kept.metadata().unwrap().mode(), source.metadata().unwrap().mode());
     }
 
     #[test]
