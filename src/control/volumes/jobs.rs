@@ -79,6 +79,36 @@ pub enum Job {
     BackupStopped(StoppedBackups),
     BackupMoment(Moment),
     Deleted(DeletedJob),
+    /// Creates the empty directory of a replicated volume, unless it exists.
+    Create {
+        path: PathBuf,
+    },
+}
+
+impl Job {
+    /// The directories that it reads or changes.
+    pub fn directories(&self) -> Vec<&PathBuf> {
+        match self {
+            Self::Offer { path, .. }
+            | Self::Remove { path }
+            | Self::Exists { path }
+            | Self::Identify { path }
+            | Self::Create { path }
+            | Self::Deleted(DeletedJob::Erase { path, .. } | DeletedJob::MakeRoom { path, .. }) => vec![path],
+            Self::Pull { into, .. } | Self::Restore { into, .. } | Self::Deleted(DeletedJob::Revive { into, .. }) => {
+                vec![&into.path]
+            }
+            Self::Backup(backup) => vec![&backup.path],
+            Self::BackupStopped(StoppedBackups { backups, .. }) | Self::BackupMoment(Moment { backups, .. }) => {
+                backups.iter().map(|backup| &backup.path).collect()
+            }
+            Self::Find { parents, .. } => parents.iter().collect(),
+            Self::Rename { from, to } => vec![from, to],
+            Self::Execute(_) | Self::IsUsed { .. } | Self::CheckImages(_) | Self::Deleted(DeletedJob::List { .. }) => {
+                Vec::new()
+            }
+        }
+    }
 }
 
 /// A job on the data that a node keeps of deleted claims.
@@ -163,6 +193,9 @@ pub struct Stop {
 pub struct Target {
     pub path: PathBuf,
     pub capacity_bytes: u64,
+    /// Whether nothing else uses its file system, so that no space has to stay free.
+    #[serde(default)]
+    pub is_alone: bool,
 }
 
 /// Where a copy is until it is complete.
@@ -216,7 +249,8 @@ pub enum Report {
 /// What a failure on a node means for the leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Cause {
-    /// A connection to another node or to the vault has ended, so another attempt may succeed at once.
+    /// A connection to another node or to the vault has ended, or a replicated volume is not mounted yet. Another attempt
+    /// may succeed at once.
     Connection,
     /// The repository may be damaged, or the destination full.
     Repository,

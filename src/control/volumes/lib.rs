@@ -1,4 +1,4 @@
-//! Saves, restores, clones and moves local-path volumes.
+//! Saves, restores, clones and moves local-path volumes. Replicated ones use the same steps, but do not move.
 //!
 //! ```text
 //!   annotations of a claim and its volume (`phalanx_api::volume_data`)

@@ -14,13 +14,14 @@ use phalanx_api::volume_data::{
 };
 use phalanx_objects::EventType;
 use ring::digest::{SHA256, digest};
+use tokio::time::sleep;
 
 use super::error::Failure;
 use super::members::{Member, request_of};
 use super::records::{Subject, name, namespace};
 use super::saving::Attempt;
 use super::schedule::{Outcome, SharedBackup, Situation, next_backup};
-use super::{VolumeData, core, through_cuts};
+use super::{TICK, VolumeData, core, through_cuts};
 use crate::jobs::Cause;
 use crate::restic::Saved;
 
@@ -99,12 +100,19 @@ impl VolumeData {
             Attempt { members: &members, shared: &shared, culprit: Cell::new(None), has_stopped: Cell::new(false) };
         let result = tokio::select! {
             result = Box::pin(through_cuts(async || self.save(&attempt).await)) => result,
-            _ = select_all(members.iter().map(|member| Box::pin(self.withdrawal(member)))) => Err(Failure::Canceled),
+            (ended, ..) = select_all(members.iter().map(|member| Box::pin(self.withdrawal(member)))) => {
+                ended.and(Err(Failure::Canceled))
+            }
             () = Box::pin(self.obstruction(&members)) => Err(Failure::Canceled),
         };
         let has_failed = result.is_err();
         let outcomes: Vec<Outcome> = match result {
             Err(Failure::Canceled) => return Ok(()),
+            Err(Failure::Relocated) => {
+                // The backup stays due, and would keep the file system busy again.
+                sleep(TICK).await;
+                return Ok(());
+            }
             Err(_) if self.leave_out_added(&members) => return Ok(()),
             Err(failure) => members.iter().map(|member| not_saved(&attempt, member, &failure)).collect(),
             Ok(saved) => {
@@ -159,7 +167,7 @@ impl VolumeData {
 
         let outcome = match self.while_wanted(subject, is_wanted, check).await {
             Ok(outcome) => outcome,
-            Err(Failure::Canceled) => return Ok(()),
+            Err(Failure::Canceled | Failure::Relocated) => return Ok(()),
             Err(failure) => Outcome::NotChecked(failure.to_string()),
         };
         let after = |before: &BackupStatus| situation.after(before, work, outcome.clone(), self.now_s());

@@ -9,8 +9,9 @@ use phalanx_api::volume_data::{
     RESTORE, Restore, SCREENED, StoppedPods, Transfer, Work, annotate, annotation, is_being_filled,
 };
 use phalanx_node_control::volumes::{held, node_of, place_at};
-use phalanx_pods::volumes::{MADE, is_made, local_directory};
+use phalanx_pods::volumes::{MADE, is_made, is_replicated, local_directory};
 
+use super::replicated;
 use crate::jobs::{PARTIAL, partial_of};
 
 /// How long the partial copy of a failed move is kept for another attempt.
@@ -88,6 +89,9 @@ pub(super) fn next_step(
     if request == Some(CANCEL) {
         return Some(Step::CancelBackup);
     }
+    if replicated::is_new(volume) {
+        return None;
+    }
     let requested = due.backup.filter(|_| request.is_some()).map(Step::Save);
     if is_being_filled(volume) {
         // A backup is restored with the rest of its set.
@@ -123,7 +127,12 @@ pub(super) fn is_ending(volume: &PersistentVolume, own: Option<&PersistentVolume
 
 /// Whether a leader has switched the volume to the copy of a restore, but died before it could report that.
 pub(super) fn is_unreported(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
-    DataStatus::of(claim).is_some_and(|status| status.to.is_some() && status.to == place_of(volume))
+    DataStatus::of(claim).and_then(|status| status.to).is_some_and(|to| is_at(volume, &to))
+}
+
+/// Whether a volume uses this directory. A replicated one takes it along to another node.
+pub(super) fn is_at(volume: &PersistentVolume, place: &Place) -> bool {
+    place_of(volume).is_some_and(|own| own.path == place.path && (own.node == place.node || is_replicated(volume)))
 }
 
 pub(super) fn is_missing(claim: &PersistentVolumeClaim) -> bool {
@@ -195,6 +204,14 @@ pub(super) fn discarded(mut transfer: Transfer, has_claim: bool) -> Transfer {
 
     let still_waits = has_claim && transfer.purpose == Purpose::Fill && transfer.phase != Phase::Finished;
     transfer.phase = if still_waits { Phase::Waiting } else { Phase::Finished };
+    transfer
+}
+
+/// Like [`discarded`], but also removes a copy that has its final name.
+pub(super) fn dropped(transfer: Transfer) -> Transfer {
+    let copy = has_copy(&transfer).then(|| transfer.to.clone());
+    let mut transfer = discarded(transfer, true);
+    transfer.leftovers.extend(copy);
     transfer
 }
 
@@ -313,7 +330,10 @@ pub(super) fn switched(volume: &PersistentVolume, to: &Place, arrival: &Arrival)
     if transfer.switch.is_none() {
         annotate(&mut next.metadata, PAUSED, None);
     }
-    if let Arrival::Empty { screened, .. } = arrival {
+    // The leader has created the directory of a replicated volume.
+    if let Arrival::Empty { screened, .. } = arrival
+        && !is_replicated(volume)
+    {
         annotate(&mut next.metadata, MADE, None);
         annotate(&mut next.metadata, SCREENED, screened.clone());
     }

@@ -1,7 +1,8 @@
 //! Gives a claim the data of a deleted one, and erases such data when a copy needs its space.
 
 use futures::future::join_all;
-use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
+use phalanx_api::replication::Record;
 use phalanx_api::volume_data::{DeletedClaim, Place, may_restore};
 use phalanx_pods::volumes::local_directory;
 
@@ -35,8 +36,14 @@ impl VolumeData {
         let is_wanted = |found: &DeletedClaim| {
             found.snapshot.id == id && is_allowed(&found.snapshot.namespace_uid) && is_free(&found.path)
         };
+        let is_pending = |volume: &PersistentVolume| {
+            let is_named = DeletedClaim::of(volume, 0)
+                .is_some_and(|other| other.snapshot.id == id && other.namespace == namespace(claim));
+            is_named && Record::of(volume).is_some_and(|record| !record.primary.is_erased)
+        };
         match (all.items.into_iter().find(is_wanted), all.silent.into_iter().next()) {
             (Some(found), _) => Ok(found),
+            _ if volumes.iter().any(|volume| is_pending(volume)) => Err(Failure::DeletedPending(of.to_owned())),
             (None, Some(node)) => Err(Failure::DeletedUnknown { claim: of.to_owned(), node }),
             (None, None) => Err(Failure::DeletedGone(of.to_owned())),
         }

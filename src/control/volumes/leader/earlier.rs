@@ -15,11 +15,12 @@ use phalanx_api::volume_data::{
     DATA_STATUS, DEFAULT_DIRECTORY, DataSource, DataState, DataStatus, EARLIER_BACKUPS, Place, RESTORED_AT, SCREENED,
     Transfer, annotate, annotation, recent_restore_s,
 };
+use phalanx_node_control::volumes::node_of;
 use tokio::time::Instant;
 
 use super::error::Failure;
 use super::records::{Subject, name, namespace, repository_of};
-use super::{TICK, VolumeData, core};
+use super::{TICK, VolumeData, core, replicated};
 use crate::jobs::{Job, Report};
 
 /// How long after a restore new claims wait for nodes that do not answer.
@@ -172,9 +173,12 @@ impl VolumeData {
 
     pub(super) async fn orphans(&self, claim: &PersistentVolumeClaim) -> Orphans {
         let nodes = self.watches.nodes.informer().objects();
+        let own = self.volume_of(namespace(claim), name(claim));
         let searches = nodes.iter().map(|node| name(&**node)).map(async |node| {
             let parents = [self.nodes.directory(node).ok(), self.class_path(claim), Some(DEFAULT_DIRECTORY.to_owned())];
-            let parents = parents.into_iter().flatten().map(PathBuf::from).collect();
+            let here = own.as_ref().filter(|own| node_of(&own.volume) == Some(node));
+            let inside = here.and_then(|own| replicated::file_system(&own.volume));
+            let parents = parents.into_iter().flatten().chain(inside).map(PathBuf::from).collect();
             let job = Job::Find { parents, namespace: namespace(claim).to_owned(), claim: name(claim).to_owned() };
             (node.to_owned(), self.nodes.ask(node, &job).await)
         });
@@ -200,7 +204,7 @@ impl VolumeData {
             }
         }
 
-        let own = self.volume_of(namespace(claim), name(claim)).and_then(|own| Transfer::of(&own.volume));
+        let own = own.and_then(|own| Transfer::of(&own.volume));
         if let Some(unused) = own.as_ref().and_then(core::unused_copy) {
             found.remove(&unused.path);
         }

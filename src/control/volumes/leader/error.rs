@@ -10,8 +10,17 @@ use crate::vault::VaultError;
 pub(super) enum Failure {
     #[error("it was canceled")]
     Canceled,
-    #[error("only local-path volumes can be saved, cloned or moved")]
+    #[error("only local-path and replicated volumes can be saved or cloned, and only local-path ones moved")]
     NotLocal,
+    #[error(
+        "it is replicated. `phalanx drain` hands it over to its standby, and `phalanx volume restore --into` with \
+         --storage-class copies it into another class"
+    )]
+    Replicated,
+    #[error("the replicated volume is changing nodes; try again")]
+    Relocated,
+    #[error("{0}")]
+    NoPrimary(String),
     #[error("no pod has used the volume yet, so it has no data")]
     Unused,
     #[error("the claim or its volume is being deleted")]
@@ -95,6 +104,8 @@ pub(super) enum Failure {
     DeletedGone(String),
     #[error("the data of the deleted claim {claim:?} was not found, and node {node} did not answer")]
     DeletedUnknown { claim: String, node: String },
+    #[error("the data of the deleted claim {0:?} is still being copied out of its replicated volume; try again")]
+    DeletedPending(String),
     #[error("no connected node has a directory of this claim")]
     NoDirectory,
     #[error("the claim has left several directories; delete or rename all but one: {0}")]
@@ -116,6 +127,12 @@ pub(super) enum Failure {
          run `phalanx volume restore {claim} --into {claim} --snapshot ID`; do that for each claim of its set"
     )]
     NoRoomBeside { claim: String, why: Box<Failure> },
+    #[error(
+        "{why}. Nothing was changed. The restore needs room beside the current data, within the size of the claim: \
+         delete directories of earlier restores with `phalanx volume forget {claim} --previous`, raise the claim's \
+         request, or restore with --into"
+    )]
+    NoRoomInside { claim: String, why: Box<Failure> },
     #[error(transparent)]
     NoLatest(#[from] NoLatest),
 
@@ -166,7 +183,11 @@ impl Failure {
     pub fn is_resumable(&self) -> bool {
         !matches!(
             self,
-            Self::Canceled | Self::NotLost | Self::NoRoomBeside { .. } | Self::OnNode { is_resumable: false, .. }
+            Self::Canceled
+                | Self::NotLost
+                | Self::NoRoomBeside { .. }
+                | Self::NoRoomInside { .. }
+                | Self::OnNode { is_resumable: false, .. }
         )
     }
 }

@@ -7,9 +7,10 @@ use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use phalanx_actors::Backoff;
 use phalanx_api::Status;
 use phalanx_api::volume_data::{
-    Arrival, DataSource, DataState, DataStatus, Place, Purpose, RESTORE, Restore, Snapshot, annotation,
+    Arrival, DATA_STATUS, DataSource, DataState, DataStatus, Place, Purpose, RESTORE, Restore, Snapshot, annotate,
+    annotation,
 };
-use phalanx_pods::volumes::SELECTED_NODE;
+use phalanx_pods::volumes::{SELECTED_NODE, is_replicated};
 use tokio::time::Instant;
 
 use super::edge::Use;
@@ -17,7 +18,7 @@ use super::error::Failure;
 use super::nodes::{JOB_TIMEOUT, TURNS_PER_NODE, target};
 use super::records::{Subject, close_request, name, namespace};
 use super::sources::Source;
-use super::{VolumeData, through_cuts};
+use super::{VolumeData, replicated, through_cuts};
 use crate::jobs::{Cause, Job};
 use crate::vault::Repository;
 
@@ -39,6 +40,11 @@ impl VolumeData {
         };
         let filled = self.while_wanted(subject, is_wanted, self.fill_new(subject, claim)).await;
 
+        if let Err(Failure::Relocated) = filled {
+            // The request stays, for the next primary.
+            self.remember(volume, |memory| memory.next_fill = Some(Instant::now() + RETRY.delay(0, 0.0)));
+            return self.abandon(volume, true).await;
+        }
         if let Err(failure) = filled {
             self.abandon(volume, failure.is_resumable()).await?;
             self.report(claim, DataState::Failed, format!("cannot fill the volume: {failure}")).await?;
@@ -53,12 +59,14 @@ impl VolumeData {
     async fn fill_new(&self, subject: &Subject, claim: &PersistentVolumeClaim) -> Result<(), Failure> {
         let request = Restore::of(claim);
         let named = claim.spec.as_ref().and_then(DataSource::of);
-        // What the claim has saved or left since then is newer than its source.
-        if request.is_none() && named.is_some() && self.hold_for_earlier_data(claim, named).await? {
+        // What the claim has saved or left since then is newer than its source. A replicated volume of a restored
+        // cluster is screened here, because it counts as made from the start.
+        let is_replicated = is_replicated(&subject.volume);
+        if request.is_none() && (named.is_some() || is_replicated) && self.hold_for_earlier_data(claim, named).await? {
             return Ok(());
         }
         // The scheduler selects another node when the first one is removed.
-        let Some(node) = annotation(&claim.metadata, SELECTED_NODE) else {
+        let Some(node) = replicated::filling_node(&subject.volume, claim) else {
             return if request.is_some() { Err(Failure::NoPod) } else { Ok(()) };
         };
 
@@ -67,8 +75,9 @@ impl VolumeData {
             (None, Some(DataSource::Backup { claim: of, snapshot })) => self.backup(claim, of, snapshot, false).await?,
             (None, Some(DataSource::Claim(of))) => self.original(subject, claim, of)?,
             // Its restore has failed or was canceled, or an earlier version has held it. Only its user can decide now.
-            (None, None) => match DataStatus::of(claim).map(|status| status.state) {
-                Some(DataState::Copying) => return Err(Failure::Canceled),
+            (None, None) => match DataStatus::of(claim) {
+                Some(status) if status.state == DataState::Copying => return Err(Failure::Canceled),
+                Some(status) if is_replicated && status.is_provisional => Source::Nothing,
                 Some(_) => return Ok(()),
                 None => Source::Nothing,
             },
@@ -84,11 +93,16 @@ impl VolumeData {
         };
 
         // The claim binds after the switch, and must not show an old status then.
-        self.report(claim, DataState::Done, message).await?;
+        if is_replicated && request.is_none() && named.is_none() {
+            // With a status, the next attempt would wait for its user.
+            self.change_claim(claim, |stored| annotate(&mut stored.metadata, DATA_STATUS, None)).await?;
+        } else {
+            self.report(claim, DataState::Done, message).await?;
+        }
         self.switch(subject.name(), &to, &arrival).await
     }
 
-    /// Creates the directory `to`, unless it is to be empty, and returns a message about it.
+    /// Creates the directory `to`, and returns a message about it. A node creates an empty local one for its first pod.
     pub(super) async fn copy(
         &self,
         source: &Source,
@@ -105,12 +119,19 @@ impl VolumeData {
             Source::Directory(place, _) => format!("{} on {}", place.path, place.node),
             Source::Previous(_) => "the previous directory".to_owned(),
             Source::Deleted(deleted) => format!("the data of the deleted claim {}", deleted.snapshot.claim),
-            Source::Nothing => return Ok("the claim starts empty".to_owned()),
+            Source::Nothing => {
+                if is_replicated(&subject.volume) {
+                    let job = Job::Create { path: to.path.clone().into() };
+                    through_cuts(async || self.nodes.ask(&to.node, &job).await).await?;
+                }
+                return Ok("the claim starts empty".to_owned());
+            }
         };
         let activity = format!("copying {origin} to {}", to.node);
         let copying = |message| DataStatus { to: Some(to.clone()), ..DataStatus::new(DataState::Copying, message) };
         self.write_status(claim, copying(activity.clone())).await?;
         if let Source::Deleted(deleted) = source
+            && !is_replicated(&subject.volume)
             && self.revive(deleted, to, subject).await?
         {
             return Ok(format!("took over {origin} on {}", to.node));

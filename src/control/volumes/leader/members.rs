@@ -19,7 +19,7 @@ use super::schedule::{Situation, only_checks};
 use super::sets::{self, Candidate, Mount};
 use super::stops::workload_of;
 use super::turns::Turn;
-use super::{VolumeData, core};
+use super::{VolumeData, core, replicated};
 
 /// The requests or deletions of one command arrive one after the other. A later one causes another backup.
 const ARRIVAL_TIME: Duration = Duration::from_millis(500);
@@ -140,7 +140,7 @@ impl VolumeData {
         for claim in self.watches.claims.informer().some(|claim| namespace(claim) == namespace(own)) {
             let is_asked = self.wants_backups(&claim) || request_of(&claim).is_some() || name(&*claim) == name(own);
             let may_join = is_asked || self.is_default(&claim);
-            let is_near = |subject: &Subject| node_of(&subject.volume) == node_of(&origin.volume);
+            let is_near = |subject: &Subject| replicated::are_together(&subject.volume, &origin.volume);
             let subject = self.volume_of(namespace(own), name(&*claim)).filter(is_near);
             let Some(subject) = subject.filter(|subject| may_join && can_be_member(subject, &claim)) else { continue };
 

@@ -11,6 +11,7 @@
 //! sets        which claims are saved together     upkeep        leftovers, and missing directories
 //!                                                 defaults      claims that have not asked give way
 //!                                                 deleted       the data of deleted claims
+//!                                                 replicated    what differs for that class
 //! shared
 //! records     reads and conditional writes        pods          evicts them
 //! nodes       jobs on the nodes, in `turns`       replacements  whether they would return
@@ -35,6 +36,7 @@ mod plans;
 mod pods;
 mod records;
 mod replacements;
+mod replicated;
 mod restores;
 mod retention;
 mod saving;
@@ -192,9 +194,7 @@ impl Reconciler for VolumeData {
 
     fn feeds(self: &Arc<Self>) -> Vec<Feed> {
         vec![
-            self.follow(&self.watches.volumes, 0, |_, volume: &PersistentVolume, _| {
-                volume.metadata.name.iter().map(|name| Key::from(name.as_str())).collect()
-            }),
+            self.follow(&self.watches.volumes, 0, Self::on_volume),
             self.follow(&self.watches.claims, 1, Self::on_claim),
             self.follow(&self.watches.classes, 2, Self::on_class),
             self.follow(&self.watches.nodes, 3, Self::on_node),
@@ -251,6 +251,15 @@ impl VolumeData {
             InformerEvent::Deleted(old) => all.extend(keys(&this, old, None)),
             InformerEvent::Resynced => this.synced.mark(number),
         })
+    }
+
+    /// What has failed on the last primary of a replicated volume is worth another attempt on the next.
+    fn on_volume(&self, volume: &PersistentVolume, old: Option<&PersistentVolume>) -> Vec<Key> {
+        let name = records::name(volume);
+        if old.is_some_and(|old| replicated::is_relocated(old, volume) && node_of(old) != node_of(volume)) {
+            self.remember(name, |memory| *memory = Memory::default());
+        }
+        vec![Key::from(name)]
     }
 
     /// The checks of the other claims in its set may have waited for it.
@@ -352,7 +361,8 @@ impl VolumeData {
         Ok(taken?)
     }
 
-    /// Runs a job until it ends, the cached volume and claim no longer want it, or the claim's deletion begins.
+    /// Runs a job until it ends, the cached volume and claim no longer want it, the claim's deletion begins, or a
+    /// replicated volume changes nodes.
     async fn while_wanted<T>(
         &self,
         subject: &Subject,
@@ -361,7 +371,8 @@ impl VolumeData {
     ) -> Result<T, Failure> {
         let holds = |current: &Subject| {
             let is_same = current.claim.is_some() == subject.claim.is_some();
-            is_same && current.any_claim().is_some_and(|claim| is_wanted(&current.volume, claim))
+            let stays = !replicated::is_relocated(&subject.volume, &current.volume);
+            is_same && stays && current.any_claim().is_some_and(|claim| is_wanted(&current.volume, claim))
         };
         let unwanted = async {
             loop {
@@ -382,10 +393,11 @@ impl VolumeData {
             }
         };
 
-        tokio::select! {
+        let result = tokio::select! {
             result = Box::pin(job) => result,
             () = unwanted => Err(Failure::Canceled),
-        }
+        };
+        self.blame_takeover(subject, result).await
     }
 }
 

@@ -17,7 +17,7 @@ use phalanx_api::volume_data::{
 use phalanx_node_control::volumes::node_of;
 use phalanx_objects::EventType;
 use phalanx_pods::node_name;
-use phalanx_pods::volumes::{claims_of, is_made};
+use phalanx_pods::volumes::{claims_of, is_made, is_replicated};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::error::Failure;
@@ -103,6 +103,9 @@ impl VolumeData {
     ) -> Result<(), Failure> {
         let volume = subject.name();
         let from = subject.place()?;
+        if is_replicated(&subject.volume) {
+            return Err(Failure::Replicated);
+        }
         if is_being_filled(&subject.volume) {
             return Err(Failure::NotFilled);
         }
@@ -175,6 +178,8 @@ impl VolumeData {
             for other in claims_of(&pod).filter(|other| other != name(claim)) {
                 let Some(subject) = self.volume_of(namespace(claim), &other) else { continue };
                 let is_tied = core::place_of(&subject.volume).is_some_and(|place| place.node == source);
+                // It cannot move, so the check of the replacements refuses.
+                let is_tied = is_tied && !is_replicated(&subject.volume);
                 let sibling = Sibling { volume: subject.name().to_owned(), claim: other };
                 if is_tied && !subject.is_ephemeral() && siblings.insert(sibling) {
                     unvisited.extend(subject.claim.iter().flat_map(|claim| self.pods_of(claim)));

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
-use phalanx_api::volume_data::{NODE_DIRECTORY, Place, annotation};
+use phalanx_api::volume_data::{NODE_DIRECTORY, Place, annotation, is_being_filled};
 use phalanx_objects::Hub;
-use phalanx_pods::volumes::capacity;
+use phalanx_pods::volumes::{capacity, is_replicated};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
@@ -142,7 +142,8 @@ impl Nodes {
 }
 
 pub(super) fn target(to: &Place, volume: &PersistentVolume) -> Target {
-    Target { path: to.path.clone().into(), capacity_bytes: capacity(volume).unsigned_abs() }
+    let is_alone = is_replicated(volume) && is_being_filled(volume);
+    Target { path: to.path.clone().into(), capacity_bytes: capacity(volume).unsigned_abs(), is_alone }
 }
 
 impl Call {

@@ -8,12 +8,13 @@ use phalanx_api::volume_data::{
     Arrival, DATA_STATUS, DataState, DataStatus, Lineage, PAUSED, Phase, Place, Purpose, RESTORE, RESTORE_NODE,
     Transfer, annotate, annotation,
 };
-use phalanx_node_control::volumes::refers_to;
+use phalanx_node_control::volumes::{node_of, refers_to};
 use phalanx_objects::{ApiObject, EventType};
+use phalanx_pods::volumes::is_replicated;
 use tokio::time::Instant;
 
 use super::error::Failure;
-use super::{TICK, VolumeData, core};
+use super::{TICK, VolumeData, core, replicated};
 use crate::jobs::{Job, Report};
 use crate::vault::Repository;
 
@@ -189,7 +190,12 @@ impl VolumeData {
 
         let mut to = None;
         let begun = self.change(None, volume, |stored: &mut PersistentVolume| {
-            let transfer = core::begun(stored, purpose, node, &parent, &suffix);
+            let own = replicated::file_system(stored);
+            if own.is_some() && node_of(stored) != Some(node) {
+                return false;
+            }
+
+            let transfer = core::begun(stored, purpose, node, own.as_ref().unwrap_or(&parent), &suffix);
             transfer.write_to(stored);
             to = Some(transfer.to);
             stored.metadata.deletion_timestamp.is_none()
@@ -271,6 +277,12 @@ impl VolumeData {
 
     pub(super) async fn abandon(&self, volume: &str, is_resumable: bool) -> Result<(), Status> {
         self.remember(volume, |memory| memory.next_removal = None);
+
+        // A failed copy would take the space of a replicated claim. In a restored cluster, it may be the current data.
+        let is_inside = self.cached(volume).is_some_and(|subject| is_replicated(&subject.volume));
+        if is_inside && !self.restore().await.is_some_and(|restore| restore.is_recent) {
+            return self.change_transfer(volume, core::dropped).await;
+        }
         self.change_transfer(volume, |transfer| core::abandoned(transfer, is_resumable, self.now_s())).await
     }
 

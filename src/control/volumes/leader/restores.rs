@@ -14,7 +14,7 @@ use phalanx_api::volume_data::{
     Arrival, DataState, DataStatus, MOVE_TO, Place, Purpose, RESTORE, RESTORE_NODE, Restore, RestoreSet, Transfer,
     annotation, is_being_filled,
 };
-use phalanx_pods::volumes::{SELECTED_NODE, is_made};
+use phalanx_pods::volumes::{is_made, is_replicated};
 use tokio::time::sleep;
 
 use super::error::Failure;
@@ -23,7 +23,7 @@ use super::pods::{has_running_container, is_pending};
 use super::records::{Subject, name, namespace};
 use super::sources::{Source, last_previous};
 use super::turns::Turn;
-use super::{TICK, VolumeData, WANTED_POLL, core};
+use super::{TICK, VolumeData, WANTED_POLL, core, replicated};
 use crate::jobs::{Cause, Job};
 
 /// How many previous directories a volume may have, for each claim of its set. A script may restore each in turn.
@@ -55,11 +55,14 @@ impl VolumeData {
         for part in &plan.parts {
             cancellations.push(Box::pin(self.while_requested(&part.subject, std::future::pending())));
         }
-        let result = tokio::select! {
+        let mut result = tokio::select! {
             biased;
             result = Box::pin(self.restore_parts(&plan.parts)) => result,
             (canceled, ..) = select_all(cancellations) => canceled,
         };
+        for part in &plan.parts {
+            result = self.blame_takeover(&part.subject, result).await;
+        }
         self.finish_restore(&plan, result).await
     }
 
@@ -171,19 +174,25 @@ impl VolumeData {
             }
         }
 
+        // From here on, a takeover corrects the prepared switches, which name a node.
+        for part in parts {
+            self.require_in_place(&part.subject).await?;
+        }
         self.commit_switch(&set).await?;
         Ok(messages)
     }
 
     /// The node that gets a claim's data.
     fn node_for(&self, part: &Part) -> Result<String, Failure> {
-        if is_being_filled(&part.subject.volume) {
-            return annotation(&part.claim.metadata, SELECTED_NODE).map(str::to_owned).ok_or(Failure::NoPod);
+        let volume = &part.subject.volume;
+        if is_being_filled(volume) {
+            return replicated::filling_node(volume, &part.claim).map(str::to_owned).ok_or(Failure::NoPod);
         }
 
         let old = part.subject.place()?.node;
         match annotation(&part.claim.metadata, RESTORE_NODE) {
             _ if self.nodes.exists(&old) => Ok(old),
+            _ if is_replicated(volume) => Err(Failure::NoPrimary(replicated::without_primary(volume, &part.claim))),
             Some(node) => Ok(node.to_owned()),
             None => Err(Failure::NodeRemoved(old)),
         }
@@ -257,7 +266,12 @@ impl VolumeData {
         let source = remote.as_ref().unwrap_or(&part.source);
         let message = match self.copy(source, &to, subject, claim).await {
             Err(failure) if *has_data && failure.cause() == Cause::NoSpace => {
-                return Err(Failure::NoRoomBeside { claim: name(&**claim).to_owned(), why: Box::new(failure) });
+                let claim = name(&**claim).to_owned();
+                let why = Box::new(failure);
+                return Err(match is_replicated(&subject.volume) {
+                    true => Failure::NoRoomInside { claim, why },
+                    false => Failure::NoRoomBeside { claim, why },
+                });
             }
             copied => copied?,
         };
@@ -297,7 +311,8 @@ impl VolumeData {
         for (index, Part { subject, claim, has_data, .. }) in plan.parts.iter().enumerate() {
             // A switch whose reply was lost has still happened. After the writes above, it can no longer happen.
             let current = self.read(subject.name()).await?;
-            let has_switched = current.is_some_and(|current| core::place_of(&current.volume) != subject.place().ok());
+            let has_switched =
+                current.zip(subject.place().ok()).is_some_and(|(now, old)| !core::is_at(&now.volume, &old));
             if has_switched && !has_data {
                 // A pod that has run before would keep waiting for the old directory.
                 self.replace_idle(claim, |pod| !is_pending(pod) && !has_running_container(pod)).await?;

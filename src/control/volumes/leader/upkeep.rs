@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use phalanx_api::Status;
-use phalanx_api::volume_data::{DATA_STATUS, DataState, DataStatus, Transfer, annotate, is_being_filled};
+use phalanx_api::volume_data::{DATA_STATUS, DataState, DataStatus, Place, Transfer, annotate, is_being_filled};
 use phalanx_objects::DeleteOptions;
+use phalanx_pods::volumes::is_replicated;
 use tokio::time::Instant;
 
 use super::error::Failure;
 use super::records::{Subject, name, namespace};
-use super::{TICK, VolumeData, core};
+use super::{TICK, VolumeData, core, replicated};
 use crate::jobs::{Job, PARTIAL};
 
 /// How often a directory that exists is checked again.
@@ -51,7 +52,7 @@ impl VolumeData {
         let all = Transfer::of(&subject.volume).map(|transfer| transfer.previous).unwrap_or_default();
         for from in all.into_iter().filter(|previous| !previous.is_renamed).map(|previous| previous.place) {
             let to = core::renamed(&from);
-            if self.nodes.exists(&from.node) {
+            if self.is_reachable(subject, &from) {
                 self.nodes
                     .ask(&from.node, &Job::Rename { from: from.path.clone().into(), to: to.path.clone().into() })
                     .await?;
@@ -62,6 +63,15 @@ impl VolumeData {
         Ok(())
     }
 
+    /// Whether a directory can still be changed, now or later. As with a deleted claim, a node that has left the cluster
+    /// keeps its own. That of a replicated volume outlives its node, and is erased with the volume.
+    fn is_reachable(&self, subject: &Subject, place: &Place) -> bool {
+        match is_replicated(&subject.volume) {
+            true => !core::is_ending(&subject.volume, subject.any_claim()),
+            false => self.nodes.exists(&place.node),
+        }
+    }
+
     pub(super) async fn remove_leftovers(&self, subject: &Subject) -> Result<(), Status> {
         if let Err(error) = self.rename_previous(subject).await {
             tracing::debug!(%error, "cannot rename a previous directory yet");
@@ -70,6 +80,7 @@ impl VolumeData {
         let Some(transfer) = Transfer::of(&subject.volume) else { return Ok(()) };
         // If the new node dies right after a move, the source is the best data that is left.
         let is_safe = match (subject.place(), subject.any_claim()) {
+            _ if is_replicated(&subject.volume) && is_being_filled(&subject.volume) => true,
             (Ok(place), Some(_)) => self.nodes.has(&place).await.unwrap_or(false),
             _ => true,
         };
@@ -79,8 +90,7 @@ impl VolumeData {
 
         let mut removed = Vec::new();
         for place in places {
-            // As with a deleted claim, a node that has left the cluster keeps its directory.
-            let result = match self.nodes.exists(&place.node) {
+            let result = match self.is_reachable(subject, &place) {
                 true => {
                     let job = Job::Remove { path: place.path.clone().into() };
                     self.nodes.run(&place.node, &job, REMOVAL_TIMEOUT).await.map(drop)
@@ -105,7 +115,10 @@ impl VolumeData {
     pub(super) async fn probe(&self, subject: &Subject, claim: &PersistentVolumeClaim) -> Result<(), Status> {
         let Ok(place) = subject.place() else { return Ok(()) };
         let has_node = self.nodes.exists(&place.node);
-        let exists = if has_node { self.nodes.has(&place).await.ok() } else { Some(false) };
+        let exists = match has_node {
+            true => self.nodes.has(&place).await.ok(),
+            false => (!replicated::has_successor(&subject.volume)).then_some(false),
+        };
 
         let pause = if exists == Some(true) { PROBE_INTERVAL } else { TICK };
         self.remember(subject.name(), |memory| memory.next_probe = Some(Instant::now() + pause));
@@ -118,6 +131,12 @@ impl VolumeData {
                 let node = &place.node;
                 let command = format!("phalanx volume restore {} -n {}", name(claim), namespace(claim));
                 let message = match has_node {
+                    true if is_replicated(&subject.volume) => format!(
+                        "its volume has no directory {}. Get its latest backup with `{command}`, or start without its \
+                         data with `{command} --empty`",
+                        place.path
+                    ),
+                    false if is_replicated(&subject.volume) => replicated::without_primary(&subject.volume, claim),
                     true => format!(
                         "{node} has no directory {}. Mount its disk, get its latest backup with `{command}`, or \
                          start without its data with `{command} --empty`",

@@ -1,7 +1,8 @@
 //! The directories in which backups set files aside. All functions block.
 //!
 //! Each is beside its volume, where reflinks can work, and is locked while its job lasts. So one without a lock was left
-//! by a process that was killed, whichever node of the machine that was.
+//! by a process that was killed, whichever node of the machine that was. That of a replicated volume is on the node's own
+//! disk, because it would otherwise take the claim's space.
 
 use std::fs::{self, DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt;
@@ -10,6 +11,7 @@ use std::sync::Arc;
 
 use rustix::fs::{FlockOperation, flock};
 
+use super::mounts::mount_point;
 use super::{JobError, Machine};
 
 const PREFIX: &str = ".aside-";
@@ -24,7 +26,11 @@ pub(super) struct Aside {
 
 impl Aside {
     pub fn create(volume: &Path, machine: Arc<dyn Machine>) -> Result<Self, JobError> {
-        let path = volume.with_file_name(format!("{PREFIX}{}", uuid::Uuid::new_v4().simple()));
+        let own_disk = mount_point(volume).and_then(|_| machine.volume_directory());
+        let parent = own_disk.unwrap_or_else(|| volume.with_file_name(""));
+        remove_leftovers(&parent, &*machine);
+
+        let path = parent.join(format!("{PREFIX}{}", uuid::Uuid::new_v4().simple()));
         // Only the mode keeps the machine's users away from the copies, which may be setuid.
         DirBuilder::new().mode(0o700).create(&path).map_err(JobError::at(&path))?;
 

@@ -138,7 +138,7 @@ impl Worker {
         into: Target,
         canceled: &CancellationToken,
     ) -> Result<Incoming, JobError> {
-        let draft = self.draft(into.path).await?;
+        let draft = self.draft(&into).await?;
 
         let deadline = Instant::now() + CONNECT_TIMEOUT;
         self.machine.connect(from);

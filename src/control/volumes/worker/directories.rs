@@ -4,9 +4,9 @@
 //! copy is `.NAME.partial`. A directory that a restore has replaced becomes `.NAME.previous`.
 
 use std::collections::HashSet;
-use std::fs::{self, DirBuilder};
+use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Component, Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
@@ -14,7 +14,7 @@ use phalanx_sys::files::sync_directory;
 use tokio::sync::OwnedMutexGuard;
 
 use super::{JobError, Machine, Reserve};
-use crate::jobs::partial_of;
+use crate::jobs::{Target, partial_of};
 
 /// The most directories that one search reports.
 const FOUND_MAX: usize = 100;
@@ -24,13 +24,21 @@ pub(super) struct Draft {
     path: PathBuf,
     parent: PathBuf,
     pub partial: PathBuf,
+    is_alone: bool,
     _guard: OwnedMutexGuard<()>,
 }
 
 impl Draft {
     /// `guard` is the lock of the partial copy.
-    pub fn new(path: PathBuf, guard: OwnedMutexGuard<()>) -> Self {
-        Self { parent: path.with_file_name(""), partial: partial_of(&path), path, _guard: guard }
+    pub fn new(into: &Target, guard: OwnedMutexGuard<()>) -> Self {
+        let path = into.path.clone();
+        Self {
+            parent: path.with_file_name(""),
+            partial: partial_of(&path),
+            path,
+            is_alone: into.is_alone,
+            _guard: guard,
+        }
     }
 
     /// Creates the partial copy, unless it exists. Returns the space that must stay free.
@@ -41,6 +49,9 @@ impl Draft {
 
         // The parent's mode is all that keeps the machine's users out of the volumes.
         DirBuilder::new().recursive(true).mode(0o700).create(&self.partial).map_err(JobError::at(&self.partial))?;
+        if self.is_alone {
+            return Ok(Reserve { eviction_bytes: 0, margin_bytes: 0 });
+        }
         machine.reserve(&self.partial).map_err(JobError::at(&self.partial))
     }
 
@@ -81,6 +92,16 @@ pub(super) fn check(path: &Path) -> Result<(), JobError> {
 pub(super) fn exists(path: &Path) -> Result<bool, JobError> {
     check(path)?;
     path.try_exists().map_err(JobError::at(path))
+}
+
+/// Creates a directory durably, unless it exists. Any user of any container may write to it.
+pub(super) fn create(path: &Path) -> Result<(), JobError> {
+    if !exists(path)? {
+        fs::create_dir(path).map_err(JobError::at(path))?;
+    }
+
+    let opened = fs::set_permissions(path, Permissions::from_mode(0o777)).and_then(|()| File::open(path)?.sync_all());
+    opened.and_then(|()| sync_directory(&path.with_file_name(""))).map_err(JobError::at(path))
 }
 
 /// Returns a directory's inode number and, because that can be reused, the time of its creation.

@@ -7,9 +7,10 @@ mod copies;
 mod deleted;
 mod directories;
 mod moments;
+mod mounts;
 
 use std::any::Any;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
@@ -24,6 +25,7 @@ use self::copies::Offer;
 pub use self::deleted::DeletedData;
 use self::directories::Draft;
 use self::moments::Obstacle;
+use self::mounts::{Pins, mount_point};
 pub use crate::jobs::Execution;
 use crate::jobs::{Cause, Inbox, Job, Outbox, PATH, Report, Target, partial_of};
 use crate::restic::{self, ResticError};
@@ -98,6 +100,8 @@ enum JobError {
     NotVolume(PathBuf),
     #[error("the directory {} does not exist; mount its disk", .0.display())]
     Missing(PathBuf),
+    #[error("the replicated volume is not mounted here at the moment; try again, or see `phalanx why` for its claim")]
+    NotMounted,
     #[error("an earlier attempt has left the complete copy {}; try again, and delete that if you do not need it", .0.display())]
     Taken(PathBuf),
     #[error("the copy is not verified")]
@@ -140,7 +144,7 @@ impl JobError {
 
     fn cause(&self) -> Cause {
         match self {
-            Self::Source { .. } | Self::Interrupted(_) => Cause::Connection,
+            Self::Source { .. } | Self::Interrupted(_) | Self::NotMounted => Cause::Connection,
             Self::Tree(TreeError::Stream(_)) => Cause::Connection,
             Self::Restic(ResticError::Vault(error)) if error.is_connection() => Cause::Connection,
             Self::Restic(ResticError::Vault(error)) if error.concerns_repository() => Cause::Repository,
@@ -229,6 +233,18 @@ impl Worker {
         }
 
         let job: Job = serde_json::from_slice(header).map_err(io::Error::from)?;
+        let mounts: BTreeSet<PathBuf> = job.directories().into_iter().filter_map(|path| mount_point(path)).collect();
+        if mounts.is_empty() {
+            return Box::pin(self.run_job(job, inbox, outbox)).await;
+        }
+
+        let pins = blocking(move || Pins::new(mounts)).await?;
+        let result = Box::pin(self.run_job(job, inbox, outbox)).await;
+        blocking(move || pins.check()).await?;
+        result
+    }
+
+    async fn run_job(&self, job: Job, inbox: &mut Inbox, outbox: &mut Outbox) -> Result<Report, JobError> {
         if let Job::Pull { from, ticket, into } = job {
             return self.pull(&from, ticket, into, inbox, outbox).await;
         }
@@ -277,6 +293,7 @@ impl Worker {
                 blocking(move || directories::identify(&path)).await.map(Report::Identity)
             }
             Job::Rename { from, to } => blocking(move || directories::rename(&from, &to)).await.map(|()| Report::Done),
+            Job::Create { path } => blocking(move || directories::create(&path)).await.map(|()| Report::Done),
             Job::CheckImages(images) => {
                 let check = move || images.iter().try_for_each(|image| machine.check_image(image));
                 blocking(move || check().map_err(JobError::Image)).await.map(|()| Report::Done)
@@ -291,7 +308,7 @@ impl Worker {
         into: Target,
         is_needed: bool,
     ) -> Result<Report, JobError> {
-        let draft = self.draft(into.path).await?;
+        let draft = self.draft(&into).await?;
         let machine = self.machine.clone();
         let (draft, reserve_bytes) = blocking(move || {
             let reserve = draft.begin_empty(&*machine)?;
@@ -307,10 +324,10 @@ impl Worker {
         Ok(Report::Done)
     }
 
-    async fn draft(&self, path: PathBuf) -> Result<Draft, JobError> {
-        directories::check(&path)?;
-        let guard = self.lock(&partial_of(&path)).await?;
-        Ok(Draft::new(path, guard))
+    async fn draft(&self, into: &Target) -> Result<Draft, JobError> {
+        directories::check(&into.path)?;
+        let guard = self.lock(&partial_of(&into.path)).await?;
+        Ok(Draft::new(into, guard))
     }
 
     /// Waits until no other job changes this directory. A canceled job's thread may still be finishing a write.

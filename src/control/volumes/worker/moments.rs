@@ -10,7 +10,7 @@ use phalanx_api::volume_data::{BACKUP_COMMAND, BACKUP_PAUSE, BACKUP_STOP, Snapsh
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use super::aside::{self, Aside};
+use super::aside::Aside;
 use super::{JobError, Machine, Worker, blocking, existing};
 use crate::jobs::{Backup, Inbox, Moment, Outbox, Report};
 use crate::restic::{self, Flaw, ResticError, Saved};
@@ -283,7 +283,6 @@ impl Taker {
         let mut shadows = Vec::new();
         let mut rooms = Vec::new();
         for (path, baseline) in volumes {
-            aside::remove_leftovers(&path.with_file_name(""), &*self.machine);
             let aside = Aside::create(&path, self.machine.clone())?;
             let reserve_bytes = self.machine.reserve(&aside.path).map_err(JobError::at(&aside.path))?.total_bytes();
 

@@ -130,6 +130,7 @@ impl Worker {
             Job::IsUsed { claim, .. } => return Ok(Report::Answer(self.is_used(&claim))),
             Job::Find { claim, .. } => return Ok(Report::Found(self.find(&claim))),
             Job::Execute(_) | Job::CheckImages(_) | Job::Pull { .. } | Job::BackupMoment(_) => {}
+            Job::Create { .. } => return Err("the model has no replicated volumes"),
             Job::Deleted(_) => return Ok(Report::Answer(false)),
         }
         Ok(Report::Done)
