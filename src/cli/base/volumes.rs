@@ -151,6 +151,11 @@ pub fn local_claims(claims: &[Value], volumes: &[Value], classes: &[Value]) -> V
     claims.iter().filter_map(local).collect()
 }
 
+/// The names of the classes whose claims can be filled from a backup.
+pub fn built_in_classes(classes: &[Value]) -> Vec<&str> {
+    classes.iter().filter(|class| is_built_in(str_at(class, "/provisioner"))).map(meta::name).collect()
+}
+
 /// Joins the first few names, and counts the others.
 pub fn some_of(names: &[String]) -> String {
     match names.split_at_checked(NAMED_MAX) {

@@ -1,4 +1,4 @@
-//! `phalanx volume`: lists, backs up, verifies, restores and moves local-path volumes.
+//! `phalanx volume`: lists, backs up, verifies, restores and moves local-path and replicated volumes.
 //!
 //! The leader does the work. A command sets a request as an annotation, waits until the leader has removed it, and
 //! reads the result from the claim. So the work continues without the command, and repeating the command resumes the
@@ -198,6 +198,7 @@ mod tests {
             "move --from node/n1 --to n2",
             "move --from n1 --cancel",
             "restore a --into b --snapshot 0123abcd --node n1",
+            "restore a --into b --storage-class replicated",
             "restore a --empty",
             "restore --missing -A --node n1",
             "restore a --replace --snapshot 0123abcd",
@@ -216,6 +217,9 @@ mod tests {
             "backup ..",
             "restore",
             "restore a -A",
+            "restore a --storage-class replicated",
+            "restore a --replace --storage-class replicated",
+            "restore --missing --storage-class replicated",
             "restore a --missing",
             "restore a --snapshot nothing",
             "restore a --into b --empty",

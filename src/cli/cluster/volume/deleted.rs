@@ -78,6 +78,13 @@ pub(super) async fn choose(
     }
 
     let namespace = &client.namespace;
+    if !deleted::await_keeping(client, namespace, claim).await {
+        return Err(CliError::new(format!(
+            "the data of the deleted claim {claim} is still being copied out of its replicated volume; try again later, \
+             or select a backup with --snapshot"
+        )));
+    }
+
     let found = deleted::read_if_served(client, namespace, Some(claim), Reach::Own).await?;
     if found.items.is_empty() {
         let all = deleted::read_if_served(client, namespace, Some(claim), Reach::AllPredecessors).await?;

@@ -107,6 +107,20 @@ async fn select(client: &ApiClient, args: &MoveArgs) -> Result<Vec<Selected>, Cl
         let is_filling =
             volume.transfer.as_ref().is_some_and(|of| of.purpose == Purpose::Fill && of.phase != Phase::Finished);
         match volume.claim.clone() {
+            _ if volume.replication.is_some() && args.from.is_some() => {
+                warn(&format!(
+                    "Note: {} is replicated, and was skipped; `phalanx drain` hands it over",
+                    volume.label()
+                ));
+            }
+            _ if volume.replication.is_some() => {
+                return Err(CliError::new(format!(
+                    "{} is replicated, so nothing was moved; `phalanx drain {}` hands it over to its standby, and \
+                     `phalanx volume restore --into` with --storage-class copies it into another class",
+                    volume.label(),
+                    volume.node
+                )));
+            }
             Some(_) if is_filling => {
                 let label = volume.label();
                 return Err(CliError::new(format!(

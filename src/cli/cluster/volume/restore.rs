@@ -5,6 +5,7 @@ mod set;
 
 use clap::{ArgGroup, Args};
 use jiff::Timestamp;
+use phalanx_api::replication::{SITES, Sites};
 use phalanx_api::volume_data::{
     ALONE, BACKUP_GROUP, BACKUP_KIND, Catalog, DataState, OwnLineage, RESTORE, RESTORE_NODE, Snapshot,
 };
@@ -12,7 +13,7 @@ use phalanx_cli_base::CliError;
 use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::error::{println, warn};
 use phalanx_cli_base::progress::Progress;
-use phalanx_cli_base::text::{counted, harmless};
+use phalanx_cli_base::text::{counted, harmless, list_at};
 use phalanx_cli_base::volumes::{self, LocalClaim};
 use serde_json::{Value, json};
 use tokio::time::sleep;
@@ -46,6 +47,10 @@ pub(super) struct RestoreArgs {
     /// Create a claim with this name from the backup
     #[arg(long, value_name = "NEW", value_parser = claim_name, conflicts_with_all = ["from_directory", "empty", "undo", "cancel"])]
     into: Option<String>,
+
+    /// With --into, the StorageClass of the new claim [default: that of the original]
+    #[arg(long, value_name = "CLASS", requires = "into", conflicts_with_all = ["replace", "missing", "from_directory", "empty", "undo", "cancel"])]
+    storage_class: Option<String>,
 
     /// The data, as listed by `phalanx volume backups` or `phalanx volume list --deleted` [default: the latest]
     #[arg(long, value_name = "ID", value_parser = snapshot_id)]
@@ -105,6 +110,10 @@ pub(super) async fn run(client: &ApiClient, mut args: RestoreArgs) -> Result<(),
         }
     }
 
+    if let Some(class) = &args.storage_class {
+        require_built_in(client, class).await?;
+    }
+
     if let Some(claim) = &args.claim
         && args.snapshot.is_none()
         && (args.replace || args.into.is_some())
@@ -121,7 +130,7 @@ pub(super) async fn run(client: &ApiClient, mut args: RestoreArgs) -> Result<(),
         if let Some(new) = &args.into {
             // On its own node, the directory is only renamed.
             let node = args.node.as_deref().unwrap_or(&kept.node);
-            post_claim(client, new, &kept.snapshot, Some(node)).await?;
+            post_claim(client, new, &kept.snapshot, Some(node), &args).await?;
             return await_claim(client, new, node, &format!("the deleted claim {}", harmless(&kept.snapshot.claim)))
                 .await;
         }
@@ -169,7 +178,7 @@ async fn create(client: &ApiClient, claim: &str, new: &str, args: &RestoreArgs) 
         }
     }
 
-    post_claim(client, new, snapshot, args.node.as_deref()).await?;
+    post_claim(client, new, snapshot, args.node.as_deref(), args).await?;
     if !args.alone {
         for warning in set::not_restored(&catalog, snapshot, &client.namespace) {
             warn(&format!("Warning: {}", harmless(&warning)));
@@ -183,8 +192,32 @@ async fn create(client: &ApiClient, claim: &str, new: &str, args: &RestoreArgs) 
     }
 }
 
-async fn post_claim(client: &ApiClient, new: &str, snapshot: &Snapshot, node: Option<&str>) -> Result<(), CliError> {
-    let object = new_claim(new, snapshot, node);
+/// Fails unless a class exists and can be filled from a backup. Passes if the user may not list classes.
+async fn require_built_in(client: &ApiClient, name: &str) -> Result<(), CliError> {
+    let classes = match client.get(volumes::CLASSES_PATH).await {
+        Err(CliError::Server { code: 403, .. }) => return Ok(()),
+        classes => classes?,
+    };
+
+    let names = volumes::built_in_classes(list_at(&classes, "/items"));
+    match names.contains(&name) {
+        true => Ok(()),
+        false => Err(CliError::new(format!("cannot restore into the class {name:?}; use one of {}", names.join(", ")))),
+    }
+}
+
+async fn post_claim(
+    client: &ApiClient,
+    new: &str,
+    snapshot: &Snapshot,
+    node: Option<&str>,
+    args: &RestoreArgs,
+) -> Result<(), CliError> {
+    let mut object = new_claim(new, snapshot, node);
+    if let Some(class) = &args.storage_class {
+        object["spec"]["storageClassName"] = json!(class);
+    }
+
     let key = format!("{}/{new}", client.namespace);
     match client.post(&volumes::claims_path(Some(&client.namespace)), &object).await {
         Err(error) if error.is_already_exists() => {
@@ -215,6 +248,14 @@ async fn await_claim(client: &ApiClient, new: &str, node: &str, source: &str) ->
         if let Some(why) = claim.message_if(DataState::Failed).or(claim.message_if(DataState::Missing)) {
             drop(progress);
             return fail_for(&[format!("{key}: {why}; this is retried until you delete that claim")]);
+        }
+        if let Ok(Sites::Missing(why)) =
+            serde_json::from_str(phalanx_api::meta::annotation(&object, SITES).unwrap_or_default())
+        {
+            drop(progress);
+            return fail_for(&[format!(
+                "{key} cannot be replicated: {why}; this is retried until you delete that claim"
+            )]);
         }
         // The leader removes the annotation if it names no node.
         if phalanx_api::meta::annotation(&object, SELECTED_NODE).is_none() {

@@ -1,6 +1,6 @@
 //! Brings a deleted claim back with its data, or in a state in which its pods wait. It never gets an empty volume.
 //!
-//! A local-path claim asks the leader for the data that its node has kept. Any other claim names its old volume.
+//! A local-path or replicated claim asks the leader for the data that its node has kept. Any other claim names its old volume.
 
 use std::time::Duration;
 
@@ -49,6 +49,8 @@ pub(super) fn resource() -> Resource {
 /// Creates the claim `then`, which has been deleted since.
 pub(super) async fn create(client: &ApiClient, trial: Trial, then: &Value) -> Result<Created, CliError> {
     let resource = resource();
+    // If this takes too long, the leader reports that, and the claim waits.
+    deleted::await_keeping(client, meta::namespace(then), meta::name(then)).await;
     let kept = kept(client, then).await?;
     let volume_name = str_at(then, "/spec/volumeName");
     let mut new = past::as_new_object(then.clone());
@@ -163,7 +165,7 @@ async fn kept(client: &ApiClient, then: &Value) -> Result<Option<DeletedClaim>, 
     Ok(found.items.into_iter().find(|kept| kept.snapshot.claim_uid == meta::uid(then)))
 }
 
-/// Whether the claim had a local-path volume that was deleted with it.
+/// Whether the claim had a local-path or replicated volume that was deleted with it.
 async fn has_local_data(client: &ApiClient, then: &Value, volume: Option<&Value>) -> Result<bool, CliError> {
     let classes = readable(client, CLASSES_PATH).await?.unwrap_or_default();
     let local = local_claims(std::slice::from_ref(then), &[], list_at(&classes, "/items"));
