@@ -12,6 +12,7 @@ use phalanx_pods::ties::Tie;
 use serde_json::{Value, json};
 
 use crate::ports::Observed;
+use crate::replication::Replication;
 use crate::text::{self, list_at, str_at};
 use crate::waits::Waits;
 
@@ -39,6 +40,7 @@ pub struct Facts {
     pub waits: Waits,
     /// What ties each pod on a silent node to it, by the pod's name. A pod is absent if that is unknown.
     pub ties: HashMap<String, Option<Tie>>,
+    pub replication: Replication,
     /// The last log output, by pod and container name.
     pub logs: HashMap<(String, String), String>,
     /// The object's history events, oldest first.

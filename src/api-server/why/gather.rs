@@ -5,6 +5,7 @@
 
 mod classes;
 pub mod observe;
+mod replication;
 pub mod survey;
 mod ties;
 mod waits;
@@ -235,6 +236,7 @@ impl<A: Api> Seen<'_, A> {
         facts.classes = Box::pin(self.classes(&facts)).await;
         facts.waits = Box::pin(self.waits(&facts)).await;
         facts.ties = Box::pin(self.ties(&facts)).await;
+        facts.replication = Box::pin(self.replication(&facts)).await;
         facts.observed = self.observe(&facts).await;
         if let Some(gap) = &facts.observed.gap {
             self.note(format!("Ports were not checked: {gap}"));

@@ -6,7 +6,7 @@
 //!                              ├── pod, placement, container, image, completion
 //!                              ├── workload, rollback, daemonset, deadlock, schedule, autoscaler
 //!                              ├── service, ingress, ports, webhook
-//!                              ├── storage, volume_data
+//!                              ├── storage, volume_data, replication, copies, majority
 //!                              └── node, actors, limits, disk_space, ending, conditions, symptoms
 //! ```
 //! [`Facts`] holds the object with its pods, events, nodes, policies, log tails and history. A [`Told`] is one finding.
@@ -24,6 +24,7 @@ mod autoscaler;
 mod completion;
 mod conditions;
 mod container;
+pub mod copies;
 mod daemonset;
 mod deadlock;
 mod disk_space;
@@ -38,12 +39,14 @@ mod image_volumes;
 mod ingress;
 mod last_words;
 mod limits;
+pub mod majority;
 mod network;
 mod node;
 mod overloads;
 mod placement;
 mod pod;
 mod ports;
+mod replication;
 mod reported;
 mod rollback;
 mod schedule;

@@ -23,7 +23,7 @@ use crate::facts::{Facts, Finding, Role, condition, flag, is_ready, is_responsiv
 use crate::text::{self, because, counted, list_at, str_at};
 use crate::{
     advice, completion, conditions, container, deadlock, ending, events, image, limits, network, node, placement,
-    storage, volume_data,
+    replication, storage, volume_data,
 };
 
 /// Whether the pod is healthy: running and ready, or finished with success, and not being deleted.
@@ -133,7 +133,7 @@ pub fn findings(pod: &Value, facts: &Facts) -> Vec<Finding> {
         _ => {}
     }
     if str_at(pod, "/status/phase") == "Pending"
-        && let Some(finding) = volume_data::of_pod(pod, facts)
+        && let Some(finding) = volume_data::of_pod(pod, facts).or_else(|| replication::of_pending(pod, facts))
     {
         return vec![finding];
     }
@@ -171,6 +171,10 @@ pub fn findings(pod: &Value, facts: &Facts) -> Vec<Finding> {
 
 fn unscheduled(pod: &Value, facts: &Facts) -> Finding {
     let finding = deadlock::surge(pod, facts).unwrap_or_else(|| placement::finding(pod, facts));
+    if let Some(told) = replication::on_silent_node(pod, &finding.obstacle, facts) {
+        return told.by(finding.evidence);
+    }
+
     let Some(Some(tie @ Tie::Volume(_))) = facts.ties.get(text::name(pod)) else { return finding };
     let told = tied(pod, &finding.obstacle, tie, facts).by(finding.evidence);
 
@@ -213,6 +217,10 @@ fn leaves(pod: &Value, facts: &Facts) -> Finding {
     }
 
     let silent = format!("It should have terminated {late} ago, but its node {node} is not responding.");
+    if let Some(finding) = replication::on_silent_node(pod, &silent, facts) {
+        return finding;
+    }
+
     match facts.ties.get(text::name(pod)) {
         // Nothing needs to replace a pod without a controller, or that of a DaemonSet.
         Some(Some(tie)) if *tie != Tie::NoController && !is_of_node(pod) => tied(pod, &silent, tie, facts),
@@ -296,6 +304,9 @@ fn on_silent_node(pod: &Value, silent: &str, facts: &Facts) -> Finding {
     let node = str_at(pod, "/spec/nodeName");
     if is_of_node(pod) {
         return Finding::new(silent).helped_by(node::return_of(node, facts.node(node)));
+    }
+    if let Some(finding) = replication::on_silent_node(pod, silent, facts) {
+        return finding;
     }
 
     let unchecked = match (facts.ties.get(text::name(pod)), claims(pod).next()) {

@@ -12,13 +12,17 @@ use serde_json::Value;
 
 use crate::facts::{Facts, Finding, Role, condition, flag, named, stated, written};
 use crate::text::{self, because, list_at, scalar, str_at};
-use crate::{advice, container, events, node, pod};
+use crate::{advice, container, events, node, pod, replication};
 
 /// The node label that local volumes use in their node affinity.
 pub const HOSTNAME: &str = "kubernetes.io/hostname";
 const REUSE: &str = "to bind a claim to that volume and its old data, remove spec.claimRef from the volume";
 
 pub fn claim(object: &Value, facts: &Facts) -> Option<Finding> {
+    if let Some(finding) = replication::claim(object, facts) {
+        return Some(finding);
+    }
+
     let phase = str_at(object, "/status/phase");
     if phase == "Bound" {
         let unreachable =

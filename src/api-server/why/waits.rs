@@ -57,7 +57,7 @@ impl Waits {
     }
 }
 
-fn length(wait: Duration) -> String {
+pub fn length(wait: Duration) -> String {
     match wait.as_secs() {
         seconds @ ..120 => format!("{seconds} s"),
         seconds => format!("about {} min", seconds.saturating_add(30) / 60),

@@ -19,7 +19,7 @@ use crate::cluster::{Replica, ReplicaId, key};
 use crate::platform::{has_spare_server, more_servers};
 use crate::recovery::{Fate, Obstacle, Planner};
 use crate::scenario::Scenario;
-use crate::{Cause, Line, Outcome, Remedy, Subject, volumes};
+use crate::{Cause, Line, Outcome, Remedy, Subject, replication, volumes};
 
 pub fn outcome(scenario: &Scenario<'_>, id: ReplicaId, fate: &Fate) -> Outcome {
     let replica = &scenario.cluster.replicas[id];
@@ -42,9 +42,8 @@ pub fn line(scenario: &Scenario<'_>, id: ReplicaId, fate: &Fate, planner: &mut P
         let reason = format!("{} has a higher priority, and takes its room", scenario.cluster.replicas[by].workload);
         return line(Cause::Capacity, &reason).remedied(more_room());
     }
-    let tie = tie(scenario, replica);
-    if let Some(tie @ Tie::Volume(_)) = &tie {
-        return of_volume(replica, tie);
+    if let Some(line) = of_volumes(scenario, replica) {
+        return line;
     }
 
     match replica.workload.kind.as_str() {
@@ -56,7 +55,7 @@ pub fn line(scenario: &Scenario<'_>, id: ReplicaId, fate: &Fate, planner: &mut P
         _ => {}
     }
 
-    match &tie {
+    match &tie(scenario, replica) {
         Some(tie @ Tie::NoController) => {
             return line(Cause::Class, &tie.to_string()).remedied(Remedy::manual("run it as a Deployment"));
         }
@@ -74,10 +73,13 @@ pub fn line(scenario: &Scenario<'_>, id: ReplicaId, fate: &Fate, planner: &mut P
     let basic = if is_hindered { planner.obstacle(scenario, id) } else { None };
 
     match basic.as_ref().or(fate.obstacle.as_ref()) {
-        None => {
-            let (reason, remedy) = class(scenario, replica);
-            line(Cause::Class, &reason).remedied(remedy)
-        }
+        None => match replication::takeover(scenario, replica.pod) {
+            Some(Ok(takeover)) => line(Cause::Volume, &format!("{} takes over its volumes", takeover.to)),
+            _ => {
+                let (reason, remedy) = class(scenario, replica);
+                line(Cause::Class, &reason).remedied(remedy)
+            }
+        },
         Some(Obstacle::Pinned) => line(Cause::Placement, &Tie::NodeName.to_string())
             .remedied(Remedy::manual("remove nodeName from its template")),
         Some(Obstacle::Rejected(why)) => {
@@ -117,9 +119,14 @@ pub fn tie(scenario: &Scenario<'_>, replica: &Replica<'_>) -> Option<Tie> {
     ties::tie(replica.pod, &surroundings)
 }
 
-/// The line of a replica whose data is on the machine.
-pub fn of_volume(replica: &Replica<'_>, tie: &Tie) -> Line {
-    Line::new(&replica.workload, Outcome::DownUntilReturn, Cause::Volume, tie.to_string()).remedied(replicate())
+/// The line of a replica whose data stays on the machine.
+pub fn of_volumes(scenario: &Scenario<'_>, replica: &Replica<'_>) -> Option<Line> {
+    let (reason, remedy) = match (replication::takeover(scenario, replica.pod), tie(scenario, replica)) {
+        (Some(Err(refusal)), _) => refusal.words(&replica.workload.namespace),
+        (_, Some(tie @ Tie::Volume(_))) => (tie.to_string(), replicate()),
+        _ => return None,
+    };
+    Some(Line::new(&replica.workload, Outcome::DownUntilReturn, Cause::Volume, reason).remedied(remedy))
 }
 
 pub fn for_webhook(scenario: &Scenario<'_>, backend: Option<ReplicaId>) -> Remedy {

@@ -3,8 +3,8 @@
 //! ```text
 //!   Api ──gather──▶ Facts ──▶ Cluster ──for each machine──▶ Scenario ──▶ Recovery ──▶ lines ──▶ Forecast
 //!                                        timing: when a pod is replaced ─┤            ├─ explain: reason, remedy
-//!                                        webhooks, images, volumes ──────┘            ├─ promises: declared needs
-//!                                                                                     ├─ dependencies: depends_on
+//!                                        webhooks, images, volumes ──────┤            ├─ promises: declared needs
+//!                                        replication: takeovers, pauses ─┘            ├─ dependencies: depends_on
 //!                                                                                     └─ platform: quorum, addresses
 //! ```
 //! The forecast runs the cluster's own decisions on a copy of its objects: the workload classes, the verdicts on a silent
@@ -18,10 +18,10 @@ mod explain;
 mod facts;
 mod images;
 mod lines;
-mod majority;
 mod platform;
 mod promises;
 mod recovery;
+mod replication;
 mod report;
 mod scenario;
 #[cfg(test)]

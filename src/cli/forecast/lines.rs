@@ -16,9 +16,10 @@ use crate::explain::{self, outcome};
 use crate::platform::more_servers;
 use crate::promises::{Needs, Stopped, in_order};
 use crate::recovery::{Planner, Recovery};
+use crate::report::worsen;
 use crate::scenario::Scenario;
 use crate::webhooks::{self, LostHook};
-use crate::{Cause, Line, Outcome, Remedy, Subject};
+use crate::{Cause, Line, Outcome, Remedy, Subject, replication};
 
 /// The label with the ordinal of a StatefulSet's pod.
 const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
@@ -27,6 +28,10 @@ pub fn of_pods(scenario: &Scenario<'_>, needs: &Needs, planner: &mut Planner) ->
     let unready = &scenario.cluster.unready;
     let (mut lines, stopped, preempted) =
         if scenario.has_quorum { with_quorum(scenario, planner) } else { without_quorum(scenario) };
+
+    for line in replication::pauses(scenario) {
+        worsen(&mut lines, line);
+    }
 
     lines.retain(|line| !unready.contains(&line.subject));
     lines.extend(unready.iter().map(|workload| {
@@ -112,7 +117,7 @@ impl Lines<'_> {
         });
         let stay = stays.min()??;
 
-        match scenario.timing.deletion(replica.pod) {
+        match scenario.deletion(replica.pod) {
             Some((at, Action::Remove)) => Some(stay.min(scenario.down_for(at))),
             _ => Some(stay),
         }
@@ -261,10 +266,7 @@ fn without_quorum(scenario: &Scenario<'_>) -> (Vec<Line>, Stopped, Preempted) {
         lines.push(if stopped.iter().any(|replica| replica.node != scenario.name) {
             down("fenced pods stop without a quorum")
         } else if remaining == 0 {
-            match explain::tie(scenario, first) {
-                Some(tie @ Tie::Volume(_)) => explain::of_volume(first, &tie),
-                _ => down("nothing is replaced without a quorum"),
-            }
+            explain::of_volumes(scenario, first).unwrap_or_else(|| down("nothing is replaced without a quorum"))
         } else if stopped.iter().any(|replica| !replica.services.is_empty()) {
             down("in part: without a quorum, its lost replicas keep getting requests")
         } else {

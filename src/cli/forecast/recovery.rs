@@ -11,7 +11,7 @@ use phalanx_failover::verdict::Action;
 use phalanx_pods::class::{classify, is_replica};
 use phalanx_pods::devices::device_claims;
 use phalanx_pods::failover::{REPLACES, replaces};
-use phalanx_pods::requests::PodInfo;
+use phalanx_pods::requests::{PodInfo, Term};
 use phalanx_pods::volumes::VolumeView;
 use phalanx_scheduler::core::{NodeIndex, Snapshot};
 use phalanx_scheduler::fit::Unschedulable;
@@ -21,7 +21,7 @@ use crate::cluster::{Replica, ReplicaId, key, label};
 use crate::scenario::Scenario;
 use crate::timing::probe_delay;
 use crate::webhooks::{self, LostHook};
-use crate::{Facts, images, volumes};
+use crate::{Facts, images, replication, volumes};
 
 /// What becomes of each replica that is lost or preempted.
 #[derive(Default)]
@@ -137,7 +137,13 @@ impl Planner {
             return Err(Obstacle::Unpredictable("it has no replica on another node".to_owned()));
         }
 
-        let read = || read_replacement(&scenario.cluster.replicas[id], &self.snapshot, &self.volumes);
+        let replica = &scenario.cluster.replicas[id];
+        if let Some(Ok(takeover)) = replication::takeover(scenario, replica.pod) {
+            // It is not cached, because the volumes are there only in this scenario.
+            return read_replacement(replica, &self.snapshot, &self.volumes, Some(takeover.to));
+        }
+
+        let read = || read_replacement(replica, &self.snapshot, &self.volumes, None);
         self.replacements.entry(id).or_insert_with(read).clone()
     }
 
@@ -171,10 +177,13 @@ impl Vacancy {
         // An evicted pod keeps its name until its node returns, and a StatefulSet waits for that name.
         let is_succeeded = |action: Action| template.is_some() && (is_replica(pod) || action == Action::Remove);
 
+        // An extra replica could not start before a takeover either.
+        let extra_at = scenario.timing.extra(pod, classify(pod, scenario.cluster).class());
+
         Self {
             id,
-            extra_at: scenario.timing.extra(pod, classify(pod, scenario.cluster).class()),
-            successor_at: scenario.timing.deletion(pod).filter(|(_, action)| is_succeeded(*action)).map(|(at, _)| at),
+            extra_at: extra_at.filter(|_| replication::takeover(scenario, pod).is_none()),
+            successor_at: scenario.deletion(pod).filter(|(_, action)| is_succeeded(*action)).map(|(at, _)| at),
         }
     }
 }
@@ -196,7 +205,7 @@ impl<'a> Run<'a> {
     fn play(&mut self) {
         let scenario = self.scenario;
         let pods = scenario.lost.iter().map(|id| scenario.cluster.replicas[*id].pod);
-        let mut deletions: Vec<_> = pods.filter_map(|pod| Some((pod, scenario.timing.deletion(pod)?))).collect();
+        let mut deletions: Vec<_> = pods.filter_map(|pod| Some((pod, scenario.deletion(pod)?))).collect();
 
         self.waiting.retain(|vacancy| vacancy.extra_at.or(vacancy.successor_at).is_some());
         self.times.extend(self.waiting.iter().filter_map(|vacancy| vacancy.extra_at));
@@ -378,8 +387,14 @@ impl<'a> Run<'a> {
     }
 }
 
-/// Starts from the running pod instead of its template, to keep what admission has added.
-fn read_replacement(replica: &Replica<'_>, snapshot: &Snapshot, volumes: &VolumeView) -> Result<PodInfo, Obstacle> {
+/// Starts from the running pod instead of its template, to keep what admission has added. A `refuge` has taken over
+/// its volumes.
+fn read_replacement(
+    replica: &Replica<'_>,
+    snapshot: &Snapshot,
+    volumes: &VolumeView,
+    refuge: Option<&str>,
+) -> Result<PodInfo, Obstacle> {
     let original = replica.pod;
     let template = replica.template.filter(|template| template.node_name.as_deref().is_none_or(str::is_empty));
     let template = template.ok_or(Obstacle::Pinned)?;
@@ -403,7 +418,10 @@ fn read_replacement(replica: &Replica<'_>, snapshot: &Snapshot, volumes: &Volume
         pod.metadata.annotations.get_or_insert_default().remove(REPLACES);
     }
 
-    let needs = volumes.needs(&pod);
+    let mut needs = volumes.needs(&pod);
+    if let Some(node) = refuge {
+        needs.affinity.fill(vec![Term::of_node(node)]);
+    }
     match needs.waits {
         Some(reason) => Err(Obstacle::Unpredictable(reason)),
         None => Ok(snapshot.read(&pod).with_volumes(needs)),

@@ -3,16 +3,18 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::core::v1::{Node, Pod};
 use phalanx_api::meta::NOT_READY_AT_ONCE;
 use phalanx_api::volume_data::annotate;
 use phalanx_controllers::ownership::controller_of;
 use phalanx_failover::outage::Outages;
 use phalanx_failover::surge;
 use phalanx_failover::taints::{marked_lost, marked_suspect};
+use phalanx_failover::verdict::Action;
 
 use crate::Outcome;
 use crate::cluster::{Cluster, ReplicaId};
+use crate::replication;
 use crate::timing::Timing;
 
 pub struct Scenario<'a> {
@@ -62,6 +64,14 @@ impl<'a> Scenario<'a> {
 
     pub fn other_nodes(&self) -> impl Iterator<Item = &'a Node> {
         self.cluster.nodes.iter().filter(|(name, _)| **name != self.name).map(|(_, node)| *node)
+    }
+
+    /// When and how a pod on the machine is deleted. A takeover of its volumes removes it at once.
+    pub fn deletion(&self, pod: &Pod) -> Option<(Duration, Action)> {
+        match replication::takeover(self, pod) {
+            Some(Ok(takeover)) => Some((takeover.at, Action::Remove)),
+            _ => self.timing.deletion(pod),
+        }
     }
 
     /// Whether a replica serves on another machine.

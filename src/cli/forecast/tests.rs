@@ -1,5 +1,6 @@
 //! Forecasts of small clusters, read through a mock of the API.
 
+mod replication;
 mod world;
 
 use serde_json::{Value, json};

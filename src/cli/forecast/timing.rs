@@ -10,9 +10,10 @@ use phalanx_failover::surge::STANDBY;
 use phalanx_failover::verdict::{Action, verdict};
 use phalanx_pods::class::{Class, Objects, classify, min_ready};
 use phalanx_pods::failover::{replace_after, unreachable_toleration};
+use phalanx_why::majority;
 
+use crate::Facts;
 use crate::cluster::key;
-use crate::{Facts, majority};
 
 /// The timers of one node. All times count from its suspicion.
 pub struct Timing {
@@ -38,7 +39,7 @@ impl Timing {
                 .and_then(failover::not_ready_after)
                 .unwrap_or(NOT_READY_AFTER_DEFAULT),
             is_mass_failure: outages.is_in_mass_failure(name),
-            has_majority: majority::survives(facts, name),
+            has_majority: majority::survives(&facts.status, &facts.nodes, name),
             replace_after: setting("replaceAfter").and_then(failover::replace_after).unwrap_or(REPLACE_AFTER_DEFAULT),
             contact: outages.contact(name),
             start: facts.instant,

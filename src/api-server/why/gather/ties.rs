@@ -7,6 +7,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod, PodSpec};
 use phalanx_api::{meta, typed_of};
 use phalanx_pods::class::{Class, Reason};
+use phalanx_pods::replication::refuge;
 use phalanx_pods::room::Room;
 use phalanx_pods::ties::{Surroundings, Tie, candidates, tie};
 use phalanx_sys::percent;
@@ -52,7 +53,11 @@ impl<A: Api> Seen<'_, A> {
             }
 
             let reason = pod::replica_set(pod).and_then(|set| *facts.classes.get(set)?);
-            let room = self.room(&typed, &nodes, &mut residents).await;
+            // Replicated volumes leave only one node open.
+            let bound = Vec::from_iter(volumes.iter().map(|(_, volume)| volume));
+            let refuge = refuge(&typed, phalanx_pods::node_name(&typed).unwrap_or_default(), &bound, &nodes);
+            let open = refuge.ok().map(|node| vec![Arc::new(node.clone())]);
+            let room = self.room(&typed, open.as_deref().unwrap_or(&nodes), &mut residents).await;
             let surroundings = Surroundings {
                 nodes: &nodes,
                 volumes: volumes.iter().map(|(claim, volume)| (claim, volume)).collect(),
@@ -116,7 +121,7 @@ impl<A: Api> Seen<'_, A> {
         typed_of(&controller["spec"]["template"]["spec"]).ok()
     }
 
-    async fn bound_volumes(&self, pod: &Value) -> Option<Vec<(PersistentVolumeClaim, PersistentVolume)>> {
+    pub(super) async fn bound_volumes(&self, pod: &Value) -> Option<Vec<(PersistentVolumeClaim, PersistentVolume)>> {
         let within = within(text::namespace(pod));
         let mut bound = Vec::new();
 
