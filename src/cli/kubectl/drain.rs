@@ -1,5 +1,7 @@
 //! `phalanx drain`: cordons a node and evicts its pods, respecting disruption budgets.
 
+mod handover;
+
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -14,7 +16,9 @@ use phalanx_cli_base::text::{self, list_at, query, str_at};
 use phalanx_cli_base::volumes::{self, LocalVolume, some_of};
 use phalanx_cli_base::{CliError, Global};
 use serde_json::{Value, json};
+use tokio::time::{Instant, timeout_at};
 
+use self::handover::Handover;
 use crate::cordon::{self, CordonArgs};
 use crate::discovery::{Resource, Resources, select};
 use crate::manifest::DryRun;
@@ -128,16 +132,7 @@ pub async fn run(args: DrainArgs, global: &Global) -> Result<(), CliError> {
         if let Some(warning) = left_behind(&client, name).await {
             warn(&warning);
         }
-        let work = one(&client, pods, name, &args);
-        let done = match args.timeout {
-            0 => work.await,
-            seconds => tokio::time::timeout(Duration::from_secs(seconds), work).await.unwrap_or_else(|_| {
-                Err(CliError::new(format!(
-                    "unable to drain node \"{name}\": its pods did not terminate within {seconds} s"
-                )))
-            }),
-        };
-        match done {
+        match one(&client, pods, name, &args).await {
             Ok(()) => println(&format!("node/{name} drained{}", args.trial.dry_run.remark()))?,
             Err(error) => outcomes.failed(error)?,
         }
@@ -160,8 +155,27 @@ async fn left_behind(client: &ApiClient, node: &str) -> Option<String> {
     })
 }
 
-/// Drains one node. No pod is evicted unless all can be.
+/// Drains one node: first of its pods, and then of its replicated volumes.
 async fn one(client: &ApiClient, pods: &Resource, node: &str, args: &DrainArgs) -> Result<(), CliError> {
+    let seconds = args.timeout;
+    let deadline = Instant::now().checked_add(Duration::from_secs(seconds)).filter(|_| seconds > 0);
+
+    let evictions = evict_all(client, pods, node, args);
+    let handover = match deadline {
+        None => evictions.await?,
+        Some(deadline) => timeout_at(deadline, evictions).await.map_err(|_| {
+            CliError::new(format!("unable to drain node \"{node}\": its pods did not terminate within {seconds} s"))
+        })??,
+    };
+
+    if let Some(warning) = handover.wait(client, node, deadline).await? {
+        warn(&warning);
+    }
+    Ok(())
+}
+
+/// No pod is evicted unless all can be.
+async fn evict_all(client: &ApiClient, pods: &Resource, node: &str, args: &DrainArgs) -> Result<Handover, CliError> {
     let on_node = format!("spec.nodeName={node}");
     let parameters = query(&[("fieldSelector", &on_node), ("labelSelector", &args.pod_selector)]);
     let list = client.get(&format!("{}{parameters}", pods.list_path(None))).await?;
@@ -188,6 +202,7 @@ async fn one(client: &ApiClient, pods: &Resource, node: &str, args: &DrainArgs) 
         let why: Vec<String> = refused.iter().map(|(why, names)| format!("{why}: {}", names.join(", "))).collect();
         return Err(CliError::new(format!("unable to drain node \"{node}\": {}", why.join("; "))));
     }
+    let handover = Handover::plan(client, node, &going).await?;
     for (what, names) in
         [("ignoring DaemonSet-managed Pods", ignored), ("deleting Pods that declare no controller", unreplaced)]
     {
@@ -200,7 +215,7 @@ async fn one(client: &ApiClient, pods: &Resource, node: &str, args: &DrainArgs) 
             let (namespace, name) = (text::namespace(pod), text::name(pod));
             println(&format!("evicting pod {namespace}/{name}{}", args.trial.dry_run.remark()))
         });
-        return lines.collect();
+        return lines.collect::<Result<(), _>>().map(|()| Handover::default());
     }
     let progress = &Progress::start(format!("Draining {node}"));
     let has_warned = &AtomicBool::new(false);
@@ -216,7 +231,7 @@ async fn one(client: &ApiClient, pods: &Resource, node: &str, args: &DrainArgs) 
         }
     }
     if left.is_empty() {
-        return Ok(());
+        return Ok(handover);
     }
     Err(CliError::new(format!("unable to drain node \"{node}\": {}", left.join("; "))))
 }
