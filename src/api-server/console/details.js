@@ -13,10 +13,11 @@ const BACKUPS_SHOWN = 50;
 /** The number of pods in which a claim's node is looked for. */
 const PODS_MAX = 100;
 const SERVICE = { group: '', version: 'v1', plural: 'services', namespaced: true };
-const VOLUME = { group: '', version: 'v1', plural: 'persistentvolumes' };
+export const VOLUME = { group: '', version: 'v1', plural: 'persistentvolumes' };
 const CLASS = { group: 'storage.k8s.io', version: 'v1', plural: 'storageclasses' };
 const BACKUP = 'phalanx.dev/backup';
 const BACKUP_STATUS = 'phalanx.dev/backup-status';
+const REPLICATION = 'phalanx.dev/replication';
 const UNITS = ['B', 'KiB', 'MiB', 'GiB', 'TiB'];
 
 /**
@@ -99,6 +100,7 @@ async function storage(claim, signal) {
   const requested = spec.resources?.requests?.storage;
   const size = status.capacity?.storage ?? requested;
   const node = spec.volumeName && (nodeOfVolume(volume) ?? await nodeOfPods(claim, signal));
+  const record = recordOf(volume);
 
   const choice = metadata.annotations?.[BACKUP] ?? storageClass?.metadata.annotations?.[BACKUP];
   const { madeS, verifiedS, failure, isDefault } = backupStatusOf(claim);
@@ -108,6 +110,7 @@ async function storage(claim, signal) {
     ['Size', size === requested ? size : `${size} (${requested} requested)`],
     ['State', status.phase],
     ['Node', node ? link(NODE, node, volume) : spec.volumeName ? 'unknown' : 'none yet'],
+    record && ['Standby', standby(record)],
     spec.volumeName && ['Volume', link(VOLUME, spec.volumeName, volume)],
     spec.storageClassName && ['Class', link(CLASS, spec.storageClassName, storageClass)],
     ['Access', spec.accessModes?.join(', ')],
@@ -116,6 +119,29 @@ async function storage(claim, signal) {
     verifiedS && ['Last verified', `${age(verifiedS * 1_000)} ago`],
     failure && ['Last attempt', h('span', { class: 'trouble' }, `failed: ${failure}`)],
   ]));
+}
+
+/**
+ * What the record says about the second copy. The diagnosis above the cards adds the state of the machines.
+ * @param {ApiObject} record
+ * @returns {string | HTMLElement}
+ */
+function standby({ standby: { node }, state, aloneSinceS }) {
+  if (state === 'Paired') return `${node}, current`;
+  const since = aloneSinceS ? ` for ${age(aloneSinceS * 1_000)}` : '';
+  return h('span', { class: 'trouble' }, state === 'Alone' ? `${node}, not current${since}` : `${node}, possibly not current`);
+}
+
+/**
+ * @param {ApiObject | null} volume
+ * @returns {ApiObject | null} which copies a replicated volume has
+ */
+export function recordOf(volume) {
+  try {
+    return JSON.parse(volume.metadata.annotations[REPLICATION]);
+  } catch {
+    return null;
+  }
 }
 
 /**

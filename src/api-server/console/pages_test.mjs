@@ -26,6 +26,8 @@ let patched = null;
 const typed = [];
 let helped = null;
 let evicted = '';
+/** The volumes of the pod on the drained node. */
+let volumes = [];
 const applied = [];
 
 const meta = (name, more) => ({ name, uid: `uid-${name}`, creationTimestamp: '2026-01-01T00:00:00Z', resourceVersion: '7', ...more });
@@ -97,6 +99,9 @@ const OBJECTS = {
     nodes: [{ node: 'n1', stuck: [{ description: 'an actor of wallet is waiting', forMs: 7000 }] }, { node: 'n2', error: EVIL }] },
   '/api/v1/namespaces/shop/persistentvolumeclaims/data': { spec: {}, metadata: meta('data',
     { namespace: 'shop', annotations: { 'phalanx.dev/backup-status': JSON.stringify({ failure: EVIL, broken: ['b2'] }) } }) },
+  '/api/v1/namespaces/shop/persistentvolumeclaims/db': { spec: { volumeName: 'pv' }, metadata: meta('db', { namespace: 'shop' }) },
+  '/api/v1/persistentvolumes/pv': { spec: { claimRef: { namespace: 'shop', name: 'db' } }, status: { phase: 'Bound' }, metadata: meta('pv',
+    { annotations: { 'phalanx.dev/replication': JSON.stringify({ primary: { node: 'n1' }, standby: { node: 'n2' }, state: 'Alone', aloneSinceS: 1 }) } }) },
   '/phalanx/v1/volume-backups/shop': { items: [
     { id: 'a1', claimUid: 'other', timeS: 1, bytes: null }, { id: 'b2', claimUid: 'uid-data', timeS: 2, bytes: 1_536 }] },
   '/readyz': 'ok',
@@ -200,7 +205,7 @@ function cluster(method, url, body, headers) {
   }
   if (path === '/api/v1/pods' && parameters.includes('spec.nodeName') && !headers.Accept.includes('Table')) {
     const owner = (kind) => ({ namespace: 'shop', ownerReferences: [{ kind, controller: true }] });
-    return { items: [{ metadata: meta('log', owner('DaemonSet')) }, ...(evicted ? [] : [{ metadata: meta('web-1', owner('ReplicaSet')) }])] };
+    return { items: [{ metadata: meta('log', owner('DaemonSet')) }, ...(evicted ? [] : [{ metadata: meta('web-1', owner('ReplicaSet')), spec: { volumes } }])] };
   }
   // A rollout is under way: its status has changed since it was read.
   if (method === 'PATCH' && body.includes('resourceVersion')) return new Response('{}', { status: 422 });
@@ -221,6 +226,7 @@ function cluster(method, url, body, headers) {
   if (headers.Accept?.includes('Table')) return table(['Name', 'Age'], [[meta('thing', { namespace: 'shop' }), 'thing', '5m']]);
   if (path in OBJECTS) return OBJECTS[path];
   if (path === '/api/v1/pods') return { items: [] };
+  if (path === '/api/v1/persistentvolumes') return { items: [OBJECTS['/api/v1/persistentvolumes/pv']] };
   if (path === '/api/v1/services') return { items: [OBJECTS['/api/v1/namespaces/shop/services/web']] };
   return new Response(JSON.stringify({ message: `${path} not found` }), { status: 404 });
 }
@@ -558,6 +564,21 @@ const tests = {
   async 'a claim lists its backups, newest first, with their failures'() {
     go('#/object/core/persistentvolumeclaims/shop/data');
     for (const words of [`failed: ${EVIL}`, 'b2 damaged', '1.5 KiBa1 (earlier claim)']) await has(words);
+  },
+
+  async 'a replicated claim shows a standby that is not current'() {
+    go('#/object/core/persistentvolumeclaims/shop/db');
+    await has('n2, not current for ');
+  },
+
+  async 'a drain leaves replicated volumes to the command'() {
+    volumes = [{ persistentVolumeClaim: { claimName: 'db' } }];
+    go('#/object/core/nodes/-/n1');
+    await until('a way to do that', () => button('Drain'), () => page.textContent);
+    await button('Drain').click();
+    volumes = [];
+    assert.match(notice.textContent, /phalanx drain n1.*: shop\/db/);
+    assert.equal(evicted, '');
   },
 
   async 'a drain evicts all evictable pods'() {
