@@ -36,6 +36,8 @@ async fn pods_pass_the_catch_all_of_a_firewall_but_not_its_specific_rules() {
         assert!(reach_within(&world, &machine, A.parse().unwrap(), UNREACHED).is_err(), "{program}");
         let opened = iptables("-S");
         assert!(opened.contains("-A PHALANX-IN-10.244.0.0 -s 10.244.0.0/14 -i px+ -j ACCEPT"), "{opened}");
+        let first = "10.244.0.0/255.252.0.255";
+        assert!(opened.contains(&format!("-A PHALANX-IN-10.244.0.0 -s {first} -d {first} -j ACCEPT")), "{opened}");
 
         // Earlier versions appended the jump, where it has no effect.
         iptables("-D FORWARD -j PHALANX-10.244.0.0");

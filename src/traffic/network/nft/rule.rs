@@ -1,5 +1,5 @@
 //! Builds rules from matches and actions. Each method appends the kernel expressions for one `nft` statement.
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use ipnet::{IpNet, Ipv4Net};
 
@@ -149,6 +149,15 @@ impl Rule {
     #[must_use]
     pub fn outside(self, field: Field, net: IpNet) -> Self {
         self.masked_net(field, net, NOT_EQUAL)
+    }
+
+    /// An IPv4 address has this value under a mask, which need not be a prefix.
+    #[must_use]
+    pub(crate) fn masked(mut self, address: Field, mask: Ipv4Addr, value: Ipv4Addr) -> Self {
+        self.load(address, KEY);
+        self.bitwise(&mask.octets(), &[0; 4]);
+        self.cmp(EQUAL, &value.octets());
+        self
     }
 
     /// The name of the input interface starts with this prefix.

@@ -11,7 +11,7 @@ use nix::errno::Errno;
 
 use super::holds::Holds;
 use super::inventory::{Living, PortEntry};
-use super::{Attachment, HostPort, NetworkError, Node, NodeRoute, firewall, spoofing};
+use super::{Attachment, HostPort, NetworkError, Node, NodeRoute, firewall, replication, spoofing};
 use crate::Protocol;
 use crate::drift::Found;
 use crate::nft::{
@@ -96,9 +96,14 @@ impl Pods {
         for rule in [outside, itself, from_loopback] {
             batch.add_rule(&table, "sources", &rule);
         }
+        // Plugins may give the first address of the range to a pod.
+        let may_replicate = self.ip == Ip::V4 && !node.config.plugins;
         for (chain, hook) in [("destinations", Hook::Prerouting), ("own-destinations", Hook::Output)] {
             // After Services (-100), or a host port would take the same port of a load balancer address.
             batch.add_chain(&table, chain, Some(Base { kind: Kind::Nat, hook, priority: -99 }));
+            if may_replicate {
+                batch.add_rule(&table, chain, &replication::to_own_ports(node).verdict(&Verdict::Accept));
+            }
             let port = [Field::Destination, Field::Protocol, Field::DestinationPort];
             for (fields, map) in [(&port[..], PORTS_OF_ONE), (&port[1..], PORTS_OF_ALL)] {
                 batch.add_rule(&table, chain, &to_machine.clone().dnat_from(fields, map));
@@ -113,6 +118,9 @@ impl Pods {
             .lacks(Field::ConnectionStatus, status::DNAT);
         batch.add_rule(&table, "guard", &intruder.verdict(&Verdict::Drop));
         spoofing::forbid(&mut batch, &table, self.ip, node);
+        if may_replicate {
+            replication::guard(&mut batch, &table, node);
+        }
         living.holds.install(&mut batch, self, node);
         if let Some(gate) = &living.gate {
             gate.install(&mut batch, self, node);

@@ -6,13 +6,15 @@
 //!
 //! The jump goes directly before the chain's catch-all `DROP` or `REJECT`, or at its end: the administrator's specific rules still apply first.
 //!
-//! Must never open a port of the machine to other hosts, and `gate` keeps those away from pods. Called when an agent starts, and by `drift`.
+//! Must never open a port of the machine to other hosts, except those of `replication`, and `gate` keeps those away from pods.
+//! Called when an agent starts, and by `drift`.
 use std::io;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv4Net};
 
+use super::replication::first_addresses_mask;
 use super::{NetworkError, Node, names};
 use crate::nft::{Batch, Family, Field, Ip, Listed, NftError, Rule, Socket, Table, Verdict};
 
@@ -78,6 +80,9 @@ struct Opening {
     ends: &'static [Field],
     /// They must arrive on an interface with this prefix: other hosts could forge a pod's address.
     interface: Option<&'static str>,
+    /// Packets between the first addresses of this range's nodes are accepted on any interface. `replication` narrows
+    /// that down, because older versions of `iptables` cannot list a table with a native match for ports.
+    replicating: Option<Ipv4Net>,
 }
 
 /// `name` distinguishes the chains of different clusters.
@@ -85,10 +90,18 @@ fn openings(node: &Node, pods: IpNet, name: &str) -> [Opening; 2] {
     let (both, source) = (&[Field::Source, Field::Destination], &[Field::Source]);
     // Plugins choose the names of their interfaces.
     let interface = (!node.config.plugins).then_some(names::INTERFACE_PREFIX);
+    let replicating = (pods.addr().is_ipv4() && !node.config.plugins).then_some(node.config.cluster.pods);
     [
         // A remote pod's reply to a node port's client arrives on the machine's own interface.
-        Opening { builtin: "FORWARD", chain: format!("{PREFIX}{name}"), pods, ends: both, interface: None },
-        Opening { builtin: "INPUT", chain: format!("{PREFIX}IN-{name}"), pods, ends: source, interface },
+        Opening {
+            builtin: "FORWARD",
+            chain: format!("{PREFIX}{name}"),
+            pods,
+            ends: both,
+            interface: None,
+            replicating: None,
+        },
+        Opening { builtin: "INPUT", chain: format!("{PREFIX}IN-{name}"), pods, ends: source, interface, replicating },
     ]
 }
 
@@ -159,7 +172,8 @@ impl Opening {
         let mut called = |chain: &str| socket.listed(table, chain).map(|rules| rules.iter().map(step).collect());
         let end = catch_all(&steps, &mut called, 0)?;
         let is_placed = is_in_place(&steps, end, &self.chain);
-        if !is_first && is_placed && socket.listed(table, &self.chain)?.len() == self.ends.len() {
+        let count = self.ends.len() + usize::from(self.replicating.is_some());
+        if !is_first && is_placed && socket.listed(table, &self.chain)?.len() == count {
             return Ok(false);
         }
         let rule = || Rule::new(Ip::of(self.pods.addr()));
@@ -169,6 +183,11 @@ impl Opening {
         for end in self.ends {
             let from = self.interface.into_iter().fold(rule(), Rule::arrives_on);
             batch.add_rule(table, &self.chain, &from.within(*end, self.pods).counter().verdict(&Verdict::Accept));
+        }
+        if let Some(pods) = self.replicating {
+            let at_first = |rule: Rule, end| rule.masked(end, first_addresses_mask(pods), pods.network());
+            let between = [Field::Source, Field::Destination].into_iter().fold(rule(), at_first);
+            batch.add_rule(table, &self.chain, &between.counter().verdict(&Verdict::Accept));
         }
         self.delete_jumps(&mut batch, table, &rules);
         let jump = rule().counter().verdict(&Verdict::Jump(self.chain.clone()));
@@ -274,7 +293,13 @@ impl Legacy {
             let interface = opening.interface.map(|prefix| format!(" -i {prefix}+")).unwrap_or_default();
             format!("-A {chain} {flag} {pods}{interface} -j ACCEPT")
         };
-        let rules: Vec<String> = ends.iter().map(accept).collect();
+        let mut rules: Vec<String> = ends.iter().map(accept).collect();
+        rules.extend(opening.replicating.map(|pods| {
+            // The mask is a prefix if the range has room for only one node.
+            let mask = first_addresses_mask(pods);
+            let mask = ipnet::ipv4_mask_to_prefix(mask).map_or_else(|_| mask.to_string(), |length| length.to_string());
+            format!("-A {chain} -s {0}/{mask} -d {0}/{mask} -j ACCEPT", pods.network())
+        }));
         if is_open || (is_in_place(&steps, end, chain) && rules.iter().all(|rule| self.has(rule))) {
             return Ok(false);
         }

@@ -37,6 +37,7 @@ pub(crate) mod probe;
 #[cfg(feature = "networking")]
 mod rate;
 mod repair;
+mod replication;
 mod settings;
 mod spoofing;
 mod wireguard;
