@@ -2,13 +2,15 @@
 //!
 //! One pod of each workload is placed again by the scheduler's own rules, without its node. A node that reports a warm
 //! image is preferred (see [`crate::plugins::image_locality`]), which keeps the prediction stable and makes it come
-//! true. Custom profiles and device claims are not considered.
+//! true. Custom profiles and device claims are not considered. A pod with a replicated volume goes to its standby.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Node, NodeStatus, Pod};
+use k8s_openapi::api::core::v1::{Node, NodeStatus, PersistentVolume, Pod};
 use phalanx_api::meta::WARM_PREFIX;
+use phalanx_api::replication::Record;
+use phalanx_pods::volumes::claims_of;
 
 use super::core::Snapshot;
 use super::plugins::image_locality::full_name;
@@ -30,7 +32,9 @@ pub struct Successors {
     pub volumes: VolumeView,
     snapshot: Snapshot,
     nodes: BTreeMap<String, Arc<Node>>,
-    /// One running pod, by the UID of its controller.
+    /// The nodes with the standbys of replicated volumes, by the namespace and name of their claims.
+    standbys: BTreeMap<(String, String), String>,
+    /// One running pod, by the UID of its controller. A pod with a standby is a workload of its own.
     workloads: BTreeMap<String, Arc<Pod>>,
 }
 
@@ -45,11 +49,21 @@ impl Successors {
         all
     }
 
+    /// Accounts for a volume. Call it before adding pods.
+    pub fn add_volume(&mut self, volume: &PersistentVolume) {
+        self.volumes.upsert_volume(volume);
+
+        let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
+        let claim = claim.and_then(|claim| claim.namespace.clone().zip(claim.name.clone()));
+        self.standbys.extend(claim.zip(Record::of(volume).map(|record| record.standby.node)));
+    }
+
     /// Accounts for a pod. The first pod by name stands for its workload, in any order.
     pub fn add(&mut self, pod: Arc<Pod>) {
         self.snapshot.upsert_pod(&pod);
 
         let Some(owner) = workload_of(&pod) else { return };
+        let owner = self.standby(&pod).and(pod.metadata.uid.as_deref()).unwrap_or(owner);
         if self.workloads.get(owner).is_none_or(|first| pod.metadata.name < first.metadata.name) {
             self.workloads.insert(owner.to_owned(), pod);
         }
@@ -78,7 +92,17 @@ impl Successors {
         plan
     }
 
+    fn standby(&self, pod: &Pod) -> Option<&String> {
+        let namespace = pod.metadata.namespace.as_ref()?;
+        claims_of(pod).find_map(|claim| self.standbys.get(&(namespace.clone(), claim)))
+    }
+
     fn successor(&mut self, pod: &Pod, from: &str, is_suitable: impl Fn(&str) -> bool) -> Option<String> {
+        if let Some(standby) = self.standby(pod) {
+            return (standby != from && self.nodes.contains_key(standby) && is_suitable(standby))
+                .then(|| standby.clone());
+        }
+
         let mut replacement = pod.clone();
         replacement.spec.as_mut()?.node_name = None;
         let info = self.snapshot.read(&replacement).with_volumes(self.volumes.needs(&replacement));
@@ -164,6 +188,32 @@ mod tests {
         let plan = all.plan(usize::MAX, |node, _| node == declining);
         assert!(plan.values().all(|images| images.len() == 1 && images[IMAGE] == "a"), "{plan:?}");
         plan.into_keys().collect()
+    }
+
+    #[test]
+    fn each_replica_with_a_replicated_volume_is_warmed_on_its_standby() {
+        let nodes = ["a", "b", "c", "d"].map(|name| Arc::new(serde_json::from_value(having(name, &[])).unwrap()));
+        let mut all = Successors::new(nodes.into());
+
+        for standby in ["c", "d"] {
+            let record = json!({
+                "era": 0, "version": 1, "slot": 0, "bytes": 1, "state": "Paired", "needsComparison": false, "leftovers": [],
+                "primary": {"node": "a", "id": "1"}, "standby": {"node": standby, "id": "2"},
+            });
+            let volume = json!({
+                "metadata": {"name": standby, "annotations": {phalanx_api::replication::RECORD: record.to_string()}},
+                "spec": {"claimRef": {"namespace": "shop", "name": standby}},
+            });
+            all.add_volume(&serde_json::from_value(volume).unwrap());
+
+            let mut pod = replica("StatefulSet");
+            pod["metadata"]["namespace"] = json!("shop");
+            pod["metadata"]["uid"] = json!(standby);
+            pod["spec"]["volumes"] = json!([{"name": "db", "persistentVolumeClaim": {"claimName": standby}}]);
+            all.add(Arc::new(serde_json::from_value(pod).unwrap()));
+        }
+
+        assert_eq!(all.plan(usize::MAX, |_, _| false).into_keys().collect::<Vec<_>>(), ["c", "d"]);
     }
 
     #[test]

@@ -159,7 +159,7 @@ fn plan(watches: &Weak<Watches>, declined: &BTreeSet<(String, String)>) -> Optio
         successors.volumes.upsert_claim(&claim);
     }
     for volume in volumes.informer().objects() {
-        successors.volumes.upsert_volume(&volume);
+        successors.add_volume(&volume);
     }
     let pods: Vec<Arc<Pod>> = pods.informer().objects();
     drop(watches);
