@@ -205,6 +205,13 @@ pub struct Mount {
     pub propagation: Propagation,
 }
 
+impl Mount {
+    /// Whether the source is on a replicated volume.
+    pub fn is_replicated(&self) -> bool {
+        self.source.starts_with(phalanx_api::replication::MOUNTS)
+    }
+}
+
 /// The files of an image.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageFiles {

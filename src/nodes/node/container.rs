@@ -10,6 +10,7 @@
 //! tracks the container, and the actor carries out its decisions. If an incarnation ends for any reason other than the
 //! container's exit (a panic, agent shutdown), the container keeps running and the next incarnation adopts it. When the
 //! pod must stop, the actor stops the container but stays alive, so that the supervisor does not restart it.
+mod bar;
 mod completion;
 mod freeze;
 mod once;
@@ -31,6 +32,7 @@ use phalanx_actors::{Actor, Backoff, Ctx, Exit, Handler, Message, Ref, Reply, St
 use phalanx_pods::probes::POST_START_FAILED;
 use tokio::time::Instant;
 
+pub use self::bar::Bar;
 pub(crate) use self::completion::record_stop;
 pub use self::freeze::{Freeze, FreezeError};
 pub(crate) use self::pause::Pauses;
@@ -200,6 +202,7 @@ impl ContainerActor {
                     if !slot.may_start().await {
                         return stopped();
                     }
+                    let _start = slot.announce_start()?;
                     // If the pod must stop at once, do not wait for the start: removing the sandbox also kills whatever
                     // is starting in it.
                     let asked = Instant::now();
@@ -282,7 +285,14 @@ impl ContainerActor {
         }
         self.update(|run| run.waits(reason, message.clone()));
         if !is_pull {
-            ctx.pipe(back_off(self.slot.clone(), pause, lacks_own_image), |actor, _, ctx| actor.begin(ctx));
+            let slot = self.slot.clone();
+            let ended = async move {
+                tokio::select! {
+                    _ = back_off(slot.clone(), pause, lacks_own_image) => {}
+                    () = slot.volume_changed.notified() => {}
+                }
+            };
+            ctx.pipe(ended, |actor, (), ctx| actor.begin(ctx));
             return;
         }
         let shown_for = shown_for(pause);

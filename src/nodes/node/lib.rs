@@ -99,7 +99,7 @@ use tokio::sync::watch;
 
 pub use addresses::PodNetwork;
 pub use config::{AgentConfig, AgentOptions, PODS_MAX};
-pub use container::{ContainerActor, Freeze, FreezeError, Pause, PauseError};
+pub use container::{Bar, ContainerActor, Freeze, FreezeError, Pause, PauseError};
 pub use crash_loop::CrashLoopTimes;
 pub use disk::{Assignment, Layout};
 pub use halt::Ending;

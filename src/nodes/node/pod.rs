@@ -18,7 +18,7 @@ use k8s_openapi::api::core::v1::{Container as ContainerV1, ContainerStatus, Pod,
 use phalanx_actors::{
     Actor, ChildSpec, Ctx, Exit, Handler, Message, Reply, Restart, Shutdown, Strategy, SupervisorRef, SupervisorSpec,
 };
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use self::deadline::Deadline;
@@ -308,6 +308,7 @@ impl PodActor {
             runtime: runtime.clone(),
             base: self.setup.base(),
             stop,
+            volume_changed: Notify::new(),
             run: Run::found(part, restarts, view, on_disk, now).into(),
         });
         self.agent.pauses.register(&slot);

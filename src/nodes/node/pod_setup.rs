@@ -44,7 +44,7 @@ use phalanx_network::pods::{
 };
 use phalanx_pods::devices::device_claims;
 use phalanx_pods::volumes::claim_of;
-use phalanx_runtime::{ContainerSpec, ImageFiles, Runtime, RuntimeError, capabilities};
+use phalanx_runtime::{ContainerSpec, ImageFiles, Mount, Runtime, RuntimeError, capabilities};
 use phalanx_sys::errors::in_one_line;
 
 /// The container's stop deadline, once it is set. That cancels an image pull.
@@ -289,6 +289,10 @@ impl Base {
             volumes = self.prepare_volumes().await?;
         }
         let mut mounts = volumes.mounts(container, &spec.env).map_err(unusable)?;
+        if has_own_images(runtime) && mounts.iter().any(Mount::is_replicated) {
+            let name = runtime.name();
+            return Err(RuntimeError::Config(format!("the runtime {name} does not support replicated volumes")));
+        }
         let mut images = Vec::new();
         for (source, of) in volumes.images(container) {
             let policy = of.policy.as_deref().or(is_latest(&of.name).then_some("Always"));

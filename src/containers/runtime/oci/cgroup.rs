@@ -43,7 +43,7 @@ const JOINED: [&str; 12] = [
 const DELEGATED: [&str; 5] = ["cpu", "cpuset", "io", "memory", "pids"];
 /// The poll interval while a cgroup is being emptied.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// How many times to move processes out of a cgroup while new ones keep arriving.
+/// How many times to move or kill the processes of a cgroup while new ones keep arriving.
 const MOVES_MAX: usize = 100;
 /// The range of v1's `cpu.shares`.
 const CPU_SHARES_MIN: u64 = 2;
@@ -377,6 +377,36 @@ impl Cgroup {
         !found.is_empty()
     }
 
+    /// Returns once SIGKILL is pending for every process in the cgroup, without waiting for their end. Blocks.
+    pub(super) fn kill_for_certain(&self) -> io::Result<()> {
+        if self.limited().is_empty() {
+            return Err(io::Error::new(io::ErrorKind::Unsupported, "no cgroups are mounted"));
+        }
+        // This is atomic, but needs v2 and Linux 5.14. The list below decides.
+        for dir in self.dirs() {
+            let _ = fs::write(dir.join("cgroup.kill"), "1");
+        }
+
+        // A killed process cannot fork, but a child that it has just forked may appear a moment later.
+        let mut killed = BTreeSet::new();
+        for _ in 0..MOVES_MAX {
+            let mut found = BTreeSet::new();
+            self.dirs().try_for_each(|dir| list_all(&dir, &mut found).map_err(|error| named(&dir, error)))?;
+            if found.is_subset(&killed) {
+                return Ok(());
+            }
+
+            for pid in &found - &killed {
+                match kill(Pid::from_raw(pid), Signal::SIGKILL) {
+                    Ok(()) | Err(Errno::ESRCH) => killed.insert(pid),
+                    Err(errno) => return Err(errno.into()),
+                };
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        Err(io::Error::new(io::ErrorKind::ResourceBusy, "new processes keep entering the cgroup"))
+    }
+
     /// Removes the cgroup if it has no processes and no children.
     pub fn remove_empty(&self) {
         for dir in self.dirs() {
@@ -565,6 +595,25 @@ pub(super) fn field(text: &str, name: &str) -> Option<u64> {
 fn children(dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path()).collect()
+}
+
+/// Adds the processes in a cgroup and its descendants. Fails instead of missing any.
+fn list_all(dir: &Path, found: &mut BTreeSet<i32>) -> io::Result<()> {
+    let mut list = || {
+        let listed = fs::read_to_string(dir.join("cgroup.procs"))?;
+        found.extend(listed.lines().filter_map(|pid| pid.parse::<i32>().ok()).filter(|pid| *pid > 0));
+        for entry in fs::read_dir(dir)? {
+            let entry = entry?;
+            if entry.file_type()?.is_dir() {
+                list_all(&entry.path(), found)?;
+            }
+        }
+        Ok::<_, io::Error>(())
+    };
+
+    // Only an empty cgroup can be removed, and the processes of a threaded one are listed above it.
+    let harmless = [Errno::ENOENT, Errno::ENODEV, Errno::EOPNOTSUPP].map(|errno| Some(errno as i32));
+    list().or_else(|error| if harmless.contains(&error.raw_os_error()) { Ok(()) } else { Err(error) })
 }
 
 fn remove_tree(dir: &Path) -> io::Result<()> {

@@ -190,6 +190,9 @@ fn run(dir: &Path) -> Result<i32, Failure> {
         let why = "this node's agent does not run as root, so its containers can only run as user 0";
         return Err(refused(why));
     }
+    if !pod.shim.limited && isolation.mounts.iter().any(Mount::is_replicated) {
+        return Err(refused("a replicated volume needs cgroups, to stop all of its writers before a takeover"));
+    }
     let machine = pod.shim.machine_mounts.as_deref();
     let hold = |(number, volume): (usize, &Mount)| match &volume.image {
         Some(image) => {

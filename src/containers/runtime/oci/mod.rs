@@ -12,6 +12,7 @@
 //! by a mount or a file. So if all processes are killed at once, only directories and cgroups remain, and the next
 //! agent removes them. The runtime never changes the host's network, mounts or cgroups, except those assigned to it.
 mod apparmor;
+mod certain_kill;
 pub mod cgroup;
 mod cgroup_counters;
 mod client;
@@ -63,6 +64,7 @@ use nix::sys::stat::{Mode, umask};
 use nix::unistd::Pid;
 
 pub(crate) use self::apparmor::leave_own_profile;
+pub use self::certain_kill::kill_for_certain;
 use self::cgroup::Cgroup;
 use self::client::Link;
 use self::container::OciContainer;

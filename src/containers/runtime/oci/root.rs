@@ -200,7 +200,11 @@ fn attach(tree: &OwnedFd, target: &Path) -> io::Result<()> {
 
 /// Bind-mounts `source` on `target`, ID-mapped into `users` if given.
 fn clone(source: &File, target: &Path, users: Option<&Users>) -> io::Result<()> {
-    let tree = open_tree(source)?;
+    attach_for(&open_tree(source)?, target, users)
+}
+
+/// Like [`attach`], but ID-mapped into `users` if given.
+fn attach_for(tree: &OwnedFd, target: &Path, users: Option<&Users>) -> io::Result<()> {
     if let Some(users) = users {
         let userns_fd = users.namespace.as_raw_fd() as u64;
         let attributes = MountAttr { attr_set: ATTR_IDMAP, attr_clr: 0, propagation: 0, userns_fd };
@@ -210,7 +214,7 @@ fn clone(source: &File, target: &Path, users: Option<&Users>) -> io::Result<()> 
             .mount_setattr(tree.as_fd(), Path::new(""), whole, &attributes, size)
             .map_err(io::Error::other)?;
     }
-    attach(&tree, target)
+    attach(tree, target)
 }
 
 /// Stages `file`, or `tree` if given, as the mount with index `number`. For `owners`, see [`clone`].
@@ -227,7 +231,7 @@ fn put(
     fs::create_dir_all(volumes)?;
     if file.metadata()?.is_dir() { fs::create_dir_all(&at) } else { File::create(&at).map(drop) }?;
     match tree {
-        Some(tree) => attach(tree, &at)?,
+        Some(tree) => attach_for(tree, &at, owners)?,
         None => clone(file, &at, owners)?,
     }
     Ok(at)
@@ -266,7 +270,7 @@ pub fn hold_own(
 }
 
 /// Stages the mount with index `number`, so that its source can no longer be swapped. `machine` is the path of the
-/// host's mount namespace, for bidirectional mounts.
+/// host's mount namespace.
 pub fn hold(
     dir: &Path,
     number: usize,
@@ -282,12 +286,17 @@ pub fn hold(
         }
         _ => None,
     };
-    let file = File::from(volume.open_source()?);
+    // A volume that was mounted after the sandbox was created reaches it only if the host's mounts are shared.
+    let unseen_on = machine.filter(|_| volume.is_replicated() && !volume.source.exists());
+    let (file, tree) = match unseen_on {
+        Some(machine) => shared::unseen(volume, machine).map(|(file, tree)| (file, Some(tree)))?,
+        None => (File::from(volume.open_source()?), shared),
+    };
     // Image layers are already ID-mapped.
     let owners = users.filter(|_| volume.image.is_none());
     let held = || {
-        let at = put(dir, number, users.is_some(), &file, shared.as_ref(), owners)?;
-        if volume.propagation == Propagation::None {
+        let at = put(dir, number, users.is_some(), &file, tree.as_ref(), owners)?;
+        if volume.propagation == Propagation::None || unseen_on.is_some() {
             make_private(&at)?;
         }
         if is_in_node_memory(&volume.source) {

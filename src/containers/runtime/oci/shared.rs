@@ -1,5 +1,5 @@
 //! Volumes with `mountPropagation: Bidirectional`: mounts that a privileged container creates in them are visible on
-//! the host.
+//! the host. Also replicated volumes whose mount has not propagated to the pod.
 //!
 //! The pod's mount namespace receives mount events but sends none, so such a volume is cloned from the host's mount
 //! namespace. The process always returns to its own namespace afterwards. Called by `root`, in a single-threaded
@@ -24,16 +24,29 @@ use crate::{Mount, proc};
 /// # Errors
 /// The message is meant for the pod's owner.
 pub fn tree(volume: &Mount, machine: &Path) -> Result<OwnedFd, OciError> {
-    let what = || "cannot access the host's mount namespace";
     let seen = volume.open_source()?;
+    on_host(machine, || take(volume, &seen))
+}
+
+/// Returns the source of `volume` as the host sees it, and a detached mount tree of it.
+pub fn unseen(volume: &Mount, machine: &Path) -> Result<(File, OwnedFd), OciError> {
+    on_host(machine, || {
+        let found = File::from(volume.open_source()?);
+        let tree = open_tree(&found)?;
+        Ok((found, tree))
+    })
+}
+
+fn on_host<T>(machine: &Path, work: impl FnOnce() -> Result<T, OciError>) -> Result<T, OciError> {
+    let what = || "cannot access the host's mount namespace";
     let (own, machine) = (File::open("/proc/self/ns/mnt").context(what)?, File::open(machine).context(what)?);
     let dir = std::env::current_dir().context(what)?;
     let enter = |namespace: &File| setns(namespace, CloneFlags::CLONE_NEWNS).context(what);
     enter(&machine)?;
-    let tree = take(volume, &seen);
+    let result = work();
     enter(&own)?;
     std::env::set_current_dir(dir).context(what)?;
-    tree
+    result
 }
 
 fn take(volume: &Mount, seen: &OwnedFd) -> Result<OwnedFd, OciError> {

@@ -20,6 +20,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+use super::bar::Bars;
 use super::freeze::Thaws;
 use super::run::{Ending, Part};
 use super::{ContainerActor, Run, Slot, Time};
@@ -49,6 +50,7 @@ pub(crate) struct Pauses {
     /// The containers of all pods with claims.
     slots: Mutex<Vec<Weak<Slot>>>,
     pub(super) thaws: Thaws,
+    pub(super) bars: Bars,
 }
 
 #[derive(Clone)]

@@ -8,7 +8,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container as ContainerV1, Pod, ResourceRequirements};
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::restarts::{Follows, Restarts};
@@ -32,6 +32,8 @@ pub(crate) struct Slot {
     pub(crate) base: Option<Arc<Base>>,
     /// The deadline by which the pod must stop, if any.
     pub(crate) stop: watch::Receiver<Option<Instant>>,
+    /// Notified when a replicated volume of the pod may have become usable.
+    pub(crate) volume_changed: Notify,
     pub(crate) run: Mutex<Run<Arc<dyn Container>>>,
 }
 

@@ -292,6 +292,7 @@ mod tests {
         // The Pod actor's stop order.
         let (_order, stop) = watch::channel(None);
         let slot = Slot {
+            volume_changed: tokio::sync::Notify::new(),
             agent: agent.clone(),
             pod: assigned.pod.clone(),
             spec,

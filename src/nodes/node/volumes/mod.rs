@@ -30,12 +30,14 @@ pub mod memory;
 mod memory_size;
 mod mount_options;
 mod mounts;
+mod nfs;
 mod node_paths;
 mod owners;
 mod projection;
 pub(crate) mod provisioned;
 pub(crate) mod quota;
 mod refresher;
+mod replicated;
 #[cfg(test)]
 pub(crate) mod tests;
 mod token;
@@ -51,7 +53,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::{join_all, try_join_all};
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, NFSVolumeSource, PersistentVolume, Pod, Volume};
+use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, PersistentVolume, Pod, Volume};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -71,8 +73,8 @@ use super::disk::{containers, is_name_safe, replace};
 use super::env::{EnvError, NodeFacts, Sources};
 use phalanx_api::quantity::Quantity;
 use phalanx_pods::volumes::{claim_of, is_block};
+use phalanx_runtime::Tmpfs;
 use phalanx_runtime::blocking::blocking;
-use phalanx_runtime::{NfsMount, Tmpfs};
 
 /// The kubelet's mode for an `emptyDir`: any user in any container may write.
 const EMPTY_DIR_MODE: u32 = 0o777;
@@ -123,6 +125,8 @@ pub enum Cause {
         .path.display()
     )]
     NotHere { claim: String, path: PathBuf },
+    #[error("this node has not mounted the replicated volume of the claim {0} yet; see `phalanx why`")]
+    NotMounted(String),
     #[error("{0}")]
     Invalid(String),
     #[error("this node does not support the volume type {0}")]
@@ -302,7 +306,9 @@ impl Volumes {
                 return Some((volume, (claim, device.path)));
             }
             let found = self.control.claimed_volume(namespace, &claim).await.ok().flatten()?;
-            let made = provisioned::Directory::of(&found).map(|directory| directory.path);
+            // The kernel has the statistics of a mount point in memory, so they never wait for frozen I/O.
+            let mount_point = replicated::directory(&found).and_then(|path| Some(path.parent()?.to_owned()));
+            let made = mount_point.or_else(|| Some(provisioned::Directory::of(&found)?.path));
             let spec = found.spec.unwrap_or_default();
             // Other volumes are mounted only in the pod, or are just a part of the machine's disk.
             let own = block::path(&spec).filter(|_| spec.local.is_some() || is_block(spec.volume_mode.as_deref()));
@@ -358,6 +364,12 @@ impl Volumes {
             }
             if spec.csi.is_some() {
                 return Asked::Driver(Box::pin(self.drive(pod, volume)).await);
+            }
+        }
+        if let Some(path) = found.as_ref().ok().and_then(|found| replicated::directory(found.as_ref()?)) {
+            let (claim, group) = (claim.clone(), fs_group(pod));
+            if let Err(cause) = blocking(move || replicated::check(&path, claim, group)).await {
+                return Asked::Claim(Err(cause));
             }
         }
         Asked::Claim(match found {
@@ -560,11 +572,15 @@ impl Places {
             Asked::Claim(found) => {
                 let found = found?;
                 let provisioned = provisioned::Directory::of(&found);
+                let replicated = replicated::directory(&found);
                 let options = mount_options::of(&found)?;
                 let spec = found.spec.unwrap_or_default();
                 let claim = volume.persistent_volume_claim.as_ref();
                 let read_only =
                     claim.and_then(|claim| claim.read_only) == Some(true) || mount_options::has(&options, "ro");
+                if let Some(path) = replicated {
+                    return Ok(Made { is_persistent: true, ..Made::at(path, read_only) });
+                }
                 if let Some(directory) = provisioned {
                     provisioned::mark(&self.agent).map_err(Cause::io(&self.agent))?;
                     if directory.is_missing().map_err(Cause::io(&directory.path))? {
@@ -589,7 +605,7 @@ impl Places {
                     }
                     (_, Some(of)) => host(&of.path, of.type_.as_deref().unwrap_or_default(), read_only),
                     _ => match &spec.nfs {
-                        Some(of) => nfs(volume, of, read_only, options, home),
+                        Some(of) => nfs::mount_point(volume, of, read_only, options, home),
                         None => Err(Cause::Unsupported("of its PersistentVolume")),
                     },
                 };
@@ -607,7 +623,7 @@ impl Places {
             return self.host_volume(Path::new(&of.path), of.type_.as_deref().unwrap_or_default());
         }
         if let Some(of) = &volume.nfs {
-            return nfs(volume, of, false, Vec::new(), home);
+            return nfs::mount_point(volume, of, false, Vec::new(), home);
         }
         if let Some(of) = &volume.image {
             let path = home.join(&volume.name);
@@ -710,30 +726,6 @@ impl Places {
         }
         gone.iter().for_each(|tree| discard(tree));
     }
-}
-
-/// The mount point of an NFS volume. The pod's sandbox mounts it, so an unresponsive server blocks only that pod.
-fn nfs(
-    volume: &Volume,
-    of: &NFSVolumeSource,
-    read_only: bool,
-    options: Vec<String>,
-    home: &Path,
-) -> Result<Made, Cause> {
-    if !is_root() {
-        return Err(Cause::Mount("only a node that runs as root can mount NFS".to_owned()));
-    }
-    let (path, read_only) = (home.join(&volume.name), read_only || of.read_only == Some(true));
-    directory(&path, POD_MODE, None).map_err(Cause::io(&path))?;
-    let mount = NfsMount {
-        volume: volume.name.clone(),
-        path: path.clone(),
-        server: of.server.clone(),
-        export: of.path.clone(),
-        read_only,
-        options,
-    };
-    Ok(Made { inside: Some(Inside::Nfs(mount)), ..Made::at(path, read_only) })
 }
 
 fn discard(path: &Path) {

@@ -16,7 +16,7 @@ use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 use super::{Cause, EMPTY_DIR_MODE, SET_GID, Volumes, blocking, bytes, deleted, directory, fs_group, quota, used};
 use crate::{ControlPlane, ControlPlaneError};
 use phalanx_api::volume_data::DeletedClaim;
-use phalanx_pods::volumes::{claim_of, is_made, local_directory};
+use phalanx_pods::volumes::{claim_of, is_made, is_replicated, local_directory};
 use phalanx_sys::files::sync_directory;
 
 /// A file in the agent's directory that exists once this node has provisioned a volume.
@@ -33,7 +33,7 @@ pub(super) struct Directory {
 impl Directory {
     /// Returns `None` if this provisioner did not create the volume.
     pub(super) fn of(volume: &PersistentVolume) -> Option<Self> {
-        let path = PathBuf::from(local_directory(volume)?);
+        let path = PathBuf::from(local_directory(volume).filter(|_| !is_replicated(volume))?);
         let size = volume.spec.as_ref()?.capacity.as_ref().and_then(|capacity| capacity.get("storage"));
         Some(Self { path, size_bytes: size.and_then(|size| bytes(&size.0)), is_made: is_made(volume) })
     }

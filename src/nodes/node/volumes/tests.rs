@@ -468,6 +468,31 @@ async fn claim_directory_is_created_once_and_pods_wait_if_it_is_missing() {
 }
 
 #[tokio::test]
+async fn replicated_volume_is_never_created_or_taken_from_the_disk_below_its_mount() {
+    let node = Place::new();
+    let path = node.dir.path().join("mounts/pvc-1/pvc-1_shop_data");
+    let mut replicated = volume("pvc-1", &path);
+    replicated["metadata"]["annotations"]["pv.kubernetes.io/provisioned-by"] = "phalanx.dev/replicated".into();
+    node.control.put("data", replicated);
+    let pod = pod("u1", json!([{"name": "db", "persistentVolumeClaim": {"claimName": "data"}}]));
+
+    assert!(node.refused(&pod).await.contains("has not mounted the replicated volume of the claim data"));
+    assert!(!node.dir.path().join("mounts").exists());
+
+    fs::create_dir_all(&path).unwrap();
+    assert!(node.refused(&pod).await.contains("has not mounted"));
+
+    // The link stands in for a mount.
+    let Ok(mounted) = tempfile::tempdir_in("/dev/shm") else { return phalanx_test_support::skip("/dev/shm") };
+    if fs::metadata(mounted.path()).unwrap().dev() == fs::metadata(&path).unwrap().dev() {
+        return phalanx_test_support::skip("a temporary directory outside /dev/shm");
+    }
+    fs::remove_dir(&path).unwrap();
+    symlink(mounted.path(), &path).unwrap();
+    assert_eq!(source(&node.prepare(&pod).await.unwrap(), &pod, "db"), path);
+}
+
+#[tokio::test]
 async fn only_claim_directories_from_older_versions_are_marked() {
     let node = Place::new();
     let path = node.dir.path().join("made/pvc-1_shop_data");

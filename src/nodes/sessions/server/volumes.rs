@@ -10,7 +10,7 @@ use super::session::{Desk, WRITE_TRIES, options};
 use phalanx_api::Status;
 use phalanx_api::volume_data::awaits_screening;
 use phalanx_node_control::volumes::{DIRECTORY, held, is_doomed, node_of, refers_to, released};
-use phalanx_pods::volumes::{claims_of, is_made, is_provisioned, pause_of};
+use phalanx_pods::volumes::{claims_of, is_made, is_provisioned, is_replicated, pause_of};
 
 impl Desk {
     /// The volume of a claim that a pod of the node uses, once claim and volume are bound to each other. `made` reports
@@ -37,6 +37,7 @@ impl Desk {
                 return Err(Status::bad_request(pause));
             }
             if !made && refers_to(&volume, &claim) {
+                require_primary(&volume, node)?;
                 self.require_screening(&volume).await?;
             }
             match refers_to(&volume, &claim) && (!made || node_of(&volume) == Some(node)) {
@@ -134,6 +135,37 @@ impl Desk {
     }
 }
 
+/// Fails unless a volume is not replicated, or the node has the copy that pods use.
+fn require_primary(volume: &PersistentVolume, node: &str) -> Result<(), Status> {
+    match node_of(volume).filter(|primary| is_replicated(volume) && *primary != node) {
+        Some(primary) => Err(Status::bad_request(format!(
+            "the replicated volume is served by {primary}, not by this node; see `phalanx why`"
+        ))),
+        None => Ok(()),
+    }
+}
+
 fn busy(volume: &str) -> Status {
     Status::internal(format!("too many conflicts while updating volume {volume:?}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use phalanx_api::replication::PROVISIONER;
+    use phalanx_node_control::volumes::on_node;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_the_primary_gets_a_replicated_volume() {
+        let volume = |provisioner: &str| -> PersistentVolume {
+            let metadata = json!({"annotations": {"pv.kubernetes.io/provisioned-by": provisioner}});
+            serde_json::from_value(json!({"metadata": metadata, "spec": {"nodeAffinity": on_node("n1")}})).unwrap()
+        };
+
+        assert!(require_primary(&volume(PROVISIONER), "n1").is_ok());
+        assert!(require_primary(&volume(PROVISIONER), "n2").unwrap_err().to_string().contains("served by n1"));
+        assert!(require_primary(&volume("example.com/disks"), "n2").is_ok());
+    }
 }
