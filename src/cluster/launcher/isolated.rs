@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use phalanx_local::layout::{NodeDir, NodeFile, pod_host};
+use phalanx_local::layout::{NodeDir, NodeFile, entries, pod_host};
 use phalanx_network::cni;
 use phalanx_network::pods::{self, EgressProxy, Overlay, PodInterfaces, PodNetworkConfig, PodSide};
 use phalanx_network::policies::PolicyFilter;
@@ -39,6 +39,16 @@ pub async fn forget(dir: &Path, node: &NodeFile) -> Result<(), Cause> {
     beside_pods(network.as_ref(), || clear(node, had_plugins)).await?;
     unmounted?;
     Ok(undone?)
+}
+
+/// Unmounts and detaches the copies of replicated volumes of the node in `dir`, whose pods must have been killed. Their
+/// files stay.
+pub async fn release_copies(dir: &NodeDir) -> Result<(), Cause> {
+    match dir.0.join(entries::VOLUMES).canonicalize() {
+        Ok(volumes) => Ok(phalanx_replication::node::release_all(&volumes).await?),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Removes the rules and the route by which the frozen node in `dir` would still direct the traffic of others. Its pods

@@ -108,15 +108,16 @@ impl LocalCluster {
     }
 }
 
-/// Removes a node's network state and pod mounts. `place` is the directory to pass to `phalanx down`, for the error
-/// message.
+/// Releases a node's replicated volumes, and removes its network state and pod mounts. `place` is the directory to pass
+/// to `phalanx down`, for the error message.
 pub(super) async fn clean_up(dir: &NodeDir, node: &NodeFile, place: &Path) -> Result<(), LocalError> {
+    let released = isolated::release_copies(dir).await;
     let mut result = isolated::forget(&dir.0, node).await;
     if result.is_err() {
         // Retry once: nodes that stop concurrently race to remove shared state.
         result = isolated::forget(&dir.0, node).await;
     }
-    let Err(why) = result else { return Ok(()) };
+    let Err(why) = released.and(result) else { return Ok(()) };
     let (name, why) = (node.member.name.clone(), in_one_line(&*why));
     if !has_isolated(&dir.agent()) {
         // Without privileges, the node cannot have changed the network either.

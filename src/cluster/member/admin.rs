@@ -38,6 +38,8 @@ pub(crate) struct Administration {
     pub member: Shared,
     pub system: System,
     pub agent: Arc<Agent>,
+    #[cfg(feature = "containers")]
+    pub copies: phalanx_replication::node::Copies,
     /// Receives stop requests. True means that the pods stop too.
     pub stopping: watch::Sender<Option<bool>>,
 }
@@ -83,7 +85,10 @@ impl Administration {
             AdminRequest::Shutdown { grace } => {
                 member.shut_down.store(true, Ordering::Relaxed);
                 let others = crate::shutdown::other_nodes(&member.me.node.member, &member.roster.members().borrow());
-                json!(self.agent.shut_down(&self.system, grace, others).await)
+                let report = self.agent.shut_down(&self.system, grace, others).await;
+                #[cfg(feature = "containers")]
+                self.copies.stop().await;
+                json!(report)
             }
             AdminRequest::Token { role, ttl_s } => {
                 let token = member.as_server()?.create_token(&member.me.credentials, role, ttl_s).await;

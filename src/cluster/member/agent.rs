@@ -29,12 +29,21 @@ use phalanx_node::{Agent, AgentConfig, Fallback, PodNetwork, Reserved};
 use phalanx_sessions::agent::session::RemoteControlPlane;
 use phalanx_sessions::server::session::SERVER_LABEL;
 
-/// Starts the agent. Also returns the packet filter for Services, if the node isolates pods.
+/// A running agent.
+pub(crate) struct Started {
+    pub agent: Arc<Agent>,
+    /// The packet filter for Services, if the node isolates pods.
+    pub filter: Option<ServiceFilter>,
+    #[cfg(feature = "containers")]
+    pub copies: phalanx_replication::node::Copies,
+}
+
+/// Starts the agent.
 pub(crate) async fn start(
     member: &Shared,
     supervision: &mut Supervision,
     config: &MemberConfig,
-) -> Result<(Arc<Agent>, Option<ServiceFilter>), MemberError> {
+) -> Result<Started, MemberError> {
     let settings = &config.settings;
     let (node, dir) = (&member.me.node, &member.me.dir);
     let address = node.member.transport.parse::<SocketAddr>().map(|transport| transport.ip());
@@ -149,6 +158,11 @@ pub(crate) async fn start(
     }
     let renewed = agent.clone();
     token_key::serve_news(&member.membership_handles(), move || renewed.renew_tokens());
+    // Early, because the processes that the cleanup below waits for may be stuck on a frozen volume.
+    #[cfg(feature = "containers")]
+    let (copies, child) = super::replication::copies(member, &agent, config);
+    #[cfg(feature = "containers")]
+    supervision.add(super::tree::MEMBER, vec![child]).await?;
     agent.remove_leftovers();
     agent.collect_networks().await;
     #[cfg(feature = "containers")]
@@ -160,7 +174,12 @@ pub(crate) async fn start(
     streams::serve(transport, &agent, roster.servers());
     serve_usage(transport, &agent, &roster.servers());
     metrics::serve(member, supervision.system(), &agent);
-    Ok((agent, filter))
+    Ok(Started {
+        agent,
+        filter,
+        #[cfg(feature = "containers")]
+        copies,
+    })
 }
 
 /// Waits until what the stopped actors have queued is on disk.

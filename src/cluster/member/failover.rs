@@ -19,6 +19,8 @@ use phalanx_api::failover::Settings;
 use phalanx_controllers::nodes::node_dead;
 use phalanx_controllers::watches::Watches;
 use phalanx_failover::endpoint::LeaseEndpoint;
+use phalanx_failover::lease::{LeaseState, VOUCHED_MS};
+use phalanx_failover::majority::{Presence, has_majority};
 use phalanx_failover::taints::is_out_of_service;
 use phalanx_failover::timeout::TimeoutRange;
 use phalanx_local::layout::NodeDir;
@@ -44,6 +46,20 @@ pub(super) struct Detector {
 impl Detector {
     pub fn child(self) -> ChildSpec {
         ChildSpec::actor("detector", move || self.clone()).backoff(Backoff::default())
+    }
+
+    /// Whether enough machines are in touch with the leader for it to conclude anything from another's silence.
+    pub fn has_majority(&self) -> bool {
+        let overdue = self.leases.overdue();
+        has_majority(self.leases.leases().iter().map(|lease| {
+            // A node that has announced a restart keeps its lease, although nothing is heard from it.
+            let is_unheard = lease.age_ms > VOUCHED_MS && overdue.contains(&lease.node);
+            if lease.state == LeaseState::Held && !is_unheard {
+                Presence::InTouch
+            } else {
+                Presence::of_absent(self.watches.nodes.informer().get(&lease.node).as_deref())
+            }
+        }))
     }
 
     async fn follow_settings(self) {

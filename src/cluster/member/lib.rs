@@ -7,7 +7,7 @@
 //! server        on servers: the store, and what is served from it
 //! tree          the supervision tree: `infra`, `member`, `agent`; `roles` runs the control plane on the leader
 //! supervision   runs that tree, and reports when the node gives up
-//! agent         starts the agent, with `containers`, `images`, `pod_network` and `volumes`
+//! agent         starts the agent, with `containers`, `images`, `pod_network`, `volumes` and `replication`
 //! api_server    connects the HTTPS gateway to the node: joins, logs, exec streams, the shared address, the kubelet port
 //! admin         answers on the local control socket
 //! failover      fencing on this node; on the leader, the detector's settings and the record of lost nodes
@@ -60,6 +60,8 @@ mod pod_network;
 pub mod pod_paths;
 mod predecessors;
 mod public_address;
+#[cfg(feature = "containers")]
+mod replication;
 mod roles;
 pub mod server;
 mod settings;
@@ -250,7 +252,12 @@ impl Member {
         }
 
         supervision.start(tree::member(&shared, config.profiles.clone())).await?;
-        let (agent, filter) = agent::start(&shared, &mut supervision, &config).await?;
+        let agent::Started {
+            agent,
+            filter,
+            #[cfg(feature = "containers")]
+            copies,
+        } = agent::start(&shared, &mut supervision, &config).await?;
         let settings = &config.settings;
         settings.note_taints(&shared.me.dir, entry, shared.name(), &agent);
         if let (Some(server), Some(gateway)) = (&shared.server, &gateway) {
@@ -277,6 +284,8 @@ impl Member {
             member: shared.clone(),
             system: supervision.system().guest_handle(),
             agent: agent.clone(),
+            #[cfg(feature = "containers")]
+            copies,
             stopping: stopping.clone(),
         };
         let mut infra = vec![tree::fencing(&shared, &agent, &supervision), pod_encryption::child(&shared, &agent)];
@@ -430,6 +439,10 @@ impl Member {
         }
         if pods {
             self.agent.stop_containers(CONTAINER_GRACE).await;
+            // Before the rules that guard their ports are removed.
+            if let Err(error) = phalanx_launcher::isolated::release_copies(&self.shared.me.dir).await {
+                tracing::warn!(error = in_one_line(&*error), "cannot release the copies of replicated volumes");
+            }
             if let Some(filter) = &self.filter {
                 containers::disconnect(&self.agent, filter).await;
             }
@@ -541,6 +554,8 @@ impl Shared {
             follow::serve_revocations(transport, &me.credentials);
             #[cfg(feature = "containers")]
             volumes::vaults(self).serve(me.dir.agent());
+            #[cfg(feature = "containers")]
+            replication::serve(self);
         }
         roster::serve_whereabouts(transport, self.roster.voters());
     }

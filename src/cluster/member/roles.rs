@@ -62,6 +62,7 @@ const CONTROL_PERIOD: Duration = Duration::from_secs(10);
 ///     ├── scheduler
 ///     ├── controllers
 ///     ├── detector               timeouts and proofs of death, for the lease table
+///     ├── replication            places the copies of replicated volumes, and requests takeovers; two actors
 ///     ├── volume-data            backups, moves and restores of volumes
 ///     ├── acme                   certificates for Ingresses; late, so that it restarts no other controller
 ///     └── upgrade                the cluster's upgrade steps
@@ -84,6 +85,8 @@ pub struct Leadership {
     /// For the controller of volume data.
     #[cfg(feature = "containers")]
     volumes: Option<phalanx_volumes::leader::Cluster>,
+    #[cfg(feature = "containers")]
+    replication: Option<crate::replication::Leader>,
     /// The timer that stops the controllers of a leader without a quorum.
     isolated: Option<TimerRef>,
     /// The last known leader.
@@ -195,6 +198,8 @@ impl Leadership {
             dir: None,
             #[cfg(feature = "containers")]
             volumes: None,
+            #[cfg(feature = "containers")]
+            replication: None,
             isolated: None,
             leader: None,
             nth: 0,
@@ -219,8 +224,12 @@ impl Leadership {
     }
 
     #[cfg(feature = "containers")]
-    pub(super) fn with_volumes(self, cluster: phalanx_volumes::leader::Cluster) -> Self {
-        Self { volumes: Some(cluster), ..self }
+    pub(super) fn with_volumes(
+        self,
+        cluster: phalanx_volumes::leader::Cluster,
+        replication: crate::replication::Leader,
+    ) -> Self {
+        Self { volumes: Some(cluster), replication: Some(replication), ..self }
     }
 
     fn office(&mut self, office: Office, ctx: &mut Ctx<Self>) {
@@ -417,7 +426,10 @@ impl Leadership {
             members: self.roster.members(),
             dir,
         };
-        let children = [nodes].into_iter().chain(children).chain([detector.child()]);
+        let children = [nodes].into_iter().chain(children).chain([detector.clone().child()]);
+        #[cfg(feature = "containers")]
+        let children = children
+            .chain(self.replication.iter().flat_map(|of| of.children(&detector, &self.server.store, &recorder)));
         #[cfg(feature = "containers")]
         let children = children.chain(
             self.volumes.clone().map(|cluster| phalanx_volumes::leader::child(cluster, &registry, &recorder, &watches)),

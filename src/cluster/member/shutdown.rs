@@ -4,11 +4,12 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use phalanx_launcher::Ended;
+use phalanx_launcher::{Ended, isolated};
 use phalanx_local::admin::{self, AdminError, AdminRequest};
 use phalanx_local::layout::{self, LayoutError, NodeDir, entries};
 use phalanx_node::{OfflineError, OtherNodes, ShutdownGrace, ShutdownReport, shut_down_offline};
 use phalanx_security::join::MemberRecord;
+use phalanx_sys::errors::Cause;
 use phalanx_sys::files::FileError;
 use serde::Deserialize;
 
@@ -28,6 +29,9 @@ pub enum ShutdownError {
     /// The node is not running.
     #[error(transparent)]
     Offline(#[from] OfflineError),
+    /// The pods of a node that is not running have stopped, but a replicated volume is still in use.
+    #[error("the pods have stopped, but the replicated volumes cannot be released")]
+    Copies(#[source] Cause),
     /// The node's response is not understood.
     #[error("unexpected response from the node")]
     Response(#[from] serde_json::Error),
@@ -89,7 +93,9 @@ async fn attempt(dir: &NodeDir, grace: ShutdownGrace) -> Result<ShutdownReport, 
             (Ok(Some(node)), Ok(members)) => other_nodes(&node.member, &members),
             _ => OtherNodes::Exist,
         };
-        return Ok(shut_down_offline(&dir.agent(), grace, others).await?);
+        let report = shut_down_offline(&dir.agent(), grace, others).await?;
+        isolated::release_copies(dir).await.map_err(ShutdownError::Copies)?;
+        return Ok(report);
     }
 
     let response = admin::call(dir, &AdminRequest::Shutdown { grace }).await?;

@@ -22,6 +22,7 @@
 //! ├── virtual-ip (S)        follows the setting, and holds the address of the API or stands by
 //! ├── public-address (S)    holds the address of the Ingress, or stands by to take it over
 //! ├── isolation (P)         only while pods cannot be isolated: tries again
+//! ├── copies (P)            the copies of replicated volumes on this machine
 //! ├── images (P)            the catalog of loaded images, their copies, and warm images
 //! ├── tasks                 revocations, outlook, encryption keys, backups, kubeconfig, kubelet port ...
 //! └── endpoints, discovery, peers, actors-access     only in embedding programs; see `embedded`
@@ -118,12 +119,14 @@ pub(super) fn member(member: &Shared, profiles: Vec<Profile>) -> SupervisorSpec 
         let ports = Arc::new(member.view());
         #[cfg(feature = "containers")]
         let volumes = super::volumes::cluster(member);
+        #[cfg(feature = "containers")]
+        let replication = super::replication::Leader::of(member);
         let leadership = ChildSpec::actor("leadership", move || {
             let (root, meter, profiles) = (me.credentials.trusted(), meter.clone(), profiles.clone());
             let leadership =
                 Leadership::new(server.clone(), roster.clone(), leases.clone(), root, meter, profiles, runtime.clone());
             #[cfg(feature = "containers")]
-            let leadership = leadership.with_volumes(volumes.clone());
+            let leadership = leadership.with_volumes(volumes.clone(), replication.clone());
             leadership.with_ports(ports.clone()).in_directory(me.dir.clone())
         });
         children.push(leadership.placement(CONTROL_THREAD));

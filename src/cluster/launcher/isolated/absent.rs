@@ -15,3 +15,7 @@ pub async fn bypass(_: &Path, _: &NodeFile) -> Result<(), Cause> {
 pub async fn forget(dir: &Path, _: &NodeFile) -> Result<(), Cause> {
     if has_isolated(&NodeDir(dir.into()).agent()) { Err(NO_CONTAINERS.into()) } else { Ok(()) }
 }
+
+pub async fn release_copies(_: &NodeDir) -> Result<(), Cause> {
+    Ok(())
+}

@@ -16,8 +16,6 @@ use phalanx_actors::Backoff;
 use phalanx_controllers::pods::failover::Doubt;
 use phalanx_controllers::pods::is_ready;
 use phalanx_controllers::pods::tasks::is_task;
-use phalanx_failover::lease::{LeaseState, VOUCHED_MS};
-use phalanx_failover::majority::{Presence, has_majority};
 use phalanx_failover::replies::{Kernel, Port, Replies};
 use phalanx_failover::single::{Reply, Round, Silence};
 use phalanx_failover::taints::is_not_ready;
@@ -316,16 +314,7 @@ impl<'a> Probes<'a> {
     fn end_round(&self, pods: &[Arc<Pod>], ports: &[Option<usize>], is_off: bool) {
         let Detector { leases, watches, .. } = self.detector;
         let is_reached = leases.is_reached(&self.node);
-        let overdue = leases.overdue();
-        let lacks_majority = !has_majority(leases.leases().iter().map(|lease| {
-            // A node that has announced a restart keeps its lease, although nothing is heard from it.
-            let is_unheard = lease.age_ms > VOUCHED_MS && overdue.contains(&lease.node);
-            if lease.state == LeaseState::Held && !is_unheard {
-                Presence::InTouch
-            } else {
-                Presence::of_absent(watches.nodes.informer().get(&lease.node).as_deref())
-            }
-        }));
+        let lacks_majority = !self.detector.has_majority();
 
         let node = watches.nodes.informer().get(&self.node);
 
