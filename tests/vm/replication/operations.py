@@ -171,12 +171,10 @@ def guards(lab: Lab) -> None:
     targets = []
     for machine in machines:
         address = lab.cluster.pod_range(machine.name).network_address
-        connections = machine.run("netstat -tn")
-        address = next(str(address + step) for step in (0, 1) if f" {address + step}:" in connections)
+        require(f" {address}:" in machine.run("netstat -tn"), f"{machine} does not replicate from {address}")
         targets.append(f"{address} {volume.port}")
         machine.run(f"httpd -f -p {address}:{volume.port} -h /tmp >/dev/null 2>&1 & echo $! >/run/httpd.pid")
-    for machine, target in zip(machines, reversed(targets), strict=True):
-        until(f"{machine} to reach its peer", lambda m=machine, t=target: m.attempt(f"nc -w 3 {t} -e true")[0] == 0)
+        until("the web server", lambda machine=machine: f":{volume.port} " in machine.run("netstat -tln"))
 
     attempts = {f"port {target}": f"nc -w 5 {target} -e true" for target in targets}
     attempts["the device of a host path"] = f"head -c1 /host/drbd{volume.minor}"

@@ -18,7 +18,7 @@ struct Part {
     run: fn(&mut Check) -> Result,
 }
 
-const PARTS: [Part; 23] = [
+const PARTS: [Part; 24] = [
     Part { name: "lean", about: "Clippy on the library without its default features", run: builds::lean },
     Part { name: "one-build", about: "`cargo build`, `run` and `test` share a build", run: |_| one_build::check() },
     Part { name: "package", about: "a program that depends on the packaged crates", run: |_| package::check() },
@@ -41,6 +41,7 @@ const PARTS: [Part; 23] = [
     Part { name: "dist", about: "the release files", run: builds::dist },
     Part { name: "costs", about: "the costs of a request and of ordinary workloads", run: trials::costs },
     Part { name: "wireguard", about: "encrypted pod traffic in a virtual machine", run: trials::wireguard },
+    Part { name: "replicated", about: "replicated volumes in virtual machines that fail", run: trials::replicated },
     Part { name: "debian", about: "the Debian package in a virtual machine", run: trials::debian },
 ];
 

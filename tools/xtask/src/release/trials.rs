@@ -119,6 +119,31 @@ pub fn wireguard(check: &mut Check) -> Result {
     run(in_virtual_machine(&root().join("tests/vm/encryption.py")).arg(binary))
 }
 
+/// Runs every scenario and a seeded sequence on each kernel, and confirms that the lab still finds planted faults.
+pub fn replicated(check: &mut Check) -> Result {
+    let more: &Tools = &[("gcc", "gcc"), ("pg_ctlcluster", "postgresql"), ("restic", "restic"), ("zstd", "zstd")];
+    require(&[VIRTUAL_MACHINE, more].concat())?;
+    let binary = binary_for("x86_64", check.binary.as_deref())?;
+    let lab = |args: &str| {
+        let mut command = Command::new(root().join("tests/vm/replicated"));
+        command.arg(&binary).args(args.split_whitespace());
+        command
+    };
+
+    for args in ["--kernel 6.1", "--kernel 6.1 --seed 1", "--kernel 6.12", "--kernel 6.12 --seed 2"] {
+        check.report.step(args, || run(&mut lab(args)));
+    }
+
+    for (args, finding) in [("--plant one-copy calm", "ONE COPY"), ("--plant no-sync blackout", "LOST WRITES")] {
+        check.report.step(args, || {
+            let printed = lab(args).output()?.stdout;
+            let printed = String::from_utf8_lossy(&printed);
+            if printed.contains(finding) { Ok(()) } else { Err(format!("expected {finding}:\n{printed}").into()) }
+        });
+    }
+    Ok(())
+}
+
 pub fn debian(check: &mut Check) -> Result {
     require_virtual_machine(check, &[("debootstrap", "debootstrap"), ("lintian", "lintian")])?;
     let binary = binary_for("x86_64", check.binary.as_deref())?;
