@@ -47,7 +47,7 @@ impl FileSystem {
         }
 
         // A discard, or the kernel's later zeroing of inode tables, would give reserved space away.
-        MKFS.run(&["-q", "-m0", "-b4096", "-E", "nodiscard,lazy_itable_init=0", device]).await.map(drop)
+        MKFS.run(&["-q", "-m0", "-b4096", "-I256", "-E", "nodiscard,lazy_itable_init=0", device]).await.map(drop)
     }
 
     pub async fn mount(&self, device: &str) -> Result<(), DriverError> {
@@ -93,7 +93,9 @@ impl FileSystem {
 
     /// This also detaches the mounts that other namespaces have inherited, which would keep the device open.
     fn remove_mount_point(&self) -> Result<(), DriverError> {
-        match fs::remove_dir(&self.0) {
+        // A restore may have gone on to write there, into memory.
+        let removed = if self.is_mounted()? { fs::remove_dir(&self.0) } else { fs::remove_dir_all(&self.0) };
+        match removed {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             removed => removed.map_err(DriverError::at(self.0.as_ref())),
         }

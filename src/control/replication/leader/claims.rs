@@ -3,17 +3,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 use phalanx_api::replication::{PROVISIONER, Record, SITES, SLOTS, Sites};
-use phalanx_api::volume_data::{annotate, annotation};
+use phalanx_api::volume_data::{
+    Phase, Place, Purpose, Transfer, annotate, annotation, is_being_filled, recent_restore_s,
+};
 use phalanx_controllers::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler};
 use phalanx_controllers::volumes::{core, provision};
 use phalanx_controllers::watches::feed;
 use phalanx_objects::{EventType, InformerEvent, ListOptions, object_key};
 use phalanx_pods::node_name;
 use phalanx_pods::requests::whole;
-use phalanx_pods::volumes::{MADE, SELECTED_NODE, claims_of, is_late};
+use phalanx_pods::volumes::{MADE, SELECTED_NODE, claims_of, is_late, local_directory};
 use tokio::sync::Mutex;
 
 use super::Cluster;
@@ -119,6 +122,13 @@ impl Claims {
         volume.metadata.finalizers.get_or_insert_default().push(PROVISIONER.to_owned());
         // Its directory comes with its file system, so no pod must ever create one.
         annotate(&mut volume.metadata, MADE, Some("true".to_owned()));
+        // In a restored cluster, the claim may have had data since the backup. It is then filled or held.
+        let system = writer.registry().api::<Namespace>().get(None, "kube-system").await?;
+        if recent_restore_s(&system.metadata, Timestamp::now().as_second()).is_some() && !is_being_filled(&volume) {
+            let path = local_directory(&volume).unwrap_or_default().to_owned();
+            let place = Place { node: record.primary.node.clone(), path };
+            Transfer::new(Purpose::Fill, Phase::Waiting, place).write_to(&mut volume);
+        }
         desk::store(&mut volume, record);
 
         let name = writer.create(None, &volume).await?.metadata.name.unwrap_or_default();
