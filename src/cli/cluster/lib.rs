@@ -14,6 +14,7 @@ pub mod backup;
 pub mod chaos;
 pub mod clusters;
 pub mod config;
+mod copies;
 pub mod down;
 pub mod encryption;
 #[cfg(target_os = "linux")]

@@ -6,13 +6,16 @@ use clap::{Args, Subcommand};
 use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::error::{println, warn};
 use phalanx_cli_base::selection::Target;
-use phalanx_cli_base::volumes::{self, LocalVolume, some_of};
+use phalanx_cli_base::text::list_at;
+use phalanx_cli_base::volumes::{LocalVolume, VOLUMES_PATH, some_of};
 use phalanx_cli_base::{CliError, Global};
 use phalanx_launcher::LocalCluster;
 use phalanx_local::admin::{self, AdminRequest};
 use phalanx_local::layout::NodeDir;
 use phalanx_membership::check_name;
 use serde_json::json;
+
+use crate::copies::Machines;
 
 /// How long a removal waits for the list of the node's volumes.
 const VOLUMES_TIMEOUT: Duration = Duration::from_secs(3);
@@ -67,7 +70,7 @@ pub async fn run(args: NodeArgs, global: &Global) -> Result<(), CliError> {
 
     let is_local = cluster.is_some() || server.is_some();
     let kubeconfig = if is_local { Some(global.directory().join("kubeconfig")) } else { global.kubeconfig.clone() };
-    if let Some(warning) = left_behind(&name, &Global { kubeconfig, ..global.clone() }).await {
+    for warning in left_behind(&name, &Global { kubeconfig, ..global.clone() }).await {
         warn(&warning);
     }
 
@@ -83,18 +86,38 @@ pub async fn run(args: NodeArgs, global: &Global) -> Result<(), CliError> {
     println(&format!("node/{name} removed"))
 }
 
-/// Returns a warning if the node has local volumes. The removal does not depend on the API, so errors are ignored.
-async fn left_behind(node: &str, global: &Global) -> Option<String> {
-    let read = async { volumes::on_node(&ApiClient::connect(global).await?, node).await };
-    let left = tokio::time::timeout(VOLUMES_TIMEOUT, read).await.ok()?.ok().filter(|left| !left.is_empty())?;
+/// Returns warnings about data that only the node has. The removal does not depend on the API, so errors are ignored.
+async fn left_behind(node: &str, global: &Global) -> Vec<String> {
+    let read = async {
+        let client = ApiClient::connect(global).await.ok()?;
+        let all = client.get(VOLUMES_PATH).await.ok()?;
+        let volumes: Vec<LocalVolume> = list_at(&all, "/items").iter().filter_map(LocalVolume::of).collect();
+        Some(warnings(node, &volumes, &Machines::read(&client, &volumes).await))
+    };
+    tokio::time::timeout(VOLUMES_TIMEOUT, read).await.ok().flatten().unwrap_or_default()
+}
 
-    let names: Vec<String> = left.iter().map(LocalVolume::label).collect();
-    Some(format!(
-        "Warning: these local volumes stay on {node}, and their pods will wait: {}. While {node} is a running member, \
-         `phalanx volume move --from {node} --to NODE` moves them; afterwards, \
-         `phalanx volume restore --missing -A --node NODE` restores their backups",
-        some_of(&names)
-    ))
+fn warnings(node: &str, volumes: &[LocalVolume], machines: &Machines) -> Vec<String> {
+    let named = |is_left: &dyn Fn(&LocalVolume) -> bool| {
+        let names: Vec<String> = volumes.iter().filter(|volume| is_left(volume)).map(LocalVolume::label).collect();
+        (!names.is_empty()).then(|| some_of(&names))
+    };
+
+    let local = named(&|volume| volume.replication.is_none() && volume.node == node && volume.is_made).map(|names| {
+        format!(
+            "Warning: these local volumes stay on {node}, and their pods will wait: {names}. While {node} is a running \
+             member, `phalanx volume move --from {node} --to NODE` moves them; afterwards, \
+             `phalanx volume restore --missing -A --node NODE` restores their backups"
+        )
+    });
+    let replicated =
+        named(&|volume| machines.copies(volume).is_some_and(|copies| copies.depends_on(node))).map(|names| {
+            format!(
+                "Warning: {node} may have the only current copy of these replicated volumes, and their pods will wait: \
+             {names}. `phalanx why pvc/NAME` shows the choices, and what each loses"
+            )
+        });
+    local.into_iter().chain(replicated).collect()
 }
 
 #[cfg(test)]
@@ -103,6 +126,20 @@ mod tests {
     use phalanx_local::layout::{FORMAT, NodeFile};
     use phalanx_network::ClusterNetwork;
     use phalanx_security::join::MemberRecord;
+
+    #[test]
+    fn only_data_without_a_current_twin_is_warned_about() {
+        let about = |node, volume| warnings(node, &[volume], &Machines::default()).concat();
+        let replicated = crate::copies::replicated;
+
+        assert_eq!(about("n1", replicated("Paired")), "");
+        assert_eq!(about("n2", replicated("Alone")), "");
+        assert!(about("n1", replicated("Alone")).contains("only current copy"));
+        assert!(about("n2", replicated("Unknown")).contains("only current copy"));
+        assert!(
+            about("n1", LocalVolume { replication: None, ..replicated("Alone") }).contains("local volumes stay on n1")
+        );
+    }
 
     #[tokio::test]
     async fn on_an_agent_machine_the_kubeconfig_selects_the_server() {

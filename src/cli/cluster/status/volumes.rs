@@ -10,6 +10,8 @@ use phalanx_cli_base::text::harmless;
 use phalanx_cli_base::volumes::{self, LocalClaim, NAMED_MAX, Schedule, some_of};
 use serde_json::{Value, json};
 
+use crate::copies::Machines;
+
 /// The status is needed most when the API does not work, so it does not wait long for it.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -17,27 +19,41 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 ///
 /// - `claims`: all local claims.
 /// - `missing`: lines about claims that lack their data. They are problems.
+/// - `noCopy`: lines about replicated claims without a usable copy. They are problems too.
+/// - `oneCopy`: the same for those with one. They are warnings, so that `cluster apply` can replace a dead machine.
 /// - `failing`: lines about scheduled backups that fail or are overdue. They are problems too.
 /// - `failingByDefault`: the same for claims that have not asked. They are warnings, which fail no `cluster apply`.
 /// - `stopped`: lines about pods that have not returned from a backup, move or restore. They fail the command.
 /// - `notes`: lines about the last backups, and about claims without one.
 pub(super) async fn read(client: impl Future<Output = Result<ApiClient, CliError>>) -> Value {
-    let claims = async { volumes::read(&client.await?, None).await };
+    let claims = async {
+        let client = client.await?;
+        let claims = volumes::read(&client, None).await?;
+        let machines = Machines::read(&client, claims.iter().flat_map(|claim| &claim.volume)).await;
+        Ok::<_, CliError>((claims, machines))
+    };
     match tokio::time::timeout(TIMEOUT, claims).await {
-        Ok(Ok(claims)) => summary(&claims, Timestamp::now().as_second()),
+        Ok(Ok((claims, machines))) => summary(&claims, &machines, Timestamp::now().as_second()),
         Ok(Err(error)) => json!({"unread": error.to_string()}),
         Err(_) => json!({"unread": "the API server did not respond in time"}),
     }
 }
 
-fn summary(claims: &[LocalClaim], now_s: i64) -> Value {
+fn summary(claims: &[LocalClaim], machines: &Machines, now_s: i64) -> Value {
     // The backups of a claim without its data fail for that reason.
     let with_data: Vec<&LocalClaim> = claims.iter().filter(|claim| claim.was_used() && !claim.is_missing()).collect();
     let (by_default, asking): (Vec<&LocalClaim>, Vec<&LocalClaim>) =
         with_data.iter().copied().partition(|claim| claim.is_default());
+    let with_copies = |usable: usize| {
+        let short = claims.iter().filter(|claim| machines.usable(claim) == Some(usable));
+        short.filter_map(|claim| machines.shortfall(claim, now_s)).collect()
+    };
+
     json!({
         "claims": claims,
         "missing": missing(claims),
+        "noCopy": limited(with_copies(0), "claims have no usable copy"),
+        "oneCopy": limited(with_copies(1), "claims have only one usable copy"),
         "failing": failing(&asking, now_s),
         "failingByDefault": failing(&by_default, now_s),
         "stopped": claims.iter().filter_map(|claim| Some(harmless(&claim.absent_pods(now_s)?).to_string())).collect::<Vec<_>>(),
@@ -137,6 +153,10 @@ mod tests {
 
     use super::*;
 
+    fn summary(claims: &[LocalClaim], now_s: i64) -> Value {
+        super::summary(claims, &Machines::default(), now_s)
+    }
+
     fn claim(name: &str, wants_backups: Option<bool>, made_s: i64, failure: &str) -> LocalClaim {
         LocalClaim {
             namespace: "shop".to_owned(),
@@ -159,6 +179,19 @@ mod tests {
         assert!(
             status["notes"][2].as_str().is_some_and(|line| line.starts_with("claims without backups: shop/cache; "))
         );
+    }
+
+    #[test]
+    fn replicated_claims_with_one_copy_are_reported_apart_from_those_with_none() {
+        let replicated =
+            |state| LocalClaim { volume: Some(crate::copies::replicated(state)), ..claim(state, None, 0, "") };
+        let status = summary(&["Paired", "Alone", "Unknown"].map(replicated), 100);
+
+        let line = "the claim shop/Alone has had only one current copy for 60s, on n1: the copy on n2 is catching up; \
+                    `phalanx why pvc/Alone -n shop` shows what to do";
+        assert_eq!(status["oneCopy"], json!([line]));
+        assert!(status["noCopy"][0].as_str().unwrap().starts_with("the claim shop/Unknown has no usable copy: "));
+        assert!(status["noCopy"][1].is_null());
     }
 
     #[test]
