@@ -99,7 +99,9 @@ impl Volume {
         };
 
         let newer = "the writes that only the other copy has";
-        if *primary == Machine::Up && record.is_in_doubt() && record.primary.problem.is_none() {
+        // The leader refuses to give up a current standby that responds.
+        let is_needless = record.is_paired() && *standby == Machine::Up;
+        if *primary == Machine::Up && record.is_in_doubt() && record.primary.problem.is_none() && !is_needless {
             offer(&record.primary, &record.standby, newer);
         }
         if *standby == Machine::Up && was_current && record.standby.problem.is_none() {
@@ -192,7 +194,11 @@ fn takeover(pod: &Value, facts: &Facts) -> Option<Finding> {
         // The tie of a pod without a controller explains that.
         return typed_of(pod).is_ok_and(|pod| is_replaceable(&pod)).then(|| {
             Finding::new(format!("It tolerates an unreachable node, so {to} does not take over its volumes."))
-                .helped_by(format!("{back}. Without that toleration in its template, future pods fail over"))
+                .helped_by(format!(
+                    "{back}; or `phalanx delete pod {}{}`, which allows the takeover",
+                    text::name(pod),
+                    flag(pod)
+                ))
         });
     };
 

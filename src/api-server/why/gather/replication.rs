@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use phalanx_api::replication::Record;
-use phalanx_api::typed_of;
+use phalanx_api::{meta, typed_of};
 use phalanx_local::status::ClusterStatus;
-use phalanx_pods::replication::{refuge, takeover_after};
+use phalanx_pods::replication::{TAKEOVER_AFTER, refuge, takeover_after};
 use phalanx_sys::percent;
 use serde_json::Value;
 
@@ -57,7 +57,7 @@ impl<A: Api> Seen<'_, A> {
 
             let takeover = Takeover {
                 refuge: refuge(&typed, from, &volumes, &nodes).map(|to| to.metadata.name.clone().unwrap_or_default()),
-                after: takeover_after(&typed),
+                after: takeover_after(&typed).or(meta::is_terminating(pod).then_some(TAKEOVER_AFTER)),
                 has_majority: status.as_ref().map(|status| majority::survives(status, &nodes, from)),
             };
             found.takeovers.insert(text::name(pod).to_owned(), takeover);

@@ -72,7 +72,7 @@ fn a_pod_on_a_silent_node_says_when_the_takeover_comes() {
     check(&said(paths.clone()), &[&format!("{when} 90 s")], &[]);
 
     paths["/own"]["spec"]["tolerations"] = json!([{"operator": "Exists"}]);
-    check(&said(paths), &["so n2 does not take over its volumes"], &[OUT_OF_SERVICE]);
+    check(&said(paths), &["so n2 does not take over its volumes", "`phalanx delete pod db-0`"], &[OUT_OF_SERVICE]);
 }
 
 #[test]
