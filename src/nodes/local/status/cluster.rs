@@ -200,6 +200,8 @@ impl ClusterStatus {
         add(Kind::NeverConnected, self.never_connected.as_slice());
         add(Kind::PodEncryption, self.pod_encryption.as_deref().unwrap_or_default());
         add(Kind::VolumeMissing, &self.volumes.missing);
+        add(Kind::VolumeNoCopy, &self.volumes.no_copy);
+        add(Kind::VolumeOneCopy, &self.volumes.one_copy);
         add(Kind::VolumePodsStopped, &self.volumes.stopped);
         add(Kind::VolumeBackup, &self.volumes.failing);
         add(Kind::VolumeBackupByDefault, &self.volumes.failing_by_default);
@@ -377,6 +379,10 @@ impl NodeRow {
 #[serde(default)]
 pub(super) struct Volumes {
     missing: Vec<String>,
+    #[serde(rename = "noCopy")]
+    no_copy: Vec<String>,
+    #[serde(rename = "oneCopy")]
+    one_copy: Vec<String>,
     stopped: Vec<String>,
     failing: Vec<String>,
     #[serde(rename = "failingByDefault")]

@@ -107,6 +107,8 @@ kinds! {
         .worded(Derived, "{cause}, but is installed on {nodes}; {remedy}"),
     BackupKey => Spec::new(Error, "add `passphraseFile: PATH` to it on every server, and keep a copy of that file elsewhere"),
     BackupImages => Spec::new(Warning, "the server keeps trying; check the destination in backup.yaml, and the server's disk"),
+    VolumeNoCopy => Spec::derived(Error, "run `phalanx why` on the claim, which lists the choices"),
+    VolumeOneCopy => Spec::derived(Warning, "run `phalanx why` on the claim"),
 }
 
 impl Kind {
