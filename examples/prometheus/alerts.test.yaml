@@ -86,6 +86,29 @@ tests:
   - {alertname: PhalanxVolumeBackupFailed, eval_time: 25m, exp_alerts: []}
 - interval: 1m
   input_series:
+  - {series: 'phalanx_volume_current_copies{namespace="shop", persistentvolumeclaim="data", node="n1"}', values: 2 1+0x30 0+0x10 2}
+  - {series: 'kube_node_status_condition{node="n1", condition="Ready", status="unknown"}', values: 0+0x20 1+0x7 0+0x20}
+  alert_rule_test:
+  - {alertname: PhalanxVolumeOneCopy, eval_time: 10m, exp_alerts: []}
+  - alertname: PhalanxVolumeOneCopy
+    eval_time: 20m
+    exp_alerts:
+    - exp_labels: {namespace: shop, persistentvolumeclaim: data, node: n1, severity: warning}
+      exp_annotations:
+        summary: shop/data has only one current copy.
+        description: *description
+  - {alertname: PhalanxVolumeNoCopy, eval_time: 20m, exp_alerts: []}
+  - alertname: PhalanxVolumeNoCopy
+    eval_time: 27m
+    exp_alerts: &no_copy
+    - exp_labels: {namespace: shop, persistentvolumeclaim: data, node: n1, severity: critical}
+      exp_annotations:
+        summary: shop/data has no usable primary copy.
+        description: *description
+  - {alertname: PhalanxVolumeNoCopy, eval_time: 40m, exp_alerts: *no_copy}
+  - {alertname: PhalanxVolumeNoCopy, eval_time: 44m, exp_alerts: []}
+- interval: 1m
+  input_series:
   - {series: 'phalanx_leases{instance="n1", state="lost"}', values: 0 1 1 0 1+0x20 0}
   - {series: 'phalanx_leases{instance="n1", state="held"}', values: 1+0x25}
   alert_rule_test:

@@ -45,6 +45,20 @@ groups:
     annotations:
       summary: "The backup of {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} has failed."
       description: Run `phalanx status` for the cause and the remedy.
+  - alert: PhalanxVolumeOneCopy
+    expr: phalanx_volume_current_copies == 1
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: "{{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} has only one current copy."
+      description: Run `phalanx status` for the cause and the remedy.
+  - alert: PhalanxVolumeNoCopy
+    expr: phalanx_volume_current_copies == 0 or phalanx_volume_current_copies unless on (node) kube_node_status_condition{condition="Ready", status="unknown"} == 0
+    for: 5m
+    labels: {severity: critical}
+    annotations:
+      summary: "{{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} has no usable primary copy."
+      description: Run `phalanx status` for the cause and the remedy.
   # A node whose certificate has expired, or whose clock is far off, cannot be scraped.
   - alert: PhalanxNodeLost
     expr: phalanx_leases{state="lost"} > 0

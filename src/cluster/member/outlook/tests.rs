@@ -86,14 +86,24 @@ async fn the_alert_rules_select_only_series_that_are_exported() {
 
     let mut exported = crate::metrics::fetch(&member.transport, "n1", Duration::from_secs(60)).await.expect("metrics");
     let claim = serde_json::json!({"metadata": {"name": "data", "namespace": "shop"}});
+    let node = serde_json::json!({"status": {"conditions": [{"type": "Ready", "status": "True"}]}});
+    let record = serde_json::json!({
+        "era": 0, "version": 1, "slot": 0, "bytes": 1, "state": "Paired", "needsComparison": false, "leftovers": [],
+        "primary": {"node": "n1", "id": "a"}, "standby": {"node": "n2", "id": "b"},
+    });
+    let volume = serde_json::json!({"metadata": {"annotations": {"phalanx.dev/replication": record.to_string()}}});
+
     let mut state = Lines::default();
-    state.add(KINDS.iter().find(|kind| kind.plural == "persistentvolumeclaims").expect("claims"), &claim);
+    for (plural, object) in [("persistentvolumeclaims", claim), ("nodes", node), ("persistentvolumes", volume)] {
+        state.add(KINDS.iter().find(|kind| kind.plural == plural).expect("a kind with metrics"), &object);
+    }
     exported.push_str(&state.text());
 
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../examples/prometheus/alerts.yaml");
     let rules = std::fs::read_to_string(path).expect("the rules");
-    for expression in rules.lines().filter_map(|line| line.trim().strip_prefix("expr: ")) {
-        let selector = expression.strip_suffix(" > 0").expect("a selector and a comparison");
+    let expressions = rules.lines().filter_map(|line| line.trim().strip_prefix("expr: "));
+    for operand in expressions.flat_map(|all| all.split(" or ")).flat_map(|all| all.split(" unless on (node) ")) {
+        let selector = [" > 0", " == 0", " == 1"].iter().find_map(|end| operand.strip_suffix(end)).unwrap_or(operand);
         let (name, matchers) = selector.trim_end_matches('}').split_once('{').unwrap_or((selector, ""));
         for label in matchers.replace("!=", "=").split(", ") {
             let is_selected = |line: &str| line.split(['{', ' ']).next() == Some(name) && line.contains(label);

@@ -321,6 +321,27 @@ mod tests {
     }
 
     #[test]
+    fn a_replicated_volume_exports_its_current_copies() {
+        let labels = r#"{persistentvolume="pv",namespace="shop",persistentvolumeclaim="data",node="n1"}"#;
+
+        for (state, since_s, copies) in [("Paired", None, 2), ("Alone", Some(40), 1), ("Unknown", None, 0)] {
+            let record = json!({
+                "era": 0, "version": 1, "slot": 0, "bytes": 1, "state": state, "needsComparison": false, "leftovers": [],
+                "primary": {"node": "n1", "id": "a"}, "standby": {"node": "n2", "id": "b"}, "aloneSinceS": since_s,
+            });
+            let volume = json!({
+                "metadata": {"name": "pv", "annotations": {"phalanx.dev/replication": record.to_string()}},
+                "spec": {"claimRef": {"namespace": "shop", "name": "data"}},
+            });
+
+            let text = told("persistentvolumes", &[volume]);
+            has(&text, &[&format!("phalanx_volume_current_copies{labels} {copies}")]);
+            let since = format!("phalanx_volume_one_copy_since_timestamp_seconds{labels} 40");
+            assert_eq!(text.contains(&since), since_s.is_some(), "{text}");
+        }
+    }
+
+    #[test]
     fn series_are_grouped_by_metric_and_object_names_cannot_inject_lines() {
         let named = |name: &str| json!({"metadata": {"name": name}, "status": {"phase": "Active"}});
         let text = told("namespaces", &[named("a"), named("b\"} 1\nkube_pod_info{x=\"")]);

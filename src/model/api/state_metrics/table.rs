@@ -3,6 +3,7 @@
 use super::{Emitter, STATES, Told, number_of, pods};
 use crate::fields::{items, text};
 use crate::quantity::Quantity;
+use crate::replication::Record;
 use crate::volume_data::{BACKUP_STATUS, BackupStatus, DATA_STATUS, DataState, DataStatus};
 use crate::{Object, meta};
 
@@ -340,6 +341,28 @@ fn volume(emitter: &mut Emitter<'_>, volume: &Object) {
     }
     let phase = text(&volume["status"], "phase");
     emitter.one_of("kube_persistentvolume_status_phase", &[], "phase", &phases, phase);
+    copies(emitter, volume);
+}
+
+/// The record does not know whether the primary's node is lost, so the label `node` lets an alert look that up.
+fn copies(emitter: &mut Emitter<'_>, volume: &Object) {
+    let Some(record) = Record::of_object(volume).filter(|record| !record.is_new() && !meta::is_terminating(volume))
+    else {
+        return;
+    };
+    let claim = &volume["spec"]["claimRef"];
+    let labels = [
+        ("namespace", text(claim, "namespace")),
+        ("persistentvolumeclaim", text(claim, "name")),
+        ("node", record.primary.node.as_str()),
+    ];
+
+    let primary = number_of(!record.is_in_doubt() && record.primary.problem.is_none());
+    let standby = number_of(record.is_paired() && record.standby.problem.is_none());
+    emitter.emit("phalanx_volume_current_copies", &labels, primary + standby);
+    if let Some(since_s) = record.alone_since_s {
+        emitter.emit("phalanx_volume_one_copy_since_timestamp_seconds", &labels, since_s as f64);
+    }
 }
 
 fn job(emitter: &mut Emitter<'_>, job: &Object) {
