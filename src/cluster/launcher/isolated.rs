@@ -8,8 +8,10 @@ use phalanx_network::cni;
 use phalanx_network::pods::{self, EgressProxy, Overlay, PodInterfaces, PodNetworkConfig, PodSide};
 use phalanx_network::policies::PolicyFilter;
 use phalanx_network::services::{ServiceFilter, ServiceFilterConfig};
+use phalanx_node::Layout;
 use phalanx_node::volumes::unmount;
 use phalanx_rootless::PodHost;
+use phalanx_runtime::oci::kill_all_for_certain;
 use phalanx_sys::errors::Cause;
 use tokio::runtime::Handle;
 
@@ -41,14 +43,28 @@ pub async fn forget(dir: &Path, node: &NodeFile) -> Result<(), Cause> {
     Ok(undone?)
 }
 
-/// Unmounts and detaches the copies of replicated volumes of the node in `dir`, whose pods must have been killed. Their
-/// files stay.
+/// Unmounts and detaches the copies of replicated volumes of the node in `dir`, whose pods have been stopped. Their files
+/// stay.
 pub async fn release_copies(dir: &NodeDir) -> Result<(), Cause> {
-    match dir.0.join(entries::VOLUMES).canonicalize() {
-        Ok(volumes) => Ok(phalanx_replication::node::release_all(&volumes).await?),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(error.into()),
-    }
+    let Some(volumes) = prepare_release(dir).await? else { return Ok(()) };
+    Ok(phalanx_replication::node::release_all(&volumes).await?)
+}
+
+/// If the node in `dir` has copies of replicated volumes, kills whatever is left of its stopped pods, and returns the
+/// directory of the copies. A survivor would see writes succeed that their release discards.
+pub async fn prepare_release(dir: &NodeDir) -> Result<Option<PathBuf>, Cause> {
+    let volumes = dir.0.join(entries::VOLUMES);
+    let pods = Layout::new(dir.agent()).containers();
+
+    let prepare = move || {
+        let mut files = std::fs::read_dir(&volumes).into_iter().flatten().flatten();
+        if !files.any(|file| file.path().extension().is_some_and(|extension| extension == "copy")) {
+            return Ok(None);
+        }
+        kill_all_for_certain(&pods)?;
+        volumes.canonicalize().map(Some)
+    };
+    Ok(phalanx_sys::spawn_blocking(prepare).await??)
 }
 
 /// Removes the rules and the route by which the frozen node in `dir` would still direct the traffic of others. Its pods

@@ -87,7 +87,12 @@ impl Administration {
                 let others = crate::shutdown::other_nodes(&member.me.node.member, &member.roster.members().borrow());
                 let report = self.agent.shut_down(&self.system, grace, others).await;
                 #[cfg(feature = "containers")]
-                self.copies.stop().await;
+                match phalanx_launcher::isolated::prepare_release(&member.me.dir).await {
+                    Ok(_) => self.copies.stop().await,
+                    Err(error) => {
+                        return Err(format!("cannot release the replicated volumes: {}", in_one_line(&*error)));
+                    }
+                }
                 json!(report)
             }
             AdminRequest::Token { role, ttl_s } => {

@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 
 use super::cgroup::Cgroup;
 use super::wire::{SANDBOX_FILE, SHIM_FILE, Shim, read_json};
-use super::{END_POLL_MS, SHIM_END_MS_MAX};
+use super::{DEPTH_MAX, END_POLL_MS, SHIM_END_MS_MAX, sandboxes};
 use crate::{SandboxSpec, proc};
 
 /// Returns once SIGKILL is pending for every process of the sandbox in `dir`, and none can start in it. Blocks.
@@ -30,6 +30,18 @@ pub fn kill_for_certain(dir: &Path) -> io::Result<()> {
     // that it has staged, which would keep a device open.
     let ended = shim.filter(|shim| shim.boot_id == proc::boot_id()).map_or(Ok(()), |shim| end_shim(&shim));
     Cgroup::at(&spec.cgroup).kill_for_certain().and(ended)
+}
+
+/// Like [`kill_for_certain`], for every sandbox below a node's pods directory.
+///
+/// # Errors
+/// As there. All sandboxes have been tried.
+pub fn kill_all_for_certain(pods: &Path) -> io::Result<()> {
+    let mut dirs = Vec::new();
+    sandboxes(pods, DEPTH_MAX, &mut dirs);
+
+    let results: Vec<_> = dirs.iter().map(|dir| kill_for_certain(dir)).collect();
+    results.into_iter().collect()
 }
 
 /// These files are replaced atomically, so only a power failure tears one. No process has survived that.

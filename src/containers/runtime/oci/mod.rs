@@ -64,7 +64,7 @@ use nix::sys::stat::{Mode, umask};
 use nix::unistd::Pid;
 
 pub(crate) use self::apparmor::leave_own_profile;
-pub use self::certain_kill::kill_for_certain;
+pub use self::certain_kill::{kill_all_for_certain, kill_for_certain};
 use self::cgroup::Cgroup;
 use self::client::Link;
 use self::container::OciContainer;
