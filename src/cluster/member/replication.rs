@@ -15,11 +15,11 @@ use phalanx_node::eviction::thresholds::{Signal, Threshold, reserve};
 use phalanx_objects::Recorder;
 use phalanx_replication::leader::{self, Machines, Member};
 use phalanx_replication::node::{Copies, Machine};
-use phalanx_store::Store;
 use phalanx_sys::errors::in_one_line;
-use phalanx_transport::Transport;
+use phalanx_transport::{Gate, Transport};
 
 use super::failover::Detector;
+use super::server::Server;
 use super::tree::task;
 use super::{MemberConfig, Shared};
 
@@ -59,20 +59,20 @@ impl Leader {
         Self { transport: member.transport.clone(), era: member.me.takeover.epoch() }
     }
 
-    pub fn children(&self, detector: &Detector, store: &Store, recorder: &Recorder) -> [ChildSpec; 2] {
-        let machines = Arc::new(Cluster { detector: detector.clone(), store: store.clone() });
+    pub fn children(&self, detector: &Detector, server: &Arc<Server>, recorder: &Recorder) -> [ChildSpec; 2] {
+        let machines = Arc::new(Cluster { detector: detector.clone(), server: server.clone() });
         leader::children(self.transport.clone(), machines, self.era, &detector.registry, recorder, &detector.watches)
     }
 }
 
 struct Cluster {
     detector: Detector,
-    store: Store,
+    server: Arc<Server>,
 }
 
 impl Machines for Cluster {
     fn members(&self) -> Vec<Member> {
-        let raft = self.store.status().members;
+        let raft = self.server.store.status().members;
         let members = self.detector.members.borrow();
         let members = members.iter().map(|member| Member {
             name: member.name.clone(),

@@ -428,8 +428,8 @@ impl Leadership {
         };
         let children = [nodes].into_iter().chain(children).chain([detector.clone().child()]);
         #[cfg(feature = "containers")]
-        let children = children
-            .chain(self.replication.iter().flat_map(|of| of.children(&detector, &self.server.store, &recorder)));
+        let children =
+            children.chain(self.replication.iter().flat_map(|of| of.children(&detector, &self.server, &recorder)));
         #[cfg(feature = "containers")]
         let children = children.chain(
             self.volumes.clone().map(|cluster| phalanx_volumes::leader::child(cluster, &registry, &recorder, &watches)),
