@@ -219,7 +219,7 @@ fn draft(claim: &PersistentVolumeClaim, class: &StorageClass, node: &str) -> Res
         return Err(Refusal::Missing(why));
     }
 
-    match core::provision(claim, &spec, class, Some(node).filter(|_| is_late(class))) {
+    match core::provision(claim, &spec, class, is_late(class).then_some(node)) {
         core::ClaimStep::Provision(volume) => Ok(*volume),
         core::ClaimStep::Wait(_, why) => Err(Refusal::Missing(why)),
         _ => Err(Refusal::OtherNode),

@@ -11,7 +11,7 @@ use self::world::{Violation, Without, World};
 use super::*;
 use crate::record;
 
-const SEEDS: Range<u64> = 0..1_000;
+const SEEDS: Range<u64> = 0..400;
 
 fn seeds() -> Range<u64> {
     let Ok(text) = std::env::var("PHALANX_MODEL_SEEDS") else { return SEEDS };
@@ -44,7 +44,7 @@ fn each_rule_is_needed() {
 
     for rule in [WriteBeforeThaw, SeeingBeforePairing, OwnAttachment, Comparison, KillBeforeThaw, MeetingAfterRestart] {
         let loses = |seed: &u64| matches!(World::new(*seed, Some(rule)).run(), Err(Violation::LostWrite | Violation::StaleStandby));
-        let seed = (0..20 * SEEDS.end).find(loses);
+        let seed = (0..5 * SEEDS.end).find(loses);
         println!("without {rule:?}: seed {seed:?}");
         assert!(seed.is_some(), "no write is lost without {rule:?}");
     }

@@ -14,8 +14,9 @@ use crate::record::{self, Change, Lead};
 use crate::rules::{self, Disk, Link, Memory, Seen, Step};
 
 const NAMES: [&str; 2] = ["a", "b"];
-const EVENTS: usize = 700;
-const SETTLING_EVENTS: usize = 3_000;
+const ROUNDS: usize = 4;
+const EVENTS: usize = 250;
+const SETTLING_EVENTS: usize = 10_000;
 
 /// A rule of `DESIGN.md` that the nodes do not follow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,11 +102,25 @@ impl World {
     }
 
     pub fn run(&mut self) -> Result<(), Violation> {
-        let fault_percent = self.random.random_range(2..12);
-        for _ in 0..EVENTS {
-            let at = self.random.random_range(0..2);
-            if self.random.random_ratio(fault_percent, 100) { self.disturb(at) } else { self.proceed(at)? }
-            self.check()?;
+        // Random faults alone would leave the volume paired too rarely.
+        for _ in 0..ROUNDS {
+            self.settle()?;
+            self.is_calm = false;
+
+            let fault_percent = self.random.random_range(2..20);
+            for _ in 0..EVENTS {
+                let at = self.random.random_range(0..2);
+                if self.random.random_ratio(fault_percent, 100) { self.disturb(at) } else { self.proceed(at)? }
+                self.check()?;
+            }
+        }
+        self.settle()
+    }
+
+    fn settle(&mut self) -> Result<(), Violation> {
+        // Half of the new volumes are made under faults.
+        if self.history.is_empty() && self.random.random_bool(0.5) {
+            return Ok(());
         }
 
         self.is_calm = true;
@@ -178,6 +193,12 @@ impl World {
             6 if is_primary && self.is_whole() && self.has_cable && !self.nodes[1 - at].is_stopping => {
                 self.spared = Some(1 - at);
                 self.kernels.fail_disk(at);
+                if self.random.random_bool(0.5) {
+                    // Nobody has recorded the failure when the machine returns with its old copy.
+                    self.kernels.write(at);
+                    self.power_off(at);
+                    self.nodes[1 - at].has_store = false;
+                }
                 "primary's disk"
             }
             7 if !is_spared && self.nodes[at].is_on => {
@@ -259,7 +280,7 @@ impl World {
 
         let node = &mut self.nodes[at];
         node.is_on = true;
-        node.has_store |= self.random.random_bool(0.7);
+        node.has_store |= self.random.random_bool(if self.spared == Some(at) { 0.1 } else { 0.7 });
         node.agent.get_or_insert_default();
         self.has_cable |= self.random.random_bool(0.5);
     }
