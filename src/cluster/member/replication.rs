@@ -15,6 +15,7 @@ use phalanx_node::eviction::thresholds::{Signal, Threshold, reserve};
 use phalanx_objects::Recorder;
 use phalanx_replication::leader::{self, Machines, Member};
 use phalanx_replication::node::{Copies, Machine};
+use phalanx_store::Store;
 use phalanx_sys::errors::in_one_line;
 use phalanx_transport::{Gate, Transport};
 

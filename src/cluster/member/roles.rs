@@ -62,7 +62,8 @@ const CONTROL_PERIOD: Duration = Duration::from_secs(10);
 ///     ├── scheduler
 ///     ├── controllers
 ///     ├── detector               timeouts and proofs of death, for the lease table
-///     ├── replication            places the copies of replicated volumes, and requests takeovers; two actors
+///     ├── replicated-volumes     takeovers, handovers and new standbys
+///     ├── replicated-claims      where a new volume can have its copies
 ///     ├── volume-data            backups, moves and restores of volumes
 ///     ├── acme                   certificates for Ingresses; late, so that it restarts no other controller
 ///     └── upgrade                the cluster's upgrade steps
