@@ -34,7 +34,7 @@ pub enum DriverError {
     Stalled(String),
     #[error("{}: {error}", .path.display())]
     File { path: PathBuf, error: io::Error },
-    #[error("its disk needs {} MiB more free space", .0.div_ceil(1 << 20))]
+    #[error("its disk needs {} MiB of free space", .0.div_ceil(1 << 20))]
     NoSpace(u64),
     #[error("the two nodes have no addresses in their pod ranges, or the cluster's key cannot be read")]
     NoRoute,

@@ -87,6 +87,12 @@ pub(crate) fn fate(volume: &PersistentVolume) -> Fate {
     }
 }
 
+/// The namespace and name of a volume's claim.
+pub(crate) fn claim_of(volume: &PersistentVolume) -> Option<(&str, &str)> {
+    let claim = volume.spec.as_ref()?.claim_ref.as_ref()?;
+    claim.namespace.as_deref().zip(claim.name.as_deref())
+}
+
 /// What both controllers share.
 #[derive(Clone)]
 struct Cluster {

@@ -2,6 +2,7 @@
 //!
 //! A node without copies does nothing, and does not load the kernel's module until the leader asks for a site.
 
+mod attempts;
 mod client;
 mod steps;
 mod volume;

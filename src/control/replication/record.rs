@@ -14,7 +14,7 @@ pub(crate) enum Change {
     Alone,
     /// The primary has seen that the recorded attachment is current.
     Pair,
-    /// The primary has begun to compare the standby in full.
+    /// The standby has begun to compare its copy in full.
     Compared,
     /// The primary has stepped down.
     Yield,
@@ -94,7 +94,7 @@ pub(crate) fn changed(record: &Record, node: &str, change: Change, now_s: i64) -
             next.state = State::Paired;
             next.alone_since_s = None;
         }
-        Change::Compared if is_primary && is_known => next.needs_comparison = false,
+        Change::Compared if is_standby && is_known => next.needs_comparison = false,
         Change::Yield if is_primary && record.is_paired() && !record.is_in_doubt() => {
             next.request = Some(Request::Yielded);
         }
@@ -139,6 +139,12 @@ pub(crate) fn changed(record: &Record, node: &str, change: Change, now_s: i64) -
 /// The record with another request of the leader.
 pub(crate) fn requested(record: &Record, request: Option<Request>) -> Record {
     Record { request, ..successor(record) }
+}
+
+/// The record with a person's choice. A primary in doubt must stay so, although the choice replaces that request.
+pub(crate) fn chosen(record: &Record, node: &str) -> Record {
+    let state = if record.is_in_doubt() { State::Unknown } else { record.state };
+    Record { state, ..requested(record, Some(Request::Choice(node.to_owned()))) }
 }
 
 /// The record with an empty standby on `node`. The caller knows that the present one is not needed.
@@ -220,10 +226,12 @@ mod tests {
     fn only_the_right_node_may_make_a_change() {
         let may = |node, change| changed(&paired(), node, change, 0).is_some();
 
-        for change in [Change::Alone, Change::Pair, Change::Compared, Change::Yield, Change::Grown(2)] {
+        for change in [Change::Alone, Change::Pair, Change::Yield, Change::Grown(2)] {
             assert_eq!(["a", "b", "c"].map(|node| may(node, change.clone())), [true, false, false], "{change:?}");
         }
-        for change in [Change::Attach("y".to_owned()), Change::Detach { is_clean: true }, Change::TakeOver] {
+        for change in
+            [Change::Attach("y".to_owned()), Change::Detach { is_clean: true }, Change::TakeOver, Change::Compared]
+        {
             assert_eq!(["a", "b", "c"].map(|node| may(node, change.clone())), [false, true, false], "{change:?}");
         }
         assert!(!may("c", Change::Fail) && !may("c", Change::Report(None)));
@@ -241,7 +249,9 @@ mod tests {
 
     #[test]
     fn a_choice_replaces_the_other_copy() {
-        let chosen = requested(&in_era(paired(), 9), Some(Request::Choice("b".to_owned())));
+        let chosen = chosen(&requested(&paired(), Some(Request::Failed)), "b");
+        assert!(chosen.is_in_doubt());
+
         let record = changed(&chosen, "b", Change::Continue, 0).unwrap();
 
         assert_eq!((record.primary.node.as_str(), record.standby.node.as_str()), ("b", "a"));

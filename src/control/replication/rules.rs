@@ -14,6 +14,8 @@ use crate::record::Change;
 
 /// How long a primary that is not running waits for its standby, which has the newer copy if the primary's disk has failed.
 const MEET_WITHIN: Duration = Duration::from_secs(5);
+/// DRBD gives up a link whose handshake it refuses. After this many in a row, that is a problem.
+const CONNECTS_MAX: u32 = 5;
 
 /// The steps that are due, the most urgent first. Each is safe without the others. After one, the caller looks again.
 pub(crate) fn steps(node: &str, record: &Record, seen: &Seen, memory: &Memory) -> Vec<Step> {
@@ -42,17 +44,17 @@ pub(crate) fn steps(node: &str, record: &Record, seen: &Seen, memory: &Memory) -
     steps
 }
 
-/// For people: why the copy that should serve cannot.
-pub(crate) fn obstacle(node: &str, record: &Record, seen: &Seen) -> Option<&'static str> {
-    let own = match &record.request {
-        Some(Request::Choice(chosen)) if *chosen == node && node == record.standby.node => &record.standby,
-        _ => Some(&record.primary).filter(|primary| primary.node == node)?,
-    };
+/// For people: why this node's copy cannot serve, or cannot catch up, although no step fails.
+pub(crate) fn obstacle(node: &str, record: &Record, seen: &Seen, memory: &Memory) -> Option<&'static str> {
+    let own = [&record.primary, &record.standby].into_iter().find(|replica| replica.node == node)?;
+    let must_serve = node == record.primary.node || record.request == Some(Request::Choice(node.to_owned()));
     if record.is_new() || seen.fate != Fate::InUse {
         return None;
     }
 
     match &seen.device {
+        _ if !must_serve && memory.has_disk_failed => Some("its disk has failed"),
+        _ if !must_serve => (memory.connects >= CONNECTS_MAX).then_some("DRBD refuses to connect it; see `dmesg`"),
         None if !seen.files.contains(&own.id) => Some("the file of its copy is missing"),
         Some(Device { status, .. }) if status.disk == Disk::Failed => Some("its disk has failed"),
         Some(Device { status, .. }) if !status.disk.is_whole() && seen.link_down_for >= MEET_WITHIN => {
@@ -87,8 +89,8 @@ impl Rules<'_> {
             return self.idle_primary(device);
         }
 
-        let growth = self.growth(device).filter(|_| self.is_mirrored(device));
-        [self.pairing(device), self.link(device), self.file_system(device), growth].into_iter().flatten().collect()
+        let steps = [self.pairing(device), self.link(device), self.file_system(device), self.reserve(device)];
+        steps.into_iter().flatten().collect()
     }
 
     fn detached_primary(&self) -> Vec<Step> {
@@ -149,32 +151,20 @@ impl Rules<'_> {
         step.into_iter().collect()
     }
 
-    /// Rules 1, 2 and 4.
+    /// Rules 1 and 2.
     fn pairing(&self, device: &Device) -> Option<Step> {
         let Self { record, memory, .. } = self;
         if record.state == State::Unknown {
             return None;
         }
 
-        if !self.is_mirrored(device) {
-            let is_frozen = device.status.is_frozen;
-            if record.is_paired() || record.is_in_doubt() || is_frozen && !memory.is_settled {
-                return Some(Step::Write(Change::Alone));
-            }
-            if is_frozen {
-                return Some(Step::Thaw);
-            }
-        }
-
-        let attachment = record.attachment.as_ref()?;
-        if record.needs_comparison && memory.compared.as_ref() == Some(attachment) {
-            Some(Step::Write(Change::Compared))
-        } else if !self.is_mirrored(device) || record.is_paired() {
-            None
-        } else if record.needs_comparison {
-            Some(Step::Compare(attachment.clone()))
+        let is_frozen = device.status.is_frozen;
+        if self.is_mirrored(device) {
+            (!record.is_paired() && !record.needs_comparison).then_some(Step::Write(Change::Pair))
+        } else if record.is_paired() || record.is_in_doubt() || is_frozen && !memory.is_settled {
+            Some(Step::Write(Change::Alone))
         } else {
-            Some(Step::Write(Change::Pair))
+            is_frozen.then_some(Step::Thaw)
         }
     }
 
@@ -233,8 +223,21 @@ impl Rules<'_> {
 
         // A takeover that is still on its way must not arrive after the copy has changed again.
         let link = if status.link == Link::Off && !memory.is_settled { Some(announce) } else { self.link(device) };
-        let may_grow = !status.link.is_up() || status.link == Link::Connected && status.is_peer_primary;
-        link.into_iter().chain(self.growth(device).filter(|_| may_grow)).collect()
+        [link, self.upkeep(device), self.reserve(device)].into_iter().flatten().collect()
+    }
+
+    /// Rule 4, and growth. On a primary, these commands would wait for frozen writes, and block the one that thaws them.
+    fn upkeep(&self, device: &Device) -> Option<Step> {
+        let Self { record, seen, memory, .. } = self;
+        if record.needs_comparison && memory.is_compared {
+            return Some(Step::Write(Change::Compared));
+        }
+        if !self.is_mirrored(device) || !device.status.is_peer_primary {
+            return None;
+        }
+
+        let may_grow = device.bytes < seen.capacity_bytes && seen.capacity_bytes <= memory.reserved_bytes;
+        if record.needs_comparison { Some(Step::Compare) } else { may_grow.then_some(Step::Resize) }
     }
 
     fn detached_standby(&self) -> Vec<Step> {
@@ -273,7 +276,7 @@ impl Rules<'_> {
         }
     }
 
-    fn growth(&self, device: &Device) -> Option<Step> {
+    fn reserve(&self, device: &Device) -> Option<Step> {
         let capacity = self.seen.capacity_bytes;
         let is_small = device.bytes.max(self.memory.reserved_bytes) < capacity;
         (is_small && device.status.disk.is_whole()).then_some(Step::Reserve(capacity))
@@ -314,7 +317,9 @@ impl Rules<'_> {
 
         let is_stuck = |device: &Device| !device.status.disk.is_whole() && seen.link_down_for >= MEET_WITHIN;
         let is_unusable = !self.has_file() || memory.cannot_attach || seen.device.as_ref().is_some_and(is_stuck);
-        let has_nothing = record.is_new() || record.is_in_doubt() || is_unusable;
+        // A current standby takes over first, and keeps the data.
+        let has_heir = record.is_paired() && !record.standby.is_erased;
+        let has_nothing = record.is_new() || !has_heir && (record.is_in_doubt() || is_unusable);
         own.is_erased || memory.is_kept || has_nothing || seen.fate == Fate::Retained
     }
 }

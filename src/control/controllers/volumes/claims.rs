@@ -258,6 +258,10 @@ impl Reconciler for Claims {
                         }
                         None => volume,
                     };
+                    if !core::has_its_size(&volume) {
+                        return Ok(Next::Settled);
+                    }
+
                     self.write_status(&core::with_bound_status((*claim).clone(), &volume)).await?;
                     let message = "Resize volume succeeded";
                     self.writer.note(&*claim, EventType::Normal, "VolumeResizeSuccessful", message);

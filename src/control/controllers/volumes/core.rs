@@ -385,7 +385,13 @@ pub fn bound_claim(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> 
 /// their drivers.
 fn grows(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> bool {
     let reported = claim.status.as_ref().and_then(|status| status.capacity.as_ref()?.get("storage"));
-    is_provisioned(volume) && (grown(volume, claim).is_some() || reported.map_or(0, whole) < capacity(volume))
+    let is_lagging = reported.map_or(0, whole) < capacity(volume) && has_its_size(volume);
+    is_provisioned(volume) && (grown(volume, claim).is_some() || is_lagging)
+}
+
+/// Whether a volume has the capacity in its spec. A replicated one does only after its nodes have grown it.
+pub fn has_its_size(volume: &PersistentVolume) -> bool {
+    Record::of(volume).is_none_or(|record| record.bytes >= capacity(volume).unsigned_abs())
 }
 
 /// The volume with the size that its claim requests; `None` if it already has it.

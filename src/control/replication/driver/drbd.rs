@@ -182,9 +182,9 @@ impl Resource {
         self.run("resume-io", &[]).await
     }
 
-    /// Only blocks whose checksums differ are sent.
+    /// Only for a standby, like [`Resource::resize`]. It gets the blocks whose checksums differ.
     pub async fn compare(&self) -> Result<(), DriverError> {
-        self.run("invalidate-remote", &[]).await
+        self.run("invalidate", &[]).await
     }
 
     pub async fn resize(&self) -> Result<(), DriverError> {

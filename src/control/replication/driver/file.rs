@@ -3,7 +3,7 @@
 //! ```text
 //! VOLUME.ID.copy      an ext4 image, followed by DRBD's metadata
 //! VOLUME.ID.partial   the same, until it is complete
-//! VOLUME.ID.lead      a `Lead` as JSON
+//! VOLUME.ID.lead      a `Lead` or `null` as JSON, padded to one sector
 //! ```
 
 use std::fs::{self, File};
@@ -11,7 +11,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use phalanx_sys::files::{Survives, replace, sync_directory};
+use phalanx_sys::files::sync_directory;
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::drbd::{self, DRBDMETA};
@@ -23,6 +23,8 @@ const COPY: &str = "copy";
 const PARTIAL: &str = "partial";
 const LEAD: &str = "lead";
 
+/// A write of one sector is atomic, and needs no new space, so a full disk prevents no takeover.
+const LEAD_BYTES: usize = 512;
 const MIB: u64 = 1 << 20;
 /// A smaller ext4 has no room for a journal.
 const CAPACITY_MIN: u64 = 16 * MIB;
@@ -73,6 +75,7 @@ impl CopyFile {
             })
             .await?;
             self.allocate(PARTIAL, capacity_bytes, free_bytes).await?;
+            self.write_lead(None).await?;
             let path = partial.to_string_lossy();
             DRBDMETA.run(&["--force", &drbd::minor(slot), "v08", &path, "internal", "create-md"]).await?;
 
@@ -115,21 +118,18 @@ impl CopyFile {
         .await
     }
 
-    pub async fn write_lead(&self, lead: Lead) -> Result<(), DriverError> {
+    pub async fn write_lead(&self, lead: Option<Lead>) -> Result<(), DriverError> {
         self.with(LEAD, move |path| {
-            replace(path, &serde_json::to_vec(&lead)?, 0o600, Survives::PowerCut).map_err(|error| error.source)
+            let file = File::options().write(true).create(true).truncate(false).mode(0o600).open(path)?;
+            file.write_all_at(format!("{:LEAD_BYTES$}", serde_json::to_string(&lead)?).as_bytes(), 0)?;
+            file.sync_all()
         })
         .await
     }
 
-    /// Fails if the copy does not exist.
     pub async fn lead(&self) -> Result<Option<Lead>, DriverError> {
         self.with(COPY, |path| fs::metadata(path)).await?;
-        self.with(LEAD, |path| match fs::read(path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            read => Ok(Some(serde_json::from_slice(&read?)?)),
-        })
-        .await
+        self.with(LEAD, |path| Ok(serde_json::from_slice(&fs::read(path)?)?)).await
     }
 
     /// Returns the file's loop device, which it creates if there is none.
@@ -152,7 +152,7 @@ impl CopyFile {
         let bytes = file_bytes(capacity_bytes);
         let needed_bytes = bytes.saturating_sub(self.with(ending, |path| fs::metadata(path)).await?.len());
         if needed_bytes > free_bytes {
-            return Err(DriverError::NoSpace(needed_bytes - free_bytes));
+            return Err(DriverError::NoSpace(needed_bytes));
         }
 
         self.with(ending, move |path| {

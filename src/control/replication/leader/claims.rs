@@ -16,7 +16,7 @@ use phalanx_controllers::watches::feed;
 use phalanx_objects::{EventType, InformerEvent, ListOptions, object_key};
 use phalanx_pods::node_name;
 use phalanx_pods::requests::whole;
-use phalanx_pods::volumes::{MADE, SELECTED_NODE, claims_of, is_late, local_directory};
+use phalanx_pods::volumes::{MADE, SELECTED_NODE, capacity, claims_of, is_late, local_directory};
 use tokio::sync::Mutex;
 
 use super::Cluster;
@@ -91,7 +91,20 @@ impl Claims {
         let is_shared = |site: &Site| {
             sibling.as_ref().is_none_or(|other| [&other.primary.node, &other.standby.node].contains(&&site.name))
         };
-        let sites: Vec<Site> = sites.into_iter().filter(is_shared).collect();
+        let mut sites: Vec<Site> = sites.into_iter().filter(is_shared).collect();
+        for volume in &volumes {
+            let Some(record) = Record::of(volume).filter(|record| record.is_new() && !record.is_paired()) else {
+                continue;
+            };
+            // Its nodes may have answered before they created their files.
+            let has_it = |site: &&mut Site| site.name == record.primary.node || site.name == record.standby.node;
+            for offer in sites.iter_mut().filter(has_it).flat_map(|site| &mut site.offer) {
+                if !offer.slots.contains(&record.slot) {
+                    offer.free_bytes = offer.free_bytes.saturating_sub(file_bytes(capacity(volume).unsigned_abs()));
+                }
+            }
+        }
+
         let bytes = self.needed_bytes(claim, pods);
         let candidates = placement::candidates(&sites, bytes).map_err(Refusal::Missing)?;
         let Some(selected) = selected else {

@@ -40,7 +40,9 @@ impl Situation<'_> {
     pub fn request(&self) -> Option<Request> {
         let Record { request, standby, .. } = self.record;
         match request {
-            Some(Request::Failed | Request::Choice(_)) => request.clone(),
+            Some(Request::Failed) => request.clone(),
+            // One that could not be carried out must not strike once the primary is back.
+            Some(Request::Choice(node)) => request.clone().filter(|_| self.refuse_choice(node).is_none()),
             _ if !self.record.is_paired() || !self.is_in_touch(&standby.node) => None,
             Some(Request::Yielded) => request.clone(),
             _ if self.is_takeover_due() => Some(Request::Takeover),
@@ -71,7 +73,7 @@ impl Situation<'_> {
             Some(format!("{node} has no copy; choose {} or {}", primary.node, standby.node))
         } else if self.record.is_paired() && self.is_in_touch(&standby.node) {
             Some("both copies are current, so no write has to be given up".to_owned())
-        } else if !is_stuck {
+        } else if !is_stuck && (node != primary.node || standby.problem.is_none()) {
             Some(format!("the current copy on {} is working", primary.node))
         } else {
             (!self.is_in_touch(node)).then(|| format!("{node} does not respond"))
@@ -83,7 +85,6 @@ impl Situation<'_> {
         let Self { record, .. } = self;
         !record.is_paired()
             && !record.is_in_doubt()
-            && !record.is_new()
             && record.request.is_none()
             && record.primary.problem.is_none()
             && self.is_in_touch(&record.primary.node)

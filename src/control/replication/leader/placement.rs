@@ -37,14 +37,14 @@ pub(super) enum Unfit {
     NotAdmitted,
     #[error("{0}")]
     Unsupported(String),
-    #[error("its disk needs {} MiB more free space", .0.div_ceil(1 << 20))]
+    #[error("its disk needs {} MiB of free space", .0.div_ceil(1 << 20))]
     NoSpace(u64),
 }
 
 impl Site {
     fn check(&self, bytes: u64) -> Result<(), Unfit> {
         let free_bytes = self.offer.as_ref().map_err(Clone::clone)?.free_bytes;
-        if free_bytes < bytes { Err(Unfit::NoSpace(bytes - free_bytes)) } else { Ok(()) }
+        if free_bytes < bytes { Err(Unfit::NoSpace(bytes)) } else { Ok(()) }
     }
 
     fn has_slot(&self, slot: u16) -> bool {
@@ -83,8 +83,6 @@ pub(super) fn reasons(sites: &[Site], bytes: u64) -> String {
     let mut groups: Vec<(Unfit, Vec<&str>)> = Vec::new();
     for site in sites {
         let Err(unfit) = site.check(bytes) else { continue };
-        // The free space changes all the time, and must not make a new message each time.
-        let unfit = if matches!(unfit, Unfit::NoSpace(_)) { Unfit::NoSpace(bytes) } else { unfit };
         match groups.iter_mut().find(|(known, _)| *known == unfit) {
             Some((_, names)) => names.push(&site.name),
             None => groups.push((unfit, vec![&site.name])),

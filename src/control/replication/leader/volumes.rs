@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use parking_lot::Mutex;
 use phalanx_api::Status;
 use phalanx_api::failover::{self, REBUILD_AFTER_DEFAULT};
-use phalanx_api::replication::{CONTINUE_ON, PROVISIONER, Record, Replica, Request, State};
+use phalanx_api::replication::{CONTINUE_ON, PROVISIONER, Record, Replica, State};
 use phalanx_api::volume_data::{annotate, annotation};
 use phalanx_controllers::reconcile::{Feed, Key, Next, Ready, ReconcileError, Reconciler};
 use phalanx_controllers::watches::feed;
@@ -22,7 +22,7 @@ use phalanx_pods::volumes::{capacity, is_replicated};
 use tokio::time::Instant;
 
 use super::moves::{Removal, Situation, User};
-use super::{Cluster, claims, fate, placement};
+use super::{Cluster, claim_of, claims, fate, placement};
 use crate::driver::file::file_bytes;
 use crate::protocol::{PATH, Recall, Wake};
 use crate::rules::Fate;
@@ -33,6 +33,7 @@ const LOST_POLL: Duration = Duration::from_millis(250);
 const ALONE_POLL: Duration = Duration::from_secs(5);
 const PAIRED_POLL: Duration = Duration::from_secs(60);
 const RECALL_WITHIN: Duration = Duration::from_secs(5);
+const GROW_WITHIN: Duration = Duration::from_secs(30);
 /// The nodes are asked for a new standby at most this often.
 const REBUILD_RETRY: Duration = Duration::from_secs(30);
 
@@ -49,6 +50,7 @@ struct Timers {
     primary_lost: Option<Instant>,
     standby_away: Option<Instant>,
     next_rebuild: Option<Instant>,
+    small: Option<Instant>,
 }
 
 impl Volumes {
@@ -93,7 +95,7 @@ impl Volumes {
             return Some(next);
         }
         if record.state == State::Unknown {
-            return self.recover(key, record).await;
+            return if record.request.is_none() { self.recover(key, record).await } else { None };
         }
         let request = situation.request();
         if request != record.request {
@@ -104,7 +106,8 @@ impl Volumes {
         let is_away = situation.is_lost(&standby.node) || standby.problem.is_some();
         let is_due = self.with_timers(key, |timers| {
             let away_for = since(&mut timers.standby_away, is_away && is_in_use && situation.can_spare_standby());
-            let is_over = away_for.is_some_and(|time| time >= self.rebuild_after() || !is_member(&standby.node));
+            let is_hopeless = !is_member(&standby.node) || record.is_new();
+            let is_over = away_for.is_some_and(|time| time >= self.rebuild_after() || is_hopeless);
             is_over && timers.next_rebuild.is_none_or(|at| at <= Instant::now())
         });
         if is_due {
@@ -112,6 +115,16 @@ impl Volumes {
             Box::pin(self.rebuild(volume, situation)).await;
         }
         None
+    }
+
+    /// A volume that cannot grow still works, so that is no problem of its copies.
+    fn watch_growth(&self, key: &Key, volume: &PersistentVolume, record: &Record) {
+        let is_small = !record.is_new() && record.bytes < capacity(volume).unsigned_abs();
+        if self.with_timers(key, |timers| since(&mut timers.small, is_small)).is_some_and(|time| time >= GROW_WITHIN) {
+            let nodes = format!("{} and {}", record.primary.node, record.standby.node);
+            let message = format!("The volume grows once both copies are current, and {nodes} have the space");
+            self.note(volume, EventType::Warning, "VolumeResizeFailed", &message);
+        }
     }
 
     async fn recover(&self, volume: &str, record: &Record) -> Option<Record> {
@@ -165,9 +178,7 @@ impl Volumes {
         annotate(&mut next.metadata, CONTINUE_ON, None);
 
         let Some(why) = situation.refuse_choice(node) else {
-            return self
-                .write(next, &record::requested(situation.record, Some(Request::Choice(node.to_owned()))))
-                .await;
+            return self.write(next, &record::chosen(situation.record, node)).await;
         };
         self.note(volume, EventType::Warning, "ChoiceRefused", &format!("{CONTINUE_ON} was not applied: {why}"));
         self.write(next, situation.record).await
@@ -326,9 +337,10 @@ impl Reconciler for Volumes {
             self.choose(&volume, &situation, node).await?;
         } else if let Some(next) = self.next_record(&key, &volume, &situation).await {
             self.write(PersistentVolume::clone(&volume), &next).await?;
-        } else if record.is_new() || record.attachment.is_none() || !record.leftovers.is_empty() {
-            // A node that has no file yet does not ask by itself.
+        } else {
+            // A node without a file, such as a reinstalled one, does not ask by itself.
             self.wake(&volume, &record);
+            self.watch_growth(&key, &volume, &record);
         }
 
         Ok(Next::After(match record.is_paired() && !record.is_new() && fate(&volume) == Fate::InUse {
@@ -343,10 +355,4 @@ impl Reconciler for Volumes {
 fn since(start: &mut Option<Instant>, holds: bool) -> Option<Duration> {
     *start = holds.then(|| start.unwrap_or_else(Instant::now));
     start.map(|start| start.elapsed())
-}
-
-/// The namespace and name of a volume's claim.
-fn claim_of(volume: &PersistentVolume) -> Option<(&str, &str)> {
-    let claim = volume.spec.as_ref()?.claim_ref.as_ref()?;
-    claim.namespace.as_deref().zip(claim.name.as_deref())
 }

@@ -13,7 +13,7 @@ use phalanx_pods::volumes::{capacity, local_directory};
 use phalanx_transport::{AskError, Transport};
 use tokio::time::sleep;
 
-use crate::leader::fate;
+use crate::leader::{claim_of, fate};
 use crate::protocol::{Answer, Exchange, PATH, Route};
 use crate::rules::Fate;
 
@@ -48,10 +48,10 @@ impl View {
         Some(Self { volume, record, route: answer.route, is_written: answer.is_written })
     }
 
-    /// The namespace and name of the claim.
-    pub fn claim(&self) -> (&str, &str) {
-        let claim = self.volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref());
-        claim.and_then(|claim| claim.namespace.as_deref().zip(claim.name.as_deref())).unwrap_or_default()
+    /// The namespace and name of the claim, unless that is deleted. A new one may then have its name.
+    pub fn claim(&self) -> Option<(&str, &str)> {
+        let phase = self.volume.status.as_ref().and_then(|status| status.phase.as_deref());
+        claim_of(&self.volume).filter(|_| self.fate() == Fate::InUse && phase != Some("Released"))
     }
 
     pub fn capacity_bytes(&self) -> u64 {

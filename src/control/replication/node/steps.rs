@@ -33,7 +33,7 @@ impl Work {
         match step {
             // DRBD confirms a flush before the standby's disk has made it.
             Step::Write(Change::TakeOver | Change::Continue) => file.flush().await,
-            Step::Write(Change::Pair) => file.write_lead(Lead::of(record)).await,
+            Step::Write(Change::Pair) => file.write_lead(Some(Lead::of(record))).await,
             Step::Write(_) => Ok(()),
             Step::Create => {
                 drbd::prepare().await?;
@@ -52,16 +52,14 @@ impl Work {
             Step::Initialize => resource.initialize().await,
             Step::Promote | Step::PromoteAlone => {
                 file.flush().await?;
-                file.write_lead(Lead::of(record)).await?;
+                file.write_lead(Some(Lead::of(record))).await?;
                 if step == Step::Promote { resource.promote().await } else { resource.promote_alone().await }
             }
             Step::Demote => resource.demote().await,
             Step::Thaw => resource.thaw().await,
-            Step::Compare(_) => resource.compare().await,
-            Step::Reserve(bytes) => {
-                file.extend(bytes, shared.free_bytes().await?).await?;
-                resource.resize().await
-            }
+            Step::Compare => resource.compare().await,
+            Step::Reserve(bytes) => file.extend(bytes, shared.free_bytes().await?).await,
+            Step::Resize => resource.resize().await,
             Step::Mount => self.mount().await,
             Step::Fit(_) => self.fit().await,
             Step::Keep => {
@@ -91,8 +89,9 @@ impl Work {
         }
         file_system.mount(&device).await?;
 
-        let (namespace, claim) = self.view.claim();
-        self.shared.machine.mounted(namespace, claim);
+        if let Some((namespace, claim)) = self.view.claim() {
+            self.shared.machine.mounted(namespace, claim);
+        }
         Ok(())
     }
 
@@ -109,10 +108,11 @@ impl Work {
         let Self { shared, resource, .. } = self;
         resource.disconnect().await?;
 
-        let (namespace, claim) = self.view.claim();
-        let _stopped = match resource.status()?.is_primary {
-            true => Some(shared.machine.kill_users(namespace, claim).await.map_err(DriverError::Machine)?),
-            false => None,
+        let _stopped = match self.view.claim() {
+            Some((namespace, claim)) if resource.status()?.is_primary => {
+                Some(shared.machine.kill_users(namespace, claim).await.map_err(DriverError::Machine)?)
+            }
+            _ => None,
         };
         release(resource, &self.file(&resource.copy)).await
     }

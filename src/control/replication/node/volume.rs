@@ -3,9 +3,7 @@
 //! It is the node's only writer of the record, and always has the record before it looks at the kernel. It works from
 //! the last record that it has read, so it needs a server only to change one.
 
-use std::collections::HashMap;
 use std::future::pending;
-use std::mem::{Discriminant, discriminant};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,9 +13,11 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use super::Shared;
+use super::attempts::Attempts;
 use super::client::View;
 use super::steps::Work;
 use crate::driver::drbd::{self, Resource};
+use crate::driver::file::CopyFile;
 use crate::driver::file_system::FileSystem;
 use crate::driver::{DriverError, blocking, file};
 use crate::protocol::{Exchange, Write};
@@ -31,9 +31,6 @@ const IDLE: Duration = Duration::from_millis(500);
 /// How often the record is read in case the leader's signal was lost, and how soon after a failure.
 const READ_EVERY: Duration = Duration::from_secs(15);
 const READ_RETRY: Duration = Duration::from_secs(1);
-/// The least time between two steps of one kind. A broken disk would otherwise be attached in a tight loop.
-const STEP_PAUSE: Duration = Duration::from_millis(500);
-const ATTACH_PAUSE: Duration = Duration::from_secs(5);
 
 pub(super) struct Volume {
     shared: Arc<Shared>,
@@ -46,7 +43,7 @@ pub(super) struct Volume {
     layout: Option<Layout>,
     link_seen_up: Instant,
     memory: Memory,
-    attempts: HashMap<Discriminant<Step>, Attempt>,
+    attempts: Attempts,
     job: Option<(Step, BoxFuture<'static, Result<(), DriverError>>)>,
     /// Whether it counts in [`Shared::working`].
     is_working: bool,
@@ -55,7 +52,7 @@ pub(super) struct Volume {
 enum Knowledge {
     Unread,
     Known(Box<View>),
-    /// The cluster does not know this copy, as after a restore. It may be the only one, so nothing is touched.
+    /// The cluster does not know this copy, as after a restore. It may be the only one, so its file stays.
     Forgotten,
 }
 
@@ -64,12 +61,6 @@ struct Layout {
     files: Vec<String>,
     resource: Option<Resource>,
     is_mounted: bool,
-}
-
-/// The last step of one kind.
-struct Attempt {
-    next: Instant,
-    error: Option<String>,
 }
 
 impl Volume {
@@ -84,7 +75,7 @@ impl Volume {
             layout: None,
             link_seen_up: Instant::now(),
             memory: Memory::default(),
-            attempts: HashMap::new(),
+            attempts: Attempts::default(),
             job: None,
             is_working: false,
         }
@@ -99,7 +90,14 @@ impl Volume {
 
             let view = match &self.knowledge {
                 Knowledge::Known(view) => View::clone(view),
-                Knowledge::Forgotten => return self.name.clone(),
+                Knowledge::Forgotten => {
+                    match self.let_go().await {
+                        Ok(()) => return self.name.clone(),
+                        Err(error) => tracing::debug!(volume = self.name, %error, "cannot release a forgotten volume"),
+                    }
+                    sleep(READ_EVERY).await;
+                    continue;
+                }
                 Knowledge::Unread => {
                     self.rest(None).await;
                     continue;
@@ -115,13 +113,13 @@ impl Volume {
     async fn round(&mut self, view: View) -> Result<(), DriverError> {
         let layout = self.layout().await?;
         let seen = self.look(&view, &layout)?;
+        self.memory.observe(&view.record, &seen);
         let mut steps = rules::steps(&self.shared.name, &view.record, &seen, &self.memory);
         self.set_working(seen.device.is_some() || !seen.is_stopping || !steps.is_empty());
         steps.extend(self.report(&view, &seen, &steps));
 
         let now = Instant::now();
-        let is_due = |step: &Step| self.attempts.get(&discriminant(step)).is_none_or(|attempt| attempt.next <= now);
-        let Some(step) = steps.into_iter().find(is_due) else {
+        let Some(step) = steps.into_iter().find(|step| self.attempts.is_due(step, now)) else {
             self.rest(layout.resource.as_ref().zip(seen.device.map(|device| device.status))).await;
             return Ok(());
         };
@@ -149,16 +147,28 @@ impl Volume {
 
         match (self.beside_job(taken).await, write) {
             (Ok(()), Some(write)) => {
+                let version = write.version;
                 let is_written = self.exchange(Some(write)).await;
                 self.memory.note(&step, is_written);
-                self.attempts.remove(&discriminant(&step));
-                if !is_written {
-                    sleep(POLL).await;
-                }
+
+                let has_news = matches!(&self.knowledge, Knowledge::Known(view) if view.record.version != version);
+                self.attempts.wrote(&step, has_news, Instant::now());
             }
             (result, _) => self.note(&step, result),
         }
         Ok(())
+    }
+
+    /// Fails while a pod has the device open. Unlike a forced end, this one lets a connected primary go on.
+    async fn let_go(&mut self) -> Result<(), DriverError> {
+        self.layout = None;
+        let Layout { resource: Some(resource), is_mounted, .. } = self.layout().await? else { return Ok(()) };
+        if is_mounted {
+            FileSystem::of(&self.name).unmount().await?;
+        }
+
+        resource.remove().await?;
+        CopyFile::new(&self.directory, &self.name, &resource.copy).close_loops().await
     }
 
     async fn layout(&mut self) -> Result<Layout, DriverError> {
@@ -191,13 +201,12 @@ impl Volume {
             self.link_seen_up = Instant::now();
         }
 
-        let (namespace, claim) = view.claim();
         Ok(Seen {
             files: layout.files.clone(),
             device,
             is_mounted: layout.is_mounted,
             is_busy: self.job.is_some(),
-            is_used: self.shared.machine.is_used(namespace, claim),
+            is_used: view.claim().is_some_and(|(namespace, claim)| self.shared.machine.is_used(namespace, claim)),
             is_stopping: *self.shared.is_stopping.borrow(),
             link_down_for: self.link_seen_up.elapsed(),
             capacity_bytes: view.capacity_bytes(),
@@ -211,8 +220,8 @@ impl Volume {
         let own = [&record.primary, &record.standby].into_iter().find(|copy| copy.node == self.shared.name)?;
 
         let mut wanted = steps.iter().chain(self.job.as_ref().map(|(step, _)| step));
-        let failure = wanted.find_map(|step| self.attempts.get(&discriminant(step))?.error.clone());
-        let problem = failure.or_else(|| rules::obstacle(&own.node, record, seen).map(str::to_owned));
+        let failure = wanted.find_map(|step| self.attempts.problem(step, record.is_new()));
+        let problem = failure.or_else(|| rules::obstacle(&own.node, record, seen, &self.memory)).map(str::to_owned);
         (problem != own.problem).then_some(Step::Write(Change::Report(problem)))
     }
 
@@ -282,17 +291,12 @@ impl Volume {
 
     fn note(&mut self, step: &Step, result: Result<(), DriverError>) {
         let error = result.err().map(|error| error.to_string());
-        let before = self.attempts.get(&discriminant(step)).and_then(|attempt| attempt.error.as_ref());
-        if let Some(error) = error.as_ref().filter(|error| before != Some(error)) {
-            tracing::warn!(volume = self.name, ?step, error, "a step of replication has failed; retrying");
-        }
-
         self.memory.note(step, error.is_none());
         self.layout = None;
-        let pause = if matches!(step, Step::Create | Step::Attach) { ATTACH_PAUSE } else { STEP_PAUSE };
-        // A failed preparation must not delay other writes.
-        let next = Instant::now() + if matches!(step, Step::Write(_)) { POLL } else { pause };
-        self.attempts.insert(discriminant(step), Attempt { next, error });
+
+        if let Some(error) = self.attempts.ended(step, error, Instant::now()) {
+            tracing::warn!(volume = self.name, ?step, error, "a step of replication has failed; retrying");
+        }
     }
 
     fn set_working(&mut self, is_working: bool) {

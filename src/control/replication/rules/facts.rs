@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use phalanx_api::replication::Record;
+
 use crate::record::Change;
 
 /// A node's view of one volume. It is taken after the record was read, never before.
@@ -105,10 +107,12 @@ pub(crate) enum Step {
     PromoteAlone,
     Demote,
     Thaw,
-    /// Begins to compare the standby, which has this attachment, in full.
-    Compare(String),
-    /// Extends the copy to this capacity. The device grows once both nodes have done so.
+    /// The standby begins to compare its copy in full.
+    Compare,
+    /// Extends the copy to this capacity.
     Reserve(u64),
+    /// The standby grows the device, as far as both copies allow.
+    Resize,
     Mount,
     /// Makes the file system ready for this capacity.
     Fit(u64),
@@ -140,25 +144,45 @@ pub(crate) struct Memory {
     pub cannot_attach: bool,
     /// Whether its last attachment has ended with a flush.
     pub is_flushed: bool,
-    /// The attachment whose comparison has begun.
-    pub compared: Option<String>,
+    /// Whether a comparison has begun that the record does not show yet.
+    pub is_compared: bool,
+    /// Whether its disk has failed as the standby, and it has not been paired since.
+    pub has_disk_failed: bool,
+    /// How often it has listened since the link was last up.
+    pub connects: u32,
     pub reserved_bytes: u64,
     pub fitted_bytes: u64,
     pub is_kept: bool,
 }
 
 impl Memory {
+    pub fn observe(&mut self, record: &Record, seen: &Seen) {
+        // A lost reply must not let one comparison count for the next.
+        self.is_compared &= record.needs_comparison;
+        self.has_disk_failed &= !record.is_paired();
+
+        let Some(Device { status, .. }) = seen.device else { return };
+        self.has_disk_failed |= status.disk == Disk::Failed && !status.is_primary;
+        if status.link.is_up() {
+            self.connects = 0;
+        }
+    }
+
     pub fn note(&mut self, step: &Step, has_succeeded: bool) {
         match step {
             Step::Write(change) => {
                 self.is_settled = has_succeeded;
                 self.has_won |= has_succeeded && matches!(change, Change::TakeOver | Change::Continue);
-                self.compared.take_if(|_| has_succeeded && *change == Change::Compared);
+                self.is_compared &= !has_succeeded || *change != Change::Compared;
             }
-            Step::Attach => *self = Self { cannot_attach: !has_succeeded, is_kept: self.is_kept, ..Self::default() },
+            Step::Attach => {
+                let Self { is_kept, has_disk_failed, .. } = *self;
+                *self = Self { cannot_attach: !has_succeeded, is_kept, has_disk_failed, ..Self::default() };
+            }
             _ if !has_succeeded => {}
             Step::Promote | Step::PromoteAlone | Step::Demote => self.has_won = false,
-            Step::Compare(attachment) => self.compared = Some(attachment.clone()),
+            Step::Compare => self.is_compared = true,
+            Step::Connect(_) => self.connects += 1,
             Step::Reserve(bytes) => self.reserved_bytes = *bytes,
             Step::Fit(bytes) => self.fitted_bytes = *bytes,
             Step::Keep => self.is_kept = true,

@@ -33,7 +33,9 @@ fn no_acknowledged_write_is_lost_and_the_copies_end_up_equal() {
     }
 
     assert!(acknowledged > seeds().count(), "only {acknowledged} writes");
-    for step in ["TakeOver", "Yield", "Fail", "Compared", "Thaw", "Release", "PromoteAlone", "Stop", "Erased", "Recovered"] {
+    for step in
+        ["TakeOver", "Yield", "Fail", "Compared", "Thaw", "Release", "PromoteAlone", "Stop", "Erased", "Recovered"]
+    {
         assert!(reached.iter().any(|one| one.contains(step)), "no seed has reached {step}");
     }
 }
@@ -43,7 +45,9 @@ fn each_rule_is_needed() {
     use Without::*;
 
     for rule in [WriteBeforeThaw, SeeingBeforePairing, OwnAttachment, Comparison, KillBeforeThaw, MeetingAfterRestart] {
-        let loses = |seed: &u64| matches!(World::new(*seed, Some(rule)).run(), Err(Violation::LostWrite | Violation::StaleStandby));
+        let loses = |seed: &u64| {
+            matches!(World::new(*seed, Some(rule)).run(), Err(Violation::LostWrite | Violation::StaleStandby))
+        };
         let seed = (0..5 * SEEDS.end).find(loses);
         println!("without {rule:?}: seed {seed:?}");
         assert!(seed.is_some(), "no write is lost without {rule:?}");
@@ -95,7 +99,7 @@ fn a_copy_that_may_be_stale_waits_for_a_person() {
 
     let incomplete = seen(false, Disk::Incomplete, Link::Off);
     assert_eq!(steps("b", &chosen, &incomplete, &settled), []);
-    assert_eq!(obstacle("b", &chosen, &incomplete), Some("its copy is incomplete"));
+    assert_eq!(obstacle("b", &chosen, &incomplete, &settled), Some("its copy is incomplete"));
 }
 
 #[test]
@@ -103,8 +107,21 @@ fn a_missing_primary_is_never_created_again() {
     let empty = Seen::default();
 
     assert_eq!(steps("a", &alone(), &empty, &Memory::default()), []);
-    assert_eq!(obstacle("a", &alone(), &empty), Some("the file of its copy is missing"));
+    assert_eq!(obstacle("a", &alone(), &empty, &Memory::default()), Some("the file of its copy is missing"));
     assert_eq!(steps("a", &Record { bytes: 0, ..alone() }, &empty, &Memory::default()), [Step::Create]);
+}
+
+#[test]
+fn a_standby_whose_disk_has_failed_has_a_problem_until_it_is_paired() {
+    let attached = seen(false, Disk::Consistent, Link::Off);
+    let mut memory = Memory::default();
+    memory.observe(&alone(), &seen(false, Disk::Failed, Link::Connected));
+    memory.note(&Step::Attach, true);
+    memory.observe(&alone(), &attached);
+    assert_eq!(obstacle("b", &alone(), &attached, &memory), Some("its disk has failed"));
+
+    memory.observe(&Record { state: State::Paired, ..alone() }, &attached);
+    assert_eq!(obstacle("b", &alone(), &attached, &memory), None);
 }
 
 #[test]
@@ -129,6 +146,10 @@ fn a_deleted_volume_is_erased_only_after_its_data_is_kept() {
     assert_eq!(steps("a", &alone(), &mounted, &kept), [Step::Unmount]);
     assert_eq!(steps("a", &alone(), &detached, &Memory::default()), [Step::Attach]);
     assert_eq!(steps("a", &alone(), &detached, &kept), erase);
+
+    let paired = Record { state: State::Paired, ..alone() };
+    let emptied = Seen { files: Vec::new(), ..detached.clone() };
+    assert_eq!(steps("a", &paired, &emptied, &Memory::default()), [Step::Write(Change::Fail)]);
 
     let mut record = alone();
     assert_eq!(steps("b", &record, &detached, &kept), [Step::Attach]);

@@ -27,8 +27,10 @@ impl Case {
     }
 
     fn ask<T>(&self, question: impl Fn(&Situation<'_>) -> T) -> T {
-        let volumes: Vec<_> = [volume(&self.record)].into_iter().chain(self.other_volume.clone()).map(Arc::new).collect();
-        let users: Vec<_> = self.pods.iter().map(|pod| User { pod: Arc::new(pod.clone()), volumes: volumes.clone() }).collect();
+        let volumes: Vec<_> =
+            [volume(&self.record)].into_iter().chain(self.other_volume.clone()).map(Arc::new).collect();
+        let users: Vec<_> =
+            self.pods.iter().map(|pod| User { pod: Arc::new(pod.clone()), volumes: volumes.clone() }).collect();
         let node = |(name, spec)| {
             let metadata = json!({"name": name, "labels": {"kubernetes.io/hostname": name}});
             Arc::new(from_value(json!({"metadata": metadata, "spec": spec})).unwrap())
@@ -63,7 +65,8 @@ fn pod(node: Option<&str>, exclusive: &str, tolerations: Value) -> Pod {
     let owner = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "db", "uid": "1", "controller": true});
     let metadata = json!({"ownerReferences": [owner], "annotations": {"phalanx.dev/exclusive": exclusive}});
     let status = node.map(|_| json!({"containerStatuses": [{"name": "c", "state": {"running": {}}}]}));
-    from_value(json!({"metadata": metadata, "spec": {"nodeName": node, "tolerations": tolerations}, "status": status})).unwrap()
+    from_value(json!({"metadata": metadata, "spec": {"nodeName": node, "tolerations": tolerations}, "status": status}))
+        .unwrap()
 }
 
 fn plain(node: Option<&str>) -> Pod {
@@ -73,7 +76,8 @@ fn plain(node: Option<&str>) -> Pod {
 #[test]
 fn a_takeover_waits_five_seconds_or_as_long_as_the_pod_asks() {
     let tolerant = |seconds: Value| {
-        let toleration = json!({"key": "node.kubernetes.io/unreachable", "operator": "Exists", "tolerationSeconds": seconds});
+        let toleration =
+            json!({"key": "node.kubernetes.io/unreachable", "operator": "Exists", "tolerationSeconds": seconds});
         pod(Some("a"), "false", json!([toleration]))
     };
     let due_s = |pod: &Pod| (0..100).find(|seconds| Case::new(Some(pod.clone())).lost(*seconds).request().is_some());
@@ -145,7 +149,9 @@ fn a_person_may_choose_a_copy_only_when_none_is_known_to_work() {
 
     assert!(may(alone().lost(0), "b"));
     assert!(!may(alone().lost(0), "a") && !may(alone().lost(0), "c"));
-    assert!(!may(alone(), "b"));
+    assert!(!may(alone(), "b") && !may(alone(), "a"));
+    let chosen = || Case { record: record::chosen(&alone().record, "b"), ..alone() };
+    assert_eq!((chosen().lost(0).request().is_some(), chosen().request()), (true, None));
     assert!(!may(Case::new(None).lost(0), "b"));
     assert!(alone().ask(|situation| situation.can_spare_standby()));
     assert!(!alone().lost(0).ask(|situation| situation.can_spare_standby()));

@@ -117,7 +117,8 @@ impl Kernels {
 
     pub fn promote(&mut self, at: usize) -> bool {
         let status = self.hosts[at].status().unwrap();
-        let is_fenced = if status.link.is_up() { self.is_linked && !status.is_peer_primary } else { !self.hosts[at].has_fencing };
+        let is_fenced =
+            if status.link.is_up() { self.is_linked && !status.is_peer_primary } else { !self.hosts[at].has_fencing };
         if !status.disk.is_whole() || !is_fenced {
             return false;
         }
@@ -207,8 +208,13 @@ impl Kernels {
         let Some(before) = host.status().filter(|status| status.link.is_up() && !self.is_linked) else { return };
 
         let freezes = before.is_primary && host.has_fencing && before.peer_disk.is_whole();
-        *host.set() =
-            Status { link: Link::Waiting, is_peer_primary: false, peer_disk: Disk::Unknown, is_frozen: freezes, ..before };
+        *host.set() = Status {
+            link: Link::Waiting,
+            is_peer_primary: false,
+            peer_disk: Disk::Unknown,
+            is_frozen: freezes,
+            ..before
+        };
         if before.is_primary && !freezes {
             self.go_on(at);
         }

@@ -110,7 +110,11 @@ impl World {
             let fault_percent = self.random.random_range(2..20);
             for _ in 0..EVENTS {
                 let at = self.random.random_range(0..2);
-                if self.random.random_ratio(fault_percent, 100) { self.disturb(at) } else { self.proceed(at)? }
+                if self.random.random_ratio(fault_percent, 100) {
+                    self.disturb(at)
+                } else {
+                    self.proceed(at)?
+                }
                 self.check()?;
             }
         }
@@ -252,7 +256,7 @@ impl World {
             18 if self.random.random_bool(0.2) && self.kernels.hosts[at].device.is_some() => {
                 self.kernels.hosts[at].file().cached.clear();
             }
-            19 if self.random.random_bool(0.3) && !self.delayed.is_empty() => {
+            19 if self.random.random_bool(0.2) && !self.delayed.is_empty() => {
                 let (writer, write) = self.delayed.swap_remove(self.random.random_range(0..self.delayed.len()));
                 self.store(writer, write);
             }
@@ -325,7 +329,10 @@ impl World {
             let status = host.status();
             let has_succeeded = self.take(at, &step, &record, &mut agent);
             agent.memory.note(&step, has_succeeded);
-            self.history.push(format!("{}: {step:?} {has_succeeded} v{} {:?} {status:?}", NAMES[at], record.version, record.state));
+            self.history.push(format!(
+                "{}: {step:?} {has_succeeded} v{} {:?} {status:?}",
+                NAMES[at], record.version, record.state
+            ));
             self.reached.extend(has_succeeded.then(|| format!("{step:?}")));
         } else if let Some(record) = &agent.record {
             let seen = Seen {
@@ -338,6 +345,7 @@ impl World {
                 capacity_bytes: 1,
                 ..Seen::default()
             };
+            agent.memory.observe(record, &seen);
             agent.planned = self.steps(at, record, &seen, agent.memory.clone()).choose(&mut self.random).cloned();
         }
         self.nodes[at].agent = Some(agent);
@@ -376,7 +384,11 @@ impl World {
 
         match step {
             Step::Write(change) => {
-                return self.send(at, Write { era: record.era, version: record.version, change: change.clone() }, agent);
+                return self.send(
+                    at,
+                    Write { era: record.era, version: record.version, change: change.clone() },
+                    agent,
+                );
             }
             Step::Create => drop(kernels.hosts[at].files.insert(own.clone(), File::default())),
             Step::Attach if !kernels.hosts[at].files.contains_key(own) => return false,
@@ -395,7 +407,7 @@ impl World {
             }
             Step::Demote => return kernels.demote(at),
             Step::Thaw => kernels.thaw(at),
-            Step::Compare(_) => return self.without == Some(Without::Comparison) || kernels.compare(at),
+            Step::Compare => return self.without == Some(Without::Comparison) || kernels.compare(1 - at),
             Step::Mount => self.nodes[at].is_mounted = true,
             Step::Unmount if kernels.hosts[at].has_pod => return false,
             Step::Unmount => self.nodes[at].is_mounted = false,
@@ -410,7 +422,7 @@ impl World {
                 self.nodes[at].is_mounted = false;
             }
             Step::Erase(id) => drop(kernels.hosts[at].files.remove(id)),
-            Step::Reserve(_) | Step::Fit(_) | Step::Keep => {}
+            Step::Reserve(_) | Step::Resize | Step::Fit(_) | Step::Keep => {}
         }
         true
     }
@@ -422,6 +434,8 @@ impl World {
         if !self.is_calm && self.random.random_bool(0.2) {
             self.delayed.push((at, write));
             self.nodes[at].has_store = self.random.random_bool(0.5);
+            // Whatever has delayed the write may also break the link.
+            self.kernels.is_linked &= self.spared.is_some() || self.random.random_bool(0.5);
             return false;
         }
 
