@@ -26,7 +26,8 @@ def check(machine: Machine) -> str:
 
     kubernetes = reference.start(machine, SERVICE_CIDR)
     phalanx = Client.from_kubeconfig(machine.cluster(f"--service-cidr={SERVICE_CIDR}").kubeconfig)
-    phalanx.require("DELETE", "/apis/storage.k8s.io/v1/storageclasses/local-path")
+    for name in "local-path", "replicated":
+        phalanx.require("DELETE", f"/apis/storage.k8s.io/v1/storageclasses/{name}")
     phalanx.require("DELETE", "/apis/networking.k8s.io/v1/ingressclasses/phalanx")
 
     # The quota controller would discover a later custom kind only after 30 seconds.

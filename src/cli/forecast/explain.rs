@@ -141,7 +141,7 @@ pub fn more_room() -> Remedy {
 }
 
 fn replicate() -> Remedy {
-    Remedy::manual("let the program replicate its data, or keep the data on network storage")
+    Remedy::manual("let the program replicate its data, or use the StorageClass replicated")
 }
 
 fn load() -> Remedy {

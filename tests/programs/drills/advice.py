@@ -11,8 +11,8 @@ from .plan import FIRST, LAST
 from .remedies import ROUNDS_MAX, run_all
 from .scene import app
 
-# There are no further machines, and there is no network storage.
-IMPOSSIBLE = re.compile("server|add a machine|network storage")
+# There are no further machines, and these have no DRBD.
+IMPOSSIBLE = re.compile("server|add a machine|StorageClass replicated")
 INDIRECT = "follow the remedy for "
 IN_CHART = " in the chart or values of the Helm release"
 

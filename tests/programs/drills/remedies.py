@@ -71,7 +71,7 @@ def run_all(scene: Scene, commands: list[Command]) -> None:
 
 
 def manual(scene: Scene, name: str, line: Line) -> Command | None:
-    """Translates a remedy that has only a text. There are no further servers, and there is no network storage."""
+    """Translates a remedy that has only a text. There are no further servers, and these have no DRBD."""
     workload = scene.workloads[name]
 
     def remove(*fields: str) -> Command:

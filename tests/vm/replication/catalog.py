@@ -1,6 +1,6 @@
 """The scenarios by name."""
 
-from . import faults, measurements, operations, traps
+from . import faults, measurements, operations, recovery, traps
 
 # A seed chooses among these.
 SEEDED = [
@@ -22,6 +22,7 @@ SEEDED = [
     operations.shutdown,
     operations.rebuild_removed,
     operations.rebuild_absent,
+    recovery.emptied,
     # It runs last of all, because its two further servers stay and cost CPU time.
     faults.leader_change,
 ]
@@ -31,10 +32,12 @@ OTHERS = [
     measurements.forecast,
     operations.backup,
     operations.clone,
+    recovery.deleted,
     faults.two_claims,
     measurements.postgres,
     measurements.pgbench,
     measurements.memory,
+    recovery.restored_cluster,
 ]
 
 SCENARIOS = {

@@ -89,7 +89,7 @@ def memory(lab: Lab) -> None:
     """What ten volumes cost a node, with one idle pod."""
     lab.clear()
     before = {machine: mebibytes(machine) for machine in lab.cluster.machines}
-    idle = lab.add(Idle(lab.cluster, lab.ledger, lab.storage_class, claims=10))
+    idle = lab.add(Idle(lab.cluster, lab.ledger, "idle", lab.storage_class, claims=10))
     idle.create("Deployment", size="32Mi")
     until("the pod", lambda: [pod["status"]["phase"] for pod in idle.pods()] == ["Running"], 600, pause=2)
 
