@@ -41,6 +41,7 @@ mod load_balancers;
 mod policies;
 mod ranges;
 mod rollback;
+mod taken_over;
 mod workloads;
 
 const WITHIN: Duration = Duration::from_secs(30);

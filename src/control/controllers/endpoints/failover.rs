@@ -24,13 +24,14 @@ pub(super) enum Role {
     Successor,
     /// A single replica that was deleted while it was displaced. It never serves again.
     Retired,
-    /// The same beside its replacement, so that its connections must end even if it answers.
+    /// The same beside its replacement, or a pod that was [taken over](super::taken_over). Its connections must end
+    /// even if it answers.
     Replaced,
     /// An interchangeable replica that does not answer.
     Silent,
 }
 
-/// The roles by pod name. Most pods have none.
+/// The roles by UID, because the successor of a StatefulSet's pod has the same name. Most pods have none.
 #[derive(Debug, Default)]
 pub(super) struct Roles(HashMap<String, Role>);
 
@@ -64,7 +65,7 @@ impl Roles {
     }
 
     pub fn of(&self, pod: &Pod) -> Option<Role> {
-        self.0.get(pod.metadata.name.as_ref()?).copied()
+        self.0.get(pod.metadata.uid.as_ref()?).copied()
     }
 
     /// Whether time, or a change of a workload, may give a pod its traffic.
@@ -94,7 +95,7 @@ impl Roles {
     }
 
     /// A pod keeps its first role.
-    fn set(&mut self, pod: &Pod, role: Role) {
-        self.0.entry(pod.metadata.name.clone().unwrap_or_default()).or_insert(role);
+    pub fn set(&mut self, pod: &Pod, role: Role) {
+        self.0.entry(pod.metadata.uid.clone().unwrap_or_default()).or_insert(role);
     }
 }

@@ -16,6 +16,7 @@ mod fixed;
 mod legacy;
 mod mirror;
 mod slices;
+mod taken_over;
 mod topology;
 mod turns;
 

@@ -13,7 +13,8 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use parking_lot::Mutex;
 
 use super::core::{self, Plan};
-use super::failover::Roles;
+use super::failover::{Role, Roles};
+use super::taken_over::TakenOver;
 use super::topology::{self, Capacity, Zones};
 use super::turns::Turns;
 use crate::index::Index;
@@ -39,6 +40,7 @@ pub struct EndpointSlices {
     services: Mutex<Index<Service>>,
     selectors: Mutex<Selectors>,
     pods: Mutex<LabelledPods>,
+    taken_over: Mutex<TakenOver>,
     slices: Mutex<Index<EndpointSlice>>,
     /// The nodes that count for automatic topology hints, by name.
     capacities: Mutex<HashMap<String, Capacity>>,
@@ -56,6 +58,7 @@ impl EndpointSlices {
             services: Mutex::default(),
             selectors: Mutex::default(),
             pods: Mutex::default(),
+            taken_over: Mutex::default(),
             slices: Mutex::default(),
             capacities: Mutex::default(),
             automatic: Mutex::default(),
@@ -101,6 +104,7 @@ impl EndpointSlices {
                 }
             }
             InformerEvent::Deleted(old) => {
+                self.taken_over.lock().deleted(old, &self.watches);
                 self.pods.lock().deleted(old);
                 self.concerned(old, keys);
             }
@@ -126,6 +130,11 @@ impl EndpointSlices {
     }
 
     fn on_node(&self, event: &InformerEvent<Node>, keys: &mut Vec<Key>) {
+        let released = self.taken_over.lock().release(&self.watches);
+        for pod in released {
+            self.concerned(&pod, keys);
+        }
+
         let (node, now) = match event {
             InformerEvent::Applied { new, .. } => (new, topology::capacity(new)),
             InformerEvent::Deleted(old) => (old, None),
@@ -159,7 +168,7 @@ impl EndpointSlices {
             // Its endpoints are managed externally.
             return Ok(Next::Settled);
         };
-        let pods = self.selected(&service, selector);
+        let mut pods = self.selected(&service, selector);
         let slices = {
             let mut slices = self.slices.lock();
             slices.expire(Instant::now());
@@ -171,7 +180,14 @@ impl EndpointSlices {
             true => topology::zones(self.capacities.lock().values()),
             false => Zones::new(),
         };
-        let roles = Roles::new(&pods, &self.watches, STANDBY, jiff::Timestamp::now());
+
+        let mut roles = Roles::new(&pods, &self.watches, STANDBY, jiff::Timestamp::now());
+        let taken_over = self.taken_over.lock().selected(&service, selector);
+        for pod in taken_over {
+            roles.set(&pod, Role::Replaced);
+            pods.push(pod);
+        }
+
         let plan = core::plan_with_zones(&service, &pods, &zone, &slices, &zones, &roles);
         if !plan.is_empty() {
             self.carry_out(plan).await?;
