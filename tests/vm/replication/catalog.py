@@ -28,6 +28,7 @@ SEEDED = [
 ]
 OTHERS = [
     faults.choice,
+    faults.connections,
     operations.guards,
     measurements.forecast,
     operations.backup,

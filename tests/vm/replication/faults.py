@@ -3,10 +3,10 @@
 import random
 import time
 
-from .host import require, say, until, within
+from .host import now, require, say, until, within
 from .lab import Lab
 from .machines import cut, heal
-from .workloads import Writers
+from .workloads import Listener, Writers
 
 
 def calm(lab: Lab) -> None:
@@ -21,6 +21,28 @@ def power(lab: Lab) -> None:
     time.sleep(random.random())
 
     lab.fail_over(writers, a, b)
+    lab.cluster.boot(a)
+
+
+def connections(lab: Lab) -> None:
+    """The primary loses power while a pod waits on idle connections to it, which must end."""
+    lab.clear()
+    listener = lab.add(Listener(lab.cluster, lab.ledger, "listener", lab.storage_class))
+    listener.start()
+    a, b = listener.settle()
+    listener.connect_from(b)
+    until(f"connections to {a}", lambda: all(listener.greetings(a)), pause=1)
+    time.sleep(5)
+    require(listener.greetings(a) == [1, 1], "the client's connections end without a fault")
+
+    lab.fault(f"the primary {a} loses power")
+    a.power_off()
+    until(f"the record to name {b}", lambda: listener.volume.read().primary == b.name)
+    decided = now()
+
+    # The client has no timeout, so only a reset lets it reach the successor.
+    until(f"connections to {b}", lambda: all(listener.greetings(b)), 60, pause=1)
+    say(f"the client reached {b} through both Services {now() - decided:.1f} s after the takeover")
     lab.cluster.boot(a)
 
 

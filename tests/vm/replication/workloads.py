@@ -202,6 +202,41 @@ class Idle(Workload):
         return {"image": "writer", "command": ["sh", "-c", "trap exit TERM; sleep 99999 & wait"]}
 
 
+class Listener(Workload):
+    """Greets each client with the name of its node, and then stays silent. It has a virtual and a headless Service."""
+
+    PORT = 7001
+
+    def container(self) -> Object:
+        env = [{"name": "NODE", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}}]
+        script = f"trap exit TERM; nc -ll -p {self.PORT} -e sh -c 'echo $NODE; exec cat' & wait"
+        return {"image": "writer", "env": env, "command": ["sh", "-c", script]}
+
+    def start(self) -> None:
+        self.services = {f"{self.name}-virtual": {}, f"{self.name}-headless": {"clusterIP": "None"}}
+        for name, fields in self.services.items():
+            spec = {"selector": {"app": self.name}, "ports": [{"port": self.PORT}], **fields}
+            self.cluster.apply({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec})
+            self.objects.append(f"service/{name}")
+        self.create()
+
+    def connect_from(self, machine: Machine) -> None:
+        """Starts a pod that holds a connection through each Service, sends nothing, and reconnects when it ends."""
+        # Its input never ends, because `nc` would then close its half of the connection.
+        hold = f"while :; do nc -w 3 $name {self.PORT} <>/tmp/idle | (read node && echo $name $node); sleep 1; done"
+        script = f"trap exit TERM; mkfifo /tmp/idle; for name in {' '.join(self.services)}; do {hold} & done; wait"
+        container = {"name": "main", "image": "writer", "imagePullPolicy": "Never", "command": ["sh", "-c", script]}
+        spec = {"nodeName": machine.name, "containers": [container], "automountServiceAccountToken": False}
+        metadata = {"name": f"{self.name}-client"}
+        self.cluster.apply({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})
+        self.objects.append(f"pod/{self.name}-client")
+
+    def greetings(self, machine: Machine) -> list[int]:
+        """Counts, for each Service, the client's connections that this machine has answered."""
+        lines = self.cluster.attempt(f"logs {self.name}-client")[1].splitlines()
+        return [lines.count(f"{name} {machine}") for name in self.services]
+
+
 class Postgres(Workload):
     """An unchanged PostgreSQL. Its client runs outside, and connects through a node port of a server."""
 
