@@ -126,6 +126,16 @@ metadata: {name: data}
 spec: {storageClassName: fast, accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
 ---
 apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: twice}
+spec: {storageClassName: replicated, accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: twice}
+spec: {containers: [{name: c, image: task/serve}], volumes: [{name: v, persistentVolumeClaim: {claimName: twice}}]}
+---
+apiVersion: v1
 kind: PersistentVolume
 metadata: {name: left}
 spec:
@@ -205,6 +215,8 @@ const SENTENCES: [(&str, &str); 27] = [
     ),
     ("/api/v1/namespaces/small/resourcequotas/none", "It is exhausted (0 of 0 pods): requests for more are rejected."),
     ("/api/v1/namespaces/default/persistentvolumeclaims/data", "It has no volume yet: there is no StorageClass fast."),
+    ("/api/v1/namespaces/default/persistentvolumeclaims/twice", "n1: its loss would leave no server that can lead"),
+    ("/api/v1/namespaces/default/pods/twice", "n2: its loss would leave no majority of the machines"),
     ("/api/v1/namespaces/default/persistentvolumeclaims/left", "Its volume is on n9, which is not in the cluster."),
     (
         "/apis/batch/v1/namespaces/default/jobs/import",

@@ -5,6 +5,8 @@
 mod attempts;
 mod client;
 mod steps;
+#[cfg(test)]
+mod tests;
 mod volume;
 
 use std::any::Any;
@@ -35,6 +37,8 @@ use crate::protocol::{Inquire, Offer, PATH, Recall, Wake};
 /// How long a machine that shuts down has for handovers, and then for a clean unmount.
 const HANDOVER_WITHIN: Duration = Duration::from_secs(10);
 const UNMOUNT_WITHIN: Duration = Duration::from_secs(5);
+/// Its peers are frozen until they have recorded its leaving, and it may be a server that they need for that.
+const PEERS_RECORD_WITHIN: Duration = Duration::from_secs(1);
 const LIST_RETRY: Duration = Duration::from_secs(5);
 
 /// What the copies need from their node.
@@ -160,9 +164,13 @@ impl Copies {
     pub async fn stop(&self) {
         let shared = &self.0;
         shared.is_stopping.send_replace(true);
+        let has_copies = !shared.wakes.lock().is_empty();
 
         // Whatever is left then is released without the record.
         let _ = timeout(HANDOVER_WITHIN, shared.working.subscribe().wait_for(|working| *working == 0)).await;
+        if has_copies {
+            sleep(PEERS_RECORD_WITHIN).await;
+        }
         if let Some(directory) = shared.machine.directory()
             && let Err(error) = release_all(&directory).await
         {
@@ -178,8 +186,8 @@ impl Shared {
     }
 
     async fn offer(&self) -> Result<Offer, DriverError> {
-        drbd::prepare().await?;
         self.machine.guard_ports().await.map_err(DriverError::Machine)?;
+        drbd::prepare().await?;
 
         let slots = drbd::resources().await?.iter().filter_map(|resource| resource.slot).collect();
         Ok(Offer { free_bytes: self.free_bytes().await?, slots })
