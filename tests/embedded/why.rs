@@ -171,7 +171,7 @@ spec: {maxReplicas: 3, scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, n
 ";
 
 /// Object paths and the text expected in their explanations.
-const SENTENCES: [(&str, &str); 27] = [
+const SENTENCES: [(&str, &str); 29] = [
     (
         "/api/v1/namespaces/default/pods/big",
         "None of the 2 nodes can run it: 2 lack free cpu. What would help: add a node",

@@ -21,10 +21,11 @@ READY = '"ready":true'
 
 
 class Cluster:
-    def __init__(self, logs: Path, kernel: str, settings: dict[str, str]) -> None:
+    def __init__(self, logs: Path, kernel: str, settings: dict[str, str], server_flags: str) -> None:
         self.logs = logs
         self.kernel = kernel
         self.settings = settings
+        self.server_flags = server_flags
         self.servers: list[Server] = []
         self.machines: list[Machine] = []
         self.names = (f"{letter}{lap or ''}" for lap in itertools.count() for letter in "abcdefghij")
@@ -40,7 +41,7 @@ class Cluster:
         raise Failed(f"there is no node {name!r}, only {', '.join(map(str, self.nodes))}")
 
     def found(self, flags: str) -> None:
-        self.servers.append(Server("s1", self.logs))
+        self.servers.append(Server("s1", self.logs, self.server_flags))
         self.servers[0].start(flags)
 
         kubeconfig = (self.servers[0].directory / "kubeconfig").read_text()
@@ -58,7 +59,7 @@ class Cluster:
 
     def grow(self, servers: int = 1, agents: int = 2) -> None:
         while len(self.servers) < servers:
-            self.servers.append(Server(f"s{len(self.servers) + 1}", self.logs))
+            self.servers.append(Server(f"s{len(self.servers) + 1}", self.logs, self.server_flags))
             self.servers[-1].start(self.join("server"))
 
         new = [Machine(next(self.names), self.logs, self.kernel) for _ in range(agents - len(self.machines))]

@@ -9,9 +9,9 @@ from typing import TypeVar
 
 from . import images
 from .cluster import Cluster
-from .host import SCRATCH, Failed, now, say, sh, until, within
+from .host import SCRATCH, Failed, now, require, say, sh, until, within
 from .ledger import Ledger
-from .machines import Machine
+from .machines import Machine, take_count
 from .volumes import ANNOTATION
 from .workloads import Workload, Writers
 
@@ -36,7 +36,8 @@ class Lab:
         self.ledger = ledger
         self.storage_class = "local-path" if options.plant else "replicated"
         timeouts = dict.fromkeys(["suspectAfter", "suspectAfterMax"], f"{options.suspect_after * 1000:.0f}ms")
-        self.cluster = Cluster(options.logs, options.kernel, timeouts)
+        # Servers without a pod network need no WireGuard in this machine's kernel.
+        self.cluster = Cluster(options.logs, options.kernel, timeouts, "--runtime process" * options.encrypts)
         self.workloads: list[Workload] = []
         self.usual: Writers | None = None
         self.faults = 0
@@ -86,6 +87,11 @@ class Lab:
             workload.audit()
             if workload is not self.usual:
                 self.delete(workload)
+
+        plain, encrypted = take_count("plain"), take_count("encrypted")
+        if self.options.encrypts:
+            require(encrypted and not plain, f"PLAIN TEXT: {plain} bytes, beside {encrypted} encrypted ones")
+            say(f"{encrypted >> 20} MiB were encrypted, and nothing was plain")
 
     def fault(self, text: str) -> float:
         self.faults += 1

@@ -33,9 +33,22 @@ def build_network() -> None:
     sh(
         """nft 'table bridge lab {
             set cuts { type ifname . ifname; }
+            counter plain {}
+            counter encrypted {}
+            chain count {
+                type filter hook forward priority 1;
+                udp dport 7445 counter name encrypted return
+                udp dport != 7443 meta length > 1000 counter name plain
+                tcp dport 28500-29499 counter name plain
+            }
             chain through { type filter hook forward priority 0; iifname . oifname @cuts drop; }
         }'"""
     )
+
+
+def take_count(name: str) -> int:
+    """The bytes of replication, `plain` or `encrypted`, that have crossed the network since the last call."""
+    return int(re.search(r"bytes (\d+)", sh(f"nft reset counter bridge lab {name}"))[1])
 
 
 def cut(these: Iterable["Node"], those: Iterable["Node"]) -> None:
@@ -87,8 +100,9 @@ class Node:
 class Server(Node):
     """Runs without emulation, in its own network namespace. Its taint keeps pods away."""
 
-    def __init__(self, name: str, logs: Path) -> None:
+    def __init__(self, name: str, logs: Path, flags: str) -> None:
         super().__init__(name, logs)
+        self.flags = flags
         self.directory = SCRATCH / self.port
         self.inside = f"ip netns exec {self.port}"
         sh(f"ip netns add {self.port}; ip link add {self.port} up master lan type veth peer eth0 netns {self.port}")
@@ -100,7 +114,7 @@ class Server(Node):
 
     def start(self, flags: str = "") -> None:
         command = f"{self.inside} {PHALANX} server --name {self} --dir {self.directory} --listen {self.address} {flags}"
-        command += f" --api {self.address} --node-taint lab/server:NoSchedule"
+        command += f" --api {self.address} --node-taint lab/server:NoSchedule {self.flags}"
         with self.log.open("a") as log:
             self.process = subprocess.Popen(
                 command.split(), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log

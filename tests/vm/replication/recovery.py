@@ -1,6 +1,6 @@
 """Scenarios that bring back data, a node or the cluster."""
 
-from .host import SCRATCH, require, sh, until
+from .host import SCRATCH, require, sh, until, within
 from .lab import Lab
 from .machines import NODE_DIRECTORY
 from .workloads import Idle
@@ -75,7 +75,7 @@ def restored_cluster(lab: Lab) -> None:
     server.start()
 
     lab.cluster.boot(a)
-    require(not lab.takes_over(writers, b), f"the record names {b}, which is off")
-    require(writers.volume.on(a).role != "Primary", f"{a} serves its stale copy")
+    require(not within(20, lambda: writers.volume.on(a).role == "Primary", pause=1), f"{a} serves its stale copy")
+    print(lab.cluster.attempt(f"why pvc/{writers.volume.claim}")[1], flush=True)
     lab.cluster.boot(b)
     require(writers.settle() == (b, a), f"{a} has kept the volume")

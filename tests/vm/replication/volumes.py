@@ -101,11 +101,14 @@ class Volume:
         primary = self.cluster.node(record.primary)
         return primary.is_on and self.on(primary).is_in_sync and self.read() == record
 
-    def compare(self) -> Path:
-        """Compares the copies at rest, checks the file system, and returns the standby's data. Call `thaw` next."""
+    def freeze(self) -> None:
         until(f"two current copies of {self.claim}", self.is_paired, pause=1)
+        self.cluster.node(self.known.primary).run(f"fsfreeze --freeze {self.mount}")
+
+    def compare(self) -> Path:
+        """Compares the copies of a frozen volume, checks the file system, and returns the standby's data."""
         primary, standby = self.cluster.node(self.known.primary), self.cluster.node(self.known.standby)
-        size = int(primary.run(f"fsfreeze --freeze {self.mount}; blockdev --getsize64 /dev/drbd{self.minor}"))
+        size = int(primary.run(f"blockdev --getsize64 /dev/drbd{self.minor}"))
         until(f"{self.claim} to be in sync at rest", self.is_paired, pause=1)
 
         ours, theirs = SCRATCH / "primary.copy", SCRATCH / "standby.copy"

@@ -156,9 +156,13 @@ class Workload:
 
     def audit(self) -> None:
         self.settle()
-        for mount, volume in zip(self.mounts, self.volumes, strict=True):
+        # All at once, because a comparison freezes the disk below them.
+        for volume in self.volumes:
             require(volume.known.state != "Local", f"ONE COPY: {volume.claim} is only on {volume.known.primary}")
+            volume.freeze()
+        for mount, volume in zip(self.mounts, self.volumes, strict=True):
             self.inspect(mount, volume.compare())
+        for volume in self.volumes:
             volume.thaw()
         self.progress()
         say(f"{self.name}: the copies are equal, e2fsck finds nothing, and no acknowledged write is missing")

@@ -308,7 +308,7 @@ impl Kernels {
             let peer = self.hosts[1 - at].file();
             peer.data.insert(write);
             peer.cached.insert(write);
-            peer.bitmap.extend(Some(write).filter(|_| !has_disk));
+            peer.bitmap.extend((!has_disk).then_some(write));
         }
         self.complete(at);
     }
