@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{ConfigMap, PersistentVolumeClaim, Pod, Secret};
+use phalanx_api::replication::Record;
 use phalanx_api::volume_data::Controller;
 use phalanx_api::{Object, Status, meta};
 use phalanx_objects::{from_object, to_object};
@@ -57,6 +58,8 @@ impl VolumeData {
         let others =
             pods.iter().flat_map(|pod| claims_of(pod)).filter_map(|other| self.volume_of(namespace(claim), &other));
         let lost = others.filter(|other| other.place().is_ok_and(|place| !self.nodes.exists(&place.node)));
+        // A replicated one can only go to its standby.
+        let lost = lost.filter(|other| Record::of(&other.volume).is_none_or(|record| record.standby.node == target));
         let moving: Vec<String> = lost.map(|other| other.name().to_owned()).chain([volume.to_owned()]).collect();
 
         match self.check_placement(claim, pods, moving, target, placement::check_arrival).await {

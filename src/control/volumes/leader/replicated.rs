@@ -53,7 +53,7 @@ pub(super) fn filling_node<'a>(volume: &'a PersistentVolume, claim: &'a Persiste
 /// Whether the primary has changed, or has been asked to step down. It cannot while a job keeps its file system busy.
 pub(super) fn is_relocated(old: &PersistentVolume, new: &PersistentVolume) -> bool {
     let Some((old, new)) = Record::of(old).zip(Record::of(new)) else { return false };
-    old.primary.id != new.primary.id || (new.request.is_some() && new.request != old.request)
+    old.primary.node != new.primary.node || (new.request.is_some() && new.request != old.request)
 }
 
 /// Whether two volumes are on one node, or one is following the other. A set must not split in the midst of a takeover.

@@ -11,7 +11,7 @@ use super::*;
 
 /// A volume with copies on `a` and `b`.
 fn volume(primary: &str, change: impl FnOnce(&mut Record)) -> PersistentVolume {
-    let copy = |node: &str| Replica::new(node.to_owned(), format!("copy-{node}"));
+    let copy = |node: &str| Replica::new(node.to_owned(), "0-0".to_owned());
     let mut record = Record {
         era: 0,
         version: 1,
