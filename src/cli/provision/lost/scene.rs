@@ -5,6 +5,7 @@ use std::fmt;
 use phalanx_api::disruption::is_ready;
 use phalanx_api::kinds::pod_has_ended;
 use phalanx_api::meta;
+use phalanx_api::replication::Record;
 use phalanx_api::volume_data::{DataState, RESTORE};
 use phalanx_cli_base::text::{list_at, str_at};
 use phalanx_cli_base::volumes::{LocalClaim, LocalVolume};
@@ -54,6 +55,8 @@ impl Serialize for Name {
 pub struct Scene {
     /// Sorted by their claims.
     pub volumes: Vec<Volume>,
+    /// The claims of replicated volumes, each with a node that may have its only current copy.
+    pub only_copies: Vec<(Name, String)>,
     pods: Vec<Pod>,
 }
 
@@ -109,7 +112,7 @@ impl Scene {
                 pods.push(expected);
             }
         }
-        Self { volumes, pods }
+        Self { volumes, only_copies: all("PersistentVolume").flat_map(only_copies).collect(), pods }
     }
 
     pub fn volume(&self, name: &str) -> Option<&Volume> {
@@ -141,6 +144,16 @@ impl Scene {
         };
         self.pods.iter().find(is_awaited).map(|pod| pod.name.clone())
     }
+}
+
+fn only_copies(volume: &Value) -> Vec<(Name, String)> {
+    let Some(record) = Record::of_object(volume).filter(|record| !record.is_new()) else { return Vec::new() };
+    let part = |field: &str| volume["spec"]["claimRef"][field].as_str().unwrap_or_default().to_owned();
+    let claim = Name { namespace: part("namespace"), name: part("name") };
+
+    let is_needed = [!record.is_paired(), record.is_in_doubt()];
+    let nodes = [record.primary.node, record.standby.node].into_iter().zip(is_needed);
+    nodes.filter(|(_, is_needed)| *is_needed).map(|(node, _)| (claim.clone(), node)).collect()
 }
 
 impl Volume {

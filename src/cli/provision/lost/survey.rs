@@ -142,6 +142,14 @@ impl Survey<'_> {
             warnings.extend(problem);
         }
 
+        for (claim, node) in &self.scene.only_copies {
+            if dead(plan).any(|step| step.node == *node) {
+                let why = format!("phalanx why pvc/{} -n {}", claim.name, claim.namespace);
+                warnings
+                    .push(format!("{node} may have the only current copy of {claim}. Keep its disk, and see `{why}`"));
+            }
+        }
+
         self.drop_general_warnings(plan);
         plan.warnings.extend(warnings);
         plan.lost = lost;
