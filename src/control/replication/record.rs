@@ -18,6 +18,8 @@ pub(crate) enum Change {
     Compared,
     /// The primary has stepped down.
     Yield,
+    /// Either node's copy has room for this capacity. The standby ends a resize with `None`.
+    Reserved(Option<u64>),
     /// The file system has this size.
     Grown(u64),
     /// The standby has this attachment.
@@ -90,13 +92,20 @@ pub(crate) fn changed(record: &Record, node: &str, change: Change, now_s: i64) -
             unpair(&mut next, now_s);
             next.request = None;
         }
-        Change::Pair if is_primary && is_known && record.attachment.is_some() && !record.needs_comparison => {
+        Change::Pair if is_primary && is_known && may_pair(record) => {
             next.state = State::Paired;
             next.alone_since_s = None;
         }
         Change::Compared if is_standby && is_known => next.needs_comparison = false,
         Change::Yield if is_primary && record.is_paired() && !record.is_in_doubt() => {
             next.request = Some(Request::Yielded);
+        }
+        Change::Reserved(bytes) if (is_primary || is_standby) && is_known => {
+            let own = if is_primary { &mut next.primary } else { &mut next.standby };
+            own.reserved_bytes = bytes;
+            if resize_bytes(&next).is_some() {
+                unpair(&mut next, now_s);
+            }
         }
         Change::Grown(bytes) if is_primary => next.bytes = bytes,
         Change::Attach(id) if is_standby && is_known => {
@@ -134,6 +143,21 @@ pub(crate) fn changed(record: &Record, node: &str, change: Change, now_s: i64) -
         _ => return None,
     }
     Some(next)
+}
+
+/// The capacity to which the device is growing.
+pub(crate) fn resize_bytes(record: &Record) -> Option<u64> {
+    record.primary.reserved_bytes.filter(|bytes| record.standby.reserved_bytes == Some(*bytes))
+}
+
+/// Whether the primary may believe a standby that looks current. Rules 4 and 7.
+pub(crate) fn may_pair(record: &Record) -> bool {
+    record.attachment.is_some() && !record.needs_comparison && resize_bytes(record).is_none()
+}
+
+/// The capacity of a new copy. A volume may ask for more than its primary has found room for.
+pub(crate) fn copy_bytes(record: &Record, capacity_bytes: u64) -> u64 {
+    if record.is_new() { capacity_bytes } else { record.bytes.max(record.primary.reserved_bytes.unwrap_or(0)) }
 }
 
 /// The record with another request of the leader.

@@ -10,7 +10,7 @@ use phalanx_api::replication::{Record, Replica, Request, State};
 use phalanx_pods::replication::TAKEOVER_AFTER;
 
 pub(crate) use self::facts::{Device, Disk, Fate, Link, Memory, Seen, Status, Step};
-use crate::record::Change;
+use crate::record::{Change, may_pair, resize_bytes};
 
 /// How long a primary that is not running waits for its standby, which has the newer copy if the primary's disk has failed.
 const MEET_WITHIN: Duration = Duration::from_secs(5);
@@ -160,7 +160,7 @@ impl Rules<'_> {
 
         let is_frozen = device.status.is_frozen;
         if self.is_mirrored(device) {
-            (!record.is_paired() && !record.needs_comparison).then_some(Step::Write(Change::Pair))
+            (may_pair(record) && !record.is_paired()).then_some(Step::Write(Change::Pair))
         } else if record.is_paired() || record.is_in_doubt() || is_frozen && !memory.is_settled {
             Some(Step::Write(Change::Alone))
         } else {
@@ -226,17 +226,21 @@ impl Rules<'_> {
         [link, self.upkeep(device), self.reserve(device)].into_iter().flatten().collect()
     }
 
-    /// Rule 4, and growth. On a primary, these commands would wait for frozen writes, and block the one that thaws them.
+    /// Rules 4 and 7. On a primary, these commands would wait for frozen writes, and block the one that thaws them.
     fn upkeep(&self, device: &Device) -> Option<Step> {
-        let Self { record, seen, memory, .. } = self;
+        let Self { record, memory, .. } = self;
         if record.needs_comparison && memory.is_compared {
             return Some(Step::Write(Change::Compared));
+        }
+        // Only the standby's own size shows that the primary has finished growing.
+        if resize_bytes(record).is_some_and(|bytes| bytes <= device.bytes) {
+            return Some(Step::Write(Change::Reserved(None)));
         }
         if !self.is_mirrored(device) || !device.status.is_peer_primary {
             return None;
         }
 
-        let may_grow = device.bytes < seen.capacity_bytes && seen.capacity_bytes <= memory.reserved_bytes;
+        let may_grow = resize_bytes(record).is_some_and(|bytes| bytes <= memory.reserved_bytes);
         if record.needs_comparison { Some(Step::Compare) } else { may_grow.then_some(Step::Resize) }
     }
 
@@ -277,9 +281,20 @@ impl Rules<'_> {
     }
 
     fn reserve(&self, device: &Device) -> Option<Step> {
-        let capacity = self.seen.capacity_bytes;
-        let is_small = device.bytes.max(self.memory.reserved_bytes) < capacity;
-        (is_small && device.status.disk.is_whole()).then_some(Step::Reserve(capacity))
+        let Self { own, record, seen, memory } = self;
+        let bytes = resize_bytes(record).unwrap_or(seen.capacity_bytes);
+        if device.bytes >= bytes || !device.status.disk.is_whole() || record.state == State::Unknown {
+            return None;
+        }
+
+        if memory.reserved_bytes >= bytes {
+            (own.reserved_bytes != Some(bytes)).then_some(Step::Write(Change::Reserved(Some(bytes))))
+        } else if memory.cannot_reserve && own.reserved_bytes == Some(bytes) {
+            // A new attachment has undone the extension, and the volume must not stay unpaired for it.
+            Some(Step::Write(Change::Reserved(None)))
+        } else {
+            Some(Step::Reserve(bytes))
+        }
     }
 
     fn finish(&self) -> Vec<Step> {

@@ -63,6 +63,9 @@ pub struct Replica {
     /// For people: what its node cannot do at the moment.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
+    /// The capacity for which its file has been extended. The device grows while both copies have the same.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reserved_bytes: Option<u64>,
     /// Only while the volume is being deleted.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_erased: bool,
@@ -125,7 +128,7 @@ impl Record {
 
 impl Replica {
     pub fn new(node: String, id: String) -> Self {
-        Self { node, id, problem: None, is_erased: false }
+        Self { node, id, problem: None, reserved_bytes: None, is_erased: false }
     }
 }
 

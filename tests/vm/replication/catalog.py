@@ -18,6 +18,7 @@ SEEDED = [
     traps.late_pairing,
     traps.early_return,
     operations.grow,
+    operations.grow_cut,
     operations.drain,
     operations.shutdown,
     operations.rebuild_removed,

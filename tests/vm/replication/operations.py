@@ -1,6 +1,7 @@
 """Scenarios in which an administrator or a pod does something."""
 
 import json
+import random
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -32,6 +33,25 @@ def grow(lab: Lab) -> None:
     lab.fail_over(writers, a, b)
     require(mebibytes(b) > before + 16, f"{b} has the old size")
     lab.cluster.boot(a)
+
+
+def grow_cut(lab: Lab) -> None:
+    """The primary is cut off while the device grows. Nothing may take over without its writes."""
+    writers = lab.writers()
+    a, _ = writers.settle()
+    volume = writers.volume
+    wanted = f"{int(volume.capacity().removesuffix('Mi')) + 32}Mi"
+
+    patch = {"spec": {"resources": {"requests": {"storage": wanted}}}}
+    lab.cluster.phalanx(f"patch pvc {volume.claim} -p '{json.dumps(patch)}'")
+    until("the resize", lambda: volume.read().state == "Alone", pause=0.02)
+    time.sleep(random.uniform(0, 0.5))
+    lab.fault(f"the primary {a} is cut off")
+    lab.cluster.isolate(a)
+    time.sleep(10 + lab.options.suspect_after)
+
+    heal()
+    until("the expansion", lambda: volume.capacity() == wanted, pause=1)
 
 
 def drain(lab: Lab) -> None:

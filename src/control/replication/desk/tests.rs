@@ -78,7 +78,7 @@ async fn a_restored_cluster_allows_no_takeover_by_its_old_record() {
 #[test]
 fn the_first_format_of_the_record_opens() {
     let text = r#"{"era":0,"version":9,"slot":2,"bytes":1024,"primary":{"node":"a","id":"0-0"},
-        "standby":{"node":"c","id":"0-7","problem":"p"},"state":"Alone","attachment":"ab","needsComparison":true,
+        "standby":{"node":"c","id":"0-7","problem":"p","reservedBytes":2048},"state":"Alone","attachment":"ab","needsComparison":true,
         "request":{"Choice":"c"},"aloneSinceS":5,"leftovers":[{"node":"b","id":"0-0","isErased":true}]}"#;
     let lead = r#"{"era":0,"version":4,"standby":["b","0-0"]}"#;
     let value = |text| serde_json::from_str::<serde_json::Value>(text).unwrap();

@@ -9,7 +9,7 @@ use crate::driver::drbd::{self, Resource};
 use crate::driver::file::CopyFile;
 use crate::driver::file_system::FileSystem;
 use crate::driver::{DriverError, blocking};
-use crate::record::{Change, Lead};
+use crate::record::{Change, Lead, copy_bytes};
 use crate::rules::Step;
 
 /// Everything that a step needs, so that it can run in the background.
@@ -37,7 +37,7 @@ impl Work {
             Step::Write(_) => Ok(()),
             Step::Create => {
                 drbd::prepare().await?;
-                file.create(record.slot, view.capacity_bytes(), shared.free_bytes().await?).await
+                file.create(record.slot, copy_bytes(record, view.capacity_bytes()), shared.free_bytes().await?).await
             }
             Step::Attach => {
                 drbd::prepare().await?;

@@ -151,6 +151,7 @@ pub(crate) struct Memory {
     /// How often it has listened since the link was last up.
     pub connects: u32,
     pub reserved_bytes: u64,
+    pub cannot_reserve: bool,
     pub fitted_bytes: u64,
     pub is_kept: bool,
 }
@@ -179,11 +180,15 @@ impl Memory {
                 let Self { is_kept, has_disk_failed, .. } = *self;
                 *self = Self { cannot_attach: !has_succeeded, is_kept, has_disk_failed, ..Self::default() };
             }
+            Step::Reserve(_) if !has_succeeded => self.cannot_reserve = true,
             _ if !has_succeeded => {}
             Step::Promote | Step::PromoteAlone | Step::Demote => self.has_won = false,
             Step::Compare => self.is_compared = true,
             Step::Connect(_) => self.connects += 1,
-            Step::Reserve(bytes) => self.reserved_bytes = *bytes,
+            Step::Reserve(bytes) => {
+                self.reserved_bytes = *bytes;
+                self.cannot_reserve = false;
+            }
             Step::Fit(bytes) => self.fitted_bytes = *bytes,
             Step::Keep => self.is_kept = true,
             Step::Stop => self.is_flushed = true,

@@ -125,6 +125,41 @@ fn a_standby_whose_disk_has_failed_has_a_problem_until_it_is_paired() {
 }
 
 #[test]
+fn a_device_grows_only_while_the_standby_cannot_take_over() {
+    let mirrored = |is_primary: bool, bytes| {
+        let mut seen = Seen { capacity_bytes: 9, ..seen(is_primary, Disk::UpToDate, Link::Connected) };
+        let device = seen.device.as_mut().unwrap();
+        device.bytes = bytes;
+        device.partner = Some("x".to_owned());
+        device.status = Status { is_peer_primary: !is_primary, peer_disk: Disk::UpToDate, ..device.status };
+        seen
+    };
+    let extended = Memory { reserved_bytes: 9, fitted_bytes: 9, ..Memory::default() };
+    let next = |node, record: &Record, bytes| steps(node, record, &mirrored(node == "a", bytes), &extended);
+    let paired = Record { state: State::Paired, attachment: Some("x".to_owned()), ..alone() };
+
+    assert_eq!(steps("b", &paired, &mirrored(false, 1), &Memory::default()), [Step::Reserve(9)]);
+    assert_eq!(next("b", &paired, 1), [Step::Write(Change::Reserved(Some(9)))]);
+
+    // The primary may never find the room, so the volume stays protected until it has.
+    let half = record::changed(&paired, "b", Change::Reserved(Some(9)), 0).unwrap();
+    assert!(half.is_paired() && next("b", &half, 1).is_empty());
+    assert_eq!(record::copy_bytes(&half, 9), 1);
+
+    let both = record::changed(&half, "a", Change::Reserved(Some(9)), 0).unwrap();
+    assert!(!both.is_paired() && next("a", &both, 1).is_empty());
+    assert_eq!(next("b", &both, 1), [Step::Resize]);
+    assert!(!next("a", &both, 9).contains(&Step::Write(Change::Pair)));
+    assert_eq!(next("b", &both, 9), [Step::Write(Change::Reserved(None))]);
+
+    let done = record::changed(&both, "b", Change::Reserved(None), 0).unwrap();
+    assert!(next("a", &done, 9).contains(&Step::Write(Change::Pair)) && next("b", &done, 9).is_empty());
+
+    let full = Memory { cannot_reserve: true, ..Memory::default() };
+    assert_eq!(steps("b", &both, &mirrored(false, 1), &full), [Step::Write(Change::Reserved(None))]);
+}
+
+#[test]
 fn a_replaced_copy_stays_until_there_are_two_current_ones() {
     let record = record::rebuilt(&alone(), "c".to_owned());
     let detached = Seen { device: None, ..seen(false, Disk::Consistent, Link::Off) };
