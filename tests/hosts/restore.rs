@@ -54,7 +54,7 @@ fn trying_a_backup_on_a_spare_machine_leaves_the_live_cluster_alone() {
     assert_eq!(contents["members"], json!(["h1", "h2"]));
     assert_eq!(contents["claims"], json!(["default/data"]));
     assert_eq!(contents["objects"]["pods"], 1);
-    assert_eq!(contents["objects"]["storageclasses.storage.k8s.io"], 2);
+    assert_eq!(contents["objects"]["storageclasses.storage.k8s.io"], 3);
 
     world.phalanx(2, &["restore", &backup, &key]);
     let error = error_of(world.run(2, &["server", "--name", "h1", "--listen", "10.20.0.3", "--api", "10.20.0.3"]));
