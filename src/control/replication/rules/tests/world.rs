@@ -224,7 +224,9 @@ impl World {
     /// Backs the cluster up, restores it, or replaces the standby.
     fn replace(&mut self) -> &'static str {
         if !self.restores {
-            if !self.record.is_paired() {
+            // The real leader spares a standby only while the primary reports no problem.
+            let is_working = self.kernels.hosts[1 - self.standby()].is(|status| status.is_primary);
+            if is_working && !self.record.is_paired() {
                 self.record = record::rebuilt(&self.record, self.record.standby.node.clone());
             }
             return "rebuild";
