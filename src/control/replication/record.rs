@@ -177,6 +177,8 @@ pub(crate) fn rebuilt(record: &Record, node: String) -> Record {
     let fresh = Replica::new(node, copy_id(next.era, next.version));
     let replaced = mem::replace(&mut next.standby, fresh);
 
+    // If that one was the primary when the device grew, only it has recorded the size that the new copy needs.
+    next.primary.reserved_bytes = next.primary.reserved_bytes.max(replaced.reserved_bytes);
     next.leftovers.push(Replica { problem: None, ..replaced });
     next
 }

@@ -151,20 +151,24 @@ impl Rules<'_> {
         step.into_iter().collect()
     }
 
-    /// Rules 1 and 2.
+    /// Rules 1, 2 and 8.
     fn pairing(&self, device: &Device) -> Option<Step> {
         let Self { record, memory, .. } = self;
+        let Device { is_armed, status, .. } = *device;
         if record.state == State::Unknown {
             return None;
         }
 
-        let is_frozen = device.status.is_frozen;
-        if self.is_mirrored(device) {
-            (may_pair(record) && !record.is_paired()).then_some(Step::Write(Change::Pair))
-        } else if record.is_paired() || record.is_in_doubt() || is_frozen && !memory.is_settled {
+        let has_heir = record.is_paired() || record.is_in_doubt();
+        if self.is_mirrored(device) && (has_heir || may_pair(record)) {
+            let pair = (may_pair(record) && !record.is_paired()).then_some(Step::Write(Change::Pair));
+            if is_armed { pair } else { Some(Step::Arm(true)) }
+        } else if has_heir || (status.is_frozen || is_armed) && !memory.is_settled {
             Some(Step::Write(Change::Alone))
+        } else if is_armed {
+            Some(Step::Arm(false))
         } else {
-            is_frozen.then_some(Step::Thaw)
+            status.is_frozen.then_some(if status.link == Link::Off { Step::Thaw } else { Step::Disconnect })
         }
     }
 
@@ -232,16 +236,22 @@ impl Rules<'_> {
         if record.needs_comparison && memory.is_compared {
             return Some(Step::Write(Change::Compared));
         }
-        // Only the standby's own size shows that the primary has finished growing.
-        if resize_bytes(record).is_some_and(|bytes| bytes <= device.bytes) {
+        // Either copy may grow first, so only a handshake after that shows that the primary has finished.
+        let fits = |size: u64| resize_bytes(record).is_some_and(|bytes| bytes <= size);
+        if fits(memory.unlinked_bytes) && device.status.link.is_up() {
             return Some(Step::Write(Change::Reserved(None)));
         }
         if !self.is_mirrored(device) || !device.status.is_peer_primary {
             return None;
         }
 
-        let may_grow = resize_bytes(record).is_some_and(|bytes| bytes <= memory.reserved_bytes);
-        if record.needs_comparison { Some(Step::Compare) } else { may_grow.then_some(Step::Resize) }
+        if record.needs_comparison {
+            Some(Step::Compare)
+        } else if fits(device.bytes) {
+            Some(Step::Disconnect)
+        } else {
+            fits(memory.reserved_bytes).then_some(Step::Resize)
+        }
     }
 
     fn detached_standby(&self) -> Vec<Step> {
@@ -288,7 +298,9 @@ impl Rules<'_> {
         }
 
         if memory.reserved_bytes >= bytes {
-            (own.reserved_bytes != Some(bytes)).then_some(Step::Write(Change::Reserved(Some(bytes))))
+            // The second reservation ends the pairing, which a standby needs if the primary has died meanwhile.
+            (own.reserved_bytes != Some(bytes) && self.is_mirrored(device))
+                .then_some(Step::Write(Change::Reserved(Some(bytes))))
         } else if memory.cannot_reserve && own.reserved_bytes == Some(bytes) {
             // A new attachment has undone the extension, and the volume must not stay unpaired for it.
             Some(Step::Write(Change::Reserved(None)))

@@ -110,6 +110,7 @@ pub(crate) struct Resource {
     pub attachment: String,
     /// `None` if an agent has ended while it created the resource.
     pub slot: Option<u16>,
+    pub is_armed: bool,
     secret: String,
     own: Option<SocketAddrV4>,
     peer: Option<SocketAddrV4>,
@@ -139,9 +140,6 @@ impl Resource {
     }
 
     pub async fn connect(&self, route: &Route, attachment: &str) -> Result<(), DriverError> {
-        // An agent may have ended in the middle of `promote_alone`.
-        self.run("disk-options", &[FENCING]).await?;
-
         let port = FIRST_PORT + self.slot.unwrap_or_default();
         let [own, peer] = [route.own, route.peer].map(|ip| SocketAddrV4::new(ip, port).to_string());
         let secret = format!("--shared-secret={}", shared_secret(route, attachment));
@@ -169,12 +167,17 @@ impl Resource {
 
     /// The record has already fenced the peer. Unlike `--force`, this still refuses an incomplete copy.
     pub async fn promote_alone(&self) -> Result<(), DriverError> {
-        self.run("disk-options", &["--fencing=dont-care"]).await?;
+        self.arm(false).await?;
         self.promote().await
     }
 
     pub async fn demote(&self) -> Result<(), DriverError> {
         self.run("secondary", &[]).await
+    }
+
+    /// It neither thaws a device, nor waits for its writes.
+    pub async fn arm(&self, is_armed: bool) -> Result<(), DriverError> {
+        self.run("disk-options", &[if is_armed { FENCING } else { "--fencing=dont-care" }]).await
     }
 
     /// Frozen writes are then reported as successful, even without a disk.
@@ -264,6 +267,7 @@ fn parse_resources(listing: &str) -> Vec<Resource> {
             copy: copy.to_owned(),
             attachment: attachment.to_owned(),
             slot: after("minor").next().and_then(|minor| minor.parse::<u16>().ok()?.checked_sub(FIRST_MINOR)),
+            is_armed: after("fencing").next() == Some("resource-and-stonith"),
             secret: after("shared-secret").next().unwrap_or_default().to_owned(),
             own: address("_this_host"),
             peer: address("_remote_host"),
@@ -317,7 +321,8 @@ mod tests {
     const LISTING: &str = "resource other {\n    _this_host {\n        volume 0 {\n            device\t\t\tminor 0;\n        }\n    }\n}\n\
         resource phalanx.pvc-1.0-7.ab12 {\n    options {\n    }\n    net {\n        shared-secret   \t\"cd34-ef\";\n    }\n    \
         _remote_host {\n        address\t\t\tipv4 10.244.2.0:28503;\n    }\n    _this_host {\n        \
-        address\t\t\tipv4 10.244.1.0:28503;\n        volume 0 {\n            device\t\t\tminor 1003;\n        }\n    }\n}\n";
+        address\t\t\tipv4 10.244.1.0:28503;\n        volume 0 {\n            device\t\t\tminor 1003;\n            \
+        disk {\n                fencing         \tresource-and-stonith;\n            }\n        }\n    }\n}\n";
 
     #[test]
     fn a_resource_is_found_again_with_its_attachment_and_link() {
@@ -327,6 +332,7 @@ mod tests {
         assert_eq!((resource.name().as_str(), resource.slot), ("phalanx.pvc-1.0-7.ab12", Some(3)));
         assert_eq!((resource.own, resource.peer), ("10.244.1.0:28503".parse().ok(), "10.244.2.0:28503".parse().ok()));
         assert_eq!(resource.partner(None).as_deref(), Some("cd34"));
+        assert!(resource.is_armed && !parse_resources(&LISTING.replace("fencing", "other"))[0].is_armed);
     }
 
     #[test]

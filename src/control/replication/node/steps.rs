@@ -56,6 +56,7 @@ impl Work {
                 if step == Step::Promote { resource.promote().await } else { resource.promote_alone().await }
             }
             Step::Demote => resource.demote().await,
+            Step::Arm(is_armed) => resource.arm(is_armed).await,
             Step::Thaw => resource.thaw().await,
             Step::Compare => resource.compare().await,
             Step::Reserve(bytes) => file.extend(bytes, shared.free_bytes().await?).await,

@@ -193,6 +193,7 @@ impl Volume {
                 attachment: resource.attachment.clone(),
                 partner: resource.partner(view.route.as_ref()),
                 bytes: resource.bytes(),
+                is_armed: resource.is_armed,
                 status: resource.status()?,
             }),
             None => None,

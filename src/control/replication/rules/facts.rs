@@ -45,6 +45,8 @@ pub(crate) struct Device {
     /// The standby's attachment for which the link's key was made. No other peer can connect.
     pub partner: Option<String>,
     pub bytes: u64,
+    /// Whether it freezes, as the primary, when the link to a current peer breaks.
+    pub is_armed: bool,
     pub status: Status,
 }
 
@@ -96,7 +98,7 @@ pub(crate) enum Step {
     Write(Change),
     Create,
     Attach,
-    /// Listens for the peer, with the key for the standby's attachment. Writes then freeze whenever the link breaks.
+    /// Listens for the peer, with the key for the standby's attachment.
     Connect(String),
     Disconnect,
     /// Declares two new copies equal.
@@ -106,6 +108,8 @@ pub(crate) enum Step {
     /// Becomes the primary, while the link is off.
     PromoteAlone,
     Demote,
+    /// Sets [`Device::is_armed`].
+    Arm(bool),
     Thaw,
     /// The standby begins to compare its copy in full.
     Compare,
@@ -150,6 +154,8 @@ pub(crate) struct Memory {
     pub has_disk_failed: bool,
     /// How often it has listened since the link was last up.
     pub connects: u32,
+    /// The size of the device when the link was last down.
+    pub unlinked_bytes: u64,
     pub reserved_bytes: u64,
     pub cannot_reserve: bool,
     pub fitted_bytes: u64,
@@ -162,10 +168,12 @@ impl Memory {
         self.is_compared &= record.needs_comparison;
         self.has_disk_failed &= !record.is_paired();
 
-        let Some(Device { status, .. }) = seen.device else { return };
+        let Some(Device { status, bytes, .. }) = seen.device else { return };
         self.has_disk_failed |= status.disk == Disk::Failed && !status.is_primary;
         if status.link.is_up() {
             self.connects = 0;
+        } else {
+            self.unlinked_bytes = bytes;
         }
     }
 

@@ -44,7 +44,15 @@ fn no_acknowledged_write_is_lost_and_the_copies_end_up_equal() {
 fn each_rule_is_needed() {
     use Without::*;
 
-    for rule in [WriteBeforeThaw, SeeingBeforePairing, OwnAttachment, Comparison, KillBeforeThaw, MeetingAfterRestart] {
+    for rule in [
+        WriteBeforeThaw,
+        SeeingBeforePairing,
+        OwnAttachment,
+        Comparison,
+        KillBeforeThaw,
+        MeetingAfterRestart,
+        ArmingBeforePairing,
+    ] {
         let loses = |seed: &u64| {
             matches!(World::new(*seed, Some(rule)).run(), Err(Violation::LostWrite | Violation::StaleStandby))
         };
@@ -60,7 +68,8 @@ fn alone() -> Record {
 
 fn seen(is_primary: bool, disk: Disk, link: Link) -> Seen {
     let status = Status { is_primary, disk, link, is_peer_primary: false, peer_disk: Disk::Unknown, is_frozen: false };
-    let device = Device { copy: "0-0".to_owned(), attachment: "x".to_owned(), partner: None, bytes: 1, status };
+    let device =
+        Device { copy: "0-0".to_owned(), attachment: "x".to_owned(), partner: None, bytes: 1, is_armed: false, status };
     Seen {
         files: vec!["0-0".to_owned()],
         device: Some(device),
@@ -83,6 +92,24 @@ fn a_takeover_waits_until_the_link_has_been_down_for_five_seconds() {
     assert!(takes_over(Link::Off, 5_000));
     assert!(!takes_over(Link::Off, 4_999));
     assert!(!takes_over(Link::Connected, 5_000));
+}
+
+#[test]
+fn a_primary_that_goes_on_alone_is_disarmed_and_disconnected_before_it_thaws() {
+    let record = Record { attachment: Some("x".to_owned()), ..alone() };
+    let first = |is_settled, is_armed, link| {
+        let mut seen = seen(true, Disk::UpToDate, link);
+        let device = seen.device.as_mut().unwrap();
+        device.partner = record.attachment.clone();
+        device.is_armed = is_armed;
+        device.status.is_frozen = true;
+        steps("a", &record, &seen, &Memory { is_settled, ..Memory::default() }).remove(0)
+    };
+
+    assert_eq!(first(false, true, Link::Waiting), Step::Write(Change::Alone));
+    assert_eq!(first(true, true, Link::Waiting), Step::Arm(false));
+    assert_eq!(first(true, false, Link::Waiting), Step::Disconnect);
+    assert_eq!(first(true, false, Link::Off), Step::Thaw);
 }
 
 #[test]
@@ -130,6 +157,7 @@ fn a_device_grows_only_while_the_standby_cannot_take_over() {
         let mut seen = Seen { capacity_bytes: 9, ..seen(is_primary, Disk::UpToDate, Link::Connected) };
         let device = seen.device.as_mut().unwrap();
         device.bytes = bytes;
+        device.is_armed = true;
         device.partner = Some("x".to_owned());
         device.status = Status { is_peer_primary: !is_primary, peer_disk: Disk::UpToDate, ..device.status };
         seen
@@ -147,13 +175,26 @@ fn a_device_grows_only_while_the_standby_cannot_take_over() {
     assert_eq!(record::copy_bytes(&half, 9), 1);
 
     let both = record::changed(&half, "a", Change::Reserved(Some(9)), 0).unwrap();
-    assert!(!both.is_paired() && next("a", &both, 1).is_empty());
+    assert!(!both.is_paired() && !next("a", &both, 1).contains(&Step::Write(Change::Pair)));
     assert_eq!(next("b", &both, 1), [Step::Resize]);
     assert!(!next("a", &both, 9).contains(&Step::Write(Change::Pair)));
-    assert_eq!(next("b", &both, 9), [Step::Write(Change::Reserved(None))]);
+    assert_eq!(next("b", &both, 9), [Step::Disconnect]);
+    let relinked = Memory { unlinked_bytes: 9, ..extended.clone() };
+    assert_eq!(steps("b", &both, &mirrored(false, 9), &relinked), [Step::Write(Change::Reserved(None))]);
 
     let done = record::changed(&both, "b", Change::Reserved(None), 0).unwrap();
     assert!(next("a", &done, 9).contains(&Step::Write(Change::Pair)) && next("b", &done, 9).is_empty());
+
+    // The primary dies before it has recorded the new size, and its copy is replaced.
+    let mut taken = Record { state: State::Paired, ..done };
+    taken = record::changed(&taken, "b", Change::TakeOver, 0).unwrap();
+    assert_eq!(record::copy_bytes(&record::rebuilt(&taken, "c".to_owned()), 99), 9);
+
+    // It dies before the standby has found the room, which must not cost the takeover.
+    let waiting = record::changed(&paired, "a", Change::Reserved(Some(9)), 0).unwrap();
+    let mut cut_off = mirrored(false, 1);
+    cut_off.device.as_mut().unwrap().status.link = Link::Waiting;
+    assert_eq!(steps("b", &waiting, &cut_off, &extended), []);
 
     let full = Memory { cannot_reserve: true, ..Memory::default() };
     assert_eq!(steps("b", &both, &mirrored(false, 1), &full), [Step::Write(Change::Reserved(None))]);

@@ -33,7 +33,6 @@ pub(super) struct Host {
     pub files: BTreeMap<String, File>,
     pub device: Option<Device>,
     pub has_pod: bool,
-    pub has_fencing: bool,
     /// Writes that wait for the peer.
     pending: Vec<u32>,
 }
@@ -60,6 +59,14 @@ impl Host {
         self.status().is_some_and(test)
     }
 
+    pub fn arm(&mut self, is_armed: bool) {
+        self.device.as_mut().unwrap().is_armed = is_armed;
+    }
+
+    fn is_armed(&self) -> bool {
+        self.device.as_ref().unwrap().is_armed
+    }
+
     fn set(&mut self) -> &mut Status {
         &mut self.device.as_mut().unwrap().status
     }
@@ -82,13 +89,12 @@ impl Kernels {
             peer_disk: Disk::Unknown,
             is_frozen: false,
         };
-        host.device = Some(Device { copy: copy.to_owned(), attachment, partner: None, bytes: 1, status });
-        host.has_fencing = true;
+        host.device =
+            Some(Device { copy: copy.to_owned(), attachment, partner: None, bytes: 1, is_armed: true, status });
     }
 
     pub fn connect(&mut self, at: usize, partner: String) -> bool {
         let host = &mut self.hosts[at];
-        host.has_fencing = true;
         let is_off = host.is(|status| status.link == Link::Off);
         if is_off {
             host.set().link = Link::Waiting;
@@ -118,7 +124,7 @@ impl Kernels {
     pub fn promote(&mut self, at: usize) -> bool {
         let status = self.hosts[at].status().unwrap();
         let is_fenced =
-            if status.link.is_up() { self.is_linked && !status.is_peer_primary } else { !self.hosts[at].has_fencing };
+            if status.link.is_up() { self.is_linked && !status.is_peer_primary } else { !self.hosts[at].is_armed() };
         if !status.disk.is_whole() || !is_fenced {
             return false;
         }
@@ -207,7 +213,7 @@ impl Kernels {
         let host = &mut self.hosts[at];
         let Some(before) = host.status().filter(|status| status.link.is_up() && !self.is_linked) else { return };
 
-        let freezes = before.is_primary && host.has_fencing && before.peer_disk.is_whole();
+        let freezes = before.is_primary && host.is_armed() && before.peer_disk.is_whole();
         *host.set() = Status {
             link: Link::Waiting,
             is_peer_primary: false,

@@ -27,6 +27,7 @@ pub(super) enum Without {
     Comparison,
     KillBeforeThaw,
     MeetingAfterRestart,
+    ArmingBeforePairing,
 }
 
 /// What must never happen.
@@ -366,6 +367,9 @@ impl World {
             (Some(Without::OwnAttachment), [Step::Write(Change::Detach { .. })]) if !seen.files.is_empty() => {
                 steps = vec![Step::Attach];
             }
+            (Some(Without::ArmingBeforePairing), [Step::Arm(true)]) if !record.is_paired() => {
+                steps = vec![Step::Write(Change::Pair)];
+            }
             _ => {}
         }
         steps
@@ -403,11 +407,12 @@ impl World {
             Step::Initialize => return kernels.initialize(),
             Step::Promote => return kernels.promote(at),
             Step::PromoteAlone => {
-                kernels.hosts[at].has_fencing = false;
+                kernels.hosts[at].arm(false);
                 // The agent may end between the two commands.
                 return (self.is_calm || self.random.random_bool(0.8)) && kernels.promote(at);
             }
             Step::Demote => return kernels.demote(at),
+            Step::Arm(is_armed) => kernels.hosts[at].arm(*is_armed),
             Step::Thaw => kernels.thaw(at),
             Step::Compare => return self.without == Some(Without::Comparison) || kernels.compare(1 - at),
             Step::Mount => self.nodes[at].is_mounted = true,
