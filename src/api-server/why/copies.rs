@@ -71,8 +71,9 @@ impl Copies {
         if record.primary.node == node {
             !record.is_paired() || self.standby == Machine::Gone
         } else {
-            let may_be_current = record.standby.node == node && record.state != State::Alone;
-            may_be_current && (record.is_in_doubt() || self.primary == Machine::Gone)
+            // A primary whose disk has failed may have written through a standby that the record does not call current.
+            let is_heir = record.state != State::Alone && self.primary == Machine::Gone;
+            record.standby.node == node && (record.is_in_doubt() || is_heir)
         }
     }
 
@@ -191,6 +192,8 @@ mod tests {
         failed.record.request = Some(Request::Failed);
         assert_eq!(failed.shortfall(0).unwrap(), "has only one usable copy, on n2: the disk of n1 has failed");
         assert!(failed.depends_on("n2") && !failed.depends_on("n1"));
+        failed.record.state = State::Alone;
+        assert!(failed.depends_on("n2") && failed.depends_on("n1"));
     }
 
     #[test]

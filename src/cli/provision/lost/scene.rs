@@ -55,8 +55,8 @@ impl Serialize for Name {
 pub struct Scene {
     /// Sorted by their claims.
     pub volumes: Vec<Volume>,
-    /// The claims of replicated volumes, each with a node that may have its only current copy.
-    pub only_copies: Vec<(Name, String)>,
+    /// The claims of replicated volumes that have data.
+    pub replicated: Vec<(Name, Record)>,
     pods: Vec<Pod>,
 }
 
@@ -112,7 +112,7 @@ impl Scene {
                 pods.push(expected);
             }
         }
-        Self { volumes, only_copies: all("PersistentVolume").flat_map(only_copies).collect(), pods }
+        Self { volumes, replicated: all("PersistentVolume").filter_map(replicated).collect(), pods }
     }
 
     pub fn volume(&self, name: &str) -> Option<&Volume> {
@@ -146,14 +146,10 @@ impl Scene {
     }
 }
 
-fn only_copies(volume: &Value) -> Vec<(Name, String)> {
-    let Some(record) = Record::of_object(volume).filter(|record| !record.is_new()) else { return Vec::new() };
+fn replicated(volume: &Value) -> Option<(Name, Record)> {
+    let record = Record::of_object(volume).filter(|record| !record.is_new())?;
     let part = |field: &str| volume["spec"]["claimRef"][field].as_str().unwrap_or_default().to_owned();
-    let claim = Name { namespace: part("namespace"), name: part("name") };
-
-    let is_needed = [!record.is_paired(), record.is_in_doubt()];
-    let nodes = [record.primary.node, record.standby.node].into_iter().zip(is_needed);
-    nodes.filter(|(_, is_needed)| *is_needed).map(|(node, _)| (claim.clone(), node)).collect()
+    Some((Name { namespace: part("namespace"), name: part("name") }, record))
 }
 
 impl Volume {

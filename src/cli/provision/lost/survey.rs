@@ -8,6 +8,7 @@ use std::fmt;
 
 use phalanx_cli_base::text::human_duration;
 use phalanx_security::TokenRole as Role;
+use phalanx_why::copies::{Copies, Machine};
 use serde::Serialize;
 
 use super::scene::{Loss, Name, Scene, Volume};
@@ -142,8 +143,11 @@ impl Survey<'_> {
             warnings.extend(problem);
         }
 
-        for (claim, node) in &self.scene.only_copies {
-            if dead(plan).any(|step| step.node == *node) {
+        let machine = |node: &str| if dead(plan).any(|step| step.node == node) { Machine::Gone } else { Machine::Up };
+        for (claim, record) in &self.scene.replicated {
+            let [primary, standby] = [&record.primary, &record.standby].map(|copy| machine(&copy.node));
+            let copies = Copies { record: record.clone(), primary, standby };
+            for node in dead(plan).map(|step| &step.node).filter(|node| copies.depends_on(node)) {
                 let why = format!("phalanx why pvc/{} -n {}", claim.name, claim.namespace);
                 warnings
                     .push(format!("{node} may have the only current copy of {claim}. Keep its disk, and see `{why}`"));

@@ -209,19 +209,21 @@ fn the_wait_includes_a_replica_that_does_not_exist_yet() {
 
 #[test]
 fn the_plan_warns_about_the_only_current_copy_of_a_replicated_volume() {
-    let warns = |state: &str| {
+    let warns = |state: &str, standby: &str| {
         let copy = |node: &str| json!({"node": node, "id": "0-0"});
         let record = json!({
-            "era": 0, "version": 1, "slot": 0, "bytes": 1, "primary": copy("a2"), "standby": copy("s1"), "state": state,
-            "needsComparison": false, "leftovers": [],
+            "era": 0, "version": 1, "slot": 0, "bytes": 1, "primary": copy("a2"), "standby": copy(standby),
+            "state": state, "needsComparison": false, "leftovers": [],
         });
         let mut claim = Claim::on("a2", "db");
         claim.volume["metadata"]["annotations"] = json!({phalanx_api::replication::RECORD: record.to_string()});
         claim.volume["spec"]["claimRef"] = json!({"namespace": "shop", "name": "db"});
 
-        let plan = planned("s1 a3", cluster("s1 a2").with_dead("a2").with_fresh("a3"), &[claim], &[]);
+        let facts = cluster("s1 a1 a2").with_dead("a1").with_dead("a2").with_fresh("a3");
+        let plan = planned("s1 a3", facts, &[claim], &[]);
         plan.warnings.concat().contains("a2 may have the only current copy of shop/db")
     };
 
-    assert!(warns("Alone") && !warns("Paired"));
+    assert!(warns("Alone", "s1") && !warns("Paired", "s1"));
+    assert!(warns("Paired", "a1"), "both copies are on dead machines");
 }
