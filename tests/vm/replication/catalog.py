@@ -1,6 +1,11 @@
 """The scenarios by name."""
 
-from . import faults, measurements, operations, recovery, traps
+from collections.abc import Callable
+
+from . import faults, leaders, measurements, operations, recovery, traps
+from .lab import Lab
+
+Scenario = Callable[[Lab], None]
 
 # A seed chooses among these.
 SEEDED = [
@@ -17,6 +22,7 @@ SEEDED = [
     traps.clean_stop,
     traps.late_pairing,
     traps.early_return,
+    traps.broken_handshake,
     operations.grow,
     operations.grow_cut,
     operations.drain,
@@ -41,8 +47,14 @@ OTHERS = [
     measurements.memory,
     recovery.restored_cluster,
 ]
+ON_SERVERS = [leaders.leader_power, leaders.leader_partition, leaders.leader_standby, leaders.leader_shutdown]
 
-SCENARIOS = {
-    scenario.__name__.replace("_", "-"): scenario for scenario in [faults.calm, *SEEDED[:-1], *OTHERS, SEEDED[-1]]
-}
-REPEATABLE = [name for name, scenario in SCENARIOS.items() if scenario in SEEDED]
+
+def named(*scenarios: Scenario) -> dict[str, Scenario]:
+    return {scenario.__name__.replace("_", "-"): scenario for scenario in scenarios}
+
+
+# Both by the role of the machines with the copies.
+ALL = {"agent": named(faults.calm, *SEEDED[:-1], *OTHERS, SEEDED[-1]), "server": named(*ON_SERVERS)}
+REPEATABLE = {"agent": named(*SEEDED), "server": ALL["server"]}
+SCENARIOS = ALL["agent"] | ALL["server"]

@@ -1,4 +1,4 @@
-"""A cluster of native servers and emulated agents, which grows and shrinks as the scenarios need."""
+"""A cluster of native servers and emulated machines, which grows and shrinks as the scenarios need."""
 
 import base64
 import http.client
@@ -7,13 +7,14 @@ import itertools
 import json
 import re
 import ssl
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from . import machines
-from .host import SCRATCH, Failed, now, say, sh, until
+from .host import SCRATCH, Failed, now, say, sh, until, within
 from .machines import Machine, Node, Server
 
 Object = dict[str, Any]
@@ -21,11 +22,12 @@ READY = '"ready":true'
 
 
 class Cluster:
-    def __init__(self, logs: Path, kernel: str, settings: dict[str, str], server_flags: str) -> None:
+    def __init__(self, logs: Path, kernel: str, settings: dict[str, str], server_flags: str, role: str) -> None:
         self.logs = logs
         self.kernel = kernel
         self.settings = settings
         self.server_flags = server_flags
+        self.role = role
         self.servers: list[Server] = []
         self.machines: list[Machine] = []
         self.names = (f"{letter}{lap or ''}" for lap in itertools.count() for letter in "abcdefghij")
@@ -62,10 +64,10 @@ class Cluster:
             self.servers.append(Server(f"s{len(self.servers) + 1}", self.logs, self.server_flags))
             self.servers[-1].start(self.join("server"))
 
-        new = [Machine(next(self.names), self.logs, self.kernel) for _ in range(agents - len(self.machines))]
+        new = [Machine(next(self.names), self.logs, self.kernel, self.role) for _ in range(agents - len(self.machines))]
         if new:
             self.machines += new
-            self.boot(*new, flags=self.join("agent"))
+            self.boot(*new, flags=self.join(self.role))
 
     def add_machine(self) -> Machine:
         self.grow(agents=len(self.machines) + 1)
@@ -105,12 +107,26 @@ class Cluster:
         self.machines.remove(machine)
         until(f"the removal of {machine}", lambda: self.attempt(f"node remove {machine}")[0] == 0, pause=2)
 
-    def leader(self) -> Server:
-        def term(server: Server) -> int:
+    def leader(self) -> Node:
+        def term(server: Node) -> int:
             log = server.log.read_text(errors="replace")
             return max(map(int, re.findall(r"this server is the leader term=(\d+)", log)), default=-1)
 
-        return max(self.servers, key=term)
+        return max(self.nodes, key=term)
+
+    def elect(self, machine: Machine) -> None:
+        """Pauses each other leader until it is replaced."""
+
+        def is_elected() -> bool:
+            if (leader := self.leader()) is machine:
+                return True
+            leader.pause()
+            within(4, lambda: self.leader() is not leader, pause=0.05)
+            leader.resume()
+            time.sleep(3)
+            return False
+
+        until(f"{machine} to lead", is_elected)
 
     def pod_range(self, name: str) -> ipaddress.IPv4Network:
         return ipaddress.IPv4Network(self.get(f"nodes/{name}")["spec"]["podCIDR"])

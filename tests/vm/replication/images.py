@@ -5,12 +5,13 @@ import json
 import re
 import shutil
 import subprocess
+import tempfile
 from pathlib import Path
 
 from .host import CACHE, HERE, SCRATCH, require, say, sh
 
-# Debian 12 also has a build of Debian 13's kernel.
-KERNELS = {"6.1": "linux-image-amd64", "6.12": "linux-image-6.12-amd64"}
+# The releases of Debian that have them.
+KERNELS = {"6.1": "bookworm", "6.12": "trixie"}
 MODULES = re.compile(
     r"kernel/(arch/x86/(crypto|lib)|crypto|lib|fs/(ext4|jbd2|mbcache|overlayfs|quota)|drivers/(block|virtio)"
     r"|drivers/char/(virtio|hw_random/virtio)|drivers/net/(virtio|net_failover|veth|vxlan|dummy|wireguard)"
@@ -34,14 +35,16 @@ def download(kernel: str) -> None:
     """Fills the cache. Nothing else needs a network."""
     tools = CACHE / "drbd-utils"
     if not tools.exists():
-        unpack("drbd-utils kmod libkmod2", tools).rename(tools)
+        unpack("drbd-utils kmod libkmod2", tools, "").rename(tools)
 
     directory = CACHE / f"linux-{kernel}"
     if directory.exists():
         return
-    package = sh(f"apt-cache depends {KERNELS[kernel]} | awk '$1 == \"Depends:\" {{ print $2; exit }}'")
-    require(package.startswith(f"linux-image-{kernel}."), f"apt has no Linux {kernel}: run apt-get update on Debian 12")
-    draft = unpack(package, directory)
+    with tempfile.TemporaryDirectory() as lists:
+        options = read_release(KERNELS[kernel], Path(lists))
+        package = sh(f"apt-cache {options} depends linux-image-amd64 | awk '$1 == \"Depends:\" {{ print $2; exit }}'")
+        require(package.startswith(f"linux-image-{kernel}."), f"Debian {KERNELS[kernel]} has no Linux {kernel}")
+        draft = unpack(package, directory, options)
 
     # Under emulation, a compressed kernel takes 12 s longer to boot.
     image = next(draft.glob("boot/vmlinuz-*")).read_bytes()
@@ -58,13 +61,26 @@ def download(kernel: str) -> None:
     draft.rename(directory)
 
 
-def unpack(packages: str, directory: Path) -> Path:
+def read_release(release: str, lists: Path) -> str:
+    """Returns the options with which apt uses this release of Debian, whichever this machine runs."""
+    keyring = "/usr/share/keyrings/debian-archive-keyring.gpg"
+    (lists / "partial").mkdir()
+    (lists / "partial/sources.list").write_text(f"deb [signed-by={keyring}] http://deb.debian.org/debian {release} main")
+
+    options = f"-o Dir::Etc::SourceList={lists}/partial/sources.list -o Dir::Etc::SourceParts=/dev/null"
+    options += f" -o Dir::State::Lists={lists} -o Dir::Cache={lists}/partial -o Dir::State::status=/dev/null"
+    sh(f"apt-get {options} -o APT::Get::List-Cleanup=0 -qq update")
+    return options
+
+
+def unpack(packages: str, directory: Path, options: str) -> Path:
     """Returns a draft of `directory` with the files of the packages."""
     say(f"downloading {packages}")
     draft = directory.with_name(f"{directory.name}.new")
     shutil.rmtree(draft, ignore_errors=True)
     draft.mkdir(parents=True)
-    sh(f'apt-get download -qq {packages}; for deb in *.deb; do dpkg-deb -x "$deb" .; rm "$deb"; done', cwd=draft)
+    sh(f"apt-get {options} download -qq {packages}", cwd=draft)
+    sh('for deb in *.deb; do dpkg-deb -x "$deb" .; rm "$deb"; done', cwd=draft)
     return draft
 
 

@@ -25,6 +25,8 @@ class Options:
     logs: Path
     kernel: str
     servers: int
+    # Of the machines with the copies.
+    role: str
     suspect_after: float
     encrypts: bool
     plant: str | None
@@ -37,7 +39,8 @@ class Lab:
         self.storage_class = "local-path" if options.plant else "replicated"
         timeouts = dict.fromkeys(["suspectAfter", "suspectAfterMax"], f"{options.suspect_after * 1000:.0f}ms")
         # Servers without a pod network need no WireGuard in this machine's kernel.
-        self.cluster = Cluster(options.logs, options.kernel, timeouts, "--runtime process" * options.encrypts)
+        server_flags = "--runtime process" * options.encrypts
+        self.cluster = Cluster(options.logs, options.kernel, timeouts, server_flags, options.role)
         self.workloads: list[Workload] = []
         self.usual: Writers | None = None
         self.faults = 0

@@ -145,13 +145,14 @@ class Device:
 
 
 class Machine(Node):
-    """A virtual machine with an agent. Only the node's directory survives a power loss, without the page cache."""
+    """A virtual machine with a node. Only the node's directory survives a power loss, without the page cache."""
 
     commands = itertools.count()
 
-    def __init__(self, name: str, logs: Path, kernel: str) -> None:
+    def __init__(self, name: str, logs: Path, kernel: str, role: str) -> None:
         super().__init__(name, logs)
         self.kernel = kernel
+        self.role = role
         self.console = logs / f"{name}.console"
         self.disk = SCRATCH / f"{self.port}.disk"
         self.booted = threading.Event()
@@ -226,14 +227,18 @@ class Machine(Node):
         group = "/sys/fs/cgroup/phalanx.service"
         below = f"mkdir -p {group}/main; echo 0 >{group}/main/cgroup.procs"
         enter = f"echo 0 2>/dev/null >{group}/cgroup.procs || {{ {below}; }}"
-        agent = f"phalanx agent --name {self} --dir {NODE_DIRECTORY} --listen {self.address} {flags}"
+        agent = f"phalanx {self.role} --name {self} --dir {NODE_DIRECTORY} --listen {self.address} {flags}"
+        agent += f" --api {self.address}" * (self.role == "server")
         return f"({enter}; exec setsid {agent}) >/run/log 2>&1 & echo $! >/run/agent.pid"
 
     def start_agent(self) -> None:
         self.run(self.agent_command())
 
-    def stop_agent(self, how: str) -> None:
+    def signal_agent(self, how: str) -> None:
         self.run(f"read pid </run/agent.pid; kill -{how} $pid")
+
+    def stop_agent(self, how: str) -> None:
+        self.signal_agent(how)
         until(f"the end of {self}'s agent", lambda: self.attempt("read pid </run/agent.pid; [ -e /proc/$pid/exe ]")[0])
 
     def device(self, minor: int) -> Device:

@@ -138,6 +138,37 @@ def early_return(lab: Lab) -> None:
     only_current_copy_is_off(lab, writers, a, b)
 
 
+def broken_handshake(lab: Lab) -> None:
+    """The link breaks during a handshake, and returns by itself. No write may be left waiting for an answer."""
+    writers = lab.writers()
+    a, b = writers.settle()
+    volume = writers.volume
+
+    with writers.undisturbed():
+        lab.fault("the link between the copies is cut")
+        cut([a], [b])
+        writers.go_on_alone()
+
+        # A hanging disk keeps the standby in the handshake, and a slow one keeps the primary's writes in flight.
+        b.slow_disk(octets=1)
+        heal()
+        until("the handshake", lambda: volume.on(a).link == "WFBitMapS")
+        writers.progress()
+        lab.fault("the link breaks during the handshake, and returns while the primary's agent is paused")
+        a.signal_agent("STOP")
+        a.slow_disk(requests=2)
+        cut([a], [b])
+        until("the break", lambda: volume.on(a).link == "WFConnection")
+        a.slow_disk()
+        b.slow_disk()
+        heal()
+
+        until("the next handshake", lambda: volume.on(a).link != "WFConnection")
+        writers.progress(seconds=60)
+        a.signal_agent("CONT")
+        writers.settle()
+
+
 def go_on_if_able(workload: Workload, primary: Machine) -> None:
     """Gives the primary time for writes that only it has."""
     before = workload.ledger.total()

@@ -130,8 +130,11 @@ pub fn replicated(check: &mut Check) -> Result {
         command
     };
 
-    for args in ["--kernel 6.1", "--kernel 6.1 --seed 1", "--kernel 6.12", "--kernel 6.12 --seed 2"] {
-        check.report.step(args, || run(&mut lab(args)));
+    for (kernel, seed) in [("6.1", 1), ("6.12", 2)] {
+        for choice in ["--role agent", "--role server", &format!("--seed {seed}")] {
+            let args = format!("--kernel {kernel} {choice}");
+            check.report.step(&args, || run(&mut lab(&args)));
+        }
     }
 
     for (args, finding) in [("--plant one-copy calm", "ONE COPY"), ("--plant no-sync blackout", "LOST WRITES")] {
