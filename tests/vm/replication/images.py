@@ -65,7 +65,8 @@ def read_release(release: str, lists: Path) -> str:
     """Returns the options with which apt uses this release of Debian, whichever this machine runs."""
     keyring = "/usr/share/keyrings/debian-archive-keyring.gpg"
     (lists / "partial").mkdir()
-    (lists / "partial/sources.list").write_text(f"deb [signed-by={keyring}] http://deb.debian.org/debian {release} main")
+    source = f"deb [signed-by={keyring}] http://deb.debian.org/debian {release} main"
+    (lists / "partial/sources.list").write_text(source)
 
     options = f"-o Dir::Etc::SourceList={lists}/partial/sources.list -o Dir::Etc::SourceParts=/dev/null"
     options += f" -o Dir::State::Lists={lists} -o Dir::Cache={lists}/partial -o Dir::State::status=/dev/null"
