@@ -16,6 +16,8 @@ use crate::record::{Change, may_pair, resize_bytes};
 const MEET_WITHIN: Duration = Duration::from_secs(5);
 /// DRBD gives up a link whose handshake it refuses. After this many in a row, that is a problem.
 const CONNECTS_MAX: u32 = 5;
+/// A primary grows once its writes in flight have ended, or else DRBD has given the link up by then.
+const GROW_WITHIN: Duration = Duration::from_secs(5);
 
 /// The steps that are due, the most urgent first. Each is safe without the others. After one, the caller looks again.
 pub(crate) fn steps(node: &str, record: &Record, seen: &Seen, memory: &Memory) -> Vec<Step> {
@@ -145,7 +147,7 @@ impl Rules<'_> {
             _ if !has_met && !goes_alone => self.link(device),
             _ if record.is_paired() || record.is_in_doubt() || !memory.is_settled => Some(Step::Write(Change::Alone)),
             Link::Off => Some(Step::PromoteAlone),
-            Link::Waiting => Some(Step::Disconnect),
+            Link::Closing | Link::Waiting => Some(Step::Disconnect),
             Link::Syncing | Link::Connected => Some(Step::Promote),
         };
         step.into_iter().collect()
@@ -160,7 +162,9 @@ impl Rules<'_> {
         }
 
         let has_heir = record.is_paired() || record.is_in_doubt();
-        if self.is_mirrored(device) && (has_heir || may_pair(record)) {
+        // Before it grows, the kernel waits for the writes in flight. If the link breaks then, only a thaw ends them.
+        let is_growing = resize_bytes(record).is_some_and(|bytes| device.bytes < bytes);
+        if self.is_mirrored(device) && (has_heir || is_growing || may_pair(record)) {
             let pair = (may_pair(record) && !record.is_paired()).then_some(Step::Write(Change::Pair));
             if is_armed { pair } else { Some(Step::Arm(true)) }
         } else if has_heir || (status.is_frozen || is_armed) && !memory.is_settled {
@@ -168,7 +172,8 @@ impl Rules<'_> {
         } else if is_armed {
             Some(Step::Arm(false))
         } else {
-            status.is_frozen.then_some(if status.link == Link::Off { Step::Thaw } else { Step::Disconnect })
+            let cannot_reconnect = matches!(status.link, Link::Off | Link::Closing);
+            status.is_frozen.then_some(if cannot_reconnect { Step::Thaw } else { Step::Disconnect })
         }
     }
 
@@ -236,9 +241,9 @@ impl Rules<'_> {
         if record.needs_comparison && memory.is_compared {
             return Some(Step::Write(Change::Compared));
         }
-        // Either copy may grow first, so only a handshake after that shows that the primary has finished.
+        // Either copy may grow first, so only a resync or a handshake after that shows that the primary has finished.
         let fits = |size: u64| resize_bytes(record).is_some_and(|bytes| bytes <= size);
-        if fits(memory.unlinked_bytes) && device.status.link.is_up() {
+        if fits(memory.unsynced_bytes) && device.status.link.is_up() {
             return Some(Step::Write(Change::Reserved(None)));
         }
         if !self.is_mirrored(device) || !device.status.is_peer_primary {
@@ -248,7 +253,7 @@ impl Rules<'_> {
         if record.needs_comparison {
             Some(Step::Compare)
         } else if fits(device.bytes) {
-            Some(Step::Disconnect)
+            (self.seen.same_size_for >= GROW_WITHIN).then_some(Step::Disconnect)
         } else {
             fits(memory.reserved_bytes).then_some(Step::Resize)
         }
@@ -299,8 +304,8 @@ impl Rules<'_> {
 
         if memory.reserved_bytes >= bytes {
             // The second reservation ends the pairing, which a standby needs if the primary has died meanwhile.
-            (own.reserved_bytes != Some(bytes) && self.is_mirrored(device))
-                .then_some(Step::Write(Change::Reserved(Some(bytes))))
+            let is_harmless = !record.is_paired() || self.is_mirrored(device);
+            (own.reserved_bytes != Some(bytes) && is_harmless).then_some(Step::Write(Change::Reserved(Some(bytes))))
         } else if memory.cannot_reserve && own.reserved_bytes == Some(bytes) {
             // A new attachment has undone the extension, and the volume must not stay unpaired for it.
             Some(Step::Write(Change::Reserved(None)))

@@ -38,18 +38,23 @@ def grow(lab: Lab) -> None:
 def grow_cut(lab: Lab) -> None:
     """The primary is cut off while the device grows. Nothing may take over without its writes."""
     writers = lab.writers()
-    a, _ = writers.settle()
+    a, b = writers.settle()
     volume = writers.volume
     wanted = f"{int(volume.capacity().removesuffix('Mi')) + 32}Mi"
 
+    # The primary waits for its writes in flight before it grows, and a slow standby stretches that moment.
+    b.slow_disk(requests=10)
+    logged = b.console.stat().st_size
     patch = {"spec": {"resources": {"requests": {"storage": wanted}}}}
     lab.cluster.phalanx(f"patch pvc {volume.claim} -p '{json.dumps(patch)}'")
-    until("the resize", lambda: volume.read().state == "Alone", pause=0.02)
-    time.sleep(random.uniform(0, 0.5))
+    until("the resize", lambda: b"md moved" in b.console.read_bytes()[logged:], pause=0.02)
+    time.sleep(random.uniform(0, 1.5))
     lab.fault(f"the primary {a} is cut off")
     lab.cluster.isolate(a)
     time.sleep(10 + lab.options.suspect_after)
+    say(f"{a} is {volume.on(a)}")
 
+    b.slow_disk()
     heal()
     until("the expansion", lambda: volume.capacity() == wanted, pause=1)
 

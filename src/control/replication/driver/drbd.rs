@@ -298,6 +298,7 @@ fn parse_status(states: &str, minor: &str) -> Status {
     let link = match words(states, minor).next().unwrap_or_default().trim_start_matches(':') {
         "" | "Unconfigured" | "StandAlone" => Link::Off,
         "Connected" => Link::Connected,
+        "BrokenPipe" | "NetworkFailure" | "ProtocolError" | "TearDown" | "Timeout" => Link::Closing,
         name if ["Sync", "BitMap", "Verify"].iter().any(|part| name.contains(part)) => Link::Syncing,
         _ => Link::Waiting,
     };
@@ -351,7 +352,8 @@ mod tests {
             1000: cs:WFConnection ro:Primary/Unknown ds:UpToDate/DUnknown C s-----\n    ns:1 nr:0\n\
             1001: cs:SyncTarget ro:Secondary/Primary ds:Inconsistent/UpToDate C r-----\n\
             1002: cs:Unconfigured\n\
-            1003: cs:StandAlone ro:Secondary/Unknown ds:Consistent/DUnknown   r-----\n";
+            1003: cs:StandAlone ro:Secondary/Unknown ds:Consistent/DUnknown   r-----\n\
+            1004: cs:NetworkFailure ro:Primary/Unknown ds:UpToDate/DUnknown C s-----\n";
         let read = |minor| {
             let status = parse_status(states, minor);
             (status.is_primary, status.disk, status.link, status.peer_disk, status.is_frozen)
@@ -361,6 +363,7 @@ mod tests {
         assert_eq!(read("1001"), (false, Disk::Incomplete, Link::Syncing, Disk::UpToDate, false));
         assert_eq!(read("1002"), (false, Disk::Failed, Link::Off, Disk::Unknown, false));
         assert_eq!(read("1003"), (false, Disk::Consistent, Link::Off, Disk::Unknown, false));
+        assert_eq!(read("1004"), (true, Disk::UpToDate, Link::Closing, Disk::Unknown, true));
         assert_eq!(read("100"), read("1002"));
     }
 }

@@ -158,8 +158,9 @@ impl Volumes {
         let mut standbys = siblings.iter().flatten().filter_map(Record::of).map(|sibling| sibling.standby.node);
         let sibling = standbys.find(|node| *node != record.standby.node);
 
-        let bytes = file_bytes(record::copy_bytes(record, capacity(volume).unsigned_abs()));
         let old = &record.standby.node;
+        let replaced = record::rebuilt(record, old.clone());
+        let bytes = file_bytes(record::copy_bytes(&replaced, capacity(volume).unsigned_abs()));
         let Some(site) = placement::standby(&sites, &primary, sibling.as_deref(), bytes, Some(record.slot)) else {
             let message = format!("No machine can replace the copy on {old}{}", placement::reasons(&sites, bytes));
             return self.note(volume, EventType::Warning, "OneCopy", &message);

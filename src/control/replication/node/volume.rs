@@ -42,6 +42,8 @@ pub(super) struct Volume {
     /// What only this loop changes. `None` after each step.
     layout: Option<Layout>,
     link_seen_up: Instant,
+    /// The size of the device, and since when it has had it.
+    size: (u64, Instant),
     memory: Memory,
     attempts: Attempts,
     job: Option<(Step, BoxFuture<'static, Result<(), DriverError>>)>,
@@ -74,6 +76,7 @@ impl Volume {
             next_read: Instant::now(),
             layout: None,
             link_seen_up: Instant::now(),
+            size: (0, Instant::now()),
             memory: Memory::default(),
             attempts: Attempts::default(),
             job: None,
@@ -150,6 +153,8 @@ impl Volume {
                 let version = write.version;
                 let is_written = self.exchange(Some(write)).await;
                 self.memory.note(&step, is_written);
+                // A command of the previous agent may have ended after this one has looked.
+                self.layout.take_if(|_| is_written);
 
                 let has_news = matches!(&self.knowledge, Knowledge::Known(view) if view.record.version != version);
                 self.attempts.wrote(&step, has_news, Instant::now());
@@ -201,6 +206,9 @@ impl Volume {
         if device.as_ref().is_none_or(|device| device.status.link.is_up()) {
             self.link_seen_up = Instant::now();
         }
+        if let Some(device) = device.as_ref().filter(|device| device.bytes != self.size.0) {
+            self.size = (device.bytes, Instant::now());
+        }
 
         Ok(Seen {
             files: layout.files.clone(),
@@ -210,6 +218,7 @@ impl Volume {
             is_used: view.claim().is_some_and(|(namespace, claim)| self.shared.machine.is_used(namespace, claim)),
             is_stopping: *self.shared.is_stopping.borrow(),
             link_down_for: self.link_seen_up.elapsed(),
+            same_size_for: self.size.1.elapsed(),
             capacity_bytes: view.capacity_bytes(),
             fate: view.fate(),
         })

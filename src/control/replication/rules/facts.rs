@@ -21,6 +21,8 @@ pub(crate) struct Seen {
     pub is_stopping: bool,
     /// Counted from the attachment or the start of the agent, if the link has not been up since.
     pub link_down_for: Duration,
+    /// Since the device has last grown, or the agent has started.
+    pub same_size_for: Duration,
     pub capacity_bytes: u64,
     pub fate: Fate,
 }
@@ -75,6 +77,8 @@ pub(crate) enum Disk {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Link {
     Off,
+    /// It has broken, and the kernel has yet to finish with it.
+    Closing,
     Waiting,
     Syncing,
     Connected,
@@ -154,8 +158,8 @@ pub(crate) struct Memory {
     pub has_disk_failed: bool,
     /// How often it has listened since the link was last up.
     pub connects: u32,
-    /// The size of the device when the link was last down.
-    pub unlinked_bytes: u64,
+    /// The size of the device when the link was last down or syncing.
+    pub unsynced_bytes: u64,
     pub reserved_bytes: u64,
     pub cannot_reserve: bool,
     pub fitted_bytes: u64,
@@ -172,8 +176,9 @@ impl Memory {
         self.has_disk_failed |= status.disk == Disk::Failed && !status.is_primary;
         if status.link.is_up() {
             self.connects = 0;
-        } else {
-            self.unlinked_bytes = bytes;
+        }
+        if status.link != Link::Connected {
+            self.unsynced_bytes = bytes;
         }
     }
 

@@ -110,6 +110,7 @@ fn a_primary_that_goes_on_alone_is_disarmed_and_disconnected_before_it_thaws() {
     assert_eq!(first(true, true, Link::Waiting), Step::Arm(false));
     assert_eq!(first(true, false, Link::Waiting), Step::Disconnect);
     assert_eq!(first(true, false, Link::Off), Step::Thaw);
+    assert_eq!(first(true, false, Link::Closing), Step::Thaw, "a disconnect could wait for the frozen writes");
 }
 
 #[test]
@@ -175,11 +176,15 @@ fn a_device_grows_only_while_the_standby_cannot_take_over() {
     assert_eq!(record::copy_bytes(&half, 9), 1);
 
     let both = record::changed(&half, "a", Change::Reserved(Some(9)), 0).unwrap();
-    assert!(!both.is_paired() && !next("a", &both, 1).contains(&Step::Write(Change::Pair)));
+    assert!(!both.is_paired() && next("a", &both, 1).is_empty(), "it stays armed until it has grown");
     assert_eq!(next("b", &both, 1), [Step::Resize]);
     assert!(!next("a", &both, 9).contains(&Step::Write(Change::Pair)));
-    assert_eq!(next("b", &both, 9), [Step::Disconnect]);
-    let relinked = Memory { unlinked_bytes: 9, ..extended.clone() };
+    assert_eq!(next("b", &both, 9), []);
+    assert_eq!(
+        steps("b", &both, &Seen { same_size_for: GROW_WITHIN, ..mirrored(false, 9) }, &extended),
+        [Step::Disconnect]
+    );
+    let relinked = Memory { unsynced_bytes: 9, ..extended.clone() };
     assert_eq!(steps("b", &both, &mirrored(false, 9), &relinked), [Step::Write(Change::Reserved(None))]);
 
     let done = record::changed(&both, "b", Change::Reserved(None), 0).unwrap();
