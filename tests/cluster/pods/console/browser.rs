@@ -126,6 +126,9 @@ impl Browser {
             ("Emulation.setFocusEmulationEnabled", json!({"enabled": true})),
             ("Emulation.setDeviceMetricsOverride", screen(WIDTH)),
             ("Page.addScriptToEvaluateOnNewDocument", json!({"source": include_str!("page.js")})),
+            ("Page.addScriptToEvaluateOnNewDocument", json!({"source": include_str!("compare.js")})),
+            // A server's certificate is from the cluster's own CA.
+            ("Security.setIgnoreCertificateErrors", json!({"ignore": true})),
         ] {
             self.call(method, parameters);
         }
@@ -168,7 +171,7 @@ impl Browser {
         }
     }
 
-    /// Evaluates an expression and awaits its result. The helpers in `page.js` are in scope.
+    /// Evaluates an expression and awaits its result. The helpers in `page.js` and `compare.js` are in scope.
     pub fn evaluate(&mut self, expression: &str) -> Value {
         let asked = json!({"expression": expression, "awaitPromise": true, "returnByValue": true});
         let mut answer = self.call("Runtime.evaluate", asked);

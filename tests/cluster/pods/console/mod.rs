@@ -4,7 +4,10 @@
 //! `PHALANX_PICTURES=1` regenerates the screenshots in the manual. `PHALANX_FRAMES=1` with `--nocapture` prints the
 //! load time of a wall of 1,000 machines and its frame rate with 50,000 pods.
 
+mod accounts;
+mod apply;
 mod browser;
+mod changes;
 mod objects;
 mod tree;
 

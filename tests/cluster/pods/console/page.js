@@ -42,8 +42,8 @@ const terminal = () => [...document.querySelectorAll('.terminal > div')].map((pa
 const terminalRows = () => document.querySelectorAll('.terminal > div:nth-of-type(2) > div').length;
 
 /** The visible control with this name. */
-function control(name) {
-  return [...document.querySelectorAll('a, button, input, label, summary')].find((element) =>
+function control(name, kinds = 'a, button, input, label, summary') {
+  return [...document.querySelectorAll(kinds)].find((element) =>
     [element.textContent.trim(), element.getAttribute('aria-label')].includes(name) && element.checkVisibility());
 }
 
