@@ -11,77 +11,39 @@ use std::path::Path;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
-/// All files, with the entry page first.
-const PAGES: &[&str] = &[
-    "index.html",
-    "style.css",
-    "tree.css",
-    "icon.svg",
-    "load.js",
-    join::ALL,
-    "main.js",
-    "api.js",
-    "apply.js",
-    "armed.js",
-    "catalog.js",
-    "cells.js",
-    "clusters.js",
-    "details.js",
-    "diff.js",
-    "dom.js",
-    "edit.js",
-    "exec.js",
-    "failure_history.js",
-    "failures.js",
-    "frames.js",
-    "keys.js",
-    "lists.js",
-    "live.js",
-    "liveness.js",
-    "logs.js",
-    "mesh.js",
-    "object.js",
-    "plot.js",
-    "pod_grid.js",
-    "probe.js",
-    "rollout.js",
-    "routes.js",
-    "rows.js",
-    "screen.js",
-    "search.js",
-    "shards.js",
-    "stopwatch.js",
-    "tasks.js",
-    "terminal.js",
-    "traffic.js",
-    "tree.js",
-    "tree_drawing.js",
-    "tree_layout.js",
-    "tree_replay.js",
-    "tree_table.js",
-    "tunnel.js",
-    "usage.js",
-    "versions.js",
-    "visits.js",
-    "wall.js",
-    "yaml.js",
-];
+/// The page that `/console/` serves.
+const ENTRY: &str = "index.html";
+/// The extensions of our own files that are served. Tests end in `.mjs`.
+const SERVED: [&str; 3] = [".css", ".js", ".svg"];
 
 fn main() {
     let folder = env::var_os("OUT_DIR").expect("Cargo sets OUT_DIR");
     let folder = Path::new(&folder);
+    // Cargo checks everything below a directory, so it also notices a new file.
+    println!("cargo::rerun-if-changed=.");
+
     let mut list = String::new();
-    for &name in PAGES {
-        // `all.js` is generated, and its modules are tracked individually.
-        if name != join::ALL {
-            println!("cargo::rerun-if-changed={name}");
-        }
+    for name in names().expect("a readable package") {
         let packed = File::create(folder.join(format!("{name}.gz"))).expect("a writable folder");
-        pack(name, packed).unwrap_or_else(|e| panic!("cannot pack {name}: {e}"));
+        pack(&name, packed).unwrap_or_else(|e| panic!("cannot pack {name}: {e}"));
         let bytes = format!("include_bytes!(concat!(env!(\"OUT_DIR\"), \"/{name}.gz\"))");
         list += &format!("Page {{ name: \"{name}\", packed: {bytes} }},\n");
     }
     fs::write(folder.join("pages.rs"), format!("&[\n{list}]\n")).expect("OUT_DIR is writable");
+}
+
+/// Returns the names of all files to embed, with the entry page first, in a reproducible order.
+fn names() -> std::io::Result<Vec<String>> {
+    let mut own = Vec::new();
+    for entry in fs::read_dir(".")? {
+        let name = entry?.file_name().to_string_lossy().into_owned();
+        // Editors keep hidden files beside those that are open.
+        if !name.starts_with('.') && SERVED.iter().any(|extension| name.ends_with(extension)) {
+            own.push(name);
+        }
+    }
+    own.sort();
+    Ok([ENTRY, join::ALL].into_iter().chain(join::VENDORED).map(str::to_owned).chain(own).collect())
 }
 
 /// Compresses one file. The output has no timestamp, so builds are reproducible.

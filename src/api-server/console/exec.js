@@ -4,6 +4,7 @@
 import { get, patch, pathOf, POD, socket } from "./api.js";
 import { act, fill, h } from "./dom.js";
 import { screen } from "./screen.js";
+import { loadXterm } from "./xterm.js";
 
 /** Channels of Kubernetes' remote command protocol. */
 const STDIN = 0;
@@ -20,8 +21,6 @@ const COLOURS = 'export TERM=xterm-256color; ';
 const DEBUG_IMAGE = 'busybox';
 const START_MS = 120_000;
 const POLL_MS = 500;
-/** Makes the terminal treat LF as CR LF. Without a TTY, nothing else does that conversion. */
-const PLAIN_LINES = new TextEncoder().encode('\u001b[20h');
 
 /** Describes how a command ended, from its `Status`. */
 function endOf(content) {
@@ -62,10 +61,9 @@ function connect(path, parameters, { opened = () => {}, received, ended }) {
   return link;
 }
 
-/** Sends text on a channel, if the connection is still open. */
-function sendText(link, channel, words) {
+/** Sends bytes on a channel, if the connection is still open. */
+function send(link, channel, bytes) {
   if (link.readyState !== WebSocket.OPEN) return;
-  const bytes = new TextEncoder().encode(words);
   for (let from = 0; from < bytes.length; from += MESSAGE_BYTES_MAX - 1) {
     const piece = bytes.subarray(from, from + MESSAGE_BYTES_MAX - 1);
     const message = new Uint8Array(piece.length + 1);
@@ -111,12 +109,24 @@ export function exec(pod, signal) {
   const place = h('div');
   const image = h('input', { class: 'command', 'aria-label': 'Image', value: DEBUG_IMAGE, autocomplete: 'off', spellcheck: 'false' });
   let running = null;
+  /** Disposes of the terminal, which stays on the page after its program has ended. */
+  let shown = new AbortController();
   const buttons = [
     h('button', null, 'Run'),
     h('button', { type: 'button', title: 'Runs the command in a terminal, or a shell if the command is empty', onclick: () => open(false) }, 'Open a terminal'),
     h('button', { type: 'button', title: 'Attaches to the main process of the container', onclick: () => open(true) }, 'Attach'),
   ];
-  signal.addEventListener('abort', () => running?.close());
+  signal.addEventListener('abort', () => {
+    running?.close();
+    clear();
+  });
+
+  function clear() {
+    shown.abort();
+    shown = new AbortController();
+    fill(place);
+    fill(output);
+  }
 
   /** Only one connection is active at a time. The end of an earlier one is ignored. */
   function use(link) {
@@ -139,7 +149,7 @@ export function exec(pod, signal) {
     event.preventDefault();
     const parameters = [['container', container.value], ['stdout', 'true'], ['stderr', 'true'],
       ...['sh', '-c', line.value].map((word) => ['command', word])];
-    fill(place);
+    clear();
     fill(output, h('div', { class: 'hint' }, `$ ${line.value}`));
     const decoders = { 1: new TextDecoder(), 2: new TextDecoder() };
     let size = 0;
@@ -160,25 +170,44 @@ export function exec(pod, signal) {
     use(link);
   }
 
-  function open(isAttached) {
+  /** Returns xterm.js, or null if the user has disconnected or left before it arrived. */
+  async function load(state) {
+    const loading = { close() {
+      clear();
+      finish(loading);
+    } };
+    use(loading);
+    clear();
+    fill(place, fill(state, 'Loading the terminal.'));
+    const library = await loadXterm(shown.signal, (error) => fill(state, `The terminal failed to load. Retrying: ${error.message}`));
+    finish(loading);
+    return library;
+  }
+
+  async function open(isAttached) {
     const { tty, stdin } = isAttached ? all.find(({ name }) => name === container.value) : { tty: true, stdin: true };
     const command = isAttached ? [] : ['sh', '-c', COLOURS + (line.value || SHELL)];
     // Without a TTY, only output is attached.
     const streams = tty ? ['tty', 'stdout', stdin && 'stdin'].filter(Boolean) : ['stdout', 'stderr'];
     const parameters = [['container', container.value], ...streams.map((name) => [name, 'true']), ...command.map((word) => ['command', word])];
+    const state = h('p', { class: 'hint', role: 'status' });
+    const library = await load(state);
+    if (library === null) return;
+
+    function resize() {
+      const { columns, rows } = terminal.size();
+      if (tty) send(link, RESIZE, new TextEncoder().encode(JSON.stringify({ Width: columns, Height: rows })));
+    }
+    const terminal = screen(library, place, { tty, send: (bytes) => tty && stdin && send(link, STDIN, bytes), sized: resize }, shown.signal);
+    place.append(fill(state, isAttached && tty && 'If you do not see a prompt, press Enter.'));
+
     const talk = new AbortController();
-    const resize = ({ columns, rows }) => tty && sendText(link, RESIZE, JSON.stringify({ Width: columns, Height: rows }));
-    const shown = screen((words) => tty && stdin && sendText(link, STDIN, words), resize, signal);
-    const state = h('p', { class: 'hint', role: 'status' }, isAttached && tty && 'If you do not see a prompt, press Enter.');
-    fill(output);
-    fill(place, shown.element, state);
-    if (!tty) shown.write(PLAIN_LINES);
     // Control-W deletes a word in a shell but closes a browser tab, so ask before leaving.
     addEventListener('beforeunload', (event) => event.preventDefault(), { signal: talk.signal });
     const link = connect(`${path}/${isAttached ? 'attach' : 'exec'}`, parameters, {
       // Send the size at once, so that the program starts with the right one.
-      opened: () => resize(shown.size),
-      received: (channel, content) => channel in STREAMS && shown.write(content),
+      opened: resize,
+      received: (channel, content) => channel in STREAMS && terminal.write(content),
       ended(end) {
         talk.abort();
         finish(link);
@@ -186,8 +215,6 @@ export function exec(pod, signal) {
       },
     });
     use(link);
-    shown.element.scrollIntoView({ block: 'nearest' });
-    shown.focus();
   }
 
   const start = act('Start and attach', async () => {
@@ -196,7 +223,7 @@ export function exec(pod, signal) {
     all.push(one);
     container.append(h('option', { value: one.name }, one.name));
     container.value = one.name;
-    open(true);
+    await open(true);
   });
   return h('section', { class: 'card' }, h('h2', null, 'Run a command'),
     h('form', { class: 'row', onsubmit: run }, container, line, buttons, stop), output, place,

@@ -12,8 +12,10 @@ use std::path::Path;
 pub const ALL: &str = "all.js";
 /// The entry module.
 const MAIN: &str = "main.js";
-/// The only style sheet that browsers load, and the file that is appended to it.
-const STYLES: [&str; 2] = ["style.css", "tree.css"];
+/// The style sheet that the entry page loads, and the files that are appended to it.
+const STYLES: [&str; 3] = ["style.css", "tree.css", "terminal.css"];
+/// The unmodified files of xterm.js. Each is in `vendor/`, in the directory that has its name without the extension.
+pub const VENDORED: [&str; 4] = ["xterm.mjs", "xterm.css", "addon-fit.mjs", "addon-unicode11.mjs"];
 /// Keywords that can precede the name in a declaration.
 const DECLARES: [&str; 4] = ["async", "class", "const", "function"];
 
@@ -26,6 +28,9 @@ pub fn read(dir: &Path, name: &str) -> io::Result<String> {
         |name: &str| fs::read_to_string(dir.join(name)).map_err(|e| io::Error::new(e.kind(), format!("{name}: {e}")));
     if name == STYLES[0] {
         return STYLES.into_iter().map(file).collect();
+    }
+    if let Some((package, _)) = name.split_once('.').filter(|_| VENDORED.contains(&name)) {
+        return file(&format!("vendor/{package}/{name}"));
     }
     if name != ALL {
         return file(name);

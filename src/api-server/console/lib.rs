@@ -2,7 +2,7 @@
 //! a bundle of all modules, `all.js` (see `join.rs`), which is what browsers load.
 //!
 //! ```text
-//!   index.html, style.css, tree.css, icon.svg
+//!   index.html, style.css, tree.css, terminal.css, icon.svg
 //!   load.js        bootstrap: loads `all.js`, with retries
 //!   main.js        entry point: routing, sign-in, the menu
 //!     ├── clusters.js     the overview of several clusters, and the switcher
@@ -12,7 +12,7 @@
 //!     │                   rows.js: layout for many machines; frames.js: draws changes once a frame
 //!     ├── lists.js        kinds, and the objects of one kind
 //!     ├── object.js       one object; uses rollout.js, logs.js, exec.js, edit.js, versions.js and tasks.js
-//!     │                   screen.js: the terminal; terminal.js: its emulator; keys.js: its key sequences
+//!     │                   screen.js: the terminal; xterm.js: loads its library from vendor/; backlog.js: its queue
 //!     │                   details.js: cards for Ingresses, claims and Secrets; routes.js: an Ingress's URLs
 //!     ├── search.js       finds objects of any kind; catalog.js: reads and matches their names
 //!     ├── apply.js        applies manifests
@@ -24,7 +24,7 @@
 //!   api.js         requests and streams, with the user's token; tunnel.js: requests to one of several clusters
 //!   armed.js       the "Break things" switch
 //!   dom.js         creates elements, never parsing text as markup
-//!   stopwatch.js, diff.js, yaml.js   pure helpers
+//!   stopwatch.js, diff.js   pure helpers
 //!   core_test.mjs, terminal_test.mjs, tree_test.mjs   `node` tests of the pure modules
 //!   pages_test.mjs                   `node` tests of all pages against a mock cluster;
 //!                                    `tests/cluster/pods/console/` tests them in a browser
@@ -117,6 +117,11 @@ mod tests {
 
     use super::*;
 
+    /// The pages that this project wrote. The content security policy confines the others.
+    fn own_pages() -> impl Iterator<Item = &'static Page> {
+        PAGES.iter().filter(|page| !join::VENDORED.contains(&page.name))
+    }
+
     #[test]
     fn pages_are_found_by_their_paths_and_nothing_else_is() {
         let name = |path| page(path).map(|page| page.name);
@@ -124,6 +129,8 @@ mod tests {
             (name("/console"), name("/console/"), name("/console/main.js")),
             (Some("index.html"), Some("index.html"), Some("main.js"))
         );
+        assert_eq!(name("/console/pages_test.mjs"), None);
+        assert_eq!(page("/console/xterm.mjs").map(Page::media_type), Some("text/javascript; charset=utf-8"));
         for path in ["/", "/consolex", "/console/mod.rs", "/console/../main.js", "/console//main.js", "/api"] {
             assert_eq!(name(path), None, "{path}");
         }
@@ -156,7 +163,7 @@ mod tests {
     #[test]
     fn every_asset_a_page_references_is_embedded() {
         let mut count = 0;
-        for page in PAGES {
+        for page in own_pages() {
             let text = page.text();
             // `from "./x.js"` in modules, `"/console/x.css"` in the first page.
             let named = text.split('"').filter_map(|word| word.strip_prefix("./").or(word.strip_prefix(PATH)));
@@ -181,7 +188,7 @@ mod tests {
             "srcdoc",
             "document.cookie",
         ];
-        for page in PAGES {
+        for page in own_pages() {
             let text = page.text();
             for word in forbidden {
                 assert!(!text.contains(word), "{} has {word}", page.name);

@@ -1,181 +1,167 @@
-// The terminal widget: draws the cells of terminal.js and handles keyboard input. Program output is never parsed as
-// markup.
+// The terminal widget: xterm.js with the console's keys and colors. A program's output cannot affect the rest of the
+// page: links are ignored, and nothing handles requests for the title or the clipboard.
 
+import { backlog } from "./backlog.js";
 import { act, fill, h } from "./dom.js";
-import { pasted, sequenceOf } from "./keys.js";
-import { news, piecesOf, Terminal } from "./terminal.js";
+import { styledDocument } from "./xterm.js";
 
-/** The size until the available space has been measured. */
-const COLUMNS = 80;
-const ROWS = 24;
-/** Sample text for measuring the character width. */
-const RULER = '0'.repeat(20);
-/** Screen readers get the last lines once the program has been quiet for QUIET_MS. */
-const SPOKEN_LINES = 12;
+const SCROLLBACK_LINES = 2_000;
+/** The operating system command that starts a link. */
+const OSC_LINK = 8;
+/** After this much output without a key press, announcements pause until the program has been quiet for QUIET_MS. */
+const SPOKEN_BYTES_MAX = 64 * 1024;
 const QUIET_MS = 400;
-/** The number of lines that one wheel step scrolls in a pager. */
-const WHEEL_LINES = 3;
 const LEAVES = 'Press Escape, then Tab to leave the terminal. Control-C copies the selection, or interrupts if there is none. Control-V pastes.';
-const INK = 'var(--terminal-ink)';
-const GROUND = 'var(--terminal)';
-const STEPS = [0, 95, 135, 175, 215, 255];
+/** Dark in every theme, because programs choose their colors for that. */
+const THEME = {
+  background: '#10151d', foreground: '#e6ebf3', cursor: '#e6ebf3', cursorAccent: '#10151d',
+  black: '#3b4558', red: '#f4646b', green: '#3ecf7a', yellow: '#f0ab3d', blue: '#5b94f5', magenta: '#cf8df5', cyan: '#45c5cc',
+  white: '#c6cfdc', brightBlack: '#8a97ab', brightRed: '#ff9a9d', brightGreen: '#7be8a8', brightYellow: '#ffd389',
+  brightBlue: '#a9ccff', brightMagenta: '#eac4ff', brightCyan: '#92ecf0', brightWhite: '#fff',
+};
 
-/** The CSS color for an xterm palette index or an RGB value. The first 16 come from the stylesheet. */
-export function colourOf(colour) {
-  if (typeof colour !== 'number') return colour;
-  if (colour < 16) return `var(--colour-${colour})`;
-  if (colour > 231) return `rgb(${Array(3).fill((colour - 232) * 10 + 8).join()})`;
-  return `rgb(${[36, 6, 1].map((unit) => STEPS[Math.floor((colour - 16) / unit) % 6]).join()})`;
+/** Removes the control characters from a paste. They could end a bracketed paste and inject commands. */
+export const printable = (text) => text.replace(/[^\P{Control}\t\n\r]/gu, '');
+
+/** Returns the text of a buffer with its scrollback. Wrapped lines are joined. */
+function textOf(buffer) {
+  const lines = Array.from({ length: buffer.length }, (_, y) => buffer.getLine(y));
+  return lines.map((line) => (line.isWrapped ? '' : '\n') + line.translateToString(true)).join('').replace(/^\n/, '').trimEnd();
 }
 
-function drawn({ text, style, isWide, isCursor }) {
-  const { fg, bg, inverse, hidden } = style;
-  const classes = ['bold', 'dim', 'italic', 'underline', 'strike'].filter((name) => style[name]);
-  if (isWide) classes.push('wide');
-  if (isCursor) classes.push('cursor');
-  const isTurned = inverse !== isCursor;
-  if (classes.length === 0 && fg === null && bg === null && !isTurned && !hidden) return text;
-  const span = h('span', { class: classes.length > 0 && classes.join(' ') }, text);
-  const [ink, ground] = isTurned ? [bg ?? GROUND, fg ?? INK] : [fg, bg];
-  // The content security policy forbids the `style` attribute, but not this property.
-  if (ink !== null) span.style.color = colourOf(ink);
-  if (ground !== null) span.style.backgroundColor = colourOf(ground);
-  if (hidden) span.style.color = 'transparent';
-  return span;
+/** Leaves copying, pasting and the way out of the terminal to the browser. */
+function handleInput(terminal, view) {
+  let isLeaving = false;
+  let isKeyDown = false;
+  terminal.attachCustomKeyEventHandler(({ type, key, ctrlKey, altKey }) => {
+    isKeyDown = type !== 'keyup';
+    if (type !== 'keydown' || ['Alt', 'AltGraph', 'Control', 'Meta', 'Shift'].includes(key)) return true;
+    if (key === 'Tab' && isLeaving) return false;
+    isLeaving = key === 'Escape';
+    const letter = ctrlKey && !altKey && key.toLowerCase();
+    return !(letter === 'v' || (letter === 'c' && terminal.hasSelection()));
+  });
+  terminal.textarea.addEventListener('blur', () => {
+    isLeaving = false;
+    isKeyDown = false;
+  });
+
+  // In screen reader mode, xterm.js also lets the browser act on keys, so PageUp would scroll the page and F5 reload it.
+  // Characters and Backspace must reach the text area, where a screen reader echoes them.
+  terminal.onKey(({ domEvent }) => {
+    if (domEvent.key.length > 1 && domEvent.key !== 'Backspace') domEvent.preventDefault();
+  });
+  // In that mode, it ignores text that arrives without a key, as from dictation or an emoji picker.
+  terminal.textarea.addEventListener('beforeinput', (event) => {
+    if (isKeyDown || event.inputType !== 'insertText' || !event.data) return;
+    event.preventDefault();
+    terminal.input(event.data.replaceAll('\n', '\r'));
+  });
+
+  // Clear the selection, so that the next Control-C reaches the program.
+  view.addEventListener('copy', () => terminal.clearSelection());
+  view.addEventListener('paste', (event) => {
+    event.preventDefault();
+    event.stopPropagation();
+    terminal.paste(printable(event.clipboardData.getData('text/plain')));
+  }, { capture: true });
+}
+
+/** xterm.js does not scroll on touch screens. At either end of the scrollback, the page scrolls instead. */
+function scrollByTouch(terminal, view) {
+  let from = 0;
+  view.addEventListener('touchstart', ({ touches }) => { from = touches[0].clientY; }, { passive: true });
+  view.addEventListener('touchmove', (event) => {
+    const { viewportY, baseY } = terminal.buffer.active;
+    const distance = from - event.touches[0].clientY;
+    if (event.touches.length > 1 || viewportY === (distance < 0 ? 0 : baseY)) return;
+    if (event.cancelable) event.preventDefault();
+    const lineHeight = view.clientHeight / terminal.rows;
+    const lines = Math.trunc(distance / lineHeight);
+    from -= lines * lineHeight;
+    terminal.scrollLines(lines);
+  }, { passive: false });
+}
+
+/** Returns a function that counts output. xterm.js collects the text to announce without a limit, until a key is pressed. */
+function limitSpeech(terminal, signal) {
+  let spoken = 0;
+  let quiet = 0;
+  function resume() {
+    spoken = 0;
+    terminal.options.screenReaderMode = true;
+  }
+  terminal.onKey(resume);
+  signal.addEventListener('abort', () => clearTimeout(quiet));
+
+  return (size) => {
+    spoken += size;
+    if (spoken <= SPOKEN_BYTES_MAX) return;
+    terminal.options.screenReaderMode = false;
+    clearTimeout(quiet);
+    quiet = setTimeout(resume, QUIET_MS);
+  };
 }
 
 /**
- * Creates a terminal. `send` receives the input, and `sized` each new `{columns, rows}`. Stops when the signal is
- * aborted.
+ * Shows a terminal in `place` until the signal is aborted. `library` comes from `loadXterm`. `send` receives the input
+ * as bytes, and `sized` is called after each change of size. Without a `tty`, nothing else turns LF into CR LF.
  */
-export function screen(send, sized, signal) {
-  const terminal = new Terminal(COLUMNS, ROWS, send);
-  const past = h('div');
-  const now = h('div');
-  const ruler = h('span', { class: 'ruler', 'aria-hidden': 'true' }, RULER);
-  const liveRegion = h('div', { class: 'unseen', role: 'log', 'aria-live': 'polite' });
-  // Input goes through a textarea, which input methods, phone keyboards and screen readers require.
-  const keyboard = h('textarea', { class: 'keyboard', 'aria-label': 'Terminal', 'aria-description': LEAVES, autocapitalize: 'off',
-    autocomplete: 'off', autocorrect: 'off', spellcheck: 'false', oninput: type, oncompositionend: type, onpaste: paste });
-  const view = h('div', { class: 'terminal', tabindex: -1, role: 'group', 'aria-label': 'Terminal screen', onkeydown: press,
-    onmouseup: () => isSelected() || focus(), oncopy: () => setTimeout(focus), onwheel: wheel }, past, now, ruler, keyboard);
-  const typesByAlt = /Mac|iP/.test(globalThis.navigator?.platform ?? '');
-  let [frame, quiet, isLeaving, announced, typed, first] = [0, 0, false, [], '', 0];
+export function screen(library, place, { tty, send, sized }, signal) {
+  // The library reads the size of its parent, which therefore has no padding. See terminal.css.
+  const view = h('div');
+  const copy = act('Copy all', async () => {
+    await navigator.clipboard.writeText(textOf(terminal.buffer.active));
+    return 'Copied.';
+  });
+  const frame = h('div', { class: 'terminal-frame', role: 'group', 'aria-label': 'Terminal screen' }, view);
+  frame.style.background = THEME.background;
+  fill(place, frame, h('p', { class: 'row hint' }, LEAVES, copy));
 
-  const isSelected = () => String(document.getSelection() ?? '') !== '';
-  const focus = () => {
-    // Clear the selection, so that the next Control-C reaches the program.
-    document.getSelection()?.removeAllRanges();
-    keyboard.focus({ preventScroll: true });
-  };
+  const terminal = new library.Terminal({
+    documentOverride: styledDocument(library.sheet, signal),
+    // The choice of a Unicode version is a proposed API.
+    allowProposedApi: true,
+    convertEol: !tty,
+    fontFamily: 'ui-monospace, monospace',
+    fontSize: parseFloat(getComputedStyle(frame).fontSize),
+    // At a height of 1, some fonts lose their underscores.
+    lineHeight: 1.1,
+    screenReaderMode: true,
+    scrollback: SCROLLBACK_LINES,
+    theme: THEME,
+  });
+  const fitter = new library.FitAddon();
+  terminal.loadAddon(fitter);
+  // The built-in tables of Unicode 6 make emoji one cell wide, and programs expect two.
+  terminal.loadAddon(new library.Unicode11Addon());
+  terminal.unicode.activeVersion = '11';
+  terminal.parser.registerOscHandler(OSC_LINK, () => true);
+  terminal.open(view);
+  terminal.textarea.setAttribute('aria-description', LEAVES);
+  fitter.fit();
 
-  function enter(words) {
-    typed += words;
-    view.scrollTop = view.scrollHeight;
-    send(words);
-  }
-
-  function press(event) {
-    const { key, ctrlKey, metaKey, shiftKey } = event;
-    if (['Alt', 'AltGraph', 'Control', 'Meta', 'Shift'].includes(key)) return;
-    if ((ctrlKey || metaKey) && key.toLowerCase() === 'c' && isSelected()) return;
-    if (key === 'Tab' && isLeaving) return;
-    isLeaving = key === 'Escape';
-    if (shiftKey && (key === 'PageUp' || key === 'PageDown')) {
-      event.preventDefault();
-      view.scrollTop += (key === 'PageUp' ? -1 : 1) * view.clientHeight;
-      return;
-    }
-    // After a selection, typing goes to the program again.
-    if (event.target !== keyboard) focus();
-    const words = sequenceOf(event, terminal, typesByAlt);
-    if (words === null) return;
-    event.preventDefault();
-    enter(words);
-  }
-
-  function type(event) {
-    if (event.isComposing) return;
-    const words = keyboard.value.replaceAll('\n', '\r');
-    keyboard.value = '';
-    if (words !== '') enter(words);
-  }
-
-  function paste(event) {
-    event.preventDefault();
-    enter(pasted(event.clipboardData.getData('text/plain'), terminal.pastes));
-  }
-
-  /** The alternate screen has no scrollback, so the wheel sends arrow keys instead. */
-  function wheel(event) {
-    if (!terminal.isAlternate || event.deltaY === 0) return;
-    event.preventDefault();
-    const key = event.deltaY < 0 ? 'ArrowUp' : 'ArrowDown';
-    send(sequenceOf({ key }, terminal).repeat(WHEEL_LINES));
-  }
-
-  /** Draws the changes, at most once a frame. */
-  function draw() {
-    frame ||= requestAnimationFrame(() => {
-      frame = 0;
-      const isAtEnd = view.scrollTop + view.clientHeight >= view.scrollHeight - 40;
-      for (; first < terminal.forgotten && past.firstChild; first += 1) past.firstChild.remove();
-      first = terminal.forgotten;
-      past.append(...terminal.past.slice(past.childElementCount).map((line) => h('div', null, piecesOf(line).map(drawn))));
-      while (now.childElementCount > terminal.rows) now.lastChild.remove();
-      while (now.childElementCount < terminal.rows) now.append(h('div'));
-      const cursor = terminal.showsCursor ? terminal.y : -1;
-      for (const [y, row] of [...now.children].entries()) {
-        const line = terminal.lines[y];
-        const x = y === cursor ? terminal.x : -1;
-        if (row.line === line && row.version === line.version && row.cursor === x) continue;
-        Object.assign(row, { line, version: line.version, cursor: x });
-        fill(row, piecesOf(line, x).map(drawn));
-      }
-      keyboard.style.left = `${terminal.x}ch`;
-      keyboard.style.top = `${terminal.past.length + terminal.y}lh`;
-      if (isAtEnd) view.scrollTop = view.scrollHeight;
-    });
-  }
-
-  function announce() {
-    const lines = terminal.spokenLines(SPOKEN_LINES);
-    // Do not announce the echo of what the user typed.
-    const fresh = news(announced, lines).filter((line) => line.trim() !== typed.trim());
-    [announced, typed] = [lines, ''];
-    if (fresh.length > 0) fill(liveRegion, fresh.map((line) => h('div', null, line)));
-  }
-
-  function measure() {
-    const letter = ruler.getBoundingClientRect();
-    const columns = Math.floor((now.getBoundingClientRect().width * RULER.length) / letter.width);
-    const rows = Math.floor((view.clientHeight + 1) / letter.height);
-    if (!(columns > 1 && rows > 1) || (columns === terminal.columns && rows === terminal.rows)) return;
-    terminal.resize(columns, rows);
-    sized(terminal);
-    draw();
-  }
-
-  const room = new ResizeObserver(measure);
+  handleInput(terminal, view);
+  scrollByTouch(terminal, view);
+  terminal.onData((text) => send(new TextEncoder().encode(text)));
+  terminal.onBinary((text) => send(Uint8Array.from(text, (char) => char.charCodeAt(0))));
+  terminal.onResize(sized);
+  const room = new ResizeObserver(() => fitter.fit());
   room.observe(view);
   signal.addEventListener('abort', () => {
     room.disconnect();
-    clearTimeout(quiet);
+    terminal.dispose();
   });
-  draw();
-  const copy = act('Copy all', async () => {
-    await navigator.clipboard.writeText(terminal.read().join('\n'));
-    return 'Copied.';
-  });
+
+  const count = limitSpeech(terminal, signal);
+  frame.scrollIntoView({ block: 'nearest' });
+  terminal.focus();
   return {
-    element: h('div', null, view, liveRegion, h('p', { class: 'row hint' }, LEAVES, copy)),
-    size: terminal,
-    focus,
-    write(bytes) {
-      terminal.write(bytes);
-      clearTimeout(quiet);
-      quiet = setTimeout(announce, QUIET_MS);
-      draw();
-    },
+    size: () => ({ columns: terminal.cols, rows: terminal.rows }),
+    write: backlog((data, done) => {
+      if (signal.aborted) return;
+      count(data.length);
+      terminal.write(data, done);
+    }),
   };
 }

@@ -10,7 +10,7 @@ use crate::{Result, root, run};
 /// The list of files that are not linted.
 const EXEMPT: &str = ".config/unlinted-scripts.txt";
 /// Directories of generated or foreign files.
-const IGNORED: [&str; 5] = [".git", ".phalanx", ".venv", "node_modules", "target"];
+const IGNORED: [&str; 6] = [".git", ".phalanx", ".venv", "node_modules", "target", "console/vendor"];
 /// The kernel reads no more of a `#!` line.
 const FIRST_LINE_BYTES: u64 = 256;
 
