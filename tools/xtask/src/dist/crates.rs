@@ -1,4 +1,4 @@
-//! The crates that are linked into the binary: their bill of materials (CycloneDX) and their license texts.
+//! The crates and npm packages in the binary: their bill of materials (CycloneDX) and their license texts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -9,17 +9,20 @@ use serde_json::{Value, json};
 use spdx::{Expression, ParseMode};
 
 use super::VERSION;
-use crate::{Result, cargo, output};
+use crate::{Result, cargo, output, root};
 
 /// How the names of files with license terms begin, in upper case.
 const LICENSE_FILES: [&str; 6] = ["COPYING", "COPYRIGHT", "LICENCE", "LICENSE", "NOTICE", "UNLICENSE"];
 
-const INTRODUCTION: &str = "The phalanx binary contains the following software. Each text follows the crates that it \
-applies to.\nWhere a crate offers a choice of licenses, all its texts are included. The source code of a crate is at \
-its URL.\n";
+/// The crate that embeds npm packages, and their directory.
+const CONSOLE: (&str, &str) = ("phalanx-console", "src/api-server/console/vendor");
+
+const INTRODUCTION: &str = "The phalanx binary contains the following software. Each text follows the packages that it \
+applies to.\nWhere a package offers a choice of licenses, all its texts are included. The source code of a package is \
+at its URL.\n";
 
 pub struct Crate {
-    /// Its entry in `cargo metadata`.
+    /// Its entry in `cargo metadata`, or the same fields of an npm package.
     package: Value,
     /// The package URLs of its dependencies.
     dependencies: BTreeSet<String>,
@@ -31,7 +34,21 @@ impl Crate {
     }
 
     fn purl(&self) -> String {
-        purl(self.field("name"), self.field("version"))
+        let (name, version) = (self.field("name"), self.field("version"));
+        if self.is_npm() { format!("pkg:npm/{}@{version}", name.replace('@', "%40")) } else { purl(name, version) }
+    }
+
+    fn url(&self) -> String {
+        let (name, version) = (self.field("name"), self.field("version"));
+        if self.is_npm() {
+            format!("https://www.npmjs.com/package/{name}/v/{version}")
+        } else {
+            format!("https://crates.io/crates/{name}/{version}")
+        }
+    }
+
+    fn is_npm(&self) -> bool {
+        self.field("source") == "npm"
     }
 
     fn is_ours(&self) -> bool {
@@ -85,15 +102,36 @@ pub fn linked(target: &str) -> Result<Vec<Crate>> {
     let mut graph = graph(&output(cargo(tree).arg(target))?);
     let metadata = output(cargo("metadata --locked --format-version 1 --filter-platform").arg(target))?;
     let metadata: Value = serde_json::from_str(&metadata)?;
-    let mut crates = Vec::new();
+    let mut crates: Vec<Crate> = Vec::new();
     for package in metadata["packages"].as_array().into_iter().flatten() {
         let found = Crate { package: package.clone(), dependencies: BTreeSet::new() };
         crates.extend(graph.remove(&found.purl()).map(|dependencies| Crate { dependencies, ..found }));
+    }
+    if let Some(console) = crates.iter_mut().find(|one| one.field("name") == CONSOLE.0) {
+        let packages = npm_packages()?;
+        console.dependencies.extend(packages.iter().map(Crate::purl));
+        crates.extend(packages);
     }
     match graph.keys().next() {
         Some(unknown) => Err(format!("`cargo metadata` does not list {unknown}").into()),
         None => Ok(crates),
     }
+}
+
+/// Returns the npm packages that the console embeds.
+fn npm_packages() -> Result<Vec<Crate>> {
+    let mut packages = Vec::new();
+    for entry in fs::read_dir(root().join(CONSOLE.1))? {
+        let manifest = entry?.path().join("package.json");
+        if manifest.is_file() {
+            let mut package: Value = serde_json::from_str(&fs::read_to_string(&manifest)?)?;
+            package["source"] = json!("npm");
+            package["manifest_path"] = json!(manifest);
+            packages.push(Crate { package, dependencies: BTreeSet::new() });
+        }
+    }
+    packages.sort_by_key(Crate::purl);
+    Ok(packages)
 }
 
 /// Returns the bill of materials of the binary with this checksum.
@@ -125,7 +163,7 @@ pub fn notices(crates: &[Crate]) -> Result<String> {
         let license = one.license().map(|license| format!(" ({license})")).unwrap_or_default();
         for text in one.license_texts()? {
             let list = users.entry(text).or_default();
-            writeln!(list, "{name} {version}{license}, https://crates.io/crates/{name}/{version}")?;
+            writeln!(list, "{name} {version}{license}, {}", one.url())?;
             if !one.authors().is_empty() {
                 writeln!(list, "  by {}", one.authors().join(", "))?;
             }
@@ -208,6 +246,16 @@ mod tests {
         assert_eq!(of("pkg:cargo/b@1%2Bx"), ["pkg:cargo/c@1"]);
         assert_eq!(of("pkg:cargo/c@2"), ["pkg:cargo/b@1%2Bx"]);
         assert!(of("pkg:cargo/c@1").is_empty());
+    }
+
+    #[test]
+    fn the_consoles_npm_packages_are_credited() {
+        let packages = npm_packages().unwrap();
+        assert!(packages.iter().any(|one| one.purl().starts_with("pkg:npm/%40xterm/xterm@")));
+        let notices = notices(&packages).unwrap();
+        for expected in ["(MIT), https://www.npmjs.com/package/@xterm/xterm/v/", "The xterm.js authors"] {
+            assert!(notices.contains(expected), "{expected}");
+        }
     }
 
     #[test]
